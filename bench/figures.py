@@ -209,21 +209,21 @@ def section_sync():
                   preload=False)
 
 
-def spent(server):
+def spent(pid):
     """Seconds of the cores that a process has used."""
-    with open(f"/proc/{server.pid}/stat") as stat:
+    with open(f"/proc/{pid}/stat") as stat:
         fields = stat.read().rsplit(")", 1)[1].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 def section_resp():
     def ask(server, port, test, pipeline, count):
-        began, before, lost = time.monotonic(), spent(server), stolen()
+        began, before, lost = time.monotonic(), spent(server.pid), stolen()
         subprocess.run(["taskset", "-c", "1", "redis-benchmark", "-p", str(port), "-q", "-c", "50",
                         "-r", str(KEYS), "-d", "100", "-t", test, "-P", str(pipeline),
                         "-n", str(count)], check=True, capture_output=True, timeout=300)
         seconds = time.monotonic() - began
-        return {"server": {"cpu_us_per_op": (spent(server) - before) / count * 1e6},
+        return {"server": {"cpu_us_per_op": (spent(server.pid) - before) / count * 1e6},
                 "throughput_ops": count / seconds,
                 "stolen": (stolen() - lost) / os.cpu_count() / seconds}
 
@@ -413,7 +413,7 @@ def section_three():
         bench(*THREE, "--workload", "put", "--keys", str(KEYS), "--preload", "--ops", "1")
         converged()
         found = subprocess.run(["pgrep", "-P", str(cluster.pid)], capture_output=True, text=True)
-        nodes = [argparse.Namespace(pid=pid) for pid in found.stdout.split()]
+        nodes = found.stdout.split()
         for workload in ("get", "put"):
             for depth in (1, 16):
                 costs = []

@@ -217,8 +217,8 @@ struct Local {
 /// What a replica of a partition can tell a reader about the writes of others.
 #[derive(Clone, Copy, Debug, Default)]
 struct Known {
-    /// [`Tracking::heard`] at that time.
-    heard: u64,
+    /// [`Tracking::received`] at that time.
+    received: u64,
     /// Every write that another node coordinated and stamped at or below this is here.
     others: Timestamp,
     /// Every write of any node stamped at or below this is here.
@@ -309,7 +309,7 @@ pub struct Tracking {
     /// Delay before the next snapshot.
     announce_pause: u64,
     /// Counts received messages and changes that may raise `as_of`.
-    heard: u64,
+    received: u64,
     /// Partitions whose floor may have changed.
     moved: BTreeSet<PartitionId>,
     /// When all floors were last reported; `None` while they are being reported.
@@ -346,7 +346,7 @@ impl Tracking {
             snapshot: None,
             snapshot_at: None,
             announce_pause: options.announce_every,
-            heard: 0,
+            received: 0,
             moved: BTreeSet::new(),
             floors_at: None,
             catch_up: catch_up::CatchUp::default(),
@@ -467,7 +467,7 @@ impl Tracking {
 
     /// Searches again: a new replica may lack everything.
     fn look_again(&mut self) {
-        self.heard += 1;
+        self.received += 1;
         self.catch_up.look_again(&self.shared);
     }
 

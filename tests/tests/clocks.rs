@@ -13,12 +13,12 @@ const HOUR: i64 = 3_600_000_000;
 
 #[test]
 fn promises_hold_whatever_clocks_show() {
-    let told = |seed| ClusterScenario::draw_with_clocks(seed).run();
+    let run = |seed| ClusterScenario::draw_with_clocks(seed).run();
     // The last ones: a node that reached no other since its start took a new step for the right time; a kill
     // and a clock behind left a node's writes below an `as_of` that it had given.
     let seeds = (0..60).chain([1_885_305_841_909_868, 5_000_765]);
-    let told = seeds.map(|seed| told(seed).unwrap_or_else(|found| panic!("{found}")));
-    let answered: u64 = told.map(|it| it.answered).sum();
+    let results = seeds.map(|seed| run(seed).unwrap_or_else(|found| panic!("{found}")));
+    let answered: u64 = results.map(|it| it.answered).sum();
     assert!(answered > 5_000, "{answered}");
 }
 

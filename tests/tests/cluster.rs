@@ -107,8 +107,8 @@ fn a_partition_moves_though_most_of_its_replicas_are_replaced() {
     tell(800_229..800_230, ClusterScenario::draw_registers);
 }
 
-/// A node stood still past the deadline of a write that it was about to append: the client was told that
-/// nothing was done, and then the write was appended.
+/// A node was paused past the deadline of a write that it was about to append: it replied that nothing was
+/// done, and then appended the write.
 #[test]
 fn a_write_that_has_ended_is_not_appended() {
     tell(32_000_123..32_000_124, ClusterScenario::draw_registers);

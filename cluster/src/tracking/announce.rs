@@ -393,7 +393,7 @@ impl Tracking {
         entries: Vec<(PartitionId, Entry)>,
         replica: &impl Replica,
     ) -> Option<u128> {
-        self.heard += 1;
+        self.received += 1;
         let peer = self.peers.get_mut(&from)?;
         if life_of(version) < peer.life {
             return None;

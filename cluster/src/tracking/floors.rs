@@ -88,7 +88,7 @@ impl Tracking {
     pub fn as_of(&self, partition: PartitionId, replica: &impl Replica) -> Timestamp {
         let Some(at) = self.place(partition) else { return Timestamp::ZERO };
         let known = match self.known[at].get() {
-            known if known.heard == self.heard => known,
+            known if known.received == self.received => known,
             _ => self.find_known(at, partition, replica),
         };
         known.others.min(self.own_promise(replica)).max(known.complete)
@@ -110,7 +110,7 @@ impl Tracking {
                 bounds.fold(Timestamp::MAX, Timestamp::min)
             }
         };
-        let known = Known { heard: self.heard, others, complete: local.complete };
+        let known = Known { received: self.received, others, complete: local.complete };
         if local.holders.contains(&self.own) {
             self.known[at].set(known);
         }

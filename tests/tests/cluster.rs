@@ -48,6 +48,12 @@ fn a_right_that_was_taken_is_refused_by_every_node_that_has_heard_of_it() {
     assert!(accepted > 500 && refused > 500, "{accepted} {refused}");
 }
 
+/// A write was accepted in the loop iteration at whose end the right was taken.
+#[test]
+fn a_right_holds_until_the_change_that_takes_it_is_stored() {
+    tell(42_000_037..42_000_038, ClusterScenario::draw_with_users);
+}
+
 /// A lost disk takes a metadata replica's acceptor state with it: if the replica then votes as a
 /// new one, it undoes changes that a majority agreed on.
 #[test]

@@ -171,6 +171,11 @@ impl SimCluster {
         let (now, reachable) = (self.now(), self.reachable_from(place.node));
         let node = &mut self.nodes[place.node as usize];
         let waiting: Vec<usize> = node.hosts.iter().map(|host| host.mesh_waiting()).collect();
+        // Requests are checked against the schema that the iteration begins with; it may end with another.
+        let schema = node.hosts[place.shard as usize].schema();
+        if schema.is_some_and(|schema| users::restricted_may_write(&schema)) {
+            node.restricted_may_write_at = now;
+        }
         let output = node.hosts[place.shard as usize].turn(
             &waiting,
             reachable,
@@ -178,9 +183,6 @@ impl SimCluster {
             &mut self.chance,
         );
         let (is_removed, host) = (output.is_removed, &node.hosts[place.shard as usize]);
-        if host.schema().is_some_and(|schema| users::restricted_may_write(&schema)) {
-            node.restricted_may_write_at = now;
-        }
         let (life, boot) = (host.life, host.boots.own.present().unwrap_or_default());
         let seen = LastSeen { boot, log_end: output.log_end };
         for (shard, message) in output.mesh {

@@ -4,25 +4,27 @@
 //! content, so a block of another file, of an earlier use of this file, or written to the wrong
 //! offset fails its check like a flipped bit. CRC32C is Castagnoli's polynomial, in hardware.
 
+use crate::model::crc;
+
 /// Checksum of `bytes` that belong at `offset` of the file with id `file_id`.
 #[inline]
 #[must_use]
 pub fn salted(file_id: u64, offset: u64, bytes: &[u8]) -> u32 {
-    crc32c::crc32c_append(salt(file_id, offset), bytes)
+    crc::append(salt(file_id, offset), bytes)
 }
 
 /// Checksum of two consecutive parts at `offset` of the file with id `file_id`.
 #[inline]
 #[must_use]
 pub fn salted_parts(file_id: u64, offset: u64, first: &[u8], second: &[u8]) -> u32 {
-    crc32c::crc32c_append(salted(file_id, offset, first), second)
+    crc::append(salted(file_id, offset, first), second)
 }
 
 /// Extends the checksum `sum` by the bytes that follow.
 #[inline]
 #[must_use]
 pub fn proceed(sum: u32, bytes: &[u8]) -> u32 {
-    crc32c::crc32c_append(sum, bytes)
+    crc::append(sum, bytes)
 }
 
 /// The salt: a multiplication spreads id and offset over 32 bits, so that adjacent values differ in many.

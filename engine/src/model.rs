@@ -5,6 +5,7 @@
 pub mod causality;
 pub mod chance;
 pub mod context;
+pub mod crc;
 pub mod limits;
 pub mod merge;
 pub mod placement_group;

@@ -4,6 +4,8 @@
 //! given bytes is borrowed from them (no copy); only a frame cut off by the end of the bytes is
 //! gathered in `partial`, which never holds more than one frame (24 bytes + 32 KiB).
 
+use annulus_engine::model::crc;
+
 use super::frame::{FRAME_BODY_MAX, FrameError, FrameHeader, HEADER_SIZE};
 
 /// A complete frame with valid checksums.
@@ -161,7 +163,7 @@ impl FrameDecoder {
 #[inline]
 fn checked(header: FrameHeader, raw: &[u8]) -> Result<Frame<'_>, FrameError> {
     let body = &raw[HEADER_SIZE..];
-    if crc32c::crc32c(body) != header.body_checksum {
+    if crc::of(body) != header.body_checksum {
         return Err(FrameError::BodyChecksum);
     }
     Ok(Frame { header, body, raw })

@@ -5,6 +5,8 @@
 //! by itself, so the body's size is valid before the body has arrived. The body's checksum is in
 //! the header and covered by it.
 
+use annulus_engine::model::crc;
+
 use super::codec::Malformed;
 use super::status::Status;
 
@@ -203,12 +205,9 @@ impl FrameHeader {
 /// is over three whole words.
 #[inline]
 fn checksum(bytes: &[u8; HEADER_SIZE], position: u64) -> u32 {
-    // Aligned, so that the hardware processes eight bytes a step from the start.
-    #[repr(align(8))]
-    struct Words([u8; HEADER_SIZE]);
-    let mut words = Words(*bytes);
-    words.0[20..24].copy_from_slice(&position.to_le_bytes()[..4]);
-    crc32c::crc32c(&words.0)
+    let mut words = *bytes;
+    words[20..24].copy_from_slice(&position.to_le_bytes()[..4]);
+    crc::of(&words)
 }
 
 /// The stream of frames is corrupt: the rest cannot be trusted, the connection is closed.

@@ -9,7 +9,7 @@
 use std::collections::VecDeque;
 
 use annulus_engine::model::value::PIECE_SIZE;
-use annulus_engine::model::{Piece, Pieces};
+use annulus_engine::model::{Piece, Pieces, crc};
 
 use super::codec::{Reader, size_u32};
 use super::frame::{
@@ -166,7 +166,7 @@ impl FrameWriter {
             code: head.code,
             opcode: head.opcode,
             flags: head.flags,
-            body_checksum: crc32c::crc32c(body),
+            body_checksum: crc::of(body),
         };
         let size = header.frame_size();
         out[start..start + HEADER_SIZE].copy_from_slice(&header.encode(self.position));

@@ -14,8 +14,8 @@
 //! recently paid off. While the disk is busy with durable writes or many reads it does not spin: a lone
 //! durable put then takes as long at half the CPU, and is disturbed less by other threads. Nor does it spin
 //! while many clients are active: with 50 connections a request then takes 7 to 9 % less CPU time, at the
-//! same rate and latency. A log write in
-//! flight needs the core once per iteration, so an iteration that is followed at once by the next yields it.
+//! same rate and latency. A log write in flight needs the core for the kernel's worker, so a shard that does
+//! not sleep soon yields it.
 
 use std::future::Future;
 use std::hint;
@@ -58,6 +58,8 @@ impl Default for HostOptions {
 /// Network completions between two waits from which on the shard does not spin: many clients are connected, so
 /// that their requests wait for each other and not for the wake-up.
 const CROWD_MIN: usize = 16;
+/// How long the shard keeps its core while a log write is in flight, in nanoseconds.
+const YIELD_NANOS: u64 = 30_000;
 /// File operations in flight from which on the shard does not spin: each sleep ends with several.
 const SLEEP_OPERATIONS_MIN: usize = 8;
 
@@ -76,12 +78,15 @@ pub async fn host(
     let mut slice_start = runtime.now();
     // Since the last wait.
     let mut received = 0;
+    // When the thread got the core after its last wait or yield.
+    let mut running_since = None;
     loop {
         ring.signal().clear();
         completions.clear();
         let mut busy = ring.turn(&mut completions) > 0;
         received += completions.len();
         let now = runtime.now();
+        let since = *running_since.get_or_insert(now);
         busy |= runtime.fire(now);
         busy |= runtime.poll_foreground();
         match turn(now, &completions) {
@@ -92,7 +97,8 @@ pub async fn host(
         }
         busy |= runtime.poll_foreground();
         if busy || ring.is_ready() {
-            if ring.log_writes_in_flight() {
+            if ring.log_writes_in_flight() && now.nanos_since(since) >= YIELD_NANOS {
+                running_since = None;
                 yield_core();
             }
             if runtime.has_background_work() && now.nanos_since(slice_start) > slice {
@@ -106,7 +112,7 @@ pub async fn host(
             slice_start = runtime.now();
         } else {
             idle(ring, runtime, &mut spin, received);
-            received = 0;
+            (received, running_since) = (0, None);
         }
     }
     runtime.set_next_turn(None);

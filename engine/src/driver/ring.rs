@@ -94,7 +94,7 @@ impl KeepAlive for () {}
 pub enum Weight {
     /// Nothing special.
     Plain,
-    /// A durable write: the shard yields its core once per loop iteration, or the block layer's
+    /// A durable write: the shard yields its core between loop iterations, or the block layer's
     /// worker, which may run on the same core, starves (4 ms instead of 0.1 ms a commit).
     LogWrite,
 }
@@ -296,7 +296,7 @@ impl Ring {
         &self.0.signal
     }
 
-    /// Whether durable writes are in flight, so that each iteration yields the core once.
+    /// Whether durable writes are in flight, so that a busy shard yields its core.
     #[must_use]
     pub fn log_writes_in_flight(&self) -> bool {
         self.0.log_writes.get() > 0

@@ -196,6 +196,12 @@ impl BlockCache {
         slot.block.clone()
     }
 
+    /// As [`BlockCache::get`], but does not count as a read.
+    #[inline]
+    pub(crate) fn peek(&self, table: TableId, offset: u64) -> Option<&Block> {
+        self.slots[*self.map.get(&Key { table, offset })? as usize].block.as_deref()
+    }
+
     /// Whether the block is cached; does not count as a read.
     #[must_use]
     pub fn contains(&self, table: TableId, offset: u64) -> bool {

@@ -30,9 +30,6 @@ use crate::model::causality::supersedes;
 use crate::model::{NamespaceId, PartitionId, RecordRef, Timestamp, Token, TokenRange, Value};
 use crate::prefetch;
 
-/// Cache lines of an entry that are prefetched: key and value of a small record.
-const ENTRY_LINES: usize = 3;
-
 /// Result of an insert.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Inserted {
@@ -138,10 +135,16 @@ impl Memtable {
     /// Prefetches the token's entry. Waits for the slot unless it was prefetched.
     #[inline]
     pub fn prefetch_entry(&self, token: Token) {
+        self.try_prefetch_entry(token);
+    }
+
+    /// The same; returns whether the token has an entry.
+    #[inline]
+    pub(crate) fn try_prefetch_entry(&self, token: Token) -> bool {
         let leaf = &self.directory.leaves()[self.directory.leaf_of(token)];
-        if let Some(place) = leaf.at(leaf.seek(token), token) {
-            prefetch::lines(self.arena.tail(place), ENTRY_LINES);
-        }
+        let Some(place) = leaf.at(leaf.seek(token), token) else { return false };
+        prefetch::record(self.arena.tail(place));
+        true
     }
 
     /// Bytes allocated: index, entries, and space reserved for both.
@@ -327,7 +330,7 @@ impl<'a> Iterator for Sorted<'a> {
                 self.spot.slot = slot + 1;
                 // Entries are stored in order of arrival: each is a cache miss.
                 if let Some(place) = leaf.peek(slot + READ_AHEAD) {
-                    prefetch::line(self.memtable.arena.tail(place));
+                    prefetch::record(self.memtable.arena.tail(place));
                 }
                 return Some(self.memtable.entry(token, place));
             }

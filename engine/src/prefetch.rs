@@ -1,31 +1,55 @@
 //! Prefetches cache lines before they are needed.
 
+use std::rc::Rc;
 use std::slice;
 
 const LINE_SIZE: usize = 64;
+/// Lines with the header, key and value of a small record.
+const RECORD_LINES: usize = 3;
 
-/// Starts to load the line of the slice's first element, without waiting.
+/// Starts to load `count` lines from the slice's first element on, without waiting.
 #[inline]
-pub(crate) fn line<T>(slice: &[T]) {
-    #[cfg(target_arch = "x86_64")]
-    {
-        use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
-        // SAFETY: a prefetch changes no state of the program and cannot fault, wherever the
-        // address points; this one points into, or just beyond, a slice we borrow.
-        unsafe { _mm_prefetch::<_MM_HINT_T0>(slice.as_ptr().cast()) };
-    }
-    #[cfg(not(target_arch = "x86_64"))]
-    let _ = slice;
+pub(crate) fn lines<T>(slice: &[T], count: usize) {
+    lines_at(slice.as_ptr().cast(), count);
 }
 
-/// Starts to load the first `count` lines of `bytes`.
+/// Starts to load a small shared value, and the reference counts that are stored before it.
 #[inline]
-pub(crate) fn lines(bytes: &[u8], count: usize) {
-    bytes.chunks(LINE_SIZE).take(count).for_each(line);
+pub(crate) fn shared<T>(value: &Rc<T>) {
+    lines_at(Rc::as_ptr(value).cast::<i8>().wrapping_sub(2 * size_of::<usize>()), 2);
+}
+
+#[inline]
+fn lines_at(first: *const i8, count: usize) {
+    for index in 0..count {
+        let address = first.wrapping_add(index * LINE_SIZE);
+        #[cfg(target_arch = "x86_64")]
+        {
+            use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
+            // SAFETY: a prefetch changes no state of the program and cannot fault, wherever the
+            // address points.
+            unsafe { _mm_prefetch::<_MM_HINT_T0>(address) };
+        }
+        #[cfg(not(target_arch = "x86_64"))]
+        let _ = address;
+    }
+}
+
+/// Starts to load the whole slice.
+#[inline]
+pub(crate) fn all<T>(slice: &[T]) {
+    let before = slice.as_ptr().addr() % LINE_SIZE;
+    lines(slice, (before + size_of_val(slice)).div_ceil(LINE_SIZE));
+}
+
+/// Starts to load the record that `bytes` begin with, if it is small, or else its beginning.
+#[inline]
+pub(crate) fn record(bytes: &[u8]) {
+    lines(bytes, RECORD_LINES);
 }
 
 /// Starts to load the line where the value begins.
 #[inline]
 pub(crate) fn value<T>(value: &T) {
-    line(slice::from_ref(value));
+    lines(slice::from_ref(value), 1);
 }

@@ -99,7 +99,13 @@ impl Replicas {
     /// Prefetches the partition's set of writes. Waits for the state unless it was prefetched.
     #[inline]
     pub(crate) fn prefetch_seen(&self, token: Token) {
-        prefetch::value(&*self.of(self.partition(token)).seen);
+        prefetch::shared(&self.of(self.partition(token)).seen);
+    }
+
+    /// Prefetches what the set has of each origin. Waits for the set unless it was prefetched.
+    #[inline]
+    pub(crate) fn prefetch_origins(&self, token: Token) {
+        self.of(self.partition(token)).seen.prefetch();
     }
 
     /// Marks the writes in a record as seen.

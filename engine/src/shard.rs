@@ -19,6 +19,7 @@ mod closing;
 mod long_reads;
 mod memory;
 mod notify;
+mod prefetch;
 mod progress;
 mod read;
 mod read_times;

@@ -1,4 +1,4 @@
-//! The keys that a loop iteration will request, collected from the received bytes before the first request is
+//! The keys of the next requests, collected from the received bytes before the first of them is
 //! handled, so that their memory is prefetched at once.
 //!
 //! Invariant: only a hint. Any bytes will do, and no request depends on it.
@@ -13,14 +13,13 @@ use annulus_net::wire::peek;
 
 use crate::shard::forward::ShardMap;
 
-/// Most requests of a loop iteration whose keys are prefetched.
+/// Most keys that are prefetched at once.
 const KEYS_MAX: usize = 1024;
 
 /// See the module.
 #[derive(Debug, Default)]
 pub(crate) struct Foreseen {
-    keys: Vec<Token>,
-    /// Those of them that are written.
+    read: Vec<Token>,
     written: Vec<Token>,
 }
 
@@ -42,7 +41,7 @@ impl Foreseen {
             Some(namespace) => redis::request::keys(bytes, &mut |key, is_write| {
                 add(Token::of(namespace, key, hash_seed), is_write);
             }),
-            None => peek::tokens(bytes, hash_seed, &mut add),
+            None => peek::operations(bytes, hash_seed, &mut add),
         }
     }
 
@@ -53,22 +52,25 @@ impl Foreseen {
         }
     }
 
+    pub(crate) fn len(&self) -> usize {
+        self.read.len() + self.written.len()
+    }
+
     fn add(&mut self, token: Token, is_write: bool) {
-        if self.keys.len() < KEYS_MAX {
-            self.keys.push(token);
-            if is_write {
-                self.written.push(token);
-            }
+        if self.len() < KEYS_MAX {
+            let tokens = if is_write { &mut self.written } else { &mut self.read };
+            tokens.push(token);
         }
     }
 
     /// Prefetches what was collected.
     pub(crate) fn fetch<D: Disk, R: Runtime>(&mut self, shard: &Shard<D, R>) {
         // A single request has nothing to overlap with.
-        if self.keys.len() > 1 {
-            shard.prefetch(&self.keys, &self.written);
+        if self.len() > 1 {
+            shard.prefetch(&self.read);
+            shard.prefetch_writes(&self.written);
         }
-        self.keys.clear();
+        self.read.clear();
         self.written.clear();
     }
 }

@@ -132,10 +132,10 @@ impl Leaf {
         at + self.slots[at..].partition_point(|slot| slot.token() < token)
     }
 
-    /// Prefetches the token's home.
+    /// Prefetches the slots that a search for the token usually compares.
     #[inline]
     pub(super) fn prefetch(&self, token: Token) {
-        prefetch::line(&self.slots[self.homes.home(token)..]);
+        prefetch::lines(&self.slots[self.homes.home(token)..], 2);
     }
 
     /// The entry of this slot, if it is used and has the token.

@@ -319,6 +319,14 @@ impl SeenSet {
         true
     }
 
+    /// Prefetches the first three origins: the usual number of replicas.
+    #[inline]
+    pub(crate) fn prefetch(&self) {
+        if self.origins.spilled() {
+            crate::prefetch::lines(&self.origins, 3);
+        }
+    }
+
     /// Whether this write has been seen.
     #[must_use]
     pub fn contains(&self, dot: Dot) -> bool {

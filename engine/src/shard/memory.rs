@@ -207,10 +207,11 @@ impl Memory {
         self.active.prefetch(token);
     }
 
-    /// The second prefetch step, after [`Memory::prefetch`] of the whole batch.
+    /// The second prefetch step, after [`Memory::prefetch`] of the whole batch. Returns whether the active
+    /// memtable has the token.
     #[inline]
-    pub(crate) fn prefetch_entry(&self, token: Token) {
-        self.active.prefetch_entry(token);
+    pub(crate) fn prefetch_entry(&self, token: Token) -> bool {
+        self.active.try_prefetch_entry(token)
     }
 
     /// The memtables, newest first.

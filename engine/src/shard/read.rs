@@ -242,17 +242,6 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         }
         format!(r#"{{"steps":[{}]}}"#, steps.join(","))
     }
-
-    /// Prefetches the memtable entries of these keys, and the partitions of those that are
-    /// `written`, in two rounds so that all cache misses overlap.
-    pub fn prefetch(&self, keys: &[Token], written: &[Token]) {
-        let memory = self.state.memory.borrow();
-        let replicas = memory.replicas();
-        keys.iter().for_each(|token| memory.prefetch(*token));
-        written.iter().for_each(|token| replicas.prefetch(*token));
-        keys.iter().for_each(|token| memory.prefetch_entry(*token));
-        written.iter().for_each(|token| replicas.prefetch_seen(*token));
-    }
 }
 
 impl<F: File> PendingRead<F> {

@@ -16,6 +16,7 @@ mod full;
 mod hot;
 mod loss;
 mod poison;
+mod prefetch;
 mod replicas;
 mod scrub;
 mod split;

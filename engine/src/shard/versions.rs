@@ -79,6 +79,13 @@ impl Versions {
         self.sequences[partition.0 as usize] + 1
     }
 
+    /// Prefetches what a write of the partition needs.
+    #[inline]
+    pub(crate) fn prefetch(&self, partition: PartitionId) {
+        crate::prefetch::value(&self.sequences[partition.0 as usize]);
+        crate::prefetch::value(&self.incarnations[partition.0 as usize]);
+    }
+
     /// Marks sequences up to this one as used.
     #[inline]
     pub(crate) fn issue(&mut self, partition: PartitionId, sequence: u64) {

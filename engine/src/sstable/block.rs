@@ -14,14 +14,18 @@ use super::format::{
 };
 use super::long::Head;
 use crate::buffer::AlignedBuf;
-use crate::checksum;
 use crate::model::{
     Dot, Kind, NamespaceId, OriginId, Piece, Pieces, RecordRef, Timestamp, Token, TokenRange, Value,
 };
+use crate::{checksum, prefetch};
 
 pub(crate) const HEADER: usize = size_of::<BlockHeader>();
 /// Bytes of the two columns for each record: token and offset.
 const COLUMNS: usize = 8 + 2;
+/// Most bytes of the columns that are prefetched: a search touches few lines of longer ones.
+const PREFETCHED_COLUMNS_MAX: usize = 512;
+/// Most bytes of a block that are prefetched for its checksum.
+const PREFETCHED_SIZE_MAX: usize = 8 << 10;
 const EXPIRY_FLAG: u8 = 1 << 2;
 
 /// Storage of a block's bytes.
@@ -83,6 +87,9 @@ impl Block {
         handle: BlockHandle,
         salt: u64,
     ) -> Result<Block, Invalid> {
+        // The device has written the bytes, so no cache has them; and the checksum reads three places in turn,
+        // which the processor does not predict.
+        prefetch::all(&buf[..buf.len().min(PREFETCHED_SIZE_MAX)]);
         if let Some(block) = Block::of_parts(buf.get(at..).unwrap_or_default(), handle, salt)? {
             return Ok(block);
         }
@@ -258,6 +265,21 @@ impl Block {
             }
         }
         None
+    }
+
+    /// Prefetches the tokens and offsets.
+    #[inline]
+    pub(crate) fn prefetch_columns(&self) {
+        prefetch::all(&self.payload()[..(self.count * COLUMNS).min(PREFETCHED_COLUMNS_MAX)]);
+    }
+
+    /// Prefetches the token's record. Waits for the columns unless they were prefetched.
+    #[inline]
+    pub(crate) fn prefetch_record(&self, token: Token) {
+        let (tokens, offsets, records) = self.columns(self.payload());
+        if let Some(offset) = offsets.get(lower_bound(tokens, token)) {
+            prefetch::record(&records[usize::from(u16::from_le_bytes(*offset))..]);
+        }
     }
 
     /// All records, in order.

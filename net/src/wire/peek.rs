@@ -13,9 +13,15 @@ use super::operation::OPERATION_HEADER_SIZE;
 const FIELDS: u16 = 0b1_1111_0000;
 
 /// Calls `visit` with the token of each plain GET, PUT or DELETE frame in `bytes`, as if a frame
-/// began at their start, and whether it is a write.
+/// began at their start.
 #[inline]
-pub fn tokens(bytes: &[u8], hash_seed: u64, visit: &mut impl FnMut(Token, bool)) {
+pub fn tokens(bytes: &[u8], hash_seed: u64, visit: &mut impl FnMut(Token)) {
+    operations(bytes, hash_seed, &mut |token, _| visit(token));
+}
+
+/// As [`tokens`], and passes whether the frame is a write.
+#[inline]
+pub fn operations(bytes: &[u8], hash_seed: u64, visit: &mut impl FnMut(Token, bool)) {
     let mut rest = bytes;
     while let Some(head) = rest.first_chunk::<{ HEADER_SIZE + OPERATION_HEADER_SIZE }>() {
         let body_size = u32::from_le_bytes([head[0], head[1], head[2], head[3]]) as usize;
@@ -63,7 +69,9 @@ mod tests {
     fn the_tokens_are_those_of_the_keys() {
         let bytes = [frame(b"one"), frame(b"two"), frame(b"three")].concat();
         let mut seen = Vec::new();
-        tokens(&bytes[..bytes.len() - 1], 7, &mut |token, is_write| seen.push((token, is_write)));
+        operations(&bytes[..bytes.len() - 1], 7, &mut |token, is_write| {
+            seen.push((token, is_write))
+        });
         let expected = [b"one", b"two"].map(|key| (Token::of(NS, key, 7), false));
         assert_eq!(seen, expected);
     }
@@ -71,7 +79,7 @@ mod tests {
     proptest! {
         #[test]
         fn any_bytes_will_do(bytes in prop::collection::vec(any::<u8>(), 0..500)) {
-            tokens(&bytes, 1, &mut |_, _| {});
+            tokens(&bytes, 1, &mut |_| {});
         }
     }
 }

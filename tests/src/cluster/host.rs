@@ -364,6 +364,13 @@ impl Host {
             server.set_schema(services.shared_schema());
         }
         let is_removed = server.is_removed();
+        for input in &self.inputs {
+            if let Input::Bytes(_, bytes) = input {
+                server.foresee(bytes);
+            }
+        }
+        self.parcels.iter().for_each(|parcel| server.foresee_peer(&parcel.bytes));
+        server.fetch_foreseen();
         for input in self.inputs.drain(..) {
             take_input(server, &mut self.wires, input);
         }

@@ -1,0 +1,81 @@
+//! Prefetches the memory that a batch of requests will need, before the first of them is handled.
+//!
+//! A lookup is a chain of cache misses, each of which gives the address of the next: two in a memtable, about ten
+//! in a cached table. Here each step is taken for a group of keys before the next step, so that their misses overlap
+//! (Chen, Ailamaki, Gibbons, Mowry, "Improving Hash Join Performance through Prefetching", 2004).
+//!
+//! Invariant: only a hint. It changes no state and no counter, and never reads the disk.
+
+use smallvec::SmallVec;
+
+use super::Shard;
+use crate::disk::Disk;
+use crate::model::{NamespaceId, Token};
+use crate::runtime::Runtime;
+
+/// Keys that take a step together: more than a core has misses in flight, and few enough for its first cache.
+const GROUP_LEN: usize = 32;
+
+type Group<T> = SmallVec<[T; GROUP_LEN]>;
+
+impl<D: Disk, R: Runtime> Shard<D, R> {
+    /// Prefetches the records of keys that will be read, from the active memtable or from cached blocks.
+    pub fn prefetch(&self, tokens: &[Token]) {
+        let memory = self.state.memory.borrow();
+        for group in tokens.chunks(GROUP_LEN) {
+            group.iter().for_each(|token| memory.prefetch(*token));
+            let absent: Group<Token> =
+                group.iter().copied().filter(|token| !memory.prefetch_entry(*token)).collect();
+            // A single key has nothing to overlap with.
+            if absent.len() > 1 {
+                self.prefetch_from_tables(&absent);
+            }
+        }
+    }
+
+    /// Prefetches the memtable entries of keys that will be written, and the state of their partitions.
+    pub fn prefetch_writes(&self, tokens: &[Token]) {
+        let (memory, versions) = (self.state.memory.borrow(), self.state.versions.borrow());
+        let replicas = memory.replicas();
+        for group in tokens.chunks(GROUP_LEN) {
+            for token in group {
+                memory.prefetch(*token);
+                replicas.prefetch(*token);
+                versions.prefetch(self.partition_of(*token));
+            }
+            for token in group {
+                memory.prefetch_entry(*token);
+                replicas.prefetch_seen(*token);
+            }
+            group.iter().for_each(|token| replicas.prefetch_origins(*token));
+        }
+    }
+
+    /// Follows each token into the newest table whose filter has it.
+    fn prefetch_from_tables(&self, tokens: &[Token]) {
+        let (set, cache) = (self.state.tables.current(), self.state.cache.borrow());
+        let mut candidates = Group::new();
+        for &token in tokens {
+            let tables = set.candidates(token);
+            tables.prefetch(token);
+            candidates.push((token, tables));
+        }
+        let mut tables = Group::new();
+        for (token, candidates) in &mut candidates {
+            let found = candidates.find(|candidate| candidate.table.may_contain(*token));
+            tables.extend(found.map(|candidate| (*token, candidate.table)));
+        }
+        let mut places = Group::new();
+        for &(token, table) in &tables {
+            // The key matters only where one token fills several blocks.
+            let handle = table.locate(token, NamespaceId(0), &[]);
+            places.extend(handle.map(|handle| (token, table.id(), handle.offset)));
+        }
+        let mut blocks = Group::new();
+        for &(token, table, offset) in &places {
+            blocks.extend(cache.peek(table, offset).map(|block| (token, block)));
+        }
+        blocks.iter().for_each(|(_, block)| block.prefetch_columns());
+        blocks.iter().for_each(|(token, block)| block.prefetch_record(*token));
+    }
+}

@@ -304,8 +304,13 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         self.foreseen.peer(message);
     }
 
-    /// Prefetches the collected keys, after [`ShardServer::foresee`] for all bytes, and after
-    /// [`ShardServer::foresee_peer`] for all messages.
+    /// Keys that were collected and not prefetched.
+    #[must_use]
+    pub fn foreseen_count(&self) -> usize {
+        self.foreseen.len()
+    }
+
+    /// Prefetches the collected keys.
     pub fn fetch_foreseen(&mut self) {
         self.foreseen.fetch(&self.cx.shard);
     }

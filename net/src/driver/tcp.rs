@@ -1,8 +1,8 @@
 //! A shard's listeners, and the loop iteration that turns the ring's completions into events.
 //!
-//! Invariant: all completions of an iteration are handled, then all buffers go back to the kernel
-//! together, then starved connections receive again; so the kernel runs out of buffers only for the
-//! length of an iteration. On the read path: the first step after the network.
+//! Invariant: completions are handled, then their buffers go back to the kernel together, then starved
+//! connections receive again; so the kernel runs out of buffers only for the length of an iteration. On
+//! the read path: the first step after the network.
 
 use std::any::Any;
 use std::borrow::Cow;
@@ -217,6 +217,29 @@ impl Sockets {
         completions: &[Completion],
         mut handler: impl FnMut(&mut Connections, Event<'_>),
     ) -> bool {
+        let mut any = self.handle(now, completions, &mut handler);
+        let ring = self.ring.clone();
+        let parts = self.parts_mut();
+        if now >= parts.next_look {
+            parts.next_look = now.after_nanos(LOOK_NANOS);
+            if std::mem::replace(&mut parts.shortages, shortages()) != parts.shortages {
+                parts.connections.give_way(GIVE_WAY, QUIET_NANOS);
+            }
+        }
+        any |= parts.connections.continue_handshake();
+        any |= parts.tell(&mut handler);
+        parts.arm_tick(&ring);
+        any
+    }
+
+    /// Handles the next part of an iteration's completions; [`Sockets::turn`] follows with the rest, which may be
+    /// empty. Returns whether anything happened.
+    pub fn handle(
+        &mut self,
+        now: Instant,
+        completions: &[Completion],
+        mut handler: impl FnMut(&mut Connections, Event<'_>),
+    ) -> bool {
         let ring = self.ring.clone();
         let parts = self.parts_mut();
         parts.connections.set_now(now);
@@ -235,15 +258,6 @@ impl Sockets {
             parts.buffers.publish();
             parts.connections.feed_starved();
         }
-        if now >= parts.next_look {
-            parts.next_look = now.after_nanos(LOOK_NANOS);
-            if std::mem::replace(&mut parts.shortages, shortages()) != parts.shortages {
-                parts.connections.give_way(GIVE_WAY, QUIET_NANOS);
-            }
-        }
-        any |= parts.connections.continue_handshake();
-        any |= parts.tell(&mut handler);
-        parts.arm_tick(&ring);
         any || !completions.is_empty()
     }
 

@@ -2,6 +2,7 @@
 //!
 //! Invariant: the only place where sockets meet the shard server; it makes no decisions about requests.
 
+use std::ops::Range;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::{Arc, mpsc};
@@ -32,6 +33,9 @@ const NOTE_NANOS: u64 = 250_000_000;
 const LEAVE_NANOS: u64 = 1_000_000_000;
 /// Time for all nodes to hear that a secret was revoked, before connections that rest on it end, in nanoseconds.
 const RENEW_NANOS: u64 = 5_000_000_000;
+/// Keys that are prefetched before their requests are handled. Of hundreds, the first would have left the core's
+/// cache and its table of pages again.
+const PREFETCHED_KEYS: usize = 64;
 /// Most buffer bytes for messages that are kept for the next loop iteration.
 const ENVELOPES_KEPT: usize = 1 << 20;
 
@@ -39,33 +43,28 @@ const ENVELOPES_KEPT: usize = 1 << 20;
 #[derive(Default)]
 pub(super) struct Envelopes {
     bytes: Vec<u8>,
-    /// The sender of each message, its boot epoch, and the end of the message.
-    senders: Vec<(PeerShard, u64, usize)>,
+    /// The sender of each message, its boot epoch, and where the message is.
+    senders: Vec<(PeerShard, u64, Range<usize>)>,
 }
 
 impl Envelopes {
     fn push(&mut self, from: &PeerHello, message: &[u8]) {
+        let begin = self.bytes.len();
         self.bytes.extend_from_slice(message);
         let sender = PeerShard { node: NodeId::from(from.node), shard: from.shard };
-        self.senders.push((sender, from.life, self.bytes.len()));
+        self.senders.push((sender, from.life, begin..self.bytes.len()));
     }
 
-    /// Passes all messages to `look`, in order, and keeps them.
-    fn look(&self, mut look: impl FnMut(&[u8])) {
-        let mut begin = 0;
-        for (.., end) in &self.senders {
-            look(&self.bytes[begin..*end]);
-            begin = *end;
+    /// Passes all messages to the server, in order, in parts whose keys are prefetched together.
+    fn deliver(&mut self, server: &mut ShardServer<RingDisk, ShardRuntime>, wires: &mut dyn Wires) {
+        for part in self.senders.chunks(PREFETCHED_KEYS) {
+            part.iter().for_each(|(.., range)| server.foresee_peer(&self.bytes[range.clone()]));
+            server.fetch_foreseen();
+            for (from, life, range) in part {
+                server.peer_message(*from, *life, &self.bytes[range.clone()], wires);
+            }
         }
-    }
-
-    /// Passes all messages to `read`, in order.
-    fn open(&mut self, mut read: impl FnMut(PeerShard, u64, &[u8])) {
-        let mut begin = 0;
-        for (from, life, end) in self.senders.drain(..) {
-            read(from, life, &self.bytes[begin..end]);
-            begin = end;
-        }
+        self.senders.clear();
         self.bytes.clear();
         self.bytes.shrink_to(ENVELOPES_KEPT);
     }
@@ -161,9 +160,7 @@ impl Served {
         }
         let (server, port, peers) = (&mut self.server, &self.port, &mut self.peers);
         let envelopes = &mut self.envelopes;
-        self.sockets.foresee(completions, |bytes| server.foresee(bytes));
-        server.fetch_foreseen();
-        let mut worked = self.sockets.turn(now, completions, |connections, event| {
+        let mut on_event = |server: &mut _, connections: &mut Connections, event: Event<'_>| {
             let mut receive = |_: &mut LinkSet, from: &PeerHello, message: &[u8]| {
                 envelopes.push(from, message);
             };
@@ -175,13 +172,16 @@ impl Served {
             if let Some(event) = event {
                 handle(server, port, connections, event);
             }
-        });
+        };
+        let (mut worked, mut rest) = (false, completions);
+        while !rest.is_empty() {
+            let part;
+            (part, rest) = rest.split_at(prefetch(server, &self.sockets, rest));
+            worked |= self.sockets.handle(now, part, |all, event| on_event(server, all, event));
+        }
+        worked |= self.sockets.turn(now, &[], |all, event| on_event(server, all, event));
         let connections = self.sockets.connections();
-        envelopes.look(|message| server.foresee_peer(message));
-        server.fetch_foreseen();
-        envelopes.open(|from, life, message| {
-            server.peer_message(from, life, message, &mut SocketWires(connections));
-        });
+        envelopes.deliver(server, &mut SocketWires(connections));
         worked |= port.drain(|_, parcel| match parcel {
             Parcel::Message(message) => server.message(message, &mut SocketWires(connections)),
             Parcel::Connection(detached) => {
@@ -467,6 +467,21 @@ impl Served {
             let _ = reply.send(made);
         });
     }
+}
+
+/// Prefetches the keys of the first completions; returns how many completions these are.
+fn prefetch(
+    server: &mut ShardServer<RingDisk, ShardRuntime>,
+    sockets: &Sockets,
+    completions: &[Completion],
+) -> usize {
+    let mut count = 0;
+    while count < completions.len() && server.foreseen_count() < PREFETCHED_KEYS {
+        sockets.foresee(&completions[count..=count], |bytes| server.foresee(bytes));
+        count += 1;
+    }
+    server.fetch_foreseen();
+    count
 }
 
 fn accept(

@@ -24,6 +24,7 @@ pub mod member;
 pub mod membership;
 pub mod message;
 pub mod moves;
+mod partition_map;
 pub mod register;
 pub mod repair;
 pub mod ring;

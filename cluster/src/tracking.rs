@@ -43,6 +43,7 @@ use annulus_engine::model::{Instant, OriginId, PartitionId, Timestamp};
 use crate::cut::Cut;
 use crate::member::NodeId;
 pub use crate::member::PeerShard;
+use crate::partition_map::PartitionMap;
 use crate::topology::Topology;
 
 mod announce;
@@ -258,7 +259,7 @@ struct Peer {
     promise: Timestamp,
     /// The announcement contains all that it accepted before it confirmed this topology generation.
     epoch: u32,
-    entries: BTreeMap<PartitionId, Entry>,
+    entries: PartitionMap<Entry>,
     /// It has acknowledged all up to this announcement.
     acked: u128,
     /// All up to this announcement was sent to it.

@@ -4,7 +4,7 @@
 //! Invariant: one scan is open at most, and the queue is bounded; a request that does not fit is repeated
 //! later.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::rc::Rc;
 
 use annulus_engine::model::{Instant, PartitionId};
@@ -13,6 +13,7 @@ use super::merkle::{MerkleTree, Node};
 use super::reading::{Detail, Reading};
 use super::scrub::{ScrubPartition, Scrubber};
 use super::sum::Hour;
+use crate::partition_map::PartitionMap;
 
 /// Most nodes in the queue.
 const WAITING_MAX: usize = 256;
@@ -84,7 +85,7 @@ impl Reads {
         &mut self,
         now: Instant,
         hour: Hour,
-        trees: &BTreeMap<PartitionId, MerkleTree>,
+        trees: &PartitionMap<MerkleTree>,
     ) -> Option<&Open> {
         if self.open.is_some() {
             return None;
@@ -99,10 +100,9 @@ impl Reads {
                 return Some(self.open(partition, Purpose::Compare, reading));
             }
         }
-        let partitions = trees.iter().map(|(partition, tree)| ScrubPartition {
-            partition: *partition,
-            leaf_bits: tree.leaf_bits(),
-        });
+        let partitions = trees
+            .iter()
+            .map(|(partition, tree)| ScrubPartition { partition, leaf_bits: tree.leaf_bits() });
         let (partition, node) = self.scrubber.next(now, partitions)?;
         let reading = trees.get(&partition)?.begin_reading(node, hour);
         Some(self.open(partition, Purpose::Scrub, reading))

@@ -106,8 +106,8 @@ impl Scrubber {
                 0
             }
         };
-        let leaves: u128 = partitions.map(|one| 1u128 << one.leaf_bits).sum();
         if self.progress.demanded == 0 {
+            let leaves: u128 = partitions.map(|one| 1u128 << one.leaf_bits).sum();
             let pause = DAY_NANOS * 1_000_000 / (leaves * share);
             // From when it was due, so that the share is kept; but a long pause is not made up for.
             let pause = u64::try_from(pause).unwrap_or(u64::MAX);

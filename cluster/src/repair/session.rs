@@ -27,6 +27,7 @@ use super::sum::{HashSeed, Hour};
 use super::walk::{Pair, Step, Walk};
 use crate::member::NodeId;
 use crate::message::{PeerMessage, TreeResult};
+use crate::partition_map::PartitionMap;
 
 mod rounds;
 
@@ -58,7 +59,7 @@ pub struct Repairer {
     seed: HashSeed,
     /// Spreads the rounds.
     jitter: u64,
-    trees: BTreeMap<PartitionId, MerkleTree>,
+    trees: PartitionMap<MerkleTree>,
     /// Where to search for the next dirty leaf.
     cursors: BTreeMap<PartitionId, u32>,
     pairs: BTreeMap<Pair, Option<LastRound>>,
@@ -96,7 +97,7 @@ impl Repairer {
             partition_bits,
             seed,
             jitter,
-            trees: BTreeMap::new(),
+            trees: PartitionMap::default(),
             cursors: BTreeMap::new(),
             pairs: BTreeMap::new(),
             due: BTreeSet::new(),
@@ -196,7 +197,7 @@ impl Repairer {
 
     /// The partitions that have trees.
     pub fn partitions(&self) -> impl Iterator<Item = PartitionId> + '_ {
-        self.trees.keys().copied()
+        self.trees.keys()
     }
 
     /// As [`Repairer::touch`], where the previous record is known; `None`: there was none, or is none any
@@ -243,7 +244,7 @@ impl Repairer {
         }
         self.reads.bytes_per_second = self.options.demand_bytes_per_second;
         if scrub {
-            let leaves = self.trees.values().map(|tree| 1 << tree.leaf_bits()).sum();
+            let leaves = self.trees.sum(|tree| 1 << tree.leaf_bits());
             self.reads.scrubber.demand(now, leaves);
         }
     }
@@ -508,7 +509,7 @@ impl Repairer {
         let hour = Hour::of(moment.wall).max(self.hour);
         if hour != self.hour {
             self.hour = hour;
-            self.trees.values_mut().for_each(|tree| tree.forget_before(hour));
+            self.trees.change_all(|tree| tree.forget_before(hour));
         }
     }
 
@@ -544,9 +545,9 @@ impl Repairer {
             checked: last().filter(whole).count() as u64,
             differing: last().filter(|round| round.differing > 0).count() as u64,
             open: self.walks.len() as u64,
-            dirty_leaves: self.trees.values().map(|tree| u64::from(tree.dirty_count())).sum(),
-            leaves: self.trees.values().map(|tree| 1 << tree.leaf_bits()).sum(),
-            tree_bytes: self.trees.values().map(|tree| tree.bytes() as u64).sum(),
+            dirty_leaves: self.trees.sum(|tree| u64::from(tree.dirty_count())),
+            leaves: self.trees.sum(|tree| 1 << tree.leaf_bits()),
+            tree_bytes: self.trees.sum(|tree| tree.bytes() as u64),
             scrub: self.reads.scrubber.progress(),
             ..self.counters
         }

@@ -403,7 +403,7 @@ impl Tracking {
             // less than before.
             let forgotten = std::mem::take(peer);
             peer.life = life_of(version);
-            self.moved.extend(forgotten.entries.into_keys());
+            self.moved.extend(forgotten.entries.keys());
         }
         if base_version > peer.version {
             return Some(peer.version);

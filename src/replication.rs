@@ -36,7 +36,7 @@ pub(crate) mod streaming;
 
 use std::rc::Rc;
 
-use annulus_cluster::coordinator::{Coordinator, CoordinatorOptions};
+use annulus_cluster::coordinator::{Coordinator, CoordinatorOptions, Fallbacks};
 use annulus_cluster::message::envelope;
 use annulus_cluster::moves::ClusterMap;
 use annulus_cluster::moves::plan::Rules;
@@ -104,6 +104,7 @@ pub(crate) struct Replication {
     /// Boot epoch of the node, and how often this shard was reopened since.
     life: (u64, u64),
     settings: Settings,
+    fallbacks: Fallbacks,
     pub(crate) catch_up: CatchUp,
     pub(crate) repair: Repair,
     pub(crate) rebuild: Rebuild,
@@ -171,6 +172,7 @@ impl Replication {
             absent: Absent::new(options.replace_after, now),
             life: (options.life, 0),
             settings: Settings::new(now),
+            fallbacks: Fallbacks::default(),
             catch_up: CatchUp::default(),
             repair: Repair::new(options.life, now),
             rebuild: Rebuild::new(now),

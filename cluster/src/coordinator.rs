@@ -21,6 +21,7 @@
 //! nodes; [`relay`] sends writes to other data centres.
 
 mod action;
+mod fallbacks;
 pub mod health;
 pub mod inline;
 pub mod quorum;
@@ -36,6 +37,7 @@ use annulus_net::wire::status::Status;
 
 pub use crate::clock::Moment;
 pub use action::{Action, CoordinatorOptions, Counters, Failure, Finished, Outcome, ReadRequest};
+pub use fallbacks::Fallbacks;
 pub use health::{Health, Standing};
 pub use quorum::{Acks, Defaults, Preset, Requirement};
 pub use read::{Freshness, ReadFacts, ReadOp, digest};

@@ -198,16 +198,14 @@ impl Ring {
     /// All nodes: the replicas of the partition, then the fallback replicas, in order.
     #[must_use]
     pub fn preference(&self, partition: PartitionId) -> Vec<NodeId> {
-        let mut order = self.replicas(partition).to_vec();
-        for node in self.walk(partition) {
-            if order.len() == self.members.len() {
-                break;
-            }
-            if !order.contains(&node) {
-                order.push(node);
-            }
-        }
-        order
+        self.replicas(partition).iter().copied().chain(self.fallbacks(partition)).collect()
+    }
+
+    /// The nodes that are no replicas of the partition, in order. The ring is walked as far as they are taken.
+    pub(crate) fn fallbacks(&self, partition: PartitionId) -> impl Iterator<Item = NodeId> {
+        let mut seen: BTreeSet<NodeId> = self.replicas(partition).iter().copied().collect();
+        let count = self.members.len() - seen.len();
+        self.walk(partition).filter(move |node| seen.insert(*node)).take(count)
     }
 
     /// How many partitions have two replicas in one data centre or rack while another one has none: 0, unless

@@ -391,6 +391,13 @@ impl Topology {
         })
     }
 
+    /// The fallback replicas alone. The ring is walked as far as they are taken.
+    pub(crate) fn fallbacks(&self, partition: PartitionId) -> impl Iterator<Item = NodeId> {
+        let ring = self.ring_on(partition, self.current(partition));
+        let number = partition.in_placement_group(self.cut.bits);
+        ring.into_iter().flat_map(move |ring| ring.fallbacks(number))
+    }
+
     /// Whether reads of the partition use `own`.
     #[must_use]
     pub fn is_replica(&self, partition: PartitionId) -> bool {

@@ -41,7 +41,7 @@ use crate::replication::anti_entropy::View;
 pub(crate) use crate::replication::coordinator::write::OwnWrite;
 use crate::replication::linearizable::Keys;
 use crate::shard::Answer;
-use crate::shard::context::Context;
+use crate::shard::context::{Context, no_namespace};
 use crate::shard::execute::Target;
 use crate::shard::local::Asked;
 
@@ -279,26 +279,21 @@ impl Replication {
         hops: u8,
         request: &Request<'_>,
     ) {
-        let namespace = match cx.namespace(request.namespace()) {
-            Ok(namespace) => namespace,
-            Err(failure) => {
-                cx.watched.usage.get_mut().leave();
-                return refuse(cx, target, failure);
-            }
+        let schema = Rc::clone(&cx.schema);
+        let Some(namespace) = schema.get(request.namespace()) else {
+            cx.watched.usage.get_mut().leave();
+            return refuse(cx, target, no_namespace());
         };
-        let is_fast =
-            namespace.mode == Mode::Lww && !needs_others(request) && cx.network.topology.is_alone();
-        let namespace = if is_fast { None } else { Some(namespace.clone()) };
         cx.watched.usage.get_mut().enter(request.namespace());
         if hops == 0 {
             cx.watched.hot.note(cx.now, cx.map.partition_bits(), request);
         }
         // Fast path of a single node.
-        let Some(namespace) = namespace else {
+        if namespace.mode == Mode::Lww && cx.network.topology.is_alone() && !needs_others(request) {
             return cx.carry_out_alone(target, deadline, request);
-        };
+        }
         if namespace.mode == Mode::Linearizable {
-            return self.coordinate_key(cx, target, deadline, hops, request, &namespace);
+            return self.coordinate_key(cx, target, deadline, hops, request, namespace);
         }
         let partition = request.token().partition(cx.map.partition_bits());
         let topology = Rc::clone(&cx.network.topology);
@@ -351,10 +346,10 @@ impl Replication {
                 return refuse(cx, target, failure);
             }
         }
-        let scope = scope_of(&namespace, request);
+        let scope = scope_of(namespace, request);
         let needed = |cx: &Context<D, R>, replicas: &[NodeId]| {
             let copies = u8::try_from(replicas.len()).unwrap_or(u8::MAX);
-            requirement_of(&defaults(cx, &namespace, copies), request)
+            requirement_of(&defaults(cx, namespace, copies), request)
         };
         let sets = scope.divide(&topology, replicas);
         let counted = sets.first().map_or(replicas, Vec::as_slice);
@@ -362,16 +357,10 @@ impl Replication {
             Ok(requirement) => requirement,
             Err(refusal) => return refuse(cx, target, refusal.into()),
         };
-        let mut fallbacks = match requirement.sloppy && topology.nodes().len() > replicas.len() {
-            true => topology.preference(partition).split_off(replicas.len()),
-            false => Vec::new(),
+        let fallbacks = match requirement.sloppy && topology.nodes().len() > replicas.len() {
+            true => self.fallbacks.of(&topology, partition, scope),
+            false => &[],
         };
-        match scope {
-            Scope::All => {}
-            Scope::Own => fallbacks.retain(|node| topology.is_near(*node)),
-            // Other data centres have no fallback replicas.
-            Scope::Each => fallbacks.clear(),
-        }
         let is_alone =
             is_replica && replicas.len() == 1 && fallbacks.is_empty() && others.is_none();
         // Each data centre may need a quorum of its own, and while the partition moves a write needs as
@@ -394,7 +383,7 @@ impl Replication {
                 if alone && get.max_staleness_ms == 0 {
                     return cx.get(target, deadline, get, self.as_of(cx, get.token));
                 }
-                let plan = (requirement, counted, &other[..], &fallbacks[..]);
+                let plan = (requirement, counted, &other[..], fallbacks);
                 let forwards = &mut self.forwards;
                 return self.operations.read_replicas(cx, forwards, target, deadline, get, plan);
             }
@@ -409,7 +398,7 @@ impl Replication {
             Err(failure) => return refuse(cx, target, failure),
         };
         let mutation = Mutation { context: context.as_ref(), ..mutation };
-        let plan = (requirement, counted, &other[..], &fallbacks[..]);
+        let plan = (requirement, counted, &other[..], fallbacks);
         let (replica, flags) = (&mut self.replica, write.options.flags);
         self.operations.write_replicas(cx, replica, target, deadline, &mutation, plan, flags);
     }

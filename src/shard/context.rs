@@ -102,9 +102,7 @@ impl<D: Disk, R: Runtime> Context<D, R> {
     }
 
     pub(crate) fn namespace(&self, id: NamespaceId) -> Result<&Namespace, Failure<'static>> {
-        self.schema
-            .get(id)
-            .ok_or_else(|| Failure::new(Status::NO_NAMESPACE, "no namespace has this id"))
+        self.schema.get(id).ok_or_else(no_namespace)
     }
 
     /// Partitions of this shard that contain namespaces.
@@ -324,4 +322,9 @@ impl Network {
         let shard = self.topology.cut().shard_of(partition, peer.shard_count);
         Some(PeerShard { node, shard })
     }
+}
+
+/// The refusal of a request for an unknown namespace.
+pub(crate) fn no_namespace() -> Failure<'static> {
+    Failure::new(Status::NO_NAMESPACE, "no namespace has this id")
 }

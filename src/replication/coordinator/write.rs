@@ -36,6 +36,9 @@ const BUSY_PAUSE_MS: u32 = 2;
 /// Retry delay for clients when the hint quota is full, in milliseconds.
 const FULL_PAUSE_MS: u32 = 1000;
 
+/// Bytes that suffice for a write's message besides its key and value.
+const WRITE_FIELDS_SIZE: usize = 96;
+
 /// A write that must read the key first, and its progress on this shard.
 #[derive(Debug)]
 pub(crate) struct OwnWrite {
@@ -185,6 +188,7 @@ impl Operations {
         if let Some(Operation { what: What::Write { envelope, .. }, .. }) =
             self.coordinator.payload_mut(op)
         {
+            envelope.reserve_exact(WRITE_FIELDS_SIZE + bytes);
             message.encode(envelope);
         }
         let Operations { coordinator, relays, .. } = self;

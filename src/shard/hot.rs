@@ -14,6 +14,8 @@ use annulus_net::wire::operation::Operation;
 const WINDOW_NANOS: u64 = 10_000_000_000;
 /// Requests that are looked at in a window, about.
 const LOOKS: u64 = 8192;
+/// Their rate is checked each time that so many were looked at.
+const STEP_LOOKS: u64 = 1024;
 /// Keys that are counted at a time.
 const KEYS_MAX: usize = 128;
 
@@ -54,6 +56,8 @@ pub(crate) struct HotKeys {
     chance: Chance,
     began: Instant,
     looked_at: u64,
+    /// When the rate was last checked.
+    step_began: Instant,
     load: Load,
     last: Load,
 }
@@ -66,6 +70,7 @@ impl HotKeys {
             chance: Chance::new(0),
             began: now,
             looked_at: 0,
+            step_began: now,
             load: Load::default(),
             last: Load::default(),
         }
@@ -84,8 +89,6 @@ impl HotKeys {
     #[cold]
     fn look_at(&mut self, now: Instant, partition_bits: u32, request: &Operation<'_>) {
         self.turn(now);
-        // At random distances, so that no rhythm of the clients is missed.
-        self.left = self.chance.below(2 * self.weight - 1);
         self.looked_at += 1;
         let (weight, token) = (self.weight, request.token());
         *self.load.partitions.entry(token.partition(partition_bits).0).or_default() += weight;
@@ -113,11 +116,15 @@ impl HotKeys {
             Operation::Get(_) => found.reads += weight,
             Operation::Put(_) | Operation::Delete(_) => found.writes += weight,
         }
-        if self.looked_at == 2 * LOOKS {
-            // Much more load than in the last window.
-            self.looked_at = LOOKS;
-            self.weight *= 2;
+        if self.looked_at.is_multiple_of(STEP_LOOKS) {
+            let nanos = now.nanos_since(std::mem::replace(&mut self.step_began, now));
+            if nanos < WINDOW_NANOS / LOOKS * STEP_LOOKS / 2 {
+                // More than twice the load that the weight is for.
+                self.weight *= 2;
+            }
         }
+        // At random distances, so that no rhythm of the clients is missed.
+        self.left = self.chance.below(2 * self.weight - 1);
     }
 
     /// Begins another window if this one is over.
@@ -131,7 +138,7 @@ impl HotKeys {
         // After a long pause nothing is known of the time just before.
         self.last = if nanos < 2 * WINDOW_NANOS { load } else { Load::default() };
         self.weight = (requests / LOOKS).max(1);
-        (self.began, self.looked_at, self.left) = (now, 0, 0);
+        (self.began, self.step_began, self.looked_at, self.left) = (now, now, 0, 0);
     }
 
     /// The load of the last window, or of the present one if there was none before.
@@ -192,6 +199,18 @@ mod tests {
         let all: u64 = load.partitions.values().sum();
         assert!((all as f64 / 1e6 - 1.0).abs() < 0.05, "{all}");
         assert!(load.keys.len() <= KEYS_MAX && hot.looked_at <= 2 * LOOKS);
+    }
+
+    #[test]
+    fn of_a_sudden_load_few_requests_are_looked_at_and_all_are_counted() {
+        let (mut hot, mut looks) = (HotKeys::new(Instant(0)), 0);
+        for micros in 0..1_000_000 {
+            looks += u64::from(hot.left == 0);
+            hot.note(Instant(micros * 1000), 8, &get(b"key"));
+        }
+        assert!(looks <= 2 * LOOKS, "{looks}");
+        let reads = hot.load(Instant(1_000_000_000)).keys[0].reads;
+        assert!(reads.abs_diff(1_000_000) < 50_000, "{reads}");
     }
 
     #[test]

@@ -145,9 +145,13 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
             Kind::BlindWrite => {
                 let topology = &self.cx.network.topology;
                 let partition = token.partition(self.cx.map.partition_bits());
+                let is_replica = match topology.nodes() {
+                    // Saves a single node a cache miss.
+                    [only] => only.id == topology.own(),
+                    _ => topology.is_replica(partition),
+                };
                 // Another replica has another clock, and another shard may have a different topology.
-                let is_here = self.cx.map.is_own(partition)
-                    && topology.replicas(partition).contains(&topology.own());
+                let is_here = self.cx.map.is_own(partition) && is_replica;
                 if is_here { Access::Append(topology.generation()) } else { Access::Exclusive }
             }
         }

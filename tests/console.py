@@ -8,8 +8,10 @@ import http.server
 import json
 import os
 import pathlib
+import queue
 import re
 import shutil
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -19,6 +21,8 @@ import urllib.request
 
 NODES, NAMESPACES = 50, 1000
 DRAWN_MS_MAX = 200
+# The median counts: the first load shares the cores with the start of the browser.
+LOADS = 7
 # Chromium does not start as root with its sandbox.
 SANDBOX = ["--no-sandbox"] if os.geteuid() == 0 else []
 
@@ -84,18 +88,23 @@ def large_cluster():
 
 def check_large(page):
     """The page of a large cluster is drawn quickly, and takes names as text."""
-    report = b"""<script>setTimeout(() => fetch('/drawn?' + new URLSearchParams({
-        ms: document.body.dataset.drawnMs, nodes: document.querySelectorAll('#nodes tr').length,
-        markup: document.querySelectorAll('#spaces i').length, text: document.body.innerText })), 2500)</script>"""
-    documents, told, drawn = large_cluster(), {}, threading.Event()
+    report = b"""<script>new MutationObserver(async () => {
+        await fetch('/drawn?' + new URLSearchParams({
+            ms: document.body.dataset.drawnMs, nodes: document.querySelectorAll('#nodes tr').length,
+            markup: document.querySelectorAll('#spaces i').length, text: document.body.innerText,
+            heat: [5, 175].map(y => heat.getContext('2d').getImageData(1150, y, 1, 1).data[3] > 0) }));
+        setTimeout(() => location.reload(), 500);
+    }).observe(document.body, { attributeFilter: ['data-drawn-ms'] })</script>"""
+    # Before the page's script, so that it misses no drawing.
+    page = page.replace(b"<script>", report + b"<script>", 1)
+    documents, reports = large_cluster(), queue.Queue()
 
     class Handler(http.server.BaseHTTPRequestHandler):
         def do_GET(self):
             path = urllib.parse.urlparse(self.path)
             if path.path == "/drawn":
-                told.update(urllib.parse.parse_qsl(path.query))
-                drawn.set()
-            body = json.dumps(documents[path.path]).encode() if path.path in documents else page + report
+                reports.put(dict(urllib.parse.parse_qsl(path.query)))
+            body = json.dumps(documents[path.path]).encode() if path.path in documents else page
             self.send_response(200)
             self.send_header("Content-Type", "application/json" if path.path in documents else "text/html")
             self.end_headers()
@@ -112,15 +121,18 @@ def check_large(page):
         command = chromium(home, "--remote-debugging-port=0", url)
         browser = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
         try:
-            assert drawn.wait(60), "the page does not run"
+            loads = [reports.get(timeout=60) for _ in range(LOADS)]
         finally:
             browser.terminate()
             browser.wait(20)
     server.shutdown()
+    told, times = loads[0], [float(load["ms"]) for load in loads]
     assert told["nodes"] == str(NODES) and told["markup"] == "0", told
     assert "annulus replace 7" in told["text"] and "<i>space" in told["text"], told["text"]
-    assert float(told["ms"]) < DRAWN_MS_MAX, f"drawn in {told['ms']} ms"
-    return told["ms"]
+    assert "4,096" in told["text"] and "half below 970 µs" in told["text"], told["text"]
+    assert told["heat"] == "false,true", "the heat map has requests of 10 us and none of 10 s"
+    assert statistics.median(times) < DRAWN_MS_MAX, f"drawn in {times} ms"
+    return times
 
 
 def main():

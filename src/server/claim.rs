@@ -31,7 +31,6 @@ use crate::server::node::{Node, NodeFacts};
 use crate::server::shard::dir_name;
 use crate::server::{admission, directory, single_node};
 
-/// File of the secret that signs contexts: 16 bytes.
 /// File of the boot epoch, as text.
 const LIFE_NAME: &str = "LIFE";
 
@@ -111,6 +110,7 @@ pub(super) async fn claim(
     }
     let Begun { schema, own, shard_count } = match (kept, &existing) {
         (Some(kept), Some(found)) => {
+            let stored = kept.encode();
             let schema = match kept.map() {
                 // It belongs to a cluster already.
                 Some(_) => kept,
@@ -118,7 +118,12 @@ pub(super) async fn claim(
             };
             refuse_to_join(node, &schema)?;
             let schema = move_alone(node, schema);
-            schema.save(disk, dir).await.map_err(text)?;
+            // A usual start needs no free space. The last process may have ended before it synced the name.
+            let saved = match schema.encode() == stored {
+                true => disk.sync_dir(dir).await,
+                false => schema.save(disk, dir).await,
+            };
+            saved.map_err(|error| directory::explain(dir, &error))?;
             Begun { schema, own: found.node, shard_count: None }
         }
         // An interrupted start that had no identity yet begins again.

@@ -6,13 +6,14 @@
 //! skipped. tmpfs has no direct I/O; the server logs that and continues.
 
 use std::fs::File;
-use std::io::Write as _;
+use std::io::{self, Read as _, Write as _};
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use annulus_net::client::{BlockingNamespace, Error, WriteOptions};
 use annulus_net::wire::{Class, Status};
+use annulus_tests::nodes::free_ports;
 use annulus_tests::server::{Server, Setup, eventually, scratch, skip};
 
 const SCRIPT: &str = "mount -t tmpfs -o size=192m tmpfs \"$0\" && exec \"$@\"";
@@ -135,6 +136,51 @@ fn a_full_disk_refuses_new_data_serves_the_rest_and_recovers_by_itself() {
     }
     assert!(keys.get(&asked.to_le_bytes()).unwrap().is_none(), "what was refused is there");
     let _ = server.terminate();
+}
+
+/// A program that goes on writing, such as a runaway log, takes the space of the ballast as well.
+#[test]
+fn a_node_starts_and_serves_reads_without_a_free_byte() {
+    if !namespaces_are_allowed() {
+        skip("disk_full", "this host lets nobody mount a tmpfs of their own");
+        return;
+    }
+    let dir = scratch();
+    let mount = dir.path().to_str().unwrap();
+    // Keeps the file system between the starts, until its input is closed.
+    let mut holder = Command::new("unshare")
+        .args(["--user", "--map-root-user", "--mount", "sh", "-c", SCRIPT, mount])
+        .args(["sh", "-c", "echo && exec cat"])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    holder.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+    let pid = holder.id().to_string();
+    let disk = PathBuf::from(format!("/proc/{pid}/root{mount}"));
+    let mut server = Setup::new(dir.path().join("data"))
+        .under(&["nsenter", "--target", &pid, "--user", "--mount", "--preserve-credentials"])
+        .with("shards", "1")
+        .with("disk-reserve", "4MiB")
+        .with("peer-listen", &format!("127.0.0.1:{}", free_ports(1, 1)))
+        .start();
+    put(&server.namespace(), 1, 100).unwrap();
+    let mut other = File::create(disk.join("other")).unwrap();
+    for is_killed in [false, true, false] {
+        let setup = if is_killed { server.kill_nine() } else { server.terminate().0 };
+        for name in ["BALLAST", "WARM"] {
+            let _ = std::fs::remove_file(disk.join("data/shard-000").join(name));
+        }
+        let full = io::copy(&mut io::repeat(7), &mut other).unwrap_err();
+        assert_eq!(full.kind(), io::ErrorKind::StorageFull);
+        server = setup.start();
+        assert_eq!(server.namespace().get(&1u64.to_le_bytes()).unwrap(), Some(vec![1; 100]));
+    }
+    other.set_len(0).unwrap();
+    let keys = server.namespace();
+    eventually("writes are accepted again", Duration::from_secs(30), || put(&keys, 2, 100).is_ok());
+    let _ = server.terminate();
+    holder.wait().unwrap();
 }
 
 /// The data itself fills the disk, down to the reserve and no further.

@@ -9,10 +9,12 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
 use futures_util::stream::BoxStream;
 use object_store::buffered::BufWriter;
+use object_store::client::HttpError;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
@@ -30,6 +32,10 @@ use super::{Result, Trouble};
 const PART_SIZE: usize = 8 << 20;
 /// Parts of an object that are sent at once.
 const PARTS_MAX: usize = 2;
+/// How often a list is requested whose reply ends in the middle.
+const LIST_ATTEMPTS_MAX: u32 = 8;
+/// The pause before an attempt grows by this.
+const LIST_PAUSE: Duration = Duration::from_millis(50);
 
 /// See the module.
 #[derive(Clone, Debug)]
@@ -88,22 +94,29 @@ impl Target {
 
     /// All objects whose path begins with this directory.
     pub(super) async fn list(&self, dir: &str) -> Result<Vec<Listed>> {
-        self.listed(self.store.list(Some(&Path::from(dir)))).await
+        self.listed(|| self.store.list(Some(&Path::from(dir)))).await
     }
 
     /// The same, only those whose names in the directory follow this one.
     pub(super) async fn list_after(&self, dir: &str, name: &str) -> Result<Vec<Listed>> {
         let after = Path::from(format!("{dir}/{name}"));
-        self.listed(self.store.list_with_offset(Some(&Path::from(dir)), &after)).await
+        self.listed(|| self.store.list_with_offset(Some(&Path::from(dir)), &after)).await
     }
 
+    /// The store repeats failed requests and resumes objects, but gives up a list that ends in the middle.
     async fn listed(
         &self,
-        found: BoxStream<'static, object_store::Result<ObjectMeta>>,
+        list: impl Fn() -> BoxStream<'static, object_store::Result<ObjectMeta>>,
     ) -> Result<Vec<Listed>> {
-        let found = found.map_ok(|it| Listed { path: it.location.to_string(), size: it.size });
-        let mut found: Vec<Listed> =
-            found.try_collect().await.map_err(|error| self.failed(&error))?;
+        let mut attempts = 1;
+        let mut found: Vec<Listed> = loop {
+            let found = list().map_ok(|it| Listed { path: it.location.to_string(), size: it.size });
+            match found.try_collect().await {
+                Err(error) if is_cut_short(&error) && attempts < LIST_ATTEMPTS_MAX => attempts += 1,
+                found => break found.map_err(|error| self.failed(&error))?,
+            }
+            tokio::time::sleep(LIST_PAUSE * attempts).await;
+        };
         found.sort_by(|a, b| a.path.cmp(&b.path));
         Ok(found)
     }
@@ -269,6 +282,13 @@ impl Target {
             crc32c: 0,
         })
     }
+}
+
+/// Whether the body of a reply could not be read. Errors of requests, which the store has repeated, have more causes
+/// in between.
+fn is_cut_short(error: &Error) -> bool {
+    let Error::Generic { source, .. } = error else { return false };
+    source.source().is_some_and(<dyn std::error::Error>::is::<HttpError>)
 }
 
 /// The message of an error with those of its causes, which say what the server has answered.

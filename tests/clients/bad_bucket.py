@@ -10,6 +10,8 @@ import sys
 import time
 
 COUNT = itertools.count()
+# Each list ends in the middle the first time, whatever the number of its request.
+LISTED = set()
 
 
 class Handler(http.server.BaseHTTPRequestHandler):
@@ -37,7 +39,10 @@ class Handler(http.server.BaseHTTPRequestHandler):
         length = reply.headers.get("Content-Length", len(content)) if self.command == "HEAD" else len(content)
         self.send_header("Content-Length", str(length))
         self.end_headers()
-        if number % 11 == 0 and self.command == "GET":
+        is_new_list = "list-type=" in self.path and self.path not in LISTED
+        if is_new_list:
+            LISTED.add(self.path)
+        if is_new_list or (number % 11 == 0 and self.command == "GET"):
             self.wfile.write(content[:len(content) // 2])
             self.close_connection = True
             return

@@ -637,6 +637,8 @@ impl ClusterScenario {
         cluster.drive(self.options.disk_nanos_max);
         self.start_all(cluster)?;
         cluster.drive_until(cluster.settles_at(), |_| false);
+        // A change whose proposer was lost takes effect when the planner reads the register: every 20 s.
+        cluster.drive_until(cluster.now().after_nanos(25_000 * MS), |it| !it.has_open_vote());
         self.settle_members(cluster)?;
         // Usually they are equal much earlier.
         let begin = cluster.now();

@@ -36,6 +36,13 @@ fn namespaces_are_changed_by_all_nodes_at_once_and_never_fork() {
     assert!(changes > 100, "{changes}");
 }
 
+/// The proposer lost its disk after its reply, and the other node of the majority was killed before it received the
+/// schema: the change is only in the register until the planner reads that.
+#[test]
+fn an_acknowledged_change_takes_effect_although_its_proposer_is_lost() {
+    tell(43_000_030..43_000_031, ClusterScenario::draw_with_operators);
+}
+
 /// While nodes are cut off and killed, a user gets and loses the right to write. All others have logins too, and
 /// keep all other promises.
 #[test]

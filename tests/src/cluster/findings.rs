@@ -152,6 +152,12 @@ impl SimCluster {
         self.nodes.iter().filter_map(|node| node.hosts[0].schema()).collect()
     }
 
+    /// Whether a node has voted for a change of the schema whose outcome it has not received.
+    #[must_use]
+    pub fn has_open_vote(&self) -> bool {
+        self.nodes.iter().any(|node| node.hosts[0].has_open_vote())
+    }
+
     /// How often the replicas of all namespaces were moved to other nodes.
     #[must_use]
     pub fn moves_of_copies(&self) -> u64 {

@@ -222,6 +222,10 @@ impl Host {
         self.services.as_ref().map(|(services, _)| services.shared_schema())
     }
 
+    pub(super) fn has_open_vote(&self) -> bool {
+        self.services.as_ref().is_some_and(|(services, _)| services.has_open_vote())
+    }
+
     /// Starts to open the shard; the first one to open also opens the node's services, on its first
     /// disk.
     pub(super) fn start(

@@ -129,6 +129,13 @@ impl SimServices {
         self.changes.get()
     }
 
+    /// Whether a vote is being stored, or the node has accepted a newer schema than it uses.
+    pub(super) fn has_open_vote(&self) -> bool {
+        let Some(registers) = self.registers.try_lock() else { return true };
+        let vote = registers.acceptor(RegisterId::NAMESPACES);
+        vote.is_some_and(|vote| vote.state.version > self.schema.borrow().generation())
+    }
+
     pub(super) fn shared_schema(&self) -> Rc<Schema> {
         Rc::clone(&self.schema.borrow())
     }

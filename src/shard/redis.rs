@@ -20,6 +20,7 @@ pub(crate) mod session;
 mod transfer;
 pub(crate) mod walk;
 
+use std::cmp::Reverse;
 use std::net::IpAddr;
 use std::ops::Range;
 use std::rc::Rc;
@@ -398,8 +399,13 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             _ => (Access::Change, Shape::Sum),
         };
         let is_alone = self.cx.network.topology.is_alone();
-        let keys: Vec<(usize, Token)> =
+        let mut keys: Vec<(usize, Token)> =
             command.keys(count).map(|at| (at, self.token(namespace, arguments.get(at)))).collect();
+        if verb == Verb::Mset {
+            // The writes take effect in any order, so of a repeated key only the last is made.
+            keys.sort_unstable_by_key(|&(at, token)| (token, arguments.get(at), Reverse(at)));
+            keys.dedup_by_key(|(at, _)| arguments.get(*at));
+        }
         if !keys.iter().all(|(_, token)| session.admits(*token, access, is_alone)) {
             return Begun::Later;
         }

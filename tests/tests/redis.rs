@@ -365,3 +365,15 @@ fn long_commands_of_many_clients_share_the_memory_for_messages() {
         again.read(5) == "+OK\r\n"
     });
 }
+
+/// An MSET of more keys than are under way at a time was carried out from its end.
+#[test]
+fn of_a_repeated_key_in_one_mset_the_last_value_stays() {
+    let dir = scratch();
+    let (_server, address) = start(&dir);
+    let mut client = Client::new(address);
+    for others in [1, 3000] {
+        let between: String = (0..others).map(|number| format!("k{number} v ")).collect();
+        client.ask(&format!("MSET key first {between}key last|GET key|GET k0"), "+OK|$4|last|$1|v");
+    }
+}

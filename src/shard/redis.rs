@@ -50,7 +50,7 @@ use crate::shard::redis::change::{Change, Write};
 use crate::shard::redis::cluster::Shown;
 use crate::shard::redis::database::{DATABASES, databases};
 use crate::shard::redis::session::{
-    Access, Moment, OPERATIONS_MAX, Place, RedisSession, Shape, Step,
+    Access, Moment, OPERATIONS_MAX, Place, RedisSession, Shape, Step, WRITTEN_BYTES_MAX,
 };
 use crate::shard::sessions::Sessions;
 use crate::shard::{Answer, ConnectionKey, Origin, ShardServer, Verdict, Wires};
@@ -401,16 +401,18 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         let is_alone = self.cx.network.topology.is_alone();
         let mut keys: Vec<(usize, Token)> =
             command.keys(count).map(|at| (at, self.token(namespace, arguments.get(at)))).collect();
+        let mut written_bytes = 0;
         if verb == Verb::Mset {
             // The writes take effect in any order, so of a repeated key only the last is made.
             keys.sort_unstable_by_key(|&(at, token)| (token, arguments.get(at), Reverse(at)));
             keys.dedup_by_key(|(at, _)| arguments.get(*at));
+            written_bytes = keys.iter().map(|(at, _)| arguments.get(at + 1).len()).sum();
         }
         if !keys.iter().all(|(_, token)| session.admits(*token, access, is_alone)) {
             return Begun::Later;
         }
         // The others are begun one after the other.
-        let is_short = keys.len() <= OPERATIONS_MAX as usize;
+        let is_short = keys.len() <= OPERATIONS_MAX as usize && written_bytes <= WRITTEN_BYTES_MAX;
         let step = |at: usize| match verb {
             Verb::Mget if is_short => Step::Get { is_loose: true },
             Verb::Mset if is_short => Step::Set,

@@ -377,3 +377,22 @@ fn of_a_repeated_key_in_one_mset_the_last_value_stays() {
         client.ask(&format!("MSET key first {between}key last|GET key|GET k0"), "+OK|$4|last|$1|v");
     }
 }
+
+/// All writes of an MSET were begun at once. Where they were more than the memory of their shard takes, it was refused
+/// with TRYAGAIN however often it was repeated.
+#[test]
+fn an_mset_longer_than_the_memtables_is_slowed_down_and_not_refused() {
+    for durability in ["sync", "periodic"] {
+        let dir = scratch();
+        let address = format!("127.0.0.1:{}", free_ports(1, 1));
+        let setup = Setup::new(dir.path().join("data")).with("redis-listen", &address);
+        let setup = setup.with("shards", "1").with("memtable-size", "1MiB");
+        let _server = setup.with("durability", durability).start();
+        let mut client = Client::new(address.parse().unwrap());
+        let value = "x".repeat(500_000);
+        let pairs: String = (10..26).map(|key| format!("|$2|{key}|$500000|{value}")).collect();
+        let mset = format!("*33|$4|MSET{pairs}").replace('|', "\r\n");
+        eventually("all of it is taken", Duration::from_secs(10), || client.line(&mset) == "+OK");
+        client.ask("STRLEN 10|STRLEN 25", ":500000|:500000");
+    }
+}

@@ -52,6 +52,11 @@ impl Change {
         self.write.is_none()
     }
 
+    /// Size of the value that its next step writes.
+    pub(super) fn written_bytes(&self) -> usize {
+        self.write.as_ref().and_then(|write| write.value.as_ref()).map_or(0, Vec::len)
+    }
+
     /// Whether it needs the value, and not only whether there is one, until when.
     pub(crate) fn needs_value(&self) -> bool {
         self.takes_all

@@ -32,6 +32,9 @@ use crate::shard::redis::walk::Walk;
 const COMMANDS_MAX: usize = 1024;
 /// Most operations of a connection that are under way: a shard takes some thousands.
 pub(super) const OPERATIONS_MAX: u32 = 1024;
+/// Most bytes of values that a command writes at a time, unless it is one value. A shard slows writers down by late
+/// answers; all at once may be more than it can ever take.
+pub(super) const WRITTEN_BYTES_MAX: usize = 512 << 10;
 /// Groups of keys whose unfinished operations are counted together.
 const GROUPS: usize = 64;
 
@@ -170,6 +173,8 @@ pub(crate) struct RedisSession {
     busy: Option<Box<[Busy; GROUPS]>>,
     /// Operations that were begun and have no answer.
     pub(crate) under_way: u32,
+    /// Bytes of the values that steps have written since none was under way.
+    written_bytes: usize,
     /// Operations that have their next step to do.
     pub(crate) ready: Vec<Place>,
     /// Commands of a transaction that are carried out one after the other.
@@ -241,10 +246,22 @@ impl RedisSession {
         self.slots.is_empty()
     }
 
-    /// The next operation with a step to do, unless too many are under way.
+    /// The next operation with a step to do, unless too much is under way.
     #[inline]
     pub(super) fn next_ready(&mut self) -> Option<Place> {
-        if self.under_way >= OPERATIONS_MAX { None } else { self.ready.pop() }
+        let place = *self.ready.last()?;
+        let mut bytes = match self.step(place) {
+            Some(Step::Change(change)) => change.written_bytes(),
+            _ => 0,
+        };
+        if self.under_way > 0 {
+            bytes += self.written_bytes;
+            if self.under_way >= OPERATIONS_MAX || bytes > WRITTEN_BYTES_MAX {
+                return None;
+            }
+        }
+        self.written_bytes = bytes;
+        self.ready.pop()
     }
 
     /// Whether another command may begin at all.

@@ -312,6 +312,11 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
 
     /// Prefetches the collected keys.
     pub fn fetch_foreseen(&mut self) {
+        if !self.cx.network.topology.is_alone() {
+            let (tracking, bits) =
+                (&self.replication.replica.tracking, self.cx.map.partition_bits());
+            self.foreseen.read().iter().for_each(|token| tracking.prefetch(token.partition(bits)));
+        }
         self.foreseen.fetch(&self.cx.shard);
     }
 

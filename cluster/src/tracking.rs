@@ -224,6 +224,8 @@ struct Known {
     others: Timestamp,
     /// Every write of any node stamped at or below this is here.
     complete: Timestamp,
+    /// All that they have announced is here: until they announce more, `others` follows their promises.
+    lacks_nothing: bool,
 }
 
 impl Local {
@@ -283,6 +285,8 @@ pub struct Tracking {
     locals: Vec<Local>,
     /// For the same partitions, apart from them: each read needs it, and no more than this.
     known: Vec<Cell<Known>>,
+    /// For the same partitions, whether this node is among their `holders`: each write needs it.
+    is_held: Vec<bool>,
     peers: BTreeMap<PeerShard, Peer>,
     /// The last version assigned.
     version: u128,
@@ -311,6 +315,8 @@ pub struct Tracking {
     announce_pause: u64,
     /// Counts received messages and changes that may raise `as_of`.
     received: u64,
+    /// That count at the last change of replicas or restart of a peer: what was known earlier is computed anew.
+    known_since: u64,
     /// Partitions whose floor may have changed.
     moved: BTreeSet<PartitionId>,
     /// When all floors were last reported; `None` while they are being reported.
@@ -333,6 +339,7 @@ impl Tracking {
             },
             locals: Vec::new(),
             known: Vec::new(),
+            is_held: Vec::new(),
             peers: BTreeMap::new(),
             version: announce::first_version(life),
             told: None,
@@ -348,6 +355,7 @@ impl Tracking {
             snapshot_at: None,
             announce_pause: options.announce_every,
             received: 0,
+            known_since: 0,
             moved: BTreeSet::new(),
             floors_at: None,
             catch_up: catch_up::CatchUp::default(),
@@ -372,6 +380,7 @@ impl Tracking {
         if (self.shared.cut, self.shared.run) != (shared.cut, shared.run) {
             self.locals.clear();
             self.known.clear();
+            self.is_held.clear();
             self.fallbacks.clear();
         }
         if self.locals.len() < count {
@@ -383,6 +392,7 @@ impl Tracking {
                 behind: None,
             });
             self.known.resize_with(count, Cell::default);
+            self.is_held.resize(count, false);
         }
         self.shared = shared;
         let mut peers = BTreeSet::new();
@@ -428,11 +438,13 @@ impl Tracking {
 
     fn set_holders(&mut self, partition: PartitionId, holders: Vec<NodeId>) {
         let (own, generation) = (self.own, self.shared.moves.generation);
-        let Some(local) = self.local_mut(partition) else { return };
+        let Some(at) = self.place(partition) else { return };
+        let local = &mut self.locals[at];
         if local.holders.is_empty() && holders.is_empty() {
             return;
         }
-        let (was_holder, is_holder) = (local.holders.contains(&own), holders.contains(&own));
+        let is_holder = holders.contains(&own);
+        let was_holder = std::mem::replace(&mut self.is_held[at], is_holder);
         if was_holder != is_holder {
             // The completeness of a fallback replica ends with its hints.
             local.complete = Timestamp::ZERO;
@@ -469,6 +481,7 @@ impl Tracking {
     /// Searches again: a new replica may lack everything.
     fn look_again(&mut self) {
         self.received += 1;
+        self.known_since = self.received;
         self.catch_up.look_again(&self.shared);
     }
 
@@ -543,7 +556,7 @@ impl Tracking {
     /// Whether this node is one of the partition's replicas.
     #[must_use]
     pub fn is_holder(&self, partition: PartitionId) -> bool {
-        self.local(partition).is_some_and(|local| local.holders.contains(&self.own))
+        self.place(partition).is_some_and(|at| self.is_held[at])
     }
 
     /// The shard of another node that has the partition.

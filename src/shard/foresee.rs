@@ -52,6 +52,11 @@ impl Foreseen {
         }
     }
 
+    /// The keys that will be read.
+    pub(crate) fn read(&self) -> &[Token] {
+        &self.read
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.read.len() + self.written.len()
     }

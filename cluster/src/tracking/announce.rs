@@ -404,6 +404,7 @@ impl Tracking {
             let forgotten = std::mem::take(peer);
             peer.life = life_of(version);
             self.moved.extend(forgotten.entries.keys());
+            self.known_since = self.received;
         }
         if base_version > peer.version {
             return Some(peer.version);
@@ -425,6 +426,9 @@ impl Tracking {
         entry: Entry,
         replica: &impl Replica,
     ) {
+        if let Some(at) = self.place(partition) {
+            self.known[at].take();
+        }
         let Some(peer) = self.peers.get_mut(&from) else { return };
         self.moved.insert(partition);
         // Completeness may depend on it.

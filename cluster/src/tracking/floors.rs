@@ -28,21 +28,21 @@ pub struct Floor {
 }
 
 impl Tracking {
-    /// The timestamp up to which a replica that has `seen` has all writes of an origin.
+    /// The timestamp up to which a replica that has `seen` has all writes of an origin, and whether it has all
+    /// that the origin has announced.
     fn bound(
-        &self,
         partition: PartitionId,
         seen: &SeenSet,
         node: NodeId,
         peer: &Peer,
-    ) -> Timestamp {
+    ) -> (Timestamp, bool) {
         let origin = origin_of(node);
         let here = seen.of(origin);
         let lacked_after = peer.entries.get(&partition).and_then(|e| here.lacks(e.seen.of(origin)));
         // All that it announced is here, up to the first missing write; and it has announced all that is
         // stamped up to the promise.
         let promised = peer.promise.min(lacked_after.unwrap_or(Timestamp::MAX));
-        promised.max(here.base_stamp())
+        (promised.max(here.base_stamp()), lacked_after.is_none())
     }
 
     /// The timestamp up to which a replica that has `seen` has every write of every member.
@@ -58,7 +58,7 @@ impl Tracking {
         };
         let bounds = self.others(partition).map(|(node, peer)| match peer.epoch < since {
             true => Timestamp::ZERO,
-            false => self.bound(partition, seen, node, peer),
+            false => Tracking::bound(partition, seen, node, peer).0,
         });
         bounds.fold(promise, Timestamp::min).min(self.bound_of_removed(partition, seen))
     }
@@ -94,27 +94,72 @@ impl Tracking {
         known.others.min(self.own_promise(replica)).max(known.complete)
     }
 
+    /// Loads what [`Tracking::as_of`] reads. In a loop over many partitions their cache misses overlap.
+    #[inline]
+    pub fn prefetch(&self, partition: PartitionId) {
+        std::hint::black_box(self.place(partition).map(|at| self.known[at].get().received));
+    }
+
     /// A replica computes it once for all messages received, since it stays true; the hints of a fallback
-    /// replica may be dropped.
+    /// replica may be dropped. Most messages only bring a new promise, and then the sets of writes, each a few
+    /// cache misses away, are not compared again.
     fn find_known(&self, at: usize, partition: PartitionId, replica: &impl Replica) -> Known {
-        let (local, seen) = (&self.locals[at], replica.seen(partition));
-        let others = match self.shared.moves.have_changed() {
-            // A former replica may have acknowledged writes that the current ones do not know.
-            true => self.completeness(partition, &seen, Timestamp::MAX),
-            false => {
-                let others = local.holders.iter().filter(|node| **node != self.own);
-                let bounds = others.map(|node| match self.peer(*node, partition) {
-                    Some(peer) => self.bound(partition, &seen, *node, peer),
-                    None => Timestamp::ZERO,
-                });
-                bounds.fold(Timestamp::MAX, Timestamp::min)
-            }
+        let before = self.known[at].get();
+        let (others, lacks_nothing) = if before.lacks_nothing && before.received >= self.known_since
+        {
+            let promise = |peer: Option<&Peer>| peer.map_or(Timestamp::ZERO, |peer| peer.promise);
+            let promises = self.origins(at, partition).map(|(_, peer)| promise(peer));
+            (promises.fold(Timestamp::MAX, Timestamp::min).max(before.others), true)
+        } else {
+            self.compare_with_origins(at, partition, &replica.seen(partition))
         };
-        let known = Known { received: self.received, others, complete: local.complete };
-        if local.holders.contains(&self.own) {
+        let complete = self.locals[at].complete;
+        let known = Known { received: self.received, others, complete, lacks_nothing };
+        if self.is_held[at] {
             self.known[at].set(known);
         }
         known
+    }
+
+    /// The other nodes whose writes `as_of` waits for: the replicas; after a change of members all nodes, because a
+    /// former replica may have acknowledged writes that the current ones do not know.
+    fn origins(
+        &self,
+        at: usize,
+        partition: PartitionId,
+    ) -> impl Iterator<Item = (NodeId, Option<&Peer>)> {
+        let have_changed = self.shared.moves.have_changed();
+        let members = have_changed.then(|| self.shared.members.keys());
+        let replicas = (!have_changed).then(|| &self.locals[at].holders);
+        let nodes = members.into_iter().flatten().chain(replicas.into_iter().flatten());
+        nodes
+            .filter(|node| **node != self.own)
+            .map(move |node| (*node, self.peer(*node, partition)))
+    }
+
+    /// The timestamp up to which a replica that has `seen` has all writes of these nodes, and whether nothing but
+    /// their promises holds it back.
+    pub(super) fn compare_with_origins(
+        &self,
+        at: usize,
+        partition: PartitionId,
+        seen: &SeenSet,
+    ) -> (Timestamp, bool) {
+        let have_changed = self.shared.moves.have_changed();
+        let since = if have_changed && self.is_held[at] { self.locals[at].held_since } else { 0 };
+        let removed = match have_changed {
+            true => self.bound_of_removed(partition, seen),
+            false => Timestamp::MAX,
+        };
+        let (mut bound, mut lacks_nothing) = (removed, removed == Timestamp::MAX);
+        for (node, peer) in self.origins(at, partition) {
+            let Some(peer) = peer.filter(|peer| peer.epoch >= since) else {
+                return (Timestamp::ZERO, false);
+            };
+            let (of_node, is_all) = Tracking::bound(partition, seen, node, peer);
+            (bound, lacks_nothing) = (bound.min(of_node), lacks_nothing && is_all);
+        }
+        (bound, lacks_nothing)
     }
 
     /// Every write of any node, including fallback replicas, stamped at or below this is here. For the reply

@@ -236,6 +236,47 @@ fn what_everybody_has_may_be_purged_and_nothing_else() {
     assert_eq!(net.tracking(1).0.stable(P).get(OriginId(1)), 2);
 }
 
+/// `as_of` of a replica that lacks nothing is computed from promises alone. Its slow twin compares the sets.
+#[test]
+fn as_of_follows_promises_only_while_nothing_announced_is_missing() {
+    let as_of_and_twin = |net: &mut Net| {
+        net.settle(6);
+        let (tracking, replica) = net.tracking(3);
+        let (others, _) = tracking.compare_with_origins(0, P, &replica.seen);
+        let twin = others.min(tracking.own_promise(replica)).max(tracking.locals[0].complete);
+        assert_eq!(tracking.as_of(P, replica), twin);
+        twin
+    };
+    let pass =
+        |net: &mut Net, stamp| net.nodes.values().for_each(|(node, _)| node.clock.set(stamp));
+    let mut net = Net::new(4, 3);
+    (1..=3).for_each(|node| net.see(node, 1, 1));
+    for stamp in [2000, 3000] {
+        pass(&mut net, stamp);
+        assert!(as_of_and_twin(&mut net) >= Timestamp(stamp));
+        assert!(net.tracking(3).0.known[0].get().lacks_nothing);
+    }
+    let missed = Dot { origin: OriginId(1), sequence: 2 };
+    let see = |net: &mut Net, node| {
+        Rc::make_mut(&mut net.tracking(node).1.seen).see(missed, Timestamp(4000));
+    };
+    see(&mut net, 1);
+    for stamp in [5000, 6000] {
+        pass(&mut net, stamp);
+        assert!(as_of_and_twin(&mut net) < Timestamp(4000));
+    }
+    see(&mut net, 3);
+    assert!(as_of_and_twin(&mut net) >= Timestamp(6000));
+
+    // A write that node 3 lacks, of a node that becomes a replica.
+    Rc::make_mut(&mut net.tracking(4).1.seen)
+        .see(Dot { origin: OriginId(4), sequence: 1 }, Timestamp(7000));
+    pass(&mut net, 8000);
+    assert!(as_of_and_twin(&mut net) >= Timestamp(8000));
+    net.tracking(3).0.set_shared(shared(4, 4));
+    assert!(as_of_and_twin(&mut net) < Timestamp(7000));
+}
+
 #[test]
 fn a_silent_member_holds_back_the_purge_and_is_named() {
     let mut net = Net::new(4, 3);

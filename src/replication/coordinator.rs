@@ -384,8 +384,9 @@ impl Replication {
                     return cx.get(target, deadline, get, self.as_of(cx, get.token));
                 }
                 let plan = (requirement, counted, &other[..], fallbacks);
-                let forwards = &mut self.forwards;
-                return self.operations.read_replicas(cx, forwards, target, deadline, get, plan);
+                let Replication { operations, replica, forwards, .. } = self;
+                return operations
+                    .read_replicas(cx, replica, forwards, target, deadline, get, plan);
             }
             Ok(Asked::Write(write)) => write,
             Err(failure) => return refuse(cx, target, failure),

@@ -172,7 +172,7 @@ impl Operations {
         }
     }
 
-    fn send_read<D: Disk, R: Runtime>(
+    pub(super) fn send_read<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         replica: &mut Replica,
@@ -195,7 +195,7 @@ impl Operations {
             return self.coordinator.failed(moment, op, to, Lack::Refused, actions);
         }
         if to == cx.network.topology.own() {
-            let key = key.clone();
+            let key = SmallVec::<[u8; 32]>::from_slice(key);
             return self.read_here(cx, replica, op, token, namespace, &key);
         }
         let message = PeerMessage::Read {

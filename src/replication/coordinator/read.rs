@@ -4,8 +4,8 @@
 //! Invariant: a reply counts only if it is for the requested key.
 
 use annulus_cluster::NodeId;
-use annulus_cluster::coordinator::{Failure as Lack, Freshness, OpId, ReadRequest};
-use annulus_cluster::message::ReadResult;
+use annulus_cluster::coordinator::{Action, Failure as Lack, Freshness, OpId, ReadRequest};
+use annulus_cluster::message::{ReadResult, Want};
 use annulus_engine::Error;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{
@@ -16,6 +16,7 @@ use annulus_engine::shard::{Found, Probe};
 use annulus_net::wire::fields::OperationFlags;
 use annulus_net::wire::operation::Get;
 use annulus_net::wire::status::Status;
+use smallvec::SmallVec;
 
 use crate::replication::coordinator::Plan;
 use crate::replication::coordinator::forward::Forwards;
@@ -39,9 +40,12 @@ impl Operations {
         cx.admission.is_in_vain(Place::Replicas, self.coordinator.len(), left)
     }
 
+    /// Begins a read. This shard's own replica is read at once, while the prefetched record is in the core's cache.
+    #[expect(clippy::too_many_arguments, reason = "all of it is one request's")]
     pub(super) fn read_replicas<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
+        replica: &mut Replica,
         forwards: &mut Forwards,
         target: Target<'_, '_>,
         deadline: Instant,
@@ -71,13 +75,20 @@ impl Operations {
             token: get.token,
             namespace: get.namespace,
             epoch: cx.network.topology.generation(),
-            what: What::Read { key: get.key.into(), flags: get.flags },
+            what: What::Read { key: SmallVec::from_slice(get.key), flags: get.flags },
             trace: Trace::wanted(get.flags, cx.now),
         };
-        let actions = &mut self.actions;
-        let begun = self.coordinator.begin_read(moment, &request, |_| true, operation, actions);
-        if let Err((refusal, operation)) = begun {
-            forwards.refusals.push((operation.origin, refusal.status, refusal.reason));
+        let (earlier, actions) = (self.actions.len(), &mut self.actions);
+        let op = match self.coordinator.begin_read(moment, &request, |_| true, operation, actions) {
+            Ok(op) => op,
+            Err((refusal, operation)) => {
+                return forwards.refusals.push((operation.origin, refusal.status, refusal.reason));
+            }
+        };
+        let own = Action::SendRead { to: cx.network.topology.own(), op, want: Want::Full };
+        if actions.get(earlier) == Some(&own) {
+            actions.remove(earlier);
+            self.send_read(cx, replica, cx.network.topology.own(), op, Want::Full);
         }
     }
 

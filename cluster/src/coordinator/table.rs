@@ -79,11 +79,14 @@ impl<T> Table<T> {
         (slot.id == id).then_some(&mut slot.item)
     }
 
-    pub(super) fn remove(&mut self, id: OpId) -> Option<T> {
-        self.slot(id)?;
-        let slot = self.slots[id.index()].take()?;
-        self.free.push(id.index());
-        Some(slot.item)
+    /// Drops an item in its place, as it may be large. Returns whether it was there.
+    pub(super) fn remove(&mut self, id: OpId) -> bool {
+        let is_there = self.slot(id).is_some();
+        if is_there {
+            self.slots[id.index()] = None;
+            self.free.push(id.index());
+        }
+        is_there
     }
 
     /// Changes the time at which an item is due.
@@ -164,8 +167,8 @@ mod tests {
         for number in 0..100 {
             let id = table.insert(Instant(number), number);
             assert!(id.0 != 0 && id.0 >> 63 == 0 && !seen.contains(&id));
-            assert_eq!(table.remove(id), Some(number));
-            assert_eq!(table.remove(id), None);
+            assert_eq!(table.get(id), Some(&number));
+            assert!(table.remove(id) && !table.remove(id));
             seen.push(id);
             assert!(seen.iter().all(|id| table.get(*id).is_none()));
         }
@@ -191,7 +194,7 @@ mod tests {
                     }
                     (3, _) => {
                         while let Some(id) = table.pop_due(Instant(number)) {
-                            prop_assert!(table.remove(id).is_some());
+                            prop_assert!(table.remove(id));
                             prop_assert!(model.remove(&id).is_some_and(|due| due <= number));
                         }
                         prop_assert!(model.values().all(|due| *due > number));

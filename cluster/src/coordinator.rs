@@ -21,6 +21,7 @@
 //! nodes; [`relay`] sends writes to other data centres.
 
 mod action;
+mod buffers;
 mod fallbacks;
 pub mod health;
 pub mod inline;
@@ -37,6 +38,7 @@ use annulus_net::wire::status::Status;
 
 pub use crate::clock::Moment;
 pub use action::{Action, CoordinatorOptions, Counters, Failure, Finished, Outcome, ReadRequest};
+pub use buffers::Buffers;
 pub use fallbacks::Fallbacks;
 pub use health::{Health, Standing};
 pub use quorum::{Acks, Defaults, Preset, Requirement};
@@ -131,6 +133,7 @@ pub struct Coordinator<P> {
     options: CoordinatorOptions,
     table: Table<Entry<P>>,
     health: Health,
+    buffers: Buffers,
     bytes: usize,
     /// In reads: a hedge costs [`READS_PER_HEDGE`].
     hedge_tokens: u32,
@@ -149,6 +152,7 @@ impl<P> Coordinator<P> {
             options: CoordinatorOptions { operations_max, ..options },
             table: Table::new(first_id),
             health: Health::new(),
+            buffers: Buffers::default(),
             bytes: 0,
             hedge_tokens: READS_PER_HEDGE,
             hedges_paused_until: Instant(0),
@@ -351,8 +355,8 @@ impl<P> Coordinator<P> {
         record: Option<&RecordRef<'_>>,
         out: &mut Vec<Action>,
     ) {
-        let Some(read) = self.answered_read(moment, op, from) else { return };
-        if read.full(from, as_of, is_primary, record).is_err() {
+        let Some((read, buffers)) = self.answered_read(moment, op, from) else { return };
+        if read.full_into(buffers, from, as_of, is_primary, record).is_err() {
             self.counters.malformed += 1;
         }
         self.advance(moment, op, out);
@@ -370,7 +374,7 @@ impl<P> Coordinator<P> {
         digest: u64,
         out: &mut Vec<Action>,
     ) {
-        let Some(read) = self.answered_read(moment, op, from) else { return };
+        let Some((read, _)) = self.answered_read(moment, op, from) else { return };
         read.digest(from, as_of, is_primary, digest);
         self.advance(moment, op, out);
     }
@@ -385,7 +389,12 @@ impl<P> Coordinator<P> {
     }
 
     /// Records a reply in the health of its node and returns the read that it belongs to.
-    fn answered_read(&mut self, moment: Moment, op: OpId, from: NodeId) -> Option<&mut ReadOp> {
+    fn answered_read(
+        &mut self,
+        moment: Moment,
+        op: OpId,
+        from: NodeId,
+    ) -> Option<(&mut ReadOp, &mut Buffers)> {
         let Some(entry) = self.table.get_mut(op) else {
             self.counters.late += 1;
             return None;
@@ -394,7 +403,7 @@ impl<P> Coordinator<P> {
             self.health.answered(moment.now, from, Verb::Read, waited);
         }
         match &mut entry.op {
-            Op::Read(read) => Some(read),
+            Op::Read(read) => Some((read, &mut self.buffers)),
             Op::Write(_) => None,
         }
     }
@@ -712,6 +721,11 @@ impl<P> Coordinator<P> {
     /// The same, mutable, to report what the failure detector and other nodes say.
     pub fn health_mut(&mut self) -> &mut Health {
         &mut self.health
+    }
+
+    /// Buffers for what operations hold; the state of a finished read goes back there.
+    pub fn buffers(&mut self) -> &mut Buffers {
+        &mut self.buffers
     }
 
     /// Counters since the start.

@@ -17,6 +17,7 @@
 use annulus_engine::model::causality::{InvalidState, KeyState, Merged, merge_records};
 use annulus_engine::model::{Dot, Kind, Record, RecordRef, Timestamp};
 
+use super::buffers::Buffers;
 use super::inline::Inline;
 use super::quorum::Requirement;
 use super::write::{OTHERS_MAX, OtherReplicas, PLACES_MAX};
@@ -227,6 +228,18 @@ impl ReadOp {
         is_primary: bool,
         record: Option<&RecordRef<'_>>,
     ) -> Result<(), InvalidState> {
+        self.full_into(&mut Buffers::default(), node, as_of, is_primary, record)
+    }
+
+    /// The same, with buffers for the copy.
+    pub(super) fn full_into(
+        &mut self,
+        buffers: &mut Buffers,
+        node: NodeId,
+        as_of: Timestamp,
+        is_primary: bool,
+        record: Option<&RecordRef<'_>>,
+    ) -> Result<(), InvalidState> {
         let is_answered = self.is_answered;
         let merged = self.merged.as_ref();
         let place = self.places.iter_mut().find(|place| place.node == node);
@@ -247,7 +260,7 @@ impl ReadOp {
         if let Some(record) = record
             && !is_answered
         {
-            self.merge(record, digest);
+            self.merge(buffers, record, digest);
         }
         Ok(())
     }
@@ -416,17 +429,17 @@ impl ReadOp {
         self.places.iter_mut().find(|place| place.node == node)
     }
 
-    fn merge(&mut self, record: &RecordRef<'_>, digest: u64) {
+    fn merge(&mut self, buffers: &mut Buffers, record: &RecordRef<'_>, digest: u64) {
         // Partition generations (`incarnation`) are local to a node.
         let record = &RecordRef { incarnation: 0, ..*record };
         let Some(merged) = &self.merged else {
-            (self.merged, self.merged_digest) = (Some(record.to_owned()), digest);
+            (self.merged, self.merged_digest) = (Some(buffers.copy(record)), digest);
             return;
         };
         match merge_records(&merged.as_ref(), record) {
             Merged::First => {}
             Merged::Second => {
-                (self.merged, self.merged_digest) = (Some(record.to_owned()), digest);
+                (self.merged, self.merged_digest) = (Some(buffers.copy(record)), digest);
             }
             Merged::New(both) => {
                 // Merging two valid states gives a valid one.

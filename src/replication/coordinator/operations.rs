@@ -254,7 +254,8 @@ impl Operations {
         let trace = trace.map_or_else(String::new, |trace| trace.end(cx.now));
         cx.watched.usage.get_mut().enter(namespace);
         match (outcome, what) {
-            (Ended::Written(acks), What::Write { version, context, counted, .. }) => {
+            (Ended::Written(acks), What::Write { envelope, version, context, counted }) => {
+                self.coordinator.buffers().give_back(envelope);
                 let (began, bytes, is_put) = counted;
                 cx.count_write(began, bytes, is_put);
                 let window_ms = cx.shard.durability_window_ms();
@@ -305,6 +306,9 @@ impl Operations {
                     };
                     clients.answer(cx, origin, &Answer::Read(facts, values));
                 });
+                if let Some(record) = state {
+                    self.coordinator.buffers().give_back_record(record);
+                }
             }
             (outcome, _) => {
                 let status = outcome.error().unwrap_or(Status::UNAVAILABLE);

@@ -168,15 +168,16 @@ impl Operations {
         }
         let moment = cx.moment();
         let version = Version { timestamp: record.timestamp, dot: record.dot };
+        let bytes = record.key.len() + record.value.len();
+        let envelope = self.coordinator.buffers().take(WRITE_FIELDS_SIZE + bytes);
         let operation = Operation {
             origin,
             token: record.token,
             namespace: record.namespace,
             epoch,
-            what: What::Write { envelope: Vec::new(), version, context, counted },
+            what: What::Write { envelope, version, context, counted },
             trace,
         };
-        let bytes = record.key.len() + record.value.len();
         let actions = &mut self.actions;
         let op = self.coordinator.begin_write(moment, plan, deadline, bytes, operation, actions);
         let message = PeerMessage::Write {
@@ -188,7 +189,6 @@ impl Operations {
         if let Some(Operation { what: What::Write { envelope, .. }, .. }) =
             self.coordinator.payload_mut(op)
         {
-            envelope.reserve_exact(WRITE_FIELDS_SIZE + bytes);
             message.encode(envelope);
         }
         let Operations { coordinator, relays, .. } = self;

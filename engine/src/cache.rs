@@ -14,8 +14,8 @@ use std::rc::Rc;
 
 use ahash::{AHashMap, RandomState};
 
-use crate::checksum;
 use crate::sstable::{Block, TableId};
+use crate::{checksum, prefetch};
 
 /// Bytes charged for each block in addition to its size: slot, map entries, ghost.
 const ENTRY_OVERHEAD: usize = 128;
@@ -196,10 +196,12 @@ impl BlockCache {
         slot.block.clone()
     }
 
-    /// As [`BlockCache::get`], but does not count as a read.
+    /// Where the block is kept, if it is cached: prefetched, not waited for. Does not count as a read.
     #[inline]
-    pub(crate) fn peek(&self, table: TableId, offset: u64) -> Option<&Block> {
-        self.slots[*self.map.get(&Key { table, offset })? as usize].block.as_deref()
+    pub(crate) fn prefetch_slot(&self, table: TableId, offset: u64) -> Option<&Option<Rc<Block>>> {
+        let slot = &self.slots[*self.map.get(&Key { table, offset })? as usize];
+        prefetch::all(std::slice::from_ref(slot));
+        Some(&slot.block)
     }
 
     /// Whether the block is cached; does not count as a read.

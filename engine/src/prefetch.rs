@@ -16,7 +16,9 @@ pub(crate) fn lines<T>(slice: &[T], count: usize) {
 /// Starts to load a small shared value, and the reference counts that are stored before it.
 #[inline]
 pub(crate) fn shared<T>(value: &Rc<T>) {
-    lines_at(Rc::as_ptr(value).cast::<i8>().wrapping_sub(2 * size_of::<usize>()), 2);
+    const COUNTS_SIZE: usize = 2 * size_of::<usize>();
+    let first = Rc::as_ptr(value).cast::<i8>().wrapping_sub(COUNTS_SIZE);
+    lines_at(first, (first.addr() % LINE_SIZE + COUNTS_SIZE + size_of::<T>()).div_ceil(LINE_SIZE));
 }
 
 #[inline]

@@ -11,6 +11,7 @@ use smallvec::SmallVec;
 use super::Shard;
 use crate::disk::Disk;
 use crate::model::{NamespaceId, Token};
+use crate::prefetch;
 use crate::runtime::Runtime;
 
 /// Keys that take a step together: more than a core has misses in flight, and few enough for its first cache.
@@ -62,19 +63,25 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         }
         let mut tables = Group::new();
         for (token, candidates) in &mut candidates {
-            let found = candidates.find(|candidate| candidate.table.may_contain(*token));
-            tables.extend(found.map(|candidate| (*token, candidate.table)));
+            if let Some(found) = candidates.find(|candidate| candidate.table.may_contain(*token)) {
+                found.table.prefetch_directory(*token);
+                tables.push((*token, found.table));
+            }
         }
+        tables.iter().for_each(|(token, table)| table.prefetch_index(*token));
         let mut places = Group::new();
         for &(token, table) in &tables {
             // The key matters only where one token fills several blocks.
             let handle = table.locate(token, NamespaceId(0), &[]);
             places.extend(handle.map(|handle| (token, table.id(), handle.offset)));
         }
-        let mut blocks = Group::new();
+        let mut slots = Group::new();
         for &(token, table, offset) in &places {
-            blocks.extend(cache.peek(table, offset).map(|block| (token, block)));
+            slots.extend(cache.prefetch_slot(table, offset).map(|slot| (token, slot)));
         }
+        let blocks: Group<_> =
+            slots.iter().filter_map(|(token, slot)| Some((*token, slot.as_ref()?))).collect();
+        blocks.iter().for_each(|(_, block)| prefetch::shared(block));
         blocks.iter().for_each(|(_, block)| block.prefetch_columns());
         blocks.iter().for_each(|(token, block)| block.prefetch_record(*token));
     }

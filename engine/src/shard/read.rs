@@ -18,10 +18,6 @@ use crate::sstable::{Block, BlockHandle, SHORT_BLOCK_MAX, TableId};
 use crate::tables::{Candidates, LiveTable, TableSet};
 use crate::{Error, Result};
 
-/// From this many candidate tables on, the cache lines of their filters are prefetched: the cache
-/// misses then overlap.
-const PREFETCH_TABLES_MIN: usize = 3;
-
 /// The result of a search in memory and cache.
 #[derive(Debug)]
 pub enum Probe<T, F> {
@@ -146,9 +142,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         let mut position = 0;
         let floor = in_memory.map(|found| found.version());
         let candidates = set.candidates(token);
-        if candidates.len() >= PREFETCH_TABLES_MIN {
-            candidates.prefetch(token);
-        }
+        candidates.prefetch(token);
         let incarnation = memory.replicas().incarnation(token);
         let mut search = Search { wanted, incarnation, floor };
         let step = search.run(candidates, &mut best, &mut position, |id, handle| {

@@ -15,6 +15,7 @@ use super::format::{
     seal_section, verify_section,
 };
 use crate::model::{NamespaceId, Token, TokenRange};
+use crate::prefetch;
 
 /// [`BLOCK_UNIT`] in the type of a block's length.
 const UNIT: u32 = 16;
@@ -90,11 +91,15 @@ impl Directory {
     /// Range of positions that includes the first token above `token`, or the end.
     #[inline]
     fn slice(&self, token: u64) -> Range<usize> {
-        let slice = usize::try_from((token - self.base) >> self.shift).unwrap_or(usize::MAX);
-        let last = self.starts.len() - 1;
-        // Tokens after the last block's first one lie beyond all slices: use the last slice.
-        let slice = slice.min(last - 1);
+        let slice = self.number(token);
         self.starts[slice] as usize..self.starts[slice + 1] as usize
+    }
+
+    /// Number of the token's slice. Tokens before or beyond all slices get the first or the last.
+    #[inline]
+    fn number(&self, token: u64) -> usize {
+        let slice = token.saturating_sub(self.base) >> self.shift;
+        usize::try_from(slice).unwrap_or(usize::MAX).min(self.starts.len() - 2)
     }
 }
 
@@ -108,6 +113,18 @@ impl TokenIndex {
         }
         let slice = self.directory.slice(token.0);
         slice.start + self.entries[slice].partition_point(|entry| entry.token() <= token.0)
+    }
+
+    /// Prefetches the token's place in the directory.
+    #[inline]
+    pub(crate) fn prefetch_directory(&self, token: Token) {
+        prefetch::value(&self.directory.starts[self.directory.number(token.0)]);
+    }
+
+    /// Prefetches the entries around the token. Waits for the directory unless it was prefetched.
+    #[inline]
+    pub(crate) fn prefetch_entries(&self, token: Token) {
+        prefetch::lines(&self.entries[self.directory.slice(token.0).start.saturating_sub(1)..], 2);
     }
 
     /// The one block that may hold a key. `None` when the token lies outside the table.

@@ -139,6 +139,18 @@ impl<F: File> Table<F> {
         self.filter.prefetch(token);
     }
 
+    /// Prefetches the memory that [`Table::locate`] reads first.
+    #[inline]
+    pub(crate) fn prefetch_directory(&self, token: Token) {
+        self.index.prefetch_directory(token);
+    }
+
+    /// Prefetches the memory that it reads then.
+    #[inline]
+    pub(crate) fn prefetch_index(&self, token: Token) {
+        self.index.prefetch_entries(token);
+    }
+
     /// The one block that may hold the key. `None` when the token lies outside the table.
     #[inline]
     #[must_use]

@@ -190,13 +190,14 @@ pub struct Candidates<'a, F> {
 }
 
 impl<'a, F: crate::disk::File> Candidates<'a, F> {
-    /// Prefetches every candidate's filter.
+    /// Prefetches every candidate's filter, and the index of the last level, which has most keys.
     pub fn prefetch(&self, token: Token) {
         for table in self.arc {
             self.upper[place(table)].prefetch(token);
         }
         if let Some(last) = self.last {
             last.prefetch(token);
+            last.prefetch_directory(token);
         }
     }
 }

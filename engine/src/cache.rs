@@ -8,14 +8,20 @@
 //! enters *small*, a tenth of the budget. If it is read again before it reaches the end it moves to
 //! *main*; otherwise only its key stays, in *ghost*. A key found in *ghost* enters *main* directly.
 //! *Main* is a FIFO that reinserts a block up to three times. A hit only increments a counter.
+//! While blocks in *small* are hardly ever read again, most new ones go to *ghost* at once.
 
-use std::collections::VecDeque;
+mod admission;
+mod ghost;
+
 use std::rc::Rc;
 
 use ahash::{AHashMap, RandomState};
 
+use crate::model::Token;
 use crate::sstable::{Block, TableId};
 use crate::{checksum, prefetch};
+use admission::Admission;
+use ghost::Ghost;
 
 /// Bytes charged for each block in addition to its size: slot, map entries, ghost.
 const ENTRY_OVERHEAD: usize = 128;
@@ -103,14 +109,8 @@ pub struct BlockCache {
     /// Heads of the lists of removed tables.
     doomed: Vec<u32>,
     ghost: Ghost,
+    admission: Admission,
     stats: CacheStats,
-}
-
-/// Keys of blocks evicted from *small* unread, oldest first, and how often each is in the queue.
-#[derive(Debug)]
-struct Ghost {
-    queue: VecDeque<Key>,
-    keys: AHashMap<Key, u32>,
 }
 
 /// Fixed seeds: nothing depends on the order of these maps, and clients do not choose the keys.
@@ -118,23 +118,10 @@ fn hasher() -> RandomState {
     RandomState::with_seeds(0x51, 0x52, 0x53, 0x54)
 }
 
-impl Ghost {
-    fn remember(&mut self, key: Key, limit: usize) {
-        self.queue.push_back(key);
-        *self.keys.entry(key).or_insert(0) += 1;
-        while self.queue.len() > limit {
-            let Some(oldest) = self.queue.pop_front() else { break };
-            if let Some(times) = self.keys.get_mut(&oldest) {
-                *times -= 1;
-                if *times == 0 {
-                    self.keys.remove(&oldest);
-                }
-            }
-        }
-    }
-
-    fn remembers(&self, key: &Key) -> bool {
-        self.keys.contains_key(key)
+impl Key {
+    /// A hash that is the same on every host, as the simulation needs it.
+    fn ghost_hash(self) -> u64 {
+        Token(Token(self.table.0).remix() ^ self.offset).remix()
     }
 }
 
@@ -154,7 +141,8 @@ impl BlockCache {
             small: Fifo::EMPTY,
             main: Fifo::EMPTY,
             doomed: Vec::new(),
-            ghost: Ghost { queue: VecDeque::new(), keys: AHashMap::with_hasher(hasher()) },
+            ghost: Ghost::new(blocks),
+            admission: Admission::default(),
             stats: CacheStats::default(),
         }
     }
@@ -193,6 +181,9 @@ impl BlockCache {
         self.stats.hits += 1;
         let slot = &mut self.slots[slot as usize];
         slot.frequency = (slot.frequency + 1).min(FREQUENCY_MAX);
+        if slot.queue == Queue::Small {
+            self.admission.hit();
+        }
         slot.block.clone()
     }
 
@@ -210,11 +201,25 @@ impl BlockCache {
         self.map.contains_key(&Key { table, offset })
     }
 
+    /// Inserts a block that a read has needed, unless the cache is full and such blocks are hardly ever read again.
+    pub(crate) fn offer(&mut self, table: TableId, block: &Rc<Block>) {
+        let key = Key { table, offset: block.handle().offset };
+        let is_full = self.doomed.is_empty() && self.bytes() + charge(block) > self.budget;
+        if is_full && !self.is_ghost(key) && !self.admission.takes() {
+            return self.ghost.remember(key.ghost_hash());
+        }
+        self.insert(table, Rc::clone(block));
+    }
+
+    fn is_ghost(&self, key: Key) -> bool {
+        self.ghost.remembers(key.ghost_hash(), self.main.count.max(self.small.count))
+    }
+
     /// Inserts a block and evicts others for it. Does nothing if the block is already cached, is
     /// too long for this cache, or comes from a scan.
     pub fn insert(&mut self, table: TableId, block: Rc<Block>) {
         let key = Key { table, offset: block.handle().offset };
-        let bytes = block.size() + ENTRY_OVERHEAD;
+        let bytes = charge(&block);
         let fits = bytes <= self.budget / BLOCK_PART && !block.is_shared();
         if !fits || self.map.contains_key(&key) {
             return;
@@ -225,7 +230,7 @@ impl BlockCache {
             }
         }
         self.make_room(bytes);
-        let queue = if self.ghost.remembers(&key) { Queue::Main } else { Queue::Small };
+        let queue = if self.is_ghost(key) { Queue::Main } else { Queue::Small };
         let slot = self.take_slot(key, block, bytes, queue);
         self.map.insert(key, slot);
         self.push_newest(slot);
@@ -285,9 +290,7 @@ impl BlockCache {
             moved.frequency = 0;
             self.push_newest(slot);
         } else {
-            let key = self.slots[slot as usize].key;
-            let limit = self.main.count.max(self.small.count);
-            self.ghost.remember(key, limit);
+            self.ghost.remember(self.slots[slot as usize].key.ghost_hash());
             self.evict(slot);
         }
     }
@@ -417,6 +420,11 @@ impl BlockCache {
             self.tables.remove(&table);
         }
     }
+}
+
+/// Bytes of the budget that a block takes.
+fn charge(block: &Block) -> usize {
+    block.size() + ENTRY_OVERHEAD
 }
 
 /// Magic number of an encoded warm list.

@@ -1,5 +1,7 @@
 //! Tests of the cache's invariants and of its eviction policy.
 
+use std::collections::VecDeque;
+
 use proptest::prelude::*;
 
 use super::*;
@@ -56,8 +58,6 @@ fn check(cache: &BlockCache) {
     }
     assert_eq!(by_table, linked);
     assert!(cache.bytes() <= cache.budget());
-    assert!(cache.ghost.queue.len() <= cache.slots.len() + 1);
-    assert_eq!(cache.ghost.queue.len(), cache.ghost.keys.values().sum::<u32>() as usize);
 }
 
 #[derive(Clone, Debug)]
@@ -126,7 +126,7 @@ proptest! {
 fn read(cache: &mut BlockCache, table: u64, block: &Rc<Block>) -> bool {
     let hit = cache.get(TableId(table), block.handle().offset).is_some();
     if !hit {
-        cache.insert(TableId(table), Rc::clone(block));
+        cache.offer(TableId(table), block);
     }
     hit
 }
@@ -172,6 +172,55 @@ fn skewed_reads_hit_more_often_than_in_a_plain_fifo() {
     let stats = cache.stats();
     assert_eq!(stats.hits + stats.misses, 30_000);
     assert!(stats.hits > fifo_hits * 11 / 10, "{} against {fifo_hits}", stats.hits);
+}
+
+/// The block of the read with this number.
+type Draw = fn(&mut Chance, usize) -> usize;
+
+/// Counters of a cache of 500 blocks after 200,000 reads of 20,000: with admission, and of its twin that takes all.
+fn with_and_without_admission(draw: Draw) -> [CacheStats; 2] {
+    let block = &blocks(1)[0];
+    let mut caches = [(); 2].map(|()| BlockCache::new(500 * charge(block)));
+    let mut chance = Chance::new(7);
+    for number in 0..200_000 {
+        let table = draw(&mut chance, number) as u64;
+        read(&mut caches[0], table, block);
+        if caches[1].get(TableId(table), block.handle().offset).is_none() {
+            caches[1].insert(TableId(table), Rc::clone(block));
+        }
+    }
+    check(&caches[0]);
+    caches.map(|cache| cache.stats())
+}
+
+#[test]
+fn uniform_reads_insert_few_blocks_and_hit_as_often() {
+    let [with, without] = with_and_without_admission(|chance, _| chance.index(20_000));
+    assert!(with.inserts < without.inserts / 5, "{with:?} {without:?}");
+    assert!(with.misses < without.misses * 101 / 100, "{with:?} {without:?}");
+}
+
+#[test]
+fn admission_costs_other_reads_few_misses() {
+    let shapes: [(&str, Draw); 4] = [
+        ("zipfian", |chance, _| {
+            let bits = chance.index(15);
+            chance.index(1 << bits)
+        }),
+        ("each block twice", |_, number| (number / 2).wrapping_sub(number % 2 * 10) % 20_000),
+        ("a hot set that moves", |chance, number| match chance.one_in(2) {
+            true => number / 20_000 * 300 + chance.index(300),
+            false => chance.index(20_000),
+        }),
+        ("uniform, then each twice", |chance, number| match number < 50_000 {
+            true => chance.index(20_000),
+            false => number / 2 % 20_000,
+        }),
+    ];
+    for (name, draw) in shapes {
+        let [with, without] = with_and_without_admission(draw);
+        assert!(with.misses < without.misses * 103 / 100, "{name}: {with:?} {without:?}");
+    }
 }
 
 #[test]

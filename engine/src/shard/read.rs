@@ -323,7 +323,11 @@ impl<F: File> PendingRead<F> {
                 stats.block_read_nanos += nanos;
             }
             state.read_times.record(nanos);
-            state.cache.borrow_mut().insert(table.id(), Rc::clone(&block));
+            match is_long {
+                // Other reads may have waited for their turn to read the same block.
+                true => state.cache.borrow_mut().insert(table.id(), Rc::clone(&block)),
+                false => state.cache.borrow_mut().offer(table.id(), &block),
+            }
             fresh = Some((table.id(), handle.offset, block));
             drop(turn);
         }

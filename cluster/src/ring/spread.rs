@@ -17,6 +17,9 @@ use crate::member::Member;
 
 /// The cap of a node in hundredths of its share.
 const CAP_PERCENT: u128 = 102;
+/// Up to so many nodes the cap is rounded up, as released clusters have placed their data. Among more, shares are so
+/// small that a whole replica is more than those 2 %: it is rounded down where the share still fits.
+const ROUNDED_UP_NODES_MAX: usize = 1024;
 
 /// How many times its share by weight a node may have to hold for the sake of the spread.
 pub(super) const STRETCH: u128 = 2;
@@ -174,10 +177,14 @@ impl Spread {
         stretched(worst).then_some((kind, *location))
     }
 
-    /// How many partitions each node may hold: 1.02 of its share, rounded up, at most all.
+    /// How many partitions each node may hold: 1.02 of its share, rounded, at most all.
     pub(super) fn caps(&self) -> Vec<u64> {
+        let is_rounded_up = self.places.len() - self.servers <= ROUNDED_UP_NODES_MAX;
         let cap = |share: u128| {
-            let cap = (CAP_PERCENT * share).div_ceil(100 * ONE);
+            let cap = match is_rounded_up {
+                true => (CAP_PERCENT * share).div_ceil(100 * ONE),
+                false => (CAP_PERCENT * share / (100 * ONE)).max(share.div_ceil(ONE)),
+            };
             u64::try_from(cap).map_or(self.partitions, |cap| cap.min(self.partitions))
         };
         self.places[self.servers..].iter().map(|server| cap(server.share)).collect()

@@ -179,3 +179,13 @@ fn what_cannot_be_placed_is_refused() {
 
 mod data_centres;
 mod racks;
+
+#[test]
+fn caps_are_rounded_up_in_clusters_of_released_sizes_only() {
+    let fullest = |bits, nodes| {
+        let ring = Ring::new(bits, 3, &equal(nodes)).unwrap();
+        loads(&ring).into_values().max().unwrap()
+    };
+    // Shares of 12, 11.99 and 39.3 replicas.
+    assert_eq!([fullest(12, 1024), fullest(12, 1025), fullest(16, 5000)], [13, 12, 40]);
+}

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures what bench/README.md shows: ours and a rival in turn, in one session.
 
-    bench/figures.py [--runs 5] [--seconds 3] [--dir DIR] SECTION...
+    bench/figures.py [--runs 5] [--seconds 3] [--dir DIR] [--baseline PROGRAM] SECTION...
 
 Sections:
     get periodic sync rtt     one shard against a Redis server (Debian: redis-server)
@@ -18,6 +18,9 @@ Sections:
     backup                    three nodes to a directory, and back into one
     overload                  up to ten times of what they can do
 
+With --baseline another build of annulus takes its turn too, in get, periodic, sync, rtt, cluster
+and three.
+
 Servers run on core 0, the load on core 1; clusters on both. Everything listens on loopback, every
 run is bounded in time, and every process that was started is stopped. Believe ratios. A virtual
 machine whose host gives its time to others, or limits it, stands still for milliseconds: what it
@@ -27,6 +30,7 @@ lost is told below the figures, and tails above 1 % of it are the host's.
 import argparse
 import concurrent.futures
 import json
+import operator
 import os
 import pathlib
 import shutil
@@ -93,9 +97,14 @@ def fresh(name):
     return path
 
 
-def annulus(*options, keep=None):
+def builds():
+    """This build, and the baseline if there is one."""
+    return [ANNULUS, ARGS.baseline] if ARGS.baseline else [ANNULUS]
+
+
+def annulus(*options, keep=None, program=ANNULUS):
     path = keep or fresh("annulus")
-    command = [ANNULUS, "serve", "--data-dir", str(path / "data"), "--listen", "127.0.0.1:7801",
+    command = [program, "serve", "--data-dir", str(path / "data"), "--listen", "127.0.0.1:7801",
                "--peer-listen", "127.0.0.1:7802", "--admin-listen", "127.0.0.1:7803",
                "--cores", "0", "--shards", "1", *options]
     return Server(command, says("annulus ready"), path / "log")
@@ -165,20 +174,28 @@ def pair(name, ours, theirs, columns, rival="redis"):
         say(f"    the host kept up to {lost[0]:.0%} ({rival}) and {lost[1]:.0%} (ours) of the cores")
 
 
+def beside_baseline(name, runs, columns):
+    """`runs` are by program."""
+    if ARGS.baseline:
+        pair(name, runs[ANNULUS], runs[ARGS.baseline], columns, rival="baseline")
+
+
 def alternate(name, load, our_options, their_options, columns, preload):
-    """Both servers in turn, each run on a server that has all the keys."""
-    ours, theirs = [], []
+    """The servers in turn, each run on a new one: with all the keys, or empty."""
+    ours, theirs = {program: [] for program in builds()}, []
     fill = ["--workload", "put", "--keys", str(KEYS), "--preload", "--ops", "1", "--depth", "16"]
     for _ in range(ARGS.runs):
         with redis(*their_options) as server:
             if preload:
                 bench(*THEIRS, *fill)
             theirs.append(bench(*THEIRS, *load, server=server))
-        with annulus(*our_options) as server:
-            if preload:
-                bench(*OURS, *fill)
-            ours.append(bench(*OURS, *load, server=server))
-    pair(name, ours, theirs, columns)
+        for program, runs in ours.items():
+            with annulus(*our_options, program=program) as server:
+                if preload:
+                    bench(*OURS, *fill)
+                runs.append(bench(*OURS, *load, server=server))
+    pair(name, ours[ANNULUS], theirs, columns)
+    beside_baseline(name, ours, columns)
 
 
 def load(workload, conns, depth, *more):
@@ -193,20 +210,23 @@ def section_get():
                   {"CPU us": cpu, "ops/s": rate}, preload=True)
 
 
+# New keys take memory and make the index grow; overwrites do not.
+FILLS = {"empty": False, "filled": True}
+
+
 def section_periodic():
-    for depth in (1, 16):
-        alternate(f"PUT periodic, 50 connections, depth {depth}", load("put", 50, depth),
+    for depth, fill in ((1, "empty"), (16, "empty"), (16, "filled")):
+        alternate(f"PUT periodic, 50 connections, depth {depth}, {fill}", load("put", 50, depth),
                   ["--durability", "periodic"], ["--appendonly", "yes", "--appendfsync", "everysec"],
                   {"CPU us": cpu, "ops/s": rate, "errors": lambda run: run["errors"] + 1},
-                  preload=False)
+                  preload=FILLS[fill])
 
 
 def section_sync():
-    for conns in (1, 50):
-        alternate(f"PUT sync, {conns} connections", load("put", conns, 1), [],
+    for conns, fill in ((1, "empty"), (50, "empty"), (50, "filled")):
+        alternate(f"PUT sync, {conns} connections, {fill}", load("put", conns, 1), [],
                   ["--appendonly", "yes", "--appendfsync", "always"],
-                  {"CPU us": cpu, "ops/s": rate, "p50 us": lambda run: run["latency_us"]["p50"]},
-                  preload=False)
+                  {"CPU us": cpu, "ops/s": rate, "p50 us": p50}, preload=FILLS[fill])
 
 
 def spent(pid):
@@ -350,9 +370,9 @@ def section_values():
                   ["--workload", "put", "--rate", "100", *large])
 
 
-def dev(*options):
+def dev(*options, program=ANNULUS):
     path = fresh("dev")
-    command = [ANNULUS, "dev", "--nodes", "3", "--data-dir", str(path / "data"), "--base-port",
+    command = [program, "dev", "--nodes", "3", "--data-dir", str(path / "data"), "--base-port",
                "7811", "--", *options]
     return Server(command, says("cluster ready"), path / "log")
 
@@ -372,8 +392,8 @@ def converged(ports=(7813, 7823, 7833), seconds=90):
 
 
 THREE = ["--addr", "127.0.0.1:7811,127.0.0.1:7821,127.0.0.1:7831"]
-# Each request to the first home of its key, as drivers send it while all is well.
-HOMES = [*THREE, "--replica-aware"]
+# Each request to the first replica of its key, as drivers send it while all is well.
+TO_REPLICAS = [*THREE, "--replica-aware"]
 
 
 def settle(seconds=2.0):
@@ -382,12 +402,12 @@ def settle(seconds=2.0):
 
 def section_cluster():
     """p99 of three nodes on two cores, N=3 W=2 R=2, against one node's."""
-    one, three = [], []
     shape = ["--keys", "100000", "--value-size", "100", "--conns", "16", "--depth", "1",
              "--duration", f"{ARGS.seconds}s"]
     fill = ["--workload", "put", "--keys", "100000", "--preload", "--ops", "1"]
+    columns = {"p99 us": lambda run: run["latency_us"]["p99"], "p50 us": p50, "ops/s": rate}
     for workload in ("put", "get"):
-        one, three = [], []
+        one, three = [], {program: [] for program in builds()}
         for _ in range(ARGS.runs):
             with Server([ANNULUS, "serve", "--data-dir", str(fresh("one") / "data"), "--listen",
                          "127.0.0.1:7801", "--peer-listen", "127.0.0.1:7802", "--admin-listen",
@@ -395,34 +415,52 @@ def section_cluster():
                         ARGS.dir / "one.log"):
                 bench(*OURS, *fill, cores=None)
                 one.append(bench(*OURS, "--workload", workload, *shape, cores=None))
-            with dev():
-                settle()
-                bench(*THREE, *fill, cores=None)
-                converged()
-                three.append(bench(*THREE, "--workload", workload, *shape, "--w", "2", "--r", "2",
-                                   cores=None))
-        pair(f"{workload}, 16 connections, three nodes against one", three, one,
-             {"p99 us": lambda run: run["latency_us"]["p99"],
-              "p50 us": lambda run: run["latency_us"]["p50"], "ops/s": rate}, rival="one node")
+            for program, runs in three.items():
+                with dev(program=program):
+                    settle()
+                    bench(*THREE, *fill, cores=None)
+                    converged()
+                    runs.append(bench(*THREE, "--workload", workload, *shape, "--w", "2", "--r", "2",
+                                      cores=None))
+        pair(f"{workload}, 16 connections, three nodes against one", three[ANNULUS], one, columns,
+             rival="one node")
+        beside_baseline(f"{workload}, 16 connections, three nodes", three, columns)
 
 
-def section_three():
-    """CPU time of all nodes for a request: N=3 W=2 R=2."""
-    with dev("--shards", "1", "--durability", "periodic") as cluster:
+def costs_of_three(program):
+    """CPU time of all nodes of one cluster, by work."""
+    with dev("--durability", "periodic", program=program) as cluster:
         settle()
         bench(*THREE, "--workload", "put", "--keys", str(KEYS), "--preload", "--ops", "1")
         converged()
         found = subprocess.run(["pgrep", "-P", str(cluster.pid)], capture_output=True, text=True)
         nodes = found.stdout.split()
+        # The nodes merge the tables of the fill.
+        settle(15)
+        before = sum(map(spent, nodes))
+        settle(15)
+        costs = {"idle, % of a core": (sum(map(spent, nodes)) - before) / 15 * 100}
+        # Until the caches have every block.
+        bench(*THREE, *load("get", 50, 16), "--r", "all", cores=None)
         for workload in ("get", "put"):
             for depth in (1, 16):
-                costs = []
-                for _ in range(ARGS.runs):
-                    before = sum(map(spent, nodes))
-                    run = bench(*THREE, *load(workload, 50, depth), "--r", "2", "--w", "2")
-                    costs.append((sum(map(spent, nodes)) - before) / run["ops"] * 1e6)
-                say(f"| {workload}, 50 connections, depth {depth} | CPU us of three nodes "
-                    f"| {statistics.median(costs):.3g} ({min(costs):.3g}..{max(costs):.3g}) |")
+                before = sum(map(spent, nodes))
+                run = bench(*THREE, *load(workload, 50, depth), "--r", "2", "--w", "2", cores=None)
+                cost = (sum(map(spent, nodes)) - before) / run["ops"] * 1e6
+                costs[f"{workload}, 50 connections, depth {depth}, us"] = cost
+        return costs
+
+
+def section_three():
+    """CPU time of all nodes for a request, and without requests: N=3 W=2 R=2."""
+    runs = {program: [] for program in builds()}
+    for _ in range(ARGS.runs):
+        for program, costs in runs.items():
+            costs.append(costs_of_three(program))
+    columns = {work: operator.itemgetter(work) for work in runs[ANNULUS][0]}
+    for work, of in columns.items():
+        say(f"| CPU of three nodes | {work} | {median(runs[ANNULUS], of):.3g} ({span(runs[ANNULUS], of)}) |")
+    beside_baseline("CPU of three nodes", runs, columns)
 
 
 def section_n1():
@@ -464,15 +502,15 @@ def section_linear():
             settle()
             linearizable()
             for namespace in ("default", "linear"):
-                bench(*HOMES, *fill, "--ns", namespace, cores=None)
+                bench(*TO_REPLICAS, *fill, "--ns", namespace, cores=None)
             converged()
-            cas = bench(*HOMES, "--workload", "cas", "--keys", "20000", "--conns", "1", "--ns", "linear",
+            cas = bench(*TO_REPLICAS, "--workload", "cas", "--keys", "20000", "--conns", "1", "--ns", "linear",
                         "--duration", f"{ARGS.seconds}s", cores=None)
             runs.setdefault("cas", []).append(cas)
             for conns in (1, 16):
                 for workload in ("get", "put"):
                     for namespace in ("default", "linear"):
-                        run = bench(*HOMES, "--workload", workload, "--keys", "20000", "--conns",
+                        run = bench(*TO_REPLICAS, "--workload", workload, "--keys", "20000", "--conns",
                                     str(conns), "--ns", namespace, "--duration",
                                     f"{ARGS.seconds}s", cores=None)
                         runs.setdefault((workload, conns, namespace), []).append(run)
@@ -554,7 +592,7 @@ def section_etcd():
             settle()
             linearizable()
             for namespace, runs in (("default", ours), ("linear", strict)):
-                runs.append(bench(*HOMES, "--workload", "put", "--keys", "100000", "--value-size",
+                runs.append(bench(*TO_REPLICAS, "--workload", "put", "--keys", "100000", "--value-size",
                                   "100", "--conns", "50", "--ns", namespace, "--duration",
                                   f"{ARGS.seconds}s", cores=None))
     for name, runs in (("a quorum's", ours), ("linearizable", strict)):
@@ -704,6 +742,7 @@ if __name__ == "__main__":
     parser.add_argument("--runs", type=int, default=5)
     parser.add_argument("--seconds", type=int, default=3)
     parser.add_argument("--dir", type=pathlib.Path, default=pathlib.Path("/tmp/annulus-figures"))
+    parser.add_argument("--baseline", metavar="PROGRAM", help="another build of annulus")
     parser.add_argument("--etcdload", default="etcdload",
                         help="a program: ENDPOINTS CLIENTS SECONDS VALUE_SIZE put PIDS")
     ARGS = parser.parse_args()

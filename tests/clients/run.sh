@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Runs the tests of the Python package, and small programs with the usual clients of Redis, against a node.
 # tests/clients/run.sh PROGRAM        installs the clients from their registries into a directory that is removed
+# PROGRAM is one of `cargo build --workspace --bins --examples`.
 set -euo pipefail
 annulus="$(realpath "$1")"
 here="$(cd "$(dirname "$0")" && pwd)"
@@ -25,8 +26,7 @@ CARGO_PROFILE_RELEASE_OPT_LEVEL=0 CARGO_PROFILE_RELEASE_CODEGEN_UNITS=16 \
 timeout 120 python "$root/net/python/tests/test_annulus.py" "$annulus"
 (cd "$work" && python -m mypy.stubtest annulus)
 
-cargo run --quiet --manifest-path "$root/Cargo.toml" -p annulus-net --example conformance -- \
-    python "$root/net/python/tests/driver.py"
+"$(dirname "$annulus")/examples/conformance" python "$root/net/python/tests/driver.py"
 
 cp "$here/redis_clients.mjs" "$work"
 (cd "$work" && npm install --silent --no-audit --no-fund ioredis redis connect-redis express-session)

@@ -101,7 +101,7 @@ fn halves(wide: u128) -> [u64; 2] {
 /// | 24     | 8    | life       | boot epoch: which start of the log wrote it, from 1          |
 /// | 32     | 8    | life_after | last record of earlier boot epochs when this one began       |
 /// | 40     | 8    | life_first | number of this epoch's first record, above `life_after`      |
-/// | 48     | 8    | size       | the file's length when prepared, in bytes                    |
+/// | 48     | 8    | size       | bytes that the file has at least, durably                    |
 /// | 56     | 16   | cluster    | id of the cluster, low half first                            |
 /// | 72     | 4    | shard      | shard of the node                                            |
 /// | 76     | 4    | reserved   | 0                                                            |

@@ -115,7 +115,8 @@ impl<D: Disk> SegmentMaker<D> {
         }
         let capacity = len.max(self.size);
         let Life { number, after, first } = self.life;
-        let header = SegmentHeader::new(self.identity, id, number, after, first, capacity);
+        // Beyond `size` the file was extended for a long record, and the sync of that may have failed.
+        let header = SegmentHeader::new(self.identity, id, number, after, first, self.size);
         let mut buf = AlignedBuf::with_capacity(SEGMENT_HEADER_SIZE);
         buf.extend_from_slice(bytemuck::bytes_of(&header));
         buf.resize(SEGMENT_HEADER_SIZE);

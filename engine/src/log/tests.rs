@@ -323,6 +323,37 @@ fn released_segments_are_recycled_and_their_records_gone() {
     });
 }
 
+/// A segment was extended for a long record, the sync of that failed, and the log was opened again and recycled it.
+/// Its header got the length that was not durable, and after a crash the log was refused as cut short.
+#[test]
+fn a_recycled_segment_does_not_rely_on_an_extension_that_was_never_synced() {
+    for seed in 0..20 {
+        let (executor, disk, runtime) = world(seed);
+        let last = executor.run(async {
+            let (log, _) = open(&disk, &runtime, small()).await.unwrap();
+            let lsn = log.append(&record(1, 100).as_ref()).unwrap();
+            log.wait_visible(lsn).await.unwrap();
+            runtime.sleep_until(runtime.now().after_nanos(100_000_000)).await;
+            disk.inject(Rule::nth(Op::Sync, 1, Fault::Eio).on(".log"));
+            let lsn = log.append(&record(2, 60_000).as_ref()).unwrap();
+            assert!(log.wait_visible(lsn).await.is_err());
+            drop(log);
+            let (log, _) = open(&disk, &runtime, small()).await.unwrap();
+            let mut last = Lsn(0);
+            for tag in 3..5 {
+                last = log.append(&record(tag, 11_000).as_ref()).unwrap();
+                log.wait_visible(last).await.unwrap();
+                log.release(Lsn(last.0 - 1));
+                runtime.sleep_until(runtime.now().after_nanos(100_000_000)).await;
+            }
+            last
+        });
+        let (executor, disk, _) = after_crash(&disk, seed);
+        let (_, seen) = executor.run(read(&disk, last)).unwrap();
+        assert_eq!(seen[0], (last, Seen::Record(record(4, 11_000))));
+    }
+}
+
 #[test]
 fn records_larger_than_a_segment_fit() {
     let (executor, disk, runtime) = world(7);

@@ -1,4 +1,4 @@
-//! A node and its environment: the reader of its log, signals, file descriptors.
+//! A node and its environment: the reader of its log, signals, file descriptors, memory.
 //!
 //! Real processes, because pipes, signals and limits belong to the system.
 
@@ -15,7 +15,7 @@ use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
-use annulus_tests::server::{Server, Setup, eventually, scratch};
+use annulus_tests::server::{Server, Setup, eventually, load, scratch};
 use serde_json::Value;
 
 const SOON: Duration = Duration::from_secs(30);
@@ -166,4 +166,23 @@ fn clients_leave_descriptors_to_files_and_to_the_admin_port() {
     assert!(!server.stderr().contains("poisoned"), "{}", server.stderr());
     drop(idle);
     server.terminate();
+}
+
+/// A node took twice its memory: for reads, and for writes that its clients had sent ahead.
+#[test]
+fn long_values_of_many_clients_stay_within_the_memory() {
+    let dir = scratch();
+    let setup = Setup::bare(dir.path().join("data")).with("shards", "1");
+    let server = setup.with("memory", "512MiB").start();
+    let run = |more: &str| {
+        let arguments = format!("--keys 600 --value-size 1000000 {more}");
+        let run = load(&server, &arguments.split(' ').collect::<Vec<_>>());
+        assert!(run["ops"].as_u64().unwrap() > 0, "{run}");
+    };
+    run("--workload put --preload --conns 4 --ops 1");
+    for workload in ["get", "put"] {
+        run(&format!("--workload {workload} --conns 400 --depth 4 --duration 3s"));
+    }
+    let most = server.resident_peak();
+    assert!(most <= (512 << 20) * 11 / 10, "{} MiB", most >> 20);
 }

@@ -247,6 +247,8 @@ pub(super) struct Connection {
     pub(super) door: Door,
     pub(super) connecting: bool,
     pub(super) receiving: bool,
+    /// Whether that receive goes on after its first bytes.
+    pub(super) is_multishot: bool,
     pub(super) cancelling: bool,
     pub(super) sending: bool,
     /// Paused by the owner.
@@ -288,6 +290,7 @@ impl Connection {
             door,
             connecting: false,
             receiving: false,
+            is_multishot: false,
             cancelling: false,
             sending: false,
             paused: false,

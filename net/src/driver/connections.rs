@@ -5,10 +5,11 @@
 //! generation, so an old id matches no connection. An idle connection holds no buffer. On the write
 //! path: replies are gathered in `out` and sent with one send in flight per connection; what is
 //! gathered meanwhile forms the next. `dialing.rs` opens connections, `leaving.rs` closes them,
-//! `security.rs` has their TLS.
+//! `receiving.rs` rations what they receive, `security.rs` has their TLS.
 
 mod dialing;
 mod leaving;
+mod receiving;
 mod security;
 
 use std::collections::VecDeque;
@@ -28,6 +29,7 @@ use super::connection::{
 };
 
 use super::owned::own;
+pub(super) use receiving::BUFFER_SIZE;
 pub use security::DoorTls;
 pub(super) use security::HANDSHAKE_BYTES_MAX;
 
@@ -59,6 +61,8 @@ pub struct Connections {
     ready: Vec<u32>,
     /// Connections whose receive found no buffer.
     starved: Vec<u32>,
+    /// Until then clients receive one buffer at a time.
+    rationed_until: Instant,
     pool: Vec<Vec<u8>>,
     /// By door.
     tls: [Option<DoorTls>; 4],
@@ -93,6 +97,7 @@ impl Connections {
             dirty: Vec::new(),
             ready: Vec::new(),
             starved: Vec::new(),
+            rationed_until: Instant(0),
             pool: Vec::new(),
             tls: [const { None }; 4],
             handshakes: VecDeque::new(),
@@ -214,6 +219,7 @@ impl Connections {
     pub fn pause(&mut self, id: ConnId) {
         if let Some(connection) = self.find_open(id) {
             connection.paused = true;
+            self.note_pause();
             self.settle(id.index);
         }
     }
@@ -594,19 +600,15 @@ impl Connections {
     /// nothing was in flight.
     fn settle(&mut self, index: u32) {
         let id = self.id(index);
+        let is_rationed = self.is_rationed(self.table[index as usize].door);
         let connection = &mut self.table[index as usize];
         let wants = connection.wants_bytes() && !connection.starved;
         if wants && !connection.receiving {
-            connection.receiving = true;
-            let entry = opcode::RecvMulti::new(types::Fd(connection.fd), self.group)
-                .build()
-                .user_data(tag(Purpose::Receive, id));
-            // SAFETY: the entry points to no memory; the buffers of the group are `Sockets`',
-            // which hands them to `Ring::retain` when it is dropped.
-            unsafe { self.ring.push(entry) };
-            return;
+            return self.begin_receive(index);
         }
-        if !wants && connection.receiving && !connection.cancelling {
+        let takes_too_much =
+            is_rationed && connection.is_multishot && connection.phase == Phase::Open;
+        if (!wants || takes_too_much) && connection.receiving && !connection.cancelling {
             connection.cancelling = true;
             let entry = opcode::AsyncCancel::new(tag(Purpose::Receive, id))
                 .build()

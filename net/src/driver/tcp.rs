@@ -20,13 +20,11 @@ use io_uring::{opcode, types};
 use super::connection::{
     ClosedBy, ConnId, Detached, Door, Limits, NOBODY, Notice, Purpose, tag, untag,
 };
-use super::connections::Connections;
+use super::connections::{BUFFER_SIZE, Connections};
 use super::owned::is_new_connection;
 
 /// Receive buffers of a shard.
 const BUFFER_COUNT: u16 = 256;
-/// Size of each, in bytes.
-const BUFFER_SIZE: u32 = 16 << 10;
 /// Connections that the kernel accepts in advance.
 const BACKLOG: i32 = 4096;
 
@@ -343,7 +341,7 @@ impl Parts {
             self.buffers.recycle(buffer);
         }
         if !completion.more() {
-            // A multishot that ended after data did not end because of the connection.
+            // A receive that ended after data did not end because of the connection.
             let result = if completion.result > 0 { -libc::EAGAIN } else { completion.result };
             self.connections.receive_ended(id, result);
         }

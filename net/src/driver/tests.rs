@@ -241,6 +241,43 @@ fn a_paused_connection_is_not_heard_and_loses_nothing() {
     server.stop();
 }
 
+/// Each connection took all that its socket had before its pause took effect.
+#[test]
+fn many_paused_connections_leave_their_bytes_in_the_sockets() {
+    let (tell, held) = std::sync::mpsc::channel();
+    let (mut paused, mut is_resumed) = (Vec::new(), false);
+    let server = Server::start(Limits::default(), move |connections, event| match event {
+        Event::Received(_, b"resume") => {
+            tell.send(connections.stats().received_bytes).unwrap();
+            is_resumed = true;
+            paused.drain(..).for_each(|id| connections.resume(id));
+        }
+        Event::Received(id, bytes) => {
+            connections.out(id).unwrap().extend_from_slice(bytes);
+            if !is_resumed {
+                connections.pause(id);
+                paused.push(id);
+                // Meanwhile the sockets of others fill.
+                std::thread::park_timeout(Duration::from_millis(2));
+            }
+        }
+        _ => {}
+    });
+    let (count, size) = (200, 100_000);
+    let mut streams: Vec<_> = (0..count).map(|_| server.connect()).collect();
+    let bytes = pattern(size, 5);
+    for stream in &mut streams {
+        socket2::SockRef::from(&*stream).set_send_buffer_size(2 * size).unwrap();
+        stream.write_all(&bytes).unwrap();
+    }
+    streams.iter().for_each(|stream| assert_eq!(stream.peek(&mut [0]).unwrap(), 1));
+    server.connect().write_all(b"resume").unwrap();
+    let held = held.recv().unwrap();
+    assert!(held < count * size as u64 / 2, "{held} bytes");
+    streams.iter_mut().for_each(|stream| expect_pattern(stream, size, 5));
+    server.stop();
+}
+
 #[test]
 fn bytes_before_the_end_of_a_paused_peer_come_before_its_end() {
     let log = Arc::new(AtomicU64::new(0));

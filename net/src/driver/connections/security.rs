@@ -104,14 +104,13 @@ impl Connections {
         self.stats.received_bytes += bytes.len() as u64;
         let connection = self.find(id)?;
         if matches!(connection.layer, Layer::Plain) {
-            return connection.passes_on(bytes).then_some(Cow::Borrowed(bytes));
+            return self.passes_on(id, bytes).then_some(Cow::Borrowed(bytes));
         }
         if !matches!(connection.phase, Phase::Open | Phase::Detaching) {
             return None;
         }
         let plain = self.decrypt(id.index, bytes)?;
-        let passes_on = self.find(id).is_some_and(|connection| connection.passes_on(&plain));
-        if passes_on && !plain.is_empty() {
+        if self.passes_on(id, &plain) && !plain.is_empty() {
             return Some(Cow::Owned(plain));
         }
         self.give_back(plain);

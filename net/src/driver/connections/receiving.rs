@@ -1,0 +1,66 @@
+//! How much a connection receives at a time.
+//!
+//! A multishot receive takes all that the socket has, megabytes perhaps, before a pause can cancel it. Hundreds of
+//! clients with long values would so bring more into memory than the node may use. Once a paused connection has got
+//! much that way, clients receive one buffer in a loop iteration, until none has been paused for a while; the rest
+//! waits in their sockets.
+//!
+//! Invariant: a connection has at most one receive in flight, of either kind.
+
+use io_uring::{opcode, squeue, types};
+
+use super::{ConnId, Connections, Door, Purpose, tag};
+
+/// Size of a receive buffer, in bytes.
+pub(in crate::driver) const BUFFER_SIZE: u32 = 16 << 10;
+/// Bytes that a paused connection may hold before receives are rationed.
+const HELD_MAX: usize = 64 << 10;
+/// How long they stay so after the last pause, in nanoseconds.
+const RATIONED_NANOS: u64 = 1_000_000_000;
+
+impl Connections {
+    /// Whether connections of this door receive one buffer at a time.
+    pub(super) fn is_rationed(&self, door: Door) -> bool {
+        self.now < self.rationed_until && door != Door::Peers
+    }
+
+    /// Queues the receive of a connection that has none in flight.
+    pub(super) fn begin_receive(&mut self, index: u32) {
+        let (id, is_rationed) = (self.id(index), self.is_rationed(self.table[index as usize].door));
+        let connection = &mut self.table[index as usize];
+        (connection.receiving, connection.is_multishot) = (true, !is_rationed);
+        let socket = types::Fd(connection.fd);
+        let entry = match is_rationed {
+            true => opcode::Recv::new(socket, std::ptr::null_mut(), BUFFER_SIZE)
+                .buf_group(self.group)
+                .build()
+                .flags(squeue::Flags::BUFFER_SELECT),
+            false => opcode::RecvMulti::new(socket, self.group).build(),
+        };
+        // SAFETY: the entry points to no memory; the buffers of the group are `Sockets`',
+        // which hands them to `Ring::retain` when it is dropped.
+        unsafe { self.ring.push(entry.user_data(tag(Purpose::Receive, id))) };
+    }
+
+    /// A connection was paused: rationing lasts, if it has begun.
+    pub(super) fn note_pause(&mut self) {
+        if self.now < self.rationed_until {
+            self.rationed_until = self.now.after_nanos(RATIONED_NANOS);
+        }
+    }
+
+    /// Whether received plaintext goes to the owner now. If much has to be kept, rationing begins; that iterates
+    /// over all connections.
+    #[inline]
+    pub(super) fn passes_on(&mut self, id: ConnId, bytes: &[u8]) -> bool {
+        let Some(connection) = self.find(id) else { return false };
+        let passes_on = connection.passes_on(bytes);
+        if connection.held.len() > HELD_MAX && self.now >= self.rationed_until {
+            self.rationed_until = self.now.after_nanos(RATIONED_NANOS);
+            for id in self.ids().collect::<Vec<_>>() {
+                self.settle(id.index);
+            }
+        }
+        passes_on
+    }
+}

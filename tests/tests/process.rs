@@ -1,4 +1,4 @@
-//! A node and its environment: the reader of its log, signals, file descriptors, memory.
+//! A node and its environment: the reader of its log, signals, file descriptors, memory, rights.
 //!
 //! Real processes, because pipes, signals and limits belong to the system.
 
@@ -10,7 +10,7 @@ use std::fs::{self, File};
 use std::io::Read;
 use std::net::TcpStream;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use std::thread;
 use std::time::Duration;
@@ -185,4 +185,21 @@ fn long_values_of_many_clients_stay_within_the_memory() {
     }
     let most = server.resident_peak();
     assert!(most <= (512 << 20) * 11 / 10, "{} MiB", most >> 20);
+}
+
+/// As a home directory of mode 0711 is for other users. The start failed where it syncs the parent.
+#[test]
+fn a_data_directory_may_be_in_one_that_cannot_be_read() {
+    let dir = scratch();
+    let set_mode =
+        |mode| fs::set_permissions(dir.path(), fs::Permissions::from_mode(mode)).unwrap();
+    set_mode(0o311);
+    // Root reads every directory, unless it lacks these capabilities.
+    let setup = match fs::read_dir(dir.path()) {
+        Ok(_) => setup(&dir).under(&["setpriv", "--bounding-set=-dac_override,-dac_read_search"]),
+        Err(_) => setup(&dir),
+    };
+    let started = setup.try_start();
+    set_mode(0o700);
+    let _ = started.unwrap().cli(&["put", "key", "value"]).expect_code(0);
 }

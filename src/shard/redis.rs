@@ -7,7 +7,7 @@
 //!                  -> else a change: read, compute, write if nobody else did meanwhile: change.rs
 //! ```
 //! `connection.rs` has the commands that need no key, `database.rs` those on whole databases, `walk.rs` their pages,
-//! `cluster.rs` what clients of clusters ask.
+//! `cluster.rs` what clients of clusters ask, `output.rs` the memory for replies.
 //!
 //! Invariant: every command gets one reply, in its order. A command that may not begin yet stays in the session's
 //! input.
@@ -16,6 +16,7 @@ pub(crate) mod change;
 pub(crate) mod cluster;
 mod connection;
 mod database;
+mod output;
 pub(crate) mod session;
 mod transfer;
 pub(crate) mod walk;
@@ -72,6 +73,8 @@ pub(crate) struct RedisConnections {
     pub(crate) unblocked: Vec<ConnectionKey>,
     /// Connections that receive nothing until they have sent more.
     paused: Vec<ConnectionKey>,
+    /// Connections that have memory for long replies or wait for it, the longest waiting first.
+    reading: Vec<ConnectionKey>,
     /// The namespace of each database, as far as this shard knows it.
     pub(crate) databases: [Option<NamespaceId>; DATABASES as usize],
     next_id: u64,
@@ -138,7 +141,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             }
         };
         let (mut at, mut ranges) = (0, Vec::new());
-        session.is_blocked = false;
+        (session.is_blocked, session.output.is_waiting) = (false, false);
         loop {
             while let Some(place) = session.next_ready() {
                 self.redis_step(connection, session, place, out);
@@ -177,6 +180,10 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                 None if !session.ready.is_empty() => {}
                 None => break,
             }
+        }
+        if session.output.needs_checks() && !std::mem::replace(&mut session.output.is_listed, true)
+        {
+            self.connections.redis.reading.push(connection);
         }
         session.input = match at {
             0 if !held.is_empty() => held,
@@ -304,6 +311,13 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         Token::of(namespace, key, self.cx.facts.welcome.hash_seed)
     }
 
+    /// Whether there is room for the reply of one more read.
+    #[inline]
+    fn may_read(&self, session: &mut RedisSession, out: &[u8]) -> bool {
+        let unsent = session.unsent(session.output.in_flight + out.len());
+        session.output.try_read(&self.connections.budget, unsent)
+    }
+
     /// Begins a command on one key.
     fn on_key(
         &mut self,
@@ -317,7 +331,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         let token = self.token(namespace, key);
         let is_alone = self.cx.network.topology.is_alone();
         if command.verb == Verb::Get {
-            if !session.admits(token, Access::Read, is_alone) {
+            if !session.admits(token, Access::Read, is_alone) || !self.may_read(session, out) {
                 return Begun::Later;
             }
             let place = session.enter(Step::Get { is_loose: false }, token, Access::Read);
@@ -343,7 +357,9 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                     (Access::Change, Step::SetIfAbsent { is_number }, Condition::IfAbsent)
                 }
             };
-            if !session.admits(token, access, is_alone) {
+            if !session.admits(token, access, is_alone)
+                || !session.try_write(arguments.get(2).len())
+            {
                 return Begun::Later;
             }
             let place = session.enter(step, token, access);
@@ -355,7 +371,9 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             return Begun::Yes;
         }
         let access = if command.writes() { Access::Change } else { Access::Read };
-        if !session.admits(token, access, is_alone) {
+        if !session.admits(token, access, is_alone)
+            || (access == Access::Read && !self.may_read(session, out))
+        {
             return Begun::Later;
         }
         let commands = vec![(command.verb, arguments.to_owned())];
@@ -413,6 +431,11 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         }
         // The others are begun one after the other.
         let is_short = keys.len() <= OPERATIONS_MAX as usize && written_bytes <= WRITTEN_BYTES_MAX;
+        if (is_short && !session.try_write(written_bytes))
+            || (verb == Verb::Mget && !self.may_read(session, out))
+        {
+            return Begun::Later;
+        }
         let step = |at: usize| match verb {
             Verb::Mget if is_short => Step::Get { is_loose: true },
             Verb::Mset if is_short => Step::Set,
@@ -605,8 +628,30 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         self.redis_route(Target::Redis(&mut answer, connection, place), deadline, &operation);
     }
 
+    /// Gives back the memory of replies that were sent, and lets the reads go on that have waited longest.
+    fn pass_on_reply_memory(&mut self, wires: &dyn Wires) {
+        let Connections { redis, budget, .. } = self.connections;
+        for connection in &redis.reading {
+            if let Some(session) = redis.sessions.get_mut(*connection) {
+                session.output.settle(session.unsent(wires.unsent(*connection)));
+            }
+        }
+        redis.reading.retain(|connection| {
+            let Some(session) = redis.sessions.get_mut(*connection) else { return false };
+            let unsent = session.unsent(wires.unsent(*connection));
+            let goes_on = session.output.is_waiting && session.output.try_read(budget, unsent);
+            if goes_on {
+                redis.unblocked.push(*connection);
+            }
+            // One that goes on is listed again, behind the others.
+            session.output.is_listed = !goes_on && session.output.needs_checks();
+            session.output.is_listed
+        });
+    }
+
     /// Goes on with the connections that have something to do.
     pub(crate) fn carry_on(&mut self, wires: &mut dyn Wires) -> bool {
+        self.pass_on_reply_memory(wires);
         let redis = &mut self.connections.redis;
         let mut worked = false;
         let mut index = 0;
@@ -633,8 +678,9 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                 continue;
             };
             worked = true;
-            let mut nowhere = Vec::new();
+            let (mut nowhere, unsent) = (Vec::new(), wires.unsent(connection));
             let out = wires.out(connection).unwrap_or(&mut nowhere);
+            session.output.in_flight = unsent.saturating_sub(out.len());
             self.redis_work(connection, &mut session, &[], out);
             if session.is_closing && session.is_idle() {
                 wires.close(connection);
@@ -684,7 +730,8 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         let redis = &mut self.connections.redis;
         redis.next_id += 1;
         let id = redis.next_id << 8 | u64::from(self.cx.map.own());
-        let mut session = RedisSession::new(id);
+        let mut session =
+            RedisSession::new(id, self.cx.facts.welcome.limits.value_size_max as usize);
         if let Some(from) = from {
             session.set_address(from.to_canonical());
         }
@@ -718,6 +765,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             return Verdict::Close;
         };
         self.cx.metrics.borrow_mut().counters.received_bytes += bytes.len() as u64;
+        session.output.in_flight = unsent.saturating_sub(out.len());
         self.redis().redis_work(connection, &mut session, bytes, out);
         let is_full = session.is_blocked && session.input.len() >= INPUT_BYTES_MAX;
         let verdict = match () {

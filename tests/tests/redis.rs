@@ -396,3 +396,46 @@ fn an_mset_longer_than_the_memtables_is_slowed_down_and_not_refused() {
         client.ask("STRLEN 10|STRLEN 25", ":500000|:500000");
     }
 }
+
+/// As `redis-cli --pipe` sends them. Half of them were refused, because each began without waiting for the others.
+#[test]
+fn long_values_in_a_pipeline_are_slowed_down_and_not_refused() {
+    let dir = scratch();
+    let address = format!("127.0.0.1:{}", free_ports(1, 1));
+    let setup = Setup::bare(dir.path().join("data")).with("redis-listen", &address);
+    let _server = setup.with("shards", "1").with("memory", "256MiB").start();
+    let mut client = Client::new(address.parse().unwrap());
+    let value = "x".repeat(400_000);
+    for key in 100..500 {
+        let name = if key < 300 { "$3\r\nSET" } else { "$4\r\nMSET" };
+        let command = format!("*3\r\n{name}\r\n$3\r\n{key}\r\n$400000\r\n{value}\r\n");
+        client.0.write_all(command.as_bytes()).unwrap();
+    }
+    (100..500).for_each(|key| assert_eq!(client.reply().unwrap(), "+OK", "{key}"));
+}
+
+/// Every reply was made at once: the node took a gigabyte, and then closed the connections.
+#[test]
+fn long_replies_of_many_pipelines_are_held_back_within_the_memory() {
+    let dir = scratch();
+    let (server, address) = start(&dir);
+    let mut client = Client::new(address);
+    let reply = format!("$1000000\r\n{}\r\n", "x".repeat(1_000_000));
+    assert_eq!(client.line(&format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n{}", reply.trim_end())), "+OK");
+    let before = server.resident_peak();
+    std::thread::scope(|scope| {
+        for depth in [100].into_iter().chain([3; 300]) {
+            let (mut client, reply) = (Client::new(address), &reply);
+            scope.spawn(move || {
+                client.0.write_all("GET k\r\n".repeat(depth).as_bytes()).unwrap();
+                (0..depth).for_each(|_| assert!(client.read(reply.len()) == *reply));
+            });
+        }
+    });
+    let held = server.resident_peak() - before;
+    assert!(held < 100 << 20, "{} MiB", held >> 20);
+
+    assert_eq!(client.line(&format!("MGET{}", " k".repeat(35))), "*35");
+    (0..33).for_each(|_| assert!(client.read(reply.len()) == reply));
+    (33..35).for_each(|_| assert!(client.reply().unwrap().contains("ask for fewer keys")));
+}

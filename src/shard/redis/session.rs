@@ -25,6 +25,7 @@ use annulus_net::wire::status::{Class, Status};
 use crate::shard::Answer;
 use crate::shard::context::Context;
 use crate::shard::redis::change::Change;
+use crate::shard::redis::output::{Output, Unsent};
 use crate::shard::redis::transfer::Transfer;
 use crate::shard::redis::walk::Walk;
 
@@ -32,9 +33,11 @@ use crate::shard::redis::walk::Walk;
 const COMMANDS_MAX: usize = 1024;
 /// Most operations of a connection that are under way: a shard takes some thousands.
 pub(super) const OPERATIONS_MAX: u32 = 1024;
-/// Most bytes of values that a command writes at a time, unless it is one value. A shard slows writers down by late
+/// Most bytes of values that a connection writes at a time, unless it is one value. A shard slows writers down by late
 /// answers; all at once may be more than it can ever take.
 pub(super) const WRITTEN_BYTES_MAX: usize = 512 << 10;
+/// Most bytes of the values in one reply, which is held in memory as a whole.
+const REPLY_BYTES_MAX: usize = 32 << 20;
 /// Groups of keys whose unfinished operations are counted together.
 const GROUPS: usize = 64;
 
@@ -117,6 +120,8 @@ struct Slot {
     others: Vec<Part>,
     shape: Option<Shape>,
     waiting: u32,
+    /// Size of the replies of its operations so far.
+    bytes: usize,
 }
 
 impl Slot {
@@ -165,6 +170,7 @@ pub(crate) struct RedisSession {
     pub(crate) input: Vec<u8>,
     /// The memory of a long input.
     pub(crate) holding: Option<Holding>,
+    pub(super) output: Output,
     /// What is left of a request that is too long.
     pub(crate) skip: Option<Skip>,
     slots: VecDeque<Slot>,
@@ -173,7 +179,7 @@ pub(crate) struct RedisSession {
     busy: Option<Box<[Busy; GROUPS]>>,
     /// Operations that were begun and have no answer.
     pub(crate) under_way: u32,
-    /// Bytes of the values that steps have written since none was under way.
+    /// Bytes of the values that were written since no operation was under way.
     written_bytes: usize,
     /// Operations that have their next step to do.
     pub(crate) ready: Vec<Place>,
@@ -232,8 +238,9 @@ pub(crate) fn error_of(failure: &Failure<'_>) -> String {
 }
 
 impl RedisSession {
-    pub(crate) fn new(id: u64) -> RedisSession {
-        RedisSession { client: Client { id, ..Client::default() }, ..RedisSession::default() }
+    pub(crate) fn new(id: u64, value_size_max: usize) -> RedisSession {
+        let (client, output) = (Client { id, ..Client::default() }, Output::new(value_size_max));
+        RedisSession { client, output, ..RedisSession::default() }
     }
 
     pub(crate) fn set_address(&mut self, from: IpAddr) {
@@ -246,22 +253,36 @@ impl RedisSession {
         self.slots.is_empty()
     }
 
+    /// What is to be sent: these bytes, and the replies to the commands under way.
+    #[inline]
+    pub(super) fn unsent(&self, bytes: usize) -> Unsent {
+        Unsent { bytes, commands: self.slots.len() }
+    }
+
     /// The next operation with a step to do, unless too much is under way.
     #[inline]
     pub(super) fn next_ready(&mut self) -> Option<Place> {
         let place = *self.ready.last()?;
-        let mut bytes = match self.step(place) {
+        let bytes = match self.step(place) {
             Some(Step::Change(change)) => change.written_bytes(),
             _ => 0,
         };
-        if self.under_way > 0 {
-            bytes += self.written_bytes;
-            if self.under_way >= OPERATIONS_MAX || bytes > WRITTEN_BYTES_MAX {
-                return None;
-            }
+        if self.under_way < OPERATIONS_MAX && self.try_write(bytes) {
+            self.ready.pop()
+        } else {
+            None
         }
-        self.written_bytes = bytes;
-        self.ready.pop()
+    }
+
+    /// Counts values of this size that are about to be written, unless they have to wait for those under way.
+    #[inline]
+    pub(super) fn try_write(&mut self, bytes: usize) -> bool {
+        let all = if self.under_way == 0 { bytes } else { self.written_bytes + bytes };
+        let fits = self.under_way == 0 || all <= WRITTEN_BYTES_MAX;
+        if fits {
+            self.written_bytes = all;
+        }
+        fits
     }
 
     /// Whether another command may begin at all.
@@ -304,7 +325,7 @@ impl RedisSession {
     #[inline]
     pub(crate) fn enter(&mut self, step: Step, token: Token, access: Access) -> Place {
         let first = self.part((step, token, access));
-        self.slots.push_back(Slot { first, others: Vec::new(), shape: None, waiting: 1 });
+        self.slots.push_back(Slot { first, others: Vec::new(), shape: None, waiting: 1, bytes: 0 });
         Place { slot: self.first + self.slots.len() as u64 - 1, part: 0 }
     }
 
@@ -317,7 +338,7 @@ impl RedisSession {
         let mut parts: Vec<Part> = operations.map(|operation| self.part(operation)).collect();
         let waiting = u32::try_from(parts.len()).unwrap_or(u32::MAX);
         let first = parts.remove(0);
-        self.slots.push_back(Slot { first, others: parts, shape: Some(shape), waiting });
+        self.slots.push_back(Slot { first, others: parts, shape: Some(shape), waiting, bytes: 0 });
         self.first + self.slots.len() as u64 - 1
     }
 
@@ -336,7 +357,7 @@ impl RedisSession {
         let mut reply = Vec::new();
         fill(&mut Reply { out: &mut reply, is_resp3 });
         let first = Part { step: Step::Done, group: 0, access: Access::Read, reply };
-        self.slots.push_back(Slot { first, others: Vec::new(), shape: None, waiting: 0 });
+        self.slots.push_back(Slot { first, others: Vec::new(), shape: None, waiting: 0, bytes: 0 });
     }
 
     /// The step of an operation, to be taken out and put back.
@@ -360,15 +381,24 @@ impl RedisSession {
             return;
         };
         let is_next = index == 0 && slot.shape.is_none();
+        let (is_list, earlier) = (slot.shape == Some(Shape::List), slot.bytes);
         let Some(part) = slot.part(place.part) else { return };
         let reply = &mut Reply { out: if is_next { out } else { &mut part.reply }, is_resp3 };
-        let mut after = After::default();
+        let (begin, mut after) = (reply.out.len(), After::default());
         if !part.step.take(answer, reply, moment, &mut after) {
             return self.ready.push(place);
         }
+        if is_list && earlier + reply.out.len() > REPLY_BYTES_MAX {
+            *reply.out = Vec::new();
+            reply.error("ERR the values of this command are more than 32 MiB: ask for fewer keys");
+        }
+        let bytes = earlier + reply.out.len() - begin;
         part.step = Step::Done;
         let (group, access) = (part.group, part.access);
-        slot.waiting -= 1;
+        (slot.waiting, slot.bytes) = (slot.waiting - 1, bytes);
+        if slot.waiting == 0 && access == Access::Read {
+            self.output.note_read(bytes);
+        }
         self.awaited = after.made.or(self.awaited);
         self.watched.append(&mut after.watched);
         self.replay.extend(after.replay);

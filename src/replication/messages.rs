@@ -193,6 +193,7 @@ impl Replication {
         }
         self.repair.peer_up(node);
         self.gossip.greet(cx, node);
+        self.settings.peer_up(cx, node, shard_count);
         if shard < shard_count {
             cx.tell_settings(PeerShard { node, shard });
         }

@@ -3,6 +3,8 @@
 //! Invariant: after a start a node serves nothing on its own until another node has sent a schema that is not
 //! newer than its own, or 5 s have passed: it may have been removed while it was away.
 
+use std::collections::BTreeMap;
+
 use annulus_cluster::NodeId;
 use annulus_cluster::tracking::PeerShard;
 use annulus_engine::disk::Disk;
@@ -30,11 +32,13 @@ pub(super) struct Settings {
     told: Option<u64>,
     /// When the schema is sent to all nodes again.
     next: Instant,
+    /// Client addresses that arrived before the link to their node was up, which reports its number of shards.
+    early: BTreeMap<NodeId, String>,
 }
 
 impl Settings {
     pub(super) fn new(now: Instant) -> Settings {
-        Settings { begun: now, told: None, next: now }
+        Settings { begun: now, told: None, next: now, early: BTreeMap::new() }
     }
 
     /// Whether this node may have been removed while it was away: since its start no other node has sent a
@@ -52,6 +56,18 @@ impl Settings {
         }
     }
 
+    /// The link to a node with this many shards is up.
+    pub(super) fn peer_up<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &Context<D, R>,
+        node: NodeId,
+        shard_count: u32,
+    ) {
+        if let Some(client) = self.early.remove(&node) {
+            cx.services.note_client(node, &client, shard_count);
+        }
+    }
+
     /// Another node has sent its schema and its client address.
     pub(super) fn take<D: Disk, R: Runtime>(
         &mut self,
@@ -63,8 +79,10 @@ impl Settings {
     ) {
         self.told = self.told.max(Some(generation));
         if let Ok(client) = std::str::from_utf8(client) {
-            let shard_count = cx.network.peers.get(&from.node).map_or(0, |it| it.shard_count);
-            cx.services.note_client(from.node, client, shard_count);
+            match cx.network.peers.get(&from.node) {
+                Some(peer) => cx.services.note_client(from.node, client, peer.shard_count),
+                None => drop(self.early.insert(from.node, client.to_owned())),
+            }
         }
         if generation > cx.schema.generation() {
             let job = cx.services.adopt_schema(bytes);

@@ -40,6 +40,8 @@ struct MemoryServices {
     registers: Rc<Mutex<Registers>>,
     schema: RefCell<Schema>,
     changed: Cell<bool>,
+    /// Client address and number of shards of other nodes.
+    clients: RefCell<BTreeMap<NodeId, (String, u32)>>,
 }
 
 impl MemoryServices {
@@ -75,6 +77,10 @@ impl NodeServices for MemoryServices {
 
     fn client_address(&self) -> String {
         format!("h:{}", self.node)
+    }
+
+    fn note_client(&self, node: NodeId, address: &str, shard_count: u32) {
+        self.clients.borrow_mut().insert(node, (address.to_owned(), shard_count));
     }
 
     fn schema(&self) -> Schema {
@@ -285,6 +291,7 @@ impl Cluster {
             registers: Rc::new(Mutex::new(Registers::new(NodeId(id)))),
             schema: RefCell::new(schema.clone()),
             changed: Cell::new(false),
+            clients: RefCell::default(),
         });
         let options = ShardServerOptions {
             facts: ServerFacts { welcome, options: ConnectionOptions::default(), gate: None },
@@ -946,4 +953,16 @@ fn a_write_of_a_life_that_is_over_is_not_taken() {
     assert!(!takes(2, &next_life));
     assert!(!takes(1, &write));
     assert!(takes(2, &write), "only its life was wrong");
+}
+
+/// The address was dropped until it came again, 10 s later. Meanwhile the node's clients had nobody to fail over to.
+#[test]
+fn a_client_address_that_arrives_before_the_link_is_up_is_kept() {
+    let mut cluster = Cluster::apart(2);
+    cluster.nodes[0].server.peer_up(NodeId(2), 1);
+    cluster.run(10 * MS);
+    cluster.nodes[1].server.peer_up(NodeId(1), 1);
+    cluster.run(10 * MS);
+    let known = cluster.nodes[1].services.clients.borrow();
+    assert_eq!(known.get(&NodeId(1)), Some(&("h:1".to_owned(), 1)));
 }

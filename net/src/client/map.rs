@@ -2,8 +2,8 @@
 //!
 //! Each request carries a hint of the client's map version, and a node with a newer map reports
 //! this in its replies. The client then requests the map from that node: once, however many replies
-//! report it, after a random pause, on an existing connection. Until the answer arrives, an old map
-//! only costs an extra hop, because every node forwards requests.
+//! report it, after a random pause unless its map lacks members, on an existing connection. Until the
+//! answer arrives, an old map only costs an extra hop, because every node forwards requests.
 //!
 //! Invariants: an older map never replaces a newer one; one map request at a time, and the pause
 //! before the next grows while they bring nothing new. Connections to nodes that are no longer in
@@ -83,7 +83,7 @@ fn distance(dc: &str, rack: &str, place: &Place) -> Distance {
 /// The map request in flight, and the node that it goes to.
 #[derive(Default)]
 pub(super) struct Question {
-    asking: Asking,
+    pub(super) asking: Asking,
     to: OriginId,
     answer: Option<oneshot::Receiver<Outcome>>,
 }
@@ -92,6 +92,11 @@ impl State {
     /// The hint of the client's map.
     pub(super) fn map_hint(&self) -> u16 {
         map_hint(self.welcome.as_ref().map_or(0, |known| known.map_version))
+    }
+
+    /// Whether the map is whole. A node that has just started sends one without the members that it has not met.
+    fn knows_all_members(&self) -> bool {
+        self.welcome.as_ref().is_some_and(|known| known.map_version != 0)
     }
 
     /// Whether a node is a member, as far as is known.
@@ -170,6 +175,8 @@ impl Pool {
     pub(super) fn map_is_old(&self, node: OriginId, known: u16) {
         let (now, random) = (self.timer.clock.now(), self.retry().random());
         let mut state = self.lock();
+        // A client that lacks members may have no node to fail over to, so it does not pause.
+        let random = if state.knows_all_members() { random } else { 0 };
         // Otherwise the newer map has arrived meanwhile.
         if known == state.map_hint()
             && let Some(due) = state.question.asking.heard(now, random)

@@ -84,6 +84,28 @@ fn requests_follow_the_map_after_one_question_however_many_saw_that_it_is_old() 
     until("the others are connected", || connected() == [2, 3]);
 }
 
+/// A client that had connected while the cluster started knew one node, and waited for it when it was paused.
+#[test]
+fn a_map_that_lacks_members_is_replaced_without_a_random_pause() {
+    let cluster = Moving::start();
+    for seed in 0..8 {
+        cluster.tell(1, 0, &[1]);
+        let options = ClientOptions { seed: Some(seed), ..cluster.node(1).options() };
+        let client = BlockingClient::connect(options).unwrap();
+        let space = client.namespace("default").unwrap();
+        cluster.tell(1, 1, &[1, 2]);
+        space.get(b"k").unwrap();
+        let pool = client.asynchronous().pool;
+        until("the request is scheduled", || {
+            let state = pool.lock();
+            state.question.asking.due().is_some() || state.addresses.len() == 2
+        });
+        let due = pool.lock().question.asking.due();
+        assert!(due.is_none_or(|due| due <= pool.timer.clock.now()), "{due:?}");
+        until("the other member is known", || client.welcome().unwrap().nodes.len() == 2);
+    }
+}
+
 #[test]
 fn a_node_that_is_behind_does_not_bring_an_old_map_back() {
     let cluster = Moving::start();

@@ -34,6 +34,7 @@
 mod blocking;
 mod budget;
 mod choice;
+mod exit;
 mod health;
 mod hedge;
 mod link;
@@ -73,6 +74,7 @@ pub use crate::login::Login;
 use crate::wire::fields::Version;
 use crate::wire::hello::Welcome;
 use crate::wire::request::{Admin, Outgoing};
+use exit::Closer;
 use health::Kind;
 use link::{Answer, Flush};
 use namespace::too_big;
@@ -109,6 +111,7 @@ impl Access {
 pub struct Client {
     pool: Arc<Pool>,
     flush: Flush,
+    _closer: Arc<Closer>,
 }
 
 /// Effect of executing a request twice.
@@ -148,7 +151,9 @@ impl Client {
         let access = access.secured().map_err(unreachable)?;
         let options = options.tidied();
         let seed = options.seed.unwrap_or_else(random_seed);
-        let client = Client { pool: Pool::new(options, access, timer, seed), flush: Flush::Writer };
+        let pool = Pool::new(options, access, timer, seed);
+        let closer = Arc::new(Closer(pool.gate.clone()));
+        let client = Client { pool, flush: Flush::Writer, _closer: closer };
         client.refresh().await?;
         Ok(client)
     }

@@ -4,7 +4,10 @@
 #![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
 
 use std::fs;
+use std::net::{TcpListener, TcpStream};
+use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 use annulus_net::client::{Access, BlockingClient, ClientOptions, Tls};
@@ -121,6 +124,52 @@ fn a_node_does_not_start_with_half_a_pair() {
     let alone = Setup::new(dir.path().join("data")).with("tls-cert", pair.cert.to_str().unwrap());
     let refused = alone.refusal();
     assert!(refused.stderr.contains("tls-key: needed with tls-cert"), "{}", refused.stderr);
+}
+
+/// Set in the process that [`a_program_ends_well_while_its_client_connects_in_the_background`] starts.
+const CHILD: &str = "TLS_TEST_CHILD";
+
+/// Prolongs the exit of that process. Destructors with a number run after those of the crypto library.
+#[used]
+#[unsafe(link_section = ".fini_array.00200")]
+static LINGER: extern "C" fn() = {
+    #[expect(clippy::disallowed_methods, reason = "the kernel repeats a SYN in real time")]
+    extern "C" fn linger() {
+        if std::env::var_os(CHILD).is_some() {
+            std::thread::sleep(Duration::from_millis(1_500));
+        }
+    }
+    linger
+};
+
+/// `annulus get` printed its value and then died of SIGABRT, when a handshake with another node began during its exit.
+#[test]
+fn a_program_ends_well_while_its_client_connects_in_the_background() {
+    if let Ok(given) = std::env::var(CHILD) {
+        let (address, authority) = given.split_once(' ').unwrap();
+        // While its queue is full a listener drops each SYN; the next one comes a second later.
+        let slow = TcpListener::bind("127.0.0.1:0").unwrap();
+        // SAFETY: changes the queue's length of a socket that this test owns.
+        assert_eq!(unsafe { libc::listen(slow.as_raw_fd(), 0) }, 0);
+        let _queued = TcpStream::connect(slow.local_addr().unwrap()).unwrap();
+        let addresses = [slow.local_addr().unwrap().to_string(), address.to_owned()];
+        let connect_timeout = Duration::from_secs(2);
+        let options = ClientOptions { connect_timeout, ..ClientOptions::new(addresses) };
+        let tls = Some(Tls::trusting(Path::new(authority)).unwrap());
+        drop(BlockingClient::connect_with(options, Access { tls, ..Access::default() }).unwrap());
+        slow.accept().unwrap();
+        std::mem::forget(slow);
+        return;
+    }
+    let dir = scratch();
+    let ours = Authority::new(dir.path(), "ours");
+    let pair = Pair::new(dir.path(), ours.issue("127.0.0.1"));
+    let server = pair.serving(Setup::new(dir.path().join("data")).with("shards", "1")).start();
+    let mut child = Command::new(std::env::current_exe().unwrap());
+    child.args(["--exact", "a_program_ends_well_while_its_client_connects_in_the_background"]);
+    let ended = child.env(CHILD, format!("{} {}", server.client, ours.file())).output().unwrap();
+    let printed = String::from_utf8_lossy(&ended.stdout);
+    assert!(ended.status.success() && printed.contains("1 passed"), "{}: {printed}", ended.status);
 }
 
 /// The driver connects to all nodes by TLS, and goes on when one of them ends.

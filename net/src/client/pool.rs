@@ -20,6 +20,7 @@ use annulus_engine::model::{Instant, NamespaceId, OriginId};
 use futures_channel::oneshot;
 
 use super::Access;
+use super::exit::Gate;
 use super::hedge::Hedge;
 use super::link::Link;
 use super::map::Question;
@@ -41,6 +42,7 @@ pub(crate) struct Pool {
     /// Of each HELLO; empty without a login.
     credential: Vec<u8>,
     pub(crate) timer: Timer,
+    pub(super) gate: Gate,
     state: Mutex<State>,
     retry: Mutex<Retry>,
     /// Operations in flight on each key.
@@ -116,6 +118,7 @@ impl Pool {
             credential: access.login.as_ref().map(Login::credential).unwrap_or_default(),
             access,
             timer,
+            gate: Gate::default(),
             retry: Mutex::new(retry),
             order: Arc::default(),
             many: AtomicBool::new(false),
@@ -234,6 +237,10 @@ impl Pool {
     }
 
     fn connect(&self, address: &str, shard: u32, wants: u32) -> Result<Link> {
+        if let Some(tls) = &self.access.tls {
+            let seeded = self.gate.seed_thread(tls);
+            seeded.map_err(|error| Error::Unreachable { what: error.to_string() })?;
+        }
         let cluster = self.welcome().map_or(self.options.cluster, |welcome| welcome.cluster);
         let hello = Hello { shard, wants, cluster, ..self.hello() };
         let this = self.this.clone();

@@ -92,6 +92,12 @@ impl Tls {
         Ok(self)
     }
 
+    /// Draws from the generator that handshakes on the calling thread use.
+    pub(super) fn draw_random(&self) -> io::Result<()> {
+        let drawn = self.config.crypto_provider().secure_random.fill(&mut [0]);
+        drawn.map_err(|error| io::Error::other(Error::from(error)))
+    }
+
     /// Completes the handshake with the server `host` on a new connection, within the time that `left` returns.
     /// The session's first [`TlsSession::send`] completes it for the server.
     ///

@@ -2,12 +2,16 @@
 //!
 //! Invariant: printed values parse back to the same value. Flags, environment and file share the syntax.
 
+mod time;
+
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
 use serde::de::{self, Deserializer, Visitor};
 use serde::{Deserialize, Serialize, Serializer};
+
+pub use self::time::parse_time;
 
 /// A size in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default)]

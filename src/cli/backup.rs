@@ -1,10 +1,9 @@
 //! `annulus backup` and `annulus restore`.
 
 use std::rc::Rc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
-use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
-use annulus_engine::model::{Timestamp, WallMicros};
+use annulus_engine::model::Timestamp;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::{Value, json};
 
@@ -21,7 +20,7 @@ use crate::cli::arguments::{
 };
 use crate::cli::output::{Output, Table, complain, finish, many};
 use crate::cli::{Exit, Failure, Outcome, remote};
-use crate::units::Size;
+use crate::units::{Size, parse_time};
 
 impl From<Trouble> for Failure {
     fn from(trouble: Trouble) -> Failure {
@@ -217,14 +216,9 @@ fn check(wanted: &StoredBackupArguments) -> Outcome {
 
 /// The last timestamp of a time that somebody has written.
 fn moment(text: &str) -> Result<Timestamp, Failure> {
-    let time = humantime::parse_rfc3339_weak(text.trim()).map_err(|error| {
-        Failure::usage(format!(
-            "--at: `{text}` is not a time ({error}); write 2026-12-22T13:05:00Z"
-        ))
-    })?;
-    let micros = time.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
-    let micros = u64::try_from(micros).unwrap_or(u64::MAX).saturating_sub(EPOCH_UNIX_MICROS);
-    Ok(Timestamp::new(WallMicros(micros), 0))
+    let time = parse_time(text).map_err(|error| Failure::usage(format!("--at: {error}")))?;
+    // Timestamps end in the year 2166; a later time must not wrap around.
+    Ok(Timestamp::new(time.min(Timestamp(u64::MAX).wall()), 0))
 }
 
 pub(super) fn fill(arguments: RestoreArguments) -> Outcome {

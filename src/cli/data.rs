@@ -21,7 +21,7 @@ use crate::cli::import::Stdin;
 use crate::cli::output::{Output, complain, finish, is_watched, say};
 use crate::cli::remote::{TIMEOUT_SHORT, connect_to_namespace, failure};
 use crate::cli::{Exit, Failure, Outcome};
-use crate::units::Span;
+use crate::units::{Span, parse_time};
 
 pub(super) fn put(arguments: PutArguments) -> Outcome {
     let key = key(&arguments.key)?;
@@ -219,33 +219,9 @@ pub(super) fn moment(micros: u64) -> String {
     humantime::format_rfc3339_millis(UNIX_EPOCH + unix.min(last)).to_string()
 }
 
-/// Parses a time in the format of [`moment`], also with another offset than `Z`: milliseconds since
-/// 2024-01-01, at least 1.
+/// Parses an expiry time into milliseconds since 2024-01-01. The result is at least 1, because 0 means "never".
 pub(super) fn moment_of(text: &str) -> Result<u64, String> {
-    let wrong = || format!("`{text}` is no moment; write for example 2026-01-31T12:00:00Z");
-    let text_of_day = text.trim();
-    // The offset follows the time of day; a date has `-` too.
-    let offset_at = text_of_day.rfind(['+', '-']).filter(|at| *at > "2026-01-31".len());
-    let (local, offset) = match offset_at {
-        Some(at) => text_of_day.split_at(at),
-        None => (text_of_day, ""),
-    };
-    let (is_ahead, digits) =
-        (offset.starts_with('+'), offset.get(1..).unwrap_or("").replace(':', ""));
-    let minutes = match digits.len() {
-        0 => 0,
-        2 | 4 if digits.bytes().all(|byte| byte.is_ascii_digit()) => {
-            let part = |part: &str| part.parse::<u64>().unwrap_or(0);
-            part(&digits[..2]) * 60 + part(&digits[2..])
-        }
-        _ => return Err(wrong()),
-    };
-    let local = humantime::parse_rfc3339_weak(local).map_err(|_| wrong())?;
-    let offset = Duration::from_secs(minutes * 60);
-    let utc = if is_ahead { local.checked_sub(offset) } else { local.checked_add(offset) };
-    let unix = utc.and_then(|utc| utc.duration_since(UNIX_EPOCH).ok()).unwrap_or_default();
-    let millis = u64::try_from(unix.as_millis()).map_err(|_| wrong())?;
-    Ok(millis.saturating_sub(EPOCH_UNIX_MICROS / 1000).max(1))
+    Ok(parse_time(text)?.as_millis().max(1))
 }
 
 #[cfg(test)]

@@ -14,8 +14,8 @@ use annulus_engine::shard::ScanRequest;
 use annulus_net::client::{
     BatchOperation, Client, Error, Namespace, ReadOptions, ScanOptions, WriteOptions,
 };
-use annulus_net::wire::Ttl;
 use annulus_net::wire::status::{Class, Status};
+use annulus_net::wire::{OperationFlags, Ttl};
 use futures_util::StreamExt as _;
 use futures_util::future::{join_all, try_join_all};
 use futures_util::stream::FuturesUnordered;
@@ -332,10 +332,11 @@ impl Restoring<'_> {
             }
             self.keys.set(self.keys.get() + 1);
             let (size, operations) = open.entry(least.1).or_default();
+            let flags = OperationFlags::of_record(&versions[0]);
             for Found { value, expiry_ms, .. } in values {
                 *size += least.2.len() + value.len();
                 let ttl = if expiry_ms == 0 { Ttl::Never } else { Ttl::At(expiry_ms) };
-                let options = WriteOptions { ttl, ..WriteOptions::default() };
+                let options = WriteOptions { ttl, flags, ..WriteOptions::default() };
                 operations.push(BatchOperation::Put { key: least.2.clone(), value, options });
             }
             if operations.len() >= BATCH_COUNT || *size >= BATCH_BYTES {
@@ -404,7 +405,8 @@ fn refusal(operation: &BatchOperation, error: Error) -> Trouble {
 
 /// Whether a sibling was written although no answer came.
 async fn is_there(destination: &Destination, operation: &BatchOperation) -> Result<bool> {
-    let BatchOperation::Put { key, value, .. } = operation else { return Ok(false) };
-    let read = destination.namespace.read(key, &ReadOptions::default()).await.map_err(trouble)?;
+    let BatchOperation::Put { key, value, options } = operation else { return Ok(false) };
+    let options = ReadOptions { flags: options.flags, ..ReadOptions::default() };
+    let read = destination.namespace.read(key, &options).await.map_err(trouble)?;
     Ok(read.values.iter().any(|sibling| sibling.value == *value))
 }

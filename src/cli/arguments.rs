@@ -88,13 +88,16 @@ pub(crate) enum Command {
         after_help = "Examples:\n  annulus import data.jsonl\n  annulus import users.csv\n  zcat \
         data.tsv.gz | annulus import - --format tsv\n\nJSON: {\"key\":\"k\",\"value\":\"v\",\"ttl\":\"12h\"}, \
         one a line or in an array; or key_base64, value_base64,\nand instead of ttl \
-        \"expires_at\":\"2026-01-31T12:00:00Z\".\nCSV: two columns, or a header row that names key, value \
+        \"expires_at\":\"2026-01-31T12:00:00Z\"; \"hashed\":true for a key with the HASHED flag.\nCSV: two columns, or a header row that names key, value \
         and any other of those.\nTSV: key, tab, value; \\t \\n \\r \\\\ stand for tab, newline, return, \
         backslash.\n\nA file that import cannot read is refused before anything of it is stored."
     )]
     Import(ImportArguments),
     /// Print all keys of a namespace as JSON lines, in token order.
-    #[command(after_help = "Example:\n  annulus export --ns users > users.jsonl")]
+    #[command(
+        after_help = "Example:\n  annulus export --ns users > users.jsonl\n\nImport restores values, expiry times and the \
+        HASHED flag; versions are new.\nEach concurrent value of a key is one line."
+    )]
     Export(ExportArguments),
     /// Create, list, change and drop namespaces.
     #[command(

@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 use annulus_engine::model::siblings::KeyState;
 use annulus_engine::model::{PartitionId, Record, TokenRange, WallMicros};
 use annulus_net::client::ScanOptions;
-use annulus_net::wire::{Version, scan};
+use annulus_net::wire::{OperationFlags, Version, scan};
 use indicatif::{ProgressBar, ProgressDrawTarget};
 
 use crate::cli::arguments::ExportArguments;
 use crate::cli::lines::{Expiry, Line};
-use crate::cli::output::{Output, finish};
+use crate::cli::output::{Output, complain, finish, many};
 use crate::cli::remote::{TIMEOUT_LONG, connect, failure, namespace};
 use crate::cli::{Exit, Failure, Outcome};
 use crate::units::Span;
@@ -45,6 +45,7 @@ pub(super) fn run(arguments: ExportArguments) -> Outcome {
     };
     let mut output = Output::stdout();
     let mut count = 0u64;
+    let mut siblings = SiblingCounter::default();
     let mut failed = None;
     let printed = (|| {
         for record in records {
@@ -61,6 +62,7 @@ pub(super) fn run(arguments: ExportArguments) -> Outcome {
                     for line in lines {
                         output.write_all(line.to_json(now).as_bytes())?;
                         count += 1;
+                        siblings.add(line);
                     }
                 }
                 Err(error) => {
@@ -76,7 +78,36 @@ pub(super) fn run(arguments: ExportArguments) -> Outcome {
     })();
     bar.finish_and_clear();
     finish(output, printed)?;
+    if siblings.keys > 0 {
+        complain(&format!(
+            "exported {} with concurrent values: import into a namespace with `--mode siblings`, because other modes \
+             keep only the last line of a key",
+            many(siblings.keys, "key")
+        ));
+    }
     failed.map_or(Ok(Exit::Success), Err)
+}
+
+/// Counts the keys that have several values. The lines of a key are consecutive.
+#[derive(Default)]
+struct SiblingCounter {
+    keys: usize,
+    last_key: (Vec<u8>, bool),
+    /// Number of values of `last_key` so far.
+    values: usize,
+}
+
+impl SiblingCounter {
+    fn add(&mut self, line: Line) {
+        let key = (line.key, line.is_hashed);
+        if key != self.last_key {
+            (self.last_key, self.values) = (key, 0);
+        }
+        if line.value.is_some() {
+            self.values += 1;
+            self.keys += usize::from(self.values == 2);
+        }
+    }
 }
 
 /// The node's clock, which decides what has expired, whatever the clock of this host shows.
@@ -104,6 +135,7 @@ fn lines_of(
     now: WallMicros,
     &ExportArguments { versions, time_left, .. }: &ExportArguments,
 ) -> Result<Vec<Line>, Failure> {
+    let is_hashed = OperationFlags::of_record(record).has(OperationFlags::HASHED);
     let record = record.as_ref();
     let state = KeyState::of_record(&record).map_err(|error| {
         Failure::new(Exit::Unreachable, format!("the server sent a record that is none: {error}"))
@@ -123,6 +155,7 @@ fn lines_of(
             let is_live = sibling.is_live(now);
             Line {
                 key: record.key.to_vec(),
+                is_hashed,
                 value: is_live.then(|| sibling.value.to_vec()),
                 expiry: if is_live { expiry(sibling.expiry_ms) } else { Expiry::Default },
                 version: versions.then(|| Version::from(sibling.version()).to_string()),

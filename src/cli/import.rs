@@ -27,9 +27,10 @@ use std::io::{self, IsTerminal, Read, Write as _};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use annulus_engine::model::Token;
 use annulus_engine::model::limits::{KEY_SIZE_MAX, VALUE_SIZE_CEILING};
 use annulus_net::client::{Error, Pipeline, WriteOptions, Written};
-use annulus_net::wire::{Status, Ttl};
+use annulus_net::wire::{OperationFlags, Status, Ttl};
 use encoding_rs::Encoding;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::json;
@@ -309,7 +310,8 @@ impl Import {
             Expiry::After(span) => ttl(Some(span)),
             Expiry::At(millis) => Ttl::At(millis),
         };
-        let options = WriteOptions { ttl, ..WriteOptions::default() };
+        let flags = OperationFlags::default().with_if(sent.line.is_hashed, OperationFlags::HASHED);
+        let options = WriteOptions { ttl, flags, ..WriteOptions::default() };
         let key = sent.line.key.clone();
         let finished = match sent.line.value.clone() {
             Some(value) => self.pipeline.put(sent, key, value, options),
@@ -396,6 +398,12 @@ struct Sent {
 }
 
 fn check(line: Line) -> Result<Line, String> {
+    if line.is_hashed && Token::of_hashed_key(&line.key).is_none() {
+        return Err(format!(
+            "a hashed key needs at least 8 bytes, this one has {}",
+            line.key.len()
+        ));
+    }
     if (1..=KEY_SIZE_MAX).contains(&line.key.len()) {
         return Ok(line);
     }

@@ -1,7 +1,7 @@
 //! The line format of `import` and `export`: JSON objects or tab-separated values, one key per line.
 //!
 //! Invariant: `import` restores exactly the bytes that `export` wrote, with base64 for those that are not
-//! UTF-8, and the same expiry time. Pure.
+//! UTF-8, the same expiry time and the same `HASHED` flag. Pure.
 
 use std::time::Duration;
 
@@ -27,6 +27,8 @@ pub(crate) enum LineFormat {
 pub(crate) struct Line {
     /// The key.
     pub(crate) key: Vec<u8>,
+    /// Whether the key is written with the `HASHED` flag. The same bytes without the flag are a different key.
+    pub(crate) is_hashed: bool,
     /// The value; none deletes the key.
     pub(crate) value: Option<Vec<u8>>,
     /// When it expires.
@@ -55,6 +57,9 @@ pub(super) struct Document {
     pub(super) key: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) key_base64: Option<String>,
+    /// Omitted when false, so that earlier releases import all other lines and refuse these.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) hashed: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) value: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -70,6 +75,11 @@ pub(super) struct Document {
 }
 
 impl Line {
+    /// A key and its value, from a format that has no other fields.
+    pub(crate) fn pair(key: Vec<u8>, value: Vec<u8>) -> Line {
+        Line { key, is_hashed: false, value: Some(value), expiry: Expiry::Default, version: None }
+    }
+
     /// Parses a line without its end. None for a blank line.
     ///
     /// # Errors
@@ -93,7 +103,11 @@ impl Line {
     /// The line as JSON, with its end. A value that expires also has `ttl`, the remaining time at `now`, for
     /// programs written for the first release.
     pub(crate) fn to_json(&self, now: WallMicros) -> String {
-        let mut document = Document { version: self.version.clone(), ..Document::default() };
+        let mut document = Document {
+            hashed: self.is_hashed,
+            version: self.version.clone(),
+            ..Document::default()
+        };
         match self.expiry {
             Expiry::Default => {}
             Expiry::After(span) => document.ttl = Some(span),
@@ -161,7 +175,7 @@ impl Document {
             (None, Some(ttl)) => Expiry::After(ttl),
             (None, None) => Expiry::Default,
         };
-        Ok(Line { key, value, expiry, version: self.version })
+        Ok(Line { key, is_hashed: self.hashed, value, expiry, version: self.version })
     }
 }
 
@@ -169,7 +183,7 @@ fn parse_tsv(line: &[u8]) -> Result<Line, String> {
     let mut fields = line.splitn(2, |byte| *byte == b'\t');
     let key = unescape(fields.next().unwrap_or_default())?;
     let value = unescape(fields.next().ok_or("no tab between key and value")?)?;
-    Ok(Line { key, value: Some(value), expiry: Expiry::Default, version: None })
+    Ok(Line::pair(key, value))
 }
 
 fn unescape(field: &[u8]) -> Result<Vec<u8>, String> {
@@ -204,6 +218,7 @@ mod tests {
         #[test]
         fn what_is_exported_imports_to_the_same_bytes(
             key in prop::collection::vec(any::<u8>(), 1..40),
+            is_hashed: bool,
             value in prop::option::of(prop::collection::vec(any::<u8>(), 0..40)),
             expiry in prop_oneof![
                 Just(Expiry::Default),
@@ -211,7 +226,7 @@ mod tests {
                 (1u64..1 << 45).prop_map(Expiry::At),
             ],
         ) {
-            let line = Line { key, value, expiry, version: None };
+            let line = Line { key, is_hashed, value, expiry, version: None };
             let text = line.to_json(WallMicros(5_000_000));
             let text = text.strip_suffix('\n').unwrap();
             prop_assert!(!text.contains('\n'));

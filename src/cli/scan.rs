@@ -6,7 +6,7 @@ use std::io::Write as _;
 use std::os::unix::ffi::OsStrExt as _;
 
 use annulus_net::client::ScanOptions;
-use annulus_net::wire::scan;
+use annulus_net::wire::{OperationFlags, scan};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
@@ -22,20 +22,22 @@ pub(super) fn run(arguments: ScanArguments) -> Outcome {
     let most = arguments.limit.unwrap_or(u64::MAX);
     let mut output = Output::stdout();
     let (mut shown, mut is_more, mut failed) = (0, false, None);
-    let mut last = Vec::new();
+    let mut last = (Vec::new(), false);
     let printed = (|| {
         for record in
             namespace.scan(ScanOptions { flags: scan::KEYS_ONLY, ..ScanOptions::default() })
         {
-            let key = match record {
-                Ok(record) => record.key,
+            let (is_hashed, key) = match record {
+                Ok(record) => {
+                    (OperationFlags::of_record(&record).has(OperationFlags::HASHED), record.key)
+                }
                 Err(error) => {
                     failed = Some(failure(error));
                     break;
                 }
             };
             // Each concurrent value of a key is a separate record.
-            if !key.starts_with(prefix) || key == last {
+            if !key.starts_with(prefix) || (key == last.0 && is_hashed == last.1) {
                 continue;
             }
             if shown == most {
@@ -46,7 +48,11 @@ pub(super) fn run(arguments: ScanArguments) -> Outcome {
             let text = std::str::from_utf8(&key).ok();
             match (arguments.server.json, text) {
                 (true, _) => {
-                    output.json(&json!({ "key": text, "key_base64": STANDARD.encode(&key) }))?;
+                    let mut document = json!({ "key": text, "key_base64": STANDARD.encode(&key) });
+                    if is_hashed {
+                        document["hashed"] = json!(true);
+                    }
+                    output.json(&document)?;
                 }
                 (false, _) if output.is_terminal() => {
                     writeln!(output, "{}", String::from_utf8_lossy(&key).escape_debug())?;
@@ -56,7 +62,7 @@ pub(super) fn run(arguments: ScanArguments) -> Outcome {
                     output.write_all(b"\n")?;
                 }
             }
-            last = key;
+            last = (key, is_hashed);
         }
         Ok(())
     })();

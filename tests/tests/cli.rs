@@ -7,7 +7,10 @@ use std::fs;
 use std::thread;
 use std::time::Duration;
 
-use annulus_tests::server::{Setup, annulus, annulus_with_input, binary, scratch};
+use annulus_net::client::{BlockingNamespace, ReadOptions, WriteOptions};
+use annulus_net::wire::{OperationFlags, Ttl};
+use annulus_tests::nodes::Nodes;
+use annulus_tests::server::{Setup, annulus, annulus_with_input, binary, eventually, scratch};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
@@ -314,6 +317,87 @@ fn a_copy_keeps_expiry_siblings_deletes_and_every_byte() {
         "{}",
         left.text()
     );
+}
+
+/// The values of a key with their expiry times, sorted.
+fn values_of(keys: &BlockingNamespace, key: &[u8], flags: OperationFlags) -> Vec<(Vec<u8>, u64)> {
+    let read = keys.read(key, &ReadOptions { flags, ..ReadOptions::default() }).expect("a read");
+    let mut values: Vec<_> = read.values.into_iter().map(|it| (it.value, it.expiry_ms)).collect();
+    values.sort();
+    values
+}
+
+#[test]
+fn hashed_keys_survive_export_import_backup_and_restore_in_every_mode() {
+    const FLAGS: [OperationFlags; 2] = [OperationFlags::HASHED, OperationFlags(0)];
+    let dir = scratch();
+    let source = Nodes::start_with(&dir.path().join("source"), 3, &[], &["--partition-bits", "7"]);
+    let copy = setup(&dir).start();
+    let modes = ["lww", "siblings", "linearizable"];
+    let keys: Vec<[u8; 8]> =
+        (1..=24u64).map(|index| index.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes()).collect();
+    for mode in modes {
+        let _ = source.cli(1, &["ns", "create", mode, "--mode", mode]).expect_code(0);
+        let namespace = source.namespace(1, mode);
+        eventually("the namespace accepts writes", Duration::from_secs(60), || {
+            namespace.delete(b"probe").is_ok()
+        });
+        for (index, key) in keys.iter().enumerate() {
+            // Every second key also exists without the flag.
+            for flags in &FLAGS[..=index % 2] {
+                for (ttl, value) in [(Ttl::Never, b'a'), (Ttl::Millis(3_600_000), b'b')] {
+                    let options = WriteOptions { ttl, flags: *flags, ..WriteOptions::default() };
+                    namespace.put_with(key, &[value, flags.0.to_le_bytes()[0]], &options).unwrap();
+                }
+            }
+        }
+    }
+    let target = dir.path().join("target");
+    let _ = source.cli(1, &["backup", target.to_str().unwrap()]).expect_code(0);
+    let _ = copy.cli(&["restore", target.to_str().unwrap()]).expect_code(0);
+    for mode in modes {
+        let mut names = vec![mode.to_owned()];
+        // An export reads one replica of each key.
+        eventually("all replicas have all writes", Duration::from_secs(60), || {
+            (1..=3).map(|node| source.export(node, mode)).all(|lines| {
+                let expiring = lines.iter().filter(|line| line.contains("expires_at")).count();
+                (expiring, lines.len()) == (36, if mode == "siblings" { 72 } else { 36 })
+            })
+        });
+        for options in [&[][..], &["--versions"]] {
+            let name = format!("{mode}-{}", names.len());
+            let _ = copy.cli(&["ns", "create", &name, "--mode", mode]).expect_code(0);
+            let exported = source.cli(2, &[&["export", "--ns", mode], options].concat());
+            let exported = exported.expect_code(0);
+            let has_note = exported.stderr.contains("36 keys with concurrent values");
+            assert_eq!(has_note, mode == "siblings", "{}", exported.stderr);
+            let _ = copy
+                .cli_with_input(&["import", "-", "--ns", &name], &exported.stdout)
+                .expect_code(0);
+            names.push(name);
+        }
+        let original = source.namespace(1, mode);
+        for name in names {
+            let copied = copy.client().namespace(&name).unwrap();
+            for (key, flags) in keys.iter().flat_map(|key| FLAGS.map(|flags| (key, flags))) {
+                let expected = values_of(&original, key, flags);
+                assert_eq!(values_of(&copied, key, flags), expected, "{name} {key:?} {flags:?}");
+            }
+        }
+    }
+    let listed = copy.cli(&["scan", "", "--ns", "siblings", "--json"]).expect_code(0);
+    let listed = lines(listed.text());
+    assert_eq!((listed.len(), listed.iter().filter(|it| it["hashed"] == true).count()), (36, 24));
+
+    let csv = b"key,hashed,value\n12345678,true,hashed\n12345678,,plain\nshort,true,x\n";
+    let imported = copy.cli_with_input(&["import", "-", "--format", "csv"], csv).expect_code(2);
+    assert!(
+        imported.stderr.contains("line 4: a hashed key needs at least 8"),
+        "{}",
+        imported.stderr
+    );
+    let found = FLAGS.map(|flags| values_of(&copy.namespace(), b"12345678", flags));
+    assert_eq!(found, [[(b"hashed".to_vec(), 0)], [(b"plain".to_vec(), 0)]]);
 }
 
 #[test]

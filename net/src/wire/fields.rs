@@ -6,7 +6,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use annulus_engine::model::{Dot, OriginId, Timestamp};
+use annulus_engine::model::{Dot, OriginId, Record, Timestamp, Token};
 
 use super::codec::{Malformed, Reader, Write};
 
@@ -287,6 +287,16 @@ impl OperationFlags {
     pub(crate) const PUT: OperationFlags = OperationFlags(0b001_1111_1111);
     /// Flags of a delete.
     pub(crate) const DELETE: OperationFlags = OperationFlags(0b001_1010_1111);
+
+    /// The flags with which the key of a scanned record is read or written again, in any namespace or cluster:
+    /// [`OperationFlags::HASHED`] if the key was written with that flag, else none.
+    ///
+    /// The flag is not stored, but it determines the record's token. The same bytes with and without the flag are two keys.
+    #[must_use]
+    pub fn of_record(record: &Record) -> OperationFlags {
+        let is_hashed = Token::of_hashed(record.namespace, &record.key) == Some(record.token);
+        OperationFlags::default().with_if(is_hashed, OperationFlags::HASHED)
+    }
 
     /// Whether all flags of `other` are set.
     #[inline]

@@ -5,7 +5,7 @@
 
 use annulus_net::hex;
 
-use crate::cli::lines::{Expiry, Line};
+use crate::cli::lines::Line;
 
 /// The keys and values of a line.
 ///
@@ -27,7 +27,7 @@ pub(super) fn parse(line: &[u8]) -> Result<Vec<Line>, String> {
         let key = key.ok_or("the key is NULL")?;
         // NULL: the key does not exist.
         if let Some(value) = value {
-            lines.push(Line { key, value: Some(value), expiry: Expiry::Default, version: None });
+            lines.push(Line::pair(key, value));
         }
     }
     Ok(lines)

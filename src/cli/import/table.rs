@@ -191,6 +191,7 @@ impl Rows {
 enum Column {
     Key,
     KeyBase64,
+    Hashed,
     Value,
     ValueBase64,
     Ttl,
@@ -204,6 +205,7 @@ impl Column {
         Some(match word {
             "key" => Column::Key,
             "key_base64" => Column::KeyBase64,
+            "hashed" => Column::Hashed,
             "value" => Column::Value,
             "value_base64" => Column::ValueBase64,
             "ttl" => Column::Ttl,
@@ -368,6 +370,11 @@ impl Table {
             // For columns that are neither key nor value.
             let word =
                 || text().map(|text| Some(text.trim().to_owned()).filter(|it| !it.is_empty()));
+            let flag = |name: &str| match text()?.trim().to_lowercase().as_str() {
+                "" | "0" | "no" | "false" => Ok(false),
+                "1" | "yes" | "true" => Ok(true),
+                other => Err(format!("`{name}` is `{other}`, not true or false")),
+            };
             match column {
                 Some(Column::Key) => {
                     document.key = if has(Column::KeyBase64) { some()? } else { Some(text()?) }
@@ -381,13 +388,8 @@ impl Table {
                 Some(Column::Ttl) => document.ttl = word()?.map(|ttl| ttl.parse()).transpose()?,
                 Some(Column::ExpiresAt) => document.expires_at = word()?,
                 Some(Column::Version) => document.version = word()?,
-                Some(Column::Deleted) => {
-                    document.deleted = match text()?.trim().to_lowercase().as_str() {
-                        "" | "0" | "no" | "false" => false,
-                        "1" | "yes" | "true" => true,
-                        other => return Err(format!("`deleted` is `{other}`, not true or false")),
-                    };
-                }
+                Some(Column::Hashed) => document.hashed = flag("hashed")?,
+                Some(Column::Deleted) => document.deleted = flag("deleted")?,
                 None => {}
             }
         }

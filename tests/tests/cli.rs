@@ -7,7 +7,7 @@ use std::fs;
 use std::thread;
 use std::time::Duration;
 
-use annulus_net::client::{BlockingNamespace, ReadOptions, WriteOptions};
+use annulus_net::client::{BlockingNamespace, Error, ReadOptions, WriteOptions};
 use annulus_net::wire::{OperationFlags, Ttl};
 use annulus_tests::nodes::Nodes;
 use annulus_tests::server::{Setup, annulus, annulus_with_input, binary, eventually, scratch};
@@ -339,15 +339,21 @@ fn hashed_keys_survive_export_import_backup_and_restore_in_every_mode() {
     for mode in modes {
         let _ = source.cli(1, &["ns", "create", mode, "--mode", mode]).expect_code(0);
         let namespace = source.namespace(1, mode);
-        eventually("the namespace accepts writes", Duration::from_secs(60), || {
-            namespace.delete(b"probe").is_ok()
-        });
         for (index, key) in keys.iter().enumerate() {
             // Every second key also exists without the flag.
             for flags in &FLAGS[..=index % 2] {
                 for (ttl, value) in [(Ttl::Never, b'a'), (Ttl::Millis(3_600_000), b'b')] {
                     let options = WriteOptions { ttl, flags: *flags, ..WriteOptions::default() };
-                    namespace.put_with(key, &[value, flags.0.to_le_bytes()[0]], &options).unwrap();
+                    let value = [value, flags.0.to_le_bytes()[0]];
+                    // Nodes that have just started may refuse writes for a moment.
+                    eventually(
+                        "the write is accepted",
+                        Duration::from_secs(60),
+                        || match namespace.put_with(key, &value, &options) {
+                            Err(Error::NotStarted { .. }) => false,
+                            written => written.map(|_| true).unwrap(),
+                        },
+                    );
                 }
             }
         }

@@ -13,6 +13,7 @@ pub mod change;
 pub(crate) mod finalize;
 mod hot;
 mod namespaces;
+mod permissions;
 mod repair;
 mod ring;
 mod status;
@@ -32,6 +33,7 @@ pub use crate::commands::backup::{
 };
 pub use crate::commands::hot::{HotKeyRow, HotPartitionRow, HotReply};
 pub use crate::commands::namespaces::{NsOutcome, apply_named_to_namespaces, apply_to_namespaces};
+pub use crate::commands::permissions::PermissionChange;
 pub use crate::commands::repair::RepairReply;
 pub use crate::commands::ring::{Copies, Replica, RingReply, RingRow};
 pub use crate::commands::status::{
@@ -66,6 +68,8 @@ pub const COMMANDS: &[&str] = &[
     "user.add",
     "user.rotate",
     "user.drop",
+    "user.grant",
+    "user.revoke",
     "cert.ca",
     "cert.rotate",
     "snapshot.create",
@@ -121,6 +125,10 @@ pub enum Command {
     UserRotate(UserRotate),
     /// `user.drop`: removes a user, whose connections end.
     UserDrop(Named),
+    /// `user.grant`: adds permissions to a user.
+    UserGrant(PermissionChange),
+    /// `user.revoke`: removes permissions from a user.
+    UserRevoke(PermissionChange),
     /// `cert.ca`: the certificate of the cluster's authority.
     CertCa,
     /// `cert.rotate`: replaces the secret from which the authority follows.
@@ -273,6 +281,8 @@ impl Command {
             "user.add" => Command::UserAdd(read(arguments)?),
             "user.rotate" => Command::UserRotate(read(arguments)?),
             "user.drop" => Command::UserDrop(read(arguments)?),
+            "user.grant" => Command::UserGrant(read(arguments)?),
+            "user.revoke" => Command::UserRevoke(read(arguments)?),
             "cert.ca" => Command::CertCa,
             "cert.rotate" => Command::CertRotate(read(arguments)?),
             "snapshot.create" => Command::SnapshotCreate(snapshot_name(arguments)?),
@@ -312,6 +322,8 @@ impl Command {
             Command::UserAdd(_) => "user.add",
             Command::UserRotate(_) => "user.rotate",
             Command::UserDrop(_) => "user.drop",
+            Command::UserGrant(_) => "user.grant",
+            Command::UserRevoke(_) => "user.revoke",
             Command::CertCa => "cert.ca",
             Command::CertRotate(_) => "cert.rotate",
             Command::SnapshotCreate(_) => "snapshot.create",
@@ -344,6 +356,7 @@ impl Command {
             Command::NsCreate(change) | Command::NsSet(change) => json!(change),
             Command::UserAdd(user) => json!(user),
             Command::UserRotate(user) => json!(user),
+            Command::UserGrant(change) | Command::UserRevoke(change) => json!(change),
             Command::CertRotate(rotate) => json!(rotate),
             Command::NsDrop(named)
             | Command::UserDrop(named)

@@ -105,7 +105,7 @@ pub(crate) enum Command {
         ns list\n  annulus ns set users --ttl 30d\n  annulus ns drop users"
     )]
     Ns(NsArguments),
-    /// Add, list and drop users, and give them new secrets. Without users nobody needs a login.
+    /// Manage users, their permissions and their secrets. Without users nobody needs a login.
     #[command(after_help = "Example:\n  annulus user add shop --read prices --write carts")]
     User(UserArguments),
     /// Log in for later commands, with the line that `annulus user add` printed, from standard input.
@@ -556,6 +556,15 @@ pub(crate) enum UserCommand {
     /// Give a user another secret, and print the new login. The old one ends after a day.
     #[command(after_help = "Example:\n  annulus user rotate shop > login.txt")]
     Rotate(UserRotateArguments),
+    /// Add permissions to a user. The login stays the same.
+    #[command(after_help = "Example:\n  annulus user grant shop --read orders --write orders")]
+    Grant(PermissionArguments),
+    /// Remove permissions from a user, also on open connections. The login stays the same.
+    #[command(
+        after_help = "Example:\n  annulus user revoke shop --write orders\n\nRevoking '*' keeps the permissions that \
+        were granted on single namespaces."
+    )]
+    Revoke(UserRevokeArguments),
     /// Remove a user, whose connections end.
     #[command(after_help = "Example:\n  annulus user drop shop")]
     Drop(NameArguments),
@@ -591,6 +600,41 @@ pub(crate) struct UserAddArguments {
     pub(crate) valid_for: Option<Span>,
     #[command(flatten)]
     pub(crate) server: Server,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct PermissionArguments {
+    /// Name of the user.
+    pub(crate) name: String,
+    /// Permission to read in these namespaces; `*` for all.
+    #[arg(long, value_name = "NS,...", value_delimiter = ',')]
+    pub(crate) read: Vec<String>,
+    /// Permission to write and delete in these namespaces; `*` for all.
+    #[arg(long, value_name = "NS,...", value_delimiter = ',')]
+    pub(crate) write: Vec<String>,
+    /// Permission to change and drop these namespaces; `*` for all.
+    #[arg(long, value_name = "NS,...", value_delimiter = ',')]
+    pub(crate) govern: Vec<String>,
+    /// Permission to see status, placement and counters.
+    #[arg(long)]
+    pub(crate) observe: bool,
+    /// Permission to add a node.
+    #[arg(long)]
+    pub(crate) join: bool,
+    /// Permission to do everything, including managing users.
+    #[arg(long)]
+    pub(crate) admin: bool,
+    #[command(flatten)]
+    pub(crate) server: Server,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct UserRevokeArguments {
+    /// Revoke --admin even from the last administrator.
+    #[arg(long, requires = "admin")]
+    pub(crate) force: bool,
+    #[command(flatten)]
+    pub(crate) permissions: PermissionArguments,
 }
 
 #[derive(Debug, Args)]

@@ -152,6 +152,13 @@ fn command_failure(command: &Command, error: Error) -> Failure {
         Error::Refused { status: Status::BAD_REQUEST, message, .. } => {
             Failure::usage(message.clone())
         }
+        Error::Refused { status: Status::UNSUPPORTED, message, .. }
+            if message.starts_with("unknown command") =>
+        {
+            let advice =
+                "the node runs an older version; upgrade it, or name an upgraded node with --addr";
+            Failure::new(exit_of(&error), format!("{error}: {advice}"))
+        }
         // A read-only command has no effect, even if its reply is lost.
         Error::MayBeApplied { message, .. } if !command.changes() => {
             Failure::new(Exit::Unreachable, message.clone())

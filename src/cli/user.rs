@@ -1,4 +1,4 @@
-//! `annulus user add|list|rotate|drop` and `annulus invite`: who may use the cluster.
+//! `annulus user add|list|grant|revoke|rotate|drop` and `annulus invite`: who may use the cluster.
 //!
 //! Invariant: a secret is made here, printed once, and sent to no node; the cluster gets its hash.
 
@@ -15,13 +15,14 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::cli::arguments::{
-    InviteArguments, ListArguments, Server, UserAddArguments, UserArguments, UserCommand,
+    InviteArguments, ListArguments, PermissionArguments, Server, UserAddArguments, UserArguments,
+    UserCommand,
 };
 use crate::cli::login::are_local;
 use crate::cli::output::{Output, Table, complain, finish, say};
 use crate::cli::{Exit, Failure, Outcome, remote};
 use crate::cluster_key::random_bytes;
-use crate::commands::{Command, Named, UserAdd, UserRotate};
+use crate::commands::{Command, Named, PermissionChange, UserAdd, UserRotate};
 use crate::metadata::users::SecretHash;
 
 /// Most addresses in a login.
@@ -31,6 +32,10 @@ pub(super) fn run(arguments: UserArguments) -> Outcome {
     match arguments.command {
         UserCommand::Add(user) => add(&user),
         UserCommand::List(only) => list(&only),
+        UserCommand::Grant(user) => change_permissions(&user, Command::UserGrant),
+        UserCommand::Revoke(user) => change_permissions(&user.permissions, |change| {
+            Command::UserRevoke(PermissionChange { force: user.force, ..change })
+        }),
         UserCommand::Rotate(user) => {
             let old_for_ms = user.old_for.as_millis();
             let rotate = |secret_sha256| {
@@ -55,16 +60,55 @@ pub(super) fn run(arguments: UserArguments) -> Outcome {
     }
 }
 
-fn add(user: &UserAddArguments) -> Outcome {
-    let mut namespaces: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for (right, names) in [("read", &user.read), ("write", &user.write), ("admin", &user.govern)] {
+/// The protocol's names for the namespaces of `--read`, `--write` and `--govern`.
+fn namespace_permissions(namespaces: [&[String]; 3]) -> BTreeMap<String, Vec<String>> {
+    let mut permissions: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for (permission, names) in ["read", "write", "admin"].into_iter().zip(namespaces) {
         for name in names {
-            namespaces.entry(name.clone()).or_default().push(right.to_owned());
+            permissions.entry(name.clone()).or_default().push(permission.to_owned());
         }
     }
-    let cluster = [("observe", user.observe), ("join", user.join), ("admin", user.admin)];
-    let cluster: Vec<String> =
-        cluster.iter().filter(|(_, has)| *has).map(|(name, _)| (*name).to_owned()).collect();
+    permissions
+}
+
+/// The protocol's names for `--observe`, `--join` and `--admin`.
+fn cluster_permissions(flags: [bool; 3]) -> Vec<String> {
+    let named = ["observe", "join", "admin"].into_iter().zip(flags);
+    named.filter(|(_, is_set)| *is_set).map(|(name, _)| name.to_owned()).collect()
+}
+
+/// Sends a grant or a revoke, and prints the user's resulting permissions.
+fn change_permissions(
+    user: &PermissionArguments,
+    command: impl FnOnce(PermissionChange) -> Command,
+) -> Outcome {
+    let namespaces = namespace_permissions([&user.read, &user.write, &user.govern]);
+    let cluster = cluster_permissions([user.observe, user.join, user.admin]);
+    if namespaces.is_empty() && cluster.is_empty() {
+        return Err(Failure::usage(
+            "no permission given: name some, as in --read default --write default",
+        ));
+    }
+    let change = PermissionChange { name: user.name.clone(), cluster, namespaces, force: false };
+    let reply: Value = remote::command(&user.server, &command(change))?;
+    if reply["changed"] == false {
+        complain(&format!("the permissions of {} are unchanged", user.name));
+    }
+    let mut output = Output::stdout();
+    let printed = match user.server.json {
+        true => output.json(&reply),
+        false => {
+            let row = remote::parse(&reply.to_string()).map_err(Failure::after_change)?;
+            print_rows(&mut output, vec![row], true)
+        }
+    };
+    finish(output, printed).map_err(Failure::after_change)?;
+    Ok(Exit::Success)
+}
+
+fn add(user: &UserAddArguments) -> Outcome {
+    let namespaces = namespace_permissions([&user.read, &user.write, &user.govern]);
+    let cluster = cluster_permissions([user.observe, user.join, user.admin]);
     if namespaces.is_empty() && cluster.is_empty() {
         let what = "a user without any right could do nothing: name some, as in --read default --write default";
         return Err(Failure::usage(what));
@@ -181,6 +225,12 @@ fn list(arguments: &ListArguments) -> Outcome {
         return Ok(Exit::Success);
     }
     let reply: Reply = remote::parse(&reply.to_string())?;
+    let printed = print_rows(&mut output, reply.users, arguments.wide);
+    finish(output, printed)?;
+    Ok(Exit::Success)
+}
+
+fn print_rows(output: &mut Output, users: Vec<Row>, wide: bool) -> std::io::Result<()> {
     let cells = |row: Row| {
         let on = |(name, rights): (&String, &Vec<String>)| format!("{name}: {}", rights.join(", "));
         let namespaces: Vec<String> = row.namespaces.iter().map(on).collect();
@@ -188,11 +238,8 @@ fn list(arguments: &ListArguments) -> Outcome {
         let (cluster, secrets) = (none(row.cluster.join(", ")), row.secrets.to_string());
         vec![row.name, cluster, none(namespaces.join("; ")), secrets]
     };
-    let rows: Vec<Vec<String>> = reply.users.into_iter().map(cells).collect();
+    let rows: Vec<Vec<String>> = users.into_iter().map(cells).collect();
     let header = ["NAME", "CLUSTER", "NAMESPACES", "SECRETS"];
     let least = &["SECRETS", "CLUSTER"];
-    let table = Table { header: &header, rows, least, wide: arguments.wide };
-    let printed = output.table_to_fit(&table);
-    finish(output, printed)?;
-    Ok(Exit::Success)
+    output.table_to_fit(&Table { header: &header, rows, least, wide })
 }

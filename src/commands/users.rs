@@ -10,20 +10,21 @@ use annulus_net::hex;
 use serde_json::{Value, json};
 
 use crate::authority::Authority;
-use crate::commands::{Command, UserAdd};
+use crate::commands::{Command, permissions};
 use crate::metadata::namespaces::{Refusal, Schema};
 use crate::metadata::users::{
-    Rights, SecretHash, StoredSecret, UserRow, cluster_right, names_of, names_on_cluster, right,
+    Rights, SecretHash, StoredSecret, User, UserRow, cluster_right, names_of, names_on_cluster,
+    right,
 };
 
 /// Carries out a command on users, and returns the reply. None for other commands.
 pub(super) fn apply(command: &Command, schema: &mut Schema) -> Option<Result<Value, Refusal>> {
     Some(match command {
         Command::UserList => {
-            let rows: Vec<UserRow> = rows(schema);
+            let rows: Vec<UserRow> = schema.users().iter().map(|user| row(user, schema)).collect();
             Ok(json!({ "users": rows }))
         }
-        Command::UserAdd(user) => rights(user, schema)
+        Command::UserAdd(user) => rights(&user.cluster, &user.namespaces, schema)
             .and_then(|rights| {
                 let until = match user.for_ms {
                     0 => 0,
@@ -46,6 +47,8 @@ pub(super) fn apply(command: &Command, schema: &mut Schema) -> Option<Result<Val
         Command::UserDrop(named) => {
             schema.drop_user(&named.name).map(|()| json!({ "dropped": named.name }))
         }
+        Command::UserGrant(change) => permissions::grant(change, schema),
+        Command::UserRevoke(change) => permissions::revoke(change, schema),
         _ => return None,
     })
 }
@@ -71,13 +74,18 @@ fn bits(names: &[String], known: &[(&str, u8)]) -> Result<u8, Refusal> {
     names.iter().map(bit).try_fold(0, |all, bit| Ok(all | bit?))
 }
 
-fn rights(user: &UserAdd, schema: &Schema) -> Result<Rights, Refusal> {
+/// Resolves the names of permissions and namespaces.
+pub(super) fn rights(
+    cluster: &[String],
+    by_namespace: &BTreeMap<String, Vec<String>>,
+    schema: &Schema,
+) -> Result<Rights, Refusal> {
     use cluster_right::{JOIN, OBSERVE};
     let on_cluster = [("observe", OBSERVE), ("join", JOIN), ("admin", cluster_right::ADMIN)];
     let on_records = [("read", right::READ), ("write", right::WRITE), ("admin", right::ADMIN)];
-    let cluster = bits(&user.cluster, &on_cluster)?;
+    let cluster = bits(cluster, &on_cluster)?;
     let (mut everywhere, mut namespaces) = (0, BTreeMap::new());
-    for (name, rights) in &user.namespaces {
+    for (name, rights) in by_namespace {
         let rights = bits(rights, &on_records)?;
         match name.as_str() {
             "*" => everywhere = rights,
@@ -91,29 +99,26 @@ fn rights(user: &UserAdd, schema: &Schema) -> Result<Rights, Refusal> {
     Ok(Rights { cluster, everywhere, namespaces })
 }
 
-fn rows(schema: &Schema) -> Vec<UserRow> {
-    let row = |user: &crate::metadata::users::User| {
-        let rights = &user.rights;
-        let named = rights
-            .namespaces
-            .iter()
-            .filter_map(|(id, rights)| Some((schema.get(*id)?.name.clone(), names_of(*rights))));
-        let everywhere = Some(("*".to_owned(), names_of(rights.everywhere)));
-        let everywhere = everywhere.filter(|(_, names)| !names.is_empty());
-        UserRow {
-            name: user.name.clone(),
-            cluster: names_on_cluster(rights.cluster),
-            namespaces: everywhere.into_iter().chain(named).collect(),
-            secrets: user.secrets.len(),
-        }
-    };
-    schema.users().iter().map(row).collect()
+pub(super) fn row(user: &User, schema: &Schema) -> UserRow {
+    let rights = &user.rights;
+    let named = rights
+        .namespaces
+        .iter()
+        .filter_map(|(id, rights)| Some((schema.get(*id)?.name.clone(), names_of(*rights))));
+    let everywhere = Some(("*".to_owned(), names_of(rights.everywhere)));
+    let everywhere = everywhere.filter(|(_, names)| !names.is_empty());
+    UserRow {
+        name: user.name.clone(),
+        cluster: names_on_cluster(rights.cluster),
+        namespaces: everywhere.into_iter().chain(named).collect(),
+        secrets: user.secrets.len(),
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::{Named, UserRotate};
+    use crate::commands::{Named, UserAdd, UserRotate};
     use crate::compression::Compression;
     use std::path::Path;
 

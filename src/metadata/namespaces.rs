@@ -633,6 +633,19 @@ impl Schema {
         Ok(())
     }
 
+    /// Replaces the permissions of a user.
+    ///
+    /// # Errors
+    /// [`Refusal`]; nothing changed.
+    pub fn set_user_rights(&mut self, name: &str, rights: Rights) -> Result<(), Refusal> {
+        let index = self.user_index(name)?;
+        let user = User { rights, ..self.users[index].clone() };
+        user.check().map_err(Refusal::Invalid)?;
+        self.users[index] = user;
+        self.generation += 1;
+        Ok(())
+    }
+
     /// Removes a user.
     ///
     /// # Errors

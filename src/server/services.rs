@@ -284,6 +284,8 @@ impl Services {
             | Command::UserAdd(_)
             | Command::UserRotate(_)
             | Command::UserDrop(_)
+            | Command::UserGrant(_)
+            | Command::UserRevoke(_)
             | Command::CertRotate(_)
             | Command::NsSet(_)
             | Command::NsDrop(_)

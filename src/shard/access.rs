@@ -222,9 +222,12 @@ pub(crate) fn name_of(request: &Request<'_>) -> &'static str {
 /// Logs who changes the cluster.
 pub(crate) fn note_command(user: Option<&User>, command: &str, arguments: &str) {
     let Some(user) = user else { return };
-    let changes = Command::parse(command, arguments).map_or(command == JOIN, |it| it.changes());
-    if changes {
-        Audit::change(user, command);
+    let parsed = Command::parse(command, arguments);
+    if parsed.as_ref().map_or(command == JOIN, Command::changes) {
+        // Arguments of other commands may contain hashes of secrets.
+        let shown =
+            parsed.ok().filter(|it| matches!(it, Command::UserGrant(_) | Command::UserRevoke(_)));
+        Audit::change(user, command, shown.map(|it| it.arguments()).as_deref());
     }
 }
 
@@ -281,6 +284,8 @@ fn may_command(schema: &Schema, rights: &Rights, admin: &Admin<'_>) -> bool {
             | Command::UserAdd(_)
             | Command::UserRotate(_)
             | Command::UserDrop(_)
+            | Command::UserGrant(_)
+            | Command::UserRevoke(_)
             | Command::CertRotate(_),
         )
         | Err(_) => on_cluster(cluster_right::ADMIN),

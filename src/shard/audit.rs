@@ -86,9 +86,9 @@ impl Audit {
     }
 
     /// A user changes the cluster.
-    pub(crate) fn change(user: &User, command: &str) {
+    pub(crate) fn change(user: &User, command: &str, arguments: Option<&str>) {
         let address = shown(user.from);
-        tracing::info!(target: AUDIT, user = &*user.name, address, command, "a user changes the cluster");
+        tracing::info!(target: AUDIT, user = &*user.name, address, command, arguments, "a user changes the cluster");
     }
 }
 

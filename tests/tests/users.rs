@@ -3,6 +3,8 @@
 #![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
 #![expect(clippy::disallowed_methods, reason = "how long a refusal takes is the question")]
 
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -231,4 +233,82 @@ fn users_are_known_to_all_nodes_and_a_new_node_needs_the_right_to_join() {
     let login = format!("ANNULUS_LOGIN={}", invitation.trim_end());
     let joined = joining.under(&["env", &login]).start();
     assert_eq!(run(&home, ann, &joined, &["get", "k"]).1, "v");
+}
+
+fn connect(login: &str, server: &Server) -> Result<BlockingClient, Error> {
+    let timeout = Duration::from_secs(20);
+    let options = ClientOptions { timeout, ..ClientOptions::new([server.client.to_string()]) };
+    BlockingClient::connect_with(options, Access { login: login.parse().ok(), tls: None })
+}
+
+/// Runs a command that must end with this exit code. Returns its standard output and standard error.
+#[track_caller]
+fn expect(code: i32, login: &str, server: &Server, line: &str) -> (String, String) {
+    let home = server.setup().data_dir().with_extension("home");
+    let arguments: Vec<&str> = line.split(' ').chain(["--timeout", "20s"]).collect();
+    let (found, stdout, stderr) = run(&home, login, server, &arguments);
+    assert_eq!(found, code, "{line}: {stderr}");
+    (stdout.trim_end().to_owned(), stderr)
+}
+
+#[test]
+fn grant_and_revoke_apply_to_open_connections_of_both_protocols_on_another_node() {
+    let dir = scratch();
+    let base = free_ports(3, 1);
+    let [redis_address, peers @ ..] = [0, 1, 2].map(|index| format!("127.0.0.1:{}", base + index));
+    let setup = |index: usize| {
+        let setup = Setup::new(dir.path().join(format!("node-{index}"))).with("shards", "2");
+        setup.with("peer-listen", &peers[index]).with("join", &peers.join(","))
+    };
+    let [first, second] = std::thread::scope(|scope| {
+        let setups = [setup(0), setup(1).with("redis-listen", &redis_address)];
+        setups.map(|setup| scope.spawn(move || setup.start())).map(|it| it.join().unwrap())
+    });
+    eventually("the cluster is finalized", Duration::from_secs(60), || {
+        first.cli(&["finalize"]).code == 0
+    });
+    expect(0, "", &first, "ns create redis-0");
+    let (ann, _) = expect(0, "", &first, "user add ann --admin");
+    let (shop, _) = expect(0, &ann, &first, "user add shop --read default");
+    eventually("the user is known", Duration::from_secs(60), || connect(&shop, &second).is_ok());
+    let client = connect(&shop, &second).unwrap();
+    let mut redis = BufReader::new(TcpStream::connect(&redis_address).unwrap());
+    redis.get_ref().set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+    let mut send = |line: &str| {
+        redis.get_mut().write_all(format!("{line}\r\n").as_bytes()).unwrap();
+        let mut reply = String::new();
+        redis.read_line(&mut reply).unwrap();
+        reply
+    };
+    assert_eq!(send(&format!("AUTH shop {}", shop.split([':', '@']).nth(2).unwrap())), "+OK\r\n");
+    assert!(send("SET k v").starts_with("-NOPERM"));
+    assert!(matches!(client.namespace("redis-0"), Err(Error::NoNamespace { .. })));
+
+    for line in ["user grant shop --admin", "user revoke ann --admin --force"] {
+        assert!(expect(4, &shop, &first, line).1.contains("DENIED"));
+    }
+    let (printed, _) = expect(0, &ann, &first, "user grant shop --read redis-0 --write redis-0");
+    assert!(printed.contains("default: read; redis-0: read, write"), "{printed}");
+    eventually("the grant applies", Duration::from_secs(60), || {
+        send("SET k v") == "+OK\r\n"
+            && client.namespace("redis-0").is_ok_and(|it| it.put(b"k", b"w").is_ok())
+    });
+    let keys = client.namespace("redis-0").unwrap();
+    expect(0, &ann, &first, "user revoke shop --write redis-0");
+    eventually("the revoke applies", Duration::from_secs(60), || {
+        send("SET other v").starts_with("-NOPERM")
+            && keys.put(b"other", b"v").is_err_and(|error| error.to_string().contains("DENIED"))
+    });
+    assert_eq!(keys.get(b"k").unwrap().as_deref(), Some(&b"w"[..]));
+
+    assert!(expect(1, &ann, &second, "user revoke ann --admin").1.contains("last administrator"));
+    expect(2, &ann, &second, "user grant shop");
+    let is_audited = |line: &str| {
+        ["user=\"ann\"", "command=\"user.revoke\"", "shop", "redis-0"]
+            .iter()
+            .all(|it| line.contains(it))
+    };
+    eventually("the change is audited", Duration::from_secs(60), || {
+        first.stderr().lines().any(is_audited)
+    });
 }

@@ -53,6 +53,7 @@ pub const COMMANDS: &[&str] = &[
     "ns.create",
     "ns.set",
     "ns.drop",
+    "ns.truncate",
     "status",
     "ring",
     "repair",
@@ -95,6 +96,8 @@ pub enum Command {
     NsSet(NsChange),
     /// `ns.drop`: deletes a namespace with all its records.
     NsDrop(Named),
+    /// `ns.truncate`: deletes all records of a namespace, or of several whose names are separated by commas.
+    NsTruncate(Named),
     /// `status`: one row per node.
     Status,
     /// `ring`: the replicas of partitions.
@@ -266,6 +269,7 @@ impl Command {
             "ns.create" => Command::NsCreate(read(arguments)?),
             "ns.set" => Command::NsSet(read(arguments)?),
             "ns.drop" => Command::NsDrop(read(arguments)?),
+            "ns.truncate" => Command::NsTruncate(read(arguments)?),
             "status" => Command::Status,
             "ring" => Command::Ring(read(arguments)?),
             "repair" => Command::Repair(read(arguments)?),
@@ -307,6 +311,7 @@ impl Command {
             Command::NsCreate(_) => "ns.create",
             Command::NsSet(_) => "ns.set",
             Command::NsDrop(_) => "ns.drop",
+            Command::NsTruncate(_) => "ns.truncate",
             Command::Status => "status",
             Command::Ring(_) => "ring",
             Command::Repair(_) => "repair",
@@ -359,6 +364,7 @@ impl Command {
             Command::UserGrant(change) | Command::UserRevoke(change) => json!(change),
             Command::CertRotate(rotate) => json!(rotate),
             Command::NsDrop(named)
+            | Command::NsTruncate(named)
             | Command::UserDrop(named)
             | Command::SnapshotCreate(named)
             | Command::SnapshotDelete(named) => json!(named),
@@ -464,6 +470,7 @@ mod tests {
             Command::NsCreate(NsChange { name: "a".into(), settings: settings.clone() }),
             Command::NsSet(NsChange { name: "a".into(), settings }),
             Command::NsDrop(Named { name: "a".into() }),
+            Command::NsTruncate(Named { name: "a".into() }),
             Command::Status,
             Command::Ring(RingQuery { partition: Some(3), ..RingQuery::default() }),
             Command::MembersDrain(Drain { node: 3, for_ms: 7_200_000 }),

@@ -4,6 +4,7 @@
 //! ```text
 //! client request     -> coordinator.rs    plan, apply here, send -> acks -> reply
 //!                       linearizable.rs   keys of linearizable namespaces: one register each
+//!                       truncation.rs     holds requests while the nodes switch to a namespace's new ID
 //! node message       -> messages.rs       dispatch to a service
 //!                       replica.rs        check, merge or read   -> reply to the node
 //!                       hints.rs          records kept for absent replicas, within a quota
@@ -33,6 +34,7 @@ pub(crate) mod rebalance;
 pub(crate) mod replica;
 pub(crate) mod settings;
 pub(crate) mod streaming;
+pub(crate) mod truncation;
 
 use std::rc::Rc;
 
@@ -361,7 +363,11 @@ impl Replication {
         clients: &mut Clients<'_>,
         links: &mut dyn Links,
     ) -> bool {
-        let mut worked =
+        let mut worked = cx.truncations.next_timeout().is_some_and(|due| due <= cx.now);
+        if worked {
+            self.review_truncations(cx, clients);
+        }
+        worked |=
             self.forwards.end_forwards_to_lost(cx, self.operations.coordinator.health(), clients);
         worked |= self.operations.act(cx, &mut self.replica, &mut self.forwards, clients);
         worked |= self.keys.turn(cx, &self.replica, clients);

@@ -68,6 +68,7 @@ use crate::metrics::{NamespaceNumbers, ShardSnapshot};
 // The loop calls these services, and they work on its `Context`: the only circle among modules.
 use crate::replication::anti_entropy::standing;
 use crate::replication::clock::Clock;
+use crate::replication::truncation::Truncations;
 use crate::replication::{Fence, Replication};
 pub use crate::replication::{MovesReport, ReplicationOptions};
 use crate::shard::access::Gatekeeper;
@@ -245,6 +246,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
                     hot: HotKeys::new(now),
                     sizes: Sizes::default(),
                 },
+                truncations: Truncations::default(),
                 late: replication.late_records(),
                 merging: Rc::default(),
                 damage_met: false,
@@ -416,7 +418,8 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
     #[must_use]
     pub fn next_timeout(&mut self) -> Option<Instant> {
         let sizes = self.cx.watched.sizes.next_timeout();
-        let replication = Some(self.replication.next_timeout()).into_iter().chain(sizes).min();
+        let others = sizes.into_iter().chain(self.cx.truncations.next_timeout());
+        let replication = others.chain([self.replication.next_timeout()]).min();
         if !self.connections.unblocked.is_empty() || !self.connections.redis.unblocked.is_empty() {
             return Some(self.cx.now);
         }
@@ -449,6 +452,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         self.cx.writes.is_empty()
             && self.cx.tasks.is_empty()
             && self.cx.mesh.is_idle()
+            && self.cx.truncations.is_idle()
             && self.replication.is_idle()
             && self.connections.sessions.values().all(|session| session.wire.in_flight() == 0)
             && self.connections.redis.sessions.values().all(|session| session.is_idle())
@@ -499,10 +503,11 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
     pub fn set_schema(&mut self, schema: Rc<Schema>) {
         Rc::make_mut(&mut self.cx.facts).welcome.namespaces = admin::namespace_facts(&schema);
         self.connections.gate.set_schema(Rc::clone(&schema));
-        self.cx.watched.usage.get_mut().keep(|id| schema.get(id).is_some());
+        self.cx.watched.usage.get_mut().follow(|id| schema.resolve(id).map(|it| it.id));
         let before = std::mem::replace(&mut self.cx.schema, schema);
         self.replication.repair.forget_dropped(&mut self.cx, &before);
         self.replication.spread_settings(&mut self.cx);
+        self.replication.follow_truncations(&mut self.cx, &before);
         self.review_redis(false);
     }
 

@@ -452,7 +452,15 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
 
     /// Sets the namespaces whose records the next flush or compaction removes.
     pub fn set_dropped_namespaces(&self, namespaces: impl IntoIterator<Item = NamespaceId>) {
-        self.state.keep.set_dropped(namespaces);
+        self.state.keep.set_dropped(namespaces.into_iter().map(|id| id..=id).collect());
+    }
+
+    /// The same for disjoint ranges of IDs.
+    pub fn set_dropped_namespace_ranges(&self, ranges: Vec<std::ops::Range<NamespaceId>>) {
+        let ranges = ranges.into_iter().filter(|range| !range.is_empty());
+        self.state
+            .keep
+            .set_dropped(ranges.map(|it| it.start..=NamespaceId(it.end.0 - 1)).collect());
     }
 
     /// How full the disk is.

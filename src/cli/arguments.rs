@@ -99,7 +99,7 @@ pub(crate) enum Command {
         HASHED flag; versions are new.\nEach concurrent value of a key is one line."
     )]
     Export(ExportArguments),
-    /// Create, list, change and drop namespaces.
+    /// Create, list, change, truncate and drop namespaces.
     #[command(
         after_help = "Examples:\n  annulus ns create users --n 3 --mode siblings\n  annulus \
         ns list\n  annulus ns set users --ttl 30d\n  annulus ns drop users"
@@ -719,6 +719,12 @@ pub(crate) enum NsCommand {
         the same copies."
     )]
     Set(NsChangeArguments),
+    /// Delete all keys of a namespace, or of several separated by commas. Settings and permissions stay.
+    #[command(
+        after_help = "Example:\n  annulus ns truncate carts\n\nThe namespace is emptied in one step, and \
+        connected clients continue without errors. Needs the permission `govern`."
+    )]
+    Truncate(NameArguments),
     /// Delete a namespace with all its records.
     #[command(after_help = "Example:\n  annulus ns drop carts")]
     Drop(NameArguments),

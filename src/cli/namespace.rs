@@ -1,4 +1,4 @@
-//! `annulus ns create|list|set|drop`.
+//! `annulus ns create|list|set|truncate|drop`.
 //!
 //! Invariant: pure except for the one command that it sends; the node decides.
 
@@ -27,6 +27,11 @@ pub(super) fn run(arguments: NsArguments) -> Outcome {
         NsCommand::Drop(named) => {
             let done = format!("dropped {} and all its keys", named.name);
             let command = Command::NsDrop(Named { name: named.name });
+            change_by(&named.server, &command, &done)
+        }
+        NsCommand::Truncate(named) => {
+            let done = format!("deleted all keys of {}", named.name);
+            let command = Command::NsTruncate(Named { name: named.name });
             change_by(&named.server, &command, &done)
         }
         NsCommand::List(only) => {

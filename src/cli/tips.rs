@@ -13,7 +13,7 @@ pub(super) fn for_command(typed: &str) -> Option<String> {
             "`annulus put KEY VALUE --ttl 30s` stores a value that expires"
         }
         "flushall" | "flushdb" | "truncate" => {
-            "`annulus ns drop NAME` removes a namespace with all its keys"
+            "`annulus ns truncate NAME` deletes all keys of a namespace"
         }
         "incr" | "decr" | "incrby" | "append" | "getset" | "cas" => {
             "`annulus put KEY VALUE --if-version V` changes what nobody else has changed since \

@@ -14,6 +14,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
+use crate::commands::namespaces::emptied;
 use crate::commands::{Command, NsOutcome, apply_to_namespaces};
 use crate::compression::Compression;
 use crate::metadata::member_commands::{
@@ -31,6 +32,9 @@ const TEXT_SIZE_MAX: usize = 64;
 pub enum SchemaChange {
     /// Create, change or drop a namespace or a user.
     Namespaces(Command),
+    /// Empty the namespaces with these names, separated by commas, for FLUSHDB and FLUSHALL: truncate them, or
+    /// drop and create them again in a cluster that is not finalized.
+    Flush(String),
     /// Add a node.
     Join(Join),
     /// Remove a member after other nodes have taken over its partitions.
@@ -123,6 +127,7 @@ impl SchemaChange {
             SchemaChange::Namespaces(command) => apply_to_namespaces(command, schema, compression)
                 .ok_or_else(|| (Status::FAILED, "not a namespace command".to_owned()))?
                 .map_err(|refusal| (refusal.status(), refusal.to_string())),
+            SchemaChange::Flush(names) => flush(names, schema),
             SchemaChange::Raise(level) => Ok(raise(*level, schema)),
             _ => self.apply_to_map(schema),
         }
@@ -186,7 +191,7 @@ impl SchemaChange {
                     return Ok(NsOutcome { changed: None, reply });
                 }
             }
-            SchemaChange::Namespaces(_) | SchemaChange::Raise(_) => {}
+            SchemaChange::Namespaces(_) | SchemaChange::Flush(_) | SchemaChange::Raise(_) => {}
         }
         let is_going = matches!(
             self,
@@ -210,6 +215,17 @@ impl SchemaChange {
         let is_news = changed != *schema;
         Ok(NsOutcome { changed: is_news.then_some(changed), reply })
     }
+}
+
+/// Empties namespaces in a copy of the schema, in the best way that its level allows.
+fn flush(names: &str, schema: &Schema) -> Result<NsOutcome, (Status, String)> {
+    let mut changed = schema.clone();
+    let done = match schema.level() >= upgrade::TRUNCATE_LEVEL {
+        true => changed.truncate(names),
+        false => changed.recreate(names),
+    };
+    done.map_err(|refusal| (refusal.status(), refusal.to_string()))?;
+    Ok(emptied(names, changed))
 }
 
 /// Raises the level in a copy of the schema.

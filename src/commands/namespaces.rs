@@ -43,7 +43,9 @@ pub fn apply_to_namespaces(
     let mut changed = schema.clone();
     let done = match command {
         Command::NsList => {
-            let namespaces: Vec<_> = schema.iter().collect();
+            let mut namespaces: Vec<_> = schema.iter().collect();
+            // In the order of their creation, which truncation does not change.
+            namespaces.sort_by_cached_key(|namespace| schema.first_id(namespace.id));
             let reply = json!({ "namespaces": namespaces });
             return Some(Ok(NsOutcome { changed: None, reply }));
         }
@@ -58,6 +60,9 @@ pub fn apply_to_namespaces(
                 reply: json!({ "dropped": named.name, "id": id.0 }),
             });
             return Some(outcome);
+        }
+        Command::NsTruncate(named) => {
+            return Some(changed.truncate(&named.name).map(|()| emptied(&named.name, changed)));
         }
         _ => {
             let outcome = users::apply(command, &mut changed)?;
@@ -79,6 +84,17 @@ pub fn apply_to_namespaces(
         };
         NsOutcome { changed: Some(changed), reply }
     }))
+}
+
+/// The result of emptying these namespaces: the reply has their new IDs.
+pub(super) fn emptied(names: &str, changed: Schema) -> NsOutcome {
+    let ids: Vec<u32> =
+        names.split(',').filter_map(|name| Some(changed.by_name(name)?.id.0)).collect();
+    let reply = match ids[..] {
+        [id] => json!({ "truncated": names, "id": id }),
+        _ => json!({ "truncated": names, "ids": ids }),
+    };
+    NsOutcome { changed: Some(changed), reply }
 }
 
 /// Carries out a change, given by name and JSON arguments as in a request, on a copy of the schema.

@@ -1,12 +1,14 @@
 //! The schema: namespaces with their settings, members, users and secrets, and the `NAMESPACES` file that stores it.
 //!
-//! Invariant: an id is never reused, so records of a dropped namespace can never appear in another; id 0 is
-//! `default`, which always exists. The last three bits of an id are the placement group (`copies.rs`).
+//! Invariant: an id is never reused, so records of a dropped namespace can never appear in another; id 0 leads to
+//! `default`, which always exists. The last three bits of an id are the placement group (`copies.rs`). A truncated
+//! namespace has had several ids (`truncation.rs`).
 //! Changes are pure and validated; the file is replaced as a whole (written aside, synced, renamed, directory
 //! synced), so a crash leaves the old schema or the new one. Off the hot path: requests carry the id.
 
 mod copies;
 mod file;
+mod truncation;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -21,13 +23,14 @@ use annulus_net::wire::fields::Level as WireLevel;
 use serde::{Deserialize, Serialize};
 
 use crate::compression::Compression;
+use crate::metadata::namespaces::truncation::IdRange;
 use crate::metadata::secret::ClusterSecret;
 use crate::metadata::upgrade::{LEVELS, USERS_LEVEL};
 use crate::metadata::users::{Rights, SecretHash, StoredSecret, USERS_MAX, User};
 
 /// The file, in the data directory.
 pub const FILE_NAME: &str = "NAMESPACES";
-/// The namespace that always exists, id 0.
+/// The namespace that always exists; its first id is 0.
 pub const DEFAULT_NAME: &str = "default";
 /// Most namespaces that exist at once.
 pub const NAMESPACES_MAX: usize = 1024;
@@ -183,7 +186,7 @@ pub enum Availability {
 /// One namespace.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Namespace {
-    /// Number, never reused.
+    /// The number under which its records are stored. Never reused; truncation changes it.
     #[serde(serialize_with = "serialize_id")]
     pub id: NamespaceId,
     /// Name: letters, digits, `-`, `_`, `.`.
@@ -292,6 +295,8 @@ pub struct Schema {
     next_id: u32,
     /// Sorted by id.
     namespaces: Vec<Namespace>,
+    /// The ids of the namespaces that were truncated; sorted.
+    id_ranges: Vec<IdRange>,
     /// Members and placement; `None` in a file that a single node of the first release has left. Stored with
     /// the namespaces as one value of one register, so that the metadata replicas change together with the
     /// value.
@@ -314,7 +319,8 @@ impl Schema {
         let level = LEVELS.lowest;
         let (namespaces, users, secrets) = (vec![default], Vec::new(), Vec::new());
         let (generation, next_id, map, origin) = (1, ID_STEP, None, 0);
-        Schema { generation, level, next_id, namespaces, map, origin, users, secrets }
+        let id_ranges = Vec::new();
+        Schema { generation, level, next_id, namespaces, id_ranges, map, origin, users, secrets }
     }
 
     /// The same schema for a cluster that a node of this version founds alone, with a new secret.
@@ -463,7 +469,7 @@ impl Schema {
         missing.next().map(|(dc, namespace)| (dc.as_str(), namespace.name.as_str()))
     }
 
-    /// The namespace with this id; `None` if it was dropped or never existed. O(log n).
+    /// The namespace with this current id; `None` if it was dropped or truncated, or never existed. O(log n).
     #[must_use]
     pub fn get(&self, id: NamespaceId) -> Option<&Namespace> {
         let index = self.namespaces.binary_search_by_key(&id, |namespace| namespace.id).ok()?;
@@ -476,7 +482,7 @@ impl Schema {
         self.namespaces.iter().find(|namespace| namespace.name == name)
     }
 
-    /// Ids of namespaces that were dropped.
+    /// Ids of namespaces that were dropped or truncated, one by one. [`Schema::dropped_ranges`] is faster.
     pub fn dropped(&self) -> impl Iterator<Item = NamespaceId> + '_ {
         (0..self.next_id).map(NamespaceId).filter(|id| self.get(*id).is_none())
     }
@@ -558,12 +564,10 @@ impl Schema {
     /// # Errors
     /// [`Refusal`]; nothing changed. `default` cannot be dropped.
     pub fn drop(&mut self, name: &str) -> Result<NamespaceId, Refusal> {
-        let index = self.index(name)?;
-        if self.namespaces[index].id == NamespaceId(0) {
-            return Err(Refusal::Invalid(format!("`{DEFAULT_NAME}` cannot be dropped")));
-        }
+        let index = self.droppable(name)?;
         self.generation += 1;
         let id = self.namespaces.remove(index).id;
+        self.id_ranges.retain(|range| range.current != id);
         for user in &mut self.users {
             user.rights.namespaces.remove(&id);
         }
@@ -660,6 +664,16 @@ impl Schema {
     fn user_index(&self, name: &str) -> Result<usize, Refusal> {
         let found = self.users.binary_search_by(|user| user.name.as_str().cmp(name));
         found.map_err(|_| Refusal::State(format!("there is no user `{}`", name.escape_debug())))
+    }
+
+    /// The index of a namespace that may be dropped.
+    fn droppable(&self, name: &str) -> Result<usize, Refusal> {
+        if name == DEFAULT_NAME {
+            return Err(Refusal::Invalid(format!(
+                "`{DEFAULT_NAME}` cannot be dropped; `annulus ns truncate {DEFAULT_NAME}` deletes its keys"
+            )));
+        }
+        self.index(name)
     }
 
     fn index(&self, name: &str) -> Result<usize, Refusal> {

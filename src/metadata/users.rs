@@ -65,7 +65,7 @@ pub mod right {
     pub const READ: u8 = 1;
     /// Write and delete records.
     pub const WRITE: u8 = 2;
-    /// Change and drop the namespace.
+    /// Change, truncate and drop the namespace.
     pub const ADMIN: u8 = 4;
     /// All of them.
     pub const ALL: u8 = READ | WRITE | ADMIN;

@@ -124,16 +124,21 @@ impl Usage {
         }
     }
 
-    /// Forgets namespaces that do not exist any more.
-    pub(crate) fn keep(&mut self, exists: impl Fn(NamespaceId) -> bool) {
-        if self.spaces.iter().all(|space| exists(NamespaceId(space.numbers.id))) {
+    /// Moves the counters of each namespace to its current ID, and forgets namespaces that have none.
+    pub(crate) fn follow(&mut self, current: impl Fn(NamespaceId) -> Option<NamespaceId>) {
+        if self.places.keys().all(|id| current(*id) == Some(*id)) {
             return;
         }
-        let spaces = std::mem::take(self).spaces;
-        self.spaces = spaces.into_iter().filter(|it| exists(NamespaceId(it.numbers.id))).collect();
-        let ids = self.spaces.iter().map(|space| NamespaceId(space.numbers.id));
-        self.places = ids.zip(0..).collect();
-        self.spaces.iter_mut().for_each(|space| space.at_once = 0);
+        for mut space in std::mem::take(self).spaces {
+            // Requests that ended under an old ID have left a second, later entry.
+            if let Some(id) = current(NamespaceId(space.numbers.id))
+                && !self.places.contains_key(&id)
+            {
+                (space.numbers.id, space.at_once) = (id.0, 0);
+                self.places.insert(id, self.spaces.len());
+                self.spaces.push(space);
+            }
+        }
     }
 
     /// A copy for other threads, with these sizes. Only namespaces that may be among the busiest of the node have

@@ -4,6 +4,7 @@
 //! ns.create/set/drop  the register of the schema: `proposer.rs`. After the change:
 //!                     -> ns.adopt to all reachable nodes -> their replies, or 2 s
 //!                     <- the reply; this node has adopted the schema by then
+//! ns.truncate         the same; `truncation.rs` switches the requests to the new ID
 //! user.add/rotate/drop/grant/revoke, cert.rotate  the same
 //! status              own row, and the row of each reachable node (Forward), or 1 s
 //! ring                from the topology, which every node computes alike
@@ -52,7 +53,8 @@ const STATUS_NANOS: u64 = 1_000_000_000;
 fn changes_namespaces(command: &str) -> bool {
     let access =
         ["user.add", "user.rotate", "user.drop", "user.grant", "user.revoke", "cert.rotate"];
-    matches!(command, "ns.create" | "ns.set" | "ns.drop") || access.contains(&command)
+    matches!(command, "ns.create" | "ns.set" | "ns.drop" | "ns.truncate")
+        || access.contains(&command)
 }
 
 /// The services that handle operator commands.

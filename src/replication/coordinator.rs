@@ -41,7 +41,7 @@ use crate::replication::anti_entropy::View;
 pub(crate) use crate::replication::coordinator::write::OwnWrite;
 use crate::replication::linearizable::Keys;
 use crate::shard::Answer;
-use crate::shard::context::{Context, no_namespace};
+use crate::shard::context::Context;
 use crate::shard::execute::Target;
 use crate::shard::local::Asked;
 
@@ -280,11 +280,23 @@ impl Replication {
         request: &Request<'_>,
     ) {
         let schema = Rc::clone(&cx.schema);
-        let Some(namespace) = schema.get(request.namespace()) else {
-            cx.watched.usage.get_mut().leave();
-            return refuse(cx, target, no_namespace());
-        };
-        cx.watched.usage.get_mut().enter(request.namespace());
+        match schema.get(request.namespace()).filter(|it| !cx.is_switching_to(it.id)) {
+            Some(namespace) => self.coordinate_in(cx, target, deadline, hops, request, namespace),
+            None => self.coordinate_truncated(cx, target, deadline, hops, request),
+        }
+    }
+
+    /// The same, once the request has the ID under which it begins.
+    pub(in crate::replication) fn coordinate_in<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        target: Target<'_, '_>,
+        deadline: Instant,
+        hops: u8,
+        request: &Request<'_>,
+        namespace: &Namespace,
+    ) {
+        cx.watched.usage.get_mut().enter(namespace.id);
         if hops == 0 {
             cx.watched.hot.note(cx.now, cx.map.partition_bits(), request);
         }

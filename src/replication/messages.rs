@@ -71,7 +71,9 @@ impl Replication {
                 }
                 cx.correct(from);
             }
-            PeerMessage::Read { id, epoch, token, .. } if cx.is_fenced(epoch, token) => {
+            PeerMessage::Read { id, epoch, token, namespace, .. }
+                if cx.is_fenced(epoch, token) || cx.has_missed_truncation(from.node, namespace) =>
+            {
                 let result = ReadResult::Refused(Status::UNAVAILABLE.0);
                 cx.network.post(from, Lane::Foreground, &PeerMessage::ReadDone { id, result });
                 cx.correct(from);

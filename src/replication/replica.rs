@@ -47,7 +47,7 @@ impl Replica {
         record: &RecordRef<'_>,
     ) {
         let origin = (id != 0).then_some(Origin::Replica { from, id });
-        let mode = match cx.check_peer_record(record) {
+        let mode = match cx.check_written_record(from.node, record) {
             // Registers have messages of their own.
             Ok(Mode::Linearizable) => {
                 let (status, reason) = (Status::BAD_REQUEST, Reason::Namespace);

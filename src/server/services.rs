@@ -289,6 +289,7 @@ impl Services {
             | Command::CertRotate(_)
             | Command::NsSet(_)
             | Command::NsDrop(_)
+            | Command::NsTruncate(_)
             | Command::Finalize => Err(failed("this is no command for one node")),
         }
     }

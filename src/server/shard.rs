@@ -152,7 +152,7 @@ pub(crate) async fn run(
     let services = Rc::new(Services { node: Arc::clone(&node), disk });
     let known = node.schema();
     let schema = Rc::new((*known).clone());
-    shard.set_dropped_namespaces(schema.dropped());
+    shard.set_dropped_namespace_ranges(schema.dropped_ranges([]));
     // The node may have been down when partitions were split.
     shard.split_to(schema.map().map_or(0, |map| map.splits)).map_err(text)?;
     let mut server = ShardServer::new(

@@ -137,6 +137,7 @@ impl Gate for Gatekeeper {
 
     fn shows(&self, user: Option<&User>, namespace: NamespaceId) -> bool {
         let schema = self.schema.borrow();
+        let namespace = schema.current_id(namespace);
         let any = [right::READ, right::WRITE, right::ADMIN];
         match rights(&schema, user) {
             Access::Everything => true,
@@ -183,22 +184,43 @@ fn check(schema: &Schema, user: Option<&User>, request: &Request<'_>) -> Option<
         Access::Some(rights) => rights,
         Access::Nothing => return Some(Failure::new(Status::DENIED, LOG_IN)),
     };
+    // Permissions are stored under the current ID of a namespace.
+    let reads = |id| rights.include(schema.current_id(id), right::READ);
+    let writes = |id, flags| may_write(rights, schema.current_id(id), flags);
     let may = match request {
         Request::Hello(_) | Request::Ping(_) => true,
-        Request::Get(get) => rights.include(get.namespace, right::READ),
-        Request::Put(put) => may_write(rights, put.namespace, put.options.flags),
-        Request::Delete(delete) => may_write(rights, delete.namespace, delete.options.flags),
+        Request::Get(get) => reads(get.namespace),
+        Request::Put(put) => writes(put.namespace, put.options.flags),
+        Request::Delete(delete) => writes(delete.namespace, delete.options.flags),
         Request::Batch(batch) => batch.iter().all(|operation| match operation {
-            Operation::Get(get) => rights.include(get.namespace, right::READ),
-            Operation::Put(put) => may_write(rights, put.namespace, put.options.flags),
-            Operation::Delete(it) => may_write(rights, it.namespace, it.options.flags),
+            Operation::Get(get) => reads(get.namespace),
+            Operation::Put(put) => writes(put.namespace, put.options.flags),
+            Operation::Delete(it) => writes(it.namespace, it.options.flags),
         }),
-        Request::Scan(scan) => rights.include(scan.namespace, right::READ),
+        Request::Scan(scan) => reads(scan.namespace),
         Request::Stats => rights.include_on_cluster(cluster_right::OBSERVE),
         Request::Admin(admin) => may_command(schema, rights, admin),
     };
     let what = "the user has no right to do this: `annulus user list` shows the rights";
     (!may).then(|| Failure::new(Status::DENIED, what))
+}
+
+/// Whether the user has all these permissions on a namespace, given by its current ID.
+pub(crate) fn permits(schema: &Schema, user: Option<&User>, id: NamespaceId, wanted: u8) -> bool {
+    match rights(schema, user) {
+        Access::Everything => true,
+        Access::Some(rights) => rights.include(id, wanted),
+        Access::Nothing => false,
+    }
+}
+
+/// Whether the user has this permission on the cluster.
+pub(crate) fn permits_on_cluster(schema: &Schema, user: Option<&User>, wanted: u8) -> bool {
+    match rights(schema, user) {
+        Access::Everything => true,
+        Access::Some(rights) => rights.include_on_cluster(wanted),
+        Access::Nothing => false,
+    }
 }
 
 /// What a request is, for the audit log.
@@ -260,7 +282,9 @@ fn may_command(schema: &Schema, rights: &Rights, admin: &Admin<'_>) -> bool {
             | Command::NsList,
         ) => on_cluster(cluster_right::OBSERVE),
         Ok(Command::NsSet(change)) => governs(&change.name) || on_cluster(cluster_right::ADMIN),
-        Ok(Command::NsDrop(named)) => governs(&named.name) || on_cluster(cluster_right::ADMIN),
+        Ok(Command::NsDrop(named) | Command::NsTruncate(named)) => {
+            governs(&named.name) || on_cluster(cluster_right::ADMIN)
+        }
         Ok(
             Command::NsCreate(_)
             | Command::Repair(_)

@@ -80,10 +80,10 @@ pub trait NodeServices {
 
 /// The namespaces as HELLO reports them.
 pub(crate) fn namespace_facts(schema: &Schema) -> Vec<NamespaceFact> {
-    schema
+    let mut facts: Vec<NamespaceFact> = schema
         .iter()
         .map(|namespace| NamespaceFact {
-            id: namespace.id,
+            id: schema.first_id(namespace.id),
             mode: match namespace.mode {
                 Mode::Lww => hello::Mode::Lww,
                 Mode::Siblings => hello::Mode::Siblings,
@@ -91,7 +91,9 @@ pub(crate) fn namespace_facts(schema: &Schema) -> Vec<NamespaceFact> {
             },
             name: namespace.name.clone(),
         })
-        .collect()
+        .collect();
+    facts.sort_by_key(|fact| fact.id);
+    facts
 }
 
 /// One shard's metrics, for other threads.

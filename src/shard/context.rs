@@ -29,6 +29,7 @@ use futures_util::stream::FuturesUnordered;
 
 use crate::metadata::namespaces::{Mode, Namespace, Schema};
 use crate::metrics::{ShardMetrics, Usage};
+use crate::replication::truncation::Truncations;
 use crate::replication::{Fence, LateRecords, View};
 use crate::shard::admin::NodeServices;
 use crate::shard::admission::Admission;
@@ -76,6 +77,7 @@ pub(crate) struct Context<D: Disk, R: Runtime> {
     /// The other shards of the node.
     pub(crate) mesh: Mesh,
     pub(crate) watched: Watched,
+    pub(crate) truncations: Truncations,
     /// Merges records of linearizable keys that arrive late.
     pub(crate) late: LateRecords,
     /// Held by background merges that began under the current topology.
@@ -102,7 +104,7 @@ impl<D: Disk, R: Runtime> Context<D, R> {
     }
 
     pub(crate) fn namespace(&self, id: NamespaceId) -> Result<&Namespace, Failure<'static>> {
-        self.schema.get(id).ok_or_else(no_namespace)
+        self.schema.resolve(id).ok_or_else(no_namespace)
     }
 
     /// Partitions of this shard that contain namespaces.
@@ -116,13 +118,30 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         &self,
         record: &RecordRef<'_>,
     ) -> Result<Mode, (Status, Reason)> {
+        self.check_record_in(self.schema.get(record.namespace), record)
+    }
+
+    /// The same for the record of a coordinator's write, which may have begun just before a truncation.
+    pub(crate) fn check_written_record(
+        &self,
+        coordinator: NodeId,
+        record: &RecordRef<'_>,
+    ) -> Result<Mode, (Status, Reason)> {
+        self.check_record_in(self.served_namespace(coordinator, record.namespace), record)
+    }
+
+    fn check_record_in(
+        &self,
+        namespace: Option<&Namespace>,
+        record: &RecordRef<'_>,
+    ) -> Result<Mode, (Status, Reason)> {
         let (seed, bits) = (self.facts.welcome.hash_seed, self.map.partition_bits());
         let partition = check_record(record, seed, bits, self.shard.clock_horizon(self.wall))
             .map_err(|reason| (Status::BAD_REQUEST, reason))?;
         if !self.map.is_own(partition) {
             return Err((Status::BAD_REQUEST, Reason::Shard));
         }
-        match self.schema.get(record.namespace) {
+        match namespace {
             Some(namespace) => Ok(namespace.mode),
             None => Err((Status::NO_NAMESPACE, Reason::Namespace)),
         }

@@ -74,6 +74,12 @@ pub(crate) enum Done {
     Places(Option<Places>),
     /// The register of namespaces has completed a change.
     Changed(Changed),
+    /// The reachable nodes have the schema of this generation, which truncates namespaces.
+    Switched {
+        generation: u64,
+        /// The nodes that did not confirm it in time.
+        missed: Vec<annulus_cluster::NodeId>,
+    },
     /// This node's vote on a register for another node, or why there is none.
     Voted {
         from: PeerShard,
@@ -258,6 +264,9 @@ impl Done {
             }
             Done::Places(known) => {
                 replication.moves.places_known(cx, &mut replication.registers, known)
+            }
+            Done::Switched { generation, missed } => {
+                replication.finish_switches(cx, generation, &missed, clients);
             }
             Done::Changed(change) => {
                 replication.registers.changed(cx, &mut replication.forwards, change)

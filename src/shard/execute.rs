@@ -3,6 +3,7 @@
 //! Invariant: a request is refused before anything is done, or it gets exactly one answer. The
 //! common cases (a read from memory or cache, a blind write) neither allocate nor start a task.
 
+use annulus_cluster::NodeId;
 use annulus_cluster::tracking::PeerShard;
 use annulus_engine::Error;
 use annulus_engine::disk::Disk;
@@ -57,9 +58,20 @@ pub(crate) enum Target<'r, 's> {
     Redis(&'r mut dyn FnMut(&Answer<'_>), ConnectionKey, Place),
     /// Another node, which forwarded the request.
     Forward(&'r mut Vec<(PeerShard, u64, Status, Vec<u8>)>, PeerShard, u64),
+    /// A request that was held during a truncation; the caller delivers the answer.
+    Held(&'r mut Option<(Origin, Status, Pieces)>, Origin),
 }
 
 impl Target<'_, '_> {
+    /// The node on which a shard has already chosen the ID of the request's namespace, if one has.
+    pub(crate) fn forwarder(&self, own: NodeId) -> Option<NodeId> {
+        match self {
+            Target::Forward(_, from, _) => Some(from.node),
+            Target::Shard(..) | Target::Held(..) => Some(own),
+            Target::Connection(..) | Target::Batch(..) | Target::Redis(..) => None,
+        }
+    }
+
     pub(crate) fn answer(self, answer: &Answer<'_>) {
         match self {
             Target::Forward(answers, from, id) => {
@@ -68,6 +80,10 @@ impl Target<'_, '_> {
             }
             Target::Connection(replies, _, ticket) => answer.to_connection(replies, ticket),
             Target::Redis(take, ..) => take(answer),
+            Target::Held(slot, origin) => {
+                let (status, body) = answer.to_pieces();
+                *slot = Some((origin, status, body));
+            }
             Target::Batch(results, _, index, verb, _) => answer.to_batch(results, index, verb),
             Target::Shard(outbox, shard, id) => {
                 let (status, body) = answer.to_pieces();
@@ -78,6 +94,7 @@ impl Target<'_, '_> {
 
     pub(crate) fn defer(self) -> Origin {
         match self {
+            Target::Held(_, origin) => origin,
             Target::Forward(_, from, id) => Origin::Forward { from, id },
             Target::Connection(_, connection, ticket) => Origin::Connection(connection, ticket),
             Target::Redis(_, connection, place) => Origin::Redis(connection, place),
@@ -312,8 +329,12 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
         if shard == self.cx.map.own() {
             return self.execute(target, deadline, operation);
         }
+        // The other shard may not have the newest schema yet: the ID tells it to wait for that.
+        let Some(namespace) = self.cx.schema.resolve(operation.namespace()) else {
+            return self.execute(target, deadline, operation);
+        };
         if self.cx.mesh.can_forward() {
-            let body = operation.to_pieces();
+            let body = operation.with_namespace(namespace.id).to_pieces();
             let forwarded =
                 self.cx.forward(shard, operation.opcode(), body, deadline, target.defer());
             debug_assert!(forwarded.is_ok(), "checked just above");

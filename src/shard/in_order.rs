@@ -128,7 +128,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
             Operation::Get(_) => Kind::Read,
             Operation::Put(Put { options, namespace, .. })
             | Operation::Delete(Delete { options, namespace, .. }) => {
-                let mode = self.cx.schema.get(*namespace).map(|namespace| namespace.mode);
+                let mode = self.cx.schema.resolve(*namespace).map(|namespace| namespace.mode);
                 match mode == Some(Mode::Lww) && options.condition == Condition::Always {
                     true => Kind::BlindWrite,
                     false => Kind::Other,

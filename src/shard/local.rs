@@ -5,6 +5,7 @@
 
 use annulus_engine::disk::Disk;
 use annulus_engine::model::causality::{BoundContext, Context as Causality, KeyState};
+use annulus_engine::model::context::BadContext;
 use annulus_engine::model::{Instant, NamespaceId, Pieces, Timestamp, Token, Value};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{Condition, Merge, Mutation, Outcome, Probe};
@@ -21,6 +22,9 @@ use crate::shard::execute::{
 };
 use crate::shard::writes::{Waiting, WriteOrigin};
 use crate::shard::{Answer, Done, TASKS_MAX};
+
+/// Most earlier IDs of a truncated namespace against which the signature of a context is checked.
+const CONTEXT_IDS_MAX: usize = 64;
 
 /// A client's operation, with the defaults of its namespace.
 pub(crate) enum Asked<'a> {
@@ -287,8 +291,10 @@ impl<D: Disk, R: Runtime> Context<D, R> {
     ) -> Result<(Mutation<'a>, Option<Causality>), Failure<'static>> {
         let ClientWrite { token, namespace, key, value, expiry_ms, options } = *write;
         let merge = merge_of(self.namespace(namespace)?);
-        let context =
-            options.context.map(|bytes| self.open_context(namespace, token, bytes)).transpose()?;
+        let context = match options.context {
+            Some(bytes) => self.open_context(namespace, token, bytes)?,
+            None => None,
+        };
         let condition = match options.condition {
             fields::Condition::Always => Condition::None,
             fields::Condition::IfAbsent => Condition::Absent,
@@ -301,19 +307,31 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         Ok((mutation, context))
     }
 
+    /// The context of a write; `None` if it is from before a truncation, so that it covers no existing value.
     fn open_context(
         &self,
         namespace: NamespaceId,
         token: Token,
         bytes: &[u8],
-    ) -> Result<Causality, Failure<'static>> {
+    ) -> Result<Option<Causality>, Failure<'static>> {
         let refuse = |what| Failure::new(Status::BAD_CONTEXT, what);
-        let bound = BoundContext::decode(self.secret, namespace, token, bytes)
-            .map_err(|_| refuse("the context is not one that was given out for this key"))?;
+        let decode = |id| BoundContext::decode(self.secret, id, token, bytes);
+        let bound = match decode(namespace) {
+            Ok(bound) => bound,
+            Err(error) => {
+                let mut earlier = self.schema.earlier_ids(self.schema.current_id(namespace));
+                // Older IDs are not tried: ignoring a context never replaces a value that its client has not read.
+                let is_outdated = error == BadContext::NotOfThisKey
+                    && (earlier.by_ref().take(CONTEXT_IDS_MAX).any(|id| decode(id).is_ok())
+                        || earlier.next().is_some());
+                let what = "the context is not one that was given out for this key";
+                return if is_outdated { Ok(None) } else { Err(refuse(what)) };
+            }
+        };
         bound
             .check_issued(|origin| self.shard.issued(token, origin))
             .map_err(|_| refuse("the context names writes that were never made"))?;
-        Ok(bound.context)
+        Ok(Some(bound.context))
     }
 
     fn write_after_read(

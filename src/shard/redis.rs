@@ -7,7 +7,7 @@
 //!                  -> else a change: read, compute, write if nobody else did meanwhile: change.rs
 //! ```
 //! `connection.rs` has the commands that need no key, `database.rs` those on whole databases, `walk.rs` their pages,
-//! `cluster.rs` what clients of clusters ask, `output.rs` the memory for replies.
+//! `cluster.rs` what clients of clusters ask, `output.rs` the memory for replies, `permissions.rs` who may run what.
 //!
 //! Invariant: every command gets one reply, in its order. A command that may not begin yet stays in the session's
 //! input.
@@ -17,6 +17,7 @@ pub(crate) mod cluster;
 mod connection;
 mod database;
 mod output;
+mod permissions;
 pub(crate) mod session;
 mod transfer;
 pub(crate) mod walk;
@@ -37,7 +38,7 @@ use annulus_net::redis::table::{self, Class, Command, Verb};
 use annulus_net::server_connection::Holding;
 use annulus_net::wire::fields::{Condition, Level, OperationFlags, Ttl};
 use annulus_net::wire::operation::{Delete, Get, Operation, Put, WriteOptions};
-use annulus_net::wire::request::{Admin, Request};
+use annulus_net::wire::request::Request;
 use annulus_net::wire::status::Status;
 
 use crate::replication::Replication;
@@ -287,10 +288,17 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             session.reply(out, |reply| reply.simple("QUEUED"));
             return Begun::Yes;
         }
-        if let Some(what) = session.failure.take() {
+        if matches!(command.verb, Verb::Flushdb | Verb::Flushall) {
+            return self.flush(session, command, arguments, out);
+        }
+        let namespace = match self.database(session) {
+            Ok(Some(namespace)) => namespace,
+            Ok(None) => return Begun::Later,
+            Err(what) => return refuse(session, out, &what),
+        };
+        if let Err(what) = self.authorize(session, command, namespace) {
             return refuse(session, out, &what);
         }
-        let Some(namespace) = self.database(session) else { return Begun::Later };
         if let Some(bad) = command
             .keys(arguments.len())
             .map(|at| arguments.get(at))
@@ -548,24 +556,16 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                     *step = Step::Walk(walk);
                 }
             }
-            Step::Schema { commands, is_asked } => {
-                self.cx.admission.took();
-                let (name, json) = commands.front().cloned().unwrap_or_default();
-                let request = Request::Admin(Admin { command: name, json: &json });
-                let refused = refusal(&self.cx.schema, session.client.user.as_ref(), &request);
-                if refused.is_none() {
-                    let deadline = self.deadline();
-                    self.replication.commands().begin(self.cx, origin, deadline, name, &json);
-                }
-                if let Some(step) = session.step(place) {
-                    *step = Step::Schema { commands, is_asked };
-                }
-                if let Some(failure) = refused {
-                    let answer = Answer::Failure(failure);
-                    session.answered(place, &answer, out, Moment::of(self.cx));
+            Step::Create(_) | Step::Flush(_) => {
+                self.change_schema(session, origin, &step);
+                if let Some(place) = session.step(place) {
+                    *place = step;
                 }
             }
-            step => {
+            mut step => {
+                if let Step::Transfer(transfer) = &mut step {
+                    transfer.follow(self.known_database(session));
+                }
                 let (mut answer, made) = (None, step.operation());
                 let operation = match &step {
                     Step::Change(change) => Some(&**change),

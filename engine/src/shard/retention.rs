@@ -7,7 +7,7 @@
 //! So a floor takes effect only once everything that was visible when it was set has been flushed.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 use std::rc::Rc;
 
 use super::Memory;
@@ -38,7 +38,8 @@ impl Floor {
 /// The retention rules that compactions use.
 pub(crate) struct Keep {
     memory: Rc<RefCell<Memory>>,
-    namespaces: RefCell<BTreeSet<NamespaceId>>,
+    /// The dropped namespaces, as sorted and disjoint ranges.
+    namespaces: RefCell<Vec<RangeInclusive<NamespaceId>>>,
     /// Indexed by partition; empty without replicas: then no other node can return an older record,
     /// and own timestamps only increase.
     floors: RefCell<Vec<Floor>>,
@@ -56,8 +57,9 @@ impl Keep {
         Keep { memory, namespaces: RefCell::default(), floors: RefCell::new(floors) }
     }
 
-    pub(crate) fn set_dropped(&self, namespaces: impl IntoIterator<Item = NamespaceId>) {
-        *self.namespaces.borrow_mut() = namespaces.into_iter().collect();
+    pub(crate) fn set_dropped(&self, mut ranges: Vec<RangeInclusive<NamespaceId>>) {
+        ranges.sort_unstable_by_key(|range| *range.start());
+        *self.namespaces.borrow_mut() = ranges;
     }
 
     pub(crate) fn copy_dropped(&self, other: &Keep) {
@@ -111,7 +113,8 @@ impl Keep {
 impl Retention for Keep {
     fn is_dropped(&self, record: &RecordRef<'_>) -> bool {
         let namespaces = self.namespaces.borrow();
-        (!namespaces.is_empty() && namespaces.contains(&record.namespace))
+        let index = namespaces.partition_point(|range| *range.end() < record.namespace);
+        namespaces.get(index).is_some_and(|range| range.contains(&record.namespace))
             || !self.memory.borrow().replicas().is_current(record)
     }
 

@@ -167,6 +167,19 @@ impl<'a> Operation<'a> {
         }
     }
 
+    /// The same operation under another ID, which must be of the same placement group: the token stays.
+    #[inline]
+    #[must_use]
+    pub fn with_namespace(mut self, id: NamespaceId) -> Operation<'a> {
+        debug_assert_eq!(id.placement_group(), self.namespace().placement_group());
+        match &mut self {
+            Operation::Get(Get { namespace, .. })
+            | Operation::Put(Put { namespace, .. })
+            | Operation::Delete(Delete { namespace, .. }) => *namespace = id,
+        }
+        self
+    }
+
     /// Hash of the key.
     #[inline]
     #[must_use]

@@ -14,7 +14,7 @@ use annulus_cluster::coordinator::write::PLACES_MAX;
 use annulus_cluster::{Copies, NodeId, PlacementGroups, Topology};
 use annulus_engine::model::PlacementGroup;
 
-use crate::metadata::namespaces::{Namespace, Refusal, Schema, Settings};
+use crate::metadata::namespaces::{DEFAULT_NAME, Namespace, Refusal, Schema, Settings};
 
 impl Schema {
     /// The placement rule of each placement group.
@@ -31,7 +31,8 @@ impl Schema {
     /// both are in one placement group and can change together.
     pub(super) fn with_usual_copies(&self, settings: &Settings) -> Settings {
         let mut settings = settings.clone();
-        if let (None, None, Some(default)) = (settings.n, &settings.dc, self.namespaces.first()) {
+        if let (None, None, Some(default)) = (settings.n, &settings.dc, self.by_name(DEFAULT_NAME))
+        {
             settings.n = Some(default.n);
             settings.dc = Some(default.dc.clone());
         }

@@ -8,7 +8,7 @@
 //! | offset | size | field      | meaning                                                   |
 //! |--------|------|------------|-----------------------------------------------------------|
 //! | 0      | 8    | magic      | `ANLSNMSP`                                                |
-//! | 8      | 4    | format     | 3 with users or secrets, else 2                           |
+//! | 8      | 4    | format     | 4 with id ranges, else 3 with users or secrets, else 2    |
 //! | 12     | 4    | body_len   | bytes after the header                                    |
 //! | 16     | 8    | generation | number of changes so far                                  |
 //! | 24     | 4    | next_id    | all ids below it are used; a multiple of 8                |
@@ -18,12 +18,14 @@
 //! | 38     | 8    | origin     | random number of the single node that founded the cluster |
 //! | 46     | 4    | users_len  | size of the users at the body's end                       |
 //! | 50     | 1    | secrets    | number of secrets at the body's end, 32 bytes each        |
-//! | 51     | 9    | reserved   | 0                                                         |
+//! | 51     | 4    | id_ranges  | number of id ranges after the namespaces, 12 bytes each   |
+//! | 55     | 5    | reserved   | 0                                                         |
 //! | 60     | 4    | checksum   | CRC32C of bytes 0..60 and the body, salted                |
 //!
 //! Each namespace, by ascending id: id 4, `ttl_ms` 8, n 1, w 1, r 1, mode 1, availability 1, compression 1,
 //! name length 1, data centres 1, name; for each data centre: length 1, replicas 1, name. Levels: 1..=16 a
-//! count, 251 local, 252 each, 253 global, 254 quorum, 255 all. The topology: `cluster/src/map/file.rs`.
+//! count, 251 local, 252 each, 253 global, 254 quorum, 255 all. Each id range, in ascending order: start 4,
+//! end 4, current id of its namespace 4 (`truncation.rs`). The topology: `cluster/src/map/file.rs`.
 //! The users: `users.rs`. The secrets, the newest first. Then zeros up to the device's alignment.
 
 use std::collections::BTreeMap;
@@ -38,6 +40,7 @@ use annulus_net::wire::codec::Reader as MapReader;
 
 use crate::compression::Compression;
 use crate::durable::{read_from, replace_on};
+use crate::metadata::namespaces::truncation::{ID_RANGES_MAX, IdRange};
 use crate::metadata::namespaces::{
     Availability, DATA_CENTRES_MAX, DEFAULT_NAME, FILE_NAME, ID_STEP, Level, Mode, NAME_SIZE_MAX,
     NAMESPACES_MAX, Namespace, Schema, check,
@@ -49,7 +52,10 @@ const MAGIC: [u8; 8] = *b"ANLSNMSP";
 const FORMAT: u32 = 2;
 /// Only this one has users and secrets: an older release does not start with them, as it would let everybody in.
 const FORMAT_WITH_USERS: u32 = 3;
+/// Only this one has truncated namespaces.
+const FORMAT_WITH_ID_RANGES: u32 = 4;
 const HEADER_SIZE: usize = 64;
+const ID_RANGE_SIZE: usize = 12;
 const ENTRY_FIXED_SIZE: usize = 20;
 const ENTRY_SIZE_MAX: usize =
     ENTRY_FIXED_SIZE + NAME_SIZE_MAX + DATA_CENTRES_MAX * (2 + NAME_SIZE_MAX);
@@ -57,8 +63,10 @@ const MAP_SIZE_MAX: usize = 1 << 20;
 /// A user with all rights that it may have: name, two secrets, 64 namespaces.
 const USER_SIZE_MAX: usize = 5 + 64 + 2 * 40 + RIGHTS_MAX * 5;
 const SECRETS_SIZE_MAX: usize = 256 * CLUSTER_SECRET_SIZE;
-const BODY_SIZE_MAX: usize =
-    NAMESPACES_MAX * ENTRY_SIZE_MAX + MAP_SIZE_MAX + USERS_MAX * USER_SIZE_MAX + SECRETS_SIZE_MAX;
+const BODY_SIZE_MAX: usize = NAMESPACES_MAX * (ENTRY_SIZE_MAX + ID_RANGES_MAX * ID_RANGE_SIZE)
+    + MAP_SIZE_MAX
+    + USERS_MAX * USER_SIZE_MAX
+    + SECRETS_SIZE_MAX;
 /// Used in the checksum, in place of a file id.
 const SALT: u64 = u64::from_le_bytes(MAGIC);
 
@@ -89,6 +97,11 @@ impl Schema {
                 body.extend_from_slice(name.as_bytes());
             }
         }
+        for range in &self.id_ranges {
+            for number in [range.start, range.end, range.current.0] {
+                body.extend_from_slice(&number.to_le_bytes());
+            }
+        }
         let namespaces_len = body.len();
         if let Some(map) = &self.map {
             map.encode(&mut body);
@@ -102,7 +115,11 @@ impl Schema {
             body.extend_from_slice(&secret.0);
         }
         let is_plain = self.users.is_empty() && self.secrets.is_empty();
-        let format = if is_plain { FORMAT } else { FORMAT_WITH_USERS };
+        let format = match (self.id_ranges.is_empty(), is_plain) {
+            (true, true) => FORMAT,
+            (true, false) => FORMAT_WITH_USERS,
+            (false, _) => FORMAT_WITH_ID_RANGES,
+        };
         let mut bytes = Vec::with_capacity(HEADER_SIZE + body.len());
         bytes.extend_from_slice(&MAGIC);
         bytes.extend_from_slice(&format.to_le_bytes());
@@ -115,6 +132,7 @@ impl Schema {
         bytes.extend_from_slice(&self.origin.to_le_bytes());
         bytes.extend_from_slice(&count_u32(users_len).to_le_bytes());
         bytes.push(small(self.secrets.len()));
+        bytes.extend_from_slice(&count_u32(self.id_ranges.len()).to_le_bytes());
         bytes.resize(HEADER_SIZE - 4, 0);
         let sum = checksum::salted_parts(SALT, 0, &bytes, &body);
         bytes.extend_from_slice(&sum.to_le_bytes());
@@ -145,11 +163,11 @@ impl Schema {
         if checksum::salted_parts(SALT, 0, &header[..60], body) != u32_at(60) {
             return Err(corrupt(60, "the checksum does not match"));
         }
-        if ![FORMAT, FORMAT_WITH_USERS].contains(&format) {
+        if !(FORMAT..=FORMAT_WITH_ID_RANGES).contains(&format) {
             return Err(Error::Mismatch {
                 path: path.to_path_buf(),
                 what: format!(
-                    "format {format}, this version reads {FORMAT} and {FORMAT_WITH_USERS}"
+                    "format {format}, this version reads {FORMAT} to {FORMAT_WITH_ID_RANGES}"
                 ),
                 remedy: "start the version that wrote it, or a newer one",
             });
@@ -206,16 +224,31 @@ impl Schema {
             }
             namespaces.push(namespace);
         }
-        let has_default = namespaces
-            .first()
-            .is_some_and(|first| first.id == NamespaceId(0) && first.name == DEFAULT_NAME);
+        let id_ranges = (0..u32_at(51))
+            .map(|_| decode_id_range(&mut reader))
+            .collect::<Option<Vec<_>>>()
+            .ok_or_else(|| corrupt(51, "an id range is cut off"))?;
+        let schema = Schema {
+            generation,
+            level,
+            next_id,
+            namespaces,
+            id_ranges,
+            map,
+            origin,
+            users,
+            secrets,
+        };
+        if !schema.has_valid_id_ranges() {
+            return Err(corrupt(51, "the id ranges do not match the namespaces"));
+        }
+        let has_default = schema.resolve(NamespaceId(0)).is_some_and(|it| it.name == DEFAULT_NAME);
         if !has_default || reader.at != body.len() {
             return Err(corrupt(
                 HEADER_SIZE,
                 "the default namespace is missing, or bytes are left",
             ));
         }
-        let schema = Schema { generation, level, next_id, namespaces, map, origin, users, secrets };
         if !next_id.is_multiple_of(ID_STEP) || schema.torn_apart().is_some() {
             return Err(corrupt(24, "namespaces are where they cannot be"));
         }
@@ -283,6 +316,11 @@ fn decode_entry(reader: &mut Reader<'_>) -> Option<Namespace> {
         ttl_ms,
         dc,
     })
+}
+
+fn decode_id_range(reader: &mut Reader<'_>) -> Option<IdRange> {
+    let mut number = || reader.take().map(u32::from_le_bytes);
+    Some(IdRange { start: number()?, end: number()?, current: NamespaceId(number()?) })
 }
 
 fn compression_to_u8(compression: Compression) -> u8 {

@@ -21,6 +21,7 @@ use annulus_net::wire::status::Status;
 
 use crate::metadata::namespaces::Mode;
 use crate::replication::coordinator::forward::Forwards;
+use crate::replication::truncation::{HeldRequest, hold};
 use crate::replication::with_client_record;
 use crate::shard::admission::Place;
 use crate::shard::context::Context;
@@ -43,9 +44,9 @@ pub(crate) fn route_scan<D: Disk, R: Runtime>(
     };
     // A start key applies only to the token that it was given for.
     let after = if range.first == scan.range.first { scan.after } else { &[] };
-    let scan = &Scan { range, after, ..*scan };
+    let scan = &Scan { range, after, namespace: cx.schema.current_id(scan.namespace), ..*scan };
     let shard = cx.map.shard_of(range.first);
-    if shard == cx.map.own() {
+    if shard == cx.map.own() || cx.schema.get(scan.namespace).is_none() {
         return start_scan(cx, health, forwards, origin, deadline, 0, scan);
     }
     let mut body = Vec::with_capacity(scan.size());
@@ -61,6 +62,27 @@ pub(crate) fn route_scan<D: Disk, R: Runtime>(
 
 /// Reads a page of this shard's tokens: here, or from a replica of the first one. `hops`: forwards so far.
 pub(crate) fn start_scan<D: Disk, R: Runtime>(
+    cx: &mut Context<D, R>,
+    health: &Health,
+    forwards: &mut Forwards,
+    origin: Origin,
+    deadline: Instant,
+    hops: u8,
+    scan: &Scan<'_>,
+) {
+    let namespace = cx.schema.current_id(scan.namespace);
+    let is_forwarded = matches!(origin, Origin::Shard { .. } | Origin::Forward { .. });
+    if cx.is_switching_to(namespace) || (is_forwarded && cx.schema.is_future(namespace)) {
+        let mut body = Vec::with_capacity(scan.size());
+        scan.encode(&mut body);
+        let (opcode, body) = (Opcode::Scan, body.into());
+        return hold(cx, HeldRequest { origin, deadline, hops, namespace, opcode, body });
+    }
+    read_page(cx, health, forwards, origin, deadline, hops, &Scan { namespace, ..*scan });
+}
+
+/// The same, once the scan has the ID under which it begins.
+pub(in crate::replication) fn read_page<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
     health: &Health,
     forwards: &mut Forwards,

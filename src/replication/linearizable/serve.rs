@@ -74,7 +74,8 @@ pub(super) fn ask<D: Disk, R: Runtime>(
         tell(cx, from, id, ballot, &KeyResult::Refused(status.0))
     };
     let partition = token.partition(cx.map.partition_bits());
-    let is_replica = cx.schema.get(namespace).is_some_and(|namespace| {
+    let proposer = from.map_or(cx.network.topology.own(), |from| from.node);
+    let is_replica = cx.served_namespace(proposer, namespace).is_some_and(|namespace| {
         namespace.mode == Mode::Linearizable
             && cx.network.topology.is_replica_of(partition, cx.network.topology.own())
     });
@@ -95,7 +96,6 @@ pub(super) fn ask<D: Disk, R: Runtime>(
     }
     let mut ceiling = None;
     if ballot > Timestamp::ZERO {
-        let proposer = from.map_or(cx.network.topology.own(), |from| from.node);
         let promised = promises.borrow_mut().ask(token, ballot, proposer);
         if let Err(seen) = promised {
             return tell(cx, from, id, ballot, &KeyResult::Conflict(seen));
@@ -236,7 +236,7 @@ pub(in crate::replication) fn accept<D: Disk, R: Runtime>(
         cx.correct(from);
         return refuse(cx, Status::UNAVAILABLE, Reason::Epoch);
     }
-    match cx.check_peer_record(record) {
+    match cx.check_written_record(from.node, record) {
         Ok(Mode::Linearizable) if value::is_valid(record) && may_promise(record, until) => {}
         Ok(_) => {
             cx.metrics.borrow_mut().counters.peer_refused += 1;

@@ -340,7 +340,6 @@ impl Served {
         self.changes = self.node.changes();
         let schema = self.node.schema();
         if !Arc::ptr_eq(&schema, &self.schema) {
-            self.server.shard().set_dropped_namespaces(schema.dropped());
             self.server.set_schema(Rc::new((*schema).clone()));
             if schema.secrets() != self.schema.secrets() {
                 self.follow_secrets(now, &schema);

@@ -17,6 +17,7 @@ use annulus_net::redis::table::{self, COMMANDS, Class, Command, Verb};
 use annulus_net::redis::{glob, number::parse_integer};
 use annulus_net::wire::hello::Node;
 
+use crate::metadata::users::cluster_right;
 use crate::shard::redis::change::Change;
 use crate::shard::redis::cluster::{self, Member};
 use crate::shard::redis::database::DATABASES;
@@ -194,7 +195,6 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                     Some(_) if !session.is_idle() => return Begun::Later,
                     Some(database) => {
                         session.client.database = database;
-                        session.awaited = None;
                         Ok("OK")
                     }
                 },
@@ -253,7 +253,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             session.reply(out, |reply| reply.error("ERR WATCH inside MULTI is not allowed"));
             return Begun::Yes;
         }
-        if !session.is_idle() || !session.ready.is_empty() {
+        if !session.is_idle() || !session.ready.is_empty() || self.awaits_schema(session) {
             return Begun::Later;
         }
         let Some(namespace) = self.known_database(session) else {
@@ -300,8 +300,22 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             && is_all
             && of_keys.iter().all(|(is_single, key, _)| *is_single && *key == first);
         let writes = of_keys.iter().any(|(_, _, command)| command.writes());
-        if is_one_key && self.database(session).is_none() {
-            return Begun::Later;
+        if is_one_key || !session.watched.is_empty() {
+            let permitted = self.database(session).and_then(|found| {
+                let Some(namespace) = found else { return Ok(false) };
+                let mut checked = of_keys.iter().filter(|_| is_one_key);
+                checked.try_for_each(|(_, _, it)| self.authorize(session, it, namespace))?;
+                Ok(true)
+            });
+            match permitted {
+                Ok(true) => {}
+                Ok(false) => return Begun::Later,
+                Err(what) => {
+                    (session.transaction, session.watched) = (None, Vec::new());
+                    session.reply(out, |reply| reply.error(&what));
+                    return Begun::Yes;
+                }
+            }
         }
         let watched = std::mem::take(&mut session.watched);
         let is_exact = watched.is_empty()
@@ -314,10 +328,6 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             return Begun::Yes;
         }
         if !watched.is_empty() && !is_one_key {
-            if self.database(session).is_none() {
-                session.watched = watched;
-                return Begun::Later;
-            }
             let commands = session.transaction.take().map(|it| it.commands).unwrap_or_default();
             let step = Step::Verify { keys: watched, at: 0, commands };
             let place = session.enter_alone(step);
@@ -363,7 +373,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             Verb::Ping | Verb::Echo => session.reply(out, |reply| reply.bulk(first)),
             Verb::Client => client(session, arguments, out),
             Verb::Info => {
-                let text = self.info(first, session.client.is_of_cluster);
+                let text = self.info(first, session);
                 session.reply(out, |reply| reply.text(&text));
             }
             Verb::Time => {
@@ -454,7 +464,10 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         members
     }
 
-    fn info(&self, section: &[u8], is_of_cluster: bool) -> String {
+    fn info(&self, section: &[u8], session: &RedisSession) -> String {
+        let is_of_cluster = session.client.is_of_cluster;
+        let may_observe = self.is_permitted_on_cluster(session, cluster_right::OBSERVE);
+        let observed = |lines: String| if may_observe { lines } else { String::new() };
         let mode = if is_of_cluster { "cluster" } else { "standalone" };
         let enabled = u8::from(is_of_cluster);
         let clients = self.connections.redis.sessions.len() + 1;
@@ -465,30 +478,29 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                 "Server",
                 format!(
                     "redis_version:{VERSION}\r\nredis_mode:{mode}\r\nserver_name:annulus\r\nannulus_version:{}\r\n\
-                     os:Linux\r\narch_bits:64\r\nprocess_id:{}\r\n",
+                     os:Linux\r\narch_bits:64\r\n{}",
                     env!("CARGO_PKG_VERSION"),
-                    std::process::id()
+                    observed(format!("process_id:{}\r\n", std::process::id()))
                 ),
             ),
-            ("Clients", format!("connected_clients:{clients}\r\n")),
+            ("Clients", observed(format!("connected_clients:{clients}\r\n"))),
             ("Memory", "maxmemory:0\r\nmaxmemory_policy:noeviction\r\n".to_owned()),
             (
                 "Persistence",
                 format!(
-                    "loading:0\r\nasync_loading:0\r\naof_enabled:1\r\nrdb_changes_since_last_save:0\r\n\
-                     annulus_disk_free_bytes:{}\r\n",
-                    stats.disk_free_bytes
+                    "loading:0\r\nasync_loading:0\r\naof_enabled:1\r\nrdb_changes_since_last_save:0\r\n{}",
+                    observed(format!("annulus_disk_free_bytes:{}\r\n", stats.disk_free_bytes))
                 ),
             ),
             (
                 "Stats",
-                format!(
+                observed(format!(
                     "total_connections_received:{}\r\nkeyspace_hits:{}\r\nkeyspace_misses:{}\r\n\
                      evicted_keys:0\r\n",
                     counters.connections_accepted,
                     counters.get_hits,
                     counters.gets.saturating_sub(counters.get_hits)
-                ),
+                )),
             ),
             (
                 "Replication",

@@ -1,9 +1,8 @@
 //! Databases: which namespace each is, and the commands on all of its keys.
 //!
-//! Invariant: a namespace is made when its database is first used, and an emptied one is another namespace, so that its
-//! space comes back at once. What follows waits until this shard knows it.
+//! Invariant: a namespace is created when its database is first used. FLUSHDB and FLUSHALL are one change of the
+//! schema. The commands that follow either on the connection wait until this shard has the new schema.
 
-use std::collections::VecDeque;
 use std::rc::Rc;
 
 use annulus_cluster::coordinator::Standing;
@@ -13,9 +12,13 @@ use annulus_engine::runtime::Runtime;
 use annulus_net::redis::number::parse_integer;
 use annulus_net::redis::request::Arguments;
 use annulus_net::redis::table::{Command, Verb};
-use serde_json::json;
 
+use crate::commands::change::SchemaChange;
+use crate::commands::{Command as AdminCommand, NsChange};
 use crate::metadata::namespaces::{Mode, Schema, Settings};
+use crate::metadata::users::cluster_right;
+use crate::shard::Origin;
+use crate::shard::audit::Audit;
 use crate::shard::redis::cluster::Shown;
 use crate::shard::redis::session::{Moment, RedisSession, Step};
 use crate::shard::redis::transfer::Transfer;
@@ -40,25 +43,112 @@ pub(super) fn databases(schema: &Schema) -> [Option<NamespaceId>; DATABASES as u
 impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
     /// The namespace of the connection's database, if this shard knows it.
     pub(super) fn known_database(&self, session: &RedisSession) -> Option<NamespaceId> {
-        if session.awaited.is_some_and(|id| self.cx.schema.get(id).is_none()) {
+        if self.awaits_schema(session) {
             return None;
         }
         self.connections.redis.databases[usize::from(session.client.database)]
     }
 
-    /// The same; if there is none it is made, and the command waits.
-    pub(super) fn database(&self, session: &mut RedisSession) -> Option<NamespaceId> {
-        let found = self.known_database(session);
-        if found.is_none() && session.awaited.is_none() && session.is_idle() {
-            let name = name_of(session.client.database);
-            let commands = VecDeque::from([create(&name, &Settings::default())]);
-            let place = session.enter_alone(Step::Schema { commands, is_asked: false });
-            session.ready.push(place);
-        }
-        if found.is_some() {
+    /// Whether this shard lacks a change of the schema that the connection has made.
+    pub(super) fn awaits_schema(&self, session: &RedisSession) -> bool {
+        session.awaited.is_some_and(|id| self.cx.schema.is_future(id))
+    }
+
+    /// The namespace of the connection's database. `None`: the command waits, for example while it is created.
+    ///
+    /// # Errors
+    /// Why the database cannot be used: the text of the reply.
+    #[inline]
+    pub(super) fn database(
+        &self,
+        session: &mut RedisSession,
+    ) -> Result<Option<NamespaceId>, String> {
+        let failure = session.failure.take();
+        if let Some(found) = self.known_database(session) {
             session.awaited = None;
+            return Ok(Some(found));
         }
-        found
+        match failure {
+            Some(what) => Err(what),
+            None if self.awaits_schema(session) || !session.is_idle() => Ok(None),
+            None => self.create_database(session).map(|()| None),
+        }
+    }
+
+    fn create_database(&self, session: &mut RedisSession) -> Result<(), String> {
+        let (database, name) = (session.client.database, name_of(session.client.database));
+        if self.cx.schema.by_name(&name).is_some() {
+            return Err(format!(
+                "ERR database {database} cannot be used: the namespace `{name}` has the mode `siblings`; select \
+                 another database, or drop the namespace"
+            ));
+        }
+        if !self.is_permitted_on_cluster(session, cluster_right::ADMIN) {
+            self.audit_denial(session, "ns.create");
+            return Err(format!(
+                "NOPERM database {database} does not exist, and only an administrator can create it: `annulus ns \
+                 create {name}`"
+            ));
+        }
+        let place = session.enter_alone(Step::Create(name));
+        session.ready.push(place);
+        Ok(())
+    }
+
+    /// Begins FLUSHDB or FLUSHALL: one change of the schema, if the user may empty every database that it affects.
+    pub(super) fn flush(
+        &mut self,
+        session: &mut RedisSession,
+        command: &Command,
+        arguments: Arguments<'_>,
+        out: &mut Vec<u8>,
+    ) -> Begun {
+        let is_mode =
+            |word: &[u8]| [&b"sync"[..], b"async"].iter().any(|it| word.eq_ignore_ascii_case(it));
+        if arguments.len() > 2 || !arguments.from(1).iter().all(is_mode) {
+            return refuse(session, out, "ERR syntax error");
+        }
+        // Earlier writes of the connection are deleted too.
+        if !session.is_idle() || self.awaits_schema(session) {
+            return Begun::Later;
+        }
+        let (all, own) = (&self.connections.redis.databases, usize::from(session.client.database));
+        let databases = if command.verb == Verb::Flushall { &all[..] } else { &all[own..=own] };
+        let mut names = Vec::new();
+        for namespace in databases.iter().flatten().filter_map(|id| self.cx.schema.get(*id)) {
+            if let Err(what) = self.authorize(session, command, namespace.id) {
+                return refuse(session, out, &what);
+            }
+            names.push(namespace.name.as_str());
+        }
+        if names.is_empty() {
+            // This node may not have learned of a database yet; `database` asks the others by creating it.
+            return match self.database(session) {
+                Ok(_) => Begun::Later,
+                Err(what) => refuse(session, out, &what),
+            };
+        }
+        let place = session.enter_alone(Step::Flush(names.join(",")));
+        session.ready.push(place);
+        Begun::Yes
+    }
+
+    /// Sends the change of the schema that a step stands for.
+    pub(super) fn change_schema(&mut self, session: &RedisSession, origin: Origin, step: &Step) {
+        let (command, change) = match step {
+            Step::Create(name) => {
+                let create = NsChange { name: name.clone(), settings: Settings::default() };
+                ("ns.create", SchemaChange::Namespaces(AdminCommand::NsCreate(create)))
+            }
+            Step::Flush(names) => ("ns.truncate", SchemaChange::Flush(names.clone())),
+            _ => unreachable!("only these steps change the schema"),
+        };
+        if let Some(user) = &session.client.user {
+            Audit::change(user, command, None);
+        }
+        self.cx.admission.took();
+        let deadline = self.deadline();
+        self.replication.registers.change(self.cx, origin, deadline, change);
     }
 
     /// Begins a command on all keys of a database.
@@ -74,18 +164,6 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             return Begun::Later;
         }
         let step = match command.verb {
-            Verb::Flushdb | Verb::Flushall => {
-                let databases = match command.verb {
-                    Verb::Flushdb => session.client.database..session.client.database + 1,
-                    _ => 0..DATABASES,
-                };
-                let known = databases.filter_map(|it| self.cx.schema.by_name(&name_of(it)));
-                let commands = known.flat_map(|it| {
-                    let drop = json!({ "name": it.name }).to_string();
-                    [("ns.drop", drop), create(&it.name, &it.settings())]
-                });
-                Step::Schema { commands: commands.collect(), is_asked: true }
-            }
             Verb::Dbsize => Step::Walk(Box::new(Walk::new(command.verb, namespace, 0))),
             Verb::Randomkey => {
                 let chance = Moment::of(self.cx).chance.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 3;
@@ -148,10 +226,6 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         }
         Rc::clone(&cached.1)
     }
-}
-
-fn create(name: &str, settings: &Settings) -> (&'static str, String) {
-    ("ns.create", json!({ "name": name, "settings": settings }).to_string())
 }
 
 /// Reads the arguments of SCAN.

@@ -80,14 +80,16 @@ pub(crate) enum Step {
     Verify { keys: Vec<(Vec<u8>, Version)>, at: usize, commands: Vec<OwnedArguments> },
     /// A value that gets another key.
     Transfer(Box<Transfer>),
-    /// Commands of the schema, one after the other, and whether they are the client's.
-    Schema { commands: VecDeque<(&'static str, String)>, is_asked: bool },
+    /// Creates the namespace with this name for the next command. It has no reply of its own.
+    Create(String),
+    /// Empties the namespaces with these names, separated by commas.
+    Flush(String),
 }
 
 /// What an operation leaves behind for the commands that follow.
 #[derive(Debug, Default)]
 pub(crate) struct After {
-    /// A new namespace.
+    /// The ID of a namespace that was created or emptied.
     made: Option<NamespaceId>,
     watched: Vec<(Vec<u8>, Version)>,
     /// Commands of a transaction.
@@ -187,7 +189,7 @@ pub(crate) struct RedisSession {
     pub(crate) replay: VecDeque<OwnedArguments>,
     pub(crate) transaction: Option<Transaction>,
     pub(crate) watched: Vec<(Vec<u8>, Version)>,
-    /// The namespace that a command has just made: what follows waits until this shard knows it.
+    /// The ID that a command has just given a namespace: what follows waits until this shard knows it.
     pub(crate) awaited: Option<NamespaceId>,
     /// Why the database could not be made: the reply to the command that needs it.
     pub(crate) failure: Option<String>,
@@ -474,7 +476,7 @@ impl Step {
     ) -> bool {
         // Of another shard or node.
         if let Answer::Raw(status, body) = answer
-            && !matches!(self, Step::Walk(_) | Step::Schema { .. })
+            && !matches!(self, Step::Walk(_) | Step::Create(_) | Step::Flush(_))
         {
             let body = body.side_by_side();
             let broken = Failure::new(Status::UNAVAILABLE, "an answer could not be read");
@@ -503,8 +505,13 @@ impl Step {
             };
         }
         match (&mut *self, answer) {
-            (Step::Schema { commands, is_asked }, answer) => {
-                return schema_answered(commands, *is_asked, answer, reply, after);
+            // Another client was faster.
+            (Step::Create(_), Answer::Failure(failure)) if failure.status == Status::FAILED => {}
+            (Step::Create(_), Answer::Failure(failure)) => after.failure = Some(error_of(failure)),
+            (Step::Create(_), answer) => after.made = new_id(answer),
+            (Step::Flush(_), Answer::Raw(..)) => {
+                after.made = new_id(answer);
+                reply.simple("OK");
             }
             (Step::Change(change), answer) => return change.take(answer, reply, moment),
             (Step::Transfer(transfer), answer) => return transfer.take(answer, reply),
@@ -546,40 +553,12 @@ impl Step {
     }
 }
 
-/// A command of the schema is done: the next one follows, or the reply.
-fn schema_answered(
-    commands: &mut VecDeque<(&'static str, String)>,
-    is_asked: bool,
-    answer: &Answer<'_>,
-    reply: &mut Reply<'_>,
-    after: &mut After,
-) -> bool {
-    let done = commands.pop_front();
-    match answer {
-        // Another client was faster, or there was nothing to drop.
-        Answer::Failure(failure) if failure.status == Status::FAILED => {}
-        Answer::Failure(failure) => {
-            match is_asked {
-                true => reply.error(&error_of(failure)),
-                false => after.failure = Some(error_of(failure)),
-            }
-            return true;
-        }
-        Answer::Raw(_, body) if done.is_some_and(|(name, _)| name == "ns.create") => {
-            let made: serde_json::Value =
-                serde_json::from_slice(&body.side_by_side()).unwrap_or_default();
-            let id = made["id"].as_u64().and_then(|id| u32::try_from(id).ok());
-            after.made = id.map(NamespaceId);
-        }
-        _ => {}
-    }
-    if !commands.is_empty() {
-        return false;
-    }
-    if is_asked {
-        reply.simple("OK");
-    }
-    true
+/// An ID that a change of the schema has given out, from its reply.
+fn new_id(answer: &Answer<'_>) -> Option<NamespaceId> {
+    let Answer::Raw(_, body) = answer else { return None };
+    let reply: serde_json::Value = serde_json::from_slice(&body.side_by_side()).ok()?;
+    let id = reply["id"].as_u64().or(reply["ids"][0].as_u64())?;
+    u32::try_from(id).ok().map(NamespaceId)
 }
 
 /// The value that a read has found.

@@ -3,6 +3,7 @@
 //! Invariant: the new key is written before the old one is deleted, and that only if nobody has changed it meanwhile: a
 //! crash leaves both, never none.
 
+use annulus_engine::model::NamespaceId;
 use annulus_net::redis::number::parse_integer;
 use annulus_net::redis::reply::Reply;
 use annulus_net::redis::request::Arguments;
@@ -25,6 +26,8 @@ pub(crate) struct Transfer {
     /// The value, once it was read, with its version and time of expiry.
     found: Option<(Vec<u8>, Version, u64)>,
     is_written: bool,
+    /// The ID that the database had at the last step.
+    namespace: Option<NamespaceId>,
 }
 
 impl Transfer {
@@ -49,7 +52,22 @@ impl Transfer {
         if verb == Verb::Copy && from == to {
             return Err("ERR source and destination objects are the same");
         }
-        Ok(Transfer { verb, from, to, keeps_other, found: None, is_written: false })
+        Ok(Transfer {
+            verb,
+            from,
+            to,
+            keeps_other,
+            found: None,
+            is_written: false,
+            namespace: None,
+        })
+    }
+
+    /// Begins again if the database was emptied since the value was read, so that the value does not come back.
+    pub(super) fn follow(&mut self, namespace: Option<NamespaceId>) {
+        if std::mem::replace(&mut self.namespace, namespace) != namespace && !self.is_written {
+            self.found = None;
+        }
     }
 
     /// The next read or write.

@@ -276,7 +276,7 @@ mod tests {
         assert_eq!(all.iter().filter(|it| it.2.is_some()).count(), BUSIEST);
         let tail = all[0].2.as_ref().unwrap().quantile_nanos(0.5);
         assert!((2_000..2_400).contains(&tail), "{tail}");
-        usage.keep(|id| id.0 != 49);
+        usage.follow(|id| (id.0 != 49).then_some(id));
         usage.enter(NamespaceId(48));
         usage.failed();
         let numbers = usage.numbers(&BTreeMap::new());

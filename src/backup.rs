@@ -29,6 +29,7 @@ pub(crate) mod schedule;
 mod seal;
 mod source;
 pub(crate) mod target;
+pub(crate) mod users;
 pub(crate) mod verify;
 
 use std::time::Duration;

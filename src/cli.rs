@@ -23,6 +23,7 @@ mod nodes;
 mod output;
 mod plan;
 mod remote;
+mod restore_users;
 mod scan;
 #[cfg(feature = "uring")]
 mod serve;

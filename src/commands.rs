@@ -17,6 +17,7 @@ mod permissions;
 mod repair;
 mod ring;
 mod status;
+mod user_set;
 mod users;
 
 use std::collections::BTreeMap;
@@ -39,6 +40,8 @@ pub use crate::commands::ring::{Copies, Replica, RingReply, RingRow};
 pub use crate::commands::status::{
     MemberFacts, MemberStatus, MovesRow, NodeRow, Placement, StatusReply,
 };
+pub use crate::commands::user_set::UserSet;
+pub(crate) use crate::commands::user_set::UsersImported;
 use crate::metadata::member_commands::{
     DRAIN, Drain, LEAVE, REPLACE, SPLIT, STOP, WEIGH, Weigh, Which,
 };
@@ -71,6 +74,8 @@ pub const COMMANDS: &[&str] = &[
     "user.drop",
     "user.grant",
     "user.revoke",
+    "user.export",
+    "user.import",
     "cert.ca",
     "cert.rotate",
     "snapshot.create",
@@ -132,6 +137,10 @@ pub enum Command {
     UserGrant(PermissionChange),
     /// `user.revoke`: removes permissions from a user.
     UserRevoke(PermissionChange),
+    /// `user.export`: the users with the hashes of their secrets, for a backup.
+    UserExport,
+    /// `user.import`: adds the exported users that do not exist.
+    UserImport(UserSet),
     /// `cert.ca`: the certificate of the cluster's authority.
     CertCa,
     /// `cert.rotate`: replaces the secret from which the authority follows.
@@ -287,6 +296,8 @@ impl Command {
             "user.drop" => Command::UserDrop(read(arguments)?),
             "user.grant" => Command::UserGrant(read(arguments)?),
             "user.revoke" => Command::UserRevoke(read(arguments)?),
+            "user.export" => Command::UserExport,
+            "user.import" => Command::UserImport(read(arguments)?),
             "cert.ca" => Command::CertCa,
             "cert.rotate" => Command::CertRotate(read(arguments)?),
             "snapshot.create" => Command::SnapshotCreate(snapshot_name(arguments)?),
@@ -329,6 +340,8 @@ impl Command {
             Command::UserDrop(_) => "user.drop",
             Command::UserGrant(_) => "user.grant",
             Command::UserRevoke(_) => "user.revoke",
+            Command::UserExport => "user.export",
+            Command::UserImport(_) => "user.import",
             Command::CertCa => "cert.ca",
             Command::CertRotate(_) => "cert.rotate",
             Command::SnapshotCreate(_) => "snapshot.create",
@@ -350,6 +363,7 @@ impl Command {
         let value = match self {
             Command::NsList
             | Command::UserList
+            | Command::UserExport
             | Command::CertCa
             | Command::Status
             | Command::RepairStatus
@@ -362,6 +376,7 @@ impl Command {
             Command::UserAdd(user) => json!(user),
             Command::UserRotate(user) => json!(user),
             Command::UserGrant(change) | Command::UserRevoke(change) => json!(change),
+            Command::UserImport(set) => json!(set),
             Command::CertRotate(rotate) => json!(rotate),
             Command::NsDrop(named)
             | Command::NsTruncate(named)
@@ -387,10 +402,14 @@ impl Command {
     /// Whether the command changes something, so that a lost reply leaves its outcome unknown.
     #[must_use]
     pub fn changes(&self) -> bool {
+        if let Command::UserImport(set) = self {
+            return !set.users_base64.is_empty();
+        }
         !matches!(
             self,
             Command::NsList
                 | Command::UserList
+                | Command::UserExport
                 | Command::CertCa
                 | Command::Status
                 | Command::RepairStatus

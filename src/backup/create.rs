@@ -28,6 +28,8 @@ pub(crate) struct Wish {
     pub(crate) keep: Option<Duration>,
     /// Most bytes a second that are read from all nodes; `None`: a moderate part of what they can do.
     pub(crate) rate: Option<u64>,
+    /// Whether users and their permissions are included.
+    pub(crate) users: bool,
 }
 
 /// What was done.
@@ -67,8 +69,11 @@ pub(crate) async fn create(
         }
         // From here on there may be files that belong to no backup.
         note(target, &partial).await?;
+        let users =
+            if wish.users { Some(super::users::export(connector, target).await?) } else { None };
         let copying = Copying::new(target, &name, "logs", bar, wish.rate, partial);
-        let (backup, copied) = make(connector, &copying, &name, &known, &mut nodes).await?;
+        let (mut backup, copied) = make(connector, &copying, &name, &known, &mut nodes).await?;
+        backup.users = users;
         lock.check().await?;
         backup.store(target, BACKUPS).await?;
         target.delete(PARTIAL).await?;

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::target::Target;
 use super::{Result, Trouble};
-use crate::commands::is_file_of_backup;
+use crate::commands::{UserSet, is_file_of_backup};
 use crate::metadata::namespaces::Settings;
 
 /// Version of the document. Older ones are read, newer ones refused.
@@ -39,6 +39,9 @@ pub(crate) struct Backup {
     pub(crate) missing_nodes: Vec<u32>,
     pub(crate) namespaces: Vec<StoredNamespace>,
     pub(crate) shards: Vec<StoredShard>,
+    /// Only if they were requested, which requires encryption: see [`super::users`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) users: Option<UserSet>,
     /// Only in the archive, whose documents have the writes of some seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) link: Option<Link>,
@@ -95,6 +98,7 @@ impl Backup {
             missing_nodes: Vec::new(),
             namespaces: Vec::new(),
             shards: Vec::new(),
+            users: None,
             link: None,
         }
     }

@@ -57,6 +57,11 @@ pub(super) struct Listed {
 }
 
 impl Target {
+    /// Whether objects are written with a key.
+    pub(super) fn is_encrypted(&self) -> bool {
+        self.key.is_some()
+    }
+
     /// The directory or URL that the user has named. Credentials of buckets come from the environment, by the names that
     /// their own tools use. A directory is created only if `may_create`.
     pub(crate) fn open(text: &str, key: Option<Key>, may_create: bool) -> Result<Target> {

@@ -13,13 +13,14 @@ use crate::backup::manifest::{self, BACKUPS, Backup};
 use crate::backup::restore::{self, restore};
 use crate::backup::schedule::{Event, LOOK, Plan};
 use crate::backup::target::{Key, Target};
+use crate::backup::users::UserRestore;
 use crate::backup::verify::verify;
 use crate::backup::{Trouble, give_way, survive_full_files};
 use crate::cli::arguments::{
     BackupArguments, BackupCommand, RestoreArguments, StoredBackupArguments,
 };
 use crate::cli::output::{Output, Table, complain, finish, many};
-use crate::cli::{Exit, Failure, Outcome, remote};
+use crate::cli::{Exit, Failure, Outcome, remote, restore_users};
 use crate::units::{Size, parse_time};
 
 impl From<Trouble> for Failure {
@@ -75,6 +76,7 @@ pub(super) fn backup(arguments: BackupArguments) -> Outcome {
     let wish = create::Wish {
         keep: arguments.keep.map(|span| span.0),
         rate: arguments.rate.map(|size| size.0),
+        users: arguments.users,
     };
     let target = arguments.target.unwrap_or_default();
     let target = Target::open(&target, key(arguments.key_file.as_ref())?, true)?;
@@ -131,6 +133,7 @@ fn row(backup: &Backup) -> Value {
         "bytes": backup.bytes(),
         "namespaces": backup.namespaces.iter().map(|it| &it.name).collect::<Vec<_>>(),
         "missing_nodes": backup.missing_nodes,
+        "has_users": backup.users.is_some(),
     })
 }
 
@@ -230,6 +233,9 @@ pub(super) fn fill(arguments: RestoreArguments) -> Outcome {
     let wish = restore::Wish { namespaces: namespaces.collect(), at };
     let target = Target::open(&arguments.target, key(arguments.key_file.as_ref())?, false)?;
     let connector = remote::connector(&arguments.server)?;
+    if arguments.users_only {
+        return run(restore_users::run_alone(&connector, &target, &wish.namespaces, &arguments));
+    }
     let dir = tempfile::Builder::new().prefix("annulus-restore-").tempdir();
     let dir = dir.map_err(|error| Failure::usage(format!("no temporary directory: {error}")))?;
     let bar = bar(false);
@@ -238,11 +244,24 @@ pub(super) fn fill(arguments: RestoreArguments) -> Outcome {
             Some(at) => manifest::find_before(&target, at).await?,
             None => manifest::find(&target, arguments.backup.as_deref()).await?,
         };
+        let users = match arguments.users {
+            true => Some(UserRestore::prepare(&connector, &backup, &wish.namespaces).await?),
+            false => None,
+        };
         let done = restore(&connector, &target, &backup, &wish, dir.path(), &bar).await?;
-        Ok((backup, done))
+        bar.finish_and_clear();
+        let users = restore_users::after_data(
+            users,
+            &connector,
+            &backup,
+            &done.namespaces,
+            &arguments.server,
+        )
+        .await?;
+        Ok((backup, done, users))
     });
     bar.finish_and_clear();
-    let (backup, done) = done?;
+    let (backup, done, users) = done?;
     let mut output = Output::stdout();
     let printed = if output.is_terminal() && !arguments.server.json {
         use std::io::Write as _;
@@ -256,6 +275,7 @@ pub(super) fn fill(arguments: RestoreArguments) -> Outcome {
             "keys": done.keys,
             "bytes": done.bytes,
             "damaged_nodes": done.damaged_nodes,
+            "users": users.document,
         }))
     };
     finish(output, printed).map_err(Failure::after_change)?;
@@ -264,5 +284,5 @@ pub(super) fn fill(arguments: RestoreArguments) -> Outcome {
             "files of node {node} are damaged, as `annulus backup verify` shows: what no other node had is missing"
         ));
     }
-    Ok(if done.damaged_nodes.is_empty() { Exit::Success } else { Exit::Negative })
+    Ok(if done.damaged_nodes.is_empty() { users.exit } else { Exit::Negative })
 }

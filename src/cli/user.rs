@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::path::Path;
 
-use annulus_net::client::BlockingClient;
 use annulus_net::hex;
 use annulus_net::login::Login;
 use rustls::pki_types::CertificateDer;
@@ -173,16 +172,16 @@ fn make(
     let command = command(hex::encode(&SecretHash::of(&secret).0));
     let client = remote::connect(server, remote::TIMEOUT_LONG)?;
     let reply: Value = remote::command_by(&client, &command)?;
-    let addresses = addresses(&client, remote::addresses(&server.addr)?);
+    let nodes = client.welcome().map(|welcome| welcome.nodes.clone()).unwrap_or_default();
+    let announced = nodes.into_iter().map(|node| node.address).collect();
+    let addresses = login_addresses(announced, remote::addresses(&server.addr)?);
     let authority = reply["ca"].as_str().and_then(hex::decode).filter(|_| !are_local(&addresses));
     Ok((Login { name: name.to_owned(), secret, addresses, authority }, reply))
 }
 
 /// Where to use a login: the addresses that the command was given, unless they are good on this host only, and those
 /// that the nodes announce.
-fn addresses(client: &BlockingClient, given: Vec<String>) -> Vec<String> {
-    let announced = client.welcome().map(|welcome| welcome.nodes.clone()).unwrap_or_default();
-    let announced: Vec<String> = announced.into_iter().map(|node| node.address).collect();
+pub(super) fn login_addresses(announced: Vec<String>, given: Vec<String>) -> Vec<String> {
     let is_for_all = !are_local(&given) || announced.is_empty() || are_local(&announced);
     let mut all: Vec<String> = if is_for_all { given } else { Vec::new() };
     for address in announced {

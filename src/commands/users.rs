@@ -10,7 +10,7 @@ use annulus_net::hex;
 use serde_json::{Value, json};
 
 use crate::authority::Authority;
-use crate::commands::{Command, permissions};
+use crate::commands::{Command, permissions, user_set};
 use crate::metadata::namespaces::{Refusal, Schema};
 use crate::metadata::users::{
     Rights, SecretHash, StoredSecret, User, UserRow, cluster_right, names_of, names_on_cluster,
@@ -49,12 +49,14 @@ pub(super) fn apply(command: &Command, schema: &mut Schema) -> Option<Result<Val
         }
         Command::UserGrant(change) => permissions::grant(change, schema),
         Command::UserRevoke(change) => permissions::revoke(change, schema),
+        Command::UserExport => Ok(json!(user_set::export(schema))),
+        Command::UserImport(set) => user_set::import(set, schema),
         _ => return None,
     })
 }
 
 /// Fingerprint of the cluster's authority, for logins.
-fn authority(schema: &Schema) -> Option<String> {
+pub(super) fn authority(schema: &Schema) -> Option<String> {
     let authority = Authority::of(schema.secrets().first()?).ok()?;
     Some(hex::encode(&authority.fingerprint().ok()?))
 }

@@ -326,6 +326,9 @@ options! {
         [num_args = 0..=1, default_missing_value = "true", require_equals = true];
     /// Encrypt backups with the key in this file [default: they are not encrypted]
     backup_key_file: PathBuf, "ANNULUS_BACKUP_KEY_FILE", "FILE";
+    /// Include users and their permissions in backups; requires backup-key-file [default: false]
+    backup_users: bool, "ANNULUS_BACKUP_USERS", "BOOL",
+        [num_args = 0..=1, default_missing_value = "true", require_equals = true];
     /// Maximum bytes per second that a backup reads from all nodes together [default: 32MiB for each node].
     /// Raise it if nodes have time to spare, lower it if backups disturb other work
     backup_rate: Size, "ANNULUS_BACKUP_RATE", "SIZE";

@@ -621,6 +621,29 @@ impl Schema {
         Ok(())
     }
 
+    /// Adds complete users in one change.
+    ///
+    /// # Errors
+    /// [`Refusal`]; nothing changed.
+    pub fn add_users(&mut self, added: Vec<User>) -> Result<(), Refusal> {
+        self.check_level("users need")?;
+        if added.is_empty() {
+            return Ok(());
+        }
+        added.iter().try_for_each(User::check).map_err(Refusal::Invalid)?;
+        let mut users = [self.users.clone(), added].concat();
+        if users.len() > USERS_MAX {
+            return Err(Refusal::State(format!("a cluster has at most {USERS_MAX} users")));
+        }
+        users.sort_by(|one, other| one.name.cmp(&other.name));
+        if let Some(pair) = users.windows(2).find(|pair| pair[0].name == pair[1].name) {
+            return Err(Refusal::State(format!("user `{}` exists", pair[0].name)));
+        }
+        self.users = users;
+        self.generation += 1;
+        Ok(())
+    }
+
     /// Gives a user another secret. The old one ends at this time.
     ///
     /// # Errors

@@ -5,7 +5,7 @@
 //!                     -> ns.adopt to all reachable nodes -> their replies, or 2 s
 //!                     <- the reply; this node has adopted the schema by then
 //! ns.truncate         the same; `truncation.rs` switches the requests to the new ID
-//! user.add/rotate/drop/grant/revoke, cert.rotate  the same
+//! user.add/rotate/drop/grant/revoke/import, cert.rotate  the same
 //! status              own row, and the row of each reachable node (Forward), or 1 s
 //! ring                from the topology, which every node computes alike
 //! finalize            status; if all nodes support the same level, the register of the schema
@@ -51,8 +51,15 @@ use crate::shard::{Answer, Done, Origin};
 const STATUS_NANOS: u64 = 1_000_000_000;
 
 fn changes_namespaces(command: &str) -> bool {
-    let access =
-        ["user.add", "user.rotate", "user.drop", "user.grant", "user.revoke", "cert.rotate"];
+    let access = [
+        "user.add",
+        "user.rotate",
+        "user.drop",
+        "user.grant",
+        "user.revoke",
+        "user.import",
+        "cert.rotate",
+    ];
     matches!(command, "ns.create" | "ns.set" | "ns.drop" | "ns.truncate")
         || access.contains(&command)
 }

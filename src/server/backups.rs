@@ -47,7 +47,7 @@ async fn look_after(node: &Node, backups: &Backups, target: &Target) {
     let plan = || {
         let now = node.live_config().backup.clone();
         let now = now.as_ref().unwrap_or(backups);
-        let wish = Wish { keep: now.keep, rate: now.rate };
+        let wish = Wish { keep: now.keep, rate: now.rate, users: now.users };
         let own = node.facts().map(|facts| facts.node.0);
         let (target, every) = (target.clone(), now.every);
         let archived_since = archived_since.clone();

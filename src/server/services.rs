@@ -240,7 +240,7 @@ impl Services {
                 .await?;
                 Ok(json!({ "deleted": named.name }).to_string().into())
             }
-            Command::NsList | Command::UserList => {
+            Command::NsList | Command::UserList | Command::UserExport => {
                 let schema = self.node.schema();
                 let listed = apply_to_namespaces(&command, &schema, self.node.config().compression);
                 match listed {
@@ -286,6 +286,7 @@ impl Services {
             | Command::UserDrop(_)
             | Command::UserGrant(_)
             | Command::UserRevoke(_)
+            | Command::UserImport(_)
             | Command::CertRotate(_)
             | Command::NsSet(_)
             | Command::NsDrop(_)

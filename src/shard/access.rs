@@ -310,6 +310,8 @@ fn may_command(schema: &Schema, rights: &Rights, admin: &Admin<'_>) -> bool {
             | Command::UserDrop(_)
             | Command::UserGrant(_)
             | Command::UserRevoke(_)
+            | Command::UserExport
+            | Command::UserImport(_)
             | Command::CertRotate(_),
         )
         | Err(_) => on_cluster(cluster_right::ADMIN),

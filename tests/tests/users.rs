@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use annulus_net::client::{Access, BlockingClient, ClientOptions, Error, Login, Tls};
 use annulus_tests::nodes::free_ports;
-use annulus_tests::server::{Server, Setup, binary, eventually, scratch};
+use annulus_tests::server::{Server, Setup, annulus, binary, eventually, scratch};
 
 /// Runs a command as somebody whose configuration is in this directory, with this login in the environment.
 fn run(home: &Path, login: &str, server: &Server, arguments: &[&str]) -> (i32, String, String) {
@@ -311,4 +311,103 @@ fn grant_and_revoke_apply_to_open_connections_of_both_protocols_on_another_node(
     eventually("the change is audited", Duration::from_secs(60), || {
         first.stderr().lines().any(is_audited)
     });
+}
+
+/// A node with the users `ann` and `shop`, and their logins. `shop` reads `carts` and writes `orders`.
+fn with_shop(setup: &Setup) -> (Server, String, String) {
+    let server = setup.start();
+    for line in ["ns create carts", "ns create orders", "put 7 apples --ns carts"] {
+        expect(0, "", &server, line);
+    }
+    let (ann, _) = expect(0, "", &server, "user add ann --admin");
+    let (shop, _) = expect(0, &ann, &server, "user add shop --read carts --write orders");
+    (server, ann, shop)
+}
+
+fn key_file(dir: &Path) -> String {
+    let path = dir.join("key");
+    std::fs::write(&path, "0123456789abcdef0123456789abcdef").unwrap();
+    path.to_str().unwrap().to_owned()
+}
+
+#[test]
+fn restored_users_keep_their_secrets_and_existing_users_are_not_changed() {
+    let dir = scratch();
+    let (old, ann, first_shop) = with_shop(&Setup::new(dir.path().join("old")));
+    let (shop, _) = expect(0, &ann, &old, "user rotate shop");
+    expect(0, &ann, &old, "invite");
+    let key = key_file(dir.path());
+    let [with, without] = ["with", "without"]
+        .map(|name| format!("{} --key-file {key}", dir.path().join(name).display()));
+    let plain = format!("backup {} --users", dir.path().join("plain").display());
+    assert!(expect(2, &ann, &old, &plain).1.contains("--key-file"));
+    expect(0, &ann, &old, &format!("backup {without}"));
+    expect(0, &ann, &old, &format!("backup {with} --users"));
+
+    let new = Setup::new(dir.path().join("new")).with("shards", "2").start();
+    let (_, refusal) = expect(1, "", &new, &format!("restore {without} --users"));
+    assert!(refusal.contains("made without `--users`"), "{refusal}");
+    assert!(!expect(0, "", &new, "ns list").0.contains("carts"));
+    let (printed, notes) = expect(0, "", &new, &format!("restore {with} --users --json"));
+    assert!(notes.contains("certificate authority") && notes.contains("first users"), "{notes}");
+    let users = &serde_json::from_str::<serde_json::Value>(&printed).unwrap()["users"];
+    assert_eq!(users["added"], serde_json::json!(["ann", "shop"]));
+    assert!(users["login_suffix"].as_str().unwrap().contains(&new.client.to_string()));
+    for login in [&first_shop, &shop] {
+        // With TLS, as from another host.
+        let name_and_secret = login.split('@').next().unwrap();
+        let login =
+            format!("{name_and_secret}@{}/?ca={}", new.client, users["ca"].as_str().unwrap());
+        assert_eq!(expect(0, &login, &new, "get 7 --ns carts").0, "apples");
+        expect(0, &login, &new, "put 1 paid --ns orders");
+        expect(4, &login, &new, "put 7 pears --ns carts");
+    }
+    expect(3, "", &new, "get 7 --ns carts");
+    let (listed, _) = expect(0, &ann, &new, "user list --json");
+    let (_, notes) = expect(0, &ann, &new, &format!("restore {with} --users-only"));
+    assert!(notes.contains("added 0 users; 2 existed"), "{notes}");
+    expect(4, &shop, &new, &format!("restore {with} --users-only"));
+    assert_eq!(expect(0, &ann, &new, "user list --json").0, listed);
+
+    // In the old cluster `shop` exists, and has lost a permission with the namespace. The advice restores it.
+    expect(0, &ann, &old, "ns drop carts");
+    let (_, notes) = expect(1, &ann, &old, &format!("restore {with} --users --ns carts"));
+    assert!(notes.contains("`annulus user grant shop --read carts`"), "{notes}");
+    expect(4, &shop, &old, "get 7 --ns carts");
+    expect(0, &ann, &old, "user grant shop --read carts");
+    assert_eq!(expect(0, &shop, &old, "get 7 --ns carts").0, "apples");
+}
+
+#[test]
+fn users_of_a_scheduled_backup_follow_renamed_namespaces_in_a_second_step() {
+    let dir = scratch();
+    let (key, target) = (key_file(dir.path()), dir.path().join("target"));
+    let (old, ann, shop) = with_shop(&Setup::new(dir.path().join("old")));
+    let setup =
+        old.terminate().0.with("backup", target.to_str().unwrap()).with("backup-users", "true");
+    assert!(setup.refusal().stderr.contains("backup-key-file"));
+    let _old = setup.with("backup-key-file", &key).start();
+    let target = format!("{} --key-file {key}", target.display());
+    eventually("the node has made a backup", Duration::from_secs(120), || {
+        annulus(format!("backup list {target} --json").split(' '))
+            .text()
+            .contains("\"has_users\":true")
+    });
+
+    let new = Setup::new(dir.path().join("new")).start();
+    let (new_ann, _) = expect(0, "", &new, "user add ann --admin");
+    let restore = format!("restore {target} --ns carts=orders");
+    let (_, refusal) = expect(4, &new_ann, &new, &format!("{restore} --users-only"));
+    assert!(refusal.contains("no namespace `orders`"), "{refusal}");
+    let (_, notes) = expect(0, &new_ann, &new, &restore);
+    assert!(notes.contains("also contains 2 users") && notes.contains("--users-only"), "{notes}");
+    expect(3, &shop, &new, "get 7 --ns orders");
+    let (_, notes) = expect(1, &new_ann, &new, &format!("{restore} --users-only"));
+    assert!(notes.contains("user ann exists with another secret"), "{notes}");
+    assert!(notes.contains("left out: orders"), "{notes}");
+    assert_eq!(expect(0, &shop, &new, "get 7 --ns orders").0, "apples");
+    // The permission to write was on the backup's `orders`, which is a different namespace.
+    expect(4, &shop, &new, "put 7 pears --ns orders");
+    expect(3, &ann, &new, "user list");
+    expect(0, &new_ann, &new, "user list");
 }

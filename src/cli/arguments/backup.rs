@@ -18,6 +18,9 @@ pub(crate) struct BackupArguments {
     /// Encrypt with the key in this file. All backups in a target have the same.
     #[arg(long, value_name = "FILE")]
     pub(crate) key_file: Option<PathBuf>,
+    /// Include users, with their permissions and the hashes of their secrets. Requires `--key-file`.
+    #[arg(long, requires = "key_file")]
+    pub(crate) users: bool,
     /// Remove backups that are older, but never the newest.
     #[arg(long, value_name = "TIME")]
     pub(crate) keep: Option<Span>,
@@ -72,6 +75,12 @@ pub(crate) struct RestoreArguments {
     /// Only this namespace, and its new name if it gets one; may be repeated.
     #[arg(long, value_name = "NAME[=NEW]")]
     pub(crate) ns: Vec<String>,
+    /// Also restore the backup's users, with their permissions on the restored namespaces. Existing users are not changed.
+    #[arg(long)]
+    pub(crate) users: bool,
+    /// Restore the users but no data, for namespaces that were restored earlier.
+    #[arg(long, conflicts_with = "at")]
+    pub(crate) users_only: bool,
     /// The key that the backup was encrypted with.
     #[arg(long, value_name = "FILE")]
     pub(crate) key_file: Option<PathBuf>,

@@ -1,10 +1,10 @@
-//! Quick start: put, compare-and-set, pipelined writes, scan. Needs a server: `annulus serve`, then
+//! Quick start: put, compare-and-set, update, pipelined writes, scan. Needs a server: `annulus serve`, then
 //! `cargo run -p annulus-net --example quickstart [ADDRESS]`.
 
 use annulus_net::client::{
     BlockingClient, ClientOptions, Error, ReadOptions, ScanOptions, WriteOptions,
 };
-use annulus_net::wire::{Class, Condition, Ttl};
+use annulus_net::wire::{Class, Ttl};
 
 fn main() -> Result<(), Error> {
     let address = std::env::args().nth(1).unwrap_or_else(|| "127.0.0.1:7301".to_owned());
@@ -18,23 +18,30 @@ fn main() -> Result<(), Error> {
     let options = WriteOptions { ttl: Ttl::Millis(60_000), ..WriteOptions::default() };
     users.put_with(b"session:1", b"secret", &options)?;
 
-    // Compare-and-set: applied only if the key has not changed since it was read.
-    let read = users.read(b"user:1", &ReadOptions::default())?;
-    if let Some(seen) = read.values.first() {
-        let options = WriteOptions {
-            condition: Condition::IfVersion(seen.version),
-            context: read.context.clone(),
-            ..WriteOptions::default()
-        };
-        match users.put_with(b"user:1", b"Ada Lovelace", &options) {
-            Ok(written) => println!("updated to version {}", written.version),
-            Err(Error::ConditionFailed { current, .. }) => println!("somebody wrote {current}"),
-            Err(error) if error.class() == Class::MayBeApplied => {
-                println!("unsure, read it again: {error}");
-            }
-            Err(error) => return Err(error),
+    // Conditions need a linearizable namespace. In a last-write-wins namespace, such as `default`,
+    // they can lose updates when a node pauses.
+    let bookings = match client.namespace("bookings") {
+        Err(Error::NoNamespace { .. }) => {
+            let arguments = r#"{"name": "bookings", "settings": {"mode": "linearizable"}}"#;
+            client.admin("ns.create", arguments, None)?;
+            client.namespace("bookings")?
         }
+        found => found?,
+    };
+
+    // Compare-and-set: applied only if the key has not changed since it was read.
+    let read = bookings.read(b"seat:12A", &ReadOptions::default())?;
+    match bookings.put_with(b"seat:12A", b"Ada", &WriteOptions::default().if_unchanged(&read)) {
+        Ok(written) => println!("booked with version {}", written.version),
+        Err(Error::ConditionFailed { current, .. }) => println!("somebody wrote {current}"),
+        Err(error) if error.class() == Class::MayBeApplied => {
+            println!("the outcome is unknown, read the key again: {error}");
+        }
+        Err(error) => return Err(error),
     }
+
+    // Read-modify-write. After a conflict, the function is called again with the newer value.
+    bookings.update(b"waiting", |names| Some([names.unwrap_or_default(), b"Grace\n"].concat()))?;
 
     // Many writes in flight at once.
     let mut pipeline = users.pipeline(64);

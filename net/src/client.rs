@@ -13,9 +13,14 @@
 //! within a retry budget ([`ClientOptions::retry_percent`]). See `net/README.md`, "The Rust
 //! driver".
 //!
+//! A client can be used after a fork: the child process opens its own connections. A [`Namespace`]
+//! follows its name when the namespace is dropped and created again.
+//!
+//! Conditions are exact only in a linearizable namespace. In a last-write-wins namespace, such as
+//! `default`, they can lose updates when a node pauses.
+//!
 //! ```no_run
 //! use annulus_net::client::{BlockingClient, ClientOptions, WriteOptions};
-//! use annulus_net::wire::Condition;
 //!
 //! # fn main() -> Result<(), annulus_net::client::Error> {
 //! let client = BlockingClient::connect(ClientOptions::new(["127.0.0.1:7301"]))?;
@@ -23,11 +28,15 @@
 //! users.put(b"user:1", b"Ada")?;
 //! assert_eq!(users.get(b"user:1")?, Some(b"Ada".to_vec()));
 //!
+//! // After `annulus ns create bookings --mode linearizable`.
+//! let bookings = client.namespace("bookings")?;
+//!
 //! // Compare-and-set: applied only if the key has not changed since it was read.
-//! let read = users.read(b"user:1", &Default::default())?;
-//! let seen = read.values[0].version;
-//! let options = WriteOptions { condition: Condition::IfVersion(seen), ..Default::default() };
-//! users.put_with(b"user:1", b"Ada Lovelace", &options)?;
+//! let read = bookings.read(b"seat:12A", &Default::default())?;
+//! bookings.put_with(b"seat:12A", b"Ada", &WriteOptions::default().if_unchanged(&read))?;
+//!
+//! // The same in a loop that reads again after a conflict.
+//! bookings.update(b"waiting", |names| Some([names.unwrap_or_default(), b"Grace\n"].concat()))?;
 //! # Ok(()) }
 //! ```
 
@@ -35,8 +44,10 @@ mod blocking;
 mod budget;
 mod choice;
 mod exit;
+mod fork;
 mod health;
 mod hedge;
+mod identity;
 mod link;
 mod map;
 mod namespace;
@@ -46,14 +57,16 @@ mod order;
 mod pool;
 mod race;
 mod retry;
+mod scan;
 mod stream;
+mod target;
 #[cfg(test)]
 mod tests;
 mod timer;
 mod tls;
 mod types;
+mod update;
 
-use std::hash::{BuildHasher as _, Hasher as _};
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context as TaskContext, Poll, Wake, Waker};
@@ -63,7 +76,8 @@ use annulus_engine::model::{Instant, Token};
 use futures_channel::oneshot;
 
 pub use blocking::{BlockingClient, BlockingNamespace, Pipeline, Records};
-pub use namespace::{Namespace, Resolver, ScanOptions, Scanner};
+pub use namespace::{Namespace, Resolver};
+pub use scan::{ScanOptions, Scanner};
 pub use tls::Tls;
 pub use types::{
     BatchAnswer, BatchOperation, ClientOptions, Context, Error, Preset, Read, ReadOptions, Result,
@@ -74,13 +88,13 @@ pub use crate::login::Login;
 use crate::wire::fields::Version;
 use crate::wire::hello::Welcome;
 use crate::wire::request::{Admin, Outgoing};
-use exit::Closer;
+use fork::Owner;
 use health::Kind;
+use identity::Identity;
 use link::{Answer, Flush};
-use namespace::too_big;
 use pool::Pool;
 use race::{Ask, Tries};
-use timer::Timer;
+use target::too_big;
 
 /// How a client proves who it is, and whom it trusts.
 #[derive(Clone, Debug, Default)]
@@ -111,7 +125,7 @@ impl Access {
 pub struct Client {
     pool: Arc<Pool>,
     flush: Flush,
-    _closer: Arc<Closer>,
+    owner: Arc<Owner>,
 }
 
 /// Effect of executing a request twice.
@@ -147,15 +161,30 @@ impl Client {
     /// login.
     pub async fn connect_with(options: ClientOptions, access: Access) -> Result<Client> {
         let unreachable = |error: std::io::Error| Error::Unreachable { what: error.to_string() };
-        let timer = Timer::start().map_err(unreachable)?;
         let access = access.secured().map_err(unreachable)?;
-        let options = options.tidied();
-        let seed = options.seed.unwrap_or_else(random_seed);
-        let pool = Pool::new(options, access, timer, seed);
-        let closer = Arc::new(Closer(pool.gate.clone()));
-        let client = Client { pool, flush: Flush::Writer, _closer: closer };
+        let pool = Pool::start(options.tidied(), access)?;
+        let client = Client { owner: Owner::new(Arc::clone(&pool)), pool, flush: Flush::Writer };
         client.refresh().await?;
         Ok(client)
+    }
+
+    /// The same client for executors that block a thread on each future: the thread that polls an
+    /// operation also writes its request to the socket. That saves a thread switch, but a poll can
+    /// block for 20 ms when the server does not read.
+    #[must_use]
+    pub fn with_inline_writes(self) -> Client {
+        Client { flush: Flush::Caller, ..self }
+    }
+
+    /// Closes the connections of this client, its clones and its namespaces. Operations in flight
+    /// keep their connections until they end; later operations fail with [`Error::Unreachable`].
+    ///
+    /// Dropping the last of these handles closes the connections too.
+    pub async fn close(&self) {
+        let closing: Vec<_> = self.owner.pools().flat_map(Pool::close).collect();
+        for socket in closing {
+            let _ = socket.await;
+        }
     }
 
     /// A handle of the namespace with this name.
@@ -163,14 +192,18 @@ impl Client {
     /// # Errors
     /// [`Error::NoNamespace`] if there is none, also after a [`Client::refresh`].
     pub async fn namespace(&self, name: &str) -> Result<Namespace> {
-        if self.pool.namespace(name).is_none() {
-            self.refresh().await?;
+        let client = self.local()?;
+        let find = || Identity::find(&*client.pool.welcome()?, name);
+        if find().is_none() {
+            client.refresh().await?;
         }
-        let (id, mode) = self
-            .pool
-            .namespace(name)
-            .ok_or_else(|| Error::NoNamespace { name: name.to_owned() })?;
-        Ok(Namespace { client: self.clone(), id, mode, name: name.to_owned(), resolver: None })
+        if find().is_none() {
+            // The refresh may have joined one that began before the namespace was created.
+            let listed = pin!(client.list_namespaces(client.connect_deadline()));
+            client.in_this_process(Effect::None, listed).await??;
+        }
+        let identity = find().ok_or_else(|| Error::NoNamespace { name: name.to_owned() })?;
+        Ok(Namespace::new(self.clone(), identity))
     }
 
     /// Requests the current namespaces, nodes and partition map from a server.
@@ -178,14 +211,16 @@ impl Client {
     /// # Errors
     /// [`Error::Unreachable`] when no server answers in time.
     pub async fn refresh(&self) -> Result<()> {
-        let deadline = self.deadline(Some(self.pool.options.connect_timeout.saturating_mul(2)));
-        self.introduce(deadline).await
+        let client = self.local()?;
+        let introduced = pin!(client.introduce(client.connect_deadline()));
+        client.in_this_process(Effect::None, introduced).await?
     }
 
     /// The information last received from a server: limits, hash seed, partition map, namespaces.
+    /// `None` if the client is closed, or has not been used since the process was forked.
     #[must_use]
     pub fn welcome(&self) -> Option<Arc<Welcome>> {
-        self.pool.welcome()
+        self.local().ok()?.pool.welcome()
     }
 
     /// Sends a ping to a server and returns the round-trip time.
@@ -242,6 +277,10 @@ impl Client {
         self.pool.timer.clock.after(timeout.unwrap_or(self.pool.options.timeout))
     }
 
+    fn connect_deadline(&self) -> Instant {
+        self.deadline(Some(self.pool.options.connect_timeout.saturating_mul(2)))
+    }
+
     async fn introduce(&self, deadline: Instant) -> Result<()> {
         let introduced = self.pool.introduce();
         match self.within(deadline, introduced).await {
@@ -279,20 +318,15 @@ impl Client {
         effect: Effect,
         timeout: Option<Duration>,
     ) -> Result<Answer> {
-        let deadline = self.deadline(timeout);
-        let ask = Ask { token, request, effect, kind, deadline };
-        self.settle(&ask, Tries::default()).await
+        let client = self.local()?;
+        let ask = Ask { token, request, effect, kind, deadline: client.deadline(timeout) };
+        client.in_this_process(effect, pin!(client.settle(&ask, Tries::default()))).await?
     }
 }
 
 fn json(answer: Answer) -> Result<String> {
     String::from_utf8(answer.body)
         .map_err(|_| Error::Protocol { what: "JSON is not UTF-8".to_owned() })
-}
-
-/// A seed that differs in each process, from the standard library's random hash state.
-fn random_seed() -> u64 {
-    std::collections::hash_map::RandomState::new().build_hasher().finish()
 }
 
 /// Runs a future on the calling thread.

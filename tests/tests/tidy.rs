@@ -48,6 +48,7 @@ const DEPENDENCIES: &[(&str, &str)] = &[
     ("flate2", "MIT OR Apache-2.0"),
     ("futures-channel", "MIT OR Apache-2.0"),
     ("futures-util", "MIT OR Apache-2.0"),
+    ("getrandom", "MIT OR Apache-2.0"),
     ("glommio", "Apache-2.0 OR MIT"),
     ("hdrhistogram", "MIT OR Apache-2.0"),
     ("humantime", "MIT OR Apache-2.0"),

@@ -14,8 +14,8 @@ use annulus_engine::model::{Record, Token};
 
 use super::link::Flush;
 use super::types::{
-    BatchAnswer, BatchOperation, ClientOptions, Read, ReadOptions, Result, Sibling, WriteOptions,
-    Written,
+    BatchAnswer, BatchOperation, ClientOptions, Error, Read, ReadOptions, Result, Sibling,
+    WriteOptions, Written,
 };
 use super::{Access, Client, Namespace, ScanOptions, Scanner, block_on};
 use crate::wire::hello::Welcome;
@@ -33,7 +33,7 @@ impl BlockingClient {
     /// As for the asynchronous method.
     pub fn connect(options: ClientOptions) -> Result<BlockingClient> {
         let client = block_on(Client::connect(options))?;
-        Ok(BlockingClient { client: Client { flush: Flush::Caller, ..client } })
+        Ok(BlockingClient { client: client.with_inline_writes() })
     }
 
     /// As [`Client::connect_with`].
@@ -42,7 +42,12 @@ impl BlockingClient {
     /// As for the asynchronous method.
     pub fn connect_with(options: ClientOptions, access: Access) -> Result<BlockingClient> {
         let client = block_on(Client::connect_with(options, access))?;
-        Ok(BlockingClient { client: Client { flush: Flush::Caller, ..client } })
+        Ok(BlockingClient { client: client.with_inline_writes() })
+    }
+
+    /// As [`Client::close`].
+    pub fn close(&self) {
+        block_on(self.client.close());
     }
 
     /// As [`Client::namespace`].
@@ -162,6 +167,31 @@ impl BlockingNamespace {
         block_on(self.namespace.delete_with(key, options))
     }
 
+    /// As [`Namespace::update`].
+    ///
+    /// # Errors
+    /// As for the asynchronous method.
+    pub fn update(
+        &self,
+        key: &[u8],
+        change: impl FnMut(Option<&[u8]>) -> Option<Vec<u8>>,
+    ) -> Result<Option<Vec<u8>>> {
+        block_on(self.namespace.update(key, change))
+    }
+
+    /// As [`Namespace::update_with`].
+    ///
+    /// # Errors
+    /// As for the asynchronous method.
+    pub fn update_with<E: From<Error>>(
+        &self,
+        key: &[u8],
+        options: &WriteOptions,
+        change: impl FnMut(Option<&[u8]>) -> std::result::Result<Option<Vec<u8>>, E>,
+    ) -> std::result::Result<Option<Vec<u8>>, E> {
+        block_on(self.namespace.update_with(key, options, change))
+    }
+
     /// As [`Namespace::batch`].
     pub fn batch(
         &self,
@@ -255,8 +285,8 @@ pub struct Pipeline<T> {
     namespace: Namespace,
     depth: usize,
     under_way: VecDeque<(T, Writing)>,
-    /// Token of the key of each write in flight.
-    keys: VecDeque<Option<Token>>,
+    /// Identifies the key of each write in flight.
+    keys: VecDeque<Token>,
 }
 
 impl<T> Pipeline<T> {
@@ -270,7 +300,7 @@ impl<T> Pipeline<T> {
         options: WriteOptions,
     ) -> Option<(T, Result<Written>)> {
         let namespace = self.namespace.clone();
-        let token = namespace.token(&key, options.flags).ok();
+        let token = namespace.identity.order_key(&key);
         self.start(tag, token, async move { namespace.put_with(&key, &value, &options).await })
     }
 
@@ -282,14 +312,14 @@ impl<T> Pipeline<T> {
         options: WriteOptions,
     ) -> Option<(T, Result<Written>)> {
         let namespace = self.namespace.clone();
-        let token = namespace.token(&key, options.flags).ok();
+        let token = namespace.identity.order_key(&key);
         self.start(tag, token, async move { namespace.delete_with(&key, &options).await })
     }
 
     /// Waits for the oldest write in flight; `None` when there is none. Call until then.
     pub fn finish_one(&mut self) -> Option<(T, Result<Written>)> {
         let (tag, mut oldest) = self.under_way.pop_front()?;
-        let token = self.keys.pop_front().flatten();
+        let token = self.keys.pop_front()?;
         let others = &mut self.under_way;
         let mut was_woken = false;
         let outcome = block_on(std::future::poll_fn(|context| {
@@ -306,9 +336,7 @@ impl<T> Pipeline<T> {
             polled
         }));
         // The next write to the key has waited for this one: polling it sends it.
-        if token.is_some()
-            && let Some(next) = self.keys.iter().position(|other| *other == token)
-        {
+        if let Some(next) = self.keys.iter().position(|other| *other == token) {
             look_at(&mut self.under_way[next].1);
         }
         Some((tag, outcome))
@@ -317,7 +345,7 @@ impl<T> Pipeline<T> {
     fn start(
         &mut self,
         tag: T,
-        token: Option<Token>,
+        token: Token,
         writing: impl Future<Output = Result<Written>> + Send + 'static,
     ) -> Option<(T, Result<Written>)> {
         let finished = if self.under_way.len() >= self.depth { self.finish_one() } else { None };

@@ -10,7 +10,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use super::tls::Tls;
 
-/// Lets threads seed their generators until its [`Closer`] is dropped.
+/// Lets threads seed their generators until it is closed.
 #[derive(Clone, Default)]
 pub(crate) struct Gate {
     is_closed: Arc<RwLock<bool>>,
@@ -25,13 +25,9 @@ impl Gate {
         }
         tls.draw_random()
     }
-}
 
-/// Shared by the clones of a client, and not by its threads. When dropped, waits for those that are being seeded.
-pub(super) struct Closer(pub(super) Gate);
-
-impl Drop for Closer {
-    fn drop(&mut self) {
-        *self.0.is_closed.write().unwrap_or_else(PoisonError::into_inner) = true;
+    /// Waits for the threads that are being seeded, and admits no more.
+    pub(super) fn close(&self) {
+        *self.is_closed.write().unwrap_or_else(PoisonError::into_inner) = true;
     }
 }

@@ -23,6 +23,7 @@ use annulus_engine::model::{Instant, OriginId};
 use futures_channel::oneshot;
 
 use super::Access;
+use super::fork::Process;
 use super::stream::{ReadBuffer, Stream};
 use super::timer::{Clock, Ticked, Timer};
 use super::types::Error;
@@ -71,6 +72,9 @@ pub(crate) type OnOldMap = Box<dyn Fn(OriginId, u16) + Send + Sync>;
 pub(crate) struct Link {
     shared: Arc<Shared>,
     timer: Timer,
+    process: Process,
+    /// Completes when the socket is closed.
+    closed: Option<oneshot::Receiver<()>>,
     /// The server's answer to the HELLO.
     pub(crate) welcome: Arc<Welcome>,
 }
@@ -83,6 +87,8 @@ struct Shared {
     /// The node at the other end.
     node: OriginId,
     on_old_map: OnOldMap,
+    /// Dropped after `stream`, which completes [`Link::closed`].
+    _open: oneshot::Sender<()>,
 }
 
 struct State {
@@ -118,8 +124,9 @@ impl Shared {
         self.work.notify_all();
     }
 
-    /// Writes until nothing is left. The caller has set `flushing`.
-    fn flush(&self) {
+    /// Writes until nothing is left. The caller has set `flushing`. A calling thread leaves the rest
+    /// to the writer thread when the socket is full, so that it can still meet its deadline.
+    fn flush(&self, by: Flush) {
         loop {
             let mut state = self.lock();
             let State { connection, out, .. } = &mut *state;
@@ -131,12 +138,21 @@ impl Shared {
             let mut bytes = std::mem::take(&mut state.spare);
             std::mem::swap(&mut bytes, &mut state.out);
             drop(state);
-            let written = self.stream.write_all(&bytes);
+            let written = match by {
+                Flush::Caller => self.stream.write_briefly(&bytes),
+                Flush::Writer => self.stream.write_all(&bytes).map(|()| true),
+            };
             bytes.clear();
             bytes.shrink_to(2 * WRITE_SIZE);
             self.lock().spare = bytes;
-            if written.is_err() {
-                self.lose();
+            match written {
+                Ok(true) => {}
+                Ok(false) => {
+                    self.lock().writer_asked = true;
+                    self.work.notify_one();
+                    return;
+                }
+                Err(_) => self.lose(),
             }
         }
     }
@@ -267,6 +283,7 @@ impl Link {
         }
         let welcome = welcome.ok_or_else(|| unreachable(&"no welcome"))?;
         stream.set_read_timeout(None).map_err(|error| unreachable(&error))?;
+        let (open, closed) = oneshot::channel();
         let shared = Arc::new(Shared {
             stream,
             state: Mutex::new(State {
@@ -282,6 +299,7 @@ impl Link {
             work: Condvar::new(),
             node: welcome.node,
             on_old_map,
+            _open: open,
         });
         let weak = Arc::downgrade(&shared);
         timer.register(weak);
@@ -294,7 +312,8 @@ impl Link {
                 shared.lose();
                 unreachable(&error)
             })?;
-        Ok(Link { shared, timer: timer.clone(), welcome })
+        let process = Process::current();
+        Ok(Link { shared, timer: timer.clone(), process, closed: Some(closed), welcome })
     }
 
     /// Sends a request. The outcome comes through the receiver. `known`: see
@@ -334,7 +353,7 @@ impl Link {
             self.timer.wake();
         }
         if flush_here {
-            self.shared.flush();
+            self.shared.flush(Flush::Caller);
         }
         Ok(receiver)
     }
@@ -358,6 +377,11 @@ impl Link {
         self.shared.lose();
     }
 
+    /// Drops the link. The receiver completes when its threads have released the socket.
+    pub(crate) fn close(mut self) -> Option<oneshot::Receiver<()>> {
+        self.closed.take()
+    }
+
     /// Whether requests can still be sent.
     pub(crate) fn is_usable(&self) -> bool {
         let state = self.shared.lock();
@@ -367,7 +391,10 @@ impl Link {
 
 impl Drop for Link {
     fn drop(&mut self) {
-        self.shared.lose();
+        // A shutdown in a child process would end the parent's connection.
+        if self.process.is_current() {
+            self.shared.lose();
+        }
     }
 }
 
@@ -403,7 +430,7 @@ fn open(
         return Err(std::io::Error::other(what));
     }
     let session = tls.map(|tls| tls.handshake(&socket, host, left)).transpose()?;
-    Ok(Stream::new(socket, session))
+    Stream::new(socket, session)
 }
 
 fn connect_socket(address: &str, timeout: Duration) -> std::io::Result<TcpStream> {
@@ -468,7 +495,10 @@ fn write_loop(shared: &Shared) {
         }
         state.writer_asked = false;
         drop(state);
-        shared.flush();
+        if shared.stream.write_unsent().is_err() {
+            shared.lose();
+        }
+        shared.flush(Flush::Writer);
     }
 }
 

@@ -11,7 +11,7 @@ use crate::wire::fields::OnceId;
 
 /// Allocates once-ids, and estimates the server's time.
 pub(super) struct Ids {
-    /// The first `client`, drawn at random; the others count up from it.
+    /// The first `client`, from the system's random generator; the others count up from it.
     first: u64,
     count: u64,
     free: Vec<u64>,
@@ -62,7 +62,9 @@ impl<'a> Once<'a> {
 
 impl Drop for Once<'_> {
     fn drop(&mut self) {
-        self.pool.lock().ids.free.push(self.id.client);
+        if let Some(mut state) = self.pool.lock_for_drop() {
+            state.ids.free.push(self.id.client);
+        }
     }
 }
 

@@ -20,6 +20,7 @@ use annulus_engine::model::{Instant, Token};
 use futures_channel::oneshot;
 
 use super::Client;
+use super::fork::Process;
 use super::types::{Error, Result};
 use crate::wire::status::Status;
 
@@ -110,8 +111,9 @@ impl KeyOrder {
         Some((receiver, until))
     }
 
-    fn leave(&self, token: Token, id: u64) {
-        let mut state = self.lock();
+    /// `process` created the operation.
+    fn leave(&self, token: Token, id: u64, process: Process) {
+        let Some(mut state) = process.lock_for_drop(&self.0) else { return };
         let Some(queue) = state.queues.get_mut(&token) else { return };
         if queue.first.id != id {
             queue.others.retain(|entry| entry.id != id);
@@ -128,6 +130,7 @@ impl KeyOrder {
 /// The keys of an operation in flight. Operations behind it continue when this is dropped.
 pub(super) struct Turn {
     order: Arc<KeyOrder>,
+    process: Process,
     id: u64,
     first: Token,
     others: Vec<(Token, bool)>,
@@ -135,9 +138,9 @@ pub(super) struct Turn {
 
 impl Drop for Turn {
     fn drop(&mut self) {
-        self.order.leave(self.first, self.id);
+        self.order.leave(self.first, self.id, self.process);
         for (token, _) in &self.others {
-            self.order.leave(*token, self.id);
+            self.order.leave(*token, self.id, self.process);
         }
     }
 }
@@ -155,7 +158,7 @@ impl Client {
     ) -> Result<Turn> {
         let order = Arc::clone(&self.pool.order);
         let id = order.enter(&[(token, is_read)], deadline);
-        let turn = Turn { order, id, first: token, others: Vec::new() };
+        let turn = Turn { order, process: self.pool.process, id, first: token, others: Vec::new() };
         self.wait_for_turn(&turn, deadline).await?;
         Ok(turn)
     }
@@ -169,7 +172,7 @@ impl Client {
         let order = Arc::clone(&self.pool.order);
         let id = order.enter(&keys, deadline);
         let Some((first, _)) = keys.pop() else { return Ok(None) };
-        let turn = Turn { order, id, first, others: keys };
+        let turn = Turn { order, process: self.pool.process, id, first, others: keys };
         self.wait_for_turn(&turn, deadline).await?;
         Ok(Some(turn))
     }
@@ -210,15 +213,15 @@ mod tests {
         let (read, other_read, write, last) = (enter(true), enter(true), enter(false), enter(true));
         assert!(!waits(&order, read) && !waits(&order, other_read));
         assert!(waits(&order, write) && waits(&order, last));
-        order.leave(Token(7), read);
+        order.leave(Token(7), read, Process::current());
         assert!(waits(&order, write));
         let (mut woken, _) = order.wait(Token(7), write, Instant(0)).expect("one is before it");
-        order.leave(Token(7), other_read);
+        order.leave(Token(7), other_read, Process::current());
         assert_eq!(woken.try_recv(), Ok(Some(())));
         assert!(!waits(&order, write) && waits(&order, last));
-        order.leave(Token(7), write);
+        order.leave(Token(7), write, Process::current());
         assert!(!waits(&order, last));
-        order.leave(Token(7), last);
+        order.leave(Token(7), last, Process::current());
         assert!(order.lock().queues.is_empty());
     }
 

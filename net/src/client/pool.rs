@@ -21,6 +21,7 @@ use futures_channel::oneshot;
 
 use super::Access;
 use super::exit::Gate;
+use super::fork::Process;
 use super::hedge::Hedge;
 use super::link::Link;
 use super::map::Question;
@@ -42,6 +43,9 @@ pub(crate) struct Pool {
     /// Of each HELLO; empty without a login.
     credential: Vec<u8>,
     pub(crate) timer: Timer,
+    /// The process in which its threads run.
+    pub(super) process: Process,
+    is_closed: AtomicBool,
     pub(super) gate: Gate,
     state: Mutex<State>,
     retry: Mutex<Retry>,
@@ -49,7 +53,7 @@ pub(crate) struct Pool {
     pub(super) order: Arc<KeyOrder>,
     /// There is more than one node: their health is tracked, and requests fail over.
     many: AtomicBool,
-    /// Random; differs between clients.
+    /// Derived from the seed; spreads clients over shards.
     pub(crate) client_id: u64,
     /// For the closures of links and the threads that connect.
     this: Weak<Pool>,
@@ -88,12 +92,14 @@ pub(super) struct Slot {
 }
 
 impl Pool {
-    pub(crate) fn new(
-        options: ClientOptions,
-        access: Access,
-        timer: Timer,
-        seed: u64,
-    ) -> Arc<Pool> {
+    /// A pool without connections.
+    pub(crate) fn start(options: ClientOptions, access: Access) -> Result<Arc<Pool>> {
+        let timer =
+            Timer::start().map_err(|error| Error::Unreachable { what: error.to_string() })?;
+        // Never derived from the caller's seed or from memory that a fork copies: servers would
+        // take a write of one client for a retry of the other's, and acknowledge it unapplied.
+        let first_once_id = system_random()?;
+        let seed = options.seed.map_or_else(system_random, Ok)?;
         let mut retry =
             Retry::new(options.retry_percent, options.backoff, options.backoff_max, seed);
         let client_id = retry.random();
@@ -112,12 +118,14 @@ impl Pool {
                 turn: 0,
                 is_spread: false,
                 introducing: None,
-                ids: Ids::new(client_id),
+                ids: Ids::new(first_once_id),
             }),
             options,
             credential: access.login.as_ref().map(Login::credential).unwrap_or_default(),
             access,
             timer,
+            process: Process::current(),
+            is_closed: AtomicBool::new(false),
             gate: Gate::default(),
             retry: Mutex::new(retry),
             order: Arc::default(),
@@ -127,7 +135,31 @@ impl Pool {
         });
         let weak = Arc::downgrade(&pool);
         pool.timer.register(weak);
-        pool
+        Ok(pool)
+    }
+
+    /// A pool with the same options for the current process. Takes no lock of this one.
+    pub(super) fn unconnected_copy(&self) -> Result<Arc<Pool>> {
+        Pool::start(self.options.clone(), self.access.clone())
+    }
+
+    /// Refuses further operations, and releases the connections unless they belong to another
+    /// process. Each receiver completes when the socket of an idle connection is closed.
+    pub(super) fn close(&self) -> Vec<oneshot::Receiver<()>> {
+        self.is_closed.store(true, Ordering::Relaxed);
+        if !self.process.is_current() {
+            return Vec::new();
+        }
+        let slots = std::mem::take(&mut self.lock().slots);
+        let idle = slots.into_values().filter_map(|slot| Arc::into_inner(slot.link?));
+        idle.filter_map(Link::close).collect()
+    }
+
+    pub(super) fn check_open(&self) -> Result<()> {
+        match self.is_closed.load(Ordering::Relaxed) {
+            true => Err(Error::Unreachable { what: "this client is closed".to_owned() }),
+            false => Ok(()),
+        }
     }
 
     /// Whether there is more than one node.
@@ -137,6 +169,11 @@ impl Pool {
 
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// See [`Process::lock_for_drop`].
+    pub(super) fn lock_for_drop(&self) -> Option<MutexGuard<'_, State>> {
+        self.process.lock_for_drop(&self.state)
     }
 
     pub(crate) fn retry(&self) -> MutexGuard<'_, Retry> {
@@ -237,6 +274,7 @@ impl Pool {
     }
 
     fn connect(&self, address: &str, shard: u32, wants: u32) -> Result<Link> {
+        self.check_open()?;
         if let Some(tls) = &self.access.tls {
             let seeded = self.gate.seed_thread(tls);
             seeded.map_err(|error| Error::Unreachable { what: error.to_string() })?;
@@ -277,6 +315,9 @@ impl Pool {
         let welcome = Arc::clone(&link.welcome);
         let now = self.timer.clock.now();
         let mut state = self.lock();
+        if self.check_open().is_err() {
+            return;
+        }
         state.ids.tell_time(welcome.wall_us, now);
         let slot = state.slots.entry((welcome.node, welcome.shard)).or_default();
         // An introduction and a connection to the shard may coincide: the first one stays.
@@ -358,6 +399,12 @@ impl Pool {
             self.timer.wake();
         }
     }
+}
+
+fn system_random() -> Result<u64> {
+    getrandom::u64().map_err(|error| Error::Unreachable {
+        what: format!("cannot get random bytes from the system: {error}"),
+    })
 }
 
 fn spawn_connect(run: impl FnOnce() + Send + 'static) -> std::io::Result<()> {

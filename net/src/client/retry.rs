@@ -45,13 +45,14 @@ impl Retry {
     /// Takes one retry from the budget, and returns how long to wait before it; `None` when the
     /// budget is used up. `attempt` counts from 0.
     pub(crate) fn next(&mut self, attempt: u32, at_least: Duration) -> Option<Duration> {
-        if !self.take() {
-            return None;
-        }
+        self.take().then(|| self.pause(attempt) + at_least)
+    }
+
+    /// A random wait before a retry, without taking from the budget. `attempt` counts from 0.
+    pub(crate) fn pause(&mut self, attempt: u32) -> Duration {
         let bound = self.base.saturating_mul(1 << attempt.min(16)).min(self.max);
         let nanos = u64::try_from(bound.as_nanos()).unwrap_or(u64::MAX);
-        let jitter = Duration::from_nanos(self.random() % nanos.saturating_add(1).max(1));
-        Some(jitter + at_least)
+        Duration::from_nanos(self.random() % nanos.saturating_add(1).max(1))
     }
 
     /// SplitMix64 (Steele, Lea, Flood 2014).

@@ -9,7 +9,7 @@
 )]
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak, mpsc};
 use std::time::Duration;
 
 use annulus_engine::model::Instant;
@@ -19,6 +19,9 @@ use futures_channel::oneshot;
 const TICK: Duration = Duration::from_millis(5);
 /// Alarms are rounded up to a multiple of this, in nanoseconds, so that the thread wakes once for many.
 const ALARM_STEP: u64 = 1_000_000;
+
+/// A thread that has not started after this time never will.
+const START_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Monotonic time since the client began.
 #[derive(Clone, Copy, Debug)]
@@ -98,10 +101,18 @@ impl Timer {
         let shared = Arc::new(Shared { state: Mutex::default(), changed: Condvar::new() });
         let clock = Clock::start();
         let thread = Arc::clone(&shared);
-        std::thread::Builder::new()
-            .name("annulus-timer".to_owned())
-            .spawn(move || run(&thread, clock))?;
-        Ok(Timer { _stop: Arc::new(Stop(Arc::clone(&shared))), shared, clock })
+        let (started, has_started) = mpsc::channel();
+        std::thread::Builder::new().name("annulus-timer".to_owned()).spawn(move || {
+            let _ = started.send(());
+            run(&thread, clock);
+        })?;
+        let timer = Timer { _stop: Arc::new(Stop(Arc::clone(&shared))), shared, clock };
+        // After a fork, new threads block if the fork caught a lock of the standard library held.
+        // Without this thread no deadline would pass, and operations would hang.
+        has_started.recv_timeout(START_TIME_MAX).map_err(|_| {
+            std::io::Error::other("the client's timer thread did not start; restart the process")
+        })?;
+        Ok(timer)
     }
 
     /// Completes at `when`, or when the timer is dropped.

@@ -38,7 +38,7 @@ pub struct ClientOptions {
     pub rack: String,
     /// Id of the expected cluster; 0 for any.
     pub cluster: u128,
-    /// Seed of back-off and ids; `None` for a random one.
+    /// Seed of the back-off; `None` for a random one. Idempotency IDs never depend on it.
     pub seed: Option<u64>,
     /// Maximum retries, including hedges, in percent of successes. Default 10.
     pub retry_percent: u32,
@@ -166,7 +166,8 @@ pub struct WriteOptions {
     pub durable: Level,
     /// Time to live; ignored by a delete.
     pub ttl: Ttl,
-    /// Condition that the key must satisfy.
+    /// Condition that the key must satisfy. In a last-write-wins namespace, conditions can lose
+    /// updates when a node pauses; use a linearizable one.
     pub condition: Condition,
     /// Context from an earlier read or write of the key.
     pub context: Option<Context>,
@@ -174,6 +175,30 @@ pub struct WriteOptions {
     pub flags: OperationFlags,
     /// Timeout of the whole operation; `None` for that of the client.
     pub timeout: Option<Duration>,
+}
+
+impl WriteOptions {
+    /// These options for a write that is applied only if the key is still as `read` found it: with
+    /// the same version, or absent. The write replaces all concurrent values that were read.
+    ///
+    /// Use a linearizable namespace. In a last-write-wins namespace, conditions can lose updates
+    /// when a node pauses.
+    #[must_use]
+    pub fn if_unchanged(self, read: &Read) -> WriteOptions {
+        // Servers compare the condition with the greatest of the concurrent versions.
+        let newest = read.values.iter().map(|sibling| sibling.version).max();
+        let condition = newest.map_or(Condition::IfAbsent, Condition::IfVersion);
+        WriteOptions { condition, context: read.context.clone(), ..self }
+    }
+
+    /// Options for a read that prepares or replaces this write.
+    pub(super) fn of_read(&self) -> ReadOptions {
+        let shared = [OperationFlags::HASHED, OperationFlags::SLOPPY, OperationFlags::STRICT];
+        let flags = shared
+            .into_iter()
+            .fold(OperationFlags::default(), |flags, it| flags.with_if(self.flags.has(it), it));
+        ReadOptions { flags, timeout: self.timeout, ..ReadOptions::default() }
+    }
 }
 
 /// Causal context: what a client has read of a key, encoded by the server. Opaque; as text it is hexadecimal.

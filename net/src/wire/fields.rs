@@ -201,6 +201,9 @@ pub struct OnceId {
 }
 
 /// Condition that the key must satisfy for a write to be applied.
+///
+/// Conditions are exact only in a linearizable namespace. In a last-write-wins namespace they can
+/// lose updates when a node pauses: two writes with the same condition can both succeed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Condition {
     /// No condition.

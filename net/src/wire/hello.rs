@@ -297,7 +297,7 @@ pub enum Mode {
 }
 
 impl Mode {
-    fn from_u8(byte: u8) -> Result<Mode, Malformed> {
+    pub(crate) fn from_u8(byte: u8) -> Result<Mode, Malformed> {
         match byte {
             0 => Ok(Mode::Lww),
             1 => Ok(Mode::Siblings),

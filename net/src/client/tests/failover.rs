@@ -6,6 +6,7 @@ use std::sync::MutexGuard;
 use annulus_engine::model::OriginId;
 
 use super::*;
+use crate::client::timer::Timer;
 use crate::wire::hello::{Place, Replica};
 
 /// Replicas of one another: node 1 is the first replica of every key, then 2, then 3.

@@ -1,0 +1,148 @@
+//! Scans a namespace page by page.
+//!
+//! Invariant: all pages of a scan come from one namespace, and each begins after the one before.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use annulus_engine::model::{NamespaceId, Record, Token, TokenRange};
+
+use super::health::Kind;
+use super::identity::Follower;
+use super::link::Answer;
+use super::race::{Ask, Tries};
+use super::target::broken;
+use super::types::{Error, Read, Result};
+use super::{Effect, Namespace};
+use crate::wire::codec::Malformed;
+use crate::wire::request::Outgoing;
+use crate::wire::response::{PageRef, ReadPageRef};
+use crate::wire::scan::{self, Scan};
+use crate::wire::status::Status;
+
+/// What to scan.
+#[derive(Clone, Copy, Debug)]
+pub struct ScanOptions {
+    /// Range of tokens to scan.
+    pub range: TokenRange,
+    /// Maximum records of a page; 0 for the server's limit.
+    pub count_max: u32,
+    /// `KEYS_ONLY`, `TOMBSTONES` of `wire::scan`.
+    pub flags: u16,
+    /// Timeout of each page; `None` for that of the client.
+    pub timeout: Option<Duration>,
+}
+
+impl Default for ScanOptions {
+    fn default() -> ScanOptions {
+        ScanOptions { range: TokenRange::FULL, count_max: 0, flags: 0, timeout: None }
+    }
+}
+
+/// Where the next page begins, and what is on this one.
+type PageOf<T> = (Option<(Token, Vec<u8>)>, Vec<T>);
+
+/// A scan in progress. It holds no resources on the server.
+#[derive(Clone)]
+pub struct Scanner {
+    namespace: Namespace,
+    /// The ID under which the first page was read.
+    begun_in: Option<NamespaceId>,
+    options: ScanOptions,
+    next: Option<(Token, Vec<u8>)>,
+}
+
+impl Scanner {
+    pub(super) fn new(namespace: Namespace, options: ScanOptions) -> Scanner {
+        let next = Some((options.range.first, Vec::new()));
+        Scanner { namespace, begun_in: None, options, next }
+    }
+
+    /// The next page, never empty; `None` at the end.
+    ///
+    /// # Errors
+    /// [`Error`]; call it again to retry the same page.
+    pub async fn next_page(&mut self) -> Result<Option<Vec<Record>>> {
+        self.next_with(self.options.flags & !scan::READS, |namespace, body| {
+            let page = PageRef::decode(body, namespace)?;
+            let records = page.records.iter().map(|record| record.to_owned()).collect();
+            Ok((page.next.map(|(token, key)| (token, key.to_vec())), records))
+        })
+        .await
+    }
+
+    /// The next page, as [`Scanner::next_page`], but each key once, with what a read of it returns: all its concurrent
+    /// values, and the context for the next write.
+    ///
+    /// # Errors
+    /// As [`Scanner::next_page`]; `Refused` by servers that do not support it.
+    pub async fn next_reads(&mut self) -> Result<Option<Vec<(Vec<u8>, Read)>>> {
+        self.next_with(self.options.flags & scan::KEYS_ONLY | scan::READS, |_, body| {
+            let page = ReadPageRef::decode(body)?;
+            let reads = page.reads.iter().map(|(key, read)| (key.to_vec(), Read::of(read)));
+            Ok((page.next.map(|(token, key)| (token, key.to_vec())), reads.collect()))
+        })
+        .await
+    }
+
+    async fn next_with<T>(
+        &mut self,
+        flags: u16,
+        decode: impl Fn(NamespaceId, &[u8]) -> std::result::Result<PageOf<T>, Malformed>,
+    ) -> Result<Option<Vec<T>>> {
+        while let Some((first, after)) = &self.next {
+            let scan = Scan {
+                namespace: self.begun_in.unwrap_or_else(|| self.namespace.id()),
+                count_max: self.options.count_max,
+                bytes_max: 0,
+                flags,
+                range: TokenRange { first: *first, last: self.options.range.last },
+                after,
+            };
+            let (id, answer) = self.request_page(scan).await?;
+            self.begun_in = Some(id);
+            let (next, records) = decode(id, &answer.body).map_err(broken)?;
+            let stuck = next.as_ref() == self.next.as_ref() && records.is_empty();
+            if stuck || next.as_ref().is_some_and(|next| next < &(*first, Vec::new())) {
+                return Err(Error::Protocol { what: "a scan goes backwards".to_owned() });
+            }
+            self.next = next.filter(|(token, _)| *token <= self.options.range.last);
+            if !records.is_empty() {
+                return Ok(Some(records));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the page, and the ID of the namespace that it is from.
+    async fn request_page(&self, mut scan: Scan<'_>) -> Result<(NamespaceId, Answer)> {
+        let client = self.namespace.client.local()?;
+        let deadline = client.deadline(self.options.timeout);
+        let requesting = pin!(async {
+            self.namespace.connect_after_fork(&client, deadline).await?;
+            let mut follower = Follower::new(&self.namespace.identity, &client, deadline);
+            loop {
+                let (token, request) = (Some(scan.range.first), &Outgoing::Scan(scan));
+                let ask = Ask { token, request, effect: Effect::None, kind: Kind::Long, deadline };
+                match client.settle(&ask, Tries::default()).await {
+                    Err(error) if follower.should_resend(scan.namespace, &error).await => {}
+                    answer => return Ok((scan.namespace, answer?)),
+                }
+                scan.namespace = self.namespace.id();
+                if self.begun_in.is_some_and(|id| id != scan.namespace) {
+                    let name = self.namespace.name();
+                    let message = format!(
+                        "namespace `{name}` was dropped and created again during the scan; start a \
+                         new scan"
+                    );
+                    return Err(Error::Refused {
+                        status: Status::NO_NAMESPACE,
+                        detail: 0,
+                        message,
+                    });
+                }
+            }
+        });
+        client.in_this_process(Effect::None, requesting).await?
+    }
+}

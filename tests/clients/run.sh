@@ -71,6 +71,10 @@ program() {
 }
 program python page.py python
 program js page.mjs node
+"$annulus" ns create bookings --mode linearizable --addr "127.0.0.1:$((port + 1))" >/dev/null
+sed -n '/^```python$/,/^```$/p' "$root/net/python/README.md" | sed "/^\`\`\`/d; s/:7301/:$((port + 1))/" >"$work/readme.py"
+[ "$(timeout 20 python -W error "$work/readme.py" | tail -n 1)" = "b'1'" ]
+echo "ok the programs of the Python README"
 
 if command -v redis-benchmark >/dev/null; then
     timeout 60 redis-benchmark -p "$port" -q -n 2000 -c 10 -P 4 -t ping,set,get,incr,mset,hset >"$work/benchmark"

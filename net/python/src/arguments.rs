@@ -7,11 +7,11 @@ use std::time::Duration;
 use annulus_net::client::{Access, ClientOptions, Context, Login, ReadOptions, Tls, WriteOptions};
 use annulus_net::login::LOGIN_SCHEME;
 use annulus_net::wire::fields::{Condition, Level, OperationFlags, Ttl};
-use pyo3::exceptions::{PyOSError, PyTypeError, PyValueError};
+use pyo3::exceptions::{PyOSError, PyRuntimeWarning, PyTypeError, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::{PyByteArray, PyBytes, PyDelta, PyDict, PyMapping, PyMemoryView, PyString};
 
-use crate::values::Version;
+use crate::values::{Read, Version};
 
 /// Variable with a login.
 const LOGIN: &str = "ANNULUS_LOGIN";
@@ -53,6 +53,14 @@ pub(crate) fn all_pairs(pairs: &Bound<'_, PyAny>) -> PyResult<Vec<(Vec<u8>, Vec<
     match pairs.cast::<PyMapping>() {
         Ok(mapping) => mapping.items()?.iter().map(pair).collect(),
         Err(_) => pairs.try_iter()?.map(|it| pair(it?)).collect(),
+    }
+}
+
+/// The arguments of an administrative command.
+pub(crate) fn to_json(py: Python<'_>, arguments: Option<&Bound<'_, PyAny>>) -> PyResult<String> {
+    match arguments {
+        None => Ok("{}".to_owned()),
+        Some(arguments) => py.import("json")?.call_method1("dumps", (arguments,))?.extract(),
     }
 }
 
@@ -115,8 +123,49 @@ pub(crate) fn plain_read(options: Option<&Bound<'_, PyDict>>) -> PyResult<ReadOp
     Ok(ReadOptions { flags: OperationFlags::NO_CONTEXT, ..read(options)? })
 }
 
-/// Options of a write.
+/// Options of a put or delete.
 pub(crate) fn write(options: Option<&Bound<'_, PyDict>>) -> PyResult<WriteOptions> {
+    let Some(options) = options else { return Ok(WriteOptions::default()) };
+    let Some(read) = options.get_item("if_unchanged")? else { return write_many(Some(options)) };
+    // `None` is refused too: it would silently remove the condition.
+    let read = read.cast::<Read>().map_err(|_| {
+        PyTypeError::new_err("if_unchanged must be the result of `read`, also for an absent key")
+    })?;
+    let others = options.copy()?;
+    others.del_item("if_unchanged")?;
+    let write = parse_write(Some(&others))?;
+    if write.condition != Condition::Always || write.context.is_some() {
+        let what = "if_unchanged cannot be combined with if_absent, if_version or context";
+        return Err(PyTypeError::new_err(what));
+    }
+    Ok(write.if_unchanged(&read.get().without_values(options.py())))
+}
+
+/// Options of a write of several keys.
+pub(crate) fn write_many(options: Option<&Bound<'_, PyDict>>) -> PyResult<WriteOptions> {
+    let write = parse_write(options)?;
+    if let Some(options) = options
+        && write.condition == Condition::Always
+        && options.contains("if_version")?
+    {
+        let what =
+            c"if_version=None makes the write unconditional. If the key was absent when it was \
+            read, pass if_unchanged=read instead; otherwise leave the argument out";
+        PyErr::warn(options.py(), &options.py().get_type::<PyRuntimeWarning>(), what, 1)?;
+    }
+    Ok(write)
+}
+
+/// Options of an update, which sets the condition and the context itself.
+pub(crate) fn update(options: Option<&Bound<'_, PyDict>>) -> PyResult<WriteOptions> {
+    each(options, &mut |name, _| match name {
+        "ttl" | "w" | "dw" | "timeout" => Ok(()),
+        _ => Err(unknown(name, "ttl, w, dw and timeout")),
+    })?;
+    parse_write(options)
+}
+
+fn parse_write(options: Option<&Bound<'_, PyDict>>) -> PyResult<WriteOptions> {
     let mut write = WriteOptions::default();
     each(options, &mut |name, value| {
         match name {
@@ -133,8 +182,13 @@ pub(crate) fn write(options: Option<&Bound<'_, PyDict>>) -> PyResult<WriteOption
             "w" => write.level = level(name, value)?,
             "dw" => write.durable = level(name, value)?,
             "timeout" => write.timeout = Some(seconds(name, value)?),
+            "if_unchanged" => {
+                return Err(PyTypeError::new_err(
+                    "if_unchanged applies to one key: use put or delete",
+                ));
+            }
             _ => {
-                let known = "ttl, if_absent, if_version, context, w, dw and timeout";
+                let known = "ttl, if_unchanged, if_absent, if_version, context, w, dw and timeout";
                 return Err(unknown(name, known));
             }
         }
@@ -188,7 +242,7 @@ impl Setup {
         let addresses = match address {
             Some(address) => match address.cast::<PyString>() {
                 Ok(text) => vec![text.to_cow()?.into_owned()],
-                Err(_) => address.extract()?,
+                Err(_) => address.try_iter()?.map(|it| it?.extract()).collect::<PyResult<_>>()?,
             },
             None => std::env::var(LOGIN).into_iter().collect(),
         };

@@ -1,28 +1,34 @@
-//! `AsyncClient` and `AsyncNamespace`: each call begins at once, and returns a future of the event loop.
+//! `AsyncClient` and `AsyncNamespace`: each call begins at once, and returns a `Call`.
 //!
-//! Invariant: a client belongs to the event loop in which it connected.
+//! Invariant: closing a client cancels its calls and closes its connections, whichever namespaces
+//! and iterators still refer to them.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
-use annulus_net::client::{self, Error};
+use annulus_net::client::{self, Error, block_on};
 use pyo3::exceptions::{PyRuntimeError, PyStopAsyncIteration};
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
 
-use crate::arguments::{self, Setup, bytes};
-use crate::blocking::{
-    Batch, Outcomes, Pages, all_written, deletes, from_json, gets, item, puts, scan, to_json,
-    values_of,
-};
-use crate::tasks::Tasks;
-use crate::values::{Read, Written, only, optional};
+use crate::arguments::{self, Setup, bytes, to_json};
+use crate::batches::{Batch, Outcomes, all_written, deletes, gets, puts, values_of};
+use crate::exit::detach;
+use crate::pages::{Pages, Step, Yield};
+use crate::tasks::{Runner, lock};
+use crate::update::Change;
+use crate::values::{Read, Written, from_json, only, optional};
 
+#[derive(Clone)]
 struct Open {
-    tasks: Py<Tasks>,
+    runner: Arc<Runner>,
     client: client::Client,
 }
 
-/// See `python/annulus/_annulus.pyi`, as for the other classes.
+/// A client of one cluster for asyncio: `async with AsyncClient(...) as db`. The arguments are those of
+/// `Client`.
+///
+/// Each call starts at once on the running event loop, and returns a `Call` to await. After a fork, the
+/// client reconnects on the child's event loop.
 #[pyclass(frozen, module = "annulus")]
 pub(crate) struct AsyncClient {
     setup: Setup,
@@ -30,11 +36,8 @@ pub(crate) struct AsyncClient {
 }
 
 impl AsyncClient {
-    fn open(&self, py: Python<'_>) -> PyResult<Open> {
-        let open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
-        let open = open
-            .as_ref()
-            .map(|it| Open { tasks: it.tasks.clone_ref(py), client: it.client.clone() });
+    fn open(&self) -> PyResult<Open> {
+        let open = lock(&self.open).clone();
         open.ok_or_else(|| PyRuntimeError::new_err("the client is not connected: use `async with`"))
     }
 }
@@ -51,38 +54,47 @@ impl AsyncClient {
         Ok(AsyncClient { setup: Setup::new(address, options)?, open: Mutex::default() })
     }
 
+    /// Connects unless the client is connected, and returns the client. `async with` calls this.
     fn connect<'py>(this: Bound<'py, Self>) -> PyResult<Bound<'py, PyAny>> {
         let py = this.py();
-        let tasks = Tasks::new(py)?;
+        if let Ok(open) = this.get().open() {
+            return open.runner.done(py, Ok(this.into_any().unbind()));
+        }
         let Setup { options, access } = this.get().setup.clone();
         let connecting = client::Client::connect_with(options, access);
-        let (kept, this) = (tasks.clone_ref(py), this.unbind());
-        tasks.get().start(py, connecting, move |_, client| {
-            let open = Open { tasks: kept, client };
-            *this.get().open.lock().unwrap_or_else(PoisonError::into_inner) = Some(open);
+        // Owned by the task, so that a failed attempt leaves nothing registered with the loop.
+        let runner = Arc::new(Runner::default());
+        let (kept, this) = (Arc::clone(&runner), this.unbind());
+        runner.start(py, connecting, move |_, client| {
+            let open = Open { runner: kept, client };
+            // Of concurrent attempts, the first one stays.
+            lock(&this.get().open).get_or_insert_with(|| open.clone());
             Ok(this.into_any())
         })
     }
 
+    /// Returns the namespace with this name. Raises `Refused` if there is none.
     #[pyo3(signature = (name="default"))]
     fn namespace<'py>(&self, py: Python<'py>, name: &str) -> PyResult<Bound<'py, PyAny>> {
-        let (Open { tasks, client }, name) = (self.open(py)?, name.to_owned());
-        let kept = tasks.clone_ref(py);
+        let (Open { runner, client }, name) = (self.open()?, name.to_owned());
+        let kept = Arc::clone(&runner);
         let there = async move { client.namespace(&name).await };
-        tasks.get().start(py, there, move |py, namespace| {
-            let namespace = AsyncNamespace { tasks: kept, namespace: Arc::new(namespace) };
+        runner.start(py, there, move |py, namespace| {
+            let namespace = AsyncNamespace { runner: kept, namespace: Arc::new(namespace) };
             Ok(Py::new(py, namespace)?.into_any())
         })
     }
 
+    /// Returns the round-trip time to a server, in seconds.
     fn ping<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
-        let Open { tasks, client } = self.open(py)?;
+        let Open { runner, client } = self.open()?;
         let pinged = async move { client.ping().await };
-        tasks.get().start(py, pinged, |py, time| {
+        runner.start(py, pinged, |py, time| {
             Ok(time.as_secs_f64().into_pyobject(py)?.into_any().unbind())
         })
     }
 
+    /// Runs an administrative command, such as `ns.create`, and returns its result.
     #[pyo3(signature = (command, arguments=None))]
     fn admin<'py>(
         &self,
@@ -90,18 +102,17 @@ impl AsyncClient {
         command: String,
         arguments: Option<&Bound<'py, PyAny>>,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (Open { tasks, client }, arguments) = (self.open(py)?, to_json(py, arguments)?);
+        let (Open { runner, client }, arguments) = (self.open()?, to_json(py, arguments)?);
         let answer = async move { client.admin(&command, &arguments, None).await };
-        tasks.get().start(py, answer, |py, answer| from_json(py, &answer))
+        runner.start(py, answer, |py, answer| from_json(py, &answer))
     }
 
+    /// Cancels the calls in flight and closes the connections. This method is not awaited.
     fn close(&self, py: Python<'_>) -> PyResult<()> {
-        let open = self.open.lock().unwrap_or_else(PoisonError::into_inner).take();
-        open.map_or(Ok(()), |open| {
-            let closed = open.tasks.get().close(py);
-            py.detach(|| drop(open.client));
-            closed
-        })
+        let Some(open) = lock(&self.open).take() else { return Ok(()) };
+        let cancelled = open.runner.close(py);
+        detach(py, || block_on(open.client.close()));
+        cancelled
     }
 
     fn __aenter__<'py>(this: Bound<'py, Self>) -> PyResult<Bound<'py, PyAny>> {
@@ -114,25 +125,31 @@ impl AsyncClient {
         py: Python<'py>,
         _raised: &Bound<'py, PyAny>,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let tasks = self.open(py)?.tasks;
         self.close(py)?;
-        tasks.get().done(py, Ok(py.None()))
+        Runner::default().done(py, Ok(py.None()))
     }
 }
 
+/// A namespace of a cluster for asyncio. Each call starts at once, before it is awaited. The namespace
+/// follows its name when it is dropped and created again.
 #[pyclass(frozen, module = "annulus")]
 pub(crate) struct AsyncNamespace {
-    tasks: Py<Tasks>,
+    runner: Arc<Runner>,
     namespace: Arc<client::Namespace>,
 }
 
 #[pymethods]
 impl AsyncNamespace {
+    /// The name of the namespace.
     #[getter]
     fn name(&self) -> &str {
         self.namespace.name()
     }
 
+    /// Returns the value of a key, or `None` if the key is absent. Raises `Siblings` if it has several
+    /// values.
+    ///
+    /// `r` is the consistency level of the read. `max_staleness` and `timeout` are in seconds.
     #[pyo3(signature = (key, **options), text_signature = "($self, key, *, r=None, max_staleness=None, timeout=None)")]
     fn get<'py>(
         &self,
@@ -143,9 +160,12 @@ impl AsyncNamespace {
         let (key, options) = (bytes(key)?.into_owned(), arguments::plain_read(options)?);
         let namespace = Arc::clone(&self.namespace);
         let value = async move { namespace.read(&key, &options).await.and_then(only) };
-        self.tasks.get().start(py, value, |py, value| Ok(optional(py, value.as_deref())))
+        self.runner.start(py, value, |py, value| Ok(optional(py, value.as_deref())))
     }
 
+    /// Returns the values of a key with their versions. Pass the result as `if_unchanged` to a write.
+    ///
+    /// The options are those of `get`.
     #[pyo3(signature = (key, **options), text_signature = "($self, key, *, r=None, max_staleness=None, timeout=None)")]
     fn read<'py>(
         &self,
@@ -156,12 +176,23 @@ impl AsyncNamespace {
         let (key, options) = (bytes(key)?.into_owned(), arguments::read(options)?);
         let namespace = Arc::clone(&self.namespace);
         let read = async move { namespace.read(&key, &options).await };
-        self.tasks
-            .get()
-            .start(py, read, |py, read| Ok(Py::new(py, Read::new(py, &read)?)?.into_any()))
+        self.runner.start(py, read, |py, read| Ok(Py::new(py, Read::new(py, &read)?)?.into_any()))
     }
 
-    #[pyo3(signature = (key, value, **options), text_signature = "($self, key, value, *, ttl=None, \
+    /// Writes a value. Text is stored as UTF-8.
+    ///
+    /// `ttl` is in seconds; the default is the namespace's TTL, and `math.inf` means no expiry. `w`
+    /// replicas must acknowledge the write, and `dw` must have synced it. `context` comes from an
+    /// earlier read, whose values the write then replaces.
+    ///
+    /// A write can have one condition, and raises `ConditionFailed` if that is false.
+    /// `if_unchanged=read` requires the key to be as `read` found it, whether present or absent.
+    /// `if_absent=True` requires an absent key, and `if_version` requires that version. An explicit
+    /// `if_version=None` sets no condition, and issues a `RuntimeWarning`.
+    ///
+    /// Use conditions in a linearizable namespace. In a last-write-wins namespace, such as `default`,
+    /// they can lose updates when a node pauses.
+    #[pyo3(signature = (key, value, **options), text_signature = "($self, key, value, *, ttl=None, if_unchanged=..., \
         if_absent=False, if_version=None, context=None, w=None, dw=None, timeout=None)")]
     fn put<'py>(
         &self,
@@ -175,8 +206,12 @@ impl AsyncNamespace {
         self.written(py, async move { namespace.put_with(&key, &value, &options).await })
     }
 
-    #[pyo3(signature = (key, **options), text_signature = "($self, key, *, if_version=None, context=None, w=None, \
-        dw=None, timeout=None)")]
+    /// Deletes a key. Deleting an absent key is not an error. The options are those of `put`.
+    ///
+    /// Use conditions in a linearizable namespace. In a last-write-wins namespace, such as `default`,
+    /// they can lose updates when a node pauses.
+    #[pyo3(signature = (key, **options), text_signature = "($self, key, *, if_unchanged=..., if_version=None, \
+        context=None, w=None, dw=None, timeout=None)")]
     fn delete<'py>(
         &self,
         py: Python<'py>,
@@ -188,7 +223,40 @@ impl AsyncNamespace {
         self.written(py, async move { namespace.delete_with(&key, &options).await })
     }
 
-    #[pyo3(signature = (keys, **options), text_signature = "($self, keys, *, r=None, timeout=None)")]
+    /// Replaces the value of a key with `function(value)`, and returns the new value.
+    ///
+    /// `function` is an ordinary function, not a coroutine, and runs on the event loop. It receives
+    /// `None` if the key is absent. It returns bytes, text, or `annulus.DELETE` to delete the key. If
+    /// another writer changes the key first, `function` is called again with the newer value, so it
+    /// should have no side effects. The key keeps its expiry time unless `ttl` is given.
+    ///
+    /// Conflicts are retried for `timeout` seconds (default 10), and then raise `ConditionFailed`. A
+    /// key with several values raises `Siblings`. After `MayBeApplied` the change is applied once or
+    /// not at all, so calling `update` again can apply it twice. After any other `Error`, or an
+    /// exception of `function`, nothing was written.
+    ///
+    /// Use conditions in a linearizable namespace. In a last-write-wins namespace, such as `default`,
+    /// they can lose updates when a node pauses.
+    #[pyo3(signature = (key, function, **options), text_signature = "($self, key, function, *, ttl=None, w=None, \
+        dw=None, timeout=None)")]
+    fn update<'py>(
+        &self,
+        py: Python<'py>,
+        key: &Bound<'py, PyAny>,
+        function: &Bound<'py, PyAny>,
+        options: Option<&Bound<'py, PyDict>>,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let (key, options) = (bytes(key)?.into_owned(), arguments::update(options)?);
+        let change = Change::new(function)?.in_current_context(py)?;
+        let namespace = Arc::clone(&self.namespace);
+        let updated =
+            async move { namespace.update_with(&key, &options, |value| change.apply(value)).await };
+        self.runner.start(py, updated, |py, value| Ok(optional(py, value.as_deref())))
+    }
+
+    /// Returns the values of several keys in their order, with one round trip per shard.
+    #[pyo3(signature = (keys, **options), text_signature = "($self, keys, *, r=None, max_staleness=None, \
+        timeout=None)")]
     fn get_many<'py>(
         &self,
         py: Python<'py>,
@@ -201,16 +269,27 @@ impl AsyncNamespace {
         })
     }
 
-    #[pyo3(signature = (pairs, **options), text_signature = "($self, pairs, *, ttl=None, w=None, dw=None, timeout=None)")]
+    /// Writes a mapping or an iterable of pairs. Each key is written independently: after an error, its
+    /// `failed` attribute contains the error of each key that failed.
+    ///
+    /// `if_absent` applies to each key. Use conditions in a linearizable namespace. In a last-write-
+    /// wins namespace, such as `default`, they can lose updates when a node pauses.
+    #[pyo3(signature = (pairs, **options), text_signature = "($self, pairs, *, ttl=None, if_absent=False, w=None, \
+        dw=None, timeout=None)")]
     fn put_many<'py>(
         &self,
         py: Python<'py>,
         pairs: &Bound<'py, PyAny>,
         options: Option<&Bound<'py, PyDict>>,
     ) -> PyResult<Bound<'py, PyAny>> {
-        self.batch(py, puts(arguments::all_pairs(pairs)?, &arguments::write(options)?), nothing)
+        self.batch(
+            py,
+            puts(arguments::all_pairs(pairs)?, &arguments::write_many(options)?),
+            nothing,
+        )
     }
 
+    /// Deletes several keys. Errors are reported as for `put_many`.
     #[pyo3(signature = (keys, **options), text_signature = "($self, keys, *, w=None, dw=None, timeout=None)")]
     fn delete_many<'py>(
         &self,
@@ -218,15 +297,22 @@ impl AsyncNamespace {
         keys: &Bound<'py, PyAny>,
         options: Option<&Bound<'py, PyDict>>,
     ) -> PyResult<Bound<'py, PyAny>> {
-        self.batch(py, deletes(arguments::all_bytes(keys)?, &arguments::write(options)?), nothing)
+        self.batch(
+            py,
+            deletes(arguments::all_bytes(keys)?, &arguments::write_many(options)?),
+            nothing,
+        )
     }
 
-    fn items(&self, py: Python<'_>) -> AsyncItems {
-        self.walk(py, false)
+    /// Iterates over all keys with their values, in no particular order. A key with several values
+    /// appears once for each.
+    fn items(&self) -> AsyncItems {
+        self.scan(Yield::Items)
     }
 
-    fn keys(&self, py: Python<'_>) -> AsyncItems {
-        self.walk(py, true)
+    /// Iterates over all keys, in no particular order.
+    fn keys(&self) -> AsyncItems {
+        self.scan(Yield::Keys)
     }
 
     fn __repr__(&self) -> String {
@@ -244,7 +330,7 @@ impl AsyncNamespace {
         py: Python<'py>,
         writing: impl Future<Output = Result<client::Written, Error>> + Send + 'static,
     ) -> PyResult<Bound<'py, PyAny>> {
-        self.tasks.get().start(py, writing, |py, written| {
+        self.runner.start(py, writing, |py, written| {
             Ok(Py::new(py, Written::new(py, &written))?.into_any())
         })
     }
@@ -258,26 +344,23 @@ impl AsyncNamespace {
         let namespace = Arc::clone(&self.namespace);
         let work = async move {
             let outcomes = namespace.batch(&batch.operations, batch.timeout).await;
-            Ok((batch, outcomes))
+            Ok::<_, Error>((batch, outcomes))
         };
         let finish = move |py: Python<'_>, (batch, outcomes)| finish(py, &batch, outcomes);
-        self.tasks.get().start(py, work, finish)
+        self.runner.start(py, work, finish)
     }
 
-    fn walk(&self, py: Python<'_>, is_of_keys: bool) -> AsyncItems {
-        let scanner = self.namespace.scan(scan(is_of_keys));
-        let pages = Pages { scanner, page: Vec::new().into_iter() };
-        let pages = Arc::new(Mutex::new(Some(pages)));
-        AsyncItems { tasks: self.tasks.clone_ref(py), pages, is_of_keys }
+    fn scan(&self, yields: Yield) -> AsyncItems {
+        let pages = Arc::new(Pages::new(&self.namespace, yields));
+        AsyncItems { runner: Arc::clone(&self.runner), pages }
     }
 }
 
+/// An asynchronous iterator over a namespace. After an error or a cancellation it continues where it was.
 #[pyclass(frozen, module = "annulus")]
 pub(crate) struct AsyncItems {
-    tasks: Py<Tasks>,
-    /// `None` while a page is under way.
-    pages: Arc<Mutex<Option<Pages>>>,
-    is_of_keys: bool,
+    runner: Arc<Runner>,
+    pages: Arc<Pages>,
 }
 
 #[pymethods]
@@ -287,25 +370,23 @@ impl AsyncItems {
     }
 
     fn __anext__<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
-        let (tasks, is_of_keys) = (self.tasks.get(), self.is_of_keys);
-        let mut place = self.pages.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(mut pages) = place.take() else {
-            return Err(PyRuntimeError::new_err("the next item is awaited already"));
-        };
-        if let Some(pair) = pages.page.next() {
-            *place = Some(pages);
-            return tasks.done(py, item(py, &pair, is_of_keys));
+        let mut step = self.pages.step();
+        if let Step::Pair(pair) = &step {
+            return self.runner.done(py, self.pages.item(py, pair));
         }
-        let kept = Arc::clone(&self.pages);
-        let work = async move {
-            let filled = pages.fill().await;
-            let next = pages.page.next();
-            *kept.lock().unwrap_or_else(PoisonError::into_inner) = Some(pages);
-            filled.map(|()| next)
+        let pages = Arc::clone(&self.pages);
+        let next = async move {
+            loop {
+                match step {
+                    Step::Pair(pair) => return Ok::<_, Error>(Some((pages, pair))),
+                    Step::End => return Ok(None),
+                    Step::Fetch(request) => pages.store(request.fetch().await?),
+                }
+                step = pages.step();
+            }
         };
-        drop(place);
-        tasks.start(py, work, move |py, next| match next {
-            Some(pair) => item(py, &pair, is_of_keys),
+        self.runner.start(py, next, |py, next| match next {
+            Some((pages, pair)) => pages.item(py, &pair),
             None => Err(PyStopAsyncIteration::new_err(())),
         })
     }

@@ -5,37 +5,90 @@ use pyo3::IntoPyObjectExt as _;
 use pyo3::create_exception;
 use pyo3::exceptions::PyException;
 use pyo3::prelude::*;
-use pyo3::types::{PyBytes, PyDict};
+use pyo3::types::{PyBytes, PyDict, PyMappingProxy};
 
 use crate::values::{Version, context};
 
-create_exception!(annulus, Error, PyException, "Why an operation failed.");
+create_exception!(
+    annulus,
+    Error,
+    PyException,
+    "An operation failed. The subclass says whether a write may have been applied.\n\nAfter a call with \
+     several keys, `failed` maps each key that failed to its error; otherwise it is empty."
+);
 create_exception!(
     annulus,
     NotStarted,
     Error,
-    "Nothing has happened; the same call may succeed later."
+    "Nothing was written, and the same call may succeed later. The client has already retried.\n\n\
+     `status` names the reason, and `retry_after` is the least time to wait, in seconds."
 );
-create_exception!(annulus, Unreachable, NotStarted, "No server could be reached.");
+create_exception!(
+    annulus,
+    Unreachable,
+    NotStarted,
+    "No server could be reached, or the client is closed."
+);
 create_exception!(
     annulus,
     Refused,
     Error,
-    "Nothing has happened; the same call would be refused again."
+    "Nothing was written, and the same call would be refused again.\n\n`status` names the server's \
+     reason, if there is one."
 );
 create_exception!(
     annulus,
     MayBeApplied,
     Error,
-    "The write happens once or not at all, possibly later."
+    "The write is applied once or not at all, possibly later. Read the key to find out."
 );
 create_exception!(
     annulus,
     ConditionFailed,
     Error,
-    "The condition does not hold. Nothing was written."
+    "The condition of a write is false. Nothing was written.\n\n`version` is the key's current \
+     version, or `None` if the key is absent."
 );
-create_exception!(annulus, Siblings, Error, "The key has several concurrent values.");
+create_exception!(
+    annulus,
+    Siblings,
+    Error,
+    "The key has `count` concurrent values. `read` them, and `put` one value with `if_unchanged`."
+);
+
+/// Why a call failed.
+pub(crate) enum Failure {
+    Driver(client::Error),
+    /// The function of an update raised this.
+    Python(PyErr),
+}
+
+impl From<client::Error> for Failure {
+    fn from(error: client::Error) -> Failure {
+        Failure::Driver(error)
+    }
+}
+
+impl Failure {
+    pub(crate) fn raised(self, py: Python<'_>) -> PyErr {
+        match self {
+            Failure::Driver(error) => raised(py, &error),
+            Failure::Python(error) => error,
+        }
+    }
+}
+
+/// Gives every documented attribute a default, for errors without it and for those that a program raises itself.
+pub(crate) fn set_defaults(py: Python<'_>) -> PyResult<()> {
+    let nothing = PyMappingProxy::new(py, PyDict::new(py).as_mapping());
+    py.get_type::<Error>().setattr("failed", nothing)?;
+    py.get_type::<NotStarted>().setattr("status", "UNAVAILABLE")?;
+    py.get_type::<NotStarted>().setattr("retry_after", 0.0)?;
+    py.get_type::<Refused>().setattr("status", py.None())?;
+    py.get_type::<ConditionFailed>().setattr("version", py.None())?;
+    py.get_type::<ConditionFailed>().setattr("context", py.None())?;
+    py.get_type::<Siblings>().setattr("count", 0)
+}
 
 /// The exception for an error of the driver, with its details as attributes.
 pub(crate) fn raised(py: Python<'_>, error: &client::Error) -> PyErr {

@@ -1,24 +1,36 @@
 //! The Python package `annulus`: the Rust driver for programs in Python, blocking and with asyncio.
 //!
 //! ```text
-//! arguments.rs   Python's arguments, as options of the driver
-//! values.rs      answers, as Python's objects
-//! errors.rs      errors, as exceptions
-//! blocking.rs    Client, Namespace: wait without the interpreter's lock
-//! tasks.rs       futures of the driver, run by an event loop
+//! arguments.rs     Python's arguments, as options of the driver
+//! values.rs        results, as Python objects
+//! errors.rs        errors, as exceptions
+//! batches.rs       calls with several keys
+//! pages.rs         the position of a scan
+//! update.rs        calls the function of an update
+//! wait.rs          runs a future of the driver on the calling thread
+//! exit.rs          stops daemon threads when the interpreter exits
+//! blocking.rs      Client, Namespace
+//! tasks.rs         runs futures of the driver on an event loop
 //! asynchronous.rs  AsyncClient, AsyncNamespace
 //! ```
-//! Invariant: no thread of the driver ever waits for the interpreter's lock. `python/annulus/_annulus.pyi` documents the
-//! interface.
+//! Invariant: no thread of the driver ever waits for the interpreter's lock.
+//!
+//! The doc comments of classes and methods are the docstrings. `python/annulus/_annulus.pyi` repeats them for
+//! editors, and a test compares the two.
 
 #![expect(clippy::disallowed_types, reason = "as in the driver: no shard runs here")]
 
 mod arguments;
 mod asynchronous;
+mod batches;
 mod blocking;
 mod errors;
+mod exit;
+mod pages;
 mod tasks;
+mod update;
 mod values;
+mod wait;
 
 /// The compiled part of the package.
 #[pyo3::pymodule]
@@ -37,4 +49,10 @@ mod _annulus {
     #[pymodule_export]
     #[expect(non_upper_case_globals, reason = "Python's name")]
     const __version__: &str = env!("CARGO_PKG_VERSION");
+
+    #[pymodule_init]
+    fn init(module: &pyo3::Bound<'_, pyo3::types::PyModule>) -> pyo3::PyResult<()> {
+        super::errors::set_defaults(module.py())?;
+        super::exit::install(module.py())
+    }
 }

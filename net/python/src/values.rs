@@ -1,4 +1,4 @@
-//! Answers of the driver as Python's objects.
+//! Results of the driver as Python objects. They are immutable, compare by value, and can be pickled.
 
 use annulus_engine::model::causality::KeyState;
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
@@ -7,11 +7,14 @@ use annulus_net::client;
 use annulus_net::wire::fields;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
-use pyo3::types::PyBytes;
+use pyo3::types::{PyBytes, PyTuple, PyType};
 
 use crate::errors;
 
-/// See `python/annulus/_annulus.pyi`, as for the other classes.
+/// A class, and the arguments with which `pickle` and `copy` construct an equal object.
+type Reduced<'py> = (Bound<'py, PyType>, Bound<'py, PyTuple>);
+
+/// The version of a value. `str(version)` can be stored, and `Version(text)` parses it.
 #[pyclass(frozen, eq, module = "annulus", from_py_object)]
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Version(pub(crate) fields::Version);
@@ -27,6 +30,10 @@ impl Version {
         self.0.timestamp.0 ^ self.0.dot.sequence.rotate_left(32)
     }
 
+    fn __reduce__<'py>(&self, py: Python<'py>) -> PyResult<Reduced<'py>> {
+        Ok((py.get_type::<Self>(), (self.__str__(),).into_pyobject(py)?))
+    }
+
     fn __str__(&self) -> String {
         self.0.to_string()
     }
@@ -36,35 +43,73 @@ impl Version {
     }
 }
 
+/// One value of a key.
 #[pyclass(frozen, get_all, module = "annulus")]
 pub(crate) struct Value {
+    /// The stored bytes.
     value: Py<PyBytes>,
+    /// The version of the write that stored them.
     version: Version,
+    /// The expiry time in seconds since 1970, or `None` if the value does not expire.
     expires: Option<f64>,
 }
 
 #[pymethods]
 impl Value {
+    #[new]
+    fn new(value: Py<PyBytes>, version: Version, expires: Option<f64>) -> Value {
+        Value { value, version, expires }
+    }
+
     fn __repr__(&self, py: Python<'_>) -> PyResult<String> {
         Ok(format!("Value({}, version='{}')", self.value.bind(py).repr()?, self.version.0))
     }
+
+    fn __eq__(&self, py: Python<'_>, other: &Self) -> PyResult<bool> {
+        self.fields(py)?.eq(other.fields(py)?)
+    }
+
+    fn __hash__(&self, py: Python<'_>) -> PyResult<isize> {
+        self.fields(py)?.hash()
+    }
+
+    fn __reduce__<'py>(&self, py: Python<'py>) -> PyResult<Reduced<'py>> {
+        Ok((py.get_type::<Self>(), self.fields(py)?))
+    }
 }
 
+impl Value {
+    fn fields<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyTuple>> {
+        (&self.value, self.version, self.expires).into_pyobject(py)
+    }
+}
+
+/// The result of `read`: the state of a key.
 #[pyclass(frozen, module = "annulus")]
 pub(crate) struct Read {
+    /// The values: none if the key is absent, and several after concurrent writes.
     #[pyo3(get)]
     values: Vec<Py<Value>>,
+    /// The causal context. A write with this context replaces all values that were read.
     #[pyo3(get)]
     context: Option<Py<PyBytes>>,
 }
 
 #[pymethods]
 impl Read {
+    #[new]
+    fn from_fields(values: Vec<Py<Value>>, context: Option<Py<PyBytes>>) -> Read {
+        Read { values, context }
+    }
+
+    /// The value, or `None` if the key is absent. Raises `Siblings` if there are several.
     #[getter]
     fn value(&self, py: Python<'_>) -> PyResult<Option<Py<PyBytes>>> {
         Ok(self.only(py)?.map(|only| only.value.clone_ref(py)))
     }
 
+    /// The version of the value, or `None` if the key is absent. For a compare-and-set, pass the whole
+    /// result as `if_unchanged`.
     #[getter]
     fn version(&self, py: Python<'_>) -> PyResult<Option<Version>> {
         Ok(self.only(py)?.map(|only| only.version))
@@ -75,9 +120,39 @@ impl Read {
             self.values.iter().map(|value| value.get().__repr__(py)).collect();
         Ok(format!("Read([{}])", values?.join(", ")))
     }
+
+    fn __eq__(&self, py: Python<'_>, other: &Self) -> PyResult<bool> {
+        self.fields(py)?.eq(other.fields(py)?)
+    }
+
+    fn __hash__(&self, py: Python<'_>) -> PyResult<isize> {
+        self.fields(py)?.hash()
+    }
+
+    fn __reduce__<'py>(&self, py: Python<'py>) -> PyResult<Reduced<'py>> {
+        Ok((py.get_type::<Self>(), self.fields(py)?))
+    }
 }
 
 impl Read {
+    fn fields<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyTuple>> {
+        (PyTuple::new(py, &self.values)?, &self.context).into_pyobject(py)
+    }
+
+    /// The versions and the context, from which the driver derives a condition.
+    pub(crate) fn without_values(&self, py: Python<'_>) -> client::Read {
+        let sibling = |value: &Py<Value>| client::Sibling {
+            value: Vec::new(),
+            version: value.get().version.0,
+            expiry_ms: 0,
+        };
+        client::Read {
+            values: self.values.iter().map(sibling).collect(),
+            context: self.context.as_ref().map(|it| client::Context(it.as_bytes(py).to_vec())),
+            ..client::Read::default()
+        }
+    }
+
     pub(crate) fn new(py: Python<'_>, read: &client::Read) -> PyResult<Read> {
         let value = |sibling: &client::Sibling| {
             let since_1970 = EPOCH_UNIX_MICROS / 1000 + sibling.expiry_ms;
@@ -101,25 +176,56 @@ impl Read {
     }
 }
 
+/// The result of a successful write.
 #[pyclass(frozen, get_all, module = "annulus")]
 pub(crate) struct Written {
+    /// The version of the write.
     version: Version,
+    /// The causal context for the next write of the key.
     context: Option<Py<PyBytes>>,
+    /// The number of nodes that acknowledged the write.
     acks: u8,
+    /// The number of nodes that have synced the write to disk.
     durable: u8,
 }
 
 #[pymethods]
 impl Written {
+    #[new]
+    fn from_fields(
+        version: Version,
+        context: Option<Py<PyBytes>>,
+        acks: u8,
+        durable: u8,
+    ) -> Written {
+        Written { version, context, acks, durable }
+    }
+
     fn __repr__(&self) -> String {
         format!(
             "Written(version='{}', acks={}, durable={})",
             self.version.0, self.acks, self.durable
         )
     }
+
+    fn __eq__(&self, py: Python<'_>, other: &Self) -> PyResult<bool> {
+        self.fields(py)?.eq(other.fields(py)?)
+    }
+
+    fn __hash__(&self, py: Python<'_>) -> PyResult<isize> {
+        self.fields(py)?.hash()
+    }
+
+    fn __reduce__<'py>(&self, py: Python<'py>) -> PyResult<Reduced<'py>> {
+        Ok((py.get_type::<Self>(), self.fields(py)?))
+    }
 }
 
 impl Written {
+    fn fields<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyTuple>> {
+        (self.version, &self.context, self.acks, self.durable).into_pyobject(py)
+    }
+
     pub(crate) fn new(py: Python<'_>, written: &client::Written) -> Written {
         Written {
             version: Version(written.version),
@@ -144,6 +250,11 @@ pub(crate) fn only(mut read: client::Read) -> Result<Option<Vec<u8>>, client::Er
 
 pub(crate) fn optional(py: Python<'_>, value: Option<&[u8]>) -> Py<PyAny> {
     value.map_or_else(|| py.None(), |value| PyBytes::new(py, value).into_any().unbind())
+}
+
+/// The result of an administrative command.
+pub(crate) fn from_json(py: Python<'_>, answer: &str) -> PyResult<Py<PyAny>> {
+    Ok(py.import("json")?.call_method1("loads", (answer,))?.unbind())
 }
 
 /// A key with one of its live values.

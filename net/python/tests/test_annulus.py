@@ -1,30 +1,138 @@
 """The package against a server: python tests/test_annulus.py PROGRAM"""
 
+from __future__ import annotations
+
+import ast
 import asyncio
+import contextlib
+import contextvars
+import copy
+import functools
+import gc
+import inspect
+import itertools
 import math
+import multiprocessing
 import os
+import pickle
+import signal
 import subprocess
 import sys
 import tempfile
 import threading
 import time
+import traceback
 import unittest
+import warnings
 from datetime import timedelta
+from pathlib import Path
+from typing import Any, Awaitable, Callable, Iterator
 
 import annulus
 
 ADDRESS = ""
+SERVER_PID = 0
+# A timeout that a busy machine does not reach, in seconds.
+PATIENCE = 30
+# For the workers of a multiprocessing pool.
+INHERITED: annulus.Namespace
+NUMBERS = itertools.count()
+
+
+def connect() -> annulus.Client:
+    return annulus.Client(ADDRESS, timeout=PATIENCE, connect_timeout=PATIENCE)
+
+
+def async_client() -> annulus.AsyncClient:
+    return annulus.AsyncClient(ADDRESS, timeout=PATIENCE, connect_timeout=PATIENCE)
+
+
+def create(mode: str = "linearizable", name: str | None = None) -> str:
+    """Creates a namespace and returns its name. A namespace with the given name is dropped first."""
+    with connect() as db:
+        if name:
+            db.admin("ns.drop", {"name": name})
+        name = name or f"test-{next(NUMBERS)}"
+        db.admin("ns.create", {"name": name, "settings": {"mode": mode}})
+    return name
+
+
+def increment(value: bytes | None) -> str:
+    return str(int(value or 0) + 1)
+
+
+def increment_inherited(_: int) -> bytes | None:
+    return INHERITED.update("n", increment)
+
+
+def descriptors() -> set[str]:
+    """The open sockets of this process."""
+    found = set()
+    for link in Path("/proc/self/fd").iterdir():
+        with contextlib.suppress(FileNotFoundError):
+            found.add(os.readlink(link))
+    return {it for it in found if it.startswith("socket:")}
+
+
+def eventually(holds: Callable[[], bool]) -> bool:
+    deadline = time.monotonic() + PATIENCE
+    while not holds() and time.monotonic() < deadline:
+        gc.collect()
+        time.sleep(0.01)
+    return holds()
+
+
+def retried(call: Callable[..., Any], *arguments: object) -> Any:
+    """Repeats a call that the server refuses as overloaded, as it may on a busy machine."""
+    for _ in range(10 * PATIENCE):
+        with contextlib.suppress(annulus.NotStarted):
+            return call(*arguments)
+        time.sleep(0.1)
+    return call(*arguments)
+
+
+async def retried_async(call: Callable[..., Awaitable[Any]], *arguments: object) -> Any:
+    for _ in range(10 * PATIENCE):
+        with contextlib.suppress(annulus.NotStarted):
+            return await call(*arguments)
+        await asyncio.sleep(0.1)
+    return await call(*arguments)
+
+
+@contextlib.contextmanager
+def server_paused() -> Iterator[None]:
+    os.kill(SERVER_PID, signal.SIGSTOP)
+    try:
+        os.waitpid(SERVER_PID, os.WUNTRACED)
+        yield
+    finally:
+        os.kill(SERVER_PID, signal.SIGCONT)
+
+
+def in_child(work: Callable[[], object]) -> None:
+    """Runs `work` in a forked process, where it must succeed."""
+    child = os.fork()
+    if child == 0:
+        try:
+            signal.alarm(2 * PATIENCE)
+            work()
+            os._exit(0)
+        except BaseException:
+            traceback.print_exc()
+        finally:
+            os._exit(1)
+    assert os.waitpid(child, 0)[1] == 0, "the child failed or hung"
 
 
 class Blocking(unittest.TestCase):
-    def setUp(self):
-        self.db = annulus.Client(ADDRESS)
+    def setUp(self) -> None:
+        self.db = connect()
         self.keys = self.db.namespace()
 
-    def tearDown(self):
+    def tearDown(self) -> None:
         self.db.close()
 
-    def test_values_come_back_as_bytes_whatever_they_were_written_as(self):
+    def test_values_come_back_as_bytes_whatever_they_were_written_as(self) -> None:
         for value in ("Ada", b"Ada", bytearray(b"Ada"), memoryview(b"Ada")):
             self.keys.put("typed", value)
             self.assertEqual(self.keys.get(b"typed"), b"Ada")
@@ -35,7 +143,7 @@ class Blocking(unittest.TestCase):
         self.keys.delete("typed")
         self.assertIsNone(self.keys.get("typed"))
 
-    def test_conditions_decide_between_writers(self):
+    def test_conditions_decide_between_writers(self) -> None:
         first = self.keys.put("once", "1", if_absent=True)
         with self.assertRaises(annulus.ConditionFailed) as raised:
             self.keys.put("once", "2", if_absent=True)
@@ -47,11 +155,13 @@ class Blocking(unittest.TestCase):
             self.keys.delete("once", if_version=read.version)
         self.assertEqual(self.keys.get("once"), b"2")
 
-    def test_values_expire(self):
-        self.keys.put("short", "x", ttl=timedelta(milliseconds=300))
+    def test_values_expire(self) -> None:
+        before = time.time()
+        self.keys.put("short", "x", ttl=timedelta(hours=1))
         expires = self.keys.read("short").values[0].expires
-        self.assertLess(abs(expires - time.time() - 0.3), 0.3)
-        time.sleep(max(0, expires - time.time()) + 0.05)
+        self.assertTrue(before - 1 < expires - 3600 < time.time() + 1)
+        self.keys.put("short", "x", ttl=timedelta(milliseconds=100))
+        time.sleep(0.15)
         self.assertIsNone(self.keys.get("short"))
         self.keys.put("long", "x", ttl=math.inf)
         self.assertIsNone(self.keys.read("long").values[0].expires)
@@ -59,15 +169,15 @@ class Blocking(unittest.TestCase):
             with self.assertRaises((ValueError, TypeError)):
                 self.keys.put("long", "x", ttl=wrong)
 
-    def test_many_keys_take_one_call(self):
+    def test_many_keys_take_one_call(self) -> None:
         pairs = {f"many:{n}": str(n) for n in range(1000)}
-        self.keys.put_many(pairs)
-        self.assertEqual(self.keys.get_many(pairs), [value.encode() for value in pairs.values()])
+        retried(self.keys.put_many, pairs)
+        self.assertEqual(retried(self.keys.get_many, pairs), [value.encode() for value in pairs.values()])
         there = {key: value for key, value in self.keys.items() if key.startswith(b"many:")}
         self.assertEqual(there, {key.encode(): value.encode() for key, value in pairs.items()})
         self.assertEqual(sum(key in there for key in self.keys.keys()), 1000)
-        self.keys.delete_many(pairs)
-        self.assertEqual(self.keys.get_many(list(pairs) + ["x"]), [None] * 1001)
+        retried(self.keys.delete_many, pairs)
+        self.assertEqual(retried(self.keys.get_many, list(pairs) + ["x"]), [None] * 1001)
         with self.assertRaises(annulus.Refused) as raised:
             self.keys.put_many([("good", "1"), ("", "2")])
         self.assertEqual(list(raised.exception.failed), [b""])
@@ -75,7 +185,7 @@ class Blocking(unittest.TestCase):
         with self.assertRaisesRegex(TypeError, "several"):
             self.keys.get_many("good")
 
-    def test_errors_tell_what_to_do(self):
+    def test_errors_tell_what_to_do(self) -> None:
         with self.assertRaisesRegex(annulus.Refused, "value-size-max"):
             self.keys.put("big", bytes(3 << 20))
         with self.assertRaisesRegex(annulus.Refused, "nowhere"):
@@ -87,7 +197,7 @@ class Blocking(unittest.TestCase):
         with self.assertRaisesRegex(ValueError, "annulus user add"):
             annulus.Client("annulus://nonsense")
 
-    def test_concurrent_values_are_kept_in_namespaces_for_siblings(self):
+    def test_concurrent_values_are_kept_in_namespaces_for_siblings(self) -> None:
         self.db.admin("ns.create", {"name": "carts", "settings": {"mode": "siblings"}})
         carts = self.db.namespace("carts")
         carts.put("cart", "apples")
@@ -101,8 +211,8 @@ class Blocking(unittest.TestCase):
         carts.put("cart", "apples, pears", context=read.context)
         self.assertEqual(carts.get("cart"), b"apples, pears")
 
-    def test_threads_share_a_client(self):
-        def work(name):
+    def test_threads_share_a_client(self) -> None:
+        def work(name: int) -> None:
             for n in range(200):
                 self.keys.put(f"{name}:{n}", str(n))
                 assert self.keys.get(f"{name}:{n}") == str(n).encode()
@@ -114,52 +224,272 @@ class Blocking(unittest.TestCase):
         [thread.join() for thread in threads]
         self.assertEqual(len(done), 1600)
 
-    def test_a_forked_process_connects_by_itself(self):
-        self.keys.put("parent", "1")
-        child = os.fork()
-        if child == 0:
-            try:
-                self.keys.put("child", self.keys.get("parent"))
-                self.db.close()
-                os._exit(0)
-            finally:
-                os._exit(1)
-        self.assertEqual(os.waitpid(child, 0)[1], 0)
-        self.assertEqual(self.keys.get("child"), b"1")
+    def test_if_unchanged_holds_for_absent_and_present_keys(self) -> None:
+        keys = self.db.namespace(create())
+        absent = keys.read("seat")
+        keys.delete("seat", if_unchanged=absent)
+        keys.put("seat", "1", if_unchanged=absent)
+        first = keys.read("seat")
+        current = keys.put("seat", "2", if_unchanged=first).version
+        for stale in (absent, first):
+            for write in (functools.partial(keys.put, "seat", "3"), functools.partial(keys.delete, "seat")):
+                with self.assertRaises(annulus.ConditionFailed) as raised:
+                    write(if_unchanged=stale)
+                self.assertEqual(raised.exception.version, current)
+        for wrong in ({"if_unchanged": None}, {"if_unchanged": current}, {"if_unchanged": first, "if_absent": True}):
+            with self.assertRaisesRegex(TypeError, "if_unchanged"):
+                keys.put("seat", "3", **wrong)
+        with self.assertRaisesRegex(TypeError, "if_unchanged"):
+            keys.put_many({"seat": "3"}, if_unchanged=first)
+        self.assertEqual(keys.get("seat"), b"2")
 
-    def test_a_closed_client_says_so(self):
-        with annulus.Client(ADDRESS) as db:
-            self.assertLess(db.ping(), 1)
+    def test_an_explicit_if_version_none_warns_and_sets_no_condition(self) -> None:
+        with self.assertWarnsRegex(RuntimeWarning, "if_unchanged") as warned:
+            self.keys.put("none", "1", if_version=None)
+        self.assertEqual(warned.filename, __file__)
+        with warnings.catch_warnings():
+            warnings.simplefilter("error")
+            with self.assertRaises(RuntimeWarning):
+                self.keys.delete("none", if_version=None)
+            with self.assertRaises(annulus.ConditionFailed):
+                self.keys.put("none", "2", if_absent=True, if_version=None)
+        self.assertEqual(self.keys.get("none"), b"1")
+
+    def test_update_retries_keeps_expiry_and_deletes_only_on_request(self) -> None:
+        keys = self.db.namespace(create())
+        seen = []
+
+        def overtaken_once(value: bytes | None) -> str:
+            seen.append(value)
+            if len(seen) == 1:
+                keys.put("n", "10", ttl=3600)
+            return increment(value)
+
+        self.assertEqual(keys.update("n", overtaken_once), b"11")
+        self.assertEqual(seen, [None, b"10"])
+        before = keys.read("n")
+        self.assertIsNotNone(before.values[0].expires)
+        with self.assertRaises(ZeroDivisionError):
+            keys.update("n", lambda _: str(1 // 0))
+        with self.assertRaisesRegex(TypeError, "annulus.DELETE"):
+            keys.update("n", lambda _: None)
+        with self.assertRaisesRegex(TypeError, "if_absent"):
+            keys.update("n", increment, if_absent=True)
+        self.assertEqual(keys.read("n").values, before.values)
+        keys.update("n", increment, ttl=math.inf)
+        self.assertIsNone(keys.read("n").values[0].expires)
+        self.assertIsNone(keys.update("n", lambda _: annulus.DELETE))
+        self.assertIsNone(keys.update("n", lambda value: value))
+        self.assertIsNone(keys.get("n"))
+
+    def test_results_and_errors_can_be_pickled_and_copied(self) -> None:
+        keys = self.db.namespace(create())
+        written = keys.put("k", "v", ttl=3600)
+        read = keys.read("k")
+        errors = []
+        for fail in (
+            lambda: keys.put("k", "v", if_absent=True),
+            lambda: keys.put_many({"": "1", "k": "2"}, if_absent=True),
+            lambda: self.db.namespace("nowhere"),
+            lambda: annulus.Client("127.0.0.1:1"),
+        ):
+            with self.assertRaises(annulus.Error) as raised:
+                fail()
+            errors.append(raised.exception)
+        self.assertEqual([len(error.failed) for error in errors], [0, 2, 0, 0])
+        for clone in (copy.copy, copy.deepcopy, lambda it: pickle.loads(pickle.dumps(it))):
+            for result in (written, written.version, read, read.values[0], keys.read("absent"), annulus.DELETE):
+                self.assertEqual((clone(result), hash(clone(result))), (result, hash(result)))
+            for error in errors:
+                self.assertEqual((repr(clone(error)), repr(vars(clone(error)))), (repr(error), repr(vars(error))))
+        self.assertNotEqual(read, keys.read("absent"))
+        keys.put("k", "w", if_unchanged=pickle.loads(pickle.dumps(read)))
+
+    def test_ctrl_c_ends_every_blocking_call(self) -> None:
+        keys = self.db.namespace(create())
+        keys.put("k", "1")
+        items = keys.items()
+        calls = {
+            "connect": connect,
+            "namespace": lambda: self.db.namespace("unknown"),
+            "ping": self.db.ping,
+            "admin": lambda: self.db.admin("status"),
+            "get": lambda: keys.get("a"),
+            "read": lambda: keys.read("b"),
+            "put": lambda: keys.put("k", "1"),
+            "delete": lambda: keys.delete("c"),
+            "update": lambda: keys.update("d", increment),
+            "get_many": lambda: keys.get_many(["e"]),
+            "put_many": lambda: keys.put_many({"k": "1"}),
+            "delete_many": lambda: keys.delete_many(["f"]),
+            "items": lambda: next(items),
+        }
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+        with server_paused():
+            for name, call in calls.items():
+                began = time.monotonic()
+                with self.assertRaises(KeyboardInterrupt, msg=name):
+                    threading.Timer(0.03, os.kill, (os.getpid(), signal.SIGINT)).start()
+                    call()
+                self.assertLess(time.monotonic() - began, PATIENCE / 2, name)
+        self.assertEqual(list(items), [(b"k", b"1")])
+
+    def test_a_namespace_that_is_created_again_is_followed(self) -> None:
+        name = create("lww")
+        keys = self.db.namespace(name)
+        keys.put("k", "old")
+        create("siblings", name)
+        self.assertEqual(list(keys.items()), [])
+        create("linearizable", name)
+        keys.put_many({"k": "1"})
+        create("lww", name)
+        self.assertEqual(self.db.namespace(name).update("k", increment), b"1")
+
+    def test_close_releases_sockets_while_namespaces_and_iterators_remain(self) -> None:
+        before = descriptors()
+        with connect() as db:
+            keys = db.namespace()
+            items = keys.items()
+            self.assertTrue(descriptors() - before)
+        self.assertFalse(descriptors() - before)
+        with self.assertRaisesRegex(annulus.Unreachable, "closed"):
+            next(items)
+
+    def test_daemon_threads_in_calls_do_not_abort_the_exit(self) -> None:
+        program = f"""
+import atexit, threading, time
+last = threading.Thread(target=lambda: (asked.wait(), print(keys.get("absent"))), daemon=True)
+atexit.register(lambda: (asked.set(), last.join()))
+import annulus
+keys, asked = annulus.Client("{ADDRESS}", timeout=30, connect_timeout=30).namespace(), threading.Event()
+def work(key):
+    while True:
+        keys.get(key) if key < "3" else keys.update(key, lambda _: time.sleep(0.01))
+for thread in [last, *(threading.Thread(target=work, args=key, daemon=True) for key in "1234")]:
+    thread.start()
+time.sleep(0.1)
+"""
+        for _ in range(3):
+            ended = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=PATIENCE)
+            self.assertEqual((ended.returncode, ended.stdout, ended.stderr), (0, "None\n", ""))
+
+    def test_a_closed_client_says_so(self) -> None:
+        with connect() as db:
+            self.assertLess(db.ping(), PATIENCE)
             keys = db.namespace()
         with self.assertRaisesRegex(annulus.Unreachable, "closed"):
             keys.get("x")
 
 
+class Forks(unittest.TestCase):
+    def test_workers_of_a_pool_lose_no_update(self) -> None:
+        global INHERITED
+        with connect() as db:
+            INHERITED = db.namespace(create())
+            INHERITED.put("n", "0")
+            with multiprocessing.get_context("fork").Pool(4) as pool:
+                results = pool.map_async(increment_inherited, range(60), chunksize=1).get(4 * PATIENCE)
+            self.assertEqual(sorted(map(int, results)), list(range(1, 61)))
+
+    def test_a_child_leaves_the_connections_of_its_parent_alone(self) -> None:
+        name = create()
+        before = descriptors()
+        handles = [connect()]
+        sockets = descriptors() - before
+        in_child(lambda: handles.clear())
+        in_child(lambda: handles[0].close())
+        in_child(lambda: (handles[0].ping(), handles.clear()))
+        handles[0].ping()
+        self.assertEqual(descriptors() - before, sockets)
+        keys = handles[0].namespace(name)
+        keys.put("k", "parent")
+        items = keys.items()
+        in_child(lambda: keys.put("copy", next(items)[1]))
+        self.assertEqual(keys.get("copy"), b"parent")
+
+    def test_a_child_works_while_other_threads_were_in_calls(self) -> None:
+        def read() -> None:
+            while not done.is_set():
+                keys.get("n")
+                list(keys.keys())
+
+        keys, done = connect().namespace(create()), threading.Event()
+        threads = [threading.Thread(target=read) for _ in range(3)]
+        [thread.start() for thread in threads]
+        try:
+            for _ in range(20):
+                in_child(lambda: keys.update("n", increment))
+        finally:
+            done.set()
+            [thread.join() for thread in threads]
+        self.assertEqual(keys.get("n"), b"20")
+
+    def test_an_async_client_reconnects_on_the_loop_of_a_child(self) -> None:
+        async def parent() -> None:
+            async def child() -> None:
+                await keys.update("n", increment)
+                db.close()
+
+            async with async_client() as db:
+                keys = await db.namespace(create())
+                in_flight = keys.put("other", "1")
+                in_child(lambda: asyncio.run(child()))
+                in_child(db.close)
+                await asyncio.wait_for(in_flight, PATIENCE)
+                self.assertEqual(await asyncio.wait_for(keys.get("n"), PATIENCE), b"1")
+
+        asyncio.run(parent())
+
+
+class Documentation(unittest.TestCase):
+    def test_everything_public_has_the_docstring_of_its_stub(self) -> None:
+        stub = ast.parse(Path(annulus.__file__).with_name("_annulus.pyi").read_text())
+        classes = [node for node in stub.body if isinstance(node, ast.ClassDef)]
+        self.assertGreater(len(classes), 10)
+        for node in classes:
+            owner = getattr(annulus, node.name)
+            methods = [it for it in node.body if isinstance(it, ast.FunctionDef) and not it.name.startswith("_")]
+            for declared, actual in [(node, owner), *((it, getattr(owner, it.name)) for it in methods)]:
+                words = (ast.get_docstring(declared) or "missing").split()
+                self.assertEqual((actual.__doc__ or "").split(), words, f"{node.name}: {declared.name}")
+
+    def test_every_keyword_of_a_signature_is_accepted(self) -> None:
+        with connect() as db:
+            keys = db.namespace(create())
+            positional = {"key": "k", "value": "v", "keys": ["k"], "pairs": {"k": "v"}, "function": lambda it: it}
+            for name in ("get", "read", "put", "delete", "update", "get_many", "put_many", "delete_many"):
+                parameters = inspect.signature(getattr(keys, name)).parameters.values()
+                given = {it.name: positional.get(it.name, it.default) for it in parameters}
+                if "if_unchanged" in given:
+                    given["if_unchanged"] = keys.read("k")
+                getattr(keys, name)(**given)
+
+
 class Asynchronous(unittest.TestCase):
-    def run_on(self, work):
-        async def run():
-            async with annulus.AsyncClient(ADDRESS) as db:
-                await asyncio.wait_for(work(await db.namespace()), 20)
+    def run_on(self, work: Callable[[annulus.AsyncNamespace], Awaitable[None]], name: str = "default") -> None:
+        async def run() -> None:
+            async with async_client() as db:
+                await asyncio.wait_for(work(await db.namespace(name)), 4 * PATIENCE)
 
         asyncio.run(run())
 
-    def test_calls_run_side_by_side(self):
-        async def work(keys):
-            await asyncio.gather(*(keys.put(f"async:{n}", str(n)) for n in range(2000)))
-            found = await asyncio.gather(*(keys.get(f"async:{n}") for n in range(2000)))
+    def test_calls_run_side_by_side(self) -> None:
+        async def work(keys: annulus.AsyncNamespace) -> None:
+            await asyncio.gather(*(retried_async(keys.put, f"async:{n}", str(n)) for n in range(2000)))
+            found = await asyncio.gather(*(retried_async(keys.get, f"async:{n}") for n in range(2000)))
             self.assertEqual(found, [str(n).encode() for n in range(2000)])
             count = 0
             async for key, _ in keys.items():
                 count += key.startswith(b"async:")
             self.assertEqual(count, 2000)
-            await keys.delete_many([f"async:{n}" for n in range(2000)])
+            await retried_async(keys.delete_many, [f"async:{n}" for n in range(2000)])
             self.assertEqual(await keys.get_many(["async:1"]), [None])
             self.assertIsNone((await keys.read("async:1")).value)
 
         self.run_on(work)
 
-    def test_errors_and_cancelled_calls_leave_the_loop_in_order(self):
-        async def work(keys):
+    def test_errors_and_cancelled_calls_leave_the_loop_in_order(self) -> None:
+        async def work(keys: annulus.AsyncNamespace) -> None:
             await keys.put("held", "1")
             with self.assertRaises(annulus.ConditionFailed):
                 await keys.put("held", "2", if_absent=True)
@@ -169,24 +499,116 @@ class Asynchronous(unittest.TestCase):
 
         self.run_on(work)
 
-    def test_it_has_to_be_connected(self):
+    def test_calls_start_at_once_and_run_as_tasks(self) -> None:
+        async def work(keys: annulus.AsyncNamespace) -> None:
+            unawaited = keys.put("k", "1")
+            self.assertEqual(await asyncio.create_task(keys.get("k")), b"1")
+            self.assertEqual(await unawaited, await unawaited)
+            with self.assertRaises(annulus.ConditionFailed):
+                await asyncio.create_task(keys.put("k", "2", if_absent=True))
+            done, _ = await asyncio.wait([asyncio.ensure_future(keys.get("k"))])
+            self.assertEqual(done.pop().result(), b"1")
+            self.assertEqual(await asyncio.create_task(keys.items().__anext__()), (b"k", b"1"))
+            if sys.version_info >= (3, 11):
+                async with asyncio.TaskGroup() as group:
+                    tasks = [group.create_task(keys.update("n", increment)) for _ in range(50)]
+                self.assertEqual([int(task.result()) for task in tasks], list(range(1, 51)))
+
+        self.run_on(work, create())
+
+    def test_cancelling_a_task_cancels_its_call(self) -> None:
+        async def work(keys: annulus.AsyncNamespace) -> None:
+            await keys.put("n", "1")
+            items = keys.items()
+            with server_paused():
+                calls = [keys.update("n", increment), keys.update("n", increment), items.__anext__()]
+                tasks = [asyncio.create_task(call) for call in calls]
+                # The first is cancelled before its task has run.
+                tasks[0].cancel()
+                await asyncio.sleep(0)
+                [task.cancel() for task in tasks]
+                await asyncio.wait(tasks)
+            self.assertTrue(all(it.cancelled() for it in [*calls, *tasks]))
+            self.assertEqual([item async for item in items], [(b"n", b"1")])
+            self.assertEqual(await keys.update("n", increment), b"2")
+
+        self.run_on(work, create())
+
+    def test_the_function_of_an_update_has_the_callers_context_and_may_fail(self) -> None:
+        async def work(keys: annulus.AsyncNamespace) -> None:
+            variable: contextvars.ContextVar[str] = contextvars.ContextVar("variable")
+            variable.set("set")
+            self.assertEqual(await keys.update("k", lambda _: variable.get()), b"set")
+            with self.assertRaises(KeyError):
+                await keys.update("k", lambda _: {}["missing"])
+            with self.assertRaisesRegex(RuntimeError, "StopIteration"):
+                await keys.update("k", lambda _: next(iter(())))
+            create("lww", keys.name)
+            self.assertIsNone(await keys.get("k"))
+
+        self.run_on(work, create())
+
+    def test_no_descriptor_outlives_its_client(self) -> None:
+        async def released(before: set[str]) -> None:
+            deadline = time.monotonic() + PATIENCE
+            while descriptors() - before:
+                self.assertLess(time.monotonic(), deadline, "sockets are still open")
+                gc.collect()
+                await asyncio.sleep(0.01)
+
+        async def work() -> annulus.AsyncNamespace:
+            before = descriptors()
+            async with async_client() as db:
+                keys = await db.namespace()
+                in_flight = keys.get("k")
+            self.assertTrue(in_flight.cancelled())
+            with self.assertRaisesRegex(annulus.Unreachable, "closed"):
+                await keys.get("k")
+            await released(before)
+            unreachable = annulus.AsyncClient("127.0.0.1:1")
+            with self.assertRaises(annulus.Unreachable):
+                await unreachable.connect()
+            async_client().connect().cancel()
+            # A call finishes although nothing refers to its client.
+            await (await (await async_client().connect()).namespace()).put("unclosed", "1")
+            await released(before)
+            return await (await async_client().connect()).namespace()
+
+        async def on_another_loop(keys: annulus.AsyncNamespace) -> None:
+            self.assertEqual(await keys.get("unclosed"), b"1")
+            keys.get("left in flight")
+
+        at_start = descriptors()
+        asyncio.run(on_another_loop(asyncio.run(work())))
+        self.assertTrue(eventually(lambda: not descriptors() - at_start))
+
+    def test_calls_can_be_made_outside_of_the_running_loop(self) -> None:
+        async def opened() -> annulus.AsyncClient:
+            return await async_client().connect()
+
+        with contextlib.closing(asyncio.new_event_loop()) as loop:
+            with contextlib.closing(loop.run_until_complete(opened())) as db:
+                self.assertIsNone(loop.run_until_complete(loop.run_until_complete(db.namespace()).get("absent")))
+
+    def test_it_has_to_be_connected(self) -> None:
         with self.assertRaisesRegex(RuntimeError, "async with"):
             annulus.AsyncClient(ADDRESS).namespace()
 
 
-def main():
-    global ADDRESS
+def main() -> None:
+    global ADDRESS, SERVER_PID
     with tempfile.TemporaryDirectory() as home:
         server = subprocess.Popen(
             [sys.argv.pop(1), "serve", "--data-dir", f"{home}/data", "--shards", "2", "--memory", "512MiB",
              "--listen", "127.0.0.1:0", "--peer-listen", "127.0.0.1:0", "--admin-listen", "off"],
             stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True)
+        SERVER_PID = server.pid
         try:
             for line in server.stdout:
                 if "client=" in line:
                     ADDRESS = line.split("client=")[1].split()[0]
                     break
-            unittest.main(verbosity=1, exit=False, argv=sys.argv)
+            unittest.main(verbosity=1, argv=sys.argv)
         finally:
             server.terminate()
             server.wait()

@@ -7,7 +7,31 @@
         users.put("user:1", "Ada")
         print(users.get("user:1"))  # b'Ada'
 
-`AsyncClient` is the same for asyncio. Every error says whether a write may have happened.
+`AsyncClient` is the same for asyncio. Every error says whether a write may have been applied.
 """
 
 from ._annulus import *
+from ._call import Call
+from ._delete import DELETE, Delete
+
+__all__ = [
+    "AsyncClient",
+    "AsyncNamespace",
+    "Call",
+    "Client",
+    "ConditionFailed",
+    "DELETE",
+    "Delete",
+    "Error",
+    "MayBeApplied",
+    "Namespace",
+    "NotStarted",
+    "Read",
+    "Refused",
+    "Siblings",
+    "Unreachable",
+    "Value",
+    "Version",
+    "Written",
+    "__version__",
+]

@@ -1,22 +1,24 @@
-"""Types of the compiled module."""
+"""Types of the compiled module. The docstrings repeat those of the run time."""
 
 from datetime import timedelta
-from types import TracebackType
+from os import PathLike
 from typing import (
     Any,
     AsyncIterator,
-    Awaitable,
-    Dict,
+    Callable,
     Iterable,
     Iterator,
     List,
     Mapping,
     Optional,
+    Sequence,
     Tuple,
-    Type,
     Union,
     final,
 )
+
+from ._call import Call
+from ._delete import Delete
 
 __all__ = [
     "AsyncClient",
@@ -42,94 +44,133 @@ _Bytes = Union[bytes, bytearray, memoryview, str]
 """Keys and values. Text is sent as UTF-8; what is read is `bytes`."""
 _Seconds = Union[int, float, timedelta]
 _Level = Union[int, str]
-"""How many replicas: a number, or one of quorum, all, local, each, global."""
+"""A consistency level: a number of replicas, or one of quorum, all, local, each, global."""
 _Pairs = Union[Mapping[Any, _Bytes], Iterable[Tuple[_Bytes, _Bytes]]]
+_Change = Callable[[Optional[bytes]], Union[_Bytes, Delete, None]]
+"""The function of an update. It may return `None` only for an absent key, which then stays absent."""
+_Path = Union[str, PathLike[str]]
 
 class Error(Exception):
-    """Why an operation failed. Its subclasses say whether a write may have happened."""
+    """An operation failed. The subclass says whether a write may have been applied.
 
-    failed: Dict[bytes, "Error"]
-    """After a call with several keys: the error of each key that has one."""
+    After a call with several keys, `failed` maps each key that failed to its error; otherwise it is empty.
+    """
+
+    failed: Mapping[bytes, Error]
 
 class NotStarted(Error):
-    """Nothing has happened, and the same call may succeed later. The client has already tried again."""
+    """Nothing was written, and the same call may succeed later. The client has already retried.
+
+    `status` names the reason, and `retry_after` is the least time to wait, in seconds.
+    """
 
     status: str
     retry_after: float
-    """Least time to wait, in seconds."""
 
 class Unreachable(NotStarted):
-    """No server could be reached."""
+    """No server could be reached, or the client is closed."""
 
 class Refused(Error):
-    """Nothing has happened, and the same call would be refused again."""
+    """Nothing was written, and the same call would be refused again.
 
-    status: str
+    `status` names the server's reason, if there is one.
+    """
+
+    status: Optional[str]
 
 class MayBeApplied(Error):
-    """The write happens once or not at all, possibly later. Read the key to find out."""
+    """The write is applied once or not at all, possibly later. Read the key to find out."""
 
 class ConditionFailed(Error):
-    """`if_absent` or `if_version` does not hold. Nothing was written."""
+    """The condition of a write is false. Nothing was written.
 
-    version: Optional["Version"]
-    """That of the key; `None` if it is absent."""
+    `version` is the key's current version, or `None` if the key is absent.
+    """
+
+    version: Optional[Version]
     context: Optional[bytes]
 
 class Siblings(Error):
-    """The key has several concurrent values: `read` them, and write one back with their context."""
+    """The key has `count` concurrent values. `read` them, and `put` one value with `if_unchanged`."""
 
     count: int
 
 @final
 class Version:
-    """The version of a value. `str(version)` can be kept, and read back by `Version(text)`."""
+    """The version of a value. `str(version)` can be stored, and `Version(text)` parses it."""
 
-    def __new__(cls, text: str) -> "Version": ...
+    def __new__(cls, text: str) -> Version: ...
     def __eq__(self, value: object, /) -> bool: ...
     def __hash__(self) -> int: ...
 
 @final
 class Value:
-    """One of the values of a key."""
+    """One value of a key."""
 
-    value: bytes
-    version: Version
-    expires: Optional[float]
-    """When it expires, in seconds since 1970; `None`: never."""
+    def __new__(cls, value: bytes, version: Version, expires: Optional[float]) -> Value: ...
+    def __eq__(self, value: object, /) -> bool: ...
+    def __hash__(self) -> int: ...
+    @property
+    def value(self) -> bytes:
+        """The stored bytes."""
+    @property
+    def version(self) -> Version:
+        """The version of the write that stored them."""
+    @property
+    def expires(self) -> Optional[float]:
+        """The expiry time in seconds since 1970, or `None` if the value does not expire."""
 
 @final
 class Read:
-    """What is known of a key."""
+    """The result of `read`: the state of a key."""
 
-    values: List[Value]
-    """None if the key is absent, several after concurrent writes."""
-    context: Optional[bytes]
-    """Pass it back with the next write of the key, which then replaces all that was read."""
+    def __new__(cls, values: Sequence[Value], context: Optional[bytes]) -> Read: ...
+    def __eq__(self, value: object, /) -> bool: ...
+    def __hash__(self) -> int: ...
+    @property
+    def values(self) -> List[Value]:
+        """The values: none if the key is absent, and several after concurrent writes."""
+    @property
+    def context(self) -> Optional[bytes]:
+        """The causal context. A write with this context replaces all values that were read."""
     @property
     def value(self) -> Optional[bytes]:
-        """The value; `None` if the key is absent. Raises `Siblings` if there are several."""
+        """The value, or `None` if the key is absent. Raises `Siblings` if there are several."""
     @property
     def version(self) -> Optional[Version]:
-        """That of the value, for `if_version`."""
+        """The version of the value, or `None` if the key is absent. For a compare-and-set, pass the whole
+        result as `if_unchanged`.
+        """
 
 @final
 class Written:
-    """A write that has happened."""
+    """The result of a successful write."""
 
-    version: Version
-    context: Optional[bytes]
-    acks: int
-    """Nodes that have it."""
-    durable: int
-    """Of them, those that have synced it to disk."""
+    def __new__(cls, version: Version, context: Optional[bytes], acks: int, durable: int) -> Written: ...
+    def __eq__(self, value: object, /) -> bool: ...
+    def __hash__(self) -> int: ...
+    @property
+    def version(self) -> Version:
+        """The version of the write."""
+    @property
+    def context(self) -> Optional[bytes]:
+        """The causal context for the next write of the key."""
+    @property
+    def acks(self) -> int:
+        """The number of nodes that acknowledged the write."""
+    @property
+    def durable(self) -> int:
+        """The number of nodes that have synced the write to disk."""
 
 @final
 class Namespace:
-    """A namespace of a cluster. May be used from many threads."""
+    """A namespace of a cluster. It can be used from many threads and after a fork, and follows its name when
+    the namespace is dropped and created again.
+    """
 
-    name: str
-
+    @property
+    def name(self) -> str:
+        """The name of the namespace."""
     def get(
         self,
         key: _Bytes,
@@ -138,7 +179,11 @@ class Namespace:
         max_staleness: Optional[_Seconds] = None,
         timeout: Optional[_Seconds] = None,
     ) -> Optional[bytes]:
-        """The value of a key; `None` if it is absent. Raises `Siblings` if there are several."""
+        """Returns the value of a key, or `None` if the key is absent. Raises `Siblings` if it has several
+        values.
+
+        `r` is the consistency level of the read. `max_staleness` and `timeout` are in seconds.
+        """
     def read(
         self,
         key: _Bytes,
@@ -147,13 +192,17 @@ class Namespace:
         max_staleness: Optional[_Seconds] = None,
         timeout: Optional[_Seconds] = None,
     ) -> Read:
-        """The values of a key with their versions and context."""
+        """Returns the values of a key with their versions. Pass the result as `if_unchanged` to a write.
+
+        The options are those of `get`.
+        """
     def put(
         self,
         key: _Bytes,
         value: _Bytes,
         *,
         ttl: Optional[_Seconds] = None,
+        if_unchanged: Read = ...,
         if_absent: bool = False,
         if_version: Optional[Version] = None,
         context: Optional[bytes] = None,
@@ -161,32 +210,85 @@ class Namespace:
         dw: Optional[_Level] = None,
         timeout: Optional[_Seconds] = None,
     ) -> Written:
-        """Writes a value. Without `ttl` that of the namespace holds; `math.inf` is never."""
+        """Writes a value. Text is stored as UTF-8.
+
+        `ttl` is in seconds; the default is the namespace's TTL, and `math.inf` means no expiry. `w` replicas
+        must acknowledge the write, and `dw` must have synced it. `context` comes from an earlier read, whose
+        values the write then replaces.
+
+        A write can have one condition, and raises `ConditionFailed` if that is false. `if_unchanged=read`
+        requires the key to be as `read` found it, whether present or absent. `if_absent=True` requires an
+        absent key, and `if_version` requires that version. An explicit `if_version=None` sets no condition, and
+        issues a `RuntimeWarning`.
+
+        Use conditions in a linearizable namespace. In a last-write-wins namespace, such as `default`, they can
+        lose updates when a node pauses.
+        """
     def delete(
         self,
         key: _Bytes,
         *,
+        if_unchanged: Read = ...,
         if_version: Optional[Version] = None,
         context: Optional[bytes] = None,
         w: Optional[_Level] = None,
         dw: Optional[_Level] = None,
         timeout: Optional[_Seconds] = None,
     ) -> Written:
-        """Deletes a key. It is no error if it is absent."""
-    def get_many(
-        self, keys: Iterable[_Bytes], *, r: Optional[_Level] = None, timeout: Optional[_Seconds] = None
-    ) -> List[Optional[bytes]]:
-        """The values of many keys, in their order, in one round trip for each node."""
-    def put_many(
+        """Deletes a key. Deleting an absent key is not an error. The options are those of `put`.
+
+        Use conditions in a linearizable namespace. In a last-write-wins namespace, such as `default`, they can
+        lose updates when a node pauses.
+        """
+    def update(
         self,
-        pairs: _Pairs,
+        key: _Bytes,
+        function: _Change,
         *,
         ttl: Optional[_Seconds] = None,
         w: Optional[_Level] = None,
         dw: Optional[_Level] = None,
         timeout: Optional[_Seconds] = None,
+    ) -> Optional[bytes]:
+        """Replaces the value of a key with `function(value)`, and returns the new value.
+
+        `function` receives `None` if the key is absent. It returns bytes, text, or `annulus.DELETE` to delete
+        the key. If another writer changes the key first, `function` is called again with the newer value, so it
+        should have no side effects. The key keeps its expiry time unless `ttl` is given.
+
+        Conflicts are retried for `timeout` seconds (default 10), and then raise `ConditionFailed`. A key with
+        several values raises `Siblings`. After `MayBeApplied` the change is applied once or not at all, so
+        calling `update` again can apply it twice. After any other `Error`, or an exception of `function`,
+        nothing was written.
+
+        Use conditions in a linearizable namespace. In a last-write-wins namespace, such as `default`, they can
+        lose updates when a node pauses.
+        """
+    def get_many(
+        self,
+        keys: Iterable[_Bytes],
+        *,
+        r: Optional[_Level] = None,
+        max_staleness: Optional[_Seconds] = None,
+        timeout: Optional[_Seconds] = None,
+    ) -> List[Optional[bytes]]:
+        """Returns the values of several keys in their order, with one round trip per shard."""
+    def put_many(
+        self,
+        pairs: _Pairs,
+        *,
+        ttl: Optional[_Seconds] = None,
+        if_absent: bool = False,
+        w: Optional[_Level] = None,
+        dw: Optional[_Level] = None,
+        timeout: Optional[_Seconds] = None,
     ) -> None:
-        """Writes many values, each by itself: after an error `failed` names the keys that have none."""
+        """Writes a mapping or an iterable of pairs. Each key is written independently: after an error, its
+        `failed` attribute contains the error of each key that failed.
+
+        `if_absent` applies to each key. Use conditions in a linearizable namespace. In a last-write- wins
+        namespace, such as `default`, they can lose updates when a node pauses.
+        """
     def delete_many(
         self,
         keys: Iterable[_Bytes],
@@ -195,18 +297,24 @@ class Namespace:
         dw: Optional[_Level] = None,
         timeout: Optional[_Seconds] = None,
     ) -> None:
-        """Deletes many keys, as `put_many` writes them."""
+        """Deletes several keys. Errors are reported as for `put_many`."""
     def items(self) -> Iterator[Tuple[bytes, bytes]]:
-        """All keys with their values, in no order that means anything, page by page."""
+        """Iterates over all keys with their values, in no particular order. A key with several values appears
+        once for each.
+        """
     def keys(self) -> Iterator[bytes]:
-        """All keys."""
+        """Iterates over all keys, in no particular order."""
 
 @final
 class Client:
-    """A client of one cluster. May be used from many threads, and after a fork.
+    """A blocking client of one cluster. It can be used from many threads, and reconnects after a fork.
 
-    `address`: `host:port` of one or more nodes, or the login that `annulus user add` has printed. Without it
-    that of the variable ANNULUS_LOGIN is used, or a node on this host.
+    `address` is `host:port` of one or more nodes, or a login that `annulus user add` printed. The default is
+    the variable ANNULUS_LOGIN, or else a node on this host. `timeout` limits each call including its retries,
+    and `connect_timeout` each attempt to connect; both are in seconds. `tls_ca`, `tls_cert` and `tls_key` are
+    paths of PEM files. The client prefers the nodes of `data_centre`, and appears as `name` in their logs.
+
+    Ctrl-C interrupts any call. An interrupted write may still be applied.
     """
 
     def __new__(
@@ -215,34 +323,32 @@ class Client:
         *,
         timeout: _Seconds = 1,
         connect_timeout: _Seconds = 1,
-        tls_ca: Optional[str] = None,
-        tls_cert: Optional[str] = None,
-        tls_key: Optional[str] = None,
+        tls_ca: Optional[_Path] = None,
+        tls_cert: Optional[_Path] = None,
+        tls_key: Optional[_Path] = None,
         data_centre: str = "",
         name: str = "annulus-python",
-    ) -> "Client": ...
+    ) -> Client: ...
     def namespace(self, name: str = "default") -> Namespace:
-        """The namespace of this name."""
+        """Returns the namespace with this name. Raises `Refused` if there is none."""
     def ping(self) -> float:
-        """Seconds that a round trip to a server takes."""
+        """Returns the round-trip time to a server, in seconds."""
     def admin(self, command: str, arguments: Optional[Mapping[str, Any]] = None) -> Any:
-        """Runs a command for operators, such as `ns.create`, and returns its answer."""
+        """Runs an administrative command, such as `ns.create`, and returns its result."""
     def close(self) -> None:
-        """Ends all connections."""
-    def __enter__(self) -> "Client": ...
-    def __exit__(
-        self,
-        kind: Optional[Type[BaseException]],
-        error: Optional[BaseException],
-        trace: Optional[TracebackType],
-    ) -> None: ...
+        """Closes the connections. Later calls raise `Unreachable`; calls in flight still finish."""
+    def __enter__(self) -> Client: ...
+    def __exit__(self, *_raised: object) -> None: ...
 
 @final
 class AsyncNamespace:
-    """A namespace of a cluster, for asyncio. Calls begin at once, also before they are awaited."""
+    """A namespace of a cluster for asyncio. Each call starts at once, before it is awaited. The namespace
+    follows its name when it is dropped and created again.
+    """
 
-    name: str
-
+    @property
+    def name(self) -> str:
+        """The name of the namespace."""
     def get(
         self,
         key: _Bytes,
@@ -250,7 +356,12 @@ class AsyncNamespace:
         r: Optional[_Level] = None,
         max_staleness: Optional[_Seconds] = None,
         timeout: Optional[_Seconds] = None,
-    ) -> Awaitable[Optional[bytes]]: ...
+    ) -> Call[Optional[bytes]]:
+        """Returns the value of a key, or `None` if the key is absent. Raises `Siblings` if it has several
+        values.
+
+        `r` is the consistency level of the read. `max_staleness` and `timeout` are in seconds.
+        """
     def read(
         self,
         key: _Bytes,
@@ -258,42 +369,105 @@ class AsyncNamespace:
         r: Optional[_Level] = None,
         max_staleness: Optional[_Seconds] = None,
         timeout: Optional[_Seconds] = None,
-    ) -> Awaitable[Read]: ...
+    ) -> Call[Read]:
+        """Returns the values of a key with their versions. Pass the result as `if_unchanged` to a write.
+
+        The options are those of `get`.
+        """
     def put(
         self,
         key: _Bytes,
         value: _Bytes,
         *,
         ttl: Optional[_Seconds] = None,
+        if_unchanged: Read = ...,
         if_absent: bool = False,
         if_version: Optional[Version] = None,
         context: Optional[bytes] = None,
         w: Optional[_Level] = None,
         dw: Optional[_Level] = None,
         timeout: Optional[_Seconds] = None,
-    ) -> Awaitable[Written]: ...
+    ) -> Call[Written]:
+        """Writes a value. Text is stored as UTF-8.
+
+        `ttl` is in seconds; the default is the namespace's TTL, and `math.inf` means no expiry. `w` replicas
+        must acknowledge the write, and `dw` must have synced it. `context` comes from an earlier read, whose
+        values the write then replaces.
+
+        A write can have one condition, and raises `ConditionFailed` if that is false. `if_unchanged=read`
+        requires the key to be as `read` found it, whether present or absent. `if_absent=True` requires an
+        absent key, and `if_version` requires that version. An explicit `if_version=None` sets no condition, and
+        issues a `RuntimeWarning`.
+
+        Use conditions in a linearizable namespace. In a last-write-wins namespace, such as `default`, they can
+        lose updates when a node pauses.
+        """
     def delete(
         self,
         key: _Bytes,
         *,
+        if_unchanged: Read = ...,
         if_version: Optional[Version] = None,
         context: Optional[bytes] = None,
         w: Optional[_Level] = None,
         dw: Optional[_Level] = None,
         timeout: Optional[_Seconds] = None,
-    ) -> Awaitable[Written]: ...
-    def get_many(
-        self, keys: Iterable[_Bytes], *, r: Optional[_Level] = None, timeout: Optional[_Seconds] = None
-    ) -> Awaitable[List[Optional[bytes]]]: ...
-    def put_many(
+    ) -> Call[Written]:
+        """Deletes a key. Deleting an absent key is not an error. The options are those of `put`.
+
+        Use conditions in a linearizable namespace. In a last-write-wins namespace, such as `default`, they can
+        lose updates when a node pauses.
+        """
+    def update(
         self,
-        pairs: _Pairs,
+        key: _Bytes,
+        function: _Change,
         *,
         ttl: Optional[_Seconds] = None,
         w: Optional[_Level] = None,
         dw: Optional[_Level] = None,
         timeout: Optional[_Seconds] = None,
-    ) -> Awaitable[None]: ...
+    ) -> Call[Optional[bytes]]:
+        """Replaces the value of a key with `function(value)`, and returns the new value.
+
+        `function` is an ordinary function, not a coroutine, and runs on the event loop. It receives `None` if
+        the key is absent. It returns bytes, text, or `annulus.DELETE` to delete the key. If another writer
+        changes the key first, `function` is called again with the newer value, so it should have no side
+        effects. The key keeps its expiry time unless `ttl` is given.
+
+        Conflicts are retried for `timeout` seconds (default 10), and then raise `ConditionFailed`. A key with
+        several values raises `Siblings`. After `MayBeApplied` the change is applied once or not at all, so
+        calling `update` again can apply it twice. After any other `Error`, or an exception of `function`,
+        nothing was written.
+
+        Use conditions in a linearizable namespace. In a last-write-wins namespace, such as `default`, they can
+        lose updates when a node pauses.
+        """
+    def get_many(
+        self,
+        keys: Iterable[_Bytes],
+        *,
+        r: Optional[_Level] = None,
+        max_staleness: Optional[_Seconds] = None,
+        timeout: Optional[_Seconds] = None,
+    ) -> Call[List[Optional[bytes]]]:
+        """Returns the values of several keys in their order, with one round trip per shard."""
+    def put_many(
+        self,
+        pairs: _Pairs,
+        *,
+        ttl: Optional[_Seconds] = None,
+        if_absent: bool = False,
+        w: Optional[_Level] = None,
+        dw: Optional[_Level] = None,
+        timeout: Optional[_Seconds] = None,
+    ) -> Call[None]:
+        """Writes a mapping or an iterable of pairs. Each key is written independently: after an error, its
+        `failed` attribute contains the error of each key that failed.
+
+        `if_absent` applies to each key. Use conditions in a linearizable namespace. In a last-write- wins
+        namespace, such as `default`, they can lose updates when a node pauses.
+        """
     def delete_many(
         self,
         keys: Iterable[_Bytes],
@@ -301,13 +475,23 @@ class AsyncNamespace:
         w: Optional[_Level] = None,
         dw: Optional[_Level] = None,
         timeout: Optional[_Seconds] = None,
-    ) -> Awaitable[None]: ...
-    def items(self) -> AsyncIterator[Tuple[bytes, bytes]]: ...
-    def keys(self) -> AsyncIterator[bytes]: ...
+    ) -> Call[None]:
+        """Deletes several keys. Errors are reported as for `put_many`."""
+    def items(self) -> AsyncIterator[Tuple[bytes, bytes]]:
+        """Iterates over all keys with their values, in no particular order. A key with several values appears
+        once for each.
+        """
+    def keys(self) -> AsyncIterator[bytes]:
+        """Iterates over all keys, in no particular order."""
 
 @final
 class AsyncClient:
-    """As `Client`, for asyncio: `async with AsyncClient(...) as db`."""
+    """A client of one cluster for asyncio: `async with AsyncClient(...) as db`. The arguments are those of
+    `Client`.
+
+    Each call starts at once on the running event loop, and returns a `Call` to await. After a fork, the client
+    reconnects on the child's event loop.
+    """
 
     def __new__(
         cls,
@@ -315,22 +499,21 @@ class AsyncClient:
         *,
         timeout: _Seconds = 1,
         connect_timeout: _Seconds = 1,
-        tls_ca: Optional[str] = None,
-        tls_cert: Optional[str] = None,
-        tls_key: Optional[str] = None,
+        tls_ca: Optional[_Path] = None,
+        tls_cert: Optional[_Path] = None,
+        tls_key: Optional[_Path] = None,
         data_centre: str = "",
         name: str = "annulus-python",
-    ) -> "AsyncClient": ...
-    def connect(self) -> Awaitable["AsyncClient"]:
-        """What `async with` does at its beginning."""
-    def namespace(self, name: str = "default") -> Awaitable[AsyncNamespace]: ...
-    def ping(self) -> Awaitable[float]: ...
-    def admin(self, command: str, arguments: Optional[Mapping[str, Any]] = None) -> Awaitable[Any]: ...
-    def close(self) -> None: ...
-    def __aenter__(self) -> Awaitable["AsyncClient"]: ...
-    def __aexit__(
-        self,
-        kind: Optional[Type[BaseException]],
-        error: Optional[BaseException],
-        trace: Optional[TracebackType],
-    ) -> Awaitable[None]: ...
+    ) -> AsyncClient: ...
+    def connect(self) -> Call[AsyncClient]:
+        """Connects unless the client is connected, and returns the client. `async with` calls this."""
+    def namespace(self, name: str = "default") -> Call[AsyncNamespace]:
+        """Returns the namespace with this name. Raises `Refused` if there is none."""
+    def ping(self) -> Call[float]:
+        """Returns the round-trip time to a server, in seconds."""
+    def admin(self, command: str, arguments: Optional[Mapping[str, Any]] = None) -> Call[Any]:
+        """Runs an administrative command, such as `ns.create`, and returns its result."""
+    def close(self) -> None:
+        """Cancels the calls in flight and closes the connections. This method is not awaited."""
+    def __aenter__(self) -> Call[AsyncClient]: ...
+    def __aexit__(self, *_raised: object) -> Call[None]: ...

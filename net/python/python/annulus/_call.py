@@ -1,0 +1,91 @@
+"""The object that the methods of `AsyncClient` and `AsyncNamespace` return."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Callable, Coroutine, Generator, NoReturn, TypeVar
+
+if TYPE_CHECKING:
+    import asyncio
+    from contextvars import Context
+    from types import TracebackType
+
+_T = TypeVar("_T")
+
+
+class Call(Coroutine[Any, Any, _T]):
+    """An operation that has already started. Await it for its result.
+
+    A call is a coroutine, so `asyncio.create_task`, `TaskGroup.create_task`, `gather` and `wait_for`
+    accept it. Like any coroutine, it must be wrapped in a task for `asyncio.wait`. It also has the
+    methods of a future, and can be awaited more than once.
+
+    Cancelling a call, or a task that runs it, stops its retries. A write that was already sent may
+    still be applied.
+    """
+
+    __slots__ = ("_future", "__weakref__")
+
+    def __init__(self, future: asyncio.Future[_T]) -> None:
+        self._future = future
+
+    def __await__(self) -> Generator[Any, None, _T]:
+        return self._future.__await__()
+
+    def send(self, value: Any, /) -> Any:
+        """Part of the coroutine protocol: yields the future to the task until there is a result."""
+        if self._future.done():
+            raise StopIteration(self._future.result())
+        return next(self._future.__await__())
+
+    def throw(self, kind: Any, value: Any = None, trace: TracebackType | None = None, /) -> NoReturn:
+        """Part of the coroutine protocol: cancels the call and raises the exception."""
+        self._future.cancel()
+        error = kind if value is None else value
+        if not isinstance(error, BaseException):
+            error = kind() if value is None else kind(value)
+        raise error if trace is None else error.with_traceback(trace)
+
+    def close(self) -> None:
+        """Part of the coroutine protocol: cancels the call."""
+        if not self.get_loop().is_closed():
+            self._future.cancel()
+
+    def cancel(self, msg: Any = None) -> bool:
+        """Cancels the call. Returns `False` if it has already ended."""
+        return self._future.cancel(msg)
+
+    def cancelled(self) -> bool:
+        """Whether the call was cancelled."""
+        return self._future.cancelled()
+
+    def done(self) -> bool:
+        """Whether the call has ended, with a result, an error or a cancellation."""
+        return self._future.done()
+
+    def result(self) -> _T:
+        """Returns the result of a call that has ended, or raises its error."""
+        return self._future.result()
+
+    def exception(self) -> BaseException | None:
+        """The error of a call that has ended, or `None`."""
+        return self._future.exception()
+
+    def add_done_callback(
+        self, callback: Callable[[asyncio.Future[_T]], object], /, *, context: Context | None = None
+    ) -> None:
+        """Runs `callback` with the call's future when the call ends."""
+        if context is None:
+            self._future.add_done_callback(callback)
+        else:
+            self._future.add_done_callback(callback, context=context)
+
+    def remove_done_callback(self, callback: Callable[[asyncio.Future[_T]], object], /) -> int:
+        """Removes `callback`, and returns how often it was registered."""
+        return self._future.remove_done_callback(callback)
+
+    def get_loop(self) -> asyncio.AbstractEventLoop:
+        """The event loop on which the call runs."""
+        return self._future.get_loop()
+
+    def __repr__(self) -> str:
+        return f"<annulus.Call {self._future!r}>"

@@ -1,0 +1,69 @@
+//! Calls with several keys: builds their batches, and converts the results for Python.
+
+use annulus_net::client::{BatchAnswer, BatchOperation, Error, ReadOptions, WriteOptions};
+use pyo3::prelude::*;
+use pyo3::types::PyList;
+
+use crate::errors::first_of;
+use crate::values::{Pair, only, optional};
+
+/// A batch, with the time that it may take.
+pub(crate) struct Batch {
+    pub(crate) operations: Vec<BatchOperation>,
+    pub(crate) timeout: Option<std::time::Duration>,
+}
+
+pub(crate) type Outcomes = Vec<Result<BatchAnswer, Error>>;
+
+pub(crate) fn gets(keys: Vec<Vec<u8>>, options: &ReadOptions) -> Batch {
+    let get = |key| BatchOperation::Get { key, options: options.clone() };
+    Batch { operations: keys.into_iter().map(get).collect(), timeout: options.timeout }
+}
+
+pub(crate) fn puts(pairs: Vec<Pair>, options: &WriteOptions) -> Batch {
+    let put = |(key, value)| BatchOperation::Put { key, value, options: options.clone() };
+    Batch { operations: pairs.into_iter().map(put).collect(), timeout: options.timeout }
+}
+
+pub(crate) fn deletes(keys: Vec<Vec<u8>>, options: &WriteOptions) -> Batch {
+    let delete = |key| BatchOperation::Delete { key, options: options.clone() };
+    Batch { operations: keys.into_iter().map(delete).collect(), timeout: options.timeout }
+}
+
+fn key_of(operation: &BatchOperation) -> &[u8] {
+    match operation {
+        BatchOperation::Get { key, .. }
+        | BatchOperation::Put { key, .. }
+        | BatchOperation::Delete { key, .. } => key,
+    }
+}
+
+/// The values that a batch has read, or its errors.
+pub(crate) fn values_of<'py>(
+    py: Python<'py>,
+    batch: &Batch,
+    outcomes: Outcomes,
+) -> PyResult<Bound<'py, PyList>> {
+    let values: Vec<Result<Option<Vec<u8>>, Error>> = outcomes
+        .into_iter()
+        .map(|outcome| match outcome? {
+            BatchAnswer::Read(read) => only(read),
+            BatchAnswer::Written(_) => Ok(None),
+        })
+        .collect();
+    if values.iter().any(Result::is_err) {
+        let keys = batch.operations.iter().map(key_of);
+        let failed = keys.zip(values.into_iter().map(Result::err));
+        return Err(first_of(py, failed).expect("there is an error"));
+    }
+    let list = PyList::empty(py);
+    for value in values.into_iter().flatten() {
+        list.append(optional(py, value.as_deref()))?;
+    }
+    Ok(list)
+}
+
+pub(crate) fn all_written(py: Python<'_>, batch: &Batch, outcomes: Outcomes) -> PyResult<()> {
+    let keys = batch.operations.iter().map(key_of);
+    first_of(py, keys.zip(outcomes.into_iter().map(Result::err))).map_or(Ok(()), Err)
+}

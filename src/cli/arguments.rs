@@ -61,8 +61,8 @@ pub(crate) enum Command {
     Doctor(Box<DoctorArguments>),
     /// Store a value.
     #[command(after_help = "Examples:\n  annulus put user:7 '{\"name\":\"Ada\"}' --ttl 12h\n  \
-        annulus put photo --file ada.jpg\n  date | annulus put now -\n  annulus put seat:12A taken \
-        --if-absent")]
+        annulus put photo --file ada.jpg\n  date | annulus put now -\n  annulus ns create seats \
+        --mode linearizable\n  annulus put 12A taken --ns seats --if-absent")]
     Put(PutArguments),
     /// Print a value.
     #[command(after_help = "Examples:\n  annulus get user:7\n  annulus get photo > ada.jpg\n  \
@@ -351,10 +351,12 @@ pub(crate) struct PutArguments {
     /// Time to live of the key; 0s never expires [default: the namespace's].
     #[arg(long, value_name = "TIME")]
     pub(crate) ttl: Option<Span>,
-    /// Store only if the key has this version.
+    /// Store only if the key has this version. In a last-write-wins namespace, such as `default`, a condition can lose updates
+    /// when a node pauses: use a linearizable namespace.
     #[arg(long, value_name = "VERSION", conflicts_with = "if_absent")]
     pub(crate) if_version: Option<String>,
-    /// Store only if the key has no value.
+    /// Store only if the key has no value. In a last-write-wins namespace, such as `default`, a condition can lose updates
+    /// when a node pauses: use a linearizable namespace.
     #[arg(long)]
     pub(crate) if_absent: bool,
     /// Print each step of the write to stderr.
@@ -391,7 +393,8 @@ pub(crate) struct GetArguments {
 pub(crate) struct DelArguments {
     /// The key, 1 to 4096 bytes.
     pub(crate) key: OsString,
-    /// Delete only if the key has this version.
+    /// Delete only if the key has this version. In a last-write-wins namespace, such as `default`, a condition can lose updates
+    /// when a node pauses: use a linearizable namespace.
     #[arg(long, value_name = "VERSION")]
     pub(crate) if_version: Option<String>,
     #[command(flatten)]

@@ -17,7 +17,8 @@ pub(super) fn for_command(typed: &str) -> Option<String> {
         }
         "incr" | "decr" | "incrby" | "append" | "getset" | "cas" => {
             "`annulus put KEY VALUE --if-version V` changes what nobody else has changed since \
-             `annulus get KEY --json` returned its version V"
+             `annulus get KEY --json` returned its version V. Use a linearizable namespace: \
+             in a last-write-wins namespace a condition can lose updates when a node pauses"
         }
         "select" | "use" => "--ns NAME names the namespace of a command",
         "ping" | "info" | "nodes" | "cluster" => "`annulus status` shows the nodes",

@@ -21,6 +21,7 @@ mod replication;
 pub mod server;
 pub mod shard;
 pub mod units;
+mod volume;
 
 // The names of the first release.
 pub use metadata::{acceptor as registers, member_commands, members, namespaces};

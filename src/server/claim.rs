@@ -30,6 +30,7 @@ use crate::metadata::{acceptor, namespaces, upgrade};
 use crate::server::node::{Node, NodeFacts};
 use crate::server::shard::dir_name;
 use crate::server::{admission, directory, single_node};
+use crate::volume::is_of_volume;
 
 /// File of the boot epoch, as text.
 const LIFE_NAME: &str = "LIFE";
@@ -234,7 +235,7 @@ fn refuse_foreign(dir: &Path) -> Result<(), String> {
         let is_dir = entry.file_type().is_ok_and(|kind| kind.is_dir());
         let name = entry.file_name();
         let name = name.to_string_lossy();
-        if !ours(&name) && !directory::is_of_volume(&name, is_dir) {
+        if !ours(&name) && !is_of_volume(&name, is_dir) {
             return Err(format!(
                 "{} is not empty and no data directory: it holds {name}; choose another with \
                  --data-dir",

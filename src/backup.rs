@@ -6,8 +6,10 @@
 //!   tables/9c2f01ab/n1-s0-18f3a00c/0000000012.sst  sorted tables: they never change, and backups share them
 //!   logs/2026-12-22T12-00-00Z/n1-s0/...          what belongs to one backup only
 //!   archive/..., tails/...                       the writes between backups, if they are wanted
-//!   LOCK                                         who makes a backup
-//!   PARTIAL                                      what he has copied so far, for the next attempt
+//!   CLUSTER                                      the cluster that may write here
+//!   LOCK                                         the process that is making a backup
+//!   PARTIAL                                      the tables that it has copied, for the next attempt
+//!   PENDING                                      objects that retention deletes unless a document names them
 //! ```
 //!
 //! `create` asks each node for a snapshot that ends at one moment for all ([`crate::commands`]), and copies the files that
@@ -18,17 +20,25 @@
 //! stored, only what the files need to be read.
 
 pub(crate) mod archive;
+mod bucket;
+pub(crate) mod catalog;
+pub(crate) mod cluster;
 mod copy;
 pub(crate) mod create;
+mod directory;
+mod location;
 mod lock;
 pub(crate) mod manifest;
+pub(crate) mod marker;
 pub mod merge;
 mod nodes;
 pub(crate) mod restore;
+mod retention;
 pub(crate) mod schedule;
 mod seal;
 mod source;
 pub(crate) mod target;
+mod upload;
 pub(crate) mod users;
 pub(crate) mod verify;
 

@@ -396,6 +396,10 @@ pub struct NodeSnapshot {
     pub certificate_seconds: Option<i64>,
     /// Seconds since the newest backup was begun, if backups are configured; the time since 1970 if there is none.
     pub backup_age_seconds: Option<u64>,
+    /// Why the last backup, its retention or the last step of the archive failed on this node.
+    pub backup_error: Option<String>,
+    /// Seconds of writes that the archive lacks, if this node is the archiver.
+    pub backup_archive_lag_seconds: Option<u64>,
     /// The limits of what the node uses.
     pub limits: Limits,
     /// The names of the namespaces, by id.
@@ -514,6 +518,9 @@ impl NodeSnapshot {
         document.insert("clock_off_us".into(), self.clock_off_us.into());
         document.insert("certificate_seconds".into(), self.certificate_seconds.into());
         document.insert("backup_age_seconds".into(), self.backup_age_seconds.into());
+        document.insert("backup_error".into(), self.backup_error.clone().into());
+        document
+            .insert("backup_archive_lag_seconds".into(), self.backup_archive_lag_seconds.into());
         document.insert("amplification".into(), self.amplification());
         document.insert("limits".into(), json!(self.limits));
         document.insert("latency_buckets".into(), json!({ "read": sums.read_latency.buckets_us(), "write": sums.write_latency.buckets_us() }));
@@ -586,6 +593,7 @@ mod tests {
             shards: vec![shard(0, 3), shard(1, 5)],
             certificate_seconds: Some(86400),
             backup_age_seconds: Some(60),
+            backup_archive_lag_seconds: Some(5),
             namespace_names: BTreeMap::from([(0, "default".to_owned())]),
             ..NodeSnapshot::default()
         }

@@ -258,10 +258,7 @@ fn serve_until_stopped(config: Config, source: Source) -> Result<(), ServeError>
     if let Err(error) = allocator::watch(&node) {
         tracing::warn!(%error, "free memory is not given back");
     }
-    if let Err(what) = backups::start(&node) {
-        // A node without backups is better than none.
-        tracing::error!(what, "no backups are made");
-    }
+    backups::start(&node);
     if has_peers && let Err(error) = scale::start(&node) {
         tracing::warn!(%error, "nobody looks whether there should be more nodes");
     }

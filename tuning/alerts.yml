@@ -30,6 +30,20 @@ groups:
         annotations:
           summary: "the newest tuning/notes/backups.md is too old, for backup-every of a day"
           description: "the log of the node with the least id says why"
+      - alert: AnnulusBackupFailing
+        expr: annulus_backup_failing == 1
+        for: 10m
+        labels: { severity: critical }
+        annotations:
+          summary: "backups, their retention or the archive fail on this node"
+          description: "annulus status shows the error and what to do"
+      - alert: AnnulusArchiveLagging
+        expr: annulus_backup_archive_lag_seconds > 120
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "the archive lacks more than two minutes of writes, which would be lost with the cluster"
+          description: "annulus status shows the error; if there is none, raise backup-rate"
       - alert: AnnulusClockWrong
         expr: annulus_clock_off_seconds != 0
         for: 10s

@@ -18,7 +18,7 @@ use indicatif::ProgressBar;
 
 use super::copy::{Copying, copy};
 use super::create::now;
-use super::manifest::{ARCHIVE, Backup, Entry, Link, list, list_after, load, remove};
+use super::manifest::{ARCHIVE, Backup, Entry, Link, list, list_after, load};
 use super::nodes::{Node, begin, check_missing, connect, drop_all, end};
 use super::target::Target;
 use super::{Connector, Result, Trouble};
@@ -147,15 +147,21 @@ pub(super) async fn chain(target: &Target, from: u64, to: u64) -> Result<Vec<Bac
     )))
 }
 
-/// Removes what ended before the oldest backup, but for the last document, which names the open tail.
-pub(super) async fn tidy(target: &Target, oldest: u64) -> Result<()> {
-    let entries = list(target, ARCHIVE).await?;
-    for entry in entries.iter().rev().skip(1) {
-        if u64::from_str_radix(&entry.name, 16).is_ok_and(|end| end < oldest) {
-            // The document last: it names the others.
-            target.delete_all(&format!("tails/{}", entry.name)).await?;
-            remove(target, entry).await?;
+/// The timestamp up to which the archive continues a backup without a gap.
+pub(crate) async fn reach(target: &Target, backup: &Backup) -> Result<u64> {
+    let mut reached = backup.moment;
+    for entry in list_after(target, ARCHIVE, &format!("{reached:016x}")).await? {
+        let document = match load(target, &entry).await {
+            Err(Trouble::Negative(_)) => continue,
+            document => document?,
+        };
+        if document.cluster != backup.cluster {
+            continue;
         }
+        if document.link.is_none_or(|link| link.since > reached) {
+            break;
+        }
+        reached = reached.max(document.moment);
     }
-    Ok(())
+    Ok(reached)
 }

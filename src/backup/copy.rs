@@ -100,6 +100,10 @@ pub(super) async fn copy(
             backup.shards.push(StoredShard { node: id, shard: number, created, files });
         }
     }
+    if copying.dir == "logs" {
+        let objects = jobs.iter().map(|job| job.object.clone()).collect();
+        super::retention::announce(copying.target, &backup.cluster, objects).await?;
+    }
     if copying.rate.get() == 0 {
         copying.rate.set(RATE * nodes.len() as u64);
     }

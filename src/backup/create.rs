@@ -6,16 +6,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
-use annulus_engine::model::WallMicros;
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
 use indicatif::ProgressBar;
 
-use super::copy::{Copying, PARTIAL, copy, note};
+use super::catalog::{Catalog, Listing};
+use super::cluster::{ClusterInfo, short_id};
+use super::copy::{Copying, PARTIAL, copy};
 use super::lock::Lock;
 use super::manifest::{self, BACKUPS, Backup, StoredFile};
 use super::nodes::{Node, begin, connect, drop_all, end};
 use super::target::Target;
-use super::{Connector, Result, Trouble, archive};
+use super::{Connector, Result, Trouble, marker, retention};
 use crate::commands::BackupEnded;
 
 /// Attempts to get snapshots between two changes of the partitions' places.
@@ -40,6 +41,9 @@ pub(crate) struct Made {
     pub(crate) copied: u64,
     /// Old backups that were removed.
     pub(crate) removed: usize,
+    /// Why retention is incomplete: [`Trouble::Negative`] if it has skipped files, another error if it has failed. The
+    /// backup is valid either way.
+    pub(crate) retention_error: Option<Trouble>,
 }
 
 /// Makes a backup and removes those that are too old.
@@ -49,53 +53,107 @@ pub(crate) async fn create(
     wish: &Wish,
     bar: &ProgressBar,
 ) -> Result<Made> {
+    let (cluster, catalog) = (ClusterInfo::fetch(connector).await?, Catalog::default());
+    marker::claim(target, &cluster.id, &catalog).await?;
     let lock = Lock::take(target).await?;
-    let name = humantime::format_rfc3339_seconds(now()).to_string().replace(':', "-");
-    let mut nodes = Vec::new();
+    let (mut name, mut nodes) = (String::new(), Vec::new());
     let made = lock.hold(async {
-        let stored: Vec<Backup> = load_all(target).await?;
-        let partial = target.get(PARTIAL).await?;
-        let has_leftovers = partial.is_some();
-        let partial = partial.and_then(|bytes| serde_json::from_slice(&bytes).ok());
-        let partial: Vec<StoredFile> = partial.unwrap_or_default();
-        // Somebody may have removed what a list names, also to have it copied again.
-        let there: BTreeSet<String> =
-            target.list("tables").await?.into_iter().map(|found| found.path).collect();
-        let known = stored.iter().flat_map(Backup::files).chain(&partial);
-        let known = known.filter(|file| there.contains(&file.object));
-        let known = known.map(|file| (file.object.clone(), file.clone())).collect();
-        if stored.iter().any(|backup| backup.name == name) {
-            return Err(Trouble::Failed(format!("the backup {name} was made in this very second")));
-        }
-        // From here on there may be files that belong to no backup.
-        note(target, &partial).await?;
+        // The target may have been transferred while this process waited for the lock.
+        marker::claim(target, &cluster.id, &catalog).await?;
+        let listing = catalog.read(target).await?;
+        listing.check_readable()?;
+        let begun_us = cluster.now_us();
+        name = unused_name(&listing, begun_us);
+        let partial = resume(target, &cluster.id).await?;
+        let known = known_tables(target, &listing, &cluster.id, &partial).await?;
         let users =
             if wish.users { Some(super::users::export(connector, target).await?) } else { None };
         let copying = Copying::new(target, &name, "logs", bar, wish.rate, partial);
         let (mut backup, copied) = make(connector, &copying, &name, &known, &mut nodes).await?;
+        if backup.cluster != cluster.id {
+            let what =
+                "the addresses lead to nodes of different clusters; name the nodes of one cluster";
+            return Err(Trouble::Usage(what.to_owned()));
+        }
+        backup.sequence =
+            Some(listing.backups.last().map_or(0, |last| last.sequence).saturating_add(1));
+        backup.begun_us = Some(begun_us);
         backup.users = users;
         lock.check().await?;
         backup.store(target, BACKUPS).await?;
-        target.delete(PARTIAL).await?;
-        let removed = tidy(target, wish.keep, stored, &backup, has_leftovers).await?;
-        Ok(Made { backup, copied, removed })
+        let removal = async {
+            target.delete(PARTIAL).await?;
+            retention::apply(target, &catalog.read(target).await?, &backup, wish.keep).await
+        };
+        let incomplete = |why| {
+            format!("the backup {name} is complete, but not all old files were deleted: {why}")
+        };
+        let (removed, retention_error) = match removal.await {
+            Ok(removal) => {
+                (removal.backups, removal.warning.map(incomplete).map(Trouble::Negative))
+            }
+            Err(error) => (0, Some(Trouble::Failed(incomplete(error.to_string())))),
+        };
+        Ok(Made { backup, copied, removed, retention_error })
     });
     let made = made.await;
     drop_all(&nodes, &name).await;
+    target.wait_for_aborts().await;
     made
 }
 
-#[expect(clippy::disallowed_methods, reason = "backups are named and kept by the real clock")]
-pub(super) fn now() -> SystemTime {
-    SystemTime::now()
+/// The name for a backup that begins at this time, or the first later one that is free.
+fn unused_name(listing: &Listing, begun_us: u64) -> String {
+    let mut time =
+        SystemTime::UNIX_EPOCH + Duration::from_micros(EPOCH_UNIX_MICROS.saturating_add(begun_us));
+    loop {
+        let name = humantime::format_rfc3339_seconds(time).to_string().replace(':', "-");
+        if listing.backups.iter().all(|backup| backup.entry.name != name) {
+            return name;
+        }
+        time += Duration::from_secs(1);
+    }
 }
 
-async fn load_all(target: &Target) -> Result<Vec<Backup>> {
-    let mut found = Vec::new();
-    for entry in manifest::list(target, BACKUPS).await? {
-        found.push(manifest::load(target, &entry).await?);
+/// The tables that an interrupted attempt of this cluster has copied.
+async fn resume(target: &Target, cluster: &str) -> Result<Vec<StoredFile>> {
+    let partial = target.get(PARTIAL).await?.and_then(|bytes| serde_json::from_slice(&bytes).ok());
+    let mut partial: Vec<StoredFile> = partial.unwrap_or_default();
+    partial.retain(|file| file.object.starts_with(&format!("tables/{}/", short_id(cluster))));
+    if !partial.is_empty() {
+        // Earlier releases listed them nowhere else.
+        let objects = partial.iter().map(|file| file.object.clone()).collect();
+        retention::announce(target, cluster, objects).await?;
     }
-    Ok(found)
+    Ok(partial)
+}
+
+/// The tables of this cluster that need not be copied again, by object.
+async fn known_tables(
+    target: &Target,
+    listing: &Listing,
+    cluster: &str,
+    partial: &[StoredFile],
+) -> Result<BTreeMap<String, StoredFile>> {
+    // An operator may have deleted a damaged table to have it copied again.
+    let present = target.list(&format!("tables/{}", short_id(cluster))).await?;
+    let present: BTreeSet<String> = present.into_iter().map(|found| found.path).collect();
+    let mut known = BTreeMap::new();
+    let mut add = |file: &StoredFile| {
+        if present.contains(&file.object) {
+            known.insert(file.object.clone(), file.clone());
+        }
+    };
+    for backup in listing.of_cluster(cluster) {
+        manifest::load(target, &backup.entry).await?.files().for_each(&mut add);
+    }
+    partial.iter().for_each(add);
+    Ok(known)
+}
+
+#[expect(clippy::disallowed_methods, reason = "tails are named by the real clock")]
+pub(super) fn now() -> SystemTime {
+    SystemTime::now()
 }
 
 async fn make(
@@ -136,46 +194,4 @@ async fn snapshots(nodes: &[Node], name: &str) -> Result<Option<(u64, Vec<Backup
     let ended = end(nodes, name, moment).await.into_iter().collect::<Result<Vec<_>>>()?;
     let generations: BTreeSet<u64> = ended.iter().flat_map(|it| it.generations).collect();
     Ok((generations.len() == 1).then_some((moment, ended)))
-}
-
-/// Removes backups that are too old, and files that belong to none. Returns the number of backups removed.
-async fn tidy(
-    target: &Target,
-    keep: Option<Duration>,
-    stored: Vec<Backup>,
-    newest: &Backup,
-    has_leftovers: bool,
-) -> Result<usize> {
-    let unix = now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    let now = u64::try_from(unix.as_micros()).unwrap_or(u64::MAX).saturating_sub(EPOCH_UNIX_MICROS);
-    let keep = keep.map_or(u64::MAX, |keep| u64::try_from(keep.as_micros()).unwrap_or(u64::MAX));
-    let least = WallMicros(now.saturating_sub(keep));
-    let (kept, old): (Vec<Backup>, Vec<Backup>) =
-        stored.into_iter().partition(|backup| backup.wall() >= least);
-    let oldest = kept.iter().chain([newest]).map(|backup| backup.moment).min();
-    archive::tidy(target, oldest.unwrap_or(0)).await?;
-    if old.is_empty() && !has_leftovers {
-        return Ok(0);
-    }
-    let names: BTreeSet<&str> = old.iter().map(|backup| backup.name.as_str()).collect();
-    for entry in manifest::list(target, BACKUPS).await? {
-        if names.contains(entry.name.as_str()) {
-            manifest::remove(target, &entry).await?;
-        }
-    }
-    let needed: BTreeSet<&str> = kept
-        .iter()
-        .chain([newest])
-        .flat_map(Backup::files)
-        .map(|file| file.object.as_str())
-        .collect();
-    for dir in ["tables", "logs"] {
-        target.remove_unfinished(dir)?;
-        for found in target.list(dir).await? {
-            if !needed.contains(found.path.as_str()) {
-                target.delete(&found.path).await?;
-            }
-        }
-    }
-    Ok(old.len())
 }

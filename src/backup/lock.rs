@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::target::Target;
 use super::{Result, Trouble};
 
-const PATH: &str = "LOCK";
+pub(super) const PATH: &str = "LOCK";
 /// How often the lock is rewritten.
 const BEAT: Duration = Duration::from_secs(5);
 /// How long the lock of a dead process keeps others out.
@@ -94,9 +94,20 @@ impl Lock<'_> {
     }
 }
 
+/// Whether the object with the lock's name is a lock of Annulus, or gone.
+pub(super) async fn is_valid(target: &Target) -> Result<bool> {
+    Ok(target.get(PATH).await?.is_none_or(|bytes| serde_json::from_slice::<Holder>(&bytes).is_ok()))
+}
+
 /// Returns when the lock is gone or was removed because its owner is.
 async fn wait_for_end(target: &Target) -> Result<()> {
     let Some(first) = target.get(PATH).await? else { return Ok(()) };
+    if serde_json::from_slice::<Holder>(&first).is_err() {
+        return Err(Trouble::Usage(format!(
+            "cannot lock {target}: its file {PATH} is damaged or belongs to another program; remove the file, or choose \
+             another target"
+        )));
+    }
     let mut waited = Duration::ZERO;
     while waited < SILENCE {
         tokio::time::sleep(BEAT / 2).await;

@@ -9,6 +9,7 @@ use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
 use annulus_engine::model::{Timestamp, WallMicros};
 use serde::{Deserialize, Serialize};
 
+use super::catalog::Catalog;
 use super::target::Target;
 use super::{Result, Trouble};
 use crate::commands::{UserSet, is_file_of_backup};
@@ -29,6 +30,12 @@ pub(crate) struct Backup {
     pub(crate) name: String,
     /// The greatest timestamp in it.
     pub(crate) moment: u64,
+    /// Greater than that of every backup that was in the target before. Absent in the archive and in earlier releases.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) sequence: Option<u64>,
+    /// When it was begun by the cluster's clock, in microseconds since 2024. Absent where `sequence` is.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) begun_us: Option<u64>,
     /// Id of the cluster, in hex: a part of all checksums in the files.
     pub(crate) cluster: String,
     /// Seed of the key hash.
@@ -92,6 +99,8 @@ impl Backup {
             version: VERSION,
             name,
             moment: 0,
+            sequence: None,
+            begun_us: None,
             cluster: String::new(),
             hash_seed: 0,
             partition_bits: 0,
@@ -131,7 +140,7 @@ impl Backup {
 }
 
 /// The wall time of a timestamp, in milliseconds of Unix time.
-pub(super) fn unix_ms(timestamp: Timestamp) -> u64 {
+pub(crate) fn unix_ms(timestamp: Timestamp) -> u64 {
     (timestamp.wall().0 + EPOCH_UNIX_MICROS) / 1000
 }
 
@@ -139,7 +148,7 @@ pub(super) fn unix_ms(timestamp: Timestamp) -> u64 {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Entry {
     pub(crate) name: String,
-    path: String,
+    pub(super) path: String,
     checksum: u32,
 }
 
@@ -154,7 +163,7 @@ impl Entry {
 fn entry_of(dir: &str, path: &str) -> Option<Entry> {
     let file = path.strip_prefix(dir)?.strip_prefix('/')?.strip_suffix(".json")?;
     let (name, checksum) = file.rsplit_once('.')?;
-    let checksum = u32::from_str_radix(checksum, 16).ok()?;
+    let checksum = u32::from_str_radix(checksum, 16).ok().filter(|_| checksum.len() == 8)?;
     Some(Entry { name: name.to_owned(), path: path.to_owned(), checksum })
 }
 
@@ -203,13 +212,6 @@ pub(crate) async fn load(target: &Target, entry: &Entry) -> Result<Backup> {
     }
 }
 
-/// The newest of these, but for those that a wrong clock has put into the future, unless there is no other.
-pub(super) fn newest(entries: &[Entry]) -> Option<&Entry> {
-    let now = super::create::now();
-    let is_past = |entry: &&Entry| entry.made_at().is_some_and(|made_at| made_at <= now);
-    entries.iter().rfind(is_past).or(entries.last())
-}
-
 /// The newest backup that is not younger than a time.
 pub(crate) async fn find_before(target: &Target, time: Timestamp) -> Result<Backup> {
     for entry in list(target, BACKUPS).await?.iter().rev() {
@@ -223,27 +225,18 @@ pub(crate) async fn find_before(target: &Target, time: Timestamp) -> Result<Back
     Err(Trouble::Negative("there is no backup from before that time".to_owned()))
 }
 
-/// The backup of this name; without one the newest.
+/// The backup of this name. Without a name it is the newest, unless the target contains backups of several clusters.
 pub(crate) async fn find(target: &Target, name: Option<&str>) -> Result<Backup> {
+    let Some(name) = name else {
+        return load(target, &Catalog::default().read(target).await?.newest()?.entry).await;
+    };
     let entries = list(target, BACKUPS).await?;
-    let found = match name {
-        None => newest(&entries),
-        Some(name) => entries.iter().find(|entry| entry.name == name),
+    let missing = || {
+        let names: BTreeSet<&str> = entries.iter().map(|entry| entry.name.as_str()).collect();
+        let names = names.into_iter().collect::<Vec<_>>().join(", ");
+        Trouble::Negative(format!("there is no backup {name} here, but: {names}"))
     };
-    let missing = || match name {
-        None => Trouble::Negative("there is no backup here".to_owned()),
-        Some(name) => {
-            let names: BTreeSet<&str> = entries.iter().map(|entry| entry.name.as_str()).collect();
-            let names = names.into_iter().collect::<Vec<_>>().join(", ");
-            Trouble::Negative(format!("there is no backup {name} here, but: {names}"))
-        }
-    };
-    load(target, found.ok_or_else(missing)?).await
-}
-
-/// Removes a backup from the list.
-pub(super) async fn remove(target: &Target, entry: &Entry) -> Result<()> {
-    target.delete(&entry.path).await
+    load(target, entries.iter().find(|entry| entry.name == name).ok_or_else(missing)?).await
 }
 
 #[cfg(test)]
@@ -272,17 +265,7 @@ mod tests {
             let found = run(find(&target, Some("a")));
             assert_eq!(found.is_ok(), is_good, "{name}: {found:?}");
             let entry = run(list(&target, BACKUPS)).unwrap().remove(0);
-            run(remove(&target, &entry)).unwrap();
+            run(target.delete(&entry.path)).unwrap();
         }
-    }
-
-    #[test]
-    fn a_backup_that_a_wrong_clock_has_put_into_the_future_is_not_the_newest() {
-        let entry =
-            |name: &str| entry_of(BACKUPS, &format!("backups/{name}.00000000.json")).unwrap();
-        let (old, future) = (entry("2026-01-01T00-00-00Z"), entry("2999-01-01T00-00-00Z"));
-        assert_eq!(newest(&[old.clone(), future.clone()]), Some(&old));
-        assert_eq!(newest(std::slice::from_ref(&future)), Some(&future));
-        assert_eq!(newest(&[]), None);
     }
 }

@@ -1,28 +1,33 @@
-//! Backups at regular times.
+//! Creates backups at regular times, and continues the archive between them.
 //!
-//! Invariant: of the nodes that have the same plan the one with the least id that is up acts; when it dies, the next one
-//! does. Those that share a target see each other's backups there, and its lock keeps two apart.
+//! Invariant: of the nodes that have the same plan, the one with the lowest ID that is up acts; when it fails, the next
+//! one does. All of them see the backups in the target, and its lock keeps two apart.
 
 use std::cell::Cell;
 use std::rc::Rc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
+use annulus_engine::model::WallMicros;
 use indicatif::ProgressBar;
 
-use super::create::{Made, Wish, create, now};
-use super::manifest::{self, BACKUPS, Entry, list, load};
+use super::catalog::{Catalog, Summary};
+use super::cluster::{ClusterInfo, micros};
+use super::create::{Made, Wish, create};
 use super::target::Target;
-use super::{Connector, Result, Trouble, archive, ask};
-use crate::commands::{Command, StatusReply};
+use super::{Connector, Result, Trouble, archive, marker};
 
-/// Longest time between two looks at the target, and between two attempts.
+/// Longest time between two checks of the target, and between two attempts.
 pub(crate) const LOOK: Duration = Duration::from_secs(60);
-const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time between two checks of a target that is refused. They are cheap, and an operator is probably fixing the cause.
+const REFUSED_PAUSE: Duration = Duration::from_secs(10);
+/// A backup that is further in the future was made with a wrong clock, and does not delay the next one.
+const FUTURE_MAX: Duration = Duration::from_secs(60);
 
-/// When to make backups, and who.
+/// When to make backups, and who does.
 pub(crate) struct Plan {
     pub(crate) connector: Connector,
     pub(crate) target: Target,
+    pub(crate) catalog: Rc<Catalog>,
     pub(crate) wish: Wish,
     pub(crate) every: Duration,
     /// The node that follows the plan, if others do too.
@@ -33,55 +38,76 @@ pub(crate) struct Plan {
 
 /// What has happened.
 pub(crate) enum Event {
-    /// When the newest backup of the target was made.
-    #[cfg_attr(not(feature = "uring"), expect(dead_code, reason = "only nodes tell it"))]
-    Newest(Option<SystemTime>),
+    /// When this cluster's newest backup was begun.
+    #[cfg_attr(not(feature = "uring"), expect(dead_code, reason = "only nodes report it"))]
+    Newest(Option<WallMicros>),
     Made(Box<Made>),
 }
 
+/// Who continues the archive.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Archiver {
+    ThisProcess,
+    /// Another node, or nobody.
+    Other,
+}
+
 impl Plan {
-    /// Makes a backup if the newest one is older than the plan wants. Returns when the next one is due.
-    pub(crate) async fn look(&self, tell: &mut dyn FnMut(Event)) -> Result<Duration> {
-        let entries = list(&self.target, BACKUPS).await?;
-        let entry = manifest::newest(&entries);
-        let newest = entry.and_then(Entry::made_at);
-        tell(Event::Newest(newest));
-        // One from the future was made by a wrong clock, and does not count.
-        let age = newest.and_then(|newest| now().duration_since(newest).ok());
-        if let (Some(age), Some(entry)) = (age.filter(|age| *age < self.every), entry) {
-            // After a gap in the archive nothing later can be restored without a new backup.
-            let archived_since = self.archived_since.as_ref().map_or(0, |since| since.get());
-            if archived_since == 0 || load(&self.target, entry).await?.moment >= archived_since {
-                return Ok(self.every - age);
-            }
+    /// Makes a backup if the newest one is older than the plan allows. Returns when the next one is due.
+    pub(crate) async fn look(&self, report: &mut dyn FnMut(Event)) -> Result<Duration> {
+        let cluster = ClusterInfo::fetch(&self.connector).await?;
+        marker::check(&self.target, &cluster.id, &self.catalog).await?;
+        let listing = self.catalog.read(&self.target).await?;
+        let newest = listing.of_cluster(&cluster.id).next_back();
+        report(Event::Newest(newest.map(|backup| WallMicros(backup.begun_us))));
+        // After a gap in the archive, nothing later can be restored without a new backup.
+        let archived_since = self.archived_since.as_ref().map_or(0, |since| since.get());
+        let age = newest
+            .filter(|backup| backup.moment >= archived_since)
+            .and_then(|it| age(it, &cluster));
+        if let Some(age) = age.filter(|age| *age < self.every) {
+            return Ok(self.every - age);
         }
-        if !self.is_on_turn().await? {
+        if !self.is_on_turn(&cluster)? {
             return Ok(self.every);
         }
         let made =
             create(&self.connector, &self.target, &self.wish, &ProgressBar::hidden()).await?;
-        tell(Event::Newest(Some(now())));
-        tell(Event::Made(Box::new(made)));
+        report(Event::Newest(made.backup.begun_us.map(WallMicros)));
+        report(Event::Made(Box::new(made)));
         Ok(self.every)
     }
 
-    /// Adds the last writes to the archive, if there shall be one.
-    pub(crate) async fn archive(&self) -> Result<()> {
-        let Some(archived_since) = &self.archived_since else { return Ok(()) };
-        let is_on_turn = self.is_on_turn().await?;
-        let since =
-            if is_on_turn { archive::step(&self.connector, &self.target).await? } else { 0 };
-        archived_since.set(since);
-        Ok(())
+    /// Adds the latest writes to the archive, if there shall be one and it is this process's turn.
+    pub(crate) async fn archive(&self) -> Result<Archiver> {
+        let Some(archived_since) = &self.archived_since else { return Ok(Archiver::Other) };
+        let cluster = ClusterInfo::fetch(&self.connector).await?;
+        if !self.is_on_turn(&cluster)? {
+            archived_since.set(0);
+            return Ok(Archiver::Other);
+        }
+        marker::claim(&self.target, &cluster.id, &self.catalog).await?;
+        archived_since.set(archive::step(&self.connector, &self.target).await?);
+        Ok(Archiver::ThisProcess)
     }
 
-    async fn is_on_turn(&self) -> Result<bool> {
+    fn is_on_turn(&self, cluster: &ClusterInfo) -> Result<bool> {
         let Some(own) = self.own else { return Ok(true) };
-        let client = self.connector.connect(None).await?;
-        let status: StatusReply = ask(&client, &Command::Status, STATUS_TIMEOUT).await?;
-        let up = status.nodes.iter().filter(|row| row.state == "up").map(|row| row.id);
-        up.min()
-            .map(|first| first == own)
-            .ok_or_else(|| Trouble::Failed("no node is up".to_owned()))
+        let first = cluster.first_up.ok_or_else(|| Trouble::Failed("no node is up".to_owned()))?;
+        Ok(first == own)
     }
+}
+
+/// The time until the next attempt after an error.
+pub(crate) fn pause_after(error: &Trouble) -> Duration {
+    if matches!(error, Trouble::Usage(_)) { REFUSED_PAUSE } else { LOOK }
+}
+
+/// `None` if the backup is in the future.
+fn age(backup: &Summary, cluster: &ClusterInfo) -> Option<Duration> {
+    let now_us = cluster.now_us();
+    let by_cluster = Duration::from_micros(now_us.saturating_sub(backup.begun_us));
+    // The cluster's clock stands still after it was set back, until real time catches up.
+    (backup.begun_us <= now_us.saturating_add(micros(FUTURE_MAX)))
+        .then(|| by_cluster.max(backup.seen.elapsed()))
 }

@@ -2,12 +2,14 @@
 //!
 //! | size | field | meaning |
 //! | --- | --- | --- |
-//! | 8 | magic | `ANNSEAL1` |
-//! | 32 | salt | random; with the key file it gives the key of this object (HKDF-SHA256) |
-//! | | chunks | 64 KiB each, the last one is shorter and may be empty: AES-256-GCM, with a tag of 16 bytes |
+//! | 8 | magic | `ANNSEAL2` |
+//! | 32 | salt | random; HKDF-SHA256 derives the object's key from it, the key file and the object's path in the target |
+//! | | chunks | 64 KiB each, the last one may be shorter or empty: AES-256-GCM, with a tag of 16 bytes |
 //!
-//! The nonce of a chunk is its number (8), and 1 for the last one (4). Invariant: a chunk that was altered, moved, or cut off
-//! with all that follow does not open.
+//! The nonce of a chunk is its number (8), and 1 for the last one (4). The associated data of the last chunk is the size
+//! of the plaintext (8). `ANNSEAL1` objects, which earlier releases wrote, use neither the path nor the size.
+//!
+//! Invariant: an object that was altered, renamed, truncated or extended does not decrypt. A whole target can be moved.
 
 use std::path::Path;
 
@@ -15,7 +17,8 @@ use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use aws_lc_rs::{hkdf, rand};
 use sha2::{Digest as _, Sha256};
 
-const MAGIC: [u8; 8] = *b"ANNSEAL1";
+const MAGIC: [u8; 8] = *b"ANNSEAL2";
+const MAGIC_V1: [u8; 8] = *b"ANNSEAL1";
 const SALT_SIZE: usize = 32;
 /// Bytes before the first chunk.
 pub(super) const HEAD_SIZE: usize = MAGIC.len() + SALT_SIZE;
@@ -53,45 +56,114 @@ impl Key {
     }
 }
 
-/// Encrypts or decrypts one object.
-pub(super) struct Seal(LessSafeKey);
+/// The key of one object.
+pub(super) struct Seal {
+    key: LessSafeKey,
+    authenticates_size: bool,
+}
 
 impl Seal {
-    fn of(key: &Key, salt: &[u8]) -> Seal {
+    /// For the object at `path` that begins with `head`; `None` if it is not encrypted.
+    pub(super) fn open(key: &Key, path: &str, head: &[u8]) -> Option<Seal> {
+        let (magic, salt) = head.get(..HEAD_SIZE)?.split_first_chunk()?;
+        let info: &[&[u8]] = match *magic {
+            MAGIC => &[b"annulus backup 2\0", path.as_bytes()],
+            MAGIC_V1 => &[b"annulus backup"],
+            _ => return None,
+        };
         let secret = hkdf::Salt::new(hkdf::HKDF_SHA256, salt).extract(&key.0);
-        let key =
-            secret.expand(&[b"annulus backup"], &AES_256_GCM).expect("a key's size is allowed");
-        Seal(LessSafeKey::new(UnboundKey::from(key)))
+        let key = secret.expand(info, &AES_256_GCM).expect("a key's size is allowed");
+        Some(Seal {
+            key: LessSafeKey::new(UnboundKey::from(key)),
+            authenticates_size: *magic == MAGIC,
+        })
     }
 
-    /// For a new object, with its head.
-    pub(super) fn new(key: &Key) -> Result<(Seal, Vec<u8>), String> {
+    /// The plaintext of a whole object; `None` if it is damaged or the key is wrong.
+    pub(super) fn decrypt(key: &Key, path: &str, object: &[u8]) -> Option<Vec<u8>> {
+        let seal = Seal::open(key, path, object)?;
+        let chunks = &object[HEAD_SIZE..];
+        let count = chunks.len().div_ceil(CHUNK_SIZE + TAG_SIZE).max(1);
+        seal.open_chunks(0, chunks.len().checked_sub(count * TAG_SIZE)? as u64, chunks)
+    }
+
+    /// The plaintext of consecutive chunks, from number `first`, of an object whose plaintext has `size` bytes.
+    pub(super) fn open_chunks(&self, first: u64, size: u64, chunks: &[u8]) -> Option<Vec<u8>> {
+        let mut plain = Vec::with_capacity(chunks.len());
+        for (number, chunk) in (first..).zip(chunks.chunks(CHUNK_SIZE + TAG_SIZE)) {
+            let (start, is_last) = (plain.len(), number == last_chunk(size));
+            plain.extend_from_slice(chunk);
+            let aad = self.associated_data(is_last.then_some(size));
+            let opened = self.key.open_in_place(nonce(number, is_last), aad, &mut plain[start..]);
+            let end = start + opened.ok()?.len();
+            plain.truncate(end);
+        }
+        Some(plain)
+    }
+
+    /// `size` is that of the whole plaintext, for the last chunk only.
+    fn associated_data(&self, size: Option<u64>) -> Aad<Vec<u8>> {
+        let size = size.filter(|_| self.authenticates_size);
+        Aad::from(size.map_or_else(Vec::new, |size| size.to_le_bytes().to_vec()))
+    }
+}
+
+/// Encrypts one object as its bytes arrive.
+pub(super) struct Encryptor {
+    seal: Seal,
+    /// The head of the object, until it is written.
+    head: Vec<u8>,
+    /// Plaintext of the current chunk. A full chunk waits here until it is known whether it is the last.
+    chunk: Vec<u8>,
+    number: u64,
+}
+
+impl Encryptor {
+    pub(super) fn new(key: &Key, path: &str) -> Result<Encryptor, String> {
         let mut salt = [0; SALT_SIZE];
-        rand::fill(&mut salt).map_err(|_| "the system gives no random numbers".to_owned())?;
-        Ok((Seal::of(key, &salt), [&MAGIC[..], &salt].concat()))
+        rand::fill(&mut salt).map_err(|_| "the system provides no random numbers".to_owned())?;
+        let head = [&MAGIC[..], &salt].concat();
+        let seal = Seal::open(key, path, &head).expect("the head is valid");
+        Ok(Encryptor { seal, head, chunk: Vec::new(), number: 0 })
     }
 
-    /// For an object with this head; `None` if it is not encrypted.
-    pub(super) fn open(key: &Key, head: &[u8]) -> Option<Seal> {
-        let salt = head.strip_prefix(&MAGIC)?.get(..SALT_SIZE)?;
-        Some(Seal::of(key, salt))
+    /// Adds plaintext, and appends the complete chunks to `out`.
+    pub(super) fn update(&mut self, mut bytes: &[u8], out: &mut Vec<u8>) {
+        while !bytes.is_empty() {
+            if self.chunk.len() == CHUNK_SIZE {
+                self.seal_chunk(None, out);
+            }
+            let (part, rest) = bytes.split_at(bytes.len().min(CHUNK_SIZE - self.chunk.len()));
+            self.chunk.extend_from_slice(part);
+            bytes = rest;
+        }
     }
 
-    pub(super) fn seal_chunk(&self, number: u64, is_last: bool, mut chunk: Vec<u8>) -> Vec<u8> {
-        let nonce = nonce(number, is_last);
-        let sealed = self.0.seal_in_place_append_tag(nonce, Aad::empty(), &mut chunk);
-        sealed.expect("a chunk is short");
-        chunk
+    /// Appends the last chunk to `out`.
+    pub(super) fn finish(mut self, out: &mut Vec<u8>) {
+        self.seal_chunk(Some(self.number * CHUNK_SIZE as u64 + self.chunk.len() as u64), out);
     }
 
-    /// The plain bytes of a chunk; `None` if it was altered, or the key is another one.
-    pub(super) fn open_chunk(&self, number: u64, is_last: bool, chunk: &[u8]) -> Option<Vec<u8>> {
-        let mut opened = chunk.to_vec();
-        let size =
-            self.0.open_in_place(nonce(number, is_last), Aad::empty(), &mut opened).ok()?.len();
-        opened.truncate(size);
-        Some(opened)
+    fn seal_chunk(&mut self, size: Option<u64>, out: &mut Vec<u8>) {
+        let (nonce, aad) = (nonce(self.number, size.is_some()), self.seal.associated_data(size));
+        self.seal
+            .key
+            .seal_in_place_append_tag(nonce, aad, &mut self.chunk)
+            .expect("a chunk is short");
+        out.append(&mut self.head);
+        out.append(&mut self.chunk);
+        self.number += 1;
     }
+}
+
+/// Whether an object is encrypted, in any version.
+pub(super) fn is_sealed(object: &[u8]) -> bool {
+    object.starts_with(b"ANNSEAL")
+}
+
+/// Size of the object for a plaintext of `size` bytes.
+pub(super) fn sealed_size(size: u64) -> u64 {
+    size.saturating_add(HEAD_SIZE as u64 + (last_chunk(size) + 1) * TAG_SIZE as u64)
 }
 
 fn nonce(number: u64, is_last: bool) -> Nonce {
@@ -102,7 +174,7 @@ fn nonce(number: u64, is_last: bool) -> Nonce {
 }
 
 /// Number of the last chunk of an object with so many plain bytes.
-pub(super) fn last_chunk(size: u64) -> u64 {
+fn last_chunk(size: u64) -> u64 {
     size.saturating_sub(1) / CHUNK_SIZE as u64
 }
 
@@ -116,23 +188,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_chunk_opens_in_its_place_with_its_key_and_unaltered() {
-        let (key, other) = (Key([1; 32]), Key([2; 32]));
-        let (seal, head) = Seal::new(&key).unwrap();
-        let sealed = seal.seal_chunk(3, false, b"hello".to_vec());
-        let open = |key: &Key, number, is_last, bytes: &[u8]| {
-            Seal::open(key, &head).unwrap().open_chunk(number, is_last, bytes)
-        };
-        assert_eq!(open(&key, 3, false, &sealed).as_deref(), Some(&b"hello"[..]));
-        assert_eq!(open(&other, 3, false, &sealed), None);
-        assert_eq!(open(&key, 4, false, &sealed), None);
-        assert_eq!(open(&key, 3, true, &sealed), None, "the rest was cut off");
-        for at in 0..sealed.len() {
-            let mut altered = sealed.clone();
-            altered[at] ^= 1;
-            assert_eq!(open(&key, 3, false, &altered), None);
+    fn an_object_decrypts_only_unaltered_with_its_key_and_path() {
+        let (key, mut object) = (Key([1; 32]), Vec::new());
+        let mut encryptor = Encryptor::new(&key, "a").unwrap();
+        encryptor.update(b"hello", &mut object);
+        encryptor.finish(&mut object);
+        assert_eq!(object.len() as u64, sealed_size(5));
+        assert_eq!(Seal::decrypt(&key, "a", &object).as_deref(), Some(&b"hello"[..]));
+        assert_eq!(Seal::decrypt(&Key([2; 32]), "a", &object), None);
+        assert_eq!(Seal::decrypt(&key, "b", &object), None);
+        for at in 0..object.len() {
+            let mut altered = object.clone();
+            // In the magic, this turns version 2 into version 1.
+            altered[at] ^= 3;
+            assert_eq!(Seal::decrypt(&key, "a", &altered), None);
+            assert_eq!(Seal::decrypt(&key, "a", &object[..at]), None);
         }
-        assert!(Seal::open(&key, b"{ \"version\": 1, and so on, for forty bytes }").is_none());
+    }
+
+    #[test]
+    fn golden_objects_of_both_versions_decrypt() {
+        let v1 =
+            b"\xa3\x7b\x76\xf1\x99\x20\xe3\x18\x98\x8a\x53\x32\x17\x5b\x79\x78\x92\x51\xb9\x55\xaa";
+        let v2 =
+            b"\x0a\xcc\x2a\x24\xe9\x89\x42\xdb\xa4\x7c\x6a\xad\x80\x5d\xb5\x21\xd5\x49\x72\x0b\x00";
+        for (magic, chunk) in [(MAGIC_V1, v1), (MAGIC, v2)] {
+            let object = [&magic[..], &[3; SALT_SIZE], chunk].concat();
+            assert_eq!(Seal::decrypt(&Key([1; 32]), "a", &object).as_deref(), Some(&b"hello"[..]));
+        }
     }
 
     #[test]

@@ -1,224 +1,342 @@
-//! Where backups are: a directory, or a bucket of S3, Google or Azure and what speaks their protocols.
+//! The objects of a backup target: a directory, or a bucket of S3, Google Cloud Storage or Azure.
 //!
-//! Invariant: an object appears whole or not at all, and in a directory it is on the disk when it appears. With a key all
-//! objects are encrypted.
+//! Invariant: an object appears whole or not at all, and in a directory it is durable when it appears. With a key, all
+//! objects are encrypted. Opening and reading a target never changes it.
 
-use std::future::poll_fn;
 use std::io;
 use std::ops::Range;
-use std::path::PathBuf;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
-use futures_util::stream::BoxStream;
-use object_store::buffered::BufWriter;
 use object_store::client::HttpError;
-use object_store::local::LocalFileSystem;
 use object_store::path::Path;
-use object_store::prefix::PrefixStore;
-use object_store::{
-    Error, ObjectMeta, ObjectStore, ObjectStoreExt as _, PutMode, PutOptions, parse_url_opts,
-};
-use tokio::io::AsyncWrite as _;
-use url::Url;
+use object_store::{Error, GetOptions, ObjectStore, ObjectStoreExt as _, PutMode, PutOptions};
+use tokio::sync::watch;
 
+use super::bucket::{self, describe};
+use super::directory::{Deletion, Directory};
+use super::location::{Location, without_password};
 pub(crate) use super::seal::Key;
-use super::seal::{CHUNK_SIZE, HEAD_SIZE, Seal, last_chunk, place_of};
+use super::seal::{CHUNK_SIZE, Encryptor, HEAD_SIZE, Seal, is_sealed, place_of, sealed_size};
+use super::upload::Upload;
 use super::{Result, Trouble};
 
-/// Bytes that are sent at a time; longer objects are sent in several parts.
-const PART_SIZE: usize = 8 << 20;
-/// Parts of an object that are sent at once.
-const PARTS_MAX: usize = 2;
-/// How often a list is requested whose reply ends in the middle.
+/// How often a list is requested whose response ends in the middle.
 const LIST_ATTEMPTS_MAX: u32 = 8;
 /// The pause before an attempt grows by this.
 const LIST_PAUSE: Duration = Duration::from_millis(50);
+/// How long a failed backup waits for the aborts of its multipart uploads.
+const ABORT_TIMEOUT: Duration = Duration::from_secs(30);
+/// The range of a whole object.
+const WHOLE: Range<u64> = 0..u64::MAX;
 
 /// See the module.
 #[derive(Clone, Debug)]
 pub(crate) struct Target {
-    store: Arc<dyn ObjectStore>,
-    /// If it is one of this host.
-    dir: Option<PathBuf>,
+    store: Store,
     key: Option<Key>,
     /// As the user has written it.
     shown: String,
+    /// Number of multipart uploads that are being aborted.
+    aborts: watch::Sender<usize>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum Store {
+    Directory(Directory),
+    Bucket(Arc<dyn ObjectStore>),
 }
 
 /// An object in the list of a target.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Listed {
     pub(super) path: String,
-    /// As stored, so with what encryption adds.
-    pub(super) size: u64,
+}
+
+impl std::fmt::Display for Target {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.shown)
+    }
 }
 
 impl Target {
-    /// Whether objects are written with a key.
+    /// The directory or URL that the user has named. A directory must exist unless `may_create`; the first write creates it.
+    pub(crate) fn open(text: &str, key: Option<Key>, may_create: bool) -> Result<Target> {
+        let shown = without_password(text);
+        let invalid =
+            |why| Trouble::Usage(format!("cannot use the backup target `{shown}`: {why}"));
+        let store = match Location::parse(text) {
+            // Earlier releases wrote backups to directories with mistyped names.
+            Err(_) if !may_create && std::path::Path::new(text).is_dir() => {
+                Store::Directory(Directory(text.into()))
+            }
+            Err(why) => return Err(invalid(why)),
+            Ok(Location::Bucket(url)) => Store::Bucket(bucket::open(&url).map_err(invalid)?),
+            Ok(Location::Directory(dir)) => {
+                match std::fs::metadata(&dir) {
+                    Ok(metadata) if metadata.is_dir() => {}
+                    Ok(_) => return Err(invalid("it is not a directory".to_owned())),
+                    Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                        return Err(invalid(error.to_string()));
+                    }
+                    Err(_) if may_create => {}
+                    Err(_) => {
+                        return Err(Trouble::Usage(format!("backup directory {shown} not found")));
+                    }
+                }
+                Store::Directory(Directory(dir))
+            }
+        };
+        Ok(Target { store, key, shown, aborts: watch::Sender::new(0) })
+    }
+
+    pub(super) fn store(&self) -> &Store {
+        &self.store
+    }
+
+    /// The directory, unless the target is a bucket.
+    pub(super) fn directory(&self) -> Option<&Directory> {
+        match &self.store {
+            Store::Directory(directory) => Some(directory),
+            Store::Bucket(_) => None,
+        }
+    }
+
     pub(super) fn is_encrypted(&self) -> bool {
         self.key.is_some()
     }
 
-    /// The directory or URL that the user has named. Credentials of buckets come from the environment, by the names that
-    /// their own tools use. A directory is created only if `may_create`.
-    pub(crate) fn open(text: &str, key: Option<Key>, may_create: bool) -> Result<Target> {
-        let usage = |what: &dyn std::fmt::Display| Trouble::Usage(format!("{text}: {what}"));
-        let shown = text.to_owned();
-        if text.contains("://") && !text.starts_with("file://") {
-            let url = Url::parse(text).map_err(|error| usage(&error))?;
-            let variables = std::env::vars_os().filter_map(|(name, value)| {
-                Some((name.into_string().ok()?, value.into_string().ok()?))
-            });
-            let (store, root) = parse_url_opts(&url, variables).map_err(|error| usage(&error))?;
-            let store = Arc::new(PrefixStore::new(store, root));
-            return Ok(Target { store, dir: None, key, shown });
-        }
-        let dir = text.strip_prefix("file://").unwrap_or(text);
-        if may_create {
-            std::fs::create_dir_all(dir).map_err(|error| usage(&error))?;
-        }
-        let store = LocalFileSystem::new_with_prefix(dir).map_err(|error| usage(&error))?;
-        Ok(Target {
-            store: Arc::new(store.with_fsync(true).with_automatic_cleanup(true)),
-            dir: Some(dir.into()),
-            key,
-            shown,
-        })
-    }
-
-    fn failed(&self, error: &Error) -> Trouble {
-        Trouble::Failed(format!("{}: {}", self.shown, whole(error)))
+    pub(super) fn failed(&self, error: &Error) -> Trouble {
+        Trouble::Failed(format!("{self}: {}", describe(error)))
     }
 
     fn damaged(&self, path: &str, what: &str) -> Trouble {
-        Trouble::Negative(format!("{}/{path}: {what}", self.shown))
+        Trouble::Negative(format!("{self}/{path}: {what}"))
     }
 
-    /// All objects whose path begins with this directory.
+    /// Runs a file operation on another thread, if the caller's thread has a runtime that it would block.
+    pub(super) async fn blocking<T: Send + 'static>(
+        &self,
+        path: &str,
+        work: impl FnOnce(&str) -> io::Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let owned = path.to_owned();
+        let done = match tokio::runtime::Handle::try_current() {
+            Ok(runtime) => runtime
+                .spawn_blocking(move || work(&owned))
+                .await
+                .unwrap_or_else(|error| Err(error.into())),
+            Err(_) => work(path),
+        };
+        done.map_err(|error| Trouble::Failed(format!("{self}/{path}: {error}")))
+    }
+
+    /// Runs an operation that only a directory needs.
+    async fn in_directory(
+        &self,
+        path: &str,
+        work: fn(&Directory, &str) -> io::Result<()>,
+    ) -> Result<()> {
+        let Some(directory) = self.directory().cloned() else { return Ok(()) };
+        self.blocking(path, move |path| work(&directory, path)).await
+    }
+
+    /// All objects below a directory, sorted by path.
     pub(super) async fn list(&self, dir: &str) -> Result<Vec<Listed>> {
-        self.listed(|| self.store.list(Some(&Path::from(dir)))).await
+        self.list_from(dir, None).await
     }
 
     /// The same, only those whose names in the directory follow this one.
     pub(super) async fn list_after(&self, dir: &str, name: &str) -> Result<Vec<Listed>> {
-        let after = Path::from(format!("{dir}/{name}"));
-        self.listed(|| self.store.list_with_offset(Some(&Path::from(dir)), &after)).await
+        self.list_from(dir, Some(format!("{dir}/{name}"))).await
     }
 
-    /// The store repeats failed requests and resumes objects, but gives up a list that ends in the middle.
-    async fn listed(
+    async fn list_from(&self, dir: &str, after: Option<String>) -> Result<Vec<Listed>> {
+        let mut paths = match self.store.clone() {
+            Store::Directory(directory) => {
+                self.blocking(dir, move |dir| directory.list(dir)).await?
+            }
+            Store::Bucket(bucket) => {
+                let (dir, after) = (Path::from(dir), after.as_deref().map(Path::from));
+                let list = || match &after {
+                    None => bucket.list(Some(&dir)),
+                    Some(after) => bucket.list_with_offset(Some(&dir), after),
+                };
+                self.retry_list(|| list().map_ok(|it| it.location.to_string()).try_collect())
+                    .await?
+            }
+        };
+        paths.retain(|path| after.as_ref().is_none_or(|after| path > after));
+        paths.sort();
+        Ok(paths.into_iter().map(|path| Listed { path }).collect())
+    }
+
+    /// The names of the objects and directories in the root.
+    pub(super) async fn root_names(&self) -> Result<Vec<String>> {
+        match self.store.clone() {
+            Store::Directory(directory) => self.blocking("", move |_| directory.root_names()).await,
+            Store::Bucket(bucket) => {
+                let found = self.retry_list(|| bucket.list_with_delimiter(None)).await?;
+                let paths =
+                    found.objects.iter().map(|it| &it.location).chain(&found.common_prefixes);
+                // Web consoles represent an empty folder by an object with the folder's name.
+                Ok(paths.map(Path::to_string).filter(|name| !name.is_empty()).collect())
+            }
+        }
+    }
+
+    /// The library retries failed requests and resumes objects, but gives up on a list that ends in the middle.
+    async fn retry_list<T, F: Future<Output = object_store::Result<T>>>(
         &self,
-        list: impl Fn() -> BoxStream<'static, object_store::Result<ObjectMeta>>,
-    ) -> Result<Vec<Listed>> {
+        list: impl Fn() -> F,
+    ) -> Result<T> {
         let mut attempts = 1;
-        let mut found: Vec<Listed> = loop {
-            let found = list().map_ok(|it| Listed { path: it.location.to_string(), size: it.size });
-            match found.try_collect().await {
+        loop {
+            match list().await {
                 Err(error) if is_cut_short(&error) && attempts < LIST_ATTEMPTS_MAX => attempts += 1,
-                found => break found.map_err(|error| self.failed(&error))?,
+                found => return found.map_err(|error| self.failed(&error)),
             }
             tokio::time::sleep(LIST_PAUSE * attempts).await;
-        };
-        found.sort_by(|a, b| a.path.cmp(&b.path));
-        Ok(found)
+        }
     }
 
-    /// Stores a short object.
+    /// Stores a small object.
     pub(super) async fn put(&self, path: &str, bytes: Vec<u8>) -> Result<()> {
         self.put_as(path, bytes, PutMode::Overwrite).await.map(drop)
     }
 
-    /// Stores a short object unless there is one of this name. Returns whether it did.
+    /// Stores a small object unless one of this name exists. Returns whether it did.
     pub(super) async fn put_new(&self, path: &str, bytes: Vec<u8>) -> Result<bool> {
         self.put_as(path, bytes, PutMode::Create).await
     }
 
-    async fn put_as(&self, path: &str, bytes: Vec<u8>, mode: PutMode) -> Result<bool> {
-        let bytes = match &self.key {
-            None => bytes,
-            Some(key) => {
-                let (seal, mut out) = Seal::new(key).map_err(Trouble::Failed)?;
-                let last = last_chunk(bytes.len() as u64);
-                let chunks = bytes.chunks(CHUNK_SIZE).chain(bytes.is_empty().then_some(&[][..]));
-                for (number, chunk) in (0..).zip(chunks) {
-                    out.extend(seal.seal_chunk(number, number == last, chunk.to_vec()));
-                }
-                out
+    async fn put_as(&self, path: &str, mut bytes: Vec<u8>, mode: PutMode) -> Result<bool> {
+        if let Some(mut encryptor) = self.encryptor(path)? {
+            encryptor.update(&std::mem::take(&mut bytes), &mut bytes);
+            encryptor.finish(&mut bytes);
+        }
+        let is_new = mode == PutMode::Create;
+        match self.store.clone() {
+            Store::Directory(directory) => {
+                let write = move |path: &str| {
+                    let mut staged = directory.stage(path)?;
+                    staged.write(&bytes)?;
+                    if is_new { staged.publish_new() } else { staged.publish().map(|()| true) }
+                };
+                self.blocking(path, write).await
             }
-        };
-        let options = PutOptions { mode, ..PutOptions::default() };
-        match self.store.put_opts(&Path::from(path), bytes.into(), options).await {
-            Ok(_) => Ok(true),
-            Err(Error::AlreadyExists { .. } | Error::Precondition { .. }) => Ok(false),
-            Err(error) => Err(self.failed(&error)),
+            Store::Bucket(bucket) => {
+                let options = PutOptions { mode, ..PutOptions::default() };
+                match bucket.put_opts(&Path::from(path), bytes.into(), options).await {
+                    Ok(_) => Ok(true),
+                    Err(Error::AlreadyExists { .. } | Error::Precondition { .. }) if is_new => {
+                        Ok(false)
+                    }
+                    Err(error) => Err(self.failed(&error)),
+                }
+            }
         }
     }
 
-    /// A whole short object; `None` if there is none.
-    pub(super) async fn get(&self, path: &str) -> Result<Option<Vec<u8>>> {
-        let got = match self.store.get(&Path::from(path)).await {
-            Err(Error::NotFound { .. }) => return Ok(None),
-            got => got.map_err(|error| self.failed(&error))?,
-        };
-        let bytes = got.bytes().await.map_err(|error| self.failed(&error))?;
-        let Some(key) = &self.key else {
-            return match bytes.starts_with(b"ANNSEAL") {
-                true => Err(Trouble::Usage(format!(
-                    "{}: it is encrypted: name its --key-file",
-                    self.shown
-                ))),
-                false => Ok(Some(bytes.to_vec())),
-            };
-        };
-        let head = bytes.get(..HEAD_SIZE).and_then(|head| Seal::open(key, head));
-        let seal =
-            head.ok_or_else(|| self.damaged(path, "it is not encrypted: leave out --key-file"))?;
-        let sealed = place_of(1) - place_of(0);
-        let chunks: Vec<&[u8]> =
-            bytes[HEAD_SIZE..].chunks(usize::try_from(sealed).expect("64-bit host")).collect();
-        let mut plain = Vec::with_capacity(bytes.len());
-        for (number, chunk) in (0..).zip(&chunks) {
-            let opened = seal.open_chunk(number, number + 1 == chunks.len() as u64, chunk);
-            plain.extend(opened.ok_or_else(|| self.not_opened(path))?);
+    fn encryptor(&self, path: &str) -> Result<Option<Encryptor>> {
+        self.key.as_ref().map(|key| Encryptor::new(key, path)).transpose().map_err(Trouble::Failed)
+    }
+
+    /// Begins a large object.
+    pub(super) fn upload(&self, path: &str) -> Result<Upload<'_>> {
+        Ok(Upload::new(self, path, self.encryptor(path)?))
+    }
+
+    /// Runs the abort of a multipart upload in the background.
+    pub(super) fn spawn_abort(&self, abort: impl Future<Output = ()> + Send + 'static) {
+        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
+        let aborts = self.aborts.clone();
+        aborts.send_modify(|count| *count += 1);
+        runtime.spawn(async move {
+            abort.await;
+            aborts.send_modify(|count| *count -= 1);
+        });
+    }
+
+    /// Waits until the multipart uploads that were dropped are aborted. A process calls this before it exits.
+    pub(crate) async fn wait_for_aborts(&self) {
+        let mut aborts = self.aborts.subscribe();
+        // After the timeout the parts are left to the bucket's lifecycle rule.
+        let _ = tokio::time::timeout(ABORT_TIMEOUT, aborts.wait_for(|count| *count == 0)).await;
+    }
+
+    /// The stored bytes of an object in a range, and its stored size; `None` if it does not exist.
+    async fn fetch(&self, path: &str, range: Range<u64>) -> Result<Option<(Vec<u8>, u64)>> {
+        match self.store.clone() {
+            Store::Directory(directory) => {
+                self.blocking(path, move |path| directory.read(path, range)).await
+            }
+            Store::Bucket(bucket) => {
+                let range = (range != WHOLE).then(|| range.into());
+                let options = GetOptions { range, ..GetOptions::default() };
+                let found = match bucket.get_opts(&Path::from(path), options).await {
+                    Err(Error::NotFound { .. }) => return Ok(None),
+                    found => found.map_err(|error| self.failed(&error))?,
+                };
+                let size = found.meta.size;
+                let bytes = found.bytes().await.map_err(|error| self.failed(&error))?;
+                Ok(Some((bytes.into(), size)))
+            }
         }
-        Ok(Some(plain))
+    }
+
+    /// Whether an object exists, readable or not.
+    pub(super) async fn contains(&self, path: &str) -> Result<bool> {
+        Ok(self.fetch(path, WHOLE).await?.is_some())
+    }
+
+    /// A whole small object; `None` if it does not exist.
+    pub(super) async fn get(&self, path: &str) -> Result<Option<Vec<u8>>> {
+        let Some((bytes, _)) = self.fetch(path, WHOLE).await? else { return Ok(None) };
+        match (&self.key, is_sealed(&bytes)) {
+            (None, false) => Ok(Some(bytes)),
+            (None, true) => {
+                Err(Trouble::Usage(format!("{self}: it is encrypted: name its --key-file")))
+            }
+            (Some(_), false) => {
+                Err(self.damaged(path, "it is not encrypted: leave out --key-file"))
+            }
+            (Some(key), true) => {
+                Seal::decrypt(key, path, &bytes).map(Some).ok_or_else(|| self.not_opened(path))
+            }
+        }
     }
 
     fn not_opened(&self, path: &str) -> Trouble {
         self.damaged(
             path,
-            "it does not open: the key file is another one, or the object is damaged",
+            "cannot decrypt it: the key file is another one, or the object was damaged or renamed",
         )
     }
 
-    /// A range of an object with so many plain bytes.
+    /// A range of an object whose plaintext has `size` bytes.
     pub(super) async fn read(&self, path: &str, size: u64, range: Range<u64>) -> Result<Vec<u8>> {
         let range = range.start..range.end.min(size);
         if range.is_empty() {
             return Ok(Vec::new());
         }
-        let place = Path::from(path);
-        let get = async |range: Range<u64>| {
-            let got = self.store.get_range(&place, range).await;
-            got.map_err(|error| match error {
-                Error::NotFound { .. } => self.damaged(path, "it is missing"),
-                error => self.failed(&error),
-            })
+        let expected = if self.key.is_some() { sealed_size(size) } else { size };
+        let fetch = async |range: Range<u64>| match self.fetch(path, range).await? {
+            None => Err(self.damaged(path, "it is missing")),
+            Some((_, found)) if found != expected => Err(self.damaged(
+                path,
+                &format!("it is damaged: it has {found} bytes instead of {expected}"),
+            )),
+            Some((bytes, _)) => Ok(bytes),
         };
-        let Some(key) = &self.key else { return get(range).await.map(|bytes| bytes.to_vec()) };
-        let head = get(0..HEAD_SIZE as u64).await?;
-        let seal = Seal::open(key, &head).ok_or_else(|| self.not_opened(path))?;
+        let Some(key) = &self.key else { return fetch(range).await };
+        let head = fetch(0..HEAD_SIZE as u64).await?;
         let (first, last) = (range.start / CHUNK_SIZE as u64, (range.end - 1) / CHUNK_SIZE as u64);
-        let sealed = get(place_of(first)..place_of(last + 1)).await?;
-        let chunk_size = usize::try_from(place_of(1) - place_of(0)).expect("64-bit host");
-        let mut plain = Vec::with_capacity(sealed.len());
-        for (number, chunk) in (first..=last).zip(sealed.chunks(chunk_size)) {
-            let opened = seal.open_chunk(number, number == last_chunk(size), chunk);
-            plain.extend(opened.ok_or_else(|| self.not_opened(path))?);
-        }
+        let sealed = fetch(place_of(first)..place_of(last + 1).min(expected)).await?;
+        let plain =
+            Seal::open(key, path, &head).and_then(|seal| seal.open_chunks(first, size, &sealed));
+        let mut plain = plain.ok_or_else(|| self.not_opened(path))?;
         let skipped = usize::try_from(range.start - first * CHUNK_SIZE as u64).expect("in a chunk");
         let count = usize::try_from(range.end - range.start).expect("64-bit host");
         plain.drain(..skipped.min(plain.len()));
@@ -226,15 +344,29 @@ impl Target {
         Ok(plain)
     }
 
-    /// Deletes an object, if it is there.
+    /// Deletes an object, if it exists.
+    ///
+    /// # Errors
+    /// [`Trouble::Negative`] if its path leads through a symbolic link.
     pub(super) async fn delete(&self, path: &str) -> Result<()> {
-        match self.store.delete(&Path::from(path)).await {
-            Ok(()) | Err(Error::NotFound { .. }) => Ok(()),
-            Err(error) => Err(self.failed(&error)),
+        match self.store.clone() {
+            Store::Directory(directory) => {
+                match self.blocking(path, move |path| directory.delete(path)).await? {
+                    Deletion::Done => Ok(()),
+                    Deletion::BehindLink(link) => Err(Trouble::Negative(format!(
+                        "{} is a symbolic link, and Annulus deletes nothing behind one; use a bind mount instead",
+                        link.display()
+                    ))),
+                }
+            }
+            Store::Bucket(bucket) => match bucket.delete(&Path::from(path)).await {
+                Ok(()) | Err(Error::NotFound { .. }) => Ok(()),
+                Err(error) => Err(self.failed(&error)),
+            },
         }
     }
 
-    /// Deletes all objects whose path begins with this directory.
+    /// Deletes all objects below a directory.
     pub(super) async fn delete_all(&self, dir: &str) -> Result<()> {
         for found in self.list(dir).await? {
             self.delete(&found.path).await?;
@@ -242,119 +374,27 @@ impl Target {
         Ok(())
     }
 
-    /// Removes what a process that has died was writing in a directory: the store writes `NAME#1` first. Nobody else may
-    /// write there meanwhile. Buckets forget unfinished objects by themselves.
-    pub(super) fn remove_unfinished(&self, dir: &str) -> Result<()> {
-        let failed = |error: &io::Error| Trouble::Failed(format!("{}: {error}", self.shown));
-        let mut dirs: Vec<PathBuf> = self.dir.iter().map(|root| root.join(dir)).collect();
-        while let Some(dir) = dirs.pop() {
-            let entries = match std::fs::read_dir(&dir) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                entries => entries.map_err(|error| failed(&error))?,
-            };
-            for entry in entries {
-                let entry = entry.map_err(|error| failed(&error))?;
-                let path = entry.path();
-                if path.is_dir() {
-                    dirs.push(path);
-                } else if entry.file_name().to_string_lossy().contains('#') {
-                    std::fs::remove_file(&path).map_err(|error| failed(&error))?;
-                }
-            }
-        }
-        Ok(())
+    /// Deletes the unfinished copies of an object that crashed processes have left in a directory.
+    pub(super) async fn delete_staged(&self, path: &str) -> Result<()> {
+        self.in_directory(path, Directory::delete_staged).await
     }
 
-    /// Begins a long object.
-    pub(super) fn upload(&self, path: &str) -> Result<Upload<'_>> {
-        let store = Arc::clone(&self.store);
-        let writer = BufWriter::with_capacity(store, Path::from(path), PART_SIZE);
-        let writer = writer.with_max_concurrency(PARTS_MAX);
-        let (seal, waiting) = match &self.key {
-            None => (None, Vec::new()),
-            Some(key) => {
-                Seal::new(key).map(|(seal, head)| (Some(seal), head)).map_err(Trouble::Failed)?
-            }
-        };
-        Ok(Upload {
-            target: self,
-            writer,
-            seal,
-            head: waiting,
-            open: Vec::new(),
-            chunks: 0,
-            size: 0,
-            crc32c: 0,
-        })
+    /// Makes the deletions in a directory durable.
+    pub(super) async fn sync(&self, dir: &str) -> Result<()> {
+        self.in_directory(dir, Directory::sync).await
+    }
+
+    /// Removes the access of other users to a directory.
+    pub(super) async fn make_private(&self, dir: &str) -> Result<()> {
+        self.in_directory(dir, Directory::make_private).await
     }
 }
 
-/// Whether the body of a reply could not be read. Errors of requests, which the store has repeated, have more causes
+/// Whether the body of a response could not be read. Errors of requests, which the library has retried, have more causes
 /// in between.
 fn is_cut_short(error: &Error) -> bool {
     let Error::Generic { source, .. } = error else { return false };
     source.source().is_some_and(<dyn std::error::Error>::is::<HttpError>)
-}
-
-/// The message of an error with those of its causes, which say what the server has answered.
-fn whole(error: &dyn std::error::Error) -> String {
-    let (mut text, mut next) = (error.to_string(), error.source());
-    while let Some(cause) = next {
-        let cause_text = cause.to_string();
-        if !text.contains(&cause_text) {
-            text = format!("{text}: {cause_text}");
-        }
-        next = cause.source();
-    }
-    // Servers answer with whole documents.
-    text.split_whitespace().collect::<Vec<_>>().join(" ")
-}
-
-/// A long object that is being written.
-pub(super) struct Upload<'a> {
-    target: &'a Target,
-    writer: BufWriter,
-    seal: Option<Seal>,
-    /// Head of the encrypted object, until it is written.
-    head: Vec<u8>,
-    /// Plain bytes of the open chunk.
-    open: Vec<u8>,
-    chunks: u64,
-    pub(super) size: u64,
-    pub(super) crc32c: u32,
-}
-
-impl Upload<'_> {
-    pub(super) async fn write(&mut self, bytes: Vec<u8>) -> Result<()> {
-        self.size += bytes.len() as u64;
-        self.crc32c = crc32c::crc32c_append(self.crc32c, &bytes);
-        let Some(seal) = &self.seal else { return self.put(bytes).await };
-        let mut out = std::mem::take(&mut self.head);
-        self.open.extend(bytes);
-        // The last chunk stays open until the end is known.
-        while self.open.len() > CHUNK_SIZE {
-            let rest = self.open.split_off(CHUNK_SIZE);
-            let chunk = std::mem::replace(&mut self.open, rest);
-            out.extend(seal.seal_chunk(self.chunks, false, chunk));
-            self.chunks += 1;
-        }
-        self.put(out).await
-    }
-
-    async fn put(&mut self, bytes: Vec<u8>) -> Result<()> {
-        self.writer.put(bytes.into()).await.map_err(|error| self.target.failed(&error))
-    }
-
-    /// Makes the object appear.
-    pub(super) async fn finish(mut self) -> Result<()> {
-        if let Some(seal) = &self.seal {
-            let mut out = std::mem::take(&mut self.head);
-            out.extend(seal.seal_chunk(self.chunks, true, std::mem::take(&mut self.open)));
-            self.put(out).await?;
-        }
-        let ended = poll_fn(|context| Pin::new(&mut self.writer).poll_shutdown(context)).await;
-        ended.map_err(|error| Trouble::Failed(format!("{}: {}", self.target.shown, whole(&error))))
-    }
 }
 
 #[cfg(test)]
@@ -403,15 +443,52 @@ mod tests {
     }
 
     #[test]
-    fn what_a_dead_process_was_writing_is_removed_and_nothing_else() {
+    fn deletion_removes_staged_files_and_follows_no_link() {
         let dir = tempfile::tempdir().unwrap();
-        let target = Target::open(dir.path().to_str().unwrap(), None, false).unwrap();
-        target.remove_unfinished("tables").unwrap();
-        run(target.put("tables/a/1.sst", vec![1])).unwrap();
-        std::fs::write(dir.path().join("tables/a/2.sst#1"), [1]).unwrap();
-        target.remove_unfinished("tables").unwrap();
-        let left = std::fs::read_dir(dir.path().join("tables/a")).unwrap();
-        assert_eq!(left.map(|it| it.unwrap().file_name()).collect::<Vec<_>>(), ["1.sst"]);
+        let (root, elsewhere) = (dir.path().join("target"), dir.path().join("elsewhere"));
+        let target = Target::open(root.to_str().unwrap(), None, true).unwrap();
+        run(async {
+            target.put("tables/a/1.sst", vec![1]).await.unwrap();
+            for name in ["2.sst#1", "2.sst#2", "3.sst#1"] {
+                std::fs::write(root.join("tables/a").join(name), [1]).unwrap();
+            }
+            target.delete_staged("tables/a/2.sst").await.unwrap();
+            assert_eq!(std::fs::read_dir(root.join("tables/a")).unwrap().count(), 2);
+            std::fs::rename(root.join("tables/a"), &elsewhere).unwrap();
+            std::os::unix::fs::symlink(&elsewhere, root.join("tables/a")).unwrap();
+            assert!(matches!(target.delete("tables/a/1.sst").await, Err(Trouble::Negative(_))));
+            target.delete_staged("tables/a/3.sst").await.unwrap();
+            assert!(target.delete("../elsewhere/1.sst").await.is_err());
+            assert_eq!(std::fs::read_dir(&elsewhere).unwrap().count(), 2);
+        });
+    }
+
+    #[test]
+    fn an_encrypted_object_that_was_renamed_truncated_or_extended_is_damaged() {
+        let dir = tempfile::tempdir().unwrap();
+        let key = key("0123456789abcdef0123456789abcdef");
+        let target = Target::open(dir.path().to_str().unwrap(), Some(key), false).unwrap();
+        let size = 2 * CHUNK_SIZE as u64;
+        run(async {
+            target.put("a", vec![7; 2 * CHUNK_SIZE]).await.unwrap();
+            let whole = std::fs::read(dir.path().join("a")).unwrap();
+            let (extended, boundary) =
+                ([&whole[..], &[0]].concat(), usize::try_from(place_of(1)).unwrap());
+            for (path, bytes) in [
+                ("b", &whole[..]),
+                ("a", &whole[..HEAD_SIZE]),
+                ("a", &whole[..boundary]),
+                ("a", &whole[..3]),
+                ("a", &extended),
+            ] {
+                std::fs::write(dir.path().join(path), bytes).unwrap();
+                assert!(matches!(target.get(path).await, Err(Trouble::Negative(_))));
+                assert!(matches!(
+                    target.read(path, size, 0..size).await,
+                    Err(Trouble::Negative(_))
+                ));
+            }
+        });
     }
 
     #[test]

@@ -12,7 +12,7 @@ use annulus_net::wire::Level;
 use clap::{Args, Parser, Subcommand};
 
 pub(crate) use crate::cli::arguments::backup::{
-    BackupArguments, BackupCommand, RestoreArguments, StoredBackupArguments,
+    BackupArguments, BackupCommand, RestoreArguments, StoredBackupArguments, TransferArguments,
 };
 pub(crate) use crate::cli::arguments::operate::{
     ConfigArguments, ConfigCommand, ConfigSetArguments, ConfigShowArguments, ExtrasArguments,

@@ -1,23 +1,25 @@
 //! `annulus backup` and `annulus restore`.
 
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use annulus_engine::model::Timestamp;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::{Value, json};
 
-use crate::backup::archive::INTERVAL;
+use crate::backup::archive::{self, INTERVAL};
+use crate::backup::catalog::{Catalog, Listing};
+use crate::backup::cluster::short_id;
 use crate::backup::create::{self, Made, create};
-use crate::backup::manifest::{self, BACKUPS, Backup};
+use crate::backup::manifest::{self, Backup};
 use crate::backup::restore::{self, restore};
-use crate::backup::schedule::{Event, LOOK, Plan};
+use crate::backup::schedule::{Event, LOOK, Plan, pause_after};
 use crate::backup::target::{Key, Target};
 use crate::backup::users::UserRestore;
 use crate::backup::verify::verify;
-use crate::backup::{Trouble, give_way, survive_full_files};
+use crate::backup::{Trouble, give_way, marker, survive_full_files};
 use crate::cli::arguments::{
-    BackupArguments, BackupCommand, RestoreArguments, StoredBackupArguments,
+    BackupArguments, BackupCommand, RestoreArguments, StoredBackupArguments, TransferArguments,
 };
 use crate::cli::output::{Output, Table, complain, finish, many};
 use crate::cli::{Exit, Failure, Outcome, remote, restore_users};
@@ -68,6 +70,7 @@ pub(super) fn backup(arguments: BackupArguments) -> Outcome {
     match arguments.command {
         Some(BackupCommand::List(wanted)) => return list(&wanted),
         Some(BackupCommand::Verify(wanted)) => return check(&wanted),
+        Some(BackupCommand::Transfer(wanted)) => return transfer(&wanted),
         None => {}
     }
     // Also on the host of a node its clients come first.
@@ -91,8 +94,13 @@ pub(super) fn backup(arguments: BackupArguments) -> Outcome {
     if every.0 < Duration::from_secs(1) {
         return Err(Failure::usage("--every must be at least 1s"));
     }
+    if wish.keep.is_some_and(|keep| keep < every.0) {
+        complain("--keep is shorter than --every, so each backup removes all earlier ones");
+    }
+    let catalog = Rc::default();
     let archived_since = arguments.archive.then(Rc::default);
-    let plan = &Plan { connector, target, wish, every: every.0, own: None, archived_since };
+    let plan =
+        &Plan { connector, target, catalog, wish, every: every.0, own: None, archived_since };
     // Whoever read the output may be gone: the backups go on.
     let mut report = |event| {
         if let Event::Made(made) = event {
@@ -115,7 +123,7 @@ pub(super) fn backup(arguments: BackupArguments) -> Outcome {
             loop {
                 let due = plan.look(&mut report).await.unwrap_or_else(|trouble| {
                     complain(&format!("{trouble}; it is tried again"));
-                    LOOK
+                    pause_after(&trouble)
                 });
                 tokio::time::sleep(due.min(LOOK)).await;
             }
@@ -129,6 +137,7 @@ pub(super) fn backup(arguments: BackupArguments) -> Outcome {
 fn row(backup: &Backup) -> Value {
     json!({
         "name": backup.name,
+        "cluster": backup.cluster,
         "unix_ms": backup.unix_ms(),
         "bytes": backup.bytes(),
         "namespaces": backup.namespaces.iter().map(|it| &it.name).collect::<Vec<_>>(),
@@ -153,40 +162,101 @@ fn tell(made: &Made, is_json: bool) -> Outcome {
         document["removed"] = json!(made.removed);
         output.json(&document)
     };
+    made.retention_error.iter().for_each(|error| complain(&error.to_string()));
     finish(output, printed)?;
+    Ok(match made.retention_error {
+        None | Some(Trouble::Negative(_)) => Exit::Success,
+        Some(_) => Exit::NotStarted,
+    })
+}
+
+fn transfer(wanted: &TransferArguments) -> Outcome {
+    let target = Target::open(&wanted.target, key(wanted.key_file.as_ref())?, false)?;
+    let connector = remote::connector(&wanted.server)?;
+    let done = run(async { Ok(marker::transfer(&connector, &target).await?) })?;
+    let mut output = Output::stdout();
+    let printed = if output.is_terminal() && !wanted.server.json {
+        use std::io::Write as _;
+        let cluster = short_id(&done.cluster);
+        writeln!(
+            output,
+            "{target} belongs to cluster {cluster}; backups of other clusters are kept"
+        )
+    } else {
+        output.json(&json!({ "cluster": done.cluster, "previous": done.previous }))
+    };
+    finish(output, printed).map_err(Failure::after_change)?;
     Ok(Exit::Success)
+}
+
+/// The backups in the target that the options select.
+async fn select(target: &Target, wanted: &StoredBackupArguments) -> Result<Listing, Trouble> {
+    let mut listing = Catalog::default().read(target).await?;
+    if let Some(cluster) = &wanted.cluster {
+        listing.retain_cluster(cluster)?;
+    }
+    if let Some(name) = &wanted.backup {
+        listing.backups.retain(|backup| backup.entry.name == *name);
+        listing.damaged.retain(|(entry, _)| entry.name == *name);
+    }
+    Ok(listing)
+}
+
+/// Each backup, and the Unix time in milliseconds up to which the archive continues it.
+async fn with_reach(
+    target: &Target,
+    listing: &Listing,
+) -> Result<Vec<(Backup, Option<u64>)>, Trouble> {
+    let (mut backups, mut reached) = (Vec::<(Backup, _)>::new(), 0);
+    for summary in &listing.backups {
+        let backup = manifest::load(target, &summary.entry).await?;
+        // The archive is read once for all backups that lie on one unbroken stretch of it.
+        let is_on_stretch = backups.last().is_some_and(|(previous, _)| {
+            previous.cluster == backup.cluster
+                && (previous.moment..reached).contains(&backup.moment)
+        });
+        if !is_on_stretch {
+            reached = archive::reach(target, &backup).await?;
+        }
+        let until = (reached > backup.moment).then(|| manifest::unix_ms(Timestamp(reached)));
+        backups.push((backup, until));
+    }
+    Ok(backups)
 }
 
 fn list(wanted: &StoredBackupArguments) -> Outcome {
     let target = Target::open(&wanted.target, key(wanted.key_file.as_ref())?, false)?;
-    let mut damaged = Vec::new();
-    let backups = run(async {
-        let mut backups = Vec::new();
-        for entry in manifest::list(&target, BACKUPS).await? {
-            if wanted.backup.as_ref().is_none_or(|name| *name == entry.name) {
-                match manifest::load(&target, &entry).await {
-                    Ok(backup) => backups.push(backup),
-                    Err(trouble @ Trouble::Negative(_)) => damaged.push(trouble),
-                    Err(trouble) => return Err(trouble.into()),
-                }
-            }
-        }
-        Ok(backups)
+    let (backups, damaged) = run(async {
+        let listing = select(&target, wanted).await?;
+        Ok((with_reach(&target, &listing).await?, listing.damaged))
     })?;
-    damaged.iter().for_each(|trouble| complain(&trouble.to_string()));
+    damaged.iter().for_each(|(_, damage)| complain(&damage.to_string()));
     let mut output = Output::stdout();
-    let printed = match wanted.json {
-        true => output.json(&json!({ "backups": backups.iter().map(row).collect::<Vec<_>>() })),
-        false => {
-            let cells = |backup: &Backup| {
-                let names: Vec<&str> =
-                    backup.namespaces.iter().map(|it| it.name.as_str()).collect();
-                vec![backup.name.clone(), Size(backup.bytes()).rounded(), names.join(", ")]
-            };
-            let rows = backups.iter().map(cells).collect();
-            let header = &["NAME", "BYTES", "NAMESPACES"];
-            output.table_to_fit(&Table { header, rows, least: &["NAMESPACES"], wide: false })
-        }
+    let printed = if wanted.json {
+        let rows = backups.iter().map(|(backup, until)| {
+            let mut row = row(backup);
+            row["archive_until_unix_ms"] = json!(until);
+            row
+        });
+        output.json(&json!({ "backups": rows.collect::<Vec<_>>() }))
+    } else {
+        let time = |unix_ms| {
+            humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(unix_ms))
+                .to_string()
+        };
+        let cells = |(backup, until): &(Backup, Option<u64>)| {
+            let names: Vec<&str> = backup.namespaces.iter().map(|it| it.name.as_str()).collect();
+            vec![
+                backup.name.clone(),
+                Size(backup.bytes()).rounded(),
+                short_id(&backup.cluster).to_owned(),
+                until.map_or_else(|| "-".to_owned(), time),
+                names.join(", "),
+            ]
+        };
+        let rows = backups.iter().map(cells).collect();
+        let header = &["NAME", "BYTES", "CLUSTER", "ARCHIVE UNTIL", "NAMESPACES"];
+        output.table_to_fit(&Table { header, rows, least: &["NAMESPACES"], wide: false })
     };
     finish(output, printed)?;
     Ok(if damaged.is_empty() { Exit::Success } else { Exit::Negative })
@@ -196,7 +266,12 @@ fn check(wanted: &StoredBackupArguments) -> Outcome {
     let target = Target::open(&wanted.target, key(wanted.key_file.as_ref())?, false)?;
     let bar = bar(true);
     let checked = run(async {
-        let backup = manifest::find(&target, wanted.backup.as_deref()).await?;
+        let backup = match &wanted.cluster {
+            None => manifest::find(&target, wanted.backup.as_deref()).await?,
+            Some(_) => {
+                manifest::load(&target, &select(&target, wanted).await?.newest()?.entry).await?
+            }
+        };
         let wrong = verify(&target, &backup, &bar).await;
         Ok((backup, wrong))
     });
@@ -205,7 +280,7 @@ fn check(wanted: &StoredBackupArguments) -> Outcome {
     let mut output = Output::stdout();
     let files = backup.files().count();
     let printed = match wanted.json {
-        true => output.json(&json!({ "name": backup.name, "files": files, "wrong": wrong })),
+        true => output.json(&json!({ "name": backup.name, "cluster": backup.cluster, "files": files, "wrong": wrong })),
         false => {
             use std::io::Write as _;
             wrong.iter().try_for_each(|what| writeln!(output, "{what}")).and_then(|()| {

@@ -2,6 +2,8 @@
 //!
 //! Invariant: pure; each line names the cause and a remedy.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 use crate::commands::{NodeRow, StatusReply};
@@ -70,6 +72,13 @@ impl StatusReply {
     #[must_use]
     pub fn attention(&self) -> Vec<Attention> {
         let mut all: Vec<Attention> = self.nodes.iter().flat_map(of_node).collect();
+        // All nodes usually have the same target, and so the same error.
+        let mut errors = BTreeSet::new();
+        for node in &self.nodes {
+            if let Some(error) = node.backup_error.as_ref().filter(|error| errors.insert(*error)) {
+                all.push(Attention::new(format!("backups fail on node {}", node.id), error));
+            }
+        }
         if self.scale_wanted != 0 {
             let remedy = match self.scale_wanted > 0 {
                 true => "annulus invite",
@@ -145,6 +154,7 @@ mod tests {
             (json!({ "state": "down" }), "node 2 is down", "annulus replace 2"),
             (json!({ "disk_level": "refuse" }), "disk of node 2 is full", "annulus invite"),
             (json!({ "clock_off_us": 5_000_000 }), "clock of node 2", "chronyc"),
+            (json!({ "backup_error": "run transfer" }), "backups fail on node 2", "transfer"),
             (json!({ "level": 4 }), "newer formats", "annulus finalize"),
             (json!({ "hint_bytes": 60, "hint_bytes_max": 100 }), "keeps many writes", "status"),
         ] {

@@ -70,6 +70,9 @@ pub struct NodeRow {
     /// Free bytes of its disk.
     #[serde(default)]
     pub disk_free_bytes: Option<u64>,
+    /// Why its configured backups fail; absent if they do not.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup_error: Option<String>,
 }
 
 /// The reply of `status`.
@@ -186,6 +189,7 @@ impl StatusReply {
             clock_off_us: Some(node.clock_off_us),
             load: Some(node.load_milli as f64 / 1000.0),
             disk_free_bytes: Some(node.disk_free_bytes),
+            backup_error: node.backup_error.clone(),
         };
         StatusReply {
             cluster: node.cluster.clone(),
@@ -294,6 +298,7 @@ impl StatusReply {
                     clock_off_us: None,
                     load: None,
                     disk_free_bytes: None,
+                    backup_error: None,
                 }
             }
         };

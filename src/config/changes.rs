@@ -24,6 +24,9 @@ pub const CHANGEABLE: &[&str] = &[
     "scale-rate",
 ];
 
+/// The default of `backup-every`.
+const BACKUP_EVERY_DEFAULT: std::time::Duration = std::time::Duration::from_secs(24 * 3600);
+
 /// An option of a node, as `annulus config show` lists it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Setting {
@@ -66,6 +69,28 @@ impl Flags {
             })
         };
         options.get_arguments().filter_map(setting).collect()
+    }
+
+    /// Warnings about backup options that are valid, but probably not meant.
+    #[must_use]
+    pub fn backup_warnings(&self) -> Vec<String> {
+        if self.backup.is_none() {
+            let given = self
+                .each()
+                .into_iter()
+                .filter(|(field, value, _)| field.starts_with("backup_") && value != "false");
+            let warning = |(field, ..): (&str, _, _)| {
+                format!(
+                    "{} has no effect, and no backups are made: `backup` is not set",
+                    field.replace('_', "-")
+                )
+            };
+            return given.map(warning).collect();
+        }
+        let every = self.backup_every.map_or(BACKUP_EVERY_DEFAULT, |span| span.0);
+        let is_short = self.backup_keep.is_some_and(|keep| keep.0 < every);
+        let warning = "backup-keep is shorter than backup-every, so each backup removes all earlier ones; raise backup-keep";
+        is_short.then(|| warning.to_owned()).into_iter().collect()
     }
 
     /// These options, with those that change while a node runs taken from `new`.

@@ -136,9 +136,18 @@ impl NodeSnapshot {
         }
         let certificate = "Time until the certificate in tls-cert ends.";
         let backup = "Time since the newest backup was begun.";
+        let failing = "1 while backups, their retention or the archive fail on this node.";
+        let is_failing = self.backup_age_seconds.map(|_| i64::from(self.backup_error.is_some()));
+        let lag = "Time since the archive last had all writes; only on the node that archives.";
         for (name, help, value) in [
             ("certificate_expires_seconds", certificate, self.certificate_seconds),
             ("backup_age_seconds", backup, self.backup_age_seconds.map(u64::cast_signed)),
+            ("backup_failing", failing, is_failing),
+            (
+                "backup_archive_lag_seconds",
+                lag,
+                self.backup_archive_lag_seconds.map(u64::cast_signed),
+            ),
         ] {
             let Some(value) = value else { continue };
             heading(&mut text, name, help, "gauge");

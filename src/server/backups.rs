@@ -1,16 +1,22 @@
-//! The backups that the configuration asks for, on a thread of its own.
+//! Runs the configured backups and the archive on their own thread.
+//!
+//! Invariant: the node keeps serving whatever is wrong with the target, the key file or the credentials. The error is
+//! logged, appears in `status` and the metrics until it is resolved, and the work is retried.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
+use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
 use annulus_net::client::{Access, ClientOptions};
 
 use crate::authority::Authority;
 use crate::backup::archive::INTERVAL;
+use crate::backup::catalog::Catalog;
+use crate::backup::cluster::monotonic_now;
 use crate::backup::create::Wish;
-use crate::backup::schedule::{Event, LOOK, Plan};
+use crate::backup::schedule::{Archiver, Event, LOOK, Plan, pause_after};
 use crate::backup::target::{Key, Target};
 use crate::backup::{Connector, Trouble, give_way};
 use crate::config::Backups;
@@ -20,77 +26,171 @@ use crate::units::Size;
 
 /// Timeout of a read of a file's part, which may wait for the disk.
 const TIMEOUT: Duration = Duration::from_secs(30);
+const THREAD_NAME: &str = "annulus-backup";
 
 /// Starts the thread, if backups are configured.
-///
-/// # Errors
-/// The target or the key file cannot be used.
-pub(super) fn start(node: &Arc<Node>) -> Result<(), String> {
-    let Some(backups) = node.config().backup.clone() else { return Ok(()) };
-    let key = backups.key_file.as_deref().map(Key::read).transpose()?;
-    let target =
-        Target::open(&backups.target, key, true).map_err(|trouble| format!("backup: {trouble}"))?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| error.to_string())?;
-    let node = Arc::clone(node);
-    let work = move || {
-        give_way();
-        runtime.block_on(look_after(&node, &backups, &target));
-    };
-    let thread = std::thread::Builder::new().name("annulus-backup".into()).spawn(work);
-    thread.map(drop).map_err(|error| error.to_string())
+pub(super) fn start(node: &Arc<Node>) {
+    let Some(backups) = node.config().backup.clone() else { return };
+    node.update_backups(|health| health.archived = backups.archive.then(monotonic_now));
+    contain_panics(node);
+    let own = Arc::clone(node);
+    let started =
+        tokio::runtime::Builder::new_current_thread().enable_all().build().and_then(|runtime| {
+            std::thread::Builder::new().name(THREAD_NAME.into()).spawn(move || {
+                give_way();
+                runtime.block_on(Scheduler::new(&own, &backups).run());
+            })
+        });
+    if let Err(error) = started {
+        report_stop(node, &error.to_string());
+    }
 }
 
-async fn look_after(node: &Node, backups: &Backups, target: &Target) {
-    let archived_since = backups.archive.then(Rc::<Cell<u64>>::default);
-    // Made anew each time: the cluster's secret may have been replaced.
-    let plan = || {
-        let now = node.live_config().backup.clone();
-        let now = now.as_ref().unwrap_or(backups);
-        let wish = Wish { keep: now.keep, rate: now.rate, users: now.users };
-        let own = node.facts().map(|facts| facts.node.0);
-        let (target, every) = (target.clone(), now.every);
-        let archived_since = archived_since.clone();
-        let connector = connector(node).map_err(Trouble::Failed)?;
-        Ok::<_, Trouble>(Plan { connector, target, wish, every, own, archived_since })
-    };
-    let mut tell = |event| match event {
-        Event::Newest(newest) => node.note_backup(newest.map_or(0, unix_seconds)),
-        Event::Made(made) => tracing::info!(
-            backup = made.backup.name,
-            size = %Size(made.backup.bytes()).rounded(),
-            copied = %Size(made.copied).rounded(),
-            "a backup was made"
-        ),
-    };
-    let copying = async {
-        while node.state() != State::Draining {
-            let looked = async { plan()?.look(&mut tell).await }.await;
-            let due = looked.unwrap_or_else(|trouble| {
-                tracing::warn!(%trouble, "no backup was made; it is tried again");
-                LOOK
-            });
-            tokio::time::sleep(due.min(LOOK)).await;
+/// The storage library panics on some malformed responses and tokens, and a panic aborts the process as soon as the hook
+/// returns. On the backup thread, which holds no state of the shards, the hook therefore never returns.
+fn contain_panics(node: &Arc<Node>) {
+    let (node, log) = (Arc::downgrade(node), std::panic::take_hook());
+    std::panic::set_hook(Box::new(move |panic| {
+        log(panic);
+        if std::thread::current().name() != Some(THREAD_NAME) {
+            return;
         }
-    };
-    let archive = async || {
-        if let Err(trouble) = async { plan()?.archive().await }.await {
-            tracing::warn!(%trouble, "the archive lacks the last writes");
+        if let Some(node) = node.upgrade() {
+            report_stop(
+                &node,
+                "an internal error, which the log shows; check the bucket's credentials and endpoint",
+            );
         }
-    };
-    let archiving = async {
-        while backups.archive && node.state() != State::Draining {
-            tokio::time::sleep(INTERVAL).await;
-            archive().await;
+        loop {
+            std::thread::park();
         }
-    };
-    // The archive leads on from backups that were begun after it.
-    archive().await;
-    futures_util::future::join(copying, archiving).await;
+    }));
 }
 
-fn unix_seconds(time: SystemTime) -> u64 {
-    time.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_secs())
+fn report_stop(node: &Node, cause: &str) {
+    let error = format!("backups have stopped until this node is restarted: {cause}");
+    tracing::error!("{error}");
+    node.update_backups(|health| health.backup_error = Some(error));
+}
+
+struct Scheduler<'a> {
+    node: &'a Node,
+    backups: &'a Backups,
+    /// `None` until it could be opened, and after a failed backup: the key file or a credentials file may have been fixed.
+    target: RefCell<Option<Target>>,
+    catalog: Rc<Catalog>,
+    archived_since: Option<Rc<Cell<u64>>>,
+}
+
+impl<'a> Scheduler<'a> {
+    fn new(node: &'a Node, backups: &'a Backups) -> Scheduler<'a> {
+        let archived_since = backups.archive.then(Rc::default);
+        Scheduler {
+            node,
+            backups,
+            target: RefCell::default(),
+            catalog: Rc::default(),
+            archived_since,
+        }
+    }
+
+    async fn run(&self) {
+        let is_running = || self.node.state() != State::Draining;
+        let backing_up = async {
+            while is_running() {
+                tokio::time::sleep(self.back_up().await.min(LOOK)).await;
+            }
+        };
+        let archiving = async {
+            while self.backups.archive && is_running() {
+                tokio::time::sleep(INTERVAL).await;
+                self.archive().await;
+            }
+        };
+        // The archive continues only backups that were begun after it.
+        if self.backups.archive {
+            self.archive().await;
+        }
+        futures_util::future::join(backing_up, archiving).await;
+    }
+
+    /// Built for each use: options and the cluster's secret may have changed.
+    fn plan(&self) -> Result<Plan, Trouble> {
+        let target = match &mut *self.target.borrow_mut() {
+            Some(target) => target.clone(),
+            none => {
+                let key = self.backups.key_file.as_deref().map(Key::read).transpose();
+                let key = key
+                    .map_err(|why| Trouble::Usage(format!("cannot use backup-key-file: {why}")))?;
+                none.insert(Target::open(&self.backups.target, key, true)?).clone()
+            }
+        };
+        let config = self.node.live_config();
+        let backups = config.backup.as_ref().unwrap_or(self.backups);
+        Ok(Plan {
+            connector: connector(self.node).map_err(Trouble::Failed)?,
+            target,
+            catalog: Rc::clone(&self.catalog),
+            wish: Wish { keep: backups.keep, rate: backups.rate, users: backups.users },
+            every: backups.every,
+            own: self.node.facts().map(|facts| facts.node.0),
+            archived_since: self.archived_since.clone(),
+        })
+    }
+
+    /// Makes a backup if one is due. Returns when to check again.
+    async fn back_up(&self) -> Duration {
+        let due = async { self.plan()?.look(&mut |event| self.record(event)).await }.await;
+        self.node.update_backups(|health| {
+            health.backup_error = due.as_ref().err().map(Trouble::to_string)
+        });
+        due.unwrap_or_else(|trouble| {
+            tracing::warn!(%trouble, "no backup was made; it is tried again");
+            self.target.take();
+            pause_after(&trouble)
+        })
+    }
+
+    fn record(&self, event: Event) {
+        match event {
+            Event::Newest(begun) => self.node.update_backups(|health| {
+                let begun_unix_us =
+                    begun.map_or(0, |begun| begun.0.saturating_add(EPOCH_UNIX_MICROS));
+                if health.begun_unix_us != begun_unix_us {
+                    (health.begun_unix_us, health.retention_error) = (begun_unix_us, None);
+                }
+            }),
+            Event::Made(made) => {
+                tracing::info!(
+                    backup = made.backup.name,
+                    size = %Size(made.backup.bytes()).rounded(),
+                    copied = %Size(made.copied).rounded(),
+                    "a backup was made"
+                );
+                let error = made.retention_error.map(|error| error.to_string());
+                error.iter().for_each(|error| tracing::warn!("{error}"));
+                self.node.update_backups(|health| health.retention_error = error);
+            }
+        }
+    }
+
+    async fn archive(&self) {
+        let began = monotonic_now();
+        match async { self.plan()?.archive().await }.await {
+            Ok(archiver) => self.node.update_backups(|health| {
+                health.archived = (archiver == Archiver::ThisProcess).then_some(began);
+                health.archive_error = None;
+            }),
+            Err(trouble) => {
+                tracing::warn!(%trouble, "the archive lacks the last writes");
+                self.node.update_backups(|health| {
+                    health.archived.get_or_insert(began);
+                    health.archive_error =
+                        Some(format!("the archive lacks the latest writes: {trouble}"));
+                });
+            }
+        }
+    }
 }
 
 /// Reaches the cluster as its operator.

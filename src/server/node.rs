@@ -449,6 +449,8 @@ impl Source for Node {
             clock_off_us: self.clock_off_us(),
             certificate_seconds: self.security.seconds_left(),
             backup_age_seconds: self.backup_age(),
+            backup_error: self.backup_error(),
+            backup_archive_lag_seconds: self.archive_lag(),
             limits: self.limits(),
             namespace_names: self.schema().iter().map(|it| (it.id.0, it.name.clone())).collect(),
             shards: Vec::new(),

@@ -31,6 +31,7 @@ impl Settings {
         let flags = source.given.clone().over_file(source.file.as_deref());
         // It was read before, and may have gone meanwhile.
         let flags = flags.unwrap_or_else(|_| source.given.clone());
+        flags.backup_warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
         Settings { source, now: RwLock::new((flags, Arc::clone(config))) }
     }
 
@@ -47,7 +48,11 @@ impl Settings {
         let config = self.config().changed_by(flags)?;
         logging::set_levels(&config.log_level)?;
         let mut now = self.now.write().unwrap_or_else(PoisonError::into_inner);
+        let known = now.0.backup_warnings();
         *now = (now.0.with_changes_of(flags), Arc::new(config));
+        for warning in now.0.backup_warnings().iter().filter(|it| !known.contains(it)) {
+            tracing::warn!("{warning}");
+        }
         Ok(())
     }
 

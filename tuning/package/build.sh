@@ -53,7 +53,7 @@ Version: $version
 Architecture: $architecture
 Maintainer: The authors of Annulus <annulus@localhost>
 Installed-Size: $(du -sk "$tree" | cut -f 1)
-Depends: libc6 (>= 2.28), passwd
+Depends: libc6 (>= 2.28), passwd, ca-certificates
 Section: database
 Priority: optional
 Description: distributed key-value store for NVMe disks

@@ -21,7 +21,7 @@ pub(crate) struct BackupArguments {
     /// Include users, with their permissions and the hashes of their secrets. Requires `--key-file`.
     #[arg(long, requires = "key_file")]
     pub(crate) users: bool,
-    /// Remove backups that are older, but never the newest.
+    /// Remove this cluster's backups that are older, but never the newest.
     #[arg(long, value_name = "TIME")]
     pub(crate) keep: Option<Span>,
     /// Go on, with a backup as often as this.
@@ -45,6 +45,20 @@ pub(crate) enum BackupCommand {
     /// Read a backup back and compare all checksums.
     #[command(after_help = "Example:\n  annulus backup verify /mnt/backups")]
     Verify(StoredBackupArguments),
+    /// Give a target to this cluster, which replaces the one that wrote it. The old backups are kept.
+    #[command(after_help = "Example:\n  annulus backup transfer /mnt/backups")]
+    Transfer(TransferArguments),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct TransferArguments {
+    /// Where the backups are.
+    pub(crate) target: String,
+    /// The key that they were encrypted with.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) key_file: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) server: Server,
 }
 
 #[derive(Debug, Args)]
@@ -57,6 +71,9 @@ pub(crate) struct StoredBackupArguments {
     /// Only this backup [default: all for `list`, the newest for `verify`].
     #[arg(long, value_name = "NAME")]
     pub(crate) backup: Option<String>,
+    /// Only backups of the cluster with this ID, as `backup list` shows it.
+    #[arg(long, value_name = "ID", conflicts_with = "backup")]
+    pub(crate) cluster: Option<String>,
     /// Print JSON.
     #[arg(long)]
     pub(crate) json: bool,

@@ -3,6 +3,8 @@
 //! Invariant: the node has the space level of its worst shard, and each change of it is logged once.
 
 use std::sync::atomic::{AtomicI32, AtomicU8, AtomicU64, Ordering};
+use std::sync::{PoisonError, RwLock};
+use std::time::Instant;
 
 use annulus_engine::shard::ShardStats;
 
@@ -23,8 +25,19 @@ pub(super) struct Gauges {
     disk_level: AtomicU8,
     load_milli: AtomicU64,
     pub(super) scale_wanted: AtomicI32,
-    /// When the newest backup was begun, in seconds of Unix time.
-    backup_begun: AtomicU64,
+    backups: RwLock<BackupHealth>,
+}
+
+/// What the backup thread last reported.
+#[derive(Clone, Default)]
+pub(in crate::server) struct BackupHealth {
+    /// When this cluster's newest backup was begun; 0 if there is none.
+    pub(in crate::server) begun_unix_us: u64,
+    /// When the last successful step of the archive began, if this node is the archiver.
+    pub(in crate::server) archived: Option<Instant>,
+    pub(in crate::server) backup_error: Option<String>,
+    pub(in crate::server) archive_error: Option<String>,
+    pub(in crate::server) retention_error: Option<String>,
 }
 
 impl Node {
@@ -34,15 +47,29 @@ impl Node {
         self.gauges.scale_wanted.store(wanted, Ordering::Relaxed);
     }
 
-    /// Records when the newest backup was begun, in seconds of Unix time; 0 if there is none.
-    pub(in crate::server) fn note_backup(&self, begun: u64) {
-        self.gauges.backup_begun.store(begun, Ordering::Relaxed);
+    pub(in crate::server) fn update_backups(&self, update: impl FnOnce(&mut BackupHealth)) {
+        update(&mut self.gauges.backups.write().unwrap_or_else(PoisonError::into_inner));
+    }
+
+    fn backups(&self) -> BackupHealth {
+        self.gauges.backups.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Seconds since the newest backup was begun, if backups are configured.
     pub(super) fn backup_age(&self) -> Option<u64> {
-        let begun = self.gauges.backup_begun.load(Ordering::Relaxed);
+        let begun = self.backups().begun_unix_us / 1_000_000;
         self.config.backup.as_ref().map(|_| certificates::now().saturating_sub(begun))
+    }
+
+    /// The most serious of the current errors of backups.
+    pub(super) fn backup_error(&self) -> Option<String> {
+        let health = self.backups();
+        health.backup_error.or(health.archive_error).or(health.retention_error)
+    }
+
+    /// Seconds of writes that the archive lacks, if this node is the archiver.
+    pub(super) fn archive_lag(&self) -> Option<u64> {
+        self.backups().archived.map(|began| began.elapsed().as_secs())
     }
 
     /// The node's load, in thousandths of its capacity.

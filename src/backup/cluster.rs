@@ -1,0 +1,52 @@
+//! The identity and the clock of the cluster that is backed up.
+//!
+//! Invariant: names, ages and the schedule of backups never depend on the wall clock of the host that runs the command.
+
+use std::time::{Duration, Instant};
+
+use super::{Connector, Result, Trouble, ask};
+use crate::commands::{Command, StatusReply};
+
+const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// What one node has reported about its cluster.
+pub(super) struct ClusterInfo {
+    /// In hex.
+    pub(super) id: String,
+    /// The lowest ID of the nodes that are up.
+    pub(super) first_up: Option<u32>,
+    wall_us: u64,
+    received: Instant,
+}
+
+impl ClusterInfo {
+    pub(super) async fn fetch(connector: &Connector) -> Result<ClusterInfo> {
+        let client = connector.connect(None).await?;
+        let welcome = client.welcome();
+        let welcome = welcome
+            .ok_or_else(|| Trouble::Failed("the node did not report its time".to_owned()))?;
+        let received = monotonic_now();
+        let status: StatusReply = ask(&client, &Command::Status, STATUS_TIMEOUT).await?;
+        let first_up = status.nodes.iter().filter(|row| row.state == "up").map(|row| row.id).min();
+        Ok(ClusterInfo { id: status.cluster, first_up, wall_us: welcome.wall_us, received })
+    }
+
+    /// The cluster's time, in microseconds since 2024.
+    pub(super) fn now_us(&self) -> u64 {
+        self.wall_us.saturating_add(micros(self.received.elapsed()))
+    }
+}
+
+/// The first digits of a cluster's ID, which name its directory of tables.
+pub(crate) fn short_id(cluster: &str) -> &str {
+    cluster.get(..8).unwrap_or(cluster)
+}
+
+pub(super) fn micros(duration: Duration) -> u64 {
+    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
+}
+
+#[expect(clippy::disallowed_methods, reason = "backups run outside the shards and the simulation")]
+pub(crate) fn monotonic_now() -> Instant {
+    Instant::now()
+}

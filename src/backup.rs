@@ -6,10 +6,10 @@
 //!   tables/9c2f01ab/n1-s0-18f3a00c/0000000012.sst  sorted tables: they never change, and backups share them
 //!   logs/2026-12-22T12-00-00Z/n1-s0/...          what belongs to one backup only
 //!   archive/..., tails/...                       the writes between backups, if they are wanted
-//!   CLUSTER                                      the cluster that may write here
+//!   ANNULUS-CLUSTER                              the cluster that may write here
 //!   LOCK                                         the process that is making a backup
 //!   PARTIAL                                      the tables that it has copied, for the next attempt
-//!   PENDING                                      objects that retention deletes unless a document names them
+//!   ANNULUS-PENDING                              objects that retention deletes unless a document names them
 //! ```
 //!
 //! `create` asks each node for a snapshot that ends at one moment for all ([`crate::commands`]), and copies the files that

@@ -1,4 +1,4 @@
-//! The marker of a target: the object `CLUSTER`, which names the only cluster that may write backups there.
+//! The marker of a target: the object `ANNULUS-CLUSTER`, which names the only cluster that may write backups there.
 //!
 //! Invariant: the marker is created only if it does not exist, so one of several competing clusters wins. Only
 //! [`transfer`] replaces it. Commands that read a target ignore it.
@@ -15,7 +15,7 @@ use super::manifest::{self, ARCHIVE, StoredFile};
 use super::target::Target;
 use super::{Connector, Result, Trouble};
 
-const PATH: &str = "CLUSTER";
+const PATH: &str = "ANNULUS-CLUSTER";
 const VERSION: u32 = 1;
 /// Archive documents that are searched for a cluster's ID, in a target without a marker and without backups.
 const ARCHIVE_DOCUMENTS_MAX: usize = 32;

@@ -1,10 +1,10 @@
 //! Deletes expired backups, the archive before the oldest backup, and what failed attempts have left.
 //!
-//! The object `PENDING` lists the objects that may exist although no document names them. A backup adds objects to it
+//! The object `ANNULUS-PENDING` lists the objects that may exist although no document names them. A backup adds objects to it
 //! before it writes them, and retention adds the objects of a document before it deletes the document. An interrupted
 //! run therefore continues after the next backup.
 //!
-//! Invariant: an object is deleted only if this cluster's `PENDING` lists it, its path is one that Annulus generates, and
+//! Invariant: an object is deleted only if this cluster has listed it there, its path is one that Annulus generates, and
 //! no remaining document of any cluster names it. The caller holds the target's lock.
 
 use std::collections::BTreeSet;
@@ -20,7 +20,7 @@ use super::manifest::{self, ARCHIVE, BACKUPS, Backup, Entry};
 use super::target::Target;
 use super::{Result, Trouble};
 
-const PENDING: &str = "PENDING";
+const PENDING: &str = "ANNULUS-PENDING";
 /// Concurrent requests to the target. An archive may have a hundred thousand documents.
 const REQUESTS_MAX: usize = 16;
 /// A pause between two backups is taken for a wrong clock or an outage if it is longer than this,
@@ -99,14 +99,19 @@ fn expired(begun_us: &[u64], keep_us: u64) -> Vec<bool> {
         pause_us
     });
     let mut pauses: Vec<u64> = pauses.collect();
-    let second_longest = pauses
-        .iter()
-        .copied()
-        .fold((0, 0), |(first, second), it| (first.max(it), second.max(first.min(it))))
-        .1;
-    let usual_max =
-        micros(UNUSUAL_PAUSE_MIN).max(second_longest.saturating_mul(UNUSUAL_PAUSE_FACTOR));
-    pauses.iter_mut().filter(|pause| **pause > usual_max).for_each(|pause| *pause = 0);
+    let mut sorted = pauses.clone();
+    sorted.sort_unstable();
+    let usual_max = |other_us: Option<&u64>| {
+        let other_us = other_us.copied().unwrap_or(0);
+        micros(UNUSUAL_PAUSE_MIN).max(other_us.saturating_mul(UNUSUAL_PAUSE_FACTOR))
+    };
+    // The latest pause is also compared with its predecessor, so that an earlier outage cannot hide a clock step.
+    let (any_max, latest_max) = (usual_max(sorted.iter().nth_back(1)), usual_max(pauses.get(2)));
+    for (index, pause_us) in pauses.iter_mut().enumerate() {
+        if *pause_us > any_max || (index == 1 && *pause_us > latest_max) {
+            *pause_us = 0;
+        }
+    }
     let mut age_us = 0;
     let expired = pauses.iter().zip(begun_us.iter().rev()).map(|(pause_us, &begun_us)| {
         age_us += pause_us;
@@ -252,7 +257,8 @@ fn is_own_path(path: &str, cluster: &str) -> bool {
     parts.iter().all(is_plain)
         && match parts[..] {
             ["tables", owner, _, file] => owner == short_id(cluster) && file.ends_with(".sst"),
-            ["logs" | "tails", name, _, ..] => {
+            ["tails", name, _, ..] => name.bytes().all(|byte| byte.is_ascii_hexdigit()),
+            ["logs", name, _, ..] => {
                 name.starts_with(|it: char| it.is_ascii_hexdigit()) && path.ends_with(".gz")
             }
             _ => false,
@@ -318,6 +324,8 @@ mod tests {
         // The clock is corrected: the backup from the future expires with its successor.
         assert_eq!(kept(&[0, YEAR, 12, 18], 12), [YEAR, 12, 18]);
         assert_eq!(kept(&[YEAR, 12, 18, 24, 30], 12), [18, 24, 30]);
+        // An outage preceded the step.
+        assert_eq!(kept(&[0, 720, 726, 2000], 12), [720, 726, 2000]);
         // The clock was behind once.
         assert_eq!(kept(&[YEAR, 0, YEAR + 12], 12), [YEAR, 0, YEAR + 12]);
     }

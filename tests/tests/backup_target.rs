@@ -64,7 +64,7 @@ fn write(path: &Path) {
 
 /// Earlier releases wrote no marker.
 fn remove_marker(target: &Path) {
-    let _ = fs::remove_file(target.join("CLUSTER"));
+    let _ = fs::remove_file(target.join("ANNULUS-CLUSTER"));
 }
 
 fn metric(node: &Server, name: &str) -> Option<u64> {

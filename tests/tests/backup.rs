@@ -343,7 +343,10 @@ fn a_restore_stops_at_the_time_that_it_is_given() {
             keys.delete(&[b'k', number - 1]).unwrap();
         }
         pause();
-        moments.push(humantime::format_rfc3339_millis(SystemTime::now()).to_string());
+        // As a clock two hours ahead of UTC shows it.
+        let local =
+            humantime::format_rfc3339_millis(SystemTime::now() + Duration::from_secs(7_200));
+        moments.push(local.to_string().replace('Z', "+02:00"));
         pause();
     }
     let other = alone(&dir.path().join("b"), "1");

@@ -363,9 +363,9 @@ impl Replication {
         clients: &mut Clients<'_>,
         links: &mut dyn Links,
     ) -> bool {
-        let mut worked = cx.truncations.next_timeout().is_some_and(|due| due <= cx.now);
+        let mut worked = cx.network.truncations.next_timeout().is_some_and(|due| due <= cx.now);
         if worked {
-            self.review_truncations(cx, clients);
+            truncation::review_truncations(self, cx, clients);
         }
         worked |=
             self.forwards.end_forwards_to_lost(cx, self.operations.coordinator.health(), clients);

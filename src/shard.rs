@@ -68,7 +68,7 @@ use crate::metrics::{NamespaceNumbers, ShardSnapshot};
 // The loop calls these services, and they work on its `Context`: the only circle among modules.
 use crate::replication::anti_entropy::standing;
 use crate::replication::clock::Clock;
-use crate::replication::truncation::Truncations;
+use crate::replication::truncation::follow_truncations;
 use crate::replication::{Fence, Replication};
 pub use crate::replication::{MovesReport, ReplicationOptions};
 use crate::shard::access::Gatekeeper;
@@ -246,7 +246,6 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
                     hot: HotKeys::new(now),
                     sizes: Sizes::default(),
                 },
-                truncations: Truncations::default(),
                 late: replication.late_records(),
                 merging: Rc::default(),
                 damage_met: false,
@@ -418,7 +417,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
     #[must_use]
     pub fn next_timeout(&mut self) -> Option<Instant> {
         let sizes = self.cx.watched.sizes.next_timeout();
-        let others = sizes.into_iter().chain(self.cx.truncations.next_timeout());
+        let others = sizes.into_iter().chain(self.cx.network.truncations.next_timeout());
         let replication = others.chain([self.replication.next_timeout()]).min();
         if !self.connections.unblocked.is_empty() || !self.connections.redis.unblocked.is_empty() {
             return Some(self.cx.now);
@@ -452,7 +451,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         self.cx.writes.is_empty()
             && self.cx.tasks.is_empty()
             && self.cx.mesh.is_idle()
-            && self.cx.truncations.is_idle()
+            && self.cx.network.truncations.is_idle()
             && self.replication.is_idle()
             && self.connections.sessions.values().all(|session| session.wire.in_flight() == 0)
             && self.connections.redis.sessions.values().all(|session| session.is_idle())
@@ -507,7 +506,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         let before = std::mem::replace(&mut self.cx.schema, schema);
         self.replication.repair.forget_dropped(&mut self.cx, &before);
         self.replication.spread_settings(&mut self.cx);
-        self.replication.follow_truncations(&mut self.cx, &before);
+        follow_truncations(&mut self.replication, &mut self.cx, &before);
         self.review_redis(false);
     }
 

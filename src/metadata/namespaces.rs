@@ -2,16 +2,17 @@
 //!
 //! Invariant: an id is never reused, so records of a dropped namespace can never appear in another; id 0 leads to
 //! `default`, which always exists. The last three bits of an id are the placement group (`copies.rs`). A truncated
-//! namespace has had several ids (`truncation.rs`).
+//! namespace has had several ids (`ids.rs`).
 //! Changes are pure and validated; the file is replaced as a whole (written aside, synced, renamed, directory
 //! synced), so a crash leaves the old schema or the new one. Off the hot path: requests carry the id.
 
 mod copies;
 mod file;
-mod truncation;
+mod ids;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::ops::Range;
 use std::str::FromStr;
 
 use annulus_cluster::moves::ClusterMap;
@@ -23,9 +24,9 @@ use annulus_net::wire::fields::Level as WireLevel;
 use serde::{Deserialize, Serialize};
 
 use crate::compression::Compression;
-use crate::metadata::namespaces::truncation::IdRange;
+use crate::metadata::namespaces::ids::IdRanges;
 use crate::metadata::secret::ClusterSecret;
-use crate::metadata::upgrade::{LEVELS, USERS_LEVEL};
+use crate::metadata::upgrade::{LEVELS, TRUNCATE_LEVEL, USERS_LEVEL};
 use crate::metadata::users::{Rights, SecretHash, StoredSecret, USERS_MAX, User};
 
 /// The file, in the data directory.
@@ -295,8 +296,8 @@ pub struct Schema {
     next_id: u32,
     /// Sorted by id.
     namespaces: Vec<Namespace>,
-    /// The ids of the namespaces that were truncated; sorted.
-    id_ranges: Vec<IdRange>,
+    /// The ids of the namespaces that were truncated.
+    id_ranges: IdRanges,
     /// Members and placement; `None` in a file that a single node of the first release has left. Stored with
     /// the namespaces as one value of one register, so that the metadata replicas change together with the
     /// value.
@@ -319,7 +320,7 @@ impl Schema {
         let level = LEVELS.lowest;
         let (namespaces, users, secrets) = (vec![default], Vec::new(), Vec::new());
         let (generation, next_id, map, origin) = (1, ID_STEP, None, 0);
-        let id_ranges = Vec::new();
+        let id_ranges = IdRanges::default();
         Schema { generation, level, next_id, namespaces, id_ranges, map, origin, users, secrets }
     }
 
@@ -476,6 +477,47 @@ impl Schema {
         self.namespaces.get(index)
     }
 
+    /// The namespace whose current or earlier ID this is. O(log n).
+    #[inline]
+    #[must_use]
+    pub fn resolve(&self, id: NamespaceId) -> Option<&Namespace> {
+        self.get(self.current_id(id))
+    }
+
+    /// The ID under which the records are stored now, given any ID of a namespace. Other IDs are returned unchanged.
+    #[inline]
+    #[must_use]
+    pub fn current_id(&self, id: NamespaceId) -> NamespaceId {
+        self.id_ranges.owner(id).filter(|current| id < *current).unwrap_or(id)
+    }
+
+    /// The ID that the namespace with this current ID was created with. HELLO reports it, because every node knows it.
+    #[must_use]
+    pub fn first_id(&self, current: NamespaceId) -> NamespaceId {
+        self.id_ranges.used_by(current).next().unwrap_or(current)
+    }
+
+    /// The IDs that the namespace with this current ID had before, the newest first.
+    pub fn earlier_ids(&self, current: NamespaceId) -> impl Iterator<Item = NamespaceId> + '_ {
+        self.id_ranges.used_by(current).rev().skip(1)
+    }
+
+    /// Whether only a newer schema can know this ID.
+    #[must_use]
+    pub fn is_future(&self, id: NamespaceId) -> bool {
+        id.0 >= self.next_id || self.id_ranges.owner(id).is_some_and(|current| id > current)
+    }
+
+    /// The IDs whose records may be deleted, as sorted ranges: all used ones except the current ones and `kept`.
+    pub fn dropped_ranges(
+        &self,
+        kept: impl IntoIterator<Item = Range<NamespaceId>>,
+    ) -> Vec<Range<NamespaceId>> {
+        let current = self.namespaces.iter().map(|it| it.id..NamespaceId(it.id.0 + 1));
+        let unused = NamespaceId(self.next_id)..NamespaceId(u32::MAX);
+        ids::gaps(current.chain(kept).chain([unused]).collect())
+    }
+
     /// The namespace with this name. O(n).
     #[must_use]
     pub fn by_name(&self, name: &str) -> Option<&Namespace> {
@@ -567,11 +609,65 @@ impl Schema {
         let index = self.droppable(name)?;
         self.generation += 1;
         let id = self.namespaces.remove(index).id;
-        self.id_ranges.retain(|range| range.current != id);
+        self.id_ranges.remove(id);
         for user in &mut self.users {
             user.rights.namespaces.remove(&id);
         }
         Ok(id)
+    }
+
+    /// Empties a namespace, or several whose names are separated by commas. Names, settings and permissions stay.
+    ///
+    /// # Errors
+    /// [`Refusal`]; nothing changed.
+    pub fn truncate(&mut self, names: &str) -> Result<(), Refusal> {
+        if self.level < TRUNCATE_LEVEL {
+            return Err(Refusal::State(format!(
+                "cannot truncate a namespace: that needs level {TRUNCATE_LEVEL} of the cluster's formats, and the \
+                 cluster is at level {}; run `annulus finalize` once every node has this version",
+                self.level
+            )));
+        }
+        let mut next = self.clone();
+        for name in names.split(',').collect::<BTreeSet<_>>() {
+            let index = next.index(name)?;
+            let id = next.id_ranges.advance(next.namespaces[index].id, &mut next.next_id)?;
+            next.change_id(index, id);
+        }
+        next.generation += 1;
+        *self = next;
+        Ok(())
+    }
+
+    /// Empties namespaces in a way that every level can store: each is dropped and created again in one change,
+    /// with its settings and permissions. Its old ID leads nowhere afterwards.
+    ///
+    /// # Errors
+    /// [`Refusal`]; nothing changed. `default` cannot be dropped.
+    pub(crate) fn recreate(&mut self, names: &str) -> Result<(), Refusal> {
+        let mut next = self.clone();
+        for name in names.split(',').collect::<BTreeSet<_>>() {
+            let index = next.droppable(name)?;
+            let old = next.namespaces[index].id;
+            let id = NamespaceId(ids::take_ids(&mut next.next_id, 1)?.start + old.0 % ID_STEP);
+            next.id_ranges.remove(old);
+            next.change_id(index, id);
+        }
+        next.generation += 1;
+        *self = next;
+        Ok(())
+    }
+
+    /// Gives a namespace another ID, and moves the permissions on it there.
+    fn change_id(&mut self, index: usize, id: NamespaceId) {
+        let old = std::mem::replace(&mut self.namespaces[index].id, id);
+        self.namespaces.sort_by_key(|namespace| namespace.id);
+        for user in &mut self.users {
+            if let Some(rights) = user.rights.namespaces.remove(&old) {
+                user.rights.namespaces.insert(id, rights);
+            }
+        }
+        debug_assert!(self.id_ranges.are_valid(&self.namespaces, self.next_id));
     }
 
     /// The users, by name. Without any, clients need no login.

@@ -40,6 +40,7 @@ use crate::replication::Replication;
 use crate::replication::anti_entropy::View;
 pub(crate) use crate::replication::coordinator::write::OwnWrite;
 use crate::replication::linearizable::Keys;
+use crate::replication::truncation::coordinate_truncated;
 use crate::shard::Answer;
 use crate::shard::context::Context;
 use crate::shard::execute::Target;
@@ -282,7 +283,7 @@ impl Replication {
         let schema = Rc::clone(&cx.schema);
         match schema.get(request.namespace()).filter(|it| !cx.is_switching_to(it.id)) {
             Some(namespace) => self.coordinate_in(cx, target, deadline, hops, request, namespace),
-            None => self.coordinate_truncated(cx, target, deadline, hops, request),
+            None => coordinate_truncated(self, cx, target, deadline, hops, request),
         }
     }
 

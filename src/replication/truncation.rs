@@ -124,7 +124,7 @@ impl<D: Disk, R: Runtime> Context<D, R> {
                 && switch.nodes.contains(&coordinator)
                 && self.schema.current_id(switch.old_ids.end) == namespace.id
         };
-        (namespace.id == id || self.truncations.switches.iter().rev().any(allows))
+        (namespace.id == id || self.network.truncations.switches.iter().rev().any(allows))
             .then_some(namespace)
     }
 
@@ -146,7 +146,7 @@ impl<D: Disk, R: Runtime> Context<D, R> {
     /// Whether requests under this ID wait until the other nodes have switched to it.
     #[inline]
     pub(crate) fn is_switching_to(&self, id: NamespaceId) -> bool {
-        let Truncations { switches, unfinished, .. } = &self.truncations;
+        let Truncations { switches, unfinished, .. } = &self.network.truncations;
         let holds = |switch: &Switch| {
             switch.old_ids.start < id
                 && self.schema.current_id(switch.old_ids.end) == self.schema.current_id(id)
@@ -158,7 +158,7 @@ impl<D: Disk, R: Runtime> Context<D, R> {
 
 /// Holds a request until its ID may be used, or refuses it at the end of the loop iteration if too many are held.
 pub(crate) fn hold<D: Disk, R: Runtime>(cx: &mut Context<D, R>, request: HeldRequest) {
-    let truncations = &mut cx.truncations;
+    let truncations = &mut cx.network.truncations;
     if truncations.held.len() >= HELD_MAX || truncations.held_bytes >= HELD_BYTES_MAX {
         let what = "overloaded: too many requests wait for a change of their namespace";
         let (origin, reply) = (request.origin, Err((Status::BUSY, what.to_owned())));
@@ -169,164 +169,158 @@ pub(crate) fn hold<D: Disk, R: Runtime>(cx: &mut Context<D, R>, request: HeldReq
     truncations.held.push(request);
 }
 
-impl Replication {
-    /// The schema has changed: begins a switch for each namespace that was truncated since `before`.
-    pub(crate) fn follow_truncations<D: Disk, R: Runtime>(
-        &mut self,
-        cx: &mut Context<D, R>,
-        before: &Schema,
-    ) {
-        let old_ids = |namespace: &Namespace| {
-            let old = before.current_id(cx.schema.first_id(namespace.id));
-            (old < namespace.id).then_some(old..namespace.id)
+/// The schema has changed: begins a switch for each namespace that was truncated since `before`.
+pub(crate) fn follow_truncations<D: Disk, R: Runtime>(
+    replication: &mut Replication,
+    cx: &mut Context<D, R>,
+    before: &Schema,
+) {
+    let old_ids = |namespace: &Namespace| {
+        let old = before.current_id(cx.schema.first_id(namespace.id));
+        (old < namespace.id).then_some(old..namespace.id)
+    };
+    let truncated: Vec<_> = cx.schema.iter().filter_map(old_ids).collect();
+    if !truncated.is_empty() {
+        begin_switches(replication, cx, truncated);
+    }
+    cx.shard.set_dropped_namespace_ranges(cx.network.truncations.dropped_ranges(&cx.schema));
+    if !cx.network.truncations.held.is_empty() {
+        cx.network.truncations.wake_at(cx.now);
+    }
+}
+
+fn begin_switches<D: Disk, R: Runtime>(
+    replication: &mut Replication,
+    cx: &mut Context<D, R>,
+    truncated: Vec<Range<NamespaceId>>,
+) {
+    let (generation, deadline) = (cx.schema.generation(), cx.now.after_nanos(SWITCH_NANOS));
+    let health = replication.operations.health();
+    let mut peers: Vec<NodeId> = cx.network.peers.keys().copied().collect();
+    peers.retain(|node| health.standing(*node) != Standing::Down);
+    let schema = STANDARD.encode(cx.schema.encode());
+    let ask =
+        |node| Some((node, replication.forwards.ask_member(cx, node, deadline, ADOPT, &schema)?));
+    let replies: Vec<_> = peers.into_iter().filter_map(ask).collect();
+    let own = cx.network.topology.own();
+    let nodes: BTreeSet<NodeId> = replies.iter().map(|(node, _)| *node).chain([own]).collect();
+    for old_ids in truncated {
+        let switch = Switch { generation, old_ids, nodes: nodes.clone(), until: None };
+        cx.network.truncations.switches.push_back(switch);
+        cx.network.truncations.unfinished += 1;
+    }
+    cx.spawn(async move {
+        let mut missed = Vec::new();
+        for (node, reply) in replies {
+            if !matches!(reply.await, Ok((Status::OK, _))) {
+                missed.push(node);
+            }
+        }
+        Done::Switched { generation, missed }
+    });
+}
+
+/// All reachable nodes except `missed` have the schema of this generation: the held requests begin.
+pub(crate) fn finish_switches<D: Disk, R: Runtime>(
+    replication: &mut Replication,
+    cx: &mut Context<D, R>,
+    generation: u64,
+    missed: &[NodeId],
+    clients: &mut Clients<'_>,
+) {
+    let (truncations, until) = (&mut cx.network.truncations, cx.now.after_nanos(RETIRE_NANOS));
+    for switch in truncations.switches.iter_mut().filter(|it| it.generation == generation) {
+        switch.nodes.retain(|node| !missed.contains(node));
+        switch.until = Some(until);
+        truncations.unfinished -= 1;
+    }
+    review_truncations(replication, cx, clients);
+}
+
+/// Begins or refuses the held requests that need not wait any longer, in their order, and forgets old switches.
+pub(crate) fn review_truncations<D: Disk, R: Runtime>(
+    replication: &mut Replication,
+    cx: &mut Context<D, R>,
+    clients: &mut Clients<'_>,
+) {
+    (cx.network.truncations.due, cx.network.truncations.held_bytes) = (None, 0);
+    for request in std::mem::take(&mut cx.network.truncations.held) {
+        if request.deadline <= cx.now {
+            let what = "the deadline passed while the nodes agreed on a change of the namespace";
+            let failure = Failure::new(Status::EXPIRED, what);
+            clients.answer(cx, request.origin, &Answer::Failure(failure));
+        } else if cx.schema.is_future(request.namespace) || cx.is_switching_to(request.namespace) {
+            hold(cx, request);
+        } else {
+            begin_held(replication, cx, request, clients);
+        }
+    }
+    let Truncations { switches, .. } = &mut cx.network.truncations;
+    let count = switches.len();
+    while let Some(until) = switches.front().and_then(|switch| switch.until)
+        && (until <= cx.now || switches.len() > SWITCHES_MAX)
+    {
+        switches.pop_front();
+    }
+    let (is_shorter, next) = (switches.len() < count, switches.front().and_then(|it| it.until));
+    if let Some(until) = next {
+        cx.network.truncations.wake_at(until);
+    }
+    if is_shorter {
+        cx.shard.set_dropped_namespace_ranges(cx.network.truncations.dropped_ranges(&cx.schema));
+    }
+}
+
+fn begin_held<D: Disk, R: Runtime>(
+    replication: &mut Replication,
+    cx: &mut Context<D, R>,
+    HeldRequest { origin, deadline, hops, namespace, opcode, body }: HeldRequest,
+    clients: &mut Clients<'_>,
+) {
+    if opcode == Opcode::Scan {
+        let body = body.value().side_by_side();
+        let scan = Scan::decode(&body).expect("this shard has encoded it");
+        let scan = Scan {
+            namespace: cx.id_for_request(Some(cx.network.topology.own()), namespace),
+            ..scan
         };
-        let truncated: Vec<_> = cx.schema.iter().filter_map(old_ids).collect();
-        if !truncated.is_empty() {
-            self.begin_switches(cx, truncated);
-        }
-        cx.shard.set_dropped_namespace_ranges(cx.truncations.dropped_ranges(&cx.schema));
-        if !cx.truncations.held.is_empty() {
-            cx.truncations.wake_at(cx.now);
-        }
+        let (health, forwards) = (replication.operations.health(), &mut replication.forwards);
+        return read_page(cx, health, forwards, origin, deadline, hops, &scan);
     }
+    let mut answer = None;
+    with_operation(opcode, &body, &cx.facts.decode_context(), |operation| {
+        let target = Target::Held(&mut answer, origin);
+        match operation {
+            Ok(operation) => replication.coordinate(cx, target, deadline, hops, &operation),
+            Err(refusal) => target.answer(&Answer::Failure(refusal.into())),
+        }
+    });
+    if let Some((origin, status, body)) = answer {
+        clients.answer(cx, origin, &Answer::Raw(status, body.value()));
+    }
+}
 
-    fn begin_switches<D: Disk, R: Runtime>(
-        &mut self,
-        cx: &mut Context<D, R>,
-        truncated: Vec<Range<NamespaceId>>,
-    ) {
-        let (generation, deadline) = (cx.schema.generation(), cx.now.after_nanos(SWITCH_NANOS));
-        let health = self.operations.health();
-        let mut peers: Vec<NodeId> = cx.network.peers.keys().copied().collect();
-        peers.retain(|node| health.standing(*node) != Standing::Down);
-        let schema = STANDARD.encode(cx.schema.encode());
-        let ask =
-            |node| Some((node, self.forwards.ask_member(cx, node, deadline, ADOPT, &schema)?));
-        let replies: Vec<_> = peers.into_iter().filter_map(ask).collect();
-        let own = cx.network.topology.own();
-        let nodes: BTreeSet<NodeId> = replies.iter().map(|(node, _)| *node).chain([own]).collect();
-        for old_ids in truncated {
-            let switch = Switch { generation, old_ids, nodes: nodes.clone(), until: None };
-            cx.truncations.switches.push_back(switch);
-            cx.truncations.unfinished += 1;
-        }
-        cx.spawn(async move {
-            let mut missed = Vec::new();
-            for (node, reply) in replies {
-                if !matches!(reply.await, Ok((Status::OK, _))) {
-                    missed.push(node);
-                }
-            }
-            Done::Switched { generation, missed }
-        });
+/// Coordinates an operation that names no current ID, or one that the nodes are switching to.
+pub(super) fn coordinate_truncated<D: Disk, R: Runtime>(
+    replication: &mut Replication,
+    cx: &mut Context<D, R>,
+    target: Target<'_, '_>,
+    deadline: Instant,
+    hops: u8,
+    request: &Operation<'_>,
+) {
+    let forwarder = target.forwarder(cx.network.topology.own());
+    let namespace = cx.id_for_request(forwarder, request.namespace());
+    let request = request.with_namespace(namespace);
+    // A shard or node that forwards an ID from the future has a schema that is on its way here.
+    if cx.is_switching_to(namespace) || (forwarder.is_some() && cx.schema.is_future(namespace)) {
+        let (origin, opcode, body) = (target.defer(), request.opcode(), request.to_pieces());
+        return hold(cx, HeldRequest { origin, deadline, hops, namespace, opcode, body });
     }
-
-    /// All reachable nodes except `missed` have the schema of this generation: the held requests begin.
-    pub(crate) fn finish_switches<D: Disk, R: Runtime>(
-        &mut self,
-        cx: &mut Context<D, R>,
-        generation: u64,
-        missed: &[NodeId],
-        clients: &mut Clients<'_>,
-    ) {
-        let (truncations, until) = (&mut cx.truncations, cx.now.after_nanos(RETIRE_NANOS));
-        for switch in truncations.switches.iter_mut().filter(|it| it.generation == generation) {
-            switch.nodes.retain(|node| !missed.contains(node));
-            switch.until = Some(until);
-            truncations.unfinished -= 1;
-        }
-        self.review_truncations(cx, clients);
-    }
-
-    /// Begins or refuses the held requests that need not wait any longer, in their order, and forgets old switches.
-    pub(crate) fn review_truncations<D: Disk, R: Runtime>(
-        &mut self,
-        cx: &mut Context<D, R>,
-        clients: &mut Clients<'_>,
-    ) {
-        (cx.truncations.due, cx.truncations.held_bytes) = (None, 0);
-        for request in std::mem::take(&mut cx.truncations.held) {
-            if request.deadline <= cx.now {
-                let what =
-                    "the deadline passed while the nodes agreed on a change of the namespace";
-                let failure = Failure::new(Status::EXPIRED, what);
-                clients.answer(cx, request.origin, &Answer::Failure(failure));
-            } else if cx.schema.is_future(request.namespace)
-                || cx.is_switching_to(request.namespace)
-            {
-                hold(cx, request);
-            } else {
-                self.begin_held(cx, request, clients);
-            }
-        }
-        let Truncations { switches, .. } = &mut cx.truncations;
-        let count = switches.len();
-        while let Some(until) = switches.front().and_then(|switch| switch.until)
-            && (until <= cx.now || switches.len() > SWITCHES_MAX)
-        {
-            switches.pop_front();
-        }
-        let (is_shorter, next) = (switches.len() < count, switches.front().and_then(|it| it.until));
-        if let Some(until) = next {
-            cx.truncations.wake_at(until);
-        }
-        if is_shorter {
-            cx.shard.set_dropped_namespace_ranges(cx.truncations.dropped_ranges(&cx.schema));
-        }
-    }
-
-    fn begin_held<D: Disk, R: Runtime>(
-        &mut self,
-        cx: &mut Context<D, R>,
-        HeldRequest { origin, deadline, hops, namespace, opcode, body }: HeldRequest,
-        clients: &mut Clients<'_>,
-    ) {
-        if opcode == Opcode::Scan {
-            let body = body.value().side_by_side();
-            let scan = Scan::decode(&body).expect("this shard has encoded it");
-            let scan = Scan {
-                namespace: cx.id_for_request(Some(cx.network.topology.own()), namespace),
-                ..scan
-            };
-            let (health, forwards) = (self.operations.health(), &mut self.forwards);
-            return read_page(cx, health, forwards, origin, deadline, hops, &scan);
-        }
-        let mut answer = None;
-        with_operation(opcode, &body, &cx.facts.decode_context(), |operation| {
-            let target = Target::Held(&mut answer, origin);
-            match operation {
-                Ok(operation) => self.coordinate(cx, target, deadline, hops, &operation),
-                Err(refusal) => target.answer(&Answer::Failure(refusal.into())),
-            }
-        });
-        if let Some((origin, status, body)) = answer {
-            clients.answer(cx, origin, &Answer::Raw(status, body.value()));
-        }
-    }
-
-    /// Coordinates an operation that names no current ID, or one that the nodes are switching to.
-    pub(super) fn coordinate_truncated<D: Disk, R: Runtime>(
-        &mut self,
-        cx: &mut Context<D, R>,
-        target: Target<'_, '_>,
-        deadline: Instant,
-        hops: u8,
-        request: &Operation<'_>,
-    ) {
-        let forwarder = target.forwarder(cx.network.topology.own());
-        let namespace = cx.id_for_request(forwarder, request.namespace());
-        let request = request.with_namespace(namespace);
-        // A shard or node that forwards an ID from the future has a schema that is on its way here.
-        if cx.is_switching_to(namespace) || (forwarder.is_some() && cx.schema.is_future(namespace))
-        {
-            let (origin, opcode, body) = (target.defer(), request.opcode(), request.to_pieces());
-            return hold(cx, HeldRequest { origin, deadline, hops, namespace, opcode, body });
-        }
-        let schema = Rc::clone(&cx.schema);
-        let Some(namespace) = schema.resolve(namespace) else {
-            cx.watched.usage.get_mut().leave();
-            return refuse(cx, target, no_namespace());
-        };
-        self.coordinate_in(cx, target, deadline, hops, &request, namespace);
-    }
+    let schema = Rc::clone(&cx.schema);
+    let Some(namespace) = schema.resolve(namespace) else {
+        cx.watched.usage.get_mut().leave();
+        return refuse(cx, target, no_namespace());
+    };
+    replication.coordinate_in(cx, target, deadline, hops, &request, namespace);
 }

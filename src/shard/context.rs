@@ -77,7 +77,6 @@ pub(crate) struct Context<D: Disk, R: Runtime> {
     /// The other shards of the node.
     pub(crate) mesh: Mesh,
     pub(crate) watched: Watched,
-    pub(crate) truncations: Truncations,
     /// Merges records of linearizable keys that arrive late.
     pub(crate) late: LateRecords,
     /// Held by background merges that began under the current topology.
@@ -304,6 +303,8 @@ pub(crate) struct Network {
     pub(crate) outbox: Outbox,
     /// Refuses requests that began under an older topology.
     pub(crate) fence: Fence,
+    /// Which nodes have switched to the new IDs of truncated namespaces.
+    pub(crate) truncations: Truncations,
     next_id: u64,
 }
 
@@ -315,6 +316,7 @@ impl Network {
             peers: BTreeMap::new(),
             outbox: Outbox::default(),
             fence,
+            truncations: Truncations::default(),
             next_id: first_id,
         }
     }

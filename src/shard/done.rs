@@ -9,6 +9,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
 
+use annulus_cluster::NodeId;
 use annulus_cluster::coordinator::OpId;
 use annulus_cluster::message::Want;
 use annulus_cluster::repair::{ReadId, Repairer};
@@ -24,6 +25,7 @@ use annulus_net::wire::status::Status;
 
 use crate::metadata::member_commands::Places;
 use crate::replication::streaming::catch_up::send_page;
+use crate::replication::truncation::finish_switches;
 use crate::replication::{Changed, FilledPage, KeyRead, MergedPage, OwnWrite, Replication};
 use crate::shard::admission::Place;
 use crate::shard::answer::Clients;
@@ -78,7 +80,7 @@ pub(crate) enum Done {
     Switched {
         generation: u64,
         /// The nodes that did not confirm it in time.
-        missed: Vec<annulus_cluster::NodeId>,
+        missed: Vec<NodeId>,
     },
     /// This node's vote on a register for another node, or why there is none.
     Voted {
@@ -266,7 +268,7 @@ impl Done {
                 replication.moves.places_known(cx, &mut replication.registers, known)
             }
             Done::Switched { generation, missed } => {
-                replication.finish_switches(cx, generation, &missed, clients);
+                finish_switches(replication, cx, generation, &missed, clients);
             }
             Done::Changed(change) => {
                 replication.registers.changed(cx, &mut replication.forwards, change)

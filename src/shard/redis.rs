@@ -51,6 +51,7 @@ use crate::shard::execute::{RequestHandler, Target};
 use crate::shard::redis::change::{Change, Write};
 use crate::shard::redis::cluster::Shown;
 use crate::shard::redis::database::{DATABASES, databases};
+use crate::shard::redis::permissions::authorize;
 use crate::shard::redis::session::{
     Access, Moment, OPERATIONS_MAX, Place, RedisSession, Shape, Step, WRITTEN_BYTES_MAX,
 };
@@ -296,7 +297,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             Ok(None) => return Begun::Later,
             Err(what) => return refuse(session, out, &what),
         };
-        if let Err(what) = self.authorize(session, command, namespace) {
+        if let Err(what) = authorize(self.cx, session, command, namespace) {
             return refuse(session, out, &what);
         }
         if let Some(bad) = command

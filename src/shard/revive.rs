@@ -148,7 +148,7 @@ impl<D: Disk, R: Runtime> Revival<D, R> {
         // No write waits for the old log any more: this only makes sure.
         writes::abandon(cx, replication, clients, "the shard was opened anew");
         // The dropped namespaces may have changed meanwhile.
-        shard.set_dropped_namespace_ranges(cx.truncations.dropped_ranges(&cx.schema));
+        shard.set_dropped_namespace_ranges(cx.network.truncations.dropped_ranges(&cx.schema));
         cx.shard = shard;
         replication.replicate_anew(cx);
         replication.rebuild.forget();

@@ -25,7 +25,7 @@
 //! Each namespace, by ascending id: id 4, `ttl_ms` 8, n 1, w 1, r 1, mode 1, availability 1, compression 1,
 //! name length 1, data centres 1, name; for each data centre: length 1, replicas 1, name. Levels: 1..=16 a
 //! count, 251 local, 252 each, 253 global, 254 quorum, 255 all. Each id range, in ascending order: start 4,
-//! end 4, current id of its namespace 4 (`truncation.rs`). The topology: `cluster/src/map/file.rs`.
+//! end 4, current id of its namespace 4 (`ids.rs`). The topology: `cluster/src/map/file.rs`.
 //! The users: `users.rs`. The secrets, the newest first. Then zeros up to the device's alignment.
 
 use std::collections::BTreeMap;
@@ -40,7 +40,7 @@ use annulus_net::wire::codec::Reader as MapReader;
 
 use crate::compression::Compression;
 use crate::durable::{read_from, replace_on};
-use crate::metadata::namespaces::truncation::{ID_RANGES_MAX, IdRange};
+use crate::metadata::namespaces::ids::{ID_RANGES_MAX, IdRange, IdRanges};
 use crate::metadata::namespaces::{
     Availability, DATA_CENTRES_MAX, DEFAULT_NAME, FILE_NAME, ID_STEP, Level, Mode, NAME_SIZE_MAX,
     NAMESPACES_MAX, Namespace, Schema, check,
@@ -97,7 +97,7 @@ impl Schema {
                 body.extend_from_slice(name.as_bytes());
             }
         }
-        for range in &self.id_ranges {
+        for range in &self.id_ranges.0 {
             for number in [range.start, range.end, range.current.0] {
                 body.extend_from_slice(&number.to_le_bytes());
             }
@@ -115,7 +115,7 @@ impl Schema {
             body.extend_from_slice(&secret.0);
         }
         let is_plain = self.users.is_empty() && self.secrets.is_empty();
-        let format = match (self.id_ranges.is_empty(), is_plain) {
+        let format = match (self.id_ranges.0.is_empty(), is_plain) {
             (true, true) => FORMAT,
             (true, false) => FORMAT_WITH_USERS,
             (false, _) => FORMAT_WITH_ID_RANGES,
@@ -132,7 +132,7 @@ impl Schema {
         bytes.extend_from_slice(&self.origin.to_le_bytes());
         bytes.extend_from_slice(&count_u32(users_len).to_le_bytes());
         bytes.push(small(self.secrets.len()));
-        bytes.extend_from_slice(&count_u32(self.id_ranges.len()).to_le_bytes());
+        bytes.extend_from_slice(&count_u32(self.id_ranges.0.len()).to_le_bytes());
         bytes.resize(HEADER_SIZE - 4, 0);
         let sum = checksum::salted_parts(SALT, 0, &bytes, &body);
         bytes.extend_from_slice(&sum.to_le_bytes());
@@ -227,6 +227,7 @@ impl Schema {
         let id_ranges = (0..u32_at(51))
             .map(|_| decode_id_range(&mut reader))
             .collect::<Option<Vec<_>>>()
+            .map(IdRanges)
             .ok_or_else(|| corrupt(51, "an id range is cut off"))?;
         let schema = Schema {
             generation,
@@ -239,7 +240,7 @@ impl Schema {
             users,
             secrets,
         };
-        if !schema.has_valid_id_ranges() {
+        if !schema.id_ranges.are_valid(&schema.namespaces, next_id) {
             return Err(corrupt(51, "the id ranges do not match the namespaces"));
         }
         let has_default = schema.resolve(NamespaceId(0)).is_some_and(|it| it.name == DEFAULT_NAME);

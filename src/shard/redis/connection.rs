@@ -21,6 +21,7 @@ use crate::metadata::users::cluster_right;
 use crate::shard::redis::change::Change;
 use crate::shard::redis::cluster::{self, Member};
 use crate::shard::redis::database::DATABASES;
+use crate::shard::redis::permissions::{authorize, is_permitted_on_cluster};
 use crate::shard::redis::session::{Access, RedisSession, Step, Transaction};
 use crate::shard::redis::{Begun, RedisHandler};
 
@@ -304,7 +305,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             let permitted = self.database(session).and_then(|found| {
                 let Some(namespace) = found else { return Ok(false) };
                 let mut checked = of_keys.iter().filter(|_| is_one_key);
-                checked.try_for_each(|(_, _, it)| self.authorize(session, it, namespace))?;
+                checked.try_for_each(|(_, _, it)| authorize(self.cx, session, it, namespace))?;
                 Ok(true)
             });
             match permitted {
@@ -466,7 +467,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
 
     fn info(&self, section: &[u8], session: &RedisSession) -> String {
         let is_of_cluster = session.client.is_of_cluster;
-        let may_observe = self.is_permitted_on_cluster(session, cluster_right::OBSERVE);
+        let may_observe = is_permitted_on_cluster(self.cx, session, cluster_right::OBSERVE);
         let observed = |lines: String| if may_observe { lines } else { String::new() };
         let mode = if is_of_cluster { "cluster" } else { "standalone" };
         let enabled = u8::from(is_of_cluster);

@@ -20,6 +20,7 @@ use crate::metadata::users::cluster_right;
 use crate::shard::Origin;
 use crate::shard::audit::Audit;
 use crate::shard::redis::cluster::Shown;
+use crate::shard::redis::permissions::{audit_denial, authorize, is_permitted_on_cluster};
 use crate::shard::redis::session::{Moment, RedisSession, Step};
 use crate::shard::redis::transfer::Transfer;
 use crate::shard::redis::walk::{Kind, Walk};
@@ -83,8 +84,8 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                  another database, or drop the namespace"
             ));
         }
-        if !self.is_permitted_on_cluster(session, cluster_right::ADMIN) {
-            self.audit_denial(session, "ns.create");
+        if !is_permitted_on_cluster(self.cx, session, cluster_right::ADMIN) {
+            audit_denial(self.cx, session, "ns.create");
             return Err(format!(
                 "NOPERM database {database} does not exist, and only an administrator can create it: `annulus ns \
                  create {name}`"
@@ -116,7 +117,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         let databases = if command.verb == Verb::Flushall { &all[..] } else { &all[own..=own] };
         let mut names = Vec::new();
         for namespace in databases.iter().flatten().filter_map(|id| self.cx.schema.get(*id)) {
-            if let Err(what) = self.authorize(session, command, namespace.id) {
+            if let Err(what) = authorize(self.cx, session, command, namespace.id) {
                 return refuse(session, out, &what);
             }
             names.push(namespace.name.as_str());

@@ -28,6 +28,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use annulus_net::client::{BlockingClient, ClientOptions};
 use annulus_tuning::host::Host;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
@@ -37,6 +38,8 @@ use crate::cli::{Exit, Failure, Outcome};
 
 /// Interval at which the keeper checks its nodes, and a waiting command the files.
 const LOOK: Duration = Duration::from_millis(50);
+/// How often a new cluster is asked to finalize, with a pause of [`LOOK`] in between.
+const FINALIZE_ATTEMPTS: u32 = 100;
 /// Number of checks until a node must be ready, stopped, or killed: 30 s.
 const LOOKS_MAX: u32 = 600;
 /// Number of checks until the ports of a killed node must be free: 2 s.
@@ -252,6 +255,7 @@ impl Cluster {
         let is_free = || nodes.iter().all(|node| !keeper::is_used(&self.node_dir(node.number)));
         wait_until("nodes of an earlier `annulus dev` still run in this directory", is_free)?;
         self.check_ports(arguments.base_port, &nodes)?;
+        let is_new = !self.node_dir(1).exists();
         let mut ready = 0;
         let mut told = false;
         let failed = loop {
@@ -286,6 +290,9 @@ impl Cluster {
             }
             if !told && ready == nodes.len() {
                 told = true;
+                if is_new && arguments.nodes > 1 {
+                    finalize(arguments.base_port, &stop);
+                }
                 print_line(&format!("cluster ready nodes={ready}"));
                 let port = arguments.base_port;
                 output::say(&format!(
@@ -304,6 +311,27 @@ impl Cluster {
         match failed {
             Some(what) => Err(Failure::new(Exit::NotStarted, what)),
             None => Ok(Exit::Success),
+        }
+    }
+}
+
+/// Enables the newest formats in a new cluster. Founders begin with the oldest, because they may run different
+/// releases; these all run this program.
+fn finalize(base_port: u16, stop: &AtomicBool) {
+    let attempt = || {
+        let options = ClientOptions::new([format!("127.0.0.1:{base_port}")]);
+        BlockingClient::connect(options)?.admin("finalize", "{}", None)
+    };
+    // The nodes are ready before all of their links are up.
+    for left in (0..FINALIZE_ATTEMPTS).rev() {
+        match attempt() {
+            Err(_) if left > 0 && !stop.load(Ordering::Relaxed) => pause(),
+            Err(error) => {
+                return complain(&format!(
+                    "cannot enable users and truncation: {error}; run `annulus finalize`"
+                ));
+            }
+            Ok(_) => return,
         }
     }
 }

@@ -7,6 +7,7 @@ use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
+use annulus_net::redis::table::{COMMANDS, Class};
 use annulus_tests::nodes::free_ports;
 use annulus_tests::server::{Server, Setup, eventually, scratch};
 
@@ -181,6 +182,122 @@ fn users_have_their_rights_here_too() {
     assert!(client.line("SET k w").starts_with("-NOPERM "));
     // For clients that only know a password.
     Client::new(address).ask(&format!("AUTH shop:{secret}|GET k"), "+OK|$1|v");
+}
+
+/// Adds a user as the user of `login`, or as the first user. Returns the new login.
+fn add_user(server: &Server, login: &str, arguments: &str) -> String {
+    let mut command = std::process::Command::new(annulus_tests::server::binary());
+    command.args(["user", "add"]).args(arguments.split(' ')).env("ANNULUS_LOGIN", login);
+    let output = command.args(["--addr", &server.client.to_string()]).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).unwrap().trim_end().to_owned()
+}
+
+fn log_in(address: SocketAddr, login: &str) -> Client {
+    let mut client = Client::new(address);
+    client.ask(&format!("AUTH {}", login.split(['/', '@']).nth(2).unwrap()), "+OK");
+    client
+}
+
+#[test]
+fn every_command_on_data_needs_its_permission() {
+    let dir = scratch();
+    let (server, address) = start(&dir);
+    Client::new(address).ask("SET k v|SELECT 1|SET k v", "+OK|+OK|+OK");
+    let admin = add_user(&server, "", "ann --admin");
+    let mut outsider = log_in(address, &add_user(&server, &admin, "out --read redis-1"));
+    let mut reader = log_in(address, &add_user(&server, &admin, "reader --read redis-0"));
+    for command in COMMANDS.iter().filter(|it| it.class != Class::Connection) {
+        let count = usize::try_from(command.arity.abs()).unwrap();
+        let line = format!("{}{}", command.name, " 0".repeat(count - 1));
+        assert!(outsider.line(&line).starts_with("-NOPERM "), "{line}");
+        assert!(!command.writes() || reader.line(&line).starts_with("-NOPERM "), "{line}");
+    }
+    assert!(outsider.line("WATCH k").starts_with("-NOPERM "));
+    outsider.ask("MULTI|DBSIZE|EXEC", "+OK|+QUEUED|*1");
+    assert!(outsider.reply().unwrap().starts_with("-NOPERM "));
+    reader.ask("DBSIZE|KEYS *|MULTI|DEL absent", ":1|*1|$1|k|+OK|+QUEUED");
+    assert!(reader.line("EXEC").starts_with("-NOPERM "));
+    for (mut client, may_observe) in [(reader, false), (log_in(address, &admin), true)] {
+        let size = client.line("INFO")[1..].parse().unwrap();
+        let info = client.read(size);
+        assert!(info.contains("redis_version:") && info.contains("loading:0"), "{info}");
+        assert_eq!(info.contains("keyspace_hits") || info.contains("disk_free"), may_observe);
+    }
+}
+
+#[test]
+fn a_command_in_a_database_that_cannot_be_created_is_answered() {
+    let dir = scratch();
+    let (server, address) = start(&dir);
+    let _ = server.cli(&["ns", "create", "redis-1", "--mode", "siblings"]).expect_code(0);
+    let admin = add_user(&server, "", "ann --admin");
+    let mut shop = log_in(address, &add_user(&server, &admin, "shop --read * --write *"));
+    let mut ann = log_in(address, &admin);
+    ann.ask("SELECT 1", "+OK");
+    for (client, advice) in [(&mut shop, "`annulus ns create redis-0`"), (&mut ann, "`siblings`")] {
+        for line in ["GET k", "SET k v", "DBSIZE", "FLUSHDB"] {
+            assert!(client.line(line).contains(advice), "{line}");
+        }
+        client.ask("MULTI|INCR k", "+OK|+QUEUED");
+        assert!(client.line("EXEC").contains(advice));
+    }
+    ann.ask("SELECT 0|SET k v", "+OK|+OK");
+    shop.ask("GET k", "$1|v");
+}
+
+#[test]
+fn flushing_needs_govern_on_every_database_and_keeps_permissions() {
+    let dir = scratch();
+    let (server, address) = start(&dir);
+    Client::new(address).ask("SET k v|SELECT 1|SET k v", "+OK|+OK|+OK");
+    let admin = add_user(&server, "", "ann --admin");
+    let rights = "shop --read redis-0,redis-1 --write redis-0 --govern redis-0";
+    let mut shop = log_in(address, &add_user(&server, &admin, rights));
+    assert!(shop.line("FLUSHALL").starts_with("-NOPERM "));
+    shop.ask("FLUSHDB now|GET k", "-ERR syntax error|$1|v");
+    shop.ask("FLUSHDB|GET k|SET n 1|FLUSHDB ASYNC|INCR n|DBSIZE", "+OK|$-1|+OK|+OK|:1|:1");
+    shop.ask("SELECT 1|GET k", "+OK|$1|v");
+    log_in(address, &admin).ask("FLUSHALL|SELECT 1|SET a b|DBSIZE", "+OK|+OK|+OK|:1");
+    shop.ask("GET k|GET a|SELECT 0|INCR n", "$-1|$1|b|+OK|:1");
+}
+
+#[test]
+fn flushdb_keeps_the_mode_before_finalization_and_fails_no_other_client_after_it() {
+    let dir = scratch();
+    let (nodes, redis, _) = three(&dir);
+    let connect = |index: usize| Client::new(redis[index].parse().unwrap());
+    let create = ["ns", "create", "redis-0", "--mode", "linearizable"];
+    eventually("it is created", Duration::from_secs(60), || nodes[0].cli(&create).code <= 1);
+    let refused = nodes[0].cli(&["ns", "truncate", "redis-0"]).expect_code(1);
+    assert!(refused.stderr.contains("annulus finalize"), "{refused:?}");
+    let mut flusher = connect(0);
+    for index in 0..3 {
+        let mut client = connect(index);
+        eventually("it serves", Duration::from_secs(60), || client.line("SET k v") == "+OK");
+    }
+    flusher.ask("FLUSHDB|GET k", "+OK|$-1");
+    eventually("it is finalized", Duration::from_secs(60), || {
+        nodes[0].cli(&["finalize"]).code == 0
+    });
+    std::thread::scope(|scope| {
+        let flushes = scope.spawn(move || {
+            (0..30)
+                .for_each(|_| flusher.ask("SET own 1|FLUSHDB|INCR own|GET own", "+OK|+OK|:1|$1|1"));
+        });
+        let mut clients = [0, 1, 2].map(connect);
+        while !flushes.is_finished() {
+            for client in &mut clients {
+                client.0.write_all(b"SET a 1\r\nINCR n\r\nEXISTS a\r\nDBSIZE\r\n").unwrap();
+            }
+            for client in &mut clients {
+                let replies = [(); 4].map(|()| client.reply().unwrap());
+                assert!(replies.iter().all(|reply| !reply.starts_with('-')), "{replies:?}");
+            }
+        }
+    });
+    let listed = nodes[2].cli(&["ns", "list", "--json"]).expect_code(0).json();
+    assert_eq!(listed["namespaces"][1]["mode"], "linearizable");
 }
 
 /// Three nodes, their addresses for clients of Redis, and those for clients that know clusters.

@@ -3,6 +3,7 @@
 pub(crate) mod once;
 pub(crate) mod single;
 pub(crate) mod sync;
+pub(crate) mod truncation;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};

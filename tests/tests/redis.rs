@@ -216,7 +216,7 @@ fn every_command_on_data_needs_its_permission() {
     assert!(outsider.line("WATCH k").starts_with("-NOPERM "));
     outsider.ask("MULTI|DBSIZE|EXEC", "+OK|+QUEUED|*1");
     assert!(outsider.reply().unwrap().starts_with("-NOPERM "));
-    reader.ask("DBSIZE|KEYS *|MULTI|DEL absent", ":1|*1|$1|k|+OK|+QUEUED");
+    reader.ask("DBSIZE|KEYS *|MULTI|PERSIST absent", ":1|*1|$1|k|+OK|+QUEUED");
     assert!(reader.line("EXEC").starts_with("-NOPERM "));
     for (mut client, may_observe) in [(reader, false), (log_in(address, &admin), true)] {
         let size = client.line("INFO")[1..].parse().unwrap();

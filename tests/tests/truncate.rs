@@ -11,7 +11,7 @@ use annulus_net::client::{
     ScanOptions, WriteOptions,
 };
 use annulus_net::wire::Status;
-use annulus_net::wire::fields::{Condition, OperationFlags};
+use annulus_net::wire::fields::{Condition, Level, OperationFlags};
 use annulus_net::wire::hello::Hello;
 use annulus_net::wire::operation::Operation;
 use annulus_net::wire::request::Outgoing;
@@ -140,7 +140,14 @@ fn writers_on_three_nodes_see_no_error_no_old_value_and_lose_no_later_write() {
     let nodes = Nodes::start_with(dir.path(), 3, &[], &["--partition-bits=8", "--shards=2"]);
     let _ = nodes.cli(1, &["status", "--wait"]).expect_code(0);
     let _ = nodes.cli(1, &["ns", "create", "locks", "--mode", "linearizable"]).expect_code(0);
-    let _ = nodes.cli(1, &["put", "k", "v", "--ns", "locks"]).expect_code(0);
+    // Each partition of a new cluster accepts linearizable writes once its replicas have met.
+    let (locks, all) =
+        (nodes.namespace(1, "locks"), WriteOptions { level: Level::All, ..Default::default() });
+    for key in 0..400u16 {
+        eventually("all replicas vote", Duration::from_secs(60), || {
+            locks.put_with(&key.to_le_bytes(), b"v", &all).is_ok()
+        });
+    }
     // Twice the number of finished truncations, plus one while another is under way.
     let (phase, checked, is_over) = (AtomicU64::new(0), AtomicU64::new(0), AtomicBool::new(false));
     let work = |node: u16, name: &str| {

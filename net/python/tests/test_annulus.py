@@ -502,7 +502,12 @@ class Asynchronous(unittest.TestCase):
     def test_calls_start_at_once_and_run_as_tasks(self) -> None:
         async def work(keys: annulus.AsyncNamespace) -> None:
             unawaited = keys.put("k", "1")
+            ended: list[object] = []
+            unawaited.add_done_callback(ended.append)
+            self.assertEqual(unawaited.remove_done_callback(ended.append), 1)
+            unawaited.add_done_callback(ended.append)
             self.assertEqual(await asyncio.create_task(keys.get("k")), b"1")
+            self.assertEqual(ended, [unawaited])
             self.assertEqual(await unawaited, await unawaited)
             with self.assertRaises(annulus.ConditionFailed):
                 await asyncio.create_task(keys.put("k", "2", if_absent=True))

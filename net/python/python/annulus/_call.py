@@ -70,18 +70,16 @@ class Call(Coroutine[Any, Any, _T]):
         """The error of a call that has ended, or `None`."""
         return self._future.exception()
 
-    def add_done_callback(
-        self, callback: Callable[[asyncio.Future[_T]], object], /, *, context: Context | None = None
-    ) -> None:
-        """Runs `callback` with the call's future when the call ends."""
+    def add_done_callback(self, callback: Callable[[Call[_T]], object], /, *, context: Context | None = None) -> None:
+        """Runs `callback` with this call as its argument when the call ends."""
         if context is None:
-            self._future.add_done_callback(callback)
+            self._future.add_done_callback(_Callback(callback, self))
         else:
-            self._future.add_done_callback(callback, context=context)
+            self._future.add_done_callback(_Callback(callback, self), context=context)
 
-    def remove_done_callback(self, callback: Callable[[asyncio.Future[_T]], object], /) -> int:
+    def remove_done_callback(self, callback: Callable[[Call[_T]], object], /) -> int:
         """Removes `callback`, and returns how often it was registered."""
-        return self._future.remove_done_callback(callback)
+        return self._future.remove_done_callback(_Callback(callback, self))
 
     def get_loop(self) -> asyncio.AbstractEventLoop:
         """The event loop on which the call runs."""
@@ -89,3 +87,16 @@ class Call(Coroutine[Any, Any, _T]):
 
     def __repr__(self) -> str:
         return f"<annulus.Call {self._future!r}>"
+
+
+class _Callback:
+    """Passes a call, instead of its future, to a callback. Equal to other wrappers of that callback."""
+
+    def __init__(self, callback: Callable[[Any], object], call: Call[Any]) -> None:
+        self._callback, self._call = callback, call
+
+    def __call__(self, _future: object) -> None:
+        self._callback(self._call)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, _Callback) and self._callback == other._callback

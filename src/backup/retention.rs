@@ -257,7 +257,7 @@ fn is_own_path(path: &str, cluster: &str) -> bool {
     parts.iter().all(is_plain)
         && match parts[..] {
             ["tables", owner, _, file] => owner == short_id(cluster) && file.ends_with(".sst"),
-            ["tails", name, _, ..] => name.bytes().all(|byte| byte.is_ascii_hexdigit()),
+            ["tails", _, _, ..] => true,
             ["logs", name, _, ..] => {
                 name.starts_with(|it: char| it.is_ascii_hexdigit()) && path.ends_with(".gz")
             }

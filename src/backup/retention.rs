@@ -106,7 +106,8 @@ fn expired(begun_us: &[u64], keep_us: u64) -> Vec<bool> {
         micros(UNUSUAL_PAUSE_MIN).max(other_us.saturating_mul(UNUSUAL_PAUSE_FACTOR))
     };
     // The latest pause is also compared with its predecessor, so that an earlier outage cannot hide a clock step.
-    let (any_max, latest_max) = (usual_max(sorted.iter().nth_back(1)), usual_max(pauses.get(2)));
+    let latest_max = usual_max(pauses.iter().skip(2).find(|pause_us| **pause_us > 0));
+    let any_max = usual_max(sorted.iter().nth_back(1));
     for (index, pause_us) in pauses.iter_mut().enumerate() {
         if *pause_us > any_max || (index == 1 && *pause_us > latest_max) {
             *pause_us = 0;

@@ -49,9 +49,19 @@ use crate::shard::local::Asked;
 /// Retry delay for clients while this node has had no contact since its start, in milliseconds.
 const ALONE_PAUSE_MS: u32 = 50;
 
-/// The requirement, the replicas that it applies to, other replica sets that must meet one of their own,
-/// and the fallback replicas.
-type Plan<'a> = (Requirement, &'a [NodeId], &'a [OtherReplicas<'a>], &'a [NodeId]);
+/// The nodes that a request is sent to, and how many of them must reply.
+#[derive(Clone, Copy)]
+struct Plan<'a> {
+    requirement: Requirement,
+    /// The replicas that `requirement` applies to.
+    replicas: &'a [NodeId],
+    /// Replica sets with requirements of their own: first the other data centres, then the replicas that the
+    /// partition moves to or from.
+    others: &'a [OtherReplicas<'a>],
+    /// How many of `others` are data centres.
+    data_centres: usize,
+    fallbacks: &'a [NodeId],
+}
 
 /// The replicas among which the request's consistency level must be met.
 fn scope_of(namespace: &Namespace, request: &Request<'_>) -> Scope {
@@ -390,13 +400,14 @@ impl Replication {
                 Err(refusal) => return refuse(cx, target, refusal.into()),
             }
         }
+        let data_centres = sets.len().saturating_sub(1);
+        let plan = Plan { requirement, replicas: counted, others: &other, data_centres, fallbacks };
         let write = match cx.asked(request) {
             Ok(Asked::Read(get)) => {
                 let alone = requirement.needed() <= 1 && is_replica && other.is_empty();
                 if alone && get.max_staleness_ms == 0 {
                     return cx.get(target, deadline, get, self.as_of(cx, get.token));
                 }
-                let plan = (requirement, counted, &other[..], fallbacks);
                 let Replication { operations, replica, forwards, .. } = self;
                 return operations
                     .read_replicas(cx, replica, forwards, target, deadline, get, plan);
@@ -412,7 +423,6 @@ impl Replication {
             Err(failure) => return refuse(cx, target, failure),
         };
         let mutation = Mutation { context: context.as_ref(), ..mutation };
-        let plan = (requirement, counted, &other[..], fallbacks);
         let (replica, flags) = (&mut self.replica, write.options.flags);
         self.operations.write_replicas(cx, replica, target, deadline, &mutation, plan, flags);
     }

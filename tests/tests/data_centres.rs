@@ -63,6 +63,13 @@ fn a_data_centre_serves_as_if_the_other_were_not_far_or_gone() {
     assert!(2 * near < far && far >= ROUND_TRIP, "writes: {near:?}, each: {far:?}");
     let (near, far) = (get(&keys, Level::Default), get(&keys, Level::Each));
     assert!(2 * near < far && far >= ROUND_TRIP, "reads: {near:?}, each: {far:?}");
+    for (level, needed) in
+        [("one", 1), ("local", 2), ("each", 4), ("global", 4), ("5", 5), ("all", 6)]
+    {
+        let put = ["put", "counted", "1", "--ns", "wide", "--w", level, "--json"];
+        let acks = nodes.cli(1, &put).expect_code(0).json()["acks"].as_u64().unwrap();
+        assert!((needed..=6).contains(&acks), "--w {level}: {acks}");
+    }
 
     (4..=6).for_each(|node| nodes.kill_nine(node));
     let _ = nodes.cli(1, &["put", "alone", "1", "--ns", "wide"]).expect_code(0);

@@ -71,7 +71,11 @@ impl Place {
 
     /// Whether it counts for this further set.
     fn counts_in(&self, set: usize) -> bool {
-        self.is_in(set) || (!self.is_primary && self.others == 0)
+        self.is_in(set) || self.is_fallback()
+    }
+
+    fn is_fallback(&self) -> bool {
+        !self.is_primary && self.others == 0
     }
 }
 
@@ -105,6 +109,9 @@ pub struct WriteOp {
     requirement: Requirement,
     /// Requirement of each further replica set.
     others: Inline<Requirement, OTHERS_MAX>,
+    /// The further sets that contain current replicas in other data centres, one bit each. The remaining
+    /// sets contain the replicas that the partition moves to or from.
+    data_centres: u16,
     is_answered: bool,
     /// The local node first, then the other replicas, then the fallbacks.
     places: Inline<Place, PLACES_MAX>,
@@ -184,7 +191,8 @@ impl WriteOp {
         others.iter().for_each(|other| {
             needs.push(other.requirement);
         });
-        let op = WriteOp { requirement, others: needs, is_answered: false, places };
+        let op =
+            WriteOp { requirement, others: needs, data_centres: 0, is_answered: false, places };
         let hoped = op.hoped();
         if !op.may_be_met_there() {
             let what = "too few replicas can be reached in a data centre, or where the key moves";
@@ -197,6 +205,12 @@ impl WriteOp {
             return Err(unavailable(TOO_FEW_TO_WRITE));
         }
         Ok(op)
+    }
+
+    /// Declares that the first `count` further sets are the current replicas in other data centres, so that
+    /// [`WriteOp::acks`] adds their acknowledgements to those of the primaries.
+    pub fn set_data_centres(&mut self, count: usize) {
+        self.data_centres = self.sets().take(count).fold(0, |sets, set| sets | 1 << set);
     }
 
     /// Marks the nodes that are sent it through another node: they count, but are not waited for once the
@@ -289,15 +303,22 @@ impl WriteOp {
         }
     }
 
-    /// Acknowledgements so far: the minimum over all replica sets, so that a client can rely on them
-    /// whichever set its reads contact.
+    /// Acknowledgements so far, summed over the data centres. While the partition moves, this is the minimum
+    /// of the old and the new replicas, so that a client can rely on it whichever of them its reads contact.
     #[must_use]
     pub fn acks(&self) -> Acks {
-        self.sets().map(|set| self.acks_there(set)).fold(self.acks_here(), |least, acks| Acks {
-            total: least.total.min(acks.total),
-            primary: least.primary.min(acks.primary),
-            durable: least.durable.min(acks.durable),
-        })
+        let is_current = |place: &Place| place.is_primary || place.others & self.data_centres != 0;
+        let current = self.acks_of(|place| is_current(place) || place.is_fallback(), is_current);
+        if self.data_centres.count_ones() as usize == self.others.len() {
+            return current;
+        }
+        let is_moved = |place: &Place| place.others & !self.data_centres != 0;
+        let moved = self.acks_of(|place| is_moved(place) || place.is_fallback(), is_moved);
+        Acks {
+            total: current.total.min(moved.total),
+            primary: current.primary.min(moved.primary),
+            durable: current.durable.min(moved.durable),
+        }
     }
 
     /// Indexes of the further replica sets.

@@ -50,7 +50,7 @@ impl Operations {
         target: Target<'_, '_>,
         deadline: Instant,
         get: &Get<'_>,
-        (requirement, replicas, others, fallbacks): Plan<'_>,
+        Plan { requirement, replicas, others, fallbacks, .. }: Plan<'_>,
     ) {
         if self.is_in_vain(cx, deadline) {
             return cx.refuse_in_vain(target);

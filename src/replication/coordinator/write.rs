@@ -65,7 +65,7 @@ impl Operations {
         target: Target<'_, '_>,
         deadline: Instant,
         mutation: &Mutation<'_>,
-        (requirement, replicas, others, fallbacks): Plan<'_>,
+        Plan { requirement, replicas, others, data_centres, fallbacks }: Plan<'_>,
         flags: OperationFlags,
     ) {
         if self.is_in_vain(cx, deadline) || cx.is_in_vain(Place::Log, deadline) {
@@ -73,7 +73,7 @@ impl Operations {
         }
         let coordinator = &mut self.coordinator;
         let plan = coordinator.plan_write_to_all(cx.now, requirement, replicas, others, fallbacks);
-        let plan = match plan {
+        let mut plan = match plan {
             Ok(plan) => plan,
             Err(refusal) => {
                 let failure = Failure::from(refusal);
@@ -83,6 +83,7 @@ impl Operations {
                 return target.answer(&answer);
             }
         };
+        plan.set_data_centres(data_centres);
         // This write is a hint only if no replica of the key can be reached.
         let bytes = size_of(mutation.key, mutation.value.unwrap_or_default());
         let hint = match replica.hints.admit(

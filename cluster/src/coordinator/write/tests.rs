@@ -257,14 +257,31 @@ fn each_data_centre_must_have_its_quorum_and_none_stands_in_for_another() {
         WriteOp::plan_all(need, NodeId(0), &nodes(0..3), &others, &[], is_healthy)
     };
     let mut op = plan(|_| true).unwrap();
+    op.set_data_centres(2);
     for node in [0, 1, 2, 3, 6] {
         assert_eq!(op.acked(NodeId(node), true), Decision::Wait, "{node}");
     }
-    let done = Acks { total: 1, primary: 1, durable: 1 };
-    assert_eq!(op.acked(NodeId(4), true), Decision::Done(done), "as many as where the fewest are");
+    let done = Acks { total: 6, primary: 6, durable: 6 };
+    assert_eq!(op.acked(NodeId(4), true), Decision::Done(done), "all data centres count");
     assert!(plan(|node| node != NodeId(5)).is_ok());
     assert!(plan(|node| node != NodeId(6)).is_err());
     assert!(plan(|node| node != NodeId(3) && node != NodeId(5)).is_err());
+}
+
+#[test]
+fn acks_of_a_moving_partition_are_summed_over_data_centres_for_each_layout() {
+    let need = need(3, 2, 2, 0, false);
+    // Node 6 replaces node 5 in the second data centre.
+    let sets = [nodes(3..6), nodes(0..3), vec![NodeId(3), NodeId(4), NodeId(6)]];
+    let others = sets.each_ref().map(|replicas| OtherReplicas { replicas, requirement: need });
+    let mut op = WriteOp::plan_all(need, NodeId(0), &nodes(0..3), &others, &[], |_| true).unwrap();
+    op.set_data_centres(1);
+    for node in [0, 1, 3, 5] {
+        assert_eq!(op.acked(NodeId(node), true), Decision::Wait, "{node}");
+    }
+    assert_eq!(op.acks(), Acks { total: 3, primary: 3, durable: 3 }, "the new replicas have three");
+    let done = Acks { total: 4, primary: 4, durable: 3 };
+    assert_eq!(op.acked(NodeId(4), false), Decision::Done(done));
 }
 
 #[test]

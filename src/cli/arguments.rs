@@ -764,7 +764,7 @@ pub(crate) struct NsChangeArguments {
     #[arg(long, value_name = "LEVEL")]
     pub(crate) r: Option<namespaces::Level>,
     /// How concurrent versions are resolved; fixed at creation [default: lww]. With `linearizable` there are
-    /// none: each key is a register. It needs `--durability sync`.
+    /// none: each key is a register. In a cluster its writes are synced even with `--durability periodic`.
     #[arg(long, value_enum)]
     pub(crate) mode: Option<Mode>,
     /// Behaviour when replicas cannot reach each other [default: ap; linearizable: cp].

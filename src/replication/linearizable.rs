@@ -46,10 +46,10 @@ pub(crate) use crate::replication::linearizable::late::LateRecords;
 use crate::replication::linearizable::late::Wanted;
 pub(crate) use crate::replication::linearizable::serve::KeyRead;
 use crate::replication::linearizable::serve::Said;
-use crate::shard::Origin;
 use crate::shard::admission::Place;
 use crate::shard::answer::Clients;
 use crate::shard::context::Context;
+use crate::shard::{Done, Origin};
 
 /// Marks the request ids of these operations; the coordinator's ids never have this bit.
 const KEY_ID: u64 = 1 << 63;
@@ -362,8 +362,7 @@ impl Keys {
         result: WriteResult,
     ) {
         let moment = cx.moment();
-        let proposed = self.operations.get(&id).and_then(|operation| operation.record.as_ref());
-        let Some(ballot) = proposed.map(|record| record.timestamp) else { return };
+        let Some(ballot) = self.proposed_ballot(id) else { return };
         self.note(id, |trace| match result {
             WriteResult::Durable => trace.acked(moment.now, from, true),
             WriteResult::Accepted(_) | WriteResult::Refused(..) => {
@@ -381,19 +380,42 @@ impl Keys {
         });
     }
 
-    /// This shard's own log has the proposal, or failed.
+    /// The proposal is visible on this shard, or its log failed.
     pub(super) fn logged<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         id: u64,
-        is_durable: bool,
+        is_visible: bool,
     ) {
-        let own = cx.network.topology.own();
-        let result = match is_durable {
-            true => WriteResult::Durable,
-            false => WriteResult::Accepted(0),
-        };
-        self.accepted(cx, own, id, result);
+        let Some(ballot) = self.proposed_ballot(id) else { return };
+        if !is_visible || !serve::must_sync(cx) {
+            return self.stored_here(cx, id, ballot, is_visible);
+        }
+        let (shard, lsn) = (cx.shard.clone(), cx.shard.appended());
+        cx.spawn(async move {
+            let is_synced = shard.wait_durable(lsn).await.is_ok();
+            Done::ProposalSynced { id, ballot, is_synced }
+        });
+    }
+
+    /// Counts this shard's own vote for the proposal with this ballot.
+    pub(crate) fn stored_here<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        id: u64,
+        ballot: Timestamp,
+        is_stored: bool,
+    ) {
+        if self.proposed_ballot(id) == Some(ballot) {
+            let own = cx.network.topology.own();
+            let result = if is_stored { WriteResult::Durable } else { WriteResult::Accepted(0) };
+            self.accepted(cx, own, id, result);
+        }
+    }
+
+    /// The ballot of the operation's latest proposal.
+    fn proposed_ballot(&self, id: u64) -> Option<Timestamp> {
+        Some(self.operations.get(&id)?.record.as_ref()?.timestamp)
     }
 
     /// A node cannot be reached or has restarted: its earlier replies no longer count.

@@ -11,7 +11,7 @@ use std::rc::Rc;
 
 use annulus_cluster::NodeId;
 use annulus_cluster::coordinator::OpId;
-use annulus_cluster::message::Want;
+use annulus_cluster::message::{Want, WriteResult};
 use annulus_cluster::repair::{ReadId, Repairer};
 use annulus_cluster::tracking::PeerShard;
 use annulus_engine::disk::Disk;
@@ -120,6 +120,18 @@ pub(crate) enum Done {
         /// Taken before the read began.
         base: VersionVector,
         found: annulus_engine::Result<Found>,
+    },
+    /// With `periodic` durability: the sync of this shard's own proposal for a register has ended.
+    ProposalSynced {
+        id: u64,
+        ballot: Timestamp,
+        is_synced: bool,
+    },
+    /// With `periodic` durability: the sync of another node's proposal for a register has ended.
+    AcceptSynced {
+        from: PeerShard,
+        id: u64,
+        synced: annulus_engine::Result<()>,
     },
     /// A ballot was drawn for an operation on a register, or could not be.
     KeyBalloted {
@@ -299,6 +311,13 @@ impl Done {
             Done::KeyBalloted { id, version, is_drawn } => {
                 replication.keys.balloted(id, version, is_drawn)
             }
+            Done::ProposalSynced { id, ballot, is_synced } => {
+                replication.keys.stored_here(cx, id, ballot, is_synced);
+            }
+            Done::AcceptSynced { from, id, synced } => match synced {
+                Ok(()) => cx.network.answer_write(from, id, WriteResult::Durable),
+                Err(error) => cx.refuse_write(from, id, &error),
+            },
             Done::KeyRead(read) => replication.keys.read_done(cx, read),
             Done::Adopted(adopted) => {
                 if let Err((_, what)) = adopted {

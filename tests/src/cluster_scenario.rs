@@ -258,6 +258,18 @@ impl ClusterScenario {
         }
     }
 
+    /// A scenario of registers on several nodes with `periodic` durability, which must lose no write in a crash.
+    #[must_use]
+    pub fn draw_periodic_registers(seed: u64) -> ClusterScenario {
+        let mut scenario = ClusterScenario::draw_registers(seed);
+        let options = &mut scenario.options;
+        options.durability = Durability::Periodic { window_ms: 1_000 };
+        if options.nodes == 1 {
+            (options.nodes, options.replicas) = (3, 3);
+        }
+        scenario
+    }
+
     /// A scenario of clients that pipeline operations on one key: on a single node, or on
     /// registers. Elsewhere clocks that are off decide what a read finds.
     #[must_use]

@@ -83,6 +83,14 @@ fn keys_are_linearizable_registers_whatever_befalls_the_nodes() {
 }
 
 #[test]
+fn registers_are_linearizable_through_crashes_with_periodic_durability() {
+    let told = tell(0..20, ClusterScenario::draw_periodic_registers);
+    let calls: u64 = told.iter().map(|it| it.calls).sum();
+    let answered: u64 = told.iter().map(|it| it.answered).sum();
+    assert!(answered * 2 > calls && answered > 1_500, "{answered} of {calls}");
+}
+
+#[test]
 fn operations_on_one_key_keep_their_order_whatever_befalls_the_nodes() {
     tell(0..40, ClusterScenario::draw_with_bursts);
 }

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use annulus_net::client::{BlockingNamespace, Error, ReadOptions, WriteOptions};
 use annulus_net::wire::Condition;
-use annulus_tests::nodes::Nodes;
-use annulus_tests::server::{eventually, scratch};
+use annulus_tests::nodes::{Nodes, free_ports};
+use annulus_tests::server::{Setup, eventually, scratch};
 
 /// Time for started nodes to connect.
 const KNOWN: Duration = Duration::from_secs(60);
@@ -138,4 +138,32 @@ fn a_counter_raised_through_all_nodes_counts_every_acknowledged_raise_though_one
         let read = nodes.cli(1, &["get", "begun", "--ns", "counts"]);
         read.code == 0 && read.stdout == b"1"
     });
+}
+
+#[test]
+fn a_periodic_node_serves_registers_alone_and_syncs_them_once_it_is_joined() {
+    let (dir, base) = (scratch(), free_ports(2, 1));
+    let setup = |node: u16| {
+        Setup::new(dir.path().join(format!("node-{node}")))
+            .with("durability", "periodic")
+            .with("periodic-window", "500ms")
+            .with("partition-bits", "4")
+            .with("peer-listen", &format!("127.0.0.1:{}", base + node))
+    };
+    let first = setup(0).start();
+    let _ = first.cli(&["ns", "create", "locks", "--mode", "linearizable"]).expect_code(0);
+    let locks = first.client().namespace("locks").unwrap();
+    let if_absent = WriteOptions { condition: Condition::IfAbsent, ..WriteOptions::default() };
+    let alone = locks.put_with(b"lock", b"first", &if_absent).unwrap();
+    assert_eq!((alone.acks, alone.durable, alone.window_ms), (1, 0, 500));
+    let again = locks.put_with(b"lock", b"second", &if_absent);
+    assert!(matches!(again, Err(Error::ConditionFailed { .. })), "{again:?}");
+
+    let _second = setup(1).with("join", &first.client.to_string()).start();
+    eventually("both nodes have their share", KNOWN, || first.is_settled(2));
+    assert_eq!(locks.get(b"lock").unwrap().as_deref(), Some(&b"first"[..]));
+    let condition = Condition::IfVersion(alone.version);
+    let joined =
+        locks.put_with(b"lock", b"third", &WriteOptions { condition, ..if_absent }).unwrap();
+    assert_eq!((joined.acks, joined.durable, joined.window_ms), (2, 2, 0));
 }

@@ -11,7 +11,7 @@ use annulus_net::wire::fields::{self, OperationFlags};
 use annulus_net::wire::response::{Failure, ReadFacts, ValueRef, WriteFacts};
 use annulus_net::wire::status::Status;
 
-use crate::replication::linearizable::Operation;
+use crate::replication::linearizable::{Operation, serve};
 use crate::shard::Answer;
 use crate::shard::answer::Clients;
 use crate::shard::context::Context;
@@ -58,11 +58,13 @@ pub(super) fn answer<D: Disk, R: Runtime>(
         Ended::Written((timestamp, dot), acks) => {
             let is_put = operation.write.is_some_and(|write| write.value.is_some());
             cx.count_write(operation.began, operation.bytes, is_put);
+            let window_ms = if serve::must_sync(cx) { 0 } else { cx.shard.durability_window_ms() };
             let facts = WriteFacts {
                 version: fields::Version { timestamp, dot },
                 acks,
                 primary: acks,
-                durable: acks,
+                durable: if window_ms == 0 { acks } else { 0 },
+                window_ms,
                 trace,
                 ..WriteFacts::default()
             };

@@ -58,11 +58,6 @@ impl Keys {
             }
         };
         let (level, primary, flags) = levels;
-        // Writes that a single node loses were not acknowledged by other replicas.
-        if !cx.network.topology.is_alone() && cx.shard.durability_window_ms() != 0 {
-            let what = "a linearizable namespace needs nodes that run with `--durability sync`";
-            return refuse(cx, target, Failure::new(Status::UNSUPPORTED, what));
-        }
         if flags.has(OperationFlags::SLOPPY) {
             let what = "nobody stands in for a replica of a linearizable key: not `sloppy`";
             return refuse(cx, target, Failure::new(Status::BAD_REQUEST, what));

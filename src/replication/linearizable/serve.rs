@@ -4,6 +4,10 @@
 //! log had of the key. A record is accepted only under the latest promise, and acknowledged when it is
 //! durable. A replica that has not caught up since it lost its disk, or that cannot read the key, does not
 //! vote.
+//!
+//! With `periodic` durability a record is visible before it is durable. A node of a cluster therefore syncs its
+//! log before it replies ([`must_sync`]): a vote that a crash takes back would break the majority that it was
+//! part of.
 
 use std::cell::RefCell;
 
@@ -54,6 +58,12 @@ pub(super) fn shown(purged: Timestamp, record: Option<&RecordRef<'_>>) -> (Shown
     (Shown { purged, head: record.map(Head::of) }, memory)
 }
 
+/// Whether this shard has to sync its log before it votes. A single node does not: it has no majority to keep, and
+/// a crash only takes its latest writes, as in its other namespaces.
+pub(super) fn must_sync<D: Disk, R: Runtime>(cx: &Context<D, R>) -> bool {
+    cx.shard.durability_window_ms() != 0 && !cx.network.topology.is_alone()
+}
+
 /// Whether a promise up to `until` may be given with a record: a ceiling far ahead would set the clock as far
 /// ahead after a restart.
 fn may_promise(record: &RecordRef<'_>, until: Timestamp) -> bool {
@@ -90,8 +100,7 @@ pub(super) fn ask<D: Disk, R: Runtime>(
         }
         return refuse(cx, Status::UNAVAILABLE);
     }
-    let may_vote = cx.shard.is_founded(partition) && cx.shard.durability_window_ms() == 0;
-    if !may_vote {
+    if !cx.shard.is_founded(partition) {
         return refuse(cx, Status::UNAVAILABLE);
     }
     let mut ceiling = None;
@@ -107,7 +116,9 @@ pub(super) fn ask<D: Disk, R: Runtime>(
     }
     let is_settled = ballot == Timestamp::ZERO || !cx.shard.is_settling(token);
     let shard = cx.shard.clone();
-    if ceiling.is_none() && is_settled {
+    let must_sync = must_sync(cx);
+    let is_synced = !must_sync || shard.durable() >= shard.appended();
+    if ceiling.is_none() && is_settled && is_synced {
         let mut found = None;
         let probe = shard.probe(token, namespace, key, |record| {
             // The own proposer needs the value; a head has none.
@@ -143,7 +154,11 @@ pub(super) fn ask<D: Disk, R: Runtime>(
             if let Some(ceiling) = ceiling {
                 shard.wait_durable(ceiling).await?;
             }
-            shard.get_taken(token, namespace, &key).await
+            let found = shard.get_taken(token, namespace, &key).await?;
+            if must_sync {
+                shard.wait_durable(shard.appended()).await?;
+            }
+            Ok(found)
         };
         let found = found.await;
         Done::KeyRead(KeyRead { from, id, epoch, ballot, token, want, found })
@@ -250,12 +265,21 @@ pub(in crate::replication) fn accept<D: Disk, R: Runtime>(
     if !promises.borrow().accepts(record.token, record.timestamp, from.node) {
         return refuse(cx, Status::CONDITION_FALSE, Reason::Status);
     }
+    if must_sync(cx) && cx.tasks.len() >= TASKS_MAX {
+        return refuse(cx, Status::BUSY, Reason::Status);
+    }
     let ceiling = cx.shard.ceiling_before(until, cx.wall);
     let lsn = match ceiling.and_then(|()| cx.shard.merge_again(record, cx.wall)) {
         Ok(lsn) => lsn,
         Err(error) => return cx.refuse_write(from, id, &error),
     };
     promises.borrow_mut().accepted(record.token, record.timestamp, from.node, until);
+    if must_sync(cx) {
+        let shard = cx.shard.clone();
+        return cx.spawn(async move {
+            Done::AcceptSynced { from, id, synced: shard.wait_durable(lsn).await }
+        });
+    }
     cx.writes.push(Waiting {
         applied: Applied { lsn, timestamp: record.timestamp, dot: record.dot },
         deadline: annulus_engine::model::Instant(u64::MAX),

@@ -35,6 +35,7 @@ const KINDS: &[Kind] = &[
     ("cluster", |seed| run_cluster(&ClusterScenario::draw(seed))),
     ("namespaces", |seed| run_cluster(&ClusterScenario::draw_with_operators(seed))),
     ("registers", |seed| run_cluster(&ClusterScenario::draw_registers(seed))),
+    ("periodic", |seed| run_cluster(&ClusterScenario::draw_periodic_registers(seed))),
     ("order", |seed| run_cluster(&ClusterScenario::draw_with_bursts(seed))),
     ("members", |seed| run_cluster(&ClusterScenario::draw_with_members(seed))),
     ("joins", |seed| run_cluster(&ClusterScenario::draw_with_killed_joiner(seed))),

@@ -54,6 +54,9 @@ use crate::shard::{Done, Origin};
 /// Marks the request ids of these operations; the coordinator's ids never have this bit.
 const KEY_ID: u64 = 1 << 63;
 
+/// For how long after its start an operation is resumed while its partition moves, in nanoseconds.
+const RESUMING_NANOS_MAX: u64 = 3_000_000_000;
+
 /// A put or delete.
 #[derive(Debug)]
 struct Write {
@@ -90,6 +93,23 @@ struct Operation {
     /// Its key in `timers`.
     due: Instant,
     trace: Option<Box<Trace>>,
+}
+
+impl Operation {
+    /// Whether a client's operation may have failed only because its partition moves: its topology is outdated,
+    /// a replica has another one, or a new replica does not vote yet.
+    fn should_resume<D: Disk, R: Runtime>(&self, cx: &Context<D, R>) -> bool {
+        if !self.machine.is_resumable() || self.origin.is_none() {
+            return false;
+        }
+        let topology = &cx.network.topology;
+        let partition = self.token.partition(topology.partition_bits());
+        let is_moving = topology.other_replicas(partition).is_some()
+            && self.machine.has_failed_replicas()
+            && cx.now.nanos_since(self.began) < RESUMING_NANOS_MAX;
+        (is_moving || self.epoch != topology.generation())
+            && topology.is_replica_of(partition, topology.own())
+    }
 }
 
 /// An operation that is about to begin.
@@ -312,6 +332,9 @@ impl Keys {
         let moment = cx.moment();
         let Some(operation) = self.operations.remove(&id) else { return };
         self.timers.remove(&(operation.due, id));
+        if operation.should_resume(cx) {
+            return self.resume(cx, id, operation);
+        }
         self.mending.remove(&id);
         self.bytes -= operation.bytes;
         self.keep(&operation);
@@ -328,6 +351,28 @@ impl Keys {
         cx.metrics.borrow_mut().counters.cas_conflicts += u64::from(conflicts);
         cx.admission.came_through(Place::Replicas, cx.now.nanos_since(operation.began));
         answer::answer(cx, operation, ended, clients);
+    }
+
+    /// Continues an operation with the present replicas of its key. It gets a new id, so that late replies of
+    /// an earlier topology do not count.
+    fn resume<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &Context<D, R>,
+        id: u64,
+        mut operation: Operation,
+    ) {
+        let topology = &cx.network.topology;
+        let partition = operation.token.partition(topology.partition_bits());
+        operation.machine.resume(cx.moment(), &topology.voters(partition));
+        operation.epoch = topology.generation();
+        operation.due = operation.machine.next_timeout();
+        self.next_id += 1;
+        let line = self.lines.get_mut(&operation.token);
+        if let Some(place) = line.and_then(|line| line.iter_mut().find(|it| **it == id)) {
+            *place = self.next_id;
+        }
+        self.timers.insert((operation.due, self.next_id));
+        self.operations.insert(self.next_id, operation);
     }
 
     /// A replica has replied with what it holds and the recent writes that the record remembers.

@@ -11,7 +11,7 @@
 //! `step.rs` defines input and output, `vote.rs` counts the replies, `look.rs` decides what follows
 //! from them.
 //!
-//! Invariant: an operation ends once. It ends as not started only if no ACCEPT with its write was ever
+//! Invariant: an operation ends once, unless the caller resumes it instead of reporting the end. It ends as not started only if no ACCEPT with its write was ever
 //! sent; if one was sent and overruled, it checks whether its write is the key's record: then it is
 //! made, else it may be applied. A write with an id is looked up in what the key remembers, before
 //! its condition is evaluated: if an earlier attempt was made, its version is the answer; if none was,
@@ -43,6 +43,8 @@ const PAUSE_NANOS_MAX: u64 = 100_000_000;
 /// How long to wait for the remaining replicas when the replies differ, or one of them has promised a
 /// greater ballot, in nanoseconds.
 const PATIENCE_NANOS: u64 = 2_000_000;
+/// Pause before an operation continues with other replicas, in nanoseconds.
+const RESUME_NANOS: u64 = 5_000_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Vote {
@@ -64,6 +66,23 @@ struct Place {
     node: NodeId,
     vote: Vote,
     groups: u8,
+}
+
+fn places_of(groups: &[impl AsRef<[NodeId]>]) -> Vec<Place> {
+    let mut places: Vec<Place> = Vec::new();
+    for (group, replicas) in groups.iter().enumerate() {
+        for node in replicas.as_ref() {
+            match places.iter_mut().find(|place| place.node == *node) {
+                Some(place) => place.groups |= 1 << group,
+                None => places.push(Place { node: *node, vote: Vote::Silent, groups: 1 << group }),
+            }
+        }
+    }
+    places
+}
+
+fn sizes_of(groups: &[impl AsRef<[NodeId]>]) -> Vec<usize> {
+    groups.iter().map(|replicas| replicas.as_ref().len()).collect()
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -116,6 +135,8 @@ pub struct KeyOp {
     memory: Memory,
     /// A majority has accepted the last proposal.
     is_accepted: bool,
+    /// It ended before its deadline because it could not get a majority or a ballot, and may be resumed.
+    is_resumable: bool,
     /// The version under which the write was sent and overruled, or that of an earlier attempt.
     sent: Option<Version>,
     conflicts: u32,
@@ -141,29 +162,19 @@ impl KeyOp {
         deadline: Instant,
         seed: u64,
     ) -> KeyOp {
-        let mut places: Vec<Place> = Vec::new();
-        for (group, replicas) in groups.iter().enumerate() {
-            for node in replicas.as_ref() {
-                match places.iter_mut().find(|place| place.node == *node) {
-                    Some(place) => place.groups |= 1 << group,
-                    None => {
-                        places.push(Place { node: *node, vote: Vote::Silent, groups: 1 << group });
-                    }
-                }
-            }
-        }
         KeyOp {
             me,
             goal,
             needed,
             deadline,
-            places,
-            sizes: groups.iter().map(|replicas| replicas.as_ref().len()).collect(),
+            places: places_of(groups),
+            sizes: sizes_of(groups),
             phase: Phase::Waiting,
             kept: None,
             memories: BTreeMap::new(),
             memory: Memory::default(),
             is_accepted: false,
+            is_resumable: false,
             sent: None,
             conflicts: 0,
             want_whole: matches!(goal, Goal::Mend(_)),
@@ -196,6 +207,27 @@ impl KeyOp {
     #[must_use]
     pub fn is_over(&self) -> bool {
         matches!(self.phase, Phase::Over)
+    }
+
+    /// Whether it has ended before its deadline in a way that [`KeyOp::resume`] can continue from.
+    #[must_use]
+    pub fn is_resumable(&self) -> bool {
+        self.is_resumable
+    }
+
+    /// Whether a replica could not vote in the latest round.
+    #[must_use]
+    pub fn has_failed_replicas(&self) -> bool {
+        self.count(|vote| *vote == Vote::Failed) > 0
+    }
+
+    /// Takes back the end of a resumable operation: after a short pause it begins a new round with these
+    /// replicas, and still recognizes a write that it has sent. The caller must not have reported the end,
+    /// voids the ballot, keeps the operation's place in the queue, and drops replies to earlier rounds.
+    pub fn resume(&mut self, moment: Moment, groups: &[impl AsRef<[NodeId]>]) {
+        assert!(std::mem::take(&mut self.is_resumable), "its outcome is final");
+        (self.places, self.sizes, self.kept) = (places_of(groups), sizes_of(groups), None);
+        self.phase = Phase::Pausing(moment.now.after_nanos(RESUME_NANOS));
     }
 
     /// How often it was overruled.
@@ -384,7 +416,11 @@ impl KeyOp {
         match self.phase {
             Phase::Over => {}
             _ if self.deadline <= moment.now => self.give_up(true, out),
-            Phase::Pausing(until) if until <= moment.now => self.draw_ballot(out),
+            Phase::Pausing(until) if until <= moment.now => match self.goal {
+                // A resumed read that is not queued.
+                Goal::Read if !self.want_whole => self.begin(out),
+                _ => self.draw_ballot(out),
+            },
             Phase::Asking { version, patience: Some(until), .. } if until <= moment.now => {
                 match version.0 {
                     Timestamp::ZERO => self.settle(out),
@@ -440,6 +476,7 @@ impl KeyOp {
 
     fn give_up(&mut self, is_late: bool, out: &mut Vec<Step>) {
         let is_out = matches!(self.phase, Phase::Accepting(Proposal { is_own: true, .. }));
+        self.is_resumable = !is_late && !is_out;
         let acks = self.count(|vote| *vote == Vote::Accepted);
         let ended = match is_out || self.sent.is_some() {
             true => Ended::MayBeApplied(u8::try_from(acks).unwrap_or(u8::MAX)),

@@ -9,6 +9,7 @@
 //!                       replica.rs        check, merge or read   -> reply to the node
 //!                       hints.rs          records kept for absent replicas, within a quota
 //!                       fence.rs          refuses requests of an older topology
+//!                       early.rs          requests that wait for a newer schema, or for this node's start
 //! background         -> anti_entropy.rs   what each replica has seen, and what it lacks
 //!                       settings.rs       exchange of schema and topology
 //!                       streaming.rs      catch-up, rebuild and repair
@@ -24,6 +25,7 @@ pub(crate) mod anti_entropy;
 pub(crate) mod clock;
 pub(crate) mod commands;
 pub(crate) mod coordinator;
+mod early;
 pub(crate) mod fence;
 pub(crate) mod gossip;
 pub(crate) mod hints;
@@ -38,7 +40,7 @@ pub(crate) mod truncation;
 
 use std::rc::Rc;
 
-use annulus_cluster::coordinator::{Coordinator, CoordinatorOptions, Fallbacks};
+use annulus_cluster::coordinator::{Coordinator, CoordinatorOptions, Fallbacks, Standing};
 use annulus_cluster::message::envelope;
 use annulus_cluster::moves::ClusterMap;
 use annulus_cluster::moves::plan::Rules;
@@ -57,6 +59,7 @@ use crate::replication::commands::Commands;
 pub(crate) use crate::replication::coordinator::OwnWrite;
 use crate::replication::coordinator::forward::Forwards;
 use crate::replication::coordinator::operations::Operations;
+use crate::replication::early::EarlyRequests;
 pub(crate) use crate::replication::fence::Fence;
 use crate::replication::gossip::Gossip;
 use crate::replication::hints::Hints;
@@ -106,6 +109,7 @@ pub(crate) struct Replication {
     /// Boot epoch of the node, and how often this shard was reopened since.
     life: (u64, u64),
     settings: Settings,
+    early: EarlyRequests,
     fallbacks: Fallbacks,
     pub(crate) catch_up: CatchUp,
     pub(crate) repair: Repair,
@@ -168,12 +172,13 @@ impl Replication {
         let topology = Rc::clone(&options.topology);
         let mut replication = Replication {
             operations: Operations::new(coordinator),
-            forwards: Forwards::new(now),
+            forwards: Forwards::new(&topology, now),
             replica: Replica { tracking, hints: Hints::new(options.room_bytes_max) },
             moves,
             absent: Absent::new(options.replace_after, now),
             life: (options.life, 0),
-            settings: Settings::new(now),
+            settings: Settings::new(&topology, now),
+            early: EarlyRequests::default(),
             fallbacks: Fallbacks::default(),
             catch_up: CatchUp::default(),
             repair: Repair::new(options.life, now),
@@ -194,7 +199,8 @@ impl Replication {
         let registers = self.registers.next_timeout();
         let keys = self.keys.next_timeout();
         let relays = self.operations.relays.next_timeout();
-        let requests = operations.into_iter().chain(forwards).chain(relays);
+        let requests =
+            operations.into_iter().chain(forwards).chain(relays).chain(self.early.next_timeout());
         let soonest = requests.chain(registers).chain(keys).min();
         let background = self.anti_entropy.next_exchange.min(self.repair.next_timeout());
         let background = self.gossip.next_timeout().map_or(background, |at| at.min(background));
@@ -223,6 +229,7 @@ impl Replication {
     /// Whether no request waits for another node.
     pub(crate) fn is_idle(&self) -> bool {
         self.forwards.is_empty()
+            && self.early.is_empty()
             && self.operations.is_empty()
             && self.registers.is_idle()
             && self.keys.is_idle()
@@ -296,6 +303,7 @@ impl Replication {
                         }
                     }
                     self.members_follow(cx, &before);
+                    self.replica.hints.begin_grace(&before);
                     match &moved {
                         Some(moved) => {
                             self.replica.hints.count_of(cx, &self.replica.tracking, moved)
@@ -369,6 +377,7 @@ impl Replication {
         }
         worked |=
             self.forwards.end_forwards_to_lost(cx, self.operations.coordinator.health(), clients);
+        worked |= self.retry_early(cx, clients);
         worked |= self.operations.act(cx, &mut self.replica, &mut self.forwards, clients);
         worked |= self.keys.turn(cx, &self.replica, clients);
         worked |= self.registers.turn(cx);
@@ -377,7 +386,12 @@ impl Replication {
             self.spread_settings(cx);
         }
         self.settings.turn(cx);
-        if self.moves.confirm_map(cx) {
+        let (health, settings) = (self.operations.health(), &self.settings);
+        let lacks_schema = |node, generation| {
+            health.standing(node) == Standing::Healthy && !settings.has_reached(node, generation)
+        };
+        if self.moves.confirm_map(cx, lacks_schema) {
+            self.replica.hints.end_grace();
             self.replica.tracking.set_epoch(cx.network.fence.confirmed);
         }
         self.moves.turn(cx, &self.gossip, &self.replica, &mut self.registers);

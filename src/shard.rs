@@ -434,9 +434,10 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         sessions.into_iter().chain(self.revival.next_timeout()).chain(replication).min()
     }
 
-    /// Refuses new requests; those in flight are finished.
+    /// Refuses new requests, and asks the other nodes to forward no more; those in flight are finished.
     pub fn drain(&mut self, wires: &mut dyn Wires) {
         self.draining = true;
+        self.replication.forwards.announce_stop(&mut self.cx);
         for (connection, session) in self.connections.sessions.iter_mut() {
             if let Some(out) = wires.out(connection) {
                 session.wire.drain(out);
@@ -616,6 +617,11 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
     /// A node is unreachable: ends everything that waits for it.
     pub fn peer_down(&mut self, node: NodeId) {
         self.replication.peer_down(&mut self.cx, node);
+    }
+
+    /// Messages to or from a node that is still reachable may be lost: ends the requests that wait for it.
+    pub fn peer_interrupted(&mut self, node: NodeId) {
+        self.replication.peer_interrupted(&mut self.cx, node);
     }
 
     /// Records the load of the whole node, in thousandths of its capacity; gossip reports it to other nodes.

@@ -38,7 +38,7 @@ use crate::commands::{
 };
 use crate::metadata::member_commands::{ASK_PLACE, DRAIN, PLANNED, STOP, Which, is_for_clients};
 use crate::metadata::namespaces::DEFAULT_NAME;
-use crate::replication::coordinator::forward::{ADOPT, Forwards, Telling};
+use crate::replication::coordinator::forward::{ADOPT, Forwards, STOPPING, Telling};
 use crate::replication::gossip::Gossip;
 use crate::replication::proposer::Registers;
 use crate::replication::rebalance::absent::Absent;
@@ -172,6 +172,10 @@ impl Commands<'_> {
                 };
                 let job = cx.services.adopt_schema(&schema);
                 cx.spawn(async move { Done::Admin { origin, reply: job.await } });
+            }
+            STOPPING => {
+                self.forwards.targets.stop_announced(cx.now, from.node);
+                clients.answer(cx, origin, &Answer::Raw(Status::OK, b"{}".into()));
             }
             "status" => {
                 let reaches = cx.network.peers.keys().map(|node| node.0).collect();

@@ -16,6 +16,7 @@ pub(crate) mod operations;
 mod read;
 pub(crate) mod relay;
 pub(crate) mod scan;
+mod targets;
 pub(crate) mod trace;
 pub(crate) mod write;
 
@@ -138,6 +139,11 @@ fn is_conditional(request: &Request<'_>) -> bool {
 }
 
 impl Replication {
+    /// Whether a request may be forwarded to the node.
+    fn accepts_forwards(&self, now: Instant, node: NodeId) -> bool {
+        self.forwards.targets.accepts(self.operations.health(), now, node)
+    }
+
     /// The other node that judges the condition of a request whose client has not chosen one: the key's first replica
     /// that answers. So of two clients that ask different nodes only one succeeds. Drivers send to that replica by
     /// themselves, and know better when it is behind.
@@ -154,7 +160,9 @@ impl Replication {
         let is_up = |node: &&NodeId| {
             let is_well = || health.standing(**node) == Standing::Healthy;
             **node == own
-                || (health.is_healthy(**node) && is_well() && !health.is_silent(cx.now, **node))
+                || (self.accepts_forwards(cx.now, **node)
+                    && is_well()
+                    && !health.is_silent(cx.now, **node))
         };
         let partition = request.token().partition(cx.map.partition_bits());
         let first = *topology.replicas(partition).iter().find(is_up)?;
@@ -221,13 +229,13 @@ impl Replication {
             && !cx.shard.is_unknown(token);
         // The first healthy replica proposes for all clients, so that operations queue instead of
         // contending. A read rarely proposes, so any replica can run it.
-        let health = self.operations.coordinator.health();
         let first = replicas.iter().copied().find(|replica| match *replica == own {
             true => is_fit,
-            false => health.is_healthy(*replica),
+            false => self.accepts_forwards(cx.now, *replica),
         });
-        let other =
-            replicas.iter().copied().find(|replica| *replica != own && health.is_healthy(*replica));
+        let is_other =
+            |replica: &NodeId| *replica != own && self.accepts_forwards(cx.now, *replica);
+        let other = replicas.iter().copied().find(is_other);
         let is_here = is_fit && (hops > 0 || matches!(request, Request::Get(_)));
         let to = if is_here { Some(own) } else { first.or(other) };
         match to {
@@ -356,7 +364,7 @@ impl Replication {
             let mut order: Vec<NodeId> =
                 replicas.iter().copied().filter(|replica| *replica != topology.own()).collect();
             self.operations.coordinator.health().order(cx.now, &mut order);
-            let is_up = |node: &&NodeId| self.operations.coordinator.health().is_healthy(**node);
+            let is_up = |node: &&NodeId| self.accepts_forwards(cx.now, **node);
             if let Some(replica) = order.iter().find(is_up).copied() {
                 return self.send_to(cx, target, (replica, partition), deadline, hops, request);
             }

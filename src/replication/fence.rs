@@ -106,16 +106,16 @@ impl<D: Disk, R: Runtime> Context<D, R> {
 
     /// Sends the schema to every reachable node.
     pub(super) fn tell_all_settings(&mut self) {
-        let own = self.map.own();
-        let peers: Vec<PeerShard> = self
-            .network
-            .peers
-            .iter()
-            .filter(|(_, peer)| own < peer.shard_count)
-            .map(|(node, _)| PeerShard { node: *node, shard: own })
-            .collect();
-        for peer in peers {
-            self.tell_settings(peer);
+        for (node, peer) in self.network.peers.clone() {
+            self.send_settings_to_node(node, peer.shard_count);
+        }
+    }
+
+    /// Sends the schema to this shard's share of a node's shards. Each of them receives it from one shard of
+    /// this node, also if the other node has more shards.
+    pub(super) fn send_settings_to_node(&mut self, node: NodeId, shard_count: u32) {
+        for shard in (self.map.own()..shard_count).step_by(self.map.count() as usize) {
+            self.tell_settings(PeerShard { node, shard });
         }
     }
 }

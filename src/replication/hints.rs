@@ -6,6 +6,8 @@
 //! is counted no later than it is stored. When the replicas have all hints of a partition, it is dropped
 //! here.
 
+use std::rc::Rc;
+
 use annulus_cluster::Topology;
 use annulus_cluster::message::PeerMessage;
 use annulus_cluster::room::{Room, size_of};
@@ -22,6 +24,8 @@ use crate::shard::context::{Context, Network};
 /// The hints of one shard and their quota.
 pub(super) struct Hints {
     quota: Room,
+    /// The previous topology, while requests that were planned with it are still accepted.
+    previous: Option<Rc<Topology>>,
 }
 
 /// An admitted hint: its partition and size.
@@ -36,7 +40,18 @@ pub(super) struct QuotaFull;
 
 impl Hints {
     pub(super) fn new(bytes_max: u64) -> Hints {
-        Hints { quota: Room::new(bytes_max) }
+        Hints { quota: Room::new(bytes_max), previous: None }
+    }
+
+    /// A new topology was applied. Until [`Hints::end_grace`], records of partitions that have just left this
+    /// node are accepted whatever the quota: coordinators that lack the new topology need its acknowledgement.
+    pub(super) fn begin_grace(&mut self, previous: &Rc<Topology>) {
+        self.previous.get_or_insert_with(|| Rc::clone(previous));
+    }
+
+    /// Requests of older topologies are refused from now on.
+    pub(super) fn end_grace(&mut self) {
+        self.previous = None;
     }
 
     /// Whether a record of this token would be a hint, and if so, whether the quota has room for it.
@@ -51,11 +66,15 @@ impl Hints {
         if tracking.is_holder(partition) {
             return Ok(None);
         }
-        // A new replica must start empty, and a leaving node would have to hand its hints over.
-        if topology.is_leaving() || topology.is_preparing(partition) {
+        // A new replica must start empty.
+        if topology.is_preparing(partition) {
             return Err(QuotaFull);
         }
-        match self.quota.admit(bytes) {
+        let was_replica = self.previous.as_ref().is_some_and(|previous| {
+            previous.is_replica_of(token.partition(previous.partition_bits()), previous.own())
+        });
+        // A leaving node would have to hand its hints over.
+        match was_replica || (!topology.is_leaving() && self.quota.admit(bytes)) {
             true => Ok(Some(Hint { partition, bytes })),
             false => Err(QuotaFull),
         }

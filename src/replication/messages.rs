@@ -1,13 +1,14 @@
 //! Dispatches what arrives from other nodes: link state changes and messages.
 //!
 //! Invariant: each message goes to one service. It is dropped or refused here if its sender has restarted
-//! since, uses an older topology, or is no member.
+//! since, uses an older topology, or is no member. A request that cannot be served yet waits (`early.rs`).
 
 use annulus_cluster::NodeId;
+use annulus_cluster::member::majority;
 use annulus_cluster::message::{PeerMessage, ReadResult, Reason, WriteResult, envelope};
 use annulus_cluster::tracking::PeerShard;
 use annulus_engine::disk::Disk;
-use annulus_engine::model::Instant;
+use annulus_engine::model::{ClockState, Token};
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::codec::Reader;
 use annulus_net::wire::frame::Opcode;
@@ -19,6 +20,7 @@ use annulus_net::wire::status::Status;
 use crate::replication::Replication;
 use crate::replication::anti_entropy::View;
 use crate::replication::coordinator::scan::start_scan;
+use crate::replication::early::{self, Early, EarlyRequest};
 use crate::replication::linearizable::{Keys, serve};
 use crate::replication::rebalance::split;
 use crate::replication::settings::follow_address;
@@ -38,30 +40,68 @@ impl Replication {
         envelope: &[u8],
         clients: &mut Clients<'_>,
     ) {
+        cx.metrics.borrow_mut().counters.peer_messages += 1;
+        let may_wait = self.early.has_room();
+        if let Some(early) = self.dispatch(cx, (from, life), envelope, may_wait, clients) {
+            let until = cx.now.after_nanos(early.wait_nanos);
+            self.early.push(EarlyRequest { from, life, envelope: envelope.to_vec(), until });
+        }
+    }
+
+    /// Tries the requests again that arrived early. Returns whether any was handled.
+    pub(super) fn retry_early<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        clients: &mut Clients<'_>,
+    ) -> bool {
+        let mut worked = false;
+        for request in self.early.take_due(cx.now) {
+            let (sender, may_wait) = ((request.from, request.life), cx.now < request.until);
+            match self.dispatch(cx, sender, &request.envelope, may_wait, clients) {
+                Some(_) => self.early.push(request),
+                None => worked = true,
+            }
+        }
+        worked
+    }
+
+    /// Passes an envelope to its service, unless it is early and `may_wait`.
+    fn dispatch<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        (from, life): (PeerShard, u64),
+        envelope: &[u8],
+        may_wait: bool,
+        clients: &mut Clients<'_>,
+    ) -> Option<Early> {
         let (splits, bytes) = envelope::open(envelope);
         let message = match PeerMessage::decode(bytes) {
             Ok(message) => message,
             Err(malformed) => {
                 cx.metrics.borrow_mut().counters.peer_refused += 1;
                 tracing::warn!(node = from.node.0, %malformed, "a peer's message was refused");
-                return;
+                return None;
             }
         };
-        cx.metrics.borrow_mut().counters.peer_messages += 1;
         if cx.network.topology.node(from.node).is_none() {
             // The sender is not in our topology. One of us is outdated; the schema exchange decides which.
-            return match message {
+            match message {
                 PeerMessage::Settings { .. } => self.exchange(cx, from, &message, bytes),
                 _ => cx.correct(from),
-            };
+            }
+            return None;
         }
         // Each lane has its own connection, so an envelope can arrive after the news of its sender's
         // restart. If its write was lost in that crash, only this replica would have it.
         if self.has_started_since(from, life) {
-            return;
+            return None;
+        }
+        self.forwards.targets.message_received(from.node);
+        if may_wait && early::is_replica_request_early(cx, &message) {
+            return Some(Early::of(&message));
         }
         if !split::is_fit(cx, &mut self.operations, &mut self.keys, from, splits, &message) {
-            return;
+            return None;
         }
         match message {
             PeerMessage::Write { id, epoch, record, .. } if cx.is_fenced(epoch, record.token) => {
@@ -85,9 +125,8 @@ impl Replication {
             PeerMessage::Read { id, token, namespace, key, want, .. } => {
                 self.replica.read(cx, from, id, (token, namespace, key), want);
             }
-            PeerMessage::Forward { id, deadline_us, opcode, hops, body } => {
-                let deadline = cx.deadline_in(deadline_us);
-                self.carry_out_forwarded(cx, (from, id), deadline, (opcode, hops), body, clients);
+            PeerMessage::Forward { .. } => {
+                return self.carry_out_forwarded(cx, from, &message, may_wait, clients);
             }
             PeerMessage::WriteDone { id, result } if Keys::is_key_id(id) => {
                 self.keys.accepted(cx, from.node, id, result);
@@ -131,6 +170,7 @@ impl Replication {
             PeerMessage::Moving { .. } => self.moves.hear_moving(cx, from, &message),
             background => self.exchange(cx, from, &background, bytes),
         }
+        None
     }
 
     /// A background message.
@@ -187,8 +227,8 @@ impl Replication {
         node: NodeId,
         shard_count: u32,
     ) {
-        let shard = cx.map.own();
         cx.network.peers.insert(node, Peer { shard_count });
+        self.forwards.targets.link_up(cx.now, node);
         self.operations.coordinator.peer_up(node);
         if cx.network.fence.behind.contains(&node) {
             self.operations.coordinator.health_mut().set_linked(node, false);
@@ -196,9 +236,7 @@ impl Replication {
         self.repair.peer_up(node);
         self.gossip.greet(cx, node);
         self.settings.peer_up(cx, node, shard_count);
-        if shard < shard_count {
-            cx.tell_settings(PeerShard { node, shard });
-        }
+        cx.send_settings_to_node(node, shard_count);
         self.moves.look_at_places_soon(cx);
     }
 
@@ -208,6 +246,7 @@ impl Replication {
             let moment = cx.moment();
             self.operations.peer_down(&mut cx.network, moment, node);
             self.forwards.lost.push(node);
+            self.forwards.targets.link_down(node);
             self.keys.replica_lost(cx, node);
             self.repair.peer_down(cx, node);
             self.catch_up.helper_lost(cx, &mut self.replica.tracking, node);
@@ -215,59 +254,88 @@ impl Replication {
         }
     }
 
+    /// Foreground messages to or from a node may be lost: ends the requests that wait for it.
+    pub(crate) fn peer_interrupted<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        node: NodeId,
+    ) {
+        let moment = cx.moment();
+        self.operations.peer_down(&mut cx.network, moment, node);
+        let is_linked =
+            cx.network.peers.contains_key(&node) && !cx.network.fence.behind.contains(&node);
+        self.operations.coordinator.health_mut().set_linked(node, is_linked);
+        self.forwards.lost.push(node);
+        self.keys.replica_lost(cx, node);
+    }
+
+    /// Whether a forwarded request would fail only because this node has just started, or has an older topology
+    /// than the sender.
+    fn is_forward_early<D: Disk, R: Runtime>(&self, cx: &Context<D, R>, token: Token) -> bool {
+        let is_starting = || {
+            let topology = &cx.network.topology;
+            let replicas = topology.replicas(token.partition(topology.partition_bits()));
+            let is_linked =
+                |node: &&NodeId| **node == topology.own() || cx.network.peers.contains_key(node);
+            self.settings.may_be_replaced(cx.now, cx.schema.generation())
+                || self.gossip.clock.state == ClockState::Unknown
+                || replicas.iter().filter(is_linked).count() < majority(replicas.len())
+        };
+        early::is_forward_early(&cx.network.topology, token)
+            || (self.settings.has_just_started(cx.now) && is_starting())
+    }
+
+    /// Executes a forwarded request, unless it is early and `may_wait`.
     fn carry_out_forwarded<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        (from, id): (PeerShard, u64),
-        deadline: Instant,
-        (opcode, hops): (u8, u8),
-        body: &[u8],
+        from: PeerShard,
+        message: &PeerMessage<'_>,
+        may_wait: bool,
         clients: &mut Clients<'_>,
-    ) {
-        let origin = Origin::Forward { from, id };
+    ) -> Option<Early> {
+        let PeerMessage::Forward { id, deadline_us, opcode, hops, body } = *message else {
+            return None;
+        };
+        let (origin, deadline) = (Origin::Forward { from, id }, cx.deadline_in(deadline_us));
         let context = cx.facts.decode_context();
-        let refusal = match Opcode::from_u8(opcode) {
+        let failure = match Opcode::from_u8(opcode) {
             Some(Opcode::Scan) => match Scan::decode(body) {
                 Ok(scan) if cx.map.shard_of(scan.range.first) != cx.map.own() => {
-                    let failure = Failure::new(Status::UNAVAILABLE, "that is on another shard");
-                    return clients.answer(cx, origin, &Answer::Failure(failure));
+                    Failure::new(Status::UNAVAILABLE, "that is on another shard")
+                }
+                Ok(scan)
+                    if may_wait
+                        && early::is_forward_early(&cx.network.topology, scan.range.first) =>
+                {
+                    return Some(Early::of(message));
                 }
                 Ok(scan) => {
-                    return start_scan(
-                        cx,
-                        self.operations.health(),
-                        &mut self.forwards,
-                        origin,
-                        deadline,
-                        hops,
-                        &scan,
-                    );
+                    let (health, forwards) = (self.operations.health(), &mut self.forwards);
+                    start_scan(cx, health, forwards, origin, deadline, hops, &scan);
+                    return None;
                 }
-                Err(refusal) => refusal,
+                Err(refusal) => refusal.into(),
             },
             Some(Opcode::Get | Opcode::Put | Opcode::Delete) => {
                 match Operation::decode(&mut Reader::new(body), &context) {
-                    Ok(operation) => {
-                        return self.execute_forwarded(cx, (from, id), deadline, hops, &operation);
+                    Ok(it) if may_wait && self.is_forward_early(cx, it.token()) => {
+                        return Some(Early::of(message));
                     }
-                    Err(refusal) => refusal,
+                    Ok(operation) => {
+                        self.execute_forwarded(cx, (from, id), deadline, hops, &operation);
+                        return None;
+                    }
+                    Err(refusal) => refusal.into(),
                 }
             }
             Some(Opcode::Admin) => {
-                return self.commands().serve_member(cx, origin, from, body, clients);
+                self.commands().serve_member(cx, origin, from, body, clients);
+                return None;
             }
-            _ => return self.answer_unsupported(cx, origin, clients),
+            _ => Failure::new(Status::UNSUPPORTED, "not handed on between nodes"),
         };
-        clients.answer(cx, origin, &Answer::Failure(refusal.into()));
-    }
-
-    fn answer_unsupported<D: Disk, R: Runtime>(
-        &mut self,
-        cx: &mut Context<D, R>,
-        origin: Origin,
-        clients: &mut Clients<'_>,
-    ) {
-        let failure = Failure::new(Status::UNSUPPORTED, "not handed on between nodes");
         clients.answer(cx, origin, &Answer::Failure(failure));
+        None
     }
 }

@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use annulus_cluster::NodeId;
 use annulus_cluster::tracking::PeerShard;
+use annulus_cluster::{NodeId, Topology};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::Instant;
 use annulus_engine::runtime::Runtime;
@@ -27,9 +27,13 @@ const ALONE_NANOS: u64 = 5_000_000_000;
 
 /// Schema generations received since this start.
 pub(super) struct Settings {
-    begun: Instant,
-    /// The newest generation that another node has sent.
+    /// When this shard started; `None` on a single node, which nobody can have removed.
+    begun: Option<Instant>,
+    /// The newest generation among the first messages of the other nodes. Their later messages bring changes that
+    /// this node has not missed by being down.
     told: Option<u64>,
+    /// By node, the newest generation that it has sent.
+    generations: BTreeMap<NodeId, u64>,
     /// When the schema is sent to all nodes again.
     next: Instant,
     /// Client addresses that arrived before the link to their node was up, which reports its number of shards.
@@ -37,15 +41,31 @@ pub(super) struct Settings {
 }
 
 impl Settings {
-    pub(super) fn new(now: Instant) -> Settings {
-        Settings { begun: now, told: None, next: now, early: BTreeMap::new() }
+    pub(super) fn new(topology: &Topology, now: Instant) -> Settings {
+        Settings {
+            begun: (!topology.is_alone()).then_some(now),
+            told: None,
+            generations: BTreeMap::new(),
+            next: now,
+            early: BTreeMap::new(),
+        }
     }
 
     /// Whether this node may have been removed while it was away: since its start no other node has sent a
     /// schema that is not newer than its own, of this generation. After [`ALONE_NANOS`] it serves all the
     /// same: it may be the only node left.
     pub(super) fn may_be_replaced(&self, now: Instant, generation: u64) -> bool {
-        self.told.is_none_or(|told| told > generation) && now < self.begun.after_nanos(ALONE_NANOS)
+        self.told.is_none_or(|told| told > generation) && self.has_just_started(now)
+    }
+
+    /// Whether this node started so recently that its links may still be coming up.
+    pub(super) fn has_just_started(&self, now: Instant) -> bool {
+        self.begun.is_some_and(|begun| now < begun.after_nanos(ALONE_NANOS))
+    }
+
+    /// Whether another node is known to have the schema of this generation, or a newer one.
+    pub(super) fn has_reached(&self, node: NodeId, generation: u64) -> bool {
+        self.generations.get(&node).is_some_and(|known| *known >= generation)
     }
 
     /// Sends the schema to all nodes if it is due.
@@ -77,7 +97,11 @@ impl Settings {
         generation: u64,
         bytes: &[u8],
     ) {
-        self.told = self.told.max(Some(generation));
+        if !self.generations.contains_key(&from.node) {
+            self.told = self.told.max(Some(generation));
+        }
+        let known = self.generations.entry(from.node).or_default();
+        *known = generation.max(*known);
         if let Ok(client) = std::str::from_utf8(client) {
             match cx.network.peers.get(&from.node) {
                 Some(peer) => cx.services.note_client(from.node, client, peer.shard_count),

@@ -8,8 +8,8 @@
 //! ```
 //!
 //! Invariants: a link buffers a bounded number of bytes, and a message that it does not accept is refused at
-//! once; a message is sent once, so those under way when a link breaks are lost. Without other nodes nothing
-//! here is called. On the write path: after the shard server, before the sockets.
+//! once; a message is sent once, so those under way when a link breaks are lost, and for a foreground link that
+//! is always reported as a [`LinkChange`]. Without other nodes nothing here is called. On the write path: after the shard server, before the sockets.
 
 mod delay;
 mod incoming;
@@ -101,6 +101,9 @@ pub(crate) enum LinkChange {
     Up(NodeId, u32),
     /// The last foreground link is down.
     Down(NodeId),
+    /// A foreground connection to or from the node broke while another link to it stays up: requests or
+    /// replies may be lost.
+    Interrupted(NodeId),
     /// Other nodes report that this node was removed from the cluster.
     Removed,
     /// This member remembers a later state of this node than its directory has, and no other member is
@@ -240,10 +243,23 @@ impl LinkSet {
         self.is_held = true;
     }
 
-    /// Dials the nodes that are due.
-    pub(crate) fn release(&mut self) {
+    /// Dials all nodes. The links accept messages at once, so that no reply to a waiting request is lost.
+    pub(crate) fn release(&mut self, now: Instant) {
         if std::mem::take(&mut self.is_held) {
-            self.due = Some(self.now);
+            self.now = now;
+            (0..self.peers.len()).for_each(|peer| self.wake(peer));
+        }
+    }
+
+    /// Whether messages are refused because of [`LinkSet::hold`].
+    pub(crate) fn is_held(&self) -> bool {
+        self.is_held
+    }
+
+    /// A foreground connection with the node broke. A node without links is reported as down instead.
+    pub(crate) fn interrupted(&mut self, node: NodeId) {
+        if self.is_up(node) {
+            self.changes.push(LinkChange::Interrupted(node));
         }
     }
 
@@ -315,6 +331,9 @@ impl LinkSet {
         let Some(peer) = self.peer(node) else { return };
         let is_news = life > self.peers[peer].life;
         self.peers[peer].life = life.max(self.peers[peer].life);
+        if self.is_held {
+            return;
+        }
         for index in 0..self.links.len() {
             let link = &mut self.links[index];
             if link.peer != peer {
@@ -442,6 +461,16 @@ impl LinkSet {
         }
     }
 
+    /// Lets the node's sleeping links accept messages, and dials them.
+    fn wake(&mut self, peer: usize) {
+        for index in 0..self.links.len() {
+            if self.links[index].peer == peer && matches!(self.links[index].state, State::Asleep(_))
+            {
+                self.begin(index);
+            }
+        }
+    }
+
     fn set_dirty(&mut self, index: usize) {
         if !std::mem::replace(&mut self.links[index].dirty, true) {
             self.dirty.push(index);
@@ -538,6 +567,7 @@ impl LinkSet {
             State::Up(_, since) => self.now.nanos_since(since) / NANOS_PER_MS,
             _ => 0,
         };
+        let may_have_lost = std::mem::take(&mut link.has_messages) && link.lane == Lane::Foreground;
         link.drop_output();
         // A link that breaks as soon as it is up must not be dialled all the time.
         if held_ms >= self.options.back_off_ms_max {
@@ -550,6 +580,9 @@ impl LinkSet {
         self.wait(index, self.now.after_nanos(wait_ms * (NANOS_PER_MS / 1000)));
         if was_up {
             self.lower(peer, lane);
+        }
+        if may_have_lost {
+            self.interrupted(self.peers[peer].node);
         }
         self.tell(peer, ended);
         if ended == REMOVED {
@@ -579,8 +612,8 @@ impl LinkSet {
     }
 
     fn raise(&mut self, index: usize, shard_count: u32) {
-        let (peer, lane) = (self.links[index].peer, self.links[index].lane);
-        let peer = &mut self.peers[peer];
+        let (number, lane) = (self.links[index].peer, self.links[index].lane);
+        let peer = &mut self.peers[number];
         peer.shard_count = Some(shard_count);
         if lane == Lane::Foreground {
             peer.up += 1;
@@ -592,6 +625,8 @@ impl LinkSet {
                 );
                 peer.told = None;
                 self.changes.push(LinkChange::Up(peer.node, shard_count));
+                // From now on all its shards are sent requests, which a sleeping link would drop.
+                self.wake(number);
             }
         }
     }
@@ -673,6 +708,7 @@ impl LinkSet {
         let dialer = link.dialer.as_mut()?;
         dialer.set_log_end(self.log_end);
         dialer.message(&mut self.scratch, &mut link.out);
+        link.has_messages = true;
         self.set_dirty(index);
         Some(())
     }

@@ -4,7 +4,10 @@ use std::ops::Range;
 
 use annulus_cluster::moves::plan::Rules;
 use annulus_engine::options::Durability;
-use annulus_tests::cluster::{ClusterOptions, SimCluster};
+use annulus_net::wire::fields::{Level, OperationFlags};
+use annulus_net::wire::status::Status;
+use annulus_tests::calls::{CallMix, Target};
+use annulus_tests::cluster::{ClusterOptions, FEW, LWW, REGISTERS, SIBLINGS, SimCluster};
 use annulus_tests::cluster_scenario::{ClusterScenario, Told};
 use annulus_tests::network::Weather;
 
@@ -85,9 +88,8 @@ fn keys_are_linearizable_registers_whatever_befalls_the_nodes() {
 #[test]
 fn registers_are_linearizable_through_crashes_with_periodic_durability() {
     let told = tell(0..20, ClusterScenario::draw_periodic_registers);
-    let calls: u64 = told.iter().map(|it| it.calls).sum();
     let answered: u64 = told.iter().map(|it| it.answered).sum();
-    assert!(answered * 2 > calls && answered > 1_500, "{answered} of {calls}");
+    assert!(answered > 3_000, "{answered}");
 }
 
 #[test]
@@ -300,5 +302,114 @@ fn a_rule_of_the_moves_is_missed_when_it_is_left_out() {
         let missed = (first..first + 300).find(is_missed);
         let seed = missed.unwrap_or_else(|| panic!("{name}: no scenario needs it"));
         assert_eq!(ClusterScenario::draw_with_members(seed).run().err(), None, "{name}");
+    }
+}
+
+const SECOND: u64 = 1_000_000_000;
+
+/// A cluster without faults whose clients use namespaces of every mode, with strict quorums and long deadlines.
+fn healthy_options(seed: u64, nodes: u32, spares: u32) -> ClusterOptions {
+    let target =
+        |namespace| Target { namespace, keys: 60, weights: [3, 8, 1, 1, 1], ttl_one_in: 0 };
+    let mix = CallMix {
+        targets: [LWW, SIBLINGS, REGISTERS, FEW].map(target).to_vec(),
+        levels: vec![Level::Default],
+        primary: Level::Default,
+        flags: vec![OperationFlags::default(), OperationFlags::STRICT],
+        context_one_in: 1,
+        contexts_of_writes: true,
+        deadline_ms: (9_000, 10_000),
+    };
+    ClusterOptions {
+        spares,
+        shards: 1 + u32::from(seed % 2 == 1),
+        replicas: 3,
+        replicas_few: 1,
+        // Slow disks make nodes apply a topology at different times.
+        disk_nanos_max: [1, 5, 20][(seed % 3) as usize] * SECOND / 1000,
+        clients: 8,
+        pause_max: SECOND / 100,
+        ..ClusterOptions::plain(seed, nodes, mix)
+    }
+}
+
+/// Starts the first members, and their clients once all of them serve.
+fn start_healthy(options: &ClusterOptions) -> SimCluster {
+    let mut cluster = SimCluster::new(options);
+    cluster.quiet();
+    (0..options.nodes).for_each(|node| cluster.start(node));
+    cluster.drive(if options.nodes == 1 { 2 } else { 8 } * SECOND);
+    cluster.unquiet();
+    cluster
+}
+
+#[track_caller]
+fn settle(cluster: &mut SimCluster, members: usize) {
+    for _ in 0..1_200 {
+        cluster.drive(SECOND / 10);
+        if cluster.map().is_some_and(|map| map.is_settled() && map.members.len() == members) {
+            return;
+        }
+    }
+    panic!("partitions still move:\n{}", cluster.describe_moves());
+}
+
+/// The number of replies that report a failure of the cluster. `BUSY` is left out: simulated shards refuse one
+/// message of their mesh in a thousand.
+fn failures(cluster: &SimCluster) -> u64 {
+    let failed = [Status::MAY_BE_APPLIED, Status::UNAVAILABLE, Status::EXPIRED];
+    failed.iter().filter_map(|status| cluster.answers().get(status)).sum()
+}
+
+/// Waits until a node serves and has met the other nodes, and lets clients continue.
+fn wait_for_start(cluster: &mut SimCluster, node: u32) {
+    let until = cluster.now().after_nanos(30 * SECOND);
+    assert!(cluster.drive_until(until, |it| it.is_up(node)), "node {node} does not start");
+    cluster.drive(SECOND / 2);
+    cluster.unquiet();
+}
+
+/// A new replica refused writes, votes and forwarded requests until it had the topology of their sender, and an
+/// old replica refused those of a sender that lacked its own.
+#[test]
+fn no_request_fails_while_a_single_node_grows_to_four_and_one_leaves() {
+    for seed in 0..3 {
+        let mut cluster = start_healthy(&healthy_options(seed, 1, 3));
+        for node in 1..4 {
+            cluster.join_next();
+            let until = cluster.now().after_nanos(30 * SECOND);
+            assert!(cluster.drive_until(until, |it| it.member_numbers().contains(&node)));
+            // A node refuses its own clients until it has met the other nodes.
+            cluster.quiet();
+            wait_for_start(&mut cluster, node);
+            settle(&mut cluster, node as usize + 1);
+            assert_eq!(failures(&cluster), 0, "seed {seed}, join {node}: {:?}", cluster.answers());
+        }
+        cluster.leave(0);
+        settle(&mut cluster, 3);
+        assert_eq!(failures(&cluster), 0, "seed {seed}, leave: {:?}", cluster.answers());
+        assert!(cluster.answers()[&Status::OK] > 1_000, "seed {seed}: {:?}", cluster.answers());
+    }
+}
+
+/// Other nodes kept forwarding writes to a node until it exited, and could not tell whether it had applied them.
+#[test]
+fn no_write_is_left_in_doubt_by_a_planned_restart() {
+    for seed in 0..3 {
+        let mut options = healthy_options(seed, 4, 0);
+        options.mix.targets.retain(|target| target.namespace != FEW);
+        let mut cluster = start_healthy(&options);
+        for node in 0..4 {
+            cluster.drive(SECOND);
+            cluster.stop(node);
+            let until = cluster.now().after_nanos(30 * SECOND);
+            assert!(cluster.drive_until(until, |it| it.is_down(node)), "node {node} does not stop");
+            cluster.drive(SECOND / 5);
+            cluster.start(node);
+            wait_for_start(&mut cluster, node);
+        }
+        let answers = cluster.answers();
+        assert_eq!(answers.get(&Status::MAY_BE_APPLIED), None, "seed {seed}: {answers:?}");
+        assert!(answers[&Status::OK] > 1_000, "seed {seed}: {answers:?}");
     }
 }

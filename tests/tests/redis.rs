@@ -5,6 +5,7 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use annulus_net::redis::table::{COMMANDS, Class};
@@ -56,6 +57,51 @@ fn start(dir: &tempfile::TempDir) -> (Server, SocketAddr) {
     let address = format!("127.0.0.1:{}", free_ports(1, 1));
     let setup = Setup::new(dir.path().join("data")).with("redis-listen", &address);
     (setup.start(), address.parse().unwrap())
+}
+
+/// Clients of Redis do not retry. A node that started accepted forwarded requests before it could reply, and one
+/// that stopped was forwarded requests until it exited.
+#[test]
+fn clients_of_other_nodes_do_not_notice_a_restart() {
+    let (dir, base) = (scratch(), free_ports(3, 2));
+    let address = |node: u16, offset| format!("127.0.0.1:{}", base + 2 * node + offset);
+    let all = [0, 1, 2].map(|node| address(node, 0)).join(",");
+    let start = |node: u16, shards| {
+        let setup = Setup::new(dir.path().join(format!("node-{node}"))).with("shards", shards);
+        let setup = setup.with("partition-bits", "6").with("join", &all);
+        setup.with("peer-listen", &address(node, 0)).with("redis-listen", &address(node, 1)).start()
+    };
+    let [first, _second, mut third] = std::thread::scope(|scope| {
+        let starting = [(0, "2"), (1, "1"), (2, "3")]
+            .map(|(node, shards)| scope.spawn(move || start(node, shards)));
+        starting.map(|it| it.join().unwrap())
+    });
+    let patience = Duration::from_secs(120);
+    let create = ["ns", "create", "redis-0", "--mode", "linearizable"];
+    eventually("the namespace is created", patience, || first.cli(&create).code == 0);
+    let connect = |node| Client::new(address(node, 1).parse().unwrap());
+    for key in 0..64 {
+        let put = ["put", &format!("warm{key}"), "v", "--ns", "redis-0", "--w", "all"];
+        eventually("all replicas vote", patience, || first.cli(&put).code == 0);
+    }
+    for _ in 0..3 {
+        let is_over = &AtomicBool::new(false);
+        third = std::thread::scope(|scope| {
+            for writer in 0..8 {
+                let mut client = connect(writer % 2);
+                scope.spawn(move || {
+                    // Bounded, so that a failed restart ends the test.
+                    for key in (0..100_000).take_while(|_| !is_over.load(Ordering::Relaxed)) {
+                        assert_eq!(client.line(&format!("SET {writer}-{key} v")), "+OK");
+                    }
+                });
+            }
+            let restarted = third.terminate().0.start();
+            eventually("all nodes are up", patience, || first.is_settled(3));
+            is_over.store(true, Ordering::Relaxed);
+            restarted
+        });
+    }
 }
 
 #[test]

@@ -6,9 +6,9 @@
 //! replica: reads, and what was never sent. A write that was sent fails at once as one that may have been
 //! applied.
 
-use annulus_cluster::NodeId;
 use annulus_cluster::coordinator::Health;
 use annulus_cluster::message::{FORWARD_HOPS_MAX, PeerMessage};
+use annulus_cluster::{NodeId, Topology};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, PartitionId, Value};
 use annulus_engine::runtime::Runtime;
@@ -21,6 +21,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures_channel::oneshot;
 
+use crate::replication::coordinator::targets::ForwardTargets;
 use crate::shard::answer::Clients;
 use crate::shard::context::Context;
 use crate::shard::forwarded::{Forwarded, ForwardedRequests};
@@ -28,6 +29,11 @@ use crate::shard::{Answer, Lane, Origin};
 
 /// Between nodes only: adopts the schema in the arguments, in base64.
 pub(in crate::replication) const ADOPT: &str = "ns.adopt";
+/// Between nodes only: the sender is about to stop, and must not be forwarded any more requests. No arguments.
+/// Earlier releases reply that they do not support it.
+pub(in crate::replication) const STOPPING: &str = "members.stopping";
+/// How long a node that stops waits for the replies to [`STOPPING`], in nanoseconds.
+const STOPPING_NANOS: u64 = 1_000_000_000;
 /// Interval of timeout checks for forwarded requests, in nanoseconds.
 const SWEEP_NANOS: u64 = 5_000_000;
 
@@ -59,12 +65,15 @@ pub(crate) struct Forwards {
     pub(in crate::replication) refusals: Vec<(Origin, Status, &'static str)>,
     /// Nodes lost since the last loop iteration.
     pub(in crate::replication) lost: Vec<NodeId>,
+    pub(in crate::replication) targets: ForwardTargets,
     next_sweep: Instant,
 }
 
 impl Forwards {
-    pub(in crate::replication) fn new(now: Instant) -> Forwards {
+    pub(in crate::replication) fn new(topology: &Topology, now: Instant) -> Forwards {
+        let others = topology.nodes().iter().map(|node| node.id).filter(|id| *id != topology.own());
         Forwards {
+            targets: ForwardTargets::new(others),
             requests: ForwardedRequests::default(),
             refusals: Vec::new(),
             lost: Vec::new(),
@@ -107,13 +116,39 @@ impl Forwards {
         command: &str,
         arguments: &str,
     ) -> Option<Telling> {
-        let (tell, telling) = oneshot::channel();
+        let to = (node, cx.map.first_partition());
+        self.send_command(cx, to, deadline, Admin { command, json: arguments })
+    }
+
+    /// Sends a command to the shard of another node that has the partition.
+    fn send_command<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        to: (NodeId, PartitionId),
+        deadline: Instant,
+        command: Admin<'_>,
+    ) -> Option<Telling> {
+        let (sender, receiver) = oneshot::channel();
         let mut body = Vec::new();
-        Outgoing::Admin(Admin { command, json: arguments }).encode(&mut body);
-        let partition = cx.map.first_partition();
-        let how = (Opcode::Admin, 0);
-        self.forward(cx, (node, partition), how, body, deadline, Origin::Task(tell)).ok()?;
-        Some(telling)
+        Outgoing::Admin(command).encode(&mut body);
+        self.forward(cx, to, (Opcode::Admin, 0), body, deadline, Origin::Task(sender)).ok()?;
+        Some(receiver)
+    }
+
+    /// Sends [`STOPPING`] to every shard that may forward requests to this one. Each reply arrives after the
+    /// last request from its sender, and this shard is not idle before it has all replies.
+    pub(crate) fn announce_stop<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
+        let (cut, deadline) = (cx.map.cut(), cx.runtime.now().after_nanos(STOPPING_NANOS));
+        let (own_first, own_end) = cut.run_of(cx.map.own(), cx.map.count());
+        for (node, peer) in cx.network.peers.clone() {
+            for (first, end) in (0..peer.shard_count).map(|it| cut.run_of(it, peer.shard_count)) {
+                let shared = first.max(own_first);
+                if shared < end.min(own_end) {
+                    let command = Admin { command: STOPPING, json: "{}" };
+                    self.send_command(cx, (node, PartitionId(shared)), deadline, command);
+                }
+            }
+        }
     }
 
     // ---- namespaces -------------------------------------------------------------------------
@@ -180,8 +215,8 @@ impl Forwards {
         let partition = scan.range.first.partition(cx.map.partition_bits());
         let mut order = cx.network.topology.replicas(partition).to_vec();
         health.order(cx.now, &mut order);
-        let Some(replica) = order.iter().copied().find(|replica| health.is_healthy(*replica))
-        else {
+        let accepts = |replica: &NodeId| self.targets.accepts(health, cx.now, *replica);
+        let Some(replica) = order.into_iter().find(accepts) else {
             let what = "no replica of that part of the ring can be reached";
             return self.refuse_later(origin, Status::UNAVAILABLE, what);
         };
@@ -292,7 +327,8 @@ impl Forwards {
             let replicas = cx.network.topology.replicas(partition).iter().copied();
             let mut order: Vec<NodeId> = replicas.filter(|it| ![own, lost].contains(it)).collect();
             health.order(cx.now, &mut order);
-            if let Some(replica) = order.into_iter().find(|replica| health.is_healthy(*replica)) {
+            let accepts = |replica: &NodeId| self.targets.accepts(health, cx.now, *replica);
+            if let Some(replica) = order.into_iter().find(accepts) {
                 match self.forward(cx, (replica, partition), how, body, deadline, origin) {
                     Ok(()) => return,
                     Err(back) => origin = back,

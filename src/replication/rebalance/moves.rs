@@ -34,9 +34,11 @@ use crate::replication::streaming::repair::is_damaged;
 use crate::shard::Message;
 use crate::shard::context::Context;
 
-/// Grace period after a newer topology was applied, in nanoseconds: requests of the previous one are still
-/// accepted while operations end and other nodes receive it.
+/// Grace period after all healthy nodes have applied a newer topology, in nanoseconds: requests of the previous
+/// one are still accepted while their operations end.
 const GRACE_NANOS: u64 = 300_000_000;
+/// The longest wait for the other nodes to apply it, in nanoseconds.
+const SPREAD_NANOS_MAX: u64 = 3_000_000_000;
 /// Interval of progress reports, in nanoseconds.
 const REPORT_NANOS: u64 = 250_000_000;
 /// After this time without a report a node counts as gone, in nanoseconds.
@@ -60,12 +62,24 @@ pub struct Report {
     pub(in crate::replication) ready: BTreeSet<PartitionId>,
 }
 
+/// A topology that was applied and is not confirmed yet.
+#[derive(Clone, Copy, Debug)]
+struct Unconfirmed {
+    applied_at: Instant,
+    /// The generation of the schema that contains it.
+    schema_generation: u64,
+    /// The first task id after it was applied.
+    first_task: u64,
+    /// When the grace period ends, once it has begun.
+    grace_until: Option<Instant>,
+}
+
 /// The state of partition moves on this shard.
 #[derive(Debug)]
 pub(crate) struct Moves {
     pub(in crate::replication) rules: Rules,
-    /// When the present topology was applied, and the first task id after that.
-    taken_over: Option<(Instant, u64)>,
+    /// The present topology, until it is confirmed.
+    taken_over: Option<Unconfirmed>,
     /// Held by merges that began under earlier topologies, while there are any.
     older: Vec<Rc<()>>,
     /// On the planning shard: the last report of each shard.
@@ -112,7 +126,12 @@ impl Moves {
     ) {
         let left = cx.schema.map().map_or(0, ClusterMap::partitions_left);
         self.progress.note(cx.now, left);
-        self.taken_over = Some((cx.now, cx.waiting.next_id()));
+        self.taken_over = Some(Unconfirmed {
+            applied_at: cx.now,
+            schema_generation: cx.schema.generation(),
+            first_task: cx.waiting.next_id(),
+            grace_until: None,
+        });
         self.older.push(std::mem::take(&mut cx.merging));
         self.next_report = cx.now;
         cx.network.fence.follow(&cx.network.topology, before);
@@ -167,17 +186,29 @@ impl Moves {
     }
 
     /// Refuses requests of older topologies from now on, if none of their operations is in progress any more.
-    /// Returns whether that changed just now.
+    /// Returns whether that changed just now. `lacks_schema`: whether a node is healthy and may still
+    /// coordinate requests without the schema of this generation.
     pub(in crate::replication) fn confirm_map<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
+        lacks_schema: impl Fn(NodeId, u64) -> bool,
     ) -> bool {
         let now = cx.now;
-        let first = cx.waiting.first_id();
-        let Some((at, mark)) = self.taken_over else { return false };
+        let Some(unconfirmed) = &mut self.taken_over else { return false };
+        if unconfirmed.grace_until.is_none() {
+            let mut peers =
+                cx.network.peers.keys().filter(|it| cx.network.topology.node(**it).is_some());
+            if now < unconfirmed.applied_at.after_nanos(SPREAD_NANOS_MAX)
+                && peers.any(|node| lacks_schema(*node, unconfirmed.schema_generation))
+            {
+                return false;
+            }
+        }
+        let grace_until = *unconfirmed.grace_until.get_or_insert(now.after_nanos(GRACE_NANOS));
+        let (first, mark) = (cx.waiting.first_id(), unconfirmed.first_task);
         self.older.retain(|token| Rc::strong_count(token) > 1);
         let is_busy = !self.older.is_empty() || first.is_some_and(|first| first < mark);
-        if now < at.after_nanos(GRACE_NANOS) || is_busy {
+        if now < grace_until || is_busy {
             return false;
         }
         let generation = cx.network.topology.generation();

@@ -16,6 +16,7 @@ use annulus_net::wire::boots::{BootFacts, LastSeen};
 use annulus_net::wire::peer::{PeerHello, PeerRefusal};
 
 use crate::server::links::slots::Slots;
+use crate::shard::Lane;
 
 /// Most connections with an unfinished handshake.
 const HALF_OPEN_MAX: usize = 1000;
@@ -68,6 +69,8 @@ pub(crate) struct IncomingSet {
     stats: IncomingStats,
     /// Nodes that have just completed the handshake, each with its boot epoch.
     arrived: Vec<(NodeId, u64)>,
+    /// Nodes whose foreground connection has just ended.
+    interrupted: Vec<NodeId>,
     /// When the boots of other nodes are reported next.
     next_boots: Instant,
     /// Since when later members that this node does not know have been dialling it.
@@ -91,6 +94,7 @@ impl IncomingSet {
             lines_since: Instant(0),
             stats: IncomingStats::default(),
             arrived: Vec::new(),
+            interrupted: Vec::new(),
             next_boots: Instant(0),
             outgrown_since: None,
         }
@@ -134,6 +138,11 @@ impl IncomingSet {
     /// The nodes that have completed the handshake since the last call, each with its boot epoch.
     pub(crate) fn take_arrived(&mut self) -> Vec<(NodeId, u64)> {
         std::mem::take(&mut self.arrived)
+    }
+
+    /// The nodes of which a foreground connection has ended since the last call, possibly with replies in it.
+    pub(crate) fn take_interrupted(&mut self) -> Vec<NodeId> {
+        std::mem::take(&mut self.interrupted)
     }
 
     /// Whether the connection belongs to this set.
@@ -293,6 +302,7 @@ impl IncomingSet {
         let before = self.senders.insert((peer.node, peer.shard, peer.lane), id);
         let Some(old) = before.filter(|old| *old != id) else { return };
         if let Some(mut listener) = self.slots.take(old) {
+            self.note_interruption(peer);
             let refusal = PeerRefusal::Replaced;
             self.stats.refusals[usize::from(refusal.number())] += 1;
             if let Some(out) = connections.out(old) {
@@ -311,8 +321,15 @@ impl IncomingSet {
                 let key = (peer.node, peer.shard, peer.lane);
                 if self.senders.get(&key) == Some(&id) {
                     self.senders.remove(&key);
+                    self.note_interruption(peer);
                 }
             }
+        }
+    }
+
+    fn note_interruption(&mut self, peer: &PeerHello) {
+        if peer.lane == Lane::Foreground.as_u8() {
+            self.interrupted.push(NodeId::from(peer.node));
         }
     }
 

@@ -89,6 +89,8 @@ pub(super) struct Link {
     pub(super) dialer: Option<PeerDialer>,
     /// Frames that were not passed to the socket yet.
     pub(super) out: Vec<u8>,
+    /// Whether it has accepted a message since it was last dialled.
+    pub(super) has_messages: bool,
     /// Consecutive failures.
     pub(super) failures: u32,
     /// Whether it was dialled early because its node had just dialled; not again until it has been up for a
@@ -107,6 +109,7 @@ impl Link {
             state: State::Asleep(Instant(0)),
             dialer: None,
             out: Vec::new(),
+            has_messages: false,
             failures: 0,
             hastened: false,
             dirty: false,

@@ -91,7 +91,12 @@ impl PeerSockets {
             self.incoming.end_all(connections);
             self.links.end_all(connections);
         }
-        self.incoming.turn(now, connections) | self.links.turn(now, connections)
+        let mut worked = self.incoming.turn(now, connections);
+        for node in self.incoming.take_interrupted() {
+            self.links.interrupted(node);
+            worked = true;
+        }
+        self.links.turn(now, connections) | worked
     }
 
     /// When [`PeerSockets::turn`] must be called even if nothing arrives.

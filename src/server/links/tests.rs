@@ -148,7 +148,10 @@ impl Side {
     fn expect_change(&self, change: LinkChange) {
         loop {
             match self.next() {
-                Told::Change(told) => return assert_eq!(told, change),
+                Told::Change(told) if told == change => return,
+                // The connections of a node that dies end in any order.
+                Told::Change(LinkChange::Interrupted(_)) => {}
+                Told::Change(told) => panic!("expected {change:?}, got {told:?}"),
                 Told::Message { .. } | Told::Stats(_) => {}
             }
         }
@@ -438,6 +441,46 @@ fn a_connection_for_another_shard_gets_there_and_a_shard_that_is_not_there_is_le
     assert_eq!(links.up, 4);
     assert_eq!(links.refusals[usize::from(PeerRefusal::Shard.number())], 1);
     assert_eq!((incoming.handed_over, incoming.open), (2, 2));
+    for side in [zero, first, one] {
+        side.die();
+    }
+}
+
+/// Node 2 with two shards, of which only the first listens.
+fn two_shards(listener: TcpListener, life: u64) -> [Side; 2] {
+    let mesh = Mesh::new(2, 16);
+    let zero = Side::start_in(facts(2, 0, 2, life), Some(listener), Vec::new(), Arc::clone(&mesh));
+    [zero, Side::start_in(facts(2, 1, 2, life), None, Vec::new(), mesh)]
+}
+
+/// The node counted as up, so requests that were lost with the link waited for their deadline.
+#[test]
+fn a_link_that_breaks_while_another_stays_up_is_reported() {
+    let (listener, address) = listener();
+    let [zero, first] = two_shards(listener, 1);
+    let one = Side::start(facts(1, 0, 1, 1), None, vec![address_of(2, address)]);
+    one.expect_change(LinkChange::Up(NodeId(2), 2));
+    one.order(Order::Send { to: NodeId(2), shard: 1, lane: Lane::Foreground, ids: 0..1, size: 1 });
+    first.next_message();
+    first.die();
+    one.expect_change(LinkChange::Interrupted(NodeId(2)));
+    zero.die();
+    one.die();
+}
+
+#[test]
+fn a_broken_connection_that_carries_replies_is_reported() {
+    let (one_listener, one_address) = listener();
+    let (two_listener, two_address) = listener();
+    let [zero, first] = two_shards(two_listener, 1);
+    let one = Side::start(facts(1, 0, 1, 1), Some(one_listener), vec![address_of(2, two_address)]);
+    one.expect_change(LinkChange::Up(NodeId(2), 2));
+    let replier = Side::start(facts(2, 1, 2, 1), None, vec![address_of(1, one_address)]);
+    replier.expect_change(LinkChange::Up(NodeId(1), 1));
+    replier.order(Order::Try { to: NodeId(1), size: 1 });
+    one.next_message();
+    replier.die();
+    one.expect_change(LinkChange::Interrupted(NodeId(2)));
     for side in [zero, first, one] {
         side.die();
     }

@@ -38,6 +38,8 @@ const RENEW_NANOS: u64 = 5_000_000_000;
 const PREFETCHED_KEYS: usize = 64;
 /// Most buffer bytes for messages that are kept for the next loop iteration.
 const ENVELOPES_KEPT: usize = 1 << 20;
+/// Most bytes of messages that wait while a node that starts cannot reply yet; further ones are dropped.
+const ENVELOPES_DEFERRED_MAX: usize = 16 << 20;
 
 /// Messages received from other nodes in a loop iteration; the memory is reused.
 #[derive(Default)]
@@ -161,8 +163,10 @@ impl Served {
         let (server, port, peers) = (&mut self.server, &self.port, &mut self.peers);
         let envelopes = &mut self.envelopes;
         let mut on_event = |server: &mut _, connections: &mut Connections, event: Event<'_>| {
-            let mut receive = |_: &mut LinkSet, from: &PeerHello, message: &[u8]| {
-                envelopes.push(from, message);
+            let mut receive = |links: &mut LinkSet, from: &PeerHello, message: &[u8]| {
+                if !links.is_held() || envelopes.bytes.len() < ENVELOPES_DEFERRED_MAX {
+                    envelopes.push(from, message);
+                }
             };
             let mut hand_over = |shard: u32, detached| {
                 // A full mesh drops the socket, which closes it; the node dials again.
@@ -181,7 +185,10 @@ impl Served {
         }
         worked |= self.sockets.turn(now, &[], |all, event| on_event(server, all, event));
         let connections = self.sockets.connections();
-        envelopes.deliver(server, &mut SocketWires(connections));
+        // Other nodes connect before this one may dial them. Its replies would be dropped until then.
+        if !peers.links.is_held() {
+            envelopes.deliver(server, &mut SocketWires(connections));
+        }
         worked |= port.drain(|_, parcel| match parcel {
             Parcel::Message(message) => server.message(message, &mut SocketWires(connections)),
             Parcel::Connection(detached) => {
@@ -206,6 +213,7 @@ impl Served {
                 match change {
                     LinkChange::Up(node, shard_count) => server.peer_up(node, shard_count),
                     LinkChange::Down(node) => server.peer_down(node),
+                    LinkChange::Interrupted(node) => server.peer_interrupted(node),
                     LinkChange::Removed => self.node.note_removed(),
                     LinkChange::Copy(by) => admission::refuse(&self.node, &admission::outdated(by)),
                 }
@@ -350,7 +358,7 @@ impl Served {
             self.tell_map();
         }
         if self.node.admission.is_admitted() {
-            self.peers.links.release();
+            self.peers.links.release(now);
         }
         let addresses_known = self.node.addresses_known();
         if self.addresses_known != addresses_known {

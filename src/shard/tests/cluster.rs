@@ -666,6 +666,49 @@ fn what_never_left_for_a_lost_node_is_carried_out_by_another() {
     }
 }
 
+/// A replica that had not stored the new schema yet refused the write, which failed as `MAY_BE_APPLIED`.
+#[test]
+fn a_write_to_a_new_namespace_waits_for_the_schema_at_its_replicas() {
+    let mut cluster = Cluster::new(3);
+    let mut schema = cluster.nodes[0].services.schema();
+    let id = schema.create("new", &Settings::default(), Compression::Lz4).unwrap();
+    cluster.cut.insert(1);
+    cluster.nodes[0].services.set(schema.clone());
+    cluster.turn();
+    cluster.cut.clear();
+    let (request, _) = cluster.hand_on(&put_of(id.0, "k", OperationFlags::default()));
+    cluster.run(100 * MS);
+    assert!(cluster.nodes[1].services.schema().get(id).is_none());
+    cluster.nodes[1].services.set(schema);
+    assert_eq!(cluster.wait(1, request).0, Status::OK);
+}
+
+#[test]
+fn a_request_for_a_namespace_that_never_arrives_is_refused_before_its_deadline() {
+    let mut cluster = Cluster::new(3);
+    let mut schema = cluster.nodes[0].services.schema();
+    let id = schema.create("new", &Settings::default(), Compression::Lz4).unwrap();
+    cluster.cut.insert(1);
+    cluster.nodes[0].services.set(schema);
+    cluster.turn();
+    cluster.cut.clear();
+    let began = cluster.executor.runtime().now();
+    assert_eq!(cluster.put(1, id.0, "k", OperationFlags::default()).0, Status::MAY_BE_APPLIED);
+    assert!(cluster.executor.runtime().now().nanos_since(began) < 2_500 * MS);
+}
+
+#[test]
+fn a_forwarded_request_ends_at_once_when_its_connection_is_interrupted() {
+    let mut cluster = Cluster::new(5);
+    let keys: Vec<String> = (0..50).map(|number| format!("key{number}")).collect();
+    let mut requests =
+        keys.iter().map(|key| cluster.hand_on(&get_of(0, key, OperationFlags::default())));
+    let (request, to) = requests.find_map(|(id, to)| Some((id, to?))).expect("one is forwarded");
+    cluster.nodes[to as usize - 1].inbox.clear();
+    cluster.nodes[0].server.peer_interrupted(NodeId(to));
+    assert_eq!(cluster.wait(1, request).0, Status::NOT_FOUND);
+}
+
 /// Each replica counted a client's write as its own: three for one.
 #[test]
 fn clients_requests_are_counted_once_in_a_cluster() {

@@ -1,0 +1,101 @@
+//! Which nodes this shard forwards requests to.
+//!
+//! Invariant: a node that cannot reply yet, or is about to stop, is not chosen. A forwarded write cannot be
+//! sent again, so losing it or its reply fails the client's request. Such a node still serves as a replica.
+
+use std::collections::BTreeMap;
+
+use annulus_cluster::NodeId;
+use annulus_cluster::coordinator::Health;
+use annulus_engine::model::Instant;
+
+/// How long a node is skipped that is linked but has sent nothing, in nanoseconds. It may have nothing to send.
+const SILENT_NANOS: u64 = 3_000_000_000;
+/// How long a node is skipped that has announced its stop but is still linked, in nanoseconds.
+const STOPPING_NANOS: u64 = 60_000_000_000;
+
+/// Why a node is skipped.
+#[derive(Clone, Copy, Debug)]
+enum Skipped {
+    /// There is no link to it, and it has sent nothing since.
+    Unlinked,
+    /// Its link is up again, but it has sent nothing: a node that starts accepts connections before it dials.
+    Silent { until: Instant },
+    /// It has announced that it stops.
+    Stopping { until: Instant },
+}
+
+/// See the module.
+#[derive(Debug)]
+pub(in crate::replication) struct ForwardTargets {
+    skipped: BTreeMap<NodeId, Skipped>,
+}
+
+impl ForwardTargets {
+    /// For a shard that has no link to these nodes yet.
+    pub(super) fn new(others: impl Iterator<Item = NodeId>) -> ForwardTargets {
+        ForwardTargets { skipped: others.map(|node| (node, Skipped::Unlinked)).collect() }
+    }
+
+    /// Whether a request may be forwarded to the node.
+    pub(super) fn accepts(&self, health: &Health, now: Instant, node: NodeId) -> bool {
+        health.is_healthy(node)
+            && self.skipped.get(&node).is_none_or(|skipped| match skipped {
+                Skipped::Unlinked => false,
+                Skipped::Silent { until } | Skipped::Stopping { until } => *until <= now,
+            })
+    }
+
+    pub(in crate::replication) fn link_up(&mut self, now: Instant, node: NodeId) {
+        if let Some(skipped) = self.skipped.get_mut(&node) {
+            *skipped = Skipped::Silent { until: now.after_nanos(SILENT_NANOS) };
+        }
+    }
+
+    pub(in crate::replication) fn link_down(&mut self, node: NodeId) {
+        self.skipped.insert(node, Skipped::Unlinked);
+    }
+
+    /// The node has sent a message, so it can reply.
+    #[inline]
+    pub(in crate::replication) fn message_received(&mut self, node: NodeId) {
+        if let Some(Skipped::Unlinked | Skipped::Silent { .. }) = self.skipped.get(&node) {
+            self.skipped.remove(&node);
+        }
+    }
+
+    pub(in crate::replication) fn stop_announced(&mut self, now: Instant, node: NodeId) {
+        self.skipped.insert(node, Skipped::Stopping { until: now.after_nanos(STOPPING_NANOS) });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NODE: NodeId = NodeId(2);
+
+    #[test]
+    fn a_node_is_skipped_from_its_stop_until_its_first_message_after_the_restart() {
+        let (health, now) = (Health::new(), Instant(0));
+        let mut targets = ForwardTargets::new(std::iter::empty());
+        assert!(targets.accepts(&health, now, NODE));
+        targets.stop_announced(now, NODE);
+        targets.message_received(NODE);
+        assert!(!targets.accepts(&health, now, NODE));
+        targets.link_down(NODE);
+        targets.link_up(now, NODE);
+        assert!(!targets.accepts(&health, now, NODE));
+        assert!(targets.accepts(&health, now.after_nanos(SILENT_NANOS), NODE));
+        targets.message_received(NODE);
+        assert!(targets.accepts(&health, now, NODE));
+    }
+
+    #[test]
+    fn a_message_that_arrives_before_the_link_is_up_counts() {
+        let mut targets = ForwardTargets::new([NODE].into_iter());
+        targets.message_received(NODE);
+        targets.link_up(Instant(0), NODE);
+        assert!(targets.accepts(&Health::new(), Instant(0), NODE));
+    }
+}

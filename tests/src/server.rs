@@ -43,12 +43,19 @@ pub fn binary() -> &'static Path {
     })
 }
 
-/// The first released program, if `ANNULUS_RELEASED` is set: for tests of old clients and of
-/// rolling upgrades.
+/// The released programs, for tests of old clients and of rolling upgrades. `ANNULUS_RELEASED` lists
+/// their paths, the oldest first, separated by colons. Empty if it is not set.
+pub fn releases() -> Vec<PathBuf> {
+    let list = std::env::var_os("ANNULUS_RELEASED").unwrap_or_default();
+    let paths = std::env::split_paths(&list).filter(|path| !path.as_os_str().is_empty());
+    let check =
+        |path: &PathBuf| assert!(path.is_file(), "ANNULUS_RELEASED: {} not found", path.display());
+    paths.inspect(check).collect()
+}
+
+/// The first released program, if `ANNULUS_RELEASED` is set.
 pub fn released() -> Option<PathBuf> {
-    let path = PathBuf::from(std::env::var_os("ANNULUS_RELEASED")?);
-    assert!(path.is_file(), "ANNULUS_RELEASED: {} is no file", path.display());
-    Some(path)
+    releases().into_iter().next()
 }
 
 /// The load generator: beside the program under test, or else built in the same way.

@@ -1,8 +1,8 @@
-//! Compatibility with the first release: its data opens with every key, its nodes work beside this
-//! version during an upgrade, and its commands and names still exist.
+//! Compatibility with earlier releases: their nodes and clients work beside this version during an
+//! upgrade. The data of the first release opens with every key, and its commands and names still exist.
 //!
-//! `released/make.sh` created `released/format-1` with that release. Tests that need its program
-//! are skipped unless `ANNULUS_RELEASED` is set.
+//! `released/make.sh` created `released/format-1` with that release. Tests that need released programs
+//! are skipped unless `ANNULUS_RELEASED` lists them.
 
 #![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
 #![expect(clippy::disallowed_methods, reason = "real processes are waited for in real time")]
@@ -17,11 +17,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
+use annulus::upgrade::LEVELS;
 use annulus_net::client::{BlockingClient, BlockingNamespace, ClientOptions, ReadOptions};
 use annulus_net::wire::Class;
 use annulus_tests::nodes::free_ports;
 use annulus_tests::server::{
-    Ran, Server, Setup, eventually, released, run_with_input, scratch, skip,
+    Ran, Server, Setup, eventually, released, releases, run_with_input, scratch, skip,
 };
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -227,7 +228,7 @@ fn old_client(program: &Path, server: &Server, name: &str) {
     assert_eq!((&imported["written"], &imported["failed"]), (&2.into(), &0.into()));
     // A scan returns what the contacted replica has: the last write may still be in transit to it.
     let lines =
-        ["{\"key\":\"old\",\"value\":\"client\"}", "{\"key\":\"old 2\",\"value\":\"2\",\"ttl\":"];
+        ["{\"key\":\"old\",\"value\":\"client\"", "{\"key\":\"old 2\",\"value\":\"2\",\"ttl\":"];
     eventually("the export has what was stored", SETTLED, || {
         let exported = ask(&words(&["export"]), "");
         lines.iter().all(|line| exported.text().contains(line))
@@ -238,10 +239,22 @@ fn old_client(program: &Path, server: &Server, name: &str) {
 }
 
 #[test]
-fn a_cluster_of_the_release_is_upgraded_node_by_node_under_writes_and_can_go_back() {
-    let Some(old) = released() else {
-        return skip("a rolling upgrade from the release", "ANNULUS_RELEASED names no program");
-    };
+fn a_cluster_of_each_release_is_upgraded_node_by_node_under_writes_and_can_go_back() {
+    let releases = releases();
+    if releases.is_empty() {
+        return skip("rolling upgrades", "ANNULUS_RELEASED names no program");
+    }
+    // In parallel, because they mostly wait. A failure names its thread.
+    thread::scope(|scope| {
+        for old in &releases {
+            let named = thread::Builder::new().name(format!("upgrade from {}", old.display()));
+            named.spawn_scoped(scope, || upgrade_from(old)).unwrap();
+        }
+    });
+}
+
+/// Upgrades a cluster of this release under writes, downgrades one node, upgrades it again, and finalizes.
+fn upgrade_from(old: &Path) {
     let (dir, base) = (scratch(), free_ports(3, 2));
     let address = |node: u16, more| format!("127.0.0.1:{}", base + 2 * node + more);
     let all = [0, 1, 2].map(|node| address(node, 0)).join(",");
@@ -250,7 +263,7 @@ fn a_cluster_of_the_release_is_upgraded_node_by_node_under_writes_and_can_go_bac
             let setup = Setup::new(dir.path().join(format!("node-{node}"))).with("shards", "2");
             let setup = setup.with("partition-bits", "6").with("join", &all);
             let setup = setup.with("listen", &address(node, 1));
-            setup.with("peer-listen", &address(node, 0)).running(Some(&old)).start()
+            setup.with("peer-listen", &address(node, 0)).running(Some(old)).start()
         };
         let starting = [0, 1, 2].map(|node| scope.spawn(move || start(node)));
         starting.into_iter().map(|it| it.join().unwrap()).collect()
@@ -258,6 +271,12 @@ fn a_cluster_of_the_release_is_upgraded_node_by_node_under_writes_and_can_go_bac
     eventually("they know one another", SETTLED, || nodes[0].is_settled(3));
     let created = ["ns", "create", "locks", "--mode", "linearizable"];
     drop(nodes[0].cli(&created).expect_code(0));
+    // The cluster uses the newest formats of its release.
+    eventually("the release is finalized", SETTLED, || {
+        ask(old, &nodes[0], &["finalize"], "").code == 0
+    });
+    let level = |node: &Server| node.status()["level"].as_u64().unwrap();
+    let (released_level, highest) = (level(&nodes[0]), u64::from(LEVELS.highest));
     let stores = {
         let all: Vec<&Server> = nodes.iter().collect();
         ["default", "locks"].map(|name| namespace(&all, name))
@@ -272,7 +291,7 @@ fn a_cluster_of_the_release_is_upgraded_node_by_node_under_writes_and_can_go_bac
             .collect();
         let done = catch_unwind(AssertUnwindSafe(|| {
             // Upgrades all three nodes to this version, and downgrades one of them.
-            for program in [None, None, None, Some(old.as_path())] {
+            for program in [None, None, None, Some(old)] {
                 let before = written.each_ref().map(|written| written.load(Ordering::Relaxed));
                 let (setup, _) = nodes.remove(0).terminate();
                 nodes.push(setup.running(program).start());
@@ -283,8 +302,21 @@ fn a_cluster_of_the_release_is_upgraded_node_by_node_under_writes_and_can_go_bac
                         written.load(Ordering::Relaxed) > before + 2 * KEYS as u64
                     })
                 });
-                ["default", "locks"].iter().for_each(|name| old_client(&old, &nodes[2], name));
+                ["default", "locks"].iter().for_each(|name| old_client(old, &nodes[2], name));
             }
+            if released_level < highest {
+                assert_ne!(nodes[0].cli(&["finalize"]).code, 0, "one node runs the release");
+            }
+            assert!(nodes.iter().all(|node| level(node) == released_level));
+            let (setup, _) = nodes.remove(2).terminate();
+            nodes.push(setup.running(None).start());
+            eventually("the upgrade is finalized", SETTLED, || {
+                nodes[0].cli(&["finalize"]).code == 0
+            });
+            eventually("all nodes use the new formats", SETTLED, || {
+                nodes.iter().all(|node| level(node) == highest)
+            });
+            ["default", "locks"].iter().for_each(|name| old_client(old, &nodes[2], name));
         }));
         is_over.store(true, Ordering::Relaxed);
         let ended: Vec<_> = writers.into_iter().map(thread::ScopedJoinHandle::join).collect();

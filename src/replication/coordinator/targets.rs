@@ -6,10 +6,11 @@
 use std::collections::BTreeMap;
 
 use annulus_cluster::NodeId;
-use annulus_cluster::coordinator::Health;
+use annulus_cluster::coordinator::{Health, Standing};
 use annulus_engine::model::Instant;
 
-/// How long a node is skipped that is linked but has sent nothing, in nanoseconds. It may have nothing to send.
+/// How long a node is skipped that is linked but has sent nothing, in nanoseconds. After that the failure detector
+/// decides: the node may have nothing to send, or may still be replaying its logs.
 const SILENT_NANOS: u64 = 3_000_000_000;
 /// How long a node is skipped that has announced its stop but is still linked, in nanoseconds.
 const STOPPING_NANOS: u64 = 60_000_000_000;
@@ -42,7 +43,10 @@ impl ForwardTargets {
         health.is_healthy(node)
             && self.skipped.get(&node).is_none_or(|skipped| match skipped {
                 Skipped::Unlinked => false,
-                Skipped::Silent { until } | Skipped::Stopping { until } => *until <= now,
+                Skipped::Silent { until } => {
+                    *until <= now && health.standing(node) == Standing::Healthy
+                }
+                Skipped::Stopping { until } => *until <= now,
             })
     }
 
@@ -89,6 +93,14 @@ mod tests {
         assert!(targets.accepts(&health, now.after_nanos(SILENT_NANOS), NODE));
         targets.message_received(NODE);
         assert!(targets.accepts(&health, now, NODE));
+    }
+
+    #[test]
+    fn a_silent_node_stays_skipped_while_it_is_suspected() {
+        let (mut health, mut targets) = (Health::new(), ForwardTargets::new([NODE].into_iter()));
+        targets.link_up(Instant(0), NODE);
+        health.set_standing(NODE, Standing::Suspected);
+        assert!(!targets.accepts(&health, Instant(SILENT_NANOS), NODE));
     }
 
     #[test]

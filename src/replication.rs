@@ -38,6 +38,7 @@ pub(crate) mod settings;
 pub(crate) mod streaming;
 pub(crate) mod truncation;
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use annulus_cluster::coordinator::{Coordinator, CoordinatorOptions, Fallbacks, Standing};
@@ -110,6 +111,8 @@ pub(crate) struct Replication {
     life: (u64, u64),
     settings: Settings,
     early: EarlyRequests,
+    /// The nodes whose number of shards is known to differ from this node's.
+    other_shard_counts: BTreeMap<NodeId, u32>,
     fallbacks: Fallbacks,
     pub(crate) catch_up: CatchUp,
     pub(crate) repair: Repair,
@@ -179,6 +182,7 @@ impl Replication {
             life: (options.life, 0),
             settings: Settings::new(&topology, now),
             early: EarlyRequests::default(),
+            other_shard_counts: BTreeMap::new(),
             fallbacks: Fallbacks::default(),
             catch_up: CatchUp::default(),
             repair: Repair::new(options.life, now),
@@ -245,6 +249,32 @@ impl Replication {
         self.keys.forget_promises(cx);
     }
 
+    /// The present topology as tracking needs it.
+    fn shared<D: Disk, R: Runtime>(&self, cx: &Context<D, R>) -> Shared {
+        let mut shared = Shared::new(&cx.network.topology, cx.map.own(), cx.map.count());
+        for (node, count) in &self.other_shard_counts {
+            shared.members.entry(*node).and_modify(|assumed| *assumed = *count);
+        }
+        shared
+    }
+
+    /// A link has reported a node's number of shards. If tracking assumed another one, it has exchanged
+    /// announcements with the wrong shards, and begins again.
+    fn note_shard_count<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        node: NodeId,
+        count: u32,
+    ) {
+        let assumed = match count == cx.map.count() {
+            true => self.other_shard_counts.remove(&node),
+            false => self.other_shard_counts.insert(node, count),
+        };
+        if assumed.unwrap_or(cx.map.count()) != count {
+            self.track_anew(cx, None);
+        }
+    }
+
     /// Begins a new tracking epoch. `known_since`: the topology generation since which the other nodes know
     /// what this node holds; the present one if `None`.
     fn track_anew<D: Disk, R: Runtime>(
@@ -252,8 +282,7 @@ impl Replication {
         cx: &mut Context<D, R>,
         known_since: Option<u32>,
     ) {
-        let (own_shard, shard_count) = (cx.map.own(), cx.map.count());
-        let shared = Shared::new(&cx.network.topology, own_shard, shard_count);
+        let shared = self.shared(cx);
         // Pages in flight merge into the previous shard instance, which accepts nothing.
         self.catch_up.sessions.clear();
         self.life.1 += 1;
@@ -291,7 +320,6 @@ impl Replication {
             };
             match topology {
                 Ok(topology) => {
-                    let (own, count) = (cx.map.own(), cx.map.count());
                     let topology = Rc::new(topology);
                     cx.network.topology = Rc::clone(&topology);
                     moved = topology.moved_since(&before);
@@ -299,7 +327,8 @@ impl Replication {
                         _ if topology.cut() != before.cut() => self.follow_split(cx, &before),
                         Some(moved) => self.replica.tracking.follow(&topology, moved),
                         None => {
-                            self.replica.tracking.set_shared(Shared::new(&topology, own, count));
+                            let shared = self.shared(cx);
+                            self.replica.tracking.set_shared(shared);
                         }
                     }
                     self.members_follow(cx, &before);

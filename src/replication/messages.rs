@@ -229,6 +229,7 @@ impl Replication {
     ) {
         cx.network.peers.insert(node, Peer { shard_count });
         self.forwards.targets.link_up(cx.now, node);
+        self.note_shard_count(cx, node, shard_count);
         self.operations.coordinator.peer_up(node);
         if cx.network.fence.behind.contains(&node) {
             self.operations.coordinator.health_mut().set_linked(node, false);

@@ -16,6 +16,7 @@ mod background;
 mod ballast;
 mod ceiling;
 mod closing;
+mod journal;
 mod long_reads;
 mod memory;
 mod notify;
@@ -45,6 +46,7 @@ use std::rc::Rc;
 
 pub use ballast::FILE_NAME as BALLAST_NAME;
 pub use closing::{BackgroundTask, Closing, ClosingStage};
+pub use journal::{EndedJournal, Journal, JournalFile};
 pub use read::{Found, PendingRead, Probe};
 pub use replicate::MergedIn;
 pub use scan::ScanRequest;
@@ -55,6 +57,7 @@ pub use write::{Applied, Condition, Merge, Mutation, Outcome};
 pub(crate) use crate::replicas::{FIRST_INCARNATION, Replicas};
 pub(crate) use ballast::Ballast;
 pub(crate) use ballast::give_up as give_up_ballast;
+pub(crate) use journal::Journals;
 pub(crate) use long_reads::LongReads;
 pub(crate) use memory::Memory;
 pub(crate) use notify::Notify;
@@ -113,6 +116,7 @@ pub(crate) struct ShardState<D: Disk, R: Runtime> {
     pub(crate) tables: Tables<D>,
     /// Snapshots to which new writes are added.
     pub(crate) tails: Rc<Tails<D, R>>,
+    pub(crate) journals: Rc<Journals<D, R>>,
     /// Greatest timestamp in any table that was ever live: a newer record in memory needs no table
     /// lookup.
     pub(crate) tables_max: Cell<Timestamp>,

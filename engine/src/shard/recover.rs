@@ -26,8 +26,8 @@ use crate::model::{NamespaceId, PartitionId, Timestamp, Token, TokenRange, WallM
 use crate::options::{Compression, Options};
 use crate::runtime::Runtime;
 use crate::shard::{
-    Ballast, Counters, FIRST_INCARNATION, Keep, LongReads, Memory, Notify, Replicas, Scrub, Shard,
-    ShardState, SpaceWatch, Tails, Thresholds, Unsettled, Versions, give_up_ballast,
+    Ballast, Counters, FIRST_INCARNATION, Journals, Keep, LongReads, Memory, Notify, Replicas,
+    Scrub, Shard, ShardState, SpaceWatch, Tails, Thresholds, Unsettled, Versions, give_up_ballast,
 };
 use crate::sstable::{Codec, TableOptions};
 use crate::tables::facts::{Facts, LOG, Lost};
@@ -274,10 +274,14 @@ async fn prepare_with<D: Disk, R: Runtime>(
         Err(error) => return spill.abandon(error).await,
     };
     let tails = Rc::new(Tails::default());
+    let journals = Rc::new(Journals::default());
     let (sink_memory, sink_tails) = (Rc::clone(&memory), Rc::clone(&tails));
+    let sink_journals = Rc::clone(&journals);
     let sink = Box::new(move |lsn: Lsn, item: &ReplayItem<'_>| {
         sink_tails.note(item);
-        sink_memory.borrow_mut().show(lsn, item);
+        let memory = &mut *sink_memory.borrow_mut();
+        memory.show(lsn, item);
+        sink_journals.note(item, memory);
     });
     let started =
         CommitLog::start(disk.clone(), runtime.clone(), log_dir.clone(), options.log, end, sink)
@@ -350,6 +354,7 @@ async fn prepare_with<D: Disk, R: Runtime>(
         memory,
         tables,
         tails,
+        journals,
         tables_max: Cell::new(tables_max),
         compactor,
         cache: RefCell::new(BlockCache::new(options.cache_size)),

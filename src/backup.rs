@@ -12,9 +12,9 @@
 //!   ANNULUS-PENDING                              objects that retention deletes unless a document names them
 //! ```
 //!
-//! `create` asks each node for a snapshot that ends at one moment for all ([`crate::commands`]), and copies the files that
-//! the target lacks. `restore` opens these files as the shards that they were (`source`), merges what they hold of each
-//! key, and writes it like a client.
+//! `create` takes a snapshot and a journal of every shard (`snapshots`), and copies the files that the target lacks.
+//! `archive` copies the journals that follow. A restore chooses among them (`plan`, `selection`), merges their records
+//! of each key (`reader`), and writes the result like a client (`destination`).
 //!
 //! Invariant: a backup is in the list only when all its files are in the target. Neither secrets nor identities of nodes are
 //! stored, only what the files need to be read.
@@ -22,26 +22,40 @@
 pub(crate) mod archive;
 mod bucket;
 pub(crate) mod catalog;
+pub(crate) mod chain;
 pub(crate) mod cluster;
 mod copy;
 pub(crate) mod create;
+mod destination;
 mod directory;
+pub mod history;
+pub mod interval;
+mod legacy;
 mod location;
 mod lock;
 pub(crate) mod manifest;
 pub(crate) mod marker;
 pub mod merge;
-mod nodes;
+pub(crate) mod nodes;
+pub(crate) mod plan;
+mod reader;
+pub mod recorder;
+pub(crate) mod reply;
 pub(crate) mod restore;
 mod retention;
 pub(crate) mod schedule;
 mod seal;
+pub mod selection;
+pub(crate) mod session;
+mod snapshots;
+pub mod sorter;
 mod source;
 pub(crate) mod target;
 mod upload;
 pub(crate) mod users;
 pub(crate) mod verify;
 
+use std::rc::Rc;
 use std::time::Duration;
 
 use annulus_net::client::{Access, Client, ClientOptions, Error};
@@ -72,20 +86,42 @@ impl std::fmt::Display for Trouble {
     }
 }
 
+impl Trouble {
+    /// Appends what the user can do.
+    fn with_advice(mut self, advice: &str) -> Trouble {
+        let (Trouble::Usage(what)
+        | Trouble::Negative(what)
+        | Trouble::Unreachable(what)
+        | Trouble::Failed(what)) = &mut self;
+        *what = format!("{what}; {advice}");
+        self
+    }
+}
+
 pub(crate) type Result<T> = std::result::Result<T, Trouble>;
 
 /// How the nodes are reached.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) struct Connector {
     pub(crate) options: ClientOptions,
     pub(crate) access: Access,
+    pub(crate) session: Rc<session::Session>,
 }
 
 impl Connector {
     /// A client of the cluster, or of the node at this address.
     pub(crate) async fn connect(&self, address: Option<&str>) -> Result<Client> {
-        let own = || vec![address.unwrap_or_default().to_owned()];
-        let addresses = address.map_or_else(|| self.options.addresses.clone(), |_| own());
+        let addresses = match address {
+            Some(address) => vec![address.to_owned()],
+            None => {
+                let (named, learned) = (&self.options.addresses, self.session.addresses.borrow());
+                named
+                    .iter()
+                    .chain(learned.iter().filter(|it| !named.contains(it)))
+                    .cloned()
+                    .collect()
+            }
+        };
         let options = ClientOptions { addresses, ..self.options.clone() };
         Client::connect_with(options, self.access.clone()).await.map_err(trouble)
     }
@@ -97,6 +133,13 @@ fn trouble(error: Error) -> Trouble {
         Error::Refused { message, .. } => Trouble::Failed(message),
         _ => Trouble::Failed(error.to_string()),
     }
+}
+
+fn random_number() -> Result<u64> {
+    let mut bytes = [0; 8];
+    let filled = aws_lc_rs::rand::fill(&mut bytes);
+    filled.map_err(|_| Trouble::Failed("the system gives no random numbers".to_owned()))?;
+    Ok(u64::from_le_bytes(bytes))
 }
 
 /// Lets other threads of this host go first. Threads that this one starts do the same.

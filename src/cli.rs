@@ -23,6 +23,7 @@ mod nodes;
 mod output;
 mod plan;
 mod remote;
+mod restore;
 mod restore_users;
 mod scan;
 #[cfg(feature = "uring")]
@@ -230,7 +231,7 @@ fn dispatch(command: Command) -> Outcome {
         Command::Snapshot(arguments) => admin::snapshot(arguments),
         Command::Extras(arguments) => extras::run(&arguments),
         Command::Backup(arguments) => backup::backup(arguments),
-        Command::Restore(arguments) => backup::fill(arguments),
+        Command::Restore(arguments) => restore::fill(&arguments),
         Command::Inspect(arguments) => {
             crate::inspect::run(&arguments.path, arguments.options(), &mut output::Output::stdout())
                 .map(|clean| if clean { Exit::Success } else { Exit::Negative })

@@ -12,6 +12,7 @@ mod backup;
 pub mod change;
 pub(crate) mod finalize;
 mod hot;
+mod journal;
 mod namespaces;
 mod permissions;
 mod repair;
@@ -33,6 +34,7 @@ pub use crate::commands::backup::{
     BackupShard, READ_SIZE_MAX,
 };
 pub use crate::commands::hot::{HotKeyRow, HotPartitionRow, HotReply};
+pub use crate::commands::journal::{JOURNAL_DIR, JournalRequest, JournalStep, PAUSE_MS_MAX};
 pub use crate::commands::namespaces::{NsOutcome, apply_named_to_namespaces, apply_to_namespaces};
 pub use crate::commands::permissions::PermissionChange;
 pub use crate::commands::repair::RepairReply;
@@ -85,6 +87,7 @@ pub const COMMANDS: &[&str] = &[
     "backup.end",
     "backup.read",
     "backup.drop",
+    "backup.journal",
     "hot",
     "config.show",
     "config.set",
@@ -159,6 +162,8 @@ pub enum Command {
     BackupRead(BackupRead),
     /// `backup.drop`: removes it.
     BackupDrop(BackupOf),
+    /// `backup.journal`: a step of recording this node's writes for a backup or the archive.
+    BackupJournal(JournalRequest),
     /// `hot`: the keys and partitions with the most load at this node.
     Hot,
     /// `config.show`: the options of this node.
@@ -307,6 +312,7 @@ impl Command {
             "backup.end" => Command::BackupEnd(read(arguments)?),
             "backup.read" => Command::BackupRead(read(arguments)?),
             "backup.drop" => Command::BackupDrop(read(arguments)?),
+            "backup.journal" => Command::BackupJournal(read(arguments)?),
             "hot" => Command::Hot,
             "config.show" => Command::ConfigShow,
             "config.set" => Command::ConfigSet(read(arguments)?),
@@ -351,6 +357,7 @@ impl Command {
             Command::BackupEnd(_) => "backup.end",
             Command::BackupRead(_) => "backup.read",
             Command::BackupDrop(_) => "backup.drop",
+            Command::BackupJournal(_) => "backup.journal",
             Command::Hot => "hot",
             Command::ConfigShow => "config.show",
             Command::ConfigSet(_) => "config.set",
@@ -393,6 +400,7 @@ impl Command {
             Command::MembersDrain(drain) => json!(drain),
             Command::BackupBegin(begin) => json!(begin),
             Command::BackupDrop(of) => json!(of),
+            Command::BackupJournal(request) => json!(request),
             Command::BackupEnd(end) => json!(end),
             Command::BackupRead(read) => json!(read),
         };
@@ -404,6 +412,9 @@ impl Command {
     pub fn changes(&self) -> bool {
         if let Command::UserImport(set) = self {
             return !set.users_base64.is_empty();
+        }
+        if let Command::BackupJournal(request) = self {
+            return request.step == JournalStep::Snapshot;
         }
         !matches!(
             self,
@@ -498,6 +509,11 @@ mod tests {
             Command::UserDrop(Named { name: "shop".into() }),
             Command::SnapshotDelete(Named { name: "monday".into() }),
             Command::BackupDrop(BackupOf { node: 3, name: "monday".into() }),
+            Command::BackupJournal(JournalRequest {
+                node: 3,
+                name: "monday".into(),
+                step: JournalStep::Rotate { sequence: 2, pause_ms: 5 },
+            }),
         ] {
             assert_eq!(Command::parse(command.name(), &command.arguments()), Ok(command));
         }

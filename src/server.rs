@@ -22,6 +22,8 @@ mod directory;
 mod health;
 mod hook;
 mod join;
+mod journal;
+mod leases;
 mod links;
 mod map;
 mod node;
@@ -258,7 +260,10 @@ fn serve_until_stopped(config: Config, source: Source) -> Result<(), ServeError>
     if let Err(error) = allocator::watch(&node) {
         tracing::warn!(%error, "free memory is not given back");
     }
-    backups::start(&node);
+    let backup_thread = backups::start(&node);
+    if let Err(error) = leases::start(&node) {
+        tracing::warn!(%error, "the files of abandoned backups will not be released");
+    }
     if has_peers && let Err(error) = scale::start(&node) {
         tracing::warn!(%error, "nobody looks whether there should be more nodes");
     }
@@ -303,6 +308,7 @@ fn serve_until_stopped(config: Config, source: Source) -> Result<(), ServeError>
     let finished = finish(&node, threads, &told, why);
     node.admission.save_news(&config.data_dir);
     drop(admin);
+    backup_thread.iter().for_each(backups::finish);
     match ended {
         Err(what) => Err(ServeError::new(what)),
         Ok(_) => finished,

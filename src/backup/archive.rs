@@ -1,167 +1,222 @@
-//! The writes between backups, so that a restore can stop at any time.
+//! The archive: all writes between backups, so that a restore can stop at any time.
 //!
 //! ```text
-//! tail 7  |-----------------|                    on each node: a snapshot without tables
-//! tail 8                  |-----------------|    begins before the last one ends, so no write is in neither
-//!                           archive/..json       has the logs of tail 7, and names tail 8
+//! journal 7  |----------|              on each shard; the next one begins where it ends
+//! journal 8             |----------|
+//!                         archive/..json   names the files of journal 7, and the nodes that had it
 //! ```
 //!
-//! Invariant: each document says since when it has all writes, so a gap is seen. If the archiver dies, the next one ends the
-//! tail that was open.
+//! Invariant: the last document names the open journal, so any process can continue the archive. A
+//! node deletes a journal only after its document is stored. Consecutive documents without writes
+//! are replaced by one.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
-use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
 use annulus_engine::model::{Timestamp, WallMicros};
+use futures_util::future::join_all;
 use indicatif::ProgressBar;
+use serde_json::Value;
 
-use super::copy::{Copying, copy};
-use super::create::now;
+use super::cluster::{ClusterInfo, micros};
+use super::copy::{Copying, NodeFiles, copy};
+use super::interval::{Interval, Position};
 use super::manifest::{ARCHIVE, Backup, Entry, Link, list, list_after, load};
-use super::nodes::{Node, begin, check_missing, connect, drop_all, end};
+use super::nodes::{Node, REPLY_TIMEOUT, Rotation, name_nodes, reach, rotate};
+use super::recorder::{ARCHIVE_PREFIX, PASSED};
+use super::session::{Leases, release};
 use super::target::Target;
-use super::{Connector, Result, Trouble};
+use super::{Connector, Result, Trouble, random_number};
+use crate::commands::JournalStep;
 
-/// How long a tail is: writes of this time may be lost with the cluster.
+/// Time between two steps: the writes of this time may be lost with the cluster.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(10);
-/// How old the last document is at most, while an archiver runs.
+/// The greatest age of the last document while an archiver runs.
 const RECENT: Duration = Duration::from_secs(600);
+/// How long a step waits for a node whose files it is reading.
+const READ_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Begins a tail on all nodes, ends the one before, and copies it. Returns the timestamp since which there is no gap.
-pub(crate) async fn step(connector: &Connector, target: &Target) -> Result<u64> {
-    let last = match last_document(target).await? {
-        None => None,
-        Some(entry) => match load(target, &entry).await {
-            Err(damaged @ Trouble::Negative(_)) => {
-                tracing::warn!(%damaged, "the archive has a gap");
-                None
-            }
-            last => Some(last?),
-        },
-    };
-    let mut document = Backup::new(String::new());
-    let nodes = connect(connector, &mut document).await?;
-    let millis = now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis();
-    let next = format!("tail-{millis:x}");
-    let moment = begin(&nodes, &next, false).await?;
-    (document.name, document.moment) = (format!("{moment:016x}"), moment);
-    let open = last.and_then(|last| last.link.map(|link| (last.moment, link)));
-    let link = Link { since: moment, unbroken_since: moment, next: next.clone() };
-    let stored = add_link(target, &nodes, document, link, open).await;
-    if stored.is_err() {
-        // Nobody would end it.
-        drop_all(&nodes, &next).await;
+/// Rotates the journals of all nodes and stores the ended ones. Returns the earliest position at
+/// which a backup can have ended for the archive to continue it without a gap.
+pub(super) async fn step(
+    connector: &Connector,
+    target: &Target,
+    cluster: &ClusterInfo,
+    rate: Option<u64>,
+) -> Result<Position> {
+    let reached = reach(connector).await?;
+    if !reached.outdated.is_empty() {
+        let nodes = name_nodes(&reached.outdated);
+        return Err(Trouble::Failed(format!(
+            "upgrade {nodes}: the archive requires this release on every node"
+        )));
     }
-    stored
+    let nodes = &reached.nodes;
+    let last_entry = find_last(target, cluster).await?;
+    let mut last = load_own(target, last_entry.as_ref(), cluster).await?;
+    let (mut position, mut rotation) = advance(connector, nodes, last.as_ref()).await?;
+    if rotation
+        .replies
+        .iter()
+        .any(|it| it.as_ref().is_err_and(|it| it.to_string().contains(PASSED)))
+    {
+        check_unchanged(target, cluster, last_entry.as_ref()).await?;
+        tracing::warn!(
+            "the last documents of the archive have disappeared; starting a new archive"
+        );
+        release(connector, Leases::Archive).await;
+        last = None;
+        (position, rotation) = advance(connector, nodes, None).await?;
+    }
+    if !rotation.replies.iter().any(Result::is_ok) {
+        let unreachable = Trouble::Unreachable("no node can be reached".to_owned());
+        return Err(rotation.replies.into_iter().find_map(Result::err).unwrap_or(unreachable));
+    }
+
+    let after_last =
+        last_entry.as_ref().and_then(Entry::moment).map_or(0, |moment| moment.saturating_add(1));
+    let moment = rotation.moment().max(after_last);
+    let mut document = Backup::new(format!("{moment:016x}"));
+    (document.moment, document.cluster) = (moment, cluster.id.clone());
+    let bar = ProgressBar::hidden();
+    let copying = Copying::new(connector, target, &bar, rate, READ_TIMEOUT);
+    let mut interval = store_journals(&copying, nodes, &rotation, &position, &mut document).await?;
+    let previous = last.as_ref().and_then(|last| last.interval.as_ref());
+    interval.continue_from(previous);
+    let mut link = link(last.as_ref(), &interval, moment);
+    let is_idle = |document: &Backup| document.files().next().is_none();
+    let absorbed = last.as_ref().filter(|last| is_idle(last) && is_idle(&document));
+    let absorbed = absorbed.filter(|_| previous.is_some_and(|previous| interval.absorb(previous)));
+    link.since = absorbed.and_then(|last| last.link.as_ref()).map_or(link.since, |it| it.since);
+    let unbroken_from = Position { sequence: link.unbroken_from, ..position.clone() };
+    document.link = Some(link);
+    document.set_interval(interval);
+    check_unchanged(target, cluster, last_entry.as_ref()).await?;
+    document.store(target, ARCHIVE).await?;
+
+    let discard = JournalStep::Discard { sequence: position.sequence };
+    // A node that misses this discards the journal with the next one.
+    join_all(nodes.iter().map(|node| node.step::<Value>(&position.series, discard, REPLY_TIMEOUT)))
+        .await;
+    if let Some(entry) = last_entry.filter(|_| absorbed.is_some()) {
+        // It does no harm if it stays, as under Object Lock. Retention deletes it later.
+        let _ = target.delete(&entry.path).await;
+    }
+    Ok(unbroken_from)
 }
 
-/// The last document of the archive. There may be a hundred thousand: those of the last minutes are listed first.
-async fn last_document(target: &Target) -> Result<Option<Entry>> {
-    let unix = now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    let micros = u64::try_from(unix.saturating_sub(RECENT).as_micros()).unwrap_or(u64::MAX);
-    let since = Timestamp::new(WallMicros(micros.saturating_sub(EPOCH_UNIX_MICROS)), 0);
-    match list_after(target, ARCHIVE, &format!("{:016x}", since.0)).await?.pop() {
-        None => Ok(list(target, ARCHIVE).await?.pop()),
+/// Ends the journal that follows the document `last`, and returns its position. Without a document
+/// a new series begins.
+async fn advance(
+    connector: &Connector,
+    nodes: &[Node],
+    last: Option<&Backup>,
+) -> Result<(Position, Rotation)> {
+    let position = match last.and_then(|last| last.interval.as_ref()) {
+        Some(interval) => {
+            connector.session.forget(Leases::Archive);
+            interval.next_position()
+        }
+        None => {
+            // An earlier step may have begun a series and failed to store its first document.
+            release(connector, Leases::Archive).await;
+            Position { series: format!("{ARCHIVE_PREFIX}{:016x}", random_number()?), sequence: 0 }
+        }
+    };
+    connector.session.lease(&position.series);
+    let rotation = rotate(nodes, &position.series, position.sequence + 1, 0).await;
+    Ok((position, rotation))
+}
+
+/// Copies the journal at `position` from the nodes that have it, and adds the files to `document`.
+async fn store_journals(
+    copying: &Copying<'_>,
+    nodes: &[Node],
+    rotation: &Rotation,
+    position: &Position,
+    document: &mut Backup,
+) -> Result<Interval> {
+    let Position { series, sequence } = position;
+    let collected =
+        rotation.collect(nodes, series, JournalStep::Collect { sequence: *sequence }).await;
+    let (mut reports, mut sources, mut lost) = (Vec::new(), Vec::new(), BTreeMap::new());
+    for (node, collected) in nodes.iter().zip(collected) {
+        match collected {
+            Ok((report, files)) => {
+                reports.push(report);
+                sources.push((node, NodeFiles::from(files)));
+            }
+            Err(error) => drop(lost.insert(node.id, error)),
+        }
+    }
+    // A step that is repeated overwrites the objects of its first attempt.
+    let dir = format!("tails/{series}-{sequence}");
+    lost.extend(copy(copying, &BTreeMap::new(), (series, &dir), sources, document).await?);
+    for error in lost.values().filter(|_| *sequence > 0) {
+        tracing::info!(%error, "the archive lacks the latest writes of a node");
+    }
+    reports.retain(|report| !lost.contains_key(&report.node));
+    document.shards.retain(|shard| !shard.files.is_empty() && !lost.contains_key(&shard.node));
+    Ok(Interval::new(position.clone(), &reports, rotation.round_us))
+}
+
+/// Whether the archive continues from `last` without a gap in any namespace.
+fn link(last: Option<&Backup>, interval: &Interval, moment: u64) -> Link {
+    let next = interval.next_position();
+    let since = last.map_or(moment, |last| last.moment);
+    let broken =
+        Link { since, unbroken_since: moment, unbroken_from: next.sequence, next: next.series };
+    let Some(Backup { interval: Some(previous), link: Some(link), .. }) = last else {
+        return broken;
+    };
+    let namespaces = interval.namespaces();
+    // After a gap, only backups that ended in this interval or later are continued.
+    let follows_gap = link.unbroken_from == interval.position.sequence;
+    let is_complete = !namespaces.is_empty()
+        && interval.check(&namespaces).is_ok()
+        && (follows_gap || previous.check_until(interval, &namespaces).is_ok());
+    if is_complete { Link { since, ..link.clone() } } else { broken }
+}
+
+/// The last document of the archive. There may be a hundred thousand, so those of the last minutes
+/// are listed first.
+async fn find_last(target: &Target, cluster: &ClusterInfo) -> Result<Option<Entry>> {
+    let since = Timestamp::new(WallMicros(cluster.now_us().saturating_sub(micros(RECENT))), 0);
+    let last = |entries: Vec<Entry>| entries.into_iter().rfind(|entry| entry.moment().is_some());
+    match last(list_after(target, ARCHIVE, &format!("{:016x}", since.0)).await?) {
+        None => Ok(last(list(target, ARCHIVE).await?)),
         found => Ok(found),
     }
 }
 
-async fn add_link(
+/// The document, if this cluster can continue from it.
+async fn load_own(
     target: &Target,
-    nodes: &[Node],
-    mut document: Backup,
-    mut link: Link,
-    open: Option<(u64, Link)>,
-) -> Result<u64> {
-    if let Some((since, open)) = open
-        && let Some(ended) = end_tail(nodes, &open.next, &mut document).await
-    {
-        let bar = ProgressBar::hidden();
-        let copying = Copying::new(target, &open.next, "tails", &bar, None, Vec::new());
-        let (there, files): (Vec<Node>, Vec<_>) = ended.into_iter().unzip();
-        let copied = copy(&copying, &BTreeMap::new(), &there, &mut document, files).await;
-        drop_all(nodes, &open.next).await;
-        if copied.is_err() {
-            // No document will name them.
-            target.delete_all(&format!("tails/{}", document.name)).await?;
+    entry: Option<&Entry>,
+    cluster: &ClusterInfo,
+) -> Result<Option<Backup>> {
+    let Some(entry) = entry else { return Ok(None) };
+    match load(target, entry).await {
+        Ok(document) => {
+            Ok(Some(document).filter(|it| it.cluster == cluster.id && it.interval.is_some()))
         }
-        copied?;
-        (link.since, link.unbroken_since) = (since, open.unbroken_since);
+        Err(damaged @ Trouble::Negative(_)) => {
+            tracing::warn!(%damaged, "the archive has a gap");
+            Ok(None)
+        }
+        Err(error) => Err(error),
     }
-    // Without files it only names the tail that is open.
-    let unbroken_since = link.unbroken_since;
-    document.link = Some(link);
-    document.store(target, ARCHIVE).await?;
-    Ok(unbroken_since)
 }
 
-/// The files of all nodes that have the tail; `None` if too many have not, for example after a restart.
-async fn end_tail(
-    nodes: &[Node],
-    name: &str,
-    document: &mut Backup,
-) -> Option<Vec<(Node, crate::commands::BackupEnded)>> {
-    let mut there = Vec::new();
-    for (node, ended) in nodes.iter().zip(end(nodes, name, document.moment).await) {
-        match ended {
-            Ok(ended) => there.push((Node { id: node.id, client: node.client.clone() }, ended)),
-            Err(why) => {
-                tracing::info!(node = node.id, %why, "a node has not kept its last writes for the archive");
-                document.missing_nodes.push(node.id);
-            }
-        }
+async fn check_unchanged(
+    target: &Target,
+    cluster: &ClusterInfo,
+    last: Option<&Entry>,
+) -> Result<()> {
+    if find_last(target, cluster).await?.as_ref() == last {
+        return Ok(());
     }
-    let members = nodes.len().max(document.missing_nodes.len() + there.len());
-    if check_missing(document, members).is_ok() {
-        return Some(there);
-    }
-    drop_all(nodes, name).await;
-    None
-}
-
-/// The documents that lead from the moment of a backup to a later time.
-pub(super) async fn chain(target: &Target, from: u64, to: u64) -> Result<Vec<Backup>> {
-    let (mut links, mut reached) = (Vec::new(), from);
-    for entry in list(target, ARCHIVE).await? {
-        // Names are timestamps.
-        let is_earlier = u64::from_str_radix(&entry.name, 16).is_ok_and(|end| end <= from);
-        if reached >= to || is_earlier {
-            continue;
-        }
-        let document = load(target, &entry).await?;
-        if document.link.as_ref().is_none_or(|link| link.since > reached) {
-            break;
-        }
-        reached = document.moment;
-        links.push(document);
-    }
-    if reached >= to {
-        return Ok(links);
-    }
-    let end = SystemTime::UNIX_EPOCH
-        + Duration::from_millis(super::manifest::unix_ms(Timestamp(reached)));
-    let end = humantime::format_rfc3339_seconds(end);
-    Err(Trouble::Negative(format!(
-        "the archive has all writes up to {end}, and not those that follow"
-    )))
-}
-
-/// The timestamp up to which the archive continues a backup without a gap.
-pub(crate) async fn reach(target: &Target, backup: &Backup) -> Result<u64> {
-    let mut reached = backup.moment;
-    for entry in list_after(target, ARCHIVE, &format!("{reached:016x}")).await? {
-        let document = match load(target, &entry).await {
-            Err(Trouble::Negative(_)) => continue,
-            document => document?,
-        };
-        if document.cluster != backup.cluster {
-            continue;
-        }
-        if document.link.is_none_or(|link| link.since > reached) {
-            break;
-        }
-        reached = reached.max(document.moment);
-    }
-    Ok(reached)
+    Err(Trouble::Failed(
+        "another process writes the archive in this target too; stop one of them".to_owned(),
+    ))
 }

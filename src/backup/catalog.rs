@@ -10,6 +10,7 @@ use std::time::{Instant, UNIX_EPOCH};
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
 
 use super::cluster::{micros, monotonic_now, short_id};
+use super::interval::Position;
 use super::manifest::{self, BACKUPS, Backup, Entry};
 use super::target::Target;
 use super::{Result, Trouble};
@@ -25,6 +26,8 @@ pub(crate) struct Summary {
     /// When it was begun, in microseconds since 2024.
     pub(super) begun_us: u64,
     bytes: u64,
+    /// Where the archives stood when it ended.
+    pub(super) positions: Vec<Position>,
     /// When this process first read it.
     pub(super) seen: Instant,
 }
@@ -44,6 +47,12 @@ impl Summary {
             sequence: backup.sequence.unwrap_or(0),
             begun_us,
             bytes: backup.bytes(),
+            positions: backup
+                .interval
+                .iter()
+                .flat_map(|it| &it.anchors)
+                .map(|it| it.position.clone())
+                .collect(),
             seen: monotonic_now(),
         }
     }

@@ -4,6 +4,8 @@
 
 use std::time::{Duration, Instant};
 
+use annulus_net::client::Client;
+
 use super::{Connector, Result, Trouble, ask};
 use crate::commands::{Command, StatusReply};
 
@@ -22,13 +24,17 @@ pub(super) struct ClusterInfo {
 impl ClusterInfo {
     pub(super) async fn fetch(connector: &Connector) -> Result<ClusterInfo> {
         let client = connector.connect(None).await?;
-        let welcome = client.welcome();
-        let welcome = welcome
-            .ok_or_else(|| Trouble::Failed("the node did not report its time".to_owned()))?;
+        let wall_us = ClusterInfo::now_of(&client)?;
         let received = monotonic_now();
         let status: StatusReply = ask(&client, &Command::Status, STATUS_TIMEOUT).await?;
         let first_up = status.nodes.iter().filter(|row| row.state == "up").map(|row| row.id).min();
-        Ok(ClusterInfo { id: status.cluster, first_up, wall_us: welcome.wall_us, received })
+        Ok(ClusterInfo { id: status.cluster, first_up, wall_us, received })
+    }
+
+    /// The cluster's time when the client connected, in microseconds since 2024.
+    pub(super) fn now_of(client: &Client) -> Result<u64> {
+        let unknown = || Trouble::Failed("the node did not report its time".to_owned());
+        client.welcome().map(|welcome| welcome.wall_us).ok_or_else(unknown)
     }
 
     /// The cluster's time, in microseconds since 2024.

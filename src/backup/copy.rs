@@ -1,29 +1,31 @@
 //! Copies files from nodes to the target.
 //!
-//! Invariant: a file that the target has is not copied again. What has been copied is noted now and then, for the next attempt
-//! if this one is interrupted.
+//! Invariant: a table that the target has is not copied again. The copied tables are recorded now and then, for the next
+//! attempt if this one is interrupted. A node that fails does not stop the copying from the others.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::time::{Duration, Instant};
 
+use annulus_net::client::Error;
+use annulus_net::wire::Status;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use indicatif::ProgressBar;
 
+use super::cluster::{monotonic_now, short_id};
 use super::manifest::{Backup, StoredFile, StoredShard};
-use super::nodes::Node;
+use super::nodes::{Node, REPLY_TIMEOUT};
+use super::reply::{Collected, CollectedShard};
 use super::target::Target;
-use super::{Result, Trouble, trouble};
-use crate::commands::{BackupEnded, BackupFile, BackupRead, Command};
+use super::{Connector, Result, Trouble, retention, trouble};
+use crate::commands::{BackupEnded, BackupFile, BackupRead, BackupShard, Command};
 
-/// How long a node may be away while its files are read.
-const PATIENCE: Duration = Duration::from_secs(120);
 /// Bytes of one read. A node answers nobody else while it sends them.
 const READ_SIZE: u32 = 256 << 10;
-/// Bytes a second that are read from each node, if nothing else is said. Its clients have the rest.
+/// Bytes per second that are read from each node by default. Its clients have the rest.
 const RATE: u64 = 32 << 20;
 /// Files that are copied at once.
 const FILES_MAX: usize = 6;
@@ -31,196 +33,254 @@ const FILES_MAX: usize = 6;
 const NOTE_INTERVAL: Duration = Duration::from_secs(20);
 /// That list.
 pub(super) const PARTIAL: &str = "PARTIAL";
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-#[expect(clippy::disallowed_methods, reason = "a tool's pace follows the real clock")]
-fn tick() -> Instant {
-    Instant::now()
+/// The files that one node offers.
+pub(super) struct NodeFiles {
+    cluster: String,
+    hash_seed: u64,
+    partition_bits: u32,
+    /// Each shard without its files, and the files.
+    shards: Vec<(StoredShard, Vec<BackupFile>)>,
+}
+
+impl From<Collected> for NodeFiles {
+    fn from(Collected { cluster, hash_seed, partition_bits, shards }: Collected) -> NodeFiles {
+        let shard = |(shard, CollectedShard { created, report, files })| {
+            (
+                StoredShard { shard, created, began_us: report.began_us, ..StoredShard::default() },
+                files,
+            )
+        };
+        NodeFiles {
+            cluster,
+            hash_seed,
+            partition_bits,
+            shards: (0..).zip(shards).map(shard).collect(),
+        }
+    }
+}
+
+impl From<BackupEnded> for NodeFiles {
+    fn from(
+        BackupEnded { cluster, hash_seed, partition_bits, shards, .. }: BackupEnded,
+    ) -> NodeFiles {
+        let shard = |BackupShard { shard, created, files }| {
+            (StoredShard { shard, created, ..StoredShard::default() }, files)
+        };
+        NodeFiles {
+            cluster,
+            hash_seed,
+            partition_bits,
+            shards: shards.into_iter().map(shard).collect(),
+        }
+    }
 }
 
 /// A file to copy.
 struct Job<'a> {
     node: &'a Node,
+    series: &'a str,
     shard: u32,
-    /// Place of the shard in the backup.
+    /// Index of the shard in the backup.
     place: usize,
     file: BackupFile,
     object: String,
+    /// Bytes per second, for all jobs together.
+    rate: u64,
 }
 
 /// What all copies share.
 pub(super) struct Copying<'a> {
+    connector: &'a Connector,
     target: &'a Target,
-    /// Name of the snapshots.
-    name: &'a str,
-    /// Directory in the target for files that belong to one backup only.
-    dir: &'static str,
     bar: &'a ProgressBar,
-    /// Bytes a second; 0 until the nodes are known.
-    rate: Cell<u64>,
-    began: Instant,
-    /// Read from nodes, and sent to the target.
-    bytes: Cell<u64>,
-    sent: Cell<u64>,
-    done: RefCell<Vec<StoredFile>>,
+    /// Bytes per second from all nodes.
+    rate: Option<u64>,
+    /// How long a node may be down while its files are read.
+    timeout: Duration,
+    /// Bytes sent to the target.
+    pub(super) sent: Cell<u64>,
+    /// The tables that are copied, and that no document names yet.
+    pub(super) tables: RefCell<Vec<StoredFile>>,
     noted: Cell<Instant>,
+    /// The nodes whose files could not be read, and why.
+    lost: RefCell<BTreeMap<u32, Trouble>>,
 }
 
-/// Copies the files that the target lacks, and adds all to the backup. Returns the bytes sent to the target.
-pub(super) async fn copy(
+/// Copies the files that the target lacks, and adds all to the document. Files other than tables go
+/// below `dir`. Returns the nodes whose files are incomplete, and why.
+pub(super) async fn copy<'a>(
     copying: &Copying<'_>,
     known: &BTreeMap<String, StoredFile>,
-    nodes: &[Node],
+    (series, dir): (&'a str, &str),
+    sources: Vec<(&'a Node, NodeFiles)>,
     backup: &mut Backup,
-    ended: Vec<BackupEnded>,
-) -> Result<u64> {
+) -> Result<BTreeMap<u32, Trouble>> {
+    let rate = copying.rate.filter(|rate| *rate > 0).unwrap_or(RATE * sources.len() as u64);
+    let copied: BTreeMap<_, _> =
+        copying.tables.borrow().iter().map(|it| (it.object.clone(), it.clone())).collect();
     let mut jobs = Vec::new();
-    for (node, ended) in nodes.iter().zip(ended) {
-        (backup.hash_seed, backup.partition_bits) = (ended.hash_seed, ended.partition_bits);
-        backup.cluster.clone_from(&ended.cluster);
-        for shard in ended.shards {
-            let place = backup.shards.len();
-            let (id, number, created) = (node.id, shard.shard, shard.created);
-            let mut files = Vec::new();
-            for file in shard.files {
+    for (node, offered) in sources {
+        if !backup.cluster.is_empty() && backup.cluster != offered.cluster {
+            let what =
+                "the addresses lead to nodes of different clusters; name the nodes of one cluster";
+            return Err(Trouble::Usage(what.to_owned()));
+        }
+        (backup.hash_seed, backup.partition_bits) = (offered.hash_seed, offered.partition_bits);
+        backup.cluster = offered.cluster;
+        for (mut stored, files) in offered.shards {
+            let (place, id, shard) = (backup.shards.len(), node.id, stored.shard);
+            for file in files {
                 let object = match file.name.strip_prefix("table/") {
                     Some(table) => {
-                        let cluster = &ended.cluster[..ended.cluster.len().min(8)];
+                        let (cluster, created) = (short_id(&backup.cluster), stored.created);
                         let mark = file.mark.map_or(String::new(), |mark| format!("{mark:08x}-"));
-                        format!("tables/{cluster}/n{id}-s{number}-{created:x}/{mark}{table}")
+                        format!("tables/{cluster}/n{id}-s{shard}-{created:x}/{mark}{table}")
                     }
-                    None => {
-                        format!("{}/{}/n{id}-s{number}/{}.gz", copying.dir, backup.name, file.name)
-                    }
+                    None => format!("{dir}/n{id}-s{shard}/{}.gz", file.name),
                 };
-                match known.get(&object) {
-                    Some(known) => files.push(StoredFile { name: file.name, ..known.clone() }),
-                    None => jobs.push(Job { node, shard: number, place, file, object }),
+                match known.get(&object).or(copied.get(&object)) {
+                    Some(known) => {
+                        stored.files.push(StoredFile { name: file.name, ..known.clone() })
+                    }
+                    None => jobs.push(Job { node, series, shard, place, file, object, rate }),
                 }
             }
-            backup.shards.push(StoredShard { node: id, shard: number, created, files });
+            backup.shards.push(StoredShard { node: id, ..stored });
         }
     }
-    if copying.dir == "logs" {
+    if dir.starts_with("logs/") {
         let objects = jobs.iter().map(|job| job.object.clone()).collect();
-        super::retention::announce(copying.target, &backup.cluster, objects).await?;
+        retention::announce(copying.target, &backup.cluster, objects).await?;
     }
-    if copying.rate.get() == 0 {
-        copying.rate.set(RATE * nodes.len() as u64);
-    }
+    copying.bar.reset();
     copying.bar.set_length(jobs.iter().map(|job| job.file.size).sum());
-    // All nodes are read at once.
-    jobs.sort_by(|a, b| (&a.file.name, a.node.id).cmp(&(&b.file.name, b.node.id)));
-    let copied =
-        stream::iter(jobs).map(async |job| Ok::<_, Trouble>((job.place, copying.copy(job).await?)));
+    // Taking turns by the position within each node's list reads all nodes at once.
+    let mut counts = BTreeMap::new();
+    let turn = |job: Job<'a>| {
+        (*counts.entry(job.node.id).and_modify(|count| *count += 1).or_insert(0), job)
+    };
+    let mut jobs: Vec<(usize, Job<'a>)> = jobs.into_iter().map(turn).collect();
+    jobs.sort_by_key(|(turn, _)| *turn);
+    let copied = stream::iter(jobs)
+        .map(async |(_, job)| Ok::<_, Trouble>((job.place, copying.copy(job).await?)));
     let mut copied = std::pin::pin!(copied.buffer_unordered(FILES_MAX));
     while let Some((place, file)) = copied.try_next().await? {
-        backup.shards[place].files.push(file);
+        backup.shards[place].files.extend(file);
         copying.note().await?;
     }
-    Ok(copying.sent.get())
-}
-
-/// Stores the list of what has been copied for a backup that is not complete.
-pub(super) async fn note(target: &Target, files: &[StoredFile]) -> Result<()> {
-    target.put(PARTIAL, serde_json::to_vec(files).expect("text and numbers")).await
+    Ok(copying.lost.take())
 }
 
 impl<'a> Copying<'a> {
     pub(super) fn new(
+        connector: &'a Connector,
         target: &'a Target,
-        name: &'a str,
-        dir: &'static str,
         bar: &'a ProgressBar,
         rate: Option<u64>,
-        done: Vec<StoredFile>,
+        timeout: Duration,
     ) -> Copying<'a> {
-        let (began, noted, done) = (tick(), Cell::new(tick()), RefCell::new(done));
-        let (bytes, sent, rate) = (Cell::new(0), Cell::new(0), Cell::new(rate.unwrap_or(0)));
-        Copying { target, name, dir, bar, rate, began, bytes, sent, done, noted }
-    }
-    async fn copy(&self, job: Job<'_>) -> Result<StoredFile> {
-        let Job { object, file, .. } = &job;
-        let (size, crc32c) = match object.ends_with(".gz") {
-            true => {
-                // Segments of logs are mostly empty.
-                let mut bytes = Vec::new();
-                while let part @ [_, ..] = &*self.read(&job, bytes.len() as u64).await? {
-                    bytes.extend_from_slice(part);
-                }
-                let mut packed = GzEncoder::new(Vec::new(), Compression::fast());
-                let packed = packed.write_all(&bytes).and_then(|()| packed.finish());
-                let packed = packed.map_err(|error| Trouble::Failed(error.to_string()))?;
-                self.sent.set(self.sent.get() + packed.len() as u64);
-                self.target.put(object, packed).await?;
-                (bytes.len() as u64, crc32c::crc32c(&bytes))
-            }
-            false => {
-                let mut upload = self.target.upload(object)?;
-                loop {
-                    let part = self.read(&job, upload.size).await?;
-                    if part.is_empty() {
-                        break;
-                    }
-                    upload.write(part).await?;
-                }
-                let whole = (upload.size, upload.crc32c);
-                self.sent.set(self.sent.get() + upload.size);
-                upload.finish().await?;
-                whole
-            }
-        };
-        if size != file.size {
-            let what =
-                format!("node {}: {} has {size} bytes, not {}", job.node.id, file.name, file.size);
-            return Err(Trouble::Failed(what));
+        let (sent, tables, lost) = Default::default();
+        Copying {
+            connector,
+            target,
+            bar,
+            rate,
+            timeout,
+            sent,
+            tables,
+            noted: Cell::new(monotonic_now()),
+            lost,
         }
-        let stored = StoredFile { name: job.file.name, object: job.object, size, crc32c };
-        if !stored.object.ends_with(".gz") {
-            self.done.borrow_mut().push(stored.clone());
-        }
-        Ok(stored)
     }
 
-    /// The next part of a file; none at its end.
-    async fn read(&self, job: &Job<'_>, offset: u64) -> Result<Vec<u8>> {
-        if offset >= job.file.size {
-            return Ok(Vec::new());
-        }
-        let due = Duration::from_secs_f64(self.bytes.get() as f64 / self.rate.get().max(1) as f64);
-        tokio::time::sleep(due.saturating_sub(self.began.elapsed())).await;
-        let command = Command::BackupRead(BackupRead {
-            node: job.node.id,
-            name: self.name.to_owned(),
-            shard: job.shard,
-            file: job.file.name.clone(),
-            offset,
-            size: READ_SIZE,
-        });
-        let begin = tick();
-        let bytes = loop {
-            let read = job.node.client.fetch(command.name(), &command.arguments(), None).await;
-            match read {
-                Ok(bytes) => break bytes,
-                Err(error) if begin.elapsed() > PATIENCE => {
-                    let what = format!("node {}: {}", job.node.id, trouble(error));
-                    return Err(Trouble::Failed(what));
-                }
-                // It may be starting again.
-                Err(_) => tokio::time::sleep(Duration::from_secs(1)).await,
+    /// `None` if the node has failed.
+    async fn copy(&self, job: Job<'_>) -> Result<Option<StoredFile>> {
+        let is_table = !job.object.ends_with(".gz");
+        let crc32c = if is_table {
+            let mut upload = self.target.upload(&job.object)?;
+            while upload.size < job.file.size {
+                let Some(part) = self.read(&job, upload.size).await else { return Ok(None) };
+                upload.write(part).await?;
             }
+            let crc32c = upload.crc32c;
+            self.sent.set(self.sent.get() + upload.size);
+            upload.finish().await?;
+            crc32c
+        } else {
+            let mut bytes = Vec::new();
+            while (bytes.len() as u64) < job.file.size {
+                let Some(part) = self.read(&job, bytes.len() as u64).await else { return Ok(None) };
+                bytes.extend_from_slice(&part);
+            }
+            let mut packed = GzEncoder::new(Vec::new(), Compression::fast());
+            let packed = packed.write_all(&bytes).and_then(|()| packed.finish());
+            let packed = packed.map_err(|error| Trouble::Failed(error.to_string()))?;
+            self.sent.set(self.sent.get() + packed.len() as u64);
+            self.target.put(&job.object, packed).await?;
+            crc32c::crc32c(&bytes)
         };
-        self.bytes.set(self.bytes.get() + bytes.len() as u64);
-        self.bar.inc(bytes.len() as u64);
-        Ok(bytes)
+        let stored =
+            StoredFile { name: job.file.name, object: job.object, size: job.file.size, crc32c };
+        self.tables.borrow_mut().extend(is_table.then(|| stored.clone()));
+        Ok(Some(stored))
     }
 
-    /// Stores what was copied so far, now and then.
+    /// The next part of a file; `None` if its node has failed.
+    async fn read(&self, job: &Job<'_>, offset: u64) -> Option<Vec<u8>> {
+        if self.lost.borrow().contains_key(&job.node.id) {
+            return None;
+        }
+        let size =
+            u32::try_from(job.file.size - offset).map_or(READ_SIZE, |left| left.min(READ_SIZE));
+        self.connector.session.pace(size.into(), job.rate).await;
+        let cause = match self.fetch(job, offset, size).await {
+            Ok(bytes) if bytes.len() == size as usize => {
+                self.bar.inc(size.into());
+                return Some(bytes);
+            }
+            Ok(_) => "the file is shorter than the node reported".to_owned(),
+            Err(error) => trouble(error).to_string(),
+        };
+        let error = format!("cannot read {} from node {}: {cause}", job.file.name, job.node.id);
+        self.lost.borrow_mut().entry(job.node.id).or_insert(Trouble::Failed(error));
+        None
+    }
+
+    /// Reads from the node, and waits for it if it restarts.
+    async fn fetch(
+        &self,
+        job: &Job<'_>,
+        offset: u64,
+        size: u32,
+    ) -> std::result::Result<Vec<u8>, Error> {
+        let (node, name, file) = (job.node.id, job.series.to_owned(), job.file.name.clone());
+        let command =
+            Command::BackupRead(BackupRead { node, name, shard: job.shard, file, offset, size });
+        let (began, mut is_fresh) = (monotonic_now(), false);
+        loop {
+            let timeout = Some(self.timeout.min(3 * REPLY_TIMEOUT));
+            match job.node.client().fetch(command.name(), &command.arguments(), timeout).await {
+                Ok(bytes) => return Ok(bytes),
+                // The node itself has replied, and no longer has the file.
+                Err(error @ Error::Refused { status: Status::FAILED, .. }) if is_fresh => {
+                    return Err(error);
+                }
+                Err(error) if began.elapsed() > self.timeout => return Err(error),
+                Err(_) => tokio::time::sleep(RETRY_DELAY).await,
+            }
+            is_fresh = job.node.reconnect(self.connector).await.is_ok();
+        }
+    }
+
+    /// Stores the list of the copied tables, now and then.
     async fn note(&self) -> Result<()> {
-        if self.noted.get().elapsed() < NOTE_INTERVAL {
+        if self.noted.get().elapsed() < NOTE_INTERVAL || self.tables.borrow().is_empty() {
             return Ok(());
         }
-        self.noted.set(tick());
-        let done = self.done.borrow().clone();
-        note(self.target, &done).await
+        self.noted.set(monotonic_now());
+        let list = serde_json::to_vec(&*self.tables.borrow()).expect("text and numbers");
+        self.target.put(PARTIAL, list).await
     }
 }

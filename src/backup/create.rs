@@ -11,16 +11,13 @@ use indicatif::ProgressBar;
 
 use super::catalog::{Catalog, Listing};
 use super::cluster::{ClusterInfo, short_id};
-use super::copy::{Copying, PARTIAL, copy};
+use super::copy::{Copying, PARTIAL};
 use super::lock::Lock;
 use super::manifest::{self, BACKUPS, Backup, StoredFile};
-use super::nodes::{Node, begin, connect, drop_all, end};
+use super::session::{Leases, release};
+use super::snapshots::{RESTART_TIMEOUT, make};
 use super::target::Target;
 use super::{Connector, Result, Trouble, marker, retention};
-use crate::commands::BackupEnded;
-
-/// Attempts to get snapshots between two changes of the partitions' places.
-const ATTEMPTS: u32 = 10;
 
 /// What is wanted.
 #[derive(Clone, Debug)]
@@ -55,21 +52,26 @@ pub(crate) async fn create(
 ) -> Result<Made> {
     let (cluster, catalog) = (ClusterInfo::fetch(connector).await?, Catalog::default());
     marker::claim(target, &cluster.id, &catalog).await?;
-    let lock = Lock::take(target).await?;
-    let (mut name, mut nodes) = (String::new(), Vec::new());
+    let lock = connector.session.unless_stopped(Lock::take(target)).await?;
     let made = lock.hold(async {
         // The target may have been transferred while this process waited for the lock.
         marker::claim(target, &cluster.id, &catalog).await?;
         let listing = catalog.read(target).await?;
         listing.check_readable()?;
         let begun_us = cluster.now_us();
-        name = unused_name(&listing, begun_us);
+        let name = unused_name(&listing, begun_us);
         let partial = resume(target, &cluster.id).await?;
         let known = known_tables(target, &listing, &cluster.id, &partial).await?;
         let users =
             if wish.users { Some(super::users::export(connector, target).await?) } else { None };
-        let copying = Copying::new(target, &name, "logs", bar, wish.rate, partial);
-        let (mut backup, copied) = make(connector, &copying, &name, &known, &mut nodes).await?;
+        let copying = Copying::new(connector, target, bar, wish.rate, RESTART_TIMEOUT);
+        // Only those that still exist count as copied.
+        copying
+            .tables
+            .replace(partial.into_iter().filter(|it| known.contains_key(&it.object)).collect());
+        let made = connector.session.unless_stopped(make(connector, &copying, &name, &known)).await;
+        release(connector, Leases::Backups).await;
+        let (mut backup, copied) = (made?, copying.sent.get());
         if backup.cluster != cluster.id {
             let what =
                 "the addresses lead to nodes of different clusters; name the nodes of one cluster";
@@ -97,7 +99,8 @@ pub(crate) async fn create(
         Ok(Made { backup, copied, removed, retention_error })
     });
     let made = made.await;
-    drop_all(&nodes, &name).await;
+    // The lock may have been lost in the middle of the work.
+    release(connector, Leases::Backups).await;
     target.wait_for_aborts().await;
     made
 }
@@ -149,49 +152,4 @@ async fn known_tables(
     }
     partial.iter().for_each(add);
     Ok(known)
-}
-
-#[expect(clippy::disallowed_methods, reason = "tails are named by the real clock")]
-pub(super) fn now() -> SystemTime {
-    SystemTime::now()
-}
-
-async fn make(
-    connector: &Connector,
-    copying: &Copying<'_>,
-    name: &str,
-    known: &BTreeMap<String, StoredFile>,
-    nodes: &mut Vec<Node>,
-) -> Result<(Backup, u64)> {
-    let mut backup = Backup::new(name.to_owned());
-    let mut last = None;
-    for attempt in 0..ATTEMPTS {
-        if attempt > 0 {
-            drop_all(nodes, name).await;
-            tokio::time::sleep(Duration::from_secs(1)).await;
-        }
-        *nodes = connect(connector, &mut backup).await?;
-        match snapshots(nodes, name).await {
-            Ok(Some((moment, ended))) => {
-                backup.moment = moment;
-                let copied = copy(copying, known, nodes, &mut backup, ended).await?;
-                return Ok((backup, copied));
-            }
-            Ok(None) => last = None,
-            // A node may have gone away: the others can do without it.
-            Err(trouble) => last = Some(trouble),
-        }
-    }
-    Err(last.unwrap_or_else(|| {
-        let what = "partitions or namespaces kept changing: try again when `annulus status` shows that nothing moves";
-        Trouble::Failed(what.to_owned())
-    }))
-}
-
-/// Snapshots of all nodes that end at one moment; `None` if partitions may have moved between them.
-async fn snapshots(nodes: &[Node], name: &str) -> Result<Option<(u64, Vec<BackupEnded>)>> {
-    let moment = begin(nodes, name, true).await?;
-    let ended = end(nodes, name, moment).await.into_iter().collect::<Result<Vec<_>>>()?;
-    let generations: BTreeSet<u64> = ended.iter().flat_map(|it| it.generations).collect();
-    Ok((generations.len() == 1).then_some((moment, ended)))
 }

@@ -43,10 +43,7 @@ impl Lock<'_> {
     /// Waits until nobody else writes to the target.
     pub(super) async fn take(target: &Target) -> Result<Lock<'_>> {
         let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-        let mut number = [0; 8];
-        aws_lc_rs::rand::fill(&mut number)
-            .map_err(|_| Trouble::Failed("the system gives no random numbers".to_owned()))?;
-        let number = u64::from_le_bytes(number);
+        let number = super::random_number()?;
         let own = Holder { host: host.trim().to_owned(), number, beat: 0 };
         while !target.put_new(PATH, own.bytes()).await? {
             wait_for_end(target).await?;

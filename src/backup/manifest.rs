@@ -3,20 +3,23 @@
 //! Invariant: its name ends with its checksum, so a document that was cut off or altered is not read.
 
 use std::collections::BTreeSet;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
 use annulus_engine::model::{Timestamp, WallMicros};
 use serde::{Deserialize, Serialize};
 
 use super::catalog::Catalog;
+use super::history::StoredNamespace;
+use super::interval::Interval;
 use super::target::Target;
 use super::{Result, Trouble};
-use crate::commands::{UserSet, is_file_of_backup};
-use crate::metadata::namespaces::Settings;
+use crate::commands::{JOURNAL_DIR, UserSet, is_file_of_backup};
 
 /// Version of the document. Older ones are read, newer ones refused.
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
+/// Version of documents without an interval, which earlier releases read.
+const VERSION_WITHOUT_JOURNALS: u32 = 1;
 /// Directory of the documents of backups.
 pub(crate) const BACKUPS: &str = "backups";
 /// The same for the writes between them.
@@ -28,7 +31,7 @@ pub(crate) struct Backup {
     version: u32,
     /// When it was begun, as a name: `2026-12-22T12-00-00Z`.
     pub(crate) name: String,
-    /// The greatest timestamp in it.
+    /// Orders documents. Without an interval, records with a greater timestamp are not part of it.
     pub(crate) moment: u64,
     /// Greater than that of every backup that was in the target before. Absent in the archive and in earlier releases.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -52,6 +55,12 @@ pub(crate) struct Backup {
     /// Only in the archive, whose documents have the writes of some seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) link: Option<Link>,
+    /// What its journals cover. Absent in the documents of earlier releases.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) interval: Option<Interval>,
+    /// Only if the shards could not be stopped at the same time: their cuts lie within this many milliseconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) spread_ms: Option<u64>,
 }
 
 /// A link in the chain of the archive.
@@ -61,23 +70,22 @@ pub(super) struct Link {
     pub(super) since: u64,
     /// The chain has no gap after this timestamp.
     pub(super) unbroken_since: u64,
-    /// Name of the snapshots that were begun at the moment of this document.
+    /// The archive has no gap for backups that ended during the journal of this number, or later.
+    #[serde(default)]
+    pub(super) unbroken_from: u64,
+    /// Name of the snapshots or journals that were begun at the moment of this document.
     pub(super) next: String,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct StoredNamespace {
-    pub(crate) id: u32,
-    pub(crate) name: String,
-    pub(crate) settings: Settings,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StoredShard {
     pub(crate) node: u32,
     pub(crate) shard: u32,
     /// As in [`crate::commands::BackupShard`].
     pub(crate) created: u64,
+    /// When its journal began, in microseconds since 2024.
+    #[serde(default)]
+    pub(crate) began_us: u64,
     pub(crate) files: Vec<StoredFile>,
 }
 
@@ -96,7 +104,7 @@ impl Backup {
     /// Of an empty list of files.
     pub(super) fn new(name: String) -> Backup {
         Backup {
-            version: VERSION,
+            version: VERSION_WITHOUT_JOURNALS,
             name,
             moment: 0,
             sequence: None,
@@ -109,17 +117,25 @@ impl Backup {
             shards: Vec::new(),
             users: None,
             link: None,
+            interval: None,
+            spread_ms: None,
         }
+    }
+
+    pub(super) fn set_interval(&mut self, interval: Interval) {
+        (self.namespaces, self.missing_nodes) = (interval.namespaces(), interval.missing_nodes());
+        (self.version, self.interval) = (VERSION, Some(interval));
     }
 
     /// The wall time up to which it has all writes.
     pub(crate) fn wall(&self) -> WallMicros {
-        Timestamp(self.moment).wall()
+        let ended_us = self.interval.as_ref().and_then(|it| it.times).map(|times| times.ended_us);
+        ended_us.map_or(Timestamp(self.moment).wall(), WallMicros)
     }
 
     /// The same in milliseconds of Unix time.
     pub(crate) fn unix_ms(&self) -> u64 {
-        unix_ms(Timestamp(self.moment))
+        unix_ms(self.wall().0)
     }
 
     pub(crate) fn files(&self) -> impl Iterator<Item = &StoredFile> {
@@ -139,9 +155,22 @@ impl Backup {
     }
 }
 
-/// The wall time of a timestamp, in milliseconds of Unix time.
-pub(crate) fn unix_ms(timestamp: Timestamp) -> u64 {
-    (timestamp.wall().0 + EPOCH_UNIX_MICROS) / 1000
+impl StoredFile {
+    pub(super) fn is_journal(&self) -> bool {
+        self.name.starts_with(JOURNAL_DIR)
+    }
+}
+
+/// Microseconds since 2024 as milliseconds of Unix time.
+pub(crate) fn unix_ms(time_us: u64) -> u64 {
+    time_us.saturating_add(EPOCH_UNIX_MICROS) / 1000
+}
+
+/// Microseconds since 2024 as `--at` accepts them, rounded down to milliseconds.
+pub(crate) fn format_time(time_us: u64) -> String {
+    // RFC 3339 ends with the year 9999.
+    let unix = Duration::from_millis(unix_ms(time_us).min(253_402_300_799_999));
+    humantime::format_rfc3339_millis(SystemTime::UNIX_EPOCH + unix).to_string()
 }
 
 /// A backup in the list of a target.
@@ -153,6 +182,11 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
+    /// The moment of a document of the archive, which is its name.
+    pub(super) fn moment(&self) -> Option<u64> {
+        u64::from_str_radix(&self.name, 16).ok().filter(|_| self.name.len() == 16)
+    }
+
     /// When it was begun, as its name says.
     pub(crate) fn made_at(&self) -> Option<SystemTime> {
         let (date, time) = self.name.split_once('T')?;
@@ -212,19 +246,6 @@ pub(crate) async fn load(target: &Target, entry: &Entry) -> Result<Backup> {
     }
 }
 
-/// The newest backup that is not younger than a time.
-pub(crate) async fn find_before(target: &Target, time: Timestamp) -> Result<Backup> {
-    for entry in list(target, BACKUPS).await?.iter().rev() {
-        match load(target, entry).await {
-            Ok(backup) if backup.moment <= time.0 => return Ok(backup),
-            // An older one does as well, with more of the archive.
-            Ok(_) | Err(Trouble::Negative(_)) => {}
-            Err(trouble) => return Err(trouble),
-        }
-    }
-    Err(Trouble::Negative("there is no backup from before that time".to_owned()))
-}
-
 /// The backup of this name. Without a name it is the newest, unless the target contains backups of several clusters.
 pub(crate) async fn find(target: &Target, name: Option<&str>) -> Result<Backup> {
     let Some(name) = name else {
@@ -250,7 +271,7 @@ mod tests {
     fn backup(name: &str, file: &str) -> Backup {
         let (name_of_file, object) = (file.to_owned(), "tables/x.sst".to_owned());
         let files = vec![StoredFile { name: name_of_file, object, size: 1, crc32c: 0 }];
-        let shards = vec![StoredShard { node: 1, shard: 0, created: 0, files }];
+        let shards = vec![StoredShard { node: 1, files, ..StoredShard::default() }];
         Backup { shards, ..Backup::new(name.to_owned()) }
     }
 

@@ -133,7 +133,7 @@ async fn old_archive(
     is_sole_cluster: bool,
 ) -> Result<Vec<String>> {
     let mut entries = manifest::list(target, ARCHIVE).await?;
-    entries.retain(|entry| end_of(entry).is_some_and(|end| end < oldest_moment));
+    entries.retain(|entry| entry.moment().is_some_and(|end| end < oldest_moment));
     let (mut old, mut last) = (Vec::new(), None);
     let mut documents = std::pin::pin!(load_each(target, &entries));
     while let Some((entry, document)) = documents.try_next().await? {
@@ -148,11 +148,6 @@ async fn old_archive(
         }
     }
     Ok(old)
-}
-
-/// The timestamp at which an archive document ends.
-fn end_of(entry: &Entry) -> Option<u64> {
-    u64::from_str_radix(&entry.name, 16).ok().filter(|_| entry.name.len() == 16)
 }
 
 /// The documents in order; `None` for one that is damaged or was deleted meanwhile.
@@ -224,7 +219,7 @@ impl Removal {
                     objects.remove(&file.object);
                 }
                 let is_needed = entry.made_at().is_some()
-                    || end_of(entry).is_some_and(|end| end >= oldest_moment);
+                    || entry.moment().is_some_and(|end| end >= oldest_moment);
                 if document.is_none() && is_needed && target.contains(&entry.path).await? {
                     is_uncertain = true;
                     self.warning =
@@ -353,7 +348,7 @@ mod tests {
                 crc32c: 0,
             });
         }
-        document.shards = vec![StoredShard { node: 1, shard: 0, created: 0, files }];
+        document.shards = vec![StoredShard { node: 1, files, ..StoredShard::default() }];
         (document.cluster, document.moment) = (cluster.to_owned(), second);
         (document.sequence, document.begun_us) = (Some(second), Some(second * 1_000_000));
         document.store(target, dir).await.unwrap();

@@ -3,7 +3,7 @@
 //! Invariant: of the nodes that have the same plan, the one with the lowest ID that is up acts; when it fails, the next
 //! one does. All of them see the backups in the target, and its lock keeps two apart.
 
-use std::cell::Cell;
+use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -13,6 +13,8 @@ use indicatif::ProgressBar;
 use super::catalog::{Catalog, Summary};
 use super::cluster::{ClusterInfo, micros};
 use super::create::{Made, Wish, create};
+use super::interval::Position;
+use super::session::{Leases, Session};
 use super::target::Target;
 use super::{Connector, Result, Trouble, archive, marker};
 
@@ -20,6 +22,7 @@ use super::{Connector, Result, Trouble, archive, marker};
 pub(crate) const LOOK: Duration = Duration::from_secs(60);
 /// Time between two checks of a target that is refused. They are cheap, and an operator is probably fixing the cause.
 const REFUSED_PAUSE: Duration = Duration::from_secs(10);
+const WAIT_POLL: Duration = Duration::from_millis(100);
 /// A backup that is further in the future was made with a wrong clock, and does not delay the next one.
 const FUTURE_MAX: Duration = Duration::from_secs(60);
 
@@ -32,9 +35,12 @@ pub(crate) struct Plan {
     pub(crate) every: Duration,
     /// The node that follows the plan, if others do too.
     pub(crate) own: Option<u32>,
-    /// Since when the archive has all writes; `None`: there shall be no archive.
-    pub(crate) archived_since: Option<Rc<Cell<u64>>>,
+    /// `None`: there shall be no archive.
+    pub(crate) unbroken_from: Option<UnbrokenFrom>,
 }
+
+/// The archive has no gap from this position on; `None` unless this process writes the archive.
+pub(crate) type UnbrokenFrom = Rc<RefCell<Option<Position>>>;
 
 /// What has happened.
 pub(crate) enum Event {
@@ -61,10 +67,16 @@ impl Plan {
         let newest = listing.of_cluster(&cluster.id).next_back();
         report(Event::Newest(newest.map(|backup| WallMicros(backup.begun_us))));
         // After a gap in the archive, nothing later can be restored without a new backup.
-        let archived_since = self.archived_since.as_ref().map_or(0, |since| since.get());
-        let age = newest
-            .filter(|backup| backup.moment >= archived_since)
-            .and_then(|it| age(it, &cluster));
+        let unbroken_from = self.unbroken_from.as_ref().and_then(|it| it.borrow().clone());
+        let is_continued = |backup: &&Summary| {
+            unbroken_from.as_ref().is_none_or(|from| {
+                backup
+                    .positions
+                    .iter()
+                    .any(|it| it.series == from.series && it.sequence >= from.sequence)
+            })
+        };
+        let age = newest.filter(is_continued).and_then(|it| age(it, &cluster));
         if let Some(age) = age.filter(|age| *age < self.every) {
             return Ok(self.every - age);
         }
@@ -80,14 +92,16 @@ impl Plan {
 
     /// Adds the latest writes to the archive, if there shall be one and it is this process's turn.
     pub(crate) async fn archive(&self) -> Result<Archiver> {
-        let Some(archived_since) = &self.archived_since else { return Ok(Archiver::Other) };
+        let Some(unbroken_from) = &self.unbroken_from else { return Ok(Archiver::Other) };
         let cluster = ClusterInfo::fetch(&self.connector).await?;
         if !self.is_on_turn(&cluster)? {
-            archived_since.set(0);
+            unbroken_from.take();
+            self.connector.session.forget(Leases::Archive);
             return Ok(Archiver::Other);
         }
         marker::claim(&self.target, &cluster.id, &self.catalog).await?;
-        archived_since.set(archive::step(&self.connector, &self.target).await?);
+        let step = archive::step(&self.connector, &self.target, &cluster, self.wish.rate);
+        unbroken_from.replace(Some(self.connector.session.unless_stopped(step).await?));
         Ok(Archiver::ThisProcess)
     }
 
@@ -96,6 +110,22 @@ impl Plan {
         let first = cluster.first_up.ok_or_else(|| Trouble::Failed("no node is up".to_owned()))?;
         Ok(first == own)
     }
+}
+
+/// Sleeps for this time, or until the session is stopped or the archive has a new gap.
+pub(crate) async fn wait(
+    session: &Session,
+    unbroken_from: Option<&UnbrokenFrom>,
+    duration: Duration,
+) {
+    let position = || unbroken_from.and_then(|it| it.borrow().clone());
+    let before = position();
+    let changed = async {
+        while !session.is_stopped() && position() == before {
+            tokio::time::sleep(WAIT_POLL).await;
+        }
+    };
+    let _ = tokio::time::timeout(duration, changed).await;
 }
 
 /// The time until the next attempt after an error.

@@ -28,7 +28,7 @@ use annulus_engine::tables::manifest::{manifest_name, parse_manifest_name, repla
 use annulus_engine::{Error, Result};
 
 use super::manifest::{Backup, StoredFile, StoredShard};
-use super::restore::PARTS;
+use super::reader::PARTS;
 use super::target::Target;
 use super::{Trouble, verify};
 
@@ -44,7 +44,7 @@ const ALIGNMENT: usize = 512;
 
 pub(super) type SourceShard = Shard<SourceDisk, HostRuntime>;
 
-/// A backup with the writes that the archive has after it, up to a moment.
+/// A backup with the tails that an earlier release has archived after it, up to a moment.
 pub(super) struct Whole<'a> {
     pub(super) backup: &'a Backup,
     pub(super) later: &'a [Backup],
@@ -116,7 +116,7 @@ pub(super) async fn open(
         // The first part becomes the shard, and gets the writes of the others.
         let own = if number == 0 { dir.clone() } else { dir.join(format!("later-{number}")) };
         std::fs::create_dir_all(own.join(LOG_DIR)).map_err(|error| io(&error))?;
-        for file in part.files.iter().filter(|file| is_short(file)) {
+        for file in part.files.iter().filter(|file| is_short(file) && !file.is_journal()) {
             let bytes = verify::load(target, file).await?;
             std::fs::write(own.join(&file.name), bytes).map_err(|error| io(&error))?;
         }
@@ -173,6 +173,8 @@ async fn join_logs(disk: &SourceDisk, identity: &Identity, dirs: &[PathBuf]) -> 
             let appended = match item {
                 ReplayItem::Record(record) => log.append(&record).map(drop),
                 ReplayItem::Control(Control::Ceiling { .. } | Control::Close) => Ok(()),
+                // The records may have moved to a node that had no tail yet.
+                ReplayItem::Control(Control::DropPartition { .. }) if dir != own => Ok(()),
                 ReplayItem::Control(Control::Split) => {
                     splits_here += 1;
                     // Where tails overlap both have it.

@@ -366,14 +366,6 @@ impl Target {
         }
     }
 
-    /// Deletes all objects below a directory.
-    pub(super) async fn delete_all(&self, dir: &str) -> Result<()> {
-        for found in self.list(dir).await? {
-            self.delete(&found.path).await?;
-        }
-        Ok(())
-    }
-
     /// Deletes the unfinished copies of an object that crashed processes have left in a directory.
     pub(super) async fn delete_staged(&self, path: &str) -> Result<()> {
         self.in_directory(path, Directory::delete_staged).await

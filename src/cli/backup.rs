@@ -1,29 +1,35 @@
-//! `annulus backup` and `annulus restore`.
+//! `annulus backup` and its subcommands.
 
+use std::pin::pin;
 use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 
-use annulus_engine::model::Timestamp;
+use futures_util::future::{Either, join, select as race};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::{Value, json};
+use signal_hook::consts::{SIGINT, SIGTERM};
 
-use crate::backup::archive::{self, INTERVAL};
+use crate::backup::archive::INTERVAL;
 use crate::backup::catalog::{Catalog, Listing};
 use crate::backup::cluster::short_id;
 use crate::backup::create::{self, Made, create};
 use crate::backup::manifest::{self, Backup};
-use crate::backup::restore::{self, restore};
-use crate::backup::schedule::{Event, LOOK, Plan, pause_after};
+use crate::backup::schedule::{Event, LOOK, Plan, pause_after, wait};
+use crate::backup::session::{Leases, Session, keep_leases, release};
 use crate::backup::target::{Key, Target};
-use crate::backup::users::UserRestore;
 use crate::backup::verify::verify;
-use crate::backup::{Trouble, give_way, marker, survive_full_files};
+use crate::backup::{Connector, Trouble, chain, give_way, marker, survive_full_files};
 use crate::cli::arguments::{
-    BackupArguments, BackupCommand, RestoreArguments, StoredBackupArguments, TransferArguments,
+    BackupArguments, BackupCommand, StoredBackupArguments, TransferArguments,
 };
 use crate::cli::output::{Output, Table, complain, finish, many};
-use crate::cli::{Exit, Failure, Outcome, remote, restore_users};
-use crate::units::{Size, parse_time};
+use crate::cli::{Exit, Failure, Outcome, remote};
+use crate::units::Size;
+
+/// Time for an interrupted backup to release the target's lock.
+const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl From<Trouble> for Failure {
     fn from(trouble: Trouble) -> Failure {
@@ -38,18 +44,61 @@ impl From<Trouble> for Failure {
 }
 
 /// Runs a future with the timers and threads that a target needs.
-fn run<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+pub(super) fn run<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| Failure::usage(format!("cannot start: {error}")))?;
     runtime.block_on(tokio::task::LocalSet::new().run_until(work))
 }
 
-fn key(file: Option<&std::path::PathBuf>) -> Result<Option<Key>, Failure> {
+/// Runs `work`, and renews the leases that it takes on the nodes. After SIGINT or SIGTERM the leases are released, and
+/// the process then ends by that signal. A second signal ends it at once.
+fn run_with_leases<T>(
+    connector: Connector,
+    work: impl AsyncFnOnce(&Connector) -> Result<T, Failure>,
+) -> Result<T, Failure> {
+    let (is_stopped, received) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+    for signal in [SIGINT, SIGTERM] {
+        signal_hook::flag::register_conditional_default(signal, Arc::clone(&is_stopped))
+            .and_then(|_| {
+                signal_hook::flag::register_usize(
+                    signal,
+                    Arc::clone(&received),
+                    signal.unsigned_abs() as usize,
+                )
+            })
+            .and_then(|_| signal_hook::flag::register(signal, Arc::clone(&is_stopped)))
+            .map_err(|error| Failure::usage(format!("cannot handle signals: {error}")))?;
+    }
+    let session = Rc::new(Session::stopped_by(move || is_stopped.load(Ordering::SeqCst)));
+    let connector = &Connector { session, ..connector };
+    run(async {
+        let stopped = pin!(async {
+            connector.session.stopped().await;
+            tokio::time::sleep(STOP_TIMEOUT).await;
+        });
+        let renewals = pin!(keep_leases(|| Some(connector.clone())));
+        let done = match race(pin!(work(connector)), race(stopped, renewals)).await {
+            Either::Left((done, _)) => done,
+            Either::Right(_) => {
+                Err(Failure::new(Exit::NotStarted, "the backup was interrupted".to_owned()))
+            }
+        };
+        join(release(connector, Leases::Backups), release(connector, Leases::Archive)).await;
+        if let (Err(_), Ok(signal @ 1..)) = (&done, i32::try_from(received.load(Ordering::SeqCst)))
+        {
+            // It returns only if the signal is unknown.
+            let _ = signal_hook::low_level::emulate_default_handler(signal);
+        }
+        done
+    })
+}
+
+pub(super) fn key(file: Option<&std::path::PathBuf>) -> Result<Option<Key>, Failure> {
     file.map(|file| Key::read(file).map_err(Failure::usage)).transpose()
 }
 
 /// A progress bar on a terminal. `unit`: whether it counts bytes.
-fn bar(counts_bytes: bool) -> ProgressBar {
+pub(super) fn bar(counts_bytes: bool) -> ProgressBar {
     use std::io::IsTerminal as _;
     if !std::io::stderr().is_terminal() {
         return ProgressBar::hidden();
@@ -87,7 +136,9 @@ pub(super) fn backup(arguments: BackupArguments) -> Outcome {
     let is_json = arguments.server.json;
     let Some(every) = arguments.every else {
         let bar = bar(true);
-        let made = run(async { Ok(create(&connector, &target, &wish, &bar).await?) });
+        let made = run_with_leases(connector, async |connector| {
+            Ok(create(connector, &target, &wish, &bar).await?)
+        });
         bar.finish_and_clear();
         return tell(&made?, is_json);
     };
@@ -97,41 +148,55 @@ pub(super) fn backup(arguments: BackupArguments) -> Outcome {
     if wish.keep.is_some_and(|keep| keep < every.0) {
         complain("--keep is shorter than --every, so each backup removes all earlier ones");
     }
-    let catalog = Rc::default();
-    let archived_since = arguments.archive.then(Rc::default);
-    let plan =
-        &Plan { connector, target, catalog, wish, every: every.0, own: None, archived_since };
+    run_with_leases(connector, async |connector| {
+        let (connector, catalog) = (connector.clone(), Rc::default());
+        let unbroken_from = arguments.archive.then(Rc::default);
+        let plan =
+            Plan { connector, target, catalog, wish, every: every.0, own: None, unbroken_from };
+        follow(&plan, is_json).await;
+        Err(Failure::new(Exit::NotStarted, "the backups were interrupted".to_owned()))
+    })
+}
+
+/// Makes backups and continues the archive until the session is stopped.
+async fn follow(plan: &Plan, is_json: bool) {
+    let session = &*plan.connector.session;
     // Whoever read the output may be gone: the backups go on.
     let mut report = |event| {
         if let Event::Made(made) = event {
             let _ = tell(&made, is_json);
         }
     };
-    run(async {
-        let archive = async || {
-            if let Err(trouble) = plan.archive().await {
-                complain(&format!("archive: {trouble}; it is tried again"));
-            }
-        };
-        let archiving = async {
-            while plan.archived_since.is_some() {
-                tokio::time::sleep(INTERVAL).await;
-                archive().await;
-            }
-        };
-        let copying = async {
-            loop {
-                let due = plan.look(&mut report).await.unwrap_or_else(|trouble| {
-                    complain(&format!("{trouble}; it is tried again"));
-                    pause_after(&trouble)
-                });
-                tokio::time::sleep(due.min(LOOK)).await;
-            }
-        };
-        // The archive leads on from backups that were begun after it.
-        archive().await;
-        futures_util::future::join(archiving, copying).await.1
-    })
+    let warn = |error: String| {
+        if !session.is_stopped() {
+            complain(&format!("{error}; it is tried again"));
+        }
+    };
+    let archive = async || {
+        if !session.is_stopped()
+            && let Err(trouble) = plan.archive().await
+        {
+            warn(format!("archive: {trouble}"));
+        }
+    };
+    let archiving = async {
+        while plan.unbroken_from.is_some() && !session.is_stopped() {
+            wait(session, None, INTERVAL).await;
+            archive().await;
+        }
+    };
+    let backing_up = async {
+        while !session.is_stopped() {
+            let due = plan.look(&mut report).await.unwrap_or_else(|trouble| {
+                warn(trouble.to_string());
+                pause_after(&trouble)
+            });
+            wait(session, plan.unbroken_from.as_ref(), due.min(LOOK)).await;
+        }
+    };
+    // The archive continues only backups that were begun after it.
+    archive().await;
+    join(archiving, backing_up).await;
 }
 
 fn row(backup: &Backup) -> Value {
@@ -150,6 +215,12 @@ fn tell(made: &Made, is_json: bool) -> Outcome {
     let mut output = Output::stdout();
     for node in &made.backup.missing_nodes {
         complain(&format!("node {node} did not answer; the others have what it had acknowledged"));
+    }
+    if let Some(spread_ms) = made.backup.spread_ms {
+        complain(&format!(
+            "the nodes replied too slowly to be backed up at a single instant. Of the writes in the last {spread_ms} ms of \
+             the backup, it may contain a later one without an earlier one"
+        ));
     }
     let (name, bytes) = (&made.backup.name, made.backup.bytes());
     let printed = if output.is_terminal() && !is_json {
@@ -207,19 +278,19 @@ async fn with_reach(
     target: &Target,
     listing: &Listing,
 ) -> Result<Vec<(Backup, Option<u64>)>, Trouble> {
-    let (mut backups, mut reached) = (Vec::<(Backup, _)>::new(), 0);
+    let (mut backups, mut reached_us) = (Vec::<(Backup, _)>::new(), None);
     for summary in &listing.backups {
         let backup = manifest::load(target, &summary.entry).await?;
         // The archive is read once for all backups that lie on one unbroken stretch of it.
-        let is_on_stretch = backups.last().is_some_and(|(previous, _)| {
-            previous.cluster == backup.cluster
-                && (previous.moment..reached).contains(&backup.moment)
-        });
+        let is_on_stretch =
+            backups.last().zip(reached_us).is_some_and(|((previous, _), reached_us)| {
+                previous.cluster == backup.cluster
+                    && (previous.wall().0..reached_us).contains(&backup.wall().0)
+            });
         if !is_on_stretch {
-            reached = archive::reach(target, &backup).await?;
+            reached_us = chain::reach(target, &backup).await?;
         }
-        let until = (reached > backup.moment).then(|| manifest::unix_ms(Timestamp(reached)));
-        backups.push((backup, until));
+        backups.push((backup, reached_us.map(manifest::unix_ms)));
     }
     Ok(backups)
 }
@@ -290,74 +361,4 @@ fn check(wanted: &StoredBackupArguments) -> Outcome {
     };
     finish(output, printed)?;
     Ok(if wrong.is_empty() { Exit::Success } else { Exit::Negative })
-}
-
-/// The last timestamp of a time that somebody has written.
-fn moment(text: &str) -> Result<Timestamp, Failure> {
-    let time = parse_time(text).map_err(|error| Failure::usage(format!("--at: {error}")))?;
-    // Timestamps end in the year 2166; a later time must not wrap around.
-    Ok(Timestamp::new(time.min(Timestamp(u64::MAX).wall()), 0))
-}
-
-pub(super) fn fill(arguments: RestoreArguments) -> Outcome {
-    let namespaces = arguments.ns.iter().map(|text| match text.split_once('=') {
-        None => (text.clone(), text.clone()),
-        Some((name, new_name)) => (name.to_owned(), new_name.to_owned()),
-    });
-    let at = arguments.at.as_deref().map(moment).transpose()?;
-    let wish = restore::Wish { namespaces: namespaces.collect(), at };
-    let target = Target::open(&arguments.target, key(arguments.key_file.as_ref())?, false)?;
-    let connector = remote::connector(&arguments.server)?;
-    if arguments.users_only {
-        return run(restore_users::run_alone(&connector, &target, &wish.namespaces, &arguments));
-    }
-    let dir = tempfile::Builder::new().prefix("annulus-restore-").tempdir();
-    let dir = dir.map_err(|error| Failure::usage(format!("no temporary directory: {error}")))?;
-    let bar = bar(false);
-    let done = run(async {
-        let backup = match at {
-            Some(at) => manifest::find_before(&target, at).await?,
-            None => manifest::find(&target, arguments.backup.as_deref()).await?,
-        };
-        let users = match arguments.users {
-            true => Some(UserRestore::prepare(&connector, &backup, &wish.namespaces).await?),
-            false => None,
-        };
-        let done = restore(&connector, &target, &backup, &wish, dir.path(), &bar).await?;
-        bar.finish_and_clear();
-        let users = restore_users::after_data(
-            users,
-            &connector,
-            &backup,
-            &done.namespaces,
-            &arguments.server,
-        )
-        .await?;
-        Ok((backup, done, users))
-    });
-    bar.finish_and_clear();
-    let (backup, done, users) = done?;
-    let mut output = Output::stdout();
-    let printed = if output.is_terminal() && !arguments.server.json {
-        use std::io::Write as _;
-        let (keys, bytes) = (done.keys, Size(done.bytes).rounded());
-        let names = done.namespaces.join(", ");
-        writeln!(output, "{names}: {keys} keys with {bytes}, as of {}", backup.name)
-    } else {
-        output.json(&json!({
-            "backup": backup.name,
-            "namespaces": done.namespaces,
-            "keys": done.keys,
-            "bytes": done.bytes,
-            "damaged_nodes": done.damaged_nodes,
-            "users": users.document,
-        }))
-    };
-    finish(output, printed).map_err(Failure::after_change)?;
-    for node in &done.damaged_nodes {
-        complain(&format!(
-            "files of node {node} are damaged, as `annulus backup verify` shows: what no other node had is missing"
-        ));
-    }
-    Ok(if done.damaged_nodes.is_empty() { users.exit } else { Exit::Negative })
 }

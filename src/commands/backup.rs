@@ -1,4 +1,5 @@
-//! What `annulus backup` asks each node: `backup.begin`, `backup.end`, `backup.read` and `backup.drop`.
+//! `backup.read` and `backup.drop`, and the commands with which earlier releases take snapshots: `backup.begin` and
+//! `backup.end`. The current release uses those two only while a node of an earlier one runs, and otherwise `journal.rs`.
 //!
 //! ```text
 //! begin   every node: a snapshot, to which later writes are added; the greatest timestamp of each -> the moment
@@ -88,7 +89,7 @@ pub struct BackupFile {
     pub mark: Option<u32>,
 }
 
-/// Whether a file of a shard belongs to a backup: a manifest, a segment of the log, or a table.
+/// Whether a file of a shard belongs to a backup: a manifest, a segment of the log, a table, or a journal file.
 pub(crate) fn is_file_of_backup(name: &str) -> bool {
     let is_plain =
         |name: &str| name.bytes().all(|b| b.is_ascii_alphanumeric() || b"-.".contains(&b));
@@ -96,6 +97,7 @@ pub(crate) fn is_file_of_backup(name: &str) -> bool {
         None => name.starts_with("MANIFEST-") && is_plain(name),
         Some(("log", file)) => file.ends_with(".log") && is_plain(file),
         Some(("table", file)) => file.ends_with(".sst") && is_plain(file),
+        Some((super::JOURNAL_DIR, file)) => file.ends_with(".jnl") && is_plain(file),
         Some(_) => false,
     }
 }

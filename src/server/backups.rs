@@ -3,20 +3,24 @@
 //! Invariant: the node keeps serving whatever is wrong with the target, the key file or the credentials. The error is
 //! logged, appears in `status` and the metrics until it is resolved, and the work is retried.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::thread::JoinHandle;
 use std::time::Duration;
 
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
 use annulus_net::client::{Access, ClientOptions};
+use futures_util::future::{join, select};
 
 use crate::authority::Authority;
 use crate::backup::archive::INTERVAL;
 use crate::backup::catalog::Catalog;
 use crate::backup::cluster::monotonic_now;
 use crate::backup::create::Wish;
-use crate::backup::schedule::{Archiver, Event, LOOK, Plan, pause_after};
+use crate::backup::schedule::{Archiver, Event, LOOK, Plan, UnbrokenFrom, pause_after, wait};
+use crate::backup::session::{Session, keep_leases};
 use crate::backup::target::{Key, Target};
 use crate::backup::{Connector, Trouble, give_way};
 use crate::config::Backups;
@@ -26,11 +30,12 @@ use crate::units::Size;
 
 /// Timeout of a read of a file's part, which may wait for the disk.
 const TIMEOUT: Duration = Duration::from_secs(30);
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 const THREAD_NAME: &str = "annulus-backup";
 
 /// Starts the thread, if backups are configured.
-pub(super) fn start(node: &Arc<Node>) {
-    let Some(backups) = node.config().backup.clone() else { return };
+pub(super) fn start(node: &Arc<Node>) -> Option<JoinHandle<()>> {
+    let backups = node.config().backup.clone()?;
     node.update_backups(|health| health.archived = backups.archive.then(monotonic_now));
     contain_panics(node);
     let own = Arc::clone(node);
@@ -41,8 +46,15 @@ pub(super) fn start(node: &Arc<Node>) {
                 runtime.block_on(Scheduler::new(&own, &backups).run());
             })
         });
-    if let Err(error) = started {
-        report_stop(node, &error.to_string());
+    started.inspect_err(|error| report_stop(node, &error.to_string())).ok()
+}
+
+/// Gives an interrupted backup the time to release its lock, and the files on the other nodes.
+#[expect(clippy::disallowed_methods, reason = "the shards have ended")]
+pub(super) fn finish(thread: &JoinHandle<()>) {
+    let began = monotonic_now();
+    while !thread.is_finished() && began.elapsed() < STOP_TIMEOUT {
+        std::thread::sleep(Duration::from_millis(10));
     }
 }
 
@@ -79,39 +91,45 @@ struct Scheduler<'a> {
     /// `None` until it could be opened, and after a failed backup: the key file or a credentials file may have been fixed.
     target: RefCell<Option<Target>>,
     catalog: Rc<Catalog>,
-    archived_since: Option<Rc<Cell<u64>>>,
+    session: Rc<Session>,
+    unbroken_from: Option<UnbrokenFrom>,
 }
 
 impl<'a> Scheduler<'a> {
-    fn new(node: &'a Node, backups: &'a Backups) -> Scheduler<'a> {
-        let archived_since = backups.archive.then(Rc::default);
+    fn new(node: &'a Arc<Node>, backups: &'a Backups) -> Scheduler<'a> {
+        let own = Arc::clone(node);
         Scheduler {
             node,
             backups,
             target: RefCell::default(),
             catalog: Rc::default(),
-            archived_since,
+            session: Rc::new(Session::stopped_by(move || own.state() == State::Draining)),
+            unbroken_from: backups.archive.then(Rc::default),
         }
     }
 
     async fn run(&self) {
-        let is_running = || self.node.state() != State::Draining;
+        let session = &*self.session;
         let backing_up = async {
-            while is_running() {
-                tokio::time::sleep(self.back_up().await.min(LOOK)).await;
+            while !session.is_stopped() {
+                wait(session, self.unbroken_from.as_ref(), self.back_up().await.min(LOOK)).await;
             }
         };
         let archiving = async {
-            while self.backups.archive && is_running() {
-                tokio::time::sleep(INTERVAL).await;
+            while self.backups.archive && !session.is_stopped() {
+                wait(session, None, INTERVAL).await;
                 self.archive().await;
             }
         };
-        // The archive continues only backups that were begun after it.
-        if self.backups.archive {
-            self.archive().await;
-        }
-        futures_util::future::join(backing_up, archiving).await;
+        let work = async {
+            // The archive continues only backups that were begun after it.
+            if self.backups.archive {
+                self.archive().await;
+            }
+            join(backing_up, archiving).await;
+        };
+        // The archive's journals stay open when this node stops: the next node continues them.
+        select(pin!(work), pin!(keep_leases(|| connector(self.node, &self.session).ok()))).await;
     }
 
     /// Built for each use: options and the cluster's secret may have changed.
@@ -128,13 +146,13 @@ impl<'a> Scheduler<'a> {
         let config = self.node.live_config();
         let backups = config.backup.as_ref().unwrap_or(self.backups);
         Ok(Plan {
-            connector: connector(self.node).map_err(Trouble::Failed)?,
+            connector: connector(self.node, &self.session).map_err(Trouble::Failed)?,
             target,
             catalog: Rc::clone(&self.catalog),
             wish: Wish { keep: backups.keep, rate: backups.rate, users: backups.users },
             every: backups.every,
             own: self.node.facts().map(|facts| facts.node.0),
-            archived_since: self.archived_since.clone(),
+            unbroken_from: self.unbroken_from.clone(),
         })
     }
 
@@ -167,6 +185,12 @@ impl<'a> Scheduler<'a> {
                     copied = %Size(made.copied).rounded(),
                     "a backup was made"
                 );
+                if let Some(spread_ms) = made.backup.spread_ms {
+                    tracing::warn!(
+                        spread_ms,
+                        "the nodes replied too slowly to be backed up at a single instant"
+                    );
+                }
                 let error = made.retention_error.map(|error| error.to_string());
                 error.iter().for_each(|error| tracing::warn!("{error}"));
                 self.node.update_backups(|health| health.retention_error = error);
@@ -175,6 +199,9 @@ impl<'a> Scheduler<'a> {
     }
 
     async fn archive(&self) {
+        if self.session.is_stopped() {
+            return;
+        }
         let began = monotonic_now();
         match async { self.plan()?.archive().await }.await {
             Ok(archiver) => self.node.update_backups(|health| {
@@ -194,7 +221,7 @@ impl<'a> Scheduler<'a> {
 }
 
 /// Reaches the cluster as its operator.
-fn connector(node: &Node) -> Result<Connector, String> {
+fn connector(node: &Node, session: &Rc<Session>) -> Result<Connector, String> {
     let (schema, facts) = (node.schema(), node.facts().ok_or("the node is starting")?);
     let mut login = operators(schema.secrets(), facts.secret).swap_remove(0);
     if let Some(secret) = schema.secrets().first() {
@@ -205,5 +232,9 @@ fn connector(node: &Node) -> Result<Connector, String> {
         name: "annulus-backup".to_owned(),
         ..ClientOptions::new([node.client_address()])
     };
-    Ok(Connector { options, access: Access { tls: None, login: Some(login) } })
+    Ok(Connector {
+        options,
+        access: Access { tls: None, login: Some(login) },
+        session: Rc::clone(session),
+    })
 }

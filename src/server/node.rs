@@ -97,6 +97,8 @@ pub(crate) enum Ask {
     Command(&'static str, oneshot::Sender<(Status, Vec<u8>)>),
     /// A snapshot of its files in this directory. The reply has the greatest timestamp that it has used.
     Files(FilesStep, std::path::PathBuf, oneshot::Sender<Result<Timestamp, String>>),
+    /// A step of the series of journals with this name.
+    Recorder(String, super::journal::RecorderRequest),
 }
 
 /// What to do with a snapshot.

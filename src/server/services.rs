@@ -260,6 +260,7 @@ impl Services {
             Command::BackupEnd(end) => self.end_backup(end).await,
             Command::BackupRead(read) => self.read_backup(read).await,
             Command::BackupDrop(of) => self.drop_backup(of).await,
+            Command::BackupJournal(request) => super::journal::execute(self, request).await,
             Command::Hot => Ok(json!(self.load_by_key().await).to_string().into()),
             Command::ConfigShow => {
                 Ok(json!({ "settings": self.node.settings.shown() }).to_string().into())
@@ -341,36 +342,34 @@ impl Services {
 
     async fn fill_snapshot(&self, data_dir: &Path, dir: &Path) -> Result<(), (Status, String)> {
         let _no_change_meanwhile = self.node.changing.lock().await;
-        self.ask_for_files(FilesStep::Make, dir).await?;
+        ask_for_files(&self.node, FilesStep::Make, dir).await?;
         self.node.schema().save(&self.disk, dir).await.map_err(failed)?;
         let (from, to) = (data_dir.to_owned(), dir.to_owned());
         on_a_thread(move || crate::server::claim::copy_secret(&from, &to)).await
     }
 }
 
-impl Services {
-    /// Takes a step of a snapshot in every shard, whose directory is inside this one. Returns the greatest timestamp that
-    /// each has used.
-    pub(super) async fn ask_for_files(
-        &self,
-        step: FilesStep,
-        dir: &Path,
-    ) -> Result<Vec<Timestamp>, (Status, String)> {
-        let (mut replies, shards) = (Vec::new(), self.node.shard_count());
-        let asked = self.node.ask_all(|shard| {
-            let (reply, replied) = oneshot::channel();
-            replies.push(replied);
-            Ask::Files(step, dir.join(crate::server::shard::dir_name(shard)), reply)
-        });
-        if asked < shards {
-            return Err(failed("a shard is not serving"));
-        }
-        let mut stamps = Vec::new();
-        for replied in replies {
-            stamps.push(replied.await.map_err(|_| failed("a shard stopped"))?.map_err(failed)?);
-        }
-        Ok(stamps)
+/// Takes a step of a snapshot in every shard, whose directory is inside this one. Returns the greatest timestamp that
+/// each has used.
+pub(super) async fn ask_for_files(
+    node: &Node,
+    step: FilesStep,
+    dir: &Path,
+) -> Result<Vec<Timestamp>, (Status, String)> {
+    let (mut replies, shards) = (Vec::new(), node.shard_count());
+    let asked = node.ask_all(|shard| {
+        let (reply, replied) = oneshot::channel();
+        replies.push(replied);
+        Ask::Files(step, dir.join(crate::server::shard::dir_name(shard)), reply)
+    });
+    if asked < shards {
+        return Err(failed("a shard is not serving"));
     }
+    let mut stamps = Vec::new();
+    for replied in replies {
+        stamps.push(replied.await.map_err(|_| failed("a shard stopped"))?.map_err(failed)?);
+    }
+    Ok(stamps)
 }
 
 /// What was counted, a second.
@@ -416,7 +415,11 @@ fn list_snapshots(dir: &Path) -> Result<Vec<SnapshotRow>, String> {
     };
     let mut rows = Vec::new();
     for entry in entries {
-        rows.push(row_of(&entry.map_err(|error| error.to_string())?.path())?);
+        let entry = entry.map_err(|error| error.to_string())?;
+        // The directories of running backups come and go, and operators cannot delete them.
+        if !entry.file_name().to_string_lossy().starts_with(super::backup::PREFIX) {
+            rows.push(row_of(&entry.path())?);
+        }
     }
     rows.sort_by(|a: &SnapshotRow, b| a.name.cmp(&b.name));
     Ok(rows)

@@ -203,6 +203,7 @@ pub(crate) async fn run(
         index: index as usize,
         runtime: runtime.clone(),
         waiting: Waiting::default(),
+        recorder: crate::backup::recorder::Recorder::new(runtime.clone()),
         changes: 0,
         clients_known: 0,
         addresses_known: 0,

@@ -304,6 +304,7 @@ fn may_command(schema: &Schema, rights: &Rights, admin: &Admin<'_>) -> bool {
             | Command::BackupEnd(_)
             | Command::BackupRead(_)
             | Command::BackupDrop(_)
+            | Command::BackupJournal(_)
             | Command::UserList
             | Command::UserAdd(_)
             | Command::UserRotate(_)

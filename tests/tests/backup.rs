@@ -67,6 +67,8 @@ fn a_cluster_of_another_size_gets_what_was_there_and_nothing_else() {
     eventually("the register answers", Duration::from_secs(30), || {
         nodes.namespace(1, "locks").put(b"lock", b"mine").is_ok()
     });
+    // What a replica receives after the first backup is new in the second one.
+    let _ = nodes.converged("default", Duration::from_secs(60));
     let first = backup(&nodes, &target);
     keys.put(b"key1", b"too late").unwrap();
     keys.delete(b"key2").unwrap();

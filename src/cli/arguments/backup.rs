@@ -83,11 +83,11 @@ pub(crate) struct StoredBackupArguments {
 pub(crate) struct RestoreArguments {
     /// Where the backups are.
     pub(crate) target: String,
-    /// The backup [default: the newest].
+    /// The backup; with --at, the one to begin with [default: the newest that fits].
     #[arg(long, value_name = "NAME")]
     pub(crate) backup: Option<String>,
-    /// Restore what there was at this time, such as 2026-12-22T13:05:00Z; needs an archive.
-    #[arg(long, value_name = "TIME", conflicts_with = "backup")]
+    /// Restore the state at this time, such as 2026-12-22T13:05:00Z, or `latest`. Requires an archive.
+    #[arg(long, value_name = "TIME")]
     pub(crate) at: Option<String>,
     /// Only this namespace, and its new name if it gets one; may be repeated.
     #[arg(long, value_name = "NAME[=NEW]")]

@@ -16,6 +16,7 @@ use annulus_net::driver::{ConnId, Connections, Door, Event, MeshPort, Sockets};
 use annulus_net::wire::peer::{PeerHello, PeerRefusal};
 
 use crate::admin::Detail;
+use crate::backup::recorder::Recorder;
 use crate::config::Config;
 use crate::metadata::namespaces::Schema;
 use crate::metrics::ShardSnapshot;
@@ -137,6 +138,7 @@ pub(super) struct Served {
     pub(super) node: Arc<Node>,
     pub(super) runtime: ShardRuntime,
     pub(super) waiting: Waiting,
+    pub(super) recorder: Recorder<RingDisk, ShardRuntime>,
     /// The node's count of changes at the last check.
     pub(super) changes: u64,
     /// The node's count of changes to client addresses at the last check.
@@ -348,6 +350,7 @@ impl Served {
         self.changes = self.node.changes();
         let schema = self.node.schema();
         if !Arc::ptr_eq(&schema, &self.schema) {
+            self.recorder.note_schema(&schema);
             self.server.set_schema(Rc::new((*schema).clone()));
             if schema.secrets() != self.schema.secrets() {
                 self.follow_secrets(now, &schema);
@@ -383,6 +386,10 @@ impl Served {
                 Ask::Command(command, reply) => self.server.command(command, reply),
                 Ask::Repair { only, scrub } => self.server.start_repair(only, scrub),
                 Ask::Files(step, dir, reply) => self.snapshot_files(step, dir, reply),
+                Ask::Recorder(name, request) => {
+                    let shard = (self.server.shard(), &*self.schema);
+                    request.execute(&name, &mut self.recorder, shard, &self.runtime);
+                }
             }
         }
         let config = self.node.live_config();

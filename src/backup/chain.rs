@@ -1,0 +1,202 @@
+//! Reads the documents of the archive that continue a backup.
+//!
+//! Invariant: the documents of a chain are consecutive, belong to the backup's cluster, and begin
+//! with the journal that was open when the backup ended.
+
+use annulus_engine::journal::decode_file;
+use futures_util::{StreamExt as _, stream};
+
+use super::interval::{Interval, Position};
+use super::manifest::{ARCHIVE, Backup, Entry, list, load};
+use super::selection::{Point, Refusal, select};
+use super::target::Target;
+use super::{Result, Trouble, legacy, verify};
+
+/// Documents that are loaded at once.
+const LOADS_MAX: usize = 16;
+/// Documents before a backup's timestamp that can overlap the backup.
+const OVERLAPPING_MAX: usize = 2;
+/// An idle archive replaces its last document. The list is read at most this often.
+const LISTINGS_MAX: u32 = 3;
+
+/// See the module.
+#[derive(Default)]
+pub(super) struct Chain {
+    /// Their intervals are moved to `intervals`, and namespaces are left out.
+    pub(super) documents: Vec<Backup>,
+    pub(super) intervals: Vec<Interval>,
+    /// The documents after the chain, of any cluster.
+    rest: Vec<Entry>,
+    /// The first document that could not be read.
+    pub(super) damage: Option<Trouble>,
+}
+
+impl Chain {
+    /// Reads the chain after `backup`, up to the first document for which `is_enough` holds.
+    pub(super) async fn load(
+        target: &Target,
+        backup: &Backup,
+        is_enough: impl Fn(&Interval) -> bool,
+    ) -> Result<Chain> {
+        let mut listings = 1;
+        loop {
+            let (chain, damaged) = Chain::load_listed(target, backup, &is_enough).await?;
+            match damaged {
+                Some(entry) if listings < LISTINGS_MAX && !target.contains(&entry.path).await? => {
+                    listings += 1
+                }
+                _ => return Ok(chain),
+            }
+        }
+    }
+
+    async fn load_listed(
+        target: &Target,
+        backup: &Backup,
+        is_enough: impl Fn(&Interval) -> bool,
+    ) -> Result<(Chain, Option<Entry>)> {
+        let mut entries = entries(target).await?;
+        let before = entries.partition_point(|entry| entry.moment() <= Some(backup.moment));
+        entries.drain(..before.saturating_sub(OVERLAPPING_MAX));
+        let (mut chain, mut damaged) = (Chain::default(), None);
+        let mut used = before.min(OVERLAPPING_MAX);
+        let loads = stream::iter(&entries).map(|entry| load(target, entry)).buffered(LOADS_MAX);
+        let mut loads = std::pin::pin!(loads.enumerate());
+        while let Some((index, loaded)) = loads.next().await {
+            let mut document = match loaded {
+                Ok(document) if document.cluster == backup.cluster => document,
+                Ok(_) => continue,
+                Err(damage @ Trouble::Negative(_)) => {
+                    if index >= used && damaged.is_none() {
+                        (chain.damage, damaged) = (Some(damage), Some(entries[index].clone()));
+                    }
+                    continue;
+                }
+                Err(error) => return Err(error),
+            };
+            let Some(interval) = document.interval.take() else { continue };
+            let wanted: Option<Position> = match chain.intervals.last() {
+                Some(last) => Some(last.next_position()),
+                None => backup
+                    .interval
+                    .as_ref()
+                    .and_then(|it| it.position_in(&interval.position.series))
+                    .cloned(),
+            };
+            match wanted {
+                Some(wanted) if interval.contains(&wanted) => {}
+                // It ended earlier, or duplicates a document of the chain.
+                Some(wanted)
+                    if wanted.series == interval.position.series
+                        && wanted.sequence > interval.position.sequence =>
+                {
+                    used = used.max(index + 1);
+                    continue;
+                }
+                _ if index < used => continue,
+                _ => break,
+            }
+            (used, chain.damage, damaged) = (used.max(index + 1), None, None);
+            let is_last = is_enough(&interval);
+            document.namespaces = Vec::new();
+            chain.documents.push(document);
+            chain.intervals.push(interval);
+            if is_last {
+                break;
+            }
+        }
+        chain.rest = entries[used..].to_vec();
+        Ok((chain, damaged))
+    }
+
+    /// Whether the archive may contain writes after the first `count` documents of the chain.
+    pub(super) async fn has_writes_after(
+        &self,
+        target: &Target,
+        cluster: &str,
+        count: usize,
+    ) -> Result<bool> {
+        if self.documents[count..].iter().any(|document| document.files().next().is_some()) {
+            return Ok(true);
+        }
+        for entry in &self.rest {
+            match load(target, entry).await {
+                Ok(document)
+                    if document.cluster != cluster || document.files().next().is_none() => {}
+                Ok(_) => return Ok(true),
+                Err(Trouble::Negative(_)) if !target.contains(&entry.path).await? => {}
+                Err(Trouble::Negative(_)) => return Ok(true),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(false)
+    }
+}
+
+/// The documents of the archive, oldest first.
+pub(super) async fn entries(target: &Target) -> Result<Vec<Entry>> {
+    let mut entries = list(target, ARCHIVE).await?;
+    entries.retain(|entry| entry.moment().is_some());
+    Ok(entries)
+}
+
+/// The interval of the last readable document of a cluster.
+pub(super) async fn last_interval(target: &Target, cluster: &str) -> Result<Option<Interval>> {
+    for entry in entries(target).await?.iter().rev() {
+        match load(target, entry).await {
+            Ok(document) if document.cluster == cluster => return Ok(document.interval),
+            Ok(_) | Err(Trouble::Negative(_)) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(None)
+}
+
+/// The latest time to which all namespaces can be restored from this backup, in microseconds since
+/// 2024; `None` if the archive does not continue the backup.
+pub(crate) async fn reach(target: &Target, backup: &Backup) -> Result<Option<u64>> {
+    let Some(base) = &backup.interval else {
+        let last = legacy::chain(target, backup, u64::MAX).await?.pop();
+        return Ok(last.map(|document| document.wall().0));
+    };
+    let chain = Chain::load(target, backup, |_| false).await?;
+    let complete = complete_intervals(base, &chain.intervals);
+    Ok(complete.iter().rev().find_map(Interval::complete_us).filter(|it| *it >= backup.wall().0))
+}
+
+/// The intervals before the first gap.
+fn complete_intervals<'a>(base: &Interval, mut later: &'a [Interval]) -> &'a [Interval] {
+    while let Err(Refusal::Gap(index, _)) =
+        select(base, later, Point::Latest).and_then(|it| it.check(&it.namespaces))
+    {
+        later = &later[..index];
+    }
+    later
+}
+
+/// Whether the archive contains writes that the backup does not.
+pub(crate) async fn has_newer_writes(target: &Target, backup: &Backup) -> Result<bool> {
+    let Some(base) = &backup.interval else {
+        return Ok(!legacy::chain(target, backup, backup.moment + 1).await?.is_empty());
+    };
+    // The backup has ended within the first two journals.
+    let is_after = |it: &Interval| {
+        base.position_in(&it.position.series)
+            .is_none_or(|ended| it.position.sequence > ended.sequence)
+    };
+    let chain = Chain::load(target, backup, is_after).await?;
+    if chain.has_writes_after(target, &backup.cluster, chain.documents.len()).await? {
+        return Ok(true);
+    }
+    let shards = chain.documents.iter().rev().flat_map(|document| &document.shards);
+    for (shard, file) in
+        shards.flat_map(|shard| shard.files.iter().rev().map(move |it| (shard, it)))
+    {
+        let bytes = verify::load(target, file).await?;
+        let elapsed_us = decode_file(&bytes).ok().and_then(|it| Some(it.last()?.elapsed_us));
+        if elapsed_us.is_none_or(|elapsed_us| shard.began_us + elapsed_us > backup.wall().0) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}

@@ -1,0 +1,330 @@
+//! The namespaces that a restore fills: checks them, marks them while the restore runs, and writes
+//! to them like a client.
+//!
+//! Invariant: a restore deletes and replaces no key. It fills a namespace only if that is empty, or
+//! if an interrupted restore has left it and all its keys are in the backup with the same values.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use annulus_engine::model::NamespaceId;
+use annulus_net::client::{
+    BatchAnswer, BatchOperation, Client, Error, Namespace, Read, ReadOptions, ScanOptions,
+    WriteOptions,
+};
+use annulus_net::wire::status::{Class, Status};
+use annulus_net::wire::{OperationFlags, Ttl, scan};
+use serde_json::Value;
+
+use super::history::StoredNamespace;
+use super::{Result, Trouble, ask, trouble};
+use crate::commands::{Command, NsChange};
+use crate::metadata::namespaces::{Mode, Settings};
+
+/// This key exists in a namespace from the beginning of a restore until its end.
+pub(super) const MARKER_KEY: &[u8] = b"annulus:restore-in-progress";
+/// How long the cluster may refuse requests or not reply.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A key of the backup.
+#[derive(Clone)]
+pub(super) struct Item {
+    pub(super) key: Vec<u8>,
+    pub(super) flags: OperationFlags,
+    /// Its values, with their expiry in milliseconds since 2024; several if they are siblings.
+    pub(super) values: Vec<(Vec<u8>, u64)>,
+}
+
+/// Where the keys of a namespace go.
+pub(super) struct Destination {
+    namespace: Namespace,
+    pub(super) mode: Mode,
+    /// Whether an interrupted restore has left keys in it.
+    pub(super) is_resumed: bool,
+}
+
+/// By the ID of the namespace in the backup.
+pub(super) type Destinations = BTreeMap<NamespaceId, Destination>;
+
+/// The state of a namespace in the cluster.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum State {
+    Missing,
+    Empty,
+    /// It contains the marker of a restore.
+    Marked,
+    Occupied,
+}
+
+/// Checks that all namespaces can be filled, and changes nothing.
+pub(super) async fn inspect(
+    client: &Client,
+    wanted: &[(StoredNamespace, String)],
+) -> Result<Vec<State>> {
+    let listed: Value = ask(client, &Command::NsList, TIMEOUT).await?;
+    let rows = listed["namespaces"].as_array().map(Vec::as_slice).unwrap_or_default();
+    let mut states = Vec::new();
+    for (stored, name) in wanted {
+        let row = rows.iter().find(|row| row["name"] == **name);
+        let Some(mode) =
+            row.and_then(|row| serde_json::from_value::<Mode>(row["mode"].clone()).ok())
+        else {
+            states.push(State::Missing);
+            continue;
+        };
+        if stored.settings.mode.is_some_and(|stored| stored != mode) {
+            return Err(Trouble::Negative(format!(
+                "the namespace `{name}` exists with another mode: restore it under another name with `--ns {}={name}-restored`",
+                stored.name
+            )));
+        }
+        let namespace = client.namespace(name).await.map_err(trouble)?;
+        let options = ScanOptions { count_max: 1, ..ScanOptions::default() };
+        let is_empty = retry(async || namespace.scan(options).next_page().await).await?.is_none();
+        let is_marked = !is_empty && !read_marker(&namespace).await?.values.is_empty();
+        states.push(match (is_empty, is_marked) {
+            (true, _) => State::Empty,
+            (_, true) => State::Marked,
+            _ => State::Occupied,
+        });
+    }
+    // A restore may have been interrupted while it removed its markers.
+    let occupied = wanted.iter().zip(&states).find(|(_, state)| **state == State::Occupied);
+    match occupied.filter(|_| !states.contains(&State::Marked)) {
+        Some(((stored, name), _)) => Err(occupied_error(stored, name, "has keys already")),
+        None => Ok(states),
+    }
+}
+
+pub(super) fn occupied_error(stored: &StoredNamespace, name: &str, problem: &str) -> Trouble {
+    Trouble::Negative(format!(
+        "the namespace `{name}` {problem}: restore it under another name with `--ns {}={name}-restored`, or delete its keys \
+         first with `annulus ns truncate {name}`",
+        stored.name
+    ))
+}
+
+/// Opens the namespaces whose state `is_wanted`, and creates those that are missing.
+pub(super) async fn open(
+    client: &Client,
+    wanted: &[(StoredNamespace, String)],
+    states: &[State],
+    is_wanted: impl Fn(State) -> bool,
+) -> Result<Destinations> {
+    let mut destinations = Destinations::new();
+    for ((stored, name), state) in wanted.iter().zip(states).filter(|(_, state)| is_wanted(**state))
+    {
+        if *state == State::Missing {
+            create(client, name, &stored.settings).await?;
+        }
+        let destination = Destination {
+            namespace: client.namespace(name).await.map_err(trouble)?,
+            mode: stored.settings.mode.unwrap_or(Mode::Lww),
+            is_resumed: matches!(state, State::Marked | State::Occupied),
+        };
+        destinations.insert(NamespaceId(stored.id), destination);
+    }
+    Ok(destinations)
+}
+
+/// Creates a namespace. Replicas by data centre are spread over all if the cluster has others.
+async fn create(client: &Client, name: &str, settings: &Settings) -> Result<()> {
+    let of = |settings| Command::NsCreate(NsChange { name: name.to_owned(), settings });
+    let created = ask::<Value>(client, &of(settings.clone()), TIMEOUT).await;
+    if created.is_ok() || settings.dc.as_ref().is_none_or(BTreeMap::is_empty) {
+        return created.map(drop);
+    }
+    let anywhere = Settings { dc: None, ..settings.clone() };
+    ask::<Value>(client, &of(anywhere), TIMEOUT).await.map(drop)
+}
+
+async fn read_marker(namespace: &Namespace) -> Result<Read> {
+    retry(async || namespace.read(MARKER_KEY, &ReadOptions::default()).await).await
+}
+
+impl Destination {
+    /// Marks the namespace as incomplete. `run` identifies this restore.
+    pub(super) async fn mark(&self, run: &str) -> Result<()> {
+        let context = read_marker(&self.namespace).await?.context;
+        let options = WriteOptions { ttl: Ttl::Never, context, ..WriteOptions::default() };
+        retry(async || self.namespace.put_with(MARKER_KEY, run.as_bytes(), &options).await)
+            .await
+            .map(drop)
+    }
+
+    /// Fails unless the marker is still that of this restore.
+    pub(super) async fn check_marker(&self, run: &str) -> Result<()> {
+        let values = read_marker(&self.namespace).await?.values;
+        if !values.is_empty() && values.iter().all(|it| it.value == run.as_bytes()) {
+            return Ok(());
+        }
+        Err(Trouble::Failed(format!(
+            "the namespace `{0}` is incomplete: it was emptied during the restore, or another restore is filling it. Run \
+             `annulus ns truncate {0}`, and restore it again",
+            self.namespace.name()
+        )))
+    }
+
+    pub(super) async fn unmark(&self) -> Result<()> {
+        let context = read_marker(&self.namespace).await?.context;
+        let options = WriteOptions { context, ..WriteOptions::default() };
+        retry(async || self.namespace.delete_with(MARKER_KEY, &options).await).await.map(drop)
+    }
+
+    /// The number of keys that have a value after `horizon_ms`, without the marker.
+    pub(super) async fn count_keys(&self, horizon_ms: u64) -> Result<u64> {
+        let options = ScanOptions { flags: scan::KEYS_ONLY, ..ScanOptions::default() };
+        let (mut scanner, mut count) = (self.namespace.scan(options), 0);
+        while let Some(page) = retry(async || scanner.next_reads().await).await? {
+            count += page
+                .iter()
+                .filter(|(key, read)| key != MARKER_KEY && lasts(read, horizon_ms))
+                .count() as u64;
+        }
+        Ok(count)
+    }
+
+    /// How many of these keys have a value after `horizon_ms`; `None` if one has a value that the
+    /// backup does not.
+    pub(super) async fn count_matches(
+        &self,
+        items: Vec<Item>,
+        horizon_ms: u64,
+    ) -> Result<Option<u64>> {
+        let reads = self.read(&items).await?;
+        let count = reads.iter().filter(|read| lasts(read, horizon_ms)).count() as u64;
+        Ok(items
+            .into_iter()
+            .zip(&reads)
+            .all(|(mut item, read)| item.remove_present(read))
+            .then_some(count))
+    }
+
+    /// Writes the values that the namespace does not have.
+    pub(super) async fn write(&self, mut items: Vec<Item>) -> Result<()> {
+        let (mut backoff, mut may_exist) = (Backoff::default(), self.is_resumed);
+        loop {
+            let mut missing = items.clone();
+            if may_exist {
+                for (item, read) in missing.iter_mut().zip(self.read(&items).await?) {
+                    item.remove_present(&read);
+                }
+            }
+            let owners = missing
+                .iter()
+                .enumerate()
+                .flat_map(|(index, it)| it.values.iter().map(move |_| index));
+            let owners: Vec<usize> = owners.collect();
+            let operations: Vec<BatchOperation> =
+                missing.into_iter().flat_map(Item::into_puts).collect();
+            let results = self.namespace.batch(&operations, Some(TIMEOUT)).await;
+            let (mut failed, mut cause) = (vec![false; items.len()], None);
+            for ((owner, operation), result) in owners.into_iter().zip(&operations).zip(results) {
+                let Err(error) = result else { continue };
+                if !is_transient(&error) {
+                    return Err(refusal(operation, error));
+                }
+                (failed[owner], cause) = (true, Some(error));
+            }
+            let Some(error) = cause else { return Ok(()) };
+            backoff.wait(error).await?;
+            let mut failed = failed.into_iter();
+            items.retain(|_| failed.next() == Some(true));
+            // Writing a sibling twice would duplicate it.
+            may_exist = self.mode == Mode::Siblings;
+        }
+    }
+
+    async fn read(&self, items: &[Item]) -> Result<Vec<Read>> {
+        let get = |item: &Item| BatchOperation::Get {
+            key: item.key.clone(),
+            options: ReadOptions { flags: item.flags, ..ReadOptions::default() },
+        };
+        let operations: Vec<BatchOperation> = items.iter().map(get).collect();
+        let read = |answer| match answer {
+            BatchAnswer::Read(read) => Ok(read),
+            BatchAnswer::Written(_) => {
+                Err(Error::Protocol { what: "a read was answered as a write".to_owned() })
+            }
+        };
+        retry(async || {
+            let results = self.namespace.batch(&operations, Some(TIMEOUT)).await;
+            results.into_iter().map(|result| result.and_then(read)).collect()
+        })
+        .await
+    }
+}
+
+impl Item {
+    /// Removes the values that were read. Returns whether the item had all of them.
+    fn remove_present(&mut self, read: &Read) -> bool {
+        let mut had_all = true;
+        for found in &read.values {
+            match self.values.iter().position(|it| (&it.0, it.1) == (&found.value, found.expiry_ms))
+            {
+                Some(index) => drop(self.values.remove(index)),
+                None => had_all = false,
+            }
+        }
+        had_all
+    }
+
+    fn into_puts(self) -> impl Iterator<Item = BatchOperation> {
+        self.values.into_iter().map(move |(value, expiry_ms)| {
+            let ttl = if expiry_ms == 0 { Ttl::Never } else { Ttl::At(expiry_ms) };
+            let options = WriteOptions { ttl, flags: self.flags, ..WriteOptions::default() };
+            BatchOperation::Put { key: self.key.clone(), value, options }
+        })
+    }
+}
+
+fn lasts(read: &Read, horizon_ms: u64) -> bool {
+    read.values.iter().any(|it| it.expiry_ms == 0 || it.expiry_ms > horizon_ms)
+}
+
+fn is_transient(error: &Error) -> bool {
+    matches!(error.class(), Class::NotStarted | Class::MayBeApplied)
+}
+
+/// Repeats a request that does no harm if it is applied twice.
+async fn retry<T>(mut request: impl AsyncFnMut() -> std::result::Result<T, Error>) -> Result<T> {
+    let mut backoff = Backoff::default();
+    loop {
+        match request().await {
+            Err(error) if is_transient(&error) => backoff.wait(error).await?,
+            done => return done.map_err(trouble),
+        }
+    }
+}
+
+#[derive(Default)]
+struct Backoff {
+    waited: Duration,
+}
+
+impl Backoff {
+    /// Waits before the next attempt, or returns the error if it has persisted for too long.
+    async fn wait(&mut self, error: Error) -> Result<()> {
+        if self.waited > RETRY_TIMEOUT {
+            return Err(trouble(error));
+        }
+        let pause = self.waited.clamp(Duration::from_millis(20), Duration::from_secs(2));
+        tokio::time::sleep(pause).await;
+        self.waited += pause;
+        Ok(())
+    }
+}
+
+fn refusal(operation: &BatchOperation, error: Error) -> Trouble {
+    let BatchOperation::Put { key, value, .. } = operation else { return trouble(error) };
+    match &error {
+        Error::Refused { status: Status::TOO_BIG, detail, .. } => Trouble::Failed(format!(
+            "the value of {} has {} bytes, and this cluster takes at most {detail}: start its nodes with a greater \
+             --value-size-max",
+            String::from_utf8_lossy(key).escape_debug(),
+            value.len()
+        )),
+        _ => trouble(error),
+    }
+}

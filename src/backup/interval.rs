@@ -1,0 +1,296 @@
+//! What the journals of all nodes cover between two rotations: which nodes recorded, at what times,
+//! and with which namespaces. Each backup and each document of the archive contains one interval.
+//!
+//! Invariant: pure. An interval claims no more than the nodes reported: a node whose journal is
+//! missing or whose clock is in doubt is listed as such, and `selection.rs` decides what follows.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use annulus_engine::model::limits::CLOCK_OFFSET_MAX_US;
+use serde::{Deserialize, Serialize};
+
+use super::history::{Change, Quorum, StoredNamespace, add_quorum, combine, namespaces_at};
+use super::recorder::{Rotated, ShardReport};
+
+/// Most periods of continuous time that an archive remembers.
+const PERIODS_MAX: usize = 64;
+
+/// What one node has reported. All its shards have complete journals.
+#[derive(Clone, Debug)]
+pub struct NodeReport {
+    /// The node's ID.
+    pub node: u32,
+    /// Its reply to the rotation that ended the journals.
+    pub rotated: Rotated,
+    /// By shard.
+    pub shards: Vec<ShardReport>,
+}
+
+/// A place in an archive: journal `sequence` of a series.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Position {
+    /// Name of the series.
+    pub series: String,
+    /// Number of the journal.
+    pub sequence: u64,
+}
+
+/// Where an archive stood when a backup ended.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Anchor {
+    pub(super) position: Position,
+    /// The nodes that were recording for the archive.
+    pub(super) nodes: BTreeSet<u32>,
+    /// Whether the archive's recorders believed their clocks.
+    pub(super) is_timed: bool,
+}
+
+/// The times of an interval by the cluster's clock, in microseconds since 2024. The nodes rotate at
+/// slightly different times.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Times {
+    /// When the last node began.
+    pub(super) began_us: u64,
+    /// When the first node ended: the journals are complete up to here.
+    pub(super) complete_us: u64,
+    /// When the last node ended.
+    pub(super) ended_us: u64,
+}
+
+/// See the module.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Interval {
+    /// Its last journal.
+    pub position: Position,
+    /// Number of its first journal. Consecutive intervals without writes are combined.
+    pub(super) first: u64,
+    /// The nodes whose journals are complete.
+    pub(super) nodes: BTreeSet<u32>,
+    /// Those of them whose clocks are in doubt.
+    pub(super) untimed: BTreeSet<u32>,
+    /// `None` unless most nodes agree on the time and believe it.
+    pub(super) times: Option<Times>,
+    /// How long the last rotation took, in microseconds.
+    pub(super) round_us: u64,
+    pub(super) history: Vec<Change>,
+    pub(super) quorums: Vec<Quorum>,
+    /// Of a backup: the archives that continue it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) anchors: Vec<Anchor>,
+    /// Of an archive: the periods of wall time that it covers so far. They overlap if the clock was
+    /// set back.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) periods: Vec<(u64, u64)>,
+}
+
+/// Nodes that are missing, and together may have the only copies of acknowledged writes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Gap {
+    /// The namespace of those writes.
+    pub namespace: String,
+    /// The nodes; empty if no node has reported.
+    pub nodes: Vec<u32>,
+}
+
+impl Interval {
+    /// Combines the reports of the nodes. `round_us` is the time from the first request to rotate
+    /// until the last reply that counts.
+    #[must_use]
+    pub fn new(position: Position, reports: &[NodeReport], round_us: u64) -> Interval {
+        let mut walls: Vec<u64> =
+            reports.iter().filter(|it| it.is_timed()).map(|it| it.rotated.wall_us).collect();
+        walls.sort_unstable();
+        let now_us = walls.get(walls.len() / 2).copied().unwrap_or(0);
+        let agrees = |report: &NodeReport| {
+            let error_us = report.rotated.wall_us.abs_diff(now_us);
+            report.is_timed() && error_us <= CLOCK_OFFSET_MAX_US + round_us
+        };
+        let (timed, untimed): (Vec<_>, Vec<_>) = reports.iter().partition(|it| agrees(it));
+        let (mut began_us, mut complete_us, mut ended_us) = (0, u64::MAX, 0);
+        let (mut histories, mut quorums) = (Vec::new(), Vec::new());
+        for report in reports {
+            for shard in &report.shards {
+                // The latest time at which a node with a wrong clock can have rotated.
+                let latest_us = (now_us + round_us).saturating_sub(report.rotated.age_us);
+                let end_us = if agrees(report) { shard.ended_us } else { latest_us };
+                let correct = |time_us: u64| (time_us + end_us).saturating_sub(shard.ended_us);
+                began_us = began_us.max(correct(shard.began_us));
+                ended_us = ended_us.max(end_us);
+                complete_us = complete_us.min(if agrees(report) { end_us } else { u64::MAX });
+                for mut history in shard.histories.iter().cloned() {
+                    history.iter_mut().for_each(|change| change.at_us = correct(change.at_us));
+                    histories.push(history);
+                }
+                shard.quorums.iter().for_each(|it| add_quorum(&mut quorums, it.clone()));
+            }
+        }
+        quorums.sort();
+        Interval {
+            first: position.sequence,
+            position,
+            nodes: reports.iter().map(|it| it.node).collect(),
+            untimed: untimed.iter().map(|it| it.node).collect(),
+            times: (timed.len() > untimed.len()).then_some(Times {
+                began_us,
+                complete_us,
+                ended_us,
+            }),
+            round_us,
+            history: combine(&histories),
+            quorums,
+            anchors: anchors(reports),
+            periods: Vec::new(),
+        }
+    }
+
+    /// Makes this the archive's next interval after `previous`.
+    pub fn continue_from(&mut self, previous: Option<&Interval>) {
+        self.anchors.clear();
+        self.periods = previous.map(|it| it.periods.clone()).unwrap_or_default();
+        let Some(times) = self.times else { return };
+        let continues = previous.is_some_and(|it| it.times.is_some() && self.follows(it));
+        match self.periods.last_mut().filter(|_| continues) {
+            Some((_, end_us)) => *end_us = times.complete_us,
+            None => self.periods.push((times.began_us, times.complete_us)),
+        }
+        self.periods.drain(..self.periods.len().saturating_sub(PERIODS_MAX));
+    }
+
+    /// Extends this interval back over `previous`, if nothing differs between them. Both must be
+    /// without writes. Returns whether `previous` is now redundant.
+    pub fn absorb(&mut self, previous: &Interval) -> bool {
+        let (Some(times), Some(earlier)) = (self.times, previous.times) else { return false };
+        let is_same = self.follows(previous)
+            && (&self.nodes, &self.untimed) == (&previous.nodes, &previous.untimed)
+            && self.quorums == previous.quorums
+            && (self.history.len(), previous.history.len()) == (1, 1)
+            && self.namespaces() == previous.namespaces();
+        if is_same {
+            (self.first, self.history) = (previous.first, previous.history.clone());
+            self.times = Some(Times { began_us: earlier.began_us, ..times });
+        }
+        is_same
+    }
+
+    /// Whether this interval contains the journal at that position.
+    #[must_use]
+    pub fn contains(&self, position: &Position) -> bool {
+        self.position.series == position.series
+            && (self.first..=self.position.sequence).contains(&position.sequence)
+    }
+
+    /// The position of the journal after this interval.
+    #[must_use]
+    pub fn next_position(&self) -> Position {
+        Position { sequence: self.position.sequence + 1, ..self.position.clone() }
+    }
+
+    fn follows(&self, previous: &Interval) -> bool {
+        self.contains(&previous.next_position())
+    }
+
+    /// Of a backup: the journal of this archive that was open when the backup ended.
+    #[must_use]
+    pub fn position_in(&self, series: &str) -> Option<&Position> {
+        self.anchor(series).map(|anchor| &anchor.position)
+    }
+
+    pub(super) fn anchor(&self, series: &str) -> Option<&Anchor> {
+        self.anchors.iter().find(|anchor| anchor.position.series == series)
+    }
+
+    /// The time up to which the journals are complete, in microseconds since 2024.
+    pub(super) fn complete_us(&self) -> Option<u64> {
+        self.times.map(|times| times.complete_us)
+    }
+
+    /// The namespaces at the end.
+    #[must_use]
+    pub fn namespaces(&self) -> Vec<StoredNamespace> {
+        namespaces_at(&self.history, u64::MAX).unwrap_or_default().1.into_values().collect()
+    }
+
+    /// The nodes that held data during the interval and have no complete journal.
+    #[must_use]
+    pub fn missing_nodes(&self) -> Vec<u32> {
+        self.absent_from(&self.nodes)
+    }
+
+    pub(super) fn absent_from(&self, present: &BTreeSet<u32>) -> Vec<u32> {
+        let all: BTreeSet<u32> = self.quorums.iter().flat_map(|it| &it.nodes).copied().collect();
+        all.difference(present).copied().collect()
+    }
+
+    /// Checks that the journals contain all acknowledged writes of these namespaces.
+    ///
+    /// # Errors
+    /// The first gap.
+    pub fn check(&self, namespaces: &[StoredNamespace]) -> Result<(), Gap> {
+        self.check_with(&self.nodes, namespaces)
+    }
+
+    /// Checks the writes that were in progress when this interval ended. A replica may have
+    /// recorded them in this interval or in the next one, so only the nodes of both count.
+    ///
+    /// # Errors
+    /// The first gap.
+    pub fn check_until(&self, next: &Interval, namespaces: &[StoredNamespace]) -> Result<(), Gap> {
+        self.check_with(&(&self.nodes & &next.nodes), namespaces)
+    }
+
+    pub(super) fn check_with(
+        &self,
+        present: &BTreeSet<u32>,
+        namespaces: &[StoredNamespace],
+    ) -> Result<(), Gap> {
+        let absent = self.absent_from(present);
+        for namespace in namespaces {
+            let gap = |nodes| Err(Gap { namespace: namespace.name.clone(), nodes });
+            let mut quorums =
+                self.quorums.iter().filter(|it| it.namespaces.contains(&namespace.id)).peekable();
+            // A majority can create a namespace without the knowledge of the others.
+            if quorums.peek().is_none() && (present.is_empty() || absent.len() > present.len()) {
+                return gap(absent);
+            }
+            for quorum in quorums {
+                let missing = quorum.nodes.iter().filter(|node| !present.contains(node));
+                let missing: Vec<u32> = missing.copied().collect();
+                if missing.len() >= quorum.acks {
+                    return gap(missing);
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl NodeReport {
+    fn is_timed(&self) -> bool {
+        self.shards.iter().all(|shard| shard.is_timed)
+    }
+}
+
+/// The archives that were open on the nodes.
+fn anchors(reports: &[NodeReport]) -> Vec<Anchor> {
+    let open = reports.iter().flat_map(|it| &it.shards).flat_map(|shard| &shard.archives);
+    let mut ranges: BTreeMap<&str, (u64, u64)> = BTreeMap::new();
+    for archive in open {
+        let range = ranges.entry(&archive.series).or_insert((u64::MAX, 0));
+        *range = (range.0.min(archive.sequence), range.1.max(archive.sequence));
+    }
+    let anchor = |(series, (least, greatest)): (&str, (u64, u64))| {
+        let nodes_with = |must_be_timed: bool| {
+            let has = |shard: &ShardReport| {
+                shard.archives.iter().any(|it| it.series == series && it.is_timed >= must_be_timed)
+            };
+            reports.iter().filter(|it| it.shards.iter().all(has)).map(|it| it.node).collect()
+        };
+        let (nodes, timed): (BTreeSet<u32>, BTreeSet<u32>) = (nodes_with(false), nodes_with(true));
+        // A rotation may be under way. A node that is further behind has missed rotations, and its
+        // open journal will end under a later number.
+        let sequence = least.max(greatest.saturating_sub(1));
+        let position = Position { series: series.to_owned(), sequence };
+        Anchor { position, is_timed: 2 * timed.len() > nodes.len(), nodes }
+    };
+    ranges.into_iter().map(anchor).collect()
+}

@@ -1,0 +1,127 @@
+//! `annulus restore`.
+//!
+//! Invariant: the exit code is 0 only if everything that was requested has been restored.
+
+use std::io::Write as _;
+
+use serde_json::json;
+
+use crate::backup::chain::has_newer_writes;
+use crate::backup::manifest::{format_time, unix_ms};
+use crate::backup::nodes::name_nodes;
+use crate::backup::plan::{Plan, RestoreOptions, plan};
+use crate::backup::restore::{Restored, restore};
+use crate::backup::selection::Point;
+use crate::backup::target::Target;
+use crate::backup::users::UserRestore;
+use crate::cli::arguments::RestoreArguments;
+use crate::cli::backup::{bar, key, run};
+use crate::cli::output::{Output, complain, finish};
+use crate::cli::restore_users::{self, UserReport};
+use crate::cli::{Exit, Failure, Outcome, remote};
+use crate::units::{Size, parse_time};
+
+pub(super) fn fill(arguments: &RestoreArguments) -> Outcome {
+    let namespaces = arguments.ns.iter().map(|text| match text.split_once('=') {
+        None => (text.clone(), text.clone()),
+        Some((name, new_name)) => (name.to_owned(), new_name.to_owned()),
+    });
+    let options = RestoreOptions {
+        backup: arguments.backup.clone(),
+        point: arguments.at.as_deref().map_or(Ok(Point::Backup), parse_point)?,
+        namespaces: namespaces.collect(),
+    };
+    let target = Target::open(&arguments.target, key(arguments.key_file.as_ref())?, false)?;
+    let connector = remote::connector(&arguments.server)?;
+    if arguments.users_only {
+        return run(restore_users::run_alone(&connector, &target, &options.namespaces, arguments));
+    }
+    let dir = tempfile::Builder::new().prefix("annulus-restore-").tempdir();
+    let dir = dir.map_err(|error| Failure::usage(format!("no temporary directory: {error}")))?;
+    let bar = bar(false);
+    let outcome = run(async {
+        let plan = plan(&target, &options).await?;
+        // The note comes first, so that the user can stop a long restore. A damaged archive does
+        // not keep a backup from being restored.
+        let has_newer = options.point == Point::Backup
+            && has_newer_writes(&target, &plan.backup).await == Ok(true);
+        if has_newer {
+            complain(&format!(
+                "the archive contains writes that are newer than the backup {}. They are not restored without `--at latest` \
+                 or `--at TIME`",
+                plan.backup.name
+            ));
+        }
+        let users = match arguments.users {
+            true => {
+                Some(UserRestore::prepare(&connector, &plan.backup, &options.namespaces).await?)
+            }
+            false => None,
+        };
+        let done = restore(&connector, &target, &plan, dir.path(), &bar).await?;
+        bar.finish_and_clear();
+        let users = restore_users::after_data(
+            users,
+            &connector,
+            &plan.backup,
+            &done.namespaces,
+            &arguments.server,
+        );
+        report(&plan, &done, users.await?, has_newer, arguments)
+    });
+    bar.finish_and_clear();
+    outcome
+}
+
+fn parse_point(text: &str) -> Result<Point, Failure> {
+    if text.trim().eq_ignore_ascii_case("latest") {
+        return Ok(Point::Latest);
+    }
+    let time = parse_time(text).map_err(|error| Failure::usage(format!("--at: {error}")))?;
+    Ok(Point::Time(time.0))
+}
+
+fn report(
+    plan: &Plan,
+    done: &Restored,
+    users: UserReport,
+    has_newer: bool,
+    arguments: &RestoreArguments,
+) -> Outcome {
+    let mut output = Output::stdout();
+    let printed = if output.is_terminal() && !arguments.server.json {
+        let (names, bytes) = (done.namespaces.join(", "), Size(done.bytes).rounded());
+        writeln!(
+            output,
+            "{names}: {} keys with {bytes}, as of {}",
+            done.keys,
+            format_time(plan.time_us)
+        )
+    } else {
+        output.json(&json!({
+            "backup": plan.backup.name,
+            "unix_ms": unix_ms(plan.time_us),
+            "namespaces": done.namespaces,
+            "keys": done.keys,
+            "bytes": done.bytes,
+            "archive_has_newer_writes": has_newer,
+            "missing_nodes": plan.missing_nodes,
+            "damaged_nodes": done.damaged_nodes,
+            "users": users.document,
+        }))
+    };
+    finish(output, printed).map_err(Failure::after_change)?;
+    if !plan.missing_nodes.is_empty() {
+        complain(&format!(
+            "{} could not be recorded at that time. The other nodes had every write that was acknowledged at its \
+             namespace's consistency level",
+            name_nodes(&plan.missing_nodes)
+        ));
+    }
+    for node in &done.damaged_nodes {
+        complain(&format!(
+            "files of node {node} are damaged, as `annulus backup verify` shows: what no other node had is missing"
+        ));
+    }
+    Ok(if done.damaged_nodes.is_empty() { users.exit } else { Exit::Negative })
+}

@@ -14,9 +14,11 @@
 //! share, `wires.rs` the connections, `client.rs` the clients, `operator.rs` the operators that
 //! change namespaces, `nodes.rs` starts, stops and faults of nodes, `members.rs` membership
 //! changes, `book.rs` the clients' histories, `drive.rs` the event loop, `findings.rs` the checks
-//! after a run, `restores.rs` disks restored from a copy, `backups.rs` backups. Nodes are numbered from 0; as origins of
-//! writes, from 1.
+//! after a run, `restores.rs` disks restored from a copy, `archives.rs` backups and the archive,
+//! `point_in_time.rs` restores of them, `backups.rs` backups as earlier releases make them. Nodes are
+//! numbered from 0; as origins of writes, from 1.
 
+mod archives;
 mod backups;
 mod book;
 mod burst;
@@ -28,6 +30,7 @@ mod members;
 mod nodes;
 mod operator;
 mod options;
+mod point_in_time;
 mod restores;
 mod services;
 mod users;
@@ -122,6 +125,7 @@ pub struct SimCluster {
     /// Those of them that stay down until a node that can recognize the copy is reachable.
     unasked: BTreeSet<u32>,
     copies_refused: u64,
+    archive: archives::Archive,
     book: Book,
     /// Violations that are not found in histories.
     broken: Vec<Violation>,
@@ -158,7 +162,7 @@ impl SimCluster {
             knows_copies: options.knows_copies,
             knows_log_ends: options.knows_log_ends,
             schemas: (0..all).map(|it| (it < options.nodes).then(|| first.clone())).collect(),
-            generations: Rc::default(),
+            generations: Rc::new(services::Generations::new(executor.runtime()).into()),
         };
         common.generations.borrow_mut().note(host::node_id(0), &first);
         let mut group = 0;
@@ -258,6 +262,7 @@ impl SimCluster {
             restored: BTreeSet::new(),
             unasked: BTreeSet::new(),
             copies_refused: 0,
+            archive: archives::Archive::default(),
             book,
             broken: Vec::new(),
             diary: Vec::new(),

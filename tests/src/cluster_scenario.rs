@@ -9,6 +9,7 @@
 //! key.
 
 use annulus_cluster::moves::plan::Rules;
+use annulus_engine::model::limits::CLOCK_OFFSET_MAX_US;
 use annulus_engine::options::Durability;
 use annulus_engine::sim::Chance;
 use annulus_net::wire::fields::{Level, OperationFlags};
@@ -54,6 +55,8 @@ pub struct ClusterScenario {
     pub steps: u64,
     /// Backups per chapter.
     pub backups: u64,
+    /// Restores to a point in time per chapter. If there are any, an archive runs.
+    pub restore_points: u64,
     /// How often per chapter a user's rights change.
     pub rights: u64,
 }
@@ -79,6 +82,8 @@ pub struct Told {
     pub copies_refused: u64,
     /// Writes of the restricted user that were accepted, and those that were refused.
     pub restricted_writes: (u64, u64),
+    /// Restores that were checked, and those that were refused.
+    pub restores: (u64, u64),
 }
 
 impl ClusterScenario {
@@ -181,6 +186,7 @@ impl ClusterScenario {
             loses_machines,
             steps,
             backups,
+            restore_points: 0,
             rights,
         }
     }
@@ -194,6 +200,28 @@ impl ClusterScenario {
             false => ClusterScenario::draw(seed),
         };
         scenario.backups = chance.between(1, 4);
+        scenario
+    }
+
+    /// A scenario of an archive that is restored to random times, during any kind of topology change,
+    /// schema change or clock fault, and with all other faults.
+    #[must_use]
+    pub fn draw_with_archive(seed: u64) -> ClusterScenario {
+        let mut chance = Chance::new(seed ^ 0xA2C1);
+        let kinds: [fn(u64) -> ClusterScenario; 10] = [
+            ClusterScenario::draw,
+            ClusterScenario::draw_registers,
+            ClusterScenario::draw_with_members,
+            ClusterScenario::draw_with_few_copies,
+            ClusterScenario::draw_with_killed_joiner,
+            ClusterScenario::draw_with_splits,
+            ClusterScenario::draw_with_copies_that_move,
+            ClusterScenario::draw_with_operators,
+            ClusterScenario::draw_with_clocks,
+            ClusterScenario::draw_with_clocks,
+        ];
+        let mut scenario = kinds[chance.index(kinds.len())](seed);
+        scenario.restore_points = chance.between(4, 12);
         scenario
     }
 
@@ -450,6 +478,9 @@ impl ClusterScenario {
         let mut cluster = SimCluster::new(&self.options);
         let mut interrupted = 0;
         self.start_all(&mut cluster)?;
+        if self.restore_points > 0 {
+            cluster.archive();
+        }
         for chapter in 0..self.chapters {
             if chapter > 0 {
                 if self.loses_machines {
@@ -508,6 +539,7 @@ impl ClusterScenario {
             moves: cluster.moves_of_copies(),
             copies_refused: cluster.copies_refused(),
             restricted_writes: cluster.restricted_writes(),
+            restores: cluster.restores(),
         };
         Ok(told)
     }
@@ -568,6 +600,9 @@ impl ClusterScenario {
         for _ in 0..self.backups {
             plan.push((chance.below(self.nanos), Trouble::BackUp));
         }
+        if self.restore_points > 0 {
+            plan.extend(self.draw_archive(chance));
+        }
         for change in 0..self.rights {
             plan.push((chance.below(self.nanos), Trouble::ChangeRights(change % 2 == 1)));
         }
@@ -600,6 +635,23 @@ impl ClusterScenario {
         for split in 0..self.splits {
             let soonest = split * self.nanos / 4;
             plan.push((soonest + chance.below(self.nanos / 4), Trouble::Split));
+        }
+        plan
+    }
+
+    /// Draws the steps of an archive, further backups, and the times to restore.
+    fn draw_archive(&self, chance: &mut Chance) -> Vec<(u64, Trouble)> {
+        let interval = [300, 1_000, 3_000][chance.index(3)] * MS;
+        let steps = (1..=self.nanos / interval).map(|step| (step * interval, Trouble::Archive));
+        let mut plan: Vec<_> = steps.collect();
+        for _ in 0..chance.below(3) {
+            plan.push((chance.below(self.nanos), Trouble::BackUpWithJournals));
+        }
+        // With correct clocks a restore is exact.
+        let steps_us = if self.steps > 0 { CLOCK_OFFSET_MAX_US } else { 0 };
+        let skew_us = 100 + steps_us + self.severity.skew_us;
+        for _ in 0..self.restore_points {
+            plan.push((chance.below(self.nanos), Trouble::PlanRestore(skew_us)));
         }
         plan
     }
@@ -682,6 +734,12 @@ impl ClusterScenario {
         }
         if !cluster.doubts().is_empty() {
             return Err(self.report(cluster, "members doubt members", &cluster.doubts()));
+        }
+        if self.restore_points > 0 {
+            // The last restores may lie ahead by twice the clock skew.
+            cluster.drive(2_000 * self.severity.skew_us);
+            cluster.archive();
+            cluster.restore_all();
         }
         cluster.mark_converged();
         let audited = cluster.audit();

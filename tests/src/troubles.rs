@@ -82,6 +82,12 @@ pub enum Trouble {
     Place(u8, u8),
     /// A backup is made and read back. No trouble, if all is well.
     BackUp,
+    /// The archive stores its latest writes.
+    Archive,
+    /// A full backup for the archive.
+    BackUpWithJournals,
+    /// Later there will be a restore to this many microseconds from now, the allowed clock skew.
+    PlanRestore(u64),
     /// An operator gives the restricted user the right to write, or takes it.
     ChangeRights(bool),
 }
@@ -227,6 +233,9 @@ impl Trouble {
             Trouble::SetClock(node, micros) => cluster.set_clock(*node, *micros),
             Trouble::FlushAll => cluster.flush_all(),
             Trouble::BackUp => cluster.back_up(),
+            Trouble::Archive => cluster.archive(),
+            Trouble::BackUpWithJournals => _ = cluster.back_up_with_journals(),
+            Trouble::PlanRestore(skew_us) => cluster.plan_restore(*skew_us),
             Trouble::ChangeRights(may_write) => cluster.change_rights(*may_write),
             Trouble::Lull(nanos) => {
                 cluster.quiet();

@@ -188,6 +188,16 @@ fn promises_hold_when_old_copies_of_disks_are_put_in_the_place_of_nodes() {
     assert!(answered > 2_000 && refused > 15, "{answered} {refused}");
 }
 
+/// A restore may refuse, but most must succeed, or the scenarios would check nothing.
+#[test]
+fn restores_to_random_times_contain_what_was_acknowledged() {
+    let told = tell(0..20, ClusterScenario::draw_with_archive);
+    let checked: u64 = told.iter().map(|it| it.restores.0).sum();
+    let refused: u64 = told.iter().map(|it| it.restores.1).sum();
+    println!("{checked} restores were checked, {refused} refused");
+    assert!(checked > 150 && checked > 2 * refused, "{checked} {refused}");
+}
+
 /// Disables a rule.
 type Without = fn(&mut ClusterOptions);
 

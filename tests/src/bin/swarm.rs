@@ -48,6 +48,7 @@ const KINDS: &[Kind] = &[
     ("copies", |seed| run_cluster(&ClusterScenario::draw_with_copies_that_move(seed))),
     ("users", |seed| run_cluster(&ClusterScenario::draw_with_users(seed))),
     ("backups", |seed| run_cluster(&ClusterScenario::draw_with_backups(seed))),
+    ("archives", |seed| run_cluster(&ClusterScenario::draw_with_archive(seed))),
 ];
 
 thread_local! {

@@ -1,4 +1,4 @@
-//! Backups of a simulated cluster, made while clients write and nodes fail.
+//! Backups of a simulated cluster with the commands of earlier releases, made while clients write and nodes fail.
 //!
 //! Invariant: what a restore would find counts as a read of each key, made when the backup began. So the
 //! checkers of all other reads say whether an acknowledged write is missing, a deleted key is back, or a value is there that
@@ -13,6 +13,7 @@ use annulus::backup::merge::live_values;
 use annulus::namespaces;
 use annulus_engine::Result;
 use annulus_engine::model::{Kind, NamespaceId, Record, Timestamp, TokenRange};
+use annulus_engine::options::Options;
 use annulus_engine::runtime::{Class, Runtime as _};
 use annulus_engine::shard::{ScanRequest, Shard};
 use annulus_engine::sim::{SimDisk, SimRuntime};
@@ -29,12 +30,20 @@ const STEP_NANOS: u64 = 3_000_000_000;
 const FIRST_CLIENT: u32 = 1 << 20;
 
 /// A shard that takes part.
-struct Part {
-    place: Place,
-    shard: SimShard,
-    disk: SimDisk,
+pub(super) struct Part {
+    pub(super) place: Place,
+    pub(super) shard: SimShard,
+    pub(super) disk: SimDisk,
     runtime: SimRuntime,
-    dir: PathBuf,
+    pub(super) dir: PathBuf,
+}
+
+impl Part {
+    /// `None` if the shard is not running.
+    pub(super) fn of(host: &Host, dir: PathBuf) -> Option<Part> {
+        let (disk, runtime) = (host.disk.clone(), host.runtime.clone());
+        Some(Part { place: host.place, shard: host.shard()?, disk, runtime, dir })
+    }
 }
 
 impl SimCluster {
@@ -42,11 +51,8 @@ impl SimCluster {
     pub fn back_up(&mut self) {
         let number = u32::try_from(self.turns).unwrap_or(u32::MAX);
         let hosts = self.nodes.iter().filter(|node| node.hosts.iter().all(Host::is_up));
-        let parts = hosts.flat_map(|node| &node.hosts).filter_map(|host| {
-            let dir = Path::new("backups").join(number.to_string());
-            let (disk, runtime) = (host.disk.clone(), host.runtime.clone());
-            Some(Part { place: host.place, shard: host.shard()?, disk, runtime, dir })
-        });
+        let dir = Path::new("backups").join(number.to_string());
+        let parts = hosts.flat_map(|node| &node.hosts).filter_map(|it| Part::of(it, dir.clone()));
         let mut parts: Vec<Part> = parts.collect();
         let (now, wall) = (self.now(), self.executor.runtime().true_wall());
         let mut reads = Vec::new();
@@ -110,13 +116,13 @@ impl SimCluster {
     }
 
     /// The versions of the schema that running nodes have.
-    fn generations(&self) -> BTreeSet<u64> {
+    pub(super) fn generations(&self) -> BTreeSet<u64> {
         let hosts = self.nodes.iter().flat_map(|node| &node.hosts);
         hosts.filter_map(|host| host.schema()).map(|schema| schema.generation()).collect()
     }
 
     /// Runs a task on each shard while everything else goes on. Nodes where it fails, or does not end, take no further part.
-    fn on_all<T: 'static, F: Future<Output = Result<T>> + 'static>(
+    pub(super) fn on_all<T: 'static, F: Future<Output = Result<T>> + 'static>(
         &mut self,
         parts: &mut Vec<Part>,
         task: impl Fn(&Part) -> F,
@@ -147,9 +153,14 @@ impl SimCluster {
 }
 
 /// All records of a snapshot, as a restore reads them.
-fn read_back(part: &Part, moment: Timestamp) -> impl Future<Output = Result<Vec<Record>>> + use<> {
+pub(super) fn read_back(
+    part: &Part,
+    moment: Timestamp,
+) -> impl Future<Output = Result<Vec<Record>>> + use<> {
     let (disk, runtime, dir) = (part.disk.clone(), part.runtime.clone(), part.dir.clone());
-    let (identity, options) = (*part.shard.identity(), *part.shard.options());
+    // As a restore opens it: a shard that is alone would declare its next writes void.
+    let (identity, options) =
+        (*part.shard.identity(), Options { alone: false, ..*part.shard.options() });
     async move {
         let shard = Shard::open_at(disk, runtime, &dir, &identity, options, moment).await?;
         let request = ScanRequest {

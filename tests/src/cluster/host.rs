@@ -10,6 +10,7 @@ use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use annulus::backup::recorder::{Recorder, Rotated};
 use annulus::metrics::ShardSnapshot;
 use annulus::namespaces::Schema;
 use annulus::shard::{
@@ -116,6 +117,7 @@ pub(super) struct Host {
     pub(super) runtime: SimRuntime,
     pub(super) disk: SimDisk,
     stage: Stage,
+    pub(super) recorder: Recorder<SimDisk, SimRuntime>,
     /// The services of its node, while the shard is up, and the change count of the schema that the
     /// shard server last received.
     services: Option<(Rc<SimServices>, u64)>,
@@ -153,6 +155,7 @@ impl Host {
         Host {
             place,
             group,
+            recorder: Recorder::new(runtime.clone()),
             runtime,
             disk,
             stage: Stage::Down,
@@ -222,6 +225,14 @@ impl Host {
         self.services.as_ref().map(|(services, _)| services.shared_schema())
     }
 
+    /// Ends the open journal of a series and opens the next one. The shard must be running.
+    pub(super) fn rotate(&mut self, name: &str, dir: &Path, sequence: u64) -> Rotated {
+        let (shard, schema) = self.shard().zip(self.schema()).expect("a running shard");
+        // A shard's thread, too, applies the node's schema before it handles a request.
+        self.recorder.note_schema(&schema);
+        self.recorder.rotate(&shard, &schema, (name, dir), sequence).expect("one archiver")
+    }
+
     pub(super) fn has_open_vote(&self) -> bool {
         self.services.as_ref().is_some_and(|(services, _)| services.has_open_vote())
     }
@@ -239,6 +250,7 @@ impl Host {
         if common.judges_clocks {
             self.runtime = self.runtime.with_clock(clock);
         }
+        self.recorder = Recorder::new(self.runtime.clone());
         self.life += 1;
         let slot = Slot::default();
         let (disk, runtime) = (self.disk.clone(), self.runtime.clone());
@@ -266,6 +278,7 @@ impl Host {
     /// Stops at once; tasks in progress are lost. Returns its connections.
     pub(super) fn end(&mut self, executor: &SimExecutor) -> Vec<ConnectionKey> {
         (self.stage, self.services) = (Stage::Down, None);
+        self.recorder = Recorder::new(self.runtime.clone());
         executor.kill_group(self.group);
         self.inputs.clear();
         self.mesh.clear();
@@ -365,6 +378,7 @@ impl Host {
             && *told != services.changes()
         {
             *told = services.changes();
+            self.recorder.note_schema(&services.shared_schema());
             server.set_schema(services.shared_schema());
         }
         let is_removed = server.is_removed();

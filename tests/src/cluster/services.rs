@@ -18,15 +18,18 @@ use annulus::registers::{Registers, state_of};
 use annulus::shard::{AdminJob, NodeServices, Recalled, Vote};
 use annulus_cluster::NodeId;
 use annulus_cluster::register::{Acceptor, RegisterId};
-use annulus_engine::model::WallMicros;
-use annulus_engine::sim::SimDisk;
+use annulus_engine::model::{Instant, WallMicros};
+use annulus_engine::runtime::Runtime as _;
+use annulus_engine::sim::{SimDisk, SimRuntime};
 use annulus_net::wire::status::Status;
 use futures_util::lock::Mutex;
 
 /// Every schema that any node ever had, by generation.
-#[derive(Debug, Default)]
 pub(super) struct Generations {
+    runtime: SimRuntime,
     known: BTreeMap<u64, Vec<u8>>,
+    /// When a node first had each of them.
+    appeared: BTreeMap<u64, Instant>,
     /// The schema of the last generation.
     newest: Option<Rc<Schema>>,
     /// Generations for which two nodes had different schemas.
@@ -34,6 +37,27 @@ pub(super) struct Generations {
 }
 
 impl Generations {
+    pub(super) fn new(runtime: SimRuntime) -> Generations {
+        let (known, appeared) = (BTreeMap::new(), BTreeMap::new());
+        Generations { runtime, known, appeared, newest: None, forks: Vec::new() }
+    }
+
+    /// Whether a generation from `first` on that appeared until `latest` has exactly these namespaces.
+    pub(super) fn has_namespaces(
+        &self,
+        first: u64,
+        latest: Instant,
+        wanted: &[(u32, String)],
+    ) -> bool {
+        let mut candidates =
+            self.known.range(first..).filter(|(it, _)| self.appeared[it] <= latest);
+        candidates.any(|(_, bytes)| {
+            let schema = Schema::decode(bytes, Path::new(namespaces::FILE_NAME));
+            let schema = schema.expect("it was encoded");
+            schema.iter().map(|it| (it.id.0, it.name.clone())).eq(wanted.iter().cloned())
+        })
+    }
+
     pub(super) fn newest(&self) -> Option<Rc<Schema>> {
         self.newest.clone()
     }
@@ -58,6 +82,7 @@ impl Generations {
         if self.known.last_key_value().is_none_or(|(last, _)| *last < schema.generation()) {
             self.newest = Some(Rc::new(schema.clone()));
         }
+        self.appeared.entry(schema.generation()).or_insert(self.runtime.now());
         let known = self.known.entry(schema.generation()).or_insert_with(|| bytes.clone());
         if *known != bytes {
             let generation = schema.generation();

@@ -1,0 +1,269 @@
+//! Restores of a simulated cluster's backups and archive, checked against the clients' histories.
+//!
+//! Invariant: a restore counts as a read of each key that begins the allowed clock skew before its
+//! point in time, and ends as long after it. So the checkers of all other reads find a missing
+//! write, a deleted key that is back, and a write from after that time. A restore may also refuse.
+
+use std::collections::BTreeMap;
+
+use annulus::backup::merge::live_values;
+use annulus::backup::selection::{Point, Refusal, Selection, is_ambiguous, select};
+use annulus::backup::sorter::Sorter;
+use annulus::namespaces::Mode;
+use annulus_engine::journal::decode_file;
+use annulus_engine::model::{Instant, NamespaceId, Record, Timestamp, TokenRange, WallMicros};
+
+use super::archives::{Stored, archive_name};
+use super::book::key_name;
+use super::{REGISTERS, SIBLINGS, SimCluster};
+use crate::checker::Violation;
+use crate::history::{Answer, Call, EventId, History, Mark, Reading, Seen};
+
+/// Restores have numbers above those of all clients and backups.
+const FIRST_CLIENT: u32 = 1 << 24;
+/// Small enough that the sorter writes and merges many runs.
+const SORTER_MEMORY: usize = 8 << 10;
+
+type Records = BTreeMap<(NamespaceId, Vec<u8>), Vec<Record>>;
+
+/// A restore that is planned.
+pub(super) struct RestorePoint {
+    /// It must contain the writes that were acknowledged before this time,
+    earliest: Instant,
+    /// and none that began after this time.
+    pub(super) latest: Instant,
+    /// The time to restore, in microseconds since 2024.
+    time_us: u64,
+    /// The backup to restore instead.
+    pub(super) backup: Option<usize>,
+    /// The oldest schema generation of the running nodes at `earliest`.
+    generation: u64,
+    reads: Vec<(NamespaceId, u32, Option<EventId>)>,
+}
+
+/// What a restore has produced.
+struct Restored {
+    records: Records,
+    namespaces: Vec<(u32, String)>,
+    /// The most nodes that were missing in two consecutive intervals.
+    missing: usize,
+}
+
+impl SimCluster {
+    /// Plans a restore to the time `skew_us` from now.
+    pub fn plan_restore(&mut self, skew_us: u64) {
+        let point = self.begin_point(skew_us);
+        self.archive.points.push(point);
+    }
+
+    pub(super) fn begin_point(&mut self, skew_us: u64) -> RestorePoint {
+        let client = FIRST_CLIENT + u32::try_from(self.turns % (1 << 24)).expect("below 2^24");
+        let (now, mut reads) = (self.now(), Vec::new());
+        for target in &self.mix.targets.clone() {
+            for key in 0..target.keys {
+                // A restore may contain a value that a register has accepted and not yet chosen.
+                let is_read = target.namespace != REGISTERS;
+                let read =
+                    is_read.then(|| self.book.begin_read(now, client, target.namespace, key));
+                reads.push((target.namespace, key, read));
+            }
+        }
+        RestorePoint {
+            earliest: now,
+            latest: now.after_nanos(2_000 * skew_us),
+            time_us: self.executor.runtime().true_wall().0 + skew_us,
+            backup: None,
+            generation: self.generations().first().copied().unwrap_or(0),
+            reads,
+        }
+    }
+
+    /// The number of restores that were checked, and of those that were refused.
+    #[must_use]
+    pub fn restores(&self) -> (u64, u64) {
+        self.archive.outcomes
+    }
+
+    /// Carries out the planned restores, and adds their results to the histories.
+    pub fn restore_all(&mut self) {
+        for point in std::mem::take(&mut self.archive.points) {
+            let skew_us = point.latest.nanos_since(point.earliest) / 2_000;
+            if point.backup.is_none() && self.archive.clock_error_us > skew_us {
+                continue;
+            }
+            match self.restore(&point) {
+                Ok(restored) => {
+                    self.archive.outcomes.0 += 1;
+                    self.check_restore(&point, &restored);
+                }
+                Err(refusal) => {
+                    self.archive.outcomes.1 += 1;
+                    self.note(format!("no restore to {:?}: {refusal:?}", point.earliest));
+                }
+            }
+        }
+    }
+
+    fn restore(&self, point: &RestorePoint) -> Result<Restored, Refusal> {
+        let (backups, documents) = (&self.archive.backups, &self.archive.documents);
+        if let Some(index) = point.backup {
+            let selection = select(&backups[index].interval, &[], Point::Backup)?;
+            return Ok(read(&backups[index], &[], &selection));
+        }
+        if documents.last().is_some_and(|last| is_ambiguous(&last.interval, point.time_us)) {
+            return Err(Refusal::ClockInDoubt);
+        }
+        // Any backup before the time must do, so the choice is arbitrary.
+        let mut refusal = Refusal::BackupIsLater;
+        let mut candidates: Vec<&Stored> = backups.iter().collect();
+        if point.time_us.is_multiple_of(2) {
+            candidates.reverse();
+        }
+        for backup in candidates {
+            let Some(position) = backup.interval.position_in(&archive_name()) else { continue };
+            let first = documents.iter().position(|it| it.interval.contains(position));
+            let later = &documents[first.unwrap_or(documents.len())..];
+            let intervals: Vec<_> = later.iter().map(|it| it.interval.clone()).collect();
+            let selected = select(&backup.interval, &intervals, Point::Time(point.time_us));
+            match selected.and_then(|it| it.check(&it.namespaces).map(|()| it)) {
+                Ok(selection) => return Ok(read(backup, later, &selection)),
+                Err(Refusal::BackupIsLater) => {}
+                Err(other) => refusal = other,
+            }
+        }
+        Err(refusal)
+    }
+
+    fn check_restore(&mut self, point: &RestorePoint, restored: &Restored) {
+        self.note(format!("a restore of {:?} to {:?}", point.backup, point.earliest));
+        let has_generation = self.common.generations.borrow().has_namespaces(
+            point.generation,
+            point.latest,
+            &restored.namespaces,
+        );
+        if !has_generation {
+            self.report_restore(0, format!("no schema of that time has {:?}", restored.namespaces));
+        }
+        let mut found: BTreeMap<NamespaceId, Vec<(u32, Vec<Seen>)>> = BTreeMap::new();
+        for &(namespace, key, read) in &point.reads {
+            let mode = match namespace {
+                SIBLINGS => Mode::Siblings,
+                REGISTERS => Mode::Linearizable,
+                _ => Mode::Lww,
+            };
+            let records = restored.records.get(&(namespace, key_name(key)));
+            let records = records.map_or(&[][..], Vec::as_slice);
+            let values = live_values(records, mode, WallMicros(point.time_us));
+            let values = values.iter().map(|it| (it.version, it.expiry_ms, &it.value[..]));
+            let values = self.book.seen(key, values);
+            found.entry(namespace).or_default().push((key, values.clone()));
+            let Some(read) = read else { continue };
+            let replicas = self.book.replicas(namespace);
+            // Whatever is missing, a restore that succeeds overlaps every majority.
+            let present =
+                replicas.saturating_sub(u8::try_from(restored.missing).unwrap_or(u8::MAX));
+            let overlapping = if self.centres == 1 { replicas - replicas / 2 } else { 0 };
+            let primaries = present.max(overlapping);
+            let reading = Reading { values, as_of: Timestamp::ZERO, answers: primaries, primaries };
+            self.book.end_read(namespace, read, point.latest, Answer::Values(reading));
+        }
+        let histories: BTreeMap<_, _> = self.histories().collect();
+        let began = |(namespace, keys): (&NamespaceId, &Vec<(u32, Vec<Seen>)>)| {
+            let values = keys.iter().flat_map(|(_, values)| values);
+            values.filter_map(|seen| began_at(histories[namespace], seen)).max()
+        };
+        // A backup has no holes: it contains all that was acknowledged before any of its writes began.
+        let last_began = found.iter().filter_map(began).max().filter(|_| point.backup.is_some());
+        let earliest =
+            point.earliest.0.max(last_began.filter(|_| restored.missing == 0).unwrap_or(0));
+        let mut wrong = Vec::new();
+        for (namespace, keys) in found.iter().filter(|(namespace, _)| **namespace != SIBLINGS) {
+            for (key, values) in keys {
+                let window = (earliest, point.latest.0);
+                let checked = check_newest(histories[namespace], *key, values.first(), window);
+                wrong.extend(checked.err().map(|what| (*key, format!("{namespace:?}: {what}"))));
+            }
+        }
+        wrong.into_iter().for_each(|(key, what)| self.report_restore(key, what));
+    }
+
+    fn report_restore(&mut self, key: u32, what: String) {
+        self.broken.push(Violation { checker: "restore", key, event: None, what });
+    }
+}
+
+/// Merges the records of a selection, as a restore does.
+fn read(backup: &Stored, later: &[Stored], selection: &Selection<'_>) -> Restored {
+    let later = &later[..selection.later.len()];
+    let mut sorter = Sorter::new(&std::env::temp_dir(), SORTER_MEMORY);
+    let documents = later.iter().enumerate().map(|(index, it)| (Some(index), it));
+    for (index, stored) in documents.chain([(None, backup)]) {
+        for journal in &stored.journals {
+            for entry in decode_file(&journal.bytes).expect("the simulated disk returned it whole")
+            {
+                let time_us = journal.began_us + entry.elapsed_us;
+                if index.is_none_or(|index| selection.includes(index, journal.node, time_us)) {
+                    sorter.push(&entry.record).expect("room for a temporary file");
+                }
+            }
+        }
+    }
+    let mut all = backup.records.clone();
+    for run in sorter.finish().expect("room for a temporary file") {
+        let mut reader = run.read(TokenRange::FULL);
+        all.extend(std::iter::from_fn(|| reader.next_page().expect("it was written")).flatten());
+    }
+    let mut records = Records::new();
+    for record in all {
+        records.entry((record.namespace, record.key.clone())).or_default().push(record);
+    }
+    let intervals = [backup].into_iter().chain(later);
+    let mut missing: Vec<Vec<u32>> = intervals.map(|it| it.interval.missing_nodes()).collect();
+    missing.push(selection.missing_nodes());
+    let in_both = |pair: &[Vec<u32>]| {
+        pair.concat().into_iter().collect::<std::collections::BTreeSet<_>>().len()
+    };
+    Restored {
+        records,
+        namespaces: selection.namespaces.iter().map(|it| (it.id, it.name.clone())).collect(),
+        missing: missing.windows(2).map(in_both).max().unwrap_or(0),
+    }
+}
+
+fn began_at(history: &History, seen: &Seen) -> Option<u64> {
+    let is_its = |call: &Call| matches!(call, Call::Put { value, .. } if *value == seen.value);
+    history.events.iter().find(|event| is_its(&event.call)).map(|event| event.invoked)
+}
+
+/// Checks the value of a key without siblings: it was written before `latest`, and is not older
+/// than any write that a majority had on disk before `earliest`.
+fn check_newest(
+    history: &History,
+    key: u32,
+    found: Option<&Seen>,
+    (earliest, latest): (u64, u64),
+) -> Result<(), String> {
+    if found.is_some_and(|seen| began_at(history, seen).is_none_or(|began| began > latest)) {
+        return Err(format!("{found:?} was written after {latest} ns"));
+    }
+    if history.marks.iter().filter_map(Mark::disks_gone).any(|(_, at)| at <= latest) {
+        // Acknowledged writes may be lost in the cluster too.
+        return Ok(());
+    }
+    let writes = || history.events.iter().filter(|it| it.key == key && it.may_have_written());
+    let acknowledged = writes().filter(|it| it.returned < earliest).filter_map(|it| it.receipt());
+    let durable = acknowledged.filter(|it| it.durable > history.rules.replicas / 2);
+    let Some(newest) = durable.map(|receipt| receipt.version).max() else { return Ok(()) };
+    let removes = |call: &Call| !matches!(call, Call::Put { ttl_ms: 0, .. });
+    let is_explained = match found {
+        Some(seen) => seen.version >= newest,
+        None => writes().any(|it| {
+            let is_newer = it.receipt().is_none_or(|receipt| receipt.version >= newest);
+            removes(&it.call) && it.invoked <= latest && is_newer
+        }),
+    };
+    match is_explained {
+        true => Ok(()),
+        false => Err(format!("{found:?}, but {newest} was acknowledged before {earliest} ns")),
+    }
+}

@@ -2,16 +2,17 @@
 //!
 //! Invariant: a snapshot contains everything that was visible when it was started, and its tables
 //! never change, because the live set copies a shared table before it punches holes in it. Memory
-//! is flushed first, so that the snapshot needs only an empty log.
+//! is flushed first, so that the snapshot needs no records in its log.
 
 use std::path::Path;
 
-use super::Shard;
+use super::{Replicas, Shard};
 use crate::disk::Disk;
 use crate::identity::Identity;
-use crate::log::{CommitLog, Lsn, ReplayEnd, ReplayItem};
+use crate::log::{CommitLog, Control, Lsn, ReplayEnd, ReplayItem};
 use crate::options::{Durability, LogOptions};
 use crate::runtime::Runtime;
+use crate::tables::Layout;
 use crate::{Error, Result};
 
 /// The snapshot's log begins with one small segment.
@@ -28,8 +29,28 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         Identity::create(&self.state.disk, to, &self.state.identity).await?;
         let set = self.state.tables.snapshot(to).await?;
         let next = set.layout().released.next();
-        self.start_log_of_snapshot(to, next, SEGMENT_SIZE).await?.close().await?;
+        let log = self.start_log_of_snapshot(to, next, SEGMENT_SIZE).await?;
+        let logged = self.log_drops_since(set.layout(), &log);
+        log.close().await.and(logged)?;
         self.sync_snapshot(to).await
+    }
+
+    /// Flushes and compactions discard the records of a dropped partition before the manifest
+    /// records the drop. Without it, the snapshot would claim to have seen writes that it lacks.
+    fn log_drops_since(&self, layout: &Layout, log: &CommitLog<D, R>) -> Result<()> {
+        let stored = Replicas::new(self.state.identity.partition_bits, layout);
+        let memory = self.state.memory.borrow();
+        let current = memory.replicas();
+        for _ in stored.bits()..current.bits() {
+            log.append_control(Control::Split)?;
+        }
+        for partition in current.partitions() {
+            let incarnation = current.of(partition).incarnation - 1;
+            if incarnation >= stored.of_part(partition, current.bits()).incarnation {
+                log.append_control(Control::DropPartition { partition, incarnation })?;
+            }
+        }
+        Ok(())
     }
 
     /// Starts the log of a snapshot in `to`, whose first record gets the number `next`. It contains the ceiling.

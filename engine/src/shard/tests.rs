@@ -14,6 +14,7 @@ mod closing;
 mod damage;
 mod full;
 mod hot;
+mod journal;
 mod loss;
 mod poison;
 mod prefetch;

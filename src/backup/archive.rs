@@ -18,6 +18,7 @@ use futures_util::future::join_all;
 use indicatif::ProgressBar;
 use serde_json::Value;
 
+use super::catalog::Summary;
 use super::cluster::{ClusterInfo, micros};
 use super::copy::{Copying, NodeFiles, copy};
 use super::interval::{Interval, Position};
@@ -36,16 +37,33 @@ const RECENT: Duration = Duration::from_secs(600);
 /// How long a step waits for a node whose files it is reading.
 const READ_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Rotates the journals of all nodes and stores the ended ones. Returns the earliest position at
-/// which a backup can have ended for the archive to continue it without a gap.
+/// The end of the archive's last gap.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct GapEnd {
+    position: Position,
+    moment: u64,
+}
+
+impl GapEnd {
+    /// Whether the archive continues this backup without a gap.
+    pub(super) fn precedes(&self, backup: &Summary) -> bool {
+        let Position { series, sequence } = &self.position;
+        // The journal of that number may have been open before the gap, and opened anew after it.
+        let is_after = |it: &Position| (it.sequence, backup.moment) >= (*sequence, self.moment);
+        backup.positions.iter().any(|it| it.series == *series && is_after(it))
+    }
+}
+
+/// Rotates the journals of all nodes and stores the ended ones.
 pub(super) async fn step(
     connector: &Connector,
     target: &Target,
     cluster: &ClusterInfo,
     rate: Option<u64>,
-) -> Result<Position> {
+) -> Result<GapEnd> {
     let reached = reach(connector).await?;
     if !reached.outdated.is_empty() {
+        release(connector, Leases::Archive).await;
         let nodes = name_nodes(&reached.outdated);
         return Err(Trouble::Failed(format!(
             "upgrade {nodes}: the archive requires this release on every node"
@@ -84,11 +102,13 @@ pub(super) async fn step(
     let previous = last.as_ref().and_then(|last| last.interval.as_ref());
     interval.continue_from(previous);
     let mut link = link(last.as_ref(), &interval, moment);
-    let is_idle = |document: &Backup| document.files().next().is_none();
-    let absorbed = last.as_ref().filter(|last| is_idle(last) && is_idle(&document));
+    let absorbed = last.as_ref().filter(|last| !last.has_files() && !document.has_files());
     let absorbed = absorbed.filter(|_| previous.is_some_and(|previous| interval.absorb(previous)));
     link.since = absorbed.and_then(|last| last.link.as_ref()).map_or(link.since, |it| it.since);
-    let unbroken_from = Position { sequence: link.unbroken_from, ..position.clone() };
+    let gap_end = GapEnd {
+        position: Position { sequence: link.unbroken_from, ..position.clone() },
+        moment: link.unbroken_since,
+    };
     document.link = Some(link);
     document.set_interval(interval);
     check_unchanged(target, cluster, last_entry.as_ref()).await?;
@@ -102,7 +122,7 @@ pub(super) async fn step(
         // It does no harm if it stays, as under Object Lock. Retention deletes it later.
         let _ = target.delete(&entry.path).await;
     }
-    Ok(unbroken_from)
+    Ok(gap_end)
 }
 
 /// Ends the journal that follows the document `last`, and returns its position. Without a document

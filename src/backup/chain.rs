@@ -32,11 +32,12 @@ pub(super) struct Chain {
 }
 
 impl Chain {
-    /// Reads the chain after `backup`, up to the first document for which `is_enough` holds.
+    /// Reads the chain after `backup`, up to the first document for which `is_enough` holds. That
+    /// function may also remove what is not needed from each document.
     pub(super) async fn load(
         target: &Target,
         backup: &Backup,
-        is_enough: impl Fn(&Interval) -> bool,
+        is_enough: impl Fn(&Interval, &mut Backup) -> bool,
     ) -> Result<Chain> {
         let mut listings = 1;
         loop {
@@ -53,7 +54,7 @@ impl Chain {
     async fn load_listed(
         target: &Target,
         backup: &Backup,
-        is_enough: impl Fn(&Interval) -> bool,
+        is_enough: impl Fn(&Interval, &mut Backup) -> bool,
     ) -> Result<(Chain, Option<Entry>)> {
         let mut entries = entries(target).await?;
         let before = entries.partition_point(|entry| entry.moment() <= Some(backup.moment));
@@ -65,6 +66,7 @@ impl Chain {
         while let Some((index, loaded)) = loads.next().await {
             let mut document = match loaded {
                 Ok(document) if document.cluster == backup.cluster => document,
+                Ok(other) if index >= used && is_after_transfer(&other) => break,
                 Ok(_) => continue,
                 Err(damage @ Trouble::Negative(_)) => {
                     if index >= used && damaged.is_none() {
@@ -97,7 +99,7 @@ impl Chain {
                 _ => break,
             }
             (used, chain.damage, damaged) = (used.max(index + 1), None, None);
-            let is_last = is_enough(&interval);
+            let is_last = is_enough(&interval, &mut document);
             document.namespaces = Vec::new();
             chain.documents.push(document);
             chain.intervals.push(interval);
@@ -109,28 +111,34 @@ impl Chain {
         Ok((chain, damaged))
     }
 
-    /// Whether the archive may contain writes after the first `count` documents of the chain.
-    pub(super) async fn has_writes_after(
+    /// Whether a document of the cluster follows the chain, and `matches` or is damaged.
+    pub(super) async fn is_followed(
         &self,
         target: &Target,
         cluster: &str,
-        count: usize,
+        matches: impl Fn(&Backup) -> bool,
     ) -> Result<bool> {
-        if self.documents[count..].iter().any(|document| document.files().next().is_some()) {
-            return Ok(true);
-        }
         for entry in &self.rest {
             match load(target, entry).await {
-                Ok(document)
-                    if document.cluster != cluster || document.files().next().is_none() => {}
-                Ok(_) => return Ok(true),
-                Err(Trouble::Negative(_)) if !target.contains(&entry.path).await? => {}
-                Err(Trouble::Negative(_)) => return Ok(true),
+                Ok(document) if document.cluster == cluster && matches(&document) => {
+                    return Ok(true);
+                }
+                Ok(other) if other.cluster != cluster && is_after_transfer(&other) => break,
+                Err(Trouble::Negative(_)) if target.contains(&entry.path).await? => {
+                    return Ok(true);
+                }
+                Ok(_) | Err(Trouble::Negative(_)) => {}
                 Err(error) => return Err(error),
             }
         }
         Ok(false)
     }
+}
+
+/// Whether another cluster's document shows that the target was transferred. Only earlier releases
+/// let several clusters write to a target at the same time.
+fn is_after_transfer(other: &Backup) -> bool {
+    other.interval.is_some()
 }
 
 /// The documents of the archive, oldest first.
@@ -140,16 +148,24 @@ pub(super) async fn entries(target: &Target) -> Result<Vec<Entry>> {
     Ok(entries)
 }
 
-/// The interval of the last readable document of a cluster.
-pub(super) async fn last_interval(target: &Target, cluster: &str) -> Result<Option<Interval>> {
-    for entry in entries(target).await?.iter().rev() {
-        match load(target, entry).await {
-            Ok(document) if document.cluster == cluster => return Ok(document.interval),
-            Ok(_) | Err(Trouble::Negative(_)) => {}
+/// The interval of the last readable document of the backup's cluster. If the target was
+/// transferred, the documents of other clusters follow it.
+pub(super) async fn last_interval(target: &Target, backup: &Backup) -> Result<Option<Interval>> {
+    let entries = entries(target).await?;
+    let mut first = entries.partition_point(|entry| entry.moment() <= Some(backup.moment));
+    let (mut end, mut found) = (entries.len(), None);
+    while first < end {
+        let middle = first + (end - first) / 2;
+        match load(target, &entries[middle]).await {
+            Ok(document) if document.cluster == backup.cluster => {
+                (first, found) = (middle + 1, document.interval)
+            }
+            Ok(_) => end = middle,
+            Err(Trouble::Negative(_)) => first = middle + 1,
             Err(error) => return Err(error),
         }
     }
-    Ok(None)
+    Ok(found)
 }
 
 /// The latest time to which all namespaces can be restored from this backup, in microseconds since
@@ -159,7 +175,11 @@ pub(crate) async fn reach(target: &Target, backup: &Backup) -> Result<Option<u64
         let last = legacy::chain(target, backup, u64::MAX).await?.pop();
         return Ok(last.map(|document| document.wall().0));
     };
-    let chain = Chain::load(target, backup, |_| false).await?;
+    let is_gap = |interval: &Interval, document: &mut Backup| {
+        document.shards = Vec::new();
+        interval.nodes.is_empty() || interval.check(&document.namespaces).is_err()
+    };
+    let chain = Chain::load(target, backup, is_gap).await?;
     let complete = complete_intervals(base, &chain.intervals);
     Ok(complete.iter().rev().find_map(Interval::complete_us).filter(|it| *it >= backup.wall().0))
 }
@@ -180,12 +200,12 @@ pub(crate) async fn has_newer_writes(target: &Target, backup: &Backup) -> Result
         return Ok(!legacy::chain(target, backup, backup.moment + 1).await?.is_empty());
     };
     // The backup has ended within the first two journals.
-    let is_after = |it: &Interval| {
+    let is_after = |it: &Interval, _: &mut Backup| {
         base.position_in(&it.position.series)
             .is_none_or(|ended| it.position.sequence > ended.sequence)
     };
     let chain = Chain::load(target, backup, is_after).await?;
-    if chain.has_writes_after(target, &backup.cluster, chain.documents.len()).await? {
+    if chain.is_followed(target, &backup.cluster, Backup::has_files).await? {
         return Ok(true);
     }
     let shards = chain.documents.iter().rev().flat_map(|document| &document.shards);

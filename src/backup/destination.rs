@@ -4,6 +4,7 @@
 //! Invariant: a restore deletes and replaces no key. It fills a namespace only if that is empty, or
 //! if an interrupted restore has left it and all its keys are in the backup with the same values.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -40,9 +41,12 @@ pub(super) struct Item {
 pub(super) struct Destination {
     namespace: Namespace,
     pub(super) mode: Mode,
-    /// Whether an interrupted restore has left keys in it.
-    pub(super) is_resumed: bool,
+    /// Before this restore.
+    pub(super) state: State,
 }
+
+/// Numbers of keys, by the second since 2024 in which they expire.
+pub(super) type KeyCounts = BTreeMap<u64, u64>;
 
 /// By the ID of the namespace in the backup.
 pub(super) type Destinations = BTreeMap<NamespaceId, Destination>;
@@ -54,6 +58,7 @@ pub(super) enum State {
     Empty,
     /// It contains the marker of a restore.
     Marked,
+    /// It contains keys and no marker. If another namespace is marked, this one must be complete.
     Occupied,
 }
 
@@ -121,7 +126,7 @@ pub(super) async fn open(
         let destination = Destination {
             namespace: client.namespace(name).await.map_err(trouble)?,
             mode: stored.settings.mode.unwrap_or(Mode::Lww),
-            is_resumed: matches!(state, State::Marked | State::Occupied),
+            state: *state,
         };
         destinations.insert(NamespaceId(stored.id), destination);
     }
@@ -172,38 +177,49 @@ impl Destination {
         retry(async || self.namespace.delete_with(MARKER_KEY, &options).await).await.map(drop)
     }
 
-    /// The number of keys that have a value after `horizon_ms`, without the marker.
-    pub(super) async fn count_keys(&self, horizon_ms: u64) -> Result<u64> {
+    /// Counts the keys, without the marker, by the time until which they live.
+    pub(super) async fn count_keys(&self) -> Result<KeyCounts> {
         let options = ScanOptions { flags: scan::KEYS_ONLY, ..ScanOptions::default() };
-        let (mut scanner, mut count) = (self.namespace.scan(options), 0);
+        let (mut scanner, mut counts) = (self.namespace.scan(options), KeyCounts::new());
         while let Some(page) = retry(async || scanner.next_reads().await).await? {
-            count += page
+            for second in page
                 .iter()
-                .filter(|(key, read)| key != MARKER_KEY && lasts(read, horizon_ms))
-                .count() as u64;
+                .filter(|(key, _)| key != MARKER_KEY)
+                .filter_map(|(_, read)| last_second(read))
+            {
+                *counts.entry(second).or_default() += 1;
+            }
         }
-        Ok(count)
+        Ok(counts)
     }
 
-    /// How many of these keys have a value after `horizon_ms`; `None` if one has a value that the
-    /// backup does not.
-    pub(super) async fn count_matches(
+    /// Subtracts these keys from `counts` if the namespace has them. Returns false if it has a
+    /// value that the backup does not. Values that it lacks although it should be complete are
+    /// counted too.
+    pub(super) async fn subtract(
         &self,
         items: Vec<Item>,
-        horizon_ms: u64,
-    ) -> Result<Option<u64>> {
+        counts: &RefCell<KeyCounts>,
+    ) -> Result<bool> {
         let reads = self.read(&items).await?;
-        let count = reads.iter().filter(|read| lasts(read, horizon_ms)).count() as u64;
-        Ok(items
-            .into_iter()
-            .zip(&reads)
-            .all(|(mut item, read)| item.remove_present(read))
-            .then_some(count))
+        let counts = &mut *counts.borrow_mut();
+        for (mut item, read) in items.into_iter().zip(&reads) {
+            if !item.remove_present(read) {
+                return Ok(false);
+            }
+            if let Some(count) = last_second(read).and_then(|second| counts.get_mut(&second)) {
+                *count = count.saturating_sub(1);
+            }
+            for (_, expiry_ms) in item.values.iter().filter(|_| self.state == State::Occupied) {
+                *counts.entry(second_of(*expiry_ms)).or_default() += 1;
+            }
+        }
+        Ok(true)
     }
 
     /// Writes the values that the namespace does not have.
     pub(super) async fn write(&self, mut items: Vec<Item>) -> Result<()> {
-        let (mut backoff, mut may_exist) = (Backoff::default(), self.is_resumed);
+        let (mut backoff, mut may_exist) = (Backoff::default(), self.state == State::Marked);
         loop {
             let mut missing = items.clone();
             if may_exist {
@@ -279,8 +295,13 @@ impl Item {
     }
 }
 
-fn lasts(read: &Read, horizon_ms: u64) -> bool {
-    read.values.iter().any(|it| it.expiry_ms == 0 || it.expiry_ms > horizon_ms)
+/// The second since 2024 in which the last value of a key expires; `None` if the key is absent.
+fn last_second(read: &Read) -> Option<u64> {
+    read.values.iter().map(|it| second_of(it.expiry_ms)).max()
+}
+
+fn second_of(expiry_ms: u64) -> u64 {
+    if expiry_ms == 0 { u64::MAX } else { expiry_ms / 1000 }
 }
 
 fn is_transient(error: &Error) -> bool {

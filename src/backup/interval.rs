@@ -39,8 +39,8 @@ pub struct Position {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Anchor {
     pub(super) position: Position,
-    /// The nodes that were recording for the archive.
-    pub(super) nodes: BTreeSet<u32>,
+    /// The nodes that were recording for the archive, each with the instance of its series.
+    pub(super) instances: BTreeMap<u32, u64>,
     /// Whether the archive's recorders believed their clocks.
     pub(super) is_timed: bool,
 }
@@ -66,6 +66,8 @@ pub struct Interval {
     pub(super) first: u64,
     /// The nodes whose journals are complete.
     pub(super) nodes: BTreeSet<u32>,
+    /// The instance of the series on each of them.
+    pub(super) instances: BTreeMap<u32, u64>,
     /// Those of them whose clocks are in doubt.
     pub(super) untimed: BTreeSet<u32>,
     /// `None` unless most nodes agree on the time and believe it.
@@ -129,6 +131,10 @@ impl Interval {
             first: position.sequence,
             position,
             nodes: reports.iter().map(|it| it.node).collect(),
+            instances: reports
+                .iter()
+                .filter_map(|it| Some((it.node, it.shards.first()?.instance)))
+                .collect(),
             untimed: untimed.iter().map(|it| it.node).collect(),
             times: (timed.len() > untimed.len()).then_some(Times {
                 began_us,
@@ -161,7 +167,7 @@ impl Interval {
     pub fn absorb(&mut self, previous: &Interval) -> bool {
         let (Some(times), Some(earlier)) = (self.times, previous.times) else { return false };
         let is_same = self.follows(previous)
-            && (&self.nodes, &self.untimed) == (&previous.nodes, &previous.untimed)
+            && (&self.instances, &self.untimed) == (&previous.instances, &previous.untimed)
             && self.quorums == previous.quorums
             && (self.history.len(), previous.history.len()) == (1, 1)
             && self.namespaces() == previous.namespaces();
@@ -229,13 +235,15 @@ impl Interval {
         self.check_with(&self.nodes, namespaces)
     }
 
-    /// Checks the writes that were in progress when this interval ended. A replica may have
-    /// recorded them in this interval or in the next one, so only the nodes of both count.
+    /// Checks the transition to the next interval. A replica may record a write in progress in
+    /// either interval, and a node that is missing in this one may begin the next one late. So only
+    /// the nodes of both count.
     ///
     /// # Errors
     /// The first gap.
     pub fn check_until(&self, next: &Interval, namespaces: &[StoredNamespace]) -> Result<(), Gap> {
-        self.check_with(&(&self.nodes & &next.nodes), namespaces)
+        let present = &self.nodes & &next.nodes;
+        self.check_with(&present, namespaces).and(next.check_with(&present, namespaces))
     }
 
     pub(super) fn check_with(
@@ -279,18 +287,20 @@ fn anchors(reports: &[NodeReport]) -> Vec<Anchor> {
         *range = (range.0.min(archive.sequence), range.1.max(archive.sequence));
     }
     let anchor = |(series, (least, greatest)): (&str, (u64, u64))| {
-        let nodes_with = |must_be_timed: bool| {
-            let has = |shard: &ShardReport| {
-                shard.archives.iter().any(|it| it.series == series && it.is_timed >= must_be_timed)
-            };
-            reports.iter().filter(|it| it.shards.iter().all(has)).map(|it| it.node).collect()
+        let open_on = |report: &NodeReport| {
+            let open =
+                |shard: &ShardReport| shard.archives.iter().find(|it| it.series == series).cloned();
+            Some((report.node, report.shards.iter().map(open).collect::<Option<Vec<_>>>()?))
         };
-        let (nodes, timed): (BTreeSet<u32>, BTreeSet<u32>) = (nodes_with(false), nodes_with(true));
+        let open: Vec<_> = reports.iter().filter_map(open_on).collect();
+        let instances =
+            open.iter().filter_map(|(node, open)| Some((*node, open.first()?.instance)));
+        let timed = open.iter().filter(|(_, open)| open.iter().all(|it| it.is_timed)).count();
         // A rotation may be under way. A node that is further behind has missed rotations, and its
         // open journal will end under a later number.
         let sequence = least.max(greatest.saturating_sub(1));
         let position = Position { series: series.to_owned(), sequence };
-        Anchor { position, is_timed: 2 * timed.len() > nodes.len(), nodes }
+        Anchor { position, is_timed: 2 * timed > open.len(), instances: instances.collect() }
     };
     ranges.into_iter().map(anchor).collect()
 }

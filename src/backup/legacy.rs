@@ -182,6 +182,7 @@ pub(super) async fn plan(
         namespaces,
         time_us: moment.wall().0,
         missing_nodes,
+        ends_at_gap: false,
     })
 }
 
@@ -189,8 +190,7 @@ pub(super) async fn plan(
 async fn has_later_writes(target: &Target, last: &Backup) -> Result<bool> {
     for entry in chain::entries(target).await?.iter().filter(|it| it.moment() > Some(last.moment)) {
         match load(target, entry).await {
-            Ok(document)
-                if document.cluster != last.cluster || document.files().next().is_none() => {}
+            Ok(document) if document.cluster != last.cluster || !document.has_files() => {}
             Ok(_) | Err(Trouble::Negative(_)) => return Ok(true),
             Err(error) => return Err(error),
         }

@@ -142,6 +142,10 @@ impl Backup {
         self.shards.iter().flat_map(|shard| &shard.files)
     }
 
+    pub(super) fn has_files(&self) -> bool {
+        self.files().next().is_some()
+    }
+
     /// Size of all files.
     pub(crate) fn bytes(&self) -> u64 {
         self.files().map(|file| file.size).sum()

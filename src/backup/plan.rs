@@ -3,7 +3,7 @@
 //! Invariant: nothing is written before there is a plan, and there is no plan if acknowledged writes
 //! of the chosen namespaces may be missing. An error then names a time that can be restored.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use annulus_engine::model::Timestamp;
 
@@ -38,6 +38,8 @@ pub(crate) struct Plan {
     pub(crate) time_us: u64,
     /// Nodes whose writes at that time are known only from other nodes.
     pub(crate) missing_nodes: Vec<u32>,
+    /// Whether the archive went on after that time, without the nodes that it needed.
+    pub(crate) ends_at_gap: bool,
 }
 
 /// The writes that follow the backup's tables.
@@ -84,37 +86,33 @@ pub(crate) async fn plan(target: &Target, options: &RestoreOptions) -> Result<Pl
     })
 }
 
-/// Plans with the one cluster whose archive contains the time.
+/// Plans with the one cluster that has a backup from before the time.
 async fn plan_any_cluster(target: &Target, options: &RestoreOptions, time_us: u64) -> Result<Plan> {
     let listing = Catalog::default().read(target).await?;
-    let clusters: BTreeSet<&str> = listing.backups.iter().map(|it| it.cluster.as_str()).collect();
-    let (mut plans, mut refusal) = (Vec::new(), None);
-    for cluster in clusters {
-        match plan_newest(target, listing.of_cluster(cluster).rev(), options).await {
-            Ok(plan) => plans.extend(plan),
-            Err(error @ Trouble::Negative(_)) => refusal = Some(error),
-            Err(error) => return Err(error),
-        }
-    }
-    if plans.len() > 1 {
-        let choices = plans
-            .iter()
-            .map(|it| format!("{} (cluster {})", it.backup.name, short_id(&it.backup.cluster)));
+    let earlier = listing.backups.iter().filter(|it| it.begun_us <= time_us);
+    let newest: BTreeMap<&str, &Summary> = earlier.map(|it| (it.cluster.as_str(), it)).collect();
+    if newest.len() > 1 {
+        let choices = newest
+            .values()
+            .map(|it| format!("{} (cluster {})", it.entry.name, short_id(&it.cluster)));
         return Err(Trouble::Usage(format!(
-            "cannot choose a backup: several clusters have archived that time. Add --backup with one of {}",
+            "cannot choose a backup: the target contains backups of several clusters from before that time. Add \
+             --backup NAME; the newest of each cluster are {}",
             choices.collect::<Vec<_>>().join(" and ")
         )));
     }
-    if plans.is_empty() && refusal.is_none() {
-        listing.check_readable()?;
+    // A backup that was begun while the clock was ahead may fit too.
+    let cluster = newest.into_values().chain(listing.backups.first()).next();
+    if let Some(Summary { cluster, .. }) = cluster
+        && let Some(plan) = plan_newest(target, listing.of_cluster(cluster).rev(), options).await?
+    {
+        return Ok(plan);
     }
-    let none = || {
-        let time = format_time(time_us);
-        Trouble::Negative(format!(
-            "cannot restore {time}: there is no backup from before that time"
-        ))
-    };
-    plans.pop().ok_or_else(|| refusal.unwrap_or_else(none))
+    listing.check_readable()?;
+    let time = format_time(time_us);
+    Err(Trouble::Negative(format!(
+        "cannot restore {time}: there is no backup from before that time"
+    )))
 }
 
 /// Plans with the first backup that fits; `None` if all were made after the time.
@@ -144,12 +142,12 @@ async fn plan_from(
     let point = options.point;
     let mut chain = match point {
         Point::Backup => Chain::default(),
-        Point::Latest => Chain::load(target, &backup, |_| false).await?,
+        Point::Latest => Chain::load(target, &backup, |_, _| false).await?,
         Point::Time(_) if select(base, &[], point) == Err(Refusal::BackupIsLater) => {
             return Err(Unfit::IsLater);
         }
         Point::Time(time_us) => {
-            let last = chain::last_interval(target, &backup.cluster).await?;
+            let last = chain::last_interval(target, &backup).await?;
             if last.is_some_and(|last| is_ambiguous(&last, time_us)) {
                 return Err(Unfit::Final(Trouble::Negative(format!(
                     "cannot restore {}: the cluster's clock was set back and showed that time twice. Choose another \
@@ -157,7 +155,7 @@ async fn plan_from(
                     format_time(time_us)
                 ))));
             }
-            Chain::load(target, &backup, |interval| reaches(interval, time_us)).await?
+            Chain::load(target, &backup, |interval, _| reaches(interval, time_us)).await?
         }
     };
     let mut count = chain.intervals.len();
@@ -169,7 +167,12 @@ async fn plan_from(
         {
             (refusal, count) = (gap, index);
         }
-        if chain.has_writes_after(target, &backup.cluster, count).await? {
+        let after_gap = || chain.documents.iter().zip(&chain.intervals).skip(count);
+        let is_complete =
+            |it: &Interval| !it.nodes.is_empty() && it.check(&it.namespaces()).is_ok();
+        if after_gap().any(|(document, interval)| document.has_files() || is_complete(interval))
+            || chain.is_followed(target, &backup.cluster, |_| true).await?
+        {
             return Err(explain(&refusal, &backup, &chain, point));
         }
     }
@@ -180,10 +183,18 @@ async fn plan_from(
         Point::Time(time_us) => time_us,
         Point::Backup | Point::Latest => reached_us.unwrap_or(0).max(backup.wall().0),
     };
+    let ends_at_gap = count < chain.intervals.len();
     let (missing_nodes, count) = (selection.missing_nodes(), selection.later.len());
     chain.intervals.truncate(count);
     chain.documents.truncate(count);
-    Ok(Plan { backup, writes: Writes::Journals(chain, point), namespaces, time_us, missing_nodes })
+    Ok(Plan {
+        backup,
+        writes: Writes::Journals(chain, point),
+        namespaces,
+        time_us,
+        missing_nodes,
+        ends_at_gap,
+    })
 }
 
 type Checked<'a> = (Selection<'a>, Vec<(StoredNamespace, String)>);

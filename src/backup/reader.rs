@@ -15,7 +15,8 @@ use annulus_engine::shard::ScanRequest;
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
 
-use super::manifest::StoredFile;
+use super::interval::Interval;
+use super::manifest::{StoredFile, format_time};
 use super::plan::{Plan, Writes};
 use super::selection::select;
 use super::sorter::{Run, RunReader, Sorter};
@@ -134,7 +135,7 @@ async fn sort_journals(
             dir.display()
         ))
     };
-    let mut sorter = Sorter::new(dir, SORT_BYTES);
+    let (mut sorter, mut intact) = (Sorter::new(dir, SORT_BYTES), None);
     while let Some((index, shard, file, fetched)) = fetches.next().await {
         let invalid = |error| Trouble::Negative(format!("{}: {error}", file.object));
         let entries = fetched
@@ -145,7 +146,24 @@ async fn sort_journals(
             Err(trouble @ Trouble::Negative(_)) => {
                 tracing::warn!(%trouble, "a journal file is left out");
                 damaged.insert(shard.node);
-                continue;
+                let Some(index) = index else { continue };
+                let intact: &mut Vec<Interval> =
+                    intact.get_or_insert_with(|| chain.intervals.clone());
+                intact[index].nodes.remove(&shard.node);
+                let stored: Vec<_> =
+                    plan.namespaces.iter().map(|(stored, _)| stored.clone()).collect();
+                if select(base, intact, *point).and_then(|it| it.check(&stored)).is_ok() {
+                    continue;
+                }
+                let before = intact[..index].iter().rev().find_map(Interval::complete_us);
+                let advice = before.map_or_else(
+                    || "without --at".to_owned(),
+                    |it| format!("with `--at {}`", format_time(it)),
+                );
+                return Err(Trouble::Negative(format!(
+                    "cannot restore: {trouble}, and no other node has all its writes. Get that file back, or restore the \
+                     state before it {advice}"
+                )));
             }
             entries => entries?,
         };

@@ -44,6 +44,7 @@ pub struct Rotated {
 pub(super) struct OpenArchive {
     pub(super) series: String,
     pub(super) sequence: u64,
+    pub(super) instance: u64,
     pub(super) is_timed: bool,
 }
 
@@ -53,6 +54,8 @@ pub struct ShardReport {
     /// When they began, in microseconds since 2024: `ended_us` minus their duration.
     pub began_us: u64,
     pub(super) ended_us: u64,
+    /// Differs after the shard has lost the series and opened it anew, perhaps under the same number.
+    pub(super) instance: u64,
     /// Whether the wall clock at the end agreed with the monotonic clock since the series began.
     pub(super) is_timed: bool,
     pub(super) archives: Vec<OpenArchive>,
@@ -70,6 +73,7 @@ pub struct Recorder<D: Disk, R: Runtime> {
 
 struct Series<D: Disk, R: Runtime> {
     sequence: u64,
+    instance: u64,
     open: OpenPart<D, R>,
     ended: BTreeMap<u64, (EndedJournal<D, R>, ShardReport)>,
     clock: ClockTrust,
@@ -119,6 +123,7 @@ impl<D: Disk, R: Runtime> Recorder<D, R> {
             let series = match self.series.remove(name) {
                 Some(series) => series.advance(shard, (open, sequence), archives, clocks),
                 None => Series {
+                    instance: clocks.wall_us ^ clocks.monotonic_us.rotate_left(32),
                     sequence,
                     open,
                     ended: BTreeMap::new(),
@@ -138,6 +143,7 @@ impl<D: Disk, R: Runtime> Recorder<D, R> {
         let open = archives.filter(|(name, _)| *name != except).map(|(name, series)| OpenArchive {
             series: name.clone(),
             sequence: series.sequence,
+            instance: series.instance,
             is_timed: series.clock.agrees(clocks),
         });
         open.collect()
@@ -208,6 +214,7 @@ impl<D: Disk, R: Runtime> Series<D, R> {
         let report = ShardReport {
             began_us,
             ended_us: clocks.wall_us,
+            instance: self.instance,
             is_timed: self.clock.check(clocks),
             archives,
             histories: node.map(|_| history).into_iter().collect(),

@@ -4,7 +4,7 @@
 //! Invariant: every namespace is marked as incomplete before the first key is written, and until
 //! the last one is. Values keep their expiry; versions and contexts are those of the new cluster.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
@@ -17,7 +17,7 @@ use indicatif::ProgressBar;
 
 use super::cluster::ClusterInfo;
 use super::destination::{
-    self, Destination, Destinations, Item, MARKER_KEY, State, occupied_error,
+    self, Destination, Destinations, Item, KeyCounts, MARKER_KEY, State, occupied_error,
 };
 use super::merge::live_values;
 use super::plan::Plan;
@@ -30,8 +30,6 @@ const BATCHES_MAX: usize = 3;
 /// Keys and bytes of a batch.
 const BATCH_COUNT: usize = 500;
 const BATCH_BYTES: usize = 256 << 10;
-/// Keys that expire within this many milliseconds may do so while they are counted.
-const COUNT_HORIZON_MS: u64 = 86_400_000;
 
 /// What was restored.
 #[derive(Clone, Debug, Default)]
@@ -42,6 +40,8 @@ pub(crate) struct Restored {
     pub(crate) bytes: u64,
     /// Nodes some of whose files are damaged: what only they had is missing.
     pub(crate) damaged_nodes: BTreeSet<u32>,
+    /// Namespaces that an earlier restore was still filling at the restored time.
+    pub(crate) half_restored: Vec<String>,
 }
 
 /// Carries out a plan. `dir` is for temporary files.
@@ -55,57 +55,71 @@ pub(crate) async fn restore(
     let client = connector.connect(None).await?;
     let states = destination::inspect(&client, &plan.namespaces).await?;
     let sources = Sources::open(target, plan, dir).await?;
-    // The clock of this host decides nothing.
-    let now = WallMicros(ClusterInfo::now_of(&connector.connect(None).await?)?);
-    let walk = Walk { sources: &sources, now, bar };
+    let (now, marked) = (cluster_time(connector).await?, RefCell::default());
+    let walk = Walk { sources: &sources, now, marked, bar };
     let has_keys = |state| matches!(state, State::Marked | State::Occupied);
     let resumed = destination::open(&client, &plan.namespaces, &states, has_keys).await?;
-    check_resumable(&walk, plan, &resumed).await?;
+    check_resumable(connector, &walk, plan, &resumed).await?;
 
     let destinations = destination::open(&client, &plan.namespaces, &states, |_| true).await?;
     let run = format!("restore {:016x} of the backup {}", random_number()?, plan.backup.name);
-    try_join_all(destinations.values().map(|it| it.mark(&run))).await?;
+    let to_fill = || destinations.values().filter(|it| it.state != State::Occupied);
+    try_join_all(to_fill().map(|it| it.mark(&run))).await?;
     let (keys, bytes) = (Cell::new(0), Cell::new(0));
     let write = async |_, destination: &Destination, items: Vec<Item>| {
         keys.set(keys.get() + items.len() as u64);
         bytes.set(bytes.get() + items.iter().map(size_of).sum::<usize>() as u64);
         bar.set_message(format!("{} keys", keys.get()));
-        destination.write(items).await
+        if destination.state == State::Occupied { Ok(()) } else { destination.write(items).await }
     };
     let written = walk.all(&destinations, write).await;
     written.map_err(|error| {
         error.with_advice("the restore is incomplete; run the same command again to finish it")
     })?;
-    try_join_all(destinations.values().map(|it| it.check_marker(&run))).await?;
-    try_join_all(destinations.values().map(Destination::unmark)).await?;
+    try_join_all(to_fill().map(|it| it.check_marker(&run))).await?;
+    try_join_all(to_fill().map(Destination::unmark)).await?;
+    let marked = walk.marked.into_inner();
+    let half_restored = plan.namespaces.iter().filter(|(stored, _)| marked.contains(&stored.id));
     let namespaces = plan.namespaces.iter().map(|(_, name)| name.clone()).collect();
     Ok(Restored {
         namespaces,
         keys: keys.get(),
         bytes: bytes.get(),
+        half_restored: half_restored.map(|(_, name)| name.clone()).collect(),
         damaged_nodes: sources.close().await,
     })
 }
 
+/// Values expire by the cluster's clock, not by that of this host.
+async fn cluster_time(connector: &Connector) -> Result<WallMicros> {
+    ClusterInfo::now_of(&connector.connect(None).await?).map(WallMicros)
+}
+
 /// Checks that the namespaces contain nothing but keys and values of the backup.
-async fn check_resumable(walk: &Walk<'_>, plan: &Plan, resumed: &Destinations) -> Result<()> {
+async fn check_resumable(
+    connector: &Connector,
+    walk: &Walk<'_>,
+    plan: &Plan,
+    resumed: &Destinations,
+) -> Result<()> {
     let refusal = |id: NamespaceId| -> Trouble {
         let (stored, name) = plan.namespaces.iter().find(|it| it.0.id == id.0).expect("planned");
         occupied_error(stored, name, "has keys or values that are not part of this restore")
     };
-    let horizon_ms = walk.now.as_millis() + COUNT_HORIZON_MS;
     let mut unmatched = BTreeMap::new();
     for (id, destination) in resumed {
-        unmatched.insert(*id, Cell::new(destination.count_keys(horizon_ms).await?));
+        unmatched.insert(*id, RefCell::new(destination.count_keys().await?));
     }
     let compare = async |id, destination: &Destination, items| {
-        let matches =
-            destination.count_matches(items, horizon_ms).await?.ok_or_else(|| refusal(id))?;
-        unmatched[&id].set(unmatched[&id].get().saturating_sub(matches));
-        Ok(())
+        destination.subtract(items, &unmatched[&id]).await?.then_some(()).ok_or_else(|| refusal(id))
     };
     walk.all(resumed, compare).await?;
-    unmatched.iter().find(|(_, count)| count.get() > 0).map_or(Ok(()), |(id, _)| Err(refusal(*id)))
+    // Keys may have expired between the count and the comparison.
+    let alive = cluster_time(connector).await?.as_millis() / 1000 + 2..;
+    let differs = |counts: &RefCell<KeyCounts>| {
+        counts.borrow().range(alive.clone()).any(|(_, count)| *count > 0)
+    };
+    unmatched.iter().find(|(_, counts)| differs(counts)).map_or(Ok(()), |(id, _)| Err(refusal(*id)))
 }
 
 fn size_of(item: &Item) -> usize {
@@ -116,6 +130,8 @@ fn size_of(item: &Item) -> usize {
 struct Walk<'a> {
     sources: &'a Sources,
     now: WallMicros,
+    /// The IDs of the namespaces in which the marker of a restore was found.
+    marked: RefCell<BTreeSet<u32>>,
     bar: &'a ProgressBar,
 }
 
@@ -150,8 +166,11 @@ impl Walk<'_> {
             let (id, key) = (records[0].namespace, &records[0].key);
             let destination = &destinations[&id];
             let values = live_values(&records, destination.mode, self.now);
-            // A backup that was made during a restore contains its marker.
-            if values.is_empty() || key == MARKER_KEY {
+            if values.is_empty() {
+                continue;
+            }
+            if key == MARKER_KEY {
+                self.marked.borrow_mut().insert(id.0);
                 continue;
             }
             let values = values.into_iter().map(|it| (it.value, it.expiry_ms)).collect();

@@ -10,10 +10,10 @@ use std::time::Duration;
 use annulus_engine::model::WallMicros;
 use indicatif::ProgressBar;
 
+use super::archive::GapEnd;
 use super::catalog::{Catalog, Summary};
 use super::cluster::{ClusterInfo, micros};
 use super::create::{Made, Wish, create};
-use super::interval::Position;
 use super::session::{Leases, Session};
 use super::target::Target;
 use super::{Connector, Result, Trouble, archive, marker};
@@ -39,8 +39,8 @@ pub(crate) struct Plan {
     pub(crate) unbroken_from: Option<UnbrokenFrom>,
 }
 
-/// The archive has no gap from this position on; `None` unless this process writes the archive.
-pub(crate) type UnbrokenFrom = Rc<RefCell<Option<Position>>>;
+/// The archive has no gap from there on; `None` unless this process writes the archive.
+pub(crate) type UnbrokenFrom = Rc<RefCell<Option<GapEnd>>>;
 
 /// What has happened.
 pub(crate) enum Event {
@@ -68,14 +68,8 @@ impl Plan {
         report(Event::Newest(newest.map(|backup| WallMicros(backup.begun_us))));
         // After a gap in the archive, nothing later can be restored without a new backup.
         let unbroken_from = self.unbroken_from.as_ref().and_then(|it| it.borrow().clone());
-        let is_continued = |backup: &&Summary| {
-            unbroken_from.as_ref().is_none_or(|from| {
-                backup
-                    .positions
-                    .iter()
-                    .any(|it| it.series == from.series && it.sequence >= from.sequence)
-            })
-        };
+        let is_continued =
+            |backup: &&Summary| unbroken_from.as_ref().is_none_or(|it| it.precedes(backup));
         let age = newest.filter(is_continued).and_then(|it| age(it, &cluster));
         if let Some(age) = age.filter(|age| *age < self.every) {
             return Ok(self.every - age);
@@ -101,8 +95,10 @@ impl Plan {
         }
         marker::claim(&self.target, &cluster.id, &self.catalog).await?;
         let step = archive::step(&self.connector, &self.target, &cluster, self.wish.rate);
-        unbroken_from.replace(Some(self.connector.session.unless_stopped(step).await?));
-        Ok(Archiver::ThisProcess)
+        let stepped = self.connector.session.unless_stopped(step).await;
+        // While the archive fails, a further backup would not be continued either.
+        unbroken_from.replace(stepped.clone().ok());
+        stepped.map(|_| Archiver::ThisProcess)
     }
 
     fn is_on_turn(&self, cluster: &ClusterInfo) -> Result<bool> {
@@ -121,7 +117,7 @@ pub(crate) async fn wait(
     let position = || unbroken_from.and_then(|it| it.borrow().clone());
     let before = position();
     let changed = async {
-        while !session.is_stopped() && position() == before {
+        while !session.is_stopped() && position().is_none_or(|it| before.as_ref() == Some(&it)) {
             tokio::time::sleep(WAIT_POLL).await;
         }
     };

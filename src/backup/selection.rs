@@ -153,13 +153,20 @@ impl Selection<'_> {
     /// # Errors
     /// [`Refusal::Gap`].
     pub fn check(&self, namespaces: &[StoredNamespace]) -> Result<(), Refusal> {
-        let anchor = self.later.first().and_then(|it| self.base.anchor(&it.position.series));
-        let mut previous = (self.base, anchor.map(|it| it.nodes.clone()).unwrap_or_default());
+        let Some(first) = self.later.first() else { return Ok(()) };
+        // A node that has lost its series since the backup lacks writes, whatever the numbers say.
+        let anchored =
+            self.base.anchor(&first.position.series).into_iter().flat_map(|it| &it.instances);
+        let anchored =
+            anchored.filter(|(node, instance)| first.instances.get(node) == Some(instance));
+        let mut previous = (self.base, anchored.map(|(node, _)| *node).collect::<BTreeSet<u32>>());
         for (index, interval) in self.later.iter().enumerate() {
+            // See `Interval::check_until`.
             let present = self.present(index);
-            // Writes in progress at a rotation: see `Interval::check_until`.
-            let across = previous.0.check_with(&(&previous.1 & &present), namespaces);
-            let checked = interval.check_with(&present, namespaces).and(across);
+            let in_both = &previous.1 & &present;
+            let checked = interval
+                .check_with(&in_both, namespaces)
+                .and(previous.0.check_with(&in_both, namespaces));
             checked.map_err(|gap| Refusal::Gap(index, gap))?;
             previous = (interval, present);
         }

@@ -5,6 +5,7 @@ use std::io::Read as _;
 use flate2::read::GzDecoder;
 use indicatif::ProgressBar;
 
+use super::chain::Chain;
 use super::manifest::{Backup, StoredFile};
 use super::target::Target;
 use super::{Result, Trouble};
@@ -26,11 +27,20 @@ pub(super) async fn load(target: &Target, file: &StoredFile) -> Result<Vec<u8>> 
     }
 }
 
-/// What is wrong with the files of a backup.
-pub(crate) async fn verify(target: &Target, backup: &Backup, bar: &ProgressBar) -> Vec<String> {
-    bar.set_length(backup.bytes());
-    let mut wrong = Vec::new();
-    for file in backup.files() {
+/// Checks the files of a backup, and of the archive that continues it. Returns their number, and what is wrong.
+pub(crate) async fn verify(
+    target: &Target,
+    backup: &Backup,
+    bar: &ProgressBar,
+) -> Result<(usize, Vec<String>)> {
+    let chain = match backup.interval {
+        Some(_) => Chain::load(target, backup, |_, _| false).await?,
+        None => Chain::default(),
+    };
+    let files = || [backup].into_iter().chain(&chain.documents).flat_map(Backup::files);
+    bar.set_length(files().map(|file| file.size).sum());
+    let mut wrong: Vec<String> = chain.damage.iter().map(Trouble::to_string).collect();
+    for file in files() {
         let checked = match file.object.ends_with(".gz") {
             true => load(target, file).await.map(drop),
             false => check_table(target, file).await,
@@ -38,7 +48,7 @@ pub(crate) async fn verify(target: &Target, backup: &Backup, bar: &ProgressBar) 
         bar.inc(file.size);
         wrong.extend(checked.err().map(|trouble| trouble.to_string()));
     }
-    wrong
+    Ok((files().count(), wrong))
 }
 
 async fn check_table(target: &Target, file: &StoredFile) -> Result<()> {

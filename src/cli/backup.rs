@@ -343,13 +343,12 @@ fn check(wanted: &StoredBackupArguments) -> Outcome {
                 manifest::load(&target, &select(&target, wanted).await?.newest()?.entry).await?
             }
         };
-        let wrong = verify(&target, &backup, &bar).await;
-        Ok((backup, wrong))
+        let (files, wrong) = verify(&target, &backup, &bar).await?;
+        Ok((backup, files, wrong))
     });
     bar.finish_and_clear();
-    let (backup, wrong) = checked?;
+    let (backup, files, wrong) = checked?;
     let mut output = Output::stdout();
-    let files = backup.files().count();
     let printed = match wanted.json {
         true => output.json(&json!({ "name": backup.name, "cluster": backup.cluster, "files": files, "wrong": wrong })),
         false => {

@@ -118,10 +118,25 @@ fn report(
             name_nodes(&plan.missing_nodes)
         ));
     }
+    if plan.ends_at_gap {
+        let time = format_time(plan.time_us);
+        complain(&format!(
+            "too few nodes were archived after {time}; writes after that time are not restored"
+        ));
+    }
+    for name in &done.half_restored {
+        complain(&format!(
+            "the namespace `{name}` is incomplete: at the restored time, another restore was still filling it"
+        ));
+    }
     for node in &done.damaged_nodes {
         complain(&format!(
             "files of node {node} are damaged, as `annulus backup verify` shows: what no other node had is missing"
         ));
     }
-    Ok(if done.damaged_nodes.is_empty() { users.exit } else { Exit::Negative })
+    Ok(if done.damaged_nodes.is_empty() && done.half_restored.is_empty() {
+        users.exit
+    } else {
+        Exit::Negative
+    })
 }

@@ -165,6 +165,12 @@ fn restore_to_a_time_has_the_namespaces_of_that_time() {
     let older = other.cli(&["restore", text(&target), "--ns", "default=older"]).expect_code(0);
     assert!(older.stderr.contains("--at latest"), "{older:?}");
     assert_eq!(keys(&other, "older"), ["flushed"]);
+
+    std::fs::remove_dir_all(target.join("tails")).unwrap();
+    let line = ["restore", text(&target), "--at", "latest", "--ns", "default=damaged"];
+    assert!(other.cli(&line).expect_code(1).stderr.contains("it is missing"));
+    assert!(other.client().namespace("damaged").is_err(), "nothing was written");
+    let _ = annulus(["backup", "verify", text(&target)]).expect_code(1);
 }
 
 #[test]
@@ -250,6 +256,14 @@ fn restore_that_was_interrupted_is_finished_by_running_it_again() {
         assert_eq!(default.get(key.as_bytes()).unwrap().as_deref(), Some(&b"new"[..]));
         default.delete(key.as_bytes()).unwrap();
     }
+    run(&other, "put expiring 1 --ttl 1h");
+    assert!(other.cli(&again).expect_code(1).stderr.contains("not part of this restore"));
+    default.delete(b"expiring").unwrap();
+    // A backup of this state is known to be incomplete.
+    let half = dir.path().join("half");
+    run(&other, &format!("backup {}", text(&half)));
+    let restored = node.cli(&["restore", text(&half), "--ns", "default=half"]).expect_code(1);
+    assert!(restored.stderr.contains("another restore was still filling it"), "{restored:?}");
     assert_eq!(other.cli(&again).expect_code(0).json()["keys"], 2 * KEYS + 1);
     assert_eq!(
         (keys(&other, "default"), keys(&other, "carts")),

@@ -33,8 +33,14 @@ fn report(node: u32, began_us: u64, ended_us: u64) -> NodeReport {
     let shard = ShardReport {
         began_us,
         ended_us,
+        instance: 7,
         is_timed: true,
-        archives: vec![OpenArchive { series: SERIES.to_owned(), sequence: 1, is_timed: true }],
+        archives: vec![OpenArchive {
+            series: SERIES.to_owned(),
+            sequence: 1,
+            instance: 7,
+            is_timed: true,
+        }],
         histories: vec![vec![Change::between(&Namespaces::new(), &all, 1, began_us)]],
         quorums: [(0, 2), (8, 1)].map(quorum).to_vec(),
     };
@@ -149,4 +155,26 @@ fn idle_intervals_combine_into_one_that_covers_all_their_times() {
     assert!(!later[0].absorb(&first) && later[0].absorb(&second) && later[0].absorb(&first));
     assert!(later[0].contains(backup().position_in(SERIES).unwrap()));
     assert_eq!([6, 30].map(|seconds| restore(&later, seconds, 2)), [Ok(1), Ok(1)]);
+}
+
+#[test]
+fn journal_that_was_opened_anew_under_the_same_number_does_not_continue_a_backup() {
+    let later = archive(2, |_, mut report| {
+        report.shards[0].instance = 8;
+        Some(report)
+    });
+    assert!(matches!(restore(&later, 15, 1), Err(Refusal::Gap(0, _))));
+}
+
+#[test]
+fn node_that_begins_an_interval_late_is_missing_for_namespaces_created_in_it() {
+    let later = archive(3, |sequence, mut report| {
+        // `cache` does not exist before journal 3, and node 3 is missing in journal 2.
+        report.shards[0].quorums.truncate(if sequence < 3 { 1 } else { 2 });
+        Some(report).filter(|it| (sequence, it.node) != (2, 3))
+    });
+    let mut base = backup();
+    base.quorums.retain(|quorum| quorum.acks == 2);
+    let checked = select(&base, &later, Point::Latest).unwrap().check(&namespaces());
+    assert!(matches!(checked, Err(Refusal::Gap(2, _))), "{checked:?}");
 }

@@ -11,7 +11,9 @@ use std::time::{Duration, SystemTime};
 
 use annulus_net::client::ReadOptions;
 use annulus_tests::nodes::free_ports;
-use annulus_tests::server::{Ran, Server, Setup, annulus, binary, eventually, scratch, skip};
+use annulus_tests::server::{
+    Ran, Server, Setup, annulus, binary, eventually, releases, scratch, skip,
+};
 use serde_json::Value;
 
 const LONG: Duration = Duration::from_secs(120);
@@ -352,9 +354,8 @@ fn backup_survives_the_restart_of_a_node_while_it_copies() {
 
 /// The release before journals.
 fn format_2(test: &str) -> Option<PathBuf> {
-    let program = std::env::var_os("ANNULUS_RELEASED_2").map(PathBuf::from);
-    program.or_else(|| {
-        skip(test, "ANNULUS_RELEASED_2 is not set");
+    releases().into_iter().nth(1).or_else(|| {
+        skip(test, "ANNULUS_RELEASED names no second program");
         None
     })
 }

@@ -209,6 +209,29 @@ fn forked_clients_have_their_own_ids_and_connections() {
 }
 
 #[test]
+fn a_forked_client_refuses_another_cluster_at_the_same_address() {
+    let _alone = FORKING.write().unwrap_or_else(std::sync::PoisonError::into_inner);
+    let (dir, other_dir) = (scratch(), scratch());
+    let server = start(&dir, "1");
+    create(&server, "carts", "lww");
+    let (keys, address) = (server.client().namespace("carts").unwrap(), server.client.to_string());
+    let _ = server.kill_nine();
+    let other = Setup::new(other_dir.path().join("data")).with("listen", &address).start();
+    // It gets the ID that `carts` had.
+    create(&other, "orders", "lww");
+    let is_refused = |keys: &BlockingNamespace| {
+        let error = keys.put(b"k", b"v").unwrap_err();
+        assert!(error.to_string().contains("another cluster"), "{error}");
+    };
+    in_child(keys, |keys| {
+        is_refused(&keys);
+        thread::sleep(Duration::from_millis(50));
+        in_child(keys, |keys| is_refused(&keys));
+    });
+    assert_eq!(other.client().namespace("orders").unwrap().get(b"k").unwrap(), None);
+}
+
+#[test]
 fn concurrent_updates_are_each_applied_once() {
     let (_guard, dir) = (not_forking(), scratch());
     let server = start(&dir, "2");
@@ -318,6 +341,30 @@ fn if_unchanged_holds_for_absent_and_present_keys() {
         assert_eq!(keys.get(b"k").unwrap().unwrap(), b"2");
         keys.delete_with(b"k", &unchanged(&read(&keys, b"k"))).unwrap();
         assert_eq!(keys.get(b"k").unwrap(), None);
+    }
+}
+
+#[test]
+fn a_batch_checks_a_delete_of_an_absent_key_in_its_order() {
+    let (_guard, dir) = (not_forking(), scratch());
+    let server = start(&dir, "1");
+    for mode in ["linearizable", "lww", "siblings"] {
+        create(&server, mode, mode);
+        let keys = server.client().namespace(mode).unwrap();
+        let (key, options) = (b"k".to_vec(), unchanged(&read(&keys, b"k")));
+        let delete = BatchOperation::Delete { key: key.clone(), options };
+        let put = BatchOperation::Put { key, value: vec![1], options: WriteOptions::default() };
+        let results = keys.batch(&[delete.clone(), put, delete], None);
+        let is_expected = matches!(
+            results[..],
+            [
+                Ok(BatchAnswer::Written(_)),
+                Ok(BatchAnswer::Written(_)),
+                Err(Error::ConditionFailed { .. })
+            ]
+        );
+        assert!(is_expected, "{mode}: {results:?}");
+        assert_eq!(keys.get(b"k").unwrap(), Some(vec![1]));
     }
 }
 

@@ -15,7 +15,7 @@ use annulus_engine::model::{Instant, NamespaceId, Token};
 
 use super::identity::{Follower, Identity, may_be_outdated};
 use super::scan::{ScanOptions, Scanner};
-use super::target::Target;
+use super::target::{Target, check_absent};
 use super::types::{
     BatchAnswer, BatchOperation, Error, Read, ReadOptions, Result, Sibling, WriteOptions, Written,
 };
@@ -160,11 +160,7 @@ impl Namespace {
         if options.condition != Condition::IfAbsent {
             return self.write(key, None, options).await;
         }
-        let read = self.read(key, &options.of_read()).await?;
-        match read.values.iter().map(|sibling| sibling.version).max() {
-            None => Ok(Written { context: read.context, ..Written::default() }),
-            Some(current) => Err(Error::ConditionFailed { current, context: read.context }),
-        }
+        check_absent(self.read(key, &options.of_read()).await?)
     }
 
     /// Executes several operations, each with its own result, in order. The batch is split by

@@ -13,7 +13,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak, mpsc};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak, mpsc};
 use std::time::Duration;
 
 use annulus_engine::model::{Instant, NamespaceId, OriginId};
@@ -45,6 +45,8 @@ pub(crate) struct Pool {
     pub(crate) timer: Timer,
     /// The process in which its threads run.
     pub(super) process: Process,
+    /// The cluster of the first connection. Outside `state`, because a forked process reads it.
+    cluster: OnceLock<u128>,
     is_closed: AtomicBool,
     pub(super) gate: Gate,
     state: Mutex<State>,
@@ -125,6 +127,7 @@ impl Pool {
             access,
             timer,
             process: Process::current(),
+            cluster: OnceLock::new(),
             is_closed: AtomicBool::new(false),
             gate: Gate::default(),
             retry: Mutex::new(retry),
@@ -139,8 +142,16 @@ impl Pool {
     }
 
     /// A pool with the same options for the current process. Takes no lock of this one.
+    ///
+    /// It accepts only the same cluster: inherited handles keep that cluster's namespace IDs.
     pub(super) fn unconnected_copy(&self) -> Result<Arc<Pool>> {
-        Pool::start(self.options.clone(), self.access.clone())
+        let options = ClientOptions { cluster: self.cluster(), ..self.options.clone() };
+        Pool::start(options, self.access.clone())
+    }
+
+    /// The cluster that every connection must belong to; 0 accepts any.
+    fn cluster(&self) -> u128 {
+        self.cluster.get().copied().unwrap_or(self.options.cluster)
     }
 
     /// Refuses further operations, and releases the connections unless they belong to another
@@ -279,8 +290,7 @@ impl Pool {
             let seeded = self.gate.seed_thread(tls);
             seeded.map_err(|error| Error::Unreachable { what: error.to_string() })?;
         }
-        let cluster = self.welcome().map_or(self.options.cluster, |welcome| welcome.cluster);
-        let hello = Hello { shard, wants, cluster, ..self.hello() };
+        let hello = Hello { shard, wants, cluster: self.cluster(), ..self.hello() };
         let this = self.this.clone();
         let on_old_map = Box::new(move |node, known| {
             if let Some(pool) = this.upgrade() {
@@ -318,6 +328,7 @@ impl Pool {
         if self.check_open().is_err() {
             return;
         }
+        self.cluster.get_or_init(|| welcome.cluster);
         state.ids.tell_time(welcome.wall_us, now);
         let slot = state.slots.entry((welcome.node, welcome.shard)).or_default();
         // An introduction and a connection to the shard may coincide: the first one stays.

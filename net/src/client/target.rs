@@ -77,6 +77,14 @@ impl Target<'_> {
             sent.push((index, ask, tries));
         }
         self.settle_parts(&parts, sent, results).await;
+        for (operation, result) in operations.iter().zip(results) {
+            if let BatchOperation::Delete { .. } = operation
+                && let Some(Ok(BatchAnswer::Read(read))) =
+                    result.take_if(|result| matches!(result, Ok(BatchAnswer::Read(_))))
+            {
+                *result = Some(check_absent(read).map(BatchAnswer::Written));
+            }
+        }
     }
 
     /// Waits for the answers to parts of a batch.
@@ -264,6 +272,12 @@ impl Target<'_> {
                 BatchOperation::Put { key, value, options } => {
                     self.put_operation(key, value, options, None)
                 }
+                // The protocol has no such delete: a read checks the condition.
+                BatchOperation::Delete { key, options }
+                    if options.condition == Condition::IfAbsent =>
+                {
+                    self.get_operation(key, &options.of_read())
+                }
                 BatchOperation::Delete { key, options } => {
                     self.delete_operation(key, options, None)
                 }
@@ -338,6 +352,14 @@ fn fill_results(
         }
         Ok(())
     });
+}
+
+/// The result of a delete with [`Condition::IfAbsent`], given a read of its key.
+pub(super) fn check_absent(read: Read) -> Result<Written> {
+    match read.values.iter().map(|sibling| sibling.version).max() {
+        None => Ok(Written { context: read.context, ..Written::default() }),
+        Some(current) => Err(Error::ConditionFailed { current, context: read.context }),
+    }
 }
 
 fn check_key(key: &[u8]) -> Result<()> {

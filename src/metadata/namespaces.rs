@@ -604,15 +604,23 @@ impl Schema {
     /// Drops a namespace; its id is never reused.
     ///
     /// # Errors
-    /// [`Refusal`]; nothing changed. `default` cannot be dropped.
+    /// [`Refusal`]; nothing changed. `default` cannot be dropped, and a drop never turns authentication off.
     pub fn drop(&mut self, name: &str) -> Result<NamespaceId, Refusal> {
         let index = self.droppable(name)?;
-        self.generation += 1;
-        let id = self.namespaces.remove(index).id;
-        self.id_ranges.remove(id);
-        for user in &mut self.users {
+        let (id, mut users) = (self.namespaces[index].id, self.users.clone());
+        for user in &mut users {
             user.rights.namespaces.remove(&id);
         }
+        if self.asks_for_login() && users.iter().all(User::is_invitation) {
+            return Err(Refusal::State(format!(
+                "cannot drop `{name}`: this would turn authentication off, because all users could only add nodes; add \
+                 another user first"
+            )));
+        }
+        self.generation += 1;
+        self.users = users;
+        self.namespaces.remove(index);
+        self.id_ranges.remove(id);
         Ok(id)
     }
 

@@ -294,3 +294,20 @@ fn a_crash_while_saving_leaves_the_old_or_the_new() {
         assert!(found == new || (found == old && !durable), "at {power_lost_at}");
     }
 }
+
+#[test]
+fn dropping_a_namespace_never_turns_authentication_off() {
+    use crate::metadata::users::{cluster_right, right};
+    let mut schema = schema();
+    schema.raise(USERS_LEVEL);
+    let secret = StoredSecret { hash: SecretHash([1; 32]), until: WallMicros(0) };
+    let namespaces = BTreeMap::from([(schema.by_name("carts").unwrap().id, right::ALL)]);
+    let rights = Rights { cluster: cluster_right::JOIN, everywhere: 0, namespaces };
+    schema.add_user("shop", secret, rights, WallMicros(0)).unwrap();
+    let before = schema.clone();
+    assert!(schema.drop("carts").unwrap_err().to_string().contains("authentication off"));
+    assert_eq!(schema, before);
+    schema.add_user("ann", secret, Rights::default(), WallMicros(0)).unwrap();
+    schema.drop("carts").unwrap();
+    assert!(schema.asks_for_login());
+}

@@ -6,6 +6,7 @@ use std::sync::MutexGuard;
 use annulus_engine::model::OriginId;
 
 use super::*;
+use crate::client::health::Standing;
 use crate::client::timer::Timer;
 use crate::wire::hello::{Place, Replica};
 
@@ -97,23 +98,24 @@ fn if_version(length: u64) -> WriteOptions {
 #[test]
 fn reads_and_later_writes_go_on_when_a_node_pauses_and_it_is_used_again() {
     let cluster = Cluster::start();
-    let space = cluster.namespace(cluster.options());
+    // Long enough that a busy machine does not make the other nodes look silent too.
+    let suspect_after_min = Duration::from_millis(500);
+    let space = cluster.namespace(ClientOptions { suspect_after_min, ..cluster.options() });
+    let pool = space.asynchronous().client().pool.clone();
     let paused = cluster.pause(0);
     // Reads are hedged until it is known to be silent; a write would wait for it.
-    let mut reads = Duration::ZERO;
-    while reads < Duration::from_millis(60) {
-        reads += timed(|| space.get(b"k").unwrap()).1;
-    }
+    until("the paused node is silent", || {
+        space.get(b"k").unwrap();
+        let (now, mut state) = (pool.timer.clock.now(), pool.lock());
+        state.watch(OriginId(1), now, &pool.options).health.standing(now) == Standing::Silent
+    });
+    // The node stays paused, so a request that waited for it would fail.
     for length in 1..51 {
-        let (value, took) = timed(|| space.get(b"k").unwrap());
-        assert_eq!(value.unwrap().len() as u64, length);
-        assert!(took < Duration::from_millis(1_000), "read {length}: {took:?}");
+        assert_eq!(space.get(b"k").unwrap().unwrap().len() as u64, length);
         let value = vec![b'v'; usize::try_from(length + 1).unwrap()];
-        let (written, took) = timed(|| space.put_with(b"k", &value, &if_version(length)));
-        written.unwrap();
-        assert!(took < Duration::from_millis(1_000), "write {length}: {took:?}");
+        space.put_with(b"k", &value, &if_version(length)).unwrap();
     }
-    // Known to be silent since the first read: unconditional writes are not sent to it either.
+    // Unconditional writes are not sent to it either.
     space.put(b"k", b"v").unwrap();
     drop(paused);
     let before = cluster.requests();

@@ -389,8 +389,8 @@ impl Replication {
 
     /// The services that handle operator commands.
     pub(crate) fn commands(&mut self) -> Commands<'_> {
-        let Replication { gossip, registers, forwards, absent, moves, .. } = self;
-        Commands { gossip, registers, forwards, absent, moves }
+        let Replication { gossip, registers, forwards, absent, moves, operations, .. } = self;
+        Commands { gossip, registers, forwards, absent, moves, health: operations.health() }
     }
 
     /// The end of a loop iteration: carries out the decisions and sends all envelopes.

@@ -16,6 +16,7 @@
 
 use std::collections::BTreeSet;
 
+use annulus_cluster::coordinator::Health;
 use annulus_cluster::moves::MemberState;
 use annulus_cluster::tracking::PeerShard;
 use annulus_cluster::{NodeId, NodeInfo};
@@ -43,6 +44,7 @@ use crate::replication::gossip::Gossip;
 use crate::replication::proposer::Registers;
 use crate::replication::rebalance::absent::Absent;
 use crate::replication::rebalance::moves::Moves;
+use crate::replication::truncation::quorum::check_reachable;
 use crate::shard::answer::Clients;
 use crate::shard::context::Context;
 use crate::shard::{Answer, Done, Origin};
@@ -71,6 +73,7 @@ pub(crate) struct Commands<'a> {
     pub(super) forwards: &'a mut Forwards,
     pub(super) absent: &'a mut Absent,
     pub(super) moves: &'a Moves,
+    pub(super) health: &'a Health,
 }
 
 impl Commands<'_> {
@@ -87,6 +90,20 @@ impl Commands<'_> {
         };
         let job = cx.services.begin(command, arguments);
         cx.spawn(async move { Done::Admin { origin, reply: job.await } });
+    }
+
+    /// Proposes a client's change of the schema, unless it is a truncation that too many nodes would miss.
+    pub(crate) fn propose<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        origin: Origin,
+        deadline: Instant,
+        change: SchemaChange,
+    ) {
+        match check_reachable(cx, self.health, &change) {
+            Ok(()) => self.registers.change(cx, origin, deadline, change),
+            Err(refusal) => cx.spawn(async move { Done::Admin { origin, reply: Err(refusal) } }),
+        }
     }
 
     /// Begins a command that involves other nodes or replicated state.
@@ -109,7 +126,7 @@ impl Commands<'_> {
                     lack.map_or(Ok(change), |what| Err((Status::FAILED, what)))
                 });
                 match change {
-                    Ok(change) => self.registers.change(cx, origin, deadline, change),
+                    Ok(change) => self.propose(cx, origin, deadline, change),
                     Err(why) => {
                         cx.spawn(async move { Done::Admin { origin, reply: Err(why) } });
                     }

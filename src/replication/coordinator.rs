@@ -299,7 +299,8 @@ impl Replication {
         request: &Request<'_>,
     ) {
         let schema = Rc::clone(&cx.schema);
-        match schema.get(request.namespace()).filter(|it| !cx.is_switching_to(it.id)) {
+        let may_wait = |id| cx.holds_requests_for(id) || cx.is_truncation_announced(id);
+        match schema.get(request.namespace()).filter(|it| !may_wait(it.id)) {
             Some(namespace) => self.coordinate_in(cx, target, deadline, hops, request, namespace),
             None => coordinate_truncated(self, cx, target, deadline, hops, request),
         }

@@ -26,6 +26,7 @@ use crate::replication::rebalance::split;
 use crate::replication::settings::follow_address;
 use crate::replication::streaming::catch_up;
 use crate::replication::streaming::repair::is_repair_id;
+use crate::replication::truncation::note_announcement;
 use crate::shard::Lane;
 use crate::shard::answer::{Answer, Clients, Origin};
 use crate::shard::context::{Context, Peer};
@@ -213,6 +214,7 @@ impl Replication {
                 self.catch_up.take_page(cx, &mut self.replica.tracking, from, message, raw)
             }
             PeerMessage::Settings { client, peer, generation, schema } => {
+                note_announcement(cx, *generation, schema);
                 self.settings.take(cx, from, client, *generation, schema);
                 follow_address(cx, &self.gossip, &mut self.registers, from.node, peer);
             }

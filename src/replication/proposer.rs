@@ -14,7 +14,7 @@
 //! survives the loss of any minority; without a majority it is refused as not started. Every shard of every
 //! node proposes for itself, with ballots of its own; the node has one vote.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use annulus_cluster::NodeId;
@@ -31,19 +31,19 @@ use annulus_engine::model::Instant;
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::status::Status;
 use futures_channel::oneshot;
-use futures_util::future::join_all;
 
 use crate::commands::change::SchemaChange;
 use crate::metadata::acceptor::{schema_of, state_of};
 use crate::metadata::namespaces::Schema;
 use crate::replication::ReplicationOptions;
 use crate::replication::coordinator::forward::Forwards;
+use crate::replication::truncation::quorum::{check_confirmed, truncated_names};
 use crate::shard::context::Context;
 use crate::shard::{Done, Lane, NodeServices, Origin, ShardMap, TASKS_MAX};
 
 /// How long a change waits for other nodes to adopt it before the reply, in nanoseconds; the reply may come
 /// this much later than the deadline.
-const SPREAD_NANOS: u64 = 2_000_000_000;
+pub(super) const SPREAD_NANOS: u64 = 2_000_000_000;
 /// Timeout of a change that no client waits for, in nanoseconds.
 const STEP_DEADLINE_NANOS: u64 = 3_000_000_000;
 /// Session numbers per boot epoch, one for each shard.
@@ -115,10 +115,12 @@ pub(crate) struct Changed {
 }
 
 /// The client that waits for a change, by task id, and until when.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 struct Waiting {
     task: u64,
     until: Instant,
+    /// The names of the namespaces that the change truncates.
+    truncated: Option<String>,
 }
 
 /// How shard 0 finds out whether the node has acceptor state, and fetches one if not.
@@ -234,12 +236,13 @@ impl Registers {
             );
             Some((Status::UNAVAILABLE, what))
         } else {
+            let truncated = truncated_names(&change, &cx.schema).map(str::to_owned);
             let change = NamespaceChange { services, change };
             match proposer.submit(moment, change, deadline, actions) {
                 Ok(id) => {
                     let until = deadline.after_nanos(SPREAD_NANOS);
                     let task = cx.waiting.add(origin, until, Status::MAY_BE_APPLIED);
-                    waiting.insert(id, Waiting { task, until });
+                    waiting.insert(id, Waiting { task, until, truncated });
                     return;
                 }
                 Err(_) => Some((Status::BUSY, "too many changes of namespaces wait".to_owned())),
@@ -470,9 +473,21 @@ impl Registers {
         let deadline = cx.now.after_nanos(SPREAD_NANOS).min(waiting.until);
         let told = forwards.tell_schema(cx, deadline);
         if let Some(origin) = cx.waiting.take(waiting.task) {
+            let (schema, topology) = (Rc::clone(&cx.schema), Rc::clone(&cx.network.topology));
             cx.spawn(async move {
                 // The others get it with the regular schema exchange, once they can be reached.
-                join_all(told).await;
+                let mut confirmed = BTreeSet::new();
+                for (node, adopted) in told {
+                    if matches!(adopted.await, Ok((Status::OK, _))) {
+                        confirmed.insert(node);
+                    }
+                }
+                let reply = match &waiting.truncated {
+                    Some(names) => {
+                        check_confirmed(&schema, &topology, names, &confirmed).and(reply)
+                    }
+                    None => reply,
+                };
                 Done::Admin { origin, reply }
             });
         }

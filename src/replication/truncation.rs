@@ -1,19 +1,24 @@
 //! Switches the requests of a truncated namespace to its new ID, at one moment for all reachable nodes.
 //!
 //! ```text
+//! a peer sends a schema with a new ID -> requests of this shard's own clients are held while it is stored
 //! the schema has a new ID -> new requests are held -> ns.adopt to all reachable nodes
-//!                            all have replied, or 1.5 s -> the held requests begin under the new ID
+//!                            all have replied, or 0.5 s -> the held requests begin under the new ID
 //! requests that began before  finish under the old ID, whose records are kept for 5 s more
 //! ```
 //! No request begins under the new ID until no reachable node begins one under the old ID. The truncation takes
 //! effect in between, so every request is entirely before it or entirely after it.
 //!
-//! Invariant: a replica serves an old ID only to the nodes that switched with it. A node that missed the truncation
-//! therefore gets no quorum for old values or for writes that would be lost. The time limits only bound waiting and
-//! memory. Namespaces that are not being truncated pay one check for an empty list.
+//! Invariant: a replica that has switched serves an old ID only to the nodes that switched with it. Nodes that missed
+//! the truncation still serve the old ID to each other, so they must not be a quorum: `quorum.rs` checks that, and
+//! requests are held for up to 2 s while they are one. Namespaces that are not being truncated pay checks for empty
+//! lists.
 
-use std::collections::{BTreeSet, VecDeque};
+pub(super) mod quorum;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
+use std::path::Path;
 use std::rc::Rc;
 
 use annulus_cluster::NodeId;
@@ -29,20 +34,22 @@ use annulus_net::wire::status::Status;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
-use crate::metadata::namespaces::{Namespace, Schema};
+use crate::metadata::namespaces::{FILE_NAME, Namespace, Schema};
 use crate::replication::Replication;
 use crate::replication::coordinator::forward::ADOPT;
 use crate::replication::coordinator::refuse;
 use crate::replication::coordinator::scan::read_page;
+use crate::replication::proposer::SPREAD_NANOS;
 use crate::shard::answer::Clients;
 use crate::shard::context::{Context, no_namespace};
 use crate::shard::execute::Target;
 use crate::shard::forward::with_operation;
 use crate::shard::{Answer, Done, Origin};
 
-/// How long requests are held for a node that does not reply, in nanoseconds. Shorter than the wait of the command,
-/// so that such a node is refused by the time the command returns.
-const SWITCH_NANOS: u64 = 1_500_000_000;
+/// How long requests are held for a node that does not reply, in nanoseconds: half of the drivers' default timeout.
+const SWITCH_NANOS: u64 = 500_000_000;
+/// The same for a node in another data centre.
+const SWITCH_FAR_NANOS: u64 = 700_000_000;
 /// How long an old ID is served after the switch, in nanoseconds.
 const RETIRE_NANOS: u64 = 5_000_000_000;
 /// Most finished switches that are remembered.
@@ -61,8 +68,19 @@ struct Switch {
     old_ids: Range<NamespaceId>,
     /// The nodes that may finish requests under the old IDs.
     nodes: BTreeSet<NodeId>,
+    /// The nodes whose reply is outstanding, and until when requests are held for each.
+    awaited: BTreeMap<NodeId, Instant>,
+    /// When to decide whether the held requests begin; `None` if that takes another reply.
+    decide_at: Option<Instant>,
     /// When it is forgotten; `None` while requests are held.
     until: Option<Instant>,
+}
+
+impl Switch {
+    /// Plans the decision for the time at which no node is worth waiting for.
+    fn plan_decision(&mut self, now: Instant) {
+        self.decide_at = Some(self.awaited.values().copied().max().unwrap_or(now));
+    }
 }
 
 /// A request that has not begun.
@@ -73,6 +91,8 @@ pub(crate) struct HeldRequest {
     pub(crate) hops: u8,
     /// The ID under which it will begin.
     pub(crate) namespace: NamespaceId,
+    /// The ID is being replaced by a schema that this node is still storing.
+    pub(crate) awaits_new_id: bool,
     pub(crate) opcode: Opcode,
     pub(crate) body: Pieces,
 }
@@ -86,6 +106,12 @@ pub(crate) struct Truncations {
     unfinished: usize,
     held: Vec<HeldRequest>,
     held_bytes: usize,
+    /// IDs that were unknown when a request was held for them. Later requests must not overtake that one.
+    future_ids: BTreeSet<NamespaceId>,
+    /// The generation of the newest schema that a peer has sent.
+    announced_generation: u64,
+    /// The current IDs that this schema replaces.
+    announced_ids: BTreeSet<NamespaceId>,
     /// When a held request expires or may begin, or a switch is forgotten.
     due: Option<Instant>,
 }
@@ -143,9 +169,21 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         if current == id || forwarder.is_some_and(is_served) { id } else { current }
     }
 
+    /// Whether a new request under this ID waits: for a switch, or behind a request that waited for its schema.
+    #[inline]
+    pub(crate) fn holds_requests_for(&self, id: NamespaceId) -> bool {
+        self.is_switching_to(id) || self.network.truncations.future_ids.contains(&id)
+    }
+
+    /// Whether a schema that this node is still storing replaces this ID.
+    #[inline]
+    pub(crate) fn is_truncation_announced(&self, id: NamespaceId) -> bool {
+        self.network.truncations.announced_ids.contains(&id)
+    }
+
     /// Whether requests under this ID wait until the other nodes have switched to it.
     #[inline]
-    pub(crate) fn is_switching_to(&self, id: NamespaceId) -> bool {
+    fn is_switching_to(&self, id: NamespaceId) -> bool {
         let Truncations { switches, unfinished, .. } = &self.network.truncations;
         let holds = |switch: &Switch| {
             switch.old_ids.start < id
@@ -166,7 +204,27 @@ pub(crate) fn hold<D: Disk, R: Runtime>(cx: &mut Context<D, R>, request: HeldReq
     }
     truncations.wake_at(request.deadline);
     truncations.held_bytes += request.body.len();
+    if cx.schema.is_future(request.namespace) {
+        truncations.future_ids.insert(request.namespace);
+    }
     truncations.held.push(request);
+}
+
+/// A peer has sent its schema. If that truncates namespaces, this shard's clients wait from now on: a slow disk may
+/// take longer to store the schema than the other nodes serve the old IDs.
+pub(super) fn note_announcement<D: Disk, R: Runtime>(
+    cx: &mut Context<D, R>,
+    generation: u64,
+    bytes: &[u8],
+) {
+    let truncations = &mut cx.network.truncations;
+    if generation > cx.schema.generation().max(truncations.announced_generation)
+        && let Ok(newer) = Schema::decode(bytes, Path::new(FILE_NAME))
+    {
+        let replaced = cx.schema.iter().map(|it| it.id).filter(|id| newer.current_id(*id) != *id);
+        truncations.announced_ids.extend(replaced);
+        truncations.announced_generation = generation;
+    }
 }
 
 /// The schema has changed: begins a switch for each namespace that was truncated since `before`.
@@ -180,6 +238,12 @@ pub(crate) fn follow_truncations<D: Disk, R: Runtime>(
         (old < namespace.id).then_some(old..namespace.id)
     };
     let truncated: Vec<_> = cx.schema.iter().filter_map(old_ids).collect();
+    let Truncations { held, announced_ids, .. } = &mut cx.network.truncations;
+    announced_ids.retain(|id| cx.schema.get(*id).is_some());
+    for request in held.iter_mut().filter(|request| request.awaits_new_id) {
+        request.awaits_new_id = announced_ids.contains(&request.namespace);
+        request.namespace = cx.schema.current_id(request.namespace);
+    }
     if !truncated.is_empty() {
         begin_switches(replication, cx, truncated);
     }
@@ -194,7 +258,7 @@ fn begin_switches<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
     truncated: Vec<Range<NamespaceId>>,
 ) {
-    let (generation, deadline) = (cx.schema.generation(), cx.now.after_nanos(SWITCH_NANOS));
+    let (generation, deadline) = (cx.schema.generation(), cx.now.after_nanos(SPREAD_NANOS));
     let health = replication.operations.health();
     let mut peers: Vec<NodeId> = cx.network.peers.keys().copied().collect();
     peers.retain(|node| health.standing(*node) != Standing::Down);
@@ -202,39 +266,86 @@ fn begin_switches<D: Disk, R: Runtime>(
     let ask =
         |node| Some((node, replication.forwards.ask_member(cx, node, deadline, ADOPT, &schema)?));
     let replies: Vec<_> = peers.into_iter().filter_map(ask).collect();
-    let own = cx.network.topology.own();
-    let nodes: BTreeSet<NodeId> = replies.iter().map(|(node, _)| *node).chain([own]).collect();
+    let patience_nanos = |node| match health.standing(node) {
+        Standing::Healthy if health.is_far(node) => SWITCH_FAR_NANOS,
+        Standing::Healthy => SWITCH_NANOS,
+        Standing::Suspected | Standing::Down => 0,
+    };
+    let awaited: BTreeMap<NodeId, Instant> = replies
+        .iter()
+        .map(|(node, _)| (*node, cx.now.after_nanos(patience_nanos(*node))))
+        .collect();
     for old_ids in truncated {
-        let switch = Switch { generation, old_ids, nodes: nodes.clone(), until: None };
+        let mut switch = Switch {
+            generation,
+            old_ids,
+            nodes: awaited.keys().copied().chain([cx.network.topology.own()]).collect(),
+            awaited: awaited.clone(),
+            decide_at: None,
+            until: None,
+        };
+        switch.plan_decision(cx.now);
         cx.network.truncations.switches.push_back(switch);
         cx.network.truncations.unfinished += 1;
     }
-    cx.spawn(async move {
-        let mut missed = Vec::new();
-        for (node, reply) in replies {
-            if !matches!(reply.await, Ok((Status::OK, _))) {
-                missed.push(node);
-            }
-        }
-        Done::Switched { generation, missed }
-    });
+    cx.network.truncations.wake_at(cx.now);
+    for (node, reply) in replies {
+        cx.spawn(async move {
+            let is_confirmed = matches!(reply.await, Ok((Status::OK, _)));
+            Done::Switched(SwitchReply { generation, node, is_confirmed })
+        });
+    }
 }
 
-/// All reachable nodes except `missed` have the schema of this generation: the held requests begin.
-pub(crate) fn finish_switches<D: Disk, R: Runtime>(
-    replication: &mut Replication,
-    cx: &mut Context<D, R>,
+/// A node's reply to the schema of this generation, or the end of the wait for it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SwitchReply {
     generation: u64,
-    missed: &[NodeId],
-    clients: &mut Clients<'_>,
-) {
-    let (truncations, until) = (&mut cx.network.truncations, cx.now.after_nanos(RETIRE_NANOS));
-    for switch in truncations.switches.iter_mut().filter(|it| it.generation == generation) {
-        switch.nodes.retain(|node| !missed.contains(node));
-        switch.until = Some(until);
-        truncations.unfinished -= 1;
+    node: NodeId,
+    is_confirmed: bool,
+}
+
+/// Records a reply. One that comes after the held requests have begun changes nothing.
+pub(crate) fn note_switch_reply<D: Disk, R: Runtime>(cx: &mut Context<D, R>, reply: SwitchReply) {
+    let truncations = &mut cx.network.truncations;
+    for switch in truncations.switches.iter_mut().filter(|it| it.generation == reply.generation) {
+        if switch.awaited.remove(&reply.node).is_some() {
+            if !reply.is_confirmed {
+                switch.nodes.remove(&reply.node);
+            }
+            switch.plan_decision(cx.now);
+        }
     }
-    review_truncations(replication, cx, clients);
+    truncations.wake_at(cx.now);
+}
+
+/// Ends the switches that need not wait for the outstanding replies any longer.
+fn finish_switches<D: Disk, R: Runtime>(cx: &mut Context<D, R>) {
+    let (topology, truncations) = (&cx.network.topology, &mut cx.network.truncations);
+    let open = truncations.switches.iter_mut().rev().filter(|switch| switch.until.is_none());
+    let mut next = None;
+    for switch in open.take(truncations.unfinished) {
+        if switch.decide_at.take_if(|at| *at <= cx.now).is_none() {
+            next = next.into_iter().chain(switch.decide_at).min();
+            continue;
+        }
+        let mut confirmed = switch.nodes.clone();
+        confirmed.retain(|node| !switch.awaited.contains_key(node));
+        let lacks_quorum = |namespace| {
+            let absent = quorum::absent_nodes(&cx.schema, topology, &confirmed);
+            quorum::include_quorum(topology, namespace, &absent)
+        };
+        if switch.awaited.is_empty()
+            || !cx.schema.resolve(switch.old_ids.end).is_some_and(lacks_quorum)
+        {
+            switch.awaited.clear();
+            (switch.nodes, switch.until) = (confirmed, Some(cx.now.after_nanos(RETIRE_NANOS)));
+            truncations.unfinished -= 1;
+        }
+    }
+    if let Some(at) = next {
+        truncations.wake_at(at);
+    }
 }
 
 /// Begins or refuses the held requests that need not wait any longer, in their order, and forgets old switches.
@@ -244,12 +355,17 @@ pub(crate) fn review_truncations<D: Disk, R: Runtime>(
     clients: &mut Clients<'_>,
 ) {
     (cx.network.truncations.due, cx.network.truncations.held_bytes) = (None, 0);
+    cx.network.truncations.future_ids.clear();
+    finish_switches(cx);
     for request in std::mem::take(&mut cx.network.truncations.held) {
         if request.deadline <= cx.now {
             let what = "the deadline passed while the nodes agreed on a change of the namespace";
             let failure = Failure::new(Status::EXPIRED, what);
             clients.answer(cx, request.origin, &Answer::Failure(failure));
-        } else if cx.schema.is_future(request.namespace) || cx.is_switching_to(request.namespace) {
+        } else if request.awaits_new_id
+            || cx.schema.is_future(request.namespace)
+            || cx.is_switching_to(request.namespace)
+        {
             hold(cx, request);
         } else {
             begin_held(replication, cx, request, clients);
@@ -274,7 +390,7 @@ pub(crate) fn review_truncations<D: Disk, R: Runtime>(
 fn begin_held<D: Disk, R: Runtime>(
     replication: &mut Replication,
     cx: &mut Context<D, R>,
-    HeldRequest { origin, deadline, hops, namespace, opcode, body }: HeldRequest,
+    HeldRequest { origin, deadline, hops, namespace, opcode, body, .. }: HeldRequest,
     clients: &mut Clients<'_>,
 ) {
     if opcode == Opcode::Scan {
@@ -291,7 +407,10 @@ fn begin_held<D: Disk, R: Runtime>(
     with_operation(opcode, &body, &cx.facts.decode_context(), |operation| {
         let target = Target::Held(&mut answer, origin);
         match operation {
-            Ok(operation) => replication.coordinate(cx, target, deadline, hops, &operation),
+            Ok(operation) => {
+                let operation = operation.with_namespace(namespace);
+                replication.coordinate(cx, target, deadline, hops, &operation);
+            }
             Err(refusal) => target.answer(&Answer::Failure(refusal.into())),
         }
     });
@@ -300,7 +419,7 @@ fn begin_held<D: Disk, R: Runtime>(
     }
 }
 
-/// Coordinates an operation that names no current ID, or one that the nodes are switching to.
+/// Coordinates an operation that names no current ID, or one whose requests may have to wait.
 pub(super) fn coordinate_truncated<D: Disk, R: Runtime>(
     replication: &mut Replication,
     cx: &mut Context<D, R>,
@@ -312,10 +431,18 @@ pub(super) fn coordinate_truncated<D: Disk, R: Runtime>(
     let forwarder = target.forwarder(cx.network.topology.own());
     let namespace = cx.id_for_request(forwarder, request.namespace());
     let request = request.with_namespace(namespace);
+    // A forwarded request keeps its ID, as the later ones from its forwarder do.
+    let awaits_new_id = forwarder.is_none() && cx.is_truncation_announced(namespace);
     // A shard or node that forwards an ID from the future has a schema that is on its way here.
-    if cx.is_switching_to(namespace) || (forwarder.is_some() && cx.schema.is_future(namespace)) {
+    if awaits_new_id
+        || cx.holds_requests_for(namespace)
+        || (forwarder.is_some() && cx.schema.is_future(namespace))
+    {
         let (origin, opcode, body) = (target.defer(), request.opcode(), request.to_pieces());
-        return hold(cx, HeldRequest { origin, deadline, hops, namespace, opcode, body });
+        return hold(
+            cx,
+            HeldRequest { origin, deadline, hops, namespace, awaits_new_id, opcode, body },
+        );
     }
     let schema = Rc::clone(&cx.schema);
     let Some(namespace) = schema.resolve(namespace) else {

@@ -9,7 +9,6 @@ use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
 
-use annulus_cluster::NodeId;
 use annulus_cluster::coordinator::OpId;
 use annulus_cluster::message::{Want, WriteResult};
 use annulus_cluster::repair::{ReadId, Repairer};
@@ -25,7 +24,7 @@ use annulus_net::wire::status::Status;
 
 use crate::metadata::member_commands::Places;
 use crate::replication::streaming::catch_up::send_page;
-use crate::replication::truncation::finish_switches;
+use crate::replication::truncation::{SwitchReply, note_switch_reply};
 use crate::replication::{Changed, FilledPage, KeyRead, MergedPage, OwnWrite, Replication};
 use crate::shard::admission::Place;
 use crate::shard::answer::Clients;
@@ -76,12 +75,8 @@ pub(crate) enum Done {
     Places(Option<Places>),
     /// The register of namespaces has completed a change.
     Changed(Changed),
-    /// The reachable nodes have the schema of this generation, which truncates namespaces.
-    Switched {
-        generation: u64,
-        /// The nodes that did not confirm it in time.
-        missed: Vec<NodeId>,
-    },
+    /// A node has replied to a schema that truncates namespaces, or has failed to.
+    Switched(SwitchReply),
     /// This node's vote on a register for another node, or why there is none.
     Voted {
         from: PeerShard,
@@ -279,9 +274,7 @@ impl Done {
             Done::Places(known) => {
                 replication.moves.places_known(cx, &mut replication.registers, known)
             }
-            Done::Switched { generation, missed } => {
-                finish_switches(replication, cx, generation, &missed, clients);
-            }
+            Done::Switched(reply) => note_switch_reply(cx, reply),
             Done::Changed(change) => {
                 replication.registers.changed(cx, &mut replication.forwards, change)
             }

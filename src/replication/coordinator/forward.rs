@@ -158,10 +158,10 @@ impl Forwards {
         &mut self,
         cx: &mut Context<D, R>,
         deadline: Instant,
-    ) -> Vec<Telling> {
+    ) -> Vec<(NodeId, Telling)> {
         let arguments = STANDARD.encode(cx.services.schema().encode());
         let others: Vec<NodeId> = cx.network.peers.keys().copied().collect();
-        let ask = |node| self.ask_member(cx, node, deadline, ADOPT, &arguments);
+        let ask = |node| Some((node, self.ask_member(cx, node, deadline, ADOPT, &arguments)?));
         others.into_iter().filter_map(ask).collect()
     }
 

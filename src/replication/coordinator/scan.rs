@@ -72,11 +72,14 @@ pub(crate) fn start_scan<D: Disk, R: Runtime>(
 ) {
     let namespace = cx.schema.current_id(scan.namespace);
     let is_forwarded = matches!(origin, Origin::Shard { .. } | Origin::Forward { .. });
-    if cx.is_switching_to(namespace) || (is_forwarded && cx.schema.is_future(namespace)) {
+    if cx.holds_requests_for(namespace) || (is_forwarded && cx.schema.is_future(namespace)) {
         let mut body = Vec::with_capacity(scan.size());
         scan.encode(&mut body);
         let (opcode, body) = (Opcode::Scan, body.into());
-        return hold(cx, HeldRequest { origin, deadline, hops, namespace, opcode, body });
+        return hold(
+            cx,
+            HeldRequest { origin, deadline, hops, namespace, awaits_new_id: false, opcode, body },
+        );
     }
     read_page(cx, health, forwards, origin, deadline, hops, &Scan { namespace, ..*scan });
 }

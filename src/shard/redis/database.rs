@@ -149,7 +149,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         }
         self.cx.admission.took();
         let deadline = self.deadline();
-        self.replication.registers.change(self.cx, origin, deadline, change);
+        self.replication.commands().propose(self.cx, origin, deadline, change);
     }
 
     /// Begins a command on all keys of a database.

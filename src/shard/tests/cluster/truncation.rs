@@ -1,5 +1,8 @@
 //! Requests at all nodes while a namespace is truncated, with nodes that learn of it late or not at all.
 
+use annulus_cluster::coordinator::Standing;
+use annulus_cluster::register::holders;
+
 use super::*;
 use crate::metadata::upgrade::TRUNCATE_LEVEL;
 
@@ -7,7 +10,11 @@ const PLAIN: OperationFlags = OperationFlags(0);
 
 /// Three nodes at the level that has truncation, with a namespace `data` of this mode.
 fn cluster(mode: namespaces::Mode) -> Cluster {
-    let mut cluster = Cluster::new(3);
+    cluster_of(3, mode)
+}
+
+fn cluster_of(count: u32, mode: namespaces::Mode) -> Cluster {
+    let mut cluster = Cluster::new(count);
     for node in &cluster.nodes {
         let mut schema = node.services.schema();
         schema.raise(TRUNCATE_LEVEL);
@@ -174,4 +181,108 @@ fn old_records_are_kept_for_requests_under_way_and_then_released() {
     assert!(!cluster.nodes.iter().any(is_released));
     cluster.run(5_100 * MS);
     assert!(cluster.nodes.iter().all(is_released));
+}
+
+/// Two of five nodes that are a quorum of some partition, while the others can change the schema; and one of those.
+fn minority_with_quorum(cluster: &Cluster) -> ([u32; 2], u32) {
+    let topology = &cluster.nodes[0].server.cx.network.topology;
+    let voters = holders(7, topology.nodes());
+    let is_spare = |pair: &&[NodeId]| {
+        pair.iter().filter(|node| voters.contains(node)).count() * 2 < voters.len()
+    };
+    let mut pairs = topology.partitions().map(|partition| &topology.replicas(partition)[..2]);
+    let pair = pairs.find(is_spare).unwrap();
+    ([pair[0].0, pair[1].0], (1..=5).find(|node| !pair.contains(&NodeId(*node))).unwrap())
+}
+
+#[test]
+fn truncation_is_refused_while_the_unreachable_nodes_are_a_quorum() {
+    let mut cluster = cluster_of(5, namespaces::Mode::Lww);
+    let ([one, other], at) = minority_with_quorum(&cluster);
+    cluster.cut_off(one);
+    assert_eq!(cluster.admin(at, &truncate()).0, Status::OK);
+    let before = id_at(&cluster, at);
+    cluster.cut_off(other);
+    let (status, body) = cluster.admin(at, &truncate());
+    assert_eq!(status, Status::UNAVAILABLE);
+    assert!(String::from_utf8_lossy(&body).contains("are a quorum"));
+    cluster.run(100 * MS);
+    assert_eq!(id_at(&cluster, at), before);
+}
+
+#[test]
+fn truncation_that_a_quorum_has_missed_is_no_success() {
+    let mut cluster = cluster_of(5, namespaces::Mode::Lww);
+    let (pair, at) = minority_with_quorum(&cluster);
+    cluster.cut.extend(pair);
+    let (status, body) = cluster.admin(at, &truncate());
+    assert_eq!(status, Status::MAY_BE_APPLIED);
+    assert!(String::from_utf8_lossy(&body).contains("stored but incomplete"));
+}
+
+#[test]
+fn a_later_request_does_not_overtake_one_that_waited_for_its_schema() {
+    let mut cluster = cluster(namespaces::Mode::Lww);
+    let mut schema = cluster.nodes[0].services.schema();
+    let id = schema.create("new", &Settings::default(), Compression::Lz4).unwrap().0;
+    let write = begin(&mut cluster, 1, &put_of(id, "k", PLAIN));
+    cluster.run(5 * MS);
+    for node in &mut cluster.nodes {
+        node.services.set(schema.clone());
+        node.server.set_schema(Rc::new(schema.clone()));
+    }
+    // In the loop iteration that brought the schema.
+    let Operation::Put(put) = put_of(id, "k", PLAIN) else { unreachable!() };
+    let later = Operation::Put(Put { value: b"later".into(), ..put });
+    let later = begin(&mut cluster, 1, &later);
+    assert_eq!((cluster.wait(1, write).0, cluster.wait(1, later).0), (Status::OK, Status::OK));
+    let (_, body) = cluster.get(2, id, "k", PLAIN);
+    assert!(body.windows(5).any(|bytes| bytes == b"later"));
+}
+
+#[test]
+fn a_paused_node_delays_requests_briefly_and_a_suspected_one_not_at_all() {
+    for (standing, held_ms_max) in [(Standing::Healthy, 600), (Standing::Suspected, 50)] {
+        let mut cluster = cluster(namespaces::Mode::Lww);
+        let (old, runtime) = (id_at(&cluster, 1), cluster.executor.runtime());
+        cluster.cut.insert(3);
+        while cluster.nodes[0].server.replication.operations.health().standing(NodeId(3)) < standing
+        {
+            cluster.turn();
+        }
+        let command = cluster.begin_admin(1, &truncate());
+        while id_at(&cluster, 1) == old {
+            cluster.turn();
+        }
+        let began = runtime.now();
+        assert_eq!(cluster.put(1, id_at(&cluster, 1), "k", PLAIN).0, Status::OK);
+        assert!(runtime.now().nanos_since(began) < held_ms_max * MS, "{standing:?}");
+        assert_eq!(cluster.wait(1, command).0, Status::OK);
+    }
+}
+
+#[test]
+fn a_node_that_stores_a_truncation_slowly_fails_no_write_of_its_clients() {
+    use crate::shard::execute::Target;
+    use crate::shard::redis::session::Place;
+    let mut cluster = cluster(namespaces::Mode::Lww);
+    let (old, runtime) = (id_at(&cluster, 3), cluster.executor.runtime());
+    cluster.begin_admin(1, &truncate());
+    // Node 3 receives the schema, but neither confirms it nor passes it to its shard.
+    for _ in 0..1_600 {
+        cluster.nodes[2].inbox.retain(|(_, bytes)| {
+            !matches!(PeerMessage::decode(bytes), Ok(PeerMessage::Forward { .. }))
+        });
+        cluster.nodes[2].services.changed.set(false);
+        cluster.turn();
+    }
+    assert!(id_at(&cluster, 3) == old && id_at(&cluster, 1) != old);
+    let (server, deadline) = (&mut cluster.nodes[2].server, runtime.now().after_nanos(1_000 * MS));
+    let mut answer = |_: &Answer<'_>| panic!("the write was not held");
+    let client = Target::Redis(&mut answer, ConnectionKey(1), Place { slot: 0, part: 0 });
+    server.replication.coordinate(&mut server.cx, client, deadline, 0, &put_of(old, "k", PLAIN));
+    cluster.run(50 * MS);
+    cluster.nodes[2].services.changed.set(true);
+    cluster.run(100 * MS);
+    assert_eq!(cluster.get(1, id_at(&cluster, 1), "k", PLAIN).0, Status::OK);
 }

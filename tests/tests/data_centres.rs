@@ -66,7 +66,7 @@ fn a_data_centre_serves_as_if_the_other_were_not_far_or_gone() {
     for (level, needed) in
         [("one", 1), ("local", 2), ("each", 4), ("global", 4), ("5", 5), ("all", 6)]
     {
-        let put = ["put", "counted", "1", "--ns", "wide", "--w", level, "--json"];
+        let put = ["put", "a", "1", "--ns", "wide", "--w", level, "--json"];
         let acks = nodes.cli(1, &put).expect_code(0).json()["acks"].as_u64().unwrap();
         assert!((needed..=6).contains(&acks), "--w {level}: {acks}");
     }

@@ -3,7 +3,7 @@
 //! Invariant: the order does not depend on a clock, except among the backups of earlier releases. No backup is chosen
 //! implicitly if the target contains backups of several clusters.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::time::{Instant, UNIX_EPOCH};
 
@@ -62,6 +62,8 @@ impl Summary {
 #[derive(Default)]
 pub(crate) struct Catalog {
     by_path: RefCell<BTreeMap<String, Summary>>,
+    /// Whether this process has found its cluster's marker in the target.
+    pub(super) was_owned: Cell<bool>,
 }
 
 /// The backups of a target.

@@ -27,7 +27,7 @@ pub(super) struct Chain {
     pub(super) intervals: Vec<Interval>,
     /// The documents after the chain, of any cluster.
     rest: Vec<Entry>,
-    /// The first document that could not be read.
+    /// The first document that is missing or could not be read.
     pub(super) damage: Option<Trouble>,
 }
 
@@ -96,6 +96,12 @@ impl Chain {
                     continue;
                 }
                 _ if index < used => continue,
+                Some(wanted) if wanted.series == interval.position.series => {
+                    let next = &entries[index].path;
+                    let missing = format!("a document of the archive is missing before {next}");
+                    chain.damage.get_or_insert(Trouble::Negative(missing));
+                    break;
+                }
                 _ => break,
             }
             (used, chain.damage, damaged) = (used.max(index + 1), None, None);

@@ -42,6 +42,14 @@ pub(super) async fn check(target: &Target, cluster: &str, catalog: &Catalog) -> 
     refuse_data_directory(target)?;
     let owner = match read(target).await? {
         Some(owner) => owner,
+        // A new history on an unmounted volume would be hidden when the volume returns.
+        None if catalog.was_owned.get() && catalog.read(target).await?.backups.is_empty() => {
+            return Err(Trouble::Usage(format!(
+                "cannot write to {target}: its contents have disappeared. Mount it or move it back. If it was emptied on \
+                 purpose, start a new history with `annulus backup {}`",
+                target_arguments(target)
+            )));
+        }
         None => {
             let writers = earlier_writers(target, catalog).await;
             // Another process may have claimed the target meanwhile, and written what was found there.
@@ -57,6 +65,7 @@ pub(super) async fn check(target: &Target, cluster: &str, catalog: &Catalog) -> 
             }
         }
     };
+    catalog.was_owned.set(owner == cluster);
     if owner == cluster { Ok(true) } else { Err(of_another_cluster(target, &owner, cluster)) }
 }
 
@@ -66,6 +75,7 @@ pub(super) async fn claim(target: &Target, cluster: &str, catalog: &Catalog) -> 
         return Ok(());
     }
     if target.put_new(PATH, encode(cluster)).await? {
+        catalog.was_owned.set(true);
         return make_private(target, cluster, catalog).await;
     }
     match check(target, cluster, catalog).await? {
@@ -209,8 +219,13 @@ fn of_another_cluster(target: &Target, owner: &str, cluster: &str) -> Trouble {
 }
 
 fn transfer_command(target: &Target) -> String {
+    format!("annulus backup transfer {}", target_arguments(target))
+}
+
+/// The arguments that name this target in a command.
+fn target_arguments(target: &Target) -> String {
     let name = target.to_string();
     let name = shlex::try_quote(&name).unwrap_or_default();
     let key = if target.is_encrypted() { " --key-file FILE" } else { "" };
-    format!("annulus backup transfer {name}{key}")
+    format!("{name}{key}")
 }

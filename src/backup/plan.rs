@@ -109,10 +109,8 @@ async fn plan_any_cluster(target: &Target, options: &RestoreOptions, time_us: u6
         return Ok(plan);
     }
     listing.check_readable()?;
-    let time = format_time(time_us);
-    Err(Trouble::Negative(format!(
-        "cannot restore {time}: there is no backup from before that time"
-    )))
+    let error = "cannot restore that time: there is no backup from before it; `annulus backup list` shows all backups";
+    Err(Trouble::Negative(error.to_owned()))
 }
 
 /// Plans with the first backup that fits; `None` if all were made after the time.
@@ -252,8 +250,8 @@ fn explain(refusal: &Refusal, backup: &Backup, chain: &Chain, point: Point) -> U
     let until_us = usable.iter().rev().filter_map(Interval::complete_us).find(is_before);
     // The time is printed in milliseconds, and must still follow the backup.
     let advice = match until_us.filter(|until_us| *until_us > backup.wall().0 + 1000) {
-        Some(until_us) => format!("--at {}", format_time(until_us)),
-        None => format!("--backup {} without --at", backup.name),
+        Some(until_us) => format!("`--at {}`", format_time(until_us)),
+        None => format!("`--backup {}` in place of --at", backup.name),
     };
     let cause = match (refusal, &chain.damage) {
         (Refusal::Gap(_, gap), _) if gap.nodes.is_empty() => {
@@ -262,7 +260,7 @@ fn explain(refusal: &Refusal, backup: &Backup, chain: &Chain, point: Point) -> U
         }
         (Refusal::Gap(_, gap), _) => format!(
             "the archive has a gap in the namespace `{}`: it lacks the writes of {}, which restarted, joined, left or could \
-             not be reached",
+             not be reached. Other namespaces may be complete; select them with --ns",
             gap.namespace,
             name_nodes(&gap.nodes)
         ),
@@ -281,7 +279,7 @@ fn explain(refusal: &Refusal, backup: &Backup, chain: &Chain, point: Point) -> U
         Point::Backup | Point::Latest => "the latest state".to_owned(),
     };
     let error = Trouble::Negative(format!(
-        "cannot restore {wanted}: {cause}. The last complete state before it is restored with `{advice}`; `annulus backup \
+        "cannot restore {wanted}: {cause}. The last complete state before it is restored with {advice}; `annulus backup \
          list` shows all backups"
     ));
     if usable.is_empty() { Unfit::TryOlder(error) } else { Unfit::Final(error) }

@@ -19,6 +19,8 @@ use super::cluster::ClusterInfo;
 use super::destination::{
     self, Destination, Destinations, Item, KeyCounts, MARKER_KEY, State, occupied_error,
 };
+use super::history::StoredNamespace;
+use super::interval::Interval;
 use super::merge::live_values;
 use super::plan::Plan;
 use super::reader::{Sources, split};
@@ -77,8 +79,14 @@ pub(crate) async fn restore(
         error.with_advice("the restore is incomplete; run the same command again to finish it")
     })?;
     try_join_all(to_fill().map(|it| it.check_marker(&run))).await?;
-    try_join_all(to_fill().map(Destination::unmark)).await?;
     let marked = walk.marked.into_inner();
+    let damaged_nodes = sources.close().await;
+    let complete = plan.namespaces.iter().map(|(stored, _)| stored).filter(|stored| {
+        !marked.contains(&stored.id) && survives_damage(plan, stored, &damaged_nodes)
+    });
+    let complete = complete.map(|stored| &destinations[&NamespaceId(stored.id)]);
+    try_join_all(complete.filter(|it| it.state != State::Occupied).map(Destination::unmark))
+        .await?;
     let half_restored = plan.namespaces.iter().filter(|(stored, _)| marked.contains(&stored.id));
     let namespaces = plan.namespaces.iter().map(|(_, name)| name.clone()).collect();
     Ok(Restored {
@@ -86,8 +94,17 @@ pub(crate) async fn restore(
         keys: keys.get(),
         bytes: bytes.get(),
         half_restored: half_restored.map(|(_, name)| name.clone()).collect(),
-        damaged_nodes: sources.close().await,
+        damaged_nodes,
     })
+}
+
+/// Whether the undamaged nodes had all writes of the namespace. Backups of earlier releases do not
+/// record which nodes are enough.
+fn survives_damage(plan: &Plan, stored: &StoredNamespace, damaged: &BTreeSet<u32>) -> bool {
+    let is_covered = |base: &Interval| {
+        base.check_with(&(&base.nodes - damaged), std::slice::from_ref(stored)).is_ok()
+    };
+    damaged.is_empty() || plan.backup.interval.as_ref().is_some_and(is_covered)
 }
 
 /// Values expire by the cluster's clock, not by that of this host.

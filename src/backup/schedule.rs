@@ -81,7 +81,9 @@ impl Plan {
             create(&self.connector, &self.target, &self.wish, &ProgressBar::hidden()).await?;
         report(Event::Newest(made.backup.begun_us.map(WallMicros)));
         report(Event::Made(Box::new(made)));
-        Ok(self.every)
+        // The archive may not continue this backup if it has had a gap in the meantime.
+        let had_gap = self.unbroken_from.as_ref().is_some_and(|it| *it.borrow() != unbroken_from);
+        Ok(if had_gap { Duration::ZERO } else { self.every })
     }
 
     /// Adds the latest writes to the archive, if there shall be one and it is this process's turn.

@@ -131,7 +131,8 @@ fn report(
     }
     for node in &done.damaged_nodes {
         complain(&format!(
-            "files of node {node} are damaged, as `annulus backup verify` shows: what no other node had is missing"
+            "files of node {node} are damaged, as `annulus backup verify` shows: what no other node had is missing. A \
+             namespace that may be incomplete keeps the key `annulus:restore-in-progress`"
         ));
     }
     Ok(if done.damaged_nodes.is_empty() && done.half_restored.is_empty() {

@@ -286,6 +286,7 @@ fn damage_in_the_target_is_named_and_a_key_file_is_needed_where_one_was_given() 
     assert!(damage.text().contains("sst: "), "{damage:?}");
     let partly = with(&["restore", text(&target), "--ns", "default=partly", "--json"]);
     assert_eq!(partly.expect_code(1).json()["damaged_nodes"], serde_json::json!([1]));
+    let _ = node.cli(&["get", "annulus:restore-in-progress", "--ns", "partly"]).expect_code(0);
     // Once it is removed, the next backup copies it again.
     std::fs::remove_file(&table).unwrap();
     std::thread::sleep(Duration::from_secs(1));

@@ -173,6 +173,22 @@ fn a_replacement_cluster_is_refused_until_the_target_is_transferred() {
 }
 
 #[test]
+fn a_target_that_disappears_is_reported_and_not_created_again() {
+    let dir = scratch();
+    let (target, unmounted) = (dir.path().join("target"), dir.path().join("unmounted"));
+    let node = setup(dir.path(), "a").with("backup", text(&target));
+    let node = node.with("backup-archive", "true").start();
+    eventually("a backup is made", PATIENCE, || node.stderr().contains("a backup was made"));
+    fs::rename(&target, &unmounted).unwrap();
+    eventually("status shows the error", PATIENCE, || {
+        node.cli(&["status"]).text().contains("its contents have disappeared")
+    });
+    assert!(!target.exists());
+    let _ = back_up(&node, &target, &[]).expect_code(0);
+    eventually("the archive continues", PATIENCE, || metric(&node, "backup_failing") == Some(0));
+}
+
+#[test]
 fn of_two_clusters_that_claim_a_target_at_once_one_wins() {
     let dir = scratch();
     let nodes = ["a", "b"].map(|name| cluster(dir.path(), name));

@@ -168,6 +168,16 @@ fn restore_to_a_time_has_the_namespaces_of_that_time() {
     assert!(older.stderr.contains("--at latest"), "{older:?}");
     assert_eq!(keys(&other, "older"), ["flushed"]);
 
+    // The first document precedes the backup, and the second continues it.
+    let mut documents = names(&target.join("archive"));
+    documents.sort();
+    let (document, hidden) =
+        (target.join("archive").join(&documents[1]), dir.path().join("hidden"));
+    std::fs::rename(&document, &hidden).unwrap();
+    let verified = annulus(["backup", "verify", text(&target)]).expect_code(1);
+    assert!(verified.text().contains("a document of the archive is missing"), "{verified:?}");
+    std::fs::rename(&hidden, &document).unwrap();
+
     std::fs::remove_dir_all(target.join("tails")).unwrap();
     let line = ["restore", text(&target), "--at", "latest", "--ns", "default=damaged"];
     assert!(other.cli(&line).expect_code(1).stderr.contains("it is missing"));

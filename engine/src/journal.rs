@@ -4,8 +4,8 @@
 //! self-contained. A key state is filled, and no entry depends on a partition generation or a
 //! seen-set, so entries of any shards and times can be merged in any order.
 //!
-//! A file is a [`FileHeader`], then entries, then zeros up to the disk's alignment. An entry is an
-//! [`EntryHeader`], the key and the value.
+//! A file is a `FileHeader`, then entries, then zeros up to the disk's alignment. An entry is an
+//! `EntryHeader`, the key and the value.
 
 use bytemuck::{Pod, Zeroable};
 

@@ -9,7 +9,8 @@
 //!
 //! Invariants: a link buffers a bounded number of bytes, and a message that it does not accept is refused at
 //! once; a message is sent once, so those under way when a link breaks are lost, and for a foreground link that
-//! is always reported as a [`LinkChange`]. Without other nodes nothing here is called. On the write path: after the shard server, before the sockets.
+//! is always reported as a [`LinkChange`]. Without other nodes nothing here is called.
+//! On the write path: after the shard server, before the sockets.
 
 mod delay;
 mod incoming;

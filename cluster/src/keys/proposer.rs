@@ -11,9 +11,10 @@
 //! `step.rs` defines input and output, `vote.rs` counts the replies, `look.rs` decides what follows
 //! from them.
 //!
-//! Invariant: an operation ends once, unless the caller resumes it instead of reporting the end. It ends as not started only if no ACCEPT with its write was ever
-//! sent; if one was sent and overruled, it checks whether its write is the key's record: then it is
-//! made, else it may be applied. A write with an id is looked up in what the key remembers, before
+//! Invariant: an operation ends once, unless the caller resumes it instead of reporting the end. It ends
+//! as not started only if no ACCEPT with its write was ever sent; if one was sent and overruled, it
+//! checks whether its write is the key's record: then it is made, else it may be applied.
+//! A write with an id is looked up in what the key remembers, before
 //! its condition is evaluated: if an earlier attempt was made, its version is the answer; if none was,
 //! the write is proposed, again if necessary. Operations on one key are queued at their proposer; the
 //! caller keeps the queue, draws versions, reads and appends.

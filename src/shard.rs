@@ -437,7 +437,10 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
     /// Refuses new requests, and asks the other nodes to forward no more; those in flight are finished.
     pub fn drain(&mut self, wires: &mut dyn Wires) {
         self.draining = true;
-        self.replication.forwards.announce_stop(&mut self.cx);
+        // The other nodes would not reply to a node that was removed.
+        if !self.is_removed() {
+            self.replication.forwards.announce_stop(&mut self.cx);
+        }
         for (connection, session) in self.connections.sessions.iter_mut() {
             if let Some(out) = wires.out(connection) {
                 session.wire.drain(out);

@@ -124,6 +124,13 @@ impl Site {
         node.wait().unwrap();
     }
 
+    /// Waits until the node of a host has exited by itself.
+    pub fn wait_for_exit(&mut self, host: u8) {
+        let (_, node) = self.nodes.iter_mut().find(|node| node.0 == host).unwrap();
+        let has_exited = || node.try_wait().unwrap().is_some();
+        eventually("the node exits", Duration::from_secs(30), has_exited);
+    }
+
     /// Copies what one host has for others, as `scp` does.
     pub fn copy(&self, from: u8) {
         for entry in fs::read_dir(self.home(from)).unwrap() {

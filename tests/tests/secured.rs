@@ -79,6 +79,7 @@ fn who_is_not_invited_is_no_node() {
 
     // The second node is removed, and comes back with what it knows.
     site.succeed(0, "annulus decommission 2 --wait");
+    site.wait_for_exit(1);
     let again = format!("annulus serve {LISTEN} --advertise db2");
     site.expect_log(1, &again, "removed from its cluster");
 

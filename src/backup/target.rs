@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
-use object_store::client::HttpError;
+use object_store::client::{HttpError, HttpErrorKind};
 use object_store::path::Path;
 use object_store::{Error, GetOptions, ObjectStore, ObjectStoreExt as _, PutMode, PutOptions};
 use tokio::sync::watch;
@@ -22,10 +22,10 @@ use super::seal::{CHUNK_SIZE, Encryptor, HEAD_SIZE, Seal, is_sealed, place_of, s
 use super::upload::Upload;
 use super::{Result, Trouble};
 
-/// How often a list is requested whose response ends in the middle.
-const LIST_ATTEMPTS_MAX: u32 = 8;
+/// How often a request is sent whose response ends in the middle.
+const ATTEMPTS_MAX: u32 = 8;
 /// The pause before an attempt grows by this.
-const LIST_PAUSE: Duration = Duration::from_millis(50);
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// How long a failed backup waits for the aborts of its multipart uploads.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The range of a whole object.
@@ -163,8 +163,8 @@ impl Target {
                     None => bucket.list(Some(&dir)),
                     Some(after) => bucket.list_with_offset(Some(&dir), after),
                 };
-                self.retry_list(|| list().map_ok(|it| it.location.to_string()).try_collect())
-                    .await?
+                let paths = || list().map_ok(|it| it.location.to_string()).try_collect();
+                retry_cut_short(paths).await.map_err(|error| self.failed(&error))?
             }
         };
         paths.retain(|path| after.as_ref().is_none_or(|after| path > after));
@@ -177,27 +177,13 @@ impl Target {
         match self.store.clone() {
             Store::Directory(directory) => self.blocking("", move |_| directory.root_names()).await,
             Store::Bucket(bucket) => {
-                let found = self.retry_list(|| bucket.list_with_delimiter(None)).await?;
+                let found = retry_cut_short(|| bucket.list_with_delimiter(None)).await;
+                let found = found.map_err(|error| self.failed(&error))?;
                 let paths =
                     found.objects.iter().map(|it| &it.location).chain(&found.common_prefixes);
                 // Web consoles represent an empty folder by an object with the folder's name.
                 Ok(paths.map(Path::to_string).filter(|name| !name.is_empty()).collect())
             }
-        }
-    }
-
-    /// The library retries failed requests and resumes objects, but gives up on a list that ends in the middle.
-    async fn retry_list<T, F: Future<Output = object_store::Result<T>>>(
-        &self,
-        list: impl Fn() -> F,
-    ) -> Result<T> {
-        let mut attempts = 1;
-        loop {
-            match list().await {
-                Err(error) if is_cut_short(&error) && attempts < LIST_ATTEMPTS_MAX => attempts += 1,
-                found => return found.map_err(|error| self.failed(&error)),
-            }
-            tokio::time::sleep(LIST_PAUSE * attempts).await;
         }
     }
 
@@ -275,7 +261,9 @@ impl Target {
             Store::Bucket(bucket) => {
                 let range = (range != WHOLE).then(|| range.into());
                 let options = GetOptions { range, ..GetOptions::default() };
-                let found = match bucket.get_opts(&Path::from(path), options).await {
+                let path = Path::from(path);
+                let found = match retry_cut_short(|| bucket.get_opts(&path, options.clone())).await
+                {
                     Err(Error::NotFound { .. }) => return Ok(None),
                     found => found.map_err(|error| self.failed(&error))?,
                 };
@@ -382,11 +370,30 @@ impl Target {
     }
 }
 
-/// Whether the body of a response could not be read. Errors of requests, which the library has retried, have more causes
-/// in between.
+/// The library retries failed requests and resumes objects. It gives up on a list, or on the reply that an object is
+/// missing, that ends in the middle.
+async fn retry_cut_short<T, F: Future<Output = object_store::Result<T>>>(
+    request: impl Fn() -> F,
+) -> object_store::Result<T> {
+    let mut attempts = 1;
+    loop {
+        match request().await {
+            Err(error) if is_cut_short(&error) && attempts < ATTEMPTS_MAX => attempts += 1,
+            found => return found,
+        }
+        tokio::time::sleep(RETRY_PAUSE * attempts).await;
+    }
+}
+
+/// Whether the body of a response could not be read. Errors of requests have more causes in between, and the library has
+/// retried them unless the body of an error was interrupted.
 fn is_cut_short(error: &Error) -> bool {
     let Error::Generic { source, .. } = error else { return false };
-    source.source().is_some_and(<dyn std::error::Error>::is::<HttpError>)
+    let causes = std::iter::successors(source.source(), |cause| cause.source());
+    causes.enumerate().any(|(depth, cause)| {
+        let cause = cause.downcast_ref::<HttpError>();
+        cause.is_some_and(|it| depth == 0 || it.kind() == HttpErrorKind::Interrupted)
+    })
 }
 
 #[cfg(test)]

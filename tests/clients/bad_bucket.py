@@ -10,7 +10,7 @@ import sys
 import time
 
 COUNT = itertools.count()
-# Each list ends in the middle the first time, whatever the number of its request.
+# Each list, and each reply that an object is missing, ends in the middle the first time, whatever the number of its request.
 LISTED = set()
 
 
@@ -39,10 +39,11 @@ class Handler(http.server.BaseHTTPRequestHandler):
         length = reply.headers.get("Content-Length", len(content)) if self.command == "HEAD" else len(content)
         self.send_header("Content-Length", str(length))
         self.end_headers()
-        is_new_list = "list-type=" in self.path and self.path not in LISTED
-        if is_new_list:
+        is_missing = self.command == "GET" and reply.status == 404
+        is_first = ("list-type=" in self.path or is_missing) and self.path not in LISTED
+        if is_first:
             LISTED.add(self.path)
-        if is_new_list or (number % 11 == 0 and self.command == "GET"):
+        if is_first or (number % 11 == 0 and self.command == "GET"):
             self.wfile.write(content[:len(content) // 2])
             self.close_connection = True
             return

@@ -32,6 +32,7 @@ use annulus_engine::runtime::Runtime;
 use annulus_net::wire::status::Status;
 use futures_channel::oneshot;
 
+use crate::commands::Command;
 use crate::commands::change::SchemaChange;
 use crate::metadata::acceptor::{schema_of, state_of};
 use crate::metadata::namespaces::Schema;
@@ -194,6 +195,17 @@ impl Registers {
     }
 }
 
+/// An operator needs this time to restore what was deleted by mistake.
+fn log_deletion(change: &SchemaChange) {
+    let (command, namespaces) = match change {
+        SchemaChange::Namespaces(Command::NsTruncate(named)) => ("ns truncate", &named.name),
+        SchemaChange::Namespaces(Command::NsDrop(named)) => ("ns drop", &named.name),
+        SchemaChange::Flush(names) => ("FLUSHDB or FLUSHALL", names),
+        _ => return,
+    };
+    tracing::info!(command, ?namespaces, "deletion of all keys was requested");
+}
+
 fn names(nodes: &[NodeId]) -> String {
     let names: Vec<String> = nodes.iter().map(ToString::to_string).collect();
     names.join(", ")
@@ -237,6 +249,7 @@ impl Registers {
             Some((Status::UNAVAILABLE, what))
         } else {
             let truncated = truncated_names(&change, &cx.schema).map(str::to_owned);
+            log_deletion(&change);
             let change = NamespaceChange { services, change };
             match proposer.submit(moment, change, deadline, actions) {
                 Ok(id) => {

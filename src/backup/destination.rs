@@ -4,7 +4,7 @@
 //! Invariant: a restore deletes and replaces no key. It fills a namespace only if that is empty, or
 //! if an interrupted restore has left it and all its keys are in the backup with the same values.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use annulus_net::client::{
     WriteOptions,
 };
 use annulus_net::wire::status::{Class, Status};
-use annulus_net::wire::{OperationFlags, Ttl, scan};
+use annulus_net::wire::{Condition, OperationFlags, Ttl, scan};
 use serde_json::Value;
 
 use super::history::StoredNamespace;
@@ -43,6 +43,8 @@ pub(super) struct Destination {
     pub(super) mode: Mode,
     /// Before this restore.
     pub(super) state: State,
+    /// Whether this restore has sent any key.
+    has_written: Cell<bool>,
 }
 
 /// Numbers of keys, by the second since 2024 in which they expire.
@@ -127,6 +129,7 @@ pub(super) async fn open(
             namespace: client.namespace(name).await.map_err(trouble)?,
             mode: stored.settings.mode.unwrap_or(Mode::Lww),
             state: *state,
+            has_written: Cell::new(false),
         };
         destinations.insert(NamespaceId(stored.id), destination);
     }
@@ -151,9 +154,18 @@ async fn read_marker(namespace: &Namespace) -> Result<Read> {
 impl Destination {
     /// Marks the namespace as incomplete. `run` identifies this restore.
     pub(super) async fn mark(&self, run: &str) -> Result<()> {
+        self.put_marker(run).await?;
+        // Another restore may have begun since the namespace was inspected.
+        if self.state != State::Marked && !self.count_keys().await?.is_empty() {
+            return Err(self.interference_error());
+        }
+        Ok(())
+    }
+
+    async fn put_marker(&self, value: &str) -> Result<()> {
         let context = read_marker(&self.namespace).await?.context;
         let options = WriteOptions { ttl: Ttl::Never, context, ..WriteOptions::default() };
-        retry(async || self.namespace.put_with(MARKER_KEY, run.as_bytes(), &options).await)
+        retry(async || self.namespace.put_with(MARKER_KEY, value.as_bytes(), &options).await)
             .await
             .map(drop)
     }
@@ -164,11 +176,19 @@ impl Destination {
         if !values.is_empty() && values.iter().all(|it| it.value == run.as_bytes()) {
             return Ok(());
         }
-        Err(Trouble::Failed(format!(
-            "the namespace `{0}` is incomplete: it was emptied during the restore, or another restore is filling it. Run \
-             `annulus ns truncate {0}`, and restore it again",
+        // Keys of this restore may have arrived since. A restore that has taken over must fail too.
+        if self.has_written.get() {
+            self.put_marker(&format!("abandoned {run}")).await?;
+        }
+        Err(self.interference_error())
+    }
+
+    fn interference_error(&self) -> Trouble {
+        Trouble::Negative(format!(
+            "the namespace `{0}` is incomplete: a client or another restore has changed it during this restore. Stop them, \
+             run `annulus ns truncate {0}`, and restore it again",
             self.namespace.name()
-        )))
+        ))
     }
 
     pub(super) async fn unmark(&self) -> Result<()> {
@@ -218,13 +238,20 @@ impl Destination {
     }
 
     /// Writes the values that the namespace does not have.
-    pub(super) async fn write(&self, mut items: Vec<Item>) -> Result<()> {
+    pub(super) async fn write(&self, run: &str, mut items: Vec<Item>) -> Result<()> {
+        self.check_marker(run).await?;
+        self.has_written.set(true);
+        // Only there is a condition reliable, and it costs no further round trip.
+        let condition =
+            if self.mode == Mode::Linearizable { Condition::IfAbsent } else { Condition::Always };
         let (mut backoff, mut may_exist) = (Backoff::default(), self.state == State::Marked);
         loop {
             let mut missing = items.clone();
             if may_exist {
                 for (item, read) in missing.iter_mut().zip(self.read(&items).await?) {
-                    item.remove_present(&read);
+                    if !item.remove_present(&read) {
+                        return Err(self.interference_error());
+                    }
                 }
             }
             let owners = missing
@@ -233,12 +260,12 @@ impl Destination {
                 .flat_map(|(index, it)| it.values.iter().map(move |_| index));
             let owners: Vec<usize> = owners.collect();
             let operations: Vec<BatchOperation> =
-                missing.into_iter().flat_map(Item::into_puts).collect();
+                missing.into_iter().flat_map(|item| item.into_puts(condition)).collect();
             let results = self.namespace.batch(&operations, Some(TIMEOUT)).await;
             let (mut failed, mut cause) = (vec![false; items.len()], None);
             for ((owner, operation), result) in owners.into_iter().zip(&operations).zip(results) {
                 let Err(error) = result else { continue };
-                if !is_transient(&error) {
+                if !is_transient(&error) && !matches!(error, Error::ConditionFailed { .. }) {
                     return Err(refusal(operation, error));
                 }
                 (failed[owner], cause) = (true, Some(error));
@@ -247,8 +274,8 @@ impl Destination {
             backoff.wait(error).await?;
             let mut failed = failed.into_iter();
             items.retain(|_| failed.next() == Some(true));
-            // Writing a sibling twice would duplicate it.
-            may_exist = self.mode == Mode::Siblings;
+            // Writing a sibling twice would duplicate it, and a condition would fail.
+            may_exist = self.mode != Mode::Lww;
         }
     }
 
@@ -286,10 +313,11 @@ impl Item {
         had_all
     }
 
-    fn into_puts(self) -> impl Iterator<Item = BatchOperation> {
+    fn into_puts(self, condition: Condition) -> impl Iterator<Item = BatchOperation> {
         self.values.into_iter().map(move |(value, expiry_ms)| {
             let ttl = if expiry_ms == 0 { Ttl::Never } else { Ttl::At(expiry_ms) };
-            let options = WriteOptions { ttl, flags: self.flags, ..WriteOptions::default() };
+            let options =
+                WriteOptions { ttl, condition, flags: self.flags, ..WriteOptions::default() };
             BatchOperation::Put { key: self.key.clone(), value, options }
         })
     }

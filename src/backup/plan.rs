@@ -269,10 +269,11 @@ fn explain(refusal: &Refusal, backup: &Backup, chain: &Chain, point: Point) -> U
         }
         (_, Some(damage)) => damage.to_string(),
         _ if chain.intervals.is_empty() => {
-            format!("no archive continues the backup {}", backup.name)
+            format!("no archive continues the backup {}; a running archive lags by 10 s", backup.name)
         }
         _ if point == Point::Latest => "the archive has a gap before its last writes".to_owned(),
-        _ => "the archive does not reach that time".to_owned(),
+        _ => "the archive does not reach that time. If the cluster is still running, keep it running and try again in 20 s"
+            .to_owned(),
     };
     let wanted = match point {
         Point::Time(time_us) => format_time(time_us),

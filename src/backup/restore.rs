@@ -72,11 +72,18 @@ pub(crate) async fn restore(
         keys.set(keys.get() + items.len() as u64);
         bytes.set(bytes.get() + items.iter().map(size_of).sum::<usize>() as u64);
         bar.set_message(format!("{} keys", keys.get()));
-        if destination.state == State::Occupied { Ok(()) } else { destination.write(items).await }
+        if destination.state == State::Occupied {
+            Ok(())
+        } else {
+            destination.write(&run, items).await
+        }
     };
     let written = walk.all(&destinations, write).await;
-    written.map_err(|error| {
-        error.with_advice("the restore is incomplete; run the same command again to finish it")
+    written.map_err(|error| match error {
+        Trouble::Negative(_) => error,
+        _ => {
+            error.with_advice("the restore is incomplete; run the same command again to finish it")
+        }
     })?;
     try_join_all(to_fill().map(|it| it.check_marker(&run))).await?;
     let marked = walk.marked.into_inner();

@@ -9,7 +9,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, SystemTime};
 
-use annulus_net::client::ReadOptions;
+use annulus_net::client::{ReadOptions, WriteOptions};
+use annulus_net::wire::Condition;
 use annulus_tests::nodes::free_ports;
 use annulus_tests::server::{
     Ran, Server, Setup, annulus, binary, eventually, releases, scratch, skip,
@@ -287,6 +288,38 @@ fn restore_that_was_interrupted_is_finished_by_running_it_again() {
     assert_eq!(count("cart"), 3);
     assert!((0..KEYS).step_by(50).all(|index| count(&format!("k{index}")) == 1));
     assert!(other.cli(&again).expect_code(1).stderr.contains("has keys already"));
+}
+
+#[test]
+fn restore_that_is_disturbed_fails_and_leaves_its_marker() {
+    let dir = scratch();
+    let (node, target) = (setup(dir.path(), "a").start(), dir.path().join("target"));
+    run(&node, "ns create stock --mode linearizable");
+    fill(&node, "stock", 30_000, "v");
+    run(&node, &format!("backup {}", text(&target)));
+    for name in ["truncated", "written"] {
+        run(&node, &format!("ns create {name} --mode linearizable"));
+        let keys = node.client().namespace(name).unwrap();
+        let get = |index: u32| keys.get(format!("k{index}").as_bytes()).unwrap();
+        let line = ["restore", text(&target), "--ns", &format!("stock={name}")];
+        let mut restore = Background::start(binary(), &node, &line);
+        while !(0..20).any(|index| get(index).is_some()) {
+            assert!(restore.0.try_wait().unwrap().is_none());
+        }
+        restore.signal(19);
+        if name == "truncated" {
+            run(&node, "ns truncate truncated");
+        }
+        let options = WriteOptions { condition: Condition::IfAbsent, ..WriteOptions::default() };
+        let create = |index: &u32| keys.put_with(format!("k{index}").as_bytes(), b"new", &options);
+        let created =
+            (name == "written").then(|| (0..30_000).find(|it| create(it).is_ok()).unwrap());
+        restore.signal(18);
+        assert_eq!(restore.0.wait().unwrap().code(), Some(1), "{name}");
+        assert!(keys.get(MARKER).unwrap().is_some(), "{name}");
+        assert!(created.is_none_or(|index| get(index).unwrap() == b"new"));
+    }
+    assert!(node.stderr().contains("deletion of all keys was requested"));
 }
 
 #[test]

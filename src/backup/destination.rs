@@ -89,10 +89,11 @@ pub(super) async fn inspect(
         let namespace = client.namespace(name).await.map_err(trouble)?;
         let options = ScanOptions { count_max: 1, ..ScanOptions::default() };
         let is_empty = retry(async || namespace.scan(options).next_page().await).await?.is_none();
-        let is_marked = !is_empty && !read_marker(&namespace).await?.values.is_empty();
+        // A scan reads one replica, which may be behind; this read does not.
+        let is_marked = !read_marker(&namespace).await?.values.is_empty();
         states.push(match (is_empty, is_marked) {
-            (true, _) => State::Empty,
             (_, true) => State::Marked,
+            (true, _) => State::Empty,
             _ => State::Occupied,
         });
     }
@@ -154,12 +155,21 @@ async fn read_marker(namespace: &Namespace) -> Result<Read> {
 impl Destination {
     /// Marks the namespace as incomplete. `run` identifies this restore.
     pub(super) async fn mark(&self, run: &str) -> Result<()> {
+        let was_marked = !read_marker(&self.namespace).await?.values.is_empty();
         self.put_marker(run).await?;
-        // Another restore may have begun since the namespace was inspected.
-        if self.state != State::Marked && !self.count_keys().await?.is_empty() {
+        // Keys may have arrived since the namespace was inspected: from another restore, or at a
+        // replica that was behind.
+        if self.state == State::Marked || self.count_keys().await?.is_empty() {
+            return Ok(());
+        }
+        if was_marked {
             return Err(self.interference_error());
         }
-        Ok(())
+        self.unmark().await?;
+        Err(Trouble::Negative(format!(
+            "the namespace `{}` has keys already: restore it under another name with `--ns`",
+            self.namespace.name()
+        )))
     }
 
     async fn put_marker(&self, value: &str) -> Result<()> {

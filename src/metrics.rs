@@ -398,6 +398,8 @@ pub struct NodeSnapshot {
     pub backup_age_seconds: Option<u64>,
     /// Why the last backup, its retention or the last step of the archive failed on this node.
     pub backup_error: Option<String>,
+    /// When the data directory was created, in microseconds since 2024.
+    pub created_us: Option<u64>,
     /// Seconds of writes that the archive lacks, if this node is the archiver.
     pub backup_archive_lag_seconds: Option<u64>,
     /// The limits of what the node uses.

@@ -26,6 +26,8 @@ pub(crate) struct Summary {
     /// When it was begun, in microseconds since 2024.
     pub(super) begun_us: u64,
     bytes: u64,
+    /// When each node created its data directory, by ID.
+    pub(super) created_us: BTreeMap<u32, u64>,
     /// Where the archives stood when it ended.
     pub(super) positions: Vec<Position>,
     /// When this process first read it.
@@ -47,6 +49,7 @@ impl Summary {
             sequence: backup.sequence.unwrap_or(0),
             begun_us,
             bytes: backup.bytes(),
+            created_us: backup.shards.iter().map(|it| (it.node, it.created)).collect(),
             positions: backup
                 .interval
                 .iter()

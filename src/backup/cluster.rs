@@ -2,6 +2,7 @@
 //!
 //! Invariant: names, ages and the schedule of backups never depend on the wall clock of the host that runs the command.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use annulus_net::client::Client;
@@ -17,6 +18,8 @@ pub(super) struct ClusterInfo {
     pub(super) id: String,
     /// The lowest ID of the nodes that are up.
     pub(super) first_up: Option<u32>,
+    /// When each node that has replied created its data directory, by ID.
+    created_us: BTreeMap<u32, u64>,
     wall_us: u64,
     received: Instant,
 }
@@ -28,7 +31,19 @@ impl ClusterInfo {
         let received = monotonic_now();
         let status: StatusReply = ask(&client, &Command::Status, STATUS_TIMEOUT).await?;
         let first_up = status.nodes.iter().filter(|row| row.state == "up").map(|row| row.id).min();
-        Ok(ClusterInfo { id: status.cluster, first_up, wall_us, received })
+        let created_us = status.nodes.iter().filter_map(|row| Some((row.id, row.created_us?)));
+        let created_us = created_us.collect();
+        Ok(ClusterInfo { id: status.cluster, first_up, created_us, wall_us, received })
+    }
+
+    /// Whether this cluster was created again since it had these data directories. A cluster that is
+    /// founded from a list of members has the same ID each time. It is recognized by having none of
+    /// the directories, although nodes that join get greater IDs.
+    pub(super) fn is_rebuilt_since(&self, earlier: &BTreeMap<u32, u64>) -> bool {
+        let is_kept = |(id, created_us)| earlier.get(id) == Some(created_us);
+        let ids = self.created_us.keys().next().zip(earlier.keys().next_back());
+        ids.is_some_and(|(lowest, earlier_highest)| lowest <= earlier_highest)
+            && !self.created_us.iter().any(is_kept)
     }
 
     /// The cluster's time when the client connected, in microseconds since 2024.

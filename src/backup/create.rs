@@ -51,11 +51,11 @@ pub(crate) async fn create(
     bar: &ProgressBar,
 ) -> Result<Made> {
     let (cluster, catalog) = (ClusterInfo::fetch(connector).await?, Catalog::default());
-    marker::claim(target, &cluster.id, &catalog).await?;
+    marker::claim(target, &cluster, &catalog).await?;
     let lock = connector.session.unless_stopped(Lock::take(target)).await?;
     let made = lock.hold(async {
         // The target may have been transferred while this process waited for the lock.
-        marker::claim(target, &cluster.id, &catalog).await?;
+        marker::claim(target, &cluster, &catalog).await?;
         let listing = catalog.read(target).await?;
         listing.check_readable()?;
         let begun_us = cluster.now_us();

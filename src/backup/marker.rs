@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::catalog::Catalog;
+use super::catalog::{Catalog, Listing};
 use super::cluster::{ClusterInfo, short_id};
 use super::copy::PARTIAL;
 use super::lock::{self, Lock};
@@ -25,6 +25,9 @@ struct Marker {
     version: u32,
     /// In hex.
     cluster: String,
+    /// Backups of this ID that were begun earlier belong to a lost cluster. In microseconds since 2024.
+    #[serde(default)]
+    since_us: u64,
 }
 
 /// The result of [`transfer`].
@@ -38,7 +41,41 @@ pub(crate) struct Transfer {
 ///
 /// # Errors
 /// [`Trouble::Usage`] with advice, if the target belongs to another cluster or program.
-pub(super) async fn check(target: &Target, cluster: &str, catalog: &Catalog) -> Result<bool> {
+pub(super) async fn check(
+    target: &Target,
+    cluster: &ClusterInfo,
+    catalog: &Catalog,
+) -> Result<bool> {
+    let has_marker = check_id(target, &cluster.id, catalog).await?;
+    if is_rebuilt(target, cluster, &catalog.read(target).await?).await? {
+        return Err(Trouble::Usage(format!(
+            "cannot write to {target}: it belongs to another cluster with the same ID ({}); this cluster has none of that \
+             one's data directories. If this cluster replaces that one, restore the data first and then run `{}`; \
+             otherwise choose another target",
+            short_id(&cluster.id),
+            transfer_command(target)
+        )));
+    }
+    Ok(has_marker)
+}
+
+/// Whether the newest backup with the cluster's ID is that of a lost cluster, and the target was not transferred since.
+async fn is_rebuilt(target: &Target, cluster: &ClusterInfo, listing: &Listing) -> Result<bool> {
+    match listing.of_cluster(&cluster.id).next_back() {
+        Some(newest) if cluster.is_rebuilt_since(&newest.created_us) => {
+            Ok(newest.begun_us >= owned_since(target).await?)
+        }
+        _ => Ok(false),
+    }
+}
+
+/// The time from which the backups with the owner's ID are the owner's, in microseconds since 2024.
+pub(super) async fn owned_since(target: &Target) -> Result<u64> {
+    let marker = target.get(PATH).await?.and_then(|it| serde_json::from_slice::<Marker>(&it).ok());
+    Ok(marker.map_or(0, |marker| marker.since_us))
+}
+
+async fn check_id(target: &Target, cluster: &str, catalog: &Catalog) -> Result<bool> {
     refuse_data_directory(target)?;
     let owner = match read(target).await? {
         Some(owner) => owner,
@@ -70,13 +107,13 @@ pub(super) async fn check(target: &Target, cluster: &str, catalog: &Catalog) -> 
 }
 
 /// The same check, which also creates the marker of a new target or of one that an earlier release wrote.
-pub(super) async fn claim(target: &Target, cluster: &str, catalog: &Catalog) -> Result<()> {
+pub(super) async fn claim(target: &Target, cluster: &ClusterInfo, catalog: &Catalog) -> Result<()> {
     if check(target, cluster, catalog).await? {
         return Ok(());
     }
-    if target.put_new(PATH, encode(cluster)).await? {
+    if target.put_new(PATH, encode(&cluster.id, 0)).await? {
         catalog.was_owned.set(true);
-        return make_private(target, cluster, catalog).await;
+        return make_private(target, &cluster.id, catalog).await;
     }
     match check(target, cluster, catalog).await? {
         true => Ok(()),
@@ -88,30 +125,32 @@ pub(super) async fn claim(target: &Target, cluster: &str, catalog: &Catalog) -> 
 
 /// Gives the target to the cluster that `connector` reaches. No backup is changed.
 pub(crate) async fn transfer(connector: &Connector, target: &Target) -> Result<Transfer> {
-    let (cluster, catalog) = (ClusterInfo::fetch(connector).await?.id, Catalog::default());
+    let (info, catalog) = (ClusterInfo::fetch(connector).await?, Catalog::default());
     refuse_data_directory(target)?;
+    let (cluster, listing) = (info.id.clone(), catalog.read(target).await?);
+    let is_rebuilt = is_rebuilt(target, &info, &listing).await?;
+    let lost_until_us = listing.of_cluster(&cluster).map(|it| it.begun_us.saturating_add(1)).max();
+    let since_us = lost_until_us.filter(|_| is_rebuilt).map_or(0, |it| it.max(info.now_us()));
     let previous = match read(target).await {
-        Ok(Some(owner)) if owner == cluster => {
+        Ok(Some(owner)) if owner == cluster && !is_rebuilt => {
             return Ok(Transfer { cluster, previous: Some(owner) });
         }
         Ok(Some(owner)) => Some(owner),
         Ok(None) => earlier_writers(target, &catalog).await.map(|_| None)?,
         // A readable backup shows that the key is right and the marker is damaged.
-        Err(damage @ Trouble::Negative(_)) => {
-            match catalog.read(target).await?.backups.is_empty() {
-                true => return Err(damage),
-                false => None,
-            }
-        }
+        Err(damage @ Trouble::Negative(_)) => match listing.backups.is_empty() {
+            true => return Err(damage),
+            false => None,
+        },
         Err(error) => return Err(error),
     };
     // The previous owner must not be in the middle of a backup.
-    Lock::take(target).await?.hold(target.put(PATH, encode(&cluster))).await?;
+    Lock::take(target).await?.hold(target.put(PATH, encode(&cluster, since_us))).await?;
     Ok(Transfer { cluster, previous })
 }
 
-fn encode(cluster: &str) -> Vec<u8> {
-    let marker = Marker { version: VERSION, cluster: cluster.to_owned() };
+fn encode(cluster: &str, since_us: u64) -> Vec<u8> {
+    let marker = Marker { version: VERSION, cluster: cluster.to_owned(), since_us };
     serde_json::to_vec(&marker).expect("text and numbers")
 }
 

@@ -8,8 +8,10 @@
 //! no remaining document of any cluster names it. The caller holds the target's lock.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::time::Duration;
 
+use annulus_engine::model::{Timestamp, WallMicros};
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use serde::{Deserialize, Serialize};
 
@@ -58,7 +60,9 @@ pub(super) async fn apply(
     keep: Option<Duration>,
 ) -> Result<Removal> {
     let cluster = newest.cluster.as_str();
-    let own: Vec<&Summary> = listing.of_cluster(cluster).collect();
+    let since_us = super::marker::owned_since(target).await?;
+    let own: Vec<&Summary> =
+        listing.of_cluster(cluster).filter(|backup| backup.begun_us >= since_us).collect();
     let begun_us: Vec<u64> = own.iter().map(|backup| backup.begun_us).collect();
     let expired = expired(&begun_us, keep.map_or(u64::MAX, micros));
     let (mut old_backups, mut oldest_moment) = (Vec::new(), newest.moment);
@@ -72,7 +76,13 @@ pub(super) async fn apply(
         }
     }
     let is_sole_cluster = own.len() == listing.backups.len();
-    let old_links = old_archive(target, &mut pending, oldest_moment, is_sole_cluster).await?;
+    let old_links = old_archive(
+        target,
+        &mut pending,
+        Timestamp::new(WallMicros(since_us), 0).0..oldest_moment,
+        is_sole_cluster,
+    )
+    .await?;
     pending.store(target).await?;
 
     let mut removal = Removal::default();
@@ -124,16 +134,16 @@ fn expired(begun_us: &[u64], keep_us: u64) -> Vec<bool> {
     expired
 }
 
-/// The paths of this cluster's archive documents that end before `oldest_moment`. Their objects are added to `pending`.
+/// The paths of this cluster's archive documents that end within `moments`. Their objects are added to `pending`.
 /// The last of them stays: it may name the tail that is still open.
 async fn old_archive(
     target: &Target,
     pending: &mut Pending,
-    oldest_moment: u64,
+    moments: Range<u64>,
     is_sole_cluster: bool,
 ) -> Result<Vec<String>> {
     let mut entries = manifest::list(target, ARCHIVE).await?;
-    entries.retain(|entry| entry.moment().is_some_and(|end| end < oldest_moment));
+    entries.retain(|entry| entry.moment().is_some_and(|end| moments.contains(&end)));
     let (mut old, mut last) = (Vec::new(), None);
     let mut documents = std::pin::pin!(load_each(target, &entries));
     while let Some((entry, document)) = documents.try_next().await? {

@@ -62,7 +62,7 @@ impl Plan {
     /// Makes a backup if the newest one is older than the plan allows. Returns when the next one is due.
     pub(crate) async fn look(&self, report: &mut dyn FnMut(Event)) -> Result<Duration> {
         let cluster = ClusterInfo::fetch(&self.connector).await?;
-        marker::check(&self.target, &cluster.id, &self.catalog).await?;
+        marker::check(&self.target, &cluster, &self.catalog).await?;
         let listing = self.catalog.read(&self.target).await?;
         let newest = listing.of_cluster(&cluster.id).next_back();
         report(Event::Newest(newest.map(|backup| WallMicros(backup.begun_us))));
@@ -95,7 +95,7 @@ impl Plan {
             self.connector.session.forget(Leases::Archive);
             return Ok(Archiver::Other);
         }
-        marker::claim(&self.target, &cluster.id, &self.catalog).await?;
+        marker::claim(&self.target, &cluster, &self.catalog).await?;
         let step = archive::step(&self.connector, &self.target, &cluster, self.wish.rate);
         let stepped = self.connector.session.unless_stopped(step).await;
         // While the archive fails, a further backup would not be continued either.

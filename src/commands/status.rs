@@ -73,6 +73,9 @@ pub struct NodeRow {
     /// Why its configured backups fail; absent if they do not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup_error: Option<String>,
+    /// When its data directory was created, in microseconds since 2024.
+    #[serde(default)]
+    pub created_us: Option<u64>,
 }
 
 /// The reply of `status`.
@@ -190,6 +193,7 @@ impl StatusReply {
             load: Some(node.load_milli as f64 / 1000.0),
             disk_free_bytes: Some(node.disk_free_bytes),
             backup_error: node.backup_error.clone(),
+            created_us: node.created_us,
         };
         StatusReply {
             cluster: node.cluster.clone(),
@@ -299,6 +303,7 @@ impl StatusReply {
                     load: None,
                     disk_free_bytes: None,
                     backup_error: None,
+                    created_us: None,
                 }
             }
         };

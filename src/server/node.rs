@@ -452,6 +452,7 @@ impl Source for Node {
             certificate_seconds: self.security.seconds_left(),
             backup_age_seconds: self.backup_age(),
             backup_error: self.backup_error(),
+            created_us: self.facts().map(|facts| facts.created.0),
             backup_archive_lag_seconds: self.archive_lag(),
             limits: self.limits(),
             namespace_names: self.schema().iter().map(|it| (it.id.0, it.name.clone())).collect(),

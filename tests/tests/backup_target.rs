@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use annulus_engine::model::chance::Chance;
 use annulus_tests::bucket::Bucket;
+use annulus_tests::nodes::free_ports;
 use annulus_tests::server::{
     Ran, Server, Setup, annulus, binary, eventually, run_with_input, scratch,
 };
@@ -170,6 +171,29 @@ fn a_replacement_cluster_is_refused_until_the_target_is_transferred() {
     let id = &real["cluster"].as_str().unwrap()[..8];
     let verified = annulus(["backup", "verify", text(&target), "--cluster", id, "--json"]);
     assert_eq!(verified.expect_code(0).json()["name"], name);
+}
+
+#[test]
+fn a_cluster_that_is_rebuilt_with_the_same_id_is_refused_and_deletes_nothing() {
+    let dir = scratch();
+    let (target, peer) = (dir.path().join("target"), format!("127.0.0.1:{}", free_ports(1, 1)));
+    let start =
+        |name| setup(dir.path(), name).with("peer-listen", &peer).with("join", &peer).start();
+    let old = start("old");
+    let real = back_up(&old, &target, &[]).expect_code(0).json();
+    drop(old);
+    let new = start("new");
+    assert_eq!(new.status()["cluster"], real["cluster"]);
+    assert!(back_up(&new, &target, &[]).expect_code(2).stderr.contains("backup transfer"));
+    let _ = new.cli(&["backup", "transfer", text(&target)]).expect_code(0);
+    for _ in 0..2 {
+        std::thread::sleep(Duration::from_millis(1_100));
+        let _ = back_up(&new, &target, &["--keep", "1s"]).expect_code(0);
+    }
+    let listed = list(&target);
+    assert_eq!((listed.len(), &listed[0]["name"]), (2, &real["name"]));
+    let name = real["name"].as_str().unwrap();
+    let _ = annulus(["backup", "verify", text(&target), "--backup", name]).expect_code(0);
 }
 
 #[test]

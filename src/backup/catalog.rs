@@ -9,7 +9,7 @@ use std::time::{Instant, UNIX_EPOCH};
 
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
 
-use super::cluster::{micros, monotonic_now, short_id};
+use super::cluster::{micros, monotonic_now, short_id, was_rebuilt};
 use super::interval::Position;
 use super::manifest::{self, BACKUPS, Backup, Entry};
 use super::target::Target;
@@ -143,12 +143,18 @@ impl Listing {
         {
             return Err(damage.clone());
         }
-        let by_cluster: BTreeMap<&str, &Summary> =
-            self.backups.iter().map(|it| (&*it.cluster, it)).collect();
+        let mut by_cluster: Vec<&Summary> = Vec::new();
+        for backup in &self.backups {
+            let last = by_cluster.iter_mut().rfind(|it| it.cluster == backup.cluster);
+            match last.filter(|it| !was_rebuilt(&it.created_us, &backup.created_us)) {
+                Some(last) => *last = backup,
+                None => by_cluster.push(backup),
+            }
+        }
         if by_cluster.len() == 1 {
             return Ok(newest);
         }
-        let choices = by_cluster.values().map(|it| {
+        let choices = by_cluster.iter().map(|it| {
             format!(
                 "{} (cluster {}, {})",
                 it.entry.name,

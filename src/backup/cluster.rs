@@ -19,7 +19,7 @@ pub(super) struct ClusterInfo {
     /// The lowest ID of the nodes that are up.
     pub(super) first_up: Option<u32>,
     /// When each node that has replied created its data directory, by ID.
-    created_us: BTreeMap<u32, u64>,
+    pub(super) created_us: BTreeMap<u32, u64>,
     wall_us: u64,
     received: Instant,
 }
@@ -36,16 +36,6 @@ impl ClusterInfo {
         Ok(ClusterInfo { id: status.cluster, first_up, created_us, wall_us, received })
     }
 
-    /// Whether this cluster was created again since it had these data directories. A cluster that is
-    /// founded from a list of members has the same ID each time. It is recognized by having none of
-    /// the directories, although nodes that join get greater IDs.
-    pub(super) fn is_rebuilt_since(&self, earlier: &BTreeMap<u32, u64>) -> bool {
-        let is_kept = |(id, created_us)| earlier.get(id) == Some(created_us);
-        let ids = self.created_us.keys().next().zip(earlier.keys().next_back());
-        ids.is_some_and(|(lowest, earlier_highest)| lowest <= earlier_highest)
-            && !self.created_us.iter().any(is_kept)
-    }
-
     /// The cluster's time when the client connected, in microseconds since 2024.
     pub(super) fn now_of(client: &Client) -> Result<u64> {
         let unknown = || Trouble::Failed("the node did not report its time".to_owned());
@@ -56,6 +46,16 @@ impl ClusterInfo {
     pub(super) fn now_us(&self) -> u64 {
         self.wall_us.saturating_add(micros(self.received.elapsed()))
     }
+}
+
+/// Whether a cluster was created again, given when its nodes created their data directories, `earlier`
+/// and `now`. A cluster that is founded from a list of members has the same ID each time. It is
+/// recognized by having none of the directories, although nodes that join get greater IDs.
+pub(super) fn was_rebuilt(earlier: &BTreeMap<u32, u64>, now: &BTreeMap<u32, u64>) -> bool {
+    let is_kept = |(id, created_us)| earlier.get(id) == Some(created_us);
+    let ids = now.keys().next().zip(earlier.keys().next_back());
+    ids.is_some_and(|(lowest, earlier_highest)| lowest <= earlier_highest)
+        && !now.iter().any(is_kept)
 }
 
 /// The first digits of a cluster's ID, which name its directory of tables.

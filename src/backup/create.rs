@@ -14,6 +14,7 @@ use super::cluster::{ClusterInfo, short_id};
 use super::copy::{Copying, PARTIAL};
 use super::lock::Lock;
 use super::manifest::{self, BACKUPS, Backup, StoredFile};
+use super::nodes::name_nodes;
 use super::session::{Leases, release};
 use super::snapshots::{RESTART_TIMEOUT, make};
 use super::target::Target;
@@ -77,6 +78,10 @@ pub(crate) async fn create(
                 "the addresses lead to nodes of different clusters; name the nodes of one cluster";
             return Err(Trouble::Usage(what.to_owned()));
         }
+        let since_us = marker::owned_since(target).await?;
+        if let Some(last) = listing.of_cluster(&cluster.id).rfind(|it| it.begun_us >= since_us) {
+            check_lost_disks(&backup, &last.created_us)?;
+        }
         backup.sequence =
             Some(listing.backups.last().map_or(0, |last| last.sequence).saturating_add(1));
         backup.begun_us = Some(begun_us);
@@ -103,6 +108,27 @@ pub(crate) async fn create(
     release(connector, Leases::Backups).await;
     target.wait_for_aborts().await;
     made
+}
+
+/// A node that has lost its disk since the last backup cannot stand in for a missing node: only that one may have the
+/// writes. `created_us` has the creation times of the data directories at the last backup.
+fn check_lost_disks(backup: &Backup, created_us: &BTreeMap<u32, u64>) -> Result<()> {
+    let Some(interval) = backup.interval.as_ref().filter(|_| !backup.missing_nodes.is_empty())
+    else {
+        return Ok(());
+    };
+    let shards = backup.shards.iter();
+    let lost = shards.filter(|it| created_us.get(&it.node).is_some_and(|us| *us != it.created));
+    let lost: BTreeSet<u32> = lost.map(|it| it.node).collect();
+    interval.check_with(&(&interval.nodes - &lost), &interval.namespaces()).map_err(|gap| {
+        Trouble::Failed(format!(
+            "cannot back up: {} cannot be reached, and {} lost a disk since the last backup, so writes to the namespace \
+             `{}` may be missing. Start the missing node, or remove it with `annulus replace`",
+            name_nodes(&backup.missing_nodes),
+            name_nodes(&Vec::from_iter(lost)),
+            gap.namespace
+        ))
+    })
 }
 
 /// The name for a backup that begins at this time, or the first later one that is free.

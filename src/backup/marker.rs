@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::catalog::{Catalog, Listing};
-use super::cluster::{ClusterInfo, short_id};
+use super::cluster::{ClusterInfo, short_id, was_rebuilt};
 use super::copy::PARTIAL;
 use super::lock::{self, Lock};
 use super::manifest::{self, ARCHIVE, StoredFile};
@@ -49,9 +49,9 @@ pub(super) async fn check(
     let has_marker = check_id(target, &cluster.id, catalog).await?;
     if is_rebuilt(target, cluster, &catalog.read(target).await?).await? {
         return Err(Trouble::Usage(format!(
-            "cannot write to {target}: it belongs to another cluster with the same ID ({}); this cluster has none of that \
-             one's data directories. If this cluster replaces that one, restore the data first and then run `{}`; \
-             otherwise choose another target",
+            "cannot write to {target}: it belongs to another cluster with the same ID ({}); no running node has the data \
+             directory that it had at the last backup. If this cluster has lost its data, restore it first. Then run `{}`, \
+             or choose another target",
             short_id(&cluster.id),
             transfer_command(target)
         )));
@@ -62,7 +62,7 @@ pub(super) async fn check(
 /// Whether the newest backup with the cluster's ID is that of a lost cluster, and the target was not transferred since.
 async fn is_rebuilt(target: &Target, cluster: &ClusterInfo, listing: &Listing) -> Result<bool> {
     match listing.of_cluster(&cluster.id).next_back() {
-        Some(newest) if cluster.is_rebuilt_since(&newest.created_us) => {
+        Some(newest) if was_rebuilt(&newest.created_us, &cluster.created_us) => {
             Ok(newest.begun_us >= owned_since(target).await?)
         }
         _ => Ok(false),

@@ -194,6 +194,31 @@ fn a_cluster_that_is_rebuilt_with_the_same_id_is_refused_and_deletes_nothing() {
     assert_eq!((listed.len(), &listed[0]["name"]), (2, &real["name"]));
     let name = real["name"].as_str().unwrap();
     let _ = annulus(["backup", "verify", text(&target), "--backup", name]).expect_code(0);
+    assert!(new.cli(&["restore", text(&target)]).expect_code(2).stderr.contains(name));
+}
+
+#[test]
+fn a_node_that_has_lost_its_disk_does_not_stand_in_for_a_missing_one() {
+    let dir = scratch();
+    let (target, port) = (dir.path().join("target"), free_ports(1, 6));
+    let address = |index: u16| format!("127.0.0.1:{}", port + index);
+    let members = [0, 1, 2].map(address).join(",");
+    let start = |name, index| {
+        let setup = setup(dir.path(), name).with("peer-listen", &address(index));
+        setup.with("listen", &address(index + 3)).with("join", &members).start()
+    };
+    let (first, second, third) = (start("a", 0), start("b", 1), start("c", 2));
+    eventually("all nodes are backed up", PATIENCE, || {
+        let ran = back_up(&third, &target, &[]);
+        ran.code == 0 && ran.json()["missing_nodes"] == serde_json::json!([])
+    });
+    drop((first, second));
+    let _wiped = start("empty", 0);
+    eventually("the backup is refused", PATIENCE, || {
+        let ran = back_up(&third, &target, &[]);
+        assert_ne!(ran.code, 0);
+        ran.stderr.contains("lost a disk")
+    });
 }
 
 #[test]

@@ -10,7 +10,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use annulus::upgrade::LEVELS;
-use annulus_net::client::{BlockingClient, BlockingNamespace, ClientOptions};
+use annulus_net::client::{BlockingClient, BlockingNamespace, ClientOptions, Read, ReadOptions};
 use annulus_net::wire::Class;
 use annulus_tests::nodes::free_ports;
 use annulus_tests::server::{Server, Setup, eventually, scratch};
@@ -66,11 +66,15 @@ fn joining(dir: &std::path::Path, name: &str, member: &Server) -> Setup {
         .with("join", &member.client.to_string())
 }
 
+fn read(store: &BlockingNamespace, name: &str) -> Option<Vec<u8>> {
+    read_reply(store, name).values.pop().map(|it| it.value)
+}
+
 /// Reads a key; retries for a while if the read was not started, which a node that has just left
 /// replies.
-fn read(store: &BlockingNamespace, name: &str) -> Option<Vec<u8>> {
+fn read_reply(store: &BlockingNamespace, name: &str) -> Read {
     for _ in 0..100 {
-        match store.get(name.as_bytes()) {
+        match store.read(name.as_bytes(), &ReadOptions::default()) {
             Err(error) if error.class() == Class::NotStarted => {
                 thread::sleep(Duration::from_millis(50));
             }
@@ -81,7 +85,8 @@ fn read(store: &BlockingNamespace, name: &str) -> Option<Vec<u8>> {
 }
 
 /// Writes all keys repeatedly, and reads each back: the last acknowledged value of a key, or a
-/// later one, must be present. Returns the number of rounds.
+/// later one, must be present. The namespace is `ap`, so that holds only if no fallback replica has
+/// counted toward either quorum. Returns the number of rounds.
 fn write_and_read(store: &BlockingNamespace, is_over: &AtomicBool, written: &AtomicU64) -> u64 {
     let mut rounds = 0u64;
     while !is_over.load(Ordering::Relaxed) {
@@ -90,10 +95,15 @@ fn write_and_read(store: &BlockingNamespace, is_over: &AtomicBool, written: &Ato
             let name = format!("key-{key}");
             let value = format!("{rounds}");
             // A write with an unknown outcome is repeated in the next round.
-            if store.put(name.as_bytes(), value.as_bytes()).is_ok() {
+            if let Ok(put) = store.put(name.as_bytes(), value.as_bytes()) {
                 written.fetch_add(1, Ordering::Relaxed);
-                let found = read(store, &name);
-                assert_eq!(found, Some(value.into_bytes()), "{name}");
+                let found = read_reply(store, &name);
+                if found.values.first().is_none_or(|it| it.value != value.as_bytes()) {
+                    let used_fallback =
+                        put.primary < put.acks || found.primaries_read < found.answers;
+                    assert!(used_fallback, "{name} is not {value}: {put:?}, {found:?}");
+                    eprintln!("{name} is stale after a fallback: {put:?}, {found:?}");
+                }
             }
         }
     }

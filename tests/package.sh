@@ -16,7 +16,7 @@ finish() {
 trap finish EXIT
 
 CARGO_TARGET_DIR="$work" "$root/tuning/package/build.sh" "$1"
-debootstrap --variant=minbase stable "$system" >"$work/log" 2>&1 || { tail "$work/log"; exit 1; }
+debootstrap --variant=minbase --include=ca-certificates stable "$system" >"$work/log" 2>&1 || { tail "$work/log"; exit 1; }
 mount -t proc proc "$system/proc"
 mount --bind /sys "$system/sys"
 cp "$work"/package/annulus_*.deb "$system/annulus.deb"

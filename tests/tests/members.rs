@@ -85,8 +85,7 @@ fn read_reply(store: &BlockingNamespace, name: &str) -> Read {
 }
 
 /// Writes all keys repeatedly, and reads each back: the last acknowledged value of a key, or a
-/// later one, must be present. The namespace is `ap`, so that holds only if no fallback replica has
-/// counted toward either quorum. Returns the number of rounds.
+/// later one, must be present. Returns the number of rounds.
 fn write_and_read(store: &BlockingNamespace, is_over: &AtomicBool, written: &AtomicU64) -> u64 {
     let mut rounds = 0u64;
     while !is_over.load(Ordering::Relaxed) {
@@ -98,12 +97,8 @@ fn write_and_read(store: &BlockingNamespace, is_over: &AtomicBool, written: &Ato
             if let Ok(put) = store.put(name.as_bytes(), value.as_bytes()) {
                 written.fetch_add(1, Ordering::Relaxed);
                 let found = read_reply(store, &name);
-                if found.values.first().is_none_or(|it| it.value != value.as_bytes()) {
-                    let used_fallback =
-                        put.primary < put.acks || found.primaries_read < found.answers;
-                    assert!(used_fallback, "{name} is not {value}: {put:?}, {found:?}");
-                    eprintln!("{name} is stale after a fallback: {put:?}, {found:?}");
-                }
+                let read = found.values.first().map(|it| it.value.as_slice());
+                assert_eq!(read, Some(value.as_bytes()), "{name}: {put:?}, {found:?}");
             }
         }
     }

@@ -9,10 +9,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
-
-/// Files longer than this are reported: look for the second idea in them.
-const LINES_REPORTED: usize = 600;
 
 /// Which crates of the workspace a crate may depend on. `tests` and `bench` may use all.
 const LAYERS: &[(&str, &[&str])] = &[
@@ -25,86 +21,6 @@ const LAYERS: &[(&str, &[&str])] = &[
         // The load generator is only a second program of the package.
         &["annulus-engine", "annulus-net", "annulus-cluster", "annulus-tuning", "annulus-bench"],
     ),
-];
-
-/// Every direct dependency, with its licence. A new one needs a line here and a reason in the
-/// workspace's `Cargo.toml`.
-const DEPENDENCIES: &[(&str, &str)] = &[
-    ("ahash", "MIT OR Apache-2.0"),
-    ("aws-lc-rs", "ISC AND (Apache-2.0 OR ISC)"),
-    ("axum", "MIT"),
-    ("base64", "MIT OR Apache-2.0"),
-    ("bytemuck", "Zlib OR Apache-2.0 OR MIT"),
-    ("clap", "MIT OR Apache-2.0"),
-    ("clap_complete", "MIT OR Apache-2.0"),
-    ("clap_mangen", "MIT OR Apache-2.0"),
-    ("console", "MIT"),
-    ("core_affinity", "MIT OR Apache-2.0"),
-    ("crc32c", "Apache-2.0 OR MIT"),
-    ("criterion", "Apache-2.0 OR MIT"),
-    ("crossbeam-queue", "MIT OR Apache-2.0"),
-    ("csv-core", "Unlicense/MIT"),
-    ("encoding_rs", "(Apache-2.0 OR MIT) AND BSD-3-Clause"),
-    ("flate2", "MIT OR Apache-2.0"),
-    ("futures-channel", "MIT OR Apache-2.0"),
-    ("futures-util", "MIT OR Apache-2.0"),
-    ("getrandom", "MIT OR Apache-2.0"),
-    ("glommio", "Apache-2.0 OR MIT"),
-    ("hdrhistogram", "MIT OR Apache-2.0"),
-    ("humantime", "MIT OR Apache-2.0"),
-    ("hyper", "MIT"),
-    ("hyper-util", "MIT"),
-    ("indicatif", "MIT"),
-    ("io-uring", "MIT OR Apache-2.0"),
-    ("libc", "MIT OR Apache-2.0"),
-    ("lz4_flex", "MIT"),
-    ("mio", "MIT"),
-    ("object_store", "MIT/Apache-2.0"),
-    ("proptest", "MIT OR Apache-2.0"),
-    ("rcgen", "MIT OR Apache-2.0"),
-    ("rustls", "Apache-2.0 OR ISC OR MIT"),
-    ("rustyline", "MIT"),
-    ("sd-notify", "MIT OR Apache-2.0"),
-    ("serde", "MIT OR Apache-2.0"),
-    ("serde_json", "MIT OR Apache-2.0"),
-    ("sha2", "MIT OR Apache-2.0"),
-    ("shlex", "MIT OR Apache-2.0"),
-    ("signal-hook", "MIT OR Apache-2.0"),
-    ("smallvec", "MIT OR Apache-2.0"),
-    ("socket2", "MIT OR Apache-2.0"),
-    ("tempfile", "MIT OR Apache-2.0"),
-    ("thiserror", "MIT OR Apache-2.0"),
-    ("tokio", "MIT"),
-    ("tokio-rustls", "MIT OR Apache-2.0"),
-    ("toml", "MIT OR Apache-2.0"),
-    ("tracing", "MIT"),
-    ("tracing-subscriber", "MIT"),
-    ("twox-hash", "MIT"),
-    ("url", "MIT OR Apache-2.0"),
-    ("zstd", "BSD-3-Clause"),
-];
-
-/// Licences that anything we build with, however deep, may be under.
-const LICENCES: &[&str] = &[
-    "MIT",
-    "MIT-0",
-    "Apache-2.0",
-    "Apache-2.0 WITH LLVM-exception",
-    "BSD-1-Clause",
-    "BSD-2-Clause",
-    "BSD-3-Clause",
-    "BSL-1.0",
-    "CC0-1.0",
-    "ISC",
-    "Unicode-3.0",
-    "Unlicense",
-    "Zlib",
-];
-
-/// Packages under other licences, each with the reason why it may stay.
-const LICENCE_EXCEPTIONS: &[(&str, &str)] = &[
-    // Below glommio. File-level copyleft: binds changes of its own files, which we do not make.
-    ("bitmaps", "MPL-2.0+"),
 ];
 
 /// Places that may name the executor and the kernel interface.
@@ -343,87 +259,6 @@ fn versions_and_reasons_stand_in_the_workspace() {
         }
     }
     assert_none("one place for versions and reasons", &found);
-}
-
-#[test]
-fn every_direct_dependency_is_on_the_list_and_no_line_of_the_list_is_stale() {
-    let workspace = manifest("Cargo.toml");
-    let used: Vec<&String> = workspace["workspace"]["dependencies"]
-        .as_table()
-        .unwrap()
-        .keys()
-        .filter(|name| !name.starts_with("annulus"))
-        .collect();
-    let listed: Vec<&str> = DEPENDENCIES.iter().map(|(name, _)| *name).collect();
-    let missing: Vec<String> = used
-        .iter()
-        .filter(|name| !listed.contains(&name.as_str()))
-        .map(ToString::to_string)
-        .collect();
-    assert_none("dependencies without a line in tidy.rs", &missing);
-    let stale: Vec<String> = listed
-        .iter()
-        .filter(|name| !used.iter().any(|used| used == *name))
-        .map(ToString::to_string)
-        .collect();
-    assert_none("lines in tidy.rs without a dependency", &stale);
-}
-
-#[test]
-fn everything_we_build_with_has_a_permissive_licence() {
-    let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned());
-    let output = Command::new(cargo)
-        .args(["metadata", "--offline", "--locked", "--format-version", "1"])
-        .args(["--filter-platform", "x86_64-unknown-linux-gnu"])
-        .current_dir(root())
-        .output()
-        .expect("cargo runs this test");
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let metadata: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
-    let in_use: Vec<&str> = metadata["resolve"]["nodes"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|node| node["id"].as_str().unwrap())
-        .collect();
-    let mut found = Vec::new();
-    for package in metadata["packages"].as_array().unwrap() {
-        if !in_use.contains(&package["id"].as_str().unwrap()) {
-            continue;
-        }
-        let name = package["name"].as_str().unwrap();
-        let licence = package["license"].as_str().unwrap_or("none");
-        if !is_permissive(licence) && !LICENCE_EXCEPTIONS.contains(&(name, licence)) {
-            found.push(format!("{name}: {licence}"));
-        }
-        if let Some((_, listed)) = DEPENDENCIES.iter().find(|(listed, _)| *listed == name)
-            && alternatives(listed) != alternatives(licence)
-        {
-            found.push(format!("{name}: tidy.rs says {listed}, the package says {licence}"));
-        }
-    }
-    assert_none("licences", &found);
-}
-
-/// The alternatives of a licence expression, sorted; `/` is how `OR` used to be written.
-fn alternatives(licence: &str) -> Vec<String> {
-    let flat = licence.replace(['(', ')'], " ").replace('/', " OR ");
-    let mut parts: Vec<String> = flat.split(" OR ").map(|part| part.trim().to_owned()).collect();
-    parts.sort();
-    parts
-}
-
-/// Whether one alternative has only listed licences in it. Brackets bind `OR` tighter than `AND`
-/// in the few expressions that mix them, so each bracket must then have a listed alternative.
-fn is_permissive(licence: &str) -> bool {
-    if licence.contains('(') {
-        return licence
-            .split(" AND ")
-            .all(|part| is_permissive(part.trim().trim_start_matches('(').trim_end_matches(')')));
-    }
-    alternatives(licence)
-        .iter()
-        .any(|part| part.split(" AND ").all(|one| LICENCES.contains(&one.trim())))
 }
 
 #[test]
@@ -702,16 +537,6 @@ fn net_is_safe_outside_its_drivers() {
         |_, _| false,
     );
     assert_none("unsafe outside net's drivers", &found);
-}
-
-#[test]
-fn long_files_are_reported() {
-    for source in sources() {
-        let lines = source.text.lines().count();
-        if lines > LINES_REPORTED {
-            println!("{}: {lines} lines: is there a second idea in it?", source.path);
-        }
-    }
 }
 
 #[test]

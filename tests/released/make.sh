@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Writes what `tests/tests/released.rs` opens, with a released program:
+# Writes what `tests/processes/released.rs` opens, with a released program:
 #   tests/released/make.sh PROGRAM OUT
 # OUT/data.tar.zst   data directories as a crash leaves them: one/ of a single node, first/ of one that has
 #                    become the first member of a cluster since, three/node-1 to 3 of a cluster

@@ -3,7 +3,6 @@
 //! Invariant: everything that a test does follows from a seed, which it prints when it fails. Read
 //! `model.rs` first: it defines correct replies in the simplest possible code.
 
-pub mod bucket;
 pub mod calls;
 pub mod checker;
 pub mod cluster;
@@ -12,15 +11,10 @@ pub mod concurrent_scenario;
 pub mod engine_scenario;
 pub mod faults;
 pub mod history;
-pub mod hosts;
 pub mod log_scenario;
 pub mod model;
 pub mod network;
-pub mod nodes;
-pub mod raw;
 pub mod reading;
-pub mod server;
-pub mod site;
 pub mod store;
 pub mod troubles;
 pub mod workload;

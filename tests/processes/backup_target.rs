@@ -1,0 +1,372 @@
+//! Backup targets with real processes: ownership, retention, permissions, mistyped names and buckets.
+
+#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
+#![expect(clippy::disallowed_methods, reason = "processes take real time")]
+
+use std::fs;
+use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use annulus_engine::model::chance::Chance;
+use serde_json::Value;
+
+use crate::support::bucket::Bucket;
+use crate::support::nodes::free_ports;
+use crate::support::server::{
+    Ran, Server, Setup, annulus, binary, eventually, run_with_input, scratch,
+};
+
+const PATIENCE: Duration = Duration::from_secs(120);
+
+fn text(path: &Path) -> &str {
+    path.to_str().unwrap()
+}
+
+fn setup(dir: &Path, name: &str) -> Setup {
+    Setup::new(dir.join(name)).with("shards", "1")
+}
+
+/// A cluster of one node with one key.
+fn cluster(dir: &Path, name: &str) -> Server {
+    let node = setup(dir, name).start();
+    node.namespace().put(b"owner", name.as_bytes()).unwrap();
+    node
+}
+
+fn back_up(node: &Server, target: &Path, options: &[&str]) -> Ran {
+    node.cli(&[&["backup", text(target), "--json"], options].concat())
+}
+
+/// Runs the command line with only these variables; `env` options may precede them.
+fn cli_with(node: &Server, variables: &[&str], line: &[&str]) -> Ran {
+    let address = node.client.to_string();
+    let arguments = [&["-i"], variables, &[text(binary())], line, &["--addr", &address]].concat();
+    run_with_input(Path::new("env"), arguments, b"")
+}
+
+fn list(target: &Path) -> Vec<Value> {
+    let listed = annulus(["backup", "list", text(target), "--json"]).expect_code(0).json();
+    listed["backups"].as_array().unwrap().clone()
+}
+
+/// All files and directories below `dir`.
+fn tree(dir: &Path) -> Vec<PathBuf> {
+    let mut paths: Vec<PathBuf> = fs::read_dir(dir).unwrap().map(|it| it.unwrap().path()).collect();
+    let below: Vec<_> = paths.iter().filter(|it| it.is_dir()).flat_map(|it| tree(it)).collect();
+    paths.extend(below);
+    paths.sort();
+    paths
+}
+
+fn write(path: &Path) {
+    fs::create_dir_all(path.parent().unwrap()).unwrap();
+    fs::write(path, "not from Annulus").unwrap();
+}
+
+/// Earlier releases wrote no marker.
+fn remove_marker(target: &Path) {
+    let _ = fs::remove_file(target.join("ANNULUS-CLUSTER"));
+}
+
+fn metric(node: &Server, name: &str) -> Option<u64> {
+    let metrics = node.http("GET /metrics HTTP/1.0\r\nHost: localhost\r\n\r\n").1;
+    metrics.lines().find_map(|line| line.strip_prefix(&format!("annulus_{name} "))?.parse().ok())
+}
+
+#[test]
+fn locations_with_other_content_and_mistyped_names_are_refused_untouched() {
+    let dir = scratch();
+    let node = cluster(dir.path(), "node");
+    let (used, data) = (dir.path().join("used"), node.setup().data_dir());
+    write(&used.join("logs/web/access.log"));
+    let before = tree(&used);
+    for (target, why) in
+        [(&*used, "not empty"), (data, "the data directory"), (&data.join("b"), "inside the data")]
+    {
+        let refusal = back_up(&node, target, &[]).expect_code(2).stderr;
+        assert!(refusal.contains(why), "{refusal}");
+    }
+    let _ = node.cli(&["backup", "transfer", text(&used)]).expect_code(2);
+    for name in ["s3:/bucket", "s3:bucket", "host:/path", "~/b", "memory:///", "file://b"] {
+        let _ = cli_with(&node, &["-C", text(&used)], &["backup", name]).expect_code(2);
+    }
+    assert_eq!(tree(&used), before);
+    assert!(!data.join("b").exists());
+
+    let volume = dir.path().join("volume");
+    fs::create_dir_all(volume.join("lost+found")).unwrap();
+    let _ = back_up(&node, &volume, &[]).expect_code(0);
+}
+
+#[test]
+fn retention_in_an_adopted_target_deletes_no_foreign_file_and_follows_no_link() {
+    let dir = scratch();
+    let (node, target) = (cluster(dir.path(), "node"), dir.path().join("target"));
+    let logs = || {
+        let made = back_up(&node, &target, &[]).expect_code(0).json();
+        std::thread::sleep(Duration::from_millis(1_100));
+        target.join("logs").join(made["name"].as_str().unwrap())
+    };
+    let (first, second) = (logs(), logs());
+    remove_marker(&target);
+    let elsewhere = dir.path().join("elsewhere");
+    fs::rename(&second, &elsewhere).unwrap();
+    symlink(&elsewhere, &second).unwrap();
+    let foreign =
+        ["logs/web/access.log", "logs/draft#1", "tables/customers.csv", "backups/db.20260101.json"];
+    let foreign = [&foreign.map(|name| target.join(name))[..], &[first.join("notes.txt")]].concat();
+    foreign.iter().for_each(|path| write(path));
+    let linked = tree(&elsewhere);
+
+    let made = back_up(&node, &target, &["--keep", "1s"]).expect_code(0);
+    assert_eq!(made.json()["removed"], 2);
+    assert!(made.stderr.contains("symbolic link"), "{}", made.stderr);
+    assert!(foreign.iter().all(|path| path.exists()));
+    assert_eq!(tree(&elsewhere), linked);
+    assert_eq!(tree(&first), [first.join("notes.txt")]);
+    assert_eq!(list(&target).len(), 1);
+    let _ = annulus(["backup", "verify", text(&target)]).expect_code(0);
+}
+
+#[test]
+fn a_replacement_cluster_is_refused_until_the_target_is_transferred() {
+    let dir = scratch();
+    let (old, target) = (cluster(dir.path(), "old"), dir.path().join("target"));
+    let real = back_up(&old, &target, &[]).expect_code(0).json();
+    let name = real["name"].as_str().unwrap();
+    let before = tree(&target);
+    let new = setup(dir.path(), "new").with("backup", text(&target)).with("backup-keep", "1s");
+    let new = new.with("backup-archive", "true").start();
+    let advice = format!("annulus backup transfer {}", text(&target));
+    eventually("status shows the refusal", PATIENCE, || {
+        new.cli(&["status"]).text().contains(&advice)
+    });
+    eventually("the log shows it", PATIENCE, || new.stderr().contains(&advice));
+    assert!(new.stderr().contains("backup-keep is shorter than backup-every"));
+    assert_eq!(metric(&new, "backup_failing"), Some(1));
+    let _ = new.cli(&["restore", text(&target)]).expect_code(0);
+    assert_eq!(new.namespace().get(b"owner").unwrap().unwrap(), b"old");
+    assert_eq!(tree(&target), before);
+    remove_marker(&target);
+    assert!(back_up(&new, &target, &[]).expect_code(2).stderr.contains(&advice));
+
+    let _ = new.cli(&["backup", "transfer", text(&target)]).expect_code(0);
+    assert!(back_up(&old, &target, &[]).expect_code(2).stderr.contains("another cluster"));
+    eventually("the node makes backups again", PATIENCE, || {
+        metric(&new, "backup_failing") == Some(0) && list(&target).len() > 1
+    });
+    assert!(metric(&new, "backup_archive_lag_seconds").is_some());
+    assert!(before.iter().all(|path| path.exists()));
+    let listed = list(&target);
+    assert!(
+        listed[0]["cluster"] == real["cluster"] && listed[0]["archive_until_unix_ms"].is_null()
+    );
+    assert_eq!(listed[1]["cluster"], new.status()["cluster"]);
+
+    // No cluster's backup is chosen silently.
+    let restore = new.cli(&["restore", text(&target), "--ns", "default=copy"]);
+    for ambiguous in [restore, annulus(["backup", "verify", text(&target)])] {
+        assert!(ambiguous.expect_code(2).stderr.contains(name));
+    }
+    let id = &real["cluster"].as_str().unwrap()[..8];
+    let verified = annulus(["backup", "verify", text(&target), "--cluster", id, "--json"]);
+    assert_eq!(verified.expect_code(0).json()["name"], name);
+}
+
+#[test]
+fn a_cluster_that_is_rebuilt_with_the_same_id_is_refused_and_deletes_nothing() {
+    let dir = scratch();
+    let (target, peer) = (dir.path().join("target"), format!("127.0.0.1:{}", free_ports(1, 1)));
+    let start =
+        |name| setup(dir.path(), name).with("peer-listen", &peer).with("join", &peer).start();
+    let old = start("old");
+    let real = back_up(&old, &target, &[]).expect_code(0).json();
+    drop(old);
+    let new = start("new");
+    assert_eq!(new.status()["cluster"], real["cluster"]);
+    assert!(back_up(&new, &target, &[]).expect_code(2).stderr.contains("backup transfer"));
+    let _ = new.cli(&["backup", "transfer", text(&target)]).expect_code(0);
+    for _ in 0..2 {
+        std::thread::sleep(Duration::from_millis(1_100));
+        let _ = back_up(&new, &target, &["--keep", "1s"]).expect_code(0);
+    }
+    let listed = list(&target);
+    assert_eq!((listed.len(), &listed[0]["name"]), (2, &real["name"]));
+    let name = real["name"].as_str().unwrap();
+    let _ = annulus(["backup", "verify", text(&target), "--backup", name]).expect_code(0);
+    assert!(new.cli(&["restore", text(&target)]).expect_code(2).stderr.contains(name));
+}
+
+#[test]
+fn a_node_that_has_lost_its_disk_does_not_stand_in_for_a_missing_one() {
+    let dir = scratch();
+    let (target, port) = (dir.path().join("target"), free_ports(1, 6));
+    let address = |index: u16| format!("127.0.0.1:{}", port + index);
+    let members = [0, 1, 2].map(address).join(",");
+    let start = |name, index| {
+        let setup = setup(dir.path(), name).with("peer-listen", &address(index));
+        setup.with("listen", &address(index + 3)).with("join", &members).start()
+    };
+    let (first, second, third) = (start("a", 0), start("b", 1), start("c", 2));
+    eventually("all nodes are backed up", PATIENCE, || {
+        let ran = back_up(&third, &target, &[]);
+        ran.code == 0 && ran.json()["missing_nodes"] == serde_json::json!([])
+    });
+    drop((first, second));
+    let _wiped = start("empty", 0);
+    eventually("the backup is refused", PATIENCE, || {
+        let ran = back_up(&third, &target, &[]);
+        assert_ne!(ran.code, 0);
+        ran.stderr.contains("lost a disk")
+    });
+}
+
+#[test]
+fn a_target_that_disappears_is_reported_and_not_created_again() {
+    let dir = scratch();
+    let (target, unmounted) = (dir.path().join("target"), dir.path().join("unmounted"));
+    let node = setup(dir.path(), "a").with("backup", text(&target));
+    let node = node.with("backup-archive", "true").start();
+    eventually("a backup is made", PATIENCE, || node.stderr().contains("a backup was made"));
+    fs::rename(&target, &unmounted).unwrap();
+    eventually("status shows the error", PATIENCE, || {
+        node.cli(&["status"]).text().contains("its contents have disappeared")
+    });
+    assert!(!target.exists());
+    let _ = back_up(&node, &target, &[]).expect_code(0);
+    eventually("the archive continues", PATIENCE, || metric(&node, "backup_failing") == Some(0));
+}
+
+#[test]
+fn of_two_clusters_that_claim_a_target_at_once_one_wins() {
+    let dir = scratch();
+    let nodes = ["a", "b"].map(|name| cluster(dir.path(), name));
+    for round in 0..3 {
+        let target = dir.path().join(format!("target-{round}"));
+        let mut codes = std::thread::scope(|scope| {
+            let backups =
+                nodes.each_ref().map(|node| scope.spawn(|| back_up(node, &target, &[]).code));
+            backups.map(|backup| backup.join().unwrap())
+        });
+        codes.sort_unstable();
+        assert_eq!((codes, list(&target).len()), ([0, 2], 1));
+    }
+}
+
+#[test]
+fn the_clock_of_the_commands_host_neither_names_nor_expires_backups() {
+    const YEAR_AHEAD: &str = "#include <sys/syscall.h>\n#include <time.h>\n#include <unistd.h>\n\
+        int clock_gettime(clockid_t id, struct timespec *t) {\n\
+          int result = syscall(SYS_clock_gettime, id, t);\n\
+          if (id == CLOCK_REALTIME) t->tv_sec += 365 * 86400;\n\
+          return result;\n}\n";
+    let dir = scratch();
+    let library = dir.path().join("ahead.so");
+    let compile = ["-shared", "-fPIC", "-x", "c", "-", "-o", text(&library)];
+    let _ = run_with_input(Path::new("cc"), compile, YEAR_AHEAD.as_bytes()).expect_code(0);
+    let (node, target) = (cluster(dir.path(), "node"), dir.path().join("target"));
+    let preload = format!("LD_PRELOAD={}", text(&library));
+    let _ = back_up(&node, &target, &[]).expect_code(0);
+    let line = ["backup", text(&target), "--keep", "14d", "--json"];
+    let ahead = cli_with(&node, &[&preload], &line).expect_code(0).json();
+    let later = back_up(&node, &target, &[]).expect_code(0).json();
+    assert!(ahead["name"].as_str() < later["name"].as_str(), "{ahead} {later}");
+    assert_eq!(list(&target).len(), 3);
+}
+
+#[test]
+fn backups_in_a_directory_are_private() {
+    let dir = scratch();
+    let (node, target) = (cluster(dir.path(), "node"), dir.path().join("target"));
+    let _ = back_up(&node, &target, &[]).expect_code(0);
+    let mode = |path: &Path| path.metadata().unwrap().permissions().mode();
+    for path in tree(&target).iter().chain([&target]) {
+        assert_eq!(mode(path) & 0o077, 0, "{}", path.display());
+    }
+    // The tables of an earlier release are shared with new backups.
+    let tables = tree(&target.join("tables")).remove(0);
+    fs::set_permissions(&tables, fs::Permissions::from_mode(0o755)).unwrap();
+    remove_marker(&target);
+    let _ = back_up(&node, &target, &[]).expect_code(0);
+    assert_eq!(mode(&tables) & 0o077, 0);
+}
+
+#[test]
+fn backup_options_without_a_target_get_a_warning() {
+    let dir = scratch();
+    let node = setup(dir.path(), "node").with("backup-every", "1h").start();
+    eventually("the node warns", PATIENCE, || node.stderr().contains("backup-every has no effect"));
+}
+
+const DUMMY: [&str; 3] =
+    ["AWS_ACCESS_KEY_ID=dummy", "AWS_SECRET_ACCESS_KEY=dummy", "AWS_ALLOW_HTTP=true"];
+
+#[test]
+fn a_node_keeps_serving_with_bad_bucket_settings_and_reports_them() {
+    let (dir, bucket) = (scratch(), Bucket::start());
+    let endpoint = format!("AWS_ENDPOINT_URL={}", bucket.endpoint());
+    // A credentials server whose token cannot be validated beforehand, and is no valid header.
+    let credentials = r#"{"AccessKeyId":"dummy","SecretAccessKey":"dummy","Token":"a\nb","Expiration":"2999-01-01T00:00:00Z"}"#;
+    bucket.state().objects.insert("credentials".to_owned(), credentials.into());
+    let token = dir.path().join("token");
+    write(&token);
+    let server =
+        format!("AWS_CONTAINER_CREDENTIALS_FULL_URI={}/bucket/credentials", bucket.endpoint());
+    let token = format!("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE={}", text(&token));
+    let no_scheme = endpoint.replace("http://", "");
+    let cases = [
+        ([&DUMMY[..], &[&endpoint, "AWS_ACCESS_KEY_ID=dum\nmy"]].concat(), "AWS_ACCESS_KEY_ID"),
+        ([&DUMMY[..], &[&no_scheme]].concat(), "AWS_ENDPOINT_URL"),
+        (vec!["AWS_ALLOW_HTTP=true", &endpoint, &server, &token], "until this node is restarted"),
+    ];
+    for (number, (variables, reported)) in cases.into_iter().enumerate() {
+        let node = setup(dir.path(), &format!("node-{number}")).with("backup", "s3://bucket/b");
+        let node = node.under(&[&["env", "-i"], &variables[..]].concat()).start();
+        eventually(reported, PATIENCE, || node.cli(&["status"]).text().contains(reported));
+        assert_eq!(metric(&node, "backup_failing"), Some(1));
+        node.namespace().put(b"key", b"value").unwrap();
+        let _ = node.terminate();
+    }
+}
+
+#[test]
+fn a_bucket_gets_no_foreign_variables_and_keeps_no_failed_upload() {
+    let (dir, bucket) = (scratch(), Bucket::start());
+    let node = setup(dir.path(), "node").with("memory", "512MiB").with("memtable-size", "32MiB");
+    let node = node.with("segment-size", "32MiB").with("table-size", "32MiB").start();
+    let (keys, mut chance) = (node.namespace(), Chance::new(1));
+    for key in 0..54u32 {
+        let value: Vec<u8> = (0..62_500).flat_map(|_| chance.next_u64().to_le_bytes()).collect();
+        keys.put(&key.to_le_bytes(), &value).unwrap();
+    }
+    let endpoint = format!("AWS_ENDPOINT_URL={}", bucket.endpoint());
+    let run = |variables: &[&str], line: &[&str]| {
+        cli_with(&node, &[&DUMMY[..], &[&endpoint], variables].concat(), line)
+    };
+    let key = dir.path().join("key");
+    fs::write(&key, "0123456789abcdef0123456789abcdef").unwrap();
+    let backup = ["backup", "s3://bucket/b", "--key-file", text(&key)];
+
+    bucket.state().refuses_parts = true;
+    let _ = run(&[], &backup).expect_code(4);
+    assert!(bucket.state().uploads_begun > 0);
+    assert!(bucket.state().uploads.is_empty());
+    bucket.state().refuses_parts = false;
+
+    bucket.state().requires_checksums = true;
+    let advice = "AWS_CHECKSUM_ALGORITHM=sha256";
+    assert!(run(&[], &backup).expect_code(4).stderr.contains(advice));
+    let _ = run(&[advice, "TOKEN=other", "TIMEOUT=300", "AWS_ACCESS_KEY_ID=dummy\n"], &backup)
+        .expect_code(0);
+    assert!(!bucket.state().headers.contains("x-amz-security-token"));
+    let verify =
+        [&DUMMY[..], &[&endpoint, text(binary()), "backup", "verify"], &backup[1..]].concat();
+    let _ = run_with_input(Path::new("env"), [&["-i"], &verify[..]].concat(), b"").expect_code(0);
+
+    bucket.state().objects.insert("used/logs/access.log".to_owned(), Vec::new());
+    assert!(run(&[], &["backup", "s3://bucket/used"]).expect_code(2).stderr.contains("not empty"));
+    let encrypted = endpoint.replace("http://", "https://");
+    let no_certificates = [&encrypted, "SSL_CERT_FILE=/dev/null", "SSL_CERT_DIR=/dev/null"];
+    assert!(run(&no_certificates, &backup).expect_code(2).stderr.contains("ca-certificates"));
+}

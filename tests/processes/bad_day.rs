@@ -1,0 +1,50 @@
+//! The page *The bad day*, command by command, on hosts to which all of it happens.
+
+use crate::support::server::scratch;
+use crate::support::site::Site;
+
+const LISTEN: &str = "--listen 0.0.0.0:7301 --peer-listen 0.0.0.0:7302 --admin-listen 0.0.0.0:7303";
+
+#[test]
+fn the_page_leads_out_of_each_trouble() {
+    let Some(mut site) = Site::new(&["db1", "db2", "db3", "db4"]) else { return };
+    let mounted = scratch();
+    let place = mounted.path().display().to_string();
+    site.serve(0, &format!("annulus serve {LISTEN} --advertise db1 --shards 1 --partition-bits 7"));
+    site.succeed(0, "annulus login --data-dir annulus-data && annulus invite > invitation");
+    site.copy(0);
+    for (host, name) in [(1, "db2"), (2, "db3")] {
+        let join = "ANNULUS_JOIN=\"$(cat invitation)\"";
+        site.serve(host, &format!("{join} annulus serve {LISTEN} --advertise {name} --shards 1"));
+    }
+    site.succeed(0, "annulus status --wait && annulus put 7 apples");
+
+    let up = |site: &Site| {
+        let status = site.succeed(0, "annulus status --json");
+        status.matches("\"state\":\"up\"").count()
+    };
+    let prepare = |site: &mut Site, heading: &str| match heading {
+        "A node is lost" => site.kill(2),
+        "A host needs a new kernel, disk or version" => assert_eq!(up(site), 3),
+        "A disk is full" => {
+            assert_eq!(up(site), 3);
+            site.succeed(0, "annulus ns create sessions && annulus ns create sessions-old");
+        }
+        "A client asks for too much" => {
+            site.succeed(0, "annulus user add batch --read '*' >/dev/null");
+        }
+        "Data was deleted or overwritten by mistake" => {
+            site.succeed(0, &format!("annulus backup {place}"));
+        }
+        "Most nodes are lost" => (0..4).filter(|host| *host != 2).for_each(|host| site.kill(host)),
+        _ => {}
+    };
+    let edit = |line: &str| line.replace("/mnt/backups", &place);
+    let typed = site.follow_through("bad-day.md", prepare, edit, |line, printed| {
+        assert!(!line.contains("get 7") || printed == "apples", "{line}: {printed}");
+        // Each node was asked, with the same login.
+        assert!(!line.contains("top") || printed.matches(" up ").count() == 3, "{printed}");
+        assert!(!line.contains("top") || !printed.contains(" -  -  -  -  -"), "{printed}");
+    });
+    assert!(typed > 20, "{typed} commands were found on the page");
+}

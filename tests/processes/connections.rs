@@ -1,0 +1,100 @@
+//! Which connections a server accepts, and how it refuses the others.
+
+#![expect(clippy::disallowed_methods, reason = "real processes are waited for in real time")]
+
+use std::io::Read as _;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use annulus_net::wire::Status;
+use annulus_net::wire::hello::Hello;
+use annulus_net::wire::request::Outgoing;
+
+use crate::support::raw::{self, Raw};
+use crate::support::server::{Server, Setup, eventually, scratch};
+
+fn start(dir: &tempfile::TempDir, shards: &str, option: &str, value: &str) -> Server {
+    Setup::new(dir.path().join("data")).with("shards", shards).with(option, value).start()
+}
+
+#[test]
+fn a_connection_without_requests_is_closed_after_the_idle_timeout() {
+    let dir = scratch();
+    let server = start(&dir, "1", "idle-timeout", "1s");
+    let greeted = || Raw::greeted(server.client, &Hello::default()).unwrap().0;
+    let (mut quiet, mut used) = (greeted(), greeted());
+    let begin = Instant::now();
+    let asker = thread::spawn(move || {
+        for id in 1..12 {
+            used.send(id, &raw::get(b"k")).unwrap();
+            assert_eq!(used.frame().unwrap().unwrap().status(), Status::NOT_FOUND);
+            thread::sleep(Duration::from_millis(250));
+        }
+    });
+    let farewell = quiet.farewell().unwrap().expect("it is told why");
+    assert!(farewell.message().contains("idle"), "{}", farewell.message());
+    assert!(begin.elapsed() >= Duration::from_millis(900), "{:?}", begin.elapsed());
+    asker.join().unwrap();
+}
+
+#[test]
+fn connections_max_counts_all_shards_and_who_is_above_it_is_told() {
+    let dir = scratch();
+    let server = start(&dir, "2", "connections-max", "20");
+    // However the kernel distributes them over the shards, the node accepts as many as its limit.
+    let connect = || Raw::greeted(server.client, &Hello::default());
+    let mut all: Vec<Raw> = (0..20).map(|_| connect().unwrap().0).collect();
+    for _ in 0..5 {
+        let mut one_more = Raw::connect(server.client).unwrap();
+        one_more.send(0, &Outgoing::Hello(Hello::default())).unwrap();
+        let farewell = one_more.farewell().unwrap().expect("it is told why");
+        assert_eq!(farewell.status(), Status::BUSY);
+        assert!(farewell.message().contains("connections-max"), "{}", farewell.message());
+    }
+    all.truncate(15);
+    eventually("places are free again", Duration::from_secs(10), || connect().is_ok());
+}
+
+#[test]
+fn a_reader_that_is_slow_but_steady_is_not_cut_off() {
+    let dir = scratch();
+    let server = start(&dir, "1", "cores", "0");
+    let value = vec![7; 1_000_000];
+    server.namespace().put(b"long", &value).unwrap();
+    let mut raw = Raw::greeted(server.client, &Hello::default()).unwrap().0;
+    // More than the kernel buffers.
+    for id in 1..=12 {
+        raw.send(id, &raw::get(b"long")).unwrap();
+    }
+    let (mut buffer, mut read, begin) = (vec![0; 64 << 10], 0, Instant::now());
+    // Requests that could not start before their deadline get a short refusal.
+    while read < 4 * value.len() {
+        // 15 KB a second, for longer than the server waits for a client that reads nothing.
+        let is_slow = begin.elapsed() < Duration::from_secs(16);
+        let size = if is_slow { 1_500 } else { buffer.len() };
+        let some = raw.stream.read(&mut buffer[..size]).unwrap();
+        assert!(some > 0, "closed after {read} bytes and {:?}", begin.elapsed());
+        read += some;
+        if is_slow {
+            thread::sleep(Duration::from_millis(100));
+        }
+    }
+}
+
+#[test]
+fn the_last_line_of_a_key_wins_in_an_import() {
+    let dir = scratch();
+    let server = start(&dir, "2", "memory", "512MiB");
+    let line = |key, value| format!("{{\"key\":\"k{key}\",\"value\":\"{value}\"}}\n");
+    let lines: String = (0..2_000).map(|at| line(at / 10, at % 10)).collect();
+    for round in 0..3 {
+        let namespace = format!("round{round}");
+        let _ = server.cli(&["ns", "create", &namespace]).expect_code(0);
+        let _ = server
+            .cli_with_input(&["import", "-", "--ns", &namespace], lines.as_bytes())
+            .expect_code(0);
+        let exported = server.cli(&["export", "--ns", &namespace]).expect_code(0);
+        let last = exported.text().lines().filter(|line| line.contains("\"value\":\"9\"")).count();
+        assert_eq!(last, 200, "of 200 keys have the value of their last line");
+    }
+}

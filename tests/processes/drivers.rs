@@ -1,0 +1,506 @@
+//! The Rust driver against a real node: forks, `update`, and namespaces that are created again.
+
+#![expect(clippy::unwrap_used, reason = "a missing value fails the test")]
+#![expect(clippy::disallowed_methods, reason = "real processes are waited for in real time")]
+#![expect(clippy::disallowed_types, reason = "the relay's threads share what they record")]
+
+use std::collections::BTreeSet;
+use std::io::{Read as _, Write as _};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use annulus_net::client::{
+    Access, BatchAnswer, BatchOperation, BlockingClient, BlockingNamespace, ClientOptions, Error,
+    Read, ReadOptions, ScanOptions, WriteOptions, block_on,
+};
+use annulus_net::wire::hello::Mode;
+use annulus_net::wire::{Class, Status, Ttl};
+
+use crate::support::child;
+use crate::support::server::{Server, Setup, eventually, scratch};
+
+const PATIENCE: Duration = Duration::from_secs(30);
+
+fn start(dir: &tempfile::TempDir, shards: &str) -> Server {
+    Setup::new(dir.path().join("data")).with("shards", shards).start()
+}
+
+fn create(server: &Server, name: &str, mode: &str) {
+    let _ = server.cli(&["ns", "create", name, "--mode", mode]).expect_code(0);
+}
+
+fn create_again(server: &Server, name: &str, mode: &str) {
+    let _ = server.cli(&["ns", "drop", name]).expect_code(0);
+    create(server, name, mode);
+}
+
+fn options(address: SocketAddr) -> ClientOptions {
+    let addresses = [address.to_string()];
+    ClientOptions { timeout: PATIENCE, connect_timeout: PATIENCE, ..ClientOptions::new(addresses) }
+}
+
+fn read(keys: &BlockingNamespace, key: &[u8]) -> Read {
+    keys.read(key, &ReadOptions::default()).unwrap()
+}
+
+fn unchanged(read: &Read) -> WriteOptions {
+    WriteOptions::default().if_unchanged(read)
+}
+
+/// Adds a byte, so that the length of the value counts the changes.
+fn append(value: Option<&[u8]>) -> Option<Vec<u8>> {
+    Some([value.unwrap_or_default(), b"+"].concat())
+}
+
+/// Forwards connections to a node, and records what clients send.
+#[derive(Default)]
+struct Relay {
+    requests: Mutex<Vec<Vec<u8>>>,
+    closed_by_clients: AtomicUsize,
+    /// Close the connection instead of forwarding the next reply.
+    loses_reply: AtomicBool,
+}
+
+impl Relay {
+    fn start(server: &Server) -> (Arc<Relay>, SocketAddr) {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let (address, node) = (listener.local_addr().unwrap(), server.client);
+        let relay = Arc::new(Relay::default());
+        let shared = Arc::clone(&relay);
+        thread::spawn(move || {
+            for client in listener.incoming() {
+                let (client, node) = (client.unwrap(), TcpStream::connect(node).unwrap());
+                let relay = Arc::clone(&shared);
+                thread::spawn(move || relay.serve(&client, &node));
+            }
+        });
+        (relay, address)
+    }
+
+    fn serve(&self, mut client: &TcpStream, mut node: &TcpStream) {
+        thread::scope(|scope| {
+            scope.spawn(move || {
+                let mut bytes = [0; 4096];
+                while let Ok(size @ 1..) = node.read(&mut bytes)
+                    && !self.loses_reply.swap(false, Ordering::SeqCst)
+                    && client.write_all(&bytes[..size]).is_ok()
+                {}
+                let _ = client.shutdown(Shutdown::Both);
+            });
+            let mut bytes = [0; 4096];
+            while let Ok(size @ 1..) = client.read(&mut bytes) {
+                self.requests.lock().unwrap().push(bytes[..size].to_vec());
+                let _ = node.write_all(&bytes[..size]);
+            }
+            self.closed_by_clients.fetch_add(1, Ordering::SeqCst);
+            let _ = node.shutdown(Shutdown::Both);
+        });
+    }
+
+    /// The client numbers of the idempotency IDs, 16 bytes each, that precede this key.
+    fn idempotency_ids(&self, key: &[u8]) -> BTreeSet<Vec<u8>> {
+        let requests = self.requests.lock().unwrap();
+        let places = requests.iter().flat_map(|request| request.windows(16 + key.len()));
+        places.filter(|place| place.ends_with(key)).map(|place| place[..8].to_vec()).collect()
+    }
+}
+
+/// Runs `work` in a child process, which must succeed. The parent gets `inherited` back.
+fn in_child<T>(inherited: T, work: impl FnOnce(T)) -> T {
+    // SAFETY: the child runs only `work` and ends with `_exit`. glibc keeps its allocator usable.
+    let child = unsafe { libc::fork() };
+    assert!(child >= 0);
+    if child == 0 {
+        let failed = catch_unwind(AssertUnwindSafe(|| work(inherited))).is_err();
+        // SAFETY: ends the child without the test harness's exit handlers.
+        unsafe { libc::_exit(i32::from(failed)) };
+    }
+    let (until, mut status) = (Instant::now() + PATIENCE * 2, 0);
+    // SAFETY: `status` is valid for writes.
+    while unsafe { libc::waitpid(child, &raw mut status, libc::WNOHANG) } == 0 {
+        if Instant::now() > until {
+            // SAFETY: the child has not been waited for, so its ID is still its own.
+            unsafe { libc::kill(child, libc::SIGKILL) };
+        }
+        thread::sleep(Duration::from_millis(2));
+    }
+    assert_eq!(status, 0, "the child failed or hung");
+    inherited
+}
+
+/// Runs a test that forks in a process without other tests. The standard library takes a lock when a
+/// thread starts or ends, and a forked child cannot start threads if that lock was held at the fork.
+fn in_own_process(name: &str, test: fn()) {
+    match child::argument() {
+        Some(_) => test(),
+        None => child::run(&format!("drivers::{name}"), ""),
+    }
+}
+
+#[test]
+fn forked_clients_have_their_own_ids_and_connections() {
+    in_own_process("forked_clients_have_their_own_ids_and_connections", fork_with_open_connections);
+}
+
+fn fork_with_open_connections() {
+    let dir = scratch();
+    let server = start(&dir, "1");
+    create(&server, "locks", "linearizable");
+    let (relay, address) = Relay::start(&server);
+    // A fixed seed must not repeat the IDs either.
+    let connect = || {
+        let client = BlockingClient::connect(ClientOptions { seed: Some(7), ..options(address) });
+        client.unwrap().namespace("locks").unwrap()
+    };
+    let mut keys = connect();
+    keys.put(b"worker", b"parent").unwrap();
+    for _ in 0..2 {
+        in_child((), |()| _ = connect().put(b"worker", b"own client").unwrap());
+        keys = in_child(keys, |keys| {
+            keys.put(b"worker", b"child").unwrap();
+            thread::sleep(Duration::from_millis(50));
+            let keys = in_child(keys, |keys| _ = keys.put(b"worker", b"grandchild").unwrap());
+            assert_eq!(keys.get(b"worker").unwrap().unwrap(), b"grandchild");
+            assert_eq!(keys.scan(ScanOptions::default()).count(), 1);
+        });
+    }
+    assert_eq!(relay.idempotency_ids(b"workerparent").len(), 1);
+    let ids = ["parent", "own client", "child", "grandchild"]
+        .iter()
+        .flat_map(|value| relay.idempotency_ids(format!("worker{value}").as_bytes()));
+    assert_eq!(ids.collect::<BTreeSet<_>>().len(), 7);
+    let closed = || relay.closed_by_clients.load(Ordering::SeqCst);
+    eventually("the children's connections end", PATIENCE, || closed() == 6);
+
+    // The only handle is dropped, or closed, in a child that never used it.
+    keys = in_child(keys, drop);
+    keys = in_child(keys, |keys| block_on(keys.asynchronous().client().close()));
+    // A write is in flight during the fork.
+    server.signal(libc::SIGSTOP);
+    let mut pipeline = keys.pipeline(4);
+    assert!(pipeline.put((), b"late".to_vec(), b"v".to_vec(), WriteOptions::default()).is_none());
+    pipeline = in_child(pipeline, drop);
+    pipeline = in_child(pipeline, |mut pipeline| {
+        assert_eq!(pipeline.finish_one().unwrap().1.unwrap_err().class(), Class::MayBeApplied);
+    });
+    server.signal(libc::SIGCONT);
+    pipeline.finish_one().unwrap().1.unwrap();
+    assert_eq!(closed(), 6, "a child has ended its parent's connection");
+
+    // Other threads hold the client's locks at some of these forks.
+    let (is_done, started) = (AtomicBool::new(false), std::sync::Barrier::new(3));
+    thread::scope(|scope| {
+        for _ in 0..2 {
+            scope.spawn(|| {
+                started.wait();
+                while !is_done.load(Ordering::SeqCst) {
+                    keys.get(b"busy").unwrap();
+                }
+            });
+        }
+        started.wait();
+        let forks = catch_unwind(AssertUnwindSafe(|| {
+            for _ in 0..20 {
+                in_child((), |()| _ = keys.update(b"busy", append).unwrap());
+            }
+        }));
+        is_done.store(true, Ordering::SeqCst);
+        forks.unwrap();
+    });
+    assert_eq!(keys.get(b"busy").unwrap().unwrap().len(), 20);
+}
+
+#[test]
+fn a_forked_client_refuses_another_cluster_at_the_same_address() {
+    in_own_process(
+        "a_forked_client_refuses_another_cluster_at_the_same_address",
+        fork_after_the_cluster_was_replaced,
+    );
+}
+
+fn fork_after_the_cluster_was_replaced() {
+    let (dir, other_dir) = (scratch(), scratch());
+    let server = start(&dir, "1");
+    create(&server, "carts", "lww");
+    let (keys, address) = (server.client().namespace("carts").unwrap(), server.client.to_string());
+    let _ = server.kill_nine();
+    let other = Setup::new(other_dir.path().join("data")).with("listen", &address).start();
+    // It gets the ID that `carts` had.
+    create(&other, "orders", "lww");
+    let is_refused = |keys: &BlockingNamespace| {
+        let error = keys.put(b"k", b"v").unwrap_err();
+        assert!(error.to_string().contains("another cluster"), "{error}");
+    };
+    in_child(keys, |keys| {
+        is_refused(&keys);
+        thread::sleep(Duration::from_millis(50));
+        in_child(keys, |keys| is_refused(&keys));
+    });
+    assert_eq!(other.client().namespace("orders").unwrap().get(b"k").unwrap(), None);
+}
+
+#[test]
+fn concurrent_updates_are_each_applied_once() {
+    let dir = scratch();
+    let server = start(&dir, "2");
+    create(&server, "counters", "linearizable");
+    let shared = server.client().namespace("counters").unwrap();
+    let lengths: BTreeSet<usize> = thread::scope(|scope| {
+        let spawn = |index| {
+            let own = server.client().namespace("counters").unwrap();
+            let keys = if index < 3 { shared.clone() } else { own };
+            let update = move |_| keys.update(b"n", append).unwrap().unwrap().len();
+            scope.spawn(move || (0..15).map(update).collect::<Vec<_>>())
+        };
+        let workers: Vec<_> = (0..6).map(spawn).collect();
+        workers.into_iter().flat_map(|worker| worker.join().unwrap()).collect()
+    });
+    assert_eq!(lengths, (1..=90).collect());
+}
+
+#[test]
+fn update_is_not_applied_twice_after_a_lost_reply() {
+    let dir = scratch();
+    let server = start(&dir, "1");
+    let (relay, address) = Relay::start(&server);
+    for mode in ["linearizable", "lww", "siblings"] {
+        create(&server, mode, mode);
+        let keys = BlockingClient::connect(options(address)).unwrap().namespace(mode).unwrap();
+        // The first update is conditional on absence, the second on a version.
+        for length in 1..=2 {
+            let mut calls = 0;
+            let updated = keys.update(b"n", |value| {
+                calls += 1;
+                relay.loses_reply.store(calls == 1, Ordering::SeqCst);
+                append(value)
+            });
+            match mode {
+                "linearizable" => assert_eq!(updated.unwrap().unwrap().len(), length),
+                _ => assert_eq!(updated.unwrap_err().class(), Class::MayBeApplied),
+            }
+            assert_eq!((calls, keys.get(b"n").unwrap().unwrap().len()), (1, length), "{mode}");
+        }
+    }
+}
+
+#[test]
+fn update_keeps_expiry_deletes_merges_siblings_and_gives_up() {
+    let dir = scratch();
+    let server = start(&dir, "2");
+    let _ =
+        server.cli(&["ns", "create", "l", "--mode", "linearizable", "--ttl", "9h"]).expect_code(0);
+    let keys = server.client().namespace("l").unwrap();
+    let expiry = || read(&keys, b"k").values[0].expiry_ms;
+    keys.update(b"k", append).unwrap();
+    assert_ne!(expiry(), 0, "a new key gets the namespace's TTL");
+    for ttl in [Ttl::Millis(3_600_000), Ttl::Never] {
+        let (before, options) = (expiry(), WriteOptions { ttl, ..WriteOptions::default() });
+        keys.update_with(b"k", &options, |value| Ok::<_, Error>(append(value))).unwrap();
+        let set = expiry();
+        keys.update(b"k", append).unwrap();
+        assert!(set < before && expiry() == set, "{ttl:?}");
+    }
+
+    let briefly = WriteOptions { timeout: Some(Duration::from_secs(2)), ..WriteOptions::default() };
+    let always_behind = keys.update_with(b"k", &briefly, |_| {
+        keys.put(b"k", b"theirs")?;
+        Ok(Some(b"mine".to_vec()))
+    });
+    assert!(matches!(always_behind, Err(Error::ConditionFailed { .. })), "{always_behind:?}");
+    let failed = keys.update_with(b"k", &briefly, |_| Err(Error::Siblings { count: 0 }));
+    assert_eq!(failed, Err(Error::Siblings { count: 0 }));
+    assert_eq!(keys.get(b"k").unwrap().unwrap(), b"theirs");
+    for _ in 0..2 {
+        assert_eq!((keys.update(b"k", |_| None), keys.get(b"k")), (Ok(None), Ok(None)));
+    }
+
+    create(&server, "s", "siblings");
+    let carts = server.client().namespace("s").unwrap();
+    carts.put(b"k", b"a").unwrap();
+    carts.put(b"k", b"b").unwrap();
+    assert_eq!(carts.update(b"k", append), Err(Error::Siblings { count: 2 }));
+    let merging = carts.clone().with_resolver(|siblings| vec![b'm'; siblings.len()]);
+    merging.update(b"k", append).unwrap();
+    assert_eq!(carts.get(b"k").unwrap().unwrap(), b"mm+");
+    carts.update(b"k", append).unwrap();
+    assert_eq!(carts.get(b"k").unwrap().unwrap(), b"mm++");
+}
+
+#[test]
+fn if_unchanged_holds_for_absent_and_present_keys() {
+    let dir = scratch();
+    let server = start(&dir, "2");
+    for mode in ["linearizable", "lww", "siblings"] {
+        create(&server, mode, mode);
+        let keys = server.client().namespace(mode).unwrap();
+        let absent = unchanged(&read(&keys, b"k"));
+        keys.delete_with(b"k", &absent).unwrap();
+        keys.put_with(b"k", b"1", &absent).unwrap();
+        let first = unchanged(&read(&keys, b"k"));
+        let current = keys.put_with(b"k", b"2", &first).unwrap().version;
+        for stale in [&absent, &first] {
+            for result in [keys.put_with(b"k", b"3", stale), keys.delete_with(b"k", stale)] {
+                let error = result.unwrap_err();
+                let is_expected =
+                    matches!(error, Error::ConditionFailed { current: it, .. } if it == current);
+                assert!(is_expected, "{mode}: {error}");
+            }
+        }
+        assert_eq!(keys.get(b"k").unwrap().unwrap(), b"2");
+        keys.delete_with(b"k", &unchanged(&read(&keys, b"k"))).unwrap();
+        assert_eq!(keys.get(b"k").unwrap(), None);
+    }
+}
+
+#[test]
+fn a_batch_checks_a_delete_of_an_absent_key_in_its_order() {
+    let dir = scratch();
+    let server = start(&dir, "1");
+    for mode in ["linearizable", "lww", "siblings"] {
+        create(&server, mode, mode);
+        let keys = server.client().namespace(mode).unwrap();
+        let (key, options) = (b"k".to_vec(), unchanged(&read(&keys, b"k")));
+        let delete = BatchOperation::Delete { key: key.clone(), options };
+        let put = BatchOperation::Put { key, value: vec![1], options: WriteOptions::default() };
+        let results = keys.batch(&[delete.clone(), put, delete], None);
+        let is_expected = matches!(
+            results[..],
+            [
+                Ok(BatchAnswer::Written(_)),
+                Ok(BatchAnswer::Written(_)),
+                Err(Error::ConditionFailed { .. })
+            ]
+        );
+        assert!(is_expected, "{mode}: {results:?}");
+        assert_eq!(keys.get(b"k").unwrap(), Some(vec![1]));
+    }
+}
+
+#[test]
+fn every_operation_follows_a_namespace_that_is_created_again() {
+    let dir = scratch();
+    let server = start(&dir, "2");
+    create(&server, "carts", "lww");
+    let keys = server.client().namespace("carts").unwrap();
+    let stored = |key: &[u8]| server.client().namespace("carts").unwrap().get(key).unwrap();
+    keys.put(b"k", b"old").unwrap();
+    let before = unchanged(&read(&keys, b"k"));
+
+    create_again(&server, "carts", "siblings");
+    assert_eq!(keys.get(b"k").unwrap(), None);
+    assert_eq!(keys.asynchronous().mode(), Mode::Siblings);
+    assert!(matches!(keys.put_with(b"k", b"v", &before), Err(Error::ConditionFailed { .. })));
+
+    create_again(&server, "carts", "linearizable");
+    let mut pipeline = keys.pipeline(8);
+    for value in 0..20 {
+        let ended = pipeline.put((), b"k".to_vec(), vec![value], WriteOptions::default());
+        assert!(ended.is_none_or(|((), result)| result.is_ok()));
+    }
+    while let Some(((), result)) = pipeline.finish_one() {
+        result.unwrap();
+    }
+    assert_eq!((stored(b"k"), keys.asynchronous().mode()), (Some(vec![19]), Mode::Linearizable));
+
+    let mut calls = 0;
+    let updated = keys.update(b"k", |value| {
+        calls += 1;
+        if calls == 1 {
+            create_again(&server, "carts", "lww");
+        }
+        append(value)
+    });
+    assert_eq!((updated.unwrap(), stored(b"k")), (append(None), append(None)));
+
+    create_again(&server, "carts", "lww");
+    let put = |key| BatchOperation::Put { key, value: vec![1], options: WriteOptions::default() };
+    let mut batch: Vec<_> = (0..50).map(|key| put(vec![key])).collect();
+    batch.extend([
+        put(Vec::new()),
+        BatchOperation::Get { key: vec![7], options: Default::default() },
+    ]);
+    let results = keys.batch(&batch, None);
+    assert_eq!(results.iter().position(Result::is_err), Some(50), "only the empty key");
+    assert!(matches!(&results[51], Ok(BatchAnswer::Read(read)) if read.values.len() == 1));
+
+    // A scan does not mix the keys of two namespaces.
+    let mut begun = keys.scan(ScanOptions { count_max: 1, ..ScanOptions::default() });
+    let unbegun = keys.scan(ScanOptions::default());
+    begun.next().unwrap().unwrap();
+    create_again(&server, "carts", "lww");
+    server.client().namespace("carts").unwrap().put(b"new", b"v").unwrap();
+    assert_eq!(unbegun.map(|record| record.unwrap().key).collect::<Vec<_>>(), [b"new"]);
+    assert!(matches!(begun.next(), Some(Err(Error::Refused { status: Status::NO_NAMESPACE, .. }))));
+
+    let _ = server.cli(&["ns", "drop", "carts"]).expect_code(0);
+    assert!(matches!(keys.delete(b"k"), Err(Error::Refused { status: Status::NO_NAMESPACE, .. })));
+    create(&server, "carts", "lww");
+    keys.delete(b"k").unwrap();
+}
+
+#[test]
+fn a_user_with_few_permissions_follows_a_namespace() {
+    let dir = scratch();
+    let server = start(&dir, "2");
+    let run = |login: &str, arguments: &[&str]| {
+        let mut command = std::process::Command::new(crate::support::server::binary());
+        command.args(arguments).args(["--addr", &server.client.to_string()]);
+        let output =
+            command.env("XDG_CONFIG_HOME", dir.path()).env("ANNULUS_LOGIN", login).output();
+        let output = output.unwrap();
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8(output.stdout).unwrap().trim_end().to_owned()
+    };
+    let admin = run("", &["user", "add", "ann", "--admin"]);
+    run(&admin, &["ns", "create", "carts"]);
+    let login = run(&admin, &["user", "add", "shop", "--write", "carts"]).parse().unwrap();
+    let access = Access { login: Some(login), tls: None };
+    let client = BlockingClient::connect_with(options(server.client), access).unwrap();
+    let keys = client.namespace("carts").unwrap();
+    keys.put(b"k", b"old").unwrap();
+    run(&admin, &["ns", "drop", "carts"]);
+    run(&admin, &["ns", "create", "carts"]);
+    assert!(matches!(keys.put(b"k", b"v"), Err(Error::Refused { status: Status::DENIED, .. })));
+    run(&admin, &["user", "grant", "shop", "--write", "carts"]);
+    keys.put(b"k", b"new").unwrap();
+    assert_eq!(run(&admin, &["get", "k", "--ns", "carts"]), "new");
+}
+
+#[test]
+fn a_full_socket_does_not_block_the_caller_beyond_its_deadline() {
+    let dir = scratch();
+    let server = start(&dir, "1");
+    let keys = server.namespace();
+    let timeout = Some(Duration::from_millis(5));
+    let briefly = WriteOptions { timeout, ..WriteOptions::default() };
+    server.signal(libc::SIGSTOP);
+    // More than the buffers of both sockets hold. A blocked write would last for 10 s.
+    let took = (0..130_u8).map(|key| {
+        let began = Instant::now();
+        keys.put_with(&[key], &vec![key; 60_000], &briefly).unwrap_err();
+        began.elapsed()
+    });
+    let longest = took.max().unwrap();
+    server.signal(libc::SIGCONT);
+    assert!(longest < Duration::from_secs(8), "{longest:?}");
+    eventually("the node serves again", PATIENCE, || keys.put(b"after", b"v").is_ok());
+}
+
+#[test]
+fn close_ends_the_connections_of_all_handles() {
+    let dir = scratch();
+    let server = start(&dir, "1");
+    let (relay, address) = Relay::start(&server);
+    let client = BlockingClient::connect(options(address)).unwrap();
+    let keys = client.namespace("default").unwrap();
+    keys.put(b"k", b"v").unwrap();
+    client.close();
+    assert!(matches!(keys.get(b"k"), Err(Error::Unreachable { what }) if what.contains("closed")));
+    eventually("the connection ends", PATIENCE, || {
+        relay.closed_by_clients.load(Ordering::SeqCst) == 1
+    });
+}

@@ -1,0 +1,168 @@
+//! The exact output that a new user of Annulus sees: in a terminal of 80 columns, and on stderr.
+
+use std::process::{Command, Stdio};
+
+use crate::support::nodes::Nodes;
+use crate::support::server::{Server, Setup, annulus, binary, scratch};
+
+/// The output of a command in a terminal of 80 columns, without control sequences for the cursor.
+fn in_terminal(server: &Server, arguments: &str) -> String {
+    let program = binary().display();
+    let line = format!("stty cols 80; '{program}' {arguments} --addr {}", server.client);
+    let shown = Command::new("script")
+        .args(["-qec", &line, "/dev/null"])
+        .stdin(Stdio::null())
+        .output()
+        .expect("`script` is there, which comes with util-linux");
+    String::from_utf8_lossy(&shown.stdout).replace('\r', "")
+}
+
+fn start(dir: &tempfile::TempDir) -> Server {
+    Setup::new(dir.path().join("data")).with("shards", "1").start()
+}
+
+#[test]
+fn a_terminal_says_what_each_command_did() {
+    let dir = scratch();
+    let server = start(&dir);
+    for (command, shown) in [
+        ("get greeting", "not found\n"),
+        ("put greeting hello", "stored\n"),
+        ("get greeting", "hello\n"),
+        ("scan greet", "greeting\n"),
+        ("scan x", "no key begins so\n"),
+        ("del greeting", "deleted\n"),
+        ("del greeting", "nothing there\n"),
+        ("ns create users", "created users\n"),
+        ("ns drop users", "dropped users and all its keys\n"),
+    ] {
+        assert_eq!(in_terminal(&server, command), shown, "{command}");
+    }
+    // Output to a pipe is unchanged.
+    assert_eq!(server.cli(&["put", "greeting", "hello"]).expect_code(0).stdout, b"");
+    assert_eq!(server.cli(&["get", "greeting"]).expect_code(0).stdout, b"hello");
+    let del = server.cli(&["del", "greeting"]).expect_code(0);
+    assert_eq!((del.stdout.as_slice(), del.stderr.as_str()), (&b""[..], ""));
+    assert_eq!(server.cli(&["get", "greeting"]).expect_code(1).stderr, "");
+}
+
+#[test]
+fn tables_fit_a_terminal_and_programs_get_all_columns() {
+    let dir = scratch();
+    let server = start(&dir);
+    for command in ["status", "stats", "ring", "ns list", "repair --status"] {
+        let shown = in_terminal(&server, command);
+        let widest = shown.lines().max_by_key(|line| line.chars().count()).expect("a line");
+        assert!(widest.chars().count() <= 80, "{command}: {widest}");
+    }
+    assert!(in_terminal(&server, "ring").contains(" partitions with 1 replica each, on 1 node\n"));
+    let piped = server.cli(&["status"]).expect_code(0);
+    let wide = in_terminal(&server, "status --wide");
+    let columns = |text: &str| -> Vec<String> {
+        text.lines().next().unwrap_or("").split_whitespace().map(str::to_owned).collect()
+    };
+    assert_eq!(columns(&wide), columns(piped.text()));
+    assert!(piped.text().lines().next().is_some_and(|header| header.ends_with("LEVEL")));
+}
+
+#[test]
+fn a_wrong_address_is_told_with_what_to_do() {
+    let dir = scratch();
+    let setup = Setup::new(dir.path().join("data")).with("shards", "1");
+    let server = setup.start();
+    let client = server.client;
+    let get = |address: String| annulus(["get", "k", "--addr", &address]).expect_code(3).stderr;
+    assert_eq!(
+        get(server.peer.to_string()),
+        format!(
+            "annulus: no server reached: {}: what answers there is not the clients' port of an Annulus node, which \
+             is its `--listen`, 7301 if nothing else was said: it is the peers' port of a node, its \
+             `--peer-listen`, for other nodes\n",
+            server.peer
+        )
+    );
+    let other = Setup::new(dir.path().join("other")).with("listen", &client.to_string());
+    let taken = format!(
+        "annulus: {client} is in use, perhaps by another node: stop that, or choose another address with --listen\n"
+    );
+    assert!(other.refusal().stderr.ends_with(&taken), "{}", other.refusal().stderr);
+    let _ = server.terminate();
+    assert_eq!(
+        get(client.to_string()),
+        format!(
+            "annulus: no server reached: {client}: Connection refused (os error 111); start a node with `annulus \
+             serve`, or name one that runs with --addr\n"
+        )
+    );
+}
+
+#[test]
+fn a_start_says_which_directory_it_opens_and_whether_it_is_new() {
+    let dir = scratch();
+    let place = dir.path().join("data");
+    let server = start(&dir);
+    let says = |server: &Server, what: &str| {
+        let stderr = server.stderr();
+        assert!(stderr.contains(what), "{what}: {stderr}");
+    };
+    says(&server, &format!("{} has no store yet: a new, empty one is made there", place.display()));
+    let (setup, _) = server.terminate();
+    says(&setup.start(), &format!("the store in {} is opened", place.display()));
+}
+
+#[test]
+fn the_second_of_two_nodes_may_end_and_the_first_says_what_to_do() {
+    let dir = scratch();
+    let nodes = Nodes::start(&dir.path().join("dev"), 2);
+    let _ = nodes.cli(1, &["put", "k", "1"]).expect_code(0);
+    let _ = nodes.stop(2);
+    assert_eq!(
+        nodes.cli(1, &["put", "k", "2"]).expect_code(4).stderr,
+        "annulus: not started: UNAVAILABLE: too few replicas of the key can be reached: start the nodes that are \
+         down (`annulus status` shows them), replace a lost one (`annulus replace`), or write to fewer replicas \
+         (--w one)\n"
+    );
+    let _ = nodes.cli(1, &["put", "k", "2", "--w", "one"]).expect_code(0);
+    // A cluster of two nodes grows to three when three are requested, and keeps its data.
+    let nodes = nodes.again_with(3);
+    assert_eq!(nodes.cli(3, &["get", "k"]).expect_code(0).stdout, b"2");
+    let status = nodes.cli(1, &["status", "--json"]).expect_code(0).json();
+    let racks: Vec<&str> = status["nodes"]
+        .as_array()
+        .expect("rows")
+        .iter()
+        .filter_map(|it| it["rack"].as_str())
+        .collect();
+    assert_eq!(racks, ["rack1", "rack2", "rack3"]);
+}
+
+#[test]
+fn words_of_other_stores_are_answered_with_ours() {
+    let refused = annulus(["set", "a", "b"]).expect_code(2);
+    assert_eq!(
+        refused.stderr,
+        "error: there is no command `set`: `annulus put KEY VALUE` stores a value (--ttl 30s, --if-absent)\n"
+    );
+    assert!(annulus(["help", "put"]).expect_code(0).text().contains("Store a value"));
+}
+
+#[test]
+fn the_shell_does_what_the_commands_do() {
+    let dir = scratch();
+    let server = start(&dir);
+    let lines = b"put k 'two words'\nget k\n# a remark\nns create users\nuse users\nget k\n";
+    let ran = server.cli_with_input(&["shell"], lines).expect_code(1);
+    assert_eq!(ran.stdout, b"two words\n");
+    let ended = server.cli_with_input(&["shell"], b"exit\nfly\n").expect_code(0);
+    assert_eq!(ended.stderr, "");
+}
+
+#[test]
+fn a_script_for_the_shell_gets_a_line_for_each_value() {
+    let dir = scratch();
+    let server = start(&dir);
+    let script = b"put a 1\nput b 'two words'\nget a\nget b\nget b --json\nget c\n";
+    let ran = server.cli_with_input(&["shell"], script).expect_code(1);
+    let lines: Vec<&str> = ran.text().lines().collect();
+    assert_eq!((lines.len(), &lines[..2]), (3, &["1", "two words"][..]), "{lines:?}");
+}

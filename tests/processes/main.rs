@@ -1,0 +1,40 @@
+//! Tests that start the real programs. They belong to the root package, so that cargo builds the
+//! programs first: `cargo test --workspace --test processes redis::` runs one module.
+//!
+//! All tests share one process. A test must not change the environment, the current directory or
+//! any limit of that process.
+
+mod backup;
+mod backup_target;
+mod bad_day;
+mod cli;
+mod connections;
+mod copies;
+mod data_centres;
+mod disk_full;
+mod drivers;
+mod failover;
+mod first_hour;
+mod hostile;
+mod kill_nine;
+mod loopback;
+mod members;
+mod operate;
+mod overload;
+mod partitions;
+mod process;
+mod real_input;
+mod redis;
+mod refusals;
+mod registers;
+mod released;
+mod restore;
+mod scale;
+mod secured;
+mod split;
+mod support;
+mod tending;
+mod three_nodes;
+mod tls;
+mod truncate;
+mod users;

@@ -1,0 +1,339 @@
+//! Real processes whose cluster changes under constant writes and reads: nodes join, leave, and are
+//! restarted one by one with a newer version.
+
+#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
+#![expect(clippy::disallowed_methods, reason = "real processes are waited for in real time")]
+
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use annulus::upgrade::LEVELS;
+use annulus_net::client::{BlockingClient, BlockingNamespace, ClientOptions, Read, ReadOptions};
+use annulus_net::wire::Class;
+use serde_json::Value;
+
+use crate::support::nodes::free_ports;
+use crate::support::server::{Server, Setup, eventually, scratch};
+
+/// Time for all partitions to complete their moves.
+const SETTLED: Duration = Duration::from_secs(240);
+/// Number of keys that are written repeatedly.
+const KEYS: u64 = 400;
+
+fn founded(base: u16, dir: &std::path::Path, index: u16, all: &str) -> Setup {
+    let address = |more| format!("127.0.0.1:{}", base + 2 * index + more);
+    Setup::new(dir.join(format!("node-{}", index + 1)))
+        .with("shards", "2")
+        .with("partition-bits", "9")
+        .with("listen", &address(1))
+        .with("peer-listen", &address(0))
+        .with("join", all)
+}
+
+fn namespace(addresses: &[&Server]) -> BlockingNamespace {
+    namespace_of(addresses, "default")
+}
+
+fn namespace_of(addresses: &[&Server], name: &str) -> BlockingNamespace {
+    let options = ClientOptions {
+        timeout: Duration::from_secs(20),
+        connect_timeout: Duration::from_secs(10),
+        ..ClientOptions::new(addresses.iter().map(|server| server.client.to_string()))
+    };
+    BlockingClient::connect(options).unwrap().namespace(name).unwrap()
+}
+
+/// Starts the initial nodes of a cluster, and waits until they have connected.
+fn found(dir: &std::path::Path, count: u16) -> Vec<Server> {
+    let base = free_ports(count, 2);
+    let peer = |index| format!("127.0.0.1:{}", base + 2 * index);
+    let all: Vec<String> = (0..count).map(peer).collect();
+    let all = all.join(",");
+    let first: Vec<Server> = thread::scope(|scope| {
+        let start = |index| founded(base, dir, index, &all).start();
+        let starting: Vec<_> = (0..count).map(|index| scope.spawn(move || start(index))).collect();
+        starting.into_iter().map(|it| it.join().unwrap()).collect()
+    });
+    eventually("they know one another", SETTLED, || first[0].is_settled(usize::from(count)));
+    first
+}
+
+/// A node that joins the cluster of `member`.
+fn joining(dir: &std::path::Path, name: &str, member: &Server) -> Setup {
+    Setup::new(dir.join(name))
+        .with("peer-listen", &format!("127.0.0.1:{}", free_ports(1, 1)))
+        .with("join", &member.client.to_string())
+}
+
+fn read(store: &BlockingNamespace, name: &str) -> Option<Vec<u8>> {
+    read_reply(store, name).values.pop().map(|it| it.value)
+}
+
+/// Reads a key; retries for a while if the read was not started, which a node that has just left
+/// replies.
+fn read_reply(store: &BlockingNamespace, name: &str) -> Read {
+    for _ in 0..100 {
+        match store.read(name.as_bytes(), &ReadOptions::default()) {
+            Err(error) if error.class() == Class::NotStarted => {
+                thread::sleep(Duration::from_millis(50));
+            }
+            found => return found.unwrap(),
+        }
+    }
+    panic!("{name} is not read");
+}
+
+/// Writes all keys repeatedly, and reads each back: the last acknowledged value of a key, or a
+/// later one, must be present. Returns the number of rounds.
+fn write_and_read(store: &BlockingNamespace, is_over: &AtomicBool, written: &AtomicU64) -> u64 {
+    let mut rounds = 0u64;
+    while !is_over.load(Ordering::Relaxed) {
+        rounds += 1;
+        for key in 0..KEYS {
+            let name = format!("key-{key}");
+            let value = format!("{rounds}");
+            // A write with an unknown outcome is repeated in the next round.
+            if let Ok(put) = store.put(name.as_bytes(), value.as_bytes()) {
+                written.fetch_add(1, Ordering::Relaxed);
+                let found = read_reply(store, &name);
+                let read = found.values.first().map(|it| it.value.as_slice());
+                assert_eq!(read, Some(value.as_bytes()), "{name}: {put:?}, {found:?}");
+            }
+        }
+    }
+    rounds
+}
+
+#[test]
+fn a_node_joins_by_one_address_and_another_leaves_while_all_is_used() {
+    let dir = scratch();
+    let mut first = found(dir.path(), 3);
+    // A replica of one namespace that became one of the other was taken to have the data of both.
+    let few = ["1", "2"].map(|copies| {
+        let _ = first[0].cli(&["ns", "create", copies, "--n", copies]).expect_code(0);
+        let few = namespace_of(&[&first[0], &first[1]], copies);
+        (0..KEYS).for_each(|key| drop(few.put(format!("key-{key}").as_bytes(), b"v").unwrap()));
+        few
+    });
+    let has_all = |few: &BlockingNamespace| {
+        let found = (0..KEYS).filter(|key| read(few, &format!("key-{key}")).is_some()).count();
+        assert_eq!(found as u64, KEYS);
+    };
+
+    let (is_over, written) = (AtomicBool::new(false), AtomicU64::new(0));
+    let store = namespace(&[&first[0], &first[1], &first[2]]);
+    let (leaver, joiner) = thread::scope(|scope| {
+        let writer = scope.spawn(|| write_and_read(&store, &is_over, &written));
+        let done = catch_unwind(AssertUnwindSafe(|| {
+            eventually("there is something to move", SETTLED, || {
+                written.load(Ordering::Relaxed) > KEYS
+            });
+            let joiner = joining(dir.path(), "node-4", &first[1]).start();
+            eventually("the fourth is a member", SETTLED, || {
+                first[0].status()["nodes"].as_array().unwrap().len() == 4
+            });
+            // It is killed while it joins, and resumes after the restart.
+            thread::sleep(Duration::from_secs(2));
+            let joiner = joiner.kill_nine().start();
+            eventually("the fourth has its share", SETTLED, || first[0].is_settled(4));
+            let row = first[0].status()["nodes"][3].clone();
+            // Of 64 with one replica, 64 with two and 64 with three.
+            assert!(row["partitions"].as_u64().unwrap() >= 80, "{row}");
+            few.iter().for_each(has_all);
+
+            let mut leaver = first.remove(2);
+            let id = leaver.status()["nodes"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .find(|row| row["address"] == leaver.client.to_string())
+                .and_then(|row| row["id"].as_u64())
+                .unwrap();
+            let _ = joiner.cli(&["decommission", &id.to_string()]).expect_code(0);
+            let ended = leaver.wait(SETTLED).expect("it ends by itself");
+            assert_eq!(ended.code(), Some(0));
+            let again = leaver.setup().clone();
+            drop(leaver);
+            eventually("three are left", SETTLED, || first[0].is_settled(3));
+            few.iter().for_each(has_all);
+            (again, joiner)
+        }));
+        is_over.store(true, Ordering::Relaxed);
+        let wrote = writer.join();
+        let done = done.unwrap_or_else(|what| resume_unwind(what));
+        assert!(wrote.unwrap() > 1);
+        done
+    });
+    // It was removed, and reports that.
+    let refused = leaver.refusal();
+    assert!(refused.stderr.contains("cannot come back"), "{refused:?}");
+    // All data is present, on every node of three replicas.
+    let store = namespace(&[&joiner]);
+    for key in 0..KEYS {
+        assert!(store.get(format!("key-{key}").as_bytes()).unwrap().is_some());
+    }
+    drop(first);
+}
+
+#[test]
+fn nodes_join_a_node_that_was_alone_without_a_restart_of_it() {
+    let dir = scratch();
+    let alone =
+        Setup::new(dir.path().join("node-1")).with("shards", "2").with("partition-bits", "9");
+    // Its peer port differs after each start, which the node handles by itself.
+    drop(alone.start().terminate());
+    let first = alone.start();
+    let _ = first.cli(&["ns", "create", "one", "--n", "1"]).expect_code(0);
+    for name in ["default", "one"] {
+        let store = namespace_of(&[&first], name);
+        (0..KEYS).for_each(|key| drop(store.put(format!("key-{key}").as_bytes(), b"v").unwrap()));
+        (0..KEYS / 10).for_each(|key| drop(store.delete(format!("key-{key}").as_bytes()).unwrap()));
+    }
+    let nodes = [
+        joining(dir.path(), "node-2", &first).start(),
+        joining(dir.path(), "node-3", &first).start(),
+    ];
+    eventually("all three have their share", SETTLED, || first.is_settled(3));
+    for (name, node) in
+        ["default", "one"].iter().flat_map(|name| nodes.iter().map(move |node| (name, node)))
+    {
+        let store = namespace_of(&[node], name);
+        for key in 0..KEYS {
+            let found = read(&store, &format!("key-{key}"));
+            assert_eq!(found.is_some(), key >= KEYS / 10, "key-{key} of {name}");
+        }
+    }
+    // The original node may be lost.
+    drop(first.kill_nine());
+    let store = namespace_of(&[&nodes[0]], "default");
+    (KEYS / 10..KEYS).for_each(|key| assert!(read(&store, &format!("key-{key}")).is_some()));
+}
+
+#[test]
+fn a_node_that_has_data_joins_no_other_cluster() {
+    let dir = scratch();
+    let [one, two] =
+        ["one", "two"].map(|name| Setup::new(dir.path().join(name)).with("shards", "2"));
+    let (first, second) = (one.start(), two.start());
+    let store = namespace_of(&[&second], "default");
+    store.put(b"k", b"v").unwrap();
+    drop(second.terminate());
+    let refused = two.clone().with("join", &first.client.to_string()).refusal();
+    assert!(refused.stderr.contains("holds the data of another cluster"), "{refused:?}");
+    let second = two.start();
+    assert!(read(&namespace_of(&[&second], "default"), "k").is_some());
+}
+
+#[test]
+fn a_client_that_was_there_before_a_node_joined_soon_asks_it_directly() {
+    let dir = scratch();
+    let first = found(dir.path(), 2);
+    // Each key has one replica, so a request to the wrong node is forwarded.
+    let _ = first[0].cli(&["ns", "set", "default", "--n", "1"]).expect_code(0);
+    let options = ClientOptions {
+        timeout: Duration::from_secs(20),
+        // A hedged request to another node would be forwarded as well.
+        hedge_percent: 0,
+        suspect_after_min: Duration::from_secs(10),
+        ..ClientOptions::new([first[0].client.to_string()])
+    };
+    let store = BlockingClient::connect(options).unwrap().namespace("default").unwrap();
+    let names: Vec<String> = (0..KEYS).map(|key| format!("key-{key}")).collect();
+    let read_all = || names.iter().for_each(|name| assert!(read(&store, name).is_some()));
+    for name in &names {
+        store.put(name.as_bytes(), b"v").unwrap();
+    }
+    let joiner = joining(dir.path(), "node-3", &first[0]).start();
+    eventually("the third has its share", SETTLED, || first[0].is_settled(3));
+
+    let all = [&first[0], &first[1], &joiner];
+    let handed_on = || {
+        let counted = |server: &&Server| server.stats()["counters"]["forwarded"].as_u64().unwrap();
+        all.iter().map(counted).sum::<u64>()
+    };
+    let before = handed_on();
+    read_all();
+    assert!(handed_on() > before, "its map is old");
+    eventually("no request is handed on any more", Duration::from_secs(20), || {
+        let before = handed_on();
+        read_all();
+        handed_on() == before
+    });
+}
+
+#[test]
+fn a_cluster_is_upgraded_node_by_node_while_it_is_used_and_then_refuses_the_older_version() {
+    let dir = scratch();
+    let mut nodes = found(dir.path(), 3);
+    let (is_over, written) = (AtomicBool::new(false), AtomicU64::new(0));
+    let store = namespace(&[&nodes[0], &nodes[1], &nodes[2]]);
+    let older: Vec<Setup> = thread::scope(|scope| {
+        let writer = scope.spawn(|| write_and_read(&store, &is_over, &written));
+        let done = catch_unwind(AssertUnwindSafe(|| {
+            let upgrade = |restarted| {
+                if restarted > 0 {
+                    let refused = nodes[0].cli(&["finalize"]).expect_code(1);
+                    assert!(refused.stderr.contains("runs the older version"), "{refused:?}");
+                }
+                let before = written.load(Ordering::Relaxed);
+                let (older, _) = nodes.remove(0).terminate();
+                nodes.push(older.clone().speaking_next().start());
+                eventually("all are there again", SETTLED, || nodes[0].is_settled(3));
+                eventually("it is written to", SETTLED, || {
+                    written.load(Ordering::Relaxed) > before + KEYS
+                });
+                older
+            };
+            (0..3).map(upgrade).collect()
+        }));
+        is_over.store(true, Ordering::Relaxed);
+        let wrote = writer.join();
+        let done = done.unwrap_or_else(|what| resume_unwind(what));
+        assert!(wrote.unwrap() > 1);
+        done
+    });
+    let level = |reply: Value| reply["level"].as_u64().unwrap();
+    assert_eq!(level(nodes[0].status()), 1);
+    let next = u64::from(LEVELS.highest) + 1;
+    assert_eq!(level(nodes[0].cli(&["finalize", "--json"]).expect_code(0).json()), next);
+    assert!(nodes.iter().all(|node| level(node.status()) == next));
+    for key in 0..KEYS {
+        assert!(read(&store, &format!("key-{key}")).is_some());
+    }
+
+    let refused = joining(dir.path(), "node-4", &nodes[1]).refusal();
+    assert!(refused.stderr.contains("start the newer version"), "{refused:?}");
+    drop(nodes.remove(0));
+    let refused = older[0].refusal();
+    assert!(refused.stderr.contains("start the newer version"), "{refused:?}");
+    nodes.push(older[0].clone().speaking_next().start());
+}
+
+#[test]
+fn who_joins_waits_for_a_member_that_is_about_to_start_and_may_be_called_off() {
+    let dir = scratch();
+    let port = free_ports(1, 2);
+    let (peer, client) = (format!("127.0.0.1:{port}"), format!("127.0.0.1:{}", port + 1));
+    let second = Setup::new(dir.path().join("node-2"))
+        .with("peer-listen", &format!("127.0.0.1:{}", free_ports(1, 1)))
+        .with("join", &client);
+
+    let begin = Instant::now();
+    let called_off = second.clone().under(&["timeout", "--preserve-status", "2"]).refusal();
+    assert_eq!(called_off.code, 0, "{called_off:?}");
+    assert!(begin.elapsed() < Duration::from_secs(7), "it took {:?}", begin.elapsed());
+
+    let (first, second) = thread::scope(|scope| {
+        let second = scope.spawn(|| second.start());
+        thread::sleep(Duration::from_secs(2));
+        let first = Setup::new(dir.path().join("node-1"))
+            .with("listen", &client)
+            .with("peer-listen", &peer)
+            .with("join", &peer);
+        (first.start(), second.join().unwrap())
+    });
+    eventually("both have their share", SETTLED, || first.is_settled(2));
+    drop(second);
+}

@@ -1,0 +1,206 @@
+//! A node and its environment: the reader of its log, signals, file descriptors, memory, rights.
+//!
+//! Real processes, because pipes, signals and limits belong to the system.
+
+#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
+#![expect(clippy::disallowed_methods, reason = "a reader that takes its time")]
+
+use std::ffi::CString;
+use std::fs::{self, File};
+use std::io::Read;
+use std::net::TcpStream;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::path::Path;
+use std::thread;
+use std::time::Duration;
+
+use serde_json::Value;
+
+use crate::support::server::{Server, Setup, eventually, load, scratch};
+
+const SOON: Duration = Duration::from_secs(30);
+
+fn setup(dir: &tempfile::TempDir) -> Setup {
+    Setup::new(dir.path().join("data")).with("shards", "1").with("cores", "0")
+}
+
+/// Creates a named pipe and returns its reading end, from which nothing is read yet.
+fn pipe(path: &Path) -> File {
+    let name = CString::new(path.as_os_str().as_bytes()).unwrap();
+    // SAFETY: a path that ends with a zero byte.
+    assert_eq!(unsafe { libc::mkfifo(name.as_ptr(), 0o600) }, 0);
+    File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path).unwrap()
+}
+
+/// A server that logs to this pipe.
+fn logging_to(pipe: &Path, setup: Setup) -> Server {
+    let script = format!("exec \"$0\" \"$@\" 2>'{}'", pipe.display());
+    setup.under(&["sh", "-c", &script]).start()
+}
+
+fn lines_lost(server: &Server) -> u64 {
+    let (_, metrics) = server.http("GET /metrics HTTP/1.0\r\n\r\n");
+    let line = metrics.lines().find_map(|line| line.strip_prefix("annulus_log_lines_lost_total "));
+    line.unwrap().parse().unwrap()
+}
+
+/// A single node did not sleep while it waited for links to other nodes.
+#[test]
+fn a_node_without_requests_leaves_the_processor_alone() {
+    let dir = scratch();
+    let server = Setup::new(dir.path().join("data")).with("shards", "1").start();
+    let ticks = || {
+        let stat = fs::read_to_string(format!("/proc/{}/stat", server.pid())).unwrap();
+        let fields: Vec<&str> = stat.rsplit_once(')').unwrap().1.split_whitespace().collect();
+        // User and system time: fields 14 and 15 of proc(5), the first two of which are cut off
+        // here.
+        fields[11].parse::<u64>().unwrap() + fields[12].parse::<u64>().unwrap()
+    };
+    thread::sleep(Duration::from_secs(1));
+    let before = ticks();
+    thread::sleep(Duration::from_secs(2));
+    let busy = ticks() - before;
+    assert!(busy < 40, "{busy} of 200 hundredths of a second");
+}
+
+#[test]
+fn a_node_outlives_the_reader_of_its_log() {
+    let dir = scratch();
+    let path = dir.path().join("log");
+    let reader = pipe(&path);
+    let server = logging_to(&path, setup(&dir));
+    drop(reader);
+    // Closing a terminal also sends SIGHUP.
+    server.signal(libc::SIGHUP);
+    eventually("what nobody reads is counted", SOON, || lines_lost(&server) > 0);
+    server.namespace().put(b"key", b"value").unwrap();
+    // A log collector that reconnects is informed that lines are missing.
+    let mut reader = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(&path).unwrap();
+    let mut said = String::new();
+    eventually("it is told", SOON, || {
+        let _ = reader.read_to_string(&mut said);
+        said.contains("could not be written lost=")
+    });
+    server.terminate();
+}
+
+#[test]
+fn a_full_pipe_holds_nothing_up_and_a_stop_loses_nothing() {
+    let dir = scratch();
+    let path = dir.path().join("log");
+    let mut reader = pipe(&path);
+    // SAFETY: an open descriptor and a number.
+    let size =
+        unsafe { libc::fcntl(std::os::fd::AsRawFd::as_raw_fd(&reader), libc::F_SETPIPE_SZ, 4096) };
+    assert_eq!(size, 4096);
+    let server = logging_to(&path, setup(&dir));
+    let keys = server.namespace();
+    let mut count = 0;
+    // Each signal logs a line, unless two arrive at once.
+    for signal in [libc::SIGHUP, libc::SIGUSR1, libc::SIGUSR2].into_iter().cycle().take(150) {
+        server.signal(signal);
+        keys.put(b"key", b"value").unwrap();
+        count += 1;
+    }
+    assert_eq!((count, lines_lost(&server)), (150, 0));
+    let reads = thread::spawn(move || {
+        // The stop has begun, and waits for a reader.
+        thread::sleep(Duration::from_secs(1));
+        let mut said = Vec::new();
+        while !said.ends_with(b"\n") || !String::from_utf8_lossy(&said).contains(" stopped ") {
+            let mut part = [0; 4096];
+            match reader.read(&mut part) {
+                Ok(0) => break,
+                Ok(count) => said.extend_from_slice(&part[..count]),
+                Err(_) => thread::sleep(Duration::from_millis(5)),
+            }
+        }
+        String::from_utf8(said).unwrap()
+    });
+    server.terminate();
+    let said = reads.join().unwrap();
+    assert!(said.contains("starting") && said.contains("stopped why=\"SIGTERM\""), "{said}");
+    assert!(said.matches("changes nothing").count() > 50, "{said}");
+}
+
+#[test]
+fn the_log_tells_what_was_started_replayed_and_stopped_also_as_json() {
+    let dir = scratch();
+    let server = setup(&dir).start();
+    server.namespace().put(b"key", b"value").unwrap();
+    let setup = server.kill_nine().with("log-format", "json");
+    let server = setup.start();
+    let log = setup.data_dir().with_extension("stderr");
+    let before = fs::read_to_string(&log).unwrap().find("\n{").unwrap() + 1;
+    server.terminate();
+    let said = fs::read_to_string(&log).unwrap();
+    let lines: Vec<Value> =
+        said[before..].lines().map(|line| serde_json::from_str(line).expect(line)).collect();
+    let find = |message: &str| lines.iter().find(|line| line["message"] == message).unwrap();
+    let starting = find("starting");
+    assert_eq!(starting["version"], env!("CARGO_PKG_VERSION"));
+    assert_eq!(starting["data_dir"], setup.data_dir().to_str().unwrap());
+    let options = starting["options"].as_str().unwrap();
+    assert!(options.contains("shards=1") && options.contains("memory=256MiB"), "{options}");
+    assert!(!options.contains("dc="), "{options}");
+    assert!(find("the commit log was replayed")["records"].as_u64().unwrap() > 0);
+    assert_eq!(find("stopped")["why"], "SIGTERM");
+}
+
+#[test]
+fn clients_leave_descriptors_to_files_and_to_the_admin_port() {
+    let dir = scratch();
+    let low = ["sh", "-c", "ulimit -n 128; exec \"$0\" \"$@\""];
+    let server = setup(&dir).with("segment-size", "64KiB").under(&low).start();
+    let keys = server.namespace();
+    keys.put(b"key", b"value").unwrap();
+    let idle: Vec<TcpStream> =
+        (0..200).map(|_| TcpStream::connect(server.client).unwrap()).collect();
+    eventually("clients have what they may", SOON, || server.descriptors() >= 60);
+    // Each segment of the log is a file to open.
+    for number in 0..400u32 {
+        keys.put(&number.to_le_bytes(), &[7; 9000]).unwrap();
+    }
+    assert!(server.descriptors() < 128);
+    assert_eq!(server.http("GET /health HTTP/1.0\r\n\r\n").0, 200);
+    assert!(!server.stderr().contains("poisoned"), "{}", server.stderr());
+    drop(idle);
+    server.terminate();
+}
+
+/// A node took twice its memory: for reads, and for writes that its clients had sent ahead.
+#[test]
+fn long_values_of_many_clients_stay_within_the_memory() {
+    let dir = scratch();
+    let setup = Setup::bare(dir.path().join("data")).with("shards", "1");
+    let server = setup.with("memory", "512MiB").start();
+    let run = |more: &str| {
+        let arguments = format!("--keys 600 --value-size 1000000 {more}");
+        let run = load(&server, &arguments.split(' ').collect::<Vec<_>>());
+        assert!(run["ops"].as_u64().unwrap() > 0, "{run}");
+    };
+    run("--workload put --preload --conns 4 --ops 1");
+    for workload in ["get", "put"] {
+        run(&format!("--workload {workload} --conns 400 --depth 4 --duration 3s"));
+    }
+    let most = server.resident_peak();
+    assert!(most <= (512 << 20) * 11 / 10, "{} MiB", most >> 20);
+}
+
+/// As a home directory of mode 0711 is for other users. The start failed where it syncs the parent.
+#[test]
+fn a_data_directory_may_be_in_one_that_cannot_be_read() {
+    let dir = scratch();
+    let set_mode =
+        |mode| fs::set_permissions(dir.path(), fs::Permissions::from_mode(mode)).unwrap();
+    set_mode(0o311);
+    // Root reads every directory, unless it lacks these capabilities.
+    let setup = match fs::read_dir(dir.path()) {
+        Ok(_) => setup(&dir).under(&["setpriv", "--bounding-set=-dac_override,-dac_read_search"]),
+        Err(_) => setup(&dir),
+    };
+    let started = setup.try_start();
+    set_mode(0o700);
+    let _ = started.unwrap().cli(&["put", "key", "value"]).expect_code(0);
+}

@@ -1,0 +1,605 @@
+//! The port for clients of Redis: their requests as bytes, with the replies that they wait for. `tests/clients` has the
+//! clients themselves.
+
+#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
+
+use std::io::{Read as _, Write as _};
+use std::net::{SocketAddr, TcpStream};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use annulus_net::redis::table::{COMMANDS, Class};
+
+use crate::support::nodes::free_ports;
+use crate::support::server::{Server, Setup, eventually, scratch};
+
+/// A connection that compares bytes.
+struct Client(TcpStream);
+
+impl Client {
+    fn new(address: SocketAddr) -> Client {
+        let stream = TcpStream::connect(address).unwrap();
+        stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+        Client(stream)
+    }
+
+    fn read(&mut self, size: usize) -> String {
+        let mut bytes = vec![0; size];
+        self.0.read_exact(&mut bytes).unwrap();
+        String::from_utf8(bytes).unwrap()
+    }
+
+    /// Sends lines, and expects these replies, all in one piece.
+    #[track_caller]
+    fn ask(&mut self, lines: &str, replies: &str) {
+        self.0.write_all(format!("{}\r\n", lines.replace('|', "\r\n")).as_bytes()).unwrap();
+        let expected = format!("{}\r\n", replies.replace('|', "\r\n"));
+        assert_eq!(self.read(expected.len()), expected, "{lines}");
+    }
+
+    /// Sends a line, and returns the first line of the reply.
+    fn line(&mut self, line: &str) -> String {
+        self.0.write_all(format!("{line}\r\n").as_bytes()).unwrap();
+        self.reply().expect("the server answers")
+    }
+
+    /// The next line; `None` if the connection has ended.
+    fn reply(&mut self) -> Option<String> {
+        let (mut reply, mut next) = (Vec::new(), [0]);
+        while !reply.ends_with(b"\r\n") {
+            self.0.read_exact(&mut next).ok()?;
+            reply.push(next[0]);
+        }
+        Some(String::from_utf8(reply).unwrap().trim_end().to_owned())
+    }
+}
+
+fn start(dir: &tempfile::TempDir) -> (Server, SocketAddr) {
+    let address = format!("127.0.0.1:{}", free_ports(1, 1));
+    let setup = Setup::new(dir.path().join("data")).with("redis-listen", &address);
+    (setup.start(), address.parse().unwrap())
+}
+
+/// Clients of Redis do not retry. A node that started accepted forwarded requests before it could reply, and one
+/// that stopped was forwarded requests until it exited.
+#[test]
+fn clients_of_other_nodes_do_not_notice_a_restart() {
+    let (dir, base) = (scratch(), free_ports(3, 2));
+    let address = |node: u16, offset| format!("127.0.0.1:{}", base + 2 * node + offset);
+    let all = [0, 1, 2].map(|node| address(node, 0)).join(",");
+    let start = |node: u16, shards| {
+        let setup = Setup::new(dir.path().join(format!("node-{node}"))).with("shards", shards);
+        let setup = setup.with("partition-bits", "6").with("join", &all);
+        setup.with("peer-listen", &address(node, 0)).with("redis-listen", &address(node, 1)).start()
+    };
+    let [first, _second, mut third] = std::thread::scope(|scope| {
+        let starting = [(0, "2"), (1, "1"), (2, "3")]
+            .map(|(node, shards)| scope.spawn(move || start(node, shards)));
+        starting.map(|it| it.join().unwrap())
+    });
+    let patience = Duration::from_secs(120);
+    let create = ["ns", "create", "redis-0", "--mode", "linearizable"];
+    eventually("the namespace is created", patience, || first.cli(&create).code == 0);
+    let connect = |node| Client::new(address(node, 1).parse().unwrap());
+    for key in 0..64 {
+        let put = ["put", &format!("warm{key}"), "v", "--ns", "redis-0", "--w", "all"];
+        eventually("all replicas vote", patience, || first.cli(&put).code == 0);
+    }
+    for _ in 0..3 {
+        let is_over = &AtomicBool::new(false);
+        third = std::thread::scope(|scope| {
+            for writer in 0..8 {
+                let mut client = connect(writer % 2);
+                scope.spawn(move || {
+                    // Bounded, so that a failed restart ends the test.
+                    for key in (0..100_000).take_while(|_| !is_over.load(Ordering::Relaxed)) {
+                        assert_eq!(client.line(&format!("SET {writer}-{key} v")), "+OK");
+                    }
+                });
+            }
+            let restarted = third.terminate().0.start();
+            eventually("all nodes are up", patience, || first.is_settled(3));
+            is_over.store(true, Ordering::Relaxed);
+            restarted
+        });
+    }
+}
+
+#[test]
+fn commands_and_their_replies_come_in_order() {
+    let dir = scratch();
+    let (_server, address) = start(&dir);
+    let mut client = Client::new(address);
+    // A read sees the write before it, which has to reach the disk first.
+    client
+        .ask("SET a 1|GET a|INCR a|APPEND a 0|GET a|DEL a b|GET a", "+OK|$1|1|:2|:2|$2|20|:1|$-1");
+    client.ask("MSET x 1 y 2|MGET x none y|EXISTS x x z", "+OK|*3|$1|1|$-1|$1|2|:2");
+    client.ask("SET l me NX EX 9|SET l you NX|TTL l", "+OK|$-1|:9");
+    client.ask("MULTI|INCR n|INCR n|EXEC", "+OK|+QUEUED|+QUEUED|*2|:1|:2");
+    client.ask("MULTI|SET k 1|GET x|EXEC", "+OK|+QUEUED|+QUEUED|*2|+OK|$1|1");
+    client.ask("MULTI|NONSENSE|EXEC", "+OK|-ERR unknown command 'NONSENSE', with args beginning with: |-EXECABORT Transaction discarded because of previous errors.");
+    client.ask("RENAME x z|GET z|GET x|RENAME none z", "+OK|$1|1|$-1|-ERR no such key");
+    client.ask(
+        "HSET h f v|HGETALL h|TYPE h|GET h",
+        ":1|*2|$1|f|$1|v|+hash|-WRONGTYPE Operation against a key holding the wrong kind of value",
+    );
+    client.ask("SELECT 3|GET z|SET z 3|SELECT 0|GET z", "+OK|$-1|+OK|+OK|$1|1");
+    client.ask(
+        "FLUSHDB|DBSIZE|SELECT 3|GET z|SELECT 16",
+        "+OK|:0|+OK|$1|3|-ERR DB index is out of range",
+    );
+    client.ask("HELLO 3|GET none", "%7|$6|server|$5|redis|$7|version|$5|7.2.4|$5|proto|:3|$2|id");
+    // Too long for this server, and the next command is carried out all the same.
+    let mut client = Client::new(address);
+    let long = "x".repeat(3 << 20);
+    let request = format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n${}\r\n{long}\r\nPING\r\n", long.len());
+    client.0.write_all(request.as_bytes()).unwrap();
+    assert!(client.line("PING").starts_with("-ERR a value has at most 1048576 bytes"));
+    assert_eq!(client.read(14), "+PONG\r\n+PONG\r\n");
+    // More keys in one command than a shard takes operations at once.
+    let keys = |end: &str| (0..6000).map(|key| format!(" many:{key}{end}")).collect::<String>();
+    client.ask(&format!("MSET{}|DEL many:7", keys(" v")), "+OK|:1");
+    let found = client.line(&format!("MGET{}", keys("")));
+    assert_eq!(found, "*6000");
+    client.read(5999 * 7 + 5);
+    client.ask(&format!("EXISTS{}|DEL{}|DEL{}", keys(""), keys(""), keys("")), ":5999|:5999|:0");
+    let mut browser = Client::new(address);
+    assert!(browser.line("POST / HTTP/1.1").starts_with("-ERR unknown command 'POST'"));
+    assert_eq!(browser.0.read(&mut [0; 9]).unwrap(), 0, "it is closed");
+}
+
+#[test]
+fn a_transaction_is_not_carried_out_after_a_watched_key_has_changed() {
+    let dir = scratch();
+    let (_server, address) = start(&dir);
+    let (mut one, mut other) = (Client::new(address), Client::new(address));
+    one.ask("SET k 1|WATCH k|MULTI|INCR k", "+OK|+OK|+OK|+QUEUED");
+    other.ask("SET k 5", "+OK");
+    one.ask("EXEC|GET k", "*-1|$1|5");
+    one.ask("WATCH k|MULTI|INCR k|EXEC", "+OK|+OK|+QUEUED|*1|:6");
+    one.ask(
+        "WATCH k|MULTI|SET other 1|EXEC",
+        "+OK|+OK|+QUEUED|-EXECABORT WATCH holds for the one key that is written",
+    );
+}
+
+#[test]
+fn all_keys_are_found_once_and_counters_lose_nothing() {
+    let dir = scratch();
+    let (_server, address) = start(&dir);
+    let mut client = Client::new(address);
+    let lines: Vec<String> = (0..500).map(|key| format!("SET key-{key} {key}")).collect();
+    client.ask(&lines.join("|"), &vec!["+OK"; 500].join("|"));
+    let (mut cursor, mut found) = ("0".to_owned(), Vec::new());
+    loop {
+        assert_eq!(client.line(&format!("SCAN {cursor} COUNT 7 MATCH key-*")), "*2");
+        let word = |client: &mut Client| {
+            let _ = client.line_of_reply();
+            client.line_of_reply()
+        };
+        cursor = word(&mut client);
+        let count: usize = client.line_of_reply()[1..].parse().unwrap();
+        found.extend((0..count).map(|_| word(&mut client)));
+        if cursor == "0" {
+            break;
+        }
+    }
+    found.sort();
+    assert_eq!(found.len(), 500);
+    found.dedup();
+    assert_eq!(found.len(), 500);
+    std::thread::scope(|scope| {
+        for _ in 0..4 {
+            scope.spawn(|| {
+                let mut client = Client::new(address);
+                for _ in 0..50 {
+                    assert!(client.line("INCR n").starts_with(':'));
+                }
+            });
+        }
+    });
+    client.ask("GET n", "$3|200");
+}
+
+impl Client {
+    fn line_of_reply(&mut self) -> String {
+        let mut reply = String::new();
+        while !reply.ends_with("\r\n") {
+            reply.push_str(&self.read(1));
+        }
+        reply.trim_end().to_owned()
+    }
+}
+
+#[test]
+fn users_have_their_rights_here_too() {
+    let dir = scratch();
+    let (server, address) = start(&dir);
+    Client::new(address).ask("SET k v", "+OK");
+    let add = ["user", "add", "shop", "--read", "redis-0"];
+    let login = server.cli(&add).expect_code(0).text().trim_end().to_owned();
+    let secret = login.split([':', '@']).nth(2).unwrap();
+    let mut client = Client::new(address);
+    client.ask("GET k", "-NOAUTH Authentication required.");
+    client.ask(
+        &format!("AUTH shop {}", "0".repeat(40)),
+        "-WRONGPASS invalid username-password pair or user is disabled.",
+    );
+    client.ask(&format!("AUTH shop {secret}|GET k|ACL WHOAMI"), "+OK|$1|v|$4|shop");
+    assert!(client.line("SET k w").starts_with("-NOPERM "));
+    // For clients that only know a password.
+    Client::new(address).ask(&format!("AUTH shop:{secret}|GET k"), "+OK|$1|v");
+}
+
+/// Adds a user as the user of `login`, or as the first user. Returns the new login.
+fn add_user(server: &Server, login: &str, arguments: &str) -> String {
+    let mut command = std::process::Command::new(crate::support::server::binary());
+    command.args(["user", "add"]).args(arguments.split(' ')).env("ANNULUS_LOGIN", login);
+    let output = command.args(["--addr", &server.client.to_string()]).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).unwrap().trim_end().to_owned()
+}
+
+fn log_in(address: SocketAddr, login: &str) -> Client {
+    let mut client = Client::new(address);
+    client.ask(&format!("AUTH {}", login.split(['/', '@']).nth(2).unwrap()), "+OK");
+    client
+}
+
+#[test]
+fn every_command_on_data_needs_its_permission() {
+    let dir = scratch();
+    let (server, address) = start(&dir);
+    Client::new(address).ask("SET k v|SELECT 1|SET k v", "+OK|+OK|+OK");
+    let admin = add_user(&server, "", "ann --admin");
+    let mut outsider = log_in(address, &add_user(&server, &admin, "out --read redis-1"));
+    let mut reader = log_in(address, &add_user(&server, &admin, "reader --read redis-0"));
+    for command in COMMANDS.iter().filter(|it| it.class != Class::Connection) {
+        let count = usize::try_from(command.arity.abs()).unwrap();
+        let line = format!("{}{}", command.name, " 0".repeat(count - 1));
+        assert!(outsider.line(&line).starts_with("-NOPERM "), "{line}");
+        assert!(!command.writes() || reader.line(&line).starts_with("-NOPERM "), "{line}");
+    }
+    assert!(outsider.line("WATCH k").starts_with("-NOPERM "));
+    outsider.ask("MULTI|DBSIZE|EXEC", "+OK|+QUEUED|*1");
+    assert!(outsider.reply().unwrap().starts_with("-NOPERM "));
+    reader.ask("DBSIZE|KEYS *|MULTI|PERSIST absent", ":1|*1|$1|k|+OK|+QUEUED");
+    assert!(reader.line("EXEC").starts_with("-NOPERM "));
+    for (mut client, may_observe) in [(reader, false), (log_in(address, &admin), true)] {
+        let size = client.line("INFO")[1..].parse().unwrap();
+        let info = client.read(size);
+        assert!(info.contains("redis_version:") && info.contains("loading:0"), "{info}");
+        assert_eq!(info.contains("keyspace_hits") || info.contains("disk_free"), may_observe);
+    }
+}
+
+#[test]
+fn a_command_in_a_database_that_cannot_be_created_is_answered() {
+    let dir = scratch();
+    let (server, address) = start(&dir);
+    let _ = server.cli(&["ns", "create", "redis-1", "--mode", "siblings"]).expect_code(0);
+    let admin = add_user(&server, "", "ann --admin");
+    let mut shop = log_in(address, &add_user(&server, &admin, "shop --read * --write *"));
+    let mut ann = log_in(address, &admin);
+    ann.ask("SELECT 1", "+OK");
+    for (client, advice) in [(&mut shop, "`annulus ns create redis-0`"), (&mut ann, "`siblings`")] {
+        for line in ["GET k", "SET k v", "DBSIZE", "FLUSHDB"] {
+            assert!(client.line(line).contains(advice), "{line}");
+        }
+        client.ask("MULTI|INCR k", "+OK|+QUEUED");
+        assert!(client.line("EXEC").contains(advice));
+    }
+    ann.ask("SELECT 0|SET k v", "+OK|+OK");
+    shop.ask("GET k", "$1|v");
+}
+
+#[test]
+fn flushing_needs_govern_on_every_database_and_keeps_permissions() {
+    let dir = scratch();
+    let (server, address) = start(&dir);
+    Client::new(address).ask("SET k v|SELECT 1|SET k v", "+OK|+OK|+OK");
+    let admin = add_user(&server, "", "ann --admin");
+    let rights = "shop --read redis-0,redis-1 --write redis-0 --govern redis-0";
+    let mut shop = log_in(address, &add_user(&server, &admin, rights));
+    assert!(shop.line("FLUSHALL").starts_with("-NOPERM "));
+    shop.ask("FLUSHDB now|GET k", "-ERR syntax error|$1|v");
+    shop.ask("FLUSHDB|GET k|SET n 1|FLUSHDB ASYNC|INCR n|DBSIZE", "+OK|$-1|+OK|+OK|:1|:1");
+    shop.ask("SELECT 1|GET k", "+OK|$1|v");
+    log_in(address, &admin).ask("FLUSHALL|SELECT 1|SET a b|DBSIZE", "+OK|+OK|+OK|:1");
+    shop.ask("GET k|GET a|SELECT 0|INCR n", "$-1|$1|b|+OK|:1");
+}
+
+#[test]
+fn flushdb_keeps_the_mode_before_finalization_and_fails_no_other_client_after_it() {
+    let dir = scratch();
+    let (nodes, redis, _) = three(&dir);
+    let connect = |index: usize| Client::new(redis[index].parse().unwrap());
+    let create = ["ns", "create", "redis-0", "--mode", "linearizable"];
+    eventually("it is created", Duration::from_secs(60), || nodes[0].cli(&create).code <= 1);
+    let refused = nodes[0].cli(&["ns", "truncate", "redis-0"]).expect_code(1);
+    assert!(refused.stderr.contains("annulus finalize"), "{refused:?}");
+    let mut flusher = connect(0);
+    for index in 0..3 {
+        let mut client = connect(index);
+        eventually("it serves", Duration::from_secs(60), || client.line("SET k v") == "+OK");
+    }
+    flusher.ask("FLUSHDB|GET k", "+OK|$-1");
+    eventually("it is finalized", Duration::from_secs(60), || {
+        nodes[0].cli(&["finalize"]).code == 0
+    });
+    std::thread::scope(|scope| {
+        let flushes = scope.spawn(move || {
+            (0..30)
+                .for_each(|_| flusher.ask("SET own 1|FLUSHDB|INCR own|GET own", "+OK|+OK|:1|$1|1"));
+        });
+        let mut clients = [0, 1, 2].map(connect);
+        while !flushes.is_finished() {
+            for client in &mut clients {
+                client.0.write_all(b"SET a 1\r\nINCR n\r\nEXISTS a\r\nDBSIZE\r\n").unwrap();
+            }
+            for client in &mut clients {
+                let replies = [(); 4].map(|()| client.reply().unwrap());
+                assert!(replies.iter().all(|reply| !reply.starts_with('-')), "{replies:?}");
+            }
+        }
+    });
+    let listed = nodes[2].cli(&["ns", "list", "--json"]).expect_code(0).json();
+    assert_eq!(listed["namespaces"][1]["mode"], "linearizable");
+}
+
+/// Three nodes, their addresses for clients of Redis, and those for clients that know clusters.
+fn three(dir: &tempfile::TempDir) -> ([Server; 3], [String; 3], [String; 3]) {
+    let base = free_ports(3, 4);
+    let address = |index: u16, port: u16| format!("127.0.0.1:{}", base + 4 * index + port);
+    let [peers, redis, listen, cluster] =
+        [0, 1, 2, 3].map(|port| [0, 1, 2].map(|index| address(index, port)));
+    let start = |index: usize| {
+        let setup = Setup::new(dir.path().join(format!("node-{index}"))).with("shards", "1");
+        let setup = setup.with("peer-listen", &peers[index]).with("join", &peers.join(","));
+        let setup = setup.with("listen", &listen[index]).with("redis-listen", &redis[index]);
+        setup.with("redis-cluster-listen", &cluster[index]).start()
+    };
+    let start = &start;
+    let nodes = std::thread::scope(|scope| {
+        [0, 1, 2].map(|index| scope.spawn(move || start(index))).map(|it| it.join().unwrap())
+    });
+    (nodes, redis, cluster)
+}
+
+#[test]
+fn a_cluster_goes_on_without_one_of_its_nodes() {
+    let dir = scratch();
+    let (nodes, redis, cluster) = three(&dir);
+    let mut clients = [0, 1].map(|index| Client::new(redis[index].parse().unwrap()));
+    eventually("the database is made", Duration::from_secs(60), || {
+        clients[0].line("SET k 1") == "+OK"
+    });
+    eventually("any node has it", Duration::from_secs(20), || clients[1].line("INCR k") == ":2");
+    std::thread::scope(|scope| {
+        for address in &redis {
+            scope.spawn(|| {
+                let mut client = Client::new(address.parse().unwrap());
+                for _ in 0..40 {
+                    assert!(client.line("INCR together").starts_with(':'));
+                }
+            });
+        }
+    });
+    clients[0].ask("GET together", "$3|120");
+    // Clients of clusters find all nodes, and each key at one of them.
+    let mut members = cluster.clone().map(|address| Client::new(address.parse().unwrap()));
+    eventually("all are in the slots", Duration::from_secs(20), || {
+        let is_complete = members[2].line("CLUSTER SLOTS") == "*3";
+        members[2] = Client::new(cluster[2].parse().unwrap());
+        is_complete
+    });
+    for key in 0..50 {
+        assert_eq!(members[key % 3].line(&format!("SET key:{key} 1")), "+OK");
+    }
+    let shown = members.each_mut().map(|it| it.line("DBSIZE")[1..].parse::<usize>().unwrap());
+    assert_eq!(shown.iter().sum::<usize>(), 52, "{shown:?}");
+    assert!(shown.iter().all(|count| *count < 52), "{shown:?}");
+    assert!(members[0].line("SELECT 1").starts_with("-ERR SELECT is not allowed"));
+    let [_first, _second, third] = nodes;
+    third.kill_nine();
+    for count in 3..200 {
+        let client = &mut clients[count % 2];
+        let reply =
+            eventually_some(|| Some(client.line("INCR k")).filter(|it| it.starts_with(':')));
+        assert!(reply.is_some(), "{count}");
+    }
+    let count: usize = clients[0].line("INCR k")[1..].parse().unwrap();
+    assert!(count >= 200, "{count}");
+}
+
+/// What a client was told of its changes.
+#[derive(Default)]
+struct Told {
+    made: u64,
+    /// Perhaps made.
+    uncertain: u64,
+}
+
+#[test]
+fn counters_and_locks_of_a_linearizable_database_are_exact_while_a_node_dies() {
+    let dir = scratch();
+    let (nodes, redis, _) = three(&dir);
+    eventually("the database is made", Duration::from_secs(60), || {
+        nodes[0].cli(&["ns", "create", "redis-0", "--mode", "linearizable"]).code == 0
+    });
+    let mut first = Client::new(redis[0].parse().unwrap());
+    eventually("it answers", Duration::from_secs(60), || first.line("SET count 0") == "+OK");
+    let redis = &redis;
+    let work = |worker: usize| {
+        let (mut counted, mut locked) = (Told::default(), Vec::new());
+        let mut node = worker % 3;
+        let mut client = Client::new(redis[node].parse().unwrap());
+        for round in 0..150 {
+            for line in ["INCR count".to_owned(), format!("SET lock:{round} {worker} NX")] {
+                let reply = loop {
+                    let sent = client.0.write_all(format!("{line}\r\n").as_bytes());
+                    match sent.ok().and_then(|()| client.reply()) {
+                        // Not started: a client repeats it.
+                        Some(reply)
+                            if reply.starts_with("-TRYAGAIN")
+                                || reply.starts_with("-CLUSTERDOWN") => {}
+                        Some(reply) => break reply,
+                        None => {
+                            // The node is gone, perhaps after it has done it.
+                            node = (node + 1) % 2;
+                            client = Client::new(redis[node].parse().unwrap());
+                            break "-UNCERTAIN".to_owned();
+                        }
+                    }
+                };
+                match (reply.as_str(), line.starts_with("INCR")) {
+                    (reply, true) if reply.starts_with(':') => counted.made += 1,
+                    (_, true) => counted.uncertain += 1,
+                    ("+OK", false) => locked.push(round),
+                    _ => {}
+                }
+            }
+        }
+        (counted, locked)
+    };
+    let [_first, _second, third] = nodes;
+    let told: Vec<(Told, Vec<u32>)> = std::thread::scope(|scope| {
+        let workers: Vec<_> = (0..6).map(|worker| scope.spawn(move || work(worker))).collect();
+        eventually("they are at work", Duration::from_secs(60), || {
+            first.line("EXISTS lock:40") == ":1"
+        });
+        third.kill_nine();
+        workers.into_iter().map(|worker| worker.join().unwrap()).collect()
+    });
+    let made: u64 = told.iter().map(|it| it.0.made).sum();
+    let uncertain: u64 = told.iter().map(|it| it.0.uncertain).sum();
+    let count: u64 = first.line("INCRBY count 0")[1..].parse().unwrap();
+    assert!(
+        (made..=made + uncertain).contains(&count),
+        "{made} <= {count} <= {made} + {uncertain}"
+    );
+    assert!(made > 800 && uncertain < 50, "{made} {uncertain}");
+    let mut locks: Vec<u32> = told.into_iter().flat_map(|it| it.1).collect();
+    let all = locks.len();
+    locks.sort_unstable();
+    locks.dedup();
+    assert_eq!(locks.len(), all, "nobody holds a lock with another");
+    assert!(all > 130, "{all}");
+}
+
+/// Clients repeat what was not started.
+fn eventually_some<T>(mut run: impl FnMut() -> Option<T>) -> Option<T> {
+    (0..200).find_map(|_| run())
+}
+
+/// Of commands that never end, the node holds as many bytes as it has memory for, and serves everybody else.
+#[test]
+fn long_commands_of_many_clients_share_the_memory_for_messages() {
+    let dir = scratch();
+    let (server, address) = start(&dir);
+    let value = "x".repeat(1_000_000);
+    let mut begun = String::from("*15\r\n$4\r\nMSET\r\n");
+    (0..7).for_each(|key| begun.push_str(&format!("$2\r\nk{key}\r\n$1000000\r\n{value}\r\n")));
+    let unfinished = &begun[..begun.len() - 5];
+    let before = server.resident();
+    let mut clients: Vec<Client> = (0..40).map(|_| Client::new(address)).collect();
+    for client in &mut clients {
+        client.0.write_all(unfinished.as_bytes()).unwrap();
+    }
+    let mut other = Client::new(address);
+    other.ask("SET a 1|GET a", "+OK|$1|1");
+    let held = server.resident().saturating_sub(before);
+    assert!(held < 150 << 20, "{} MiB of 280 are held", held >> 20);
+    // Who was refused is told so, and may repeat it when there is room.
+    let mut refused = 0;
+    for mut client in clients {
+        client.0.write_all(&begun.as_bytes()[begun.len() - 5..]).unwrap();
+        match client.read(1).as_str() {
+            "+" => assert_eq!(client.read(4), "OK\r\n"),
+            _ => {
+                assert!(client.read(8).starts_with("TRYAGAIN"));
+                refused += 1;
+            }
+        }
+    }
+    assert!(refused > 0);
+    eventually("there is room again", Duration::from_secs(10), || {
+        let mut again = Client::new(address);
+        again.0.write_all(begun.as_bytes()).unwrap();
+        again.read(5) == "+OK\r\n"
+    });
+}
+
+/// An MSET of more keys than are under way at a time was carried out from its end.
+#[test]
+fn of_a_repeated_key_in_one_mset_the_last_value_stays() {
+    let dir = scratch();
+    let (_server, address) = start(&dir);
+    let mut client = Client::new(address);
+    for others in [1, 3000] {
+        let between: String = (0..others).map(|number| format!("k{number} v ")).collect();
+        client.ask(&format!("MSET key first {between}key last|GET key|GET k0"), "+OK|$4|last|$1|v");
+    }
+}
+
+/// All writes of an MSET were begun at once. Where they were more than the memory of their shard takes, it was refused
+/// with TRYAGAIN however often it was repeated.
+#[test]
+fn an_mset_longer_than_the_memtables_is_slowed_down_and_not_refused() {
+    for durability in ["sync", "periodic"] {
+        let dir = scratch();
+        let address = format!("127.0.0.1:{}", free_ports(1, 1));
+        let setup = Setup::new(dir.path().join("data")).with("redis-listen", &address);
+        let setup = setup.with("shards", "1").with("memtable-size", "1MiB");
+        let _server = setup.with("durability", durability).start();
+        let mut client = Client::new(address.parse().unwrap());
+        let value = "x".repeat(500_000);
+        let pairs: String = (10..26).map(|key| format!("|$2|{key}|$500000|{value}")).collect();
+        let mset = format!("*33|$4|MSET{pairs}").replace('|', "\r\n");
+        eventually("all of it is taken", Duration::from_secs(10), || client.line(&mset) == "+OK");
+        client.ask("STRLEN 10|STRLEN 25", ":500000|:500000");
+    }
+}
+
+/// As `redis-cli --pipe` sends them. Half of them were refused, because each began without waiting for the others.
+#[test]
+fn long_values_in_a_pipeline_are_slowed_down_and_not_refused() {
+    let dir = scratch();
+    let address = format!("127.0.0.1:{}", free_ports(1, 1));
+    let setup = Setup::bare(dir.path().join("data")).with("redis-listen", &address);
+    let _server = setup.with("shards", "1").with("memory", "256MiB").start();
+    let mut client = Client::new(address.parse().unwrap());
+    let value = "x".repeat(400_000);
+    for key in 100..500 {
+        let name = if key < 300 { "$3\r\nSET" } else { "$4\r\nMSET" };
+        let command = format!("*3\r\n{name}\r\n$3\r\n{key}\r\n$400000\r\n{value}\r\n");
+        client.0.write_all(command.as_bytes()).unwrap();
+    }
+    (100..500).for_each(|key| assert_eq!(client.reply().unwrap(), "+OK", "{key}"));
+}
+
+/// Every reply was made at once: the node took a gigabyte, and then closed the connections.
+#[test]
+fn long_replies_of_many_pipelines_are_held_back_within_the_memory() {
+    let dir = scratch();
+    let (server, address) = start(&dir);
+    let mut client = Client::new(address);
+    let reply = format!("$1000000\r\n{}\r\n", "x".repeat(1_000_000));
+    assert_eq!(client.line(&format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n{}", reply.trim_end())), "+OK");
+    let before = server.resident_peak();
+    std::thread::scope(|scope| {
+        for depth in [100].into_iter().chain([3; 300]) {
+            let (mut client, reply) = (Client::new(address), &reply);
+            scope.spawn(move || {
+                client.0.write_all("GET k\r\n".repeat(depth).as_bytes()).unwrap();
+                (0..depth).for_each(|_| assert!(client.read(reply.len()) == *reply));
+            });
+        }
+    });
+    let held = server.resident_peak() - before;
+    assert!(held < 100 << 20, "{} MiB", held >> 20);
+
+    assert_eq!(client.line(&format!("MGET{}", " k".repeat(35))), "*35");
+    (0..33).for_each(|_| assert!(client.read(reply.len()) == reply));
+    (33..35).for_each(|_| assert!(client.reply().unwrap().contains("ask for fewer keys")));
+}

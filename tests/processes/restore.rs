@@ -1,0 +1,441 @@
+//! Restores of real clusters: to a point in time, after changes of the cluster, and after an
+//! interruption. Also what nodes keep for a backup that has stopped.
+
+#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
+#![expect(clippy::disallowed_methods, reason = "processes take real time")]
+
+use std::os::unix::process::ExitStatusExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, SystemTime};
+
+use annulus_net::client::{ReadOptions, WriteOptions};
+use annulus_net::wire::Condition;
+use serde_json::Value;
+
+use crate::support::nodes::free_ports;
+use crate::support::server::{
+    Ran, Server, Setup, annulus, binary, eventually, releases, scratch, skip,
+};
+
+const LONG: Duration = Duration::from_secs(120);
+const MARKER: &[u8] = b"annulus:restore-in-progress";
+
+/// A command in the background, killed when the test ends.
+struct Background(Child);
+
+impl Background {
+    fn start(program: &Path, node: &Server, arguments: &[&str]) -> Background {
+        let mut command = Command::new(program);
+        command.args(arguments).args(["--addr", &node.client.to_string()]).env_clear();
+        Background(command.stdout(Stdio::null()).spawn().unwrap())
+    }
+
+    /// Starts an archive, and waits for its first backup.
+    fn archiver(program: &Path, node: &Server, target: &Path) -> Background {
+        let line = ["backup", text(target), "--every", "1h", "--archive"];
+        let archiver = Background::start(program, node, &line);
+        eventually("the first backup is made", LONG, || !backups(target).is_empty());
+        archiver
+    }
+
+    fn signal(&self, signal: i32) {
+        let pid = self.0.id().to_string();
+        assert!(
+            Command::new("kill").args([&format!("-{signal}"), &pid]).status().unwrap().success()
+        );
+    }
+}
+
+impl Drop for Background {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+fn text(path: &Path) -> &str {
+    path.to_str().unwrap()
+}
+
+/// A node that keeps its addresses when it restarts.
+fn setup(dir: &Path, name: &str) -> Setup {
+    let port = free_ports(1, 2);
+    Setup::new(dir.join(name))
+        .with("listen", &format!("127.0.0.1:{port}"))
+        .with("peer-listen", &format!("127.0.0.1:{}", port + 1))
+        .with("shards", "2")
+}
+
+fn names(dir: &Path) -> Vec<String> {
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
+}
+
+fn backups(target: &Path) -> Vec<String> {
+    let mut found = names(&target.join("backups"));
+    found.retain(|name| name.ends_with(".json"));
+    found
+}
+
+fn snapshots(node: &Server) -> Vec<String> {
+    names(&node.setup().data_dir().join("snapshots"))
+}
+
+/// A time after all earlier writes and before all later ones.
+fn mark_time() -> String {
+    std::thread::sleep(Duration::from_millis(20));
+    let time = humantime::format_rfc3339_millis(SystemTime::now()).to_string();
+    std::thread::sleep(Duration::from_millis(20));
+    time
+}
+
+/// Restores as soon as the archive reaches the time.
+fn restore_at(node: &Server, target: &Path, time: &str, more: &[&str]) -> Ran {
+    let line = [&["restore", text(target), "--at", time, "--json"], more].concat();
+    let mut last = None;
+    eventually("the archive reaches the time", LONG, || {
+        let ran = last.insert(node.cli(&line));
+        let waits = ["does not reach", "no archive continues", "and not those that follow"];
+        !waits.iter().any(|it| ran.stderr.contains(it))
+    });
+    last.unwrap()
+}
+
+fn keys(node: &Server, namespace: &str) -> Vec<String> {
+    let exported = node.cli(&["export", "--ns", namespace]).expect_code(0);
+    let key =
+        |line| serde_json::from_str::<Value>(line).unwrap()["key"].as_str().unwrap().to_owned();
+    let mut keys: Vec<String> = exported.text().lines().map(key).collect();
+    keys.sort();
+    keys
+}
+
+fn fill(node: &Server, namespace: &str, count: usize, value: &str) {
+    let line = |index| format!("{{\"key\":\"k{index}\",\"value\":\"{value}\"}}\n");
+    let lines: String = (0..count).map(line).collect();
+    let _ =
+        node.cli_with_input(&["import", "--ns", namespace, "-"], lines.as_bytes()).expect_code(0);
+}
+
+fn run(node: &Server, line: &str) {
+    let _ = node.cli(&line.split(' ').collect::<Vec<_>>()).expect_code(0);
+}
+
+#[test]
+fn restore_to_a_time_has_the_namespaces_of_that_time() {
+    let dir = scratch();
+    let (node, target) = (setup(dir.path(), "a").start(), dir.path().join("target"));
+    run(&node, "put flushed 1");
+    run(&node, "ns create dropped --mode siblings");
+    let carts = node.client().namespace("dropped").unwrap();
+    carts.put(b"cart", b"in the backup").unwrap();
+    let _archiver = Background::archiver(binary(), &node, &target);
+    let quiet = setup(dir.path(), "quiet").start().cli(&["restore", text(&target), "--json"]);
+    assert_eq!(quiet.expect_code(0).json()["archive_has_newer_writes"], false);
+    run(&node, "ns create brief --mode siblings");
+    run(&node, "put cart milk --ns brief");
+    carts.put(b"cart", b"in the archive").unwrap();
+    let first = mark_time();
+    for line in ["ns drop brief", "ns drop dropped", "ns truncate default", "ns create orders"] {
+        run(&node, line);
+    }
+    run(&node, "put o1 paid --ns orders");
+    run(&node, "put after 1");
+    let second = mark_time();
+    run(&node, "put last 1");
+
+    let other = setup(dir.path(), "b").start();
+    let restored = restore_at(&other, &target, &first, &[]).expect_code(0).json();
+    assert_eq!(restored["namespaces"], serde_json::json!(["default", "dropped", "brief"]));
+    assert_eq!(
+        (keys(&other, "default"), keys(&other, "brief")),
+        (vec!["flushed".into()], vec!["cart".into()])
+    );
+    let cart = other.client().namespace("dropped").unwrap().read(b"cart", &ReadOptions::default());
+    assert_eq!(cart.unwrap().values.len(), 2);
+    let other = setup(dir.path(), "c").start();
+    let restored = restore_at(&other, &target, &second, &[]).expect_code(0).json();
+    assert_eq!(restored["namespaces"].as_array().unwrap().len(), 2, "{restored}");
+    assert_eq!(
+        (keys(&other, "default"), keys(&other, "orders")),
+        (vec!["after".into()], vec!["o1".into()])
+    );
+
+    let time = mark_time();
+    let _ = restore_at(&other, &target, &time, &["--ns", "orders=reached"]).expect_code(0);
+    let _ = restore_at(&other, &target, "latest", &["--ns", "default=latest"]).expect_code(0);
+    assert_eq!(keys(&other, "latest"), ["after", "last"]);
+    let older = other.cli(&["restore", text(&target), "--ns", "default=older"]).expect_code(0);
+    assert!(older.stderr.contains("--at latest"), "{older:?}");
+    assert_eq!(keys(&other, "older"), ["flushed"]);
+
+    // The first document precedes the backup, and the second continues it.
+    let mut documents = names(&target.join("archive"));
+    documents.sort();
+    let (document, hidden) =
+        (target.join("archive").join(&documents[1]), dir.path().join("hidden"));
+    std::fs::rename(&document, &hidden).unwrap();
+    let verified = annulus(["backup", "verify", text(&target)]).expect_code(1);
+    assert!(verified.text().contains("a document of the archive is missing"), "{verified:?}");
+    std::fs::rename(&hidden, &document).unwrap();
+
+    std::fs::remove_dir_all(target.join("tails")).unwrap();
+    let line = ["restore", text(&target), "--at", "latest", "--ns", "default=damaged"];
+    assert!(other.cli(&line).expect_code(1).stderr.contains("it is missing"));
+    assert!(other.client().namespace("damaged").is_err(), "nothing was written");
+    let _ = annulus(["backup", "verify", text(&target)]).expect_code(1);
+}
+
+#[test]
+fn restore_to_a_time_has_all_keys_after_nodes_have_joined() {
+    let dir = scratch();
+    let first = setup(dir.path(), "1").with("partition-bits", "7").start();
+    let target = dir.path().join("target");
+    fill(&first, "default", 2_000, "v");
+    let _archiver = Background::archiver(binary(), &first, &target);
+    let mut nodes = Vec::new();
+    for members in 2..=4 {
+        let joining =
+            setup(dir.path(), &members.to_string()).with("join", &first.client.to_string());
+        nodes.push(joining.start());
+        eventually("the node has its share", LONG, || first.is_settled(members));
+    }
+    let other = setup(dir.path(), "other").start();
+    // Two nodes that join within one step of the archive leave a gap, until the next backup.
+    eventually("a time after the joins can be restored", LONG, || {
+        let restored = restore_at(&other, &target, &mark_time(), &[]);
+        assert!(restored.code == 0 || restored.stderr.contains("has a gap"), "{restored:?}");
+        restored.code == 0
+    });
+    assert_eq!(keys(&other, "default").len(), 2_000);
+}
+
+#[test]
+fn restore_refuses_a_time_in_a_gap_and_names_one_that_works() {
+    let dir = scratch();
+    let (node, target) = (setup(dir.path(), "a").start(), dir.path().join("target"));
+    let other = setup(dir.path(), "b").start();
+    let _archiver = Background::archiver(binary(), &node, &target);
+    run(&node, "put archived 1");
+    let _ = restore_at(&other, &target, &mark_time(), &["--ns", "default=x"]).expect_code(0);
+    run(&node, "put unarchived 1");
+    let in_gap = mark_time();
+    let node = node.kill_nine().start();
+    eventually("a backup follows the gap", LONG, || backups(&target).len() > 1);
+    let restored = restore_at(&other, &target, &in_gap, &["--ns", "default=gap"]);
+    // On a slow machine the archive may have taken another step before the node was killed.
+    if restored.code == 0 {
+        assert_eq!(keys(&other, "gap"), ["archived", "unarchived"]);
+    } else {
+        let advice = restored.stderr.split('`').find_map(|part| part.strip_prefix("--at "));
+        assert!(restored.code == 1 && restored.stderr.contains("has a gap"), "{restored:?}");
+        let _ =
+            restore_at(&other, &target, advice.unwrap(), &["--ns", "default=gap"]).expect_code(0);
+        assert_eq!(keys(&other, "gap"), ["archived"]);
+    }
+    run(&node, "put later 1");
+    let _ = restore_at(&other, &target, &mark_time(), &[]).expect_code(0);
+    assert_eq!(keys(&other, "default"), ["archived", "later", "unarchived"]);
+}
+
+#[test]
+fn restore_that_was_interrupted_is_finished_by_running_it_again() {
+    const KEYS: usize = 20_000;
+    let dir = scratch();
+    let (node, target) = (setup(dir.path(), "a").start(), dir.path().join("target"));
+    run(&node, "ns create carts --mode siblings");
+    fill(&node, "default", KEYS, "v");
+    fill(&node, "carts", KEYS, "v");
+    let carts = node.client().namespace("carts").unwrap();
+    for value in ["milk", "milk", "bread"] {
+        carts.put(b"cart", value.as_bytes()).unwrap();
+    }
+    run(&node, &format!("backup {}", text(&target)));
+    let other = setup(dir.path(), "b").start();
+    let default = other.namespace();
+    let mut restore = Background::start(binary(), &other, &["restore", text(&target)]);
+    let has_key = |index| default.get(format!("k{index}").as_bytes()).unwrap().is_some();
+    while !(0..20).any(has_key) && restore.0.try_wait().unwrap().is_none() {}
+    drop(restore);
+    // If the restore was too fast for the test, this is the state just before its end.
+    default.put(MARKER, b"interrupted").unwrap();
+
+    // Nothing is mixed with, or replaces, what a client has written since.
+    let again = ["restore", text(&target), "--json"];
+    for key in ["foreign", "k7"] {
+        default.put(key.as_bytes(), b"new").unwrap();
+        let refusal = other.cli(&again).expect_code(1).stderr;
+        assert!(refusal.contains("not part of this restore"), "{refusal}");
+        assert_eq!(default.get(key.as_bytes()).unwrap().as_deref(), Some(&b"new"[..]));
+        default.delete(key.as_bytes()).unwrap();
+    }
+    run(&other, "put expiring 1 --ttl 1h");
+    assert!(other.cli(&again).expect_code(1).stderr.contains("not part of this restore"));
+    default.delete(b"expiring").unwrap();
+    // A backup of this state is known to be incomplete.
+    let half = dir.path().join("half");
+    run(&other, &format!("backup {}", text(&half)));
+    let restored = node.cli(&["restore", text(&half), "--ns", "default=half"]).expect_code(1);
+    assert!(restored.stderr.contains("another restore was still filling it"), "{restored:?}");
+    assert_eq!(other.cli(&again).expect_code(0).json()["keys"], 2 * KEYS + 1);
+    assert_eq!(
+        (keys(&other, "default"), keys(&other, "carts")),
+        (keys(&node, "default"), keys(&node, "carts"))
+    );
+    let carts = other.client().namespace("carts").unwrap();
+    let count =
+        |key: &str| carts.read(key.as_bytes(), &ReadOptions::default()).unwrap().values.len();
+    assert_eq!(count("cart"), 3);
+    assert!((0..KEYS).step_by(50).all(|index| count(&format!("k{index}")) == 1));
+    assert!(other.cli(&again).expect_code(1).stderr.contains("has keys already"));
+}
+
+#[test]
+fn restore_that_is_disturbed_fails_and_leaves_its_marker() {
+    let dir = scratch();
+    let (node, target) = (setup(dir.path(), "a").start(), dir.path().join("target"));
+    run(&node, "ns create stock --mode linearizable");
+    fill(&node, "stock", 30_000, "v");
+    run(&node, &format!("backup {}", text(&target)));
+    for name in ["truncated", "written"] {
+        run(&node, &format!("ns create {name} --mode linearizable"));
+        let keys = node.client().namespace(name).unwrap();
+        let get = |index: u32| keys.get(format!("k{index}").as_bytes()).unwrap();
+        let line = ["restore", text(&target), "--ns", &format!("stock={name}")];
+        let mut restore = Background::start(binary(), &node, &line);
+        while !(0..20).any(|index| get(index).is_some()) {
+            assert!(restore.0.try_wait().unwrap().is_none());
+        }
+        restore.signal(19);
+        if name == "truncated" {
+            run(&node, "ns truncate truncated");
+        }
+        let options = WriteOptions { condition: Condition::IfAbsent, ..WriteOptions::default() };
+        let create = |index: &u32| keys.put_with(format!("k{index}").as_bytes(), b"new", &options);
+        let created =
+            (name == "written").then(|| (0..30_000).find(|it| create(it).is_ok()).unwrap());
+        restore.signal(18);
+        assert_eq!(restore.0.wait().unwrap().code(), Some(1), "{name}");
+        assert!(keys.get(MARKER).unwrap().is_some(), "{name}");
+        assert!(created.is_none_or(|index| get(index).unwrap() == b"new"));
+    }
+    assert!(node.stderr().contains("deletion of all keys was requested"));
+}
+
+#[test]
+fn idle_archive_stores_one_document_and_is_released_by_a_signal() {
+    let dir = scratch();
+    let (node, target) = (setup(dir.path(), "a").start(), dir.path().join("target"));
+    let mut archiver = Background::archiver(binary(), &node, &target);
+    let until_ms = || {
+        let list = annulus(["backup", "list", text(&target), "--json"]).expect_code(0).json();
+        list["backups"][0]["archive_until_unix_ms"].as_u64()
+    };
+    for _ in 0..3 {
+        let before = until_ms();
+        eventually("the archive advances", LONG, || until_ms() > before);
+    }
+    // The first document only names the series.
+    eventually("idle documents are combined", LONG, || names(&target.join("archive")).len() == 2);
+    assert!(!target.join("tails").exists());
+    assert_eq!(snapshots(&node).len(), 1);
+    archiver.signal(libc::SIGTERM);
+    assert_eq!(archiver.0.wait().unwrap().signal(), Some(libc::SIGTERM));
+    assert_eq!(snapshots(&node), [""; 0]);
+}
+
+/// A node with more data than a slow backup copies in a few seconds, and that backup.
+fn slow_backup(dir: &Path, node: &Server, rate: &str) -> (Background, PathBuf) {
+    let load = ["--workload", "put", "--keys", "3000", "--value-size", "1000", "--ops", "3000"];
+    let _ = crate::support::server::load(node, &load);
+    let target = dir.join("target");
+    let backup = Background::start(binary(), node, &["backup", text(&target), "--rate", rate]);
+    eventually("the backup copies files", LONG, || target.join("ANNULUS-PENDING").exists());
+    (backup, target)
+}
+
+#[test]
+fn backup_that_is_interrupted_releases_its_snapshot_and_its_lock() {
+    let dir = scratch();
+    let node = setup(dir.path(), "a").start();
+    let (mut backup, target) = slow_backup(dir.path(), &node, "10kB");
+    backup.signal(libc::SIGINT);
+    assert_eq!(backup.0.wait().unwrap().signal(), Some(libc::SIGINT));
+    assert!(
+        snapshots(&node).is_empty() && !target.join("LOCK").exists() && backups(&target).is_empty()
+    );
+}
+
+#[test]
+fn backup_that_has_crashed_loses_its_lease_and_snapshots_of_operators_stay() {
+    let dir = scratch();
+    let node = setup(dir.path(), "a").start();
+    run(&node, "snapshot create backup-monday");
+    drop(slow_backup(dir.path(), &node, "10kB"));
+    assert_eq!(snapshots(&node).len(), 2);
+    eventually("the lease ends", 2 * LONG, || snapshots(&node) == ["backup-monday"]);
+}
+
+#[test]
+fn backup_survives_the_restart_of_a_node_while_it_copies() {
+    let dir = scratch();
+    let first = setup(dir.path(), "1").with("partition-bits", "7").start();
+    let second = setup(dir.path(), "2").with("join", &first.client.to_string()).start();
+    eventually("the node has its share", LONG, || first.is_settled(2));
+    let (mut backup, target) = slow_backup(dir.path(), &first, "600kB");
+    let stopped = second.terminate().0;
+    // The driver notices, and turns to the other node.
+    std::thread::sleep(Duration::from_secs(2));
+    let _second = stopped.start();
+    assert!(backup.0.wait().unwrap().success());
+    let other = setup(dir.path(), "other").start();
+    let restored = other.cli(&["restore", text(&target), "--json"]).expect_code(0).json();
+    assert_eq!(restored["missing_nodes"], serde_json::json!([]));
+    let export = |node: &Server| node.cli(&["export"]).expect_code(0).text().lines().count();
+    assert_eq!(export(&other), export(&first));
+}
+
+/// The release before journals.
+fn format_2(test: &str) -> Option<PathBuf> {
+    releases().into_iter().nth(1).or_else(|| {
+        skip(test, "ANNULUS_RELEASED names no second program");
+        None
+    })
+}
+
+#[test]
+fn archive_of_the_released_command_is_restored() {
+    let Some(released) = format_2("archive_of_the_released_command_is_restored") else { return };
+    let dir = scratch();
+    let (node, target) = (setup(dir.path(), "a").start(), dir.path().join("target"));
+    run(&node, "put before 1");
+    let _archiver = Background::archiver(&released, &node, &target);
+    run(&node, "ns create orders");
+    run(&node, "put o1 paid --ns orders");
+    run(&node, "put during 1");
+    let time = mark_time();
+    run(&node, "put after 1");
+    let other = setup(dir.path(), "b").start();
+    let _ = restore_at(&other, &target, &time, &["--ns", "default=then"]).expect_code(0);
+    assert_eq!(keys(&other, "then"), ["before", "during"]);
+    // Such an archive does not say when a namespace was created, so the restore may refuse.
+    let all = restore_at(&other, &target, &time, &["--ns", "orders=then-orders"]);
+    assert!(all.stderr.contains("did not record when") || keys(&other, "then-orders") == ["o1"]);
+    let _ = restore_at(&other, &target, "latest", &[]).expect_code(0);
+    assert_eq!(keys(&other, "orders"), ["o1"]);
+}
+
+#[test]
+fn backup_of_a_released_node_is_restored() {
+    let Some(released) = format_2("backup_of_a_released_node_is_restored") else { return };
+    let dir = scratch();
+    let (node, target) =
+        (setup(dir.path(), "a").running(Some(&released)).start(), dir.path().join("target"));
+    run(&node, "put key value");
+    run(&node, &format!("backup {}", text(&target)));
+    assert_eq!(snapshots(&node), [""; 0]);
+    let other = setup(dir.path(), "b").start();
+    run(&other, &format!("restore {}", text(&target)));
+    assert_eq!(keys(&other, "default"), ["key"]);
+}

@@ -1,0 +1,121 @@
+//! A cluster that strangers can reach: the page *Securing a cluster*, command by command, on hosts of its own; and who
+//! stays out.
+
+#![expect(clippy::disallowed_methods, reason = "an invitation ends in real time")]
+
+use std::time::Duration;
+
+use crate::support::server::eventually;
+use crate::support::site::Site;
+
+/// The hosts of the page.
+const NAMES: [&str; 4] = ["db1", "db2", "db3", "app"];
+const LISTEN: &str = "--listen 0.0.0.0:7301 --peer-listen 0.0.0.0:7302 --admin-listen 0.0.0.0:7303 --shards 1 --partition-bits 7";
+
+/// What a site of this page needs besides.
+trait Founded {
+    fn found_two(&mut self);
+    fn join(&mut self, host: u8);
+}
+
+impl Founded for Site {
+    /// A cluster of two nodes, and its operator on the first host.
+    fn found_two(&mut self) {
+        self.serve(0, &format!("annulus serve {LISTEN} --advertise db1"));
+        self.succeed(0, "annulus login --data-dir annulus-data && annulus invite > invitation");
+        self.copy(0);
+        self.join(1);
+        self.succeed(0, "annulus status --wait");
+    }
+
+    fn join(&mut self, host: u8) {
+        let name = NAMES[usize::from(host)];
+        let line =
+            format!("ANNULUS_JOIN=\"$(cat invitation)\" annulus serve {LISTEN} --advertise {name}");
+        self.serve(host, &line);
+    }
+}
+
+#[test]
+fn the_page_secures_three_hosts() {
+    let Some(mut site) = Site::new(&NAMES) else { return };
+    let typed = site.follow("securing.md", str::to_owned, |line, printed| {
+        assert!(!line.ends_with("get 7") || printed == "apples", "{printed}");
+        assert!(!line.contains("curl") || printed.contains("annulus_gets_total"));
+    });
+    assert!(typed > 12, "{typed} commands were found on the page");
+
+    // Strangers are told what to do, and get nothing.
+    let (code, _, refusal) = site.run(3, "annulus get 7 --addr db1:7301");
+    assert!(code == 3 && refusal.contains("reached by TLS and with a login"), "{refusal}");
+    let (code, _, refusal) = site.run(1, "annulus get 7");
+    assert!(code == 3 && refusal.contains("asks for a login"), "{refusal}");
+    let (_, answer, _) = site.run(3, "curl --silent http://db1:7303/metrics");
+    assert!(answer.contains("use https://"), "{answer}");
+    let curl = "curl --silent --cacert ca.pem -o /dev/null -w '%{http_code}' https://db2:7303";
+    let answers = ["metrics", "stats", "ready"].map(|it| site.run(3, &format!("{curl}/{it}")).1);
+    assert_eq!(answers, ["401", "401", "200"]);
+    let shop = "annulus://shop:";
+    for host in 0..3 {
+        assert!(!site.log(host).contains(shop), "secrets are in no log");
+    }
+}
+
+#[test]
+fn who_is_not_invited_is_no_node() {
+    let Some(mut site) = Site::new(&NAMES) else { return };
+    site.found_two();
+    site.succeed(0, "annulus put k v");
+    site.succeed(0, "annulus user add shop --read '*' --write '*' > shop.login");
+    site.succeed(0, "annulus invite --for 1s > late");
+    site.copy(0);
+    std::thread::sleep(Duration::from_millis(1_200));
+    let refused = |line: &str, what: &str| {
+        let line = format!("{line} annulus serve {LISTEN} --advertise db3 --data-dir refused");
+        site.expect_log(2, &line, what);
+    };
+    refused("ANNULUS_JOIN=\"$(cat late)\"", "unknown user, or wrong secret");
+    refused("ANNULUS_JOIN=\"$(cat shop.login)\"", "has no right");
+
+    // The second node is removed, and comes back with what it knows.
+    site.succeed(0, "annulus decommission 2 --wait");
+    site.wait_for_exit(1);
+    let again = format!("annulus serve {LISTEN} --advertise db2");
+    site.expect_log(1, &again, "removed from its cluster");
+
+    assert_eq!(site.succeed(0, "annulus get k"), "v");
+}
+
+#[test]
+fn a_secret_is_replaced_while_a_node_is_away() {
+    let Some(mut site) = Site::new(&NAMES) else { return };
+    site.found_two();
+    site.succeed(0, "annulus invite > invitation");
+    site.copy(0);
+    site.join(2);
+    site.succeed(0, "annulus status --wait");
+    site.succeed(0, "annulus user add shop --read default --write default > shop.login");
+    site.copy(0);
+    let shop = |line: &str| format!("ANNULUS_LOGIN=\"$(cat shop.login)\" annulus {line}");
+    site.succeed(3, &shop("put k v"));
+    site.kill(2);
+    site.succeed(0, "annulus cert rotate");
+    let again = |name: &str| format!("annulus serve {LISTEN} --advertise {name}");
+    site.serve(2, &again("db3"));
+    let is_up = |site: &Site| {
+        let status = site.run(0, "annulus status --json").1;
+        status.matches("\"state\":\"up\"").count() == 3 && !status.contains("down")
+    };
+    eventually("the node is back", Duration::from_secs(30), || is_up(&site));
+    assert_eq!(site.succeed(3, &shop("get k")), "v", "the old login holds");
+
+    site.kill(2);
+    site.succeed(0, "annulus cert rotate --revoke");
+    site.succeed(0, "annulus login --data-dir annulus-data");
+    let (code, _, refusal) = site.run(3, &shop("get k"));
+    assert!(code == 3 && refusal.contains("has signed the server's certificate"), "{refusal}");
+    site.succeed(0, "annulus user rotate shop > shop.login");
+    site.copy(0);
+    assert_eq!(site.succeed(3, &shop("get k")), "v");
+    site.expect_log(2, &again("db3"), "different secrets of the cluster");
+}

@@ -1,0 +1,224 @@
+//! Clients that connect by TLS: to one node and to several, with certificates that do not fit, and while they are
+//! replaced.
+
+#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
+
+use std::fs;
+use std::net::{TcpListener, TcpStream};
+use std::os::fd::AsRawFd as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use annulus_net::client::{Access, BlockingClient, ClientOptions, Tls};
+use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
+
+use crate::support::child;
+use crate::support::nodes::free_ports;
+use crate::support::server::{Setup, eventually, scratch};
+
+/// A certificate authority, whose certificate is in a file.
+struct Authority {
+    issuer: Issuer<'static, KeyPair>,
+    file: PathBuf,
+}
+
+impl Authority {
+    fn new(dir: &Path, name: &str) -> Authority {
+        let mut parameters = CertificateParams::new(Vec::new()).unwrap();
+        parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        parameters.distinguished_name.push(rcgen::DnType::CommonName, name);
+        let key = KeyPair::generate().unwrap();
+        let file = dir.join(format!("{name}.pem"));
+        fs::write(&file, parameters.self_signed(&key).unwrap().pem()).unwrap();
+        Authority { issuer: Issuer::new(parameters, key), file }
+    }
+
+    /// A certificate for this host, and its key, in PEM form.
+    fn issue(&self, host: &str) -> (String, String) {
+        let key = KeyPair::generate().unwrap();
+        let parameters = CertificateParams::new(vec![host.to_owned()]).unwrap();
+        (parameters.signed_by(&key, &self.issuer).unwrap().pem(), key.serialize_pem())
+    }
+
+    fn file(&self) -> &str {
+        self.file.to_str().unwrap()
+    }
+}
+
+/// Files for `tls-cert` and `tls-key`.
+struct Pair {
+    cert: PathBuf,
+    key: PathBuf,
+}
+
+impl Pair {
+    fn new(dir: &Path, (cert, key): (String, String)) -> Pair {
+        let pair = Pair { cert: dir.join("node.pem"), key: dir.join("node.key") };
+        fs::write(&pair.cert, cert).unwrap();
+        fs::write(&pair.key, key).unwrap();
+        pair
+    }
+
+    fn serving(&self, setup: Setup) -> Setup {
+        let [cert, key] = [&self.cert, &self.key].map(|path| path.to_str().unwrap());
+        setup.with("tls-cert", cert).with("tls-key", key)
+    }
+}
+
+#[test]
+fn one_port_serves_clients_with_and_without_tls() {
+    let dir = scratch();
+    let (ours, strange) =
+        (Authority::new(dir.path(), "ours"), Authority::new(dir.path(), "strange"));
+    let pair = Pair::new(dir.path(), ours.issue("127.0.0.1"));
+    let server = pair.serving(Setup::new(dir.path().join("data")).with("shards", "2")).start();
+    let value = "v".repeat(300_000);
+    let put = ["put", "k", "-", "--tls-ca", ours.file()];
+    assert_eq!(server.cli_with_input(&put, value.as_bytes()).expect_code(0).stdout, b"");
+    assert_eq!(server.cli(&["get", "k"]).expect_code(0).text(), value);
+    assert_eq!(server.cli(&["get", "k", "--tls-ca", ours.file()]).expect_code(0).text(), value);
+    let refusal = server.cli(&["get", "k", "--tls-ca", strange.file()]).expect_code(3).stderr;
+    assert!(refusal.contains("has signed the server's certificate"), "{refusal}");
+    let missing = server.cli(&["get", "k", "--tls-ca", "missing.pem"]).expect_code(2).stderr;
+    assert!(missing.contains("--tls-ca: missing.pem: No such file"), "{missing}");
+}
+
+#[test]
+fn a_server_without_a_certificate_and_a_wrong_name_are_told_from_each_other() {
+    let dir = scratch();
+    let ours = Authority::new(dir.path(), "ours");
+    // A list of members has no secret from which certificates could follow.
+    let peer = format!("127.0.0.1:{}", free_ports(1, 1));
+    let plain = Setup::new(dir.path().join("plain")).with("shards", "1");
+    let plain = plain.with("peer-listen", &peer).with("join", &peer).start();
+    let refusal = plain.cli(&["get", "k", "--tls-ca", ours.file()]).expect_code(3).stderr;
+    assert!(refusal.contains("does not speak TLS"), "{refusal}");
+    let pair = Pair::new(dir.path(), ours.issue("db1"));
+    let server = pair.serving(Setup::new(dir.path().join("data")).with("shards", "1")).start();
+    let refusal = server.cli(&["get", "k", "--tls-ca", ours.file()]).expect_code(3).stderr;
+    assert!(refusal.contains("not valid for name \"127.0.0.1\""), "{refusal}");
+}
+
+/// What `openssl req -x509` makes when nothing else is said.
+#[test]
+fn a_certificate_of_an_authority_is_refused_with_the_remedy() {
+    let dir = scratch();
+    let mut parameters = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
+    parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    let key = KeyPair::generate().unwrap();
+    let cert = parameters.self_signed(&key).unwrap().pem();
+    let pair = Pair::new(dir.path(), (cert, key.serialize_pem()));
+    let server = pair.serving(Setup::new(dir.path().join("data")).with("shards", "1")).start();
+    let ca = pair.cert.to_str().unwrap();
+    let refusal = server.cli(&["get", "k", "--tls-ca", ca]).expect_code(3).stderr;
+    assert!(refusal.contains("make one with CA:FALSE"), "{refusal}");
+}
+
+#[test]
+fn a_node_does_not_start_with_half_a_pair() {
+    let dir = scratch();
+    let ours = Authority::new(dir.path(), "ours");
+    let pair = Pair::new(dir.path(), ours.issue("127.0.0.1"));
+    fs::write(&pair.key, ours.issue("127.0.0.1").1).unwrap();
+    let refused = pair.serving(Setup::new(dir.path().join("data"))).refusal();
+    assert!(refused.stderr.contains("does not match"), "{}", refused.stderr);
+    let alone = Setup::new(dir.path().join("data")).with("tls-cert", pair.cert.to_str().unwrap());
+    let refused = alone.refusal();
+    assert!(refused.stderr.contains("tls-key: needed with tls-cert"), "{}", refused.stderr);
+}
+
+/// Prolongs the exit of the process that [`a_program_ends_well_while_its_client_connects_in_the_background`] starts.
+/// Destructors with a number run after those of the crypto library.
+#[used]
+#[unsafe(link_section = ".fini_array.00200")]
+static LINGER: extern "C" fn() = {
+    #[expect(clippy::disallowed_methods, reason = "the kernel repeats a SYN in real time")]
+    extern "C" fn linger() {
+        if child::argument().is_some() {
+            std::thread::sleep(Duration::from_millis(1_500));
+        }
+    }
+    linger
+};
+
+/// `annulus get` printed its value and then died of SIGABRT, when a handshake with another node began during its exit.
+#[test]
+fn a_program_ends_well_while_its_client_connects_in_the_background() {
+    if let Some(given) = child::argument() {
+        let (address, authority) = given.split_once(' ').unwrap();
+        // While its queue is full a listener drops each SYN; the next one comes a second later.
+        let slow = TcpListener::bind("127.0.0.1:0").unwrap();
+        // SAFETY: changes the queue's length of a socket that this test owns.
+        assert_eq!(unsafe { libc::listen(slow.as_raw_fd(), 0) }, 0);
+        let _queued = TcpStream::connect(slow.local_addr().unwrap()).unwrap();
+        let addresses = [slow.local_addr().unwrap().to_string(), address.to_owned()];
+        let connect_timeout = Duration::from_secs(2);
+        let options = ClientOptions { connect_timeout, ..ClientOptions::new(addresses) };
+        let tls = Some(Tls::trusting(Path::new(authority)).unwrap());
+        drop(BlockingClient::connect_with(options, Access { tls, ..Access::default() }).unwrap());
+        slow.accept().unwrap();
+        std::mem::forget(slow);
+        return;
+    }
+    let dir = scratch();
+    let ours = Authority::new(dir.path(), "ours");
+    let pair = Pair::new(dir.path(), ours.issue("127.0.0.1"));
+    let server = pair.serving(Setup::new(dir.path().join("data")).with("shards", "1")).start();
+    let test = "tls::a_program_ends_well_while_its_client_connects_in_the_background";
+    child::run(test, &format!("{} {}", server.client, ours.file()));
+}
+
+/// The driver connects to all nodes by TLS, and goes on when one of them ends.
+#[test]
+fn a_cluster_is_used_by_tls() {
+    let dir = scratch();
+    let ours = Authority::new(dir.path(), "ours");
+    let pair = Pair::new(dir.path(), ours.issue("127.0.0.1"));
+    let base = free_ports(3, 1);
+    let all = [0, 1, 2].map(|index| format!("127.0.0.1:{}", base + index));
+    let start = |index: usize| {
+        let setup = Setup::new(dir.path().join(format!("node-{index}"))).with("shards", "1");
+        let setup = setup.with("peer-listen", &all[index]).with("join", &all.join(","));
+        pair.serving(setup).start()
+    };
+    let nodes = std::thread::scope(|scope| {
+        [0, 1, 2].map(|index| scope.spawn(move || start(index))).map(|it| it.join().unwrap())
+    });
+    let addresses = [nodes[0].client.to_string()];
+    let options =
+        ClientOptions { timeout: Duration::from_secs(5), ..ClientOptions::new(addresses) };
+    let tls = Tls::trusting(&ours.file).unwrap();
+    let client =
+        BlockingClient::connect_with(options, Access { tls: Some(tls), login: None }).unwrap();
+    let space = client.namespace("default").unwrap();
+    eventually("a quorum is there", Duration::from_secs(60), || space.put(b"k", b"v").is_ok());
+    for key in 0..200 {
+        space.put(format!("k{key}").as_bytes(), b"v").unwrap();
+    }
+    let [_first, second, _third] = nodes;
+    second.kill_nine();
+    for key in 0..200 {
+        let found = space.get(format!("k{key}").as_bytes()).unwrap();
+        assert_eq!(found.as_deref(), Some(&b"v"[..]), "k{key}");
+    }
+}
+
+#[test]
+fn a_new_certificate_is_used_when_its_key_is_there_too() {
+    let dir = scratch();
+    let (old, new) = (Authority::new(dir.path(), "old"), Authority::new(dir.path(), "new"));
+    let pair = Pair::new(dir.path(), old.issue("127.0.0.1"));
+    let server = pair.serving(Setup::new(dir.path().join("data")).with("shards", "1")).start();
+    let works =
+        |authority: &Authority| server.cli(&["get", "k", "--tls-ca", authority.file()]).code == 1;
+    assert!(works(&old) && !works(&new));
+    let (cert, key) = new.issue("127.0.0.1");
+    fs::write(&pair.cert, cert).unwrap();
+    eventually("the log says why it is not used", Duration::from_secs(30), || {
+        server.stderr().contains("the certificate is not replaced")
+    });
+    assert!(works(&old) && !works(&new));
+    fs::write(&pair.key, key).unwrap();
+    eventually("the new pair is used", Duration::from_secs(30), || works(&new));
+    assert!(!works(&old));
+}

@@ -1,0 +1,15 @@
+//! Deterministic tests of the engine and of whole clusters, with simulated disks, network and clocks.
+//! `cargo test --workspace --test simulation repair::` runs one module.
+
+mod absent;
+mod clocks;
+mod cluster;
+mod engine_concurrent;
+mod engine_crash;
+mod engine_faults;
+mod engine_model;
+mod gossip;
+mod hints;
+mod log_crash;
+mod repair;
+mod table_faults;

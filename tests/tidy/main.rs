@@ -1,0 +1,549 @@
+//! The house rules that no compiler checks: layering, headers, forbidden words, dependencies.
+//!
+//! Each test reads the sources as text. What is forbidden is looked for in code only: comments
+//! and literals are blanked out first (`code_of`). A rule that is in your way is changed here,
+//! with its reason, in the commit that needs it.
+
+#![expect(clippy::unwrap_used, reason = "a test that cannot read the sources fails")]
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::{Path, PathBuf};
+
+/// Which crates of the workspace a crate may depend on. `tests` and `bench` may use all.
+const LAYERS: &[(&str, &[&str])] = &[
+    ("annulus-engine", &[]),
+    ("annulus-net", &["annulus-engine"]),
+    ("annulus-cluster", &["annulus-engine", "annulus-net"]),
+    ("annulus-tuning", &["annulus-engine"]),
+    (
+        "annulus",
+        // The load generator is only a second program of the package.
+        &["annulus-engine", "annulus-net", "annulus-cluster", "annulus-tuning", "annulus-bench"],
+    ),
+];
+
+/// Places that may name the executor and the kernel interface.
+const URING_PLACES: &[&str] =
+    &["engine/src/driver/", "net/src/driver/", "src/serve.rs", "src/main.rs"];
+
+struct Source {
+    /// From the workspace's root, with `/`.
+    path: String,
+    text: String,
+}
+
+impl Source {
+    fn is_in(&self, places: &[&str]) -> bool {
+        places.iter().any(|place| self.path.starts_with(place))
+    }
+}
+
+fn root() -> PathBuf {
+    let manifest = Path::new(env!("CARGO_MANIFEST_DIR"));
+    manifest.ancestors().nth(2).expect("tests/tidy lies in the workspace").to_owned()
+}
+
+fn sources() -> Vec<Source> {
+    let found = files("rs");
+    assert!(found.len() > 50, "the sources are somewhere else");
+    found
+}
+
+/// The files whose names end so.
+fn files(ending: &str) -> Vec<Source> {
+    let (root, mut found) = (root(), Vec::new());
+    let mut dirs = vec![root.clone()];
+    while let Some(dir) = dirs.pop() {
+        for entry in fs::read_dir(&dir).unwrap() {
+            let path = entry.unwrap().path();
+            let name = path.file_name().unwrap().to_string_lossy().into_owned();
+            if path.is_dir() {
+                if name != "target" && !name.starts_with('.') {
+                    dirs.push(path);
+                }
+            } else if path.extension().is_some_and(|extension| extension == ending) {
+                let relative = path.strip_prefix(&root).unwrap().to_string_lossy().into_owned();
+                found.push(Source { path: relative, text: fs::read_to_string(&path).unwrap() });
+            }
+        }
+    }
+    found.sort_by(|a, b| a.path.cmp(&b.path));
+    found
+}
+
+/// The text with comments and the insides of string literals blanked out, lines kept.
+fn code_of(text: &str) -> String {
+    let bytes = text.as_bytes();
+    let mut code = String::with_capacity(text.len());
+    let mut at = 0;
+    let blank = |code: &mut String, part: &[u8]| {
+        code.extend(part.iter().map(|byte| if *byte == b'\n' { '\n' } else { ' ' }));
+    };
+    while at < bytes.len() {
+        let rest = &bytes[at..];
+        let skipped = if rest.starts_with(b"//") {
+            rest.iter().position(|byte| *byte == b'\n').unwrap_or(rest.len())
+        } else if rest.starts_with(b"/*") {
+            find(rest, b"*/").map_or(rest.len(), |end| end + 2)
+        } else if let Some(hashes) = raw_string(bytes, at) {
+            let open = hashes + 2;
+            let close = [&b"\""[..], &b"#".repeat(hashes)].concat();
+            find(&rest[open..], &close).map_or(rest.len(), |end| open + end + close.len())
+        } else if rest[0] == b'"' {
+            string_len(rest)
+        } else if rest.starts_with(b"'\\") {
+            rest[2..].iter().skip(1).position(|byte| *byte == b'\'').map_or(1, |end| end + 4)
+        } else if rest.starts_with(b"'\"'") {
+            3
+        } else {
+            0
+        };
+        if skipped > 0 {
+            blank(&mut code, &rest[..skipped]);
+            at += skipped;
+        } else {
+            code.push(if rest[0].is_ascii() { char::from(rest[0]) } else { ' ' });
+            at += 1;
+        }
+    }
+    code
+}
+
+fn find(bytes: &[u8], wanted: &[u8]) -> Option<usize> {
+    bytes.windows(wanted.len()).position(|window| window == wanted)
+}
+
+/// Number of hashes of the raw string that begins at `at`, if one does.
+fn raw_string(bytes: &[u8], at: usize) -> Option<usize> {
+    let after_word = at > 0 && (bytes[at - 1].is_ascii_alphanumeric() || bytes[at - 1] == b'_');
+    if bytes[at] != b'r' || (after_word && bytes[at - 1] != b'b') {
+        return None;
+    }
+    let hashes = bytes[at + 1..].iter().take_while(|byte| **byte == b'#').count();
+    (bytes.get(at + 1 + hashes) == Some(&b'"')).then_some(hashes)
+}
+
+fn string_len(bytes: &[u8]) -> usize {
+    let mut at = 1;
+    while at < bytes.len() && bytes[at] != b'"' {
+        at += if bytes[at] == b'\\' { 2 } else { 1 };
+    }
+    (at + 1).min(bytes.len())
+}
+
+/// Line numbers, from 1, on which the code has `word` as a whole word.
+fn lines_with(code: &str, word: &str) -> Vec<usize> {
+    let is_word = |c: char| c.is_ascii_alphanumeric() || c == '_';
+    let has = |line: &str| {
+        line.match_indices(word).any(|(at, found)| {
+            let before = line[..at].chars().next_back();
+            let after = line[at + found.len()..].chars().next();
+            let goes_on_before = before.is_some_and(is_word) && word.starts_with(is_word);
+            let goes_on_after = after.is_some_and(is_word) && word.ends_with(is_word);
+            !goes_on_before && !goes_on_after
+        })
+    };
+    code.lines().enumerate().filter(|(_, line)| has(line)).map(|(index, _)| index + 1).collect()
+}
+
+/// Everything found of what must not be there, one line each.
+fn violations(
+    chosen: impl Fn(&Source) -> bool,
+    words: &[&str],
+    allowed: impl Fn(&Source, usize) -> bool,
+) -> Vec<String> {
+    let mut found = Vec::new();
+    for source in sources().iter().filter(|source| chosen(source)) {
+        let code = code_of(&source.text);
+        for word in words {
+            for line in lines_with(&code, word) {
+                if !allowed(source, line) {
+                    found.push(format!("{}:{line}: {word}", source.path));
+                }
+            }
+        }
+    }
+    found
+}
+
+fn assert_none(rule: &str, found: &[String]) {
+    assert!(found.is_empty(), "{rule}:\n{}", found.join("\n"));
+}
+
+fn manifest(path: &str) -> toml::Table {
+    let text = fs::read_to_string(root().join(path)).unwrap();
+    text.parse().unwrap_or_else(|error| panic!("{path}: {error}"))
+}
+
+fn member_manifests() -> Vec<(String, toml::Table)> {
+    let workspace = manifest("Cargo.toml");
+    let members = workspace["workspace"]["members"].as_array().unwrap();
+    let mut manifests = vec![("Cargo.toml".to_owned(), workspace.clone())];
+    for member in members {
+        let path = format!("{}/Cargo.toml", member.as_str().unwrap());
+        manifests.push((path.clone(), manifest(&path)));
+    }
+    manifests
+}
+
+/// Dependencies of all kinds, by the table they stand in.
+fn dependencies(manifest: &toml::Table) -> Vec<(String, String, toml::Value)> {
+    let mut found = Vec::new();
+    for table in ["dependencies", "dev-dependencies", "build-dependencies"] {
+        if let Some(entries) = manifest.get(table).and_then(toml::Value::as_table) {
+            found.extend(
+                entries.iter().map(|(name, how)| (table.to_owned(), name.clone(), how.clone())),
+            );
+        }
+    }
+    found
+}
+
+fn package_name(manifest: &toml::Table) -> String {
+    manifest["package"]["name"].as_str().unwrap().to_owned()
+}
+
+#[test]
+fn crates_depend_downwards_only() {
+    let layers: BTreeMap<_, _> = LAYERS.iter().copied().collect();
+    let mut found = Vec::new();
+    for (path, manifest) in member_manifests() {
+        let Some(allowed) = layers.get(package_name(&manifest).as_str()) else { continue };
+        for (table, name, _) in dependencies(&manifest) {
+            if name.starts_with("annulus") && !allowed.contains(&name.as_str()) {
+                found.push(format!("{path}: {table}: {name}"));
+            }
+        }
+    }
+    assert_none("a crate may use only what lies below it", &found);
+}
+
+#[test]
+fn only_crates_with_drivers_may_have_the_executor() {
+    for (path, manifest) in member_manifests() {
+        let name = package_name(&manifest);
+        for (_, dependency, how) in dependencies(&manifest) {
+            if dependency != "glommio" && dependency != "io-uring" {
+                continue;
+            }
+            let allowed = ["annulus", "annulus-engine", "annulus-net"].contains(&name.as_str());
+            assert!(allowed, "{path}: {dependency}");
+            let optional = how.get("optional").and_then(toml::Value::as_bool);
+            assert_eq!(optional, Some(true), "{path}: {dependency} must be optional");
+        }
+    }
+}
+
+#[test]
+fn versions_and_reasons_stand_in_the_workspace() {
+    let mut found = Vec::new();
+    for (path, manifest) in member_manifests() {
+        for (table, name, how) in dependencies(&manifest) {
+            if how.get("workspace").and_then(toml::Value::as_bool) != Some(true) {
+                found.push(format!("{path}: {table}: {name} has a version of its own"));
+            }
+        }
+    }
+    let text = fs::read_to_string(root().join("Cargo.toml")).unwrap();
+    let section = text.split("[workspace.dependencies]").nth(1).unwrap();
+    let section = section.split("\n[").next().unwrap();
+    for line in section.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
+        let name = line.split([' ', '=']).next().unwrap();
+        if name.starts_with("annulus") {
+            if !line.contains("default-features = false") {
+                found.push(format!("Cargo.toml: {name} needs default-features = false"));
+            }
+        } else if line.rsplit_once('#').is_none_or(|(_, reason)| reason.trim().len() < 10) {
+            found.push(format!("Cargo.toml: {name} has no reason beside it"));
+        }
+    }
+    assert_none("one place for versions and reasons", &found);
+}
+
+#[test]
+fn the_executor_and_the_kernel_interface_are_named_in_their_places_only() {
+    let found = violations(
+        |source| !source.is_in(URING_PLACES) && !source.is_in(&["bench/rivals/"]),
+        &["glommio", "io_uring"],
+        |_, _| false,
+    );
+    assert_none("only drivers and the start-up know what drives us", &found);
+}
+
+#[test]
+fn pure_crates_read_no_clock_draw_no_chance_and_do_no_io() {
+    let words = [
+        "Instant::now",
+        "SystemTime",
+        "std::fs",
+        "std::net",
+        "std::thread",
+        "std::time",
+        "async",
+        "rand",
+        "unsafe",
+    ];
+    let found = violations(|source| source.is_in(&["cluster/src/"]), &words, |_, _| false);
+    assert_none("cluster is state machines", &found);
+}
+
+#[test]
+fn net_opens_no_file_and_awaits_in_its_places_only() {
+    let found = violations(
+        |source| source.is_in(&["net/src/"]) && !source.is_in(&["net/src/driver/"]),
+        &["std::fs", "SystemTime::now", "Instant::now"],
+        // The blocking client is its own runtime, in its own threads.
+        |source, _| source.is_in(&["net/src/client"]),
+    );
+    assert_none("net's logic is sans-I/O", &found);
+    let places = ["net/src/driver/", "net/src/transport.rs", "net/src/client"];
+    let found = violations(
+        |source| source.is_in(&["net/src/"]) && !source.is_in(&places),
+        &["async", "await"],
+        |_, _| false,
+    );
+    assert_none("net awaits in client, transport and drivers only", &found);
+}
+
+#[test]
+fn the_engine_knows_neither_sockets_nor_clocks_nor_files() {
+    let found = violations(
+        |source| source.is_in(&["engine/src/"]) && !source.is_in(&["engine/src/driver/"]),
+        &["std::net", "std::fs", "std::thread", "Instant::now", "SystemTime", "thread_rng"],
+        |_, _| false,
+    );
+    assert_none("the engine sees the world through Disk and Runtime", &found);
+}
+
+#[test]
+fn net_and_cluster_use_only_the_lower_modules_meant_for_them() {
+    let mut found = Vec::new();
+    for source in sources() {
+        let allowed: &[(&str, &[&str])] = if source.is_in(&["net/src/driver/"]) {
+            continue;
+        } else if source.is_in(&["net/src/"]) {
+            &[("annulus_engine", &["model", "runtime"])]
+        } else if source.is_in(&["cluster/src/"]) {
+            &[("annulus_engine", &["model"]), ("annulus_net", &["wire"])]
+        } else {
+            continue;
+        };
+        for (index, line) in code_of(&source.text).lines().enumerate() {
+            for (name, modules) in allowed {
+                for (at, _) in line.match_indices(&format!("{name}::")) {
+                    let rest = &line[at + name.len() + 2..];
+                    if !modules.iter().any(|module| rest.starts_with(module)) {
+                        found.push(format!("{}:{}: {}", source.path, index + 1, line.trim()));
+                    }
+                }
+            }
+        }
+    }
+    assert_none("a crate uses of the lower ones what its layer allows", &found);
+}
+
+/// Two modules that may use each other: a shard's loop calls the services of replication, which work on the
+/// shard's `Context`.
+const CIRCLE: [&str; 2] = ["shard", "replication"];
+
+/// Whoever reads a module has to know those below it, and none above.
+#[test]
+fn modules_of_a_crate_use_each_other_in_one_direction() {
+    let crates = ["src/", "engine/src/", "net/src/", "cluster/src/", "tuning/src/", "bench/src/"];
+    let mut found = Vec::new();
+    for layer in crates {
+        let mut uses: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+        for source in sources().iter().filter(|source| source.is_in(&[layer])) {
+            let path = source.path.trim_start_matches(layer);
+            let is_test = path.split('/').any(|part| ["tests", "tests.rs", "sim"].contains(&part));
+            let module = path.split('/').next().unwrap_or(path).trim_end_matches(".rs").to_owned();
+            if is_test || ["lib", "main", "bin", "sim"].contains(&module.as_str()) {
+                continue;
+            }
+            let code = code_of(&source.text);
+            let code = code.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
+            let names = code.split("crate::").skip(1).map(|rest| {
+                rest.chars().take_while(|it| it.is_alphanumeric() || *it == '_').collect::<String>()
+            });
+            let others = names.filter(|name| {
+                *name != module && root().join(format!("{layer}{name}.rs")).exists()
+            });
+            uses.entry(module.clone()).or_default().extend(others);
+        }
+        // What uses nothing that is left is removed, until only circles are left.
+        let is_allowed = |a: &str, b: &str| CIRCLE.contains(&a) && CIRCLE.contains(&b);
+        for (module, others) in &mut uses {
+            others.retain(|other| layer != "src/" || !is_allowed(module, other));
+        }
+        loop {
+            let left: BTreeSet<String> = uses.keys().cloned().collect();
+            uses.retain(|_, others| others.iter().any(|other| left.contains(other)));
+            if uses.len() == left.len() {
+                break;
+            }
+        }
+        found.extend(uses.keys().map(|module| format!("{layer}{module}")));
+    }
+    assert_none("modules in a circle, or above one", &found);
+}
+
+/// Who reads a service of the server finds what it does in its own files.
+#[test]
+fn the_methods_of_a_struct_of_the_server_are_in_three_files_at_most() {
+    let mut files: BTreeMap<(String, String), BTreeSet<String>> = BTreeMap::new();
+    for source in sources().iter().filter(|source| source.is_in(&["src/"])) {
+        for line in code_of(&source.text).lines() {
+            let Some(rest) = line.strip_prefix("impl") else { continue };
+            let rest = match rest.strip_prefix('<') {
+                Some(generic) => generic.split_once("> ").map_or("", |(_, rest)| rest),
+                None => rest.trim_start(),
+            };
+            let name: String = rest.chars().take_while(|it| it.is_alphanumeric()).collect();
+            let is_of_a_trait = rest.contains(" for ");
+            if !name.is_empty() && !is_of_a_trait {
+                let layer = source.path.split('/').take(2).collect::<Vec<_>>().join("/");
+                let layer = layer.trim_end_matches(".rs").to_owned();
+                files.entry((layer, name)).or_default().insert(source.path.clone());
+            }
+        }
+    }
+    assert!(files.len() > 100, "{} structs", files.len());
+    let many = files.into_iter().filter(|(_, files)| files.len() > 3);
+    let found: Vec<String> =
+        many.map(|((_, name), files)| format!("{name}: {}", files.len())).collect();
+    assert_none("structs with methods in more than three files", &found);
+}
+
+/// Options and the documents of `--json` have as many fields as there is to say; a service has one job.
+#[test]
+fn a_struct_of_the_server_has_at_most_twenty_fields() {
+    let services = ["src/server", "src/shard", "src/replication", "src/metadata"];
+    let (mut count, mut found) = (0, Vec::new());
+    for source in sources().iter().filter(|source| source.is_in(&services)) {
+        let mut fields: Option<(String, usize)> = None;
+        for line in code_of(&source.text).lines() {
+            let is_field = |line: &str| {
+                let name = line.trim_start_matches("pub(crate) ").trim_start_matches("pub ");
+                line.starts_with(|it: char| it.is_lowercase()) && name.contains(": ")
+            };
+            if let Some((_, name)) = line.split_once("struct ").filter(|_| line.ends_with('{')) {
+                fields = Some((name.trim_end_matches(" {").to_owned(), 0));
+            } else if line == "}" {
+                count += usize::from(fields.is_some());
+                found.extend(fields.take().filter(|(_, fields)| *fields > 20));
+            } else if let Some((_, fields)) = &mut fields {
+                *fields += usize::from(line.strip_prefix("    ").is_some_and(is_field));
+            }
+        }
+    }
+    assert!(count > 100, "{count} structs");
+    let found: Vec<String> = found.into_iter().map(|(name, it)| format!("{name}: {it}")).collect();
+    assert_none("structs with more than 20 fields", &found);
+}
+
+#[test]
+fn every_file_opens_with_what_it_is() {
+    let found: Vec<String> = sources()
+        .into_iter()
+        .filter(|source| {
+            let first = source.text.lines().next().unwrap_or("");
+            !first.starts_with("//! ") || first.len() < 20
+        })
+        .map(|source| source.path)
+        .collect();
+    assert_none("files without a //! sentence", &found);
+}
+
+#[test]
+fn nothing_is_left_undone_skipped_or_silenced() {
+    let words = ["todo!", "unimplemented!", "#[ignore", "#[allow(", "#![allow(", "dbg!"];
+    // Compiled into each bench, which uses a part of it: what is unused differs from one to the
+    // next, and `expect` would fail where nothing is.
+    let shared = ["bench/benches/common/"];
+    let found = violations(|source| !source.is_in(&shared), &words, |_, _| false);
+    assert_none("forbidden", &found);
+}
+
+/// Words of our own for what the literature has a word for: placement group, broadcast, suspect, option, shard
+/// server, health, schema, fallback replica, rebuild, scenario.
+#[test]
+fn what_has_a_standard_word_is_called_by_it() {
+    let words = [
+        "octant",
+        "rumour",
+        "accus",
+        "knob",
+        "pump",
+        "vitals",
+        "catalogue",
+        "stand-in",
+        "guest",
+        " story",
+        "_story",
+    ];
+    // Names that dashboards know stay.
+    let public = ["gossip_rumours", "gossip_accusations", "catalogue_base64", "\"story\""];
+    let mut found = Vec::new();
+    for source in files("rs").iter().chain(&files("md")) {
+        for (index, line) in source.text.lines().enumerate() {
+            let line = public.iter().fold(line.to_lowercase(), |line, name| line.replace(name, ""));
+            let old = words.iter().filter(|word| line.contains(**word));
+            found.extend(old.map(|word| format!("{}:{}: {word}", source.path, index + 1)));
+        }
+    }
+    found.retain(|line| !line.starts_with("tests/tidy/main.rs"));
+    assert_none("not the field's words", &found);
+}
+
+/// One way to lay out a folder, so that nobody has to look in two places.
+#[test]
+fn a_folder_has_its_module_beside_it() {
+    let found: Vec<String> = sources()
+        .into_iter()
+        .map(|source| source.path)
+        // Beside it, cargo would take it for a bench.
+        .filter(|path| path.ends_with("/mod.rs") && !path.starts_with("bench/benches/"))
+        .collect();
+    assert_none("`foo/mod.rs` instead of `foo.rs`", &found);
+}
+
+#[test]
+fn links_between_pages_and_files_lead_somewhere() {
+    let root = root();
+    let (mut found, mut count) = (Vec::new(), 0);
+    for page in files("md") {
+        let folder = Path::new(&page.path).parent().unwrap();
+        for link in page.text.split("](").skip(1) {
+            let target = link.split([')', '#', ' ']).next().unwrap();
+            if target.is_empty() || target.contains(':') {
+                continue;
+            }
+            count += 1;
+            if !root.join(folder).join(target).exists() {
+                found.push(format!("{}: {target}", page.path));
+            }
+        }
+    }
+    assert!(count > 100, "the pages are somewhere else");
+    assert_none("links that lead nowhere", &found);
+}
+
+#[test]
+fn net_is_safe_outside_its_drivers() {
+    let found = violations(
+        |source| source.is_in(&["net/src/"]) && !source.is_in(&["net/src/driver/"]),
+        &["unsafe"],
+        |_, _| false,
+    );
+    assert_none("unsafe outside net's drivers", &found);
+}
+
+#[test]
+fn the_scanner_sees_code_only() {
+    let text =
+        "let a = \"todo!\"; // todo!\n/* todo! */ let b = r#\"todo!\"#; let c = '\"'; todo!()";
+    assert_eq!(lines_with(&code_of(text), "todo!"), [2]);
+    assert!(lines_with("use strand::x;", "rand").is_empty());
+    assert_eq!(lines_with("let q = '\\n'; rand()", "rand"), [1]);
+}

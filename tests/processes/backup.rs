@@ -14,6 +14,7 @@ use annulus_net::wire::Ttl;
 use serde_json::Value;
 
 use crate::support::nodes::Nodes;
+use crate::support::schedule;
 use crate::support::server::{Server, Setup, StopOnDrop, annulus, binary, eventually, scratch};
 use crate::support::site::Site;
 
@@ -334,6 +335,7 @@ fn a_restore_stops_at_the_time_that_it_is_given() {
         .with("backup", text(&target))
         .with("backup-archive", "true");
     let node = setup.start();
+    schedule::release_slot();
     let count = || std::fs::read_dir(target.join("backups")).map_or(0, Iterator::count);
     eventually("the archive begins, and then a backup", Duration::from_secs(90), || {
         target.join("archive").exists() && count() > 0
@@ -379,6 +381,7 @@ fn nodes_make_backups_by_themselves_and_another_one_goes_on_when_the_first_dies(
     let target = dir.path().join("target");
     let serve = [&SERVE[..], &["--backup", text(&target), "--backup-every", "10s"]].concat();
     let nodes = Nodes::start_with(&dir.path().join("a"), 3, &DEV, &serve);
+    schedule::release_slot();
     let count = || std::fs::read_dir(target.join("backups")).map_or(0, Iterator::count);
     eventually("the first backup is made", Duration::from_secs(60), || count() == 1);
     nodes.kill_nine(1);

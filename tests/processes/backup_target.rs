@@ -13,6 +13,7 @@ use serde_json::Value;
 
 use crate::support::bucket::Bucket;
 use crate::support::nodes::free_ports;
+use crate::support::schedule;
 use crate::support::server::{
     Ran, Server, Setup, annulus, binary, eventually, run_with_input, scratch,
 };
@@ -138,6 +139,7 @@ fn a_replacement_cluster_is_refused_until_the_target_is_transferred() {
     let before = tree(&target);
     let new = setup(dir.path(), "new").with("backup", text(&target)).with("backup-keep", "1s");
     let new = new.with("backup-archive", "true").start();
+    schedule::release_slot();
     let advice = format!("annulus backup transfer {}", text(&target));
     eventually("status shows the refusal", PATIENCE, || {
         new.cli(&["status"]).text().contains(&advice)
@@ -228,6 +230,7 @@ fn a_target_that_disappears_is_reported_and_not_created_again() {
     let (target, unmounted) = (dir.path().join("target"), dir.path().join("unmounted"));
     let node = setup(dir.path(), "a").with("backup", text(&target));
     let node = node.with("backup-archive", "true").start();
+    schedule::release_slot();
     eventually("a backup is made", PATIENCE, || node.stderr().contains("a backup was made"));
     fs::rename(&target, &unmounted).unwrap();
     eventually("status shows the error", PATIENCE, || {

@@ -11,6 +11,7 @@ use annulus_net::wire::hello::Hello;
 use annulus_net::wire::request::Outgoing;
 
 use crate::support::raw::{self, Raw};
+use crate::support::schedule;
 use crate::support::server::{Server, Setup, eventually, scratch};
 
 fn start(dir: &tempfile::TempDir, shards: &str, option: &str, value: &str) -> Server {
@@ -61,6 +62,7 @@ fn a_reader_that_is_slow_but_steady_is_not_cut_off() {
     let server = start(&dir, "1", "cores", "0");
     let value = vec![7; 1_000_000];
     server.namespace().put(b"long", &value).unwrap();
+    schedule::release_slot();
     let mut raw = Raw::greeted(server.client, &Hello::default()).unwrap().0;
     // More than the kernel buffers.
     for id in 1..=12 {

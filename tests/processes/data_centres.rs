@@ -12,6 +12,7 @@ use annulus_net::client::{BlockingNamespace, ReadOptions, WriteOptions};
 use annulus_net::wire::Level;
 
 use crate::support::nodes::Nodes;
+use crate::support::schedule;
 use crate::support::server::{eventually, scratch};
 
 /// Round trip between the data centres.
@@ -48,6 +49,7 @@ fn get(keys: &BlockingNamespace, level: Level) -> Duration {
 
 #[test]
 fn a_data_centre_serves_as_if_the_other_were_not_far_or_gone() {
+    schedule::run_alone();
     let dir = scratch();
     // Periodic durability is fast on any machine; disk latency is not measured here.
     let (dev, serve) =

@@ -12,6 +12,7 @@ use annulus_net::client::{BlockingClient, BlockingNamespace, ClientOptions, Erro
 use annulus_net::wire::{Class, Condition, Level, Version};
 
 use crate::support::nodes::Nodes;
+use crate::support::schedule;
 use crate::support::server::{StopOnDrop, eventually, scratch};
 
 /// Time after which the client has detected the fault.
@@ -141,6 +142,7 @@ fn gets(nodes: &Nodes, node: u16) -> u64 {
 
 #[test]
 fn a_paused_node_and_a_killed_one_cost_at_most_the_write_that_was_under_way() {
+    schedule::run_alone();
     let dir = scratch();
     let nodes = Nodes::start(&dir.path().join("dev"), 3);
     // The client is configured with one node, the one that is paused, and learns of the others from

@@ -16,6 +16,7 @@ use annulus_net::wire::slices::Head;
 use annulus_net::wire::{FrameHeader, Opcode, Status};
 
 use crate::support::raw::{self, Raw};
+use crate::support::schedule;
 use crate::support::server::{Server, Setup, eventually, scratch, skip};
 
 fn setup(dir: &tempfile::TempDir) -> Setup {
@@ -213,6 +214,7 @@ fn a_conversation_split_at_any_byte_has_the_same_answers() {
 
 #[test]
 fn whoever_is_silent_or_drips_is_dropped_in_five_seconds() {
+    schedule::run_alone();
     let dir = scratch();
     let server = setup(&dir).start();
     let before = server.descriptors();
@@ -247,6 +249,7 @@ fn whoever_is_silent_or_drips_is_dropped_in_five_seconds() {
 
 #[test]
 fn whoever_takes_no_answers_is_cut_off_and_memory_stays_flat() {
+    schedule::run_alone();
     let dir = scratch();
     let server = setup(&dir).start();
     let value = vec![7; 1 << 20];
@@ -321,6 +324,7 @@ fn long_messages_that_lie_are_refused_before_memory_is_spent() {
 
 #[test]
 fn thousands_of_idle_connections_cost_little_memory_and_no_time() {
+    schedule::run_alone();
     let dir = scratch();
     let server = setup(&dir).start();
     let connections = 2_500;

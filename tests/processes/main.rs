@@ -2,7 +2,7 @@
 //! programs first: `cargo test --workspace --test processes redis::` runs one module.
 //!
 //! All tests share one process. A test must not change the environment, the current directory or
-//! any limit of that process.
+//! any limit of that process. [`support::schedule`] decides which tests run at the same time.
 
 mod backup;
 mod backup_target;

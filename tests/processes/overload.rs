@@ -6,6 +6,7 @@
 
 use serde_json::Value;
 
+use crate::support::schedule;
 use crate::support::server::{Server, Setup, load, scratch};
 
 /// One shard, so that one load generator is enough for it.
@@ -26,6 +27,7 @@ fn number(document: &Value, name: &str) -> f64 {
 
 #[test]
 fn at_twice_its_capacity_a_server_answers_most_of_what_it_can_in_time() {
+    schedule::run_alone();
     let dir = scratch();
     let server = server(&dir);
     let closed = run(&server, &["--preload", "--depth", "4", "--duration", "3s"]);

@@ -17,6 +17,7 @@ use annulus_net::wire::{Class, Level};
 use serde_json::Value;
 
 use crate::support::hosts::Hosts;
+use crate::support::schedule;
 use crate::support::server::{Server, Setup, StopOnDrop, eventually, scratch, skip};
 
 /// The initial nodes of the cluster are on the first hosts.
@@ -276,6 +277,7 @@ fn print_times(chapters: &[(&str, Instant)], done: &[Done]) {
 
 #[test]
 fn nothing_acknowledged_is_lost_whatever_the_network_does_while_members_change() {
+    schedule::run_alone();
     let hosts = match Hosts::new(WITNESS + 1) {
         Ok(hosts) => hosts,
         Err(missing) => return skip("partitions", &missing),

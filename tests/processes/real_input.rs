@@ -16,6 +16,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
+use crate::support::schedule;
 use crate::support::server::{Setup, scratch, skip};
 
 fn corpus(into: &Path) -> Option<PathBuf> {
@@ -52,6 +53,7 @@ fn records(text: &[u8]) -> (BTreeMap<Vec<u8>, Vec<u8>>, usize) {
 
 #[test]
 fn every_package_of_debian_survives_import_kill_and_export_byte_for_byte() {
+    schedule::run_alone();
     let dir = scratch();
     let Some(path) = corpus(dir.path()) else {
         skip("real_input", "no package lists on this host: run `apt-get update` first");

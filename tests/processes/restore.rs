@@ -14,6 +14,7 @@ use annulus_net::wire::Condition;
 use serde_json::Value;
 
 use crate::support::nodes::free_ports;
+use crate::support::schedule;
 use crate::support::server::{
     Ran, Server, Setup, annulus, binary, eventually, releases, scratch, skip,
 };
@@ -131,6 +132,7 @@ fn restore_to_a_time_has_the_namespaces_of_that_time() {
     let carts = node.client().namespace("dropped").unwrap();
     carts.put(b"cart", b"in the backup").unwrap();
     let _archiver = Background::archiver(binary(), &node, &target);
+    schedule::release_slot();
     let quiet = setup(dir.path(), "quiet").start().cli(&["restore", text(&target), "--json"]);
     assert_eq!(quiet.expect_code(0).json()["archive_has_newer_writes"], false);
     run(&node, "ns create brief --mode siblings");
@@ -217,6 +219,7 @@ fn restore_refuses_a_time_in_a_gap_and_names_one_that_works() {
     let (node, target) = (setup(dir.path(), "a").start(), dir.path().join("target"));
     let other = setup(dir.path(), "b").start();
     let _archiver = Background::archiver(binary(), &node, &target);
+    schedule::release_slot();
     run(&node, "put archived 1");
     let _ = restore_at(&other, &target, &mark_time(), &["--ns", "default=x"]).expect_code(0);
     run(&node, "put unarchived 1");
@@ -328,6 +331,7 @@ fn idle_archive_stores_one_document_and_is_released_by_a_signal() {
     let dir = scratch();
     let (node, target) = (setup(dir.path(), "a").start(), dir.path().join("target"));
     let mut archiver = Background::archiver(binary(), &node, &target);
+    schedule::release_slot();
     let until_ms = || {
         let list = annulus(["backup", "list", text(&target), "--json"]).expect_code(0).json();
         list["backups"][0]["archive_until_unix_ms"].as_u64()
@@ -373,6 +377,7 @@ fn backup_that_has_crashed_loses_its_lease_and_snapshots_of_operators_stay() {
     let node = setup(dir.path(), "a").start();
     run(&node, "snapshot create backup-monday");
     drop(slow_backup(dir.path(), &node, "10kB"));
+    schedule::release_slot();
     assert_eq!(snapshots(&node).len(), 2);
     eventually("the lease ends", 2 * LONG, || snapshots(&node) == ["backup-monday"]);
 }
@@ -411,6 +416,7 @@ fn archive_of_the_released_command_is_restored() {
     let (node, target) = (setup(dir.path(), "a").start(), dir.path().join("target"));
     run(&node, "put before 1");
     let _archiver = Background::archiver(&released, &node, &target);
+    schedule::release_slot();
     run(&node, "ns create orders");
     run(&node, "put o1 paid --ns orders");
     run(&node, "put during 1");

@@ -5,5 +5,6 @@ pub(crate) mod child;
 pub(crate) mod hosts;
 pub(crate) mod nodes;
 pub(crate) mod raw;
+pub(crate) mod schedule;
 pub(crate) mod server;
 pub(crate) mod site;

@@ -20,6 +20,7 @@ use annulus_net::wire::slices::Head;
 
 use crate::support::nodes::{Nodes, free_ports};
 use crate::support::raw::Raw;
+use crate::support::schedule;
 use crate::support::server::{STOP_TIMEOUT, Server, Setup, StopOnDrop, eventually, scratch};
 
 /// Time for nodes that can reach each other to agree.
@@ -79,6 +80,7 @@ fn a_node_that_was_stopped_comes_back_and_catches_up() {
 /// On Linux 6.18 a peer's message woke a sleeping shard only at its next timer: 3 to 9 ms a read.
 #[test]
 fn a_read_over_two_replicas_waits_for_no_timer() {
+    schedule::run_alone();
     let dir = scratch();
     let nodes = Nodes::start(&dir.path().join("dev"), 3);
     let keys = nodes.namespace(1, "default");
@@ -178,6 +180,7 @@ fn check(nodes: &Nodes, loads: &[(u64, Load)]) {
 
 #[test]
 fn what_a_quorum_acknowledged_outlives_kills_and_pauses_of_a_node() {
+    schedule::run_alone();
     let dir = scratch();
     let nodes = Nodes::start(&dir.path().join("dev"), 3);
     let acks = AtomicU64::new(0);

@@ -76,9 +76,11 @@ pub(crate) fn load(server: &Server, arguments: &[&str]) -> Value {
     serde_json::from_slice(&output.stdout).expect("it prints one document")
 }
 
-/// A new directory for one test, on the disk of the build directory. Removed when dropped.
+/// A new directory for one test, on the disk of the build directory. Removed when dropped. The first call
+/// waits until the test may run.
 #[must_use]
 pub(crate) fn scratch() -> tempfile::TempDir {
+    super::schedule::admit();
     let base = env!("CARGO_TARGET_TMPDIR");
     fs::create_dir_all(base).expect("the build directory can be written");
     tempfile::Builder::new().prefix("e2e-").tempdir_in(base).expect("a new directory")
@@ -584,10 +586,12 @@ impl Drop for Server {
 /// When it does not hold in time.
 #[track_caller]
 pub(crate) fn eventually(what: &str, timeout: Duration, mut holds: impl FnMut() -> bool) {
-    let until = Instant::now() + timeout;
+    let begin = Instant::now();
     while !holds() {
-        assert!(Instant::now() < until, "not within {timeout:?}: {what}");
-        thread::sleep(Duration::from_millis(20));
+        let waited = begin.elapsed();
+        assert!(waited < timeout, "not within {timeout:?}: {what}");
+        // Many conditions start a process, so a long wait checks less often.
+        thread::sleep((waited / 10).clamp(Duration::from_millis(20), Duration::from_millis(250)));
     }
 }
 

@@ -73,7 +73,6 @@ fn a_cluster_of_another_size_gets_what_was_there_and_nothing_else() {
     keys.put(b"key1", b"too late").unwrap();
     keys.delete(b"key2").unwrap();
     keys.put(b"new", b"too late").unwrap();
-    std::thread::sleep(Duration::from_secs(1));
     // Compaction may rewrite the few tables once, and then they are new.
     let whole = first["bytes"].as_u64().unwrap();
     eventually("a backup copies only what is new", Duration::from_secs(30), || {
@@ -148,7 +147,10 @@ fn a_backup_beside_writes_has_all_that_was_acknowledged_before_and_nothing_that_
         }
         let numbers = || done.each_ref().map(|done| done.load(Ordering::SeqCst));
         for _ in 0..3 {
-            std::thread::sleep(Duration::from_millis(700));
+            let start = numbers();
+            eventually("every writer makes progress", Duration::from_secs(60), || {
+                numbers().iter().zip(start).all(|(now, start)| *now >= start + 50)
+            });
             let before = numbers();
             let made = backup(&nodes, &target);
             // One more may be under way.
@@ -212,8 +214,6 @@ fn a_target_that_is_full_is_named_and_has_no_half_of_a_backup() {
         let line = format!("ulimit -f {limit}; exec \"$0\" backup \"$1\" --addr \"$2\" --json");
         let address = node.client.to_string();
         let (program, place) = (binary().to_str().unwrap(), text(&target));
-        // Each has its second.
-        std::thread::sleep(Duration::from_millis(1_100));
         let mut command = Command::new("bash");
         command.args(["-c", &line, program, place, &address]).env_clear().output().unwrap()
     };
@@ -291,7 +291,6 @@ fn damage_in_the_target_is_named_and_a_key_file_is_needed_where_one_was_given() 
     let _ = node.cli(&["get", "annulus:restore-in-progress", "--ns", "partly"]).expect_code(0);
     // Once it is removed, the next backup copies it again.
     std::fs::remove_file(&table).unwrap();
-    std::thread::sleep(Duration::from_secs(1));
     let _ = with(&["backup", text(&target)]).expect_code(0);
     let _ = annulus([&["backup", "verify", text(&target)], &secret[..]].concat()).expect_code(0);
 }
@@ -313,7 +312,6 @@ fn a_node_that_was_set_back_to_a_snapshot_is_backed_up_as_it_is() {
     fill(&node, 1);
     let _ = node.terminate();
     let node = alone(&data.join("snapshots/monday"), "1");
-    std::thread::sleep(Duration::from_secs(1));
     fill(&node, 2);
     let _ = annulus(["backup", "verify", text(&target)]).expect_code(0);
     let _ = node.cli(&["restore", text(&target), "--ns", "default=again"]).expect_code(0);
@@ -340,7 +338,7 @@ fn a_restore_stops_at_the_time_that_it_is_given() {
     eventually("the archive begins, and then a backup", Duration::from_secs(90), || {
         target.join("archive").exists() && count() > 0
     });
-    let (keys, pause) = (node.namespace(), || std::thread::sleep(Duration::from_millis(1_100)));
+    let (keys, pause) = (node.namespace(), || std::thread::sleep(Duration::from_millis(50)));
     let mut moments = Vec::new();
     for number in 0..3u8 {
         keys.put(b"last", &[number]).unwrap();

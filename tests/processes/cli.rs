@@ -13,7 +13,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
-use crate::support::nodes::Nodes;
+use crate::support::nodes::{Nodes, free_ports};
 use crate::support::server::{Setup, annulus, annulus_with_input, binary, eventually, scratch};
 
 fn setup(dir: &tempfile::TempDir) -> Setup {
@@ -61,10 +61,7 @@ fn every_command_has_help_with_an_example_and_bad_usage_is_2() {
 
 #[test]
 fn without_a_server_every_command_says_so_with_3() {
-    // A port that was free a moment ago, without a listener.
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = listener.local_addr().unwrap().to_string();
-    drop(listener);
+    let address = format!("127.0.0.1:{}", free_ports(1, 1));
     let commands: &[&[&str]] = &[
         &["put", "k", "v"],
         &["get", "k"],

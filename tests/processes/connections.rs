@@ -23,8 +23,8 @@ fn a_connection_without_requests_is_closed_after_the_idle_timeout() {
     let dir = scratch();
     let server = start(&dir, "1", "idle-timeout", "1s");
     let greeted = || Raw::greeted(server.client, &Hello::default()).unwrap().0;
-    let (mut quiet, mut used) = (greeted(), greeted());
     let begin = Instant::now();
+    let (mut quiet, mut used) = (greeted(), greeted());
     let asker = thread::spawn(move || {
         for id in 1..12 {
             used.send(id, &raw::get(b"k")).unwrap();

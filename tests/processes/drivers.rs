@@ -21,6 +21,7 @@ use annulus_net::wire::hello::Mode;
 use annulus_net::wire::{Class, Status, Ttl};
 
 use crate::support::child;
+use crate::support::nodes::free_ports;
 use crate::support::server::{Server, Setup, eventually, scratch};
 
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -90,6 +91,7 @@ impl Relay {
                     && client.write_all(&bytes[..size]).is_ok()
                 {}
                 let _ = client.shutdown(Shutdown::Both);
+                park_forever();
             });
             let mut bytes = [0; 4096];
             while let Ok(size @ 1..) = client.read(&mut bytes) {
@@ -106,6 +108,13 @@ impl Relay {
         let requests = self.requests.lock().unwrap();
         let places = requests.iter().flat_map(|request| request.windows(16 + key.len()));
         places.filter(|place| place.ends_with(key)).map(|place| place[..8].to_vec()).collect()
+    }
+}
+
+/// Keeps the relay's threads from ending while the test forks; see [`in_own_process`].
+fn park_forever() {
+    loop {
+        thread::park();
     }
 }
 
@@ -224,9 +233,11 @@ fn a_forked_client_refuses_another_cluster_at_the_same_address() {
 
 fn fork_after_the_cluster_was_replaced() {
     let (dir, other_dir) = (scratch(), scratch());
-    let server = start(&dir, "1");
+    let address = format!("127.0.0.1:{}", free_ports(1, 1));
+    let setup = Setup::new(dir.path().join("data")).with("shards", "1");
+    let server = setup.with("listen", &address).start();
     create(&server, "carts", "lww");
-    let (keys, address) = (server.client().namespace("carts").unwrap(), server.client.to_string());
+    let keys = server.client().namespace("carts").unwrap();
     let _ = server.kill_nine();
     let other = Setup::new(other_dir.path().join("data")).with("listen", &address).start();
     // It gets the ID that `carts` had.

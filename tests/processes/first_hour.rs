@@ -2,7 +2,7 @@
 
 use std::process::{Command, Stdio};
 
-use crate::support::nodes::Nodes;
+use crate::support::nodes::{Nodes, free_ports};
 use crate::support::server::{Server, Setup, annulus, binary, scratch};
 
 /// The output of a command in a terminal of 80 columns, without control sequences for the cursor.
@@ -69,7 +69,8 @@ fn tables_fit_a_terminal_and_programs_get_all_columns() {
 fn a_wrong_address_is_told_with_what_to_do() {
     let dir = scratch();
     let setup = Setup::new(dir.path().join("data")).with("shards", "1");
-    let server = setup.start();
+    // An ephemeral port could be given to another test's server once this one has stopped.
+    let server = setup.with("listen", &format!("127.0.0.1:{}", free_ports(1, 1))).start();
     let client = server.client;
     let get = |address: String| annulus(["get", "k", "--addr", &address]).expect_code(3).stderr;
     assert_eq!(

@@ -18,6 +18,7 @@ use annulus_net::wire::hello::Hello;
 use annulus_net::wire::{Condition, OperationFlags, Status, Ttl, Version, scan};
 
 use crate::support::raw::{self, Raw};
+use crate::support::schedule;
 use crate::support::server::{Setup, eventually, scratch};
 
 fn two_shards(dir: &tempfile::TempDir) -> Setup {
@@ -110,13 +111,14 @@ fn an_expired_value_is_not_returned_and_one_that_is_not_is() {
     let ttl = |ttl| WriteOptions { ttl, ..WriteOptions::default() };
     let begin = Instant::now();
     keys.put_with(b"short", b"v", &ttl(Ttl::Millis(600))).unwrap();
+    let written = Instant::now();
     keys.put_with(b"long", b"v", &ttl(Ttl::Millis(3_600_000))).unwrap();
     keys.put_with(b"ever", b"v", &ttl(Ttl::Never)).unwrap();
     let seen = keys.get(b"short").unwrap();
     assert!(seen.is_some() || begin.elapsed() > Duration::from_millis(500));
     assert_ne!(keys.read(b"long", &ReadOptions::default()).unwrap().values[0].expiry_ms, 0);
     assert_eq!(keys.read(b"ever", &ReadOptions::default()).unwrap().values[0].expiry_ms, 0);
-    thread::sleep(Duration::from_millis(700).saturating_sub(begin.elapsed()));
+    thread::sleep(Duration::from_millis(700).saturating_sub(written.elapsed()));
     assert_eq!(keys.get(b"short").unwrap(), None);
     assert!(keys.get(b"long").unwrap().is_some() && keys.get(b"ever").unwrap().is_some());
     // Expired values are absent for conditions and scans too.
@@ -458,9 +460,14 @@ fn a_stop_under_load_drains_and_keeps_what_it_acknowledged() {
         }
         acknowledged
     });
-    thread::sleep(Duration::from_millis(500));
+    let reader = server.namespace();
+    eventually("the load runs", Duration::from_secs(60), || {
+        reader.get(&100u64.to_le_bytes()).unwrap().is_some()
+    });
     let (setup, took) = server.terminate();
     drop((idle, mute));
+    // The last write is retried until its timeout.
+    schedule::release_slot();
     let acknowledged = writer.join().unwrap();
     assert!(!acknowledged.is_empty());
     assert!(took < Duration::from_secs(8), "{took:?}");
@@ -498,7 +505,9 @@ fn a_stop_waits_for_no_answer_of_a_shard_that_has_gone() {
                 }
             }
         });
-        thread::sleep(Duration::from_millis(300));
+        eventually("the load runs", Duration::from_secs(60), || {
+            server.stats()["counters"]["gets"].as_u64().unwrap() > 2_048
+        });
         let took;
         (setup, took) = server.terminate();
         assert!(asker.join().unwrap() > 64);

@@ -325,9 +325,12 @@ fn who_joins_waits_for_a_member_that_is_about_to_start_and_may_be_called_off() {
     assert_eq!(called_off.code, 0, "{called_off:?}");
     assert!(begin.elapsed() < Duration::from_secs(7), "it took {:?}", begin.elapsed());
 
+    let log = second.data_dir().with_extension("stderr");
+    let attempts = || std::fs::read_to_string(&log).unwrap().matches("no member answers").count();
+    let attempts_before = attempts();
     let (first, second) = thread::scope(|scope| {
         let second = scope.spawn(|| second.start());
-        thread::sleep(Duration::from_secs(2));
+        eventually("the second node waits", SETTLED, || attempts() > attempts_before);
         let first = Setup::new(dir.path().join("node-1"))
             .with("listen", &client)
             .with("peer-listen", &peer)

@@ -8,7 +8,7 @@
 
 use std::collections::VecDeque;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -77,7 +77,12 @@ fn number(value: Option<Vec<u8>>) -> u64 {
 }
 
 /// Writes and reads a client's own keys in turn, with pauses.
-fn use_store(store: &BlockingNamespace, worker: &str, stop: &AtomicBool) -> (Vec<Key>, Vec<Done>) {
+fn use_store(
+    store: &BlockingNamespace,
+    worker: &str,
+    stop: &AtomicBool,
+    rounds: &AtomicU64,
+) -> (Vec<Key>, Vec<Done>) {
     let fresh = |at: usize| Key { name: format!("{worker}-{at}"), acknowledged: 0, unsure: None };
     let mut keys: VecDeque<Key> = (0..KEYS).map(fresh).collect();
     let (mut unsure, mut done) = (Vec::new(), Vec::new());
@@ -103,6 +108,7 @@ fn use_store(store: &BlockingNamespace, worker: &str, stop: &AtomicBool) -> (Vec
             key = fresh(KEYS + unsure.len());
         }
         keys.push_back(key);
+        rounds.fetch_add(1, Ordering::Relaxed);
         thread::sleep(Duration::from_millis(4));
     }
     unsure.extend(keys);
@@ -120,6 +126,8 @@ struct Scenario<'a> {
     hosts: &'a Hosts,
     nodes: Vec<Option<Server>>,
     chapters: Vec<(&'static str, Instant)>,
+    /// How many times the clients have written and read a key.
+    rounds: &'a AtomicU64,
 }
 
 impl Scenario<'_> {
@@ -148,6 +156,12 @@ impl Scenario<'_> {
 
     fn status(&self, host: u8) -> Value {
         self.hosts.on(CLIENTS, || self.node(host).status())
+    }
+
+    /// Waits until the clients have made several passes over their keys.
+    fn wait_for_clients(&self) {
+        let wanted = self.rounds.load(Ordering::Relaxed) + 16 * KEYS as u64;
+        eventually("the clients work", OVER, || self.rounds.load(Ordering::Relaxed) >= wanted);
     }
 
     /// Asserts that for this long no node reports any other as down.
@@ -186,7 +200,7 @@ fn tell(
 ) {
     let hosts = scenario.hosts;
     scenario.chapter("calm");
-    thread::sleep(Duration::from_secs(3));
+    scenario.wait_for_clients();
 
     scenario.chapter("a node joins");
     let joining = setup(hosts, dir, JOINER, &scenario.node(0).client.to_string());
@@ -255,7 +269,7 @@ fn tell(
     eventually("five are left", OVER, || scenario.settled(0, 5));
 
     scenario.chapter("calm again");
-    thread::sleep(Duration::from_secs(3));
+    scenario.wait_for_clients();
 }
 
 /// Prints the latency of requests for each phase.
@@ -293,7 +307,8 @@ fn nothing_acknowledged_is_lost_whatever_the_network_does_while_members_change()
             (0..FOUNDERS).map(|host| scope.spawn(move || hosts.on(host, || start(host)))).collect();
         starting.into_iter().map(|it| Some(it.join().unwrap())).chain([None]).collect()
     });
-    let mut scenario = Scenario { hosts: &hosts, nodes, chapters: Vec::new() };
+    let rounds = &AtomicU64::new(0);
+    let mut scenario = Scenario { hosts: &hosts, nodes, chapters: Vec::new(), rounds };
     eventually("the five know one another", OVER, || scenario.settled(0, 5));
     scenario.command(&["ns", "create", STRICT, "--n", "5", "--availability", "cp"]);
     scenario.command(&["ns", "create", LOOSE, "--n", "3", "--availability", "ap"]);
@@ -311,7 +326,7 @@ fn nothing_acknowledged_is_lost_whatever_the_network_does_while_members_change()
             .map(|(at, name)| {
                 let store = hosts.on(CLIENTS, || clients.namespace(name).unwrap());
                 let work = move || {
-                    let (keys, done) = use_store(&store, &format!("{name}-{at}"), stop);
+                    let (keys, done) = use_store(&store, &format!("{name}-{at}"), stop, rounds);
                     (store, keys, done)
                 };
                 scope.spawn(move || hosts.on(CLIENTS, work))

@@ -12,7 +12,7 @@ use annulus_net::client::{BlockingNamespace, Error, ReadOptions, WriteOptions};
 use annulus_net::wire::Condition;
 
 use crate::support::nodes::{Nodes, free_ports};
-use crate::support::server::{Setup, eventually, scratch};
+use crate::support::server::{Setup, StopOnDrop, eventually, scratch};
 
 /// Time for started nodes to connect.
 const KNOWN: Duration = Duration::from_secs(60);
@@ -93,6 +93,7 @@ fn a_counter_raised_through_all_nodes_counts_every_acknowledged_raise_though_one
         let (stop, acks) = (&stop, &acks);
         let raising: Vec<_> =
             clients.iter().map(|keys| scope.spawn(move || raise_until(keys, stop, acks))).collect();
+        let stopper = StopOnDrop(stop);
         reached(100);
         nodes.kill_nine(2);
         let before = acks.load(Ordering::Relaxed);
@@ -101,7 +102,7 @@ fn a_counter_raised_through_all_nodes_counts_every_acknowledged_raise_though_one
         nodes.restart(2);
         let before = acks.load(Ordering::Relaxed);
         reached(before + 100);
-        stop.store(true, Ordering::Relaxed);
+        drop(stopper);
         raising.into_iter().map(|raising| raising.join().unwrap()).collect()
     });
     let acknowledged: u64 = raised.iter().map(|it| it.acknowledged).sum();

@@ -224,7 +224,10 @@ fn what_a_quorum_acknowledged_outlives_kills_and_pauses_of_a_node() {
                 acks.load(Ordering::Relaxed) > before + 200 || writer.is_finished()
             });
             trouble(&nodes);
-            thread::sleep(Duration::from_millis(500));
+            let after = acks.load(Ordering::Relaxed);
+            eventually("the load continues", AGREED, || {
+                acks.load(Ordering::Relaxed) > after + 200 || writer.is_finished()
+            });
             drop(stopper);
             writer.join().unwrap()
         });

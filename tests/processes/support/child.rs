@@ -12,6 +12,7 @@ pub(crate) fn argument() -> Option<String> {
 
 /// Runs the test with this full name in a child process, and asserts that it passes.
 pub(crate) fn run(test: &str, argument: &str) {
+    super::schedule::admit();
     let mut child = Command::new(std::env::current_exe().expect("a process has an executable"));
     let output = child.args(["--exact", test]).env(VARIABLE, argument).output();
     let output = output.expect("the test program starts");

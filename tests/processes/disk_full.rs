@@ -56,7 +56,7 @@ fn on_a_small_disk(dir: &Path) -> Setup {
 #[test]
 fn a_full_disk_refuses_new_data_serves_the_rest_and_recovers_by_itself() {
     if !namespaces_are_allowed() {
-        skip("disk_full", "this host lets nobody mount a tmpfs of their own");
+        skip("this host lets nobody mount a tmpfs of their own");
         return;
     }
     let dir = scratch();
@@ -143,7 +143,7 @@ fn a_full_disk_refuses_new_data_serves_the_rest_and_recovers_by_itself() {
 #[test]
 fn a_node_starts_and_serves_reads_without_a_free_byte() {
     if !namespaces_are_allowed() {
-        skip("disk_full", "this host lets nobody mount a tmpfs of their own");
+        skip("this host lets nobody mount a tmpfs of their own");
         return;
     }
     let dir = scratch();
@@ -188,7 +188,7 @@ fn a_node_starts_and_serves_reads_without_a_free_byte() {
 #[test]
 fn data_that_fills_the_disk_stops_above_the_reserve_and_overwrites_leave_room() {
     if !namespaces_are_allowed() {
-        skip("disk_full", "this host lets nobody mount a tmpfs of their own");
+        skip("this host lets nobody mount a tmpfs of their own");
         return;
     }
     let dir = scratch();

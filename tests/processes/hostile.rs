@@ -329,7 +329,7 @@ fn thousands_of_idle_connections_cost_little_memory_and_no_time() {
     let server = setup(&dir).start();
     let connections = 2_500;
     if !may_open(connections + 200) {
-        skip("idle connections", "the descriptor limit is too low");
+        skip("the descriptor limit is too low");
         return;
     }
     serves(&server);

@@ -294,7 +294,7 @@ fn nothing_acknowledged_is_lost_whatever_the_network_does_while_members_change()
     schedule::run_alone();
     let hosts = match Hosts::new(WITNESS + 1) {
         Ok(hosts) => hosts,
-        Err(missing) => return skip("partitions", &missing),
+        Err(missing) => return skip(&missing),
     };
     let dir = scratch();
     std::fs::write(dir.path().join(KEY_FILE), "only the members of this test know it").unwrap();

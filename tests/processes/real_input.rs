@@ -56,7 +56,7 @@ fn every_package_of_debian_survives_import_kill_and_export_byte_for_byte() {
     schedule::run_alone();
     let dir = scratch();
     let Some(path) = corpus(dir.path()) else {
-        skip("real_input", "no package lists on this host: run `apt-get update` first");
+        skip("no package lists on this host: run `apt-get update` first");
         return;
     };
     let input = std::fs::read(&path).unwrap();

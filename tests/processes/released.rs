@@ -26,7 +26,7 @@ use serde_json::Value;
 
 use crate::support::nodes::free_ports;
 use crate::support::server::{
-    Ran, Server, Setup, eventually, released, releases, run_with_input, scratch, skip,
+    Ran, Server, Setup, eventually, release, releases, run_with_input, scratch,
 };
 
 /// Time for all partitions to complete their moves.
@@ -241,10 +241,10 @@ fn old_client(program: &Path, server: &Server, name: &str) {
 
 #[test]
 fn a_cluster_of_each_release_is_upgraded_node_by_node_under_writes_and_can_go_back() {
-    let releases = releases();
-    if releases.is_empty() {
-        return skip("rolling upgrades", "ANNULUS_RELEASED names no program");
+    if release(1).is_none() {
+        return;
     }
+    let releases = releases();
     // In parallel, because they mostly wait. A failure names its thread.
     thread::scope(|scope| {
         for old in &releases {
@@ -338,9 +338,7 @@ fn upgrade_from(old: &Path) {
 /// a cluster member. So nothing shows that their values have no header.
 #[test]
 fn registers_of_a_single_node_that_lost_a_part_of_its_log_are_read_whole() {
-    let Some(old) = released() else {
-        return skip("a conversion", "ANNULUS_RELEASED names no program");
-    };
+    let Some(old) = release(1) else { return };
     let dir = scratch();
     let alone = setup(dir.path().join("one")).with("shards", "1").running(Some(&old));
     let server = alone.start();

@@ -15,9 +15,7 @@ use serde_json::Value;
 
 use crate::support::nodes::free_ports;
 use crate::support::schedule;
-use crate::support::server::{
-    Ran, Server, Setup, annulus, binary, eventually, releases, scratch, skip,
-};
+use crate::support::server::{Ran, Server, Setup, annulus, binary, eventually, release, scratch};
 
 const LONG: Duration = Duration::from_secs(120);
 const MARKER: &[u8] = b"annulus:restore-in-progress";
@@ -401,17 +399,10 @@ fn backup_survives_the_restart_of_a_node_while_it_copies() {
     assert_eq!(export(&other), export(&first));
 }
 
-/// The release before journals.
-fn format_2(test: &str) -> Option<PathBuf> {
-    releases().into_iter().nth(1).or_else(|| {
-        skip(test, "ANNULUS_RELEASED names no second program");
-        None
-    })
-}
-
+/// Release 2 is the last one without journals.
 #[test]
 fn archive_of_the_released_command_is_restored() {
-    let Some(released) = format_2("archive_of_the_released_command_is_restored") else { return };
+    let Some(released) = release(2) else { return };
     let dir = scratch();
     let (node, target) = (setup(dir.path(), "a").start(), dir.path().join("target"));
     run(&node, "put before 1");
@@ -434,7 +425,7 @@ fn archive_of_the_released_command_is_restored() {
 
 #[test]
 fn backup_of_a_released_node_is_restored() {
-    let Some(released) = format_2("backup_of_a_released_node_is_restored") else { return };
+    let Some(released) = release(2) else { return };
     let dir = scratch();
     let (node, target) =
         (setup(dir.path(), "a").running(Some(&released)).start(), dir.path().join("target"));

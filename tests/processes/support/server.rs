@@ -53,9 +53,16 @@ pub(crate) fn releases() -> Vec<PathBuf> {
     paths.inspect(check).collect()
 }
 
-/// The first released program, if `ANNULUS_RELEASED` is set.
-pub(crate) fn released() -> Option<PathBuf> {
-    releases().into_iter().next()
+/// The program of the first (1) or a later release. Reports the test as skipped if it is missing.
+pub(crate) fn release(number: usize) -> Option<PathBuf> {
+    let program = releases().into_iter().nth(number - 1);
+    if program.is_none() {
+        skip(&format!(
+            "it needs the `annulus` program of release {number}; set ANNULUS_RELEASED to the paths \
+             of the released programs, oldest first, separated by colons"
+        ));
+    }
+    program
 }
 
 /// The load generator: the one beside the program under test, or else the one that cargo built.
@@ -595,8 +602,10 @@ pub(crate) fn eventually(what: &str, timeout: Duration, mut holds: impl FnMut() 
     }
 }
 
-/// Reports that a test did not run, so that it is not taken for a success.
-pub(crate) fn skip(test: &str, why: &str) {
+/// Reports that the current test did not run, so that it is not taken for a success.
+pub(crate) fn skip(why: &str) {
+    let test = thread::current();
+    let line = format!("\n*** SKIPPED {}: {why}\n\n", test.name().unwrap_or_default());
     // Not `eprintln!`, which the test harness would capture.
-    let _ = writeln!(std::io::stderr(), "\n*** SKIPPED {test}: {why}\n");
+    let _ = std::io::stderr().write_all(line.as_bytes());
 }

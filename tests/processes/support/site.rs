@@ -38,7 +38,7 @@ impl Site {
         let hosts = match Hosts::new(u8::try_from(names.len()).unwrap()) {
             Ok(hosts) => hosts,
             Err(why) => {
-                skip("what people type on several hosts", &why);
+                skip(&why);
                 return None;
             }
         };

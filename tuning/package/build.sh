@@ -17,9 +17,9 @@ programs="${1:-}"
 if [ -z "$programs" ]; then
     python3 -m venv "$work/python"
     "$work/python/bin/pip" install --quiet --disable-pip-version-check cargo-zigbuild ziglang
-    (cd "$root" && PATH="$work/python/bin:$PATH" cargo zigbuild --release --locked --bin annulus --bin annulus-bench \
+    (cd "$root" && PATH="$work/python/bin:$PATH" cargo zigbuild --profile dist --locked --bin annulus --bin annulus-bench \
         --target "$machine-unknown-linux-gnu.2.28")
-    programs="${CARGO_TARGET_DIR:-$root/target}/$machine-unknown-linux-gnu/release"
+    programs="${CARGO_TARGET_DIR:-$root/target}/$machine-unknown-linux-gnu/dist"
 fi
 
 rm -rf "$out"

@@ -63,6 +63,7 @@ const _: () = assert!(FILE_HEADER_SIZE == 16 && ENTRY_HEADER_SIZE == 56);
 
 /// A record in a journal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct JournalEntry<'a> {
     /// When the record became visible, in microseconds since the journal was opened.
     pub elapsed_us: u64,
@@ -76,6 +77,12 @@ pub struct JournalEntry<'a> {
 pub struct InvalidJournal(&'static str);
 
 impl<'a> JournalEntry<'a> {
+    /// An entry for a record that became visible `elapsed_us` after the journal was opened.
+    #[must_use]
+    pub fn new(elapsed_us: u64, record: RecordRef<'a>) -> JournalEntry<'a> {
+        JournalEntry { elapsed_us, record }
+    }
+
     /// Passes the entry's bytes to `write`, in several parts.
     pub fn encode(&self, mut write: impl FnMut(&[u8])) {
         let record = &self.record;

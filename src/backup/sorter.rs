@@ -132,7 +132,7 @@ impl Run {
         let (mut blocks, mut block, mut offset) = (Vec::new(), Vec::new(), 0);
         let mut current = next()?;
         while let Some(record) = current {
-            let entry = JournalEntry { elapsed_us: 0, record: record.as_ref() };
+            let entry = JournalEntry::new(0, record.as_ref());
             entry.encode(|bytes| block.extend_from_slice(bytes));
             current = next()?;
             if block.len() >= BLOCK_SIZE || current.is_none() {

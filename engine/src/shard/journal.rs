@@ -30,6 +30,7 @@ const SIZE_MAX: u64 = 4 << 30;
 
 /// A complete file of a journal.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct JournalFile {
     /// Its name in the journal's directory.
     pub name: String,

@@ -14,17 +14,36 @@
 mod scenarios;
 mod server;
 
-use std::io::{BufRead as _, BufReader, Write as _};
+use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::process::{Child, ChildStdin, Command, ExitCode, Stdio};
 use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
 use scenarios::{Expected, SCENARIOS, Scenario};
-use server::Server;
+use server::{Server, Violation};
 
 /// A driver has a time-out of a second; this is many of them.
 const ANSWER_TIME: Duration = Duration::from_secs(15);
+
+/// Why a scenario failed.
+#[derive(Debug, thiserror::Error)]
+enum ScenarioError {
+    #[error("no program given: name the program that runs your driver")]
+    NoProgram,
+    #[error("cannot start the server: {0}")]
+    StartServer(io::Error),
+    #[error("cannot start `{program}`: {source}")]
+    StartProgram { program: String, source: io::Error },
+    #[error("the program has ended: {0}")]
+    ProgramEnded(io::Error),
+    #[error("no outcome within {ANSWER_TIME:?}")]
+    NoOutcome,
+    #[error("`{}`: {}, expected {expected:?}", shown(.command), shown(.outcome))]
+    WrongOutcome { command: String, outcome: String, expected: &'static Expected },
+    #[error(transparent)]
+    Violation(#[from] Violation),
+}
 
 /// The program around the driver: one line for each command, and one for its outcome.
 struct Driver {
@@ -34,9 +53,9 @@ struct Driver {
 }
 
 impl Driver {
-    fn start(command: &[String], address: &str) -> Result<Driver, String> {
+    fn start(command: &[String], address: &str) -> Result<Driver, ScenarioError> {
         let [program, arguments @ ..] = command else {
-            return Err("name the program that drives your driver".to_owned());
+            return Err(ScenarioError::NoProgram);
         };
         let mut process = Command::new(program)
             .args(arguments)
@@ -44,15 +63,13 @@ impl Driver {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
-            .map_err(|error| format!("{program}: {error}"))?;
-        let (input, output) = (process.stdin.take(), process.stdout.take());
-        let (Some(input), Some(output)) = (input, output) else {
-            return Err("the program has no input or output".to_owned());
-        };
-        let (tell, answers) = mpsc::channel();
+            .map_err(|source| ScenarioError::StartProgram { program: program.clone(), source })?;
+        let input = process.stdin.take().expect("stdin is piped");
+        let output = process.stdout.take().expect("stdout is piped");
+        let (sender, answers) = mpsc::channel();
         thread::spawn(move || {
             for line in BufReader::new(output).lines().map_while(Result::ok) {
-                if tell.send(line).is_err() {
+                if sender.send(line).is_err() {
                     break;
                 }
             }
@@ -60,12 +77,12 @@ impl Driver {
         Ok(Driver { process, input, answers })
     }
 
-    fn ask(&mut self, command: &str) -> Result<String, String> {
+    fn ask(&mut self, command: &str) -> Result<String, ScenarioError> {
         writeln!(self.input, "{command}")
             .and_then(|()| self.input.flush())
-            .map_err(|error| format!("the program has ended: {error}"))?;
+            .map_err(ScenarioError::ProgramEnded)?;
         let answer = self.answers.recv_timeout(ANSWER_TIME);
-        answer.map_err(|_| format!("no outcome within {ANSWER_TIME:?}"))
+        answer.map_err(|_| ScenarioError::NoOutcome)
     }
 }
 
@@ -81,8 +98,8 @@ fn shown(text: &str) -> String {
     if short.len() < text.len() { format!("{short}.. ({} bytes)", text.len()) } else { short }
 }
 
-fn run(scenario: &Scenario, command: &[String]) -> Result<(), String> {
-    let server = Server::start(scenario.trouble).map_err(|error| error.to_string())?;
+fn run(scenario: &Scenario, command: &[String]) -> Result<(), ScenarioError> {
+    let server = Server::start(scenario.trouble).map_err(ScenarioError::StartServer)?;
     let mut driver = Driver::start(command, server.address())?;
     for (line, expected) in scenario.steps {
         let line = line.replace("LONG", &"x".repeat(100_000));
@@ -92,10 +109,10 @@ fn run(scenario: &Scenario, command: &[String]) -> Result<(), String> {
             Expected::Either(wanted) => wanted.contains(&outcome.as_str()),
         };
         if !is_expected {
-            return Err(format!("`{}`: {}, expected {expected:?}", shown(&line), shown(&outcome)));
+            return Err(ScenarioError::WrongOutcome { command: line, outcome, expected });
         }
     }
-    server.complaint().map_or(Ok(()), Err)
+    server.violation().map_or(Ok(()), |violation| Err(violation.into()))
 }
 
 fn main() -> ExitCode {
@@ -104,8 +121,8 @@ fn main() -> ExitCode {
     for scenario in SCENARIOS {
         match run(scenario, &command) {
             Ok(()) => println!("ok      {}", scenario.name),
-            Err(what) => {
-                println!("FAILED  {}: {what}", scenario.name);
+            Err(error) => {
+                println!("FAILED  {}: {error}", scenario.name);
                 code = ExitCode::FAILURE;
             }
         }

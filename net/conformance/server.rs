@@ -29,6 +29,21 @@ const DELAY: Duration = Duration::from_millis(300);
 /// How long nobody listens.
 const ABSENCE: Duration = Duration::from_millis(400);
 
+/// A rule of the protocol that the driver has broken.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(crate) enum Violation {
+    #[error("the driver still uses a partition map that a node reported as outdated")]
+    OutdatedMap,
+    #[error("the driver resent a write that may have been applied")]
+    ResentUnknownOutcome,
+    #[error("the driver resent a write whose response was on its way")]
+    ResentBeforeResponse,
+    #[error("the driver retried after {0:?} instead of waiting {PAUSE_MS} ms")]
+    RetriedEarly(Duration),
+    #[error("the driver resent a write after the status {status}")]
+    ResentAfterStatus { status: String },
+}
+
 #[derive(Default)]
 struct State {
     values: BTreeMap<Vec<u8>, Vec<u8>>,
@@ -38,7 +53,7 @@ struct State {
     connections: Vec<TcpStream>,
     /// Whether the scenario's trouble is over.
     is_over: bool,
-    complaint: Option<String>,
+    violation: Option<Violation>,
 }
 
 struct Shared {
@@ -82,8 +97,8 @@ impl Server {
     }
 
     /// What the driver has done that it must not do.
-    pub(crate) fn complaint(&self) -> Option<String> {
-        self.shared.state().complaint.clone()
+    pub(crate) fn violation(&self) -> Option<Violation> {
+        self.shared.state().violation.clone()
     }
 }
 
@@ -226,8 +241,7 @@ impl Shared {
     fn note_old_way(&self, request: &Request<'_>) {
         let is_late = matches!(request, Request::Put(put) if put.key == b"late");
         if self.trouble == Trouble::Move && is_late {
-            let what = "it asks a node that has told it long ago that its map is old";
-            self.state().complaint = Some(what.to_owned());
+            self.state().violation = Some(Violation::OutdatedMap);
         }
     }
 
@@ -291,14 +305,12 @@ impl Shared {
         match self.trouble {
             Trouble::Silence | Trouble::Cut if is_gone && is_write => {
                 if count > 1 {
-                    let what = "it sent a write again that may have happened";
-                    state.complaint = Some(what.to_owned());
+                    state.violation = Some(Violation::ResentUnknownOutcome);
                 }
                 Some(self.trouble)
             }
             Trouble::Slow if count > WRITES_OF_CONVERSATION => {
-                let what = "it sent a write again although the answer was on its way";
-                state.complaint = Some(what.to_owned());
+                state.violation = Some(Violation::ResentBeforeResponse);
                 None
             }
             Trouble::Busy => match state.refused.remove(key) {
@@ -308,9 +320,7 @@ impl Shared {
                 }
                 Some(at) => {
                     if at.elapsed() < Duration::from_millis(u64::from(PAUSE_MS)) {
-                        let what =
-                            format!("it came again after {:?}, not {PAUSE_MS} ms", at.elapsed());
-                        state.complaint = Some(what);
+                        state.violation = Some(Violation::RetriedEarly(at.elapsed()));
                     }
                     None
                 }
@@ -319,10 +329,8 @@ impl Shared {
                 if count > 1
                     && matches!(key, [b'6', _] | [b'9', b'0'] | [b'1', b'2', b'8'] | [b'2', ..])
                 {
-                    state.complaint = Some(format!(
-                        "it sent a write again after the status {}",
-                        String::from_utf8_lossy(key)
-                    ));
+                    let status = String::from_utf8_lossy(key).into_owned();
+                    state.violation = Some(Violation::ResentAfterStatus { status });
                 }
                 Some(Trouble::Statuses)
             }

@@ -335,7 +335,7 @@ impl ServerConnection {
                 continue;
             }
             match gather(&mut self.reassembly, &mut replies, &frame, now, &context) {
-                Ok(Some((header, body, cost, (since, longs_before)))) => {
+                Ok(Some(Reassembled { header, body, cost, since, longs_before })) => {
                     let timing = Timing { since, longs_before, ..timing };
                     replies.admitted_long(&header, cost, &body, &timing, &context, handler);
                 }
@@ -646,9 +646,17 @@ fn greet(replies: &mut Replies<'_>, frame: &Frame<'_>, facts: &ServerFacts) -> G
     Greeting::Welcome
 }
 
-/// A complete message, and the bytes that were taken for it; when its first slice arrived, and how
-/// many others had begun before it.
-type Whole = (FrameHeader, Pieces, usize, (Instant, u64));
+/// A message whose slices have all arrived.
+struct Reassembled {
+    header: FrameHeader,
+    body: Pieces,
+    /// Bytes that were taken from the budget for it.
+    cost: usize,
+    /// When its first slice arrived.
+    since: Instant,
+    /// How many long requests had begun before it.
+    longs_before: u64,
+}
 
 /// Adds a slice. Returns the message once it is complete.
 fn gather(
@@ -657,7 +665,7 @@ fn gather(
     frame: &Frame<'_>,
     now: Instant,
     context: &DecodeContext,
-) -> Result<Option<Whole>, FrameError> {
+) -> Result<Option<Reassembled>, FrameError> {
     let header = &frame.header;
     let id = header.request_id;
     let refusal = || Ticket::new(id, header.opcode);
@@ -687,14 +695,15 @@ fn gather(
         }
         Gathered::Whole(first, body) => {
             match replies.state.longs.end(id) {
-                Some(begun) => {
-                    let size = body.len();
-                    replies.state.note_whole(size);
-                    Ok(Some((first, body, size, begun)))
+                Some((since, longs_before)) => {
+                    let cost = body.len();
+                    replies.state.note_whole(cost);
+                    Ok(Some(Reassembled { header: first, body, cost, since, longs_before }))
                 }
                 // A message of one slice was never admitted.
                 None if replies.state.admit(0) => {
-                    Ok(Some((first, body, 0, (now, replies.state.longs.begun()))))
+                    let longs_before = replies.state.longs.begun();
+                    Ok(Some(Reassembled { header: first, body, cost: 0, since: now, longs_before }))
                 }
                 None => {
                     replies.refuse(&refusal(), &TOO_MANY);

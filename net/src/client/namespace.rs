@@ -14,6 +14,7 @@ use annulus_engine::model::limits::TTL_MS_MAX;
 use annulus_engine::model::{Instant, NamespaceId, Token};
 
 use super::identity::{Follower, Identity, may_be_outdated};
+use super::order::{Intent, KeyUse};
 use super::scan::{ScanOptions, Scanner};
 use super::target::{Target, check_absent};
 use super::types::{
@@ -107,7 +108,7 @@ impl Namespace {
         let client = self.client.local()?;
         let deadline = client.deadline(options.timeout);
         let reading = pin!(async {
-            let _turn = client.turn(self.identity.order_key(key), true, deadline).await?;
+            let _turn = client.turn(self.identity.order_key(key), Intent::Read, deadline).await?;
             self.connect_after_fork(&client, deadline).await?;
             let mut follower = Follower::new(&self.identity, &client, deadline);
             loop {
@@ -230,7 +231,7 @@ impl Namespace {
         let client = self.client.local()?;
         let deadline = client.deadline(options.timeout);
         let writing = pin!(async {
-            let _turn = client.turn(self.identity.order_key(key), false, deadline).await?;
+            let _turn = client.turn(self.identity.order_key(key), Intent::Write, deadline).await?;
             self.connect_after_fork(&client, deadline).await?;
             let mut follower = Follower::new(&self.identity, &client, deadline);
             let mut options = Cow::Borrowed(options);
@@ -270,16 +271,18 @@ impl Namespace {
         deadline: Instant,
         results: &mut [Option<Result<BatchAnswer>>],
     ) -> Result<()> {
-        let order_key = |operation: &BatchOperation| match operation {
-            BatchOperation::Get { key, .. } => (self.identity.order_key(key), true),
+        let key_use = |operation: &BatchOperation| match operation {
+            BatchOperation::Get { key, .. } => {
+                KeyUse { token: self.identity.order_key(key), intent: Intent::Read }
+            }
             BatchOperation::Put { key, .. } | BatchOperation::Delete { key, .. } => {
-                (self.identity.order_key(key), false)
+                KeyUse { token: self.identity.order_key(key), intent: Intent::Write }
             }
         };
-        let mut keys: Vec<(Token, bool)> = operations.iter().map(order_key).collect();
-        // A key that is both read and written counts as written: `false` sorts first.
+        let mut keys: Vec<KeyUse> = operations.iter().map(key_use).collect();
+        // A key that is both read and written counts as written: a write sorts first.
         keys.sort_unstable();
-        keys.dedup_by_key(|(token, _)| *token);
+        keys.dedup_by_key(|key| key.token);
         let repeats_a_key = keys.len() < operations.len();
         let _turn = client.turn_of_all(keys, deadline).await?;
         self.connect_after_fork(client, deadline).await?;

@@ -24,6 +24,20 @@ use super::fork::Process;
 use super::types::{Error, Result};
 use crate::wire::status::Status;
 
+/// What an operation does with a key. A write sorts before a read.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Intent {
+    Write,
+    Read,
+}
+
+/// An operation's use of one key.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct KeyUse {
+    pub(super) token: Token,
+    pub(super) intent: Intent,
+}
+
 /// An operation in flight, or one that waits.
 struct Entry {
     id: u64,
@@ -81,13 +95,13 @@ impl KeyOrder {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds an operation to the queue of each of these keys; `true`: it only reads the key.
-    fn enter(&self, keys: &[(Token, bool)], deadline: Instant) -> u64 {
+    /// Adds an operation to the queue of each of these keys.
+    fn enter(&self, keys: &[KeyUse], deadline: Instant) -> u64 {
         let mut state = self.lock();
         state.next_id += 1;
         let id = state.next_id;
-        for &(token, is_read) in keys {
-            let entry = Entry { id, is_read, deadline, wake: None };
+        for &KeyUse { token, intent } in keys {
+            let entry = Entry { id, is_read: intent == Intent::Read, deadline, wake: None };
             match state.queues.get_mut(&token) {
                 Some(queue) => queue.others.push(entry),
                 None => _ = state.queues.insert(token, Queue { first: entry, others: Vec::new() }),
@@ -133,14 +147,14 @@ pub(super) struct Turn {
     process: Process,
     id: u64,
     first: Token,
-    others: Vec<(Token, bool)>,
+    others: Vec<KeyUse>,
 }
 
 impl Drop for Turn {
     fn drop(&mut self) {
         self.order.leave(self.first, self.id, self.process);
-        for (token, _) in &self.others {
-            self.order.leave(*token, self.id, self.process);
+        for key in &self.others {
+            self.order.leave(key.token, self.id, self.process);
         }
     }
 }
@@ -153,25 +167,25 @@ impl Client {
     pub(super) async fn turn(
         &self,
         token: Token,
-        is_read: bool,
+        intent: Intent,
         deadline: Instant,
     ) -> Result<Turn> {
         let order = Arc::clone(&self.pool.order);
-        let id = order.enter(&[(token, is_read)], deadline);
+        let id = order.enter(&[KeyUse { token, intent }], deadline);
         let turn = Turn { order, process: self.pool.process, id, first: token, others: Vec::new() };
         self.wait_for_turn(&turn, deadline).await?;
         Ok(turn)
     }
 
-    /// The same for several distinct keys, each with whether it is only read.
+    /// The same for several distinct keys.
     pub(super) async fn turn_of_all(
         &self,
-        mut keys: Vec<(Token, bool)>,
+        mut keys: Vec<KeyUse>,
         deadline: Instant,
     ) -> Result<Option<Turn>> {
         let order = Arc::clone(&self.pool.order);
         let id = order.enter(&keys, deadline);
-        let Some((first, _)) = keys.pop() else { return Ok(None) };
+        let Some(KeyUse { token: first, .. }) = keys.pop() else { return Ok(None) };
         let turn = Turn { order, process: self.pool.process, id, first, others: keys };
         self.wait_for_turn(&turn, deadline).await?;
         Ok(Some(turn))
@@ -179,7 +193,7 @@ impl Client {
 
     async fn wait_for_turn(&self, turn: &Turn, deadline: Instant) -> Result<()> {
         let clock = &self.pool.timer.clock;
-        let others = turn.others.iter().map(|(token, _)| *token);
+        let others = turn.others.iter().map(|key| key.token);
         let mut now = clock.now();
         for token in std::iter::once(turn.first).chain(others) {
             while let Some((woken, until)) = turn.order.wait(token, turn.id, now) {
@@ -209,8 +223,9 @@ mod tests {
     #[test]
     fn a_write_waits_for_all_before_it_and_reads_wait_for_writes_alone() {
         let order = KeyOrder::default();
-        let enter = |is_read| order.enter(&[(Token(7), is_read)], LATE);
-        let (read, other_read, write, last) = (enter(true), enter(true), enter(false), enter(true));
+        let enter = |intent| order.enter(&[KeyUse { token: Token(7), intent }], LATE);
+        let (read, other_read, write, last) =
+            (enter(Intent::Read), enter(Intent::Read), enter(Intent::Write), enter(Intent::Read));
         assert!(!waits(&order, read) && !waits(&order, other_read));
         assert!(waits(&order, write) && waits(&order, last));
         order.leave(Token(7), read, Process::current());
@@ -228,8 +243,9 @@ mod tests {
     #[test]
     fn nobody_waits_for_longer_than_the_deadline_of_those_before() {
         let order = KeyOrder::default();
-        order.enter(&[(Token(7), false)], LATE);
-        let second = order.enter(&[(Token(7), false)], Instant(2_000));
+        order.enter(&[KeyUse { token: Token(7), intent: Intent::Write }], LATE);
+        let second =
+            order.enter(&[KeyUse { token: Token(7), intent: Intent::Write }], Instant(2_000));
         assert_eq!(order.wait(Token(7), second, Instant(0)).map(|(_, until)| until), Some(LATE));
         assert!(order.wait(Token(7), second, LATE).is_none());
     }

@@ -23,8 +23,19 @@ use crate::wire::status::{Class, Status};
 /// Writes above this size, in bytes, are `Kind::Long`: their latency depends on their size.
 const LONG_SIZE_MIN: usize = 32 << 10;
 
-/// Operations of a batch that go to one shard, with their indexes in the batch.
-type Part<'a> = (Vec<usize>, Vec<Operation<'a>>);
+/// The operations of a batch that go to one shard in one request.
+struct Part<'a> {
+    /// The index of each operation in the batch.
+    indexes: Vec<usize>,
+    operations: Vec<Operation<'a>>,
+}
+
+/// A part whose response is outstanding.
+struct SentPart<'a> {
+    part: &'a Part<'a>,
+    ask: Ask<'a>,
+    tries: Result<Tries>,
+}
 
 /// One namespace, by its ID, and the client of the current process: builds and sends requests.
 pub(super) struct Target<'c> {
@@ -56,27 +67,23 @@ impl Target<'_> {
         deadline: Instant,
         results: &mut [Option<Result<BatchAnswer>>],
     ) {
-        let parts: Vec<Part<'_>> = self
-            .split(operations, results)
-            .into_iter()
-            .map(Vec::into_iter)
-            .map(Iterator::unzip)
-            .collect();
+        let parts = self.split(operations, results);
         let requests: Vec<Outgoing<'_>> =
-            parts.iter().map(|(_, wire)| Outgoing::Batch(wire)).collect();
-        let mut sent: Vec<(usize, Ask<'_>, Result<Tries>)> = Vec::new();
-        for (index, ((_, wire), request)) in parts.iter().zip(&requests).enumerate() {
-            if sent.iter().any(|(earlier, ..)| self.share_a_key(&parts[*earlier].1, wire)) {
-                self.settle_parts(&parts, std::mem::take(&mut sent), results).await;
+            parts.iter().map(|part| Outgoing::Batch(&part.operations)).collect();
+        let mut sent: Vec<SentPart<'_>> = Vec::new();
+        for (part, request) in parts.iter().zip(&requests) {
+            let wire = &part.operations;
+            if sent.iter().any(|earlier| self.share_a_key(&earlier.part.operations, wire)) {
+                self.settle_parts(std::mem::take(&mut sent), results).await;
             }
             let only_reads = wire.iter().all(|operation| matches!(operation, Operation::Get(_)));
             let effect = if only_reads { Effect::None } else { Effect::Again };
             let token = wire.first().map(Operation::token);
             let ask = Ask { token, request, effect, kind: Kind::Long, deadline };
             let tries = Tries::begin(self.client, &ask).await;
-            sent.push((index, ask, tries));
+            sent.push(SentPart { part, ask, tries });
         }
-        self.settle_parts(&parts, sent, results).await;
+        self.settle_parts(sent, results).await;
         for (operation, result) in operations.iter().zip(results) {
             if let BatchOperation::Delete { .. } = operation
                 && let Some(Ok(BatchAnswer::Read(read))) =
@@ -90,17 +97,15 @@ impl Target<'_> {
     /// Waits for the answers to parts of a batch.
     async fn settle_parts(
         &self,
-        parts: &[Part<'_>],
-        sent: Vec<(usize, Ask<'_>, Result<Tries>)>,
+        sent: Vec<SentPart<'_>>,
         results: &mut [Option<Result<BatchAnswer>>],
     ) {
-        for (index, ask, tries) in sent {
+        for SentPart { part, ask, tries } in sent {
             let answer = match tries {
                 Ok(tries) => self.client.settle(&ask, tries).await,
                 Err(error) => Err(error),
             };
-            let (indexes, wire) = &parts[index];
-            fill_results(indexes, wire, answer, results);
+            fill_results(part, answer, results);
         }
     }
 
@@ -260,7 +265,7 @@ impl Target<'_> {
         &self,
         operations: &'a [BatchOperation],
         results: &mut [Option<Result<BatchAnswer>>],
-    ) -> Vec<Vec<(usize, Operation<'a>)>> {
+    ) -> Vec<Part<'a>> {
         let Some(welcome) = self.client.pool.welcome() else { return Vec::new() };
         let mut keyed = Vec::new();
         for (index, operation) in operations.iter().enumerate() {
@@ -295,21 +300,22 @@ impl Target<'_> {
             }
         }
         keyed.sort_by_key(|&(replica, index, _)| (replica, index));
-        let mut parts: Vec<Vec<(usize, Operation<'a>)>> = Vec::new();
+        let mut parts: Vec<Part<'a>> = Vec::new();
         let (mut last_replica, mut bytes) = (None, 0);
         for (replica, index, operation) in keyed {
             let size = operation.size();
             match parts.last_mut() {
                 Some(part)
                     if last_replica == Some(replica)
-                        && part.len() < welcome.limits.batch_count_max as usize
+                        && part.operations.len() < welcome.limits.batch_count_max as usize
                         && bytes + size <= welcome.limits.message_size_max as usize =>
                 {
-                    part.push((index, operation));
+                    part.indexes.push(index);
+                    part.operations.push(operation);
                     bytes += size;
                 }
                 _ => {
-                    parts.push(vec![(index, operation)]);
+                    parts.push(Part { indexes: vec![index], operations: vec![operation] });
                     last_replica = Some(replica);
                     bytes = crate::wire::batch::BATCH_HEADER_SIZE + size;
                 }
@@ -321,8 +327,7 @@ impl Target<'_> {
 
 /// Distributes the answer to one part of a batch.
 fn fill_results(
-    indexes: &[usize],
-    operations: &[Operation<'_>],
+    Part { indexes, operations }: &Part<'_>,
     answer: Result<Answer>,
     results: &mut [Option<Result<BatchAnswer>>],
 ) {

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use annulus_engine::model::Token;
 
+use super::order::Intent;
 use super::types::{Error, Read, Result, WriteOptions};
 use super::{Client, Effect, Namespace};
 use crate::wire::fields::Ttl;
@@ -77,7 +78,7 @@ impl Namespace {
         // Updates of one key by this client take turns instead of conflicting. They have their own
         // queue, because each of them enters that of the key for its reads and writes.
         let queue = Token(!self.identity.order_key(key).0);
-        let _turn = client.turn(queue, false, deadline).await?;
+        let _turn = client.turn(queue, Intent::Write, deadline).await?;
         let read_options = options.of_read();
         let mut conflicts = 0;
         loop {

@@ -11,7 +11,7 @@ use pyo3::exceptions::{PyOSError, PyRuntimeWarning, PyTypeError, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::{PyByteArray, PyBytes, PyDelta, PyDict, PyMapping, PyMemoryView, PyString};
 
-use crate::values::{Read, Version};
+use crate::values::{Pair, Read, Version};
 
 /// Variable with a login.
 const LOGIN: &str = "ANNULUS_LOGIN";
@@ -45,10 +45,10 @@ pub(crate) fn all_bytes(objects: &Bound<'_, PyAny>) -> PyResult<Vec<Vec<u8>>> {
 }
 
 /// Several keys with their values, of a mapping or one by one.
-pub(crate) fn all_pairs(pairs: &Bound<'_, PyAny>) -> PyResult<Vec<(Vec<u8>, Vec<u8>)>> {
+pub(crate) fn all_pairs(pairs: &Bound<'_, PyAny>) -> PyResult<Vec<Pair>> {
     let pair = |pair: Bound<'_, PyAny>| {
         let (key, value): (Bound<'_, PyAny>, Bound<'_, PyAny>) = pair.extract()?;
-        Ok((bytes(&key)?.into_owned(), bytes(&value)?.into_owned()))
+        Ok(Pair { key: bytes(&key)?.into_owned(), value: bytes(&value)?.into_owned() })
     };
     match pairs.cast::<PyMapping>() {
         Ok(mapping) => mapping.items()?.iter().map(pair).collect(),
@@ -201,7 +201,7 @@ fn ttl(time: Duration) -> PyResult<Ttl> {
     match u64::try_from(time.as_millis()) {
         _ if time == Duration::MAX => Ok(Ttl::Never),
         Ok(0) => Err(PyValueError::new_err("ttl is less than a millisecond; math.inf is never")),
-        Ok(millis) => Ok(Ttl::Millis(millis)),
+        Ok(millis) => Ok(Duration::from_millis(millis).into()),
         Err(_) => Err(PyValueError::new_err("ttl is too long; math.inf is never")),
     }
 }

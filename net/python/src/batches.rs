@@ -4,7 +4,7 @@ use annulus_net::client::{BatchAnswer, BatchOperation, Error, ReadOptions, Write
 use pyo3::prelude::*;
 use pyo3::types::PyList;
 
-use crate::errors::first_of;
+use crate::errors::{KeyFailure, first_of};
 use crate::values::{Pair, only, optional};
 
 /// A batch, with the time that it may take.
@@ -21,7 +21,7 @@ pub(crate) fn gets(keys: Vec<Vec<u8>>, options: &ReadOptions) -> Batch {
 }
 
 pub(crate) fn puts(pairs: Vec<Pair>, options: &WriteOptions) -> Batch {
-    let put = |(key, value)| BatchOperation::Put { key, value, options: options.clone() };
+    let put = |Pair { key, value }| BatchOperation::Put { key, value, options: options.clone() };
     Batch { operations: pairs.into_iter().map(put).collect(), timeout: options.timeout }
 }
 
@@ -38,6 +38,14 @@ fn key_of(operation: &BatchOperation) -> &[u8] {
     }
 }
 
+fn failures<T>(
+    batch: &Batch,
+    outcomes: Vec<Result<T, Error>>,
+) -> impl Iterator<Item = KeyFailure<'_>> {
+    let keys = batch.operations.iter().map(key_of);
+    keys.zip(outcomes).filter_map(|(key, outcome)| Some(KeyFailure { key, error: outcome.err()? }))
+}
+
 /// The values that a batch has read, or its errors.
 pub(crate) fn values_of<'py>(
     py: Python<'py>,
@@ -52,9 +60,7 @@ pub(crate) fn values_of<'py>(
         })
         .collect();
     if values.iter().any(Result::is_err) {
-        let keys = batch.operations.iter().map(key_of);
-        let failed = keys.zip(values.into_iter().map(Result::err));
-        return Err(first_of(py, failed).expect("there is an error"));
+        return Err(first_of(py, failures(batch, values)).expect("there is an error"));
     }
     let list = PyList::empty(py);
     for value in values.into_iter().flatten() {
@@ -64,6 +70,5 @@ pub(crate) fn values_of<'py>(
 }
 
 pub(crate) fn all_written(py: Python<'_>, batch: &Batch, outcomes: Outcomes) -> PyResult<()> {
-    let keys = batch.operations.iter().map(key_of);
-    first_of(py, keys.zip(outcomes.into_iter().map(Result::err))).map_or(Ok(()), Err)
+    first_of(py, failures(batch, outcomes)).map_or(Ok(()), Err)
 }

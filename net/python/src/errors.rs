@@ -133,14 +133,19 @@ pub(crate) fn raised(py: Python<'_>, error: &client::Error) -> PyErr {
     raised
 }
 
+/// The failure of one key in a call with several keys.
+pub(crate) struct KeyFailure<'a> {
+    pub(crate) key: &'a [u8],
+    pub(crate) error: client::Error,
+}
+
 /// The first error of a call with several keys, with all of them by their keys; `None` if there is none.
 pub(crate) fn first_of<'a>(
     py: Python<'_>,
-    outcomes: impl Iterator<Item = (&'a [u8], Option<client::Error>)>,
+    failures: impl Iterator<Item = KeyFailure<'a>>,
 ) -> Option<PyErr> {
     let (mut first, failed) = (None, PyDict::new(py));
-    for (key, error) in outcomes {
-        let Some(error) = error else { continue };
+    for KeyFailure { key, error } in failures {
         let error = raised(py, &error);
         if let Err(error) = failed.set_item(PyBytes::new(py, key), error.value(py)) {
             return Some(error);

@@ -6,7 +6,6 @@
 use std::sync::Mutex;
 
 use annulus_net::client::{Error, Namespace, ScanOptions, Scanner};
-use annulus_net::wire::scan::KEYS_ONLY;
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
@@ -61,8 +60,11 @@ impl PageRequest {
 
 impl Pages {
     pub(crate) fn new(namespace: &Namespace, yields: Yield) -> Pages {
-        let flags = if yields == Yield::Keys { KEYS_ONLY } else { 0 };
-        let scanner = Some(namespace.scan(ScanOptions { flags, ..ScanOptions::default() }));
+        let options = match yields {
+            Yield::Keys => ScanOptions::default().keys_only(),
+            Yield::Items => ScanOptions::default(),
+        };
+        let scanner = Some(namespace.scan(options));
         let position = Position { scanner, page: Vec::new().into_iter(), page_number: 0 };
         Pages { position: Mutex::new(position), yields }
     }
@@ -85,7 +87,7 @@ impl Pages {
         }
     }
 
-    pub(crate) fn item(&self, py: Python<'_>, (key, value): &Pair) -> PyResult<Py<PyAny>> {
+    pub(crate) fn item(&self, py: Python<'_>, Pair { key, value }: &Pair) -> PyResult<Py<PyAny>> {
         let key = PyBytes::new(py, key);
         Ok(match self.yields {
             Yield::Keys => key.into_any().unbind(),

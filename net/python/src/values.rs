@@ -258,7 +258,10 @@ pub(crate) fn from_json(py: Python<'_>, answer: &str) -> PyResult<Py<PyAny>> {
 }
 
 /// A key with one of its live values.
-pub(crate) type Pair = (Vec<u8>, Vec<u8>);
+pub(crate) struct Pair {
+    pub(crate) key: Vec<u8>,
+    pub(crate) value: Vec<u8>,
+}
 
 /// The records of a page, each concurrent value by itself.
 pub(crate) fn pairs(page: Vec<Record>) -> Vec<Pair> {
@@ -268,10 +271,12 @@ pub(crate) fn pairs(page: Vec<Record>) -> Vec<Pair> {
             // The server leaves expired ones out.
             if let Ok(state) = KeyState::of_record(&record.as_ref()) {
                 let live = state.live(WallMicros(0));
-                pairs.extend(live.map(|it| (record.key.clone(), it.value.to_vec())));
+                pairs.extend(
+                    live.map(|it| Pair { key: record.key.clone(), value: it.value.to_vec() }),
+                );
             }
         } else {
-            pairs.push((record.key, record.value));
+            pairs.push(Pair { key: record.key, value: record.value });
         }
     }
     pairs

@@ -20,14 +20,14 @@ use crate::wire::response::{PageRef, ReadPageRef};
 use crate::wire::scan::{self, Scan};
 use crate::wire::status::Status;
 
-/// What to scan.
+/// Options of a scan. By default, a scan returns all live records of the namespace with their values.
 #[derive(Clone, Copy, Debug)]
 pub struct ScanOptions {
     /// Range of tokens to scan.
     pub range: TokenRange,
     /// Maximum records of a page; 0 for the server's limit.
     pub count_max: u32,
-    /// `KEYS_ONLY`, `TOMBSTONES` of `wire::scan`.
+    /// Protocol flags, which [`ScanOptions::keys_only`] and [`ScanOptions::with_tombstones`] set.
     pub flags: u16,
     /// Timeout of each page; `None` for that of the client.
     pub timeout: Option<Duration>,
@@ -39,8 +39,53 @@ impl Default for ScanOptions {
     }
 }
 
-/// Where the next page begins, and what is on this one.
-type PageOf<T> = (Option<(Token, Vec<u8>)>, Vec<T>);
+impl ScanOptions {
+    /// Returns keys and versions, with empty values.
+    #[must_use]
+    pub fn keys_only(self) -> ScanOptions {
+        ScanOptions { flags: self.flags | scan::KEYS_ONLY, ..self }
+    }
+
+    /// Also returns tombstones and expired records that compaction has not removed yet. Scans that
+    /// return reads ([`Scanner::next_reads`]) ignore this option.
+    #[must_use]
+    pub fn with_tombstones(self) -> ScanOptions {
+        ScanOptions { flags: self.flags | scan::TOMBSTONES, ..self }
+    }
+
+    /// Scans only the keys whose tokens are in `range`. Disjoint ranges can be scanned in parallel.
+    #[must_use]
+    pub fn with_range(self, range: TokenRange) -> ScanOptions {
+        ScanOptions { range, ..self }
+    }
+
+    /// Requests at most `count_max` records per page; 0 selects the server's limit. This does not
+    /// limit the number of records of the whole scan.
+    #[must_use]
+    pub fn with_page_size(self, count_max: u32) -> ScanOptions {
+        ScanOptions { count_max, ..self }
+    }
+
+    /// Sets the timeout of each page.
+    #[must_use]
+    pub fn with_timeout(self, timeout: Duration) -> ScanOptions {
+        ScanOptions { timeout: Some(timeout), ..self }
+    }
+}
+
+/// Where a page begins.
+#[derive(Clone, PartialEq, Eq)]
+struct Cursor {
+    first: Token,
+    /// If not empty, the page begins after this key, whose token is `first`.
+    after: Vec<u8>,
+}
+
+struct Page<T> {
+    items: Vec<T>,
+    /// `None` on the last page.
+    next: Option<Cursor>,
+}
 
 /// A scan in progress. It holds no resources on the server.
 #[derive(Clone)]
@@ -49,12 +94,12 @@ pub struct Scanner {
     /// The ID under which the first page was read.
     begun_in: Option<NamespaceId>,
     options: ScanOptions,
-    next: Option<(Token, Vec<u8>)>,
+    next: Option<Cursor>,
 }
 
 impl Scanner {
     pub(super) fn new(namespace: Namespace, options: ScanOptions) -> Scanner {
-        let next = Some((options.range.first, Vec::new()));
+        let next = Some(Cursor { first: options.range.first, after: Vec::new() });
         Scanner { namespace, begun_in: None, options, next }
     }
 
@@ -65,8 +110,9 @@ impl Scanner {
     pub async fn next_page(&mut self) -> Result<Option<Vec<Record>>> {
         self.next_with(self.options.flags & !scan::READS, |namespace, body| {
             let page = PageRef::decode(body, namespace)?;
-            let records = page.records.iter().map(|record| record.to_owned()).collect();
-            Ok((page.next.map(|(token, key)| (token, key.to_vec())), records))
+            let items = page.records.iter().map(|record| record.to_owned()).collect();
+            let next = page.next.map(|(first, key)| Cursor { first, after: key.to_vec() });
+            Ok(Page { items, next })
         })
         .await
     }
@@ -80,7 +126,8 @@ impl Scanner {
         self.next_with(self.options.flags & scan::KEYS_ONLY | scan::READS, |_, body| {
             let page = ReadPageRef::decode(body)?;
             let reads = page.reads.iter().map(|(key, read)| (key.to_vec(), Read::of(read)));
-            Ok((page.next.map(|(token, key)| (token, key.to_vec())), reads.collect()))
+            let next = page.next.map(|(first, key)| Cursor { first, after: key.to_vec() });
+            Ok(Page { items: reads.collect(), next })
         })
         .await
     }
@@ -88,9 +135,9 @@ impl Scanner {
     async fn next_with<T>(
         &mut self,
         flags: u16,
-        decode: impl Fn(NamespaceId, &[u8]) -> std::result::Result<PageOf<T>, Malformed>,
+        decode: impl Fn(NamespaceId, &[u8]) -> std::result::Result<Page<T>, Malformed>,
     ) -> Result<Option<Vec<T>>> {
-        while let Some((first, after)) = &self.next {
+        while let Some(Cursor { first, after }) = &self.next {
             let scan = Scan {
                 namespace: self.begun_in.unwrap_or_else(|| self.namespace.id()),
                 count_max: self.options.count_max,
@@ -101,14 +148,14 @@ impl Scanner {
             };
             let (id, answer) = self.request_page(scan).await?;
             self.begun_in = Some(id);
-            let (next, records) = decode(id, &answer.body).map_err(broken)?;
-            let stuck = next.as_ref() == self.next.as_ref() && records.is_empty();
-            if stuck || next.as_ref().is_some_and(|next| next < &(*first, Vec::new())) {
+            let Page { items, next } = decode(id, &answer.body).map_err(broken)?;
+            let stuck = next == self.next && items.is_empty();
+            if stuck || next.as_ref().is_some_and(|next| next.first < *first) {
                 return Err(Error::Protocol { what: "a scan goes backwards".to_owned() });
             }
-            self.next = next.filter(|(token, _)| *token <= self.options.range.last);
-            if !records.is_empty() {
-                return Ok(Some(records));
+            self.next = next.filter(|next| next.first <= self.options.range.last);
+            if !items.is_empty() {
+                return Ok(Some(items));
             }
         }
         Ok(None)

@@ -103,6 +103,7 @@ impl Tls {
     ///
     /// # Errors
     /// The server does not speak TLS, its certificate is not accepted, or the time is up.
+    #[doc(hidden)]
     pub fn handshake(
         &self,
         mut socket: &TcpStream,

@@ -178,6 +178,15 @@ pub struct WriteOptions {
 }
 
 impl WriteOptions {
+    /// These options for a value that expires after `ttl`, rounded up to whole milliseconds.
+    ///
+    /// The write fails with [`Error::Refused`] if `ttl` is zero or exceeds about 1,100 years. For a
+    /// value that never expires, set the field `ttl` to [`Ttl::Never`].
+    #[must_use]
+    pub fn with_ttl(self, ttl: Duration) -> WriteOptions {
+        WriteOptions { ttl: ttl.into(), ..self }
+    }
+
     /// These options for a write that is applied only if the key is still as `read` found it: with
     /// the same version, or absent. The write replaces all concurrent values that were read.
     ///

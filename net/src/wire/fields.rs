@@ -5,7 +5,9 @@
 
 use std::fmt;
 use std::str::FromStr;
+use std::time::Duration;
 
+use annulus_engine::model::limits::TTL_MS_MAX;
 use annulus_engine::model::{Dot, OriginId, Record, Timestamp, Token};
 
 use super::codec::{Malformed, Reader, Write};
@@ -50,6 +52,7 @@ impl Level {
     /// The byte on the wire.
     #[inline]
     #[must_use]
+    #[doc(hidden)]
     pub fn to_u8(self) -> u8 {
         match self {
             Level::Default => 0,
@@ -68,6 +71,7 @@ impl Level {
     /// # Errors
     /// [`Malformed`] for bytes without a meaning.
     #[inline]
+    #[doc(hidden)]
     pub fn from_u8(byte: u8) -> Result<Level, Malformed> {
         Ok(match byte {
             0 => Level::Default,
@@ -144,6 +148,7 @@ impl Version {
 
     /// Appends the version.
     #[inline]
+    #[doc(hidden)]
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.put(&self.to_bytes());
     }
@@ -153,6 +158,7 @@ impl Version {
     /// # Errors
     /// [`Malformed`] when bytes are missing.
     #[inline]
+    #[doc(hidden)]
     pub fn decode(reader: &mut Reader<'_>) -> Result<Version, Malformed> {
         let timestamp = Timestamp(reader.u64()?);
         let sequence = reader.u64()?;
@@ -215,7 +221,7 @@ pub enum Condition {
     IfVersion(Version),
 }
 
-/// Time to live of a value.
+/// Time to live of a value. `Ttl::from` converts a [`Duration`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Ttl {
     /// The default of the namespace.
@@ -233,6 +239,20 @@ pub enum Ttl {
 impl Ttl {
     /// The bit that distinguishes a point in time from a duration.
     pub const MOMENT: u64 = 1 << 63;
+}
+
+impl From<Duration> for Ttl {
+    /// Rounds up to whole milliseconds, and never returns [`Ttl::Never`].
+    ///
+    /// A write with a duration of zero is refused with `BAD_REQUEST`. A write with a duration above
+    /// the limit of 2^45 ms (about 1,100 years), such as [`Duration::MAX`], is refused with `TOO_BIG`.
+    fn from(duration: Duration) -> Ttl {
+        // On the wire, larger numbers denote a point in time or no expiry.
+        const MILLIS_MAX: u64 = Ttl::MOMENT - 1;
+        const _: () = assert!(TTL_MS_MAX < MILLIS_MAX, "a saturated duration must be refused");
+        let millis = u64::try_from(duration.as_nanos().div_ceil(1_000_000));
+        Ttl::Millis(millis.unwrap_or(u64::MAX).min(MILLIS_MAX))
+    }
 }
 
 /// Flags of an operation. Bits 4 to 8 announce an optional field, in this order.

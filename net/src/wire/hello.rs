@@ -400,11 +400,13 @@ impl Welcome {
     }
 
     /// Appends the body, with the parts that `wants` names.
+    #[doc(hidden)]
     pub fn encode(&self, wants: u32, out: &mut Vec<u8>) {
         self.encode_with(wants, &More::default(), out);
     }
 
     /// The same with further limits, for clients with [`FEATURE_GROWTH`].
+    #[doc(hidden)]
     pub fn encode_with(&self, wants: u32, more: &More, out: &mut Vec<u8>) {
         let (runs, nodes, namespaces) = self.parts(wants);
         out.put(&MAGIC);
@@ -462,6 +464,7 @@ impl Welcome {
     ///
     /// # Errors
     /// [`Malformed`]: this is no answer to a HELLO.
+    #[doc(hidden)]
     pub fn decode(body: &[u8]) -> Result<Welcome, Malformed> {
         let mut reader = Reader::new(body);
         if reader.array::<8>()? != MAGIC {

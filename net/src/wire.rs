@@ -4,28 +4,45 @@
 //! it is compared with its limit. Nothing here does I/O, reads a clock, or allocates on the path of
 //! a GET: requests borrow from the receive buffer.
 
+#[cfg_attr(doc, doc(hidden))]
 pub mod batch;
+#[cfg_attr(doc, doc(hidden))]
 pub mod boots;
+#[cfg_attr(doc, doc(hidden))]
 pub mod codec;
+#[cfg_attr(doc, doc(hidden))]
 pub mod decoder;
 pub mod fields;
+#[cfg_attr(doc, doc(hidden))]
 pub mod frame;
 pub mod hello;
+#[cfg_attr(doc, doc(hidden))]
 pub mod operation;
+#[cfg_attr(doc, doc(hidden))]
 pub mod peek;
+#[cfg_attr(doc, doc(hidden))]
 pub mod peer;
+#[cfg_attr(doc, doc(hidden))]
 pub mod request;
+#[cfg_attr(doc, doc(hidden))]
 pub mod response;
+#[cfg_attr(doc, doc(hidden))]
 pub mod scan;
+#[cfg_attr(doc, doc(hidden))]
 pub mod slices;
 pub mod status;
+#[cfg_attr(doc, doc(hidden))]
 pub mod version;
 
 pub use fields::{Condition, Level, OnceId, OperationFlags, Ttl, Version};
+#[cfg_attr(doc, doc(hidden))]
 pub use frame::{FrameHeader, Opcode};
+#[cfg_attr(doc, doc(hidden))]
 pub use operation::{Delete, Get, Operation, Put, WriteOptions};
+#[cfg_attr(doc, doc(hidden))]
 pub use request::{DecodeContext, Request};
 pub use status::{Class, Status};
+#[cfg_attr(doc, doc(hidden))]
 pub use version::Versions;
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ mod backup;
 mod backup_target;
 mod bad_day;
 mod cli;
+mod client_crate;
 mod connections;
 mod copies;
 mod data_centres;

@@ -436,3 +436,24 @@ fn every_option_field_and_metric_of_the_release_is_still_there() {
     }
     assert!(missing.is_empty(), "programs that were written for the release miss {missing:#?}");
 }
+
+/// A rename across the repository must not reach the copies: they would then compile whatever it broke.
+#[test]
+fn released_programs_are_unchanged() {
+    let mut pending =
+        vec![Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/programs/b578cef")];
+    let mut files = BTreeSet::new();
+    while let Some(path) = pending.pop() {
+        if path.is_dir() {
+            pending.extend(fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path()));
+        } else {
+            files.insert(path);
+        }
+    }
+    let bytes: Vec<u8> = files.iter().flat_map(|path| fs::read(path).unwrap()).collect();
+    let checksum = annulus_engine::model::crc::of(&bytes);
+    assert_eq!(
+        checksum, 0xc653_3a5d,
+        "a file in released/programs/b578cef was changed; restore it"
+    );
+}

@@ -14,12 +14,21 @@ use std::path::{Path, PathBuf};
 const LAYERS: &[(&str, &[&str])] = &[
     ("annulus-engine", &[]),
     ("annulus-net", &["annulus-engine"]),
+    ("annulus-client", &["annulus-engine", "annulus-net"]),
     ("annulus-cluster", &["annulus-engine", "annulus-net"]),
     ("annulus-tuning", &["annulus-engine"]),
     (
         "annulus",
         // The load generator is only a second program of the package.
-        &["annulus-engine", "annulus-net", "annulus-cluster", "annulus-tuning", "annulus-bench"],
+        &[
+            "annulus-engine",
+            "annulus-net",
+            "annulus-cluster",
+            "annulus-tuning",
+            "annulus-bench",
+            // Only the tests with real processes use it.
+            "annulus-client",
+        ],
     ),
 ];
 

@@ -1,0 +1,332 @@
+//! A server with one shard in memory, on a port of this host, which does what a scenario says.
+
+use std::collections::BTreeMap;
+use std::io::{self, Read as _, Write as _};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::thread;
+use std::time::{Duration, Instant as Clock};
+
+use annulus_engine::model::{Instant, NamespaceId, OriginId, Timestamp};
+use annulus_net::server_connection::{
+    ConnectionOptions, MemoryBudget, Replies, ServerConnection, ServerFacts, Ticket,
+};
+use annulus_net::wire::fields::Version;
+use annulus_net::wire::hello::{
+    FEATURE_GROWTH, FEATURE_MAP, FEATURE_MOMENT, Limits, Mode, NamespaceFact, Node, Place, Replica,
+    Run, VERSION, Welcome,
+};
+use annulus_net::wire::request::Request;
+use annulus_net::wire::response::{Failure, ReadFacts, ValueRef, WriteFacts};
+use annulus_net::wire::status::Status;
+
+use crate::scenarios::{Trouble, WRITES_OF_CONVERSATION};
+
+/// What a refused driver has to wait, in milliseconds.
+const PAUSE_MS: u32 = 50;
+/// How long a slow answer takes: less than a driver's time-out.
+const DELAY: Duration = Duration::from_millis(300);
+/// How long nobody listens.
+const ABSENCE: Duration = Duration::from_millis(400);
+
+#[derive(Default)]
+struct State {
+    values: BTreeMap<Vec<u8>, Vec<u8>>,
+    /// How often each key was written, and when each request was refused.
+    writes: BTreeMap<Vec<u8>, u32>,
+    refused: BTreeMap<Vec<u8>, Clock>,
+    connections: Vec<TcpStream>,
+    /// Whether the scenario's trouble is over.
+    is_over: bool,
+    complaint: Option<String>,
+}
+
+struct Shared {
+    trouble: Trouble,
+    /// Of the first node, and of the one to which partitions move.
+    addresses: [SocketAddr; 2],
+    began: Clock,
+    state: Mutex<State>,
+}
+
+/// What follows an answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Then {
+    GoOn,
+    /// The connection ends, and nothing more is sent.
+    Cut,
+    Drain,
+    Restart,
+}
+
+pub(crate) struct Server {
+    shared: Arc<Shared>,
+    address: String,
+}
+
+impl Server {
+    pub(crate) fn start(trouble: Trouble) -> io::Result<Server> {
+        let listeners = [TcpListener::bind("127.0.0.1:0")?, TcpListener::bind("127.0.0.1:0")?];
+        let addresses = [listeners[0].local_addr()?, listeners[1].local_addr()?];
+        let state = Mutex::default();
+        let shared = Arc::new(Shared { trouble, addresses, began: Clock::now(), state });
+        for (node, listener) in listeners.into_iter().enumerate() {
+            let listening = Arc::clone(&shared);
+            thread::spawn(move || listen(&listening, node, listener));
+        }
+        Ok(Server { shared, address: addresses[0].to_string() })
+    }
+
+    pub(crate) fn address(&self) -> &str {
+        &self.address
+    }
+
+    /// What the driver has done that it must not do.
+    pub(crate) fn complaint(&self) -> Option<String> {
+        self.shared.state().complaint.clone()
+    }
+}
+
+/// Accepts connections; after a restart at the same address.
+fn listen(shared: &Arc<Shared>, node: usize, mut listener: TcpListener) {
+    let mut was_away = false;
+    loop {
+        let Ok((stream, _)) = listener.accept() else { return };
+        if shared.trouble == Trouble::Restart && !was_away && shared.state().is_over {
+            // This connection came while nobody was there.
+            drop((stream, listener));
+            thread::sleep(ABSENCE);
+            let Ok(again) = TcpListener::bind(shared.addresses[node]) else { return };
+            (listener, was_away) = (again, true);
+            continue;
+        }
+        if let Ok(kept) = stream.try_clone() {
+            shared.state().connections.push(kept);
+        }
+        let shared = Arc::clone(shared);
+        thread::spawn(move || serve(&shared, node, stream));
+    }
+}
+
+fn serve(shared: &Shared, node: usize, mut stream: TcpStream) {
+    let facts = shared.facts(node);
+    let mut connection = ServerConnection::new(shared.now(), &facts, MemoryBudget::new(64 << 20));
+    let mut buffer = vec![0; 64 << 10];
+    // An error ends the connection, as its end does.
+    while let Ok(read @ 1..) = stream.read(&mut buffer) {
+        let (mut out, mut then, mut events) = (Vec::new(), Then::GoOn, 0);
+        let (facts, follows_map) = (shared.facts(node), connection.follows_map());
+        let received = connection.receive(
+            shared.now(),
+            &buffer[..read],
+            &facts,
+            &mut out,
+            &mut |replies, arrival, request| {
+                if shared.trouble == Trouble::Events {
+                    replies.event(b"something new");
+                    events += 1;
+                }
+                if node == 0 && follows_map {
+                    shared.note_old_way(&request);
+                }
+                let next = shared.answer(replies, arrival.ticket, &request);
+                if next != Then::GoOn {
+                    then = next;
+                }
+            },
+        );
+        if then == Then::Cut {
+            break;
+        }
+        if then == Then::Drain {
+            connection.drain(&mut out);
+        }
+        connection.fill_output(&mut out, usize::MAX);
+        if shared.trouble == Trouble::Slow {
+            thread::sleep(DELAY);
+        }
+        if shared.send(&mut stream, &out).is_err() || received.is_err() {
+            break;
+        }
+        if then == Then::Restart {
+            for connection in std::mem::take(&mut shared.state().connections) {
+                // The client may have closed it.
+                let _ = connection.shutdown(std::net::Shutdown::Both);
+            }
+            break;
+        }
+    }
+    // Its clone in `connections` would keep it open.
+    let _ = stream.shutdown(std::net::Shutdown::Both);
+}
+
+impl Shared {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn now(&self) -> Instant {
+        Instant(u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX))
+    }
+
+    fn facts(&self, node: usize) -> ServerFacts {
+        let ids = [OriginId(1), OriginId(2)];
+        let has_moved = self.trouble == Trouble::Move && self.state().is_over;
+        let owner = ids[usize::from(has_moved)];
+        let shown = if self.trouble == Trouble::Move { 2 } else { 1 };
+        let nodes = ids.into_iter().zip(self.addresses).take(shown).map(|(id, address)| Node {
+            id,
+            shard_count: 1,
+            address: address.to_string(),
+            place: Place::default(),
+        });
+        ServerFacts {
+            welcome: Welcome {
+                version: VERSION,
+                partition_bits: 4,
+                shard_count: 1,
+                shard: 0,
+                node: ids[node],
+                features: FEATURE_GROWTH | FEATURE_MAP | FEATURE_MOMENT,
+                cluster: 7,
+                hash_seed: 9,
+                map_version: 1 + u64::from(has_moved),
+                wall_us: 0,
+                limits: Limits::default(),
+                runs: vec![Run { length: 16, replicas: vec![Replica { node: owner, shard: 0 }] }]
+                    .into(),
+                nodes: nodes.collect(),
+                namespaces: vec![NamespaceFact {
+                    id: NamespaceId(0),
+                    mode: Mode::Lww,
+                    name: "default".to_owned(),
+                }],
+            },
+            options: ConnectionOptions::default(),
+            gate: None,
+        }
+    }
+
+    fn send(&self, stream: &mut TcpStream, out: &[u8]) -> io::Result<()> {
+        if self.trouble != Trouble::Pieces {
+            return stream.write_all(out);
+        }
+        stream.set_nodelay(true)?;
+        // Frames are cut at every place of their headers.
+        for (index, piece) in out.chunks(7).enumerate() {
+            stream.write_all(piece)?;
+            if index < 20 {
+                thread::sleep(Duration::from_millis(1));
+            }
+        }
+        Ok(())
+    }
+
+    /// Notes a request that a client with the new map would have sent to the other node.
+    fn note_old_way(&self, request: &Request<'_>) {
+        let is_late = matches!(request, Request::Put(put) if put.key == b"late");
+        if self.trouble == Trouble::Move && is_late {
+            let what = "it asks a node that has told it long ago that its map is old";
+            self.state().complaint = Some(what.to_owned());
+        }
+    }
+
+    fn answer(&self, replies: &mut Replies<'_>, ticket: Ticket, request: &Request<'_>) -> Then {
+        let (key, is_write) = match request {
+            Request::Get(get) => (get.key, false),
+            Request::Put(put) => (put.key, true),
+            Request::Delete(delete) => (delete.key, true),
+            _ => {
+                let failure = Failure::new(Status::UNSUPPORTED, "this server has keys only");
+                replies.failure(ticket, &failure);
+                return Then::GoOn;
+            }
+        };
+        let mut state = self.state();
+        if let Some(then) = self.trouble_with(&mut state, key, is_write) {
+            match then {
+                Trouble::Busy => {
+                    let failure = Failure::new(Status::BUSY, "once").retry_after(PAUSE_MS);
+                    replies.failure(ticket, &failure);
+                }
+                Trouble::Statuses => {
+                    let number = std::str::from_utf8(key).ok().and_then(|key| key.parse().ok());
+                    let failure = Failure::new(Status(number.unwrap_or(64)), "a status");
+                    replies.failure(ticket, &failure);
+                }
+                // The ticket stays unanswered.
+                Trouble::Cut => return Then::Cut,
+                _ => {}
+            }
+            return Then::GoOn;
+        }
+        let version = Version { timestamp: Timestamp(1 << 12), ..Version::default() };
+        match request {
+            Request::Put(put) => _ = state.values.insert(key.to_vec(), put.value.to_vec()),
+            Request::Delete(_) => _ = state.values.remove(key),
+            _ => {
+                let value = state.values.get(key);
+                let values: Vec<ValueRef<'_>> = value
+                    .map(|value| ValueRef { version, expiry_ms: 0, value: value.as_slice().into() })
+                    .into_iter()
+                    .collect();
+                replies.read(ticket, &ReadFacts { answers: 1, ..ReadFacts::default() }, &values);
+                return Then::GoOn;
+            }
+        }
+        replies.written(ticket, &WriteFacts { version, acks: 1, ..WriteFacts::default() });
+        let is_first = !std::mem::replace(&mut state.is_over, true);
+        match self.trouble {
+            Trouble::Drain if is_first => Then::Drain,
+            Trouble::Restart if is_first => Then::Restart,
+            _ => Then::GoOn,
+        }
+    }
+
+    /// What happens to a request instead of an answer. Notes what the driver should not have sent.
+    fn trouble_with(&self, state: &mut State, key: &[u8], is_write: bool) -> Option<Trouble> {
+        let count = state.writes.entry(key.to_vec()).or_default();
+        *count += u32::from(is_write);
+        let (count, is_gone) = (*count, key == b"gone");
+        match self.trouble {
+            Trouble::Silence | Trouble::Cut if is_gone && is_write => {
+                if count > 1 {
+                    let what = "it sent a write again that may have happened";
+                    state.complaint = Some(what.to_owned());
+                }
+                Some(self.trouble)
+            }
+            Trouble::Slow if count > WRITES_OF_CONVERSATION => {
+                let what = "it sent a write again although the answer was on its way";
+                state.complaint = Some(what.to_owned());
+                None
+            }
+            Trouble::Busy => match state.refused.remove(key) {
+                None => {
+                    state.refused.insert(key.to_vec(), Clock::now());
+                    Some(Trouble::Busy)
+                }
+                Some(at) => {
+                    if at.elapsed() < Duration::from_millis(u64::from(PAUSE_MS)) {
+                        let what =
+                            format!("it came again after {:?}, not {PAUSE_MS} ms", at.elapsed());
+                        state.complaint = Some(what);
+                    }
+                    None
+                }
+            },
+            Trouble::Statuses => {
+                if count > 1
+                    && matches!(key, [b'6', _] | [b'9', b'0'] | [b'1', b'2', b'8'] | [b'2', ..])
+                {
+                    state.complaint = Some(format!(
+                        "it sent a write again after the status {}",
+                        String::from_utf8_lossy(key)
+                    ));
+                }
+                Some(Trouble::Statuses)
+            }
+            _ => None,
+        }
+    }
+}

@@ -610,7 +610,13 @@ impl<P> Coordinator<P> {
             let is_paused = moment.now < self.hedges_paused_until;
             // A silent node does no work for the read: a hedge adds no load.
             let is_silent = read.outstanding().any(|node| self.health.is_silent(moment.now, node));
-            if !is_silent && (is_paused || self.hedge_tokens < READS_PER_HEDGE) {
+            // A fallback replica lacks the writes that the replicas acknowledged, so it does not replace one
+            // that is only briefly late.
+            let patience_nanos = health::SILENT_NANOS.saturating_sub(u64::from(elapsed) * 1000);
+            let has_replica = read.has_spare_replica(|node| self.health.is_healthy(node));
+            if !is_silent && !has_replica && patience_nanos > 0 {
+                due = moment.now.after_nanos(patience_nanos).min(deadline);
+            } else if !is_silent && (is_paused || self.hedge_tokens < READS_PER_HEDGE) {
                 self.counters.hedges_denied += u64::from(!entry.is_denied);
                 entry.is_denied = true;
                 due = moment.now.after_nanos(health::SILENT_NANOS).min(deadline);

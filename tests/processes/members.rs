@@ -10,8 +10,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use annulus::upgrade::LEVELS;
-use annulus_net::client::{BlockingClient, BlockingNamespace, ClientOptions, Read, ReadOptions};
-use annulus_net::wire::Class;
+use annulus_net::client::{
+    BlockingClient, BlockingNamespace, ClientOptions, Read, ReadOptions, WriteOptions,
+};
+use annulus_net::wire::{Class, OperationFlags};
 use serde_json::Value;
 
 use crate::support::nodes::free_ports;
@@ -68,14 +70,14 @@ fn joining(dir: &std::path::Path, name: &str, member: &Server) -> Setup {
 }
 
 fn read(store: &BlockingNamespace, name: &str) -> Option<Vec<u8>> {
-    read_reply(store, name).values.pop().map(|it| it.value)
+    read_reply(store, name, OperationFlags::default()).values.pop().map(|it| it.value)
 }
 
 /// Reads a key; retries for a while if the read was not started, which a node that has just left
 /// replies.
-fn read_reply(store: &BlockingNamespace, name: &str) -> Read {
+fn read_reply(store: &BlockingNamespace, name: &str, flags: OperationFlags) -> Read {
     for _ in 0..100 {
-        match store.read(name.as_bytes(), &ReadOptions::default()) {
+        match store.read(name.as_bytes(), &ReadOptions { flags, ..ReadOptions::default() }) {
             Err(error) if error.class() == Class::NotStarted => {
                 thread::sleep(Duration::from_millis(50));
             }
@@ -86,7 +88,9 @@ fn read_reply(store: &BlockingNamespace, name: &str) -> Read {
 }
 
 /// Writes all keys repeatedly, and reads each back: the last acknowledged value of a key, or a
-/// later one, must be present. Returns the number of rounds.
+/// later one, must be present. Even keys use strict quorums. Odd keys use the namespace's sloppy
+/// quorums, which promise that only if no fallback replica has counted. Returns the number of
+/// rounds.
 fn write_and_read(store: &BlockingNamespace, is_over: &AtomicBool, written: &AtomicU64) -> u64 {
     let mut rounds = 0u64;
     while !is_over.load(Ordering::Relaxed) {
@@ -95,11 +99,16 @@ fn write_and_read(store: &BlockingNamespace, is_over: &AtomicBool, written: &Ato
             let name = format!("key-{key}");
             let value = format!("{rounds}");
             // A write with an unknown outcome is repeated in the next round.
-            if let Ok(put) = store.put(name.as_bytes(), value.as_bytes()) {
+            let is_strict = key.is_multiple_of(2);
+            let flags = OperationFlags::default().with_if(is_strict, OperationFlags::STRICT);
+            let options = WriteOptions { flags, ..WriteOptions::default() };
+            if let Ok(put) = store.put_with(name.as_bytes(), value.as_bytes(), &options) {
                 written.fetch_add(1, Ordering::Relaxed);
-                let found = read_reply(store, &name);
+                let found = read_reply(store, &name, flags);
                 let read = found.values.first().map(|it| it.value.as_slice());
-                assert_eq!(read, Some(value.as_bytes()), "{name}: {put:?}, {found:?}");
+                if is_strict || (put.primary == put.acks && found.primaries_read == found.answers) {
+                    assert_eq!(read, Some(value.as_bytes()), "{name}: {put:?}, {found:?}");
+                }
             }
         }
     }

@@ -307,6 +307,14 @@ impl ReadOp {
         }
     }
 
+    /// Whether a hedge would be sent to a replica, not to a fallback replica.
+    pub(super) fn has_spare_replica(&self, is_healthy: impl Fn(NodeId) -> bool) -> bool {
+        self.places.iter().any(|place| {
+            let is_usable = place.node == self.me || is_healthy(place.node);
+            place.state == State::Spare && place.is_primary && is_usable
+        })
+    }
+
     /// The deadline has passed.
     pub fn deadline(&mut self) -> Option<Verdict> {
         if self.is_answered {

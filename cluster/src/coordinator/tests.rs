@@ -358,6 +358,34 @@ fn a_read_that_a_silent_server_holds_up_asks_another_without_budget() {
     }
 }
 
+/// With one replica down, a fallback replica used to outrun the only other replica that had the last write.
+#[test]
+fn a_hedge_goes_to_a_fallback_only_after_a_long_wait() {
+    let mut t = fixture();
+    t.coordinator.health_mut().set_standing(NodeId(2), Standing::Down);
+    let request = ReadRequest {
+        requirement: need_read(3, 2, true),
+        primaries: &nodes(0..3),
+        others: &[],
+        fallbacks: &nodes(3..6),
+        freshness: None,
+        deadline: Instant(t.now + 5_000 * MILLI),
+    };
+    let op = t.coordinator.begin_read(t.moment(), &request, |_| true, 0, &mut t.out).unwrap();
+    t.settle();
+    t.network.retain(|message| !matches!(message, Action::SendRead { to: NodeId(1), .. }));
+    for _ in 0..9 {
+        t.advance(10 * MILLI);
+        t.deliver_all();
+    }
+    assert_eq!(t.outcomes.get(&op), None);
+    for _ in 0..2 {
+        t.advance(10 * MILLI);
+        t.deliver_all();
+    }
+    assert!(matches!(t.outcomes.get(&op), Some(Outcome::Read(_))), "{:?}", t.outcomes);
+}
+
 #[test]
 fn a_server_whose_own_disk_hangs_asks_others_first() {
     let mut t = fixture();

@@ -534,7 +534,7 @@ fn strangers_are_refused_and_told_why() {
         (PeerRefusal::HandshakeTimeout, hello(|_| {})[..50].to_vec()),
     ];
     // Of two lives of a node the first that comes is the known one.
-    one.wait_for(|_, incoming| incoming.open == 1);
+    one.wait_for(|_, incoming| incoming.open == 1 && incoming.half_open == 0);
     for (refusal, bytes) in &cases {
         let mut stream = TcpStream::connect(address).unwrap();
         stream.write_all(bytes).unwrap();
@@ -556,7 +556,7 @@ fn strangers_are_refused_and_told_why() {
 #[test]
 fn a_newer_connection_of_the_same_shard_takes_the_place_of_the_older() {
     let (one, two, address) = pair();
-    one.wait_for(|_, incoming| incoming.open == 1);
+    one.wait_for(|_, incoming| incoming.open == 1 && incoming.half_open == 0);
     // A second process with the same id and a later boot epoch: the first is disconnected, and dials again. On a
     // busy machine that may happen twice, because a slow dial is repeated.
     let other = Side::start(facts(2, 0, 1, 5), None, vec![address_of(1, address)]);

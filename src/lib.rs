@@ -33,3 +33,13 @@ pub mod upgrade {
     pub use crate::commands::finalize::agree;
     pub use crate::metadata::upgrade::*;
 }
+
+/// The name of [`shard`] in the first release.
+#[doc(hidden)]
+pub mod pump {
+    pub use crate::shard::{
+        AdminJob, Answer, ConnectionKey, Lane, LinkDown, Links, Message, MovesReport, NoLinks,
+        NodeServices as AdminDesk, Origin, Peers, Recalled, ReplicationOptions, ShardMap,
+        ShardServer as Pump, ShardServerOptions as PumpOptions, Verdict, Vote, Wires, disk_level,
+    };
+}

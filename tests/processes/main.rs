@@ -29,6 +29,7 @@ mod redis;
 mod refusals;
 mod registers;
 mod released;
+mod released_paths;
 mod restore;
 mod scale;
 mod secured;

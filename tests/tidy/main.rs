@@ -502,6 +502,9 @@ fn what_has_a_standard_word_is_called_by_it() {
         }
     }
     found.retain(|line| !line.starts_with("tests/tidy/main.rs"));
+    // Released paths keep their names.
+    let aliases = ["src/lib.rs:", "tests/processes/released_paths.rs:"];
+    found.retain(|line| !aliases.iter().any(|file| line.starts_with(file)));
     assert_none("not the field's words", &found);
 }
 

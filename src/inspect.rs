@@ -15,7 +15,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use annulus_cluster::NodeId;
-use annulus_cluster::register::Ballot;
+use annulus_cluster::consensus::Ballot;
 use annulus_engine::disk::{Disk, File, OpenMode};
 use annulus_engine::error::Error;
 use annulus_engine::identity::{self, Identity};

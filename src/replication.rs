@@ -13,9 +13,9 @@
 //! background         -> anti_entropy.rs   what each replica has seen, and what it lacks
 //!                       settings.rs       exchange of schema and topology
 //!                       streaming.rs      catch-up, rebuild and repair
-//!                       gossip.rs         which nodes are alive; clock.rs: clock offsets
+//!                       membership.rs     which nodes are alive; clock.rs: clock offsets
 //!                       rebalance.rs      partitions that move, split, or lose a replica for good
-//! operator command   -> commands.rs       replies for the whole cluster; changes go to `proposer.rs`
+//! operator command   -> commands.rs       replies for the whole cluster; changes go to `consensus.rs`
 //! ```
 //!
 //! Invariant: handlers only queue envelopes, which are sent at the end of the loop iteration, so no handler
@@ -24,14 +24,14 @@
 pub(crate) mod anti_entropy;
 pub(crate) mod clock;
 pub(crate) mod commands;
+pub(crate) mod consensus;
 pub(crate) mod coordinator;
 mod early;
 pub(crate) mod fence;
-pub(crate) mod gossip;
 pub(crate) mod hints;
 pub(crate) mod linearizable;
+pub(crate) mod membership;
 pub(crate) mod messages;
-pub(crate) mod proposer;
 pub(crate) mod rebalance;
 pub(crate) mod replica;
 pub(crate) mod settings;
@@ -41,11 +41,13 @@ pub(crate) mod truncation;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use annulus_cluster::anti_entropy::{
+    Moves as TrackedMoves, Options as TrackingOptions, PeerShard, Shared, Tracking,
+};
 use annulus_cluster::coordinator::{Coordinator, CoordinatorOptions, Fallbacks, Standing};
 use annulus_cluster::message::envelope;
-use annulus_cluster::moves::ClusterMap;
-use annulus_cluster::moves::plan::Rules;
-use annulus_cluster::tracking::{self, PeerShard, Shared, Tracking};
+use annulus_cluster::rebalance::ClusterMap;
+use annulus_cluster::rebalance::plan::Rules;
 use annulus_cluster::{NodeId, Topology};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, Timestamp};
@@ -57,17 +59,17 @@ use crate::replication::anti_entropy::AntiEntropy;
 pub(crate) use crate::replication::anti_entropy::View;
 use crate::replication::clock::Clock;
 use crate::replication::commands::Commands;
+pub(crate) use crate::replication::consensus::Changed;
+use crate::replication::consensus::Registers;
 pub(crate) use crate::replication::coordinator::OwnWrite;
 use crate::replication::coordinator::forward::Forwards;
 use crate::replication::coordinator::operations::Operations;
 use crate::replication::early::EarlyRequests;
 pub(crate) use crate::replication::fence::Fence;
-use crate::replication::gossip::Gossip;
 use crate::replication::hints::Hints;
 use crate::replication::linearizable::Keys;
 pub(crate) use crate::replication::linearizable::{KeyRead, LateRecords, with_client_record};
-pub(crate) use crate::replication::proposer::Changed;
-use crate::replication::proposer::Registers;
+use crate::replication::membership::Gossip;
 use crate::replication::rebalance::absent::Absent;
 use crate::replication::rebalance::moves::Moves;
 pub use crate::replication::rebalance::moves::Report as MovesReport;
@@ -168,7 +170,7 @@ impl Replication {
         let mut tracking = Tracking::new(
             own,
             life_of_tracking(options.life, 0),
-            tracking::Options::default(),
+            TrackingOptions::default(),
             shared,
         );
         tracking.set_epoch(options.topology.generation());
@@ -293,9 +295,9 @@ impl Replication {
         } else {
             let (own, life) = (cx.network.topology.own(), life_of_tracking(start, revivals));
             let generation = known_since.unwrap_or(shared.moves.generation);
-            let moves = tracking::Moves { generation, ..shared.moves.clone() };
+            let moves = TrackedMoves { generation, ..shared.moves.clone() };
             let first = Shared { moves, ..shared.clone() };
-            self.replica.tracking = Tracking::new(own, life, tracking::Options::default(), first);
+            self.replica.tracking = Tracking::new(own, life, TrackingOptions::default(), first);
             if known_since.is_some() {
                 self.replica.tracking.set_shared(shared);
             }

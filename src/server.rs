@@ -3,7 +3,7 @@
 //! ```text
 //! main thread   binds the addresses, starts shard 0, which opens the data directory and identifies
 //!               the node; starts the others; prints `ready`; waits for a signal; drains; joins
-//! shard threads open their shard, then run the shard server until they are stopped (`shard.rs`)
+//! shard threads open their shard, then run the shard server until they are stopped (`thread.rs`)
 //! admin thread  answers HTTP from snapshots that it requests from the shards
 //! scale thread  of a cluster's member: recommends more nodes or fewer
 //! ```
@@ -31,8 +31,8 @@ mod scale;
 mod security;
 mod services;
 mod settings;
-mod shard;
 mod single_node;
+mod thread;
 mod watch;
 
 use std::fmt;
@@ -52,7 +52,7 @@ use crate::logging;
 use crate::server::health::Phase;
 use crate::server::node::{Node, NodeFacts, State};
 pub use crate::server::settings::Source;
-use crate::server::shard::ShardStart;
+use crate::server::thread::ShardStart;
 use crate::server::watch::{StopWatch, Watch, describe};
 
 /// Most messages that may wait from one shard to another.
@@ -429,7 +429,7 @@ fn start_thread(
     let tell_end = tell.clone();
     let tell = tell.clone();
     start_shard(options, move |ring, runtime| async move {
-        let ended = shard::run(start, ring, runtime, &tell).await;
+        let ended = thread::run(start, ring, runtime, &tell).await;
         // The main thread runs until every shard has ended.
         let _ = tell_end.send(Told::Ended(index, ended));
     })

@@ -49,7 +49,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{self, Poll, Waker};
 
-use annulus_cluster::tracking::{Census, PeerShard};
+use annulus_cluster::anti_entropy::{Census, PeerShard};
 use annulus_cluster::{NodeId, Topology};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::causality::ContextSecret;

@@ -5,36 +5,43 @@
 //!
 //! [`member`] defines nodes, [`cut`] partitions, [`ring`] the replicas of each partition, and [`topology`]
 //! has all of them as one node sees them. [`message`] is the protocol between shards of different nodes.
-//! [`repair`] checks that replicas which have seen the same writes hold the same records, and [`tracking`]
+//! [`repair`] checks that replicas which have seen the same writes hold the same records, and [`anti_entropy`]
 //! records which replica has seen which writes. [`coordinator`] runs reads and writes on the replicas of a
-//! key, and [`membership`] detects failed nodes. [`register`] is the consensus of all nodes, one value a
-//! register; most of that value is the [`map`], which [`moves`] changes: members and partitions. [`keys`] makes
-//! registers of the keys of a namespace. [`room`] limits the hints that a node keeps, and [`scale`]
+//! key, and [`membership`] detects failed nodes. [`consensus`] is the consensus of all nodes, one value a
+//! register; most of that value is the [`map`], which [`rebalance`] changes: members and partitions. [`linearizable`] makes
+//! registers of the keys of a namespace. [`hints`] limits the hints that a node keeps, and [`scale`]
 //! recommends how many nodes to add or remove.
 
 #![forbid(unsafe_code)]
 
+pub mod anti_entropy;
 pub mod clock;
+pub mod consensus;
 pub mod coordinator;
 mod copies;
 pub mod cut;
-pub mod keys;
+pub mod hints;
+pub mod linearizable;
 pub mod map;
 pub mod member;
 pub mod membership;
 pub mod message;
-pub mod moves;
 mod partition_map;
-pub mod register;
+pub mod rebalance;
 pub mod repair;
 pub mod ring;
-pub mod room;
 pub mod scale;
 pub mod topology;
-pub mod tracking;
 
 pub use copies::{Copies, PlacementGroups};
 pub use cut::Cut;
 pub use member::{Member, NodeId, NodeInfo, Weight};
 pub use ring::{Ring, RingError, VirtualNode};
 pub use topology::{KnownRings, Topology};
+
+// Released names of modules.
+#[doc(hidden)]
+pub use {
+    anti_entropy as tracking, consensus as register, hints as room, linearizable as keys,
+    rebalance as moves,
+};

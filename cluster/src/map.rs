@@ -1,5 +1,5 @@
 //! The cluster map: the members, the layouts that partitions are on or move to, and the place of each
-//! partition between two of them. [`crate::moves`] describes how it changes.
+//! partition between two of them. [`crate::rebalance`] describes how it changes.
 //!
 //! Invariants: node ids are not reused, and an invalid change leaves the map as it was. Pure.
 
@@ -11,11 +11,10 @@ use annulus_engine::model::placement_group::bits_within;
 use annulus_engine::model::token::PARTITION_BITS_MAX;
 use annulus_engine::model::{PartitionId, PlacementGroup};
 
+use crate::consensus::holders;
 use crate::copies::{Copies, PlacementGroups};
 use crate::cut::Cut;
-use crate::member::NodeInfo;
-use crate::member::{NodeId, Weight};
-use crate::register::holders;
+use crate::member::{NodeId, NodeInfo, Weight};
 
 /// Maximum number of members.
 pub const MEMBERS_MAX: usize = 1024;

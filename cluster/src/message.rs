@@ -12,9 +12,8 @@
 use annulus_engine::model::limits::{KEY_SIZE_MAX, VALUE_SIZE_CEILING};
 use annulus_engine::model::{NamespaceId, PartitionId, RecordRef, Timestamp, Token};
 
-use crate::member::NodeId;
-use crate::member::PeerShard;
-use crate::register::{AcceptResult, Ballot, PrepareResult, RegisterId, State};
+use crate::consensus::{AcceptResult, Ballot, PrepareResult, RegisterId, State};
+use crate::member::{NodeId, PeerShard};
 
 mod check;
 mod codec;
@@ -339,7 +338,7 @@ pub enum PeerMessage<'a> {
         /// Its hint quota has space left.
         is_left: bool,
     },
-    /// Progress of the sending shard with the moves of a topology change (`moves.rs`).
+    /// Progress of the sending shard with the moves of a topology change (`rebalance.rs`).
     Moving {
         /// The topology that it works with.
         generation: u32,

@@ -15,7 +15,7 @@
 use annulus_engine::model::Instant;
 
 use crate::member::NodeId;
-use crate::moves::space::{DiskUse, FULL_PERCENT};
+use crate::rebalance::space::{DiskUse, FULL_PERCENT};
 
 /// Load, in thousandths of the capacity of a node.
 const BUSY_MILLI: u64 = 750;

@@ -9,12 +9,12 @@ mod messages;
 use std::path::{Path, PathBuf};
 
 use annulus_cluster::NodeId;
+use annulus_cluster::anti_entropy::PeerShard;
+use annulus_cluster::consensus::{AcceptResult, Ballot, PrepareResult, RegisterId, State};
 use annulus_cluster::message::{
     Claim, Gossip, NodeHealth, PeerMessage, ReadResult, RecordPage, Report, Said, TrackEntry,
     TreeResult, Want, WriteResult,
 };
-use annulus_cluster::register::{AcceptResult, Ballot, PrepareResult, RegisterId, State};
-use annulus_cluster::tracking::PeerShard;
 use annulus_engine::model::causality::{KeyState, Sibling};
 use annulus_engine::model::{
     Context, Dot, Kind, NamespaceId, OriginId, PartitionId, Record, Timestamp, Token,

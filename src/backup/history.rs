@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_cluster::Copies;
-use annulus_cluster::moves::{ClusterMap, Layout};
+use annulus_cluster::rebalance::{ClusterMap, Layout};
 use serde::{Deserialize, Serialize};
 
 use crate::metadata::namespaces::{Level, Mode, Namespace, Schema, Settings};

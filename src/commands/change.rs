@@ -1,10 +1,10 @@
 //! Changes of the shared metadata: namespaces, members, partitions and level.
 //!
 //! Invariant: each change is a pure function of the schema, which includes the topology. The register applies
-//! them one after the other (`proposer.rs`). A command is parsed into one of these where it arrives.
+//! them one after the other (`consensus.rs`). A command is parsed into one of these where it arrives.
 
 use annulus_cluster::member::Weight;
-use annulus_cluster::moves::{ClusterMap, MapMember, MemberPlace, Refused};
+use annulus_cluster::rebalance::{ClusterMap, MapMember, MemberPlace, Refused};
 use annulus_cluster::{NodeId, NodeInfo};
 use annulus_engine::model::WallMicros;
 use annulus_net::wire::Versions;

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use annulus_cluster::membership::{MemberView, Status};
-use annulus_cluster::moves::progress::Progress;
+use annulus_cluster::rebalance::progress::Progress;
 use annulus_engine::model::Instant;
 use serde::{Deserialize, Serialize};
 use serde_json::json;

@@ -3,8 +3,8 @@
 
 use std::fs;
 
+use annulus_cluster::consensus::{Acceptor, RegisterId};
 use annulus_cluster::message::PeerMessage;
-use annulus_cluster::register::{Acceptor, RegisterId};
 use annulus_engine::model::{NamespaceId, OriginId, Token, WallMicros};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{Condition, Merge, Mutation, Shard};

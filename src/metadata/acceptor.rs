@@ -3,7 +3,7 @@
 //! Invariant: a reply is sent only when the state that it rests on is durable; a state that could not be
 //! written is discarded, and no reply has shown it. A new directory has no acceptor state, and so no vote:
 //! the node may have had one and lost its disk. It begins with what the other metadata replicas report
-//! (`annulus_cluster::register::recall`). Off the hot path.
+//! (`annulus_cluster::consensus::recall`). Off the hot path.
 
 mod file;
 
@@ -11,10 +11,10 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use annulus_cluster::NodeId;
-use annulus_cluster::message::PeerMessage;
-use annulus_cluster::register::{
+use annulus_cluster::consensus::{
     AcceptResult, Acceptor, Ballot, PrepareResult, RegisterId, State, Vote,
 };
+use annulus_cluster::message::PeerMessage;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::WallMicros;
 

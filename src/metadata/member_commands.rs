@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use annulus_cluster::NodeInfo;
-use annulus_cluster::moves::MemberPlace;
+use annulus_cluster::rebalance::MemberPlace;
 use serde::{Deserialize, Serialize};
 
 use crate::metadata::members::weight_of;

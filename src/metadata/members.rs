@@ -1,6 +1,6 @@
 //! The members that a cluster is founded with, given with `--join`. A node that joins later gives the
 //! addresses of any members and is not in this list; once the cluster exists, its topology has the members
-//! (`annulus_cluster::moves`).
+//! (`annulus_cluster::rebalance`).
 //!
 //! Every founding member gets the same list, itself included, in any order. Invariant: ids follow from the
 //! list alone (the position of the address in sorted order, from 1), so all members agree on them without

@@ -15,7 +15,7 @@ use std::fmt;
 use std::ops::Range;
 use std::str::FromStr;
 
-use annulus_cluster::moves::ClusterMap;
+use annulus_cluster::rebalance::ClusterMap;
 use annulus_cluster::{Copies, NodeId};
 use annulus_engine::model::limits::TTL_MS_MAX;
 use annulus_engine::model::placement_group::PLACEMENT_GROUP_BITS;

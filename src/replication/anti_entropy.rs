@@ -6,7 +6,7 @@
 
 use std::rc::Rc;
 
-use annulus_cluster::tracking::{self, Census};
+use annulus_cluster::anti_entropy::Census;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::seen::SeenSet;
 use annulus_engine::model::{Instant, PartitionId, Timestamp, WallMicros};
@@ -36,7 +36,7 @@ pub(crate) struct View<'a, D: Disk, R: Runtime> {
     pub(crate) wall: WallMicros,
 }
 
-impl<D: Disk, R: Runtime> tracking::Replica for View<'_, D, R> {
+impl<D: Disk, R: Runtime> annulus_cluster::anti_entropy::Replica for View<'_, D, R> {
     fn seen(&self, partition: PartitionId) -> Rc<SeenSet> {
         self.shard.seen(partition)
     }

@@ -1,7 +1,7 @@
 //! Operator commands about the whole cluster, accepted by any node: namespaces, placement, status.
 //!
 //! ```text
-//! ns.create/set/drop  the register of the schema: `proposer.rs`. After the change:
+//! ns.create/set/drop  the register of the schema: `consensus.rs`. After the change:
 //!                     -> ns.adopt to all reachable nodes -> their replies, or 2 s
 //!                     <- the reply; this node has adopted the schema by then
 //! ns.truncate         the same; `truncation.rs` switches the requests to the new ID
@@ -16,9 +16,9 @@
 
 use std::collections::BTreeSet;
 
+use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::coordinator::Health;
-use annulus_cluster::moves::MemberState;
-use annulus_cluster::tracking::PeerShard;
+use annulus_cluster::rebalance::MemberState;
 use annulus_cluster::{NodeId, NodeInfo};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, PartitionId};
@@ -32,16 +32,15 @@ use base64::engine::general_purpose::STANDARD;
 use futures_channel::oneshot;
 
 use crate::commands::change::SchemaChange;
-use crate::commands::finalize;
 use crate::commands::{
     Command, Copies, MemberFacts, MemberStatus, MovesRow, Replica, RingQuery, RingReply,
-    StatusReply,
+    StatusReply, finalize,
 };
 use crate::metadata::member_commands::{ASK_PLACE, DRAIN, PLANNED, STOP, Which, is_for_clients};
 use crate::metadata::namespaces::DEFAULT_NAME;
+use crate::replication::consensus::Registers;
 use crate::replication::coordinator::forward::{ADOPT, Forwards, STOPPING, Telling};
-use crate::replication::gossip::Gossip;
-use crate::replication::proposer::Registers;
+use crate::replication::membership::Gossip;
 use crate::replication::rebalance::absent::Absent;
 use crate::replication::rebalance::moves::Moves;
 use crate::replication::truncation::quorum::check_reachable;

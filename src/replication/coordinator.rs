@@ -23,9 +23,9 @@ pub(crate) mod write;
 use std::rc::Rc;
 
 use annulus_cluster::NodeId;
+use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::coordinator::{Defaults, OpId, OtherReplicas, Requirement, Scope, Standing};
 use annulus_cluster::message::FORWARD_HOPS_MAX;
-use annulus_cluster::tracking::PeerShard;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, PartitionId, Timestamp, Token};
 use annulus_engine::runtime::Runtime;

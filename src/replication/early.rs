@@ -8,9 +8,9 @@
 //! number and size of those that wait, are bounded; beyond that it is handled as if it were not early.
 
 use annulus_cluster::Topology;
+use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::message::PeerMessage;
-use annulus_cluster::moves::Stage;
-use annulus_cluster::tracking::PeerShard;
+use annulus_cluster::rebalance::Stage;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, Token};
 use annulus_engine::runtime::Runtime;

@@ -5,9 +5,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::message::PeerMessage;
-use annulus_cluster::moves::Stage;
-use annulus_cluster::tracking::PeerShard;
+use annulus_cluster::rebalance::Stage;
 use annulus_cluster::{NodeId, Topology};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, PartitionId, Token};

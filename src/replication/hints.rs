@@ -2,16 +2,16 @@
 //!
 //! On the write path of a sloppy quorum: before another coordinator's record is merged, and before this
 //! shard's own append when it coordinates for replicas that are all away. Invariant: hints stay within
-//! their [quota](annulus_cluster::room), and a write beyond it is refused before anything is done. A hint
+//! their [quota](annulus_cluster::hints), and a write beyond it is refused before anything is done. A hint
 //! is counted no later than it is stored. When the replicas have all hints of a partition, it is dropped
 //! here.
 
 use std::rc::Rc;
 
 use annulus_cluster::Topology;
+use annulus_cluster::anti_entropy::Tracking;
+use annulus_cluster::hints::{Room, size_of};
 use annulus_cluster::message::PeerMessage;
-use annulus_cluster::room::{Room, size_of};
-use annulus_cluster::tracking::Tracking;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{PartitionId, RecordRef, Token};
 use annulus_engine::runtime::Runtime;

@@ -16,7 +16,7 @@
 //! Invariant: steps are carried out at the end of the loop iteration, where replies find their connection.
 //! A version that was drawn ends as a record or as a void, whatever becomes of its operation. Without a
 //! majority of replicas an operation is refused by its deadline; what waits is bounded in number and bytes.
-//! `annulus_cluster::keys` has the protocol and why it is correct.
+//! `annulus_cluster::linearizable` has the protocol and why it is correct.
 
 pub(crate) mod answer;
 pub(crate) mod begin;
@@ -29,12 +29,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 
 use annulus_cluster::NodeId;
+use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::coordinator::Moment;
-use annulus_cluster::keys::{
+use annulus_cluster::linearizable::{
     Ended, Goal, Head, Kept, KeyOp, Memory, Promises, Recent, Shown, Step, Version, value,
 };
 use annulus_cluster::message::{KeyAsk, KeyResult, Want, WriteResult};
-use annulus_cluster::tracking::PeerShard;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, NamespaceId, Record, Timestamp, Token};
 use annulus_engine::runtime::Runtime;

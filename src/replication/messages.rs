@@ -4,9 +4,9 @@
 //! since, uses an older topology, or is no member. A request that cannot be served yet waits (`early.rs`).
 
 use annulus_cluster::NodeId;
+use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::member::majority;
 use annulus_cluster::message::{PeerMessage, ReadResult, Reason, WriteResult, envelope};
-use annulus_cluster::tracking::PeerShard;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{ClockState, Token};
 use annulus_engine::runtime::Runtime;

@@ -4,10 +4,10 @@
 //! acknowledged only when it is visible here, which in `sync` mode means durable. A damaged range is
 //! reported as unknown, never as absent.
 
+use annulus_cluster::anti_entropy::{Census, PeerShard, Tracking};
 use annulus_cluster::coordinator::read::digest;
-use annulus_cluster::keys::value;
+use annulus_cluster::linearizable::value;
 use annulus_cluster::message::{PeerMessage, ReadResult, Reason, Want, WriteResult};
-use annulus_cluster::tracking::{Census, PeerShard, Tracking};
 use annulus_engine::Error;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use annulus_cluster::tracking::PeerShard;
+use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::{NodeId, Topology};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::Instant;
@@ -13,8 +13,8 @@ use annulus_engine::runtime::Runtime;
 
 use crate::commands::change::SchemaChange;
 use crate::metadata::member_commands::Readdress;
-use crate::replication::gossip::Gossip;
-use crate::replication::proposer::Registers;
+use crate::replication::consensus::Registers;
+use crate::replication::membership::Gossip;
 use crate::replication::rebalance::moves::SPEAKER;
 use crate::shard::Done;
 use crate::shard::context::Context;

@@ -36,10 +36,10 @@ use base64::engine::general_purpose::STANDARD;
 
 use crate::metadata::namespaces::{FILE_NAME, Namespace, Schema};
 use crate::replication::Replication;
+use crate::replication::consensus::SPREAD_NANOS;
 use crate::replication::coordinator::forward::ADOPT;
 use crate::replication::coordinator::refuse;
 use crate::replication::coordinator::scan::read_page;
-use crate::replication::proposer::SPREAD_NANOS;
 use crate::shard::answer::Clients;
 use crate::shard::context::{Context, no_namespace};
 use crate::shard::execute::Target;

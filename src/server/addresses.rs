@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_cluster::NodeId;
-use annulus_cluster::moves::ClusterMap;
+use annulus_cluster::rebalance::ClusterMap;
 
 use crate::server::node::{Node, State};
 

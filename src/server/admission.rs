@@ -20,7 +20,7 @@ use std::sync::{Arc, OnceLock, RwLock, mpsc};
 use std::time::Duration;
 
 use annulus_cluster::NodeId;
-use annulus_cluster::moves::ClusterMap;
+use annulus_cluster::rebalance::ClusterMap;
 use annulus_engine::driver::RingDisk;
 use annulus_engine::model::{Instant, OriginId};
 use annulus_net::peer_connection::{PeerDialer, PeerFacts, PeerTarget};

@@ -24,7 +24,7 @@ use crate::server::journal;
 use crate::server::leases::renew;
 use crate::server::node::{FilesStep, Node};
 use crate::server::services::{Reply, SNAPSHOT_DIR, Services, ask_for_files, failed, on_a_thread};
-use crate::server::shard::dir_name;
+use crate::server::thread::dir_name;
 
 /// The directories of backups have names that begin with this.
 pub(super) const PREFIX: &str = "backup@";

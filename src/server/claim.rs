@@ -6,8 +6,8 @@
 
 use std::path::Path;
 
-use annulus_cluster::keys::value::SINGLE_NODE;
-use annulus_cluster::moves::{ClusterMap, MemberPlace};
+use annulus_cluster::linearizable::value::SINGLE_NODE;
+use annulus_cluster::rebalance::{ClusterMap, MemberPlace};
 use annulus_cluster::{NodeId, NodeInfo};
 use annulus_engine::disk::Disk;
 use annulus_engine::driver::RingDisk;
@@ -22,13 +22,13 @@ use crate::boots::{self, Boots};
 use crate::cluster_key::{ClusterKey, SECRET_NAME, random_bytes, read_secret};
 use crate::config::Config;
 use crate::durable;
-use crate::metadata::acceptor::Registers;
+use crate::metadata::acceptor::{self, Registers};
 use crate::metadata::members::{Members, new_address};
-use crate::metadata::namespaces::Schema;
+use crate::metadata::namespaces::{self, Schema};
 use crate::metadata::secret::ClusterSecret;
-use crate::metadata::{acceptor, namespaces, upgrade};
+use crate::metadata::upgrade;
 use crate::server::node::{Node, NodeFacts};
-use crate::server::shard::dir_name;
+use crate::server::thread::dir_name;
 use crate::server::{admission, directory, single_node};
 use crate::volume::is_of_volume;
 

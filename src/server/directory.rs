@@ -15,7 +15,7 @@ use annulus_engine::error::means_full;
 use annulus_engine::shard::BALLAST_NAME;
 use annulus_engine::{Error, identity};
 
-use crate::server::shard::dir_name;
+use crate::server::thread::dir_name;
 
 /// Creates the directory if it is missing, and locks it for this process.
 ///

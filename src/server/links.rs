@@ -25,7 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use annulus_cluster::NodeId;
-use annulus_cluster::tracking::PeerShard;
+use annulus_cluster::anti_entropy::PeerShard;
 use annulus_engine::model::chance::Chance;
 use annulus_engine::model::{Instant, OriginId};
 use annulus_net::driver::{ClosedBy, ConnId, Connections};

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use annulus_cluster::NodeId;
 use annulus_cluster::membership::Status;
-use annulus_cluster::moves::space::DiskUse;
+use annulus_cluster::rebalance::space::DiskUse;
 use annulus_cluster::scale::{Busy, Options, Scaler, Wish};
 use annulus_engine::model::Instant;
 

@@ -5,7 +5,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use annulus_cluster::register::{Acceptor, RegisterId};
+use annulus_cluster::consensus::{Acceptor, RegisterId};
 use annulus_cluster::{Cut, KnownRings, NodeId};
 use annulus_engine::driver::RingDisk;
 use annulus_engine::model::{Timestamp, WallMicros};
@@ -360,7 +360,7 @@ pub(super) async fn ask_for_files(
     let asked = node.ask_all(|shard| {
         let (reply, replied) = oneshot::channel();
         replies.push(replied);
-        Ask::Files(step, dir.join(crate::server::shard::dir_name(shard)), reply)
+        Ask::Files(step, dir.join(crate::server::thread::dir_name(shard)), reply)
     });
     if asked < shards {
         return Err(failed("a shard is not serving"));

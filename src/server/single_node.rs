@@ -4,7 +4,7 @@
 //! Invariant: no stored data is lost or changes its meaning; an interrupted conversion is completed by the
 //! next start. The directory is converted when its `NAMESPACES` lists the node as a member.
 
-use annulus_cluster::keys::value;
+use annulus_cluster::linearizable::value;
 use annulus_engine::driver::RingDisk;
 use annulus_engine::identity::Identity;
 use annulus_engine::model::limits::MEMBER_SEQUENCE_MIN;
@@ -15,7 +15,7 @@ use annulus_engine::shard::{Condition, Merge, Mutation, ScanRequest, Shard};
 use crate::metadata::namespaces::{Mode, Schema};
 use crate::server::claim::{found_alone, random_numbers};
 use crate::server::node::Node;
-use crate::server::shard::dir_name;
+use crate::server::thread::dir_name;
 
 /// Records that are scanned between two writes.
 const PAGE: usize = 256;

@@ -3,7 +3,7 @@
 use std::future::Future;
 use std::pin::Pin;
 
-use annulus_cluster::register::Acceptor;
+use annulus_cluster::consensus::Acceptor;
 use annulus_cluster::{KnownRings, NodeId};
 use annulus_engine::model::WallMicros;
 use annulus_engine::shard::{ShardStats, SpaceLevel};

@@ -3,7 +3,7 @@
 //! A request comes from a connection, from a batch, or from another shard; its answer goes back the same way.
 //! Invariant: an [`Origin`] is consumed by exactly one answer.
 
-use annulus_cluster::tracking::PeerShard;
+use annulus_cluster::anti_entropy::PeerShard;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Dot, Pieces, Timestamp, Token, Value};
 use annulus_engine::runtime::Runtime;

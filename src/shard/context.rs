@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use std::future::Future;
 use std::rc::Rc;
 
+use annulus_cluster::anti_entropy::{Floor, PeerShard, Tracking};
 use annulus_cluster::coordinator::Moment;
 use annulus_cluster::message::{PeerMessage, Reason, WriteResult, check_record};
-use annulus_cluster::tracking::{Floor, PeerShard, Tracking};
 use annulus_cluster::{NodeId, Topology};
 use annulus_engine::Error;
 use annulus_engine::disk::Disk;

@@ -9,10 +9,10 @@ use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
 
+use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::coordinator::OpId;
 use annulus_cluster::message::{Want, WriteResult};
 use annulus_cluster::repair::{ReadId, Repairer};
-use annulus_cluster::tracking::PeerShard;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::causality::KeyState;
 use annulus_engine::model::{Instant, Record, Timestamp, Token, VersionVector};
@@ -131,7 +131,7 @@ pub(crate) enum Done {
     /// A ballot was drawn for an operation on a register, or could not be.
     KeyBalloted {
         id: u64,
-        version: annulus_cluster::keys::Version,
+        version: annulus_cluster::linearizable::Version,
         is_drawn: bool,
     },
     /// A register was read for its proposer.

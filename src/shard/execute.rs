@@ -4,7 +4,7 @@
 //! common cases (a read from memory or cache, a blind write) neither allocate nor start a task.
 
 use annulus_cluster::NodeId;
-use annulus_cluster::tracking::PeerShard;
+use annulus_cluster::anti_entropy::PeerShard;
 use annulus_engine::Error;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::causality::{BoundContext, Context, ContextSecret, KeyState};

@@ -18,7 +18,7 @@ use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
 use crate::replication::MovesReport;
-use crate::replication::gossip::Gossip;
+use crate::replication::membership::Gossip;
 use crate::shard::answer::Clients;
 use crate::shard::context::Context;
 use crate::shard::forwarded::{Forwarded, ForwardedRequests};

@@ -5,7 +5,7 @@
 //! frame. Messages that are under way when a link breaks are lost.
 
 use annulus_cluster::NodeId;
-use annulus_cluster::tracking::PeerShard;
+use annulus_cluster::anti_entropy::PeerShard;
 
 /// Priority of a message. Messages of one lane never wait for those of the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

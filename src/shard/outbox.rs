@@ -3,8 +3,8 @@
 //! Invariant: they leave in the order in which they were added. All are in one buffer, whose memory is reused,
 //! so a message allocates nothing.
 
+use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::message::PeerMessage;
-use annulus_cluster::tracking::PeerShard;
 
 use crate::shard::links::Lane;
 

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use annulus_cluster::keys::Head;
+use annulus_cluster::linearizable::Head;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, Kind, NamespaceId, RecordRef, Timestamp, Token, TokenRange};
 use annulus_engine::runtime::Runtime;

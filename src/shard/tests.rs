@@ -5,7 +5,7 @@ use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use annulus_cluster::register::Acceptor;
+use annulus_cluster::consensus::Acceptor;
 use annulus_cluster::{NodeId, NodeInfo, Weight};
 use annulus_engine::disk::Disk;
 use annulus_engine::identity::Identity;
@@ -176,7 +176,7 @@ impl World {
                 topology: Rc::new(alone()),
                 life: 1,
                 room_bytes_max: 0,
-                rules: annulus_cluster::moves::plan::Rules::ALL,
+                rules: annulus_cluster::rebalance::plan::Rules::ALL,
                 replace_after: None,
                 follows_stamps: true,
             },

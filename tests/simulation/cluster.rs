@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use annulus_cluster::moves::plan::Rules;
+use annulus_cluster::rebalance::plan::Rules;
 use annulus_engine::options::Durability;
 use annulus_net::wire::fields::{Level, OperationFlags};
 use annulus_net::wire::status::Status;

@@ -8,7 +8,7 @@
 //! Invariant: a scenario follows from its seed; every violation is reported with the history of the
 //! key.
 
-use annulus_cluster::moves::plan::Rules;
+use annulus_cluster::rebalance::plan::Rules;
 use annulus_engine::model::limits::CLOCK_OFFSET_MAX_US;
 use annulus_engine::options::Durability;
 use annulus_engine::sim::Chance;

@@ -14,8 +14,8 @@
 
 use annulus_engine::model::Instant;
 
+use crate::hints::BELIEVED_NANOS;
 use crate::member::NodeId;
-use crate::room::BELIEVED_NANOS;
 
 /// Initial window.
 const WINDOW_START: f64 = 128.0;

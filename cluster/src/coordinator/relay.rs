@@ -4,7 +4,7 @@
 //! Relays do not delay the coordinator's operations: a client waits only for the replicas that its
 //! level requires. Each replica acknowledges to the coordinator, and the first acknowledgement ends the
 //! relay of its data centre. Without one for two round trips the write is sent to another replica,
-//! once. [`tracking`](crate::tracking) finds the writes that are still missing then, or exceeded the
+//! once. [`tracking`](crate::anti_entropy) finds the writes that are still missing then, or exceeded the
 //! limits here.
 //!
 //! Invariants: relays are bounded in number and bytes, and in flight to each node by its window. So a

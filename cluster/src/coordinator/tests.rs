@@ -578,6 +578,6 @@ fn a_fallback_without_room_is_as_none_and_one_that_has_room_again_stands_in() {
     fixture.coordinator.health_mut().set_room(now, NodeId(4), true);
     assert_eq!(targets(&mut fixture, two).unwrap(), [NodeId(0), NodeId(4)]);
     // A report of a full hint quota expires after some seconds.
-    fixture.now += crate::room::BELIEVED_NANOS;
+    fixture.now += crate::hints::BELIEVED_NANOS;
     assert_eq!(targets(&mut fixture, two).unwrap(), [NodeId(0), NodeId(3), NodeId(4)]);
 }

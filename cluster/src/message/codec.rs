@@ -13,9 +13,8 @@ use super::{
     RECORD_HEADER_SIZE, ReadResult, RecordList, TrackEntry, TreeResult, Want, WriteResult, keys,
     kind, record, register,
 };
-use crate::member::NodeId;
-use crate::member::PeerShard;
-use crate::register::state::encode_ballot;
+use crate::consensus::state::encode_ballot;
+use crate::member::{NodeId, PeerShard};
 
 impl<'a> PeerMessage<'a> {
     /// Appends the message's bytes.

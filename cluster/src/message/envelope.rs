@@ -1,6 +1,6 @@
 //! Envelope of a message: the message, and how often its sender has split the partitions.
 //!
-//! While partitions are split (`moves.rs`) some shards have done so already and others not, for some
+//! While partitions are split (`rebalance.rs`) some shards have done so already and others not, for some
 //! milliseconds, or as long as a node is down. After a split an origin uses the same sequences in both
 //! halves of a partition: a shard that still counts by whole partitions would take the second write for
 //! the first. Sequences from before the split are of one write each, whichever half it is in. So writes

@@ -13,10 +13,10 @@ use super::{PeerMessage, Want, kind, record};
 pub enum KeyResult<'a> {
     /// The ballot is promised if it was not zero, and this is what the replica holds.
     Shown {
-        /// As in [`crate::keys::Shown`].
+        /// As in [`crate::linearizable::Shown`].
         purged: Timestamp,
         /// Whether the record is whole. Otherwise its value is only the header, without the client's value
-        /// ([`crate::keys::value`]).
+        /// ([`crate::linearizable::value`]).
         want: Want,
         /// The record; `None` if there is none.
         record: Option<RecordRef<'a>>,

@@ -6,8 +6,8 @@
 use annulus_net::wire::codec::{Malformed, Reader, Write};
 
 use super::{PeerMessage, kind};
-use crate::register::state::{decode_ballot, encode_ballot};
-use crate::register::{AcceptResult, Ballot, PrepareResult, RegisterId, State};
+use crate::consensus::state::{decode_ballot, encode_ballot};
+use crate::consensus::{AcceptResult, Ballot, PrepareResult, RegisterId, State};
 
 /// Common start of all four: kind, register (4), ballot (20).
 pub(super) fn encode_head(kind: u8, register: RegisterId, ballot: Ballot, out: &mut Vec<u8>) {

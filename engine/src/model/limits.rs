@@ -17,7 +17,7 @@ pub const VECTOR_ENTRIES_MAX: usize = 24;
 /// Smallest write sequence of a cluster member: its sequences start at the microsecond in which its
 /// data directory was created. They are smaller only if its clock was years behind at that time.
 /// The sequences of a single node of the first release start at 1; a partition with 100,000 writes
-/// per second reaches this value after four months: see `annulus_cluster::keys::value`.
+/// per second reaches this value after four months: see `annulus_cluster::linearizable::value`.
 pub const MEMBER_SEQUENCE_MIN: u64 = 1 << 40;
 /// Maximum that a timestamp may be ahead of this node's clock, in microseconds.
 pub const CLOCK_OFFSET_MAX_US: u64 = 500_000;

@@ -16,14 +16,14 @@
 //! | 60     | 4    | checksum | CRC32C of bytes 0..60 and the body, salted with the node's id |
 //!
 //! Each register, by ascending id: id 4, promised ballot 20, accepted ballot 20, state as in
-//! `cluster/src/register/state.rs`. Then zeros up to the device's alignment.
+//! `cluster/src/consensus/state.rs`. Then zeros up to the device's alignment.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
 use annulus_cluster::NodeId;
-use annulus_cluster::register::state::{decode_ballot, encode_ballot};
-use annulus_cluster::register::{Acceptor, RegisterId, State};
+use annulus_cluster::consensus::state::{decode_ballot, encode_ballot};
+use annulus_cluster::consensus::{Acceptor, RegisterId, State};
 use annulus_engine::checksum;
 use annulus_engine::disk::Disk;
 use annulus_engine::error::{Error, Result};

@@ -1,6 +1,6 @@
 //! The file survives crashes and detects damage; a vote that could not be written is not given.
 
-use annulus_cluster::register::{AcceptResult, Ballot, PrepareResult};
+use annulus_cluster::consensus::{AcceptResult, Ballot, PrepareResult};
 use annulus_engine::sim::{Fault, Op, Rule, SimDisk, SimDiskOptions, SimExecutor};
 
 use super::*;

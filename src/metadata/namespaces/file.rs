@@ -31,7 +31,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use annulus_cluster::moves::ClusterMap;
+use annulus_cluster::rebalance::ClusterMap;
 use annulus_engine::checksum;
 use annulus_engine::disk::Disk;
 use annulus_engine::error::{Error, Result};

@@ -8,10 +8,10 @@
 //! Invariant: a coordinator waits for these replies only as far as the request's level needs them; a write
 //! that no replica received arrives by catch-up. In a cluster of one data centre this does nothing.
 
+use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::coordinator::scope::by_dc;
 use annulus_cluster::coordinator::{Health, OpId, Relays};
 use annulus_cluster::message::{PeerMessage, Reason, WriteResult};
-use annulus_cluster::tracking::PeerShard;
 use annulus_cluster::{NodeId, Topology};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, PartitionId, RecordRef};

@@ -5,7 +5,7 @@
 //! records of the namespace is scanned. Each token is read from a replica, never from a fallback replica.
 
 use annulus_cluster::coordinator::Health;
-use annulus_cluster::keys::Head;
+use annulus_cluster::linearizable::Head;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::causality::KeyState;
 use annulus_engine::model::{

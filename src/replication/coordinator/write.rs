@@ -5,8 +5,8 @@
 
 use annulus_cluster::NodeId;
 use annulus_cluster::coordinator::{Failure as Lack, OpId, WriteOp};
+use annulus_cluster::hints::size_of;
 use annulus_cluster::message::{PeerMessage, WriteResult};
-use annulus_cluster::room::size_of;
 use annulus_engine::Error;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::causality::KeyState;

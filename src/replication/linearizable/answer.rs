@@ -3,7 +3,7 @@
 //! Invariant: clients see the value as they wrote it, under the version that they were given, however often
 //! it was proposed again.
 
-use annulus_cluster::keys::{Ended, Head, value};
+use annulus_cluster::linearizable::{Ended, Head, value};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Kind, Record, RecordRef, Timestamp, Value};
 use annulus_engine::runtime::Runtime;

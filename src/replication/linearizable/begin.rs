@@ -7,7 +7,7 @@ use std::rc::Rc;
 
 use annulus_cluster::NodeId;
 use annulus_cluster::coordinator::Requirement;
-use annulus_cluster::keys::{Expect, Goal, KeyOp};
+use annulus_cluster::linearizable::{Expect, Goal, KeyOp};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::limits::VALUE_SIZE_CEILING;
 use annulus_engine::model::{Instant, Timestamp};

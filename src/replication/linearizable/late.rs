@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
 use annulus_cluster::NodeId;
-use annulus_cluster::keys::Promises;
+use annulus_cluster::linearizable::Promises;
 use annulus_engine::Result;
 use annulus_engine::disk::Disk;
 use annulus_engine::log::Lsn;

@@ -11,9 +11,9 @@
 
 use std::cell::RefCell;
 
-use annulus_cluster::keys::{Head, Memory, Promises, Shown, value};
+use annulus_cluster::anti_entropy::PeerShard;
+use annulus_cluster::linearizable::{Head, Memory, Promises, Shown, value};
 use annulus_cluster::message::{KeyAsk, KeyResult, PeerMessage, Reason, Want, WriteResult};
-use annulus_cluster::tracking::PeerShard;
 use annulus_engine::Error;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::limits::CLOCK_OFFSET_MAX_US;

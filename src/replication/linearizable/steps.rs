@@ -5,7 +5,7 @@
 
 use annulus_cluster::NodeId;
 use annulus_cluster::coordinator::OpId;
-use annulus_cluster::keys::{Goal, Step, Version, value};
+use annulus_cluster::linearizable::{Goal, Step, Version, value};
 use annulus_cluster::message::{KeyAsk, PeerMessage, Want};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Kind, Record, Timestamp, WallMicros};

@@ -1,4 +1,4 @@
-//! Removes nodes that are down for good, on the planner. [`annulus_cluster::moves::absent`] decides which
+//! Removes nodes that are down for good, on the planner. [`annulus_cluster::rebalance::absent`] decides which
 //! nodes, and explains why that is safe.
 //!
 //! All nodes keep planned stops (`annulus drain`) in memory. Each node sends them to one other every second,
@@ -12,8 +12,8 @@ use std::ops::Bound;
 
 use annulus_cluster::NodeId;
 use annulus_cluster::membership::Status as Belief;
-use annulus_cluster::moves::MemberState;
-use annulus_cluster::moves::absent::{Absences, PlannedStop, give_up};
+use annulus_cluster::rebalance::MemberState;
+use annulus_cluster::rebalance::absent::{Absences, PlannedStop, give_up};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, WallMicros};
 use annulus_engine::runtime::Runtime;
@@ -24,8 +24,8 @@ use annulus_net::wire::status::Status;
 use crate::commands::change::SchemaChange;
 use crate::metadata::member_commands::{DRAIN, Drain, PLANNED, Planned};
 use crate::replication::Gossip;
+use crate::replication::consensus::Registers;
 use crate::replication::coordinator::forward::Forwards;
-use crate::replication::proposer::Registers;
 use crate::replication::rebalance::moves::SPEAKER;
 use crate::shard::context::{Context, Peer};
 use crate::shard::{Done, Origin};

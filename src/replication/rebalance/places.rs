@@ -12,16 +12,16 @@
 use std::collections::BTreeMap;
 
 use annulus_cluster::NodeId;
-use annulus_cluster::moves::MemberState;
+use annulus_cluster::rebalance::MemberState;
 use annulus_engine::disk::Disk;
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::status::Status;
 
 use crate::commands::change::SchemaChange;
 use crate::metadata::member_commands::{ASK_PLACE, Places, WantedPlace};
+use crate::replication::consensus::Registers;
 use crate::replication::coordinator::forward::Forwards;
-use crate::replication::gossip::Gossip;
-use crate::replication::proposer::Registers;
+use crate::replication::membership::Gossip;
 use crate::replication::rebalance::moves::{Moves, SPEAKER};
 use crate::shard::Done;
 use crate::shard::context::Context;
@@ -61,7 +61,7 @@ impl Moves {
         let Some(map) = cx.schema.map().filter(|_| gossip.planner(&cx.network) == Some(own)) else {
             return;
         };
-        let is_there = |member: &&annulus_cluster::moves::MapMember| {
+        let is_there = |member: &&annulus_cluster::rebalance::MapMember| {
             member.state != MemberState::Dead && member.info.id != own
         };
         let others: Vec<NodeId> =

@@ -1,17 +1,17 @@
 //! Whether the disks have space for a change of members or replicas: checked before its first step, from the
-//! disk usage in gossip. The estimate is [`annulus_cluster::moves::space`].
+//! disk usage in gossip. The estimate is [`annulus_cluster::rebalance::space`].
 
 use std::collections::BTreeMap;
 
-use annulus_cluster::moves::ClusterMap;
-use annulus_cluster::moves::space::{DiskUse, NoRoom, check};
+use annulus_cluster::rebalance::ClusterMap;
+use annulus_cluster::rebalance::space::{DiskUse, NoRoom, check};
 use annulus_cluster::{KnownRings, NodeId, PlacementGroups};
 use annulus_engine::disk::Disk;
 use annulus_engine::runtime::Runtime;
 
 use crate::commands::change::SchemaChange;
 use crate::compression::Compression;
-use crate::replication::gossip::Gossip;
+use crate::replication::membership::Gossip;
 use crate::shard::context::Context;
 use crate::units::Size;
 

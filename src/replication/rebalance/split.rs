@@ -13,9 +13,9 @@
 //! is correct is in `annulus_cluster::message::envelope`. No node needs to be up: one that was away splits
 //! when it receives the topology.
 
+use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::message::envelope::Fit;
 use annulus_cluster::message::{KeyResult, PeerMessage, ReadResult, Reason, WriteResult};
-use annulus_cluster::tracking::PeerShard;
 use annulus_engine::disk::Disk;
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::status::Status;

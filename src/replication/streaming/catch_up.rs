@@ -16,8 +16,8 @@
 use std::rc::Rc;
 
 use annulus_cluster::NodeId;
+use annulus_cluster::anti_entropy::{PeerShard, Tracking};
 use annulus_cluster::message::{PeerMessage, RecordPage};
-use annulus_cluster::tracking::{PeerShard, Tracking};
 use annulus_engine::Error;
 use annulus_engine::disk::Disk;
 use annulus_engine::log::Lsn;

@@ -16,8 +16,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use annulus_cluster::NodeId;
+use annulus_cluster::anti_entropy::{Floor, PeerShard};
 use annulus_cluster::message::PeerMessage;
-use annulus_cluster::tracking::{Floor, PeerShard};
 use annulus_engine::Error;
 use annulus_engine::disk::Disk;
 use annulus_engine::log::Lsn;

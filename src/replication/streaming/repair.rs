@@ -16,12 +16,12 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use annulus_cluster::NodeId;
+use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::message::{PeerMessage, RecordPage, TreeResult};
 use annulus_cluster::repair::{
     HashSeed, Local, Moment, Output, ReadId, RepairOptions, RepairStatus, Repairer, ScrubPosition,
     TreeAsked,
 };
-use annulus_cluster::tracking::PeerShard;
 use annulus_engine::Error;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::seen::SeenSet;

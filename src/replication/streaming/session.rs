@@ -3,8 +3,8 @@
 //! Invariant: one page at a time is expected or merged. Each request for it has a new id, so that late
 //! replies are ignored.
 
+use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::message::{PeerMessage, RecordPage};
-use annulus_cluster::tracking::PeerShard;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::seen::SeenSet;
 use annulus_engine::model::{Instant, NamespaceId, PartitionId, Token};

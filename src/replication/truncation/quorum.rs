@@ -8,9 +8,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use annulus_cluster::consensus::majority;
 use annulus_cluster::coordinator::{Health, Standing};
-use annulus_cluster::moves::MemberState;
-use annulus_cluster::register::majority;
+use annulus_cluster::rebalance::MemberState;
 use annulus_cluster::{NodeId, Topology};
 use annulus_engine::disk::Disk;
 use annulus_engine::runtime::Runtime;

@@ -7,7 +7,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use annulus_cluster::NodeId;
-use annulus_cluster::tracking::PeerShard;
+use annulus_cluster::anti_entropy::PeerShard;
 use annulus_engine::model::Instant;
 
 use crate::shard::Lane;

@@ -8,9 +8,9 @@ pub(crate) mod truncation;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 
+use annulus_cluster::anti_entropy::PeerShard;
+use annulus_cluster::consensus::{Acceptor, RegisterId};
 use annulus_cluster::message::{FORWARD_HOPS_MAX, PeerMessage};
-use annulus_cluster::register::{Acceptor, RegisterId};
-use annulus_cluster::tracking::PeerShard;
 use annulus_cluster::{NodeId, NodeInfo, Topology, Weight};
 use annulus_engine::model::{Dot, Kind, PartitionId, RecordRef, Timestamp, TokenRange};
 use annulus_net::wire::frame::Opcode;
@@ -305,7 +305,7 @@ impl Cluster {
                 topology: topology(id, count),
                 life: 1,
                 room_bytes_max: u64::MAX,
-                rules: annulus_cluster::moves::plan::Rules::ALL,
+                rules: annulus_cluster::rebalance::plan::Rules::ALL,
                 replace_after: None,
                 follows_stamps: true,
             },

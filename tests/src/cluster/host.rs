@@ -17,8 +17,8 @@ use annulus::shard::{
     ConnectionKey, Lane, Message, ReplicationOptions, ShardMap, ShardServer, ShardServerOptions,
     Verdict, Wires as _,
 };
-use annulus_cluster::moves::plan::Rules;
-use annulus_cluster::tracking::{Census, PeerShard};
+use annulus_cluster::anti_entropy::{Census, PeerShard};
+use annulus_cluster::rebalance::plan::Rules;
 use annulus_cluster::{NodeId, Topology};
 use annulus_engine::Result;
 use annulus_engine::disk::Disk as _;

@@ -10,7 +10,7 @@ use annulus::commands::{Command, NsChange};
 use annulus::member_commands;
 use annulus::namespaces::Settings;
 use annulus::upgrade::LEVELS;
-use annulus_cluster::moves::ClusterMap;
+use annulus_cluster::rebalance::ClusterMap;
 use annulus_cluster::{Cut, Weight};
 
 use super::options::data_centre;

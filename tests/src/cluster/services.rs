@@ -17,7 +17,7 @@ use annulus::namespaces::{self, Schema};
 use annulus::registers::{Registers, state_of};
 use annulus::shard::{AdminJob, NodeServices, Recalled, Vote};
 use annulus_cluster::NodeId;
-use annulus_cluster::register::{Acceptor, RegisterId};
+use annulus_cluster::consensus::{Acceptor, RegisterId};
 use annulus_engine::model::{Instant, WallMicros};
 use annulus_engine::runtime::Runtime as _;
 use annulus_engine::sim::{SimDisk, SimRuntime};

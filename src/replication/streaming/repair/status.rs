@@ -1,6 +1,6 @@
 //! Metrics of repair: how far the replicas of a shard agree, and the results of comparisons and scrubs.
 
-use annulus_cluster::tracking::Census;
+use annulus_cluster::anti_entropy::Census;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::PartitionId;
 use annulus_engine::runtime::Runtime;

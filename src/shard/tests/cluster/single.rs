@@ -1,6 +1,6 @@
 //! Registers that a single node wrote before it founded a cluster: their values have no header.
 
-use annulus_cluster::keys::value::{SINGLE_NODE, with_header};
+use annulus_cluster::linearizable::value::{SINGLE_NODE, with_header};
 use annulus_engine::model::Record;
 use annulus_net::wire::fields::{Condition, Version};
 

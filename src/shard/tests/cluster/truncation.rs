@@ -1,7 +1,7 @@
 //! Requests at all nodes while a namespace is truncated, with nodes that learn of it late or not at all.
 
+use annulus_cluster::consensus::holders;
 use annulus_cluster::coordinator::Standing;
-use annulus_cluster::register::holders;
 
 use super::*;
 use crate::metadata::upgrade::TRUNCATE_LEVEL;

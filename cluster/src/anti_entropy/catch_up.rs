@@ -1,0 +1,311 @@
+//! Catch-up: writes that this replica lacks and nodes that have them; hints to drop; writes lost for good.
+//!
+//! The lagging replica sends the set of writes that it has seen; the helper streams every record with a dot
+//! that is not in it, page by page, with what the helper had seen when the page began; the lagging replica
+//! merges the records and then adopts the set of the **first** page, provided that the set of every later
+//! page covers it. `anti_entropy/tests/model.rs` has the rule and its proof by search.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+
+use annulus_engine::model::seen::SeenSet;
+use annulus_engine::model::{Instant, PartitionId};
+
+use super::{Peer, PeerShard, Replica, Shared, Tracking, origin_of};
+use crate::member::NodeId;
+
+/// Partitions that one search checks: some 50 us, which a request may have to wait for.
+const SEARCHED_AT_ONCE: usize = 256;
+
+/// Most writes of a catch-up that counts as small: a message or two, and one scan.
+pub(super) const SMALL_SYNC: u64 = 64;
+/// So many small catch-ups count as one.
+const SMALL_SYNCS: usize = 4;
+
+/// Writes that peers have had since then, some of which this replica lacked.
+pub(super) struct Behind {
+    since: Instant,
+    target: SeenSet,
+}
+
+/// Catch-ups in progress, and helpers that failed.
+#[derive(Default)]
+pub(super) struct CatchUp {
+    under_way: BTreeMap<PartitionId, UnderWay>,
+    failed: BTreeMap<(PartitionId, NodeId), Failed>,
+    /// Partitions that are behind.
+    pub(super) waiting: BTreeSet<PartitionId>,
+    searched_at: Option<Instant>,
+    /// The partition that was checked last, so that each has its turn.
+    last: PartitionId,
+}
+
+impl CatchUp {
+    /// Whether one more may begin.
+    fn has_room(&self, syncs_max: usize) -> bool {
+        let parts = self.under_way.values().map(|it| if it.is_small { 1 } else { SMALL_SYNCS });
+        parts.sum::<usize>() < syncs_max * SMALL_SYNCS
+    }
+
+    /// The next partition that is behind, round-robin.
+    fn next_waiting(&self) -> Option<PartitionId> {
+        let mut after = self.waiting.range((Bound::Excluded(self.last), Bound::Unbounded));
+        after.next().or_else(|| self.waiting.first()).copied()
+    }
+
+    /// Searches again after a change of replicas: a new one may lack everything.
+    pub(super) fn look_again(&mut self, shared: &Shared) {
+        let new = shared.moves.here_from.keys().copied();
+        self.waiting.extend(new);
+        self.searched_at = None;
+    }
+}
+
+struct UnderWay {
+    helper: NodeId,
+    is_small: bool,
+}
+
+struct Failed {
+    times: u32,
+    until: Instant,
+}
+
+/// A catch-up to start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SyncWanted {
+    /// The partition.
+    pub partition: PartitionId,
+    /// The shard to fetch from.
+    pub helper: PeerShard,
+}
+
+/// No own write from before a crash is missing any more.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct GapClosed {
+    /// The partition.
+    pub partition: PartitionId,
+    /// All writes of the gap that exist are here: the rest may be declared void. A fallback replica may not
+    /// do so, as it would claim that writes which only the replicas have were replaced; for it the gap just
+    /// stops limiting the promise.
+    pub is_void: bool,
+}
+
+impl Tracking {
+    /// Records what a peer has seen, if that is more than this replica has.
+    pub(super) fn note_behind(
+        &mut self,
+        now: Instant,
+        partition: PartitionId,
+        seen: &SeenSet,
+        replica: &impl Replica,
+    ) {
+        if !self.is_holder(partition) || self.catch_up.waiting.contains(&partition) {
+            return;
+        }
+        if !replica.seen(partition).covers(seen) {
+            self.catch_up.waiting.insert(partition);
+            let target = seen.clone();
+            if let Some(local) = self.local_mut(partition) {
+                local.behind = Some(Behind { since: now, target });
+            }
+        }
+    }
+
+    /// Catch-ups to start. Each of them counts as in progress until [`Tracking::sync_ended`].
+    pub fn sync_wanted(
+        &mut self,
+        now: Instant,
+        replica: &impl Replica,
+        is_up: &impl Fn(NodeId) -> bool,
+    ) -> Vec<SyncWanted> {
+        let mut wanted = Vec::new();
+        let searched_at = self.catch_up.searched_at;
+        if searched_at.is_some_and(|at| now.nanos_since(at) < self.options.search_every) {
+            return wanted;
+        }
+        self.catch_up.searched_at = Some(now);
+        for _ in 0..SEARCHED_AT_ONCE.min(self.catch_up.waiting.len()) {
+            if !self.catch_up.has_room(self.options.syncs_max) {
+                break;
+            }
+            let Some(partition) = self.catch_up.next_waiting() else { break };
+            self.catch_up.last = partition;
+            if !self.is_holder(partition) {
+                // No longer a replica, since the partition moved.
+                self.catch_up.waiting.remove(&partition);
+                continue;
+            }
+            if !self.is_due(now, partition, replica)
+                || self.catch_up.under_way.contains_key(&partition)
+            {
+                continue;
+            }
+            let seen = replica.seen(partition);
+            if let Some((helper, lacked)) = self.helper(now, partition, &seen, is_up) {
+                let under_way = UnderWay { helper: helper.node, is_small: lacked <= SMALL_SYNC };
+                self.catch_up.under_way.insert(partition, under_way);
+                wanted.push(SyncWanted { partition, helper });
+            }
+        }
+        wanted
+    }
+
+    /// Whether the partition has lacked the same writes for longer than any write is in flight.
+    fn is_due(&mut self, now: Instant, partition: PartitionId, replica: &impl Replica) -> bool {
+        let seen = replica.seen(partition);
+        let behind = self.local(partition).and_then(|local| local.behind.as_ref());
+        if let Some(behind) = behind.filter(|behind| !seen.covers(&behind.target)) {
+            return now.nanos_since(behind.since) >= self.options.grace;
+        }
+        let mut target = SeenSet::new();
+        for (_, peer) in self.others(partition) {
+            if let Some(entry) = peer.entries.get(&partition)
+                && !seen.covers(&entry.seen)
+            {
+                target.union(&entry.seen);
+            }
+        }
+        let behind = (!target.is_empty()).then_some(Behind { since: now, target });
+        if behind.is_none() {
+            self.catch_up.waiting.remove(&partition);
+            let partitions = (partition, NodeId(0))..=(partition, NodeId(u32::MAX));
+            self.catch_up.failed.retain(|key, _| !partitions.contains(key));
+        }
+        if let Some(local) = self.local_mut(partition) {
+            local.behind = behind;
+        }
+        false
+    }
+
+    /// The live node to catch up from, and how many writes it has that are missing: preferably an origin of them, then
+    /// the one with most.
+    fn helper(
+        &self,
+        now: Instant,
+        partition: PartitionId,
+        seen: &SeenSet,
+        is_up: &impl Fn(NodeId) -> bool,
+    ) -> Option<(PeerShard, u64)> {
+        let is_waiting = |node: NodeId| {
+            let failed = self.catch_up.failed.get(&(partition, node));
+            failed.is_some_and(|failed| now < failed.until)
+        };
+        let old_replicas = self.shared.moves.here_from.get(&partition);
+        let held_since = self.local(partition).map_or(0, |local| local.held_since);
+        let candidates = self.others(partition).filter_map(|(node, peer)| {
+            let entry = peer.entries.get(&partition)?;
+            // A node that does not know this one as a replica does not send it all that replicas receive.
+            if peer.epoch < held_since {
+                return None;
+            }
+            // A hint may have been deleted since, and the tombstone purged.
+            if old_replicas.is_some_and(|replicas| !replicas.contains(&node)) {
+                return None;
+            }
+            let lacked = seen.lacked(&entry.seen);
+            if lacked == 0 || !is_up(node) || is_waiting(node) {
+                return None;
+            }
+            let origin = origin_of(node);
+            let is_origin = !seen.of(origin).covers(entry.seen.of(origin));
+            Some((is_origin, lacked, std::cmp::Reverse(node)))
+        });
+        let (_, lacked, std::cmp::Reverse(node)) = candidates.max()?;
+        Some((self.peer_shard(node, partition)?, lacked))
+    }
+
+    /// Ends a catch-up; `is_done`: the helper's set was adopted.
+    pub fn sync_ended(&mut self, now: Instant, partition: PartitionId, is_done: bool) {
+        let Some(UnderWay { helper, .. }) = self.catch_up.under_way.remove(&partition) else {
+            return;
+        };
+        let key = (partition, helper);
+        if is_done {
+            self.catch_up.failed.remove(&key);
+            return;
+        }
+        let times = self.catch_up.failed.get(&key).map_or(0, |failed| failed.times);
+        let pause = self.options.back_off_min.saturating_mul(1 << times.min(20));
+        let until = now.after_nanos(pause.min(self.options.back_off_max));
+        self.catch_up.failed.insert(key, Failed { times: times + 1, until });
+    }
+
+    /// Number of catch-ups in progress.
+    #[must_use]
+    pub fn syncs(&self) -> usize {
+        self.catch_up.under_way.len()
+    }
+
+    /// Whether all hints of the partition on this fallback replica are on the disk of every replica, so that
+    /// they may be dropped at once: before anything else is written to it.
+    #[must_use]
+    pub fn fallback_done(&self, partition: PartitionId, replica: &impl Replica) -> bool {
+        let seen = replica.seen(partition);
+        self.is_hosted(partition, replica)
+            && !replica.is_busy(partition)
+            && self.announced(partition).all(|(_, _, theirs)| theirs.covers(&seen))
+    }
+
+    /// Partitions of which this node is a fallback replica and may drop its hints. Checks only those that
+    /// were announced.
+    #[must_use]
+    pub fn fallbacks_done(&self, replica: &impl Replica) -> Vec<PartitionId> {
+        let fallbacks = self.fallbacks.iter().copied();
+        fallbacks.filter(|partition| self.fallback_done(*partition, replica)).collect()
+    }
+
+    /// Gaps from a crash that are closed: every member knows this boot epoch, has announced since then which
+    /// of this node's writes it has, and none of them can be missed any more. From the moment that a member
+    /// knows a boot epoch it must refuse messages of earlier ones: [`Tracking::knows_later_life`].
+    #[must_use]
+    pub fn gaps_closed(&self, replica: &impl Replica) -> Vec<GapClosed> {
+        // Also where no namespace has records: a gap there limits the promise as well.
+        let gaps = replica.gaps().into_iter().filter(|partition| self.place(*partition).is_some());
+        gaps.filter(|partition| self.is_closed(*partition, &replica.seen(*partition)))
+            .map(|partition| GapClosed { partition, is_void: self.is_holder(partition) })
+            .collect()
+    }
+
+    /// Whether this replica has seen all that any other has announced of the partition.
+    #[must_use]
+    pub fn has_all(&self, partition: PartitionId, replica: &impl Replica) -> bool {
+        let seen = replica.seen(partition);
+        let mut entries = self.others(partition).filter_map(|(_, p)| p.entries.get(&partition));
+        entries.all(|entry| seen.covers(&entry.seen))
+    }
+
+    fn is_closed(&self, partition: PartitionId, seen: &SeenSet) -> bool {
+        let has_answered = |peer: &Peer| peer.knows_us_since.is_some_and(|at| peer.clock > at);
+        if !self.others(partition).all(|(_, peer)| has_answered(peer)) {
+            return false;
+        }
+        if self.is_holder(partition) {
+            return self.is_own_among(partition, seen);
+        }
+        // A fallback replica does not fetch its own writes from others: each replica must have them.
+        self.announced(partition).all(|(_, _, theirs)| {
+            let mut kept = seen.clone();
+            kept.union(theirs);
+            self.is_own_among(partition, &kept)
+        })
+    }
+
+    /// Whether these contain all own writes that any other node has announced.
+    fn is_own_among(&self, partition: PartitionId, kept: &SeenSet) -> bool {
+        let origin = origin_of(self.own);
+        let mut entries = self.others(partition).filter_map(|(_, p)| p.entries.get(&partition));
+        entries.all(|entry| kept.of(origin).covers(entry.seen.of(origin)))
+    }
+
+    /// Whether this node may coordinate a write in mode `siblings`. The write declares all earlier writes of
+    /// the key by this node that are not in the state as replaced, so the node must know them: not while it
+    /// has a gap, nor as a fallback replica that has dropped or lost some that others have.
+    #[must_use]
+    pub fn may_write_siblings(&self, partition: PartitionId, replica: &impl Replica) -> bool {
+        let has_all =
+            self.is_holder(partition) && !self.shared.moves.here_from.contains_key(&partition);
+        !replica.has_gap(partition)
+            && (has_all || self.is_own_among(partition, &replica.seen(partition)))
+    }
+}

@@ -1,0 +1,124 @@
+//! Linearizable keys: every key of a `linearizable` namespace is a register.
+//!
+//! CASPaxos for each key (see [`crate::consensus`] for the protocol and its proof). What the paper keeps
+//! separately is part of the store here:
+//!
+//! | the paper | here |
+//! |---|---|
+//! | accepted ballot and state | the key's record: its timestamp is the ballot, the greatest wins |
+//! | promise, on disk | in memory, below a ceiling on disk; after a crash all keys are promised up to it |
+//! | a late ACCEPT | a record from catch-up, repair or rebuild: merged only where a promise allows it |
+//! | removal of a register | the purge floor of the store's tombstones |
+//!
+//! ```text
+//! write: ballot = a timestamp of this shard, drawn with its dot
+//!        ASK ballot -> replicas: promise it, if neither promise, floor nor record is as great
+//!        a majority <- their heads; the greatest is the current state; the condition is evaluated
+//!        ACCEPT record(ballot) -> those that promised; they accept if the promise is still in memory
+//!        a majority <- it is on their disks: done
+//! next:  an ACCEPT also promises the ballots of a short time to come: ACCEPT alone
+//! read:  ASK 0 -> replicas; a majority that holds the same record: it is chosen, done
+//!        otherwise like a write that puts the greatest record again, under its old version
+//! ```
+//!
+//! Why a read needs no more: a record that a majority holds is chosen, and whatever was chosen before
+//! the read began was held by one of them, so it is no greater. Why a late record must not simply be
+//! merged: a proposer that was promised a ballot above it has built on a state without it. A record
+//! that is known to be chosen may be merged ([`Step::Learn`]).
+//!
+//! Rules that this needs, each of which a test leaves out to see histories break (`tests.rs`): the
+//! promise; its ceiling on disk; the rule for late records; that replicas void their promises when
+//! another one restarts; that a replica which lost its disk does not vote until it has caught up; that
+//! a read repairs unequal replies; that only the purge floor makes a missing record equal to a
+//! tombstone; that a proposer recognizes its own overruled write; that ballots used without ASK were
+//! promised, and that a proposer sends ASK if the result of its last write is unknown.
+//!
+//! Purges need no rule of their own. A proposer appends to its own log first, so the promise must hold
+//! on its own replica; a tombstone is purged when all replicas have it, the proposer included, and
+//! having it ends the promise of any ballot below. Timestamps that are drawn but not written hold back
+//! the one up to which this node reports to be complete, and so the floor (`annulus_engine`,
+//! `shard/reserved.rs`).
+//!
+//! A write may be retried, also on another replica: [`once`] defines which writes a key remembers, as a
+//! part of its state. So a retry has no second effect, whichever node proposes it.
+//!
+//! [`acceptor`] has the promises of a shard, [`proposer`] one operation of a client, [`recent`] the
+//! state that the next one on the key starts with, [`value`] the version, which stays the same when a
+//! value is put again under a greater ballot.
+
+pub mod acceptor;
+mod latest;
+pub mod once;
+pub mod proposer;
+pub mod recent;
+pub mod value;
+
+#[cfg(test)]
+mod tests;
+
+use annulus_engine::model::{Dot, RecordRef, Timestamp, WallMicros};
+
+pub use acceptor::Promises;
+pub use once::Memory;
+pub use proposer::{Ended, Expect, Goal, KeyOp, Step};
+pub use recent::{Kept, Recent};
+
+/// Identifies a write: returned to clients, who use it in conditions.
+pub type Version = (Timestamp, Dot);
+
+/// A record without key and value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Head {
+    /// The ballot under which it was accepted, and its dot.
+    pub stored: Version,
+    /// Version of the write that made the value.
+    pub version: Version,
+    /// Not deleted.
+    pub is_put: bool,
+    /// Expiry in milliseconds since 2024-01-01; 0 is never.
+    pub expiry_ms: u64,
+    /// When its record may be purged, in the same unit: 0 for a tombstone; for a record that remembers
+    /// writes, when they may be forgotten; `MAX` is never.
+    pub kept_until_ms: u64,
+}
+
+impl Head {
+    /// The head of a stored record.
+    #[must_use]
+    pub fn of(record: &RecordRef<'_>) -> Head {
+        value::head_of(record)
+    }
+
+    /// Whether there is a value at this time.
+    #[must_use]
+    pub fn is_live(&self, wall: WallMicros) -> bool {
+        self.is_put && (self.expiry_ms == 0 || wall.as_millis() < self.expiry_ms)
+    }
+
+    /// Whether the record may have been purged where `purged` is the floor.
+    fn may_be_purged(&self, purged: Timestamp, wall: WallMicros) -> bool {
+        wall.as_millis() >= self.kept_until_ms && self.stored.0 <= purged
+    }
+}
+
+/// What a replica holds under a key, as it is sent to a proposer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Shown {
+    /// The purge floor: dead records at or below it may be gone here.
+    pub purged: Timestamp,
+    /// The record, if there is one.
+    pub head: Option<Head>,
+}
+
+impl Shown {
+    /// Whether both have the same record, apart from purges.
+    #[must_use]
+    pub fn agrees(&self, other: &Shown, wall: WallMicros) -> bool {
+        match (&self.head, &other.head) {
+            (Some(ours), Some(theirs)) => ours.stored == theirs.stored,
+            (None, None) => true,
+            (Some(head), None) => head.may_be_purged(other.purged, wall),
+            (None, Some(head)) => head.may_be_purged(self.purged, wall),
+        }
+    }
+}

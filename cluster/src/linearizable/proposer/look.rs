@@ -1,0 +1,186 @@
+//! Evaluates the replies of the replicas: wait, request again, propose, or end.
+//!
+//! Invariant: decided from all replies so far, never from the last one alone.
+
+use annulus_engine::model::Timestamp;
+use annulus_net::wire::fields::OnceId;
+
+use super::{Ended, Goal, KeyOp, PATIENCE_NANOS, Phase, Proposal, Step, Vote};
+use crate::clock::Moment;
+use crate::linearizable::once::Earlier;
+use crate::linearizable::{Head, Shown, Version};
+use crate::message::Want;
+
+impl KeyOp {
+    pub(super) fn look(&mut self, moment: Moment, out: &mut Vec<Step>) {
+        match self.phase {
+            Phase::Asking { version, want, .. } if version.0 == Timestamp::ZERO => {
+                self.look_at_answers(moment, want, out);
+            }
+            Phase::Asking { version, want, .. } => {
+                self.look_at_promises(moment, version, want, out);
+            }
+            Phase::Accepting(proposal) => self.look_at_acceptance(moment, proposal, out),
+            _ => {}
+        }
+    }
+
+    /// A record that a majority holds is chosen.
+    fn look_at_answers(&mut self, moment: Moment, want: Want, out: &mut Vec<Step>) {
+        let is_said = |vote: &Vote| matches!(vote, Vote::Said(_));
+        if let Some((from, shown, agreed)) = self.greatest(moment.wall)
+            && self.is_chosen(&shown, moment.wall)
+            && self.is_new_enough(&shown)
+        {
+            let own = self.shown().find(|(node, _)| *node == self.me);
+            let stored = |shown: &Shown| shown.head.map(|head| head.stored);
+            let is_here = own.is_some_and(|(_, own)| match self.goal {
+                // A repair needs the tombstone itself, even if it may have been purged here.
+                Goal::Mend(_) => stored(&own) == stored(&shown),
+                Goal::Read | Goal::Write(..) => own.agrees(&shown, moment.wall),
+            });
+            if is_here || want == Want::Full {
+                if !is_here && (own.is_some() || matches!(self.goal, Goal::Mend(_))) {
+                    out.push(Step::Learn(from));
+                }
+                return self.end_as(from, agreed, out);
+            }
+        }
+        let done = self.count(|vote| *vote == Vote::Failed) + self.count(is_said);
+        if self.miss_majority(|vote| *vote == Vote::Failed) {
+            self.give_up(false, out);
+        } else if done == self.places.len() {
+            self.settle(out);
+        } else if self.have_majority(is_said) {
+            self.wait_for_others(moment);
+        }
+    }
+
+    /// Limits the wait for the remaining replicas: they may never reply, and a greater ballot may not need
+    /// them.
+    fn wait_for_others(&mut self, moment: Moment) {
+        if let Phase::Asking { patience, .. } = &mut self.phase {
+            patience.get_or_insert(moment.now.after_nanos(PATIENCE_NANOS));
+        }
+    }
+
+    /// The replies differ, or the value is not here.
+    pub(super) fn settle(&mut self, out: &mut Vec<Step>) {
+        if self.want_whole {
+            return self.draw_ballot(out);
+        }
+        self.want_whole = true;
+        self.phase = Phase::Waiting;
+        out.push(Step::Line);
+    }
+
+    fn look_at_promises(
+        &mut self,
+        moment: Moment,
+        version: Version,
+        want: Want,
+        out: &mut Vec<Step>,
+    ) {
+        let is_failed = |vote: &Vote| *vote == Vote::Failed;
+        let is_lost = |vote: &Vote| matches!(vote, Vote::Failed | Vote::Refused);
+        let is_said = |vote: &Vote| matches!(vote, Vote::Said(_));
+        let own = self.places.iter().find(|place| place.node == self.me);
+        match own.map(|place| place.vote) {
+            Some(Vote::Said(_)) if self.have_majority(is_said) => {
+                self.promised(moment, version, want, out);
+            }
+            Some(Vote::Refused) => self.retreat(moment, out),
+            Some(Vote::Failed) | None => self.give_up(false, out),
+            _ if self.miss_majority(is_failed) => self.give_up(false, out),
+            _ if self.miss_majority(is_lost) => self.retreat(moment, out),
+            _ if self.count(|vote| *vote == Vote::Refused) > 0 => self.wait_for_others(moment),
+            _ => {}
+        }
+    }
+
+    /// A majority, this replica among it, has promised the ballot.
+    fn promised(&mut self, moment: Moment, version: Version, want: Want, out: &mut Vec<Step>) {
+        let Some((from, shown, agreed)) = self.greatest(moment.wall) else { return };
+        let is_chosen = self.is_chosen(&shown, moment.wall) && self.is_new_enough(&shown);
+        let answers = u8::try_from(agreed).unwrap_or(u8::MAX);
+        let again = |then| (Step::ProposeSame(from), Proposal { version, then, is_own: false });
+        let (step, proposal) = match self.goal {
+            Goal::Read | Goal::Mend(_) if is_chosen => return self.end_as(from, agreed, out),
+            Goal::Mend(_) => again(Ended::Mended),
+            Goal::Read => again(Ended::Read { from, answers }),
+            Goal::Write(expect, once) => {
+                self.memory = self.memories.remove(&from).unwrap_or_default();
+                let live = shown.head.filter(|head| head.is_live(moment.wall));
+                let found = live.map(|head| head.version);
+                match self.earlier(once, shown.head) {
+                    Earlier::Made(made) => {
+                        self.sent = Some(made);
+                        if self.is_held(self.needed, &shown, moment.wall) {
+                            return self.end(Ended::Written(made, answers), out);
+                        }
+                        again(Ended::Written(made, answers))
+                    }
+                    Earlier::Forgotten => return self.forget(out),
+                    Earlier::Never if expect.holds(shown.head.as_ref(), moment.wall) => {
+                        let then = Ended::Written(version, 0);
+                        (Step::ProposeOwn, Proposal { version, then, is_own: true })
+                    }
+                    // A write that was sent under a lower ballot must not take effect after this answer.
+                    Earlier::Never if is_chosen && self.sent.is_none() => {
+                        return self.end(Ended::ConditionFalse(found), out);
+                    }
+                    Earlier::Never => again(Ended::ConditionFalse(found)),
+                }
+            }
+        };
+        if want != Want::Full && matches!(step, Step::ProposeSame(_)) {
+            // Its value was not requested.
+            self.want_whole = true;
+            return self.draw_ballot(out);
+        }
+        self.phase = Phase::Proposing(proposal);
+        out.push(step);
+    }
+
+    /// Result of an earlier attempt. Without an id it is recognized only while its record is the key's.
+    fn earlier(&self, once: Option<OnceId>, head: Option<Head>) -> Earlier {
+        match (once, self.sent) {
+            (Some(once), _) => self.memory.earlier(once),
+            (None, None) => Earlier::Never,
+            (None, Some(sent)) if head.is_some_and(|head| head.version == sent) => {
+                Earlier::Made(sent)
+            }
+            (None, Some(_)) => Earlier::Forgotten,
+        }
+    }
+
+    /// It is unknown whether the write was made before.
+    pub(super) fn forget(&mut self, out: &mut Vec<Step>) {
+        let ended = if self.sent.is_some() { Ended::MayBeApplied(0) } else { Ended::Forgotten };
+        self.end(ended, out);
+    }
+
+    fn look_at_acceptance(&mut self, moment: Moment, proposal: Proposal, out: &mut Vec<Step>) {
+        let acks = self.count(|vote| *vote == Vote::Accepted);
+        let needed = if matches!(proposal.then, Ended::Written(..)) { self.needed } else { 0 };
+        if self.have(needed, |vote| *vote == Vote::Accepted) {
+            self.is_accepted = true;
+            let acks = u8::try_from(acks).unwrap_or(u8::MAX);
+            return match proposal.then {
+                Ended::Written(version, _) => self.end(Ended::Written(version, acks), out),
+                then => self.end(then, out),
+            };
+        }
+        if self.miss_majority(|vote| matches!(vote, Vote::Refused | Vote::Failed)) {
+            self.kept = None;
+            if proposal.is_own {
+                (self.sent, self.want_whole) = (Some(proposal.version), true);
+                #[cfg(test)]
+                if self.forgets {
+                    self.sent = None;
+                }
+            }
+            self.pause(moment);
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! Regression tests of operations that replies in an unusual order once misled.
+
+use annulus_engine::model::{Dot, OriginId, WallMicros};
+
+use super::*;
+use crate::linearizable::Head;
+
+fn moment(now: u64) -> Moment {
+    Moment { now: Instant(now), wall: WallMicros(1) }
+}
+
+fn shown(stamp: u64) -> Shown {
+    let stored = (Timestamp(stamp), Dot { origin: OriginId(1), sequence: stamp });
+    let (is_put, kept_until_ms) = (true, u64::MAX);
+    let head = Head { stored, version: stored, is_put, expiry_ms: 0, kept_until_ms };
+    Shown { purged: Timestamp::ZERO, head: Some(head) }
+}
+
+/// Seed 2565 of the register scenarios: a partition returned to a replica that had held it before and
+/// still had its purge floor. So it took a tombstone of the others for one that was purged here, did not
+/// merge it, and no catch-up that brought it made progress.
+#[test]
+fn a_tombstone_that_came_late_is_merged_though_it_may_be_purged() {
+    let replicas = [NodeId(1), NodeId(2), NodeId(3)];
+    let goal = Goal::Mend(Timestamp(5));
+    let mut op = KeyOp::new(NodeId(1), &[&replicas], goal, 0, Instant(u64::MAX), 7);
+    let mut out = Vec::new();
+    op.begin(&mut out);
+    op.turn_came(moment(0), None, &mut out);
+    out.clear();
+    let nothing = Shown { purged: Timestamp(9), head: None };
+    let mut tombstone = shown(5);
+    let head = tombstone.head.as_mut().unwrap();
+    (head.is_put, head.kept_until_ms) = (false, 0);
+    let zero = Timestamp::ZERO;
+    assert!(op.said(moment(0), NodeId(1), zero, (nothing, Memory::default(), true), &mut out));
+    assert!(op.said(moment(0), NodeId(2), zero, (tombstone, Memory::default(), true), &mut out));
+    assert_eq!(out, [Step::Learn(NodeId(2)), Step::End(Ended::Mended)]);
+}
+
+/// Seed 1234 of the register scenarios: a read that found the replicas different requested the value,
+/// took a late head, the reply to its first request, for the reply, and returned "absent".
+#[test]
+fn a_late_head_does_not_answer_a_question_for_the_value() {
+    let replicas = [NodeId(1), NodeId(2), NodeId(3)];
+    let mut op = KeyOp::new(NodeId(1), &[&replicas], Goal::Read, 0, Instant(u64::MAX), 7);
+    let mut out = Vec::new();
+    op.begin(&mut out);
+    let zero = Timestamp::ZERO;
+    assert!(op.said(moment(0), NodeId(1), zero, (shown(5), Memory::default(), true), &mut out));
+    assert!(op.said(moment(0), NodeId(2), zero, (shown(9), Memory::default(), false), &mut out));
+    op.handle_timeout(moment(PATIENCE_NANOS), &mut out);
+    assert_eq!(out.pop(), Some(Step::Line));
+    op.turn_came(moment(1), None, &mut out);
+    out.clear();
+    assert!(!op.said(moment(1), NodeId(3), zero, (shown(9), Memory::default(), false), &mut out));
+    assert!(op.said(moment(1), NodeId(2), zero, (shown(9), Memory::default(), true), &mut out));
+    assert_eq!(out, []);
+    assert!(op.said(moment(1), NodeId(3), zero, (shown(9), Memory::default(), true), &mut out));
+    let read = Ended::Read { from: NodeId(3), answers: 2 };
+    assert_eq!(out, [Step::End(read)]);
+}

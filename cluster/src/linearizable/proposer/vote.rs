@@ -1,0 +1,94 @@
+//! Counts the replies of a key's replicas to an operation.
+//!
+//! Invariant: replicas are counted by group: what must hold for a majority must hold for a majority of
+//! each group. A reply counts once.
+
+use annulus_engine::model::WallMicros;
+
+use super::{Goal, KeyOp, Vote};
+use crate::linearizable::Shown;
+use crate::member::{NodeId, majority};
+
+impl KeyOp {
+    /// For each group, the number of replicas for which this holds, and its size.
+    fn by_group(&self, holds: impl Fn(&Vote) -> bool) -> impl Iterator<Item = (usize, usize)> {
+        self.sizes.iter().enumerate().map(move |(group, size)| {
+            let of_group = self.places.iter().filter(|place| place.groups & 1 << group != 0);
+            (of_group.filter(|place| holds(&place.vote)).count(), *size)
+        })
+    }
+
+    /// Whether it holds for a majority of each group.
+    pub(super) fn have_majority(&self, holds: impl Fn(&Vote) -> bool) -> bool {
+        self.have(0, holds)
+    }
+
+    /// Whether it holds for so many replicas of each group, and for a majority.
+    pub(super) fn have(&self, needed: usize, holds: impl Fn(&Vote) -> bool) -> bool {
+        self.by_group(holds).all(|(count, size)| count >= needed.clamp(majority(size), size))
+    }
+
+    /// Whether it holds for so many replicas of a group that the others are no majority.
+    pub(super) fn miss_majority(&self, holds: impl Fn(&Vote) -> bool) -> bool {
+        self.by_group(holds).any(|(count, size)| count > size - majority(size))
+    }
+
+    /// Whether it supersedes the late record of a repair.
+    pub(super) fn is_new_enough(&self, shown: &Shown) -> bool {
+        match self.goal {
+            Goal::Mend(late) => shown.head.map_or(shown.purged, |head| head.stored.0) >= late,
+            Goal::Read | Goal::Write(..) => true,
+        }
+    }
+
+    /// Whether a majority of each group returned this record.
+    pub(super) fn is_chosen(&self, shown: &Shown, wall: WallMicros) -> bool {
+        self.is_held(0, shown, wall)
+    }
+
+    /// Whether so many replicas of each group did, and a majority.
+    pub(super) fn is_held(&self, needed: usize, shown: &Shown, wall: WallMicros) -> bool {
+        self.have(needed, |vote| matches!(vote, Vote::Said(other) if other.agrees(shown, wall)))
+    }
+
+    pub(super) fn count(&self, is_counted: impl Fn(&Vote) -> bool) -> usize {
+        self.places.iter().filter(|place| is_counted(&place.vote)).count()
+    }
+
+    /// Records a vote; returns whether it is new.
+    pub(super) fn note(&mut self, from: NodeId, vote: Vote) -> bool {
+        let Some(place) = self.places.iter_mut().find(|place| place.node == from) else {
+            return false;
+        };
+        let is_news = matches!(
+            (place.vote, vote),
+            (Vote::Silent, Vote::Said(_) | Vote::Refused | Vote::Accepted)
+                | (Vote::Said(_), Vote::Refused | Vote::Accepted)
+        );
+        if is_news {
+            place.vote = vote;
+            let answered = self.count(|vote| matches!(vote, Vote::Said(_) | Vote::Refused));
+            self.answered = self.answered.max(u8::try_from(answered).unwrap_or(u8::MAX));
+        }
+        is_news
+    }
+
+    /// The replicas that replied, with what they hold.
+    pub(super) fn shown(&self) -> impl Iterator<Item = (NodeId, Shown)> + '_ {
+        self.places.iter().filter_map(|place| match place.vote {
+            Vote::Said(shown) => Some((place.node, shown)),
+            _ => None,
+        })
+    }
+
+    /// The replica with the greatest record, and how many agree with it. Among equals the local one, whose
+    /// value needs no request.
+    pub(super) fn greatest(&self, wall: WallMicros) -> Option<(NodeId, Shown, usize)> {
+        let key = |(node, shown): &(NodeId, Shown)| {
+            (shown.head.map(|head| head.stored), *node == self.me)
+        };
+        let (node, shown) = self.shown().max_by_key(key)?;
+        let agreed = self.shown().filter(|(_, other)| other.agrees(&shown, wall)).count();
+        Some((node, shown, agreed))
+    }
+}

@@ -1,0 +1,149 @@
+//! Simulates a key under crashes, loss, reordering, wrong clocks, lost disks, late records and purges;
+//! and shows what each rule is for, by leaving it out.
+//!
+//! Invariant: a run is a function of its seed. Replicas have a log that takes time to sync; in a crash a
+//! random part of the unsynced records survives, up to some record. Promises and operations are lost in
+//! every restart. Anti-entropy copies records from any replica to any other.
+
+mod world;
+
+use world::{Broken, MS, Message, World};
+
+use super::*;
+use crate::consensus::tests::history::{Ask, Operation, Told, is_linearizable};
+
+/// Enough to detect each rule left out, and quick.
+const SEEDS: u64 = 3_000;
+
+/// Runs a seed; returns whether it was linearizable.
+fn run(seed: u64, broken: Broken) -> (bool, World) {
+    tell(World::new(seed, broken))
+}
+
+/// The same with writes that have ids and are sent three times, to any replica at any time.
+fn run_with_repeats(seed: u64, broken: Broken) -> (bool, World) {
+    let mut world = World::new(seed, broken);
+    world.repeats = true;
+    tell(world)
+}
+
+fn tell(mut world: World) -> (bool, World) {
+    let mut calls = 24;
+    for _ in 0..700 {
+        world.step(&mut calls);
+    }
+    (is_linearizable(&world.history), world)
+}
+
+/// Delivers the messages that are `is_wanted`, and those that follow from them.
+fn deliver_all(world: &mut World, is_wanted: impl Fn(&Message) -> bool) {
+    while let Some(index) = world.wire.iter().position(&is_wanted) {
+        let message = world.wire.swap_remove(index);
+        world.deliver(message);
+        (0..world.replicas.len()).for_each(|at| world.sync(at));
+    }
+}
+
+/// Whether a register stays linearizable if a replica that has promised a ballot loses its disk: the
+/// proposer crashes, and its ACCEPT reaches a third replica when the first one votes again.
+fn outlives_a_promise_of_a_lost_disk(broken: Broken) -> bool {
+    let seed = (0..).find(|seed| World::new(*seed, broken).replicas.len() == 5).unwrap();
+    let mut world = World::new(seed, broken);
+    for replica in &mut world.replicas {
+        (replica.ceiling, replica.skew) = (1 << 50, 0);
+    }
+    let [lost, proposer, third, other, last] = [0, 1, 2, 3, 4];
+    world.replicas[proposer].skew = 400;
+    let absent = Ask::Swap { from: None, to: 1 };
+    world.begin(proposer, Goal::Write(Expect::Absent, None), Some(absent));
+    let asked = world.wire.clone();
+    for message in asked.into_iter().filter(|it| [lost, third].contains(&it.to)) {
+        world.deliver(message);
+    }
+    world.wire.retain(|it| it.to == proposer);
+    for answer in std::mem::take(&mut world.wire) {
+        world.deliver(answer);
+    }
+    let accept = *world.wire.iter().find(|it| it.to == third).unwrap();
+    world.wire.clear();
+    world.crash(lost, true);
+    world.crash(proposer, false);
+    world.replicas[proposer].log.clear();
+    world.replicas[proposer].synced = 0;
+    (world.replicas[lost].is_up, world.replicas[proposer].is_up) = (true, true);
+    world.replicas[lost].ceiling = 1 << 50;
+    (1..5).for_each(|at| world.hear(at, lost));
+    world.found(lost);
+    world.begin(other, Goal::Write(Expect::Always, None), Some(Ask::Put(2)));
+    let voters = [lost, other, last];
+    deliver_all(&mut world, |it| voters.contains(&it.from) && voters.contains(&it.to));
+    world.wire.clear();
+    world.deliver(accept);
+    world.sync(third);
+    world.now += MS;
+    world.begin(last, Goal::Read, Some(Ask::Read));
+    let readers = [lost, third, last];
+    let among = |it: &Message| readers.contains(&it.from) && readers.contains(&it.to);
+    for _ in 0..160 {
+        world.now += MS / 4;
+        world.time(last);
+        deliver_all(&mut world, among);
+    }
+    assert_eq!(world.history[1].told, Told::Made);
+    assert!(matches!(world.history[2].told, Told::Value(_)), "{:?}", world.history);
+    is_linearizable(&world.history)
+}
+
+#[test]
+fn a_promise_of_a_lost_disk_is_not_built_upon() {
+    assert!(outlives_a_promise_of_a_lost_disk(Broken::Nothing));
+    assert!(!outlives_a_promise_of_a_lost_disk(Broken::Bar));
+}
+
+#[test]
+fn a_key_is_linearizable_through_crashes_lost_disks_late_records_and_purges() {
+    let (mut answered, mut mended, mut unasked) = (0, 0, 0);
+    for seed in 0..SEEDS {
+        let (is_right, world) = run(seed, Broken::Nothing);
+        assert!(is_right, "seed {seed}");
+        let is_answered = |it: &&Operation| !matches!(it.told, Told::Perhaps | Told::NotStarted);
+        answered += world.history.iter().filter(is_answered).count();
+        mended += world.mended;
+        unasked += world.unasked;
+    }
+    assert!(answered as u64 > SEEDS * 8, "{answered} answers prove little");
+    assert!(mended > 20 && unasked > SEEDS / 2, "{mended} mended, {unasked} without a question");
+}
+
+#[test]
+fn a_write_that_comes_again_and_again_is_made_once() {
+    let (mut recalled, mut made) = (0, 0);
+    for seed in 0..SEEDS {
+        let (is_right, world) = run_with_repeats(seed, Broken::Nothing);
+        assert!(is_right, "seed {seed}");
+        recalled += world.recalled;
+        made += world.history.iter().filter(|it| it.told == Told::Made).count();
+    }
+    assert!(recalled > SEEDS && made as u64 > SEEDS, "{recalled} recalled, {made} made");
+    let is_missed = (0..SEEDS).any(|seed| !run_with_repeats(seed, Broken::Once).0);
+    assert!(is_missed, "that keys remember no writes is not missed");
+}
+
+#[test]
+fn each_rule_is_missed_when_it_is_left_out() {
+    // Each search starts near the first seed that fails, because some are rare.
+    for (broken, first) in [
+        (Broken::Promises, 1_600),
+        (Broken::Ceiling, 267_000),
+        (Broken::Late, 8_300),
+        (Broken::Founding, 800),
+        (Broken::Purged, 900),
+        (Broken::Settling, 0),
+        (Broken::Memory, 0),
+        (Broken::Ahead, 400),
+        (Broken::Doubt, 98_700),
+    ] {
+        let missed = (first..first + 20 * SEEDS).find(|seed| !run(*seed, broken).0);
+        assert!(missed.is_some(), "{broken:?} is not missed");
+    }
+}

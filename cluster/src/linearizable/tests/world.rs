@@ -1,0 +1,411 @@
+//! A simulated group of replicas that hold one key: its state, messages and faults.
+//!
+//! Invariant: everything that happens is a step drawn from the seed. In a crash a random part of the
+//! unsynced records survives, up to some record.
+
+mod calls;
+mod replica;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use annulus_engine::model::limits::MEMBER_SEQUENCE_MIN;
+use annulus_engine::model::{Instant, NamespaceId, Timestamp, Token, WallMicros};
+
+use crate::clock::Moment;
+use crate::consensus::tests::history::{Ask, Operation};
+use crate::linearizable::{
+    Ended, Goal, Head, KeyOp, Memory, Promises, Recent, Shown, Step, Version,
+};
+use crate::member::NodeId;
+
+const T: Token = Token(7);
+pub(super) const MS: u64 = 1_000_000;
+const NS: NamespaceId = NamespaceId(0);
+/// For how many microseconds an ACCEPT promises ballots.
+const PROMISED_US: u64 = 8_000;
+
+/// A rule that is left out.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Broken {
+    Nothing,
+    /// Replicas accept whatever is above what they hold.
+    Promises,
+    /// Promises are sent before a ceiling on disk is above them.
+    Ceiling,
+    /// Late records are merged whatever was promised.
+    Late,
+    /// Promises stay valid after another replica has restarted.
+    Bar,
+    /// A replica that lost its disk votes at once.
+    Founding,
+    /// A tombstone equals a missing record, whatever was purged.
+    Purged,
+    /// Reads return the greatest record of a majority without repair.
+    Settling,
+    /// A proposer retries without checking whether its write was made.
+    Memory,
+    /// Replicas promise nothing with an ACCEPT, but accept the next one without ASK.
+    Ahead,
+    /// A proposer builds on its last state although the result of its last write is unknown.
+    Doubt,
+    /// Keys do not remember the writes that were made.
+    Once,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Rec {
+    stored: Version,
+    version: Version,
+    value: Option<u64>,
+    /// It remembers writes, so after its deletion it is kept for longer than a run takes.
+    remembers: bool,
+}
+
+impl Rec {
+    fn head(&self) -> Head {
+        let is_put = self.value.is_some();
+        let kept_until_ms = if is_put || self.remembers { u64::MAX } else { 0 };
+        let Rec { stored, version, .. } = *self;
+        Head { stored, version, is_put, expiry_ms: 0, kept_until_ms }
+    }
+
+    fn is_kept(&self, dropped: Timestamp) -> bool {
+        self.value.is_some() || self.remembers || self.stored.0 > dropped
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Body {
+    Ask(Timestamp),
+    Said(Timestamp, Timestamp, Option<Rec>),
+    Refused(Timestamp, Timestamp),
+    /// With the timestamp up to which to promise ballots.
+    Accept(Rec, Timestamp),
+    Accepted(Timestamp),
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Message {
+    pub(super) from: usize,
+    pub(super) to: usize,
+    lives: (u64, u64),
+    op: u64,
+    body: Body,
+}
+
+struct Op {
+    machine: KeyOp,
+    /// Index in the history; none for a repair.
+    event: Option<usize>,
+    write: Option<Option<u64>>,
+    version: Option<Version>,
+    record: Option<Rec>,
+    until: Timestamp,
+    whole: BTreeMap<NodeId, Option<Rec>>,
+}
+
+pub(super) struct KeyReplica {
+    pub(super) is_up: bool,
+    life: u64,
+    founded: bool,
+    clock: u64,
+    pub(super) skew: i64,
+    sequence: u64,
+    pub(super) ceiling: u64,
+    ceiling_asked: u64,
+    promises: Promises,
+    recent: Recent,
+    pub(super) log: Vec<Rec>,
+    pub(super) synced: usize,
+    /// Dead records up to it are removed.
+    dropped: Timestamp,
+    /// The purge floor that it reports since its start.
+    purged: Timestamp,
+    out: BTreeSet<Timestamp>,
+    ops: BTreeMap<u64, Op>,
+    line: VecDeque<u64>,
+    /// ASKs whose ballot waits for the ceiling.
+    asked: Vec<Message>,
+    drawn: Vec<(u64, Version)>,
+    /// ACCEPTs that wait for the log.
+    accepted: Vec<(usize, Message)>,
+}
+
+pub(super) struct World {
+    broken: Broken,
+    chance: u64,
+    pub(super) now: u64,
+    pub(super) replicas: Vec<KeyReplica>,
+    pub(super) wire: Vec<Message>,
+    pub(super) history: Vec<Operation>,
+    values: BTreeMap<Version, u64>,
+    versions: BTreeMap<u64, Version>,
+    next: u64,
+    lost: Option<usize>,
+    /// Restarts that replicas know of: the observer, the replica, and its boot epoch.
+    knows: BTreeSet<(usize, usize, u64)>,
+    pub(super) mended: u64,
+    /// Writes that were proposed without ASK.
+    pub(super) unasked: u64,
+    /// Writes have ids and are retried on any replica at any time.
+    pub(super) repeats: bool,
+    /// Retries to come, with the index of their operation.
+    copies: Vec<(usize, Goal, Ask)>,
+    /// Attempts that were started, by operation.
+    begun: BTreeMap<usize, u32>,
+    /// The writes that each record remembers, by its version.
+    memories: BTreeMap<Version, Memory>,
+    /// Retries that were answered with the result of an earlier attempt.
+    pub(super) recalled: u64,
+}
+
+impl World {
+    pub(super) fn new(seed: u64, broken: Broken) -> World {
+        let mut world = World {
+            broken,
+            chance: seed,
+            now: 1_000 * MS,
+            replicas: Vec::new(),
+            wire: Vec::new(),
+            history: Vec::new(),
+            values: BTreeMap::new(),
+            versions: BTreeMap::new(),
+            next: 0,
+            lost: None,
+            knows: BTreeSet::new(),
+            mended: 0,
+            unasked: 0,
+            repeats: false,
+            copies: Vec::new(),
+            begun: BTreeMap::new(),
+            memories: BTreeMap::new(),
+            recalled: 0,
+        };
+        let count = if world.below(3) == 0 { 5 } else { 3 };
+        for _ in 0..count {
+            let skew = [0, 0, 30, -30, 400][world.index(5)];
+            world.replicas.push(KeyReplica {
+                is_up: true,
+                life: 1,
+                founded: true,
+                clock: 0,
+                skew,
+                sequence: MEMBER_SEQUENCE_MIN,
+                ceiling: 0,
+                ceiling_asked: 0,
+                promises: Promises::new(3, Timestamp::ZERO),
+                recent: Recent::default(),
+                log: Vec::new(),
+                synced: 0,
+                dropped: Timestamp::ZERO,
+                purged: Timestamp::ZERO,
+                out: BTreeSet::new(),
+                ops: BTreeMap::new(),
+                line: VecDeque::new(),
+                asked: Vec::new(),
+                drawn: Vec::new(),
+                accepted: Vec::new(),
+            });
+        }
+        world
+    }
+
+    fn below(&mut self, most: u64) -> u64 {
+        self.chance = self.chance.wrapping_add(0x9E37_79B9_7F4A_7C15);
+        let mut z = self.chance;
+        z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+        z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
+        (z ^ (z >> 31)) % most
+    }
+
+    fn index(&mut self, most: usize) -> usize {
+        usize::try_from(self.below(most as u64)).unwrap()
+    }
+
+    fn moment(&self) -> Moment {
+        Moment { now: Instant(self.now), wall: WallMicros(1) }
+    }
+
+    fn tick(&mut self, replica: usize) -> u64 {
+        let (now, replica) = (self.now / 1000, &mut self.replicas[replica]);
+        let wall = now.saturating_add_signed(replica.skew);
+        replica.clock = wall.max(replica.clock + 1);
+        replica.clock
+    }
+
+    fn send(&mut self, from: usize, to: usize, op: u64, body: Body) {
+        let lives = (self.replicas[from].life, self.replicas[to].life);
+        let message = Message { from, to, lives, op, body };
+        if from == to {
+            return self.deliver(message);
+        }
+        if self.below(50) > 0 {
+            self.wire.push(message);
+        }
+    }
+
+    pub(super) fn deliver(&mut self, message: Message) {
+        let Message { from, to, lives, op, body } = message;
+        // Messages from before a restart are accepted until the receiver knows of it.
+        let is_over =
+            self.knows.iter().any(|(at, of, life)| (*at, *of) == (to, from) && *life > lives.0);
+        if is_over || self.replicas[to].life != lives.1 || !self.replicas[to].is_up {
+            return;
+        }
+        if lives.0 == self.replicas[from].life && lives.0 > 1 {
+            self.hear(to, from);
+        }
+        match body {
+            Body::Ask(ballot) => self.ask(message, ballot),
+            Body::Accept(rec, until) => self.accept(message, rec, until),
+            answer => {
+                let moment = self.moment();
+                let node = id(from);
+                let mut steps = Vec::new();
+                let (broken, count) = (self.broken, self.replicas.len());
+                let memory = match answer {
+                    Body::Said(_, _, Some(rec)) => self.memory_of(&rec),
+                    _ => Memory::default(),
+                };
+                let Some(op_of) = self.replicas[to].ops.get_mut(&op) else { return };
+                let machine = &mut op_of.machine;
+                match answer {
+                    Body::Said(ballot, purged, rec) => {
+                        let head = rec.map(|rec| rec.head());
+                        let shown = Shown { purged, head };
+                        if machine.said(moment, node, ballot, (shown, memory, true), &mut steps) {
+                            op_of.whole.insert(node, rec);
+                        }
+                        let is_read = machine.goal() == Goal::Read;
+                        if broken == Broken::Settling && is_read && op_of.whole.len() > count / 2 {
+                            let best =
+                                op_of.whole.iter().max_by_key(|(_, it)| it.map(|r| r.stored));
+                            let from = *best.unwrap().0;
+                            steps.push(Step::End(Ended::Read { from, answers: 2 }));
+                        }
+                    }
+                    Body::Refused(ballot, seen) => {
+                        machine.refused(moment, node, ballot, seen, &mut steps);
+                    }
+                    Body::Accepted(ballot) => machine.accepted(moment, node, ballot, &mut steps),
+                    Body::Ask(_) | Body::Accept(..) => {}
+                }
+                self.carry_out(to, op, steps);
+            }
+        }
+    }
+
+    pub(super) fn crash(&mut self, at: usize, loses_disk: bool) {
+        let kept = self.index(self.replicas[at].log.len() - self.replicas[at].synced + 1);
+        let broken = self.broken;
+        let replica = &mut self.replicas[at];
+        replica.life += 1;
+        replica.log.truncate(replica.synced + kept);
+        if loses_disk {
+            replica.log.clear();
+            (replica.ceiling, replica.clock, replica.dropped) = (0, 0, Timestamp::ZERO);
+            replica.founded = broken == Broken::Founding;
+        }
+        replica.synced = replica.log.len();
+        let greatest = replica.log.iter().map(|rec| rec.stored.0.0).max().unwrap_or(0);
+        let floor = if broken == Broken::Ceiling { 0 } else { replica.ceiling.max(greatest) };
+        replica.clock = replica.ceiling.max(greatest);
+        replica.ceiling_asked = replica.ceiling;
+        replica.promises = Promises::new(3, Timestamp(floor));
+        replica.purged = Timestamp::ZERO;
+        replica.recent.clear();
+        replica.out.clear();
+        replica.ops.clear();
+        replica.line.clear();
+        replica.asked.clear();
+        replica.drawn.clear();
+        replica.accepted.clear();
+        replica.is_up = false;
+    }
+
+    /// A replica is informed that another one has restarted.
+    pub(super) fn hear(&mut self, at: usize, of: usize) {
+        if at == of || !self.knows.insert((at, of, self.replicas[of].life)) {
+            return;
+        }
+        if self.broken != Broken::Bar {
+            self.replicas[at].promises.bar();
+        }
+        self.replicas[at].recent.clear();
+        let moment = self.moment();
+        let ops: Vec<u64> = self.replicas[at].ops.keys().copied().collect();
+        for op in ops {
+            let mut steps = Vec::new();
+            if let Some(op) = self.replicas[at].ops.get_mut(&op) {
+                op.machine.failed(moment, id(of), &mut steps);
+            }
+            self.carry_out(at, op, steps);
+        }
+    }
+
+    pub(super) fn step(&mut self, calls: &mut u64) {
+        self.now += self.below(200_000);
+        if self.repeats && self.below(12) == 0 {
+            self.repeat();
+        }
+        let at = self.index(self.replicas.len());
+        let other = self.index(self.replicas.len());
+        // With five replicas a disk is lost early, with three later or never.
+        let rarely = if self.replicas.len() == 5 { 1 } else { 3 };
+        let founded =
+            self.replicas.iter().filter(|replica| replica.founded && replica.is_up).count();
+        match self.below(100) {
+            0..8 if *calls > 0 && self.replicas[at].is_up && self.replicas[at].founded => {
+                *calls -= 1;
+                self.call(at);
+            }
+            8..60 if !self.wire.is_empty() => {
+                let index = self.index(self.wire.len());
+                let message = self.wire.swap_remove(index);
+                self.deliver(message);
+            }
+            60..76 => self.sync(at),
+            76 if self.replicas[at].is_up && self.below(2) == 0 => self.crash(at, false),
+            77 if self.lost.is_none()
+                && founded == self.replicas.len()
+                && self.below(rarely) == 0 =>
+            {
+                self.lost = Some(at);
+                self.crash(at, true);
+            }
+            78..83 => self.replicas[at].is_up = true,
+            83..88 if self.replicas[at].is_up && self.replicas[other].is_up => self.hear(at, other),
+            88..94 if self.replicas[at].is_up && self.replicas[other].is_up => self.pull(at, other),
+            94..97 if self.below(2) == 0 => self.purge(),
+            97 => {
+                let lost =
+                    self.replicas.iter().position(|replica| !replica.founded && replica.is_up);
+                lost.into_iter().for_each(|at| self.found(at));
+            }
+            98 => self.replicas[at].skew = [0, 30, -30, 400, -400][self.index(5)],
+            _ => self.time(at),
+        }
+    }
+
+    pub(super) fn time(&mut self, at: usize) {
+        let moment = self.moment();
+        let ops: Vec<u64> = self.replicas[at].ops.keys().copied().collect();
+        for op in ops {
+            let mut steps = Vec::new();
+            if let Some(op) = self.replicas[at].ops.get_mut(&op)
+                && op.machine.next_timeout() <= moment.now
+            {
+                op.machine.handle_timeout(moment, &mut steps);
+            }
+            self.carry_out(at, op, steps);
+        }
+    }
+}
+
+fn id(place: usize) -> NodeId {
+    NodeId(u32::try_from(place).unwrap() + 1)
+}
+
+fn place(node: NodeId) -> usize {
+    node.0 as usize - 1
+}

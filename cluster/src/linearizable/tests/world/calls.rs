@@ -1,0 +1,302 @@
+//! The client side of a replica: executes the steps of its operations and records the history.
+//!
+//! Invariant: an operation of the history has one result, however many attempts were made.
+
+use std::collections::BTreeMap;
+
+use annulus_engine::model::{Dot, Instant, OriginId, Timestamp};
+use annulus_net::wire::fields::OnceId;
+
+use super::{Body, Broken, MS, Message, NS, Op, PROMISED_US, Rec, T, World, id, place};
+use crate::consensus::tests::history::{Ask, Operation, Told};
+use crate::linearizable::{Ended, Expect, Goal, Kept, KeyOp, Memory, Step, Version};
+use crate::member::NodeId;
+
+impl World {
+    pub(super) fn balloted(&mut self, at: usize, op: u64, version: Version) {
+        let mut steps = Vec::new();
+        if let Some(op) = self.replicas[at].ops.get_mut(&op) {
+            op.version = Some(version);
+            op.machine.balloted(version, &mut steps);
+        }
+        self.carry_out(at, op, steps);
+    }
+
+    fn void(&mut self, at: usize, op: u64) {
+        let replica = &mut self.replicas[at];
+        if let Some(version) = replica.ops.get_mut(&op).and_then(|op| op.version.take()) {
+            replica.out.remove(&version.0);
+        }
+    }
+
+    pub(super) fn carry_out(&mut self, at: usize, op: u64, steps: Vec<Step>) {
+        for step in steps {
+            match step {
+                Step::Ask { to, ballot, .. } => {
+                    self.send(at, place(to), op, Body::Ask(ballot));
+                }
+                Step::Line => {
+                    let line = &mut self.replicas[at].line;
+                    line.push_back(op);
+                    if line.len() == 1 {
+                        self.turn(at);
+                    }
+                }
+                Step::Ballot => {
+                    self.void(at, op);
+                    let stamp = self.tick(at);
+                    let replica = &mut self.replicas[at];
+                    replica.sequence += 1;
+                    let origin = OriginId(u32::try_from(at).unwrap() + 1);
+                    let version = (Timestamp(stamp), Dot { origin, sequence: replica.sequence });
+                    replica.out.insert(version.0);
+                    replica.ceiling_asked = replica.ceiling_asked.max(stamp);
+                    if replica.ceiling >= stamp {
+                        self.balloted(at, op, version);
+                    } else {
+                        replica.drawn.push((op, version));
+                    }
+                }
+                Step::Void => self.void(at, op),
+                Step::ProposeOwn | Step::ProposeSame(_) => self.propose(at, op, step),
+                Step::Accept(to) => {
+                    let proposed = self.replicas[at].ops.get(&op).map(|op| (op.record, op.until));
+                    if let Some((Some(rec), until)) = proposed {
+                        self.send(at, place(to), op, Body::Accept(rec, until));
+                    }
+                }
+                Step::Observe(seen) => {
+                    let replica = &mut self.replicas[at];
+                    replica.clock = replica.clock.max(seen.0);
+                }
+                Step::Learn(from) => {
+                    let replica = &mut self.replicas[at];
+                    let rec = replica.ops.get(&op).and_then(|op| *op.whole.get(&from)?);
+                    if let Some(rec) = rec
+                        && replica.taken().is_none_or(|taken| taken.stored < rec.stored)
+                    {
+                        self.log(at, rec);
+                        self.mended += 1;
+                    }
+                }
+                Step::End(ended) => self.end(at, op, ended),
+            }
+        }
+    }
+
+    pub(super) fn memory_of(&self, rec: &Rec) -> Memory {
+        self.memories.get(&rec.stored).cloned().unwrap_or_default()
+    }
+
+    fn propose(&mut self, at: usize, op: u64, step: Step) {
+        let (moment, life) = (self.moment(), self.replicas[at].life);
+        let replica = &self.replicas[at];
+        let wall = (self.now / 1000).saturating_add_signed(replica.skew);
+        let Some(op_of) = replica.ops.get(&op) else { return };
+        let Some(version) = op_of.version else { return };
+        let (rec, memory) = match step {
+            Step::ProposeSame(of) => {
+                let same = op_of.whole.get(&of).copied().flatten();
+                let value = same.and_then(|same| same.value);
+                let memory = same.map(|same| self.memory_of(&same)).unwrap_or_default();
+                let remembers = memory != Memory::default();
+                let kept = same.filter(|same| same.value.is_some() || remembers);
+                let made = kept.map_or(version, |same| same.version);
+                (Rec { stored: version, version: made, value, remembers }, memory)
+            }
+            _ => {
+                let memory = match self.broken {
+                    Broken::Once => Memory::default(),
+                    _ => op_of.machine.memory(version),
+                };
+                let remembers = memory != Memory::default();
+                let value = op_of.write.flatten();
+                (Rec { stored: version, version, value, remembers }, memory)
+            }
+        };
+        let mut steps = Vec::new();
+        let promised = op_of.machine.promised_until();
+        let until = promised.unwrap_or(Timestamp(wall + PROMISED_US));
+        let is_taken = self.takes(at, at, rec, until);
+        let replica = &mut self.replicas[at];
+        let Some(op_of) = replica.ops.get_mut(&op) else { return };
+        if is_taken {
+            self.unasked += u64::from(promised.is_some());
+            (op_of.version, op_of.record, op_of.until) = (None, Some(rec), until);
+            self.memories.insert(rec.stored, memory);
+            if let Some(value) = rec.value {
+                self.values.insert(rec.version, value);
+                // With retries only versions that were returned: this attempt may not be made.
+                if !self.repeats {
+                    self.versions.insert(value, rec.version);
+                }
+            }
+            let body = Body::Accept(rec, until);
+            let message = Message { from: at, to: at, lives: (life, life), op, body };
+            replica.accepted.push((replica.log.len(), message));
+            op_of.machine.proposed(&mut steps);
+        } else {
+            op_of.machine.not_proposed(moment, true, &mut steps);
+        }
+        self.carry_out(at, op, steps);
+    }
+
+    fn end(&mut self, at: usize, op: u64, ended: Ended) {
+        self.void(at, op);
+        let Some(op_of) = self.replicas[at].ops.remove(&op) else { return };
+        self.replicas[at].line.retain(|other| *other != op);
+        if let Some(rec) = op_of.record
+            && op_of.machine.is_accepted()
+            && op_of.until > rec.stored.0
+        {
+            let head = rec.head();
+            let kept = Kept { until: op_of.until, head, memory: self.memory_of(&rec) };
+            self.replicas[at].recent.keep(T, (NS, b""), 0, kept);
+        }
+        self.turn(at);
+        let Some(event) = op_of.event else { return };
+        let value_of = |version: Option<Version>| version.map(|it| self.values[&it]);
+        let told = match ended {
+            Ended::Read { from, .. } => {
+                let read = op_of.whole.get(&from).copied().flatten();
+                if let Some(Rec { value: Some(value), version, .. }) = read {
+                    self.versions.insert(value, version);
+                }
+                Told::Value(read.and_then(|rec| rec.value))
+            }
+            Ended::Written(version, _) => {
+                self.recalled += u64::from(op_of.record.is_none());
+                if let Some(value) = op_of.write.flatten() {
+                    self.versions.insert(value, version);
+                }
+                Told::Made
+            }
+            Ended::ConditionFalse(found) => Told::Value(value_of(found)),
+            Ended::NotStarted { .. } => Told::NotStarted,
+            Ended::MayBeApplied(_) | Ended::Forgotten | Ended::Mended => Told::Perhaps,
+        };
+        if self.is_last_word(event, told) {
+            (self.history[event].told, self.history[event].returned) = (told, self.now);
+        }
+    }
+
+    /// Whether the result of one attempt is that of the write. If it was not made the others may still be:
+    /// except with a condition on a version that is gone, which never comes back.
+    fn is_last_word(&mut self, event: usize, told: Told) -> bool {
+        let Some(begun) = self.begun.get(&event) else { return true };
+        let (is_alone, ask) = (*begun == 1, self.history[event].ask);
+        let is_false = matches!(told, Told::Value(_));
+        let is_last = match ask {
+            _ if self.history[event].told != Told::Perhaps => false,
+            Ask::Swap { from: Some(_), .. } => is_false || told == Told::Made,
+            _ => is_false && is_alone || told == Told::Made,
+        };
+        if is_last && is_false {
+            self.copies.retain(|(other, ..)| *other != event);
+        }
+        is_last
+    }
+
+    fn turn(&mut self, at: usize) {
+        let Some(op) = self.replicas[at].line.front().copied() else { return };
+        let (moment, mut steps) = (self.moment(), Vec::new());
+        let replica = &mut self.replicas[at];
+        let before = replica.recent.clone();
+        let kept = replica.recent.take(T, (NS, b""), 0);
+        if self.broken == Broken::Doubt {
+            replica.recent = before;
+        }
+        if let Some(op) = replica.ops.get_mut(&op) {
+            op.machine.turn_came(moment, kept, &mut steps);
+        }
+        self.carry_out(at, op, steps);
+    }
+
+    pub(in crate::linearizable::tests) fn begin(
+        &mut self,
+        at: usize,
+        goal: Goal,
+        ask: Option<Ask>,
+    ) {
+        let event = ask.map(|ask| {
+            let (invoked, returned) = (self.now, u64::MAX);
+            self.history.push(Operation { ask, invoked, returned, told: Told::Perhaps });
+            self.history.len() - 1
+        });
+        self.begin_copy(at, goal, ask, event);
+    }
+
+    fn begin_copy(&mut self, at: usize, goal: Goal, ask: Option<Ask>, event: Option<usize>) {
+        let nodes: Vec<NodeId> = (0..self.replicas.len()).map(id).collect();
+        let deadline = Instant(self.now + (2 + self.below(60)) * MS);
+        let seed = self.below(u64::MAX);
+        self.next += 1;
+        let (op, broken) = (self.next, self.broken);
+        let mut machine = KeyOp::new(id(at), &[&nodes], goal, 0, deadline, seed);
+        if broken == Broken::Memory {
+            machine.forgets_what_it_sent();
+        }
+        let write = match ask {
+            Some(Ask::Put(to) | Ask::Swap { to, .. }) => Some(Some(to)),
+            Some(Ask::Delete) => Some(None),
+            Some(Ask::Read) | None => None,
+        };
+        let mut steps = Vec::new();
+        machine.begin(&mut steps);
+        let whole = BTreeMap::new();
+        let until = Timestamp::ZERO;
+        let op_of = Op { machine, event, write, version: None, record: None, until, whole };
+        self.replicas[at].ops.insert(op, op_of);
+        self.carry_out(at, op, steps);
+    }
+
+    pub(super) fn call(&mut self, at: usize) {
+        let value = self.history.len() as u64 + 1;
+        let seen: Vec<u64> = self.versions.keys().copied().collect();
+        let ask = match self.below(10) {
+            0..4 => Ask::Read,
+            4..6 => Ask::Put(value),
+            6..8 => Ask::Delete,
+            8 => Ask::Swap { from: None, to: value },
+            _ if seen.is_empty() => Ask::Read,
+            _ => {
+                let back = self.index(seen.len().min(3));
+                Ask::Swap { from: Some(seen[seen.len() - 1 - back]), to: value }
+            }
+        };
+        let goal = match ask {
+            Ask::Read => Goal::Read,
+            Ask::Put(_) | Ask::Delete => Goal::Write(Expect::Always, None),
+            Ask::Swap { from: None, .. } => Goal::Write(Expect::Absent, None),
+            Ask::Swap { from: Some(from), .. } => {
+                Goal::Write(Expect::Version(self.versions[&from]), None)
+            }
+        };
+        match goal {
+            Goal::Write(expect, _) if self.repeats => self.call_with_id(at, expect, ask),
+            _ => self.begin(at, goal, Some(ask)),
+        }
+    }
+
+    /// A write that is sent three times.
+    fn call_with_id(&mut self, at: usize, expect: Expect, ask: Ask) {
+        let event = self.history.len();
+        let once = OnceId { client: event as u64, number: self.now / 1000 };
+        let goal = Goal::Write(expect, Some(once));
+        self.begun.insert(event, 1);
+        self.copies.extend([(event, goal, ask); 2]);
+        self.begin(at, goal, Some(ask));
+    }
+
+    /// Sends another attempt of a write to some replica.
+    pub(super) fn repeat(&mut self) {
+        let at = self.index(self.replicas.len());
+        if self.copies.is_empty() || !self.replicas[at].is_up || !self.replicas[at].founded {
+            return;
+        }
+        let index = self.index(self.copies.len());
+        let (event, goal, ask) = self.copies.swap_remove(index);
+        *self.begun.entry(event).or_default() += 1;
+        self.begin_copy(at, goal, Some(ask), Some(event));
+    }
+}

@@ -1,0 +1,259 @@
+//! Plans the next step of a topology change from the reports of the nodes.
+//!
+//! Invariant: a step is planned only from reports about exactly this topology, by nodes that have confirmed
+//! it; they stay true while the topology is current. So any node may plan, at any time, and the register
+//! accepts one of the steps that are planned from one topology.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use annulus_engine::model::PartitionId;
+
+use super::{ClusterMap, MemberState, Place, Stage};
+use crate::consensus::holders;
+use crate::member::NodeId;
+use crate::topology::Topology;
+
+/// One in this many partitions moves at a time, and at least [`MOVING_MIN`].
+const MOVING_PARTS: usize = 16;
+const MOVING_MIN: usize = 4;
+
+/// The latest report of a node; a node without one has no entry.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Standing {
+    /// The topology generation that all its shards have confirmed: they refuse requests with an older one.
+    pub confirmed: u32,
+    /// Partitions for whose next stage it is ready, as a new replica.
+    pub ready: BTreeSet<PartitionId>,
+    /// It holds no data that belongs to others.
+    pub is_empty: bool,
+}
+
+/// The rules, so that tests can disable one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Rules {
+    /// Each stage waits until the old replicas have confirmed the topology.
+    pub old_replicas_confirm: bool,
+    /// Stages wait until the new replicas are ready.
+    pub new_owners_ready: bool,
+    /// There is a stage that writes to both and reads from the new replicas.
+    pub read_new_first: bool,
+    /// Replicas refuse requests with an older topology than the one they have confirmed.
+    pub fences: bool,
+    /// While a partition moves, writes reach their consistency level among the other replicas as well.
+    pub writes_to_both: bool,
+    /// The metadata replicas change before a membership change ends.
+    pub metadata_follows: bool,
+}
+
+impl Rules {
+    /// All rules.
+    pub const ALL: Rules = Rules {
+        old_replicas_confirm: true,
+        new_owners_ready: true,
+        read_new_first: true,
+        fences: true,
+        writes_to_both: true,
+        metadata_follows: true,
+    };
+}
+
+/// The next topology; `None` while there is nothing to do, or nodes must be waited for. `topology` is that
+/// of `map`.
+#[must_use]
+pub fn next(
+    map: &ClusterMap,
+    cluster: u128,
+    topology: &Topology,
+    standings: &BTreeMap<NodeId, Standing>,
+    rules: Rules,
+) -> Option<ClusterMap> {
+    if map.is_settled() && !(rules.metadata_follows && map.has_steps(cluster)) {
+        return None;
+    }
+    // All nodes step together: one that reports but has not confirmed the last step is about to.
+    let lags = |member: &&super::MapMember| {
+        let said = standings.get(&member.info.id);
+        said.is_some_and(|said| said.confirmed < map.generation)
+    };
+    if rules.old_replicas_confirm && map.members.iter().any(|member| lags(&member)) {
+        return None;
+    }
+    let planner = Planner { map, topology, standings, rules };
+    let mut next = map.clone();
+    planner.move_partitions(&mut next);
+    planner.change_members(cluster, &mut next);
+    if next == *map {
+        return None;
+    }
+    next.generation += 1;
+    if next.members.len() < map.members.len() {
+        next.removed_at = next.generation;
+    }
+    next.tidy();
+    Some(next)
+}
+
+struct Planner<'a> {
+    map: &'a ClusterMap,
+    topology: &'a Topology,
+    standings: &'a BTreeMap<NodeId, Standing>,
+    rules: Rules,
+}
+
+impl Planner<'_> {
+    fn state(&self, node: NodeId) -> Option<MemberState> {
+        self.map.member(node).map(|member| member.state)
+    }
+
+    fn has_confirmed(&self, node: NodeId) -> bool {
+        self.standings.get(&node).is_some_and(|said| said.confirmed >= self.map.generation)
+    }
+
+    /// Whether all replicas that the partition leaves have confirmed this topology; force-removed ones are
+    /// skipped.
+    fn old_confirmed(&self, partition: PartitionId, at: u8) -> bool {
+        let old = self.topology.replicas_on(partition, at);
+        let must = |node: &&NodeId| self.state(**node) != Some(MemberState::Dead);
+        !self.rules.old_replicas_confirm
+            || old.iter().filter(must).all(|node| self.has_confirmed(*node))
+    }
+
+    fn new_owners(&self, partition: PartitionId, place: Place) -> Vec<NodeId> {
+        let old = self.topology.replicas_on(partition, place.at);
+        let new = self.topology.replicas_on(partition, place.to);
+        new.iter().filter(|node| !old.contains(node)).copied().collect()
+    }
+
+    fn are_ready(&self, partition: PartitionId, owners: &[NodeId]) -> bool {
+        let is_ready = |node: &NodeId| {
+            self.has_confirmed(*node)
+                && self.standings.get(node).is_some_and(|said| said.ready.contains(&partition))
+        };
+        !self.rules.new_owners_ready || owners.iter().all(is_ready)
+    }
+
+    /// Whether the move must be cancelled: a new replica is leaving, removed or silent.
+    fn is_in_vain(&self, owners: &[NodeId]) -> bool {
+        owners.iter().any(|node| {
+            self.state(*node).is_none_or(|state| state >= MemberState::Leaving)
+                || !self.standings.contains_key(node)
+        })
+    }
+
+    fn move_partitions(&self, next: &mut ClusterMap) {
+        let last = self.map.last();
+        let mut moving = self.map.places.iter().filter(|p| p.stage != Stage::Settled).count();
+        let most = (self.map.places.len() / MOVING_PARTS).max(MOVING_MIN);
+        let mut waiting: Vec<(u8, PartitionId)> = Vec::new();
+        let partitions = (0..).map(PartitionId);
+        for ((partition, place), next) in
+            partitions.zip(self.map.places.iter().copied()).zip(&mut next.places)
+        {
+            let owners = self.new_owners(partition, place);
+            match place.stage {
+                Stage::Settled if place.at == last => {}
+                Stage::Settled => {
+                    let to = Place { to: last, ..place };
+                    if self.topology.is_same_on(partition, place.at, last) {
+                        *next = Place::settled(last);
+                    } else if !self.is_in_vain(&self.new_owners(partition, to)) {
+                        waiting.push((self.urgency(partition, place.at), partition));
+                    }
+                }
+                Stage::Prepared | Stage::Both if self.is_in_vain(&owners) => {
+                    *next = Place::settled(place.at);
+                    moving -= 1;
+                }
+                Stage::Prepared => {
+                    if self.old_confirmed(partition, place.at) && self.are_ready(partition, &owners)
+                    {
+                        next.stage = Stage::Both;
+                    }
+                }
+                Stage::Both if self.are_ready(partition, &owners) => {
+                    match self.rules.read_new_first {
+                        true => next.stage = Stage::New,
+                        false => *next = Place::settled(place.to),
+                    }
+                }
+                Stage::Both => {}
+                Stage::New => {
+                    if self.old_confirmed(partition, place.at) {
+                        *next = Place::settled(place.to);
+                        moving -= 1;
+                    }
+                }
+            }
+        }
+        // First partitions with a removed replica, then those that leaving nodes hold.
+        waiting.sort_unstable();
+        for (_, partition) in waiting.into_iter().take(most.saturating_sub(moving)) {
+            let place = &mut next.places[partition.0 as usize];
+            *place = Place { to: last, stage: Stage::Prepared, ..*place };
+        }
+    }
+
+    fn urgency(&self, partition: PartitionId, at: u8) -> u8 {
+        let states = self.topology.replicas_on(partition, at).iter().map(|it| self.state(*it));
+        states
+            .map(|state| match state {
+                None | Some(MemberState::Dead) => 0,
+                Some(MemberState::Leaving) => 1,
+                Some(_) => 2,
+            })
+            .min()
+            .unwrap_or(2)
+    }
+
+    fn metadata_replicas(&self, cluster: u128) -> Vec<NodeId> {
+        if self.rules.metadata_follows {
+            return self.map.metadata_replicas(cluster);
+        }
+        let up = self.map.members.iter().filter(|member| member.state == MemberState::Up);
+        holders(cluster, &up.map(|member| member.info.clone()).collect::<Vec<_>>())
+    }
+
+    fn change_members(&self, cluster: u128, next: &mut ClusterMap) {
+        let last = Place::settled(self.map.last());
+        let is_there = next.places.iter().all(|place| *place == last);
+        let carries = |node: NodeId| self.map.layouts.last().is_some_and(|layout| layout.has(node));
+        // Metadata replicas first: a leaving node must not be one any more, a new node is one if selected.
+        let wanted = self.metadata_replicas(cluster);
+        if !next.former.is_empty() {
+            next.former.clear();
+        } else if !wanted.is_empty() && wanted != next.holders {
+            next.former = std::mem::replace(&mut next.holders, wanted.clone());
+        }
+        if !is_there || !self.map.places.iter().all(|place| *place == last) {
+            return;
+        }
+        let is_held = next.former.is_empty() && next.holders == wanted;
+        for member in &mut next.members {
+            let id = member.info.id;
+            let may_end = is_held || !self.rules.metadata_follows;
+            if member.state == MemberState::Joining && carries(id) && may_end {
+                member.state = MemberState::Up;
+            }
+        }
+        let holds = |node: NodeId| {
+            [&self.map.holders, &self.map.former, &next.holders, &next.former]
+                .iter()
+                .any(|holders| holders.contains(&node))
+        };
+        let is_done = |member: &super::MapMember| {
+            let id = member.info.id;
+            let may_go = match member.state {
+                MemberState::Joining | MemberState::Up => false,
+                MemberState::Leaving => {
+                    self.has_confirmed(id)
+                        && self.standings.get(&id).is_some_and(|said| said.is_empty)
+                }
+                MemberState::Dead => true,
+            };
+            may_go && !carries(id) && !holds(id)
+        };
+        let gone: Vec<NodeId> =
+            next.members.iter().filter(|it| is_done(it)).map(|it| it.info.id).collect();
+        next.members.retain(|member| !gone.contains(&member.info.id));
+    }
+}

@@ -1,0 +1,516 @@
+//! The topology without a cluster: joins, leaves and replacements, step by step, with nodes that are
+//! healthy, silent or not ready.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use annulus_engine::model::{PartitionId, PlacementGroup};
+use annulus_net::wire::codec::Reader;
+
+use super::plan::{Rules, Standing, next};
+use super::*;
+use crate::consensus::holders;
+use crate::copies::{Copies, PlacementGroups};
+use crate::member::{NodeId, NodeInfo, Weight};
+use crate::topology::Topology;
+
+const CLUSTER: u128 = 7;
+/// 16 partitions in each placement group.
+const BITS: u32 = 7;
+
+pub(super) fn info(id: u32) -> NodeInfo {
+    NodeInfo {
+        id: NodeId(id),
+        peer: format!("node-{id}:1"),
+        client: String::new(),
+        dc: "dc".into(),
+        rack: "rack".into(),
+        weight: Weight::ONE,
+    }
+}
+
+pub(super) fn founded(count: u32) -> ClusterMap {
+    ClusterMap::found(CLUSTER, 5, BITS, (1..=count).map(info).collect())
+}
+
+pub(super) fn topology(map: &ClusterMap, own: u32) -> Topology {
+    Topology::of_map(NodeId(own), map, [3]).unwrap()
+}
+
+fn all() -> impl Iterator<Item = PartitionId> {
+    (0..16).map(PartitionId)
+}
+
+/// The reports of all nodes that are healthy, ready with everything.
+fn well(map: &ClusterMap, silent: &[u32]) -> BTreeMap<NodeId, Standing> {
+    let ready = map.partitions().collect();
+    let said = Standing { confirmed: map.generation, ready, is_empty: true };
+    let members = map.members.iter().map(|member| member.info.id);
+    members.filter(|id| !silent.contains(&id.0)).map(|id| (id, said.clone())).collect()
+}
+
+/// Applies steps until there are none; `look` sees each.
+pub(super) fn settle(
+    map: &mut ClusterMap,
+    silent: &[u32],
+    look: impl FnMut(&ClusterMap, &ClusterMap),
+) {
+    settle_by(Rules::ALL, map, silent, look);
+}
+
+fn settle_by(
+    rules: Rules,
+    map: &mut ClusterMap,
+    silent: &[u32],
+    mut look: impl FnMut(&ClusterMap, &ClusterMap),
+) {
+    for _ in 0..200 {
+        let standings = well(map, silent);
+        let Some(after) = next(map, CLUSTER, &topology(map, 1), &standings, rules) else {
+            return;
+        };
+        assert_eq!(read_back(&after), after);
+        look(map, &after);
+        *map = after;
+    }
+    panic!("it goes on for ever");
+}
+
+fn read_back(map: &ClusterMap) -> ClusterMap {
+    let mut bytes = Vec::new();
+    map.encode(&mut bytes);
+    let mut reader = Reader::new(&bytes);
+    let read = ClusterMap::decode(&mut reader).unwrap();
+    assert_eq!(reader.remaining(), 0);
+    for cut in 0..bytes.len() {
+        assert!(ClusterMap::decode(&mut Reader::new(&bytes[..cut])).is_err());
+    }
+    read
+}
+
+#[test]
+fn a_join_moves_a_few_partitions_at_a_time_stage_by_stage_and_is_over() {
+    let mut map = founded(3);
+    assert!(map.is_settled());
+    let id = map.join(info(9)).unwrap();
+    assert_eq!((id, map.join(NodeInfo { id: NodeId(0), ..info(9) })), (NodeId(4), Ok(NodeId(4))));
+    let mut stages = [0; 4];
+    settle(&mut map, &[], |before, after| {
+        assert_eq!(after.generation, before.generation + 1);
+        let moving = after.places.iter().filter(|place| place.stage != Stage::Settled).count();
+        assert!(moving <= 4, "{moving}");
+        let many = before.layouts.len() == after.layouts.len();
+        for (one, other) in before.places.iter().zip(&after.places).filter(|_| many) {
+            let step = (one.stage as u8, other.stage as u8);
+            assert!(step.0 == step.1 || (step.0 + 1) % 4 == step.1, "{step:?}");
+            stages[usize::from(step.1)] += 1;
+        }
+    });
+    assert!(stages.iter().all(|count| *count > 0));
+    assert!(map.is_settled() && map.members.iter().all(|it| it.state == MemberState::Up));
+    let share = all().filter(|it| topology(&map, 1).holders(*it).contains(&NodeId(4))).count();
+    assert!((10..=14).contains(&share), "{share}");
+}
+
+#[test]
+fn who_leaves_is_drained_first_and_its_id_is_never_given_again() {
+    let mut map = founded(4);
+    map.leave(NodeId(2), 3).unwrap();
+    let mut last = Vec::new();
+    settle(&mut map, &[], |before, after| {
+        if after.member(NodeId(2)).is_none() && before.member(NodeId(2)).is_some() {
+            assert!(all().all(|it| !topology(before, 1).holders(it).contains(&NodeId(2))));
+            assert!(!before.holders.contains(&NodeId(2)) && !before.former.contains(&NodeId(2)));
+            assert_eq!(after.removed_at, after.generation);
+        }
+        last.clone_from(&after.holders);
+    });
+    assert!(map.is_settled() && map.is_removed(NodeId(2)) && !map.is_removed(NodeId(5)));
+    assert_eq!(last, [NodeId(1), NodeId(3), NodeId(4)]);
+    assert_eq!(map.join(NodeInfo { id: NodeId(0), ..info(2) }), Ok(NodeId(5)));
+}
+
+/// Whether the remaining members can change the topology without this one.
+fn can_change_without(map: &ClusterMap, gone: NodeId) -> bool {
+    let is_left = |group: &Vec<NodeId>| {
+        let left = group.iter().filter(|node| **node != gone).count();
+        left >= crate::consensus::majority(group.len())
+    };
+    map.voters().iter().all(is_left)
+}
+
+fn can_lose_any(map: &ClusterMap) -> bool {
+    map.members.iter().all(|member| can_change_without(map, member.info.id))
+}
+
+#[test]
+fn when_a_change_of_members_is_over_the_metadata_is_where_the_rule_says() {
+    let mut map = founded(1);
+    for id in 2..=9 {
+        map.join(info(id)).unwrap();
+        settle(&mut map, &[], |_, after| assert!(!after.is_settled() || !after.has_steps(CLUSTER)));
+        assert!(map.is_settled() && map.holders == holders(CLUSTER, &map.nodes()));
+        assert!(id == 2 || can_lose_any(&map));
+    }
+    for id in (4..=9).rev() {
+        map.leave(NodeId(id), 3).unwrap();
+        settle(&mut map, &[], |_, after| assert!(!after.is_settled() || !after.has_steps(CLUSTER)));
+        assert!(map.holders == holders(CLUSTER, &map.nodes()) && can_lose_any(&map));
+    }
+}
+
+/// A cluster that had replaced a dead node was left with the two survivors as metadata replicas. It could
+/// not replace the next node that failed.
+#[test]
+fn one_machine_after_the_other_is_lost_and_replaced() {
+    let lose_three = |rules| {
+        let mut map = founded(3);
+        (1..=3).all(|gone| {
+            let joined = gone + 3;
+            if !can_change_without(&map, NodeId(gone)) {
+                return false;
+            }
+            map.join(info(joined)).unwrap();
+            map.replace(NodeId(gone), 3).unwrap();
+            settle_by(rules, &mut map, &[gone], |before, after| {
+                // After the first steps any two of the three live nodes are enough.
+                let is_early = before.holders.contains(&NodeId(gone)) || !after.former.is_empty();
+                assert!(is_early || !rules.metadata_follows || can_lose_any(after));
+            });
+            map.is_settled()
+        })
+    };
+    assert!(lose_three(Rules::ALL));
+    assert!(!lose_three(Rules { metadata_follows: false, ..Rules::ALL }), "the rule does it");
+}
+
+/// As left by earlier releases.
+#[test]
+fn metadata_that_stayed_with_the_first_few_goes_where_it_should_be() {
+    let mut map = founded(5);
+    map.holders = vec![NodeId(1)];
+    assert!(map.is_settled() && map.has_steps(CLUSTER));
+    let mut groups = Vec::new();
+    settle(&mut map, &[], |_, after| groups.push(after.voters().len()));
+    assert_eq!((groups, map.holders.len()), (vec![2, 1], 5));
+}
+
+#[test]
+fn who_still_keeps_something_for_others_does_not_go() {
+    let mut map = founded(4);
+    map.leave(NodeId(2), 3).unwrap();
+    for _ in 0..200 {
+        let mut standings = well(&map, &[]);
+        standings.get_mut(&NodeId(2)).unwrap().is_empty = false;
+        match next(&map, CLUSTER, &topology(&map, 1), &standings, Rules::ALL) {
+            Some(after) => map = after,
+            None => break,
+        }
+    }
+    assert!(map.member(NodeId(2)).is_some() && map.partitions_left() == 0);
+}
+
+#[test]
+fn a_silent_old_replica_holds_a_move_up_until_it_is_replaced() {
+    let mut map = founded(5);
+    map.join(info(9)).unwrap();
+    settle(&mut map, &[3], |_, _| {});
+    assert!(!map.is_settled() && map.partitions_left() > 0);
+    let trusting = Rules { old_replicas_confirm: false, ..Rules::ALL };
+    let at =
+        |map: &ClusterMap, rules| next(map, CLUSTER, &topology(map, 1), &well(map, &[3]), rules);
+    assert!(at(&map, Rules::ALL).is_none() && at(&map, trusting).is_some(), "the rule does it");
+    map.replace(NodeId(3), 3).unwrap();
+    settle(&mut map, &[3], |_, _| {});
+    assert!(map.is_settled() && map.is_removed(NodeId(3)));
+    let replicas = |it| topology(&map, 1).holders(it);
+    assert!(all().all(|it| replicas(it).len() == 3 && !replicas(it).contains(&NodeId(3))));
+}
+
+/// Scenario 800229 of the registers: two of three replicas were replaced shortly after one another. No
+/// majority of the three could agree on a key any more, so the move of its partition never ended.
+#[test]
+fn those_that_are_left_agree_where_most_replicas_are_replaced() {
+    let mut map = founded(6);
+    let is_replica = |it: &PartitionId| {
+        let topology = topology(&map, 1);
+        [4, 5].iter().all(|node| topology.replicas(*it).contains(&NodeId(*node)))
+    };
+    let partition = all().find(is_replica).unwrap();
+    let third = topology(&map, 1).replicas(partition).iter().copied().find(|it| it.0 < 4).unwrap();
+    let voters = |map: &ClusterMap| {
+        let topology = topology(map, 1);
+        let groups = topology.voters(partition);
+        groups.into_iter().map(std::borrow::Cow::into_owned).collect::<Vec<_>>()
+    };
+    map.replace(NodeId(4), 3).unwrap();
+    map.replace(NodeId(5), 3).unwrap();
+    assert_eq!(voters(&map)[0].len(), 3, "one copy is not enough where nothing moves");
+    let gone = [4, 5];
+    let is_under_way = |map: &ClusterMap| map.place(partition).stage == Stage::Both;
+    while !is_under_way(&map) {
+        let standings = well(&map, &gone);
+        map = next(&map, CLUSTER, &topology(&map, 1), &standings, Rules::ALL).unwrap();
+    }
+    let new = topology(&map, 1).replicas_on(partition, map.last()).to_vec();
+    assert_eq!(voters(&map), [vec![third], new]);
+}
+
+#[test]
+fn a_new_owner_that_is_not_ready_or_gone_is_waited_for_or_given_up() {
+    let mut map = founded(3);
+    map.join(info(9)).unwrap();
+    let step = |map: &ClusterMap, standings: &BTreeMap<NodeId, Standing>| {
+        next(map, CLUSTER, &topology(map, 1), standings, Rules::ALL)
+    };
+    while !map.places.iter().any(|place| place.stage == Stage::Both) {
+        map = step(&map, &well(&map, &[])).unwrap();
+    }
+    let mut standings = well(&map, &[]);
+    standings.get_mut(&NodeId(4)).unwrap().ready.clear();
+    let both = |map: &ClusterMap| map.places.iter().filter(|it| it.stage == Stage::Both).count();
+    let after = step(&map, &standings).unwrap_or_else(|| map.clone());
+    assert_eq!(both(&after), both(&map), "it is not ready");
+    let after = step(&map, &well(&map, &[4])).unwrap();
+    assert_eq!(both(&after), 0, "it is gone");
+    assert!(after.places.iter().all(|place| place.stage == Stage::Settled));
+}
+
+#[test]
+fn another_weight_is_another_share_of_the_partitions() {
+    let mut map = founded(6);
+    let before = map.clone();
+    map.weigh(NodeId(2), Weight::ONE).unwrap();
+    assert_eq!(map, before, "nothing changes");
+    map.weigh(NodeId(2), Weight(2 * Weight::ONE.0)).unwrap();
+    assert!(map.partitions_left() > 0);
+    settle(&mut map, &[], |_, _| {});
+    assert!(map.is_settled());
+    let share = |node| all().filter(|it| topology(&map, 1).holders(*it).contains(&node)).count();
+    // 48 replicas on six nodes, one of which has double weight.
+    assert!(share(NodeId(2)) >= 12 && share(NodeId(1)) <= 8);
+    map.leave(NodeId(2), 3).unwrap();
+    assert!(matches!(map.weigh(NodeId(2), Weight::ONE), Err(Refused::State { .. })));
+}
+
+#[test]
+fn what_cannot_be_is_refused() {
+    let mut map = founded(3);
+    let before = map.clone();
+    let taken = Refused::AddressTaken { address: "node-2:1".into(), node: NodeId(2) };
+    assert_eq!(map.join(info(2)), Err(taken));
+    assert_eq!(map.leave(NodeId(1), 3), Err(Refused::TooFew { left: 2, copies: 3 }));
+    assert_eq!(map.replace(NodeId(9), 3), Err(Refused::NoMember(NodeId(9))));
+    assert_eq!(map, before);
+    map.leave(NodeId(1), 2).unwrap();
+    assert!(matches!(map.leave(NodeId(1), 2), Err(Refused::State { .. })));
+    assert!(map.replace(NodeId(1), 2).is_ok(), "it may die on its way");
+}
+
+#[test]
+fn changes_while_partitions_move_add_up_and_are_bounded() {
+    let mut map = founded(3);
+    let mut refused = false;
+    for id in 10..30 {
+        let before = map.clone();
+        if map.join(info(id)).is_err() {
+            assert_eq!(map, before);
+            refused = true;
+        }
+        let standings = well(&map, &[]);
+        if let Some(after) = next(&map, CLUSTER, &topology(&map, 1), &standings, Rules::ALL) {
+            map = after;
+        }
+        assert!(map.layouts.len() <= LAYOUTS_MAX);
+        assert_eq!(read_back(&map), map);
+    }
+    settle(&mut map, &[], |_, _| {});
+    assert!(map.is_settled() && map.layouts.len() == 1);
+    assert!(refused || map.members.len() == 23);
+}
+
+/// A write under one of two consecutive topologies reaches its consistency level on the replicas that reads
+/// use under the other.
+#[test]
+fn neighbouring_stages_agree_on_who_must_have_a_write() {
+    let mut map = founded(3);
+    map.join(info(9)).unwrap();
+    settle(&mut map, &[], |before, after| {
+        let (one, other) = (topology(before, 1), topology(after, 1));
+        for partition in all() {
+            let reads = |it: &Topology| it.replicas(partition).to_vec();
+            let groups = |it: &Topology| {
+                let mut groups = vec![reads(it)];
+                groups.extend(it.other_replicas(partition).map(<[NodeId]>::to_vec));
+                groups
+            };
+            // Prepared -> Both adds a group and changes no reader; Both -> New has both groups.
+            assert!(groups(&one).contains(&reads(&other)) || before.layouts != after.layouts);
+            assert!(groups(&other).contains(&reads(&one)) || one.stage(partition) == Stage::New);
+        }
+    });
+}
+
+/// A second data centre gets replicas of everything, then the first one loses its own before all have moved.
+#[test]
+fn copies_that_change_go_where_they_belong_stage_by_stage_with_the_same_members() {
+    let by_dc = |copies: &[(&str, u8)]| Copies {
+        n: copies.iter().map(|(_, count)| count).sum(),
+        by_dc: copies.iter().map(|(dc, count)| ((*dc).to_owned(), *count)).collect(),
+    };
+    let (near, both, far) = (by_dc(&[("a", 3)]), by_dc(&[("a", 3), ("b", 3)]), by_dc(&[("b", 3)]));
+    let node = |id| NodeInfo { dc: if id < 4 { "a" } else { "b" }.into(), ..info(id) };
+    let mut map = ClusterMap::found(CLUSTER, 5, BITS, (1..=6).map(node).collect());
+    let members = map.members.clone();
+    let at = |map: &ClusterMap, copies: &Copies| {
+        Topology::of_map(NodeId(1), map, [copies.clone()]).unwrap()
+    };
+    let replicas = |map: &ClusterMap, copies: &Copies, partition| -> BTreeSet<u32> {
+        let topology = at(map, copies);
+        topology.replicas(partition).iter().map(|node| node.0).collect()
+    };
+    map.change_copies(PlacementGroup::default(), &near).unwrap();
+    assert!(
+        all().all(|it| replicas(&map, &both, it) == BTreeSet::from([1, 2, 3])),
+        "nothing moved"
+    );
+    let step = |map: &ClusterMap, copies: &Copies| {
+        let after = next(map, CLUSTER, &at(map, copies), &well(map, &[]), Rules::ALL);
+        after.inspect(|after| assert_eq!(read_back(after), *after))
+    };
+    let mut stages = BTreeSet::new();
+    while map.partitions_left() > 8 {
+        map = step(&map, &both).unwrap();
+        stages.extend(map.places.iter().map(|place| place.stage));
+    }
+    assert_eq!(stages.len(), 4);
+    let wide = |map: &ClusterMap| all().filter(|it| replicas(map, &both, *it).len() == 6).count();
+    assert!((1..16).contains(&wide(&map)));
+    map.change_copies(PlacementGroup::default(), &both).unwrap();
+    while let Some(after) = step(&map, &far) {
+        map = after;
+    }
+    assert!(map.is_settled() && map.members == members);
+    assert!(all().all(|it| replicas(&map, &far, it) == BTreeSet::from([4, 5, 6])));
+}
+
+/// Members that were created in one rack report that they are in two: partitions move there stage by stage,
+/// and are read from their old replicas meanwhile.
+#[test]
+fn members_in_other_racks_get_partitions_where_their_racks_have_them() {
+    let in_racks = |id: u32| NodeInfo { rack: format!("r{}", id % 2), ..info(id) };
+    let at = |map: &ClusterMap| Topology::of_map(NodeId(1), map, [2]).unwrap();
+    let mut map = founded(4);
+    let before = at(&map);
+    let place = |id| {
+        let NodeInfo { id: node, dc, rack, weight, .. } = in_racks(id);
+        MemberPlace { node, dc, rack, weight }
+    };
+    map.relocate(&[]).unwrap();
+    assert_eq!(map, founded(4));
+    map.relocate(&[place(1), place(3)]).unwrap();
+    map.relocate(&[place(1), place(2), place(4), place(9)]).unwrap();
+    assert!(all().all(|it| at(&map).replicas(it) == before.replicas(it)), "nothing has moved");
+    let mut stages = BTreeSet::new();
+    while let Some(after) = next(&map, CLUSTER, &at(&map), &well(&map, &[]), Rules::ALL) {
+        assert_eq!(read_back(&after), after);
+        stages.extend(after.places.iter().map(|place| place.stage));
+        map = after;
+    }
+    assert!(map.is_settled() && stages.len() == 4);
+    let wanted = Topology::new(NodeId(1), BITS, (1..=4).map(in_racks).collect(), [2]).unwrap();
+    for partition in all() {
+        assert_eq!(at(&map).replicas(partition), wanted.replicas(partition));
+        let racks = wanted.replicas(partition).iter().map(|node| node.0 % 2);
+        assert_eq!(racks.collect::<BTreeSet<_>>().len(), 2);
+    }
+}
+
+/// A split moves no data. Then the halves move to where the finer ring has them, all others stay.
+#[test]
+fn halves_begin_where_their_whole_was_and_end_on_the_finer_ring() {
+    let mut map = founded(6);
+    let before = topology(&map, 1);
+    let mut moving = map.clone();
+    moving.join(info(9)).unwrap();
+    assert_eq!(moving.split(), Err(Refused::Unsettled));
+    map.split().unwrap();
+    assert_eq!(read_back(&map), map);
+    let after = topology(&map, 1);
+    assert_eq!((after.partition_bits(), after.cut().splits), (BITS + 1, 1));
+    for whole in all() {
+        for part in whole.parts(1) {
+            assert_eq!(after.replicas(part), before.replicas(whole));
+            assert_eq!(after.preference(part), before.preference(whole));
+            assert_eq!(after.stage(part), Stage::Settled);
+        }
+    }
+    // A node joins meanwhile.
+    map.join(info(9)).unwrap();
+    settle(&mut map, &[], |_, _| {});
+    assert!(map.is_settled() && !map.coarse_first && map.partition_bits == BITS + 1);
+    let same = Topology::new(NodeId(1), BITS + 1, map.nodes(), [3]).unwrap();
+    for part in (0..32).map(PartitionId) {
+        assert_eq!(topology(&map, 1).replicas(part), same.replicas(part));
+    }
+}
+
+#[test]
+fn where_all_hold_everything_a_split_is_over_at_once_and_there_is_an_end_of_them() {
+    let mut map = founded(3);
+    for splits in 1..=SPLITS_MAX {
+        map.split().unwrap();
+        let mut steps = 0;
+        settle(&mut map, &[], |_, after| {
+            assert!(after.places.iter().all(|place| place.stage == Stage::Settled));
+            steps += 1;
+        });
+        assert_eq!((steps, map.splits, map.is_settled()), (1, splits, true));
+    }
+    assert_eq!(map.split(), Err(Refused::TooFine(16 << SPLITS_MAX)));
+}
+
+/// A second placement group with one replica starts while partitions of the first one move, moves like it,
+/// and a third one takes the place of the second.
+#[test]
+fn each_placement_group_has_its_copies_wherever_partitions_are() {
+    let mut map = founded(4);
+    map.join(info(9)).unwrap();
+    let placement_groups: Vec<PlacementGroup> = PlacementGroup::all().collect();
+    let step = |map: &ClusterMap, copies: [u8; 2]| {
+        let topology = Topology::of_map(NodeId(1), map, copies).unwrap();
+        let is_as_asked = map.layouts.iter().all(|it| it.copies == PlacementGroups::default());
+        for partition in map.partitions().filter(|_| is_as_asked) {
+            let n = copies[partition.placement_group(BITS).index()];
+            assert_eq!(topology.replicas(partition).len(), usize::from(n));
+        }
+        next(map, CLUSTER, &topology, &well(map, &[]), Rules::ALL)
+    };
+    while !map.places.iter().any(|place| place.stage == Stage::Both) {
+        map = step(&map, [3, 3]).unwrap();
+    }
+    map.begin_placement_group(placement_groups[1]);
+    assert_eq!((map.placement_groups, map.places.len()), (2, 32));
+    assert!(map.places[16..].iter().all(|place| *place == Place::settled(map.last())));
+    assert_eq!(read_back(&map), map);
+    map.join(info(10)).unwrap();
+    let mut moved = BTreeSet::new();
+    while let Some(after) = step(&map, [3, 1]) {
+        let is_moving = |it: &PartitionId| after.place(*it).stage != Stage::Settled;
+        moved.extend(after.partitions().filter(is_moving).map(|it| it.placement_group(BITS)));
+        assert_eq!(read_back(&after), after);
+        map = after;
+    }
+    assert!(map.is_settled() && moved.len() == 2);
+    map.change_copies(placement_groups[1], &1.into()).unwrap();
+    while !map.places.iter().any(|place| place.stage == Stage::Both) {
+        let before = map.clone();
+        map = step(&map, [3, 2]).unwrap_or_else(|| panic!("{before:?}"));
+        assert!(map.places[..16].iter().all(|place| place.stage == Stage::Settled));
+    }
+    // Its namespaces are dropped, and it is used for new ones.
+    map.begin_placement_group(placement_groups[1]);
+    while let Some(after) = step(&map, [3, 5]) {
+        map = after;
+    }
+    assert!(map.is_settled());
+}

@@ -1,0 +1,329 @@
+//! Failure detection: shard 0 of a node runs the membership protocol and informs the other shards.
+//!
+//! Invariant: all shards of a node agree on the status of every member within a second: the whole list is
+//! sent at each change and once a second, so a message that a full inbox dropped does no harm. Gossip
+//! status and link state are separate: see `annulus_cluster::coordinator::health`.
+
+use std::sync::Arc;
+
+use annulus_cluster::anti_entropy::PeerShard;
+use annulus_cluster::coordinator::{Moment, Standing};
+use annulus_cluster::membership::{
+    Chance, Figures, MemberView, Membership, Options, Output, Status, Status as Belief,
+};
+use annulus_cluster::message::{NodeHealth, PeerMessage};
+use annulus_cluster::{NodeId, Topology};
+use annulus_engine::disk::Disk;
+use annulus_engine::model::Instant;
+use annulus_engine::runtime::Runtime;
+
+use crate::metrics::ShardSnapshot;
+use crate::replication::clock::Clock;
+use crate::replication::coordinator::forward::Forwards;
+use crate::replication::coordinator::operations::Operations;
+use crate::shard::context::{Context, Network};
+use crate::shard::{Lane, Message, disk_level};
+
+/// The shard that runs gossip for its node.
+const SPEAKER: u32 = 0;
+/// How often the full member list is sent to all shards, in nanoseconds.
+const TELL_NANOS: u64 = 1_000_000_000;
+
+/// A shard's view of the other members.
+pub(crate) struct Gossip {
+    /// Only on the shard that runs gossip.
+    machine: Option<Membership>,
+    /// As last received from that shard.
+    views: Arc<[MemberView]>,
+    next_telling: Instant,
+    /// Load of the whole node, as the server measures it.
+    load: u64,
+    pub(crate) clock: Clock,
+}
+
+impl Gossip {
+    pub(super) fn new(
+        topology: &Topology,
+        clock: Clock,
+        life: u64,
+        shard: u32,
+        now: Instant,
+    ) -> Gossip {
+        let own = topology.own();
+        // A node that was removed while it started has no membership, and is about to stop.
+        let is_member = topology.node(own).is_some();
+        let machine = (shard == SPEAKER && is_member).then(|| {
+            let seed = (u64::from(own.0) << 32) ^ life;
+            let (options, chance) = (Options::default(), Chance::new(seed));
+            Membership::new(now, own, life, topology.nodes(), options, chance)
+        });
+        Gossip { machine, views: Arc::from([]), next_telling: now, load: 0, clock }
+    }
+
+    pub(super) fn next_timeout(&self) -> Option<Instant> {
+        let machine = self.machine.as_ref()?;
+        Some(machine.next_timeout().min(self.next_telling))
+    }
+
+    /// The last known status of all members.
+    pub(super) fn views(&self) -> &[MemberView] {
+        &self.views
+    }
+
+    /// The last known status of a member.
+    pub(super) fn view(&self, node: NodeId) -> Option<&MemberView> {
+        self.views.iter().find(|view| view.node == node)
+    }
+
+    /// Adds the protocol's counters to the shard's metrics.
+    fn note_in(&self, snapshot: &mut ShardSnapshot) {
+        snapshot.members = self.views.to_vec();
+        let Some(machine) = &self.machine else { return };
+        let Figures {
+            probes,
+            probes_failed,
+            suspicions,
+            withheld,
+            contradictions,
+            downs,
+            local_health,
+            broadcasts,
+        } = machine.figures();
+        let counters = &mut snapshot.metrics.counters;
+        counters.gossip_probes = probes;
+        counters.gossip_probes_failed = probes_failed;
+        counters.gossip_accusations = suspicions;
+        counters.gossip_withheld = withheld;
+        counters.gossip_contradictions = contradictions;
+        counters.gossip_downs = downs;
+        let with = |status| self.views.iter().filter(|view| view.status == status).count() as u64;
+        let gauges = &mut snapshot.gauges;
+        gauges.gossip_local_health = u64::from(local_health);
+        gauges.gossip_rumours = broadcasts as u64;
+        gauges.members_alive = with(Status::Alive);
+        gauges.members_suspect = with(Status::Suspect);
+        gauges.members_unreachable = with(Status::Unreachable);
+        gauges.members_down = with(Status::Down);
+    }
+}
+
+/// Maps a gossip status to the coordinator's. Unreachable nodes are known from their links, sooner.
+fn standing_of(status: Status) -> Standing {
+    match status {
+        Status::Alive => Standing::Healthy,
+        Status::Suspect | Status::Unreachable => Standing::Suspected,
+        Status::Down => Standing::Down,
+    }
+}
+
+impl Gossip {
+    /// The planner: the live node with the least id.
+    pub(super) fn planner(&self, network: &Network) -> Option<NodeId> {
+        let own = network.topology.own();
+        let is_there = |node: NodeId| {
+            let belief = self.view(node).map(|view| view.status);
+            node == own || (network.peers.contains_key(&node) && belief == Some(Belief::Alive))
+        };
+        network.topology.nodes().iter().map(|node| node.id).find(|node| is_there(*node))
+    }
+
+    /// Load of the whole node, in thousandths of its capacity.
+    pub(crate) fn note_load(&mut self, load_milli: u64) {
+        self.load = load_milli;
+    }
+
+    /// Queues outgoing messages. Returns whether the status of a member has changed.
+    fn post(network: &mut Network, outputs: Vec<Output>) -> bool {
+        let mut is_changed = false;
+        for output in outputs {
+            match output {
+                Output::Send(node, message) => {
+                    let to = PeerShard { node, shard: SPEAKER };
+                    network.post(to, Lane::Foreground, &message);
+                }
+                Output::Changed(node, status) => {
+                    is_changed = true;
+                    tracing::info!(node = node.0, status = status.name(), "a member's status");
+                }
+            }
+        }
+        is_changed
+    }
+
+    /// Runs the protocol if it is due.
+    pub(super) fn turn<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+    ) -> Option<Arc<[MemberView]>> {
+        // Send the host's clock, not the corrected node clock.
+        let moment = Moment { now: cx.now, wall: cx.runtime.host_clocks().wall };
+        let Some(machine) = &mut self.machine else { return None };
+        let is_told = cx.now < self.next_telling;
+        if machine.next_timeout() > cx.now && is_told {
+            return None;
+        }
+        let members_epoch = cx.network.topology.generation().into();
+        if !is_told {
+            let stats = cx.shard.stats();
+            let data_bytes = stats.table_bytes + stats.memory_bytes as u64;
+            // Heat and the oldest hint are not measured for a whole node.
+            machine.set_health(NodeHealth {
+                load: self.load,
+                disk_level: disk_level(stats.space_level) as u64,
+                // Each shard has as many partitions as this one.
+                data_bytes: data_bytes * u64::from(cx.map.count()),
+                free_bytes: stats.disk_free_bytes,
+                settings_epoch: cx.schema.generation(),
+                members_epoch,
+                ..NodeHealth::default()
+            });
+        }
+        let mut out = Vec::new();
+        machine.handle_timeout(moment, &mut out);
+        (self.send(cx, out) || !is_told).then(|| self.tell_views(cx)).flatten()
+    }
+
+    /// A gossip message. Only shard 0 of a node sends any.
+    pub(super) fn hear<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        from: PeerShard,
+        message: &PeerMessage<'_>,
+    ) -> Option<Arc<[MemberView]>> {
+        if from.shard != SPEAKER {
+            return None;
+        }
+        self.clock.answered(cx, from.node, message);
+        let wants_time = self.clock.wants_time_of(from.node);
+        let moment = Moment { now: cx.now, wall: cx.runtime.host_clocks().wall };
+        let Some(machine) = &mut self.machine else { return None };
+        let mut out = Vec::new();
+        machine.handle_message(moment, from.node, message, &mut out);
+        if wants_time {
+            // The link to it is up in both directions, so it can reply.
+            machine.ask_time(moment, from.node, &mut out);
+        }
+        self.send(cx, out).then(|| self.tell_views(cx)).flatten()
+    }
+
+    /// The topology has other members.
+    pub(super) fn follow<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
+        let now = cx.now;
+        let topology = &cx.network.topology;
+        if let Some(machine) = &mut self.machine
+            && topology.node(topology.own()).is_some()
+        {
+            machine.set_members(now, topology.nodes());
+            self.next_telling = now;
+        }
+    }
+
+    /// A link is up again: send the node at once what is believed of it.
+    pub(super) fn greet<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, node: NodeId) {
+        let moment = Moment { now: cx.now, wall: cx.runtime.host_clocks().wall };
+        if cx.network.topology.node(node).is_none() {
+            return;
+        }
+        let Some(machine) = &mut self.machine else { return };
+        let mut out = Vec::new();
+        machine.greet(node, &mut out);
+        machine.ask_time(moment, node, &mut out);
+        self.send(cx, out);
+    }
+
+    /// Sends the protocol's messages. Returns whether the status of a member has changed.
+    fn send<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, outputs: Vec<Output>) -> bool {
+        for output in &outputs {
+            if let Output::Send(_, message) = output {
+                self.clock.asked(cx, message);
+            }
+        }
+        Gossip::post(&mut cx.network, outputs)
+    }
+
+    /// Sends the member list to all shards of this node.
+    fn tell_views<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+    ) -> Option<Arc<[MemberView]>> {
+        let (now, shards) = (cx.now, cx.map.count());
+        let machine = self.machine.as_ref()?;
+        let with_clock = |view: MemberView| MemberView {
+            clock_ahead_us: self.clock.ahead_us(view.node),
+            ..view
+        };
+        let views: Arc<[MemberView]> = machine.views(now).map(with_clock).collect();
+        self.next_telling = now.after_nanos(TELL_NANOS);
+        for shard in (0..shards).filter(|shard| *shard != SPEAKER) {
+            cx.mesh.outbox.push((shard, Message::Members(Arc::clone(&views))));
+        }
+        Some(views)
+    }
+
+    /// An inbox was full: send the list again in the next loop iteration.
+    pub(crate) fn views_refused<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
+        self.next_telling = cx.now;
+    }
+
+    /// Adds the membership metrics.
+    pub(crate) fn note_numbers(&self, snapshot: &mut ShardSnapshot) {
+        self.note_in(snapshot);
+    }
+
+    /// Takes over the member list from shard 0.
+    pub(crate) fn take_views<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &Context<D, R>,
+        operations: &mut Operations,
+        forwards: &mut Forwards,
+        views: Arc<[MemberView]>,
+    ) {
+        let own = cx.network.topology.own();
+        let health = operations.coordinator.health_mut();
+        for view in views.iter().filter(|view| view.node != own) {
+            health.set_standing(view.node, standing_of(view.status));
+            // A node that lost its power does not close its connections.
+            if view.status == Status::Down {
+                forwards.lost.push(view.node);
+            }
+        }
+        self.views = views;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_cluster::{NodeInfo, Weight};
+    use annulus_engine::sim::SimExecutor;
+
+    use super::*;
+
+    #[test]
+    fn only_who_is_down_takes_no_requests() {
+        let standings = Status::ALL.map(standing_of);
+        let [healthy, suspected, down] = [Standing::Healthy, Standing::Suspected, Standing::Down];
+        assert_eq!(standings, [healthy, suspected, suspected, down]);
+    }
+
+    /// Another shard of the node may have applied a new topology while this one was still opening. Found by
+    /// the swarm (members 3845).
+    #[test]
+    fn who_was_removed_while_it_started_has_no_machine() {
+        let others = [1, 2].map(|id| NodeInfo {
+            id: NodeId(id),
+            peer: String::new(),
+            client: String::new(),
+            dc: "dc".into(),
+            rack: "rack".into(),
+            weight: Weight::ONE,
+        });
+        let members = |own| Topology::new(NodeId(own), 3, others.to_vec(), [1]).unwrap();
+        let runtime = SimExecutor::new(1).runtime();
+        let has_machine = |own| {
+            let clock = Clock::new(&runtime, SPEAKER, true, Instant(0));
+            Gossip::new(&members(own), clock, 1, SPEAKER, Instant(0)).machine.is_some()
+        };
+        assert!(has_machine(2));
+        assert!(!has_machine(3));
+    }
+}

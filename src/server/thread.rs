@@ -1,0 +1,400 @@
+//! One shard's thread: opens the shard, then runs its event loop (`turn.rs`) until it is stopped.
+
+mod turn;
+
+use std::rc::Rc;
+use std::sync::{Arc, mpsc};
+
+use annulus_cluster::message::MESSAGE_SIZE_MAX;
+use annulus_cluster::rebalance::plan::Rules;
+use annulus_cluster::{NodeId, NodeInfo, Topology};
+use annulus_engine::driver::{HostOptions, Ring, RingDisk, ShardRuntime, drive, host};
+use annulus_engine::identity::Identity;
+use annulus_engine::log::OnDamage;
+use annulus_engine::model::limits::SIBLING_BYTES_MAX;
+use annulus_engine::model::{Instant, NamespaceId, OriginId};
+use annulus_engine::options::Compression;
+use annulus_engine::runtime::Runtime;
+use annulus_engine::shard::Shard;
+use annulus_net::driver::{Connections, Door, Limits as SocketLimits, Mesh, Sockets};
+use annulus_net::peer_connection::{PeerFacts, PeerMember, PeerOptions};
+use annulus_net::server_connection::{self, ConnectionOptions, ServerFacts};
+use annulus_net::wire::Status;
+use annulus_net::wire::hello::{self, Limits, Welcome};
+
+use crate::metadata::namespaces::Schema;
+use crate::server::Told;
+use crate::server::claim::{self, random_numbers};
+use crate::server::health::{Phase, ShardHealth};
+use crate::server::links::{IncomingSet, LinkOptions, LinkSet, PeerAddress, PeerSockets};
+use crate::server::map::ClientFacts;
+use crate::server::node::{Inbox, Node, NodeFacts, Parcel};
+use crate::server::services::Services;
+use crate::server::thread::turn::{Envelopes, Served, Waiting};
+use crate::shard::{ReplicationOptions, ShardMap, ShardServer, ShardServerOptions};
+
+/// Lower bound of the limit for a connection's long replies, in bytes; from a quarter of the limit on it is
+/// throttled.
+const LONG_BYTES_MIN: usize = 16 << 20;
+
+/// Arguments of a shard's thread.
+pub(crate) struct ShardStart {
+    pub(crate) index: u32,
+    pub(crate) node: Arc<Node>,
+    pub(crate) listener: Option<std::net::TcpListener>,
+    /// For the peer address; only if there are peers.
+    pub(crate) peer_listener: Option<std::net::TcpListener>,
+    /// For clients of Redis.
+    pub(crate) redis_listeners: Vec<(std::net::TcpListener, Door)>,
+}
+
+/// Uses the node's present certificates for new connections.
+fn use_tls(node: &Node, connections: &mut Connections) {
+    let security = node.security();
+    for (door, tls) in [
+        (Door::Clients, security.for_clients()),
+        (Door::Peers, security.for_peers()),
+        (Door::Redis, security.for_redis()),
+        (Door::RedisCluster, security.for_redis()),
+    ] {
+        if let Some(tls) = tls {
+            connections.set_tls(door, tls);
+        }
+    }
+}
+
+/// Directory of a shard inside the data directory.
+pub(crate) fn dir_name(shard: usize) -> String {
+    format!("shard-{shard:03}")
+}
+
+/// Runs the shard until it is stopped.
+pub(crate) async fn run(
+    start: ShardStart,
+    ring: Ring,
+    runtime: ShardRuntime,
+    tell: &mpsc::Sender<Told>,
+) -> Result<(), String> {
+    let ShardStart { index, node, listener, peer_listener, redis_listeners } = start;
+    let disk = RingDisk::new(&ring);
+    let text = |error: annulus_engine::Error| error.to_string();
+    // Held until the thread ends: no other process may use the directory.
+    let mut _lock = None;
+    if index == 0 {
+        let claimed = drive(&ring, &runtime, claim::claim(&node, &disk, &runtime)).await;
+        let (lock, facts) = claimed?;
+        _lock = Some(lock);
+        // The main thread waits for it.
+        let _ = tell.send(Told::Facts(Box::new(facts)));
+    }
+    let (facts, mesh) = wait_for_facts(&node);
+    let identity = Identity {
+        cluster: facts.cluster,
+        node: facts.node,
+        shard: index,
+        shard_count: facts.shard_count,
+        hash_seed: facts.hash_seed,
+        partition_bits: facts.partition_bits,
+        created: facts.created,
+    };
+    let mut options = node.config().engine_options(facts.shard_count, facts.disk_total)?;
+    options.replicated = true;
+    options.alone = node.schema().map().is_some_and(|map| map.members.len() == 1);
+    let dir = node.config().data_dir.join(dir_name(index as usize));
+    let compression = compression_of(&node);
+    let on_damage = if node.config().accept_loss { OnDamage::Accept } else { OnDamage::Refuse };
+    let (opened_by, compression) = (runtime.clone(), Some(compression));
+    let opening =
+        Shard::open_with(disk.clone(), opened_by, &dir, &identity, options, compression, on_damage);
+    let shard = drive(&ring, &runtime, opening).await.map_err(text)?;
+    let opened = shard.stats().counters;
+    let budget = node.config().budget(facts.shard_count)?;
+    let limits = SocketLimits {
+        connections: budget.connections_max as usize,
+        descriptors: i32::try_from(node.config().descriptors(facts.shard_count).clients_below)
+            .unwrap_or(i32::MAX),
+        ..SocketLimits::default()
+    };
+    let mut sockets = Sockets::new(&ring, listener, limits).map_err(text)?;
+    let full = format!(
+        "the node serves as many connections as it may, {} (`connections-max`)",
+        budget.connections_max
+    );
+    let farewell = server_connection::farewell(Status::BUSY, &full);
+    sockets.connections().share_seats(Arc::clone(node.seats()), farewell);
+    use_tls(&node, sockets.connections());
+    // Kept open even by a node apart from its cluster, so that no other process gets the port.
+    let mut peer_listener = peer_listener;
+    if let Some(listener) = peer_listener.take_if(|_| facts.has_peers()) {
+        sockets.accept_from(listener, Door::Peers);
+    }
+    let mut cluster_port = None;
+    for (listener, door) in redis_listeners {
+        if door == Door::RedisCluster {
+            cluster_port = listener.local_addr().ok().map(|address| address.port());
+        }
+        sockets.accept_from(listener, door);
+    }
+    let log_end = shard.recovered().0;
+    let peer_facts = peer_facts(&node, &facts, index, log_end);
+    node.admission.introduce(index, log_end, peer_facts.clone());
+    let peers = peers_of(&node, &facts);
+    let seeds = random_numbers()?;
+    let link_options =
+        LinkOptions { by_tls: node.security().dials_by_tls(), ..LinkOptions::default() };
+    let mut links = LinkSet::new(peer_facts.clone(), &peers, link_options, seeds[0]);
+    links.hold();
+    hold_back(&mut links, &node, &facts);
+    let incoming = IncomingSet::new(peer_facts, seeds[1]);
+    let (asks, inbox) = mpsc::channel();
+    node.join(index, Inbox { asks, waker: ring.waker() });
+    let map = ShardMap::new(index, facts.shard_count, facts.partition_bits);
+    let services = Rc::new(Services { node: Arc::clone(&node), disk });
+    let known = node.schema();
+    let schema = Rc::new((*known).clone());
+    shard.set_dropped_namespace_ranges(schema.dropped_ranges([]));
+    // The node may have been down when partitions were split.
+    shard.split_to(schema.map().map_or(0, |map| map.splits)).map_err(text)?;
+    let mut server = ShardServer::new(
+        shard,
+        runtime.clone(),
+        ShardServerOptions {
+            facts: server_facts(&node, &facts, index),
+            map,
+            secret: facts.secret,
+            schema: Rc::clone(&schema),
+            message_memory: usize::try_from(budget.requests_per_shard()).unwrap_or(usize::MAX),
+            services,
+            replication: replication(&node, &facts, &schema)?,
+        },
+    );
+    server.set_schema(schema);
+    server.count_namespaces();
+    if let Some(port) = cluster_port {
+        server.serve_redis_cluster(port, &node.client_address());
+    }
+    let config = node.config();
+    if [Some(config.listen), config.redis_listen, config.redis_cluster_listen]
+        .into_iter()
+        .flatten()
+        .any(|address| config.is_guarded(address))
+    {
+        server.ask_for_login();
+    }
+    let own = NodeId(facts.node.0);
+    let client = ClientFacts { address: node.client_address(), shard_count: facts.shard_count };
+    node.note_client(own, client);
+    server.set_waker(runtime.waker().clone());
+    let health = &node.health()[index as usize];
+    health.set_phase(Phase::Serving);
+    // The main thread waits for it.
+    let _ = tell.send(Told::Ready {
+        records: opened.log_replayed_records,
+        bytes: opened.log_replayed_bytes,
+    });
+    let mut served = Served {
+        server,
+        sockets,
+        peers: PeerSockets::new(links, incoming),
+        envelopes: Envelopes::default(),
+        port: mesh.join(index as usize, ring.waker()),
+        inbox,
+        node: Arc::clone(&node),
+        index: index as usize,
+        runtime: runtime.clone(),
+        waiting: Waiting::default(),
+        recorder: crate::backup::recorder::Recorder::new(runtime.clone()),
+        changes: 0,
+        clients_known: 0,
+        addresses_known: 0,
+        schema: known,
+        config: node.live_config(),
+        drain_until: None,
+        leave_until: None,
+        next_note: Instant(0),
+        next_health: Instant(0),
+    };
+    let host_options = HostOptions {
+        spin_us: u64::try_from(node.config().spin.as_micros()).unwrap_or(0),
+        slice_us: u64::try_from(node.config().slice.as_micros()).unwrap_or(200),
+    };
+    host(&ring, &runtime, host_options, |now, completions| served.turn(now, completions)).await;
+    // It may have been reopened since the start: see the shard server's `revive`.
+    let shard = served.server.shard().clone();
+    tracing::debug!(shard = index, idle = served.server.is_idle(), "drained");
+    drop(served);
+    let closed = drive(&ring, &runtime, close(&shard, health, &runtime)).await;
+    runtime.shut_down();
+    health.note_ring(ring.in_flight());
+    closed.map_err(text)
+}
+
+/// Closes the shard, and records its progress.
+async fn close(
+    shard: &Shard<RingDisk, ShardRuntime>,
+    health: &ShardHealth,
+    runtime: &ShardRuntime,
+) -> annulus_engine::Result<()> {
+    let mut closing = std::pin::pin!(shard.close());
+    std::future::poll_fn(|context| {
+        let polled = closing.as_mut().poll(context);
+        health.note_closing(shard.closing());
+        health.note_turn(runtime.now());
+        polled
+    })
+    .await
+}
+
+/// Waits, yielding the thread, until the main thread has set the node's identity. Nothing else runs yet.
+fn wait_for_facts(node: &Node) -> (NodeFacts, Arc<Mesh<Parcel>>) {
+    loop {
+        if let (Some(facts), Some(mesh)) = (node.facts(), node.mesh()) {
+            return (facts.clone(), Arc::clone(mesh));
+        }
+        std::thread::yield_now();
+    }
+}
+
+/// Returns the compression of a namespace from the current schema.
+fn compression_of(node: &Arc<Node>) -> annulus_engine::recover::CompressionOf {
+    let node = Arc::clone(node);
+    let default = node.config().compression;
+    let seen = std::cell::RefCell::new((0, node.schema()));
+    Rc::new(move |namespace: NamespaceId| -> Compression {
+        let (changes, schema) = &mut *seen.borrow_mut();
+        if *changes != node.changes() {
+            *changes = node.changes();
+            *schema = node.schema();
+        }
+        schema.get(namespace).map_or(default, |found| found.compression).into()
+    })
+}
+
+/// The topology and options of the shard server's replication.
+fn replication(
+    node: &Node,
+    facts: &NodeFacts,
+    schema: &Schema,
+) -> Result<ReplicationOptions, String> {
+    let map = schema.map().ok_or("the data directory names no members")?;
+    let topology = Topology::of_map(NodeId::from(facts.node), map, schema.placement_groups())
+        .map_err(|error| format!("no placement for these members: {error:?}"))?;
+    let room = node.config().hint_size_max(facts.disk_total) / u64::from(facts.shard_count);
+    Ok(ReplicationOptions {
+        topology: Rc::new(topology),
+        life: facts.life,
+        room_bytes_max: room,
+        rules: Rules::ALL,
+        replace_after: node
+            .config()
+            .replace_after
+            .map(|time| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)),
+        follows_stamps: true,
+    })
+}
+
+/// The contents of the HELLO reply, and the connections' limits.
+fn server_facts(node: &Node, facts: &NodeFacts, index: u32) -> ServerFacts {
+    let config = node.config();
+    let defaults = Limits::default();
+    let millis = |time: std::time::Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+    let value_size_max = config.value_size_max as usize;
+    let bytes_max = usize::try_from(config.connection_bytes_max).unwrap_or(usize::MAX);
+    ServerFacts {
+        welcome: Welcome {
+            version: hello::VERSION,
+            partition_bits: u8::try_from(facts.partition_bits).expect("at most 19"),
+            shard_count: facts.shard_count,
+            shard: index,
+            node: facts.node,
+            features: hello::FEATURE_GROWTH
+                | hello::FEATURE_MAP
+                | hello::FEATURE_MOMENT
+                | hello::FEATURE_NO_CONTEXT
+                | hello::FEATURE_ONCE
+                | hello::FEATURE_READS,
+            cluster: facts.cluster,
+            hash_seed: facts.hash_seed,
+            map_version: 0,
+            wall_us: 0,
+            limits: Limits {
+                value_size_max: config.value_size_max,
+                message_size_max: defaults.message_size_max.max(config.value_size_max),
+                in_flight_max: config.connection_requests_max,
+                in_flight_bytes_max: u32::try_from(bytes_max).unwrap_or(u32::MAX),
+                ..defaults
+            },
+            runs: Arc::default(),
+            nodes: Vec::new(),
+            namespaces: Vec::new(),
+        },
+        options: ConnectionOptions {
+            versions: match config.speak_next {
+                true => hello::VERSIONS.and_next(),
+                false => hello::VERSIONS,
+            },
+            hello_timeout_ms: millis(config.connection_timeout),
+            frame_timeout_ms: millis(config.connection_timeout),
+            default_deadline_ms: millis(config.request_timeout),
+            idle_timeout_ms: config.idle_timeout.map_or(0, millis),
+            long_reply_bytes_max: LONG_BYTES_MIN.max(16 * value_size_max),
+            long_request_bytes_max: bytes_max.max(2 * value_size_max),
+            ..ConnectionOptions::default()
+        },
+        gate: None,
+    }
+}
+
+/// The peer addresses of the other members.
+fn peers_of(node: &Node, facts: &NodeFacts) -> Vec<PeerAddress> {
+    let schema = node.schema();
+    let members = schema.map().map_or(&[][..], |map| &map.members);
+    let others = members.iter().map(|it| &it.info).filter(|it| it.id.0 != facts.node.0);
+    node.read_addresses(|addresses| {
+        let peer =
+            |it: &NodeInfo| PeerAddress { node: it.id, address: addresses.of(it.id, &it.peer) };
+        others.map(peer).collect()
+    })
+}
+
+/// Delays messages to other data centres by half of the configured round trip, if there is one.
+fn hold_back(links: &mut LinkSet, node: &Node, facts: &NodeFacts) {
+    let (schema, delay) = (node.schema(), node.config().wan_delay);
+    let Some(map) = schema.map().filter(|_| !delay.is_zero()) else { return };
+    let own = map.member(NodeId(facts.node.0)).map(|own| &own.info.dc);
+    let others = map.members.iter().map(|member| &member.info);
+    let far = others.filter(|other| Some(&other.dc) != own).map(|other| other.id).collect();
+    links.hold_back(far, u64::try_from(delay.as_nanos() / 2).unwrap_or(u64::MAX));
+}
+
+/// The other members, as their connections are checked against.
+fn peer_members(node: &Node, own: OriginId) -> Vec<PeerMember> {
+    let schema = node.schema();
+    let members = schema.map().map_or(&[][..], |map| &map.members);
+    let ids = members.iter().map(|member| OriginId(member.info.id.0)).filter(|id| *id != own);
+    ids.map(|node| PeerMember { node, life: 0 }).collect()
+}
+
+/// What a shard reports to shards of other nodes, and checks of them.
+fn peer_facts(node: &Node, facts: &NodeFacts, shard: u32, log_end: u64) -> PeerFacts {
+    // A client's largest message may be forwarded; a key's siblings may be as large as two values.
+    let value_size_max = (node.config().value_size_max as usize).max(SIBLING_BYTES_MAX);
+    PeerFacts {
+        cluster: facts.cluster,
+        hash_seed: facts.hash_seed,
+        partition_bits: u8::try_from(facts.partition_bits).expect("at most 19"),
+        members_digest: facts.founding,
+        members: peer_members(node, facts.node),
+        next_node: node.schema().map().map_or(0, |map| map.next_id),
+        node: facts.node,
+        shard,
+        shard_count: facts.shard_count,
+        life: facts.life,
+        boots: node.admission.opened(shard, log_end),
+        options: PeerOptions {
+            versions: node.config().peer_versions(),
+            message_size_max: (2 * value_size_max + (1 << 20)).min(MESSAGE_SIZE_MAX),
+            ..PeerOptions::default()
+        },
+    }
+}

@@ -1,0 +1,555 @@
+//! One iteration of a shard's event loop: sockets, mesh and shard server, and changes of the node.
+//!
+//! Invariant: the only place where sockets meet the shard server; it makes no decisions about requests.
+
+use std::ops::Range;
+use std::path::PathBuf;
+use std::rc::Rc;
+use std::sync::{Arc, mpsc};
+
+use annulus_cluster::NodeId;
+use annulus_cluster::anti_entropy::{Census, PeerShard};
+use annulus_engine::driver::{Completion, RingDisk, ShardRuntime, Turn};
+use annulus_engine::model::{Instant, Timestamp};
+use annulus_engine::runtime::{Class, Runtime};
+use annulus_net::driver::{ConnId, Connections, Door, Event, MeshPort, Sockets};
+use annulus_net::wire::peer::{PeerHello, PeerRefusal};
+
+use crate::admin::Detail;
+use crate::backup::recorder::Recorder;
+use crate::config::Config;
+use crate::metadata::namespaces::Schema;
+use crate::metrics::ShardSnapshot;
+use crate::server::health::{self, Load, Phase, ShardHealth};
+use crate::server::links::{LinkChange, LinkSet, PeerSockets};
+use crate::server::node::{Ask, FilesStep, Node, Parcel, State};
+use crate::server::thread::{hold_back, peer_members, peers_of, use_tls};
+use crate::server::{admission, map, settings};
+use crate::shard::{ConnectionKey, Message, NoLinks, Peers, ShardServer, Verdict, Wires};
+
+/// Interval at which the node's metrics are refreshed, in nanoseconds.
+const NOTE_NANOS: u64 = 250_000_000;
+/// How long a drained shard waits for clients to receive their last answers, in nanoseconds.
+const LEAVE_NANOS: u64 = 1_000_000_000;
+/// Time for all nodes to hear that a secret was revoked, before connections that rest on it end, in nanoseconds.
+const RENEW_NANOS: u64 = 5_000_000_000;
+/// Keys that are prefetched before their requests are handled. Of hundreds, the first would have left the core's
+/// cache and its table of pages again.
+const PREFETCHED_KEYS: usize = 64;
+/// Most buffer bytes for messages that are kept for the next loop iteration.
+const ENVELOPES_KEPT: usize = 1 << 20;
+/// Most bytes of messages that wait while a node that starts cannot reply yet; further ones are dropped.
+const ENVELOPES_DEFERRED_MAX: usize = 16 << 20;
+
+/// Messages received from other nodes in a loop iteration; the memory is reused.
+#[derive(Default)]
+pub(super) struct Envelopes {
+    bytes: Vec<u8>,
+    /// The sender of each message, its boot epoch, and where the message is.
+    senders: Vec<(PeerShard, u64, Range<usize>)>,
+}
+
+impl Envelopes {
+    fn push(&mut self, from: &PeerHello, message: &[u8]) {
+        let begin = self.bytes.len();
+        self.bytes.extend_from_slice(message);
+        let sender = PeerShard { node: NodeId::from(from.node), shard: from.shard };
+        self.senders.push((sender, from.life, begin..self.bytes.len()));
+    }
+
+    /// Passes all messages to the server, in order, in parts whose keys are prefetched together.
+    fn deliver(&mut self, server: &mut ShardServer<RingDisk, ShardRuntime>, wires: &mut dyn Wires) {
+        for part in self.senders.chunks(PREFETCHED_KEYS) {
+            part.iter().for_each(|(.., range)| server.foresee_peer(&self.bytes[range.clone()]));
+            server.fetch_foreseen();
+            for (from, life, range) in part {
+                server.peer_message(*from, *life, &self.bytes[range.clone()], wires);
+            }
+        }
+        self.senders.clear();
+        self.bytes.clear();
+        self.bytes.shrink_to(ENVELOPES_KEPT);
+    }
+}
+
+/// [`Wires`] over the sockets.
+struct SocketWires<'a>(&'a mut Connections);
+
+fn id_of(connection: ConnectionKey) -> ConnId {
+    ConnId::from_key(connection.0)
+}
+
+fn key_of(id: ConnId) -> ConnectionKey {
+    ConnectionKey(id.key())
+}
+
+impl Wires for SocketWires<'_> {
+    fn out(&mut self, connection: ConnectionKey) -> Option<&mut Vec<u8>> {
+        self.0.out(id_of(connection))
+    }
+
+    fn unsent(&self, connection: ConnectionKey) -> usize {
+        self.0.unsent(id_of(connection))
+    }
+
+    fn taken_at(&self, connection: ConnectionKey) -> Option<Instant> {
+        self.0.taken_at(id_of(connection))
+    }
+
+    fn resume(&mut self, connection: ConnectionKey) {
+        self.0.resume(id_of(connection));
+    }
+
+    fn close(&mut self, connection: ConnectionKey) {
+        self.0.close(id_of(connection));
+    }
+}
+
+/// [`Peers`] over the mesh.
+struct MeshPeers<'a>(&'a MeshPort<Parcel>);
+
+impl Peers for MeshPeers<'_> {
+    fn send(&mut self, shard: u32, message: Message) -> Result<(), Message> {
+        self.0.send(shard as usize, Parcel::Message(message)).map_err(|parcel| match parcel {
+            Parcel::Message(message) => message,
+            Parcel::Connection(_) => unreachable!("a message was sent"),
+        })
+    }
+}
+
+/// Requests for a snapshot that includes how far the replicas agree. Each loop iteration counts a part of the
+/// partitions, so that no client request waits for it.
+#[derive(Default)]
+pub(super) struct Waiting {
+    census: Census,
+    first: Vec<futures_channel::mpsc::UnboundedSender<ShardSnapshot>>,
+    /// These arrived after the census had begun, and get the next one.
+    late: Vec<futures_channel::mpsc::UnboundedSender<ShardSnapshot>>,
+}
+
+pub(super) struct Served {
+    pub(super) server: ShardServer<RingDisk, ShardRuntime>,
+    pub(super) sockets: Sockets,
+    pub(super) peers: PeerSockets,
+    pub(super) envelopes: Envelopes,
+    pub(super) port: MeshPort<Parcel>,
+    pub(super) inbox: mpsc::Receiver<Ask>,
+    pub(super) node: Arc<Node>,
+    pub(super) runtime: ShardRuntime,
+    pub(super) waiting: Waiting,
+    pub(super) recorder: Recorder<RingDisk, ShardRuntime>,
+    /// The node's count of changes at the last check.
+    pub(super) changes: u64,
+    /// The node's count of changes to client addresses at the last check.
+    pub(super) clients_known: u64,
+    pub(super) addresses_known: u64,
+    /// The schema that the shard server has.
+    pub(super) schema: Arc<Schema>,
+    /// The configuration that it has.
+    pub(super) config: Arc<Config>,
+    pub(super) drain_until: Option<Instant>,
+    /// When the last answers must have been sent.
+    pub(super) leave_until: Option<Instant>,
+    pub(super) next_note: Instant,
+    pub(super) next_health: Instant,
+    pub(super) index: usize,
+}
+
+impl Served {
+    pub(super) fn turn(&mut self, now: Instant, completions: &[Completion]) -> Turn {
+        self.server.tick(now);
+        if self.node.changes() != self.changes {
+            self.look_at_changes(now);
+        }
+        let (server, port, peers) = (&mut self.server, &self.port, &mut self.peers);
+        let envelopes = &mut self.envelopes;
+        let mut on_event = |server: &mut _, connections: &mut Connections, event: Event<'_>| {
+            let mut receive = |links: &mut LinkSet, from: &PeerHello, message: &[u8]| {
+                if !links.is_held() || envelopes.bytes.len() < ENVELOPES_DEFERRED_MAX {
+                    envelopes.push(from, message);
+                }
+            };
+            let mut hand_over = |shard: u32, detached| {
+                // A full mesh drops the socket, which closes it; the node dials again.
+                let _ = port.send(shard as usize, Parcel::Connection(detached));
+            };
+            let event = peers.event(now, connections, event, &mut receive, &mut hand_over);
+            if let Some(event) = event {
+                handle(server, port, connections, event);
+            }
+        };
+        let (mut worked, mut rest) = (false, completions);
+        while !rest.is_empty() {
+            let part;
+            (part, rest) = rest.split_at(prefetch(server, &self.sockets, rest));
+            worked |= self.sockets.handle(now, part, |all, event| on_event(server, all, event));
+        }
+        worked |= self.sockets.turn(now, &[], |all, event| on_event(server, all, event));
+        let connections = self.sockets.connections();
+        // Other nodes connect before this one may dial them. Its replies would be dropped until then.
+        if !peers.links.is_held() {
+            envelopes.deliver(server, &mut SocketWires(connections));
+        }
+        worked |= port.drain(|_, parcel| match parcel {
+            Parcel::Message(message) => server.message(message, &mut SocketWires(connections)),
+            Parcel::Connection(detached) => {
+                // At the limit the socket is dropped, which closes it.
+                let door = detached.door;
+                if let Ok(id) = connections.adopt(detached) {
+                    match door {
+                        Door::Clients | Door::Redis | Door::RedisCluster => {
+                            accept(server, connections, id);
+                        }
+                        Door::Peers => peers.adopted(now, id, connections),
+                    }
+                }
+            }
+        }) > 0;
+        if peers.is_empty() {
+            let no_links = &mut NoLinks;
+            worked |= server.turn(&mut SocketWires(connections), &mut MeshPeers(port), no_links);
+        } else {
+            peers.links.set_log_end(server.shard().durable().0);
+            for change in peers.links.take_changes() {
+                match change {
+                    LinkChange::Up(node, shard_count) => server.peer_up(node, shard_count),
+                    LinkChange::Down(node) => server.peer_down(node),
+                    LinkChange::Interrupted(node) => server.peer_interrupted(node),
+                    LinkChange::Removed => self.node.note_removed(),
+                    LinkChange::Copy(by) => admission::refuse(&self.node, &admission::outdated(by)),
+                }
+            }
+            let wires = &mut SocketWires(connections);
+            worked |= server.turn(wires, &mut MeshPeers(port), &mut peers.links);
+            worked |= peers.turn(now, connections);
+            if peers.links.take_has_failed() {
+                self.node.want_names();
+            }
+        }
+        connections.flush();
+        self.server.end_turn();
+        worked |= self.count();
+        if now >= self.next_note {
+            self.next_note = now.after_nanos(NOTE_NANOS);
+            let stats = self.server.shard().stats();
+            self.node.note_disk(self.index, &stats);
+            let sent_bytes = self.sockets.connections().stats().sent_bytes;
+            self.server.note_sent(sent_bytes);
+            self.server.note_load(self.node.load_milli());
+            if self.peers.incoming.is_outgrown() {
+                admission::refuse(
+                    &self.node,
+                    "its cluster has members by now that it does not know",
+                );
+            }
+            if !self.peers.is_empty()
+                && let Some(seen) = self.peers.incoming.take_boots(now, false)
+            {
+                self.node.admission.note_seen(seen);
+            }
+        }
+        if now >= self.next_health {
+            self.next_health = now.after_nanos(health::NOTE_NANOS);
+            self.note_health(now);
+        }
+        if let Some(until) = self.drain_until
+            && (now >= until || self.may_leave(now))
+        {
+            return Turn::Stop;
+        }
+        if worked {
+            return Turn::Busy;
+        }
+        let timeouts = [self.server.next_timeout(), self.peers.next_timeout()];
+        timeouts.into_iter().flatten().min().map_or(Turn::Idle, Turn::IdleUntil)
+    }
+
+    fn health(&self) -> &ShardHealth {
+        &self.node.health()[self.index]
+    }
+
+    fn note_health(&mut self, now: Instant) {
+        self.health().note_turn(now);
+        if self.drain_until.is_some() {
+            let unsent_bytes = self.sockets.connections().unsent_bytes();
+            let (sessions, requests) = self.server.load();
+            self.health().note_load(Load { sessions, requests, unsent_bytes });
+        }
+    }
+
+    /// Whether this shard is drained, no other shard may still need its replies, and its last answers were
+    /// sent, as far as its clients receive them.
+    fn may_leave(&mut self, now: Instant) -> bool {
+        if !self.server.is_idle() {
+            return false;
+        }
+        if !self.health().is_drained() {
+            self.health().set_phase(Phase::Drained);
+            self.node.wake_all();
+        }
+        if !self.node.is_drained() {
+            return false;
+        }
+        let until = match self.leave_until {
+            Some(until) => until,
+            None => {
+                let until = now.after_nanos(LEAVE_NANOS);
+                self.wake_at(until);
+                *self.leave_until.insert(until)
+            }
+        };
+        let gone = self.server.is_written() && self.sockets.connections().unsent_bytes() == 0;
+        gone || now >= until
+    }
+
+    /// Makes the loop run at that time at the latest.
+    fn wake_at(&self, at: Instant) {
+        let sleep = self.runtime.sleep_until(at);
+        self.runtime.spawn(Class::Foreground, sleep);
+    }
+
+    /// Updates the partition map that clients receive.
+    fn tell_map(&mut self) {
+        let Some(facts) = self.node.facts() else { return };
+        let (own, cut) = (NodeId(facts.node.0), self.server.map().cut());
+        let clients = self.node.clients();
+        let told = map::partition_map(self.server.topology(), own, cut, &clients);
+        let version = if told.is_whole { self.schema.generation() } else { 0 };
+        self.server.set_map(version, told.runs, told.nodes);
+    }
+
+    /// Updates the links after a change of the members.
+    fn follow_members(&mut self) {
+        let Some(facts) = self.node.facts() else { return };
+        if self.schema.map().is_none() {
+            return;
+        }
+        if self.server.is_removed() {
+            return self.node.note_removed();
+        }
+        let members = peer_members(&self.node, facts.node);
+        let next_node = self.schema.map().map_or(0, |map| map.next_id);
+        self.peers.incoming.set_members(&members, next_node);
+        self.peers.links.set_peers(&members, &peers_of(&self.node, facts));
+        hold_back(&mut self.peers.links, &self.node, facts);
+    }
+
+    /// New connections use the new secret. Those with other nodes that rest on a revoked one end soon, when all
+    /// nodes have heard of it.
+    fn follow_secrets(&mut self, now: Instant, schema: &Schema) {
+        use_tls(&self.node, self.sockets.connections());
+        let is_revoked = |secret| !schema.secrets().contains(secret);
+        if self.schema.secrets().iter().any(is_revoked) {
+            self.peers.renew_at(now.after_nanos(RENEW_NANOS));
+        }
+    }
+
+    /// Handles changes of the node: namespaces, state, addresses, and requests from other threads.
+    fn look_at_changes(&mut self, now: Instant) {
+        self.changes = self.node.changes();
+        let schema = self.node.schema();
+        if !Arc::ptr_eq(&schema, &self.schema) {
+            self.recorder.note_schema(&schema);
+            self.server.set_schema(Rc::new((*schema).clone()));
+            if schema.secrets() != self.schema.secrets() {
+                self.follow_secrets(now, &schema);
+            }
+            self.schema = schema;
+            self.follow_members();
+            // Replicas may have moved to other nodes.
+            self.tell_map();
+        }
+        if self.node.admission.is_admitted() {
+            self.peers.links.release(now);
+        }
+        let addresses_known = self.node.addresses_known();
+        if self.addresses_known != addresses_known {
+            self.addresses_known = addresses_known;
+            self.follow_members();
+        }
+        let clients_known = self.node.clients_known();
+        if self.clients_known != clients_known {
+            self.clients_known = clients_known;
+            self.tell_map();
+        }
+        while let Ok(ask) = self.inbox.try_recv() {
+            match ask {
+                Ask::Snapshot(Detail::All, reply) => self.waiting.late.push(reply),
+                Ask::Snapshot(Detail::Counters, reply) => {
+                    // The requester may have timed out.
+                    let _ = reply.unbounded_send(self.snapshot(&Census::default()));
+                }
+                Ask::Load(reply) => {
+                    let _ = reply.unbounded_send(self.server.load_by_key());
+                }
+                Ask::Command(command, reply) => self.server.command(command, reply),
+                Ask::Repair { only, scrub } => self.server.start_repair(only, scrub),
+                Ask::Files(step, dir, reply) => self.snapshot_files(step, dir, reply),
+                Ask::Recorder(name, request) => {
+                    let shard = (self.server.shard(), &*self.schema);
+                    request.execute(&name, &mut self.recorder, shard, &self.runtime);
+                }
+            }
+        }
+        let config = self.node.live_config();
+        if !Arc::ptr_eq(&config, &self.config) {
+            self.server.configure(&settings::changes(&config));
+            self.config = config;
+        }
+        if self.node.state() == State::Draining && self.drain_until.is_none() {
+            let nanos = u64::try_from(self.config.drain_timeout.as_nanos());
+            let until = now.after_nanos(nanos.unwrap_or(u64::MAX));
+            self.drain_until = Some(until);
+            self.health().set_phase(Phase::Draining);
+            self.next_health = now;
+            if let Some(seen) = self.peers.incoming.take_boots(now, true) {
+                self.node.admission.note_seen(seen);
+            }
+            self.sockets.stop_accepting();
+            self.server.drain(&mut SocketWires(self.sockets.connections()));
+            self.wake_at(until);
+        }
+    }
+
+    /// Continues the census if a request waits for it.
+    fn count(&mut self) -> bool {
+        let waiting = &mut self.waiting;
+        if waiting.first.is_empty() {
+            // Their snapshot must not be older than their request.
+            waiting.first = std::mem::take(&mut waiting.late);
+            waiting.census = Census::default();
+        }
+        if waiting.first.is_empty() {
+            return false;
+        }
+        if self.server.count(&mut waiting.census) {
+            let waiting = (std::mem::take(&mut waiting.first), std::mem::take(&mut waiting.census));
+            let mut snapshot = self.snapshot(&waiting.1);
+            snapshot.namespaces = self.server.namespaces();
+            for reply in waiting.0 {
+                let _ = reply.unbounded_send(snapshot.clone());
+            }
+        }
+        true
+    }
+
+    /// The metrics of the shard server and of the connections with other nodes.
+    fn snapshot(&self, census: &Census) -> ShardSnapshot {
+        let mut snapshot = self.server.snapshot(census);
+        let (links, incoming) = (self.peers.links.stats(), self.peers.incoming.stats());
+        let refused = |index: usize| links.refusals[index] + incoming.refusals[index];
+        let counters = &mut snapshot.metrics.counters;
+        counters.peer_messages_sent = links.sent;
+        counters.peer_messages_refused = links.refused;
+        counters.peer_messages_received = incoming.received;
+        counters.peer_received_bytes = incoming.received_bytes;
+        counters.peer_links_opened = links.opened;
+        counters.peer_links_broken = links.broken;
+        counters.peer_refusals = (0..PeerRefusal::COUNT).map(refused).sum();
+        snapshot.gauges.peer_links_up = links.up as u64;
+        snapshot.gauges.peer_connections = incoming.open as u64;
+        snapshot.gauges.peer_connections_half_open = incoming.half_open as u64;
+        if !self.peers.is_empty() {
+            let named = PeerRefusal::ALL.iter().enumerate();
+            snapshot.peer_refusals =
+                named.map(|(index, refusal)| (refusal.label(), refused(index))).collect();
+        }
+        snapshot
+    }
+
+    fn snapshot_files(
+        &self,
+        step: FilesStep,
+        dir: PathBuf,
+        reply: futures_channel::oneshot::Sender<Result<Timestamp, String>>,
+    ) {
+        let shard = self.server.shard().clone();
+        self.runtime.spawn(Class::Foreground, async move {
+            let made = match step {
+                FilesStep::Make => shard.snapshot(&dir).await,
+                FilesStep::Begin => shard.begin_snapshot(&dir).await,
+                FilesStep::Follow => shard.begin_tail(&dir).await,
+                FilesStep::End(moment) => shard.end_snapshot(&dir, moment).await,
+                FilesStep::Abandon => {
+                    shard.abandon_snapshot(&dir).await;
+                    Ok(())
+                }
+            };
+            let made = made.map(|()| shard.clock_last()).map_err(|error| error.to_string());
+            // The requester may have timed out.
+            let _ = reply.send(made);
+        });
+    }
+}
+
+/// Prefetches the keys of the first completions; returns how many completions these are.
+fn prefetch(
+    server: &mut ShardServer<RingDisk, ShardRuntime>,
+    sockets: &Sockets,
+    completions: &[Completion],
+) -> usize {
+    let mut count = 0;
+    while count < completions.len() && server.foreseen_count() < PREFETCHED_KEYS {
+        sockets.foresee(&completions[count..=count], |bytes| server.foresee(bytes));
+        count += 1;
+    }
+    server.fetch_foreseen();
+    count
+}
+
+fn accept(
+    server: &mut ShardServer<RingDisk, ShardRuntime>,
+    connections: &mut Connections,
+    id: ConnId,
+) {
+    server.accepted(key_of(id));
+    // It may be gone already.
+    if let Ok(from) = connections.peer(id) {
+        server.note_address(key_of(id), from.ip());
+    }
+}
+
+fn handle(
+    server: &mut ShardServer<RingDisk, ShardRuntime>,
+    port: &MeshPort<Parcel>,
+    connections: &mut Connections,
+    event: Event<'_>,
+) {
+    match event {
+        Event::Opened(id, door @ (Door::Redis | Door::RedisCluster)) => {
+            let from = connections.peer(id).ok().map(|from| from.ip());
+            server.accepted_redis(key_of(id), from, door == Door::RedisCluster);
+        }
+        Event::Opened(id, _) => accept(server, connections, id),
+        Event::Received(id, bytes) => {
+            if let Some(key) = connections.take_key(id) {
+                server.note_key(key_of(id), key);
+            }
+            let unsent = connections.unsent(id);
+            let Some(out) = connections.out(id) else { return };
+            let verdict = match server.is_redis(key_of(id)) {
+                true => server.received_redis(key_of(id), bytes, out, unsent),
+                false => server.received(key_of(id), bytes, out, unsent),
+            };
+            match verdict {
+                Verdict::Keep => {}
+                Verdict::Pause => connections.pause(id),
+                Verdict::Close => connections.close(id),
+                Verdict::HandOver { shard, bytes } => {
+                    server.closed(key_of(id));
+                    server.note_target(key_of(id), shard);
+                    connections.detach(id, &bytes);
+                }
+            }
+        }
+        // The shard server checks by itself what is unsent, and opens no connections.
+        Event::Drained(_) | Event::Connected(_) => {}
+        Event::Closed(id, _) => server.closed(key_of(id)),
+        Event::Detached(id, detached) => {
+            if let Some(shard) = server.take_target(key_of(id)) {
+                // A full mesh drops the socket, which closes it; the client connects again.
+                let _ = port.send(shard as usize, Parcel::Connection(detached));
+            }
+        }
+    }
+}

@@ -25,7 +25,6 @@ use annulus_tuning::host::Host;
 use annulus_tuning::{Budget, BudgetInput, Descriptors};
 
 use crate::cluster_key::ClusterKey;
-pub use crate::compression::{Compression, ZSTD_LEVEL};
 pub use crate::config::changes::{CHANGEABLE, Setting};
 use crate::config::flags::check_address;
 pub use crate::config::flags::{
@@ -33,6 +32,7 @@ pub use crate::config::flags::{
     PEER_LISTEN_DEFAULT,
 };
 use crate::logging::{LogFormat, check_levels};
+pub use crate::metadata::compression::{Compression, ZSTD_LEVEL};
 use crate::metadata::member_commands::WantedPlace;
 use crate::metadata::upgrade::LEVELS;
 use crate::units::{Part, Size, Span};

@@ -17,6 +17,8 @@ mod repeats;
 use std::io::{self, IsTerminal};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
+
+use crate::frontend::audit::AUDIT;
 #[expect(clippy::disallowed_types, reason = "warnings of all threads are counted together")]
 use std::sync::Mutex;
 use std::sync::{OnceLock, PoisonError};
@@ -50,8 +52,6 @@ struct Log {
 static LOG: OnceLock<Log> = OnceLock::new();
 /// File of the audit log, if it is not part of the log.
 static AUDIT_FILE: OnceLock<Outlet> = OnceLock::new();
-/// Target of the events that belong to the audit log.
-pub(crate) const AUDIT: &str = "audit";
 
 /// Changes what is logged.
 static FILTER: OnceLock<reload::Handle<EnvFilter, Registry>> = OnceLock::new();

@@ -9,6 +9,8 @@
 //! ```
 
 pub mod acceptor;
+pub(crate) mod authority;
+pub mod compression;
 pub mod member_commands;
 pub mod members;
 pub mod namespaces;

@@ -54,37 +54,32 @@ use annulus_engine::model::{Instant, Timestamp};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Shard;
 
+use crate::context::Context;
+use crate::context::answer::Responder;
+use crate::context::late::LateRecords;
+use crate::context::links::Links;
+use crate::context::mesh::ShardMap;
 use crate::metrics::ShardSnapshot;
 use crate::replication::anti_entropy::AntiEntropy;
-pub(crate) use crate::replication::anti_entropy::View;
 use crate::replication::clock::Clock;
 use crate::replication::commands::Commands;
-pub(crate) use crate::replication::consensus::Changed;
 use crate::replication::consensus::Registers;
-pub(crate) use crate::replication::coordinator::OwnWrite;
 use crate::replication::coordinator::forward::Forwards;
 use crate::replication::coordinator::operations::Operations;
 use crate::replication::early::EarlyRequests;
-pub(crate) use crate::replication::fence::Fence;
 use crate::replication::hints::Hints;
 use crate::replication::linearizable::Keys;
-pub(crate) use crate::replication::linearizable::{KeyRead, LateRecords, with_client_record};
+pub(crate) use crate::replication::linearizable::with_client_record;
 use crate::replication::membership::Gossip;
 use crate::replication::rebalance::absent::Absent;
 use crate::replication::rebalance::moves::Moves;
-pub use crate::replication::rebalance::moves::Report as MovesReport;
 use crate::replication::rebalance::split::split_shard;
 use crate::replication::replica::Replica;
 use crate::replication::settings::Settings;
 use crate::replication::streaming::catch_up::CatchUp;
-pub(crate) use crate::replication::streaming::catch_up::MergedPage;
-pub(crate) use crate::replication::streaming::rebuild::FilledPage;
 use crate::replication::streaming::rebuild::Rebuild;
 use crate::replication::streaming::repair::Repair;
 use crate::replication::streaming::session::Session;
-use crate::shard::answer::Clients;
-use crate::shard::context::Context;
-use crate::shard::{Lane, Links, ShardMap};
 
 /// Cluster configuration of a shard server.
 #[derive(Clone, Debug)]
@@ -245,7 +240,7 @@ impl Replication {
     /// floors are unknown, gaps may have opened. Tracking begins a new epoch, and the others announce
     /// everything again.
     pub(crate) fn replicate_anew<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
-        forget_gaps_of_others(&cx.shard, cx.map);
+        forget_gaps_of_others(&cx.store, cx.map);
         self.track_anew(cx, None);
         self.replica.hints.count(cx, &self.replica.tracking);
         self.keys.forget_promises(cx);
@@ -399,7 +394,7 @@ impl Replication {
     pub(crate) fn turn<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        clients: &mut Clients<'_>,
+        clients: &mut impl Responder,
         links: &mut dyn Links,
     ) -> bool {
         let mut worked = cx.network.truncations.next_timeout().is_some_and(|due| due <= cx.now);

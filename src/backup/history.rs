@@ -174,7 +174,7 @@ fn least_acks(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::compression::Compression;
+    use crate::metadata::compression::Compression;
 
     fn namespaces(ids: &[u32]) -> Namespaces {
         let stored = |id| StoredNamespace { id, name: "a".into(), settings: Settings::default() };

@@ -290,7 +290,9 @@ mod tests {
 
     #[test]
     fn namespaces_are_stored_with_all_their_settings() {
-        let schema = crate::metadata::namespaces::Schema::new(crate::compression::Compression::Lz4);
+        let schema = crate::metadata::namespaces::Schema::new(
+            crate::metadata::compression::Compression::Lz4,
+        );
         let listed = serde_json::json!({ "namespaces": schema.iter().collect::<Vec<_>>() });
         let stored = namespaces_of(&listed).unwrap();
         let default = schema.by_name("default").unwrap();

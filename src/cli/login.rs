@@ -11,12 +11,12 @@ use std::path::{Path, PathBuf};
 use annulus_net::address;
 use annulus_net::login::Login;
 
-use crate::authority::Authority;
 use crate::cli::arguments::{LoginArguments, Server};
 use crate::cli::output::say;
 use crate::cli::{Exit, Failure, Outcome, remote, user_file};
 use crate::cluster_key::read_secret;
 use crate::inspect::files::{Files, now};
+use crate::metadata::authority::Authority;
 use crate::metadata::namespaces::Schema;
 use crate::metadata::users::operators;
 

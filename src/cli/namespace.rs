@@ -139,7 +139,7 @@ fn cells(row: Row) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::compression::Compression;
+    use crate::metadata::compression::Compression;
     use crate::metadata::namespaces::Schema;
 
     #[test]

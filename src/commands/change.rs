@@ -16,7 +16,7 @@ use serde_json::json;
 
 use crate::commands::namespaces::emptied;
 use crate::commands::{Command, NsOutcome, apply_to_namespaces};
-use crate::compression::Compression;
+use crate::metadata::compression::Compression;
 use crate::metadata::member_commands::{
     JOIN, Join, Joined, LEAVE, Places, READDRESS, REPLACE, Raise, Readdress, SPLIT, WEIGH, Weigh,
     Which,

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::commands::change::SchemaChange;
 use crate::commands::{Command, users};
-use crate::compression::Compression;
+use crate::metadata::compression::Compression;
 use crate::metadata::namespaces::{Refusal, Schema};
 
 impl Refusal {

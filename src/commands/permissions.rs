@@ -139,7 +139,7 @@ mod tests {
     use annulus_engine::model::WallMicros;
 
     use super::*;
-    use crate::compression::Compression;
+    use crate::metadata::compression::Compression;
     use crate::metadata::namespaces::Settings;
     use crate::metadata::users::{RIGHTS_MAX, SecretHash, StoredSecret};
 

@@ -88,7 +88,7 @@ mod tests {
 
     use super::*;
     use crate::commands::Command;
-    use crate::compression::Compression;
+    use crate::metadata::compression::Compression;
     use crate::metadata::namespaces::{NAMESPACES_MAX, Settings};
     use crate::metadata::users::{
         RIGHTS_MAX, Rights, SecretHash, StoredSecret, USERS_MAX, cluster_right, right,

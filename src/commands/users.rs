@@ -9,8 +9,8 @@ use annulus_engine::model::WallMicros;
 use annulus_net::hex;
 use serde_json::{Value, json};
 
-use crate::authority::Authority;
 use crate::commands::{Command, permissions, user_set};
+use crate::metadata::authority::Authority;
 use crate::metadata::namespaces::{Refusal, Schema};
 use crate::metadata::users::{
     Rights, SecretHash, StoredSecret, User, UserRow, cluster_right, names_of, names_on_cluster,
@@ -119,10 +119,11 @@ pub(super) fn row(user: &User, schema: &Schema) -> UserRow {
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     use super::*;
     use crate::commands::{Named, UserAdd, UserRotate};
-    use crate::compression::Compression;
-    use std::path::Path;
+    use crate::metadata::compression::Compression;
 
     fn add(name: &str, namespaces: &[(&str, &str)]) -> Command {
         let namespaces =

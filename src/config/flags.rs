@@ -9,8 +9,8 @@ use annulus_net::login::{LOGIN_SCHEME, Login};
 use annulus_tuning::host::parse_core_list;
 use serde::{Deserialize, Serialize};
 
-use crate::compression::Compression;
 use crate::logging::LogFormat;
+use crate::metadata::compression::Compression;
 use crate::units::{Part, Size, Span};
 
 /// Default address for clients.

@@ -13,7 +13,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use super::*;
-use crate::compression::Compression;
+use crate::metadata::compression::Compression;
 use crate::metadata::namespaces::Settings;
 
 const SHARD: &str = "shard-000";

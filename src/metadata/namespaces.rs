@@ -23,7 +23,7 @@ use annulus_engine::model::{NamespaceId, WallMicros};
 use annulus_net::wire::fields::Level as WireLevel;
 use serde::{Deserialize, Serialize};
 
-use crate::compression::Compression;
+use crate::metadata::compression::Compression;
 use crate::metadata::namespaces::ids::IdRanges;
 use crate::metadata::secret::ClusterSecret;
 use crate::metadata::upgrade::{LEVELS, TRUNCATE_LEVEL, USERS_LEVEL};

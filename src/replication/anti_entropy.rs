@@ -4,22 +4,19 @@
 //! Invariant: it runs every [`EXCHANGE_NANOS`], or every [`REST_NANOS`] when idle, and costs nothing in
 //! between. Messages may be lost, duplicated or late, because each round repeats everything that matters.
 
-use std::rc::Rc;
-
 use annulus_cluster::anti_entropy::Census;
 use annulus_engine::disk::Disk;
-use annulus_engine::model::seen::SeenSet;
-use annulus_engine::model::{Instant, PartitionId, Timestamp, WallMicros};
+use annulus_engine::model::{Instant, Timestamp};
 use annulus_engine::runtime::Runtime;
-use annulus_engine::shard::Shard;
 
+use crate::context::links::Lane;
+use crate::context::view::View;
+use crate::context::{Context, Network};
 use crate::metrics::Standing;
 use crate::replication::rebalance::moves::Moves;
 use crate::replication::replica::Replica;
 use crate::replication::streaming::catch_up::CatchUp;
 use crate::replication::streaming::rebuild::Rebuild;
-use crate::shard::Lane;
-use crate::shard::context::{Context, Network};
 
 /// Interval of rounds, in nanoseconds.
 const EXCHANGE_NANOS: u64 = 20_000_000;
@@ -29,54 +26,6 @@ const ROUND_NANOS: u64 = 1_000_000;
 
 /// Interval when idle: as often as new writes are announced. Gaps and hints are checked as often.
 const REST_NANOS: u64 = 200_000_000;
-
-/// The shard as tracking sees it.
-pub(crate) struct View<'a, D: Disk, R: Runtime> {
-    pub(crate) shard: &'a Shard<D, R>,
-    pub(crate) wall: WallMicros,
-}
-
-impl<D: Disk, R: Runtime> annulus_cluster::anti_entropy::Replica for View<'_, D, R> {
-    fn seen(&self, partition: PartitionId) -> Rc<SeenSet> {
-        self.shard.seen(partition)
-    }
-
-    fn take_changed(&mut self) -> Vec<PartitionId> {
-        self.shard.take_changed()
-    }
-
-    fn clock(&self) -> Timestamp {
-        self.shard.clock_now(self.wall)
-    }
-
-    fn lost_after(&self) -> Option<Timestamp> {
-        self.shard.lost_after()
-    }
-
-    fn has_gap(&self, partition: PartitionId) -> bool {
-        self.shard.has_gap(partition)
-    }
-
-    fn gaps(&self) -> Vec<PartitionId> {
-        self.shard.gaps()
-    }
-
-    fn is_busy(&self, partition: PartitionId) -> bool {
-        self.shard.is_busy(partition)
-    }
-
-    fn appended(&self) -> u64 {
-        self.shard.appended().0
-    }
-
-    fn visible(&self) -> u64 {
-        self.shard.visible().0
-    }
-
-    fn durable(&self) -> u64 {
-        self.shard.durable().0
-    }
-}
 
 /// Timers of anti-entropy.
 pub(super) struct AntiEntropy {
@@ -103,7 +52,7 @@ impl AntiEntropy {
         if cx.now < self.next_exchange {
             return false;
         }
-        let mut view = View { shard: &cx.shard, wall: cx.wall };
+        let mut view = View { shard: &cx.store, wall: cx.wall };
         let AntiEntropy { next_exchange, next_look } = self;
         let tracking = &mut replica.tracking;
         let Network { outbox, peers, .. } = &mut cx.network;
@@ -129,13 +78,13 @@ impl AntiEntropy {
         if is_time_to_look {
             *next_look = cx.now.after_nanos(REST_NANOS);
             done = tracking.fallbacks_done(&view);
-            if cx.shard.lost_after().is_some() {
+            if cx.store.lost_after().is_some() {
                 closed = tracking.gaps_closed(&view);
                 // A directory that replaces a lost one is complete when it has what the other replicas
                 // have, and votes on registers from then on.
                 closed.retain(|gap| {
                     !gap.is_void
-                        || cx.shard.is_founded(gap.partition)
+                        || cx.store.is_founded(gap.partition)
                         || tracking.has_all(gap.partition, &view)
                 });
             }
@@ -148,13 +97,13 @@ impl AntiEntropy {
         for gap in closed {
             match gap.is_void {
                 // Retried in the next round if the log cannot take it.
-                true => drop(cx.shard.declare_own_void(gap.partition)),
-                false => cx.shard.forget_gap(gap.partition),
+                true => drop(cx.store.declare_own_void(gap.partition)),
+                false => cx.store.forget_gap(gap.partition),
             }
         }
         for partition in done {
             tracing::debug!(partition = partition.0, "the holders have all that was kept for them");
-            let _ = cx.shard.drop_partition(partition);
+            let _ = cx.store.drop_partition(partition);
         }
         if is_time_to_look {
             replica.hints.forget_gone(cx);

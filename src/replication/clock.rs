@@ -15,7 +15,7 @@ use annulus_engine::runtime::Runtime;
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
-use crate::shard::context::Context;
+use crate::context::Context;
 use crate::units::off_by;
 
 /// Interval of clock comparisons, in nanoseconds.
@@ -179,7 +179,7 @@ impl Clock {
         if !is_right || self.state == ClockState::Unknown {
             return;
         }
-        cx.shard.clock_follow(stamp);
+        cx.store.clock_follow(stamp);
         if !std::mem::replace(&mut self.told_ahead, true) {
             tracing::warn!(
                 node = from.0,

@@ -36,6 +36,9 @@ use crate::commands::{
     Command, Copies, MemberFacts, MemberStatus, MovesRow, Replica, RingQuery, RingReply,
     StatusReply, finalize,
 };
+use crate::context::Context;
+use crate::context::answer::{Answer, Origin, Responder};
+use crate::context::done::Done;
 use crate::metadata::member_commands::{ASK_PLACE, DRAIN, PLANNED, STOP, Which, is_for_clients};
 use crate::metadata::namespaces::DEFAULT_NAME;
 use crate::replication::consensus::Registers;
@@ -44,9 +47,6 @@ use crate::replication::membership::Gossip;
 use crate::replication::rebalance::absent::Absent;
 use crate::replication::rebalance::moves::Moves;
 use crate::replication::truncation::quorum::check_reachable;
-use crate::shard::answer::Clients;
-use crate::shard::context::Context;
-use crate::shard::{Answer, Done, Origin};
 
 /// Timeout for a node's status row, in nanoseconds.
 const STATUS_NANOS: u64 = 1_000_000_000;
@@ -171,7 +171,7 @@ impl Commands<'_> {
         origin: Origin,
         from: PeerShard,
         body: &[u8],
-        clients: &mut Clients<'_>,
+        clients: &mut impl Responder,
     ) {
         let context = cx.facts.decode_context();
         let Ok(Request::Admin(admin)) = Request::decode(Opcode::Admin.request(), body, &context)

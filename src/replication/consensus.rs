@@ -34,13 +34,17 @@ use futures_channel::oneshot;
 
 use crate::commands::Command;
 use crate::commands::change::SchemaChange;
+use crate::context::admin::NodeServices;
+use crate::context::answer::Origin;
+use crate::context::done::{ChangeWaiter, Changed, Done};
+use crate::context::links::Lane;
+use crate::context::mesh::ShardMap;
+use crate::context::{Context, TASKS_MAX};
 use crate::metadata::acceptor::{schema_of, state_of};
 use crate::metadata::namespaces::Schema;
 use crate::replication::ReplicationOptions;
 use crate::replication::coordinator::forward::Forwards;
 use crate::replication::truncation::quorum::{check_confirmed, truncated_names};
-use crate::shard::context::Context;
-use crate::shard::{Done, Lane, NodeServices, Origin, ShardMap, TASKS_MAX};
 
 /// How long a change waits for other nodes to adopt it before the reply, in nanoseconds; the reply may come
 /// this much later than the deadline.
@@ -108,22 +112,6 @@ impl Change for NamespaceChange {
     }
 }
 
-/// A change that the register has completed and, if it was made, this node has adopted.
-#[derive(Debug)]
-pub(crate) struct Changed {
-    waiting: Waiting,
-    reply: Reply,
-}
-
-/// The client that waits for a change, by task id, and until when.
-#[derive(Debug)]
-struct Waiting {
-    task: u64,
-    until: Instant,
-    /// The names of the namespaces that the change truncates.
-    truncated: Option<String>,
-}
-
 /// How shard 0 finds out whether the node has acceptor state, and fetches one if not.
 struct Recalling {
     recall: Recall,
@@ -149,7 +137,7 @@ pub(crate) struct Registers {
     recalling: Option<Recalling>,
     proposer: Proposer<NamespaceChange>,
     /// Clients that wait, by change.
-    waiting: BTreeMap<ChangeId, Waiting>,
+    waiting: BTreeMap<ChangeId, ChangeWaiter>,
     /// To be carried out at the end of the loop iteration.
     actions: Vec<ProposerAction<Reply>>,
 }
@@ -255,7 +243,7 @@ impl Registers {
                 Ok(id) => {
                     let until = deadline.after_nanos(SPREAD_NANOS);
                     let task = cx.waiting.add(origin, until, Status::MAY_BE_APPLIED);
-                    waiting.insert(id, Waiting { task, until, truncated });
+                    waiting.insert(id, ChangeWaiter { task, until, truncated });
                     return;
                 }
                 Err(_) => Some((Status::BUSY, "too many changes of namespaces wait".to_owned())),
@@ -464,7 +452,7 @@ impl Registers {
     fn end_change<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        waiting: Waiting,
+        waiting: ChangeWaiter,
         reply: Reply,
     ) {
         // Otherwise the client got a timeout earlier.

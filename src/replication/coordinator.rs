@@ -36,16 +36,15 @@ use annulus_net::wire::request::Refusal;
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
+use crate::context::Context;
+use crate::context::answer::Answer;
+use crate::context::local::Asked;
+use crate::context::reply::Target;
+use crate::context::view::View;
 use crate::metadata::namespaces::{Availability, Mode, Namespace};
 use crate::replication::Replication;
-use crate::replication::anti_entropy::View;
-pub(crate) use crate::replication::coordinator::write::OwnWrite;
 use crate::replication::linearizable::Keys;
 use crate::replication::truncation::coordinate_truncated;
-use crate::shard::Answer;
-use crate::shard::context::Context;
-use crate::shard::execute::Target;
-use crate::shard::local::Asked;
 
 /// Retry delay for clients while this node has had no contact since its start, in milliseconds.
 const ALONE_PAUSE_MS: u32 = 50;
@@ -124,7 +123,7 @@ pub(super) fn defaults<D: Disk, R: Runtime>(
         w: namespace.w.of(copies).min(copies),
         r: namespace.r.of(copies).min(copies),
         sloppy: namespace.availability == Availability::Ap,
-        synced: cx.shard.durability_window_ms() == 0,
+        synced: cx.store.durability_window_ms() == 0,
     }
 }
 
@@ -225,8 +224,8 @@ impl Replication {
         }
         let is_fit = replicas.contains(&own)
             && clock.is_none()
-            && cx.shard.is_founded(partition)
-            && !cx.shard.is_unknown(token);
+            && cx.store.is_founded(partition)
+            && !cx.store.is_unknown(token);
         // The first healthy replica proposes for all clients, so that operations queue instead of
         // contending. A read rarely proposes, so any replica can run it.
         let first = replicas.iter().copied().find(|replica| match *replica == own {
@@ -282,7 +281,7 @@ impl Replication {
     /// Every write at or below this timestamp is visible to a read of the key.
     fn as_of<D: Disk, R: Runtime>(&self, cx: &Context<D, R>, token: Token) -> Timestamp {
         match cx.network.topology.is_alone() {
-            true => cx.shard.complete_up_to(cx.wall),
+            true => cx.store.complete_up_to(cx.wall),
             false => {
                 cx.standing(&self.replica.tracking, token.partition(cx.map.partition_bits())).0
             }
@@ -357,7 +356,7 @@ impl Replication {
         }
         // A replica that may lack its own writes must not write a version vector that covers them.
         let is_siblings = namespace.mode == Mode::Siblings && !matches!(request, Request::Get(_));
-        let view = View { shard: &cx.shard, wall: cx.wall };
+        let view = View { shard: &cx.store, wall: cx.wall };
         let must_not = clock.is_some()
             || (is_siblings && !self.replica.tracking.may_write_siblings(partition, &view));
         // Nodes with different topologies may have used up the hops: then this node coordinates it.

@@ -15,7 +15,7 @@ use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, Token};
 use annulus_engine::runtime::Runtime;
 
-use crate::shard::context::Context;
+use crate::context::Context;
 
 /// The longest wait of a request, in nanoseconds.
 const WAIT_NANOS_MAX: u64 = 2_000_000_000;

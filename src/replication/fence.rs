@@ -3,67 +3,18 @@
 //! Invariant: a refused request has had no effect. The first request of an older topology makes this node
 //! send the present one to the sender, which soon retries with it.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::message::PeerMessage;
-use annulus_cluster::rebalance::Stage;
-use annulus_cluster::{NodeId, Topology};
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{Instant, PartitionId, Token};
+use annulus_engine::model::Token;
 use annulus_engine::runtime::Runtime;
 
-use crate::shard::Lane;
-use crate::shard::context::Context;
+use crate::context::Context;
+use crate::context::links::Lane;
 
 /// Shortest interval between two schema messages to nodes with an old topology, in nanoseconds.
 const TELL_NANOS: u64 = 50_000_000;
-
-/// Which topology generations are still accepted.
-#[derive(Debug)]
-pub(crate) struct Fence {
-    /// Always true, except in a test that shows what the fence is for.
-    is_on: bool,
-    /// Requests below this topology generation are refused.
-    pub(super) confirmed: u32,
-    /// Partitions that move here, with the topology generation since which coordinators write to this node.
-    coming: BTreeMap<PartitionId, u32>,
-    /// Nodes that may not have split their partitions as often as this shard: see `split.rs`.
-    pub(super) behind: BTreeSet<NodeId>,
-    next_telling: Instant,
-}
-
-impl Fence {
-    /// For a start: no request of a topology older than `generation` is in progress.
-    pub(crate) fn new(is_on: bool, generation: u32, now: Instant) -> Fence {
-        Fence {
-            is_on,
-            confirmed: generation,
-            coming: BTreeMap::new(),
-            behind: BTreeSet::new(),
-            next_telling: now,
-        }
-    }
-
-    /// The topology generation since which coordinators write a partition here that moves here.
-    pub(super) fn written_since(&self, partition: PartitionId) -> Option<u32> {
-        self.coming.get(&partition).copied()
-    }
-
-    /// Records the partitions that move here in a new topology.
-    pub(super) fn follow(&mut self, topology: &Topology, before: u32) {
-        let is_next = before + 1 == topology.generation();
-        let known = std::mem::take(&mut self.coming);
-        for partition in topology.partitions() {
-            let is_written = matches!(topology.stage(partition), Stage::Both | Stage::New);
-            if is_written && topology.moves_here_from(partition).is_some() {
-                // If a generation was skipped, the partition may have been in another state meanwhile.
-                let since = known.get(&partition).copied().filter(|_| is_next);
-                self.coming.insert(partition, since.unwrap_or(topology.generation()));
-            }
-        }
-    }
-}
 
 impl<D: Disk, R: Runtime> Context<D, R> {
     /// Whether a request of this topology generation is too old for the token, or this node may serve none.

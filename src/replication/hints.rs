@@ -16,10 +16,10 @@ use annulus_engine::disk::Disk;
 use annulus_engine::model::{PartitionId, RecordRef, Token};
 use annulus_engine::runtime::Runtime;
 
+use crate::context::links::Lane;
+use crate::context::view::View;
+use crate::context::{Context, Network};
 use crate::metrics::ShardSnapshot;
-use crate::replication::anti_entropy::View;
-use crate::shard::Lane;
-use crate::shard::context::{Context, Network};
 
 /// The hints of one shard and their quota.
 pub(super) struct Hints {
@@ -107,10 +107,10 @@ impl Hints {
     /// Recounts the hints: at a start, and when replica sets change. Scans all partitions and hints in
     /// memory.
     pub(super) fn count<D: Disk, R: Runtime>(&mut self, cx: &Context<D, R>, tracking: &Tracking) {
-        let view = View { shard: &cx.shard, wall: cx.wall };
+        let view = View { shard: &cx.store, wall: cx.wall };
         let hosted = tracking.hosted(&view);
         let counted: Vec<(PartitionId, u64)> =
-            hosted.map(|partition| (partition, cx.shard.partition_bytes(partition))).collect();
+            hosted.map(|partition| (partition, cx.store.partition_bytes(partition))).collect();
         self.quota.count_anew(counted);
     }
 
@@ -121,11 +121,11 @@ impl Hints {
         tracking: &Tracking,
         moved: &[PartitionId],
     ) {
-        let view = View { shard: &cx.shard, wall: cx.wall };
+        let view = View { shard: &cx.store, wall: cx.wall };
         for partition in moved.iter().copied() {
             self.quota.forget(partition);
             if tracking.is_hosted(partition, &view) {
-                self.quota.keep(partition, cx.shard.partition_bytes(partition));
+                self.quota.keep(partition, cx.store.partition_bytes(partition));
             }
         }
     }
@@ -133,7 +133,7 @@ impl Hints {
     /// Stops counting partitions of which no records are left, for whatever reason.
     pub(super) fn forget_gone<D: Disk, R: Runtime>(&mut self, cx: &Context<D, R>) {
         let is_gone = |partition: &PartitionId| {
-            cx.shard.seen(*partition).is_empty() && !cx.shard.is_busy(*partition)
+            cx.store.seen(*partition).is_empty() && !cx.store.is_busy(*partition)
         };
         let gone: Vec<PartitionId> = self.quota.partitions().filter(is_gone).collect();
         gone.into_iter().for_each(|partition| self.quota.forget(partition));

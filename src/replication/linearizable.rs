@@ -20,7 +20,6 @@
 
 pub(crate) mod answer;
 pub(crate) mod begin;
-pub(crate) mod late;
 pub(crate) mod serve;
 pub(crate) mod steps;
 
@@ -40,16 +39,14 @@ use annulus_engine::model::{Instant, NamespaceId, Record, Timestamp, Token};
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::status::Status;
 
+use crate::context::Context;
+use crate::context::admission::Place;
+use crate::context::answer::{Origin, Responder};
+use crate::context::done::{Done, KeyRead};
+use crate::context::late::{LateRecords, Wanted};
 use crate::replication::coordinator::trace::Trace;
 pub(crate) use crate::replication::linearizable::answer::with_client_record;
-pub(crate) use crate::replication::linearizable::late::LateRecords;
-use crate::replication::linearizable::late::Wanted;
-pub(crate) use crate::replication::linearizable::serve::KeyRead;
 use crate::replication::linearizable::serve::Said;
-use crate::shard::admission::Place;
-use crate::shard::answer::Clients;
-use crate::shard::context::Context;
-use crate::shard::{Done, Origin};
 
 /// Marks the request ids of these operations; the coordinator's ids never have this bit.
 const KEY_ID: u64 = 1 << 63;
@@ -326,7 +323,7 @@ impl Keys {
         cx: &mut Context<D, R>,
         id: u64,
         ended: Ended,
-        clients: &mut Clients<'_>,
+        clients: &mut impl Responder,
     ) {
         self.void_version(cx, id);
         let moment = cx.moment();
@@ -436,7 +433,7 @@ impl Keys {
         if !is_visible || !serve::must_sync(cx) {
             return self.stored_here(cx, id, ballot, is_visible);
         }
-        let (shard, lsn) = (cx.shard.clone(), cx.shard.appended());
+        let (shard, lsn) = (cx.store.clone(), cx.store.appended());
         cx.spawn(async move {
             let is_synced = shard.wait_durable(lsn).await.is_ok();
             Done::ProposalSynced { id, ballot, is_synced }
@@ -493,7 +490,7 @@ impl Keys {
 
     /// The shard was reopened: promises are those of its log, and operations in progress get no replies.
     pub(super) fn forget_promises<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
-        let floor = cx.shard.floor();
+        let floor = cx.store.floor();
         let bits = cx.map.partition_bits();
         *self.promises.borrow_mut() = Promises::new(bits, floor);
         self.recent.clear();

@@ -17,12 +17,14 @@ use annulus_engine::disk::Disk;
 use annulus_engine::model::Instant;
 use annulus_engine::runtime::Runtime;
 
+use crate::context::admin::disk_level;
+use crate::context::links::Lane;
+use crate::context::mesh::Message;
+use crate::context::{Context, Network};
 use crate::metrics::ShardSnapshot;
 use crate::replication::clock::Clock;
 use crate::replication::coordinator::forward::Forwards;
 use crate::replication::coordinator::operations::Operations;
-use crate::shard::context::{Context, Network};
-use crate::shard::{Lane, Message, disk_level};
 
 /// The shard that runs gossip for its node.
 const SPEAKER: u32 = 0;
@@ -164,7 +166,7 @@ impl Gossip {
         }
         let members_epoch = cx.network.topology.generation().into();
         if !is_told {
-            let stats = cx.shard.stats();
+            let stats = cx.store.stats();
             let data_bytes = stats.table_bytes + stats.memory_bytes as u64;
             // Heat and the oldest hint are not measured for a whole node.
             machine.set_health(NodeHealth {

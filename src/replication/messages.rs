@@ -17,8 +17,11 @@ use annulus_net::wire::response::Failure;
 use annulus_net::wire::scan::Scan;
 use annulus_net::wire::status::Status;
 
+use crate::context::answer::{Answer, Origin, Responder};
+use crate::context::links::Lane;
+use crate::context::view::View;
+use crate::context::{Context, Peer};
 use crate::replication::Replication;
-use crate::replication::anti_entropy::View;
 use crate::replication::coordinator::scan::start_scan;
 use crate::replication::early::{self, Early, EarlyRequest};
 use crate::replication::linearizable::{Keys, serve};
@@ -27,9 +30,6 @@ use crate::replication::settings::follow_address;
 use crate::replication::streaming::catch_up;
 use crate::replication::streaming::repair::is_repair_id;
 use crate::replication::truncation::note_announcement;
-use crate::shard::Lane;
-use crate::shard::answer::{Answer, Clients, Origin};
-use crate::shard::context::{Context, Peer};
 
 impl Replication {
     /// An envelope from a shard of another node, written in that node's boot epoch `life`.
@@ -39,7 +39,7 @@ impl Replication {
         from: PeerShard,
         life: u64,
         envelope: &[u8],
-        clients: &mut Clients<'_>,
+        clients: &mut impl Responder,
     ) {
         cx.metrics.borrow_mut().counters.peer_messages += 1;
         let may_wait = self.early.has_room();
@@ -53,7 +53,7 @@ impl Replication {
     pub(super) fn retry_early<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        clients: &mut Clients<'_>,
+        clients: &mut impl Responder,
     ) -> bool {
         let mut worked = false;
         for request in self.early.take_due(cx.now) {
@@ -73,7 +73,7 @@ impl Replication {
         (from, life): (PeerShard, u64),
         envelope: &[u8],
         may_wait: bool,
-        clients: &mut Clients<'_>,
+        clients: &mut impl Responder,
     ) -> Option<Early> {
         let (splits, bytes) = envelope::open(envelope);
         let message = match PeerMessage::decode(bytes) {
@@ -192,7 +192,7 @@ impl Replication {
                     self.keys.bar();
                     self.keys.replica_lost(cx, from.node);
                 }
-                let view = View { shard: &cx.shard, wall: cx.wall };
+                let view = View { shard: &cx.store, wall: cx.wall };
                 let (tracking, outbox) = (&mut self.replica.tracking, &mut cx.network.outbox);
                 let handled = tracking.handle(cx.now, from, message, &view, &mut |to, reply| {
                     outbox.post(to, Lane::Background, reply);
@@ -295,7 +295,7 @@ impl Replication {
         from: PeerShard,
         message: &PeerMessage<'_>,
         may_wait: bool,
-        clients: &mut Clients<'_>,
+        clients: &mut impl Responder,
     ) -> Option<Early> {
         let PeerMessage::Forward { id, deadline_us, opcode, hops, body } = *message else {
             return None;

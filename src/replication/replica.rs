@@ -17,13 +17,15 @@ use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{Applied, Found, MergedIn, Probe, Shard};
 use annulus_net::wire::status::Status;
 
+use crate::context::answer::Origin;
+use crate::context::done::Done;
+use crate::context::links::Lane;
+use crate::context::reply::failure_of;
+use crate::context::view::View;
+use crate::context::writes::{Waiting, WriteOrigin};
+use crate::context::{Context, TASKS_MAX};
 use crate::metadata::namespaces::{Mode, Namespace, Schema};
-use crate::replication::anti_entropy::View;
 use crate::replication::hints::{Hint, Hints, QuotaFull};
-use crate::shard::context::Context;
-use crate::shard::execute::failure_of;
-use crate::shard::writes::{Waiting, WriteOrigin};
-use crate::shard::{Done, Lane, Origin, TASKS_MAX};
 
 /// Partitions counted in one step, between requests.
 const COUNTED_AT_ONCE: usize = 64;
@@ -119,7 +121,7 @@ impl Replica {
         hint: Option<Hint>,
     ) {
         let bytes = record.key.len() + record.value.len();
-        match cx.shard.merge_in(record, cx.wall) {
+        match cx.store.merge_in(record, cx.wall) {
             Ok(MergedIn::Applied(lsn)) => {
                 self.hints.keep(hint);
                 let applied = Applied { lsn, timestamp: record.timestamp, dot: record.dot };
@@ -160,7 +162,7 @@ impl Replica {
         }
         let Some(Origin::Replica { from, id }) = origin else {
             // Read repair: no reply; the next announcement shows whether it succeeded.
-            let (shard, record) = (cx.shard.clone(), record.to_owned());
+            let (shard, record) = (cx.store.clone(), record.to_owned());
             let token = cx.merge_token();
             cx.spawn(async move {
                 let merged = shard.merge_in_state(&record.as_ref()).await;
@@ -173,7 +175,7 @@ impl Replica {
             let result = WriteResult::Refused(Status::BUSY.0, Reason::Status);
             return cx.network.answer_write(from, id, result);
         }
-        let (shard, record) = (cx.shard.clone(), record.to_owned());
+        let (shard, record) = (cx.store.clone(), record.to_owned());
         let token = cx.merge_token();
         cx.spawn(async move {
             let merged = match shard.merge_in_state(&record.as_ref()).await {
@@ -196,7 +198,7 @@ impl Replica {
     ) {
         let partition = token.partition(cx.map.partition_bits());
         let (as_of, is_primary) = cx.standing(&self.tracking, partition);
-        let (shard, outbox) = (&cx.shard, &mut cx.network.outbox);
+        let (shard, outbox) = (&cx.store, &mut cx.network.outbox);
         let probe = shard.probe(token, namespace, key, |found| {
             let found = found.map(|record| shown(shard, &record));
             let record = found.as_ref().map(Shown::as_ref);
@@ -210,7 +212,7 @@ impl Replica {
                 cx.network.post(from, Lane::Foreground, &PeerMessage::ReadDone { id, result });
             }
             Probe::Pending(read) => {
-                let (shard, base) = (cx.shard.clone(), cx.shard.base(token));
+                let (shard, base) = (cx.store.clone(), cx.store.base(token));
                 cx.spawn(async move {
                     let found = read.finish(&shard).await;
                     Done::ReplicaRead { from, id, want, as_of, is_primary, base, found }
@@ -229,7 +231,7 @@ impl Replica {
         base: &VersionVector,
         found: Result<Found, Error>,
     ) {
-        let shard = cx.shard.clone();
+        let shard = cx.store.clone();
         let record = match &found {
             Ok(found) => found.record().map(|record| shown_by(&shard, base, &record)),
             Err(_) => None,
@@ -249,7 +251,7 @@ impl Replica {
         cx: &Context<D, R>,
         census: &mut Census,
     ) -> bool {
-        self.tracking.count(census, COUNTED_AT_ONCE, &View { shard: &cx.shard, wall: cx.wall })
+        self.tracking.count(census, COUNTED_AT_ONCE, &View { shard: &cx.store, wall: cx.wall })
     }
 }
 

@@ -12,12 +12,12 @@ use annulus_engine::model::Instant;
 use annulus_engine::runtime::Runtime;
 
 use crate::commands::change::SchemaChange;
+use crate::context::Context;
+use crate::context::done::Done;
 use crate::metadata::member_commands::Readdress;
 use crate::replication::consensus::Registers;
 use crate::replication::membership::Gossip;
 use crate::replication::rebalance::moves::SPEAKER;
-use crate::shard::Done;
-use crate::shard::context::Context;
 
 /// How often the schema is sent to all nodes, in nanoseconds: it is the one message that is not repeated
 /// otherwise and may be lost.

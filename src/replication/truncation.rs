@@ -16,7 +16,7 @@
 
 pub(super) mod quorum;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
 use std::rc::Rc;
@@ -24,7 +24,7 @@ use std::rc::Rc;
 use annulus_cluster::NodeId;
 use annulus_cluster::coordinator::Standing;
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{Instant, NamespaceId, Pieces};
+use annulus_engine::model::{Instant, NamespaceId};
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::frame::Opcode;
 use annulus_net::wire::operation::Operation;
@@ -34,17 +34,18 @@ use annulus_net::wire::status::Status;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
+use crate::context::answer::{Answer, Responder};
+use crate::context::done::{Done, SwitchReply};
+use crate::context::mesh::with_operation;
+use crate::context::reply::Target;
+use crate::context::truncation::{HeldRequest, Switch, Truncations};
+use crate::context::{Context, no_namespace};
 use crate::metadata::namespaces::{FILE_NAME, Namespace, Schema};
 use crate::replication::Replication;
 use crate::replication::consensus::SPREAD_NANOS;
 use crate::replication::coordinator::forward::ADOPT;
 use crate::replication::coordinator::refuse;
 use crate::replication::coordinator::scan::read_page;
-use crate::shard::answer::Clients;
-use crate::shard::context::{Context, no_namespace};
-use crate::shard::execute::Target;
-use crate::shard::forward::with_operation;
-use crate::shard::{Answer, Done, Origin};
 
 /// How long requests are held for a node that does not reply, in nanoseconds: half of the drivers' default timeout.
 const SWITCH_NANOS: u64 = 500_000_000;
@@ -59,101 +60,7 @@ const HELD_MAX: usize = 16_384;
 /// Bytes of held requests at which no more are held.
 const HELD_BYTES_MAX: usize = 64 << 20;
 
-/// One namespace's change to a new ID.
-#[derive(Debug)]
-struct Switch {
-    /// The generation of the schema that brought the new ID.
-    generation: u64,
-    /// From the ID that this shard used before up to the new one. The IDs of other namespaces lie in between.
-    old_ids: Range<NamespaceId>,
-    /// The nodes that may finish requests under the old IDs.
-    nodes: BTreeSet<NodeId>,
-    /// The nodes whose reply is outstanding, and until when requests are held for each.
-    awaited: BTreeMap<NodeId, Instant>,
-    /// When to decide whether the held requests begin; `None` if that takes another reply.
-    decide_at: Option<Instant>,
-    /// When it is forgotten; `None` while requests are held.
-    until: Option<Instant>,
-}
-
-impl Switch {
-    /// Plans the decision for the time at which no node is worth waiting for.
-    fn plan_decision(&mut self, now: Instant) {
-        self.decide_at = Some(self.awaited.values().copied().max().unwrap_or(now));
-    }
-}
-
-/// A request that has not begun.
-#[derive(Debug)]
-pub(crate) struct HeldRequest {
-    pub(crate) origin: Origin,
-    pub(crate) deadline: Instant,
-    pub(crate) hops: u8,
-    /// The ID under which it will begin.
-    pub(crate) namespace: NamespaceId,
-    /// The ID is being replaced by a schema that this node is still storing.
-    pub(crate) awaits_new_id: bool,
-    pub(crate) opcode: Opcode,
-    pub(crate) body: Pieces,
-}
-
-/// The recent truncations of a shard, and the requests that wait for them.
-#[derive(Debug, Default)]
-pub(crate) struct Truncations {
-    /// The oldest first.
-    switches: VecDeque<Switch>,
-    /// How many of the switches hold requests.
-    unfinished: usize,
-    held: Vec<HeldRequest>,
-    held_bytes: usize,
-    /// IDs that were unknown when a request was held for them. Later requests must not overtake that one.
-    future_ids: BTreeSet<NamespaceId>,
-    /// The generation of the newest schema that a peer has sent.
-    announced_generation: u64,
-    /// The current IDs that this schema replaces.
-    announced_ids: BTreeSet<NamespaceId>,
-    /// When a held request expires or may begin, or a switch is forgotten.
-    due: Option<Instant>,
-}
-
-impl Truncations {
-    /// Whether no request is held.
-    pub(crate) fn is_idle(&self) -> bool {
-        self.held.is_empty()
-    }
-
-    pub(crate) fn next_timeout(&self) -> Option<Instant> {
-        self.due
-    }
-
-    /// The IDs whose records may be deleted.
-    pub(crate) fn dropped_ranges(&self, schema: &Schema) -> Vec<Range<NamespaceId>> {
-        schema.dropped_ranges(self.switches.iter().map(|switch| switch.old_ids.clone()))
-    }
-
-    fn wake_at(&mut self, at: Instant) {
-        self.due = Some(self.due.map_or(at, |due| due.min(at)));
-    }
-}
-
 impl<D: Disk, R: Runtime> Context<D, R> {
-    /// The namespace of a request that `coordinator` has begun under this ID, if it may be served.
-    #[inline]
-    pub(crate) fn served_namespace(
-        &self,
-        coordinator: NodeId,
-        id: NamespaceId,
-    ) -> Option<&Namespace> {
-        let namespace = self.schema.resolve(id)?;
-        let allows = |switch: &Switch| {
-            switch.old_ids.contains(&id)
-                && switch.nodes.contains(&coordinator)
-                && self.schema.current_id(switch.old_ids.end) == namespace.id
-        };
-        (namespace.id == id || self.network.truncations.switches.iter().rev().any(allows))
-            .then_some(namespace)
-    }
-
     /// Whether `coordinator` uses this ID because it has missed a truncation.
     #[inline]
     pub(crate) fn has_missed_truncation(&self, coordinator: NodeId, id: NamespaceId) -> bool {
@@ -247,7 +154,7 @@ pub(crate) fn follow_truncations<D: Disk, R: Runtime>(
     if !truncated.is_empty() {
         begin_switches(replication, cx, truncated);
     }
-    cx.shard.set_dropped_namespace_ranges(cx.network.truncations.dropped_ranges(&cx.schema));
+    cx.store.set_dropped_namespace_ranges(cx.network.truncations.dropped_ranges(&cx.schema));
     if !cx.network.truncations.held.is_empty() {
         cx.network.truncations.wake_at(cx.now);
     }
@@ -297,14 +204,6 @@ fn begin_switches<D: Disk, R: Runtime>(
     }
 }
 
-/// A node's reply to the schema of this generation, or the end of the wait for it.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct SwitchReply {
-    generation: u64,
-    node: NodeId,
-    is_confirmed: bool,
-}
-
 /// Records a reply. One that comes after the held requests have begun changes nothing.
 pub(crate) fn note_switch_reply<D: Disk, R: Runtime>(cx: &mut Context<D, R>, reply: SwitchReply) {
     let truncations = &mut cx.network.truncations;
@@ -352,7 +251,7 @@ fn finish_switches<D: Disk, R: Runtime>(cx: &mut Context<D, R>) {
 pub(crate) fn review_truncations<D: Disk, R: Runtime>(
     replication: &mut Replication,
     cx: &mut Context<D, R>,
-    clients: &mut Clients<'_>,
+    clients: &mut impl Responder,
 ) {
     (cx.network.truncations.due, cx.network.truncations.held_bytes) = (None, 0);
     cx.network.truncations.future_ids.clear();
@@ -383,7 +282,7 @@ pub(crate) fn review_truncations<D: Disk, R: Runtime>(
         cx.network.truncations.wake_at(until);
     }
     if is_shorter {
-        cx.shard.set_dropped_namespace_ranges(cx.network.truncations.dropped_ranges(&cx.schema));
+        cx.store.set_dropped_namespace_ranges(cx.network.truncations.dropped_ranges(&cx.schema));
     }
 }
 
@@ -391,7 +290,7 @@ fn begin_held<D: Disk, R: Runtime>(
     replication: &mut Replication,
     cx: &mut Context<D, R>,
     HeldRequest { origin, deadline, hops, namespace, opcode, body, .. }: HeldRequest,
-    clients: &mut Clients<'_>,
+    clients: &mut impl Responder,
 ) {
     if opcode == Opcode::Scan {
         let body = body.value().side_by_side();

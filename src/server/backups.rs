@@ -14,7 +14,6 @@ use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
 use annulus_net::client::{Access, ClientOptions};
 use futures_util::future::{join, select};
 
-use crate::authority::Authority;
 use crate::backup::archive::INTERVAL;
 use crate::backup::catalog::Catalog;
 use crate::backup::cluster::monotonic_now;
@@ -24,6 +23,7 @@ use crate::backup::session::{Session, keep_leases};
 use crate::backup::target::{Key, Target};
 use crate::backup::{Connector, Trouble, give_way};
 use crate::config::Backups;
+use crate::metadata::authority::Authority;
 use crate::metadata::users::operators;
 use crate::server::node::{Node, State};
 use crate::units::Size;

@@ -34,8 +34,8 @@ use rustls::{
     SignatureScheme,
 };
 
-use crate::authority::{Authority, certify};
 use crate::config::Config;
+use crate::metadata::authority::{Authority, certify};
 use crate::metadata::secret::ClusterSecret;
 use crate::server::certificates::Certificates;
 use crate::server::security::tickets::Tickets;

@@ -17,13 +17,13 @@ use futures_util::StreamExt as _;
 use serde_json::json;
 
 use crate::admin::{Detail, Source as _};
-use crate::authority::Authority;
 use crate::cluster_key::random_bytes;
 use crate::commands::change::SchemaChange;
 use crate::commands::{
     COMMANDS, Command, ConfigSet, HotKeyRow, HotPartitionRow, HotReply, NsOutcome, Placement,
     RepairReply, SnapshotReply, SnapshotRow, StatusReply, apply_to_namespaces,
 };
+use crate::metadata::authority::Authority;
 use crate::metadata::member_commands::WantedPlace;
 use crate::metadata::namespaces::Schema;
 use crate::metadata::secret::ClusterSecret;

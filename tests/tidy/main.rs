@@ -352,10 +352,6 @@ fn net_and_cluster_use_only_the_lower_modules_meant_for_them() {
     assert_none("a crate uses of the lower ones what its layer allows", &found);
 }
 
-/// Two modules that may use each other: a shard's loop calls the services of replication, which work on the
-/// shard's `Context`.
-const CIRCLE: [&str; 2] = ["shard", "replication"];
-
 /// Whoever reads a module has to know those below it, and none above.
 #[test]
 fn modules_of_a_crate_use_each_other_in_one_direction() {
@@ -381,10 +377,6 @@ fn modules_of_a_crate_use_each_other_in_one_direction() {
             uses.entry(module.clone()).or_default().extend(others);
         }
         // What uses nothing that is left is removed, until only circles are left.
-        let is_allowed = |a: &str, b: &str| CIRCLE.contains(&a) && CIRCLE.contains(&b);
-        for (module, others) in &mut uses {
-            others.retain(|other| layer != "src/" || !is_allowed(module, other));
-        }
         loop {
             let left: BTreeSet<String> = uses.keys().cloned().collect();
             uses.retain(|_, others| others.iter().any(|other| left.contains(other)));
@@ -427,7 +419,14 @@ fn the_methods_of_a_struct_of_the_server_are_in_three_files_at_most() {
 /// Options and the documents of `--json` have as many fields as there is to say; a service has one job.
 #[test]
 fn a_struct_of_the_server_has_at_most_twenty_fields() {
-    let services = ["src/server", "src/shard", "src/replication", "src/metadata"];
+    let services = [
+        "src/server",
+        "src/context",
+        "src/frontend",
+        "src/event_loop",
+        "src/replication",
+        "src/metadata",
+    ];
     let (mut count, mut found) = (0, Vec::new());
     for source in sources().iter().filter(|source| source.is_in(&services)) {
         let mut fields: Option<(String, usize)> = None;

@@ -4,7 +4,7 @@ use annulus_cluster::consensus::{AcceptResult, Ballot, PrepareResult};
 use annulus_engine::sim::{Fault, Op, Rule, SimDisk, SimDiskOptions, SimExecutor};
 
 use super::*;
-use crate::compression::Compression;
+use crate::metadata::compression::Compression;
 use crate::metadata::namespaces::Settings;
 
 const NODE: NodeId = NodeId(2);

@@ -38,8 +38,8 @@ use annulus_engine::error::{Error, Result};
 use annulus_engine::model::NamespaceId;
 use annulus_net::wire::codec::Reader as MapReader;
 
-use crate::compression::Compression;
 use crate::durable::{read_from, replace_on};
+use crate::metadata::compression::Compression;
 use crate::metadata::namespaces::ids::{ID_RANGES_MAX, IdRange, IdRanges};
 use crate::metadata::namespaces::{
     Availability, DATA_CENTRES_MAX, DEFAULT_NAME, FILE_NAME, ID_STEP, Level, Mode, NAME_SIZE_MAX,

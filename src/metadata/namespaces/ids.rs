@@ -148,7 +148,7 @@ mod tests {
     use annulus_engine::model::WallMicros;
 
     use super::*;
-    use crate::compression::Compression;
+    use crate::metadata::compression::Compression;
     use crate::metadata::namespaces::{Mode, Schema, Settings};
     use crate::metadata::users::{Rights, SecretHash, StoredSecret, right};
 

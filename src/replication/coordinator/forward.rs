@@ -21,11 +21,11 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures_channel::oneshot;
 
+use crate::context::Context;
+use crate::context::answer::{Answer, Origin, Responder};
+use crate::context::forwarded::{Forwarded, ForwardedRequests};
+use crate::context::links::Lane;
 use crate::replication::coordinator::targets::ForwardTargets;
-use crate::shard::answer::Clients;
-use crate::shard::context::Context;
-use crate::shard::forwarded::{Forwarded, ForwardedRequests};
-use crate::shard::{Answer, Lane, Origin};
 
 /// Between nodes only: adopts the schema in the arguments, in base64.
 pub(in crate::replication) const ADOPT: &str = "ns.adopt";
@@ -235,7 +235,7 @@ impl Forwards {
         id: u64,
         status: u16,
         body: &[u8],
-        clients: &mut Clients<'_>,
+        clients: &mut impl Responder,
     ) {
         if let Some(forwarded) = self.requests.remove(id) {
             clients.answer(cx, forwarded.origin, &Answer::Raw(Status(status), Value::Whole(body)));
@@ -247,7 +247,7 @@ impl Forwards {
         &mut self,
         cx: &mut Context<D, R>,
         health: &Health,
-        clients: &mut Clients<'_>,
+        clients: &mut impl Responder,
     ) -> bool {
         let lost = std::mem::take(&mut self.lost);
         if lost.is_empty() || self.requests.is_empty() {
@@ -280,7 +280,7 @@ impl Forwards {
         cx: &mut Context<D, R>,
         health: &Health,
         envelope: &[u8],
-        clients: &mut Clients<'_>,
+        clients: &mut impl Responder,
     ) {
         if self.requests.is_empty() {
             return;
@@ -319,7 +319,7 @@ impl Forwards {
         body: Vec<u8>,
         deadline: Instant,
         mut origin: Origin,
-        clients: &mut Clients<'_>,
+        clients: &mut impl Responder,
     ) {
         // An operator's command is for one node only.
         if how.0 != Opcode::Admin && deadline > cx.now {
@@ -343,7 +343,7 @@ impl Forwards {
     pub(in crate::replication) fn expire_forwards<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        clients: &mut Clients<'_>,
+        clients: &mut impl Responder,
     ) -> bool {
         let now = cx.now;
         if now < self.next_sweep {

@@ -18,15 +18,15 @@ use annulus_net::wire::response::{Failure, ReadFacts, WriteFacts};
 use annulus_net::wire::status::Status;
 use smallvec::SmallVec;
 
+use crate::context::admission::Place;
+use crate::context::answer::{Answer, Origin, Responder};
+use crate::context::links::Lane;
+use crate::context::reply::{ReadKey, sign, with_values};
+use crate::context::{Context, Network};
 use crate::replication::coordinator::forward::{Forwards, micros_until};
 use crate::replication::coordinator::relay::RelayedWrites;
 use crate::replication::coordinator::trace::Trace;
 use crate::replication::replica::Replica;
-use crate::shard::admission::Place;
-use crate::shard::answer::{Clients, Origin};
-use crate::shard::context::{Context, Network};
-use crate::shard::execute::{ReadKey, sign, with_values};
-use crate::shard::{Answer, Lane};
 
 /// The payload of an operation that other nodes take part in.
 #[derive(Debug)]
@@ -122,7 +122,7 @@ impl Operations {
         cx: &mut Context<D, R>,
         replica: &mut Replica,
         forwards: &mut Forwards,
-        clients: &mut Clients<'_>,
+        clients: &mut impl Responder,
     ) -> bool {
         let moment = cx.moment();
         if self.coordinator.next_timeout().is_some_and(|at| at <= moment.now) {
@@ -245,7 +245,7 @@ impl Operations {
         cx: &mut Context<D, R>,
         op: OpId,
         outcome: Ended,
-        clients: &mut Clients<'_>,
+        clients: &mut impl Responder,
     ) {
         let Some(finished) = self.coordinator.finish(op) else { return };
         let Finished { payload, state, began } = finished;
@@ -258,7 +258,7 @@ impl Operations {
                 self.coordinator.buffers().give_back(envelope);
                 let (began, bytes, is_put) = counted;
                 cx.count_write(began, bytes, is_put);
-                let window_ms = cx.shard.durability_window_ms();
+                let window_ms = cx.store.durability_window_ms();
                 let Acks { total, primary, durable } = acks;
                 let facts = WriteFacts {
                     version,

@@ -18,16 +18,15 @@ use annulus_net::wire::operation::Get;
 use annulus_net::wire::status::Status;
 use smallvec::SmallVec;
 
+use crate::context::Context;
+use crate::context::admission::Place;
+use crate::context::done::Done;
+use crate::context::reply::Target;
 use crate::replication::coordinator::Plan;
 use crate::replication::coordinator::forward::Forwards;
 use crate::replication::coordinator::operations::{Operation, Operations, What};
 use crate::replication::coordinator::trace::Trace;
-use crate::replication::replica;
-use crate::replication::replica::Replica;
-use crate::shard::Done;
-use crate::shard::admission::Place;
-use crate::shard::context::Context;
-use crate::shard::execute::Target;
+use crate::replication::replica::{self, Replica};
 
 impl Operations {
     /// Whether a request would only wait for other replicas until its deadline.
@@ -59,7 +58,7 @@ impl Operations {
         let freshness = (get.max_staleness_ms > 0).then(|| {
             let micros = u64::from(get.max_staleness_ms) * 1000;
             // Timestamps that run far ahead of the clock do not show a reply's age: only the newest will do.
-            let time = cx.shard.clock_horizon(cx.wall);
+            let time = cx.store.clock_horizon(cx.wall);
             let micros = if time > cx.wall { 0 } else { micros };
             Freshness {
                 at_least: Timestamp::new(WallMicros(time.0.saturating_sub(micros)), 0),
@@ -161,7 +160,7 @@ impl Operations {
     ) {
         let partition = token.partition(cx.map.partition_bits());
         let (as_of, is_primary) = cx.standing(&replica.tracking, partition);
-        let (moment, shard) = (cx.moment(), cx.shard.clone());
+        let (moment, shard) = (cx.moment(), cx.store.clone());
         let own = cx.network.topology.own();
         let mut found_here = None;
         let Operations { coordinator, actions, .. } = self;
@@ -192,7 +191,7 @@ impl Operations {
         base: &VersionVector,
         found: Result<Found, Error>,
     ) {
-        let (moment, shard) = (cx.moment(), cx.shard.clone());
+        let (moment, shard) = (cx.moment(), cx.store.clone());
         let own = cx.network.topology.own();
         self.note(op, |trace| match &found {
             Ok(found) => {

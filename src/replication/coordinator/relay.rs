@@ -18,10 +18,10 @@ use annulus_engine::model::{Instant, PartitionId, RecordRef};
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::status::Status;
 
+use crate::context::links::Lane;
+use crate::context::{Context, Network};
 use crate::replication::coordinator::forward::micros_until;
 use crate::replication::replica::Replica;
-use crate::shard::Lane;
-use crate::shard::context::{Context, Network};
 
 /// The message to another data centre, and the partition of its record.
 type RelayEnvelope = (std::rc::Rc<[u8]>, PartitionId);

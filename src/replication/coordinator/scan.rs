@@ -19,14 +19,16 @@ use annulus_net::wire::response::Page;
 use annulus_net::wire::scan::{KEYS_ONLY, READS, Scan, TOMBSTONES};
 use annulus_net::wire::status::Status;
 
+use crate::context::admission::Place;
+use crate::context::answer::Origin;
+use crate::context::done::Done;
+use crate::context::reply::{ReadKey, context_of, sign, with_values};
+use crate::context::truncation::HeldRequest;
+use crate::context::{Context, TASKS_MAX};
 use crate::metadata::namespaces::Mode;
 use crate::replication::coordinator::forward::Forwards;
-use crate::replication::truncation::{HeldRequest, hold};
+use crate::replication::truncation::hold;
 use crate::replication::with_client_record;
-use crate::shard::admission::Place;
-use crate::shard::context::Context;
-use crate::shard::execute::{ReadKey, context_of, sign, with_values};
-use crate::shard::{Done, Origin, TASKS_MAX};
 
 pub(crate) fn route_scan<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
@@ -112,7 +114,7 @@ pub(in crate::replication) fn read_page<D: Disk, R: Runtime>(
     let mut page = page_of(cx, scan);
     let range = TokenRange { first: scan.range.first, last: held };
     let beyond = (range.last < scan.range.last).then_some(Token(range.last.0.wrapping_add(1)));
-    let (shard, wall) = (cx.shard.clone(), cx.wall);
+    let (shard, wall) = (cx.store.clone(), cx.wall);
     let (namespace, after) = (scan.namespace, scan.after.to_vec());
     let (all, is_read) = (scan.flags & TOMBSTONES != 0, scan.flags & READS != 0);
     let keys_only = scan.flags & KEYS_ONLY != 0;

@@ -10,26 +10,26 @@ use annulus_cluster::message::{PeerMessage, WriteResult};
 use annulus_engine::Error;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::causality::KeyState;
-use annulus_engine::model::{Instant, Kind, NamespaceId, Record, RecordRef, Token};
+use annulus_engine::model::{Instant, Kind, Record, RecordRef};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{Applied, Mutation, Outcome};
 use annulus_net::wire::fields::{OperationFlags, Version};
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
+use crate::context::admission::Place;
+use crate::context::answer::{Answer, Origin, Responder};
+use crate::context::done::{Done, OwnWrite};
+use crate::context::local::OwnedMutation;
+use crate::context::reply::{Target, failure_of, sign, told};
+use crate::context::writes::{Waiting, WriteOrigin};
+use crate::context::{Context, TASKS_MAX};
 use crate::replication::coordinator::Plan;
 use crate::replication::coordinator::forward::micros_until;
 use crate::replication::coordinator::operations::{Operation, Operations, What};
 use crate::replication::coordinator::trace::Trace;
 use crate::replication::hints::QuotaFull;
 use crate::replication::replica::Replica;
-use crate::shard::admission::Place;
-use crate::shard::answer::Clients;
-use crate::shard::context::Context;
-use crate::shard::execute::{Target, failure_of, sign, told};
-use crate::shard::local::OwnedMutation;
-use crate::shard::writes::{Waiting, WriteOrigin};
-use crate::shard::{Answer, Done, Origin, TASKS_MAX};
 
 /// Retry delay for clients when the replicas of the key are busy, in milliseconds.
 const BUSY_PAUSE_MS: u32 = 2;
@@ -38,23 +38,6 @@ const FULL_PAUSE_MS: u32 = 1000;
 
 /// Bytes that suffice for a write's message besides its key and value.
 const WRITE_FIELDS_SIZE: usize = 96;
-
-/// A write that must read the key first, and its progress on this shard.
-#[derive(Debug)]
-pub(crate) struct OwnWrite {
-    /// Its id in `waiting`.
-    task: u64,
-    plan: WriteOp,
-    /// The topology generation by which it was planned.
-    epoch: u32,
-    deadline: Instant,
-    token: Token,
-    namespace: NamespaceId,
-    bytes: usize,
-    is_put: bool,
-    began: Instant,
-    traced: bool,
-}
 
 impl Operations {
     #[expect(clippy::too_many_arguments, reason = "all of it is one request's")]
@@ -101,7 +84,7 @@ impl Operations {
                 return target.answer(&answer);
             }
         };
-        let applied = match cx.shard.apply_from_memory(mutation, cx.wall) {
+        let applied = match cx.store.apply_from_memory(mutation, cx.wall) {
             Ok(Some(Outcome::Applied(applied))) => applied,
             Ok(Some(Outcome::ConditionFalse(version))) => {
                 return target.answer(&Answer::condition_false(version));
@@ -136,7 +119,7 @@ impl Operations {
         let counted = (cx.now, bytes, mutation.value.is_some());
         let answer = (Vec::new(), counted);
         let op = self.begin_write(cx, origin, deadline, plan, &record, answer, epoch, trace);
-        let delay = cx.shard.write_delay_nanos(bytes, cx.now);
+        let delay = cx.store.write_delay_nanos(bytes, cx.now);
         cx.metrics.borrow_mut().counters.write_delay_nanos += delay;
         cx.writes.push(Waiting {
             applied,
@@ -226,7 +209,7 @@ impl Operations {
             began: cx.now,
             traced: flags.has(OperationFlags::TRACE),
         };
-        let shard = cx.shard.clone();
+        let shard = cx.store.clone();
         let mutation = OwnedMutation::of(mutation);
         cx.spawn(async move {
             let mut outcome = shard.apply_after_read(&mutation.as_ref()).await;
@@ -256,7 +239,7 @@ impl Operations {
         outcome: Result<Outcome, Error>,
         begun: bool,
         record: Option<Record>,
-        clients: &mut Clients<'_>,
+        clients: &mut impl Responder,
     ) {
         let nanos = cx.now.nanos_since(own.began);
         cx.metrics.borrow_mut().own_writes.record(nanos);
@@ -308,7 +291,7 @@ impl Operations {
     }
 
     fn own_ack<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, op: OpId) {
-        let (moment, is_durable) = (cx.moment(), cx.shard.durability_window_ms() == 0);
+        let (moment, is_durable) = (cx.moment(), cx.store.durability_window_ms() == 0);
         let own = cx.network.topology.own();
         self.note(op, |trace| trace.acked(moment.now, own, is_durable));
         let actions = &mut self.actions;

@@ -11,18 +11,17 @@ use annulus_net::wire::fields::{self, OperationFlags};
 use annulus_net::wire::response::{Failure, ReadFacts, ValueRef, WriteFacts};
 use annulus_net::wire::status::Status;
 
+use crate::context::Context;
+use crate::context::answer::{Answer, Responder};
+use crate::context::reply::ReadKey;
 use crate::replication::linearizable::{Operation, serve};
-use crate::shard::Answer;
-use crate::shard::answer::Clients;
-use crate::shard::context::Context;
-use crate::shard::execute::ReadKey;
 
 /// Replies to the client, if one waits.
 pub(super) fn answer<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
     operation: Operation,
     ended: Ended,
-    clients: &mut Clients<'_>,
+    clients: &mut impl Responder,
 ) {
     let Some(origin) = operation.origin else { return };
     let trace = operation.trace.map_or_else(String::new, |trace| trace.end(cx.now));
@@ -58,7 +57,7 @@ pub(super) fn answer<D: Disk, R: Runtime>(
         Ended::Written((timestamp, dot), acks) => {
             let is_put = operation.write.is_some_and(|write| write.value.is_some());
             cx.count_write(operation.began, operation.bytes, is_put);
-            let window_ms = if serve::must_sync(cx) { 0 } else { cx.shard.durability_window_ms() };
+            let window_ms = if serve::must_sync(cx) { 0 } else { cx.store.durability_window_ms() };
             let facts = WriteFacts {
                 version: fields::Version { timestamp, dot },
                 acks,

@@ -18,15 +18,15 @@ use annulus_net::wire::operation::Operation as Request;
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
+use crate::context::Context;
+use crate::context::answer::Origin;
+use crate::context::local::Asked;
+use crate::context::reply::Target;
 use crate::metadata::namespaces::Namespace;
 use crate::replication::coordinator::trace::Trace;
 use crate::replication::coordinator::{defaults, refuse};
 use crate::replication::linearizable::{Begun, Keys, Operation, Write};
 use crate::replication::replica::Replica;
-use crate::shard::Origin;
-use crate::shard::context::Context;
-use crate::shard::execute::Target;
-use crate::shard::local::Asked;
 
 /// Limits of a shard: operations in progress, and bytes of their keys and values.
 const OPERATIONS_MAX: usize = 8 << 10;
@@ -156,7 +156,7 @@ fn goal_of<D: Disk, R: Runtime>(
     let (mutation, context) = cx.mutation(&write)?;
     if let Some(context) = context {
         // The replicas order the versions. A timestamp too far ahead is not needed for that.
-        let _ = cx.shard.clock_observe(context.timestamp, cx.wall);
+        let _ = cx.store.clock_observe(context.timestamp, cx.wall);
     }
     let expect = match mutation.condition {
         Condition::None => Expect::Always,

@@ -17,30 +17,18 @@ use annulus_cluster::message::{KeyAsk, KeyResult, PeerMessage, Reason, Want, Wri
 use annulus_engine::Error;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::limits::CLOCK_OFFSET_MAX_US;
-use annulus_engine::model::{Record, RecordRef, Timestamp, Token};
+use annulus_engine::model::{Record, RecordRef, Timestamp};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{Applied, Probe};
 use annulus_net::wire::status::Status;
 
+use crate::context::answer::Origin;
+use crate::context::done::{Done, KeyRead};
+use crate::context::links::Lane;
+use crate::context::reply::failure_of;
+use crate::context::writes::{Waiting, WriteOrigin};
+use crate::context::{Context, TASKS_MAX};
 use crate::metadata::namespaces::Mode;
-use crate::shard::context::Context;
-use crate::shard::execute::failure_of;
-use crate::shard::writes::{Waiting, WriteOrigin};
-use crate::shard::{Done, Lane, Origin, TASKS_MAX};
-
-/// A key that was read for a proposer.
-#[derive(Debug)]
-pub(crate) struct KeyRead {
-    /// Another node, or `None` for this shard itself.
-    from: Option<PeerShard>,
-    pub(super) id: u64,
-    /// The topology generation of the request.
-    epoch: u32,
-    pub(super) ballot: Timestamp,
-    token: Token,
-    want: Want,
-    found: Result<Option<Record>, Error>,
-}
 
 /// The reply of this shard, as a replica of a key, to its own proposer.
 #[expect(clippy::large_enum_variant, reason = "lives for one call")]
@@ -61,7 +49,7 @@ pub(super) fn shown(purged: Timestamp, record: Option<&RecordRef<'_>>) -> (Shown
 /// Whether this shard has to sync its log before it votes. A single node does not: it has no majority to keep, and
 /// a crash only takes its latest writes, as in its other namespaces.
 pub(super) fn must_sync<D: Disk, R: Runtime>(cx: &Context<D, R>) -> bool {
-    cx.shard.durability_window_ms() != 0 && !cx.network.topology.is_alone()
+    cx.store.durability_window_ms() != 0 && !cx.network.topology.is_alone()
 }
 
 /// Whether a promise up to `until` may be given with a record: a ceiling far ahead would set the clock as far
@@ -100,7 +88,7 @@ pub(super) fn ask<D: Disk, R: Runtime>(
         }
         return refuse(cx, Status::UNAVAILABLE);
     }
-    if !cx.shard.is_founded(partition) {
+    if !cx.store.is_founded(partition) {
         return refuse(cx, Status::UNAVAILABLE);
     }
     let mut ceiling = None;
@@ -109,13 +97,13 @@ pub(super) fn ask<D: Disk, R: Runtime>(
         if let Err(seen) = promised {
             return tell(cx, from, id, ballot, &KeyResult::Conflict(seen));
         }
-        ceiling = match cx.shard.ceiling_above(ballot, cx.wall) {
+        ceiling = match cx.store.ceiling_above(ballot, cx.wall) {
             Ok(ceiling) => ceiling,
             Err(error) => return refuse(cx, failure_of(&error, "").status),
         };
     }
-    let is_settled = ballot == Timestamp::ZERO || !cx.shard.is_settling(token);
-    let shard = cx.shard.clone();
+    let is_settled = ballot == Timestamp::ZERO || !cx.store.is_settling(token);
+    let shard = cx.store.clone();
     let must_sync = must_sync(cx);
     let is_synced = !must_sync || shard.durable() >= shard.appended();
     if ceiling.is_none() && is_settled && is_synced {
@@ -268,14 +256,14 @@ pub(in crate::replication) fn accept<D: Disk, R: Runtime>(
     if must_sync(cx) && cx.tasks.len() >= TASKS_MAX {
         return refuse(cx, Status::BUSY, Reason::Status);
     }
-    let ceiling = cx.shard.ceiling_before(until, cx.wall);
-    let lsn = match ceiling.and_then(|()| cx.shard.merge_again(record, cx.wall)) {
+    let ceiling = cx.store.ceiling_before(until, cx.wall);
+    let lsn = match ceiling.and_then(|()| cx.store.merge_again(record, cx.wall)) {
         Ok(lsn) => lsn,
         Err(error) => return cx.refuse_write(from, id, &error),
     };
     promises.borrow_mut().accepted(record.token, record.timestamp, from.node, until);
     if must_sync(cx) {
-        let shard = cx.shard.clone();
+        let shard = cx.store.clone();
         return cx.spawn(async move {
             Done::AcceptSynced { from, id, synced: shard.wait_durable(lsn).await }
         });

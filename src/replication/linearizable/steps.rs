@@ -13,12 +13,13 @@ use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Applied;
 use annulus_net::wire::fields::OperationFlags;
 
+use crate::context::Context;
+use crate::context::answer::Responder;
+use crate::context::done::Done;
+use crate::context::links::Lane;
+use crate::context::writes::{Waiting, WriteOrigin};
 use crate::replication::linearizable::{Begun, Keys, Operation, Write};
 use crate::replication::replica::Replica;
-use crate::shard::answer::Clients;
-use crate::shard::context::Context;
-use crate::shard::writes::{Waiting, WriteOrigin};
-use crate::shard::{Done, Lane};
 
 /// Most keys under repair at a time, and the timeout of a repair in nanoseconds.
 const MENDING_MAX: usize = 64;
@@ -33,7 +34,7 @@ impl Keys {
         &mut self,
         cx: &mut Context<D, R>,
         replica: &Replica,
-        clients: &mut Clients<'_>,
+        clients: &mut impl Responder,
     ) -> bool {
         let moment = cx.moment();
         while let Some((due, id)) = self.timers.first().copied()
@@ -82,7 +83,7 @@ impl Keys {
         cx: &mut Context<D, R>,
         id: u64,
         step: Step,
-        clients: &mut Clients<'_>,
+        clients: &mut impl Responder,
     ) {
         let moment = cx.moment();
         match step {
@@ -103,7 +104,7 @@ impl Keys {
             Step::Accept(to) => self.send_accept(cx, to, id),
             Step::Observe(seen) => {
                 // A timestamp too far ahead is passed when this clock has reached it.
-                let _ = cx.shard.clock_observe(seen, cx.wall);
+                let _ = cx.store.clock_observe(seen, cx.wall);
             }
             Step::Learn(from) => self.learn(cx, id, from),
             Step::End(ended) => self.end(cx, id, ended, clients),
@@ -153,7 +154,7 @@ impl Keys {
 
     fn draw_version<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, id: u64) {
         self.void_version(cx, id);
-        let (wall, shard) = (cx.wall, cx.shard.clone());
+        let (wall, shard) = (cx.wall, cx.store.clone());
         let Some(operation) = self.operations.get_mut(&id) else { return };
         let drawn = shard.reserve_version(operation.token, wall);
         let Ok(version) = drawn else {
@@ -175,7 +176,7 @@ impl Keys {
         if let Some(operation) = self.operations.get_mut(&id)
             && let Some(version) = operation.version.take()
         {
-            cx.shard.void_reserved(operation.token, version);
+            cx.store.void_reserved(operation.token, version);
         }
     }
 
@@ -207,8 +208,8 @@ impl Keys {
         // Writes that use the promise do not extend it, so that other proposers get their turn.
         let until = operation.machine.promised_until();
         let until = until.unwrap_or(Timestamp::new(WallMicros(wall.0 + PROMISED_US), 0));
-        let ceiling = cx.shard.ceiling_before(until, wall);
-        let lsn = match ceiling.and_then(|()| cx.shard.apply_reserved(&record.as_ref(), wall)) {
+        let ceiling = cx.store.ceiling_before(until, wall);
+        let lsn = match ceiling.and_then(|()| cx.store.apply_reserved(&record.as_ref(), wall)) {
             Ok(lsn) => lsn,
             Err(error) => {
                 tracing::debug!(%error, "a write of a register was not taken by the log");
@@ -226,7 +227,7 @@ impl Keys {
         }
         operation.record = Some(record);
         self.tell(id, |machine, out| machine.proposed(out));
-        let delay = cx.shard.write_delay_nanos(bytes, cx.now);
+        let delay = cx.store.write_delay_nanos(bytes, cx.now);
         cx.metrics.borrow_mut().counters.write_delay_nanos += delay;
         cx.writes.push(Waiting {
             applied: Applied { lsn, timestamp: version.0, dot: version.1 },
@@ -292,7 +293,7 @@ impl Keys {
         let wall = cx.wall;
         let Some(operation) = self.operations.get(&id) else { return };
         let Some(Some(record)) = operation.whole.get(&from) else { return };
-        if cx.shard.merge_again(&record.as_ref(), wall).is_ok() {
+        if cx.store.merge_again(&record.as_ref(), wall).is_ok() {
             self.promises.borrow_mut().merged(record.token, record.timestamp);
             cx.metrics.borrow_mut().counters.keys_learned += 1;
         }

@@ -22,13 +22,14 @@ use annulus_net::wire::request::{Admin, Outgoing};
 use annulus_net::wire::status::Status;
 
 use crate::commands::change::SchemaChange;
+use crate::context::answer::Origin;
+use crate::context::done::Done;
+use crate::context::{Context, Peer};
 use crate::metadata::member_commands::{DRAIN, Drain, PLANNED, Planned};
 use crate::replication::Gossip;
 use crate::replication::consensus::Registers;
 use crate::replication::coordinator::forward::Forwards;
 use crate::replication::rebalance::moves::SPEAKER;
-use crate::shard::context::{Context, Peer};
-use crate::shard::{Done, Origin};
 
 /// Interval of checks for nodes that are down, in nanoseconds.
 const LOOK_NANOS: u64 = 1_000_000_000;

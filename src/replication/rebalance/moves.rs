@@ -21,18 +21,18 @@ use annulus_cluster::rebalance::plan::{Rules, Standing, next};
 use annulus_cluster::rebalance::progress::Progress;
 use annulus_cluster::rebalance::{ClusterMap, Stage};
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{Instant, PartitionId};
+use annulus_engine::model::Instant;
 use annulus_engine::runtime::Runtime;
 
 use crate::commands::change::SchemaChange;
-use crate::replication::Lane;
-use crate::replication::anti_entropy::View;
+use crate::context::Context;
+use crate::context::links::Lane;
+use crate::context::mesh::{Message, MovesReport};
+use crate::context::view::View;
 use crate::replication::consensus::Registers;
 use crate::replication::membership::Gossip;
 use crate::replication::replica::Replica;
 use crate::replication::streaming::repair::is_damaged;
-use crate::shard::Message;
-use crate::shard::context::Context;
 
 /// Grace period after all healthy nodes have applied a newer topology, in nanoseconds: requests of the previous
 /// one are still accepted while their operations end.
@@ -52,15 +52,6 @@ const FIRST_READ_NANOS: u64 = 2_000_000_000;
 const READ_NANOS: u64 = 20_000_000_000;
 /// The shard that plans.
 pub(in crate::replication) const SPEAKER: u32 = 0;
-
-/// A shard's progress.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Report {
-    pub(in crate::replication) generation: u32,
-    pub(in crate::replication) confirmed: u32,
-    pub(in crate::replication) is_empty: bool,
-    pub(in crate::replication) ready: BTreeSet<PartitionId>,
-}
 
 /// A topology that was applied and is not confirmed yet.
 #[derive(Clone, Copy, Debug)]
@@ -83,7 +74,7 @@ pub(crate) struct Moves {
     /// Held by merges that began under earlier topologies, while there are any.
     older: Vec<Rc<()>>,
     /// On the planning shard: the last report of each shard.
-    said: BTreeMap<PeerShard, (Instant, Report)>,
+    said: BTreeMap<PeerShard, (Instant, MovesReport)>,
     /// On the planning shard: when the nodes are next asked for their location.
     pub(in crate::replication) next_places: Option<Instant>,
     next_report: Instant,
@@ -223,10 +214,10 @@ impl Moves {
         cx: &Context<D, R>,
         replica: &Replica,
         map: &ClusterMap,
-    ) -> Report {
+    ) -> MovesReport {
         let (tracking, topology) = (&replica.tracking, &cx.network.topology);
-        let view = View { shard: &cx.shard, wall: cx.wall };
-        let mut report = Report {
+        let view = View { shard: &cx.store, wall: cx.wall };
+        let mut report = MovesReport {
             generation: topology.generation(),
             confirmed: cx.network.fence.confirmed,
             is_empty: false,
@@ -246,13 +237,13 @@ impl Moves {
                 // With no old replica left, the hints here are the only copies, and no node could take them.
                 Stage::Prepared => {
                     old.is_empty()
-                        || (cx.shard.seen(partition).is_empty() && !cx.shard.is_busy(partition))
+                        || (cx.store.seen(partition).is_empty() && !cx.store.is_busy(partition))
                 }
                 _ => {
                     let since = cx.network.fence.written_since(partition);
                     let since = since.unwrap_or(report.generation);
                     tracking.has_all_of(partition, &old, since, &view)
-                        && !is_damaged(&cx.shard, partition.range(bits))
+                        && !is_damaged(&cx.store, partition.range(bits))
                 }
             };
             if is_ready {
@@ -262,8 +253,8 @@ impl Moves {
         report.is_empty = topology.is_leaving()
             && cx.own_partitions().into_iter().all(|partition| {
                 !tracking.is_holder(partition)
-                    && cx.shard.seen(partition).is_empty()
-                    && !cx.shard.is_busy(partition)
+                    && cx.store.seen(partition).is_empty()
+                    && !cx.store.is_busy(partition)
             });
         report
     }
@@ -273,7 +264,7 @@ impl Moves {
         &mut self,
         cx: &mut Context<D, R>,
         from: PeerShard,
-        report: Report,
+        report: MovesReport,
     ) {
         let now = cx.now;
         self.said.insert(from, (now, report));
@@ -289,7 +280,7 @@ impl Moves {
         let PeerMessage::Moving { generation, confirmed, is_empty, ready } = message else {
             return;
         };
-        let report = Report {
+        let report = MovesReport {
             generation: *generation,
             confirmed: *confirmed,
             is_empty: *is_empty,
@@ -386,7 +377,7 @@ impl Moves {
     ) -> String {
         let Some(map) = cx.schema.map() else { return String::new() };
         let (tracking, topology) = (&replica.tracking, &cx.network.topology);
-        let view = View { shard: &cx.shard, wall: cx.wall };
+        let view = View { shard: &cx.store, wall: cx.wall };
         let mut text = format!(
             "map {} confirmed {} older {} planner {:?} ready {:?} said {:?}",
             topology.generation(),
@@ -405,12 +396,12 @@ impl Moves {
                     partition.0,
                     topology.stage(partition),
                     tracking.is_holder(partition),
-                    cx.shard.seen(partition).is_empty(),
-                    cx.shard.is_busy(partition),
+                    cx.store.seen(partition).is_empty(),
+                    cx.store.is_busy(partition),
                     tracking.has_all_of(partition, &old, cx.network.fence.confirmed, &view),
-                    cx.shard.has_gap(partition),
+                    cx.store.has_gap(partition),
                     tracking.lagging(partition, &view),
-                    is_damaged(&cx.shard, partition.range(topology.partition_bits())),
+                    is_damaged(&cx.store, partition.range(topology.partition_bits())),
                 ));
             }
         }

@@ -18,13 +18,13 @@ use annulus_engine::runtime::Runtime;
 use annulus_net::wire::status::Status;
 
 use crate::commands::change::SchemaChange;
+use crate::context::Context;
+use crate::context::done::Done;
 use crate::metadata::member_commands::{ASK_PLACE, Places, WantedPlace};
 use crate::replication::consensus::Registers;
 use crate::replication::coordinator::forward::Forwards;
 use crate::replication::membership::Gossip;
 use crate::replication::rebalance::moves::{Moves, SPEAKER};
-use crate::shard::Done;
-use crate::shard::context::Context;
 
 /// Delay before the nodes are asked after one has connected, and before they are asked again while the
 /// topology differs, in nanoseconds.

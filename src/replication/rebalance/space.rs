@@ -10,9 +10,9 @@ use annulus_engine::disk::Disk;
 use annulus_engine::runtime::Runtime;
 
 use crate::commands::change::SchemaChange;
-use crate::compression::Compression;
+use crate::context::Context;
+use crate::metadata::compression::Compression;
 use crate::replication::membership::Gossip;
-use crate::shard::context::Context;
 use crate::units::Size;
 
 impl Gossip {

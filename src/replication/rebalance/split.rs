@@ -20,10 +20,10 @@ use annulus_engine::disk::Disk;
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::status::Status;
 
+use crate::context::Context;
 use crate::replication::LIVES_OF_A_START;
 use crate::replication::coordinator::operations::Operations;
 use crate::replication::linearizable::Keys;
-use crate::shard::context::Context;
 
 /// Splits the shard's partitions if the topology has more; `revivals`: how often the shard was reopened.
 /// Returns whether the shard has as many partitions as the topology.
@@ -37,7 +37,7 @@ pub(in crate::replication) fn split_shard<D: Disk, R: Runtime>(
     let Some(splits) = splits.filter(|splits| *splits != before) else { return true };
     // Each split begins a tracking epoch.
     let is_split = match revivals + 1 < LIVES_OF_A_START {
-        true => cx.shard.split_to(splits).map_err(|error| error.to_string()),
+        true => cx.store.split_to(splits).map_err(|error| error.to_string()),
         false => Err("the shard was opened anew too often: start the node again".to_owned()),
     };
     if let Err(what) = is_split {
@@ -102,7 +102,7 @@ fn look_at_splits<D: Disk, R: Runtime>(
                 && cx.check_peer_record(record).is_ok()
             {
                 // If this fails, other nodes report it partition by partition.
-                let _ = cx.shard.note_of_whole(record, ours - theirs);
+                let _ = cx.store.note_of_whole(record, ours - theirs);
             }
             true
         }

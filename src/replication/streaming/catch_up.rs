@@ -27,12 +27,13 @@ use annulus_engine::model::{Kind, NamespaceId, PartitionId, RecordRef, TokenRang
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{MergedIn, ScanRequest, Shard};
 
+use crate::context::Context;
+use crate::context::done::{Done, MergedPage};
+use crate::context::late::LateRecords;
+use crate::context::links::Lane;
 use crate::metadata::namespaces::Mode;
-use crate::replication::linearizable::LateRecords;
 use crate::replication::replica::{shown, with_header};
-use crate::replication::streaming::session::{Late, Next, Session, page_message, wait_for_room};
-use crate::shard::context::Context;
-use crate::shard::{Done, Lane};
+use crate::replication::streaming::session::{Late, Session, page_message, wait_for_room};
 
 /// Target size of a page, in bytes.
 const PAGE_BYTES: u32 = 256 << 10;
@@ -59,19 +60,6 @@ pub(crate) struct CatchUp {
     pub(in crate::replication) sessions: Vec<Fetch>,
 }
 
-/// The result of merging a page.
-#[derive(Debug)]
-pub(crate) struct MergedPage {
-    /// The last write.
-    pub(crate) last: Lsn,
-    /// Number of records that were new here.
-    pub(crate) merged: u64,
-    /// A key must be repaired first.
-    pub(crate) is_spoiled: bool,
-    /// Where the next page begins.
-    pub(crate) next: Next,
-}
-
 /// Whether the receiver has merged every write in this record.
 fn has(seen: &SeenSet, record: &RecordRef<'_>) -> bool {
     if record.kind != Kind::Siblings {
@@ -91,7 +79,7 @@ impl CatchUp {
     ) {
         let first = partition.range(cx.map.partition_bits()).first;
         let mut session = Session::new(partition, first, helper, cx.now);
-        session.ask(cx, &cx.shard.seen(partition), PAGE_BYTES);
+        session.ask(cx, &cx.store.seen(partition), PAGE_BYTES);
         self.sessions.push(Fetch { session, adopted: None, last: Lsn(0), is_spoiled: false });
     }
 
@@ -140,7 +128,7 @@ impl CatchUp {
         let modes: Vec<(NamespaceId, Mode)> =
             cx.schema.iter().map(|namespace| (namespace.id, namespace.mode)).collect();
         let late = cx.late.clone();
-        let (shard, runtime, raw) = (cx.shard.clone(), cx.runtime.clone(), raw.to_vec());
+        let (shard, runtime, raw) = (cx.store.clone(), cx.runtime.clone(), raw.to_vec());
         cx.spawn(async move {
             let mut page = MergedPage { last: Lsn(0), merged: 0, is_spoiled: false, next };
             let merged = merge_page(&shard, &runtime, &raw, &modes, &late, &mut page).await;
@@ -171,14 +159,14 @@ impl CatchUp {
         cx.metrics.borrow_mut().counters.synced_records += page.merged;
         let partition = fetch.session.partition;
         if fetch.session.merged(page.merged, page.next) {
-            return fetch.session.ask(cx, &cx.shard.seen(partition), PAGE_BYTES);
+            return fetch.session.ask(cx, &cx.store.seen(partition), PAGE_BYTES);
         }
         if fetch.is_spoiled {
             return self.end(cx, tracking, id, false);
         }
         let Some(seen) = fetch.adopted.take() else { return };
-        debug_assert!(fetch.last <= cx.shard.visible(), "a page ends when it is visible");
-        let adopted = cx.shard.adopt_seen(partition, &seen);
+        debug_assert!(fetch.last <= cx.store.visible(), "a page ends when it is visible");
+        let adopted = cx.store.adopt_seen(partition, &seen);
         if let Err(error) = &adopted {
             tracing::warn!(%error, "what a sync brought could not be noted");
         }
@@ -195,7 +183,7 @@ impl CatchUp {
         for Fetch { session, .. } in &mut self.sessions {
             match session.late(cx.now) {
                 Some(Late::AskAgain) => {
-                    session.ask(cx, &cx.shard.seen(session.partition), PAGE_BYTES);
+                    session.ask(cx, &cx.store.seen(session.partition), PAGE_BYTES);
                 }
                 Some(Late::GiveUp) => given_up.push(session.id),
                 None => {}
@@ -247,9 +235,9 @@ pub(in crate::replication) fn serve<D: Disk, R: Runtime>(
     if !cx.map.is_own(partition) || !range.contains(first) {
         return cx.count_peer_refusal(from);
     }
-    cx.shard.add_unused(partition, &mut needy);
+    cx.store.add_unused(partition, &mut needy);
     let mut own_seen = Vec::new();
-    let floor = cx.shard.with_seen(partition, |own| {
+    let floor = cx.store.with_seen(partition, |own| {
         own.encode(&mut own_seen);
         needy.lacks(own)
     });
@@ -260,7 +248,7 @@ pub(in crate::replication) fn serve<D: Disk, R: Runtime>(
     let bytes_max = bytes_max.clamp(*PAGE_BYTES_RANGE.start(), *PAGE_BYTES_RANGE.end());
     let after = after.map(|(namespace, key)| (namespace, key.to_vec()));
     let range = TokenRange { first, last: range.last };
-    let (shard, incarnation) = (cx.shard.clone(), cx.shard.incarnation(partition));
+    let (shard, incarnation) = (cx.store.clone(), cx.store.incarnation(partition));
     let schema = Rc::clone(&cx.schema);
     cx.spawn(async move {
         let mut page = RecordPage::new();

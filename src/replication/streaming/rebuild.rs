@@ -29,11 +29,11 @@ use annulus_engine::model::{
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{MergedIn, ScanRequest, Shard};
 
+use crate::context::Context;
+use crate::context::done::{Done, FilledPage};
+use crate::context::late::LateRecords;
 use crate::metadata::namespaces::Mode;
-use crate::replication::linearizable::LateRecords;
-use crate::replication::streaming::session::{Late, Next, Place, Session, wait_for_room};
-use crate::shard::Done;
-use crate::shard::context::Context;
+use crate::replication::streaming::session::{Late, Place, Session, wait_for_room};
 
 /// Target size of a page, in bytes.
 const PAGE_BYTES: u32 = 256 << 10;
@@ -61,15 +61,6 @@ pub(crate) struct Rebuild {
     next_look: Instant,
     /// Counts attempts, so that ranges and helpers alternate.
     attempts: usize,
-}
-
-/// The result of merging a page.
-#[derive(Debug)]
-pub(crate) struct FilledPage {
-    /// Number of records that were new here.
-    pub(crate) merged: u64,
-    /// Where the next page begins; `None` at the end of the range.
-    pub(crate) next: Next,
 }
 
 impl Rebuild {
@@ -103,7 +94,7 @@ impl Rebuild {
             return;
         }
         self.next_look = now.after_nanos(LOOK_NANOS);
-        let unknown = cx.shard.unknown_ranges();
+        let unknown = cx.store.unknown_ranges();
         if !unknown.is_empty() {
             self.begin(cx, &unknown);
         }
@@ -145,7 +136,7 @@ impl Rebuild {
         }
         let helper = helpers[(attempt / parts.len()) % helpers.len()];
         let Some(helper) = cx.network.peer_shard(helper, partition) else { return };
-        let seen = cx.shard.seen(partition);
+        let seen = cx.store.seen(partition);
         tracing::warn!(
             partition = partition.0,
             first = %range.first,
@@ -200,7 +191,7 @@ impl Rebuild {
         let next = next.map(|(token, namespace, key)| (token, namespace, key.to_vec()));
         let page = Page {
             late: cx.late.clone(),
-            shard: cx.shard.clone(),
+            shard: cx.store.clone(),
             runtime: cx.runtime.clone(),
             range: filling.range,
             place: filling.session.place.clone(),
@@ -235,7 +226,7 @@ impl Rebuild {
             return self.ask_page(cx);
         }
         filling.session.merging = true;
-        let (shard, range) = (cx.shard.clone(), filling.range);
+        let (shard, range) = (cx.store.clone(), filling.range);
         cx.spawn(
             async move { Done::RebuildCleared { id, cleared: shard.clear_unknown(range).await } },
         );
@@ -270,9 +261,9 @@ impl Rebuild {
                 "what could not be read is whole again"
             );
             // Ballots that were accepted here and lost stay promised.
-            let promised = cx.shard.clock_now(cx.wall);
+            let promised = cx.store.clock_now(cx.wall);
             cx.late.raise(filling.session.partition, promised);
-            cx.shard.touch_partition(filling.session.partition);
+            cx.store.touch_partition(filling.session.partition);
             self.next_look = now;
         }
     }

@@ -31,12 +31,13 @@ use annulus_engine::model::{
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{ScanRequest, Shard, Touch};
 
+use crate::context::done::Done;
+use crate::context::links::Lane;
+use crate::context::{Context, TASKS_MAX};
 use crate::metadata::namespaces::Schema;
 use crate::replication::replica::with_header;
 use crate::replication::streaming::repair::merge::{MergeAgain, Votes};
 use crate::replication::streaming::session::page_message;
-use crate::shard::context::Context;
-use crate::shard::{Done, Lane, TASKS_MAX};
 
 /// Marks the ids of repair among those of `SyncPage`.
 const REPAIR_ID: u64 = 1 << 63;
@@ -156,7 +157,7 @@ impl Repair {
         cx: &mut Context<D, R>,
         mut moved: Option<Vec<PartitionId>>,
     ) {
-        cx.shard.set_compared(!cx.network.topology.is_alone());
+        cx.store.set_compared(!cx.network.topology.is_alone());
         if cx.network.topology.is_alone() {
             self.repairer = None;
             return;
@@ -196,7 +197,7 @@ impl Repair {
         mut partitions: Vec<PartitionId>,
     ) {
         partitions.retain(|partition| cx.map.is_own(*partition));
-        let stats = cx.shard.stats();
+        let stats = cx.store.stats();
         let keys = stats.table_records + stats.memory_keys as u64;
         let all = cx.own_partitions().len() as u64;
         let each = (keys / all.max(1)).max(u64::from(keys > 0));
@@ -226,7 +227,7 @@ impl Repair {
     fn hear_touched<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
         let Some(repairer) = self.repairer.clone() else { return };
         let mut repairer = repairer.borrow_mut();
-        cx.shard.drain_touched(|touch| match touch {
+        cx.store.drain_touched(|touch| match touch {
             Touch::Token(token) => repairer.touch(token),
             Touch::Partition(partition) => repairer.touch_all(partition),
         });
@@ -242,7 +243,7 @@ impl Repair {
         let moment = Moment { now: cx.now, wall: cx.wall };
         let Some(repairer) = self.repairer.clone() else { return };
         let (bits, schema) = (cx.map.partition_bits(), &cx.schema);
-        act(&mut repairer.borrow_mut(), moment, &Standing { shard: &cx.shard, bits, schema });
+        act(&mut repairer.borrow_mut(), moment, &Standing { shard: &cx.store, bits, schema });
         loop {
             // Not in the loop's head: the borrow would last for the body.
             let output = repairer.borrow_mut().next_output();
@@ -277,7 +278,7 @@ impl Repair {
         scrub: bool,
     ) {
         if cx.network.topology.is_alone() && scrub {
-            cx.shard.scrub_all();
+            cx.store.scrub_all();
         }
         let (only, bits) = (only.map(NamespaceId::placement_group), cx.map.partition_bits());
         let is_wanted = |it: PartitionId| {
@@ -362,7 +363,7 @@ impl Repair {
         id: ReadId,
         range: TokenRange,
     ) {
-        let (shard, schema) = (cx.shard.clone(), Rc::clone(&cx.schema));
+        let (shard, schema) = (cx.store.clone(), Rc::clone(&cx.schema));
         let repairer = Rc::clone(repairer);
         cx.spawn(async move {
             let mut bytes = 0;
@@ -474,8 +475,8 @@ impl Repair {
         tokens.dedup();
         // Taken before the records are read, which therefore include all that it covers.
         let mut seen = Vec::new();
-        cx.shard.with_seen(partition, |set| set.encode(&mut seen));
-        let (shard, incarnation) = (cx.shard.clone(), cx.shard.incarnation(partition));
+        cx.store.with_seen(partition, |set| set.encode(&mut seen));
+        let (shard, incarnation) = (cx.store.clone(), cx.store.incarnation(partition));
         cx.spawn(async move {
             let mut page = RecordPage::new();
             for token in tokens {
@@ -541,7 +542,7 @@ impl Repair {
         }
         let merge = MergeAgain {
             late: cx.late.clone(),
-            shard: cx.shard.clone(),
+            shard: cx.store.clone(),
             runtime: cx.runtime.clone(),
             from: from.node,
             seen,

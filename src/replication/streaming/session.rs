@@ -10,8 +10,9 @@ use annulus_engine::model::seen::SeenSet;
 use annulus_engine::model::{Instant, NamespaceId, PartitionId, Token};
 use annulus_engine::runtime::Runtime;
 
-use crate::shard::Lane;
-use crate::shard::context::Context;
+use crate::context::Context;
+use crate::context::done::Next;
+use crate::context::links::Lane;
 
 /// How often a page is requested: messages of this lane can be lost, and a new session reads the whole
 /// partition again.
@@ -21,9 +22,6 @@ const BUSY_PAUSE_NANOS: u64 = 5_000_000;
 
 /// A position: a token, and the key after which to continue, if any.
 pub(super) type Place = (Token, Option<(NamespaceId, Vec<u8>)>);
-
-/// Where the next page begins, as the helper reports it.
-pub(super) type Next = Option<(Token, NamespaceId, Vec<u8>)>;
 
 /// The state of one transfer.
 #[derive(Debug)]

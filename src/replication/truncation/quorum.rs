@@ -18,9 +18,9 @@ use annulus_net::wire::status::Status;
 
 use crate::commands::Command;
 use crate::commands::change::SchemaChange;
+use crate::context::Context;
 use crate::metadata::namespaces::{Level, Namespace, Schema};
 use crate::metadata::upgrade::TRUNCATE_LEVEL;
-use crate::shard::context::Context;
 
 /// The names, separated by commas, of the namespaces that a change truncates.
 pub(in crate::replication) fn truncated_names<'c>(

@@ -10,7 +10,7 @@ use rustls::client::danger::ServerCertVerifier as _;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{CertificateError, Error, RootCertStore};
 
-use crate::authority::Authority;
+use crate::metadata::authority::Authority;
 use crate::metadata::secret::ClusterSecret;
 
 const DAY: u64 = 24 * 3600;

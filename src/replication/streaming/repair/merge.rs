@@ -19,8 +19,8 @@ use annulus_engine::model::{Dot, Kind, NamespaceId, RecordRef, Token};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{MergedIn, Shard};
 
+use crate::context::late::LateRecords;
 use crate::metadata::namespaces::{Mode, Namespace, Schema};
-use crate::replication::linearizable::LateRecords;
 use crate::replication::replica::with_header;
 
 /// Most contents that are voted on at a time.

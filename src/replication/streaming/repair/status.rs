@@ -5,9 +5,9 @@ use annulus_engine::disk::Disk;
 use annulus_engine::model::PartitionId;
 use annulus_engine::runtime::Runtime;
 
+use crate::context::Context;
 use crate::metrics::ShardSnapshot;
 use crate::replication::streaming::repair::Repair;
-use crate::shard::context::Context;
 
 impl Repair {
     /// Adds the repair metrics.
@@ -54,18 +54,18 @@ impl Repair {
 
 /// The metrics of a single node, which only scrubs.
 fn note_scrub_in<D: Disk, R: Runtime>(cx: &Context<D, R>, snapshot: &mut ShardSnapshot) {
-    let scrubbed = cx.shard.stats().counters;
+    let scrubbed = cx.store.stats().counters;
     let counters = &mut snapshot.metrics.counters;
     counters.scrubbed_leaves = scrubbed.scrubbed_pieces;
     counters.scrub_damaged = scrubbed.scrub_damaged;
     counters.repair_read_bytes = scrubbed.scrubbed_bytes;
-    snapshot.gauges.scrub_bytes_left = cx.shard.scrub_bytes_left();
+    snapshot.gauges.scrub_bytes_left = cx.store.scrub_bytes_left();
     snapshot.gauges.partitions_damaged = damaged_partitions(cx).into();
 }
 
 /// Partitions of this shard with a range that cannot be read.
 fn damaged_partitions<D: Disk, R: Runtime>(cx: &Context<D, R>) -> u32 {
-    let unknown = cx.shard.unknown_ranges();
+    let unknown = cx.store.unknown_ranges();
     if unknown.is_empty() {
         return 0;
     }

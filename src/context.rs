@@ -1,0 +1,375 @@
+//! State that the services of a shard share: its records, the time, its node, and the links to other nodes.
+//!
+//! Invariant: no decisions are made here. A service borrows it for a call, beside its own state, which no
+//! other service touches.
+
+pub(crate) mod admin;
+pub(crate) mod admission;
+pub(crate) mod answer;
+pub(crate) mod done;
+pub(crate) mod fence;
+pub(crate) mod forwarded;
+pub(crate) mod hot;
+pub(crate) mod late;
+pub(crate) mod links;
+pub(crate) mod local;
+pub(crate) mod mesh;
+pub(crate) mod outbox;
+pub(crate) mod reply;
+pub(crate) mod sizes;
+pub(crate) mod truncation;
+pub(crate) mod view;
+pub(crate) mod waiting;
+pub(crate) mod writes;
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::rc::Rc;
+
+use annulus_cluster::anti_entropy::{Floor, PeerShard, Tracking};
+use annulus_cluster::coordinator::Moment;
+use annulus_cluster::message::{PeerMessage, Reason, WriteResult, check_record};
+use annulus_cluster::{NodeId, Topology};
+use annulus_engine::Error;
+use annulus_engine::disk::Disk;
+use annulus_engine::model::causality::ContextSecret;
+use annulus_engine::model::{
+    Instant, NamespaceId, PartitionId, Pieces, RecordRef, Timestamp, WallMicros,
+};
+use annulus_engine::runtime::Runtime;
+use annulus_engine::shard::{Applied, Shard};
+use annulus_net::server_connection::ServerFacts;
+use annulus_net::wire::fields::Version;
+use annulus_net::wire::frame::Opcode;
+use annulus_net::wire::response::{Failure, WriteFacts};
+use annulus_net::wire::status::Status;
+use futures_util::stream::FuturesUnordered;
+
+use crate::context::admin::NodeServices;
+use crate::context::admission::Admission;
+use crate::context::answer::{Answer, Origin};
+use crate::context::done::{Done, Task};
+use crate::context::fence::Fence;
+use crate::context::hot::HotKeys;
+use crate::context::late::LateRecords;
+use crate::context::links::Lane;
+use crate::context::mesh::{Mesh, ShardMap};
+use crate::context::outbox::Outbox;
+use crate::context::reply::failure_of;
+use crate::context::sizes::Sizes;
+use crate::context::truncation::Truncations;
+use crate::context::view::View;
+use crate::context::waiting::WaitingTasks;
+use crate::context::writes::WriteQueue;
+use crate::metadata::namespaces::{Mode, Namespace, Schema};
+use crate::metrics::{ShardMetrics, Usage};
+
+/// Most tasks (disk reads, conditional writes, scans) of one shard at a time.
+pub(crate) const TASKS_MAX: usize = 4096;
+
+/// What clients do and have stored, for operators.
+pub(crate) struct Watched {
+    /// Requests by namespace.
+    pub(crate) usage: RefCell<Usage>,
+    pub(crate) hot: HotKeys,
+    pub(crate) sizes: Sizes,
+}
+
+/// See the module.
+pub(crate) struct Context<D: Disk, R: Runtime> {
+    pub(crate) store: Shard<D, R>,
+    pub(crate) runtime: R,
+    /// Time of this loop iteration.
+    pub(crate) now: Instant,
+    pub(crate) wall: WallMicros,
+    /// The contents of the HELLO reply.
+    pub(crate) facts: Rc<ServerFacts>,
+    /// Which shard of the node serves which partition.
+    pub(crate) map: ShardMap,
+    /// Signs the contexts that clients carry.
+    pub(crate) secret: ContextSecret,
+    pub(crate) schema: Rc<Schema>,
+    pub(crate) services: Rc<dyn NodeServices>,
+    pub(crate) network: Network,
+    pub(crate) tasks: FuturesUnordered<Task>,
+    pub(crate) waiting: WaitingTasks,
+    pub(crate) metrics: Rc<RefCell<ShardMetrics>>,
+    /// Writes that were appended to the log and are not answered yet.
+    pub(crate) writes: WriteQueue,
+    pub(crate) admission: Admission,
+    /// The other shards of the node.
+    pub(crate) mesh: Mesh,
+    pub(crate) watched: Watched,
+    /// Merges records of linearizable keys that arrive late.
+    pub(crate) late: LateRecords,
+    /// Held by background merges that began under the current topology.
+    pub(crate) merging: Rc<()>,
+    /// Whether unreadable records were found that can be fetched from other replicas.
+    pub(crate) damage_met: bool,
+}
+
+impl<D: Disk, R: Runtime> Context<D, R> {
+    /// Both clocks of this loop iteration.
+    pub(crate) fn moment(&self) -> Moment {
+        Moment { now: self.now, wall: self.wall }
+    }
+
+    /// Runs a task in the background. Its result is handled in a later loop iteration.
+    pub(crate) fn spawn(&self, task: impl Future<Output = Done> + 'static) {
+        self.tasks.push(Box::pin(task));
+    }
+
+    /// To be held by merges that continue after this loop iteration: their topology is not retired before
+    /// they end.
+    pub(crate) fn merge_token(&self) -> Rc<()> {
+        Rc::clone(&self.merging)
+    }
+
+    pub(crate) fn namespace(&self, id: NamespaceId) -> Result<&Namespace, Failure<'static>> {
+        self.schema.resolve(id).ok_or_else(no_namespace)
+    }
+
+    /// Partitions of this shard that contain namespaces.
+    pub(crate) fn own_partitions(&self) -> Vec<PartitionId> {
+        let topology = &self.network.topology;
+        topology.partitions().filter(|partition| self.map.is_own(*partition)).collect()
+    }
+
+    /// Checks a record that came from a peer; returns the mode of its namespace.
+    pub(crate) fn check_peer_record(
+        &self,
+        record: &RecordRef<'_>,
+    ) -> Result<Mode, (Status, Reason)> {
+        self.check_record_in(self.schema.get(record.namespace), record)
+    }
+
+    /// The same for the record of a coordinator's write, which may have begun just before a truncation.
+    pub(crate) fn check_written_record(
+        &self,
+        coordinator: NodeId,
+        record: &RecordRef<'_>,
+    ) -> Result<Mode, (Status, Reason)> {
+        self.check_record_in(self.served_namespace(coordinator, record.namespace), record)
+    }
+
+    fn check_record_in(
+        &self,
+        namespace: Option<&Namespace>,
+        record: &RecordRef<'_>,
+    ) -> Result<Mode, (Status, Reason)> {
+        let (seed, bits) = (self.facts.welcome.hash_seed, self.map.partition_bits());
+        let partition = check_record(record, seed, bits, self.store.clock_horizon(self.wall))
+            .map_err(|reason| (Status::BAD_REQUEST, reason))?;
+        if !self.map.is_own(partition) {
+            return Err((Status::BAD_REQUEST, Reason::Shard));
+        }
+        match namespace {
+            Some(namespace) => Ok(namespace.mode),
+            None => Err((Status::NO_NAMESPACE, Reason::Namespace)),
+        }
+    }
+
+    /// Sets the purge floor of a partition: dead records at or below it may be purged.
+    pub(crate) fn set_floor(&self, floor: Floor) {
+        self.late.purge(floor.partition, floor.purge);
+        self.store.set_purge_floor(floor.partition, floor.purge);
+        self.store.set_stable(floor.partition, floor.stable);
+    }
+
+    /// Sends the result of a write to its coordinator.
+    pub(crate) fn answer_replica(&mut self, from: PeerShard, id: u64, answer: &Answer<'_>) {
+        match answer {
+            Answer::Failure(failure) => {
+                let result = WriteResult::Refused(failure.status.0, Reason::Status);
+                self.network.answer_write(from, id, result);
+            }
+            _ => self.acknowledge(from, id),
+        }
+    }
+
+    /// Acknowledges a write, with the durability that this shard provides.
+    pub(crate) fn acknowledge(&mut self, from: PeerShard, id: u64) {
+        let result = match self.store.durability_window_ms() {
+            0 => WriteResult::Durable,
+            window => WriteResult::Accepted(window),
+        };
+        self.network.answer_write(from, id, result);
+    }
+
+    /// Reports to the coordinator that its write was not applied.
+    pub(crate) fn refuse_write(&mut self, from: PeerShard, id: u64, error: &Error) {
+        let status = failure_of(error, "").status;
+        let result = WriteResult::Refused(status.0, Reason::Status);
+        self.network.answer_write(from, id, result);
+    }
+
+    /// Answers a request that another node forwarded to this one.
+    pub(crate) fn answer_forwarded(
+        &mut self,
+        from: PeerShard,
+        id: u64,
+        status: Status,
+        body: &[u8],
+    ) {
+        let done = PeerMessage::ForwardDone { id, status: status.0, body };
+        self.network.post(from, Lane::Foreground, &done);
+    }
+
+    /// How current this replica's answer about a key of the partition is: the timestamp up to which it has
+    /// all writes, and whether this node is one of the partition's replicas.
+    pub(crate) fn standing(
+        &self,
+        tracking: &Tracking,
+        partition: PartitionId,
+    ) -> (Timestamp, bool) {
+        let view = View { shard: &self.store, wall: self.wall };
+        let topology = &self.network.topology;
+        (tracking.as_of(partition, &view), topology.is_replica_of(partition, topology.own()))
+    }
+
+    /// The deadline of another node's request that has this much time left.
+    pub(crate) fn deadline_in(&self, micros: u32) -> Instant {
+        self.now.after_nanos(u64::from(micros) * 1000)
+    }
+
+    pub(crate) fn count_peer_refusal(&self, from: PeerShard) {
+        tracing::warn!(node = from.node.0, "a peer's request was refused");
+        self.metrics.borrow_mut().counters.peer_refused += 1;
+    }
+
+    /// Counts a failed client request, on the node that executes it.
+    pub(crate) fn count_failure(&self, answer: &Answer<'_>) {
+        let Answer::Failure(failure) = answer else { return };
+        self.watched.usage.borrow_mut().failed();
+        let counters = &mut self.metrics.borrow_mut().counters;
+        match failure.status {
+            Status::BUSY => counters.refused_busy += 1,
+            Status::FULL => counters.refused_full += 1,
+            Status::EXPIRED => counters.refused_expired += 1,
+            Status::CORRUPT => counters.corruptions += 1,
+            Status::MAY_BE_APPLIED => counters.errors_may_be_applied += 1,
+            _ => {}
+        }
+        if failure.status != Status::MAY_BE_APPLIED {
+            counters.errors_not_started += 1;
+        }
+    }
+
+    /// Counts a successful client read that had to wait.
+    pub(crate) fn count_read(&self, nanos: u64) {
+        self.metrics.borrow_mut().read_latency.record(nanos);
+        self.watched.usage.borrow_mut().got(nanos);
+    }
+
+    /// Counts a successful client write.
+    pub(crate) fn count_write(&self, began: Instant, bytes: usize, is_put: bool) {
+        let metrics = &mut *self.metrics.borrow_mut();
+        let nanos = self.now.nanos_since(began);
+        metrics.write_latency.record(nanos);
+        self.watched.usage.borrow_mut().wrote(nanos);
+        metrics.counters.user_write_bytes += bytes as u64;
+        if is_put {
+            metrics.counters.puts += 1;
+        } else {
+            metrics.counters.deletes += 1;
+        }
+    }
+
+    /// Facts about a write that was stored on this node only.
+    pub(crate) fn write_facts<'a>(
+        &self,
+        applied: &Applied,
+        context: &'a [u8],
+        trace: &'a [u8],
+    ) -> WriteFacts<'a> {
+        let window_ms = self.store.durability_window_ms();
+        WriteFacts {
+            version: Version { timestamp: applied.timestamp, dot: applied.dot },
+            acks: 1,
+            primary: 1,
+            durable: u8::from(window_ms == 0),
+            window_ms,
+            context,
+            trace,
+        }
+    }
+
+    /// Forwards a request to another shard.
+    ///
+    /// # Errors
+    /// Returns the origin if too many requests are under way already.
+    pub(crate) fn forward(
+        &mut self,
+        shard: u32,
+        opcode: Opcode,
+        body: Pieces,
+        deadline: Instant,
+        origin: Origin,
+    ) -> Result<(), Origin> {
+        self.mesh.forward((self.map.own(), shard), opcode, body, deadline, origin)?;
+        self.metrics.borrow_mut().counters.hops_out += 1;
+        Ok(())
+    }
+}
+
+/// A node that is connected.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Peer {
+    pub(crate) shard_count: u32,
+}
+
+/// The other nodes: where partitions are, which nodes are connected, and what is to be sent to them.
+pub(crate) struct Network {
+    pub(crate) topology: Rc<Topology>,
+    /// Nodes to which a link is up.
+    pub(crate) peers: BTreeMap<NodeId, Peer>,
+    pub(crate) outbox: Outbox,
+    /// Refuses requests that began under an older topology.
+    pub(crate) fence: Fence,
+    /// Which nodes have switched to the new IDs of truncated namespaces.
+    pub(crate) truncations: Truncations,
+    next_id: u64,
+}
+
+impl Network {
+    /// Ids of requests begin at `first_id`.
+    pub(crate) fn new(topology: Rc<Topology>, fence: Fence, first_id: u64) -> Network {
+        Network {
+            topology,
+            peers: BTreeMap::new(),
+            outbox: Outbox::default(),
+            fence,
+            truncations: Truncations::default(),
+            next_id: first_id,
+        }
+    }
+
+    /// Returns the id for a request to another node.
+    pub(crate) fn next_id(&mut self) -> u64 {
+        self.next_id += 1;
+        self.next_id
+    }
+
+    /// Queues a message for a shard of another node.
+    pub(crate) fn post(&mut self, to: PeerShard, lane: Lane, message: &PeerMessage<'_>) {
+        self.outbox.post(to, lane, message);
+    }
+
+    /// Answers a write of another node.
+    pub(crate) fn answer_write(&mut self, to: PeerShard, id: u64, result: WriteResult) {
+        self.post(to, Lane::Foreground, &PeerMessage::WriteDone { id, result });
+    }
+
+    /// The shard of another node that has the partition, if the node is connected.
+    pub(crate) fn peer_shard(&self, node: NodeId, partition: PartitionId) -> Option<PeerShard> {
+        let peer = self.peers.get(&node)?;
+        let shard = self.topology.cut().shard_of(partition, peer.shard_count);
+        Some(PeerShard { node, shard })
+    }
+}
+
+/// The refusal of a request for an unknown namespace.
+pub(crate) fn no_namespace() -> Failure<'static> {
+    Failure::new(Status::NO_NAMESPACE, "no namespace has this id")
+}

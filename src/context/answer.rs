@@ -1,0 +1,192 @@
+//! Answers to requests, and the origins that they return to.
+//!
+//! Invariant: an [`Origin`] is consumed by exactly one answer.
+
+use annulus_cluster::anti_entropy::PeerShard;
+use annulus_engine::disk::Disk;
+use annulus_engine::model::{Dot, Pieces, Timestamp, Value};
+use annulus_engine::runtime::Runtime;
+use annulus_net::server_connection::{Replies, Ticket};
+use annulus_net::wire::fields::Version;
+use annulus_net::wire::frame::{FRAME_BODY_MAX, Opcode};
+use annulus_net::wire::response::{self, BatchResults, Failure, ReadFacts, ValueRef, WriteFacts};
+use annulus_net::wire::status::Status;
+use futures_channel::oneshot;
+
+use crate::context::Context;
+
+/// Identifies a connection of this shard; never reused while answers to it may be under way.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ConnectionKey(pub u64);
+
+/// Where an answer goes.
+#[derive(Debug)]
+pub enum Origin {
+    /// A request of a connection.
+    Connection(ConnectionKey, Ticket),
+    /// One operation of a batch.
+    Batch {
+        /// The batch, in the shard server's table.
+        batch: usize,
+        /// The index of the operation.
+        index: u32,
+        /// Its opcode.
+        verb: Opcode,
+        /// Its queue among the unfinished operations of the connection.
+        place: u32,
+    },
+    /// A request that another shard forwarded.
+    Shard {
+        /// That shard.
+        shard: u32,
+        /// Its id for the request.
+        id: u64,
+    },
+    /// A write of a coordinator on another node, to be merged here.
+    Replica {
+        /// The coordinator.
+        from: PeerShard,
+        /// Its id for the write.
+        id: u64,
+    },
+    /// A client's request that another node forwarded.
+    Forward {
+        /// The shard of that node.
+        from: PeerShard,
+        /// Its id for the request.
+        id: u64,
+    },
+    /// An operation of a connection that speaks the Redis protocol.
+    Redis(ConnectionKey, Place),
+    /// A task of this shard that sent a request to another node.
+    Task(oneshot::Sender<(Status, Vec<u8>)>),
+}
+
+impl Origin {
+    /// Whether it is a client's request, which is counted here and nowhere else.
+    pub(crate) fn is_client(&self) -> bool {
+        match self {
+            Origin::Connection(..)
+            | Origin::Batch { .. }
+            | Origin::Shard { .. }
+            | Origin::Redis(..)
+            | Origin::Forward { .. } => true,
+            Origin::Replica { .. } | Origin::Task(_) => false,
+        }
+    }
+}
+
+/// An answer to a request.
+#[derive(Debug)]
+pub enum Answer<'a> {
+    /// The values of a key; none if it is absent.
+    Read(ReadFacts<'a>, &'a [ValueRef<'a>]),
+    /// The write was applied.
+    Written(WriteFacts<'a>),
+    /// The condition was false; the version is that of the live value.
+    ConditionFalse(WriteFacts<'a>),
+    /// The request failed.
+    Failure(Failure<'a>),
+    /// An encoded answer, for example that of another shard.
+    Raw(Status, Value<'a>),
+}
+
+impl Answer<'_> {
+    /// The write was not applied, because of the version found, if the key is live.
+    pub(crate) fn condition_false(found: Option<(Timestamp, Dot)>) -> Answer<'static> {
+        let (timestamp, dot) = found.unwrap_or_default();
+        let version = Version { timestamp, dot };
+        Answer::ConditionFalse(WriteFacts { version, ..WriteFacts::default() })
+    }
+
+    /// Answers a request of a connection.
+    pub(crate) fn to_connection(&self, replies: &mut Replies<'_>, ticket: Ticket) {
+        match self {
+            Answer::Read(facts, values) => replies.read(ticket, facts, values),
+            Answer::Written(facts) => replies.written(ticket, facts),
+            Answer::ConditionFalse(facts) => replies.condition_false(ticket, facts),
+            Answer::Failure(failure) => replies.failure(ticket, failure),
+            Answer::Raw(status, body) => replies.raw(ticket, *status, *body),
+        }
+    }
+
+    /// Adds the result to those of a batch.
+    pub(crate) fn to_batch(&self, results: &mut BatchResults, index: u32, verb: Opcode) {
+        match self {
+            Answer::Read(facts, values) => results.read(index, facts, values),
+            Answer::Written(facts) => results.write(index, verb, Status::OK, facts),
+            Answer::ConditionFalse(facts) => {
+                results.write(index, verb, Status::CONDITION_FALSE, facts);
+            }
+            Answer::Failure(failure) => results.failure(index, verb, failure),
+            Answer::Raw(status, body) => {
+                results.raw(index, verb, *status, &body.side_by_side());
+            }
+        }
+    }
+
+    /// Status and body, for another shard to forward. The pieces of a long value are shared, not copied.
+    pub(crate) fn to_pieces(&self) -> (Status, Pieces) {
+        match self {
+            Answer::Read(facts, values) if response::read_size(facts, values) > FRAME_BODY_MAX => {
+                (response::read_status(values), response::read_in_pieces(facts, values))
+            }
+            _ => {
+                let (status, body) = self.to_bytes();
+                (status, body.into())
+            }
+        }
+    }
+
+    /// Status and body, for another node to forward.
+    pub(crate) fn to_bytes(&self) -> (Status, Vec<u8>) {
+        let mut body = Vec::new();
+        let status = match self {
+            Answer::Read(facts, values) => {
+                response::encode_read(&mut body, facts, values);
+                response::read_status(values)
+            }
+            Answer::Written(facts) => {
+                response::encode_write(&mut body, facts);
+                Status::OK
+            }
+            Answer::ConditionFalse(facts) => {
+                response::encode_write(&mut body, facts);
+                Status::CONDITION_FALSE
+            }
+            Answer::Failure(failure) => {
+                response::encode_failure(&mut body, failure);
+                failure.status
+            }
+            Answer::Raw(status, bytes) => {
+                bytes.copy_to(&mut body);
+                *status
+            }
+        };
+        (status, body)
+    }
+}
+
+/// One operation of a Redis command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Place {
+    /// The command, counted from the first of the connection.
+    pub(crate) slot: u64,
+    /// Which of its operations.
+    pub(crate) part: u32,
+}
+
+/// Identifies the queue of a key's operations: stored with the request and returned with its answer. 0 is
+/// none.
+pub(crate) type QueueNumber = u32;
+
+/// Delivers answers. The services use this trait, so that they do not depend on the connections.
+pub(crate) trait Responder {
+    /// Sends an answer to its origin.
+    fn answer<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        origin: Origin,
+        answer: &Answer<'_>,
+    );
+}

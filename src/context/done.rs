@@ -1,0 +1,244 @@
+//! The results of the tasks of a shard. `event_loop/done.rs` handles them.
+
+use std::cell::RefCell;
+use std::future::Future;
+use std::pin::Pin;
+use std::rc::Rc;
+
+use annulus_cluster::NodeId;
+use annulus_cluster::anti_entropy::PeerShard;
+use annulus_cluster::coordinator::{OpId, WriteOp};
+use annulus_cluster::message::Want;
+use annulus_cluster::repair::{ReadId, Repairer};
+use annulus_engine::Error;
+use annulus_engine::log::Lsn;
+use annulus_engine::model::{Instant, NamespaceId, Record, Timestamp, Token, VersionVector};
+use annulus_engine::shard::{Found, Outcome};
+use annulus_net::wire::response::Page;
+use annulus_net::wire::status::Status;
+
+use crate::context::answer::Origin;
+use crate::context::reply::Pending;
+use crate::context::sizes::Counted;
+use crate::metadata::member_commands::Places;
+
+/// The result of a task.
+pub(crate) enum Done {
+    Read {
+        task: u64,
+        pending: Pending,
+        /// Taken before the read began.
+        base: VersionVector,
+        found: annulus_engine::Result<Found>,
+        began: Instant,
+    },
+    Write {
+        task: u64,
+        pending: Pending,
+        outcome: annulus_engine::Result<Outcome>,
+        /// Whether the log had accepted it, so that it may be applied despite an error.
+        begun: bool,
+        /// Siblings: the context to return, encoded.
+        context: Vec<u8>,
+        began: Instant,
+    },
+    Scan {
+        origin: Origin,
+        page: Page,
+        next: annulus_engine::Result<Option<(Token, Vec<u8>)>>,
+        began: Instant,
+    },
+    /// The sizes of the namespaces were counted.
+    Sized(Counted),
+    Admin {
+        origin: Origin,
+        reply: Result<Vec<u8>, (Status, String)>,
+    },
+    /// The highest level that all members support, or which member prevents an upgrade.
+    Agreed {
+        origin: Origin,
+        deadline: Instant,
+        level: Result<u16, String>,
+    },
+    /// The locations of all members; `None` if some did not reply.
+    Places(Option<Places>),
+    /// The register of namespaces has completed a change.
+    Changed(Changed),
+    /// A node has replied to a schema that truncates namespaces, or has failed to.
+    Switched(SwitchReply),
+    /// This node's vote on a register for another node, or why there is none.
+    Voted {
+        from: PeerShard,
+        vote: Result<Vec<u8>, String>,
+    },
+    /// Whether this node has acceptor state for the register of namespaces.
+    Recalled(Result<bool, String>),
+    /// A coordinator's record was merged, and is visible if a coordinator waits for it.
+    Merged {
+        origin: Option<(PeerShard, u64)>,
+        merged: annulus_engine::Result<()>,
+    },
+    /// A read for a coordinator on another node.
+    ReplicaRead {
+        from: PeerShard,
+        id: u64,
+        want: Want,
+        as_of: Timestamp,
+        is_primary: bool,
+        /// Taken before the read began.
+        base: VersionVector,
+        found: annulus_engine::Result<Found>,
+    },
+    /// The local part of a write that had to read the key first.
+    OwnWrite {
+        own: Box<OwnWrite>,
+        outcome: annulus_engine::Result<Outcome>,
+        begun: bool,
+        record: Option<Record>,
+    },
+    /// The local part of a read over the replicas.
+    OwnRead {
+        op: OpId,
+        as_of: Timestamp,
+        is_primary: bool,
+        /// Taken before the read began.
+        base: VersionVector,
+        found: annulus_engine::Result<Found>,
+    },
+    /// With `periodic` durability: the sync of this shard's own proposal for a register has ended.
+    ProposalSynced {
+        id: u64,
+        ballot: Timestamp,
+        is_synced: bool,
+    },
+    /// With `periodic` durability: the sync of another node's proposal for a register has ended.
+    AcceptSynced {
+        from: PeerShard,
+        id: u64,
+        synced: annulus_engine::Result<()>,
+    },
+    /// A ballot was drawn for an operation on a register, or could not be.
+    KeyBalloted {
+        id: u64,
+        version: annulus_cluster::linearizable::Version,
+        is_drawn: bool,
+    },
+    /// A register was read for its proposer.
+    KeyRead(KeyRead),
+    /// Another node's newer schema was adopted, or could not be.
+    Adopted(Result<(), (Status, String)>),
+    /// A page was read for a replica that catches up.
+    SyncServed {
+        to: PeerShard,
+        page: annulus_engine::Result<Vec<u8>>,
+    },
+    /// A scan for the Merkle trees of repair has ended.
+    RepairRead {
+        repairer: Rc<RefCell<Repairer>>,
+        id: ReadId,
+        read: annulus_engine::Result<u64>,
+    },
+    /// Records from a repair were merged.
+    RepairMerged {
+        from: PeerShard,
+        id: u64,
+        merged: annulus_engine::Result<u64>,
+    },
+    /// A page of a rebuild was merged.
+    Rebuilt {
+        id: u64,
+        page: annulus_engine::Result<FilledPage>,
+    },
+    /// A rebuilt range was marked as complete.
+    RebuildCleared {
+        id: u64,
+        cleared: annulus_engine::Result<()>,
+    },
+    /// A page of a catch-up was merged, and all of it is visible.
+    SyncMerged {
+        id: u64,
+        merged: annulus_engine::Result<MergedPage>,
+    },
+}
+
+pub(crate) type Task = Pin<Box<dyn Future<Output = Done>>>;
+
+/// A write that must read the key first, and its progress on this shard.
+#[derive(Debug)]
+pub(crate) struct OwnWrite {
+    /// Its id in `waiting`.
+    pub(crate) task: u64,
+    pub(crate) plan: WriteOp,
+    /// The topology generation by which it was planned.
+    pub(crate) epoch: u32,
+    pub(crate) deadline: Instant,
+    pub(crate) token: Token,
+    pub(crate) namespace: NamespaceId,
+    pub(crate) bytes: usize,
+    pub(crate) is_put: bool,
+    pub(crate) began: Instant,
+    pub(crate) traced: bool,
+}
+
+/// A key that was read for a proposer.
+#[derive(Debug)]
+pub(crate) struct KeyRead {
+    /// Another node, or `None` for this shard itself.
+    pub(crate) from: Option<PeerShard>,
+    pub(crate) id: u64,
+    /// The topology generation of the request.
+    pub(crate) epoch: u32,
+    pub(crate) ballot: Timestamp,
+    pub(crate) token: Token,
+    pub(crate) want: Want,
+    pub(crate) found: Result<Option<Record>, Error>,
+}
+
+/// A change that the register has completed and, if it was made, this node has adopted.
+#[derive(Debug)]
+pub(crate) struct Changed {
+    pub(crate) waiting: ChangeWaiter,
+    pub(crate) reply: Result<Vec<u8>, (Status, String)>,
+}
+
+/// The client that waits for a change, by task id, and until when.
+#[derive(Debug)]
+pub(crate) struct ChangeWaiter {
+    pub(crate) task: u64,
+    pub(crate) until: Instant,
+    /// The names of the namespaces that the change truncates.
+    pub(crate) truncated: Option<String>,
+}
+
+/// A node's reply to the schema of this generation, or the end of the wait for it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SwitchReply {
+    pub(crate) generation: u64,
+    pub(crate) node: NodeId,
+    pub(crate) is_confirmed: bool,
+}
+
+/// The result of merging a page.
+#[derive(Debug)]
+pub(crate) struct MergedPage {
+    /// The last write.
+    pub(crate) last: Lsn,
+    /// Number of records that were new here.
+    pub(crate) merged: u64,
+    /// A key must be repaired first.
+    pub(crate) is_spoiled: bool,
+    /// Where the next page begins.
+    pub(crate) next: Next,
+}
+
+/// The result of merging a page.
+#[derive(Debug)]
+pub(crate) struct FilledPage {
+    /// Number of records that were new here.
+    pub(crate) merged: u64,
+    /// Where the next page begins; `None` at the end of the range.
+    pub(crate) next: Next,
+}
+
+/// Where the next page begins, as the helper reports it.
+pub(crate) type Next = Option<(Token, NamespaceId, Vec<u8>)>;

@@ -1,0 +1,53 @@
+//! The topology generations that this shard still accepts. `replication/fence.rs` refuses the requests of older ones.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use annulus_cluster::rebalance::Stage;
+use annulus_cluster::{NodeId, Topology};
+use annulus_engine::model::{Instant, PartitionId};
+
+/// Which topology generations are still accepted.
+#[derive(Debug)]
+pub(crate) struct Fence {
+    /// Always true, except in a test that shows what the fence is for.
+    pub(crate) is_on: bool,
+    /// Requests below this topology generation are refused.
+    pub(crate) confirmed: u32,
+    /// Partitions that move here, with the topology generation since which coordinators write to this node.
+    coming: BTreeMap<PartitionId, u32>,
+    /// Nodes that may not have split their partitions as often as this shard: see `replication/rebalance/split.rs`.
+    pub(crate) behind: BTreeSet<NodeId>,
+    pub(crate) next_telling: Instant,
+}
+
+impl Fence {
+    /// For a start: no request of a topology older than `generation` is in progress.
+    pub(crate) fn new(is_on: bool, generation: u32, now: Instant) -> Fence {
+        Fence {
+            is_on,
+            confirmed: generation,
+            coming: BTreeMap::new(),
+            behind: BTreeSet::new(),
+            next_telling: now,
+        }
+    }
+
+    /// The topology generation since which coordinators write a partition here that moves here.
+    pub(crate) fn written_since(&self, partition: PartitionId) -> Option<u32> {
+        self.coming.get(&partition).copied()
+    }
+
+    /// Records the partitions that move here in a new topology.
+    pub(crate) fn follow(&mut self, topology: &Topology, before: u32) {
+        let is_next = before + 1 == topology.generation();
+        let known = std::mem::take(&mut self.coming);
+        for partition in topology.partitions() {
+            let is_written = matches!(topology.stage(partition), Stage::Both | Stage::New);
+            if is_written && topology.moves_here_from(partition).is_some() {
+                // If a generation was skipped, the partition may have been in another state meanwhile.
+                let since = known.get(&partition).copied().filter(|_| is_next);
+                self.coming.insert(partition, since.unwrap_or(topology.generation()));
+            }
+        }
+    }
+}

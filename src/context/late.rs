@@ -1,0 +1,98 @@
+//! Records of registers that arrive late: by catch-up, repair or rebuild, not from their proposer.
+//!
+//! Invariant: a late record is merged only where an ACCEPT would be, above every promise of its key;
+//! otherwise the key is repaired, which merges what is known to be chosen. A replica that has not caught up
+//! since it lost its disk has promised nothing, and merges all.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
+
+use annulus_cluster::NodeId;
+use annulus_cluster::linearizable::Promises;
+use annulus_engine::Result;
+use annulus_engine::disk::Disk;
+use annulus_engine::log::Lsn;
+use annulus_engine::model::{NamespaceId, PartitionId, RecordRef, Timestamp, Token, WallMicros};
+use annulus_engine::runtime::Runtime;
+use annulus_engine::shard::Shard;
+
+/// Most keys that wait for repair. Further ones are found again.
+const WANTED_MAX: usize = 1024;
+
+type Key = (Token, NamespaceId, Vec<u8>);
+
+/// Keys to repair, each once, with the timestamp of the newest late record.
+#[derive(Debug, Default)]
+pub(crate) struct Wanted {
+    line: VecDeque<Key>,
+    known: BTreeMap<Key, Timestamp>,
+}
+
+impl Wanted {
+    fn push(&mut self, record: &RecordRef<'_>) {
+        let key = (record.token, record.namespace, record.key.to_vec());
+        if let Some(late) = self.known.get_mut(&key) {
+            *late = record.timestamp.max(*late);
+        } else if self.line.len() < WANTED_MAX {
+            self.known.insert(key.clone(), record.timestamp);
+            self.line.push_back(key);
+        }
+    }
+
+    pub(crate) fn take(&mut self) -> Option<(Key, Timestamp)> {
+        let key = self.line.pop_front()?;
+        let late = self.known.remove(&key)?;
+        Some((key, late))
+    }
+}
+
+/// Checks for tasks that merge records. Cheap to clone.
+#[derive(Clone, Debug)]
+pub(crate) struct LateRecords {
+    promises: Rc<RefCell<Promises>>,
+    wanted: Rc<RefCell<Wanted>>,
+}
+
+impl LateRecords {
+    pub(crate) fn new(
+        promises: &Rc<RefCell<Promises>>,
+        wanted: &Rc<RefCell<Wanted>>,
+    ) -> LateRecords {
+        LateRecords { promises: Rc::clone(promises), wanted: Rc::clone(wanted) }
+    }
+
+    /// Tombstones of the partition at or below the floor may be purged.
+    pub(crate) fn purge(&self, partition: PartitionId, floor: Timestamp) {
+        self.promises.borrow_mut().purge(partition, floor);
+    }
+
+    /// Refuses ballots of the partition up to this floor from now on.
+    pub(crate) fn raise(&self, partition: PartitionId, floor: Timestamp) {
+        self.promises.borrow_mut().raise(partition, floor);
+    }
+
+    /// Merges a record of a linearizable namespace if no promise forbids it; otherwise schedules a repair of
+    /// the key and returns `None`.
+    ///
+    /// # Errors
+    /// As [`Shard::merge_again`].
+    pub(crate) fn merge<D: Disk, R: Runtime>(
+        &self,
+        shard: &Shard<D, R>,
+        record: &RecordRef<'_>,
+        wall: WallMicros,
+    ) -> Result<Option<Lsn>> {
+        let partition = shard.partition_of(record.token);
+        let proposer = NodeId(record.dot.origin.0);
+        let is_allowed = self.promises.borrow().may_merge(record.token, record.timestamp, proposer)
+            || !shard.is_founded(partition);
+        if !is_allowed {
+            self.wanted.borrow_mut().push(record);
+            return Ok(None);
+        }
+        let lsn = shard.merge_again(record, wall)?;
+        self.promises.borrow_mut().merged(record.token, record.timestamp);
+        Ok(Some(lsn))
+    }
+}

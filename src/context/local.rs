@@ -1,0 +1,402 @@
+//! Operations that need no other replica: read from memory or in a task, appended to the log.
+//!
+//! Invariant: a request is refused before anything is done, or it gets exactly one answer. The common cases
+//! (a read from memory or cache, a blind write) neither allocate nor start a task.
+
+use annulus_engine::disk::Disk;
+use annulus_engine::model::causality::{BoundContext, Context as Causality, KeyState};
+use annulus_engine::model::context::BadContext;
+use annulus_engine::model::{Instant, NamespaceId, Pieces, Timestamp, Token, Value};
+use annulus_engine::runtime::Runtime;
+use annulus_engine::shard::{Condition, Merge, Mutation, Outcome, Probe};
+use annulus_net::wire::fields::{self, OperationFlags, Ttl};
+use annulus_net::wire::operation::{Get, Operation, WriteOptions};
+use annulus_net::wire::response::{Failure, ReadFacts};
+use annulus_net::wire::status::Status;
+
+use crate::context::admission::Place;
+use crate::context::answer::Answer;
+use crate::context::done::Done;
+use crate::context::reply::{
+    Pending, ReadKey, Target, context_of, failure_of, in_vain, sign, told, with_values,
+};
+use crate::context::writes::{Waiting, WriteOrigin};
+use crate::context::{Context, TASKS_MAX};
+use crate::metadata::namespaces::{Mode, Namespace};
+
+/// Most earlier IDs of a truncated namespace against which the signature of a context is checked.
+const CONTEXT_IDS_MAX: usize = 64;
+
+/// A client's operation, with the defaults of its namespace.
+pub(crate) enum Asked<'a> {
+    Read(&'a Get<'a>),
+    Write(ClientWrite<'a>),
+}
+
+/// A put or a delete.
+pub(crate) struct ClientWrite<'a> {
+    pub(crate) token: Token,
+    pub(crate) namespace: NamespaceId,
+    pub(crate) key: &'a [u8],
+    /// `None` deletes.
+    pub(crate) value: Option<Value<'a>>,
+    pub(crate) expiry_ms: u64,
+    pub(crate) options: &'a WriteOptions<'a>,
+}
+
+/// A mutation that outlives its request, because a task has to read the key first.
+pub(crate) struct OwnedMutation {
+    token: Token,
+    namespace: NamespaceId,
+    pub(crate) merge: Merge,
+    pub(crate) key: Vec<u8>,
+    value: Option<Pieces>,
+    expiry_ms: u64,
+    context: Option<Causality>,
+    condition: Condition,
+}
+
+impl OwnedMutation {
+    pub(crate) fn of(mutation: &Mutation<'_>) -> OwnedMutation {
+        OwnedMutation {
+            token: mutation.token,
+            namespace: mutation.namespace,
+            merge: mutation.merge,
+            key: mutation.key.to_vec(),
+            value: mutation.value.map(Pieces::of),
+            expiry_ms: mutation.expiry_ms,
+            context: mutation.context.cloned(),
+            condition: mutation.condition,
+        }
+    }
+
+    pub(crate) fn as_ref(&self) -> Mutation<'_> {
+        Mutation {
+            token: self.token,
+            namespace: self.namespace,
+            merge: self.merge,
+            key: &self.key,
+            value: self.value.as_ref().map(Pieces::value),
+            expiry_ms: self.expiry_ms,
+            context: self.context.as_ref(),
+            condition: self.condition,
+        }
+    }
+}
+
+impl<D: Disk, R: Runtime> Context<D, R> {
+    /// Completes an operation with the defaults of its namespace.
+    #[inline]
+    pub(crate) fn asked<'a>(
+        &self,
+        operation: &'a Operation<'a>,
+    ) -> Result<Asked<'a>, Failure<'static>> {
+        Ok(Asked::Write(match operation {
+            Operation::Get(get) => return Ok(Asked::Read(get)),
+            Operation::Put(put) => ClientWrite {
+                token: put.token,
+                namespace: put.namespace,
+                key: put.key,
+                value: Some(put.value),
+                expiry_ms: self.expiry(put.namespace, put.ttl)?,
+                options: &put.options,
+            },
+            Operation::Delete(delete) => ClientWrite {
+                token: delete.token,
+                namespace: delete.namespace,
+                key: delete.key,
+                value: None,
+                expiry_ms: 0,
+                options: &delete.options,
+            },
+        }))
+    }
+
+    /// Executes an operation that needs no other replica.
+    pub(crate) fn carry_out_alone(
+        &mut self,
+        target: Target<'_, '_>,
+        deadline: Instant,
+        operation: &Operation<'_>,
+    ) {
+        match self.asked(operation) {
+            Ok(Asked::Read(get)) => {
+                let as_of = self.store.complete_up_to(self.wall);
+                self.get(target, deadline, get, as_of);
+            }
+            Ok(Asked::Write(write)) => self.write(target, deadline, &write),
+            Err(failure) => target.answer(&Answer::Failure(failure)),
+        }
+    }
+
+    /// When a value expires, in milliseconds since 2024-01-01; 0 is never.
+    pub(crate) fn expiry(&self, namespace: NamespaceId, ttl: Ttl) -> Result<u64, Failure<'static>> {
+        let now = self.wall.as_millis();
+        let millis = match ttl {
+            // A time in the past is kept: the value has expired, and the one that it replaces is gone.
+            Ttl::At(moment) if moment <= now => return Ok(moment),
+            Ttl::At(moment) => moment - now,
+            Ttl::Never => 0,
+            Ttl::Default => self.namespace(namespace)?.ttl_ms,
+            Ttl::Millis(millis) => millis,
+        };
+        let longest = annulus_engine::model::limits::TTL_MS_MAX;
+        if millis > longest {
+            return Err(
+                Failure::new(Status::BAD_REQUEST, "the time to live is too long").detail(longest)
+            );
+        }
+        Ok(if millis == 0 { 0 } else { now + millis })
+    }
+
+    pub(crate) fn get(
+        &mut self,
+        target: Target<'_, '_>,
+        deadline: Instant,
+        get: &Get<'_>,
+        as_of: Timestamp,
+    ) {
+        if let Err(failure) = self.namespace(get.namespace) {
+            return target.answer(&Answer::Failure(failure));
+        }
+        let (wall, secret) = (self.wall, self.secret);
+        let trace = if get.flags.has(OperationFlags::TRACE) {
+            self.store.explain(get.token, get.namespace, get.key).into_bytes()
+        } else {
+            Vec::new()
+        };
+        let mut target = Some(target);
+        let shard = &self.store;
+        let probe = shard.probe(get.token, get.namespace, get.key, |found| {
+            let context = |state: &KeyState<'_>| {
+                let context = context_of(state, &shard.base(get.token));
+                sign(context, secret, get.namespace, get.token)
+            };
+            let Get { namespace, token, flags, .. } = *get;
+            let key = ReadKey { secret, namespace, token, flags };
+            with_values(key, found.as_ref(), wall, context, |found| {
+                let answer = match &found {
+                    Ok((values, context)) => {
+                        let trace = &trace;
+                        let facts = ReadFacts { as_of, answers: 1, primaries: 1, context, trace };
+                        Answer::Read(facts, values)
+                    }
+                    Err(failure) => Answer::Failure(*failure),
+                };
+                if let Some(target) = target.take() {
+                    target.answer(&answer);
+                }
+                found.is_ok_and(|(values, _)| !values.is_empty())
+            })
+        });
+        let counters = &mut self.metrics.borrow_mut().counters;
+        counters.gets += 1;
+        match (probe, target) {
+            (Probe::Done(hit), _) => {
+                counters.get_hits += u64::from(hit);
+                counters.get_memory_hits += u64::from(hit);
+                self.watched.usage.get_mut().got_at_once();
+                self.admission.answered();
+            }
+            (Probe::Pending(_), Some(target)) if self.tasks.len() >= TASKS_MAX => {
+                counters.refused_busy += 1;
+                let failure = Failure::new(Status::BUSY, "too many reads wait for the disk");
+                target.answer(&Answer::Failure(failure.retry_after(2)));
+            }
+            (Probe::Pending(_), Some(target))
+                if self.admission.is_in_vain(
+                    Place::Read,
+                    self.tasks.len(),
+                    deadline.nanos_since(self.now),
+                ) =>
+            {
+                counters.refused_busy += 1;
+                target.answer(&Answer::Failure(in_vain()));
+            }
+            (Probe::Pending(read), Some(target)) => {
+                let task = self.waiting.add(target.defer(), deadline, Status::EXPIRED);
+                let (shard, began) = (self.store.clone(), self.now);
+                let base = shard.base(get.token);
+                let pending = Pending {
+                    namespace: get.namespace,
+                    token: get.token,
+                    flags: get.flags,
+                    as_of,
+                    bytes: 0,
+                    is_put: false,
+                };
+                self.tasks.push(Box::pin(async move {
+                    let found = read.finish(&shard).await;
+                    Done::Read { task, pending, base, found, began }
+                }));
+            }
+            (Probe::Pending(_), None) => {}
+        }
+    }
+
+    pub(crate) fn write(
+        &mut self,
+        target: Target<'_, '_>,
+        deadline: Instant,
+        write: &ClientWrite<'_>,
+    ) {
+        let (mutation, context) = match self.mutation(write) {
+            Ok(mutation) => mutation,
+            Err(failure) => return target.answer(&Answer::Failure(failure)),
+        };
+        let mutation = Mutation { context: context.as_ref(), ..mutation };
+        let ClientWrite { key, value, options, .. } = *write;
+        let bytes = key.len() + value.map_or(0, |value| value.len());
+        if self.is_in_vain(Place::Log, deadline) {
+            return self.refuse_in_vain(target);
+        }
+        let applied = match self.store.apply_from_memory(&mutation, self.wall) {
+            Ok(Some(Outcome::Applied(applied))) => applied,
+            Ok(Some(Outcome::ConditionFalse(version))) => {
+                self.admission.answered();
+                return target.answer(&Answer::condition_false(version));
+            }
+            Ok(None) => return self.write_after_read(target, deadline, &mutation, options.flags),
+            Err(error) => {
+                let message = told(&error);
+                let answer = Answer::Failure(failure_of(&error, &message));
+                self.count_failure(&answer);
+                return target.answer(&answer);
+            }
+        };
+        let delay = self.store.write_delay_nanos(bytes, self.now);
+        let trace = options.flags.has(OperationFlags::TRACE);
+        if delay == 0 && !trace && self.writes.is_empty() && self.store.visible() >= applied.lsn {
+            self.count_write(self.now, bytes, value.is_some());
+            self.admission.answered();
+            return target.answer(&Answer::Written(self.write_facts(&applied, &[], &[])));
+        }
+        self.metrics.borrow_mut().counters.write_delay_nanos += delay;
+        self.writes.push(Waiting {
+            applied,
+            deadline,
+            not_before: self.now.after_nanos(delay),
+            began: self.now,
+            bytes,
+            is_put: value.is_some(),
+            namespace: write.namespace,
+            origin: Some(WriteOrigin::Request(target.defer())),
+            trace,
+        });
+    }
+
+    /// The mutation of a write, and the context that the client sent, which the caller adds to it.
+    pub(crate) fn mutation<'a>(
+        &self,
+        write: &ClientWrite<'a>,
+    ) -> Result<(Mutation<'a>, Option<Causality>), Failure<'static>> {
+        let ClientWrite { token, namespace, key, value, expiry_ms, options } = *write;
+        let merge = merge_of(self.namespace(namespace)?);
+        let context = match options.context {
+            Some(bytes) => self.open_context(namespace, token, bytes)?,
+            None => None,
+        };
+        let condition = match options.condition {
+            fields::Condition::Always => Condition::None,
+            fields::Condition::IfAbsent => Condition::Absent,
+            fields::Condition::IfVersion(version) => {
+                Condition::Version(version.timestamp, version.dot)
+            }
+        };
+        let mutation =
+            Mutation { token, namespace, merge, key, value, expiry_ms, context: None, condition };
+        Ok((mutation, context))
+    }
+
+    /// The context of a write; `None` if it is from before a truncation, so that it covers no existing value.
+    fn open_context(
+        &self,
+        namespace: NamespaceId,
+        token: Token,
+        bytes: &[u8],
+    ) -> Result<Option<Causality>, Failure<'static>> {
+        let refuse = |what| Failure::new(Status::BAD_CONTEXT, what);
+        let decode = |id| BoundContext::decode(self.secret, id, token, bytes);
+        let bound = match decode(namespace) {
+            Ok(bound) => bound,
+            Err(error) => {
+                let mut earlier = self.schema.earlier_ids(self.schema.current_id(namespace));
+                // Older IDs are not tried: ignoring a context never replaces a value that its client has not read.
+                let is_outdated = error == BadContext::NotOfThisKey
+                    && (earlier.by_ref().take(CONTEXT_IDS_MAX).any(|id| decode(id).is_ok())
+                        || earlier.next().is_some());
+                let what = "the context is not one that was given out for this key";
+                return if is_outdated { Ok(None) } else { Err(refuse(what)) };
+            }
+        };
+        bound
+            .check_issued(|origin| self.store.issued(token, origin))
+            .map_err(|_| refuse("the context names writes that were never made"))?;
+        Ok(Some(bound.context))
+    }
+
+    fn write_after_read(
+        &mut self,
+        target: Target<'_, '_>,
+        deadline: Instant,
+        mutation: &Mutation<'_>,
+        flags: OperationFlags,
+    ) {
+        if self.tasks.len() >= TASKS_MAX {
+            let failure = Failure::new(Status::BUSY, "too many writes wait for a read");
+            return target.answer(&Answer::Failure(failure.retry_after(2)));
+        }
+        if self.is_in_vain(Place::Read, deadline) {
+            return self.refuse_in_vain(target);
+        }
+        let task = self.waiting.add(target.defer(), deadline, Status::MAY_BE_APPLIED);
+        let (shard, began, secret) = (self.store.clone(), self.now, self.secret);
+        let pending = Pending {
+            namespace: mutation.namespace,
+            token: mutation.token,
+            flags,
+            as_of: Timestamp::ZERO,
+            bytes: mutation.key.len() + mutation.value.map_or(0, |value| value.len()),
+            is_put: mutation.value.is_some(),
+        };
+        let mutation = OwnedMutation::of(mutation);
+        self.spawn(async move {
+            let mut outcome = shard.apply_after_read(&mutation.as_ref()).await;
+            let mut context = Vec::new();
+            let mut begun = false;
+            if let Ok(Outcome::Applied(applied)) = outcome {
+                begun = true;
+                if let Err(error) = shard.wait_visible(applied.lsn).await {
+                    outcome = Err(error);
+                } else if mutation.merge == Merge::Siblings
+                    && let Ok(Some(record)) =
+                        shard.get(pending.token, pending.namespace, &mutation.key).await
+                    && let Ok(state) = KeyState::of_record(&record.as_ref())
+                {
+                    context = sign(state.context(), secret, pending.namespace, pending.token);
+                }
+            }
+            Done::Write { task, pending, outcome, begun, context, began }
+        });
+    }
+
+    /// Whether a request would only wait for this shard's disk until its deadline.
+    pub(crate) fn is_in_vain(&self, place: Place, deadline: Instant) -> bool {
+        let waiting = if place == Place::Log { self.writes.len() } else { self.tasks.len() };
+        self.admission.is_in_vain(place, waiting, deadline.nanos_since(self.now))
+    }
+
+    /// Refuses a request before any work was done for it.
+    pub(crate) fn refuse_in_vain(&self, target: Target<'_, '_>) {
+        let answer = Answer::Failure(in_vain());
+        self.count_failure(&answer);
+        target.answer(&answer);
+    }
+}
+
+fn merge_of(namespace: &Namespace) -> Merge {
+    match namespace.mode {
+        Mode::Siblings => Merge::Siblings,
+        Mode::Lww | Mode::Linearizable => Merge::LastWriteWins,
+    }
+}

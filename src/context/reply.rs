@@ -1,0 +1,210 @@
+//! Builds replies from records and errors, and delivers those that are ready at once.
+
+use annulus_cluster::NodeId;
+use annulus_cluster::anti_entropy::PeerShard;
+use annulus_engine::Error;
+use annulus_engine::model::causality::{BoundContext, Context, ContextSecret, KeyState};
+use annulus_engine::model::context::{VERSION_CONTEXT_SIZE, version_context};
+use annulus_engine::model::{
+    Kind, NamespaceId, Pieces, RecordRef, Timestamp, Token, Value, VersionVector, WallMicros,
+};
+use annulus_net::server_connection::{Replies, Ticket};
+use annulus_net::wire::fields::{OperationFlags, Version};
+use annulus_net::wire::frame::Opcode;
+use annulus_net::wire::response::{BatchResults, Failure, ValueRef};
+use annulus_net::wire::status::Status;
+
+use crate::context::answer::{Answer, ConnectionKey, Origin, Place, QueueNumber};
+use crate::context::mesh::Message;
+
+/// State of a request while a task works on it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Pending {
+    pub(crate) namespace: NamespaceId,
+    pub(crate) token: Token,
+    pub(crate) flags: OperationFlags,
+    pub(crate) as_of: Timestamp,
+    pub(crate) bytes: usize,
+    pub(crate) is_put: bool,
+}
+
+/// The destination of an answer that may be given at once.
+pub(crate) enum Target<'r, 's> {
+    /// A request of the connection whose bytes are being processed.
+    Connection(&'r mut Replies<'s>, ConnectionKey, Ticket),
+    /// One operation of the batch that is being started.
+    Batch(&'r mut BatchResults, usize, u32, Opcode, QueueNumber),
+    /// Another shard, through the outbox.
+    Shard(&'r mut Vec<(u32, Message)>, u32, u64),
+    /// An operation of a connection that speaks the Redis protocol, whose answer this takes.
+    Redis(&'r mut dyn FnMut(&Answer<'_>), ConnectionKey, Place),
+    /// Another node, which forwarded the request.
+    Forward(&'r mut Vec<(PeerShard, u64, Status, Vec<u8>)>, PeerShard, u64),
+    /// A request that was held during a truncation; the caller delivers the answer.
+    Held(&'r mut Option<(Origin, Status, Pieces)>, Origin),
+}
+
+impl Target<'_, '_> {
+    /// The node on which a shard has already chosen the ID of the request's namespace, if one has.
+    pub(crate) fn forwarder(&self, own: NodeId) -> Option<NodeId> {
+        match self {
+            Target::Forward(_, from, _) => Some(from.node),
+            Target::Shard(..) | Target::Held(..) => Some(own),
+            Target::Connection(..) | Target::Batch(..) | Target::Redis(..) => None,
+        }
+    }
+
+    pub(crate) fn answer(self, answer: &Answer<'_>) {
+        match self {
+            Target::Forward(answers, from, id) => {
+                let (status, body) = answer.to_bytes();
+                answers.push((from, id, status, body));
+            }
+            Target::Connection(replies, _, ticket) => answer.to_connection(replies, ticket),
+            Target::Redis(take, ..) => take(answer),
+            Target::Held(slot, origin) => {
+                let (status, body) = answer.to_pieces();
+                *slot = Some((origin, status, body));
+            }
+            Target::Batch(results, _, index, verb, _) => answer.to_batch(results, index, verb),
+            Target::Shard(outbox, shard, id) => {
+                let (status, body) = answer.to_pieces();
+                outbox.push((shard, Message::Answer { id, status, body }));
+            }
+        }
+    }
+
+    pub(crate) fn defer(self) -> Origin {
+        match self {
+            Target::Held(_, origin) => origin,
+            Target::Forward(_, from, id) => Origin::Forward { from, id },
+            Target::Connection(_, connection, ticket) => Origin::Connection(connection, ticket),
+            Target::Redis(_, connection, place) => Origin::Redis(connection, place),
+            Target::Batch(_, batch, index, verb, place) => {
+                Origin::Batch { batch, index, verb, place }
+            }
+            Target::Shard(_, shard, id) => Origin::Shard { shard, id },
+        }
+    }
+}
+
+/// An error as clients are told: the places of files are for the log.
+pub(crate) fn told(error: &Error) -> String {
+    match error {
+        Error::Io { source, .. } => format!("the disk of this shard fails: {source}"),
+        Error::Corrupt { what, .. } => format!("data of this shard is damaged: {what}"),
+        Error::Mismatch { what, .. } => format!("files of this shard do not fit: {what}"),
+        _ => error.to_string(),
+    }
+}
+
+/// Converts an engine error to a failure of the protocol.
+pub(crate) fn failure_of<'a>(error: &Error, message: &'a str) -> Failure<'a> {
+    let status = match error {
+        Error::Busy { .. } => Status::BUSY,
+        Error::Full { .. } => Status::FULL,
+        Error::Invalid { .. } => Status::BAD_REQUEST,
+        Error::ClockSkew(_) => Status::CLOCK_SKEW,
+        Error::TooManySiblings(_) => Status::SIBLINGS_FULL,
+        Error::Corrupt { .. } => Status::CORRUPT,
+        Error::Poisoned { .. } | Error::Mismatch { .. } | Error::Io { .. } => Status::UNAVAILABLE,
+    };
+    let failure = Failure::new(status, message);
+    match error {
+        Error::Busy { .. } => failure.retry_after(2),
+        // The shard is being reopened.
+        Error::Poisoned { .. } => failure.retry_after(100),
+        _ => failure,
+    }
+}
+
+/// The context of a client that has read this state: all writes in the state, and all in `base`, which was
+/// taken before the state was read. States are stored without the writes that `base` covers.
+pub(crate) fn context_of(state: &KeyState<'_>, base: &VersionVector) -> Context {
+    let mut state = state.clone();
+    state.fill(base);
+    state.context()
+}
+
+/// The key that was read, and the secret that signs its context.
+#[derive(Clone, Copy)]
+pub(crate) struct ReadKey {
+    pub(crate) secret: ContextSecret,
+    pub(crate) namespace: NamespaceId,
+    pub(crate) token: Token,
+    pub(crate) flags: OperationFlags,
+}
+
+impl ReadKey {
+    /// The context of an answer with this version, or with a deletion at this version.
+    pub(crate) fn context_of(self, version: Timestamp) -> [u8; VERSION_CONTEXT_SIZE] {
+        version_context(self.secret, self.namespace, self.token, version)
+    }
+
+    /// Passes that context to `show`, or an empty one if the client wants none.
+    fn with_context<T>(self, version: Timestamp, show: impl FnOnce(&[u8]) -> T) -> T {
+        match self.flags.has(OperationFlags::NO_CONTEXT) {
+            true => show(&[]),
+            false => show(&self.context_of(version)),
+        }
+    }
+}
+
+/// Passes the live values of a record and the encoded context to `show`, or a failure if they cannot be read.
+/// `context` encodes that of siblings.
+pub(crate) fn with_values<T>(
+    key: ReadKey,
+    record: Option<&RecordRef<'_>>,
+    wall: WallMicros,
+    context: impl FnOnce(&KeyState<'_>) -> Vec<u8>,
+    show: impl FnOnce(Result<(&[ValueRef<'_>], &[u8]), Failure<'static>>) -> T,
+) -> T {
+    let version_only = key.flags.has(OperationFlags::VERSION_ONLY);
+    match record {
+        None => key.with_context(Timestamp::ZERO, |context| show(Ok((&[], context)))),
+        Some(record) if record.kind == Kind::Siblings => {
+            // The checksum of its block is correct, so this is a bug. An empty answer would look like data
+            // loss.
+            let Ok(state) = KeyState::of_record(record) else {
+                let what = "the siblings of the key cannot be read; please report it";
+                return show(Err(Failure::new(Status::CORRUPT, what)));
+            };
+            let values: Vec<ValueRef<'_>> = state
+                .live(wall)
+                .map(|sibling| ValueRef {
+                    version: Version { timestamp: sibling.timestamp, dot: sibling.dot },
+                    expiry_ms: sibling.expiry_ms,
+                    value: if version_only { Value::EMPTY } else { sibling.value },
+                })
+                .collect();
+            let no_context = key.flags.has(OperationFlags::NO_CONTEXT);
+            let context = if no_context { Vec::new() } else { context(&state) };
+            show(Ok((&values, &context)))
+        }
+        Some(record) if record.is_live(wall) => {
+            let mut value = ValueRef::from(record);
+            if version_only {
+                value.value = Value::EMPTY;
+            }
+            key.with_context(record.timestamp, |context| show(Ok((&[value], context))))
+        }
+        // Deleted or expired: the next write must be newer than that, too.
+        Some(record) => key.with_context(record.timestamp, |context| show(Ok((&[], context)))),
+    }
+}
+
+/// The request would wait beyond its deadline.
+pub(crate) fn in_vain() -> Failure<'static> {
+    Failure::new(Status::BUSY, "too much waits to come to it before its deadline").retry_after(5)
+}
+
+pub(crate) fn sign(
+    context: Context,
+    secret: annulus_engine::model::causality::ContextSecret,
+    namespace: NamespaceId,
+    token: Token,
+) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(48);
+    BoundContext { context, epoch: 1 }.encode(secret, namespace, token, &mut bytes);
+    bytes
+}

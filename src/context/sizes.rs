@@ -1,0 +1,186 @@
+//! How many keys and bytes each namespace has on this shard: an estimate, from as many records as can be read in a
+//! moment. A small store is counted completely.
+//!
+//! Invariant: counting takes at most one part in [`PAUSE_FACTOR`] of the time, and nothing while nothing is written or
+//! expires.
+
+use std::collections::BTreeMap;
+
+use annulus_cluster::linearizable::Head;
+use annulus_engine::disk::Disk;
+use annulus_engine::model::{Instant, Kind, NamespaceId, RecordRef, Timestamp, Token, TokenRange};
+use annulus_engine::runtime::Runtime;
+use annulus_engine::shard::ScanRequest;
+
+use crate::context::Context;
+use crate::context::done::Done;
+use crate::metadata::namespaces::Mode;
+use crate::metrics::StoredSize;
+
+/// Records that are read, about.
+const RECORDS: f64 = 32_768.0;
+/// Bytes that are read, about.
+const BYTES: f64 = 32.0 * 1024.0 * 1024.0;
+/// Places in each run of partitions from which records are read.
+const PLACES: u64 = 8;
+/// Shortest pause between two counts, in nanoseconds.
+const PAUSE_NANOS: u64 = 5_000_000_000;
+/// A pause is this many times as long as the count before it.
+const PAUSE_FACTOR: u64 = 500;
+
+/// The result of a count.
+pub(crate) struct Counted {
+    stored: BTreeMap<NamespaceId, StoredSize>,
+    /// Records and bytes of the shard when it began.
+    seen: (u64, u64),
+    /// When the first of the counted records expires, in milliseconds.
+    expires: Option<u64>,
+    began: Instant,
+}
+
+/// The sizes of the namespaces, as last counted.
+#[derive(Default)]
+pub(crate) struct Sizes {
+    /// When the next count may begin; `None` counts nothing.
+    next: Option<Instant>,
+    is_counting: bool,
+    seen: Option<(u64, u64)>,
+    expires: Option<u64>,
+    pub(crate) stored: BTreeMap<NamespaceId, StoredSize>,
+}
+
+impl Sizes {
+    /// Counts from now on.
+    pub(crate) fn begin(&mut self, now: Instant) {
+        self.next = Some(now);
+    }
+
+    /// When a count is due.
+    pub(crate) fn next_timeout(&self) -> Option<Instant> {
+        self.next.filter(|_| !self.is_counting)
+    }
+}
+
+/// Splits runs of neighbouring partitions into pieces, and takes the first `part` of each.
+fn places(runs: &[TokenRange], part: f64) -> Vec<TokenRange> {
+    let mut places = Vec::new();
+    for run in runs {
+        let piece = (run.last.0 - run.first.0) / PLACES;
+        #[expect(
+            clippy::cast_possible_truncation,
+            clippy::cast_sign_loss,
+            reason = "part is in 0..=1"
+        )]
+        let taken = (piece as f64 * part) as u64;
+        for place in 0..PLACES {
+            let first = run.first.0 + place * piece;
+            let last = match (part >= 1.0, place == PLACES - 1) {
+                (true, true) => run.last.0,
+                (true, false) => first + piece - 1,
+                (false, _) => first + taken.min(piece - 1),
+            };
+            places.push(TokenRange { first: Token(first), last: Token(last) });
+        }
+    }
+    places
+}
+
+/// Begins a count if one is due.
+pub(crate) fn turn<D: Disk, R: Runtime>(cx: &mut Context<D, R>) {
+    if cx.watched.sizes.next_timeout().is_none_or(|due| cx.now < due) {
+        return;
+    }
+    let stats = cx.store.stats();
+    let seen = (
+        stats.table_records + stats.memory_keys as u64,
+        stats.table_bytes + stats.memory_bytes as u64,
+    );
+    let expired = cx.watched.sizes.expires.is_some_and(|expires| expires <= cx.wall.as_millis());
+    if cx.watched.sizes.seen == Some(seen) && !expired {
+        cx.watched.sizes.next = Some(cx.now.after_nanos(PAUSE_NANOS));
+        return;
+    }
+    cx.watched.sizes.is_counting = true;
+    let (records, bytes) = (seen.0 as f64, seen.1 as f64);
+    let part = (RECORDS / records.max(1.0)).min(BYTES / bytes.max(1.0)).min(1.0);
+    let bits = cx.map.partition_bits();
+    let mut runs: Vec<TokenRange> = Vec::new();
+    for partition in cx.own_partitions() {
+        let range = partition.range(bits);
+        match runs.last_mut() {
+            Some(run) if run.last.0.checked_add(1) == Some(range.first.0) => run.last = range.last,
+            _ => runs.push(range),
+        }
+    }
+    let registers: Vec<NamespaceId> =
+        cx.schema.iter().filter(|it| it.mode == Mode::Linearizable).map(|it| it.id).collect();
+    let (shard, began, wall) = (cx.store.clone(), cx.now, cx.wall);
+    cx.spawn(async move {
+        let mut found: BTreeMap<NamespaceId, StoredSize> = BTreeMap::new();
+        let mut expires = None;
+        for range in places(&runs, part) {
+            let request =
+                ScanRequest { range, after: None, namespace: None, newer_than: Timestamp::ZERO };
+            let mut count = |record: &RecordRef<'_>| {
+                let is_there = match record.kind {
+                    Kind::Siblings => true,
+                    _ if registers.contains(&record.namespace) => Head::of(record).is_live(wall),
+                    _ => record.is_live(wall),
+                };
+                if is_there {
+                    let size = found.entry(record.namespace).or_default();
+                    size.keys += 1;
+                    if record.expiry_ms != 0 {
+                        expires = Some(
+                            expires.map_or(record.expiry_ms, |it: u64| it.min(record.expiry_ms)),
+                        );
+                    }
+                    size.bytes += (record.key.len() + record.value.len()) as u64;
+                }
+                true
+            };
+            // What cannot be read is reported elsewhere, and is not counted.
+            let _ = shard.scan_readable(&request, &mut count).await;
+        }
+        #[expect(
+            clippy::cast_possible_truncation,
+            clippy::cast_sign_loss,
+            reason = "a positive estimate"
+        )]
+        let whole = |count: u64| (count as f64 / part).round() as u64;
+        for size in found.values_mut() {
+            *size = StoredSize { keys: whole(size.keys), bytes: whole(size.bytes) };
+        }
+        Done::Sized(Counted { stored: found, seen, expires, began })
+    });
+}
+
+/// A count has ended.
+pub(crate) fn counted<D: Disk, R: Runtime>(cx: &mut Context<D, R>, counted: Counted) {
+    let pause = cx.now.nanos_since(counted.began).saturating_mul(PAUSE_FACTOR).max(PAUSE_NANOS);
+    let next = cx.watched.sizes.next.map(|_| cx.now.after_nanos(pause));
+    let (seen, stored) = (Some(counted.seen), counted.stored);
+    cx.watched.sizes = Sizes { next, is_counting: false, seen, expires: counted.expires, stored };
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn places_cover_a_small_store_once_and_a_part_of_a_large_one() {
+        let run = |first, last| TokenRange { first: Token(first), last: Token(last) };
+        let runs = [run(0, 1023), run(u64::MAX - 4_095, u64::MAX)];
+        let all = places(&runs, 1.0);
+        assert_eq!(all.len(), 16);
+        for two in all.windows(2).filter(|two| two[1].first != runs[1].first) {
+            assert_eq!(two[0].last.0 + 1, two[1].first.0);
+        }
+        assert_eq!(
+            (all[0].first, all[7].last, all[15].last),
+            (Token(0), Token(1023), Token(u64::MAX))
+        );
+        let covered: u64 = places(&runs, 0.25).iter().map(|it| it.last.0 - it.first.0 + 1).sum();
+        assert!((1_200..1_400).contains(&covered), "{covered}");
+    }
+}

@@ -1,0 +1,65 @@
+//! Writes that were appended to the log and are not answered yet.
+//!
+//! Invariant: the queue is in the order of the log. `event_loop/writes.rs` answers its writes.
+
+use std::collections::VecDeque;
+
+use annulus_cluster::coordinator::OpId;
+use annulus_engine::log::Lsn;
+use annulus_engine::model::{Instant, NamespaceId};
+use annulus_engine::shard::Applied;
+
+use crate::context::answer::Origin;
+
+/// What waits for a write.
+#[derive(Debug)]
+pub(crate) enum WriteOrigin {
+    /// A request.
+    Request(Origin),
+    /// A replicated operation, of which this is the local part.
+    Operation(OpId),
+}
+
+#[derive(Debug)]
+pub(crate) struct Waiting {
+    pub(crate) applied: Applied,
+    pub(crate) deadline: Instant,
+    /// Earliest time of the answer: throttles writers when compaction is behind.
+    pub(crate) not_before: Instant,
+    pub(crate) began: Instant,
+    pub(crate) bytes: usize,
+    pub(crate) is_put: bool,
+    pub(crate) namespace: NamespaceId,
+    /// `None` if it was answered already, for example at its deadline.
+    pub(crate) origin: Option<WriteOrigin>,
+    pub(crate) trace: bool,
+}
+
+/// Waiting writes in the order of the log.
+#[derive(Debug, Default)]
+pub(crate) struct WriteQueue {
+    pub(crate) waiting: VecDeque<Waiting>,
+}
+
+impl WriteQueue {
+    pub(crate) fn push(&mut self, waiting: Waiting) {
+        debug_assert!(
+            self.waiting.back().is_none_or(|last| last.applied.lsn < waiting.applied.lsn)
+        );
+        self.waiting.push_back(waiting);
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.waiting.len()
+    }
+
+    /// When the first answer may be sent, if only the throttle delays it.
+    pub(crate) fn held_until(&self, visible: Lsn) -> Option<Instant> {
+        let front = self.waiting.front()?;
+        (front.applied.lsn <= visible).then_some(front.not_before)
+    }
+}

@@ -1,0 +1,580 @@
+//! The shard server: the event loop of one shard, without sockets and threads. Bytes and messages in, bytes
+//! and messages out; generic over disk and runtime, so that tests run it on a simulated disk.
+//!
+//! ```text
+//! received(bytes) -> Request -> read:  memory and cache -> answered at once
+//!                            |         else a task that waits for the block
+//!                            -> write: the log, answered once it is durable and visible
+//!                            -> key of another shard: forwarded, answered with that shard's reply
+//! turn()  finished tasks, visible writes, messages, deadlines -> answers
+//! ```
+//! `connections.rs` and `redis.rs` pass received bytes to the frontend, `done.rs` handles finished tasks, `writes.rs`
+//! answers visible writes, and `revive.rs` reopens a failed store. `context/admission.rs` describes where requests
+//! wait, and how overload is handled.
+//!
+//! Invariants: every request is answered once; a write is answered only when the log reports it as visible;
+//! the number of waiting requests is bounded by the connections' own limits.
+
+mod connections;
+mod done;
+mod mesh;
+mod redis;
+mod revive;
+mod writes;
+
+#[cfg(test)]
+mod tests;
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{self, Poll, Waker};
+
+use annulus_cluster::anti_entropy::{Census, PeerShard};
+use annulus_cluster::{NodeId, Topology};
+use annulus_engine::disk::Disk;
+use annulus_engine::model::causality::ContextSecret;
+use annulus_engine::model::{Instant, NamespaceId};
+use annulus_engine::runtime::Runtime;
+use annulus_engine::shard::Shard;
+use annulus_net::server_connection::{Gate, ServerFacts};
+use annulus_net::wire::hello::{Node as NodeFact, Run};
+use annulus_net::wire::status::Status;
+use futures_channel::oneshot;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+
+use crate::context::admin::{self, NodeServices};
+use crate::context::admission::Admission;
+use crate::context::answer::{Answer, Origin, Responder};
+use crate::context::fence::Fence;
+use crate::context::hot::{HotKeys, Load};
+use crate::context::links::Links;
+use crate::context::mesh::{Mesh, Message, Peers, ShardMap};
+use crate::context::sizes::{self, Sizes};
+use crate::context::waiting::WaitingTasks;
+use crate::context::writes::WriteQueue;
+use crate::context::{Context, Network, Watched};
+use crate::event_loop::mesh::send_messages;
+use crate::event_loop::revive::Revival;
+use crate::frontend::Wires;
+use crate::frontend::access::Gatekeeper;
+use crate::frontend::clients::Clients;
+use crate::frontend::handler::RequestHandler;
+use crate::frontend::native::connections::Connections;
+use crate::frontend::prefetch::Foreseen;
+use crate::metadata::namespaces::Schema;
+use crate::metrics::{NamespaceNumbers, ShardSnapshot};
+use crate::replication::anti_entropy::standing;
+use crate::replication::clock::Clock;
+use crate::replication::truncation::follow_truncations;
+use crate::replication::{Replication, ReplicationOptions};
+
+/// Interval of the check for expired requests, in nanoseconds.
+const SWEEP_NANOS: u64 = 5_000_000;
+/// Interval of the check for connection timeouts, in nanoseconds.
+const SESSION_SWEEP_NANOS: u64 = 500_000_000;
+/// Timeout of a command of the node itself, in nanoseconds.
+const COMMAND_NANOS: u64 = 5_000_000_000;
+/// The event loop of one shard.
+pub struct ShardServer<D: Disk, R: Runtime> {
+    cx: Context<D, R>,
+    connections: Connections,
+    replication: Box<Replication>,
+    revival: Revival<D, R>,
+    foreseen: Foreseen,
+    waker: Waker,
+    next_sweep: Instant,
+    next_session_sweep: Instant,
+    draining: bool,
+}
+
+/// Options that change while a shard runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Changes {
+    /// Time for a client to introduce itself, and to send a frame that it has begun.
+    pub connection_timeout_ms: u64,
+    /// Time limit of requests that name none.
+    pub request_timeout_ms: u64,
+    /// Time after which an idle connection is closed; 0 keeps it.
+    pub idle_timeout_ms: u64,
+    /// Time after which a node that is down is replaced; `None`: never.
+    pub replace_after_nanos: Option<u64>,
+    /// Most bytes a second that background work reads and writes.
+    pub background_rate: u64,
+}
+
+/// Arguments of [`ShardServer::new`].
+#[expect(missing_debug_implementations, reason = "holds trait objects")]
+pub struct ShardServerOptions {
+    /// The contents of the HELLO reply, and the connections' limits.
+    pub facts: ServerFacts,
+    /// Which shard serves which partition, with the initial number of partitions.
+    pub map: ShardMap,
+    /// Signs the contexts that clients carry.
+    pub secret: ContextSecret,
+    /// The namespaces.
+    pub schema: Rc<Schema>,
+    /// Memory for long messages of all connections, in bytes.
+    pub message_memory: usize,
+    /// Handles ADMIN and STATS.
+    pub services: Rc<dyn NodeServices>,
+    /// Topology and options of replication.
+    pub replication: ReplicationOptions,
+}
+
+impl<D: Disk, R: Runtime> std::fmt::Debug for ShardServer<D, R> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ShardServer")
+            .field("connections", &self.connections.sessions.len())
+            .finish_non_exhaustive()
+    }
+}
+
+impl<D: Disk, R: Runtime> ShardServer<D, R> {
+    /// Creates a shard server for an open shard.
+    pub fn new(shard: Shard<D, R>, runtime: R, options: ShardServerOptions) -> ShardServer<D, R> {
+        let (now, wall) = (runtime.now(), runtime.wall());
+        let map = options.map.split_to(shard.splits());
+        let cluster = options.facts.welcome.cluster;
+        crate::replication::forget_gaps_of_others(&shard, map);
+        let floor = shard.floor();
+        let clock = Clock::new(&runtime, map.own(), options.replication.follows_stamps, now);
+        let network = Network::new(
+            Rc::clone(&options.replication.topology),
+            Fence::new(
+                options.replication.rules.fences,
+                options.replication.topology.generation(),
+                now,
+            ),
+            crate::replication::first_id(options.replication.life),
+        );
+        let gate = Rc::new(Gatekeeper::new(Rc::clone(&options.schema), options.secret));
+        let replication = Replication::new(options.replication, cluster, map, clock, (floor, now));
+        ShardServer {
+            cx: Context {
+                store: shard,
+                runtime,
+                now,
+                wall,
+                facts: Rc::new(ServerFacts {
+                    gate: Some(Rc::clone(&gate) as Rc<dyn Gate>),
+                    ..options.facts
+                }),
+                map,
+                secret: options.secret,
+                schema: options.schema,
+                services: options.services,
+                network,
+                tasks: FuturesUnordered::new(),
+                waiting: WaitingTasks::default(),
+                metrics: Rc::default(),
+                writes: WriteQueue::default(),
+                admission: Admission::new(now),
+                mesh: Mesh::default(),
+                watched: Watched {
+                    usage: RefCell::default(),
+                    hot: HotKeys::new(now),
+                    sizes: Sizes::default(),
+                },
+                late: replication.late_records(),
+                merging: Rc::default(),
+                damage_met: false,
+            },
+            connections: Connections::new(options.message_memory, gate),
+            replication: Box::new(replication),
+            revival: Revival::default(),
+            foreseen: Foreseen::default(),
+            waker: Waker::noop().clone(),
+            next_sweep: now,
+            next_session_sweep: now,
+            draining: false,
+        }
+    }
+
+    /// The underlying shard.
+    pub fn shard(&self) -> &Shard<D, R> {
+        &self.cx.store
+    }
+
+    /// Sets the waker that runs the loop when a task can continue; without it the loop must poll.
+    pub fn set_waker(&mut self, waker: Waker) {
+        self.waker = waker;
+    }
+
+    /// Asks each client for a login, also before there are users.
+    pub fn ask_for_login(&mut self) {
+        self.connections.gate.ask_for_login();
+    }
+
+    /// Sets whether operations of a connection on one key take effect in their order. They do, except in
+    /// tests that show what this is for.
+    pub fn set_keeps_order(&mut self, keeps_order: bool) {
+        self.connections.keeps_order = keeps_order;
+    }
+
+    /// Sets the time for all calls until the next tick.
+    pub fn tick(&mut self, now: Instant) {
+        self.cx.now = now;
+        self.replication.gossip.clock.read(&mut self.cx);
+        self.cx.admission.begin_turn(now);
+        self.cx.admission.set_replicas(self.replication.window(self.cx.network.topology.own()));
+        // Ids of writes are compared with timestamps, so they follow those even where they run far ahead.
+        let wall_us = self.cx.store.clock_horizon(self.cx.wall).0;
+        Rc::make_mut(&mut self.cx.facts).welcome.wall_us = wall_us;
+    }
+
+    /// Collects the keys of bytes of a client that this loop iteration will handle.
+    pub fn foresee(&mut self, bytes: &[u8]) {
+        let (seed, database) =
+            (self.cx.facts.welcome.hash_seed, self.connections.redis.databases[0]);
+        self.foreseen.client(bytes, self.cx.map, seed, database);
+    }
+
+    /// Collects the key of another node's message that this loop iteration will handle.
+    pub fn foresee_peer(&mut self, message: &[u8]) {
+        self.foreseen.peer(message);
+    }
+
+    /// Keys that were collected and not prefetched.
+    #[must_use]
+    pub fn foreseen_count(&self) -> usize {
+        self.foreseen.len()
+    }
+
+    /// Prefetches the collected keys.
+    pub fn fetch_foreseen(&mut self) {
+        if !self.cx.network.topology.is_alone() {
+            let (tracking, bits) =
+                (&self.replication.replica.tracking, self.cx.map.partition_bits());
+            self.foreseen.read().iter().for_each(|token| tracking.prefetch(token.partition(bits)));
+        }
+        self.foreseen.fetch(&self.cx.store);
+    }
+
+    /// Runs one loop iteration: finished tasks, visible writes, deadlines. Returns whether there was any
+    /// work.
+    pub fn turn(
+        &mut self,
+        wires: &mut dyn Wires,
+        peers: &mut dyn Peers,
+        links: &mut dyn Links,
+    ) -> bool {
+        let mut worked = self.poll_tasks(wires);
+        let ShardServer { cx, connections, replication, revival, waker, .. } = self;
+        let clients = &mut Clients { connections, wires };
+        worked |= writes::answer_visible(cx, replication, clients);
+        if cx.store.is_poisoned() {
+            worked |= revival.turn(cx, replication, clients, waker);
+        }
+        connections.budget.set_requests_max(cx.store.room());
+        if !connections.attention.is_empty() {
+            worked |= connections.serve_output(cx, wires);
+        }
+        if cx.now >= self.next_sweep {
+            self.next_sweep = cx.now.after_nanos(SWEEP_NANOS);
+            worked |= self.expire(wires);
+        }
+        if self.cx.now >= self.next_session_sweep {
+            self.next_session_sweep = self.cx.now.after_nanos(SESSION_SWEEP_NANOS);
+            worked |= self.connections.sweep(&self.cx, wires);
+        }
+        worked |= self.requests().carry_on(wires) | self.redis().carry_on(wires);
+        let ShardServer { cx, connections, replication, .. } = self;
+        let clients = &mut Clients { connections, wires };
+        worked |= replication.turn(cx, clients, links);
+        worked |= send_messages(cx, &mut replication.gossip, clients, peers);
+        if !self.draining {
+            sizes::turn(cx);
+        }
+        worked
+            || !self.connections.unblocked.is_empty()
+            || !self.connections.redis.unblocked.is_empty()
+    }
+
+    /// Polls the tasks that were woken.
+    fn poll_tasks(&mut self, wires: &mut dyn Wires) -> bool {
+        if self.cx.tasks.is_empty() {
+            return false;
+        }
+        let mut worked = false;
+        let mut context = task::Context::from_waker(&self.waker);
+        while let Poll::Ready(Some(done)) = self.cx.tasks.poll_next_unpin(&mut context) {
+            worked = true;
+            let clients = &mut Clients { connections: &mut self.connections, wires };
+            done.finish(&mut self.cx, &mut self.replication, clients);
+        }
+        worked
+    }
+
+    /// Answers the requests whose deadline has passed.
+    fn expire(&mut self, wires: &mut dyn Wires) -> bool {
+        let ShardServer { cx, connections, replication, .. } = self;
+        let mut late = cx.mesh.expire(cx.now);
+        late.extend(cx.waiting.expire(cx.now));
+        late.extend(connections.expire_held(cx.now));
+        let clients = &mut Clients { connections, wires };
+        let worked = writes::expire(cx, replication, clients) | !late.is_empty();
+        cx.watched.usage.get_mut().leave();
+        for (origin, failure) in late {
+            clients.answer(cx, origin, &Answer::Failure(failure));
+        }
+        worked
+    }
+
+    fn requests(&mut self) -> RequestHandler<'_, D, R> {
+        let ShardServer { cx, connections, replication, .. } = self;
+        RequestHandler { cx, replication, connections }
+    }
+
+    /// Ends a loop iteration after its answers were sent. Its duration is the latency of the reads answered
+    /// in it.
+    pub fn end_turn(&mut self) {
+        let nanos = self.cx.runtime.now().nanos_since(self.cx.now);
+        let metrics = &mut *self.cx.metrics.borrow_mut();
+        metrics.counters.turns += 1;
+        metrics.turn_time.record(nanos);
+        let answered_at_once = self.cx.watched.usage.get_mut().end_turn(nanos);
+        metrics.read_latency.record_many(nanos, answered_at_once);
+        metrics.own_reads.record_many(nanos, answered_at_once);
+    }
+
+    /// Records how many bytes all connections have sent so far.
+    pub fn note_sent(&mut self, sent_bytes: u64) {
+        self.cx.metrics.borrow_mut().counters.sent_bytes = sent_bytes;
+    }
+
+    /// When [`ShardServer::turn`] must be called even if nothing arrives: the next deadline.
+    #[must_use]
+    pub fn next_timeout(&mut self) -> Option<Instant> {
+        let sizes = self.cx.watched.sizes.next_timeout();
+        let others = sizes.into_iter().chain(self.cx.network.truncations.next_timeout());
+        let replication = others.chain([self.replication.next_timeout()]).min();
+        if !self.connections.unblocked.is_empty() || !self.connections.redis.unblocked.is_empty() {
+            return Some(self.cx.now);
+        }
+        let waits = !self.cx.writes.is_empty()
+            || !self.cx.tasks.is_empty()
+            || self.cx.mesh.waiting() > 0
+            || !self.connections.holding.is_empty();
+        if waits {
+            let held = self.cx.writes.held_until(self.cx.store.visible());
+            return replication.into_iter().chain(held).chain([self.next_sweep]).min();
+        }
+        let sessions = (!self.connections.sessions.is_empty()).then_some(self.next_session_sweep);
+        sessions.into_iter().chain(self.revival.next_timeout()).chain(replication).min()
+    }
+
+    /// Refuses new requests, and asks the other nodes to forward no more; those in flight are finished.
+    pub fn drain(&mut self, wires: &mut dyn Wires) {
+        self.draining = true;
+        // The other nodes would not reply to a node that was removed.
+        if !self.is_removed() {
+            self.replication.forwards.announce_stop(&mut self.cx);
+        }
+        for (connection, session) in self.connections.sessions.iter_mut() {
+            if let Some(out) = wires.out(connection) {
+                session.wire.drain(out);
+            }
+        }
+        self.review_redis(true);
+    }
+
+    /// Whether nothing is in flight.
+    #[must_use]
+    pub fn is_idle(&self) -> bool {
+        self.cx.writes.is_empty()
+            && self.cx.tasks.is_empty()
+            && self.cx.mesh.is_idle()
+            && self.cx.network.truncations.is_idle()
+            && self.replication.is_idle()
+            && self.connections.sessions.values().all(|session| session.wire.in_flight() == 0)
+            && self.connections.redis.sessions.values().all(|session| session.is_idle())
+    }
+
+    /// Sets the partition map that clients receive.
+    pub fn set_map(&mut self, version: u64, runs: Arc<[Run]>, nodes: Vec<NodeFact>) {
+        let welcome = &mut Rc::make_mut(&mut self.cx.facts).welcome;
+        (welcome.map_version, welcome.runs, welcome.nodes) = (version, runs, nodes);
+        welcome.partition_bits = u8::try_from(self.cx.map.partition_bits()).expect("at most 19");
+    }
+
+    /// Which shard serves which partition.
+    #[must_use]
+    pub fn map(&self) -> ShardMap {
+        self.cx.map
+    }
+
+    /// Members and placement.
+    #[must_use]
+    pub fn topology(&self) -> &Topology {
+        &self.cx.network.topology
+    }
+
+    /// Whether the node was removed from its cluster, and has nothing left to do.
+    #[must_use]
+    pub fn is_removed(&self) -> bool {
+        self.cx.network.topology.node(self.cx.network.topology.own()).is_none()
+    }
+
+    /// Whether no answer waits to be split into frames.
+    #[must_use]
+    pub fn is_written(&self) -> bool {
+        self.connections.sessions.values().all(|session| !session.wire.has_queued())
+    }
+
+    /// The number of connections, and of unanswered requests: of these connections, or those that wait here
+    /// for the log, the disk or another shard, whichever is more.
+    #[must_use]
+    pub fn load(&self) -> (usize, usize) {
+        let own: usize =
+            self.connections.sessions.values().map(|s| s.wire.in_flight() as usize).sum();
+        let waiting = self.cx.writes.len() + self.cx.tasks.len() + self.cx.mesh.waiting();
+        (self.connections.sessions.len(), own.max(waiting))
+    }
+
+    /// Applies a changed schema.
+    pub fn set_schema(&mut self, schema: Rc<Schema>) {
+        Rc::make_mut(&mut self.cx.facts).welcome.namespaces = admin::namespace_facts(&schema);
+        self.connections.gate.set_schema(Rc::clone(&schema));
+        self.cx.watched.usage.get_mut().follow(|id| schema.resolve(id).map(|it| it.id));
+        let before = std::mem::replace(&mut self.cx.schema, schema);
+        self.replication.repair.forget_dropped(&mut self.cx, &before);
+        self.replication.spread_settings(&mut self.cx);
+        follow_truncations(&mut self.replication, &mut self.cx, &before);
+        self.review_redis(false);
+    }
+
+    /// Starts to compare all partitions with their other replicas, or only those of one namespace; reads
+    /// everything if `scrub`.
+    pub fn start_repair(&mut self, only: Option<NamespaceId>, scrub: bool) {
+        self.replication.repair.start(&mut self.cx, only, scrub);
+    }
+
+    /// The shard's metrics, for other threads. How far replicas agree is taken from the census: see
+    /// [`ShardServer::count`].
+    #[must_use]
+    pub fn snapshot(&self, census: &Census) -> ShardSnapshot {
+        let in_flight =
+            self.connections.sessions.values().map(|s| u64::from(s.wire.in_flight())).sum();
+        let held = self.connections.sessions.values().map(|s| s.wire.memory() as u64).sum();
+        let mut snapshot = admin::snapshot(
+            self.cx.map.own(),
+            &self.cx.metrics.borrow(),
+            &self.cx.store.stats(),
+            (self.connections.sessions.len() as u64, in_flight, held),
+            standing(&self.cx, census),
+        );
+        snapshot.gauges.requests_allowed = self.cx.admission.limit().map_or(0, u64::from);
+        self.replication.note_hints(&mut snapshot);
+        self.replication.repair.note_in(&self.cx, census, &mut snapshot);
+        self.replication.gossip.note_numbers(&mut snapshot);
+        snapshot
+    }
+
+    /// The keys and partitions with the most load.
+    pub fn load_by_key(&mut self) -> Load {
+        self.cx.watched.hot.load(self.cx.now)
+    }
+
+    /// Carries out a command without arguments as for a client that may do everything.
+    pub fn command(&mut self, command: &str, tell: oneshot::Sender<(Status, Vec<u8>)>) {
+        let deadline = self.cx.now.after_nanos(COMMAND_NANOS);
+        let ShardServer { cx, replication, .. } = self;
+        replication.commands().begin(cx, Origin::Task(tell), deadline, command, "{}");
+    }
+
+    /// Takes over what has changed in the configuration.
+    pub fn configure(&mut self, changes: &Changes) {
+        let options = &mut Rc::make_mut(&mut self.cx.facts).options;
+        options.hello_timeout_ms = changes.connection_timeout_ms;
+        options.frame_timeout_ms = changes.connection_timeout_ms;
+        options.default_deadline_ms = changes.request_timeout_ms;
+        options.idle_timeout_ms = changes.idle_timeout_ms;
+        self.replication.absent.replace_after(changes.replace_after_nanos);
+        self.cx.store.set_background_rate(changes.background_rate);
+    }
+
+    /// Counts from now on how much each namespace has stored.
+    pub fn count_namespaces(&mut self) {
+        self.cx.watched.sizes.begin(self.cx.now);
+    }
+
+    /// Requests and data of each namespace.
+    #[must_use]
+    pub fn namespaces(&self) -> Vec<NamespaceNumbers> {
+        self.cx.watched.usage.borrow().numbers(&self.cx.watched.sizes.stored)
+    }
+
+    /// Handles a message from another shard.
+    pub fn message(&mut self, message: Message, wires: &mut dyn Wires) {
+        let ShardServer { cx, connections, replication, .. } = self;
+        match message {
+            Message::Answer { id, status, body } => {
+                if let Some(origin) = cx.mesh.take(id) {
+                    let answer = Answer::Raw(status, body.value());
+                    Clients { connections, wires }.answer(cx, origin, &answer);
+                }
+            }
+            Message::Request { from, id, deadline, opcode, body } => {
+                cx.metrics.borrow_mut().counters.hops_in += 1;
+                self.requests().handle_from_shard((from, id), deadline, opcode, &body);
+            }
+            Message::Members(views) => {
+                let Replication { gossip, operations, forwards, .. } = &mut **replication;
+                gossip.take_views(cx, operations, forwards, views);
+            }
+            Message::Moving(shard, report) => {
+                let from = PeerShard { node: cx.network.topology.own(), shard };
+                replication.moves.take_report(cx, from, *report);
+            }
+        }
+    }
+
+    /// Handles an envelope from a shard of another node, sent in that node's boot epoch `life`.
+    pub fn peer_message(
+        &mut self,
+        from: PeerShard,
+        life: u64,
+        envelope: &[u8],
+        wires: &mut dyn Wires,
+    ) {
+        let clients = &mut Clients { connections: &mut self.connections, wires };
+        self.replication.peer_message(&mut self.cx, from, life, envelope, clients);
+    }
+
+    /// A node has connected: sends it the schema and topology.
+    pub fn peer_up(&mut self, node: NodeId, shard_count: u32) {
+        self.replication.peer_up(&mut self.cx, node, shard_count);
+    }
+
+    /// A node is unreachable: ends everything that waits for it.
+    pub fn peer_down(&mut self, node: NodeId) {
+        self.replication.peer_down(&mut self.cx, node);
+    }
+
+    /// Messages to or from a node that is still reachable may be lost: ends the requests that wait for it.
+    pub fn peer_interrupted(&mut self, node: NodeId) {
+        self.replication.peer_interrupted(&mut self.cx, node);
+    }
+
+    /// Records the load of the whole node, in thousandths of its capacity; gossip reports it to other nodes.
+    pub fn note_load(&mut self, load_milli: u64) {
+        self.replication.gossip.note_load(load_milli);
+    }
+
+    /// Continues a census of the partitions for some 100 us; returns whether it is complete.
+    pub fn count(&self, census: &mut Census) -> bool {
+        self.replication.replica.count(&self.cx, census)
+    }
+
+    /// Describes the state of partition moves on this shard, for people.
+    #[must_use]
+    pub fn describe_moves(&self) -> String {
+        self.replication.moves.describe_moves(
+            &self.cx,
+            &self.replication.gossip,
+            &self.replication.replica,
+        )
+    }
+}

@@ -1,0 +1,108 @@
+//! Entry points of the event loop for connections of the native protocol.
+
+use std::net::IpAddr;
+use std::rc::Rc;
+
+use annulus_engine::disk::Disk;
+use annulus_engine::runtime::Runtime;
+use annulus_net::server_connection::{Arrival, Received, Replies, ServerConnection};
+use annulus_net::wire::request::Request;
+
+use crate::context::answer::ConnectionKey;
+use crate::event_loop::ShardServer;
+use crate::frontend::Verdict;
+use crate::frontend::native::connections::Connections;
+use crate::frontend::native::sessions::Session;
+
+impl<D: Disk, R: Runtime> ShardServer<D, R> {
+    /// Adds an accepted connection.
+    pub fn accepted(&mut self, connection: ConnectionKey) {
+        let mut wire =
+            ServerConnection::new(self.cx.now, &self.cx.facts, self.connections.budget.clone());
+        if self.draining {
+            // It has not sent HELLO, so there is nothing to send yet.
+            wire.drain(&mut Vec::new());
+        }
+        self.connections.sessions.insert(connection, Session::new(wire));
+        self.cx.metrics.borrow_mut().counters.connections_accepted += 1;
+    }
+
+    /// Records where the client of a new connection is.
+    pub fn note_address(&mut self, connection: ConnectionKey, from: IpAddr) {
+        if let Some(session) = self.connections.sessions.get_mut(connection) {
+            session.wire.caller().from = Some(from.to_canonical());
+        }
+    }
+
+    /// Records the fingerprint of the certificate that a client has shown, before its first bytes.
+    pub fn note_key(&mut self, connection: ConnectionKey, key: [u8; 32]) {
+        if let Some(session) = self.connections.sessions.get_mut(connection) {
+            session.wire.caller().key = Some(Box::new(key));
+        }
+    }
+
+    /// Records the shard to which a connection is moving.
+    pub fn note_target(&mut self, connection: ConnectionKey, shard: u32) {
+        self.connections.moving.insert(connection, shard);
+    }
+
+    /// Removes and returns the shard to which a connection is moving.
+    pub fn take_target(&mut self, connection: ConnectionKey) -> Option<u32> {
+        self.connections.moving.remove(&connection)
+    }
+
+    /// Removes a closed connection. Its requests in flight continue; their answers are dropped.
+    pub fn closed(&mut self, connection: ConnectionKey) {
+        self.connections.close(connection);
+    }
+
+    /// Processes received bytes: each complete request is executed, or begun.
+    pub fn received(
+        &mut self,
+        connection: ConnectionKey,
+        bytes: &[u8],
+        out: &mut Vec<u8>,
+        unsent: usize,
+    ) -> Verdict {
+        // The session is taken out for the call, so that the handler may use the rest of `self`.
+        let Some(mut session) = self.connections.sessions.take(connection) else {
+            return Verdict::Close;
+        };
+        self.cx.metrics.borrow_mut().counters.received_bytes += bytes.len() as u64;
+        let now = self.cx.now;
+        let facts = Rc::clone(&self.cx.facts);
+        session.wire.set_window(self.cx.admission.window(&mut session.interval));
+        let Session { wire, order, .. } = &mut *session;
+        let mut requests = self.requests();
+        let mut handler = |replies: &mut Replies<'_>, arrival: Arrival, request: Request<'_>| {
+            requests.handle(connection, order, replies, arrival, request);
+        };
+        let received = wire.receive(now, bytes, &facts, out, &mut handler);
+        drop(facts);
+        if session.order.held() > 0 {
+            session.order.recheck_longs();
+            if session.order.has_ready() {
+                self.connections.unblocked.push(connection);
+            }
+            self.connections.note_held(connection, &mut session);
+        }
+        let verdict = match received {
+            Ok(Received::Continue) if session.wants_pause(&self.cx.facts, unsent + out.len()) => {
+                session.paused = true;
+                Verdict::Pause
+            }
+            Ok(Received::Continue) => Verdict::Keep,
+            Ok(Received::HandOver { shard, bytes }) => return Verdict::HandOver { shard, bytes },
+            Err(close) => {
+                tracing::debug!(connection = connection.0, %close, "connection closed");
+                self.cx.metrics.borrow_mut().counters.connections_shed += 1;
+                // No event reports the end of a connection that is closed here; answers to it are dropped.
+                self.connections.forget(*session);
+                return Verdict::Close;
+            }
+        };
+        Connections::attend(&mut self.connections.attention, connection, &mut session);
+        self.connections.sessions.insert(connection, session);
+        verdict
+    }
+}

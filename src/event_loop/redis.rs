@@ -1,0 +1,95 @@
+//! Entry points of the event loop for connections of the Redis protocol.
+
+use std::net::IpAddr;
+
+use annulus_engine::disk::Disk;
+use annulus_engine::runtime::Runtime;
+use annulus_net::address;
+
+use crate::context::answer::ConnectionKey;
+use crate::event_loop::ShardServer;
+use crate::frontend::Verdict;
+use crate::frontend::redis::database::databases;
+use crate::frontend::redis::session::RedisSession;
+use crate::frontend::redis::{INPUT_BYTES_MAX, RedisHandler};
+
+impl<D: Disk, R: Runtime> ShardServer<D, R> {
+    /// Tells clients of Redis clusters this port, given the address for other clients.
+    pub fn serve_redis_cluster(&mut self, port: u16, client_address: &str) {
+        let client_port = address::split(client_address).and_then(|(_, port)| port);
+        let distance = i32::from(port) - i32::from(client_port.unwrap_or(address::CLIENT_PORT));
+        self.connections.redis.port_distance = distance;
+    }
+
+    /// Adds an accepted connection that speaks the Redis protocol.
+    pub fn accepted_redis(
+        &mut self,
+        connection: ConnectionKey,
+        from: Option<IpAddr>,
+        is_of_cluster: bool,
+    ) {
+        let redis = &mut self.connections.redis;
+        redis.next_id += 1;
+        let id = redis.next_id << 8 | u64::from(self.cx.map.own());
+        let mut session =
+            RedisSession::new(id, self.cx.facts.welcome.limits.value_size_max as usize);
+        if let Some(from) = from {
+            session.set_address(from.to_canonical());
+        }
+        session.client.is_of_cluster = is_of_cluster;
+        session.is_closing = redis.is_draining;
+        redis.sessions.insert(connection, Box::new(session));
+        self.cx.metrics.borrow_mut().counters.connections_accepted += 1;
+    }
+
+    pub(crate) fn redis(&mut self) -> RedisHandler<'_, D, R> {
+        let ShardServer { cx, connections, replication, .. } = self;
+        RedisHandler { cx, replication, connections }
+    }
+
+    /// Whether the connection speaks the Redis protocol.
+    #[inline]
+    pub fn is_redis(&mut self, connection: ConnectionKey) -> bool {
+        let sessions = &mut self.connections.redis.sessions;
+        !sessions.is_empty() && sessions.get_mut(connection).is_some()
+    }
+
+    /// Processes received bytes of such a connection.
+    pub fn received_redis(
+        &mut self,
+        connection: ConnectionKey,
+        bytes: &[u8],
+        out: &mut Vec<u8>,
+        unsent: usize,
+    ) -> Verdict {
+        let Some(mut session) = self.connections.redis.sessions.take(connection) else {
+            return Verdict::Close;
+        };
+        self.cx.metrics.borrow_mut().counters.received_bytes += bytes.len() as u64;
+        session.output.in_flight = unsent.saturating_sub(out.len());
+        self.redis().redis_work(connection, &mut session, bytes, out);
+        let is_full = session.is_blocked && session.input.len() >= INPUT_BYTES_MAX;
+        let verdict = match () {
+            () if session.is_closing && session.is_idle() => return Verdict::Close,
+            () if is_full || unsent + out.len() > self.cx.facts.options.pause_bytes => {
+                session.is_paused = true;
+                self.connections.redis.paused.push(connection);
+                Verdict::Pause
+            }
+            () => Verdict::Keep,
+        };
+        self.connections.redis.sessions.insert(connection, session);
+        verdict
+    }
+
+    /// Lets all connections look at their next commands again, because the schema or the state of the node is another.
+    pub(crate) fn review_redis(&mut self, is_draining: bool) {
+        let redis = &mut self.connections.redis;
+        redis.databases = databases(&self.cx.schema);
+        redis.is_draining |= is_draining;
+        for (connection, session) in redis.sessions.iter_mut() {
+            session.is_closing |= is_draining;
+            redis.unblocked.push(connection);
+        }
+    }
+}

@@ -1,0 +1,122 @@
+//! Answers the writes that wait in the write queue.
+//!
+//! Invariant: answers are sent in the order of the log. A write is answered once: with success when it is
+//! visible and its throttle delay has passed, or with `MAY_BE_APPLIED` if its deadline passes or the log is
+//! poisoned first.
+
+use annulus_engine::disk::Disk;
+use annulus_engine::model::Instant;
+use annulus_engine::runtime::Runtime;
+use annulus_engine::shard::Applied;
+use annulus_net::wire::response::Failure;
+use annulus_net::wire::status::Status;
+
+use crate::context::Context;
+use crate::context::admission::Place;
+use crate::context::answer::{Answer, Responder};
+use crate::context::writes::{Waiting, WriteOrigin};
+use crate::frontend::clients::Clients;
+use crate::replication::Replication;
+
+/// Answers the writes that have become visible.
+pub(crate) fn answer_visible<D: Disk, R: Runtime>(
+    cx: &mut Context<D, R>,
+    replication: &mut Replication,
+    clients: &mut Clients<'_>,
+) -> bool {
+    if cx.writes.is_empty() {
+        return false;
+    }
+    let visible = cx.store.visible();
+    let mut worked = false;
+    while let Some(front) = cx.writes.waiting.front() {
+        if front.applied.lsn > visible || front.not_before > cx.now {
+            break;
+        }
+        let Some(waiting) = cx.writes.waiting.pop_front() else { break };
+        let Waiting { applied, began, bytes, is_put, namespace, origin, trace, .. } = waiting;
+        worked = true;
+        let nanos = cx.now.nanos_since(began);
+        cx.admission.came_through(Place::Log, nanos);
+        cx.metrics.borrow_mut().own_writes.record(nanos);
+        let Some(origin) = origin else { continue };
+        // Writes that other nodes coordinate are counted there, those that this shard coordinates when they
+        // are answered.
+        if matches!(&origin, WriteOrigin::Request(origin) if origin.is_client()) {
+            cx.watched.usage.get_mut().enter(namespace);
+            cx.count_write(began, bytes, is_put);
+        }
+        let trace = if trace { trace_of_write(cx, &applied, began) } else { String::new() };
+        let facts = cx.write_facts(&applied, &[], trace.as_bytes());
+        answer_write(cx, replication, clients, origin, &Answer::Written(facts));
+    }
+    if !cx.writes.is_empty()
+        && let Some(error) = cx.store.poisoned()
+    {
+        worked = true;
+        abandon(cx, replication, clients, &error.to_string());
+    }
+    worked
+}
+
+/// Answers all waiting writes with `MAY_BE_APPLIED`: their outcome is unknown.
+pub(crate) fn abandon<D: Disk, R: Runtime>(
+    cx: &mut Context<D, R>,
+    replication: &mut Replication,
+    clients: &mut Clients<'_>,
+    message: &str,
+) {
+    for waiting in std::mem::take(&mut cx.writes.waiting) {
+        if let Some(origin) = waiting.origin {
+            let failure = Failure::new(Status::MAY_BE_APPLIED, message);
+            answer_write(cx, replication, clients, origin, &Answer::Failure(failure));
+        }
+    }
+}
+
+/// Answers writes whose deadline has passed; they keep their place in the queue.
+pub(crate) fn expire<D: Disk, R: Runtime>(
+    cx: &mut Context<D, R>,
+    replication: &mut Replication,
+    clients: &mut Clients<'_>,
+) -> bool {
+    let now = cx.now;
+    let late = cx.writes.waiting.iter_mut().filter(|waiting| waiting.deadline <= now);
+    let expired: Vec<WriteOrigin> = late.filter_map(|waiting| waiting.origin.take()).collect();
+    let any = !expired.is_empty();
+    for origin in expired {
+        let message = "the deadline passed while the write waited for the disk";
+        let failure = Failure::new(Status::MAY_BE_APPLIED, message);
+        answer_write(cx, replication, clients, origin, &Answer::Failure(failure));
+    }
+    any
+}
+
+fn answer_write<D: Disk, R: Runtime>(
+    cx: &mut Context<D, R>,
+    replication: &mut Replication,
+    clients: &mut Clients<'_>,
+    origin: WriteOrigin,
+    answer: &Answer<'_>,
+) {
+    match origin {
+        WriteOrigin::Request(origin) => clients.answer(cx, origin, answer),
+        WriteOrigin::Operation(op) => replication.local_done(cx, op, answer),
+    }
+}
+
+fn trace_of_write<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    applied: &Applied,
+    began: Instant,
+) -> String {
+    let window = cx.store.durability_window_ms();
+    serde_json::json!({ "steps": [
+        { "step": "stamp", "timestamp": applied.timestamp.0, "sequence": applied.dot.sequence },
+        { "step": "log", "record": applied.lsn.0,
+          "synced": window == 0, "sync_window_ms": window },
+        { "step": "memtable" },
+        { "step": "answer", "microseconds": cx.now.nanos_since(began) / 1000 },
+    ]})
+    .to_string()
+}

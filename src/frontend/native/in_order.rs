@@ -1,0 +1,273 @@
+//! Ordering of a connection's operations on the same key: see `order.rs`, which decides.
+//!
+//! Invariant: a held operation was not begun; it is begun or answered in the loop iteration in which no
+//! earlier one blocks it any more, or refused as not started when its deadline passes.
+
+use annulus_engine::disk::Disk;
+use annulus_engine::model::{Instant, Token};
+use annulus_engine::runtime::Runtime;
+use annulus_net::server_connection::{Replies, Ticket};
+use annulus_net::wire::fields::Condition;
+use annulus_net::wire::frame::Opcode;
+use annulus_net::wire::operation::{Delete, Operation, Put};
+use annulus_net::wire::response::{BatchResults, Failure};
+use annulus_net::wire::status::Status;
+
+use crate::context::answer::{Answer, ConnectionKey, Origin, QueueNumber};
+use crate::context::mesh::with_operation;
+use crate::context::reply::Target;
+use crate::frontend::Wires;
+use crate::frontend::handler::RequestHandler;
+use crate::frontend::native::connections::Connections;
+use crate::frontend::native::order::{Access, Held, KeyOrder, Kind};
+use crate::frontend::native::sessions::Session;
+use crate::metadata::namespaces::Mode;
+
+/// The request that an operation belongs to.
+pub(crate) enum Asker<'a> {
+    /// A request with this operation only.
+    Single(Ticket),
+    /// A batch: its results, its id, and the index of the operation.
+    Batch(&'a mut BatchResults, usize, u32),
+}
+
+/// The deadline of an operation, and its position among long requests.
+#[derive(Clone, Copy)]
+pub(crate) struct Moment {
+    pub(crate) deadline: Instant,
+    /// How many long requests had begun on the connection before it.
+    pub(crate) longs_before: u64,
+}
+
+impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
+    /// Executes an operation, or holds it until earlier ones on its key are answered.
+    pub(crate) fn carry_out_in_order(
+        &mut self,
+        connection: ConnectionKey,
+        order: &mut KeyOrder,
+        replies: &mut Replies<'_>,
+        asker: Asker<'_>,
+        moment: Moment,
+        operation: &Operation<'_>,
+    ) {
+        if !self.connections.keeps_order {
+            self.begin(connection, replies, asker, 0, moment.deadline, operation);
+            return;
+        }
+        let token = operation.token();
+        let number = order.find(token);
+        let is_behind_long = replies.is_behind_long(moment.longs_before, token);
+        let is_crowded = is_crowded(order, replies, operation.opcode());
+        if is_behind_long
+            || is_crowded
+            || (!order.is_free(number, token)
+                && !order.admits(number, token, self.access_of(operation), moment.longs_before))
+        {
+            let is_full = order.is_full() && (is_behind_long || order.waits_for_longs());
+            if is_full {
+                let what = "too much waits for a long request that is still arriving";
+                let failure = Failure::new(Status::BUSY, what).retry_after(5);
+                return answer_at_once(replies, asker, operation, &Answer::Failure(failure));
+            }
+            let verb = operation.opcode();
+            let origin = match asker {
+                Asker::Single(ticket) => Origin::Connection(connection, ticket),
+                Asker::Batch(_, batch, index) => Origin::Batch { batch, index, verb, place: 0 },
+            };
+            let held = Held {
+                origin,
+                deadline: moment.deadline,
+                kind: self.kind_of(operation),
+                longs_before: moment.longs_before,
+                opcode: verb,
+                body: operation.to_pieces(),
+            };
+            order.hold(number, token, held);
+            if is_behind_long {
+                order.note_behind_long(number);
+            } else if is_crowded {
+                order.note_crowded(number);
+            }
+            return;
+        }
+        if self.begin(connection, replies, asker, number, moment.deadline, operation) {
+            order.enter(number, token, self.access_of(operation));
+        }
+    }
+
+    /// Begins an operation. Returns whether it is under way; if not, it was answered.
+    fn begin(
+        &mut self,
+        connection: ConnectionKey,
+        replies: &mut Replies<'_>,
+        asker: Asker<'_>,
+        number: QueueNumber,
+        deadline: Instant,
+        operation: &Operation<'_>,
+    ) -> bool {
+        match asker {
+            Asker::Single(mut ticket) => {
+                ticket.set_place(number);
+                let before = replies.in_flight();
+                self.route(Target::Connection(replies, connection, ticket), deadline, operation);
+                replies.in_flight() == before
+            }
+            Asker::Batch(results, batch, index) => {
+                let (before, size) = (results.remaining(), results.size());
+                let verb = operation.opcode();
+                let target = Target::Batch(&mut *results, batch, index, verb, number);
+                self.route(target, deadline, operation);
+                if verb == Opcode::Get && results.remaining() != before {
+                    replies.note_read(results.size() - size);
+                }
+                results.remaining() == before
+            }
+        }
+    }
+
+    fn kind_of(&self, operation: &Operation<'_>) -> Kind {
+        match operation {
+            Operation::Get(_) => Kind::Read,
+            Operation::Put(Put { options, namespace, .. })
+            | Operation::Delete(Delete { options, namespace, .. }) => {
+                let mode = self.cx.schema.resolve(*namespace).map(|namespace| namespace.mode);
+                match mode == Some(Mode::Lww) && options.condition == Condition::Always {
+                    true => Kind::BlindWrite,
+                    false => Kind::Other,
+                }
+            }
+        }
+    }
+
+    /// Which other operations on the key may run at the same time, with its current replicas.
+    fn access(&self, kind: Kind, token: Token) -> Access {
+        match kind {
+            Kind::Read => Access::Read,
+            Kind::Other => Access::Exclusive,
+            Kind::BlindWrite => {
+                let topology = &self.cx.network.topology;
+                let partition = token.partition(self.cx.map.partition_bits());
+                let is_replica = match topology.nodes() {
+                    // Saves a single node a cache miss.
+                    [only] => only.id == topology.own(),
+                    _ => topology.is_replica(partition),
+                };
+                // Another replica has another clock, and another shard may have a different topology.
+                let is_here = self.cx.map.is_own(partition) && is_replica;
+                if is_here { Access::Append(topology.generation()) } else { Access::Exclusive }
+            }
+        }
+    }
+
+    fn access_of(&self, operation: &Operation<'_>) -> Access {
+        self.access(self.kind_of(operation), operation.token())
+    }
+
+    /// Begins the held operations that no earlier one blocks any more.
+    pub(crate) fn carry_on(&mut self, wires: &mut dyn Wires) -> bool {
+        if self.connections.unblocked.is_empty() {
+            return false;
+        }
+        let mut worked = false;
+        for connection in std::mem::take(&mut self.connections.unblocked) {
+            let Some(mut session) = self.connections.sessions.take(connection) else { continue };
+            // The socket may be closed already; received operations may be executed all the same.
+            let mut nowhere = Vec::new();
+            let out = wires.out(connection).unwrap_or(&mut nowhere);
+            let Session { wire, order, .. } = &mut *session;
+            let replies = &mut wire.replies(out);
+            while let Some(number) = order.next_ready() {
+                worked |= self.carry_on_with(connection, order, replies, number);
+            }
+            while !is_crowded(order, replies, Opcode::Get)
+                && let Some(number) = order.next_crowded()
+            {
+                worked |= self.carry_on_with(connection, order, replies, number);
+            }
+            Connections::attend(&mut self.connections.attention, connection, &mut session);
+            self.connections.sessions.insert(connection, session);
+        }
+        worked
+    }
+
+    /// The same for one key. Returns whether anything was begun.
+    fn carry_on_with(
+        &mut self,
+        connection: ConnectionKey,
+        order: &mut KeyOrder,
+        replies: &mut Replies<'_>,
+        number: QueueNumber,
+    ) -> bool {
+        let mut worked = false;
+        while let Some((token, held)) = order.first(number) {
+            if replies.is_behind_long(held.longs_before, token) {
+                order.note_behind_long(number);
+                break;
+            }
+            if is_crowded(order, replies, held.opcode) {
+                order.note_crowded(number);
+                break;
+            }
+            let access = self.access(held.kind, token);
+            let Some(held) = order.take(number, access) else { break };
+            worked = true;
+            let is_under_way = self.begin_held(connection, replies, number, held);
+            order.began(number, is_under_way.then_some(access));
+        }
+        worked
+    }
+
+    fn begin_held(
+        &mut self,
+        connection: ConnectionKey,
+        replies: &mut Replies<'_>,
+        number: QueueNumber,
+        held: Held,
+    ) -> bool {
+        let Held { origin, deadline, opcode, body, .. } = held;
+        let context = self.cx.facts.decode_context();
+        with_operation(opcode, &body, &context, |operation| {
+            let operation = operation.expect("it was decoded before");
+            match origin {
+                Origin::Batch { batch, index, .. } => {
+                    let Some(mut waiting) = self.connections.batches.remove(&batch) else {
+                        return false;
+                    };
+                    let asker = Asker::Batch(&mut waiting.results, batch, index);
+                    let is_under_way =
+                        self.begin(connection, replies, asker, number, deadline, &operation);
+                    if !waiting.results.is_complete() {
+                        self.connections.batches.insert(batch, waiting);
+                    } else if let Some(ticket) = waiting.ticket {
+                        self.cx.admission.answered();
+                        replies.batch(ticket, waiting.results);
+                    }
+                    is_under_way
+                }
+                Origin::Connection(_, ticket) => {
+                    let asker = Asker::Single(ticket);
+                    self.begin(connection, replies, asker, number, deadline, &operation)
+                }
+                _ => unreachable!("only requests of connections are held"),
+            }
+        })
+    }
+}
+
+/// Whether an operation is a read that must wait until the client has received earlier answers.
+#[inline]
+fn is_crowded(order: &KeyOrder, replies: &Replies<'_>, opcode: Opcode) -> bool {
+    opcode == Opcode::Get && replies.is_crowded(order.reads())
+}
+
+fn answer_at_once(
+    replies: &mut Replies<'_>,
+    asker: Asker<'_>,
+    operation: &Operation<'_>,
+    answer: &Answer<'_>,
+) {
+    match asker {
+        Asker::Single(ticket) => answer.to_connection(replies, ticket),
+        Asker::Batch(results, _, index) => answer.to_batch(results, index, operation.opcode()),
+    }
+}

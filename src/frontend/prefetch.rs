@@ -1,0 +1,81 @@
+//! The keys of the next requests, collected from the received bytes before the first of them is
+//! handled, so that their memory is prefetched at once.
+//!
+//! Invariant: only a hint. Any bytes will do, and no request depends on it.
+
+use annulus_cluster::message::peek as peer;
+use annulus_engine::disk::Disk;
+use annulus_engine::model::{NamespaceId, Token};
+use annulus_engine::runtime::Runtime;
+use annulus_engine::shard::Shard;
+use annulus_net::redis;
+use annulus_net::wire::peek;
+
+use crate::context::mesh::ShardMap;
+
+/// Most keys that are prefetched at once.
+const KEYS_MAX: usize = 1024;
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(crate) struct Foreseen {
+    read: Vec<Token>,
+    written: Vec<Token>,
+}
+
+impl Foreseen {
+    /// Bytes of a client's connection. `database` is that of connections of Redis clients.
+    pub(crate) fn client(
+        &mut self,
+        bytes: &[u8],
+        map: ShardMap,
+        hash_seed: u64,
+        database: Option<NamespaceId>,
+    ) {
+        let mut add = |token, is_write| {
+            if map.shard_of(token) == map.own() {
+                self.add(token, is_write);
+            }
+        };
+        match database.filter(|_| bytes.first() == Some(&b'*')) {
+            Some(namespace) => redis::request::keys(bytes, &mut |key, is_write| {
+                add(Token::of(namespace, key, hash_seed), is_write);
+            }),
+            None => peek::operations(bytes, hash_seed, &mut add),
+        }
+    }
+
+    /// A message of another node.
+    pub(crate) fn peer(&mut self, message: &[u8]) {
+        if let Some((token, is_write)) = peer::token(message) {
+            self.add(token, is_write);
+        }
+    }
+
+    /// The keys that will be read.
+    pub(crate) fn read(&self) -> &[Token] {
+        &self.read
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.read.len() + self.written.len()
+    }
+
+    fn add(&mut self, token: Token, is_write: bool) {
+        if self.len() < KEYS_MAX {
+            let tokens = if is_write { &mut self.written } else { &mut self.read };
+            tokens.push(token);
+        }
+    }
+
+    /// Prefetches what was collected.
+    pub(crate) fn fetch<D: Disk, R: Runtime>(&mut self, shard: &Shard<D, R>) {
+        // A single request has nothing to overlap with.
+        if self.len() > 1 {
+            shard.prefetch(&self.read);
+            shard.prefetch_writes(&self.written);
+        }
+        self.read.clear();
+        self.written.clear();
+    }
+}

@@ -1,0 +1,262 @@
+//! Databases: which namespace each is, and the commands on all of its keys.
+//!
+//! Invariant: a namespace is created when its database is first used. FLUSHDB and FLUSHALL are one change of the
+//! schema. The commands that follow either on the connection wait until this shard has the new schema.
+
+use std::rc::Rc;
+
+use annulus_cluster::coordinator::Standing;
+use annulus_engine::disk::Disk;
+use annulus_engine::model::{NamespaceId, PartitionId};
+use annulus_engine::runtime::Runtime;
+use annulus_net::redis::number::parse_integer;
+use annulus_net::redis::request::Arguments;
+use annulus_net::redis::table::{Command, Verb};
+
+use crate::commands::change::SchemaChange;
+use crate::commands::{Command as AdminCommand, NsChange};
+use crate::context::answer::Origin;
+use crate::frontend::audit::Audit;
+use crate::frontend::redis::cluster::Shown;
+use crate::frontend::redis::permissions::{audit_denial, authorize, is_permitted_on_cluster};
+use crate::frontend::redis::session::{Moment, RedisSession, Step};
+use crate::frontend::redis::transfer::Transfer;
+use crate::frontend::redis::walk::{Kind, Walk};
+use crate::frontend::redis::{Begun, RedisHandler, refuse};
+use crate::metadata::namespaces::{Mode, Schema, Settings};
+use crate::metadata::users::cluster_right;
+
+/// Number of databases.
+pub(super) const DATABASES: u8 = 16;
+
+fn name_of(database: u8) -> String {
+    format!("redis-{database}")
+}
+
+/// The namespaces of all databases. One that keeps siblings cannot be a database: its writes are not final.
+pub(crate) fn databases(schema: &Schema) -> [Option<NamespaceId>; DATABASES as usize] {
+    std::array::from_fn(|database| {
+        let name = name_of(u8::try_from(database).expect("there are 16"));
+        schema.by_name(&name).filter(|found| found.mode != Mode::Siblings).map(|found| found.id)
+    })
+}
+
+impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
+    /// The namespace of the connection's database, if this shard knows it.
+    pub(super) fn known_database(&self, session: &RedisSession) -> Option<NamespaceId> {
+        if self.awaits_schema(session) {
+            return None;
+        }
+        self.connections.redis.databases[usize::from(session.client.database)]
+    }
+
+    /// Whether this shard lacks a change of the schema that the connection has made.
+    pub(super) fn awaits_schema(&self, session: &RedisSession) -> bool {
+        session.awaited.is_some_and(|id| self.cx.schema.is_future(id))
+    }
+
+    /// The namespace of the connection's database. `None`: the command waits, for example while it is created.
+    ///
+    /// # Errors
+    /// Why the database cannot be used: the text of the reply.
+    #[inline]
+    pub(super) fn database(
+        &self,
+        session: &mut RedisSession,
+    ) -> Result<Option<NamespaceId>, String> {
+        let failure = session.failure.take();
+        if let Some(found) = self.known_database(session) {
+            session.awaited = None;
+            return Ok(Some(found));
+        }
+        match failure {
+            Some(what) => Err(what),
+            None if self.awaits_schema(session) || !session.is_idle() => Ok(None),
+            None => self.create_database(session).map(|()| None),
+        }
+    }
+
+    fn create_database(&self, session: &mut RedisSession) -> Result<(), String> {
+        let (database, name) = (session.client.database, name_of(session.client.database));
+        if self.cx.schema.by_name(&name).is_some() {
+            return Err(format!(
+                "ERR database {database} cannot be used: the namespace `{name}` has the mode `siblings`; select \
+                 another database, or drop the namespace"
+            ));
+        }
+        if !is_permitted_on_cluster(self.cx, session, cluster_right::ADMIN) {
+            audit_denial(self.cx, session, "ns.create");
+            return Err(format!(
+                "NOPERM database {database} does not exist, and only an administrator can create it: `annulus ns \
+                 create {name}`"
+            ));
+        }
+        let place = session.enter_alone(Step::Create(name));
+        session.ready.push(place);
+        Ok(())
+    }
+
+    /// Begins FLUSHDB or FLUSHALL: one change of the schema, if the user may empty every database that it affects.
+    pub(super) fn flush(
+        &mut self,
+        session: &mut RedisSession,
+        command: &Command,
+        arguments: Arguments<'_>,
+        out: &mut Vec<u8>,
+    ) -> Begun {
+        let is_mode =
+            |word: &[u8]| [&b"sync"[..], b"async"].iter().any(|it| word.eq_ignore_ascii_case(it));
+        if arguments.len() > 2 || !arguments.from(1).iter().all(is_mode) {
+            return refuse(session, out, "ERR syntax error");
+        }
+        // Earlier writes of the connection are deleted too.
+        if !session.is_idle() || self.awaits_schema(session) {
+            return Begun::Later;
+        }
+        let (all, own) = (&self.connections.redis.databases, usize::from(session.client.database));
+        let databases = if command.verb == Verb::Flushall { &all[..] } else { &all[own..=own] };
+        let mut names = Vec::new();
+        for namespace in databases.iter().flatten().filter_map(|id| self.cx.schema.get(*id)) {
+            if let Err(what) = authorize(self.cx, session, command, namespace.id) {
+                return refuse(session, out, &what);
+            }
+            names.push(namespace.name.as_str());
+        }
+        if names.is_empty() {
+            // This node may not have learned of a database yet; `database` asks the others by creating it.
+            return match self.database(session) {
+                Ok(_) => Begun::Later,
+                Err(what) => refuse(session, out, &what),
+            };
+        }
+        let place = session.enter_alone(Step::Flush(names.join(",")));
+        session.ready.push(place);
+        Begun::Yes
+    }
+
+    /// Sends the change of the schema that a step stands for.
+    pub(super) fn change_schema(&mut self, session: &RedisSession, origin: Origin, step: &Step) {
+        let (command, change) = match step {
+            Step::Create(name) => {
+                let create = NsChange { name: name.clone(), settings: Settings::default() };
+                ("ns.create", SchemaChange::Namespaces(AdminCommand::NsCreate(create)))
+            }
+            Step::Flush(names) => ("ns.truncate", SchemaChange::Flush(names.clone())),
+            _ => unreachable!("only these steps change the schema"),
+        };
+        if let Some(user) = &session.client.user {
+            Audit::change(user, command, None);
+        }
+        self.cx.admission.took();
+        let deadline = self.deadline();
+        self.replication.commands().propose(self.cx, origin, deadline, change);
+    }
+
+    /// Begins a command on all keys of a database.
+    pub(super) fn on_database(
+        &mut self,
+        session: &mut RedisSession,
+        (namespace, command): (NamespaceId, &Command),
+        arguments: Arguments<'_>,
+        out: &mut Vec<u8>,
+    ) -> Begun {
+        // What was written before is there.
+        if !session.is_idle() {
+            return Begun::Later;
+        }
+        let step = match command.verb {
+            Verb::Dbsize => Step::Walk(Box::new(Walk::new(command.verb, namespace, 0))),
+            Verb::Randomkey => {
+                let chance = Moment::of(self.cx).chance.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 3;
+                Step::Walk(Box::new(Walk::new(command.verb, namespace, chance)))
+            }
+            Verb::Keys => {
+                let mut walk = Walk::new(command.verb, namespace, 0);
+                walk.choose(Some(arguments.get(1)), 0, None);
+                Step::Walk(Box::new(walk))
+            }
+            Verb::Scan => match scan(namespace, arguments) {
+                Ok(walk) => Step::Walk(Box::new(walk)),
+                Err(what) => return refuse(session, out, what),
+            },
+            Verb::Rename | Verb::Renamenx | Verb::Copy => {
+                match Transfer::new(command.verb, arguments) {
+                    Ok(transfer) => Step::Transfer(Box::new(transfer)),
+                    Err(what) => return refuse(session, out, what),
+                }
+            }
+            _ => {
+                let name = command.name.to_uppercase();
+                return refuse(
+                    session,
+                    out,
+                    &format!(
+                        "ERR unknown command '{name}': Annulus moves no keys between databases"
+                    ),
+                );
+            }
+        };
+        let step = match step {
+            Step::Walk(mut walk) if session.client.is_of_cluster => {
+                walk.show(self.shown());
+                Step::Walk(walk)
+            }
+            step => step,
+        };
+        let place = session.enter_alone(step);
+        session.ready.push(place);
+        Begun::Yes
+    }
+
+    /// The partitions whose first replica that is up is this node. Looked up once a second, or when they move.
+    fn shown(&mut self) -> Rc<Shown> {
+        let RedisHandler { cx, replication, connections } = self;
+        let (topology, health) = (&cx.network.topology, replication.operations.health());
+        let age = (topology.generation(), cx.now.0 / 1_000_000_000);
+        let cached = &mut connections.redis.shown;
+        if cached.0 != age || cached.1.partitions.is_empty() {
+            let (own, partition_bits) = (topology.own(), topology.partition_bits());
+            let is_own = |partition| {
+                let mut replicas = topology.replicas(PartitionId(partition)).iter();
+                let first = replicas
+                    .find(|node| **node == own || health.standing(**node) != Standing::Down);
+                first.is_none_or(|first| *first == own)
+            };
+            let partitions = (0..1 << partition_bits).map(is_own).collect();
+            *cached = (age, Rc::new(Shown { partition_bits, partitions }));
+        }
+        Rc::clone(&cached.1)
+    }
+}
+
+/// Reads the arguments of SCAN.
+fn scan(namespace: NamespaceId, arguments: Arguments<'_>) -> Result<Walk, &'static str> {
+    let cursor = parse_integer(arguments.get(1)).and_then(|it| u64::try_from(it).ok());
+    let mut walk = Walk::new(Verb::Scan, namespace, cursor.ok_or("ERR invalid cursor")?);
+    let (mut pattern, mut count, mut kind, mut at) = (None, 10, None, 2);
+    while at < arguments.len() {
+        let value = arguments.get(at + 1);
+        if at + 1 >= arguments.len() {
+            return Err("ERR syntax error");
+        }
+        match arguments.get(at).to_ascii_uppercase().as_slice() {
+            b"MATCH" => pattern = Some(value),
+            b"COUNT" => match parse_integer(value) {
+                Some(wanted @ 1..) => count = u32::try_from(wanted).unwrap_or(u32::MAX),
+                Some(_) => return Err("ERR syntax error"),
+                None => return Err("ERR value is not an integer or out of range"),
+            },
+            b"TYPE" => {
+                kind = Some(match value.to_ascii_lowercase().as_slice() {
+                    b"string" => Kind::Text,
+                    b"hash" => Kind::Hash,
+                    _ => Kind::Other,
+                });
+            }
+            _ => return Err("ERR syntax error"),
+        }
+        at += 2;
+    }
+    walk.choose(pattern, count, kind);
+    Ok(walk)
+}

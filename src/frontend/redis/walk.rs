@@ -1,0 +1,181 @@
+//! Commands that look at all keys of a database: SCAN, KEYS, DBSIZE, RANDOMKEY.
+//!
+//! ```text
+//! cursor = token without the namespace's bits, plus 1; 0 begins and ends
+//! ```
+//! Invariant: a cursor needs no memory on the server, and any node takes it. Keys that are there from the first call to
+//! the last are returned once: a page never ends between two keys of one token.
+
+use std::rc::Rc;
+
+use annulus_engine::model::{NamespaceId, Token, TokenRange};
+use annulus_net::redis::reply::Reply;
+use annulus_net::redis::table::Verb;
+use annulus_net::redis::{glob, hash};
+use annulus_net::wire::response::PageRef;
+use annulus_net::wire::scan::{KEYS_ONLY, Scan};
+
+use crate::frontend::redis::cluster::Shown;
+
+/// Bits of a token within its namespace's placement group.
+const TOKEN_MASK: u64 = (1 << 61) - 1;
+/// Longest reply of KEYS, in bytes.
+const NAMES_SIZE_MAX: usize = 4 << 20;
+
+/// What a key holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Text,
+    Hash,
+    /// What no key holds here.
+    Other,
+}
+
+/// See the module.
+#[derive(Debug)]
+pub(crate) struct Walk {
+    pub(crate) verb: Verb,
+    pub(crate) namespace: NamespaceId,
+    range: TokenRange,
+    after: Vec<u8>,
+    pattern: Vec<u8>,
+    /// Most keys of a page of SCAN.
+    count: u32,
+    /// Only keys that hold this.
+    kind: Option<Kind>,
+    names: Vec<Vec<u8>>,
+    names_size: usize,
+    total: usize,
+    /// To clients of clusters each key is shown by one node.
+    shown: Option<Rc<Shown>>,
+    /// RANDOMKEY has begun again at the first key.
+    is_again: bool,
+}
+
+impl Walk {
+    /// From this cursor on; RANDOMKEY begins at a random one.
+    pub(crate) fn new(verb: Verb, namespace: NamespaceId, cursor: u64) -> Walk {
+        let all = namespace.placement_group().range();
+        let first = match cursor {
+            0 => all.first,
+            cursor => Token(all.first.0 | (cursor - 1) & TOKEN_MASK),
+        };
+        Walk {
+            verb,
+            namespace,
+            range: TokenRange { first, last: all.last },
+            after: Vec::new(),
+            pattern: b"*".to_vec(),
+            count: 10,
+            kind: None,
+            names: Vec::new(),
+            names_size: 0,
+            total: 0,
+            shown: None,
+            is_again: false,
+        }
+    }
+
+    pub(super) fn show(&mut self, shown: Rc<Shown>) {
+        self.shown = Some(shown);
+    }
+
+    pub(crate) fn choose(&mut self, pattern: Option<&[u8]>, count: u32, kind: Option<Kind>) {
+        if let Some(pattern) = pattern {
+            self.pattern = pattern.to_vec();
+        }
+        (self.count, self.kind) = (count, kind);
+    }
+
+    /// The next page to read.
+    pub(crate) fn scan(&self) -> Scan<'_> {
+        let count_max = match self.verb {
+            // One more, because the last may share its token with the next.
+            Verb::Scan => {
+                let found = u32::try_from(self.total).unwrap_or(u32::MAX);
+                self.count.saturating_sub(found).saturating_add(1)
+            }
+            Verb::Randomkey => 1,
+            _ => 0,
+        };
+        Scan {
+            namespace: self.namespace,
+            count_max,
+            bytes_max: 0,
+            flags: if self.kind.is_some() { 0 } else { KEYS_ONLY },
+            range: self.range,
+            after: &self.after,
+        }
+    }
+
+    fn note(&mut self, key: &[u8], value: &[u8]) {
+        self.total += 1;
+        let found = if value.starts_with(&hash::MAGIC) { Kind::Hash } else { Kind::Text };
+        let is_kind = self.kind.is_none_or(|kind| kind == found);
+        if self.verb != Verb::Dbsize && is_kind && glob::matches(&self.pattern, key) {
+            self.names_size += key.len() + 16;
+            self.names.push(key.to_vec());
+        }
+    }
+
+    /// Takes a page. Returns whether the walk is complete, with its reply.
+    pub(super) fn take(&mut self, body: &[u8], reply: &mut Reply<'_>) -> bool {
+        let Ok(page) = PageRef::decode(body, self.namespace) else {
+            reply.error("ERR a page of keys could not be read");
+            return true;
+        };
+        let mut records = page.records.as_slice();
+        let mut next = page.next.map(|(token, after)| (token, after.to_vec()));
+        if self.verb == Verb::Scan
+            && let Some((token, after)) = next.as_mut().filter(|(_, after)| !after.is_empty())
+        {
+            let kept = records.iter().take_while(|record| record.token != *token).count();
+            match kept {
+                0 => token.0 = token.0.saturating_add(1),
+                _ => records = &records[..kept],
+            }
+            after.clear();
+        }
+        let shown = self.shown.clone();
+        let is_shown = |token| shown.as_ref().is_none_or(|shown| shown.has(token));
+        for record in records.iter().filter(|record| is_shown(record.token)) {
+            self.note(record.key, &record.value.side_by_side());
+        }
+        if self.names_size > NAMES_SIZE_MAX {
+            reply.error("ERR too many names match: use SCAN");
+            return true;
+        }
+        let has_found = self.verb == Verb::Randomkey && !self.names.is_empty();
+        match next.filter(|_| !has_found) {
+            Some((first, after)) if self.verb != Verb::Scan || self.total < self.count as usize => {
+                (self.range.first, self.after) = (first, after);
+                false
+            }
+            next => self.finish(next.map(|(token, _)| (token.0 & TOKEN_MASK) + 1), reply),
+        }
+    }
+
+    fn finish(&mut self, cursor: Option<u64>, reply: &mut Reply<'_>) -> bool {
+        match self.verb {
+            Verb::Dbsize => reply.count(self.total),
+            Verb::Randomkey => {
+                if self.names.is_empty() && !std::mem::replace(&mut self.is_again, true) {
+                    // Nothing behind the random place: the first key then, if there is one.
+                    self.range.first = self.namespace.placement_group().range().first;
+                    self.after.clear();
+                    return false;
+                }
+                reply.optional(self.names.first().map(Vec::as_slice));
+            }
+            _ => {
+                if self.verb == Verb::Scan {
+                    reply.array(2);
+                    reply.bulk(cursor.unwrap_or(0).to_string().as_bytes());
+                }
+                reply.array(self.names.len());
+                self.names.iter().for_each(|name| reply.bulk(name));
+            }
+        }
+        true
+    }
+}

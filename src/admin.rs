@@ -23,6 +23,8 @@ use annulus_engine::driver::descriptors::note_shortage;
 use annulus_net::hex;
 use annulus_net::login::{Credential, SECRET_SIZE};
 use annulus_net::wire::status::Status;
+use annulus_node::commands::{Attention, StatusReply};
+use annulus_node::metrics::{NodeSnapshot, Process, ShardSnapshot};
 use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::{Method, StatusCode, header};
@@ -43,8 +45,6 @@ use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsAcceptor;
 
 use crate::admin::history::History;
-use crate::commands::{Attention, StatusReply};
-use crate::metrics::{NodeSnapshot, Process, ShardSnapshot};
 
 /// Shortest interval between two requests to the shards; replies in between repeat the last result.
 pub const COLLECT_INTERVAL: Duration = Duration::from_millis(100);

@@ -21,6 +21,10 @@ use annulus_net::address;
 use annulus_net::login::Login;
 use annulus_net::wire::Versions;
 use annulus_net::wire::peer::PEER_VERSIONS;
+pub use annulus_node::metadata::compression::{Compression, ZSTD_LEVEL};
+use annulus_node::metadata::member_commands::WantedPlace;
+use annulus_node::metadata::upgrade::LEVELS;
+use annulus_node::units::{Part, Size, Span};
 use annulus_tuning::host::Host;
 use annulus_tuning::{Budget, BudgetInput, Descriptors};
 
@@ -32,10 +36,6 @@ pub use crate::config::flags::{
     PEER_LISTEN_DEFAULT,
 };
 use crate::logging::{LogFormat, check_levels};
-pub use crate::metadata::compression::{Compression, ZSTD_LEVEL};
-use crate::metadata::member_commands::WantedPlace;
-use crate::metadata::upgrade::LEVELS;
-use crate::units::{Part, Size, Span};
 
 /// When to recommend more or fewer nodes: the options that begin with `scale-`.
 #[derive(Clone, Debug, PartialEq)]

@@ -21,12 +21,12 @@ use annulus_engine::error::Error;
 use annulus_engine::identity::{self, Identity};
 use annulus_engine::sstable::TableId;
 use annulus_engine::tables::manifest::{Owner, parse_manifest_name};
+use annulus_node::metadata::acceptor::{self, Registers};
+use annulus_node::metadata::namespaces::{self, Schema};
 use serde_json::json;
 
 use crate::inspect::files::{Files, now};
 use crate::inspect::report::Report;
-use crate::metadata::acceptor::{self, Registers};
-use crate::metadata::namespaces::{self, Schema};
 
 /// Options of `annulus inspect`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

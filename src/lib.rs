@@ -1,29 +1,22 @@
-//! The annulus server as a library: configuration, one shard's loop, metrics.
+//! The annulus process: command line, configuration, threads, sockets and logs.
 //!
-//! `tests` uses it to run a shard's production code without sockets.
+//! The database node is in `annulus-node`, and backups are in `annulus-backup`. This crate re-exports their released
+//! paths.
 
 pub mod admin;
-pub mod backup;
 pub mod boots;
 pub mod cli;
 pub mod cluster_key;
-pub mod commands;
 pub mod config;
-mod context;
 mod durable;
-mod event_loop;
-mod frontend;
 pub mod inspect;
 pub mod logging;
-pub mod metadata;
-pub mod metrics;
-mod replication;
 #[cfg(feature = "uring")]
 pub mod server;
-pub mod units;
-mod volume;
 
-pub use metadata::compression;
+pub use annulus_backup as backup;
+pub use annulus_node::metadata::compression;
+pub use annulus_node::{commands, metadata, metrics, units};
 
 // The names of the first release.
 pub use metadata::{acceptor as registers, member_commands, members, namespaces};
@@ -32,20 +25,17 @@ pub use server as serve;
 
 /// The event loop of one shard, without sockets and threads.
 pub mod shard {
-    pub use crate::context::admin::{AdminJob, NodeServices, Recalled, Vote, disk_level};
-    pub use crate::context::answer::{Answer, ConnectionKey, Origin};
-    pub use crate::context::hot::{HotKey, Load};
-    pub use crate::context::links::{Lane, LinkDown, Links, NoLinks};
-    pub use crate::context::mesh::{Message, MovesReport, Peers, ShardMap};
-    pub use crate::event_loop::{Changes, ShardServer, ShardServerOptions};
-    pub use crate::frontend::{Verdict, Wires};
-    pub use crate::replication::ReplicationOptions;
+    pub use annulus_node::{
+        AdminJob, Answer, Changes, ConnectionKey, HotKey, Lane, LinkDown, Links, Load, Message,
+        MovesReport, NoLinks, NodeServices, Origin, Peers, Recalled, ReplicationOptions, ShardMap,
+        ShardServer, ShardServerOptions, Verdict, Vote, Wires, disk_level,
+    };
 }
 
 /// Levels of formats and messages, and how the members of a cluster agree on one.
 pub mod upgrade {
-    pub use crate::commands::finalize::agree;
-    pub use crate::metadata::upgrade::*;
+    pub use annulus_node::commands::finalize::agree;
+    pub use annulus_node::metadata::upgrade::*;
 }
 
 /// The name of [`shard`] in the first release.

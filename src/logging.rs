@@ -18,7 +18,8 @@ use std::io::{self, IsTerminal};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
-use crate::frontend::audit::AUDIT;
+use annulus_node::AUDIT;
+use annulus_node::metrics::LOG_LINES_LOST;
 #[expect(clippy::disallowed_types, reason = "warnings of all threads are counted together")]
 use std::sync::Mutex;
 use std::sync::{OnceLock, PoisonError};
@@ -102,6 +103,7 @@ pub fn start(levels: &str, format: LogFormat) -> Result<(), String> {
     if LOG.set(log).is_err() {
         return Err("the log has begun already".to_owned());
     }
+    LOG_LINES_LOST.get_or_init(|| lines_lost);
     std::panic::set_hook(Box::new(tell_panic));
     Registry::default().with(filter).with(Events).try_init().map_err(|error| error.to_string())?;
     // There is one log in a process.

@@ -6,10 +6,10 @@ use std::collections::VecDeque;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, SystemTime};
 
+use annulus_node::metrics::{Latency, NodeSnapshot};
 use serde_json::{Value, json};
 
 use crate::admin::{Source, counters_of};
-use crate::metrics::{Latency, NodeSnapshot};
 
 /// Time that a sample stands for.
 pub(super) const INTERVAL: Duration = Duration::from_secs(10);

@@ -9,6 +9,13 @@ use std::os::unix::ffi::OsStrExt;
 use std::time::SystemTime;
 
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
+use annulus_node::commands::{
+    Command, Named, RepairQuery, RepairReply, Replica, RingQuery, RingReply, RingRow,
+    SnapshotReply, SnapshotRow, StatusReply, check_snapshot_name,
+};
+use annulus_node::metadata::member_commands::{Drain, Weigh, Which};
+use annulus_node::metadata::members::weight_of;
+use annulus_node::units::Size;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
@@ -22,13 +29,6 @@ use crate::cli::output::{Output, Table, finish, many, say};
 use crate::cli::remote::{self, TIMEOUT_LONG, connect, failure};
 use crate::cli::wait::{how_far, wait_until};
 use crate::cli::{Exit, Failure, Outcome};
-use crate::commands::{
-    Command, Named, RepairQuery, RepairReply, Replica, RingQuery, RingReply, RingRow,
-    SnapshotReply, SnapshotRow, StatusReply, check_snapshot_name,
-};
-use crate::metadata::member_commands::{Drain, Weigh, Which};
-use crate::metadata::members::weight_of;
-use crate::units::Size;
 
 fn print_json(document: &impl serde::Serialize) -> Outcome {
     let mut output = Output::stdout();
@@ -495,8 +495,9 @@ fn print_snapshots(snapshots: &[SnapshotRow], wide: bool) -> Outcome {
 
 #[cfg(test)]
 mod tests {
+    use annulus_node::metrics::{NodeSnapshot, ShardSnapshot};
+
     use super::*;
-    use crate::metrics::{NodeSnapshot, ShardSnapshot};
 
     #[test]
     fn stats_have_a_row_a_shard_and_one_for_all() {

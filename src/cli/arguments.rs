@@ -9,6 +9,8 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use annulus_net::wire::Level;
+use annulus_node::metadata::namespaces::{self, Availability, Mode};
+use annulus_node::units::Span;
 use clap::{Args, Parser, Subcommand};
 
 pub(crate) use crate::cli::arguments::backup::{
@@ -19,8 +21,6 @@ pub(crate) use crate::cli::arguments::operate::{
     HotArguments, PlanArguments, TopArguments,
 };
 use crate::config::{Compression, Flags, LISTEN_DEFAULT};
-use crate::metadata::namespaces::{self, Availability, Mode};
-use crate::units::Span;
 
 /// A distributed key-value store for NVMe hosts: server and tools in one program.
 #[derive(Debug, Parser)]

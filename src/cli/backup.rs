@@ -6,27 +6,27 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 
+use annulus_backup::archive::INTERVAL;
+use annulus_backup::catalog::{Catalog, Listing};
+use annulus_backup::cluster::short_id;
+use annulus_backup::create::{self, Made, create};
+use annulus_backup::manifest::{self, Backup};
+use annulus_backup::schedule::{Event, LOOK, Plan, pause_after, wait};
+use annulus_backup::session::{Leases, Session, keep_leases, release};
+use annulus_backup::target::{Key, Target};
+use annulus_backup::verify::verify;
+use annulus_backup::{Connector, Trouble, chain, give_way, marker, survive_full_files};
+use annulus_node::units::Size;
 use futures_util::future::{Either, join, select as race};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::{Value, json};
 use signal_hook::consts::{SIGINT, SIGTERM};
 
-use crate::backup::archive::INTERVAL;
-use crate::backup::catalog::{Catalog, Listing};
-use crate::backup::cluster::short_id;
-use crate::backup::create::{self, Made, create};
-use crate::backup::manifest::{self, Backup};
-use crate::backup::schedule::{Event, LOOK, Plan, pause_after, wait};
-use crate::backup::session::{Leases, Session, keep_leases, release};
-use crate::backup::target::{Key, Target};
-use crate::backup::verify::verify;
-use crate::backup::{Connector, Trouble, chain, give_way, marker, survive_full_files};
 use crate::cli::arguments::{
     BackupArguments, BackupCommand, StoredBackupArguments, TransferArguments,
 };
 use crate::cli::output::{Output, Table, complain, finish, many};
 use crate::cli::{Exit, Failure, Outcome, remote};
-use crate::units::Size;
 
 /// Time for an interrupted backup to release the target's lock.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);

@@ -2,12 +2,12 @@
 
 use std::io::Write as _;
 
+use annulus_node::commands::{CertRotate, Command};
 use serde_json::Value;
 
 use crate::cli::arguments::{CertArguments, CertCommand};
 use crate::cli::output::{Output, finish, say};
 use crate::cli::{Exit, Failure, Outcome, remote};
-use crate::commands::{CertRotate, Command};
 
 pub(super) fn run(arguments: CertArguments) -> Outcome {
     match arguments.command {

@@ -2,6 +2,7 @@
 
 use std::io::Write as _;
 
+use annulus_node::commands::{Command, ConfigSet};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -12,7 +13,6 @@ use crate::cli::nodes::Nodes;
 use crate::cli::output::{Output, Table, finish, say};
 use crate::cli::remote::{self, command_by};
 use crate::cli::{Exit, Failure, Outcome};
-use crate::commands::{Command, ConfigSet};
 use crate::config::Setting;
 
 /// The reply of `config.show`.

@@ -12,6 +12,7 @@ use annulus_engine::model::limits::KEY_SIZE_MAX;
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
 use annulus_net::client::{Context, Error, Read, ReadOptions, WriteOptions, Written};
 use annulus_net::wire::{Condition, OperationFlags, Ttl, Version};
+use annulus_node::units::{Span, parse_time};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
@@ -21,7 +22,6 @@ use crate::cli::import::Stdin;
 use crate::cli::output::{Output, complain, finish, is_watched, say};
 use crate::cli::remote::{TIMEOUT_SHORT, connect_to_namespace, failure};
 use crate::cli::{Exit, Failure, Outcome};
-use crate::units::{Span, parse_time};
 
 pub(super) fn put(arguments: PutArguments) -> Outcome {
     let key = key(&arguments.key)?;

@@ -5,6 +5,7 @@
 
 use std::io::{self, Write};
 
+use annulus_node::units::Size;
 use annulus_tuning::findings::{Choice, Facts, Finding, Grade, judge, propose};
 use annulus_tuning::host::Host;
 use annulus_tuning::kernel::Kernel;
@@ -15,7 +16,6 @@ use crate::cli::arguments::DoctorArguments;
 use crate::cli::output::{Output, finish};
 use crate::cli::{Exit, Failure, Outcome, plan};
 use crate::config::Config;
-use crate::units::Size;
 
 pub(super) fn run(arguments: DoctorArguments) -> Outcome {
     if arguments.plan.plan {

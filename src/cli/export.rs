@@ -10,6 +10,7 @@ use annulus_engine::model::siblings::KeyState;
 use annulus_engine::model::{PartitionId, Record, TokenRange, WallMicros};
 use annulus_net::client::ScanOptions;
 use annulus_net::wire::{OperationFlags, Version, scan};
+use annulus_node::units::Span;
 use indicatif::{ProgressBar, ProgressDrawTarget};
 
 use crate::cli::arguments::ExportArguments;
@@ -17,7 +18,6 @@ use crate::cli::lines::{Expiry, Line};
 use crate::cli::output::{Output, complain, finish, many};
 use crate::cli::remote::{TIMEOUT_LONG, connect, failure, namespace};
 use crate::cli::{Exit, Failure, Outcome};
-use crate::units::Span;
 
 pub(super) fn run(arguments: ExportArguments) -> Outcome {
     let client = connect(&arguments.server, TIMEOUT_LONG)?;

@@ -3,6 +3,7 @@
 use std::io::Write as _;
 use std::time::Duration;
 
+use annulus_node::commands::{Command, HotReply};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
@@ -11,7 +12,6 @@ use crate::cli::nodes::Nodes;
 use crate::cli::output::{Output, Table, finish};
 use crate::cli::remote::command_by;
 use crate::cli::{Exit, Failure, Outcome};
-use crate::commands::{Command, HotReply};
 
 /// Time over which nodes count.
 const WINDOW: Duration = Duration::from_secs(10);

@@ -6,12 +6,12 @@
 use std::time::Duration;
 
 use annulus_engine::model::WallMicros;
+use annulus_node::units::Span;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 
 use crate::cli::data::{moment, moment_of};
-use crate::units::Span;
 
 /// Format of a line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

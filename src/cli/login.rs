@@ -10,15 +10,15 @@ use std::path::{Path, PathBuf};
 
 use annulus_net::address;
 use annulus_net::login::Login;
+use annulus_node::metadata::authority::Authority;
+use annulus_node::metadata::namespaces::Schema;
+use annulus_node::metadata::users::operators;
 
 use crate::cli::arguments::{LoginArguments, Server};
 use crate::cli::output::say;
 use crate::cli::{Exit, Failure, Outcome, remote, user_file};
 use crate::cluster_key::read_secret;
 use crate::inspect::files::{Files, now};
-use crate::metadata::authority::Authority;
-use crate::metadata::namespaces::Schema;
-use crate::metadata::users::operators;
 
 /// Variable with a login.
 pub(crate) const VARIABLE: &str = "ANNULUS_LOGIN";

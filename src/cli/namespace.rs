@@ -4,15 +4,15 @@
 
 use std::collections::BTreeMap;
 
+use annulus_node::commands::{Command, Named, NsChange};
+use annulus_node::metadata::namespaces::Settings;
+use annulus_node::units::Span;
 use serde::Deserialize;
 use serde_json::Value;
 
 use crate::cli::arguments::{NsArguments, NsChangeArguments, NsCommand, Server};
 use crate::cli::output::{Output, Table, finish, say};
 use crate::cli::{Exit, Failure, Outcome, remote};
-use crate::commands::{Command, Named, NsChange};
-use crate::metadata::namespaces::Settings;
-use crate::units::Span;
 
 pub(super) fn run(arguments: NsArguments) -> Outcome {
     match arguments.command {
@@ -138,9 +138,10 @@ fn cells(row: Row) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
+    use annulus_node::metadata::compression::Compression;
+    use annulus_node::metadata::namespaces::Schema;
+
     use super::*;
-    use crate::metadata::compression::Compression;
-    use crate::metadata::namespaces::Schema;
 
     #[test]
     fn copies_are_read_once_each() {

@@ -1,11 +1,11 @@
 //! All nodes of a cluster, one by one, for commands that add up what each of them knows.
 
 use annulus_net::client::{BlockingClient, Login};
+use annulus_node::commands::{Command, StatusReply};
 
 use crate::cli::Failure;
 use crate::cli::arguments::Server;
 use crate::cli::remote::{TIMEOUT_LONG, command_by, connect_as, logged_in};
-use crate::commands::{Command, StatusReply};
 
 /// See the module.
 pub(super) struct Nodes {

@@ -10,7 +10,7 @@ use crate::cli::output::{Output, finish, many};
 use crate::cli::{Exit, Outcome};
 
 pub(super) fn run(arguments: &PlanArguments, as_json: bool) -> Outcome {
-    let size = |size: crate::units::Size| size.0 as f64;
+    let size = |size: annulus_node::units::Size| size.0 as f64;
     let demand = Demand {
         reads: arguments.reads.0 as f64,
         writes: arguments.writes.0 as f64,

@@ -6,17 +6,17 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use annulus_backup::Connector;
 use annulus_net::address;
 use annulus_net::client::{
     Access, BlockingClient, BlockingNamespace, ClientOptions, Error, Login, Tls,
 };
 use annulus_net::wire::Status;
+use annulus_node::commands::Command;
 use serde::de::DeserializeOwned;
 
-use crate::backup::Connector;
 use crate::cli::arguments::{InNamespace, Server};
 use crate::cli::{Exit, Failure, is_flag_given, login, name_of, variable_of};
-use crate::commands::Command;
 
 /// Default timeout of a single get, put or delete.
 pub(crate) const TIMEOUT_SHORT: Duration = Duration::from_secs(1);

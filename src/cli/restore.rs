@@ -4,22 +4,22 @@
 
 use std::io::Write as _;
 
+use annulus_backup::chain::has_newer_writes;
+use annulus_backup::manifest::{format_time, unix_ms};
+use annulus_backup::nodes::name_nodes;
+use annulus_backup::plan::{Plan, RestoreOptions, plan};
+use annulus_backup::restore::{Restored, restore};
+use annulus_backup::selection::Point;
+use annulus_backup::target::Target;
+use annulus_backup::users::UserRestore;
+use annulus_node::units::{Size, parse_time};
 use serde_json::json;
 
-use crate::backup::chain::has_newer_writes;
-use crate::backup::manifest::{format_time, unix_ms};
-use crate::backup::nodes::name_nodes;
-use crate::backup::plan::{Plan, RestoreOptions, plan};
-use crate::backup::restore::{Restored, restore};
-use crate::backup::selection::Point;
-use crate::backup::target::Target;
-use crate::backup::users::UserRestore;
 use crate::cli::arguments::RestoreArguments;
 use crate::cli::backup::{bar, key, run};
 use crate::cli::output::{Output, complain, finish};
 use crate::cli::restore_users::{self, UserReport};
 use crate::cli::{Exit, Failure, Outcome, remote};
-use crate::units::{Size, parse_time};
 
 pub(super) fn fill(arguments: &RestoreArguments) -> Outcome {
     let namespaces = arguments.ns.iter().map(|text| match text.split_once('=') {

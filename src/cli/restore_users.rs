@@ -2,12 +2,12 @@
 //!
 //! Invariant: a user of the backup whose login or permissions were not restored is named on stderr, and the exit code is 1.
 
+use annulus_backup::Connector;
+use annulus_backup::manifest::{self, Backup};
+use annulus_backup::target::Target;
+use annulus_backup::users::{RestoredUsers, UserRestore};
 use serde_json::{Value, json};
 
-use crate::backup::Connector;
-use crate::backup::manifest::{self, Backup};
-use crate::backup::target::Target;
-use crate::backup::users::{RestoredUsers, UserRestore};
 use crate::cli::arguments::{RestoreArguments, Server};
 use crate::cli::login::are_local;
 use crate::cli::output::{Output, complain, finish, many};

@@ -6,6 +6,8 @@ use std::collections::BTreeMap;
 use std::io::{self, Write as _};
 use std::time::{Duration, Instant};
 
+use annulus_node::commands::{Attention, NodeRow, StatusReply};
+use annulus_node::units::Size;
 use console::{Key, Term};
 use serde::Serialize;
 use serde_json::Value;
@@ -16,8 +18,6 @@ use crate::cli::output::{Output, Table, finish};
 use crate::cli::remote::{failure, parse};
 use crate::cli::wait::how_far;
 use crate::cli::{Exit, Failure, Outcome};
-use crate::commands::{Attention, NodeRow, StatusReply};
-use crate::units::Size;
 
 /// Namespaces that are shown.
 const NAMESPACES_MAX: usize = 15;

@@ -8,6 +8,8 @@ use std::path::Path;
 
 use annulus_net::hex;
 use annulus_net::login::Login;
+use annulus_node::commands::{Command, Named, PermissionChange, UserAdd, UserRotate};
+use annulus_node::metadata::users::SecretHash;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use serde::Deserialize;
@@ -21,8 +23,6 @@ use crate::cli::login::are_local;
 use crate::cli::output::{Output, Table, complain, finish, say};
 use crate::cli::{Exit, Failure, Outcome, remote};
 use crate::cluster_key::random_bytes;
-use crate::commands::{Command, Named, PermissionChange, UserAdd, UserRotate};
-use crate::metadata::users::SecretHash;
 
 /// Most addresses in a login.
 const ADDRESSES_MAX: usize = 5;

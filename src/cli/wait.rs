@@ -5,11 +5,11 @@
 use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
+use annulus_node::commands::{Command, MovesRow, StatusReply};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use crate::cli::arguments::Server;
 use crate::cli::{Failure, remote};
-use crate::commands::{Command, MovesRow, StatusReply};
 
 /// Interval of status requests.
 const LOOK: Duration = Duration::from_millis(500);

@@ -6,12 +6,12 @@
 use std::path::{Path, PathBuf};
 
 use annulus_net::login::{LOGIN_SCHEME, Login};
+use annulus_node::metadata::compression::Compression;
+use annulus_node::units::{Part, Size, Span};
 use annulus_tuning::host::parse_core_list;
 use serde::{Deserialize, Serialize};
 
 use crate::logging::LogFormat;
-use crate::metadata::compression::Compression;
-use crate::units::{Part, Size, Span};
 
 /// Default address for clients.
 pub const LISTEN_DEFAULT: &str = "127.0.0.1:7301";

@@ -9,12 +9,12 @@ use annulus_engine::model::{NamespaceId, OriginId, Token, WallMicros};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{Condition, Merge, Mutation, Shard};
 use annulus_engine::sim::{SimDisk, SimDiskOptions, SimExecutor};
+use annulus_node::metadata::compression::Compression;
+use annulus_node::metadata::namespaces::Settings;
 use serde_json::Value;
 use tempfile::TempDir;
 
 use super::*;
-use crate::metadata::compression::Compression;
-use crate::metadata::namespaces::Settings;
 
 const SHARD: &str = "shard-000";
 const KEYS: usize = 1500;

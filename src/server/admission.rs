@@ -26,10 +26,10 @@ use annulus_engine::model::{Instant, OriginId};
 use annulus_net::peer_connection::{PeerDialer, PeerFacts, PeerTarget};
 use annulus_net::wire::boots::{Boot, BootFacts, LastSeen};
 use annulus_net::wire::peer::PeerRefusal;
+use annulus_node::metadata::acceptor;
+use annulus_node::metadata::namespaces::Schema;
 
 use crate::boots::Boots;
-use crate::metadata::acceptor;
-use crate::metadata::namespaces::Schema;
 use crate::server::Told;
 use crate::server::node::Node;
 

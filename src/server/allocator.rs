@@ -9,7 +9,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::metrics::Process;
+use annulus_node::metrics::Process;
+
 use crate::server::node::{Node, State};
 
 /// Interval of the checks.

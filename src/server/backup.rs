@@ -7,19 +7,19 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
+use annulus_backup::give_way;
 use annulus_engine::disk::Disk as _;
 use annulus_engine::driver::RingDisk;
 use annulus_engine::identity::Identity;
 use annulus_engine::model::Timestamp;
 use annulus_net::wire::status::Status;
-use serde_json::json;
-
-use crate::admin::Source as _;
-use crate::backup::give_way;
-use crate::commands::{
+use annulus_node::commands::{
     BackupBegin, BackupBegun, BackupEnd, BackupEnded, BackupFile, BackupOf, BackupRead,
     BackupShard, JOURNAL_DIR, READ_SIZE_MAX, check_snapshot_name, is_file_of_backup,
 };
+use serde_json::json;
+
+use crate::admin::Source as _;
 use crate::server::journal;
 use crate::server::leases::renew;
 use crate::server::node::{FilesStep, Node};

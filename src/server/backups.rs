@@ -10,23 +10,23 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use annulus_backup::archive::INTERVAL;
+use annulus_backup::catalog::Catalog;
+use annulus_backup::cluster::monotonic_now;
+use annulus_backup::create::Wish;
+use annulus_backup::schedule::{Archiver, Event, LOOK, Plan, UnbrokenFrom, pause_after, wait};
+use annulus_backup::session::{Session, keep_leases};
+use annulus_backup::target::{Key, Target};
+use annulus_backup::{Connector, Trouble, give_way};
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
 use annulus_net::client::{Access, ClientOptions};
+use annulus_node::metadata::authority::Authority;
+use annulus_node::metadata::users::operators;
+use annulus_node::units::Size;
 use futures_util::future::{join, select};
 
-use crate::backup::archive::INTERVAL;
-use crate::backup::catalog::Catalog;
-use crate::backup::cluster::monotonic_now;
-use crate::backup::create::Wish;
-use crate::backup::schedule::{Archiver, Event, LOOK, Plan, UnbrokenFrom, pause_after, wait};
-use crate::backup::session::{Session, keep_leases};
-use crate::backup::target::{Key, Target};
-use crate::backup::{Connector, Trouble, give_way};
 use crate::config::Backups;
-use crate::metadata::authority::Authority;
-use crate::metadata::users::operators;
 use crate::server::node::{Node, State};
-use crate::units::Size;
 
 /// Timeout of a read of a file's part, which may wait for the disk.
 const TIMEOUT: Duration = Duration::from_secs(30);

@@ -6,6 +6,7 @@
 
 use std::path::Path;
 
+use annulus_backup::volume::is_of_volume;
 use annulus_cluster::linearizable::value::SINGLE_NODE;
 use annulus_cluster::rebalance::{ClusterMap, MemberPlace};
 use annulus_cluster::{NodeId, NodeInfo};
@@ -17,20 +18,19 @@ use annulus_engine::model::limits::MEMBER_SEQUENCE_MIN;
 use annulus_engine::model::{OriginId, WallMicros};
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::boots::Boot;
+use annulus_node::metadata::acceptor::{self, Registers};
+use annulus_node::metadata::members::{Members, new_address};
+use annulus_node::metadata::namespaces::{self, Schema};
+use annulus_node::metadata::secret::ClusterSecret;
+use annulus_node::metadata::upgrade;
 
 use crate::boots::{self, Boots};
 use crate::cluster_key::{ClusterKey, SECRET_NAME, random_bytes, read_secret};
 use crate::config::Config;
 use crate::durable;
-use crate::metadata::acceptor::{self, Registers};
-use crate::metadata::members::{Members, new_address};
-use crate::metadata::namespaces::{self, Schema};
-use crate::metadata::secret::ClusterSecret;
-use crate::metadata::upgrade;
 use crate::server::node::{Node, NodeFacts};
 use crate::server::thread::dir_name;
 use crate::server::{admission, directory, single_node};
-use crate::volume::is_of_volume;
 
 /// File of the boot epoch, as text.
 const LIFE_NAME: &str = "LIFE";
@@ -78,7 +78,7 @@ pub(super) async fn claim(
     if kept.is_none() && facts_have_data(&first) {
         return Err(format!(
             "{} is missing, but there is data: restore it from a snapshot",
-            dir.join(crate::metadata::namespaces::FILE_NAME).display()
+            dir.join(annulus_node::metadata::namespaces::FILE_NAME).display()
         ));
     }
     if let Some(kept) = &kept {

@@ -8,8 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
 
 use annulus_engine::model::Instant;
 use annulus_engine::shard::{BackgroundTask, Closing, ClosingStage};
-
-use crate::metrics::DiskLevel;
+use annulus_node::metrics::DiskLevel;
 
 /// Shortest time between two updates, in nanoseconds.
 pub(crate) const NOTE_NANOS: u64 = 100_000_000;

@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use annulus_engine::model::OriginId;
 use annulus_net::client::{Access, BlockingClient, ClientOptions, Tls};
+use annulus_node::metadata::member_commands::{JOIN, Join, Joined};
+use annulus_node::metadata::members::weight_of;
+use annulus_node::metadata::namespaces::Schema;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
-use crate::metadata::member_commands::{JOIN, Join, Joined};
-use crate::metadata::members::weight_of;
-use crate::metadata::namespaces::Schema;
 use crate::server::claim::Begun;
 use crate::server::node::Node;
 
@@ -86,7 +86,7 @@ pub(super) fn join(node: &Node, disk_free: u64) -> Result<Begun, String> {
         asking.join().map_err(|_| failed("it panicked".to_owned()))?.map_err(failed)?;
     let joined: Joined = serde_json::from_str(&reply).map_err(|error| failed(error.to_string()))?;
     let bytes = STANDARD.decode(&joined.catalogue_base64).map_err(|e| failed(e.to_string()))?;
-    let path = config.data_dir.join(crate::metadata::namespaces::FILE_NAME);
+    let path = config.data_dir.join(annulus_node::metadata::namespaces::FILE_NAME);
     let schema = Schema::decode(&bytes, &path).map_err(|error| failed(error.to_string()))?;
     tracing::info!(node = joined.id, "this node has joined the cluster");
     Ok(Begun { schema, own: OriginId(joined.id), shard_count: Some(shards) })

@@ -7,19 +7,19 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use annulus_backup::recorder::{Recorder, Rotated, ShardReport, sequence_of_file};
+use annulus_backup::reply::{Collected, CollectedShard};
 use annulus_engine::driver::{RingDisk, ShardRuntime};
 use annulus_engine::runtime::{Class, Runtime as _};
 use annulus_engine::shard::{JournalFile, Shard};
 use annulus_net::wire::status::Status;
+use annulus_node::commands::{BackupFile, JOURNAL_DIR, JournalRequest, JournalStep, PAUSE_MS_MAX};
+use annulus_node::metadata::namespaces::Schema;
 use futures_channel::oneshot;
 use futures_util::future::join;
 use serde_json::json;
 
 use crate::admin::Source as _;
-use crate::backup::recorder::{Recorder, Rotated, ShardReport, sequence_of_file};
-use crate::backup::reply::{Collected, CollectedShard};
-use crate::commands::{BackupFile, JOURNAL_DIR, JournalRequest, JournalStep, PAUSE_MS_MAX};
-use crate::metadata::namespaces::Schema;
 use crate::server::backup::{directory_of, list_snapshot};
 use crate::server::leases::renew;
 use crate::server::node::{Ask, FilesStep, Node};

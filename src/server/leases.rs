@@ -13,9 +13,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use annulus_net::client::block_on;
+use annulus_node::commands::JOURNAL_DIR;
+use annulus_node::metadata::namespaces::FILE_NAME;
 
-use crate::commands::JOURNAL_DIR;
-use crate::metadata::namespaces::FILE_NAME;
 use crate::server::backup::{PREFIX, release};
 use crate::server::node::{FilesStep, Node, State};
 use crate::server::services::{SNAPSHOT_DIR, ask_for_files};

@@ -37,10 +37,11 @@ use crate::server::links::delay::Delay;
 pub(crate) use crate::server::links::incoming::IncomingSet;
 #[cfg(test)]
 use crate::server::links::incoming::IncomingStats;
+use annulus_node::{Lane, LinkDown, Links};
+
 use crate::server::links::link::{Ended, Link, State};
 use crate::server::links::slots::Slots;
 pub(crate) use crate::server::links::sockets::PeerSockets;
-use crate::shard::{Lane, LinkDown, Links};
 
 const NANOS_PER_MS: u64 = 1_000_000;
 /// The refusal that a node receives that was removed while it was away.

@@ -14,22 +14,22 @@ use annulus_engine::model::{ClockState, NamespaceId, NodeClock, OriginId, Timest
 use annulus_net::driver::{Detached, Mesh, Seats};
 use annulus_net::login::Credential;
 use annulus_net::wire::status::Status;
+use annulus_node::metadata::acceptor::Registers;
+use annulus_node::metadata::member_commands::WantedPlace;
+use annulus_node::metadata::namespaces::Schema;
+use annulus_node::metadata::users;
+use annulus_node::metrics::{DiskLevel, Limits, NodeSnapshot, Process, ShardSnapshot};
+use annulus_node::units::off_by;
+use annulus_node::{Load, Message};
 use futures_channel::{mpsc, oneshot};
 use rustls::ServerConfig;
 
 use crate::admin::{Detail, Source};
 use crate::config::Config;
-use crate::metadata::acceptor::Registers;
-use crate::metadata::member_commands::WantedPlace;
-use crate::metadata::namespaces::Schema;
-use crate::metadata::users;
-use crate::metrics::{DiskLevel, Limits, NodeSnapshot, Process, ShardSnapshot};
 use crate::server::admission::Admission;
 use crate::server::health::ShardHealth;
 use crate::server::security::Security;
 use crate::server::settings::{self, Settings};
-use crate::shard::{Load, Message};
-use crate::units::off_by;
 
 mod contacts;
 mod gauges;

@@ -18,10 +18,10 @@ use annulus_cluster::membership::Status;
 use annulus_cluster::rebalance::space::DiskUse;
 use annulus_cluster::scale::{Busy, Options, Scaler, Wish};
 use annulus_engine::model::Instant;
+use annulus_node::metrics::{Latency, NodeSnapshot};
 
 use crate::admin::counters_of;
 use crate::config::Scale;
-use crate::metrics::{Latency, NodeSnapshot};
 use crate::server::hook::Hook;
 use crate::server::node::{Node, State};
 
@@ -139,8 +139,9 @@ impl Meter {
 
 #[cfg(test)]
 mod tests {
+    use annulus_node::metrics::ShardSnapshot;
+
     use super::*;
-    use crate::metrics::ShardSnapshot;
 
     #[test]
     fn a_node_is_as_busy_as_its_scarcest_part() {

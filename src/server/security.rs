@@ -20,6 +20,8 @@ use annulus_net::server_connection::farewell;
 use annulus_net::tls::{self, NODE_NAME, any_time, provider};
 use annulus_net::wire::peer::PeerRefusal;
 use annulus_net::wire::status::Status;
+use annulus_node::metadata::authority::{Authority, certify};
+use annulus_node::metadata::secret::ClusterSecret;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{ResolvesClientCert, Resumption, WebPkiServerVerifier};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -35,8 +37,6 @@ use rustls::{
 };
 
 use crate::config::Config;
-use crate::metadata::authority::{Authority, certify};
-use crate::metadata::secret::ClusterSecret;
 use crate::server::certificates::Certificates;
 use crate::server::security::tickets::Tickets;
 

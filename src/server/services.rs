@@ -10,6 +10,18 @@ use annulus_cluster::{Cut, KnownRings, NodeId};
 use annulus_engine::driver::RingDisk;
 use annulus_engine::model::{Timestamp, WallMicros};
 use annulus_net::wire::status::Status;
+use annulus_node::commands::change::SchemaChange;
+use annulus_node::commands::{
+    COMMANDS, Command, ConfigSet, HotKeyRow, HotPartitionRow, HotReply, NsOutcome, Placement,
+    RepairReply, SnapshotReply, SnapshotRow, StatusReply, apply_to_namespaces,
+};
+use annulus_node::metadata::authority::Authority;
+use annulus_node::metadata::member_commands::WantedPlace;
+use annulus_node::metadata::namespaces::Schema;
+use annulus_node::metadata::secret::ClusterSecret;
+use annulus_node::metadata::upgrade;
+use annulus_node::metrics::NodeSnapshot;
+use annulus_node::{AdminJob, HotKey, Load, NodeServices, Recalled, Vote};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures_channel::{mpsc, oneshot};
@@ -18,20 +30,8 @@ use serde_json::json;
 
 use crate::admin::{Detail, Source as _};
 use crate::cluster_key::random_bytes;
-use crate::commands::change::SchemaChange;
-use crate::commands::{
-    COMMANDS, Command, ConfigSet, HotKeyRow, HotPartitionRow, HotReply, NsOutcome, Placement,
-    RepairReply, SnapshotReply, SnapshotRow, StatusReply, apply_to_namespaces,
-};
-use crate::metadata::authority::Authority;
-use crate::metadata::member_commands::WantedPlace;
-use crate::metadata::namespaces::Schema;
-use crate::metadata::secret::ClusterSecret;
-use crate::metadata::upgrade;
-use crate::metrics::NodeSnapshot;
 use crate::server::map::ClientFacts;
 use crate::server::node::{Ask, FilesStep, Node, NodeFacts, State};
-use crate::shard::{AdminJob, HotKey, Load, NodeServices, Recalled, Vote};
 
 /// Directory of the snapshots inside the data directory.
 pub(crate) const SNAPSHOT_DIR: &str = "snapshots";
@@ -133,7 +133,8 @@ impl NodeServices for Services {
     fn adopt_schema(&self, bytes: &[u8]) -> AdminJob {
         let (services, bytes) = (self.clone(), bytes.to_vec());
         Box::pin(async move {
-            let path = services.node.config().data_dir.join(crate::metadata::namespaces::FILE_NAME);
+            let path =
+                services.node.config().data_dir.join(annulus_node::metadata::namespaces::FILE_NAME);
             let schema = Schema::decode(&bytes, &path).map_err(failed)?;
             if let Err(what) = upgrade::check(schema.level(), services.node.config().levels()) {
                 services.node.note_outdated(&what);

@@ -6,10 +6,10 @@ use std::path::PathBuf;
 use std::sync::{Arc, PoisonError, RwLock};
 
 use annulus_engine::options::CompactionOptions;
+use annulus_node::Changes;
 
 use crate::config::{Config, Flags, Setting};
 use crate::logging;
-use crate::shard::Changes;
 
 /// Where the options of a node come from.
 #[derive(Clone, Debug, Default)]

@@ -11,8 +11,8 @@ use annulus_engine::model::limits::MEMBER_SEQUENCE_MIN;
 use annulus_engine::model::{NamespaceId, Record, Timestamp, Token, TokenRange};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{Condition, Merge, Mutation, ScanRequest, Shard};
+use annulus_node::metadata::namespaces::{Mode, Schema};
 
-use crate::metadata::namespaces::{Mode, Schema};
 use crate::server::claim::{found_alone, random_numbers};
 use crate::server::node::Node;
 use crate::server::thread::dir_name;

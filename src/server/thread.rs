@@ -21,8 +21,9 @@ use annulus_net::peer_connection::{PeerFacts, PeerMember, PeerOptions};
 use annulus_net::server_connection::{self, ConnectionOptions, ServerFacts};
 use annulus_net::wire::Status;
 use annulus_net::wire::hello::{self, Limits, Welcome};
+use annulus_node::metadata::namespaces::Schema;
+use annulus_node::{ReplicationOptions, ShardMap, ShardServer, ShardServerOptions};
 
-use crate::metadata::namespaces::Schema;
 use crate::server::Told;
 use crate::server::claim::{self, random_numbers};
 use crate::server::health::{Phase, ShardHealth};
@@ -31,7 +32,6 @@ use crate::server::map::ClientFacts;
 use crate::server::node::{Inbox, Node, NodeFacts, Parcel};
 use crate::server::services::Services;
 use crate::server::thread::turn::{Envelopes, Served, Waiting};
-use crate::shard::{ReplicationOptions, ShardMap, ShardServer, ShardServerOptions};
 
 /// Lower bound of the limit for a connection's long replies, in bytes; from a quarter of the limit on it is
 /// throttled.
@@ -203,7 +203,7 @@ pub(crate) async fn run(
         index: index as usize,
         runtime: runtime.clone(),
         waiting: Waiting::default(),
-        recorder: crate::backup::recorder::Recorder::new(runtime.clone()),
+        recorder: annulus_backup::recorder::Recorder::new(runtime.clone()),
         changes: 0,
         clients_known: 0,
         addresses_known: 0,

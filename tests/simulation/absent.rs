@@ -1,8 +1,8 @@
 //! Nodes that are lost for good, in simulated clusters: the others replace them automatically, and
 //! the two sides of a partition do not remove each other.
 
-use annulus::member_commands::{DRAIN, Drain};
 use annulus_net::wire::fields::{Level, OperationFlags};
+use annulus_node::metadata::member_commands::{DRAIN, Drain};
 use annulus_tests::calls::{CallMix, Target};
 use annulus_tests::cluster::{ClusterOptions, LWW, SimCluster};
 

@@ -39,8 +39,6 @@ mod wires;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use annulus::metrics::ShardSnapshot;
-use annulus::shard::ConnectionKey;
 use annulus_engine::model::placement_group::PLACEMENT_GROUP_BITS;
 use annulus_engine::model::{Instant, NamespaceId};
 use annulus_engine::options::{Durability, Options};
@@ -48,12 +46,8 @@ use annulus_engine::runtime::Runtime as _;
 use annulus_engine::shard::Shard;
 use annulus_engine::sim::{Chance, SimDisk, SimDiskOptions, SimExecutor, SimRuntime};
 use annulus_net::wire::status::Status as ReplyStatus;
-
-use crate::calls::CallMix;
-use crate::checker::Violation;
-use crate::history::{History, Mark, Mode, Rules};
-use crate::network::{Network, Place};
-use crate::store::tiny_options;
+use annulus_node::ConnectionKey;
+use annulus_node::metrics::ShardSnapshot;
 use book::Book;
 use client::Client;
 use host::{Common, Host};
@@ -62,6 +56,12 @@ pub use options::{ClusterOptions, FEW, LWW, REGISTERS, SIBLINGS};
 use options::{centres, schema};
 use restores::DiskCopy;
 use wires::Streams;
+
+use crate::calls::CallMix;
+use crate::checker::Violation;
+use crate::history::{History, Mark, Mode, Rules};
+use crate::network::{Network, Place};
+use crate::store::tiny_options;
 
 /// Time for the final reads, in nanoseconds.
 const AUDIT_NANOS: u64 = 120_000_000_000;

@@ -10,10 +10,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use annulus::shard::Lane;
 use annulus_engine::model::Instant;
 use annulus_engine::sim::Chance;
 use annulus_net::wire::boots::LastSeen;
+use annulus_node::Lane;
 
 const MS: u64 = 1_000_000;
 /// Whether drawn weather duplicates messages. Real links never do; a forwarded request is applied

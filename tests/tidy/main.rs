@@ -16,6 +16,8 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("annulus-net", &["annulus-engine"]),
     ("annulus-client", &["annulus-engine", "annulus-net"]),
     ("annulus-cluster", &["annulus-engine", "annulus-net"]),
+    ("annulus-node", &["annulus-engine", "annulus-net", "annulus-cluster"]),
+    ("annulus-backup", &["annulus-engine", "annulus-net", "annulus-cluster", "annulus-node"]),
     ("annulus-tuning", &["annulus-engine"]),
     (
         "annulus",
@@ -24,6 +26,8 @@ const LAYERS: &[(&str, &[&str])] = &[
             "annulus-engine",
             "annulus-net",
             "annulus-cluster",
+            "annulus-node",
+            "annulus-backup",
             "annulus-tuning",
             "annulus-bench",
             // Only the tests with real processes use it.
@@ -35,6 +39,20 @@ const LAYERS: &[(&str, &[&str])] = &[
 /// Places that may name the executor and the kernel interface.
 const URING_PLACES: &[&str] =
     &["engine/src/driver/", "net/src/driver/", "src/serve.rs", "src/main.rs"];
+
+const NODE: &str = "cluster/node/src/";
+const BACKUP: &str = "cluster/backup/src/";
+
+/// The modules of the node, lowest layer first. A module may import only those of lower layers.
+const NODE_LAYERS: &[&[&str]] = &[
+    &["durable", "units"],
+    &["metadata", "metrics"],
+    &["commands"],
+    &["context"],
+    &["replication"],
+    &["frontend"],
+    &["event_loop"],
+];
 
 struct Source {
     /// From the workspace's root, with `/`.
@@ -352,10 +370,69 @@ fn net_and_cluster_use_only_the_lower_modules_meant_for_them() {
     assert_none("a crate uses of the lower ones what its layer allows", &found);
 }
 
+#[test]
+fn node_modules_import_only_lower_layers() {
+    let layer_of = |name: &str| NODE_LAYERS.iter().position(|layer| layer.contains(&name));
+    let (mut count, mut found) = (0, Vec::new());
+    for source in sources() {
+        let Some(path) = source.path.strip_prefix(NODE) else { continue };
+        if path == "lib.rs" || path.split('/').any(|part| ["tests", "tests.rs"].contains(&part)) {
+            continue;
+        }
+        let module = path.split(['/', '.']).next().unwrap();
+        let own = layer_of(module).unwrap_or_else(|| panic!("add `{module}` to NODE_LAYERS"));
+        let code = code_of(&source.text);
+        let code = code.split("#[cfg(test)]\nmod tests {").next().unwrap();
+        for rest in code.split("crate::").skip(1) {
+            let name = rest.split(|it: char| !it.is_alphanumeric() && it != '_').next().unwrap();
+            count += 1;
+            // A name that `lib.rs` re-exports has no layer, so it is reported too.
+            if name != module && layer_of(name).is_none_or(|layer| layer >= own) {
+                found.push(format!("{}: crate::{name}", source.path));
+            }
+        }
+    }
+    assert!(count > 300, "{count} imports");
+    assert_none("imports from the same or a higher layer", &found);
+}
+
+#[test]
+fn node_uses_no_threads_sockets_clocks_or_files() {
+    let words = [
+        "std::thread",
+        "TcpListener",
+        "TcpStream",
+        "UdpSocket",
+        "ToSocketAddrs",
+        "std::fs",
+        "Instant::now",
+        "SystemTime::now",
+        "tokio",
+        "axum",
+        "object_store",
+    ];
+    // Released functions that only the program calls: one resolves host names, the other reads `/proc`.
+    let blocking = ["cluster/node/src/metadata/members.rs", "cluster/node/src/metrics/process.rs"];
+    let found =
+        violations(|source| source.is_in(&[NODE]), &words, |source, _| source.is_in(&blocking));
+    assert_none("the node uses only Disk and Runtime", &found);
+}
+
+#[test]
+fn simulator_does_not_import_the_program() {
+    let found = violations(
+        |source| source.is_in(&["tests/src/", "tests/simulation/"]),
+        &["annulus::"],
+        |_, _| false,
+    );
+    assert_none("the simulator imports annulus_node and annulus_backup", &found);
+}
+
 /// Whoever reads a module has to know those below it, and none above.
 #[test]
 fn modules_of_a_crate_use_each_other_in_one_direction() {
-    let crates = ["src/", "engine/src/", "net/src/", "cluster/src/", "tuning/src/", "bench/src/"];
+    let crates =
+        ["src/", "engine/src/", "net/src/", "cluster/src/", NODE, "tuning/src/", "bench/src/"];
     let mut found = Vec::new();
     for layer in crates {
         let mut uses: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
@@ -393,7 +470,7 @@ fn modules_of_a_crate_use_each_other_in_one_direction() {
 #[test]
 fn the_methods_of_a_struct_of_the_server_are_in_three_files_at_most() {
     let mut files: BTreeMap<(String, String), BTreeSet<String>> = BTreeMap::new();
-    for source in sources().iter().filter(|source| source.is_in(&["src/"])) {
+    for source in sources().iter().filter(|source| source.is_in(&["src/", NODE, BACKUP])) {
         for line in code_of(&source.text).lines() {
             let Some(rest) = line.strip_prefix("impl") else { continue };
             let rest = match rest.strip_prefix('<') {
@@ -403,7 +480,9 @@ fn the_methods_of_a_struct_of_the_server_are_in_three_files_at_most() {
             let name: String = rest.chars().take_while(|it| it.is_alphanumeric()).collect();
             let is_of_a_trait = rest.contains(" for ");
             if !name.is_empty() && !is_of_a_trait {
-                let layer = source.path.split('/').take(2).collect::<Vec<_>>().join("/");
+                // Backup counts as one module; each other crate has several.
+                let depth = if source.is_in(&[NODE]) { 4 } else { 2 };
+                let layer = source.path.split('/').take(depth).collect::<Vec<_>>().join("/");
                 let layer = layer.trim_end_matches(".rs").to_owned();
                 files.entry((layer, name)).or_default().insert(source.path.clone());
             }
@@ -421,11 +500,11 @@ fn the_methods_of_a_struct_of_the_server_are_in_three_files_at_most() {
 fn a_struct_of_the_server_has_at_most_twenty_fields() {
     let services = [
         "src/server",
-        "src/context",
-        "src/frontend",
-        "src/event_loop",
-        "src/replication",
-        "src/metadata",
+        "cluster/node/src/context",
+        "cluster/node/src/event_loop",
+        "cluster/node/src/frontend",
+        "cluster/node/src/metadata",
+        "cluster/node/src/replication",
     ];
     let (mut count, mut found) = (0, Vec::new());
     for source in sources().iter().filter(|source| source.is_in(&services)) {

@@ -2,10 +2,10 @@
 
 use std::path::PathBuf;
 
+use annulus_node::units::{Size, Span};
 use clap::{Args, Subcommand};
 
 use super::Server;
-use crate::units::{Size, Span};
 
 #[derive(Debug, Args)]
 #[command(subcommand_negates_reqs = true)]

@@ -2,10 +2,10 @@
 
 use std::path::PathBuf;
 
+use annulus_node::units::{Size, Span};
 use clap::{Args, Subcommand};
 
 use crate::cli::arguments::Server;
-use crate::units::{Size, Span};
 
 #[derive(Debug, Args)]
 pub(crate) struct TopArguments {

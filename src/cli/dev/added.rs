@@ -12,13 +12,13 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 
+use annulus_node::commands::{Command, StatusReply};
+use annulus_node::metadata::member_commands::Which;
 use serde_json::Value;
 
 use crate::cli::arguments::Server;
 use crate::cli::dev::{Cluster, trouble, wait_until};
 use crate::cli::{Exit, Failure, Outcome, remote, wait};
-use crate::commands::{Command, StatusReply};
-use crate::metadata::member_commands::Which;
 
 /// Maximum number of nodes on one machine.
 const NODES_MAX: u32 = 64;

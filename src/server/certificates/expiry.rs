@@ -5,13 +5,12 @@
 use std::time::Duration;
 
 use annulus_net::tls::{NODE_NAME, provider};
+use annulus_node::metadata::authority::Authority;
+use annulus_node::metadata::secret::ClusterSecret;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier as _;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{CertificateError, Error, RootCertStore};
-
-use crate::metadata::authority::Authority;
-use crate::metadata::secret::ClusterSecret;
 
 const DAY: u64 = 24 * 3600;
 /// So many days before the end the log reminds of it.

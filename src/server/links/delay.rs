@@ -9,8 +9,7 @@ use std::collections::{BTreeSet, VecDeque};
 use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::PeerShard;
 use annulus_engine::model::Instant;
-
-use crate::shard::Lane;
+use annulus_node::Lane;
 
 /// A delayed message.
 #[derive(Debug)]

@@ -14,9 +14,9 @@ use annulus_net::driver::{ClosedBy, ConnId, Connections};
 use annulus_net::peer_connection::{PeerFacts, PeerListener, PeerMember, PeerReceived};
 use annulus_net::wire::boots::{BootFacts, LastSeen};
 use annulus_net::wire::peer::{PeerHello, PeerRefusal};
+use annulus_node::Lane;
 
 use crate::server::links::slots::Slots;
-use crate::shard::Lane;
 
 /// Most connections with an unfinished handshake.
 const HALF_OPEN_MAX: usize = 1000;

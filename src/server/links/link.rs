@@ -8,8 +8,7 @@ use annulus_engine::model::Instant;
 use annulus_net::driver::{ConnId, Connections};
 use annulus_net::peer_connection::{PeerDialer, PeerFacts, PeerTarget};
 use annulus_net::wire::peer::PeerRefusal;
-
-use crate::shard::Lane;
+use annulus_node::Lane;
 
 /// Most unsent bytes that a socket is given; the rest waits here, where a short message can still overtake a
 /// long one.

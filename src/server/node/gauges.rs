@@ -7,13 +7,13 @@ use std::sync::{PoisonError, RwLock};
 use std::time::Instant;
 
 use annulus_engine::shard::ShardStats;
+use annulus_node::disk_level;
+use annulus_node::metrics::DiskLevel;
+use annulus_node::units::Size;
 
-use crate::metrics::DiskLevel;
 use crate::server::certificates;
 use crate::server::health::ShardHealth;
 use crate::server::node::Node;
-use crate::shard::disk_level;
-use crate::units::Size;
 
 /// What a full disk means.
 pub(super) const FULL: &str =

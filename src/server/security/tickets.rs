@@ -11,11 +11,11 @@
 
 use std::sync::Arc;
 
+use annulus_node::metadata::secret::ClusterSecret;
 use aws_lc_rs::aead::{AES_256_GCM, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
 use rustls::server::ProducesTickets;
 
 use super::State;
-use crate::metadata::secret::ClusterSecret;
 use crate::server::certificates;
 
 /// How long clients may keep a ticket, in seconds.

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::{Arc, mpsc};
 
+use annulus_backup::recorder::Recorder;
 use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::{Census, PeerShard};
 use annulus_engine::driver::{Completion, RingDisk, ShardRuntime, Turn};
@@ -14,18 +15,17 @@ use annulus_engine::model::{Instant, Timestamp};
 use annulus_engine::runtime::{Class, Runtime};
 use annulus_net::driver::{ConnId, Connections, Door, Event, MeshPort, Sockets};
 use annulus_net::wire::peer::{PeerHello, PeerRefusal};
+use annulus_node::metadata::namespaces::Schema;
+use annulus_node::metrics::ShardSnapshot;
+use annulus_node::{ConnectionKey, Message, NoLinks, Peers, ShardServer, Verdict, Wires};
 
 use crate::admin::Detail;
-use crate::backup::recorder::Recorder;
 use crate::config::Config;
-use crate::metadata::namespaces::Schema;
-use crate::metrics::ShardSnapshot;
 use crate::server::health::{self, Load, Phase, ShardHealth};
 use crate::server::links::{LinkChange, LinkSet, PeerSockets};
 use crate::server::node::{Ask, FilesStep, Node, Parcel, State};
 use crate::server::thread::{hold_back, peer_members, peers_of, use_tls};
 use crate::server::{admission, map, settings};
-use crate::shard::{ConnectionKey, Message, NoLinks, Peers, ShardServer, Verdict, Wires};
 
 /// Interval at which the node's metrics are refreshed, in nanoseconds.
 const NOTE_NANOS: u64 = 250_000_000;

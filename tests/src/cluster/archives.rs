@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use annulus::backup::interval::{Interval, NodeReport, Position};
-use annulus::backup::recorder::{ARCHIVE_PREFIX, Rotated, ShardReport};
+use annulus_backup::interval::{Interval, NodeReport, Position};
+use annulus_backup::recorder::{ARCHIVE_PREFIX, Rotated, ShardReport};
 use annulus_engine::Result;
 use annulus_engine::disk::{Disk as _, File as _, OpenMode};
 use annulus_engine::model::{Record, Timestamp};

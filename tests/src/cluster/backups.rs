@@ -9,14 +9,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use annulus::backup::merge::live_values;
-use annulus::namespaces;
+use annulus_backup::merge::live_values;
 use annulus_engine::Result;
 use annulus_engine::model::{Kind, NamespaceId, Record, Timestamp, TokenRange};
 use annulus_engine::options::Options;
 use annulus_engine::runtime::{Class, Runtime as _};
 use annulus_engine::shard::{ScanRequest, Shard};
 use annulus_engine::sim::{SimDisk, SimRuntime};
+use annulus_node::metadata::namespaces;
 
 use super::book::key_name;
 use super::host::{Host, SimShard};

@@ -8,7 +8,6 @@
 
 use std::collections::BTreeMap;
 
-use annulus::shard::ConnectionKey;
 use annulus_engine::model::{Instant, NamespaceId};
 use annulus_engine::sim::Chance;
 use annulus_net::client_connection::{ClientConnection, Event as WireEvent};
@@ -16,6 +15,7 @@ use annulus_net::wire::fields::OnceId;
 use annulus_net::wire::hello::{FEATURE_ONCE, Hello};
 use annulus_net::wire::request::Outgoing;
 use annulus_net::wire::status::{Class, Status};
+use annulus_node::ConnectionKey;
 
 use super::REGISTERS;
 use super::book::{Book, OwnedRequest, PendingCall};

@@ -156,7 +156,7 @@ impl SimCluster {
         self.end_process(place.node);
     }
 
-    fn hang_up(&mut self, keys: &[annulus::shard::ConnectionKey]) {
+    fn hang_up(&mut self, keys: &[annulus_node::ConnectionKey]) {
         let now = self.now();
         for key in keys {
             if let Some(route) = self.routes.remove(key) {

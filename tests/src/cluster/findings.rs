@@ -5,11 +5,11 @@
 
 use std::rc::Rc;
 
-use annulus::namespaces::Schema;
 use annulus_cluster::membership::{MemberView, Status};
 use annulus_cluster::{NodeId, Topology};
 use annulus_engine::model::{NamespaceId, PartitionId, RecordRef, Timestamp};
 use annulus_engine::shard::ScanRequest;
+use annulus_node::metadata::namespaces::Schema;
 
 use super::{SimCluster, book, host, operator};
 use crate::checker::{self, Dump, Violation};

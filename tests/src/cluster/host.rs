@@ -10,13 +10,7 @@ use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use annulus::backup::recorder::{Recorder, Rotated};
-use annulus::metrics::ShardSnapshot;
-use annulus::namespaces::Schema;
-use annulus::shard::{
-    ConnectionKey, Lane, Message, ReplicationOptions, ShardMap, ShardServer, ShardServerOptions,
-    Verdict, Wires as _,
-};
+use annulus_backup::recorder::{Recorder, Rotated};
 use annulus_cluster::anti_entropy::{Census, PeerShard};
 use annulus_cluster::rebalance::plan::Rules;
 use annulus_cluster::{NodeId, Topology};
@@ -32,6 +26,12 @@ use annulus_engine::sim::{Chance, SimDisk, SimDiskOptions, SimExecutor, SimRunti
 use annulus_net::server_connection::{ConnectionOptions, ServerFacts};
 use annulus_net::wire::boots::BootFacts;
 use annulus_net::wire::hello::{FEATURE_ONCE, Limits, VERSION, Welcome};
+use annulus_node::metadata::namespaces::Schema;
+use annulus_node::metrics::ShardSnapshot;
+use annulus_node::{
+    ConnectionKey, Lane, Message, ReplicationOptions, ShardMap, ShardServer, ShardServerOptions,
+    Verdict, Wires as _,
+};
 
 use super::services::{Generations, ServicesOf, SharedServices, SimServices};
 use super::wires::{Input, NodeSet, SimLinks, SimMesh, SimWires};

@@ -6,12 +6,12 @@
 
 use std::rc::Rc;
 
-use annulus::commands::{Command, NsChange};
-use annulus::member_commands;
-use annulus::namespaces::Settings;
-use annulus::upgrade::LEVELS;
 use annulus_cluster::rebalance::ClusterMap;
 use annulus_cluster::{Cut, Weight};
+use annulus_node::commands::{Command, NsChange};
+use annulus_node::metadata::member_commands;
+use annulus_node::metadata::namespaces::Settings;
+use annulus_node::metadata::upgrade::LEVELS;
 
 use super::options::data_centre;
 use super::{SimCluster, host};

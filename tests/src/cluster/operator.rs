@@ -5,9 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use annulus::commands::{Command, Named, NsChange};
-use annulus::namespaces::{Schema, Settings};
-use annulus::shard::ConnectionKey;
 use annulus_engine::model::{Instant, Token, Value};
 use annulus_engine::sim::Chance;
 use annulus_net::client_connection::{ClientConnection, Event as WireEvent, Lost};
@@ -16,6 +13,9 @@ use annulus_net::wire::hello::Hello;
 use annulus_net::wire::operation::{Operation, Put, WriteOptions};
 use annulus_net::wire::request::{Admin, Outgoing};
 use annulus_net::wire::status::{Class, Status};
+use annulus_node::ConnectionKey;
+use annulus_node::commands::{Command, Named, NsChange};
+use annulus_node::metadata::namespaces::{Schema, Settings};
 
 use super::client::Wish;
 use super::{LWW, users};

@@ -4,13 +4,15 @@
 
 use std::collections::BTreeMap;
 
-use annulus::config::Compression;
-use annulus::namespaces::{Level as NamespaceLevel, Mode as NamespaceMode, Schema, Settings};
 use annulus_cluster::rebalance::ClusterMap;
 use annulus_cluster::rebalance::plan::Rules as MoveRules;
 use annulus_cluster::{NodeInfo, Weight};
 use annulus_engine::model::NamespaceId;
 use annulus_engine::options::Durability;
+use annulus_node::metadata::compression::Compression;
+use annulus_node::metadata::namespaces::{
+    Level as NamespaceLevel, Mode as NamespaceMode, Schema, Settings,
+};
 
 use super::{host, users};
 use crate::calls::CallMix;

@@ -6,12 +6,12 @@
 
 use std::collections::BTreeMap;
 
-use annulus::backup::merge::live_values;
-use annulus::backup::selection::{Point, Refusal, Selection, is_ambiguous, select};
-use annulus::backup::sorter::Sorter;
-use annulus::namespaces::Mode;
+use annulus_backup::merge::live_values;
+use annulus_backup::selection::{Point, Refusal, Selection, is_ambiguous, select};
+use annulus_backup::sorter::Sorter;
 use annulus_engine::journal::decode_file;
 use annulus_engine::model::{Instant, NamespaceId, Record, Timestamp, TokenRange, WallMicros};
+use annulus_node::metadata::namespaces::Mode;
 
 use super::archives::{Stored, archive_name};
 use super::book::key_name;

@@ -10,18 +10,18 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::rc::Rc;
 
-use annulus::commands::NsOutcome;
-use annulus::commands::change::SchemaChange;
-use annulus::config::Compression;
-use annulus::namespaces::{self, Schema};
-use annulus::registers::{Registers, state_of};
-use annulus::shard::{AdminJob, NodeServices, Recalled, Vote};
 use annulus_cluster::NodeId;
 use annulus_cluster::consensus::{Acceptor, RegisterId};
 use annulus_engine::model::{Instant, WallMicros};
 use annulus_engine::runtime::Runtime as _;
 use annulus_engine::sim::{SimDisk, SimRuntime};
 use annulus_net::wire::status::Status;
+use annulus_node::commands::NsOutcome;
+use annulus_node::commands::change::SchemaChange;
+use annulus_node::metadata::acceptor::{Registers, state_of};
+use annulus_node::metadata::compression::Compression;
+use annulus_node::metadata::namespaces::{self, Schema};
+use annulus_node::{AdminJob, NodeServices, Recalled, Vote};
 use futures_util::lock::Mutex;
 
 /// Every schema that any node ever had, by generation.

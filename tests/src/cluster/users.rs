@@ -4,13 +4,13 @@
 
 use std::collections::BTreeMap;
 
-use annulus::commands::change::SchemaChange;
-use annulus::commands::{Command, Named, UserAdd};
-use annulus::config::Compression;
-use annulus::metadata::secret::ClusterSecret;
-use annulus::metadata::users::{SecretHash, right};
-use annulus::namespaces::Schema;
 use annulus_net::login::{Login, SECRET_SIZE};
+use annulus_node::commands::change::SchemaChange;
+use annulus_node::commands::{Command, Named, UserAdd};
+use annulus_node::metadata::compression::Compression;
+use annulus_node::metadata::namespaces::Schema;
+use annulus_node::metadata::secret::ClusterSecret;
+use annulus_node::metadata::users::{SecretHash, right};
 
 use super::{LWW, SimCluster};
 

@@ -6,11 +6,11 @@
 
 use std::collections::BTreeMap;
 
-use annulus::shard::{ConnectionKey, Lane, LinkDown, Links, Message, Peers, Wires};
 use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::PeerShard;
 use annulus_engine::model::Instant;
 use annulus_engine::sim::Chance;
+use annulus_node::{ConnectionKey, Lane, LinkDown, Links, Message, Peers, Wires};
 
 use crate::network::Place;
 

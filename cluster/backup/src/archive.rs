@@ -1,0 +1,242 @@
+//! The archive: all writes between backups, so that a restore can stop at any time.
+//!
+//! ```text
+//! journal 7  |----------|              on each shard; the next one begins where it ends
+//! journal 8             |----------|
+//!                         archive/..json   names the files of journal 7, and the nodes that had it
+//! ```
+//!
+//! Invariant: the last document names the open journal, so any process can continue the archive. A
+//! node deletes a journal only after its document is stored. Consecutive documents without writes
+//! are replaced by one.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use annulus_engine::model::{Timestamp, WallMicros};
+use annulus_node::commands::JournalStep;
+use futures_util::future::join_all;
+use indicatif::ProgressBar;
+use serde_json::Value;
+
+use super::catalog::Summary;
+use super::cluster::{ClusterInfo, micros};
+use super::copy::{Copying, NodeFiles, copy};
+use super::interval::{Interval, Position};
+use super::manifest::{ARCHIVE, Backup, Entry, Link, list, list_after, load};
+use super::nodes::{Node, REPLY_TIMEOUT, Rotation, name_nodes, reach, rotate};
+use super::recorder::{ARCHIVE_PREFIX, PASSED};
+use super::session::{Leases, release};
+use super::target::Target;
+use super::{Connector, Result, Trouble, random_number};
+
+/// Time between two steps: the writes of this time may be lost with the cluster.
+pub const INTERVAL: Duration = Duration::from_secs(10);
+/// The greatest age of the last document while an archiver runs.
+const RECENT: Duration = Duration::from_secs(600);
+/// How long a step waits for a node whose files it is reading.
+const READ_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The end of the archive's last gap.
+#[derive(Clone, PartialEq, Eq)]
+pub struct GapEnd {
+    position: Position,
+    moment: u64,
+}
+
+impl GapEnd {
+    /// Whether the archive continues this backup without a gap.
+    pub(super) fn precedes(&self, backup: &Summary) -> bool {
+        let Position { series, sequence } = &self.position;
+        // The journal of that number may have been open before the gap, and opened anew after it.
+        let is_after = |it: &Position| (it.sequence, backup.moment) >= (*sequence, self.moment);
+        backup.positions.iter().any(|it| it.series == *series && is_after(it))
+    }
+}
+
+/// Rotates the journals of all nodes and stores the ended ones.
+pub(super) async fn step(
+    connector: &Connector,
+    target: &Target,
+    cluster: &ClusterInfo,
+    rate: Option<u64>,
+) -> Result<GapEnd> {
+    let reached = reach(connector).await?;
+    if !reached.outdated.is_empty() {
+        release(connector, Leases::Archive).await;
+        let nodes = name_nodes(&reached.outdated);
+        return Err(Trouble::Failed(format!(
+            "upgrade {nodes}: the archive requires this release on every node"
+        )));
+    }
+    let nodes = &reached.nodes;
+    let last_entry = find_last(target, cluster).await?;
+    let mut last = load_own(target, last_entry.as_ref(), cluster).await?;
+    let (mut position, mut rotation) = advance(connector, nodes, last.as_ref()).await?;
+    if rotation
+        .replies
+        .iter()
+        .any(|it| it.as_ref().is_err_and(|it| it.to_string().contains(PASSED)))
+    {
+        check_unchanged(target, cluster, last_entry.as_ref()).await?;
+        tracing::warn!(
+            "the last documents of the archive have disappeared; starting a new archive"
+        );
+        release(connector, Leases::Archive).await;
+        last = None;
+        (position, rotation) = advance(connector, nodes, None).await?;
+    }
+    if !rotation.replies.iter().any(Result::is_ok) {
+        let unreachable = Trouble::Unreachable("no node can be reached".to_owned());
+        return Err(rotation.replies.into_iter().find_map(Result::err).unwrap_or(unreachable));
+    }
+
+    let after_last =
+        last_entry.as_ref().and_then(Entry::moment).map_or(0, |moment| moment.saturating_add(1));
+    let moment = rotation.moment().max(after_last);
+    let mut document = Backup::new(format!("{moment:016x}"));
+    (document.moment, document.cluster) = (moment, cluster.id.clone());
+    let bar = ProgressBar::hidden();
+    let copying = Copying::new(connector, target, &bar, rate, READ_TIMEOUT);
+    let mut interval = store_journals(&copying, nodes, &rotation, &position, &mut document).await?;
+    let previous = last.as_ref().and_then(|last| last.interval.as_ref());
+    interval.continue_from(previous);
+    let mut link = link(last.as_ref(), &interval, moment);
+    let absorbed = last.as_ref().filter(|last| !last.has_files() && !document.has_files());
+    let absorbed = absorbed.filter(|_| previous.is_some_and(|previous| interval.absorb(previous)));
+    link.since = absorbed.and_then(|last| last.link.as_ref()).map_or(link.since, |it| it.since);
+    let gap_end = GapEnd {
+        position: Position { sequence: link.unbroken_from, ..position.clone() },
+        moment: link.unbroken_since,
+    };
+    document.link = Some(link);
+    document.set_interval(interval);
+    check_unchanged(target, cluster, last_entry.as_ref()).await?;
+    document.store(target, ARCHIVE).await?;
+
+    let discard = JournalStep::Discard { sequence: position.sequence };
+    // A node that misses this discards the journal with the next one.
+    join_all(nodes.iter().map(|node| node.step::<Value>(&position.series, discard, REPLY_TIMEOUT)))
+        .await;
+    if let Some(entry) = last_entry.filter(|_| absorbed.is_some()) {
+        // It does no harm if it stays, as under Object Lock. Retention deletes it later.
+        let _ = target.delete(&entry.path).await;
+    }
+    Ok(gap_end)
+}
+
+/// Ends the journal that follows the document `last`, and returns its position. Without a document
+/// a new series begins.
+async fn advance(
+    connector: &Connector,
+    nodes: &[Node],
+    last: Option<&Backup>,
+) -> Result<(Position, Rotation)> {
+    let position = match last.and_then(|last| last.interval.as_ref()) {
+        Some(interval) => {
+            connector.session.forget(Leases::Archive);
+            interval.next_position()
+        }
+        None => {
+            // An earlier step may have begun a series and failed to store its first document.
+            release(connector, Leases::Archive).await;
+            Position { series: format!("{ARCHIVE_PREFIX}{:016x}", random_number()?), sequence: 0 }
+        }
+    };
+    connector.session.lease(&position.series);
+    let rotation = rotate(nodes, &position.series, position.sequence + 1, 0).await;
+    Ok((position, rotation))
+}
+
+/// Copies the journal at `position` from the nodes that have it, and adds the files to `document`.
+async fn store_journals(
+    copying: &Copying<'_>,
+    nodes: &[Node],
+    rotation: &Rotation,
+    position: &Position,
+    document: &mut Backup,
+) -> Result<Interval> {
+    let Position { series, sequence } = position;
+    let collected =
+        rotation.collect(nodes, series, JournalStep::Collect { sequence: *sequence }).await;
+    let (mut reports, mut sources, mut lost) = (Vec::new(), Vec::new(), BTreeMap::new());
+    for (node, collected) in nodes.iter().zip(collected) {
+        match collected {
+            Ok((report, files)) => {
+                reports.push(report);
+                sources.push((node, NodeFiles::from(files)));
+            }
+            Err(error) => drop(lost.insert(node.id, error)),
+        }
+    }
+    // A step that is repeated overwrites the objects of its first attempt.
+    let dir = format!("tails/{series}-{sequence}");
+    lost.extend(copy(copying, &BTreeMap::new(), (series, &dir), sources, document).await?);
+    for error in lost.values().filter(|_| *sequence > 0) {
+        tracing::info!(%error, "the archive lacks the latest writes of a node");
+    }
+    reports.retain(|report| !lost.contains_key(&report.node));
+    document.shards.retain(|shard| !shard.files.is_empty() && !lost.contains_key(&shard.node));
+    Ok(Interval::new(position.clone(), &reports, rotation.round_us))
+}
+
+/// Whether the archive continues from `last` without a gap in any namespace.
+fn link(last: Option<&Backup>, interval: &Interval, moment: u64) -> Link {
+    let next = interval.next_position();
+    let since = last.map_or(moment, |last| last.moment);
+    let broken =
+        Link { since, unbroken_since: moment, unbroken_from: next.sequence, next: next.series };
+    let Some(Backup { interval: Some(previous), link: Some(link), .. }) = last else {
+        return broken;
+    };
+    let namespaces = interval.namespaces();
+    // After a gap, only backups that ended in this interval or later are continued.
+    let follows_gap = link.unbroken_from == interval.position.sequence;
+    let is_complete = !namespaces.is_empty()
+        && interval.check(&namespaces).is_ok()
+        && (follows_gap || previous.check_until(interval, &namespaces).is_ok());
+    if is_complete { Link { since, ..link.clone() } } else { broken }
+}
+
+/// The last document of the archive. There may be a hundred thousand, so those of the last minutes
+/// are listed first.
+async fn find_last(target: &Target, cluster: &ClusterInfo) -> Result<Option<Entry>> {
+    let since = Timestamp::new(WallMicros(cluster.now_us().saturating_sub(micros(RECENT))), 0);
+    let last = |entries: Vec<Entry>| entries.into_iter().rfind(|entry| entry.moment().is_some());
+    match last(list_after(target, ARCHIVE, &format!("{:016x}", since.0)).await?) {
+        None => Ok(last(list(target, ARCHIVE).await?)),
+        found => Ok(found),
+    }
+}
+
+/// The document, if this cluster can continue from it.
+async fn load_own(
+    target: &Target,
+    entry: Option<&Entry>,
+    cluster: &ClusterInfo,
+) -> Result<Option<Backup>> {
+    let Some(entry) = entry else { return Ok(None) };
+    match load(target, entry).await {
+        Ok(document) => {
+            Ok(Some(document).filter(|it| it.cluster == cluster.id && it.interval.is_some()))
+        }
+        Err(damaged @ Trouble::Negative(_)) => {
+            tracing::warn!(%damaged, "the archive has a gap");
+            Ok(None)
+        }
+        Err(error) => Err(error),
+    }
+}
+
+async fn check_unchanged(
+    target: &Target,
+    cluster: &ClusterInfo,
+    last: Option<&Entry>,
+) -> Result<()> {
+    if find_last(target, cluster).await?.as_ref() == last {
+        return Ok(());
+    }
+    Err(Trouble::Failed(
+        "another process writes the archive in this target too; stop one of them".to_owned(),
+    ))
+}

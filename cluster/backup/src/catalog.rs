@@ -1,0 +1,206 @@
+//! Lists the backups of a target in the order in which they were created, and chooses among them.
+//!
+//! Invariant: the order does not depend on a clock, except among the backups of earlier releases. No backup is chosen
+//! implicitly if the target contains backups of several clusters.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::time::{Instant, UNIX_EPOCH};
+
+use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
+use annulus_node::units::Size;
+
+use super::cluster::{micros, monotonic_now, short_id, was_rebuilt};
+use super::interval::Position;
+use super::manifest::{self, BACKUPS, Backup, Entry};
+use super::target::Target;
+use super::{Result, Trouble};
+
+/// What is needed of a backup to choose it, schedule the next one, or let it expire.
+#[derive(Clone, Debug)]
+pub struct Summary {
+    pub entry: Entry,
+    pub(crate) cluster: String,
+    pub(super) moment: u64,
+    pub(super) sequence: u64,
+    /// When it was begun, in microseconds since 2024.
+    pub(super) begun_us: u64,
+    bytes: u64,
+    /// When each node created its data directory, by ID.
+    pub(super) created_us: BTreeMap<u32, u64>,
+    /// Where the archives stood when it ended.
+    pub(super) positions: Vec<Position>,
+    /// When this process first read it.
+    pub(super) seen: Instant,
+}
+
+impl Summary {
+    pub(super) fn of(entry: Entry, backup: &Backup) -> Summary {
+        // In earlier releases the moment is that of the last write, and the name follows the clock of the command's
+        // host. The later of the two never lets a backup expire early.
+        let begun_us = backup.begun_us.unwrap_or_else(|| {
+            let named = entry.made_at().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+            backup.wall().0.max(named.map_or(0, micros).saturating_sub(EPOCH_UNIX_MICROS))
+        });
+        Summary {
+            entry,
+            cluster: backup.cluster.clone(),
+            moment: backup.moment,
+            sequence: backup.sequence.unwrap_or(0),
+            begun_us,
+            bytes: backup.bytes(),
+            created_us: backup.shards.iter().map(|it| (it.node, it.created)).collect(),
+            positions: backup
+                .interval
+                .iter()
+                .flat_map(|it| &it.anchors)
+                .map(|it| it.position.clone())
+                .collect(),
+            seen: monotonic_now(),
+        }
+    }
+}
+
+/// Reads the list of a target. Documents never change, so each is loaded once.
+#[derive(Default)]
+pub struct Catalog {
+    by_path: RefCell<BTreeMap<String, Summary>>,
+    /// Whether this process has found its cluster's marker in the target.
+    pub(super) was_owned: Cell<bool>,
+}
+
+/// The backups of a target.
+#[derive(Default)]
+#[non_exhaustive]
+pub struct Listing {
+    /// Oldest first.
+    pub backups: Vec<Summary>,
+    /// Documents that cannot be read, and why.
+    pub damaged: Vec<(Entry, Trouble)>,
+}
+
+impl Catalog {
+    pub async fn read(&self, target: &Target) -> Result<Listing> {
+        let mut listing = Listing::default();
+        for entry in manifest::list(target, BACKUPS).await? {
+            let cached = self.by_path.borrow().get(&entry.path).cloned();
+            if let Some(summary) = cached {
+                listing.backups.push(summary);
+                continue;
+            }
+            match manifest::load(target, &entry).await {
+                Ok(backup) => listing.backups.push(Summary::of(entry, &backup)),
+                Err(damage @ Trouble::Negative(_)) => {
+                    // Otherwise it is another program's file, or retention has just deleted it.
+                    if entry.made_at().is_some() && target.contains(&entry.path).await? {
+                        listing.damaged.push((entry, damage));
+                    }
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        // The sort is stable, and the entries were in the order of their names.
+        listing.backups.sort_by_key(|backup| (backup.sequence, backup.moment));
+        let by_path = listing.backups.iter().map(|it| (it.entry.path.clone(), it.clone()));
+        self.by_path.replace(by_path.collect());
+        Ok(listing)
+    }
+}
+
+impl Listing {
+    /// Fails if a document cannot be read.
+    pub(super) fn check_readable(&self) -> Result<()> {
+        self.damaged.first().map_or(Ok(()), |(_, damage)| Err(damage.clone()))
+    }
+
+    /// The backups of a cluster, oldest first.
+    pub(super) fn of_cluster(&self, cluster: &str) -> impl DoubleEndedIterator<Item = &Summary> {
+        self.backups.iter().filter(move |backup| backup.cluster == cluster)
+    }
+
+    /// Keeps only the clusters whose ID begins with `prefix`.
+    pub fn retain_cluster(&mut self, prefix: &str) -> Result<()> {
+        self.backups.retain(|backup| backup.cluster.starts_with(prefix));
+        if self.backups.is_empty() {
+            self.check_readable()?;
+            let what = format!(
+                "there is no backup of cluster {prefix} here; `annulus backup list` shows the clusters"
+            );
+            return Err(Trouble::Negative(what));
+        }
+        Ok(())
+    }
+
+    /// The newest backup.
+    ///
+    /// # Errors
+    /// There is none, it is damaged, or the backups belong to several clusters.
+    pub fn newest(&self) -> Result<&Summary> {
+        let Some(newest) = self.backups.last() else {
+            self.check_readable()?;
+            return Err(Trouble::Negative("there is no backup here".to_owned()));
+        };
+        if let Some((_, damage)) = self.damaged.iter().rfind(|(it, _)| it.name >= newest.entry.name)
+        {
+            return Err(damage.clone());
+        }
+        let mut by_cluster: Vec<&Summary> = Vec::new();
+        for backup in &self.backups {
+            let last = by_cluster.iter_mut().rfind(|it| it.cluster == backup.cluster);
+            match last.filter(|it| !was_rebuilt(&it.created_us, &backup.created_us)) {
+                Some(last) => *last = backup,
+                None => by_cluster.push(backup),
+            }
+        }
+        if by_cluster.len() == 1 {
+            return Ok(newest);
+        }
+        let choices = by_cluster.iter().map(|it| {
+            format!(
+                "{} (cluster {}, {})",
+                it.entry.name,
+                short_id(&it.cluster),
+                Size(it.bytes).rounded()
+            )
+        });
+        Err(Trouble::Usage(format!(
+            "cannot choose a backup: the target contains backups of {} clusters. Choose one with --backup NAME; the newest \
+             of each cluster are {}",
+            by_cluster.len(),
+            choices.collect::<Vec<_>>().join(" and ")
+        )))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_newest_backup_is_the_last_one_created_whatever_the_clocks_showed() {
+        let dir = tempfile::tempdir().unwrap();
+        let target = Target::open(dir.path().to_str().unwrap(), None, false).unwrap();
+        let store = async |name: &str, cluster: &str, moment, sequence| {
+            let mut backup = Backup::new(name.to_owned());
+            (backup.cluster, backup.moment, backup.sequence) =
+                (cluster.to_owned(), moment, sequence);
+            backup.store(&target, BACKUPS).await.unwrap();
+        };
+        let newest = async || manifest::find(&target, None).await.map(|backup| backup.name);
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(async {
+            target.put("backups/report.20260101.json", b"{}".to_vec()).await.unwrap();
+            store("2999-01-01T00-00-00Z", "a", 1, None).await;
+            store("2026-01-01T00-00-00Z", "a", 2, None).await;
+            assert_eq!(newest().await.unwrap(), "2026-01-01T00-00-00Z");
+            store("2998-01-01T00-00-00Z", "a", 99, Some(1)).await;
+            store("2026-01-02T00-00-00Z", "a", 3, Some(2)).await;
+            assert_eq!(newest().await.unwrap(), "2026-01-02T00-00-00Z");
+            store("2026-01-03T00-00-00Z", "b", 4, Some(3)).await;
+            let refusal = newest().await.unwrap_err().to_string();
+            assert!(refusal.contains("2026-01-02T00-00-00Z (cluster a"), "{refusal}");
+            target.put("backups/2026-01-04T00-00-00Z.00000000.json", vec![1]).await.unwrap();
+            assert!(newest().await.unwrap_err().to_string().contains("is damaged"));
+        });
+    }
+}

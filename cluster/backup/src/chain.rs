@@ -1,0 +1,228 @@
+//! Reads the documents of the archive that continue a backup.
+//!
+//! Invariant: the documents of a chain are consecutive, belong to the backup's cluster, and begin
+//! with the journal that was open when the backup ended.
+
+use annulus_engine::journal::decode_file;
+use futures_util::{StreamExt as _, stream};
+
+use super::interval::{Interval, Position};
+use super::manifest::{ARCHIVE, Backup, Entry, list, load};
+use super::selection::{Point, Refusal, select};
+use super::target::Target;
+use super::{Result, Trouble, legacy, verify};
+
+/// Documents that are loaded at once.
+const LOADS_MAX: usize = 16;
+/// Documents before a backup's timestamp that can overlap the backup.
+const OVERLAPPING_MAX: usize = 2;
+/// An idle archive replaces its last document. The list is read at most this often.
+const LISTINGS_MAX: u32 = 3;
+
+/// See the module.
+#[derive(Default)]
+pub(super) struct Chain {
+    /// Their intervals are moved to `intervals`, and namespaces are left out.
+    pub(super) documents: Vec<Backup>,
+    pub(super) intervals: Vec<Interval>,
+    /// The documents after the chain, of any cluster.
+    rest: Vec<Entry>,
+    /// The first document that is missing or could not be read.
+    pub(super) damage: Option<Trouble>,
+}
+
+impl Chain {
+    /// Reads the chain after `backup`, up to the first document for which `is_enough` holds. That
+    /// function may also remove what is not needed from each document.
+    pub(super) async fn load(
+        target: &Target,
+        backup: &Backup,
+        is_enough: impl Fn(&Interval, &mut Backup) -> bool,
+    ) -> Result<Chain> {
+        let mut listings = 1;
+        loop {
+            let (chain, damaged) = Chain::load_listed(target, backup, &is_enough).await?;
+            match damaged {
+                Some(entry) if listings < LISTINGS_MAX && !target.contains(&entry.path).await? => {
+                    listings += 1
+                }
+                _ => return Ok(chain),
+            }
+        }
+    }
+
+    async fn load_listed(
+        target: &Target,
+        backup: &Backup,
+        is_enough: impl Fn(&Interval, &mut Backup) -> bool,
+    ) -> Result<(Chain, Option<Entry>)> {
+        let mut entries = entries(target).await?;
+        let before = entries.partition_point(|entry| entry.moment() <= Some(backup.moment));
+        entries.drain(..before.saturating_sub(OVERLAPPING_MAX));
+        let (mut chain, mut damaged) = (Chain::default(), None);
+        let mut used = before.min(OVERLAPPING_MAX);
+        let loads = stream::iter(&entries).map(|entry| load(target, entry)).buffered(LOADS_MAX);
+        let mut loads = std::pin::pin!(loads.enumerate());
+        while let Some((index, loaded)) = loads.next().await {
+            let mut document = match loaded {
+                Ok(document) if document.cluster == backup.cluster => document,
+                Ok(other) if index >= used && is_after_transfer(&other) => break,
+                Ok(_) => continue,
+                Err(damage @ Trouble::Negative(_)) => {
+                    if index >= used && damaged.is_none() {
+                        (chain.damage, damaged) = (Some(damage), Some(entries[index].clone()));
+                    }
+                    continue;
+                }
+                Err(error) => return Err(error),
+            };
+            let Some(interval) = document.interval.take() else { continue };
+            let wanted: Option<Position> = match chain.intervals.last() {
+                Some(last) => Some(last.next_position()),
+                None => backup
+                    .interval
+                    .as_ref()
+                    .and_then(|it| it.position_in(&interval.position.series))
+                    .cloned(),
+            };
+            match wanted {
+                Some(wanted) if interval.contains(&wanted) => {}
+                // It ended earlier, or duplicates a document of the chain.
+                Some(wanted)
+                    if wanted.series == interval.position.series
+                        && wanted.sequence > interval.position.sequence =>
+                {
+                    used = used.max(index + 1);
+                    continue;
+                }
+                _ if index < used => continue,
+                Some(wanted) if wanted.series == interval.position.series => {
+                    let next = &entries[index].path;
+                    let missing = format!("a document of the archive is missing before {next}");
+                    chain.damage.get_or_insert(Trouble::Negative(missing));
+                    break;
+                }
+                _ => break,
+            }
+            (used, chain.damage, damaged) = (used.max(index + 1), None, None);
+            let is_last = is_enough(&interval, &mut document);
+            document.namespaces = Vec::new();
+            chain.documents.push(document);
+            chain.intervals.push(interval);
+            if is_last {
+                break;
+            }
+        }
+        chain.rest = entries[used..].to_vec();
+        Ok((chain, damaged))
+    }
+
+    /// Whether a document of the cluster follows the chain, and `matches` or is damaged.
+    pub(super) async fn is_followed(
+        &self,
+        target: &Target,
+        cluster: &str,
+        matches: impl Fn(&Backup) -> bool,
+    ) -> Result<bool> {
+        for entry in &self.rest {
+            match load(target, entry).await {
+                Ok(document) if document.cluster == cluster && matches(&document) => {
+                    return Ok(true);
+                }
+                Ok(other) if other.cluster != cluster && is_after_transfer(&other) => break,
+                Err(Trouble::Negative(_)) if target.contains(&entry.path).await? => {
+                    return Ok(true);
+                }
+                Ok(_) | Err(Trouble::Negative(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(false)
+    }
+}
+
+/// Whether another cluster's document shows that the target was transferred. Only earlier releases
+/// let several clusters write to a target at the same time.
+fn is_after_transfer(other: &Backup) -> bool {
+    other.interval.is_some()
+}
+
+/// The documents of the archive, oldest first.
+pub(super) async fn entries(target: &Target) -> Result<Vec<Entry>> {
+    let mut entries = list(target, ARCHIVE).await?;
+    entries.retain(|entry| entry.moment().is_some());
+    Ok(entries)
+}
+
+/// The interval of the last readable document of the backup's cluster. If the target was
+/// transferred, the documents of other clusters follow it.
+pub(super) async fn last_interval(target: &Target, backup: &Backup) -> Result<Option<Interval>> {
+    let entries = entries(target).await?;
+    let mut first = entries.partition_point(|entry| entry.moment() <= Some(backup.moment));
+    let (mut end, mut found) = (entries.len(), None);
+    while first < end {
+        let middle = first + (end - first) / 2;
+        match load(target, &entries[middle]).await {
+            Ok(document) if document.cluster == backup.cluster => {
+                (first, found) = (middle + 1, document.interval)
+            }
+            Ok(_) => end = middle,
+            Err(Trouble::Negative(_)) => first = middle + 1,
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(found)
+}
+
+/// The latest time to which all namespaces can be restored from this backup, in microseconds since
+/// 2024; `None` if the archive does not continue the backup.
+pub async fn reach(target: &Target, backup: &Backup) -> Result<Option<u64>> {
+    let Some(base) = &backup.interval else {
+        let last = legacy::chain(target, backup, u64::MAX).await?.pop();
+        return Ok(last.map(|document| document.wall().0));
+    };
+    let is_gap = |interval: &Interval, document: &mut Backup| {
+        document.shards = Vec::new();
+        interval.nodes.is_empty() || interval.check(&document.namespaces).is_err()
+    };
+    let chain = Chain::load(target, backup, is_gap).await?;
+    let complete = complete_intervals(base, &chain.intervals);
+    Ok(complete.iter().rev().find_map(Interval::complete_us).filter(|it| *it >= backup.wall().0))
+}
+
+/// The intervals before the first gap.
+fn complete_intervals<'a>(base: &Interval, mut later: &'a [Interval]) -> &'a [Interval] {
+    while let Err(Refusal::Gap(index, _)) =
+        select(base, later, Point::Latest).and_then(|it| it.check(&it.namespaces))
+    {
+        later = &later[..index];
+    }
+    later
+}
+
+/// Whether the archive contains writes that the backup does not.
+pub async fn has_newer_writes(target: &Target, backup: &Backup) -> Result<bool> {
+    let Some(base) = &backup.interval else {
+        return Ok(!legacy::chain(target, backup, backup.moment + 1).await?.is_empty());
+    };
+    // The backup has ended within the first two journals.
+    let is_after = |it: &Interval, _: &mut Backup| {
+        base.position_in(&it.position.series)
+            .is_none_or(|ended| it.position.sequence > ended.sequence)
+    };
+    let chain = Chain::load(target, backup, is_after).await?;
+    if chain.is_followed(target, &backup.cluster, Backup::has_files).await? {
+        return Ok(true);
+    }
+    let shards = chain.documents.iter().rev().flat_map(|document| &document.shards);
+    for (shard, file) in
+        shards.flat_map(|shard| shard.files.iter().rev().map(move |it| (shard, it)))
+    {
+        let bytes = verify::load(target, file).await?;
+        let elapsed_us = decode_file(&bytes).ok().and_then(|it| Some(it.last()?.elapsed_us));
+        if elapsed_us.is_none_or(|elapsed_us| shard.began_us + elapsed_us > backup.wall().0) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}

@@ -1,0 +1,286 @@
+//! Copies files from nodes to the target.
+//!
+//! Invariant: a table that the target has is not copied again. The copied tables are recorded now and then, for the next
+//! attempt if this one is interrupted. A node that fails does not stop the copying from the others.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::io::Write as _;
+use std::time::{Duration, Instant};
+
+use annulus_net::client::Error;
+use annulus_net::wire::Status;
+use annulus_node::commands::{BackupEnded, BackupFile, BackupRead, BackupShard, Command};
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use indicatif::ProgressBar;
+
+use super::cluster::{monotonic_now, short_id};
+use super::manifest::{Backup, StoredFile, StoredShard};
+use super::nodes::{Node, REPLY_TIMEOUT};
+use super::reply::{Collected, CollectedShard};
+use super::target::Target;
+use super::{Connector, Result, Trouble, retention, trouble};
+
+/// Bytes of one read. A node answers nobody else while it sends them.
+const READ_SIZE: u32 = 256 << 10;
+/// Bytes per second that are read from each node by default. Its clients have the rest.
+const RATE: u64 = 32 << 20;
+/// Files that are copied at once.
+const FILES_MAX: usize = 6;
+/// How often the list of what has been copied is stored.
+const NOTE_INTERVAL: Duration = Duration::from_secs(20);
+/// That list.
+pub(super) const PARTIAL: &str = "PARTIAL";
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The files that one node offers.
+pub(super) struct NodeFiles {
+    cluster: String,
+    hash_seed: u64,
+    partition_bits: u32,
+    /// Each shard without its files, and the files.
+    shards: Vec<(StoredShard, Vec<BackupFile>)>,
+}
+
+impl From<Collected> for NodeFiles {
+    fn from(Collected { cluster, hash_seed, partition_bits, shards }: Collected) -> NodeFiles {
+        let shard = |(shard, CollectedShard { created, report, files })| {
+            (
+                StoredShard { shard, created, began_us: report.began_us, ..StoredShard::default() },
+                files,
+            )
+        };
+        NodeFiles {
+            cluster,
+            hash_seed,
+            partition_bits,
+            shards: (0..).zip(shards).map(shard).collect(),
+        }
+    }
+}
+
+impl From<BackupEnded> for NodeFiles {
+    fn from(
+        BackupEnded { cluster, hash_seed, partition_bits, shards, .. }: BackupEnded,
+    ) -> NodeFiles {
+        let shard = |BackupShard { shard, created, files }| {
+            (StoredShard { shard, created, ..StoredShard::default() }, files)
+        };
+        NodeFiles {
+            cluster,
+            hash_seed,
+            partition_bits,
+            shards: shards.into_iter().map(shard).collect(),
+        }
+    }
+}
+
+/// A file to copy.
+struct Job<'a> {
+    node: &'a Node,
+    series: &'a str,
+    shard: u32,
+    /// Index of the shard in the backup.
+    place: usize,
+    file: BackupFile,
+    object: String,
+    /// Bytes per second, for all jobs together.
+    rate: u64,
+}
+
+/// What all copies share.
+pub(super) struct Copying<'a> {
+    connector: &'a Connector,
+    target: &'a Target,
+    bar: &'a ProgressBar,
+    /// Bytes per second from all nodes.
+    rate: Option<u64>,
+    /// How long a node may be down while its files are read.
+    timeout: Duration,
+    /// Bytes sent to the target.
+    pub(super) sent: Cell<u64>,
+    /// The tables that are copied, and that no document names yet.
+    pub(super) tables: RefCell<Vec<StoredFile>>,
+    noted: Cell<Instant>,
+    /// The nodes whose files could not be read, and why.
+    lost: RefCell<BTreeMap<u32, Trouble>>,
+}
+
+/// Copies the files that the target lacks, and adds all to the document. Files other than tables go
+/// below `dir`. Returns the nodes whose files are incomplete, and why.
+pub(super) async fn copy<'a>(
+    copying: &Copying<'_>,
+    known: &BTreeMap<String, StoredFile>,
+    (series, dir): (&'a str, &str),
+    sources: Vec<(&'a Node, NodeFiles)>,
+    backup: &mut Backup,
+) -> Result<BTreeMap<u32, Trouble>> {
+    let rate = copying.rate.filter(|rate| *rate > 0).unwrap_or(RATE * sources.len() as u64);
+    let copied: BTreeMap<_, _> =
+        copying.tables.borrow().iter().map(|it| (it.object.clone(), it.clone())).collect();
+    let mut jobs = Vec::new();
+    for (node, offered) in sources {
+        if !backup.cluster.is_empty() && backup.cluster != offered.cluster {
+            let what =
+                "the addresses lead to nodes of different clusters; name the nodes of one cluster";
+            return Err(Trouble::Usage(what.to_owned()));
+        }
+        (backup.hash_seed, backup.partition_bits) = (offered.hash_seed, offered.partition_bits);
+        backup.cluster = offered.cluster;
+        for (mut stored, files) in offered.shards {
+            let (place, id, shard) = (backup.shards.len(), node.id, stored.shard);
+            for file in files {
+                let object = match file.name.strip_prefix("table/") {
+                    Some(table) => {
+                        let (cluster, created) = (short_id(&backup.cluster), stored.created);
+                        let mark = file.mark.map_or(String::new(), |mark| format!("{mark:08x}-"));
+                        format!("tables/{cluster}/n{id}-s{shard}-{created:x}/{mark}{table}")
+                    }
+                    None => format!("{dir}/n{id}-s{shard}/{}.gz", file.name),
+                };
+                match known.get(&object).or(copied.get(&object)) {
+                    Some(known) => {
+                        stored.files.push(StoredFile { name: file.name, ..known.clone() })
+                    }
+                    None => jobs.push(Job { node, series, shard, place, file, object, rate }),
+                }
+            }
+            backup.shards.push(StoredShard { node: id, ..stored });
+        }
+    }
+    if dir.starts_with("logs/") {
+        let objects = jobs.iter().map(|job| job.object.clone()).collect();
+        retention::announce(copying.target, &backup.cluster, objects).await?;
+    }
+    copying.bar.reset();
+    copying.bar.set_length(jobs.iter().map(|job| job.file.size).sum());
+    // Taking turns by the position within each node's list reads all nodes at once.
+    let mut counts = BTreeMap::new();
+    let turn = |job: Job<'a>| {
+        (*counts.entry(job.node.id).and_modify(|count| *count += 1).or_insert(0), job)
+    };
+    let mut jobs: Vec<(usize, Job<'a>)> = jobs.into_iter().map(turn).collect();
+    jobs.sort_by_key(|(turn, _)| *turn);
+    let copied = stream::iter(jobs)
+        .map(async |(_, job)| Ok::<_, Trouble>((job.place, copying.copy(job).await?)));
+    let mut copied = std::pin::pin!(copied.buffer_unordered(FILES_MAX));
+    while let Some((place, file)) = copied.try_next().await? {
+        backup.shards[place].files.extend(file);
+        copying.note().await?;
+    }
+    Ok(copying.lost.take())
+}
+
+impl<'a> Copying<'a> {
+    pub(super) fn new(
+        connector: &'a Connector,
+        target: &'a Target,
+        bar: &'a ProgressBar,
+        rate: Option<u64>,
+        timeout: Duration,
+    ) -> Copying<'a> {
+        let (sent, tables, lost) = Default::default();
+        Copying {
+            connector,
+            target,
+            bar,
+            rate,
+            timeout,
+            sent,
+            tables,
+            noted: Cell::new(monotonic_now()),
+            lost,
+        }
+    }
+
+    /// `None` if the node has failed.
+    async fn copy(&self, job: Job<'_>) -> Result<Option<StoredFile>> {
+        let is_table = !job.object.ends_with(".gz");
+        let crc32c = if is_table {
+            let mut upload = self.target.upload(&job.object)?;
+            while upload.size < job.file.size {
+                let Some(part) = self.read(&job, upload.size).await else { return Ok(None) };
+                upload.write(part).await?;
+            }
+            let crc32c = upload.crc32c;
+            self.sent.set(self.sent.get() + upload.size);
+            upload.finish().await?;
+            crc32c
+        } else {
+            let mut bytes = Vec::new();
+            while (bytes.len() as u64) < job.file.size {
+                let Some(part) = self.read(&job, bytes.len() as u64).await else { return Ok(None) };
+                bytes.extend_from_slice(&part);
+            }
+            let mut packed = GzEncoder::new(Vec::new(), Compression::fast());
+            let packed = packed.write_all(&bytes).and_then(|()| packed.finish());
+            let packed = packed.map_err(|error| Trouble::Failed(error.to_string()))?;
+            self.sent.set(self.sent.get() + packed.len() as u64);
+            self.target.put(&job.object, packed).await?;
+            crc32c::crc32c(&bytes)
+        };
+        let stored =
+            StoredFile { name: job.file.name, object: job.object, size: job.file.size, crc32c };
+        self.tables.borrow_mut().extend(is_table.then(|| stored.clone()));
+        Ok(Some(stored))
+    }
+
+    /// The next part of a file; `None` if its node has failed.
+    async fn read(&self, job: &Job<'_>, offset: u64) -> Option<Vec<u8>> {
+        if self.lost.borrow().contains_key(&job.node.id) {
+            return None;
+        }
+        let size =
+            u32::try_from(job.file.size - offset).map_or(READ_SIZE, |left| left.min(READ_SIZE));
+        self.connector.session.pace(size.into(), job.rate).await;
+        let cause = match self.fetch(job, offset, size).await {
+            Ok(bytes) if bytes.len() == size as usize => {
+                self.bar.inc(size.into());
+                return Some(bytes);
+            }
+            Ok(_) => "the file is shorter than the node reported".to_owned(),
+            Err(error) => trouble(error).to_string(),
+        };
+        let error = format!("cannot read {} from node {}: {cause}", job.file.name, job.node.id);
+        self.lost.borrow_mut().entry(job.node.id).or_insert(Trouble::Failed(error));
+        None
+    }
+
+    /// Reads from the node, and waits for it if it restarts.
+    async fn fetch(
+        &self,
+        job: &Job<'_>,
+        offset: u64,
+        size: u32,
+    ) -> std::result::Result<Vec<u8>, Error> {
+        let (node, name, file) = (job.node.id, job.series.to_owned(), job.file.name.clone());
+        let command =
+            Command::BackupRead(BackupRead { node, name, shard: job.shard, file, offset, size });
+        let (began, mut is_fresh) = (monotonic_now(), false);
+        loop {
+            let timeout = Some(self.timeout.min(3 * REPLY_TIMEOUT));
+            match job.node.client().fetch(command.name(), &command.arguments(), timeout).await {
+                Ok(bytes) => return Ok(bytes),
+                // The node itself has replied, and no longer has the file.
+                Err(error @ Error::Refused { status: Status::FAILED, .. }) if is_fresh => {
+                    return Err(error);
+                }
+                Err(error) if began.elapsed() > self.timeout => return Err(error),
+                Err(_) => tokio::time::sleep(RETRY_DELAY).await,
+            }
+            is_fresh = job.node.reconnect(self.connector).await.is_ok();
+        }
+    }
+
+    /// Stores the list of the copied tables, now and then.
+    async fn note(&self) -> Result<()> {
+        if self.noted.get().elapsed() < NOTE_INTERVAL || self.tables.borrow().is_empty() {
+            return Ok(());
+        }
+        self.noted.set(monotonic_now());
+        let list = serde_json::to_vec(&*self.tables.borrow()).expect("text and numbers");
+        self.target.put(PARTIAL, list).await
+    }
+}

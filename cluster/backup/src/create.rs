@@ -1,0 +1,182 @@
+//! Makes a backup: a snapshot on every node that ends at the same moment, then a copy of what the target lacks.
+//!
+//! Invariant: the snapshots are removed whatever happens, and a backup is stored in the list last. What an attempt has
+//! copied is not copied again by the next one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, SystemTime};
+
+use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
+use indicatif::ProgressBar;
+
+use super::catalog::{Catalog, Listing};
+use super::cluster::{ClusterInfo, short_id};
+use super::copy::{Copying, PARTIAL};
+use super::lock::Lock;
+use super::manifest::{self, BACKUPS, Backup, StoredFile};
+use super::nodes::name_nodes;
+use super::session::{Leases, release};
+use super::snapshots::{RESTART_TIMEOUT, make};
+use super::target::Target;
+use super::{Connector, Result, Trouble, marker, retention};
+
+/// What is wanted.
+#[derive(Clone, Debug)]
+pub struct Wish {
+    /// How long backups are kept; `None`: for ever.
+    pub keep: Option<Duration>,
+    /// Most bytes a second that are read from all nodes; `None`: a moderate part of what they can do.
+    pub rate: Option<u64>,
+    /// Whether users and their permissions are included.
+    pub users: bool,
+}
+
+/// What was done.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Made {
+    pub backup: Backup,
+    /// Bytes sent to the target, which did not have them.
+    pub copied: u64,
+    /// Old backups that were removed.
+    pub removed: usize,
+    /// Why retention is incomplete: [`Trouble::Negative`] if it has skipped files, another error if it has failed. The
+    /// backup is valid either way.
+    pub retention_error: Option<Trouble>,
+}
+
+/// Makes a backup and removes those that are too old.
+pub async fn create(
+    connector: &Connector,
+    target: &Target,
+    wish: &Wish,
+    bar: &ProgressBar,
+) -> Result<Made> {
+    let (cluster, catalog) = (ClusterInfo::fetch(connector).await?, Catalog::default());
+    marker::claim(target, &cluster, &catalog).await?;
+    let lock = connector.session.unless_stopped(Lock::take(target)).await?;
+    let made = lock.hold(async {
+        // The target may have been transferred while this process waited for the lock.
+        marker::claim(target, &cluster, &catalog).await?;
+        let listing = catalog.read(target).await?;
+        listing.check_readable()?;
+        let begun_us = cluster.now_us();
+        let name = unused_name(&listing, begun_us);
+        let partial = resume(target, &cluster.id).await?;
+        let known = known_tables(target, &listing, &cluster.id, &partial).await?;
+        let users =
+            if wish.users { Some(super::users::export(connector, target).await?) } else { None };
+        let copying = Copying::new(connector, target, bar, wish.rate, RESTART_TIMEOUT);
+        // Only those that still exist count as copied.
+        copying
+            .tables
+            .replace(partial.into_iter().filter(|it| known.contains_key(&it.object)).collect());
+        let made = connector.session.unless_stopped(make(connector, &copying, &name, &known)).await;
+        release(connector, Leases::Backups).await;
+        let (mut backup, copied) = (made?, copying.sent.get());
+        if backup.cluster != cluster.id {
+            let what =
+                "the addresses lead to nodes of different clusters; name the nodes of one cluster";
+            return Err(Trouble::Usage(what.to_owned()));
+        }
+        let since_us = marker::owned_since(target).await?;
+        if let Some(last) = listing.of_cluster(&cluster.id).rfind(|it| it.begun_us >= since_us) {
+            check_lost_disks(&backup, &last.created_us)?;
+        }
+        backup.sequence =
+            Some(listing.backups.last().map_or(0, |last| last.sequence).saturating_add(1));
+        backup.begun_us = Some(begun_us);
+        backup.users = users;
+        lock.check().await?;
+        backup.store(target, BACKUPS).await?;
+        let removal = async {
+            target.delete(PARTIAL).await?;
+            retention::apply(target, &catalog.read(target).await?, &backup, wish.keep).await
+        };
+        let incomplete = |why| {
+            format!("the backup {name} is complete, but not all old files were deleted: {why}")
+        };
+        let (removed, retention_error) = match removal.await {
+            Ok(removal) => {
+                (removal.backups, removal.warning.map(incomplete).map(Trouble::Negative))
+            }
+            Err(error) => (0, Some(Trouble::Failed(incomplete(error.to_string())))),
+        };
+        Ok(Made { backup, copied, removed, retention_error })
+    });
+    let made = made.await;
+    // The lock may have been lost in the middle of the work.
+    release(connector, Leases::Backups).await;
+    target.wait_for_aborts().await;
+    made
+}
+
+/// A node that has lost its disk since the last backup cannot stand in for a missing node: only that one may have the
+/// writes. `created_us` has the creation times of the data directories at the last backup.
+fn check_lost_disks(backup: &Backup, created_us: &BTreeMap<u32, u64>) -> Result<()> {
+    let Some(interval) = backup.interval.as_ref().filter(|_| !backup.missing_nodes.is_empty())
+    else {
+        return Ok(());
+    };
+    let shards = backup.shards.iter();
+    let lost = shards.filter(|it| created_us.get(&it.node).is_some_and(|us| *us != it.created));
+    let lost: BTreeSet<u32> = lost.map(|it| it.node).collect();
+    interval.check_with(&(&interval.nodes - &lost), &interval.namespaces()).map_err(|gap| {
+        Trouble::Failed(format!(
+            "cannot back up: {} cannot be reached, and {} lost a disk since the last backup, so writes to the namespace \
+             `{}` may be missing. Start the missing node, or remove it with `annulus replace`",
+            name_nodes(&backup.missing_nodes),
+            name_nodes(&Vec::from_iter(lost)),
+            gap.namespace
+        ))
+    })
+}
+
+/// The name for a backup that begins at this time, or the first later one that is free.
+fn unused_name(listing: &Listing, begun_us: u64) -> String {
+    let mut time =
+        SystemTime::UNIX_EPOCH + Duration::from_micros(EPOCH_UNIX_MICROS.saturating_add(begun_us));
+    loop {
+        let name = humantime::format_rfc3339_seconds(time).to_string().replace(':', "-");
+        if listing.backups.iter().all(|backup| backup.entry.name != name) {
+            return name;
+        }
+        time += Duration::from_secs(1);
+    }
+}
+
+/// The tables that an interrupted attempt of this cluster has copied.
+async fn resume(target: &Target, cluster: &str) -> Result<Vec<StoredFile>> {
+    let partial = target.get(PARTIAL).await?.and_then(|bytes| serde_json::from_slice(&bytes).ok());
+    let mut partial: Vec<StoredFile> = partial.unwrap_or_default();
+    partial.retain(|file| file.object.starts_with(&format!("tables/{}/", short_id(cluster))));
+    if !partial.is_empty() {
+        // Earlier releases listed them nowhere else.
+        let objects = partial.iter().map(|file| file.object.clone()).collect();
+        retention::announce(target, cluster, objects).await?;
+    }
+    Ok(partial)
+}
+
+/// The tables of this cluster that need not be copied again, by object.
+async fn known_tables(
+    target: &Target,
+    listing: &Listing,
+    cluster: &str,
+    partial: &[StoredFile],
+) -> Result<BTreeMap<String, StoredFile>> {
+    // An operator may have deleted a damaged table to have it copied again.
+    let present = target.list(&format!("tables/{}", short_id(cluster))).await?;
+    let present: BTreeSet<String> = present.into_iter().map(|found| found.path).collect();
+    let mut known = BTreeMap::new();
+    let mut add = |file: &StoredFile| {
+        if present.contains(&file.object) {
+            known.insert(file.object.clone(), file.clone());
+        }
+    };
+    for backup in listing.of_cluster(cluster) {
+        manifest::load(target, &backup.entry).await?.files().for_each(&mut add);
+    }
+    partial.iter().for_each(add);
+    Ok(known)
+}

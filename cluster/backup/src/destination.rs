@@ -1,0 +1,389 @@
+//! The namespaces that a restore fills: checks them, marks them while the restore runs, and writes
+//! to them like a client.
+//!
+//! Invariant: a restore deletes and replaces no key. It fills a namespace only if that is empty, or
+//! if an interrupted restore has left it and all its keys are in the backup with the same values.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use annulus_engine::model::NamespaceId;
+use annulus_net::client::{
+    BatchAnswer, BatchOperation, Client, Error, Namespace, Read, ReadOptions, ScanOptions,
+    WriteOptions,
+};
+use annulus_net::wire::status::{Class, Status};
+use annulus_net::wire::{Condition, OperationFlags, Ttl, scan};
+use annulus_node::commands::{Command, NsChange};
+use annulus_node::metadata::namespaces::{Mode, Settings};
+use serde_json::Value;
+
+use super::history::StoredNamespace;
+use super::{Result, Trouble, ask, trouble};
+
+/// This key exists in a namespace from the beginning of a restore until its end.
+pub(super) const MARKER_KEY: &[u8] = b"annulus:restore-in-progress";
+/// How long the cluster may refuse requests or not reply.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A key of the backup.
+#[derive(Clone)]
+pub(super) struct Item {
+    pub(super) key: Vec<u8>,
+    pub(super) flags: OperationFlags,
+    /// Its values, with their expiry in milliseconds since 2024; several if they are siblings.
+    pub(super) values: Vec<(Vec<u8>, u64)>,
+}
+
+/// Where the keys of a namespace go.
+pub(super) struct Destination {
+    namespace: Namespace,
+    pub(super) mode: Mode,
+    /// Before this restore.
+    pub(super) state: State,
+    /// Whether this restore has sent any key.
+    has_written: Cell<bool>,
+}
+
+/// Numbers of keys, by the second since 2024 in which they expire.
+pub(super) type KeyCounts = BTreeMap<u64, u64>;
+
+/// By the ID of the namespace in the backup.
+pub(super) type Destinations = BTreeMap<NamespaceId, Destination>;
+
+/// The state of a namespace in the cluster.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum State {
+    Missing,
+    Empty,
+    /// It contains the marker of a restore.
+    Marked,
+    /// It contains keys and no marker. If another namespace is marked, this one must be complete.
+    Occupied,
+}
+
+/// Checks that all namespaces can be filled, and changes nothing.
+pub(super) async fn inspect(
+    client: &Client,
+    wanted: &[(StoredNamespace, String)],
+) -> Result<Vec<State>> {
+    let listed: Value = ask(client, &Command::NsList, TIMEOUT).await?;
+    let rows = listed["namespaces"].as_array().map(Vec::as_slice).unwrap_or_default();
+    let mut states = Vec::new();
+    for (stored, name) in wanted {
+        let row = rows.iter().find(|row| row["name"] == **name);
+        let Some(mode) =
+            row.and_then(|row| serde_json::from_value::<Mode>(row["mode"].clone()).ok())
+        else {
+            states.push(State::Missing);
+            continue;
+        };
+        if stored.settings.mode.is_some_and(|stored| stored != mode) {
+            return Err(Trouble::Negative(format!(
+                "the namespace `{name}` exists with another mode: restore it under another name with `--ns {}={name}-restored`",
+                stored.name
+            )));
+        }
+        let namespace = client.namespace(name).await.map_err(trouble)?;
+        let options = ScanOptions { count_max: 1, ..ScanOptions::default() };
+        let is_empty = retry(async || namespace.scan(options).next_page().await).await?.is_none();
+        // A scan reads one replica, which may be behind; this read does not.
+        let is_marked = !read_marker(&namespace).await?.values.is_empty();
+        states.push(match (is_empty, is_marked) {
+            (_, true) => State::Marked,
+            (true, _) => State::Empty,
+            _ => State::Occupied,
+        });
+    }
+    // A restore may have been interrupted while it removed its markers.
+    let occupied = wanted.iter().zip(&states).find(|(_, state)| **state == State::Occupied);
+    match occupied.filter(|_| !states.contains(&State::Marked)) {
+        Some(((stored, name), _)) => Err(occupied_error(stored, name, "has keys already")),
+        None => Ok(states),
+    }
+}
+
+pub(super) fn occupied_error(stored: &StoredNamespace, name: &str, problem: &str) -> Trouble {
+    Trouble::Negative(format!(
+        "the namespace `{name}` {problem}: restore it under another name with `--ns {}={name}-restored`, or delete its keys \
+         first with `annulus ns truncate {name}`",
+        stored.name
+    ))
+}
+
+/// Opens the namespaces whose state `is_wanted`, and creates those that are missing.
+pub(super) async fn open(
+    client: &Client,
+    wanted: &[(StoredNamespace, String)],
+    states: &[State],
+    is_wanted: impl Fn(State) -> bool,
+) -> Result<Destinations> {
+    let mut destinations = Destinations::new();
+    for ((stored, name), state) in wanted.iter().zip(states).filter(|(_, state)| is_wanted(**state))
+    {
+        if *state == State::Missing {
+            create(client, name, &stored.settings).await?;
+        }
+        let destination = Destination {
+            namespace: client.namespace(name).await.map_err(trouble)?,
+            mode: stored.settings.mode.unwrap_or(Mode::Lww),
+            state: *state,
+            has_written: Cell::new(false),
+        };
+        destinations.insert(NamespaceId(stored.id), destination);
+    }
+    Ok(destinations)
+}
+
+/// Creates a namespace. Replicas by data centre are spread over all if the cluster has others.
+async fn create(client: &Client, name: &str, settings: &Settings) -> Result<()> {
+    let of = |settings| Command::NsCreate(NsChange { name: name.to_owned(), settings });
+    let created = ask::<Value>(client, &of(settings.clone()), TIMEOUT).await;
+    if created.is_ok() || settings.dc.as_ref().is_none_or(BTreeMap::is_empty) {
+        return created.map(drop);
+    }
+    let anywhere = Settings { dc: None, ..settings.clone() };
+    ask::<Value>(client, &of(anywhere), TIMEOUT).await.map(drop)
+}
+
+async fn read_marker(namespace: &Namespace) -> Result<Read> {
+    retry(async || namespace.read(MARKER_KEY, &ReadOptions::default()).await).await
+}
+
+impl Destination {
+    /// Marks the namespace as incomplete. `run` identifies this restore.
+    pub(super) async fn mark(&self, run: &str) -> Result<()> {
+        let was_marked = !read_marker(&self.namespace).await?.values.is_empty();
+        self.put_marker(run).await?;
+        // Keys may have arrived since the namespace was inspected: from another restore, or at a
+        // replica that was behind.
+        if self.state == State::Marked || self.count_keys().await?.is_empty() {
+            return Ok(());
+        }
+        if was_marked {
+            return Err(self.interference_error());
+        }
+        self.unmark().await?;
+        Err(Trouble::Negative(format!(
+            "the namespace `{}` has keys already: restore it under another name with `--ns`",
+            self.namespace.name()
+        )))
+    }
+
+    async fn put_marker(&self, value: &str) -> Result<()> {
+        let context = read_marker(&self.namespace).await?.context;
+        let options = WriteOptions { ttl: Ttl::Never, context, ..WriteOptions::default() };
+        retry(async || self.namespace.put_with(MARKER_KEY, value.as_bytes(), &options).await)
+            .await
+            .map(drop)
+    }
+
+    /// Fails unless the marker is still that of this restore.
+    pub(super) async fn check_marker(&self, run: &str) -> Result<()> {
+        let values = read_marker(&self.namespace).await?.values;
+        if !values.is_empty() && values.iter().all(|it| it.value == run.as_bytes()) {
+            return Ok(());
+        }
+        // Keys of this restore may have arrived since. A restore that has taken over must fail too.
+        if self.has_written.get() {
+            self.put_marker(&format!("abandoned {run}")).await?;
+        }
+        Err(self.interference_error())
+    }
+
+    fn interference_error(&self) -> Trouble {
+        Trouble::Negative(format!(
+            "the namespace `{0}` is incomplete: a client or another restore has changed it during this restore. Stop them, \
+             run `annulus ns truncate {0}`, and restore it again",
+            self.namespace.name()
+        ))
+    }
+
+    pub(super) async fn unmark(&self) -> Result<()> {
+        let context = read_marker(&self.namespace).await?.context;
+        let options = WriteOptions { context, ..WriteOptions::default() };
+        retry(async || self.namespace.delete_with(MARKER_KEY, &options).await).await.map(drop)
+    }
+
+    /// Counts the keys, without the marker, by the time until which they live.
+    pub(super) async fn count_keys(&self) -> Result<KeyCounts> {
+        let options = ScanOptions { flags: scan::KEYS_ONLY, ..ScanOptions::default() };
+        let (mut scanner, mut counts) = (self.namespace.scan(options), KeyCounts::new());
+        while let Some(page) = retry(async || scanner.next_reads().await).await? {
+            for second in page
+                .iter()
+                .filter(|(key, _)| key != MARKER_KEY)
+                .filter_map(|(_, read)| last_second(read))
+            {
+                *counts.entry(second).or_default() += 1;
+            }
+        }
+        Ok(counts)
+    }
+
+    /// Subtracts these keys from `counts` if the namespace has them. Returns false if it has a
+    /// value that the backup does not. Values that it lacks although it should be complete are
+    /// counted too.
+    pub(super) async fn subtract(
+        &self,
+        items: Vec<Item>,
+        counts: &RefCell<KeyCounts>,
+    ) -> Result<bool> {
+        let reads = self.read(&items).await?;
+        let counts = &mut *counts.borrow_mut();
+        for (mut item, read) in items.into_iter().zip(&reads) {
+            if !item.remove_present(read) {
+                return Ok(false);
+            }
+            if let Some(count) = last_second(read).and_then(|second| counts.get_mut(&second)) {
+                *count = count.saturating_sub(1);
+            }
+            for (_, expiry_ms) in item.values.iter().filter(|_| self.state == State::Occupied) {
+                *counts.entry(second_of(*expiry_ms)).or_default() += 1;
+            }
+        }
+        Ok(true)
+    }
+
+    /// Writes the values that the namespace does not have.
+    pub(super) async fn write(&self, run: &str, mut items: Vec<Item>) -> Result<()> {
+        self.check_marker(run).await?;
+        self.has_written.set(true);
+        // Only there is a condition reliable, and it costs no further round trip.
+        let condition =
+            if self.mode == Mode::Linearizable { Condition::IfAbsent } else { Condition::Always };
+        let (mut backoff, mut may_exist) = (Backoff::default(), self.state == State::Marked);
+        loop {
+            let mut missing = items.clone();
+            if may_exist {
+                for (item, read) in missing.iter_mut().zip(self.read(&items).await?) {
+                    if !item.remove_present(&read) {
+                        return Err(self.interference_error());
+                    }
+                }
+            }
+            let owners = missing
+                .iter()
+                .enumerate()
+                .flat_map(|(index, it)| it.values.iter().map(move |_| index));
+            let owners: Vec<usize> = owners.collect();
+            let operations: Vec<BatchOperation> =
+                missing.into_iter().flat_map(|item| item.into_puts(condition)).collect();
+            let results = self.namespace.batch(&operations, Some(TIMEOUT)).await;
+            let (mut failed, mut cause) = (vec![false; items.len()], None);
+            for ((owner, operation), result) in owners.into_iter().zip(&operations).zip(results) {
+                let Err(error) = result else { continue };
+                if !is_transient(&error) && !matches!(error, Error::ConditionFailed { .. }) {
+                    return Err(refusal(operation, error));
+                }
+                (failed[owner], cause) = (true, Some(error));
+            }
+            let Some(error) = cause else { return Ok(()) };
+            backoff.wait(error).await?;
+            let mut failed = failed.into_iter();
+            items.retain(|_| failed.next() == Some(true));
+            // Writing a sibling twice would duplicate it, and a condition would fail.
+            may_exist = self.mode != Mode::Lww;
+        }
+    }
+
+    async fn read(&self, items: &[Item]) -> Result<Vec<Read>> {
+        let get = |item: &Item| BatchOperation::Get {
+            key: item.key.clone(),
+            options: ReadOptions { flags: item.flags, ..ReadOptions::default() },
+        };
+        let operations: Vec<BatchOperation> = items.iter().map(get).collect();
+        let read = |answer| match answer {
+            BatchAnswer::Read(read) => Ok(read),
+            BatchAnswer::Written(_) => {
+                Err(Error::Protocol { what: "a read was answered as a write".to_owned() })
+            }
+        };
+        retry(async || {
+            let results = self.namespace.batch(&operations, Some(TIMEOUT)).await;
+            results.into_iter().map(|result| result.and_then(read)).collect()
+        })
+        .await
+    }
+}
+
+impl Item {
+    /// Removes the values that were read. Returns whether the item had all of them.
+    fn remove_present(&mut self, read: &Read) -> bool {
+        let mut had_all = true;
+        for found in &read.values {
+            match self.values.iter().position(|it| (&it.0, it.1) == (&found.value, found.expiry_ms))
+            {
+                Some(index) => drop(self.values.remove(index)),
+                None => had_all = false,
+            }
+        }
+        had_all
+    }
+
+    fn into_puts(self, condition: Condition) -> impl Iterator<Item = BatchOperation> {
+        self.values.into_iter().map(move |(value, expiry_ms)| {
+            let ttl = if expiry_ms == 0 { Ttl::Never } else { Ttl::At(expiry_ms) };
+            let options =
+                WriteOptions { ttl, condition, flags: self.flags, ..WriteOptions::default() };
+            BatchOperation::Put { key: self.key.clone(), value, options }
+        })
+    }
+}
+
+/// The second since 2024 in which the last value of a key expires; `None` if the key is absent.
+fn last_second(read: &Read) -> Option<u64> {
+    read.values.iter().map(|it| second_of(it.expiry_ms)).max()
+}
+
+fn second_of(expiry_ms: u64) -> u64 {
+    if expiry_ms == 0 { u64::MAX } else { expiry_ms / 1000 }
+}
+
+fn is_transient(error: &Error) -> bool {
+    matches!(error.class(), Class::NotStarted | Class::MayBeApplied)
+}
+
+/// Repeats a request that does no harm if it is applied twice.
+async fn retry<T>(mut request: impl AsyncFnMut() -> std::result::Result<T, Error>) -> Result<T> {
+    let mut backoff = Backoff::default();
+    loop {
+        match request().await {
+            Err(error) if is_transient(&error) => backoff.wait(error).await?,
+            done => return done.map_err(trouble),
+        }
+    }
+}
+
+#[derive(Default)]
+struct Backoff {
+    waited: Duration,
+}
+
+impl Backoff {
+    /// Waits before the next attempt, or returns the error if it has persisted for too long.
+    async fn wait(&mut self, error: Error) -> Result<()> {
+        if self.waited > RETRY_TIMEOUT {
+            return Err(trouble(error));
+        }
+        let pause = self.waited.clamp(Duration::from_millis(20), Duration::from_secs(2));
+        tokio::time::sleep(pause).await;
+        self.waited += pause;
+        Ok(())
+    }
+}
+
+fn refusal(operation: &BatchOperation, error: Error) -> Trouble {
+    let BatchOperation::Put { key, value, .. } = operation else { return trouble(error) };
+    match &error {
+        Error::Refused { status: Status::TOO_BIG, detail, .. } => Trouble::Failed(format!(
+            "the value of {} has {} bytes, and this cluster takes at most {detail}: start its nodes with a greater \
+             --value-size-max",
+            String::from_utf8_lossy(key).escape_debug(),
+            value.len()
+        )),
+        _ => trouble(error),
+    }
+}

@@ -1,0 +1,188 @@
+//! Backups of a whole cluster, in a directory or a bucket, from which any other cluster can be filled.
+//!
+//! ```text
+//! TARGET/
+//!   backups/2026-12-22T12-00-00Z.5f3a9c01.json   one backup; its checksum is in the name, and it is written last
+//!   tables/9c2f01ab/n1-s0-18f3a00c/0000000012.sst  sorted tables: they never change, and backups share them
+//!   logs/2026-12-22T12-00-00Z/n1-s0/...          what belongs to one backup only
+//!   archive/..., tails/...                       the writes between backups, if they are wanted
+//!   ANNULUS-CLUSTER                              the cluster that may write here
+//!   LOCK                                         the process that is making a backup
+//!   PARTIAL                                      the tables that it has copied, for the next attempt
+//!   ANNULUS-PENDING                              objects that retention deletes unless a document names them
+//! ```
+//!
+//! `create` takes a snapshot and a journal of every shard (`snapshots`), and copies the files that the target lacks.
+//! `archive` copies the journals that follow. A restore chooses among them (`plan`, `selection`), merges their records
+//! of each key (`reader`), and writes the result like a client (`destination`).
+//!
+//! Invariant: a backup is in the list only when all its files are in the target. Neither secrets nor identities of nodes are
+//! stored, only what the files need to be read.
+
+#[doc(hidden)]
+pub mod archive;
+mod bucket;
+#[doc(hidden)]
+pub mod catalog;
+#[doc(hidden)]
+pub mod chain;
+#[doc(hidden)]
+pub mod cluster;
+mod copy;
+#[doc(hidden)]
+pub mod create;
+mod destination;
+mod directory;
+#[doc(hidden)]
+pub mod history;
+#[doc(hidden)]
+pub mod interval;
+mod legacy;
+mod location;
+mod lock;
+#[doc(hidden)]
+pub mod manifest;
+#[doc(hidden)]
+pub mod marker;
+pub mod merge;
+#[doc(hidden)]
+pub mod nodes;
+#[doc(hidden)]
+pub mod plan;
+mod reader;
+#[doc(hidden)]
+pub mod recorder;
+#[doc(hidden)]
+pub mod reply;
+#[doc(hidden)]
+pub mod restore;
+mod retention;
+#[doc(hidden)]
+pub mod schedule;
+mod seal;
+#[doc(hidden)]
+pub mod selection;
+#[doc(hidden)]
+pub mod session;
+mod snapshots;
+#[doc(hidden)]
+pub mod sorter;
+mod source;
+#[doc(hidden)]
+pub mod target;
+mod upload;
+#[doc(hidden)]
+pub mod users;
+#[doc(hidden)]
+pub mod verify;
+#[doc(hidden)]
+pub mod volume;
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use annulus_net::client::{Access, Client, ClientOptions, Error};
+use annulus_node::commands::Command;
+use serde::de::DeserializeOwned;
+
+/// Why something failed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[doc(hidden)]
+pub enum Trouble {
+    /// What was asked for makes no sense.
+    Usage(String),
+    /// It is not there, or damaged.
+    Negative(String),
+    /// No node can be reached.
+    Unreachable(String),
+    /// The target or a node has failed. A backup is then not in the list.
+    Failed(String),
+}
+
+impl std::fmt::Display for Trouble {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let (Trouble::Usage(what)
+        | Trouble::Negative(what)
+        | Trouble::Unreachable(what)
+        | Trouble::Failed(what)) = self;
+        f.write_str(what)
+    }
+}
+
+impl Trouble {
+    /// Appends what the user can do.
+    fn with_advice(mut self, advice: &str) -> Trouble {
+        let (Trouble::Usage(what)
+        | Trouble::Negative(what)
+        | Trouble::Unreachable(what)
+        | Trouble::Failed(what)) = &mut self;
+        *what = format!("{what}; {advice}");
+        self
+    }
+}
+
+pub(crate) type Result<T> = std::result::Result<T, Trouble>;
+
+/// How the nodes are reached.
+#[derive(Clone)]
+#[doc(hidden)]
+pub struct Connector {
+    pub options: ClientOptions,
+    pub access: Access,
+    pub session: Rc<session::Session>,
+}
+
+impl Connector {
+    /// A client of the cluster, or of the node at this address.
+    pub(crate) async fn connect(&self, address: Option<&str>) -> Result<Client> {
+        let addresses = match address {
+            Some(address) => vec![address.to_owned()],
+            None => {
+                let (named, learned) = (&self.options.addresses, self.session.addresses.borrow());
+                named
+                    .iter()
+                    .chain(learned.iter().filter(|it| !named.contains(it)))
+                    .cloned()
+                    .collect()
+            }
+        };
+        let options = ClientOptions { addresses, ..self.options.clone() };
+        Client::connect_with(options, self.access.clone()).await.map_err(trouble)
+    }
+}
+
+fn trouble(error: Error) -> Trouble {
+    match error {
+        Error::Unreachable { .. } => Trouble::Unreachable(error.to_string()),
+        Error::Refused { message, .. } => Trouble::Failed(message),
+        _ => Trouble::Failed(error.to_string()),
+    }
+}
+
+fn random_number() -> Result<u64> {
+    let mut bytes = [0; 8];
+    let filled = aws_lc_rs::rand::fill(&mut bytes);
+    filled.map_err(|_| Trouble::Failed("the system gives no random numbers".to_owned()))?;
+    Ok(u64::from_le_bytes(bytes))
+}
+
+/// Lets other threads of this host go first. Threads that this one starts do the same.
+#[doc(hidden)]
+pub fn give_way() {
+    // SAFETY: plain numbers; without effect where they are refused.
+    unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, 10) };
+}
+
+/// Lets a file over the limit of its size be an error, and not the end of the process.
+#[doc(hidden)]
+pub fn survive_full_files() {
+    // SAFETY: ignoring a signal installs no handler and touches no memory of ours.
+    unsafe { libc::signal(libc::SIGXFSZ, libc::SIG_IGN) };
+}
+
+/// Sends a command to a node and reads its reply.
+async fn ask<T: DeserializeOwned>(client: &Client, command: &Command, most: Duration) -> Result<T> {
+    let reply = client.admin(command.name(), &command.arguments(), Some(most)).await;
+    serde_json::from_str(&reply.map_err(trouble)?)
+        .map_err(|error| Trouble::Failed(format!("a node's answer cannot be read: {error}")))
+}

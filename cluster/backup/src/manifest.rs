@@ -1,0 +1,296 @@
+//! What a backup consists of: one JSON document, written when everything else is there.
+//!
+//! Invariant: its name ends with its checksum, so a document that was cut off or altered is not read.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, SystemTime};
+
+use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
+use annulus_engine::model::{Timestamp, WallMicros};
+use annulus_node::commands::{JOURNAL_DIR, UserSet, is_file_of_backup};
+use serde::{Deserialize, Serialize};
+
+use super::catalog::Catalog;
+use super::history::StoredNamespace;
+use super::interval::Interval;
+use super::target::Target;
+use super::{Result, Trouble};
+
+/// Version of the document. Older ones are read, newer ones refused.
+const VERSION: u32 = 2;
+/// Version of documents without an interval, which earlier releases read.
+const VERSION_WITHOUT_JOURNALS: u32 = 1;
+/// Directory of the documents of backups.
+pub(crate) const BACKUPS: &str = "backups";
+/// The same for the writes between them.
+pub(super) const ARCHIVE: &str = "archive";
+
+/// See the module.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Backup {
+    version: u32,
+    /// When it was begun, as a name: `2026-12-22T12-00-00Z`.
+    pub name: String,
+    /// Orders documents. Without an interval, records with a greater timestamp are not part of it.
+    pub moment: u64,
+    /// Greater than that of every backup that was in the target before. Absent in the archive and in earlier releases.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) sequence: Option<u64>,
+    /// When it was begun by the cluster's clock, in microseconds since 2024. Absent where `sequence` is.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) begun_us: Option<u64>,
+    /// Id of the cluster, in hex: a part of all checksums in the files.
+    pub cluster: String,
+    /// Seed of the key hash.
+    pub hash_seed: u64,
+    /// Partition bits of the ring when it was created.
+    pub partition_bits: u32,
+    /// Nodes that could not be reached. Other nodes had copies of all that was acknowledged.
+    pub missing_nodes: Vec<u32>,
+    pub namespaces: Vec<StoredNamespace>,
+    pub shards: Vec<StoredShard>,
+    /// Only if they were requested, which requires encryption: see [`super::users`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub users: Option<UserSet>,
+    /// Only in the archive, whose documents have the writes of some seconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) link: Option<Link>,
+    /// What its journals cover. Absent in the documents of earlier releases.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) interval: Option<Interval>,
+    /// Only if the shards could not be stopped at the same time: their cuts lie within this many milliseconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub spread_ms: Option<u64>,
+}
+
+/// A link in the chain of the archive.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Link {
+    /// It has all writes with greater timestamps, up to the moment of the document.
+    pub(super) since: u64,
+    /// The chain has no gap after this timestamp.
+    pub(super) unbroken_since: u64,
+    /// The archive has no gap for backups that ended during the journal of this number, or later.
+    #[serde(default)]
+    pub(super) unbroken_from: u64,
+    /// Name of the snapshots or journals that were begun at the moment of this document.
+    pub(super) next: String,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoredShard {
+    pub(crate) node: u32,
+    pub(crate) shard: u32,
+    /// As in [`annulus_node::commands::BackupShard`].
+    pub(crate) created: u64,
+    /// When its journal began, in microseconds since 2024.
+    #[serde(default)]
+    pub(crate) began_us: u64,
+    pub(crate) files: Vec<StoredFile>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct StoredFile {
+    /// Its path in the shard's directory.
+    pub(crate) name: String,
+    /// Its object in the target. Objects whose names end in `.gz` are compressed.
+    pub(crate) object: String,
+    pub(crate) size: u64,
+    /// Of the file, not of the object.
+    pub(crate) crc32c: u32,
+}
+
+impl Backup {
+    /// Of an empty list of files.
+    pub(super) fn new(name: String) -> Backup {
+        Backup {
+            version: VERSION_WITHOUT_JOURNALS,
+            name,
+            moment: 0,
+            sequence: None,
+            begun_us: None,
+            cluster: String::new(),
+            hash_seed: 0,
+            partition_bits: 0,
+            missing_nodes: Vec::new(),
+            namespaces: Vec::new(),
+            shards: Vec::new(),
+            users: None,
+            link: None,
+            interval: None,
+            spread_ms: None,
+        }
+    }
+
+    pub(super) fn set_interval(&mut self, interval: Interval) {
+        (self.namespaces, self.missing_nodes) = (interval.namespaces(), interval.missing_nodes());
+        (self.version, self.interval) = (VERSION, Some(interval));
+    }
+
+    /// The wall time up to which it has all writes.
+    pub fn wall(&self) -> WallMicros {
+        let ended_us = self.interval.as_ref().and_then(|it| it.times).map(|times| times.ended_us);
+        ended_us.map_or(Timestamp(self.moment).wall(), WallMicros)
+    }
+
+    /// The same in milliseconds of Unix time.
+    pub fn unix_ms(&self) -> u64 {
+        unix_ms(self.wall().0)
+    }
+
+    pub(crate) fn files(&self) -> impl Iterator<Item = &StoredFile> {
+        self.shards.iter().flat_map(|shard| &shard.files)
+    }
+
+    pub(super) fn has_files(&self) -> bool {
+        self.files().next().is_some()
+    }
+
+    /// Size of all files.
+    pub fn bytes(&self) -> u64 {
+        self.files().map(|file| file.size).sum()
+    }
+
+    /// Makes the backup appear in the list.
+    pub(super) async fn store(&self, target: &Target, dir: &str) -> Result<()> {
+        let bytes = serde_json::to_vec(self).expect("text and numbers");
+        let path = format!("{dir}/{}.{:08x}.json", self.name, crc32c::crc32c(&bytes));
+        target.put(&path, bytes).await
+    }
+}
+
+impl StoredFile {
+    pub(super) fn is_journal(&self) -> bool {
+        self.name.starts_with(JOURNAL_DIR)
+    }
+}
+
+/// Microseconds since 2024 as milliseconds of Unix time.
+pub fn unix_ms(time_us: u64) -> u64 {
+    time_us.saturating_add(EPOCH_UNIX_MICROS) / 1000
+}
+
+/// Microseconds since 2024 as `--at` accepts them, rounded down to milliseconds.
+pub fn format_time(time_us: u64) -> String {
+    // RFC 3339 ends with the year 9999.
+    let unix = Duration::from_millis(unix_ms(time_us).min(253_402_300_799_999));
+    humantime::format_rfc3339_millis(SystemTime::UNIX_EPOCH + unix).to_string()
+}
+
+/// A backup in the list of a target.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Entry {
+    pub name: String,
+    pub(super) path: String,
+    checksum: u32,
+}
+
+impl Entry {
+    /// The moment of a document of the archive, which is its name.
+    pub(super) fn moment(&self) -> Option<u64> {
+        u64::from_str_radix(&self.name, 16).ok().filter(|_| self.name.len() == 16)
+    }
+
+    /// When it was begun, as its name says.
+    pub(crate) fn made_at(&self) -> Option<SystemTime> {
+        let (date, time) = self.name.split_once('T')?;
+        humantime::parse_rfc3339(&format!("{date}T{}", time.replace('-', ":"))).ok()
+    }
+}
+
+fn entry_of(dir: &str, path: &str) -> Option<Entry> {
+    let file = path.strip_prefix(dir)?.strip_prefix('/')?.strip_suffix(".json")?;
+    let (name, checksum) = file.rsplit_once('.')?;
+    let checksum = u32::from_str_radix(checksum, 16).ok().filter(|_| checksum.len() == 8)?;
+    Some(Entry { name: name.to_owned(), path: path.to_owned(), checksum })
+}
+
+/// The documents in a directory of a target, oldest first.
+pub(crate) async fn list(target: &Target, dir: &str) -> Result<Vec<Entry>> {
+    Ok(target.list(dir).await?.iter().filter_map(|found| entry_of(dir, &found.path)).collect())
+}
+
+/// The same, only those whose names follow this one.
+pub(super) async fn list_after(target: &Target, dir: &str, name: &str) -> Result<Vec<Entry>> {
+    let found = target.list_after(dir, name).await?;
+    Ok(found.iter().filter_map(|found| entry_of(dir, &found.path)).collect())
+}
+
+/// Reads a backup's document.
+pub async fn load(target: &Target, entry: &Entry) -> Result<Backup> {
+    #[derive(Deserialize)]
+    struct Versioned {
+        version: u32,
+    }
+    let name = &entry.name;
+    let damaged = |what: &str| Trouble::Negative(format!("the backup {name} {what}"));
+    let path = &entry.path;
+    let bytes = target.get(&entry.path).await?.ok_or_else(|| damaged("was deleted meanwhile"))?;
+    if crc32c::crc32c(&bytes) != entry.checksum {
+        return Err(damaged(&format!(
+            "is damaged: {path} does not have the checksum in its name. Get that file back, or remove it to give this \
+             backup up"
+        )));
+    }
+    let unreadable =
+        |error: serde_json::Error| damaged(&format!("cannot be read: {path}: {error}"));
+    let found: Versioned = serde_json::from_slice(&bytes).map_err(unreadable)?;
+    if found.version > VERSION {
+        return Err(damaged("was made by a newer release of Annulus: restore it with that one"));
+    }
+    let backup: Backup = serde_json::from_slice(&bytes).map_err(unreadable)?;
+    // They become names of files on this host.
+    let foreign = backup.files().find(|file| !is_file_of_backup(&file.name)).cloned();
+    match foreign {
+        None => Ok(backup),
+        Some(file) => Err(damaged(&format!(
+            "names `{}`, which is no file of a node",
+            file.name.escape_debug()
+        ))),
+    }
+}
+
+/// The backup of this name. Without a name it is the newest, unless the target contains backups of several clusters.
+pub async fn find(target: &Target, name: Option<&str>) -> Result<Backup> {
+    let Some(name) = name else {
+        return load(target, &Catalog::default().read(target).await?.newest()?.entry).await;
+    };
+    let entries = list(target, BACKUPS).await?;
+    let missing = || {
+        let names: BTreeSet<&str> = entries.iter().map(|entry| entry.name.as_str()).collect();
+        let names = names.into_iter().collect::<Vec<_>>().join(", ");
+        Trouble::Negative(format!("there is no backup {name} here, but: {names}"))
+    };
+    load(target, entries.iter().find(|entry| entry.name == name).ok_or_else(missing)?).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn run<T>(future: impl Future<Output = T>) -> T {
+        tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
+    }
+
+    fn backup(name: &str, file: &str) -> Backup {
+        let (name_of_file, object) = (file.to_owned(), "tables/x.sst".to_owned());
+        let files = vec![StoredFile { name: name_of_file, object, size: 1, crc32c: 0 }];
+        let shards = vec![StoredShard { node: 1, files, ..StoredShard::default() }];
+        Backup { shards, ..Backup::new(name.to_owned()) }
+    }
+
+    #[test]
+    fn a_document_that_names_other_files_of_this_host_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let target = Target::open(dir.path().to_str().unwrap(), None, false).unwrap();
+        for (name, is_good) in
+            [("table/0000000001.sst", true), ("/tmp/x.log", false), ("log/../x", false)]
+        {
+            run(backup("a", name).store(&target, BACKUPS)).unwrap();
+            let found = run(find(&target, Some("a")));
+            assert_eq!(found.is_ok(), is_good, "{name}: {found:?}");
+            let entry = run(list(&target, BACKUPS)).unwrap().remove(0);
+            run(target.delete(&entry.path)).unwrap();
+        }
+    }
+}

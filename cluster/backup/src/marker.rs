@@ -1,0 +1,271 @@
+//! The marker of a target: the object `ANNULUS-CLUSTER`, which names the only cluster that may write backups there.
+//!
+//! Invariant: the marker is created only if it does not exist, so one of several competing clusters wins. Only
+//! [`transfer`] replaces it. Commands that read a target ignore it.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use super::catalog::{Catalog, Listing};
+use super::cluster::{ClusterInfo, short_id, was_rebuilt};
+use super::copy::PARTIAL;
+use super::lock::{self, Lock};
+use super::manifest::{self, ARCHIVE, StoredFile};
+use super::target::Target;
+use super::{Connector, Result, Trouble};
+
+const PATH: &str = "ANNULUS-CLUSTER";
+const VERSION: u32 = 1;
+/// Archive documents that are searched for a cluster's ID, in a target without a marker and without backups.
+const ARCHIVE_DOCUMENTS_MAX: usize = 32;
+
+#[derive(Serialize, Deserialize)]
+struct Marker {
+    version: u32,
+    /// In hex.
+    cluster: String,
+    /// Backups of this ID that were begun earlier belong to a lost cluster. In microseconds since 2024.
+    #[serde(default)]
+    since_us: u64,
+}
+
+/// The result of [`transfer`].
+#[non_exhaustive]
+pub struct Transfer {
+    pub cluster: String,
+    /// The cluster that the marker named before.
+    pub previous: Option<String>,
+}
+
+/// Checks that the cluster may write to the target, without changing it. Returns whether the target has a marker.
+///
+/// # Errors
+/// [`Trouble::Usage`] with advice, if the target belongs to another cluster or program.
+pub(super) async fn check(
+    target: &Target,
+    cluster: &ClusterInfo,
+    catalog: &Catalog,
+) -> Result<bool> {
+    let has_marker = check_id(target, &cluster.id, catalog).await?;
+    if is_rebuilt(target, cluster, &catalog.read(target).await?).await? {
+        return Err(Trouble::Usage(format!(
+            "cannot write to {target}: it belongs to another cluster with the same ID ({}); no running node has the data \
+             directory that it had at the last backup. If this cluster has lost its data, restore it first. Then run `{}`, \
+             or choose another target",
+            short_id(&cluster.id),
+            transfer_command(target)
+        )));
+    }
+    Ok(has_marker)
+}
+
+/// Whether the newest backup with the cluster's ID is that of a lost cluster, and the target was not transferred since.
+async fn is_rebuilt(target: &Target, cluster: &ClusterInfo, listing: &Listing) -> Result<bool> {
+    match listing.of_cluster(&cluster.id).next_back() {
+        Some(newest) if was_rebuilt(&newest.created_us, &cluster.created_us) => {
+            Ok(newest.begun_us >= owned_since(target).await?)
+        }
+        _ => Ok(false),
+    }
+}
+
+/// The time from which the backups with the owner's ID are the owner's, in microseconds since 2024.
+pub(super) async fn owned_since(target: &Target) -> Result<u64> {
+    let marker = target.get(PATH).await?.and_then(|it| serde_json::from_slice::<Marker>(&it).ok());
+    Ok(marker.map_or(0, |marker| marker.since_us))
+}
+
+async fn check_id(target: &Target, cluster: &str, catalog: &Catalog) -> Result<bool> {
+    refuse_data_directory(target)?;
+    let owner = match read(target).await? {
+        Some(owner) => owner,
+        // A new history on an unmounted volume would be hidden when the volume returns.
+        None if catalog.was_owned.get() && catalog.read(target).await?.backups.is_empty() => {
+            return Err(Trouble::Usage(format!(
+                "cannot write to {target}: its contents have disappeared. Mount it or move it back. If it was emptied on \
+                 purpose, start a new history with `annulus backup {}`",
+                target_arguments(target)
+            )));
+        }
+        None => {
+            let writers = earlier_writers(target, catalog).await;
+            // Another process may have claimed the target meanwhile, and written what was found there.
+            match read(target).await? {
+                Some(owner) => owner,
+                None => {
+                    let writers = writers?;
+                    return match writers.first().filter(|_| !writers.contains(cluster)) {
+                        None => Ok(false),
+                        Some(other) => Err(of_another_cluster(target, other, cluster)),
+                    };
+                }
+            }
+        }
+    };
+    catalog.was_owned.set(owner == cluster);
+    if owner == cluster { Ok(true) } else { Err(of_another_cluster(target, &owner, cluster)) }
+}
+
+/// The same check, which also creates the marker of a new target or of one that an earlier release wrote.
+pub(super) async fn claim(target: &Target, cluster: &ClusterInfo, catalog: &Catalog) -> Result<()> {
+    if check(target, cluster, catalog).await? {
+        return Ok(());
+    }
+    if target.put_new(PATH, encode(&cluster.id, 0)).await? {
+        catalog.was_owned.set(true);
+        return make_private(target, &cluster.id, catalog).await;
+    }
+    match check(target, cluster, catalog).await? {
+        true => Ok(()),
+        false => Err(Trouble::Failed(format!(
+            "cannot create {target}/{PATH}: it exists, but cannot be read"
+        ))),
+    }
+}
+
+/// Gives the target to the cluster that `connector` reaches. No backup is changed.
+pub async fn transfer(connector: &Connector, target: &Target) -> Result<Transfer> {
+    let (info, catalog) = (ClusterInfo::fetch(connector).await?, Catalog::default());
+    refuse_data_directory(target)?;
+    let (cluster, listing) = (info.id.clone(), catalog.read(target).await?);
+    let is_rebuilt = is_rebuilt(target, &info, &listing).await?;
+    let lost_until_us = listing.of_cluster(&cluster).map(|it| it.begun_us.saturating_add(1)).max();
+    let since_us = lost_until_us.filter(|_| is_rebuilt).map_or(0, |it| it.max(info.now_us()));
+    let previous = match read(target).await {
+        Ok(Some(owner)) if owner == cluster && !is_rebuilt => {
+            return Ok(Transfer { cluster, previous: Some(owner) });
+        }
+        Ok(Some(owner)) => Some(owner),
+        Ok(None) => earlier_writers(target, &catalog).await.map(|_| None)?,
+        // A readable backup shows that the key is right and the marker is damaged.
+        Err(damage @ Trouble::Negative(_)) => match listing.backups.is_empty() {
+            true => return Err(damage),
+            false => None,
+        },
+        Err(error) => return Err(error),
+    };
+    // The previous owner must not be in the middle of a backup.
+    Lock::take(target).await?.hold(target.put(PATH, encode(&cluster, since_us))).await?;
+    Ok(Transfer { cluster, previous })
+}
+
+fn encode(cluster: &str, since_us: u64) -> Vec<u8> {
+    let marker = Marker { version: VERSION, cluster: cluster.to_owned(), since_us };
+    serde_json::to_vec(&marker).expect("text and numbers")
+}
+
+/// The cluster that the marker names.
+async fn read(target: &Target) -> Result<Option<String>> {
+    let Some(bytes) = target.get(PATH).await? else { return Ok(None) };
+    match serde_json::from_slice::<Marker>(&bytes) {
+        Ok(marker) if marker.version <= VERSION => Ok(Some(marker.cluster)),
+        Ok(_) => Err(Trouble::Usage(format!(
+            "cannot write to {target}: a newer release of Annulus uses this target; use that release"
+        ))),
+        Err(_) => Err(Trouble::Negative(format!(
+            "cannot write to {target}: its file {PATH} is damaged or belongs to another program. If the target contains \
+             backups, `{}` replaces the file; otherwise choose an empty directory or prefix",
+            transfer_command(target)
+        ))),
+    }
+}
+
+/// The clusters that have written to a target without a marker; none if it is empty or they are unknown.
+///
+/// # Errors
+/// The target contains only files of other programs, or is a new one inside a data directory.
+async fn earlier_writers(target: &Target, catalog: &Catalog) -> Result<BTreeSet<String>> {
+    let listing = catalog.read(target).await?;
+    if !listing.backups.is_empty() {
+        return Ok(listing.backups.into_iter().map(|backup| backup.cluster).collect());
+    }
+    listing.check_readable()?;
+    // The first backup was never completed.
+    let mut was_used = false;
+    for entry in manifest::list(target, ARCHIVE).await?.iter().rev().take(ARCHIVE_DOCUMENTS_MAX) {
+        match manifest::load(target, entry).await {
+            Ok(document) if document.cluster.is_empty() => was_used = true,
+            Ok(document) => return Ok(BTreeSet::from([document.cluster])),
+            Err(Trouble::Negative(_)) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    let mut names = target.root_names().await?;
+    if names.iter().any(|name| name == PARTIAL) {
+        let partial = target.get(PARTIAL).await?.unwrap_or_default();
+        was_used |= serde_json::from_slice::<Vec<StoredFile>>(&partial).is_ok();
+    }
+    if was_used {
+        return Ok(BTreeSet::new());
+    }
+    let has_lock = names.iter().any(|name| name == lock::PATH) && lock::is_valid(target).await?;
+    names.retain(|name| match name.split_once('#') {
+        Some((staged, _)) => ![PATH, lock::PATH].contains(&staged),
+        None => !(has_lock && name == lock::PATH),
+    });
+    if let Some(name) = names.iter().min() {
+        return Err(Trouble::Usage(format!(
+            "cannot use {target} for backups: it is not empty and is not a backup target (it contains `{}`). Choose an \
+             empty or new location, such as {}/annulus",
+            name.escape_debug(),
+            target.to_string().trim_end_matches('/')
+        )));
+    }
+    match target.directory().and_then(|directory| directory.enclosing_data_directory()) {
+        None => Ok(BTreeSet::new()),
+        Some(data) => Err(Trouble::Usage(format!(
+            "cannot use {target} for backups: it is inside the data directory {}. Choose a directory on another disk, or a \
+             bucket",
+            data.display()
+        ))),
+    }
+}
+
+fn refuse_data_directory(target: &Target) -> Result<()> {
+    match target.directory().is_some_and(|directory| directory.is_data_directory()) {
+        false => Ok(()),
+        true => Err(Trouble::Usage(format!(
+            "cannot use {target} for backups: it is the data directory of a node. Choose an empty directory on another \
+             disk, or a bucket"
+        ))),
+    }
+}
+
+/// Earlier releases created files that all users can read, and new backups share their tables.
+async fn make_private(target: &Target, cluster: &str, catalog: &Catalog) -> Result<()> {
+    let listing = catalog.read(target).await?;
+    let logs = listing.of_cluster(cluster).map(|backup| format!("logs/{}", backup.entry.name));
+    let mut dirs: Vec<String> = logs.collect();
+    if !dirs.is_empty() {
+        dirs.push(format!("tables/{}", short_id(cluster)));
+        dirs.extend(manifest::list(target, ARCHIVE).await?.first().map(|_| "tails".to_owned()));
+    }
+    for dir in dirs {
+        // It may be missing or belong to another user, which must not prevent backups.
+        let _ = target.make_private(&dir).await;
+    }
+    Ok(())
+}
+
+fn of_another_cluster(target: &Target, owner: &str, cluster: &str) -> Trouble {
+    Trouble::Usage(format!(
+        "cannot write to {target}: it belongs to another cluster ({}; this is {}). If this cluster replaces that one, \
+         restore the data first and then run `{}`; otherwise choose another target",
+        short_id(owner),
+        short_id(cluster),
+        transfer_command(target)
+    ))
+}
+
+fn transfer_command(target: &Target) -> String {
+    format!("annulus backup transfer {}", target_arguments(target))
+}
+
+/// The arguments that name this target in a command.
+fn target_arguments(target: &Target) -> String {
+    let name = target.to_string();
+    let name = shlex::try_quote(&name).unwrap_or_default();
+    let key = if target.is_encrypted() { " --key-file FILE" } else { "" };
+    format!("{name}{key}")
+}

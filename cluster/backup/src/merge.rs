@@ -1,0 +1,49 @@
+//! What a reader of a key would have got, from the records that several shards have of it.
+//!
+//! Invariant: the order of the records does not matter.
+
+use annulus_engine::model::causality::KeyState;
+use annulus_engine::model::{Dot, Kind, Record, RecordRef, Timestamp, WallMicros};
+use annulus_node::metadata::namespaces::Mode;
+use annulus_node::with_client_record;
+
+/// A live value.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Found {
+    /// The value.
+    pub value: Vec<u8>,
+    /// When it expires, in milliseconds since 2024-01-01; 0: never.
+    pub expiry_ms: u64,
+    /// The write that made it.
+    pub version: (Timestamp, Dot),
+}
+
+/// The values that are live at `now`: several if they are siblings. States of keys must be filled
+/// ([`Shard::filled`](annulus_engine::shard::Shard::filled)).
+#[must_use]
+pub fn live_values(records: &[Record], mode: Mode, now: WallMicros) -> Vec<Found> {
+    if mode == Mode::Siblings || records.iter().any(|record| record.kind == Kind::Siblings) {
+        let states = records.iter().filter_map(|record| KeyState::of_borrowed(record).ok());
+        let merged = states.reduce(|one, other| one.merge(&other)).unwrap_or_default();
+        let found = merged.live(now).map(|sibling| Found {
+            value: sibling.value.to_vec(),
+            expiry_ms: sibling.expiry_ms,
+            version: sibling.version(),
+        });
+        return found.collect();
+    }
+    let newest = records.iter().max_by_key(|record| record.as_ref().version());
+    let Some(newest) = newest else { return Vec::new() };
+    let found = |record: &RecordRef<'_>| {
+        record.is_live(now).then(|| Found {
+            value: record.value.to_vec(),
+            expiry_ms: record.expiry_ms,
+            version: record.version(),
+        })
+    };
+    let found = match mode {
+        Mode::Linearizable => with_client_record(&newest.as_ref(), found),
+        Mode::Lww | Mode::Siblings => found(&newest.as_ref()),
+    };
+    found.into_iter().collect()
+}

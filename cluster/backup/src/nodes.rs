@@ -1,0 +1,174 @@
+//! The nodes of the cluster that is backed up: connections to each, and the steps of their journals.
+//!
+//! Invariant: each request names the node that it is meant for, so a reply never comes from another
+//! one after the driver has failed over.
+
+use std::cell::RefCell;
+use std::time::Duration;
+
+use annulus_net::client::{Client, Error};
+use annulus_net::wire::Status;
+use annulus_node::commands::{Command, JournalRequest, JournalStep, StatusReply};
+use futures_util::future::join_all;
+use serde::de::DeserializeOwned;
+
+use super::cluster::{micros, monotonic_now};
+use super::interval::NodeReport;
+use super::recorder::Rotated;
+use super::reply::Collected;
+use super::{Connector, Result, Trouble, ask, trouble};
+
+/// Time for a node to accept a connection, or to reply to a request that needs no disk.
+pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time for a node to flush its memory.
+pub(super) const FLUSH_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// A node that has replied.
+pub(super) struct Node {
+    pub(super) id: u32,
+    address: String,
+    client: RefCell<Client>,
+}
+
+/// The nodes that reply.
+pub(super) struct Reached {
+    pub(super) nodes: Vec<Node>,
+    pub(super) unreachable: Vec<u32>,
+    /// Those of `nodes` that run a release without journals.
+    pub(super) outdated: Vec<u32>,
+}
+
+/// The IDs and client addresses of all nodes.
+pub(super) async fn members(connector: &Connector) -> Result<Vec<(u32, Option<String>)>> {
+    let client = connector.connect(None).await?;
+    let status: StatusReply = ask(&client, &Command::Status, FLUSH_TIMEOUT).await?;
+    let addresses = status.nodes.iter().filter_map(|row| row.address.clone());
+    connector.session.addresses.replace(addresses.collect());
+    Ok(status.nodes.into_iter().map(|row| (row.id, row.address)).collect())
+}
+
+/// Connects to all nodes.
+pub(super) async fn reach(connector: &Connector) -> Result<Reached> {
+    let probes = members(connector).await?.into_iter().map(async |(id, address)| {
+        let Ok(node) = Node::connect(connector, id, address).await else { return (id, None) };
+        let probe = node.journal_command("probe", JournalStep::Renew);
+        let reply =
+            node.client().admin(probe.name(), &probe.arguments(), Some(REPLY_TIMEOUT)).await;
+        (id, Some((node, reply)))
+    });
+    let mut reached = Reached { nodes: Vec::new(), unreachable: Vec::new(), outdated: Vec::new() };
+    for (id, probed) in join_all(probes).await {
+        match probed {
+            Some((node, Ok(_))) => reached.nodes.push(node),
+            Some((node, Err(Error::Refused { status: Status::UNSUPPORTED, .. }))) => {
+                reached.outdated.push(id);
+                reached.nodes.push(node);
+            }
+            Some((_, Err(error @ Error::Refused { status: Status::DENIED, .. }))) => {
+                return Err(trouble(error));
+            }
+            _ => reached.unreachable.push(id),
+        }
+    }
+    Ok(reached)
+}
+
+impl Node {
+    pub(super) async fn connect(
+        connector: &Connector,
+        id: u32,
+        address: Option<String>,
+    ) -> Result<Node> {
+        let unreachable = || Trouble::Unreachable(format!("node {id} does not reply"));
+        let address = address.ok_or_else(unreachable)?;
+        let connected =
+            tokio::time::timeout(REPLY_TIMEOUT, connector.connect(Some(&address))).await;
+        let client = RefCell::new(connected.map_err(|_| unreachable())??);
+        Ok(Node { id, address, client })
+    }
+
+    /// Replaces the connection: after a restart of the node, the driver talks to another one.
+    pub(super) async fn reconnect(&self, connector: &Connector) -> Result<()> {
+        let fresh = Node::connect(connector, self.id, Some(self.address.clone())).await?;
+        self.client.swap(&fresh.client);
+        Ok(())
+    }
+
+    pub(super) fn client(&self) -> Client {
+        self.client.borrow().clone()
+    }
+
+    pub(super) async fn call<T: DeserializeOwned>(
+        &self,
+        command: &Command,
+        timeout: Duration,
+    ) -> Result<T> {
+        let reply = ask(&self.client(), command, timeout).await;
+        reply.map_err(|error| Trouble::Failed(format!("node {}: {error}", self.id)))
+    }
+
+    pub(super) async fn step<T: DeserializeOwned>(
+        &self,
+        series: &str,
+        step: JournalStep,
+        timeout: Duration,
+    ) -> Result<T> {
+        self.call(&self.journal_command(series, step), timeout).await
+    }
+
+    fn journal_command(&self, series: &str, step: JournalStep) -> Command {
+        Command::BackupJournal(JournalRequest { node: self.id, name: series.to_owned(), step })
+    }
+}
+
+/// The replies of all nodes to a rotation.
+pub(super) struct Rotation {
+    /// In the order of the nodes.
+    pub(super) replies: Vec<Result<Rotated>>,
+    /// From the first request to the last successful reply, in microseconds.
+    pub(super) round_us: u64,
+}
+
+/// Makes all nodes open journal `sequence` of a series.
+pub(super) async fn rotate(nodes: &[Node], series: &str, sequence: u64, pause_ms: u32) -> Rotation {
+    let (began, step) = (monotonic_now(), JournalStep::Rotate { sequence, pause_ms });
+    let replies = nodes.iter().map(async |node| {
+        let reply: Result<Rotated> = node.step(series, step, REPLY_TIMEOUT).await;
+        (reply, micros(began.elapsed()))
+    });
+    let replies = join_all(replies).await;
+    let round_us = replies.iter().filter(|(reply, _)| reply.is_ok()).map(|(_, us)| *us).max();
+    Rotation {
+        round_us: round_us.unwrap_or(0),
+        replies: replies.into_iter().map(|it| it.0).collect(),
+    }
+}
+
+impl Rotation {
+    /// Sends `step`, which lists files, to the nodes that have rotated. In the order of the nodes.
+    pub(super) async fn collect(
+        &self,
+        nodes: &[Node],
+        series: &str,
+        step: JournalStep,
+    ) -> Vec<Result<(NodeReport, Collected)>> {
+        join_all(nodes.iter().zip(&self.replies).map(async |(node, rotated)| {
+            let rotated = rotated.clone()?;
+            let collected: Collected = node.step(series, step, FLUSH_TIMEOUT).await?;
+            let shards = collected.shards.iter().map(|shard| shard.report.clone()).collect();
+            Ok((NodeReport { node: node.id, rotated, shards }, collected))
+        }))
+        .await
+    }
+
+    /// The greatest timestamp that the nodes have reported.
+    pub(super) fn moment(&self) -> u64 {
+        self.replies.iter().flatten().map(|rotated| rotated.moment).max().unwrap_or(0)
+    }
+}
+
+/// "node 2" or "nodes 2, 3".
+pub fn name_nodes(ids: &[u32]) -> String {
+    let list = ids.iter().map(u32::to_string).collect::<Vec<_>>().join(", ");
+    format!("{} {list}", if ids.len() == 1 { "node" } else { "nodes" })
+}

@@ -1,0 +1,287 @@
+//! Chooses what a restore reads: a backup, the documents of the archive after it, and the namespaces.
+//!
+//! Invariant: nothing is written before there is a plan, and there is no plan if acknowledged writes
+//! of the chosen namespaces may be missing. An error then names a time that can be restored.
+
+use std::collections::BTreeMap;
+
+use annulus_engine::model::Timestamp;
+
+use super::catalog::{Catalog, Summary};
+use super::chain::{self, Chain};
+use super::cluster::short_id;
+use super::history::StoredNamespace;
+use super::interval::Interval;
+use super::manifest::{self, Backup, format_time};
+use super::nodes::name_nodes;
+use super::selection::{Point, Refusal, Selection, is_ambiguous, reaches, select};
+use super::target::Target;
+use super::{Result, Trouble, legacy};
+
+/// What the user wants restored.
+#[derive(Clone, Debug)]
+pub struct RestoreOptions {
+    /// The backup to begin with; `None`: the newest one that fits.
+    pub backup: Option<String>,
+    pub point: Point,
+    /// Namespaces of the backup, and their names in the cluster; none: all.
+    pub namespaces: Vec<(String, String)>,
+}
+
+/// See the module.
+pub struct Plan {
+    pub backup: Backup,
+    pub(super) writes: Writes,
+    /// With their names in the cluster.
+    pub(super) namespaces: Vec<(StoredNamespace, String)>,
+    /// The time of the restored state, in microseconds since 2024.
+    pub time_us: u64,
+    /// Nodes whose writes at that time are known only from other nodes.
+    pub missing_nodes: Vec<u32>,
+    /// Whether the archive went on after that time, without the nodes that it needed.
+    pub ends_at_gap: bool,
+}
+
+/// The writes that follow the backup's tables.
+pub(super) enum Writes {
+    Journals(Chain, Point),
+    /// Of earlier releases: the documents of the archive, and the greatest timestamp to restore.
+    Tails(Vec<Backup>, Timestamp),
+}
+
+/// Why a backup does not lead to the wanted point.
+pub(super) enum Unfit {
+    /// An older backup may.
+    TryOlder(Trouble),
+    /// It was made after that time.
+    IsLater,
+    Final(Trouble),
+}
+
+impl From<Trouble> for Unfit {
+    fn from(error: Trouble) -> Unfit {
+        Unfit::Final(error)
+    }
+}
+
+/// Plans a restore.
+pub async fn plan(target: &Target, options: &RestoreOptions) -> Result<Plan> {
+    for (index, (name, new_name)) in options.namespaces.iter().enumerate() {
+        if options.namespaces[..index].iter().any(|(other, new)| other == name || new == new_name) {
+            return Err(Trouble::Usage(format!(
+                "--ns {name}={new_name}: each namespace can be named once"
+            )));
+        }
+    }
+    if let (Point::Time(time_us), None) = (options.point, &options.backup) {
+        return plan_any_cluster(target, options, time_us).await;
+    }
+    let backup = manifest::find(target, options.backup.as_deref()).await?;
+    let name = backup.name.clone();
+    plan_from(target, backup, options).await.map_err(|unfit| match unfit {
+        Unfit::TryOlder(error) | Unfit::Final(error) => error,
+        Unfit::IsLater => Trouble::Negative(format!(
+            "cannot restore that time from the backup {name}: it was made later"
+        )),
+    })
+}
+
+/// Plans with the one cluster that has a backup from before the time.
+async fn plan_any_cluster(target: &Target, options: &RestoreOptions, time_us: u64) -> Result<Plan> {
+    let listing = Catalog::default().read(target).await?;
+    let earlier = listing.backups.iter().filter(|it| it.begun_us <= time_us);
+    let newest: BTreeMap<&str, &Summary> = earlier.map(|it| (it.cluster.as_str(), it)).collect();
+    if newest.len() > 1 {
+        let choices = newest
+            .values()
+            .map(|it| format!("{} (cluster {})", it.entry.name, short_id(&it.cluster)));
+        return Err(Trouble::Usage(format!(
+            "cannot choose a backup: the target contains backups of several clusters from before that time. Add \
+             --backup NAME; the newest of each cluster are {}",
+            choices.collect::<Vec<_>>().join(" and ")
+        )));
+    }
+    // A backup that was begun while the clock was ahead may fit too.
+    let cluster = newest.into_values().chain(listing.backups.first()).next();
+    if let Some(Summary { cluster, .. }) = cluster
+        && let Some(plan) = plan_newest(target, listing.of_cluster(cluster).rev(), options).await?
+    {
+        return Ok(plan);
+    }
+    listing.check_readable()?;
+    let error = "cannot restore that time: there is no backup from before it; `annulus backup list` shows all backups";
+    Err(Trouble::Negative(error.to_owned()))
+}
+
+/// Plans with the first backup that fits; `None` if all were made after the time.
+async fn plan_newest(
+    target: &Target,
+    backups: impl Iterator<Item = &Summary>,
+    options: &RestoreOptions,
+) -> Result<Option<Plan>> {
+    let mut refusal = None;
+    for summary in backups {
+        match plan_from(target, manifest::load(target, &summary.entry).await?, options).await {
+            Ok(plan) => return Ok(Some(plan)),
+            Err(Unfit::IsLater) => {}
+            Err(Unfit::TryOlder(error)) => refusal = refusal.or(Some(error)),
+            Err(Unfit::Final(error)) => return Err(refusal.unwrap_or(error)),
+        }
+    }
+    refusal.map_or(Ok(None), Err)
+}
+
+async fn plan_from(
+    target: &Target,
+    backup: Backup,
+    options: &RestoreOptions,
+) -> std::result::Result<Plan, Unfit> {
+    let Some(base) = &backup.interval else { return legacy::plan(target, backup, options).await };
+    let point = options.point;
+    let mut chain = match point {
+        Point::Backup => Chain::default(),
+        Point::Latest => Chain::load(target, &backup, |_, _| false).await?,
+        Point::Time(_) if select(base, &[], point) == Err(Refusal::BackupIsLater) => {
+            return Err(Unfit::IsLater);
+        }
+        Point::Time(time_us) => {
+            let last = chain::last_interval(target, &backup).await?;
+            if last.is_some_and(|last| is_ambiguous(&last, time_us)) {
+                return Err(Unfit::Final(Trouble::Negative(format!(
+                    "cannot restore {}: the cluster's clock was set back and showed that time twice. Choose another \
+                     time, or a backup with --backup",
+                    format_time(time_us)
+                ))));
+            }
+            Chain::load(target, &backup, |interval, _| reaches(interval, time_us)).await?
+        }
+    };
+    let mut count = chain.intervals.len();
+    if point == Point::Latest {
+        // The archive of a cluster that was lost node by node ends with incomplete documents.
+        let mut refusal = Refusal::ArchiveEnds;
+        while let Err(gap @ Refusal::Gap(index, _)) =
+            checked(base, &chain.intervals[..count], options)?
+        {
+            (refusal, count) = (gap, index);
+        }
+        let after_gap = || chain.documents.iter().zip(&chain.intervals).skip(count);
+        let is_complete =
+            |it: &Interval| !it.nodes.is_empty() && it.check(&it.namespaces()).is_ok();
+        if after_gap().any(|(document, interval)| document.has_files() || is_complete(interval))
+            || chain.is_followed(target, &backup.cluster, |_| true).await?
+        {
+            return Err(explain(&refusal, &backup, &chain, point));
+        }
+    }
+    let (selection, namespaces) = checked(base, &chain.intervals[..count], options)?
+        .map_err(|refusal| explain(&refusal, &backup, &chain, point))?;
+    let reached_us = selection.later.iter().rev().find_map(Interval::complete_us);
+    let time_us = match point {
+        Point::Time(time_us) => time_us,
+        Point::Backup | Point::Latest => reached_us.unwrap_or(0).max(backup.wall().0),
+    };
+    let ends_at_gap = count < chain.intervals.len();
+    let (missing_nodes, count) = (selection.missing_nodes(), selection.later.len());
+    chain.intervals.truncate(count);
+    chain.documents.truncate(count);
+    Ok(Plan {
+        backup,
+        writes: Writes::Journals(chain, point),
+        namespaces,
+        time_us,
+        missing_nodes,
+        ends_at_gap,
+    })
+}
+
+type Checked<'a> = (Selection<'a>, Vec<(StoredNamespace, String)>);
+
+/// Selects the point and the namespaces, and checks that none of their writes is missing.
+fn checked<'a>(
+    base: &'a Interval,
+    later: &'a [Interval],
+    options: &RestoreOptions,
+) -> Result<std::result::Result<Checked<'a>, Refusal>> {
+    let selection = match select(base, later, options.point) {
+        Ok(selection) => selection,
+        Err(refusal) => return Ok(Err(refusal)),
+    };
+    let chosen = choose(&selection.namespaces, options);
+    // A namespace that is not found may have been created during a gap.
+    let wanted: Vec<StoredNamespace> = match &chosen {
+        Ok(chosen) => chosen.iter().map(|(stored, _)| stored.clone()).collect(),
+        Err(_) => selection.namespaces.clone(),
+    };
+    match selection.check(&wanted) {
+        Ok(()) => Ok(Ok((selection, chosen?))),
+        Err(refusal) => Ok(Err(refusal)),
+    }
+}
+
+/// The namespaces to restore, and their names in the cluster.
+pub(super) fn choose(
+    existing: &[StoredNamespace],
+    options: &RestoreOptions,
+) -> Result<Vec<(StoredNamespace, String)>> {
+    if options.namespaces.is_empty() {
+        return Ok(existing.iter().map(|it| (it.clone(), it.name.clone())).collect());
+    }
+    let find = |(name, new_name): &(String, String)| {
+        let found = existing.iter().find(|it| it.name == *name).ok_or_else(|| {
+            let names = existing.iter().map(|it| it.name.as_str()).collect::<Vec<_>>().join(", ");
+            Trouble::Negative(format!(
+                "the backup has no namespace `{name}` at that time; it has: {names}"
+            ))
+        })?;
+        Ok((found.clone(), new_name.clone()))
+    };
+    options.namespaces.iter().map(find).collect()
+}
+
+fn explain(refusal: &Refusal, backup: &Backup, chain: &Chain, point: Point) -> Unfit {
+    let usable = match refusal {
+        Refusal::BackupIsLater => return Unfit::IsLater,
+        Refusal::Gap(index, _) => &chain.intervals[..*index],
+        Refusal::ArchiveEnds | Refusal::ClockInDoubt => &chain.intervals[..],
+    };
+    let is_before =
+        |time_us: &u64| !matches!(point, Point::Time(wanted_us) if *time_us >= wanted_us);
+    let until_us = usable.iter().rev().filter_map(Interval::complete_us).find(is_before);
+    // The time is printed in milliseconds, and must still follow the backup.
+    let advice = match until_us.filter(|until_us| *until_us > backup.wall().0 + 1000) {
+        Some(until_us) => format!("`--at {}`", format_time(until_us)),
+        None => format!("`--backup {}` in place of --at", backup.name),
+    };
+    let cause = match (refusal, &chain.damage) {
+        (Refusal::Gap(_, gap), _) if gap.nodes.is_empty() => {
+            "the archive has a gap, because the cluster restarted or the archiver was stopped"
+                .to_owned()
+        }
+        (Refusal::Gap(_, gap), _) => format!(
+            "the archive has a gap in the namespace `{}`: it lacks the writes of {}, which restarted, joined, left or could \
+             not be reached. Other namespaces may be complete; select them with --ns",
+            gap.namespace,
+            name_nodes(&gap.nodes)
+        ),
+        (Refusal::ClockInDoubt, _) => {
+            "the cluster's clock stepped, or its nodes disagreed, around that time".to_owned()
+        }
+        (_, Some(damage)) => damage.to_string(),
+        _ if chain.intervals.is_empty() => {
+            format!("no archive continues the backup {}; a running archive lags by 10 s", backup.name)
+        }
+        _ if point == Point::Latest => "the archive has a gap before its last writes".to_owned(),
+        _ => "the archive does not reach that time. If the cluster is still running, keep it running and try again in 20 s"
+            .to_owned(),
+    };
+    let wanted = match point {
+        Point::Time(time_us) => format_time(time_us),
+        Point::Backup | Point::Latest => "the latest state".to_owned(),
+    };
+    let error = Trouble::Negative(format!(
+        "cannot restore {wanted}: {cause}. The last complete state before it is restored with {advice}; `annulus backup \
+         list` shows all backups"
+    ));
+    if usable.is_empty() { Unfit::TryOlder(error) } else { Unfit::Final(error) }
+}

@@ -1,0 +1,136 @@
+//! Creates backups at regular times, and continues the archive between them.
+//!
+//! Invariant: of the nodes that have the same plan, the one with the lowest ID that is up acts; when it fails, the next
+//! one does. All of them see the backups in the target, and its lock keeps two apart.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use annulus_engine::model::WallMicros;
+use indicatif::ProgressBar;
+
+use super::archive::GapEnd;
+use super::catalog::{Catalog, Summary};
+use super::cluster::{ClusterInfo, micros};
+use super::create::{Made, Wish, create};
+use super::session::{Leases, Session};
+use super::target::Target;
+use super::{Connector, Result, Trouble, archive, marker};
+
+/// Longest time between two checks of the target, and between two attempts.
+pub const LOOK: Duration = Duration::from_secs(60);
+/// Time between two checks of a target that is refused. They are cheap, and an operator is probably fixing the cause.
+const REFUSED_PAUSE: Duration = Duration::from_secs(10);
+const WAIT_POLL: Duration = Duration::from_millis(100);
+/// A backup that is further in the future was made with a wrong clock, and does not delay the next one.
+const FUTURE_MAX: Duration = Duration::from_secs(60);
+
+/// When to make backups, and who does.
+pub struct Plan {
+    pub connector: Connector,
+    pub target: Target,
+    pub catalog: Rc<Catalog>,
+    pub wish: Wish,
+    pub every: Duration,
+    /// The node that follows the plan, if others do too.
+    pub own: Option<u32>,
+    /// `None`: there shall be no archive.
+    pub unbroken_from: Option<UnbrokenFrom>,
+}
+
+/// The archive has no gap from there on; `None` unless this process writes the archive.
+pub type UnbrokenFrom = Rc<RefCell<Option<GapEnd>>>;
+
+/// What has happened.
+pub enum Event {
+    /// When this cluster's newest backup was begun.
+    Newest(Option<WallMicros>),
+    Made(Box<Made>),
+}
+
+/// Who continues the archive.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Archiver {
+    ThisProcess,
+    /// Another node, or nobody.
+    Other,
+}
+
+impl Plan {
+    /// Makes a backup if the newest one is older than the plan allows. Returns when the next one is due.
+    pub async fn look(&self, report: &mut dyn FnMut(Event)) -> Result<Duration> {
+        let cluster = ClusterInfo::fetch(&self.connector).await?;
+        marker::check(&self.target, &cluster, &self.catalog).await?;
+        let listing = self.catalog.read(&self.target).await?;
+        let newest = listing.of_cluster(&cluster.id).next_back();
+        report(Event::Newest(newest.map(|backup| WallMicros(backup.begun_us))));
+        // After a gap in the archive, nothing later can be restored without a new backup.
+        let unbroken_from = self.unbroken_from.as_ref().and_then(|it| it.borrow().clone());
+        let is_continued =
+            |backup: &&Summary| unbroken_from.as_ref().is_none_or(|it| it.precedes(backup));
+        let age = newest.filter(is_continued).and_then(|it| age(it, &cluster));
+        if let Some(age) = age.filter(|age| *age < self.every) {
+            return Ok(self.every - age);
+        }
+        if !self.is_on_turn(&cluster)? {
+            return Ok(self.every);
+        }
+        let made =
+            create(&self.connector, &self.target, &self.wish, &ProgressBar::hidden()).await?;
+        report(Event::Newest(made.backup.begun_us.map(WallMicros)));
+        report(Event::Made(Box::new(made)));
+        // The archive may not continue this backup if it has had a gap in the meantime.
+        let had_gap = self.unbroken_from.as_ref().is_some_and(|it| *it.borrow() != unbroken_from);
+        Ok(if had_gap { Duration::ZERO } else { self.every })
+    }
+
+    /// Adds the latest writes to the archive, if there shall be one and it is this process's turn.
+    pub async fn archive(&self) -> Result<Archiver> {
+        let Some(unbroken_from) = &self.unbroken_from else { return Ok(Archiver::Other) };
+        let cluster = ClusterInfo::fetch(&self.connector).await?;
+        if !self.is_on_turn(&cluster)? {
+            unbroken_from.take();
+            self.connector.session.forget(Leases::Archive);
+            return Ok(Archiver::Other);
+        }
+        marker::claim(&self.target, &cluster, &self.catalog).await?;
+        let step = archive::step(&self.connector, &self.target, &cluster, self.wish.rate);
+        let stepped = self.connector.session.unless_stopped(step).await;
+        // While the archive fails, a further backup would not be continued either.
+        unbroken_from.replace(stepped.clone().ok());
+        stepped.map(|_| Archiver::ThisProcess)
+    }
+
+    fn is_on_turn(&self, cluster: &ClusterInfo) -> Result<bool> {
+        let Some(own) = self.own else { return Ok(true) };
+        let first = cluster.first_up.ok_or_else(|| Trouble::Failed("no node is up".to_owned()))?;
+        Ok(first == own)
+    }
+}
+
+/// Sleeps for this time, or until the session is stopped or the archive has a new gap.
+pub async fn wait(session: &Session, unbroken_from: Option<&UnbrokenFrom>, duration: Duration) {
+    let position = || unbroken_from.and_then(|it| it.borrow().clone());
+    let before = position();
+    let changed = async {
+        while !session.is_stopped() && position().is_none_or(|it| before.as_ref() == Some(&it)) {
+            tokio::time::sleep(WAIT_POLL).await;
+        }
+    };
+    let _ = tokio::time::timeout(duration, changed).await;
+}
+
+/// The time until the next attempt after an error.
+pub fn pause_after(error: &Trouble) -> Duration {
+    if matches!(error, Trouble::Usage(_)) { REFUSED_PAUSE } else { LOOK }
+}
+
+/// `None` if the backup is in the future.
+fn age(backup: &Summary, cluster: &ClusterInfo) -> Option<Duration> {
+    let now_us = cluster.now_us();
+    let by_cluster = Duration::from_micros(now_us.saturating_sub(backup.begun_us));
+    // The cluster's clock stands still after it was set back, until real time catches up.
+    (backup.begun_us <= now_us.saturating_add(micros(FUTURE_MAX)))
+        .then(|| by_cluster.max(backup.seen.elapsed()))
+}

@@ -1,0 +1,180 @@
+//! Selections from constructed intervals of a cluster of three nodes.
+
+use annulus_engine::model::WallMicros;
+use annulus_node::metadata::namespaces::Settings;
+
+use super::*;
+use crate::history::{Change, Namespaces, Quorum};
+use crate::interval::{NodeReport, Position};
+use crate::recorder::{OpenArchive, Rotated, ShardReport};
+
+const SECOND: u64 = 1_000_000;
+const START: WallMicros = WallMicros(1_000_000 * SECOND);
+const SERIES: &str = "archive-1";
+const ALL: [u32; 3] = [1, 2, 3];
+
+fn time(seconds: u64) -> u64 {
+    START.0 + seconds * SECOND
+}
+
+/// `orders` is acknowledged by two nodes, `cache` by one.
+fn namespaces() -> Vec<StoredNamespace> {
+    let stored = |(id, name): (u32, &str)| StoredNamespace {
+        id,
+        name: name.to_owned(),
+        settings: Settings::default(),
+    };
+    [(0, "orders"), (8, "cache")].map(stored).to_vec()
+}
+
+fn report(node: u32, began_us: u64, ended_us: u64) -> NodeReport {
+    let all: Namespaces = namespaces().into_iter().map(|it| (it.id, it)).collect();
+    let quorum = |(id, acks)| Quorum { nodes: ALL.to_vec(), acks, namespaces: [id].into() };
+    let shard = ShardReport {
+        began_us,
+        ended_us,
+        instance: 7,
+        is_timed: true,
+        archives: vec![OpenArchive {
+            series: SERIES.to_owned(),
+            sequence: 1,
+            instance: 7,
+            is_timed: true,
+        }],
+        histories: vec![vec![Change::between(&Namespaces::new(), &all, 1, began_us)]],
+        quorums: [(0, 2), (8, 1)].map(quorum).to_vec(),
+    };
+    NodeReport {
+        node,
+        rotated: Rotated { moment: 0, wall_us: ended_us, age_us: 0 },
+        shards: vec![shard],
+    }
+}
+
+/// A backup that ends at second 5, during journal 1.
+fn backup() -> Interval {
+    let reports = ALL.map(|node| report(node, time(4), time(5)));
+    Interval::new(Position { series: "backup".to_owned(), sequence: 1 }, &reports, 1_000)
+}
+
+/// Intervals of ten seconds. `edit` may change the report of a node for a journal, or remove it.
+fn archive(count: u64, edit: impl Fn(u64, NodeReport) -> Option<NodeReport>) -> Vec<Interval> {
+    let mut intervals: Vec<Interval> = Vec::new();
+    for sequence in 1..=count {
+        let reports = ALL.map(|node| report(node, time(10 * sequence - 10), time(10 * sequence)));
+        let reports: Vec<_> = reports.into_iter().filter_map(|it| edit(sequence, it)).collect();
+        let position = Position { series: SERIES.to_owned(), sequence };
+        let mut interval = Interval::new(position, &reports, 1_000);
+        interval.continue_from(intervals.last());
+        intervals.push(interval);
+    }
+    intervals
+}
+
+fn shifted(mut report: NodeReport, seconds: i64, is_timed: bool) -> NodeReport {
+    let shift = |time_us: &mut u64| *time_us = time_us.saturating_add_signed(seconds * 1_000_000);
+    let shard = &mut report.shards[0];
+    [&mut shard.began_us, &mut shard.ended_us, &mut report.rotated.wall_us]
+        .into_iter()
+        .for_each(shift);
+    shift(&mut shard.histories[0][0].at_us);
+    shard.is_timed = is_timed;
+    report
+}
+
+/// The number of intervals that a restore of `orders`, or of both namespaces, reads.
+fn restore(later: &[Interval], seconds: u64, count: usize) -> Result<usize, Refusal> {
+    let base = backup();
+    let selection = select(&base, later, Point::Time(time(seconds)))?;
+    selection.check(&namespaces()[..count]).map(|()| selection.later.len())
+}
+
+#[test]
+fn selection_ends_at_the_time_and_refuses_times_outside_the_archive() {
+    let (base, later) = (backup(), archive(3, |_, report| Some(report)));
+    assert_eq!(restore(&later, 4, 2), Err(Refusal::BackupIsLater));
+    assert_eq!(restore(&later, 31, 2), Err(Refusal::ArchiveEnds));
+    let selection = select(&base, &later, Point::Time(time(15))).unwrap();
+    assert_eq!((selection.later.len(), &selection.namespaces), (2, &namespaces()));
+    assert!(selection.includes(1, 2, time(15)) && !selection.includes(1, 2, time(15) + 1));
+}
+
+#[test]
+fn missing_node_is_a_gap_only_in_namespaces_that_it_may_have_acknowledged_alone() {
+    let later = archive(4, |sequence, it| Some(it).filter(|it| (sequence, it.node) != (2, 3)));
+    assert_eq!((restore(&later, 9, 2), restore(&later, 35, 1)), (Ok(1), Ok(4)));
+    let gap = Gap { namespace: "cache".to_owned(), nodes: vec![3] };
+    assert_eq!(restore(&later, 35, 2), Err(Refusal::Gap(1, gap)));
+}
+
+#[test]
+fn different_nodes_missing_in_consecutive_intervals_are_a_gap() {
+    let without = |missing: [(u64, u32); 2]| {
+        archive(4, move |sequence, it| {
+            Some(it).filter(|it| !missing.contains(&(sequence, it.node)))
+        })
+    };
+    assert!(matches!(restore(&without([(2, 1), (3, 2)]), 35, 1), Err(Refusal::Gap(2, _))));
+    assert_eq!(restore(&without([(2, 1), (4, 2)]), 35, 1), Ok(4));
+}
+
+#[test]
+fn time_during_a_clock_step_is_refused_and_later_times_are_exact() {
+    for step in [3_600, -7] {
+        let edit = |sequence, it| Some(if sequence == 2 { shifted(it, step, false) } else { it });
+        let later = archive(4, edit);
+        assert_eq!(restore(&later, 15, 2), Err(Refusal::ClockInDoubt));
+        assert_eq!((restore(&later, 9, 2), restore(&later, 21, 2)), (Ok(1), Ok(3)));
+    }
+}
+
+#[test]
+fn node_with_a_wrong_clock_counts_as_missing_at_the_time() {
+    let later = archive(3, |_, it| Some(if it.node == 2 { shifted(it, -60, true) } else { it }));
+    let base = backup();
+    let selection = select(&base, &later, Point::Time(time(25))).unwrap();
+    assert!(selection.includes(1, 2, 0) && !selection.includes(2, 2, 0));
+    assert_eq!((selection.missing_nodes(), restore(&later, 25, 1)), (vec![2], Ok(3)));
+    assert!(matches!(restore(&later, 25, 2), Err(Refusal::Gap(2, _))));
+}
+
+#[test]
+fn time_that_the_clock_showed_twice_is_ambiguous() {
+    let edit = |sequence, it| Some(if sequence < 4 { it } else { shifted(it, -25, sequence > 4) });
+    let last = archive(7, edit).pop().unwrap();
+    assert_eq!(
+        [10, 20, 40].map(|seconds| is_ambiguous(&last, time(seconds))),
+        [false, true, false]
+    );
+}
+
+#[test]
+fn idle_intervals_combine_into_one_that_covers_all_their_times() {
+    let mut later = archive(3, |_, report| Some(report));
+    let (first, second) = (later.remove(0), later.remove(0));
+    assert!(!later[0].absorb(&first) && later[0].absorb(&second) && later[0].absorb(&first));
+    assert!(later[0].contains(backup().position_in(SERIES).unwrap()));
+    assert_eq!([6, 30].map(|seconds| restore(&later, seconds, 2)), [Ok(1), Ok(1)]);
+}
+
+#[test]
+fn journal_that_was_opened_anew_under_the_same_number_does_not_continue_a_backup() {
+    let later = archive(2, |_, mut report| {
+        report.shards[0].instance = 8;
+        Some(report)
+    });
+    assert!(matches!(restore(&later, 15, 1), Err(Refusal::Gap(0, _))));
+}
+
+#[test]
+fn node_that_begins_an_interval_late_is_missing_for_namespaces_created_in_it() {
+    let later = archive(3, |sequence, mut report| {
+        // `cache` does not exist before journal 3, and node 3 is missing in journal 2.
+        report.shards[0].quorums.truncate(if sequence < 3 { 1 } else { 2 });
+        Some(report).filter(|it| (sequence, it.node) != (2, 3))
+    });
+    let mut base = backup();
+    base.quorums.retain(|quorum| quorum.acks == 2);
+    let checked = select(&base, &later, Point::Latest).unwrap().check(&namespaces());
+    assert!(matches!(checked, Err(Refusal::Gap(2, _))), "{checked:?}");
+}

@@ -1,0 +1,130 @@
+//! What the backups and the archive of one process share: the leases on the nodes' files, the rate
+//! limit, and the request to stop.
+//!
+//! Invariant: a lease is recorded here before any node creates files for it, and is renewed until
+//! it is released. If the process dies, the nodes release the files when the lease ends.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::pin::pin;
+use std::time::{Duration, Instant};
+
+use annulus_node::commands::{BackupOf, Command, JournalStep};
+use futures_util::future::{Either, join_all, select};
+use serde_json::Value;
+
+use super::cluster::monotonic_now;
+use super::nodes::{REPLY_TIMEOUT, reach};
+use super::recorder::ARCHIVE_PREFIX;
+use super::{Connector, Result, Trouble};
+
+/// Time between two renewals. A lease lasts for 90 s.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(15);
+/// How soon a request to stop is noticed.
+const STOP_POLL: Duration = Duration::from_millis(50);
+
+/// See the module.
+#[derive(Default)]
+pub struct Session {
+    /// Names of the series on the nodes.
+    leases: RefCell<BTreeSet<String>>,
+    /// The client addresses of the nodes, for when those that the user named are down.
+    pub(super) addresses: RefCell<Vec<String>>,
+    /// When the rate limit allows the next read.
+    next_read: Cell<Option<Instant>>,
+    is_stopped: Option<Box<dyn Fn() -> bool>>,
+}
+
+/// Which leases are meant.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Leases {
+    Backups,
+    Archive,
+}
+
+impl Session {
+    /// A session whose work is interrupted once `is_stopped` returns true.
+    pub fn stopped_by(is_stopped: impl Fn() -> bool + 'static) -> Session {
+        Session { is_stopped: Some(Box::new(is_stopped)), ..Session::default() }
+    }
+
+    pub fn is_stopped(&self) -> bool {
+        self.is_stopped.as_ref().is_some_and(|is_stopped| is_stopped())
+    }
+
+    /// Returns when the session is stopped.
+    pub async fn stopped(&self) {
+        while !self.is_stopped() {
+            tokio::time::sleep(STOP_POLL).await;
+        }
+    }
+
+    /// Does `work`, or drops it when the session is stopped.
+    pub(crate) async fn unless_stopped<T>(
+        &self,
+        work: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
+        match select(pin!(self.stopped()), pin!(work)).await {
+            Either::Left(_) => Err(Trouble::Failed("the backup was interrupted".to_owned())),
+            Either::Right((done, _)) => done,
+        }
+    }
+
+    pub(super) fn lease(&self, name: &str) {
+        self.leases.borrow_mut().insert(name.to_owned());
+    }
+
+    /// Stops renewing leases without telling the nodes, and returns their names.
+    pub(super) fn forget(&self, which: Leases) -> Vec<String> {
+        let is_meant =
+            |name: &String| name.starts_with(ARCHIVE_PREFIX) == (which == Leases::Archive);
+        self.leases.borrow_mut().extract_if(.., is_meant).collect()
+    }
+
+    /// Waits until `bytes` more may be read at this many bytes per second.
+    pub(super) async fn pace(&self, bytes: u64, rate: u64) {
+        let now = monotonic_now();
+        let due = self.next_read.get().map_or(now, |next| next.max(now));
+        self.next_read.set(Some(due + Duration::from_secs_f64(bytes as f64 / rate.max(1) as f64)));
+        if due > now {
+            tokio::time::sleep(due - now).await;
+        }
+    }
+}
+
+/// Renews the leases of a session for ever. `connector` is called anew each time.
+pub async fn keep_leases(connector: impl Fn() -> Option<Connector>) {
+    loop {
+        tokio::time::sleep(RENEWAL_INTERVAL).await;
+        let Some(connector) = connector() else { continue };
+        let names = connector.session.leases.borrow().clone();
+        if names.is_empty() {
+            continue;
+        }
+        // The work that holds a lease reports nodes that cannot be reached.
+        let Ok(reached) = reach(&connector).await else { continue };
+        let all = reached.nodes.iter().flat_map(|node| names.iter().map(move |name| (node, name)));
+        join_all(
+            all.map(|(node, name)| node.step::<Value>(name, JournalStep::Renew, REPLY_TIMEOUT)),
+        )
+        .await;
+    }
+}
+
+/// Makes the nodes stop recording and delete their files. Those that cannot be reached do so when
+/// the lease ends.
+pub async fn release(connector: &Connector, which: Leases) {
+    let names = connector.session.forget(which);
+    if names.is_empty() {
+        return;
+    }
+    let Ok(members) = super::nodes::members(connector).await else { return };
+    join_all(members.into_iter().map(async |(id, address)| {
+        let Ok(node) = super::nodes::Node::connect(connector, id, address).await else { return };
+        for name in &names {
+            let command = Command::BackupDrop(BackupOf { node: id, name: name.clone() });
+            let _ = node.call::<Value>(&command, REPLY_TIMEOUT).await;
+        }
+    }))
+    .await;
+}

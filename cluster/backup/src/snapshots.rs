@@ -1,0 +1,189 @@
+//! Takes the snapshots of a full backup on all nodes, and copies them.
+//!
+//! ```text
+//! journal 1   |---------------------|
+//! snapshot        flush, link tables
+//! the cut                           |--- every shard stands still ---|
+//! ```
+//!
+//! Invariant: a backup contains what each shard had made visible at its cut. If all cuts fall within
+//! one pause, no write is acknowledged between the first and the last of them. Then the backup has
+//! no holes, whatever the clocks show: with a write it contains all that were acknowledged before
+//! that write began.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use annulus_node::commands::{JournalStep, PAUSE_MS_MAX};
+use futures_util::future::try_join_all;
+use serde_json::Value;
+
+use super::cluster::monotonic_now;
+use super::copy::{Copying, NodeFiles, copy};
+use super::interval::{Gap, Interval, NodeReport, Position};
+use super::manifest::{Backup, StoredFile};
+use super::nodes::{FLUSH_TIMEOUT, Node, Reached, Rotation, name_nodes, reach, rotate};
+use super::reply::Collected;
+use super::session::{Leases, release};
+use super::{Connector, Result, Trouble, legacy, random_number};
+
+/// How often the snapshots are taken if nodes keep failing or changing.
+const ATTEMPTS_MAX: u32 = 10;
+/// How long a backup that has begun waits for a node that it needs.
+pub(super) const RESTART_TIMEOUT: Duration = Duration::from_secs(120);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The first pause, in milliseconds. It is enough within one data centre.
+const PAUSE_MS_MIN: u32 = 5;
+/// How often the cut is tried, each time with a longer pause.
+const CUTS_MAX: u32 = 8;
+/// Time for the cluster to catch up between two pauses.
+const CUT_DELAY: Duration = Duration::from_millis(100);
+
+/// Why an attempt has failed.
+enum Failed {
+    /// The cluster or a node that is needed is down. Nothing was flushed.
+    NotBegun(Trouble),
+    /// A node has failed or joined.
+    Interrupted(Trouble),
+    /// The target has failed.
+    Target(Trouble),
+}
+
+/// Takes snapshots and copies the files that are not `known`. The caller releases the leases.
+pub(super) async fn make(
+    connector: &Connector,
+    copying: &Copying<'_>,
+    name: &str,
+    known: &BTreeMap<String, StoredFile>,
+) -> Result<Backup> {
+    let (mut attempts, mut interrupted) = (1, None);
+    loop {
+        match attempt(connector, copying, name, known).await {
+            Ok(backup) => return Ok(backup),
+            Err(Failed::Interrupted(error)) if attempts < ATTEMPTS_MAX => {
+                tracing::info!(%error, "taking the snapshots of the backup again");
+                (attempts, interrupted) = (attempts + 1, Some(monotonic_now()));
+            }
+            Err(Failed::NotBegun(_))
+                if interrupted.is_some_and(|at| at.elapsed() < RESTART_TIMEOUT) => {}
+            Err(Failed::NotBegun(error) | Failed::Interrupted(error) | Failed::Target(error)) => {
+                return Err(error);
+            }
+        }
+        release(connector, Leases::Backups).await;
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}
+
+async fn attempt(
+    connector: &Connector,
+    copying: &Copying<'_>,
+    name: &str,
+    known: &BTreeMap<String, StoredFile>,
+) -> std::result::Result<Backup, Failed> {
+    let reached = reach(connector).await.map_err(Failed::NotBegun)?;
+    let series = format!("{name}-{:x}", random_number().map_err(Failed::Target)?);
+    connector.session.lease(&series);
+    let mut backup = Backup::new(name.to_owned());
+    let files = if reached.outdated.is_empty() {
+        let sequence = start(&reached, &series).await?;
+        let recorded = record(&reached.nodes, &series, sequence, &mut backup).await;
+        recorded.map_err(Failed::Interrupted)?
+    } else {
+        legacy::describe(connector, &reached, &mut backup).await.map_err(Failed::NotBegun)?;
+        legacy::snapshots(&reached.nodes, &series, &mut backup)
+            .await
+            .map_err(Failed::Interrupted)?
+    };
+    let sources = reached.nodes.iter().zip(files).collect();
+    let dir = format!("logs/{name}");
+    let lost = copy(copying, known, (&series, &dir), sources, &mut backup).await;
+    match lost.map_err(Failed::Target)?.pop_first() {
+        Some((_, error)) => Err(Failed::Interrupted(error)),
+        None => Ok(backup),
+    }
+}
+
+/// Opens the first journal on all nodes, and checks that those nodes are enough. Returns the number
+/// of the open journal.
+async fn start(reached: &Reached, series: &str) -> std::result::Result<u64, Failed> {
+    let nodes = &reached.nodes;
+    if nodes.is_empty() {
+        let what = format!(
+            "{} cannot be reached at the address that `annulus status` shows",
+            name_nodes(&reached.unreachable)
+        );
+        return Err(Failed::NotBegun(Trouble::Unreachable(what)));
+    }
+    let opened = rotate(nodes, series, 1, 0).await.replies.into_iter().collect::<Result<Vec<_>>>();
+    opened.map_err(Failed::Interrupted)?;
+    if reached.unreachable.is_empty() {
+        return Ok(1);
+    }
+    let rotation = rotate(nodes, series, 2, 0).await;
+    let collected = collect(nodes, series, &rotation, JournalStep::Collect { sequence: 1 }).await;
+    let (interval, _) = collected.map_err(Failed::Interrupted)?;
+    check(&interval).map_err(Failed::NotBegun)?;
+    Ok(2)
+}
+
+/// Takes the snapshots and ends the journals. Returns the files of each node.
+async fn record(
+    nodes: &[Node],
+    series: &str,
+    open: u64,
+    backup: &mut Backup,
+) -> Result<Vec<NodeFiles>> {
+    let snapshots =
+        nodes.iter().map(|it| it.step::<Value>(series, JournalStep::Snapshot, FLUSH_TIMEOUT));
+    try_join_all(snapshots).await?;
+    let shards = nodes.iter().map(|node| node.client().welcome().map_or(2, |it| it.shard_count));
+    let mut pause_ms = if shards.sum::<u32>() > 1 { PAUSE_MS_MIN } else { 0 };
+    let mut sequence = open;
+    let rotation = loop {
+        let rotation = rotate(nodes, series, sequence + 1, pause_ms).await;
+        rotation.replies.iter().try_for_each(|reply| reply.clone().map(drop))?;
+        // A shard replies one pause after its cut, so all cuts lie within this time.
+        let spread_ms = rotation.round_us.div_ceil(1000).saturating_sub(pause_ms.into());
+        let is_atomic = pause_ms == 0 || spread_ms < u64::from(pause_ms);
+        if is_atomic || sequence + 1 == open + u64::from(CUTS_MAX) {
+            backup.spread_ms = (!is_atomic).then_some(spread_ms);
+            break rotation;
+        }
+        let enough_ms = u32::try_from(spread_ms + spread_ms / 2).unwrap_or(u32::MAX);
+        (pause_ms, sequence) = (enough_ms.max(2 * pause_ms).min(PAUSE_MS_MAX), sequence + 1);
+        tokio::time::sleep(CUT_DELAY).await;
+    };
+    let (interval, collected) =
+        collect(nodes, series, &rotation, JournalStep::Finish { sequence }).await?;
+    check(&interval)?;
+    backup.moment = rotation.moment();
+    backup.set_interval(interval);
+    Ok(collected.into_iter().map(NodeFiles::from).collect())
+}
+
+async fn collect(
+    nodes: &[Node],
+    series: &str,
+    rotation: &Rotation,
+    step: JournalStep,
+) -> Result<(Interval, Vec<Collected>)> {
+    let replies = rotation.collect(nodes, series, step).await.into_iter();
+    let (reports, collected): (Vec<NodeReport>, _) = replies.collect::<Result<_>>()?;
+    let position = Position { series: series.to_owned(), sequence: 1 };
+    Ok((Interval::new(position, &reports, rotation.round_us), collected))
+}
+
+fn check(interval: &Interval) -> Result<()> {
+    interval.check(&interval.namespaces()).map_err(|gap| missing_error(&gap))
+}
+
+/// The error of a backup that lacks too many nodes.
+pub(super) fn missing_error(gap: &Gap) -> Trouble {
+    Trouble::Failed(format!(
+        "cannot back up: {} cannot be reached, and may have the only copy of writes to the namespace `{}`. Start the \
+         node, or remove it with `annulus replace`",
+        name_nodes(&gap.nodes),
+        gap.namespace
+    ))
+}

@@ -1,0 +1,195 @@
+//! Users and their permissions in a backup.
+//!
+//! The manifest contains the users as `user.export` returns them: names, permissions and the hashes of their secrets. The
+//! cluster's own secret is never stored, so a new cluster has a different certificate authority and `operator` login.
+//!
+//! Invariant: users are only written to an encrypted target. A restore adds users in one step, after the data, because the
+//! first user disconnects a client without a login. It never modifies an existing user, and gives no permission on a
+//! namespace that is not part of the restore.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use annulus_net::client::{Client, Error};
+use annulus_net::wire::Status;
+use annulus_node::commands::{Command, UserSet, UsersImported};
+use annulus_node::metadata::users::{Rights, User, cluster_right, right};
+use serde::de::DeserializeOwned;
+
+use super::manifest::Backup;
+use super::target::Target;
+use super::{Connector, Result, Trouble, trouble};
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Fetches the cluster's users for a backup in this target.
+pub(super) async fn export(connector: &Connector, target: &Target) -> Result<UserSet> {
+    if !target.is_encrypted() {
+        return Err(Trouble::Usage(
+            "users are only stored in encrypted backups: name a key file".to_owned(),
+        ));
+    }
+    send(&connector.connect(None).await?, &Command::UserExport).await
+}
+
+/// A restore of users that has passed its checks and has written nothing yet.
+pub struct UserRestore {
+    /// As in the backup.
+    set: UserSet,
+    users: Vec<User>,
+    /// The name in the cluster for each selected namespace of the backup; empty selects all under their own names.
+    renames: Vec<(String, String)>,
+}
+
+/// The result of a restore of users.
+#[non_exhaustive]
+pub struct RestoredUsers {
+    pub added: Vec<String>,
+    /// Existing users that already have the secret and the permissions of the backup.
+    pub unchanged: Vec<String>,
+    pub conflicts: Vec<UserConflict>,
+    /// Namespaces of the backup that were not restored, so that the permissions on them were left out.
+    pub omitted_namespaces: Vec<String>,
+    /// Fingerprint of the cluster's certificate authority.
+    pub ca: Option<String>,
+    /// Whether the certificate authority was a different one when the backup was made.
+    pub is_ca_new: bool,
+    /// Whether these are the cluster's first users, so that clients need a login from now on.
+    pub enables_authentication: bool,
+    /// The client addresses that the nodes announce.
+    pub addresses: Vec<String>,
+}
+
+/// An existing user who lacks something that the backup's user of the same name has.
+#[derive(Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct UserConflict {
+    pub name: String,
+    /// The newest secret in the backup is not one of the user's.
+    pub has_other_secret: bool,
+    /// Flags of `annulus user grant` for the missing permissions.
+    pub missing_permissions: Vec<String>,
+}
+
+impl UserRestore {
+    /// Checks that the backup contains users, and that the cluster would accept users from this client.
+    pub async fn prepare(
+        connector: &Connector,
+        backup: &Backup,
+        renames: &[(String, String)],
+    ) -> Result<UserRestore> {
+        let name = &backup.name;
+        let set = backup.users.clone().ok_or_else(|| {
+            Trouble::Negative(format!(
+                "cannot restore users: the backup {name} was made without `--users` or `backup-users`. Nothing was \
+                 restored; choose another backup, or restore only the data"
+            ))
+        })?;
+        let damaged = |error| Trouble::Negative(format!("the backup {name} is damaged: {error}"));
+        let users = set.users().map_err(damaged)?;
+        let client = connector.connect(None).await?;
+        send::<UsersImported>(&client, &Command::UserImport(UserSet::default())).await?;
+        Ok(UserRestore { set, users, renames: renames.to_vec() })
+    }
+
+    /// Adds the users. `restored` lists the restored namespaces by their names in the cluster.
+    pub async fn apply(self, connector: &Connector, restored: &[String]) -> Result<RestoredUsers> {
+        let (mut namespaces, mut omitted_namespaces) = (BTreeMap::new(), Vec::new());
+        for (id, name) in &self.set.namespaces {
+            let renamed = self.renames.iter().find(|(old, _)| old == name).map(|(_, new)| new);
+            match renamed.or(self.renames.is_empty().then_some(name)) {
+                Some(new) if restored.contains(new) => drop(namespaces.insert(*id, new.clone())),
+                _ => omitted_namespaces.push(name.clone()),
+            }
+        }
+        let wanted = UserSet { namespaces, ..self.set };
+        let client = connector.connect(None).await?;
+        let nodes = client.welcome().map(|welcome| welcome.nodes.clone()).unwrap_or_default();
+        let present: UserSet = send(&client, &Command::UserExport).await?;
+        let present_users = present.users().map_err(Trouble::Failed)?;
+        let UsersImported { added, ca } =
+            send(&client, &Command::UserImport(wanted.clone())).await?;
+        let (mut unchanged, mut conflicts) = (Vec::new(), Vec::new());
+        let mut enables_authentication = false;
+        for user in &self.users {
+            if added.contains(&user.name) {
+                enables_authentication |= !user.is_invitation();
+                continue;
+            }
+            let existing = present_users.iter().find(|it| it.name == user.name);
+            match conflict(user, &wanted, existing, &present) {
+                Some(conflict) => conflicts.push(conflict),
+                None => unchanged.push(user.name.clone()),
+            }
+        }
+        Ok(RestoredUsers {
+            added,
+            unchanged,
+            conflicts,
+            omitted_namespaces,
+            is_ca_new: ca != wanted.ca,
+            ca,
+            enables_authentication: enables_authentication
+                && present_users.iter().all(User::is_invitation),
+            addresses: nodes.into_iter().map(|node| node.address).collect(),
+        })
+    }
+}
+
+/// Compares a user of the backup with the cluster's. `existing` is `None` for an invitation, which is not exported, and for a
+/// user who was added during the restore.
+fn conflict(
+    user: &User,
+    wanted: &UserSet,
+    existing: Option<&User>,
+    present: &UserSet,
+) -> Option<UserConflict> {
+    let secrets = existing.map_or(&[][..], |existing| &existing.secrets);
+    let has_other_secret =
+        user.secrets.last().is_some_and(|newest| secrets.iter().all(|it| it.hash != newest.hash));
+    let no_rights = Rights::default();
+    let held = existing.map_or(&no_rights, |existing| &existing.rights);
+    let held_on = |name: &str| {
+        let is_named = |id: u32| present.namespaces.get(&id).is_some_and(|it| it == name);
+        let named = held.namespaces.iter().find(|(id, _)| is_named(id.0));
+        let as_admin = if held.include_on_cluster(cluster_right::ADMIN) { right::ALL } else { 0 };
+        as_admin | held.everywhere | named.map_or(0, |(_, bits)| *bits)
+    };
+    let named = user.rights.namespaces.iter();
+    let named =
+        named.filter_map(|(id, bits)| Some((wanted.namespaces.get(&id.0)?.as_str(), *bits)));
+    let mut missing_permissions = Vec::new();
+    for (name, bits) in named.chain([("'*'", user.rights.everywhere)]) {
+        for (bit, flag) in
+            [(right::READ, "--read"), (right::WRITE, "--write"), (right::ADMIN, "--govern")]
+        {
+            if bits & bit & !held_on(name) != 0 {
+                missing_permissions.push(format!("{flag} {name}"));
+            }
+        }
+    }
+    use cluster_right::{ADMIN, JOIN, OBSERVE};
+    for (bit, flag) in [(OBSERVE, "--observe"), (JOIN, "--join"), (ADMIN, "--admin")] {
+        if user.rights.cluster & bit != 0 && !held.include_on_cluster(bit) {
+            missing_permissions.push(flag.to_owned());
+        }
+    }
+    (has_other_secret || !missing_permissions.is_empty()).then(|| UserConflict {
+        name: user.name.clone(),
+        has_other_secret,
+        missing_permissions,
+    })
+}
+
+async fn send<T: DeserializeOwned>(client: &Client, command: &Command) -> Result<T> {
+    let reply = client.admin(command.name(), &command.arguments(), Some(TIMEOUT)).await;
+    let reply = reply.map_err(|error| match error {
+        Error::Refused { status: Status::UNSUPPORTED, .. } => Trouble::Failed(
+            "cannot back up or restore users: the node runs an older version; upgrade it first"
+                .to_owned(),
+        ),
+        error => trouble(error),
+    })?;
+    serde_json::from_str(&reply)
+        .map_err(|error| Trouble::Failed(format!("invalid reply to `{}`: {error}", command.name())))
+}

@@ -1,0 +1,548 @@
+//! The named commands of an ADMIN request, with arguments and replies: what `annulus ns`, `ring`, `status`
+//! and `snapshot` send. Client and server share this file, so they cannot disagree.
+//!
+//! This file has the commands, `namespaces.rs` carries out those on namespaces, `status.rs`, `repair.rs` and
+//! `ring.rs` have the longer replies.
+//!
+//! Invariant: pure. A command that changes something returns the new state; the server stores it durably
+//! before it replies. Arguments and replies are JSON.
+
+mod attention;
+mod backup;
+pub mod change;
+#[doc(hidden)]
+pub mod finalize;
+mod hot;
+mod journal;
+mod namespaces;
+mod permissions;
+mod repair;
+mod ring;
+mod status;
+mod user_set;
+mod users;
+
+use std::collections::BTreeMap;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+pub use crate::commands::attention::Attention;
+pub use crate::commands::backup::is_file_of_backup;
+pub use crate::commands::backup::{
+    BackupBegin, BackupBegun, BackupEnd, BackupEnded, BackupFile, BackupOf, BackupRead,
+    BackupShard, READ_SIZE_MAX,
+};
+pub use crate::commands::hot::{HotKeyRow, HotPartitionRow, HotReply};
+pub use crate::commands::journal::{JOURNAL_DIR, JournalRequest, JournalStep, PAUSE_MS_MAX};
+pub use crate::commands::namespaces::{NsOutcome, apply_named_to_namespaces, apply_to_namespaces};
+pub use crate::commands::permissions::PermissionChange;
+pub use crate::commands::repair::RepairReply;
+pub use crate::commands::ring::{Copies, Replica, RingReply, RingRow};
+pub use crate::commands::status::{
+    MemberFacts, MemberStatus, MovesRow, NodeRow, Placement, StatusReply,
+};
+pub use crate::commands::user_set::UserSet;
+pub use crate::commands::user_set::UsersImported;
+use crate::metadata::member_commands::{
+    DRAIN, Drain, LEAVE, REPLACE, SPLIT, STOP, WEIGH, Weigh, Which,
+};
+use crate::metadata::namespaces::Settings;
+
+/// Maximum length of a snapshot's name, in bytes.
+pub const SNAPSHOT_NAME_SIZE_MAX: usize = 64;
+
+/// The names of all commands.
+pub const COMMANDS: &[&str] = &[
+    "ns.list",
+    "ns.create",
+    "ns.set",
+    "ns.drop",
+    "ns.truncate",
+    "status",
+    "ring",
+    "repair",
+    "repair.status",
+    LEAVE,
+    REPLACE,
+    WEIGH,
+    DRAIN,
+    STOP,
+    "finalize",
+    SPLIT,
+    "user.list",
+    "user.add",
+    "user.rotate",
+    "user.drop",
+    "user.grant",
+    "user.revoke",
+    "user.export",
+    "user.import",
+    "cert.ca",
+    "cert.rotate",
+    "snapshot.create",
+    "snapshot.list",
+    "snapshot.delete",
+    "backup.begin",
+    "backup.end",
+    "backup.read",
+    "backup.drop",
+    "backup.journal",
+    "hot",
+    "config.show",
+    "config.set",
+];
+
+/// A command with its arguments.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Command {
+    /// `ns.list`: all namespaces.
+    NsList,
+    /// `ns.create`: creates a namespace.
+    NsCreate(NsChange),
+    /// `ns.set`: changes settings of a namespace.
+    NsSet(NsChange),
+    /// `ns.drop`: deletes a namespace with all its records.
+    NsDrop(Named),
+    /// `ns.truncate`: deletes all records of a namespace, or of several whose names are separated by commas.
+    NsTruncate(Named),
+    /// `status`: one row per node.
+    Status,
+    /// `ring`: the replicas of partitions.
+    Ring(RingQuery),
+    /// `repair`: compares the partitions of the node with their other replicas.
+    Repair(RepairQuery),
+    /// `repair.status`: whether the replicas agree, and the progress of repair.
+    RepairStatus,
+    /// `members.leave`: removes a node: its partitions move to the others, and its process ends.
+    MembersLeave(Which),
+    /// `members.replace`: removes a node that will not come back.
+    MembersReplace(Which),
+    /// `members.weight`: changes a node's share of the data.
+    MembersWeigh(Weigh),
+    /// `members.drain`: announces planned downtime of a node, which is not replaced meanwhile.
+    MembersDrain(Drain),
+    /// `members.stop`: stops a node, after its clients were sent to others.
+    MembersStop(Which),
+    /// `finalize`: enables the formats and messages of a newer version, once all nodes run it.
+    Finalize,
+    /// `map.split`: splits each partition in two.
+    Split,
+    /// `user.list`: the users with their rights.
+    UserList,
+    /// `user.add`: adds a user.
+    UserAdd(UserAdd),
+    /// `user.rotate`: gives a user another secret.
+    UserRotate(UserRotate),
+    /// `user.drop`: removes a user, whose connections end.
+    UserDrop(Named),
+    /// `user.grant`: adds permissions to a user.
+    UserGrant(PermissionChange),
+    /// `user.revoke`: removes permissions from a user.
+    UserRevoke(PermissionChange),
+    /// `user.export`: the users with the hashes of their secrets, for a backup.
+    UserExport,
+    /// `user.import`: adds the exported users that do not exist.
+    UserImport(UserSet),
+    /// `cert.ca`: the certificate of the cluster's authority.
+    CertCa,
+    /// `cert.rotate`: replaces the secret from which the authority follows.
+    CertRotate(CertRotate),
+    /// `snapshot.create`: makes hard links of all shards' files, under a name.
+    SnapshotCreate(Named),
+    /// `snapshot.list`: all snapshots.
+    SnapshotList,
+    /// `snapshot.delete`: deletes a snapshot.
+    SnapshotDelete(Named),
+    /// `backup.begin`: creates a snapshot to which later writes are added.
+    BackupBegin(BackupBegin),
+    /// `backup.end`: ends it at a moment.
+    BackupEnd(BackupEnd),
+    /// `backup.read`: a part of one of its files.
+    BackupRead(BackupRead),
+    /// `backup.drop`: removes it.
+    BackupDrop(BackupOf),
+    /// `backup.journal`: a step of recording this node's writes for a backup or the archive.
+    BackupJournal(JournalRequest),
+    /// `hot`: the keys and partitions with the most load at this node.
+    Hot,
+    /// `config.show`: the options of this node.
+    ConfigShow,
+    /// `config.set`: changes one while the node runs.
+    ConfigSet(ConfigSet),
+}
+
+/// Arguments of commands on something that has a name.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Named {
+    /// The name.
+    pub name: String,
+}
+
+/// Arguments of `config.set`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ConfigSet {
+    /// The option.
+    pub name: String,
+    /// Its value, as on the command line.
+    pub value: String,
+}
+
+/// Arguments of `ns.create` and `ns.set`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NsChange {
+    /// The namespace.
+    pub name: String,
+    /// The settings to change.
+    #[serde(default)]
+    pub settings: Settings,
+}
+
+/// Arguments of `user.add`. The secret itself stays with the tool that made it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct UserAdd {
+    /// The name.
+    pub name: String,
+    /// SHA-256 of the secret, in hexadecimal.
+    pub secret_sha256: String,
+    /// Rights on the cluster: `observe`, `join`, `admin`.
+    #[serde(default)]
+    pub cluster: Vec<String>,
+    /// Rights on namespaces by name, `*` for all: `read`, `write`, `admin`.
+    #[serde(default)]
+    pub namespaces: BTreeMap<String, Vec<String>>,
+    /// How long the secret is valid, in milliseconds; 0: until it is replaced.
+    #[serde(default)]
+    pub for_ms: u64,
+    /// Set by the node that gets the command: the time, in microseconds since 2024.
+    #[serde(default)]
+    pub added_us: u64,
+}
+
+/// Arguments of `cert.rotate`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct CertRotate {
+    /// Whether nothing is accepted any more that follows from the old secret.
+    pub revoke: bool,
+}
+
+/// Arguments of `user.rotate`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct UserRotate {
+    /// The user.
+    pub name: String,
+    /// SHA-256 of the new secret, in hexadecimal.
+    pub secret_sha256: String,
+    /// How long the old secret stays valid, in milliseconds.
+    pub old_for_ms: u64,
+    /// Set by the node that gets the command: when that is, in microseconds since 2024.
+    #[serde(default)]
+    pub until_us: u64,
+}
+
+/// Arguments of `ring`: one partition, one key, or neither for all partitions.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct RingQuery {
+    /// Only this partition.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub partition: Option<u32>,
+    /// The partition of this key, in base64.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key_base64: Option<String>,
+    /// The namespace whose replicas are shown; none is `default`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ns: Option<String>,
+}
+
+/// Arguments of `repair`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct RepairQuery {
+    /// Only the partitions of this namespace; namespaces with as many replicas share them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub namespace: Option<String>,
+    /// Whether all records are also read and verified.
+    pub scrub: bool,
+}
+
+impl Command {
+    /// Parses a received command.
+    ///
+    /// # Errors
+    /// The reason why it is invalid; nothing was done.
+    pub fn parse(command: &str, arguments: &str) -> Result<Command, String> {
+        Ok(match command {
+            "ns.list" => Command::NsList,
+            "ns.create" => Command::NsCreate(read(arguments)?),
+            "ns.set" => Command::NsSet(read(arguments)?),
+            "ns.drop" => Command::NsDrop(read(arguments)?),
+            "ns.truncate" => Command::NsTruncate(read(arguments)?),
+            "status" => Command::Status,
+            "ring" => Command::Ring(read(arguments)?),
+            "repair" => Command::Repair(read(arguments)?),
+            "repair.status" => Command::RepairStatus,
+            LEAVE => Command::MembersLeave(read(arguments)?),
+            REPLACE => Command::MembersReplace(read(arguments)?),
+            WEIGH => Command::MembersWeigh(read(arguments)?),
+            DRAIN => Command::MembersDrain(read(arguments)?),
+            STOP => Command::MembersStop(read(arguments)?),
+            "finalize" => Command::Finalize,
+            SPLIT => Command::Split,
+            "user.list" => Command::UserList,
+            "user.add" => Command::UserAdd(read(arguments)?),
+            "user.rotate" => Command::UserRotate(read(arguments)?),
+            "user.drop" => Command::UserDrop(read(arguments)?),
+            "user.grant" => Command::UserGrant(read(arguments)?),
+            "user.revoke" => Command::UserRevoke(read(arguments)?),
+            "user.export" => Command::UserExport,
+            "user.import" => Command::UserImport(read(arguments)?),
+            "cert.ca" => Command::CertCa,
+            "cert.rotate" => Command::CertRotate(read(arguments)?),
+            "snapshot.create" => Command::SnapshotCreate(snapshot_name(arguments)?),
+            "snapshot.list" => Command::SnapshotList,
+            "snapshot.delete" => Command::SnapshotDelete(snapshot_name(arguments)?),
+            "backup.begin" => Command::BackupBegin(read(arguments)?),
+            "backup.end" => Command::BackupEnd(read(arguments)?),
+            "backup.read" => Command::BackupRead(read(arguments)?),
+            "backup.drop" => Command::BackupDrop(read(arguments)?),
+            "backup.journal" => Command::BackupJournal(read(arguments)?),
+            "hot" => Command::Hot,
+            "config.show" => Command::ConfigShow,
+            "config.set" => Command::ConfigSet(read(arguments)?),
+            _ => return Err(format!("unknown command `{}`", command.escape_debug())),
+        })
+    }
+
+    /// The command's name.
+    #[must_use]
+    pub fn name(&self) -> &'static str {
+        match self {
+            Command::NsList => "ns.list",
+            Command::NsCreate(_) => "ns.create",
+            Command::NsSet(_) => "ns.set",
+            Command::NsDrop(_) => "ns.drop",
+            Command::NsTruncate(_) => "ns.truncate",
+            Command::Status => "status",
+            Command::Ring(_) => "ring",
+            Command::Repair(_) => "repair",
+            Command::RepairStatus => "repair.status",
+            Command::MembersLeave(_) => LEAVE,
+            Command::MembersReplace(_) => REPLACE,
+            Command::MembersWeigh(_) => WEIGH,
+            Command::MembersDrain(_) => DRAIN,
+            Command::MembersStop(_) => STOP,
+            Command::Finalize => "finalize",
+            Command::Split => SPLIT,
+            Command::UserList => "user.list",
+            Command::UserAdd(_) => "user.add",
+            Command::UserRotate(_) => "user.rotate",
+            Command::UserDrop(_) => "user.drop",
+            Command::UserGrant(_) => "user.grant",
+            Command::UserRevoke(_) => "user.revoke",
+            Command::UserExport => "user.export",
+            Command::UserImport(_) => "user.import",
+            Command::CertCa => "cert.ca",
+            Command::CertRotate(_) => "cert.rotate",
+            Command::SnapshotCreate(_) => "snapshot.create",
+            Command::SnapshotList => "snapshot.list",
+            Command::SnapshotDelete(_) => "snapshot.delete",
+            Command::BackupBegin(_) => "backup.begin",
+            Command::BackupEnd(_) => "backup.end",
+            Command::BackupRead(_) => "backup.read",
+            Command::BackupDrop(_) => "backup.drop",
+            Command::BackupJournal(_) => "backup.journal",
+            Command::Hot => "hot",
+            Command::ConfigShow => "config.show",
+            Command::ConfigSet(_) => "config.set",
+        }
+    }
+
+    /// The command's arguments.
+    #[must_use]
+    pub fn arguments(&self) -> String {
+        let value = match self {
+            Command::NsList
+            | Command::UserList
+            | Command::UserExport
+            | Command::CertCa
+            | Command::Status
+            | Command::RepairStatus
+            | Command::Finalize
+            | Command::Split
+            | Command::Hot
+            | Command::ConfigShow
+            | Command::SnapshotList => json!({}),
+            Command::NsCreate(change) | Command::NsSet(change) => json!(change),
+            Command::UserAdd(user) => json!(user),
+            Command::UserRotate(user) => json!(user),
+            Command::UserGrant(change) | Command::UserRevoke(change) => json!(change),
+            Command::UserImport(set) => json!(set),
+            Command::CertRotate(rotate) => json!(rotate),
+            Command::NsDrop(named)
+            | Command::NsTruncate(named)
+            | Command::UserDrop(named)
+            | Command::SnapshotCreate(named)
+            | Command::SnapshotDelete(named) => json!(named),
+            Command::Ring(query) => json!(query),
+            Command::Repair(query) => json!(query),
+            Command::MembersLeave(which)
+            | Command::MembersReplace(which)
+            | Command::MembersStop(which) => json!(which),
+            Command::ConfigSet(set) => json!(set),
+            Command::MembersWeigh(weigh) => json!(weigh),
+            Command::MembersDrain(drain) => json!(drain),
+            Command::BackupBegin(begin) => json!(begin),
+            Command::BackupDrop(of) => json!(of),
+            Command::BackupJournal(request) => json!(request),
+            Command::BackupEnd(end) => json!(end),
+            Command::BackupRead(read) => json!(read),
+        };
+        value.to_string()
+    }
+
+    /// Whether the command changes something, so that a lost reply leaves its outcome unknown.
+    #[must_use]
+    pub fn changes(&self) -> bool {
+        if let Command::UserImport(set) = self {
+            return !set.users_base64.is_empty();
+        }
+        if let Command::BackupJournal(request) = self {
+            return request.step == JournalStep::Snapshot;
+        }
+        !matches!(
+            self,
+            Command::NsList
+                | Command::UserList
+                | Command::UserExport
+                | Command::CertCa
+                | Command::Status
+                | Command::RepairStatus
+                | Command::Repair(_)
+                | Command::Ring(_)
+                | Command::Hot
+                | Command::ConfigShow
+                | Command::SnapshotList
+                | Command::BackupBegin(BackupBegin { tables: false, .. })
+                | Command::BackupEnd(_)
+                | Command::BackupRead(_)
+                | Command::BackupDrop(_)
+        )
+    }
+}
+
+fn read<T: DeserializeOwned>(arguments: &str) -> Result<T, String> {
+    let arguments = if arguments.trim().is_empty() { "{}" } else { arguments };
+    serde_json::from_str(arguments).map_err(|error| format!("bad arguments: {error}"))
+}
+
+/// A snapshot's name is also that of its directory, so it is validated like one.
+fn snapshot_name(arguments: &str) -> Result<Named, String> {
+    let named: Named = read(arguments)?;
+    check_snapshot_name(&named.name)?;
+    Ok(named)
+}
+
+/// Validates the name of a snapshot.
+///
+/// # Errors
+/// The allowed names.
+pub fn check_snapshot_name(name: &str) -> Result<(), String> {
+    let plain = |b: u8| b.is_ascii_alphanumeric() || b"-_.".contains(&b);
+    if (1..=SNAPSHOT_NAME_SIZE_MAX).contains(&name.len())
+        && name.bytes().all(plain)
+        && !name.starts_with('.')
+    {
+        return Ok(());
+    }
+    Err(format!(
+        "`{}` is no name of a snapshot: 1 to {SNAPSHOT_NAME_SIZE_MAX} letters, digits, `-`, `_` \
+         or `.`, not beginning with a dot",
+        name.escape_debug()
+    ))
+}
+
+/// One snapshot, in the reply of `snapshot.list` and `snapshot.create`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotRow {
+    /// Its name.
+    pub name: String,
+    /// When it was created, in milliseconds of Unix time.
+    pub created_unix_ms: u64,
+    /// Total size of its files; most share their space with the live data.
+    pub bytes: u64,
+    /// Its directory, which `--data-dir` can open after the original node is stopped.
+    pub path: String,
+}
+
+/// The reply of `snapshot.list`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotReply {
+    /// All snapshots by name.
+    pub snapshots: Vec<SnapshotRow>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_command_travels_unchanged() {
+        let settings = Settings { n: Some(5), ttl_ms: Some(9), ..Settings::default() };
+        for command in [
+            Command::NsList,
+            Command::NsCreate(NsChange { name: "a".into(), settings: settings.clone() }),
+            Command::NsSet(NsChange { name: "a".into(), settings }),
+            Command::NsDrop(Named { name: "a".into() }),
+            Command::NsTruncate(Named { name: "a".into() }),
+            Command::Status,
+            Command::Ring(RingQuery { partition: Some(3), ..RingQuery::default() }),
+            Command::MembersDrain(Drain { node: 3, for_ms: 7_200_000 }),
+            Command::SnapshotCreate(Named { name: "monday".into() }),
+            Command::SnapshotList,
+            Command::UserDrop(Named { name: "shop".into() }),
+            Command::SnapshotDelete(Named { name: "monday".into() }),
+            Command::BackupDrop(BackupOf { node: 3, name: "monday".into() }),
+            Command::BackupJournal(JournalRequest {
+                node: 3,
+                name: "monday".into(),
+                step: JournalStep::Rotate { sequence: 2, pause_ms: 5 },
+            }),
+        ] {
+            assert_eq!(Command::parse(command.name(), &command.arguments()), Ok(command));
+        }
+    }
+
+    #[test]
+    fn every_command_is_known_and_documented() {
+        let page = include_str!("../../../net/README.md");
+        for name in COMMANDS {
+            let refused = Command::parse(name, "{").err();
+            assert!(!refused.is_some_and(|what| what.starts_with("unknown")), "{name}");
+            assert!(page.contains(&format!("| `{name}` |")), "{name} is not in the protocol");
+        }
+    }
+
+    #[test]
+    fn what_is_no_command_is_refused() {
+        for (command, arguments) in [
+            ("ns.explode", "{}"),
+            ("ns.create", ""),
+            ("ns.create", "{\"name\":1}"),
+            ("ns.create", "{\"name\":\"a\",\"settings\":{\"nn\":1}}"),
+            ("ns.drop", "[["),
+            ("snapshot.create", "{\"name\":\"../x\"}"),
+            ("snapshot.create", "{\"name\":\".hidden\"}"),
+            ("snapshot.delete", "{\"name\":\"\"}"),
+        ] {
+            assert!(Command::parse(command, arguments).is_err(), "{command} {arguments}");
+        }
+    }
+}

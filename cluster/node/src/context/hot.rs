@@ -1,0 +1,238 @@
+//! Keys and partitions that get the most load.
+//!
+//! Invariant: a request costs a subtraction; only one in many is looked at, as many as [`LOOKS`] in a window whatever
+//! the load is. Memory is bounded: a new key takes the place of the one with the least load, and its count (Metwally,
+//! Agrawal, El Abbadi, "Efficient Computation of Frequent and Top-k Elements in Data Streams", 2005).
+
+use std::collections::BTreeMap;
+
+use annulus_engine::model::chance::Chance;
+use annulus_engine::model::{Instant, NamespaceId, Token};
+use annulus_net::wire::operation::Operation;
+
+/// Time over which load is counted, in nanoseconds.
+const WINDOW_NANOS: u64 = 10_000_000_000;
+/// Requests that are looked at in a window, about.
+const LOOKS: u64 = 8192;
+/// Their rate is checked each time that so many were looked at.
+const STEP_LOOKS: u64 = 1024;
+/// Keys that are counted at a time.
+const KEYS_MAX: usize = 128;
+
+/// A key with its load.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HotKey {
+    token: Token,
+    #[doc(hidden)]
+    pub namespace: NamespaceId,
+    #[doc(hidden)]
+    pub key: Vec<u8>,
+    #[doc(hidden)]
+    pub reads: u64,
+    #[doc(hidden)]
+    pub writes: u64,
+    /// The count that it took over, which may be another key's.
+    inherited: u64,
+}
+
+impl HotKey {
+    fn count(&self) -> u64 {
+        self.reads + self.writes + self.inherited
+    }
+}
+
+/// What was counted in a window.
+#[derive(Clone, Debug, Default)]
+pub struct Load {
+    #[doc(hidden)]
+    pub nanos: u64,
+    #[doc(hidden)]
+    pub keys: Vec<HotKey>,
+    /// Requests by partition.
+    #[doc(hidden)]
+    pub partitions: BTreeMap<u32, u64>,
+}
+
+/// Counts the load of a shard's clients.
+pub(crate) struct HotKeys {
+    /// Requests until the next one that is looked at.
+    left: u64,
+    /// Each that is looked at stands for so many.
+    weight: u64,
+    chance: Chance,
+    began: Instant,
+    looked_at: u64,
+    /// When the rate was last checked.
+    step_began: Instant,
+    load: Load,
+    last: Load,
+}
+
+impl HotKeys {
+    pub(crate) fn new(now: Instant) -> HotKeys {
+        HotKeys {
+            left: 0,
+            weight: 1,
+            chance: Chance::new(0),
+            began: now,
+            looked_at: 0,
+            step_began: now,
+            load: Load::default(),
+            last: Load::default(),
+        }
+    }
+
+    /// Counts a request of a client.
+    #[inline]
+    pub(crate) fn note(&mut self, now: Instant, partition_bits: u32, request: &Operation<'_>) {
+        if self.left > 0 {
+            self.left -= 1;
+        } else {
+            self.look_at(now, partition_bits, request);
+        }
+    }
+
+    #[cold]
+    fn look_at(&mut self, now: Instant, partition_bits: u32, request: &Operation<'_>) {
+        self.turn(now);
+        self.looked_at += 1;
+        let (weight, token) = (self.weight, request.token());
+        *self.load.partitions.entry(token.partition(partition_bits).0).or_default() += weight;
+        let (namespace, key) = request.key();
+        let keys = &mut self.load.keys;
+        let is_it = |it: &HotKey| it.token == token && it.namespace == namespace && it.key == key;
+        let found = match keys.iter().position(is_it) {
+            Some(found) => &mut keys[found],
+            None if keys.len() < KEYS_MAX => {
+                let key = key.to_vec();
+                keys.push(HotKey { token, namespace, key, reads: 0, writes: 0, inherited: 0 });
+                keys.last_mut().expect("just pushed")
+            }
+            None => {
+                let least = keys.iter_mut().min_by_key(|it| it.count()).expect("there are many");
+                let inherited = least.count();
+                least.key.clear();
+                least.key.extend_from_slice(key);
+                (least.token, least.namespace) = (token, namespace);
+                (least.reads, least.writes, least.inherited) = (0, 0, inherited);
+                least
+            }
+        };
+        match request {
+            Operation::Get(_) => found.reads += weight,
+            Operation::Put(_) | Operation::Delete(_) => found.writes += weight,
+        }
+        if self.looked_at.is_multiple_of(STEP_LOOKS) {
+            let nanos = now.nanos_since(std::mem::replace(&mut self.step_began, now));
+            if nanos < WINDOW_NANOS / LOOKS * STEP_LOOKS / 2 {
+                // More than twice the load that the weight is for.
+                self.weight *= 2;
+            }
+        }
+        // At random distances, so that no rhythm of the clients is missed.
+        self.left = self.chance.below(2 * self.weight - 1);
+    }
+
+    /// Begins another window if this one is over.
+    fn turn(&mut self, now: Instant) {
+        let nanos = now.nanos_since(self.began);
+        if nanos < WINDOW_NANOS {
+            return;
+        }
+        let load = Load { nanos, ..std::mem::take(&mut self.load) };
+        let requests: u64 = load.partitions.values().sum();
+        // After a long pause nothing is known of the time just before.
+        self.last = if nanos < 2 * WINDOW_NANOS { load } else { Load::default() };
+        self.weight = (requests / LOOKS).max(1);
+        (self.began, self.step_began, self.looked_at, self.left) = (now, now, 0, 0);
+    }
+
+    /// The load of the last window, or of the present one if there was none before.
+    pub(crate) fn load(&mut self, now: Instant) -> Load {
+        self.turn(now);
+        match self.last.partitions.is_empty() {
+            false => self.last.clone(),
+            true => {
+                Load { nanos: now.nanos_since(self.began).max(1_000_000_000), ..self.load.clone() }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_engine::model::Value;
+    use annulus_net::wire::fields::{Level, OperationFlags};
+    use annulus_net::wire::operation::{Get, Put};
+
+    use super::*;
+
+    fn get(key: &[u8]) -> Operation<'_> {
+        let namespace = NamespaceId(3);
+        Operation::Get(Get {
+            token: Token::of(namespace, key, 1),
+            namespace,
+            key,
+            level: Level::Default,
+            primary: Level::Default,
+            max_staleness_ms: 0,
+            flags: OperationFlags::default(),
+        })
+    }
+
+    #[test]
+    fn the_hottest_keys_are_found_among_many_with_their_rates() {
+        let (mut hot, mut chance, mut now) = (HotKeys::new(Instant(0)), Chance::new(7), Instant(0));
+        // 100,000 requests a second for 25 s: a fifth to one key, a twentieth to another.
+        for _ in 0..2_500_000u32 {
+            now = now.after_nanos(10_000);
+            let key = match chance.next_u64() % 20 {
+                0..4 => "hot".to_owned(),
+                4 => "warm".to_owned(),
+                _ => format!("cold{}", chance.next_u64() % 100_000),
+            };
+            hot.note(now, 8, &get(key.as_bytes()));
+        }
+        let load = hot.load(now);
+        let rate = |key: &str| {
+            let found = load.keys.iter().find(|it| it.key == key.as_bytes()).unwrap();
+            found.reads as f64 * 1e9 / load.nanos as f64
+        };
+        assert!((rate("hot") / 20_000.0 - 1.0).abs() < 0.1, "{}", rate("hot"));
+        assert!((rate("warm") / 5_000.0 - 1.0).abs() < 0.2, "{}", rate("warm"));
+        let cold = load.keys.iter().filter(|it| it.key.starts_with(b"cold"));
+        assert!(cold.map(|it| it.reads).max() < Some(20_000));
+        let all: u64 = load.partitions.values().sum();
+        assert!((all as f64 / 1e6 - 1.0).abs() < 0.05, "{all}");
+        assert!(load.keys.len() <= KEYS_MAX && hot.looked_at <= 2 * LOOKS);
+    }
+
+    #[test]
+    fn of_a_sudden_load_few_requests_are_looked_at_and_all_are_counted() {
+        let (mut hot, mut looks) = (HotKeys::new(Instant(0)), 0);
+        for micros in 0..1_000_000 {
+            looks += u64::from(hot.left == 0);
+            hot.note(Instant(micros * 1000), 8, &get(b"key"));
+        }
+        assert!(looks <= 2 * LOOKS, "{looks}");
+        let reads = hot.load(Instant(1_000_000_000)).keys[0].reads;
+        assert!(reads.abs_diff(1_000_000) < 50_000, "{reads}");
+    }
+
+    #[test]
+    fn a_few_requests_are_all_seen_and_forgotten_after_a_pause() {
+        let mut hot = HotKeys::new(Instant(0));
+        let put = Operation::Put(Put {
+            token: Token(1),
+            namespace: NamespaceId(0),
+            key: b"k",
+            value: Value::EMPTY,
+            ttl: Default::default(),
+            options: Default::default(),
+        });
+        (0..3).for_each(|_| hot.note(Instant(5), 8, &put));
+        let load = hot.load(Instant(2_000_000_000));
+        assert_eq!((load.keys[0].writes, load.partitions[&0]), (3, 3));
+        assert!(hot.load(Instant(60_000_000_000)).keys.is_empty());
+    }
+}

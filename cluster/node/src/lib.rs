@@ -1,0 +1,38 @@
+//! One node of an Annulus cluster, without sockets or threads.
+//!
+//! [`ShardServer`] is the event loop of one shard: it takes bytes and messages, and produces bytes and messages. Time
+//! and files come from a `Runtime` and a `Disk`, so the server and the simulator run the same code.
+//!
+//! ```text
+//! event_loop          ShardServer: runs one loop iteration and dispatches finished tasks
+//! frontend            client connections, permissions, the native and Redis protocols
+//! replication         the services: coordinator, replica, membership, consensus, repair, rebalancing
+//! context             state that the services share: the store, tasks, queues and outboxes
+//! commands            admin commands and their replies
+//! metadata, metrics   the schema, users and members; counters and latencies
+//! ```
+//!
+//! Invariant: a module imports only the modules below it in this list.
+
+pub mod commands;
+mod context;
+#[doc(hidden)]
+pub mod durable;
+mod event_loop;
+mod frontend;
+pub mod metadata;
+pub mod metrics;
+mod replication;
+pub mod units;
+
+pub use crate::context::admin::{AdminJob, NodeServices, Recalled, Vote, disk_level};
+pub use crate::context::answer::{Answer, ConnectionKey, Origin};
+pub use crate::context::hot::{HotKey, Load};
+pub use crate::context::links::{Lane, LinkDown, Links, NoLinks};
+pub use crate::context::mesh::{Message, MovesReport, Peers, ShardMap};
+pub use crate::event_loop::{Changes, ShardServer, ShardServerOptions};
+pub use crate::frontend::{Verdict, Wires};
+pub use crate::replication::ReplicationOptions;
+// For the program and for backups; not a stable interface.
+#[doc(hidden)]
+pub use crate::{frontend::audit::AUDIT, replication::with_client_record};

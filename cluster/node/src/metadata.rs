@@ -1,0 +1,20 @@
+//! The metadata that all nodes of a cluster share: namespaces, members and their partitions. It is one
+//! register, replicated to three, five or seven of the nodes.
+//!
+//! ```text
+//! a command -> commands/change.rs        a pure change of the schema
+//!           -> replication/consensus.rs  proposes it to the metadata replicas
+//!           -> acceptor.rs               what this node has promised and accepted
+//!           -> namespaces.rs             the schema, and its file
+//! ```
+
+pub mod acceptor;
+#[doc(hidden)]
+pub mod authority;
+pub mod compression;
+pub mod member_commands;
+pub mod members;
+pub mod namespaces;
+pub mod secret;
+pub mod upgrade;
+pub mod users;

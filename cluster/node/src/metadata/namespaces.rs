@@ -1,0 +1,905 @@
+//! The schema: namespaces with their settings, members, users and secrets, and the `NAMESPACES` file that stores it.
+//!
+//! Invariant: an id is never reused, so records of a dropped namespace can never appear in another; id 0 leads to
+//! `default`, which always exists. The last three bits of an id are the placement group (`copies.rs`). A truncated
+//! namespace has had several ids (`ids.rs`).
+//! Changes are pure and validated; the file is replaced as a whole (written aside, synced, renamed, directory
+//! synced), so a crash leaves the old schema or the new one. Off the hot path: requests carry the id.
+
+mod copies;
+mod file;
+mod ids;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::ops::Range;
+use std::str::FromStr;
+
+use annulus_cluster::rebalance::ClusterMap;
+use annulus_cluster::{Copies, NodeId};
+use annulus_engine::model::limits::TTL_MS_MAX;
+use annulus_engine::model::placement_group::PLACEMENT_GROUP_BITS;
+use annulus_engine::model::{NamespaceId, WallMicros};
+use annulus_net::wire::fields::Level as WireLevel;
+use serde::{Deserialize, Serialize};
+
+use crate::metadata::compression::Compression;
+use crate::metadata::namespaces::ids::IdRanges;
+use crate::metadata::secret::ClusterSecret;
+use crate::metadata::upgrade::{LEVELS, TRUNCATE_LEVEL, USERS_LEVEL};
+use crate::metadata::users::{Rights, SecretHash, StoredSecret, USERS_MAX, User};
+
+/// The file, in the data directory.
+pub const FILE_NAME: &str = "NAMESPACES";
+/// The namespace that always exists; its first id is 0.
+pub const DEFAULT_NAME: &str = "default";
+/// Most namespaces that exist at once.
+pub const NAMESPACES_MAX: usize = 1024;
+/// Longest name of a namespace or a data centre, in bytes.
+pub const NAME_SIZE_MAX: usize = 64;
+/// Most replicas of a record.
+pub const REPLICAS_MAX: u8 = 16;
+/// Most data centres that a namespace names.
+pub const DATA_CENTRES_MAX: usize = 16;
+/// Difference between the id ranges of two namespaces: the bits below it are the placement group.
+const ID_STEP: u32 = 1 << PLACEMENT_GROUP_BITS;
+/// Secrets of a cluster that are valid at once: the newest, and the one that it replaced.
+const SECRETS_MAX: usize = 2;
+
+/// How many replicas must acknowledge a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Level {
+    /// This many, at least 1; `one` is 1.
+    Count(u8),
+    /// A majority of the replicas.
+    Quorum,
+    /// All replicas.
+    All,
+    /// A majority of the replicas in the coordinator's data centre.
+    Local,
+    /// A majority of the replicas in each data centre.
+    Each,
+    /// A majority of the replicas of all data centres: an alias of [`Level::Quorum`].
+    Global,
+}
+
+impl From<Level> for WireLevel {
+    fn from(level: Level) -> WireLevel {
+        match level {
+            Level::Count(count) => WireLevel::Count(count),
+            Level::Quorum => WireLevel::Quorum,
+            Level::All => WireLevel::All,
+            Level::Local => WireLevel::Local,
+            Level::Each => WireLevel::Each,
+            Level::Global => WireLevel::Global,
+        }
+    }
+}
+
+impl Level {
+    /// The number of acknowledgements for `n` replicas that count.
+    #[must_use]
+    pub fn of(self, n: u8) -> u8 {
+        match self {
+            Level::Count(count) => count,
+            Level::Quorum | Level::Local | Level::Each | Level::Global => n / 2 + 1,
+            Level::All => n,
+        }
+    }
+
+    fn to_u8(self) -> u8 {
+        match self {
+            Level::Count(count) => count,
+            Level::Local => 251,
+            Level::Each => 252,
+            Level::Global => 253,
+            Level::Quorum => 254,
+            Level::All => 255,
+        }
+    }
+
+    fn from_u8(byte: u8) -> Option<Level> {
+        match byte {
+            1..=REPLICAS_MAX => Some(Level::Count(byte)),
+            251 => Some(Level::Local),
+            252 => Some(Level::Each),
+            253 => Some(Level::Global),
+            254 => Some(Level::Quorum),
+            255 => Some(Level::All),
+            _ => None,
+        }
+    }
+}
+
+impl FromStr for Level {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Level, String> {
+        match text {
+            "one" => Ok(Level::Count(1)),
+            "quorum" => Ok(Level::Quorum),
+            "all" => Ok(Level::All),
+            "local" => Ok(Level::Local),
+            "each" => Ok(Level::Each),
+            "global" => Ok(Level::Global),
+            _ => match text.parse::<u8>() {
+                Ok(count @ 1..=REPLICAS_MAX) => Ok(Level::Count(count)),
+                _ => Err(format!(
+                    "`{}` is no level; write one, quorum, all, local, each, global, or a number from 1 \
+                     to {REPLICAS_MAX}",
+                    text.escape_debug()
+                )),
+            },
+        }
+    }
+}
+
+impl fmt::Display for Level {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Level::Count(1) => f.write_str("one"),
+            Level::Count(count) => write!(f, "{count}"),
+            Level::Quorum => f.write_str("quorum"),
+            Level::All => f.write_str("all"),
+            Level::Local => f.write_str("local"),
+            Level::Each => f.write_str("each"),
+            Level::Global => f.write_str("global"),
+        }
+    }
+}
+
+impl Serialize for Level {
+    fn serialize<S: serde::Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
+        s.collect_str(self)
+    }
+}
+
+impl<'de> Deserialize<'de> for Level {
+    fn deserialize<D: serde::Deserializer<'de>>(d: D) -> Result<Level, D::Error> {
+        String::deserialize(d)?.parse().map_err(serde::de::Error::custom)
+    }
+}
+
+/// How a namespace handles concurrent versions of a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
+#[serde(rename_all = "lowercase")]
+#[repr(u8)]
+pub enum Mode {
+    /// The greatest version wins.
+    Lww = 1,
+    /// Concurrent versions are kept until a write that has seen them.
+    Siblings = 2,
+    /// Each key is a linearizable register.
+    Linearizable = 3,
+}
+
+/// Preference when replicas cannot reach each other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
+#[serde(rename_all = "lowercase")]
+#[repr(u8)]
+pub enum Availability {
+    /// Accept writes on both sides, reconcile later.
+    Ap = 1,
+    /// Refuse requests when too few replicas can be reached.
+    Cp = 2,
+}
+
+/// One namespace.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Namespace {
+    /// The number under which its records are stored. Never reused; truncation changes it.
+    #[serde(serialize_with = "serialize_id")]
+    pub id: NamespaceId,
+    /// Name: letters, digits, `-`, `_`, `.`.
+    pub name: String,
+    /// Replicas of each record, if the cluster has as many nodes.
+    pub n: u8,
+    /// Replicas that must acknowledge a write, unless the request sets a level.
+    pub w: Level,
+    /// Replicas that must reply to a read, unless the request sets a level.
+    pub r: Level,
+    /// How concurrent versions are handled.
+    pub mode: Mode,
+    /// Behaviour during a network partition.
+    pub availability: Availability,
+    /// Compression of its blocks.
+    pub compression: Compression,
+    /// Default time to live of records, in milliseconds; 0: they never expire.
+    pub ttl_ms: u64,
+    /// Replicas per data centre; if empty, `n` is spread over all.
+    pub dc: BTreeMap<String, u8>,
+}
+
+impl Namespace {
+    /// Its settings, to make another like it.
+    #[must_use]
+    pub fn settings(&self) -> Settings {
+        Settings {
+            n: Some(self.n),
+            w: Some(self.w),
+            r: Some(self.r),
+            mode: Some(self.mode),
+            availability: Some(self.availability),
+            compression: Some(self.compression),
+            ttl_ms: Some(self.ttl_ms),
+            dc: Some(self.dc.clone()),
+        }
+    }
+
+    /// The number and placement of its replicas.
+    #[must_use]
+    pub fn copies(&self) -> Copies {
+        Copies { n: self.n, by_dc: self.dc.clone() }
+    }
+}
+
+fn serialize_id<S: serde::Serializer>(id: &NamespaceId, s: S) -> Result<S::Ok, S::Error> {
+    s.serialize_u32(id.0)
+}
+
+/// The settings to change; an absent one keeps its value, or its default in a new namespace. Also the format
+/// between `annulus ns` and the server.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+#[expect(missing_docs, reason = "each field is documented in Namespace")]
+pub struct Settings {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub n: Option<u8>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub w: Option<Level>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub r: Option<Level>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub mode: Option<Mode>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub availability: Option<Availability>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub compression: Option<Compression>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ttl_ms: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dc: Option<BTreeMap<String, u8>>,
+}
+
+/// Why a change was refused. The schema is unchanged.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Refusal {
+    /// The name is in use.
+    Exists(String),
+    /// No namespace has that name.
+    NotFound(String),
+    /// A value is out of range, or does not fit the others.
+    Invalid(String),
+    /// The schema is not in the state that the change needs.
+    State(String),
+}
+
+impl fmt::Display for Refusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Refusal::Exists(name) => write!(f, "namespace `{name}` exists"),
+            Refusal::NotFound(name) => write!(f, "there is no namespace `{name}`"),
+            Refusal::Invalid(what) | Refusal::State(what) => f.write_str(what),
+        }
+    }
+}
+
+impl std::error::Error for Refusal {}
+
+/// The schema of a cluster: namespaces, members and placement.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Schema {
+    generation: u64,
+    /// Level of formats and messages that the members have agreed on: `upgrade.rs`.
+    level: u16,
+    /// All ids below it are used; a multiple of [`ID_STEP`].
+    next_id: u32,
+    /// Sorted by id.
+    namespaces: Vec<Namespace>,
+    /// The ids of the namespaces that were truncated.
+    id_ranges: IdRanges,
+    /// Members and placement; `None` in a file that a single node of the first release has left. Stored with
+    /// the namespaces as one value of one register, so that the metadata replicas change together with the
+    /// value.
+    map: Option<ClusterMap>,
+    /// In a cluster that a single node founded: the random number that it drew, from which the cluster's
+    /// identity is derived if there is no key. Otherwise 0.
+    origin: u64,
+    /// By name. Without any, clients need no login.
+    users: Vec<User>,
+    /// The newest first. None in a cluster that was not finalized since its members are older than secrets.
+    secrets: Vec<ClusterSecret>,
+}
+
+impl Schema {
+    /// The schema of a new node: only `default`, with this compression.
+    #[must_use]
+    pub fn new(compression: Compression) -> Schema {
+        let default = Namespace { compression, ..fresh(NamespaceId(0), DEFAULT_NAME) };
+        // The lowest level, because the founders of a cluster may run two releases.
+        let level = LEVELS.lowest;
+        let (namespaces, users, secrets) = (vec![default], Vec::new(), Vec::new());
+        let (generation, next_id, map, origin) = (1, ID_STEP, None, 0);
+        let id_ranges = IdRanges::default();
+        Schema { generation, level, next_id, namespaces, id_ranges, map, origin, users, secrets }
+    }
+
+    /// The same schema for a cluster that a node of this version founds alone, with a new secret.
+    #[must_use]
+    pub fn with_secret(self, secret: ClusterSecret) -> Schema {
+        Schema { level: LEVELS.highest, secrets: vec![secret], ..self }
+    }
+
+    /// The cluster's secrets, the newest first.
+    #[must_use]
+    pub fn secrets(&self) -> &[ClusterSecret] {
+        &self.secrets
+    }
+
+    /// Begins to replace the secret: the next one is added by [`Schema::add_secret`]. If the old ones are revoked,
+    /// nothing that follows from them is accepted any more.
+    ///
+    /// # Errors
+    /// [`Refusal`]; nothing changed.
+    pub fn retire_secrets(&mut self, revokes: bool) -> Result<(), Refusal> {
+        self.check_level("a secret of the cluster needs")?;
+        self.secrets.truncate(if revokes { 0 } else { SECRETS_MAX - 1 });
+        self.generation += 1;
+        Ok(())
+    }
+
+    /// Adds a secret to a schema that was just changed.
+    pub fn add_secret(&mut self, secret: ClusterSecret) {
+        self.secrets.insert(0, secret);
+    }
+
+    /// Whether the cluster is to have a secret, and has none.
+    #[must_use]
+    pub fn lacks_secret(&self) -> bool {
+        self.level >= USERS_LEVEL && self.secrets.is_empty()
+    }
+
+    fn check_level(&self, what: &str) -> Result<(), Refusal> {
+        if self.level >= USERS_LEVEL {
+            return Ok(());
+        }
+        Err(Refusal::State(format!(
+            "{what} level {USERS_LEVEL} of the cluster's formats, and it is at {}: run `annulus finalize` once \
+             every node has this version",
+            self.level
+        )))
+    }
+
+    /// The same schema for a node that founds a cluster alone, with its random number.
+    #[must_use]
+    pub fn with_origin(self, origin: u64) -> Schema {
+        Schema { origin, ..self }
+    }
+
+    /// The number from which the cluster's identity is derived if there is no key.
+    #[must_use]
+    pub fn origin(&self) -> u64 {
+        self.map.as_ref().map_or(self.origin, |map| map.founding)
+    }
+
+    /// Whether that number is random, and not derived from a list of members.
+    #[must_use]
+    pub fn is_origin_drawn(&self) -> bool {
+        self.origin != 0
+    }
+
+    /// Number of changes that led to this schema; a greater one is newer.
+    #[must_use]
+    pub fn generation(&self) -> u64 {
+        self.generation
+    }
+
+    /// The level of formats and messages that the members have agreed on.
+    #[must_use]
+    pub fn level(&self) -> u16 {
+        self.level
+    }
+
+    /// Raises the level, which never decreases.
+    pub fn raise(&mut self, level: u16) {
+        if level > self.level {
+            self.level = level;
+            self.generation += 1;
+        }
+    }
+
+    /// The topology: members and placement; `None` in a file that a single node of the first release has
+    /// left, which is converted at its start.
+    #[must_use]
+    pub fn map(&self) -> Option<&ClusterMap> {
+        self.map.as_ref()
+    }
+
+    /// The same schema for a new cluster with this topology.
+    #[must_use]
+    pub fn founded(self, map: ClusterMap) -> Schema {
+        let (placement_groups, generation) = (self.placement_groups().used(), self.generation + 1);
+        Schema { map: Some(ClusterMap { placement_groups, ..map }), generation, ..self }
+    }
+
+    /// The same schema for one member that is detached from the cluster for good: settings that need several
+    /// data centres or nodes are reduced to what it has. `None` if it is no member.
+    #[must_use]
+    pub fn apart(self, own: NodeId) -> Option<Schema> {
+        let map = Some(self.map?.apart(own)?);
+        let mut namespaces = self.namespaces;
+        for namespace in &mut namespaces {
+            namespace.dc.clear();
+            for level in [&mut namespace.w, &mut namespace.r] {
+                if matches!(level, Level::Count(2..)) {
+                    *level = Level::Quorum;
+                }
+            }
+        }
+        Some(Schema { map, namespaces, generation: self.generation + 1, ..self })
+    }
+
+    /// Replaces the topology with its successor.
+    pub fn set_map(&mut self, map: ClusterMap) {
+        self.map = Some(map);
+        self.generation += 1;
+    }
+
+    /// The greatest number of replicas of a namespace.
+    #[must_use]
+    pub fn copies_max(&self) -> u8 {
+        self.namespaces.iter().map(|namespace| namespace.n).max().unwrap_or(1)
+    }
+
+    /// Returns the first rule that namespaces and members break together.
+    fn check(&self) -> Result<(), Refusal> {
+        let Some(map) = &self.map else { return Ok(()) };
+        match self.missing_data_centre(map) {
+            None => Ok(()),
+            Some((dc, _)) => Err(Refusal::Invalid(format!(
+                "no node is in a data centre `{dc}`; `annulus status` has those there are"
+            ))),
+        }
+    }
+
+    /// A data centre without a node for the replicas that a namespace needs there, and the namespace.
+    #[must_use]
+    pub fn missing_data_centre(&self, map: &ClusterMap) -> Option<(&str, &str)> {
+        let named = self.namespaces.iter().flat_map(|it| it.dc.keys().map(move |dc| (dc, it)));
+        let mut missing = named.filter(|(dc, _)| !map.carriers().any(|it| it.dc == **dc));
+        missing.next().map(|(dc, namespace)| (dc.as_str(), namespace.name.as_str()))
+    }
+
+    /// The namespace with this current id; `None` if it was dropped or truncated, or never existed. O(log n).
+    #[must_use]
+    pub fn get(&self, id: NamespaceId) -> Option<&Namespace> {
+        let index = self.namespaces.binary_search_by_key(&id, |namespace| namespace.id).ok()?;
+        self.namespaces.get(index)
+    }
+
+    /// The namespace whose current or earlier ID this is. O(log n).
+    #[inline]
+    #[must_use]
+    pub fn resolve(&self, id: NamespaceId) -> Option<&Namespace> {
+        self.get(self.current_id(id))
+    }
+
+    /// The ID under which the records are stored now, given any ID of a namespace. Other IDs are returned unchanged.
+    #[inline]
+    #[must_use]
+    pub fn current_id(&self, id: NamespaceId) -> NamespaceId {
+        self.id_ranges.owner(id).filter(|current| id < *current).unwrap_or(id)
+    }
+
+    /// The ID that the namespace with this current ID was created with. HELLO reports it, because every node knows it.
+    #[must_use]
+    pub fn first_id(&self, current: NamespaceId) -> NamespaceId {
+        self.id_ranges.used_by(current).next().unwrap_or(current)
+    }
+
+    /// The IDs that the namespace with this current ID had before, the newest first.
+    pub fn earlier_ids(&self, current: NamespaceId) -> impl Iterator<Item = NamespaceId> + '_ {
+        self.id_ranges.used_by(current).rev().skip(1)
+    }
+
+    /// Whether only a newer schema can know this ID.
+    #[must_use]
+    pub fn is_future(&self, id: NamespaceId) -> bool {
+        id.0 >= self.next_id || self.id_ranges.owner(id).is_some_and(|current| id > current)
+    }
+
+    /// The IDs whose records may be deleted, as sorted ranges: all used ones except the current ones and `kept`.
+    pub fn dropped_ranges(
+        &self,
+        kept: impl IntoIterator<Item = Range<NamespaceId>>,
+    ) -> Vec<Range<NamespaceId>> {
+        let current = self.namespaces.iter().map(|it| it.id..NamespaceId(it.id.0 + 1));
+        let unused = NamespaceId(self.next_id)..NamespaceId(u32::MAX);
+        ids::gaps(current.chain(kept).chain([unused]).collect())
+    }
+
+    /// The namespace with this name. O(n).
+    #[must_use]
+    pub fn by_name(&self, name: &str) -> Option<&Namespace> {
+        self.namespaces.iter().find(|namespace| namespace.name == name)
+    }
+
+    /// Ids of namespaces that were dropped or truncated, one by one. [`Schema::dropped_ranges`] is faster.
+    pub fn dropped(&self) -> impl Iterator<Item = NamespaceId> + '_ {
+        (0..self.next_id).map(NamespaceId).filter(|id| self.get(*id).is_none())
+    }
+
+    /// All namespaces, by id.
+    pub fn iter(&self) -> impl Iterator<Item = &Namespace> {
+        self.namespaces.iter()
+    }
+
+    /// Whether the id belongs to a dropped namespace, so that its records may be deleted.
+    #[must_use]
+    pub fn is_dropped(&self, id: NamespaceId) -> bool {
+        id.0 < self.next_id && self.get(id).is_none()
+    }
+
+    /// Creates a namespace.
+    ///
+    /// # Errors
+    /// [`Refusal`]; nothing changed.
+    pub fn create(
+        &mut self,
+        name: &str,
+        settings: &Settings,
+        compression: Compression,
+    ) -> Result<NamespaceId, Refusal> {
+        check_name("namespace", name)?;
+        if self.by_name(name).is_some() {
+            return Err(Refusal::Exists(name.to_owned()));
+        }
+        if self.namespaces.len() >= NAMESPACES_MAX {
+            return Err(Refusal::Invalid(format!("there are {NAMESPACES_MAX} namespaces already")));
+        }
+        let Some(next_id) = self.next_id.checked_add(ID_STEP) else {
+            return Err(Refusal::Invalid("all ids of namespaces are used".to_owned()));
+        };
+        let mut namespace = Namespace { compression, ..fresh(NamespaceId(self.next_id), name) };
+        if settings.mode == Some(Mode::Linearizable) {
+            namespace.availability = Availability::Cp;
+        }
+        let mut next = self.clone();
+        let mut namespace = changed(namespace, &self.with_usual_copies(settings))?;
+        let placement_group = next.begin_in_placement_group(&namespace.copies())?;
+        namespace.id.0 |= u32::try_from(placement_group.index()).expect("one of eight");
+        let id = namespace.id;
+        next.namespaces.push(namespace);
+        next.check()?;
+        next.next_id = next_id;
+        next.generation += 1;
+        *self = next;
+        Ok(id)
+    }
+
+    /// Changes the settings of a namespace, or of several whose names are separated by commas.
+    ///
+    /// # Errors
+    /// [`Refusal`]; nothing changed. The mode cannot change, because the records depend on it.
+    pub fn set(&mut self, names: &str, settings: &Settings) -> Result<(), Refusal> {
+        let mut next = self.clone();
+        for name in names.split(',') {
+            let index = self.index(name)?;
+            let old = &self.namespaces[index];
+            if settings.mode.is_some_and(|mode| mode != old.mode) {
+                return Err(Refusal::Invalid(
+                    "the mode of a namespace is fixed; make another and copy with export and import"
+                        .to_owned(),
+                ));
+            }
+            next.namespaces[index] = changed(old.clone(), settings)?;
+        }
+        next.check()?;
+        next.move_copies(self)?;
+        next.generation += 1;
+        *self = next;
+        Ok(())
+    }
+
+    /// Drops a namespace; its id is never reused.
+    ///
+    /// # Errors
+    /// [`Refusal`]; nothing changed. `default` cannot be dropped, and a drop never turns authentication off.
+    pub fn drop(&mut self, name: &str) -> Result<NamespaceId, Refusal> {
+        let index = self.droppable(name)?;
+        let (id, mut users) = (self.namespaces[index].id, self.users.clone());
+        for user in &mut users {
+            user.rights.namespaces.remove(&id);
+        }
+        if self.asks_for_login() && users.iter().all(User::is_invitation) {
+            return Err(Refusal::State(format!(
+                "cannot drop `{name}`: this would turn authentication off, because all users could only add nodes; add \
+                 another user first"
+            )));
+        }
+        self.generation += 1;
+        self.users = users;
+        self.namespaces.remove(index);
+        self.id_ranges.remove(id);
+        Ok(id)
+    }
+
+    /// Empties a namespace, or several whose names are separated by commas. Names, settings and permissions stay.
+    ///
+    /// # Errors
+    /// [`Refusal`]; nothing changed.
+    pub fn truncate(&mut self, names: &str) -> Result<(), Refusal> {
+        if self.level < TRUNCATE_LEVEL {
+            return Err(Refusal::State(format!(
+                "cannot truncate a namespace: that needs level {TRUNCATE_LEVEL} of the cluster's formats, and the \
+                 cluster is at level {}; run `annulus finalize` once every node has this version",
+                self.level
+            )));
+        }
+        let mut next = self.clone();
+        for name in names.split(',').collect::<BTreeSet<_>>() {
+            let index = next.index(name)?;
+            let id = next.id_ranges.advance(next.namespaces[index].id, &mut next.next_id)?;
+            next.change_id(index, id);
+        }
+        next.generation += 1;
+        *self = next;
+        Ok(())
+    }
+
+    /// Empties namespaces in a way that every level can store: each is dropped and created again in one change,
+    /// with its settings and permissions. Its old ID leads nowhere afterwards.
+    ///
+    /// # Errors
+    /// [`Refusal`]; nothing changed. `default` cannot be dropped.
+    pub(crate) fn recreate(&mut self, names: &str) -> Result<(), Refusal> {
+        let mut next = self.clone();
+        for name in names.split(',').collect::<BTreeSet<_>>() {
+            let index = next.droppable(name)?;
+            let old = next.namespaces[index].id;
+            let id = NamespaceId(ids::take_ids(&mut next.next_id, 1)?.start + old.0 % ID_STEP);
+            next.id_ranges.remove(old);
+            next.change_id(index, id);
+        }
+        next.generation += 1;
+        *self = next;
+        Ok(())
+    }
+
+    /// Gives a namespace another ID, and moves the permissions on it there.
+    fn change_id(&mut self, index: usize, id: NamespaceId) {
+        let old = std::mem::replace(&mut self.namespaces[index].id, id);
+        self.namespaces.sort_by_key(|namespace| namespace.id);
+        for user in &mut self.users {
+            if let Some(rights) = user.rights.namespaces.remove(&old) {
+                user.rights.namespaces.insert(id, rights);
+            }
+        }
+        debug_assert!(self.id_ranges.are_valid(&self.namespaces, self.next_id));
+    }
+
+    /// The users, by name. Without any, clients need no login.
+    #[inline]
+    #[must_use]
+    pub fn users(&self) -> &[User] {
+        &self.users
+    }
+
+    /// The user with this name. O(log n).
+    #[must_use]
+    pub fn user(&self, name: &str) -> Option<&User> {
+        let index = self.users.binary_search_by(|user| user.name.as_str().cmp(name)).ok()?;
+        self.users.get(index)
+    }
+
+    /// Whether clients need a login. An invitation alone does not change what others may do.
+    #[inline]
+    #[must_use]
+    pub fn asks_for_login(&self) -> bool {
+        self.users.iter().any(|user| !user.is_invitation())
+    }
+
+    /// Adds a user who logs in with this secret, and removes invitations that are over.
+    ///
+    /// # Errors
+    /// [`Refusal`]; nothing changed.
+    pub fn add_user(
+        &mut self,
+        name: &str,
+        secret: StoredSecret,
+        rights: Rights,
+        now: WallMicros,
+    ) -> Result<(), Refusal> {
+        self.check_level("users need")?;
+        let user = User { name: name.to_owned(), secrets: vec![secret], rights };
+        user.check().map_err(Refusal::Invalid)?;
+        self.users.retain(|user| !user.is_over(now));
+        if self.users.len() >= USERS_MAX {
+            return Err(Refusal::State(format!("there are {USERS_MAX} users already")));
+        }
+        match self.users.binary_search_by(|it| it.name.as_str().cmp(name)) {
+            Ok(_) => return Err(Refusal::State(format!("user `{name}` exists"))),
+            Err(index) => self.users.insert(index, user),
+        }
+        self.generation += 1;
+        Ok(())
+    }
+
+    /// Adds complete users in one change.
+    ///
+    /// # Errors
+    /// [`Refusal`]; nothing changed.
+    pub fn add_users(&mut self, added: Vec<User>) -> Result<(), Refusal> {
+        self.check_level("users need")?;
+        if added.is_empty() {
+            return Ok(());
+        }
+        added.iter().try_for_each(User::check).map_err(Refusal::Invalid)?;
+        let mut users = [self.users.clone(), added].concat();
+        if users.len() > USERS_MAX {
+            return Err(Refusal::State(format!("a cluster has at most {USERS_MAX} users")));
+        }
+        users.sort_by(|one, other| one.name.cmp(&other.name));
+        if let Some(pair) = users.windows(2).find(|pair| pair[0].name == pair[1].name) {
+            return Err(Refusal::State(format!("user `{}` exists", pair[0].name)));
+        }
+        self.users = users;
+        self.generation += 1;
+        Ok(())
+    }
+
+    /// Gives a user another secret. The old one ends at this time.
+    ///
+    /// # Errors
+    /// [`Refusal`]; nothing changed.
+    pub fn rotate_user(
+        &mut self,
+        name: &str,
+        hash: SecretHash,
+        until: WallMicros,
+    ) -> Result<(), Refusal> {
+        let index = self.user_index(name)?;
+        self.users[index].rotate(hash, until);
+        self.generation += 1;
+        Ok(())
+    }
+
+    /// Replaces the permissions of a user.
+    ///
+    /// # Errors
+    /// [`Refusal`]; nothing changed.
+    pub fn set_user_rights(&mut self, name: &str, rights: Rights) -> Result<(), Refusal> {
+        let index = self.user_index(name)?;
+        let user = User { rights, ..self.users[index].clone() };
+        user.check().map_err(Refusal::Invalid)?;
+        self.users[index] = user;
+        self.generation += 1;
+        Ok(())
+    }
+
+    /// Removes a user.
+    ///
+    /// # Errors
+    /// [`Refusal`]; nothing changed.
+    pub fn drop_user(&mut self, name: &str) -> Result<(), Refusal> {
+        let index = self.user_index(name)?;
+        self.users.remove(index);
+        self.generation += 1;
+        Ok(())
+    }
+
+    fn user_index(&self, name: &str) -> Result<usize, Refusal> {
+        let found = self.users.binary_search_by(|user| user.name.as_str().cmp(name));
+        found.map_err(|_| Refusal::State(format!("there is no user `{}`", name.escape_debug())))
+    }
+
+    /// The index of a namespace that may be dropped.
+    fn droppable(&self, name: &str) -> Result<usize, Refusal> {
+        if name == DEFAULT_NAME {
+            return Err(Refusal::Invalid(format!(
+                "`{DEFAULT_NAME}` cannot be dropped; `annulus ns truncate {DEFAULT_NAME}` deletes its keys"
+            )));
+        }
+        self.index(name)
+    }
+
+    fn index(&self, name: &str) -> Result<usize, Refusal> {
+        let found = self.namespaces.iter().position(|namespace| namespace.name == name);
+        found.ok_or_else(|| Refusal::NotFound(name.to_owned()))
+    }
+}
+
+fn fresh(id: NamespaceId, name: &str) -> Namespace {
+    Namespace {
+        id,
+        name: name.to_owned(),
+        n: 3,
+        w: Level::Quorum,
+        r: Level::Quorum,
+        mode: Mode::Lww,
+        availability: Availability::Ap,
+        compression: Compression::Lz4,
+        ttl_ms: 0,
+        dc: BTreeMap::new(),
+    }
+}
+
+fn check_name(what: &str, name: &str) -> Result<(), Refusal> {
+    let plain = |b: u8| b.is_ascii_alphanumeric() || b"-_.".contains(&b);
+    if (1..=NAME_SIZE_MAX).contains(&name.len()) && name.bytes().all(plain) {
+        return Ok(());
+    }
+    Err(Refusal::Invalid(format!(
+        "`{}` is no name of a {what}: 1 to {NAME_SIZE_MAX} letters, digits, `-`, `_` or `.`",
+        name.escape_debug()
+    )))
+}
+
+/// Applies settings to a namespace, if the result is valid.
+fn changed(mut namespace: Namespace, settings: &Settings) -> Result<Namespace, Refusal> {
+    if let Some(dc) = &settings.dc {
+        let is_news = dc.len() > 1 && namespace.dc.len() <= 1;
+        if is_news && settings.mode.unwrap_or(namespace.mode) != Mode::Linearizable {
+            // The default level does not wait for other data centres.
+            for level in [&mut namespace.w, &mut namespace.r] {
+                if *level == Level::Quorum {
+                    *level = Level::Local;
+                }
+            }
+        }
+        namespace.dc.clone_from(dc);
+        // The number of replicas is the sum over the data centres, unless it is set too.
+        if !dc.is_empty() && settings.n.is_none() {
+            let sum = dc.values().try_fold(0u8, |sum, copies| sum.checked_add(*copies));
+            namespace.n = sum.unwrap_or(u8::MAX);
+        }
+    }
+    namespace.n = settings.n.unwrap_or(namespace.n);
+    namespace.w = settings.w.unwrap_or(namespace.w);
+    namespace.r = settings.r.unwrap_or(namespace.r);
+    namespace.mode = settings.mode.unwrap_or(namespace.mode);
+    namespace.availability = settings.availability.unwrap_or(namespace.availability);
+    namespace.compression = settings.compression.unwrap_or(namespace.compression);
+    namespace.ttl_ms = settings.ttl_ms.unwrap_or(namespace.ttl_ms);
+    check(&namespace)?;
+    Ok(namespace)
+}
+
+/// Returns the first rule that a namespace breaks. Also used to check files.
+fn check(namespace: &Namespace) -> Result<(), Refusal> {
+    let invalid = |what: String| Err(Refusal::Invalid(what));
+    check_name("namespace", &namespace.name)?;
+    let n = namespace.n;
+    if !(1..=REPLICAS_MAX).contains(&n) {
+        return invalid(format!("n is {n}, but must be 1 to {REPLICAS_MAX}"));
+    }
+    for (what, level) in [("w", namespace.w), ("r", namespace.r)] {
+        if !(1..=n).contains(&level.of(n)) {
+            return invalid(format!("{what} is {level}, but must be 1 to n, which is {n}"));
+        }
+    }
+    if namespace.mode == Mode::Linearizable && namespace.availability == Availability::Ap {
+        return invalid(
+            "a linearizable namespace cannot be ap: a minority would have to lie".into(),
+        );
+    }
+    if namespace.ttl_ms > TTL_MS_MAX {
+        return invalid(format!("ttl is {} ms, but may be {TTL_MS_MAX} at most", namespace.ttl_ms));
+    }
+    if namespace.dc.len() > DATA_CENTRES_MAX {
+        return invalid(format!("more than {DATA_CENTRES_MAX} data centres"));
+    }
+    for name in namespace.dc.keys() {
+        check_name("data centre", name)?;
+    }
+    let sum: u32 = namespace.dc.values().map(|copies| u32::from(*copies)).sum();
+    if !namespace.dc.is_empty() && (sum != u32::from(n) || namespace.dc.values().any(|c| *c == 0)) {
+        return invalid(format!("the data centres have {sum} copies in all, but n is {n}"));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,369 @@
+//! The text of `/metrics`, in Prometheus' exposition format 0.0.4.
+
+use std::fmt::{Display, Write as _};
+
+use crate::metrics::{
+    Counters, Gauges, Latency, NamespaceNumbers, NodeSnapshot, ShardMetrics, ShardSnapshot,
+    Standing,
+};
+
+impl NodeSnapshot {
+    /// The text of `/metrics`.
+    #[must_use]
+    pub fn to_prometheus(&self) -> String {
+        let mut text = String::with_capacity(16 << 10);
+        for (index, (name, help, _)) in Counters::default().each().enumerate() {
+            heading(&mut text, &format!("{name}_total"), help, "counter");
+            for shard in &self.shards {
+                let value = shard.metrics.counters.each().nth(index).map_or(0, |each| each.2);
+                line(&mut text, &format!("{name}_total"), shard.shard, value);
+            }
+        }
+        for (index, (name, help, _)) in Gauges::default().each().enumerate() {
+            heading(&mut text, name, help, "gauge");
+            for shard in &self.shards {
+                let value = shard.gauges.each().nth(index).map_or(0, |each| each.2);
+                line(&mut text, name, shard.shard, value);
+            }
+        }
+        let refusals = (
+            "peer_refusals_by_reason_total",
+            "Connections between nodes that were refused or ended, by reason.",
+            "counter",
+        );
+        self.labelled_to_prometheus(&mut text, refusals, "reason", |it| &it.peer_refusals);
+        let waiting = (
+            "tombstones_waiting_for",
+            "Partitions whose tombstones wait for news of this node.",
+            "gauge",
+        );
+        self.labelled_to_prometheus(&mut text, waiting, "node", |it| &it.tombstones_waiting_for);
+        self.members_to_prometheus(&mut text);
+        self.standing_to_prometheus(&mut text);
+        self.latencies_to_prometheus(&mut text);
+        self.fine_latencies_to_prometheus(&mut text);
+        self.namespaces_to_prometheus(&mut text);
+        let node: [(&str, &str, &str, String); 15] = [
+            (
+                "connections_max",
+                "Client connections that the node accepts.",
+                "gauge",
+                self.limits.connections.to_string(),
+            ),
+            (
+                "memory_max_bytes",
+                "What the node may use of the memory, as configured.",
+                "gauge",
+                self.limits.memory_bytes.to_string(),
+            ),
+            (
+                "process_open_files_max",
+                "Limit of open file descriptors; 0 is none.",
+                "gauge",
+                self.limits.open_files.to_string(),
+            ),
+            (
+                "log_lines_lost_total",
+                "Lines of the log that could not be written to stderr.",
+                "counter",
+                self.process.log_lines_lost.to_string(),
+            ),
+            (
+                "uptime_seconds",
+                "Seconds since the node serves.",
+                "gauge",
+                self.uptime_seconds.to_string(),
+            ),
+            (
+                "disk_free_bytes",
+                "Free space of the data's file system.",
+                "gauge",
+                self.disk_free_bytes.to_string(),
+            ),
+            (
+                "disk_total_bytes",
+                "Size of the data's file system.",
+                "gauge",
+                self.disk_total_bytes.to_string(),
+            ),
+            (
+                "disk_level",
+                "0 ok, 1 pace, 2 refuse, 3 reserve.",
+                "gauge",
+                (self.disk_level as u8).to_string(),
+            ),
+            (
+                "process_cpu_seconds_total",
+                "CPU time of the process.",
+                "counter",
+                format!("{}", self.process.cpu_micros as f64 / 1e6),
+            ),
+            (
+                "process_resident_bytes",
+                "Resident memory.",
+                "gauge",
+                self.process.resident_bytes.to_string(),
+            ),
+            (
+                "process_open_files",
+                "Open file descriptors.",
+                "gauge",
+                self.process.open_files.to_string(),
+            ),
+            (
+                "load_ratio",
+                "What the node does, of what it can.",
+                "gauge",
+                format!("{}", self.load_milli as f64 / 1000.0),
+            ),
+            (
+                "scale_wanted",
+                "So many nodes should join the cluster; leave it, if negative.",
+                "gauge",
+                self.scale_wanted.to_string(),
+            ),
+            (
+                "clock_off_seconds",
+                "How far the host's clock is ahead of the cluster's; 0 if it is right, else no writes.",
+                "gauge",
+                format!("{}", self.clock_off_us as f64 / 1e6),
+            ),
+            ("process_threads", "Threads.", "gauge", self.process.threads.to_string()),
+        ];
+        for (name, help, kind, value) in node {
+            heading(&mut text, name, help, kind);
+            writeln!(text, "annulus_{name} {value}").expect("a string takes all");
+        }
+        let certificate = "Time until the certificate in tls-cert ends.";
+        let backup = "Time since the newest backup was begun.";
+        let failing = "1 while backups, their retention or the archive fail on this node.";
+        let is_failing = self.backup_age_seconds.map(|_| i64::from(self.backup_error.is_some()));
+        let lag = "Time since the archive last had all writes; only on the node that archives.";
+        for (name, help, value) in [
+            ("certificate_expires_seconds", certificate, self.certificate_seconds),
+            ("backup_age_seconds", backup, self.backup_age_seconds.map(u64::cast_signed)),
+            ("backup_failing", failing, is_failing),
+            (
+                "backup_archive_lag_seconds",
+                lag,
+                self.backup_archive_lag_seconds.map(u64::cast_signed),
+            ),
+        ] {
+            let Some(value) = value else { continue };
+            heading(&mut text, name, help, "gauge");
+            writeln!(text, "annulus_{name} {value}").expect("a string takes all");
+        }
+        heading(&mut text, "build_info", "1, with the version as a label.", "gauge");
+        writeln!(text, "annulus_build_info{{version=\"{}\"}} 1", self.version)
+            .expect("a string takes all");
+        text
+    }
+
+    /// Writes a metric with a second label besides the shard, such as the reason of a refusal.
+    fn labelled_to_prometheus<L: Display, C: Display>(
+        &self,
+        text: &mut String,
+        (name, help, kind): (&str, &str, &str),
+        label: &str,
+        pick: impl Fn(&ShardSnapshot) -> &[(L, C)],
+    ) {
+        if self.shards.iter().any(|shard| !pick(shard).is_empty()) {
+            heading(text, name, help, kind);
+        }
+        for shard in &self.shards {
+            for (of, count) in pick(shard) {
+                let number = shard.shard;
+                writeln!(text, "annulus_{name}{{shard=\"{number}\",{label}=\"{of}\"}} {count}")
+                    .expect("a string takes all");
+            }
+        }
+    }
+
+    /// Latencies of the whole node, with borders close enough for a tail within a tenth.
+    fn fine_latencies_to_prometheus(&self, text: &mut String) {
+        let name = "request_seconds";
+        heading(text, name, "From a request's frame to its reply, in fine steps.", "histogram");
+        let reads = self.latency(|metrics| &metrics.read_latency);
+        let writes = self.latency(|metrics| &metrics.write_latency);
+        for (operation, latency) in [("read", reads), ("write", writes)] {
+            let label = format!("operation=\"{operation}\"");
+            histogram(text, name, &label, &latency, latency.counts_below_tenths());
+        }
+    }
+
+    fn namespaces_to_prometheus(&self, text: &mut String) {
+        type Pick = fn(&NamespaceNumbers) -> u64;
+        let all = self.namespaces();
+        let metrics: [(&str, &str, &str, Pick); 5] = [
+            ("namespace_gets_total", "Gets answered, by namespace.", "counter", |it| it.gets),
+            ("namespace_writes_total", "Puts and deletes answered.", "counter", |it| it.writes),
+            ("namespace_errors_total", "Requests that failed.", "counter", |it| it.errors),
+            ("namespace_keys", "Keys on this node, estimated.", "gauge", |it| it.stored.keys),
+            (
+                "namespace_bytes",
+                "Bytes of keys and values on this node, estimated.",
+                "gauge",
+                |it| it.stored.bytes,
+            ),
+        ];
+        for (name, help, kind, pick) in metrics {
+            heading(text, name, help, kind);
+            for (namespace, numbers, _) in &all {
+                let value = pick(numbers);
+                writeln!(text, "annulus_{name}{{namespace=\"{namespace}\"}} {value}")
+                    .expect("a string takes all");
+            }
+        }
+        let name = "namespace_request_seconds";
+        heading(text, name, "Latencies of the busiest namespaces.", "histogram");
+        for (namespace, _, latency) in &all {
+            let Some(latency) = latency else { continue };
+            let borders = (14..=31).map(|power| (1 << power, latency.count_below_power(power)));
+            histogram(text, name, &format!("namespace=\"{namespace}\""), latency, borders);
+        }
+    }
+
+    fn members_to_prometheus(&self, text: &mut String) {
+        // All shards have the same member list.
+        let members = self.shards.first().map_or(&[][..], |shard| &shard.members);
+        let name = "member_status";
+        if !members.is_empty() {
+            let help = "0 alive, 1 suspect, 2 unreachable, 3 down, as gossip has it.";
+            heading(text, name, help, "gauge");
+        }
+        for member in members {
+            let (node, status) = (member.node, member.status as u8);
+            writeln!(text, "annulus_{name}{{member=\"{node}\"}} {status}")
+                .expect("a string takes all");
+        }
+    }
+
+    fn standing_to_prometheus(&self, text: &mut String) {
+        type Pick = fn(&Standing) -> Option<u64>;
+        let all: [(&str, &str, Pick); 2] = [
+            ("hints_owed", "Hints: writes that some replica has not confirmed.", |it| {
+                it.hints_owed
+            }),
+            ("as_of_lag_ms", "How far the partition that lags most may lag behind.", |it| {
+                it.as_of_lag_ms
+            }),
+        ];
+        for (name, help, pick) in all {
+            let known: Vec<(u32, u64)> = self
+                .shards
+                .iter()
+                .filter_map(|shard| Some((shard.shard, pick(&shard.standing)?)))
+                .collect();
+            if !known.is_empty() {
+                heading(text, name, help, "gauge");
+            }
+            known.into_iter().for_each(|(shard, value)| line(text, name, shard, value));
+        }
+    }
+
+    fn latencies_to_prometheus(&self, text: &mut String) {
+        type Pick = fn(&ShardMetrics) -> &Latency;
+        let all: [(&str, &str, Pick); 3] = [
+            ("read_latency_seconds", "From a get's frame to its reply.", |m| &m.read_latency),
+            ("write_latency_seconds", "From a write's frame to its reply.", |m| &m.write_latency),
+            ("turn_seconds", "Turns of the shard's loop: requests wait for their end.", |m| {
+                &m.turn_time
+            }),
+        ];
+        for (name, help, pick) in all {
+            heading(text, name, help, "histogram");
+            for shard in &self.shards {
+                let latency = pick(&shard.metrics);
+                // Powers of two in nanoseconds are bucket borders, so the counts are exact: 1 us to 8.6 s.
+                let borders = (10..=33).map(|power| (1 << power, latency.count_below_power(power)));
+                histogram(text, name, &format!("shard=\"{}\"", shard.shard), latency, borders);
+            }
+        }
+    }
+}
+
+/// Writes a histogram from its borders in nanoseconds, and the number of latencies below each.
+fn histogram(
+    text: &mut String,
+    name: &str,
+    label: &str,
+    latency: &Latency,
+    borders: impl Iterator<Item = (u64, u64)>,
+) {
+    let mut say = |line: std::fmt::Arguments<'_>| text.write_fmt(line).expect("a string takes all");
+    for (border, below) in borders {
+        let le = border as f64 / 1e9;
+        say(format_args!("annulus_{name}_bucket{{{label},le=\"{le}\"}} {below}\n"));
+    }
+    let (count, sum) = (latency.count(), latency.sum_nanos() as f64 / 1e9);
+    say(format_args!("annulus_{name}_bucket{{{label},le=\"+Inf\"}} {count}\n"));
+    say(format_args!(
+        "annulus_{name}_sum{{{label}}} {sum}\nannulus_{name}_count{{{label}}} {count}\n"
+    ));
+}
+
+fn heading(text: &mut String, name: &str, help: &str, kind: &str) {
+    writeln!(text, "# HELP annulus_{name} {}\n# TYPE annulus_{name} {kind}", help.trim())
+        .expect("a string takes all");
+}
+
+fn line(text: &mut String, name: &str, shard: u32, value: u64) {
+    writeln!(text, "annulus_{name}{{shard=\"{shard}\"}} {value}").expect("a string takes all");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::node;
+
+    #[test]
+    fn prometheus_text_is_well_formed() {
+        let text = node().to_prometheus();
+        assert!(text.contains("\nannulus_gets_total{shard=\"1\"} 5\n"), "{text}");
+        assert!(
+            text.contains(
+                "annulus_read_latency_seconds_bucket{shard=\"0\",le=\"0.000001024\"} 0\n"
+            )
+        );
+        assert!(
+            text.contains(
+                "annulus_read_latency_seconds_bucket{shard=\"0\",le=\"0.000002048\"} 1\n"
+            )
+        );
+        assert!(
+            text.contains("\nannulus_namespace_gets_total{namespace=\"default\"} 6\n"),
+            "{text}"
+        );
+        let mut announced = std::collections::BTreeSet::new();
+        for line in text.lines() {
+            if let Some(rest) = line.strip_prefix("# TYPE ") {
+                assert!(announced.insert(rest.split(' ').next().unwrap()), "{line}");
+            } else if !line.starts_with('#') {
+                let (name, value) = line.rsplit_once(' ').unwrap();
+                assert!(value.parse::<f64>().is_ok(), "{line}");
+                let name = name.split('{').next().unwrap();
+                let base = ["_bucket", "_sum", "_count"].iter().find_map(|s| name.strip_suffix(s));
+                assert!(announced.contains(name) || base.is_some_and(|n| announced.contains(n)));
+            }
+        }
+    }
+
+    /// An alert on a metric that does not exist never fires.
+    #[test]
+    fn what_alerts_dashboard_and_their_page_name_exists() {
+        let text = node().to_prometheus();
+        let is_of_name = |letter: char| letter.is_ascii_alphanumeric() || letter == '_';
+        for (file, count) in [
+            (include_str!("../../../../tuning/notes/watching.md"), 3),
+            (include_str!("../../../../tuning/alerts.yml"), 15),
+            (include_str!("../../../../tuning/dashboard.json"), 25),
+        ] {
+            let mut named = 0;
+            for (at, _) in file.match_indices("annulus_") {
+                let name = file[at..].split(|letter| !is_of_name(letter)).next().unwrap();
+                assert!(text.contains(&format!("\n{name}")), "{name}");
+                named += 1;
+            }
+            assert!(named >= count, "{named}");
+        }
+    }
+}

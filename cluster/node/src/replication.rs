@@ -1,0 +1,449 @@
+//! The replication services of one shard: it coordinates client requests over the replicas of their keys and
+//! serves the requests of other coordinators.
+//!
+//! ```text
+//! client request     -> coordinator.rs    plan, apply here, send -> acks -> reply
+//!                       linearizable.rs   keys of linearizable namespaces: one register each
+//!                       truncation.rs     holds requests while the nodes switch to a namespace's new ID
+//! node message       -> messages.rs       dispatch to a service
+//!                       replica.rs        check, merge or read   -> reply to the node
+//!                       hints.rs          records kept for absent replicas, within a quota
+//!                       fence.rs          refuses requests of an older topology
+//!                       early.rs          requests that wait for a newer schema, or for this node's start
+//! background         -> anti_entropy.rs   what each replica has seen, and what it lacks
+//!                       settings.rs       exchange of schema and topology
+//!                       streaming.rs      catch-up, rebuild and repair
+//!                       membership.rs     which nodes are alive; clock.rs: clock offsets
+//!                       rebalance.rs      partitions that move, split, or lose a replica for good
+//! operator command   -> commands.rs       replies for the whole cluster; changes go to `consensus.rs`
+//! ```
+//!
+//! Invariant: handlers only queue envelopes, which are sent at the end of the loop iteration, so no handler
+//! needs the links. Each service owns its state and gets what it needs of another as an argument.
+
+pub(crate) mod anti_entropy;
+pub(crate) mod clock;
+pub(crate) mod commands;
+pub(crate) mod consensus;
+pub(crate) mod coordinator;
+mod early;
+pub(crate) mod fence;
+pub(crate) mod hints;
+pub(crate) mod linearizable;
+pub(crate) mod membership;
+pub(crate) mod messages;
+pub(crate) mod rebalance;
+pub(crate) mod replica;
+pub(crate) mod settings;
+pub(crate) mod streaming;
+pub(crate) mod truncation;
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use annulus_cluster::anti_entropy::{
+    Moves as TrackedMoves, Options as TrackingOptions, PeerShard, Shared, Tracking,
+};
+use annulus_cluster::coordinator::{Coordinator, CoordinatorOptions, Fallbacks, Standing};
+use annulus_cluster::message::envelope;
+use annulus_cluster::rebalance::ClusterMap;
+use annulus_cluster::rebalance::plan::Rules;
+use annulus_cluster::{NodeId, Topology};
+use annulus_engine::disk::Disk;
+use annulus_engine::model::{Instant, Timestamp};
+use annulus_engine::runtime::Runtime;
+use annulus_engine::shard::Shard;
+
+use crate::context::Context;
+use crate::context::answer::Responder;
+use crate::context::late::LateRecords;
+use crate::context::links::Links;
+use crate::context::mesh::ShardMap;
+use crate::metrics::ShardSnapshot;
+use crate::replication::anti_entropy::AntiEntropy;
+use crate::replication::clock::Clock;
+use crate::replication::commands::Commands;
+use crate::replication::consensus::Registers;
+use crate::replication::coordinator::forward::Forwards;
+use crate::replication::coordinator::operations::Operations;
+use crate::replication::early::EarlyRequests;
+use crate::replication::hints::Hints;
+use crate::replication::linearizable::Keys;
+pub use crate::replication::linearizable::with_client_record;
+use crate::replication::membership::Gossip;
+use crate::replication::rebalance::absent::Absent;
+use crate::replication::rebalance::moves::Moves;
+use crate::replication::rebalance::split::split_shard;
+use crate::replication::replica::Replica;
+use crate::replication::settings::Settings;
+use crate::replication::streaming::catch_up::CatchUp;
+use crate::replication::streaming::rebuild::Rebuild;
+use crate::replication::streaming::repair::Repair;
+use crate::replication::streaming::session::Session;
+
+/// Cluster configuration of a shard server.
+#[derive(Clone, Debug)]
+pub struct ReplicationOptions {
+    /// Members and placement.
+    pub topology: Rc<Topology>,
+    /// Boot epoch: counts the starts of this node, so that peers can tell them apart.
+    pub life: u64,
+    /// Hint quota of this shard: most bytes of records kept for partitions that it is no replica of.
+    pub room_bytes_max: u64,
+    /// Rules by which partitions move: all of them, except in tests that show what each is for.
+    pub rules: Rules,
+    /// Nanoseconds that a node must be down before it is removed; `None`: it is never removed.
+    pub replace_after: Option<u64>,
+    /// Whether timestamps of other nodes are followed when they run far ahead of the clock: always, except
+    /// in a test that shows why.
+    pub follows_stamps: bool,
+}
+
+/// The replication state of one shard, by service.
+pub(crate) struct Replication {
+    pub(crate) operations: Operations,
+    pub(crate) forwards: Forwards,
+    pub(crate) replica: Replica,
+    /// Boot epoch of the node, and how often this shard was reopened since.
+    life: (u64, u64),
+    settings: Settings,
+    early: EarlyRequests,
+    /// The nodes whose number of shards is known to differ from this node's.
+    other_shard_counts: BTreeMap<NodeId, u32>,
+    fallbacks: Fallbacks,
+    pub(crate) catch_up: CatchUp,
+    pub(crate) repair: Repair,
+    pub(crate) rebuild: Rebuild,
+    pub(crate) gossip: Gossip,
+    pub(crate) registers: Registers,
+    pub(crate) keys: Keys,
+    pub(crate) moves: Moves,
+    pub(crate) absent: Absent,
+    anti_entropy: AntiEntropy,
+}
+
+/// First request id of a boot epoch. Ids of earlier epochs are never reused.
+pub(crate) fn first_id(life: u64) -> u64 {
+    life << 32
+}
+
+/// Forgets gaps of partitions that other shards of the node own: no peer would ever close them, and this
+/// shard could not report itself complete.
+pub(crate) fn forget_gaps_of_others<D: Disk, R: Runtime>(shard: &Shard<D, R>, map: ShardMap) {
+    let all = map.cut().all();
+    let others = all.filter(|partition| !map.is_own(*partition));
+    others.for_each(|partition| shard.forget_gap(partition));
+}
+
+/// Most reopenings of a shard in one boot epoch that get a tracking epoch of their own.
+const LIVES_OF_A_START: u64 = 64;
+
+/// Tracking epoch of a shard: grows with each reopening and with each start of the node.
+fn life_of_tracking(start: u64, revivals: u64) -> u64 {
+    start * LIVES_OF_A_START + revivals.min(LIVES_OF_A_START - 1)
+}
+
+impl Replication {
+    pub(crate) fn new(
+        options: ReplicationOptions,
+        cluster: u128,
+        map: ShardMap,
+        clock: Clock,
+        (floor, now): (Timestamp, Instant),
+    ) -> Replication {
+        let own = options.topology.own();
+        let shared = Shared::new(&options.topology, map.own(), map.count());
+        let first_id = first_id(options.life);
+        let registers = Registers::new(&options, cluster, map);
+        let mut coordinator = Coordinator::new(own, CoordinatorOptions::default(), first_id);
+        for node in options.topology.nodes().iter().filter(|node| node.id != own) {
+            coordinator.health_mut().set_linked(node.id, false);
+        }
+        let keys = Keys::new(options.topology.partition_bits(), floor, first_id);
+        let gossip = Gossip::new(&options.topology, clock, options.life, map.own(), now);
+        let moves = Moves::new(options.rules, now);
+        let mut tracking = Tracking::new(
+            own,
+            life_of_tracking(options.life, 0),
+            TrackingOptions::default(),
+            shared,
+        );
+        tracking.set_epoch(options.topology.generation());
+        let topology = Rc::clone(&options.topology);
+        let mut replication = Replication {
+            operations: Operations::new(coordinator),
+            forwards: Forwards::new(&topology, now),
+            replica: Replica { tracking, hints: Hints::new(options.room_bytes_max) },
+            moves,
+            absent: Absent::new(options.replace_after, now),
+            life: (options.life, 0),
+            settings: Settings::new(&topology, now),
+            early: EarlyRequests::default(),
+            other_shard_counts: BTreeMap::new(),
+            fallbacks: Fallbacks::default(),
+            catch_up: CatchUp::default(),
+            repair: Repair::new(options.life, now),
+            rebuild: Rebuild::new(now),
+            gossip,
+            registers,
+            keys,
+            anti_entropy: AntiEntropy::new(now),
+        };
+        replication.operations.note_distances(&topology);
+        replication
+    }
+
+    /// When the next loop iteration is due without an event.
+    pub(crate) fn next_timeout(&mut self) -> Instant {
+        let operations = self.operations.coordinator.next_timeout();
+        let forwards = self.forwards.next_timeout();
+        let registers = self.registers.next_timeout();
+        let keys = self.keys.next_timeout();
+        let relays = self.operations.relays.next_timeout();
+        let requests =
+            operations.into_iter().chain(forwards).chain(relays).chain(self.early.next_timeout());
+        let soonest = requests.chain(registers).chain(keys).min();
+        let background = self.anti_entropy.next_exchange.min(self.repair.next_timeout());
+        let background = self.gossip.next_timeout().map_or(background, |at| at.min(background));
+        soonest.map_or(background, |at| at.min(background))
+    }
+
+    /// Whether the other node is known to have restarted since boot epoch `start`.
+    fn has_started_since(&self, from: PeerShard, start: u64) -> bool {
+        self.replica.tracking.knows_later_life(from, life_of_tracking(start, LIVES_OF_A_START - 1))
+    }
+
+    /// The largest request window among the other replicas.
+    pub(crate) fn window(&self, own: NodeId) -> Option<u32> {
+        self.operations.coordinator.health().window(own)
+    }
+
+    /// Adds the hint metrics.
+    pub(crate) fn note_hints(&self, snapshot: &mut ShardSnapshot) {
+        self.replica.hints.note_in(snapshot);
+    }
+
+    pub(crate) fn late_records(&self) -> LateRecords {
+        self.keys.late()
+    }
+
+    /// Whether no request waits for another node.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.forwards.is_empty()
+            && self.early.is_empty()
+            && self.operations.is_empty()
+            && self.registers.is_idle()
+            && self.keys.is_idle()
+    }
+
+    /// The shard was reopened, which is a restart to the other replicas: unsynced writes are gone, purge
+    /// floors are unknown, gaps may have opened. Tracking begins a new epoch, and the others announce
+    /// everything again.
+    pub(crate) fn replicate_anew<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
+        forget_gaps_of_others(&cx.store, cx.map);
+        self.track_anew(cx, None);
+        self.replica.hints.count(cx, &self.replica.tracking);
+        self.keys.forget_promises(cx);
+    }
+
+    /// The present topology as tracking needs it.
+    fn shared<D: Disk, R: Runtime>(&self, cx: &Context<D, R>) -> Shared {
+        let mut shared = Shared::new(&cx.network.topology, cx.map.own(), cx.map.count());
+        for (node, count) in &self.other_shard_counts {
+            shared.members.entry(*node).and_modify(|assumed| *assumed = *count);
+        }
+        shared
+    }
+
+    /// A link has reported a node's number of shards. If tracking assumed another one, it has exchanged
+    /// announcements with the wrong shards, and begins again.
+    fn note_shard_count<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        node: NodeId,
+        count: u32,
+    ) {
+        let assumed = match count == cx.map.count() {
+            true => self.other_shard_counts.remove(&node),
+            false => self.other_shard_counts.insert(node, count),
+        };
+        if assumed.unwrap_or(cx.map.count()) != count {
+            self.track_anew(cx, None);
+        }
+    }
+
+    /// Begins a new tracking epoch. `known_since`: the topology generation since which the other nodes know
+    /// what this node holds; the present one if `None`.
+    fn track_anew<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        known_since: Option<u32>,
+    ) {
+        let shared = self.shared(cx);
+        // Pages in flight merge into the previous shard instance, which accepts nothing.
+        self.catch_up.sessions.clear();
+        self.life.1 += 1;
+        let (start, revivals) = self.life;
+        if revivals >= LIVES_OF_A_START {
+            // Epochs are used up: floors are announced again, and the known state stays.
+            self.replica.tracking.set_shared(shared);
+        } else {
+            let (own, life) = (cx.network.topology.own(), life_of_tracking(start, revivals));
+            let generation = known_since.unwrap_or(shared.moves.generation);
+            let moves = TrackedMoves { generation, ..shared.moves.clone() };
+            let first = Shared { moves, ..shared.clone() };
+            self.replica.tracking = Tracking::new(own, life, TrackingOptions::default(), first);
+            if known_since.is_some() {
+                self.replica.tracking.set_shared(shared);
+            }
+            self.replica.tracking.set_epoch(cx.network.fence.confirmed);
+        }
+    }
+
+    /// The schema has changed here: apply the new placement and announce the schema.
+    pub(crate) fn spread_settings<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
+        let mut moved = Some(Vec::new());
+        let schema = Rc::clone(&cx.schema);
+        let placement_groups = schema.placement_groups();
+        let before = Rc::clone(&cx.network.topology);
+        let generation = cx.schema.map().map_or(before.generation(), |map| map.generation);
+        let is_news =
+            *before.placement_groups() != placement_groups || generation != before.generation();
+        if is_news && split_shard(cx, &mut self.operations, &mut self.keys, self.life.1) {
+            let (bits, nodes) = (before.partition_bits(), before.nodes().to_vec());
+            let topology = match cx.schema.map() {
+                Some(map) => before.follow(map, placement_groups, cx.services.known_rings()),
+                None => Topology::new(before.own(), bits, nodes, placement_groups),
+            };
+            match topology {
+                Ok(topology) => {
+                    let topology = Rc::new(topology);
+                    cx.network.topology = Rc::clone(&topology);
+                    moved = topology.moved_since(&before);
+                    match &moved {
+                        _ if topology.cut() != before.cut() => self.follow_split(cx, &before),
+                        Some(moved) => self.replica.tracking.follow(&topology, moved),
+                        None => {
+                            let shared = self.shared(cx);
+                            self.replica.tracking.set_shared(shared);
+                        }
+                    }
+                    self.members_follow(cx, &before);
+                    self.replica.hints.begin_grace(&before);
+                    match &moved {
+                        Some(moved) => {
+                            self.replica.hints.count_of(cx, &self.replica.tracking, moved)
+                        }
+                        None => self.replica.hints.count(cx, &self.replica.tracking),
+                    }
+                }
+                Err(error) => tracing::error!(?error, "no placement for these namespaces"),
+            }
+        }
+        // Also for the first topology after a start, which is no change.
+        let (moment, voters) = (cx.moment(), cx.schema.map().map(ClusterMap::voters));
+        if let Some(voters) = voters {
+            self.registers.set_voters(moment, voters);
+        }
+        self.repair.place(cx, moved);
+        cx.tell_all_settings();
+    }
+
+    /// Updates all services that depend on the topology.
+    fn members_follow<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, before: &Topology) {
+        let topology = Rc::clone(&cx.network.topology);
+        let ids = |topology: &Topology| -> Vec<NodeId> {
+            topology.nodes().iter().map(|node| node.id).collect()
+        };
+        if ids(&topology) != ids(before) {
+            for node in ids(&topology).into_iter().filter(|node| before.node(*node).is_none()) {
+                let is_linked = cx.network.peers.contains_key(&node);
+                self.operations.coordinator.health_mut().set_linked(node, is_linked);
+            }
+            self.gossip.follow(cx);
+        }
+        self.operations.note_distances(&cx.network.topology);
+        self.moves.follow(cx, before.generation());
+        // End catch-up sessions of partitions that this node no longer holds.
+        let own = topology.own();
+        let sessions = self.catch_up.sessions.iter().map(|fetch| &fetch.session);
+        let is_over = |session: &&Session| !topology.holders(session.partition).contains(&own);
+        let over = sessions.filter(is_over).map(|session| session.id);
+        for id in over.collect::<Vec<_>>() {
+            self.catch_up.end(cx, &mut self.replica.tracking, id, false);
+        }
+    }
+
+    /// The topology has more partitions: reset all state that is kept by partition.
+    fn follow_split<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, before: &Topology) {
+        let now = cx.network.topology.generation();
+        // The topology right after a split moves no partition.
+        let known_since = (before.generation() + 1 == now).then_some(before.generation());
+        self.track_anew(cx, known_since);
+        self.rebuild.forget();
+        self.repair.replant(cx);
+    }
+
+    /// The services that handle operator commands.
+    pub(crate) fn commands(&mut self) -> Commands<'_> {
+        let Replication { gossip, registers, forwards, absent, moves, operations, .. } = self;
+        Commands { gossip, registers, forwards, absent, moves, health: operations.health() }
+    }
+
+    /// The end of a loop iteration: carries out the decisions and sends all envelopes.
+    pub(crate) fn turn<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        clients: &mut impl Responder,
+        links: &mut dyn Links,
+    ) -> bool {
+        let mut worked = cx.network.truncations.next_timeout().is_some_and(|due| due <= cx.now);
+        if worked {
+            truncation::review_truncations(self, cx, clients);
+        }
+        worked |=
+            self.forwards.end_forwards_to_lost(cx, self.operations.coordinator.health(), clients);
+        worked |= self.retry_early(cx, clients);
+        worked |= self.operations.act(cx, &mut self.replica, &mut self.forwards, clients);
+        worked |= self.keys.turn(cx, &self.replica, clients);
+        worked |= self.registers.turn(cx);
+        let Replication { anti_entropy, replica, moves, catch_up, rebuild, .. } = self;
+        if anti_entropy.turn(cx, replica, moves, catch_up, rebuild) {
+            self.spread_settings(cx);
+        }
+        self.settings.turn(cx);
+        let (health, settings) = (self.operations.health(), &self.settings);
+        let lacks_schema = |node, generation| {
+            health.standing(node) == Standing::Healthy && !settings.has_reached(node, generation)
+        };
+        if self.moves.confirm_map(cx, lacks_schema) {
+            self.replica.hints.end_grace();
+            self.replica.tracking.set_epoch(cx.network.fence.confirmed);
+        }
+        self.moves.turn(cx, &self.gossip, &self.replica, &mut self.registers);
+        self.moves.places_turn(cx, &self.gossip, &mut self.forwards);
+        self.absent.turn(cx, &self.gossip, &mut self.registers, &mut self.forwards);
+        self.repair.turn(cx);
+        if let Some(views) = self.gossip.turn(cx) {
+            self.gossip.take_views(cx, &mut self.operations, &mut self.forwards, views);
+        }
+        worked |= self.forwards.expire_forwards(cx, clients);
+        let mark = envelope::mark(cx.map.cut().splits);
+        let mut not_sent = Vec::new();
+        worked |= cx.network.outbox.send(mark, |to, lane, bytes| {
+            // All exchanges tolerate a lost envelope. Only forwarded requests can go to another node.
+            if links.send(to, lane, bytes).is_err() && !self.forwards.is_empty() {
+                not_sent.push(bytes.to_vec());
+            }
+        });
+        for bytes in not_sent {
+            self.forwards.not_sent(
+                cx,
+                self.operations.coordinator.health(),
+                &bytes[usize::from(mark.is_some())..],
+                clients,
+            );
+        }
+        worked
+    }
+}

@@ -1,0 +1,498 @@
+//! Keys of linearizable namespaces: this shard as a proposer, and as an acceptor for other proposers.
+//!
+//! ```text
+//! get, put, del -> the first healthy replica -> KeyOp -> KeyAsk, KeyAccept -> replicas, itself included
+//!                                                  <- KeySaid, WriteDone
+//!                                         -> reply
+//! KeyAsk     -> promise, ceiling, what the key holds   -> KeySaid
+//! KeyAccept  -> the promise still holds -> the log     -> WriteDone, when it is durable
+//! begin.rs      starts an operation
+//! steps.rs      carries out its steps
+//! answer.rs     replies to the client
+//! serve.rs      replies to other proposers
+//! late.rs       records that arrive by catch-up, repair and rebuild
+//! ```
+//!
+//! Invariant: steps are carried out at the end of the loop iteration, where replies find their connection.
+//! A version that was drawn ends as a record or as a void, whatever becomes of its operation. Without a
+//! majority of replicas an operation is refused by its deadline; what waits is bounded in number and bytes.
+//! `annulus_cluster::linearizable` has the protocol and why it is correct.
+
+pub(crate) mod answer;
+pub(crate) mod begin;
+pub(crate) mod serve;
+pub(crate) mod steps;
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::rc::Rc;
+
+use annulus_cluster::NodeId;
+use annulus_cluster::anti_entropy::PeerShard;
+use annulus_cluster::coordinator::Moment;
+use annulus_cluster::linearizable::{
+    Ended, Goal, Head, Kept, KeyOp, Memory, Promises, Recent, Shown, Step, Version, value,
+};
+use annulus_cluster::message::{KeyAsk, KeyResult, Want, WriteResult};
+use annulus_engine::disk::Disk;
+use annulus_engine::model::{Instant, NamespaceId, Record, Timestamp, Token};
+use annulus_engine::runtime::Runtime;
+use annulus_net::wire::status::Status;
+
+use crate::context::Context;
+use crate::context::admission::Place;
+use crate::context::answer::{Origin, Responder};
+use crate::context::done::{Done, KeyRead};
+use crate::context::late::{LateRecords, Wanted};
+use crate::replication::coordinator::trace::Trace;
+pub use crate::replication::linearizable::answer::with_client_record;
+use crate::replication::linearizable::serve::Said;
+
+/// Marks the request ids of these operations; the coordinator's ids never have this bit.
+const KEY_ID: u64 = 1 << 63;
+
+/// For how long after its start an operation is resumed while its partition moves, in nanoseconds.
+const RESUMING_NANOS_MAX: u64 = 3_000_000_000;
+
+/// A put or delete.
+#[derive(Debug)]
+struct Write {
+    /// The stored value; `None` to delete.
+    value: Option<Vec<u8>>,
+    expiry_ms: u64,
+}
+
+/// One operation.
+#[derive(Debug)]
+struct Operation {
+    machine: KeyOp,
+    /// `None` for repairs.
+    origin: Option<Origin>,
+    token: Token,
+    namespace: NamespaceId,
+    key: Vec<u8>,
+    write: Option<Write>,
+    version_only: bool,
+    /// The topology generation that gave its replicas.
+    epoch: u32,
+    /// Every write up to this timestamp was here before anything was read.
+    as_of: Timestamp,
+    /// The version that was drawn and not used.
+    version: Option<Version>,
+    /// The proposed record.
+    record: Option<Record>,
+    /// With this record, replicas promise this proposer's ballots up to this timestamp.
+    until: Timestamp,
+    /// Full records that replicas returned for it.
+    whole: BTreeMap<NodeId, Option<Record>>,
+    bytes: usize,
+    began: Instant,
+    /// Its key in `timers`.
+    due: Instant,
+    trace: Option<Box<Trace>>,
+}
+
+impl Operation {
+    /// Whether a client's operation may have failed only because its partition moves: its topology is outdated,
+    /// a replica has another one, or a new replica does not vote yet.
+    fn should_resume<D: Disk, R: Runtime>(&self, cx: &Context<D, R>) -> bool {
+        if !self.machine.is_resumable() || self.origin.is_none() {
+            return false;
+        }
+        let topology = &cx.network.topology;
+        let partition = self.token.partition(topology.partition_bits());
+        let is_moving = topology.other_replicas(partition).is_some()
+            && self.machine.has_failed_replicas()
+            && cx.now.nanos_since(self.began) < RESUMING_NANOS_MAX;
+        (is_moving || self.epoch != topology.generation())
+            && topology.is_replica_of(partition, topology.own())
+    }
+}
+
+/// An operation that is about to begin.
+struct Begun {
+    token: Token,
+    namespace: NamespaceId,
+    key: Vec<u8>,
+    goal: Goal,
+    write: Option<Write>,
+    needed: usize,
+}
+
+/// The proposer and acceptor state of a shard.
+pub(crate) struct Keys {
+    pub(in crate::replication) promises: Rc<RefCell<Promises>>,
+    wanted: Rc<RefCell<Wanted>>,
+    recent: Recent,
+    operations: BTreeMap<u64, Operation>,
+    lines: BTreeMap<Token, VecDeque<u64>>,
+    timers: BTreeSet<(Instant, u64)>,
+    mending: BTreeMap<u64, (NamespaceId, Vec<u8>)>,
+    /// Steps to carry out at the end of the loop iteration.
+    steps: Vec<(u64, Step)>,
+    bytes: usize,
+    next_id: u64,
+}
+
+impl Keys {
+    /// For a shard that opens. Its ids differ from those of earlier starts.
+    pub(super) fn new(partition_bits: u32, floor: Timestamp, first_id: u64) -> Keys {
+        Keys {
+            promises: Rc::new(RefCell::new(Promises::new(partition_bits, floor))),
+            wanted: Rc::default(),
+            recent: Recent::default(),
+            operations: BTreeMap::new(),
+            lines: BTreeMap::new(),
+            timers: BTreeSet::new(),
+            mending: BTreeMap::new(),
+            steps: Vec::new(),
+            bytes: 0,
+            next_id: first_id | KEY_ID,
+        }
+    }
+
+    /// Whether a request id belongs to these operations.
+    pub(super) fn is_key_id(id: u64) -> bool {
+        id & KEY_ID != 0
+    }
+
+    pub(super) fn next_timeout(&self) -> Option<Instant> {
+        self.timers.first().map(|(due, _)| *due)
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.operations.values().all(|operation| operation.origin.is_none())
+    }
+
+    pub(super) fn late(&self) -> LateRecords {
+        LateRecords::new(&self.promises, &self.wanted)
+    }
+
+    /// Partitions were split this many more times.
+    pub(super) fn split(&self, splits: u32) {
+        (0..splits).for_each(|_| self.promises.borrow_mut().split());
+    }
+
+    /// A replica has restarted and may have forgotten its promises.
+    pub(super) fn bar(&self) {
+        self.promises.borrow_mut().bar();
+    }
+
+    /// Starts the first operation in a key's queue, with what its predecessor left in `recent`.
+    fn take_turn(&mut self, moment: Moment, token: Token) {
+        let first = self.lines.get(&token).and_then(VecDeque::front).copied();
+        let Some(id) = first else { return };
+        let Some(operation) = self.operations.get(&id) else { return };
+        let key = (operation.namespace, operation.key.as_slice());
+        let kept = self.recent.take(token, key, operation.epoch);
+        self.tell(id, |machine, out| machine.turn_came(moment, kept, out));
+    }
+
+    /// Keeps what a majority has accepted, for the next write of the key.
+    fn keep(&mut self, operation: &Operation) {
+        if let Some(record) = &operation.record
+            && operation.machine.is_accepted()
+            && operation.until > record.timestamp
+        {
+            let record = record.as_ref();
+            let (head, memory) = (Head::of(&record), value::memory_of(&record));
+            let kept = Kept { until: operation.until, head, memory };
+            let key = (operation.namespace, operation.key.as_slice());
+            self.recent.keep(operation.token, key, operation.epoch, kept);
+        }
+    }
+
+    /// Adds a step to the operation's trace, if the client wants one.
+    fn note(&mut self, id: u64, note: impl FnOnce(&mut Trace)) {
+        if let Some(operation) = self.operations.get_mut(&id)
+            && let Some(trace) = &mut operation.trace
+        {
+            note(trace);
+        }
+    }
+
+    /// Passes an event to an operation's state machine.
+    fn tell<T>(
+        &mut self,
+        id: u64,
+        tell: impl FnOnce(&mut KeyOp, &mut Vec<Step>) -> T,
+    ) -> Option<T> {
+        let operation = self.operations.get_mut(&id)?;
+        let mut out = Vec::new();
+        let told = tell(&mut operation.machine, &mut out);
+        self.steps.extend(out.into_iter().map(|step| (id, step)));
+        let due = operation.machine.next_timeout();
+        if due != operation.due {
+            self.timers.remove(&(operation.due, id));
+            self.timers.insert((due, id));
+            operation.due = due;
+        }
+        Some(told)
+    }
+}
+
+impl Keys {
+    /// A proposer's request; `from` is `None` for this shard's own operation `id`.
+    pub(in crate::replication) fn asked<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        from: Option<PeerShard>,
+        id: u64,
+        epoch: u32,
+        ask: &KeyAsk<'_>,
+    ) {
+        if let Some(said) = serve::ask(cx, &self.promises, from, id, epoch, ask) {
+            self.said_here(cx, id, ask.ballot, said);
+        }
+    }
+
+    /// A key was read for a proposer.
+    pub(crate) fn read_done<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, read: KeyRead) {
+        let (id, ballot) = (read.id, read.ballot);
+        if let Some(said) = serve::read_done(cx, &self.promises, read) {
+            self.said_here(cx, id, ballot, said);
+        }
+    }
+
+    /// This shard has replied to its own proposer.
+    fn said_here<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        id: u64,
+        ballot: Timestamp,
+        said: Said,
+    ) {
+        let own = cx.network.topology.own();
+        match said {
+            Said::Shown(shown, memory, record) => {
+                self.showed(cx, own, id, ballot, (shown, memory), Some(record));
+            }
+            Said::Conflict(seen) => self.promised_to_another(cx.moment(), own, id, ballot, seen),
+            Said::Refused => self.replica_failed(cx, own, id),
+        }
+    }
+
+    /// A replica has replied.
+    pub(in crate::replication) fn said<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        from: NodeId,
+        id: u64,
+        ballot: Timestamp,
+        result: &KeyResult<'_>,
+    ) {
+        let moment = cx.moment();
+        match result {
+            KeyResult::Shown { purged, want, record } => {
+                let Some(operation) = self.operations.get(&id) else { return };
+                let is_of_key = record.is_none_or(|record| {
+                    record.token == operation.token
+                        && record.namespace == operation.namespace
+                        && record.key == operation.key.as_slice()
+                        && value::is_valid(&record)
+                });
+                if !is_of_key {
+                    cx.metrics.borrow_mut().counters.peer_refused += 1;
+                    return self.replica_failed(cx, from, id);
+                }
+                let shown = serve::shown(*purged, record.as_ref());
+                let whole = (*want == Want::Full).then(|| record.map(|record| record.to_owned()));
+                self.showed(cx, from, id, ballot, shown, whole);
+            }
+            KeyResult::Conflict(seen) => {
+                self.promised_to_another(moment, from, id, ballot, *seen);
+            }
+            KeyResult::Refused(_) => self.replica_failed(cx, from, id),
+        }
+    }
+
+    fn promised_to_another(
+        &mut self,
+        moment: Moment,
+        from: NodeId,
+        id: u64,
+        ballot: Timestamp,
+        seen: Timestamp,
+    ) {
+        self.note(id, |trace| trace.failed(moment.now, from, "promised to another"));
+        self.tell(id, |machine, out| machine.refused(moment, from, ballot, seen, out));
+    }
+
+    pub(super) fn end<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        id: u64,
+        ended: Ended,
+        clients: &mut impl Responder,
+    ) {
+        self.void_version(cx, id);
+        let moment = cx.moment();
+        let Some(operation) = self.operations.remove(&id) else { return };
+        self.timers.remove(&(operation.due, id));
+        if operation.should_resume(cx) {
+            return self.resume(cx, id, operation);
+        }
+        self.mending.remove(&id);
+        self.bytes -= operation.bytes;
+        self.keep(&operation);
+        if let Some(line) = self.lines.get_mut(&operation.token) {
+            let was_first = line.front() == Some(&id);
+            line.retain(|other| *other != id);
+            if line.is_empty() {
+                self.lines.remove(&operation.token);
+            } else if was_first {
+                self.take_turn(moment, operation.token);
+            }
+        }
+        let conflicts = operation.machine.conflicts();
+        cx.metrics.borrow_mut().counters.cas_conflicts += u64::from(conflicts);
+        cx.admission.came_through(Place::Replicas, cx.now.nanos_since(operation.began));
+        answer::answer(cx, operation, ended, clients);
+    }
+
+    /// Continues an operation with the present replicas of its key. It gets a new id, so that late replies of
+    /// an earlier topology do not count.
+    fn resume<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &Context<D, R>,
+        id: u64,
+        mut operation: Operation,
+    ) {
+        let topology = &cx.network.topology;
+        let partition = operation.token.partition(topology.partition_bits());
+        operation.machine.resume(cx.moment(), &topology.voters(partition));
+        operation.epoch = topology.generation();
+        operation.due = operation.machine.next_timeout();
+        self.next_id += 1;
+        let line = self.lines.get_mut(&operation.token);
+        if let Some(place) = line.and_then(|line| line.iter_mut().find(|it| **it == id)) {
+            *place = self.next_id;
+        }
+        self.timers.insert((operation.due, self.next_id));
+        self.operations.insert(self.next_id, operation);
+    }
+
+    /// A replica has replied with what it holds and the recent writes that the record remembers.
+    fn showed<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        from: NodeId,
+        id: u64,
+        ballot: Timestamp,
+        (shown, memory): (Shown, Memory),
+        whole: Option<Option<Record>>,
+    ) {
+        let moment = cx.moment();
+        let what = if whole.is_some() { "record" } else { "head" };
+        let found = Some(shown.head.is_some());
+        self.note(id, |trace| trace.replied(moment.now, from, what, Timestamp::ZERO, found));
+        let shown = (shown, memory, whole.is_some());
+        let is_news = self.tell(id, |machine, out| machine.said(moment, from, ballot, shown, out));
+        if let (Some(true), Some(whole), Some(operation)) =
+            (is_news, whole, self.operations.get_mut(&id))
+        {
+            operation.whole.insert(from, whole);
+        }
+    }
+
+    /// A replica has accepted or refused the proposal.
+    pub(super) fn accepted<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        from: NodeId,
+        id: u64,
+        result: WriteResult,
+    ) {
+        let moment = cx.moment();
+        let Some(ballot) = self.proposed_ballot(id) else { return };
+        self.note(id, |trace| match result {
+            WriteResult::Durable => trace.acked(moment.now, from, true),
+            WriteResult::Accepted(_) | WriteResult::Refused(..) => {
+                trace.failed(moment.now, from, "refused");
+            }
+        });
+        self.tell(id, |machine, out| match result {
+            WriteResult::Durable => machine.accepted(moment, from, ballot, out),
+            WriteResult::Refused(status, _) if status == Status::CONDITION_FALSE.0 => {
+                machine.refused(moment, from, ballot, ballot, out);
+            }
+            WriteResult::Accepted(_) | WriteResult::Refused(..) => {
+                machine.failed(moment, from, out);
+            }
+        });
+    }
+
+    /// The proposal is visible on this shard, or its log failed.
+    pub(super) fn logged<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        id: u64,
+        is_visible: bool,
+    ) {
+        let Some(ballot) = self.proposed_ballot(id) else { return };
+        if !is_visible || !serve::must_sync(cx) {
+            return self.stored_here(cx, id, ballot, is_visible);
+        }
+        let (shard, lsn) = (cx.store.clone(), cx.store.appended());
+        cx.spawn(async move {
+            let is_synced = shard.wait_durable(lsn).await.is_ok();
+            Done::ProposalSynced { id, ballot, is_synced }
+        });
+    }
+
+    /// Counts this shard's own vote for the proposal with this ballot.
+    pub(crate) fn stored_here<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        id: u64,
+        ballot: Timestamp,
+        is_stored: bool,
+    ) {
+        if self.proposed_ballot(id) == Some(ballot) {
+            let own = cx.network.topology.own();
+            let result = if is_stored { WriteResult::Durable } else { WriteResult::Accepted(0) };
+            self.accepted(cx, own, id, result);
+        }
+    }
+
+    /// The ballot of the operation's latest proposal.
+    fn proposed_ballot(&self, id: u64) -> Option<Timestamp> {
+        Some(self.operations.get(&id)?.record.as_ref()?.timestamp)
+    }
+
+    /// A node cannot be reached or has restarted: its earlier replies no longer count.
+    pub(super) fn replica_lost<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        node: NodeId,
+    ) {
+        let moment = cx.moment();
+        self.recent.clear();
+        let ids: Vec<u64> = self.operations.keys().copied().collect();
+        for id in ids {
+            self.tell(id, |machine, out| machine.failed(moment, node, out));
+        }
+    }
+
+    /// The version was drawn, and a durable ceiling is above it.
+    pub(crate) fn balloted(&mut self, id: u64, version: Version, is_drawn: bool) {
+        match self.operations.get(&id).and_then(|operation| operation.version) {
+            // Another version was drawn since, or the operation is over.
+            drawn if drawn != Some(version) => {}
+            _ if is_drawn => {
+                self.tell(id, |machine, out| machine.balloted(version, out));
+            }
+            _ => {
+                self.tell(id, |machine, out| machine.not_balloted(out));
+            }
+        }
+    }
+
+    /// The shard was reopened: promises are those of its log, and operations in progress get no replies.
+    pub(super) fn forget_promises<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
+        let floor = cx.store.floor();
+        let bits = cx.map.partition_bits();
+        *self.promises.borrow_mut() = Promises::new(bits, floor);
+        self.recent.clear();
+    }
+}

@@ -1,0 +1,125 @@
+//! How an operation on a register ends, and the reply to its client.
+//!
+//! Invariant: clients see the value as they wrote it, under the version that they were given, however often
+//! it was proposed again.
+
+use annulus_cluster::linearizable::{Ended, Head, value};
+use annulus_engine::disk::Disk;
+use annulus_engine::model::{Kind, Record, RecordRef, Timestamp, Value};
+use annulus_engine::runtime::Runtime;
+use annulus_net::wire::fields::{self, OperationFlags};
+use annulus_net::wire::response::{Failure, ReadFacts, ValueRef, WriteFacts};
+use annulus_net::wire::status::Status;
+
+use crate::context::Context;
+use crate::context::answer::{Answer, Responder};
+use crate::context::reply::ReadKey;
+use crate::replication::linearizable::{Operation, serve};
+
+/// Replies to the client, if one waits.
+pub(super) fn answer<D: Disk, R: Runtime>(
+    cx: &mut Context<D, R>,
+    operation: Operation,
+    ended: Ended,
+    clients: &mut impl Responder,
+) {
+    let Some(origin) = operation.origin else { return };
+    let trace = operation.trace.map_or_else(String::new, |trace| trace.end(cx.now));
+    let trace = trace.as_bytes();
+    cx.watched.usage.get_mut().enter(operation.namespace);
+    match ended {
+        Ended::Read { from, answers } => {
+            let nanos = cx.now.nanos_since(operation.began);
+            cx.count_read(nanos);
+            let found = operation.whole.get(&from).and_then(Option::as_ref);
+            let Operation { namespace, token, .. } = operation;
+            let flags = OperationFlags::default();
+            let key = ReadKey { secret: cx.secret, namespace, token, flags };
+            let version =
+                found.map_or(Timestamp::ZERO, |found| Head::of(&found.as_ref()).version.0);
+            let context = &key.context_of(version);
+            let facts =
+                ReadFacts { as_of: operation.as_of, answers, primaries: answers, context, trace };
+            let is_live = |found: &RecordRef<'_>| Head::of(found).is_live(cx.wall);
+            let found = found.map(Record::as_ref).filter(is_live);
+            let Some(found) = found else {
+                return clients.answer(cx, origin, &Answer::Read(facts, &[]));
+            };
+            cx.metrics.borrow_mut().counters.get_hits += 1;
+            with_client_record(&found, |shown| {
+                let mut value = ValueRef::from(shown);
+                if operation.version_only {
+                    value.value = Value::EMPTY;
+                }
+                clients.answer(cx, origin, &Answer::Read(facts, &[value]));
+            });
+        }
+        Ended::Written((timestamp, dot), acks) => {
+            let is_put = operation.write.is_some_and(|write| write.value.is_some());
+            cx.count_write(operation.began, operation.bytes, is_put);
+            let window_ms = if serve::must_sync(cx) { 0 } else { cx.store.durability_window_ms() };
+            let facts = WriteFacts {
+                version: fields::Version { timestamp, dot },
+                acks,
+                primary: acks,
+                durable: if window_ms == 0 { acks } else { 0 },
+                window_ms,
+                trace,
+                ..WriteFacts::default()
+            };
+            clients.answer(cx, origin, &Answer::Written(facts));
+        }
+        Ended::ConditionFalse(found) => {
+            let (timestamp, dot) = found.unwrap_or_default();
+            let version = fields::Version { timestamp, dot };
+            let facts = WriteFacts { version, trace, ..WriteFacts::default() };
+            clients.answer(cx, origin, &Answer::ConditionFalse(facts));
+        }
+        Ended::NotStarted { answered, is_late } => {
+            let when = if is_late { " in time" } else { "" };
+            let what = format!(
+                "{answered} replicas of the key answered{when}; a majority is needed, and nothing \
+                 was done"
+            );
+            let failure = Failure::new(Status::UNAVAILABLE, &what);
+            clients.answer(cx, origin, &Answer::Failure(failure));
+        }
+        Ended::MayBeApplied(acks) => {
+            let what = "too few replicas of the key have said in time that they have the write";
+            let failure = Failure {
+                acks,
+                primary: acks,
+                durable: acks,
+                ..Failure::new(Status::MAY_BE_APPLIED, what)
+            };
+            clients.answer(cx, origin, &Answer::Failure(failure));
+        }
+        Ended::Forgotten => {
+            let what = "the write's id is too far from the time, or the key has forgotten as old \
+                        ones: an earlier copy may have been made, this one was not";
+            clients.answer(cx, origin, &Answer::Failure(Failure::new(Status::OLD_ID, what)));
+        }
+        // Only repairs end like this, and they have no client.
+        Ended::Mended => {}
+    }
+}
+
+/// Shows a stored record of a register as clients see it: the value as written, under its first version.
+pub fn with_client_record<T>(record: &RecordRef<'_>, show: impl FnOnce(&RecordRef<'_>) -> T) -> T {
+    let Head { version: (timestamp, dot), is_put, expiry_ms, .. } = Head::of(record);
+    if !is_put {
+        let (kind, value) = (Kind::Delete, Value::EMPTY);
+        return show(&RecordRef { kind, timestamp, dot, expiry_ms: 0, value, ..*record });
+    }
+    let head = value::head_size(record);
+    match record.value {
+        Value::Whole(bytes) => {
+            let value = Value::Whole(&bytes[head..]);
+            show(&RecordRef { timestamp, dot, expiry_ms, value, ..*record })
+        }
+        Value::Pieces(pieces) => {
+            let rest = pieces.skip(head);
+            show(&RecordRef { timestamp, dot, expiry_ms, value: rest.value(), ..*record })
+        }
+    }
+}

@@ -346,22 +346,26 @@ impl Network {
     }
 
     /// Returns the id for a request to another node.
+    #[inline]
     pub(crate) fn next_id(&mut self) -> u64 {
         self.next_id += 1;
         self.next_id
     }
 
     /// Queues a message for a shard of another node.
+    #[inline]
     pub(crate) fn post(&mut self, to: PeerShard, lane: Lane, message: &PeerMessage<'_>) {
         self.outbox.post(to, lane, message);
     }
 
     /// Answers a write of another node.
+    #[inline]
     pub(crate) fn answer_write(&mut self, to: PeerShard, id: u64, result: WriteResult) {
         self.post(to, Lane::Foreground, &PeerMessage::WriteDone { id, result });
     }
 
     /// The shard of another node that has the partition, if the node is connected.
+    #[inline]
     pub(crate) fn peer_shard(&self, node: NodeId, partition: PartitionId) -> Option<PeerShard> {
         let peer = self.peers.get(&node)?;
         let shard = self.topology.cut().shard_of(partition, peer.shard_count);

@@ -214,6 +214,7 @@ impl Replication {
     }
 
     /// The largest request window among the other replicas.
+    #[inline]
     pub(crate) fn window(&self, own: NodeId) -> Option<u32> {
         self.operations.coordinator.health().window(own)
     }

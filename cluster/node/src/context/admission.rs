@@ -155,12 +155,14 @@ impl Admission {
 
     /// Sets the widest window of another replica. The clients' windows include it, so that clients wait for
     /// that replica and are not refused.
+    #[inline]
     pub(crate) fn set_replicas(&mut self, requests: Option<u32>) {
         self.replicas = requests;
     }
 
     /// Begins a loop iteration. Its requests have waited in the sockets since the previous one began, if that
     /// one had any work.
+    #[inline]
     pub(crate) fn begin_turn(&mut self, now: Instant) {
         if self.taken > 0 {
             self.least_turn = self.least_turn.min(now.nanos_since(self.turn_began));
@@ -197,6 +199,7 @@ impl Admission {
     }
 
     /// Records that a request that waited in this place was answered, `nanos` after it was received.
+    #[inline]
     pub(crate) fn came_through(&mut self, place: Place, nanos: u64) {
         self.stages[place as usize].took(nanos);
     }
@@ -217,6 +220,7 @@ impl Admission {
     }
 
     /// Most requests of clients that may be in flight; `None` while there is no standing queue.
+    #[inline]
     pub(crate) fn limit(&self) -> Option<u32> {
         self.limit
     }

@@ -64,6 +64,7 @@ pub enum Origin {
 
 impl Origin {
     /// Whether it is a client's request, which is counted here and nowhere else.
+    #[inline]
     pub(crate) fn is_client(&self) -> bool {
         match self {
             Origin::Connection(..)
@@ -100,6 +101,7 @@ impl Answer<'_> {
     }
 
     /// Answers a request of a connection.
+    #[inline]
     pub(crate) fn to_connection(&self, replies: &mut Replies<'_>, ticket: Ticket) {
         match self {
             Answer::Read(facts, values) => replies.read(ticket, facts, values),

@@ -33,6 +33,7 @@ impl Fence {
     }
 
     /// The topology generation since which coordinators write a partition here that moves here.
+    #[inline]
     pub(crate) fn written_since(&self, partition: PartitionId) -> Option<u32> {
         self.coming.get(&partition).copied()
     }

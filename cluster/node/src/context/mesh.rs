@@ -44,24 +44,28 @@ impl ShardMap {
     }
 
     /// This shard.
+    #[inline]
     #[must_use]
     pub fn own(&self) -> u32 {
         self.own
     }
 
     /// Logarithm of the number of partitions.
+    #[inline]
     #[must_use]
     pub fn partition_bits(&self) -> u32 {
         self.cut.bits
     }
 
     /// How the ring is cut into partitions.
+    #[inline]
     #[must_use]
     pub fn cut(&self) -> Cut {
         self.cut
     }
 
     /// The number of shards.
+    #[inline]
     #[must_use]
     pub fn count(&self) -> u32 {
         self.count
@@ -81,6 +85,7 @@ impl ShardMap {
     }
 
     /// Whether the partition belongs to this shard.
+    #[inline]
     #[must_use]
     pub fn is_own(&self, partition: PartitionId) -> bool {
         self.cut.shard_of(partition, self.count) == self.own
@@ -118,6 +123,7 @@ pub(crate) struct Mesh {
 
 impl Mesh {
     /// The number of requests that wait for other shards.
+    #[inline]
     pub(crate) fn waiting(&self) -> usize {
         self.forwarded.len()
     }
@@ -126,6 +132,7 @@ impl Mesh {
         self.forwarded.is_empty() && self.outbox.is_empty()
     }
 
+    #[inline]
     pub(crate) fn can_forward(&self) -> bool {
         self.forwarded.has_room()
     }
@@ -157,6 +164,7 @@ impl Mesh {
     }
 
     /// Removes a forwarded request and returns its origin, unless it was answered.
+    #[inline]
     pub(crate) fn take(&mut self, id: u64) -> Option<Origin> {
         self.forwarded.remove(id).map(|request| request.origin)
     }

@@ -28,11 +28,13 @@ pub(crate) struct Outbox {
 
 impl Outbox {
     /// Adds a message for a shard of another node.
+    #[inline]
     pub(crate) fn post(&mut self, to: PeerShard, lane: Lane, message: &PeerMessage<'_>) {
         self.post_with(to, lane, |buffer| message.encode(buffer));
     }
 
     /// Adds an encoded message.
+    #[inline]
     pub(crate) fn post_bytes(&mut self, to: PeerShard, lane: Lane, bytes: &[u8]) {
         self.post_with(to, lane, |buffer| buffer.extend_from_slice(bytes));
     }

@@ -46,6 +46,7 @@ pub(crate) enum Target<'r, 's> {
 
 impl Target<'_, '_> {
     /// The node on which a shard has already chosen the ID of the request's namespace, if one has.
+    #[inline]
     pub(crate) fn forwarder(&self, own: NodeId) -> Option<NodeId> {
         match self {
             Target::Forward(_, from, _) => Some(from.node),
@@ -54,6 +55,7 @@ impl Target<'_, '_> {
         }
     }
 
+    #[inline]
     pub(crate) fn answer(self, answer: &Answer<'_>) {
         match self {
             Target::Forward(answers, from, id) => {
@@ -74,6 +76,7 @@ impl Target<'_, '_> {
         }
     }
 
+    #[inline]
     pub(crate) fn defer(self) -> Origin {
         match self {
             Target::Held(_, origin) => origin,
@@ -120,6 +123,7 @@ pub(crate) fn failure_of<'a>(error: &Error, message: &'a str) -> Failure<'a> {
 
 /// The context of a client that has read this state: all writes in the state, and all in `base`, which was
 /// taken before the state was read. States are stored without the writes that `base` covers.
+#[inline]
 pub(crate) fn context_of(state: &KeyState<'_>, base: &VersionVector) -> Context {
     let mut state = state.clone();
     state.fill(base);
@@ -137,6 +141,7 @@ pub(crate) struct ReadKey {
 
 impl ReadKey {
     /// The context of an answer with this version, or with a deletion at this version.
+    #[inline]
     pub(crate) fn context_of(self, version: Timestamp) -> [u8; VERSION_CONTEXT_SIZE] {
         version_context(self.secret, self.namespace, self.token, version)
     }

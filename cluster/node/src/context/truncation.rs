@@ -77,6 +77,7 @@ impl Truncations {
         self.held.is_empty()
     }
 
+    #[inline]
     pub(crate) fn next_timeout(&self) -> Option<Instant> {
         self.due
     }

@@ -29,6 +29,7 @@ pub(crate) struct WaitingTasks {
 
 impl WaitingTasks {
     /// Adds a request. Returns the id of its task.
+    #[inline]
     pub(crate) fn add(&mut self, origin: Origin, deadline: Instant, late: Status) -> u64 {
         let id = self.next;
         self.next += 1;
@@ -47,6 +48,7 @@ impl WaitingTasks {
     }
 
     /// Removes the request that waits for the task, unless its deadline has passed.
+    #[inline]
     pub(crate) fn take(&mut self, id: u64) -> Option<Origin> {
         self.entries.remove(&id).map(|entry| entry.origin)
     }

@@ -42,6 +42,7 @@ pub(crate) struct WriteQueue {
 }
 
 impl WriteQueue {
+    #[inline]
     pub(crate) fn push(&mut self, waiting: Waiting) {
         debug_assert!(
             self.waiting.back().is_none_or(|last| last.applied.lsn < waiting.applied.lsn)
@@ -49,15 +50,18 @@ impl WriteQueue {
         self.waiting.push_back(waiting);
     }
 
+    #[inline]
     pub(crate) fn is_empty(&self) -> bool {
         self.waiting.is_empty()
     }
 
+    #[inline]
     pub(crate) fn len(&self) -> usize {
         self.waiting.len()
     }
 
     /// When the first answer may be sent, if only the throttle delays it.
+    #[inline]
     pub(crate) fn held_until(&self, visible: Lsn) -> Option<Instant> {
         let front = self.waiting.front()?;
         (front.applied.lsn <= visible).then_some(front.not_before)

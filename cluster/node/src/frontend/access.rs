@@ -206,6 +206,7 @@ fn check(schema: &Schema, user: Option<&User>, request: &Request<'_>) -> Option<
 }
 
 /// Whether the user has all these permissions on a namespace, given by its current ID.
+#[inline]
 pub(crate) fn permits(schema: &Schema, user: Option<&User>, id: NamespaceId, wanted: u8) -> bool {
     match rights(schema, user) {
         Access::Everything => true,

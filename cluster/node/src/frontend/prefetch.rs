@@ -46,6 +46,7 @@ impl Foreseen {
     }
 
     /// A message of another node.
+    #[inline]
     pub(crate) fn peer(&mut self, message: &[u8]) {
         if let Some((token, is_write)) = peer::token(message) {
             self.add(token, is_write);
@@ -53,10 +54,12 @@ impl Foreseen {
     }
 
     /// The keys that will be read.
+    #[inline]
     pub(crate) fn read(&self) -> &[Token] {
         &self.read
     }
 
+    #[inline]
     pub(crate) fn len(&self) -> usize {
         self.read.len() + self.written.len()
     }

@@ -229,6 +229,7 @@ impl Namespace {
     }
 
     /// The number and placement of its replicas.
+    #[inline]
     #[must_use]
     pub fn copies(&self) -> Copies {
         Copies { n: self.n, by_dc: self.dc.clone() }
@@ -391,6 +392,7 @@ impl Schema {
     }
 
     /// Number of changes that led to this schema; a greater one is newer.
+    #[inline]
     #[must_use]
     pub fn generation(&self) -> u64 {
         self.generation
@@ -473,6 +475,7 @@ impl Schema {
     }
 
     /// The namespace with this current id; `None` if it was dropped or truncated, or never existed. O(log n).
+    #[inline]
     #[must_use]
     pub fn get(&self, id: NamespaceId) -> Option<&Namespace> {
         let index = self.namespaces.binary_search_by_key(&id, |namespace| namespace.id).ok()?;
@@ -494,6 +497,7 @@ impl Schema {
     }
 
     /// The ID that the namespace with this current ID was created with. HELLO reports it, because every node knows it.
+    #[inline]
     #[must_use]
     pub fn first_id(&self, current: NamespaceId) -> NamespaceId {
         self.id_ranges.used_by(current).next().unwrap_or(current)
@@ -505,6 +509,7 @@ impl Schema {
     }
 
     /// Whether only a newer schema can know this ID.
+    #[inline]
     #[must_use]
     pub fn is_future(&self, id: NamespaceId) -> bool {
         id.0 >= self.next_id || self.id_ranges.owner(id).is_some_and(|current| id > current)

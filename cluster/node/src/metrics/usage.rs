@@ -70,6 +70,7 @@ impl Usage {
     }
 
     /// What is counted next belongs to no namespace.
+    #[inline]
     pub(crate) fn leave(&mut self) {
         self.current = usize::MAX;
     }
@@ -94,6 +95,7 @@ impl Usage {
     }
 
     /// The loop iteration has ended after this time. Returns its gets from memory.
+    #[inline]
     pub(crate) fn end_turn(&mut self, nanos: u64) -> u64 {
         let mut all = 0;
         for place in self.touched.drain(..) {
@@ -106,18 +108,21 @@ impl Usage {
         all
     }
 
+    #[inline]
     pub(crate) fn got(&mut self, nanos: u64) {
         let Some(space) = self.spaces.get_mut(self.current) else { return };
         space.numbers.gets += 1;
         space.latency.record_many(nanos, 1);
     }
 
+    #[inline]
     pub(crate) fn wrote(&mut self, nanos: u64) {
         let Some(space) = self.spaces.get_mut(self.current) else { return };
         space.numbers.writes += 1;
         space.latency.record_many(nanos, 1);
     }
 
+    #[inline]
     pub(crate) fn failed(&mut self) {
         if let Some(space) = self.spaces.get_mut(self.current) {
             space.numbers.errors += 1;

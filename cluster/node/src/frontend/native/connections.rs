@@ -74,6 +74,7 @@ impl Connections {
     }
 
     /// Lists a connection if its output must be watched.
+    #[inline]
     pub(crate) fn attend(
         attention: &mut Vec<ConnectionKey>,
         connection: ConnectionKey,

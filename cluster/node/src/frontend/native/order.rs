@@ -141,6 +141,7 @@ impl KeyOrder {
     }
 
     /// Whether an operation that had `longs_before` long requests before it may begin.
+    #[inline]
     pub(crate) fn admits(
         &self,
         number: QueueNumber,
@@ -353,6 +354,7 @@ impl KeyOrder {
     }
 
     /// The number of held operations.
+    #[inline]
     pub(crate) fn held(&self) -> usize {
         self.held
     }

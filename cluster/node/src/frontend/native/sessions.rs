@@ -40,6 +40,7 @@ impl Session {
     }
 
     /// Whether no more bytes should be received until answers have been sent.
+    #[inline]
     pub(crate) fn wants_pause(&self, facts: &ServerFacts, unsent: usize) -> bool {
         let is_full = self.order.is_full() && !self.order.waits_for_longs();
         is_full || self.wire.wants_pause(facts, unsent)

@@ -71,6 +71,7 @@ impl Output {
     }
 
     /// Whether it has memory or waits for it.
+    #[inline]
     pub(super) fn needs_checks(&self) -> bool {
         self.is_waiting || self.holding.is_some()
     }

@@ -168,6 +168,9 @@ class Blocking(unittest.TestCase):
         for wrong in (0, -1, "soon", math.nan):
             with self.assertRaises((ValueError, TypeError)):
                 self.keys.put("long", "x", ttl=wrong)
+        # More than 2**63 ms, which the protocol would read as a point in time.
+        with self.assertRaisesRegex(annulus.Refused, "TOO_BIG"):
+            self.keys.put("long", "x", ttl=1e16)
 
     def test_many_keys_take_one_call(self) -> None:
         pairs = {f"many:{n}": str(n) for n in range(1000)}

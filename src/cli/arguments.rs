@@ -414,9 +414,27 @@ pub(crate) struct ScanArguments {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) limit: Option<u64>,
     #[command(flatten)]
+    pub(crate) replicas: ScanReplicas,
+    #[command(flatten)]
     pub(crate) namespace: InNamespace,
     #[command(flatten)]
     pub(crate) server: Server,
+}
+
+/// Which replicas a scan reads.
+#[derive(Debug, Args)]
+pub(crate) struct ScanReplicas {
+    /// Read each key from one replica instead of a read quorum. Works without a quorum, but can miss
+    /// acknowledged writes.
+    #[arg(long)]
+    single_replica: bool,
+}
+
+impl ScanReplicas {
+    /// The flags of the scan.
+    pub(crate) fn flags(&self) -> u16 {
+        if self.single_replica { annulus_net::wire::scan::SINGLE_REPLICA } else { 0 }
+    }
 }
 
 #[derive(Debug, Args)]
@@ -533,6 +551,8 @@ pub(crate) struct ExportArguments {
     /// an older `import` that does not support `expires_at`.
     #[arg(long)]
     pub(crate) time_left: bool,
+    #[command(flatten)]
+    pub(crate) replicas: ScanReplicas,
     #[command(flatten)]
     pub(crate) namespace: InNamespace,
     #[command(flatten)]

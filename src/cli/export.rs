@@ -34,7 +34,7 @@ pub(super) fn run(arguments: ExportArguments) -> Outcome {
             PartitionId(partition).range(bits)
         }
     };
-    let flags = if arguments.versions { scan::TOMBSTONES } else { 0 };
+    let flags = arguments.replicas.flags() | if arguments.versions { scan::TOMBSTONES } else { 0 };
     let records = namespace.scan(ScanOptions { range, flags, ..ScanOptions::default() });
     let bar = if io::stderr().is_terminal() && !io::stdout().is_terminal() {
         let bar = ProgressBar::new_spinner();

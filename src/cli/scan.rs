@@ -24,9 +24,8 @@ pub(super) fn run(arguments: ScanArguments) -> Outcome {
     let (mut shown, mut is_more, mut failed) = (0, false, None);
     let mut last = (Vec::new(), false);
     let printed = (|| {
-        for record in
-            namespace.scan(ScanOptions { flags: scan::KEYS_ONLY, ..ScanOptions::default() })
-        {
+        let flags = scan::KEYS_ONLY | arguments.replicas.flags();
+        for record in namespace.scan(ScanOptions { flags, ..ScanOptions::default() }) {
             let (is_hashed, key) = match record {
                 Ok(record) => {
                     (OperationFlags::of_record(&record).has(OperationFlags::HASHED), record.key)

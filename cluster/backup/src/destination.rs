@@ -89,7 +89,6 @@ pub(super) async fn inspect(
         let namespace = client.namespace(name).await.map_err(trouble)?;
         let options = ScanOptions { count_max: 1, ..ScanOptions::default() };
         let is_empty = retry(async || namespace.scan(options).next_page().await).await?.is_none();
-        // A scan reads one replica, which may be behind; this read does not.
         let is_marked = !read_marker(&namespace).await?.values.is_empty();
         states.push(match (is_empty, is_marked) {
             (_, true) => State::Marked,

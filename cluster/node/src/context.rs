@@ -15,6 +15,7 @@ pub(crate) mod links;
 pub(crate) mod local;
 pub(crate) mod mesh;
 pub(crate) mod outbox;
+pub(crate) mod quorum_page;
 pub(crate) mod reply;
 pub(crate) mod sizes;
 pub(crate) mod truncation;

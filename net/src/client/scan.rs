@@ -27,7 +27,7 @@ pub struct ScanOptions {
     pub range: TokenRange,
     /// Maximum records of a page; 0 for the server's limit.
     pub count_max: u32,
-    /// Protocol flags, which [`ScanOptions::keys_only`] and [`ScanOptions::with_tombstones`] set.
+    /// Protocol flags, which methods such as [`ScanOptions::keys_only`] set.
     pub flags: u16,
     /// Timeout of each page; `None` for that of the client.
     pub timeout: Option<Duration>,
@@ -51,6 +51,13 @@ impl ScanOptions {
     #[must_use]
     pub fn with_tombstones(self) -> ScanOptions {
         ScanOptions { flags: self.flags | scan::TOMBSTONES, ..self }
+    }
+
+    /// Reads each key from one replica instead of the namespace's read quorum. Such a scan works
+    /// without a quorum, but can miss acknowledged writes.
+    #[must_use]
+    pub fn single_replica(self) -> ScanOptions {
+        ScanOptions { flags: self.flags | scan::SINGLE_REPLICA, ..self }
     }
 
     /// Scans only the keys whose tokens are in `range`. Disjoint ranges can be scanned in parallel.
@@ -123,7 +130,7 @@ impl Scanner {
     /// # Errors
     /// As [`Scanner::next_page`]; `Refused` by servers that do not support it.
     pub async fn next_reads(&mut self) -> Result<Option<Vec<(Vec<u8>, Read)>>> {
-        self.next_with(self.options.flags & scan::KEYS_ONLY | scan::READS, |_, body| {
+        self.next_with(self.options.flags & !scan::TOMBSTONES | scan::READS, |_, body| {
             let page = ReadPageRef::decode(body)?;
             let reads = page.reads.iter().map(|(key, read)| (key.to_vec(), Read::of(read)));
             let next = page.next.map(|(first, key)| Cursor { first, after: key.to_vec() });

@@ -423,6 +423,13 @@ pub struct Page {
     keys_only: bool,
 }
 
+/// A position between two records of a [`Page`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PageMark {
+    size: usize,
+    count: u32,
+}
+
 impl Page {
     /// An empty page with the limits of the request and of the server.
     #[must_use]
@@ -447,6 +454,18 @@ impl Page {
     #[must_use]
     pub fn count(&self) -> u32 {
         self.count
+    }
+
+    /// The current end of the page.
+    #[must_use]
+    pub fn mark(&self) -> PageMark {
+        PageMark { size: self.records.len(), count: self.count }
+    }
+
+    /// Adds the records that were added to `other` between two of its marks.
+    pub fn extend_from(&mut self, other: &Page, part: std::ops::Range<PageMark>) {
+        self.records.put(&other.records[part.start.size..part.end.size]);
+        self.count += part.end.count - part.start.count;
     }
 
     /// Adds a record. The page may grow beyond its target by this one record.

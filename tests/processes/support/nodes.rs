@@ -201,7 +201,7 @@ impl Nodes {
     /// Exports the records stored on a node, in its order.
     #[must_use]
     pub(crate) fn export(&self, node: u16, namespace: &str) -> Vec<String> {
-        let ran = self.cli(node, &["export", "--ns", namespace]).expect_code(0);
+        let ran = self.cli(node, &["export", "--single-replica", "--ns", namespace]).expect_code(0);
         ran.text().lines().map(str::to_owned).collect()
     }
 

@@ -4,12 +4,14 @@
 
 use annulus_cluster::anti_entropy::PeerShard;
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{Dot, Pieces, Timestamp, Value};
+use annulus_engine::model::{Dot, Pieces, Timestamp, Token, Value};
 use annulus_engine::runtime::Runtime;
 use annulus_net::server_connection::{Replies, Ticket};
 use annulus_net::wire::fields::Version;
 use annulus_net::wire::frame::{FRAME_BODY_MAX, Opcode};
-use annulus_net::wire::response::{self, BatchResults, Failure, ReadFacts, ValueRef, WriteFacts};
+use annulus_net::wire::response::{
+    self, BatchResults, Failure, Page, ReadFacts, ValueRef, WriteFacts,
+};
 use annulus_net::wire::status::Status;
 use futures_channel::oneshot;
 
@@ -190,5 +192,14 @@ pub(crate) trait Responder {
         cx: &mut Context<D, R>,
         origin: Origin,
         answer: &Answer<'_>,
+    );
+
+    /// Sends a page of a scan to its origin. `next` is where the next page begins.
+    fn answer_page<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        origin: Origin,
+        page: Page,
+        next: Option<(Token, &[u8])>,
     );
 }

@@ -14,10 +14,10 @@ use annulus_engine::Error;
 use annulus_engine::log::Lsn;
 use annulus_engine::model::{Instant, NamespaceId, Record, Timestamp, Token, VersionVector};
 use annulus_engine::shard::{Found, Outcome};
-use annulus_net::wire::response::Page;
 use annulus_net::wire::status::Status;
 
 use crate::context::answer::Origin;
+use crate::context::quorum_page::{PageRequest, PageStep};
 use crate::context::reply::Pending;
 use crate::context::sizes::Counted;
 use crate::metadata::member_commands::Places;
@@ -42,12 +42,8 @@ pub(crate) enum Done {
         context: Vec<u8>,
         began: Instant,
     },
-    Scan {
-        origin: Origin,
-        page: Page,
-        next: annulus_engine::Result<Option<(Token, Vec<u8>)>>,
-        began: Instant,
-    },
+    /// A step of a page of a scan has ended.
+    Scan(Box<(PageRequest, PageStep)>),
     /// The sizes of the namespaces were counted.
     Sized(Counted),
     Admin {

@@ -21,6 +21,7 @@ use crate::context::reply::{Pending, ReadKey, context_of, failure_of, sign, told
 use crate::context::{Context, sizes};
 use crate::frontend::clients::Clients;
 use crate::replication::Replication;
+use crate::replication::coordinator::scan::quorum::continue_page;
 use crate::replication::streaming::catch_up::send_page;
 use crate::replication::truncation::note_switch_reply;
 
@@ -102,19 +103,9 @@ impl Done {
                     }
                 }
             }
-            Done::Scan { origin, page, next, began } => {
-                cx.admission.came_through(Place::Read, cx.now.nanos_since(began));
-                match next {
-                    Ok(next) => {
-                        let next = next.as_ref().map(|(token, key)| (*token, key.as_slice()));
-                        clients.answer_page(cx, origin, page, next);
-                    }
-                    Err(error) => {
-                        let message = told(&error);
-                        let answer = Answer::Failure(failure_of(&error, &message));
-                        clients.answer(cx, origin, &answer);
-                    }
-                }
+            Done::Scan(page) => {
+                let (request, step) = *page;
+                continue_page(replication, cx, clients, request, step);
             }
             Done::Sized(counted) => sizes::counted(cx, counted),
             Done::Admin { origin, reply } => clients.answer_admin(cx, origin, reply),

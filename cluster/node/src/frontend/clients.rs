@@ -84,6 +84,27 @@ impl Responder for Clients<'_> {
             Origin::Task(tell) => drop(tell.send(answer.to_bytes())),
         }
     }
+
+    fn answer_page<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        origin: Origin,
+        page: Page,
+        next: Option<(Token, &[u8])>,
+    ) {
+        if let Origin::Connection(connection, ticket) = origin {
+            cx.admission.answered();
+            if let Some(session) = self.connections.sessions.get_mut(connection)
+                && let Some(out) = self.wires.out(connection)
+            {
+                session.wire.replies(out).page(ticket, page, next);
+                Connections::attend(&mut self.connections.attention, connection, session);
+            }
+        } else {
+            let body = page.into_body(next);
+            self.answer(cx, origin, &Answer::Raw(Status::OK, Value::Whole(&body)));
+        }
+    }
 }
 
 impl Clients<'_> {
@@ -121,27 +142,6 @@ impl Clients<'_> {
                 let failure = Failure::new(status, &message);
                 self.answer(cx, origin, &Answer::Failure(failure));
             }
-        }
-    }
-
-    pub(crate) fn answer_page<D: Disk, R: Runtime>(
-        &mut self,
-        cx: &mut Context<D, R>,
-        origin: Origin,
-        page: Page,
-        next: Option<(Token, &[u8])>,
-    ) {
-        if let Origin::Connection(connection, ticket) = origin {
-            cx.admission.answered();
-            if let Some(session) = self.connections.sessions.get_mut(connection)
-                && let Some(out) = self.wires.out(connection)
-            {
-                session.wire.replies(out).page(ticket, page, next);
-                Connections::attend(&mut self.connections.attention, connection, session);
-            }
-        } else {
-            let body = page.into_body(next);
-            self.answer(cx, origin, &Answer::Raw(Status::OK, Value::Whole(&body)));
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Shard servers of several nodes, one shard each; envelopes arrive in order, one loop iteration later.
 
 pub(crate) mod once;
+pub(crate) mod scans;
 pub(crate) mod single;
 pub(crate) mod sync;
 pub(crate) mod truncation;
@@ -475,34 +476,6 @@ impl Cluster {
         let (status, body) = self.admin(at, &Command::NsCreate(change));
         (status, serde_json::from_slice(&body).unwrap_or_default())
     }
-
-    /// All keys of `default`, read page by page, and the number of pages.
-    fn export(&mut self, at: u32) -> (Vec<String>, u32) {
-        let (mut keys, mut pages) = (Vec::new(), 0);
-        let mut next = Some((Token::MIN, Vec::new()));
-        while let Some((first, after)) = next {
-            let range = TokenRange { first, ..NamespaceId(0).placement_group().range() };
-            let scan = Scan {
-                namespace: NamespaceId(0),
-                count_max: 20,
-                bytes_max: 0,
-                flags: 0,
-                range,
-                after: &after,
-            };
-            let mut body = Vec::new();
-            scan.encode(&mut body);
-            let (status, page) = self.request(at, Opcode::Scan, body);
-            assert_eq!(status, Status::OK);
-            pages += 1;
-            let page = response::PageRef::decode(&page, NamespaceId(0)).expect("a page");
-            for record in page.records {
-                keys.push(String::from_utf8(record.key.to_vec()).unwrap());
-            }
-            next = page.next.map(|(token, key)| (token, key.to_vec()));
-        }
-        (keys, pages)
-    }
 }
 
 /// The node may have been removed while it was away. Found by the swarm (members 4345): such a node served a
@@ -775,43 +748,6 @@ fn a_schema_that_a_node_missed_comes_by_itself() {
     cluster.cut.clear();
     cluster.run(11_000 * MS);
     assert!(cluster.nodes[2].services.schema.borrow().by_name("a").is_some());
-}
-
-#[test]
-fn every_member_exports_the_whole_ring() {
-    let mut cluster = Cluster::new(5);
-    let mut all = BTreeSet::new();
-    for i in 0..150 {
-        let key = format!("key{i}");
-        let (status, _) = cluster.put(i % 5 + 1, 0, &key, OperationFlags::default());
-        assert_eq!(status, Status::OK);
-        all.insert(key);
-    }
-    // Each replica serves a scan from its own data: let the last write reach all of them.
-    cluster.run(200 * MS);
-    let mut orders = BTreeSet::new();
-    for at in 1..=5 {
-        let (keys, _) = cluster.export(at);
-        assert_eq!((keys.len(), keys.iter().cloned().collect()), (all.len(), all.clone()), "{at}");
-        orders.insert(keys);
-    }
-    assert_eq!(orders.len(), 1, "in token order everywhere");
-    // Three of five replicas are enough for any page.
-    cluster.cut_off(2);
-    cluster.cut_off(4);
-    assert_eq!(cluster.export(5).0.len(), all.len());
-}
-
-#[test]
-fn three_members_with_three_copies_export_from_their_own() {
-    let mut cluster = Cluster::new(3);
-    for i in 0..30 {
-        let (status, _) = cluster.put(1, 0, &format!("key{i}"), OperationFlags::default());
-        assert_eq!(status, Status::OK);
-    }
-    cluster.run(200 * MS);
-    cluster.cut_off(3);
-    assert_eq!(cluster.export(3), (cluster.export(1).0, 2));
 }
 
 #[test]

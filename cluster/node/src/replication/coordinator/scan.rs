@@ -2,12 +2,15 @@
 //!
 //! Invariant: a page ends at the shard's border, and where this node is no replica of the next partition;
 //! `next` then leads on, so clients need no knowledge of borders. Only the part of the range that can hold
-//! records of the namespace is scanned. Each token is read from a replica, never from a fallback replica.
+//! records of the namespace is scanned. Each token is read from a replica, never from a fallback replica, and
+//! [`quorum`] checks the page against other replicas.
+
+pub(crate) mod quorum;
 
 use annulus_cluster::coordinator::Health;
 use annulus_cluster::linearizable::Head;
 use annulus_engine::disk::Disk;
-use annulus_engine::model::causality::KeyState;
+use annulus_engine::model::causality::{ContextSecret, KeyState};
 use annulus_engine::model::{
     Instant, Kind, NamespaceId, PartitionId, RecordRef, Timestamp, Token, TokenRange, WallMicros,
 };
@@ -22,11 +25,13 @@ use annulus_net::wire::status::Status;
 use crate::context::admission::Place;
 use crate::context::answer::Origin;
 use crate::context::done::Done;
+use crate::context::quorum_page::{LocalPage, PageRequest, PageStep};
 use crate::context::reply::{ReadKey, context_of, sign, with_values};
 use crate::context::truncation::HeldRequest;
 use crate::context::{Context, TASKS_MAX};
 use crate::metadata::namespaces::Mode;
 use crate::replication::coordinator::forward::Forwards;
+use crate::replication::coordinator::scan::quorum::Quorum;
 use crate::replication::truncation::hold;
 use crate::replication::with_client_record;
 
@@ -40,8 +45,10 @@ pub(crate) fn route_scan<D: Disk, R: Runtime>(
 ) {
     let placement_group = scan.namespace.placement_group().range();
     let Some(range) = scan.range.intersection(&placement_group) else {
-        let page = page_of(cx, scan);
-        let done = Done::Scan { origin, page, next: Ok(None), began: cx.now };
+        let local = Ok(LocalPage::new(page_of(cx, scan)));
+        let (last, peers) = (scan.range.last, Vec::new());
+        let step = PageStep::LocalRead { local, last, peers, began: cx.now };
+        let done = Done::Scan(Box::new((PageRequest::new(origin, deadline, scan), step)));
         return cx.spawn(std::future::ready(done));
     };
     // A start key applies only to the token that it was given for.
@@ -96,77 +103,103 @@ pub(in crate::replication) fn read_page<D: Disk, R: Runtime>(
     hops: u8,
     scan: &Scan<'_>,
 ) {
-    let Some(held) = held_of(cx, scan.namespace, scan.range) else {
+    if held_of(cx, scan.namespace, scan.range).is_none() {
         return forwards.scan_elsewhere(cx, health, origin, deadline, hops, scan);
-    };
-    let refusal = match () {
-        () if deadline <= cx.now => Some((Status::EXPIRED, "the deadline had passed")),
-        () if cx.tasks.len() >= TASKS_MAX || cx.is_in_vain(Place::Read, deadline) => {
-            Some((Status::BUSY, "too much waits to come to it before its deadline"))
-        }
-        () => None,
-    };
-    if let Some((status, what)) = refusal {
-        let reply = Err((status, what.to_owned()));
-        return cx.spawn(std::future::ready(Done::Admin { origin, reply }));
     }
-    let began = cx.now;
-    let mut page = page_of(cx, scan);
-    let range = TokenRange { first: scan.range.first, last: held };
-    let beyond = (range.last < scan.range.last).then_some(Token(range.last.0.wrapping_add(1)));
-    let (shard, wall) = (cx.store.clone(), cx.wall);
-    let (namespace, after) = (scan.namespace, scan.after.to_vec());
-    let (all, is_read) = (scan.flags & TOMBSTONES != 0, scan.flags & READS != 0);
-    let keys_only = scan.flags & KEYS_ONLY != 0;
-    let secret = cx.secret;
-    let known = cx.namespace(namespace).is_ok();
-    let is_register = cx.namespace(namespace).is_ok_and(|it| it.mode == Mode::Linearizable);
     cx.metrics.borrow_mut().counters.scans += 1;
-    cx.spawn(async move {
-        if !known {
-            let reply = Err((Status::NO_NAMESPACE, "no namespace has this id".to_owned()));
-            return Done::Admin { origin, reply };
+    read_local_page(cx, health, forwards, PageRequest::new(origin, deadline, scan));
+}
+
+/// Chooses the other replicas of a page and reads the local one. Called again if one of them fails.
+fn read_local_page<D: Disk, R: Runtime>(
+    cx: &mut Context<D, R>,
+    health: &Health,
+    forwards: &mut Forwards,
+    request: PageRequest,
+) {
+    let (deadline, namespace) = (request.deadline, request.namespace);
+    let chosen = match (cx.namespace(namespace), held_of(cx, namespace, request.range)) {
+        _ if deadline <= cx.now => Err((Status::EXPIRED, "the deadline had passed")),
+        _ if cx.tasks.len() >= TASKS_MAX || cx.is_in_vain(Place::Read, deadline) => {
+            Err((Status::BUSY, "too much waits to come to it before its deadline"))
         }
-        let after = (!after.is_empty()).then_some((namespace, after.as_slice()));
-        let request =
+        (Err(_), _) => Err((Status::NO_NAMESPACE, "no namespace has this id")),
+        (_, None) => Err((Status::UNAVAILABLE, "the partition has moved to other nodes; retry")),
+        (Ok(settings), Some(held)) => quorum::choose(cx, health, &request, settings, held)
+            .map(|quorum| (quorum, settings.mode == Mode::Linearizable))
+            .ok_or((Status::UNAVAILABLE, quorum::NO_QUORUM)),
+    };
+    let (Quorum { peers, last }, is_register) = match chosen {
+        Ok(chosen) => chosen,
+        Err((status, message)) => return forwards.refuse_later(request.origin, status, message),
+    };
+    let format = PageFormat { flags: request.flags, is_register, secret: cx.secret, wall: cx.wall };
+    let mut local = LocalPage::new(page_of(cx, &request.scan()));
+    let (shard, began) = (cx.store.clone(), cx.now);
+    cx.spawn(async move {
+        let range = TokenRange { first: request.range.first, last };
+        let after = (!request.after.is_empty()).then_some((namespace, request.after.as_slice()));
+        let scan =
             ScanRequest { range, after, namespace: Some(namespace), newer_than: Timestamp::ZERO };
         let next = shard
-            .scan(&request, &mut |record| {
-                if is_read {
-                    let flags = if keys_only {
-                        OperationFlags::VERSION_ONLY
-                    } else {
-                        OperationFlags::default()
-                    };
-                    let key = ReadKey { secret, namespace, token: record.token, flags };
-                    let mut push = |record: &RecordRef<'_>| {
-                        push_read(&mut page, &shard, key, record, wall);
-                    };
-                    match is_register {
-                        true if Head::of(record).is_live(wall) => with_client_record(record, push),
-                        true => {}
-                        false => push(record),
-                    }
-                    return !page.is_full();
+            .scan(&scan, &mut |record| {
+                let start = local.page.mark();
+                format.push(&mut local.page, &shard, record);
+                match is_register {
+                    _ if peers.is_empty() => {}
+                    true => with_client_record(record, |record| local.list(record, start)),
+                    false => local.list(record, start),
                 }
-                let is_live = match is_register {
-                    true => Head::of(record).is_live(wall),
-                    false => record.kind != Kind::Siblings && record.is_live(wall),
-                };
-                let is_shown = all || is_live;
-                if is_shown && is_register {
-                    with_client_record(record, |record| page.push(record));
-                } else if is_shown {
-                    page.push(record);
-                } else if record.kind == Kind::Siblings {
-                    push_siblings(&mut page, record, wall);
-                }
-                !page.is_full()
+                !local.is_full()
             })
-            .await
-            .map(|next| next.or(beyond.map(|token| (token, Vec::new()))));
-        Done::Scan { origin, page, next, began }
+            .await;
+        let beyond = (last < request.range.last).then(|| (Token(last.0 + 1), Vec::new()));
+        let local = next.map(|next| {
+            local.next = next.or(beyond);
+            local
+        });
+        Done::Scan(Box::new((request, PageStep::LocalRead { local, last, peers, began })))
     });
+}
+
+/// How stored records appear on a page.
+struct PageFormat {
+    /// The flags of the scan.
+    flags: u16,
+    is_register: bool,
+    secret: ContextSecret,
+    wall: WallMicros,
+}
+
+impl PageFormat {
+    /// Adds what the client sees of a record, which may be nothing.
+    fn push<D: Disk, R: Runtime>(
+        &self,
+        page: &mut Page,
+        shard: &Shard<D, R>,
+        record: &RecordRef<'_>,
+    ) {
+        let PageFormat { flags, is_register, secret, wall } = *self;
+        let shows_all = flags & TOMBSTONES != 0;
+        let mut push = |record: &RecordRef<'_>| {
+            if flags & READS != 0 {
+                let flags = OperationFlags::default()
+                    .with_if(flags & KEYS_ONLY != 0, OperationFlags::VERSION_ONLY);
+                let key =
+                    ReadKey { secret, namespace: record.namespace, token: record.token, flags };
+                push_read(page, shard, key, record, wall);
+            } else if record.kind == Kind::Siblings && !shows_all {
+                push_siblings(page, record, wall);
+            } else if shows_all || record.is_live(wall) {
+                page.push(record);
+            }
+        };
+        if !is_register {
+            push(record);
+        } else if shows_all || Head::of(record).is_live(wall) {
+            with_client_record(record, push);
+        }
+    }
 }
 
 /// The last token up to which this shard is a replica without interruption, from the first token of the range

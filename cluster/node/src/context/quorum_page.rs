@@ -1,0 +1,288 @@
+//! A page of a scan that is checked against other replicas.
+//!
+//! ```text
+//! local page + the other replicas' versions -> keys that differ -> a quorum read of each -> reply
+//! ```
+//! Invariant: the reply ends at or before the end of every replica's page, and lists keys in scan order. A key
+//! is taken from the local page only if all replicas have the same version; any other key is read again.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+
+use annulus_cluster::NodeId;
+use annulus_cluster::coordinator::digest;
+use annulus_engine::model::{Instant, Kind, NamespaceId, RecordRef, Token, TokenRange, Value};
+use annulus_net::wire::fields::Version;
+use annulus_net::wire::response::{Page, PageMark, PageRef, ReadReply};
+use annulus_net::wire::scan::{READS, Scan, TOMBSTONES};
+use annulus_net::wire::status::Status;
+
+use crate::context::answer::Origin;
+
+/// Most keys of a local page, including deleted ones.
+const KEYS_MAX: usize = 16_384;
+/// Most bytes of those keys.
+const KEY_BYTES_MAX: usize = 4 << 20;
+
+/// Where the next page begins: after this key, or at the token if the key is empty.
+pub(crate) type Position = (Token, Vec<u8>);
+
+/// A client's request for a page.
+#[derive(Debug)]
+pub(crate) struct PageRequest {
+    pub(crate) origin: Origin,
+    pub(crate) deadline: Instant,
+    pub(crate) namespace: NamespaceId,
+    pub(crate) count_max: u32,
+    pub(crate) bytes_max: u32,
+    pub(crate) flags: u16,
+    pub(crate) range: TokenRange,
+    pub(crate) after: Vec<u8>,
+    /// Replicas that have failed to reply for this page.
+    pub(crate) failed: Vec<NodeId>,
+    /// Replicas that run an earlier release.
+    pub(crate) older: Vec<NodeId>,
+}
+
+impl PageRequest {
+    pub(crate) fn new(origin: Origin, deadline: Instant, scan: &Scan<'_>) -> PageRequest {
+        let Scan { namespace, count_max, bytes_max, flags, range, after } = *scan;
+        PageRequest {
+            origin,
+            deadline,
+            namespace,
+            count_max,
+            bytes_max,
+            flags,
+            range,
+            after: after.to_vec(),
+            failed: Vec::new(),
+            older: Vec::new(),
+        }
+    }
+
+    pub(crate) fn scan(&self) -> Scan<'_> {
+        let PageRequest { namespace, count_max, bytes_max, flags, range, .. } = *self;
+        Scan { namespace, count_max, bytes_max, flags, range, after: &self.after }
+    }
+}
+
+/// What is compared of one replica's record.
+#[derive(Clone, Copy, Debug)]
+struct Summary {
+    /// `None` if the record is invalid; it then differs from every other.
+    digest: Option<u64>,
+    version: Version,
+    is_deleted: bool,
+}
+
+impl Summary {
+    fn of(record: &RecordRef<'_>) -> Summary {
+        Summary {
+            digest: digest(record).ok(),
+            version: Version { timestamp: record.timestamp, dot: record.dot },
+            is_deleted: record.kind == Kind::Delete,
+        }
+    }
+}
+
+/// The local replica's page.
+#[derive(Debug)]
+pub(crate) struct LocalPage {
+    /// As the client gets it if no replica differs.
+    pub(crate) page: Page,
+    /// Where the local replica continues; `None` at the end of the scan.
+    pub(crate) next: Option<Position>,
+    /// Every key that was read, including deleted ones, and its part of `page`.
+    keys: Vec<(Position, Summary, Range<PageMark>)>,
+    key_bytes: usize,
+}
+
+impl LocalPage {
+    pub(crate) fn new(page: Page) -> LocalPage {
+        LocalPage { page, next: None, keys: Vec::new(), key_bytes: 0 }
+    }
+
+    /// Lists a record for the comparison. `start` is the end of the page before the record was added to it.
+    pub(crate) fn list(&mut self, record: &RecordRef<'_>, start: PageMark) {
+        let position = (record.token, record.key.to_vec());
+        self.keys.push((position, Summary::of(record), start..self.page.mark()));
+        self.key_bytes += record.key.len();
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.page.is_full() || self.keys.len() >= KEYS_MAX || self.key_bytes >= KEY_BYTES_MAX
+    }
+
+    /// Number of listed keys.
+    pub(crate) fn key_count(&self) -> usize {
+        self.keys.len()
+    }
+}
+
+/// A key of the reply.
+#[derive(Debug)]
+struct Item {
+    position: Position,
+    source: Source,
+}
+
+#[derive(Debug)]
+enum Source {
+    /// This part of the local page.
+    Local(Range<PageMark>),
+    /// A quorum read. The version is the greatest that a replica has reported.
+    Read(Version),
+}
+
+/// All replicas' records of one key.
+struct Copies {
+    local: Option<Range<PageMark>>,
+    first: Summary,
+    newest: Version,
+    /// Number of replicas whose digest equals that of `first`.
+    equal: usize,
+    is_deleted_everywhere: bool,
+}
+
+impl Copies {
+    fn new(first: Summary, local: Option<Range<PageMark>>) -> Copies {
+        let equal = usize::from(first.digest.is_some());
+        let is_deleted_everywhere = first.is_deleted;
+        Copies { local, first, newest: first.version, equal, is_deleted_everywhere }
+    }
+
+    fn add(&mut self, other: Summary) {
+        self.equal += usize::from(other.digest.is_some() && other.digest == self.first.digest);
+        self.is_deleted_everywhere &= other.is_deleted;
+        if (other.version.timestamp, other.version.dot) > (self.newest.timestamp, self.newest.dot) {
+            self.newest = other.version;
+        }
+    }
+}
+
+/// The reply, while the keys on which the replicas differ are read.
+#[derive(Debug)]
+pub(crate) struct QuorumPage {
+    local: Page,
+    reply: Page,
+    /// The keys that are not in `reply` yet.
+    items: VecDeque<Item>,
+    /// The last key that was taken from `items`.
+    last: Option<Position>,
+    /// Where the shortest of the replicas' pages ends.
+    end: Option<Position>,
+    flags: u16,
+    namespace: NamespaceId,
+}
+
+impl QuorumPage {
+    /// Compares the local page with the other replicas' pages of the same range. `reply` must be empty.
+    pub(crate) fn new(
+        request: &PageRequest,
+        local: LocalPage,
+        others: &[PageRef<'_>],
+        reply: Page,
+    ) -> QuorumPage {
+        let ends = others.iter().filter_map(|page| page.next);
+        let end = ends.map(|(token, key)| (token, key.to_vec())).chain(local.next).min();
+        let mut keys: BTreeMap<Position, Copies> = (local.keys.into_iter())
+            .map(|(position, summary, part)| (position, Copies::new(summary, Some(part))))
+            .collect();
+        for record in others.iter().flat_map(|page| &page.records) {
+            let summary = Summary::of(record);
+            keys.entry((record.token, record.key.to_vec()))
+                .and_modify(|copies| copies.add(summary))
+                .or_insert_with(|| Copies::new(summary, None));
+        }
+        let shows_deleted = request.flags & TOMBSTONES != 0;
+        let items = keys
+            .into_iter()
+            .take_while(|(position, _)| end.as_ref().is_none_or(|end| position <= end))
+            .filter(|(_, copies)| shows_deleted || !copies.is_deleted_everywhere)
+            .map(|(position, copies)| match copies.local {
+                Some(part) if copies.equal == others.len() + 1 => {
+                    Item { position, source: Source::Local(part) }
+                }
+                _ => Item { position, source: Source::Read(copies.newest) },
+            })
+            .collect();
+        let (flags, namespace) = (request.flags, request.namespace);
+        QuorumPage { local: local.page, reply, items, last: None, end, flags, namespace }
+    }
+
+    /// Adds keys to the reply up to the next one that must be read. Returns the keys that must be read, in order;
+    /// none if the reply is complete.
+    pub(crate) fn advance(&mut self) -> impl Iterator<Item = &Position> {
+        while !self.reply.is_full()
+            && let Some(Item { source: Source::Local(part), .. }) = self.items.front()
+        {
+            self.reply.extend_from(&self.local, part.clone());
+            self.last = self.items.pop_front().map(|item| item.position);
+        }
+        let remaining = if self.reply.is_full() { 0 } else { self.items.len() };
+        let items = self.items.iter().take(remaining);
+        items.filter(|item| matches!(item.source, Source::Read(_))).map(|item| &item.position)
+    }
+
+    /// Adds the result of the read of the first key that [`QuorumPage::advance`] returns, unless the reply is full.
+    pub(crate) fn add_read(&mut self, read: &ReadReply<'_>) {
+        if self.advance().next().is_none() {
+            return;
+        }
+        let Some(Item { position, source: Source::Read(newest) }) = self.items.pop_front() else {
+            unreachable!("`advance` stops at a key that must be read");
+        };
+        let record = |kind, version: Version, expiry_ms, value| RecordRef {
+            token: position.0,
+            namespace: self.namespace,
+            incarnation: 0,
+            kind,
+            dot: version.dot,
+            timestamp: version.timestamp,
+            expiry_ms,
+            key: &position.1,
+            value,
+        };
+        let mut values =
+            read.values.iter().map(|it| record(Kind::Put, it.version, it.expiry_ms, it.value));
+        if self.flags & READS != 0 {
+            if let Some(first) = values.next() {
+                self.reply.push_read(&first, &read.values, read.facts.context);
+            }
+        } else if read.values.is_empty() && self.flags & TOMBSTONES != 0 {
+            self.reply.push(&record(Kind::Delete, newest, 0, Value::EMPTY));
+        } else {
+            values.for_each(|value| self.reply.push(&value));
+        }
+        self.last = Some(position);
+    }
+
+    /// The reply and where the next page begins. At least one key must have been added if any is left.
+    pub(crate) fn finish(self) -> (Page, Option<Position>) {
+        if self.items.is_empty() {
+            return (self.reply, self.end);
+        }
+        assert!(self.last.is_some(), "a page that ends early has made progress");
+        (self.reply, self.last)
+    }
+}
+
+/// The reply of another node or of a read: status and body.
+pub(crate) type RawReply = (Status, Vec<u8>);
+
+/// What a page has waited for.
+#[derive(Debug)]
+pub(crate) enum PageStep {
+    /// The local replica was read, up to `last` at most; `peers` are the other replicas of the quorum.
+    LocalRead {
+        local: annulus_engine::Result<LocalPage>,
+        last: Token,
+        peers: Vec<NodeId>,
+        began: Instant,
+    },
+    /// The other replicas have replied; `None` if the request could not be sent.
+    PeersReplied { local: LocalPage, replies: Vec<(NodeId, Option<RawReply>)> },
+    /// Some of the keys that differ were read. No further read begins after `until`.
+    KeysRead { page: QuorumPage, replies: Vec<Option<RawReply>>, until: Instant },
+}

@@ -1,0 +1,282 @@
+//! Checks a page of a scan against a read quorum of replicas.
+//!
+//! Invariant: the replicas that are compared form the namespace's read quorum in every partition of the page, so
+//! the page contains every write that a read would return. Fallback replicas never count. A replica that cannot
+//! serve the range refuses the request instead of forwarding it, so no replica counts twice.
+
+use annulus_cluster::coordinator::quorum::majority;
+use annulus_cluster::coordinator::{Health, Scope};
+use annulus_cluster::message::FORWARD_HOPS_MAX;
+use annulus_cluster::{NodeId, Topology};
+use annulus_engine::disk::Disk;
+use annulus_engine::model::{Instant, PartitionId, Token, TokenRange, Value};
+use annulus_engine::runtime::Runtime;
+use annulus_net::wire::fields::{Level, OperationFlags};
+use annulus_net::wire::frame::Opcode;
+use annulus_net::wire::operation::{Get, Operation};
+use annulus_net::wire::response::{Failure, PageRef, ReadReply};
+use annulus_net::wire::scan::{KEYS_ONLY, SINGLE_REPLICA, Scan, TOMBSTONES};
+use annulus_net::wire::status::{Class, Status};
+use futures_channel::oneshot;
+
+use crate::context::Context;
+use crate::context::admission::Place;
+use crate::context::answer::{Answer, Origin, Responder};
+use crate::context::done::Done;
+use crate::context::quorum_page::{LocalPage, PageRequest, PageStep, QuorumPage, RawReply};
+use crate::context::reply::{Target, failure_of, told};
+use crate::metadata::namespaces::{Mode, Namespace};
+use crate::replication::Replication;
+use crate::replication::coordinator::forward::Forwards;
+use crate::replication::coordinator::scan::{page_of, read_local_page};
+
+/// Keys that are read at the same time; bounds the memory for their values.
+const READS_AT_ONCE: usize = 8;
+/// Keys that another replica may list beyond the number of local ones.
+const EXTRA_KEYS: usize = 256;
+/// Longest wait for a replica while another one could be used instead, in nanoseconds.
+const REPLICA_WAIT_NANOS: u64 = 2_000_000_000;
+
+/// Error message when too few replicas are left.
+pub(super) const NO_QUORUM: &str = "cannot scan: too few replicas are reachable for the namespace's \
+    read level; retry, or use `annulus export --single-replica`, which can miss writes";
+
+/// The other replicas that are compared for a page.
+pub(super) struct Quorum {
+    pub(super) peers: Vec<NodeId>,
+    /// The last token up to which they and this node are a read quorum.
+    pub(super) last: Token,
+}
+
+/// Replicas of which a read needs `needed`.
+struct ReplicaSet {
+    replicas: Vec<NodeId>,
+    needed: usize,
+}
+
+fn replica_sets(topology: &Topology, namespace: &Namespace, part: PartitionId) -> Vec<ReplicaSet> {
+    let replicas = topology.replicas(part);
+    let is_linearizable = namespace.mode == Mode::Linearizable;
+    let scope = if is_linearizable { Scope::All } else { Scope::of(namespace.r.into()) };
+    let mut sets = scope.divide(topology, replicas);
+    if sets.is_empty() {
+        sets.push(replicas.to_vec());
+    }
+    let with_level = |replicas: Vec<NodeId>| {
+        let copies = u8::try_from(replicas.len()).unwrap_or(u8::MAX);
+        let needed = if is_linearizable { majority(copies) } else { namespace.r.of(copies) };
+        ReplicaSet { replicas, needed: usize::from(needed.min(copies)) }
+    };
+    sets.into_iter().map(with_level).collect()
+}
+
+/// Chooses the replicas for a page that ends at `held` at the latest; `None` if too few are reachable.
+pub(super) fn choose<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    health: &Health,
+    request: &PageRequest,
+    namespace: &Namespace,
+    held: Token,
+) -> Option<Quorum> {
+    let (topology, bits) = (&cx.network.topology, cx.map.partition_bits());
+    if request.flags & SINGLE_REPLICA != 0 || topology.is_alone() {
+        return Some(Quorum { peers: Vec::new(), last: held });
+    }
+    let (own, first) = (topology.own(), request.range.first.partition(bits));
+    let mut peers = Vec::new();
+    for ReplicaSet { mut replicas, needed } in replica_sets(topology, namespace, first) {
+        let needed = needed.saturating_sub(usize::from(replicas.contains(&own)));
+        replicas.retain(|it| *it != own && health.is_healthy(*it) && !request.failed.contains(it));
+        health.order(cx.now, &mut replicas);
+        peers.extend_from_slice(replicas.get(..needed)?);
+    }
+    let is_quorum = |partition: &PartitionId| {
+        replica_sets(topology, namespace, *partition).iter().all(|set| {
+            let members = set.replicas.iter().filter(|it| **it == own || peers.contains(it));
+            members.count() >= set.needed
+        })
+    };
+    let partitions = (first.0..=held.partition(bits).0).map(PartitionId);
+    let last = partitions.take_while(is_quorum).last().expect("the first has its quorum");
+    Some(Quorum { last: last.range(bits).last.min(held), peers })
+}
+
+/// Continues a page after a step has ended.
+pub(crate) fn continue_page<D: Disk, R: Runtime>(
+    replication: &mut Replication,
+    cx: &mut Context<D, R>,
+    clients: &mut impl Responder,
+    mut request: PageRequest,
+    step: PageStep,
+) {
+    match step {
+        PageStep::LocalRead { local, last, peers, began } => {
+            cx.admission.came_through(Place::Read, cx.now.nanos_since(began));
+            match local {
+                Ok(local) if peers.is_empty() => {
+                    let next = local.next.as_ref().map(|(token, key)| (*token, key.as_slice()));
+                    clients.answer_page(cx, request.origin, local.page, next);
+                }
+                Ok(local) => {
+                    request_versions(cx, &mut replication.forwards, request, local, last, &peers);
+                }
+                Err(error) => {
+                    let message = told(&error);
+                    let answer = Answer::Failure(failure_of(&error, &message));
+                    clients.answer(cx, request.origin, &answer);
+                }
+            }
+        }
+        PageStep::PeersReplied { local, replies } => {
+            let Some(others) = decode_pages(&mut request, &replies) else {
+                let (health, forwards) =
+                    (replication.operations.health(), &mut replication.forwards);
+                return read_local_page(cx, health, forwards, request);
+            };
+            let page = QuorumPage::new(&request, local, &others, page_of(cx, &request.scan()));
+            let until = cx.now.after_nanos(request.deadline.nanos_since(cx.now) / 2);
+            read_keys(replication, cx, clients, request, page, until);
+        }
+        PageStep::KeysRead { mut page, replies, until } => {
+            for reply in &replies {
+                match decode_read(reply.as_ref()) {
+                    Ok(read) => page.add_read(&read),
+                    Err(failure) => return clients.answer(cx, request.origin, &failure),
+                }
+            }
+            match cx.now < until {
+                true => read_keys(replication, cx, clients, request, page, until),
+                false => reply(cx, clients, request, page),
+            }
+        }
+    }
+}
+
+/// Requests the versions of the local page's range from the other replicas.
+fn request_versions<D: Disk, R: Runtime>(
+    cx: &mut Context<D, R>,
+    forwards: &mut Forwards,
+    request: PageRequest,
+    local: LocalPage,
+    last: Token,
+    peers: &[NodeId],
+) {
+    // The version of a record does not identify a set of siblings, so their values are needed too.
+    let has_siblings = cx.namespace(request.namespace).is_ok_and(|it| it.mode == Mode::Siblings);
+    let last = local.next.as_ref().map_or(last, |(token, _)| last.min(*token));
+    let scan = Scan {
+        count_max: u32::try_from(local.key_count() + EXTRA_KEYS).expect("a page is short"),
+        bytes_max: 0,
+        flags: TOMBSTONES | if has_siblings { 0 } else { KEYS_ONLY },
+        range: TokenRange { first: request.range.first, last },
+        ..request.scan()
+    };
+    let partition = scan.range.first.partition(cx.map.partition_bits());
+    let spare = cx.network.topology.replicas(partition).len().saturating_sub(1 + peers.len());
+    let deadline = match spare > request.failed.len() {
+        true => {
+            cx.now.after_nanos(REPLICA_WAIT_NANOS.min(request.deadline.nanos_since(cx.now) / 2))
+        }
+        false => request.deadline,
+    };
+    let mut receivers = Vec::new();
+    for peer in peers {
+        // An earlier release refuses the flag, and always reads only its own replica.
+        let flag = if request.older.contains(peer) { 0 } else { SINGLE_REPLICA };
+        let mut body = Vec::with_capacity(scan.size());
+        Scan { flags: scan.flags | flag, ..scan }.encode(&mut body);
+        let (sender, receiver) = oneshot::channel();
+        let (to, last_hop) = ((*peer, partition), (Opcode::Scan, FORWARD_HOPS_MAX - 1));
+        // If it cannot be sent, the sender is dropped and the receiver reports that.
+        drop(forwards.forward(cx, to, last_hop, body, deadline, Origin::Task(sender)));
+        receivers.push((*peer, receiver));
+    }
+    cx.spawn(async move {
+        let mut replies = Vec::new();
+        for (peer, receiver) in receivers {
+            replies.push((peer, receiver.await.ok()));
+        }
+        Done::Scan(Box::new((request, PageStep::PeersReplied { local, replies })))
+    });
+}
+
+/// The pages of all other replicas. `None` if one is missing; the request then records which, and why.
+fn decode_pages<'a>(
+    request: &mut PageRequest,
+    replies: &'a [(NodeId, Option<RawReply>)],
+) -> Option<Vec<PageRef<'a>>> {
+    let mut pages = Vec::new();
+    for (peer, reply) in replies {
+        match reply {
+            Some((Status::OK, body)) => match PageRef::decode(body, request.namespace) {
+                Ok(page) => pages.push(page),
+                Err(_) => request.failed.push(*peer),
+            },
+            Some((Status::UNSUPPORTED, _)) if !request.older.contains(peer) => {
+                request.older.push(*peer);
+            }
+            _ => request.failed.push(*peer),
+        }
+    }
+    (pages.len() == replies.len()).then_some(pages)
+}
+
+/// Reads the next keys on which the replicas differ, or replies if none is left.
+fn read_keys<D: Disk, R: Runtime>(
+    replication: &mut Replication,
+    cx: &mut Context<D, R>,
+    clients: &mut impl Responder,
+    request: PageRequest,
+    mut page: QuorumPage,
+    until: Instant,
+) {
+    let namespace = request.namespace;
+    let mut receivers = Vec::new();
+    for (token, key) in page.advance().take(READS_AT_ONCE) {
+        let flags = OperationFlags::STRICT
+            .with_if(Token::of_hashed(namespace, key) == Some(*token), OperationFlags::HASHED)
+            .with_if(request.flags & KEYS_ONLY != 0, OperationFlags::VERSION_ONLY);
+        let (level, primary) = (Level::Default, Level::Default);
+        let get = Get { token: *token, namespace, key, level, primary, max_staleness_ms: 0, flags };
+        let (sender, receiver) = oneshot::channel();
+        let mut answer = None;
+        let target = Target::Held(&mut answer, Origin::Task(sender));
+        replication.coordinate(cx, target, request.deadline, 1, &Operation::Get(get));
+        if let Some((origin, status, body)) = answer {
+            clients.answer(cx, origin, &Answer::Raw(status, body.value()));
+        }
+        receivers.push(receiver);
+    }
+    if receivers.is_empty() {
+        return reply(cx, clients, request, page);
+    }
+    cx.spawn(async move {
+        let mut replies = Vec::new();
+        for receiver in receivers {
+            replies.push(receiver.await.ok());
+        }
+        Done::Scan(Box::new((request, PageStep::KeysRead { page, replies, until })))
+    });
+}
+
+/// The result of a read, or the failure with which the page ends.
+fn decode_read(reply: Option<&RawReply>) -> Result<ReadReply<'_>, Answer<'_>> {
+    let lost = || Answer::Failure(Failure::new(Status::UNAVAILABLE, NO_QUORUM));
+    match reply.ok_or_else(lost)? {
+        (status, body) if status.class() == Class::Answered => {
+            ReadReply::decode(body).map_err(|_| lost())
+        }
+        (status, body) => Err(Answer::Raw(*status, Value::Whole(body))),
+    }
+}
+
+fn reply<D: Disk, R: Runtime>(
+    cx: &mut Context<D, R>,
+    clients: &mut impl Responder,
+    request: PageRequest,
+    page: QuorumPage,
+) {
+    let (page, next) = page.finish();
+    let next = next.as_ref().map(|(token, key)| (*token, key.as_slice()));
+    clients.answer_page(cx, request.origin, page, next);
+}

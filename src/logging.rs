@@ -59,7 +59,8 @@ static FILTER: OnceLock<reload::Handle<EnvFilter, Registry>> = OnceLock::new();
 
 fn filter(levels: &str) -> Result<EnvFilter, String> {
     let text = |error: &dyn std::fmt::Display| format!("log-level: {error}");
-    let filter = EnvFilter::try_new(levels).map_err(|error| text(&error))?;
+    let filter =
+        EnvFilter::try_new(levels::with_moved_targets(levels)).map_err(|error| text(&error))?;
     if AUDIT_FILE.get().is_none() {
         return Ok(filter);
     }

@@ -4,9 +4,30 @@
 //! module, and logs nothing then.
 
 /// Modules that log something, by the first part of their path.
-const CRATES: [&str; 5] =
-    ["annulus", "annulus_engine", "annulus_net", "annulus_cluster", "annulus_tuning"];
+const CRATES: [&str; 7] = [
+    "annulus",
+    "annulus_engine",
+    "annulus_net",
+    "annulus_cluster",
+    "annulus_node",
+    "annulus_backup",
+    "annulus_tuning",
+];
 const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
+/// Log targets of earlier releases, each with a module that now contains its code.
+const MOVED_TARGETS: [(&str, &str); 11] = [
+    ("annulus::backup", "annulus_backup"),
+    ("annulus::commands", "annulus_node::commands"),
+    ("annulus::metadata", "annulus_node::metadata"),
+    ("annulus::metrics", "annulus_node::metrics"),
+    ("annulus::replication", "annulus_node::replication"),
+    ("annulus::replication::gossip", "annulus_node::replication::membership"),
+    ("annulus::replication::proposer", "annulus_node::replication::consensus"),
+    ("annulus::server::shard", "annulus::server::thread"),
+    ("annulus::shard", "annulus_node::event_loop"),
+    ("annulus::shard", "annulus_node::frontend"),
+    ("annulus::shard::context", "annulus_node::context"),
+];
 
 fn is_level(text: &str) -> bool {
     // By their numbers too: 0 is off, 5 is trace.
@@ -45,6 +66,26 @@ pub(crate) fn check(text: &str) -> Result<String, String> {
     Ok(parts.join(","))
 }
 
+/// Adds a directive for the current module to each directive that names a module of an earlier release. `text` has
+/// passed [`check`].
+pub(super) fn with_moved_targets(text: &str) -> String {
+    let mut added = Vec::new();
+    for directive in text.split(',') {
+        let (module, level) = directive.split_at(directive.find('=').unwrap_or(directive.len()));
+        for (old, new) in MOVED_TARGETS {
+            if let Some(rest) = module.strip_prefix(old) {
+                added.push((module.len(), format!("{new}{rest}{level}")));
+            } else if old.starts_with(module) && !new.starts_with(module) {
+                added.push((module.len(), format!("{new}{level}")));
+            }
+        }
+    }
+    // Of two directives for one module the last applies: that of the longer old name, or the one that the user wrote.
+    added.sort_by_key(|(len, _)| *len);
+    let added = added.iter().map(|(_, directive)| directive.as_str());
+    added.chain([text]).collect::<Vec<_>>().join(",")
+}
+
 /// Modules in a text that passed which log nothing, because they are not of this program.
 pub(super) fn strangers(text: &str) -> Vec<&str> {
     let modules = text.split(',').filter_map(|part| part.split_once('=')).map(|(module, _)| module);
@@ -53,6 +94,9 @@ pub(super) fn strangers(text: &str) -> Vec<&str> {
 
 #[cfg(test)]
 mod tests {
+    use tracing::Level;
+    use tracing_subscriber::filter::Targets;
+
     use super::*;
 
     #[test]
@@ -72,6 +116,38 @@ mod tests {
             tracing_subscriber::EnvFilter::try_new(&checked).unwrap();
         }
         assert_eq!(strangers("warn,hyper=info,annulus=debug"), ["hyper"]);
+    }
+
+    #[test]
+    fn targets_of_earlier_releases_select_the_moved_modules() {
+        let logs_debug = |text: &str, target: &str| {
+            let targets: Targets = with_moved_targets(&check(text).unwrap()).parse().unwrap();
+            targets.would_enable(target, &Level::DEBUG)
+        };
+        let (membership, clock) =
+            ("annulus_node::replication::membership", "annulus_node::replication::clock");
+        for (text, target, expected) in [
+            ("info,annulus=debug", clock, true),
+            ("info,annulus::replication=debug", clock, true),
+            ("info,annulus::replication", membership, true),
+            ("info,annulus::replication=debug", "annulus_node::event_loop", false),
+            ("info,annulus::replication::gossip=debug", membership, true),
+            ("info,annulus::replication::gossip=debug", clock, false),
+            ("annulus::replication::gossip=warn,annulus::replication=debug", membership, false),
+            ("annulus_node::replication=warn,annulus::replication=debug", clock, false),
+            ("info,annulus::shard=debug", "annulus_node::context", true),
+            (
+                "info,annulus::shard::connections=debug",
+                "annulus_node::event_loop::connections",
+                true,
+            ),
+            ("info,annulus::server::shard=debug", "annulus::server::thread::turn", true),
+            ("info,annulus::backup=debug", "annulus_backup::create", true),
+        ] {
+            assert_eq!(logs_debug(text, target), expected, "{text}: {target}");
+        }
+        assert_eq!(with_moved_targets("info,annulus=debug"), "info,annulus=debug");
+        assert!(strangers("annulus_node=debug,annulus_backup=debug").is_empty());
     }
 
     #[test]

@@ -43,6 +43,7 @@ impl HotKey {
 
 /// What was counted in a window.
 #[derive(Clone, Debug, Default)]
+#[non_exhaustive]
 pub struct Load {
     #[doc(hidden)]
     pub nanos: u64,

@@ -106,9 +106,12 @@ impl Nodes {
         command.arg("--data-dir").arg(dir).args(dev).arg("--");
         command.args(["--segment-size=4MiB", "--memtable-size=2MiB"]).args(serve);
         command.args(["--disk-reserve", DISK_RESERVE]);
-        command.stdin(Stdio::null()).stdout(Stdio::piped());
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut keeper = command.spawn().expect("the program starts");
         let stdout = keeper.stdout.take().expect("piped");
+        let stderr = BufReader::new(keeper.stderr.take().expect("piped"));
+        // Through `eprintln!`, so that the harness shows these lines only if the test fails.
+        thread::spawn(|| stderr.lines().map_while(Result::ok).for_each(|line| eprintln!("{line}")));
         let nodes = Nodes { keeper, dir: dir.to_owned(), base, count };
         let (tell, told) = mpsc::channel();
         thread::spawn(move || {

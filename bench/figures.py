@@ -1,12 +1,12 @@
 #!/usr/bin/env python3
-"""Measures what bench/README.md shows: ours and a rival in turn, in one session.
+"""Measures the figures in docs/benchmarking/figures.md, running Annulus and a rival alternately.
 
     bench/figures.py [--runs 5] [--seconds 3] [--dir DIR] [--baseline PROGRAM] SECTION...
 
 Sections:
     get periodic sync rtt     one shard against a Redis server (Debian: redis-server)
     resp                      redis-benchmark against both (Debian: redis-server, redis-tools)
-    engine overwrite tcp      5 GiB against RocksDB (bench/rivals, built as bench/README.md says)
+    engine overwrite tcp      5 GiB against RocksDB (bench/rivals, see docs/benchmarking/annulus-bench.md)
     values                    small requests beside values of 1 MiB
     n1                        a namespace with one copy in a cluster, against a node of its own
     cluster                   three nodes against one

@@ -8,14 +8,14 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "a node is down"
-          description: "nothing at first: fallback replicas take its writes, and it is replaced after replace-after (tuning/notes/topology.md)"
+          description: "nothing at first: fallback replicas take its writes, and it is replaced after replace-after (docs/operating/scaling.md)"
       - alert: AnnulusDiskNearlyFull
         expr: annulus_disk_level > 0
         for: 1m
         labels: { severity: critical }
         annotations:
           summary: "disk nearly full. 1: writes are slowed; 2: new data is refused, deletes work"
-          description: "add disk space or a node (tuning/notes/place.md)"
+          description: "add disk space or a node (docs/operating/troubleshooting.md)"
       - alert: AnnulusCertificateEnds
         expr: annulus_certificate_expires_seconds < 7 * 86400
         for: 1h
@@ -28,7 +28,7 @@ groups:
         for: 10m
         labels: { severity: critical }
         annotations:
-          summary: "the newest tuning/notes/backups.md is too old, for backup-every of a day"
+          summary: "the newest backup is too old, for backup-every of a day"
           description: "the log of the node with the least id says why"
       - alert: AnnulusBackupFailing
         expr: annulus_backup_failing == 1
@@ -99,7 +99,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "writes wait because compaction is behind"
-          description: "reduce writes, or allow more compaction (tuning/notes/background.md)"
+          description: "reduce writes, or allow more compaction (docs/operating/tuning.md)"
       - alert: AnnulusWritesUncertain
         expr: rate(annulus_errors_may_be_applied_total[5m]) > 0
         for: 5m
@@ -113,11 +113,11 @@ groups:
         labels: { severity: info }
         annotations:
           summary: "the log is not read, or its disk is full"
-          description: "check the log collector (tuning/notes/logs.md)"
+          description: "check the log collector (docs/operating/monitoring.md)"
       - alert: AnnulusOverloaded
         expr: rate(annulus_refused_busy_total[5m]) > 0
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: "overload"
-          description: "annulus_scale_wanted is the number of missing nodes (tuning/notes/scaling.md)"
+          description: "annulus_scale_wanted is the number of missing nodes (docs/operating/scaling.md)"

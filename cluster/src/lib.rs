@@ -1,7 +1,7 @@
 //! Membership, data placement and replication of a cluster, without I/O.
 //!
 //! Invariant: pure. Nothing here reads a clock, uses randomness or does I/O, so all nodes with the same
-//! state compute the same placement. The guarantees are in `cluster/README.md`.
+//! state compute the same placement. See `docs/internals/replication.md`.
 //!
 //! [`member`] defines nodes, [`cut`] partitions, [`ring`] the replicas of each partition, and [`topology`]
 //! has all of them as one node sees them. [`message`] is the protocol between shards of different nodes.

@@ -41,7 +41,7 @@ use member::{Heard, Row, State, first_incarnation};
 use probe::Prober;
 use suspicion::Bounds;
 
-/// Intervals and limits. The defaults are measured in `bench/README.md`.
+/// Intervals and limits. `examples/gossip.rs` measures the effect of the defaults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Options {
     /// Time between two probes of a node in good health. Default 500 ms.

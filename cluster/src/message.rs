@@ -7,7 +7,7 @@
 //! exchange tolerates that.
 //!
 //! Layout: one byte for the kind, then the fields in the order in which the variants declare
-//! them, little-endian, without padding: `codec.rs`. `net/README.md` has the table.
+//! them, little-endian, without padding: `codec.rs`. `docs/internals/peer-protocol.md` has the table.
 
 use annulus_engine::model::limits::{KEY_SIZE_MAX, VALUE_SIZE_CEILING};
 use annulus_engine::model::{NamespaceId, PartitionId, RecordRef, Timestamp, Token};

@@ -1,4 +1,5 @@
-//! Tries a client driver against a server that misbehaves as the protocol allows. See README.md beside this file.
+//! Tries a client driver against a server that misbehaves as the protocol allows.
+//! See "Test a driver" in `docs/reference/protocol.md`.
 //!
 //! ```text
 //! cargo run -p annulus-net --example conformance -- PROGRAM [ARGUMENT...]

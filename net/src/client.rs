@@ -10,8 +10,7 @@
 //!
 //! With several nodes, the client tolerates nodes that fail or do not answer: new requests go to
 //! other nodes, requests that are safe to repeat are resent once, and late reads are hedged, all
-//! within a retry budget ([`ClientOptions::retry_percent`]). See `net/README.md`, "The Rust
-//! driver".
+//! within a retry budget ([`ClientOptions::retry_percent`]). See `docs/using/rust.md`.
 //!
 //! A client can be used after a fork: the child process opens its own connections. A [`Namespace`]
 //! follows its name when the namespace is dropped and created again.

@@ -1,5 +1,5 @@
 //! Frames and connections: the wire protocol, the server's side of a connection, the client
-//! driver. `net/README.md` specifies the protocol.
+//! driver. `docs/reference/protocol.md` specifies the protocol.
 //!
 //! Applications should depend on `annulus-client`, which exports the driver from one path and does not
 //! build io_uring. The modules that only the server needs are public, but hidden from this documentation.
@@ -31,8 +31,3 @@ pub mod server_connection;
 #[cfg_attr(doc, doc(hidden))]
 pub mod tls;
 pub mod wire;
-
-/// The examples of `net/README.md` compile.
-#[cfg(doctest)]
-#[doc = include_str!("../README.md")]
-pub struct ReadmeExamples;

@@ -1,4 +1,4 @@
-//! The wire format: frames, messages, and their fields. `net/README.md` is its specification.
+//! The wire format: frames, messages, and their fields. `docs/reference/protocol.md` is its specification.
 //!
 //! Invariant: no byte is interpreted before its checksum is verified, and no length is used before
 //! it is compared with its limit. Nothing here does I/O, reads a clock, or allocates on the path of

@@ -1,7 +1,7 @@
-//! Checks that `net/README.md`, the specification, matches the code. Every hex dump in it is what
-//! the code produces, byte for byte, at its position in one conversation, and every status is
-//! listed. After an intended change of the format, `ANNULUS_BLESS=1 cargo test -p annulus-net
-//! --test readme` rewrites the dumps.
+//! Checks that the manual's two protocol pages match the code. Every hex dump in them is what the
+//! code produces, byte for byte, at its position in one conversation, and every status is listed.
+//! After an intended change of the format, `ANNULUS_BLESS=1 cargo test --workspace --test readme`
+//! rewrites the dumps.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -30,6 +30,9 @@ use annulus_net::wire::{
     Condition, Delete, Get, Level, OnceId, Opcode, Operation, OperationFlags, Put, Request, Status,
     Ttl, Version, WriteOptions,
 };
+
+const CLIENT_PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/protocol.md");
+const PEER_PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/internals/peer-protocol.md");
 
 const NAMESPACE: NamespaceId = NamespaceId(1);
 
@@ -158,7 +161,9 @@ fn serve(
             replies.page(ticket, page, Some((token, b"user:1")));
         }
         Request::Stats => replies.json(ticket, br#"{"gets":3}"#.to_vec()),
-        Request::Admin(_) => replies.json(ticket, br#"[{"name":"default"}]"#.to_vec()),
+        Request::Admin(_) => {
+            replies.json(ticket, br#"{"namespaces":[{"name":"default"}]}"#.to_vec());
+        }
         Request::Hello(_) | Request::Ping(_) => unreachable!("answered by the connection"),
     }
 }
@@ -343,7 +348,7 @@ fn vectors(frames: &BTreeMap<String, (u64, Vec<u8>)>) -> String {
 
 #[test]
 fn the_vectors_for_programs_are_those_of_the_page() {
-    let path = readme_path().with_file_name("vectors.json");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/vectors.json");
     let mut frames = conversation();
     frames.append(&mut peer_conversation());
     let expected = vectors(&frames);
@@ -354,42 +359,38 @@ fn the_vectors_for_programs_are_those_of_the_page() {
     }
 }
 
-fn readme_path() -> std::path::PathBuf {
-    std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("README.md")
-}
-
 #[test]
 fn every_hex_dump_is_what_the_code_says() {
-    let mut readme = std::fs::read_to_string(readme_path()).unwrap();
     let bless = std::env::var_os("ANNULUS_BLESS").is_some();
-    let mut frames = conversation();
-    frames.append(&mut peer_conversation());
-    for (name, (position, bytes)) in &frames {
-        let fence = format!("```hex {name}\n");
-        let start =
-            readme.find(&fence).unwrap_or_else(|| panic!("no dump of {name}")) + fence.len();
-        let end = start + readme[start..].find("```").unwrap();
-        let expected = dump(*position, bytes);
-        if bless {
-            readme.replace_range(start..end, &expected);
-        } else {
-            assert_eq!(&readme[start..end], expected, "{name}");
+    for (path, frames) in [(CLIENT_PAGE, conversation()), (PEER_PAGE, peer_conversation())] {
+        let mut page = std::fs::read_to_string(path).unwrap();
+        for (name, (position, bytes)) in &frames {
+            let fence = format!("```hex {name}\n");
+            let start =
+                page.find(&fence).unwrap_or_else(|| panic!("no dump of {name}")) + fence.len();
+            let end = start + page[start..].find("```").unwrap();
+            let expected = dump(*position, bytes);
+            if bless {
+                page.replace_range(start..end, &expected);
+            } else {
+                assert_eq!(&page[start..end], expected, "{name}");
+            }
         }
-    }
-    assert_eq!(readme.matches("```hex ").count(), frames.len(), "a dump of nothing");
-    if bless {
-        std::fs::write(readme_path(), readme).unwrap();
+        assert_eq!(page.matches("```hex ").count(), frames.len(), "unknown dump in {path}");
+        if bless {
+            std::fs::write(path, page).unwrap();
+        }
     }
 }
 
 #[test]
 fn every_status_is_in_the_readme() {
-    let readme = std::fs::read_to_string(readme_path()).unwrap();
+    let page = std::fs::read_to_string(CLIENT_PAGE).unwrap();
     for status in Status::ALL {
         let row = format!("| {} | `{}` |", status.0, status.name());
-        assert!(readme.contains(&row), "no row {row:?}");
+        assert!(page.contains(&row), "no row {row:?}");
     }
-    let documented = readme.lines().filter(|line| {
+    let documented = page.lines().filter(|line| {
         let mut cells = line.split('|').map(str::trim);
         cells.next();
         let number = cells.next().is_some_and(|cell| cell.parse::<u16>().is_ok());
@@ -401,9 +402,9 @@ fn every_status_is_in_the_readme() {
 
 #[test]
 fn every_reason_to_refuse_a_peer_is_in_the_readme() {
-    let readme = std::fs::read_to_string(readme_path()).unwrap();
+    let page = std::fs::read_to_string(PEER_PAGE).unwrap();
     for refusal in PeerRefusal::ALL {
         let row = format!("| {} | `{}` |", refusal.number(), refusal.label());
-        assert!(readme.contains(&row), "no row {row:?}");
+        assert!(page.contains(&row), "no row {row:?}");
     }
 }

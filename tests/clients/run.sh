@@ -62,19 +62,9 @@ timeout 120 "$annulus" restore s3://bucket/annulus --ns default=again >/dev/null
 kill "$spoiler" "$bucket"
 echo "ok backup in a bucket"
 
-# The programs of the page about clients, on these ports.
-program() {
-    sed -n "/^\`\`\`$1\$/,/^\`\`\`\$/p" "$root/tuning/notes/clients.md" | sed '/^```/d' |
-        sed "s/127.0.0.1:7301/127.0.0.1:$((port + 1))/; s/6379/$port/" >"$work/$2"
-    [ "$(cd "$work" && timeout 20 "$3" "$2")" = Ada ]
-    echo "ok the page's program in $1"
-}
-program python page.py python
-program js page.mjs node
-"$annulus" ns create bookings --mode linearizable --addr "127.0.0.1:$((port + 1))" >/dev/null
-sed -n '/^```python$/,/^```$/p' "$root/net/python/README.md" | sed "/^\`\`\`/d; s/:7301/:$((port + 1))/" >"$work/readme.py"
-[ "$(timeout 20 python -W error "$work/readme.py" | tail -n 1)" = "b'1'" ]
-echo "ok the programs of the Python README"
+# The examples of the manual. Node finds its packages in the current directory.
+(cd "$work" && timeout 300 python "$here/pages.py" "$annulus" "$root"/docs/using/{python,redis,data-modelling}.md \
+    "$root/net/python/README.md")
 
 if command -v redis-benchmark >/dev/null; then
     timeout 60 redis-benchmark -p "$port" -q -n 2000 -c 10 -P 4 -t ping,set,get,incr,mset,hset >"$work/benchmark"

@@ -39,7 +39,7 @@ fn the_page_leads_to_a_tried_restore() {
     let Some(mut site) = Site::new(&["db1", "db2"]) else { return };
     let mounted = scratch();
     let edit = |line: &str| line.replace("/mnt/backups", text(mounted.path()));
-    let typed = site.follow("backups.md", edit, |line, printed| {
+    let typed = site.follow("docs/operating/backup.md", edit, |line, printed| {
         assert!(!line.contains("get 7") || printed == "apples", "{line}: {printed}");
         assert!(!line.contains("backup list") || printed.contains("default"), "{printed}");
     });

@@ -1,4 +1,5 @@
-//! The page *The bad day*, command by command, on hosts to which all of it happens.
+//! Runs the page *Troubleshooting* on hosts that have each of its problems. The same cluster also runs
+//! the drain of the page *Maintenance* and the last step of the page *Upgrade*.
 
 use crate::support::server::scratch;
 use crate::support::site::Site;
@@ -24,13 +25,15 @@ fn the_page_leads_out_of_each_trouble() {
         status.matches("\"state\":\"up\"").count()
     };
     let prepare = |site: &mut Site, heading: &str| match heading {
-        "A node is lost" => site.kill(2),
-        "A host needs a new kernel, disk or version" => assert_eq!(up(site), 3),
+        "One node is down" => site.kill(2),
         "A disk is full" => {
+            assert_eq!(up(site), 3);
+            assert_eq!(site.follow("docs/operating/maintenance.md", str::to_owned, |_, _| {}), 3);
+            assert_eq!(site.follow("docs/operating/upgrade.md", str::to_owned, |_, _| {}), 1);
             assert_eq!(up(site), 3);
             site.succeed(0, "annulus ns create sessions && annulus ns create sessions-old");
         }
-        "A client asks for too much" => {
+        "The cluster is overloaded" => {
             site.succeed(0, "annulus user add batch --read '*' >/dev/null");
         }
         "Data was deleted or overwritten by mistake" => {
@@ -40,11 +43,12 @@ fn the_page_leads_out_of_each_trouble() {
         _ => {}
     };
     let edit = |line: &str| line.replace("/mnt/backups", &place);
-    let typed = site.follow_through("bad-day.md", prepare, edit, |line, printed| {
+    let page = "docs/operating/troubleshooting.md";
+    let typed = site.follow_through(page, prepare, edit, |line, printed| {
         assert!(!line.contains("get 7") || printed == "apples", "{line}: {printed}");
         // Each node was asked, with the same login.
         assert!(!line.contains("top") || printed.matches(" up ").count() == 3, "{printed}");
         assert!(!line.contains("top") || !printed.contains(" -  -  -  -  -"), "{printed}");
     });
-    assert!(typed > 20, "{typed} commands were found on the page");
+    assert!(typed >= 18, "{typed} commands were found on the page");
 }

@@ -1,6 +1,6 @@
 //! A real server under twice the load that it can handle, and then under less (T44).
 //!
-//! The floors are far below what a quiet machine achieves (`bench/README.md`): they only
+//! The floors are far below what a quiet machine achieves (`docs/benchmarking/figures.md`): they only
 //! distinguish congestion collapse, where hardly any request is answered in time, from a server
 //! that keeps working.
 

@@ -1,4 +1,4 @@
-//! A cluster that strangers can reach: the page *Securing a cluster*, command by command, on hosts of its own; and who
+//! A cluster that strangers can reach: the page *Security*, command by command, on hosts of its own; and who
 //! stays out.
 
 #![expect(clippy::disallowed_methods, reason = "an invitation ends in real time")]
@@ -39,7 +39,7 @@ impl Founded for Site {
 #[test]
 fn the_page_secures_three_hosts() {
     let Some(mut site) = Site::new(&NAMES) else { return };
-    let typed = site.follow("securing.md", str::to_owned, |line, printed| {
+    let typed = site.follow("docs/operating/security.md", str::to_owned, |line, printed| {
         assert!(!line.ends_with("get 7") || printed == "apples", "{printed}");
         assert!(!line.contains("curl") || printed.contains("annulus_gets_total"));
     });

@@ -1,6 +1,6 @@
 //! How many nodes a load needs: from measured costs of a request, resource by resource.
 //!
-//! Invariant: pure. The costs are those of `bench/README.md`; `bench/capacity.md` explains each formula.
+//! Invariant: pure. `docs/operating/capacity.md` explains the costs and each formula.
 
 use serde::Serialize;
 
@@ -49,7 +49,7 @@ pub struct Need {
     pub total: String,
 }
 
-/// CPU time of a read and of a write over all three replicas, in seconds; `bench/README.md`, three nodes.
+/// CPU time of a read and of a write over all three replicas, in seconds, measured on three nodes.
 const READ_CPU: (f64, f64) = (22e-6, 7.1e-6);
 const WRITE_CPU: (f64, f64) = (22e-6, 9.8e-6);
 /// More CPU time where a read needs the disk.

@@ -399,9 +399,9 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// The bytes of a dump in `net/README.md`, header of the frame included.
+/// The bytes of a dump in `docs/internals/peer-protocol.md`, header of the frame included.
 fn readme_dump(name: &str) -> Vec<u8> {
-    let readme = include_str!("../../../net/README.md");
+    let readme = include_str!("../../../docs/internals/peer-protocol.md");
     let (_, dump) = readme.split_once(&format!("```hex {name}\n")).expect("a dump of it");
     let rows = dump.lines().take_while(|row| *row != "```");
     rows.flat_map(|row| {

@@ -79,7 +79,7 @@ pub use annulus_net::wire::hello::{
 };
 pub use annulus_net::wire::{Class, Condition, Level, OperationFlags, Status, Ttl, Version};
 
-/// Compiles the Rust example of the page about clients.
+/// Compiles the examples of the Rust guide.
 #[cfg(doctest)]
-#[doc = include_str!("../../../tuning/notes/clients.md")]
-pub struct ClientsPage;
+#[doc = include_str!("../../../docs/using/rust.md")]
+pub struct RustGuide;

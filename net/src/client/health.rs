@@ -7,7 +7,7 @@
 //! Invariants: at most one probe of a node is in flight; requests sent before a node recovered do
 //! not count against it; a period of silence adds at most one latency sample, so a long pause does
 //! not delay the detection of the next one. Pure: the time is an argument; `client/pool.rs` holds
-//! the state. Compare the fast layer of failure detection in `cluster/README.md`: nothing here is
+//! the state. Compare the fast layer of failure detection in `docs/internals/replication.md`: nothing here is
 //! sent to other nodes.
 
 use std::time::Duration;

@@ -38,7 +38,7 @@ macro_rules! statuses {
             /// Every status of this version, in the order of their numbers.
             pub const ALL: &'static [Status] = &[$(Status::$name),*];
 
-            /// The name, as in `net/README.md`; "UNKNOWN" for numbers of later versions.
+            /// The name, as in `docs/reference/protocol.md`; "UNKNOWN" for numbers of later versions.
             #[must_use]
             pub fn name(self) -> &'static str {
                 match self {

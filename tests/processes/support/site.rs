@@ -13,12 +13,17 @@ use std::time::Duration;
 use super::hosts::Hosts;
 use super::server::{binary, eventually, scratch, skip};
 
+/// Reads a page of the manual. `path` is relative to the root of the repository.
+pub(crate) fn read_page(path: &str) -> String {
+    fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(path)).unwrap()
+}
+
 /// See the module.
 pub(crate) struct Site {
     hosts: Hosts,
     names: &'static [&'static str],
     dir: tempfile::TempDir,
-    /// The nodes that were started, by host.
+    /// The nodes that were started, by host, oldest first. A node that has exited by itself stays listed.
     nodes: Vec<(u8, Child)>,
 }
 
@@ -118,7 +123,7 @@ impl Site {
 
     /// Ends the node of a host, as a crash does.
     pub(crate) fn kill(&mut self, host: u8) {
-        let at = self.nodes.iter().position(|node| node.0 == host).unwrap();
+        let at = self.nodes.iter().rposition(|node| node.0 == host).unwrap();
         let (_, mut node) = self.nodes.remove(at);
         node.kill().unwrap();
         node.wait().unwrap();
@@ -126,7 +131,7 @@ impl Site {
 
     /// Waits until the node of a host has exited by itself.
     pub(crate) fn wait_for_exit(&mut self, host: u8) {
-        let (_, node) = self.nodes.iter_mut().find(|node| node.0 == host).unwrap();
+        let (_, node) = self.nodes.iter_mut().rfind(|node| node.0 == host).unwrap();
         let has_exited = || node.try_wait().unwrap().is_some();
         eventually("the node exits", Duration::from_secs(30), has_exited);
     }
@@ -162,8 +167,7 @@ impl Site {
         edit: impl Fn(&str) -> String,
         check: impl Fn(&str, &str),
     ) -> usize {
-        let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("tuning/notes").join(page);
-        let page = fs::read_to_string(page).unwrap();
+        let page = read_page(page);
         let mut typed = 0;
         for line in page.lines() {
             if let Some(heading) = line.strip_prefix("## ") {

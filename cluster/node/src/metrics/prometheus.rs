@@ -353,7 +353,7 @@ mod tests {
         let text = node().to_prometheus();
         let is_of_name = |letter: char| letter.is_ascii_alphanumeric() || letter == '_';
         for (file, count) in [
-            (include_str!("../../../../tuning/notes/watching.md"), 3),
+            (include_str!("../../../../docs/operating/monitoring.md"), 3),
             (include_str!("../../../../tuning/alerts.yml"), 15),
             (include_str!("../../../../tuning/dashboard.json"), 25),
         ] {

@@ -19,6 +19,7 @@ mod first_hour;
 mod hostile;
 mod kill_nine;
 mod loopback;
+mod manual;
 mod members;
 mod operate;
 mod overload;

@@ -1,0 +1,165 @@
+//! Runs the `sh` blocks of the README and the operating pages, each page on a host of its own.
+//!
+//! Each test names all blocks of its page, so a new block fails the test until the test runs it. The
+//! `console` blocks need several hosts, and run in `secured`, `backup` and `bad_day`.
+
+#![expect(clippy::unwrap_used, reason = "a missing file or block fails the test")]
+
+use crate::support::site::{Site, read_page};
+
+/// Starts every script. `start N [OPTION...]` starts node N, and `$!` is then its process ID.
+const PRELUDE: &str = r#"
+set -ex
+trap 'kill -KILL $(jobs -p) 2>/dev/null || true' EXIT
+export ANNULUS_SHARDS=1 ANNULUS_MEMORY=256MiB
+wait_for_node() { until annulus status --addr "127.0.0.1:73$(($1 - 1))1" >/dev/null 2>&1; do sleep 0.1; done; }
+start() {
+    local ports="127.0.0.1:73$(($1 - 1))"
+    annulus serve --data-dir "node$1" --listen "${ports}1" --peer-listen "${ports}2" --admin-listen "${ports}3" \
+        --partition-bits 7 "${@:2}" >/dev/null &
+    wait_for_node "$1"
+}
+"#;
+
+/// Returns the `sh` blocks of a page, which must contain exactly `N` of them.
+fn blocks<const N: usize>(path: &str) -> [String; N] {
+    let page = read_page(path);
+    let blocks = page.split("```sh\n").skip(1).map(|rest| rest.split_once("\n```").unwrap().0);
+    blocks.map(str::to_owned).collect::<Vec<_>>().try_into().unwrap()
+}
+
+/// Runs the steps in one shell on a new host. Every command must succeed.
+#[track_caller]
+fn run(steps: &[&str]) {
+    let Some(site) = Site::new(&["db1"]) else { return };
+    std::fs::write(site.home(0).join("script"), format!("{PRELUDE}{}\n", steps.join("\n")))
+        .unwrap();
+    site.succeed(0, "timeout 180 bash script");
+}
+
+#[test]
+fn readme_quick_start_runs() {
+    let [_build, _install, quick_start] = blocks("README.md");
+    run(&[
+        "exec >printed",
+        &quick_start,
+        "grep -q hello printed",
+        "grep -q session:7 printed",
+        "annulus serve &",
+        "wait_for_node 1",
+        "test $(annulus get 12A --ns seats) = taken",
+    ]);
+}
+
+#[test]
+fn host_checks_and_capacity_plans_run() {
+    let [_package, _container, check] = blocks("docs/operating/install.md");
+    let [tune] = blocks("docs/operating/tuning.md");
+    let [small_plan, large_plan] = blocks("docs/operating/capacity.md");
+    run(&[&check, &tune, &small_plan, &large_plan]);
+}
+
+#[test]
+fn monitoring_and_maintenance_commands_run() {
+    let [watch] = blocks("docs/operating/monitoring.md");
+    let [configure, truncate] = blocks("docs/operating/maintenance.md");
+    let [log_levels] = blocks("docs/operating/troubleshooting.md");
+    run(&[
+        "start 1",
+        "annulus put old value",
+        &watch,
+        &configure,
+        &log_levels,
+        "annulus config show | grep 'log-level.*compaction=debug'",
+        &truncate,
+        "test -z \"$(annulus scan)\"",
+    ]);
+}
+
+#[test]
+fn user_commands_run() {
+    let [add, change, add_by_certificate] = blocks("docs/operating/users.md");
+    run(&[
+        "start 1",
+        &add,
+        &change,
+        "ANNULUS_LOGIN=$(cat shop.login) annulus put 7 pears",
+        "if ANNULUS_LOGIN=$(cat shop.login) annulus get 7 --ns carts; then exit 1; fi",
+        "openssl req -x509 -newkey ed25519 -nodes -subj /CN=billing -keyout key -out billing.pem",
+        &add_by_certificate,
+        "annulus user list | grep billing",
+    ]);
+}
+
+#[test]
+fn own_certificate_example_runs() {
+    let [serve_with_certificate] = blocks("docs/operating/security.md");
+    run(&[&serve_with_certificate, "test $(annulus get greeting --tls-ca db1.pem) = hello"]);
+}
+
+#[test]
+fn scaling_commands_run() {
+    let [overview, add_node, replication, hook] = blocks("docs/operating/scaling.md");
+    let (while_node_3_is_up, after_node_3_is_lost) =
+        overview.split_at(overview.find("annulus replace").unwrap());
+    run(&[
+        "start 1",
+        &format!("{add_node} &"),
+        "wait_for_node 2",
+        "start 3 --join 127.0.0.1:7301; node_3=$!",
+        "start 4 --join 127.0.0.1:7301",
+        "start 5 --join 127.0.0.1:7301",
+        "start 6 --join 127.0.0.1:7301 --dc dc2",
+        "annulus status --wait",
+        while_node_3_is_up,
+        "kill -KILL $node_3",
+        "until annulus status --json | grep -q '\"state\":\"down\"'; do sleep 0.1; done",
+        after_node_3_is_lost,
+        "annulus ns create carts",
+        &replication,
+        "annulus status --wait",
+        "ANNULUS_SCALE_WANTED=-1 ANNULUS_SCALE_NODE=5",
+        &format!("({hook})"),
+    ]);
+}
+
+/// A directory replaces the page's bucket, and real names and times replace its examples.
+#[test]
+fn backup_and_restore_commands_run() {
+    let [schedule, encrypt, restore, users, point_in_time] = blocks("docs/operating/backup.md")
+        .map(|block| {
+            block.replace("s3://my-bucket/annulus", "$target").replace("/mnt/backups", "$target")
+        });
+    let (back_up_users, restore_users) = users.split_once('\n').unwrap();
+    // A restore needs empty namespaces.
+    let restore = restore
+        .replace("annulus restore", "annulus ns truncate default,carts,orders\nannulus restore");
+    run(&[
+        "start 1",
+        "annulus ns create carts; annulus ns create orders; annulus put 7 apples --ns orders",
+        "target=$PWD/plain; mkdir $target",
+        "name=$(annulus backup $target --json | grep -oP '\"name\": ?\"\\K\\d{4}-[^\"]*')",
+        &restore.replace("2026-12-26T07-16-05Z", "$name"),
+        "test $(annulus get 7 --ns old-orders) = apples",
+        "target=$PWD/archived; mkdir $target",
+        &format!("{schedule} & archiver=$!"),
+        "until annulus backup verify $target; do sleep 0.2; done",
+        "annulus put 7 pears --ns orders; sleep 2; at=$(date -u +%FT%TZ); sleep 1",
+        "annulus put 7 plums --ns orders",
+        // The restore is refused until the archive has reached that time.
+        &format!(
+            "until {}; do sleep 1; done",
+            point_in_time.replace("2026-12-22T13:05:00Z", "$at")
+        ),
+        "test $(annulus get 7 --ns orders-before) = pears",
+        "kill $archiver",
+        "target=$PWD/encrypted; mkdir $target",
+        &encrypt,
+        "annulus user add ann --admin >ann.login",
+        &format!("ANNULUS_LOGIN=$(cat ann.login) {back_up_users}"),
+        "start 2; export ANNULUS_ADDR=127.0.0.1:7311",
+        restore_users,
+        "annulus login --data-dir node2",
+        "annulus user list | grep ann",
+    ]);
+}

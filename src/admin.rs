@@ -23,8 +23,8 @@ use annulus_engine::driver::descriptors::note_shortage;
 use annulus_net::hex;
 use annulus_net::login::{Credential, SECRET_SIZE};
 use annulus_net::wire::status::Status;
-use annulus_node::commands::{Attention, StatusReply};
-use annulus_node::metrics::{NodeSnapshot, Process, ShardSnapshot};
+use annulus_node::commands::{Attention, ClusterStatus};
+use annulus_node::metrics::{BackupMetrics, NodeSnapshot, Process, ShardSnapshot};
 use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::{Method, StatusCode, header};
@@ -96,6 +96,11 @@ pub trait Source: Send + Sync + 'static {
     /// # Errors
     /// The reason.
     fn ready(&self) -> Result<(), String>;
+
+    /// The state of the node's backups. Returns at once.
+    fn backup_metrics(&self) -> BackupMetrics {
+        BackupMetrics::default()
+    }
 
     /// TLS for connections that begin with it.
     fn tls(&self) -> Option<Arc<ServerConfig>> {
@@ -456,12 +461,12 @@ impl Shared {
 async fn metrics(State(shared): State<Shared>) -> Result<impl IntoResponse, StatusCode> {
     let collected = shared.collected().await?;
     let kind = [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
-    Ok((kind, collected.node.to_prometheus()))
+    Ok((kind, collected.node.to_prometheus_with(&shared.source.backup_metrics())))
 }
 
 async fn stats(State(shared): State<Shared>) -> Result<impl IntoResponse, StatusCode> {
     let collected = shared.collected().await?;
-    let mut text = collected.node.to_json().to_string();
+    let mut text = collected.node.to_json_with(&shared.source.backup_metrics()).to_string();
     text.push('\n');
     Ok(([(header::CONTENT_TYPE, "application/json")], text))
 }
@@ -483,7 +488,7 @@ async fn cluster(State(shared): State<Shared>) -> Result<impl IntoResponse, Stat
     shared.source.ask_status(reply);
     let answer = timeout(COLLECT_TIMEOUT, answer).await;
     let Ok(Ok((Status::OK, json))) = answer else { return Err(StatusCode::SERVICE_UNAVAILABLE) };
-    let status: StatusReply =
+    let status: ClusterStatus =
         serde_json::from_slice(&json).map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)?;
     let node = shared.collected().await?.node.clone();
     let attention: Vec<Attention> =

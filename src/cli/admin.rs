@@ -10,8 +10,8 @@ use std::time::SystemTime;
 
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
 use annulus_node::commands::{
-    Command, Named, RepairQuery, RepairReply, Replica, RingQuery, RingReply, RingRow,
-    SnapshotReply, SnapshotRow, StatusReply, check_snapshot_name,
+    ClusterStatus, Command, Named, RepairQuery, RepairReply, Replica, RingQuery, RingReply,
+    RingRow, SnapshotReply, SnapshotRow, StatusReply, check_snapshot_name,
 };
 use annulus_node::metadata::member_commands::{Drain, Weigh, Which};
 use annulus_node::metadata::members::weight_of;
@@ -148,7 +148,7 @@ pub(super) fn status(arguments: StatusArguments) -> Outcome {
     if arguments.wait {
         wait_until(&arguments.server, StatusReply::is_settled)?;
     }
-    let reply: StatusReply = remote::command(&arguments.server, &Command::Status)?;
+    let reply: ClusterStatus = remote::command(&arguments.server, &Command::Status)?;
     if arguments.server.json {
         return print_json(&reply);
     }

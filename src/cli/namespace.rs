@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use annulus_node::commands::{Command, Named, NsChange};
+use annulus_node::commands::{AdminCommand, Command, Named, NsChange};
 use annulus_node::metadata::namespaces::Settings;
 use annulus_node::units::Span;
 use serde::Deserialize;
@@ -31,7 +31,7 @@ pub(super) fn run(arguments: NsArguments) -> Outcome {
         }
         NsCommand::Truncate(named) => {
             let done = format!("deleted all keys of {}", named.name);
-            let command = Command::NsTruncate(Named { name: named.name });
+            let command = AdminCommand::NsTruncate(Named { name: named.name });
             change_by(&named.server, &command, &done)
         }
         NsCommand::List(only) => {
@@ -41,7 +41,7 @@ pub(super) fn run(arguments: NsArguments) -> Outcome {
     }
 }
 
-fn change_by(server: &Server, command: &Command, done: &str) -> Outcome {
+fn change_by(server: &Server, command: &(impl Clone + Into<AdminCommand>), done: &str) -> Outcome {
     let reply = remote::command(server, command)?;
     say(done);
     print_reply(reply, server.json).map_err(Failure::after_change)

@@ -1,7 +1,7 @@
 //! All nodes of a cluster, one by one, for commands that add up what each of them knows.
 
 use annulus_net::client::{BlockingClient, Login};
-use annulus_node::commands::{Command, StatusReply};
+use annulus_node::commands::{ClusterStatus, Command, StatusReply};
 
 use crate::cli::Failure;
 use crate::cli::arguments::Server;
@@ -27,9 +27,9 @@ impl Nodes {
     ///
     /// # Errors
     /// No node answers.
-    pub(super) fn status(&mut self) -> Result<StatusReply, Failure> {
+    pub(super) fn status(&mut self) -> Result<ClusterStatus, Failure> {
         let client = connect_as(&self.server, TIMEOUT_LONG, self.login.clone())?;
-        let status: StatusReply = command_by(&client, &Command::Status)?;
+        let status: ClusterStatus = command_by(&client, &Command::Status)?;
         for address in status.nodes.iter().filter_map(|node| node.address.as_ref()) {
             if !self.server.addr.contains(address) {
                 self.server.addr.push(address.clone());

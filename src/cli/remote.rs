@@ -12,7 +12,7 @@ use annulus_net::client::{
     Access, BlockingClient, BlockingNamespace, ClientOptions, Error, Login, Tls,
 };
 use annulus_net::wire::Status;
-use annulus_node::commands::Command;
+use annulus_node::commands::AdminCommand;
 use serde::de::DeserializeOwned;
 
 use crate::cli::arguments::{InNamespace, Server};
@@ -119,7 +119,7 @@ pub(crate) fn connect_to_namespace(
 /// Sends an admin command to the node and parses its reply.
 pub(crate) fn command<T: DeserializeOwned>(
     server: &Server,
-    command: &Command,
+    command: &(impl Clone + Into<AdminCommand>),
 ) -> Result<T, Failure> {
     command_by(&connect(server, TIMEOUT_LONG)?, command)
 }
@@ -127,8 +127,9 @@ pub(crate) fn command<T: DeserializeOwned>(
 /// The same by a client that is connected.
 pub(crate) fn command_by<T: DeserializeOwned>(
     client: &BlockingClient,
-    command: &Command,
+    command: &(impl Clone + Into<AdminCommand>),
 ) -> Result<T, Failure> {
+    let command: &AdminCommand = &command.clone().into();
     let reply = client
         .admin(command.name(), &command.arguments(), None)
         .map_err(|error| command_failure(command, error))?;
@@ -144,7 +145,7 @@ pub(crate) fn parse<T: DeserializeOwned>(reply: &str) -> Result<T, Failure> {
     })
 }
 
-fn command_failure(command: &Command, error: Error) -> Failure {
+fn command_failure(command: &AdminCommand, error: Error) -> Failure {
     match &error {
         Error::Refused { status: Status::FAILED, message, .. } => {
             Failure::negative(message.clone())
@@ -242,7 +243,7 @@ mod tests {
 
     #[test]
     fn commands_tell_absence_from_bad_input() {
-        let fail = |error| command_failure(&Command::NsList, error).exit;
+        let fail = |error| command_failure(&AdminCommand::Stats, error).exit;
         assert_eq!(fail(refused(Status::FAILED, 0)), Exit::Negative);
         assert_eq!(fail(refused(Status::DENIED, 0)), Exit::NotStarted);
         assert_eq!(fail(refused(Status::BAD_REQUEST, 0)), Exit::Usage);

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::io::{self, Write as _};
 use std::time::{Duration, Instant};
 
-use annulus_node::commands::{Attention, NodeRow, StatusReply};
+use annulus_node::commands::{Attention, ClusterStatus, NodeRow, StatusReply};
 use annulus_node::units::Size;
 use console::{Key, Term};
 use serde::Serialize;
@@ -25,7 +25,7 @@ const NAMESPACES_MAX: usize = 15;
 /// What all nodes report at a time.
 struct Look {
     at: Instant,
-    status: StatusReply,
+    status: ClusterStatus,
     /// The documents of `stats`, by node.
     stats: BTreeMap<u32, Value>,
 }

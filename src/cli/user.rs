@@ -8,7 +8,7 @@ use std::path::Path;
 
 use annulus_net::hex;
 use annulus_net::login::Login;
-use annulus_node::commands::{Command, Named, PermissionChange, UserAdd, UserRotate};
+use annulus_node::commands::{AdminCommand, Command, Named, PermissionChange, UserAdd, UserRotate};
 use annulus_node::metadata::users::SecretHash;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
@@ -31,9 +31,9 @@ pub(super) fn run(arguments: UserArguments) -> Outcome {
     match arguments.command {
         UserCommand::Add(user) => add(&user),
         UserCommand::List(only) => list(&only),
-        UserCommand::Grant(user) => change_permissions(&user, Command::UserGrant),
+        UserCommand::Grant(user) => change_permissions(&user, AdminCommand::UserGrant),
         UserCommand::Revoke(user) => change_permissions(&user.permissions, |change| {
-            Command::UserRevoke(PermissionChange { force: user.force, ..change })
+            AdminCommand::UserRevoke(PermissionChange { force: user.force, ..change })
         }),
         UserCommand::Rotate(user) => {
             let old_for_ms = user.old_for.as_millis();
@@ -79,7 +79,7 @@ fn cluster_permissions(flags: [bool; 3]) -> Vec<String> {
 /// Sends a grant or a revoke, and prints the user's resulting permissions.
 fn change_permissions(
     user: &PermissionArguments,
-    command: impl FnOnce(PermissionChange) -> Command,
+    command: impl FnOnce(PermissionChange) -> AdminCommand,
 ) -> Outcome {
     let namespaces = namespace_permissions([&user.read, &user.write, &user.govern]);
     let cluster = cluster_permissions([user.observe, user.join, user.admin]);

@@ -18,7 +18,9 @@ use annulus_node::metadata::acceptor::Registers;
 use annulus_node::metadata::member_commands::WantedPlace;
 use annulus_node::metadata::namespaces::Schema;
 use annulus_node::metadata::users;
-use annulus_node::metrics::{DiskLevel, Limits, NodeSnapshot, Process, ShardSnapshot};
+use annulus_node::metrics::{
+    BackupMetrics, DiskLevel, Limits, NodeSnapshot, Process, ShardSnapshot,
+};
 use annulus_node::units::off_by;
 use annulus_node::{Load, Message};
 use futures_channel::{mpsc, oneshot};
@@ -451,13 +453,16 @@ impl Source for Node {
             clock_off_us: self.clock_off_us(),
             certificate_seconds: self.security.seconds_left(),
             backup_age_seconds: self.backup_age(),
-            backup_error: self.backup_error(),
-            created_us: self.facts().map(|facts| facts.created.0),
-            backup_archive_lag_seconds: self.archive_lag(),
             limits: self.limits(),
             namespace_names: self.schema().iter().map(|it| (it.id.0, it.name.clone())).collect(),
             shards: Vec::new(),
         }
+    }
+
+    fn backup_metrics(&self) -> BackupMetrics {
+        let mut backups = BackupMetrics::default();
+        (backups.error, backups.archive_lag_seconds) = (self.backup_error(), self.archive_lag());
+        backups
     }
 
     fn ask_status(&self, reply: oneshot::Sender<(Status, Vec<u8>)>) {

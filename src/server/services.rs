@@ -12,8 +12,9 @@ use annulus_engine::model::{Timestamp, WallMicros};
 use annulus_net::wire::status::Status;
 use annulus_node::commands::change::SchemaChange;
 use annulus_node::commands::{
-    COMMANDS, Command, ConfigSet, HotKeyRow, HotPartitionRow, HotReply, NsOutcome, Placement,
-    RepairReply, SnapshotReply, SnapshotRow, StatusReply, apply_to_namespaces,
+    AdminCommand, ClusterStatus, Command, ConfigSet, HotKeyRow, HotPartitionRow, HotReply,
+    NodeDetails, NsOutcome, Placement, RepairReply, SnapshotReply, SnapshotRow, StatusReply,
+    apply_to_namespaces, export_users,
 };
 use annulus_node::metadata::authority::Authority;
 use annulus_node::metadata::member_commands::WantedPlace;
@@ -50,22 +51,15 @@ pub(crate) struct Services {
 
 impl NodeServices for Services {
     fn begin(&self, command: &str, arguments: &str) -> AdminJob {
-        if command == "stats" {
-            let services = self.clone();
-            return Box::pin(
-                async move { Ok(services.numbers().await.to_json().to_string().into()) },
-            );
+        match AdminCommand::parse(command, arguments) {
+            Ok(command) => self.execute(command),
+            Err(error) => Box::pin(std::future::ready(Err((error.status(), error.to_string())))),
         }
-        let is_known = COMMANDS.contains(&command);
-        let command = Command::parse(command, arguments);
+    }
+
+    fn execute(&self, command: AdminCommand) -> AdminJob {
         let services = self.clone();
-        Box::pin(async move {
-            match command {
-                Ok(command) => services.carry_out(command).await,
-                Err(what) if is_known => Err((Status::BAD_REQUEST, what)),
-                Err(what) => Err((Status::UNSUPPORTED, what)),
-            }
-        })
+        Box::pin(async move { services.carry_out(command).await })
     }
 
     fn client_address(&self) -> String {
@@ -102,10 +96,14 @@ impl NodeServices for Services {
         }
         let mut outcome = change.apply(schema, self.node.config().compression)?;
         if let Some(changed) = outcome.changed.as_mut().filter(|it| change.needs_secret(it)) {
-            let secret = random_bytes().map_err(|what| (Status::FAILED, what))?;
-            changed.add_secret(ClusterSecret(secret));
+            self.add_secret(changed).map_err(failed)?;
         }
         Ok(outcome)
+    }
+
+    fn add_secret(&self, changed: &mut Schema) -> std::io::Result<()> {
+        changed.add_secret(ClusterSecret(random_bytes().map_err(std::io::Error::other)?));
+        Ok(())
     }
 
     fn vote(&self, wall: WallMicros, request: &[u8]) -> Vote {
@@ -172,6 +170,10 @@ pub(super) fn failed(what: impl std::fmt::Display) -> (Status, String) {
     (Status::FAILED, what.to_string())
 }
 
+fn not_local(command: &str) -> (Status, String) {
+    failed(format!("`{command}` involves other nodes and cannot be executed locally"))
+}
+
 impl Services {
     /// The metrics of all shards.
     async fn numbers(&self) -> NodeSnapshot {
@@ -199,12 +201,31 @@ impl Services {
         HotReply::sum(loads.iter().map(|load| rates_of(load, &schema)))
     }
 
-    async fn carry_out(&self, command: Command) -> Reply {
+    async fn carry_out(&self, command: AdminCommand) -> Reply {
+        if command == AdminCommand::Stats {
+            let stats = self.numbers().await.to_json_with(&self.node.backup_metrics());
+            return Ok(stats.to_string().into());
+        }
         let facts = self.node.facts().ok_or_else(|| failed(STARTING))?;
         match &command {
+            AdminCommand::Base(command) => self.carry_out_base(command, facts).await,
+            AdminCommand::UserExport => {
+                Ok(json!(export_users(&self.node.schema())).to_string().into())
+            }
+            AdminCommand::BackupJournal(request) => super::journal::execute(self, request).await,
+            // The shard server executes all others.
+            other => Err(not_local(other.name())),
+        }
+    }
+
+    async fn carry_out_base(&self, command: &Command, facts: &NodeFacts) -> Reply {
+        match command {
             Command::Status => {
-                let status = StatusReply::of_one(&self.placement(facts), &self.numbers().await);
-                Ok(json!(status).to_string().into())
+                let reply = StatusReply::of_one(&self.placement(facts), &self.numbers().await);
+                let mut details = NodeDetails::default();
+                details.backup_error = self.node.backup_metrics().error;
+                details.created_us = Some(facts.created.0);
+                Ok(json!(ClusterStatus::of_one(reply, &details)).to_string().into())
             }
             Command::Repair(query) => {
                 let schema = self.node.schema();
@@ -241,9 +262,9 @@ impl Services {
                 .await?;
                 Ok(json!({ "deleted": named.name }).to_string().into())
             }
-            Command::NsList | Command::UserList | Command::UserExport => {
+            Command::NsList | Command::UserList => {
                 let schema = self.node.schema();
-                let listed = apply_to_namespaces(&command, &schema, self.node.config().compression);
+                let listed = apply_to_namespaces(command, &schema, self.node.config().compression);
                 match listed {
                     Some(Ok(outcome)) => Ok(outcome.reply.to_string().into()),
                     Some(Err(refusal)) => Err((refusal.status(), refusal.to_string())),
@@ -261,7 +282,6 @@ impl Services {
             Command::BackupEnd(end) => self.end_backup(end).await,
             Command::BackupRead(read) => self.read_backup(read).await,
             Command::BackupDrop(of) => self.drop_backup(of).await,
-            Command::BackupJournal(request) => super::journal::execute(self, request).await,
             Command::Hot => Ok(json!(self.load_by_key().await).to_string().into()),
             Command::ConfigShow => {
                 Ok(json!({ "settings": self.node.settings.shown() }).to_string().into())
@@ -286,14 +306,10 @@ impl Services {
             | Command::UserAdd(_)
             | Command::UserRotate(_)
             | Command::UserDrop(_)
-            | Command::UserGrant(_)
-            | Command::UserRevoke(_)
-            | Command::UserImport(_)
             | Command::CertRotate(_)
             | Command::NsSet(_)
             | Command::NsDrop(_)
-            | Command::NsTruncate(_)
-            | Command::Finalize => Err(failed("this is no command for one node")),
+            | Command::Finalize => Err(not_local(command.name())),
         }
     }
 

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use annulus_net::client::Client;
-use annulus_node::commands::{Command, StatusReply};
+use annulus_node::commands::{ClusterStatus, Command};
 
 use super::{Connector, Result, Trouble, ask};
 
@@ -29,11 +29,11 @@ impl ClusterInfo {
         let client = connector.connect(None).await?;
         let wall_us = ClusterInfo::now_of(&client)?;
         let received = monotonic_now();
-        let status: StatusReply = ask(&client, &Command::Status, STATUS_TIMEOUT).await?;
+        let status: ClusterStatus = ask(&client, &Command::Status, STATUS_TIMEOUT).await?;
         let first_up = status.nodes.iter().filter(|row| row.state == "up").map(|row| row.id).min();
-        let created_us = status.nodes.iter().filter_map(|row| Some((row.id, row.created_us?)));
+        let created_us = status.details.iter().filter_map(|(id, it)| Some((*id, it.created_us?)));
         let created_us = created_us.collect();
-        Ok(ClusterInfo { id: status.cluster, first_up, created_us, wall_us, received })
+        Ok(ClusterInfo { id: status.reply.cluster, first_up, created_us, wall_us, received })
     }
 
     /// The cluster's time when the client connected, in microseconds since 2024.

@@ -82,7 +82,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use annulus_net::client::{Access, Client, ClientOptions, Error};
-use annulus_node::commands::Command;
+use annulus_node::commands::AdminCommand;
 use serde::de::DeserializeOwned;
 
 /// Why something failed.
@@ -181,7 +181,12 @@ pub fn survive_full_files() {
 }
 
 /// Sends a command to a node and reads its reply.
-async fn ask<T: DeserializeOwned>(client: &Client, command: &Command, most: Duration) -> Result<T> {
+async fn ask<T: DeserializeOwned>(
+    client: &Client,
+    command: &(impl Clone + Into<AdminCommand>),
+    most: Duration,
+) -> Result<T> {
+    let command: AdminCommand = command.clone().into();
     let reply = client.admin(command.name(), &command.arguments(), Some(most)).await;
     serde_json::from_str(&reply.map_err(trouble)?)
         .map_err(|error| Trouble::Failed(format!("a node's answer cannot be read: {error}")))

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use annulus_net::client::{Client, Error};
 use annulus_net::wire::Status;
-use annulus_node::commands::{Command, JournalRequest, JournalStep, StatusReply};
+use annulus_node::commands::{AdminCommand, Command, JournalRequest, JournalStep, StatusReply};
 use futures_util::future::join_all;
 use serde::de::DeserializeOwned;
 
@@ -100,7 +100,7 @@ impl Node {
 
     pub(super) async fn call<T: DeserializeOwned>(
         &self,
-        command: &Command,
+        command: &(impl Clone + Into<AdminCommand>),
         timeout: Duration,
     ) -> Result<T> {
         let reply = ask(&self.client(), command, timeout).await;
@@ -116,8 +116,8 @@ impl Node {
         self.call(&self.journal_command(series, step), timeout).await
     }
 
-    fn journal_command(&self, series: &str, step: JournalStep) -> Command {
-        Command::BackupJournal(JournalRequest { node: self.id, name: series.to_owned(), step })
+    fn journal_command(&self, series: &str, step: JournalStep) -> AdminCommand {
+        AdminCommand::BackupJournal(JournalRequest { node: self.id, name: series.to_owned(), step })
     }
 }
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use annulus_net::client::{Client, Error};
 use annulus_net::wire::Status;
-use annulus_node::commands::{Command, UserSet, UsersImported};
+use annulus_node::commands::{AdminCommand, UserSet, UsersImported};
 use annulus_node::metadata::users::{Rights, User, cluster_right, right};
 use serde::de::DeserializeOwned;
 
@@ -29,7 +29,7 @@ pub(super) async fn export(connector: &Connector, target: &Target) -> Result<Use
             "users are only stored in encrypted backups: name a key file".to_owned(),
         ));
     }
-    send(&connector.connect(None).await?, &Command::UserExport).await
+    send(&connector.connect(None).await?, &AdminCommand::UserExport).await
 }
 
 /// A restore of users that has passed its checks and has written nothing yet.
@@ -88,7 +88,7 @@ impl UserRestore {
         let damaged = |error| Trouble::Negative(format!("the backup {name} is damaged: {error}"));
         let users = set.users().map_err(damaged)?;
         let client = connector.connect(None).await?;
-        send::<UsersImported>(&client, &Command::UserImport(UserSet::default())).await?;
+        send::<UsersImported>(&client, &AdminCommand::UserImport(UserSet::default())).await?;
         Ok(UserRestore { set, users, renames: renames.to_vec() })
     }
 
@@ -105,10 +105,10 @@ impl UserRestore {
         let wanted = UserSet { namespaces, ..self.set };
         let client = connector.connect(None).await?;
         let nodes = client.welcome().map(|welcome| welcome.nodes.clone()).unwrap_or_default();
-        let present: UserSet = send(&client, &Command::UserExport).await?;
+        let present: UserSet = send(&client, &AdminCommand::UserExport).await?;
         let present_users = present.users().map_err(Trouble::Failed)?;
         let UsersImported { added, ca } =
-            send(&client, &Command::UserImport(wanted.clone())).await?;
+            send(&client, &AdminCommand::UserImport(wanted.clone())).await?;
         let (mut unchanged, mut conflicts) = (Vec::new(), Vec::new());
         let mut enables_authentication = false;
         for user in &self.users {
@@ -181,7 +181,7 @@ fn conflict(
     })
 }
 
-async fn send<T: DeserializeOwned>(client: &Client, command: &Command) -> Result<T> {
+async fn send<T: DeserializeOwned>(client: &Client, command: &AdminCommand) -> Result<T> {
     let reply = client.admin(command.name(), &command.arguments(), Some(TIMEOUT)).await;
     let reply = reply.map_err(|error| match error {
         Error::Refused { status: Status::UNSUPPORTED, .. } => Trouble::Failed(

@@ -1,15 +1,18 @@
 //! The named commands of an ADMIN request, with arguments and replies: what `annulus ns`, `ring`, `status`
 //! and `snapshot` send. Client and server share this file, so they cannot disagree.
 //!
-//! This file has the commands, `namespaces.rs` carries out those on namespaces, `status.rs`, `repair.rs` and
+//! `admin.rs` has [`AdminCommand`], the type of all commands. This file has the closed set [`Command`] that it
+//! wraps, and the arguments. `namespaces.rs` carries out those on namespaces, `status.rs`, `repair.rs` and
 //! `ring.rs` have the longer replies.
 //!
 //! Invariant: pure. A command that changes something returns the new state; the server stores it durably
 //! before it replies. Arguments and replies are JSON.
 
+mod admin;
 mod attention;
 mod backup;
 pub mod change;
+mod cluster_status;
 #[doc(hidden)]
 pub mod finalize;
 mod hot;
@@ -28,12 +31,15 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+pub use crate::commands::admin::{AdminCommand, ParseError, PeerCommand};
 pub use crate::commands::attention::Attention;
 pub use crate::commands::backup::is_file_of_backup;
 pub use crate::commands::backup::{
     BackupBegin, BackupBegun, BackupEnd, BackupEnded, BackupFile, BackupOf, BackupRead,
     BackupShard, READ_SIZE_MAX,
 };
+pub(crate) use crate::commands::cluster_status::MemberReport;
+pub use crate::commands::cluster_status::{ClusterStatus, NodeDetails};
 pub use crate::commands::hot::{HotKeyRow, HotPartitionRow, HotReply};
 pub use crate::commands::journal::{JOURNAL_DIR, JournalRequest, JournalStep, PAUSE_MS_MAX};
 pub use crate::commands::namespaces::{NsOutcome, apply_named_to_namespaces, apply_to_namespaces};
@@ -43,8 +49,7 @@ pub use crate::commands::ring::{Copies, Replica, RingReply, RingRow};
 pub use crate::commands::status::{
     MemberFacts, MemberStatus, MovesRow, NodeRow, Placement, StatusReply,
 };
-pub use crate::commands::user_set::UserSet;
-pub use crate::commands::user_set::UsersImported;
+pub use crate::commands::user_set::{UserSet, UsersImported, export as export_users};
 use crate::metadata::member_commands::{
     DRAIN, Drain, LEAVE, REPLACE, SPLIT, STOP, WEIGH, Weigh, Which,
 };
@@ -53,13 +58,12 @@ use crate::metadata::namespaces::Settings;
 /// Maximum length of a snapshot's name, in bytes.
 pub const SNAPSHOT_NAME_SIZE_MAX: usize = 64;
 
-/// The names of all commands.
+/// The names of all variants of [`Command`].
 pub const COMMANDS: &[&str] = &[
     "ns.list",
     "ns.create",
     "ns.set",
     "ns.drop",
-    "ns.truncate",
     "status",
     "ring",
     "repair",
@@ -75,10 +79,6 @@ pub const COMMANDS: &[&str] = &[
     "user.add",
     "user.rotate",
     "user.drop",
-    "user.grant",
-    "user.revoke",
-    "user.export",
-    "user.import",
     "cert.ca",
     "cert.rotate",
     "snapshot.create",
@@ -88,13 +88,13 @@ pub const COMMANDS: &[&str] = &[
     "backup.end",
     "backup.read",
     "backup.drop",
-    "backup.journal",
     "hot",
     "config.show",
     "config.set",
 ];
 
-/// A command with its arguments.
+/// A command with its arguments. This set is closed, because programs match on it exhaustively: add new commands to
+/// [`AdminCommand`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
     /// `ns.list`: all namespaces.
@@ -105,8 +105,6 @@ pub enum Command {
     NsSet(NsChange),
     /// `ns.drop`: deletes a namespace with all its records.
     NsDrop(Named),
-    /// `ns.truncate`: deletes all records of a namespace, or of several whose names are separated by commas.
-    NsTruncate(Named),
     /// `status`: one row per node.
     Status,
     /// `ring`: the replicas of partitions.
@@ -137,14 +135,6 @@ pub enum Command {
     UserRotate(UserRotate),
     /// `user.drop`: removes a user, whose connections end.
     UserDrop(Named),
-    /// `user.grant`: adds permissions to a user.
-    UserGrant(PermissionChange),
-    /// `user.revoke`: removes permissions from a user.
-    UserRevoke(PermissionChange),
-    /// `user.export`: the users with the hashes of their secrets, for a backup.
-    UserExport,
-    /// `user.import`: adds the exported users that do not exist.
-    UserImport(UserSet),
     /// `cert.ca`: the certificate of the cluster's authority.
     CertCa,
     /// `cert.rotate`: replaces the secret from which the authority follows.
@@ -163,8 +153,6 @@ pub enum Command {
     BackupRead(BackupRead),
     /// `backup.drop`: removes it.
     BackupDrop(BackupOf),
-    /// `backup.journal`: a step of recording this node's writes for a backup or the archive.
-    BackupJournal(JournalRequest),
     /// `hot`: the keys and partitions with the most load at this node.
     Hot,
     /// `config.show`: the options of this node.
@@ -279,12 +267,15 @@ impl Command {
     /// # Errors
     /// The reason why it is invalid; nothing was done.
     pub fn parse(command: &str, arguments: &str) -> Result<Command, String> {
+        Command::decode(command, arguments).map_err(|error| error.to_string())
+    }
+
+    fn decode(command: &str, arguments: &str) -> Result<Command, ParseError> {
         Ok(match command {
             "ns.list" => Command::NsList,
             "ns.create" => Command::NsCreate(read(arguments)?),
             "ns.set" => Command::NsSet(read(arguments)?),
             "ns.drop" => Command::NsDrop(read(arguments)?),
-            "ns.truncate" => Command::NsTruncate(read(arguments)?),
             "status" => Command::Status,
             "ring" => Command::Ring(read(arguments)?),
             "repair" => Command::Repair(read(arguments)?),
@@ -300,10 +291,6 @@ impl Command {
             "user.add" => Command::UserAdd(read(arguments)?),
             "user.rotate" => Command::UserRotate(read(arguments)?),
             "user.drop" => Command::UserDrop(read(arguments)?),
-            "user.grant" => Command::UserGrant(read(arguments)?),
-            "user.revoke" => Command::UserRevoke(read(arguments)?),
-            "user.export" => Command::UserExport,
-            "user.import" => Command::UserImport(read(arguments)?),
             "cert.ca" => Command::CertCa,
             "cert.rotate" => Command::CertRotate(read(arguments)?),
             "snapshot.create" => Command::SnapshotCreate(snapshot_name(arguments)?),
@@ -313,11 +300,13 @@ impl Command {
             "backup.end" => Command::BackupEnd(read(arguments)?),
             "backup.read" => Command::BackupRead(read(arguments)?),
             "backup.drop" => Command::BackupDrop(read(arguments)?),
-            "backup.journal" => Command::BackupJournal(read(arguments)?),
             "hot" => Command::Hot,
             "config.show" => Command::ConfigShow,
             "config.set" => Command::ConfigSet(read(arguments)?),
-            _ => return Err(format!("unknown command `{}`", command.escape_debug())),
+            _ => {
+                let (name, arguments) = (command.to_owned(), arguments.to_owned());
+                return Err(ParseError::Unknown { name, arguments });
+            }
         })
     }
 
@@ -329,7 +318,6 @@ impl Command {
             Command::NsCreate(_) => "ns.create",
             Command::NsSet(_) => "ns.set",
             Command::NsDrop(_) => "ns.drop",
-            Command::NsTruncate(_) => "ns.truncate",
             Command::Status => "status",
             Command::Ring(_) => "ring",
             Command::Repair(_) => "repair",
@@ -345,10 +333,6 @@ impl Command {
             Command::UserAdd(_) => "user.add",
             Command::UserRotate(_) => "user.rotate",
             Command::UserDrop(_) => "user.drop",
-            Command::UserGrant(_) => "user.grant",
-            Command::UserRevoke(_) => "user.revoke",
-            Command::UserExport => "user.export",
-            Command::UserImport(_) => "user.import",
             Command::CertCa => "cert.ca",
             Command::CertRotate(_) => "cert.rotate",
             Command::SnapshotCreate(_) => "snapshot.create",
@@ -358,7 +342,6 @@ impl Command {
             Command::BackupEnd(_) => "backup.end",
             Command::BackupRead(_) => "backup.read",
             Command::BackupDrop(_) => "backup.drop",
-            Command::BackupJournal(_) => "backup.journal",
             Command::Hot => "hot",
             Command::ConfigShow => "config.show",
             Command::ConfigSet(_) => "config.set",
@@ -371,7 +354,6 @@ impl Command {
         let value = match self {
             Command::NsList
             | Command::UserList
-            | Command::UserExport
             | Command::CertCa
             | Command::Status
             | Command::RepairStatus
@@ -383,11 +365,8 @@ impl Command {
             Command::NsCreate(change) | Command::NsSet(change) => json!(change),
             Command::UserAdd(user) => json!(user),
             Command::UserRotate(user) => json!(user),
-            Command::UserGrant(change) | Command::UserRevoke(change) => json!(change),
-            Command::UserImport(set) => json!(set),
             Command::CertRotate(rotate) => json!(rotate),
             Command::NsDrop(named)
-            | Command::NsTruncate(named)
             | Command::UserDrop(named)
             | Command::SnapshotCreate(named)
             | Command::SnapshotDelete(named) => json!(named),
@@ -401,7 +380,6 @@ impl Command {
             Command::MembersDrain(drain) => json!(drain),
             Command::BackupBegin(begin) => json!(begin),
             Command::BackupDrop(of) => json!(of),
-            Command::BackupJournal(request) => json!(request),
             Command::BackupEnd(end) => json!(end),
             Command::BackupRead(read) => json!(read),
         };
@@ -411,17 +389,10 @@ impl Command {
     /// Whether the command changes something, so that a lost reply leaves its outcome unknown.
     #[must_use]
     pub fn changes(&self) -> bool {
-        if let Command::UserImport(set) = self {
-            return !set.users_base64.is_empty();
-        }
-        if let Command::BackupJournal(request) = self {
-            return request.step == JournalStep::Snapshot;
-        }
         !matches!(
             self,
             Command::NsList
                 | Command::UserList
-                | Command::UserExport
                 | Command::CertCa
                 | Command::Status
                 | Command::RepairStatus
@@ -438,15 +409,16 @@ impl Command {
     }
 }
 
-fn read<T: DeserializeOwned>(arguments: &str) -> Result<T, String> {
+fn read<T: DeserializeOwned>(arguments: &str) -> Result<T, ParseError> {
     let arguments = if arguments.trim().is_empty() { "{}" } else { arguments };
-    serde_json::from_str(arguments).map_err(|error| format!("bad arguments: {error}"))
+    serde_json::from_str(arguments)
+        .map_err(|error| ParseError::Arguments(format!("bad arguments: {error}")))
 }
 
 /// A snapshot's name is also that of its directory, so it is validated like one.
-fn snapshot_name(arguments: &str) -> Result<Named, String> {
+fn snapshot_name(arguments: &str) -> Result<Named, ParseError> {
     let named: Named = read(arguments)?;
-    check_snapshot_name(&named.name)?;
+    check_snapshot_name(&named.name).map_err(ParseError::Arguments)?;
     Ok(named)
 }
 
@@ -501,7 +473,6 @@ mod tests {
             Command::NsCreate(NsChange { name: "a".into(), settings: settings.clone() }),
             Command::NsSet(NsChange { name: "a".into(), settings }),
             Command::NsDrop(Named { name: "a".into() }),
-            Command::NsTruncate(Named { name: "a".into() }),
             Command::Status,
             Command::Ring(RingQuery { partition: Some(3), ..RingQuery::default() }),
             Command::MembersDrain(Drain { node: 3, for_ms: 7_200_000 }),
@@ -510,11 +481,6 @@ mod tests {
             Command::UserDrop(Named { name: "shop".into() }),
             Command::SnapshotDelete(Named { name: "monday".into() }),
             Command::BackupDrop(BackupOf { node: 3, name: "monday".into() }),
-            Command::BackupJournal(JournalRequest {
-                node: 3,
-                name: "monday".into(),
-                step: JournalStep::Rotate { sequence: 2, pause_ms: 5 },
-            }),
         ] {
             assert_eq!(Command::parse(command.name(), &command.arguments()), Ok(command));
         }

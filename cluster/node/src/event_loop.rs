@@ -44,6 +44,7 @@ use futures_channel::oneshot;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
+use crate::commands::AdminCommand;
 use crate::context::admin::{self, NodeServices};
 use crate::context::admission::Admission;
 use crate::context::answer::{Answer, Origin, Responder};
@@ -60,7 +61,7 @@ use crate::event_loop::revive::Revival;
 use crate::frontend::Wires;
 use crate::frontend::access::Gatekeeper;
 use crate::frontend::clients::Clients;
-use crate::frontend::handler::RequestHandler;
+use crate::frontend::entry::RequestHandler;
 use crate::frontend::native::connections::Connections;
 use crate::frontend::prefetch::Foreseen;
 use crate::metadata::namespaces::Schema;
@@ -481,7 +482,12 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
     pub fn command(&mut self, command: &str, tell: oneshot::Sender<(Status, Vec<u8>)>) {
         let deadline = self.cx.now.after_nanos(COMMAND_NANOS);
         let ShardServer { cx, replication, .. } = self;
-        replication.commands().begin(cx, Origin::Task(tell), deadline, command, "{}");
+        replication.commands().begin(
+            cx,
+            Origin::Task(tell),
+            deadline,
+            AdminCommand::parse(command, "{}"),
+        );
     }
 
     /// Takes over what has changed in the configuration.

@@ -1,12 +1,13 @@
 //! The client side of a shard: decodes requests, checks permissions, passes the requests to replication, and writes
 //! the answers to the connections.
 //!
-//! `native/` and `redis/` implement the two protocols. `handler.rs` routes a request, and `clients.rs` routes its
-//! answer.
+//! `native/` and `redis/` implement the two protocols. Both pass each request to `entry.rs`, which counts,
+//! authorizes, audits and routes it. `clients.rs` routes its answer.
 
 pub(crate) mod access;
 pub(crate) mod audit;
 pub(crate) mod clients;
+pub(crate) mod entry;
 pub(crate) mod handler;
 pub(crate) mod native;
 pub(crate) mod prefetch;

@@ -398,18 +398,22 @@ pub struct NodeSnapshot {
     pub certificate_seconds: Option<i64>,
     /// Seconds since the newest backup was begun, if backups are configured; the time since 1970 if there is none.
     pub backup_age_seconds: Option<u64>,
-    /// Why the last backup, its retention or the last step of the archive failed on this node.
-    pub backup_error: Option<String>,
-    /// When the data directory was created, in microseconds since 2024.
-    pub created_us: Option<u64>,
-    /// Seconds of writes that the archive lacks, if this node is the archiver.
-    pub backup_archive_lag_seconds: Option<u64>,
     /// The limits of what the node uses.
     pub limits: Limits,
     /// The names of the namespaces, by id.
     pub namespace_names: BTreeMap<u32, String>,
     /// The snapshot of each shard.
     pub shards: Vec<ShardSnapshot>,
+}
+
+/// The state of a node's backups, shown next to its [`NodeSnapshot`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct BackupMetrics {
+    /// Why the last backup, its retention or the last step of the archive failed on this node.
+    pub error: Option<String>,
+    /// Seconds of writes that the archive lacks, if this node is the archiver.
+    pub archive_lag_seconds: Option<u64>,
 }
 
 /// What the node may use at most; 0 is unlimited.
@@ -450,6 +454,12 @@ impl NodeSnapshot {
     /// The document of `/stats` and of `annulus stats --json`. Latencies in microseconds.
     #[must_use]
     pub fn to_json(&self) -> Value {
+        self.to_json_with(&BackupMetrics::default())
+    }
+
+    /// The same document with the state of the node's backups.
+    #[must_use]
+    pub fn to_json_with(&self, backups: &BackupMetrics) -> Value {
         let sums = ShardMetrics {
             counters: self.counters(),
             read_latency: self.latency(|m| &m.read_latency),
@@ -480,9 +490,8 @@ impl NodeSnapshot {
         document.insert("clock_off_us".into(), self.clock_off_us.into());
         document.insert("certificate_seconds".into(), self.certificate_seconds.into());
         document.insert("backup_age_seconds".into(), self.backup_age_seconds.into());
-        document.insert("backup_error".into(), self.backup_error.clone().into());
-        document
-            .insert("backup_archive_lag_seconds".into(), self.backup_archive_lag_seconds.into());
+        document.insert("backup_error".into(), backups.error.clone().into());
+        document.insert("backup_archive_lag_seconds".into(), backups.archive_lag_seconds.into());
         document.insert("amplification".into(), self.amplification());
         document.insert("limits".into(), json!(self.limits));
         document.insert("latency_buckets".into(), json!({ "read": sums.read_latency.buckets_us(), "write": sums.write_latency.buckets_us() }));
@@ -555,7 +564,6 @@ mod tests {
             shards: vec![shard(0, 3), shard(1, 5)],
             certificate_seconds: Some(86400),
             backup_age_seconds: Some(60),
-            backup_archive_lag_seconds: Some(5),
             namespace_names: BTreeMap::from([(0, "default".to_owned())]),
             ..NodeSnapshot::default()
         }

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::commands::{NodeRow, StatusReply};
+use crate::commands::{ClusterStatus, NodeRow, StatusReply};
 use crate::metrics::NodeSnapshot;
 use crate::units::off_by;
 
@@ -67,18 +67,29 @@ fn of_node(node: &NodeRow) -> Vec<Attention> {
     found
 }
 
-impl StatusReply {
+impl ClusterStatus {
     /// What needs an operator, the most urgent first.
     #[must_use]
     pub fn attention(&self) -> Vec<Attention> {
-        let mut all: Vec<Attention> = self.nodes.iter().flat_map(of_node).collect();
         // All nodes usually have the same target, and so the same error.
         let mut errors = BTreeSet::new();
-        for node in &self.nodes {
-            if let Some(error) = node.backup_error.as_ref().filter(|error| errors.insert(*error)) {
-                all.push(Attention::new(format!("backups fail on node {}", node.id), error));
-            }
-        }
+        let backups = self.details.iter().filter_map(|(id, details)| {
+            let error = details.backup_error.as_ref().filter(|error| errors.insert(*error))?;
+            Some(Attention::new(format!("backups fail on node {id}"), error))
+        });
+        self.reply.attention_with(backups)
+    }
+}
+
+impl StatusReply {
+    /// What needs an operator, the most urgent first. [`ClusterStatus::attention`] also reports failing backups.
+    #[must_use]
+    pub fn attention(&self) -> Vec<Attention> {
+        self.attention_with(std::iter::empty())
+    }
+
+    fn attention_with(&self, backups: impl Iterator<Item = Attention>) -> Vec<Attention> {
+        let mut all: Vec<Attention> = self.nodes.iter().flat_map(of_node).chain(backups).collect();
         if self.scale_wanted != 0 {
             let remedy = match self.scale_wanted > 0 {
                 true => "annulus invite",
@@ -138,7 +149,7 @@ mod tests {
 
     use super::*;
 
-    fn status(changes: serde_json::Value) -> StatusReply {
+    fn status(changes: serde_json::Value) -> ClusterStatus {
         let mut node = json!({ "id": 2, "address": "a:1", "dc": "dc1", "rack": "r", "state": "up",
             "weight": 100, "partitions": 8, "disk_level": "ok", "level": 3, "clock_off_us": 0 });
         node.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());

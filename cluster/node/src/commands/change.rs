@@ -11,30 +11,26 @@ use annulus_net::wire::Versions;
 use annulus_net::wire::status::Status;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use crate::commands::namespaces::emptied;
-use crate::commands::{Command, NsOutcome, apply_to_namespaces};
-use crate::metadata::compression::Compression;
-use crate::metadata::member_commands::{
-    JOIN, Join, Joined, LEAVE, Places, READDRESS, REPLACE, Raise, Readdress, SPLIT, WEIGH, Weigh,
-    Which,
+use crate::commands::{
+    AdminCommand, Command, NsOutcome, ParseError, PermissionChange, UserSet, apply_to_namespaces,
+    permissions, user_set,
 };
-use crate::metadata::namespaces::Schema;
+use crate::metadata::compression::Compression;
+use crate::metadata::member_commands::{Join, Joined, Places, Raise, Readdress, Weigh, Which};
+use crate::metadata::namespaces::{Refusal, Schema};
 use crate::metadata::upgrade;
 
 /// Longest name or address, in bytes.
 const TEXT_SIZE_MAX: usize = 64;
 
-/// A change of the schema.
+/// A change of the schema. This set is closed, because programs match on it exhaustively.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SchemaChange {
     /// Create, change or drop a namespace or a user.
     Namespaces(Command),
-    /// Empty the namespaces with these names, separated by commas, for FLUSHDB and FLUSHALL: truncate them, or
-    /// drop and create them again in a cluster that is not finalized.
-    Flush(String),
     /// Add a node.
     Join(Join),
     /// Remove a member after other nodes have taken over its partitions.
@@ -55,23 +51,74 @@ pub enum SchemaChange {
     Step(Box<ClusterMap>),
 }
 
-fn read<T: DeserializeOwned>(arguments: &str) -> Result<T, (Status, String)> {
-    serde_json::from_str(arguments).map_err(|error| (Status::BAD_REQUEST, error.to_string()))
+/// Any change that the metadata register applies.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum MetadataChange {
+    /// Applied by the node's services, which know the node's configuration.
+    Base(SchemaChange),
+    /// Truncate the namespaces with these names, separated by commas.
+    Truncate(String),
+    /// The same for FLUSHDB and FLUSHALL. A cluster that is not finalized drops and creates them again.
+    Flush(String),
+    /// Add permissions to a user.
+    Grant(PermissionChange),
+    /// Remove permissions from a user.
+    Revoke(PermissionChange),
+    /// Add the users that do not exist.
+    Import(UserSet),
 }
 
-fn text(what: &str, text: &str) -> Result<(), (Status, String)> {
+impl MetadataChange {
+    /// Applies the change to a copy of the schema. `apply_base` applies a [`MetadataChange::Base`].
+    pub(crate) fn apply(
+        &self,
+        schema: &Schema,
+        apply_base: impl FnOnce(&SchemaChange) -> Result<NsOutcome, (Status, String)>,
+    ) -> Result<NsOutcome, (Status, String)> {
+        let mut changed = schema.clone();
+        let with_reply = |reply, changed: Schema| {
+            let changed = (changed.generation() > schema.generation()).then_some(changed);
+            NsOutcome { changed, reply }
+        };
+        let outcome = match self {
+            MetadataChange::Base(change) => return apply_base(change),
+            MetadataChange::Flush(names) if schema.level() < upgrade::TRUNCATE_LEVEL => {
+                changed.recreate(names).map(|()| emptied(names, changed))
+            }
+            MetadataChange::Truncate(names) | MetadataChange::Flush(names) => {
+                changed.truncate(names).map(|()| emptied(names, changed))
+            }
+            MetadataChange::Grant(change) => {
+                permissions::grant(change, &mut changed).map(|reply| with_reply(reply, changed))
+            }
+            MetadataChange::Revoke(change) => {
+                permissions::revoke(change, &mut changed).map(|reply| with_reply(reply, changed))
+            }
+            MetadataChange::Import(set) => {
+                user_set::import(set, &mut changed).map(|reply| with_reply(reply, changed))
+            }
+        };
+        outcome.map_err(to_reply)
+    }
+}
+
+fn to_reply(refusal: Refusal) -> (Status, String) {
+    (refusal.status(), refusal.to_string())
+}
+
+fn text(what: &str, text: &str) -> Result<(), Refusal> {
     if (1..=TEXT_SIZE_MAX).contains(&text.len()) && !text.contains(char::is_whitespace) {
         return Ok(());
     }
     let text = text.escape_debug();
     let why = format!("`{text}` is no {what}: 1 to {TEXT_SIZE_MAX} letters without blanks");
-    Err((Status::BAD_REQUEST, why))
+    Err(Refusal::Invalid(why))
 }
 
-fn weight(of_ring: u32) -> Result<Weight, (Status, String)> {
+fn weight(of_ring: u32) -> Result<Weight, Refusal> {
     match Weight(of_ring) {
         weight if weight > Weight(0) && weight <= Weight::MAX => Ok(weight),
-        _ => Err((Status::BAD_REQUEST, "a weight is 1 to 64 times 1024".to_owned())),
+        _ => Err(Refusal::Invalid("a weight is 1 to 64 times 1024".to_owned())),
     }
 }
 
@@ -81,17 +128,16 @@ impl SchemaChange {
     /// # Errors
     /// What is wrong with it.
     pub fn parse(command: &str, arguments: &str) -> Result<SchemaChange, (Status, String)> {
-        Ok(match command {
-            JOIN => SchemaChange::Join(read(arguments)?),
-            LEAVE => SchemaChange::Leave(read(arguments)?),
-            REPLACE => SchemaChange::Replace(read(arguments)?),
-            WEIGH => SchemaChange::Weigh(read(arguments)?),
-            READDRESS => SchemaChange::Readdress(read(arguments)?),
-            SPLIT => SchemaChange::Split,
-            _ => {
-                let command = Command::parse(command, arguments);
-                SchemaChange::Namespaces(command.map_err(|what| (Status::BAD_REQUEST, what))?)
-            }
+        let invalid = |error: ParseError| (Status::BAD_REQUEST, error.to_string());
+        Ok(match AdminCommand::parse(command, arguments).map_err(invalid)? {
+            AdminCommand::MembersJoin(join) => SchemaChange::Join(join),
+            AdminCommand::MembersAddress(address) => SchemaChange::Readdress(address),
+            AdminCommand::Base(Command::MembersLeave(which)) => SchemaChange::Leave(which),
+            AdminCommand::Base(Command::MembersReplace(which)) => SchemaChange::Replace(which),
+            AdminCommand::Base(Command::MembersWeigh(weigh)) => SchemaChange::Weigh(weigh),
+            AdminCommand::Base(Command::Split) => SchemaChange::Split,
+            AdminCommand::Base(command) => SchemaChange::Namespaces(command),
+            _ => return Err(invalid(ParseError::unknown(command))),
         })
     }
 
@@ -126,17 +172,16 @@ impl SchemaChange {
         match self {
             SchemaChange::Namespaces(command) => apply_to_namespaces(command, schema, compression)
                 .ok_or_else(|| (Status::FAILED, "not a namespace command".to_owned()))?
-                .map_err(|refusal| (refusal.status(), refusal.to_string())),
-            SchemaChange::Flush(names) => flush(names, schema),
+                .map_err(to_reply),
             SchemaChange::Raise(level) => Ok(raise(*level, schema)),
-            _ => self.apply_to_map(schema),
+            _ => self.apply_to_map(schema).map_err(to_reply),
         }
     }
 
-    fn apply_to_map(&self, schema: &Schema) -> Result<NsOutcome, (Status, String)> {
-        let refused = |why: Refused| (Status::FAILED, why.to_string());
+    fn apply_to_map(&self, schema: &Schema) -> Result<NsOutcome, Refusal> {
+        let refused = |why: Refused| Refusal::State(why.to_string());
         let Some(known) = schema.map() else {
-            return Err((Status::FAILED, "the members are not known here".to_owned()));
+            return Err(Refusal::State("the members are not known here".to_owned()));
         };
         let (mut map, copies) = (known.clone(), schema.copies_max());
         let mut reply = json!({});
@@ -147,7 +192,7 @@ impl SchemaChange {
                 text("data centre", &join.dc)?;
                 text("rack", &join.rack)?;
                 let done = Versions { lowest: join.level_min, highest: join.level_max };
-                upgrade::check(schema.level(), done).map_err(|what| (Status::FAILED, what))?;
+                upgrade::check(schema.level(), done).map_err(Refusal::State)?;
                 let weight = weight(join.weight)?;
                 let Join { peer, dc, rack, .. } = join.clone();
                 let id = NodeId(0);
@@ -191,7 +236,9 @@ impl SchemaChange {
                     return Ok(NsOutcome { changed: None, reply });
                 }
             }
-            SchemaChange::Namespaces(_) | SchemaChange::Flush(_) | SchemaChange::Raise(_) => {}
+            SchemaChange::Namespaces(_) | SchemaChange::Raise(_) => {
+                unreachable!("these changes do not concern the topology")
+            }
         }
         let is_going = matches!(
             self,
@@ -202,7 +249,7 @@ impl SchemaChange {
                 "it is the last node in `{dc}`, where namespace `{namespace}` has copies: let another node \
                  join there first, or name other data centres with `annulus ns set {namespace} --dc`"
             );
-            return Err((Status::FAILED, why));
+            return Err(Refusal::State(why));
         }
         let mut changed = schema.clone();
         if map != *known {
@@ -215,17 +262,6 @@ impl SchemaChange {
         let is_news = changed != *schema;
         Ok(NsOutcome { changed: is_news.then_some(changed), reply })
     }
-}
-
-/// Empties namespaces in a copy of the schema, in the best way that its level allows.
-fn flush(names: &str, schema: &Schema) -> Result<NsOutcome, (Status, String)> {
-    let mut changed = schema.clone();
-    let done = match schema.level() >= upgrade::TRUNCATE_LEVEL {
-        true => changed.truncate(names),
-        false => changed.recreate(names),
-    };
-    done.map_err(|refusal| (refusal.status(), refusal.to_string()))?;
-    Ok(emptied(names, changed))
 }
 
 /// Raises the level in a copy of the schema.

@@ -61,9 +61,6 @@ pub fn apply_to_namespaces(
             });
             return Some(outcome);
         }
-        Command::NsTruncate(named) => {
-            return Some(changed.truncate(&named.name).map(|()| emptied(&named.name, changed)));
-        }
         _ => {
             let outcome = users::apply(command, &mut changed)?;
             let changed = (changed.generation() > schema.generation()).then_some(changed);

@@ -12,7 +12,8 @@ use serde_json::json;
 
 use crate::metrics::NodeSnapshot;
 
-/// One row of `annulus status`. What is not known of the node is null.
+/// One row of `annulus status`. What is not known of the node is null. Programs build this struct, so new fields go
+/// into [`NodeDetails`](crate::commands::NodeDetails).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct NodeRow {
     /// The node's id.
@@ -70,12 +71,6 @@ pub struct NodeRow {
     /// Free bytes of its disk.
     #[serde(default)]
     pub disk_free_bytes: Option<u64>,
-    /// Why its configured backups fail; absent if they do not.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub backup_error: Option<String>,
-    /// When its data directory was created, in microseconds since 2024.
-    #[serde(default)]
-    pub created_us: Option<u64>,
 }
 
 /// The reply of `status`.
@@ -192,8 +187,6 @@ impl StatusReply {
             clock_off_us: Some(node.clock_off_us),
             load: Some(node.load_milli as f64 / 1000.0),
             disk_free_bytes: Some(node.disk_free_bytes),
-            backup_error: node.backup_error.clone(),
-            created_us: node.created_us,
         };
         StatusReply {
             cluster: node.cluster.clone(),
@@ -302,8 +295,6 @@ impl StatusReply {
                     clock_off_us: None,
                     load: None,
                     disk_free_bytes: None,
-                    backup_error: None,
-                    created_us: None,
                 }
             }
         };

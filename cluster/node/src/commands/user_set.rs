@@ -52,7 +52,8 @@ impl UserSet {
 }
 
 /// All users except invitations that expire, which are only meant for the cluster that issued them.
-pub(super) fn export(schema: &Schema) -> UserSet {
+#[must_use]
+pub fn export(schema: &Schema) -> UserSet {
     let expires = |user: &User| user.secrets.iter().all(|secret| secret.until.0 != 0);
     let (mut bytes, mut namespaces) = (Vec::new(), BTreeMap::new());
     for user in schema.users().iter().filter(|user| !(user.is_invitation() && expires(user))) {
@@ -89,7 +90,7 @@ mod tests {
     use annulus_net::wire::hello::Limits;
 
     use super::*;
-    use crate::commands::Command;
+    use crate::commands::AdminCommand;
     use crate::metadata::compression::Compression;
     use crate::metadata::namespaces::{NAMESPACES_MAX, Settings};
     use crate::metadata::users::{
@@ -173,7 +174,7 @@ mod tests {
             ca: None,
         };
         assert!(
-            Command::UserImport(set).arguments().len()
+            AdminCommand::UserImport(set).arguments().len()
                 < Limits::default().message_size_max as usize
         );
     }

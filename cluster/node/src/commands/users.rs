@@ -9,7 +9,7 @@ use annulus_engine::model::WallMicros;
 use annulus_net::hex;
 use serde_json::{Value, json};
 
-use crate::commands::{Command, permissions, user_set};
+use crate::commands::Command;
 use crate::metadata::authority::Authority;
 use crate::metadata::namespaces::{Refusal, Schema};
 use crate::metadata::users::{
@@ -47,10 +47,6 @@ pub(super) fn apply(command: &Command, schema: &mut Schema) -> Option<Result<Val
         Command::UserDrop(named) => {
             schema.drop_user(&named.name).map(|()| json!({ "dropped": named.name }))
         }
-        Command::UserGrant(change) => permissions::grant(change, schema),
-        Command::UserRevoke(change) => permissions::revoke(change, schema),
-        Command::UserExport => Ok(json!(user_set::export(schema))),
-        Command::UserImport(set) => user_set::import(set, schema),
         _ => return None,
     })
 }

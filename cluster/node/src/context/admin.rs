@@ -10,8 +10,8 @@ use annulus_engine::shard::{ShardStats, SpaceLevel};
 use annulus_net::wire::hello::{self, NamespaceFact};
 use annulus_net::wire::status::Status;
 
-use crate::commands::NsOutcome;
 use crate::commands::change::SchemaChange;
+use crate::commands::{AdminCommand, NsOutcome};
 use crate::metadata::member_commands::WantedPlace;
 use crate::metadata::namespaces::{Mode, Schema};
 use crate::metrics::{Gauges, ShardMetrics, ShardSnapshot, Standing};
@@ -27,8 +27,14 @@ pub type Recalled = Pin<Box<dyn Future<Output = Result<bool, String>>>>;
 
 /// Executes admin commands: it has access to the whole node, the shard server only to one shard.
 pub trait NodeServices {
-    /// Starts a command; `stats` is the STATS request.
+    /// Starts a command that is given by name; `stats` is the STATS request. The shard server calls this only for
+    /// names that it does not know, and through the default of [`NodeServices::execute`].
     fn begin(&self, command: &str, arguments: &str) -> AdminJob;
+
+    /// Starts a command that involves only this node.
+    fn execute(&self, command: AdminCommand) -> AdminJob {
+        self.begin(command.name(), &command.arguments())
+    }
 
     /// The address at which clients reach this node.
     fn client_address(&self) -> String;
@@ -49,6 +55,14 @@ pub trait NodeServices {
     /// # Errors
     /// Why it is refused.
     fn apply(&self, change: &SchemaChange, schema: &Schema) -> Result<NsOutcome, (Status, String)>;
+
+    /// Adds a random cluster secret to a changed schema that lacks one.
+    ///
+    /// # Errors
+    /// The source of random numbers has failed.
+    fn add_secret(&self, _changed: &mut Schema) -> std::io::Result<()> {
+        Ok(())
+    }
 
     /// Replies to a request to this node as an acceptor, once the state behind the reply is durable.
     fn vote(&self, wall: WallMicros, request: &[u8]) -> Vote;

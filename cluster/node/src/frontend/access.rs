@@ -1,8 +1,10 @@
-//! Who may do what: checks logins and requests against the users of the schema.
+//! Checks logins against the users of the schema, and defines the permission that each request needs.
 //!
-//! Invariant: as long as there are no users, and strangers cannot reach the node, anybody may connect and do
-//! everything. Else each client has a login, and each request the right that it needs. Checked once, at the node that
-//! has the client.
+//! The rules are matches without wildcards: a new operation, Redis command or admin command does not compile until it
+//! has one. `entry.rs` applies them, on the node to which the client is connected.
+//!
+//! Invariant: while there are no users and the node only listens on localhost, every client may do everything.
+//! Otherwise each client has a login, and each admitted request has the permission that it needs.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -10,16 +12,16 @@ use std::rc::Rc;
 use annulus_engine::model::causality::ContextSecret;
 use annulus_engine::model::{NamespaceId, WallMicros};
 use annulus_net::login::Credential;
+use annulus_net::redis::table::{self, Verb};
 use annulus_net::server_connection::{Caller, Gate, User};
+use annulus_net::wire::batch::Batch;
 use annulus_net::wire::fields::OperationFlags;
 use annulus_net::wire::operation::Operation;
-use annulus_net::wire::request::{Admin, Request};
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
-use crate::commands::Command;
+use crate::commands::{AdminCommand, Command};
 use crate::frontend::audit::Audit;
-use crate::metadata::member_commands::JOIN;
 use crate::metadata::namespaces::Schema;
 use crate::metadata::users::{self, OPERATOR, Rights, SecretHash, cluster_right, right};
 
@@ -164,59 +166,87 @@ fn rights<'a>(schema: &'a Schema, user: Option<&User>) -> Access<'a> {
     }
 }
 
-/// The refusal of a request that its user may not make.
-#[inline]
-pub(crate) fn refusal(
+/// What a client wants to do.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Action<'a> {
+    Operation(&'a Operation<'a>),
+    Batch(&'a Batch<'a>),
+    Scan(NamespaceId),
+    Command(&'a AdminCommand),
+    /// An admin command that could not be parsed.
+    InvalidCommand,
+    /// A whole Redis command in this database.
+    Redis(&'a table::Command, NamespaceId),
+}
+
+impl Action<'_> {
+    /// The name in the audit log.
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Action::Operation(Operation::Get(_)) => "get",
+            Action::Operation(Operation::Put(_)) => "put",
+            Action::Operation(Operation::Delete(_)) => "delete",
+            Action::Batch(_) => "batch",
+            Action::Scan(_) => "scan",
+            Action::Command(command) => command.name(),
+            Action::InvalidCommand => "admin",
+            Action::Redis(command, _) => command.name,
+        }
+    }
+}
+
+/// Why an action is refused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Denial {
+    /// The client has no login, or its user was dropped.
+    NoLogin,
+    NoPermission,
+}
+
+impl Denial {
+    pub(super) fn failure(self) -> Failure<'static> {
+        let what = match self {
+            Denial::NoLogin => LOG_IN,
+            Denial::NoPermission => {
+                "the user has no right to do this: `annulus user list` shows the rights"
+            }
+        };
+        Failure::new(Status::DENIED, what)
+    }
+}
+
+/// Checks that the user has the permissions for the action.
+pub(super) fn check(
     schema: &Schema,
     user: Option<&User>,
-    request: &Request<'_>,
-) -> Option<Failure<'static>> {
-    // Who came without a login was allowed to.
-    if user.is_none() && !schema.asks_for_login() {
-        return None;
-    }
-    check(schema, user, request)
-}
-
-fn check(schema: &Schema, user: Option<&User>, request: &Request<'_>) -> Option<Failure<'static>> {
+    action: Action<'_>,
+) -> Result<(), Denial> {
     let rights = match rights(schema, user) {
-        Access::Everything => return None,
+        Access::Everything => return Ok(()),
         Access::Some(rights) => rights,
-        Access::Nothing => return Some(Failure::new(Status::DENIED, LOG_IN)),
+        Access::Nothing => return Err(Denial::NoLogin),
     };
     // Permissions are stored under the current ID of a namespace.
-    let reads = |id| rights.include(schema.current_id(id), right::READ);
-    let writes = |id, flags| may_write(rights, schema.current_id(id), flags);
-    let may = match request {
-        Request::Hello(_) | Request::Ping(_) => true,
-        Request::Get(get) => reads(get.namespace),
-        Request::Put(put) => writes(put.namespace, put.options.flags),
-        Request::Delete(delete) => writes(delete.namespace, delete.options.flags),
-        Request::Batch(batch) => batch.iter().all(|operation| match operation {
-            Operation::Get(get) => reads(get.namespace),
-            Operation::Put(put) => writes(put.namespace, put.options.flags),
-            Operation::Delete(it) => writes(it.namespace, it.options.flags),
-        }),
-        Request::Scan(scan) => reads(scan.namespace),
-        Request::Stats => rights.include_on_cluster(cluster_right::OBSERVE),
-        Request::Admin(admin) => may_command(schema, rights, admin),
+    let on_namespace = |id, wanted| rights.include(schema.current_id(id), wanted);
+    let may_execute = |operation: &Operation<'_>| {
+        on_namespace(operation.namespace(), operation_permission(operation))
     };
-    let what = "the user has no right to do this: `annulus user list` shows the rights";
-    (!may).then(|| Failure::new(Status::DENIED, what))
-}
-
-/// Whether the user has all these permissions on a namespace, given by its current ID.
-#[inline]
-pub(crate) fn permits(schema: &Schema, user: Option<&User>, id: NamespaceId, wanted: u8) -> bool {
-    match rights(schema, user) {
-        Access::Everything => true,
-        Access::Some(rights) => rights.include(id, wanted),
-        Access::Nothing => false,
-    }
+    let is_permitted = match action {
+        Action::Operation(operation) => may_execute(operation),
+        Action::Batch(batch) => batch.iter().all(|operation| may_execute(&operation)),
+        Action::Scan(namespace) => on_namespace(namespace, right::READ),
+        Action::Command(command) => may_command(schema, rights, command),
+        Action::InvalidCommand => rights.include_on_cluster(cluster_right::ADMIN),
+        Action::Redis(command, namespace) => match redis_rule(command.verb) {
+            RedisRule::Open | RedisRule::Login => true,
+            RedisRule::Database(wanted) => on_namespace(namespace, wanted),
+        },
+    };
+    if is_permitted { Ok(()) } else { Err(Denial::NoPermission) }
 }
 
 /// Whether the user has this permission on the cluster.
-pub(crate) fn permits_on_cluster(schema: &Schema, user: Option<&User>, wanted: u8) -> bool {
+pub(super) fn permits_on_cluster(schema: &Schema, user: Option<&User>, wanted: u8) -> bool {
     match rights(schema, user) {
         Access::Everything => true,
         Access::Some(rights) => rights.include_on_cluster(wanted),
@@ -224,57 +254,30 @@ pub(crate) fn permits_on_cluster(schema: &Schema, user: Option<&User>, wanted: u
     }
 }
 
-/// What a request is, for the audit log.
-pub(crate) fn name_of(request: &Request<'_>) -> &'static str {
-    match request {
-        Request::Hello(_) => "hello",
-        Request::Ping(_) => "ping",
-        Request::Get(_) => "get",
-        Request::Put(_) => "put",
-        Request::Delete(_) => "delete",
-        Request::Batch(_) => "batch",
-        Request::Scan(_) => "scan",
-        Request::Stats => "stats",
-        Request::Admin(admin) if admin.command == JOIN => JOIN,
-        Request::Admin(admin) => {
-            Command::parse(admin.command, admin.json).map_or("admin", |command| command.name())
-        }
-    }
-}
-
-/// Logs who changes the cluster.
-pub(crate) fn note_command(user: Option<&User>, command: &str, arguments: &str) {
-    let Some(user) = user else { return };
-    let parsed = Command::parse(command, arguments);
-    if parsed.as_ref().map_or(command == JOIN, Command::changes) {
-        // Arguments of other commands may contain hashes of secrets.
-        let shown =
-            parsed.ok().filter(|it| matches!(it, Command::UserGrant(_) | Command::UserRevoke(_)));
-        Audit::change(user, command, shown.map(|it| it.arguments()).as_deref());
-    }
-}
-
-/// A trace shows what a key holds.
-fn may_write(rights: &Rights, namespace: NamespaceId, flags: OperationFlags) -> bool {
-    let reads = if flags.has(OperationFlags::TRACE) { right::READ } else { 0 };
-    rights.include(namespace, right::WRITE | reads)
-}
-
-fn may_command(schema: &Schema, rights: &Rights, admin: &Admin<'_>) -> bool {
-    let on_cluster = |wanted| rights.include_on_cluster(wanted);
-    if admin.command == JOIN {
-        return on_cluster(cluster_right::JOIN);
-    }
-    // Whoever may change a namespace may not learn which others exist.
-    let governs = |names: &str| {
-        names
-            .split(',')
-            .all(|name| schema.by_name(name).is_some_and(|it| rights.include(it.id, right::ADMIN)))
+/// The permissions that an operation needs on its namespace.
+fn operation_permission(operation: &Operation<'_>) -> u8 {
+    let flags = match operation {
+        Operation::Get(_) => return right::READ,
+        Operation::Put(put) => put.options.flags,
+        Operation::Delete(delete) => delete.options.flags,
     };
-    match Command::parse(admin.command, admin.json) {
-        // Servers show it to everybody who connects.
-        Ok(Command::CertCa) => true,
-        Ok(
+    // A trace shows the values of the key.
+    if flags.has(OperationFlags::TRACE) { right::WRITE | right::READ } else { right::WRITE }
+}
+
+fn may_command(schema: &Schema, rights: &Rights, command: &AdminCommand) -> bool {
+    let on_cluster = |wanted| rights.include_on_cluster(wanted);
+    // A missing namespace is refused like any other, so that the user cannot find out which ones exist.
+    let governs = |names: &str| {
+        let is_governed =
+            |name| schema.by_name(name).is_some_and(|it| rights.include(it.id, right::ADMIN));
+        names.split(',').all(is_governed) || on_cluster(cluster_right::ADMIN)
+    };
+    match command {
+        // Every client receives this certificate when it connects.
+        AdminCommand::Base(Command::CertCa) => true,
+        AdminCommand::Stats
+        | AdminCommand::Base(
             Command::Status
             | Command::Ring(_)
             | Command::RepairStatus
@@ -282,11 +285,12 @@ fn may_command(schema: &Schema, rights: &Rights, admin: &Admin<'_>) -> bool {
             | Command::ConfigShow
             | Command::NsList,
         ) => on_cluster(cluster_right::OBSERVE),
-        Ok(Command::NsSet(change)) => governs(&change.name) || on_cluster(cluster_right::ADMIN),
-        Ok(Command::NsDrop(named) | Command::NsTruncate(named)) => {
-            governs(&named.name) || on_cluster(cluster_right::ADMIN)
-        }
-        Ok(
+        AdminCommand::MembersJoin(_) => on_cluster(cluster_right::JOIN),
+        AdminCommand::Base(Command::NsSet(change)) => governs(&change.name),
+        AdminCommand::Base(Command::NsDrop(named))
+        | AdminCommand::NsTruncate(named)
+        | AdminCommand::RedisFlush(named) => governs(&named.name),
+        AdminCommand::Base(
             Command::NsCreate(_)
             | Command::Repair(_)
             | Command::MembersLeave(_)
@@ -305,17 +309,148 @@ fn may_command(schema: &Schema, rights: &Rights, admin: &Admin<'_>) -> bool {
             | Command::BackupEnd(_)
             | Command::BackupRead(_)
             | Command::BackupDrop(_)
-            | Command::BackupJournal(_)
             | Command::UserList
             | Command::UserAdd(_)
             | Command::UserRotate(_)
             | Command::UserDrop(_)
-            | Command::UserGrant(_)
-            | Command::UserRevoke(_)
-            | Command::UserExport
-            | Command::UserImport(_)
             | Command::CertRotate(_),
         )
-        | Err(_) => on_cluster(cluster_right::ADMIN),
+        | AdminCommand::MembersAddress(_)
+        | AdminCommand::UserGrant(_)
+        | AdminCommand::UserRevoke(_)
+        | AdminCommand::UserExport
+        | AdminCommand::UserImport(_)
+        | AdminCommand::BackupJournal(_) => on_cluster(cluster_right::ADMIN),
+        AdminCommand::Peer(_) => false,
+    }
+}
+
+/// What a Redis command requires.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RedisRule {
+    /// Nothing: it may be sent before the login.
+    Open,
+    /// A login, if authentication is enabled.
+    Login,
+    /// This permission on the database. A write that depends on the old value also needs `read`, which is checked
+    /// when it reads.
+    Database(u8),
+}
+
+#[inline]
+pub(super) fn redis_rule(verb: Verb) -> RedisRule {
+    match verb {
+        Verb::Auth | Verb::Hello | Verb::Quit | Verb::Reset => RedisRule::Open,
+        Verb::Acl
+        | Verb::Client
+        | Verb::Cluster
+        | Verb::Command
+        | Verb::Config
+        | Verb::Discard
+        | Verb::Echo
+        | Verb::Exec
+        | Verb::Function
+        | Verb::Info
+        | Verb::Lastsave
+        | Verb::Multi
+        | Verb::Ping
+        | Verb::Publish
+        | Verb::Readonly
+        | Verb::Readwrite
+        | Verb::Role
+        | Verb::Select
+        | Verb::Subscribe
+        | Verb::Time
+        | Verb::Unwatch
+        | Verb::Wait
+        | Verb::Watch => RedisRule::Login,
+        Verb::Bitcount
+        | Verb::Bitpos
+        | Verb::Dbsize
+        | Verb::Exists
+        | Verb::Expiretime
+        | Verb::Get
+        | Verb::Getbit
+        | Verb::Getrange
+        | Verb::Hexists
+        | Verb::Hget
+        | Verb::Hgetall
+        | Verb::Hkeys
+        | Verb::Hlen
+        | Verb::Hmget
+        | Verb::Hrandfield
+        | Verb::Hscan
+        | Verb::Hstrlen
+        | Verb::Hvals
+        | Verb::Keys
+        | Verb::Memory
+        | Verb::Mget
+        | Verb::Object
+        | Verb::Pexpiretime
+        | Verb::Pttl
+        | Verb::Randomkey
+        | Verb::Scan
+        | Verb::Strlen
+        | Verb::Substr
+        | Verb::Touch
+        | Verb::Ttl
+        | Verb::Type => RedisRule::Database(right::READ),
+        Verb::Append
+        | Verb::Copy
+        | Verb::Decr
+        | Verb::Decrby
+        | Verb::Del
+        | Verb::Expire
+        | Verb::Expireat
+        | Verb::Getdel
+        | Verb::Getex
+        | Verb::Getset
+        | Verb::Hdel
+        | Verb::Hincrby
+        | Verb::Hincrbyfloat
+        | Verb::Hmset
+        | Verb::Hset
+        | Verb::Hsetnx
+        | Verb::Incr
+        | Verb::Incrby
+        | Verb::Incrbyfloat
+        | Verb::Move
+        | Verb::Mset
+        | Verb::Msetnx
+        | Verb::Persist
+        | Verb::Pexpire
+        | Verb::Pexpireat
+        | Verb::Psetex
+        | Verb::Rename
+        | Verb::Renamenx
+        | Verb::Set
+        | Verb::Setbit
+        | Verb::Setex
+        | Verb::Setnx
+        | Verb::Setrange
+        | Verb::Unlink => RedisRule::Database(right::WRITE),
+        Verb::Flushall | Verb::Flushdb => RedisRule::Database(right::ADMIN),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_net::redis::table::{COMMANDS, Class};
+
+    use super::*;
+
+    /// The connection answers the commands of its class before any database is checked.
+    #[test]
+    fn redis_rules_agree_with_the_command_table() {
+        for command in COMMANDS {
+            let (name, is_on_data) = (command.name, command.class != Class::Connection);
+            match redis_rule(command.verb) {
+                RedisRule::Open | RedisRule::Login => assert!(!is_on_data, "{name}"),
+                RedisRule::Database(wanted) => {
+                    assert!(is_on_data, "{name}");
+                    assert_eq!(wanted != right::READ, command.writes(), "{name}");
+                }
+            }
+        }
     }
 }

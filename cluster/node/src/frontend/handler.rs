@@ -1,7 +1,6 @@
-//! Handles a decoded request: checks permissions, and selects the shard and the service that executes it.
+//! Passes the decoded requests of the native protocol, and those that other shards forward, to `entry.rs`.
 //!
-//! Invariant: a request is refused before anything is done, or it gets exactly one answer. The
-//! common cases (a read from memory or cache, a blind write) neither allocate nor start a task.
+//! Invariant: the common cases (a read from memory or cache, a blind write) neither allocate nor start a task.
 
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, Pieces};
@@ -15,25 +14,18 @@ use annulus_net::wire::response::{BatchResults, Failure};
 use annulus_net::wire::scan::Scan;
 use annulus_net::wire::status::Status;
 
-use crate::context::Context;
+use crate::commands::{AdminCommand, ParseError};
 use crate::context::answer::{Answer, ConnectionKey, Origin};
-use crate::context::mesh::{overloaded, with_operation};
+use crate::context::mesh::with_operation;
 use crate::context::reply::Target;
 use crate::frontend::BATCH_RESULT_BYTES_MAX;
-use crate::frontend::access::{self, note_command, refusal};
-use crate::frontend::native::connections::{BatchInProgress, Connections};
+use crate::frontend::access::Action;
+use crate::frontend::entry::{RequestHandler, admit};
+use crate::frontend::native::connections::BatchInProgress;
 use crate::frontend::native::in_order::{Asker, Moment};
 use crate::frontend::native::order::KeyOrder;
 use crate::replication::Replication;
-use crate::replication::coordinator::scan::{route_scan, start_scan};
-
-/// Executes requests, with the shard, its replication, and the connections, whose earlier requests may have
-/// to finish first.
-pub(crate) struct RequestHandler<'a, D: Disk, R: Runtime> {
-    pub(crate) cx: &'a mut Context<D, R>,
-    pub(crate) replication: &'a mut Replication,
-    pub(crate) connections: &'a mut Connections,
-}
+use crate::replication::coordinator::scan::start_scan;
 
 impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
     /// Handles one request of a connection.
@@ -46,53 +38,62 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
         request: Request<'_>,
     ) {
         let Arrival { ticket, deadline, longs_before } = arrival;
-        self.cx.admission.took();
-        if let Some(refusal) = refusal(&self.cx.schema, replies.user(), &request) {
-            if let (Some(gate), Some(user)) = (&self.cx.facts.gate, replies.user()) {
-                gate.note_denied(user, access::name_of(&request), self.cx.wall.0);
-            }
-            return replies.failure(ticket, &refusal);
-        }
         let moment = Moment { deadline, longs_before };
         let operation = match request {
             Request::Get(get) => Operation::Get(get),
             Request::Put(put) => Operation::Put(put),
             Request::Delete(delete) => Operation::Delete(delete),
             Request::Batch(batch) => {
-                return self.begin_batch(connection, order, replies, ticket, moment, &batch);
+                return match admit(self.cx, replies.user(), Action::Batch(&batch)) {
+                    Ok(()) => self.begin_batch(connection, order, replies, ticket, moment, &batch),
+                    Err(denial) => replies.failure(ticket, &denial.failure()),
+                };
             }
             Request::Scan(scan) => {
-                let origin = Origin::Connection(connection, ticket);
-                let Replication { operations, forwards, .. } = &mut *self.replication;
-                let health = operations.health();
-                return route_scan(self.cx, health, forwards, origin, deadline, &scan);
+                return match admit(self.cx, replies.user(), Action::Scan(scan.namespace)) {
+                    Ok(()) => {
+                        self.route_scan(Origin::Connection(connection, ticket), deadline, &scan)
+                    }
+                    Err(denial) => replies.failure(ticket, &denial.failure()),
+                };
             }
             Request::Stats => {
-                let origin = Origin::Connection(connection, ticket);
-                return self.replication.commands().begin(self.cx, origin, deadline, "stats", "{}");
+                let command = Ok(AdminCommand::Stats);
+                return self.handle_command(connection, replies, ticket, deadline, command);
             }
-            Request::Admin(admin) => {
-                note_command(replies.user(), admin.command, admin.json);
-                let origin = Origin::Connection(connection, ticket);
-                return self.replication.commands().begin(
-                    self.cx,
-                    origin,
-                    deadline,
-                    admin.command,
-                    admin.json,
-                );
+            Request::Admin(Admin { command, json }) => {
+                let command = AdminCommand::parse(command, json);
+                return self.handle_command(connection, replies, ticket, deadline, command);
             }
             // The connection answers these itself.
             Request::Hello(_) | Request::Ping(_) => {
-                let failure = Failure::new(Status::UNSUPPORTED, "not expected here");
+                let failure = Failure::new(Status::UNSUPPORTED, "unexpected HELLO or PING");
                 return replies.failure(ticket, &failure);
             }
         };
+        if let Err(denial) = admit(self.cx, replies.user(), Action::Operation(&operation)) {
+            return replies.failure(ticket, &denial.failure());
+        }
         let asker = Asker::Single(ticket);
         self.carry_out_in_order(connection, order, replies, asker, moment, &operation);
     }
 
-    /// Handles a request that another shard forwarded.
+    fn handle_command(
+        &mut self,
+        connection: ConnectionKey,
+        replies: &mut Replies<'_>,
+        ticket: Ticket,
+        deadline: Instant,
+        command: Result<AdminCommand, ParseError>,
+    ) {
+        let action = command.as_ref().map_or(Action::InvalidCommand, Action::Command);
+        match admit(self.cx, replies.user(), action) {
+            Ok(()) => self.route_command(Origin::Connection(connection, ticket), deadline, command),
+            Err(denial) => replies.failure(ticket, &denial.failure()),
+        }
+    }
+
+    /// Handles a request that another shard has admitted and forwarded.
     pub(crate) fn handle_from_shard(
         &mut self,
         (shard, id): (u32, u64),
@@ -106,7 +107,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
             Opcode::Admin => {
                 match Request::decode(opcode.request(), &body.value().side_by_side(), &context) {
                     Ok(Request::Admin(Admin { command, json })) => {
-                        self.replication.commands().begin(self.cx, origin, deadline, command, json);
+                        self.route_command(origin, deadline, AdminCommand::parse(command, json));
                         Ok(())
                     }
                     Ok(_) => Err(Refusal::new(Status::BAD_REQUEST, "no command")),
@@ -133,41 +134,6 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
             self.cx.count_failure(&answer);
             Target::Shard(&mut self.cx.mesh.outbox, shard, id).answer(&answer);
         }
-    }
-
-    pub(crate) fn route(
-        &mut self,
-        target: Target<'_, '_>,
-        deadline: Instant,
-        operation: &Operation<'_>,
-    ) {
-        let shard = self.cx.map.shard_of(operation.token());
-        if shard == self.cx.map.own() {
-            return self.execute(target, deadline, operation);
-        }
-        // The other shard may not have the newest schema yet: the ID tells it to wait for that.
-        let Some(namespace) = self.cx.schema.resolve(operation.namespace()) else {
-            return self.execute(target, deadline, operation);
-        };
-        if self.cx.mesh.can_forward() {
-            let body = operation.with_namespace(namespace.id).to_pieces();
-            let forwarded =
-                self.cx.forward(shard, operation.opcode(), body, deadline, target.defer());
-            debug_assert!(forwarded.is_ok(), "checked just above");
-        } else {
-            target.answer(&Answer::Failure(overloaded()));
-        }
-    }
-
-    /// Executes an operation on a key of this shard.
-    fn execute(&mut self, target: Target<'_, '_>, deadline: Instant, operation: &Operation<'_>) {
-        if deadline <= self.cx.now {
-            let failure = Failure::new(Status::EXPIRED, "the deadline had passed");
-            self.cx.watched.usage.get_mut().leave();
-            self.cx.count_failure(&Answer::Failure(failure));
-            return target.answer(&Answer::Failure(failure));
-        }
-        self.replication.coordinate(self.cx, target, deadline, 0, operation);
     }
 
     fn begin_batch(

@@ -36,16 +36,16 @@ use annulus_net::redis::table::{self, Class, Command, Verb};
 use annulus_net::server_connection::Holding;
 use annulus_net::wire::fields::{Condition, Level, OperationFlags, Ttl};
 use annulus_net::wire::operation::{Delete, Get, Operation, Put, WriteOptions};
-use annulus_net::wire::request::Request;
+use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
 use crate::context::Context;
 use crate::context::answer::{Answer, ConnectionKey, Origin, Place};
 use crate::context::reply::Target;
 use crate::frontend::Wires;
-use crate::frontend::access::refusal;
+use crate::frontend::access::{Action, Denial};
 use crate::frontend::clients::Clients;
-use crate::frontend::handler::RequestHandler;
+use crate::frontend::entry::{RequestHandler, admit};
 use crate::frontend::native::connections::Connections;
 use crate::frontend::native::sessions::Sessions;
 use crate::frontend::redis::change::{Change, Write};
@@ -56,7 +56,6 @@ use crate::frontend::redis::session::{
     Access, Moment, OPERATIONS_MAX, RedisSession, Shape, Step, WRITTEN_BYTES_MAX,
 };
 use crate::replication::Replication;
-use crate::replication::coordinator::scan::route_scan;
 
 /// Received bytes that wait for earlier commands, above which no more are received.
 pub(crate) const INPUT_BYTES_MAX: usize = 64 << 10;
@@ -498,41 +497,14 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         out: &mut Vec<u8>,
     ) {
         let (moment, deadline) = (Moment::of(self.cx), self.deadline());
-        self.cx.admission.took();
         session.under_way += 1;
-        if let Some(failure) = self.redis_refusal(session, operation) {
-            return session.answered(place, &Answer::Failure(failure), out, moment);
+        let admitted = admit(self.cx, session.client.user.as_ref(), Action::Operation(operation));
+        if let Err(denial) = admitted {
+            return session.answered(place, &Answer::Failure(denial.failure()), out, moment);
         }
         let mut answer = |answer: &Answer<'_>| session.answered(place, answer, out, moment);
-        self.redis_route(Target::Redis(&mut answer, connection, place), deadline, operation);
-    }
-
-    #[inline]
-    fn redis_route(
-        &mut self,
-        target: Target<'_, '_>,
-        deadline: Instant,
-        operation: &Operation<'_>,
-    ) {
-        match self.replication.judge_of(self.cx, operation) {
-            Some(judge) => {
-                self.replication.send_to(self.cx, target, judge, deadline, 0, operation);
-            }
-            None => self.requests().route(target, deadline, operation),
-        }
-    }
-
-    fn redis_refusal(
-        &self,
-        session: &RedisSession,
-        operation: &Operation<'_>,
-    ) -> Option<annulus_net::wire::response::Failure<'static>> {
-        let request = match operation {
-            Operation::Get(get) => Request::Get(*get),
-            Operation::Put(put) => Request::Put(*put),
-            Operation::Delete(delete) => Request::Delete(*delete),
-        };
-        refusal(&self.cx.schema, session.client.user.as_ref(), &request)
+        let target = Target::Redis(&mut answer, connection, place);
+        self.requests().route_via_first_replica(target, deadline, operation);
     }
 
     /// Does the next step of an operation that has several.
@@ -543,46 +515,42 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         place: Place,
         out: &mut Vec<u8>,
     ) {
-        let Some(step) = session.step(place) else { return };
-        let step = std::mem::replace(step, Step::Done);
+        let step = session.step(place).expect("an unanswered operation keeps its slot");
+        let mut step = std::mem::replace(step, Step::Done);
         session.under_way += 1;
-        let origin = Origin::Redis(connection, place);
-        match step {
+        let (origin, deadline) = (Origin::Redis(connection, place), self.deadline());
+        let user = session.client.user.as_ref();
+        // The answer, if there is one already.
+        let mut answer = None;
+        let admitted = match &mut step {
             Step::Walk(walk) => {
-                self.cx.admission.took();
-                let (deadline, health) = (self.deadline(), self.replication.operations.health());
-                let forwards = &mut self.replication.forwards;
-                route_scan(self.cx, health, forwards, origin, deadline, &walk.scan());
-                if let Some(step) = session.step(place) {
-                    *step = Step::Walk(walk);
-                }
+                let scan = walk.scan();
+                admit(self.cx, user, Action::Scan(scan.namespace))
+                    .map(|()| self.requests().route_scan(origin, deadline, &scan))
             }
-            Step::Create(_) | Step::Flush(_) => {
-                self.change_schema(session, origin, &step);
-                if let Some(place) = session.step(place) {
-                    *place = step;
-                }
+            Step::Create(command) | Step::Flush(command) => {
+                admit(self.cx, user, Action::Command(command)).map(|()| {
+                    self.requests().route_command(origin, deadline, Ok((**command).clone()))
+                })
             }
-            mut step => {
-                if let Step::Transfer(transfer) = &mut step {
+            Step::Change(change) => {
+                self.change_step(connection, session, place, change, &mut answer)
+            }
+            step => {
+                if let Step::Transfer(transfer) = step {
                     transfer.follow(self.known_database(session));
                 }
-                let (mut answer, made) = (None, step.operation());
-                let operation = match &step {
-                    Step::Change(change) => Some(&**change),
-                    _ => made.as_ref(),
-                };
-                if let Some(operation) = operation {
-                    self.change_step(connection, session, place, operation, &mut answer);
-                }
-                if let Some(place) = session.step(place) {
-                    *place = step;
-                }
-                if let Some((status, body)) = answer {
-                    let answer = Answer::Raw(status, Value::Whole(&body));
-                    session.answered(place, &answer, out, Moment::of(self.cx));
-                }
+                // A WATCH has at least one key, and the other steps without a next operation are never ready.
+                let operation = step.operation().expect("a ready step has a next operation");
+                self.change_step(connection, session, place, &operation, &mut answer)
             }
+        };
+        *session.step(place).expect("an unanswered operation keeps its slot") = step;
+        if let Err(denial) = admitted {
+            session.answered(place, &Answer::Failure(denial.failure()), out, Moment::of(self.cx));
+        } else if let Some((status, body)) = answer {
+            let answer = Answer::Raw(status, Value::Whole(&body));
+            session.answered(place, &answer, out, Moment::of(self.cx));
         }
     }
 
@@ -594,12 +562,12 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         place: Place,
         change: &Change,
         at_once: &mut Option<(Status, Vec<u8>)>,
-    ) {
+    ) -> Result<(), Denial> {
         let Some(namespace) = self.known_database(session) else {
             let what = "the database was dropped meanwhile";
-            let failure = annulus_net::wire::response::Failure::new(Status::UNAVAILABLE, what);
+            let failure = Failure::new(Status::UNAVAILABLE, what);
             *at_once = Some(Answer::Failure(failure).to_bytes());
-            return;
+            return Ok(());
         };
         let (key, token) = (change.key.as_slice(), self.token(namespace, &change.key));
         let operation = match &change.write {
@@ -619,14 +587,11 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                 }
             }
         };
-        self.cx.admission.took();
-        if let Some(failure) = self.redis_refusal(session, &operation) {
-            *at_once = Some(Answer::Failure(failure).to_bytes());
-            return;
-        }
+        admit(self.cx, session.client.user.as_ref(), Action::Operation(&operation))?;
         let mut answer = |answer: &Answer<'_>| *at_once = Some(answer.to_bytes());
-        let deadline = self.deadline();
-        self.redis_route(Target::Redis(&mut answer, connection, place), deadline, &operation);
+        let (target, deadline) = (Target::Redis(&mut answer, connection, place), self.deadline());
+        self.requests().route_via_first_replica(target, deadline, &operation);
+        Ok(())
     }
 
     /// Gives back the memory of replies that were sent, and lets the reads go on that have waited longest.

@@ -28,6 +28,11 @@ pub const STOP: &str = "members.stop";
 pub const PLANNED: &str = "members.planned";
 /// Asks a member for its configured location; no arguments. The reply is a [`WantedPlace`].
 pub const ASK_PLACE: &str = "members.where";
+/// Between nodes only: adopts the schema in the arguments, in base64.
+pub(crate) const ADOPT: &str = "ns.adopt";
+/// Between nodes only: the sender is about to stop, and must not be forwarded any more requests. No arguments.
+/// Earlier releases reply that they do not support it.
+pub(crate) const STOPPING: &str = "members.stopping";
 /// Splits each partition in two; no arguments.
 pub const SPLIT: &str = "map.split";
 
@@ -153,7 +158,8 @@ pub struct Readdress {
     pub peer: String,
 }
 
-/// Whether operators and new nodes may send it.
+/// Whether the command changes the topology, and clients may send it.
+#[doc(hidden)]
 #[must_use]
 pub fn is_for_clients(command: &str) -> bool {
     [JOIN, LEAVE, REPLACE, WEIGH, READDRESS, SPLIT].contains(&command)

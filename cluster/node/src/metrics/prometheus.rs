@@ -3,14 +3,20 @@
 use std::fmt::{Display, Write as _};
 
 use crate::metrics::{
-    Counters, Gauges, Latency, NamespaceNumbers, NodeSnapshot, ShardMetrics, ShardSnapshot,
-    Standing,
+    BackupMetrics, Counters, Gauges, Latency, NamespaceNumbers, NodeSnapshot, ShardMetrics,
+    ShardSnapshot, Standing,
 };
 
 impl NodeSnapshot {
     /// The text of `/metrics`.
     #[must_use]
     pub fn to_prometheus(&self) -> String {
+        self.to_prometheus_with(&BackupMetrics::default())
+    }
+
+    /// The same text with the state of the node's backups.
+    #[must_use]
+    pub fn to_prometheus_with(&self, backups: &BackupMetrics) -> String {
         let mut text = String::with_capacity(16 << 10);
         for (index, (name, help, _)) in Counters::default().each().enumerate() {
             heading(&mut text, &format!("{name}_total"), help, "counter");
@@ -137,17 +143,13 @@ impl NodeSnapshot {
         let certificate = "Time until the certificate in tls-cert ends.";
         let backup = "Time since the newest backup was begun.";
         let failing = "1 while backups, their retention or the archive fail on this node.";
-        let is_failing = self.backup_age_seconds.map(|_| i64::from(self.backup_error.is_some()));
+        let is_failing = self.backup_age_seconds.map(|_| i64::from(backups.error.is_some()));
         let lag = "Time since the archive last had all writes; only on the node that archives.";
         for (name, help, value) in [
             ("certificate_expires_seconds", certificate, self.certificate_seconds),
             ("backup_age_seconds", backup, self.backup_age_seconds.map(u64::cast_signed)),
             ("backup_failing", failing, is_failing),
-            (
-                "backup_archive_lag_seconds",
-                lag,
-                self.backup_archive_lag_seconds.map(u64::cast_signed),
-            ),
+            ("backup_archive_lag_seconds", lag, backups.archive_lag_seconds.map(u64::cast_signed)),
         ] {
             let Some(value) = value else { continue };
             heading(&mut text, name, help, "gauge");
@@ -314,10 +316,15 @@ fn line(text: &mut String, name: &str, shard: u32, value: u64) {
 #[cfg(test)]
 mod tests {
     use super::super::tests::node;
+    use super::BackupMetrics;
+
+    fn text() -> String {
+        node().to_prometheus_with(&BackupMetrics { error: None, archive_lag_seconds: Some(5) })
+    }
 
     #[test]
     fn prometheus_text_is_well_formed() {
-        let text = node().to_prometheus();
+        let text = text();
         assert!(text.contains("\nannulus_gets_total{shard=\"1\"} 5\n"), "{text}");
         assert!(
             text.contains(
@@ -350,7 +357,7 @@ mod tests {
     /// An alert on a metric that does not exist never fires.
     #[test]
     fn what_alerts_dashboard_and_their_page_name_exists() {
-        let text = node().to_prometheus();
+        let text = text();
         let is_of_name = |letter: char| letter.is_ascii_alphanumeric() || letter == '_';
         for (file, count) in [
             (include_str!("../../../../docs/operating/monitoring.md"), 3),

@@ -27,22 +27,22 @@ use annulus_net::wire::frame::Opcode;
 use annulus_net::wire::request::Request;
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use futures_channel::oneshot;
+use serde::Serialize;
 
-use crate::commands::change::SchemaChange;
+use crate::commands::change::{MetadataChange, SchemaChange};
 use crate::commands::{
-    Command, Copies, MemberFacts, MemberStatus, MovesRow, Replica, RingQuery, RingReply,
-    StatusReply, finalize,
+    AdminCommand, ClusterStatus, Command, Copies, MemberFacts, MemberReport, MovesRow, ParseError,
+    PeerCommand, Replica, RingQuery, RingReply, StatusReply, finalize,
 };
 use crate::context::Context;
+use crate::context::admin::AdminJob;
 use crate::context::answer::{Answer, Origin, Responder};
 use crate::context::done::Done;
-use crate::metadata::member_commands::{ASK_PLACE, DRAIN, PLANNED, STOP, Which, is_for_clients};
+use crate::metadata::member_commands::Which;
 use crate::metadata::namespaces::DEFAULT_NAME;
 use crate::replication::consensus::Registers;
-use crate::replication::coordinator::forward::{ADOPT, Forwards, STOPPING, Telling};
+use crate::replication::coordinator::forward::{Forwards, Telling};
 use crate::replication::membership::Gossip;
 use crate::replication::rebalance::absent::Absent;
 use crate::replication::rebalance::moves::Moves;
@@ -51,19 +51,8 @@ use crate::replication::truncation::quorum::check_reachable;
 /// Timeout for a node's status row, in nanoseconds.
 const STATUS_NANOS: u64 = 1_000_000_000;
 
-fn changes_namespaces(command: &str) -> bool {
-    let access = [
-        "user.add",
-        "user.rotate",
-        "user.drop",
-        "user.grant",
-        "user.revoke",
-        "user.import",
-        "cert.rotate",
-    ];
-    matches!(command, "ns.create" | "ns.set" | "ns.drop" | "ns.truncate")
-        || access.contains(&command)
-}
+/// The result of an [`AdminJob`].
+type Reply = Result<Vec<u8>, (Status, String)>;
 
 /// The services that handle operator commands.
 pub(crate) struct Commands<'a> {
@@ -76,91 +65,98 @@ pub(crate) struct Commands<'a> {
 }
 
 impl Commands<'_> {
+    /// Begins a client's command, or answers that it is invalid.
     pub(crate) fn begin<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         origin: Origin,
         deadline: Instant,
-        command: &str,
-        arguments: &str,
+        command: Result<AdminCommand, ParseError>,
     ) {
-        let Err(origin) = self.begin_of_cluster(cx, origin, deadline, command, arguments) else {
-            return;
+        let command = match command {
+            Ok(command) => command,
+            // An implementation of the services may have commands of its own.
+            Err(ParseError::Unknown { name, arguments }) => {
+                let job = cx.services.begin(&name, &arguments);
+                return reply_after(cx, origin, job);
+            }
+            Err(error) => return reply(cx, origin, Err((error.status(), error.to_string()))),
         };
-        let job = cx.services.begin(command, arguments);
-        cx.spawn(async move { Done::Admin { origin, reply: job.await } });
+        let base = MetadataChange::Base;
+        let change = match command {
+            AdminCommand::Base(command) => match command {
+                Command::Status => return self.gather_status(cx, origin),
+                Command::Finalize => return self.finalize(cx, origin, deadline),
+                Command::MembersStop(which) => {
+                    return self.stop_member(cx, origin, deadline, which);
+                }
+                Command::MembersDrain(drain) => {
+                    let Commands { absent, gossip, forwards, .. } = self;
+                    return absent.drain_member(cx, gossip, forwards, origin, deadline, drain);
+                }
+                Command::Ring(query) => {
+                    let ring = self.ring(cx, &query);
+                    return reply(cx, origin, ring);
+                }
+                Command::NsList
+                | Command::Repair(_)
+                | Command::RepairStatus
+                | Command::UserList
+                | Command::CertCa
+                | Command::SnapshotCreate(_)
+                | Command::SnapshotList
+                | Command::SnapshotDelete(_)
+                | Command::BackupBegin(_)
+                | Command::BackupEnd(_)
+                | Command::BackupRead(_)
+                | Command::BackupDrop(_)
+                | Command::Hot
+                | Command::ConfigShow
+                | Command::ConfigSet(_) => return execute_locally(cx, origin, command.into()),
+                Command::NsCreate(_)
+                | Command::NsSet(_)
+                | Command::NsDrop(_)
+                | Command::UserAdd(_)
+                | Command::UserRotate(_)
+                | Command::UserDrop(_)
+                | Command::CertRotate(_) => base(SchemaChange::Namespaces(command).at(cx.wall)),
+                Command::MembersLeave(which) => base(SchemaChange::Leave(which)),
+                Command::MembersReplace(which) => base(SchemaChange::Replace(which)),
+                Command::MembersWeigh(weigh) => base(SchemaChange::Weigh(weigh)),
+                Command::Split => base(SchemaChange::Split),
+            },
+            AdminCommand::Stats | AdminCommand::UserExport | AdminCommand::BackupJournal(_) => {
+                return execute_locally(cx, origin, command);
+            }
+            AdminCommand::MembersJoin(join) => base(SchemaChange::Join(join)),
+            AdminCommand::MembersAddress(address) => base(SchemaChange::Readdress(address)),
+            AdminCommand::NsTruncate(named) => MetadataChange::Truncate(named.name),
+            AdminCommand::RedisFlush(named) => MetadataChange::Flush(named.name),
+            AdminCommand::UserGrant(change) => MetadataChange::Grant(change),
+            AdminCommand::UserRevoke(change) => MetadataChange::Revoke(change),
+            AdminCommand::UserImport(set) => MetadataChange::Import(set),
+            AdminCommand::Peer(_) => unreachable!("a client's command is never parsed into this"),
+        };
+        self.propose(cx, origin, deadline, change);
     }
 
-    /// Proposes a client's change of the schema, unless it is a truncation that too many nodes would miss.
-    pub(crate) fn propose<D: Disk, R: Runtime>(
+    /// Proposes a client's change of the schema, unless the disks lack space for it, or it is a truncation that too
+    /// many nodes would miss.
+    fn propose<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         origin: Origin,
         deadline: Instant,
-        change: SchemaChange,
+        change: MetadataChange,
     ) {
+        if let MetadataChange::Base(change) = &change
+            && let Some(what) = self.gossip.lacks_room(cx, change)
+        {
+            return reply(cx, origin, Err((Status::FAILED, what)));
+        }
         match check_reachable(cx, self.health, &change) {
             Ok(()) => self.registers.change(cx, origin, deadline, change),
-            Err(refusal) => cx.spawn(async move { Done::Admin { origin, reply: Err(refusal) } }),
-        }
-    }
-
-    /// Begins a command that involves other nodes or replicated state.
-    ///
-    /// # Errors
-    /// The origin: this node handles the command alone.
-    pub(crate) fn begin_of_cluster<D: Disk, R: Runtime>(
-        &mut self,
-        cx: &mut Context<D, R>,
-        origin: Origin,
-        deadline: Instant,
-        command: &str,
-        arguments: &str,
-    ) -> Result<(), Origin> {
-        match command {
-            _ if changes_namespaces(command) || is_for_clients(command) => {
-                let change = SchemaChange::parse(command, arguments).and_then(|change| {
-                    let change = change.at(cx.wall);
-                    let lack = self.gossip.lacks_room(cx, &change);
-                    lack.map_or(Ok(change), |what| Err((Status::FAILED, what)))
-                });
-                match change {
-                    Ok(change) => self.propose(cx, origin, deadline, change),
-                    Err(why) => {
-                        cx.spawn(async move { Done::Admin { origin, reply: Err(why) } });
-                    }
-                }
-                Ok(())
-            }
-            "status" => {
-                self.gather_status(cx, origin);
-                Ok(())
-            }
-            "finalize" => {
-                self.finalize(cx, origin, deadline);
-                Ok(())
-            }
-            DRAIN => {
-                self.absent.drain_member(
-                    cx,
-                    self.gossip,
-                    self.forwards,
-                    origin,
-                    deadline,
-                    arguments,
-                );
-                Ok(())
-            }
-            STOP => {
-                self.stop_member(cx, origin, deadline, arguments);
-                Ok(())
-            }
-            "ring" => {
-                let reply = self.ring(cx, arguments);
-                cx.spawn(async move { Done::Admin { origin, reply } });
-                Ok(())
-            }
-            _ => Err(origin),
+            Err(refusal) => reply(cx, origin, Err(refusal)),
         }
     }
 
@@ -179,42 +175,54 @@ impl Commands<'_> {
             let failure = Failure::new(Status::BAD_REQUEST, "no command");
             return clients.answer(cx, origin, &Answer::Failure(failure));
         };
-        match admin.command {
-            ADOPT => {
-                let Ok(schema) = STANDARD.decode(admin.json) else {
-                    cx.count_peer_refusal(from);
-                    let failure = Failure::new(Status::BAD_REQUEST, "no schema");
-                    return clients.answer(cx, origin, &Answer::Failure(failure));
-                };
+        match AdminCommand::parse_from_peer(admin.command, admin.json) {
+            Ok(AdminCommand::Peer(PeerCommand::AdoptSchema(schema))) => {
                 let job = cx.services.adopt_schema(&schema);
-                cx.spawn(async move { Done::Admin { origin, reply: job.await } });
+                reply_after(cx, origin, job);
             }
-            STOPPING => {
+            Ok(AdminCommand::Peer(PeerCommand::Stopping)) => {
                 self.forwards.targets.stop_announced(cx.now, from.node);
                 clients.answer(cx, origin, &Answer::Raw(Status::OK, b"{}".into()));
             }
-            "status" => {
+            Ok(AdminCommand::Peer(PeerCommand::Location)) => {
+                let location = to_json(&cx.services.wanted_place());
+                reply(cx, origin, location);
+            }
+            Ok(AdminCommand::Peer(PeerCommand::PlannedStop(planned))) => {
+                self.absent.note_planned(planned);
+                reply(cx, origin, Ok(b"{}".to_vec()));
+            }
+            Ok(AdminCommand::Base(Command::Status)) => {
                 let reaches = cx.network.peers.keys().map(|node| node.0).collect();
-                let job = cx.services.begin("status", "{}");
+                let job = cx.services.execute(Command::Status.into());
                 cx.spawn(async move {
                     let reply = job.await.and_then(|json| member_status(&json, reaches));
                     Done::Admin { origin, reply }
                 });
             }
-            ASK_PLACE => {
-                let reply = serde_json::to_vec(&cx.services.wanted_place());
-                let reply = reply.map_err(|error| (Status::FAILED, error.to_string()));
-                cx.spawn(std::future::ready(Done::Admin { origin, reply }));
-            }
-            STOP => {
+            Ok(AdminCommand::Base(Command::MembersStop(_))) => {
                 cx.services.stop();
-                cx.spawn(std::future::ready(Done::Admin { origin, reply: Ok(b"{}".to_vec()) }));
+                reply(cx, origin, Ok(b"{}".to_vec()));
             }
-            PLANNED => {
-                let reply = self.absent.take_planned(admin.json);
-                cx.spawn(std::future::ready(Done::Admin { origin, reply }));
+            Err(ParseError::Arguments(what)) => {
+                cx.count_peer_refusal(from);
+                let failure = Failure::new(Status::BAD_REQUEST, &what);
+                clients.answer(cx, origin, &Answer::Failure(failure));
             }
-            _ => {
+            Ok(
+                AdminCommand::Base(_)
+                | AdminCommand::Stats
+                | AdminCommand::NsTruncate(_)
+                | AdminCommand::RedisFlush(_)
+                | AdminCommand::MembersJoin(_)
+                | AdminCommand::MembersAddress(_)
+                | AdminCommand::UserGrant(_)
+                | AdminCommand::UserRevoke(_)
+                | AdminCommand::UserExport
+                | AdminCommand::UserImport(_)
+                | AdminCommand::BackupJournal(_),
+            )
+            | Err(ParseError::Unknown { .. }) => {
                 let failure = Failure::new(Status::UNSUPPORTED, "not handed on between nodes");
                 clients.answer(cx, origin, &Answer::Failure(failure));
             }
@@ -227,22 +235,17 @@ impl Commands<'_> {
         cx: &mut Context<D, R>,
         origin: Origin,
         deadline: Instant,
-        arguments: &str,
+        which: Which,
     ) {
-        let node = match serde_json::from_str::<Which>(arguments) {
-            Ok(Which { node }) => NodeId(node),
-            Err(error) => {
-                let reply = Err((Status::BAD_REQUEST, error.to_string()));
-                return cx.spawn(std::future::ready(Done::Admin { origin, reply }));
-            }
-        };
+        let (node, command) = (NodeId(which.node), Command::MembersStop(which));
         if node == cx.network.topology.own() {
             cx.services.stop();
-            return cx.spawn(std::future::ready(Done::Admin { origin, reply: Ok(b"{}".to_vec()) }));
+            return reply(cx, origin, Ok(b"{}".to_vec()));
         }
         let is_reached = cx.network.peers.contains_key(&node);
-        let told =
-            is_reached.then(|| self.forwards.ask_member(cx, node, deadline, STOP, arguments));
+        let told = is_reached.then(|| {
+            self.forwards.ask_member(cx, node, deadline, command.name(), &command.arguments())
+        });
         cx.spawn(async move {
             let away = || (Status::FAILED, format!("node {} cannot be reached", node.0));
             let reply = match told.flatten() {
@@ -270,29 +273,33 @@ impl Commands<'_> {
         let asked: Vec<(u32, Telling)> = reached
             .iter()
             .filter_map(|node| {
-                Some((node.0, self.forwards.ask_member(cx, *node, deadline, "status", "{}")?))
+                Some((
+                    node.0,
+                    self.forwards.ask_member(cx, *node, deadline, Command::Status.name(), "{}")?,
+                ))
             })
             .collect();
-        let own = cx.services.begin("status", "{}");
+        let own = cx.services.execute(Command::Status.into());
         cx.spawn(async move {
             let own = match own.await {
                 Ok(own) => own,
                 Err(refusal) => return Done::Admin { origin, reply: Err(refusal) },
             };
-            let mut told: Vec<MemberStatus> = Vec::new();
+            let mut reports = Vec::new();
             for (node, telling) in asked {
+                // A node without a valid report is shown as down or unreachable.
                 if let Ok((Status::OK, body)) = telling.await
-                    && let Ok(status) = serde_json::from_slice::<MemberStatus>(&body)
-                    && status.row.id == node
+                    && let Ok(report) = serde_json::from_slice::<MemberReport>(&body)
+                    && report.node() == node
                 {
-                    told.push(status);
+                    reports.push(report);
                 }
             }
-            let reply = serde_json::from_slice::<StatusReply>(&own)
-                .map(|own| own.with_members(&members, &told))
-                .map(|all| StatusReply { partitions, moves, ..all })
-                .and_then(|status| serde_json::to_vec(&status))
-                .map_err(|error| (Status::FAILED, error.to_string()));
+            let reply = parse_status(&own).and_then(|own| {
+                let mut status = own.with_reports(&members, reports);
+                (status.reply.partitions, status.reply.moves) = (partitions, moves);
+                to_json(&status)
+            });
             Done::Admin { origin, reply }
         });
     }
@@ -327,12 +334,10 @@ impl Commands<'_> {
     ) {
         match level {
             Ok(level) => {
-                self.registers.change(cx, origin, deadline, SchemaChange::Raise(level));
+                let change = MetadataChange::Base(SchemaChange::Raise(level));
+                self.registers.change(cx, origin, deadline, change);
             }
-            Err(what) => {
-                let reply = Err((Status::FAILED, what));
-                cx.spawn(std::future::ready(Done::Admin { origin, reply }));
-            }
+            Err(what) => reply(cx, origin, Err((Status::FAILED, what))),
         }
     }
 
@@ -369,16 +374,7 @@ impl Commands<'_> {
         topology.nodes().iter().zip(held).map(facts).collect()
     }
 
-    fn ring<D: Disk, R: Runtime>(
-        &self,
-        cx: &Context<D, R>,
-        arguments: &str,
-    ) -> Result<Vec<u8>, (Status, String)> {
-        let bad = |what: String| (Status::BAD_REQUEST, what);
-        let query = match Command::parse("ring", arguments).map_err(bad)? {
-            Command::Ring(query) => query,
-            _ => RingQuery::default(),
-        };
+    fn ring<D: Disk, R: Runtime>(&self, cx: &Context<D, R>, query: &RingQuery) -> Reply {
         let name = query.ns.as_deref().unwrap_or(DEFAULT_NAME);
         let namespace = cx.schema.by_name(name).ok_or_else(|| {
             (Status::FAILED, format!("there is no namespace `{}`", name.escape_debug()))
@@ -401,17 +397,39 @@ impl Commands<'_> {
                 fallbacks: preference.iter().skip(nodes.len()).map(replica).collect(),
             }
         };
-        let ring = RingReply::answer(&query, namespace.id, cut, welcome.hash_seed, copies);
-        let ring = ring.map_err(bad)?;
-        serde_json::to_vec(&ring).map_err(|error| (Status::FAILED, error.to_string()))
+        let ring = RingReply::answer(query, namespace.id, cut, welcome.hash_seed, copies);
+        to_json(&ring.map_err(|what| (Status::BAD_REQUEST, what))?)
     }
 }
 
+/// Answers a command in a later loop iteration, like one that had to wait.
+fn reply<D: Disk, R: Runtime>(cx: &mut Context<D, R>, origin: Origin, reply: Reply) {
+    cx.spawn(std::future::ready(Done::Admin { origin, reply }));
+}
+
+fn reply_after<D: Disk, R: Runtime>(cx: &mut Context<D, R>, origin: Origin, job: AdminJob) {
+    cx.spawn(async move { Done::Admin { origin, reply: job.await } });
+}
+
+fn execute_locally<D: Disk, R: Runtime>(
+    cx: &mut Context<D, R>,
+    origin: Origin,
+    command: AdminCommand,
+) {
+    let job = cx.services.execute(command);
+    reply_after(cx, origin, job);
+}
+
+fn to_json(value: &impl Serialize) -> Reply {
+    serde_json::to_vec(value).map_err(|error| (Status::FAILED, error.to_string()))
+}
+
+fn parse_status(json: &[u8]) -> Result<ClusterStatus, (Status, String)> {
+    serde_json::from_slice(json).map_err(|error| (Status::FAILED, error.to_string()))
+}
+
 /// A node's own row, with the nodes that it reaches.
-fn member_status(json: &[u8], reaches: BTreeSet<u32>) -> Result<Vec<u8>, (Status, String)> {
-    let failed = |error: serde_json::Error| (Status::FAILED, error.to_string());
-    let status: StatusReply = serde_json::from_slice(json).map_err(failed)?;
-    let row = status.nodes.into_iter().next();
-    let row = row.ok_or_else(|| (Status::FAILED, "no row".to_owned()))?;
-    serde_json::to_vec(&MemberStatus { row, reaches }).map_err(failed)
+fn member_status(json: &[u8], reaches: BTreeSet<u32>) -> Reply {
+    let report = parse_status(json)?.into_report(reaches);
+    to_json(&report.ok_or_else(|| (Status::FAILED, "the node's status has no row".to_owned()))?)
 }

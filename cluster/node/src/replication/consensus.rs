@@ -33,7 +33,7 @@ use annulus_net::wire::status::Status;
 use futures_channel::oneshot;
 
 use crate::commands::Command;
-use crate::commands::change::SchemaChange;
+use crate::commands::change::{MetadataChange, SchemaChange};
 use crate::context::admin::NodeServices;
 use crate::context::answer::Origin;
 use crate::context::done::{ChangeWaiter, Changed, Done};
@@ -63,7 +63,7 @@ type Reply = Result<Vec<u8>, (Status, String)>;
 /// A change, and the services that apply it here.
 pub(crate) struct NamespaceChange {
     services: Rc<dyn NodeServices>,
-    change: SchemaChange,
+    change: MetadataChange,
 }
 
 impl NamespaceChange {
@@ -100,10 +100,16 @@ impl Change for NamespaceChange {
             let what = "the namespaces that a majority agreed on cannot be read";
             return Applied::Keep(Err((Status::FAILED, what.to_owned())));
         };
-        let outcome = match self.services.apply(&self.change, &current) {
-            Ok(outcome) => outcome,
-            Err(refusal) => return Applied::Keep(Err(refusal)),
-        };
+        let mut outcome =
+            match self.change.apply(&current, |base| self.services.apply(base, &current)) {
+                Ok(outcome) => outcome,
+                Err(refusal) => return Applied::Keep(Err(refusal)),
+            };
+        if let Some(changed) = outcome.changed.as_mut().filter(|it| it.lacks_secret())
+            && let Err(error) = self.services.add_secret(changed)
+        {
+            return Applied::Keep(Err((Status::FAILED, error.to_string())));
+        }
         let reply = Ok(outcome.reply.to_string().into());
         match outcome.changed.map(|changed| state_of(&changed)) {
             Some(State { version, value, .. }) => Applied::Write { version, value, reply },
@@ -184,11 +190,13 @@ impl Registers {
 }
 
 /// An operator needs this time to restore what was deleted by mistake.
-fn log_deletion(change: &SchemaChange) {
+fn log_deletion(change: &MetadataChange) {
     let (command, namespaces) = match change {
-        SchemaChange::Namespaces(Command::NsTruncate(named)) => ("ns truncate", &named.name),
-        SchemaChange::Namespaces(Command::NsDrop(named)) => ("ns drop", &named.name),
-        SchemaChange::Flush(names) => ("FLUSHDB or FLUSHALL", names),
+        MetadataChange::Truncate(names) => ("ns truncate", names),
+        MetadataChange::Base(SchemaChange::Namespaces(Command::NsDrop(named))) => {
+            ("ns drop", &named.name)
+        }
+        MetadataChange::Flush(names) => ("FLUSHDB or FLUSHALL", names),
         _ => return,
     };
     tracing::info!(command, ?namespaces, "deletion of all keys was requested");
@@ -208,7 +216,7 @@ impl Registers {
     ) {
         let (tell, _) = oneshot::channel();
         let deadline = cx.now.after_nanos(STEP_DEADLINE_NANOS);
-        self.change(cx, Origin::Task(tell), deadline, change);
+        self.change(cx, Origin::Task(tell), deadline, MetadataChange::Base(change));
     }
 
     /// Begins a change of the metadata.
@@ -217,7 +225,7 @@ impl Registers {
         cx: &mut Context<D, R>,
         origin: Origin,
         deadline: Instant,
-        change: SchemaChange,
+        change: MetadataChange,
     ) {
         let moment = cx.moment();
         let services = Rc::clone(&cx.services);

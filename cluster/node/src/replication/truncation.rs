@@ -40,10 +40,10 @@ use crate::context::mesh::with_operation;
 use crate::context::reply::Target;
 use crate::context::truncation::{HeldRequest, Switch, Truncations};
 use crate::context::{Context, no_namespace};
+use crate::metadata::member_commands::ADOPT;
 use crate::metadata::namespaces::{FILE_NAME, Namespace, Schema};
 use crate::replication::Replication;
 use crate::replication::consensus::SPREAD_NANOS;
-use crate::replication::coordinator::forward::ADOPT;
 use crate::replication::coordinator::refuse;
 use crate::replication::coordinator::scan::read_page;
 

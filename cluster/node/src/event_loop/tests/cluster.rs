@@ -25,7 +25,7 @@ use serde_json::Value;
 use super::*;
 use crate::commands::change::SchemaChange;
 use crate::commands::{
-    Command, Named, NsChange, NsOutcome, Placement, RingQuery, RingReply, StatusReply,
+    AdminCommand, Command, Named, NsChange, NsOutcome, Placement, RingQuery, RingReply, StatusReply,
 };
 use crate::metadata::acceptor::Registers;
 use crate::metadata::namespaces::{self, Settings};
@@ -448,12 +448,12 @@ impl Cluster {
         status != Status::UNAVAILABLE
     }
 
-    fn admin(&mut self, at: u32, command: &Command) -> (Status, Vec<u8>) {
+    fn admin(&mut self, at: u32, command: &(impl Clone + Into<AdminCommand>)) -> (Status, Vec<u8>) {
         let id = self.begin_admin(at, command);
         self.wait(at, id)
     }
 
-    fn begin_admin(&mut self, at: u32, command: &Command) -> u64 {
+    fn begin_admin(&mut self, at: u32, command: &(impl Clone + Into<AdminCommand>)) -> u64 {
         self.next_id += 1;
         let id = self.next_id;
         let now = self.executor.runtime().now();
@@ -461,13 +461,9 @@ impl Cluster {
         server.tick(now);
         let origin = Origin::Shard { shard: 1, id };
         let deadline = now.after_nanos(5_000 * MS);
-        server.replication.commands().begin(
-            &mut server.cx,
-            origin,
-            deadline,
-            command.name(),
-            &command.arguments(),
-        );
+        let command: AdminCommand = command.clone().into();
+        let parsed = AdminCommand::parse(command.name(), &command.arguments());
+        server.replication.commands().begin(&mut server.cx, origin, deadline, parsed);
         id
     }
 

@@ -17,7 +17,7 @@ use crate::context::answer::{Answer, ConnectionKey, Origin, QueueNumber};
 use crate::context::mesh::with_operation;
 use crate::context::reply::Target;
 use crate::frontend::Wires;
-use crate::frontend::handler::RequestHandler;
+use crate::frontend::entry::RequestHandler;
 use crate::frontend::native::connections::Connections;
 use crate::frontend::native::order::{Access, Held, KeyOrder, Kind};
 use crate::frontend::native::sessions::Session;

@@ -17,6 +17,7 @@ use annulus_net::redis::table::{self, COMMANDS, Class, Command, Verb};
 use annulus_net::wire::hello::Node;
 use annulus_net::{address, hex};
 
+use crate::frontend::access::{RedisRule, redis_rule};
 use crate::frontend::redis::change::Change;
 use crate::frontend::redis::cluster::{self, Member};
 use crate::frontend::redis::database::DATABASES;
@@ -158,7 +159,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         out: &mut Vec<u8>,
     ) -> Begun {
         let verb = command.verb;
-        let is_open = matches!(verb, Verb::Auth | Verb::Hello | Verb::Quit | Verb::Reset);
+        let is_open = redis_rule(verb) == RedisRule::Open;
         if !is_open && !self.is_admitted(session) {
             session.reply(out, |reply| reply.error(LOG_IN));
             return Begun::Yes;

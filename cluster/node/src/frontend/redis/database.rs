@@ -13,18 +13,16 @@ use annulus_net::redis::number::parse_integer;
 use annulus_net::redis::request::Arguments;
 use annulus_net::redis::table::{Command, Verb};
 
-use crate::commands::change::SchemaChange;
-use crate::commands::{Command as AdminCommand, NsChange};
-use crate::context::answer::Origin;
-use crate::frontend::audit::Audit;
+use crate::commands::{self, AdminCommand, Named, NsChange};
+use crate::frontend::access::Action;
+use crate::frontend::entry;
 use crate::frontend::redis::cluster::Shown;
-use crate::frontend::redis::permissions::{audit_denial, authorize, is_permitted_on_cluster};
+use crate::frontend::redis::permissions::authorize;
 use crate::frontend::redis::session::{Moment, RedisSession, Step};
 use crate::frontend::redis::transfer::Transfer;
 use crate::frontend::redis::walk::{Kind, Walk};
 use crate::frontend::redis::{Begun, RedisHandler, refuse};
 use crate::metadata::namespaces::{Mode, Schema, Settings};
-use crate::metadata::users::cluster_right;
 
 /// Number of databases.
 pub(super) const DATABASES: u8 = 16;
@@ -84,14 +82,16 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                  another database, or drop the namespace"
             ));
         }
-        if !is_permitted_on_cluster(self.cx, session, cluster_right::ADMIN) {
-            audit_denial(self.cx, session, "ns.create");
+        let create = NsChange { name: name.clone(), settings: Settings::default() };
+        let create = AdminCommand::Base(commands::Command::NsCreate(create));
+        let user = session.client.user.as_ref();
+        if entry::authorize(self.cx, user, Action::Command(&create)).is_err() {
             return Err(format!(
                 "NOPERM database {database} does not exist, and only an administrator can create it: `annulus ns \
                  create {name}`"
             ));
         }
-        let place = session.enter_alone(Step::Create(name));
+        let place = session.enter_alone(Step::Create(Box::new(create)));
         session.ready.push(place);
         Ok(())
     }
@@ -129,27 +129,10 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                 Err(what) => refuse(session, out, &what),
             };
         }
-        let place = session.enter_alone(Step::Flush(names.join(",")));
+        let flush = AdminCommand::RedisFlush(Named { name: names.join(",") });
+        let place = session.enter_alone(Step::Flush(Box::new(flush)));
         session.ready.push(place);
         Begun::Yes
-    }
-
-    /// Sends the change of the schema that a step stands for.
-    pub(super) fn change_schema(&mut self, session: &RedisSession, origin: Origin, step: &Step) {
-        let (command, change) = match step {
-            Step::Create(name) => {
-                let create = NsChange { name: name.clone(), settings: Settings::default() };
-                ("ns.create", SchemaChange::Namespaces(AdminCommand::NsCreate(create)))
-            }
-            Step::Flush(names) => ("ns.truncate", SchemaChange::Flush(names.clone())),
-            _ => unreachable!("only these steps change the schema"),
-        };
-        if let Some(user) = &session.client.user {
-            Audit::change(user, command, None);
-        }
-        self.cx.admission.took();
-        let deadline = self.deadline();
-        self.replication.commands().propose(self.cx, origin, deadline, change);
     }
 
     /// Begins a command on all keys of a database.

@@ -1,4 +1,4 @@
-//! The permissions that a Redis command needs, checked before the command begins.
+//! Authorizes a Redis command as a whole, before it begins, and words the refusal.
 //!
 //! | commands | permission |
 //! | --- | --- |
@@ -9,15 +9,16 @@
 //! | the counters in INFO | `observe` on the cluster |
 //!
 //! Invariant: a refused command has changed nothing. Each read and write of a key is checked again when it begins, like
-//! those of other clients (`access.rs`).
+//! those of other clients (`entry.rs`).
 
 use annulus_engine::disk::Disk;
 use annulus_engine::model::NamespaceId;
 use annulus_engine::runtime::Runtime;
-use annulus_net::redis::table::{Command, Verb};
+use annulus_net::redis::table::Command;
 
 use crate::context::Context;
-use crate::frontend::access::{permits, permits_on_cluster};
+use crate::frontend::access::{Action, RedisRule, permits_on_cluster, redis_rule};
+use crate::frontend::entry;
 use crate::frontend::redis::session::RedisSession;
 use crate::metadata::users::right;
 
@@ -32,17 +33,15 @@ pub(super) fn authorize<D: Disk, R: Runtime>(
     command: &Command,
     namespace: NamespaceId,
 ) -> Result<(), String> {
-    // A client without a login was admitted because authentication is disabled.
-    let Some(user) = &session.client.user else { return Ok(()) };
-    let (wanted, permission) = match command.verb {
-        Verb::Flushdb | Verb::Flushall => (right::ADMIN, "govern"),
-        _ if command.writes() => (right::WRITE, "write"),
-        _ => (right::READ, "read"),
-    };
-    if permits(&cx.schema, Some(user), namespace, wanted) {
+    let action = Action::Redis(command, namespace);
+    if entry::authorize(cx, session.client.user.as_ref(), action).is_ok() {
         return Ok(());
     }
-    audit_denial(cx, session, command.name);
+    let permission = match redis_rule(command.verb) {
+        RedisRule::Database(right::ADMIN) => "govern",
+        RedisRule::Database(right::WRITE) => "write",
+        RedisRule::Database(_) | RedisRule::Open | RedisRule::Login => "read",
+    };
     let name = cx.schema.get(namespace).map_or("", |it| it.name.as_str());
     Err(format!(
         "NOPERM '{}' needs the permission `{permission}` on the namespace `{name}`: `annulus user list` shows \
@@ -58,15 +57,4 @@ pub(super) fn is_permitted_on_cluster<D: Disk, R: Runtime>(
     wanted: u8,
 ) -> bool {
     permits_on_cluster(&cx.schema, session.client.user.as_ref(), wanted)
-}
-
-/// Writes a refused request to the audit log.
-pub(super) fn audit_denial<D: Disk, R: Runtime>(
-    cx: &Context<D, R>,
-    session: &RedisSession,
-    request: &str,
-) {
-    if let (Some(gate), Some(user)) = (&cx.facts.gate, &session.client.user) {
-        gate.note_denied(user, request, cx.wall.0);
-    }
 }

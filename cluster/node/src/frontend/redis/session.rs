@@ -22,6 +22,7 @@ use annulus_net::wire::fields::Version;
 use annulus_net::wire::response::{self, Failure, ReadReply, ValueRef};
 use annulus_net::wire::status::{Class, Status};
 
+use crate::commands::AdminCommand;
 use crate::context::Context;
 use crate::context::answer::{Answer, Place};
 use crate::frontend::redis::change::Change;
@@ -71,10 +72,10 @@ pub(crate) enum Step {
     Verify { keys: Vec<(Vec<u8>, Version)>, at: usize, commands: Vec<OwnedArguments> },
     /// A value that gets another key.
     Transfer(Box<Transfer>),
-    /// Creates the namespace with this name for the next command. It has no reply of its own.
-    Create(String),
-    /// Empties the namespaces with these names, separated by commas.
-    Flush(String),
+    /// Creates the namespace for the next command. It has no reply of its own.
+    Create(Box<AdminCommand>),
+    /// Empties namespaces.
+    Flush(Box<AdminCommand>),
 }
 
 /// What an operation leaves behind for the commands that follow.

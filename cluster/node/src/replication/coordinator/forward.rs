@@ -25,13 +25,9 @@ use crate::context::Context;
 use crate::context::answer::{Answer, Origin, Responder};
 use crate::context::forwarded::{Forwarded, ForwardedRequests};
 use crate::context::links::Lane;
+use crate::metadata::member_commands::{ADOPT, STOPPING};
 use crate::replication::coordinator::targets::ForwardTargets;
 
-/// Between nodes only: adopts the schema in the arguments, in base64.
-pub(in crate::replication) const ADOPT: &str = "ns.adopt";
-/// Between nodes only: the sender is about to stop, and must not be forwarded any more requests. No arguments.
-/// Earlier releases reply that they do not support it.
-pub(in crate::replication) const STOPPING: &str = "members.stopping";
 /// How long a node that stops waits for the replies to [`STOPPING`], in nanoseconds.
 const STOPPING_NANOS: u64 = 1_000_000_000;
 /// Interval of timeout checks for forwarded requests, in nanoseconds.

@@ -91,18 +91,19 @@ impl Absent {
         forwards: &mut Forwards,
         origin: Origin,
         deadline: Instant,
-        arguments: &str,
+        drain: Drain,
     ) {
         if cx.map.own() != SPEAKER {
             let mut body = Vec::new();
-            Outgoing::Admin(Admin { command: DRAIN, json: arguments }).encode(&mut body);
+            let json = &serde_json::json!(drain).to_string();
+            Outgoing::Admin(Admin { command: DRAIN, json }).encode(&mut body);
             let body = body.into();
             if let Err(origin) = cx.forward(SPEAKER, Opcode::Admin, body, deadline, origin) {
                 forwards.refuse_later(origin, Status::BUSY, "too much waits for this shard");
             }
             return;
         }
-        let planned = match self.plan_stop(cx, gossip, arguments) {
+        let planned = match self.plan_stop(cx, gossip, drain) {
             Ok(planned) => planned,
             Err(refusal) => {
                 return cx.spawn(std::future::ready(Done::Admin { origin, reply: Err(refusal) }));
@@ -131,11 +132,9 @@ impl Absent {
         &mut self,
         cx: &mut Context<D, R>,
         gossip: &Gossip,
-        arguments: &str,
+        Drain { node, for_ms }: Drain,
     ) -> Result<Planned, (Status, String)> {
         let bad = |what: String| (Status::BAD_REQUEST, what);
-        let Drain { node, for_ms } =
-            serde_json::from_str(arguments).map_err(|error| bad(error.to_string()))?;
         if !(1..=PLANNED_MS_MAX).contains(&for_ms) {
             return Err(bad("a node may be away for 1 ms to 365 days".to_owned()));
         }
@@ -157,7 +156,10 @@ impl Absent {
         Ok(planned)
     }
 
-    fn note_planned(&mut self, Planned { node, until_us, starts }: Planned) {
+    pub(in crate::replication) fn note_planned(
+        &mut self,
+        Planned { node, until_us, starts }: Planned,
+    ) {
         let absences = &mut self.absences;
         let stop = PlannedStop { until: WallMicros(until_us), starts };
         if !absences.planned().any(|known| known == (NodeId(node), stop)) {
@@ -167,17 +169,6 @@ impl Absent {
             );
             absences.plan(NodeId(node), stop);
         }
-    }
-
-    /// Another node has sent a planned stop.
-    pub(in crate::replication) fn take_planned(
-        &mut self,
-        json: &str,
-    ) -> Result<Vec<u8>, (Status, String)> {
-        let planned: Planned =
-            serde_json::from_str(json).map_err(|error| (Status::BAD_REQUEST, error.to_string()))?;
-        self.note_planned(planned);
-        Ok(b"{}".to_vec())
     }
 
     /// Sends all planned stops to a node, which may have missed or forgotten them.

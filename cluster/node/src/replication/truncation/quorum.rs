@@ -16,21 +16,19 @@ use annulus_engine::disk::Disk;
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::status::Status;
 
-use crate::commands::Command;
-use crate::commands::change::SchemaChange;
+use crate::commands::change::MetadataChange;
 use crate::context::Context;
 use crate::metadata::namespaces::{Level, Namespace, Schema};
 use crate::metadata::upgrade::TRUNCATE_LEVEL;
 
 /// The names, separated by commas, of the namespaces that a change truncates.
 pub(in crate::replication) fn truncated_names<'c>(
-    change: &'c SchemaChange,
+    change: &'c MetadataChange,
     schema: &Schema,
 ) -> Option<&'c str> {
     match change {
         _ if schema.level() < TRUNCATE_LEVEL => None,
-        SchemaChange::Namespaces(Command::NsTruncate(named)) => Some(&named.name),
-        SchemaChange::Flush(names) => Some(names),
+        MetadataChange::Truncate(names) | MetadataChange::Flush(names) => Some(names),
         _ => None,
     }
 }
@@ -39,7 +37,7 @@ pub(in crate::replication) fn truncated_names<'c>(
 pub(in crate::replication) fn check_reachable<D: Disk, R: Runtime>(
     cx: &Context<D, R>,
     health: &Health,
-    change: &SchemaChange,
+    change: &MetadataChange,
 ) -> Result<(), (Status, String)> {
     let Some(names) = truncated_names(change, &cx.schema) else { return Ok(()) };
     let peers = cx.network.peers.keys().copied();

@@ -26,8 +26,8 @@ fn cluster_of(count: u32, mode: namespaces::Mode) -> Cluster {
     cluster
 }
 
-fn truncate() -> Command {
-    Command::NsTruncate(Named { name: "data".into() })
+fn truncate() -> AdminCommand {
+    AdminCommand::NsTruncate(Named { name: "data".into() })
 }
 
 /// The ID that the shards of a node give to the requests of their clients.

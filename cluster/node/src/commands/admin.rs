@@ -1,0 +1,247 @@
+//! [`AdminCommand`], the type into which every admin command is parsed once, where it arrives.
+//!
+//! Permissions (`frontend/access.rs`), the audit log (`frontend/entry.rs`) and execution (`replication/commands.rs`)
+//! match on it without a wildcard, so a new command does not compile until each has a rule for it.
+//!
+//! Invariant: [`AdminCommand::parse`], which parses the commands of clients, never returns a [`PeerCommand`].
+
+use annulus_net::wire::status::Status;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::json;
+
+use crate::commands::{
+    Command, JournalRequest, JournalStep, Named, PermissionChange, UserSet, read,
+};
+use crate::metadata::member_commands::{
+    ADOPT, ASK_PLACE, JOIN, Join, PLANNED, Planned, READDRESS, Readdress, STOPPING,
+};
+
+/// An admin command with its arguments.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum AdminCommand {
+    /// A command of the closed set [`Command`].
+    Base(Command),
+    /// `stats`: the metrics of this node. The STATS request is this command.
+    Stats,
+    /// `ns.truncate`: deletes all records of a namespace, or of several whose names are separated by commas.
+    NsTruncate(Named),
+    /// FLUSHDB and FLUSHALL: like `ns.truncate`, but also works before the cluster is finalized. It has no name of its
+    /// own in the native protocol.
+    RedisFlush(Named),
+    /// `members.join`: adds a node.
+    MembersJoin(Join),
+    /// `members.address`: changes the peer address of a node.
+    MembersAddress(Readdress),
+    /// `user.grant`: adds permissions to a user.
+    UserGrant(PermissionChange),
+    /// `user.revoke`: removes permissions from a user.
+    UserRevoke(PermissionChange),
+    /// `user.export`: the users with the hashes of their secrets, for a backup.
+    UserExport,
+    /// `user.import`: adds the exported users that do not exist.
+    UserImport(UserSet),
+    /// `backup.journal`: a step of recording this node's writes for a backup or the archive.
+    BackupJournal(JournalRequest),
+    /// A command that only other nodes may send.
+    Peer(PeerCommand),
+}
+
+/// A command between nodes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum PeerCommand {
+    /// `ns.adopt`: adopts this encoded schema if it is newer.
+    AdoptSchema(Vec<u8>),
+    /// `members.stopping`: the sender is about to stop.
+    Stopping,
+    /// `members.planned`: a node will be down for a while.
+    PlannedStop(Planned),
+    /// `members.where`: returns the configured location of this node.
+    Location,
+}
+
+/// Why a command could not be parsed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum ParseError {
+    /// No command has this name.
+    #[error("unknown command `{}`", name.escape_debug())]
+    Unknown {
+        /// The name.
+        name: String,
+        /// The arguments, as received.
+        arguments: String,
+    },
+    /// The arguments are invalid, for this reason.
+    #[error("{0}")]
+    Arguments(String),
+}
+
+impl ParseError {
+    pub(crate) fn unknown(name: &str) -> ParseError {
+        ParseError::Unknown { name: name.to_owned(), arguments: String::new() }
+    }
+
+    /// The status of the reply.
+    #[must_use]
+    pub fn status(&self) -> Status {
+        match self {
+            ParseError::Unknown { .. } => Status::UNSUPPORTED,
+            ParseError::Arguments(_) => Status::BAD_REQUEST,
+        }
+    }
+}
+
+impl AdminCommand {
+    /// Parses a client's command.
+    ///
+    /// # Errors
+    /// [`ParseError`]. The commands between nodes are unknown to clients.
+    pub fn parse(name: &str, arguments: &str) -> Result<AdminCommand, ParseError> {
+        Ok(match name {
+            "stats" => AdminCommand::Stats,
+            "ns.truncate" => AdminCommand::NsTruncate(read(arguments)?),
+            JOIN => AdminCommand::MembersJoin(read(arguments)?),
+            READDRESS => AdminCommand::MembersAddress(read(arguments)?),
+            "user.grant" => AdminCommand::UserGrant(read(arguments)?),
+            "user.revoke" => AdminCommand::UserRevoke(read(arguments)?),
+            "user.export" => AdminCommand::UserExport,
+            "user.import" => AdminCommand::UserImport(read(arguments)?),
+            "backup.journal" => AdminCommand::BackupJournal(read(arguments)?),
+            _ => AdminCommand::Base(Command::decode(name, arguments)?),
+        })
+    }
+
+    /// Parses another node's command.
+    pub(crate) fn parse_from_peer(name: &str, arguments: &str) -> Result<AdminCommand, ParseError> {
+        Ok(AdminCommand::Peer(match name {
+            ADOPT => PeerCommand::AdoptSchema(STANDARD.decode(arguments).map_err(|error| {
+                ParseError::Arguments(format!("invalid base64 of the schema: {error}"))
+            })?),
+            STOPPING => PeerCommand::Stopping,
+            PLANNED => PeerCommand::PlannedStop(read(arguments)?),
+            ASK_PLACE => PeerCommand::Location,
+            _ => return AdminCommand::parse(name, arguments),
+        }))
+    }
+
+    /// The command's name in the protocol.
+    #[must_use]
+    pub fn name(&self) -> &'static str {
+        match self {
+            AdminCommand::Base(command) => command.name(),
+            AdminCommand::Stats => "stats",
+            AdminCommand::NsTruncate(_) | AdminCommand::RedisFlush(_) => "ns.truncate",
+            AdminCommand::MembersJoin(_) => JOIN,
+            AdminCommand::MembersAddress(_) => READDRESS,
+            AdminCommand::UserGrant(_) => "user.grant",
+            AdminCommand::UserRevoke(_) => "user.revoke",
+            AdminCommand::UserExport => "user.export",
+            AdminCommand::UserImport(_) => "user.import",
+            AdminCommand::BackupJournal(_) => "backup.journal",
+            AdminCommand::Peer(PeerCommand::AdoptSchema(_)) => ADOPT,
+            AdminCommand::Peer(PeerCommand::Stopping) => STOPPING,
+            AdminCommand::Peer(PeerCommand::PlannedStop(_)) => PLANNED,
+            AdminCommand::Peer(PeerCommand::Location) => ASK_PLACE,
+        }
+    }
+
+    /// The command's arguments in the protocol.
+    #[must_use]
+    pub fn arguments(&self) -> String {
+        let value = match self {
+            AdminCommand::Base(command) => return command.arguments(),
+            AdminCommand::Peer(PeerCommand::AdoptSchema(schema)) => return STANDARD.encode(schema),
+            AdminCommand::Stats
+            | AdminCommand::UserExport
+            | AdminCommand::Peer(PeerCommand::Stopping | PeerCommand::Location) => json!({}),
+            AdminCommand::NsTruncate(named) | AdminCommand::RedisFlush(named) => json!(named),
+            AdminCommand::MembersJoin(join) => json!(join),
+            AdminCommand::MembersAddress(address) => json!(address),
+            AdminCommand::UserGrant(change) | AdminCommand::UserRevoke(change) => json!(change),
+            AdminCommand::UserImport(set) => json!(set),
+            AdminCommand::BackupJournal(request) => json!(request),
+            AdminCommand::Peer(PeerCommand::PlannedStop(planned)) => json!(planned),
+        };
+        value.to_string()
+    }
+
+    /// Whether the command changes something, so that a lost reply leaves its outcome unknown.
+    #[must_use]
+    pub fn changes(&self) -> bool {
+        match self {
+            AdminCommand::Base(command) => command.changes(),
+            AdminCommand::UserImport(set) => !set.users_base64.is_empty(),
+            AdminCommand::BackupJournal(request) => request.step == JournalStep::Snapshot,
+            AdminCommand::Stats
+            | AdminCommand::UserExport
+            | AdminCommand::Peer(PeerCommand::Location) => false,
+            AdminCommand::NsTruncate(_)
+            | AdminCommand::RedisFlush(_)
+            | AdminCommand::MembersJoin(_)
+            | AdminCommand::MembersAddress(_)
+            | AdminCommand::UserGrant(_)
+            | AdminCommand::UserRevoke(_)
+            | AdminCommand::Peer(
+                PeerCommand::AdoptSchema(_) | PeerCommand::Stopping | PeerCommand::PlannedStop(_),
+            ) => true,
+        }
+    }
+}
+
+impl From<Command> for AdminCommand {
+    fn from(command: Command) -> AdminCommand {
+        AdminCommand::Base(command)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn client_commands_round_trip_and_are_documented() {
+        let page = include_str!("../../../../net/README.md");
+        let change = PermissionChange {
+            name: "shop".into(),
+            cluster: vec!["observe".into()],
+            namespaces: Default::default(),
+            force: false,
+        };
+        for command in [
+            AdminCommand::Base(Command::Status),
+            AdminCommand::NsTruncate(Named { name: "a".into() }),
+            AdminCommand::UserGrant(change.clone()),
+            AdminCommand::UserRevoke(change),
+            AdminCommand::UserExport,
+            AdminCommand::UserImport(UserSet::default()),
+            AdminCommand::BackupJournal(JournalRequest {
+                node: 3,
+                name: "monday".into(),
+                step: JournalStep::Rotate { sequence: 2, pause_ms: 5 },
+            }),
+        ] {
+            let name = command.name();
+            assert!(page.contains(&format!("| `{name}` |")), "{name} is not in the protocol");
+            assert_eq!(AdminCommand::parse(name, &command.arguments()), Ok(command));
+        }
+    }
+
+    #[test]
+    fn peer_commands_are_unknown_to_clients() {
+        for command in [
+            PeerCommand::AdoptSchema(vec![1, 2, 3]),
+            PeerCommand::Stopping,
+            PeerCommand::PlannedStop(Planned { node: 2, until_us: 7, starts: None }),
+            PeerCommand::Location,
+        ] {
+            let command = AdminCommand::Peer(command);
+            let (name, arguments) = (command.name(), command.arguments());
+            let refusal = AdminCommand::parse(name, &arguments).unwrap_err();
+            assert_eq!(refusal.status(), Status::UNSUPPORTED);
+            assert_eq!(AdminCommand::parse_from_peer(name, &arguments), Ok(command));
+        }
+    }
+}

@@ -1,0 +1,162 @@
+//! The complete reply of `status`: [`StatusReply`], whose fields are fixed, and further details of each node.
+//!
+//! In JSON the details are fields of the node's row, so either type can be read from the same document.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Deref;
+
+use serde::{Deserialize, Serialize};
+
+use crate::commands::{MemberFacts, MemberStatus, MovesRow, NodeRow, StatusReply};
+
+/// The reply of `status`, with the details of each node.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(from = "Document", into = "Document")]
+#[non_exhaustive]
+pub struct ClusterStatus {
+    /// The rows and the state of the cluster.
+    pub reply: StatusReply,
+    /// The details, by node ID.
+    pub details: BTreeMap<u32, NodeDetails>,
+}
+
+/// The fields of a node's row that are not in [`NodeRow`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct NodeDetails {
+    /// Why its configured backups fail; absent if they do not.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup_error: Option<String>,
+    /// When its data directory was created, in microseconds since 2024.
+    #[serde(default)]
+    pub created_us: Option<u64>,
+}
+
+/// A node's reply to another node that collects the status: [`MemberStatus`] with the details.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct MemberReport {
+    row: DetailedRow,
+    reaches: BTreeSet<u32>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct DetailedRow {
+    #[serde(flatten)]
+    row: NodeRow,
+    #[serde(flatten)]
+    details: NodeDetails,
+}
+
+/// The JSON form of [`ClusterStatus`].
+#[derive(Serialize, Deserialize)]
+struct Document {
+    cluster: String,
+    nodes: Vec<DetailedRow>,
+    #[serde(default)]
+    partitions: u32,
+    #[serde(flatten)]
+    moves: MovesRow,
+    #[serde(default)]
+    scale_wanted: i32,
+    #[serde(default)]
+    level: u16,
+}
+
+impl ClusterStatus {
+    /// The status of a single node.
+    #[must_use]
+    pub fn of_one(reply: StatusReply, details: &NodeDetails) -> ClusterStatus {
+        let details = reply.nodes.iter().map(|row| (row.id, details.clone())).collect();
+        ClusterStatus { reply, details }
+    }
+
+    /// The report of a single node that reaches these others. `None` if the status has no row.
+    pub(crate) fn into_report(self, reaches: BTreeSet<u32>) -> Option<MemberReport> {
+        let row = Document::from(self).nodes.into_iter().next()?;
+        Some(MemberReport { row, reaches })
+    }
+
+    /// The status of the whole cluster, from a node's own status and the reports of the others.
+    pub(crate) fn with_reports(
+        mut self,
+        members: &[MemberFacts],
+        reports: Vec<MemberReport>,
+    ) -> ClusterStatus {
+        let mut others = Vec::new();
+        for MemberReport { row: DetailedRow { row, details }, reaches } in reports {
+            self.details.insert(row.id, details);
+            others.push(MemberStatus { row, reaches });
+        }
+        ClusterStatus { reply: self.reply.with_members(members, &others), details: self.details }
+    }
+}
+
+impl MemberReport {
+    /// The ID of the node that the report describes.
+    pub(crate) fn node(&self) -> u32 {
+        self.row.row.id
+    }
+}
+
+impl Deref for ClusterStatus {
+    type Target = StatusReply;
+
+    fn deref(&self) -> &StatusReply {
+        &self.reply
+    }
+}
+
+impl From<Document> for ClusterStatus {
+    fn from(document: Document) -> ClusterStatus {
+        let Document { cluster, nodes, partitions, moves, scale_wanted, level } = document;
+        let split = |DetailedRow { row, details }| {
+            let id = row.id;
+            (row, (id, details))
+        };
+        let (nodes, details) = nodes.into_iter().map(split).unzip();
+        let reply = StatusReply { cluster, nodes, partitions, moves, scale_wanted, level };
+        ClusterStatus { reply, details }
+    }
+}
+
+impl From<ClusterStatus> for Document {
+    fn from(ClusterStatus { reply, mut details }: ClusterStatus) -> Document {
+        let StatusReply { cluster, nodes, partitions, moves, scale_wanted, level } = reply;
+        let join = |row: NodeRow| {
+            let details = details.remove(&row.id).unwrap_or_default();
+            DetailedRow { row, details }
+        };
+        let nodes = nodes.into_iter().map(join).collect();
+        Document { cluster, nodes, partitions, moves, scale_wanted, level }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn details_are_fields_of_the_rows_in_json() {
+        let row = |id: u32| {
+            json!({ "id": id, "dc": "dc1", "rack": "r", "state": "up", "weight": 100, "partitions": 8,
+                "p99_us": 1.5, "incarnation": u64::MAX })
+        };
+        let mut document = json!({ "cluster": "c", "nodes": [row(1), row(2)], "level": 3 });
+        document["nodes"][0]["backup_error"] = json!("no space");
+        document["nodes"][0]["created_us"] = json!(7);
+        let status: ClusterStatus = serde_json::from_str(&document.to_string()).unwrap();
+        assert_eq!(status.reply, serde_json::from_value(document).unwrap());
+
+        let mut expected = json!(status.reply);
+        expected["nodes"][0]["backup_error"] = json!("no space");
+        expected["nodes"][0]["created_us"] = json!(7);
+        expected["nodes"][1]["created_us"] = json!(null);
+        assert_eq!(json!(status), expected);
+
+        let report = json!(status.clone().into_report([2].into()).unwrap());
+        assert_eq!(report, json!({ "row": expected["nodes"][0], "reaches": [2] }));
+        assert_eq!(serde_json::from_value::<MemberStatus>(report).unwrap().row, status.nodes[0]);
+    }
+}

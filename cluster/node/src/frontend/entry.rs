@@ -1,0 +1,170 @@
+//! The entrance of a shard: every request of the native and the Redis protocol is counted, authorized, audited and
+//! routed here.
+//!
+//! ```text
+//! handler.rs (native) -+-> admit: count, authorize, audit -> route, route_scan, route_command -> replication
+//! redis.rs ------------+
+//! ```
+//! A Redis command may consist of several requests. It passes [`authorize`] as a whole before the first one begins, so
+//! that a refused command changes nothing, and then each request passes [`admit`].
+//!
+//! Invariant: a request is refused before anything is done, or it gets exactly one answer. Admitting and routing an
+//! operation on a key of this shard does not allocate.
+
+use annulus_engine::disk::Disk;
+use annulus_engine::model::Instant;
+use annulus_engine::runtime::Runtime;
+use annulus_net::server_connection::User;
+use annulus_net::wire::operation::Operation;
+use annulus_net::wire::response::Failure;
+use annulus_net::wire::scan::Scan;
+use annulus_net::wire::status::Status;
+
+use crate::commands::{AdminCommand, ParseError};
+use crate::context::Context;
+use crate::context::answer::{Answer, Origin};
+use crate::context::mesh::overloaded;
+use crate::context::reply::Target;
+use crate::frontend::access::{self, Action, Denial};
+use crate::frontend::audit::Audit;
+use crate::frontend::native::connections::Connections;
+use crate::replication::Replication;
+use crate::replication::coordinator::scan::route_scan;
+
+/// Counts a request, checks its permissions, and writes it to the audit log if it is refused or changes the cluster.
+#[inline]
+pub(super) fn admit<D: Disk, R: Runtime>(
+    cx: &mut Context<D, R>,
+    user: Option<&User>,
+    action: Action<'_>,
+) -> Result<(), Denial> {
+    cx.admission.took();
+    authorize(cx, user, action)?;
+    if let (Action::Command(command), Some(user)) = (action, user) {
+        audit_change(user, command);
+    }
+    Ok(())
+}
+
+/// Checks the permissions for an action, and writes a refusal to the audit log.
+#[inline]
+pub(super) fn authorize<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    user: Option<&User>,
+    action: Action<'_>,
+) -> Result<(), Denial> {
+    // Authentication is disabled.
+    if user.is_none() && !cx.schema.asks_for_login() {
+        return Ok(());
+    }
+    access::check(&cx.schema, user, action).inspect_err(|_| {
+        if let (Some(gate), Some(user)) = (&cx.facts.gate, user) {
+            gate.note_denied(user, action.name(), cx.wall.0);
+        }
+    })
+}
+
+fn audit_change(user: &User, command: &AdminCommand) {
+    if !command.changes() {
+        return;
+    }
+    let arguments = match command {
+        AdminCommand::UserGrant(_) | AdminCommand::UserRevoke(_) => Some(command.arguments()),
+        // Arguments are omitted by default: some contain hashes of secrets.
+        AdminCommand::Base(_)
+        | AdminCommand::Stats
+        | AdminCommand::NsTruncate(_)
+        | AdminCommand::RedisFlush(_)
+        | AdminCommand::MembersJoin(_)
+        | AdminCommand::MembersAddress(_)
+        | AdminCommand::UserExport
+        | AdminCommand::UserImport(_)
+        | AdminCommand::BackupJournal(_)
+        | AdminCommand::Peer(_) => None,
+    };
+    Audit::change(user, command.name(), arguments.as_deref());
+}
+
+/// Executes requests, with the shard, its replication, and the connections, whose earlier requests may have
+/// to finish first.
+pub(crate) struct RequestHandler<'a, D: Disk, R: Runtime> {
+    pub(crate) cx: &'a mut Context<D, R>,
+    pub(crate) replication: &'a mut Replication,
+    pub(crate) connections: &'a mut Connections,
+}
+
+impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
+    /// Executes an admitted operation, or forwards it to the shard that owns its key.
+    pub(super) fn route(
+        &mut self,
+        target: Target<'_, '_>,
+        deadline: Instant,
+        operation: &Operation<'_>,
+    ) {
+        let shard = self.cx.map.shard_of(operation.token());
+        if shard == self.cx.map.own() {
+            return self.execute(target, deadline, operation);
+        }
+        // The other shard may not have the newest schema yet: the ID tells it to wait for that.
+        let Some(namespace) = self.cx.schema.resolve(operation.namespace()) else {
+            return self.execute(target, deadline, operation);
+        };
+        if self.cx.mesh.can_forward() {
+            let body = operation.with_namespace(namespace.id).to_pieces();
+            let forwarded =
+                self.cx.forward(shard, operation.opcode(), body, deadline, target.defer());
+            assert!(forwarded.is_ok(), "the mesh had room for the request");
+        } else {
+            target.answer(&Answer::Failure(overloaded()));
+        }
+    }
+
+    /// Like [`RequestHandler::route`], but sends a conditional write to the first healthy replica of its key, so that
+    /// one node orders all of them. For Redis clients, which do not know the topology.
+    #[inline]
+    pub(super) fn route_via_first_replica(
+        &mut self,
+        target: Target<'_, '_>,
+        deadline: Instant,
+        operation: &Operation<'_>,
+    ) {
+        match self.replication.judge_of(self.cx, operation) {
+            Some(judge) => {
+                self.replication.send_to(self.cx, target, judge, deadline, 0, operation);
+            }
+            None => self.route(target, deadline, operation),
+        }
+    }
+
+    /// Begins an admitted scan.
+    pub(super) fn route_scan(&mut self, origin: Origin, deadline: Instant, scan: &Scan<'_>) {
+        let Replication { operations, forwards, .. } = &mut *self.replication;
+        route_scan(self.cx, operations.health(), forwards, origin, deadline, scan);
+    }
+
+    /// Begins an admitted admin command, or answers that it is invalid.
+    pub(super) fn route_command(
+        &mut self,
+        origin: Origin,
+        deadline: Instant,
+        command: Result<AdminCommand, ParseError>,
+    ) {
+        self.replication.commands().begin(self.cx, origin, deadline, command);
+    }
+
+    /// Executes an operation on a key of this shard.
+    pub(super) fn execute(
+        &mut self,
+        target: Target<'_, '_>,
+        deadline: Instant,
+        operation: &Operation<'_>,
+    ) {
+        if deadline <= self.cx.now {
+            let failure = Failure::new(Status::EXPIRED, "the deadline had passed");
+            self.cx.watched.usage.get_mut().leave();
+            self.cx.count_failure(&Answer::Failure(failure));
+            return target.answer(&Answer::Failure(failure));
+        }
+        self.replication.coordinate(self.cx, target, deadline, 0, operation);
+    }
+}

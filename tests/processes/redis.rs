@@ -274,6 +274,33 @@ fn every_command_on_data_needs_its_permission() {
 }
 
 #[test]
+fn audit_log_has_the_changes_and_refusals_of_redis_clients() {
+    let dir = scratch();
+    let (address, log) = (format!("127.0.0.1:{}", free_ports(1, 1)), dir.path().join("audit"));
+    let setup = Setup::new(dir.path().join("data")).with("redis-listen", &address);
+    let server = setup.with("audit-log", log.to_str().unwrap()).start();
+    let address = address.parse().unwrap();
+    Client::new(address).ask("SET k 1", "+OK");
+    let admin = add_user(&server, "", "ann --admin");
+    let mut writer = log_in(address, &add_user(&server, &admin, "writer --write redis-0"));
+    let is_audited = |user: &str, field: &str, value: &str| {
+        let wanted = [format!("\"user\":\"{user}\""), format!("\"{field}\":\"{value}\"")];
+        eventually(&format!("{value} of {user} is audited"), Duration::from_secs(20), || {
+            let text = std::fs::read_to_string(&log).unwrap();
+            text.lines().any(|line| wanted.iter().all(|it| line.contains(it)))
+        });
+    };
+    // INCR is permitted as a command, and refused when it reads the old value.
+    for (line, request) in [("FLUSHDB", "flushdb"), ("DBSIZE", "dbsize"), ("INCR k", "get")] {
+        assert!(writer.line(line).starts_with("-NOPERM "), "{line}");
+        is_audited("writer", "request", request);
+    }
+    log_in(address, &admin).ask("FLUSHDB|SELECT 1|SET k v", "+OK|+OK|+OK");
+    is_audited("ann", "command", "ns.truncate");
+    is_audited("ann", "command", "ns.create");
+}
+
+#[test]
 fn a_command_in_a_database_that_cannot_be_created_is_answered() {
     let dir = scratch();
     let (server, address) = start(&dir);

@@ -1,6 +1,7 @@
 //! Imports every released public path of the `annulus` and `annulus-cluster` crates.
 //!
-//! This file stops compiling when such a path disappears. Keep an alias for a renamed or moved item; never remove a
+//! This file stops compiling when such a path disappears, or when one of the enums and structs at its end gains a
+//! variant or a field. Keep an alias for a renamed or moved item; never remove a
 //! line here.
 
 #![expect(unused_imports, reason = "the compiler checks that each path exists")]
@@ -259,4 +260,138 @@ fn renamed_types_are_aliases_of_the_current_ones() {
     );
     assert_eq!(TypeId::of::<pump::PumpOptions>(), TypeId::of::<shard::ShardServerOptions>());
     assert_eq!(TypeId::of::<dyn pump::AdminDesk>(), TypeId::of::<dyn shard::NodeServices>());
+}
+
+/// Programs match on these enums without a wildcard, so a new variant would break them.
+#[test]
+fn released_enums_have_no_new_variants() {
+    use annulus::commands::change::SchemaChange;
+    use annulus::commands::{COMMANDS, Command};
+
+    let name_of = |command: Command| match command {
+        Command::NsList
+        | Command::NsCreate(_)
+        | Command::NsSet(_)
+        | Command::NsDrop(_)
+        | Command::Status
+        | Command::Ring(_)
+        | Command::Repair(_)
+        | Command::RepairStatus
+        | Command::MembersLeave(_)
+        | Command::MembersReplace(_)
+        | Command::MembersWeigh(_)
+        | Command::MembersDrain(_)
+        | Command::MembersStop(_)
+        | Command::Finalize
+        | Command::Split
+        | Command::UserList
+        | Command::UserAdd(_)
+        | Command::UserRotate(_)
+        | Command::UserDrop(_)
+        | Command::CertCa
+        | Command::CertRotate(_)
+        | Command::SnapshotCreate(_)
+        | Command::SnapshotList
+        | Command::SnapshotDelete(_)
+        | Command::BackupBegin(_)
+        | Command::BackupEnd(_)
+        | Command::BackupRead(_)
+        | Command::BackupDrop(_)
+        | Command::Hot
+        | Command::ConfigShow
+        | Command::ConfigSet(_) => command.name(),
+    };
+    let name_in = |change: SchemaChange| match change {
+        SchemaChange::Namespaces(command) => Some(name_of(command)),
+        SchemaChange::Join(_)
+        | SchemaChange::Leave(_)
+        | SchemaChange::Replace(_)
+        | SchemaChange::Weigh(_)
+        | SchemaChange::Readdress(_)
+        | SchemaChange::Place(_)
+        | SchemaChange::Split
+        | SchemaChange::Raise(_)
+        | SchemaChange::Step(_) => None,
+    };
+    assert_eq!(
+        name_in(SchemaChange::parse("ns.drop", "{\"name\":\"a\"}").unwrap()),
+        Some("ns.drop")
+    );
+    assert_eq!(name_in(SchemaChange::parse("map.split", "").unwrap()), None);
+    assert_eq!(COMMANDS.len(), 31);
+}
+
+/// Programs build these structs with literals, so a new field would break them.
+#[test]
+fn released_structs_have_no_new_fields() {
+    use annulus::commands::{MemberStatus, NodeRow, Placement, StatusReply};
+    use annulus::metrics::NodeSnapshot;
+
+    let empty = NodeSnapshot::default();
+    let snapshot = NodeSnapshot {
+        version: empty.version,
+        node: 7,
+        cluster: empty.cluster,
+        uptime_seconds: empty.uptime_seconds,
+        disk_free_bytes: empty.disk_free_bytes,
+        disk_total_bytes: empty.disk_total_bytes,
+        disk_level: empty.disk_level,
+        process: empty.process,
+        load_milli: empty.load_milli,
+        scale_wanted: empty.scale_wanted,
+        clock_off_us: empty.clock_off_us,
+        certificate_seconds: empty.certificate_seconds,
+        backup_age_seconds: empty.backup_age_seconds,
+        limits: empty.limits,
+        namespace_names: empty.namespace_names,
+        shards: empty.shards,
+    };
+    let placement = Placement {
+        address: "h:1".into(),
+        dc: "dc1".into(),
+        rack: "rack1".into(),
+        state: "up",
+        weight: 100,
+        partitions: 64,
+        level_done: 1,
+        level: 1,
+    };
+    let status = StatusReply::of_one(&placement, &snapshot);
+    let (expected, row) = (status.clone(), status.nodes[0].clone());
+    let row = NodeRow {
+        id: row.id,
+        address: row.address,
+        dc: row.dc,
+        rack: row.rack,
+        state: row.state,
+        weight: row.weight,
+        shards: row.shards,
+        partitions: row.partitions,
+        bytes: row.bytes,
+        disk_level: row.disk_level,
+        p99_us: row.p99_us,
+        hints_owed: row.hints_owed,
+        hint_bytes: row.hint_bytes,
+        hint_bytes_max: row.hint_bytes_max,
+        as_of_lag_ms: row.as_of_lag_ms,
+        gossip: row.gossip,
+        incarnation: row.incarnation,
+        heartbeat: row.heartbeat,
+        version: row.version,
+        level: row.level,
+        clock_off_us: row.clock_off_us,
+        load: row.load,
+        disk_free_bytes: row.disk_free_bytes,
+    };
+    let member = MemberStatus { row, reaches: Default::default() };
+    assert_eq!(member.row.id, 7);
+    let status = StatusReply {
+        cluster: status.cluster,
+        nodes: vec![member.row],
+        partitions: status.partitions,
+        moves: status.moves,
+        scale_wanted: status.scale_wanted,
+        level: status.level,
+    };
+    assert_eq!(status, expected);
 }

@@ -157,6 +157,22 @@ fn a_transaction_is_not_carried_out_after_a_watched_key_has_changed() {
     other.ask("SET k 5", "+OK");
     one.ask("EXEC|GET k", "*-1|$1|5");
     one.ask("WATCH k|MULTI|INCR k|EXEC", "+OK|+OK|+QUEUED|*1|:6");
+    for delete in ["DEL", "UNLINK"] {
+        one.ask(&format!("SET d 1|WATCH d|MULTI|{delete} d"), "+OK|+OK|+OK|+QUEUED");
+        other.ask("SET d 2", "+OK");
+        one.ask("EXEC|GET d", "*-1|$1|2");
+        one.ask(&format!("WATCH d|MULTI|{delete} d|EXEC|GET d"), "+OK|+OK|+QUEUED|*1|:1|$-1");
+        one.ask(
+            &format!("WATCH d|MULTI|SET d 3|{delete} d|EXISTS d|EXEC"),
+            "+OK|+OK|+QUEUED|+QUEUED|+QUEUED|*3|+OK|:1|:0",
+        );
+        one.ask(&format!("WATCH d|MULTI|{delete} d k"), "+OK|+OK|+QUEUED");
+        assert!(one.line("EXEC").starts_with("-EXECABORT "));
+    }
+    let long = "k".repeat(annulus_engine::model::limits::KEY_SIZE_MAX + 1);
+    assert!(one.line(&format!("WATCH {long}")).starts_with("-ERR invalid key size"));
+    one.ask(&format!("MULTI|SET {long} v|EXEC"), "+OK|+QUEUED|*1");
+    assert!(one.reply().unwrap().starts_with("-ERR invalid key size"));
     one.ask(
         "WATCH k|MULTI|SET other 1|EXEC",
         "+OK|+OK|+QUEUED|-EXECABORT WATCH holds for the one key that is written",

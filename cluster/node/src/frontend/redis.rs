@@ -103,6 +103,22 @@ fn refuse(session: &mut RedisSession, out: &mut Vec<u8>, what: &str) -> Begun {
     Begun::Yes
 }
 
+/// A key that is empty or too long.
+#[derive(Debug, thiserror::Error)]
+#[error("ERR invalid key size {size}: expected 1 to {KEY_SIZE_MAX} bytes")]
+struct InvalidKey {
+    size: usize,
+}
+
+#[inline]
+fn check_key(key: &[u8]) -> Result<(), InvalidKey> {
+    if (1..=KEY_SIZE_MAX).contains(&key.len()) {
+        Ok(())
+    } else {
+        Err(InvalidKey { size: key.len() })
+    }
+}
+
 /// Carries out the commands of these connections.
 pub(crate) struct RedisHandler<'a, D: Disk, R: Runtime> {
     pub(crate) cx: &'a mut Context<D, R>,
@@ -299,14 +315,10 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         if let Err(what) = authorize(self.cx, session, command, namespace) {
             return refuse(session, out, &what);
         }
-        if let Some(bad) = command
-            .keys(arguments.len())
-            .map(|at| arguments.get(at))
-            .find(|key| !(1..=KEY_SIZE_MAX).contains(&key.len()))
+        if let Err(what) =
+            command.keys(arguments.len()).try_for_each(|at| check_key(arguments.get(at)))
         {
-            let size = bad.len();
-            let what = format!("ERR a key has 1 to {KEY_SIZE_MAX} bytes, this one {size}");
-            return refuse(session, out, &what);
+            return refuse(session, out, &what.to_string());
         }
         match command.class {
             Class::Keys => self.on_keys(connection, session, (namespace, command), arguments, out),

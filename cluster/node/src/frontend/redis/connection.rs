@@ -23,7 +23,7 @@ use crate::frontend::redis::cluster::{self, Member};
 use crate::frontend::redis::database::DATABASES;
 use crate::frontend::redis::permissions::{authorize, is_permitted_on_cluster};
 use crate::frontend::redis::session::{Access, RedisSession, Step, Transaction};
-use crate::frontend::redis::{Begun, RedisHandler};
+use crate::frontend::redis::{Begun, RedisHandler, check_key};
 use crate::metadata::users::cluster_right;
 
 /// The version that clients see: below 6 they would leave out RESP3.
@@ -51,6 +51,12 @@ const SETTINGS: &[(&str, &str)] = &[
 
 fn is(argument: &[u8], word: &str) -> bool {
     argument.eq_ignore_ascii_case(word.as_bytes())
+}
+
+/// Whether a command with this many arguments can be part of a [`Change`] of one key.
+fn has_one_key(command: &Command, count: usize) -> bool {
+    let takes_list = matches!(command.verb, Verb::Del | Verb::Unlink | Verb::Exists | Verb::Touch);
+    matches!(command.class, Class::Key | Class::Read) || (takes_list && count == 2)
 }
 
 fn unknown_part(arguments: &Arguments<'_>) -> String {
@@ -255,6 +261,10 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             session.reply(out, |reply| reply.error("ERR WATCH inside MULTI is not allowed"));
             return Begun::Yes;
         }
+        if let Err(what) = arguments.from(1).iter().try_for_each(check_key) {
+            session.reply(out, |reply| reply.error(&what.to_string()));
+            return Begun::Yes;
+        }
         if !session.is_idle() || !session.ready.is_empty() || self.awaits_schema(session) {
             return Begun::Later;
         }
@@ -291,9 +301,10 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         let of_keys = commands.iter().filter_map(|owned| {
             let arguments = owned.as_ref();
             let command = table::find(arguments.get(0))?;
-            let is_single = matches!(command.class, Class::Key | Class::Read);
-            let at = usize::try_from(command.first).unwrap_or(1);
-            Some((is_single, arguments.get(at).to_vec(), command))
+            let key = arguments.get(usize::try_from(command.first).unwrap_or(1));
+            // An invalid key is refused when its command is executed separately.
+            let is_single = has_one_key(command, arguments.len()) && check_key(key).is_ok();
+            Some((is_single, key.to_vec(), command))
         });
         let of_keys: Vec<(bool, Vec<u8>, &Command)> = of_keys.collect();
         let is_all = commands.len() == of_keys.len();
@@ -338,7 +349,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         }
         let commands = session.transaction.take().map(|it| it.commands).unwrap_or_default();
         if is_one_key {
-            let Some(namespace) = self.known_database(session) else { return Begun::Later };
+            let namespace = self.known_database(session).expect("it was found for the permissions");
             let token = self.token(namespace, &first);
             let verbs = of_keys.iter().map(|(_, _, command)| command.verb);
             let change = Change {

@@ -90,7 +90,7 @@ impl NodeServices for Services {
         if matches!(change, SchemaChange::Join(_))
             && self.node.facts().is_some_and(|facts| facts.is_standalone)
         {
-            let what = "this node was opened with --standalone, apart from its cluster: nobody can join it; \
+            let what = "cannot join: this node was started with --standalone, apart from its cluster; \
                         copy its data with `annulus export` and `annulus import`";
             return Err((Status::FAILED, what.to_owned()));
         }
@@ -339,7 +339,7 @@ impl Services {
         let made = dir.clone();
         on_a_thread(move || {
             if made.exists() {
-                return Err("a snapshot of this name exists".to_owned());
+                return Err("a snapshot with this name already exists".to_owned());
             }
             std::fs::create_dir_all(&made).map_err(|error| error.to_string())
         })
@@ -421,7 +421,7 @@ pub(super) async fn on_a_thread<T: Send + 'static>(
         let _ = tell.send(work());
     });
     thread.map_err(failed)?;
-    told.await.map_err(|_| failed("the work was not finished"))?.map_err(failed)
+    told.await.map_err(|_| failed("the worker thread ended without a result"))?.map_err(failed)
 }
 
 fn list_snapshots(dir: &Path) -> Result<Vec<SnapshotRow>, String> {

@@ -134,7 +134,11 @@ fn commands_and_their_replies_come_in_order() {
     let long = "x".repeat(3 << 20);
     let request = format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n${}\r\n{long}\r\nPING\r\n", long.len());
     client.0.write_all(request.as_bytes()).unwrap();
-    assert!(client.line("PING").starts_with("-ERR a value has at most 1048576 bytes"));
+    assert!(
+        client
+            .line("PING")
+            .starts_with("-ERR request too large: a value may have at most 1048576 bytes")
+    );
     assert_eq!(client.read(14), "+PONG\r\n+PONG\r\n");
     // More keys in one command than a shard takes operations at once.
     let keys = |end: &str| (0..6000).map(|key| format!(" many:{key}{end}")).collect::<String>();
@@ -175,7 +179,7 @@ fn a_transaction_is_not_carried_out_after_a_watched_key_has_changed() {
     assert!(one.reply().unwrap().starts_with("-ERR invalid key size"));
     one.ask(
         "WATCH k|MULTI|SET other 1|EXEC",
-        "+OK|+OK|+QUEUED|-EXECABORT WATCH holds for the one key that is written",
+        "+OK|+OK|+QUEUED|-EXECABORT a transaction that writes after WATCH must watch and access one key only",
     );
 }
 
@@ -644,5 +648,5 @@ fn long_replies_of_many_pipelines_are_held_back_within_the_memory() {
 
     assert_eq!(client.line(&format!("MGET{}", " k".repeat(35))), "*35");
     (0..33).for_each(|_| assert!(client.read(reply.len()) == reply));
-    (33..35).for_each(|_| assert!(client.reply().unwrap().contains("ask for fewer keys")));
+    (33..35).for_each(|_| assert!(client.reply().unwrap().contains("request fewer keys")));
 }

@@ -49,7 +49,7 @@ fn the_page_secures_three_hosts() {
     let (code, _, refusal) = site.run(3, "annulus get 7 --addr db1:7301");
     assert!(code == 3 && refusal.contains("reached by TLS and with a login"), "{refusal}");
     let (code, _, refusal) = site.run(1, "annulus get 7");
-    assert!(code == 3 && refusal.contains("asks for a login"), "{refusal}");
+    assert!(code == 3 && refusal.contains("requires a login"), "{refusal}");
     let (_, answer, _) = site.run(3, "curl --silent http://db1:7303/metrics");
     assert!(answer.contains("use https://"), "{answer}");
     let curl = "curl --silent --cacert ca.pem -o /dev/null -w '%{http_code}' https://db2:7303";
@@ -75,7 +75,7 @@ fn who_is_not_invited_is_no_node() {
         site.expect_log(2, &line, what);
     };
     refused("ANNULUS_JOIN=\"$(cat late)\"", "unknown user, or wrong secret");
-    refused("ANNULUS_JOIN=\"$(cat shop.login)\"", "has no right");
+    refused("ANNULUS_JOIN=\"$(cat shop.login)\"", "permission denied");
 
     // The second node is removed, and comes back with what it knows.
     site.succeed(0, "annulus decommission 2 --wait");

@@ -49,7 +49,7 @@ fn each_user_does_what_was_written_and_nobody_else_does_anything() {
     let ann = with_first_user(&home, &server);
 
     let (code, _, refused) = run("", &["get", "k"]);
-    assert!(code == 3 && refused.contains("asks for a login: set ANNULUS_LOGIN"), "{refused}");
+    assert!(code == 3 && refused.contains("requires a login: set ANNULUS_LOGIN"), "{refused}");
     eventually("who was connected before is cut off", Duration::from_secs(3), || {
         early.get(b"k").is_err()
     });
@@ -124,7 +124,7 @@ fn a_certificate_stands_for_a_user_and_the_audit_log_has_all_that_happened() {
         BlockingClient::connect_with(options, Access { login: None, tls: Some(tls) })
     };
     let refused = connect().map(drop).unwrap_err().to_string();
-    assert!(refused.contains("asks for a login"), "{refused}");
+    assert!(refused.contains("requires a login"), "{refused}");
     let file = cert.to_str().unwrap();
     let add = ["user", "add", "shop", "--certificate", file, "--write", "default"];
     let (code, printed, error) = run(&home, &ann, &server, &add);
@@ -223,7 +223,7 @@ fn users_are_known_to_all_nodes_and_a_new_node_needs_the_right_to_join() {
     assert_eq!(code, 0, "{error}");
     let ann = ann.trim_end();
     for node in &nodes {
-        eventually("each node asks for a login", Duration::from_secs(5), || {
+        eventually("each node requires a login", Duration::from_secs(5), || {
             run(&home, "", node, &["get", "k"]).0 == 3
         });
         assert_eq!(run(&home, ann, node, &["put", "k", "v", "--w", "all"]).0, 0);

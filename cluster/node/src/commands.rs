@@ -412,7 +412,7 @@ impl Command {
 fn read<T: DeserializeOwned>(arguments: &str) -> Result<T, ParseError> {
     let arguments = if arguments.trim().is_empty() { "{}" } else { arguments };
     serde_json::from_str(arguments)
-        .map_err(|error| ParseError::Arguments(format!("bad arguments: {error}")))
+        .map_err(|error| ParseError::Arguments(format!("invalid arguments: {error}")))
 }
 
 /// A snapshot's name is also that of its directory, so it is validated like one.
@@ -435,7 +435,7 @@ pub fn check_snapshot_name(name: &str) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "`{}` is no name of a snapshot: 1 to {SNAPSHOT_NAME_SIZE_MAX} letters, digits, `-`, `_` \
+        "invalid snapshot name `{}`: expected 1 to {SNAPSHOT_NAME_SIZE_MAX} letters, digits, `-`, `_` \
          or `.`, not beginning with a dot",
         name.escape_debug()
     ))

@@ -33,8 +33,8 @@ fn of_node(node: &NodeRow) -> Vec<Attention> {
             format!("start it; if it will not come back: annulus replace {id}"),
         )),
         "unreachable" => found.push(Attention::new(
-            format!("node {id} cannot be reached from here, but from another node"),
-            "look at the network between them",
+            format!("node {id} cannot be reached from this node, but another node reaches it"),
+            "check the network between the two nodes",
         )),
         _ => {}
     }
@@ -43,16 +43,16 @@ fn of_node(node: &NodeRow) -> Vec<Attention> {
             "pace" => "is nearly full, writes are slowed down",
             _ => "is full, new data is refused",
         };
-        let remedy = "delete data, free space, or let a node join: annulus invite";
+        let remedy = "delete data, free space, or add a node: annulus invite";
         found.push(Attention::new(format!("the disk of node {id} {what}"), remedy));
     }
     if let Some(off) = node.clock_off_us.filter(|off| *off != 0) {
         found.push(Attention::new(
             format!(
-                "the clock of node {id} is {}: it takes no writes until it is right",
+                "the clock of node {id} is {}: the node refuses writes until the clock is corrected",
                 off_by(off)
             ),
-            "set it on that host: chronyc makestep",
+            "correct the clock on that host: chronyc makestep",
         ));
     }
     if let (Some(bytes), Some(most)) = (node.hint_bytes, node.hint_bytes_max)
@@ -60,8 +60,8 @@ fn of_node(node: &NodeRow) -> Vec<Attention> {
         && bytes > most / 2
     {
         found.push(Attention::new(
-            format!("node {id} keeps many writes for nodes that are away"),
-            "start these, or replace them: annulus status",
+            format!("node {id} has used over half of its hint quota for nodes that are down"),
+            "start or replace those nodes: annulus status",
         ));
     }
     found
@@ -121,18 +121,16 @@ impl NodeSnapshot {
         let damaged = self.counters().corruptions + self.counters().scrub_damaged;
         if damaged > 0 {
             let what = format!("{damaged} damaged blocks were found on this node");
-            found.push(Attention::new(
-                what,
-                "annulus repair --scrub; look at the disk: smartctl -a",
-            ));
+            found.push(Attention::new(what, "annulus repair --scrub; check the disk: smartctl -a"));
         }
         if let Some(left) = self.certificate_seconds.filter(|left| *left < CERTIFICATE_SECONDS) {
-            let what = format!("the certificate in tls-cert ends in {} days", left.max(0) / 86_400);
-            found.push(Attention::new(what, "replace the files; the node reads them again"));
+            let what =
+                format!("the certificate in tls-cert expires in {} days", left.max(0) / 86_400);
+            found.push(Attention::new(what, "replace the files; the node reloads them"));
         }
         if self.backup_age_seconds.is_some_and(|age| age > BACKUP_SECONDS) {
-            let what = "there is no backup of the last two days";
-            found.push(Attention::new(what, "look for `backup` in the log of the nodes"));
+            let what = "no backup was made in the last two days";
+            found.push(Attention::new(what, "search the logs of the nodes for `backup`"));
         }
         let files = (self.process.open_files, self.limits.open_files);
         if files.1 > 0 && files.0 * 10 > files.1 * 9 {
@@ -167,7 +165,11 @@ mod tests {
             (json!({ "clock_off_us": 5_000_000 }), "clock of node 2", "chronyc"),
             (json!({ "backup_error": "run transfer" }), "backups fail on node 2", "transfer"),
             (json!({ "level": 4 }), "newer formats", "annulus finalize"),
-            (json!({ "hint_bytes": 60, "hint_bytes_max": 100 }), "keeps many writes", "status"),
+            (
+                json!({ "hint_bytes": 60, "hint_bytes_max": 100 }),
+                "half of its hint quota",
+                "status",
+            ),
         ] {
             let found = status(change).attention();
             assert_eq!(found.len(), 1, "{found:?}");

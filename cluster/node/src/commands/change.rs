@@ -111,14 +111,18 @@ fn text(what: &str, text: &str) -> Result<(), Refusal> {
         return Ok(());
     }
     let text = text.escape_debug();
-    let why = format!("`{text}` is no {what}: 1 to {TEXT_SIZE_MAX} letters without blanks");
+    let why = format!(
+        "invalid {what} `{text}`: expected 1 to {TEXT_SIZE_MAX} characters without whitespace"
+    );
     Err(Refusal::Invalid(why))
 }
 
 fn weight(of_ring: u32) -> Result<Weight, Refusal> {
     match Weight(of_ring) {
         weight if weight > Weight(0) && weight <= Weight::MAX => Ok(weight),
-        _ => Err(Refusal::Invalid("a weight is 1 to 64 times 1024".to_owned())),
+        _ => Err(Refusal::Invalid(
+            "invalid weight: expected 1 to 65536, where 1024 is the default".to_owned(),
+        )),
     }
 }
 
@@ -181,7 +185,9 @@ impl SchemaChange {
     fn apply_to_map(&self, schema: &Schema) -> Result<NsOutcome, Refusal> {
         let refused = |why: Refused| Refusal::State(why.to_string());
         let Some(known) = schema.map() else {
-            return Err(Refusal::State("the members are not known here".to_owned()));
+            return Err(Refusal::State(
+                "cannot change membership: this node does not know the topology".to_owned(),
+            ));
         };
         let (mut map, copies) = (known.clone(), schema.copies_max());
         let mut reply = json!({});
@@ -246,8 +252,8 @@ impl SchemaChange {
         );
         if let Some((dc, namespace)) = schema.missing_data_centre(&map).filter(|_| is_going) {
             let why = format!(
-                "it is the last node in `{dc}`, where namespace `{namespace}` has copies: let another node \
-                 join there first, or name other data centres with `annulus ns set {namespace} --dc`"
+                "this is the last node in `{dc}`, where namespace `{namespace}` has replicas: add another node \
+                 there first, or choose other data centres with `annulus ns set {namespace} --dc`"
             );
             return Err(Refusal::State(why));
         }

@@ -18,7 +18,7 @@ pub fn agree(members: &[NodeRow]) -> Result<u16, String> {
     if let Some(silent) = members().find(|row| row.level.is_none()) {
         let (name, id) = (name(silent), silent.id);
         return Err(format!(
-            "{name} does not answer, so nobody knows which version it runs: start it, or \
+            "cannot finalize: {name} does not answer, so its version is unknown; start it, or run \
              `annulus replace {id}`"
         ));
     }
@@ -26,8 +26,8 @@ pub fn agree(members: &[NodeRow]) -> Result<u16, String> {
     match members().find(|row| row.level < Some(highest)) {
         None => Ok(highest),
         Some(old) => Err(format!(
-            "{} runs the older version {}, which does no more than level {}, others do {highest}: \
-             restart it with the newer version first",
+            "cannot finalize: {} runs the older version {}, which supports format version {} while other nodes \
+             support {highest}; upgrade it first",
             name(old),
             old.version.as_deref().unwrap_or("(unknown)"),
             old.level.unwrap_or_default(),

@@ -127,6 +127,8 @@ fn store(name: &str, mut next: Rights, schema: &mut Schema) -> Result<Value, Ref
                 "cannot change the permissions of `{name}`: this would turn authentication {effect}"
             )));
         }
+        let secrets = |schema: &Schema| schema.user(name).map(|user| user.secrets.clone());
+        assert!(secrets(&changed) == secrets(schema), "permissions change no secret");
         *schema = changed;
     }
     let mut reply = json!(row(find(name, schema)?, schema));
@@ -204,7 +206,7 @@ mod tests {
         let mut schema = schema_with(&[("shop", "default:read", 0)]);
         for (name, permissions, expected) in [
             ("shop", "default:read carts:write typo:read", "no namespace `typo`"),
-            ("shop", "observe carts:reed", "no right `reed`"),
+            ("shop", "observe carts:reed", "unknown permission `reed`"),
             ("nobody", "observe", "no user `nobody`"),
             ("operator", "admin", "cannot be changed"),
         ] {

@@ -93,7 +93,9 @@ impl RingReply {
         let rows = match query.partition {
             Some(partition) if partition < count => vec![row(PartitionId(partition))],
             Some(partition) => {
-                return Err(format!("partition {partition} is not on a ring of {count}"));
+                return Err(format!(
+                    "invalid partition {partition}: the ring has {count} partitions"
+                ));
             }
             None => cut.partitions_of(namespace.placement_group()).map(row).collect(),
         };

@@ -58,17 +58,18 @@ pub(super) fn authority(schema: &Schema) -> Option<String> {
 }
 
 fn hash(text: &str) -> Result<SecretHash, Refusal> {
-    let wrong = || Refusal::Invalid("secret_sha256 is no SHA-256 in hexadecimal".to_owned());
+    let wrong = || {
+        Refusal::Invalid("invalid secret_sha256: expected a SHA-256 hash in hexadecimal".to_owned())
+    };
     hex::decode(text).map(SecretHash).ok_or_else(wrong)
 }
 
 fn bits(names: &[String], known: &[(&str, u8)]) -> Result<u8, Refusal> {
-    let bit =
-        |name: &String| {
-            known.iter().find(|(it, _)| it == name).map(|(_, bit)| *bit).ok_or_else(|| {
-                Refusal::Invalid(format!("there is no right `{}`", name.escape_debug()))
-            })
-        };
+    let bit = |name: &String| {
+        known.iter().find(|(it, _)| it == name).map(|(_, bit)| *bit).ok_or_else(|| {
+            Refusal::Invalid(format!("unknown permission `{}`", name.escape_debug()))
+        })
+    };
     names.iter().map(bit).try_fold(0, |all, bit| Ok(all | bit?))
 }
 
@@ -147,7 +148,7 @@ mod tests {
             (add("shop", &[]), "exists"),
             (add("a b", &[]), "no name"),
             (add("operator", &[]), "no name"),
-            (add("other", &[("default", "reed")]), "no right `reed`"),
+            (add("other", &[("default", "reed")]), "unknown permission `reed`"),
             (add("other", &[("carts", "read")]), "no namespace `carts`"),
         ] {
             let refusal = apply(&wrong, &mut schema).unwrap().unwrap_err().to_string();

@@ -25,7 +25,7 @@ use crate::frontend::audit::Audit;
 use crate::metadata::namespaces::Schema;
 use crate::metadata::users::{self, OPERATOR, Rights, SecretHash, cluster_right, right};
 
-const LOG_IN: &str = "this cluster asks for a login: set ANNULUS_LOGIN to what `annulus user add` has printed, or \
+const LOG_IN: &str = "this cluster requires a login: set ANNULUS_LOGIN to the login that `annulus user add` printed, or \
                       use `annulus login`";
 const REFUSED: &str = "unknown user, or wrong secret";
 
@@ -92,7 +92,7 @@ impl Gatekeeper {
                 let mut secrets = known.secrets.iter();
                 secrets.any(|it| it.hash.number() == user.secret && it.is_valid(now))
             });
-        (!is_valid).then_some("this login has ended")
+        (!is_valid).then_some("this login has expired or was revoked")
     }
 }
 
@@ -208,7 +208,7 @@ impl Denial {
         let what = match self {
             Denial::NoLogin => LOG_IN,
             Denial::NoPermission => {
-                "the user has no right to do this: `annulus user list` shows the rights"
+                "permission denied: `annulus user list` shows the permissions of each user"
             }
         };
         Failure::new(Status::DENIED, what)

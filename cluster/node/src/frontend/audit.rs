@@ -1,8 +1,8 @@
 //! The audit log: who logged in, who was refused, and who changed the cluster. It goes the way of the log, or to a
 //! file of its own: `audit-log`.
 //!
-//! Invariant: it has names and addresses, never keys, values or secrets. A shard writes at most [`LINES_MAX`] lines a
-//! second, and counts the others.
+//! Invariant: it has names and addresses, never keys, values or secrets. A shard writes at most [`LINES_MAX`] logins
+//! and refusals a second, and counts the others. Every change is written.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;

@@ -37,6 +37,7 @@ impl Responder for Clients<'_> {
         match origin {
             Origin::Connection(connection, ticket) => {
                 cx.admission.answered();
+                // The connection may have been closed since the request began.
                 let Some(session) = self.connections.sessions.get_mut(connection) else { return };
                 if session.order.finish(ticket.place()) {
                     self.connections.unblocked.push(connection);
@@ -47,6 +48,7 @@ impl Responder for Clients<'_> {
                 }
             }
             Origin::Batch { batch, index, verb, place } => {
+                // Closing a connection removes its batches that have held operations.
                 let Some(waiting) = self.connections.batches.get_mut(&batch) else { return };
                 if let Some(session) = self.connections.sessions.get_mut(waiting.connection)
                     && session.order.finish(place)
@@ -109,7 +111,8 @@ impl Responder for Clients<'_> {
 
 impl Clients<'_> {
     fn finish_batch(&mut self, admission: &mut Admission, batch: usize) {
-        let Some(mut done) = self.connections.batches.remove(&batch) else { return };
+        let mut done =
+            self.connections.batches.remove(&batch).expect("it just got its last result");
         admission.answered();
         if let Some(ticket) = done.ticket.take()
             && let Some(session) = self.connections.sessions.get_mut(done.connection)

@@ -110,7 +110,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
                         self.route_command(origin, deadline, AdminCommand::parse(command, json));
                         Ok(())
                     }
-                    Ok(_) => Err(Refusal::new(Status::BAD_REQUEST, "no command")),
+                    Ok(_) => Err(Refusal::new(Status::BAD_REQUEST, "invalid ADMIN request")),
                     Err(refusal) => Err(refusal),
                 }
             }
@@ -170,6 +170,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
 
 /// The earlier results of the batch have reached the size limit.
 pub(crate) fn results_too_big() -> Failure<'static> {
-    let what = "the results of the batch are too long: read this key by itself";
+    let what =
+        "the results of the batch exceed the size limit: read this key in a separate request";
     Failure::new(Status::TOO_BIG, what).detail(BATCH_RESULT_BYTES_MAX as u64)
 }

@@ -254,13 +254,13 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                     Parsed::TooLong(..)
                 );
                 if is_allowed {
-                    let what = "TRYAGAIN too many long commands arrive at once";
+                    let what = "TRYAGAIN too many large commands are arriving at once";
                     refuse(session, out, what);
                     return Some(used);
                 }
                 let what = format!(
-                    "ERR a value has at most {value_max} bytes (`value-size-max`), a request {total_max} \
-                     (`connection-bytes-max`)"
+                    "ERR request too large: a value may have at most {value_max} bytes (`value-size-max`), and a request \
+                     {total_max} (`connection-bytes-max`)"
                 );
                 refuse(session, out, &what);
                 return Some(used);
@@ -421,13 +421,15 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         }
         if verb == Verb::Msetnx {
             if count > 3 {
-                let what = "ERR MSETNX sets one key: nothing is atomic over several";
+                let what =
+                    "ERR MSETNX supports only one key: writes to several keys are not atomic";
                 return refuse(session, out, what);
             }
             return self.on_key(connection, session, (namespace, command), arguments, out);
         }
         if count > KEYS_MAX {
-            let what = format!("ERR a command has at most {KEYS_MAX} arguments: send several");
+            let what =
+                format!("ERR too many arguments: the limit is {KEYS_MAX}; split the command");
             return refuse(session, out, &what);
         }
         let (access, shape) = match verb {
@@ -576,7 +578,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         at_once: &mut Option<(Status, Vec<u8>)>,
     ) -> Result<(), Denial> {
         let Some(namespace) = self.known_database(session) else {
-            let what = "the database was dropped meanwhile";
+            let what = "the database was dropped during the command";
             let failure = Failure::new(Status::UNAVAILABLE, what);
             *at_once = Some(Answer::Failure(failure).to_bytes());
             return Ok(());
@@ -652,6 +654,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             }
         }
         for connection in std::mem::take(&mut self.connections.redis.unblocked) {
+            // The connection may have been closed since it was listed.
             let Some(mut session) = self.connections.redis.sessions.take(connection) else {
                 continue;
             };
@@ -680,6 +683,7 @@ impl Clients<'_> {
     ) {
         let (connection, place) = at;
         let redis = &mut self.connections.redis;
+        // The connection may have been closed since the operation began.
         let Some(session) = redis.sessions.get_mut(connection) else { return };
         let mut nowhere = Vec::new();
         let out = self.wires.out(connection).unwrap_or(&mut nowhere);

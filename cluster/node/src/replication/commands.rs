@@ -172,7 +172,7 @@ impl Commands<'_> {
         let context = cx.facts.decode_context();
         let Ok(Request::Admin(admin)) = Request::decode(Opcode::Admin.request(), body, &context)
         else {
-            let failure = Failure::new(Status::BAD_REQUEST, "no command");
+            let failure = Failure::new(Status::BAD_REQUEST, "invalid ADMIN request");
             return clients.answer(cx, origin, &Answer::Failure(failure));
         };
         match AdminCommand::parse_from_peer(admin.command, admin.json) {
@@ -223,7 +223,10 @@ impl Commands<'_> {
                 | AdminCommand::BackupJournal(_),
             )
             | Err(ParseError::Unknown { .. }) => {
-                let failure = Failure::new(Status::UNSUPPORTED, "not handed on between nodes");
+                let failure = Failure::new(
+                    Status::UNSUPPORTED,
+                    "this command is not accepted from other nodes",
+                );
                 clients.answer(cx, origin, &Answer::Failure(failure));
             }
         }
@@ -253,7 +256,7 @@ impl Commands<'_> {
                 Some(telling) => match telling.await {
                     Ok((Status::OK, reply)) => Ok(reply),
                     Ok((Status::UNSUPPORTED, _)) => {
-                        let what = format!("node {} runs an older version: stop it there", node.0);
+                        let what = format!("node {} runs an older version that cannot be stopped remotely; stop it on its host", node.0);
                         Err((Status::UNSUPPORTED, what))
                     }
                     _ => Err(away()),
@@ -318,7 +321,10 @@ impl Commands<'_> {
                 Ok((Status::OK, status)) => serde_json::from_slice::<StatusReply>(&status)
                     .map_err(|error| error.to_string())
                     .and_then(|status| finalize::agree(&status.nodes)),
-                _ => Err("the members could not be asked".to_owned()),
+                _ => Err(
+                    "cannot finalize: the status of the nodes could not be collected; try again"
+                        .to_owned(),
+                ),
             };
             Done::Agreed { origin, deadline, level }
         });

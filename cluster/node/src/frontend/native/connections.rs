@@ -81,6 +81,7 @@ impl Connections {
         session: &mut Session,
     ) {
         if !session.attended && (session.paused || session.wire.has_queued()) {
+            debug_assert!(!attention.contains(&connection), "a connection is listed once");
             session.attended = true;
             attention.push(connection);
         }
@@ -124,7 +125,7 @@ impl Connections {
             session.is_holding = session.order.held() > 0;
             session.is_holding
         });
-        let what = "the deadline passed while earlier requests were under way";
+        let what = "the deadline passed while the request waited for earlier requests";
         let failure = Failure::new(Status::EXPIRED, what);
         expired.into_iter().map(|origin| (origin, failure)).collect()
     }
@@ -216,6 +217,7 @@ impl Connections {
             if session.wire.next_timeout(&cx.facts).is_none_or(|when| when > cx.now) {
                 continue;
             }
+            // The socket is closed, and the event that reports it follows.
             let Some(out) = wires.out(connection) else { continue };
             if session.wire.handle_timeout(cx.now, &cx.facts, out).is_err() {
                 ending.push(connection);

@@ -65,7 +65,8 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
         {
             let is_full = order.is_full() && (is_behind_long || order.waits_for_longs());
             if is_full {
-                let what = "too much waits for a long request that is still arriving";
+                let what =
+                    "too many requests are queued behind a large request that is still arriving";
                 let failure = Failure::new(Status::BUSY, what).retry_after(5);
                 return answer_at_once(replies, asker, operation, &Answer::Failure(failure));
             }
@@ -170,6 +171,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
         }
         let mut worked = false;
         for connection in std::mem::take(&mut self.connections.unblocked) {
+            // The connection may have been closed since it was listed.
             let Some(mut session) = self.connections.sessions.take(connection) else { continue };
             // The socket may be closed already; received operations may be executed all the same.
             let mut nowhere = Vec::new();
@@ -209,6 +211,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
                 break;
             }
             let access = self.access(held.kind, token);
+            // An earlier operation on the key still blocks it.
             let Some(held) = order.take(number, access) else { break };
             worked = true;
             let is_under_way = self.begin_held(connection, replies, number, held);
@@ -230,9 +233,9 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
             let operation = operation.expect("it was decoded before");
             match origin {
                 Origin::Batch { batch, index, .. } => {
-                    let Some(mut waiting) = self.connections.batches.remove(&batch) else {
-                        return false;
-                    };
+                    // `Connections::forget` removes a batch only together with its held operations.
+                    let waiting = self.connections.batches.remove(&batch);
+                    let mut waiting = waiting.expect("a batch outlives its held operations");
                     let asker = Asker::Batch(&mut waiting.results, batch, index);
                     let is_under_way =
                         self.begin(connection, replies, asker, number, deadline, &operation);

@@ -135,7 +135,7 @@ impl Change {
                 true
             }
             Answer::Raw(..) => {
-                reply.error("ERR the answer does not fit the command");
+                reply.error("ERR unexpected response from another shard or node");
                 true
             }
         }

@@ -336,7 +336,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             || !writes;
         if !is_exact {
             session.transaction = None;
-            let what = "EXECABORT WATCH holds for the one key that is written";
+            let what = "EXECABORT a transaction that writes after WATCH must watch and access one key only";
             session.reply(out, |reply| reply.error(what));
             return Begun::Yes;
         }
@@ -673,7 +673,7 @@ fn config(
             match is_same || is_format {
                 true => reply.simple("OK"),
                 false => reply.error(
-                    "ERR CONFIG SET failed: options of a node are those of `annulus serve --help`",
+                    "ERR CONFIG SET failed: use `annulus config set`; `annulus serve --help` lists the options",
                 ),
             }
         }

@@ -174,7 +174,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                     session,
                     out,
                     &format!(
-                        "ERR unknown command '{name}': Annulus moves no keys between databases"
+                        "ERR unknown command '{name}': Annulus cannot move keys between databases"
                     ),
                 );
             }

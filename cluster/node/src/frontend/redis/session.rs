@@ -300,7 +300,10 @@ impl RedisSession {
     fn count(&mut self, group: u8, access: Access, by: i32) {
         let busy = self.busy.get_or_insert_with(|| Box::new([Busy::default(); GROUPS]));
         let busy = &mut busy[usize::from(group)];
-        let change = |count: &mut u32| *count = count.wrapping_add_signed(by);
+        let change = |count: &mut u32| {
+            *count =
+                count.checked_add_signed(by).expect("an operation is counted once, and ends once");
+        };
         change(&mut busy.all);
         match access {
             Access::Read => {}
@@ -318,6 +321,7 @@ impl RedisSession {
     /// Begins a command with one operation.
     #[inline]
     pub(crate) fn enter(&mut self, step: Step, token: Token, access: Access) -> Place {
+        debug_assert!(self.admits(token, access, true), "earlier operations on the key allow it");
         let first = self.part((step, token, access));
         self.slots.push_back(Slot { first, others: Vec::new(), shape: None, waiting: 1, bytes: 0 });
         Place { slot: self.first + self.slots.len() as u64 - 1, part: 0 }
@@ -338,6 +342,7 @@ impl RedisSession {
 
     /// Begins a command beside which no other may begin.
     pub(crate) fn enter_alone(&mut self, step: Step) -> Place {
+        assert!(self.is_idle(), "earlier commands are complete");
         self.is_exclusive = true;
         self.enter(step, Token::MIN, Access::Change)
     }
@@ -368,15 +373,16 @@ impl RedisSession {
         out: &mut Vec<u8>,
         moment: Moment,
     ) {
-        self.under_way = self.under_way.saturating_sub(1);
-        let Some(index) = place.slot.checked_sub(self.first) else { return };
+        assert!(self.under_way > 0, "an operation gets one answer");
+        self.under_way -= 1;
         let is_resp3 = self.client.is_resp3;
-        let Some(slot) = usize::try_from(index).ok().and_then(|at| self.slots.get_mut(at)) else {
-            return;
-        };
+        let index = place.slot.checked_sub(self.first).and_then(|it| usize::try_from(it).ok());
+        let index = index.expect("a reply is not sent before all of its answers");
+        let slot = &mut self.slots[index];
         let is_next = index == 0 && slot.shape.is_none();
         let (is_list, earlier) = (slot.shape == Some(Shape::List), slot.bytes);
-        let Some(part) = slot.part(place.part) else { return };
+        let part = slot.part(place.part).expect("the place is one of this command");
+        assert!(!matches!(part.step, Step::Done), "a complete operation gets no answer");
         let reply = &mut Reply { out: if is_next { out } else { &mut part.reply }, is_resp3 };
         let (begin, mut after) = (reply.out.len(), After::default());
         if !part.step.take(answer, reply, moment, &mut after) {
@@ -384,7 +390,7 @@ impl RedisSession {
         }
         if is_list && earlier + reply.out.len() > REPLY_BYTES_MAX {
             *reply.out = Vec::new();
-            reply.error("ERR the values of this command are more than 32 MiB: ask for fewer keys");
+            reply.error("ERR the reply would exceed 32 MiB: request fewer keys");
         }
         let bytes = earlier + reply.out.len() - begin;
         part.step = Step::Done;
@@ -411,6 +417,7 @@ impl RedisSession {
             self.first += 1;
         }
         self.is_exclusive &= !self.slots.is_empty();
+        assert!(self.under_way == 0 || !self.is_idle(), "an unanswered operation keeps its slot");
     }
 }
 
@@ -471,7 +478,8 @@ impl Step {
             && !matches!(self, Step::Walk(_) | Step::Create(_) | Step::Flush(_))
         {
             let body = body.side_by_side();
-            let broken = Failure::new(Status::UNAVAILABLE, "an answer could not be read");
+            let broken =
+                Failure::new(Status::UNAVAILABLE, "invalid response from another shard or node");
             let is_read = match self {
                 Step::Get { .. } | Step::Watch { .. } | Step::Verify { .. } => true,
                 Step::Change(change) => change.is_reading() || *status == Status::NOT_FOUND,
@@ -539,7 +547,7 @@ impl Step {
             (Step::Walk(walk), Answer::Raw(_, body)) => {
                 return walk.take(&body.side_by_side(), reply);
             }
-            _ => reply.error("ERR the answer does not fit the command"),
+            _ => reply.error("ERR unexpected response from another shard or node"),
         }
         true
     }

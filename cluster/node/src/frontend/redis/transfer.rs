@@ -44,7 +44,7 @@ impl Transfer {
                 b"DB" if options.next().and_then(parse_integer).is_none() => {
                     return Err("ERR value is not an integer or out of range");
                 }
-                b"DB" => return Err("ERR a value is copied within its database"),
+                b"DB" => return Err("ERR COPY to another database is not supported"),
                 _ => return Err("ERR syntax error"),
             }
         }

@@ -142,7 +142,7 @@ impl Walk {
             self.note(record.key, &record.value.side_by_side());
         }
         if self.names_size > NAMES_SIZE_MAX {
-            reply.error("ERR too many names match: use SCAN");
+            reply.error("ERR too many keys match: use SCAN");
             return true;
         }
         let has_found = self.verb == Verb::Randomkey && !self.names.is_empty();

@@ -463,7 +463,11 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             self.cx.map.own(),
             &self.cx.metrics.borrow(),
             &self.cx.store.stats(),
-            (self.connections.sessions.len() as u64, in_flight, held),
+            admin::ClientGauges {
+                connections: self.connections.sessions.len() as u64,
+                requests_in_flight: in_flight,
+                request_bytes_in_flight: held,
+            },
             standing(&self.cx, census),
         );
         snapshot.gauges.requests_allowed = self.cx.admission.limit().map_or(0, u64::from);
@@ -524,7 +528,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             }
             Message::Request { from, id, deadline, opcode, body } => {
                 cx.metrics.borrow_mut().counters.hops_in += 1;
-                self.requests().handle_from_shard((from, id), deadline, opcode, &body);
+                self.requests().handle_from_shard(from, id, deadline, opcode, &body);
             }
             Message::Members(views) => {
                 let Replication { gossip, operations, forwards, .. } = &mut **replication;

@@ -110,12 +110,20 @@ pub(crate) fn namespace_facts(schema: &Schema) -> Vec<NamespaceFact> {
     facts
 }
 
+/// What the client connections of a shard currently hold.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ClientGauges {
+    pub(crate) connections: u64,
+    pub(crate) requests_in_flight: u64,
+    pub(crate) request_bytes_in_flight: u64,
+}
+
 /// One shard's metrics, for other threads.
 pub(crate) fn snapshot(
     shard: u32,
     metrics: &ShardMetrics,
     stats: &ShardStats,
-    (connections, in_flight, held): (u64, u64, u64),
+    clients: ClientGauges,
     standing: Standing,
 ) -> ShardSnapshot {
     let mut metrics = metrics.clone();
@@ -138,9 +146,9 @@ pub(crate) fn snapshot(
     counters.cache_hits = stats.cache_hits;
     counters.cache_misses = stats.cache_misses;
     let gauges = Gauges {
-        connections,
-        requests_in_flight: in_flight,
-        request_bytes_in_flight: held,
+        connections: clients.connections,
+        requests_in_flight: clients.requests_in_flight,
+        request_bytes_in_flight: clients.request_bytes_in_flight,
         memtable_records: stats.memory_keys as u64,
         memtable_bytes: stats.memory_bytes as u64,
         tables: stats.tables as u64,

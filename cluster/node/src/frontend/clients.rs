@@ -80,7 +80,7 @@ impl Responder for Clients<'_> {
             }
             Origin::Redis(connection, place) => {
                 cx.admission.answered();
-                self.answer_redis(Moment::of(cx), (connection, place), answer);
+                self.answer_redis(Moment::of(cx), connection, place, answer);
             }
             // The task may have ended.
             Origin::Task(tell) => drop(tell.send(answer.to_bytes())),

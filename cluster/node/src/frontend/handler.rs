@@ -96,7 +96,8 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
     /// Handles a request that another shard has admitted and forwarded.
     pub(crate) fn handle_from_shard(
         &mut self,
-        (shard, id): (u32, u64),
+        shard: u32,
+        id: u64,
         deadline: Instant,
         opcode: Opcode,
         body: &Pieces,

@@ -7,7 +7,8 @@
 //!                  -> else a change: read, compute, write if nobody else did meanwhile: change.rs
 //! ```
 //! `connection.rs` has the commands that need no key, `database.rs` those on whole databases, `walk.rs` their pages,
-//! `cluster.rs` what clients of clusters ask, `output.rs` the memory for replies, `permissions.rs` who may run what.
+//! `cluster.rs` what clients of clusters ask, `output.rs` the memory for replies, `permissions.rs` who may run what,
+//! `error.rs` why a command is refused.
 //!
 //! Invariant: every command gets one reply, in its order. A command that may not begin yet stays in the session's
 //! input.
@@ -16,6 +17,7 @@ pub(crate) mod change;
 pub(crate) mod cluster;
 mod connection;
 pub(crate) mod database;
+mod error;
 pub(crate) mod output;
 mod permissions;
 pub(crate) mod session;
@@ -51,6 +53,7 @@ use crate::frontend::native::sessions::Sessions;
 use crate::frontend::redis::change::{Change, Write};
 use crate::frontend::redis::cluster::Shown;
 use crate::frontend::redis::database::DATABASES;
+use crate::frontend::redis::error::CommandError;
 use crate::frontend::redis::permissions::authorize;
 use crate::frontend::redis::session::{
     Access, Moment, OPERATIONS_MAX, RedisSession, Shape, Step, WRITTEN_BYTES_MAX,
@@ -103,19 +106,12 @@ fn refuse(session: &mut RedisSession, out: &mut Vec<u8>, what: &str) -> Begun {
     Begun::Yes
 }
 
-/// A key that is empty or too long.
-#[derive(Debug, thiserror::Error)]
-#[error("ERR invalid key size {size}: expected 1 to {KEY_SIZE_MAX} bytes")]
-struct InvalidKey {
-    size: usize,
-}
-
 #[inline]
-fn check_key(key: &[u8]) -> Result<(), InvalidKey> {
+fn check_key(key: &[u8]) -> Result<(), CommandError> {
     if (1..=KEY_SIZE_MAX).contains(&key.len()) {
         Ok(())
     } else {
-        Err(InvalidKey { size: key.len() })
+        Err(CommandError::KeySize(key.len()))
     }
 }
 
@@ -191,7 +187,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                 }
                 break;
             }
-            match self.redis_next(connection, session, (&bytes[at..], &mut ranges), out) {
+            match self.redis_next(connection, session, &bytes[at..], &mut ranges, out) {
                 Some(used) => at += used,
                 // What it waits for may have its first step to do.
                 None if !session.ready.is_empty() => {}
@@ -222,7 +218,8 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         &mut self,
         connection: ConnectionKey,
         session: &mut RedisSession,
-        (bytes, ranges): (&[u8], &mut Vec<Range<u32>>),
+        bytes: &[u8],
+        ranges: &mut Vec<Range<u32>>,
         out: &mut Vec<u8>,
     ) -> Option<usize> {
         let limits = &self.cx.facts.welcome.limits;
@@ -310,10 +307,10 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         let namespace = match self.database(session) {
             Ok(Some(namespace)) => namespace,
             Ok(None) => return Begun::Later,
-            Err(what) => return refuse(session, out, &what),
+            Err(what) => return refuse(session, out, &what.to_string()),
         };
         if let Err(what) = authorize(self.cx, session, command, namespace) {
-            return refuse(session, out, &what);
+            return refuse(session, out, &what.to_string());
         }
         if let Err(what) =
             command.keys(arguments.len()).try_for_each(|at| check_key(arguments.get(at)))
@@ -321,9 +318,9 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             return refuse(session, out, &what.to_string());
         }
         match command.class {
-            Class::Keys => self.on_keys(connection, session, (namespace, command), arguments, out),
-            Class::Database => self.on_database(session, (namespace, command), arguments, out),
-            _ => self.on_key(connection, session, (namespace, command), arguments, out),
+            Class::Keys => self.on_keys(connection, session, namespace, command, arguments, out),
+            Class::Database => self.on_database(session, namespace, command, arguments, out),
+            _ => self.on_key(connection, session, namespace, command, arguments, out),
         }
     }
 
@@ -343,7 +340,8 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         &mut self,
         connection: ConnectionKey,
         session: &mut RedisSession,
-        (namespace, command): (NamespaceId, &Command),
+        namespace: NamespaceId,
+        command: &Command,
         arguments: Arguments<'_>,
         out: &mut Vec<u8>,
     ) -> Begun {
@@ -408,7 +406,8 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         &mut self,
         connection: ConnectionKey,
         session: &mut RedisSession,
-        (namespace, command): (NamespaceId, &Command),
+        namespace: NamespaceId,
+        command: &Command,
         arguments: Arguments<'_>,
         out: &mut Vec<u8>,
     ) -> Begun {
@@ -425,7 +424,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                     "ERR MSETNX supports only one key: writes to several keys are not atomic";
                 return refuse(session, out, what);
             }
-            return self.on_key(connection, session, (namespace, command), arguments, out);
+            return self.on_key(connection, session, namespace, command, arguments, out);
         }
         if count > KEYS_MAX {
             let what =
@@ -678,10 +677,10 @@ impl Clients<'_> {
     pub(crate) fn answer_redis(
         &mut self,
         moment: Moment,
-        at: (ConnectionKey, Place),
+        connection: ConnectionKey,
+        place: Place,
         answer: &Answer<'_>,
     ) {
-        let (connection, place) = at;
         let redis = &mut self.connections.redis;
         // The connection may have been closed since the operation began.
         let Some(session) = redis.sessions.get_mut(connection) else { return };

@@ -325,7 +325,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                 Ok(false) => return Begun::Later,
                 Err(what) => {
                     (session.transaction, session.watched) = (None, Vec::new());
-                    session.reply(out, |reply| reply.error(&what));
+                    session.reply(out, |reply| reply.error(&what.to_string()));
                     return Begun::Yes;
                 }
             }

@@ -17,6 +17,7 @@ use crate::commands::{self, AdminCommand, Named, NsChange};
 use crate::frontend::access::Action;
 use crate::frontend::entry;
 use crate::frontend::redis::cluster::Shown;
+use crate::frontend::redis::error::CommandError;
 use crate::frontend::redis::permissions::authorize;
 use crate::frontend::redis::session::{Moment, RedisSession, Step};
 use crate::frontend::redis::transfer::Transfer;
@@ -56,40 +57,34 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
     /// The namespace of the connection's database. `None`: the command waits, for example while it is created.
     ///
     /// # Errors
-    /// Why the database cannot be used: the text of the reply.
+    /// Why the database cannot be used.
     #[inline]
     pub(super) fn database(
         &self,
         session: &mut RedisSession,
-    ) -> Result<Option<NamespaceId>, String> {
+    ) -> Result<Option<NamespaceId>, CommandError> {
         let failure = session.failure.take();
         if let Some(found) = self.known_database(session) {
             session.awaited = None;
             return Ok(Some(found));
         }
         match failure {
-            Some(what) => Err(what),
+            Some(reply) => Err(CommandError::CreationFailed(reply)),
             None if self.awaits_schema(session) || !session.is_idle() => Ok(None),
             None => self.create_database(session).map(|()| None),
         }
     }
 
-    fn create_database(&self, session: &mut RedisSession) -> Result<(), String> {
+    fn create_database(&self, session: &mut RedisSession) -> Result<(), CommandError> {
         let (database, name) = (session.client.database, name_of(session.client.database));
         if self.cx.schema.by_name(&name).is_some() {
-            return Err(format!(
-                "ERR database {database} cannot be used: the namespace `{name}` has the mode `siblings`; select \
-                 another database, or drop the namespace"
-            ));
+            return Err(CommandError::Siblings { database, namespace: name });
         }
         let create = NsChange { name: name.clone(), settings: Settings::default() };
         let create = AdminCommand::Base(commands::Command::NsCreate(create));
         let user = session.client.user.as_ref();
         if entry::authorize(self.cx, user, Action::Command(&create)).is_err() {
-            return Err(format!(
-                "NOPERM database {database} does not exist, and only an administrator can create it: `annulus ns \
-                 create {name}`"
-            ));
+            return Err(CommandError::MayNotCreate { database, namespace: name });
         }
         let place = session.enter_alone(Step::Create(Box::new(create)));
         session.ready.push(place);
@@ -118,7 +113,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         let mut names = Vec::new();
         for namespace in databases.iter().flatten().filter_map(|id| self.cx.schema.get(*id)) {
             if let Err(what) = authorize(self.cx, session, command, namespace.id) {
-                return refuse(session, out, &what);
+                return refuse(session, out, &what.to_string());
             }
             names.push(namespace.name.as_str());
         }
@@ -126,7 +121,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             // This node may not have learned of a database yet; `database` asks the others by creating it.
             return match self.database(session) {
                 Ok(_) => Begun::Later,
-                Err(what) => refuse(session, out, &what),
+                Err(what) => refuse(session, out, &what.to_string()),
             };
         }
         let flush = AdminCommand::RedisFlush(Named { name: names.join(",") });
@@ -139,7 +134,8 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
     pub(super) fn on_database(
         &mut self,
         session: &mut RedisSession,
-        (namespace, command): (NamespaceId, &Command),
+        namespace: NamespaceId,
+        command: &Command,
         arguments: Arguments<'_>,
         out: &mut Vec<u8>,
     ) -> Begun {

@@ -19,20 +19,18 @@ use annulus_net::redis::table::Command;
 use crate::context::Context;
 use crate::frontend::access::{Action, RedisRule, permits_on_cluster, redis_rule};
 use crate::frontend::entry;
+use crate::frontend::redis::error::CommandError;
 use crate::frontend::redis::session::RedisSession;
 use crate::metadata::users::right;
 
 /// Checks that the connection's user may run the command in this database.
-///
-/// # Errors
-/// The text of the reply.
 #[inline]
 pub(super) fn authorize<D: Disk, R: Runtime>(
     cx: &Context<D, R>,
     session: &RedisSession,
     command: &Command,
     namespace: NamespaceId,
-) -> Result<(), String> {
+) -> Result<(), CommandError> {
     let action = Action::Redis(command, namespace);
     if entry::authorize(cx, session.client.user.as_ref(), action).is_ok() {
         return Ok(());
@@ -42,12 +40,8 @@ pub(super) fn authorize<D: Disk, R: Runtime>(
         RedisRule::Database(right::WRITE) => "write",
         RedisRule::Database(_) | RedisRule::Open | RedisRule::Login => "read",
     };
-    let name = cx.schema.get(namespace).map_or("", |it| it.name.as_str());
-    Err(format!(
-        "NOPERM '{}' needs the permission `{permission}` on the namespace `{name}`: `annulus user list` shows \
-         the permissions",
-        command.name
-    ))
+    let namespace = cx.schema.get(namespace).map(|it| it.name.clone()).unwrap_or_default();
+    Err(CommandError::NoPermission { command: command.name, permission, namespace })
 }
 
 /// Whether the connection's user has this permission on the cluster.

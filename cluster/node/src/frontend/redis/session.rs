@@ -312,7 +312,7 @@ impl RedisSession {
         }
     }
 
-    fn part(&mut self, (step, token, access): (Step, Token, Access)) -> Part {
+    fn part(&mut self, step: Step, token: Token, access: Access) -> Part {
         let group = u8::try_from(group_of(token)).unwrap_or(0);
         self.count(group, access, 1);
         Part { step, group, access, reply: Vec::new() }
@@ -322,7 +322,7 @@ impl RedisSession {
     #[inline]
     pub(crate) fn enter(&mut self, step: Step, token: Token, access: Access) -> Place {
         debug_assert!(self.admits(token, access, true), "earlier operations on the key allow it");
-        let first = self.part((step, token, access));
+        let first = self.part(step, token, access);
         self.slots.push_back(Slot { first, others: Vec::new(), shape: None, waiting: 1, bytes: 0 });
         Place { slot: self.first + self.slots.len() as u64 - 1, part: 0 }
     }
@@ -333,7 +333,8 @@ impl RedisSession {
         shape: Shape,
         operations: impl Iterator<Item = (Step, Token, Access)>,
     ) -> u64 {
-        let mut parts: Vec<Part> = operations.map(|operation| self.part(operation)).collect();
+        let mut parts: Vec<Part> =
+            operations.map(|(step, token, access)| self.part(step, token, access)).collect();
         let waiting = u32::try_from(parts.len()).unwrap_or(u32::MAX);
         let first = parts.remove(0);
         self.slots.push_back(Slot { first, others: parts, shape: Some(shape), waiting, bytes: 0 });

@@ -1,0 +1,28 @@
+//! Why a Redis command cannot begin. The text of each error is its reply.
+
+use annulus_engine::model::limits::KEY_SIZE_MAX;
+
+/// A refusal of a whole command, which has changed nothing.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum CommandError {
+    #[error("ERR invalid key size {0}: expected 1 to {KEY_SIZE_MAX} bytes")]
+    KeySize(usize),
+    #[error(
+        "NOPERM '{command}' needs the permission `{permission}` on the namespace `{namespace}`: `annulus user list` \
+         shows the permissions"
+    )]
+    NoPermission { command: &'static str, permission: &'static str, namespace: String },
+    #[error(
+        "ERR database {database} cannot be used: the namespace `{namespace}` has the mode `siblings`; select \
+         another database, or drop the namespace"
+    )]
+    Siblings { database: u8, namespace: String },
+    #[error(
+        "NOPERM database {database} does not exist, and only an administrator can create it: `annulus ns create \
+         {namespace}`"
+    )]
+    MayNotCreate { database: u8, namespace: String },
+    /// The reply to the failed creation of the database.
+    #[error("{0}")]
+    CreationFailed(String),
+}

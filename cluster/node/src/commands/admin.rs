@@ -203,7 +203,7 @@ mod tests {
 
     #[test]
     fn client_commands_round_trip_and_are_documented() {
-        let page = include_str!("../../../../net/README.md");
+        let page = include_str!("../../../../docs/reference/protocol.md");
         let change = PermissionChange {
             name: "shop".into(),
             cluster: vec!["observe".into()],

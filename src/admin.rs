@@ -148,7 +148,7 @@ impl Admin {
             let hosts = Hosts { listening: address.ip(), names };
             let serving = serve(listener, hosts, source, stopped);
             if let Err(error) = local.block_on(&runtime, serving) {
-                tracing::error!(%error, "the admin address stopped");
+                tracing::error!(%error, "the admin listener stopped");
             }
         })?;
         Ok(Admin { address, stop: Some(stop), thread: Some(thread) })
@@ -192,7 +192,7 @@ async fn serve(
                 // Probably out of file descriptors: wait until some are closed.
                 #[cfg(feature = "uring")]
                 note_shortage(error.raw_os_error().unwrap_or(0));
-                tracing::warn!(%error, "the admin address could not accept");
+                tracing::warn!(%error, "cannot accept a connection on the admin port");
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             }
@@ -262,8 +262,8 @@ fn refuse_stranger(source: &dyn Source, request: &Request) -> Option<Response> {
         return None;
     }
     let ask = [(header::WWW_AUTHENTICATE, "Basic realm=\"annulus\"")];
-    let what = "for a user with the right to observe: `annulus user add NAME --observe` prints \
-                annulus://NAME:SECRET@..\n";
+    let what = "log in as a user with the observe permission; `annulus user add NAME --observe` prints \
+         annulus://NAME:SECRET@..\n";
     Some((StatusCode::UNAUTHORIZED, ask, what).into_response())
 }
 
@@ -325,7 +325,7 @@ impl Hosts {
         if method != Method::GET && method != Method::HEAD && !is_check {
             return Some((
                 StatusCode::METHOD_NOT_ALLOWED,
-                "only GET: nothing here changes state\n",
+                "method not allowed: only GET is supported\n",
             ));
         }
         let all =
@@ -335,13 +335,13 @@ impl Hosts {
         if !hosts.iter().all(|host| self.allow(host)) {
             return Some((
                 StatusCode::FORBIDDEN,
-                "the Host header names another server; --admin-hosts allows more names\n",
+                "unknown host in the Host header; allow it with --admin-hosts\n",
             ));
         }
         for origin in all(header::ORIGIN) {
             let from = origin.split_once("://").map_or("", |(_, host)| host);
             if !hosts.first().is_some_and(|own| own.eq_ignore_ascii_case(from)) {
-                return Some((StatusCode::FORBIDDEN, "foreign origins are refused\n"));
+                return Some((StatusCode::FORBIDDEN, "cross-origin requests are not allowed\n"));
             }
         }
         None

@@ -126,7 +126,7 @@ impl Boots {
         let mut boots = Boots::default();
         for line in lines {
             let words: Vec<&str> = line.split(' ').collect();
-            boots.take(&words).ok_or_else(|| format!("no such line: `{}`", line.escape_debug()))?;
+            boots.take(&words).ok_or_else(|| format!("invalid line `{}`", line.escape_debug()))?;
         }
         Ok(boots)
     }
@@ -163,7 +163,7 @@ impl Boots {
         let path = dir.join(FILE_NAME);
         let failed = |what: String| {
             format!(
-                "{}: {what}: restore the file; without it the directory is taken for a copy",
+                "cannot read {}: {what}. Restore the file; without it, the directory is treated as a copy",
                 path.display()
             )
         };

@@ -47,8 +47,8 @@ pub fn read_secret(dir: &Path) -> Result<Option<ContextSecret>, String> {
     };
     let halves: [u8; 16] = bytes.try_into().map_err(|bytes: Vec<u8>| {
         format!(
-            "{} has {} bytes, not 16: restore it from a snapshot, or remove it, which makes clients read again \
-             before they write with a context",
+            "{} contains {} bytes, expected 16. Restore it from a snapshot, or delete it; clients must then \
+             read a key again before writing it with a context",
             path.display(),
             bytes.len()
         )
@@ -68,7 +68,7 @@ impl ClusterKey {
         let key = bytes.trim_ascii_end();
         if key.len() < KEY_SIZE_MIN {
             return Err(format!(
-                "cluster-key-file: {} has {} bytes, but a key has {KEY_SIZE_MIN} or more",
+                "cluster-key-file: {} contains {} bytes, but a key requires {KEY_SIZE_MIN} or more",
                 path.display(),
                 key.len()
             ));

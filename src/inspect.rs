@@ -129,8 +129,7 @@ fn file<W: Write>(path: &Path, report: &mut Report<'_, W>) -> Result<(), Failure
             Ok(table::inspect(path, owner, id, None, report)?)
         }
         None => Err(Failure::Usage(format!(
-            "{} is no file of a data directory: IDENTITY, MANIFEST-*, NAMESPACES, REGISTERS, \
-             *.log, *.sst",
+            "cannot inspect {}: expected a file named IDENTITY, MANIFEST-*, NAMESPACES, REGISTERS, *.log or *.sst",
             path.display()
         ))),
     }
@@ -146,7 +145,7 @@ fn owner_of(path: &Path) -> Result<Owner, Failure> {
         }
     }
     Err(Failure::Usage(format!(
-        "{} can only be read beside the IDENTITY of its shard: its checksums depend on it",
+        "cannot inspect {} outside its shard directory: its checksums depend on the shard's IDENTITY file",
         path.display()
     )))
 }
@@ -162,7 +161,7 @@ fn node_of(path: &Path) -> Result<NodeId, Failure> {
         }
     }
     Err(Failure::Usage(format!(
-        "{} can only be read beside a shard of its node: its checksum depends on it",
+        "cannot inspect {} outside its data directory: its checksum depends on the node's identity",
         path.display()
     )))
 }
@@ -176,7 +175,7 @@ fn directory<W: Write>(dir: &Path, report: &mut Report<'_, W>) -> Result<(), Fai
     let shards = subdirectories(dir, "shard-");
     let known: Vec<&String> = names.iter().filter(|name| kind_of_name(name).is_some()).collect();
     if shards.is_empty() && known.is_empty() {
-        let what = format!("{} holds no shards and no files of ours", dir.display());
+        let what = format!("{} contains no shards or other Annulus files", dir.display());
         return Err(Failure::Usage(what));
     }
     for name in known {
@@ -215,7 +214,7 @@ fn read_small(path: &Path, size_max: usize) -> Result<annulus_engine::buffer::Al
         let file = Files.open(path, OpenMode::Read).await?;
         let len = usize::try_from(file.len().await?).unwrap_or(usize::MAX);
         if len > size_max {
-            return Err(Error::corrupt(path, 0, format!("{len} bytes are too many")));
+            return Err(Error::corrupt(path, 0, format!("the file is too large ({len} bytes)")));
         }
         file.read_at(0, len).await
     })

@@ -100,9 +100,9 @@ pub fn start(levels: &str, format: LogFormat) -> Result<(), String> {
             repeats: Mutex::new(Repeats::new()),
         })
     };
-    let log = begin().map_err(|error| format!("the log cannot be written: {error}"))?;
+    let log = begin().map_err(|error| format!("cannot start logging: {error}"))?;
     if LOG.set(log).is_err() {
-        return Err("the log has begun already".to_owned());
+        return Err("logging is already initialized".to_owned());
     }
     LOG_LINES_LOST.get_or_init(|| lines_lost);
     std::panic::set_hook(Box::new(tell_panic));
@@ -110,7 +110,7 @@ pub fn start(levels: &str, format: LogFormat) -> Result<(), String> {
     // There is one log in a process.
     let _ = FILTER.set(handle);
     for module in levels::strangers(&levels) {
-        tracing::warn!(module, "log-level names a module that logs nothing here");
+        tracing::warn!(module, "log-level refers to an unknown module");
     }
     Ok(())
 }
@@ -126,7 +126,7 @@ pub fn audit_to(path: &Path) -> Result<(), String> {
     let outlet = opened
         .and_then(start)
         .map_err(|error| format!("audit-log: {}: {error}", path.display()))?;
-    AUDIT_FILE.set(outlet).map_err(|_| "audit-log: is open already".to_owned())
+    AUDIT_FILE.set(outlet).map_err(|_| "audit-log: the file is already open".to_owned())
 }
 
 /// Prints a result line on stdout; it is dropped if stdout is not read.
@@ -197,13 +197,14 @@ fn time() -> String {
 fn tell_lost(lost: u64) -> String {
     let Some(log) = LOG.get() else { return String::new() };
     let mut line =
-        Line::new(Level::WARN, "annulus::logging", "lines of the log could not be written");
+        Line::new(Level::WARN, "annulus::logging", "dropped log lines that could not be written");
     line.count("lost", lost);
     line.render(log.format, log.colour, &time())
 }
 
 fn tell_lost_of_audit(lost: u64) -> String {
-    let mut line = Line::new(Level::WARN, AUDIT, "lines of the audit log could not be written");
+    let mut line =
+        Line::new(Level::WARN, AUDIT, "dropped audit log lines that could not be written");
     line.count("lost", lost);
     line.render(LogFormat::Json, false, &time())
 }

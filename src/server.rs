@@ -221,7 +221,7 @@ fn serve_until_stopped(config: Config, source: Source) -> Result<(), ServeError>
                 }
             }
             Told::Ended(shard, ended) => {
-                let what = ended.err().unwrap_or_else(|| "it ended while starting".to_owned());
+                let what = ended.err().unwrap_or_else(|| "exited during startup".to_owned());
                 let what = format!("shard {shard}: {what}");
                 let _ = finish(&node, threads, &told, &what);
                 return Err(ServeError::new(what));
@@ -242,7 +242,7 @@ fn serve_until_stopped(config: Config, source: Source) -> Result<(), ServeError>
             let admin = Admin::start(address, names, source).map_err(|error| {
                 ServeError::new(match error.kind() {
                     std::io::ErrorKind::AddrInUse => in_use(address, "admin-listen"),
-                    _ => format!("listen on {address} (admin-listen): {error}"),
+                    _ => format!("cannot listen on {address} (admin-listen): {error}"),
                 })
             });
             match admin {
@@ -255,17 +255,17 @@ fn serve_until_stopped(config: Config, source: Source) -> Result<(), ServeError>
         }
     };
     let (records, bytes) = replayed;
-    tracing::info!(records, bytes, "the commit log was replayed");
+    tracing::info!(records, bytes, "replayed the commit log");
     node.set_state(State::Serving);
     if let Err(error) = allocator::watch(&node) {
-        tracing::warn!(%error, "free memory is not given back");
+        tracing::warn!(%error, "cannot start the thread that returns free memory to the system");
     }
     let backup_thread = backups::start(&node);
     if let Err(error) = leases::start(&node) {
         tracing::warn!(%error, "the files of abandoned backups will not be released");
     }
     if has_peers && let Err(error) = scale::start(&node) {
-        tracing::warn!(%error, "nobody looks whether there should be more nodes");
+        tracing::warn!(%error, "cannot start the thread that recommends scaling");
     }
     let admin_address =
         admin.as_ref().map_or_else(|| "off".to_owned(), |admin| admin.address().to_string());
@@ -286,7 +286,7 @@ fn serve_until_stopped(config: Config, source: Source) -> Result<(), ServeError>
             Told::Stop(why) => break Ok(why),
             Told::Outdated(what) => break Err(what),
             Told::Ended(shard, ended) => {
-                let what = ended.err().unwrap_or_else(|| "it ended by itself".to_owned());
+                let what = ended.err().unwrap_or_else(|| "exited unexpectedly".to_owned());
                 if let Some(health) = node.health().get(shard as usize) {
                     // Also for a thread that panicked, so that nothing waits for it.
                     health.set_phase(Phase::Ended);
@@ -318,7 +318,7 @@ fn serve_until_stopped(config: Config, source: Source) -> Result<(), ServeError>
 /// Tells systemd, if that has started the node.
 fn tell_manager(state: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(state) {
-        tracing::warn!(%error, "the service manager was not told");
+        tracing::warn!(%error, "cannot notify the service manager");
     }
 }
 
@@ -339,8 +339,8 @@ fn wait_for_place(node: &Arc<Node>, tell: &mpsc::Sender<Told>) -> Result<bool, S
         });
         if !is_placed {
             tracing::warn!(
-                "dc, rack and weight do not count yet: all founding members have to be there, and run this \
-                 version; `annulus status` shows what placement goes by"
+                "dc, rack and weight are not applied yet: all initial nodes must be up and run this version; \
+                 `annulus status` shows the values in effect"
             );
         }
         let _ = tell.send(Told::Prepared);
@@ -357,7 +357,9 @@ fn check_port(address: SocketAddr, option: &str) -> Result<(), ServeError> {
     for _ in 0..PORT_TRIES {
         match TcpListener::bind(address) {
             Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => pause(PORT_PAUSE),
-            Err(error) => return Err(ServeError::new(format!("listen on {address}: {error}"))),
+            Err(error) => {
+                return Err(ServeError::new(format!("cannot listen on {address}: {error}")));
+            }
             Ok(_) => return Ok(()),
         }
     }
@@ -366,7 +368,8 @@ fn check_port(address: SocketAddr, option: &str) -> Result<(), ServeError> {
 
 fn in_use(address: SocketAddr, option: &str) -> String {
     format!(
-        "{address} is in use, perhaps by another node: stop that, or choose another address with --{option}"
+        "{address} is in use, possibly by another node; stop that process, or choose another address with \
+         --{option}"
     )
 }
 
@@ -390,10 +393,10 @@ fn next(
             return told;
         }
         if node.is_removed() {
-            return Told::Stop("this node is no member of its cluster any more");
+            return Told::Stop("this node was removed from its cluster");
         }
         if node.is_to_stop() {
-            return Told::Stop("an operator has asked for it");
+            return Told::Stop("requested by an operator");
         }
         if let Some(what) = node.outdated() {
             return Told::Outdated(what.to_owned());
@@ -492,7 +495,7 @@ fn drain(
     }
     if !threads.is_empty() {
         problems.push(format!(
-            "a shard did not end in time; its log has all it acknowledged: {}",
+            "a shard did not stop in time; all acknowledged writes are in its commit log: {}",
             describe(node.health(), threads.iter().map(|(shard, _)| *shard))
         ));
     }
@@ -516,7 +519,7 @@ fn watch_signals(tell: mpsc::Sender<Told>) -> Result<(), ServeError> {
                 _ => {
                     tracing::info!(
                         signal,
-                        "this signal changes nothing; SIGHUP reads the configuration again"
+                        "ignoring the signal; use SIGHUP to reload the configuration"
                     );
                     continue;
                 }

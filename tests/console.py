@@ -60,7 +60,7 @@ def check_node(program, dir):
         page = browse(url)
         shown = re.search(r'id="ready"[^>]*>([^<]*)<', page)[1]
         assert shown == said == "ready", (shown, said)
-        assert ">orders<" in page and ">default<" in page and "running for" in page
+        assert ">orders<" in page and ">default<" in page and "uptime" in page
         assert re.search(r'id="attention"><li class="soft">nothing<', page), "a healthy node needs nobody"
         return urllib.request.urlopen(url).read()
     finally:
@@ -129,7 +129,7 @@ def check_large(page):
     told, times = loads[0], [float(load["ms"]) for load in loads]
     assert told["nodes"] == str(NODES) and told["markup"] == "0", told
     assert "annulus replace 7" in told["text"] and "<i>space" in told["text"], told["text"]
-    assert "4,096" in told["text"] and "half below 970 µs" in told["text"], told["text"]
+    assert "4,096" in told["text"] and "p50 970 µs" in told["text"], told["text"]
     assert told["heat"] == "false,true", "the heat map has requests of 10 us and none of 10 s"
     assert statistics.median(times) < DRAWN_MS_MAX, f"drawn in {times} ms"
     return times

@@ -1,4 +1,4 @@
-# Alerts for Prometheus. Each says what it means, and what to do. Name this file in `rule_files`.
+# Prometheus alerting rules for Annulus. Add this file to `rule_files`.
 groups:
   - name: annulus
     rules:
@@ -7,117 +7,117 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "a node is down"
-          description: "nothing at first: fallback replicas take its writes, and it is replaced after replace-after (docs/operating/scaling.md)"
+          summary: "A node is down"
+          description: "Restart the node. Fallback replicas accept its writes meanwhile. While a majority of the nodes is up, it is replaced automatically after replace-after. See docs/operating/scaling.md."
       - alert: AnnulusDiskNearlyFull
         expr: annulus_disk_level > 0
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "disk nearly full. 1: writes are slowed; 2: new data is refused, deletes work"
-          description: "add disk space or a node (docs/operating/troubleshooting.md)"
+          summary: "A disk is nearly full"
+          description: "At disk level 1, writes are throttled. At level 2, new data is refused, but deletes still work. Add disk space or a node. See docs/operating/troubleshooting.md."
       - alert: AnnulusCertificateEnds
         expr: annulus_certificate_expires_seconds < 7 * 86400
         for: 1h
         labels: { severity: warning }
         annotations:
-          summary: "the certificate in tls-cert ends; the log reminds of it 30, 7 and 1 days before"
-          description: "replace both files, no restart is needed"
+          summary: "The TLS certificate expires in less than 7 days"
+          description: "Replace the files in tls-cert and tls-key. No restart is required."
       - alert: AnnulusBackupTooOld
         expr: annulus_backup_age_seconds > 2 * 86400
         for: 10m
         labels: { severity: critical }
         annotations:
-          summary: "the newest backup is too old, for backup-every of a day"
-          description: "the log of the node with the least id says why"
+          summary: "The newest backup is more than 2 days old"
+          description: "Check the log of the running node with the lowest ID, which makes the backups. This threshold assumes that backup-every is 1 day. See docs/operating/backup.md."
       - alert: AnnulusBackupFailing
         expr: annulus_backup_failing == 1
         for: 10m
         labels: { severity: critical }
         annotations:
-          summary: "backups, their retention or the archive fail on this node"
-          description: "annulus status shows the error and what to do"
+          summary: "Backups, retention or archiving are failing on this node"
+          description: "Run annulus status to see the error and how to fix it."
       - alert: AnnulusArchiveLagging
         expr: annulus_backup_archive_lag_seconds > 120
         for: 2m
         labels: { severity: critical }
         annotations:
-          summary: "the archive lacks more than two minutes of writes, which would be lost with the cluster"
-          description: "annulus status shows the error; if there is none, raise backup-rate"
+          summary: "The archive is more than 2 minutes behind"
+          description: "These writes would be lost with the cluster. Run annulus status to see the error. If there is none, raise backup-rate."
       - alert: AnnulusClockWrong
         expr: annulus_clock_off_seconds != 0
         for: 10s
         labels: { severity: critical }
         annotations:
-          summary: "the host's clock differs from those of other nodes: the node serves reads and refuses writes"
-          description: "check time synchronization: chronyc tracking, timedatectl"
+          summary: "The clock of this host differs from the other nodes"
+          description: "The node serves reads but refuses writes. Check time synchronization with chronyc tracking or timedatectl."
       - alert: AnnulusLogPoisoned
         expr: annulus_log_poisoned == 1
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "a write to the commit log failed; the shard tries to reopen it"
-          description: "if it persists, check the disk; remove the node with annulus replace"
+          summary: "A write to the commit log failed"
+          description: "The shard tries to reopen the log. If the error persists, check the disk, or remove the node with annulus replace."
       - alert: AnnulusBlocksDamaged
         expr: increase(annulus_corruptions_total[1h]) > 0
         for: 0m
         labels: { severity: warning }
         annotations:
-          summary: "blocks fail their checksums"
-          description: "nothing: they are rebuilt from other replicas, annulus_partitions_damaged shows the progress. Replace the disk soon"
+          summary: "Blocks on disk failed their checksums"
+          description: "The data is rebuilt from other replicas automatically; annulus_partitions_damaged shows the progress. Replace the disk soon."
       - alert: AnnulusReplicasDiffered
         expr: increase(annulus_repair_faults_total[1h]) > 0
         for: 0m
         labels: { severity: warning }
         annotations:
-          summary: "replicas with the same writes differed, and were repaired"
-          description: "check disk and memory for errors: annulus repair --scrub"
+          summary: "Replicas that received the same writes differed and were repaired"
+          description: "Check the disk and memory for errors, and run annulus repair --scrub."
       - alert: AnnulusReplicaBehind
         expr: annulus_partitions_behind > 0
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "this node lacks writes that others have, and does not catch up"
-          description: "see its log; annulus_writes_lacked should fall"
+          summary: "This node is missing writes and is not catching up"
+          description: "Check the log of the node. annulus_writes_lacked should be decreasing."
       - alert: AnnulusReadsStale
         expr: annulus_as_of_lag_ms > 60000
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "reads from one replica may be staler than that"
-          description: "as above; or a node is unavailable"
+          summary: "Reads from a single replica may be more than 1 minute stale"
+          description: "Run annulus status to find a node that is down or behind, and check its log."
       - alert: AnnulusHintsNearlyFull
         expr: annulus_hint_bytes > 0.8 * annulus_hint_bytes_max
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "the space for hints is nearly used up"
-          description: "nothing: unavailable nodes will catch up by comparison, which is slower"
+          summary: "The space for hints is more than 80% used"
+          description: "No action is required. When it is full, nodes that were down catch up through anti-entropy, which is slower."
       - alert: AnnulusWritesDelayed
         expr: rate(annulus_write_delay_nanos_total[5m]) > 1e8
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "writes wait because compaction is behind"
-          description: "reduce writes, or allow more compaction (docs/operating/tuning.md)"
+          summary: "Writes are delayed because compaction is behind"
+          description: "Reduce the write rate, or allow more compaction. See docs/operating/tuning.md."
       - alert: AnnulusWritesUncertain
         expr: rate(annulus_errors_may_be_applied_total[5m]) > 0
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "writes ended without replies from enough replicas"
-          description: "find slow or unavailable nodes: annulus status"
+          summary: "Writes are ending with an unknown outcome"
+          description: "Too few replicas responded in time. Run annulus status to find slow or unavailable nodes."
       - alert: AnnulusLogLinesLost
         expr: increase(annulus_log_lines_lost_total[1h]) > 0
         for: 0m
         labels: { severity: info }
         annotations:
-          summary: "the log is not read, or its disk is full"
-          description: "check the log collector (docs/operating/monitoring.md)"
+          summary: "Log lines were dropped"
+          description: "Check that the log collector is reading and that its disk is not full. See docs/operating/monitoring.md."
       - alert: AnnulusOverloaded
         expr: rate(annulus_refused_busy_total[5m]) > 0
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "overload"
-          description: "annulus_scale_wanted is the number of missing nodes (docs/operating/scaling.md)"
+          summary: "The node is overloaded and is refusing requests"
+          description: "Reduce the load or add nodes; annulus_scale_wanted shows how many. See docs/operating/scaling.md."

@@ -89,9 +89,7 @@ pub struct Levels {
 pub fn discover(address: SocketAddr, tls: Option<(&Tls, &str)>) -> io::Result<Welcome> {
     let broken = |what: String| io::Error::new(io::ErrorKind::InvalidData, what);
     if !CREDENTIAL.is_empty() && tls.is_none() && !address.ip().is_loopback() {
-        return Err(broken(
-            "the secret in ANNULUS_LOGIN is sent through TLS only: --tls-ca".to_owned(),
-        ));
+        return Err(broken("the login in ANNULUS_LOGIN requires TLS; specify --tls-ca".to_owned()));
     }
     let mut stream = TcpStream::connect_timeout(&address, TIMEOUT)?;
     let session = tls.map(|(tls, host)| tls.handshake(&stream, host, &|| TIMEOUT));
@@ -112,7 +110,7 @@ pub fn discover(address: SocketAddr, tls: Option<(&Tls, &str)>) -> io::Result<We
     while welcome.is_none() {
         let size = stream.read(&mut input)?;
         if size == 0 {
-            return Err(broken("the server closed the connection at HELLO".to_owned()));
+            return Err(broken("the server closed the connection during the handshake".to_owned()));
         }
         let mut visit = |event: Event<'_>| {
             if let Event::Welcome(facts) = event {
@@ -158,7 +156,7 @@ impl Plan {
     pub fn new(welcome: &Welcome, levels: &Levels, route: Route<'_>) -> Result<Plan, String> {
         let namespace = welcome.namespaces.iter().find(|fact| fact.name == levels.namespace);
         let namespace =
-            namespace.ok_or_else(|| format!("there is no namespace {}", levels.namespace))?;
+            namespace.ok_or_else(|| format!("namespace {} not found", levels.namespace))?;
         let lane_of = |replicas: &[Replica]| match route {
             Route::Any => None,
             Route::Shards => {
@@ -388,7 +386,7 @@ impl Target for Annulus {
         match checks.into_iter().find(|(_, size, limit)| *size > *limit as usize) {
             None => Ok(()),
             Some((what, size, limit)) => {
-                Err(format!("{what} of {size} bytes are above the server's limit of {limit}"))
+                Err(format!("{what} of {size} bytes exceed the server's limit of {limit}"))
             }
         }
     }
@@ -437,7 +435,7 @@ impl Target for Annulus {
     ) -> Result<(), String> {
         let Annulus { connection: Some(connection), welcome, asked, reading, versions, .. } = self
         else {
-            return Err("bytes came before HELLO was said".to_owned());
+            return Err("received data before sending HELLO".to_owned());
         };
         let mut malformed = None;
         let mut visit = |event: Event<'_>| match event {
@@ -488,7 +486,7 @@ fn answer(
     done: &mut dyn FnMut(u32, Reply<'_>),
 ) -> Result<(), String> {
     let broken = |malformed: annulus_net::wire::codec::Malformed| {
-        format!("the server broke the protocol: {malformed}")
+        format!("protocol violation by the server: {malformed}")
     };
     match (asked, status) {
         (Asked::Get, Status::OK) => {
@@ -502,7 +500,7 @@ fn answer(
         (Asked::Put, Status::OK) => done(id, Reply::Written),
         (Asked::Scan, Status::OK) => {
             // A page begins with its count.
-            let count = body.first_chunk().ok_or("a page without a count")?;
+            let count = body.first_chunk().ok_or("a scan page has no record count")?;
             done(id, Reply::Scanned(u32::from_le_bytes(*count)));
         }
         (_, status) => {

@@ -18,9 +18,9 @@ use crate::run::{Failed, RunArgs, take};
 /// Flags of `compare`.
 #[derive(Args, Clone, Debug)]
 #[command(
-    after_help = "Example:\n  annulus-bench compare --html compare.html\n\nStarts each server on loopback with one \
-    core, and stops it. Found are: redis-server, valkey-server, keydb-server, dragonfly, memcached. Exit code 2 if \
-    `annulus` is not found."
+    after_help = "Example:\n  annulus-bench compare --html compare.html\n\nStarts and stops each server on \
+         loopback, with one core. Looks for these programs in PATH: redis-server, valkey-server, keydb-server, \
+         dragonfly, memcached. Exit code 2 if `annulus` is not found."
 )]
 pub struct CompareArgs {
     /// Compare with these only, by the names of their programs.
@@ -184,11 +184,11 @@ impl Server {
                 return Ok(server);
             }
             if let Ok(Some(status)) = server.process.try_wait() {
-                return Err(failed(format!("{} does not start: {status}", kind.program)));
+                return Err(failed(format!("{} failed to start: {status}", kind.program)));
             }
             pause();
         }
-        Err(failed(format!("{} does not listen after ten seconds", kind.program)))
+        Err(failed(format!("{} is not listening after 10 s", kind.program)))
     }
 
     fn measure(&self, args: &CompareArgs, more: &[String], is_pinned: bool) -> Result<Run, Failed> {
@@ -207,7 +207,7 @@ impl Server {
         let parsed = parsed.map_err(|error| Failed { message: error.to_string(), code: 2 })?;
         let (report, summary, began) = take(&parsed)?;
         if summary.ops == 0 || summary.lost.is_some() {
-            let why = summary.lost.unwrap_or_else(|| "it answers nothing".to_owned());
+            let why = summary.lost.unwrap_or_else(|| "the server did not respond".to_owned());
             return Err(failed(format!("{}: {why}", self.kind.program)));
         }
         Ok(Run::new(&report, &summary, command, began))
@@ -249,12 +249,12 @@ fn compare(args: &CompareArgs) -> Result<(), Failed> {
         .filter_map(|kind| Some((kind, find(kind.program)?)))
         .collect();
     if found.first().is_none_or(|(kind, _)| kind.program != "annulus") {
-        let message = "`annulus` is neither beside this program nor in PATH".to_owned();
+        let message = "cannot find `annulus` in this program's directory or in PATH".to_owned();
         return Err(Failed { message, code: 2 });
     }
     if found.len() == 1 {
         eprintln!(
-            "annulus-bench: no other database is installed here; Debian has redis-server and memcached"
+            "annulus-bench: no other database found; install one, such as redis-server or memcached"
         );
     }
     let own = std::env::temp_dir().join(format!("annulus-compare-{}", std::process::id()));
@@ -330,7 +330,7 @@ fn table(measured: &Measured) -> String {
     for (workload, runs) in measured {
         text.push_str(&format!(
             "\n{workload:48} {:>12} {:>9} {:>9} {:>12} {:>9}\n",
-            "a second", "p50 us", "p99 us", "CPU us each", "of ours"
+            "ops/s", "p50 us", "p99 us", "CPU us/op", "relative"
         ));
         let own = runs.first().map_or(f64::NAN, |(_, run)| cpu(run));
         for (name, run) in runs {

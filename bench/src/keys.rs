@@ -35,11 +35,14 @@ impl std::str::FromStr for Distribution {
             None if text == "zipf" => Ok(Distribution::Zipf(0.99)),
             Some(("zipf", theta)) => match theta.parse::<f64>() {
                 Ok(theta) if theta > 0.0 && theta < 1.0 => Ok(Distribution::Zipf(theta)),
-                _ => {
-                    Err(format!("zipf:{theta}: the exponent must be between 0 and 1, as zipf:0.99"))
-                }
+                _ => Err(format!(
+                    "invalid distribution zipf:{theta}: the exponent must be between 0 and 1, as in \
+                         zipf:0.99"
+                )),
             },
-            _ => Err(format!("{text}: must be uniform, zipf:0.99 or latest")),
+            _ => {
+                Err(format!("invalid distribution `{text}`: expected uniform, zipf:0.99 or latest"))
+            }
         }
     }
 }

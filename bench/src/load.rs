@@ -188,7 +188,10 @@ fn open<T: Target>(
     let begin = now();
     while connections.iter().any(|connection| !connection.target.ready()) {
         if begin.elapsed() > DRAIN {
-            return Err(io::Error::new(io::ErrorKind::TimedOut, "the server did not greet"));
+            return Err(io::Error::new(
+                io::ErrorKind::TimedOut,
+                "the server did not complete the handshake",
+            ));
         }
         poll.poll(&mut events, Some(Duration::from_millis(50)))?;
         for connection in &mut connections {

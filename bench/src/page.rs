@@ -98,8 +98,8 @@ const DATA: (&str, &str) = ("<script type=\"application/json\" id=\"runs\">", "<
 /// The page was not written by this program.
 pub fn runs_of(page: &str) -> Result<Vec<Run>, String> {
     let data = page.split_once(DATA.0).and_then(|(_, rest)| rest.split_once(DATA.1));
-    let (data, _) = data.ok_or("is no page that `annulus-bench run --html` wrote")?;
-    serde_json::from_str(data).map_err(|error| format!("holds no runs that can be read: {error}"))
+    let (data, _) = data.ok_or("is not a page written by `annulus-bench run --html`")?;
+    serde_json::from_str(data).map_err(|error| format!("contains no readable runs: {error}"))
 }
 
 const STYLE: &str = "body{font:15px/1.5 system-ui,sans-serif;max-width:900px;margin:2em auto;padding:0 1em;\
@@ -160,13 +160,15 @@ pub fn comparison(loads: &[(String, Vec<(String, Run)>)]) -> String {
         let (began, host) = (escape(&run.began), escape(&run.host));
         let _ = write!(
             page,
-            "<p>{host}; {began}. One core for each server; the same requests in turn.</p>"
+            "<p>{host}; {began}. One core for each server; all servers receive the same requests, one server at \
+             a time.</p>"
         );
     }
     for (load, runs) in loads {
         let _ = write!(
             page,
-            "<h2>{}</h2><div class=\"wide\"><table><tr><th>server<th>a second<th>p50<th>p99<th>p99.9<th>CPU a request",
+            "<h2>{}</h2><div class=\"wide\"><table><tr><th>server<th>ops/s<th>p50<th>p99<th>p99.9<th>CPU per \
+             request",
             escape(load)
         );
         for (name, run) in runs {
@@ -211,7 +213,7 @@ fn latency_by_percentile(lines: Vec<plot::Line>) -> Plot<'static> {
 /// One row per run.
 fn table(runs: &[Run]) -> String {
     let has_cpu = runs.iter().any(|run| cpu(run).is_some());
-    let heads = ["run", "a second", "p50", "p90", "p99", "p99.9", "max", "errors"];
+    let heads = ["run", "ops/s", "p50", "p90", "p99", "p99.9", "max", "errors"];
     let mut html = String::from("<div class=\"wide\"><table><tr>");
     for head in heads.into_iter().chain(has_cpu.then_some("server CPU")) {
         let _ = write!(html, "<th>{head}</th>");
@@ -274,7 +276,7 @@ fn plots(runs: &[Run]) -> [Plot<'static>; 3] {
         Plot {
             title: "Throughput over time",
             x_label: "seconds",
-            y_label: "requests a second",
+            y_label: "requests/s",
             x_marks: &[],
             has_times: false,
             lines: rates,
@@ -339,6 +341,6 @@ mod tests {
                 && page.contains("2. get, 0 x 0")
         );
         assert_eq!(runs_of(&page).unwrap().len(), 2);
-        assert!(runs_of("<html></html>").unwrap_err().contains("no page"));
+        assert!(runs_of("<html></html>").unwrap_err().contains("not a page"));
     }
 }

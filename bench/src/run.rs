@@ -67,10 +67,12 @@ pub enum Workload {
 
 /// Flags of `run`.
 #[derive(Args, Clone, Debug)]
-#[command(after_help = "Example:\n  annulus-bench run --workload b --keys 1000000 --preload \
-    --conns 50 --duration 10s\n  annulus-bench run --workload b --depth 16 --html page.html --add\n\n\
-    ^C ends the run and shows what was measured.\n\nExit codes: 0 measured, 1 a wrong value was read, 2 bad usage, 3 no \
-    server, 4 every request was refused, 5 a write may have been applied without an answer.")]
+#[command(
+    after_help = "Example:\n  annulus-bench run --workload b --keys 1000000 --preload --conns 50 \
+     --duration 10s\n  annulus-bench run --workload b --depth 16 --html page.html --add\n\nCtrl-C stops the run \
+     and prints the results so far.\n\nExit codes: 0 success, 1 a wrong value was read, 2 bad usage, 3 no \
+     server, 4 every request was refused, 5 a write may have been applied without a response."
+)]
 pub struct RunArgs {
     /// Address of a server, or of several, separated by commas.
     #[arg(long, default_value = "127.0.0.1:7301", value_delimiter = ',')]
@@ -175,13 +177,18 @@ pub struct Cores(pub Vec<usize>);
 
 fn parse_sizes(text: &str) -> Result<(usize, usize), String> {
     let number = |part: &str| {
-        part.trim().parse::<usize>().map_err(|_| format!("{text}: must be as 100 or 100-10240"))
+        part.trim().parse::<usize>().map_err(|_| {
+            format!(
+                "invalid size `{text}`: expected a number or a range, \
+             such as 100 or 100-10240"
+            )
+        })
     };
     let (least, most) = match text.split_once('-') {
         Some((least, most)) => (number(least)?, number(most)?),
         None => (number(text)?, number(text)?),
     };
-    let order = || format!("{text}: the first size is above the second");
+    let order = || format!("invalid size range `{text}`: the minimum exceeds the maximum");
     (least <= most).then_some((least, most)).ok_or_else(order)
 }
 
@@ -192,14 +199,21 @@ fn parse_level(text: &str) -> Result<Level, String> {
         "all" => Ok(Level::All),
         _ => match text.parse::<u8>() {
             Ok(count @ 1..=63) => Ok(Level::Count(count)),
-            _ => Err(format!("{text}: must be 1 to 63, one, quorum or all")),
+            _ => Err(format!(
+                "invalid consistency level `{text}`: expected 1 to 63, one, quorum or all"
+            )),
         },
     }
 }
 
 fn parse_cores(text: &str) -> Result<Cores, String> {
     let number = |part: &str| {
-        part.trim().parse::<usize>().map_err(|_| format!("{text}: must be as 1,2 or 4-7"))
+        part.trim().parse::<usize>().map_err(|_| {
+            format!(
+                "invalid core list `{text}`: expected a list such as \
+             1,2 or 4-7"
+            )
+        })
     };
     let mut cores = Vec::new();
     for part in text.split(',') {
@@ -208,7 +222,11 @@ fn parse_cores(text: &str) -> Result<Cores, String> {
             None => cores.push(number(part)?),
         }
     }
-    if cores.is_empty() { Err(format!("{text}: names no core")) } else { Ok(Cores(cores)) }
+    if cores.is_empty() {
+        Err(format!("the core list `{text}` is empty"))
+    } else {
+        Ok(Cores(cores))
+    }
 }
 
 impl Workload {
@@ -302,7 +320,7 @@ fn check(args: &RunArgs) -> Result<(), Failed> {
         (
             (1..=4096).contains(&args.key_size) && key_size_fits(args),
             format!(
-                "--key-size {} must be at most 4096 and hold the digits of --keys",
+                "--key-size {} must be at most 4096 and large enough for the digits of --keys",
                 args.key_size
             ),
         ),
@@ -314,11 +332,14 @@ fn check(args: &RunArgs) -> Result<(), Failed> {
         ),
         (
             !args.verify || args.keys >= 4 * outstanding,
-            format!("--verify needs at least {} keys here, four a request outstanding", {
+            format!("--verify requires at least {} keys here: four per outstanding request", {
                 4 * outstanding
             }),
         ),
-        (threads(args) <= args.conns, "--cores names more cores than there are --conns".to_owned()),
+        (
+            threads(args) <= args.conns,
+            "--cores lists more cores than there are connections (--conns)".to_owned(),
+        ),
     ];
     match rules.into_iter().find(|(holds, _)| !holds) {
         Some((_, rule)) => Err(usage_error(rule)),
@@ -338,7 +359,7 @@ fn threads(args: &RunArgs) -> usize {
 
 fn resolve(text: &str) -> Result<SocketAddr, Failed> {
     let found = text.to_socket_addrs().ok().and_then(|mut found| found.next());
-    found.ok_or_else(|| usage_error(format!("{text}: not a host and port")))
+    found.ok_or_else(|| usage_error(format!("invalid address `{text}`: expected HOST:PORT")))
 }
 
 /// TLS for the servers, with the name that each one's certificate must have.
@@ -369,11 +390,15 @@ fn find(
         let (address, driven) = match target.split_once("://") {
             Some(("redis", address)) => (address, Driven::Redis),
             Some(("memcached", address)) => (address, Driven::Memcached),
-            _ => return Err(usage_error(format!("{target}: must be as redis://127.0.0.1:6379"))),
+            _ => {
+                return Err(usage_error(format!(
+                    "invalid target `{target}`: expected a URL such as \
+                 redis://127.0.0.1:6379"
+                )));
+            }
         };
         if [Workload::E, Workload::Cas].contains(&args.workload) {
-            let what =
-                "workloads e and cas ask for scans and conditions, which this target has not";
+            let what = "workloads e and cas require scans and conditional writes, which this target does not support";
             return Err(usage_error(what));
         }
         let address = address.trim_end_matches('/');
@@ -481,7 +506,7 @@ fn watch(loads: &[Load], ended: &AtomicBool) {
             let all: u64 = loads.iter().map(answered).sum();
             let rate = all.saturating_sub(count) as f64 / (time - since).as_secs_f64();
             eprint!(
-                "\r{:.0} s, {all} answered, {rate:.0} a second\x1b[K",
+                "\r{:.0} s, {all} completed, {rate:.0} ops/s\x1b[K",
                 (time - begin).as_secs_f64()
             );
             before = (all, time);
@@ -652,7 +677,7 @@ fn preload(
         return Err(Failed { message: "stopped before all keys were written".to_owned(), code: 4 });
     }
     eprintln!(
-        "annulus-bench: preloaded {} keys in {:.1} s, {:.0} a second, {} errors{}",
+        "annulus-bench: preloaded {} keys in {:.1} s, {:.0} ops/s, {} errors{}",
         summary.ops,
         summary.seconds,
         summary.throughput_ops,
@@ -715,7 +740,7 @@ fn table(summary: &Summary) -> String {
         summary.workload, summary.target, summary.connections, summary.depth
     ));
     line(format_args!(
-        "{} operations in {:.2} s: {:.0} a second; {} errors ({} not started, {} may be applied)",
+        "{} operations in {:.2} s: {:.0} ops/s; {} errors ({} not started, {} may be applied)",
         summary.ops,
         summary.seconds,
         summary.throughput_ops,
@@ -725,7 +750,7 @@ fn table(summary: &Summary) -> String {
     ));
     if summary.late > 0 || summary.goodput_ops < summary.throughput_ops {
         line(format_args!(
-            "{} answers came after their deadline; in time: {:.0} a second",
+            "{} responses missed their deadline; goodput: {:.0} ops/s",
             summary.late, summary.goodput_ops
         ));
     }
@@ -752,9 +777,13 @@ fn table(summary: &Summary) -> String {
     }
     if let Some(server) = &summary.server {
         let figures = [
-            ("CPU", server.cpu_us_per_op, "us an operation"),
-            ("disk reads", server.disk_reads_per_get, "a get"),
-            ("disk writes", server.disk_write_bytes_per_user_byte, "bytes a byte of key and value"),
+            ("CPU", server.cpu_us_per_op, "us per operation"),
+            ("disk reads", server.disk_reads_per_get, "per GET"),
+            (
+                "disk writes",
+                server.disk_write_bytes_per_user_byte,
+                "bytes per byte of key and value",
+            ),
         ];
         for (name, figure, unit) in figures {
             if let Some(figure) = figure {
@@ -763,7 +792,7 @@ fn table(summary: &Summary) -> String {
         }
     }
     if let Some(wrong) = summary.wrong {
-        let first = summary.first_wrong.as_deref().unwrap_or("every value is as written");
+        let first = summary.first_wrong.as_deref().unwrap_or("all values verified");
         line(format_args!("wrong values: {wrong} ({first})"));
     }
     for (reason, count) in &summary.reasons {
@@ -773,7 +802,7 @@ fn table(summary: &Summary) -> String {
         line(format_args!("the run ended early: {lost}"));
     }
     if summary.interrupted {
-        line(format_args!("the run was stopped before its time"));
+        line(format_args!("the run was interrupted"));
     }
     text
 }

@@ -108,7 +108,7 @@ impl InOrder {
         let mut at = 0;
         while at < input.len() {
             let Some((size, reply)) = parse(&input[at..])? else { break };
-            let id = self.ids.pop_front().ok_or("a reply that nobody asked for")?;
+            let id = self.ids.pop_front().ok_or("unexpected reply without a request")?;
             done(id, reply);
             at += size;
         }

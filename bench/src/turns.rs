@@ -346,7 +346,7 @@ async fn measure(ring: &Ring, runtime: &ShardRuntime, dir: &Path, size: usize, c
         server.shard.close().await.expect("the disk works");
         let us = |nanos: u64| nanos / 1000;
         println!(
-            "{:>9} bytes, longest turn in us: put {}, get from memory {}, flush {} (the longest of \
+            "{:>9} bytes, longest loop iteration in us: put {}, get from memory {}, flush {} (the longest of \
              {count} values), get from disk {}",
             size,
             us(median(&mut puts)),
@@ -357,7 +357,7 @@ async fn measure(ring: &Ring, runtime: &ShardRuntime, dir: &Path, size: usize, c
         sent
     };
     let sent = run(ring, runtime, work, |nanos| noted.set(noted.get().max(nanos))).await;
-    assert!(sent > 2 * size as u64 * u64::from(count), "all values came back");
+    assert!(sent > 2 * size as u64 * u64::from(count), "all values were read back correctly");
 }
 
 /// Measures each size, and prints one line for each.

@@ -81,7 +81,7 @@ pub fn fetch_metrics(admin: SocketAddr) -> io::Result<String> {
     stream.take(16 << 20).read_to_string(&mut answer)?;
     if !answer.starts_with("HTTP/1.1 200") {
         let line = answer.lines().next().unwrap_or("nothing").to_owned();
-        return Err(io::Error::other(format!("GET /metrics answered: {line}")));
+        return Err(io::Error::other(format!("GET /metrics returned: {line}")));
     }
     Ok(answer)
 }

@@ -109,7 +109,7 @@ impl Book {
         let problem = match value.map(|value| read_value(name, value)) {
             None if floor == 0 => None,
             None => Some(format!("absent, but version {floor} was acknowledged")),
-            Some(None) => Some("not a value that was ever written there".to_owned()),
+            Some(None) => Some("the value was never written to this key".to_owned()),
             Some(Some(version)) if version < floor => {
                 Some(format!("version {version}, but {floor} was acknowledged"))
             }

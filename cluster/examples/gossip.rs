@@ -1,5 +1,5 @@
 //! Measures the gossip of simulated clusters: what it costs, how soon a death is known, how often
-//! a living node is taken for dead. See `docs/benchmarking/annulus-bench.md`.
+//! a living node is taken for dead. The comment on `membership::Options` lists the results.
 //!
 //! ```text
 //! cargo run --release -p annulus-cluster --example gossip -- idle [nodes ...]     bytes a second

@@ -1,5 +1,5 @@
 //! Measures placement: how long it takes and how much memory, how even it is, and how much a join
-//! moves. See `docs/benchmarking/annulus-bench.md`.
+//! moves. The comment on `CAP_PERCENT` in `ring/spread.rs` lists the results.
 //!
 //! ```text
 //! cargo run --release -p annulus-cluster --example placement -- NODES PARTITION_BITS RACKS

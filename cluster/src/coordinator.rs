@@ -210,7 +210,7 @@ impl<P> Coordinator<P> {
         }
         self.counters.writes_unavailable += 1;
         if plan_among(all_fallbacks, &is_there).is_ok() {
-            let what = "too few replicas can be reached, and those that stand in are full";
+            let what = "too few replicas are reachable, and the fallback replicas are full";
             return Err(unavailable(what));
         }
         Err(refusal)
@@ -695,7 +695,10 @@ impl<P> Coordinator<P> {
         let is_full = self.table.len() >= self.options.operations_max;
         if is_full || self.bytes >= self.options.bytes_max {
             self.counters.busy += 1;
-            return Err(Refusal::new(Status::BUSY, "too many operations wait for other servers"));
+            return Err(Refusal::new(
+                Status::BUSY,
+                "overloaded: too many operations are waiting for other nodes",
+            ));
         }
         Ok(())
     }
@@ -743,7 +746,7 @@ impl<P> Coordinator<P> {
 
 /// For replicas that are up but whose windows are full.
 fn too_much_to_do() -> Refusal {
-    Refusal::new(Status::BUSY, "the replicas of the key have too much to do")
+    Refusal::new(Status::BUSY, "the replicas of the key are overloaded")
 }
 
 #[cfg(test)]

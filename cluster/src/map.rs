@@ -141,7 +141,8 @@ impl Layout {
 pub enum Refused {
     /// Another member has the address.
     #[error(
-        "{address} is the address of member {node}: give the new node another, or `annulus replace {node}` first"
+        "{address} is already the address of node {node}; choose another address, or run `annulus replace \
+         {node}` first"
     )]
     AddressTaken {
         /// The address.
@@ -150,10 +151,10 @@ pub enum Refused {
         node: NodeId,
     },
     /// No such member.
-    #[error("{0} is no member; `annulus status` has the members")]
+    #[error("node {0} is not a member of the cluster; `annulus status` lists the nodes")]
     NoMember(NodeId),
     /// The member is leaving already, or its state does not allow the change.
-    #[error("member {node} is {state} already")]
+    #[error("node {node} is already {state}")]
     State {
         /// The member.
         node: NodeId,
@@ -162,7 +163,8 @@ pub enum Refused {
     },
     /// Too few nodes would be left.
     #[error(
-        "{left} nodes would be left, but a namespace has n={copies}: let another node join first, or lower n with `annulus ns set`"
+        "only {left} nodes would be left, but a namespace has n={copies}; add a node first, or lower n with \
+         `annulus ns set`"
     )]
     TooFew {
         /// Nodes that would be left to hold data.
@@ -172,16 +174,18 @@ pub enum Refused {
     },
     /// Too many changes while partitions still move.
     #[error(
-        "partitions still move because of {LAYOUTS_MAX} earlier changes of members or copies: try again when `annulus status` says that they have"
+        "partitions are still moving after {LAYOUTS_MAX} earlier membership or replication changes; try again \
+         when `annulus status` shows no moves"
     )]
     TooMany,
     /// A split starts only when nothing else changes.
     #[error(
-        "members change, or partitions still move: try again when `annulus status` shows neither"
+        "a membership change or partition move is in progress; try again when `annulus status` shows that it \
+         has finished"
     )]
     Unsettled,
     /// There is the maximum number of partitions.
-    #[error("there are {0} partitions a placement group, which cannot be split further")]
+    #[error("cannot split further: each placement group already has {0} partitions")]
     TooFine(u32),
 }
 

@@ -41,7 +41,12 @@ use member::{Heard, Row, State, first_incarnation};
 use probe::Prober;
 use suspicion::Bounds;
 
-/// Intervals and limits. `examples/gossip.rs` measures the effect of the defaults.
+/// Intervals and limits.
+///
+/// In simulation (`examples/gossip.rs`) with the defaults and up to 5% message loss, all nodes detect a failure
+/// in about 3 s with 3 to 10 nodes, 5.5 s with 100 and 8.5 s with 1,000. In 24 hours with 1,000 nodes, no live
+/// node was declared down at 1% loss; at 20% loss that happened 337 times. Each node sends 10 messages
+/// (2.9 kB) per second.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Options {
     /// Time between two probes of a node in good health. Default 500 ms.

@@ -2,7 +2,8 @@
 //! message loss.
 //!
 //! Invariant: each scenario follows from its seed, which it reports when it fails. The behaviour of a
-//! cluster of 1,000, and for how long nothing goes wrong, is measured by `examples/gossip.rs`.
+//! cluster of 1,000, and for how long nothing goes wrong, is measured by `examples/gossip.rs`; the
+//! figures are in the comment on `membership::Options`.
 
 #[path = "gossip/world.rs"]
 mod world;

@@ -36,7 +36,7 @@ pub enum Error {
         remedy: &'static str,
     },
     /// The disk is full or below its reserve. State: unchanged, the write has not started.
-    #[error("the disk is full: {what}; free space or add a node, writes resume by themselves")]
+    #[error("the disk is full: {what}; free space or add a node, and writes resume automatically")]
     Full {
         /// Which space, how much is left, how much is needed.
         what: String,
@@ -50,7 +50,7 @@ pub enum Error {
     },
     /// A file or directory belongs to another cluster, node or shard, or has a newer format. State:
     /// unchanged, nothing was opened.
-    #[error("{path} does not fit: {what}; {remedy}", path = path.display())]
+    #[error("{path} is incompatible: {what}; {remedy}", path = path.display())]
     Mismatch {
         /// The file or directory.
         path: PathBuf,

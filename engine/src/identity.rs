@@ -120,10 +120,10 @@ impl Copied {
 
     fn decode(file: &[u8], offset: usize) -> std::result::Result<(u64, Identity), Bad> {
         let bytes =
-            file.get(offset..offset + size_of::<Copied>()).ok_or(Bad::Damaged("cut short"))?;
+            file.get(offset..offset + size_of::<Copied>()).ok_or(Bad::Damaged("truncated"))?;
         let copy: Copied = bytemuck::pod_read_unaligned(bytes);
         if copy.magic != MAGIC {
-            return Err(Bad::Damaged("not an identity (magic)"));
+            return Err(Bad::Damaged("not an identity file (wrong magic number)"));
         }
         if copy.version > VERSION {
             return Err(Bad::Newer(copy.version));
@@ -141,7 +141,7 @@ impl Copied {
             created: WallMicros(copy.created),
         };
         if copy.version != VERSION || copy.reserved != 0 || !identity.is_possible() {
-            return Err(Bad::Damaged("impossible fields"));
+            return Err(Bad::Damaged("invalid fields"));
         }
         Ok((copy.generation, identity))
     }
@@ -155,13 +155,13 @@ impl Identity {
     /// crash leaves the directory without identity or with this one.
     pub async fn create<D: Disk>(disk: &D, dir: &Path, identity: &Identity) -> Result<()> {
         if !identity.is_possible() {
-            return Err(Error::Invalid { what: format!("no shard can be {identity:?}") });
+            return Err(Error::Invalid { what: format!("invalid shard identity {identity:?}") });
         }
         disk.create_dir(dir).await?;
         if let Some(path) = first_file(disk, dir).await? {
             return Err(Error::Mismatch {
                 path: dir.to_path_buf(),
-                what: format!("it is not empty: it holds {}", path.display()),
+                what: format!("it is not empty: it contains {}", path.display()),
                 remedy: REMEDY,
             });
         }
@@ -205,7 +205,9 @@ impl Identity {
         }) {
             return Err(Error::Mismatch {
                 path,
-                what: format!("version {newer} of the format; this program knows {VERSION}"),
+                what: format!(
+                    "unsupported format version {newer}; this release reads version {VERSION}"
+                ),
                 remedy: "open it with the newer release that wrote it",
             });
         }
@@ -223,8 +225,8 @@ impl Identity {
                     path,
                     offset: 0,
                     what: format!("both copies of the identity are damaged: {what}"),
-                    remedy: "restore the file from a snapshot; it is never made anew, because \
-                             the data could then be read with the wrong seed",
+                    remedy: "restore the file from a snapshot; it cannot be recreated, because the data could \
+                         then be read with the wrong hash seed",
                 });
             }
             [Err(Bad::Newer(_)), _] => unreachable!("refused above"),
@@ -234,7 +236,7 @@ impl Identity {
         }
         for (copy, found) in copies.iter().enumerate() {
             if !matches!(found, Ok(found) if *found == (generation, identity)) {
-                tracing::warn!(path = %path.display(), copy, "a copy of the identity is mended");
+                tracing::warn!(path = %path.display(), copy, "repaired a damaged copy of the identity");
                 write_copy(&file, &identity, generation, copy).await?;
             }
         }
@@ -266,7 +268,7 @@ impl Identity {
     /// As [`Identity::open`]; then either the old or the new identity is valid, never a mixture.
     pub async fn replace<D: Disk>(disk: &D, dir: &Path, identity: &Identity) -> Result<()> {
         if !identity.is_possible() {
-            return Err(Error::Invalid { what: format!("no shard can be {identity:?}") });
+            return Err(Error::Invalid { what: format!("invalid shard identity {identity:?}") });
         }
         // Repairs a damaged copy first, so that the one not being written is intact.
         Identity::open(disk, dir, None).await?;

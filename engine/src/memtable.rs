@@ -126,7 +126,8 @@ impl Memtable {
     }
 
     /// Prefetches the slot of this token, without waiting. Call it for all requests of a batch
-    /// before the first of them is processed, then [`Memtable::prefetch_entry`] for all.
+    /// before the first of them is processed, then [`Memtable::prefetch_entry`] for all. Even so, CPU
+    /// cache misses in the memtable take 27% of a pipelined GET and 13% of a pipelined periodic PUT.
     #[inline]
     pub fn prefetch(&self, token: Token) {
         self.directory.leaves()[self.directory.leaf_of(token)].prefetch(token);

@@ -390,11 +390,11 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             // From here on, a missing end of the log is detected.
             && let Err(error) = self.state.tables.note_logged(self.state.log.durable()).await
         {
-            tracing::warn!(%error, "the manifest does not know where the log was closed");
+            tracing::warn!(%error, "cannot record the end of the commit log in the manifest");
         }
         stage(ClosingStage::WarmList);
         if let Err(error) = self.state.save_warm_list().await {
-            tracing::warn!(%error, "the list of hot blocks was not saved: the next start is cold");
+            tracing::warn!(%error, "cannot save the list of hot blocks; the next start begins with a cold cache");
         }
         stage(ClosingStage::Closed);
         closed

@@ -74,7 +74,7 @@ pub fn of_server(text: &str) -> Result<String, String> {
     match split(text).filter(|(host, _)| !host.contains(is_odd)) {
         Some((host, port)) => Ok(join(host, port.unwrap_or(CLIENT_PORT))),
         None => Err(format!(
-            "`{text}` is no address; write HOST:PORT, such as 127.0.0.1:7301 or [::1]:7301"
+            "`{text}` is no address; expected HOST:PORT, such as 127.0.0.1:7301 or [::1]:7301"
         )),
     }
 }

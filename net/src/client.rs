@@ -286,7 +286,7 @@ impl Client {
             Some(outcome) => outcome,
             None => {
                 let addresses = self.pool.options.addresses.join(", ");
-                Err(Error::Unreachable { what: format!("none of {addresses} answered in time") })
+                Err(Error::Unreachable { what: format!("none of {addresses} responded in time") })
             }
         }
     }

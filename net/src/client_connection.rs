@@ -75,7 +75,7 @@ pub enum Unsent {
     #[error("the server's window is full")]
     WindowFull,
     /// The server is closing the connection.
-    #[error("the server takes no more requests")]
+    #[error("the server is not accepting more requests")]
     Closing,
     /// Larger than the server's limits.
     #[error("the request is larger than the server's limit of {limit} bytes")]
@@ -90,14 +90,14 @@ pub enum Unsent {
 pub enum Lost {
     /// The first bytes received are not this protocol.
     #[error(
-        "what answers there is not the clients' port of an Annulus node, which is its `--listen`, 7301 if nothing else was said: {0}"
+        "the address is not the client port of an Annulus node (`--listen`, 7301 by default): {0}"
     )]
     Stranger(String),
     /// The bytes received violate the protocol.
-    #[error("the server broke the protocol: {0}")]
+    #[error("protocol violation by the server: {0}")]
     Protocol(#[from] FrameError),
     /// A reply's body is malformed.
-    #[error("the server broke the protocol: {0}")]
+    #[error("protocol violation by the server: {0}")]
     Body(#[from] Malformed),
     /// The server refused the HELLO.
     #[error("the server refused the connection: {status}: {message}")]
@@ -108,25 +108,25 @@ pub enum Lost {
         message: String,
     },
     /// The HELLO was not answered in time.
-    #[error("the server did not answer the HELLO in time")]
+    #[error("the server did not respond to HELLO in time")]
     NoWelcome,
 }
 
 /// Describes the port for other nodes, in errors.
-const PEERS_PORT: &str = "it is the peers' port of a node, its `--peer-listen`, for other nodes";
+const PEERS_PORT: &str = "it is the peer port of a node (`--peer-listen`)";
 
 /// Identifies a server of another protocol by the first bytes of its answer to a HELLO.
 #[must_use]
 pub(crate) fn who_answers(bytes: &[u8]) -> Option<&'static str> {
     const STRANGERS: &[(&[u8], &str)] = &[
-        (b"HTTP/", "it is an HTTP server, such as the admin port of a node, its `--admin-listen`"),
+        (b"HTTP/", "it is an HTTP server, such as the admin port of a node (`--admin-listen`)"),
         (b"-ERR", "it is a Redis server"),
         (b"-NOAUTH", "it is a Redis server"),
         (b"-DENIED", "it is a Redis server"),
         (b"SSH-", "it is an SSH server"),
         (b"ERROR\r\n", "it is a memcached server"),
         (b"220 ", "it is a mail or file server"),
-        (b"\x15\x03", "it is a server that wants TLS, which no node of this version does"),
+        (b"\x15\x03", "it is a server that requires TLS; connect with `--tls-ca` or a login"),
     ];
     let known = STRANGERS.iter().find(|(begin, _)| bytes.starts_with(begin));
     // MySQL sends first: a packet of up to 255 bytes, number 0, protocol 10.
@@ -411,7 +411,7 @@ impl ClientConnection {
         }
         let id = header.request_id;
         let Some(pending) = self.pending.remove(&id) else {
-            return Err(Malformed("reply to a request that was not made").into());
+            return Err(Malformed("reply to an unknown request").into());
         };
         self.pending_bytes -= pending.cost as usize;
         self.window = header.time_or_window.max(1);
@@ -419,7 +419,7 @@ impl ClientConnection {
             visit(Event::OldMap { known: pending.known });
         }
         if header.opcode & !REPLY != pending.opcode {
-            return Err(Malformed("reply with another opcode than its request").into());
+            return Err(Malformed("the opcode of a reply does not match its request").into());
         }
         if pending.given_up {
             return Ok(());
@@ -432,7 +432,9 @@ impl ClientConnection {
             }
             let welcome = Welcome::decode(body)?;
             if !self.versions.include(welcome.version) {
-                return Err(Malformed("the server speaks a version that was not offered").into());
+                return Err(
+                    Malformed("the server chose a protocol version that was not offered").into()
+                );
             }
             self.open(&welcome);
             visit(Event::Welcome(welcome));

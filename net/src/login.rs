@@ -70,7 +70,7 @@ impl FromStr for Login {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Login, &'static str> {
-        let form = "a login is a line such as annulus://NAME:SECRET@HOST:PORT, as `annulus user add` printed it";
+        let form = "invalid login: expected annulus://NAME:SECRET@HOST:PORT, as printed by `annulus user add`";
         let (who, addresses) = text
             .trim()
             .strip_prefix(LOGIN_SCHEME)

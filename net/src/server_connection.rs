@@ -417,7 +417,8 @@ impl ServerConnection {
             while let Some(FrameHeader { request_id, opcode, .. }) = self.reassembly.forget_any() {
                 self.state.longs.end(request_id);
                 let ticket = Ticket::new(request_id, opcode);
-                let busy = Failure::new(Status::BUSY, "no room for a long request in time");
+                let busy =
+                    Failure::new(Status::BUSY, "timed out waiting for memory for a large request");
                 self.replies(out).failure(ticket, &busy);
             }
         }
@@ -531,19 +532,27 @@ impl ServerConnection {
         let waits_for_hello = !self.greeted && self.denied.is_none();
         [
             self.denied.map(|(since, reason)| due(since, DENIED_MS, reason)),
-            waits_for_hello.then(|| due(self.opened, options.hello_timeout_ms, "no HELLO in time")),
+            waits_for_hello
+                .then(|| due(self.opened, options.hello_timeout_ms, "timed out waiting for HELLO")),
             self.partial_since.and_then(sent_since).map(|since| {
-                due(since, options.frame_timeout_ms, "a frame was not finished in time")
+                due(since, options.frame_timeout_ms, "timed out waiting for the rest of a frame")
             }),
             oldest_slices.map(|since| {
-                due(since, options.message_timeout_ms, "a long message was not finished in time")
+                due(
+                    since,
+                    options.message_timeout_ms,
+                    "timed out waiting for the rest of a large message",
+                )
             }),
             self.stalled_since.map(|since| {
-                due(since, options.stall_timeout_ms, "answers were not taken in time")
+                due(
+                    since,
+                    options.stall_timeout_ms,
+                    "timed out waiting for the client to read responses",
+                )
             }),
-            (options.idle_timeout_ms > 0 && self.greeted && self.state.in_flight == 0).then(|| {
-                due(self.used_at, options.idle_timeout_ms, "no request for the idle time-out")
-            }),
+            (options.idle_timeout_ms > 0 && self.greeted && self.state.in_flight == 0)
+                .then(|| due(self.used_at, options.idle_timeout_ms, "idle timeout")),
         ]
     }
 
@@ -568,8 +577,8 @@ impl Close {
     #[cold]
     fn of(error: FrameError) -> Close {
         let reason = match error {
-            FrameError::HeaderChecksum => "frame header fails its checksum",
-            FrameError::BodyChecksum => "frame body fails its checksum",
+            FrameError::HeaderChecksum => "frame header checksum mismatch",
+            FrameError::BodyChecksum => "frame body checksum mismatch",
             FrameError::BodyTooBig => "frame body is larger than the limit",
             FrameError::UnknownFlags => "frame has unknown flags",
             FrameError::BadSlice => "slice does not continue its message",
@@ -619,8 +628,9 @@ fn greet(replies: &mut Replies<'_>, frame: &Frame<'_>, facts: &ServerFacts) -> G
     let spoken = facts.options.versions;
     if spoken.common(hello.versions()).is_none() {
         let theirs = hello.versions();
-        let reason =
-            format!("no common protocol version: you speak {theirs}, this server {spoken}");
+        let reason = format!(
+            "no common protocol version: the client supports {theirs}, this server supports {spoken}"
+        );
         return Greeting::Close(Close { status: Status::UNSUPPORTED, reason: reason.into() });
     }
     if hello.cluster != 0 && hello.cluster != welcome.cluster {
@@ -674,7 +684,7 @@ fn gather(
             let total = replies.state.budget.total();
             if size > total {
                 reassembly.forget(id);
-                let what = "the request is longer than the memory for requests (`memory`)";
+                let what = "the request exceeds the memory budget for requests (`memory`)";
                 let failure = Failure::new(Status::TOO_BIG, what).detail(total as u64);
                 replies.refuse(&refusal(), &failure);
                 return Ok(None);
@@ -686,7 +696,7 @@ fn gather(
             }
             reassembly.forget(id);
             replies.state.longs.end(id);
-            let busy = Failure::new(Status::BUSY, "no room for another long request");
+            let busy = Failure::new(Status::BUSY, "not enough memory for another large request");
             match admitted {
                 true => replies.failure(refusal(), &busy),
                 false => replies.refuse(&refusal(), &busy),
@@ -718,7 +728,7 @@ fn gather(
             Ok(None)
         }
         Gathered::NoRoom => {
-            let busy = Failure::new(Status::BUSY, "too many long requests at once");
+            let busy = Failure::new(Status::BUSY, "too many concurrent large requests");
             replies.refuse(&refusal(), &busy);
             Ok(None)
         }

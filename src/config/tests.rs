@@ -171,7 +171,7 @@ fn values_out_of_range_are_refused_with_the_range() {
         ("--cores x", "list of cores"),
         ("--listen 7301", "HOST:PORT"),
         ("--listen 127.0.0.1:7302", "must differ"),
-        ("--memory 20MiB", "does not suffice"),
+        ("--memory 20MiB", "is not enough"),
         ("--rack a/b", "rack"),
         ("--join nowhere", "HOST:PORT"),
         ("--memory lots", "64MiB"),

@@ -41,7 +41,7 @@ pub struct OpenFile {
 }
 
 fn refused<T>(path: &Path) -> Result<T> {
-    let source = io::Error::new(io::ErrorKind::ReadOnlyFilesystem, "inspection only reads");
+    let source = io::Error::new(io::ErrorKind::ReadOnlyFilesystem, "inspection is read-only");
     Err(Error::io("change", path, source))
 }
 

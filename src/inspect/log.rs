@@ -48,7 +48,10 @@ fn open(path: &Path) -> Result<Segment, Error> {
         if header.version > VERSION {
             return Err(Error::Mismatch {
                 path: path.to_path_buf(),
-                what: format!("version {} of the log format; this is {VERSION}", header.version),
+                what: format!(
+                    "unsupported log format version {}; this release reads version {VERSION}",
+                    header.version
+                ),
                 remedy: "inspect it with the newer release that wrote it",
             });
         }
@@ -74,7 +77,7 @@ impl Segment {
             }),
         )?;
         if self.len < header.size {
-            let what = format!("cut short: {} bytes are left of {}", self.len, header.size);
+            let what = format!("truncated to {} of {} bytes", self.len, header.size);
             report.damage(&Error::corrupt(path, self.len, what))?;
         }
         let mut offset = SEGMENT_HEADER_SIZE as u64;
@@ -86,7 +89,7 @@ impl Segment {
                 Err(why) => break why,
             };
             if next.is_some_and(|next| next.0 != batch.first) {
-                break Invalid("another record than the next");
+                break Invalid("unexpected record number");
             }
             if let Err(why) = self.print_batch(path, &batch, &bytes, report)? {
                 break why;
@@ -147,7 +150,11 @@ impl Segment {
             count += 1;
         }
         let complete = count == batch.count;
-        Ok(if complete { Ok(()) } else { Err(Invalid("fewer records than the batch says")) })
+        Ok(if complete {
+            Ok(())
+        } else {
+            Err(Invalid("fewer records than the batch header declares"))
+        })
     }
 
     /// Reports what the end is: the regular end, a torn tail, or damage.

@@ -173,7 +173,7 @@ impl<'a, W: Write> Report<'a, W> {
                 }))?;
             } else {
                 let verdict = if damages == 0 {
-                    "all whole".to_owned()
+                    "no damage found".to_owned()
                 } else {
                     format!("{damages} DAMAGED")
                 };

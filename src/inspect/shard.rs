@@ -28,7 +28,7 @@ const TABLE_DIR: &str = "table";
 /// Prints a shard's directory.
 pub(super) fn inspect<W: Write>(dir: &Path, report: &mut Report<'_, W>) -> io::Result<()> {
     let Some(identity) = inspect_identity(&dir.join(identity::FILE_NAME), report)? else {
-        return report.note(dir, "without an identity nothing here can be checked");
+        return report.note(dir, "the shard cannot be checked without its identity");
     };
     let owner = Owner::of(&identity);
     let names = list(dir, report)?;
@@ -90,11 +90,11 @@ pub(super) fn inspect_manifest<W: Write>(
         }),
     )?;
     if replayed.repaired > 0 {
-        let what = format!("{} damaged sectors, each with a whole twin", replayed.repaired);
+        let what = format!("{} damaged sectors, each with an intact copy", replayed.repaired);
         report.damage(&Error::corrupt(path, 0, what))?;
     }
     if replayed.torn {
-        report.note(path, "ends in an edit that was never finished; the next start removes it")?;
+        report.note(path, "ends with an incomplete edit, which the next start removes")?;
     }
     if report.shows_records() {
         for (offset, edit) in &replayed.edits {
@@ -143,18 +143,18 @@ fn inspect_tables<W: Write>(
             }
             Ok(meta) => {
                 let len = meta.len();
-                let what = format!("the manifest says {size} bytes, the file has {len}");
+                let what = format!("the file has {len} bytes, but the manifest records {size}");
                 report.damage(&Error::corrupt(&path, len.min(size), what))?;
             }
             Err(error) => {
-                let what = format!("the manifest names this table: {error}");
+                let what = format!("cannot open a table that the manifest lists: {error}");
                 report.damage(&Error::corrupt(&path, 0, what))?;
             }
         }
     }
     for id in found.iter().filter(|id| !live.contains_key(id)) {
         let path = dir.join(id.file_name());
-        report.note(&path, "no manifest names this table; the next start removes it")?;
+        report.note(&path, "the table is not in the manifest; the next start removes it")?;
     }
     Ok(())
 }

@@ -127,7 +127,7 @@ fn a_whole_directory_is_whole() {
     let store = Store::new();
     let (whole, text) = verify(store.dir.path());
     assert!(whole, "{text}");
-    for kind in ["identity", "manifest", "table", "log", "namespaces", "all whole"] {
+    for kind in ["identity", "manifest", "table", "log", "namespaces", "no damage found"] {
         assert!(text.contains(kind), "{kind} is missing: {text}");
     }
 }
@@ -226,10 +226,10 @@ fn missing_and_left_over_tables_are_told_apart() {
     let table = store.table();
     fs::copy(&table, table.with_file_name("0000099999.sst")).unwrap();
     let (whole, text) = verify(store.dir.path());
-    assert!(whole && text.contains("no manifest names this table"), "{text}");
+    assert!(whole && text.contains("the table is not in the manifest"), "{text}");
     fs::remove_file(&table).unwrap();
     let (whole, text) = verify(store.dir.path());
-    assert!(!whole && text.contains("the manifest names this table"), "{text}");
+    assert!(!whole && text.contains("a table that the manifest lists"), "{text}");
 }
 
 #[test]
@@ -243,7 +243,7 @@ fn single_files_are_read_by_name_or_by_their_first_bytes() {
     let alone = store.path("0000000001.sst");
     fs::copy(store.table(), &alone).unwrap();
     let error = run(&alone, Options::default(), &mut Vec::new()).unwrap_err().to_string();
-    assert!(error.contains("beside the IDENTITY"), "{error}");
+    assert!(error.contains("outside its shard directory"), "{error}");
     fs::write(store.path("notes.txt"), "hello").unwrap();
     assert!(run(&store.path("notes.txt"), Options::default(), &mut Vec::new()).is_err());
     assert!(run(&store.path("nothing"), Options::default(), &mut Vec::new()).is_err());
@@ -306,7 +306,7 @@ fn registers_are_shown_with_what_was_promised_and_accepted() {
     let alone = elsewhere.path().join("REGISTERS");
     fs::copy(&path, &alone).unwrap();
     let error = run(&alone, Options::default(), &mut Vec::new()).unwrap_err().to_string();
-    assert!(error.contains("beside a shard"), "{error}");
+    assert!(error.contains("outside its data directory"), "{error}");
 }
 
 #[test]

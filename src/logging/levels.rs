@@ -56,8 +56,8 @@ pub(crate) fn check(text: &str) -> Result<String, String> {
         };
         if !means_something {
             return Err(format!(
-                "log-level: `{}` is neither a level nor MODULE=LEVEL; levels are error, warn, info, \
-                 debug, trace and off, also per module: info,annulus_engine=debug",
+                "invalid log-level `{}`: expected error, warn, info, debug, trace, off or MODULE=LEVEL, for \
+                 example info,annulus_engine=debug",
                 part.escape_debug()
             ));
         }

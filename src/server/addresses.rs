@@ -92,7 +92,7 @@ fn look_up(node: &Node) {
             Ok(Some(address)) => found.push((name, address)),
             Ok(None) => node.want_names(),
             Err(error) => {
-                tracing::warn!(name, %error, "where a member is cannot be found out yet");
+                tracing::warn!(name, %error, "cannot resolve the address of a node yet");
                 node.want_names();
             }
         }

@@ -94,7 +94,7 @@ impl Admission {
         if self.is_admitted() && self.is_dirty.swap(false, Ordering::AcqRel) {
             let boots = self.boots.read().expect("no holder of this lock panics").clone();
             if let Err(what) = boots.save(dir) {
-                tracing::warn!(what, "what is known of other nodes' starts was not kept");
+                tracing::warn!(what, "cannot save the boot epochs of other nodes");
                 self.is_dirty.store(true, Ordering::Release);
             }
         }
@@ -104,17 +104,17 @@ impl Admission {
 /// What to do with a copy, for messages.
 fn remedy(node: NodeId) -> String {
     format!(
-        "To bring node {node} back, give it up with `annulus replace {node}` at a member that runs, and start \
-         another with a new --data-dir and --join: it gets everything from the others. To look at what the copy \
-         holds, start it with --standalone: it opens apart from its cluster"
+        "If a majority of the nodes is up, run `annulus replace {node}` on one of them, then start a node with \
+         a new --data-dir and --join; it receives the data from the others. Otherwise, or to read the data in \
+         the copy, start it with --standalone, which permanently separates it from its cluster"
     )
 }
 
 /// The error for a data directory that is a copy.
 pub(super) fn refusal(dir: &Path, node: NodeId, what: &str) -> String {
     format!(
-        "{} is a copy of the data directory of node {node}: {what}. It is not started, because it would \
-         take the node's place with what is old. {}",
+        "{} is a copy of the data directory of node {node}: {what}. Starting it would replace the node with \
+         outdated data. {}",
         dir.display(),
         remedy(node)
     )
@@ -128,14 +128,14 @@ pub(super) fn refuse(node: &Node, what: &str) {
 
 /// The reason if a member remembers a later state of the node.
 pub(super) fn outdated(by: NodeId) -> String {
-    format!("the node has gone on since it was made, which node {by} remembers")
+    format!("node {by} has seen a later state of the node")
 }
 
 /// Refuses a snapshot of one of several members. It has no boot epoch, as no node has ever used it.
 pub(super) fn refuse_snapshot(dir: &Path, map: &ClusterMap, own: NodeId) -> Result<(), String> {
     match map.members.len() {
         0 | 1 => Ok(()),
-        _ => Err(refusal(dir, own, "a snapshot, which no node has used yet")),
+        _ => Err(refusal(dir, own, "it is a snapshot")),
     }
 }
 
@@ -155,7 +155,8 @@ pub(super) async fn open_apart(
     if kept.map().is_none_or(|map| map.members.len() == 1) {
         return Ok(kept);
     }
-    let apart = kept.apart(own).ok_or_else(|| format!("node {own} is no member of its cluster"))?;
+    let apart =
+        kept.apart(own).ok_or_else(|| format!("node {own} is not a member of its cluster"))?;
     // What it has promised to the other members does not apply here.
     match std::fs::remove_file(dir.join(acceptor::FILE_NAME)) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
@@ -164,7 +165,7 @@ pub(super) async fn open_apart(
         _ => {}
     }
     apart.save(disk, dir).await.map_err(|error| error.to_string())?;
-    tracing::info!(dir = %dir.display(), "opened apart from its cluster, as one node");
+    tracing::info!(dir = %dir.display(), "opened as a standalone node, separate from its cluster");
     Ok(apart)
 }
 
@@ -241,7 +242,11 @@ fn roll_call(node: &Node, shards: &BTreeMap<u32, PeerFacts>) -> Result<(), Strin
             let answered = asking.into_iter();
             answered.map(|(id, it)| (id, it.join().unwrap_or(Answer::Silent))).collect()
         });
-        tracing::debug!(round, ?answers, "roll call");
+        tracing::debug!(
+            round,
+            ?answers,
+            "checked with the other nodes whether this directory is a copy"
+        );
         let count = |wanted| answers.iter().filter(|(_, answer)| *answer == wanted).count();
         match answers.iter().max_by_key(|(_, answer)| *answer) {
             Some((by, Answer::Copy)) => return refuse(&outdated(*by)),
@@ -253,11 +258,13 @@ fn roll_call(node: &Node, shards: &BTreeMap<u32, PeerFacts>) -> Result<(), Strin
                 let silent_ms = silent.min().unwrap_or(u32::MAX);
                 spoke += u32::from(silent_ms.saturating_add(MARGIN_MS) < round * PAUSE_MS);
                 if spoke >= 2 || round + 1 == ROUNDS_MAX {
-                    return refuse(&format!("the node runs, and node {by} is connected with it"));
+                    return refuse(&format!(
+                        "the node is already running and connected to node {by}"
+                    ));
                 }
             }
             _ if count(Answer::Fine) == 0 && count(Answer::Strange) >= 2 => {
-                return refuse("all members that answer have gone on without it");
+                return refuse("all nodes that responded have continued without it");
             }
             _ => return Ok(()),
         }

@@ -4,6 +4,9 @@
 //! buffers of that length come from its heaps, where the records between them keep their pages in the process
 //! for ever. And it returns only memory that is free at the end of a heap (mallopt(3), malloc_trim(3)).
 //!
+//! Huge pages are not requested. They save about 7% of the CPU time of a pipelined GET, but the page fault that
+//! fills one can stall a shard.
+//!
 //! Invariant: nothing here is called by a shard's thread.
 
 use std::sync::Arc;

@@ -126,7 +126,7 @@ impl Services {
 
     pub(super) async fn read_backup(&self, read: &BackupRead) -> Reply {
         if !is_file_of_backup(&read.file) || read.size > READ_SIZE_MAX {
-            let what = format!("{} is no file of a backup", read.file.escape_debug());
+            let what = format!("{} is not a backup file", read.file.escape_debug());
             return Err((Status::BAD_REQUEST, what));
         }
         let dir = directory_of(&self.node, read.node, &read.name)?;

@@ -70,7 +70,7 @@ fn contain_panics(node: &Arc<Node>) {
         if let Some(node) = node.upgrade() {
             report_stop(
                 &node,
-                "an internal error, which the log shows; check the bucket's credentials and endpoint",
+                "internal error; see the log, and check the bucket's credentials and endpoint",
             );
         }
         loop {
@@ -163,7 +163,7 @@ impl<'a> Scheduler<'a> {
             health.backup_error = due.as_ref().err().map(Trouble::to_string)
         });
         due.unwrap_or_else(|trouble| {
-            tracing::warn!(%trouble, "no backup was made; it is tried again");
+            tracing::warn!(%trouble, "backup failed; retrying");
             self.target.take();
             pause_after(&trouble)
         })
@@ -209,11 +209,11 @@ impl<'a> Scheduler<'a> {
                 health.archive_error = None;
             }),
             Err(trouble) => {
-                tracing::warn!(%trouble, "the archive lacks the last writes");
+                tracing::warn!(%trouble, "the archive is missing the final writes");
                 self.node.update_backups(|health| {
                     health.archived.get_or_insert(began);
                     health.archive_error =
-                        Some(format!("the archive lacks the latest writes: {trouble}"));
+                        Some(format!("the archive is missing the latest writes: {trouble}"));
                 });
             }
         }

@@ -107,7 +107,7 @@ impl Certificates {
                 && let Some(days) = reminder.look(end, now())
             {
                 let file = self.cert.display();
-                tracing::warn!(%file, days, "the certificate ends soon: replace tls-cert and tls-key");
+                tracing::warn!(%file, days, "the certificate expires soon; replace tls-cert and tls-key");
             }
             crate::server::pause(LOOK);
             let changed = self.changed();
@@ -119,9 +119,11 @@ impl Certificates {
                 Ok(found) => {
                     self.end.store(end_of(&found), Ordering::Relaxed);
                     *self.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(found);
-                    tracing::info!("new connections get the new certificate");
+                    tracing::info!("reloaded the certificate for new connections");
                 }
-                Err(what) => tracing::warn!(what, "the certificate is not replaced"),
+                Err(what) => {
+                    tracing::warn!(what, "cannot reload the certificate; keeping the previous one")
+                }
             }
         }
     }

@@ -189,7 +189,7 @@ pub(super) async fn claim(
             tracing::info!(
                 known,
                 now,
-                "this node has a new address: it is sent to the other nodes"
+                "this node has a new address; announcing it to the other nodes"
             );
             node.note_new_peer_address(now);
         }
@@ -257,7 +257,7 @@ fn secret(dir: &Path, must_exist: bool, key: &ClusterKey) -> Result<ContextSecre
         return Ok(found);
     }
     if must_exist {
-        tracing::warn!("the secret is gone: contexts given out before are refused");
+        tracing::warn!("the context secret is missing; contexts issued earlier will be rejected");
     }
     let secret = key.secret();
     let bytes = [secret[0].to_le_bytes(), secret[1].to_le_bytes()].concat();
@@ -375,8 +375,8 @@ fn check_member(
     let is_other = found.cluster != key.cluster() || found.hash_seed != key.hash_seed();
     if is_other && schema.map().is_some_and(|map| map.members.len() == 1) {
         tracing::warn!(
-            "the data was made with another cluster key, or with none: nodes that join need that one \
-             (cluster-key-file)"
+            "the data was created with a different cluster key or without one; joining nodes need the original \
+             cluster-key-file"
         );
     } else if is_other {
         return Err(format!(

@@ -94,8 +94,8 @@ pub(super) fn explain(dir: &Path, error: &Error) -> String {
     let place = dir.display();
     match source.kind() {
         io::ErrorKind::ReadOnlyFilesystem => format!(
-            "{place} is on a file system that is mounted read-only: mount it for writing (if the kernel \
-             did that after an error, `dmesg` says so), or choose another with --data-dir"
+            "{place} is on a read-only file system; remount it for writing (check `dmesg` for disk errors), or \
+             choose another directory with --data-dir"
         ),
         io::ErrorKind::PermissionDenied => {
             // SAFETY: no arguments, never fails.
@@ -103,9 +103,8 @@ pub(super) fn explain(dir: &Path, error: &Error) -> String {
             let nearest = path.ancestors().find_map(|path| Some((path, path.metadata().ok()?)));
             match nearest {
                 Some((path, found)) if found.uid() != own => format!(
-                    "{error}: {} belongs to user {}, and this process runs as user {own}: run it as \
-                     that user, or give the directory and all in it to this one (chown -R {own} \
-                     {place})",
+                    "{error}: {} belongs to user {}, but this process runs as user {own}; run it as the owner, \
+                     or change the owner (chown -R {own} {place})",
                     path.display(),
                     found.uid()
                 ),
@@ -120,11 +119,11 @@ pub(super) fn explain(dir: &Path, error: &Error) -> String {
         }
         io::ErrorKind::AlreadyExists | io::ErrorKind::NotADirectory => {
             let is_link = dir.is_symlink() && !dir.exists();
-            let what = if is_link { "a link to what is not there" } else { "no directory" };
-            format!("{place} is {what}: choose another with --data-dir")
+            let what = if is_link { "a broken symbolic link" } else { "not a directory" };
+            format!("{place} is {what}; choose another directory with --data-dir")
         }
         _ if error.is_full() => {
-            format!("{error}: the disk is full, and a node needs a little room to start")
+            format!("{error}: the disk is full; free some space so that the node can start")
         }
         _ => error.to_string(),
     }
@@ -141,8 +140,8 @@ fn warn_of_owner(dir: &Path) {
     {
         tracing::warn!(
             dir = %dir.display(),
-            "the data belongs to user {}, and this process runs as user {own}: files made now can only \
-             be opened by user {own}",
+            "the data belongs to user {}, but this process runs as user {own}; new files will be accessible \
+             only to user {own}",
             found.uid()
         );
     }
@@ -158,13 +157,13 @@ mod tests {
         let io =
             |errno| Error::io("open", dir.path().join("LOCK"), io::Error::from_raw_os_error(errno));
         let said = |errno| explain(dir.path(), &io(errno));
-        assert!(said(libc::EROFS).contains("mounted read-only"), "{}", said(libc::EROFS));
+        assert!(said(libc::EROFS).contains("read-only file system"), "{}", said(libc::EROFS));
         assert!(said(libc::EACCES).contains("mode "), "{}", said(libc::EACCES));
         assert!(said(libc::EDQUOT).contains("the disk is full"), "{}", said(libc::EDQUOT));
         let link = dir.path().join("link");
         std::os::unix::fs::symlink(dir.path().join("gone"), &link).expect("a link");
         let error =
             Error::io("create directory", &link, io::Error::from_raw_os_error(libc::EEXIST));
-        assert!(explain(&link, &error).contains("a link to what is not there"));
+        assert!(explain(&link, &error).contains("a broken symbolic link"));
     }
 }

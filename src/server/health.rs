@@ -184,7 +184,7 @@ impl fmt::Display for ShardHealth {
             Phase::Drained => {
                 write!(
                     f,
-                    "drained: waits for the other shards, {} bytes unsent",
+                    "drained: waiting for the other shards, {} bytes unsent",
                     of(&self.unsent_bytes)
                 )
             }

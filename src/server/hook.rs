@@ -50,10 +50,10 @@ impl Hook {
         if let Some((child, began)) = &mut self.running {
             match child.try_wait() {
                 Ok(None) if now.saturating_sub(*began) < LIMIT => return,
-                Ok(Some(status)) if status.success() => tracing::info!("the scale hook has ended"),
-                Ok(Some(status)) => tracing::warn!(%status, "the scale hook has failed"),
+                Ok(Some(status)) if status.success() => tracing::info!("the scale hook finished"),
+                Ok(Some(status)) => tracing::warn!(%status, "the scale hook failed"),
                 Ok(None) | Err(_) => {
-                    tracing::warn!("the scale hook takes too long, and is ended");
+                    tracing::warn!("the scale hook timed out; killing it");
                     // It may just have ended; then there is nothing to do.
                     let _ = child.kill();
                     let _ = child.wait();
@@ -68,7 +68,7 @@ impl Hook {
         match self.start(wish, youngest, address) {
             Ok(child) => self.running = Some((child, now)),
             Err(error) => {
-                tracing::warn!(program = %self.program.display(), %error, "the scale hook does not start");
+                tracing::warn!(program = %self.program.display(), %error, "cannot start the scale hook");
                 self.next = now + self.pause;
             }
         }
@@ -117,7 +117,7 @@ fn listen(said: io::PipeReader) {
     // An endless line is split; an error ends the output.
     while let Ok(1..) = said.by_ref().take(LINE_MAX).read_until(b'\n', &mut line) {
         let text = String::from_utf8_lossy(&line);
-        tracing::info!(line = text.trim_end(), "the scale hook says");
+        tracing::info!(line = text.trim_end(), "scale hook output");
         line.clear();
     }
 }

@@ -88,7 +88,7 @@ pub(super) fn join(node: &Node, disk_free: u64) -> Result<Begun, String> {
     let bytes = STANDARD.decode(&joined.catalogue_base64).map_err(|e| failed(e.to_string()))?;
     let path = config.data_dir.join(annulus_node::metadata::namespaces::FILE_NAME);
     let schema = Schema::decode(&bytes, &path).map_err(|error| failed(error.to_string()))?;
-    tracing::info!(node = joined.id, "this node has joined the cluster");
+    tracing::info!(node = joined.id, "joined the cluster");
     Ok(Begun { schema, own: OriginId(joined.id), shard_count: Some(shards) })
 }
 
@@ -100,7 +100,7 @@ fn reach(options: &ClientOptions, access: &Access) -> annulus_net::client::Resul
             Ok(client) => return Ok(client),
             // It will not get better by itself: the login is unknown, or over.
             Err(error) if error.to_string().contains("DENIED") => return Err(error),
-            Err(error) => tracing::info!(%error, "no member answers yet"),
+            Err(error) => tracing::info!(%error, "waiting for a node of the cluster to respond"),
         }
         crate::server::pause(PAUSE);
     }

@@ -367,11 +367,7 @@ impl LinkSet {
             Err(refusal) => {
                 if refusal == PeerRefusal::Version {
                     let (node, said) = (link.target.node.0, dialer.farewell());
-                    tracing::error!(
-                        node,
-                        said,
-                        "start the older of the two with the newer version"
-                    );
+                    tracing::error!(node, said, "upgrade the older of the two nodes");
                 }
                 let is_copy = dialer.is_copy();
                 connections.abort(id);
@@ -623,7 +619,7 @@ impl LinkSet {
                 tracing::info!(
                     node = peer.node.0,
                     address = peer.address.map(display),
-                    "linked to node"
+                    "connected to node"
                 );
                 peer.told = None;
                 self.changes.push(LinkChange::Up(peer.node, shard_count));
@@ -648,7 +644,8 @@ impl LinkSet {
         let peer = &mut self.peers[peer];
         if peer.told != Some(ended) {
             peer.told = Some(ended);
-            tracing::warn!(node = peer.node.0, address = peer.address.map(display), reason = %ended, "no link to node");
+            tracing::warn!(node = peer.node.0, address = peer.address.map(display), reason = %ended, "cannot \
+                 connect to node");
         }
     }
 }

@@ -478,7 +478,7 @@ impl Source for Node {
             State::Serving => match self.clock_off_us() {
                 0 => Ok(()),
                 off => Err(format!(
-                    "this host's clock is {}: reads are served, writes refused until it is right",
+                    "this host's clock is {}: reads are served, but writes are refused until it is corrected",
                     off_by(off)
                 )),
             },

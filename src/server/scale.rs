@@ -66,7 +66,11 @@ async fn look_after(node: &Node) {
         let wish = scaler.look(Instant(nanos(now)), &members, copies, map.is_settled());
         node.note_scale(load, wish.nodes);
         if wish != wished {
-            tracing::info!(scale_wanted = wish.nodes, why = wish.why, "nodes wanted");
+            tracing::info!(
+                scale_wanted = wish.nodes,
+                why = wish.why,
+                "scaling recommendation changed"
+            );
             wished = wish;
         }
         if let Some(hook) = &mut hook {

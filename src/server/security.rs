@@ -40,8 +40,8 @@ use crate::config::Config;
 use crate::server::certificates::Certificates;
 use crate::server::security::tickets::Tickets;
 
-const NO_TLS: &str = "this cluster is reached by TLS and with a login: set ANNULUS_LOGIN to what `annulus user add` \
-                      has printed, with a driver that supports it";
+const NO_TLS: &str = "this cluster requires TLS and a login; set ANNULUS_LOGIN to the login that `annulus user \
+     add` printed, and use a driver that supports logins";
 
 /// [`tls::ALPN`] as text.
 const CLIENTS: &str = "annulus";
@@ -196,7 +196,7 @@ impl ClientCertVerifier for AnyClient {
 }
 
 fn no_secret() -> Error {
-    Error::General("this node does not know the cluster's secret".to_owned())
+    Error::General("this node does not have the cluster secret".to_owned())
 }
 
 impl ServerCertVerifier for ForPeers {
@@ -360,7 +360,7 @@ impl Security {
     /// For the port of Redis clients; `None` if there is no certificate.
     pub(super) fn for_redis(&self) -> Option<DoorTls> {
         let refusal = match self.guards.redis {
-            true => b"-DENIED this cluster is reached by TLS\r\n".to_vec(),
+            true => b"-DENIED this cluster requires TLS\r\n".to_vec(),
             false => Vec::new(),
         };
         Some(DoorTls { refusal, server: Arc::clone(&self.redis), ..self.for_clients()? })

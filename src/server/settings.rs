@@ -66,7 +66,7 @@ impl Settings {
             now.0.set(name, value)?
         };
         self.take(&flags)?;
-        tracing::info!(option = name, value, "an option was changed");
+        tracing::info!(option = name, value, "changed an option");
         Ok(())
     }
 
@@ -74,7 +74,7 @@ impl Settings {
     pub(super) fn reload(&self) {
         let Source { given, file } = self.source.clone();
         let Some(file) = file else {
-            return tracing::info!("there is no configuration file to read again");
+            return tracing::info!("no configuration file to reload");
         };
         let before = self.now.read().unwrap_or_else(PoisonError::into_inner).0.clone();
         let read = given.over_file(Some(&file)).and_then(|flags| {
@@ -85,14 +85,16 @@ impl Settings {
             Ok(flags) => {
                 let left = Config::left_for_a_restart(&before, &flags).join(", ");
                 match left.is_empty() {
-                    true => tracing::info!("the configuration was read again"),
+                    true => tracing::info!("reloaded the configuration"),
                     false => tracing::warn!(
                         options = left,
-                        "the configuration was read again; these options change at the next start"
+                        "reloaded the configuration; some options require a restart"
                     ),
                 }
             }
-            Err(what) => tracing::error!(what, "the configuration was left as it was"),
+            Err(what) => {
+                tracing::error!(what, "cannot reload the configuration; keeping the previous one")
+            }
         }
     }
 }

@@ -117,7 +117,7 @@ pub(crate) async fn run(
     };
     let mut sockets = Sockets::new(&ring, listener, limits).map_err(text)?;
     let full = format!(
-        "the node serves as many connections as it may, {} (`connections-max`)",
+        "too many connections: the limit is {} (`connections-max`)",
         budget.connections_max
     );
     let farewell = server_connection::farewell(Status::BUSY, &full);

@@ -50,7 +50,7 @@ impl Watch {
             if health.turned() != *turned || !health.takes_turns() {
                 (*turned, *looks) = (health.turned(), 0);
                 if health.tell(false) {
-                    tracing::warn!(shard, doing = %health, "the shard takes turns again");
+                    tracing::warn!(shard, doing = %health, "the shard is responsive again");
                 }
                 continue;
             }
@@ -62,8 +62,7 @@ impl Watch {
                     shard,
                     seconds = *looks,
                     doing = %health,
-                    "the shard has taken no turn though it was woken: its thread is held up, by \
-                     the system or by work that does not give way"
+                    "the shard is stalled: its thread is blocked by the system or by a task that does not yield"
                 );
             }
         }
@@ -116,7 +115,7 @@ impl StopWatch {
 fn tell_all(node: &Node, took: Duration) {
     for (shard, health) in node.health().iter().enumerate() {
         let seconds = took.as_secs_f32();
-        tracing::warn!(shard, seconds, doing = %health, "stopping takes long");
+        tracing::warn!(shard, seconds, doing = %health, "shutdown is taking longer than expected");
     }
 }
 

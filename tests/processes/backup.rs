@@ -115,7 +115,10 @@ fn a_cluster_of_another_size_gets_what_was_there_and_nothing_else() {
 
     // What has data is left alone, and the newer backup fits beside it.
     let refusal = other.cli(&["restore", text(&target)]).expect_code(1).stderr;
-    assert!(refusal.contains("has keys already") && refusal.contains("--ns default="), "{refusal}");
+    assert!(
+        refusal.contains("already contains keys") && refusal.contains("--ns default="),
+        "{refusal}"
+    );
     let _ = other.cli(&["restore", text(&target), "--ns", "default=newer"]).expect_code(0);
     let newer = client.namespace("newer").unwrap();
     assert_eq!(newer.get(b"key1").unwrap().as_deref(), Some(&b"too late"[..]));
@@ -188,7 +191,7 @@ fn a_backup_that_is_cut_off_is_not_in_the_list_and_the_next_one_goes_on() {
     eventually("a table is on its way", Duration::from_secs(30), || target.join("LOCK").exists());
     // Meanwhile nobody else may write to the target.
     let refusal = node.cli(&["backup", text(&target)]).expect_code(4).stderr;
-    assert!(refusal.contains("another backup to this target is under way"), "{refusal}");
+    assert!(refusal.contains("another backup to this target is in progress"), "{refusal}");
     cut.kill().unwrap();
     cut.wait().unwrap();
     let list = || annulus(["backup", "list", text(&target), "--json"]).expect_code(0).json();

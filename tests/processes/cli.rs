@@ -471,7 +471,7 @@ fn messages_name_the_cause() {
     let dir = scratch();
     let server = setup(&dir).start();
     let (client, peer, admin) = (server.client, server.peer, server.admin);
-    for (address, cause) in [(peer, "peers' port"), (admin, "admin port")] {
+    for (address, cause) in [(peer, "peer port"), (admin, "admin port")] {
         let ran = annulus(["get", "k", "--addr", &address.to_string()]).expect_code(3);
         assert!(ran.stderr.contains(cause) && !ran.stderr.contains("os error"), "{}", ran.stderr);
     }

@@ -53,8 +53,12 @@ fn copies_of_running_members_are_refused_and_the_cluster_does_not_notice() {
     let dir = scratch();
     let nodes = found(dir.path());
     write_everywhere(&nodes, "before");
-    let broken =
-        || nodes.iter().map(|node| node.stderr().matches("no link to node").count()).sum::<usize>();
+    let broken = || {
+        nodes
+            .iter()
+            .map(|node| node.stderr().matches("cannot connect to node").count())
+            .sum::<usize>()
+    };
     let broken_before = broken();
     let mut copies = Vec::new();
     for (at, node) in nodes.iter().enumerate() {

@@ -76,15 +76,14 @@ fn a_wrong_address_is_told_with_what_to_do() {
     assert_eq!(
         get(server.peer.to_string()),
         format!(
-            "annulus: no server reached: {}: what answers there is not the clients' port of an Annulus node, which \
-             is its `--listen`, 7301 if nothing else was said: it is the peers' port of a node, its \
-             `--peer-listen`, for other nodes\n",
+            "annulus: no server reached: {}: the address is not the client port of an Annulus node (`--listen`, 7301 by \
+             default): it is the peer port of a node (`--peer-listen`)\n",
             server.peer
         )
     );
     let other = Setup::new(dir.path().join("other")).with("listen", &client.to_string());
     let taken = format!(
-        "annulus: {client} is in use, perhaps by another node: stop that, or choose another address with --listen\n"
+        "annulus: {client} is in use, possibly by another node; stop that process, or choose another address with --listen\n"
     );
     assert!(other.refusal().stderr.ends_with(&taken), "{}", other.refusal().stderr);
     let _ = server.terminate();
@@ -120,7 +119,8 @@ fn the_second_of_two_nodes_may_end_and_the_first_says_what_to_do() {
     assert_eq!(
         nodes.cli(1, &["put", "k", "2"]).expect_code(4).stderr,
         "annulus: not started: UNAVAILABLE: too few replicas of the key can be reached: start the nodes that are \
-         down (`annulus status` shows them), replace a lost one (`annulus replace`), or write to fewer replicas \
+         down (`annulus status` shows them), replace a lost one if a majority of the nodes is up \
+         (`annulus replace`), or write to fewer replicas \
          (--w one)\n"
     );
     let _ = nodes.cli(1, &["put", "k", "2", "--w", "one"]).expect_code(0);

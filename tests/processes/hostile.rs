@@ -49,11 +49,11 @@ fn malformed_frames_of_each_kind_are_closed_with_their_reason() {
     let ping = |raw: &mut Raw| raw.frames(1, &Outgoing::Ping(b"echo"));
     type Spoil = fn(&mut Vec<u8>);
     let spoils: [(&str, Spoil); 5] = [
-        ("frame header fails its checksum", |bytes| bytes[4] ^= 1),
-        ("frame header fails its checksum", |bytes| bytes[20] ^= 0x80),
-        ("frame body fails the checksum|frame body fails its checksum", |bytes| bytes[25] ^= 1),
-        ("frame header fails its checksum", |bytes| bytes[0] = 5),
-        ("frame header fails its checksum", |bytes| bytes.rotate_left(1)),
+        ("frame header checksum mismatch", |bytes| bytes[4] ^= 1),
+        ("frame header checksum mismatch", |bytes| bytes[20] ^= 0x80),
+        ("frame body checksum mismatch", |bytes| bytes[25] ^= 1),
+        ("frame header checksum mismatch", |bytes| bytes[0] = 5),
+        ("frame header checksum mismatch", |bytes| bytes.rotate_left(1)),
     ];
     for (reason, spoil) in spoils {
         let mut raw = greeted(&server);
@@ -68,7 +68,7 @@ fn malformed_frames_of_each_kind_are_closed_with_their_reason() {
     let mut raw = greeted(&server);
     let bytes = ping(&mut raw);
     raw.stream.write_all(&[bytes.clone(), bytes].concat()).unwrap();
-    closed_with(raw, "frame header fails its checksum");
+    closed_with(raw, "frame header checksum mismatch");
     // Headers with valid checksums and invalid fields.
     let hello = Hello::default();
     let hello_size = {
@@ -103,7 +103,7 @@ fn whoever_does_not_greet_as_told_is_told_why_and_closed() {
     let hellos = [
         (
             Hello { version_min: 9, version_max: 12, ..Hello::default() },
-            "you speak versions 9 to 12",
+            "the client supports versions 9 to 12",
         ),
         (Hello { cluster: 7, ..Hello::default() }, "another cluster"),
         (Hello { shard: 77, ..Hello::default() }, "no such shard"),
@@ -231,11 +231,15 @@ fn whoever_is_silent_or_drips_is_dropped_in_five_seconds() {
         thread::sleep(Duration::from_millis(250));
     }
     serves(&server);
-    closed_with(half, "a frame was not finished in time");
-    closed_with(slow_hello, "no HELLO in time");
+    closed_with(half, "timed out waiting for the rest of a frame");
+    closed_with(slow_hello, "timed out waiting for HELLO");
     for mut raw in mute {
         let farewell = raw.farewell().unwrap().expect("a farewell");
-        assert!(farewell.message().contains("no HELLO in time"), "{}", farewell.message());
+        assert!(
+            farewell.message().contains("timed out waiting for HELLO"),
+            "{}",
+            farewell.message()
+        );
     }
     let took = begin.elapsed();
     assert!((4.5..9.0).contains(&took.as_secs_f64()), "{took:?}");

@@ -335,7 +335,12 @@ fn who_joins_waits_for_a_member_that_is_about_to_start_and_may_be_called_off() {
     assert!(begin.elapsed() < Duration::from_secs(7), "it took {:?}", begin.elapsed());
 
     let log = second.data_dir().with_extension("stderr");
-    let attempts = || std::fs::read_to_string(&log).unwrap().matches("no member answers").count();
+    let attempts = || {
+        std::fs::read_to_string(&log)
+            .unwrap()
+            .matches("waiting for a node of the cluster to respond")
+            .count()
+    };
     let attempts_before = attempts();
     let (first, second) = thread::scope(|scope| {
         let second = scope.spawn(|| second.start());

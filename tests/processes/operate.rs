@@ -76,7 +76,7 @@ fn a_drained_node_stops_without_a_failed_request_and_is_not_replaced_until_it_wa
         state_of(&nodes, 3).is_none_or(|state| state == "replaced")
     });
     let refusal = nodes.cli(1, &["drain", "9", "--for", "1h"]).expect_code(1).stderr;
-    assert!(refusal.contains("9 is no member"), "{refusal}");
+    assert!(refusal.contains("node 9 is not a member"), "{refusal}");
 }
 
 #[test]
@@ -112,7 +112,7 @@ fn options_change_while_a_node_runs_and_by_its_file() {
     fs::write(&file, "request-timeout = \"soon\"\n").unwrap();
     node.signal(libc::SIGHUP);
     eventually("a mistake is told", Duration::from_secs(10), || {
-        node.stderr().contains("the configuration was left as it was")
+        node.stderr().contains("cannot reload the configuration")
     });
     assert_eq!(show("request-timeout"), "9s");
 }

@@ -121,7 +121,7 @@ fn a_full_pipe_holds_nothing_up_and_a_stop_loses_nothing() {
     server.terminate();
     let said = reads.join().unwrap();
     assert!(said.contains("starting") && said.contains("stopped why=\"SIGTERM\""), "{said}");
-    assert!(said.matches("changes nothing").count() > 50, "{said}");
+    assert!(said.matches("ignoring the signal").count() > 50, "{said}");
 }
 
 #[test]
@@ -144,7 +144,7 @@ fn the_log_tells_what_was_started_replayed_and_stopped_also_as_json() {
     let options = starting["options"].as_str().unwrap();
     assert!(options.contains("shards=1") && options.contains("memory=256MiB"), "{options}");
     assert!(!options.contains("dc="), "{options}");
-    assert!(find("the commit log was replayed")["records"].as_u64().unwrap() > 0);
+    assert!(find("replayed the commit log")["records"].as_u64().unwrap() > 0);
     assert_eq!(find("stopped")["why"], "SIGTERM");
 }
 

@@ -335,7 +335,7 @@ fn a_node_alone_is_scrubbed_on_demand_and_says_what_it_found() {
     assert!(done.expect("it ends")["read_bytes"].as_u64().unwrap() > 100_000);
     let name = largest.file_name().unwrap().to_str().unwrap();
     let said = server.stderr();
-    assert!(said.contains("scrubbing met") && said.contains(name), "{said}");
+    assert!(said.contains("scrubbing found") && said.contains(name), "{said}");
     assert!(said.contains("offset"), "{said}");
     let table = annulus(["repair", "--status", "--addr", address.as_str()]).expect_code(1);
     assert!(table.text().contains("damage found"), "{}", table.text());
@@ -377,7 +377,7 @@ fn what_a_damaged_log_still_holds_is_kept_once_the_loss_is_accepted() {
     let damaged = fs::read(first).unwrap();
     let name = first.file_name().unwrap().to_str().unwrap();
     let refusal = setup.refusal();
-    refused(&refusal, &[name, "offset", "may be lost: records", "bytes", "--accept-loss"]);
+    refused(&refusal, &[name, "offset", "possibly lost: records", "bytes", "--accept-loss"]);
     let server = setup.clone().accepting_loss().start();
     let keys = server.namespace();
     let count = |keys: &BlockingNamespace| {
@@ -396,7 +396,7 @@ fn what_a_damaged_log_still_holds_is_kept_once_the_loss_is_accepted() {
     assert_eq!((number("log_losses"), number("log_records_lost")), (1, KEYS - kept));
     assert!((KEYS - 200..KEYS).contains(&kept), "{kept} kept");
     let said = server.stderr();
-    assert!(said.contains("is given up") && said.contains(name), "{said}");
+    assert!(said.contains("discarding a damaged part") && said.contains(name), "{said}");
     let aside = setup.data_dir().join(format!("shard-000/log/{name}.damaged"));
     assert!(fs::read(&aside).unwrap() == damaged, "the damaged bytes are kept");
     // No later start needs the flag, even after a kill.

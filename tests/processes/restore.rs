@@ -95,7 +95,7 @@ fn restore_at(node: &Server, target: &Path, time: &str, more: &[&str]) -> Ran {
     let mut last = None;
     eventually("the archive reaches the time", LONG, || {
         let ran = last.insert(node.cli(&line));
-        let waits = ["does not reach", "no archive continues", "and not those that follow"];
+        let waits = ["does not reach", "no archive continues", "but later writes are missing"];
         !waits.iter().any(|it| ran.stderr.contains(it))
     });
     last.unwrap()
@@ -289,7 +289,7 @@ fn restore_that_was_interrupted_is_finished_by_running_it_again() {
         |key: &str| carts.read(key.as_bytes(), &ReadOptions::default()).unwrap().values.len();
     assert_eq!(count("cart"), 3);
     assert!((0..KEYS).step_by(50).all(|index| count(&format!("k{index}")) == 1));
-    assert!(other.cli(&again).expect_code(1).stderr.contains("has keys already"));
+    assert!(other.cli(&again).expect_code(1).stderr.contains("already contains keys"));
 }
 
 #[test]

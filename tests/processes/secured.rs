@@ -47,7 +47,7 @@ fn the_page_secures_three_hosts() {
 
     // Strangers are told what to do, and get nothing.
     let (code, _, refusal) = site.run(3, "annulus get 7 --addr db1:7301");
-    assert!(code == 3 && refusal.contains("reached by TLS and with a login"), "{refusal}");
+    assert!(code == 3 && refusal.contains("requires TLS and a login"), "{refusal}");
     let (code, _, refusal) = site.run(1, "annulus get 7");
     assert!(code == 3 && refusal.contains("requires a login"), "{refusal}");
     let (_, answer, _) = site.run(3, "curl --silent http://db1:7303/metrics");
@@ -113,9 +113,9 @@ fn a_secret_is_replaced_while_a_node_is_away() {
     site.succeed(0, "annulus cert rotate --revoke");
     site.succeed(0, "annulus login --data-dir annulus-data");
     let (code, _, refusal) = site.run(3, &shop("get k"));
-    assert!(code == 3 && refusal.contains("has signed the server's certificate"), "{refusal}");
+    assert!(code == 3 && refusal.contains("is not signed by a trusted"), "{refusal}");
     site.succeed(0, "annulus user rotate shop > shop.login");
     site.copy(0);
     assert_eq!(site.succeed(3, &shop("get k")), "v");
-    site.expect_log(2, &again("db3"), "different secrets of the cluster");
+    site.expect_log(2, &again("db3"), "different cluster secrets");
 }

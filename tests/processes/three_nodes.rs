@@ -319,7 +319,7 @@ fn a_stranger_at_the_peers_port_is_refused_and_counted() {
         let bytes = raw.frames_of(head, &|body| hello.encode(body));
         raw.stream.write_all(&bytes).unwrap();
     });
-    assert!(server.stderr().contains("connection on the peers' port refused"));
+    assert!(server.stderr().contains("refused a connection on the peer port"));
     serves();
     let _ = server.terminate();
 }
@@ -358,7 +358,7 @@ fn nodes_that_do_not_belong_together_say_so_and_stay_apart() {
         let (left, right) = (left.start(), right.start());
         for server in [&left, &right] {
             eventually(why, Duration::from_secs(20), || server.stderr().contains(why));
-            assert!(!server.stderr().contains("linked to node"), "{}", server.stderr());
+            assert!(!server.stderr().contains("connected to node"), "{}", server.stderr());
             let refused = server.cli(&["put", "k", "v", "--w", "2"]).expect_code(4);
             assert!(refused.stderr.contains("not started"), "{refused:?}");
         }

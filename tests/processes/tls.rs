@@ -78,7 +78,7 @@ fn one_port_serves_clients_with_and_without_tls() {
     assert_eq!(server.cli(&["get", "k"]).expect_code(0).text(), value);
     assert_eq!(server.cli(&["get", "k", "--tls-ca", ours.file()]).expect_code(0).text(), value);
     let refusal = server.cli(&["get", "k", "--tls-ca", strange.file()]).expect_code(3).stderr;
-    assert!(refusal.contains("has signed the server's certificate"), "{refusal}");
+    assert!(refusal.contains("is not signed by a trusted"), "{refusal}");
     let missing = server.cli(&["get", "k", "--tls-ca", "missing.pem"]).expect_code(2).stderr;
     assert!(missing.contains("--tls-ca: missing.pem: No such file"), "{missing}");
 }
@@ -92,7 +92,7 @@ fn a_server_without_a_certificate_and_a_wrong_name_are_told_from_each_other() {
     let plain = Setup::new(dir.path().join("plain")).with("shards", "1");
     let plain = plain.with("peer-listen", &peer).with("join", &peer).start();
     let refusal = plain.cli(&["get", "k", "--tls-ca", ours.file()]).expect_code(3).stderr;
-    assert!(refusal.contains("does not speak TLS"), "{refusal}");
+    assert!(refusal.contains("does not support TLS"), "{refusal}");
     let pair = Pair::new(dir.path(), ours.issue("db1"));
     let server = pair.serving(Setup::new(dir.path().join("data")).with("shards", "1")).start();
     let refusal = server.cli(&["get", "k", "--tls-ca", ours.file()]).expect_code(3).stderr;
@@ -111,7 +111,7 @@ fn a_certificate_of_an_authority_is_refused_with_the_remedy() {
     let server = pair.serving(Setup::new(dir.path().join("data")).with("shards", "1")).start();
     let ca = pair.cert.to_str().unwrap();
     let refusal = server.cli(&["get", "k", "--tls-ca", ca]).expect_code(3).stderr;
-    assert!(refusal.contains("make one with CA:FALSE"), "{refusal}");
+    assert!(refusal.contains("certificate with CA:FALSE"), "{refusal}");
 }
 
 #[test]
@@ -215,7 +215,7 @@ fn a_new_certificate_is_used_when_its_key_is_there_too() {
     let (cert, key) = new.issue("127.0.0.1");
     fs::write(&pair.cert, cert).unwrap();
     eventually("the log says why it is not used", Duration::from_secs(30), || {
-        server.stderr().contains("the certificate is not replaced")
+        server.stderr().contains("cannot reload the certificate")
     });
     assert!(works(&old) && !works(&new));
     fs::write(&pair.key, key).unwrap();

@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# Makes the packages of a release in target/package: annulus_VERSION_ARCH.deb, annulus-VERSION-ARCH.tar.gz, and the programs
+# Builds the packages of a release in target/package: annulus_VERSION_ARCH.deb, annulus-VERSION-ARCH.tar.gz, and the programs
 # for Containerfile.
 #
 #   tuning/package/build.sh                 for glibc 2.28 and newer (Debian 10, RHEL 8); needs Python for its linker
-#   tuning/package/build.sh DIRECTORY       with the programs that are there
+#   tuning/package/build.sh DIRECTORY       from the prebuilt programs in DIRECTORY
 set -euo pipefail
 here="$(cd "$(dirname "$0")" && pwd)"
 root="$(cd "$here/../.." && pwd)"

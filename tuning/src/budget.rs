@@ -77,7 +77,7 @@ impl fmt::Display for BudgetError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "memory of {} MiB does not suffice: {} need {} MiB in all",
+            "{} MiB of memory is not enough: {} need {} MiB in total",
             self.memory >> 20,
             self.what,
             self.needed.div_ceil(1 << 20)
@@ -161,10 +161,10 @@ impl Budget {
     pub fn parts(&self) -> [(&'static str, u64, &'static str); 6] {
         [
             ("fixed", self.fixed, "process, rings, receive buffers, log and flush buffers"),
-            ("connections", self.connections, "8 KiB for each connection that is allowed"),
+            ("connections", self.connections, "8 KiB per allowed connection"),
             ("requests", self.requests, "requests and replies in flight"),
-            ("memtables", self.memtables, "three a shard: one active, two sealed"),
-            ("pinned", self.pinned, "filters and indexes of tables; 2 to 4 bytes a key"),
+            ("memtables", self.memtables, "three per shard: one active, two sealed"),
+            ("pinned", self.pinned, "filters and indexes of tables; 2 to 4 bytes per key"),
             ("cache", self.cache, "blocks read from tables"),
         ]
     }
@@ -246,7 +246,7 @@ mod tests {
         let large = BudgetInput { cache_size: Some(2 << 30), ..input(1 << 30, 1) };
         let error = Budget::divide(&large).unwrap_err();
         assert_eq!(error.what, "cache");
-        assert!(error.to_string().contains("1024 MiB does not suffice"));
+        assert!(error.to_string().contains("1024 MiB of memory is not enough"));
         let absurd = BudgetInput { memtable_size: Some(u64::MAX), ..input(1 << 30, 4) };
         assert_eq!(Budget::divide(&absurd).unwrap_err().what, "memtables");
     }

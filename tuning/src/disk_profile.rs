@@ -104,7 +104,10 @@ impl Drop for ProbeFile {
 
 fn measure(profile: &mut DiskProfile) -> io::Result<()> {
     if profile.free_bytes.is_some_and(|free| free < 4 * PROBE_BYTES as u64) {
-        return Err(io::Error::new(io::ErrorKind::StorageFull, "too little space for a probe"));
+        return Err(io::Error::new(
+            io::ErrorKind::StorageFull,
+            "not enough free space for the disk probe",
+        ));
     }
     let path = profile.probed.join(format!(".annulus-probe-{}", std::process::id()));
     let mut options = OpenOptions::new();

@@ -90,12 +90,12 @@ pub fn judge(facts: &Facts, shards: u32, connections: u32, disk_reserve: u64) ->
 fn judge_kernel(kernel: &Kernel) -> Finding {
     let release = if kernel.release.is_empty() { "unknown" } else { &kernel.release };
     let newer = format!(
-        "Linux {KERNEL_MIN} or later, or a distribution's kernel that has the io_uring of one"
+        "use Linux {KERNEL_MIN} or later, or a kernel with its io_uring features backported"
     );
     match &kernel.ring {
         IoUring::Plain => fatal(
             "kernel",
-            format!("Linux {release}: its io_uring lacks deferred work for a single issuer"),
+            format!("Linux {release}: its io_uring lacks SINGLE_ISSUER and DEFER_TASKRUN"),
             newer,
         ),
         IoUring::Lacking(operations) => {
@@ -108,25 +108,26 @@ fn judge_kernel(kernel: &Kernel) -> Finding {
 
 fn judge_ring(kernel: &Kernel) -> Finding {
     let allow = if kernel.container {
-        "in a container, allow the calls io_uring_setup, io_uring_enter and io_uring_register: \
-         start it with a seccomp profile that has them, or with \
-         --security-opt seccomp=unconfined; in Kubernetes with seccompProfile type Localhost"
+        "in a container, allow the system calls io_uring_setup, io_uring_enter and io_uring_register: start it \
+         with a seccomp profile that allows them, or with --security-opt seccomp=unconfined; in Kubernetes with \
+         seccompProfile type Localhost"
     } else {
-        "look for a seccomp filter of the service manager (systemd: SystemCallFilter=~@io-uring)"
+        "check the service manager's seccomp filter (systemd: SystemCallFilter=~@io-uring)"
     };
     match (&kernel.ring, kernel.ring_disabled) {
-        (IoUring::Full, _) => good("io_uring", "available, with all that is used"),
-        (IoUring::Plain | IoUring::Lacking(_), _) => {
-            fatal("io_uring", "available, without all that is used", "another kernel, as above")
-        }
+        (IoUring::Full, _) => good("io_uring", "available, with all required features"),
+        (IoUring::Plain | IoUring::Lacking(_), _) => fatal(
+            "io_uring",
+            "available, but required features are missing",
+            "upgrade the kernel, as described above",
+        ),
         (_, Some(level @ 1..)) => fatal(
             "io_uring",
-            format!("switched off by kernel.io_uring_disabled = {level}"),
+            format!("disabled by kernel.io_uring_disabled = {level}"),
             if level == 1 {
-                "sysctl -w kernel.io_uring_disabled=0, or put the user into the group named by \
-                 kernel.io_uring_group"
+                "sysctl -w kernel.io_uring_disabled=0, or add the user to the group named by kernel.io_uring_group"
             } else {
-                "sysctl -w kernel.io_uring_disabled=0, and in /etc/sysctl.d to keep it"
+                "sysctl -w kernel.io_uring_disabled=0; add the setting to /etc/sysctl.d to make it permanent"
             },
         ),
         (IoUring::Absent, _) => {
@@ -135,10 +136,12 @@ fn judge_ring(kernel: &Kernel) -> Finding {
         (IoUring::Denied, _) => fatal("io_uring", "the system call is refused (EPERM)", allow),
         (IoUring::NoMemory, _) => fatal(
             "io_uring",
-            "too little memory may be locked for a ring (ENOMEM)",
+            "the locked memory limit is too low for a ring (ENOMEM)",
             "ulimit -l unlimited; systemd: LimitMEMLOCK=infinity; docker: --ulimit memlock=-1",
         ),
-        (IoUring::Failed(error), _) => fatal("io_uring", format!("a ring fails: {error}"), allow),
+        (IoUring::Failed(error), _) => {
+            fatal("io_uring", format!("cannot create a ring: {error}"), allow)
+        }
     }
 }
 
@@ -146,7 +149,7 @@ fn judge_memlock(kernel: &Kernel, shards: u32) -> Finding {
     let Some(limit) = kernel.memlock else { return good("memlock", "unlimited") };
     let needed = u64::from(shards) * MEMLOCK_PER_SHARD;
     let fact = format!(
-        "{} KiB may be locked, {shards} shards need {} KiB; enough for {} shards",
+        "the limit is {} KiB, but {shards} shards need {} KiB; it is enough for {} shards",
         limit >> 10,
         needed >> 10,
         limit / MEMLOCK_PER_SHARD
@@ -175,18 +178,19 @@ fn judge_files(kernel: &Kernel, shards: u32, connections: u32) -> Finding {
          --ulimit nofile={needed}"
     );
     if division.clients == 0 {
-        let fact = format!("{limit} may be open, which {shards} shards and their files need");
+        let fact =
+            format!("the limit is {limit}, all of which {shards} shards need for their files");
         return fatal("descriptors", fact, remedy);
     }
     if division.clients < u64::from(connections) {
         let fact = format!(
-            "{limit} may be open: {} connections of clients, not {connections}; the rest is for \
-             files, other nodes and the admin port",
+            "the limit is {limit}, which allows {} client connections instead of {connections}; the rest is \
+             reserved for files, other nodes and the admin port",
             division.clients
         );
         return costly("descriptors", fact, format!("{remedy}; or --connections-max"));
     }
-    good("descriptors", format!("{limit} may be open, {connections} connections need {needed}"))
+    good("descriptors", format!("the limit is {limit}; {connections} connections need {needed}"))
 }
 
 fn judge_cores(host: &Host, shards: u32) -> Finding {
@@ -209,8 +213,8 @@ fn judge_cores(host: &Host, shards: u32) -> Finding {
     if host.cpu_quota_cores.is_some_and(|quota| quota < 1.0) {
         return costly(
             "cores",
-            format!("{fact}; a shard is stopped when the quota of a period is used up"),
-            "a quota of whole cores, or a cpuset instead of a quota; --spin 0s",
+            format!("{fact}; shards are throttled when the CPU quota of a period is used up"),
+            "use a quota of whole cores, or a cpuset instead of a quota; set --spin 0s",
         );
     }
     good("cores", fact)
@@ -224,7 +228,7 @@ fn judge_memory(host: &Host, shards: u32) -> Finding {
         }
         (Some(cgroup), None) => format!("the cgroup allows {} MiB", cgroup >> 20),
         (_, Some(machine)) => format!("the machine has {} MiB, no cgroup limit", machine >> 20),
-        (None, None) => "the size of the memory is unknown".to_owned(),
+        (None, None) => "the memory size is unknown".to_owned(),
     };
     let input = BudgetInput {
         memory: proposed,
@@ -238,13 +242,13 @@ fn judge_memory(host: &Host, shards: u32) -> Finding {
         Ok(budget) => good(
             "memory",
             format!(
-                "{source}: {} MiB for a node, {} MiB of it cache",
+                "{source}: {} MiB for the node, including {} MiB of cache",
                 proposed >> 20,
                 budget.cache >> 20
             ),
         ),
         Err(error) => {
-            fatal("memory", format!("{source}: {error}"), "fewer --shards, or more memory")
+            fatal("memory", format!("{source}: {error}"), "lower --shards, or add memory")
         }
     }
 }
@@ -253,13 +257,11 @@ fn judge_numa(kernel: &Kernel, host: &Host) -> Finding {
     let usable = host.cores_usable();
     let used = kernel.numa.iter().filter(|node| node.iter().any(|core| usable.contains(core)));
     match used.count() {
-        0 | 1 => good("numa", "one node"),
+        0 | 1 => good("numa", "one NUMA node"),
         count => costly(
             "numa",
-            format!(
-                "cores of {count} nodes: memory of another node costs about half as much again"
-            ),
-            "one server a node, each with the node's --cores and started under numactl -m",
+            format!("the cores span {count} NUMA nodes: remote memory access is about 50% slower"),
+            "run one server per NUMA node, with that node's --cores and under numactl -m",
         ),
     }
 }
@@ -272,8 +274,8 @@ fn judge_disk(disk: &DiskProfile, reserve: u64) -> Finding {
     if disk.free_bytes.is_some_and(|free| free < reserve + (256 << 20)) {
         return fatal(
             "disk",
-            format!("{fact}, less than the reserve of {} MiB and a little data", reserve >> 20),
-            "free space, or another --data-dir",
+            format!("{fact}, not enough for the reserve of {} MiB plus data", reserve >> 20),
+            "free some space, or choose another --data-dir",
         );
     }
     if let Some(failure) = &disk.failure {
@@ -282,23 +284,25 @@ fn judge_disk(disk: &DiskProfile, reserve: u64) -> Finding {
     match (kind, disk.direct_io) {
         ("tmpfs" | "ramfs", _) => costly(
             "disk",
-            format!("{fact}: memory, so nothing survives a restart of the machine"),
-            "a --data-dir on a disk, unless this is a test",
+            format!("{fact}: stored in memory, so no data survives a reboot"),
+            "choose a --data-dir on a disk, unless this is a test",
         ),
         ("nfs" | "nfs4" | "cifs" | "9p" | "fuseblk", _) => costly(
             "disk",
-            format!("{fact}: over a network or a user process, where a sync may promise less"),
-            "a --data-dir on a local disk with ext4 or xfs",
+            format!("{fact}: a network or FUSE file system, where fsync may not be durable"),
+            "choose a --data-dir on a local disk with ext4 or xfs",
         ),
         (_, Some(false)) => costly(
             "disk",
-            format!("{fact}: direct I/O is refused, so data is cached twice and flushes stall"),
-            "a --data-dir on ext4 or xfs",
+            format!(
+                "{fact}: direct I/O is not supported, so data is cached twice and flushes stall"
+            ),
+            "choose a --data-dir on ext4 or xfs",
         ),
         ("btrfs" | "zfs" | "overlay", _) => costly(
             "disk",
-            format!("{fact}: copies on write, which costs each log write"),
-            "a --data-dir on ext4 or xfs (in a container: a volume)",
+            format!("{fact}: copy-on-write slows down every log write"),
+            "choose a --data-dir on ext4 or xfs (in a container, use a volume)",
         ),
         _ => good("disk", format!("{fact}, direct I/O")),
     }
@@ -313,19 +317,24 @@ fn judge_disk_speed(disk: &DiskProfile) -> Finding {
         write.p50_us, write.p99_us, read.p50_us, read.p99_us
     );
     if disk.rotational == Some(true) && read.p50_us > 2_000 {
-        return costly("disk speed", format!("{fact}: a turning disk"), "an SSD, NVMe if possible");
+        return costly(
+            "disk speed",
+            format!("{fact}: a rotational disk"),
+            "use an SSD, preferably NVMe",
+        );
     }
     if write.p50_us > 5_000 {
         return costly(
             "disk speed",
-            format!("{fact}: each sync write waits that long"),
-            "a disk with a protected write cache, or namespaces that can bear --durability periodic",
+            format!("{fact}: every sync write has this latency"),
+            "use a disk with a power-protected write cache, or --durability periodic for namespaces that \
+             tolerate it",
         );
     }
     if write.p50_us < 15 && disk.direct_io == Some(true) {
         return costly(
             "disk speed",
-            format!("{fact}: faster than a device can be, so a layer below may ignore syncs"),
+            format!("{fact}: implausibly fast, so the storage layer may be ignoring syncs"),
             "check the cache mode of the virtual disk (not `unsafe`)",
         );
     }
@@ -341,14 +350,14 @@ fn judge_clock(kernel: &Kernel) -> Finding {
     if slow {
         return costly(
             "clock",
-            format!("source {source}: reading it is a system call, about 1 us a request"),
-            "tsc, if the kernel log does not call it unstable",
+            format!("source {source}: each clock read is a system call, about 1 us per request"),
+            "use the tsc clock source, unless the kernel log reports it as unstable",
         );
     }
     match kernel.clock_synced {
         Some(false) => costly(
             "clock",
-            format!("source {source}, not synchronised: last-write-wins follows this clock"),
+            format!("source {source}, not synchronised: last-write-wins depends on this clock"),
             "run chrony or systemd-timesyncd; nodes more than 500 ms apart refuse each other's \
              writes",
         ),
@@ -368,7 +377,7 @@ pub fn propose(facts: &Facts) -> Vec<Choice> {
         Choice {
             option: "shards",
             value: cores.len().to_string(),
-            reason: "one for each core that may be used".to_owned(),
+            reason: "one per usable core".to_owned(),
         },
         Choice {
             option: "memory",
@@ -377,7 +386,7 @@ pub fn propose(facts: &Facts) -> Vec<Choice> {
                 (Some(cgroup), Some(machine)) if cgroup < machine => {
                     "3/4 of the cgroup's limit".to_owned()
                 }
-                _ => "half of the machine; raise it to 3/4 on a host of its own".to_owned(),
+                _ => "half of the machine's memory; raise it to 3/4 on a dedicated host".to_owned(),
             },
         },
     ];
@@ -389,22 +398,22 @@ pub fn propose(facts: &Facts) -> Vec<Choice> {
         .cpu_quota_cores
         .is_some_and(|quota| quota < facts.host.cores_allowed.len() as f64);
     if quota_binds {
-        add("spin", "\"0s\"", "a CPU quota binds: time spent looking for work counts".to_owned());
+        add("spin", "\"0s\"", "busy polling would count against the CPU quota".to_owned());
     }
     if let Some(write) = facts.disk.durable_write
         && write.p50_us > 5_000
     {
         let rate = 1_000_000 / write.p50_us.max(1);
         let reason = format!(
-            "stays `sync`, though a lone writer gets about {rate} writes a second; `periodic` \
-             would acknowledge before the disk has it"
+            "stays `sync`, although a single writer is limited to about {rate} writes/s; `periodic` \
+             acknowledges writes before they reach the disk"
         );
         add("durability", "\"sync\"", reason);
     }
     if facts.disk.rotational == Some(true)
         && facts.disk.random_read.is_some_and(|read| read.p50_us > 2_000)
     {
-        add("block-size", "\"16KiB\"", "a seek costs more than the bytes behind it".to_owned());
+        add("block-size", "\"16KiB\"", "seeks cost more than larger reads on this disk".to_owned());
     }
     if let Some(total) = facts.disk.total_bytes
         && total > 1 << 40
@@ -412,7 +421,7 @@ pub fn propose(facts: &Facts) -> Vec<Choice> {
         add(
             "disk-reserve",
             "\"4GiB\"",
-            "a large disk: room for compaction of large tables".to_owned(),
+            "a large disk needs room to compact large tables".to_owned(),
         );
         add("table-size", "\"256MiB\"", "fewer files for a large disk".to_owned());
     }

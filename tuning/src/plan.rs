@@ -1,6 +1,6 @@
 //! How many nodes a load needs: from measured costs of a request, resource by resource.
 //!
-//! Invariant: pure. `docs/operating/capacity.md` explains the costs and each formula.
+//! Invariant: pure. The costs are measured; `docs/operating/capacity.md` explains each formula.
 
 use serde::Serialize;
 
@@ -49,7 +49,8 @@ pub struct Need {
     pub total: String,
 }
 
-/// CPU time of a read and of a write over all three replicas, in seconds, measured on three nodes.
+/// CPU time of a read and of a write over all three replicas, in seconds, measured with three nodes on a
+/// two-core machine. A second machine measured 21.0 and 5.0 us per read, and 22.8 and 8.7 us per write.
 const READ_CPU: (f64, f64) = (22e-6, 7.1e-6);
 const WRITE_CPU: (f64, f64) = (22e-6, 9.8e-6);
 /// More CPU time where a read needs the disk.
@@ -58,7 +59,7 @@ const DISK_READ_CPU: f64 = 8e-6;
 const BUSY: f64 = 0.7;
 /// Part of a disk that may be full: compaction needs room.
 const FULL: f64 = 0.8;
-/// Bytes on disk for each byte of data.
+/// Bytes on disk for each byte of data. Measured: 1.17 after overwrites of 1 KiB values.
 const SPACE: f64 = 1.18;
 /// Memory of filters for each key, and of an index for each block of 4 KiB.
 const FILTER: f64 = 1.3;
@@ -70,6 +71,7 @@ const CACHE: f64 = 0.6;
 const FRAME: f64 = 120.0;
 
 /// Bytes written to disks for each byte that clients write: 6 for records of 100 bytes, 4.3 for 1 KiB.
+/// Measured after overwrites: 5.1 to 5.7 with 100-byte values, and 4.3 with 1 KiB values.
 fn write_amplification(record: f64) -> f64 {
     4.1 + 195.0 / record.max(50.0)
 }
@@ -115,18 +117,14 @@ impl Demand {
             need(
                 "disk reads",
                 from_disk / (machine.disk_reads * BUSY),
-                format!("{:.0} thousand a second", from_disk / 1e3),
+                format!("{:.0} thousand/s", from_disk / 1e3),
             ),
             need(
                 "disk writes",
                 written / (machine.disk_writes * BUSY),
-                format!("{:.1} GB a second", written / 1e9),
+                format!("{:.1} GB/s", written / 1e9),
             ),
-            need(
-                "network",
-                sent / (machine.network * BUSY),
-                format!("{:.1} GB a second", sent / 1e9),
-            ),
+            need("network", sent / (machine.network * BUSY), format!("{:.1} GB/s", sent / 1e9)),
         ];
         needs.sort_by_key(|need| std::cmp::Reverse(need.nodes));
         needs

@@ -224,7 +224,7 @@ fn a_connection_serves_the_keys_of_which_its_server_is_the_first_replica() {
 fn a_missing_namespace_is_named() {
     let levels = Levels { namespace: "other".into(), ..levels() };
     let error = Plan::new(&facts(8).welcome, &levels, Route::Shards).unwrap_err();
-    assert_eq!(error, "there is no namespace other");
+    assert_eq!(error, "namespace other not found");
 }
 
 /// Defect of a server.

@@ -51,7 +51,7 @@ fn bad_flags_are_refused_with_the_rule() {
         ("--conns 0", "--conns"),
         ("--key-size 4 --keys 100000", "--key-size"),
         ("--reads 2", "--reads"),
-        ("--verify --keys 100", "--verify needs at least 200 keys"),
+        ("--verify --keys 100", "--verify requires at least 200 keys"),
         ("--cores 0-3 --conns 2", "--cores"),
     ] {
         let failed = check(&args(flags)).unwrap_err();

@@ -173,7 +173,7 @@ async fn store_journals(
     let dir = format!("tails/{series}-{sequence}");
     lost.extend(copy(copying, &BTreeMap::new(), (series, &dir), sources, document).await?);
     for error in lost.values().filter(|_| *sequence > 0) {
-        tracing::info!(%error, "the archive lacks the latest writes of a node");
+        tracing::info!(%error, "the archive is missing the latest writes of a node");
     }
     reports.retain(|report| !lost.contains_key(&report.node));
     document.shards.retain(|shard| !shard.files.is_empty() && !lost.contains_key(&shard.node));
@@ -237,6 +237,6 @@ async fn check_unchanged(
         return Ok(());
     }
     Err(Trouble::Failed(
-        "another process writes the archive in this target too; stop one of them".to_owned(),
+        "another process is also archiving to this target; stop one of them".to_owned(),
     ))
 }

@@ -138,7 +138,7 @@ impl Listing {
     pub fn newest(&self) -> Result<&Summary> {
         let Some(newest) = self.backups.last() else {
             self.check_readable()?;
-            return Err(Trouble::Negative("there is no backup here".to_owned()));
+            return Err(Trouble::Negative("the target contains no backup".to_owned()));
         };
         if let Some((_, damage)) = self.damaged.iter().rfind(|(it, _)| it.name >= newest.entry.name)
         {

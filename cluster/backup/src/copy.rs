@@ -123,8 +123,7 @@ pub(super) async fn copy<'a>(
     let mut jobs = Vec::new();
     for (node, offered) in sources {
         if !backup.cluster.is_empty() && backup.cluster != offered.cluster {
-            let what =
-                "the addresses lead to nodes of different clusters; name the nodes of one cluster";
+            let what = "the addresses belong to different clusters; specify nodes of one cluster";
             return Err(Trouble::Usage(what.to_owned()));
         }
         (backup.hash_seed, backup.partition_bits) = (offered.hash_seed, offered.partition_bits);

@@ -75,8 +75,7 @@ pub async fn create(
         release(connector, Leases::Backups).await;
         let (mut backup, copied) = (made?, copying.sent.get());
         if backup.cluster != cluster.id {
-            let what =
-                "the addresses lead to nodes of different clusters; name the nodes of one cluster";
+            let what = "the addresses belong to different clusters; specify nodes of one cluster";
             return Err(Trouble::Usage(what.to_owned()));
         }
         let since_us = marker::owned_since(target).await?;
@@ -123,8 +122,9 @@ fn check_lost_disks(backup: &Backup, created_us: &BTreeMap<u32, u64>) -> Result<
     let lost: BTreeSet<u32> = lost.map(|it| it.node).collect();
     interval.check_with(&(&interval.nodes - &lost), &interval.namespaces()).map_err(|gap| {
         Trouble::Failed(format!(
-            "cannot back up: {} cannot be reached, and {} lost a disk since the last backup, so writes to the namespace \
-             `{}` may be missing. Start the missing node, or remove it with `annulus replace`",
+            "cannot back up: {} cannot be reached, and {} lost a disk since the last backup, so writes to the \
+             namespace `{}` may be missing. Start the missing node, or, if a majority of the nodes is up, \
+             remove it with `annulus replace`",
             name_nodes(&backup.missing_nodes),
             name_nodes(&Vec::from_iter(lost)),
             gap.namespace

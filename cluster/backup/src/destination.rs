@@ -82,7 +82,8 @@ pub(super) async fn inspect(
         };
         if stored.settings.mode.is_some_and(|stored| stored != mode) {
             return Err(Trouble::Negative(format!(
-                "the namespace `{name}` exists with another mode: restore it under another name with `--ns {}={name}-restored`",
+                "the namespace `{name}` exists with a different mode; restore it under another name with `--ns \
+                 {}={name}-restored`",
                 stored.name
             )));
         }
@@ -99,7 +100,7 @@ pub(super) async fn inspect(
     // A restore may have been interrupted while it removed its markers.
     let occupied = wanted.iter().zip(&states).find(|(_, state)| **state == State::Occupied);
     match occupied.filter(|_| !states.contains(&State::Marked)) {
-        Some(((stored, name), _)) => Err(occupied_error(stored, name, "has keys already")),
+        Some(((stored, name), _)) => Err(occupied_error(stored, name, "already contains keys")),
         None => Ok(states),
     }
 }
@@ -166,7 +167,7 @@ impl Destination {
         }
         self.unmark().await?;
         Err(Trouble::Negative(format!(
-            "the namespace `{}` has keys already: restore it under another name with `--ns`",
+            "the namespace `{}` already contains keys; restore it under another name with `--ns`",
             self.namespace.name()
         )))
     }
@@ -296,9 +297,10 @@ impl Destination {
         let operations: Vec<BatchOperation> = items.iter().map(get).collect();
         let read = |answer| match answer {
             BatchAnswer::Read(read) => Ok(read),
-            BatchAnswer::Written(_) => {
-                Err(Error::Protocol { what: "a read was answered as a write".to_owned() })
-            }
+            BatchAnswer::Written(_) => Err(Error::Protocol {
+                what: "invalid response: expected the result of a read, got that of a write"
+                    .to_owned(),
+            }),
         };
         retry(async || {
             let results = self.namespace.batch(&operations, Some(TIMEOUT)).await;
@@ -378,8 +380,8 @@ fn refusal(operation: &BatchOperation, error: Error) -> Trouble {
     let BatchOperation::Put { key, value, .. } = operation else { return trouble(error) };
     match &error {
         Error::Refused { status: Status::TOO_BIG, detail, .. } => Trouble::Failed(format!(
-            "the value of {} has {} bytes, and this cluster takes at most {detail}: start its nodes with a greater \
-             --value-size-max",
+            "the value of {} has {} bytes, and this cluster accepts at most {detail}; start its nodes with a \
+             larger --value-size-max",
             String::from_utf8_lossy(key).escape_debug(),
             value.len()
         )),

@@ -61,7 +61,8 @@ pub(super) async fn snapshots(
     });
     let ended = try_join_all(ended).await?;
     if ended.iter().flat_map(|it| it.generations).collect::<BTreeSet<u64>>().len() != 1 {
-        let what = "partitions or namespaces kept changing: try again when `annulus status` shows that nothing moves";
+        let what = "partitions or namespaces kept changing; try again when `annulus status` shows no partition \
+             moves";
         return Err(Trouble::Failed(what.to_owned()));
     }
     backup.moment = moment;
@@ -71,7 +72,7 @@ pub(super) async fn snapshots(
 /// The namespaces in the reply of `ns.list`.
 fn namespaces_of(reply: &Value) -> Result<Vec<StoredNamespace>> {
     let rows = reply["namespaces"].as_array().map(Vec::as_slice).unwrap_or_default();
-    let unreadable = || Trouble::Failed("a node's list of namespaces cannot be read".to_owned());
+    let unreadable = || Trouble::Failed("cannot read the namespace list of a node".to_owned());
     let stored = |row: &Value| {
         let mut row = row.as_object()?.clone();
         let (id, name) = (row.remove("id")?.as_u64()?, row.remove("name")?.as_str()?.to_owned());
@@ -164,7 +165,7 @@ pub(super) async fn plan(
     if is_short {
         let end = format_time(last.wall().0);
         return Err(refuse(format!(
-            "the archive has all writes up to {end}, and not those that follow"
+            "the archive is complete up to {end}, but later writes are missing"
         )));
     }
     let namespaces = choose(&last.namespaces, options)?;

@@ -162,7 +162,7 @@ fn trouble(error: Error) -> Trouble {
 fn random_number() -> Result<u64> {
     let mut bytes = [0; 8];
     let filled = aws_lc_rs::rand::fill(&mut bytes);
-    filled.map_err(|_| Trouble::Failed("the system gives no random numbers".to_owned()))?;
+    filled.map_err(|_| Trouble::Failed("cannot get random bytes from the system".to_owned()))?;
     Ok(u64::from_le_bytes(bytes))
 }
 
@@ -189,5 +189,5 @@ async fn ask<T: DeserializeOwned>(
     let command: AdminCommand = command.clone().into();
     let reply = client.admin(command.name(), &command.arguments(), Some(most)).await;
     serde_json::from_str(&reply.map_err(trouble)?)
-        .map_err(|error| Trouble::Failed(format!("a node's answer cannot be read: {error}")))
+        .map_err(|error| Trouble::Failed(format!("invalid response from a node: {error}")))
 }

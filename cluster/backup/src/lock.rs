@@ -59,7 +59,7 @@ impl Lock<'_> {
         match found.is_some_and(|found| found.number == self.own.number) {
             true => Ok(()),
             false => Err(Trouble::Negative(
-                "another backup to this target has begun while this one stood still".to_owned(),
+                "another backup to this target started while this one was stalled".to_owned(),
             )),
         }
     }
@@ -115,7 +115,7 @@ async fn wait_for_end(target: &Target) -> Result<()> {
             Some(found) => {
                 let host =
                     serde_json::from_slice::<Holder>(&found).map_or(String::new(), |it| it.host);
-                let what = format!("another backup to this target is under way on {host}");
+                let what = format!("another backup to this target is in progress on {host}");
                 return Err(Trouble::Failed(what));
             }
         }

@@ -225,28 +225,32 @@ pub async fn load(target: &Target, entry: &Entry) -> Result<Backup> {
     let name = &entry.name;
     let damaged = |what: &str| Trouble::Negative(format!("the backup {name} {what}"));
     let path = &entry.path;
-    let bytes = target.get(&entry.path).await?.ok_or_else(|| damaged("was deleted meanwhile"))?;
+    let bytes = target
+        .get(&entry.path)
+        .await?
+        .ok_or_else(|| damaged("was deleted while it was being read"))?;
     if crc32c::crc32c(&bytes) != entry.checksum {
         return Err(damaged(&format!(
-            "is damaged: {path} does not have the checksum in its name. Get that file back, or remove it to give this \
-             backup up"
+            "is damaged: {path} does not match the checksum in its name. Recover that file, or delete it to \
+             discard this backup"
         )));
     }
     let unreadable =
         |error: serde_json::Error| damaged(&format!("cannot be read: {path}: {error}"));
     let found: Versioned = serde_json::from_slice(&bytes).map_err(unreadable)?;
     if found.version > VERSION {
-        return Err(damaged("was made by a newer release of Annulus: restore it with that one"));
+        return Err(damaged(
+            "was created by a newer release of Annulus; restore it with that release",
+        ));
     }
     let backup: Backup = serde_json::from_slice(&bytes).map_err(unreadable)?;
     // They become names of files on this host.
     let foreign = backup.files().find(|file| !is_file_of_backup(&file.name)).cloned();
     match foreign {
         None => Ok(backup),
-        Some(file) => Err(damaged(&format!(
-            "names `{}`, which is no file of a node",
-            file.name.escape_debug()
-        ))),
+        Some(file) => {
+            Err(damaged(&format!("refers to the invalid file name `{}`", file.name.escape_debug())))
+        }
     }
 }
 
@@ -259,7 +263,7 @@ pub async fn find(target: &Target, name: Option<&str>) -> Result<Backup> {
     let missing = || {
         let names: BTreeSet<&str> = entries.iter().map(|entry| entry.name.as_str()).collect();
         let names = names.into_iter().collect::<Vec<_>>().join(", ");
-        Trouble::Negative(format!("there is no backup {name} here, but: {names}"))
+        Trouble::Negative(format!("backup {name} not found; the target contains: {names}"))
     };
     load(target, entries.iter().find(|entry| entry.name == name).ok_or_else(missing)?).await
 }

@@ -67,7 +67,7 @@ impl Sources {
             match opened {
                 Ok(shard) => shards.push(shard),
                 Err(trouble @ Trouble::Negative(_)) => {
-                    tracing::warn!(%trouble, "a shard of the backup is left out");
+                    tracing::warn!(%trouble, "skipping a shard of the backup");
                     damaged.insert(node);
                     last_damage = Some(trouble);
                 }
@@ -144,7 +144,7 @@ async fn sort_journals(
             .and_then(|it| decode_file(it).map_err(invalid));
         let entries = match entries {
             Err(trouble @ Trouble::Negative(_)) => {
-                tracing::warn!(%trouble, "a journal file is left out");
+                tracing::warn!(%trouble, "skipping a journal file");
                 damaged.insert(shard.node);
                 let Some(index) = index else { continue };
                 let intact: &mut Vec<Interval> =
@@ -161,8 +161,8 @@ async fn sort_journals(
                     |it| format!("with `--at {}`", format_time(it)),
                 );
                 return Err(Trouble::Negative(format!(
-                    "cannot restore: {trouble}, and no other node has all its writes. Get that file back, or restore the \
-                     state before it {advice}"
+                    "cannot restore: {trouble}, and no other node has all its writes. Recover that file, or \
+                     restore the state before it {advice}"
                 )));
             }
             entries => entries?,

@@ -47,7 +47,7 @@ impl Key {
         let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&bytes).trim_ascii();
         if bytes.len() < KEY_SIZE_MIN {
             return Err(format!(
-                "{} has {} bytes, and a key needs {KEY_SIZE_MIN} that nobody can guess: make it with \
+                "{} contains {} bytes, but a key requires at least {KEY_SIZE_MIN} random bytes; create one with \
                  `openssl rand -base64 32`",
                 path.display(),
                 bytes.len()
@@ -229,7 +229,7 @@ mod tests {
         };
         let key = b"0123456789abcdef0123456789abcdef";
         assert_eq!(read(key), read(&[b"\xef\xbb\xbf", &key[..], b"\r\n"].concat()));
-        assert!(read(b"secret\n").unwrap_err().contains("has 6 bytes"));
+        assert!(read(b"secret\n").unwrap_err().contains("contains 6 bytes"));
     }
 
     #[test]

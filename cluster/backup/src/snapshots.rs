@@ -61,7 +61,7 @@ pub(super) async fn make(
         match attempt(connector, copying, name, known).await {
             Ok(backup) => return Ok(backup),
             Err(Failed::Interrupted(error)) if attempts < ATTEMPTS_MAX => {
-                tracing::info!(%error, "taking the snapshots of the backup again");
+                tracing::info!(%error, "retrying the snapshots of the backup");
                 (attempts, interrupted) = (attempts + 1, Some(monotonic_now()));
             }
             Err(Failed::NotBegun(_))
@@ -181,8 +181,8 @@ fn check(interval: &Interval) -> Result<()> {
 /// The error of a backup that lacks too many nodes.
 pub(super) fn missing_error(gap: &Gap) -> Trouble {
     Trouble::Failed(format!(
-        "cannot back up: {} cannot be reached, and may have the only copy of writes to the namespace `{}`. Start the \
-         node, or remove it with `annulus replace`",
+        "cannot back up: {} cannot be reached, and may have the only copy of writes to the namespace `{}`. \
+         Start the node, or, if a majority of the nodes is up, remove it with `annulus replace`",
         name_nodes(&gap.nodes),
         gap.namespace
     ))

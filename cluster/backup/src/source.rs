@@ -412,7 +412,7 @@ impl File for SourceFile {
 }
 
 fn refused<T>(object: &str) -> Result<T> {
-    let source = io::Error::new(io::ErrorKind::ReadOnlyFilesystem, "backups do not change");
+    let source = io::Error::new(io::ErrorKind::ReadOnlyFilesystem, "backups are read-only");
     Err(Error::io("write", object, source))
 }
 

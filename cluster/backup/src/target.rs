@@ -284,12 +284,10 @@ impl Target {
         let Some((bytes, _)) = self.fetch(path, WHOLE).await? else { return Ok(None) };
         match (&self.key, is_sealed(&bytes)) {
             (None, false) => Ok(Some(bytes)),
-            (None, true) => {
-                Err(Trouble::Usage(format!("{self}: it is encrypted: name its --key-file")))
-            }
-            (Some(_), false) => {
-                Err(self.damaged(path, "it is not encrypted: leave out --key-file"))
-            }
+            (None, true) => Err(Trouble::Usage(format!(
+                "{self}: it is encrypted; specify its key with --key-file"
+            ))),
+            (Some(_), false) => Err(self.damaged(path, "it is not encrypted; omit --key-file")),
             (Some(key), true) => {
                 Seal::decrypt(key, path, &bytes).map(Some).ok_or_else(|| self.not_opened(path))
             }
@@ -299,7 +297,7 @@ impl Target {
     fn not_opened(&self, path: &str) -> Trouble {
         self.damaged(
             path,
-            "cannot decrypt it: the key file is another one, or the object was damaged or renamed",
+            "cannot decrypt it: the key file is wrong, or the object was damaged or renamed",
         )
     }
 
@@ -501,10 +499,8 @@ mod tests {
             open(None).put("b", b"open".to_vec()).await.unwrap();
             let message = async |key, path| open(key).get(path).await.unwrap_err().to_string();
             assert!(message(None, "a").await.contains("--key-file"));
-            assert!(
-                message(Some(wrong.clone()), "a").await.contains("the key file is another one")
-            );
-            assert!(message(Some(wrong), "b").await.contains("leave out --key-file"));
+            assert!(message(Some(wrong.clone()), "a").await.contains("the key file is wrong"));
+            assert!(message(Some(wrong), "b").await.contains("omit --key-file"));
             assert!(open(None).put_new("c", Vec::new()).await.unwrap());
             assert!(!open(None).put_new("c", Vec::new()).await.unwrap());
             assert_eq!(open(None).get("missing").await.unwrap(), None);

@@ -26,7 +26,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) async fn export(connector: &Connector, target: &Target) -> Result<UserSet> {
     if !target.is_encrypted() {
         return Err(Trouble::Usage(
-            "users are only stored in encrypted backups: name a key file".to_owned(),
+            "users are only stored in encrypted backups; specify a key file".to_owned(),
         ));
     }
     send(&connector.connect(None).await?, &AdminCommand::UserExport).await

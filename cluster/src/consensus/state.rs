@@ -72,7 +72,7 @@ impl State {
         let version = reader.u64()?;
         let count = usize::from(reader.u8()?);
         if count > RECENT_MAX {
-            return Err(Malformed("a state remembers too many changes"));
+            return Err(Malformed("too many changes in a register state"));
         }
         let mut recent: Vec<Ballot> = Vec::with_capacity(count);
         for _ in 0..count {
@@ -105,7 +105,7 @@ pub fn decode_ballot(reader: &mut Reader<'_>) -> Result<Ballot, Malformed> {
     match counter {
         // Half of all counters are 71 years of clock: the rest leaves room for greater ballots.
         counter if counter >> 63 == 0 => Ok(ballot),
-        _ => Err(Malformed("a ballot is beyond the end of time")),
+        _ => Err(Malformed("ballot out of range")),
     }
 }
 

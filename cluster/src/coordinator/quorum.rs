@@ -172,7 +172,7 @@ impl Requirement {
 fn is_sloppy(defaults: &Defaults, flags: OperationFlags) -> Result<bool, Refusal> {
     let (sloppy, strict) = (OperationFlags::SLOPPY, OperationFlags::STRICT);
     if flags.has(sloppy) && flags.has(strict) {
-        return Err(Refusal::bad("both sloppy and strict"));
+        return Err(Refusal::bad("sloppy and strict cannot be combined"));
     }
     Ok(flags.has(sloppy) || (defaults.sloppy && !flags.has(strict)))
 }
@@ -180,7 +180,10 @@ fn is_sloppy(defaults: &Defaults, flags: OperationFlags) -> Result<bool, Refusal
 /// W or R: at least 1.
 fn needed(defaults: &Defaults, level: Level, default: u8) -> Result<u8, Refusal> {
     match level {
-        Level::None => Err(Refusal::bad("a level of none where at least one must answer")),
+        Level::None => Err(Refusal::bad(
+            "consistency level `none` is not allowed here: at least one replica \
+             must respond",
+        )),
         _ => least(defaults, level, default.max(1)),
     }
 }
@@ -199,11 +202,11 @@ fn least(defaults: &Defaults, level: Level, default: u8) -> Result<u8, Refusal> 
     if count > copies {
         return Err(match level {
             Level::Count(_) if count > n => {
-                Refusal::bad("more replicas are asked for than the namespace has copies")
+                Refusal::bad("the consistency level requires more replicas than the namespace has")
             }
             _ => Refusal::new(
                 Status::UNAVAILABLE,
-                "more replicas are asked for than the cluster has servers",
+                "the consistency level requires more replicas than the cluster has nodes",
             ),
         });
     }

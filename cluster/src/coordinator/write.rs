@@ -195,7 +195,8 @@ impl WriteOp {
             WriteOp { requirement, others: needs, data_centres: 0, is_answered: false, places };
         let hoped = op.hoped();
         if !op.may_be_met_there() {
-            let what = "too few replicas can be reached in a data centre, or where the key moves";
+            let what = "too few replicas can be reached in a data centre, or among the nodes that the key is \
+                 moving to";
             return Err(unavailable(what));
         }
         if hoped.primary < requirement.primary {
@@ -391,10 +392,12 @@ impl WriteOp {
     }
 }
 
-const TOO_FEW_TO_WRITE: &str = "too few replicas of the key can be reached: start the nodes that are down (`annulus \
-     status` shows them), replace a lost one (`annulus replace`), or write to fewer replicas (--w one)";
-pub(super) const TOO_FEW_TO_READ: &str = "too few replicas of the key can be reached: start the nodes that are down \
-     (`annulus status` shows them), replace a lost one (`annulus replace`), or read from fewer replicas (--r one)";
+const TOO_FEW_TO_WRITE: &str = "too few replicas of the key can be reached: start the nodes that are down \
+     (`annulus status` shows them), replace a lost one if a majority of the nodes is up (`annulus replace`), or \
+     write to fewer replicas (--w one)";
+pub(super) const TOO_FEW_TO_READ: &str = "too few replicas of the key can be reached: start the nodes that are \
+     down (`annulus status` shows them), replace a lost one if a majority of the nodes is up (`annulus \
+     replace`), or read from fewer replicas (--r one)";
 
 pub(super) fn unavailable(reason: &'static str) -> Refusal {
     Refusal::new(Status::UNAVAILABLE, reason)

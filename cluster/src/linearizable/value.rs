@@ -226,7 +226,7 @@ impl<'a> Start<'a> {
         let mut reader = Reader::new(bytes);
         let form = reader.u8()?;
         if form > AGAIN | GONE | ONCE | OTHERS {
-            return Err(Malformed("a register's value of an unknown form"));
+            return Err(Malformed("unknown format of a register value"));
         }
         let mut start = Start { form, ..Start::default() };
         if form & AGAIN != 0 {
@@ -241,7 +241,7 @@ impl<'a> Start<'a> {
         if form & OTHERS != 0 {
             let count = usize::from(reader.u8()?);
             if count > CLIENTS_MAX {
-                return Err(Malformed("a register's value that remembers too much"));
+                return Err(Malformed("too much history in a register value"));
             }
             start.forgotten = reader.u64()?;
             start.others = reader.bytes(count * ENTRY_SIZE)?;

@@ -126,7 +126,7 @@ impl ClusterMap {
             && splits <= partition_bits - PLACEMENT_GROUP_BITS
             && (1..=1 << PLACEMENT_GROUP_BITS).contains(&placement_groups);
         if !is_cut || generation == 0 || removed_at > generation {
-            return Err(Malformed("no map has this generation or these partitions"));
+            return Err(Malformed("invalid generation or partition count"));
         }
         let members = members(reader, next_id)?;
         let layouts = layouts(reader, &members)?;
@@ -136,7 +136,7 @@ impl ClusterMap {
             0 => (false, false),
             1 => (true, false),
             2 if splits > 0 && layouts.len() > 1 => (true, true),
-            _ => return Err(Malformed("the places of partitions are of no kind that is known")),
+            _ => return Err(Malformed("unknown kind of partition placement")),
         };
         let mut places = Vec::new();
         if has_places {
@@ -151,7 +151,7 @@ impl ClusterMap {
                 && (place.stage == Stage::Settled) == (place.at == place.to)
         };
         if !places.iter().all(is_sound) || (!has_places && layouts.len() != 1) {
-            return Err(Malformed("a partition is on no layout"));
+            return Err(Malformed("a partition refers to an unknown layout"));
         }
         let map = ClusterMap {
             generation,
@@ -177,21 +177,21 @@ fn text(reader: &mut Reader<'_>) -> Result<String, Malformed> {
     if bytes.len() > TEXT_SIZE_MAX {
         return Err(Malformed("an address or name is too long"));
     }
-    let text = std::str::from_utf8(bytes).map_err(|_| Malformed("a name is no text"))?;
+    let text = std::str::from_utf8(bytes).map_err(|_| Malformed("a name is not UTF-8"))?;
     Ok(text.to_owned())
 }
 
 fn weight(reader: &mut Reader<'_>) -> Result<Weight, Malformed> {
     match Weight(reader.u32()?) {
         weight if weight > Weight(0) && weight <= Weight::MAX => Ok(weight),
-        _ => Err(Malformed("no member weighs this")),
+        _ => Err(Malformed("invalid node weight")),
     }
 }
 
 fn members(reader: &mut Reader<'_>, next_id: u32) -> Result<Vec<MapMember>, Malformed> {
     let count = usize::from(reader.u16()?);
     if count == 0 || count > MEMBERS_MAX {
-        return Err(Malformed("no cluster has so many members"));
+        return Err(Malformed("too many members"));
     }
     let mut members: Vec<MapMember> = Vec::new();
     for _ in 0..count {
@@ -222,7 +222,7 @@ fn is_member(members: &[MapMember], node: NodeId) -> bool {
 fn layouts(reader: &mut Reader<'_>, members: &[MapMember]) -> Result<Vec<Layout>, Malformed> {
     let count = usize::from(reader.u8()?);
     if count == 0 || count > LAYOUTS_MAX {
-        return Err(Malformed("a map has no layout, or too many"));
+        return Err(Malformed("invalid number of layouts"));
     }
     let mut layouts = Vec::with_capacity(count);
     for _ in 0..count {
@@ -232,12 +232,12 @@ fn layouts(reader: &mut Reader<'_>, members: &[MapMember]) -> Result<Vec<Layout>
             let carrier = (NodeId(reader.u32()?), weight(reader)?);
             let is_next = carriers.last().is_none_or(|last| last.0 < carrier.0);
             if !is_next || !is_member(members, carrier.0) {
-                return Err(Malformed("a layout names no member, or one twice"));
+                return Err(Malformed("a layout lists an unknown or duplicate node"));
             }
             carriers.push(carrier);
         }
         if carriers.is_empty() {
-            return Err(Malformed("a layout has nobody"));
+            return Err(Malformed("a layout is empty"));
         }
         let mut before = PlacementGroups::default();
         if mark & WITH_COPIES != 0 {
@@ -248,7 +248,9 @@ fn layouts(reader: &mut Reader<'_>, members: &[MapMember]) -> Result<Vec<Layout>
                 before.set(placement_group, copies(reader)?);
             }
             if placement_groups == 0 {
-                return Err(Malformed("a layout has copies of before, but of no placement group"));
+                return Err(Malformed(
+                    "a layout has previous replica counts for no placement group",
+                ));
             }
         }
         let places = match mark & WITH_PLACES {
@@ -260,7 +262,7 @@ fn layouts(reader: &mut Reader<'_>, members: &[MapMember]) -> Result<Vec<Layout>
     let is_old =
         |last: &Layout| last.copies != PlacementGroups::default() || !last.places.is_empty();
     if layouts.last().is_some_and(is_old) {
-        return Err(Malformed("partitions go to where copies were before"));
+        return Err(Malformed("invalid use of previous replica counts"));
     }
     Ok(layouts)
 }
@@ -275,12 +277,12 @@ fn places(
         let node = NodeId(reader.u32()?);
         let is_next = places.last_key_value().is_none_or(|(last, _)| *last < node);
         if !is_next || !carriers.iter().any(|carrier| carrier.0 == node) {
-            return Err(Malformed("a place is nobody's, or somebody has two"));
+            return Err(Malformed("a position has no node, or a node has two positions"));
         }
         places.insert(node, (text(reader)?, text(reader)?));
     }
     match count {
-        0 => Err(Malformed("a layout has places of before, but of nobody")),
+        0 => Err(Malformed("a layout has previous positions without nodes")),
         _ => Ok(places),
     }
 }
@@ -292,20 +294,20 @@ fn copies(reader: &mut Reader<'_>) -> Result<Copies, Malformed> {
         let (copies, dc) = (reader.u8()?, text(reader)?);
         let is_next = by_dc.last_key_value().is_none_or(|(last, _)| *last < dc);
         if copies == 0 || !is_next {
-            return Err(Malformed("a data centre has no copies, or is named twice"));
+            return Err(Malformed("a data centre has no replicas, or is listed twice"));
         }
         by_dc.insert(dc, copies);
     }
     let sum: u32 = by_dc.values().map(|copies| u32::from(*copies)).sum();
     if !(1..=COPIES_MAX).contains(&n) || (!by_dc.is_empty() && sum != u32::from(n)) {
-        return Err(Malformed("no namespace has so many copies"));
+        return Err(Malformed("invalid replica count"));
     }
     Ok(Copies { n, by_dc })
 }
 
 fn holders(reader: &mut Reader<'_>, members: &[MapMember]) -> Result<Vec<NodeId>, Malformed> {
     match holders_or_none(reader, members)? {
-        holders if holders.is_empty() => Err(Malformed("nobody holds the register")),
+        holders if holders.is_empty() => Err(Malformed("the list of metadata nodes is empty")),
         holders => Ok(holders),
     }
 }
@@ -320,7 +322,7 @@ fn holders_or_none(
         let holder = NodeId(reader.u32()?);
         let is_next = holders.last().is_none_or(|last| *last < holder);
         if !is_next || !is_member(members, holder) {
-            return Err(Malformed("a holder of the register is no member, or named twice"));
+            return Err(Malformed("unknown or duplicate metadata node"));
         }
         holders.push(holder);
     }

@@ -24,7 +24,7 @@ macro_rules! reasons {
             pub(super) fn from_u8(byte: u8) -> Result<Reason, Malformed> {
                 match byte {
                     $($number => Ok(Reason::$name),)*
-                    _ => Err(Malformed("unknown reason of a refusal")),
+                    _ => Err(Malformed("unknown refusal reason")),
                 }
             }
         }
@@ -37,9 +37,9 @@ reasons! {
     /// The token is not the hash of the key.
     Token = 1, "token is not the hash of the key";
     /// Key or value over its limit, or empty where it must not be.
-    Size = 2, "key or value has a forbidden size";
+    Size = 2, "invalid key or value size";
     /// The timestamp is further ahead of the replica's clock than clocks may differ.
-    Stamp = 3, "stamp is too far ahead of the clock";
+    Stamp = 3, "timestamp is too far ahead of the clock";
     /// The value of a `Siblings` record is not a valid key state.
     State = 4, "siblings are malformed";
     /// The dot cannot be of that origin.
@@ -47,7 +47,7 @@ reasons! {
     /// The partition is on another shard.
     Shard = 6, "partition is on another shard";
     /// The sender has another topology.
-    Epoch = 7, "topology is another one";
+    Epoch = 7, "topology mismatch";
     /// The deadline has passed.
     Deadline = 8, "deadline passed";
     /// No namespace has this number.

@@ -280,7 +280,7 @@ impl<'a> PeerMessage<'a> {
                 want: match reader.u8()? {
                     0 => Want::Full,
                     1 => Want::Digest,
-                    _ => return Err(Malformed("neither record nor digest is wanted")),
+                    _ => return Err(Malformed("the request asks for neither record nor digest")),
                 },
             },
             kind::READ_DONE => PeerMessage::ReadDone {
@@ -293,7 +293,7 @@ impl<'a> PeerMessage<'a> {
                 opcode: reader.u8()?,
                 hops: match reader.u8()? {
                     hops @ 1..=FORWARD_HOPS_MAX => hops,
-                    _ => return Err(Malformed("handed on too often, or not at all")),
+                    _ => return Err(Malformed("invalid hop count")),
                 },
                 body: reader.rest(),
             },
@@ -446,7 +446,7 @@ pub(super) fn flag(reader: &mut Reader<'_>) -> Result<bool, Malformed> {
 pub(super) fn partition(reader: &mut Reader<'_>) -> Result<PartitionId, Malformed> {
     match reader.u32()? {
         number if number >> PARTITION_BITS_MAX == 0 => Ok(PartitionId(number)),
-        _ => Err(Malformed("no ring has this partition")),
+        _ => Err(Malformed("partition out of range")),
     }
 }
 

@@ -138,7 +138,7 @@ impl Claim {
                 Err(Malformed("a member suspects itself"))
             }
             Said::Down { reporters: [first, second] } if first >= second => {
-                Err(Malformed("two reporters are not two, or not in order"))
+                Err(Malformed("reporters are duplicated or out of order"))
             }
             said => Ok(Claim { node, incarnation, said }),
         }
@@ -221,7 +221,7 @@ fn put_count(out: &mut Vec<u8>, count: usize) {
 
 fn incarnation(reader: &mut Reader<'_>) -> Result<u64, Malformed> {
     match reader.u64()? {
-        u64::MAX => Err(Malformed("an incarnation that nobody can follow")),
+        u64::MAX => Err(Malformed("incarnation out of range")),
         incarnation => Ok(incarnation),
     }
 }

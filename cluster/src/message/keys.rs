@@ -115,7 +115,7 @@ pub(super) fn decode<'a>(kind: u8, reader: &mut Reader<'a>) -> Result<PeerMessag
                 want: match reader.u8()? {
                     0 => Want::Full,
                     1 => Want::Digest,
-                    _ => return Err(Malformed("neither record nor head is wanted")),
+                    _ => return Err(Malformed("the request asks for neither record nor head")),
                 },
             },
         },
@@ -133,7 +133,7 @@ pub(super) fn decode<'a>(kind: u8, reader: &mut Reader<'a>) -> Result<PeerMessag
                 },
                 2 => KeyResult::Conflict(Timestamp(reader.u64()?)),
                 3 => KeyResult::Refused(reader.u16()?),
-                _ => return Err(Malformed("unknown answer about a key")),
+                _ => return Err(Malformed("unknown kind of key result")),
             },
         },
         _ => PeerMessage::KeyAccept {

@@ -44,7 +44,7 @@ pub(super) fn decode<'a>(kind: u8, reader: &mut Reader<'_>) -> Result<PeerMessag
     let register = RegisterId(reader.u32()?);
     let ballot = decode_ballot(reader)?;
     if ballot.counter == 0 {
-        return Err(Malformed("nobody proposes with ballot zero"));
+        return Err(Malformed("ballot is zero"));
     }
     Ok(match kind {
         kind::PREPARE => PeerMessage::Prepare { register, ballot },
@@ -83,6 +83,6 @@ fn state(reader: &mut Reader<'_>) -> Result<State, Malformed> {
 fn below(ballot: Ballot, accepted: Ballot) -> Result<Ballot, Malformed> {
     match accepted < ballot {
         true => Ok(accepted),
-        false => Err(Malformed("a promise tells of a ballot that is not below its own")),
+        false => Err(Malformed("a promise reports a ballot that is not below its own")),
     }
 }

@@ -531,10 +531,10 @@ fn a_claim_that_cannot_be_is_refused() {
     assert_eq!(verdict(&claim_bytes(1, 1, 5, &[1])), itself);
     assert_eq!(verdict(&claim_bytes(2, 3, 5, &[2, 3])), itself);
     for pair in [[2, 2], [3, 2]] {
-        let error = Err(Malformed("two reporters are not two, or not in order"));
+        let error = Err(Malformed("reporters are duplicated or out of order"));
         assert_eq!(verdict(&claim_bytes(2, 1, 5, &pair)), error);
     }
-    let last = Err(Malformed("an incarnation that nobody can follow"));
+    let last = Err(Malformed("incarnation out of range"));
     assert_eq!(verdict(&claim_bytes(0, 1, u64::MAX, &[])), last);
     assert_eq!(verdict(&claim_bytes(3, 1, 5, &[])), Err(Malformed("unknown kind of claim")));
 }

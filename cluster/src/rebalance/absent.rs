@@ -49,7 +49,7 @@ pub struct PlannedStop {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Kept {
     /// This may be the smaller side of a network partition.
-    #[error("only {alive} of {members} members are alive, which is no majority")]
+    #[error("only {alive} of {members} nodes are alive, which is not a majority")]
     NoMajority {
         /// Members that are alive.
         alive: usize,
@@ -58,7 +58,8 @@ pub enum Kept {
     },
     /// It may have the last copy of some data.
     #[error(
-        "a majority of the replicas of partition {} would be given up, and with them perhaps what a quorum has acknowledged: use `annulus replace` if they will not come back",
+        "a majority of the replicas of partition {} would be removed, which could lose acknowledged writes; if \
+         the nodes will not return, run `annulus replace`",
         .0.0
     )]
     Quorum(PartitionId),

@@ -38,7 +38,7 @@ impl Question {
     /// # Errors
     /// What is wrong with it: there is no such node.
     pub fn of_message(level: u8, index: u32) -> Result<Question, &'static str> {
-        let node = Node::new(level & !SUM_ONLY, index).ok_or("no such node of a tree")?;
+        let node = Node::new(level & !SUM_ONLY, index).ok_or("unknown Merkle tree node")?;
         Ok(Question { node, is_sum_only: level & SUM_ONLY != 0 })
     }
 
@@ -133,7 +133,7 @@ pub fn compare(question: Question, range: TokenRange, own: &Own, answer: &TreeRe
         TreeResult::NotComparable => Compared::NotComparable,
         TreeResult::Different(words) => compare_sums(question, &own.sums(question), words),
         TreeResult::Leaf(_) if question.is_sum_only => {
-            Compared::Malformed("a list where one sum was asked for")
+            Compared::Malformed("expected a hash, got a list")
         }
         TreeResult::Leaf(list) => {
             let is_sorted = list.is_sorted_by(|(a, _), (b, _)| a < b);
@@ -141,7 +141,7 @@ pub fn compare(question: Question, range: TokenRange, own: &Own, answer: &TreeRe
                 return Compared::Malformed("a list out of order or too long");
             }
             if list.iter().any(|(token, _)| !range.contains(*token)) {
-                return Compared::Malformed("a list with tokens of elsewhere");
+                return Compared::Malformed("a list contains tokens outside its range");
             }
             match own {
                 Own::Detail(detail) => match detail.entries() {
@@ -159,7 +159,7 @@ fn compare_sums(question: Question, own: &[Sum], words: &[u64]) -> Compared {
     let theirs: Vec<Sum> = pairs.iter().copied().map(Sum).collect();
     let counts = if question.is_sum_only { 1..=1 } else { 2..=1 << FAN_OUT_BITS };
     if !rest.is_empty() || !theirs.len().is_power_of_two() || !counts.contains(&theirs.len()) {
-        return Compared::Malformed("another number of sums than was asked for");
+        return Compared::Malformed("unexpected number of hashes");
     }
     let count = own.len().min(theirs.len());
     let (own, theirs) = (folded(own, count), folded(&theirs, count));
@@ -184,7 +184,7 @@ fn compare_folded(node: Node, range: TokenRange, own: &[Sum], list: &[(Token, u6
 fn deeper(node: Node, count: usize, differs: impl Fn(usize) -> bool) -> Compared {
     let bits = u8::try_from(count.ilog2()).expect("at most 4");
     if node.level + bits > LEVEL_MAX {
-        return Compared::Malformed("sums of nodes that are too deep");
+        return Compared::Malformed("hashes below the deepest tree level");
     }
     let nodes: Vec<Node> = (0u32..)
         .zip(0..count)

@@ -15,7 +15,8 @@ use std::collections::BTreeSet;
 
 use crate::member::Member;
 
-/// The cap of a node in hundredths of its share.
+/// The cap of a node in hundredths of its share. With 12, 100 and 1,000 nodes (`examples/placement.rs`), a
+/// join moves 0.99, 1.16 and 1.71 times the share of the new node, and placement takes 1, 8 and 80 ms.
 const CAP_PERCENT: u128 = 102;
 /// Up to so many nodes the cap is rounded up, as released clusters have placed their data. Among more, shares are so
 /// small that a whole replica is more than those 2 %: it is rounded down where the share still fits.

@@ -249,7 +249,7 @@ impl<D: Disk, R: Runtime> Compactor<D, R> {
         tracing::error!(
             %error,
             minutes = nanos / 60_000_000_000,
-            "compaction leaves this table alone where it cannot be read; what is whole is served"
+            "compaction is skipping the unreadable part of a table; intact blocks are still served"
         );
         let until = self.runtime.now().after_nanos(nanos);
         let avoid = &mut *self.avoid.borrow_mut();

@@ -100,7 +100,7 @@ fn tell_buffered(path: &Path, why: &io::Error) {
     if !TOLD_BUFFERED.swap(true, Ordering::Relaxed) {
         tracing::warn!(
             path = %path.display(), %why,
-            "the file system refuses direct I/O: reads and writes go through the page cache"
+            "the file system does not support direct I/O; using the page cache"
         );
     }
 }
@@ -125,8 +125,9 @@ impl KeepAlive for Opening {
 }
 
 fn c_path(path: &Path) -> Result<CString> {
-    CString::new(path.as_os_str().as_bytes())
-        .map_err(|_| Error::Invalid { what: format!("path {} holds a zero byte", path.display()) })
+    CString::new(path.as_os_str().as_bytes()).map_err(|_| Error::Invalid {
+        what: format!("path {} contains a NUL byte", path.display()),
+    })
 }
 
 fn check(result: i32) -> io::Result<i32> {
@@ -211,7 +212,7 @@ impl Disk for RingDisk {
                 }
                 match entry.file_name().into_string() {
                     Ok(name) => names.push(name),
-                    Err(name) => tracing::warn!(?name, "ignored: a name that is not UTF-8"),
+                    Err(name) => tracing::warn!(?name, "ignoring a file name that is not UTF-8"),
                 }
             }
             names.sort_unstable();
@@ -237,7 +238,7 @@ impl Disk for RingDisk {
         let mut facts = std::mem::MaybeUninit::<libc::statvfs>::zeroed();
         // SAFETY: a terminated path, and a writable struct of the right type.
         let answer = unsafe { libc::statvfs(name.as_ptr(), facts.as_mut_ptr()) };
-        check_errno(answer).map_err(|source| Error::io("ask for space of", path, source))?;
+        check_errno(answer).map_err(|source| Error::io("get free space of", path, source))?;
         // SAFETY: zeroed, then filled by the call that succeeded.
         let facts = unsafe { facts.assume_init() };
         let bytes = |blocks: u64| blocks.saturating_mul(facts.f_frsize);
@@ -265,7 +266,7 @@ impl Disk for RingDisk {
                 return Err(Error::Mismatch {
                     path: dir.to_owned(),
                     what: format!("another process ({}) uses this directory", owner.trim()),
-                    remedy: "stop that process, or give this one a directory of its own",
+                    remedy: "stop that process, or choose another directory",
                 });
             }
             Err(source) => return Err(Error::io("lock", &path, source)),
@@ -468,7 +469,7 @@ impl File for RingFile {
             let mut facts = std::mem::MaybeUninit::<libc::stat>::zeroed();
             // SAFETY: an open descriptor and a writable struct of the right type.
             let answer = unsafe { libc::fstat(file.fd, facts.as_mut_ptr()) };
-            check_errno(answer).map_err(|source| file.error("ask for length of", source))?;
+            check_errno(answer).map_err(|source| file.error("get length of", source))?;
             // SAFETY: zeroed, then filled by the call that succeeded.
             let size = unsafe { facts.assume_init() }.st_size;
             Ok(u64::try_from(size).unwrap_or(0))

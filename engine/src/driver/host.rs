@@ -58,7 +58,8 @@ impl Default for HostOptions {
 /// Network completions between two waits from which on the shard does not spin: many clients are connected, so
 /// that their requests wait for each other and not for the wake-up.
 const CROWD_MIN: usize = 16;
-/// How long the shard keeps its core while a log write is in flight, in nanoseconds.
+/// How long the shard keeps its core while a log write is in flight, in nanoseconds. With three nodes
+/// on two cores, not yielding at all made no difference beyond the 10% measurement noise.
 const YIELD_NANOS: u64 = 30_000;
 /// File operations in flight from which on the shard does not spin: each sleep ends with several.
 const SLEEP_OPERATIONS_MIN: usize = 8;

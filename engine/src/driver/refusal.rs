@@ -66,17 +66,17 @@ pub fn explain(errno: i32, facts: &Facts) -> (&'static str, String) {
             Some(level @ 1..) => (
                 "/proc/sys/kernel/io_uring_disabled",
                 format!(
-                    "io_uring is switched off on this host (kernel.io_uring_disabled = {level}); \
-                     allow it with `sysctl kernel.io_uring_disabled=0`, or with 1 and this \
-                     process's group in kernel.io_uring_group"
+                    "io_uring is disabled on this host (kernel.io_uring_disabled = {level}); allow it with \
+                     `sysctl kernel.io_uring_disabled=0`, or with 1 and this process's group in \
+                     kernel.io_uring_group"
                 ),
             ),
             _ if facts.seccomp => seccomp(),
             _ => (
                 "/proc/self/status",
-                "the kernel does not allow this process to use io_uring, and neither \
-                 kernel.io_uring_disabled nor seccomp says so; look at the security module \
-                 (SELinux: class io_uring; AppArmor: audit log)"
+                "the kernel does not allow this process to use io_uring, but neither kernel.io_uring_disabled \
+                 nor seccomp is the cause; check the security module (SELinux: class io_uring; AppArmor: audit \
+                 log)"
                     .to_owned(),
             ),
         },
@@ -98,16 +98,15 @@ pub fn explain(errno: i32, facts: &Facts) -> (&'static str, String) {
         libc::EMFILE | libc::ENFILE => (
             "/proc/self/limits",
             format!(
-                "no file descriptor is left: the limit is {}; raise it (`ulimit -n`, systemd \
-                 LimitNOFILE=)",
+                "out of file descriptors: the limit is {}; raise it (`ulimit -n`, systemd LimitNOFILE=)",
                 facts.files
             ),
         ),
         libc::EINVAL => (
             "/proc/sys/kernel/osrelease",
             format!(
-                "the io_uring of kernel {} does not know the ring flags that Annulus needs \
-                 (SINGLE_ISSUER, DEFER_TASKRUN); {}",
+                "the io_uring of kernel {} does not support the ring flags that Annulus needs (SINGLE_ISSUER, \
+                 DEFER_TASKRUN); {}",
                 facts.release,
                 wanted()
             ),
@@ -128,7 +127,9 @@ fn seccomp() -> (&'static str, String) {
 
 /// The required kernel. Some distributions backport a newer io_uring to an older kernel.
 fn wanted() -> String {
-    format!("Linux {KERNEL_MIN} or newer is needed, or a kernel with the io_uring of one")
+    format!(
+        "Linux {KERNEL_MIN} or newer is required, or a kernel with its io_uring features backported"
+    )
 }
 
 /// The error for a ring that lacks operations.

@@ -339,6 +339,8 @@ impl Ring {
                 timeout = timeout.sec(nanos / 1_000_000_000).nsec(rest);
                 arguments = arguments.timespec(&timeout);
             }
+            // Wake on the first completion. Waiting 20 to 100 us for 16 or 32 completions gained
+            // nothing beyond the 10% measurement noise.
             let slept = inner.io.borrow().submitter().submit_with_args(1, &arguments);
             check_entered(slept.err());
         }
@@ -501,7 +503,7 @@ impl Inner {
             let waited = self.io.borrow().submitter().submit_with_args(1, &arguments);
             if waited.is_err_and(|error| error.raw_os_error() == Some(libc::EBADR)) {
                 // All acknowledged writes are durable here: only the ring's shutdown is incomplete.
-                tracing::error!("the kernel lost a completion: the ring is given up");
+                tracing::error!("the kernel lost a completion; abandoning the ring");
                 return;
             }
         }
@@ -525,8 +527,8 @@ fn check_entered(failed: Option<io::Error>) {
 fn check_lost(completions: u32) {
     assert!(
         completions == 0,
-        "the kernel had no memory for a completion and lost it (EBADR of io_uring_enter); start the \
-         node again, with less --memory or on a machine that has more to spare"
+        "the kernel ran out of memory and lost a completion (EBADR from io_uring_enter); restart the node with \
+         a lower --memory, or on a machine with more memory"
     );
 }
 
@@ -635,7 +637,7 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "lost it (EBADR")]
+    #[should_panic(expected = "lost a completion (EBADR")]
     fn a_lost_completion_ends_the_process() {
         check_entered(Some(io::Error::from_raw_os_error(libc::EBADR)));
     }

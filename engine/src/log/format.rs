@@ -167,19 +167,19 @@ impl SegmentHeader {
             bytes.get(..size_of::<SegmentHeader>()).ok_or(Invalid("shorter than its header"))?;
         let header: SegmentHeader = bytemuck::pod_read_unaligned(bytes);
         if header.magic != SEGMENT_MAGIC {
-            return Err(Invalid("not a log segment (magic)"));
+            return Err(Invalid("not a log segment (wrong magic number)"));
         }
         if header.version > VERSION {
             return Ok(header);
         }
         if header.checksum != header.expected_checksum() {
-            return Err(Invalid("segment header checksum"));
+            return Err(Invalid("segment header checksum mismatch"));
         }
         if header.version != VERSION || header.reserved != 0 {
-            return Err(Invalid("segment header fields"));
+            return Err(Invalid("invalid segment header fields"));
         }
         if header.life == 0 || header.life_first <= header.life_after {
-            return Err(Invalid("segment header: impossible life"));
+            return Err(Invalid("invalid boot epoch in the segment header"));
         }
         Ok(header)
     }
@@ -241,13 +241,13 @@ impl BatchHeader {
     /// # Errors
     /// [`Invalid`]: never written there, torn, or corrupt.
     pub fn decode(bytes: &[u8], segment_salt: u64, offset: u64) -> Result<BatchHeader, Invalid> {
-        let bytes = bytes.get(..BATCH_HEADER_SIZE).ok_or(Invalid("batch header cut off"))?;
+        let bytes = bytes.get(..BATCH_HEADER_SIZE).ok_or(Invalid("truncated batch header"))?;
         let header: BatchHeader = bytemuck::pod_read_unaligned(bytes);
         if header.magic != BATCH_MAGIC {
             return Err(Invalid("no batch header"));
         }
         if header.checksum != salted(segment_salt, offset, &bytes[4..]) {
-            return Err(Invalid("batch header checksum"));
+            return Err(Invalid("batch header checksum mismatch"));
         }
         let (records, size) = (header.records_size(), header.size());
         let count = usize::try_from(header.count).unwrap_or(usize::MAX);
@@ -259,7 +259,7 @@ impl BatchHeader {
             && count <= records / RECORD_HEADER_SIZE
             && header.first > header.synced
             && header.first.checked_add(u64::from(header.count)).is_some();
-        if fits { Ok(header) } else { Err(Invalid("batch header fields")) }
+        if fits { Ok(header) } else { Err(Invalid("invalid batch header fields")) }
     }
 
     /// Bytes of the records.
@@ -466,7 +466,7 @@ impl<'a> Records<'a> {
 
     #[inline]
     fn take(&mut self) -> Result<(Lsn, ReplayItem<'a>), Invalid> {
-        let cut_off = Invalid("record cut off");
+        let cut_off = Invalid("truncated record");
         let lsn = Lsn(self.next);
         let header: RecordHeader =
             bytemuck::pod_read_unaligned(self.rest.get(..RECORD_HEADER_SIZE).ok_or(cut_off)?);
@@ -477,7 +477,7 @@ impl<'a> Records<'a> {
         if let Some(salt) = self.salt
             && header.checksum != salted(salt, lsn.0, &bytes[4..])
         {
-            return Err(Invalid("record checksum"));
+            return Err(Invalid("record checksum mismatch"));
         }
         let value = Value::Whole(&bytes[key_end..]);
         let item = header.item(&bytes[RECORD_HEADER_SIZE..key_end], value)?;
@@ -516,7 +516,7 @@ impl RecordHeader {
     ) -> Result<ReplayItem<'a>, Invalid> {
         if let Some(kind) = Kind::from_u8(self.kind) {
             if key.is_empty() || key.len() > KEY_SIZE_MAX || self.reserved != 0 {
-                return Err(Invalid("record header fields"));
+                return Err(Invalid("invalid record header fields"));
             }
             return Ok(ReplayItem::Record(RecordRef {
                 token: Token(self.token),
@@ -531,7 +531,7 @@ impl RecordHeader {
             }));
         }
         if !key.is_empty() || (!value.is_empty() && self.kind != KIND_SEEN) || self.reserved != 0 {
-            return Err(Invalid("control record fields"));
+            return Err(Invalid("invalid control record fields"));
         }
         let partition = || u32::try_from(self.token).map(PartitionId);
         match self.kind {
@@ -540,17 +540,17 @@ impl RecordHeader {
                 sequence: self.sequence,
             })),
             KIND_DROP_PARTITION => Ok(ReplayItem::Control(Control::DropPartition {
-                partition: partition().map_err(|_| Invalid("partition number"))?,
+                partition: partition().map_err(|_| Invalid("invalid partition number"))?,
                 incarnation: self.incarnation,
             })),
             KIND_SEEN => Ok(ReplayItem::Control(Control::Seen {
-                partition: partition().map_err(|_| Invalid("partition number"))?,
+                partition: partition().map_err(|_| Invalid("invalid partition number"))?,
                 incarnation: self.incarnation,
-                seen: value.whole().ok_or(Invalid("control record fields"))?,
+                seen: value.whole().ok_or(Invalid("invalid control record fields"))?,
             })),
             KIND_SPLIT => Ok(ReplayItem::Control(Control::Split)),
             KIND_CLOSE => Ok(ReplayItem::Control(Control::Close)),
-            _ => Err(Invalid("record kind")),
+            _ => Err(Invalid("unknown record kind")),
         }
     }
 }

@@ -77,12 +77,12 @@ pub(super) fn refusal(losses: &[Loss], kept: u64) -> Error {
         path: first.path.clone(),
         offset: first.offset,
         what: format!(
-            "{}; what may be lost{more}: {}; the {kept} records that can be read would be kept",
+            "{}; possibly lost{more}: {}; the {kept} readable records would be kept",
             first.what,
             extents.join("; ")
         ),
-        remedy: "restore the file from a snapshot or a replica, or give up what may be lost with \
-                 `serve --accept-loss`; `annulus inspect --verify` lists all damage",
+        remedy: "restore the file from a snapshot or a replica, or accept the loss with `serve --accept-loss`; \
+             `annulus inspect --verify` lists all damage",
     }
 }
 

@@ -79,7 +79,9 @@ impl<D: Disk, R: Runtime> Shared<D, R> {
             let has_room = state.room > ROOM_KEPT_URGENT && !state.starved;
             if state.free.is_empty() && !state.may_create && has_room {
                 if state.full.is_none() {
-                    state.set_full(Some("the log waits for a flush to free a segment".to_owned()));
+                    state.set_full(Some(
+                        "the commit log is waiting for a flush to free a segment".to_owned(),
+                    ));
                 }
                 return Chore::Wait;
             }
@@ -129,7 +131,7 @@ impl<D: Disk, R: Runtime> Shared<D, R> {
             self.end_without_close();
             return FULL_RETRY_NANOS;
         }
-        tracing::warn!(%error, "no log segment could be prepared");
+        tracing::warn!(%error, "cannot prepare a log segment");
         if error.is_shortage() {
             self.set_short(true);
             return FULL_RETRY_NANOS;

@@ -169,7 +169,7 @@ pub async fn replay_with<D: Disk>(
     let newest = ids.last().copied();
     let mut end = ReplayEnd::fresh(identity, from);
     if ids.is_empty() && from > Lsn(1) {
-        let what = format!("no log segment is here, but records up to {} were logged", from.0 - 1);
+        let what = format!("no log segment found, but records up to {} were logged", from.0 - 1);
         let path = dir.to_owned();
         end.losses.push(Loss { path, offset: 0, what, records: None, bytes: 0 });
     }
@@ -188,7 +188,7 @@ pub async fn replay_with<D: Disk>(
         };
         if found.len < found.header.size {
             let (offset, size) = (found.len, found.header.size);
-            let what = format!("cut short: {offset} bytes are left of {size}");
+            let what = format!("truncated to {offset} of {size} bytes");
             let (path, bytes) = (found.path.clone(), size - offset);
             end.losses.push(Loss { path: path.clone(), offset, what, records: None, bytes });
             end.damaged.push(path);
@@ -243,7 +243,10 @@ impl<F: File> Found<F> {
         if header.version > VERSION {
             return Err(Error::Mismatch {
                 path,
-                what: format!("version {} of the log format; this is {VERSION}", header.version),
+                what: format!(
+                    "unsupported log format version {}; this release reads version {VERSION}",
+                    header.version
+                ),
                 remedy: "open it with the newer release that wrote it",
             });
         }
@@ -251,17 +254,17 @@ impl<F: File> Found<F> {
             return Err(Error::Mismatch {
                 path,
                 what: format!(
-                    "a log of cluster {:032x} shard {}, not of cluster {:032x} shard {}",
+                    "the log belongs to cluster {:032x} shard {}, expected cluster {:032x} shard {}",
                     header.identity().cluster,
                     header.shard,
                     identity.cluster,
                     identity.shard
                 ),
-                remedy: "put the file back where it came from",
+                remedy: "move the file back to its original directory",
             });
         }
         if header.segment_id != id {
-            let what = format!("it says that it is segment {}", header.segment_id);
+            let what = format!("its header identifies it as segment {}", header.segment_id);
             return Err(Error::corrupt(path, 16, what));
         }
         let salt = identity.segment_salt(id, header.life);
@@ -281,7 +284,7 @@ impl<F: File> Found<F> {
         if (new.life == old.life && same) || (new.life > old.life && later) {
             return Ok(());
         }
-        let what = format!("life {} does not follow life {}", new.life, old.life);
+        let what = format!("boot epoch {} does not follow boot epoch {}", new.life, old.life);
         Err(Error::corrupt(&self.path, 24, what))
     }
 }
@@ -443,7 +446,7 @@ impl<F: File> Walk<'_, F> {
                 break stop(Invalid("records are missing before this batch"), true);
             }
             if bound.is_some_and(|bound| header.first > bound.0) {
-                break stop(Invalid("void: a later life began before it"), false);
+                break stop(Invalid("obsolete: a later boot epoch began before this batch"), false);
             }
             let size = header.size();
             let Some(records) = window
@@ -451,7 +454,7 @@ impl<F: File> Walk<'_, F> {
                 .await?
                 .get(BATCH_HEADER_SIZE..BATCH_HEADER_SIZE + header.records_size())
             else {
-                break stop(Invalid("batch cut off"), true);
+                break stop(Invalid("truncated batch"), true);
             };
             if let Err(why) = check(records, &header, record_salt) {
                 break stop(why, true);
@@ -573,7 +576,7 @@ impl<F: File> Walk<'_, F> {
     ) {
         let Claim { synced, by, offset } = claim;
         let what = format!(
-            "{}; records {} to {synced} were durable once ({by} says so at offset {offset})",
+            "{}; records {} to {synced} had been synced (according to {by} at offset {offset})",
             stop.why.0, first.0,
         );
         let path = self.segments[at].path.clone();
@@ -602,7 +605,7 @@ impl<F: File> Walk<'_, F> {
         let path = self.segments[index].path.clone();
         let first = self.next;
         let what = format!(
-            "records {} to {last}, which were durable once, lie in no segment before this one",
+            "records {} to {last} had been synced, but are missing from the earlier segments",
             first.0
         );
         self.end.losses.push(Loss {
@@ -648,7 +651,11 @@ pub(super) fn check(
         item?;
         count += 1;
     }
-    if count == header.count { Ok(()) } else { Err(Invalid("batch header counts other records")) }
+    if count == header.count {
+        Ok(())
+    } else {
+        Err(Invalid("the record count does not match the batch header"))
+    }
 }
 
 type Read = Pin<Box<dyn Future<Output = Result<AlignedBuf>>>>;

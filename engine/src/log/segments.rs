@@ -106,7 +106,7 @@ impl<D: Disk> SegmentMaker<D> {
         if !SEGMENT_HEADER_SIZE.is_multiple_of(alignment) {
             return Err(Error::Mismatch {
                 path: temporary.to_path_buf(),
-                what: format!("the device wants writes aligned to {alignment} bytes"),
+                what: format!("the device requires writes aligned to {alignment} bytes"),
                 remedy: "use a file system with an alignment of at most 4096 bytes",
             });
         }

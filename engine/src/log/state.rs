@@ -220,7 +220,7 @@ impl<D: Disk, R: Runtime> Shared<D, R> {
         // Checked before the record is counted, so that small records do not keep out a large one;
         // the limit is exceeded by at most one record.
         if pending >= self.options.pending_size_max && urgency != Urgency::Control {
-            return Err(Error::Busy { what: "too many bytes wait for the commit log" });
+            return Err(Error::Busy { what: "the commit log's write queue is full" });
         }
         Ok(pending)
     }
@@ -409,7 +409,8 @@ impl<F> State<F> {
             return Err(Error::Busy { what: "the commit log is closed" });
         }
         if self.late && urgency != Urgency::Control {
-            let what = "the disk is too slow: more than two windows of durability would be at risk";
+            let what =
+                "the disk is too slow: unsynced writes would exceed twice the durability window";
             return Err(Error::Busy { what });
         }
         let kept_back = match urgency {
@@ -422,8 +423,8 @@ impl<F> State<F> {
                 Err(Error::Full { what: what.clone() })
             }
             None if self.short && pending as u64 + kept_back > self.room => {
-                let what = "no descriptor or memory is left for the next segment of the commit log: \
-                            raise LimitNOFILE, or lower --connections-max";
+                let what = "cannot open the next commit log segment: out of file descriptors or memory; raise \
+                     LimitNOFILE, or lower --connections-max";
                 Err(Error::Busy { what })
             }
             _ => Ok(()),

@@ -37,13 +37,13 @@ const BOUND_TO_SIZE: usize = 4 + 8;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadContext {
     /// The bytes are not an encoded context.
-    #[error("not a context: {0}")]
+    #[error("invalid context: {0}")]
     Malformed(&'static str),
     /// Altered, forged, or issued for another key or by another cluster.
     #[error("the context does not belong to this key; read the key again")]
     NotOfThisKey,
     /// It names a write that its origin has not made.
-    #[error("the context covers write {sequence} of origin {origin}, which was never made", origin = .0.origin.0, sequence = .0.sequence)]
+    #[error("the context covers write {sequence} of origin {origin}, which does not exist", origin = .0.origin.0, sequence = .0.sequence)]
     NeverIssued(Dot),
 }
 
@@ -142,10 +142,10 @@ impl BoundContext {
 }
 
 fn take_body(body: &[u8]) -> Result<BoundContext, BadContext> {
-    let cut = BadContext::Malformed("cut short");
+    let cut = BadContext::Malformed("truncated");
     let mut reader = Reader::new(body);
     if reader.byte() != Some(FORMAT) {
-        return Err(BadContext::Malformed("its format is not 1"));
+        return Err(BadContext::Malformed("unknown format version"));
     }
     let epoch = reader.number().ok_or(cut)?;
     let timestamp = Timestamp(reader.fixed().ok_or(cut)?);
@@ -162,7 +162,7 @@ fn take_body(body: &[u8]) -> Result<BoundContext, BadContext> {
         vector.observe(Dot { origin, sequence });
     }
     if !reader.is_empty() {
-        return Err(BadContext::Malformed("bytes follow it"));
+        return Err(BadContext::Malformed("trailing bytes"));
     }
     Ok(BoundContext { context: Context { vector, timestamp }, epoch })
 }

@@ -54,7 +54,7 @@ const RUN_SIZE_MIN: usize = 10;
 
 /// The bytes are not an encoded set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("not a seen-set: {0}")]
+#[error("invalid seen-set: {0}")]
 pub struct InvalidSeen(pub &'static str);
 
 /// The end of a run of consecutive dots of one origin; its first dot is the key in the map. When
@@ -459,25 +459,25 @@ impl SeenSet {
     pub fn decode(bytes: &[u8]) -> Result<SeenSet, InvalidSeen> {
         let mut reader = Reader::new(bytes);
         if reader.byte() != Some(FORMAT) {
-            return Err(InvalidSeen("its format is not 1"));
+            return Err(InvalidSeen("unknown format version"));
         }
         let count = reader.length().filter(|count| *count <= ORIGINS_MAX);
         let count = count.ok_or(InvalidSeen("too many origins"))?;
         let mut origins: Origins =
             Origins::with_capacity(count.min(reader.len() / ORIGIN_SIZE_MIN));
         for _ in 0..count {
-            let origin = OriginId(reader.small().ok_or(InvalidSeen("cut short"))?);
+            let origin = OriginId(reader.small().ok_or(InvalidSeen("truncated"))?);
             if origins.last().is_some_and(|last| last.0 >= origin) {
                 return Err(InvalidSeen("origins out of order"));
             }
             let seen = take_origin(&mut reader)?;
             if seen.is_empty() {
-                return Err(InvalidSeen("an origin of which nothing is seen"));
+                return Err(InvalidSeen("an origin has no writes"));
             }
             origins.push((origin, seen));
         }
         if !reader.is_empty() {
-            return Err(InvalidSeen("bytes follow it"));
+            return Err(InvalidSeen("trailing bytes"));
         }
         Ok(SeenSet { origins, unnoted: 0 })
     }
@@ -499,7 +499,7 @@ impl SeenSet {
 }
 
 fn take_origin(reader: &mut Reader<'_>) -> Result<SeenOrigin, InvalidSeen> {
-    let cut = InvalidSeen("cut short");
+    let cut = InvalidSeen("truncated");
     let base = reader.number().ok_or(cut)?;
     let base_stamp = Timestamp(reader.fixed().ok_or(cut)?);
     let count = reader.number().ok_or(cut)?;
@@ -513,9 +513,9 @@ fn take_origin(reader: &mut Reader<'_>) -> Result<SeenOrigin, InvalidSeen> {
         let missing = reader.number().filter(|missing| *missing > 0);
         let missing = missing.ok_or(InvalidSeen("a run without a gap before it"))?;
         let first = end.checked_add(missing).and_then(|first| first.checked_add(1));
-        let first = first.ok_or(InvalidSeen("a run beyond all numbers"))?;
+        let first = first.ok_or(InvalidSeen("run out of range"))?;
         let length = reader.number().ok_or(cut)?;
-        let last = first.checked_add(length).ok_or(InvalidSeen("a run beyond all numbers"))?;
+        let last = first.checked_add(length).ok_or(InvalidSeen("run out of range"))?;
         let stamp = Timestamp(reader.fixed().ok_or(cut)?);
         above.insert(first, Run { last, stamp });
         end = last;

@@ -90,7 +90,7 @@ pub struct TooManySiblings {
 
 /// The bytes are not an encoded key state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("not a key state: {0}")]
+#[error("invalid key state: {0}")]
 pub struct InvalidState(pub &'static str);
 
 /// What [`KeyState::prune`] removed.
@@ -370,17 +370,17 @@ impl<'a> KeyState<'a> {
     pub fn decode(bytes: &'a [u8]) -> Result<KeyState<'a>, InvalidState> {
         let mut reader = Reader::new(bytes);
         if reader.byte() != Some(FORMAT) {
-            return Err(InvalidState("its format is not 1"));
+            return Err(InvalidState("unknown format version"));
         }
         let floor = match reader.byte() {
             Some(0) => None,
-            Some(1) => Some(take_version(&mut reader).ok_or(InvalidState("floor cut short"))?),
+            Some(1) => Some(take_version(&mut reader).ok_or(InvalidState("truncated floor"))?),
             _ => return Err(InvalidState("floor is neither absent nor present")),
         };
         let seen = take_seen(&mut reader)?;
         let siblings = take_siblings(&mut reader)?;
         if !reader.is_empty() {
-            return Err(InvalidState("bytes follow it"));
+            return Err(InvalidState("trailing bytes"));
         }
         let blind = |sibling: &Sibling<'_>| sibling.is_blind && Some(sibling.version()) != floor;
         if siblings.iter().any(blind) {
@@ -404,7 +404,7 @@ fn take_version(reader: &mut Reader<'_>) -> Option<(Timestamp, Dot)> {
 }
 
 fn take_seen(reader: &mut Reader<'_>) -> Result<Vec<Seen>, InvalidState> {
-    let cut = InvalidState("vector cut short");
+    let cut = InvalidState("truncated vector");
     // Each entry has at least ten bytes, so the remaining length bounds the allocation.
     let count = reader.length().ok_or(cut)?;
     let mut entries: Vec<Seen> = Vec::with_capacity(count.min(reader.len() / 10));
@@ -420,7 +420,7 @@ fn take_seen(reader: &mut Reader<'_>) -> Result<Vec<Seen>, InvalidState> {
 }
 
 fn take_siblings<'a>(reader: &mut Reader<'a>) -> Result<Vec<Sibling<'a>>, InvalidState> {
-    let cut = InvalidState("siblings cut short");
+    let cut = InvalidState("truncated siblings");
     let count = reader.length().ok_or(cut)?;
     let mut siblings: Vec<Sibling<'a>> = Vec::with_capacity(count.min(reader.len() / 13));
     for _ in 0..count {

@@ -16,6 +16,9 @@ use crate::buffer::AlignedBuf;
 
 /// Maximum size of a piece that is created by copying, in bytes: what a frame's slice holds. Small
 /// enough for the allocator to cache, so that memory of this size is reused without a page fault.
+///
+/// Processing a 1 MiB value in pieces cut the longest loop iteration from 972 to 55 us for a PUT, and
+/// from 4,079 to 113 us for a flush.
 pub const PIECE_SIZE: usize = (32 << 10) - 8;
 
 /// Memory of a piece. Its reference count is atomic because a piece may be sent to another shard;

@@ -120,7 +120,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
                 Ok(()) => {
                     let failed = state.background_error.borrow_mut().take();
                     if failed.is_some_and(|error| !error.is_full()) {
-                        tracing::info!(dir = %state.dir.display(), "flushes succeed again");
+                        tracing::info!(dir = %state.dir.display(), "flushes are succeeding again");
                     }
                     state.work.notify();
                 }
@@ -132,7 +132,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
                     let before = state.background_error.borrow_mut().replace(error.clone());
                     if is_news(before.as_ref(), &error) {
                         tracing::error!(
-                            dir = %state.dir.display(), %error, "a flush failed; it is tried again"
+                            dir = %state.dir.display(), %error, "flush failed; retrying"
                         );
                     }
                     changed.notify();
@@ -241,7 +241,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
                 Err(error) => {
                     self.note_damage(&error);
                     if is_news(failed.as_ref(), &error) {
-                        tracing::error!(dir = %state.dir.display(), %error, "a compaction failed");
+                        tracing::error!(dir = %state.dir.display(), %error, "compaction failed");
                     }
                     if error.is_full() {
                         self.note_no_space(&error.to_string()).await;

@@ -112,7 +112,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
                 state.log.set_short(state.space.is_short(), may_create);
             }
             Err(error) if !state.space_unknown.replace(true) => {
-                tracing::warn!(%error, "the disk's free space cannot be read");
+                tracing::warn!(%error, "cannot read the free disk space");
             }
             Err(_) => {}
         }
@@ -125,7 +125,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         if let Some(why) = state.log.full() {
             self.note_no_space(&why).await;
         } else if ballast.size > 0 && ballast.is_held.get() && state.space.is_below_reserve() {
-            self.note_no_space("others have taken what was to be kept free").await;
+            self.note_no_space("other files have used up the reserved disk space").await;
         }
         let is_whole = ballast.size == 0 || ballast.is_held.get();
         if is_whole && !state.space.is_short() {
@@ -145,7 +145,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
                 return;
             }
             if let Err(error) = self.make_ballast().await {
-                tracing::debug!(dir = %state.dir.display(), %error, "no ballast could be made");
+                tracing::debug!(dir = %state.dir.display(), %error, "cannot create the ballast file");
                 ballast.retry_at.set(state.runtime.now().after_nanos(RETRY_NANOS));
                 return;
             }

@@ -140,7 +140,7 @@ pub(crate) async fn prepare<D: Disk, R: Runtime>(
     };
     match attempt(Spilling::Allowed).await {
         Err(error) if error.is_full() => {
-            tracing::debug!(dir = %dir.display(), %error, "opened again without writing tables");
+            tracing::debug!(dir = %dir.display(), %error, "reopened the shard without writing tables");
             give_up_ballast(&disk, dir).await;
             attempt(Spilling::Off).await
         }
@@ -232,7 +232,7 @@ async fn prepare_with<D: Disk, R: Runtime>(
         tracing::info!(
             file = %torn.path.display(),
             offset = torn.offset,
-            "the log's torn tail was cut: only writes that were never acknowledged"
+            "truncated an incomplete write at the end of the commit log; it was never acknowledged"
         );
     }
     tracing::debug!(dir = %dir.display(), records = end.records, bytes = end.bytes, "replayed");
@@ -240,7 +240,7 @@ async fn prepare_with<D: Disk, R: Runtime>(
     let logged = set.layout().logged;
     if end.last < logged {
         let what = format!(
-            "the log ends with record {}, but records up to {} were durable once: its last segment is missing",
+            "the log ends with record {}, but records up to {} had been synced: its last segment is missing",
             end.last.0, logged.0
         );
         if on_damage == OnDamage::Refuse {
@@ -427,10 +427,10 @@ fn tell_losses(losses: &[Loss], end: &ReplayEnd) {
             offset = loss.offset,
             damage = %loss.what,
             lost = %loss.extent(),
-            "a part of the commit log is given up; the bytes are kept as *.log.damaged"
+            "discarding a damaged part of the commit log; its bytes are kept in *.log.damaged"
         );
     }
-    tracing::warn!(records = end.records, "the valid rest of the commit log was kept");
+    tracing::warn!(records = end.records, "recovered the valid remainder of the commit log");
 }
 
 /// The greatest timestamp of any record in tables, including those lost to corruption.
@@ -563,7 +563,10 @@ impl<D: Disk, R: Runtime> Spill<D, R> {
         let spilled = self.spilled.take();
         let Some((_, last)) = spilled.last() else { return Ok(Lsn::ZERO) };
         let last = *last;
-        tracing::info!(tables = spilled.len(), "replay wrote what did not fit the memory");
+        tracing::info!(
+            tables = spilled.len(),
+            "flushed memtables during replay to stay within the memory limit"
+        );
         let ceiling_at = log.append_control(ceiling)?;
         log.wait_durable(ceiling_at).await?;
         for (flushed, _) in spilled {
@@ -641,7 +644,7 @@ async fn open_tables<D: Disk>(disk: &D, dir: &Path, owner: Owner) -> Result<Tabl
         return Err(Error::corrupt(
             dir,
             0,
-            "the manifest is missing, but there is a log: this is no new shard",
+            "the manifest is missing, but the shard has a commit log",
         ));
     }
     Tables::create(disk.clone(), dir, owner).await

@@ -117,7 +117,10 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
                 self.adopt_seen(partition, &seen)?;
             }
         }
-        tracing::info!(records = taken, "what the disk had not taken was logged again");
+        tracing::info!(
+            records = taken,
+            "rewrote the log records that had failed to reach the disk"
+        );
         Ok(())
     }
 

@@ -51,11 +51,13 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     /// As [`Shard::merge_in`].
     pub fn merge_again(&self, record: &RecordRef<'_>, wall: WallMicros) -> Result<Lsn> {
         if record.kind == Kind::Siblings || record.dot.sequence == 0 {
-            return Err(Error::Invalid { what: "not the record of one write".to_owned() });
+            return Err(Error::Invalid {
+                what: "expected the record of a single write".to_owned(),
+            });
         }
         if record.value.len() > limits::VALUE_SIZE_CEILING {
             return Err(Error::Invalid {
-                what: format!("a value of {} bytes is longer than any", record.value.len()),
+                what: format!("a value of {} bytes exceeds the maximum size", record.value.len()),
             });
         }
         self.admit(record.key, record.value.len(), record.kind == Kind::Put)?;
@@ -72,7 +74,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     /// # Errors
     /// As [`Shard::merge_in`], and read errors. State: unchanged.
     pub async fn merge_in_state(&self, record: &RecordRef<'_>) -> Result<MergedIn> {
-        let bad = |error| Error::Invalid { what: format!("a record from elsewhere: {error}") };
+        let bad = |error| Error::Invalid { what: format!("invalid replicated record: {error}") };
         let theirs = KeyState::of_record(record).map_err(bad)?;
         let is_put = theirs.siblings().iter().any(|sibling| !sibling.is_delete);
         self.admit(record.key, record.value.len(), is_put)?;
@@ -120,7 +122,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     /// # Errors
     /// As [`Shard::merge_in_state`].
     pub async fn merge_state_again(&self, record: &RecordRef<'_>) -> Result<MergedIn> {
-        let bad = |error| Error::Invalid { what: format!("a record from elsewhere: {error}") };
+        let bad = |error| Error::Invalid { what: format!("invalid replicated record: {error}") };
         let theirs = KeyState::of_record(record).map_err(bad)?;
         let is_put = theirs.siblings().iter().any(|sibling| !sibling.is_delete);
         self.admit(record.key, record.value.len(), is_put)?;

@@ -94,7 +94,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         let sequence = versions.next_sequence(partition);
         self.state.reserve(&mut versions, stamp, sequence, wall)?;
         if sequence > versions.durable_ceilings().1 {
-            return Err(Error::Busy { what: "sequences of writes are being reserved" });
+            return Err(Error::Busy { what: "waiting for write sequence numbers to be reserved" });
         }
         versions.issue(partition, sequence);
         drop(versions);

@@ -133,7 +133,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             let read = match self.scrub_piece(range).await {
                 Ok(read) => read,
                 Err(error) => {
-                    tracing::warn!(dir = %state.dir.display(), %error, "scrubbing could not read");
+                    tracing::warn!(dir = %state.dir.display(), %error, "read failed during scrubbing");
                     piece
                 }
             };
@@ -200,7 +200,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
 
     fn note_scrubbed_damage(&self, error: &Error) {
         if self.note_damage(error) {
-            tracing::error!(%error, "scrubbing met a block that fails its check");
+            tracing::error!(%error, "scrubbing found a damaged block");
             self.state.stats.borrow_mut().scrub_damaged += 1;
         }
     }

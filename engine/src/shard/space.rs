@@ -180,7 +180,7 @@ impl SpaceWatch {
         let Space { free, total } = self.last.get();
         let kept = self.thresholds.refuse;
         let why = self.why().map(|why| format!("; {why}")).unwrap_or_default();
-        Error::Full { what: format!("{free} of {total} bytes are free, {kept} are kept back{why}") }
+        Error::Full { what: format!("{free} of {total} bytes are free, {kept} are reserved{why}") }
     }
 }
 

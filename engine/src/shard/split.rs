@@ -55,7 +55,8 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     pub fn split_to(&self, splits: u32) -> Result<()> {
         let (known, founding) = (self.splits(), self.state.identity.partition_bits);
         if splits < known || founding + splits > PARTITION_BITS_MAX {
-            let what = format!("partitions were split {known} times and cannot be {splits} times");
+            let what =
+                format!("cannot change the split count of the partitions from {known} to {splits}");
             return Err(Error::Invalid { what });
         }
         (known..splits).try_for_each(|_| self.split())

@@ -78,7 +78,7 @@ impl<D: Disk, R: Runtime> Tails<D, R> {
                 ReplayItem::Control(_) => Ok(()),
             };
             let is_too_long = tail.size > SIZE_MAX;
-            let too_long = || Error::Busy { what: "the snapshot was not ended in time" };
+            let too_long = || Error::Busy { what: "the snapshot was not completed in time" };
             tail.failure = logged.err().or_else(|| is_too_long.then(too_long));
         }
     }
@@ -144,7 +144,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
                 Manifest::create(state.disk.clone(), to, owner, &layout).await?;
             }
             if self.partition_bits() != bits {
-                return Err(Error::Busy { what: "the partitions were split meanwhile" });
+                return Err(Error::Busy { what: "the partitions were split during the snapshot" });
             }
             self.sync_snapshot(to).await
         };
@@ -178,7 +178,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             Ok(()) => state.log.wait_visible(state.log.appended()).await,
             Err(skew) => Err(skew.into()),
         };
-        let what = "no snapshot was begun here, or the shard was opened anew since";
+        let what = "no snapshot is in progress, or the shard was reopened after it began";
         let tail = state.tails.take(of).ok_or(Error::Invalid { what: what.to_owned() })?;
         let closed = tail.log.close().await;
         tail.failure.map_or(Ok(()), Err).and(seen).and(closed)?;

@@ -434,7 +434,7 @@ fn a_snapshot_is_not_ended_by_a_shard_that_was_opened_since() {
     world.run(shard.begin_snapshot(dir)).expect("begun");
     let shard = world.crash(3);
     let ended = world.run(shard.end_snapshot(dir, shard.clock_last()));
-    assert!(ended.unwrap_err().to_string().contains("opened anew"));
+    assert!(ended.unwrap_err().to_string().contains("reopened"));
 }
 
 #[test]

@@ -141,11 +141,15 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     fn lost_error(&self, lost: &Lost) -> Error {
         if lost.table == LOG {
             let dir = self.state.dir.join(LOG_DIR);
-            return Error::corrupt(dir, 0, "the log was damaged and records of it were given up");
+            return Error::corrupt(
+                dir,
+                0,
+                "the commit log was damaged, and some of its records were discarded",
+            );
         }
         let path = self.state.tables.identity(lost.table).path;
         let path = path.with_file_name(quarantine_name(lost.table));
-        Error::corrupt(path, 0, "the table was damaged and put aside; its records are missing")
+        Error::corrupt(path, 0, "the table was damaged and quarantined; its records are missing")
     }
 }
 

@@ -305,7 +305,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         if size > size_max {
             return Err(Error::Invalid {
                 what: format!(
-                    "a value has at most {size_max} bytes (`value-size-max`), this one has {size}",
+                    "a value can have at most {size_max} bytes (`value-size-max`), but this one has {size}",
                 ),
             });
         }
@@ -317,7 +317,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         if key.is_empty() || key.len() > limits::KEY_SIZE_MAX {
             return Err(Error::Invalid {
                 what: format!(
-                    "a key has 1 to {} bytes, this one has {}",
+                    "invalid key size: expected 1 to {} bytes, got {}",
                     limits::KEY_SIZE_MAX,
                     key.len()
                 ),
@@ -389,7 +389,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             Some(error) if error.is_full() => {
                 Error::Full { what: format!("memory is full and cannot be flushed: {error}") }
             }
-            Some(_) => Error::Busy { what: "memory is full and flushes fail: see the log" },
+            Some(_) => Error::Busy { what: "memory is full and flushes are failing; see the log" },
             None => Error::Busy { what: "memory is full until the next flush is done" },
         }
     }
@@ -407,7 +407,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         let sequence = versions.next_sequence(partition);
         self.state.reserve(&mut versions, timestamp, sequence, wall)?;
         if sequence > versions.durable_ceilings().1 {
-            return Err(Error::Busy { what: "sequences of writes are being reserved" });
+            return Err(Error::Busy { what: "waiting for write sequence numbers to be reserved" });
         }
         Ok((timestamp, Dot { origin: self.state.identity.node, sequence }))
     }

@@ -143,7 +143,7 @@ impl Block {
             return Err("the tokens of a block are out of order");
         }
         if offsets.first().is_none_or(|first| *first != [0, 0]) {
-            return Err("the records of a block do not begin at its start");
+            return Err("the first record of a block is not at offset 0");
         }
         let in_order = offsets.windows(2).all(|pair| {
             let (this, next) = (u16::from_le_bytes(pair[0]), u16::from_le_bytes(pair[1]));

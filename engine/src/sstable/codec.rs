@@ -63,11 +63,11 @@ thread_local! {
 /// The violated rule, when the bytes are not a compressed payload of that length.
 pub(crate) fn unpack(codec: Codec, stored: &[u8], raw_len: usize) -> Result<Box<[u8]>, Invalid> {
     if raw_len > RAW_LEN_MAX {
-        return Err("a block declares more bytes than any block may have");
+        return Err("a block's declared size exceeds the maximum");
     }
     let mut raw = vec![0; raw_len].into_boxed_slice();
     let written = match codec {
-        Codec::None => return Err("an unpacked block needs no unpacking"),
+        Codec::None => return Err("the block is not compressed"),
         Codec::Lz4 => lz4_flex::block::decompress_into(stored, &mut raw).ok(),
         Codec::Zstd => UNPACKER.with_borrow_mut(|slot| {
             if slot.is_none() {
@@ -78,7 +78,7 @@ pub(crate) fn unpack(codec: Codec, stored: &[u8], raw_len: usize) -> Result<Box<
     };
     match written {
         Some(written) if written == raw_len => Ok(raw),
-        _ => Err("a packed block cannot be unpacked to its declared length"),
+        _ => Err("a compressed block does not decompress to its declared length"),
     }
 }
 

@@ -191,7 +191,7 @@ impl BlockHeader {
     pub fn check(&self) -> std::result::Result<(), Invalid> {
         let (stored, raw) = (self.stored_len as usize, self.raw_len as usize);
         if raw > RAW_LEN_MAX {
-            return Err("a block declares more bytes than any block may have");
+            return Err("a block's declared size exceeds the maximum");
         }
         if self.record_count == 0 {
             return Err("a block declares no records");
@@ -205,16 +205,20 @@ impl BlockHeader {
         if self.is_in_parts() {
             return match Codec::from_u8(self.codec) {
                 None => Err("a block has an unknown codec"),
-                Some(_) if self.record_count > 1 => Err("a block in parts has several records"),
-                Some(_) if stored > 2 * RAW_LEN_MAX => Err("a block in parts is longer than any"),
+                Some(_) if self.record_count > 1 => Err("a multipart block has several records"),
+                Some(_) if stored > 2 * RAW_LEN_MAX => {
+                    Err("a multipart block exceeds the maximum size")
+                }
                 Some(_) => Ok(()),
             };
         }
         match Codec::from_u8(self.codec) {
             None => Err("a block has an unknown codec"),
-            Some(Codec::None) if stored != raw => Err("an unpacked block has two lengths"),
+            Some(Codec::None) if stored != raw => {
+                Err("an uncompressed block has two different lengths")
+            }
             Some(Codec::Lz4 | Codec::Zstd) if stored >= raw => {
-                Err("a packed block is not smaller than its content")
+                Err("a compressed block is not smaller than its content")
             }
             Some(_) => Ok(()),
         }
@@ -463,12 +467,12 @@ impl Footer {
         let at = file_len.saturating_sub(SECTOR as u64);
         let corrupt = |what: &str| Error::corrupt(&identity.path, at, what);
         if sector.len() != SECTOR {
-            return Err(corrupt("the footer is cut short"));
+            return Err(corrupt("the footer is truncated"));
         }
         let footer: Footer = bytemuck::pod_read_unaligned(sector);
         if footer.magic != MAGIC {
             return Err(corrupt(
-                "the last sector is no table footer: the file is cut, or longer than written",
+                "the last sector is not a table footer: the file was truncated or extended",
             ));
         }
         if !(FORMAT_VERSION_PLAIN..=FORMAT_VERSION).contains(&footer.version)
@@ -477,7 +481,7 @@ impl Footer {
             return Err(Error::Mismatch {
                 path: identity.path.clone(),
                 what: format!(
-                    "table format {}, this program reads up to {FORMAT_VERSION}",
+                    "unsupported table format version {}; this release reads up to {FORMAT_VERSION}",
                     footer.version
                 ),
                 remedy: "use the program version that wrote it, or a newer one",
@@ -508,10 +512,10 @@ impl Footer {
             if len == 0 || !len.is_multiple_of(SECTOR as u64) {
                 return Err("a section's length is not a whole number of sectors");
             }
-            end = end.checked_add(len).ok_or("the sections are longer than any file")?;
+            end = end.checked_add(len).ok_or("the sections exceed the maximum file size")?;
         }
         if self.table_id != id.0 {
-            return Err("the footer names another table");
+            return Err("the footer belongs to another table");
         }
         if self.file_len != file_len || end > file_len - SECTOR as u64 {
             return Err("the sections do not fit the file");

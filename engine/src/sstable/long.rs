@@ -75,22 +75,24 @@ impl Head {
         }
         let fields = bytes.get(HEADER..HEADER + size_of::<LongHead>());
         let head: LongHead =
-            bytemuck::pod_read_unaligned(fields.ok_or("a block in parts has no head")?);
+            bytemuck::pod_read_unaligned(fields.ok_or("a multipart block has no head")?);
         let (value_size, count) = (head.value_size as usize, head.part_count as usize);
         if value_size > VALUE_SIZE_CEILING || count != value_size.div_ceil(PART_SIZE) {
-            return Err("a block in parts declares another number of them");
+            return Err("a multipart block declares the wrong number of parts");
         }
         if head.record_size as usize > RECORD_FIELDS_MAX + KEY_SIZE_MAX {
-            return Err("a block in parts declares a record longer than any");
+            return Err("a multipart block's record exceeds the maximum size");
         }
         if head.head_size as usize != head.expected_size() {
-            return Err("a block in parts declares another length of its head");
+            return Err("a multipart block declares the wrong head length");
         }
         let whole = bytes
             .get(..head.head_size as usize)
-            .ok_or("a block in parts is shorter than its head")?;
+            .ok_or("a multipart block is shorter than its head")?;
         if checksum::salted(salt, handle.offset, &whole[4..]) != header.checksum {
-            return Err("a checksum does not match: damaged, or not of this table and place");
+            return Err(
+                "checksum mismatch: the block is damaged, or belongs to another table or offset",
+            );
         }
         let table = HEADER + size_of::<LongHead>();
         let record = table + count * size_of::<LongPart>();
@@ -102,7 +104,7 @@ impl Head {
         let mut end = head.head_size as usize;
         for (index, part) in parts.iter().enumerate() {
             if part.stored_size as usize > part_size(value_size, index) {
-                return Err("a part of a block is longer than what it holds");
+                return Err("a part of a block is longer than its content");
             }
             starts.push(end);
             end += part.stored_size as usize;
@@ -152,7 +154,9 @@ impl Head {
     ) -> Result<Piece, Invalid> {
         let offset = block_offset + self.starts[index] as u64;
         if checksum::salted(salt, offset, stored.bytes()) != self.parts[index].checksum {
-            return Err("a checksum does not match: damaged, or not of this table and place");
+            return Err(
+                "checksum mismatch: the block is damaged, or belongs to another table or offset",
+            );
         }
         let (size, raw_size) =
             (self.parts[index].stored_size as usize, part_size(self.value_size, index));
@@ -160,7 +164,7 @@ impl Head {
             return Ok(stored.part(0, size));
         }
         if self.codec == Codec::None {
-            return Err("an unpacked block has packed parts");
+            return Err("an uncompressed block has compressed parts");
         }
         let raw = codec::unpack(self.codec, &stored.bytes()[..size], raw_size)?;
         Ok(Piece::new(raw.into_vec()))

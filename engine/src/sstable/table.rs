@@ -305,7 +305,7 @@ impl<F: File> Table<F> {
 fn warn(identity: &TableIdentity, offset: u64, what: Invalid) {
     tracing::warn!(
         path = %identity.path.display(), offset, what,
-        "a table's filter or index is damaged and is rebuilt from its blocks"
+        "rebuilding the damaged filter or index of a table from its blocks"
     );
 }
 
@@ -344,7 +344,7 @@ pub async fn read_footer<F: File>(file: &F, identity: &TableIdentity) -> Result<
     let len = file.len().await?;
     let sector = SECTOR as u64;
     if len < 2 * sector || !len.is_multiple_of(sector) {
-        let what = "the file is cut: its length is not that of any table";
+        let what = "the file is truncated: its length is invalid for a table";
         return Err(corrupt(&identity.path, len, what));
     }
     let (buf, at) = read_span(file, identity, len - sector, SECTOR).await?;
@@ -370,7 +370,11 @@ pub(crate) async fn read_span<F: File>(
     let (start, at, rounded) = round_out(file, offset, len);
     let buf = file.read_at(start, rounded).await?;
     if buf.len() < at + len {
-        return Err(corrupt(&identity.path, offset, "the file ends before its footer says"));
+        return Err(corrupt(
+            &identity.path,
+            offset,
+            "the file is shorter than its footer declares",
+        ));
     }
     Ok((buf, at))
 }

@@ -339,7 +339,10 @@ fn a_newer_format_is_named_as_such() {
     footer.checksum = footer.expected_checksum(identity().salt);
     bytes[at..].copy_from_slice(bytemuck::bytes_of(&footer));
     let error = open(&MemFile::of(bytes)).expect_err("version 3");
-    assert!(matches!(&error, Error::Mismatch { what, .. } if what.contains("format 3")), "{error}");
+    assert!(
+        matches!(&error, Error::Mismatch { what, .. } if what.contains("format version 3")),
+        "{error}"
+    );
 }
 
 /// A dump of the lines that are not all zero: offset, sixteen bytes.

@@ -303,7 +303,7 @@ impl<F: File> TableWriter<F> {
         }
         // The slack covers the record's entry in the columns.
         if len + 64 > RAW_LEN_MAX {
-            return invalid("a record is longer than any table block may be");
+            return invalid("a record exceeds the maximum block size");
         }
         if self.index.block_count() >= BLOCKS_MAX || self.index.separator_bytes() > (1 << 31) {
             return invalid("a table has too many blocks");

@@ -288,7 +288,7 @@ pub struct Replay {
 pub async fn replay_file<F: File>(file: &F, path: &Path, owner: Owner, id: u64) -> Result<Replay> {
     let len = file.len().await?;
     if len > FILE_SIZE_MAX {
-        return Err(Error::corrupt(path, FILE_SIZE_MAX, "longer than any manifest"));
+        return Err(Error::corrupt(path, FILE_SIZE_MAX, "the manifest exceeds the maximum size"));
     }
     let mut sectors = Sectors::new(file_salt(owner.cluster, owner.shard, id));
     let mut offset = 0;
@@ -449,7 +449,9 @@ impl Sectors {
             }
             let applied = TableSetEdit::decode(&bytes).and_then(|edit| {
                 if edit.whole != edits.is_empty() {
-                    return Err("the whole state is not at the file's start".to_owned());
+                    return Err(
+                        "the file does not begin with a full snapshot of the state".to_owned()
+                    );
                 }
                 Ok((layout.apply(&edit)?, edit))
             });
@@ -466,15 +468,12 @@ impl Sectors {
             }
         }
         if let Some(offset) = damaged.next() {
-            return corrupt(
-                offset,
-                "a sector fails its check, and its copy is not there".to_owned(),
-            );
+            return corrupt(offset, "a sector is damaged, and its copy is missing".to_owned());
         }
         if edits.is_empty() {
             return corrupt(
                 0,
-                "no complete edit; the file is cut or was never finished".to_owned(),
+                "no complete edit; the file is truncated or was never finished".to_owned(),
             );
         }
         Ok(Replay { layout, edits, repaired, torn, end, sequence, whole_size })

@@ -146,7 +146,7 @@ impl<D: Disk> Tables<D> {
                 match table {
                     Ok(table) => drop(opened.insert(table.id(), table)),
                     Err(error @ Error::Corrupt { .. }) if is_there => {
-                        tracing::error!(%error, "a table cannot be opened and is put aside");
+                        tracing::error!(%error, "cannot open a table; quarantining it");
                         edit.removed.push(entry.id());
                         let max_timestamp = entry.summary.max_timestamp;
                         let lose = |range| Lost { table: entry.id(), range, max_timestamp };
@@ -176,7 +176,7 @@ impl<D: Disk> Tables<D> {
                 }
                 None if name.ends_with(QUARANTINED) => {}
                 _ => {
-                    tracing::info!(file = %path.display(), "removing a table that no edit names");
+                    tracing::info!(file = %path.display(), "removing a table that is not in the manifest");
                     disk.remove(&path).await?;
                 }
             }
@@ -342,7 +342,7 @@ impl<D: Disk> Tables<D> {
         let mut manifest = inner.manifest.lock().await;
         if inner.retired.get() {
             inner.doubtful.borrow_mut().extend(opened.iter().map(|table| table.id()));
-            return Err(Error::Busy { what: "the shard is being opened anew" });
+            return Err(Error::Busy { what: "the shard is being reopened" });
         }
         let before = self.current();
         let mut edit = make(before.layout());
@@ -523,14 +523,14 @@ async fn open_table<D: Disk>(
             return Err(Error::corrupt(
                 path,
                 0,
-                "the manifest names this table, and it is missing",
+                "the table is in the manifest, but its file is missing",
             ));
         }
         file => file?,
     };
     let len = file.len().await?;
     if let Some(size) = size.filter(|&size| size != len) {
-        let what = format!("the manifest says {size} bytes, the file has {len}");
+        let what = format!("the file has {len} bytes, but the manifest records {size}");
         return Err(Error::corrupt(path, len.min(size), what));
     }
     Table::open(file, identity).await.map(Rc::new)
@@ -559,6 +559,6 @@ async fn punch<F: File>(table: &Table<F>, gone: TokenRange, fresh: Token) {
     if start < end
         && let Err(error) = table.file().punch(start, end - start).await
     {
-        tracing::warn!(%error, table = table.id().0, "a consumed range was not given back");
+        tracing::warn!(%error, table = table.id().0, "cannot free the disk space of a compacted range");
     }
 }

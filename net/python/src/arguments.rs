@@ -31,14 +31,14 @@ pub(crate) fn bytes<'a>(object: &'a Bound<'_, PyAny>) -> PyResult<Cow<'a, [u8]>>
         return Ok(Cow::Owned(object.call_method0("tobytes")?.extract()?));
     }
     let found = object.get_type().name()?;
-    Err(PyTypeError::new_err(format!("keys and values are bytes or str, not {found}")))
+    Err(PyTypeError::new_err(format!("keys and values must be bytes or str, not {found}")))
 }
 
 /// Several keys.
 pub(crate) fn all_bytes(objects: &Bound<'_, PyAny>) -> PyResult<Vec<Vec<u8>>> {
     if objects.is_instance_of::<PyString>() || objects.is_instance_of::<PyBytes>() {
         return Err(PyTypeError::new_err(
-            "this takes several keys; for one there is a call without `_many`",
+            "expected a collection of keys; for a single key, use the method without `_many`",
         ));
     }
     objects.try_iter()?.map(|object| Ok(bytes(&object?)?.into_owned())).collect()
@@ -70,14 +70,14 @@ fn seconds(name: &str, object: &Bound<'_, PyAny>) -> PyResult<Duration> {
         object.call_method0("total_seconds")?.extract()?
     } else {
         object.extract().map_err(|_| {
-            PyTypeError::new_err(format!("{name} is a number of seconds or a timedelta"))
+            PyTypeError::new_err(format!("{name} must be a number of seconds or a timedelta"))
         })?
     };
     if seconds == f64::INFINITY {
         return Ok(Duration::MAX);
     }
     Duration::try_from_secs_f64(seconds)
-        .map_err(|_| PyValueError::new_err(format!("{name} is {seconds}, which is no time")))
+        .map_err(|_| PyValueError::new_err(format!("invalid {name} {seconds}: expected a non-negative duration")))
 }
 
 fn level(name: &str, object: &Bound<'_, PyAny>) -> PyResult<Level> {
@@ -86,7 +86,7 @@ fn level(name: &str, object: &Bound<'_, PyAny>) -> PyResult<Level> {
 }
 
 fn unknown(name: &str, known: &str) -> PyErr {
-    PyTypeError::new_err(format!("there is no argument {name:?}; there are {known}"))
+    PyTypeError::new_err(format!("unknown argument {name:?}; expected {known}"))
 }
 
 /// Visits the options that are given and not `None`.
@@ -174,7 +174,7 @@ fn parse_write(options: Option<&Bound<'_, PyDict>>) -> PyResult<WriteOptions> {
             "if_absent" => {}
             "if_version" => {
                 let version: Version = value.extract().map_err(|_| {
-                    PyTypeError::new_err("if_version is the version of a value that was read")
+                    PyTypeError::new_err("if_version must be the version of a value that was read")
                 })?;
                 write.condition = Condition::IfVersion(version.0);
             }
@@ -200,9 +200,9 @@ fn parse_write(options: Option<&Bound<'_, PyDict>>) -> PyResult<WriteOptions> {
 fn ttl(time: Duration) -> PyResult<Ttl> {
     match u64::try_from(time.as_millis()) {
         _ if time == Duration::MAX => Ok(Ttl::Never),
-        Ok(0) => Err(PyValueError::new_err("ttl is less than a millisecond; math.inf is never")),
+        Ok(0) => Err(PyValueError::new_err("ttl must be at least a millisecond; use math.inf for no expiry")),
         Ok(millis) => Ok(Duration::from_millis(millis).into()),
-        Err(_) => Err(PyValueError::new_err("ttl is too long; math.inf is never")),
+        Err(_) => Err(PyValueError::new_err("ttl is too long; use math.inf for no expiry")),
     }
 }
 
@@ -277,7 +277,7 @@ impl Setup {
                 let tls = tls.with_certificate(Path::new(&cert), Path::new(&key));
                 setup.access.tls = Some(tls.map_err(|it| failed(&cert, it))?);
             }
-            _ => return Err(PyValueError::new_err("tls_cert and tls_key belong together")),
+            _ => return Err(PyValueError::new_err("tls_cert and tls_key must be given together")),
         }
         Ok(setup)
     }

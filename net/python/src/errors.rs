@@ -20,8 +20,8 @@ create_exception!(
     annulus,
     NotStarted,
     Error,
-    "Nothing was written, and the same call may succeed later. The client has already retried.\n\n\
-     `status` names the reason, and `retry_after` is the least time to wait, in seconds."
+    "Nothing was written, and the same call may succeed later. The client has already retried.\n\n`status` \
+     names the reason, and `retry_after` is the minimum time to wait, in seconds."
 );
 create_exception!(
     annulus,

@@ -54,7 +54,7 @@ impl Change {
             Ok(new) => Ok(Some(new.into_owned())),
             Err(error) if error.is_instance_of::<PyTypeError>(py) => {
                 Err(PyTypeError::new_err(format!(
-                    "the function of update returned {}; it must return bytes, str or annulus.DELETE. \
+                    "the function passed to update returned {}; it must return bytes, str or annulus.DELETE. \
                      Nothing was written",
                     new.get_type().name()?
                 )))

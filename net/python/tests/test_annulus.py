@@ -193,7 +193,7 @@ class Blocking(unittest.TestCase):
             self.keys.put("big", bytes(3 << 20))
         with self.assertRaisesRegex(annulus.Refused, "nowhere"):
             self.db.namespace("nowhere")
-        with self.assertRaisesRegex(TypeError, "there are ttl"):
+        with self.assertRaisesRegex(TypeError, "expected ttl"):
             self.keys.put("k", "v", expire=5)
         with self.assertRaises(annulus.Unreachable):
             annulus.Client("127.0.0.1:1", connect_timeout=0.2)

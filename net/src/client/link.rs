@@ -267,9 +267,7 @@ impl Link {
             if bytes.is_empty() {
                 return Err(match who_answers(&first) {
                     Some(who) => unreachable(&Lost::Stranger(who.to_owned())),
-                    None => {
-                        unreachable(&"the server closed the connection before it said who it is")
-                    }
+                    None => unreachable(&"the server closed the connection during the handshake"),
                 });
             }
             first.extend_from_slice(&bytes[..bytes.len().min(64)]);
@@ -281,7 +279,7 @@ impl Link {
                 })
                 .map_err(|lost| unreachable(&lost))?;
         }
-        let welcome = welcome.ok_or_else(|| unreachable(&"no welcome"))?;
+        let welcome = welcome.ok_or_else(|| unreachable(&"no HELLO reply"))?;
         stream.set_read_timeout(None).map_err(|error| unreachable(&error))?;
         let (open, closed) = oneshot::channel();
         let shared = Arc::new(Shared {
@@ -407,9 +405,8 @@ fn silence(first: &[u8], timeout: Duration) -> String {
     match who_answers(first) {
         Some(who) => Lost::Stranger(who.to_owned()).to_string(),
         None => format!(
-            "timed out: the connection was made, but nothing answered in {timeout:?}. Either the node is \
-             stopped or overloaded, or this is another port than that for clients, `--listen`, such as the \
-             peers' port, `--peer-listen`"
+            "timed out: connected, but received no response in {timeout:?}. The node is stopped or overloaded, \
+             or this is not its client port (`--listen`) but, for example, its peer port (`--peer-listen`)"
         ),
     }
 }
@@ -425,8 +422,7 @@ fn open(
     let host = address::split(address).map_or(address, |(host, _)| host);
     let tls = access.tls.as_ref();
     if access.login.is_some() && tls.is_none() && !socket.peer_addr()?.ip().is_loopback() {
-        let what =
-            "a login's secret is sent through TLS only (`--tls-ca`), except on the same host";
+        let what = "a login requires TLS (`--tls-ca`), except on localhost";
         return Err(std::io::Error::other(what));
     }
     let session = tls.map(|tls| tls.handshake(&socket, host, left)).transpose()?;
@@ -446,7 +442,7 @@ fn connect_socket(address: &str, timeout: Duration) -> std::io::Result<TcpStream
             Err(error) => last = Some(error),
         }
     }
-    Err(last.unwrap_or_else(|| std::io::Error::other("the name has no address")))
+    Err(last.unwrap_or_else(|| std::io::Error::other("the host name does not resolve")))
 }
 
 fn read_loop(shared: &Shared, clock: Clock, mut buffer: ReadBuffer) {

@@ -1,4 +1,5 @@
-//! Once-ids of writes, by which a server recognizes a retry (`docs/reference/protocol.md`, "Idempotency keys").
+//! Idempotency keys of writes, by which a server recognizes a retry. See "Idempotency keys" in
+//! `docs/reference/protocol.md`.
 //!
 //! Invariant: of the writes with the same `client` only one is in flight at a time, and each has a
 //! greater `number` than the one before, so that servers need to remember only the last. Concurrent

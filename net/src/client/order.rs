@@ -201,7 +201,8 @@ impl Client {
                 let _ = self.within(until.min(deadline), woken).await;
                 now = clock.now();
                 if now >= deadline {
-                    let what = "earlier operations on the key took until the deadline";
+                    let what =
+                        "the deadline passed while waiting for earlier operations on the key";
                     return Err(Error::not_started(Status::EXPIRED, what));
                 }
             }

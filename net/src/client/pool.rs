@@ -260,7 +260,7 @@ impl Pool {
                 }
             } else if under_way == 0 {
                 let what = if failed.is_empty() {
-                    "no address is given".to_owned()
+                    "no address was specified".to_owned()
                 } else {
                     failed.join("; ")
                 };

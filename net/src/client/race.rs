@@ -106,7 +106,10 @@ impl Tries {
     fn told(&self, error: Error) -> Error {
         match error {
             Error::MayBeApplied { .. } => error,
-            _ if self.unsure => Error::may_be_applied(format!("an earlier try; then: {error}")),
+            _ if self.unsure => Error::may_be_applied(format!(
+                "an earlier attempt has an unknown outcome; the \
+                 retry failed: {error}"
+            )),
             _ => error,
         }
     }
@@ -118,7 +121,7 @@ impl Client {
         loop {
             let error = match self.round(ask, &mut tries).await {
                 Ok(answer) if tries.is_open(ask.effect, &answer) => {
-                    let what = "the key is there now, but an earlier try may yet find it absent";
+                    let what = "the key exists now, but an earlier attempt may still be applied";
                     return Err(Error::may_be_applied(what));
                 }
                 Ok(answer) => {
@@ -177,7 +180,7 @@ impl Client {
                     }
                     self.pool.behind(flight.node);
                     tries.stale = Some(answer);
-                    let what = "the node has not seen the version named";
+                    let what = "the node has not seen the specified version";
                     Error::not_started(Status::STALE_UNAVAILABLE, what)
                 }
                 Err(error) => {
@@ -231,10 +234,10 @@ impl Client {
                     Err(malformed) => unsure(malformed.0),
                 })
             }
-            Ok(Err(Ended::TimedOut)) => Err(unsure("no answer before the deadline")),
+            Ok(Err(Ended::TimedOut)) => Err(unsure("no response before the deadline")),
             Ok(Err(Ended::Lost)) | Err(oneshot::Canceled) => {
                 self.pool.lost(flight.node);
-                Err(unsure("the connection was lost before the answer"))
+                Err(unsure("the connection was lost before the response"))
             }
         }
     }
@@ -383,7 +386,7 @@ impl Client {
                 return Ok(());
             }
             if clock.now() >= ask.deadline {
-                let what = "the server took no more requests before the deadline";
+                let what = "the server did not accept the request before the deadline";
                 return Err(Error::not_started(Status::BUSY, what));
             }
             if !chosen.link.is_usable() || !self.pool.is_healthy(chosen.node) {

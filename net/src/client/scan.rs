@@ -158,7 +158,9 @@ impl Scanner {
             let Page { items, next } = decode(id, &answer.body).map_err(broken)?;
             let stuck = next == self.next && items.is_empty();
             if stuck || next.as_ref().is_some_and(|next| next.first < *first) {
-                return Err(Error::Protocol { what: "a scan goes backwards".to_owned() });
+                return Err(Error::Protocol {
+                    what: "the scan position moved backwards".to_owned(),
+                });
             }
             self.next = next.filter(|next| next.first <= self.options.range.last);
             if !items.is_empty() {

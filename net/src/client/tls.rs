@@ -48,7 +48,7 @@ impl Tls {
         let mut authorities = RootCertStore::empty();
         let (count, _) = authorities.add_parsable_certificates(found);
         if count == 0 {
-            return Err(invalid("has no certificate in PEM form".to_owned()));
+            return Err(invalid("contains no PEM certificate".to_owned()));
         }
         let config = ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&TLS13])
@@ -127,7 +127,7 @@ impl Tls {
             socket.set_read_timeout(Some(left))?;
             let read = match socket.read(&mut buffer) {
                 Ok(0) => {
-                    let what = "the server closed the connection instead of answering by TLS";
+                    let what = "the server closed the connection during the TLS handshake";
                     return Err(io::Error::new(ErrorKind::UnexpectedEof, what));
                 }
                 Ok(read) => read,
@@ -207,19 +207,17 @@ impl ServerCertVerifier for Pinned {
 fn explain(error: &Error) -> String {
     match error {
         Error::InvalidMessage(_) => {
-            "the server does not speak TLS: start it with `--tls-cert` and `--tls-key`, or connect \
-             without TLS"
+            "the server does not support TLS; start it with `--tls-cert` and `--tls-key`, or connect without TLS"
                 .to_owned()
         }
         Error::InvalidCertificate(CertificateError::UnknownIssuer) => {
-            "none of the authorities that this client trusts has signed the server's certificate"
+            "the server's certificate is not signed by a trusted certificate authority"
                 .to_owned()
         }
         Error::InvalidCertificate(CertificateError::Other(other))
             if format!("{other:?}").contains("CaUsedAsEndEntity") =>
         {
-            "the server's certificate is that of an authority (CA:TRUE), which no server may use: make \
-             one with CA:FALSE"
+            "the server presented a CA certificate (CA:TRUE); issue a server certificate with CA:FALSE"
                 .to_owned()
         }
         error => error.to_string(),

@@ -235,12 +235,9 @@ impl FromStr for Context {
             [high, low] => hex::byte(*high, *low),
             _ => None,
         };
-        text.as_bytes()
-            .chunks(2)
-            .map(pair)
-            .collect::<Option<Vec<u8>>>()
-            .map(Context)
-            .ok_or_else(|| "a context is an even number of hexadecimal digits".to_owned())
+        text.as_bytes().chunks(2).map(pair).collect::<Option<Vec<u8>>>().map(Context).ok_or_else(
+            || "invalid context: expected an even number of hexadecimal digits".to_owned(),
+        )
     }
 }
 
@@ -410,7 +407,7 @@ pub enum Error {
         message: String,
     },
     /// The expected version or absence does not hold; nothing was written.
-    #[error("condition false: the live version is {current}")]
+    #[error("condition not met: the key's current version is {current}")]
     ConditionFailed {
         /// The live value's version; all zero when the key is absent.
         current: Version,
@@ -424,13 +421,13 @@ pub enum Error {
         count: usize,
     },
     /// No namespace has this name.
-    #[error("no namespace is named {name:?}")]
+    #[error("namespace {name:?} not found")]
     NoNamespace {
         /// The name.
         name: String,
     },
     /// The server's answer to a read violates the protocol. Nothing was changed.
-    #[error("the server broke the protocol: {what}")]
+    #[error("protocol violation by the server: {what}")]
     Protocol {
         /// The rule that was violated.
         what: String,

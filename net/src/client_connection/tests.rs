@@ -368,5 +368,5 @@ fn who_answers_is_called_by_its_name() {
     let _ = ClientConnection::new(&Hello::default(), LATER, &mut hello);
     let mut listener = PeerListener::new(Instant(0), &facts, 5);
     let refused = listener.receive(Instant(0), &hello, &facts, &mut close, &mut |_, _| {});
-    assert!(refused.is_err() && answered(&close).contains("peers' port"), "{}", answered(&close));
+    assert!(refused.is_err() && answered(&close).contains("peer port"), "{}", answered(&close));
 }

@@ -363,7 +363,7 @@ impl Parts {
         if is_lost {
             tracing::warn!(
                 number = completion.result,
-                "the kernel lost a connection that it had accepted; its client has to connect again"
+                "the kernel dropped an accepted connection; the client must reconnect"
             );
         } else if completion.result >= 0 {
             if listener.socket.is_none() {

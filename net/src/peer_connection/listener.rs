@@ -282,7 +282,7 @@ fn text_of(refusal: PeerRefusal, hello: &[u8], facts: &PeerFacts) -> String {
     match PeerHello::versions_in(hello) {
         Some(theirs) if refusal == PeerRefusal::Version => {
             let (node, own) = (facts.node.0, facts.options.versions);
-            format!("{refusal}: you speak {theirs}, node {node} speaks {own}")
+            format!("{refusal}: the connecting node supports {theirs}, node {node} supports {own}")
         }
         _ => refusal.to_string(),
     }

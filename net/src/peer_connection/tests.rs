@@ -214,7 +214,7 @@ fn neighbouring_versions_speak_the_older_one_and_others_are_told_both() {
     assert_eq!(heard, Err(PeerRefusal::Version));
     let answer = dialer.receive(&back, &pair.facts[0], &mut Vec::new());
     assert_eq!(answer, Err(PeerRefusal::Version));
-    let both = "you speak versions 3 to 4, node 2 speaks versions 1 to 2";
+    let both = "the connecting node supports versions 3 to 4, node 2 supports versions 1 to 2";
     assert!(dialer.farewell().contains(both), "{}", dialer.farewell());
 }
 

@@ -111,7 +111,7 @@ pub(super) const TOO_MANY: Failure<'static> = Failure {
     primary: 0,
     durable: 0,
     detail: 0,
-    message: "too many unanswered requests on this connection",
+    message: "too many requests in flight on this connection",
 };
 
 /// Arrival time of a request, and what else decides how it is handled.
@@ -323,7 +323,7 @@ impl Replies<'_> {
         if size <= total {
             return NO_REPLY_ROOM;
         }
-        let what = "the answer is longer than the memory for answers (`memory`)";
+        let what = "the response exceeds the memory budget for responses (`memory`)";
         Failure::new(Status::TOO_BIG, what).detail(total as u64)
     }
 
@@ -465,7 +465,7 @@ impl Replies<'_> {
         let deadline = timing.deadline(header);
         if deadline < timing.now {
             let late =
-                Failure::new(Status::EXPIRED, "the deadline passed before the last slice came");
+                Failure::new(Status::EXPIRED, "the deadline passed before the last slice arrived");
             return self.failure(ticket, &late);
         }
         if self.state.follows_map && header.code != 0 {
@@ -498,7 +498,7 @@ const NO_REPLY_ROOM: Failure<'static> = Failure {
     primary: 0,
     durable: 0,
     detail: 0,
-    message: "too many long answers wait to be taken",
+    message: "too many large responses are waiting to be read",
 };
 
 impl ReplyState {

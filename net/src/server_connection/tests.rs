@@ -443,7 +443,7 @@ fn half_said_things_end_in_time() {
     let Fixture { connection, facts, out, .. } = &mut server;
     assert_eq!(connection.handle_timeout(millis(4_999), facts, out), Ok(()));
     let close = connection.handle_timeout(millis(5_000), facts, out).unwrap_err();
-    assert_eq!(close.reason, "no HELLO in time");
+    assert_eq!(close.reason, "timed out waiting for HELLO");
     assert_eq!(connection.next_timeout(facts), None);
 
     // A frame that comes byte by byte, one a second.

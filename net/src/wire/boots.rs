@@ -235,7 +235,7 @@ impl BootReport {
         let is_there = |reader: &mut Reader<'_>| match reader.u8()? {
             0 => Ok(false),
             1 => Ok(true),
-            _ => Err(Malformed("neither there nor absent")),
+            _ => Err(Malformed("invalid presence flag")),
         };
         let last_seen = match is_there(&mut reader)? {
             true => Some(LastSeen { boot: boot(&mut reader)?, log_end: reader.u64()? }),

@@ -82,7 +82,7 @@ impl Level {
             67 => Level::Each,
             68 => Level::Global,
             127 => Level::None,
-            _ => return Err(Malformed("unknown level")),
+            _ => return Err(Malformed("unknown consistency level")),
         })
     }
 }
@@ -105,7 +105,8 @@ impl FromStr for Level {
                 Ok(count @ 1..=63) => Level::Count(count),
                 _ => {
                     return Err(format!(
-                        "{text:?} is no level: 1 to 63, one, quorum, all, local, each, global, none"
+                        "invalid consistency level {text:?}: expected 1 to 63, one, quorum, all, local, each, \
+                         global or none"
                     ));
                 }
             },
@@ -183,7 +184,9 @@ impl FromStr for Version {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Version, String> {
-        let wrong = || format!("{text:?} is no version: three hexadecimal numbers joined by '-'");
+        let wrong = || {
+            format!("invalid version {text:?}: expected three hexadecimal numbers joined by '-'")
+        };
         let mut parts = text.split('-');
         let mut number = || u64::from_str_radix(parts.next().unwrap_or(""), 16).ok();
         let timestamp = Timestamp(number().ok_or_else(wrong)?);

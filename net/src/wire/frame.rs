@@ -214,10 +214,10 @@ fn checksum(bytes: &[u8; HEADER_SIZE], position: u64) -> u32 {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// The header, or its position in the stream, does not match its checksum.
-    #[error("frame header fails its checksum")]
+    #[error("frame header checksum mismatch")]
     HeaderChecksum,
     /// The body does not match its checksum.
-    #[error("frame body fails its checksum")]
+    #[error("frame body checksum mismatch")]
     BodyChecksum,
     /// The header announces more than a frame may hold.
     #[error("frame body is larger than the limit")]
@@ -229,7 +229,7 @@ pub enum FrameError {
     #[error("slice does not continue its message")]
     BadSlice,
     /// A request where a reply is expected, or the reverse.
-    #[error("frame goes the wrong way")]
+    #[error("frame sent in the wrong direction")]
     WrongDirection,
     /// The first frame is not a HELLO.
     #[error("the first frame must be HELLO")]

@@ -400,7 +400,7 @@ impl<'a> Raw<'a> {
             return Err(Refusal::new(Status::UNSUPPORTED, "flag is unknown or not for this verb"));
         }
         if flags.has(OperationFlags::SLOPPY.with(OperationFlags::STRICT)) {
-            return Err(Refusal::bad("both sloppy and strict"));
+            return Err(Refusal::bad("sloppy and strict cannot be combined"));
         }
         if key_size == 0 {
             return Err(Refusal::bad("key is empty"));
@@ -448,7 +448,7 @@ impl<'a> Raw<'a> {
     fn optional_fields(&mut self, reader: &mut Reader<'a>) -> Result<(), Refusal> {
         let flags = self.flags;
         if flags.has(OperationFlags::IF_ABSENT.with(OperationFlags::IF_VERSION)) {
-            return Err(Refusal::bad("both if-absent and if-version"));
+            return Err(Refusal::bad("if-absent and if-version cannot be combined"));
         }
         if flags.has(OperationFlags::IF_ABSENT) {
             self.condition = Condition::IfAbsent;

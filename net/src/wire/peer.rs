@@ -113,23 +113,23 @@ refusals! {
     /// The members, the seed or the number of partitions differ.
     Digest = 4, "digest", "the nodes disagree about members, seed or partitions";
     /// Not a member, or the node itself, or another node was meant.
-    Node = 5, "node", "not a member, or another node was meant";
+    Node = 5, "node", "not a member, or addressed to another node";
     /// A shard number is not below the shard count of its node.
     Shard = 6, "shard", "no such shard";
     /// No such lane.
     Lane = 7, "lane", "no such lane";
     /// An old boot epoch: the node has restarted since. A replay, or a copy of the node.
-    Life = 8, "life", "the node has started again since";
+    Life = 8, "life", "the node has restarted";
     /// A second PEER_HELLO.
-    RepeatedHello = 9, "repeated_hello", "PEER_HELLO came twice";
+    RepeatedHello = 9, "repeated_hello", "duplicate PEER_HELLO";
     /// A frame fails its checksum: damaged, duplicated, lost, or of another connection.
-    Checksum = 10, "checksum", "a frame fails its checksum, or is of another connection";
+    Checksum = 10, "checksum", "a frame has a wrong checksum, or belongs to another connection";
     /// A frame or message is larger than the limit.
     TooBig = 11, "too_big", "a frame or message is larger than the limit";
     /// A slice does not match the slices before it.
     BadSlice = 12, "bad_slice", "a slice does not continue its message";
     /// A frame that is not allowed at this point.
-    Unexpected = 13, "unexpected", "a frame that has no place there";
+    Unexpected = 13, "unexpected", "unexpected frame";
     /// The handshake took too long.
     HandshakeTimeout = 14, "handshake_timeout", "the handshake was not finished in time";
     /// A frame or message was not completed in time.
@@ -143,13 +143,13 @@ refusals! {
     /// The dialling node was removed from the cluster, and can never rejoin.
     Removed = 19, "removed", "this node was removed from the cluster";
     /// The dialling node's directory is a copy: the node has written more since it was made.
-    Copy = 20, "copy", "the data directory of the node is a copy: the node has gone on since it was made";
+    Copy = 20, "copy", "the node's data directory is an outdated copy";
     /// Another process of the dialling node is connected.
     Running = 21, "running", "another process of the node is connected";
     /// A newer member than this node knows: its list of members is outdated, or its directory is a copy.
-    Newcomer = 22, "newcomer", "this node does not know the member yet";
+    Newcomer = 22, "newcomer", "this node does not know the connecting node yet";
     /// The nodes of this cluster reach each other by TLS.
-    NoTls = 23, "no_tls", "this node is reached by TLS, with a certificate of its cluster";
+    NoTls = 23, "no_tls", "this node requires TLS with a certificate of its cluster";
 }
 
 impl PeerRefusal {

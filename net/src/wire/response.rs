@@ -548,7 +548,7 @@ impl<'a> ReadPageRef<'a> {
     pub fn decode(body: &'a [u8]) -> Result<ReadPageRef<'a>, Malformed> {
         let (next, reads) = decode_page(body, NamespaceId(0), |kind, record| match record.value {
             Value::Whole(body) if kind == KIND_READ => Ok((record.key, ReadReply::decode(body)?)),
-            _ => Err(Malformed("a record that is no answer to a GET")),
+            _ => Err(Malformed("invalid record in a GET response")),
         })?;
         Ok(ReadPageRef { next, reads })
     }

@@ -51,35 +51,35 @@ macro_rules! statuses {
 }
 
 statuses! {
-    /// Done.
+    /// The request succeeded.
     OK = 0;
     /// The key has no live value.
     NOT_FOUND = 1;
     /// The condition (expected version, if-absent) does not hold; nothing was written.
     CONDITION_FALSE = 2;
 
-    /// The body is malformed; the message says why.
+    /// The body is malformed; the message gives the reason.
     BAD_REQUEST = 64;
     /// Unknown opcode, version, flag or feature.
     UNSUPPORTED = 65;
-    /// Not allowed for this client.
+    /// The client lacks the required permission.
     DENIED = 66;
-    /// Key, value, batch or message over its limit; `detail` is the limit.
+    /// A key, value, batch or message exceeds its limit; `detail` is the limit.
     TOO_BIG = 67;
-    /// The context is of another key or namespace, or contains sequence numbers that no node has issued.
+    /// The context belongs to another key or namespace, or contains sequence numbers that no node has issued.
     BAD_CONTEXT = 68;
-    /// The data that could answer fails its checksum; not the same as absent.
+    /// The stored data fails its checksum. This does not mean that the key is absent.
     CORRUPT = 69;
     /// No namespace has this id or name.
     NO_NAMESPACE = 70;
     /// The key has too many siblings for a write without a context.
     SIBLINGS_FULL = 71;
-    /// The server belongs to another cluster than the client expects.
+    /// The server belongs to a different cluster than the client expects.
     WRONG_CLUSTER = 72;
-    /// The admin command failed; the message says why.
+    /// The admin command failed; the message gives the reason.
     FAILED = 73;
-    /// It is unknown whether an earlier copy of the write was applied: its once-id is too far from
-    /// the current time, or the key no longer remembers ids that old. This copy was not applied.
+    /// It is unknown whether an earlier copy of the write was applied: its idempotency key is too far from
+    /// the current time, or is older than those that the server still remembers. This copy was not applied.
     OLD_ID = 74;
 
     /// A queue is full; try again after `retry_after_ms`.

@@ -352,6 +352,6 @@ impl IncomingSet {
         }
         let address = connections.peer(id).map_or_else(|_| String::new(), |from| from.to_string());
         let node = peer.map_or(0, |peer| peer.node.0);
-        tracing::warn!(%address, node, reason = %refusal, "connection on the peers' port refused");
+        tracing::warn!(%address, node, reason = %refusal, "refused a connection on the peer port");
     }
 }

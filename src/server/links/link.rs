@@ -65,11 +65,10 @@ pub(super) enum Ended {
 impl fmt::Display for Ended {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Ended::Nowhere => f.write_str("its name leads to no address"),
+            Ended::Nowhere => f.write_str("its host name does not resolve"),
             Ended::ByPeer => f.write_str("it closed the connection"),
             Ended::Network(libc::EPROTO) => f.write_str(
-                "it does not accept this node's certificate, or this node not its own: they know different secrets \
-                 of the cluster",
+                "certificate verification failed: the two nodes have different cluster secrets",
             ),
             Ended::Network(errno) => io::Error::from_raw_os_error(*errno).fmt(f),
             Ended::Refused(refusal) => refusal.fmt(f),

@@ -17,7 +17,7 @@ use crate::server::node::Node;
 
 /// What a full disk means.
 pub(super) const FULL: &str =
-    "new data is refused, reads and deletes go on; free space or add a node";
+    "new data is refused, but reads and deletes still work; free space or add a node";
 
 #[derive(Default)]
 pub(super) struct Gauges {
@@ -90,20 +90,20 @@ impl Node {
         }
         let (free, total) = (stats.disk_free_bytes, stats.disk_total_bytes);
         let (free, total) = (Size(free).rounded(), Size(total).rounded());
-        let cause = stats.space_cause.as_deref().unwrap_or("little space is left");
+        let cause = stats.space_cause.as_deref().unwrap_or("disk space is low");
         match DiskLevel::of(level) {
-            DiskLevel::Ok => tracing::info!(%free, %total, "the disk has room again"),
+            DiskLevel::Ok => tracing::info!(%free, %total, "disk space is sufficient again"),
             DiskLevel::Pace if before < level => {
-                tracing::warn!(%free, %total, "the disk is nearly full: writes are slowed down");
+                tracing::warn!(%free, %total, "the disk is nearly full: writes are throttled");
             }
             DiskLevel::Pace => {
-                tracing::info!(%free, %total, "the disk has a little room: new data is accepted, slowly");
+                tracing::info!(%free, %total, "some disk space was freed: writes are accepted, but throttled");
             }
             DiskLevel::Refuse => {
                 tracing::warn!(%free, %total, cause, "the disk is full: {FULL}");
             }
             DiskLevel::Reserve => {
-                tracing::warn!(%free, %total, cause, "the disk is full to the last: {FULL}");
+                tracing::warn!(%free, %total, cause, "the disk is completely full: {FULL}");
             }
         }
     }

@@ -239,7 +239,7 @@ impl Served {
             if self.peers.incoming.is_outgrown() {
                 admission::refuse(
                     &self.node,
-                    "its cluster has members by now that it does not know",
+                    "the cluster now has nodes that this node does not know",
                 );
             }
             if !self.peers.is_empty()

@@ -1,5 +1,6 @@
 //! The keys of the next requests, collected from the received bytes before the first of them is
-//! handled, so that their memory is prefetched at once.
+//! handled, so that their memory is prefetched at once. Prefetching between requests instead gained
+//! nothing beyond the 10% measurement noise.
 //!
 //! Invariant: only a hint. Any bytes will do, and no request depends on it.
 

@@ -92,7 +92,7 @@ fn damage_in_the_last_batch_is_known_once_the_log_was_quiet_or_began_again() {
         runtime.sleep_until(runtime.now().after_nanos(1_100_000_000)).await;
         let error = read(&disk, Lsn(1)).await.unwrap_err().to_string();
         assert!(error.contains("0000000001.log is damaged at offset 5120"), "{error}");
-        assert!(error.contains("records 3 to 3 were durable"), "{error}");
+        assert!(error.contains("records 3 to 3 had been synced"), "{error}");
         disk.flip_bit(&path, (4096 + 1024 + 60) * 8);
         drop(log);
         runtime.sleep_until(runtime.now().after_nanos(1_000_000)).await;
@@ -154,10 +154,10 @@ fn another_log_and_a_newer_version_are_refused_by_name() {
     let theirs = LogIdentity { shard: 4, ..IDENTITY };
     let result = executor.run(replay(&disk, &dir(), theirs, Lsn(1), &mut |_, _| {}));
     let error = result.unwrap_err().to_string();
-    assert!(error.contains("shard 3, not of") && error.contains("shard 4"), "{error}");
+    assert!(error.contains("shard 3, expected") && error.contains("shard 4"), "{error}");
     disk.overwrite(&segment(1), 8, &2u32.to_le_bytes());
     let error = executor.run(read(&disk, Lsn(1))).unwrap_err().to_string();
-    assert!(error.contains("version 2 of the log format"), "{error}");
+    assert!(error.contains("log format version 2"), "{error}");
 }
 
 #[test]

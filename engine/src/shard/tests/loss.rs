@@ -122,7 +122,7 @@ fn a_refusal_names_what_is_lost_and_its_acceptance_keeps_the_rest_for_all_later_
         let refused = try_open(&world, OnDamage::Refuse).expect_err(what);
         assert!(matches!(refused, Error::Corrupt { .. }), "{what}: {refused}");
         let told = refused.to_string();
-        for part in ["offset", "may be lost", "records", "bytes", "--accept-loss"] {
+        for part in ["offset", "possibly lost", "records", "bytes", "--accept-loss"] {
             assert!(told.contains(part), "{what}: {told}");
         }
         let shard = try_open(&world, OnDamage::Accept).expect(what);

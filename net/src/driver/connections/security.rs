@@ -201,7 +201,7 @@ impl Connections {
         let mut session = match TlsSession::server(&tls.server) {
             Ok(session) => session,
             Err(error) => {
-                tracing::warn!(%error, "TLS cannot be used");
+                tracing::warn!(%error, "cannot start a TLS session");
                 self.fail(index, ClosedBy::Error(libc::EPROTO));
                 return false;
             }
@@ -228,7 +228,7 @@ impl Connections {
             self.dirty.push(index);
         }
         let Err(error) = outcome else { return true };
-        tracing::debug!(%error, "a client's TLS connection has failed");
+        tracing::debug!(%error, "TLS connection from a client failed");
         let id = self.id(index);
         self.notify(Notice::Closed(id, ClosedBy::Error(libc::EPROTO)));
         // Sends the alert that says why.

@@ -19,6 +19,7 @@ mod backups;
 mod certificates;
 mod claim;
 mod directory;
+mod error;
 mod health;
 mod hook;
 mod join;
@@ -49,6 +50,7 @@ use signal_hook::iterator::Signals;
 use crate::admin::Admin;
 use crate::config::Config;
 use crate::logging;
+use crate::server::error::NodeError;
 use crate::server::health::Phase;
 use crate::server::node::{Node, NodeFacts, State};
 pub use crate::server::settings::Source;
@@ -106,7 +108,7 @@ pub(crate) enum Told {
     /// Another task that the start waits for is done.
     Prepared,
     /// The shard has ended, normally or with an error.
-    Ended(u32, Result<(), String>),
+    Ended(u32, Result<(), NodeError>),
     /// The configuration is to be read again.
     Reload,
     /// The node must stop, for this reason.
@@ -176,7 +178,8 @@ fn serve_until_stopped(config: Config, source: Source) -> Result<(), ServeError>
     let facts = loop {
         match next(&told, &mut threads, &node, &mut watch) {
             Told::Facts(facts) => break *facts,
-            Told::Ended(_, Err(what)) | Told::Outdated(what) => return Err(ServeError::new(what)),
+            Told::Ended(_, Err(error)) => return Err(ServeError::new(error)),
+            Told::Outdated(what) => return Err(ServeError::new(what)),
             Told::Stop(why) => return finish(&node, threads, &told, why),
             Told::Ended(_, Ok(())) | Told::Ready { .. } | Told::Prepared | Told::Reload => {}
         }
@@ -221,7 +224,7 @@ fn serve_until_stopped(config: Config, source: Source) -> Result<(), ServeError>
                 }
             }
             Told::Ended(shard, ended) => {
-                let what = ended.err().unwrap_or_else(|| "exited during startup".to_owned());
+                let what = ended.err().unwrap_or(NodeError::ExitedEarly);
                 let what = format!("shard {shard}: {what}");
                 let _ = finish(&node, threads, &told, &what);
                 return Err(ServeError::new(what));
@@ -286,7 +289,7 @@ fn serve_until_stopped(config: Config, source: Source) -> Result<(), ServeError>
             Told::Stop(why) => break Ok(why),
             Told::Outdated(what) => break Err(what),
             Told::Ended(shard, ended) => {
-                let what = ended.err().unwrap_or_else(|| "exited unexpectedly".to_owned());
+                let what = ended.err().unwrap_or(NodeError::Exited);
                 if let Some(health) = node.health().get(shard as usize) {
                     // Also for a thread that panicked, so that nothing waits for it.
                     health.set_phase(Phase::Ended);
@@ -378,6 +381,7 @@ fn pause(time: Duration) {
     std::thread::sleep(time);
 }
 
+/// The error is that of the engine, if it could not create the ring.
 type Thread = std::thread::JoinHandle<Result<(), String>>;
 
 /// Returns the next message. A thread that ended without one (no ring could be created) is reported as well.
@@ -412,8 +416,8 @@ fn next(
     }
 }
 
-fn joined(thread: Thread) -> Result<(), String> {
-    thread.join().unwrap_or_else(|_| Err("the thread panicked".to_owned()))
+fn joined(thread: Thread) -> Result<(), NodeError> {
+    thread.join().map_err(|_| NodeError::Panicked)?.map_err(NodeError::Engine)
 }
 
 fn start_thread(

@@ -19,9 +19,9 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Send a load to a server and measure it.
+    /// Generate load against a server and measure throughput and latency.
     Run(Box<run::RunArgs>),
-    /// Measure Annulus beside the databases that are installed on this host, in turn.
+    /// Compare Annulus with the other databases installed on this host.
     Compare(compare::CompareArgs),
     /// Measure the engine of one shard in this process, without a network.
     #[cfg(feature = "uring")]

@@ -23,7 +23,7 @@ use crate::run::{Failed, RunArgs, take};
          dragonfly, memcached. Exit code 2 if `annulus` is not found."
 )]
 pub struct CompareArgs {
-    /// Compare with these only, by the names of their programs.
+    /// Compare only with these servers, identified by program name.
     #[arg(long, value_delimiter = ',', value_name = "PROGRAM,...")]
     with: Vec<String>,
     /// Number of keys.
@@ -38,10 +38,10 @@ pub struct CompareArgs {
     /// Duration of each measurement.
     #[arg(long, default_value = "3s", value_parser = humantime::parse_duration)]
     duration: Duration,
-    /// How often each is measured.
+    /// Number of times that each measurement is repeated.
     #[arg(long, default_value_t = 3)]
     rounds: usize,
-    /// Directory for the servers' files [default: a new one among the temporary files].
+    /// Directory for the servers' files [default: a new temporary directory].
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
     /// Write an HTML page with tables and curves to this file.

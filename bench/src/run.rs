@@ -77,7 +77,7 @@ pub struct RunArgs {
     /// Address of a server, or of several, separated by commas.
     #[arg(long, default_value = "127.0.0.1:7301", value_delimiter = ',')]
     addr: Vec<String>,
-    /// Connect by TLS to servers whose certificate an authority in this PEM file has signed.
+    /// Connect with TLS, and trust the certificate authorities in this PEM file.
     #[arg(long, env = "ANNULUS_TLS_CA", value_name = "FILE")]
     tls_ca: Option<PathBuf>,
     /// Another kind of server: redis://HOST:PORT or memcached://HOST:PORT.
@@ -107,7 +107,7 @@ pub struct RunArgs {
     /// Number of outstanding requests per connection.
     #[arg(long, default_value_t = 1)]
     depth: usize,
-    /// Requests per second, sent at fixed times whatever the server does (open loop).
+    /// Requests per second, sent on a fixed schedule regardless of responses (open loop).
     #[arg(long)]
     rate: Option<f64>,
     /// Deadline of each request, counted from when it was due. Replies within it are the goodput; requests
@@ -138,7 +138,7 @@ pub struct RunArgs {
     /// Open each connection to one shard, and send it only the keys of that shard.
     #[arg(long, default_value_t = true, action = clap::ArgAction::Set)]
     shard_aware: bool,
-    /// With several servers, send each key to its first replica, as drivers do while all is well.
+    /// With several servers, send each key to its first replica, as drivers do when all nodes are up.
     #[arg(long, alias = "home-aware")]
     replica_aware: bool,
     /// Cores for the load generator, such as 1,2 or 4-7, with one thread each [default: one thread, not
@@ -175,45 +175,45 @@ pub struct RunArgs {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cores(pub Vec<usize>);
 
-fn parse_sizes(text: &str) -> Result<(usize, usize), String> {
-    let number = |part: &str| {
-        part.trim().parse::<usize>().map_err(|_| {
-            format!(
-                "invalid size `{text}`: expected a number or a range, \
-             such as 100 or 100-10240"
-            )
-        })
-    };
+/// An invalid value on the command line.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum ArgumentError {
+    #[error("invalid size `{0}`: expected a number or a range, such as 100 or 100-10240")]
+    Size(String),
+    #[error("invalid size range `{0}`: the minimum exceeds the maximum")]
+    SizeOrder(String),
+    #[error("invalid consistency level `{0}`: expected 1 to 63, one, quorum or all")]
+    Level(String),
+    #[error("invalid core list `{0}`: expected a list such as 1,2 or 4-7")]
+    Cores(String),
+}
+
+fn parse_sizes(text: &str) -> Result<(usize, usize), ArgumentError> {
+    let number =
+        |part: &str| part.trim().parse::<usize>().map_err(|_| ArgumentError::Size(text.to_owned()));
     let (least, most) = match text.split_once('-') {
         Some((least, most)) => (number(least)?, number(most)?),
         None => (number(text)?, number(text)?),
     };
-    let order = || format!("invalid size range `{text}`: the minimum exceeds the maximum");
+    let order = || ArgumentError::SizeOrder(text.to_owned());
     (least <= most).then_some((least, most)).ok_or_else(order)
 }
 
-fn parse_level(text: &str) -> Result<Level, String> {
+fn parse_level(text: &str) -> Result<Level, ArgumentError> {
     match text {
         "one" => Ok(Level::ONE),
         "quorum" => Ok(Level::Quorum),
         "all" => Ok(Level::All),
         _ => match text.parse::<u8>() {
             Ok(count @ 1..=63) => Ok(Level::Count(count)),
-            _ => Err(format!(
-                "invalid consistency level `{text}`: expected 1 to 63, one, quorum or all"
-            )),
+            _ => Err(ArgumentError::Level(text.to_owned())),
         },
     }
 }
 
-fn parse_cores(text: &str) -> Result<Cores, String> {
+fn parse_cores(text: &str) -> Result<Cores, ArgumentError> {
     let number = |part: &str| {
-        part.trim().parse::<usize>().map_err(|_| {
-            format!(
-                "invalid core list `{text}`: expected a list such as \
-             1,2 or 4-7"
-            )
-        })
+        part.trim().parse::<usize>().map_err(|_| ArgumentError::Cores(text.to_owned()))
     };
     let mut cores = Vec::new();
     for part in text.split(',') {
@@ -222,11 +222,7 @@ fn parse_cores(text: &str) -> Result<Cores, String> {
             None => cores.push(number(part)?),
         }
     }
-    if cores.is_empty() {
-        Err(format!("the core list `{text}` is empty"))
-    } else {
-        Ok(Cores(cores))
-    }
+    if cores.is_empty() { Err(ArgumentError::Cores(text.to_owned())) } else { Ok(Cores(cores)) }
 }
 
 impl Workload {

@@ -37,7 +37,7 @@ impl From<Trouble> for Failure {
             Trouble::Usage(_) => Exit::Usage,
             Trouble::Negative(_) => Exit::Negative,
             Trouble::Unreachable(_) => Exit::Unreachable,
-            Trouble::Failed(_) => Exit::NotStarted,
+            _ => Exit::NotStarted,
         };
         Failure::new(exit, trouble.to_string())
     }
@@ -70,7 +70,7 @@ fn run_with_leases<T>(
             .map_err(|error| Failure::usage(format!("cannot handle signals: {error}")))?;
     }
     let session = Rc::new(Session::stopped_by(move || is_stopped.load(Ordering::SeqCst)));
-    let connector = &Connector { session, ..connector };
+    let connector = &Connector::new(connector.options, connector.access, session);
     run(async {
         let stopped = pin!(async {
             connector.session.stopped().await;
@@ -94,7 +94,7 @@ fn run_with_leases<T>(
 }
 
 pub(super) fn key(file: Option<&std::path::PathBuf>) -> Result<Option<Key>, Failure> {
-    file.map(|file| Key::read(file).map_err(Failure::usage)).transpose()
+    file.map(|file| Key::read(file).map_err(Failure::from)).transpose()
 }
 
 /// A progress bar on a terminal. `unit`: whether it counts bytes.
@@ -125,11 +125,10 @@ pub(super) fn backup(arguments: BackupArguments) -> Outcome {
     // Also on the host of a node its clients come first.
     give_way();
     survive_full_files();
-    let wish = create::Wish {
-        keep: arguments.keep.map(|span| span.0),
-        rate: arguments.rate.map(|size| size.0),
-        users: arguments.users,
-    };
+    let mut wish = create::Wish::default();
+    wish.keep = arguments.keep.map(|span| span.0);
+    wish.rate = arguments.rate.map(|size| size.0);
+    wish.users = arguments.users;
     let target = arguments.target.unwrap_or_default();
     let target = Target::open(&target, key(arguments.key_file.as_ref())?, true)?;
     let connector = remote::connector(&arguments.server)?;
@@ -150,9 +149,8 @@ pub(super) fn backup(arguments: BackupArguments) -> Outcome {
     }
     run_with_leases(connector, async |connector| {
         let (connector, catalog) = (connector.clone(), Rc::default());
-        let unbroken_from = arguments.archive.then(Rc::default);
-        let plan =
-            Plan { connector, target, catalog, wish, every: every.0, own: None, unbroken_from };
+        let mut plan = Plan::new(connector, target, catalog, wish, every.0);
+        plan.unbroken_from = arguments.archive.then(Rc::default);
         follow(&plan, is_json).await;
         Err(Failure::new(Exit::NotStarted, "the backups were interrupted".to_owned()))
     })

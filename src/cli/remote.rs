@@ -55,7 +55,7 @@ pub(crate) fn connect_as(
 pub(crate) fn connector(server: &Server) -> Result<Connector, Failure> {
     let (server, login) = logged_in(server)?;
     let (options, access) = access(&server, TIMEOUT_LONG, login)?;
-    Ok(Connector { options, access, session: std::rc::Rc::default() })
+    Ok(Connector::new(options, access, std::rc::Rc::default()))
 }
 
 fn access(

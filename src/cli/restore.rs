@@ -26,11 +26,8 @@ pub(super) fn fill(arguments: &RestoreArguments) -> Outcome {
         None => (text.clone(), text.clone()),
         Some((name, new_name)) => (name.to_owned(), new_name.to_owned()),
     });
-    let options = RestoreOptions {
-        backup: arguments.backup.clone(),
-        point: arguments.at.as_deref().map_or(Ok(Point::Backup), parse_point)?,
-        namespaces: namespaces.collect(),
-    };
+    let point = arguments.at.as_deref().map_or(Ok(Point::Backup), parse_point)?;
+    let options = RestoreOptions::new(arguments.backup.clone(), point, namespaces.collect());
     let target = Target::open(&arguments.target, key(arguments.key_file.as_ref())?, false)?;
     let connector = remote::connector(&arguments.server)?;
     if arguments.users_only {

@@ -31,6 +31,7 @@ use annulus_node::metadata::namespaces::Schema;
 
 use crate::boots::Boots;
 use crate::server::Told;
+use crate::server::error::NodeError;
 use crate::server::node::Node;
 
 /// Timeout for a member's reply.
@@ -101,29 +102,15 @@ impl Admission {
     }
 }
 
-/// What to do with a copy, for messages.
-fn remedy(node: NodeId) -> String {
-    format!(
-        "If a majority of the nodes is up, run `annulus replace {node}` on one of them, then start a node with \
-         a new --data-dir and --join; it receives the data from the others. Otherwise, or to read the data in \
-         the copy, start it with --standalone, which permanently separates it from its cluster"
-    )
-}
-
 /// The error for a data directory that is a copy.
-pub(super) fn refusal(dir: &Path, node: NodeId, what: &str) -> String {
-    format!(
-        "{} is a copy of the data directory of node {node}: {what}. Starting it would replace the node with \
-         outdated data. {}",
-        dir.display(),
-        remedy(node)
-    )
+fn refusal(dir: &Path, node: NodeId, reason: &str) -> NodeError {
+    NodeError::Copy { dir: dir.to_owned(), node, reason: reason.to_owned() }
 }
 
 /// Stops the node, whose data directory has turned out to be a copy.
 pub(super) fn refuse(node: &Node, what: &str) {
     let own = NodeId(node.facts().map_or(0, |facts| facts.node.0));
-    node.note_outdated(&refusal(&node.config().data_dir, own, what));
+    node.note_outdated(&refusal(&node.config().data_dir, own, what).to_string());
 }
 
 /// The reason if a member remembers a later state of the node.
@@ -132,7 +119,7 @@ pub(super) fn outdated(by: NodeId) -> String {
 }
 
 /// Refuses a snapshot of one of several members. It has no boot epoch, as no node has ever used it.
-pub(super) fn refuse_snapshot(dir: &Path, map: &ClusterMap, own: NodeId) -> Result<(), String> {
+pub(super) fn refuse_snapshot(dir: &Path, map: &ClusterMap, own: NodeId) -> Result<(), NodeError> {
     match map.members.len() {
         0 | 1 => Ok(()),
         _ => Err(refusal(dir, own, "it is a snapshot")),
@@ -147,7 +134,7 @@ pub(super) async fn open_apart(
     kept: Schema,
     own: NodeId,
     boots: &mut Boots,
-) -> Result<Schema, String> {
+) -> Result<Schema, NodeError> {
     if !boots.is_standalone {
         boots.is_standalone = true;
         boots.save(dir)?;
@@ -155,16 +142,15 @@ pub(super) async fn open_apart(
     if kept.map().is_none_or(|map| map.members.len() == 1) {
         return Ok(kept);
     }
-    let apart =
-        kept.apart(own).ok_or_else(|| format!("node {own} is not a member of its cluster"))?;
+    let apart = kept.apart(own).ok_or(NodeError::NotMember(own))?;
     // What it has promised to the other members does not apply here.
     match std::fs::remove_file(dir.join(acceptor::FILE_NAME)) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            return Err(format!("{}: {error}", dir.join(acceptor::FILE_NAME).display()));
+            return Err(NodeError::File { path: dir.join(acceptor::FILE_NAME), source: error });
         }
         _ => {}
     }
-    apart.save(disk, dir).await.map_err(|error| error.to_string())?;
+    apart.save(disk, dir).await?;
     tracing::info!(dir = %dir.display(), "opened as a standalone node, separate from its cluster");
     Ok(apart)
 }
@@ -179,12 +165,12 @@ pub(super) fn start(node: &Arc<Node>, tell: mpsc::Sender<Told>) -> std::io::Resu
             // The main thread waits for it.
             let _ = tell.send(Told::Prepared);
         }
-        Err(what) => node.note_outdated(&what),
+        Err(error) => node.note_outdated(&error.to_string()),
     };
     std::thread::Builder::new().name("annulus-admission".into()).spawn(work).map(drop)
 }
 
-fn admit(node: &Node) -> Result<(), String> {
+fn admit(node: &Node) -> Result<(), NodeError> {
     let (admission, dir) = (&node.admission, &node.config().data_dir);
     let shards = admission.shards.read().expect("no holder of this lock panics").clone();
     let boots = || admission.boots.read().expect("no holder of this lock panics").clone();
@@ -218,7 +204,7 @@ enum Answer {
 }
 
 /// Asks the other members.
-fn roll_call(node: &Node, shards: &BTreeMap<u32, PeerFacts>) -> Result<(), String> {
+fn roll_call(node: &Node, shards: &BTreeMap<u32, PeerFacts>) -> Result<(), NodeError> {
     let schema = node.schema();
     let (Some(map), Some(facts)) = (schema.map(), node.facts()) else { return Ok(()) };
     let own = NodeId(facts.node.0);

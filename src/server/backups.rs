@@ -26,6 +26,7 @@ use annulus_node::units::Size;
 use futures_util::future::{join, select};
 
 use crate::config::Backups;
+use crate::server::error::NodeError;
 use crate::server::node::{Node, State};
 
 /// Timeout of a read of a file's part, which may wait for the disk.
@@ -145,15 +146,14 @@ impl<'a> Scheduler<'a> {
         };
         let config = self.node.live_config();
         let backups = config.backup.as_ref().unwrap_or(self.backups);
-        Ok(Plan {
-            connector: connector(self.node, &self.session).map_err(Trouble::Failed)?,
-            target,
-            catalog: Rc::clone(&self.catalog),
-            wish: Wish { keep: backups.keep, rate: backups.rate, users: backups.users },
-            every: backups.every,
-            own: self.node.facts().map(|facts| facts.node.0),
-            unbroken_from: self.unbroken_from.clone(),
-        })
+        let connector = connector(self.node, &self.session)
+            .map_err(|error| Trouble::Failed(error.to_string()))?;
+        let mut wish = Wish::default();
+        (wish.keep, wish.rate, wish.users) = (backups.keep, backups.rate, backups.users);
+        let mut plan = Plan::new(connector, target, Rc::clone(&self.catalog), wish, backups.every);
+        plan.own = self.node.facts().map(|facts| facts.node.0);
+        plan.unbroken_from.clone_from(&self.unbroken_from);
+        Ok(plan)
     }
 
     /// Makes a backup if one is due. Returns when to check again.
@@ -195,6 +195,7 @@ impl<'a> Scheduler<'a> {
                 error.iter().for_each(|error| tracing::warn!("{error}"));
                 self.node.update_backups(|health| health.retention_error = error);
             }
+            _ => {}
         }
     }
 
@@ -221,8 +222,8 @@ impl<'a> Scheduler<'a> {
 }
 
 /// Reaches the cluster as its operator.
-fn connector(node: &Node, session: &Rc<Session>) -> Result<Connector, String> {
-    let (schema, facts) = (node.schema(), node.facts().ok_or("the node is starting")?);
+fn connector(node: &Node, session: &Rc<Session>) -> Result<Connector, NodeError> {
+    let (schema, facts) = (node.schema(), node.facts().ok_or(NodeError::Starting)?);
     let mut login = operators(schema.secrets(), facts.secret).swap_remove(0);
     if let Some(secret) = schema.secrets().first() {
         login.authority = Some(Authority::of(secret)?.fingerprint()?);
@@ -232,9 +233,5 @@ fn connector(node: &Node, session: &Rc<Session>) -> Result<Connector, String> {
         name: "annulus-backup".to_owned(),
         ..ClientOptions::new([node.client_address()])
     };
-    Ok(Connector {
-        options,
-        access: Access { tls: None, login: Some(login) },
-        session: Rc::clone(session),
-    })
+    Ok(Connector::new(options, Access { tls: None, login: Some(login) }, Rc::clone(session)))
 }

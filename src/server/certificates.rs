@@ -40,19 +40,40 @@ pub(super) fn now() -> u64 {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }
 
+/// Why the files in `tls-cert` and `tls-key` cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CertificateError {
+    #[error("tls-cert: {path}: {1}", path = .0.display())]
+    Chain(PathBuf, rustls::pki_types::pem::Error),
+    #[error("tls-cert: {}: the file contains no certificate in PEM format", .0.display())]
+    Empty(PathBuf),
+    #[error("tls-key: {path}: {1}", path = .0.display())]
+    Key(PathBuf, rustls::pki_types::pem::Error),
+    #[error("tls-key: {}: does not match {}: {source}", key.display(), cert.display())]
+    Mismatch { cert: PathBuf, key: PathBuf, source: rustls::Error },
+    #[error(
+        "tls-key: {}: RSA keys of more than 2,048 bits are not supported, because each signature would block \
+         a shard for milliseconds; use an ECDSA P-256 key, or RSA with 2,048 bits",
+        .0.display()
+    )]
+    SlowKey(PathBuf),
+    #[error("tls: cannot start the thread that reloads the certificate: {0}")]
+    Watch(std::io::Error),
+}
+
 impl Certificates {
     /// The certificate chain and key in these PEM files, up to date.
     ///
     /// # Errors
     /// The files cannot be used.
-    pub(super) fn serve(cert: &Path, key: &Path) -> Result<Arc<Certificates>, String> {
+    pub(super) fn serve(cert: &Path, key: &Path) -> Result<Arc<Certificates>, CertificateError> {
         let found = read(cert, key)?;
         let (end, current) = (AtomicU64::new(end_of(&found)), RwLock::new(Arc::new(found)));
         let found = Certificates { cert: cert.to_owned(), key: key.to_owned(), current, end };
         let (found, watched) = (Arc::new(found), std::thread::Builder::new());
         let served = Arc::clone(&found);
         let watch = watched.name("annulus-tls".into()).spawn(move || found.watch());
-        watch.map(|_| served).map_err(|error| format!("tls: {error}"))
+        watch.map(|_| served).map_err(CertificateError::Watch)
     }
 
     /// Seconds until the certificate ends; `None` if that is unknown.
@@ -68,27 +89,21 @@ impl Certificates {
 }
 
 /// Reads a certificate chain and its key.
-fn read(cert: &Path, key: &Path) -> Result<CertifiedKey, String> {
-    let in_file = |option: &str, path: &Path, what: &dyn std::fmt::Display| {
-        format!("{option}: {}: {what}", path.display())
-    };
+fn read(cert: &Path, key: &Path) -> Result<CertifiedKey, CertificateError> {
     let chain =
         CertificateDer::pem_file_iter(cert).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-    let chain = chain.map_err(|error| in_file("tls-cert", cert, &error))?;
+    let chain = chain.map_err(|error| CertificateError::Chain(cert.to_owned(), error))?;
     if chain.is_empty() {
-        return Err(in_file("tls-cert", cert, &"has no certificate in PEM form"));
+        return Err(CertificateError::Empty(cert.to_owned()));
     }
-    let secret =
-        PrivateKeyDer::from_pem_file(key).map_err(|error| in_file("tls-key", key, &error))?;
+    let secret = PrivateKeyDer::from_pem_file(key)
+        .map_err(|error| CertificateError::Key(key.to_owned(), error))?;
     let size = secret.secret_der().len();
-    let found =
-        CertifiedKey::from_der(chain, secret, &aws_lc_rs::default_provider()).map_err(|error| {
-            in_file("tls-key", key, &format!("does not match {}: {error}", cert.display()))
-        })?;
+    let found = CertifiedKey::from_der(chain, secret, &aws_lc_rs::default_provider()).map_err(
+        |source| CertificateError::Mismatch { cert: cert.to_owned(), key: key.to_owned(), source },
+    )?;
     if found.key.algorithm() == rustls::SignatureAlgorithm::RSA && size > RSA_2048_SIZE_MAX {
-        let what = "is an RSA key of more than 2,048 bits, whose signatures take milliseconds during which its \
-                    shard serves nobody: use an ECDSA P-256 key, or RSA with 2,048 bits";
-        return Err(in_file("tls-key", key, &what));
+        return Err(CertificateError::SlowKey(key.to_owned()));
     }
     Ok(found)
 }
@@ -122,7 +137,10 @@ impl Certificates {
                     tracing::info!("reloaded the certificate for new connections");
                 }
                 Err(what) => {
-                    tracing::warn!(what, "cannot reload the certificate; keeping the previous one")
+                    tracing::warn!(
+                        what = what.to_string(),
+                        "cannot reload the certificate; keeping the previous one"
+                    )
                 }
             }
         }
@@ -147,7 +165,7 @@ mod tests {
         let key = write("key.pem", &one.signing_key.serialize_pem());
         read(&cert, &key).unwrap();
         let wrong = write("other.pem", &other.signing_key.serialize_pem());
-        let refusal = |cert: &Path, key: &Path| read(cert, key).map(drop).unwrap_err();
+        let refusal = |cert: &Path, key: &Path| read(cert, key).map(drop).unwrap_err().to_string();
         assert!(refusal(&cert, &wrong).contains("does not match"), "{}", refusal(&cert, &wrong));
         let half = write("half.pem", &one.cert.pem()[..100]);
         assert!(refusal(&half, &key).starts_with("tls-cert: "), "{}", refusal(&half, &key));

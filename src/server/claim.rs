@@ -28,6 +28,7 @@ use crate::boots::{self, Boots};
 use crate::cluster_key::{ClusterKey, SECRET_NAME, random_bytes, read_secret};
 use crate::config::Config;
 use crate::durable;
+use crate::server::error::NodeError;
 use crate::server::node::{Node, NodeFacts};
 use crate::server::thread::dir_name;
 use crate::server::{admission, directory, single_node};
@@ -47,39 +48,30 @@ pub(super) async fn claim(
     node: &Node,
     disk: &RingDisk,
     runtime: &impl Runtime,
-) -> Result<(<RingDisk as Disk>::Lock, NodeFacts), String> {
+) -> Result<(<RingDisk as Disk>::Lock, NodeFacts), NodeError> {
     let config = node.config();
     let dir = &config.data_dir;
-    let text = |error: annulus_engine::Error| error.to_string();
+
     let lock = directory::take(disk, dir).await?;
     let first = dir.join(dir_name(0));
     let existing = match Identity::open(disk, &first, None).await {
         Ok(identity) => Some(identity),
         Err(error) if error.is_not_found() => None,
-        Err(error) => return Err(directory::explain(dir, &error)),
+        Err(error) => return Err(NodeError::Directory(directory::explain(dir, &error))),
     };
     if let (Some(found), Some(wanted)) = (&existing, config.shards)
         && found.shard_count != wanted
     {
-        return Err(format!(
-            "{} was made with {} shards, not {wanted}: start it with --shards {}, or without \
-             --shards",
-            dir.display(),
-            found.shard_count,
-            found.shard_count
-        ));
+        return Err(NodeError::ShardCount { dir: dir.clone(), found: found.shard_count, wanted });
     }
-    let space = disk.space(dir).await.map_err(text)?;
+    let space = disk.space(dir).await?;
     if existing.is_none() {
         refuse_foreign(dir)?;
         config.check_room(space.free, space.total)?;
     }
-    let kept = Schema::load(disk, dir).await.map_err(text)?;
+    let kept = Schema::load(disk, dir).await?;
     if kept.is_none() && facts_have_data(&first) {
-        return Err(format!(
-            "{} is missing, but there is data: restore it from a snapshot",
-            dir.join(annulus_node::metadata::namespaces::FILE_NAME).display()
-        ));
+        return Err(NodeError::MissingSchema(dir.join(namespaces::FILE_NAME)));
     }
     if let Some(kept) = &kept {
         upgrade::check(kept.level(), config.levels())
@@ -98,10 +90,7 @@ pub(super) async fn claim(
             Some(admission::open_apart(disk, dir, kept, own, &mut boots).await?)
         }
         (_, None) if config.standalone => {
-            return Err(format!(
-                "--standalone opens a copy of a member's data directory, and {} holds no data",
-                dir.display()
-            ));
+            return Err(NodeError::EmptyStandalone(dir.clone()));
         }
         (kept, _) => kept,
     };
@@ -124,13 +113,13 @@ pub(super) async fn claim(
                 true => disk.sync_dir(dir).await,
                 false => schema.save(disk, dir).await,
             };
-            saved.map_err(|error| directory::explain(dir, &error))?;
+            saved.map_err(|error| NodeError::Directory(directory::explain(dir, &error)))?;
             Begun { schema, own: found.node, shard_count: None }
         }
         // An interrupted start that had no identity yet begins again.
         _ => {
             let begun = begin(node, space.free)?;
-            begun.schema.save(disk, dir).await.map_err(text)?;
+            begun.schema.save(disk, dir).await?;
             begun
         }
     };
@@ -196,25 +185,21 @@ pub(super) async fn claim(
     }
     node.set_schema(schema);
     let own = NodeId::from(facts.node);
-    let registers = Registers::load(disk, dir, own).await.map_err(text)?;
+    let registers = Registers::load(disk, dir, own).await?;
     *node.registers.lock().await = Some(registers.unwrap_or_else(|| Registers::new(own)));
     Ok((lock, facts))
 }
 
 /// An address that strangers may reach needs certificates, which follow from the cluster's secret.
-fn check_guard(config: &Config, schema: &Schema) -> Result<(), String> {
+fn check_guard(config: &Config, schema: &Schema) -> Result<(), NodeError> {
     let Some((option, address)) = config.guarded().filter(|_| schema.secrets().is_empty()) else {
         return Ok(());
     };
-    Err(format!(
-        "{option}: {address} is no loopback address, and this cluster has no certificates that would keep strangers \
-         out. Listen on 127.0.0.1, and run `annulus finalize` once every node has this version; or found a cluster \
-         with one node and let the others join it; or say --insecure-public on a private network"
-    ))
+    Err(NodeError::Unprotected { option, address })
 }
 
 /// A directory without identity may contain only the files of an interrupted first start.
-fn refuse_foreign(dir: &Path) -> Result<(), String> {
+fn refuse_foreign(dir: &Path) -> Result<(), NodeError> {
     let ours = |name: &str| {
         let name = durable::replaced_by(name).unwrap_or(name);
         [
@@ -229,18 +214,14 @@ fn refuse_foreign(dir: &Path) -> Result<(), String> {
             || name.starts_with("shard-")
             || name == crate::server::services::SNAPSHOT_DIR
     };
-    let entries = std::fs::read_dir(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
+    let entries = std::fs::read_dir(dir).map_err(NodeError::file(dir))?;
     for entry in entries {
-        let entry = entry.map_err(|error| error.to_string())?;
+        let entry = entry.map_err(NodeError::file(dir))?;
         let is_dir = entry.file_type().is_ok_and(|kind| kind.is_dir());
         let name = entry.file_name();
         let name = name.to_string_lossy();
         if !ours(&name) && !is_of_volume(&name, is_dir) {
-            return Err(format!(
-                "{} is not empty and no data directory: it holds {name}; choose another with \
-                 --data-dir",
-                dir.display()
-            ));
+            return Err(NodeError::ForeignFile { dir: dir.to_owned(), name: name.into_owned() });
         }
     }
     Ok(())
@@ -252,7 +233,7 @@ fn facts_have_data(first: &Path) -> bool {
 }
 
 /// Reads the secret, or creates it in a new directory.
-fn secret(dir: &Path, must_exist: bool, key: &ClusterKey) -> Result<ContextSecret, String> {
+fn secret(dir: &Path, must_exist: bool, key: &ClusterKey) -> Result<ContextSecret, NodeError> {
     if let Some(found) = read_secret(dir)? {
         return Ok(found);
     }
@@ -262,12 +243,12 @@ fn secret(dir: &Path, must_exist: bool, key: &ClusterKey) -> Result<ContextSecre
     let secret = key.secret();
     let bytes = [secret[0].to_le_bytes(), secret[1].to_le_bytes()].concat();
     durable::replace(dir, SECRET_NAME, &bytes, durable::SECRET)
-        .map_err(|error| format!("{}: {error}", dir.join(SECRET_NAME).display()))?;
+        .map_err(NodeError::file(&dir.join(SECRET_NAME)))?;
     Ok(ContextSecret(secret))
 }
 
 /// Random numbers from the system's generator.
-pub(super) fn random_numbers() -> Result<[u64; 3], String> {
+pub(super) fn random_numbers() -> Result<[u64; 3], NodeError> {
     let bytes: [u8; 24] = random_bytes()?;
     let number = |at: usize| {
         let mut part = [0; 8];
@@ -287,7 +268,7 @@ pub(super) struct Begun {
 
 /// The initial schema of a new directory, and the id of its node: it founds a cluster, alone or with the
 /// others of its list, or joins an existing one, which determines the number of shards.
-fn begin(node: &Node, disk_free: u64) -> Result<Begun, String> {
+fn begin(node: &Node, disk_free: u64) -> Result<Begun, NodeError> {
     let config = node.config();
     let (join, advertise) = (config.join.as_slice(), config.advertise.as_deref());
     let schema = Schema::new(config.compression);
@@ -327,7 +308,7 @@ pub(super) fn found_alone(
     schema: Schema,
     cluster: u128,
     partition_bits: u32,
-) -> Result<Schema, String> {
+) -> Result<Schema, NodeError> {
     let (own, advertise) = (node.peer_address(), node.config().advertise.as_deref());
     let members = Members::resolve(&[node.peer_name()], own, advertise)?;
     let nodes = founding_nodes(node, &members);
@@ -336,7 +317,7 @@ pub(super) fn found_alone(
 }
 
 /// A node with data cannot join another cluster: fails if one that was always alone is configured to.
-fn refuse_to_join(node: &Node, schema: &Schema) -> Result<(), String> {
+fn refuse_to_join(node: &Node, schema: &Schema) -> Result<(), NodeError> {
     let config = node.config();
     let was_alone = schema.map().is_some_and(|map| map.members.len() == 1 && map.next_id == 2);
     let names_others =
@@ -344,12 +325,10 @@ fn refuse_to_join(node: &Node, schema: &Schema) -> Result<(), String> {
     if config.join.is_empty() || !was_alone || !names_others {
         return Ok(());
     }
-    Err(format!(
-        "{} holds the data of another cluster, of this node alone: start it without --join, and others can join \
-         it at {}; or join with a new --data-dir, and copy with `annulus export` and `annulus import`",
-        config.data_dir.display(),
-        node.client_address()
-    ))
+    Err(NodeError::AlreadyBootstrapped {
+        dir: config.data_dir.clone(),
+        address: node.client_address(),
+    })
 }
 
 /// Updates the peer address of a node that is alone, which needs no agreement.
@@ -371,7 +350,7 @@ fn check_member(
     key: &ClusterKey,
     schema: &Schema,
     dir: &Path,
-) -> Result<(), String> {
+) -> Result<(), NodeError> {
     let is_other = found.cluster != key.cluster() || found.hash_seed != key.hash_seed();
     if is_other && schema.map().is_some_and(|map| map.members.len() == 1) {
         tracing::warn!(
@@ -379,39 +358,28 @@ fn check_member(
              cluster-key-file"
         );
     } else if is_other {
-        return Err(format!(
-            "{} was made with another cluster key, or with none: start it with that (cluster-key-file), or \
-             begin a new directory, and copy with `annulus export` and `annulus import`",
-            dir.display()
-        ));
+        return Err(NodeError::ClusterKey(dir.to_owned()));
     }
     if schema.map().is_some_and(|map| map.member(NodeId(found.node.0)).is_none()) {
-        return Err(format!(
-            "{} is that of node {}, which was removed from its cluster and cannot come back: start \
-             with a new --data-dir to join as another",
-            dir.display(),
-            found.node.0,
-        ));
+        return Err(NodeError::Removed { dir: dir.to_owned(), node: NodeId(found.node.0) });
     }
     Ok(())
 }
 
 /// The last boot epoch; `None` in a new directory, and in a snapshot.
-fn read_life(dir: &Path) -> Result<Option<u64>, String> {
+fn read_life(dir: &Path) -> Result<Option<u64>, NodeError> {
     let path = dir.join(LIFE_NAME);
     match std::fs::read_to_string(&path) {
-        Ok(text) => text.trim().parse::<u64>().map(Some).map_err(|_| {
-            format!("{}: not a number; write a greater one than it ever was", path.display())
-        }),
+        Ok(text) => text.trim().parse::<u64>().map(Some).map_err(|_| NodeError::BootEpoch(path)),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(format!("{}: {error}", path.display())),
+        Err(source) => Err(NodeError::File { path, source }),
     }
 }
 
 /// Stores the boot epoch of this start. Durable when it returns, so that no two starts have the same one. The
 /// count of a new directory begins at the second in which it is created: a node that has lost its directory
 /// has a later boot epoch than any that its peers remember.
-fn write_life(dir: &Path, life: u64) -> Result<(), String> {
+fn write_life(dir: &Path, life: u64) -> Result<(), NodeError> {
     durable::replace(dir, LIFE_NAME, format!("{life}\n").as_bytes(), durable::READABLE)
-        .map_err(|error| format!("{}: {error}", dir.join(LIFE_NAME).display()))
+        .map_err(NodeError::file(&dir.join(LIFE_NAME)))
 }

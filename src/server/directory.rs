@@ -15,25 +15,29 @@ use annulus_engine::error::means_full;
 use annulus_engine::shard::BALLAST_NAME;
 use annulus_engine::{Error, identity};
 
+use crate::server::error::NodeError;
 use crate::server::thread::dir_name;
 
 /// Creates the directory if it is missing, and locks it for this process.
 ///
 /// # Errors
 /// Why it cannot be used, and the remedy.
-pub(super) async fn take(disk: &RingDisk, dir: &Path) -> Result<<RingDisk as Disk>::Lock, String> {
-    disk.create_dir(dir).await.map_err(|error| explain(dir, &error))?;
+pub(super) async fn take(
+    disk: &RingDisk,
+    dir: &Path,
+) -> Result<<RingDisk as Disk>::Lock, NodeError> {
+    disk.create_dir(dir).await.map_err(|error| NodeError::Directory(explain(dir, &error)))?;
     if !dir.join(dir_name(0)).join(identity::FILE_NAME).exists() {
         sync_above(disk, dir).await?;
     }
     make_room(disk, dir).await;
-    let lock = disk.lock(dir).await.map_err(|error| explain(dir, &error))?;
+    let lock = disk.lock(dir).await.map_err(|error| NodeError::Directory(explain(dir, &error)))?;
     warn_of_owner(dir);
     Ok(lock)
 }
 
 /// Syncs the parent directory, so that the directory survives a power failure as its contents do.
-async fn sync_above(disk: &RingDisk, dir: &Path) -> Result<(), String> {
+async fn sync_above(disk: &RingDisk, dir: &Path) -> Result<(), NodeError> {
     let above = match dir.parent() {
         Some(above) if above.as_os_str().is_empty() => Path::new("."),
         Some(above) => above,
@@ -42,9 +46,9 @@ async fn sync_above(disk: &RingDisk, dir: &Path) -> Result<(), String> {
     match disk.sync_dir(above).await {
         // A process may be allowed to create names in a directory, and not to read it.
         Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::PermissionDenied => {
-            sync_file_system(dir).map_err(|error| format!("{}: {error}", dir.display()))
+            sync_file_system(dir).map_err(NodeError::file(dir))
         }
-        synced => synced.map_err(|error| explain(dir, &error)),
+        synced => synced.map_err(|error| NodeError::Directory(explain(dir, &error))),
     }
 }
 

@@ -17,6 +17,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
 use crate::server::claim::Begun;
+use crate::server::error::NodeError;
 use crate::server::node::Node;
 
 /// Timeout for the members' replies.
@@ -27,12 +28,39 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 const TRIES: u32 = 40;
 const PAUSE: Duration = Duration::from_millis(250);
 
+/// Why a new node cannot join a cluster.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum JoinError {
+    #[error("ANNULUS_LOGIN: {0}")]
+    Login(&'static str),
+    #[error("ANNULUS_TLS_CA: {0}")]
+    Authority(String),
+    #[error(transparent)]
+    Request(#[from] annulus_net::client::Error),
+    #[error("the node sent no HELLO reply")]
+    NoHello,
+    #[error(
+        "its nodes have {0} shards each; start this node with --shards {0}, or without --shards"
+    )]
+    ShardCount(u32),
+    #[error("invalid JSON: {0}")]
+    Json(#[from] serde_json::Error),
+    #[error("invalid response: {0}")]
+    Base64(#[from] base64::DecodeError),
+    #[error("invalid response: {0}")]
+    Schema(String),
+    #[error("cannot start a thread: {0}")]
+    Thread(#[from] std::io::Error),
+    #[error("the thread panicked")]
+    Panicked,
+}
+
 /// Joins the cluster, with `disk_free` free bytes on its disk. Returns the schema with the topology, and the
 /// id.
 ///
 /// # Errors
 /// No member replied, or the reason for the refusal.
-pub(super) fn join(node: &Node, disk_free: u64) -> Result<Begun, String> {
+pub(super) fn join(node: &Node, disk_free: u64) -> Result<Begun, NodeError> {
     let config = node.config();
     let addresses: Vec<String> = config
         .join
@@ -41,19 +69,14 @@ pub(super) fn join(node: &Node, disk_free: u64) -> Result<Begun, String> {
         .map(str::to_owned)
         .collect();
     let named = addresses.join(",");
-    let failed = |what: String| {
-        format!(
-            "join: {named}: {what}; name any member by the address that clients reach it at, or, to \
-             found a cluster, all its members by their peer addresses, this one too"
-        )
-    };
+    let failed = |source: JoinError| NodeError::Join { addresses: named.clone(), source };
     let (dc, rack) = (config.dc.clone(), config.rack.clone());
     let (weight, levels) = (weight_of(config.weight).0, config.levels());
     let (level_min, level_max) = (levels.lowest, levels.highest);
     let peer = node.peer_name();
     let join = Join { peer, dc, rack, weight, disk_free, level_min, level_max };
     let wanted = config.shards;
-    let arguments = serde_json::to_string(&join).map_err(|error| failed(error.to_string()))?;
+    let arguments = serde_json::to_string(&join).map_err(|error| failed(error.into()))?;
     let invitation = config.invitation.clone();
     // The driver blocks, and this is a shard's thread; nothing else runs on it yet.
     let asking = std::thread::Builder::new().name("annulus-join".into()).spawn(move || {
@@ -64,30 +87,29 @@ pub(super) fn join(node: &Node, disk_free: u64) -> Result<Begun, String> {
         };
         let login = std::env::var("ANNULUS_LOGIN").ok().filter(|text| !text.is_empty());
         let login = login.map(|text| text.parse()).transpose();
-        let login = login.map_err(|what| format!("ANNULUS_LOGIN: {what}"))?;
+        let login = login.map_err(JoinError::Login)?;
         let login = invitation.or(login);
         let authority = std::env::var_os("ANNULUS_TLS_CA").filter(|file| !file.is_empty());
         let tls = authority.map(|file| Tls::trusting(Path::new(&file))).transpose();
-        let tls = tls.map_err(|error| format!("ANNULUS_TLS_CA: {error}"))?;
+        let tls = tls.map_err(|error| JoinError::Authority(error.to_string()))?;
         let access = Access { tls, login };
-        let client = reach(&options, &access).map_err(|error| error.to_string())?;
-        let theirs = client.welcome().map(|welcome| welcome.shard_count).ok_or("no welcome")?;
+        let client = reach(&options, &access)?;
+        let theirs =
+            client.welcome().map(|welcome| welcome.shard_count).ok_or(JoinError::NoHello)?;
         if wanted.is_some_and(|wanted| wanted != theirs) {
-            return Err(format!(
-                "its nodes have {theirs} shards each: start this one with --shards {theirs}, or \
-                 without --shards"
-            ));
+            return Err(JoinError::ShardCount(theirs));
         }
-        let reply = client.admin(JOIN, &arguments, None).map_err(|error| error.to_string())?;
+        let reply = client.admin(JOIN, &arguments, None)?;
         Ok((reply, theirs))
     });
-    let asking = asking.map_err(|error| failed(error.to_string()))?;
+    let asking = asking.map_err(|error| failed(error.into()))?;
     let (reply, shards) =
-        asking.join().map_err(|_| failed("it panicked".to_owned()))?.map_err(failed)?;
-    let joined: Joined = serde_json::from_str(&reply).map_err(|error| failed(error.to_string()))?;
-    let bytes = STANDARD.decode(&joined.catalogue_base64).map_err(|e| failed(e.to_string()))?;
+        asking.join().map_err(|_| failed(JoinError::Panicked))?.map_err(failed)?;
+    let joined: Joined = serde_json::from_str(&reply).map_err(|error| failed(error.into()))?;
+    let bytes = STANDARD.decode(&joined.catalogue_base64).map_err(|e| failed(e.into()))?;
     let path = config.data_dir.join(annulus_node::metadata::namespaces::FILE_NAME);
-    let schema = Schema::decode(&bytes, &path).map_err(|error| failed(error.to_string()))?;
+    let schema = Schema::decode(&bytes, &path)
+        .map_err(|error| failed(JoinError::Schema(error.to_string())))?;
     tracing::info!(node = joined.id, "joined the cluster");
     Ok(Begun { schema, own: OriginId(joined.id), shard_count: Some(shards) })
 }

@@ -158,7 +158,9 @@ async fn rotate(
     let rotated = created.and(rotated)?;
     let moment = rotated.iter().map(|it| it.moment).max().unwrap_or(0);
     let last = rotated.iter().max_by_key(|it| it.wall_us).ok_or_else(|| failed("no shards"))?;
-    Ok(Rotated { moment, ..*last })
+    let mut rotated = *last;
+    rotated.moment = moment;
+    Ok(rotated)
 }
 
 async fn collect(node: &Node, name: &str, first: u64, last: u64) -> Result<Collected, Failure> {
@@ -169,17 +171,11 @@ async fn collect(node: &Node, name: &str, first: u64, last: u64) -> Result<Colle
         size: file.size,
         mark: None,
     };
-    let shard = |(created, report, files): (u64, ShardReport, Vec<JournalFile>)| CollectedShard {
-        created,
-        report,
-        files: files.into_iter().map(file).collect(),
+    let shard = |(created, report, files): (u64, ShardReport, Vec<JournalFile>)| {
+        CollectedShard::new(created, report, files.into_iter().map(file).collect())
     };
-    Ok(Collected {
-        cluster: format!("{:032x}", facts.cluster),
-        hash_seed: facts.hash_seed,
-        partition_bits: facts.partition_bits,
-        shards: on_all_shards(node, name, request).await?.into_iter().map(shard).collect(),
-    })
+    let shards = on_all_shards(node, name, request).await?.into_iter().map(shard).collect();
+    Ok(Collected::new(facts.cluster, facts.hash_seed, facts.partition_bits, shards))
 }
 
 async fn on_all_shards<T>(

@@ -29,6 +29,7 @@ use rustls::ServerConfig;
 use crate::admin::{Detail, Source};
 use crate::config::Config;
 use crate::server::admission::Admission;
+use crate::server::error::NodeError;
 use crate::server::health::ShardHealth;
 use crate::server::security::Security;
 use crate::server::settings::{self, Settings};
@@ -174,7 +175,7 @@ impl Node {
         source: settings::Source,
         client: SocketAddr,
         peer: SocketAddr,
-    ) -> Result<Node, String> {
+    ) -> Result<Node, NodeError> {
         let schema = Schema::new(config.compression);
         let contacts = Contacts::new(client, peer);
         Ok(Node {

@@ -38,6 +38,7 @@ use rustls::{
 
 use crate::config::Config;
 use crate::server::certificates::Certificates;
+use crate::server::error::NodeError;
 use crate::server::security::tickets::Tickets;
 
 const NO_TLS: &str = "this cluster requires TLS and a login; set ANNULUS_LOGIN to the login that `annulus user \
@@ -90,11 +91,11 @@ struct Trust {
 }
 
 impl Trust {
-    fn new(secrets: &[ClusterSecret], names: &[String]) -> Result<Trust, String> {
+    fn new(secrets: &[ClusterSecret], names: &[String]) -> Result<Trust, NodeError> {
         let mut roots = RootCertStore::empty();
         for secret in secrets {
             let root = Authority::of(secret)?.certificate()?;
-            roots.add(root.der().clone()).map_err(|error| error.to_string())?;
+            roots.add(root.der().clone())?;
         }
         let roots = Arc::new(roots);
         let servers =
@@ -102,8 +103,8 @@ impl Trust {
         let clients = WebPkiClientVerifier::builder_with_provider(roots, provider()).build();
         Ok(Trust {
             certificate: Arc::new(certify(secrets, names)?),
-            servers: servers.map_err(|error| error.to_string())?,
-            clients: clients.map_err(|error| error.to_string())?,
+            servers: servers?,
+            clients: clients?,
         })
     }
 }
@@ -280,16 +281,12 @@ impl Security {
     ///
     /// # Errors
     /// The operator's files cannot be used.
-    pub(super) fn new(config: &Config, names: Vec<String>) -> Result<Security, String> {
-        let text = |error: Error| format!("tls: {error}");
+    pub(super) fn new(config: &Config, names: Vec<String>) -> Result<Security, NodeError> {
         let files = config.tls.as_ref().map(|(cert, key)| Certificates::serve(cert, key));
         let files = files.transpose()?;
         let state = Arc::new(State { names, files, own: RwLock::default() });
-        let server = || {
-            ServerConfig::builder_with_provider(provider())
-                .with_protocol_versions(&[&TLS13])
-                .map_err(text)
-        };
+        let server =
+            || ServerConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13]);
         let for_clients = |protocol: &'static str, verifier: Arc<dyn ClientCertVerifier>| {
             let shown = Arc::new(ForClients(Arc::clone(&state)));
             let config = server()?.with_client_cert_verifier(verifier);
@@ -297,7 +294,7 @@ impl Security {
             config.alpn_protocols = vec![protocol.as_bytes().to_vec()];
             config.ignore_client_order = true;
             config.ticketer = Arc::new(Tickets { port: protocol, state: Arc::clone(&state) });
-            Ok::<_, String>(Arc::new(config))
+            Ok::<_, NodeError>(Arc::new(config))
         };
         let for_peers = || Arc::new(ForPeers(Arc::clone(&state)));
         let peers = server()?.with_client_cert_verifier(for_peers());
@@ -305,9 +302,8 @@ impl Security {
         peers.alpn_protocols = vec![tls::PEER_ALPN.to_vec()];
         peers.send_tls13_tickets = 0;
         peers.session_storage = Arc::new(NoServerSessionStorage {});
-        let dialling = ClientConfig::builder_with_provider(provider())
-            .with_protocol_versions(&[&TLS13])
-            .map_err(text)?;
+        let dialling =
+            ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13])?;
         let dialling = dialling.dangerous().with_custom_certificate_verifier(for_peers());
         let mut dialling = dialling.with_client_cert_resolver(for_peers());
         dialling.alpn_protocols = vec![tls::PEER_ALPN.to_vec()];
@@ -340,7 +336,10 @@ impl Security {
             secrets => match Trust::new(secrets, &self.state.names) {
                 Ok(trust) => Some(trust),
                 Err(what) => {
-                    tracing::error!(what, "this node has no certificate, and cannot use TLS");
+                    tracing::error!(
+                        what = what.to_string(),
+                        "this node has no certificate, and cannot use TLS"
+                    );
                     None
                 }
             },

@@ -14,6 +14,7 @@ use annulus_engine::shard::{Condition, Merge, Mutation, ScanRequest, Shard};
 use annulus_node::metadata::namespaces::{Mode, Schema};
 
 use crate::server::claim::{found_alone, random_numbers};
+use crate::server::error::NodeError;
 use crate::server::node::Node;
 use crate::server::thread::dir_name;
 
@@ -28,7 +29,7 @@ pub(super) async fn convert(
     found: &Identity,
     kept: Schema,
     disk_total: u64,
-) -> Result<Schema, String> {
+) -> Result<Schema, NodeError> {
     let registers: Vec<NamespaceId> = kept
         .iter()
         .filter(|namespace| namespace.mode == Mode::Linearizable)
@@ -55,22 +56,22 @@ async fn convert_registers(
     found: &Identity,
     registers: &[NamespaceId],
     disk_total: u64,
-) -> Result<(), String> {
-    let (config, text) = (node.config(), |error: annulus_engine::Error| error.to_string());
+) -> Result<(), NodeError> {
+    let config = node.config();
     let options = config.engine_options(found.shard_count, disk_total)?;
     for shard in 0..found.shard_count {
         let dir = config.data_dir.join(dir_name(shard as usize));
         let identity = Identity { shard, ..*found };
         let opening =
             Shard::open(disk.clone(), runtime.clone(), &dir, &identity, options, None).await;
-        let shard = opening.map_err(text)?;
+        let shard = opening?;
         let issued = shard.issued(Token::MIN, found.node);
         if issued.is_some_and(|sequence| sequence >= MEMBER_SEQUENCE_MIN) {
             for namespace in registers {
-                add_headers(&shard, runtime, *namespace).await.map_err(text)?;
+                add_headers(&shard, runtime, *namespace).await?;
             }
         }
-        shard.close().await.map_err(text)?;
+        shard.close().await?;
     }
     Ok(())
 }

@@ -26,6 +26,7 @@ use annulus_node::{ReplicationOptions, ShardMap, ShardServer, ShardServerOptions
 
 use crate::server::Told;
 use crate::server::claim::{self, random_numbers};
+use crate::server::error::NodeError;
 use crate::server::health::{Phase, ShardHealth};
 use crate::server::links::{IncomingSet, LinkOptions, LinkSet, PeerAddress, PeerSockets};
 use crate::server::map::ClientFacts;
@@ -74,10 +75,10 @@ pub(crate) async fn run(
     ring: Ring,
     runtime: ShardRuntime,
     tell: &mpsc::Sender<Told>,
-) -> Result<(), String> {
+) -> Result<(), NodeError> {
     let ShardStart { index, node, listener, peer_listener, redis_listeners } = start;
     let disk = RingDisk::new(&ring);
-    let text = |error: annulus_engine::Error| error.to_string();
+
     // Held until the thread ends: no other process may use the directory.
     let mut _lock = None;
     if index == 0 {
@@ -106,7 +107,7 @@ pub(crate) async fn run(
     let (opened_by, compression) = (runtime.clone(), Some(compression));
     let opening =
         Shard::open_with(disk.clone(), opened_by, &dir, &identity, options, compression, on_damage);
-    let shard = drive(&ring, &runtime, opening).await.map_err(text)?;
+    let shard = drive(&ring, &runtime, opening).await?;
     let opened = shard.stats().counters;
     let budget = node.config().budget(facts.shard_count)?;
     let limits = SocketLimits {
@@ -115,7 +116,7 @@ pub(crate) async fn run(
             .unwrap_or(i32::MAX),
         ..SocketLimits::default()
     };
-    let mut sockets = Sockets::new(&ring, listener, limits).map_err(text)?;
+    let mut sockets = Sockets::new(&ring, listener, limits)?;
     let full = format!(
         "too many connections: the limit is {} (`connections-max`)",
         budget.connections_max
@@ -154,7 +155,7 @@ pub(crate) async fn run(
     let schema = Rc::new((*known).clone());
     shard.set_dropped_namespace_ranges(schema.dropped_ranges([]));
     // The node may have been down when partitions were split.
-    shard.split_to(schema.map().map_or(0, |map| map.splits)).map_err(text)?;
+    shard.split_to(schema.map().map_or(0, |map| map.splits))?;
     let mut server = ShardServer::new(
         shard,
         runtime.clone(),
@@ -226,7 +227,7 @@ pub(crate) async fn run(
     let closed = drive(&ring, &runtime, close(&shard, health, &runtime)).await;
     runtime.shut_down();
     health.note_ring(ring.in_flight());
-    closed.map_err(text)
+    Ok(closed?)
 }
 
 /// Closes the shard, and records its progress.
@@ -275,10 +276,10 @@ fn replication(
     node: &Node,
     facts: &NodeFacts,
     schema: &Schema,
-) -> Result<ReplicationOptions, String> {
-    let map = schema.map().ok_or("the data directory names no members")?;
+) -> Result<ReplicationOptions, NodeError> {
+    let map = schema.map().ok_or(NodeError::NoMembers)?;
     let topology = Topology::of_map(NodeId::from(facts.node), map, schema.placement_groups())
-        .map_err(|error| format!("no placement for these members: {error:?}"))?;
+        .map_err(|error| NodeError::Placement(format!("{error:?}")))?;
     let room = node.config().hint_size_max(facts.disk_total) / u64::from(facts.shard_count);
     Ok(ReplicationOptions {
         topology: Rc::new(topology),

@@ -177,7 +177,7 @@ fn a_node_joins_by_one_address_and_another_leaves_while_all_is_used() {
     });
     // It was removed, and reports that.
     let refused = leaver.refusal();
-    assert!(refused.stderr.contains("cannot come back"), "{refused:?}");
+    assert!(refused.stderr.contains("cannot rejoin"), "{refused:?}");
     // All data is present, on every node of three replicas.
     let store = namespace(&[&joiner]);
     for key in 0..KEYS {
@@ -230,7 +230,7 @@ fn a_node_that_has_data_joins_no_other_cluster() {
     store.put(b"k", b"v").unwrap();
     drop(second.terminate());
     let refused = two.clone().with("join", &first.client.to_string()).refusal();
-    assert!(refused.stderr.contains("holds the data of another cluster"), "{refused:?}");
+    assert!(refused.stderr.contains("contains the data of another cluster"), "{refused:?}");
     let second = two.start();
     assert!(read(&namespace_of(&[&second], "default"), "k").is_some());
 }

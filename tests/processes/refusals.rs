@@ -122,7 +122,7 @@ fn another_number_of_shards_is_refused_with_the_right_one() {
     let dir = scratch();
     let _ = setup(&dir).start().kill_nine();
     let ran = setup(&dir).with("shards", "2").refusal();
-    refused(&ran, &["made with 1 shards", "--shards 1"]);
+    refused(&ran, &["created with 1 shards", "--shards 1"]);
     let bare = Setup::bare(dir.path().join("data")).with("memory", "256MiB").start();
     assert_eq!(bare.shards, 1);
 }
@@ -168,7 +168,7 @@ fn a_cluster_without_a_secret_does_not_face_strangers() {
     let ran = founded.with("admin-listen", "0.0.0.0:0").refusal();
     assert_eq!(ran.code, 4, "{ran:?}");
     let what =
-        "admin-listen: 0.0.0.0:0 is no loopback address, and this cluster has no certificates";
+        "admin-listen: 0.0.0.0:0 is not a loopback address, and this cluster has no certificates";
     assert!(ran.stderr.contains(what), "{}", ran.stderr);
 }
 

@@ -16,6 +16,53 @@ use url::Url;
 /// Environment variables by name, in upper case.
 type Variables = BTreeMap<String, String>;
 
+/// Why a bucket cannot be opened. Messages never contain the value of a variable, which may be a secret.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum BucketError {
+    #[error(
+        "unsupported URL; expected a directory, s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH. For \
+         another S3 server, also set AWS_ENDPOINT_URL"
+    )]
+    UnsupportedUrl,
+    #[error(
+        "this host has no CA certificates to verify the server with; install the package ca-certificates, or \
+         set SSL_CERT_FILE to a file of certificates"
+    )]
+    NoCertificates,
+    #[error("credentials belong in the {prefix}* environment variables, not in the URL")]
+    Password { prefix: &'static str },
+    #[error(
+        "invalid bucket name: expected letters, digits, `.`, `-` and `_`. The address of an S3 server belongs \
+         in AWS_ENDPOINT_URL"
+    )]
+    Name,
+    #[error("invalid {name}: {source}")]
+    Variable { name: String, source: ValueError },
+    #[error("{name} is not encrypted; use https://, or set {allow}=true")]
+    Unencrypted { name: &'static str, allow: String },
+    #[error("{}", describe(.0))]
+    Store(object_store::Error),
+}
+
+/// Why the value of an environment variable is invalid.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ValueError {
+    #[error("cannot read its file: {0}")]
+    File(std::io::Error),
+    #[error("in its file, {0}")]
+    InFile(Box<ValueError>),
+    #[error("expected letters, digits, `.`, `-` and `_`")]
+    HostName,
+    #[error("expected a service account key in JSON")]
+    ServiceAccount,
+    #[error("gcs_base_url: {0}")]
+    BaseUrl(Box<ValueError>),
+    #[error("the value contains a line break or another character that is not printable ASCII")]
+    Unprintable,
+    #[error("expected a URL such as https://HOST or http://HOST:PORT")]
+    Url,
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Provider {
     Amazon,
@@ -24,16 +71,12 @@ enum Provider {
 }
 
 impl Provider {
-    fn of(url: &Url) -> Result<Provider, String> {
+    fn of(url: &Url) -> Result<Provider, BucketError> {
         match ObjectStoreScheme::parse(url) {
             Ok((ObjectStoreScheme::AmazonS3, _)) => Ok(Provider::Amazon),
             Ok((ObjectStoreScheme::GoogleCloudStorage, _)) => Ok(Provider::Google),
             Ok((ObjectStoreScheme::MicrosoftAzure, _)) => Ok(Provider::Azure),
-            _ => {
-                Err("unsupported URL; expected a directory, s3://BUCKET/PATH, gs://BUCKET/PATH or \
-                      az://CONTAINER/PATH. For another S3 server, also set AWS_ENDPOINT_URL"
-                    .to_owned())
-            }
+            _ => Err(BucketError::UnsupportedUrl),
         }
     }
 
@@ -73,7 +116,7 @@ impl Provider {
 ///
 /// # Errors
 /// What is wrong with the URL or the environment.
-pub(super) fn open(url: &Url) -> Result<Arc<dyn ObjectStore>, String> {
+pub(super) fn open(url: &Url) -> Result<Arc<dyn ObjectStore>, BucketError> {
     let environment = std::env::vars_os().filter_map(|(name, value)| {
         Some((name.into_string().ok()?.to_ascii_uppercase(), value.to_string_lossy().into_owned()))
     });
@@ -89,12 +132,8 @@ pub(super) fn open(url: &Url) -> Result<Arc<dyn ObjectStore>, String> {
     }
     match opened {
         Ok((store, root)) => Ok(Arc::new(PrefixStore::new(store, root))),
-        Err(error) if lacks_certificates(&error) => {
-            Err("this host has no CA certificates to verify the server with; install the package \
-             ca-certificates, or set SSL_CERT_FILE to a file of certificates"
-                .to_owned())
-        }
-        Err(error) => Err(describe(&error)),
+        Err(error) if lacks_certificates(&error) => Err(BucketError::NoCertificates),
+        Err(error) => Err(BucketError::Store(error)),
     }
 }
 
@@ -115,21 +154,18 @@ pub(super) fn describe(error: &dyn std::error::Error) -> String {
 }
 
 /// The validated options of the client. Whitespace around values is dropped: secrets often end with a line break.
-fn options(provider: Provider, url: &Url, environment: &Variables) -> Result<Variables, String> {
+fn options(
+    provider: Provider,
+    url: &Url,
+    environment: &Variables,
+) -> Result<Variables, BucketError> {
     if url.password().is_some() {
-        let prefix = provider.prefix();
-        return Err(format!(
-            "credentials belong in the {prefix}* environment variables, not in the URL"
-        ));
+        return Err(BucketError::Password { prefix: provider.prefix() });
     }
     if url.scheme() != "https"
         && (url.port().is_some() || !url.host_str().is_some_and(is_host_name))
     {
-        return Err(
-            "invalid bucket name: expected letters, digits, `.`, `-` and `_`. The address of an \
-                    S3 server belongs in AWS_ENDPOINT_URL"
-                .to_owned(),
-        );
+        return Err(BucketError::Name);
     }
     let own = environment.iter().filter(|(name, _)| provider.has_option(name));
     let options: Variables =
@@ -137,7 +173,8 @@ fn options(provider: Provider, url: &Url, environment: &Variables) -> Result<Var
     let implicit =
         provider.implicit_variables().iter().filter_map(|name| environment.get_key_value(*name));
     for (name, value) in options.iter().chain(implicit) {
-        check_variable(name, value).map_err(|why| format!("invalid {name}: {why}"))?;
+        check_variable(name, value)
+            .map_err(|source| BucketError::Variable { name: name.clone(), source })?;
     }
     let allow = format!("{}ALLOW_HTTP", provider.prefix());
     match plain_endpoint(&options) {
@@ -145,7 +182,7 @@ fn options(provider: Provider, url: &Url, environment: &Variables) -> Result<Var
             if !options.contains_key(&allow)
                 && !options.contains_key("AZURE_STORAGE_USE_EMULATOR") =>
         {
-            Err(format!("{name} is not encrypted; use https://, or set {allow}=true"))
+            Err(BucketError::Unencrypted { name, allow })
         }
         _ => Ok(options),
     }
@@ -165,13 +202,12 @@ fn plain_endpoint(options: &Variables) -> Option<&'static str> {
     options[name].starts_with("http://").then_some(name)
 }
 
-fn check_variable(name: &str, value: &str) -> Result<(), String> {
+fn check_variable(name: &str, value: &str) -> Result<(), ValueError> {
     let ends_with = |endings: &[&str]| endings.iter().any(|ending| name.ends_with(ending));
-    let read =
-        || std::fs::read_to_string(value).map_err(|error| format!("cannot read its file: {error}"));
+    let read = || std::fs::read_to_string(value).map_err(ValueError::File);
     match name {
         "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE" => {
-            check_header(&read()?).map_err(|why| format!("in its file, {why}"))
+            check_header(&read()?).map_err(|why| ValueError::InFile(Box::new(why)))
         }
         "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI" => check_url(&format!("http://localhost{value}")),
         "GOOGLE_SERVICE_ACCOUNT" | "GOOGLE_SERVICE_ACCOUNT_PATH" => check_service_account(&read()?),
@@ -195,38 +231,35 @@ fn check_variable(name: &str, value: &str) -> Result<(), String> {
         _ if ends_with(&["_REGION", "ACCOUNT_NAME", "TENANT_ID", "AUTHORITY_ID"])
             && !is_host_name(value) =>
         {
-            Err("expected letters, digits, `.`, `-` and `_`".to_owned())
+            Err(ValueError::HostName)
         }
         _ => check_header(value),
     }
 }
 
-fn check_service_account(json: &str) -> Result<(), String> {
+fn check_service_account(json: &str) -> Result<(), ValueError> {
     let account: serde_json::Value =
-        serde_json::from_str(json).map_err(|_| "expected a service account key in JSON")?;
+        serde_json::from_str(json).map_err(|_| ValueError::ServiceAccount)?;
     let url = account["gcs_base_url"].as_str();
-    url.map_or(Ok(()), check_url).map_err(|why| format!("gcs_base_url: {why}"))
+    url.map_or(Ok(()), check_url).map_err(|why| ValueError::BaseUrl(Box::new(why)))
 }
 
-fn check_header(value: &str) -> Result<(), String> {
+fn check_header(value: &str) -> Result<(), ValueError> {
     match value.bytes().all(|byte| (b' '..=b'~').contains(&byte)) {
         true => Ok(()),
-        false => {
-            Err("the value contains a line break or another character that is not printable ASCII"
-                .into())
-        }
+        false => Err(ValueError::Unprintable),
     }
 }
 
 /// The library parses a URL with both parsers.
-fn check_url(text: &str) -> Result<(), String> {
+fn check_url(text: &str) -> Result<(), ValueError> {
     let is_valid = Url::parse(text).is_ok_and(|url| ["http", "https"].contains(&url.scheme()))
         && text
             .parse::<hyper::Uri>()
             .is_ok_and(|uri| uri.scheme().is_some() && uri.host().is_some());
     match is_valid {
         true => Ok(()),
-        false => Err("expected a URL such as https://HOST or http://HOST:PORT".to_owned()),
+        false => Err(ValueError::Url),
     }
 }
 
@@ -240,7 +273,7 @@ fn is_host_name(text: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn options_of(url: &str, variables: &[(&str, &str)]) -> Result<Variables, String> {
+    fn options_of(url: &str, variables: &[(&str, &str)]) -> Result<Variables, BucketError> {
         let url = Url::parse(url).unwrap();
         let variables =
             variables.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
@@ -282,7 +315,7 @@ mod tests {
             ("az://b", "AZURE_STORAGE_ENDPOINT", "localhost:1"),
             ("az://b", "AZURE_STORAGE_TOKEN", "hid\rden"),
         ] {
-            let refusal = options_of(url, &[(name, value)]).unwrap_err();
+            let refusal = options_of(url, &[(name, value)]).unwrap_err().to_string();
             assert!(refusal.contains(name) && !refusal.contains("hid"), "{name}: {refusal}");
         }
     }

@@ -21,7 +21,8 @@ use super::target::Target;
 use super::{Connector, Result, Trouble, marker, retention};
 
 /// What is wanted.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
 pub struct Wish {
     /// How long backups are kept; `None`: for ever.
     pub keep: Option<Duration>,

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 /// A namespace in a backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct StoredNamespace {
     /// The ID in its records. Truncating a namespace changes it.
     pub id: u32,

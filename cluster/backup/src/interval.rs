@@ -17,6 +17,7 @@ const PERIODS_MAX: usize = 64;
 
 /// What one node has reported. All its shards have complete journals.
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct NodeReport {
     /// The node's ID.
     pub node: u32,
@@ -28,11 +29,19 @@ pub struct NodeReport {
 
 /// A place in an archive: journal `sequence` of a series.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct Position {
     /// Name of the series.
     pub series: String,
     /// Number of the journal.
     pub sequence: u64,
+}
+
+impl Position {
+    #[must_use]
+    pub fn new(series: String, sequence: u64) -> Position {
+        Position { series, sequence }
+    }
 }
 
 /// Where an archive stood when a backup ended.
@@ -87,6 +96,7 @@ pub struct Interval {
 
 /// Nodes that are missing, and together may have the only copies of acknowledged writes.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Gap {
     /// The namespace of those writes.
     pub namespace: String,
@@ -273,6 +283,11 @@ impl Interval {
 }
 
 impl NodeReport {
+    #[must_use]
+    pub fn new(node: u32, rotated: Rotated, shards: Vec<ShardReport>) -> NodeReport {
+        NodeReport { node, rotated, shards }
+    }
+
     fn is_timed(&self) -> bool {
         self.shards.iter().all(|shard| shard.is_timed)
     }

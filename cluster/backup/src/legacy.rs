@@ -150,7 +150,7 @@ pub(super) async fn plan(
     }
     let later = chain(target, &backup, until.0).await?;
     let last = later.last().unwrap_or(&backup);
-    let refuse = |cause: String| {
+    let refuse = |cause: Incomplete| {
         let wanted = if options.point == Point::Latest {
             "the latest state".to_owned()
         } else {
@@ -163,10 +163,7 @@ pub(super) async fn plan(
         Point::Backup | Point::Time(_) => last.moment < until.0,
     };
     if is_short {
-        let end = format_time(last.wall().0);
-        return Err(refuse(format!(
-            "the archive is complete up to {end}, but later writes are missing"
-        )));
+        return Err(refuse(Incomplete::End { end_us: last.wall().0 }));
     }
     let namespaces = choose(&last.namespaces, options)?;
     let documents: Vec<&Backup> = [&backup].into_iter().chain(&later).collect();
@@ -199,24 +196,44 @@ async fn has_later_writes(target: &Target, last: &Backup) -> Result<bool> {
     Ok(false)
 }
 
+/// Why the archive of an earlier release cannot restore a state. Times are in microseconds since 2024.
+#[derive(Debug, thiserror::Error)]
+enum Incomplete {
+    #[error("the archive is complete up to {}, but later writes are missing", format_time(*end_us))]
+    End { end_us: u64 },
+    #[error(
+        "the archive lacks the last writes of {} to the namespace `{}`. It is complete up to {}",
+        name_nodes(&gap.nodes),
+        gap.namespace,
+        format_time(*end_us)
+    )]
+    Departure { gap: super::interval::Gap, end_us: u64 },
+    #[error(
+        "an earlier release wrote this archive while the cluster's timestamps were ahead of the clock. Use \
+         `--at latest`, or a backup without --at"
+    )]
+    ClockAhead,
+    #[error(
+        "the namespace `{name}` was created, dropped or flushed between {} and {}, and the earlier release that \
+         wrote this archive did not record when. Choose a time outside that period, or other namespaces with --ns",
+        format_time(*from_us),
+        format_time(*to_us)
+    )]
+    NamespaceChanged { name: String, from_us: u64, to_us: u64 },
+}
+
 /// The archiver did not count a node that had left as missing, although its last tail was lost.
 fn check_departures(
     documents: &[&Backup],
     wanted: &[StoredNamespace],
-) -> std::result::Result<(), String> {
+) -> std::result::Result<(), Incomplete> {
     let present = |it: &Backup| it.shards.iter().map(|shard| shard.node).collect::<BTreeSet<u32>>();
     for pair in documents.windows(2) {
         let mut members = &present(pair[0]) | &present(pair[1]);
         members.extend(&pair[1].missing_nodes);
         let missing: Vec<u32> = members.difference(&present(pair[1])).copied().collect();
-        check_missing(wanted, &missing, members.len()).map_err(|gap| {
-            format!(
-                "the archive lacks the last writes of {} to the namespace `{}`. It is complete up to {}",
-                name_nodes(&gap.nodes),
-                gap.namespace,
-                format_time(pair[0].wall().0)
-            )
-        })?;
+        check_missing(wanted, &missing, members.len())
+            .map_err(|gap| Incomplete::Departure { gap, end_us: pair[0].wall().0 })?;
     }
     Ok(())
 }
@@ -226,7 +243,7 @@ fn check_time(
     later: &[Backup],
     before: &Backup,
     options: &RestoreOptions,
-) -> std::result::Result<(), String> {
+) -> std::result::Result<(), Incomplete> {
     let Some(last) = later.last() else { return Ok(()) };
     // Tails are named after the archiver's clock.
     let millis = last
@@ -236,9 +253,7 @@ fn check_time(
     let archiver_us =
         millis.map(|millis| millis.saturating_mul(1000).saturating_sub(EPOCH_UNIX_MICROS));
     if archiver_us.is_some_and(|archiver_us| last.wall().0 > archiver_us + LEAD_US_MAX) {
-        return Err("an earlier release wrote this archive while the cluster's timestamps were ahead of the clock. Use \
-                    `--at latest`, or a backup without --at"
-            .to_owned());
+        return Err(Incomplete::ClockAhead);
     }
     let ids = |document: &Backup| -> BTreeSet<(String, u32)> {
         let is_wanted = |name: &str| {
@@ -253,12 +268,11 @@ fn check_time(
     };
     match ids(before).symmetric_difference(&ids(last)).next() {
         None => Ok(()),
-        Some((name, _)) => Err(format!(
-            "the namespace `{name}` was created, dropped or flushed between {} and {}, and the earlier release that wrote \
-             this archive did not record when. Choose a time outside that period, or other namespaces with --ns",
-            format_time(before.wall().0),
-            format_time(last.wall().0)
-        )),
+        Some((name, _)) => Err(Incomplete::NamespaceChanged {
+            name: name.clone(),
+            from_us: before.wall().0,
+            to_us: last.wall().0,
+        }),
     }
 }
 

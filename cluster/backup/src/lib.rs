@@ -88,6 +88,7 @@ use serde::de::DeserializeOwned;
 /// Why something failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[doc(hidden)]
+#[non_exhaustive]
 pub enum Trouble {
     /// What was asked for makes no sense.
     Usage(String),
@@ -126,6 +127,7 @@ pub(crate) type Result<T> = std::result::Result<T, Trouble>;
 /// How the nodes are reached.
 #[derive(Clone)]
 #[doc(hidden)]
+#[non_exhaustive]
 pub struct Connector {
     pub options: ClientOptions,
     pub access: Access,
@@ -133,6 +135,11 @@ pub struct Connector {
 }
 
 impl Connector {
+    #[must_use]
+    pub fn new(options: ClientOptions, access: Access, session: Rc<session::Session>) -> Connector {
+        Connector { options, access, session }
+    }
+
     /// A client of the cluster, or of the node at this address.
     pub(crate) async fn connect(&self, address: Option<&str>) -> Result<Client> {
         let addresses = match address {

@@ -17,28 +17,52 @@ pub(super) enum Location {
     Bucket(Url),
 }
 
+/// Why the name of a target is invalid, and how to write it.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum LocationError {
+    #[error("a file URL needs an absolute path, as in file:///mnt/backups")]
+    RelativeFileUrl,
+    #[error("{0}; {EXPECTED}")]
+    Url(url::ParseError),
+    #[error("the name is empty; {EXPECTED}")]
+    Empty,
+    #[error("{why}. For a local directory of this name, write `./{text}`")]
+    Typo { why: Typo, text: String },
+}
+
+/// A likely mistake in a name that would also be a valid relative path.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Typo {
+    #[error("a URL needs `://` after its scheme; {EXPECTED}")]
+    Scheme,
+    #[error("`~` and variables are not expanded here; write the full path")]
+    Unexpanded,
+    #[error("the name begins with a quote or a space")]
+    Quoted,
+    #[error("Annulus cannot write to another host's directory; mount it and name the mount point")]
+    RemoteHost,
+}
+
 impl Location {
     /// # Errors
     /// Why the name is invalid, and how to write it.
-    pub(super) fn parse(text: &str) -> Result<Location, String> {
+    pub(super) fn parse(text: &str) -> Result<Location, LocationError> {
         if let Some(path) = text.strip_prefix("file://") {
             return match path.starts_with('/') {
                 true => Ok(Location::Directory(path.into())),
-                false => Err("a file URL needs an absolute path, as in file:///mnt/backups".into()),
+                false => Err(LocationError::RelativeFileUrl),
             };
         }
         if text.contains("://") {
-            let url = Url::parse(text).map_err(|error| format!("{error}; {EXPECTED}"))?;
+            let url = Url::parse(text).map_err(LocationError::Url)?;
             return Ok(Location::Bucket(url));
         }
         if text.trim().is_empty() {
-            return Err(format!("the name is empty; {EXPECTED}"));
+            return Err(LocationError::Empty);
         }
         match typo(text) {
             None => Ok(Location::Directory(text.into())),
-            Some(why) => {
-                Err(format!("{why}. For a local directory of this name, write `./{text}`"))
-            }
+            Some(why) => Err(LocationError::Typo { why, text: text.to_owned() }),
         }
     }
 }
@@ -53,7 +77,7 @@ pub(super) fn without_password(text: &str) -> String {
     }
 }
 
-fn typo(text: &str) -> Option<String> {
+fn typo(text: &str) -> Option<Typo> {
     let (first, rest) = text.split_once('/').unwrap_or((text, ""));
     let is_scheme = |word: &str| {
         let schemes =
@@ -62,16 +86,13 @@ fn typo(text: &str) -> Option<String> {
     };
     let scheme = first.split_once([':', ';']).map(|(scheme, _)| scheme);
     if scheme.is_some_and(is_scheme) || (is_scheme(first) && rest.starts_with('/')) {
-        Some(format!("a URL needs `://` after its scheme; {EXPECTED}"))
+        Some(Typo::Scheme)
     } else if first.starts_with(['~', '$', '%']) {
-        Some("`~` and variables are not expanded here; write the full path".to_owned())
+        Some(Typo::Unexpanded)
     } else if first.starts_with(['"', '\'']) || first.starts_with(char::is_whitespace) {
-        Some("the name begins with a quote or a space".to_owned())
+        Some(Typo::Quoted)
     } else if first.starts_with('\\') || names_a_host(first) {
-        Some(
-            "Annulus cannot write to another host's directory; mount it and name the mount point"
-                .to_owned(),
-        )
+        Some(Typo::RemoteHost)
     } else {
         None
     }

@@ -20,12 +20,24 @@ use super::{Result, Trouble, legacy};
 
 /// What the user wants restored.
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct RestoreOptions {
     /// The backup to begin with; `None`: the newest one that fits.
     pub backup: Option<String>,
     pub point: Point,
     /// Namespaces of the backup, and their names in the cluster; none: all.
     pub namespaces: Vec<(String, String)>,
+}
+
+impl RestoreOptions {
+    #[must_use]
+    pub fn new(
+        backup: Option<String>,
+        point: Point,
+        namespaces: Vec<(String, String)>,
+    ) -> RestoreOptions {
+        RestoreOptions { backup, point, namespaces }
+    }
 }
 
 /// See the module.

@@ -30,6 +30,7 @@ const CHANGES_MAX: usize = 20_000;
 
 /// The reply to a rotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct Rotated {
     /// A timestamp that is not below any that the shard has used or reported.
     pub moment: u64,

@@ -7,6 +7,7 @@ use super::recorder::ShardReport;
 
 /// The files that a node has ready, and what is needed to read them.
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct Collected {
     /// ID of the cluster, in hex.
     pub cluster: String,
@@ -17,10 +18,30 @@ pub struct Collected {
     pub shards: Vec<CollectedShard>,
 }
 
+impl Collected {
+    #[must_use]
+    pub fn new(
+        cluster: u128,
+        hash_seed: u64,
+        partition_bits: u32,
+        shards: Vec<CollectedShard>,
+    ) -> Collected {
+        Collected { cluster: format!("{cluster:032x}"), hash_seed, partition_bits, shards }
+    }
+}
+
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct CollectedShard {
     /// As in [`annulus_node::commands::BackupShard`].
     pub created: u64,
     pub report: ShardReport,
     pub files: Vec<BackupFile>,
+}
+
+impl CollectedShard {
+    #[must_use]
+    pub fn new(created: u64, report: ShardReport, files: Vec<BackupFile>) -> CollectedShard {
+        CollectedShard { created, report, files }
+    }
 }

@@ -35,6 +35,7 @@ const BATCH_BYTES: usize = 256 << 10;
 
 /// What was restored.
 #[derive(Clone, Debug, Default)]
+#[non_exhaustive]
 pub struct Restored {
     pub namespaces: Vec<String>,
     pub keys: u64,

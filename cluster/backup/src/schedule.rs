@@ -27,6 +27,7 @@ const WAIT_POLL: Duration = Duration::from_millis(100);
 const FUTURE_MAX: Duration = Duration::from_secs(60);
 
 /// When to make backups, and who does.
+#[non_exhaustive]
 pub struct Plan {
     pub connector: Connector,
     pub target: Target,
@@ -43,6 +44,7 @@ pub struct Plan {
 pub type UnbrokenFrom = Rc<RefCell<Option<GapEnd>>>;
 
 /// What has happened.
+#[non_exhaustive]
 pub enum Event {
     /// When this cluster's newest backup was begun.
     Newest(Option<WallMicros>),
@@ -51,6 +53,7 @@ pub enum Event {
 
 /// Who continues the archive.
 #[derive(Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Archiver {
     ThisProcess,
     /// Another node, or nobody.
@@ -58,6 +61,18 @@ pub enum Archiver {
 }
 
 impl Plan {
+    /// A schedule without an archive, for a process that is not a node.
+    #[must_use]
+    pub fn new(
+        connector: Connector,
+        target: Target,
+        catalog: Rc<Catalog>,
+        wish: Wish,
+        every: Duration,
+    ) -> Plan {
+        Plan { connector, target, catalog, wish, every, own: None, unbroken_from: None }
+    }
+
     /// Makes a backup if the newest one is older than the plan allows. Returns when the next one is due.
     pub async fn look(&self, report: &mut dyn FnMut(Event)) -> Result<Duration> {
         let cluster = ClusterInfo::fetch(&self.connector).await?;

@@ -17,6 +17,8 @@ use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use aws_lc_rs::{hkdf, rand};
 use sha2::{Digest as _, Sha256};
 
+use super::Trouble;
+
 const MAGIC: [u8; 8] = *b"ANNSEAL2";
 const MAGIC_V1: [u8; 8] = *b"ANNSEAL1";
 const SALT_SIZE: usize = 32;
@@ -42,16 +44,17 @@ impl std::fmt::Debug for Key {
 impl Key {
     /// Reads a key file. White space around the key, as editors add it, does not count.
     #[doc(hidden)]
-    pub fn read(path: &Path) -> Result<Key, String> {
-        let bytes = std::fs::read(path).map_err(|error| format!("{}: {error}", path.display()))?;
+    pub fn read(path: &Path) -> Result<Key, Trouble> {
+        let bytes = std::fs::read(path)
+            .map_err(|error| Trouble::Usage(format!("{}: {error}", path.display())))?;
         let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&bytes).trim_ascii();
         if bytes.len() < KEY_SIZE_MIN {
-            return Err(format!(
+            return Err(Trouble::Usage(format!(
                 "{} contains {} bytes, but a key requires at least {KEY_SIZE_MIN} random bytes; create one with \
                  `openssl rand -base64 32`",
                 path.display(),
                 bytes.len()
-            ));
+            )));
         }
         Ok(Key(Sha256::digest(bytes).into()))
     }
@@ -120,9 +123,10 @@ pub(super) struct Encryptor {
 }
 
 impl Encryptor {
-    pub(super) fn new(key: &Key, path: &str) -> Result<Encryptor, String> {
+    pub(super) fn new(key: &Key, path: &str) -> Result<Encryptor, Trouble> {
         let mut salt = [0; SALT_SIZE];
-        rand::fill(&mut salt).map_err(|_| "the system provides no random numbers".to_owned())?;
+        rand::fill(&mut salt)
+            .map_err(|_| Trouble::Failed("cannot get random bytes from the system".to_owned()))?;
         let head = [&MAGIC[..], &salt].concat();
         let seal = Seal::open(key, path, &head).expect("the head is valid");
         Ok(Encryptor { seal, head, chunk: Vec::new(), number: 0 })
@@ -229,7 +233,7 @@ mod tests {
         };
         let key = b"0123456789abcdef0123456789abcdef";
         assert_eq!(read(key), read(&[b"\xef\xbb\xbf", &key[..], b"\r\n"].concat()));
-        assert!(read(b"secret\n").unwrap_err().contains("contains 6 bytes"));
+        assert!(read(b"secret\n").unwrap_err().to_string().contains("contains 6 bytes"));
     }
 
     #[test]

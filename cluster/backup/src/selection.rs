@@ -17,6 +17,7 @@ use super::interval::{Gap, Interval, Times};
 
 /// The state to restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Point {
     /// As of the backup itself.
     Backup,
@@ -28,6 +29,7 @@ pub enum Point {
 
 /// Why a point cannot be restored from a backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Refusal {
     /// The backup was made after that time, or too close to it.
     BackupIsLater,

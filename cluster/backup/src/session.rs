@@ -37,6 +37,7 @@ pub struct Session {
 
 /// Which leases are meant.
 #[derive(Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Leases {
     Backups,
     Archive,

@@ -64,21 +64,24 @@ impl Target {
     /// The directory or URL that the user has named. A directory must exist unless `may_create`; the first write creates it.
     pub fn open(text: &str, key: Option<Key>, may_create: bool) -> Result<Target> {
         let shown = without_password(text);
-        let invalid =
-            |why| Trouble::Usage(format!("cannot use the backup target `{shown}`: {why}"));
+        let invalid = |why: &dyn std::fmt::Display| {
+            Trouble::Usage(format!("cannot use the backup target `{shown}`: {why}"))
+        };
         let store = match Location::parse(text) {
             // Earlier releases wrote backups to directories with mistyped names.
             Err(_) if !may_create && std::path::Path::new(text).is_dir() => {
                 Store::Directory(Directory(text.into()))
             }
-            Err(why) => return Err(invalid(why)),
-            Ok(Location::Bucket(url)) => Store::Bucket(bucket::open(&url).map_err(invalid)?),
+            Err(why) => return Err(invalid(&why)),
+            Ok(Location::Bucket(url)) => {
+                Store::Bucket(bucket::open(&url).map_err(|why| invalid(&why))?)
+            }
             Ok(Location::Directory(dir)) => {
                 match std::fs::metadata(&dir) {
                     Ok(metadata) if metadata.is_dir() => {}
-                    Ok(_) => return Err(invalid("it is not a directory".to_owned())),
+                    Ok(_) => return Err(invalid(&"it is not a directory")),
                     Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                        return Err(invalid(error.to_string()));
+                        return Err(invalid(&error));
                     }
                     Err(_) if may_create => {}
                     Err(_) => {
@@ -226,7 +229,7 @@ impl Target {
     }
 
     fn encryptor(&self, path: &str) -> Result<Option<Encryptor>> {
-        self.key.as_ref().map(|key| Encryptor::new(key, path)).transpose().map_err(Trouble::Failed)
+        self.key.as_ref().map(|key| Encryptor::new(key, path)).transpose()
     }
 
     /// Begins a large object.

@@ -199,19 +199,24 @@ impl TableSetEdit {
         let facts = match version {
             1 if facts.is_empty() => Facts::default(),
             1 => return Err(format!("{} bytes follow the edit", facts.len())),
-            _ => Facts::decode(facts, version == VERSION_OF_SPLIT)?,
+            _ => Facts::decode(facts, version == VERSION_OF_SPLIT)
+                .map_err(|error| error.to_string())?,
         };
         reader.bytes = tables;
         Ok(TableSetEdit {
             whole: flags & FLAG_WHOLE != 0,
-            added: (0..counts[0]).map(|_| decode_added(&mut reader)).collect::<Result<_, _>>()?,
+            added: (0..counts[0])
+                .map(|_| decode_added(&mut reader))
+                .collect::<Result<_, _>>()
+                .map_err(|error| error.to_string())?,
             removed: (0..counts[1]).map(|_| TableId(reader.u64())).collect(),
             consumed: (0..counts[2])
                 .map(|_| {
                     let table = TableId(reader.u64());
                     Ok(Consumed { table, range: reader.range()?, bytes: reader.u64() })
                 })
-                .collect::<Result<_, String>>()?,
+                .collect::<Result<_, ReversedRange>>()
+                .map_err(|error| error.to_string())?,
             shared: (0..counts[3]).map(|_| TableId(reader.u64())).collect(),
             released: (flags & FLAG_RELEASED != 0).then_some(Lsn(released)),
             hand: (flags & FLAG_HAND != 0).then_some(Token(hand)),
@@ -256,7 +261,14 @@ fn encode_added(out: &mut Vec<u8>, table: &AddedTable) {
     put(out, summary.written_ms);
 }
 
-fn decode_added(reader: &mut Reader<'_>) -> Result<AddedTable, String> {
+#[derive(Debug, thiserror::Error)]
+#[error("invalid token range from {first} to {last}")]
+struct ReversedRange {
+    first: Token,
+    last: Token,
+}
+
+fn decode_added(reader: &mut Reader<'_>) -> Result<AddedTable, ReversedRange> {
     let level = match reader.u64() {
         0 => Level::Last,
         order => Level::Upper { order: order - 1 },
@@ -308,10 +320,10 @@ impl Reader<'_> {
         u64::from_le_bytes(self.take())
     }
 
-    fn range(&mut self) -> Result<TokenRange, String> {
+    fn range(&mut self) -> Result<TokenRange, ReversedRange> {
         let (first, last) = (Token(self.u64()), Token(self.u64()));
         if first > last {
-            return Err(format!("token range from {first} to {last}"));
+            return Err(ReversedRange { first, last });
         }
         Ok(TokenRange { first, last })
     }

@@ -70,6 +70,19 @@ pub struct Facts {
     pub splits: u32,
 }
 
+/// Why the encoded [`Facts`] are invalid.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum FactsError {
+    #[error("shard metadata is truncated or out of range")]
+    Malformed,
+    #[error("invalid split count")]
+    Splits,
+    #[error("trailing bytes after the shard metadata")]
+    Trailing,
+    #[error("partition {partition}: {source}")]
+    Seen { partition: u32, source: crate::model::seen::InvalidSeen },
+}
+
 impl Facts {
     /// Appends the encoded facts.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
@@ -103,21 +116,21 @@ impl Facts {
     ///
     /// # Errors
     /// The first violated rule. Memory is bounded by the length of `bytes`.
-    pub(super) fn decode(bytes: &[u8], has_splits: bool) -> Result<Facts, String> {
+    pub(super) fn decode(bytes: &[u8], has_splits: bool) -> Result<Facts, FactsError> {
         let mut reader = Reader::new(bytes);
-        let facts = take(&mut reader).ok_or("facts cut short or out of range")?;
+        let facts = take(&mut reader).ok_or(FactsError::Malformed)?;
         let splits = match has_splits {
             true => reader.small().filter(|splits| (1..=PARTITION_BITS_MAX).contains(splits)),
             false => Some(0),
         };
-        let splits = splits.ok_or("no ring was split so often")?;
+        let splits = splits.ok_or(FactsError::Splits)?;
         if !reader.is_empty() {
-            return Err("bytes follow the facts".to_owned());
+            return Err(FactsError::Trailing);
         }
         let mut replicas = Vec::with_capacity(facts.1.len());
         for (partition, incarnation, set) in facts.1 {
             let seen = SeenSet::decode(set)
-                .map_err(|error| format!("partition {}: {error}", partition.0))?;
+                .map_err(|source| FactsError::Seen { partition: partition.0, source })?;
             replicas.push((partition, Replica { incarnation, seen: Rc::new(seen) }));
         }
         Ok(Facts { replicas, splits, ..facts.0 })

@@ -126,6 +126,23 @@ impl PartialEq for Layout {
     }
 }
 
+/// The rule that an edit violates.
+#[derive(Debug, thiserror::Error)]
+enum LayoutError {
+    #[error("table {} is added twice", .0.0)]
+    AddedTwice(TableId),
+    #[error("removed table {} is not live", .0.0)]
+    RemovedNotLive(TableId),
+    #[error("shared table {} is not live", .0.0)]
+    SharedNotLive(TableId),
+    #[error("consumed upper table {} is not live", .0.0)]
+    ConsumedNotLive(TableId),
+    #[error("table {} has no token left, but is not removed", .0.0)]
+    Exhausted(TableId),
+    #[error("last-level tables {} and {} overlap", .0.0, .1.0)]
+    Overlap(TableId, TableId),
+}
+
 impl Layout {
     /// Whether an error concerns a damaged block of this table that was declared void.
     pub(crate) fn is_voided(&self, table: TableId, error: &Error) -> bool {
@@ -191,6 +208,10 @@ impl Layout {
     /// # Errors
     /// The first inconsistency between the edit and this layout.
     pub fn apply(&self, edit: &TableSetEdit) -> Result<Layout, String> {
+        self.edited(edit).map_err(|error| error.to_string())
+    }
+
+    fn edited(&self, edit: &TableSetEdit) -> Result<Layout, LayoutError> {
         let mut next = if edit.whole { Layout::default() } else { self.clone() };
         next.arcs = OnceCell::new();
         next.remove(&edit.removed)?;
@@ -201,7 +222,7 @@ impl Layout {
         let mut last_added = false;
         for table in &edit.added {
             if !ids.insert(table.summary.id) {
-                return Err(format!("table {} is added twice", table.summary.id.0));
+                return Err(LayoutError::AddedTwice(table.summary.id));
             }
             next.next_table = next.next_table.max(table.summary.id.0.saturating_add(1));
             match table.level {
@@ -282,16 +303,16 @@ impl Layout {
         }
     }
 
-    fn remove(&mut self, removed: &[TableId]) -> Result<(), String> {
+    fn remove(&mut self, removed: &[TableId]) -> Result<(), LayoutError> {
         let mut left: BTreeSet<TableId> = removed.iter().copied().collect();
         if !left.is_empty() {
             self.upper.retain(|entry| !left.remove(&entry.id()));
             self.last.retain(|entry| !left.remove(&entry.id()));
         }
-        left.first().map_or(Ok(()), |id| Err(format!("removed table {} is not live", id.0)))
+        left.first().map_or(Ok(()), |id| Err(LayoutError::RemovedNotLive(*id)))
     }
 
-    fn share(&mut self, shared: &[TableId]) -> Result<(), String> {
+    fn share(&mut self, shared: &[TableId]) -> Result<(), LayoutError> {
         let mut left: BTreeSet<TableId> = shared.iter().copied().collect();
         if !left.is_empty() {
             for entry in self.upper.iter_mut().chain(&mut self.last) {
@@ -300,32 +321,27 @@ impl Layout {
                 }
             }
         }
-        left.first().map_or(Ok(()), |id| Err(format!("shared table {} is not live", id.0)))
+        left.first().map_or(Ok(()), |id| Err(LayoutError::SharedNotLive(*id)))
     }
 
-    fn consume(&mut self, parts: &[Consumed]) -> Result<(), String> {
+    fn consume(&mut self, parts: &[Consumed]) -> Result<(), LayoutError> {
         for part in parts {
             let entry = self.upper.iter_mut().find(|entry| entry.id() == part.table);
-            let entry =
-                entry.ok_or(format!("consumed upper table {} is not live", part.table.0))?;
+            let entry = entry.ok_or(LayoutError::ConsumedNotLive(part.table))?;
             let entry = Rc::make_mut(entry);
             entry.live.subtract(&part.range);
             entry.live_bytes = entry.live_bytes.saturating_sub(part.bytes);
             if entry.live.is_empty() {
-                return Err(format!("table {} has no token left, but stays", part.table.0));
+                return Err(LayoutError::Exhausted(part.table));
             }
         }
         Ok(())
     }
 
-    fn check_last(&self) -> Result<(), String> {
+    fn check_last(&self) -> Result<(), LayoutError> {
         for pair in self.last.windows(2) {
             if pair[0].summary.span.overlaps(&pair[1].summary.span) {
-                return Err(format!(
-                    "last-level tables {} and {} overlap",
-                    pair[0].id().0,
-                    pair[1].id().0
-                ));
+                return Err(LayoutError::Overlap(pair[0].id(), pair[1].id()));
             }
         }
         Ok(())

@@ -68,7 +68,7 @@ impl SimCluster {
         self.archive.sequence += 1;
         let (name, sequence) = (archive_name(), self.archive.sequence);
         let (mut parts, rotated, round_us) = self.rotate(self.parts(&name), sequence, Pause::No);
-        let position = Position { series: name.clone(), sequence: sequence - 1 };
+        let position = Position::new(name.clone(), sequence - 1);
         let all: Vec<u32> = rotated.keys().copied().collect();
         let mut stored = self.collect(&mut parts, position, &rotated, round_us);
         for node in all {
@@ -123,7 +123,7 @@ impl SimCluster {
         let mut point = self.begin_point(0);
         let (mut parts, rotated, round_us) = self.rotate(parts, 2, Pause::Yes);
         point.latest = self.now();
-        let position = Position { series: name.clone(), sequence: 1 };
+        let position = Position::new(name.clone(), 1);
         let mut stored = self.collect(&mut parts, position, &rotated, round_us);
         let hosts = self.nodes.iter_mut().flat_map(|node| &mut node.hosts);
         hosts.for_each(|host| host.recorder.stop(&name));
@@ -221,7 +221,7 @@ impl SimCluster {
             journals.extend(files.into_iter().map(|bytes| StoredJournal { node, began_us, bytes }));
             shards.entry(node).or_default().push(report);
         }
-        let report = |(node, shards)| NodeReport { node, rotated: rotated[&(node - 1)], shards };
+        let report = |(node, shards)| NodeReport::new(node, rotated[&(node - 1)], shards);
         let reports: Vec<NodeReport> = shards.into_iter().map(report).collect();
         Stored {
             interval: Interval::new(position, &reports, round_us),

@@ -1,0 +1,123 @@
+//! Why a node cannot start, or why one of its shards has ended.
+//!
+//! The main thread turns these errors into the [`super::ServeError`] that the process reports.
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use annulus_cluster::NodeId;
+
+use crate::server::certificates::CertificateError;
+use crate::server::join::JoinError;
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum NodeError {
+    /// Kept as text, because the engine's error cannot be sent to the main thread.
+    #[error("{0}")]
+    Engine(String),
+    #[error("{}: {source}", path.display())]
+    File { path: PathBuf, source: io::Error },
+    /// The data directory cannot be used. The text includes the remedy.
+    #[error("{0}")]
+    Directory(String),
+    /// From a public function whose error is a complete message, such as those of the configuration.
+    #[error("{0}")]
+    Message(String),
+    #[error(
+        "{} was created with {found} shards, not {wanted}; start the node with --shards {found}, or without \
+         --shards",
+        dir.display()
+    )]
+    ShardCount { dir: PathBuf, found: u32, wanted: u32 },
+    #[error("{} is missing, but the directory contains data; restore the file from a snapshot", .0.display())]
+    MissingSchema(PathBuf),
+    #[error("--standalone requires a copy of a node's data directory, but {} contains no data", .0.display())]
+    EmptyStandalone(PathBuf),
+    #[error(
+        "{option}: {address} is not a loopback address, and this cluster has no certificates to keep \
+         unauthorized clients out. Listen on 127.0.0.1 and run `annulus finalize` once every node runs this \
+         version; or bootstrap a cluster with one node and let the others join it; or, on a private network, \
+         pass --insecure-public"
+    )]
+    Unprotected { option: &'static str, address: SocketAddr },
+    #[error(
+        "{} is not empty and is not a data directory: it contains {name}; choose another directory with \
+         --data-dir",
+        dir.display()
+    )]
+    ForeignFile { dir: PathBuf, name: String },
+    #[error(
+        "{} contains the data of another cluster, with this as its only node. Start without --join, and other \
+         nodes can join at {address}; or join with a new --data-dir, and copy the data with `annulus export` \
+         and `annulus import`",
+        dir.display()
+    )]
+    AlreadyBootstrapped { dir: PathBuf, address: String },
+    #[error(
+        "{} was created with another cluster key, or without one. Start with the original cluster-key-file, or \
+         use a new directory and copy the data with `annulus export` and `annulus import`",
+        .0.display()
+    )]
+    ClusterKey(PathBuf),
+    #[error(
+        "{} belongs to node {node}, which was removed from its cluster and cannot rejoin; start with a new \
+         --data-dir to join as a new node",
+        dir.display()
+    )]
+    Removed { dir: PathBuf, node: NodeId },
+    #[error("node {0} is not a member of its cluster")]
+    NotMember(NodeId),
+    #[error(
+        "{} is a copy of the data directory of node {node}: {reason}. Starting it would replace the node with \
+         outdated data. If a majority of the nodes is up, run `annulus replace {node}` on one of them, then \
+         start a node with a new --data-dir and --join; it receives the data from the others. Otherwise, or to \
+         read the data in the copy, start it with --standalone, which permanently separates it from its cluster",
+        dir.display()
+    )]
+    Copy { dir: PathBuf, node: NodeId, reason: String },
+    #[error("{}: invalid boot epoch; write a number greater than any that the file contained before", .0.display())]
+    BootEpoch(PathBuf),
+    #[error(
+        "cannot join {addresses}: {source}. To join a cluster, set `join` to the client address of any node. To \
+         bootstrap one, list the peer addresses of all its nodes, including this one"
+    )]
+    Join { addresses: String, source: JoinError },
+    #[error("the data directory lists no nodes")]
+    NoMembers,
+    #[error("cannot place partitions on the nodes of the cluster: {0}")]
+    Placement(String),
+    #[error(transparent)]
+    Certificate(#[from] CertificateError),
+    #[error("tls: {0}")]
+    Tls(#[from] rustls::Error),
+    #[error("tls: {0}")]
+    Verifier(#[from] rustls::server::VerifierBuilderError),
+    #[error("the node is starting")]
+    Starting,
+    #[error("exited during startup")]
+    ExitedEarly,
+    #[error("exited unexpectedly")]
+    Exited,
+    #[error("the thread panicked")]
+    Panicked,
+}
+
+impl NodeError {
+    /// For `map_err` after an operation on `path`.
+    pub(super) fn file(path: &Path) -> impl Fn(io::Error) -> NodeError {
+        move |source| NodeError::File { path: path.to_owned(), source }
+    }
+}
+
+impl From<annulus_engine::Error> for NodeError {
+    fn from(error: annulus_engine::Error) -> NodeError {
+        NodeError::Engine(error.to_string())
+    }
+}
+
+impl From<String> for NodeError {
+    fn from(message: String) -> NodeError {
+        NodeError::Message(message)
+    }
+}

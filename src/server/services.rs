@@ -225,6 +225,7 @@ impl Services {
                 let mut details = NodeDetails::default();
                 details.backup_error = self.node.backup_metrics().error;
                 details.created_us = Some(facts.created.0);
+                details.is_standalone = facts.is_standalone;
                 Ok(json!(ClusterStatus::of_one(reply, &details)).to_string().into())
             }
             Command::Repair(query) => {

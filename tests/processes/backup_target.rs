@@ -177,6 +177,31 @@ fn a_replacement_cluster_is_refused_until_the_target_is_transferred() {
 }
 
 #[test]
+fn standalone_copy_is_refused_until_the_target_is_transferred() {
+    let dir = scratch();
+    let target = dir.path().join("target");
+    let original = setup(dir.path(), "original").start();
+    let real = back_up(&original, &target, &[]).expect_code(0).json();
+    let _ = original.cli(&["snapshot", "create", "copy"]).expect_code(0);
+    let copy =
+        Setup::new(original.setup().data_dir().join("snapshots/copy")).standing_alone().start();
+    assert_eq!(copy.status()["cluster"], real["cluster"]);
+
+    let refusal = back_up(&copy, &target, &[]).expect_code(2).stderr;
+    assert!(refusal.contains("--standalone") && refusal.contains("backup transfer"), "{refusal}");
+    assert_eq!(list(&target).len(), 1);
+
+    let _ = copy.cli(&["backup", "transfer", text(&target)]).expect_code(0);
+    for _ in 0..2 {
+        let _ = back_up(&copy, &target, &[]).expect_code(0);
+    }
+    assert!(back_up(&original, &target, &[]).expect_code(2).stderr.contains("backup transfer"));
+    // A restore does not choose between the two histories silently.
+    let name = real["name"].as_str().unwrap();
+    assert!(original.cli(&["restore", text(&target)]).expect_code(2).stderr.contains(name));
+}
+
+#[test]
 fn a_cluster_that_is_rebuilt_with_the_same_id_is_refused_and_deletes_nothing() {
     let dir = scratch();
     let (target, peer) = (dir.path().join("target"), format!("127.0.0.1:{}", free_ports(1, 1)));

@@ -10,7 +10,7 @@ use std::time::{Instant, UNIX_EPOCH};
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
 use annulus_node::units::Size;
 
-use super::cluster::{micros, monotonic_now, short_id, was_rebuilt};
+use super::cluster::{Directories, micros, monotonic_now, short_id};
 use super::interval::Position;
 use super::manifest::{self, BACKUPS, Backup, Entry};
 use super::target::Target;
@@ -26,8 +26,7 @@ pub struct Summary {
     /// When it was begun, in microseconds since 2024.
     pub(super) begun_us: u64,
     bytes: u64,
-    /// When each node created its data directory, by ID.
-    pub(super) created_us: BTreeMap<u32, u64>,
+    pub(super) directories: Directories,
     /// Where the archives stood when it ended.
     pub(super) positions: Vec<Position>,
     /// When this process first read it.
@@ -49,7 +48,10 @@ impl Summary {
             sequence: backup.sequence.unwrap_or(0),
             begun_us,
             bytes: backup.bytes(),
-            created_us: backup.shards.iter().map(|it| (it.node, it.created)).collect(),
+            directories: Directories {
+                created_us: backup.shards.iter().map(|it| (it.node, it.created)).collect(),
+                is_standalone: backup.is_standalone,
+            },
             positions: backup
                 .interval
                 .iter()
@@ -147,7 +149,7 @@ impl Listing {
         let mut by_cluster: Vec<&Summary> = Vec::new();
         for backup in &self.backups {
             let last = by_cluster.iter_mut().rfind(|it| it.cluster == backup.cluster);
-            match last.filter(|it| !was_rebuilt(&it.created_us, &backup.created_us)) {
+            match last.filter(|it| !backup.directories.is_other_cluster(&it.directories)) {
                 Some(last) => *last = backup,
                 None => by_cluster.push(backup),
             }

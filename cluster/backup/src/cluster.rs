@@ -18,8 +18,8 @@ pub(super) struct ClusterInfo {
     pub(super) id: String,
     /// The lowest ID of the nodes that are up.
     pub(super) first_up: Option<u32>,
-    /// When each node that has replied created its data directory, by ID.
-    pub(super) created_us: BTreeMap<u32, u64>,
+    /// Of the nodes that have replied.
+    pub(super) directories: Directories,
     wall_us: u64,
     received: Instant,
 }
@@ -32,8 +32,9 @@ impl ClusterInfo {
         let status: ClusterStatus = ask(&client, &Command::Status, STATUS_TIMEOUT).await?;
         let first_up = status.nodes.iter().filter(|row| row.state == "up").map(|row| row.id).min();
         let created_us = status.details.iter().filter_map(|(id, it)| Some((*id, it.created_us?)));
-        let created_us = created_us.collect();
-        Ok(ClusterInfo { id: status.reply.cluster, first_up, created_us, wall_us, received })
+        let is_standalone = status.details.values().any(|it| it.is_standalone);
+        let directories = Directories { created_us: created_us.collect(), is_standalone };
+        Ok(ClusterInfo { id: status.reply.cluster, first_up, directories, wall_us, received })
     }
 
     /// The cluster's time when the client connected, in microseconds since 2024.
@@ -48,14 +49,32 @@ impl ClusterInfo {
     }
 }
 
-/// Whether a cluster was created again, given when its nodes created their data directories, `earlier`
-/// and `now`. A cluster that is founded from a list of members has the same ID each time. It is
-/// recognized by having none of the directories, although nodes that join get greater IDs.
-pub(super) fn was_rebuilt(earlier: &BTreeMap<u32, u64>, now: &BTreeMap<u32, u64>) -> bool {
-    let is_kept = |(id, created_us)| earlier.get(id) == Some(created_us);
-    let ids = now.keys().next().zip(earlier.keys().next_back());
-    ids.is_some_and(|(lowest, earlier_highest)| lowest <= earlier_highest)
-        && !now.iter().any(is_kept)
+/// The data directories of a cluster, which tell clusters with the same ID apart.
+#[derive(Clone, Debug)]
+pub(super) struct Directories {
+    /// When each node created its data directory, by ID.
+    pub(super) created_us: BTreeMap<u32, u64>,
+    /// The only node is a copy that was opened with `serve --standalone`. It keeps the creation time of
+    /// the original.
+    pub(super) is_standalone: bool,
+}
+
+impl Directories {
+    /// Whether these belong to a different cluster than `earlier`, although both have the same ID.
+    pub(super) fn is_other_cluster(&self, earlier: &Directories) -> bool {
+        if self.is_standalone || earlier.is_standalone {
+            // No node joins a standalone copy, and the copy never returns to its cluster.
+            return self.is_standalone != earlier.is_standalone
+                || self.created_us != earlier.created_us;
+        }
+        // A cluster that is bootstrapped from a list of members has the same ID each time. It is
+        // recognized by having none of the directories, although nodes that join get greater IDs.
+        let (earlier, now) = (&earlier.created_us, &self.created_us);
+        let is_kept = |(id, created_us)| earlier.get(id) == Some(created_us);
+        let ids = now.keys().next().zip(earlier.keys().next_back());
+        ids.is_some_and(|(lowest, earlier_highest)| lowest <= earlier_highest)
+            && !now.iter().any(is_kept)
+    }
 }
 
 /// The first digits of a cluster's ID, which name its directory of tables.
@@ -70,4 +89,32 @@ pub(super) fn micros(duration: Duration) -> u64 {
 #[expect(clippy::disallowed_methods, reason = "backups run outside the shards and the simulation")]
 pub fn monotonic_now() -> Instant {
     Instant::now()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn directories(created_us: &[(u32, u64)], is_standalone: bool) -> Directories {
+        Directories { created_us: created_us.iter().copied().collect(), is_standalone }
+    }
+
+    #[test]
+    fn standalone_copy_is_another_cluster() {
+        let original = directories(&[(1, 10), (2, 20)], false);
+        let copy = directories(&[(1, 10)], true);
+        // Node 3 joined after the last backup.
+        let copy_of_new_node = directories(&[(3, 30)], true);
+        for (one, other) in
+            [(&original, &copy), (&original, &copy_of_new_node), (&copy, &copy_of_new_node)]
+        {
+            assert!(
+                one.is_other_cluster(other) && other.is_other_cluster(one),
+                "{one:?} {other:?}"
+            );
+        }
+        assert!(!copy.is_other_cluster(&copy));
+        assert!(!directories(&[(3, 30)], false).is_other_cluster(&original));
+        assert!(directories(&[(1, 11), (2, 21)], false).is_other_cluster(&original));
+    }
 }

@@ -81,11 +81,12 @@ pub async fn create(
         }
         let since_us = marker::owned_since(target).await?;
         if let Some(last) = listing.of_cluster(&cluster.id).rfind(|it| it.begun_us >= since_us) {
-            check_lost_disks(&backup, &last.created_us)?;
+            check_lost_disks(&backup, &last.directories.created_us)?;
         }
         backup.sequence =
             Some(listing.backups.last().map_or(0, |last| last.sequence).saturating_add(1));
         backup.begun_us = Some(begun_us);
+        backup.is_standalone = cluster.directories.is_standalone;
         backup.users = users;
         lock.check().await?;
         backup.store(target, BACKUPS).await?;

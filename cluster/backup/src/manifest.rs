@@ -41,6 +41,9 @@ pub struct Backup {
     pub(super) begun_us: Option<u64>,
     /// Id of the cluster, in hex: a part of all checksums in the files.
     pub cluster: String,
+    /// It was made of a copy that was opened with `serve --standalone`, which keeps the ID of its cluster.
+    #[serde(default, rename = "standalone", skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_standalone: bool,
     /// Seed of the key hash.
     pub hash_seed: u64,
     /// Partition bits of the ring when it was created.
@@ -110,6 +113,7 @@ impl Backup {
             sequence: None,
             begun_us: None,
             cluster: String::new(),
+            is_standalone: false,
             hash_seed: 0,
             partition_bits: 0,
             missing_nodes: Vec::new(),

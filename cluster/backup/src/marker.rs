@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::catalog::{Catalog, Listing};
-use super::cluster::{ClusterInfo, short_id, was_rebuilt};
+use super::cluster::{ClusterInfo, short_id};
 use super::copy::PARTIAL;
 use super::lock::{self, Lock};
 use super::manifest::{self, ARCHIVE, StoredFile};
@@ -49,10 +49,16 @@ pub(super) async fn check(
 ) -> Result<bool> {
     let has_marker = check_id(target, &cluster.id, catalog).await?;
     if is_rebuilt(target, cluster, &catalog.read(target).await?).await? {
+        let reason = match cluster.directories.is_standalone {
+            true => "this node is a copy that was opened with --standalone, and may lack data",
+            false => {
+                "no running node has the data directory that it had at the last backup. If this cluster has \
+                      lost its data, restore it first"
+            }
+        };
         return Err(Trouble::Usage(format!(
-            "cannot write to {target}: it belongs to another cluster with the same ID ({}); no running node has the data \
-             directory that it had at the last backup. If this cluster has lost its data, restore it first. Then run `{}`, \
-             or choose another target",
+            "cannot write to {target}: it belongs to another cluster with the same ID ({}); {reason}. To take over \
+             the target, run `{}`; otherwise choose another target",
             short_id(&cluster.id),
             transfer_command(target)
         )));
@@ -60,10 +66,10 @@ pub(super) async fn check(
     Ok(has_marker)
 }
 
-/// Whether the newest backup with the cluster's ID is that of a lost cluster, and the target was not transferred since.
+/// Whether the newest backup with the cluster's ID is that of another cluster, and the target was not transferred since.
 async fn is_rebuilt(target: &Target, cluster: &ClusterInfo, listing: &Listing) -> Result<bool> {
     match listing.of_cluster(&cluster.id).next_back() {
-        Some(newest) if was_rebuilt(&newest.created_us, &cluster.created_us) => {
+        Some(newest) if cluster.directories.is_other_cluster(&newest.directories) => {
             Ok(newest.begun_us >= owned_since(target).await?)
         }
         _ => Ok(false),

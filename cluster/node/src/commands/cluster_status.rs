@@ -30,6 +30,9 @@ pub struct NodeDetails {
     /// When its data directory was created, in microseconds since 2024.
     #[serde(default)]
     pub created_us: Option<u64>,
+    /// It is a copy that was opened with `serve --standalone`; absent otherwise.
+    #[serde(default, rename = "standalone", skip_serializing_if = "std::ops::Not::not")]
+    pub is_standalone: bool,
 }
 
 /// A node's reply to another node that collects the status: [`MemberStatus`] with the details.

@@ -18,6 +18,7 @@ pub(crate) mod outbox;
 pub(crate) mod quorum_page;
 pub(crate) mod reply;
 pub(crate) mod sizes;
+pub(crate) mod trace;
 pub(crate) mod truncation;
 pub(crate) mod view;
 pub(crate) mod waiting;
@@ -35,9 +36,7 @@ use annulus_cluster::{NodeId, Topology};
 use annulus_engine::Error;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::causality::ContextSecret;
-use annulus_engine::model::{
-    Instant, NamespaceId, PartitionId, Pieces, RecordRef, Timestamp, WallMicros,
-};
+use annulus_engine::model::{Instant, NamespaceId, PartitionId, Pieces, RecordRef, WallMicros};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{Applied, Shard};
 use annulus_net::server_connection::ServerFacts;
@@ -60,9 +59,9 @@ use crate::context::outbox::Outbox;
 use crate::context::reply::failure_of;
 use crate::context::sizes::Sizes;
 use crate::context::truncation::Truncations;
-use crate::context::view::View;
+use crate::context::view::{ReplicaStatus, View};
 use crate::context::waiting::WaitingTasks;
-use crate::context::writes::WriteQueue;
+use crate::context::writes::{WriteQueue, WriteSample};
 use crate::metadata::namespaces::{Mode, Namespace, Schema};
 use crate::metrics::{ShardMetrics, Usage};
 
@@ -217,16 +216,14 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         self.network.post(from, Lane::Foreground, &done);
     }
 
-    /// How current this replica's answer about a key of the partition is: the timestamp up to which it has
-    /// all writes, and whether this node is one of the partition's replicas.
-    pub(crate) fn standing(
-        &self,
-        tracking: &Tracking,
-        partition: PartitionId,
-    ) -> (Timestamp, bool) {
+    /// How current this replica's answer about a key of the partition is.
+    pub(crate) fn standing(&self, tracking: &Tracking, partition: PartitionId) -> ReplicaStatus {
         let view = View { shard: &self.store, wall: self.wall };
         let topology = &self.network.topology;
-        (tracking.as_of(partition, &view), topology.is_replica_of(partition, topology.own()))
+        ReplicaStatus {
+            as_of: tracking.as_of(partition, &view),
+            is_primary: topology.is_replica_of(partition, topology.own()),
+        }
     }
 
     /// The deadline of another node's request that has this much time left.
@@ -264,7 +261,8 @@ impl<D: Disk, R: Runtime> Context<D, R> {
     }
 
     /// Counts a successful client write.
-    pub(crate) fn count_write(&self, began: Instant, bytes: usize, is_put: bool) {
+    pub(crate) fn count_write(&self, sample: WriteSample) {
+        let WriteSample { began, bytes, is_put } = sample;
         let metrics = &mut *self.metrics.borrow_mut();
         let nanos = self.now.nanos_since(began);
         metrics.write_latency.record(nanos);
@@ -308,7 +306,7 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         deadline: Instant,
         origin: Origin,
     ) -> Result<(), Origin> {
-        self.mesh.forward((self.map.own(), shard), opcode, body, deadline, origin)?;
+        self.mesh.forward(self.map.own(), shard, opcode, body, deadline, origin)?;
         self.metrics.borrow_mut().counters.hops_out += 1;
         Ok(())
     }

@@ -151,7 +151,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             crate::replication::first_id(options.replication.life),
         );
         let gate = Rc::new(Gatekeeper::new(Rc::clone(&options.schema), options.secret));
-        let replication = Replication::new(options.replication, cluster, map, clock, (floor, now));
+        let replication = Replication::new(options.replication, cluster, map, clock, floor, now);
         ShardServer {
             cx: Context {
                 store: shard,

@@ -29,6 +29,7 @@ pub(crate) mod coordinator;
 mod early;
 pub(crate) mod fence;
 pub(crate) mod hints;
+mod ids;
 pub(crate) mod linearizable;
 pub(crate) mod membership;
 pub(crate) mod messages;
@@ -149,7 +150,8 @@ impl Replication {
         cluster: u128,
         map: ShardMap,
         clock: Clock,
-        (floor, now): (Timestamp, Instant),
+        floor: Timestamp,
+        now: Instant,
     ) -> Replication {
         let own = options.topology.own();
         let shared = Shared::new(&options.topology, map.own(), map.count());

@@ -21,6 +21,14 @@ use crate::context::Context;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnectionKey(pub u64);
 
+/// A request of another node: where its reply goes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct PeerRequest {
+    pub(crate) from: PeerShard,
+    /// The sender's ID for the request.
+    pub(crate) id: u64,
+}
+
 /// Where an answer goes.
 #[derive(Debug)]
 pub enum Origin {
@@ -100,6 +108,12 @@ impl Answer<'_> {
         let (timestamp, dot) = found.unwrap_or_default();
         let version = Version { timestamp, dot };
         Answer::ConditionFalse(WriteFacts { version, ..WriteFacts::default() })
+    }
+
+    /// Whether this answers a read with at least one value.
+    #[inline]
+    pub(crate) fn is_hit(&self) -> bool {
+        matches!(self, Answer::Read(_, [_, ..]))
     }
 
     /// Answers a request of a connection.

@@ -16,17 +16,22 @@ use annulus_engine::model::{Instant, NamespaceId, Record, Timestamp, Token, Vers
 use annulus_engine::shard::{Found, Outcome};
 use annulus_net::wire::status::Status;
 
-use crate::context::answer::Origin;
+use crate::context::answer::{Origin, PeerRequest};
 use crate::context::quorum_page::{PageRequest, PageStep};
-use crate::context::reply::Pending;
+use crate::context::reply::{ReadKey, WriteError};
 use crate::context::sizes::Counted;
+use crate::context::view::ReplicaStatus;
+use crate::context::writes::WriteSample;
 use crate::metadata::member_commands::Places;
 
 /// The result of a task.
 pub(crate) enum Done {
     Read {
         task: u64,
-        pending: Pending,
+        key: ReadKey,
+        as_of: Timestamp,
+        /// Empty unless the client wants a trace.
+        trace: Vec<u8>,
         /// Taken before the read began.
         base: VersionVector,
         found: annulus_engine::Result<Found>,
@@ -34,13 +39,11 @@ pub(crate) enum Done {
     },
     Write {
         task: u64,
-        pending: Pending,
-        outcome: annulus_engine::Result<Outcome>,
-        /// Whether the log had accepted it, so that it may be applied despite an error.
-        begun: bool,
+        namespace: NamespaceId,
+        sample: WriteSample,
+        outcome: Result<Outcome, WriteError>,
         /// Siblings: the context to return, encoded.
         context: Vec<u8>,
-        began: Instant,
     },
     /// A step of a page of a scan has ended.
     Scan(Box<(PageRequest, PageStep)>),
@@ -71,16 +74,14 @@ pub(crate) enum Done {
     Recalled(Result<bool, String>),
     /// A coordinator's record was merged, and is visible if a coordinator waits for it.
     Merged {
-        origin: Option<(PeerShard, u64)>,
+        origin: Option<PeerRequest>,
         merged: annulus_engine::Result<()>,
     },
     /// A read for a coordinator on another node.
     ReplicaRead {
-        from: PeerShard,
-        id: u64,
+        request: PeerRequest,
         want: Want,
-        as_of: Timestamp,
-        is_primary: bool,
+        status: ReplicaStatus,
         /// Taken before the read began.
         base: VersionVector,
         found: annulus_engine::Result<Found>,
@@ -88,15 +89,13 @@ pub(crate) enum Done {
     /// The local part of a write that had to read the key first.
     OwnWrite {
         own: Box<OwnWrite>,
-        outcome: annulus_engine::Result<Outcome>,
-        begun: bool,
+        outcome: Result<Outcome, WriteError>,
         record: Option<Record>,
     },
     /// The local part of a read over the replicas.
     OwnRead {
         op: OpId,
-        as_of: Timestamp,
-        is_primary: bool,
+        status: ReplicaStatus,
         /// Taken before the read began.
         base: VersionVector,
         found: annulus_engine::Result<Found>,
@@ -170,9 +169,7 @@ pub(crate) struct OwnWrite {
     pub(crate) deadline: Instant,
     pub(crate) token: Token,
     pub(crate) namespace: NamespaceId,
-    pub(crate) bytes: usize,
-    pub(crate) is_put: bool,
-    pub(crate) began: Instant,
+    pub(crate) sample: WriteSample,
     pub(crate) traced: bool,
 }
 

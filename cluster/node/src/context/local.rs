@@ -8,7 +8,7 @@ use annulus_engine::model::causality::{BoundContext, Context as Causality, KeySt
 use annulus_engine::model::context::BadContext;
 use annulus_engine::model::{Instant, NamespaceId, Pieces, Timestamp, Token, Value};
 use annulus_engine::runtime::Runtime;
-use annulus_engine::shard::{Condition, Merge, Mutation, Outcome, Probe};
+use annulus_engine::shard::{Applied, Condition, Merge, Mutation, Outcome, Probe, Shard};
 use annulus_net::wire::fields::{self, OperationFlags, Ttl};
 use annulus_net::wire::operation::{Get, Operation, WriteOptions};
 use annulus_net::wire::response::{Failure, ReadFacts};
@@ -18,9 +18,9 @@ use crate::context::admission::Place;
 use crate::context::answer::Answer;
 use crate::context::done::Done;
 use crate::context::reply::{
-    Pending, ReadKey, Target, context_of, failure_of, in_vain, sign, told, with_values,
+    ReadKey, Target, WriteError, context_of, failure_of, in_vain, sign, told, with_read_answer,
 };
-use crate::context::writes::{Waiting, WriteOrigin};
+use crate::context::writes::{Waiting, WriteOrigin, WriteSample};
 use crate::context::{Context, TASKS_MAX};
 use crate::metadata::namespaces::{Mode, Namespace};
 
@@ -44,11 +44,21 @@ pub(crate) struct ClientWrite<'a> {
     pub(crate) options: &'a WriteOptions<'a>,
 }
 
+/// The result of [`Context::append`]. The request is returned unless it was answered.
+pub(crate) enum Appended<'r, 's> {
+    /// The write is in the log.
+    Logged(Target<'r, 's>, Applied),
+    /// The key must be read first, and there is room for the task that does so.
+    NeedsRead(Target<'r, 's>),
+    ConditionFalse,
+    Refused,
+}
+
 /// A mutation that outlives its request, because a task has to read the key first.
 pub(crate) struct OwnedMutation {
     token: Token,
     namespace: NamespaceId,
-    pub(crate) merge: Merge,
+    merge: Merge,
     pub(crate) key: Vec<u8>,
     value: Option<Pieces>,
     expiry_ms: u64,
@@ -70,7 +80,20 @@ impl OwnedMutation {
         }
     }
 
-    pub(crate) fn as_ref(&self) -> Mutation<'_> {
+    /// Reads the key, appends the write if its condition holds, and waits until it is visible.
+    pub(crate) async fn apply<D: Disk, R: Runtime>(
+        &self,
+        shard: &Shard<D, R>,
+    ) -> Result<Outcome, WriteError> {
+        let outcome =
+            shard.apply_after_read(&self.as_ref()).await.map_err(WriteError::NotStarted)?;
+        if let Outcome::Applied(applied) = &outcome {
+            shard.wait_visible(applied.lsn).await.map_err(WriteError::MayBeApplied)?;
+        }
+        Ok(outcome)
+    }
+
+    fn as_ref(&self) -> Mutation<'_> {
         Mutation {
             token: self.token,
             namespace: self.namespace,
@@ -167,26 +190,14 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         };
         let mut target = Some(target);
         let shard = &self.store;
-        let probe = shard.probe(get.token, get.namespace, get.key, |found| {
-            let context = |state: &KeyState<'_>| {
-                let context = context_of(state, &shard.base(get.token));
-                sign(context, secret, get.namespace, get.token)
-            };
-            let Get { namespace, token, flags, .. } = *get;
-            let key = ReadKey { secret, namespace, token, flags };
-            with_values(key, found.as_ref(), wall, context, |found| {
-                let answer = match &found {
-                    Ok((values, context)) => {
-                        let trace = &trace;
-                        let facts = ReadFacts { as_of, answers: 1, primaries: 1, context, trace };
-                        Answer::Read(facts, values)
-                    }
-                    Err(failure) => Answer::Failure(*failure),
-                };
-                if let Some(target) = target.take() {
-                    target.answer(&answer);
-                }
-                found.is_ok_and(|(values, _)| !values.is_empty())
+        let Get { namespace, token, flags, .. } = *get;
+        let key = ReadKey { secret, namespace, token, flags };
+        let probe = shard.probe(token, namespace, get.key, |found| {
+            let facts = ReadFacts { as_of, answers: 1, primaries: 1, context: &[], trace: &trace };
+            let context = |state: &KeyState<'_>| context_of(state, &shard.base(token));
+            with_read_answer(key, found.as_ref(), wall, facts, context, |answer| {
+                target.take().expect("a probe visits the key once").answer(answer);
+                answer.is_hit()
             })
         });
         let counters = &mut self.metrics.borrow_mut().counters;
@@ -217,17 +228,10 @@ impl<D: Disk, R: Runtime> Context<D, R> {
                 let task = self.waiting.add(target.defer(), deadline, Status::EXPIRED);
                 let (shard, began) = (self.store.clone(), self.now);
                 let base = shard.base(get.token);
-                let pending = Pending {
-                    namespace: get.namespace,
-                    token: get.token,
-                    flags: get.flags,
-                    as_of,
-                    bytes: 0,
-                    is_put: false,
-                };
+
                 self.tasks.push(Box::pin(async move {
                     let found = read.finish(&shard).await;
-                    Done::Read { task, pending, base, found, began }
+                    Done::Read { task, key, as_of, trace, base, found, began }
                 }));
             }
             (Probe::Pending(_), None) => {}
@@ -245,44 +249,73 @@ impl<D: Disk, R: Runtime> Context<D, R> {
             Err(failure) => return target.answer(&Answer::Failure(failure)),
         };
         let mutation = Mutation { context: context.as_ref(), ..mutation };
-        let ClientWrite { key, value, options, .. } = *write;
-        let bytes = key.len() + value.map_or(0, |value| value.len());
         if self.is_in_vain(Place::Log, deadline) {
             return self.refuse_in_vain(target);
         }
-        let applied = match self.store.apply_from_memory(&mutation, self.wall) {
-            Ok(Some(Outcome::Applied(applied))) => applied,
-            Ok(Some(Outcome::ConditionFalse(version))) => {
-                self.admission.answered();
-                return target.answer(&Answer::condition_false(version));
+        let (target, applied) = match self.append(target, deadline, &mutation) {
+            Appended::Logged(target, applied) => (target, applied),
+            Appended::NeedsRead(target) => {
+                return self.write_after_read(target, deadline, &mutation);
             }
-            Ok(None) => return self.write_after_read(target, deadline, &mutation, options.flags),
-            Err(error) => {
-                let message = told(&error);
-                let answer = Answer::Failure(failure_of(&error, &message));
-                self.count_failure(&answer);
-                return target.answer(&answer);
-            }
+            Appended::ConditionFalse => return self.admission.answered(),
+            Appended::Refused => return,
         };
-        let delay = self.store.write_delay_nanos(bytes, self.now);
-        let trace = options.flags.has(OperationFlags::TRACE);
-        if delay == 0 && !trace && self.writes.is_empty() && self.store.visible() >= applied.lsn {
-            self.count_write(self.now, bytes, value.is_some());
+        let sample = WriteSample::of_mutation(self.now, &mutation);
+        let not_before = self.throttle(sample.bytes);
+        let trace = write.options.flags.has(OperationFlags::TRACE);
+        let may_answer = not_before == self.now && !trace && self.writes.is_empty();
+        if may_answer && self.store.visible() >= applied.lsn {
+            self.count_write(sample);
             self.admission.answered();
             return target.answer(&Answer::Written(self.write_facts(&applied, &[], &[])));
         }
-        self.metrics.borrow_mut().counters.write_delay_nanos += delay;
+        let origin = Some(WriteOrigin::Request(target.defer()));
+        let namespace = write.namespace;
         self.writes.push(Waiting {
             applied,
             deadline,
-            not_before: self.now.after_nanos(delay),
-            began: self.now,
-            bytes,
-            is_put: value.is_some(),
-            namespace: write.namespace,
-            origin: Some(WriteOrigin::Request(target.defer())),
+            not_before,
+            sample,
+            namespace,
+            origin,
             trace,
         });
+    }
+
+    /// Appends a client's write to the log, if that needs no read from the disk. Answers the request if its
+    /// condition is false or the write is refused.
+    #[inline]
+    pub(crate) fn append<'r, 's>(
+        &mut self,
+        target: Target<'r, 's>,
+        deadline: Instant,
+        mutation: &Mutation<'_>,
+    ) -> Appended<'r, 's> {
+        match self.store.apply_from_memory(mutation, self.wall) {
+            Ok(Some(Outcome::Applied(applied))) => return Appended::Logged(target, applied),
+            Ok(Some(Outcome::ConditionFalse(version))) => {
+                target.answer(&Answer::condition_false(version));
+                return Appended::ConditionFalse;
+            }
+            Ok(None) if self.tasks.len() >= TASKS_MAX => {
+                let failure = Failure::new(Status::BUSY, "too many writes wait for a read");
+                self.refuse(target, failure.retry_after(2));
+            }
+            Ok(None) if self.is_in_vain(Place::Read, deadline) => self.refuse_in_vain(target),
+            Ok(None) => return Appended::NeedsRead(target),
+            Err(error) => self.refuse(target, failure_of(&error, &told(&error))),
+        }
+        Appended::Refused
+    }
+
+    /// The earliest time at which a write of this size may be answered: later than now while compaction is behind.
+    #[inline]
+    pub(crate) fn throttle(&self, bytes: usize) -> Instant {
+        let delay = self.store.write_delay_nanos(bytes, self.now);
+        if delay > 0 {
+            self.metrics.borrow_mut().counters.write_delay_nanos += delay;
+        }
+        self.now.after_nanos(delay)
     }
 
     /// The mutation of a write, and the context that the client sent, which the caller adds to it.
@@ -340,43 +373,23 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         target: Target<'_, '_>,
         deadline: Instant,
         mutation: &Mutation<'_>,
-        flags: OperationFlags,
     ) {
-        if self.tasks.len() >= TASKS_MAX {
-            let failure = Failure::new(Status::BUSY, "too many writes wait for a read");
-            return target.answer(&Answer::Failure(failure.retry_after(2)));
-        }
-        if self.is_in_vain(Place::Read, deadline) {
-            return self.refuse_in_vain(target);
-        }
         let task = self.waiting.add(target.defer(), deadline, Status::MAY_BE_APPLIED);
-        let (shard, began, secret) = (self.store.clone(), self.now, self.secret);
-        let pending = Pending {
-            namespace: mutation.namespace,
-            token: mutation.token,
-            flags,
-            as_of: Timestamp::ZERO,
-            bytes: mutation.key.len() + mutation.value.map_or(0, |value| value.len()),
-            is_put: mutation.value.is_some(),
-        };
+        let (shard, secret) = (self.store.clone(), self.secret);
+        let sample = WriteSample::of_mutation(self.now, mutation);
+        let Mutation { token, namespace, .. } = *mutation;
         let mutation = OwnedMutation::of(mutation);
         self.spawn(async move {
-            let mut outcome = shard.apply_after_read(&mutation.as_ref()).await;
+            let outcome = mutation.apply(&shard).await;
             let mut context = Vec::new();
-            let mut begun = false;
-            if let Ok(Outcome::Applied(applied)) = outcome {
-                begun = true;
-                if let Err(error) = shard.wait_visible(applied.lsn).await {
-                    outcome = Err(error);
-                } else if mutation.merge == Merge::Siblings
-                    && let Ok(Some(record)) =
-                        shard.get(pending.token, pending.namespace, &mutation.key).await
-                    && let Ok(state) = KeyState::of_record(&record.as_ref())
-                {
-                    context = sign(state.context(), secret, pending.namespace, pending.token);
-                }
+            if matches!(outcome, Ok(Outcome::Applied(_)))
+                && mutation.merge == Merge::Siblings
+                && let Ok(Some(record)) = shard.get(token, namespace, &mutation.key).await
+                && let Ok(state) = KeyState::of_record(&record.as_ref())
+            {
+                context = sign(state.context(), secret, namespace, token);
             }
-            Done::Write { task, pending, outcome, begun, context, began }
+            Done::Write { task, namespace, sample, outcome, context }
         });
     }
 
@@ -386,9 +399,14 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         self.admission.is_in_vain(place, waiting, deadline.nanos_since(self.now))
     }
 
-    /// Refuses a request before any work was done for it.
+    /// Refuses a request that would miss its deadline.
     pub(crate) fn refuse_in_vain(&self, target: Target<'_, '_>) {
-        let answer = Answer::Failure(in_vain());
+        self.refuse(target, in_vain());
+    }
+
+    /// Refuses a request before any work was done for it.
+    pub(crate) fn refuse(&self, target: Target<'_, '_>, failure: Failure<'_>) {
+        let answer = Answer::Failure(failure);
         self.count_failure(&answer);
         target.answer(&answer);
     }

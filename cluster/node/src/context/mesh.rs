@@ -143,7 +143,8 @@ impl Mesh {
     /// Returns the origin if too many requests are under way already.
     pub(crate) fn forward(
         &mut self,
-        (from, to): (u32, u32),
+        from: u32,
+        to: u32,
         opcode: Opcode,
         body: Pieces,
         deadline: Instant,

@@ -11,22 +11,11 @@ use annulus_engine::model::{
 use annulus_net::server_connection::{Replies, Ticket};
 use annulus_net::wire::fields::{OperationFlags, Version};
 use annulus_net::wire::frame::Opcode;
-use annulus_net::wire::response::{BatchResults, Failure, ValueRef};
+use annulus_net::wire::response::{BatchResults, Failure, ReadFacts, ValueRef};
 use annulus_net::wire::status::Status;
 
 use crate::context::answer::{Answer, ConnectionKey, Origin, Place, QueueNumber};
 use crate::context::mesh::Message;
-
-/// State of a request while a task works on it.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Pending {
-    pub(crate) namespace: NamespaceId,
-    pub(crate) token: Token,
-    pub(crate) flags: OperationFlags,
-    pub(crate) as_of: Timestamp,
-    pub(crate) bytes: usize,
-    pub(crate) is_put: bool,
-}
 
 /// The destination of an answer that may be given at once.
 pub(crate) enum Target<'r, 's> {
@@ -121,6 +110,28 @@ pub(crate) fn failure_of<'a>(error: &Error, message: &'a str) -> Failure<'a> {
     }
 }
 
+/// Why a write that had to read its key first has failed.
+#[derive(Debug)]
+pub(crate) enum WriteError {
+    /// Nothing was appended to the log.
+    NotStarted(Error),
+    /// The log had accepted the write, so it may be applied.
+    MayBeApplied(Error),
+}
+
+impl WriteError {
+    /// Passes the answer for the client to `send`.
+    pub(crate) fn with_answer(&self, send: impl FnOnce(&Answer<'_>)) {
+        let (WriteError::NotStarted(error) | WriteError::MayBeApplied(error)) = self;
+        let message = told(error);
+        let mut failure = failure_of(error, &message);
+        if matches!(self, WriteError::MayBeApplied(_)) {
+            failure.status = Status::MAY_BE_APPLIED;
+        }
+        send(&Answer::Failure(failure));
+    }
+}
+
 /// The context of a client that has read this state: all writes in the state, and all in `base`, which was
 /// taken before the state was read. States are stored without the writes that `base` covers.
 #[inline]
@@ -155,13 +166,32 @@ impl ReadKey {
     }
 }
 
+/// Builds the answer to a read of `record`, and passes it to `send`. The context in `facts` is replaced;
+/// `context` is as in [`with_values`].
+#[inline]
+pub(crate) fn with_read_answer<T>(
+    key: ReadKey,
+    record: Option<&RecordRef<'_>>,
+    wall: WallMicros,
+    facts: ReadFacts<'_>,
+    context: impl FnOnce(&KeyState<'_>) -> Context,
+    send: impl FnOnce(&Answer<'_>) -> T,
+) -> T {
+    with_values(key, record, wall, context, |found| {
+        send(&match found {
+            Ok((values, context)) => Answer::Read(ReadFacts { context, ..facts }, values),
+            Err(failure) => Answer::Failure(failure),
+        })
+    })
+}
+
 /// Passes the live values of a record and the encoded context to `show`, or a failure if they cannot be read.
-/// `context` encodes that of siblings.
+/// `context` returns the causal context of siblings, which is signed here.
 pub(crate) fn with_values<T>(
     key: ReadKey,
     record: Option<&RecordRef<'_>>,
     wall: WallMicros,
-    context: impl FnOnce(&KeyState<'_>) -> Vec<u8>,
+    context: impl FnOnce(&KeyState<'_>) -> Context,
     show: impl FnOnce(Result<(&[ValueRef<'_>], &[u8]), Failure<'static>>) -> T,
 ) -> T {
     let version_only = key.flags.has(OperationFlags::VERSION_ONLY);
@@ -183,7 +213,11 @@ pub(crate) fn with_values<T>(
                 })
                 .collect();
             let no_context = key.flags.has(OperationFlags::NO_CONTEXT);
-            let context = if no_context { Vec::new() } else { context(&state) };
+            let context = if no_context {
+                Vec::new()
+            } else {
+                sign(context(&state), key.secret, key.namespace, key.token)
+            };
             show(Ok((&values, &context)))
         }
         Some(record) if record.is_live(wall) => {

@@ -9,6 +9,15 @@ use annulus_engine::model::{PartitionId, Timestamp, WallMicros};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Shard;
 
+/// How current a replica's answer about a key is.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ReplicaStatus {
+    /// The replica has all writes up to this timestamp.
+    pub(crate) as_of: Timestamp,
+    /// Whether the node is a replica of the key's partition, as opposed to a fallback replica.
+    pub(crate) is_primary: bool,
+}
+
 /// The shard as tracking sees it.
 pub(crate) struct View<'a, D: Disk, R: Runtime> {
     pub(crate) shard: &'a Shard<D, R>,

@@ -6,8 +6,8 @@ use std::collections::VecDeque;
 
 use annulus_cluster::coordinator::OpId;
 use annulus_engine::log::Lsn;
-use annulus_engine::model::{Instant, NamespaceId};
-use annulus_engine::shard::Applied;
+use annulus_engine::model::{Instant, Kind, NamespaceId, RecordRef};
+use annulus_engine::shard::{Applied, Mutation};
 
 use crate::context::answer::Origin;
 
@@ -18,6 +18,31 @@ pub(crate) enum WriteOrigin {
     Request(Origin),
     /// A replicated operation, of which this is the local part.
     Operation(OpId),
+    /// The linearizable operation with this ID, whose proposal this is.
+    Proposal(u64),
+}
+
+/// What the metrics count of a write.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct WriteSample {
+    pub(crate) began: Instant,
+    /// Size of the key and the value.
+    pub(crate) bytes: usize,
+    pub(crate) is_put: bool,
+}
+
+impl WriteSample {
+    #[inline]
+    pub(crate) fn of_mutation(began: Instant, mutation: &Mutation<'_>) -> WriteSample {
+        let bytes = mutation.key.len() + mutation.value.map_or(0, |value| value.len());
+        WriteSample { began, bytes, is_put: mutation.value.is_some() }
+    }
+
+    #[inline]
+    pub(crate) fn of_record(began: Instant, record: &RecordRef<'_>) -> WriteSample {
+        let bytes = record.key.len() + record.value.len();
+        WriteSample { began, bytes, is_put: record.kind == Kind::Put }
+    }
 }
 
 #[derive(Debug)]
@@ -26,9 +51,7 @@ pub(crate) struct Waiting {
     pub(crate) deadline: Instant,
     /// Earliest time of the answer: throttles writers when compaction is behind.
     pub(crate) not_before: Instant,
-    pub(crate) began: Instant,
-    pub(crate) bytes: usize,
-    pub(crate) is_put: bool,
+    pub(crate) sample: WriteSample,
     pub(crate) namespace: NamespaceId,
     /// `None` if it was answered already, for example at its deadline.
     pub(crate) origin: Option<WriteOrigin>,

@@ -3,21 +3,18 @@
 //! Invariant: every request that waits for a task is answered once, when the task ends or when the deadline
 //! passes.
 
-use std::borrow::Cow;
-
 use annulus_cluster::message::WriteResult;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::causality::KeyState;
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Outcome;
-use annulus_net::wire::fields::OperationFlags;
+
 use annulus_net::wire::response::ReadFacts;
-use annulus_net::wire::status::Status;
 
 use crate::context::admission::Place;
-use crate::context::answer::{Answer, Responder};
+use crate::context::answer::{Answer, PeerRequest, Responder};
 use crate::context::done::Done;
-use crate::context::reply::{Pending, ReadKey, context_of, failure_of, sign, told, with_values};
+use crate::context::reply::{context_of, failure_of, told, with_read_answer};
 use crate::context::{Context, sizes};
 use crate::frontend::clients::Clients;
 use crate::replication::Replication;
@@ -34,14 +31,13 @@ impl Done {
         clients: &mut Clients<'_>,
     ) {
         match self {
-            Done::Read { task, pending, base, found, began } => {
+            Done::Read { task, key, as_of, trace, base, found, began } => {
                 let nanos = cx.now.nanos_since(began);
                 cx.admission.came_through(Place::Read, nanos);
                 let Some(origin) = cx.waiting.take(task) else { return };
-                cx.watched.usage.get_mut().enter(pending.namespace);
+                cx.watched.usage.get_mut().enter(key.namespace);
                 cx.count_read(nanos);
                 cx.metrics.borrow_mut().own_reads.record(nanos);
-                let (wall, secret) = (cx.wall, cx.secret);
                 let found = match found {
                     Ok(found) => found,
                     Err(error) => {
@@ -51,56 +47,30 @@ impl Done {
                         return clients.answer(cx, origin, &answer);
                     }
                 };
-                let record = found.record();
-                let context = |state: &KeyState<'_>| {
-                    sign(context_of(state, &base), secret, pending.namespace, pending.token)
-                };
-                let Pending { namespace, token, flags, .. } = pending;
-                let key = ReadKey { secret, namespace, token, flags };
-                with_values(key, record.as_ref(), wall, context, |found| {
-                    let (values, context) = match found {
-                        Ok(found) => found,
-                        Err(failure) => {
-                            return clients.answer(cx, origin, &Answer::Failure(failure));
-                        }
-                    };
-                    cx.metrics.borrow_mut().counters.get_hits += u64::from(!values.is_empty());
-                    let trace: Cow<'_, [u8]> = if pending.flags.has(OperationFlags::TRACE) {
-                        let key = record.map_or(Vec::new(), |record| record.key.to_vec());
-                        let steps = cx.store.explain(pending.token, pending.namespace, &key);
-                        Cow::Owned(steps.into_bytes())
-                    } else {
-                        Cow::Borrowed(&[])
-                    };
-                    let as_of = pending.as_of;
-                    let facts =
-                        ReadFacts { as_of, answers: 1, primaries: 1, context, trace: &trace };
-                    clients.answer(cx, origin, &Answer::Read(facts, values));
+                let facts =
+                    ReadFacts { as_of, answers: 1, primaries: 1, context: &[], trace: &trace };
+                let context = |state: &KeyState<'_>| context_of(state, &base);
+                with_read_answer(key, found.record().as_ref(), cx.wall, facts, context, |answer| {
+                    cx.metrics.borrow_mut().counters.get_hits += u64::from(answer.is_hit());
+                    clients.answer(cx, origin, answer);
                 });
             }
-            Done::Write { task, pending, outcome, begun, context, began } => {
-                let nanos = cx.now.nanos_since(began);
+            Done::Write { task, namespace, sample, outcome, context } => {
+                let nanos = cx.now.nanos_since(sample.began);
                 cx.admission.came_through(Place::Read, nanos);
                 cx.metrics.borrow_mut().own_writes.record(nanos);
                 let Some(origin) = cx.waiting.take(task) else { return };
-                cx.watched.usage.get_mut().enter(pending.namespace);
+                cx.watched.usage.get_mut().enter(namespace);
                 match outcome {
                     Ok(Outcome::Applied(applied)) => {
-                        cx.count_write(began, pending.bytes, pending.is_put);
+                        cx.count_write(sample);
                         let facts = cx.write_facts(&applied, &context, &[]);
                         clients.answer(cx, origin, &Answer::Written(facts));
                     }
                     Ok(Outcome::ConditionFalse(version)) => {
                         clients.answer(cx, origin, &Answer::condition_false(version));
                     }
-                    Err(error) => {
-                        let message = told(&error);
-                        let mut failure = failure_of(&error, &message);
-                        if begun {
-                            failure.status = Status::MAY_BE_APPLIED;
-                        }
-                        clients.answer(cx, origin, &Answer::Failure(failure));
-                    }
+                    Err(error) => error.with_answer(|answer| clients.answer(cx, origin, answer)),
                 }
             }
             Done::Scan(page) => {
@@ -122,25 +92,18 @@ impl Done {
             Done::Voted { from, vote } => replication.registers.voted(cx, from, vote),
             Done::Recalled(has_word) => replication.registers.recalled(cx, has_word),
             Done::Merged { origin, merged } => match (origin, merged) {
-                (Some((from, id)), Ok(())) => cx.acknowledge(from, id),
-                (Some((from, id)), Err(error)) => cx.refuse_write(from, id, &error),
+                (Some(PeerRequest { from, id }), Ok(())) => cx.acknowledge(from, id),
+                (Some(PeerRequest { from, id }), Err(error)) => cx.refuse_write(from, id, &error),
                 (None, _) => {}
             },
-            Done::ReplicaRead { from, id, want, as_of, is_primary, base, found } => {
-                replication.replica.read_done(
-                    cx,
-                    (from, id),
-                    want,
-                    (as_of, is_primary),
-                    &base,
-                    found,
-                );
+            Done::ReplicaRead { request, want, status, base, found } => {
+                replication.replica.read_done(cx, request, want, status, &base, found);
             }
-            Done::OwnWrite { own, outcome, begun, record } => {
-                replication.operations.own_write_done(cx, &own, outcome, begun, record, clients);
+            Done::OwnWrite { own, outcome, record } => {
+                replication.operations.own_write_done(cx, &own, outcome, record, clients);
             }
-            Done::OwnRead { op, as_of, is_primary, base, found } => {
-                replication.operations.own_read_done(cx, op, (as_of, is_primary), &base, found);
+            Done::OwnRead { op, status, base, found } => {
+                replication.operations.own_read_done(cx, op, status, &base, found);
             }
             Done::KeyBalloted { id, version, is_drawn } => {
                 replication.keys.balloted(id, version, is_drawn)

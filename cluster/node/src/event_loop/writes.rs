@@ -14,6 +14,7 @@ use annulus_net::wire::status::Status;
 use crate::context::Context;
 use crate::context::admission::Place;
 use crate::context::answer::{Answer, Responder};
+use crate::context::trace::{Step, Trace};
 use crate::context::writes::{Waiting, WriteOrigin};
 use crate::frontend::clients::Clients;
 use crate::replication::Replication;
@@ -34,7 +35,8 @@ pub(crate) fn answer_visible<D: Disk, R: Runtime>(
             break;
         }
         let Some(waiting) = cx.writes.waiting.pop_front() else { break };
-        let Waiting { applied, began, bytes, is_put, namespace, origin, trace, .. } = waiting;
+        let Waiting { applied, sample, namespace, origin, trace, .. } = waiting;
+        let began = sample.began;
         worked = true;
         let nanos = cx.now.nanos_since(began);
         cx.admission.came_through(Place::Log, nanos);
@@ -44,7 +46,7 @@ pub(crate) fn answer_visible<D: Disk, R: Runtime>(
         // are answered.
         if matches!(&origin, WriteOrigin::Request(origin) if origin.is_client()) {
             cx.watched.usage.get_mut().enter(namespace);
-            cx.count_write(began, bytes, is_put);
+            cx.count_write(sample);
         }
         let trace = if trace { trace_of_write(cx, &applied, began) } else { String::new() };
         let facts = cx.write_facts(&applied, &[], trace.as_bytes());
@@ -101,7 +103,10 @@ fn answer_write<D: Disk, R: Runtime>(
 ) {
     match origin {
         WriteOrigin::Request(origin) => clients.answer(cx, origin, answer),
-        WriteOrigin::Operation(op) => replication.local_done(cx, op, answer),
+        WriteOrigin::Operation(op) => replication.operations.own_part_done(cx, op, answer),
+        WriteOrigin::Proposal(id) => {
+            replication.keys.logged(cx, id, !matches!(answer, Answer::Failure(_)));
+        }
     }
 }
 
@@ -111,12 +116,14 @@ fn trace_of_write<D: Disk, R: Runtime>(
     began: Instant,
 ) -> String {
     let window = cx.store.durability_window_ms();
-    serde_json::json!({ "steps": [
-        { "step": "stamp", "timestamp": applied.timestamp.0, "sequence": applied.dot.sequence },
-        { "step": "log", "record": applied.lsn.0,
-          "synced": window == 0, "sync_window_ms": window },
-        { "step": "memtable" },
-        { "step": "answer", "microseconds": cx.now.nanos_since(began) / 1000 },
-    ]})
-    .to_string()
+    let mut trace = Trace::begun(began);
+    let (timestamp, sequence) = (applied.timestamp.0, applied.dot.sequence);
+    trace.add_untimed(Step::Stamp { node: None, timestamp, sequence });
+    trace.add_untimed(Step::Log {
+        record: applied.lsn.0,
+        synced: window == 0,
+        sync_window_ms: window,
+    });
+    trace.add_untimed(Step::Memtable);
+    trace.end(cx.now)
 }

@@ -719,7 +719,7 @@ impl Schema {
     ) -> Result<(), Refusal> {
         self.check_level("users need")?;
         let user = User { name: name.to_owned(), secrets: vec![secret], rights };
-        user.check().map_err(Refusal::Invalid)?;
+        user.check()?;
         self.users.retain(|user| !user.is_over(now));
         if self.users.len() >= USERS_MAX {
             return Err(Refusal::State(format!("there are {USERS_MAX} users already")));
@@ -741,7 +741,7 @@ impl Schema {
         if added.is_empty() {
             return Ok(());
         }
-        added.iter().try_for_each(User::check).map_err(Refusal::Invalid)?;
+        added.iter().try_for_each(User::check)?;
         let mut users = [self.users.clone(), added].concat();
         if users.len() > USERS_MAX {
             return Err(Refusal::State(format!("a cluster has at most {USERS_MAX} users")));
@@ -778,7 +778,7 @@ impl Schema {
     pub fn set_user_rights(&mut self, name: &str, rights: Rights) -> Result<(), Refusal> {
         let index = self.user_index(name)?;
         let user = User { rights, ..self.users[index].clone() };
-        user.check().map_err(Refusal::Invalid)?;
+        user.check()?;
         self.users[index] = user;
         self.generation += 1;
         Ok(())

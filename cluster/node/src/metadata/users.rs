@@ -12,7 +12,7 @@ use annulus_net::login::{Credential, Login, SECRET_SIZE, is_user_name};
 use serde::Serialize;
 use sha2::{Digest as _, Sha256};
 
-use crate::metadata::namespaces::Schema;
+use crate::metadata::namespaces::{Refusal, Schema};
 use crate::metadata::secret::ClusterSecret;
 
 /// Name of the user who always exists, with all rights.
@@ -180,21 +180,25 @@ impl User {
     }
 
     /// The first rule that it breaks.
-    pub(crate) fn check(&self) -> Result<(), String> {
+    pub(crate) fn check(&self) -> Result<(), Refusal> {
         if !is_user_name(&self.name) || self.name == OPERATOR {
             let name = self.name.escape_debug();
-            return Err(format!(
+            return Err(Refusal::Invalid(format!(
                 "`{name}` is no name for a user: 1 to 64 letters, digits, `-`, `_` or `.`, and not `{OPERATOR}`"
-            ));
+            )));
         }
         if self.rights.namespaces.len() > RIGHTS_MAX {
-            return Err(format!("a user has rights on at most {RIGHTS_MAX} single namespaces"));
+            return Err(Refusal::Invalid(format!(
+                "a user has rights on at most {RIGHTS_MAX} single namespaces"
+            )));
         }
         let bits = self.rights.namespaces.values().fold(self.rights.everywhere, |all, it| all | it);
         let are_known = bits & !right::ALL == 0 && self.rights.cluster & !cluster_right::ALL == 0;
         match are_known && (1..=SECRETS_MAX).contains(&self.secrets.len()) {
             true => Ok(()),
-            false => Err("a user has unknown rights, or a wrong number of secrets".to_owned()),
+            false => Err(Refusal::Invalid(
+                "a user has unknown rights, or a wrong number of secrets".to_owned(),
+            )),
         }
     }
 

@@ -17,17 +17,16 @@ mod read;
 pub(crate) mod relay;
 pub(crate) mod scan;
 mod targets;
-pub(crate) mod trace;
+
 pub(crate) mod write;
 
 use std::rc::Rc;
 
 use annulus_cluster::NodeId;
-use annulus_cluster::anti_entropy::PeerShard;
-use annulus_cluster::coordinator::{Defaults, OpId, OtherReplicas, Requirement, Scope, Standing};
+use annulus_cluster::coordinator::{Defaults, OtherReplicas, Requirement, Scope, Standing};
 use annulus_cluster::message::FORWARD_HOPS_MAX;
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{Instant, PartitionId, Timestamp, Token};
+use annulus_engine::model::{Instant, Timestamp, Token};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Mutation;
 use annulus_net::wire::fields::{Condition, Level};
@@ -37,13 +36,13 @@ use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
 use crate::context::Context;
-use crate::context::answer::Answer;
+use crate::context::answer::{Answer, PeerRequest};
 use crate::context::local::Asked;
 use crate::context::reply::Target;
 use crate::context::view::View;
 use crate::metadata::namespaces::{Availability, Mode, Namespace};
 use crate::replication::Replication;
-use crate::replication::linearizable::Keys;
+use crate::replication::coordinator::forward::{ForwardRequest, Route};
 use crate::replication::truncation::coordinate_truncated;
 
 /// Retry delay for clients while this node has had no contact since its start, in milliseconds.
@@ -100,17 +99,6 @@ fn needs_others(request: &Request<'_>) -> bool {
     levels.iter().any(|level| matches!(level, Level::Count(2..)))
 }
 
-/// Refuses a request before anything was done for it.
-pub(super) fn refuse<D: Disk, R: Runtime>(
-    cx: &Context<D, R>,
-    target: Target<'_, '_>,
-    failure: Failure<'_>,
-) {
-    let answer = Answer::Failure(failure);
-    cx.count_failure(&answer);
-    target.answer(&answer);
-}
-
 /// The actual number of replicas, and the namespace's defaults for requests that give no level.
 pub(super) fn defaults<D: Disk, R: Runtime>(
     cx: &Context<D, R>,
@@ -150,7 +138,7 @@ impl Replication {
         &self,
         cx: &Context<D, R>,
         request: &Request<'_>,
-    ) -> Option<(NodeId, PartitionId)> {
+    ) -> Option<Route> {
         let topology = &cx.network.topology;
         if topology.is_alone() || !is_conditional(request) {
             return None;
@@ -165,7 +153,7 @@ impl Replication {
         };
         let partition = request.token().partition(cx.map.partition_bits());
         let first = *topology.replicas(partition).iter().find(is_up)?;
-        (first != own).then_some((first, partition))
+        (first != own).then_some(Route { node: first, partition })
     }
 
     /// Lets a replica of the key coordinate the request.
@@ -173,30 +161,17 @@ impl Replication {
         &mut self,
         cx: &mut Context<D, R>,
         target: Target<'_, '_>,
-        to: (NodeId, PartitionId),
+        to: Route,
         deadline: Instant,
         hops: u8,
         request: &Request<'_>,
     ) {
         let mut body = Vec::with_capacity(request.size());
         request.for_any_receiver().encode(&mut body);
-        let (how, origin) = ((request.opcode(), hops), target.defer());
-        if let Err(origin) = self.forwards.forward(cx, to, how, body, deadline, origin) {
+        let request = ForwardRequest { opcode: request.opcode(), hops, body };
+        if let Err(origin) = self.forwards.forward(cx, to, request, deadline, target.defer()) {
             let what = "the key's replica cannot take more";
             self.forwards.refuse_later(origin, Status::BUSY, what);
-        }
-    }
-
-    /// This shard's own part of a write has ended.
-    pub(crate) fn local_done<D: Disk, R: Runtime>(
-        &mut self,
-        cx: &mut Context<D, R>,
-        op: OpId,
-        answer: &Answer<'_>,
-    ) {
-        match Keys::is_key_id(op.0) {
-            true => self.keys.logged(cx, op.0, !matches!(answer, Answer::Failure(_))),
-            false => self.operations.own_part_done(cx, op, answer),
         }
     }
 
@@ -220,7 +195,7 @@ impl Replication {
             Request::Put(_) | Request::Delete(_) => self.gossip.clock.refusal(),
         };
         if let Some(failure) = clock.filter(|_| hops == 0 || hops >= FORWARD_HOPS_MAX) {
-            return refuse(cx, target, failure);
+            return cx.refuse(target, failure);
         }
         let is_fit = replicas.contains(&own)
             && clock.is_none()
@@ -239,12 +214,13 @@ impl Replication {
         let to = if is_here { Some(own) } else { first.or(other) };
         match to {
             Some(replica) if replica != own && hops < FORWARD_HOPS_MAX => {
-                self.send_to(cx, target, (replica, partition), deadline, hops, request);
+                let to = Route { node: replica, partition };
+                self.send_to(cx, target, to, deadline, hops, request);
             }
             _ if !is_fit => {
                 let what = "no replica of the key can be reached that may answer for it";
                 let failure = Failure::new(Status::UNAVAILABLE, what).retry_after(100);
-                refuse(cx, target, failure);
+                cx.refuse(target, failure);
             }
             _ if self.operations.is_in_vain(cx, deadline) => cx.refuse_in_vain(target),
             _ => {
@@ -257,7 +233,7 @@ impl Replication {
     pub(in crate::replication) fn execute_forwarded<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        (from, id): (PeerShard, u64),
+        PeerRequest { from, id }: PeerRequest,
         deadline: Instant,
         hops: u8,
         operation: &Request<'_>,
@@ -283,7 +259,7 @@ impl Replication {
         match cx.network.topology.is_alone() {
             true => cx.store.complete_up_to(cx.wall),
             false => {
-                cx.standing(&self.replica.tracking, token.partition(cx.map.partition_bits())).0
+                cx.standing(&self.replica.tracking, token.partition(cx.map.partition_bits())).as_of
             }
         }
     }
@@ -336,14 +312,14 @@ impl Replication {
         };
         if topology.node(topology.own()).is_none() || topology.is_replaced() {
             let what = "this node is no member any more, or is being replaced: ask another";
-            return refuse(cx, target, Failure::new(Status::UNAVAILABLE, what));
+            return cx.refuse(target, Failure::new(Status::UNAVAILABLE, what));
         }
         if topology.nodes().len() > 1
             && self.settings.may_be_replaced(cx.now, cx.schema.generation())
         {
             let what = "this node has just started and has received no message from another node";
             let failure = Failure::new(Status::UNAVAILABLE, what).retry_after(ALONE_PAUSE_MS);
-            return refuse(cx, target, failure);
+            return cx.refuse(target, failure);
         }
         // A node whose clock is off assigns no timestamp: a request that another node has forwarded goes to
         // another replica.
@@ -352,7 +328,7 @@ impl Replication {
             Request::Put(_) | Request::Delete(_) => self.gossip.clock.refusal(),
         };
         if let Some(failure) = clock.filter(|_| hops == 0 || hops >= FORWARD_HOPS_MAX) {
-            return refuse(cx, target, failure);
+            return cx.refuse(target, failure);
         }
         // A replica that may lack its own writes must not write a version vector that covers them.
         let is_siblings = namespace.mode == Mode::Siblings && !matches!(request, Request::Get(_));
@@ -366,15 +342,16 @@ impl Replication {
             self.operations.coordinator.health().order(cx.now, &mut order);
             let is_up = |node: &&NodeId| self.accepts_forwards(cx.now, **node);
             if let Some(replica) = order.iter().find(is_up).copied() {
-                return self.send_to(cx, target, (replica, partition), deadline, hops, request);
+                let to = Route { node: replica, partition };
+                return self.send_to(cx, target, to, deadline, hops, request);
             }
             if let Some(failure) = clock {
-                return refuse(cx, target, failure);
+                return cx.refuse(target, failure);
             }
             if must_not {
                 let what = "no replica of the key can take a write now";
                 let failure = Failure::new(Status::UNAVAILABLE, what).retry_after(100);
-                return refuse(cx, target, failure);
+                return cx.refuse(target, failure);
             }
         }
         let scope = scope_of(namespace, request);
@@ -386,7 +363,7 @@ impl Replication {
         let counted = sets.first().map_or(replicas, Vec::as_slice);
         let requirement = match needed(cx, counted) {
             Ok(requirement) => requirement,
-            Err(refusal) => return refuse(cx, target, refusal.into()),
+            Err(refusal) => return cx.refuse(target, refusal.into()),
         };
         let fallbacks = match requirement.sloppy && topology.nodes().len() > replicas.len() {
             true => self.fallbacks.of(&topology, partition, scope),
@@ -405,7 +382,7 @@ impl Replication {
         for replicas in other_sets {
             match needed(cx, replicas) {
                 Ok(requirement) => other.push(OtherReplicas { replicas, requirement }),
-                Err(refusal) => return refuse(cx, target, refusal.into()),
+                Err(refusal) => return cx.refuse(target, refusal.into()),
             }
         }
         let data_centres = sets.len().saturating_sub(1);
@@ -421,14 +398,14 @@ impl Replication {
                     .read_replicas(cx, replica, forwards, target, deadline, get, plan);
             }
             Ok(Asked::Write(write)) => write,
-            Err(failure) => return refuse(cx, target, failure),
+            Err(failure) => return cx.refuse(target, failure),
         };
         if is_alone {
             return cx.write(target, deadline, &write);
         }
         let (mutation, context) = match cx.mutation(&write) {
             Ok(mutation) => mutation,
-            Err(failure) => return refuse(cx, target, failure),
+            Err(failure) => return cx.refuse(target, failure),
         };
         let mutation = Mutation { context: context.as_ref(), ..mutation };
         let (replica, flags) = (&mut self.replica, write.options.flags);

@@ -31,7 +31,7 @@ use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::coordinator::Moment;
 use annulus_cluster::linearizable::{
-    Ended, Goal, Head, Kept, KeyOp, Memory, Promises, Recent, Shown, Step, Version, value,
+    Ended, Goal, Head, Kept, KeyOp, Promises, Recent, Step, Version, value,
 };
 use annulus_cluster::message::{KeyAsk, KeyResult, Want, WriteResult};
 use annulus_engine::disk::Disk;
@@ -44,12 +44,10 @@ use crate::context::admission::Place;
 use crate::context::answer::{Origin, Responder};
 use crate::context::done::{Done, KeyRead};
 use crate::context::late::{LateRecords, Wanted};
-use crate::replication::coordinator::trace::Trace;
+use crate::context::trace::{self, Subject, Trace};
+use crate::replication::ids::WriteId;
 pub use crate::replication::linearizable::answer::with_client_record;
-use crate::replication::linearizable::serve::Said;
-
-/// Marks the request ids of these operations; the coordinator's ids never have this bit.
-const KEY_ID: u64 = 1 << 63;
+use crate::replication::linearizable::serve::{Contents, Said};
 
 /// For how long after its start an operation is resumed while its partition moves, in nanoseconds.
 const RESUMING_NANOS_MAX: u64 = 3_000_000_000;
@@ -147,13 +145,8 @@ impl Keys {
             mending: BTreeMap::new(),
             steps: Vec::new(),
             bytes: 0,
-            next_id: first_id | KEY_ID,
+            next_id: WriteId::first_linearizable(first_id),
         }
-    }
-
-    /// Whether a request id belongs to these operations.
-    pub(super) fn is_key_id(id: u64) -> bool {
-        id & KEY_ID != 0
     }
 
     pub(super) fn next_timeout(&self) -> Option<Instant> {
@@ -264,8 +257,8 @@ impl Keys {
     ) {
         let own = cx.network.topology.own();
         match said {
-            Said::Shown(shown, memory, record) => {
-                self.showed(cx, own, id, ballot, (shown, memory), Some(record));
+            Said::Shown(contents, record) => {
+                self.showed(cx, own, id, ballot, contents, Some(record));
             }
             Said::Conflict(seen) => self.promised_to_another(cx.moment(), own, id, ballot, seen),
             Said::Refused => self.replica_failed(cx, own, id),
@@ -314,7 +307,7 @@ impl Keys {
         ballot: Timestamp,
         seen: Timestamp,
     ) {
-        self.note(id, |trace| trace.failed(moment.now, from, "promised to another"));
+        self.note(id, |trace| trace.add(moment.now, trace::Step::Conflict { node: from.0 }));
         self.tell(id, |machine, out| machine.refused(moment, from, ballot, seen, out));
     }
 
@@ -379,11 +372,11 @@ impl Keys {
         from: NodeId,
         id: u64,
         ballot: Timestamp,
-        (shown, memory): (Shown, Memory),
+        Contents { shown, memory }: Contents,
         whole: Option<Option<Record>>,
     ) {
         let moment = cx.moment();
-        let what = if whole.is_some() { "record" } else { "head" };
+        let what = if whole.is_some() { Subject::Record } else { Subject::Head };
         let found = Some(shown.head.is_some());
         self.note(id, |trace| trace.replied(moment.now, from, what, Timestamp::ZERO, found));
         let shown = (shown, memory, whole.is_some());
@@ -408,7 +401,7 @@ impl Keys {
         self.note(id, |trace| match result {
             WriteResult::Durable => trace.acked(moment.now, from, true),
             WriteResult::Accepted(_) | WriteResult::Refused(..) => {
-                trace.failed(moment.now, from, "refused");
+                trace.add(moment.now, trace::Step::Refused { node: from.0 });
             }
         });
         self.tell(id, |machine, out| match result {
@@ -423,7 +416,7 @@ impl Keys {
     }
 
     /// The proposal is visible on this shard, or its log failed.
-    pub(super) fn logged<D: Disk, R: Runtime>(
+    pub(crate) fn logged<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         id: u64,

@@ -17,18 +17,18 @@ use annulus_net::wire::response::Failure;
 use annulus_net::wire::scan::Scan;
 use annulus_net::wire::status::Status;
 
-use crate::context::answer::{Answer, Origin, Responder};
+use crate::context::answer::{Answer, Origin, PeerRequest, Responder};
 use crate::context::links::Lane;
 use crate::context::view::View;
 use crate::context::{Context, Peer};
 use crate::replication::Replication;
 use crate::replication::coordinator::scan::start_scan;
 use crate::replication::early::{self, Early, EarlyRequest};
-use crate::replication::linearizable::{Keys, serve};
+use crate::replication::ids::{PageId, WriteId};
+use crate::replication::linearizable::serve;
 use crate::replication::rebalance::split;
 use crate::replication::settings::follow_address;
 use crate::replication::streaming::catch_up;
-use crate::replication::streaming::repair::is_repair_id;
 use crate::replication::truncation::note_announcement;
 
 impl Replication {
@@ -43,7 +43,7 @@ impl Replication {
     ) {
         cx.metrics.borrow_mut().counters.peer_messages += 1;
         let may_wait = self.early.has_room();
-        if let Some(early) = self.dispatch(cx, (from, life), envelope, may_wait, clients) {
+        if let Some(early) = self.dispatch(cx, from, life, envelope, may_wait, clients) {
             let until = cx.now.after_nanos(early.wait_nanos);
             self.early.push(EarlyRequest { from, life, envelope: envelope.to_vec(), until });
         }
@@ -57,8 +57,8 @@ impl Replication {
     ) -> bool {
         let mut worked = false;
         for request in self.early.take_due(cx.now) {
-            let (sender, may_wait) = ((request.from, request.life), cx.now < request.until);
-            match self.dispatch(cx, sender, &request.envelope, may_wait, clients) {
+            let (from, may_wait) = (request.from, cx.now < request.until);
+            match self.dispatch(cx, from, request.life, &request.envelope, may_wait, clients) {
                 Some(_) => self.early.push(request),
                 None => worked = true,
             }
@@ -70,7 +70,8 @@ impl Replication {
     fn dispatch<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        (from, life): (PeerShard, u64),
+        from: PeerShard,
+        life: u64,
         envelope: &[u8],
         may_wait: bool,
         clients: &mut impl Responder,
@@ -124,17 +125,15 @@ impl Replication {
             }
             relay @ PeerMessage::Relay { .. } => self.replica.take_relay(cx, from, &relay),
             PeerMessage::Read { id, token, namespace, key, want, .. } => {
-                self.replica.read(cx, from, id, (token, namespace, key), want);
+                self.replica.read(cx, PeerRequest { from, id }, token, namespace, key, want);
             }
             PeerMessage::Forward { .. } => {
                 return self.carry_out_forwarded(cx, from, &message, may_wait, clients);
             }
-            PeerMessage::WriteDone { id, result } if Keys::is_key_id(id) => {
-                self.keys.accepted(cx, from.node, id, result);
-            }
-            PeerMessage::WriteDone { id, result } => {
-                self.operations.write_done(cx, from.node, id, result)
-            }
+            PeerMessage::WriteDone { id, result } => match WriteId::decode(id) {
+                WriteId::Replicated(op) => self.operations.write_done(cx, from.node, op, result),
+                WriteId::Linearizable(id) => self.keys.accepted(cx, from.node, id, result),
+            },
             PeerMessage::ReadDone { id, result } => {
                 self.operations.read_done(cx, from.node, id, &result)
             }
@@ -163,7 +162,8 @@ impl Replication {
                 self.keys.said(cx, from.node, id, ballot, &result);
             }
             PeerMessage::KeyAccept { id, epoch, until, record } => {
-                serve::accept(cx, &self.keys.promises, from, (id, epoch), &record, until);
+                let request = PeerRequest { from, id };
+                serve::accept(cx, &self.keys.promises, request, epoch, &record, until);
             }
             PeerMessage::Room { is_left } => {
                 self.operations.coordinator.health_mut().set_room(cx.now, from.node, is_left)
@@ -204,15 +204,15 @@ impl Replication {
                 }
             }
             PeerMessage::Sync { .. } => catch_up::serve(cx, from, message),
-            PeerMessage::SyncPage { id, .. } if is_repair_id(*id) => {
-                self.repair.take_page(cx, from, message, raw);
-            }
-            PeerMessage::SyncPage { id, .. } if self.rebuild.awaits(*id) => {
-                self.rebuild.take_page(cx, from, message, raw);
-            }
-            PeerMessage::SyncPage { .. } => {
-                self.catch_up.take_page(cx, &mut self.replica.tracking, from, message, raw)
-            }
+            PeerMessage::SyncPage { id, .. } => match PageId::decode(*id) {
+                PageId::Repair(id) => self.repair.take_page(cx, from, id, message, raw),
+                PageId::Session(id) if self.rebuild.awaits(id) => {
+                    self.rebuild.take_page(cx, from, message, raw);
+                }
+                PageId::Session(_) => {
+                    self.catch_up.take_page(cx, &mut self.replica.tracking, from, message, raw);
+                }
+            },
             PeerMessage::Settings { client, peer, generation, schema } => {
                 note_announcement(cx, *generation, schema);
                 self.settings.take(cx, from, client, *generation, schema);
@@ -326,7 +326,8 @@ impl Replication {
                         return Some(Early::of(message));
                     }
                     Ok(operation) => {
-                        self.execute_forwarded(cx, (from, id), deadline, hops, &operation);
+                        let request = PeerRequest { from, id };
+                        self.execute_forwarded(cx, request, deadline, hops, &operation);
                         return None;
                     }
                     Err(refusal) => refusal.into(),

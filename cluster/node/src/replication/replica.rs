@@ -10,19 +10,17 @@ use annulus_cluster::linearizable::value;
 use annulus_cluster::message::{PeerMessage, ReadResult, Reason, Want, WriteResult};
 use annulus_engine::Error;
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{
-    Instant, Kind, NamespaceId, Record, RecordRef, Timestamp, Token, VersionVector,
-};
+use annulus_engine::model::{Instant, Kind, NamespaceId, Record, RecordRef, Token, VersionVector};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{Applied, Found, MergedIn, Probe, Shard};
 use annulus_net::wire::status::Status;
 
-use crate::context::answer::Origin;
+use crate::context::answer::{Origin, PeerRequest};
 use crate::context::done::Done;
 use crate::context::links::Lane;
 use crate::context::reply::failure_of;
-use crate::context::view::View;
-use crate::context::writes::{Waiting, WriteOrigin};
+use crate::context::view::{ReplicaStatus, View};
+use crate::context::writes::{Waiting, WriteOrigin, WriteSample};
 use crate::context::{Context, TASKS_MAX};
 use crate::metadata::namespaces::{Mode, Namespace, Schema};
 use crate::replication::hints::{Hint, Hints, QuotaFull};
@@ -48,7 +46,7 @@ impl Replica {
         deadline: Instant,
         record: &RecordRef<'_>,
     ) {
-        let origin = (id != 0).then_some(Origin::Replica { from, id });
+        let origin = (id != 0).then_some(PeerRequest { from, id });
         let mode = match cx.check_written_record(from.node, record) {
             // Registers have messages of their own.
             Ok(Mode::Linearizable) => {
@@ -73,7 +71,7 @@ impl Replica {
         &mut self,
         cx: &mut Context<D, R>,
         mode: Mode,
-        origin: Option<Origin>,
+        origin: Option<PeerRequest>,
         deadline: Instant,
         record: &RecordRef<'_>,
         hint: Option<Hint>,
@@ -115,12 +113,11 @@ impl Replica {
     fn merge_blind<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        origin: Option<Origin>,
+        origin: Option<PeerRequest>,
         deadline: Instant,
         record: &RecordRef<'_>,
         hint: Option<Hint>,
     ) {
-        let bytes = record.key.len() + record.value.len();
         match cx.store.merge_in(record, cx.wall) {
             Ok(MergedIn::Applied(lsn)) => {
                 self.hints.keep(hint);
@@ -129,21 +126,21 @@ impl Replica {
                     applied,
                     deadline,
                     not_before: cx.now,
-                    began: cx.now,
-                    bytes,
-                    is_put: record.kind == Kind::Put,
+                    sample: WriteSample::of_record(cx.now, record),
                     namespace: record.namespace,
-                    origin: origin.map(WriteOrigin::Request),
+                    origin: origin.map(|PeerRequest { from, id }| {
+                        WriteOrigin::Request(Origin::Replica { from, id })
+                    }),
                     trace: false,
                 });
             }
             Ok(MergedIn::Duplicate) => {
-                if let Some(Origin::Replica { from, id }) = origin {
+                if let Some(PeerRequest { from, id }) = origin {
                     cx.acknowledge(from, id);
                 }
             }
             Err(error) => {
-                if let Some(Origin::Replica { from, id }) = origin {
+                if let Some(PeerRequest { from, id }) = origin {
                     cx.refuse_write(from, id, &error);
                 }
             }
@@ -153,14 +150,14 @@ impl Replica {
     fn merge_state<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        origin: Option<Origin>,
+        origin: Option<PeerRequest>,
         record: &RecordRef<'_>,
         hint: Option<Hint>,
     ) {
         if cx.tasks.len() < TASKS_MAX {
             self.hints.keep(hint);
         }
-        let Some(Origin::Replica { from, id }) = origin else {
+        let Some(PeerRequest { from, id }) = origin else {
             // Read repair: no reply; the next announcement shows whether it succeeded.
             let (shard, record) = (cx.store.clone(), record.to_owned());
             let token = cx.merge_token();
@@ -184,25 +181,27 @@ impl Replica {
                 Err(error) => Err(error),
             };
             drop(token);
-            Done::Merged { origin: Some((from, id)), merged }
+            Done::Merged { origin, merged }
         });
     }
 
     pub(super) fn read<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        from: PeerShard,
-        id: u64,
-        (token, namespace, key): (Token, NamespaceId, &[u8]),
+        request: PeerRequest,
+        token: Token,
+        namespace: NamespaceId,
+        key: &[u8],
         want: Want,
     ) {
+        let PeerRequest { from, id } = request;
         let partition = token.partition(cx.map.partition_bits());
-        let (as_of, is_primary) = cx.standing(&self.tracking, partition);
+        let status = cx.standing(&self.tracking, partition);
         let (shard, outbox) = (&cx.store, &mut cx.network.outbox);
         let probe = shard.probe(token, namespace, key, |found| {
             let found = found.map(|record| shown(shard, &record));
             let record = found.as_ref().map(Shown::as_ref);
-            let result = read_result(record.as_ref(), want, as_of, is_primary);
+            let result = read_result(record.as_ref(), want, status);
             outbox.post(from, Lane::Foreground, &PeerMessage::ReadDone { id, result });
         });
         match probe {
@@ -215,7 +214,7 @@ impl Replica {
                 let (shard, base) = (cx.store.clone(), cx.store.base(token));
                 cx.spawn(async move {
                     let found = read.finish(&shard).await;
-                    Done::ReplicaRead { from, id, want, as_of, is_primary, base, found }
+                    Done::ReplicaRead { request, want, status, base, found }
                 });
             }
         }
@@ -225,9 +224,9 @@ impl Replica {
     pub(crate) fn read_done<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        (from, id): (PeerShard, u64),
+        PeerRequest { from, id }: PeerRequest,
         want: Want,
-        (as_of, is_primary): (Timestamp, bool),
+        status: ReplicaStatus,
         base: &VersionVector,
         found: Result<Found, Error>,
     ) {
@@ -238,7 +237,7 @@ impl Replica {
         };
         let record = record.as_ref().map(Shown::as_ref);
         let result = match &found {
-            Ok(_) => read_result(record.as_ref(), want, as_of, is_primary),
+            Ok(_) => read_result(record.as_ref(), want, status),
             Err(Error::Corrupt { .. }) => ReadResult::Unknown,
             Err(error) => ReadResult::Refused(failure_of(error, "").status.0),
         };
@@ -310,8 +309,7 @@ pub(super) fn shown_by<'a, D: Disk, R: Runtime>(
 fn read_result<'a>(
     found: Option<&RecordRef<'a>>,
     want: Want,
-    as_of: Timestamp,
-    is_primary: bool,
+    ReplicaStatus { as_of, is_primary }: ReplicaStatus,
 ) -> ReadResult<'a> {
     match want {
         Want::Full => ReadResult::Full { as_of, is_primary, record: found.copied() },

@@ -44,7 +44,6 @@ use crate::metadata::member_commands::ADOPT;
 use crate::metadata::namespaces::{FILE_NAME, Namespace, Schema};
 use crate::replication::Replication;
 use crate::replication::consensus::SPREAD_NANOS;
-use crate::replication::coordinator::refuse;
 use crate::replication::coordinator::scan::read_page;
 
 /// How long requests are held for a node that does not reply, in nanoseconds: half of the drivers' default timeout.
@@ -346,7 +345,7 @@ pub(super) fn coordinate_truncated<D: Disk, R: Runtime>(
     let schema = Rc::clone(&cx.schema);
     let Some(namespace) = schema.resolve(namespace) else {
         cx.watched.usage.get_mut().leave();
-        return refuse(cx, target, no_namespace());
+        return cx.refuse(target, no_namespace());
     };
     replication.coordinate_in(cx, target, deadline, hops, &request, namespace);
 }

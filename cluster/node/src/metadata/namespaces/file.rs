@@ -36,7 +36,7 @@ use annulus_engine::checksum;
 use annulus_engine::disk::Disk;
 use annulus_engine::error::{Error, Result};
 use annulus_engine::model::NamespaceId;
-use annulus_net::wire::codec::Reader as MapReader;
+use annulus_net::wire::codec::Reader;
 
 use crate::durable::{read_from, replace_on};
 use crate::metadata::compression::Compression;
@@ -201,7 +201,7 @@ impl Schema {
         let map = match map {
             [] => None,
             bytes => {
-                let mut reader = MapReader::new(bytes);
+                let mut reader = Reader::new(bytes);
                 let map = ClusterMap::decode(&mut reader).and_then(|map| {
                     reader.finish()?;
                     Ok(map)
@@ -209,10 +209,10 @@ impl Schema {
                 Some(map.map_err(|rule| corrupt(HEADER_SIZE + body.len(), rule.0))?)
             }
         };
-        let mut reader = Reader { bytes: body, at: 0 };
+        let mut reader = Reader::new(body);
         let mut namespaces: Vec<Namespace> = Vec::new();
         for _ in 0..u32_at(28) {
-            let at = HEADER_SIZE + reader.at;
+            let at = HEADER_SIZE + body.len() - reader.remaining();
             let namespace = decode_entry(&mut reader)
                 .ok_or_else(|| corrupt(at, "a namespace is cut off or has an unknown value"))?;
             check(&namespace).map_err(|refusal| corrupt(at, &refusal.to_string()))?;
@@ -244,7 +244,7 @@ impl Schema {
             return Err(corrupt(51, "the id ranges do not match the namespaces"));
         }
         let has_default = schema.resolve(NamespaceId(0)).is_some_and(|it| it.name == DEFAULT_NAME);
-        if !has_default || reader.at != body.len() {
+        if !has_default || reader.remaining() != 0 {
             return Err(corrupt(
                 HEADER_SIZE,
                 "the default namespace is missing, or bytes are left",
@@ -280,14 +280,14 @@ impl Schema {
 }
 
 fn decode_entry(reader: &mut Reader<'_>) -> Option<Namespace> {
-    let id = NamespaceId(u32::from_le_bytes(reader.take()?));
-    let ttl_ms = u64::from_le_bytes(reader.take()?);
-    let [n, w, r, mode, availability, compression, name_len, dc_count] = reader.take()?;
-    let name = reader.text(name_len)?;
+    let id = NamespaceId(u32::from_le_bytes(reader.array().ok()?));
+    let ttl_ms = u64::from_le_bytes(reader.array().ok()?);
+    let [n, w, r, mode, availability, compression, name_len, dc_count] = reader.array().ok()?;
+    let name = decode_text(reader, name_len)?;
     let mut dc = BTreeMap::new();
     for _ in 0..dc_count {
-        let [len, copies] = reader.take()?;
-        if dc.insert(reader.text(len)?, copies).is_some() {
+        let [len, copies] = reader.array().ok()?;
+        if dc.insert(decode_text(reader, len)?, copies).is_some() {
             return None;
         }
     }
@@ -320,7 +320,7 @@ fn decode_entry(reader: &mut Reader<'_>) -> Option<Namespace> {
 }
 
 fn decode_id_range(reader: &mut Reader<'_>) -> Option<IdRange> {
-    let mut number = || reader.take().map(u32::from_le_bytes);
+    let mut number = || reader.array().ok().map(u32::from_le_bytes);
     Some(IdRange { start: number()?, end: number()?, current: NamespaceId(number()?) })
 }
 
@@ -340,21 +340,6 @@ fn count_u32(count: usize) -> u32 {
     u32::try_from(count).expect("checked against a limit below 2^32")
 }
 
-struct Reader<'a> {
-    bytes: &'a [u8],
-    at: usize,
-}
-
-impl Reader<'_> {
-    fn take<const N: usize>(&mut self) -> Option<[u8; N]> {
-        let found = *self.bytes.get(self.at..)?.first_chunk::<N>()?;
-        self.at += N;
-        Some(found)
-    }
-
-    fn text(&mut self, len: u8) -> Option<String> {
-        let bytes = self.bytes.get(self.at..)?.get(..usize::from(len))?;
-        self.at += bytes.len();
-        String::from_utf8(bytes.to_vec()).ok()
-    }
+fn decode_text(reader: &mut Reader<'_>, len: u8) -> Option<String> {
+    String::from_utf8(reader.bytes(usize::from(len)).ok()?.to_vec()).ok()
 }

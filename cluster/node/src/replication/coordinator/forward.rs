@@ -37,20 +37,28 @@ const SWEEP_NANOS: u64 = 5_000_000;
 pub(crate) type Told = (Status, Vec<u8>);
 pub(in crate::replication) type Telling = oneshot::Receiver<Told>;
 
+/// The shard of `node` that has `partition`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Route {
+    pub(crate) node: NodeId,
+    pub(crate) partition: PartitionId,
+}
+
+/// An encoded request for another node.
+#[derive(Debug)]
+pub(in crate::replication) struct ForwardRequest {
+    pub(in crate::replication) opcode: Opcode,
+    /// How often it was forwarded so far.
+    pub(in crate::replication) hops: u8,
+    pub(in crate::replication) body: Vec<u8>,
+}
+
 /// Where a request went.
 #[derive(Debug)]
 struct Destination {
-    node: NodeId,
-    partition: PartitionId,
+    route: Route,
     /// Set for reads, which are sent to another replica if this one is lost.
-    read: Option<Read>,
-}
-
-#[derive(Debug)]
-struct Read {
-    opcode: Opcode,
-    hops: u8,
-    body: Vec<u8>,
+    read: Option<ForwardRequest>,
 }
 
 /// Forwarded requests, and those that are refused instead.
@@ -112,7 +120,7 @@ impl Forwards {
         command: &str,
         arguments: &str,
     ) -> Option<Telling> {
-        let to = (node, cx.map.first_partition());
+        let to = Route { node, partition: cx.map.first_partition() };
         self.send_command(cx, to, deadline, Admin { command, json: arguments })
     }
 
@@ -120,14 +128,15 @@ impl Forwards {
     fn send_command<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        to: (NodeId, PartitionId),
+        to: Route,
         deadline: Instant,
         command: Admin<'_>,
     ) -> Option<Telling> {
         let (sender, receiver) = oneshot::channel();
         let mut body = Vec::new();
         Outgoing::Admin(command).encode(&mut body);
-        self.forward(cx, to, (Opcode::Admin, 0), body, deadline, Origin::Task(sender)).ok()?;
+        let request = ForwardRequest { opcode: Opcode::Admin, hops: 0, body };
+        self.forward(cx, to, request, deadline, Origin::Task(sender)).ok()?;
         Some(receiver)
     }
 
@@ -141,7 +150,8 @@ impl Forwards {
                 let shared = first.max(own_first);
                 if shared < end.min(own_end) {
                     let command = Admin { command: STOPPING, json: "{}" };
-                    self.send_command(cx, (node, PartitionId(shared)), deadline, command);
+                    let to = Route { node, partition: PartitionId(shared) };
+                    self.send_command(cx, to, deadline, command);
                 }
             }
         }
@@ -168,14 +178,15 @@ impl Forwards {
     pub(in crate::replication) fn forward<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        (to, partition): (NodeId, PartitionId),
-        (opcode, hops): (Opcode, u8),
-        body: Vec<u8>,
+        route: Route,
+        request: ForwardRequest,
         deadline: Instant,
         origin: Origin,
     ) -> Result<(), Origin> {
-        let now = cx.now;
-        let Some(target) = cx.network.peer_shard(to, partition) else { return Err(origin) };
+        let (now, opcode, hops) = (cx.now, request.opcode, request.hops);
+        let Some(target) = cx.network.peer_shard(route.node, route.partition) else {
+            return Err(origin);
+        };
         if !self.requests.has_room() || hops >= FORWARD_HOPS_MAX {
             return Err(origin);
         }
@@ -185,12 +196,11 @@ impl Forwards {
             deadline_us: micros_until(now, deadline),
             opcode: opcode.request(),
             hops: hops + 1,
-            body: &body,
+            body: &request.body,
         };
         cx.network.post(target, Lane::Foreground, &message);
         let is_read = matches!(opcode, Opcode::Get | Opcode::Scan);
-        let read = is_read.then_some(Read { opcode, hops, body });
-        let to = Destination { node: to, partition, read };
+        let to = Destination { route, read: is_read.then_some(request) };
         self.requests.insert(id, Forwarded { origin, deadline, to });
         if opcode != Opcode::Admin {
             cx.metrics.borrow_mut().counters.forwarded += 1;
@@ -218,8 +228,9 @@ impl Forwards {
         };
         let mut body = Vec::with_capacity(scan.size());
         scan.encode(&mut body);
-        let how = (Opcode::Scan, hops);
-        if let Err(origin) = self.forward(cx, (replica, partition), how, body, deadline, origin) {
+        let route = Route { node: replica, partition };
+        let request = ForwardRequest { opcode: Opcode::Scan, hops, body };
+        if let Err(origin) = self.forward(cx, route, request, deadline, origin) {
             self.refuse_later(origin, Status::BUSY, "the replica of that part of the ring is busy");
         }
     }
@@ -249,16 +260,14 @@ impl Forwards {
         if lost.is_empty() || self.requests.is_empty() {
             return false;
         }
-        let ended = self.requests.remove_to(|to| lost.contains(&to.node));
+        let ended = self.requests.remove_to(|to| lost.contains(&to.route.node));
         let any = !ended.is_empty();
         for Forwarded { origin, deadline, to } in ended {
-            let Destination { node, partition, read } = to;
-            match read {
-                Some(Read { opcode, hops, body }) => {
-                    let how = (opcode, hops + 1);
-                    self.forward_elsewhere(
-                        cx, health, node, partition, how, body, deadline, origin, clients,
-                    );
+            match to.read {
+                Some(read) => {
+                    let request = ForwardRequest { hops: read.hops + 1, ..read };
+                    let failed = Forwarded { origin, deadline, to: to.route };
+                    self.forward_elsewhere(cx, health, failed, request, clients);
                 }
                 None => {
                     let what = "the node that had the request was lost before it answered";
@@ -288,44 +297,37 @@ impl Forwards {
         let Some(forwarded) = self.requests.remove(id) else { return };
         let Forwarded { origin, deadline, to } = forwarded;
         let Some(opcode) = Opcode::from_u8(opcode) else { return };
-        let how = (opcode, hops);
-        self.forward_elsewhere(
-            cx,
-            health,
-            to.node,
-            to.partition,
-            how,
-            body.to_vec(),
-            deadline,
-            origin,
-            clients,
-        );
+        let request = ForwardRequest { opcode, hops, body: body.to_vec() };
+        let failed = Forwarded { origin, deadline, to: to.route };
+        self.forward_elsewhere(cx, health, failed, request, clients);
     }
 
-    /// Forwards a request that has had no effect to another replica than the lost one. `how` counts the
+    /// Forwards a request that has had no effect to another replica than the lost one. `request` counts the
     /// failed attempt as a hop, so that the request does not go back and forth.
-    #[expect(clippy::too_many_arguments, reason = "all of it is one request's")]
     fn forward_elsewhere<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         health: &Health,
-        lost: NodeId,
-        partition: PartitionId,
-        how: (Opcode, u8),
-        body: Vec<u8>,
-        deadline: Instant,
-        mut origin: Origin,
+        failed: Forwarded<Route>,
+        request: ForwardRequest,
         clients: &mut impl Responder,
     ) {
+        let Forwarded { mut origin, deadline, to: Route { node: lost, partition } } = failed;
         // An operator's command is for one node only.
-        if how.0 != Opcode::Admin && deadline > cx.now {
+        if request.opcode != Opcode::Admin && deadline > cx.now {
             let own = cx.network.topology.own();
             let replicas = cx.network.topology.replicas(partition).iter().copied();
             let mut order: Vec<NodeId> = replicas.filter(|it| ![own, lost].contains(it)).collect();
             health.order(cx.now, &mut order);
             let accepts = |replica: &NodeId| self.targets.accepts(health, cx.now, *replica);
             if let Some(replica) = order.into_iter().find(accepts) {
-                match self.forward(cx, (replica, partition), how, body, deadline, origin) {
+                match self.forward(
+                    cx,
+                    Route { node: replica, partition },
+                    request,
+                    deadline,
+                    origin,
+                ) {
                     Ok(()) => return,
                     Err(back) => origin = back,
                 }

@@ -11,7 +11,7 @@ use annulus_cluster::message::{PeerMessage, Want};
 use annulus_cluster::{NodeId, Topology};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::causality::KeyState;
-use annulus_engine::model::{Instant, NamespaceId, Record, Token};
+use annulus_engine::model::{NamespaceId, Record, Token};
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::fields::{OperationFlags, Version};
 use annulus_net::wire::response::{Failure, ReadFacts, WriteFacts};
@@ -21,11 +21,12 @@ use smallvec::SmallVec;
 use crate::context::admission::Place;
 use crate::context::answer::{Answer, Origin, Responder};
 use crate::context::links::Lane;
-use crate::context::reply::{ReadKey, sign, with_values};
+use crate::context::reply::{ReadKey, with_read_answer};
+use crate::context::trace::{Subject, Trace};
+use crate::context::writes::WriteSample;
 use crate::context::{Context, Network};
 use crate::replication::coordinator::forward::{Forwards, micros_until};
 use crate::replication::coordinator::relay::RelayedWrites;
-use crate::replication::coordinator::trace::Trace;
 use crate::replication::replica::Replica;
 
 /// The payload of an operation that other nodes take part in.
@@ -48,8 +49,7 @@ pub(super) enum What {
         envelope: Vec<u8>,
         version: Version,
         context: Vec<u8>,
-        /// For the write metrics: start time, size of key and value, and whether it is a put.
-        counted: (Instant, usize, bool),
+        sample: WriteSample,
     },
     Read {
         key: SmallVec<[u8; 32]>,
@@ -156,7 +156,7 @@ impl Operations {
 
     fn send_write<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, to: NodeId, op: OpId) {
         let moment = cx.moment();
-        self.note(op, |trace| trace.asked(moment.now, to, "write"));
+        self.note(op, |trace| trace.asked(moment.now, to, Subject::Write));
         let bits = cx.network.topology.partition_bits();
         let Some(Operation { token, what: What::Write { envelope, .. }, .. }) =
             self.coordinator.payload(op)
@@ -181,7 +181,7 @@ impl Operations {
         want: Want,
     ) {
         let moment = cx.moment();
-        let asked = if want == Want::Full { "state" } else { "digest" };
+        let asked = if want == Want::Full { Subject::State } else { Subject::Digest };
         self.note(op, |trace| trace.asked(moment.now, to, asked));
         let deadline = self.coordinator.deadline(op).unwrap_or(moment.now);
         let Some(Operation { token, namespace, epoch, what: What::Read { key, .. }, .. }) =
@@ -226,7 +226,7 @@ impl Operations {
     ) {
         cx.metrics.borrow_mut().counters.read_repairs += 1;
         let (now, own) = (cx.now, cx.network.topology.own());
-        self.note(op, |trace| trace.asked(now, to, "repair"));
+        self.note(op, |trace| trace.asked(now, to, Subject::Repair));
         let Some(record) = self.coordinator.merged(op).cloned() else { return };
         let record = record.as_ref();
         if to == own {
@@ -254,10 +254,9 @@ impl Operations {
         let trace = trace.map_or_else(String::new, |trace| trace.end(cx.now));
         cx.watched.usage.get_mut().enter(namespace);
         match (outcome, what) {
-            (Ended::Written(acks), What::Write { envelope, version, context, counted }) => {
+            (Ended::Written(acks), What::Write { envelope, version, context, sample }) => {
                 self.coordinator.buffers().give_back(envelope);
-                let (began, bytes, is_put) = counted;
-                cx.count_write(began, bytes, is_put);
+                cx.count_write(sample);
                 let window_ms = cx.store.durability_window_ms();
                 let Acks { total, primary, durable } = acks;
                 let facts = WriteFacts {
@@ -284,27 +283,19 @@ impl Operations {
             (Ended::Read(facts), What::Read { flags, .. }) => {
                 let nanos = cx.now.nanos_since(began);
                 cx.count_read(nanos);
-                let (wall, secret) = (cx.wall, cx.secret);
                 let record = state.as_ref().map(Record::as_ref);
-                let context =
-                    |state: &KeyState<'_>| sign(state.context(), secret, namespace, token);
-                let key = ReadKey { secret, namespace, token, flags };
-                with_values(key, record.as_ref(), wall, context, |found| {
-                    let (values, context) = match found {
-                        Ok(found) => found,
-                        Err(failure) => {
-                            return clients.answer(cx, origin, &Answer::Failure(failure));
-                        }
-                    };
-                    cx.metrics.borrow_mut().counters.get_hits += u64::from(!values.is_empty());
-                    let facts = ReadFacts {
-                        as_of: facts.as_of,
-                        answers: facts.answers,
-                        primaries: facts.primaries,
-                        context,
-                        trace: trace.as_bytes(),
-                    };
-                    clients.answer(cx, origin, &Answer::Read(facts, values));
+                let key = ReadKey { secret: cx.secret, namespace, token, flags };
+                let facts = ReadFacts {
+                    as_of: facts.as_of,
+                    answers: facts.answers,
+                    primaries: facts.primaries,
+                    context: &[],
+                    trace: trace.as_bytes(),
+                };
+                let context = |state: &KeyState<'_>| state.context();
+                with_read_answer(key, record.as_ref(), cx.wall, facts, context, |answer| {
+                    cx.metrics.borrow_mut().counters.get_hits += u64::from(answer.is_hit());
+                    clients.answer(cx, origin, answer);
                 });
                 if let Some(record) = state {
                     self.coordinator.buffers().give_back_record(record);

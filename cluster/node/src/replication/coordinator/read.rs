@@ -22,10 +22,11 @@ use crate::context::Context;
 use crate::context::admission::Place;
 use crate::context::done::Done;
 use crate::context::reply::Target;
+use crate::context::trace::{Step, Subject, Trace};
+use crate::context::view::ReplicaStatus;
 use crate::replication::coordinator::Plan;
 use crate::replication::coordinator::forward::Forwards;
 use crate::replication::coordinator::operations::{Operation, Operations, What};
-use crate::replication::coordinator::trace::Trace;
 use crate::replication::replica::{self, Replica};
 
 impl Operations {
@@ -102,13 +103,13 @@ impl Operations {
         let (moment, op) = (cx.moment(), OpId(id));
         self.note(op, |trace| match result {
             ReadResult::Full { as_of, record, .. } => {
-                trace.replied(moment.now, from, "state", *as_of, Some(record.is_some()));
+                trace.replied(moment.now, from, Subject::State, *as_of, Some(record.is_some()));
             }
             ReadResult::Digest { as_of, digest, .. } => {
-                trace.replied(moment.now, from, "digest", *as_of, Some(*digest != 0));
+                trace.replied(moment.now, from, Subject::Digest, *as_of, Some(*digest != 0));
             }
-            ReadResult::Refused(_) => trace.failed(moment.now, from, "refused"),
-            ReadResult::Unknown => trace.failed(moment.now, from, "damaged"),
+            ReadResult::Refused(_) => trace.add(moment.now, Step::Refused { node: from.0 }),
+            ReadResult::Unknown => trace.add(moment.now, Step::Damaged { node: from.0 }),
         });
         let coordinator = &mut self.coordinator;
         let Some(Operation { token, namespace, what: What::Read { key, .. }, .. }) =
@@ -159,7 +160,8 @@ impl Operations {
         key: &[u8],
     ) {
         let partition = token.partition(cx.map.partition_bits());
-        let (as_of, is_primary) = cx.standing(&replica.tracking, partition);
+        let status = cx.standing(&replica.tracking, partition);
+        let ReplicaStatus { as_of, is_primary } = status;
         let (moment, shard) = (cx.moment(), cx.store.clone());
         let own = cx.network.topology.own();
         let mut found_here = None;
@@ -171,13 +173,15 @@ impl Operations {
             coordinator.full(moment, op, own, as_of, is_primary, record.as_ref(), actions);
         });
         if found_here.is_some() {
-            self.note(op, |trace| trace.replied(moment.now, own, "state", as_of, found_here));
+            self.note(op, |trace| {
+                trace.replied(moment.now, own, Subject::State, as_of, found_here)
+            });
         }
         if let Probe::Pending(read) = probe {
             let base = shard.base(token);
             cx.spawn(async move {
                 let found = read.finish(&shard).await;
-                Done::OwnRead { op, as_of, is_primary, base, found }
+                Done::OwnRead { op, status, base, found }
             });
         }
     }
@@ -187,7 +191,7 @@ impl Operations {
         &mut self,
         cx: &mut Context<D, R>,
         op: OpId,
-        (as_of, is_primary): (Timestamp, bool),
+        ReplicaStatus { as_of, is_primary }: ReplicaStatus,
         base: &VersionVector,
         found: Result<Found, Error>,
     ) {
@@ -196,9 +200,9 @@ impl Operations {
         self.note(op, |trace| match &found {
             Ok(found) => {
                 let found = found.record().is_some();
-                trace.replied(moment.now, own, "state", as_of, Some(found));
+                trace.replied(moment.now, own, Subject::State, as_of, Some(found));
             }
-            Err(_) => trace.failed(moment.now, own, "unreadable"),
+            Err(_) => trace.add(moment.now, Step::Unreadable { node: own.0 }),
         });
         let Operations { coordinator, actions, .. } = self;
         match found {

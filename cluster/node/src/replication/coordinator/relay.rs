@@ -104,7 +104,8 @@ impl RelayedWrites {
         network: &mut Network,
         health: &mut Health,
         now: Instant,
-        (op, from): (OpId, NodeId),
+        op: OpId,
+        from: NodeId,
         result: &WriteResult,
     ) {
         let mut sent = Vec::new();

@@ -26,7 +26,7 @@ use crate::context::admission::Place;
 use crate::context::answer::Origin;
 use crate::context::done::Done;
 use crate::context::quorum_page::{LocalPage, PageRequest, PageStep};
-use crate::context::reply::{ReadKey, context_of, sign, with_values};
+use crate::context::reply::{ReadKey, context_of, with_values};
 use crate::context::truncation::HeldRequest;
 use crate::context::{Context, TASKS_MAX};
 use crate::metadata::namespaces::Mode;
@@ -233,9 +233,7 @@ fn push_read<D: Disk, R: Runtime>(
     record: &RecordRef<'_>,
     wall: WallMicros,
 ) {
-    let context = |state: &KeyState<'_>| {
-        sign(context_of(state, &shard.base(key.token)), key.secret, key.namespace, key.token)
-    };
+    let context = |state: &KeyState<'_>| context_of(state, &shard.base(key.token));
     with_values(key, Some(record), wall, context, |found| {
         if let Ok((values @ [_, ..], context)) = found {
             page.push_read(record, values, context);

@@ -7,7 +7,6 @@ use annulus_cluster::NodeId;
 use annulus_cluster::coordinator::{Failure as Lack, OpId, WriteOp};
 use annulus_cluster::hints::size_of;
 use annulus_cluster::message::{PeerMessage, WriteResult};
-use annulus_engine::Error;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::causality::KeyState;
 use annulus_engine::model::{Instant, Kind, Record, RecordRef};
@@ -17,17 +16,17 @@ use annulus_net::wire::fields::{OperationFlags, Version};
 use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
+use crate::context::Context;
 use crate::context::admission::Place;
 use crate::context::answer::{Answer, Origin, Responder};
 use crate::context::done::{Done, OwnWrite};
-use crate::context::local::OwnedMutation;
-use crate::context::reply::{Target, failure_of, sign, told};
-use crate::context::writes::{Waiting, WriteOrigin};
-use crate::context::{Context, TASKS_MAX};
+use crate::context::local::{Appended, OwnedMutation};
+use crate::context::reply::{Target, WriteError, sign};
+use crate::context::trace::{Step, Subject, Trace};
+use crate::context::writes::{Waiting, WriteOrigin, WriteSample};
 use crate::replication::coordinator::Plan;
 use crate::replication::coordinator::forward::micros_until;
 use crate::replication::coordinator::operations::{Operation, Operations, What};
-use crate::replication::coordinator::trace::Trace;
 use crate::replication::hints::QuotaFull;
 use crate::replication::replica::Replica;
 
@@ -38,6 +37,19 @@ const FULL_PAUSE_MS: u32 = 1000;
 
 /// Bytes that suffice for a write's message besides its key and value.
 const WRITE_FIELDS_SIZE: usize = 96;
+
+/// A write that is in this shard's log, and is about to be sent to the other replicas.
+struct LoggedWrite {
+    origin: Origin,
+    deadline: Instant,
+    plan: WriteOp,
+    /// The topology generation by which it was planned.
+    epoch: u32,
+    /// Siblings: the context to return, encoded.
+    context: Vec<u8>,
+    sample: WriteSample,
+    trace: Option<Box<Trace>>,
+}
 
 impl Operations {
     #[expect(clippy::too_many_arguments, reason = "all of it is one request's")]
@@ -61,9 +73,7 @@ impl Operations {
             Err(refusal) => {
                 let failure = Failure::from(refusal);
                 let pause = if failure.status == Status::BUSY { BUSY_PAUSE_MS } else { 0 };
-                let answer = Answer::Failure(failure.retry_after(pause));
-                cx.count_failure(&answer);
-                return target.answer(&answer);
+                return cx.refuse(target, failure.retry_after(pause));
             }
         };
         plan.set_data_centres(data_centres);
@@ -79,26 +89,16 @@ impl Operations {
             Err(QuotaFull) => {
                 let what = "no replica of the key can be reached, and there is no room here";
                 let failure = Failure::new(Status::UNAVAILABLE, what).retry_after(FULL_PAUSE_MS);
-                let answer = Answer::Failure(failure);
-                cx.count_failure(&answer);
-                return target.answer(&answer);
+                return cx.refuse(target, failure);
             }
         };
-        let applied = match cx.store.apply_from_memory(mutation, cx.wall) {
-            Ok(Some(Outcome::Applied(applied))) => applied,
-            Ok(Some(Outcome::ConditionFalse(version))) => {
-                return target.answer(&Answer::condition_false(version));
-            }
-            Ok(None) => {
+        let (target, applied) = match cx.append(target, deadline, mutation) {
+            Appended::Logged(target, applied) => (target, applied),
+            Appended::NeedsRead(target) => {
                 replica.hints.keep(hint);
                 return self.write_replicas_after_read(cx, target, deadline, mutation, plan, flags);
             }
-            Err(error) => {
-                let message = told(&error);
-                let answer = Answer::Failure(failure_of(&error, &message));
-                cx.count_failure(&answer);
-                return target.answer(&answer);
-            }
+            Appended::ConditionFalse | Appended::Refused => return,
         };
         replica.hints.keep(hint);
         let record = RecordRef {
@@ -112,41 +112,37 @@ impl Operations {
             key: mutation.key,
             value: mutation.value.unwrap_or_default(),
         };
-        let origin = target.defer();
-        let trace = Trace::wanted(flags, cx.now);
-        let epoch = cx.network.topology.generation();
-        let bytes = record.key.len() + record.value.len();
-        let counted = (cx.now, bytes, mutation.value.is_some());
-        let answer = (Vec::new(), counted);
-        let op = self.begin_write(cx, origin, deadline, plan, &record, answer, epoch, trace);
-        let delay = cx.store.write_delay_nanos(bytes, cx.now);
-        cx.metrics.borrow_mut().counters.write_delay_nanos += delay;
+        let sample = WriteSample::of_mutation(cx.now, mutation);
+        let write = LoggedWrite {
+            origin: target.defer(),
+            deadline,
+            plan,
+            epoch: cx.network.topology.generation(),
+            context: Vec::new(),
+            sample,
+            trace: Trace::wanted(flags, cx.now),
+        };
+        let op = self.begin_write(cx, write, &record);
+        let not_before = cx.throttle(sample.bytes);
         cx.writes.push(Waiting {
             applied,
             deadline,
-            not_before: cx.now.after_nanos(delay),
-            began: cx.now,
-            bytes,
-            is_put: mutation.value.is_some(),
+            not_before,
+            sample,
             namespace: mutation.namespace,
-            origin: op.map(WriteOrigin::Operation),
+            origin: Some(WriteOrigin::Operation(op)),
             trace: false,
         });
     }
 
     /// Registers a write that was appended here, and prepares its message to the other replicas.
-    #[expect(clippy::too_many_arguments, reason = "all of it is one operation's")]
     fn begin_write<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        origin: Origin,
-        deadline: Instant,
-        plan: WriteOp,
+        write: LoggedWrite,
         record: &RecordRef<'_>,
-        (context, counted): (Vec<u8>, (Instant, usize, bool)),
-        epoch: u32,
-        mut trace: Option<Box<Trace>>,
-    ) -> Option<OpId> {
+    ) -> OpId {
+        let LoggedWrite { origin, deadline, plan, epoch, context, sample, mut trace } = write;
         if let Some(trace) = &mut trace {
             trace.stamped(cx.now, record);
         }
@@ -159,7 +155,7 @@ impl Operations {
             token: record.token,
             namespace: record.namespace,
             epoch,
-            what: What::Write { envelope, version, context, counted },
+            what: What::Write { envelope, version, context, sample },
             trace,
         };
         let actions = &mut self.actions;
@@ -178,9 +174,9 @@ impl Operations {
         let Operations { coordinator, relays, .. } = self;
         let relayed = relays.begin(cx, coordinator.health_mut(), op, record, epoch, deadline);
         for node in relayed {
-            self.note(op, |trace| trace.asked(moment.now, node, "relay"));
+            self.note(op, |trace| trace.asked(moment.now, node, Subject::Relay));
         }
-        Some(op)
+        op
     }
 
     fn write_replicas_after_read<D: Disk, R: Runtime>(
@@ -192,10 +188,6 @@ impl Operations {
         plan: WriteOp,
         flags: OperationFlags,
     ) {
-        if cx.tasks.len() >= TASKS_MAX {
-            let failure = Failure::new(Status::BUSY, "too many writes wait for a read");
-            return target.answer(&Answer::Failure(failure.retry_after(2)));
-        }
         let task = cx.waiting.add(target.defer(), deadline, Status::MAY_BE_APPLIED);
         let own = OwnWrite {
             task,
@@ -204,30 +196,26 @@ impl Operations {
             deadline,
             token: mutation.token,
             namespace: mutation.namespace,
-            bytes: mutation.key.len() + mutation.value.map_or(0, |value| value.len()),
-            is_put: mutation.value.is_some(),
-            began: cx.now,
+            sample: WriteSample::of_mutation(cx.now, mutation),
             traced: flags.has(OperationFlags::TRACE),
         };
         let shard = cx.store.clone();
         let mutation = OwnedMutation::of(mutation);
         cx.spawn(async move {
-            let mut outcome = shard.apply_after_read(&mutation.as_ref()).await;
-            let (mut begun, mut record) = (false, None);
-            if let Ok(Outcome::Applied(applied)) = outcome {
-                begun = true;
+            let mut outcome = mutation.apply(&shard).await;
+            let mut record = None;
+            if matches!(outcome, Ok(Outcome::Applied(_))) {
                 let written = async {
-                    shard.wait_visible(applied.lsn).await?;
                     let base = shard.base(own.token);
                     let found = shard.get(own.token, own.namespace, &mutation.key).await?;
                     found.map(|record| shard.filled_by(&record, &base)).transpose()
                 };
                 match written.await {
                     Ok(found) => record = found,
-                    Err(error) => outcome = Err(error),
+                    Err(error) => outcome = Err(WriteError::MayBeApplied(error)),
                 }
             }
-            Done::OwnWrite { own: Box::new(own), outcome, begun, record }
+            Done::OwnWrite { own: Box::new(own), outcome, record }
         });
     }
 
@@ -236,12 +224,11 @@ impl Operations {
         &mut self,
         cx: &mut Context<D, R>,
         own: &OwnWrite,
-        outcome: Result<Outcome, Error>,
-        begun: bool,
+        outcome: Result<Outcome, WriteError>,
         record: Option<Record>,
         clients: &mut impl Responder,
     ) {
-        let nanos = cx.now.nanos_since(own.began);
+        let nanos = cx.now.nanos_since(own.sample.began);
         cx.metrics.borrow_mut().own_writes.record(nanos);
         let Some(origin) = cx.waiting.take(own.task) else { return };
         match outcome {
@@ -257,27 +244,17 @@ impl Operations {
                     context = sign(state.context(), cx.secret, own.namespace, own.token);
                 }
                 let record = record.as_ref();
-                let trace = own.traced.then(|| Trace::begun(own.began));
-                let (deadline, plan, epoch) = (own.deadline, own.plan, own.epoch);
-                let answer = (context, (own.began, own.bytes, own.is_put));
-                let op =
-                    self.begin_write(cx, origin, deadline, plan, &record, answer, epoch, trace);
-                if let Some(op) = op {
-                    self.set_version(op, &applied);
-                    self.own_ack(cx, op);
-                }
+                let trace = own.traced.then(|| Trace::begun(own.sample.began));
+                let OwnWrite { deadline, plan, epoch, sample, .. } = *own;
+                let write = LoggedWrite { origin, deadline, plan, epoch, context, sample, trace };
+                let op = self.begin_write(cx, write, &record);
+                self.set_version(op, &applied);
+                self.own_ack(cx, op);
             }
             Ok(Outcome::ConditionFalse(version)) => {
                 clients.answer(cx, origin, &Answer::condition_false(version));
             }
-            Err(error) => {
-                let message = told(&error);
-                let mut failure = failure_of(&error, &message);
-                if begun {
-                    failure.status = Status::MAY_BE_APPLIED;
-                }
-                clients.answer(cx, origin, &Answer::Failure(failure));
-            }
+            Err(error) => error.with_answer(|answer| clients.answer(cx, origin, answer)),
         }
     }
 
@@ -310,7 +287,7 @@ impl Operations {
         }
         let moment = cx.moment();
         let own = cx.network.topology.own();
-        self.note(op, |trace| trace.failed(moment.now, own, "refused"));
+        self.note(op, |trace| trace.add(moment.now, Step::Refused { node: own.0 }));
         let actions = &mut self.actions;
         self.coordinator.failed(moment, op, own, Lack::Refused, actions);
     }
@@ -320,18 +297,18 @@ impl Operations {
         &mut self,
         cx: &mut Context<D, R>,
         from: NodeId,
-        id: u64,
+        op: OpId,
         result: WriteResult,
     ) {
-        let (moment, op) = (cx.moment(), OpId(id));
+        let moment = cx.moment();
         self.note(op, |trace| match result {
             WriteResult::Durable => trace.acked(moment.now, from, true),
             WriteResult::Accepted(_) => trace.acked(moment.now, from, false),
-            WriteResult::Refused(..) => trace.failed(moment.now, from, "refused"),
+            WriteResult::Refused(..) => trace.add(moment.now, Step::Refused { node: from.0 }),
         });
         let Operations { coordinator, relays, actions, .. } = self;
         let health = coordinator.health_mut();
-        relays.answered(&mut cx.network, health, moment.now, (op, from), &result);
+        relays.answered(&mut cx.network, health, moment.now, op, from, &result);
         match result {
             WriteResult::Durable => coordinator.acked(moment, op, from, true, actions),
             WriteResult::Accepted(_) => coordinator.acked(moment, op, from, false, actions),

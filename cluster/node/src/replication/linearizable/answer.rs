@@ -14,6 +14,7 @@ use annulus_net::wire::status::Status;
 use crate::context::Context;
 use crate::context::answer::{Answer, Responder};
 use crate::context::reply::ReadKey;
+use crate::context::writes::WriteSample;
 use crate::replication::linearizable::{Operation, serve};
 
 /// Replies to the client, if one waits.
@@ -56,7 +57,7 @@ pub(super) fn answer<D: Disk, R: Runtime>(
         }
         Ended::Written((timestamp, dot), acks) => {
             let is_put = operation.write.is_some_and(|write| write.value.is_some());
-            cx.count_write(operation.began, operation.bytes, is_put);
+            cx.count_write(WriteSample { began: operation.began, bytes: operation.bytes, is_put });
             let window_ms = if serve::must_sync(cx) { 0 } else { cx.store.durability_window_ms() };
             let facts = WriteFacts {
                 version: fields::Version { timestamp, dot },

@@ -22,9 +22,9 @@ use crate::context::Context;
 use crate::context::answer::Origin;
 use crate::context::local::Asked;
 use crate::context::reply::Target;
+use crate::context::trace::Trace;
 use crate::metadata::namespaces::Namespace;
-use crate::replication::coordinator::trace::Trace;
-use crate::replication::coordinator::{defaults, refuse};
+use crate::replication::coordinator::defaults;
 use crate::replication::linearizable::{Begun, Keys, Operation, Write};
 use crate::replication::replica::Replica;
 
@@ -60,7 +60,7 @@ impl Keys {
         let (level, primary, flags) = levels;
         if flags.has(OperationFlags::SLOPPY) {
             let what = "nobody stands in for a replica of a linearizable key: not `sloppy`";
-            return refuse(cx, target, Failure::new(Status::BAD_REQUEST, what));
+            return cx.refuse(target, Failure::new(Status::BAD_REQUEST, what));
         }
         let defaults = defaults(cx, namespace, u8::try_from(replicas.len()).unwrap_or(u8::MAX));
         let requirement = match options {
@@ -69,11 +69,11 @@ impl Keys {
         };
         let needed = match requirement {
             Ok(requirement) => usize::from(requirement.needed()),
-            Err(refusal) => return refuse(cx, target, refusal.into()),
+            Err(refusal) => return cx.refuse(target, refusal.into()),
         };
         let (goal, write) = match goal_of(cx, request) {
             Ok(goal) => goal,
-            Err(failure) => return refuse(cx, target, failure),
+            Err(failure) => return cx.refuse(target, failure),
         };
         let (token, namespace, key) = match request {
             Request::Get(get) => (get.token, get.namespace, get.key),
@@ -82,7 +82,7 @@ impl Keys {
         };
         if self.operations.len() >= OPERATIONS_MAX || self.bytes >= BYTES_MAX {
             let failure = Failure::new(Status::BUSY, "too many operations wait for other replicas");
-            return refuse(cx, target, failure.retry_after(2));
+            return cx.refuse(target, failure.retry_after(2));
         }
         if goal == Goal::Read {
             cx.metrics.borrow_mut().counters.gets += 1;
@@ -102,7 +102,7 @@ impl Keys {
     ) {
         let now = cx.now;
         let partition = begun.token.partition(cx.map.partition_bits());
-        let (as_of, _) = cx.standing(&replica.tracking, partition);
+        let as_of = cx.standing(&replica.tracking, partition).as_of;
         let topology = Rc::clone(&cx.network.topology);
         let own = topology.own();
         let groups = topology.voters(partition);

@@ -22,11 +22,11 @@ use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{Applied, Probe};
 use annulus_net::wire::status::Status;
 
-use crate::context::answer::Origin;
+use crate::context::answer::{Origin, PeerRequest};
 use crate::context::done::{Done, KeyRead};
 use crate::context::links::Lane;
 use crate::context::reply::failure_of;
-use crate::context::writes::{Waiting, WriteOrigin};
+use crate::context::writes::{Waiting, WriteOrigin, WriteSample};
 use crate::context::{Context, TASKS_MAX};
 use crate::metadata::namespaces::Mode;
 
@@ -34,16 +34,21 @@ use crate::metadata::namespaces::Mode;
 #[expect(clippy::large_enum_variant, reason = "lives for one call")]
 pub(super) enum Said {
     /// All that it holds.
-    Shown(Shown, Memory, Option<Record>),
+    Shown(Contents, Option<Record>),
     /// It has promised this ballot to another proposer.
     Conflict(Timestamp),
     Refused,
 }
 
 /// What a replica holds, and the recent writes that the record remembers.
-pub(super) fn shown(purged: Timestamp, record: Option<&RecordRef<'_>>) -> (Shown, Memory) {
+pub(super) struct Contents {
+    pub(super) shown: Shown,
+    pub(super) memory: Memory,
+}
+
+pub(super) fn shown(purged: Timestamp, record: Option<&RecordRef<'_>>) -> Contents {
     let memory = record.map(value::memory_of).unwrap_or_default();
-    (Shown { purged, head: record.map(Head::of) }, memory)
+    Contents { shown: Shown { purged, head: record.map(Head::of) }, memory }
 }
 
 /// Whether this shard has to sync its log before it votes. A single node does not: it has no majority to keep, and
@@ -188,8 +193,7 @@ pub(super) fn read_done<D: Disk, R: Runtime>(
     drop(known);
     let record = found.as_ref().map(Record::as_ref);
     let Some(from) = from else {
-        let (shown, memory) = shown(purged, record.as_ref());
-        return Some(Said::Shown(shown, memory, found));
+        return Some(Said::Shown(shown(purged, record.as_ref()), found));
     };
     let with_header = record.as_ref().and_then(value::with_header);
     let record = with_header.as_ref().map(Record::as_ref).or(record);
@@ -226,8 +230,8 @@ fn tell<D: Disk, R: Runtime>(
 pub(in crate::replication) fn accept<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
     promises: &RefCell<Promises>,
-    from: PeerShard,
-    (id, epoch): (u64, u32),
+    PeerRequest { from, id }: PeerRequest,
+    epoch: u32,
     record: &RecordRef<'_>,
     until: Timestamp,
 ) {
@@ -272,9 +276,7 @@ pub(in crate::replication) fn accept<D: Disk, R: Runtime>(
         applied: Applied { lsn, timestamp: record.timestamp, dot: record.dot },
         deadline: annulus_engine::model::Instant(u64::MAX),
         not_before: cx.now,
-        began: cx.now,
-        bytes: record.key.len() + record.value.len(),
-        is_put: record.kind == annulus_engine::model::Kind::Put,
+        sample: WriteSample::of_record(cx.now, record),
         namespace: record.namespace,
         origin: Some(WriteOrigin::Request(Origin::Replica { from, id })),
         trace: false,

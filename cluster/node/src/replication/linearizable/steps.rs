@@ -4,7 +4,6 @@
 //! promise still holds here.
 
 use annulus_cluster::NodeId;
-use annulus_cluster::coordinator::OpId;
 use annulus_cluster::linearizable::{Goal, Step, Version, value};
 use annulus_cluster::message::{KeyAsk, PeerMessage, Want};
 use annulus_engine::disk::Disk;
@@ -17,7 +16,8 @@ use crate::context::Context;
 use crate::context::answer::Responder;
 use crate::context::done::Done;
 use crate::context::links::Lane;
-use crate::context::writes::{Waiting, WriteOrigin};
+use crate::context::trace::{self, Subject};
+use crate::context::writes::{Waiting, WriteOrigin, WriteSample};
 use crate::replication::linearizable::{Begun, Keys, Operation, Write};
 use crate::replication::replica::Replica;
 
@@ -120,7 +120,7 @@ impl Keys {
         want: Want,
     ) {
         let now = cx.now;
-        let what = if ballot == Timestamp::ZERO { "state" } else { "promise" };
+        let what = if ballot == Timestamp::ZERO { Subject::State } else { Subject::Promise };
         self.note(id, |trace| trace.asked(now, to, what));
         let Some(operation) = self.operations.get(&id) else { return };
         let (token, namespace, epoch) = (operation.token, operation.namespace, operation.epoch);
@@ -148,7 +148,7 @@ impl Keys {
         id: u64,
     ) {
         let moment = cx.moment();
-        self.note(id, |trace| trace.failed(moment.now, node, "no answer"));
+        self.note(id, |trace| trace.add(moment.now, trace::Step::NoAnswer { node: node.0 }));
         self.tell(id, |machine, out| machine.failed(moment, node, out));
     }
 
@@ -219,25 +219,22 @@ impl Keys {
         };
         (operation.version, operation.until) = (None, until);
         self.promises.borrow_mut().accepted(record.token, version.0, own, until);
-        let bytes = record.key.len() + record.value.len();
-        let (deadline, is_put) = (operation.machine.deadline(), record.kind == Kind::Put);
+        let sample = WriteSample::of_record(cx.now, &record.as_ref());
+        let deadline = operation.machine.deadline();
         let namespace = record.namespace;
         if let Some(trace) = &mut operation.trace {
             trace.stamped(moment.now, &record.as_ref());
         }
         operation.record = Some(record);
         self.tell(id, |machine, out| machine.proposed(out));
-        let delay = cx.store.write_delay_nanos(bytes, cx.now);
-        cx.metrics.borrow_mut().counters.write_delay_nanos += delay;
+        let not_before = cx.throttle(sample.bytes);
         cx.writes.push(Waiting {
             applied: Applied { lsn, timestamp: version.0, dot: version.1 },
             deadline,
-            not_before: cx.now.after_nanos(delay),
-            began: cx.now,
-            bytes,
-            is_put,
+            not_before,
+            sample,
             namespace,
-            origin: Some(WriteOrigin::Operation(OpId(id))),
+            origin: Some(WriteOrigin::Proposal(id)),
             trace: false,
         });
     }
@@ -276,7 +273,7 @@ impl Operation {
 impl Keys {
     fn send_accept<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, to: NodeId, id: u64) {
         let now = cx.now;
-        self.note(id, |trace| trace.asked(now, to, "accept"));
+        self.note(id, |trace| trace.asked(now, to, Subject::Accept));
         let Some(operation) = self.operations.get(&id) else { return };
         let Some(record) = &operation.record else { return };
         let partition = record.token.partition(cx.network.topology.partition_bits());

@@ -36,12 +36,13 @@ pub(in crate::replication) fn split_shard<D: Disk, R: Runtime>(
     let (before, splits) = (cx.map.cut().splits, cx.schema.map().map(|map| map.splits));
     let Some(splits) = splits.filter(|splits| *splits != before) else { return true };
     // Each split begins a tracking epoch.
-    let is_split = match revivals + 1 < LIVES_OF_A_START {
-        true => cx.store.split_to(splits).map_err(|error| error.to_string()),
-        false => Err("the shard was opened anew too often: start the node again".to_owned()),
-    };
-    if let Err(what) = is_split {
-        tracing::warn!(shard = cx.map.own(), what, "partitions could not be split yet");
+    if revivals + 1 >= LIVES_OF_A_START {
+        let what = "the shard was reopened too often; restart the node";
+        tracing::warn!(shard = cx.map.own(), what, "cannot split partitions yet");
+        return false;
+    }
+    if let Err(error) = cx.store.split_to(splits) {
+        tracing::warn!(shard = cx.map.own(), what = %error, "cannot split partitions yet");
         return false;
     }
     cx.map = cx.map.split_to(splits);

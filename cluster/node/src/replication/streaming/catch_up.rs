@@ -280,7 +280,7 @@ pub(in crate::replication) fn serve<D: Disk, R: Runtime>(
         }
         let next = next.as_ref();
         let next = next.map(|(token, key)| (*token, last_namespace, key.as_slice()));
-        let bytes = page_message((id, partition), &page, next, &own_seen, incarnation);
+        let bytes = page_message(id, partition, &page, next, &own_seen, incarnation);
         Done::SyncServed { to: from, page: Ok(bytes) }
     });
 }

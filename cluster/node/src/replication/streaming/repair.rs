@@ -35,14 +35,11 @@ use crate::context::done::Done;
 use crate::context::links::Lane;
 use crate::context::{Context, TASKS_MAX};
 use crate::metadata::namespaces::Schema;
+use crate::replication::ids::{PageId, RepairId};
 use crate::replication::replica::with_header;
 use crate::replication::streaming::repair::merge::{MergeAgain, Votes};
 use crate::replication::streaming::session::page_message;
 
-/// Marks the ids of repair among those of `SyncPage`.
-const REPAIR_ID: u64 = 1 << 63;
-/// The bits of an id that the trees count.
-const INNER_ID: u64 = (1 << 48) - 1;
 /// Shortest interval between two checks for due work, in nanoseconds.
 const LOOK_NANOS: u64 = 1_000_000;
 /// How often the trees are resized to the number of keys, in nanoseconds.
@@ -59,8 +56,9 @@ pub(crate) struct Repair {
     /// `None` until the schema is known, and on a single node.
     repairer: Option<Rc<RefCell<Repairer>>>,
     votes: Rc<RefCell<Votes>>,
-    /// Upper bits of all ids of these trees: the boot epoch, and how often the trees were created since.
-    id_base: u64,
+    /// Identifies the present trees in request IDs: 10 bits of the boot epoch, then 5 bits that count how often
+    /// the trees were created since.
+    instance: u16,
     next_look: Instant,
     next_sizes: Instant,
 }
@@ -70,7 +68,7 @@ impl Repair {
         Repair {
             repairer: None,
             votes: Rc::default(),
-            id_base: REPAIR_ID | (life & 0x3FF) << 53,
+            instance: u16::try_from((life & 0x3FF) << 5).expect("15 bits"),
             next_look: now,
             next_sizes: now.after_nanos(SIZES_NANOS),
         }
@@ -82,23 +80,20 @@ impl Repair {
 
     /// New trees count their requests from the first id again: late replies to the old ones must not match.
     fn begin_ids(&mut self) {
-        let generation = ((self.id_base >> 48) + 1) & 0x1F;
-        self.id_base = self.id_base >> 53 << 53 | generation << 48;
+        self.instance = self.instance & !0x1F | (self.instance + 1) & 0x1F;
     }
 
     fn outer_id(&self, inner: u64) -> u64 {
-        self.id_base | inner & INNER_ID
+        RepairId { trees: self.instance, request: inner }.encode()
     }
 
     /// The trees' own id, if it belongs to the present trees.
     fn inner_id(&self, outer: u64) -> Option<u64> {
-        (outer >> 48 == self.id_base >> 48).then_some(outer & INNER_ID)
+        match PageId::decode(outer) {
+            PageId::Repair(id) => (id.trees == self.instance).then_some(id.request),
+            PageId::Session(_) => None,
+        }
     }
-}
-
-/// Whether a `SyncPage` with this id belongs to repair.
-pub(in crate::replication) fn is_repair_id(id: u64) -> bool {
-    id & REPAIR_ID != 0
 }
 
 /// The shard as the trees see it.
@@ -170,7 +165,7 @@ impl Repair {
             self.begin_ids();
             let jitter = u64::from(cx.network.topology.own().0) << 32 | u64::from(own);
             // The position of an earlier scrub is not stored: each boot epoch begins elsewhere.
-            let part = u32::try_from(self.id_base >> 48 & 0x7FFF).unwrap_or(0);
+            let part = u32::from(self.instance);
             let position = ScrubPosition { partition: first, part: part.wrapping_mul(0x9E37_79B9) };
             let options = RepairOptions::default();
             let mut repairer = Repairer::new(options, bits, seed, jitter, position, moment.now);
@@ -314,7 +309,7 @@ impl Repair {
             Output::Send { to, message } => self.send_compared(cx, to, message),
             Output::Push { to, partition, tokens } => {
                 let Some(to) = cx.network.peer_shard(to, partition) else { return };
-                self.serve_tokens(cx, to, REPAIR_ID, partition, tokens);
+                self.serve_tokens(cx, to, RepairId::PUSHED, partition, tokens);
             }
             Output::Read { id, range, .. } => self.read_for_trees(cx, repairer, id, range),
             Output::Fault { partition, peer, missing_here, missing_there, differing } => {
@@ -425,16 +420,16 @@ impl Repair {
             }
             PeerMessage::TreeDone { id, result } => self.tree_done(cx, from, *id, result),
             PeerMessage::Fetch { id, partition, tokens } => {
+                let PageId::Repair(id) = PageId::decode(*id) else {
+                    return cx.count_peer_refusal(from);
+                };
                 let range = partition.range(cx.map.partition_bits());
-                let is_ours = cx.map.is_own(*partition);
-                if !is_ours
-                    || !is_repair_id(*id)
-                    || tokens.iter().any(|token| !range.contains(*token))
+                if !cx.map.is_own(*partition) || tokens.iter().any(|token| !range.contains(*token))
                 {
                     return cx.count_peer_refusal(from);
                 }
                 let tokens = tokens.iter().copied().take(TOKENS_MAX).collect();
-                self.serve_tokens(cx, from, *id, *partition, tokens);
+                self.serve_tokens(cx, from, id, *partition, tokens);
             }
             _ => {}
         }
@@ -458,7 +453,7 @@ impl Repair {
         &mut self,
         cx: &mut Context<D, R>,
         to: PeerShard,
-        id: u64,
+        id: RepairId,
         partition: PartitionId,
         mut tokens: Vec<Token>,
     ) {
@@ -502,7 +497,7 @@ impl Repair {
                     break;
                 }
             }
-            let bytes = page_message((id, partition), &page, None, &seen, incarnation);
+            let bytes = page_message(id.encode(), partition, &page, None, &seen, incarnation);
             Done::SyncServed { to, page: Ok(bytes) }
         });
     }
@@ -512,12 +507,13 @@ impl Repair {
         &mut self,
         cx: &mut Context<D, R>,
         from: PeerShard,
+        id: RepairId,
         message: &PeerMessage<'_>,
         raw: &[u8],
     ) {
-        let PeerMessage::SyncPage { id, partition, records, seen, .. } = message else { return };
-        let fetched = self.inner_id(*id);
-        let is_pushed = *id == REPAIR_ID;
+        let PeerMessage::SyncPage { partition, records, seen, .. } = message else { return };
+        let fetched = (id.trees == self.instance).then_some(id.request);
+        let is_pushed = id == RepairId::PUSHED;
         let is_awaited = fetched.is_some_and(|inner| {
             self.repairer.clone().is_some_and(|trees| trees.borrow().is_fetch(from.node, inner))
         });
@@ -551,7 +547,7 @@ impl Repair {
             seed: HashSeed(cx.facts.welcome.hash_seed),
             votes: Rc::clone(&self.votes),
         };
-        let (raw, id) = (raw.to_vec(), *id);
+        let (raw, id) = (raw.to_vec(), id.encode());
         cx.spawn(async move {
             let merged = merge.page(&raw).await;
             Done::RepairMerged { from, id, merged }

@@ -114,7 +114,8 @@ impl Session {
 
 /// Encodes a page of records, with what had been seen here before they were read.
 pub(super) fn page_message(
-    (id, partition): (u64, PartitionId),
+    id: u64,
+    partition: PartitionId,
     page: &RecordPage,
     next: Option<(Token, NamespaceId, &[u8])>,
     seen: &[u8],

@@ -27,7 +27,7 @@ use crate::context::quorum_page::{LocalPage, PageRequest, PageStep, QuorumPage, 
 use crate::context::reply::{Target, failure_of, told};
 use crate::metadata::namespaces::{Mode, Namespace};
 use crate::replication::Replication;
-use crate::replication::coordinator::forward::Forwards;
+use crate::replication::coordinator::forward::{ForwardRequest, Forwards, Route};
 use crate::replication::coordinator::scan::{page_of, read_local_page};
 
 /// Keys that are read at the same time; bounds the memory for their values.
@@ -186,9 +186,10 @@ fn request_versions<D: Disk, R: Runtime>(
         let mut body = Vec::with_capacity(scan.size());
         Scan { flags: scan.flags | flag, ..scan }.encode(&mut body);
         let (sender, receiver) = oneshot::channel();
-        let (to, last_hop) = ((*peer, partition), (Opcode::Scan, FORWARD_HOPS_MAX - 1));
+        let to = Route { node: *peer, partition };
+        let last_hop = ForwardRequest { opcode: Opcode::Scan, hops: FORWARD_HOPS_MAX - 1, body };
         // If it cannot be sent, the sender is dropped and the receiver reports that.
-        drop(forwards.forward(cx, to, last_hop, body, deadline, Origin::Task(sender)));
+        drop(forwards.forward(cx, to, last_hop, deadline, Origin::Task(sender)));
         receivers.push((*peer, receiver));
     }
     cx.spawn(async move {

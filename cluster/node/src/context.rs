@@ -136,6 +136,11 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         topology.partitions().filter(|partition| self.map.is_own(*partition)).collect()
     }
 
+    /// Whether a partition that a peer names exists, and belongs to this shard.
+    pub(crate) fn has_partition(&self, partition: PartitionId) -> bool {
+        partition.0 >> self.map.partition_bits() == 0 && self.map.is_own(partition)
+    }
+
     /// Checks a record that came from a peer; returns the mode of its namespace.
     pub(crate) fn check_peer_record(
         &self,
@@ -238,6 +243,7 @@ impl<D: Disk, R: Runtime> Context<D, R> {
 
     /// Counts a failed client request, on the node that executes it.
     pub(crate) fn count_failure(&self, answer: &Answer<'_>) {
+        // Successes are counted by their kind.
         let Answer::Failure(failure) = answer else { return };
         self.watched.usage.borrow_mut().failed();
         let counters = &mut self.metrics.borrow_mut().counters;

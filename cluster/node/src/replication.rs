@@ -141,7 +141,8 @@ const LIVES_OF_A_START: u64 = 64;
 
 /// Tracking epoch of a shard: grows with each reopening and with each start of the node.
 fn life_of_tracking(start: u64, revivals: u64) -> u64 {
-    start * LIVES_OF_A_START + revivals.min(LIVES_OF_A_START - 1)
+    // `start` may come from a peer.
+    start.saturating_mul(LIVES_OF_A_START).saturating_add(revivals.min(LIVES_OF_A_START - 1))
 }
 
 impl Replication {

@@ -260,6 +260,8 @@ impl Admission {
             let limit = if is_probe { limit / 2 } else { limit };
             (limit / active).max(1)
         });
+        assert!(self.window >= 1, "windows never close");
+        assert!(self.limit.is_none_or(|limit| limit >= LIMIT_MIN), "the limit has a minimum");
         (self.least_turn, self.answered) = (u64::MAX, 0);
         self.active = [0, self.active[0]];
     }

@@ -40,6 +40,7 @@ impl Fence {
 
     /// Records the partitions that move here in a new topology.
     pub(crate) fn follow(&mut self, topology: &Topology, before: u32) {
+        debug_assert!(before <= topology.generation(), "topology generations never decrease");
         let is_next = before + 1 == topology.generation();
         let known = std::mem::take(&mut self.coming);
         for partition in topology.partitions() {

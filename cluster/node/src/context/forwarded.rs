@@ -46,8 +46,9 @@ impl<T> ForwardedRequests<T> {
     }
 
     pub(crate) fn insert(&mut self, id: u64, request: Forwarded<T>) {
-        debug_assert!(self.has_room());
-        self.0.insert(id, request);
+        assert!(self.has_room(), "the caller has checked for room");
+        let replaced = self.0.insert(id, request);
+        assert!(replaced.is_none(), "a request ID is used once");
     }
 
     /// Removes a request, unless it has ended.

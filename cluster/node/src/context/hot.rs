@@ -123,6 +123,7 @@ impl HotKeys {
             Operation::Get(_) => found.reads += weight,
             Operation::Put(_) | Operation::Delete(_) => found.writes += weight,
         }
+        assert!(self.load.keys.len() <= KEYS_MAX, "the number of counted keys is bounded");
         if self.looked_at.is_multiple_of(STEP_LOOKS) {
             let nanos = now.nanos_since(std::mem::replace(&mut self.step_began, now));
             if nanos < WINDOW_NANOS / LOOKS * STEP_LOOKS / 2 {

@@ -38,11 +38,12 @@ impl Wanted {
             self.known.insert(key.clone(), record.timestamp);
             self.line.push_back(key);
         }
+        assert_eq!(self.line.len(), self.known.len(), "a key is queued once");
     }
 
     pub(crate) fn take(&mut self) -> Option<(Key, Timestamp)> {
         let key = self.line.pop_front()?;
-        let late = self.known.remove(&key)?;
+        let late = self.known.remove(&key).expect("every queued key is known");
         Some((key, late))
     }
 }

@@ -234,7 +234,7 @@ impl<D: Disk, R: Runtime> Context<D, R> {
                     Done::Read { task, key, as_of, trace, base, found, began }
                 }));
             }
-            (Probe::Pending(_), None) => {}
+            (Probe::Pending(_), None) => unreachable!("a pending probe has not answered"),
         }
     }
 
@@ -374,6 +374,7 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         deadline: Instant,
         mutation: &Mutation<'_>,
     ) {
+        assert!(self.tasks.len() < TASKS_MAX, "`append` has checked for room");
         let task = self.waiting.add(target.defer(), deadline, Status::MAY_BE_APPLIED);
         let (shard, secret) = (self.store.clone(), self.secret);
         let sample = WriteSample::of_mutation(self.now, mutation);

@@ -150,6 +150,7 @@ impl Mesh {
         deadline: Instant,
         origin: Origin,
     ) -> Result<(), Origin> {
+        debug_assert_ne!(from, to, "a shard does not forward to itself");
         if !self.can_forward() {
             return Err(origin);
         }

@@ -77,6 +77,7 @@ impl Outbox {
             }
             begin = end;
         }
+        assert_eq!(begin, self.buffer.len(), "every byte belongs to a message that was sent");
         self.buffer.clear();
         self.buffer.shrink_to(BUFFER_KEPT);
         any

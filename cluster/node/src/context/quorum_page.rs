@@ -255,6 +255,11 @@ impl QuorumPage {
         } else {
             values.for_each(|value| self.reply.push(&value));
         }
+        debug_assert!(self.last.as_ref() < Some(&position), "keys are added in scan order");
+        debug_assert!(
+            self.end.as_ref().is_none_or(|end| position <= *end),
+            "the reply ends within every replica's page"
+        );
         self.last = Some(position);
     }
 

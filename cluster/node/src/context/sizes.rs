@@ -157,6 +157,7 @@ pub(crate) fn turn<D: Disk, R: Runtime>(cx: &mut Context<D, R>) {
 
 /// A count has ended.
 pub(crate) fn counted<D: Disk, R: Runtime>(cx: &mut Context<D, R>, counted: Counted) {
+    assert!(cx.watched.sizes.is_counting, "one count runs at a time");
     let pause = cx.now.nanos_since(counted.began).saturating_mul(PAUSE_FACTOR).max(PAUSE_NANOS);
     let next = cx.watched.sizes.next.map(|_| cx.now.after_nanos(pause));
     let (seen, stored) = (Some(counted.seen), counted.stored);

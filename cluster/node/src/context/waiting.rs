@@ -33,7 +33,8 @@ impl WaitingTasks {
     pub(crate) fn add(&mut self, origin: Origin, deadline: Instant, late: Status) -> u64 {
         let id = self.next;
         self.next += 1;
-        self.entries.insert(id, Entry { origin, deadline, late });
+        let replaced = self.entries.insert(id, Entry { origin, deadline, late });
+        assert!(replaced.is_none(), "a task ID is used once");
         id
     }
 

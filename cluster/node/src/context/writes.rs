@@ -67,8 +67,9 @@ pub(crate) struct WriteQueue {
 impl WriteQueue {
     #[inline]
     pub(crate) fn push(&mut self, waiting: Waiting) {
-        debug_assert!(
-            self.waiting.back().is_none_or(|last| last.applied.lsn < waiting.applied.lsn)
+        assert!(
+            self.waiting.back().is_none_or(|last| last.applied.lsn < waiting.applied.lsn),
+            "the queue is in the order of the log"
         );
         self.waiting.push_back(waiting);
     }

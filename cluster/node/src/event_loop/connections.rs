@@ -64,7 +64,8 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         out: &mut Vec<u8>,
         unsent: usize,
     ) -> Verdict {
-        // The session is taken out for the call, so that the handler may use the rest of `self`.
+        // The session is taken out for the call, so that the handler may use the rest of `self`. There is none
+        // if the connection was closed here.
         let Some(mut session) = self.connections.sessions.take(connection) else {
             return Verdict::Close;
         };

@@ -34,6 +34,7 @@ impl Done {
             Done::Read { task, key, as_of, trace, base, found, began } => {
                 let nanos = cx.now.nanos_since(began);
                 cx.admission.came_through(Place::Read, nanos);
+                // It was answered at its deadline.
                 let Some(origin) = cx.waiting.take(task) else { return };
                 cx.watched.usage.get_mut().enter(key.namespace);
                 cx.count_read(nanos);
@@ -59,6 +60,7 @@ impl Done {
                 let nanos = cx.now.nanos_since(sample.began);
                 cx.admission.came_through(Place::Read, nanos);
                 cx.metrics.borrow_mut().own_writes.record(nanos);
+                // It was answered at its deadline.
                 let Some(origin) = cx.waiting.take(task) else { return };
                 cx.watched.usage.get_mut().enter(namespace);
                 match outcome {
@@ -94,7 +96,8 @@ impl Done {
             Done::Merged { origin, merged } => match (origin, merged) {
                 (Some(PeerRequest { from, id }), Ok(())) => cx.acknowledge(from, id),
                 (Some(PeerRequest { from, id }), Err(error)) => cx.refuse_write(from, id, &error),
-                (None, _) => {}
+                (None, Ok(())) => {}
+                (None, Err(error)) => tracing::debug!(%error, "read repair failed"),
             },
             Done::ReplicaRead { request, want, status, base, found } => {
                 replication.replica.read_done(cx, request, want, status, &base, found);

@@ -62,6 +62,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         out: &mut Vec<u8>,
         unsent: usize,
     ) -> Verdict {
+        // There is no session if the connection was closed here.
         let Some(mut session) = self.connections.redis.sessions.take(connection) else {
             return Verdict::Close;
         };

@@ -83,6 +83,7 @@ impl<D: Disk, R: Runtime> Revival<D, R> {
         clients: &mut Clients<'_>,
         waker: &Waker,
     ) -> bool {
+        debug_assert!(cx.store.is_poisoned(), "only a failed shard is reopened");
         match &mut self.stage {
             Stage::Well => {
                 let since = self.since.take();
@@ -114,6 +115,7 @@ impl<D: Disk, R: Runtime> Revival<D, R> {
             }
             Stage::Opening(attempt) => {
                 let mut context = task::Context::from_waker(waker);
+                // The attempt wakes the loop when it ends.
                 let Poll::Ready(told) = Pin::new(attempt).poll(&mut context) else { return false };
                 match told {
                     Ok(Ok(shard)) => self.change_over(cx, replication, clients, shard),
@@ -147,6 +149,7 @@ impl<D: Disk, R: Runtime> Revival<D, R> {
     ) {
         // No write waits for the old log any more: this only makes sure.
         writes::abandon(cx, replication, clients, "the shard was opened anew");
+        debug_assert!(cx.writes.is_empty(), "the positions of two logs must not meet in the queue");
         // The dropped namespaces may have changed meanwhile.
         shard.set_dropped_namespace_ranges(cx.network.truncations.dropped_ranges(&cx.schema));
         cx.store = shard;

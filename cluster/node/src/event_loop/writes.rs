@@ -34,13 +34,14 @@ pub(crate) fn answer_visible<D: Disk, R: Runtime>(
         if front.applied.lsn > visible || front.not_before > cx.now {
             break;
         }
-        let Some(waiting) = cx.writes.waiting.pop_front() else { break };
+        let waiting = cx.writes.waiting.pop_front().expect("the queue has a front");
         let Waiting { applied, sample, namespace, origin, trace, .. } = waiting;
         let began = sample.began;
         worked = true;
         let nanos = cx.now.nanos_since(began);
         cx.admission.came_through(Place::Log, nanos);
         cx.metrics.borrow_mut().own_writes.record(nanos);
+        // It was answered at its deadline, or is a read repair.
         let Some(origin) = origin else { continue };
         // Writes that other nodes coordinate are counted there, those that this shard coordinates when they
         // are answered.

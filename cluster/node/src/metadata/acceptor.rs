@@ -133,6 +133,10 @@ impl Registers {
             _ => return Err(NoVote::Refused("no question to a holder of registers")),
         };
         if let Some(durable) = durable_first {
+            debug_assert!(
+                acceptor.is_some_and(|it| it.promised <= durable.promised),
+                "a promise is never taken back"
+            );
             self.keep(disk, dir, register, durable).await?;
         }
         let mut bytes = Vec::new();

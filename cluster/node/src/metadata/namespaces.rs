@@ -576,8 +576,10 @@ impl Schema {
         let placement_group = next.begin_in_placement_group(&namespace.copies())?;
         namespace.id.0 |= u32::try_from(placement_group.index()).expect("one of eight");
         let id = namespace.id;
+        debug_assert!(self.namespaces.iter().all(|it| it.id < id), "an ID is never reused");
         next.namespaces.push(namespace);
         next.check()?;
+        debug_assert!(next.torn_apart().is_none(), "a placement group has one placement");
         next.next_id = next_id;
         next.generation += 1;
         *self = next;
@@ -628,6 +630,7 @@ impl Schema {
         self.users = users;
         self.namespaces.remove(index);
         self.id_ranges.remove(id);
+        debug_assert!(self.resolve(NamespaceId(0)).is_some(), "`default` always exists");
         Ok(id)
     }
 

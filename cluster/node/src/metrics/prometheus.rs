@@ -151,6 +151,7 @@ impl NodeSnapshot {
             ("backup_failing", failing, is_failing),
             ("backup_archive_lag_seconds", lag, backups.archive_lag_seconds.map(u64::cast_signed)),
         ] {
+            // An unknown value has no sample.
             let Some(value) = value else { continue };
             heading(&mut text, name, help, "gauge");
             writeln!(text, "annulus_{name} {value}").expect("a string takes all");
@@ -219,6 +220,7 @@ impl NodeSnapshot {
         let name = "namespace_request_seconds";
         heading(text, name, "Latencies of the busiest namespaces.", "histogram");
         for (namespace, _, latency) in &all {
+            // An unknown value has no sample.
             let Some(latency) = latency else { continue };
             let borders = (14..=31).map(|power| (1 << power, latency.count_below_power(power)));
             histogram(text, name, &format!("namespace=\"{namespace}\""), latency, borders);

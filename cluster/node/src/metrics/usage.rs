@@ -87,6 +87,7 @@ impl Usage {
     /// A get was answered from memory.
     #[inline]
     pub(crate) fn got_at_once(&mut self) {
+        // The request belongs to no namespace.
         let Some(space) = self.spaces.get_mut(self.current) else { return };
         if space.at_once == 0 {
             self.touched.push(self.current);
@@ -110,6 +111,7 @@ impl Usage {
 
     #[inline]
     pub(crate) fn got(&mut self, nanos: u64) {
+        // The request belongs to no namespace.
         let Some(space) = self.spaces.get_mut(self.current) else { return };
         space.numbers.gets += 1;
         space.latency.record_many(nanos, 1);
@@ -117,6 +119,7 @@ impl Usage {
 
     #[inline]
     pub(crate) fn wrote(&mut self, nanos: u64) {
+        // The request belongs to no namespace.
         let Some(space) = self.spaces.get_mut(self.current) else { return };
         space.numbers.writes += 1;
         space.latency.record_many(nanos, 1);

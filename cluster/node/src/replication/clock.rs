@@ -73,6 +73,7 @@ impl Clock {
     }
 
     fn judge_host<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
+        // Only shard 0 of a node that has a node clock compares clocks.
         let (Some(judge), Some(clock)) = (&mut self.judge, cx.runtime.node_clock()) else {
             return;
         };

@@ -131,6 +131,7 @@ struct Recalling {
 impl Recalling {
     /// Switches to the metadata replicas of a newer topology. Returns whether it was newer.
     fn follow(&mut self, map: Option<&ClusterMap>) -> bool {
+        // Usually the topology is unchanged.
         let Some(map) = map.filter(|map| map.generation > self.generation) else { return false };
         (self.groups, self.generation) = (Some(map.voters()), map.generation);
         true
@@ -251,7 +252,8 @@ impl Registers {
                 Ok(id) => {
                     let until = deadline.after_nanos(SPREAD_NANOS);
                     let task = cx.waiting.add(origin, until, Status::MAY_BE_APPLIED);
-                    waiting.insert(id, ChangeWaiter { task, until, truncated });
+                    let replaced = waiting.insert(id, ChangeWaiter { task, until, truncated });
+                    debug_assert!(replaced.is_none(), "a change ID is used once");
                     return;
                 }
                 Err(_) => Some((Status::BUSY, "too many changes of namespaces wait".to_owned())),
@@ -291,6 +293,7 @@ impl Registers {
     /// Fetches acceptor state from the other metadata replicas if the node has none, until it succeeds.
     fn recall_turn<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
         let (now, wall) = (cx.now, cx.wall);
+        // The node has acceptor state, or this is not shard 0.
         let Some(recalling) = &mut self.recalling else { return };
         if now < recalling.next_at {
             return;
@@ -309,7 +312,7 @@ impl Registers {
             let has_word = cx.services.recall(Some(word));
             return cx.spawn(async move { Done::Recalled(has_word.await) });
         }
-        let Some(groups) = &recalling.groups else { return };
+        let groups = recalling.groups.as_ref().expect("checked above, and never unset");
         let (ballot, asked) = recalling.recall.ask(wall, groups.clone());
         let question = PeerMessage::Prepare { register: RegisterId::NAMESPACES, ballot };
         asked.into_iter().for_each(|holder| self.ask_holder(cx, holder, &question));
@@ -374,11 +377,10 @@ impl Registers {
     ) {
         let own = cx.network.topology.own();
         match vote {
-            Ok(bytes) if from.node == own => {
-                if let Ok(answer) = PeerMessage::decode(&bytes) {
-                    self.holder_answered(cx, from.node, answer);
-                }
-            }
+            Ok(bytes) if from.node == own => match PeerMessage::decode(&bytes) {
+                Ok(answer) => self.holder_answered(cx, from.node, answer),
+                Err(error) => tracing::error!(%error, "cannot decode this node's metadata vote"),
+            },
             Ok(bytes) => cx.network.outbox.post_bytes(from, Lane::Foreground, &bytes),
             Err(what) => {
                 cx.metrics.borrow_mut().counters.peer_refused += 1;
@@ -412,6 +414,7 @@ impl Registers {
             PeerMessage::Accepted { register: RegisterId::NAMESPACES, ballot, result } => {
                 proposer.handle_accepted(moment, from, ballot, result, actions);
             }
+            // No other register exists.
             _ => {}
         }
     }
@@ -426,7 +429,9 @@ impl Registers {
         let own_generation = cx.services.schema().generation();
         let holders = self.proposer.acceptors();
         let (needed, of) = (majority(holders.len()), names(holders));
-        let Some(waiting) = self.waiting.remove(&id) else { return };
+        let waiting = self.waiting.remove(&id);
+        debug_assert!(waiting.is_some(), "a change ends once");
+        let Some(waiting) = waiting else { return };
         let (reply, state) = match outcome {
             Outcome::Changed(reply, state) => (reply, state),
             // This change did nothing, but another one has changed the schema.

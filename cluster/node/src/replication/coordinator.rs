@@ -166,6 +166,7 @@ impl Replication {
         hops: u8,
         request: &Request<'_>,
     ) {
+        debug_assert_ne!(to.node, cx.network.topology.own(), "a node does not forward to itself");
         let mut body = Vec::with_capacity(request.size());
         request.for_any_receiver().encode(&mut body);
         let request = ForwardRequest { opcode: request.opcode(), hops, body };

@@ -79,6 +79,7 @@ impl EarlyRequests {
     }
 
     pub(super) fn push(&mut self, request: EarlyRequest) {
+        assert!(self.requests.len() < REQUESTS_MAX, "the number of early requests is bounded");
         self.bytes += request.envelope.len();
         self.requests.push(request);
     }
@@ -88,6 +89,10 @@ impl EarlyRequests {
         if self.is_empty() || now < self.next_retry {
             return Vec::new();
         }
+        debug_assert_eq!(
+            self.bytes,
+            self.requests.iter().map(|it| it.envelope.len()).sum::<usize>()
+        );
         (self.next_retry, self.bytes) = (now.after_nanos(RETRY_NANOS), 0);
         std::mem::take(&mut self.requests)
     }

@@ -145,6 +145,7 @@ impl Hints {
         cx: &mut Context<D, R>,
         tracking: &Tracking,
     ) {
+        // No announcement is due.
         let Some(is_left) = self.quota.poll_tell(cx.now) else { return };
         let Network { outbox, peers, .. } = &mut cx.network;
         let reached = tracking.peer_shards().filter(|peer| peers.contains_key(&peer.node));

@@ -174,7 +174,11 @@ impl Keys {
     /// Starts the first operation in a key's queue, with what its predecessor left in `recent`.
     fn take_turn(&mut self, moment: Moment, token: Token) {
         let first = self.lines.get(&token).and_then(VecDeque::front).copied();
-        let Some(id) = first else { return };
+        let id = first.expect("a key's queue is never empty");
+        debug_assert!(
+            self.operations.contains_key(&id),
+            "an operation leaves the queue as it ends"
+        );
         let Some(operation) = self.operations.get(&id) else { return };
         let key = (operation.namespace, operation.key.as_slice());
         let kept = self.recent.take(token, key, operation.epoch);
@@ -277,6 +281,7 @@ impl Keys {
         let moment = cx.moment();
         match result {
             KeyResult::Shown { purged, want, record } => {
+                // A late reply to an operation that has ended.
                 let Some(operation) = self.operations.get(&id) else { return };
                 let is_of_key = record.is_none_or(|record| {
                     record.token == operation.token
@@ -320,11 +325,14 @@ impl Keys {
     ) {
         self.void_version(cx, id);
         let moment = cx.moment();
+        // It has ended already, or was resumed under another ID.
         let Some(operation) = self.operations.remove(&id) else { return };
         self.timers.remove(&(operation.due, id));
         if operation.should_resume(cx) {
             return self.resume(cx, id, operation);
         }
+        assert!(operation.version.is_none(), "a drawn version ends as a record or as a void");
+        assert!(self.bytes >= operation.bytes, "its bytes were counted when it began");
         self.mending.remove(&id);
         self.bytes -= operation.bytes;
         self.keep(&operation);
@@ -362,7 +370,8 @@ impl Keys {
             *place = self.next_id;
         }
         self.timers.insert((operation.due, self.next_id));
-        self.operations.insert(self.next_id, operation);
+        let replaced = self.operations.insert(self.next_id, operation);
+        assert!(replaced.is_none(), "an operation ID is used once");
     }
 
     /// A replica has replied with what it holds and the recent writes that the record remembers.
@@ -397,6 +406,7 @@ impl Keys {
         result: WriteResult,
     ) {
         let moment = cx.moment();
+        // The operation has ended meanwhile.
         let Some(ballot) = self.proposed_ballot(id) else { return };
         self.note(id, |trace| match result {
             WriteResult::Durable => trace.acked(moment.now, from, true),
@@ -422,6 +432,7 @@ impl Keys {
         id: u64,
         is_visible: bool,
     ) {
+        // The operation has ended meanwhile.
         let Some(ballot) = self.proposed_ballot(id) else { return };
         if !is_visible || !serve::must_sync(cx) {
             return self.stored_here(cx, id, ballot, is_visible);
@@ -429,6 +440,7 @@ impl Keys {
         let (shard, lsn) = (cx.store.clone(), cx.store.appended());
         cx.spawn(async move {
             let is_synced = shard.wait_durable(lsn).await.is_ok();
+            debug_assert!(!is_synced || shard.durable() >= lsn, "a vote counts when it is durable");
             Done::ProposalSynced { id, ballot, is_synced }
         });
     }

@@ -80,6 +80,7 @@ impl Gossip {
     /// Adds the protocol's counters to the shard's metrics.
     fn note_in(&self, snapshot: &mut ShardSnapshot) {
         snapshot.members = self.views.to_vec();
+        // Only shard 0 of a member runs the protocol.
         let Some(machine) = &self.machine else { return };
         let Figures {
             probes,
@@ -159,6 +160,7 @@ impl Gossip {
     ) -> Option<Arc<[MemberView]>> {
         // Send the host's clock, not the corrected node clock.
         let moment = Moment { now: cx.now, wall: cx.runtime.host_clocks().wall };
+        // Only shard 0 of a member runs the protocol.
         let Some(machine) = &mut self.machine else { return None };
         let is_told = cx.now < self.next_telling;
         if machine.next_timeout() > cx.now && is_told {
@@ -198,6 +200,7 @@ impl Gossip {
         self.clock.answered(cx, from.node, message);
         let wants_time = self.clock.wants_time_of(from.node);
         let moment = Moment { now: cx.now, wall: cx.runtime.host_clocks().wall };
+        // Only shard 0 of a member runs the protocol.
         let Some(machine) = &mut self.machine else { return None };
         let mut out = Vec::new();
         machine.handle_message(moment, from.node, message, &mut out);
@@ -226,6 +229,7 @@ impl Gossip {
         if cx.network.topology.node(node).is_none() {
             return;
         }
+        // Only shard 0 of a member runs the protocol.
         let Some(machine) = &mut self.machine else { return };
         let mut out = Vec::new();
         machine.greet(node, &mut out);
@@ -250,6 +254,7 @@ impl Gossip {
     ) -> Option<Arc<[MemberView]>> {
         let (now, shards) = (cx.now, cx.map.count());
         let machine = self.machine.as_ref()?;
+        assert_eq!(cx.map.own(), SPEAKER, "the member list has one source in a node");
         let with_clock = |view: MemberView| MemberView {
             clock_ahead_us: self.clock.ahead_us(view.node),
             ..view

@@ -298,7 +298,7 @@ impl Replication {
         clients: &mut impl Responder,
     ) -> Option<Early> {
         let PeerMessage::Forward { id, deadline_us, opcode, hops, body } = *message else {
-            return None;
+            unreachable!("dispatched by its kind");
         };
         let (origin, deadline) = (Origin::Forward { from, id }, cx.deadline_in(deadline_us));
         let context = cx.facts.decode_context();

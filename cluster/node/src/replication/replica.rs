@@ -104,7 +104,11 @@ impl Replica {
         cx: &mut Context<D, R>,
         record: &RecordRef<'_>,
     ) {
-        let Ok(mode) = cx.check_peer_record(record) else { return };
+        let mode = match cx.check_peer_record(record) {
+            Ok(mode) => mode,
+            // For example, its namespace was dropped during the read.
+            Err((_, reason)) => return tracing::debug!(?reason, "read repair was skipped"),
+        };
         if let Ok(hint) = self.hints.admit_record(&cx.network.topology, &self.tracking, record) {
             self.merge(cx, mode, None, cx.now, record, hint);
         }
@@ -139,11 +143,10 @@ impl Replica {
                     cx.acknowledge(from, id);
                 }
             }
-            Err(error) => {
-                if let Some(PeerRequest { from, id }) = origin {
-                    cx.refuse_write(from, id, &error);
-                }
-            }
+            Err(error) => match origin {
+                Some(PeerRequest { from, id }) => cx.refuse_write(from, id, &error),
+                None => tracing::debug!(%error, "read repair failed"),
+            },
         }
     }
 
@@ -154,31 +157,22 @@ impl Replica {
         record: &RecordRef<'_>,
         hint: Option<Hint>,
     ) {
-        if cx.tasks.len() < TASKS_MAX {
-            self.hints.keep(hint);
-        }
-        let Some(PeerRequest { from, id }) = origin else {
-            // Read repair: no reply; the next announcement shows whether it succeeded.
-            let (shard, record) = (cx.store.clone(), record.to_owned());
-            let token = cx.merge_token();
-            cx.spawn(async move {
-                let merged = shard.merge_in_state(&record.as_ref()).await;
-                drop(token);
-                Done::Merged { origin: None, merged: merged.map(drop) }
-            });
-            return;
-        };
         if cx.tasks.len() >= TASKS_MAX {
-            let result = WriteResult::Refused(Status::BUSY.0, Reason::Status);
-            return cx.network.answer_write(from, id, result);
+            // A read repair is dropped: catch-up brings the record later.
+            if let Some(PeerRequest { from, id }) = origin {
+                let result = WriteResult::Refused(Status::BUSY.0, Reason::Status);
+                cx.network.answer_write(from, id, result);
+            }
+            return;
         }
+        self.hints.keep(hint);
         let (shard, record) = (cx.store.clone(), record.to_owned());
         let token = cx.merge_token();
         cx.spawn(async move {
             let merged = match shard.merge_in_state(&record.as_ref()).await {
-                Ok(MergedIn::Applied(lsn)) => shard.wait_visible(lsn).await,
-                Ok(MergedIn::Duplicate) => Ok(()),
-                Err(error) => Err(error),
+                Ok(MergedIn::Applied(lsn)) if origin.is_some() => shard.wait_visible(lsn).await,
+                // Nothing waits for a read repair.
+                merged => merged.map(drop),
             };
             drop(token);
             Done::Merged { origin, merged }
@@ -196,6 +190,12 @@ impl Replica {
     ) {
         let PeerRequest { from, id } = request;
         let partition = token.partition(cx.map.partition_bits());
+        // This shard would report the keys of another as absent.
+        if !cx.map.is_own(partition) {
+            cx.count_peer_refusal(from);
+            let result = ReadResult::Refused(Status::BAD_REQUEST.0);
+            return cx.network.post(from, Lane::Foreground, &PeerMessage::ReadDone { id, result });
+        }
         let status = cx.standing(&self.tracking, partition);
         let (shard, outbox) = (&cx.store, &mut cx.network.outbox);
         let probe = shard.probe(token, namespace, key, |found| {

@@ -125,7 +125,10 @@ pub(super) fn follow_address<D: Disk, R: Runtime>(
     node: NodeId,
     peer: &[u8],
 ) {
-    let Ok(address) = std::str::from_utf8(peer) else { return };
+    let Ok(address) = std::str::from_utf8(peer) else {
+        cx.metrics.borrow_mut().counters.peer_refused += 1;
+        return tracing::warn!(node = node.0, "ignored a peer address that is not UTF-8");
+    };
     cx.services.note_moved(node, address);
     let own = cx.network.topology.own();
     let known = cx.schema.map().and_then(|map| map.member(node));

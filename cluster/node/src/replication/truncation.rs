@@ -182,6 +182,7 @@ fn begin_switches<D: Disk, R: Runtime>(
         .map(|(node, _)| (*node, cx.now.after_nanos(patience_nanos(*node))))
         .collect();
     for old_ids in truncated {
+        assert!(!old_ids.is_empty(), "the IDs of a namespace increase");
         let mut switch = Switch {
             generation,
             old_ids,
@@ -223,6 +224,7 @@ fn finish_switches<D: Disk, R: Runtime>(cx: &mut Context<D, R>) {
     let open = truncations.switches.iter_mut().rev().filter(|switch| switch.until.is_none());
     let mut next = None;
     for switch in open.take(truncations.unfinished) {
+        // Its decision is not due yet.
         if switch.decide_at.take_if(|at| *at <= cx.now).is_none() {
             next = next.into_iter().chain(switch.decide_at).min();
             continue;
@@ -241,6 +243,10 @@ fn finish_switches<D: Disk, R: Runtime>(cx: &mut Context<D, R>) {
             truncations.unfinished -= 1;
         }
     }
+    debug_assert_eq!(
+        truncations.unfinished,
+        truncations.switches.iter().filter(|it| it.until.is_none()).count()
+    );
     if let Some(at) = next {
         truncations.wake_at(at);
     }
@@ -269,7 +275,9 @@ pub(crate) fn review_truncations<D: Disk, R: Runtime>(
             begin_held(replication, cx, request, clients);
         }
     }
-    let Truncations { switches, .. } = &mut cx.network.truncations;
+    let Truncations { switches, held, held_bytes, .. } = &mut cx.network.truncations;
+    assert!(held.len() <= HELD_MAX, "the number of held requests is bounded");
+    debug_assert_eq!(*held_bytes, held.iter().map(|it| it.body.len()).sum::<usize>());
     let count = switches.len();
     while let Some(until) = switches.front().and_then(|switch| switch.until)
         && (until <= cx.now || switches.len() > SWITCHES_MAX)

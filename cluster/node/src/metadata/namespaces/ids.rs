@@ -89,6 +89,8 @@ impl IdRanges {
             }
         }
         let next = NamespaceId(next + group);
+        debug_assert!(next > current, "the IDs of a namespace increase");
+        debug_assert_eq!(next.placement_group(), current.placement_group());
         for range in self.0.iter_mut().filter(|range| range.current == current) {
             range.current = next;
         }

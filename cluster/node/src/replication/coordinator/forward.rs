@@ -265,6 +265,10 @@ impl Forwards {
         for Forwarded { origin, deadline, to } in ended {
             match to.read {
                 Some(read) => {
+                    assert!(
+                        matches!(read.opcode, Opcode::Get | Opcode::Scan),
+                        "a write that was sent is never sent again"
+                    );
                     let request = ForwardRequest { hops: read.hops + 1, ..read };
                     let failed = Forwarded { origin, deadline, to: to.route };
                     self.forward_elsewhere(cx, health, failed, request, clients);
@@ -290,13 +294,15 @@ impl Forwards {
         if self.requests.is_empty() {
             return;
         }
+        // All other messages tolerate loss.
         let Ok(PeerMessage::Forward { id, opcode, hops, body, .. }) = PeerMessage::decode(envelope)
         else {
             return;
         };
+        // It has ended in this loop iteration.
         let Some(forwarded) = self.requests.remove(id) else { return };
         let Forwarded { origin, deadline, to } = forwarded;
-        let Some(opcode) = Opcode::from_u8(opcode) else { return };
+        let opcode = Opcode::from_u8(opcode).expect("this shard has encoded it");
         let request = ForwardRequest { opcode, hops, body: body.to_vec() };
         let failed = Forwarded { origin, deadline, to: to.route };
         self.forward_elsewhere(cx, health, failed, request, clients);

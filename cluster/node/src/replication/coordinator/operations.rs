@@ -158,11 +158,13 @@ impl Operations {
         let moment = cx.moment();
         self.note(op, |trace| trace.asked(moment.now, to, Subject::Write));
         let bits = cx.network.topology.partition_bits();
+        // The client has its answer already; the replica gets the write by catch-up.
         let Some(Operation { token, what: What::Write { envelope, .. }, .. }) =
             self.coordinator.payload(op)
         else {
             return;
         };
+        assert!(!envelope.is_empty(), "a write is encoded, with its version, before it is sent");
         match cx.network.peer_shard(to, token.partition(bits)) {
             Some(to) => cx.network.outbox.post_bytes(to, Lane::Foreground, envelope),
             None => {
@@ -184,6 +186,7 @@ impl Operations {
         let asked = if want == Want::Full { Subject::State } else { Subject::Digest };
         self.note(op, |trace| trace.asked(moment.now, to, asked));
         let deadline = self.coordinator.deadline(op).unwrap_or(moment.now);
+        // The client has its answer already.
         let Some(Operation { token, namespace, epoch, what: What::Read { key, .. }, .. }) =
             self.coordinator.payload(op)
         else {
@@ -227,6 +230,7 @@ impl Operations {
         cx.metrics.borrow_mut().counters.read_repairs += 1;
         let (now, own) = (cx.now, cx.network.topology.own());
         self.note(op, |trace| trace.asked(now, to, Subject::Repair));
+        // No replica has a record, or the operation has ended.
         let Some(record) = self.coordinator.merged(op).cloned() else { return };
         let record = record.as_ref();
         if to == own {
@@ -247,7 +251,9 @@ impl Operations {
         outcome: Ended,
         clients: &mut impl Responder,
     ) {
-        let Some(finished) = self.coordinator.finish(op) else { return };
+        let finished = self.coordinator.finish(op);
+        debug_assert!(finished.is_some(), "an operation is answered once");
+        let Some(finished) = finished else { return };
         let Finished { payload, state, began } = finished;
         cx.admission.came_through(Place::Replicas, cx.now.nanos_since(began));
         let Operation { origin, token, namespace, what, trace, .. } = payload;
@@ -302,6 +308,10 @@ impl Operations {
                 }
             }
             (outcome, _) => {
+                debug_assert!(
+                    !matches!(outcome, Ended::Written(_) | Ended::Read(_)),
+                    "the outcome is of the operation's kind"
+                );
                 let status = outcome.error().unwrap_or(Status::UNAVAILABLE);
                 let message = match outcome {
                     Ended::Corrupt => "every replica of the key is damaged there",

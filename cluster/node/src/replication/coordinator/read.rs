@@ -132,6 +132,7 @@ impl Operations {
         let actions = &mut self.actions;
         match result {
             ReadResult::Full { record: Some(record), .. } if !is_of_key(record) => {
+                cx.metrics.borrow_mut().counters.peer_refused += 1;
                 coordinator.failed(moment, op, from, Lack::Refused, actions);
             }
             ReadResult::Full { as_of, is_primary, record } => {
@@ -169,6 +170,7 @@ impl Operations {
         let probe = shard.probe(token, namespace, key, |found| {
             let found = found.map(|record| replica::shown(&shard, &record));
             let record = found.as_ref().map(|record| record.as_ref());
+            debug_assert!(record.is_none_or(|it| it.key == key), "only the requested key counts");
             found_here = Some(record.is_some());
             coordinator.full(moment, op, own, as_of, is_primary, record.as_ref(), actions);
         });

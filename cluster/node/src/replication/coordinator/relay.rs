@@ -44,7 +44,7 @@ impl Replica {
     ) {
         let PeerMessage::Relay { origin, is_first, id, deadline_us, epoch, record } = message
         else {
-            return;
+            unreachable!("dispatched by its kind");
         };
         let is_member = cx.network.topology.node(origin.node).is_some();
         if !is_member || *id == 0 {
@@ -87,7 +87,7 @@ pub(in crate::replication) struct RelayedWrites(Relays<RelayEnvelope>);
 /// Adds these envelopes to those that are sent at the end of the loop iteration.
 fn post(network: &mut Network, sent: Vec<(NodeId, RelayEnvelope)>) {
     for (node, (bytes, partition)) in sent {
-        // Healthy nodes have a link.
+        // If the link has just gone down, the relay times out and is sent again.
         let Some(to) = network.peer_shard(node, partition) else { continue };
         network.outbox.post_bytes(to, Lane::Foreground, &bytes);
     }

@@ -133,6 +133,7 @@ fn read_local_page<D: Disk, R: Runtime>(
         Ok(chosen) => chosen,
         Err((status, message)) => return forwards.refuse_later(request.origin, status, message),
     };
+    debug_assert!(last <= request.range.last, "a page ends within the requested range");
     let format = PageFormat { flags: request.flags, is_register, secret: cx.secret, wall: cx.wall };
     let mut local = LocalPage::new(page_of(cx, &request.scan()));
     let (shard, began) = (cx.store.clone(), cx.now);
@@ -234,16 +235,20 @@ fn push_read<D: Disk, R: Runtime>(
     wall: WallMicros,
 ) {
     let context = |state: &KeyState<'_>| context_of(state, &shard.base(key.token));
-    with_values(key, Some(record), wall, context, |found| {
-        if let Ok((values @ [_, ..], context)) = found {
-            page.push_read(record, values, context);
-        }
+    with_values(key, Some(record), wall, context, |found| match found {
+        Ok(([], _)) => {}
+        Ok((values, context)) => page.push_read(record, values, context),
+        Err(_) => log_skipped(record),
     });
+}
+
+fn log_skipped(record: &RecordRef<'_>) {
+    tracing::error!(namespace = record.namespace.0, token = %record.token, "scan skipped a key whose siblings cannot be decoded; please report this bug");
 }
 
 /// A scan returns each live sibling as a record of its own, so that a copy made from it is complete.
 fn push_siblings(page: &mut Page, record: &RecordRef<'_>, wall: WallMicros) {
-    let Ok(state) = KeyState::of_record(record) else { return };
+    let Ok(state) = KeyState::of_record(record) else { return log_skipped(record) };
     for sibling in state.live(wall) {
         page.push(&RecordRef {
             kind: Kind::Put,

@@ -28,6 +28,7 @@ use crate::replication::coordinator::Plan;
 use crate::replication::coordinator::forward::micros_until;
 use crate::replication::coordinator::operations::{Operation, Operations, What};
 use crate::replication::hints::QuotaFull;
+use crate::replication::ids::WriteId;
 use crate::replication::replica::Replica;
 
 /// Retry delay for clients when the replicas of the key are busy, in milliseconds.
@@ -122,6 +123,7 @@ impl Operations {
             sample,
             trace: Trace::wanted(flags, cx.now),
         };
+        debug_assert!(applied.lsn <= cx.store.appended(), "a write is logged before it is sent");
         let op = self.begin_write(cx, write, &record);
         let not_before = cx.throttle(sample.bytes);
         cx.writes.push(Waiting {
@@ -160,17 +162,22 @@ impl Operations {
         };
         let actions = &mut self.actions;
         let op = self.coordinator.begin_write(moment, plan, deadline, bytes, operation, actions);
+        assert!(
+            op.0 != 0 && WriteId::decode(op.0) == WriteId::Replicated(op),
+            "replies find the operation by its ID"
+        );
         let message = PeerMessage::Write {
             id: op.0,
             deadline_us: micros_until(moment.now, deadline),
             epoch,
             record: *record,
         };
-        if let Some(Operation { what: What::Write { envelope, .. }, .. }) =
+        let Some(Operation { what: What::Write { envelope, .. }, .. }) =
             self.coordinator.payload_mut(op)
-        {
-            message.encode(envelope);
-        }
+        else {
+            unreachable!("the write has just begun");
+        };
+        message.encode(envelope);
         let Operations { coordinator, relays, .. } = self;
         let relayed = relays.begin(cx, coordinator.health_mut(), op, record, epoch, deadline);
         for node in relayed {
@@ -230,6 +237,7 @@ impl Operations {
     ) {
         let nanos = cx.now.nanos_since(own.sample.began);
         cx.metrics.borrow_mut().own_writes.record(nanos);
+        // It was answered at its deadline; the other replicas get it by catch-up.
         let Some(origin) = cx.waiting.take(own.task) else { return };
         match outcome {
             Ok(Outcome::Applied(applied)) => {
@@ -260,11 +268,12 @@ impl Operations {
 
     /// Sets the version of the write itself; the state that was sent may contain a newer one.
     fn set_version(&mut self, op: OpId, applied: &Applied) {
-        if let Some(Operation { what: What::Write { version, .. }, .. }) =
+        let Some(Operation { what: What::Write { version, .. }, .. }) =
             self.coordinator.payload_mut(op)
-        {
-            *version = Version { timestamp: applied.timestamp, dot: applied.dot };
-        }
+        else {
+            unreachable!("the write has just begun");
+        };
+        *version = Version { timestamp: applied.timestamp, dot: applied.dot };
     }
 
     fn own_ack<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, op: OpId) {

@@ -24,6 +24,7 @@ pub(super) fn answer<D: Disk, R: Runtime>(
     ended: Ended,
     clients: &mut impl Responder,
 ) {
+    // A repair has no client.
     let Some(origin) = operation.origin else { return };
     let trace = operation.trace.map_or_else(String::new, |trace| trace.end(cx.now));
     let trace = trace.as_bytes();
@@ -100,8 +101,7 @@ pub(super) fn answer<D: Disk, R: Runtime>(
                         ones: an earlier copy may have been made, this one was not";
             clients.answer(cx, origin, &Answer::Failure(Failure::new(Status::OLD_ID, what)));
         }
-        // Only repairs end like this, and they have no client.
-        Ended::Mended => {}
+        Ended::Mended => unreachable!("only repairs end like this, and they have no client"),
     }
 }
 

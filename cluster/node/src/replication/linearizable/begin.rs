@@ -25,6 +25,7 @@ use crate::context::reply::Target;
 use crate::context::trace::Trace;
 use crate::metadata::namespaces::Namespace;
 use crate::replication::coordinator::defaults;
+use crate::replication::ids::WriteId;
 use crate::replication::linearizable::{Begun, Keys, Operation, Write};
 use crate::replication::replica::Replica;
 
@@ -108,6 +109,12 @@ impl Keys {
         let groups = topology.voters(partition);
         self.next_id += 1;
         let id = self.next_id;
+        assert_eq!(WriteId::decode(id), WriteId::Linearizable(id), "replies find it by its ID");
+        assert_eq!(
+            origin.is_none(),
+            matches!(begun.goal, Goal::Mend(_)),
+            "exactly the repairs have no client"
+        );
         // So that different nodes wait for different times.
         let seed = id.rotate_left(32) ^ u64::from(own.0);
         let machine = KeyOp::new(own, &groups, begun.goal, begun.needed, deadline, seed);
@@ -137,7 +144,8 @@ impl Keys {
             trace: Trace::wanted(flags, now),
         };
         self.timers.insert((deadline, id));
-        self.operations.insert(id, operation);
+        let replaced = self.operations.insert(id, operation);
+        assert!(replaced.is_none(), "an operation ID is used once");
         self.tell(id, |machine, out| machine.begin(out));
     }
 }

@@ -146,6 +146,7 @@ pub(super) fn ask<D: Disk, R: Runtime>(
         let found = async {
             if let Some(ceiling) = ceiling {
                 shard.wait_durable(ceiling).await?;
+                debug_assert!(shard.durable() >= ceiling, "a promise needs a durable ceiling");
             }
             let found = shard.get_taken(token, namespace, &key).await?;
             if must_sync {

@@ -56,6 +56,12 @@ impl Keys {
                 self.step(cx, id, step, clients);
             }
         }
+        debug_assert_eq!(self.timers.len(), self.operations.len(), "one timer for each operation");
+        debug_assert!(
+            !self.operations.is_empty()
+                || (self.bytes == 0 && self.lines.is_empty() && self.mending.is_empty()),
+            "operations leave nothing behind"
+        );
         worked
     }
 
@@ -65,7 +71,9 @@ impl Keys {
         let mut worked = false;
         while self.mending.len() < MENDING_MAX {
             let wanted = self.wanted.borrow_mut().take();
+            // No more keys wait for repair.
             let Some(((token, namespace, key), late)) = wanted else { break };
+            // The key is being repaired already.
             if self.mending.values().any(|(other, name)| *other == namespace && *name == key) {
                 continue;
             }
@@ -89,6 +97,7 @@ impl Keys {
         match step {
             Step::Ask { to, ballot, want } => self.ask_replica(cx, to, id, ballot, want),
             Step::Line => {
+                // An earlier step has ended the operation.
                 let Some(operation) = self.operations.get(&id) else { return };
                 let token = operation.token;
                 let line = self.lines.entry(token).or_default();
@@ -122,6 +131,7 @@ impl Keys {
         let now = cx.now;
         let what = if ballot == Timestamp::ZERO { Subject::State } else { Subject::Promise };
         self.note(id, |trace| trace.asked(now, to, what));
+        // An earlier step has ended the operation.
         let Some(operation) = self.operations.get(&id) else { return };
         let (token, namespace, epoch) = (operation.token, operation.namespace, operation.epoch);
         let key = operation.key.clone();
@@ -155,12 +165,14 @@ impl Keys {
     fn draw_version<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, id: u64) {
         self.void_version(cx, id);
         let (wall, shard) = (cx.wall, cx.store.clone());
+        // An earlier step has ended the operation.
         let Some(operation) = self.operations.get_mut(&id) else { return };
         let drawn = shard.reserve_version(operation.token, wall);
         let Ok(version) = drawn else {
             self.tell(id, |machine, out| machine.not_balloted(out));
             return;
         };
+        assert!(operation.version.is_none(), "the previous version was voided");
         operation.version = Some(version);
         match shard.ceiling_above(version.0, wall) {
             Ok(None) => self.balloted(id, version, true),
@@ -189,7 +201,9 @@ impl Keys {
     ) {
         let (moment, wall) = (cx.moment(), cx.runtime.stamping(cx.wall));
         let (own, confirmed) = (cx.network.topology.own(), cx.network.fence.confirmed);
+        // An earlier step has ended the operation.
         let Some(operation) = self.operations.get_mut(&id) else { return };
+        // An earlier step has voided the version.
         let Some(version) = operation.version else { return };
         if operation.machine.is_over() {
             // After a long pause of the node, its deadline has passed in this iteration.
@@ -274,7 +288,9 @@ impl Keys {
     fn send_accept<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, to: NodeId, id: u64) {
         let now = cx.now;
         self.note(id, |trace| trace.asked(now, to, Subject::Accept));
+        // An earlier step has ended the operation.
         let Some(operation) = self.operations.get(&id) else { return };
+        debug_assert!(operation.record.is_some(), "a proposal is logged here before it is sent");
         let Some(record) = &operation.record else { return };
         let partition = record.token.partition(cx.network.topology.partition_bits());
         let (epoch, until) = (operation.epoch, operation.until);
@@ -288,11 +304,16 @@ impl Keys {
     /// A record that a replica returned is known to be chosen, and is merged here.
     fn learn<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, id: u64, from: NodeId) {
         let wall = cx.wall;
+        // An earlier step has ended the operation.
         let Some(operation) = self.operations.get(&id) else { return };
+        // That replica has no record of the key.
         let Some(Some(record)) = operation.whole.get(&from) else { return };
-        if cx.store.merge_again(&record.as_ref(), wall).is_ok() {
-            self.promises.borrow_mut().merged(record.token, record.timestamp);
-            cx.metrics.borrow_mut().counters.keys_learned += 1;
+        match cx.store.merge_again(&record.as_ref(), wall) {
+            Ok(_) => {
+                self.promises.borrow_mut().merged(record.token, record.timestamp);
+                cx.metrics.borrow_mut().counters.keys_learned += 1;
+            }
+            Err(error) => tracing::debug!(%error, "cannot merge a chosen linearizable record"),
         }
     }
 }

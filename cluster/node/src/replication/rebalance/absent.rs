@@ -199,6 +199,7 @@ impl Absent {
         forwards: &mut Forwards,
     ) {
         let (now, wall, shard) = (cx.now, cx.wall, cx.map.own());
+        // Only shard 0 checks, once in an interval, and only if nodes may be replaced.
         let Some(after) = self.after.filter(|_| shard == SPEAKER && now >= self.next_look) else {
             return;
         };
@@ -227,6 +228,13 @@ impl Absent {
         gone: &[NodeId],
     ) {
         let topology = &cx.network.topology;
+        assert_eq!(cx.map.own(), SPEAKER, "only shard 0 removes nodes");
+        debug_assert_eq!(
+            gossip.planner(&cx.network),
+            Some(topology.own()),
+            "only the planner acts"
+        );
+        // The newest topology is not applied here yet.
         let Some(map) = cx.schema.map().filter(|it| it.generation == topology.generation()) else {
             return;
         };

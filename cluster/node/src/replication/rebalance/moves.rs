@@ -138,6 +138,7 @@ impl Moves {
     ) {
         self.read_register(cx, gossip, registers);
         let now = cx.now;
+        // A single node of the first release has no topology.
         let Some(map) = cx.schema.map() else { return };
         if self.looked.0 != map.generation {
             self.looked = (map.generation, map.has_steps(cx.facts.welcome.cluster));
@@ -185,6 +186,7 @@ impl Moves {
         lacks_schema: impl Fn(NodeId, u64) -> bool,
     ) -> bool {
         let now = cx.now;
+        // The present topology is confirmed already.
         let Some(unconfirmed) = &mut self.taken_over else { return false };
         if unconfirmed.grace_until.is_none() {
             let mut peers =
@@ -204,6 +206,7 @@ impl Moves {
         }
         let generation = cx.network.topology.generation();
         self.taken_over = None;
+        debug_assert!(cx.network.fence.confirmed <= generation, "a confirmation is never revoked");
         cx.network.fence.confirmed = generation;
         self.next_report = now;
         true
@@ -229,9 +232,11 @@ impl Moves {
         let bits = topology.partition_bits();
         for partition in cx.own_partitions() {
             let stage = topology.stage(partition);
+            // Only partitions that move to this node are reported.
             if stage == Stage::Settled {
                 continue;
             }
+            // It moves between other nodes.
             let Some(old) = topology.moves_here_from(partition) else { continue };
             let is_ready = match stage {
                 // With no old replica left, the hints here are the only copies, and no node could take them.
@@ -278,7 +283,7 @@ impl Moves {
         message: &PeerMessage<'_>,
     ) {
         let PeerMessage::Moving { generation, confirmed, is_empty, ready } = message else {
-            return;
+            unreachable!("dispatched by its kind");
         };
         let report = MovesReport {
             generation: *generation,
@@ -299,6 +304,7 @@ impl Moves {
                 true => own_count,
                 false => match cx.network.peers.get(&node) {
                     Some(peer) => peer.shard_count,
+                    // An unreachable node has no current report.
                     None => continue,
                 },
             };
@@ -306,6 +312,7 @@ impl Moves {
                 Standing { confirmed: u32::MAX, is_empty: true, ..Standing::default() };
             for shard in 0..count {
                 let said = self.said.get(&PeerShard { node, shard });
+                // A node counts only with recent reports of all its shards.
                 let Some((_, report)) =
                     said.filter(|(at, _)| cx.now.nanos_since(*at) < BELIEVED_NANOS)
                 else {
@@ -351,15 +358,18 @@ impl Moves {
         registers: &mut Registers,
     ) {
         let now = cx.now;
+        assert_eq!(cx.map.own(), SPEAKER, "only shard 0 plans");
         let cluster = cx.facts.welcome.cluster;
         let standings = self.standings(cx);
         if now < self.next_step {
             return;
         }
+        // A single node of the first release has no topology.
         let Some(map) = cx.schema.map() else { return };
         if map.generation != cx.network.topology.generation() {
             return;
         }
+        // No partition is ready for its next stage.
         let Some(step) = next(map, cluster, &cx.network.topology, &standings, self.rules) else {
             return;
         };

@@ -58,6 +58,7 @@ impl Moves {
         }
         self.next_places = None;
         let own = cx.network.topology.own();
+        // Only the planner asks.
         let Some(map) = cx.schema.map().filter(|_| gossip.planner(&cx.network) == Some(own)) else {
             return;
         };
@@ -95,6 +96,7 @@ impl Moves {
         registers: &mut Registers,
         known: Option<Places>,
     ) {
+        // A node has not replied; all are asked again when one connects.
         let Some((Places { places }, map)) = known.zip(cx.schema.map()) else { return };
         let is_as_in_map = |(node, place): (&u32, &WantedPlace)| {
             let known = map.member(NodeId(*node)).filter(|it| it.state <= MemberState::Up);

@@ -46,6 +46,7 @@ pub(in crate::replication) fn split_shard<D: Disk, R: Runtime>(
         return false;
     }
     cx.map = cx.map.split_to(splits);
+    assert_eq!(cx.store.splits(), splits, "the store is split before writes are numbered anew");
     keys.split(splits - before);
     // They refer to the partitions before the split; what matters is sent again.
     cx.network.outbox.drop_background();

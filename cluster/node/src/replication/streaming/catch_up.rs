@@ -97,7 +97,9 @@ impl CatchUp {
         message: &PeerMessage<'_>,
         raw: &[u8],
     ) {
-        let PeerMessage::SyncPage { id, records, next, seen, .. } = message else { return };
+        let PeerMessage::SyncPage { id, records, next, seen, .. } = message else {
+            unreachable!("dispatched by its kind")
+        };
         // Everything is validated before anything is merged.
         let mut refused = None;
         for record in records.iter() {
@@ -106,6 +108,7 @@ impl CatchUp {
                 break;
             }
         }
+        // A late or duplicate page.
         let Some(fetch) = self.find(*id).filter(|fetch| fetch.session.awaits(*id, from)) else {
             return;
         };
@@ -146,6 +149,7 @@ impl CatchUp {
         id: u64,
         merged: Result<MergedPage, Error>,
     ) {
+        // The session has ended during the merge.
         let Some(fetch) = self.find(id) else { return };
         let page = match merged {
             Ok(page) => page,
@@ -164,7 +168,7 @@ impl CatchUp {
         if fetch.is_spoiled {
             return self.end(cx, tracking, id, false);
         }
-        let Some(seen) = fetch.adopted.take() else { return };
+        let seen = fetch.adopted.take().expect("the first page has set it");
         debug_assert!(fetch.last <= cx.store.visible(), "a page ends when it is visible");
         let adopted = cx.store.adopt_seen(partition, &seen);
         if let Err(error) = &adopted {
@@ -213,6 +217,7 @@ impl CatchUp {
         succeeded: bool,
     ) {
         let now = cx.now;
+        // The session has ended already.
         let Some(at) = self.sessions.iter().position(|fetch| fetch.session.id == id) else {
             return;
         };
@@ -228,11 +233,14 @@ pub(in crate::replication) fn serve<D: Disk, R: Runtime>(
     message: &PeerMessage<'_>,
 ) {
     let PeerMessage::Sync { id, partition, seen, from: first, after, bytes_max } = *message else {
-        return;
+        unreachable!("dispatched by its kind");
     };
+    if !cx.has_partition(partition) {
+        return cx.count_peer_refusal(from);
+    }
     let range = partition.range(cx.map.partition_bits());
     let Ok(mut needy) = SeenSet::decode(seen) else { return cx.count_peer_refusal(from) };
-    if !cx.map.is_own(partition) || !range.contains(first) {
+    if !range.contains(first) {
         return cx.count_peer_refusal(from);
     }
     cx.store.add_unused(partition, &mut needy);
@@ -307,7 +315,7 @@ async fn merge_page<D: Disk, R: Runtime>(
     page: &mut MergedPage,
 ) -> Result<(), Error> {
     let Ok(PeerMessage::SyncPage { records, .. }) = PeerMessage::decode(raw) else {
-        return Ok(());
+        unreachable!("these bytes were decoded on receipt");
     };
     for (at, record) in records.iter().enumerate() {
         if at % RECORDS_AT_ONCE == RECORDS_AT_ONCE - 1 {

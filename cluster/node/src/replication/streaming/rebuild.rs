@@ -135,7 +135,7 @@ impl Rebuild {
             return;
         }
         let helper = helpers[(attempt / parts.len()) % helpers.len()];
-        let Some(helper) = cx.network.peer_shard(helper, partition) else { return };
+        let helper = cx.network.peer_shard(helper, partition).expect("helpers are connected");
         let seen = cx.store.seen(partition);
         tracing::warn!(
             partition = partition.0,
@@ -145,12 +145,13 @@ impl Rebuild {
             "records that cannot be read are fetched from another replica"
         );
         let session = Session::new(partition, range.first, helper, cx.now);
+        assert!(self.filling.is_none(), "one rebuild runs at a time");
         self.filling = Some(Filling { session, range, seen, floor: None });
         self.ask_page(cx);
     }
 
     fn ask_page<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
-        let Some(Filling { session, .. }) = &mut self.filling else { return };
+        let Filling { session, .. } = self.filling.as_mut().expect("a rebuild is in progress");
         match cx.network.peers.contains_key(&session.helper.node) {
             true => session.ask(cx, &SeenSet::new(), PAGE_BYTES),
             false => self.end(cx, false),
@@ -170,9 +171,12 @@ impl Rebuild {
         message: &PeerMessage<'_>,
         raw: &[u8],
     ) {
-        let PeerMessage::SyncPage { id, records, next, seen, .. } = message else { return };
+        let PeerMessage::SyncPage { id, records, next, seen, .. } = message else {
+            unreachable!("dispatched by its kind")
+        };
         let is_sound = records.iter().all(|record| cx.check_peer_record(&record).is_ok());
-        let Some(filling) = &mut self.filling else { return };
+        let filling = self.filling.as_mut().expect("the caller has checked `awaits`");
+        // A duplicate, or not from the helper.
         if !filling.session.awaits(*id, from) {
             return;
         }
@@ -211,6 +215,7 @@ impl Rebuild {
         id: u64,
         page: Result<FilledPage, Error>,
     ) {
+        // The rebuild was given up during the merge.
         let Some(filling) = self.filling.as_mut().filter(|filling| filling.session.id == id) else {
             return;
         };
@@ -249,7 +254,8 @@ impl Rebuild {
 
     fn end<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, succeeded: bool) {
         let now = cx.now;
-        let Some(filling) = self.filling.take() else { return };
+        let filling = self.filling.take().expect("a rebuild is in progress");
+        assert!(!succeeded || filling.session.merging, "success follows the last page");
         if let Some(floor) = filling.floor {
             cx.set_floor(floor);
         }
@@ -310,14 +316,16 @@ struct Page<D: Disk, R: Runtime> {
 impl<D: Disk, R: Runtime> Page<D, R> {
     async fn merge(self, raw: &[u8]) -> Result<FilledPage, Error> {
         let Ok(PeerMessage::SyncPage { records, .. }) = PeerMessage::decode(raw) else {
-            return Ok(FilledPage { merged: 0, next: None });
+            unreachable!("these bytes were decoded on receipt");
         };
         let mut ours = self.ours().await?;
         let (mut last, mut merged) = (Lsn(0), 0);
         for record in records.iter().filter(|record| self.range.contains(record.token)) {
             let own = ours.remove(&key_of(&record));
+            // Its namespace no longer exists.
             let Some(mode) = self.modes.get(&record.namespace) else { continue };
             let is_state = record.kind == Kind::Siblings || *mode == Mode::Siblings;
+            // This replica has the record, or a newer one.
             if !is_state && own.is_some_and(|own| own.as_ref().version() >= record.version()) {
                 continue;
             }
@@ -389,7 +397,6 @@ impl<D: Disk, R: Runtime> Page<D, R> {
     }
 
     async fn again(&self, record: &RecordRef<'_>, is_state: bool) -> Result<Option<Lsn>, Error> {
-        debug_assert!(record.timestamp > Timestamp::ZERO);
         let mut tries = 0;
         loop {
             tries += 1;

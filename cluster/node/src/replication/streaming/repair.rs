@@ -134,6 +134,7 @@ impl Repair {
         cx: &mut Context<D, R>,
         before: &Schema,
     ) {
+        // A single node has no trees.
         let (Some(repairer), bits) = (self.repairer.clone(), cx.map.partition_bits()) else {
             return;
         };
@@ -198,6 +199,7 @@ impl Repair {
         let each = (keys / all.max(1)).max(u64::from(keys > 0));
         let now = cx.now;
         let topology = Rc::clone(&cx.network.topology);
+        // A single node has no trees.
         let Some(repairer) = &self.repairer else { return };
         let mut repairer = repairer.borrow_mut();
         for partition in partitions {
@@ -220,6 +222,7 @@ impl Repair {
 
     /// Passes every write that became visible to the trees.
     fn hear_touched<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
+        // A single node has no trees.
         let Some(repairer) = self.repairer.clone() else { return };
         let mut repairer = repairer.borrow_mut();
         cx.store.drain_touched(|touch| match touch {
@@ -236,12 +239,14 @@ impl Repair {
     ) {
         self.hear_touched(cx);
         let moment = Moment { now: cx.now, wall: cx.wall };
+        // A single node has no trees.
         let Some(repairer) = self.repairer.clone() else { return };
         let (bits, schema) = (cx.map.partition_bits(), &cx.schema);
         act(&mut repairer.borrow_mut(), moment, &Standing { shard: &cx.store, bits, schema });
         loop {
             // Not in the loop's head: the borrow would last for the body.
             let output = repairer.borrow_mut().next_output();
+            // All results were carried out.
             let Some(output) = output else { break };
             self.carry_out(cx, &repairer, output);
         }
@@ -308,6 +313,7 @@ impl Repair {
         match output {
             Output::Send { to, message } => self.send_compared(cx, to, message),
             Output::Push { to, partition, tokens } => {
+                // The node is unreachable; the next comparison finds the keys again.
                 let Some(to) = cx.network.peer_shard(to, partition) else { return };
                 self.serve_tokens(cx, to, RepairId::PUSHED, partition, tokens);
             }
@@ -423,9 +429,9 @@ impl Repair {
                 let PageId::Repair(id) = PageId::decode(*id) else {
                     return cx.count_peer_refusal(from);
                 };
-                let range = partition.range(cx.map.partition_bits());
-                if !cx.map.is_own(*partition) || tokens.iter().any(|token| !range.contains(*token))
-                {
+                let is_within =
+                    |token: &Token| token.partition(cx.map.partition_bits()) == *partition;
+                if !cx.has_partition(*partition) || !tokens.iter().all(is_within) {
                     return cx.count_peer_refusal(from);
                 }
                 let tokens = tokens.iter().copied().take(TOKENS_MAX).collect();
@@ -442,6 +448,7 @@ impl Repair {
         id: u64,
         result: &TreeResult,
     ) {
+        // A late reply to earlier trees.
         let Some(inner) = self.inner_id(id) else { return };
         self.act(cx, |repairer, moment, local| {
             repairer.tree_answered(from.node, inner, result, moment, local);
@@ -511,7 +518,9 @@ impl Repair {
         message: &PeerMessage<'_>,
         raw: &[u8],
     ) {
-        let PeerMessage::SyncPage { partition, records, seen, .. } = message else { return };
+        let PeerMessage::SyncPage { partition, records, seen, .. } = message else {
+            unreachable!("dispatched by its kind")
+        };
         let fetched = (id.trees == self.instance).then_some(id.request);
         let is_pushed = id == RepairId::PUSHED;
         let is_awaited = fetched.is_some_and(|inner| {
@@ -521,12 +530,14 @@ impl Repair {
             return;
         }
         let partition = *partition;
-        let is_ours = cx.map.is_own(partition);
+        if !cx.has_partition(partition) {
+            return cx.count_peer_refusal(from);
+        }
         let range = partition.range(cx.map.partition_bits());
         let is_sound = |record: &RecordRef<'_>| {
             range.contains(record.token) && cx.check_peer_record(record).is_ok()
         };
-        let (true, Ok(seen)) = (is_ours, SeenSet::decode(seen)) else {
+        let Ok(seen) = SeenSet::decode(seen) else {
             return cx.count_peer_refusal(from);
         };
         if !records.iter().all(|record| is_sound(&record)) {

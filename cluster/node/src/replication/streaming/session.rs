@@ -74,6 +74,8 @@ impl Session {
         seen: &SeenSet,
         bytes_max: u32,
     ) {
+        assert!(!self.merging, "one page at a time is expected or merged");
+        assert!(self.tries < PAGE_TRIES, "the requests for a page are bounded");
         self.id = cx.network.next_id();
         self.tries += 1;
         self.deadline = cx.now.after_nanos(1_000_000_000 << self.tries.min(8));
@@ -98,8 +100,10 @@ impl Session {
 
     /// A page was merged. Returns whether another follows, which is to be requested.
     pub(super) fn merged(&mut self, records: u64, next: Next) -> bool {
+        assert!(self.merging, "only a page that was received is merged");
         self.merging = false;
         self.records += records;
+        // It was the last page.
         let Some((token, namespace, key)) = next else { return false };
         (self.place, self.tries) = ((token, Some((namespace, key))), 0);
         true

@@ -90,6 +90,10 @@ pub(super) fn choose<D: Disk, R: Runtime>(
         health.order(cx.now, &mut replicas);
         peers.extend_from_slice(replicas.get(..needed)?);
     }
+    debug_assert!(
+        peers.iter().enumerate().all(|(at, it)| *it != own && !peers[..at].contains(it)),
+        "no replica counts twice"
+    );
     let is_quorum = |partition: &PartitionId| {
         replica_sets(topology, namespace, *partition).iter().all(|set| {
             let members = set.replicas.iter().filter(|it| **it == own || peers.contains(it));

@@ -65,7 +65,7 @@ impl<D: Disk, R: Runtime> MergeAgain<D, R> {
     pub(super) async fn page(&self, raw: &[u8]) -> Result<u64, Error> {
         let (mut last, mut count) = (Lsn(0), 0);
         let Ok(PeerMessage::SyncPage { records, .. }) = PeerMessage::decode(raw) else {
-            return Ok(0);
+            unreachable!("these bytes were decoded on receipt");
         };
         for record in records.iter() {
             if let Some(lsn) = self.merge(&record).await? {

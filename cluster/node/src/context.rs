@@ -237,7 +237,7 @@ impl<D: Disk, R: Runtime> Context<D, R> {
     }
 
     pub(crate) fn count_peer_refusal(&self, from: PeerShard) {
-        tracing::warn!(node = from.node.0, "a peer's request was refused");
+        tracing::warn!(node = from.node.0, "refused an invalid request from a peer");
         self.metrics.borrow_mut().counters.peer_refused += 1;
     }
 
@@ -380,5 +380,5 @@ impl Network {
 
 /// The refusal of a request for an unknown namespace.
 pub(crate) fn no_namespace() -> Failure<'static> {
-    Failure::new(Status::NO_NAMESPACE, "no namespace has this id")
+    Failure::new(Status::NO_NAMESPACE, "no namespace has this ID")
 }

@@ -341,7 +341,10 @@ impl Replication {
                         None => self.replica.hints.count(cx, &self.replica.tracking),
                     }
                 }
-                Err(error) => tracing::error!(?error, "no placement for these namespaces"),
+                Err(error) => tracing::error!(
+                    ?error,
+                    "cannot compute the replica placement of the namespaces"
+                ),
             }
         }
         // Also for the first topology after a start, which is no change.

@@ -49,7 +49,7 @@ impl FromStr for Size {
         if whole.is_empty() || !whole.bytes().chain(fraction.bytes()).all(|b| b.is_ascii_digit()) {
             return Err(refuse());
         }
-        let too_large = || format!("`{text}` is larger than any size can be");
+        let too_large = || format!("size `{text}` is too large");
         let mut bytes = whole
             .parse::<u64>()
             .ok()
@@ -135,7 +135,9 @@ impl FromStr for Part {
             None => text.parse().map(Part::Bytes).map_err(|error| format!("{error}, or 10%")),
             Some(percent) => match percent.trim_end().parse::<u8>() {
                 Ok(percent @ 0..=100) => Ok(Part::Percent(percent)),
-                _ => Err(format!("`{text}` is not a part; write for example 10% or 64MiB")),
+                _ => Err(format!(
+                    "`{text}` is not a percentage or size; write for example 10% or 64MiB"
+                )),
             },
         }
     }

@@ -146,8 +146,8 @@ mod tests {
         assert_eq!(apply(&shop, &mut schema).unwrap().unwrap()["users"], 1);
         for (wrong, what) in [
             (add("shop", &[]), "exists"),
-            (add("a b", &[]), "no name"),
-            (add("operator", &[]), "no name"),
+            (add("a b", &[]), "invalid user name"),
+            (add("operator", &[]), "invalid user name"),
             (add("other", &[("default", "reed")]), "unknown permission `reed`"),
             (add("other", &[("carts", "read")]), "no namespace `carts`"),
         ] {

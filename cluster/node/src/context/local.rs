@@ -166,7 +166,7 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         let longest = annulus_engine::model::limits::TTL_MS_MAX;
         if millis > longest {
             return Err(
-                Failure::new(Status::BAD_REQUEST, "the time to live is too long").detail(longest)
+                Failure::new(Status::BAD_REQUEST, "the TTL exceeds the maximum").detail(longest)
             );
         }
         Ok(if millis == 0 { 0 } else { now + millis })
@@ -211,7 +211,10 @@ impl<D: Disk, R: Runtime> Context<D, R> {
             }
             (Probe::Pending(_), Some(target)) if self.tasks.len() >= TASKS_MAX => {
                 counters.refused_busy += 1;
-                let failure = Failure::new(Status::BUSY, "too many reads wait for the disk");
+                let failure = Failure::new(
+                    Status::BUSY,
+                    "overloaded: too many reads are waiting for the disk",
+                );
                 target.answer(&Answer::Failure(failure.retry_after(2)));
             }
             (Probe::Pending(_), Some(target))
@@ -298,7 +301,10 @@ impl<D: Disk, R: Runtime> Context<D, R> {
                 return Appended::ConditionFalse;
             }
             Ok(None) if self.tasks.len() >= TASKS_MAX => {
-                let failure = Failure::new(Status::BUSY, "too many writes wait for a read");
+                let failure = Failure::new(
+                    Status::BUSY,
+                    "overloaded: too many writes are waiting for a disk read",
+                );
                 self.refuse(target, failure.retry_after(2));
             }
             Ok(None) if self.is_in_vain(Place::Read, deadline) => self.refuse_in_vain(target),
@@ -358,13 +364,13 @@ impl<D: Disk, R: Runtime> Context<D, R> {
                 let is_outdated = error == BadContext::NotOfThisKey
                     && (earlier.by_ref().take(CONTEXT_IDS_MAX).any(|id| decode(id).is_ok())
                         || earlier.next().is_some());
-                let what = "the context is not one that was given out for this key";
+                let what = "invalid context: it was not issued for this key; read the key again";
                 return if is_outdated { Ok(None) } else { Err(refuse(what)) };
             }
         };
-        bound
-            .check_issued(|origin| self.store.issued(token, origin))
-            .map_err(|_| refuse("the context names writes that were never made"))?;
+        bound.check_issued(|origin| self.store.issued(token, origin)).map_err(|_| {
+            refuse("invalid context: it refers to writes that do not exist; read the key again")
+        })?;
         Ok(Some(bound.context))
     }
 

@@ -83,9 +83,9 @@ impl Target<'_, '_> {
 /// An error as clients are told: the places of files are for the log.
 pub(crate) fn told(error: &Error) -> String {
     match error {
-        Error::Io { source, .. } => format!("the disk of this shard fails: {source}"),
+        Error::Io { source, .. } => format!("disk I/O failed on this shard: {source}"),
         Error::Corrupt { what, .. } => format!("data of this shard is damaged: {what}"),
-        Error::Mismatch { what, .. } => format!("files of this shard do not fit: {what}"),
+        Error::Mismatch { what, .. } => format!("the files of this shard are incompatible: {what}"),
         _ => error.to_string(),
     }
 }
@@ -201,7 +201,7 @@ pub(crate) fn with_values<T>(
             // The checksum of its block is correct, so this is a bug. An empty answer would look like data
             // loss.
             let Ok(state) = KeyState::of_record(record) else {
-                let what = "the siblings of the key cannot be read; please report it";
+                let what = "cannot decode the siblings of the key; please report this bug";
                 return show(Err(Failure::new(Status::CORRUPT, what)));
             };
             let values: Vec<ValueRef<'_>> = state
@@ -234,7 +234,7 @@ pub(crate) fn with_values<T>(
 
 /// The request would wait beyond its deadline.
 pub(crate) fn in_vain() -> Failure<'static> {
-    Failure::new(Status::BUSY, "too much waits to come to it before its deadline").retry_after(5)
+    Failure::new(Status::BUSY, "overloaded: the request would miss its deadline").retry_after(5)
 }
 
 pub(crate) fn sign(

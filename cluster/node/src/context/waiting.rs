@@ -59,7 +59,10 @@ impl WaitingTasks {
     pub(crate) fn expire(&mut self, now: Instant) -> Vec<(Origin, Failure<'static>)> {
         let late = self.entries.extract_if(.., |_, entry| entry.deadline <= now);
         late.map(|(_, Entry { origin, late, .. })| {
-            (origin, Failure::new(late, "the deadline passed while the disk was waited for"))
+            (
+                origin,
+                Failure::new(late, "the deadline passed while the request waited for the disk"),
+            )
         })
         .collect()
     }

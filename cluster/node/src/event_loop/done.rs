@@ -121,7 +121,7 @@ impl Done {
             Done::KeyRead(read) => replication.keys.read_done(cx, read),
             Done::Adopted(adopted) => {
                 if let Err((_, what)) = adopted {
-                    tracing::warn!(what, "another node's namespaces were not taken over");
+                    tracing::warn!(what, "cannot apply the schema from another node");
                 }
             }
             Done::SyncServed { to, page } => send_page(cx, to, page),

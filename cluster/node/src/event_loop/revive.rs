@@ -95,7 +95,7 @@ impl<D: Disk, R: Runtime> Revival<D, R> {
                 tracing::error!(
                     shard = cx.map.own(),
                     %what,
-                    "writes are refused until the shard was opened anew; reads go on"
+                    "log failed: writes are refused until the shard is reopened; reads continue"
                 );
                 true
             }
@@ -135,7 +135,7 @@ impl<D: Disk, R: Runtime> Revival<D, R> {
             shard = cx.map.own(),
             error,
             retry_in_ms = pause / 1_000_000,
-            "the shard could not be opened anew; reads go on, writes stay refused"
+            "cannot reopen the shard; reads continue and writes are still refused"
         );
         self.stage = Stage::Pause(cx.now.after_nanos(pause));
     }
@@ -148,7 +148,12 @@ impl<D: Disk, R: Runtime> Revival<D, R> {
         shard: Shard<D, R>,
     ) {
         // No write waits for the old log any more: this only makes sure.
-        writes::abandon(cx, replication, clients, "the shard was opened anew");
+        writes::abandon(
+            cx,
+            replication,
+            clients,
+            "the shard was reopened before the write was confirmed",
+        );
         debug_assert!(cx.writes.is_empty(), "the positions of two logs must not meet in the queue");
         // The dropped namespaces may have changed meanwhile.
         shard.set_dropped_namespace_ranges(cx.network.truncations.dropped_ranges(&cx.schema));
@@ -162,7 +167,7 @@ impl<D: Disk, R: Runtime> Revival<D, R> {
         tracing::warn!(
             shard = cx.map.own(),
             attempts = self.attempts,
-            "the shard was opened anew on a new log segment; writes are taken again"
+            "shard reopened on a new log segment; writes are accepted again"
         );
     }
 }

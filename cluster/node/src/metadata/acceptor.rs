@@ -110,7 +110,7 @@ impl Registers {
         let (PeerMessage::Prepare { register, .. } | PeerMessage::Accept { register, .. }) =
             request
         else {
-            return Err(NoVote::Refused("no question to a holder of registers"));
+            return Err(NoVote::Refused("the request is neither PREPARE nor ACCEPT"));
         };
         if register != RegisterId::NAMESPACES {
             return Err(NoVote::Refused("there is no such register"));
@@ -130,7 +130,7 @@ impl Registers {
                 let Vote { answer: result, durable_first } = vote.unwrap_or(none);
                 (PeerMessage::Accepted { register, ballot, result }, durable_first)
             }
-            _ => return Err(NoVote::Refused("no question to a holder of registers")),
+            _ => return Err(NoVote::Refused("the request is neither PREPARE nor ACCEPT")),
         };
         if let Some(durable) = durable_first {
             debug_assert!(
@@ -162,7 +162,7 @@ pub fn schema_of(state: &State) -> Option<Schema> {
 fn check(register: RegisterId, state: &State) -> Result<(), &'static str> {
     match register {
         RegisterId::NAMESPACES if schema_of(state).is_some() => Ok(()),
-        RegisterId::NAMESPACES => Err("the state of the namespaces is no schema"),
+        RegisterId::NAMESPACES => Err("the proposed metadata is not a valid schema"),
         _ => Err("there is no such register"),
     }
 }

@@ -46,7 +46,7 @@ impl Members {
             return Err(format!("join: at most {MEMBERS_MAX} members"));
         }
         if let Some(pair) = nodes.windows(2).find(|pair| pair[0].peer == pair[1].peer) {
-            return Err(format!("join: {} is named twice", pair[0].peer));
+            return Err(format!("join: {} is listed twice", pair[0].peer));
         }
         for (id, node) in (1..).zip(&mut nodes) {
             node.id = NodeId(id);
@@ -56,8 +56,8 @@ impl Members {
             |node: &&NodeInfo| Some(&node.peer) == advertised.as_ref() || leads_to(&node.peer, own);
         let own = nodes.iter().find(is_own).map(|node| node.id).ok_or_else(|| {
             format!(
-                "join: the list names every member by its peer address, this node too, but {own} \
-                 is not among them; see peer-listen and advertise"
+                "join: this node's peer address {own} is not in the list of members; add it, or \
+                 check `peer-listen` and `advertise`"
             )
         })?;
         Ok(Members { nodes, own })
@@ -146,7 +146,7 @@ fn parse(entry: &str) -> Result<NodeInfo, String> {
     let (peer, place) = entry.split_once('@').unwrap_or((entry, ""));
     let (host, port) = peer.rsplit_once(':').ok_or_else(|| bad("no port"))?;
     if host.is_empty() || port.parse::<u16>().is_err() {
-        return Err(bad("no host and port"));
+        return Err(bad("invalid host or port"));
     }
     let mut parts = place.split('/');
     let mut name = |default: &str| match parts.next() {
@@ -154,18 +154,20 @@ fn parse(entry: &str) -> Result<NodeInfo, String> {
         Some(name) if name.len() <= 64 && !name.contains(char::is_whitespace) => {
             Ok(name.to_owned())
         }
-        Some(_) => Err(bad("a name of a place has at most 64 letters and no blanks")),
+        Some(_) => {
+            Err(bad("a data centre or rack name has at most 64 characters and no whitespace"))
+        }
     };
     let (dc, rack) = (name("dc1")?, name("rack1")?);
     let weight = match parts.next() {
         None => WEIGHT_ORDINARY,
         Some(text) => match text.parse() {
             Ok(weight @ 1..=1000) => weight,
-            _ => return Err(bad("a weight is 1 to 1000, 100 is ordinary")),
+            _ => return Err(bad("the weight must be 1 to 1000 (default 100)")),
         },
     };
     if parts.next().is_some() {
-        return Err(bad("something follows the weight"));
+        return Err(bad("unexpected text after the weight"));
     }
     let weight = weight_of(weight);
     Ok(NodeInfo { id: NodeId(0), peer: peer.to_owned(), client: String::new(), dc, rack, weight })
@@ -222,7 +224,7 @@ mod tests {
     #[test]
     fn a_list_without_this_node_or_with_one_twice_is_refused() {
         let refused = |entries: &[&str]| Members::resolve(&list(entries), own(), None).unwrap_err();
-        assert!(refused(&["127.0.0.1:1", "127.0.0.1:2"]).contains("not among them"));
+        assert!(refused(&["127.0.0.1:1", "127.0.0.1:2"]).contains("not in the list of members"));
         assert!(refused(&["127.0.0.1:7402", "127.0.0.1:7402"]).contains("twice"));
         for entry in ["localhost", ":7402", "h:99999", "h:1@dc/r/0", "h:1@dc/r/100/x"] {
             assert!(refused(&[entry]).contains("HOST:PORT"), "{entry}");

@@ -125,8 +125,8 @@ impl FromStr for Level {
             _ => match text.parse::<u8>() {
                 Ok(count @ 1..=REPLICAS_MAX) => Ok(Level::Count(count)),
                 _ => Err(format!(
-                    "`{}` is no level; write one, quorum, all, local, each, global, or a number from 1 \
-                     to {REPLICAS_MAX}",
+                    "invalid consistency level `{}`: expected one, quorum, all, local, each, global, or \
+                     a number from 1 to {REPLICAS_MAX}",
                     text.escape_debug()
                 )),
             },
@@ -345,7 +345,7 @@ impl Schema {
     /// # Errors
     /// [`Refusal`]; nothing changed.
     pub fn retire_secrets(&mut self, revokes: bool) -> Result<(), Refusal> {
-        self.check_level("a secret of the cluster needs")?;
+        self.check_level("a cluster secret needs")?;
         self.secrets.truncate(if revokes { 0 } else { SECRETS_MAX - 1 });
         self.generation += 1;
         Ok(())
@@ -461,7 +461,7 @@ impl Schema {
         match self.missing_data_centre(map) {
             None => Ok(()),
             Some((dc, _)) => Err(Refusal::Invalid(format!(
-                "no node is in a data centre `{dc}`; `annulus status` has those there are"
+                "no node is in data centre `{dc}`; `annulus status` lists the data centres"
             ))),
         }
     }
@@ -565,7 +565,7 @@ impl Schema {
             return Err(Refusal::Invalid(format!("there are {NAMESPACES_MAX} namespaces already")));
         }
         let Some(next_id) = self.next_id.checked_add(ID_STEP) else {
-            return Err(Refusal::Invalid("all ids of namespaces are used".to_owned()));
+            return Err(Refusal::Invalid("all namespace IDs are used".to_owned()));
         };
         let mut namespace = Namespace { compression, ..fresh(NamespaceId(self.next_id), name) };
         if settings.mode == Some(Mode::Linearizable) {
@@ -597,7 +597,7 @@ impl Schema {
             let old = &self.namespaces[index];
             if settings.mode.is_some_and(|mode| mode != old.mode) {
                 return Err(Refusal::Invalid(
-                    "the mode of a namespace is fixed; make another and copy with export and import"
+                    "the mode of a namespace is fixed; create another namespace and copy the data with export and import"
                         .to_owned(),
                 ));
             }
@@ -840,7 +840,7 @@ fn check_name(what: &str, name: &str) -> Result<(), Refusal> {
         return Ok(());
     }
     Err(Refusal::Invalid(format!(
-        "`{}` is no name of a {what}: 1 to {NAME_SIZE_MAX} letters, digits, `-`, `_` or `.`",
+        "invalid {what} name `{}`: expected 1 to {NAME_SIZE_MAX} letters, digits, `-`, `_` or `.`",
         name.escape_debug()
     )))
 }
@@ -890,7 +890,7 @@ fn check(namespace: &Namespace) -> Result<(), Refusal> {
     }
     if namespace.mode == Mode::Linearizable && namespace.availability == Availability::Ap {
         return invalid(
-            "a linearizable namespace cannot be ap: a minority would have to lie".into(),
+            "a linearizable namespace cannot be ap: every operation requires a majority".into(),
         );
     }
     if namespace.ttl_ms > TTL_MS_MAX {
@@ -904,7 +904,9 @@ fn check(namespace: &Namespace) -> Result<(), Refusal> {
     }
     let sum: u32 = namespace.dc.values().map(|copies| u32::from(*copies)).sum();
     if !namespace.dc.is_empty() && (sum != u32::from(n) || namespace.dc.values().any(|c| *c == 0)) {
-        return invalid(format!("the data centres have {sum} copies in all, but n is {n}"));
+        return invalid(format!(
+            "each data centre needs at least 1 replica, and their sum ({sum}) must equal n ({n})"
+        ));
     }
     Ok(())
 }

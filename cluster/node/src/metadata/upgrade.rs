@@ -33,12 +33,12 @@ pub fn check(level: u16, done: Versions) -> Result<(), String> {
         return Ok(());
     }
     let remedy = match level > done.highest {
-        true => "start the newer version that its members run, `annulus status` shows which",
-        false => "start the version before this one, and `annulus finalize` with it first",
+        true => "start the newer version that the other nodes run (see `annulus status`)",
+        false => "start the version before this one, and run `annulus finalize` with it first",
     };
     let (lowest, highest) = (done.lowest, done.highest);
     Err(format!(
-        "the cluster is finalized at level {level}, and this version of annulus does levels \
+        "the cluster is finalized at level {level}, and this version of annulus supports levels \
          {lowest} to {highest}: {remedy}"
     ))
 }

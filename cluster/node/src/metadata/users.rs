@@ -184,12 +184,12 @@ impl User {
         if !is_user_name(&self.name) || self.name == OPERATOR {
             let name = self.name.escape_debug();
             return Err(Refusal::Invalid(format!(
-                "`{name}` is no name for a user: 1 to 64 letters, digits, `-`, `_` or `.`, and not `{OPERATOR}`"
+                "invalid user name `{name}`: expected 1 to 64 letters, digits, `-`, `_` or `.`, and not `{OPERATOR}`"
             )));
         }
         if self.rights.namespaces.len() > RIGHTS_MAX {
             return Err(Refusal::Invalid(format!(
-                "a user has rights on at most {RIGHTS_MAX} single namespaces"
+                "a user can have permissions on at most {RIGHTS_MAX} individual namespaces"
             )));
         }
         let bits = self.rights.namespaces.values().fold(self.rights.everywhere, |all, it| all | it);
@@ -197,7 +197,7 @@ impl User {
         match are_known && (1..=SECRETS_MAX).contains(&self.secrets.len()) {
             true => Ok(()),
             false => Err(Refusal::Invalid(
-                "a user has unknown rights, or a wrong number of secrets".to_owned(),
+                "a user has unknown permissions or an invalid number of secrets".to_owned(),
             )),
         }
     }

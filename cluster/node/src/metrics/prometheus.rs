@@ -220,7 +220,7 @@ impl NodeSnapshot {
         let name = "namespace_request_seconds";
         heading(text, name, "Latencies of the busiest namespaces.", "histogram");
         for (namespace, _, latency) in &all {
-            // An unknown value has no sample.
+            // This row has no histogram.
             let Some(latency) = latency else { continue };
             let borders = (14..=31).map(|power| (1 << power, latency.count_below_power(power)));
             histogram(text, name, &format!("namespace=\"{namespace}\""), latency, borders);

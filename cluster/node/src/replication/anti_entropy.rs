@@ -102,7 +102,7 @@ impl AntiEntropy {
             }
         }
         for partition in done {
-            tracing::debug!(partition = partition.0, "the holders have all that was kept for them");
+            tracing::debug!(partition = partition.0, "dropping hints: all replicas have them");
             let _ = cx.store.drop_partition(partition);
         }
         if is_time_to_look {

@@ -93,15 +93,15 @@ impl Clock {
                 off_by(micros)
             ),
             ClockState::Right if is_off(before) => {
-                tracing::info!("this host's clock is right again: the node takes writes");
+                tracing::info!("this host's clock is correct again: the node accepts writes");
             }
             _ => {}
         }
         let step = judge.step_us(host);
         if others == 0 && step != 0 && !self.told_step {
             tracing::warn!(
-                "this host's clock was set, and is {} now: writes go on by the time that has passed, \
-                 and the new time is followed if it lasts for a minute",
+                "this host's clock was stepped and is now {}: writes continue to use elapsed time, \
+                 and the new time is adopted if it lasts for a minute",
                 off_by(step)
             );
         }
@@ -117,8 +117,8 @@ impl Clock {
                 Some(Failure::new(Status::UNAVAILABLE, what).retry_after(UNKNOWN_PAUSE_MS))
             }
             ClockState::Off(micros) => {
-                let what = "this node's clock is off from those of the others: it takes no writes until \
-                            it is right; `annulus status` says by how much";
+                let what = "cannot write: this node's clock is off from the other nodes' clocks; fix its \
+                     time synchronisation (`annulus status` shows the offset)";
                 Some(Failure::new(Status::CLOCK_SKEW, what).detail(micros.unsigned_abs()))
             }
         }
@@ -185,8 +185,8 @@ impl Clock {
             tracing::warn!(
                 node = from.0,
                 ahead_seconds = ahead_us / 1_000_000,
-                "versions of the cluster run ahead of its clocks, as a clock was wrong once: later writes \
-                 are above them"
+                "the cluster's timestamps are ahead of its clocks because a clock was once wrong; \
+                 new writes get greater timestamps"
             );
         }
     }

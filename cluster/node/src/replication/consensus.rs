@@ -97,7 +97,7 @@ impl Change for NamespaceChange {
         // A majority once accepted what this node knows. It can be newer than the register only where the
         // metadata replicas lost their state, or never had it.
         let Some(current) = self.newest(current) else {
-            let what = "the namespaces that a majority agreed on cannot be read";
+            let what = "cannot decode the schema that a majority of the metadata nodes accepted";
             return Applied::Keep(Err((Status::FAILED, what.to_owned())));
         };
         let mut outcome =
@@ -238,7 +238,7 @@ impl Registers {
             proposer.acceptors().iter().copied().filter(is_reached).collect();
         let refusal = if let Some(group) = proposer.lacking(&reached) {
             let what = format!(
-                "namespaces are changed by {} of the nodes {}; {} can be reached",
+                "cannot change cluster metadata: {} of the metadata nodes {} are required; {} can be reached",
                 majority(group.len()),
                 names(group),
                 group.iter().filter(|node| reached.contains(node)).count(),
@@ -256,7 +256,10 @@ impl Registers {
                     debug_assert!(replaced.is_none(), "a change ID is used once");
                     return;
                 }
-                Err(_) => Some((Status::BUSY, "too many changes of namespaces wait".to_owned())),
+                Err(_) => Some((
+                    Status::BUSY,
+                    "overloaded: too many metadata changes are pending".to_owned(),
+                )),
             }
         };
         if let Some(refusal) = refusal {
@@ -331,7 +334,9 @@ impl Registers {
                 recalling.groups = Some(vec![proposer.acceptors().to_vec()]);
                 recalling.next_at = cx.now;
             }
-            (Err(what), _) => tracing::warn!(what, "no word on the namespaces yet"),
+            (Err(what), _) => {
+                tracing::warn!(what, "cannot recover this node's metadata vote yet; retrying")
+            }
             (Ok(false), None) => {}
         }
     }
@@ -384,7 +389,7 @@ impl Registers {
             Ok(bytes) => cx.network.outbox.post_bytes(from, Lane::Foreground, &bytes),
             Err(what) => {
                 cx.metrics.borrow_mut().counters.peer_refused += 1;
-                tracing::warn!(node = from.node.0, what, "no vote on a register");
+                tracing::warn!(node = from.node.0, what, "cannot vote on a metadata change");
             }
         }
     }
@@ -439,13 +444,16 @@ impl Registers {
             Outcome::Kept(reply, _) => return self.end_change(cx, waiting, reply),
             Outcome::NotStarted { answered } => {
                 let what = format!(
-                    "namespaces are changed by {needed} of the nodes {of}; {answered} answered in \
-                     time, and nothing was changed"
+                    "cannot change cluster metadata: {needed} of the metadata nodes {of} are required; \
+                     {answered} answered in time, and nothing was changed"
                 );
                 return self.end_change(cx, waiting, Err((Status::UNAVAILABLE, what)));
             }
             Outcome::MayBeApplied => {
-                let what = format!("too few of the nodes {of} said in time that they have it");
+                let what = format!(
+                    "the change may have been applied: too few of the metadata nodes {of} \
+                     confirmed it in time"
+                );
                 return self.end_change(cx, waiting, Err((Status::MAY_BE_APPLIED, what)));
             }
         };
@@ -453,7 +461,8 @@ impl Registers {
         cx.spawn(async move {
             let reply = match (job.await, reply) {
                 (Err((_, what)), Ok(_)) => {
-                    let what = format!("changed, but this node could not keep it: {what}");
+                    let what =
+                        format!("the change was committed, but this node cannot store it: {what}");
                     Err((Status::MAY_BE_APPLIED, what))
                 }
                 (_, reply) => reply,

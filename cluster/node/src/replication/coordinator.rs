@@ -171,7 +171,7 @@ impl Replication {
         request.for_any_receiver().encode(&mut body);
         let request = ForwardRequest { opcode: request.opcode(), hops, body };
         if let Err(origin) = self.forwards.forward(cx, to, request, deadline, target.defer()) {
-            let what = "the key's replica cannot take more";
+            let what = "overloaded: cannot forward the request to a replica of the key";
             self.forwards.refuse_later(origin, Status::BUSY, what);
         }
     }
@@ -219,7 +219,7 @@ impl Replication {
                 self.send_to(cx, target, to, deadline, hops, request);
             }
             _ if !is_fit => {
-                let what = "no replica of the key can be reached that may answer for it";
+                let what = "no up-to-date replica of the key is reachable";
                 let failure = Failure::new(Status::UNAVAILABLE, what).retry_after(100);
                 cx.refuse(target, failure);
             }
@@ -312,7 +312,8 @@ impl Replication {
             false => None,
         };
         if topology.node(topology.own()).is_none() || topology.is_replaced() {
-            let what = "this node is no member any more, or is being replaced: ask another";
+            let what =
+                "this node was removed from the cluster or is being replaced; use another node";
             return cx.refuse(target, Failure::new(Status::UNAVAILABLE, what));
         }
         if topology.nodes().len() > 1
@@ -350,7 +351,7 @@ impl Replication {
                 return cx.refuse(target, failure);
             }
             if must_not {
-                let what = "no replica of the key can take a write now";
+                let what = "no replica of the key can accept writes now; retry";
                 let failure = Failure::new(Status::UNAVAILABLE, what).retry_after(100);
                 return cx.refuse(target, failure);
             }

@@ -146,7 +146,7 @@ impl Gossip {
                 }
                 Output::Changed(node, status) => {
                     is_changed = true;
-                    tracing::info!(node = node.0, status = status.name(), "a member's status");
+                    tracing::info!(node = node.0, status = status.name(), "node status changed");
                 }
             }
         }

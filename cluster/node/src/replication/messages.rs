@@ -81,7 +81,7 @@ impl Replication {
             Ok(message) => message,
             Err(malformed) => {
                 cx.metrics.borrow_mut().counters.peer_refused += 1;
-                tracing::warn!(node = from.node.0, %malformed, "a peer's message was refused");
+                tracing::warn!(node = from.node.0, %malformed, "refused a malformed message from a peer");
                 return None;
             }
         };
@@ -199,7 +199,7 @@ impl Replication {
                     true
                 });
                 if let Err(error) = handled {
-                    tracing::warn!(node = from.node.0, %error, "an announcement was refused");
+                    tracing::warn!(node = from.node.0, %error, "refused an anti-entropy announcement");
                     cx.metrics.borrow_mut().counters.peer_refused += 1;
                 }
             }
@@ -305,7 +305,7 @@ impl Replication {
         let failure = match Opcode::from_u8(opcode) {
             Some(Opcode::Scan) => match Scan::decode(body) {
                 Ok(scan) if cx.map.shard_of(scan.range.first) != cx.map.own() => {
-                    Failure::new(Status::UNAVAILABLE, "that is on another shard")
+                    Failure::new(Status::UNAVAILABLE, "the token range is on another shard")
                 }
                 Ok(scan)
                     if may_wait
@@ -337,7 +337,9 @@ impl Replication {
                 self.commands().serve_member(cx, origin, from, body, clients);
                 return None;
             }
-            _ => Failure::new(Status::UNSUPPORTED, "not handed on between nodes"),
+            _ => {
+                Failure::new(Status::UNSUPPORTED, "this request cannot be forwarded between nodes")
+            }
         };
         clients.answer(cx, origin, &Answer::Failure(failure));
         None

@@ -91,7 +91,7 @@ impl Replica {
         reason: Reason,
     ) {
         cx.metrics.borrow_mut().counters.peer_refused += 1;
-        tracing::warn!(node = from.node.0, ?reason, "a peer's record was refused");
+        tracing::warn!(node = from.node.0, ?reason, "refused an invalid record from a peer");
         if id != 0 {
             let result = WriteResult::Refused(status.0, reason);
             cx.network.answer_write(from, id, result);

@@ -546,7 +546,7 @@ fn without_a_majority_of_the_holders_namespaces_stay_as_they_are_and_keys_do_not
     let (status, body) = cluster.admin(2, &Command::NsCreate(change));
     assert_eq!(status, Status::UNAVAILABLE);
     let failure = response::decode_failure(status, &body).unwrap();
-    let expected = "namespaces are changed by 2 of the nodes 1, 2, 3; 1 can be reached";
+    let expected = "cannot change cluster metadata: 2 of the metadata nodes 1, 2, 3 are required; 1 can be reached";
     assert_eq!(failure.message, expected);
     let (status, _) = cluster.get(2, 0, "k", OperationFlags::default());
     assert_eq!(status, Status::UNAVAILABLE);

@@ -73,7 +73,7 @@ impl Registers {
         let header: &[u8; HEADER_SIZE] =
             bytes.first_chunk().ok_or_else(|| corrupt(0, "shorter than its header"))?;
         if header[..8] != MAGIC {
-            return Err(corrupt(0, "not a file of registers"));
+            return Err(corrupt(0, "not a REGISTERS file"));
         }
         let u32_at = |at: usize| {
             u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]])
@@ -82,7 +82,7 @@ impl Registers {
         let body = bytes[HEADER_SIZE..]
             .get(..body_len)
             .filter(|_| body_len <= BODY_SIZE_MAX)
-            .ok_or_else(|| corrupt(12, "the body is cut off"))?;
+            .ok_or_else(|| corrupt(12, "the body is truncated"))?;
         if checksum::salted_parts(SALT, node.0.into(), &header[..60], body) != u32_at(60) {
             return Err(corrupt(60, "the checksum does not match, or it is another node's"));
         }
@@ -132,7 +132,7 @@ fn decode_body(
         let state = State::decode(reader)?;
         check(register, &state).map_err(Malformed)?;
         if promised < accepted {
-            return Err(Malformed("less is promised than was accepted"));
+            return Err(Malformed("the promised ballot is lower than the accepted one"));
         }
         if acceptors.last_key_value().is_some_and(|(last, _)| *last >= register) {
             return Err(Malformed("the registers are out of order"));

@@ -56,8 +56,8 @@ impl Schema {
         let Some(free) = PlacementGroup::all().find(|it| placement_groups.get(*it).is_none())
         else {
             return Err(Refusal::Invalid(format!(
-                "namespaces have their copies in {} different ways already: use one of those, \
-                 `annulus ns list` has them",
+                "the cluster already has the maximum of {} replica placements; use one that \
+                 `annulus ns list` shows",
                 placement_groups.used()
             )));
         };
@@ -74,8 +74,8 @@ impl Schema {
     pub(super) fn move_copies(&mut self, before: &Schema) -> Result<(), Refusal> {
         if let Some(names) = self.torn_apart() {
             return Err(Refusal::Invalid(format!(
-                "these namespaces have their copies in common: change them together, with `annulus ns set \
-                 {names}` and the same settings; or make another namespace, and copy with export and import"
+                "these namespaces share a replica placement: change them together with `annulus ns set \
+                 {names}`, or create another namespace and copy the data with export and import"
             )));
         }
         let (old, new) = (before.placement_groups(), self.placement_groups());
@@ -90,8 +90,8 @@ impl Schema {
             return Ok(());
         }
         Err(Refusal::Invalid(format!(
-            "while partitions move, a write would have to come to more than {PLACES_MAX} nodes: go \
-             there in smaller steps"
+            "while partitions move, a write would need more than {PLACES_MAX} replicas; make the \
+             change in smaller steps"
         )))
     }
 

@@ -159,7 +159,7 @@ impl Schema {
         let body = bytes[HEADER_SIZE..]
             .get(..body_len)
             .filter(|_| body_len <= BODY_SIZE_MAX)
-            .ok_or_else(|| corrupt(12, "the body is cut off"))?;
+            .ok_or_else(|| corrupt(12, "the body is truncated"))?;
         if checksum::salted_parts(SALT, 0, &header[..60], body) != u32_at(60) {
             return Err(corrupt(60, "the checksum does not match"));
         }
@@ -176,7 +176,7 @@ impl Schema {
         let next_id = u32_at(24);
         let level = u16::from_le_bytes([header[36], header[37]])
             .checked_add(1)
-            .ok_or_else(|| corrupt(36, "there is no such level"))?;
+            .ok_or_else(|| corrupt(36, "invalid format level"))?;
         let origin = u64::from_le_bytes(std::array::from_fn(|at| header[38 + at]));
         let (users_len, secrets_len) =
             (u32_at(46) as usize, usize::from(header[50]) * CLUSTER_SECRET_SIZE);
@@ -192,7 +192,8 @@ impl Schema {
         while !rest.is_empty() {
             let user = User::decode(&mut rest)
                 .filter(|user| users.last().is_none_or(|last| last.name < user.name));
-            let user = user.ok_or_else(|| corrupt(46, "a user is cut off, or out of order"))?;
+            let user =
+                user.ok_or_else(|| corrupt(46, "a user entry is truncated or out of order"))?;
             users.push(user);
         }
         let (body, map) = body
@@ -213,8 +214,9 @@ impl Schema {
         let mut namespaces: Vec<Namespace> = Vec::new();
         for _ in 0..u32_at(28) {
             let at = HEADER_SIZE + body.len() - reader.remaining();
-            let namespace = decode_entry(&mut reader)
-                .ok_or_else(|| corrupt(at, "a namespace is cut off or has an unknown value"))?;
+            let namespace = decode_entry(&mut reader).ok_or_else(|| {
+                corrupt(at, "a namespace entry is truncated or has an unknown value")
+            })?;
             check(&namespace).map_err(|refusal| corrupt(at, &refusal.to_string()))?;
             if namespaces.last().is_some_and(|last| last.id >= namespace.id)
                 || namespaces.iter().any(|other| other.name == namespace.name)
@@ -228,7 +230,7 @@ impl Schema {
             .map(|_| decode_id_range(&mut reader))
             .collect::<Option<Vec<_>>>()
             .map(IdRanges)
-            .ok_or_else(|| corrupt(51, "an id range is cut off"))?;
+            .ok_or_else(|| corrupt(51, "an ID range is truncated"))?;
         let schema = Schema {
             generation,
             level,
@@ -251,11 +253,11 @@ impl Schema {
             ));
         }
         if !next_id.is_multiple_of(ID_STEP) || schema.torn_apart().is_some() {
-            return Err(corrupt(24, "namespaces are where they cannot be"));
+            return Err(corrupt(24, "invalid placement groups of namespaces"));
         }
         let used = schema.placement_groups().used();
         if schema.map.as_ref().is_some_and(|map| map.placement_groups < used) {
-            return Err(corrupt(32, "the map lacks partitions that namespaces have"));
+            return Err(corrupt(32, "the topology lacks partitions that namespaces use"));
         }
         Ok(schema)
     }

@@ -123,7 +123,7 @@ impl IdRanges {
 pub(super) fn take_ids(next_id: &mut u32, count: u32) -> Result<Range<u32>, Refusal> {
     let (start, left) = (*next_id, (u32::MAX - *next_id) / ID_STEP);
     if left == 0 {
-        return Err(Refusal::Invalid("all ids of namespaces are used".to_owned()));
+        return Err(Refusal::Invalid("all namespace IDs are used".to_owned()));
     }
     *next_id += count.min(left / 2).max(1) * ID_STEP;
     Ok(start..*next_id)

@@ -140,7 +140,7 @@ fn there_are_eight_ways_of_placing_copies_and_one_is_free_when_its_last_namespac
         );
     }
     let refused = make("nine", 9).unwrap_err().to_string();
-    assert!(refused.contains("8 different ways"), "{refused}");
+    assert!(refused.contains("maximum of 8 replica placements"), "{refused}");
     assert_eq!(schema.map().unwrap().placement_groups, 8);
     let gone = schema.drop("ns-2").unwrap();
     let id = schema.create("nine", &n(9), Compression::None).unwrap();

@@ -223,7 +223,7 @@ impl Forwards {
         health.order(cx.now, &mut order);
         let accepts = |replica: &NodeId| self.targets.accepts(health, cx.now, *replica);
         let Some(replica) = order.into_iter().find(accepts) else {
-            let what = "no replica of that part of the ring can be reached";
+            let what = "cannot scan: no replica of the token range is reachable";
             return self.refuse_later(origin, Status::UNAVAILABLE, what);
         };
         let mut body = Vec::with_capacity(scan.size());
@@ -231,7 +231,11 @@ impl Forwards {
         let route = Route { node: replica, partition };
         let request = ForwardRequest { opcode: Opcode::Scan, hops, body };
         if let Err(origin) = self.forward(cx, route, request, deadline, origin) {
-            self.refuse_later(origin, Status::BUSY, "the replica of that part of the ring is busy");
+            self.refuse_later(
+                origin,
+                Status::BUSY,
+                "cannot scan: the replica of the token range is overloaded",
+            );
         }
     }
 
@@ -274,7 +278,7 @@ impl Forwards {
                     self.forward_elsewhere(cx, health, failed, request, clients);
                 }
                 None => {
-                    let what = "the node that had the request was lost before it answered";
+                    let what = "lost the connection to the coordinating node before it replied";
                     let failure = Failure::new(Status::MAY_BE_APPLIED, what);
                     clients.answer(cx, origin, &Answer::Failure(failure));
                 }

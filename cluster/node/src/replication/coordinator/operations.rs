@@ -314,8 +314,8 @@ impl Operations {
                 );
                 let status = outcome.error().unwrap_or(Status::UNAVAILABLE);
                 let message = match outcome {
-                    Ended::Corrupt => "every replica of the key is damaged there",
-                    Ended::Stale(_) => "no replica is as fresh as was asked for",
+                    Ended::Corrupt => "the key is in a damaged range on every replica",
+                    Ended::Stale(_) => "no replica meets the requested maximum staleness",
                     Ended::Expired => "the replicas did not answer in time",
                     _ => "too few replicas of the key can answer",
                 };

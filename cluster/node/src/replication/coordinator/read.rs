@@ -215,7 +215,7 @@ impl Operations {
                 coordinator.full(moment, op, own, as_of, is_primary, record.as_ref(), actions);
             }
             Err(error) => {
-                tracing::error!(%error, "a read failed here, and is left to the other replicas");
+                tracing::error!(%error, "local read failed; using the other replicas");
                 let damaged = matches!(error, Error::Corrupt { .. });
                 let lack = if damaged { Lack::Unknown } else { Lack::Refused };
                 coordinator.failed(moment, op, own, lack, actions);

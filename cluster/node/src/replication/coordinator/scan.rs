@@ -121,9 +121,9 @@ fn read_local_page<D: Disk, R: Runtime>(
     let chosen = match (cx.namespace(namespace), held_of(cx, namespace, request.range)) {
         _ if deadline <= cx.now => Err((Status::EXPIRED, "the deadline had passed")),
         _ if cx.tasks.len() >= TASKS_MAX || cx.is_in_vain(Place::Read, deadline) => {
-            Err((Status::BUSY, "too much waits to come to it before its deadline"))
+            Err((Status::BUSY, "overloaded: the request would miss its deadline"))
         }
-        (Err(_), _) => Err((Status::NO_NAMESPACE, "no namespace has this id")),
+        (Err(_), _) => Err((Status::NO_NAMESPACE, "no namespace has this ID")),
         (_, None) => Err((Status::UNAVAILABLE, "the partition has moved to other nodes; retry")),
         (Ok(settings), Some(held)) => quorum::choose(cx, health, &request, settings, held)
             .map(|quorum| (quorum, settings.mode == Mode::Linearizable))

@@ -88,7 +88,8 @@ impl Operations {
         ) {
             Ok(hint) => hint,
             Err(QuotaFull) => {
-                let what = "no replica of the key can be reached, and there is no room here";
+                let what =
+                    "no replica of the key is reachable, and this node cannot store more hints";
                 let failure = Failure::new(Status::UNAVAILABLE, what).retry_after(FULL_PAUSE_MS);
                 return cx.refuse(target, failure);
             }

@@ -80,14 +80,14 @@ pub(super) fn answer<D: Disk, R: Runtime>(
         Ended::NotStarted { answered, is_late } => {
             let when = if is_late { " in time" } else { "" };
             let what = format!(
-                "{answered} replicas of the key answered{when}; a majority is needed, and nothing \
-                 was done"
+                "{answered} replicas of the key answered{when}; a majority is required, and nothing \
+                 was changed"
             );
             let failure = Failure::new(Status::UNAVAILABLE, &what);
             clients.answer(cx, origin, &Answer::Failure(failure));
         }
         Ended::MayBeApplied(acks) => {
-            let what = "too few replicas of the key have said in time that they have the write";
+            let what = "too few replicas of the key acknowledged the write in time";
             let failure = Failure {
                 acks,
                 primary: acks,
@@ -97,8 +97,8 @@ pub(super) fn answer<D: Disk, R: Runtime>(
             clients.answer(cx, origin, &Answer::Failure(failure));
         }
         Ended::Forgotten => {
-            let what = "the write's id is too far from the time, or the key has forgotten as old \
-                        ones: an earlier copy may have been made, this one was not";
+            let what = "the idempotency key is too old or too far from the current time: this \
+                     attempt was not applied, but an earlier one may have been";
             clients.answer(cx, origin, &Answer::Failure(Failure::new(Status::OLD_ID, what)));
         }
         Ended::Mended => unreachable!("only repairs end like this, and they have no client"),

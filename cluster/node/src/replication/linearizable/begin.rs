@@ -60,7 +60,7 @@ impl Keys {
         };
         let (level, primary, flags) = levels;
         if flags.has(OperationFlags::SLOPPY) {
-            let what = "nobody stands in for a replica of a linearizable key: not `sloppy`";
+            let what = "`sloppy` is not supported in a linearizable namespace";
             return cx.refuse(target, Failure::new(Status::BAD_REQUEST, what));
         }
         let defaults = defaults(cx, namespace, u8::try_from(replicas.len()).unwrap_or(u8::MAX));
@@ -82,7 +82,10 @@ impl Keys {
             Request::Delete(delete) => (delete.token, delete.namespace, delete.key),
         };
         if self.operations.len() >= OPERATIONS_MAX || self.bytes >= BYTES_MAX {
-            let failure = Failure::new(Status::BUSY, "too many operations wait for other replicas");
+            let failure = Failure::new(
+                Status::BUSY,
+                "overloaded: too many operations are waiting for replicas",
+            );
             return cx.refuse(target, failure.retry_after(2));
         }
         if goal == Goal::Read {

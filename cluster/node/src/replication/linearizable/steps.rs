@@ -226,7 +226,7 @@ impl Keys {
         let lsn = match ceiling.and_then(|()| cx.store.apply_reserved(&record.as_ref(), wall)) {
             Ok(lsn) => lsn,
             Err(error) => {
-                tracing::debug!(%error, "a write of a register was not taken by the log");
+                tracing::debug!(%error, "cannot append a linearizable write to the log");
                 self.tell(id, |machine, out| machine.not_proposed(moment, false, out));
                 return;
             }

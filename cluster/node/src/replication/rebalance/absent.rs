@@ -99,7 +99,11 @@ impl Absent {
             Outgoing::Admin(Admin { command: DRAIN, json }).encode(&mut body);
             let body = body.into();
             if let Err(origin) = cx.forward(SPEAKER, Opcode::Admin, body, deadline, origin) {
-                forwards.refuse_later(origin, Status::BUSY, "too much waits for this shard");
+                forwards.refuse_later(
+                    origin,
+                    Status::BUSY,
+                    "overloaded: too many requests are waiting for shard 0",
+                );
             }
             return;
         }
@@ -118,8 +122,8 @@ impl Absent {
             for (node, telling) in told {
                 if let Ok((Status::UNSUPPORTED, _)) = telling.await {
                     let what = format!(
-                        "{node} runs an older version, which may replace the stopped node all the same: \
-                         restart it with this version first"
+                        "node {node} runs an older version, which may still replace the stopped node; \
+                     upgrade node {node} first"
                     );
                     reply = Err((Status::FAILED, what));
                 }
@@ -136,16 +140,17 @@ impl Absent {
     ) -> Result<Planned, (Status, String)> {
         let bad = |what: String| (Status::BAD_REQUEST, what);
         if !(1..=PLANNED_MS_MAX).contains(&for_ms) {
-            return Err(bad("a node may be away for 1 ms to 365 days".to_owned()));
+            return Err(bad("invalid drain duration: expected 1 ms to 365 days".to_owned()));
         }
         let known = cx.schema.map().and_then(|map| map.member(NodeId(node)));
         match known.map(|member| member.state) {
             Some(MemberState::Joining | MemberState::Up) => {}
             Some(state) => {
-                return Err((Status::FAILED, format!("member {node} is {} already", state.name())));
+                return Err((Status::FAILED, format!("node {node} is already {}", state.name())));
             }
             None => {
-                let what = format!("{node} is no member; `annulus status` has the members");
+                let what =
+                    format!("node {node} is not a member; `annulus status` lists the members");
                 return Err((Status::FAILED, what));
             }
         }
@@ -163,10 +168,7 @@ impl Absent {
         let absences = &mut self.absences;
         let stop = PlannedStop { until: WallMicros(until_us), starts };
         if !absences.planned().any(|known| known == (NodeId(node), stop)) {
-            tracing::info!(
-                node,
-                "a member will be stopped for a while, and is not replaced meanwhile"
-            );
+            tracing::info!(node, "planned stop recorded: the node will not be replaced during it");
             absences.plan(NodeId(node), stop);
         }
     }
@@ -261,12 +263,16 @@ impl Absent {
             }
         }
         if let Some((node, step)) = step {
-            tracing::warn!(node = node.0, "a member has been down for too long: it is replaced");
+            tracing::warn!(node = node.0, "replacing a node that has been down for too long");
             registers.submit(cx, SchemaChange::Step(Box::new(step)));
         }
         for (node, why) in kept {
             if self.told.insert(node) {
-                tracing::warn!(node = node.0, why, "a member has been down for long, and is kept");
+                tracing::warn!(
+                    node = node.0,
+                    why,
+                    "cannot replace a node that has been down for too long"
+                );
             }
         }
     }

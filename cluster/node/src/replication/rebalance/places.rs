@@ -106,7 +106,7 @@ impl Moves {
             return;
         }
         tracing::info!(
-            "members are elsewhere than the map says: partitions go to where that has them"
+            "node locations differ from the topology: updating it and moving partitions"
         );
         registers.submit(cx, SchemaChange::Place(Places { places }));
         let again = cx.now.after_nanos(AGAIN_NANOS);

@@ -56,8 +56,8 @@ impl Gossip {
         let NoRoom { node, needed, room } = check(before, (&after, next.last()), &disks).err()?;
         let (needed, room) = (Size(needed).rounded(), Size(room).rounded());
         Some(format!(
-            "node {node} would have to hold about {needed}, and its disk has room for {room}: let \
-             another node join first, or make room"
+            "node {node} would have to hold about {needed}, and its disk has room for {room}; add \
+             another node first, or free disk space"
         ))
     }
 }

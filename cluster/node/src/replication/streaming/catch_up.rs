@@ -116,7 +116,7 @@ impl CatchUp {
         let seen = match SeenSet::decode(seen) {
             Ok(seen) if refused.is_none() => seen,
             _ => {
-                tracing::warn!(node = from.node.0, ?refused, "a page of a sync was refused");
+                tracing::warn!(node = from.node.0, ?refused, "refused an invalid catch-up page");
                 return self.end(cx, tracking, id, false);
             }
         };
@@ -154,7 +154,7 @@ impl CatchUp {
         let page = match merged {
             Ok(page) => page,
             Err(error) => {
-                tracing::warn!(%error, "what a sync brought could not be merged");
+                tracing::warn!(%error, "cannot merge a catch-up page");
                 return self.end(cx, tracking, id, false);
             }
         };
@@ -172,7 +172,7 @@ impl CatchUp {
         debug_assert!(fetch.last <= cx.store.visible(), "a page ends when it is visible");
         let adopted = cx.store.adopt_seen(partition, &seen);
         if let Err(error) = &adopted {
-            tracing::warn!(%error, "what a sync brought could not be noted");
+            tracing::warn!(%error, "cannot record a completed catch-up");
         }
         self.end(cx, tracking, id, adopted.is_ok());
     }
@@ -301,7 +301,7 @@ pub(crate) fn send_page<D: Disk, R: Runtime>(
 ) {
     match page {
         Ok(bytes) => cx.network.outbox.post_bytes(to, Lane::Background, &bytes),
-        Err(error) => tracing::warn!(%error, "a replica's page could not be read"),
+        Err(error) => tracing::warn!(%error, "cannot read a page for another replica"),
     }
 }
 

@@ -142,7 +142,7 @@ impl Rebuild {
             first = %range.first,
             last = %range.last,
             node = helper.node.0,
-            "records that cannot be read are fetched from another replica"
+            "rebuilding an unreadable range from another replica"
         );
         let session = Session::new(partition, range.first, helper, cx.now);
         assert!(self.filling.is_none(), "one rebuild runs at a time");
@@ -222,7 +222,7 @@ impl Rebuild {
         let page = match page {
             Ok(page) => page,
             Err(error) => {
-                tracing::warn!(%error, "what was missing here could not be merged");
+                tracing::warn!(%error, "cannot merge a rebuild page");
                 return self.end(cx, false);
             }
         };
@@ -246,7 +246,7 @@ impl Rebuild {
     ) {
         if self.awaits(id) {
             if let Err(error) = &cleared {
-                tracing::warn!(%error, "a range could not be declared whole");
+                tracing::warn!(%error, "cannot mark a rebuilt range as complete");
             }
             self.end(cx, cleared.is_ok());
         }
@@ -264,7 +264,7 @@ impl Rebuild {
             tracing::info!(
                 partition = filling.session.partition.0,
                 records = filling.session.records,
-                "what could not be read is whole again"
+                "unreadable range was rebuilt"
             );
             // Ballots that were accepted here and lost stay promised.
             let promised = cx.store.clock_now(cx.wall);
@@ -425,7 +425,7 @@ impl<D: Disk, R: Runtime> Page<D, R> {
             return Ok(MergedIn::Duplicate);
         }
         let merged = self.late.merge(&self.shard, record, self.runtime.wall())?;
-        let busy = Error::Busy { what: "a register is being settled" };
+        let busy = Error::Busy { what: "a linearizable key is being repaired" };
         merged.map(MergedIn::Applied).ok_or(busy)
     }
 }

@@ -334,7 +334,7 @@ impl Repair {
                     first = %range.first,
                     last = %range.last,
                     ?why,
-                    "records are not to be trusted"
+                    "repair found a damaged range"
                 );
                 cx.damage_met = true;
             }
@@ -398,7 +398,7 @@ impl Repair {
         self.act(cx, |repairer, moment, local| match read {
             Ok(bytes) => repairer.read_done(id, bytes, moment, local),
             Err(error) => {
-                tracing::warn!(%error, "records could not be read to compare them");
+                tracing::warn!(%error, "cannot read records for repair");
                 repairer.read_failed(id, moment, local);
             }
         });
@@ -576,7 +576,7 @@ impl Repair {
         let count = match merged {
             Ok(count) => count,
             Err(error) => {
-                tracing::warn!(%error, "what repair brought could not be merged");
+                tracing::warn!(%error, "cannot merge repaired records");
                 0
             }
         };

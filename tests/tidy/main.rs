@@ -571,10 +571,15 @@ fn what_has_a_standard_word_is_called_by_it() {
     ];
     // Names that dashboards know stay.
     let public = ["gossip_rumours", "gossip_accusations", "catalogue_base64", "\"story\""];
+    // The upgrade notes name items of the first release.
+    let first_release =
+        ["annulus::pump", "pumpoptions", "pump::set_catalogue", "::catalogue", "adopt_catalogue"];
     let mut found = Vec::new();
     for source in files("rs").iter().chain(&files("md")) {
+        let is_upgrade_page = source.path == "docs/operating/upgrade.md";
         for (index, line) in source.text.lines().enumerate() {
-            let line = public.iter().fold(line.to_lowercase(), |line, name| line.replace(name, ""));
+            let names = public.iter().chain(first_release.iter().filter(|_| is_upgrade_page));
+            let line = names.fold(line.to_lowercase(), |line, name| line.replace(name, ""));
             let old = words.iter().filter(|word| line.contains(**word));
             found.extend(old.map(|word| format!("{}:{}: {word}", source.path, index + 1)));
         }

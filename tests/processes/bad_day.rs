@@ -42,7 +42,9 @@ fn the_page_leads_out_of_each_trouble() {
         "Most nodes are lost" => (0..4).filter(|host| *host != 2).for_each(|host| site.kill(host)),
         _ => {}
     };
-    let edit = |line: &str| line.replace("/mnt/backups", &place);
+    let rescue_dir = scratch();
+    let rescue = rescue_dir.path().display().to_string();
+    let edit = |line: &str| line.replace("/mnt/backups", &place).replace("/mnt/rescue", &rescue);
     let page = "docs/operating/troubleshooting.md";
     let typed = site.follow_through(page, prepare, edit, |line, printed| {
         assert!(!line.contains("get 7") || printed == "apples", "{line}: {printed}");

@@ -25,9 +25,17 @@ impl Attention {
     }
 }
 
-fn of_node(node: &NodeRow) -> Vec<Attention> {
+/// The remedy for a node that is down while `annulus replace` would be refused.
+const NO_MAJORITY_REMEDY: &str = "start it. Nodes cannot be replaced while half or more of them \
+    are down. If they are lost, restore a backup into a new cluster (`annulus restore`), or open a \
+    copy of a remaining node's data directory with `annulus serve --standalone`";
+
+fn of_node(node: &NodeRow, has_majority: bool) -> Vec<Attention> {
     let (id, mut found) = (node.id, Vec::new());
     match node.state.as_str() {
+        "down" if !has_majority => {
+            found.push(Attention::new(format!("node {id} is down"), NO_MAJORITY_REMEDY));
+        }
         "down" => found.push(Attention::new(
             format!("node {id} is down"),
             format!("start it; if it will not come back: annulus replace {id}"),
@@ -89,7 +97,11 @@ impl StatusReply {
     }
 
     fn attention_with(&self, backups: impl Iterator<Item = Attention>) -> Vec<Attention> {
-        let mut all: Vec<Attention> = self.nodes.iter().flat_map(of_node).chain(backups).collect();
+        let members = || self.nodes.iter().filter(|node| node.state != "replaced");
+        let down = members().filter(|node| node.state == "down").count();
+        let has_majority = 2 * down < members().count();
+        let of_nodes = self.nodes.iter().flat_map(|node| of_node(node, has_majority));
+        let mut all: Vec<Attention> = of_nodes.chain(backups).collect();
         if self.scale_wanted != 0 {
             let remedy = match self.scale_wanted > 0 {
                 true => "annulus invite",
@@ -157,10 +169,22 @@ mod tests {
     }
 
     #[test]
+    fn replacement_is_recommended_only_while_a_majority_is_up() {
+        let remedy = |nodes_up: usize| {
+            let mut cluster = status(json!({ "state": "down" }));
+            cluster.reply.nodes.extend(vec![status(json!({})).reply.nodes.remove(0); nodes_up]);
+            let found = cluster.attention().remove(0);
+            assert_eq!(found.what, "node 2 is down");
+            found.remedy
+        };
+        assert!(remedy(2).contains("annulus replace 2"));
+        assert_eq!(remedy(1), NO_MAJORITY_REMEDY);
+    }
+
+    #[test]
     fn a_healthy_cluster_needs_nobody_and_each_trouble_names_its_remedy() {
         assert_eq!(status(json!({})).attention(), []);
         for (change, what, remedy) in [
-            (json!({ "state": "down" }), "node 2 is down", "annulus replace 2"),
             (json!({ "disk_level": "refuse" }), "disk of node 2 is full", "annulus invite"),
             (json!({ "clock_off_us": 5_000_000 }), "clock of node 2", "chronyc"),
             (json!({ "backup_error": "run transfer" }), "backups fail on node 2", "transfer"),

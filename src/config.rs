@@ -60,7 +60,6 @@ pub struct Backups {
     pub archive: bool,
     pub key_file: Option<PathBuf>,
     pub rate: Option<u64>,
-    pub users: bool,
 }
 
 /// A validated configuration: [`Flags`], completed with defaults and properties of the host. Fields are
@@ -225,8 +224,7 @@ impl Config {
             join.clone_from(&login.addresses);
         }
         let every = time("backup-every", flags.backup_every, "24h", "10s", "365days")?;
-        let users = flags.backup_users.unwrap_or(false);
-        if users && flags.backup_key_file.is_none() {
+        if flags.backup_users == Some(true) && flags.backup_key_file.is_none() {
             return Err(
                 "backup-users: users are only stored in encrypted backups; set backup-key-file"
                     .to_owned(),
@@ -239,7 +237,6 @@ impl Config {
             archive: flags.backup_archive.unwrap_or(false),
             key_file: flags.backup_key_file,
             rate: flags.backup_rate.map(|size| size.0),
-            users,
         });
         let config = Config {
             place,

@@ -149,7 +149,8 @@ impl<'a> Scheduler<'a> {
         let connector = connector(self.node, &self.session)
             .map_err(|error| Trouble::Failed(error.to_string()))?;
         let mut wish = Wish::default();
-        (wish.keep, wish.rate, wish.users) = (backups.keep, backups.rate, backups.users);
+        (wish.keep, wish.rate) = (backups.keep, backups.rate);
+        wish.users = self.node.settings.backup_users();
         let mut plan = Plan::new(connector, target, Rc::clone(&self.catalog), wish, backups.every);
         plan.own = self.node.facts().map(|facts| facts.node.0);
         plan.unbroken_from.clone_from(&self.unbroken_from);

@@ -40,6 +40,11 @@ impl Settings {
         Arc::clone(&self.now.read().unwrap_or_else(PoisonError::into_inner).1)
     }
 
+    /// Whether backups include users. The released [`Config`] has no field for this option.
+    pub(super) fn backup_users(&self) -> bool {
+        self.now.read().unwrap_or_else(PoisonError::into_inner).0.backup_users == Some(true)
+    }
+
     pub(super) fn shown(&self) -> Vec<Setting> {
         self.now.read().unwrap_or_else(PoisonError::into_inner).0.settings()
     }

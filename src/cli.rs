@@ -12,8 +12,10 @@ mod data;
 #[cfg(feature = "uring")]
 mod dev;
 mod doctor;
+mod escape;
 mod export;
 mod extras;
+mod help;
 mod hot;
 mod import;
 mod lines;
@@ -22,6 +24,8 @@ mod namespace;
 mod nodes;
 mod output;
 mod plan;
+#[cfg(feature = "uring")]
+mod reference;
 mod remote;
 mod restore;
 mod restore_users;
@@ -35,12 +39,12 @@ mod user;
 mod wait;
 
 use std::ffi::OsString;
-use std::io::{self, Write as _};
+
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use clap::FromArgMatches;
 use clap::error::{ContextKind, ContextValue};
-use clap::{CommandFactory, FromArgMatches};
 
 use crate::cli::arguments::{Arguments, Command};
 
@@ -60,6 +64,18 @@ pub enum Exit {
     NotStarted = 4,
     /// The change may have been applied.
     MayBeApplied = 5,
+}
+
+impl Exit {
+    /// Every exit code with its meaning, for `--help` and the reference manual.
+    const MEANINGS: [(Exit, &str); 6] = [
+        (Exit::Success, "Success"),
+        (Exit::Negative, "Not found, condition failed, or a check found a problem"),
+        (Exit::Usage, "Invalid arguments or input"),
+        (Exit::Unreachable, "No node could be reached, or the login was refused"),
+        (Exit::NotStarted, "The request was refused and was not applied"),
+        (Exit::MayBeApplied, "The change may have been applied"),
+    ];
 }
 
 impl From<Exit> for ExitCode {
@@ -90,7 +106,7 @@ impl Failure {
 
     /// The same failure after the command has changed something: only this exit code says so.
     fn after_change(self) -> Failure {
-        Failure::new(Exit::MayBeApplied, format!("done, but: {}", self.message))
+        Failure::new(Exit::MayBeApplied, format!("the change was applied, but: {}", self.message))
     }
 
     /// The failure of an invalid option, from an error of the form `option: reason`.
@@ -144,7 +160,9 @@ fn error_of_variable(error: &clap::Error) -> Option<String> {
     let variable = variable_of(option)?;
     let name = format!("the environment variable {variable}");
     Some(match std::env::var_os(&variable).is_some_and(|value| value.is_empty()) {
-        true => format!("error: {name} is empty; unset it, or write in it what --{option} takes\n"),
+        true => {
+            format!("error: {name} is empty; unset it, or set it to a valid value for --{option}\n")
+        }
         false => error.to_string().replace(&format!("'{flag}'"), &name),
     })
 }
@@ -162,18 +180,17 @@ fn tip_for(error: &clap::Error) -> Option<String> {
 /// Runs a command line and returns the exit code of the process.
 #[must_use]
 pub fn run(line: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let parsed = Arguments::command()
+    let parsed = help::parser()
         .try_get_matches_from(line)
         .and_then(|matches| Arguments::from_arg_matches(&matches));
     let arguments = match parsed {
         Ok(arguments) => arguments,
         Err(error) => {
-            // Help goes to stdout and is a success; errors go to stderr. A closed terminal changes neither.
-            let _ = match error_of_variable(&error).or_else(|| tip_for(&error)) {
-                Some(text) => io::stderr().write_all(text.as_bytes()),
-                None => error.print(),
+            let Some(text) = error_of_variable(&error).or_else(|| tip_for(&error)) else {
+                return help::print(&error).into();
             };
-            return if error.use_stderr() { Exit::Usage } else { Exit::Success }.into();
+            output::print_to_stderr(&text);
+            return Exit::Usage.into();
         }
     };
     match dispatch(arguments.command) {
@@ -185,8 +202,8 @@ pub fn run(line: impl IntoIterator<Item = OsString>) -> ExitCode {
     }
 }
 
-/// A file that is kept for the user who types: in the directory that this variable names, else in this one of his
-/// own.
+/// The path of a per-user file: in the directory that `variable` names, or else in the subdirectory
+/// `own` of the home directory.
 fn user_file(variable: &str, own: &str, name: &str) -> Option<PathBuf> {
     let named = std::env::var_os(variable).map(PathBuf::from).filter(|path| path.is_absolute());
     let directory = named.or_else(|| {
@@ -229,6 +246,7 @@ fn dispatch(command: Command) -> Outcome {
         Command::Weight(arguments) => admin::weight(arguments),
         Command::Split(arguments) => admin::split(arguments),
         Command::Snapshot(arguments) => admin::snapshot(arguments),
+        Command::Completions(arguments) => extras::completions(arguments.shell),
         Command::Extras(arguments) => extras::run(&arguments),
         Command::Backup(arguments) => backup::backup(arguments),
         Command::Restore(arguments) => restore::fill(&arguments),

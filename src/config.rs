@@ -158,8 +158,8 @@ fn tls_files(
     match (cert, key) {
         (Some(cert), Some(key)) => Ok(Some((cert, key))),
         (None, None) => Ok(None),
-        (Some(_), None) => Err("tls-key: needed with tls-cert".to_owned()),
-        (None, Some(_)) => Err("tls-cert: needed with tls-key".to_owned()),
+        (Some(_), None) => Err("tls-key: required when tls-cert is set".to_owned()),
+        (None, Some(_)) => Err("tls-cert: required when tls-key is set".to_owned()),
     }
 }
 
@@ -204,7 +204,8 @@ impl Config {
                     cores.iter().find(|core| !allowed.is_empty() && !allowed.contains(core))
                 {
                     return Err(format!(
-                        "cores: core {core} is not among those this process may use ({allowed:?})"
+                        "cores: core {core} is not available to this process (available: \
+                         {allowed:?})"
                     ));
                 }
                 cores
@@ -219,7 +220,7 @@ impl Config {
         let invitation = join.first().and_then(|first| first.parse::<Login>().ok());
         if let Some(login) = &invitation {
             if login.addresses.is_empty() {
-                return Err("join: the invitation names no node".to_owned());
+                return Err("join: the invitation contains no node address".to_owned());
             }
             join.clone_from(&login.addresses);
         }
@@ -381,8 +382,8 @@ impl Config {
     fn check_relations(&self) -> Result<(), String> {
         if let Some(max) = self.file_size_max.filter(|max| *max < FILE_SIZE_LEAST) {
             return Err(format!(
-                "this process may write no file above {}, and needs {}: raise its limit (`ulimit -f`, \
-                 LimitFSIZE= of systemd)",
+                "the file size limit of this process is {}, but a node requires {}; raise it with \
+                 `ulimit -f`, or LimitFSIZE= in systemd",
                 Size(max),
                 Size(FILE_SIZE_LEAST)
             ));
@@ -393,7 +394,7 @@ impl Config {
         let value = u64::from(self.value_size_max);
         if self.connection_bytes_max < 2 * value.min(VALUE_SIZE_DEFAULT as u64) {
             return Err(format!(
-                "connection-bytes-max: {} is too little for two values of {}",
+                "connection-bytes-max: {} is too small for two values of {}",
                 Size(self.connection_bytes_max),
                 Size(value)
             ));
@@ -409,13 +410,13 @@ impl Config {
         self.budget(self.shard_count(None)).map(drop)
     }
 
-    /// Whether strangers may reach this address of the node, so that it asks for TLS and for a login.
+    /// Whether other hosts can reach this address, so that the node requires TLS and a login on it.
     #[must_use]
     pub fn is_guarded(&self, address: SocketAddr) -> bool {
         !self.insecure_public && !address.ip().to_canonical().is_loopback()
     }
 
-    /// An address that strangers may reach, with its option.
+    /// The first address that requires TLS and a login, with the name of its option.
     #[must_use]
     pub fn guarded(&self) -> Option<(&'static str, SocketAddr)> {
         self.listeners().find(|(_, address)| self.is_guarded(*address))
@@ -449,7 +450,8 @@ impl Config {
         match &self.cluster_key_file {
             Some(path) => ClusterKey::read(path),
             None if self.insecure_public && !is_drawn => {
-                Err("cluster-key-file: needed where others than this machine reach the peers' port"
+                Err("cluster-key-file: required to create a cluster from a `join` list with \
+                 insecure-public"
                     .to_owned())
             }
             None => Ok(ClusterKey::of_members(founding)),
@@ -467,8 +469,8 @@ impl Config {
     pub fn memory_warning(&self) -> Option<String> {
         let limit = self.memory_limit.filter(|limit| *limit < self.memory)?;
         Some(format!(
-            "memory: {} is more than the {} that this machine or its cgroup has: the system will end \
-             the node when it uses them; lower --memory",
+            "memory: {} is more than the {} available to this machine or cgroup, so the kernel \
+             may kill the node; lower --memory",
             Size(self.memory).rounded(),
             Size(limit).rounded()
         ))
@@ -490,8 +492,8 @@ impl Config {
             return Ok(());
         }
         Err(format!(
-            "data-dir: {} are free on the disk, and a node with {shards} shards needs {} before it has any \
-             data: free space, choose another disk, or lower shards, segment-size or memtable-size",
+            "data-dir: the disk has {} free, but an empty node with {shards} shards needs {}; \
+             free some space, use another disk, or lower shards, segment-size or memtable-size",
             Size(disk_free).rounded(),
             Size(needed).rounded()
         ))
@@ -657,8 +659,8 @@ fn advertised(text: String) -> Result<String, String> {
     match address::split(&text) {
         Some(_) => Ok(text),
         None => Err(format!(
-            "advertise: `{text}` is no host: write a name or address, with the clients' port if that is \
-             another than here, such as node-a, node-a:7301 or [::1]:7301"
+            "advertise: invalid host `{text}`: expected a name or address, with a port if clients \
+             use a different one than `listen`, such as node-a, node-a:7301 or [::1]:7301"
         )),
     }
 }
@@ -678,14 +680,14 @@ fn range(option: &str, value: u32, least: u32, most: u32) -> Result<u32, String>
     if (least..=most).contains(&value) {
         return Ok(value);
     }
-    Err(format!("{option}: {value} is not within {least} to {most}"))
+    Err(format!("{option}: {value} is out of range: expected {least} to {most}"))
 }
 
 fn bytes(option: &str, size: Size, least: u64, most: u64) -> Result<u64, String> {
     if (least..=most).contains(&size.0) {
         return Ok(size.0);
     }
-    Err(format!("{option}: {size} is not within {} to {}", Size(least), Size(most)))
+    Err(format!("{option}: {size} is out of range: expected {} to {}", Size(least), Size(most)))
 }
 
 fn sized(
@@ -714,7 +716,7 @@ fn time(
     if (parse(least)..=parse(most)).contains(&value) {
         return Ok(value.0);
     }
-    Err(format!("{option}: {value} is not within {least} to {most}"))
+    Err(format!("{option}: {value} is out of range: expected {least} to {most}"))
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory as _, Parser, Subcommand};
 
 use crate::{compare, run};
 #[cfg(feature = "uring")]
@@ -29,6 +29,12 @@ enum Command {
     /// Measure how long values of each size block other requests of a shard.
     #[cfg(feature = "uring")]
     Turns(turns::TurnsArgs),
+}
+
+/// The definition of the command line, for the reference manual.
+#[must_use]
+pub fn definition() -> clap::Command {
+    Cli::command()
 }
 
 /// Runs the program and returns its exit code.

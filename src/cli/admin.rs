@@ -25,7 +25,7 @@ use crate::cli::arguments::{
     SnapshotCommand, StatsArguments, StatusArguments, WeightArguments,
 };
 use crate::cli::data::{key, moment};
-use crate::cli::output::{Output, Table, finish, many, say};
+use crate::cli::output::{Output, Table, finish, format_micros, many, say};
 use crate::cli::remote::{self, TIMEOUT_LONG, connect, failure};
 use crate::cli::wait::{how_far, wait_until};
 use crate::cli::{Exit, Failure, Outcome};
@@ -54,7 +54,10 @@ pub(super) fn ring(arguments: RingArguments) -> Outcome {
     let reply: RingReply = remote::command(&arguments.server, &Command::Ring(query))?;
     if arguments.server.json {
         let Some(text) = &arguments.key else { return print_json(&reply) };
-        let row = reply.rows.first().ok_or_else(|| Failure::negative("no partition has it"))?;
+        let row = reply
+            .rows
+            .first()
+            .ok_or_else(|| Failure::negative("the node returned no partition for this key"))?;
         return print_json(&serde_json::json!({
             "key_base64": STANDARD.encode(text.as_bytes()),
             "token": reply.token,
@@ -110,7 +113,7 @@ fn summary_of(rows: &[RingRow]) -> String {
         copies.iter().map(|copies| many(*copies, "replica")).collect::<Vec<_>>().join(" or ");
     let mut text = format!("{partitions} with {copies} each, on {nodes}\n");
     for (node, count) in held {
-        text.push_str(&format!("  node {node} has {count}\n"));
+        text.push_str(&format!("  node {node}: {count} replicas\n"));
     }
     text.push('\n');
     text
@@ -168,10 +171,10 @@ pub(super) fn status(arguments: StatusArguments) -> Outcome {
                 node.partitions.to_string(),
                 dash(node.bytes.map(|bytes| Size(bytes).rounded())),
                 dash(node.disk_level.as_ref()),
-                dash(node.p99_us.map(|us| format!("{us:.0}us"))),
+                dash(node.p99_us.map(format_micros)),
                 dash(node.hints_owed),
                 dash(node.hint_bytes.zip(node.hint_bytes_max).map(kept_for_others)),
-                dash(node.as_of_lag_ms.map(|ms| format!("{ms}ms"))),
+                dash(node.as_of_lag_ms.map(|ms| format_micros(ms as f64 * 1e3))),
                 dash(node.version.as_ref()),
                 dash(node.level),
             ]
@@ -226,14 +229,17 @@ type Changed = serde_json::Map<String, serde_json::Value>;
 
 pub(super) fn decommission(arguments: MemberArguments) -> Outcome {
     let command = Command::MembersLeave(Which { node: arguments.node });
-    let done = format!("node {} hands its partitions over, then ends", arguments.node);
+    let done = format!(
+        "decommissioning node {}: it moves its partitions to the other nodes, then exits",
+        arguments.node
+    );
     change_cluster(&arguments.server, &command, &done)?;
     wait_for_end(&arguments)
 }
 
 pub(super) fn replace(arguments: MemberArguments) -> Outcome {
     let command = Command::MembersReplace(Which { node: arguments.node });
-    let done = format!("the others make up for node {}", arguments.node);
+    let done = format!("replacing node {}: the other nodes rebuild its replicas", arguments.node);
     change_cluster(&arguments.server, &command, &done)?;
     wait_for_end(&arguments)
 }
@@ -243,15 +249,15 @@ pub(super) fn drain(arguments: DrainArguments) -> Outcome {
     let for_ms = u64::try_from(time.0.as_millis()).unwrap_or(u64::MAX);
     let announce = Command::MembersDrain(Drain { node, for_ms });
     if keep_running {
-        let done = format!("node {node} may be away for {time}: stop it as usual");
+        let done = format!("node {node} will not be replaced for {time}; you can stop it now");
         return change_cluster(&server, &announce, &done);
     }
     let _: Changed = remote::command(&server, &announce)?;
-    let done = format!("node {node} stops, and may be away for {time}");
+    let done = format!("stopping node {node}; it will not be replaced for {time}");
     let stopped = change_cluster(&server, &Command::MembersStop(Which { node }), &done);
     stopped.map_err(|failure| Failure {
         message: format!(
-            "node {node} is not replaced for {time}, but was not stopped: {}",
+            "cannot stop node {node}, although it will not be replaced for {time}: {}",
             failure.message
         ),
         ..failure
@@ -261,7 +267,7 @@ pub(super) fn drain(arguments: DrainArguments) -> Outcome {
 pub(super) fn weight(arguments: WeightArguments) -> Outcome {
     let weight = weight_of(arguments.weight).0;
     let command = Command::MembersWeigh(Weigh { node: arguments.node, weight });
-    let done = format!("partitions move until node {} has its share", arguments.node);
+    let done = format!("changed the weight of node {}; partitions are moving", arguments.node);
     change_cluster(&arguments.server, &command, &done)?;
     if arguments.wait {
         wait_until(&arguments.server, StatusReply::is_settled).map_err(Failure::after_change)?;
@@ -279,7 +285,7 @@ fn wait_for_end(arguments: &MemberArguments) -> Outcome {
 }
 
 pub(super) fn finalize(arguments: StatusArguments) -> Outcome {
-    let done = "all nodes use what only this version can read";
+    let done = "upgrade finalized; nodes can no longer be downgraded";
     change_cluster(&arguments.server, &Command::Finalize, done)
 }
 
@@ -309,7 +315,7 @@ pub(super) fn repair(arguments: RepairArguments) -> Outcome {
     let reply: RepairReply = remote::command(&arguments.server, &command)?;
     let printed = match arguments.server.json {
         true => print_json(&reply),
-        false => print_table(&["WHAT", "NUMBER"], &repair_rows(&reply)),
+        false => print_table(&["ITEM", "VALUE"], &repair_rows(&reply)),
     };
     printed.map_err(|failure| match arguments.status {
         true => failure,
@@ -365,15 +371,15 @@ pub(super) fn stats(mut arguments: StatsArguments) -> Outcome {
         let shown = |path: &str| figure(path).map_or("-".to_owned(), |value| format!("{value:.3}"));
         writeln!(
             output,
-            "\nuptime {}s, {} resident, disk {} ({} free)",
-            figure("/uptime_seconds").unwrap_or(0.0),
+            "\nuptime {}, resident memory {}, disk {} ({} free)",
+            format_micros(figure("/uptime_seconds").unwrap_or(0.0) * 1e6),
             size(&document, "/process/resident_bytes"),
             document["disk_level"].as_str().unwrap_or("-"),
             size(&document, "/disk_free_bytes"),
         )?;
         writeln!(
             output,
-            "device reads a get {}, device bytes written a user byte {}, cache hits {}",
+            "disk reads per GET {}, write amplification {}, cache hit ratio {}",
             shown("/amplification/disk_reads_per_get"),
             shown("/amplification/disk_write_bytes_per_user_byte"),
             shown("/amplification/cache_hit_ratio"),
@@ -409,9 +415,8 @@ fn stats_rows(document: &Value) -> Vec<Vec<String>> {
     let row = |name: String, part: &Value| {
         let count =
             |path: &str| part.pointer(path).and_then(Value::as_u64).unwrap_or(0).to_string();
-        let micros = |path: &str| {
-            format!("{:.0}us", part.pointer(path).and_then(Value::as_f64).unwrap_or(0.0))
-        };
+        let micros =
+            |path: &str| format_micros(part.pointer(path).and_then(Value::as_f64).unwrap_or(0.0));
         vec![
             name,
             count("/counters/gets"),

@@ -13,213 +13,273 @@ use annulus_node::metadata::namespaces::{self, Availability, Mode};
 use annulus_node::units::Span;
 use clap::{Args, Parser, Subcommand};
 
+use crate::cli::Exit;
 pub(crate) use crate::cli::arguments::backup::{
     BackupArguments, BackupCommand, RestoreArguments, StoredBackupArguments, TransferArguments,
 };
 pub(crate) use crate::cli::arguments::operate::{
-    ConfigArguments, ConfigCommand, ConfigSetArguments, ConfigShowArguments, ExtrasArguments,
-    HotArguments, PlanArguments, TopArguments,
+    CompletionsArguments, ConfigArguments, ConfigCommand, ConfigSetArguments, ConfigShowArguments,
+    ExtrasArguments, HotArguments, PlanArguments, TopArguments,
 };
 use crate::config::{Compression, Flags, LISTEN_DEFAULT};
 
-/// A distributed key-value store for NVMe hosts: server and tools in one program.
+/// A distributed key-value store for NVMe hosts.
 #[derive(Debug, Parser)]
-#[command(name = "annulus", version, max_term_width = 100)]
-#[command(
-    after_help = "Start one node and use it:\n  annulus serve &\n  annulus put greeting hello\n  \
-    annulus get greeting\n\nExit codes: 0 success, 1 not found or condition false, 2 bad usage or \
-    input,\n3 no server reached, 4 refused and not started, 5 may have been applied."
-)]
+// `help.rs` wraps the lines, so clap lays them out for an unlimited width.
+#[command(name = "annulus", version, term_width = 0, after_help = overview())]
 pub(crate) struct Arguments {
     /// The command to run.
     #[command(subcommand)]
     pub(crate) command: Command,
 }
 
-/// The commands.
+/// The end of `annulus --help`.
+fn overview() -> String {
+    let exits = Exit::MEANINGS.map(|(exit, meaning)| format!("\n  {}  {meaning}", exit as u8));
+    format!(
+        "Example:\n  annulus serve &\n  annulus put greeting hello\n  annulus get greeting\n\n\
+         Exit codes:{}\n\nRun `annulus COMMAND --help` for the options of a command.",
+        exits.concat()
+    )
+}
+
+/// The commands. `help.rs` assigns them to groups.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Run a node. Every option can also be set in the environment or in a configuration file.
+    /// Run a node.
     #[cfg(feature = "uring")]
-    #[command(after_help = "Examples:\n  annulus serve\n  annulus serve --data-dir /srv/annulus \
-        --memory 8GiB --cores 2-7\n  annulus serve --config /etc/annulus.toml\n  ANNULUS_SPIN=0s \
-        annulus serve\n\nPrints one line when it serves:\n  annulus ready client=... peer=... \
-        admin=... shards=N data=...")]
+    #[command(after_help = "Examples:\n  \
+        annulus serve\n  \
+        annulus serve --data-dir /srv/annulus --memory 8GiB --cores 2-7\n  \
+        annulus serve --config /etc/annulus.toml\n  \
+        ANNULUS_SPIN=0s annulus serve\n\n\
+        Node options can also be set in the environment or in a configuration file. A flag \
+        overrides the environment, which overrides the file.\n\n\
+        When the node is ready, it prints one line to stdout: `annulus ready client=... peer=... \
+        admin=... shards=N data=...`")]
     Serve(Box<ServeArguments>),
     /// Run a test cluster on this machine, one process per node.
     #[cfg(feature = "uring")]
-    #[command(after_help = "Examples:\n  annulus dev --nodes 3\n  annulus dev --stop 2\n  \
-        annulus put k v --addr 127.0.0.1:7401\n  annulus dev --start 2\n  annulus dev --add\n  annulus dev --remove\n\nNode I serves clients on \
-        port 7401 + 10 (I - 1), peers on the next, HTTP on the one after. Options after -- go to \
-        every node's `serve`.")]
+    #[command(after_help = "Examples:\n  \
+        annulus dev --nodes 3\n  \
+        annulus dev --stop 2\n  \
+        annulus put k v --addr 127.0.0.1:7401\n  \
+        annulus dev --start 2\n  \
+        annulus dev --add\n  \
+        annulus dev --remove\n\n\
+        Node 1 uses port 7401 for clients, 7402 for peers and 7403 for HTTP. The ports of each \
+        further node are 10 higher. Options after `--` are passed to `annulus serve` on every \
+        node.")]
     Dev(DevArguments),
-    /// Check whether this host can run a node, and propose a configuration; or plan a cluster.
-    #[command(
-        after_help = "Examples:\n  annulus doctor --data-dir /srv/annulus\n  annulus doctor --plan --reads 9M --writes 1M \
-        --data 100TB\n\nExits 0 when a node can serve here."
-    )]
+    /// Check this host and propose a configuration, or size a cluster.
+    #[command(after_help = "Examples:\n  \
+        annulus doctor --data-dir /srv/annulus\n  \
+        annulus doctor --plan --reads 9M --writes 1M --data 100TB\n\n\
+        The exit code is 0 if this host can run a node, and 1 if it cannot.")]
     Doctor(Box<DoctorArguments>),
     /// Store a value.
-    #[command(after_help = "Examples:\n  annulus put user:7 '{\"name\":\"Ada\"}' --ttl 12h\n  \
-        annulus put photo --file ada.jpg\n  date | annulus put now -\n  annulus ns create seats \
-        --mode linearizable\n  annulus put 12A taken --ns seats --if-absent")]
+    #[command(after_help = "Examples:\n  \
+        annulus put user:7 '{\"name\":\"Ada\"}' --ttl 12h\n  \
+        annulus put photo --file ada.jpg\n  \
+        date | annulus put now -\n  \
+        annulus ns create seats --mode linearizable\n  \
+        annulus put 12A taken --ns seats --if-absent")]
     Put(PutArguments),
     /// Print a value.
-    #[command(after_help = "Examples:\n  annulus get user:7\n  annulus get photo > ada.jpg\n  \
-        annulus get user:7 --json")]
+    #[command(after_help = "Examples:\n  \
+        annulus get user:7\n  \
+        annulus get photo > ada.jpg\n  \
+        annulus get user:7 --json\n\n\
+        On a terminal, control characters are escaped. A pipe or a file receives the exact bytes.")]
     Get(GetArguments),
     /// Delete a key.
-    #[command(after_help = "Example:\n  annulus del user:7")]
+    #[command(after_help = "Example:\n  \
+        annulus del user:7")]
     Del(DelArguments),
-    /// List the keys that begin with a prefix, in no particular order.
-    #[command(
-        after_help = "Examples:\n  annulus scan user:\n  annulus scan --limit 10\n  annulus scan user: \
-        --json\n\nLooks at every key of the namespace, so it takes long where there are many."
-    )]
+    /// List the keys that start with a prefix, in no particular order.
+    #[command(after_help = "Examples:\n  \
+        annulus scan user:\n  \
+        annulus scan --limit 10\n  \
+        annulus scan user: --json\n\n\
+        A scan reads every key of the namespace, even with a prefix, so it is slow on a large \
+        namespace.")]
     Scan(ScanArguments),
     /// Run commands interactively, with history and completion.
-    #[command(
-        after_help = "Example:\n  annulus shell --ns users\n\nAt the prompt: put, get, del, scan and all \
-        other commands without `annulus`; `use NAME` for\nanother namespace; `exit` or ^D to end."
-    )]
+    #[command(after_help = "Example:\n  \
+        annulus shell --ns users\n\n\
+        At the prompt, type commands without `annulus`. `use NAME` switches to another namespace. \
+        `exit` or Ctrl-D quits.")]
     Shell(ShellArguments),
-    /// Store the keys of a JSON, CSV or tab-separated file.
-    #[command(
-        after_help = "Examples:\n  annulus import data.jsonl\n  annulus import users.csv\n  zcat \
-        data.tsv.gz | annulus import - --format tsv\n\nJSON: {\"key\":\"k\",\"value\":\"v\",\"ttl\":\"12h\"}, \
-        one a line or in an array; or key_base64, value_base64,\nand instead of ttl \
-        \"expires_at\":\"2026-01-31T12:00:00Z\"; \"hashed\":true for a key with the HASHED flag.\nCSV: two columns, or a header row that names key, value \
-        and any other of those.\nTSV: key, tab, value; \\t \\n \\r \\\\ stand for tab, newline, return, \
-        backslash.\n\nA file that import cannot read is refused before anything of it is stored."
-    )]
+    /// Import keys from a JSON, CSV or TSV file.
+    #[command(after_help = "Examples:\n  \
+        annulus import data.jsonl\n  \
+        annulus import users.csv\n  \
+        zcat data.tsv.gz | annulus import - --format tsv\n\n\
+        JSON: objects such as `{\"key\":\"k\",\"value\":\"v\",\"ttl\":\"12h\"}`, one per line or \
+        in an array. Use `key_base64` and `value_base64` for binary data, `expires_at` (such as \
+        2026-01-31T12:00:00Z) instead of `ttl` for a fixed expiry time, and `\"hashed\":true` for \
+        a key with the HASHED flag.\n\n\
+        CSV: two columns, or a header row that names `key`, `value` and any of the other JSON \
+        fields.\n\n\
+        TSV: a key, a tab and a value on each line. Write tab, newline, carriage return and \
+        backslash as `\\t`, `\\n`, `\\r` and `\\\\`.\n\n\
+        A file in an unsupported format is refused before anything is stored.")]
     Import(ImportArguments),
-    /// Print all keys of a namespace as JSON lines, in token order.
-    #[command(
-        after_help = "Example:\n  annulus export --ns users > users.jsonl\n\nImport restores values, expiry times and the \
-        HASHED flag; versions are new.\nEach concurrent value of a key is one line."
-    )]
+    /// Print all keys and values of a namespace as JSON lines.
+    #[command(after_help = "Example:\n  \
+        annulus export --ns users > users.jsonl\n\n\
+        Keys are printed in token order. A key with concurrent values has one line per value. \
+        `annulus import` restores values, expiry times and the HASHED flag, and assigns new \
+        versions.")]
     Export(ExportArguments),
     /// Create, list, change, truncate and drop namespaces.
-    #[command(
-        after_help = "Examples:\n  annulus ns create users --n 3 --mode siblings\n  annulus \
-        ns list\n  annulus ns set users --ttl 30d\n  annulus ns drop users"
-    )]
+    #[command(after_help = "Examples:\n  \
+        annulus ns create users --n 3 --mode siblings\n  \
+        annulus ns list\n  \
+        annulus ns set users --ttl 30d\n  \
+        annulus ns drop users")]
     Ns(NsArguments),
-    /// Manage users, their permissions and their secrets. Without users nobody needs a login.
-    #[command(after_help = "Example:\n  annulus user add shop --read prices --write carts")]
+    /// Manage users, their permissions and their secrets.
+    #[command(after_help = "Example:\n  \
+        annulus user add shop --read prices --write carts\n\n\
+        Once a user exists, every client needs a login.")]
     User(UserArguments),
-    /// Log in for later commands, with the line that `annulus user add` printed, from standard input.
-    #[command(
-        after_help = "Examples:\n  annulus login < login.txt\n  annulus login --data-dir annulus-data\n\nThe \
-        login is kept in ~/.config/annulus/login and used for its own addresses. ANNULUS_LOGIN replaces it: \
-        programs and `annulus serve --join` read that."
-    )]
+    /// Save a login for later commands.
+    #[command(after_help = "Examples:\n  \
+        annulus login < login.txt\n  \
+        annulus login --data-dir annulus-data\n\n\
+        Reads the login that `annulus user add` printed from stdin, and saves it in \
+        ~/.config/annulus/login. The saved login is used only for the addresses that it contains. \
+        The environment variable ANNULUS_LOGIN overrides it, and is also read by client programs \
+        and by `annulus serve --join`.")]
     Login(LoginArguments),
-    /// Let one more node join, and print its invitation.
-    #[command(
-        after_help = "Example:\n  annulus invite > invitation\n\nOn the new host:\n  ANNULUS_JOIN=\"$(cat \
-        invitation)\" annulus serve\n\nUntil it is over an invitation is worth the whole cluster: whoever has it \
-        gets the data and the cluster's secret."
-    )]
+    /// Print an invitation that lets a new node join.
+    #[command(after_help = "Examples:\n  \
+        annulus invite > invitation\n  \
+        ANNULUS_JOIN=\"$(cat invitation)\" annulus serve    # on the new host\n\n\
+        Treat the invitation as a secret. Until it expires, it gives access to all data and to \
+        the cluster secret.")]
     Invite(InviteArguments),
-    /// Show the certificate of the cluster's authority, or replace the secret from which it follows.
-    #[command(after_help = "Example:\n  annulus cert ca > ca.pem")]
+    /// Print the CA certificate, or rotate the cluster secret.
+    #[command(after_help = "Example:\n  \
+        annulus cert ca > ca.pem")]
     Cert(CertArguments),
-    /// Show the replicas of partitions, or of a key.
-    #[command(after_help = "Examples:\n  annulus ring --key user:7\n  annulus ring --partition 17")]
+    /// Show which nodes store each partition or a key.
+    #[command(after_help = "Examples:\n  \
+        annulus ring --key user:7\n  \
+        annulus ring --partition 17")]
     Ring(RingArguments),
-    /// Show counters and latencies of a node.
-    #[command(after_help = "Example:\n  annulus stats --json")]
+    /// Show the counters and latencies of a node.
+    #[command(after_help = "Example:\n  \
+        annulus stats --json")]
     Stats(StatsArguments),
-    /// Show the state of each node, and the progress of partition moves.
-    #[command(after_help = "Examples:\n  annulus status\n  annulus status --wait")]
+    /// Show the state of each node and the progress of partition moves.
+    #[command(after_help = "Examples:\n  \
+        annulus status\n  \
+        annulus status --wait")]
     Status(StatusArguments),
-    /// Show the load of all nodes and namespaces, live.
-    #[command(
-        after_help = "Example:\n  annulus top\n\nq ends it. Into a file or a pipe it prints once."
-    )]
+    /// Show the live load of all nodes and namespaces.
+    #[command(after_help = "Example:\n  \
+        annulus top\n\n\
+        Press q to quit. If stdout is not a terminal, the command prints one report and exits.")]
     Top(TopArguments),
-    /// Show the keys and partitions that get the most load.
-    #[command(
-        after_help = "Examples:\n  annulus hot\n  annulus hot --watch\n\nCounted over the last ten seconds, from a \
-        sample when there are many requests."
-    )]
+    /// Show the busiest keys and partitions.
+    #[command(after_help = "Examples:\n  \
+        annulus hot\n  \
+        annulus hot --watch\n\n\
+        Rates cover the last 10 seconds. Under heavy load they are estimated from a sample.")]
     Hot(HotArguments),
-    /// Show and change options of running nodes.
-    #[command(
-        after_help = "Examples:\n  annulus config show\n  annulus config set log-level debug"
-    )]
+    /// Show and change the options of running nodes.
+    #[command(after_help = "Examples:\n  \
+        annulus config show\n  \
+        annulus config set log-level debug")]
     Config(ConfigArguments),
-    /// Compare a node's partitions with their other replicas and repair differences, verify all its data, or
-    /// show the progress. A single node can only verify its data: --scrub.
-    #[command(after_help = "Examples:\n  annulus repair\n  annulus repair --status --json\n  \
-        annulus repair --scrub\n\nExit code of --status: 0 when all replicas agree as far as \
-        the node knows, else 1.")]
+    /// Repair differences between replicas, or verify a node's data.
+    #[command(after_help = "Examples:\n  \
+        annulus repair\n  \
+        annulus repair --status --json\n  \
+        annulus repair --scrub\n\n\
+        Compares the node's partitions with their other replicas. A single node has no other \
+        replicas, so only --scrub applies to it.\n\n\
+        With --status, the exit code is 0 if the node knows of no differences, and 1 otherwise.")]
     Repair(RepairArguments),
-    /// Remove a node from the cluster: its partitions move to the others, then its process ends with exit
-    /// code 0.
-    #[command(
-        after_help = "Example:\n  annulus decommission 4 --wait\n\n`annulus status` has the \
-        ids, and shows how many partitions are left."
-    )]
+    /// Remove a running node from the cluster.
+    #[command(after_help = "Example:\n  \
+        annulus decommission 4 --wait\n\n\
+        The node moves its partitions to the other nodes, then exits with code 0. `annulus \
+        status` shows node IDs and the number of partitions left to move.")]
     Decommission(MemberArguments),
-    /// Remove a node that will not come back: the others rebuild its replicas.
-    #[command(after_help = "Example:\n  annulus replace 2\n\nWhat only that node had is lost. It \
-        cannot come back; a new node joins with a new --data-dir.")]
+    /// Remove a lost node and rebuild its replicas on the other nodes.
+    #[command(after_help = "Example:\n  \
+        annulus replace 2\n\n\
+        Data that only the lost node stored is lost. The node cannot rejoin; start a new node \
+        with an empty data directory instead.\n\n\
+        This command requires a majority of the metadata nodes. If that majority is lost, restore \
+        a backup into a new cluster, or open a copy of a remaining node's data directory with \
+        `annulus serve --standalone`.")]
     Replace(MemberArguments),
-    /// Stop a node for a while: its clients are sent to others first, and it is not replaced until it is back, or the
-    /// time is over.
-    #[command(
-        after_help = "Example:\n  annulus drain 2 --for 2h\n\nStart the node again when you are done. \
-        Without this command a node that is down for 30 minutes (--replace-after) is taken for dead."
-    )]
+    /// Stop a node for maintenance.
+    #[command(after_help = "Example:\n  \
+        annulus drain 2 --for 2h\n\n\
+        The node sends its clients to other nodes, then stops. It is not replaced during the time \
+        given with --for. Start it again when you are done. Without this command, a node that is \
+        down for 30 minutes (`replace-after`) is replaced automatically.")]
     Drain(DrainArguments),
-    /// Change a node's share of the data, while the cluster is in use.
-    #[command(
-        after_help = "Example:\n  annulus weight 4 200 --wait\n\n100 is ordinary. Partitions \
-        move until the node has its share."
-    )]
+    /// Change a node's share of the data.
+    #[command(after_help = "Example:\n  \
+        annulus weight 4 200 --wait\n\n\
+        The default weight is 100. Partitions move in the background while the cluster serves \
+        requests.")]
     Weight(WeightArguments),
-    /// Finish an upgrade: enable the formats and messages of the newer version, once every node runs it.
-    #[command(after_help = "Example:\n  annulus finalize\n\nRefused, with a name, while a member \
-        runs an older version. Afterwards the older version cannot be started any more.")]
+    /// Finish an upgrade by enabling the new formats.
+    #[command(after_help = "Example:\n  \
+        annulus finalize\n\n\
+        The command is refused while a node runs an older version, and the error names that node. \
+        After finalizing, you cannot downgrade.")]
     Finalize(StatusArguments),
-    /// Split every partition in two, so that more nodes can share the data evenly.
-    #[command(
-        after_help = "Example:\n  annulus split\n\nThe cluster goes on serving; some requests \
-        are refused as not started for a moment. There is no way back. `annulus status --json` has \
-        the number of partitions, and how many are left to move."
-    )]
+    /// Double the number of partitions.
+    #[command(after_help = "Example:\n  \
+        annulus split\n\n\
+        More partitions let more nodes share the data evenly. A split cannot be undone. The \
+        cluster keeps serving, but briefly refuses some requests as not started. `annulus status \
+        --json` shows the number of partitions and how many are left to move.")]
     Split(StatusArguments),
-    /// Print the contents of a log segment, table, manifest, identity, namespaces or registers file, or of a
-    /// directory of them.
-    #[command(
-        after_help = "Examples:\n  annulus inspect annulus-data/shard-000/IDENTITY\n  annulus \
-        inspect annulus-data --verify\n  annulus inspect annulus-data --records --json\n\nReads \
-        files only; a running node's files may be caught in the middle of a change."
-    )]
+    /// Print or verify the files of a data directory.
+    #[command(after_help = "Examples:\n  \
+        annulus inspect annulus-data/shard-000/IDENTITY\n  \
+        annulus inspect annulus-data --verify\n  \
+        annulus inspect annulus-data --records --json\n\n\
+        Supports log segments, tables, manifests, and the identity, namespaces and registers \
+        files. The command only reads. If the node is running, it may see a file that is partly \
+        written.")]
     Inspect(InspectArguments),
-    /// Write manual pages, completions for shells, and a configuration file that explains each option.
-    #[command(
-        after_help = "Example:\n  annulus extras /tmp/annulus\n  man -l /tmp/annulus/man/annulus.1"
-    )]
+    /// Print a shell completion script.
+    #[command(after_help = "Examples:\n  \
+        annulus completions bash > ~/.local/share/bash-completion/completions/annulus\n  \
+        annulus completions fish > ~/.config/fish/completions/annulus.fish")]
+    Completions(CompletionsArguments),
+    /// Write man pages, completions and a sample configuration file.
+    #[command(after_help = "Examples:\n  \
+        annulus extras /tmp/annulus\n  \
+        man -l /tmp/annulus/man/annulus.1")]
     Extras(ExtrasArguments),
-    /// Create, list and delete snapshots of a node.
-    #[command(
-        after_help = "Examples:\n  annulus snapshot create monday\n  annulus snapshot list\n  \
-        annulus snapshot delete monday"
-    )]
+    /// Create, list and delete the local snapshots of a node.
+    #[command(after_help = "Examples:\n  \
+        annulus snapshot create monday\n  \
+        annulus snapshot list\n  \
+        annulus snapshot delete monday")]
     Snapshot(SnapshotArguments),
-    /// Copy the whole cluster as of one moment to a directory or a bucket.
-    #[command(
-        after_help = "Examples:\n  annulus backup /mnt/backups --keep 14d\n  annulus backup s3://bucket/annulus --every 6h \
-        --keep 14d\n  annulus backup list /mnt/backups\n  annulus backup verify /mnt/backups"
-    )]
+    /// Back up the whole cluster to a directory or a bucket.
+    #[command(after_help = "Examples:\n  \
+        annulus backup /mnt/backups --keep 14d\n  \
+        annulus backup s3://bucket/annulus --every 6h --keep 14d\n  \
+        annulus backup list /mnt/backups\n  \
+        annulus backup verify /mnt/backups")]
     Backup(BackupArguments),
-    /// Fill a cluster of any size from a backup.
-    #[command(
-        after_help = "Examples:\n  annulus restore /mnt/backups\n  annulus restore s3://bucket/annulus --ns users=users-old"
-    )]
+    /// Restore a backup into a cluster of any size.
+    #[command(after_help = "Examples:\n  \
+        annulus restore /mnt/backups\n  \
+        annulus restore s3://bucket/annulus --ns users=users-old")]
     Restore(RestoreArguments),
 }
 
@@ -230,13 +290,13 @@ pub(crate) struct DevArguments {
     /// Number of nodes.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=16))]
     pub(crate) nodes: u32,
-    /// Number of data centres to spread the nodes over: dc1, dc2, ...
+    /// Number of data centres to spread the nodes over. They are named dc1, dc2, and so on.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=8))]
     pub(crate) dcs: u32,
     /// Simulated round-trip time between data centres.
     #[arg(long, value_name = "TIME")]
     pub(crate) wan_delay: Option<Span>,
-    /// Directory of the cluster's files.
+    /// Directory for the data and logs of all nodes.
     #[arg(long, value_name = "DIR", default_value = "./annulus-dev")]
     pub(crate) data_dir: PathBuf,
     /// First port of the first node.
@@ -245,10 +305,10 @@ pub(crate) struct DevArguments {
     /// Stop node I of the running cluster.
     #[arg(long, value_name = "I", conflicts_with = "start")]
     pub(crate) stop: Option<u32>,
-    /// Start node I of the running cluster again.
+    /// Restart node I of the running cluster.
     #[arg(long, value_name = "I")]
     pub(crate) start: Option<u32>,
-    /// Add nodes under load, up to this many in all, and remove them when they are idle.
+    /// Add nodes under load, up to this total, and remove them when they are idle.
     #[arg(long, value_name = "MOST")]
     pub(crate) scale: Option<u32>,
     /// Add a node to the running cluster.
@@ -257,7 +317,7 @@ pub(crate) struct DevArguments {
     /// Remove the node that was added last from the running cluster.
     #[arg(long, conflicts_with_all = ["start", "stop"])]
     pub(crate) remove: bool,
-    /// More `serve` options for every node.
+    /// Additional `serve` options for every node.
     #[arg(last = true, value_name = "SERVE OPTIONS")]
     pub(crate) serve: Vec<OsString>,
 }
@@ -265,17 +325,17 @@ pub(crate) struct DevArguments {
 /// The node to connect to, and the timeout.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Server {
-    /// Addresses of nodes; the first that replies is used.
+    /// Addresses of nodes. The first node that replies is used.
     #[arg(long, env = "ANNULUS_ADDR", value_name = "H:P,...", value_delimiter = ',',
         default_value = LISTEN_DEFAULT)]
     pub(crate) addr: Vec<String>,
-    /// Timeout of an operation [default: 1s; import, export and admin commands: 30s].
+    /// Timeout of each request [default: 1s for put, get, del and login; 30s for other commands].
     #[arg(long, env = "ANNULUS_TIMEOUT", value_name = "TIME")]
     pub(crate) timeout: Option<Span>,
-    /// Connect by TLS to nodes whose certificate an authority in this PEM file has signed.
+    /// Connect with TLS, and trust the certificate authorities in this PEM file.
     #[arg(long, env = "ANNULUS_TLS_CA", value_name = "FILE")]
     pub(crate) tls_ca: Option<PathBuf>,
-    /// Print one JSON document.
+    /// Print the result as JSON.
     #[arg(long)]
     pub(crate) json: bool,
 }
@@ -290,18 +350,23 @@ pub(crate) struct InNamespace {
 
 #[derive(Debug, Args)]
 pub(crate) struct ServeArguments {
-    /// Configuration file (TOML); its keys are the names of the options below.
+    /// Configuration file in TOML format. Its keys are the names of the node options.
     #[arg(long, env = "ANNULUS_CONFIG", value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
-    /// Start although acknowledged records of the commit log cannot be read; for this start only. Without
-    /// this option the node refuses to start and names them. Readable records are kept, the others are logged
-    /// and counted, and the damaged files stay as log/*.log.damaged. A single node may then return an older
-    /// value of a key; a node of a cluster does not serve the affected data until the others have rebuilt it.
+    /// Start even if acknowledged records in the commit log are unreadable. Applies to this start
+    /// only.
+    ///
+    /// Without this option, the node refuses to start and lists the records. With it, the node
+    /// keeps the readable records, logs and counts the others, and saves the damaged files as
+    /// `log/*.log.damaged`. A single node may then return an older value of a key. A node in a
+    /// cluster does not serve the affected data until the other nodes have rebuilt it.
     #[arg(long)]
     pub(crate) accept_loss: bool,
-    /// Open a copy of a node's data directory, such as a snapshot, as a separate single node: it has the
-    /// data, never contacts the cluster, and no node can join it. This is permanent: never use it on the
-    /// directory of a node that is to stay in its cluster.
+    /// Open a copy of a data directory, such as a snapshot, as a standalone node.
+    ///
+    /// The node serves the copied data and never contacts the original cluster. No other node can
+    /// join it. The change is permanent: never use this option on the directory of a node that
+    /// should stay in its cluster.
     #[arg(long)]
     pub(crate) standalone: bool,
     /// Also support the next version of the protocols, as the next release would: to test upgrades of a
@@ -320,7 +385,7 @@ pub(crate) struct DoctorArguments {
     /// Configuration file (TOML), as for `serve`.
     #[arg(long, env = "ANNULUS_CONFIG", value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
-    /// Print one JSON document.
+    /// Print the result as JSON.
     #[arg(long)]
     pub(crate) json: bool,
     #[command(flatten)]
@@ -330,10 +395,13 @@ pub(crate) struct DoctorArguments {
 /// Consistency level and context of a write.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct WriteLevel {
-    /// Replicas that must acknowledge: a number, one, quorum, all [default: the namespace's].
+    /// Write consistency level: a number of replicas, one, quorum, all, local (a quorum in the
+    /// coordinator's data centre) or each (a quorum in every data centre) [default: the namespace's
+    /// setting].
     #[arg(long, env = "ANNULUS_W", value_name = "LEVEL")]
     pub(crate) w: Option<Level>,
-    /// The `context` from an earlier `get --json`: this write replaces the values that it returned.
+    /// The `context` from an earlier `get --json`. The write replaces the values that this read
+    /// returned.
     #[arg(long, value_name = "HEX")]
     pub(crate) context: Option<String>,
 }
@@ -342,21 +410,21 @@ pub(crate) struct WriteLevel {
 pub(crate) struct PutArguments {
     /// The key, 1 to 4096 bytes.
     pub(crate) key: OsString,
-    /// The value; `-` reads it from stdin.
+    /// The value, or `-` to read it from stdin.
     #[arg(required_unless_present = "file", conflicts_with = "file")]
     pub(crate) value: Option<OsString>,
     /// Read the value from a file.
     #[arg(long, value_name = "FILE")]
     pub(crate) file: Option<PathBuf>,
-    /// Time to live of the key; 0s never expires [default: the namespace's].
+    /// Time to live (TTL); 0s means no expiry [default: the namespace's setting].
     #[arg(long, value_name = "TIME")]
     pub(crate) ttl: Option<Span>,
-    /// Store only if the key has this version. In a last-write-wins namespace, such as `default`, a condition can lose updates
-    /// when a node pauses: use a linearizable namespace.
+    /// Store only if the key has this version. Use a linearizable namespace: in a last-write-wins
+    /// namespace, such as `default`, a condition can lose updates when a node pauses.
     #[arg(long, value_name = "VERSION", conflicts_with = "if_absent")]
     pub(crate) if_version: Option<String>,
-    /// Store only if the key has no value. In a last-write-wins namespace, such as `default`, a condition can lose updates
-    /// when a node pauses: use a linearizable namespace.
+    /// Store only if the key does not exist. Use a linearizable namespace: in a last-write-wins
+    /// namespace, such as `default`, a condition can lose updates when a node pauses.
     #[arg(long)]
     pub(crate) if_absent: bool,
     /// Print each step of the write to stderr.
@@ -374,10 +442,13 @@ pub(crate) struct PutArguments {
 pub(crate) struct GetArguments {
     /// The key, 1 to 4096 bytes.
     pub(crate) key: OsString,
-    /// Replicas that must reply: a number, one, quorum, all [default: the namespace's].
+    /// Read consistency level: a number of replicas, one, quorum, all, local (a quorum in the
+    /// coordinator's data centre) or each (a quorum in every data centre) [default: the namespace's
+    /// setting].
     #[arg(long, env = "ANNULUS_R", value_name = "LEVEL")]
     pub(crate) r: Option<Level>,
-    /// Accept a value that is out of date by up to this time.
+    /// Require a result that is at most this far out of date. This is an additional requirement: it
+    /// does not lower the consistency level, and the read fails if no replica is fresh enough.
     #[arg(long, value_name = "TIME")]
     pub(crate) max_staleness: Option<Span>,
     /// Print each step of the read to stderr.
@@ -393,8 +464,8 @@ pub(crate) struct GetArguments {
 pub(crate) struct DelArguments {
     /// The key, 1 to 4096 bytes.
     pub(crate) key: OsString,
-    /// Delete only if the key has this version. In a last-write-wins namespace, such as `default`, a condition can lose updates
-    /// when a node pauses: use a linearizable namespace.
+    /// Delete only if the key has this version. Use a linearizable namespace: in a last-write-wins
+    /// namespace, such as `default`, a condition can lose updates when a node pauses.
     #[arg(long, value_name = "VERSION")]
     pub(crate) if_version: Option<String>,
     #[command(flatten)]
@@ -441,13 +512,13 @@ impl ScanReplicas {
 pub(crate) struct ShellArguments {
     #[command(flatten)]
     pub(crate) namespace: InNamespace,
-    /// Addresses of nodes; the first that replies is used.
+    /// Addresses of nodes. The first node that replies is used.
     #[arg(long, env = "ANNULUS_ADDR", value_name = "H:P,...", default_value = LISTEN_DEFAULT)]
     pub(crate) addr: String,
-    /// Timeout of operations, unless a line sets its own.
+    /// Timeout of each request, unless a command sets its own.
     #[arg(long, env = "ANNULUS_TIMEOUT", value_name = "TIME")]
     pub(crate) timeout: Option<Span>,
-    /// Connect by TLS to nodes whose certificate an authority in this PEM file has signed.
+    /// Connect with TLS, and trust the certificate authorities in this PEM file.
     #[arg(long, env = "ANNULUS_TLS_CA", value_name = "FILE")]
     pub(crate) tls_ca: Option<PathBuf>,
 }
@@ -458,9 +529,9 @@ pub(crate) enum Format {
     /// JSON objects, one per line or in an array.
     #[value(alias = "json")]
     Jsonl,
-    /// Key, tab, value; quotes and header lines are data.
+    /// A key, a tab and a value on each line. Quotes and header rows are treated as data.
     Tsv,
-    /// CSV as spreadsheets write it, also with semicolons or tabs: quoted fields, optional header line.
+    /// CSV as written by spreadsheets, with quoted fields and an optional header row.
     Csv,
     /// Output of `redis-cli --csv`: keys and values alternate.
     Redis,
@@ -473,14 +544,19 @@ pub(crate) enum Choice {
     No,
 }
 
+/// An option value that cannot be parsed. Clap prints the option and the value before this message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("expected {0}")]
+pub(crate) struct Expected(&'static str);
+
 /// A field separator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Delimiter(pub(crate) u8);
 
 impl std::str::FromStr for Delimiter {
-    type Err = String;
+    type Err = Expected;
 
-    fn from_str(text: &str) -> Result<Delimiter, String> {
+    fn from_str(text: &str) -> Result<Delimiter, Expected> {
         match text.as_bytes() {
             b"tab" | b"\\t" => Ok(Delimiter(b'\t')),
             [byte]
@@ -490,7 +566,7 @@ impl std::str::FromStr for Delimiter {
             {
                 Ok(Delimiter(*byte))
             }
-            _ => Err("write one character such as `;`, or tab".to_owned()),
+            _ => Err(Expected("a single character such as `;`, or `tab`")),
         }
     }
 }
@@ -500,37 +576,39 @@ impl std::str::FromStr for Delimiter {
 pub(crate) struct TextEncoding(pub(crate) &'static encoding_rs::Encoding);
 
 impl std::str::FromStr for TextEncoding {
-    type Err = String;
+    type Err = Expected;
 
-    fn from_str(text: &str) -> Result<TextEncoding, String> {
+    fn from_str(text: &str) -> Result<TextEncoding, Expected> {
         let found = encoding_rs::Encoding::for_label_no_replacement(text.as_bytes());
-        found.map(TextEncoding).ok_or_else(|| {
-            "no encoding has this name; write for example windows-1252, shift_jis or utf-16le"
-                .to_owned()
-        })
+        found
+            .map(TextEncoding)
+            .ok_or(Expected("an encoding such as windows-1252, shift_jis or utf-16le"))
     }
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct ImportArguments {
-    /// File to import: JSON lines, or TSV or CSV by its extension, also gzipped; `-` is stdin.
+    /// File to import, or `-` for stdin. The file may be compressed with gzip.
     pub(crate) file: PathBuf,
-    /// Format of the file [default: by its extension, else JSON lines].
+    /// Format of the file [default: from the file extension, otherwise jsonl].
     #[arg(long, value_enum)]
     pub(crate) format: Option<Format>,
-    /// Whether the first line of a CSV file names the columns [default: detected].
+    /// Whether the first row of a CSV file is a header [default: detected].
     #[arg(long, value_enum)]
     pub(crate) header: Option<Choice>,
     /// Field separator of a CSV file, such as `;` or tab [default: detected].
     #[arg(long, value_name = "CHARACTER")]
     pub(crate) delimiter: Option<Delimiter>,
+    /// Ignore a space after each separator of a CSV file.
+    #[arg(long)]
+    pub(crate) skip_space: bool,
     /// Character encoding, such as windows-1252 [default: UTF-8, or UTF-16 if detected].
     #[arg(long, value_name = "NAME")]
     pub(crate) encoding: Option<TextEncoding>,
     /// Maximum number of keys per second.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) rate: Option<u64>,
-    /// Stop at the first bad line.
+    /// Stop at the first invalid line.
     #[arg(long)]
     pub(crate) strict: bool,
     #[command(flatten)]
@@ -544,10 +622,10 @@ pub(crate) struct ExportArguments {
     /// Export only this partition.
     #[arg(long, value_name = "P")]
     pub(crate) partition: Option<u32>,
-    /// Include versions, and deleted keys.
+    /// Include versions and deleted keys.
     #[arg(long)]
     pub(crate) versions: bool,
-    /// For keys that expire, print the remaining time (`ttl`) instead of the expiry time (`expires_at`), for
+    /// Print only the remaining time (`ttl`), without the expiry time (`expires_at`). Use this for
     /// an older `import` that does not support `expires_at`.
     #[arg(long)]
     pub(crate) time_left: bool,
@@ -567,29 +645,35 @@ pub(crate) struct UserArguments {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum UserCommand {
-    /// Add a user, and print the login, which nobody can show again.
-    #[command(
-        after_help = "Examples:\n  annulus user add shop --read prices --write carts,orders\n  annulus user add \
-        monitor --observe\n  annulus user add ann --admin\n\nFrom the first user on every client needs a login."
-    )]
+    /// Add a user and print its login.
+    #[command(after_help = "Examples:\n  \
+        annulus user add shop --read prices --write carts,orders\n  \
+        annulus user add monitor --observe\n  \
+        annulus user add ann --admin\n\n\
+        Save the login: it cannot be shown again. Once the first user exists, every client needs \
+        a login.")]
     Add(UserAddArguments),
-    /// List all users with their rights.
-    #[command(after_help = "Example:\n  annulus user list --json")]
+    /// List all users and their permissions.
+    #[command(after_help = "Example:\n  \
+        annulus user list --json")]
     List(ListArguments),
-    /// Give a user another secret, and print the new login. The old one ends after a day.
-    #[command(after_help = "Example:\n  annulus user rotate shop > login.txt")]
+    /// Replace a user's secret and print the new login.
+    #[command(after_help = "Example:\n  \
+        annulus user rotate shop > login.txt")]
     Rotate(UserRotateArguments),
-    /// Add permissions to a user. The login stays the same.
-    #[command(after_help = "Example:\n  annulus user grant shop --read orders --write orders")]
+    /// Add permissions to a user. The login does not change.
+    #[command(after_help = "Example:\n  \
+        annulus user grant shop --read orders --write orders")]
     Grant(PermissionArguments),
-    /// Remove permissions from a user, also on open connections. The login stays the same.
-    #[command(
-        after_help = "Example:\n  annulus user revoke shop --write orders\n\nRevoking '*' keeps the permissions that \
-        were granted on single namespaces."
-    )]
+    /// Remove permissions from a user. The login does not change.
+    #[command(after_help = "Example:\n  \
+        annulus user revoke shop --write orders\n\n\
+        The change also applies to open connections. Revoking `*` keeps permissions that were \
+        granted on individual namespaces.")]
     Revoke(UserRevokeArguments),
-    /// Remove a user, whose connections end.
-    #[command(after_help = "Example:\n  annulus user drop shop")]
+    /// Remove a user and close its connections.
+    #[command(after_help = "Example:\n  \
+        annulus user drop shop")]
     Drop(NameArguments),
 }
 
@@ -597,28 +681,28 @@ pub(crate) enum UserCommand {
 pub(crate) struct UserAddArguments {
     /// Name of the user.
     pub(crate) name: String,
-    /// Namespaces in which the user reads; `*` for all.
+    /// Permission to read in these namespaces; `*` for all.
     #[arg(long, value_name = "NS,...", value_delimiter = ',')]
     pub(crate) read: Vec<String>,
-    /// Namespaces in which the user writes and deletes; `*` for all.
+    /// Permission to write and delete in these namespaces; `*` for all.
     #[arg(long, value_name = "NS,...", value_delimiter = ',')]
     pub(crate) write: Vec<String>,
-    /// Namespaces that the user may change and drop; `*` for all.
+    /// Permission to change and drop these namespaces; `*` for all.
     #[arg(long, value_name = "NS,...", value_delimiter = ',')]
     pub(crate) govern: Vec<String>,
-    /// Let the user see status, placement and counters.
+    /// Permission to see status, placement and counters.
     #[arg(long)]
     pub(crate) observe: bool,
-    /// Let the user add a node.
+    /// Permission to add a node.
     #[arg(long)]
     pub(crate) join: bool,
-    /// Let the user do everything, users included.
+    /// Permission to do everything, including managing users.
     #[arg(long)]
     pub(crate) admin: bool,
-    /// Let the user in by a certificate in place of a secret: the PEM file has the certificate, the program its key.
+    /// Authenticate the user with the client certificate in this PEM file instead of a secret.
     #[arg(long, value_name = "FILE")]
     pub(crate) certificate: Option<PathBuf>,
-    /// How long the login is valid [default: until it is replaced].
+    /// How long the login is valid [default: until it is rotated].
     #[arg(long = "for", value_name = "TIME")]
     pub(crate) valid_for: Option<Span>,
     #[command(flatten)]
@@ -688,23 +772,28 @@ pub(crate) struct CertArguments {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum CertCommand {
-    /// Print the authority's certificate, for programs that take a file with it.
-    #[command(
-        after_help = "Example:\n  annulus cert ca > ca.pem\n  curl --cacert ca.pem https://db1:7303/ready"
-    )]
+    /// Print the certificate of the cluster's certificate authority (CA) in PEM format.
+    #[command(after_help = "Examples:\n  \
+        annulus cert ca > ca.pem\n  \
+        curl --cacert ca.pem https://db1:7303/ready")]
     Ca(Server),
-    /// Replace the cluster's secret. Nodes and logins that know the old one are still accepted, until the next time.
-    #[command(
-        after_help = "Examples:\n  annulus cert rotate\n  annulus cert rotate --revoke\n\nUse --revoke after \
-        a node, a backup or an invitation was lost to strangers, and stop or cut off what they hold first."
-    )]
+    /// Replace the cluster secret, from which the CA is derived.
+    #[command(after_help = "Examples:\n  \
+        annulus cert rotate\n  \
+        annulus cert rotate --revoke\n\n\
+        Without --revoke, nodes and logins that use the old CA are accepted until the next \
+        rotation.\n\n\
+        Use --revoke if a node, a copy of its data directory or an invitation is compromised. \
+        First stop or isolate any compromised node. Backups do not contain the cluster secret, so \
+        a leaked backup does not require a rotation.")]
     Rotate(CertRotateArguments),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct CertRotateArguments {
-    /// Accept nothing any more that follows from the old secret: a node that is away now needs a new data
-    /// directory, and clients on other hosts need new logins (`annulus user rotate`).
+    /// Stop accepting the old secret immediately. A node that is down during the rotation must
+    /// rejoin with an empty data directory, and clients on other hosts need new logins (`annulus
+    /// user rotate`).
     #[arg(long)]
     pub(crate) revoke: bool,
     #[command(flatten)]
@@ -713,7 +802,7 @@ pub(crate) struct CertRotateArguments {
 
 #[derive(Debug, Args)]
 pub(crate) struct LoginArguments {
-    /// Log in as `operator`, who has all rights, by the data directory of a node.
+    /// Log in as `operator`, who has all permissions, using the data directory of a local node.
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
     #[command(flatten)]
@@ -729,28 +818,34 @@ pub(crate) struct NsArguments {
 #[derive(Debug, Subcommand)]
 pub(crate) enum NsCommand {
     /// Create a namespace.
-    #[command(after_help = "Example:\n  annulus ns create carts --n 3 --mode siblings --ttl 30d")]
+    #[command(after_help = "Example:\n  \
+        annulus ns create carts --n 3 --mode siblings --ttl 30d\n\n\
+        Defaults: `--w quorum --r quorum --mode lww --ttl 0s`, and `--availability ap` (`cp` for \
+        a linearizable namespace). --n defaults to that of the namespace `default`, --dc to that \
+        of the other namespaces, and --compression to the node's option.")]
     Create(NsChangeArguments),
     /// List all namespaces.
-    #[command(after_help = "Example:\n  annulus ns list --json")]
+    #[command(after_help = "Example:\n  \
+        annulus ns list --json")]
     List(ListArguments),
-    /// Change settings of a namespace, or of several separated by commas. Settings that are not given stay.
-    #[command(
-        after_help = "Examples:\n  annulus ns set carts --ttl 60d\n  annulus ns set default,carts --dc \
-        dc1=3,dc2=3\n\nRecords go where their copies are from now on, while they are read and written; \
-        `annulus status` shows how far they are. For that all namespaces have to be named, and to have \
-        the same copies."
-    )]
+    /// Change the settings of one or more namespaces.
+    #[command(after_help = "Examples:\n  \
+        annulus ns set carts --ttl 60d\n  \
+        annulus ns set default,carts --dc dc1=3,dc2=3\n\n\
+        Separate several names with commas. Settings that you omit keep their current values.\n\n\
+        To change where replicas are placed, name all namespaces and give them the same replica \
+        counts. Data then moves in the background, and `annulus status` shows the progress.")]
     Set(NsChangeArguments),
-    /// Delete all keys of a namespace, or of several separated by commas. Settings and permissions stay.
-    #[command(
-        after_help = "Example:\n  annulus ns truncate carts\n\nThe namespace is emptied in one step, and \
-        connected clients continue without errors. Needs the permission `govern`."
-    )]
-    Truncate(NameArguments),
-    /// Delete a namespace with all its records.
-    #[command(after_help = "Example:\n  annulus ns drop carts")]
-    Drop(NameArguments),
+    /// Delete all keys of one or more namespaces, but keep their settings and permissions.
+    #[command(after_help = "Example:\n  \
+        annulus ns truncate carts\n\n\
+        Separate several names with commas. The keys are deleted in one step, and connected \
+        clients see no errors. Requires the `govern` permission.")]
+    Truncate(NsRemoveArguments),
+    /// Delete a namespace and all its keys.
+    #[command(after_help = "Example:\n  \
+        annulus ns drop carts")]
+    Drop(NsRemoveArguments),
 }
 
 #[derive(Debug, Args)]
@@ -771,32 +866,43 @@ pub(crate) struct NameArguments {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct NsChangeArguments {
-    /// Name: 1 to 64 letters, digits, `-`, `_`, `.`.
+pub(crate) struct NsRemoveArguments {
+    /// Name of the namespace.
     pub(crate) name: String,
-    /// Replicas of each record, 1 to 16 [default: as the namespace `default`].
+    /// Do not ask for confirmation. The command asks only when it runs on a terminal.
+    #[arg(long, short)]
+    pub(crate) yes: bool,
+    #[command(flatten)]
+    pub(crate) server: Server,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct NsChangeArguments {
+    /// Name of the namespace: 1 to 64 letters, digits, `-`, `_` or `.`.
+    pub(crate) name: String,
+    /// Number of replicas of each key, 1 to 16.
     #[arg(long)]
     pub(crate) n: Option<u8>,
-    /// Replicas that must acknowledge a write [default: quorum].
+    /// Write consistency level: a number of replicas, one, quorum, all, local or each.
     #[arg(long, value_name = "LEVEL")]
     pub(crate) w: Option<namespaces::Level>,
-    /// Replicas that must reply to a read [default: quorum].
+    /// Read consistency level: a number of replicas, one, quorum, all, local or each.
     #[arg(long, value_name = "LEVEL")]
     pub(crate) r: Option<namespaces::Level>,
-    /// How concurrent versions are resolved; fixed at creation [default: lww]. With `linearizable` there are
-    /// none: each key is a register. In a cluster its writes are synced even with `--durability periodic`.
+    /// How concurrent writes are resolved. Cannot be changed after creation. In a cluster, writes
+    /// to a linearizable namespace are synced to disk even with `--durability periodic`.
     #[arg(long, value_enum)]
     pub(crate) mode: Option<Mode>,
-    /// Behaviour when replicas cannot reach each other [default: ap; linearizable: cp].
+    /// Behaviour during a network partition.
     #[arg(long, value_enum)]
     pub(crate) availability: Option<Availability>,
-    /// Compression of blocks [default: the node's].
+    /// Compression of data on disk.
     #[arg(long, value_enum)]
     pub(crate) compression: Option<Compression>,
-    /// Time to live of records that are written without one; 0s never expires [default: 0s].
+    /// Time to live (TTL) of keys that are written without one; 0s means no expiry.
     #[arg(long, value_name = "TIME")]
     pub(crate) ttl: Option<Span>,
-    /// Replicas per data centre; their sum is n [default: as all other namespaces].
+    /// Number of replicas in each data centre. The numbers must add up to --n.
     #[arg(long, value_name = "NAME=N,...", value_delimiter = ',')]
     pub(crate) dc: Vec<String>,
     #[command(flatten)]
@@ -846,10 +952,11 @@ pub(crate) struct StatusArguments {
 
 #[derive(Debug, Args)]
 pub(crate) struct RepairArguments {
-    /// Repair only the partitions of this namespace; namespaces with as many replicas share them.
+    /// Repair only the partitions of this namespace. Namespaces with the same number of replicas
+    /// share partitions.
     #[arg(long, value_name = "NS", conflicts_with = "status")]
     pub(crate) ns: Option<String>,
-    /// Only show how far the replicas agree; exit with 1 if they differ.
+    /// Show the repair status without starting a repair.
     #[arg(long)]
     pub(crate) status: bool,
     /// Also read and verify all records.
@@ -861,7 +968,7 @@ pub(crate) struct RepairArguments {
 
 #[derive(Debug, Args)]
 pub(crate) struct MemberArguments {
-    /// The node's id.
+    /// ID of the node, as shown by `annulus status`.
     pub(crate) node: u32,
     /// Wait until the node has left the cluster, and show the progress.
     #[arg(long)]
@@ -872,7 +979,7 @@ pub(crate) struct MemberArguments {
 
 #[derive(Debug, Args)]
 pub(crate) struct WeightArguments {
-    /// The node's id.
+    /// ID of the node, as shown by `annulus status`.
     pub(crate) node: u32,
     /// Share of the data relative to other nodes, 1 to 1000.
     #[arg(value_parser = clap::value_parser!(u32).range(1..=1000))]
@@ -886,12 +993,12 @@ pub(crate) struct WeightArguments {
 
 #[derive(Debug, Args)]
 pub(crate) struct DrainArguments {
-    /// The node's id.
+    /// ID of the node, as shown by `annulus status`.
     pub(crate) node: u32,
-    /// Maximum downtime.
+    /// How long the node may be down before it can be replaced automatically.
     #[arg(long = "for", value_name = "TIME")]
     pub(crate) time: Span,
-    /// Only announce it: you stop the node yourself.
+    /// Announce the downtime, but do not stop the node.
     #[arg(long)]
     pub(crate) keep_running: bool,
     #[command(flatten)]
@@ -900,9 +1007,9 @@ pub(crate) struct DrainArguments {
 
 #[derive(Debug, Args)]
 pub(crate) struct InspectArguments {
-    /// A file of a data directory, or a directory of such files.
+    /// A data directory, or a file or subdirectory in it.
     pub(crate) path: PathBuf,
-    /// Verify every checksum; exit with 1 if damage is found.
+    /// Verify every checksum. The exit code is 1 if damage is found.
     #[arg(long)]
     pub(crate) verify: bool,
     /// Print JSON, one document per line.
@@ -927,7 +1034,7 @@ pub(crate) struct SnapshotArguments {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum SnapshotCommand {
-    /// Create a snapshot. It consists of hard links, so it takes no space at first.
+    /// Create a snapshot. It consists of hard links, so it initially takes no extra space.
     #[command(after_help = "Example:\n  annulus snapshot create monday")]
     Create(SnapshotCreateArguments),
     /// List all snapshots.
@@ -940,7 +1047,7 @@ pub(crate) enum SnapshotCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct SnapshotCreateArguments {
-    /// The name [default: the time, such as 2026-01-31T12-00-00Z].
+    /// Name of the snapshot [default: the current time, such as 2026-01-31T12-00-00Z].
     pub(crate) name: Option<String>,
     #[command(flatten)]
     pub(crate) server: Server,

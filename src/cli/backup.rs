@@ -167,7 +167,7 @@ async fn follow(plan: &Plan, is_json: bool) {
     };
     let warn = |error: String| {
         if !session.is_stopped() {
-            complain(&format!("{error}; it is tried again"));
+            complain(&format!("{error}; retrying"));
         }
     };
     let archive = async || {
@@ -212,7 +212,10 @@ fn row(backup: &Backup) -> Value {
 fn tell(made: &Made, is_json: bool) -> Outcome {
     let mut output = Output::stdout();
     for node in &made.backup.missing_nodes {
-        complain(&format!("node {node} did not answer; the others have what it had acknowledged"));
+        complain(&format!(
+            "node {node} did not respond; the backup contains its acknowledged writes from other \
+         replicas"
+        ));
     }
     if let Some(spread_ms) = made.backup.spread_ms {
         complain(&format!(
@@ -224,7 +227,7 @@ fn tell(made: &Made, is_json: bool) -> Outcome {
     let printed = if output.is_terminal() && !is_json {
         use std::io::Write as _;
         let (copied, whole) = (Size(made.copied).rounded(), Size(bytes).rounded());
-        writeln!(output, "{name}: {whole}, of which {copied} are new")
+        writeln!(output, "created backup {name}: {whole}, of which {copied} are new")
     } else {
         let mut document = row(&made.backup);
         document["copied"] = json!(made.copied);
@@ -249,7 +252,7 @@ fn transfer(wanted: &TransferArguments) -> Outcome {
         let cluster = short_id(&done.cluster);
         writeln!(
             output,
-            "{target} belongs to cluster {cluster}; backups of other clusters are kept"
+            "transferred {target} to cluster {cluster}; backups of other clusters are kept"
         )
     } else {
         output.json(&json!({ "cluster": done.cluster, "previous": done.previous }))
@@ -352,7 +355,7 @@ fn check(wanted: &StoredBackupArguments) -> Outcome {
         false => {
             use std::io::Write as _;
             wrong.iter().try_for_each(|what| writeln!(output, "{what}")).and_then(|()| {
-                writeln!(output, "{}: {}, {} wrong", backup.name, many(files, "file"), wrong.len())
+                writeln!(output, "{}: {} checked, {} damaged or missing", backup.name, many(files, "file"), wrong.len())
             })
         }
     };

@@ -25,11 +25,12 @@ pub(super) fn run(arguments: CertArguments) -> Outcome {
             let reply: Value = remote::command(&rotate.server, &command)?;
             say(match rotate.revoke {
                 true => {
-                    "the old secret is revoked: clients on other hosts need new logins (`annulus user rotate`), and \
-                     links between nodes are renewed within seconds"
+                    "revoked the old secret; connections between nodes are renewed within \
+                     seconds, and clients on other hosts need new logins (`annulus user rotate`)"
                 }
                 false => {
-                    "the secret is replaced; what follows from the old one is accepted until the next time"
+                    "rotated the cluster secret; the old secret is accepted until the next \
+                     rotation"
                 }
             });
             if rotate.server.json {

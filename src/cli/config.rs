@@ -33,7 +33,10 @@ fn show(arguments: &ConfigShowArguments) -> Outcome {
     if let Some(name) = &arguments.name {
         settings.retain(|setting| setting.name == *name);
         if settings.is_empty() {
-            return Err(Failure::usage(format!("there is no option `{}`", name.escape_debug())));
+            return Err(Failure::usage(format!(
+                "unknown option `{}`; `annulus config show` lists all options",
+                name.escape_debug()
+            )));
         }
     }
     let mut output = Output::stdout();
@@ -46,7 +49,7 @@ fn show(arguments: &ConfigShowArguments) -> Outcome {
                     setting.name.clone(),
                     setting.value.clone().unwrap_or_else(|| "-".to_owned()),
                     setting.default.clone(),
-                    if setting.changeable { "while it runs" } else { "at a start" }.to_owned(),
+                    if setting.changeable { "at run time" } else { "on restart" }.to_owned(),
                 ]
             };
             let header = &["OPTION", "VALUE", "DEFAULT", "CHANGES"];
@@ -71,14 +74,18 @@ fn set(arguments: ConfigSetArguments) -> Outcome {
             let changed: Vec<Value> =
                 answers.into_iter().map(|(_, answer)| answer).collect::<Result<_, _>>()?;
             if missing > 0 {
-                let what = format!("{missing} nodes did not answer, and have the old value");
+                let what = format!(
+                    "{missing} of the nodes did not respond and may still use the old value; run the \
+                 command again when they are up"
+                );
                 return Err(Failure::new(Exit::MayBeApplied, what));
             }
             changed
         }
     };
     say(&format!(
-        "{name} is {value} until the next start or reload; the configuration file keeps it"
+        "set {name} to {value} until the next restart or reload; to keep it, add it to the \
+         configuration file"
     ));
     if !server.json {
         return Ok(Exit::Success);

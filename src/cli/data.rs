@@ -36,7 +36,7 @@ pub(super) fn put(arguments: PutArguments) -> Outcome {
             value
         }
         (None, Some(value)) => value.as_bytes().to_vec(),
-        (None, None) => return Err(Failure::usage("no value")),
+        (None, None) => return Err(Failure::usage("no value given; pass VALUE or --file")),
     };
     let condition = match (&arguments.if_version, arguments.if_absent) {
         (Some(version), _) => condition(Some(version))?,
@@ -61,7 +61,7 @@ pub(super) fn del(arguments: DelArguments) -> Outcome {
     // Only for the message on a terminal, as it costs a read.
     let had_value = is_watched().then(|| namespace.get(key).map_or(true, |value| value.is_some()));
     let exit = written(namespace.delete_with(key, &options), arguments.server.json)?;
-    say(if had_value == Some(false) { "nothing there" } else { "deleted" });
+    say(if had_value == Some(false) { "key did not exist" } else { "deleted" });
     Ok(exit)
 }
 
@@ -96,7 +96,8 @@ pub(super) fn get(arguments: GetArguments) -> Outcome {
             Ok(Exit::Negative)
         }
         count => Err(Failure::negative(format!(
-            "{count} concurrent values; --json shows them, a put with their --context replaces them"
+            "the key has {count} concurrent values; read them with --json, and replace them with \
+             `annulus put --context`"
         ))),
     }
 }
@@ -107,7 +108,10 @@ pub(super) fn key(text: &OsStr) -> Result<&[u8], Failure> {
     if (1..=KEY_SIZE_MAX).contains(&key.len()) {
         return Ok(key);
     }
-    Err(Failure::usage(format!("a key has 1 to {KEY_SIZE_MAX} bytes, this one {}", key.len())))
+    Err(Failure::usage(format!(
+        "invalid key of {} bytes: expected 1 to {KEY_SIZE_MAX} bytes",
+        key.len()
+    )))
 }
 
 /// Time to live from its flag: zero never expires, none is the namespace's default.

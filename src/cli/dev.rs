@@ -98,7 +98,7 @@ impl Cluster {
         };
         if !is_free {
             let dir = self.dir.display();
-            return Err(Failure::usage(format!("a cluster runs in {dir} already")));
+            return Err(Failure::usage(format!("a cluster is already running in {dir}")));
         }
         let own = std::process::id().to_string();
         file.set_len(0).and_then(|()| file.write_all(own.as_bytes())).map_err(failed)?;
@@ -125,7 +125,7 @@ impl Cluster {
         self.check(node)?;
         let marker = self.file(node, "stopped");
         fs::write(&marker, b"").map_err(|error| trouble(&marker, &error))?;
-        wait_until("the node has not stopped", || self.pid(node).is_none())
+        wait_until("the node did not stop in time", || self.pid(node).is_none())
     }
 
     /// `--start`: removes the marker, and waits until the node runs.
@@ -133,14 +133,14 @@ impl Cluster {
         self.check(node)?;
         // If the node was just killed, the keeper is about to notice it and to write the marker.
         let is_seen = || !self.pid(node).is_some_and(has_ended);
-        wait_until("the keeper does not look at the node", is_seen)?;
+        wait_until("the running `annulus dev` did not respond", is_seen)?;
         match fs::remove_file(self.file(node, "stopped")) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 return Err(trouble(&self.file(node, "stopped"), &error));
             }
             _ => {}
         }
-        wait_until("the node has not come up: see its log", || self.is_ready(node))
+        wait_until("the node did not start in time; see its log", || self.is_ready(node))
     }
 
     /// Checks that the node exists and that a keeper runs.
@@ -148,11 +148,13 @@ impl Cluster {
         if !self.is_kept() {
             let dir = self.dir.display();
             return Err(Failure::usage(format!(
-                "no cluster runs in {dir}: start it with `annulus dev --data-dir {dir}`"
+                "no cluster is running in {dir}; start one with `annulus dev --data-dir {dir}`"
             )));
         }
         if node == 0 || !self.dir.join(format!("node-{node}")).exists() {
-            return Err(Failure::usage(format!("there is no node {node}; nodes count from 1")));
+            return Err(Failure::usage(format!(
+                "node {node} does not exist; nodes are numbered from 1"
+            )));
         }
         Ok(())
     }
@@ -187,8 +189,8 @@ impl Cluster {
         }
         if there > arguments.nodes {
             complain(&format!(
-                "the cluster in {} has {there} nodes, and all are started; `annulus dev --remove` lets the last \
-                 one leave that was added",
+                "the cluster in {} already has {there} nodes, so all of them are started; use \
+                 `annulus dev --remove` to remove the node that was added last",
                 self.dir.display()
             ));
         }
@@ -223,8 +225,8 @@ impl Cluster {
         Err(Failure::new(
             Exit::NotStarted,
             format!(
-                "{are} {} of 127.0.0.1 in use, perhaps by another `annulus dev`: stop that, or choose others \
-                 with --base-port {free}",
+                "{are} {} of 127.0.0.1 in use, perhaps by another `annulus dev`; stop that \
+                 process, or use --base-port {free}",
                 taken.join(", ")
             ),
         ))
@@ -237,7 +239,7 @@ impl Cluster {
         let hang_up = (!ignores_hang_up()).then_some(SIGHUP);
         for signal in [SIGINT, SIGTERM].into_iter().chain(hang_up) {
             signal_hook::flag::register(signal, Arc::clone(&stop))
-                .map_err(|error| Failure::usage(format!("signals: {error}")))?;
+                .map_err(|error| Failure::usage(format!("cannot handle signals: {error}")))?;
         }
         let (say, said) = mpsc::channel();
         let mut nodes: Vec<Node> = Vec::new();
@@ -253,7 +255,10 @@ impl Cluster {
         }
         // The nodes of a killed keeper are about to end.
         let is_free = || nodes.iter().all(|node| !keeper::is_used(&self.node_dir(node.number)));
-        wait_until("nodes of an earlier `annulus dev` still run in this directory", is_free)?;
+        wait_until(
+            "nodes of an earlier `annulus dev` are still running in this directory",
+            is_free,
+        )?;
         self.check_ports(arguments.base_port, &nodes)?;
         let is_new = !self.node_dir(1).exists();
         let mut ready = 0;
@@ -272,8 +277,8 @@ impl Cluster {
                 match node.look(self, wanted, (arguments, hook.as_deref()), &say) {
                     Ok(()) => {}
                     // Until all nodes are ready, one that cannot start ends the command.
-                    Err(what) if !told => failed = Some(what),
-                    Err(what) => complain(&what),
+                    Err(failure) if !told => failed = Some(failure),
+                    Err(failure) => complain(&failure.message),
                 }
             }
             while let Ok((number, line)) = said.try_recv() {
@@ -296,8 +301,8 @@ impl Cluster {
                 print_line(&format!("cluster ready nodes={ready}"));
                 let port = arguments.base_port;
                 output::say(&format!(
-                    "try `annulus put k v --addr 127.0.0.1:{port}` in another terminal; ^C stops the nodes, and the \
-                     same command starts them again"
+                    "try `annulus put k v --addr 127.0.0.1:{port}` in another terminal. Ctrl-C \
+                     stops the nodes, and the same command starts them again"
                 ));
             }
             if stop.load(Ordering::Relaxed) || failed.is_some() {
@@ -309,7 +314,7 @@ impl Cluster {
             node.end(self);
         }
         match failed {
-            Some(what) => Err(Failure::new(Exit::NotStarted, what)),
+            Some(failure) => Err(Failure::new(Exit::NotStarted, failure.message)),
             None => Ok(Exit::Success),
         }
     }
@@ -359,16 +364,17 @@ impl Node {
         wanted: bool,
         how: (&DevArguments, Option<&Path>),
         say: &mpsc::Sender<(u32, String)>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Failure> {
         let number = self.number;
         let Some(child) = &mut self.child else {
             if wanted {
-                let mut child = spawn(cluster, number, how)
-                    .map_err(|error| format!("node {number} cannot be started: {error}"))?;
+                let mut child = spawn(cluster, number, how).map_err(|error| {
+                    Failure::usage(format!("cannot start node {number}: {error}"))
+                })?;
                 let path = cluster.file(number, "pid");
                 if let Err(error) = fs::write(&path, child.id().to_string()) {
                     terminate(&child);
-                    return Err(format!("{}: {error}", path.display()));
+                    return Err(Failure::usage(format!("{}: {error}", path.display())));
                 }
                 if let Some(stdout) = child.stdout.take() {
                     listen(number, stdout, say.clone());
@@ -391,11 +397,11 @@ impl Node {
                     return Ok(());
                 }
                 let log = cluster.file(number, "log");
-                return Err(format!(
-                    "node {number} ended ({status}): see {}; `annulus dev --start {number}` brings \
-                     it back",
+                return Err(Failure::usage(format!(
+                    "node {number} exited ({status}); see {}, and restart the node with `annulus \
+                     dev --start {number}`",
                     log.display()
-                ));
+                )));
             }
         }
         Ok(())
@@ -436,7 +442,7 @@ fn spawn(
     let port = |node, port| {
         address(arguments.base_port, node, port)
             .map(|address| address.to_string())
-            .ok_or_else(|| io::Error::other("the ports do not fit below 65536"))
+            .ok_or_else(|| io::Error::other("the ports would exceed 65535; lower --base-port"))
     };
     let member = |node| {
         let dc = data_centre(node, arguments.nodes, arguments.dcs);

@@ -45,7 +45,7 @@ pub(super) fn run(arguments: DoctorArguments) -> Outcome {
             area: "configuration",
             grade: Grade::Fatal,
             fact: refusal.clone(),
-            remedy: "see annulus serve --help".to_owned(),
+            remedy: "correct the option; see `annulus serve --help`".to_owned(),
         });
     }
     if let Some(fact) = resolved.as_ref().ok().and_then(Config::memory_warning) {
@@ -94,16 +94,17 @@ struct Shares {
 
 fn print(output: &mut Output, report: &Report, choices: &[Choice]) -> io::Result<()> {
     let colour = output.is_terminal() && std::env::var_os("NO_COLOR").is_none();
-    let mark = |grade: Grade| match (grade, colour) {
-        (Grade::Good, false) => "ok   ",
-        (Grade::Costly, false) => "COSTS",
-        (Grade::Fatal, false) => "STOPS",
-        (Grade::Good, true) => "\x1b[32mok   \x1b[0m",
-        (Grade::Costly, true) => "\x1b[33mCOSTS\x1b[0m",
-        (Grade::Fatal, true) => "\x1b[31mSTOPS\x1b[0m",
-    };
     for finding in &report.findings {
-        writeln!(output, "{} {:<13} {}", mark(finding.grade), finding.area, finding.fact)?;
+        let (mark, style) = match finding.grade {
+            Grade::Good => ("ok", "\x1b[32m"),
+            Grade::Costly => ("WARN", "\x1b[33m"),
+            Grade::Fatal => ("FAIL", "\x1b[31m"),
+        };
+        let (style, reset) = if colour { (style, "\x1b[0m") } else { ("", "") };
+        output.control(style)?;
+        write!(output, "{mark:<5}")?;
+        output.control(reset)?;
+        writeln!(output, " {:<13} {}", finding.area, finding.fact)?;
         if !finding.remedy.is_empty() {
             writeln!(output, "      {:<13} fix: {}", "", finding.remedy)?;
         }
@@ -119,22 +120,26 @@ fn print(output: &mut Output, report: &Report, choices: &[Choice]) -> io::Result
     }
     if let Some(budget) = &report.budget {
         let (memory, shards) = (Size(budget.memory).rounded(), budget.shards);
-        writeln!(output, "\nMemory of a node with {memory} and {shards} shards:")?;
+        writeln!(output, "\nMemory budget ({memory}, {shards} shards):")?;
         for (name, bytes, what) in budget.parts() {
             writeln!(output, "  {name:<12} {:>10}  {what}", Size(bytes).rounded())?;
         }
     }
     if let Some(shares) = &report.disk {
-        writeln!(output, "\nDisk of {}:", Size(shares.disk).rounded())?;
+        writeln!(output, "\nDisk budget ({}):", Size(shares.disk).rounded())?;
         let parts = [
             ("reserve", shares.reserve, "kept free (disk-reserve)"),
-            ("hints", shares.hint_size_max, "at most, for absent nodes (hint-size-max)"),
+            (
+                "hints",
+                shares.hint_size_max,
+                "limit for writes kept for unavailable nodes (hint-size-max)",
+            ),
         ];
         for (name, bytes, what) in parts {
             writeln!(output, "  {name:<12} {:>10}  {what}", Size(bytes).rounded())?;
         }
     }
     let verdict =
-        if report.can_serve { "A node can serve here." } else { "A node cannot serve here." };
+        if report.can_serve { "This host can run a node." } else { "This host cannot run a node." };
     writeln!(output, "\n{verdict}")
 }

@@ -28,7 +28,10 @@ pub(super) fn run(arguments: ExportArguments) -> Outcome {
         Some(partition) => {
             let bits = client.welcome().map_or(0, |welcome| u32::from(welcome.partition_bits));
             if u64::from(partition) >= 1 << bits {
-                let message = format!("partition {partition} is not on a ring of {}", 1u64 << bits);
+                let message = format!(
+                    "invalid partition {partition}: the ring has {} partitions, numbered from 0",
+                    1u64 << bits
+                );
                 return Err(Failure::usage(message));
             }
             PartitionId(partition).range(bits)
@@ -138,7 +141,7 @@ fn lines_of(
     let is_hashed = OperationFlags::of_record(record).has(OperationFlags::HASHED);
     let record = record.as_ref();
     let state = KeyState::of_record(&record).map_err(|error| {
-        Failure::new(Exit::Unreachable, format!("the server sent a record that is none: {error}"))
+        Failure::new(Exit::Unreachable, format!("the node sent an invalid record: {error}"))
     })?;
     let lines = state.siblings().iter().filter(|sibling| versions || sibling.is_live(now));
     let expiry = |expiry_ms: u64| match expiry_ms {

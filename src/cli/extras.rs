@@ -1,15 +1,16 @@
-//! `annulus extras`: manual pages, completions of shells, and a configuration file with every option explained.
+//! `annulus extras` and `annulus completions`: man pages, shell completions, and a commented configuration file.
 //!
 //! Invariant: all of it follows from the definition of the command line, so that it cannot be outdated.
 
+use std::io::Write as _;
 use std::path::Path;
 
 use clap::{Args as _, CommandFactory as _};
 use clap_complete::Shell;
 
 use crate::cli::arguments::{Arguments, ExtrasArguments};
-use crate::cli::output::say;
-use crate::cli::{Exit, Failure, Outcome};
+use crate::cli::output::{Output, finish, say};
+use crate::cli::{Exit, Failure, Outcome, help};
 use crate::config::Flags;
 
 /// Width of comments in the configuration file.
@@ -17,8 +18,25 @@ const WIDTH: usize = 100;
 
 pub(super) fn run(arguments: &ExtrasArguments) -> Outcome {
     let dir = &arguments.dir;
-    write(dir).map_err(|error| Failure::usage(format!("{}: {error}", dir.display())))?;
-    say(&format!("written to {}: man/, completions/, annulus.toml", dir.display()));
+    let failed = |error| Failure::usage(format!("cannot write to {}: {error}", dir.display()));
+    #[cfg(feature = "uring")]
+    if arguments.reference {
+        crate::cli::reference::write(dir).map_err(failed)?;
+        return Ok(Exit::Success);
+    }
+    write(dir).map_err(failed)?;
+    say(&format!("wrote man/, completions/ and annulus.toml to {}", dir.display()));
+    Ok(Exit::Success)
+}
+
+/// `annulus completions`.
+pub(super) fn completions(shell: Shell) -> Outcome {
+    // The generator panics if a write fails, so it writes to memory.
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut Arguments::command(), "annulus", &mut script);
+    let mut output = Output::stdout();
+    let printed = output.write_all(&script);
+    finish(output, printed)?;
     Ok(Exit::Success)
 }
 
@@ -36,17 +54,7 @@ fn write(dir: &Path) -> std::io::Result<()> {
 
 /// Breaks a text into comment lines.
 fn comment(text: &str) -> String {
-    let (mut lines, mut line) = (String::new(), String::from("#"));
-    for word in text.split_whitespace() {
-        if line.len() + 1 + word.len() > WIDTH {
-            lines.push_str(&line);
-            lines.push('\n');
-            line = String::from("#");
-        }
-        line.push(' ');
-        line.push_str(word);
-    }
-    lines + &line + "\n"
+    help::fill("# ", "# ", text, WIDTH)
 }
 
 /// The default of an option as the file takes it; an empty text if it depends on the host.
@@ -61,8 +69,9 @@ fn value_of(name: &str, default: &str) -> String {
 /// Every option with its help and its default, commented out.
 fn configuration() -> String {
     let mut text = comment(
-        "Configuration of an Annulus node. Each option is shown with its default; remove the # before a line to change \
-         it. `systemctl reload annulus` takes over those that `annulus config show` lists as changing while a node runs.",
+        "Configuration of an Annulus node. Each option is shown with its default. To change an \
+         option, remove the # at the start of its line. `systemctl reload annulus` applies the \
+         options that `annulus config show` lists as changeable at run time.",
     );
     let options = Flags::augment_args(clap::Command::new("annulus"));
     let settings = Flags::default().settings();

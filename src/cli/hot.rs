@@ -73,9 +73,9 @@ fn print(output: &mut Output, hot: &HotReply) -> std::io::Result<()> {
         ]
     });
     if hot.keys.is_empty() {
-        return writeln!(output, "no key stands out of {:.0} requests a second", hot.requests);
+        return writeln!(output, "no hot keys ({:.0} requests/s in total)", hot.requests);
     }
-    let header = &["KEY", "NAMESPACE", "READS/S", "WRITES/S", "OF ALL"];
+    let header = &["KEY", "NAMESPACE", "READS/S", "WRITES/S", "SHARE"];
     output.table_to_fit(&Table {
         header,
         rows: rows.collect(),
@@ -88,7 +88,7 @@ fn print(output: &mut Output, hot: &HotReply) -> std::io::Result<()> {
         .iter()
         .map(|it| vec![it.partition.to_string(), format!("{:.0}", it.requests), part(it.requests)])
         .collect();
-    output.table(&["PARTITION", "REQUESTS/S", "OF ALL"], &rows)
+    output.table(&["PARTITION", "REQUESTS/S", "SHARE"], &rows)
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@
 //! input.rs     bytes -> text: gzip, UTF-16, code pages; refuses binary data
 //! form.rs      detects the format; refuses ambiguous text
 //! records.rs   text -> keys: lines, JSON values; table.rs: CSV; redis.rs: `redis-cli --csv`
+//! warnings.rs  detects formatting that would be stored as data
 //! this file    keys -> node
 //! ```
 //!
@@ -13,6 +14,7 @@
 //! ones are retried, with pauses, for at most [`PATIENCE`] per line. Only one line per key is in flight at a
 //! time, so the last one wins.
 
+mod error;
 mod form;
 mod input;
 mod records;
@@ -20,6 +22,7 @@ mod redis;
 mod table;
 #[cfg(test)]
 mod tests;
+mod warnings;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
@@ -37,9 +40,10 @@ use serde_json::json;
 
 use crate::cli::arguments::{Choice, Format, ImportArguments};
 use crate::cli::data::ttl;
+use crate::cli::import::error::FileError;
 pub(super) use crate::cli::import::input::Stdin;
 use crate::cli::import::records::Records;
-use crate::cli::lines::{Expiry, Line};
+use crate::cli::lines::{Expiry, Line, LineError, LineFormat};
 use crate::cli::output::{Output, complain, finish, many};
 use crate::cli::remote::{TIMEOUT_LONG, connect, exit_of, namespace};
 use crate::cli::{Exit, Failure, Outcome};
@@ -63,6 +67,7 @@ struct Wish {
     format: Format,
     header: Option<bool>,
     delimiter: Option<u8>,
+    skip_space: bool,
     encoding: Option<&'static Encoding>,
 }
 
@@ -72,6 +77,7 @@ impl Wish {
             format: arguments.format.unwrap_or_else(|| format_by_name(&arguments.file)),
             header: arguments.header.map(|header| header == Choice::Yes),
             delimiter: arguments.delimiter.map(|delimiter| delimiter.0),
+            skip_space: arguments.skip_space,
             encoding: arguments.encoding.map(|encoding| encoding.0),
         }
     }
@@ -88,20 +94,27 @@ fn format_by_name(file: &Path) -> Format {
 }
 
 /// Detects the format of a file.
-fn read_keys(file: Box<dyn Read>, is_stream: bool, wish: &Wish) -> Result<Records, String> {
+fn read_keys(file: Box<dyn Read>, is_stream: bool, wish: &Wish) -> Result<Records, FileError> {
     let text = input::text_of(file, is_stream, wish.encoding)?;
     let (sample, is_whole) = text.sample();
     let form = form::form_of(sample, is_whole, wish)?;
     if wish.format == Format::Tsv && form::has_foreign_lines(sample) {
         complain(
-            "what is not UTF-8 is stored byte for byte; --encoding windows-1252, for example, makes it so",
+            "warning: the file is not UTF-8, and its bytes are stored unchanged; to convert them, \
+             specify the encoding, for example --encoding windows-1252",
         );
     }
     if let records::Form::Table(table) = &form
         && !table.left_out.is_empty()
     {
-        complain(&format!("columns without a meaning are left out: {}", table.left_out.join(", ")));
+        complain(&format!("warning: ignoring unknown columns: {}", table.left_out.join(", ")));
     }
+    let warnings = match &form {
+        records::Form::Lines(LineFormat::Tsv, end) => warnings::for_tsv(sample, *end, wish),
+        records::Form::Table(table) => table.warnings.clone(),
+        _ => Vec::new(),
+    };
+    warnings.iter().for_each(|warning| complain(&format!("warning: {warning}")));
     Ok(Records::new(text, form))
 }
 
@@ -233,20 +246,24 @@ impl Import {
     fn read(&mut self, records: &mut Records) -> Result<(), Failure> {
         loop {
             let found = records.next();
-            let found =
-                found.map_err(|error| Failure::usage(format!("cannot read on: {error}")))?;
+            let found = found.map_err(|error| {
+                Failure::usage(format!("cannot read the rest of the input: {error}"))
+            })?;
             let Some((number, made)) = found else { return Ok(()) };
             match made.and_then(check) {
                 Ok(line) => self.write(number, line),
                 Err(error) => {
-                    self.tally.fail(number, Exit::Usage, &error);
+                    self.tally.fail(number, Exit::Usage, &error.to_string());
                     if self.strict {
-                        return Err(Failure::usage("stopped at the first bad line (--strict)"));
+                        return Err(Failure::usage("stopped at the first invalid line (--strict)"));
                     }
                 }
             }
             if self.is_server_gone() {
-                return Err(Failure::new(Exit::Unreachable, "the server is gone"));
+                return Err(Failure::new(
+                    Exit::Unreachable,
+                    "import stopped: lost the connection to the node",
+                ));
             }
         }
     }
@@ -294,7 +311,11 @@ impl Import {
             if self.is_server_gone() {
                 let waiting = std::mem::take(&mut self.keys).into_values().flatten();
                 for sent in std::mem::take(&mut self.again).into_iter().chain(waiting) {
-                    self.tally.fail(sent.number, Exit::Unreachable, "not sent: the server is gone");
+                    self.tally.fail(
+                        sent.number,
+                        Exit::Unreachable,
+                        "not sent: lost the connection to the node",
+                    );
                 }
             }
             self.go_on();
@@ -397,17 +418,14 @@ struct Sent {
     due: Option<Instant>,
 }
 
-fn check(line: Line) -> Result<Line, String> {
+fn check(line: Line) -> Result<Line, LineError> {
     if line.is_hashed && Token::of_hashed_key(&line.key).is_none() {
-        return Err(format!(
-            "a hashed key needs at least 8 bytes, this one has {}",
-            line.key.len()
-        ));
+        return Err(LineError::HashedKeySize(line.key.len()));
     }
     if (1..=KEY_SIZE_MAX).contains(&line.key.len()) {
         return Ok(line);
     }
-    Err(format!("a key has 1 to {KEY_SIZE_MAX} bytes, this one {}", line.key.len()))
+    Err(LineError::KeySize(line.key.len()))
 }
 
 /// Results of the lines.

@@ -3,6 +3,8 @@
 //! Invariant: `import` restores exactly the bytes that `export` wrote, with base64 for those that are not
 //! UTF-8, the same expiry time and the same `HASHED` flag. Pure.
 
+mod error;
+
 use std::time::Duration;
 
 use annulus_engine::model::WallMicros;
@@ -12,6 +14,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 
 use crate::cli::data::{moment, moment_of};
+pub(crate) use crate::cli::lines::error::LineError;
 
 /// Format of a line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,13 +87,16 @@ impl Line {
     ///
     /// # Errors
     /// What is wrong with it.
-    pub(crate) fn parse(line: &[u8], format: LineFormat) -> Result<Option<Line>, String> {
+    pub(crate) fn parse(line: &[u8], format: LineFormat) -> Result<Option<Line>, LineError> {
         let line = line.strip_suffix(b"\r").unwrap_or(line);
         if line.iter().all(u8::is_ascii_whitespace) {
             return Ok(None);
         }
         match format {
-            LineFormat::Json => parse_json(line).map(Some),
+            LineFormat::Json => serde_json::from_slice::<Document>(line)
+                .map_err(|error| LineError::of_json(&error, Some(error.column())))?
+                .into_line()
+                .map(Some),
             LineFormat::Tsv => parse_tsv(line).map(Some),
         }
     }
@@ -136,23 +142,25 @@ fn text_or_base64(bytes: &[u8]) -> (Option<String>, Option<String>) {
 }
 
 fn one_of(
-    name: &str,
+    name: &'static str,
     text: Option<String>,
     base64: Option<String>,
-) -> Result<Option<Vec<u8>>, String> {
+) -> Result<Option<Vec<u8>>, LineError> {
     match (text, base64) {
-        (Some(_), Some(_)) => Err(format!("both `{name}` and `{name}_base64`")),
+        (Some(_), Some(_)) => Err(LineError::TextAndBase64(name)),
         (Some(text), None) => Ok(Some(text.into_bytes())),
         (None, Some(base64)) => STANDARD
             .decode(base64)
             .map(Some)
-            .map_err(|error| format!("`{name}_base64` is not base64: {error}")),
+            .map_err(|reason| LineError::Base64 { field: name, reason }),
         (None, None) => Ok(None),
     }
 }
 
-pub(super) fn parse_json(line: &[u8]) -> Result<Line, String> {
-    let document: Document = serde_json::from_slice(line).map_err(|error| error.to_string())?;
+/// Parses an object that may start anywhere in a line and span several lines.
+pub(super) fn parse_json(object: &[u8]) -> Result<Line, LineError> {
+    let document: Document =
+        serde_json::from_slice(object).map_err(|error| LineError::of_json(&error, None))?;
     document.into_line()
 }
 
@@ -161,17 +169,17 @@ impl Document {
     ///
     /// # Errors
     /// What is missing, duplicated or invalid.
-    pub(super) fn into_line(self) -> Result<Line, String> {
-        let key = one_of("key", self.key, self.key_base64)?.ok_or("no `key`")?;
+    pub(super) fn into_line(self) -> Result<Line, LineError> {
+        let key = one_of("key", self.key, self.key_base64)?.ok_or(LineError::Missing("key"))?;
         let value = one_of("value", self.value, self.value_base64)?;
         match (&value, self.deleted) {
-            (None, false) => return Err("no `value`".to_owned()),
-            (Some(_), true) => return Err("both a value and `deleted`".to_owned()),
+            (None, false) => return Err(LineError::Missing("value")),
+            (Some(_), true) => return Err(LineError::ValueAndDeleted),
             _ => {}
         }
         // The expiry time takes precedence over the remaining time at the export.
         let expiry = match (&self.expires_at, self.ttl) {
-            (Some(text), _) => Expiry::At(moment_of(text)?),
+            (Some(text), _) => Expiry::At(moment_of(text).map_err(LineError::Time)?),
             (None, Some(ttl)) => Expiry::After(ttl),
             (None, None) => Expiry::Default,
         };
@@ -179,14 +187,14 @@ impl Document {
     }
 }
 
-fn parse_tsv(line: &[u8]) -> Result<Line, String> {
+fn parse_tsv(line: &[u8]) -> Result<Line, LineError> {
     let mut fields = line.splitn(2, |byte| *byte == b'\t');
     let key = unescape(fields.next().unwrap_or_default())?;
-    let value = unescape(fields.next().ok_or("no tab between key and value")?)?;
+    let value = unescape(fields.next().ok_or(LineError::NoTab)?)?;
     Ok(Line::pair(key, value))
 }
 
-fn unescape(field: &[u8]) -> Result<Vec<u8>, String> {
+fn unescape(field: &[u8]) -> Result<Vec<u8>, LineError> {
     let mut bytes = Vec::with_capacity(field.len());
     let mut rest = field.iter();
     while let Some(byte) = rest.next() {
@@ -196,9 +204,9 @@ fn unescape(field: &[u8]) -> Result<Vec<u8>, String> {
                 Some(b'n') => b'\n',
                 Some(b'r') => b'\r',
                 Some(b'\\') => b'\\',
-                _ => return Err("a backslash must be followed by t, n, r or \\".to_owned()),
+                _ => return Err(LineError::TsvEscape),
             },
-            b'\t' => return Err("more than one tab; write \\t inside a value".to_owned()),
+            b'\t' => return Err(LineError::ExtraTab),
             byte => *byte,
         });
     }
@@ -211,7 +219,8 @@ mod tests {
     use proptest::prelude::*;
 
     fn json(line: &str) -> Result<Line, String> {
-        Line::parse(line.as_bytes(), LineFormat::Json).map(|line| line.expect("not empty"))
+        let parsed = Line::parse(line.as_bytes(), LineFormat::Json);
+        parsed.map(|line| line.expect("not empty")).map_err(|error| error.to_string())
     }
 
     proptest! {

@@ -27,7 +27,7 @@ pub(super) fn run(arguments: LoginArguments) -> Outcome {
     let login = match &arguments.data_dir {
         Some(dir) => {
             let addresses = remote::addresses(&arguments.server.addr)?;
-            operator_of(dir, addresses).map_err(Failure::usage)?
+            operator_of(dir, addresses)?
         }
         None => from_input()?,
     };
@@ -40,7 +40,9 @@ pub(super) fn run(arguments: LoginArguments) -> Outcome {
     let server = Server { addr: login.addresses.clone(), ..arguments.server };
     drop(remote::connect_as(&server, remote::TIMEOUT_SHORT, Some(login.clone()))?);
     let path = place().ok_or_else(|| {
-        Failure::usage(format!("HOME is not set: set {VARIABLE} to the login instead"))
+        Failure::usage(format!(
+            "cannot save the login: HOME is not set; set {VARIABLE} to the login instead"
+        ))
     })?;
     let failed = |error: std::io::Error| Failure::usage(format!("{}: {error}", path.display()));
     if let Some(parent) = path.parent() {
@@ -54,20 +56,25 @@ pub(super) fn run(arguments: LoginArguments) -> Outcome {
         file.set_permissions(private).and_then(|()| writeln!(file, "{}", login.to_text()));
     written.map_err(failed)?;
     let (name, addresses) = (&login.name, login.addresses.join(", "));
-    say(&format!("commands to {addresses} are from now on those of {name}"));
+    say(&format!("logged in to {addresses} as {name}"));
     Ok(Exit::Success)
 }
 
 /// The login of the user who always exists, in the cluster of this data directory.
-fn operator_of(dir: &Path, addresses: Vec<String>) -> Result<Login, String> {
-    let missing = || format!("{}: no node keeps its data here", dir.display());
-    let contexts = read_secret(dir)?.ok_or_else(missing)?;
-    let schema = now(Schema::load(&Files, dir)).map_err(|error| error.to_string())?;
+fn operator_of(dir: &Path, addresses: Vec<String>) -> Result<Login, Failure> {
+    let missing =
+        || Failure::usage(format!("{} is not the data directory of a node", dir.display()));
+    let contexts = read_secret(dir).map_err(Failure::usage)?.ok_or_else(missing)?;
+    let schema =
+        now(Schema::load(&Files, dir)).map_err(|error| Failure::usage(error.to_string()))?;
     let schema = schema.ok_or_else(missing)?;
     let login = operators(schema.secrets(), contexts).swap_remove(0);
     let authority = match schema.secrets().first() {
         // Also for a node on this host: other nodes need it.
-        Some(secret) => Some(Authority::of(secret)?.fingerprint()?),
+        Some(secret) => {
+            let authority = Authority::of(secret).map_err(Failure::usage)?;
+            Some(authority.fingerprint().map_err(Failure::usage)?)
+        }
         None => None,
     };
     Ok(Login { addresses, authority, ..login })
@@ -84,7 +91,7 @@ pub(crate) fn are_local(addresses: &[String]) -> bool {
 
 fn from_input() -> Result<Login, Failure> {
     if std::io::stdin().is_terminal() {
-        say("paste the line that `annulus user add` printed, then press ^D:");
+        say("paste the login that `annulus user add` printed, then press Enter and Ctrl-D:");
     }
     let mut text = String::new();
     let read = std::io::stdin().lock().take(4096).read_to_string(&mut text);
@@ -107,7 +114,10 @@ pub(crate) fn of(addresses: &[String]) -> Result<Option<Login>, Failure> {
     let Some(path) = place() else { return Ok(None) };
     let Ok(text) = std::fs::read_to_string(&path) else { return Ok(None) };
     let login: Login = text.parse().map_err(|what| {
-        Failure::usage(format!("{}: {what}; `annulus login` replaces it", path.display()))
+        Failure::usage(format!(
+            "{}: {what}; run `annulus login` to replace the saved login",
+            path.display()
+        ))
     })?;
     let is_meant = addresses.iter().any(|address| login.addresses.contains(address));
     Ok(Some(login).filter(|_| is_meant))

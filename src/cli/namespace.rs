@@ -10,8 +10,8 @@ use annulus_node::units::Span;
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::cli::arguments::{NsArguments, NsChangeArguments, NsCommand, Server};
-use crate::cli::output::{Output, Table, finish, say};
+use crate::cli::arguments::{NsArguments, NsChangeArguments, NsCommand, NsRemoveArguments, Server};
+use crate::cli::output::{Output, Table, confirm, finish, say};
 use crate::cli::{Exit, Failure, Outcome, remote};
 
 pub(super) fn run(arguments: NsArguments) -> Outcome {
@@ -25,11 +25,13 @@ pub(super) fn run(arguments: NsArguments) -> Outcome {
             change_by(&change.server, &command, &format!("changed {}", change.name))
         }
         NsCommand::Drop(named) => {
+            confirm_removal(&named, &format!("Drop `{}` and delete all its keys?", named.name))?;
             let done = format!("dropped {} and all its keys", named.name);
             let command = Command::NsDrop(Named { name: named.name });
             change_by(&named.server, &command, &done)
         }
         NsCommand::Truncate(named) => {
+            confirm_removal(&named, &format!("Delete all keys of `{}`?", named.name))?;
             let done = format!("deleted all keys of {}", named.name);
             let command = AdminCommand::NsTruncate(Named { name: named.name });
             change_by(&named.server, &command, &done)
@@ -38,6 +40,13 @@ pub(super) fn run(arguments: NsArguments) -> Outcome {
             let reply: Value = remote::command(&only.server, &Command::NsList)?;
             if only.server.json { print_reply(reply, true) } else { list(reply, only.wide) }
         }
+    }
+}
+
+fn confirm_removal(arguments: &NsRemoveArguments, question: &str) -> Result<(), Failure> {
+    match arguments.yes || confirm(question) {
+        true => Ok(()),
+        false => Err(Failure::new(Exit::NotStarted, "cancelled; nothing was deleted")),
     }
 }
 
@@ -66,11 +75,13 @@ fn to_change(arguments: &NsChangeArguments) -> Result<NsChange, Failure> {
 fn copies(parts: &[String]) -> Result<BTreeMap<String, u8>, Failure> {
     let mut copies = BTreeMap::new();
     for part in parts {
-        let refuse = || Failure::usage(format!("--dc: `{part}` is not NAME=N, such as east=3"));
+        let refuse = || {
+            Failure::usage(format!("invalid --dc value `{part}`: expected NAME=N, such as east=3"))
+        };
         let (name, count) = part.split_once('=').ok_or_else(refuse)?;
         let count = count.parse().map_err(|_| refuse())?;
         if copies.insert(name.to_owned(), count).is_some() {
-            return Err(Failure::usage(format!("--dc names `{name}` twice")));
+            return Err(Failure::usage(format!("--dc lists `{name}` twice")));
         }
     }
     Ok(copies)
@@ -108,8 +119,8 @@ fn list(reply: Value, wide: bool) -> Outcome {
     let rows: Vec<Vec<String>> = reply.namespaces.into_iter().map(cells).collect();
     let mut output = Output::stdout();
     let header =
-        ["ID", "NAME", "N", "W", "R", "MODE", "AVAILABILITY", "COMPRESSION", "TTL", "COPIES"];
-    let least = &["COPIES", "COMPRESSION", "AVAILABILITY", "ID"];
+        ["ID", "NAME", "N", "W", "R", "MODE", "AVAILABILITY", "COMPRESSION", "TTL", "DC REPLICAS"];
+    let least = &["DC REPLICAS", "COMPRESSION", "AVAILABILITY", "ID"];
     let printed = output.table_to_fit(&Table { header: &header, rows, least, wide });
     finish(output, printed)?;
     Ok(Exit::Success)

@@ -1,15 +1,48 @@
 //! Output of commands: results to stdout, messages to stderr.
 //!
 //! Invariant: if the reader of stdout closes it (`annulus export | head`), the command ends quietly.
+//! All messages, and all results that go to a terminal, are escaped here, so stored data and input
+//! files cannot control the terminal. Results that go to a pipe or a file are unchanged.
 
 use std::io::{self, BufWriter, IsTerminal, Write};
 
 use serde::Serialize;
 
+use crate::cli::escape::{Escaper, escape};
+
 /// Prints a message to stderr.
 pub(crate) fn complain(message: &str) {
+    print_to_stderr(&format!("annulus: {message}\n"));
+}
+
+/// Prints text to stderr without a prefix or a final newline.
+pub(crate) fn print_to_stderr(text: &str) {
     // Nothing can be done if stderr is closed.
-    let _ = writeln!(io::stderr(), "annulus: {message}");
+    let _ = io::stderr().write_all(escape(text).as_bytes());
+}
+
+/// Asks a yes-or-no question. Returns `true` without asking unless stdin, stdout and stderr are all
+/// terminals.
+pub(crate) fn confirm(question: &str) -> bool {
+    if !is_watched() || !io::stdin().is_terminal() {
+        return true;
+    }
+    print_to_stderr(&format!("{question} [y/N] "));
+    let mut answer = String::new();
+    io::stdin().read_line(&mut answer).is_ok()
+        && matches!(answer.trim().to_lowercase().as_str(), "y" | "yes")
+}
+
+/// Formats a duration in the largest unit in which it is at least 1, such as `850us` or `1.2ms`.
+pub(crate) fn format_micros(micros: f64) -> String {
+    const UNITS: [(f64, &str); 5] =
+        [(86_400e6, "d"), (3_600e6, "h"), (60e6, "m"), (1e6, "s"), (1e3, "ms")];
+    match UNITS.into_iter().find(|(size, _)| micros >= *size) {
+        Some((size, unit)) => {
+            format!("{}{unit}", format!("{:.1}", micros / size).trim_end_matches(".0"))
+        }
+        None => format!("{micros:.0}us"),
+    }
 }
 
 /// Whether stdout and stderr are a terminal.
@@ -20,7 +53,7 @@ pub(crate) fn is_watched() -> bool {
 /// Prints a message about what was done, on a terminal only.
 pub(crate) fn say(message: &str) {
     if is_watched() {
-        let _ = writeln!(io::stderr(), "{message}");
+        print_to_stderr(&format!("{message}\n"));
     }
 }
 
@@ -77,6 +110,7 @@ fn widths(header: &[&str], rows: &[Vec<String>]) -> Vec<usize> {
 pub(crate) struct Output {
     writer: BufWriter<io::Stdout>,
     terminal: bool,
+    escaper: Escaper,
 }
 
 impl Output {
@@ -84,7 +118,11 @@ impl Output {
     pub(crate) fn stdout() -> Output {
         let stdout = io::stdout();
         let terminal = stdout.is_terminal();
-        Output { writer: BufWriter::with_capacity(64 << 10, stdout), terminal }
+        Output {
+            writer: BufWriter::with_capacity(64 << 10, stdout),
+            terminal,
+            escaper: Escaper::default(),
+        }
     }
 
     /// Whether it is a terminal.
@@ -92,10 +130,15 @@ impl Output {
         self.terminal
     }
 
+    /// Writes one of the program's own control sequences, such as a colour, without escaping it.
+    pub(crate) fn control(&mut self, sequence: &'static str) -> io::Result<()> {
+        self.writer.write_all(sequence.as_bytes())
+    }
+
     /// Prints a JSON document on its own line.
     pub(crate) fn json(&mut self, document: &impl Serialize) -> io::Result<()> {
-        serde_json::to_writer(&mut self.writer, document)?;
-        self.writer.write_all(b"\n")
+        serde_json::to_writer(&mut *self, document)?;
+        self.write_all(b"\n")
     }
 
     /// Prints a table; each column is as wide as its widest cell.
@@ -106,9 +149,9 @@ impl Output {
                 cells.zip(&widths).map(|(cell, width)| format!("{cell:<width$}")).collect();
             padded.join(GAP).trim_end().to_owned()
         };
-        writeln!(self.writer, "{}", line(&mut header.iter().copied()))?;
+        writeln!(self, "{}", line(&mut header.iter().copied()))?;
         for row in rows {
-            writeln!(self.writer, "{}", line(&mut row.iter().map(String::as_str)))?;
+            writeln!(self, "{}", line(&mut row.iter().map(String::as_str)))?;
         }
         Ok(())
     }
@@ -119,7 +162,7 @@ impl Output {
     pub(crate) fn table_to_fit(&mut self, table: &Table<'_>) -> io::Result<()> {
         match self.table_that_fits(table)? {
             0 => Ok(()),
-            left => writeln!(self.writer, "({} with --wide)", many(left, "more column")),
+            left => writeln!(self, "({} with --wide)", many(left, "more column")),
         }
     }
 
@@ -141,10 +184,15 @@ impl Output {
 
 impl Write for Output {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.writer.write(bytes)
+        if !self.terminal {
+            return self.writer.write(bytes);
+        }
+        self.writer.write_all(self.escaper.push(bytes).as_bytes())?;
+        Ok(bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
+        self.writer.write_all(self.escaper.finish().as_bytes())?;
         self.writer.flush()
     }
 }
@@ -166,6 +214,12 @@ pub(crate) fn finish(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn durations_use_a_suitable_unit() {
+        let shown = [0.0, 850.4, 1_240.0, 2e6, 90e6, 7_200e6, 129_600e6].map(format_micros);
+        assert_eq!(shown, ["0us", "850us", "1.2ms", "2s", "1.5m", "2h", "1.5d"]);
+    }
 
     #[test]
     fn columns_that_matter_least_go_first_and_all_that_fit_stay() {

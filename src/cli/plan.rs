@@ -36,12 +36,13 @@ pub(super) fn run(arguments: &PlanArguments, as_json: bool) -> Outcome {
                 vec![need.resource.to_owned(), need.nodes.to_string(), need.total.clone()]
             };
             let rows: Vec<Vec<String>> = needs.iter().map(row).collect();
-            output.table(&["RESOURCE", "NODES", "ALL NODES TOGETHER"], &rows).and_then(|()| {
+            output.table(&["RESOURCE", "NODES", "CLUSTER TOTAL"], &rows).and_then(|()| {
                 let most = usize::try_from(needs[0].nodes).unwrap_or(usize::MAX);
                 let (nodes, first) = (many(most, "node"), needs[0].resource);
                 writeln!(
                     output,
-                    "\n{nodes}; the limit is {first}. One more lets a node fail at the peak."
+                    "\nRequired: {nodes}, limited by {first}. Add one more to tolerate a node \
+                     failure at peak load."
                 )
             })
         }

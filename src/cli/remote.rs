@@ -65,7 +65,7 @@ fn access(
 ) -> Result<(ClientOptions, Access), Failure> {
     let timeout = server.timeout.map_or(default, |span| span.0);
     if timeout.is_zero() {
-        return Err(Failure::usage("--timeout must be above 0"));
+        return Err(Failure::usage("--timeout must be greater than 0"));
     }
     let addresses = addresses(&server.addr)?;
     let options = ClientOptions {
@@ -88,7 +88,7 @@ pub(crate) fn addresses(given: &[String]) -> Result<Vec<String>, Failure> {
     let given = given.iter().map(|address| address.trim()).filter(|address| !address.is_empty());
     match given.map(address::of_server).collect::<Result<Vec<_>, String>>() {
         Ok(addresses) if addresses.is_empty() => {
-            let message = format!("{} is empty; write HOST:PORT, or leave it out", name_of("addr"));
+            let message = format!("{} is empty; expected HOST:PORT", name_of("addr"));
             Err(Failure::usage(message))
         }
         Ok(addresses) => Ok(addresses),
@@ -140,7 +140,7 @@ pub(crate) fn command_by<T: DeserializeOwned>(
 /// Parses a document that a node sent.
 pub(crate) fn parse<T: DeserializeOwned>(reply: &str) -> Result<T, Failure> {
     serde_json::from_str(reply).map_err(|error| {
-        let message = format!("the server's answer cannot be read: {error}");
+        let message = format!("cannot parse the node's response: {error}");
         Failure::new(Exit::Unreachable, message)
     })
 }
@@ -156,8 +156,8 @@ fn command_failure(command: &AdminCommand, error: Error) -> Failure {
         Error::Refused { status: Status::UNSUPPORTED, message, .. }
             if message.starts_with("unknown command") =>
         {
-            let advice =
-                "the node runs an older version; upgrade it, or name an upgraded node with --addr";
+            let advice = "the node runs an older version; upgrade it, or use --addr to connect to an \
+                 upgraded node";
             Failure::new(exit_of(&error), format!("{error}: {advice}"))
         }
         // A read-only command has no effect, even if its reply is lost.
@@ -171,10 +171,21 @@ fn command_failure(command: &AdminCommand, error: Error) -> Failure {
 /// Converts an error of the client driver.
 pub(crate) fn failure(error: Error) -> Failure {
     let exit = exit_of(&error);
+    // The driver reports a refused login as a failed connection, with the status in its text.
+    if let Error::Unreachable { what } = &error
+        && what.contains(Status::DENIED.name())
+    {
+        let advice = match what.contains(login::VARIABLE) {
+            // The node has already said what to do.
+            true => "",
+            false => "; set ANNULUS_LOGIN to a valid login, or save one with `annulus login`",
+        };
+        return Failure::new(exit, format!("login refused: {what}{advice}"));
+    }
     let is_refused = |what: &str| what.contains("Connection refused");
     let tip = match &error {
         Error::Unreachable { what } if is_refused(what) => {
-            "; start a node with `annulus serve`, or name one that runs with --addr"
+            "; start a node with `annulus serve`, or use --addr to connect to a running node"
         }
         _ => "",
     };
@@ -228,6 +239,14 @@ mod tests {
             assert_eq!(found, exit);
             assert_eq!(found == 5, class == Class::MayBeApplied);
         }
+    }
+
+    #[test]
+    fn refused_login_is_not_reported_as_an_unreachable_node() {
+        let what = "db:7301: the server refused the connection: DENIED: wrong secret".to_owned();
+        let failure = failure(Error::Unreachable { what });
+        assert!(failure.message.starts_with("login refused: db:7301"), "{}", failure.message);
+        assert_eq!(failure.exit, Exit::Unreachable);
     }
 
     #[test]

@@ -34,7 +34,8 @@ pub(super) fn fill(arguments: &RestoreArguments) -> Outcome {
         return run(restore_users::run_alone(&connector, &target, &options.namespaces, arguments));
     }
     let dir = tempfile::Builder::new().prefix("annulus-restore-").tempdir();
-    let dir = dir.map_err(|error| Failure::usage(format!("no temporary directory: {error}")))?;
+    let dir = dir
+        .map_err(|error| Failure::usage(format!("cannot create a temporary directory: {error}")))?;
     let bar = bar(false);
     let outcome = run(async {
         let plan = plan(&target, &options).await?;
@@ -90,7 +91,7 @@ fn report(
         let (names, bytes) = (done.namespaces.join(", "), Size(done.bytes).rounded());
         writeln!(
             output,
-            "{names}: {} keys with {bytes}, as of {}",
+            "restored {names}: {} keys, {bytes}, as of {}",
             done.keys,
             format_time(plan.time_us)
         )
@@ -110,8 +111,8 @@ fn report(
     finish(output, printed).map_err(Failure::after_change)?;
     if !plan.missing_nodes.is_empty() {
         complain(&format!(
-            "{} could not be recorded at that time. The other nodes had every write that was acknowledged at its \
-             namespace's consistency level",
+            "the backup has no data from {} for that time. The other nodes had every write that \
+             was acknowledged at its namespace's consistency level",
             name_nodes(&plan.missing_nodes)
         ));
     }
@@ -128,8 +129,9 @@ fn report(
     }
     for node in &done.damaged_nodes {
         complain(&format!(
-            "files of node {node} are damaged, as `annulus backup verify` shows: what no other node had is missing. A \
-             namespace that may be incomplete keeps the key `annulus:restore-in-progress`"
+            "backup files of node {node} are damaged, so data that only this node stored is \
+             missing; run `annulus backup verify` for details. Namespaces that may be incomplete \
+             contain the key `annulus:restore-in-progress`"
         ));
     }
     Ok(if done.damaged_nodes.is_empty() && done.half_restored.is_empty() {

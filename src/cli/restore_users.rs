@@ -77,7 +77,7 @@ fn selected_namespaces(
     for (index, (name, new_name)) in renames.iter().enumerate() {
         if renames[..index].iter().any(|(other, new)| other == name || new == new_name) {
             return Err(Failure::usage(format!(
-                "--ns {name}={new_name}: each namespace can be named once"
+                "--ns {name}={new_name}: each namespace can be listed only once"
             )));
         }
         if backup.namespaces.iter().all(|it| it.name != *name) {

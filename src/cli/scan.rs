@@ -70,8 +70,8 @@ pub(super) fn run(arguments: ScanArguments) -> Outcome {
         return Err(failed);
     }
     match shown {
-        0 => say("no key begins so"),
-        _ if is_more => say("(there are more keys)"),
+        0 => say("no matching keys"),
+        _ if is_more => say("(more keys match; raise --limit to see them)"),
         _ => {}
     }
     Ok(if shown == 0 { Exit::Negative } else { Exit::Success })

@@ -16,8 +16,9 @@ use crate::server::Source;
 pub(super) fn run(arguments: ServeArguments) -> Outcome {
     if std::env::args().any(|argument| argument.contains(LOGIN_SCHEME)) {
         return Err(Failure::usage(
-            "an invitation is a secret, and every user of this host sees the arguments of a command: set the \
-             environment variable ANNULUS_JOIN to it. This one is to be dropped: `annulus user drop`",
+            "an invitation is a secret, and other users of this host can see command-line \
+             arguments; pass it in the environment variable ANNULUS_JOIN. Revoke this invitation \
+             with `annulus user drop`, and create a new one",
         ));
     }
     let source = Source { given: arguments.flags, file: arguments.config };
@@ -35,7 +36,7 @@ pub(super) fn run(arguments: ServeArguments) -> Outcome {
     // Child processes get the old limit again: see `server/hook.rs`.
     match raise_limit() {
         Ok(raised) => config.open_files = Some(raised.now),
-        Err(error) => tracing::warn!(%error, "the limit of open files cannot be raised"),
+        Err(error) => tracing::warn!(%error, "cannot raise the limit on open files"),
     }
     // An absolute path, so that the log entry is useful from any directory.
     let data_dir =
@@ -49,8 +50,8 @@ pub(super) fn run(arguments: ServeArguments) -> Outcome {
     // Started in another directory, a node would seem to have lost its data.
     let place = data_dir.display();
     match data_dir.join("shard-000").exists() {
-        true => tracing::info!("the store in {place} is opened"),
-        false => tracing::info!("{place} has no store yet: a new, empty one is made there"),
+        true => tracing::info!("opening the store in {place}"),
+        false => tracing::info!("creating a new, empty store in {place}"),
     }
     // The node did not start, or stopped after a failure that it has logged.
     Ok(if crate::server::serve_from(config, source).is_ok() {

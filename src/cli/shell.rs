@@ -19,7 +19,7 @@ use rustyline::{Config, Editor, Helper};
 
 use crate::cli::arguments::{Arguments, Command, ShellArguments};
 use crate::cli::output::{complain, say};
-use crate::cli::{Exit, Failure, Outcome, dispatch, tips, user_file};
+use crate::cli::{Exit, Failure, Outcome, dispatch, help, tips, user_file};
 
 /// Commands that run until they are stopped, and the shell itself.
 const NOT_HERE: [&str; 3] = ["serve", "dev", "shell"];
@@ -53,7 +53,7 @@ pub(super) fn run(arguments: ShellArguments) -> Outcome {
         // The first time there is no history.
         let _ = editor.load_history(path);
     }
-    say("put, get, del, scan ... as after `annulus`; `help` lists them, ^D ends");
+    say("Type commands such as put, get, del and scan. `help` lists them, and Ctrl-D quits.");
     loop {
         match editor.readline(&format!("{}> ", shell.ns)) {
             Ok(line) => {
@@ -73,7 +73,7 @@ pub(super) fn run(arguments: ShellArguments) -> Outcome {
         if let Err(error) =
             made.map_err(ReadlineError::from).and_then(|()| editor.save_history(path))
         {
-            complain(&format!("the history was not saved in {}: {error}", path.display()));
+            complain(&format!("cannot save the history to {}: {error}", path.display()));
         }
     }
     Ok(Exit::Success)
@@ -114,7 +114,7 @@ impl Shell {
             }
             [first, ..] if NOT_HERE.contains(first) => {
                 complain(&format!(
-                    "`{first}` is not for the prompt: type `annulus {first}` outside"
+                    "`{first}` is not available in the shell; run `annulus {first}` outside it"
                 ));
                 Some(Exit::Usage)
             }
@@ -141,16 +141,13 @@ impl Shell {
                 }
                 exit
             }
-            Err(error) => {
-                match words.first().and_then(|word| tips::for_command(word)) {
-                    Some(tip) if error.kind() == clap::error::ErrorKind::InvalidSubcommand => {
-                        complain(&tip);
-                    }
-                    // Ignored if the terminal is closed.
-                    _ => drop(error.print()),
+            Err(error) => match words.first().and_then(|word| tips::for_command(word)) {
+                Some(tip) if error.kind() == clap::error::ErrorKind::InvalidSubcommand => {
+                    complain(&tip);
+                    Exit::Usage
                 }
-                if error.use_stderr() { Exit::Usage } else { Exit::Success }
-            }
+                _ => help::print(&error),
+            },
         }
     }
 
@@ -165,7 +162,7 @@ impl Shell {
         for name in NOT_HERE {
             grammar = grammar.mut_subcommand(name, |command| command.hide(true));
         }
-        grammar
+        help::with_groups(grammar)
     }
 
     fn with_defaults(&self, command: clap::Command) -> clap::Command {

@@ -16,19 +16,22 @@ pub(super) fn for_command(typed: &str) -> Option<String> {
             "`annulus ns truncate NAME` deletes all keys of a namespace"
         }
         "incr" | "decr" | "incrby" | "append" | "getset" | "cas" => {
-            "`annulus put KEY VALUE --if-version V` changes what nobody else has changed since \
-             `annulus get KEY --json` returned its version V. Use a linearizable namespace: \
-             in a last-write-wins namespace a condition can lose updates when a node pauses"
+            "read the version with `annulus get KEY --json`, then write with `annulus put KEY \
+             VALUE --if-version V`. Use a linearizable namespace: in a last-write-wins namespace \
+             a condition can lose updates when a node pauses"
         }
-        "select" | "use" => "--ns NAME names the namespace of a command",
+        "select" | "use" => "--ns NAME selects the namespace of a command",
         "ping" | "info" | "nodes" | "cluster" => "`annulus status` shows the nodes",
-        "cli" | "repl" | "console" => "`annulus shell` is a prompt for all commands",
+        "cli" | "repl" | "console" => "`annulus shell` runs commands interactively",
         "server" | "start" | "run" | "up" => "`annulus serve` runs a node",
-        "bench" | "benchmark" => "`annulus-bench run` measures a server",
-        "backup" | "bgsave" | "save" => "`annulus snapshot create` copies a node's data",
+        "bench" | "benchmark" => "`annulus-bench run` benchmarks a server",
+        "backup" | "bgsave" | "save" => {
+            "`annulus backup DIR` backs up the cluster, and `annulus snapshot create` creates a \
+         snapshot of one node"
+        }
         _ => return None,
     };
-    Some(format!("there is no command `{}`: {here}", typed.escape_debug()))
+    Some(format!("unknown command `{}`: {here}", typed.escape_debug()))
 }
 
 #[cfg(test)]

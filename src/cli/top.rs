@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use crate::cli::arguments::TopArguments;
 use crate::cli::nodes::Nodes;
-use crate::cli::output::{Output, Table, finish};
+use crate::cli::output::{Output, Table, finish, format_micros, many};
 use crate::cli::remote::{failure, parse};
 use crate::cli::wait::how_far;
 use crate::cli::{Exit, Failure, Outcome};
@@ -172,8 +172,8 @@ impl<'a> Frame<'a> {
         let rates = || self.nodes.iter().filter_map(|node| node.rates.as_ref());
         let (reads, writes): (f64, f64) =
             (rates().map(|it| it.reads).sum(), rates().map(|it| it.writes).sum());
-        let nodes = self.nodes.len();
-        writeln!(output, "{nodes} nodes, {reads:.0} reads and {writes:.0} writes a second\n")?;
+        let nodes = many(self.nodes.len(), "node");
+        writeln!(output, "{nodes}, {reads:.0} reads/s, {writes:.0} writes/s\n")?;
         let dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
         let rows = self.nodes.iter().map(|node| {
             let (row, rates) = (node.row, node.rates.as_ref());
@@ -186,8 +186,8 @@ impl<'a> Frame<'a> {
                 rate(|it| it.reads),
                 rate(|it| it.writes),
                 rate(|it| it.errors),
-                dash(rates.and_then(|it| it.p50_us).map(|us| format!("{us:.0}us"))),
-                dash(rates.and_then(|it| it.p99_us).map(|us| format!("{us:.0}us"))),
+                dash(rates.and_then(|it| it.p50_us).map(format_micros)),
+                dash(rates.and_then(|it| it.p99_us).map(format_micros)),
                 dash(node.connections.map(|count| count.to_string())),
                 dash(node.memory_bytes.map(|bytes| Size(bytes).rounded())),
                 dash(row.bytes.map(|bytes| Size(bytes).rounded())),
@@ -217,8 +217,8 @@ impl<'a> Frame<'a> {
             let (copies, bytes) = (it.copies.to_string(), Size(it.bytes).rounded());
             vec![it.name.clone(), rate(it.reads), rate(it.writes), rate(it.errors), copies, bytes]
         });
-        let header = &["NAMESPACE", "READS/S", "WRITES/S", "ERRORS/S", "COPIES", "BYTES"];
-        let least = &["ERRORS/S", "COPIES"];
+        let header = &["NAMESPACE", "READS/S", "WRITES/S", "ERRORS/S", "REPLICAS", "BYTES"];
+        let least = &["ERRORS/S", "REPLICAS"];
         output.table_that_fits(&Table { header, rows: rows.collect(), least, wide: false })?;
         if let Some(moves) = how_far(&status.moves) {
             writeln!(output, "\n{moves}")?;
@@ -268,7 +268,7 @@ pub(super) fn run(arguments: TopArguments) -> Outcome {
             true => output.json(&frame),
             false => {
                 // To the top left corner, and everything below is erased.
-                let cleared = if is_live { output.write_all(b"\x1b[H\x1b[J") } else { Ok(()) };
+                let cleared = if is_live { output.control("\x1b[H\x1b[J") } else { Ok(()) };
                 cleared.and_then(|()| frame.print(&mut output, &now.status))
             }
         };

@@ -42,13 +42,13 @@ pub(super) fn run(arguments: UserArguments) -> Outcome {
                 Command::UserRotate(UserRotate { name, secret_sha256, old_for_ms, until_us: 0 })
             };
             let (login, _) = make(&user.name, &user.server, rotate)?;
-            say(&format!("the old login ends after {}", user.old_for));
+            say(&format!("the old login expires in {}", user.old_for));
             print(&login, user.server.json)
         }
         UserCommand::Drop(named) => {
             let command = Command::UserDrop(Named { name: named.name.clone() });
             let reply: Value = remote::command(&named.server, &command)?;
-            say(&format!("dropped {}; its connections end within a second", named.name));
+            say(&format!("dropped user {}; its connections close within a second", named.name));
             if named.server.json {
                 let mut output = Output::stdout();
                 let printed = output.json(&reply);
@@ -85,7 +85,8 @@ fn change_permissions(
     let cluster = cluster_permissions([user.observe, user.join, user.admin]);
     if namespaces.is_empty() && cluster.is_empty() {
         return Err(Failure::usage(
-            "no permission given: name some, as in --read default --write default",
+            "no permission given; specify at least one, for example --read default --write \
+             default",
         ));
     }
     let change = PermissionChange { name: user.name.clone(), cluster, namespaces, force: false };
@@ -109,7 +110,8 @@ fn add(user: &UserAddArguments) -> Outcome {
     let namespaces = namespace_permissions([&user.read, &user.write, &user.govern]);
     let cluster = cluster_permissions([user.observe, user.join, user.admin]);
     if namespaces.is_empty() && cluster.is_empty() {
-        let what = "a user without any right could do nothing: name some, as in --read default --write default";
+        let what =
+            "a user needs at least one permission, for example --read default --write default";
         return Err(Failure::usage(what));
     }
     let for_ms = user.valid_for.map_or(0, |span| span.as_millis());
@@ -126,8 +128,9 @@ fn add(user: &UserAddArguments) -> Outcome {
     };
     if reply["users"] == 1 {
         complain(
-            "this is the first user: from now on every client needs a login, and those without one are cut off. \
-             `annulus login --data-dir DIR`, where a node keeps its data, lets you in with all rights",
+            "this is the first user: from now on every client needs a login, and clients without \
+             one are disconnected. To log in with all permissions, run `annulus login --data-dir \
+             DIR` on a node",
         );
     }
     match login {
@@ -142,7 +145,7 @@ fn key_of(file: &Path) -> Result<[u8; 32], Failure> {
         Failure::usage(format!("--certificate: {}: {what}", file.display()))
     };
     let found = CertificateDer::from_pem_file(file).map_err(|error| failed(&error))?;
-    annulus_net::tls::fingerprint(&found).ok_or_else(|| failed(&"is no certificate"))
+    annulus_net::tls::fingerprint(&found).ok_or_else(|| failed(&"not a valid certificate"))
 }
 
 /// `annulus invite`: a user who can add a node, and nothing else, for a while.
@@ -156,7 +159,8 @@ pub(super) fn invite(arguments: &InviteArguments) -> Outcome {
     };
     let (login, _) = make(&name, &arguments.server, add)?;
     complain(&format!(
-        "for {} this invitation is worth the whole cluster: keep it from others; `annulus user drop {name}` ends it",
+        "this invitation is valid for {} and gives access to the whole cluster; treat it as a \
+         secret. To revoke it, run `annulus user drop {name}`",
         arguments.valid_for
     ));
     print(&login, arguments.server.json)

@@ -22,11 +22,11 @@ pub(super) fn how_far(moves: &MovesRow) -> Option<String> {
     let pace = match (partitions_per_second, seconds_left) {
         (Some(pace), Some(seconds)) => {
             let time = humantime::format_duration(Duration::from_secs(seconds));
-            format!(", {pace:.1} a second, about {time} left")
+            format!(", {pace:.1} partitions/s, about {time} left")
         }
         _ => String::new(),
     };
-    (left > 0).then(|| format!("{left} partitions have to move{pace}"))
+    (left > 0).then(|| format!("{left} partitions left to move{pace}"))
 }
 
 /// Returns when `is_done` holds for the status of the cluster.
@@ -88,9 +88,9 @@ mod tests {
         let mut moves = MovesRow::default();
         assert_eq!(how_far(&moves), None);
         moves.partitions_left = 40;
-        assert_eq!(how_far(&moves).unwrap(), "40 partitions have to move");
+        assert_eq!(how_far(&moves).unwrap(), "40 partitions left to move");
         (moves.partitions_per_second, moves.seconds_left) = (Some(2.04), Some(20));
-        let line = "40 partitions have to move, 2.0 a second, about 20s left";
+        let line = "40 partitions left to move, 2.0 partitions/s, about 20s left";
         assert_eq!(how_far(&moves).unwrap(), line);
     }
 }

@@ -112,9 +112,15 @@ impl Flags {
             let all = CHANGEABLE.join(", ");
             return Err(match is_known {
                 true => {
-                    format!("{name} is read at a start: change it there; while a node runs: {all}")
+                    format!(
+                        "`{name}` cannot be changed at run time; edit the configuration and restart. \
+                     These options can be changed at run time: {all}"
+                    )
                 }
-                false => format!("there is no option `{}`; there are {all}", name.escape_debug()),
+                false => format!(
+                    "unknown option `{}`. These options can be changed at run time: {all}",
+                    name.escape_debug()
+                ),
             });
         }
         let matches = options().try_get_matches_from([format!("--{name}={value}")]);
@@ -125,7 +131,7 @@ impl Flags {
         })?;
         let is_it = |(field, ..): &(&str, String, Flags)| field.replace('_', "-") == name;
         let alone = parsed.each().into_iter().find(is_it).map(|(_, _, alone)| alone);
-        Ok(alone.ok_or("a value is needed")?.or(self.clone()))
+        Ok(alone.ok_or("a value is required")?.or(self.clone()))
     }
 }
 
@@ -209,8 +215,8 @@ mod tests {
     #[test]
     fn what_is_read_at_a_start_is_refused_with_what_can_be_changed() {
         let refusal = |name, value| given().set(name, value).unwrap_err();
-        assert!(refusal("memory", "1GiB").contains("read at a start"));
-        assert!(refusal("memry", "1GiB").contains("there is no option `memry`"));
+        assert!(refusal("memory", "1GiB").contains("cannot be changed at run time"));
+        assert!(refusal("memry", "1GiB").contains("unknown option `memry`"));
         assert!(refusal("idle-timeout", "soon").contains("soon"));
         let after = Flags { shards: Some(3), log_level: Some("warn".to_owned()), ..given() };
         assert_eq!(Config::left_for_a_restart(&given(), &after), ["shards"]);

@@ -24,10 +24,10 @@ pub const ADMIN_LISTEN_DEFAULT: &str = "127.0.0.1:7303";
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default, clap::ValueEnum, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Durability {
-    /// When it is on disk: a power failure loses no acknowledged write.
+    /// After the write is on disk: a power failure loses no acknowledged write.
     #[default]
     Sync,
-    /// When it is in memory: a power failure loses up to one periodic window.
+    /// After the write is in memory: a power failure loses up to `periodic-window` of writes.
     Periodic,
 }
 
@@ -41,7 +41,7 @@ impl std::str::FromStr for CoreList {
     fn from_str(text: &str) -> Result<CoreList, String> {
         parse_core_list(text)
             .map(CoreList)
-            .ok_or_else(|| format!("`{text}` is not a list of cores; write for example 0,2-5"))
+            .ok_or_else(|| format!("invalid core list `{text}`: expected a list such as 0,2-5"))
     }
 }
 
@@ -86,7 +86,7 @@ impl std::str::FromStr for HostList {
         match hosts.iter().find(|host| !is_host(host)) {
             None => Ok(HostList(hosts)),
             Some(host) => Err(format!(
-                "`{host}` is not a host; write names or addresses without a port, such as \
+                "invalid host `{host}`: expected names or addresses without a port, such as \
                  db1.example.com,10.0.0.7"
             )),
         }
@@ -96,7 +96,7 @@ impl std::str::FromStr for HostList {
 /// Whether the text has the form `HOST:PORT`; the host is not looked up.
 pub(super) fn check_address(text: &str) -> Result<(), String> {
     let refuse =
-        || format!("`{text}` is not an address; write HOST:PORT, for example {LISTEN_DEFAULT}");
+        || format!("invalid address `{text}`: expected HOST:PORT, for example {LISTEN_DEFAULT}");
     let (host, port) = text.rsplit_once(':').ok_or_else(refuse)?;
     port.parse::<u16>().map_err(|_| refuse())?;
     if host.is_empty() { Err(refuse()) } else { Ok(()) }
@@ -217,47 +217,48 @@ macro_rules! options {
 }
 
 options! {
-    /// Data directory of this node [default: ./annulus-data].
-    /// Put it on the fastest local disk, with direct I/O (ext4, xfs)
+    /// Data directory of this node [default: ./annulus-data]. Put it on the fastest local disk, on
+    /// a file system that supports direct I/O (ext4, XFS)
     data_dir: PathBuf, "ANNULUS_DATA_DIR", "DIR";
-    /// Address for clients; port 0 picks a free one [default: 127.0.0.1:7301]
+    /// Address for client connections. Port 0 selects a free port [default: 127.0.0.1:7301]
     listen: String, "ANNULUS_LISTEN", "H:P";
-    /// Address for other nodes [default: 127.0.0.1:7302]
+    /// Address for connections from other nodes [default: 127.0.0.1:7302]
     peer_listen: String, "ANNULUS_PEER_LISTEN", "H:P";
-    /// Address for clients and tools of Redis, such as 127.0.0.1:6379; `off` for none [default: off]
+    /// Address for Redis clients, such as 127.0.0.1:6379, or `off` [default: off]
     redis_listen: String, "ANNULUS_REDIS_LISTEN", "H:P";
-    /// The same for clients that know Redis clusters: they find the other nodes by themselves. On all nodes as far
-    /// from the port of `listen` [default: off]
+    /// Address for Redis Cluster clients, which discover the other nodes automatically. The
+    /// difference between this port and the `listen` port must be the same on all nodes [default:
+    /// off]
     redis_cluster_listen: String, "ANNULUS_REDIS_CLUSTER_LISTEN", "H:P";
-    /// HTTP address for /metrics, /health, /ready, /stats; `off` for none [default: 127.0.0.1:7303]
+    /// HTTP address for /metrics, /health, /ready and /stats, or `off` [default: 127.0.0.1:7303]
     admin_listen: String, "ANNULUS_ADMIN_LISTEN", "H:P";
-    /// More host names or addresses that requests to the admin address may use, besides its own, those of
-    /// `advertise` and, on this machine, localhost. Set it for a proxy or monitor that uses another name
-    /// [default: none]
+    /// Additional host names that HTTP requests to `admin-listen` may use. The listen address, the
+    /// `advertise` host and, from this machine, localhost are always accepted. Set this if a proxy
+    /// or a monitoring system uses another name [default: none]
     admin_hosts: HostList, "ANNULUS_ADMIN_HOSTS", "HOST,...";
-    /// On addresses other than loopback, ask neither for TLS nor for a login. Anyone who reaches the port can
-    /// read and change all data: use it only on a private network [default: false]
+    /// Do not require TLS or a login on non-loopback addresses. Anyone who can reach the ports can
+    /// then read and change all data, so use this only on a private network [default: false]
     insecure_public: bool, "ANNULUS_INSECURE_PUBLIC", "BOOL",
         [num_args = 0..=1, default_missing_value = "true", require_equals = true];
-    /// To join a cluster: what `annulus invite` has printed, in the environment or the file, as it is a secret;
-    /// or, where no login is asked for, client addresses of any of its nodes. To create a cluster of several nodes: the
-    /// peer addresses of all of them, including this one, with the same list on each node; an entry may add
-    /// location and weight: H:P@DC/RACK/100.
-    /// Read at the first start only [default: none, a single node that others can join]
+    /// The cluster to join or create; read only at the first start. To join a cluster, use the
+    /// output of `annulus invite`. It is a secret, so set it in the environment or the
+    /// configuration file. If the cluster requires no login, the client addresses of any of its
+    /// nodes also work. To create a cluster of several nodes, give every node the same list of all
+    /// their peer addresses. An entry can include a location and a weight: H:P@DC/RACK/100
+    /// [default: none, a single node that others can join]
     join: AddressList, "ANNULUS_JOIN", "H:P,...";
-    /// File with a secret that only the nodes of the cluster share, 16 bytes or more, for a cluster that is
-    /// created from the list in `join` with insecure-public. Its identity is derived from it [default: from a
-    /// random number, or from that list]
+    /// File with a secret of at least 16 bytes that all nodes share. The cluster's identity is
+    /// derived from it. Required to create a cluster from a `join` list with `insecure-public`
+    /// [default: a random number, or the join list]
     cluster_key_file: PathBuf, "ANNULUS_CLUSTER_KEY_FILE", "FILE";
-    /// File with a certificate chain for this node in PEM form, for clients that trust its authority and not the
-    /// cluster's own. Replace it and `tls-key` at any time; new connections get the new certificate
-    /// [default: none]
+    /// PEM file with a certificate chain for this node, for clients that do not trust the cluster's
+    /// own certificate authority. You can replace this file and `tls-key` at any time; new
+    /// connections use the new certificate [default: none]
     tls_cert: PathBuf, "ANNULUS_TLS_CERT", "FILE";
-    /// File with the private key of `tls-cert` in PEM form: ECDSA, Ed25519 or RSA with 2,048 bits
-    /// [default: none]
+    /// PEM file with the private key of `tls-cert`: ECDSA, Ed25519 or 2,048-bit RSA [default: none]
     tls_key: PathBuf, "ANNULUS_TLS_KEY", "FILE";
-    /// Host name or address at which others reach this node.
-    /// Set it if the listen address is a wildcard or behind NAT [default: the listen address]
+    /// Host name or address that clients and other nodes use to reach this node. Set it if the node
+    /// listens on a wildcard address or is behind NAT [default: the listen address]
     advertise: String, "ANNULUS_ADVERTISE", "HOST";
     /// Data centre of this node; replicas are spread over data centres [default: dc1]
     dc: String, "ANNULUS_DC", "NAME";
@@ -266,121 +267,129 @@ options! {
     /// Share of the data relative to other nodes, 1 to 1000 [default: 100].
     /// Double it on a machine with twice the disk and cores
     weight: u32, "ANNULUS_WEIGHT", "W";
-    /// Number of shards, one thread each; fixed when the data directory is created [default: one per usable
-    /// core]. Use fewer to leave cores to other programs
+    /// Number of shards, each with its own thread. Fixed when the data directory is created
+    /// [default: one per usable core]. Lower it to leave cores for other programs
     shards: u32, "ANNULUS_SHARDS", "N";
-    /// Cores for the shards, such as 0,2-5 [default: those the process may use].
-    /// Set it if the host runs other pinned work
+    /// CPU cores for the shards, such as 0,2-5 [default: all that the process may use]. Set it if
+    /// other programs on the host are pinned to cores
     cores: CoreList, "ANNULUS_CORES", "LIST";
-    /// Memory for the whole node [default: 3/4 of the cgroup's limit, or half of the machine's].
-    /// Raise it on a dedicated host: what the node does not need otherwise is cache
+    /// Memory limit of the node [default: 3/4 of the cgroup limit, or half of the machine's
+    /// memory]. Raise it on a dedicated host: spare memory is used as cache
     memory: Size, "ANNULUS_MEMORY", "SIZE";
-    /// When a write is acknowledged: sync = once on disk, periodic = once in memory [default: sync]
+    /// Whether a write must be on disk before it is acknowledged [default: sync]
     durability: Durability, "ANNULUS_DURABILITY", "LEVEL", [value_enum];
-    /// Maximum time between syncs to disk under `periodic`, 5ms to 1s: a power failure loses up to this much
-    /// [default: 1s]
+    /// Maximum time between disk syncs with `periodic` durability, 5ms to 1s. A power failure can
+    /// lose the writes of this period [default: 1s]
     periodic_window: Span, "ANNULUS_PERIODIC_WINDOW", "TIME";
     /// How long an idle shard polls for work before it sleeps, 0 to 1ms [default: 50us].
     /// Use 0 on shared hosts; longer polling costs CPU and reduces the latency of isolated requests
     spin: Span, "ANNULUS_SPIN", "TIME";
     /// How long requests may run before background work is scheduled, 10us to 10ms [default: 200us]
     slice: Span, "ANNULUS_SLICE", "TIME";
-    /// Size of one memtable of one shard [default: from --memory, at most 256MiB].
-    /// A larger one means fewer, larger flushes and a longer restart
+    /// Size of each memtable of a shard [default: derived from memory, at most 256MiB]. Larger
+    /// memtables cause fewer but larger flushes, and slower restarts
     memtable_size: Size, "ANNULUS_MEMTABLE_SIZE", "SIZE";
-    /// Block cache of the whole node [default: the rest of --memory]
+    /// Size of the node's block cache [default: the remaining memory]
     cache_size: Size, "ANNULUS_CACHE_SIZE", "SIZE";
-    /// Size of one commit-log segment, 64KiB to 1GiB [default: 64MiB, less on a small disk].
-    /// Small segments free disk space sooner, and are switched more often, which helps tests
+    /// Size of a commit log segment, 64KiB to 1GiB [default: 64MiB, less on a small disk]. Smaller
+    /// segments free disk space sooner, but are switched more often
     segment_size: Size, "ANNULUS_SEGMENT_SIZE", "SIZE";
     /// Target size of a table block, 512B to 64KiB, a multiple of 512 [default: 4KiB].
     /// Larger blocks compress better, but each read transfers more
     block_size: Size, "ANNULUS_BLOCK_SIZE", "SIZE";
-    /// Target size of a table, 64KiB to 4GiB [default: 256MiB, less on a small disk].
-    /// Small tables are moved in smaller steps, but there are more files
+    /// Target size of a table file, 64KiB to 4GiB [default: 256MiB, less on a small disk]. Smaller
+    /// tables are moved in smaller steps, but need more files
     table_size: Size, "ANNULUS_TABLE_SIZE", "SIZE";
-    /// Compression of namespaces that do not set their own [default: lz4]
+    /// Compression for namespaces that do not set their own [default: lz4]
     compression: Compression, "ANNULUS_COMPRESSION", "NAME", [value_enum];
-    /// Bloom filter bits per key in the last level, 0 to 24 [default: 10].
-    /// Each 1.44 bits halve the disk reads for absent keys; 0 disables the filters and saves their memory
+    /// Bloom filter bits per key in the last LSM level, 0 to 24 [default: 10]. Each additional 1.44
+    /// bits halves the disk reads for missing keys. 0 disables the filters and saves their memory
     filter_bits: u32, "ANNULUS_FILTER_BITS", "BITS";
     /// Maximum size of a value, up to 16MiB [default: 1MiB]
     value_size_max: Size, "ANNULUS_VALUE_SIZE_MAX", "SIZE";
-    /// Disk space reserved for log and compaction. With less than 4 times as much free, new data is refused
-    /// (deletes never are); with less than 16 times, writes slow down.
-    /// Raise it on a disk shared with others [default: 1/64 of the disk, at most 256MiB]
+    /// Disk space reserved for the commit log and compaction. Writes slow down when free space
+    /// falls below 16 times this size. Below 4 times this size, new data is refused, but deletes
+    /// still work. Raise it on a shared disk [default: 1/64 of the disk, at most 256MiB]
     disk_reserve: Size, "ANNULUS_DISK_RESERVE", "SIZE";
-    /// Maximum size of the hints that this node keeps for unavailable nodes, in bytes or percent of the disk;
-    /// 0 keeps none. Beyond it only the available replicas take a write; with sloppy quorums and PW=0, a
-    /// write without any available replica is refused. Raise it for outages of days [default: 10%]
+    /// Maximum size of the hints (writes kept for unavailable nodes) on this node, in bytes or as a
+    /// percentage of the disk; 0 disables hints. When the limit is reached, only the available
+    /// replicas store a write, and a write with no available replica is refused even with a sloppy
+    /// quorum and PW=0. Raise it to cover outages of several days [default: 10%]
     hint_size_max: Part, "ANNULUS_HINT_SIZE_MAX", "SIZE|N%";
-    /// Back up the whole cluster to this directory or bucket (s3://, gs://, az://), whose credentials come from the
-    /// environment. Set the same on all nodes: one of them does it [default: none]
+    /// Back up the whole cluster to this directory or bucket (s3://, gs:// or az://). Bucket
+    /// credentials are read from the environment. Set the same target on all nodes; one of them
+    /// runs the backups [default: none]
     backup: String, "ANNULUS_BACKUP", "TARGET";
-    /// Time between two backups, 10s or more [default: 24h]
+    /// Interval between backups, at least 10s [default: 24h]
     backup_every: Span, "ANNULUS_BACKUP_EVERY", "TIME";
-    /// Remove backups that are older, but never the newest [default: none is removed]
+    /// Delete backups that are older than this. The newest backup is always kept [default: keep
+    /// all]
     backup_keep: Span, "ANNULUS_BACKUP_KEEP", "TIME";
-    /// Also keep all writes between backups, so that `annulus restore --at` can stop at any time [default: false]
+    /// Archive all writes between backups, so that `annulus restore --at` can restore to a point in
+    /// time [default: false]
     backup_archive: bool, "ANNULUS_BACKUP_ARCHIVE", "BOOL",
         [num_args = 0..=1, default_missing_value = "true", require_equals = true];
-    /// Encrypt backups with the key in this file [default: they are not encrypted]
+    /// Encrypt backups with the key in this file [default: no encryption]
     backup_key_file: PathBuf, "ANNULUS_BACKUP_KEY_FILE", "FILE";
     /// Include users and their permissions in backups; requires backup-key-file [default: false]
     backup_users: bool, "ANNULUS_BACKUP_USERS", "BOOL",
         [num_args = 0..=1, default_missing_value = "true", require_equals = true];
-    /// Maximum bytes per second that a backup reads from all nodes together [default: 32MiB for each node].
-    /// Raise it if nodes have time to spare, lower it if backups disturb other work
+    /// Maximum bytes per second that a backup reads from all nodes together [default: 32MiB per
+    /// node]. Lower it if backups slow down requests
     backup_rate: Size, "ANNULUS_BACKUP_RATE", "SIZE";
-    /// Maximum rate of background work except flushes, in bytes per second per shard [default: limited by
-    /// latency alone]. Set it on a shared disk
+    /// Maximum rate of background work other than flushes, in bytes per second per shard [default:
+    /// limited only by request latency]. Set it on a shared disk
     background_rate: Size, "ANNULUS_BACKGROUND_RATE", "SIZE";
-    /// Maximum number of client connections of the node [default: from --memory, at most 12000]
+    /// Maximum number of client connections to the node [default: derived from memory, at most
+    /// 12000]
     connections_max: u32, "ANNULUS_CONNECTIONS_MAX", "N";
     /// Maximum number of requests in flight per connection, 1 to 65536 [default: 1024]
     connection_requests_max: u32, "ANNULUS_CONNECTION_REQUESTS_MAX", "N";
     /// Maximum size of requests and replies in flight per connection [default: 8MiB]
     connection_bytes_max: Size, "ANNULUS_CONNECTION_BYTES_MAX", "SIZE";
-    /// Time within which a client must complete the handshake and finish a frame it began, 100ms to 10m
-    /// [default: 5s]
+    /// Time limit for a client to complete the handshake, or to finish sending a frame, 100ms to
+    /// 10m [default: 5s]
     connection_timeout: Span, "ANNULUS_CONNECTION_TIMEOUT", "TIME";
-    /// Close a connection that has been idle for this time; 0s never does [default: 0s]
+    /// Close connections that are idle for this long; 0s disables the timeout [default: 0s]
     idle_timeout: Span, "ANNULUS_IDLE_TIMEOUT", "TIME";
     /// Timeout of requests that do not set their own, 1ms to 1h [default: 10s]
     request_timeout: Span, "ANNULUS_REQUEST_TIMEOUT", "TIME";
     /// How long a stopping node waits for requests in flight, at most 9s [default: 5s]
     drain_timeout: Span, "ANNULUS_DRAIN_TIMEOUT", "TIME";
-    /// For tests on one machine: simulated round-trip time to nodes of other data centres, 0 to 10s. Messages
-    /// to them are delayed by half of it [default: 0s]
+    /// Simulated round-trip time to nodes in other data centres, 0 to 10s, for tests on one
+    /// machine. Each message is delayed by half of this time [default: 0s]
     wan_delay: Span, "ANNULUS_WAN_DELAY", "TIME";
-    /// The ring has 2^N partitions, N from 3 to 19; namespaces with the same replica placement share an
-    /// eighth of them. `annulus split` raises N by one. Use more for clusters of more than 100 nodes
-    /// [default: 15]
+    /// The ring has 2^N partitions, where N is 3 to 19. Namespaces with the same replica placement
+    /// share one eighth of the partitions. `annulus split` raises N by one. Use a higher value for
+    /// more than 100 nodes [default: 15]
     partition_bits: u32, "ANNULUS_PARTITION_BITS", "N";
-    /// Remove a node that has been down for this time, as seen by all others, like `annulus replace`; 0s
-    /// never does. Raise it if nodes come back after longer outages [default: 30m]
+    /// Automatically replace a node that all other nodes have seen as down for this long, as
+    /// `annulus replace` does; 0s disables this. Raise it if nodes often return after longer
+    /// outages [default: 30m]
     replace_after: Span, "ANNULUS_REPLACE_AFTER", "TIME";
-    /// Program to run when the cluster should have more or fewer nodes. Its environment says how many, and
-    /// which node to contact. Set the same on all nodes: one of them runs it [default: none]
+    /// Program to run when the cluster needs more or fewer nodes. It receives the number of nodes
+    /// and an address to contact in environment variables. Set the same program on all nodes; one
+    /// of them runs it [default: none]
     scale_hook: PathBuf, "ANNULUS_SCALE_HOOK", "PROGRAM";
-    /// How long a reason for more nodes must persist, 1s or more [default: 5m].
-    /// Make it longer than it takes to start a machine
+    /// How long the need for more nodes must last before they are recommended, at least 1s
+    /// [default: 5m]. Make it longer than the time needed to start a machine
     scale_after: Span, "ANNULUS_SCALE_AFTER", "TIME";
-    /// Recommend more nodes if disks will be full within this time, and one fewer if the load has been low
-    /// for this time, 1s or more [default: 24h]
+    /// Recommend more nodes if disks will be full within this time, and one node fewer if the load
+    /// has been low for this long; at least 1s [default: 24h]
     scale_horizon: Span, "ANNULUS_SCALE_HORIZON", "TIME";
-    /// A node whose 99th percentile latency is above this is overloaded, 10us to 1h [default: 10ms]
+    /// Consider a node overloaded if its 99th percentile latency exceeds this, 10us to 1h [default:
+    /// 10ms]
     scale_latency: Span, "ANNULUS_SCALE_LATENCY", "TIME";
     /// Capacity of a node in requests per second, as measured with annulus-bench; 0 uses only CPU time and
     /// latency [default: 0]
     scale_rate: u32, "ANNULUS_SCALE_RATE", "N";
-    /// Log level on stderr: error, warn, info, debug, trace, or per module such as info,annulus_engine=debug
-    /// [default: info]
+    /// Log level: error, warn, info, debug or trace. Levels can be set per module, as in
+    /// info,annulus_engine=debug [default: info]
     log_level: String, "ANNULUS_LOG_LEVEL", "LEVEL";
-    /// File for the audit log, as JSON lines: logins, refused requests, changes of the cluster
-    /// [default: part of the log]
+    /// File for the audit log, which records logins, refused requests and cluster changes as JSON
+    /// lines [default: part of the log]
     audit_log: PathBuf, "ANNULUS_AUDIT_LOG", "FILE";
-    /// Log format: text, or json = one object per line [default: text]
+    /// Format of the log on stderr [default: text]
     log_format: LogFormat, "ANNULUS_LOG_FORMAT", "FORMAT", [value_enum];
 }
 

@@ -395,11 +395,7 @@ fn hashed_keys_survive_export_import_backup_and_restore_in_every_mode() {
 
     let csv = b"key,hashed,value\n12345678,true,hashed\n12345678,,plain\nshort,true,x\n";
     let imported = copy.cli_with_input(&["import", "-", "--format", "csv"], csv).expect_code(2);
-    assert!(
-        imported.stderr.contains("line 4: a hashed key needs at least 8"),
-        "{}",
-        imported.stderr
-    );
+    assert!(imported.stderr.contains("line 4: invalid hashed key"), "{}", imported.stderr);
     let found = FLAGS.map(|flags| values_of(&copy.namespace(), b"12345678", flags));
     assert_eq!(found, [[(b"hashed".to_vec(), 0)], [(b"plain".to_vec(), 0)]]);
 }
@@ -459,7 +455,7 @@ fn a_change_whose_result_cannot_be_printed_does_not_count_as_not_made() {
         "repair --scrub",
     ] {
         let (code, stderr) = run(change);
-        assert!(code == 5 && stderr.contains("done, but"), "{change}: {code}: {stderr}");
+        assert!(code == 5 && stderr.contains("was applied, but"), "{change}: {code}: {stderr}");
     }
     // Reads and refused writes keep their usual exit codes.
     assert_eq!(run("get k").0, 2);
@@ -541,7 +537,7 @@ fn doctor_tells_the_host_as_one_document() {
     assert!(!report["findings"].as_array().unwrap().is_empty());
     assert!(!data.join("shard-000").exists(), "it changes nothing");
     let ran = annulus(["doctor", "--data-dir", data.to_str().unwrap()]);
-    assert!(ran.text().contains("can serve here") || ran.text().contains("cannot serve here"));
+    assert!(ran.text().contains("can run a node") || ran.text().contains("cannot run a node"));
 }
 
 #[test]

@@ -30,11 +30,11 @@ fn a_terminal_says_what_each_command_did() {
         ("put greeting hello", "stored\n"),
         ("get greeting", "hello\n"),
         ("scan greet", "greeting\n"),
-        ("scan x", "no key begins so\n"),
+        ("scan x", "no matching keys\n"),
         ("del greeting", "deleted\n"),
-        ("del greeting", "nothing there\n"),
+        ("del greeting", "key did not exist\n"),
         ("ns create users", "created users\n"),
-        ("ns drop users", "dropped users and all its keys\n"),
+        ("ns drop users --yes", "dropped users and all its keys\n"),
     ] {
         assert_eq!(in_terminal(&server, command), shown, "{command}");
     }
@@ -91,7 +91,7 @@ fn a_wrong_address_is_told_with_what_to_do() {
         get(client.to_string()),
         format!(
             "annulus: no server reached: {client}: Connection refused (os error 111); start a node with `annulus \
-             serve`, or name one that runs with --addr\n"
+             serve`, or use --addr to connect to a running node\n"
         )
     );
 }
@@ -105,9 +105,9 @@ fn a_start_says_which_directory_it_opens_and_whether_it_is_new() {
         let stderr = server.stderr();
         assert!(stderr.contains(what), "{what}: {stderr}");
     };
-    says(&server, &format!("{} has no store yet: a new, empty one is made there", place.display()));
+    says(&server, &format!("creating a new, empty store in {}", place.display()));
     let (setup, _) = server.terminate();
-    says(&setup.start(), &format!("the store in {} is opened", place.display()));
+    says(&setup.start(), &format!("opening the store in {}", place.display()));
 }
 
 #[test]
@@ -142,7 +142,7 @@ fn words_of_other_stores_are_answered_with_ours() {
     let refused = annulus(["set", "a", "b"]).expect_code(2);
     assert_eq!(
         refused.stderr,
-        "error: there is no command `set`: `annulus put KEY VALUE` stores a value (--ttl 30s, --if-absent)\n"
+        "error: unknown command `set`: `annulus put KEY VALUE` stores a value (--ttl 30s, --if-absent)\n"
     );
     assert!(annulus(["help", "put"]).expect_code(0).text().contains("Store a value"));
 }

@@ -37,6 +37,7 @@ mod secured;
 mod split;
 mod support;
 mod tending;
+mod terminal;
 mod three_nodes;
 mod tls;
 mod truncate;

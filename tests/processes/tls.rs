@@ -124,7 +124,11 @@ fn a_node_does_not_start_with_half_a_pair() {
     assert!(refused.stderr.contains("does not match"), "{}", refused.stderr);
     let alone = Setup::new(dir.path().join("data")).with("tls-cert", pair.cert.to_str().unwrap());
     let refused = alone.refusal();
-    assert!(refused.stderr.contains("tls-key: needed with tls-cert"), "{}", refused.stderr);
+    assert!(
+        refused.stderr.contains("tls-key: required when tls-cert is set"),
+        "{}",
+        refused.stderr
+    );
 }
 
 /// Prolongs the exit of the process that [`a_program_ends_well_while_its_client_connects_in_the_background`] starts.

@@ -31,9 +31,9 @@ pub enum Class {
 }
 
 macro_rules! statuses {
-    ($($(#[$doc:meta])* $name:ident = $number:literal;)*) => {
+    ($($(#[doc = $doc:literal])+ $name:ident = $number:literal;)*) => {
         impl Status {
-            $($(#[$doc])* pub const $name: Status = Status($number);)*
+            $($(#[doc = $doc])+ pub const $name: Status = Status($number);)*
 
             /// Every status of this version, in the order of their numbers.
             pub const ALL: &'static [Status] = &[$(Status::$name),*];
@@ -44,6 +44,15 @@ macro_rules! statuses {
                 match self {
                     $(Status::$name => stringify!($name),)*
                     _ => "UNKNOWN",
+                }
+            }
+
+            /// What the status means, for the reference manual; `None` for an unknown status.
+            #[must_use]
+            pub fn description(self) -> Option<&'static str> {
+                match self {
+                    $(Status::$name => Some(concat!($($doc),+).trim_ascii_start()),)*
+                    _ => None,
                 }
             }
         }

@@ -12,25 +12,27 @@ use super::Server;
 pub(crate) struct BackupArguments {
     #[command(subcommand)]
     pub(crate) command: Option<BackupCommand>,
-    /// A directory, or the URL of a bucket: s3://, gs://, az://. Credentials come from the environment.
+    /// The backup target: a directory, or a bucket URL (s3://, gs:// or az://). Bucket credentials
+    /// are read from the environment.
     #[arg(required = true)]
     pub(crate) target: Option<String>,
-    /// Encrypt with the key in this file. All backups in a target have the same.
+    /// Encrypt the backup with the key in this file. All backups in a target must use the same key.
     #[arg(long, value_name = "FILE")]
     pub(crate) key_file: Option<PathBuf>,
     /// Include users, with their permissions and the hashes of their secrets. Requires `--key-file`.
     #[arg(long, requires = "key_file")]
     pub(crate) users: bool,
-    /// Remove this cluster's backups that are older, but never the newest.
+    /// Delete this cluster's backups that are older than this. The newest backup is always kept.
     #[arg(long, value_name = "TIME")]
     pub(crate) keep: Option<Span>,
-    /// Go on, with a backup as often as this.
+    /// Keep running, and create a backup at this interval.
     #[arg(long, value_name = "TIME")]
     pub(crate) every: Option<Span>,
-    /// Also keep all writes between the backups, so that `restore --at` can stop at any time. Needs `--every`.
+    /// Archive all writes between backups, so that `restore --at` can restore to a point in time.
+    /// Requires `--every`.
     #[arg(long, requires = "every")]
     pub(crate) archive: bool,
-    /// Most bytes a second to read from all nodes [default: 32MiB for each].
+    /// Maximum bytes per second to read from all nodes together [default: 32MiB per node].
     #[arg(long, value_name = "SIZE")]
     pub(crate) rate: Option<Size>,
     #[command(flatten)]
@@ -42,19 +44,19 @@ pub(crate) enum BackupCommand {
     /// List the backups in a target.
     #[command(after_help = "Example:\n  annulus backup list /mnt/backups")]
     List(StoredBackupArguments),
-    /// Read a backup back and compare all checksums.
+    /// Read a backup and verify all its checksums.
     #[command(after_help = "Example:\n  annulus backup verify /mnt/backups")]
     Verify(StoredBackupArguments),
-    /// Give a target to this cluster, which replaces the one that wrote it. The old backups are kept.
+    /// Transfer a target from the cluster that wrote it to this cluster. Existing backups are kept.
     #[command(after_help = "Example:\n  annulus backup transfer /mnt/backups")]
     Transfer(TransferArguments),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct TransferArguments {
-    /// Where the backups are.
+    /// The directory or bucket URL that contains the backups.
     pub(crate) target: String,
-    /// The key that they were encrypted with.
+    /// File with the encryption key of the backups.
     #[arg(long, value_name = "FILE")]
     pub(crate) key_file: Option<PathBuf>,
     #[command(flatten)]
@@ -63,33 +65,34 @@ pub(crate) struct TransferArguments {
 
 #[derive(Debug, Args)]
 pub(crate) struct StoredBackupArguments {
-    /// Where the backups are.
+    /// The directory or bucket URL that contains the backups.
     pub(crate) target: String,
-    /// The key that they were encrypted with.
+    /// File with the encryption key of the backups.
     #[arg(long, value_name = "FILE")]
     pub(crate) key_file: Option<PathBuf>,
-    /// Only this backup [default: all for `list`, the newest for `verify`].
+    /// Select this backup [default: all for `list`, the newest for `verify`].
     #[arg(long, value_name = "NAME")]
     pub(crate) backup: Option<String>,
-    /// Only backups of the cluster with this ID, as `backup list` shows it.
+    /// Select the backups of the cluster with this ID, as shown by `backup list`.
     #[arg(long, value_name = "ID", conflicts_with = "backup")]
     pub(crate) cluster: Option<String>,
-    /// Print JSON.
+    /// Print the result as JSON.
     #[arg(long)]
     pub(crate) json: bool,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct RestoreArguments {
-    /// Where the backups are.
+    /// The directory or bucket URL that contains the backups.
     pub(crate) target: String,
-    /// The backup; with --at, the one to begin with [default: the newest that fits].
+    /// The backup to restore, or with --at the backup to start from [default: the newest suitable
+    /// backup].
     #[arg(long, value_name = "NAME")]
     pub(crate) backup: Option<String>,
     /// Restore the state at this time, such as 2026-12-22T13:05:00Z, or `latest`. Requires an archive.
     #[arg(long, value_name = "TIME")]
     pub(crate) at: Option<String>,
-    /// Only this namespace, and its new name if it gets one; may be repeated.
+    /// Restore only this namespace, optionally under a new name. Can be repeated.
     #[arg(long, value_name = "NAME[=NEW]")]
     pub(crate) ns: Vec<String>,
     /// Also restore the backup's users, with their permissions on the restored namespaces. Existing users are not changed.
@@ -98,7 +101,7 @@ pub(crate) struct RestoreArguments {
     /// Restore the users but no data, for namespaces that were restored earlier.
     #[arg(long, conflicts_with = "at")]
     pub(crate) users_only: bool,
-    /// The key that the backup was encrypted with.
+    /// File with the encryption key of the backup.
     #[arg(long, value_name = "FILE")]
     pub(crate) key_file: Option<PathBuf>,
     #[command(flatten)]

@@ -40,7 +40,9 @@ impl Cluster {
     fn check_kept(&self) -> Result<(), Failure> {
         match self.is_kept() {
             true => Ok(()),
-            false => Err(Failure::usage(format!("no cluster runs in {}", self.dir.display()))),
+            false => {
+                Err(Failure::usage(format!("no cluster is running in {}", self.dir.display())))
+            }
         }
     }
 
@@ -51,13 +53,16 @@ impl Cluster {
             |node: &u32| !self.dir.join(format!("node-{node}")).exists() && !self.is_added(*node);
         let most = most.unwrap_or(NODES_MAX);
         let Some(node) = (1..=most).find(is_free) else {
-            return Err(Failure::negative(format!("there are {most} nodes already")));
+            return Err(Failure::negative(format!(
+                "cannot add a node: the cluster already has the maximum of {most} nodes"
+            )));
         };
         let marker = self.file(node, "added");
         fs::write(&marker, b"").map_err(|error| trouble(&marker, &error))?;
-        let joined = wait_until("the node has not joined: see the log of the others", || {
-            self.is_ready(node)
-        });
+        let joined =
+            wait_until("the node did not join in time; see the logs of the other nodes", || {
+                self.is_ready(node)
+            });
         if joined.is_err() {
             let _ = fs::remove_file(&marker);
         }
@@ -68,7 +73,9 @@ impl Cluster {
     pub(super) fn remove(&self) -> Outcome {
         self.check_kept()?;
         let Some(node) = (1..=NODES_MAX).rev().find(|node| self.is_added(*node)) else {
-            return Err(Failure::negative("no node was added"));
+            return Err(Failure::negative(
+                "cannot remove a node: only nodes added with --add can be removed",
+            ));
         };
         let marker = self.file(node, "added");
         let address = fs::read_to_string(&marker).map_err(|error| trouble(&marker, &error))?;
@@ -76,13 +83,14 @@ impl Cluster {
             Server { addr: vec![address.clone()], timeout: None, tls_ca: None, json: false };
         let status: StatusReply = remote::command(&server, &Command::Status)?;
         let row = status.nodes.iter().find(|row| row.address.as_ref() == Some(&address));
-        let id = row.ok_or_else(|| Failure::negative("the node does not know itself"))?.id;
+        let id =
+            row.ok_or_else(|| Failure::negative("the node is missing from the cluster status"))?.id;
         let _: Value = remote::command(&server, &Command::MembersLeave(Which { node: id }))?;
         wait::wait_until(&server, |status| status.nodes.iter().all(|row| row.id != id))?;
-        wait_until("the node has not ended", || self.pid(node).is_none())?;
+        wait_until("the node did not exit in time", || self.pid(node).is_none())?;
         fs::remove_file(&marker).map_err(|error| trouble(&marker, &error))?;
         let dir = self.dir.join(format!("node-{node}"));
-        wait_until("the keeper does not look", || !dir.exists())
+        wait_until("the running `annulus dev` did not respond", || !dir.exists())
     }
 
     /// Writes the scale hook, which lets the cluster grow to this many nodes, and shrink again.
@@ -109,7 +117,10 @@ pub(super) fn check_scale(nodes: u32, most: Option<u32>) -> Result<(), Failure> 
     match most {
         Some(most) if nodes < 2 || most <= nodes || most > NODES_MAX => Err(Failure::new(
             Exit::Usage,
-            format!("--scale: more than --nodes, which must be 2 or more, and at most {NODES_MAX}"),
+            format!(
+                "--scale must be greater than --nodes and at most {NODES_MAX}, and --nodes must be at \
+             least 2"
+            ),
         )),
         _ => Ok(()),
     }

@@ -9,6 +9,7 @@ use serde::de::IgnoredAny;
 
 use crate::cli::arguments::Format;
 use crate::cli::import::Wish;
+use crate::cli::import::error::FileError;
 use crate::cli::import::input::MARK;
 use crate::cli::import::records::{Form, Values};
 use crate::cli::import::redis::{Likeness, likeness};
@@ -19,7 +20,7 @@ use crate::cli::lines::{Line, LineFormat};
 ///
 /// # Errors
 /// What is wrong, as text that follows the name of the file.
-pub(super) fn form_of(sample: &[u8], is_whole: bool, wish: &Wish) -> Result<Form, String> {
+pub(super) fn form_of(sample: &[u8], is_whole: bool, wish: &Wish) -> Result<Form, FileError> {
     let text = sample.strip_prefix(MARK).unwrap_or(sample);
     let end = line_end(text, wish.format);
     let lines = || text.split(move |byte| *byte == end);
@@ -32,7 +33,7 @@ pub(super) fn form_of(sample: &[u8], is_whole: bool, wish: &Wish) -> Result<Form
         Format::Jsonl => json_form(text, end, whole_lines),
         Format::Csv => {
             if text.contains(&0) {
-                return Err("is no text but binary data".to_owned());
+                return Err(FileError::Binary);
             }
             // A single line may be cut within a character.
             let may_be_cut = !is_whole && !text.contains(&end);
@@ -41,18 +42,14 @@ pub(super) fn form_of(sample: &[u8], is_whole: bool, wish: &Wish) -> Result<Form
                     .is_err_and(|error| error.error_len().is_some() || !may_be_cut)
             };
             if let Some(line) = whole_lines().position(is_foreign) {
-                return Err(foreign(line));
+                return Err(FileError::NotUtf8 { line: line + 1 });
             }
             match likeness(whole_lines()) {
                 Likeness::No => {
                     Table::find(text, is_whole, wish).map(|table| Form::Table(Box::new(table)))
                 }
                 Likeness::Certain => Ok(Form::Redis(end)),
-                Likeness::Unclear => Err(
-                    "has backslashes in quoted fields, which are data in CSV and escapes in what \
-                     redis-cli --csv writes; say --format csv or --format redis"
-                        .to_owned(),
-                ),
+                Likeness::Unclear => Err(FileError::AmbiguousBackslashes),
             }
         }
     }
@@ -69,18 +66,11 @@ fn line_end(text: &[u8], format: Format) -> u8 {
     if text.contains(&b'\r') && parts.all(is_line) { b'\r' } else { b'\n' }
 }
 
-fn foreign(line: usize) -> String {
-    format!(
-        "is not UTF-8 (line {}); save it as UTF-8, or say what it is, for example --encoding windows-1252",
-        line + 1
-    )
-}
-
 fn json_form<'a, L: Iterator<Item = &'a [u8]>>(
     text: &'a [u8],
     end: u8,
     lines: impl Fn() -> L,
-) -> Result<Form, String> {
+) -> Result<Form, FileError> {
     let filled = || lines().map(<[u8]>::trim_ascii).filter(|line| !line.is_empty());
     let is_open =
         |line: &&[u8]| matches!(line.strip_prefix(MARK).unwrap_or(line), [b'{' | b'[' | 0x1e, ..]);
@@ -91,10 +81,10 @@ fn json_form<'a, L: Iterator<Item = &'a [u8]>>(
     // Binary data can have braces too.
     let is_odd = |byte: &&u8| **byte < b' ' && !b"\t\r\n".contains(byte);
     if text.iter().filter(is_odd).count() > text.len() / 20 {
-        return Err("is no text but binary data".to_owned());
+        return Err(FileError::Binary);
     }
     if let Some(line) = lines().position(is_in_code_page) {
-        return Err(foreign(line));
+        return Err(FileError::NotUtf8 { line: line + 1 });
     }
     let is_over = |line: &[u8]| match serde_json::from_slice::<IgnoredAny>(line) {
         // An incomplete object: cut off if the next line begins another one, else it continues there.
@@ -108,7 +98,7 @@ fn json_form<'a, L: Iterator<Item = &'a [u8]>>(
     }
     // Here an object may span lines.
     match lines().position(has_foreign_letters) {
-        Some(line) => Err(foreign(line)),
+        Some(line) => Err(FileError::NotUtf8 { line: line + 1 }),
         None => Ok(Form::Values(Values::new())),
     }
 }
@@ -134,19 +124,19 @@ pub(super) fn has_foreign_lines(text: &[u8]) -> bool {
 }
 
 /// Describes a text without a single JSON object.
-fn no_json(text: &[u8], first: &[u8]) -> String {
+fn no_json(text: &[u8], first: &[u8]) -> FileError {
     let separators = first.iter().any(|byte| b",;\t|".contains(byte));
     match first {
-        _ if text.contains(&0) || std::str::from_utf8(first).is_err() => {
-            "is no text but binary data".to_owned()
-        }
-        [b'<', ..] => "is XML or HTML; write its keys as JSON lines, CSV or TSV first".to_owned(),
-        [b'*', b'0'..=b'9', ..] if text.contains(&b'$') => {
-            "is a log of Redis (AOF); let the server write its keys: `redis-cli --csv`".to_owned()
-        }
-        _ if separators => {
-            "has no JSON objects; say how it is written: --format csv, tsv or redis".to_owned()
-        }
-        _ => "has no JSON objects such as {\"key\":\"k\",\"value\":\"v\"}".to_owned(),
+        _ if text.contains(&0) || std::str::from_utf8(first).is_err() => FileError::Binary,
+        [b'<', ..] => FileError::Unsupported {
+            kind: "XML or HTML",
+            remedy: "convert it to JSON lines, CSV or TSV first",
+        },
+        [b'*', b'0'..=b'9', ..] if text.contains(&b'$') => FileError::Unsupported {
+            kind: "a Redis log (AOF)",
+            remedy: "export the keys from a running Redis server with `redis-cli --csv`",
+        },
+        _ if separators => FileError::DelimitedNotJson,
+        _ => FileError::NoJson,
     }
 }

@@ -12,6 +12,8 @@ use std::time::Duration;
 use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_8, UTF_16BE, UTF_16LE};
 use flate2::read::MultiGzDecoder;
 
+use crate::cli::import::error::FileError;
+
 /// Number of bytes from which the type of a file is detected.
 pub(super) const SAMPLE_SIZE: usize = 1 << 20;
 /// Bytes per read.
@@ -72,17 +74,15 @@ pub(super) fn text_of(
     file: Box<dyn Read>,
     is_stream: bool,
     encoding: Option<&'static Encoding>,
-) -> Result<Peeked, String> {
-    let unreadable = |error: io::Error| format!("cannot be read: {error}");
-    let mut input = Peeked::new(file, is_stream).map_err(unreadable)?;
+) -> Result<Peeked, FileError> {
+    let mut input = Peeked::new(file, is_stream).map_err(FileError::Read)?;
     if input.sample().0.starts_with(GZIP) {
         let unpacked = MultiGzDecoder::new(BufReader::with_capacity(CHUNK_SIZE, input));
-        input = Peeked::new(Box::new(unpacked), is_stream)
-            .map_err(|error| format!("is gzipped, and cannot be unpacked: {error}"))?;
+        input = Peeked::new(Box::new(unpacked), is_stream).map_err(FileError::Gzip)?;
     }
     let (head, is_whole) = input.sample();
-    if let Some((what, remedy)) = other_than_text(head) {
-        return Err(format!("is {what}, which import does not read; {remedy}"));
+    if let Some((kind, remedy)) = other_than_text(head) {
+        return Err(FileError::Unsupported { kind, remedy });
     }
     match encoding.or_else(|| encoding_of(head, is_whole)) {
         None => Ok(input),
@@ -96,7 +96,7 @@ pub(super) fn text_of(
                 text: Cursor::new(Vec::new()),
                 has_ended: false,
             };
-            Peeked::new(Box::new(decoded), is_stream).map_err(unreadable)
+            Peeked::new(Box::new(decoded), is_stream).map_err(FileError::Read)
         }
     }
 }
@@ -106,18 +106,26 @@ const GZIP: &[u8] = b"\x1f\x8b\x08";
 /// The type of a file that is not text, and a remedy.
 fn other_than_text(head: &[u8]) -> Option<(&'static str, &'static str)> {
     const AS_CSV: &str = "save it as `CSV UTF-8` in the spreadsheet program, and import that";
-    const BY_HAND: &str = "write its keys as JSON lines, CSV or TSV first";
+    const BY_HAND: &str = "convert it to JSON lines, CSV or TSV first";
     const AS_UTF8: &str = "save it as UTF-8";
     const KNOWN: &[(&[u8], &str, &str)] = &[
         (GZIP, "gzipped twice", "unpack it with `gzip -dc FILE | annulus import -`"),
         (
             b"\x28\xb5\x2f\xfd",
-            "packed by zstd",
+            "compressed with zstd",
             "unpack it with `zstd -dc FILE | annulus import -`",
         ),
-        (b"\xfd7zXZ\0", "packed by xz", "unpack it with `xz -dc FILE | annulus import -`"),
-        (b"\x04\x22\x4d\x18", "packed by lz4", "unpack it with `lz4 -dc FILE | annulus import -`"),
-        (b"\x1f\x9d", "packed by compress", "unpack it with `gzip -dc FILE | annulus import -`"),
+        (b"\xfd7zXZ\0", "compressed with xz", "unpack it with `xz -dc FILE | annulus import -`"),
+        (
+            b"\x04\x22\x4d\x18",
+            "compressed with lz4",
+            "unpack it with `lz4 -dc FILE | annulus import -`",
+        ),
+        (
+            b"\x1f\x9d",
+            "compressed with compress",
+            "unpack it with `gzip -dc FILE | annulus import -`",
+        ),
         (b"7z\xbc\xaf\x27\x1c", "a 7z archive", "unpack it, and import the files in it"),
         (b"Rar!\x1a\x07", "a RAR archive", "unpack it, and import the files in it"),
         (b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1", "an old Excel workbook (xls)", AS_CSV),
@@ -131,8 +139,8 @@ fn other_than_text(head: &[u8]) -> Option<(&'static str, &'static str)> {
         ),
         (b"%PDF-", "a PDF document", BY_HAND),
         (b"\x7fELF", "a program", BY_HAND),
-        (b"\x89PNG\r\n", "a picture", "store it as one value: `annulus put KEY --file FILE`"),
-        (b"\xff\xd8\xff", "a picture", "store it as one value: `annulus put KEY --file FILE`"),
+        (b"\x89PNG\r\n", "an image", "store it as one value: `annulus put KEY --file FILE`"),
+        (b"\xff\xd8\xff", "an image", "store it as one value: `annulus put KEY --file FILE`"),
         (b"\xff\xfe\0\0", "text in UTF-32", AS_UTF8),
         (b"\0\0\xfe\xff", "text in UTF-32", AS_UTF8),
     ];
@@ -151,7 +159,7 @@ fn other_than_text(head: &[u8]) -> Option<(&'static str, &'static str)> {
             Some(("a ZIP archive", "unpack it with `unzip -p FILE | annulus import -`"))
         }
         [b'B', b'Z', b'h', b'1'..=b'9', 0x31, 0x41, 0x59, ..] => {
-            Some(("packed by bzip2", "unpack it with `bzip2 -dc FILE | annulus import -`"))
+            Some(("compressed with bzip2", "unpack it with `bzip2 -dc FILE | annulus import -`"))
         }
         [
             b'R',
@@ -165,9 +173,10 @@ fn other_than_text(head: &[u8]) -> Option<(&'static str, &'static str)> {
             b'0'..=b'9',
             0xf5..=0xff,
             ..,
-        ] => {
-            Some(("a snapshot of Redis (RDB)", "let the server write its keys: `redis-cli --csv`"))
-        }
+        ] => Some((
+            "a Redis snapshot (RDB)",
+            "export the keys from a running Redis server with `redis-cli --csv`",
+        )),
         _ if head.get(257..262) == Some(b"ustar") => {
             Some(("a tar archive", "unpack it with `tar -xOf FILE | annulus import -`"))
         }

@@ -9,7 +9,7 @@ use std::io::{self, BufRead, BufReader};
 use crate::cli::import::input::{MARK, Peeked};
 use crate::cli::import::redis;
 use crate::cli::import::table::Table;
-use crate::cli::lines::{Line, LineFormat, parse_json};
+use crate::cli::lines::{Line, LineError, LineFormat, parse_json};
 
 /// Maximum length of a line or entry that is skipped: a longer one means that there are no line ends.
 const SKIP_MAX: u64 = 1 << 30;
@@ -27,7 +27,7 @@ pub(super) enum Form {
 }
 
 /// A line number, with the parsed line or an error.
-pub(super) type Found = (u64, Result<Line, String>);
+pub(super) type Found = (u64, Result<Line, LineError>);
 
 /// Reads keys.
 pub(super) struct Records {
@@ -71,7 +71,7 @@ impl Records {
             let number = self.number;
             match read_line(&mut self.input, end, self.size_max, &mut self.bytes)? {
                 Read::End => return Ok(None),
-                Read::TooLong => return Ok(Some((number, Err(too_long(self.size_max))))),
+                Read::TooLong => return Ok(Some((number, Err(LineError::TooLong(self.size_max))))),
                 Read::Line => {}
             }
             // Concatenated files have byte-order marks in the middle.
@@ -90,10 +90,6 @@ impl Records {
             }
         }
     }
-}
-
-fn too_long(size_max: usize) -> String {
-    format!("longer than {size_max} bytes, which no value that the server takes needs")
 }
 
 fn endless() -> io::Error {
@@ -157,8 +153,7 @@ impl Values {
         loop {
             let Some(&byte) = input.fill_buf()?.first() else {
                 let is_cut = std::mem::take(&mut self.open) > 0;
-                let wrong = "the array that begins here does not end: the file is cut off";
-                return Ok(is_cut.then(|| (self.open_line, Err(wrong.to_owned()))));
+                return Ok(is_cut.then_some((self.open_line, Err(LineError::UnclosedArray))));
             };
             match byte {
                 b'{' => return self.object(input, size_max).map(Some),
@@ -182,7 +177,7 @@ impl Values {
             let bytes = input.fill_buf()?;
             if bytes.is_empty() {
                 self.open = 0;
-                return Ok((begin, Err("the object does not end: the file is cut off".to_owned())));
+                return Ok((begin, Err(LineError::UnclosedObject)));
             }
             let mut is_over = false;
             let end = bytes.iter().position(|byte| {
@@ -210,7 +205,7 @@ impl Values {
             input.consume(read);
             if end.is_some() {
                 let made = if size > size_max as u64 {
-                    Err(too_long(size_max))
+                    Err(LineError::TooLong(size_max))
                 } else {
                     parse_json(&text)
                 };
@@ -233,8 +228,7 @@ impl Values {
             input.consume(read);
             skipped += read as u64;
             if is_over {
-                let wrong = "no object such as {\"key\":\"k\",\"value\":\"v\"}";
-                return Ok((self.line, Err(wrong.to_owned())));
+                return Ok((self.line, Err(LineError::NotAnObject)));
             }
             if skipped > SKIP_MAX {
                 return Err(endless());

@@ -5,26 +5,25 @@
 
 use annulus_net::hex;
 
-use crate::cli::lines::Line;
+use crate::cli::lines::{Line, LineError};
 
 /// The keys and values of a line.
 ///
 /// # Errors
 /// What is wrong with it.
-pub(super) fn parse(line: &[u8]) -> Result<Vec<Line>, String> {
+pub(super) fn parse(line: &[u8]) -> Result<Vec<Line>, LineError> {
     let line = line.trim_ascii();
     if line.is_empty() {
         return Ok(Vec::new());
     }
     let fields = fields_of(line)?;
     if !fields.len().is_multiple_of(2) {
-        let count = fields.len();
-        return Err(format!("{count} fields, but each key needs its value behind it"));
+        return Err(LineError::OddFields(fields.len()));
     }
     let mut lines = Vec::with_capacity(fields.len() / 2);
     let mut fields = fields.into_iter();
     while let (Some(key), Some(value)) = (fields.next(), fields.next()) {
-        let key = key.ok_or("the key is NULL")?;
+        let key = key.ok_or(LineError::NullKey)?;
         // NULL: the key does not exist.
         if let Some(value) = value {
             lines.push(Line::pair(key, value));
@@ -34,7 +33,7 @@ pub(super) fn parse(line: &[u8]) -> Result<Vec<Line>, String> {
 }
 
 /// The fields of a line; none for NULL.
-fn fields_of(line: &[u8]) -> Result<Vec<Option<Vec<u8>>>, String> {
+fn fields_of(line: &[u8]) -> Result<Vec<Option<Vec<u8>>>, LineError> {
     let (mut fields, mut rest) = (Vec::new(), line);
     loop {
         let (field, behind) = match rest.strip_prefix(b"\"") {
@@ -44,7 +43,7 @@ fn fields_of(line: &[u8]) -> Result<Vec<Option<Vec<u8>>>, String> {
                 let (field, behind) = rest.split_at(end);
                 let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"+-.".contains(byte);
                 if field.is_empty() || !field.iter().all(is_plain) {
-                    return Err("a field that is neither quoted nor a number".to_owned());
+                    return Err(LineError::UnquotedField);
                 }
                 ((field != b"NULL").then(|| field.to_vec()), behind)
             }
@@ -54,23 +53,21 @@ fn fields_of(line: &[u8]) -> Result<Vec<Option<Vec<u8>>>, String> {
             [] => return Ok(fields),
             [b',', behind @ ..] => behind,
             _ => {
-                return Err(
-                    "text behind a closing quote; is this ordinary CSV? --format csv".to_owned()
-                );
+                return Err(LineError::RedisTextAfterQuote);
             }
         };
     }
 }
 
 /// A field up to its closing quote, and the rest of the line.
-fn quoted_field(mut rest: &[u8]) -> Result<(Vec<u8>, &[u8]), String> {
+fn quoted_field(mut rest: &[u8]) -> Result<(Vec<u8>, &[u8]), LineError> {
     let mut field = Vec::new();
     loop {
         let (byte, behind) = match rest {
             [b'"', behind @ ..] => return Ok((field, behind)),
             [b'\\', b'x', high, low, behind @ ..] => {
                 let byte = hex::byte(*high, *low);
-                (byte.ok_or("`\\x` without two hexadecimal digits")?, behind)
+                (byte.ok_or(LineError::HexEscape)?, behind)
             }
             [b'\\', escaped, behind @ ..] => {
                 let byte = match escaped {
@@ -81,14 +78,13 @@ fn quoted_field(mut rest: &[u8]) -> Result<(Vec<u8>, &[u8]), String> {
                     b'b' => 8,
                     b'\\' | b'"' => *escaped,
                     _ => {
-                        return Err("a backslash with a character that redis-cli does not escape"
-                            .to_owned());
+                        return Err(LineError::RedisEscape);
                     }
                 };
                 (byte, behind)
             }
             [byte, behind @ ..] => (*byte, behind),
-            [] => return Err("a quote is not closed".to_owned()),
+            [] => return Err(LineError::UnclosedQuote),
         };
         field.push(byte);
         rest = behind;

@@ -10,8 +10,10 @@ use std::io::{self, BufRead};
 use csv_core::{ReadRecordResult, Reader, ReaderBuilder};
 
 use crate::cli::import::Wish;
+use crate::cli::import::error::{FileError, TableDefect};
 use crate::cli::import::input::MARK;
-use crate::cli::lines::{Document, Line};
+use crate::cli::import::warnings::{self, Warning};
+use crate::cli::lines::{Document, Line, LineError};
 
 /// Maximum number of caption rows above a header line.
 const CAPTIONS_MAX: usize = 10;
@@ -28,7 +30,7 @@ pub(super) struct Row {
     text: Vec<u8>,
     ends: Vec<usize>,
     /// Why it is invalid.
-    wrong: Option<&'static str>,
+    wrong: Option<LineError>,
 }
 
 impl Row {
@@ -132,7 +134,7 @@ impl Rows {
             match result {
                 ReadRecordResult::Record | ReadRecordResult::End => break,
                 ReadRecordResult::InputEmpty if has_ended => {
-                    row.wrong = Some("a quote is opened here and never closed");
+                    row.wrong = Some(LineError::UnclosedQuote);
                     break;
                 }
                 ReadRecordResult::InputEmpty => {}
@@ -144,7 +146,7 @@ impl Rows {
                 }
                 // The rest is skipped.
                 ReadRecordResult::OutputFull | ReadRecordResult::OutputEndsFull => {
-                    row.wrong = Some("longer than the server takes, or a quote is not closed");
+                    row.wrong = Some(LineError::RowTooLong);
                     (text_len, ends_len) = (0, 0);
                 }
             }
@@ -158,7 +160,7 @@ impl Rows {
     }
 
     /// Counts lines, and detects text after a closing quote.
-    fn look_at(&mut self, bytes: &[u8]) -> Option<&'static str> {
+    fn look_at(&mut self, bytes: &[u8]) -> Option<LineError> {
         let mut wrong = None;
         for byte in bytes {
             match byte {
@@ -173,10 +175,7 @@ impl Rows {
                 (Quoting::Quoted, _) | (Quoting::Begin | Quoting::Closing, b'"') => Quoting::Quoted,
                 _ if is_end => Quoting::Begin,
                 (Quoting::Closing, _) => {
-                    wrong = Some(
-                        "text behind a closing quote; a quote inside a quoted field is written twice, or this \
-                         is what redis-cli --csv writes: --format redis",
-                    );
+                    wrong = Some(LineError::CsvTextAfterQuote);
                     Quoting::Plain
                 }
                 _ => Quoting::Plain,
@@ -227,6 +226,8 @@ pub(super) struct Table {
     is_spaced: bool,
     /// Columns of the header line that `import` does not know.
     pub(super) left_out: Vec<String>,
+    /// Formatting that will be stored as data.
+    pub(super) warnings: Vec<Warning>,
 }
 
 impl Table {
@@ -234,7 +235,13 @@ impl Table {
     ///
     /// # Errors
     /// It is not a table of keys, or is ambiguous: names the option to give.
-    pub(super) fn find(sample: &[u8], is_whole: bool, wish: &Wish) -> Result<Table, String> {
+    pub(super) fn find(sample: &[u8], is_whole: bool, wish: &Wish) -> Result<Table, FileError> {
+        let mut table = Table::detect(sample, is_whole, wish)?;
+        table.is_spaced |= wish.skip_space;
+        Ok(table)
+    }
+
+    fn detect(sample: &[u8], is_whole: bool, wish: &Wish) -> Result<Table, FileError> {
         let said = sample.strip_prefix(b"sep=").and_then(|rest| match rest {
             [delimiter, b'\r' | b'\n', ..] => Some(*delimiter),
             _ => None,
@@ -266,7 +273,8 @@ impl Table {
             if rows.is_empty() {
                 return Ok(Table::plain(delimiter, 0));
             }
-            wrong = wrong.or(rows.iter().find_map(|row| row.wrong.map(|why| (row.line, why))));
+            wrong =
+                wrong.or(rows.iter().find_map(|row| row.wrong.clone().map(|why| (row.line, why))));
             let is_pair = |row: &&Row| row.ends.len() >= 2 && row.width() <= 2;
             let pairs = rows.iter().filter(is_pair).count();
             widest = widest.max(rows[0].width());
@@ -278,20 +286,15 @@ impl Table {
         }
         let (delimiter, skipped, rows) = match best {
             Some(_) if is_unclear => {
-                return Err("can be read as CSV in two ways; say which character is between key and value: \
-                     --delimiter ';'".to_owned());
+                return Err(FileError::AmbiguousDelimiter);
             }
             Some((_, delimiter, skipped, rows)) => (delimiter, skipped, rows),
             None => {
-                let why = match (wrong, widest) {
-                    (Some((line, why)), _) => format!("line {line}: {why}"),
-                    (None, 0 | 1) => "its first row has a single column".to_owned(),
-                    (None, many) => format!("its first row has {many} columns"),
-                };
-                return Err(format!(
-                    "is no CSV of keys and values ({why}). It needs two columns, or a header row that names \
-                     `key` and `value`; what redis-cli --csv wrote needs --format redis"
-                ));
+                return Err(FileError::NotKeysAndValues(match (wrong, widest) {
+                    (Some((line, reason)), _) => TableDefect::InvalidRow { line, reason },
+                    (None, 0 | 1) => TableDefect::SingleColumn,
+                    (None, columns) => TableDefect::Columns(columns),
+                }));
             }
         };
         let is_header = match wish.header {
@@ -299,15 +302,15 @@ impl Table {
             None if looks_like_header(&rows) => {
                 let words: Vec<String> =
                     rows[0].fields().map(|it| String::from_utf8_lossy(it).into_owned()).collect();
-                return Err(format!(
-                    "begins with `{}`, which may be a header row or a key with its value; say --header yes or \
-                     --header no",
-                    words.join(&char::from(delimiter).to_string())
-                ));
+                let first_row = words.join(&char::from(delimiter).to_string());
+                return Err(FileError::AmbiguousHeader { first_row });
             }
             None => false,
         };
-        Ok(Table::plain(delimiter, skipped + usize::from(is_header)))
+        let data: Vec<Vec<&[u8]>> =
+            rows.iter().skip(usize::from(is_header)).map(|row| row.fields().collect()).collect();
+        let warnings = warnings::for_csv(&data, wish);
+        Ok(Table { warnings, ..Table::plain(delimiter, skipped + usize::from(is_header)) })
     }
 
     fn plain(delimiter: u8, skipped: usize) -> Table {
@@ -317,6 +320,7 @@ impl Table {
             columns: vec![Some(Column::Key), Some(Column::Value)],
             is_spaced: false,
             left_out: Vec::new(),
+            warnings: Vec::new(),
         }
     }
 
@@ -328,7 +332,7 @@ impl Table {
     pub(super) fn next(
         &mut self,
         input: &mut impl BufRead,
-    ) -> io::Result<Option<(u64, Result<Line, String>)>> {
+    ) -> io::Result<Option<(u64, Result<Line, LineError>)>> {
         while let Some(row) = self.rows.next(input)? {
             if self.skipped > 0 {
                 self.skipped -= 1;
@@ -339,15 +343,13 @@ impl Table {
         Ok(None)
     }
 
-    fn line_of(&self, row: &Row) -> Result<Line, String> {
-        if let Some(wrong) = row.wrong {
-            return Err(wrong.to_owned());
+    fn line_of(&self, row: &Row) -> Result<Line, LineError> {
+        if let Some(wrong) = &row.wrong {
+            return Err(wrong.clone());
         }
         let (known, found) = (self.columns.len(), row.width());
         if found > known {
-            return Err(format!(
-                "{found} columns instead of {known}; a value with the delimiter in it needs quotes"
-            ));
+            return Err(LineError::ExtraColumns { found, expected: known });
         }
         let mut document = Document::default();
         // If two columns can hold the same, an empty field leaves it to the other one.
@@ -355,25 +357,21 @@ impl Table {
         for (at, (field, column)) in row.fields().zip(&self.columns).enumerate() {
             let field = match field.strip_prefix(b" ") {
                 Some([b'"', ..]) if self.is_spaced && at > 0 => {
-                    return Err("a quote behind a blank; remove the blanks behind the separators"
-                        .to_owned());
+                    return Err(LineError::QuoteAfterSpace);
                 }
                 Some(rest) if self.is_spaced && at > 0 => rest,
                 _ => field,
             };
-            let text = || {
-                std::str::from_utf8(field).map(str::to_owned).map_err(|_| {
-                    "not UTF-8; say what it is, for example --encoding windows-1252".to_owned()
-                })
-            };
+            let text =
+                || std::str::from_utf8(field).map(str::to_owned).map_err(|_| LineError::NotUtf8);
             let some = || if field.is_empty() { Ok(None) } else { text().map(Some) };
             // For columns that are neither key nor value.
             let word =
                 || text().map(|text| Some(text.trim().to_owned()).filter(|it| !it.is_empty()));
-            let flag = |name: &str| match text()?.trim().to_lowercase().as_str() {
+            let flag = |field: &'static str| match text()?.trim().to_lowercase().as_str() {
                 "" | "0" | "no" | "false" => Ok(false),
                 "1" | "yes" | "true" => Ok(true),
-                other => Err(format!("`{name}` is `{other}`, not true or false")),
+                other => Err(LineError::Flag { field, text: other.to_owned() }),
             };
             match column {
                 Some(Column::Key) => {
@@ -385,7 +383,10 @@ impl Table {
                 }
                 Some(Column::Value) => document.value = Some(text()?),
                 Some(Column::ValueBase64) => document.value_base64 = some()?,
-                Some(Column::Ttl) => document.ttl = word()?.map(|ttl| ttl.parse()).transpose()?,
+                Some(Column::Ttl) => {
+                    document.ttl =
+                        word()?.map(|ttl| ttl.parse()).transpose().map_err(LineError::Time)?
+                }
                 Some(Column::ExpiresAt) => document.expires_at = word()?,
                 Some(Column::Version) => document.version = word()?,
                 Some(Column::Hashed) => document.hashed = flag("hashed")?,
@@ -442,7 +443,14 @@ fn headed(rows: &[Row], delimiter: u8, skipped: usize) -> Option<Table> {
             let left_out = unknown.map(|(word, _)| word).filter(|word| !word.is_empty()).collect();
             let rows = Rows::new(delimiter, usize::MAX);
             let is_spaced = row.fields().skip(1).all(|name| name.starts_with(b" "));
-            return Some(Table { rows, skipped: skipped + at + 1, columns, is_spaced, left_out });
+            return Some(Table {
+                rows,
+                skipped: skipped + at + 1,
+                columns,
+                is_spaced,
+                left_out,
+                warnings: Vec::new(),
+            });
         }
         if row.width() > 1 {
             return None;

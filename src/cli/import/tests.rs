@@ -8,7 +8,13 @@ use flate2::write::GzEncoder;
 use super::*;
 
 fn wish(name: &str) -> Wish {
-    Wish { format: format_by_name(Path::new(name)), header: None, delimiter: None, encoding: None }
+    Wish {
+        format: format_by_name(Path::new(name)),
+        header: None,
+        delimiter: None,
+        skip_space: false,
+        encoding: None,
+    }
 }
 
 /// Keys with their values and the numbers of bad lines, or why the file is refused.
@@ -19,7 +25,8 @@ fn read_as(wish: &Wish, bytes: impl Into<Vec<u8>>) -> Read {
 }
 
 fn read_up_to(size_max: usize, wish: &Wish, bytes: impl Into<Vec<u8>>) -> Read {
-    let mut records = read_keys(Box::new(Cursor::new(bytes.into())), false, wish)?;
+    let mut records = read_keys(Box::new(Cursor::new(bytes.into())), false, wish)
+        .map_err(|error| error.to_string())?;
     records.set_size_max(size_max);
     let (mut keys, mut wrong) = (Vec::new(), Vec::new());
     while let Some((line, made)) = records.next().map_err(|error| error.to_string())? {
@@ -252,7 +259,12 @@ fn what_is_no_file_of_keys_is_refused_with_its_name_and_what_to_do() {
         ("a.json", b"<html><body>404</body></html>".to_vec(), "HTML", ""),
         ("a.csv", b"id,name\nuser:1,Ada\n".to_vec(), "header row", "--header"),
         ("a.csv", b"Our users,\n,\nuser:1,Ada\n".to_vec(), "header row", "--header"),
-        ("a.csv", b"a:1;1,5\nb:2;2,5\n".to_vec(), "two ways", "--delimiter"),
+        (
+            "a.csv",
+            b"a:1;1,5\nb:2;2,5\n".to_vec(),
+            "more than one possible separator",
+            "--delimiter",
+        ),
         ("a.csv", b"a:1,1,x\nb:2,2,y\n".to_vec(), "3 columns", "header row"),
         ("a.csv", b"a:1\nb:2\n".to_vec(), "single column", ""),
         ("a.csv", b"a:1,\"1\nb:2,2\n".to_vec(), "line 1: a quote", ""),

@@ -1,0 +1,55 @@
+//! Why a whole file is refused before anything is stored. The message follows the name of the file.
+
+use std::io;
+
+use crate::cli::lines::LineError;
+
+/// Why a file cannot be imported.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum FileError {
+    #[error("cannot be read: {0}")]
+    Read(io::Error),
+    #[error("is gzipped, but cannot be decompressed: {0}")]
+    Gzip(io::Error),
+    #[error("is {kind}, which import does not support; {remedy}")]
+    Unsupported { kind: &'static str, remedy: &'static str },
+    #[error("contains binary data, not text")]
+    Binary,
+    #[error(
+        "is not UTF-8 (line {line}); save it as UTF-8, or specify the encoding, for example \
+         --encoding windows-1252"
+    )]
+    NotUtf8 { line: usize },
+    #[error("contains no JSON objects such as {{\"key\":\"k\",\"value\":\"v\"}}")]
+    NoJson,
+    #[error("contains no JSON objects; specify the format with --format csv, tsv or redis")]
+    DelimitedNotJson,
+    #[error(
+        "has backslashes in quoted fields, which are data in CSV but escapes in the output of \
+         redis-cli --csv; use --format csv or --format redis"
+    )]
+    AmbiguousBackslashes,
+    #[error("has more than one possible separator; specify it, for example --delimiter ';'")]
+    AmbiguousDelimiter,
+    #[error(
+        "begins with `{first_row}`, which may be a header row or data; use --header yes or \
+         --header no"
+    )]
+    AmbiguousHeader { first_row: String },
+    #[error(
+        "is not a CSV file of keys and values ({0}). It needs two columns, or a header row that \
+         names `key` and `value`. For the output of redis-cli --csv, use --format redis"
+    )]
+    NotKeysAndValues(TableDefect),
+}
+
+/// Why a CSV file is not a table of keys and values.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum TableDefect {
+    #[error("line {line}: {reason}")]
+    InvalidRow { line: u64, reason: LineError },
+    #[error("its first row has a single column")]
+    SingleColumn,
+    #[error("its first row has {0} columns")]
+    Columns(usize),
+}

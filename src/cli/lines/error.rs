@@ -1,0 +1,81 @@
+//! Why a line of an imported file is invalid. The message follows the line number.
+
+use annulus_engine::model::limits::KEY_SIZE_MAX;
+
+/// Why a line, a CSV row or a JSON object cannot be imported.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum LineError {
+    #[error("{reason}{}", column.map(|column| format!(" at column {column}")).unwrap_or_default())]
+    Json { reason: String, column: Option<usize> },
+    #[error("expected an object such as {{\"key\":\"k\",\"value\":\"v\"}}")]
+    NotAnObject,
+    #[error("the array that starts here is not closed; the file is cut off")]
+    UnclosedArray,
+    #[error("the object that starts here is not closed; the file is cut off")]
+    UnclosedObject,
+    #[error("no `{0}` field")]
+    Missing(&'static str),
+    #[error("both `{0}` and `{0}_base64` are set; remove one")]
+    TextAndBase64(&'static str),
+    #[error("both a value and `deleted` are set; remove one")]
+    ValueAndDeleted,
+    #[error("`{field}_base64` is not valid base64: {reason}")]
+    Base64 { field: &'static str, reason: base64::DecodeError },
+    #[error("{0}")]
+    Time(String),
+    #[error("invalid `{field}` value `{text}`: expected true or false")]
+    Flag { field: &'static str, text: String },
+    #[error("invalid key of {0} bytes: expected 1 to {KEY_SIZE_MAX} bytes")]
+    KeySize(usize),
+    #[error("invalid hashed key of {0} bytes: expected at least 8 bytes")]
+    HashedKeySize(usize),
+    #[error("longer than {0} bytes, so the value exceeds the node's size limit")]
+    TooLong(usize),
+    #[error("not UTF-8; specify the encoding, for example --encoding windows-1252")]
+    NotUtf8,
+    #[error("no tab between key and value")]
+    NoTab,
+    #[error("more than one tab; write a tab inside a value as \\t")]
+    ExtraTab,
+    #[error("a backslash must be followed by t, n, r or \\")]
+    TsvEscape,
+    #[error("a quote is opened here and never closed")]
+    UnclosedQuote,
+    #[error("the row exceeds the node's size limit, or a quote is not closed")]
+    RowTooLong,
+    #[error(
+        "text after a closing quote; write a quote inside a quoted field twice, or use --format \
+         redis for the output of redis-cli --csv"
+    )]
+    CsvTextAfterQuote,
+    #[error("a space before an opening quote; remove the spaces after the separators")]
+    QuoteAfterSpace,
+    #[error(
+        "{found} columns instead of {expected}; put quotes around a value that contains the \
+         separator"
+    )]
+    ExtraColumns { found: usize, expected: usize },
+    #[error("{0} fields, but each key must be followed by its value")]
+    OddFields(usize),
+    #[error("the key is NULL")]
+    NullKey,
+    #[error("a field is neither quoted nor a number")]
+    UnquotedField,
+    #[error("text after a closing quote; use --format csv for ordinary CSV")]
+    RedisTextAfterQuote,
+    #[error("`\\x` must be followed by two hexadecimal digits")]
+    HexEscape,
+    #[error("unknown escape sequence; use --format csv for ordinary CSV")]
+    RedisEscape,
+}
+
+impl LineError {
+    /// Converts a parser error. Its line number is dropped: it counts from the start of the object, not
+    /// from the start of the file.
+    pub(crate) fn of_json(error: &serde_json::Error, column: Option<usize>) -> LineError {
+        let text = error.to_string();
+        let position = format!(" at line {} column {}", error.line(), error.column());
+        let reason = text.strip_suffix(&position).unwrap_or(&text).to_owned();
+        LineError::Json { reason, column }
+    }
+}

@@ -1,0 +1,334 @@
+//! Generates the pages in `docs/reference` from the definitions in the code.
+//!
+//! Invariant: the pages do not depend on the host or the environment. A test fails when a page is stale.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use annulus_cluster::NodeId;
+use annulus_cluster::membership::{self, MemberView};
+use annulus_net::redis::table::{self as redis, COMMANDS};
+use annulus_net::wire::{Class, Status};
+use annulus_node::metrics::{BackupMetrics, NodeSnapshot, ShardSnapshot, Standing};
+use clap::{Arg, Args as _, Command, CommandFactory as _};
+
+use crate::cli::Exit;
+use crate::cli::arguments::Arguments;
+use crate::cli::help::GROUPS;
+use crate::config::Flags;
+
+/// The command that regenerates the pages.
+const REGENERATE: &str = "ANNULUS_BLESS=1 cargo test --workspace --lib reference_pages";
+
+/// Writes all pages into a directory.
+pub(super) fn write(dir: &Path) -> std::io::Result<()> {
+    std::fs::create_dir_all(dir)?;
+    pages().into_iter().try_for_each(|(name, text)| std::fs::write(dir.join(name), text))
+}
+
+/// The file name and the text of each page.
+fn pages() -> [(&'static str, String); 5] {
+    [
+        ("options.md", options()),
+        ("commands.md", commands()),
+        ("metrics.md", metrics()),
+        ("errors.md", errors()),
+        ("redis-commands.md", redis_commands()),
+    ]
+    .map(|(name, text)| {
+        (name, format!("<!-- Generated from the code. To update: {REGENERATE} -->\n\n{text}"))
+    })
+}
+
+fn table<const N: usize>(header: [&str; N], rows: impl IntoIterator<Item = [String; N]>) -> String {
+    let mut text = format!("\n| {} |\n|{}\n", header.join(" | "), " --- |".repeat(N));
+    for row in rows {
+        let cells = row
+            .map(|cell| cell.split_whitespace().collect::<Vec<_>>().join(" ").replace('|', "\\|"));
+        text.push_str(&format!("| {} |\n", cells.join(" | ")));
+    }
+    text
+}
+
+fn code(text: impl std::fmt::Display) -> String {
+    format!("`{text}`")
+}
+
+/// Adds the final full stop, which clap removes from help texts.
+fn sentence(text: &str) -> String {
+    let text = text.trim();
+    if text.is_empty() || text.ends_with('.') { text.to_owned() } else { format!("{text}.") }
+}
+
+fn node_options() -> Command {
+    Flags::augment_args(Command::new("annulus"))
+}
+
+fn help_of(argument: &Arg) -> String {
+    let help = argument.get_long_help().or_else(|| argument.get_help());
+    help.map(ToString::to_string).unwrap_or_default()
+}
+
+/// The values that an argument accepts, if it lists them.
+fn values_of(argument: &Arg) -> String {
+    if !argument.get_action().takes_values() {
+        return String::new();
+    }
+    let values = argument.get_possible_values();
+    let values = values.iter().filter(|value| !value.is_hide_set()).map(|value| {
+        let name = code(value.get_name());
+        value.get_help().map_or_else(|| name.clone(), |help| format!("{name} ({help})"))
+    });
+    let values = values.collect::<Vec<_>>().join(", ");
+    if values.is_empty() { values } else { format!(" Values: {values}.") }
+}
+
+fn value_name(argument: &Arg) -> String {
+    let name = argument.get_value_names().and_then(<[_]>::first);
+    name.map_or_else(|| argument.get_id().as_str().to_uppercase(), ToString::to_string)
+}
+
+fn options() -> String {
+    let (options, settings) = (node_options(), Flags::default().settings());
+    let rows = options.get_arguments().zip(settings).map(|(option, setting)| {
+        let help = help_of(option).replace(&format!(" [default: {}]", setting.default), "");
+        let is_live = if setting.changeable { "yes" } else { "no" };
+        let description = sentence(&help) + &values_of(option);
+        [code(setting.name), code(value_name(option)), setting.default, is_live.into(), description]
+    });
+    "# Node options\n\n\
+     You can set each option of `annulus serve` in three ways. The first one that is set applies:\n\n\
+     1. A flag: `--data-dir /srv/annulus`.\n\
+     2. An environment variable: `ANNULUS_DATA_DIR=/srv/annulus`.\n\
+     3. A key in the TOML file that `--config` names: `data-dir = \"/srv/annulus\"`.\n\n\
+     Sizes are written like `512MiB` or `4TB`, and durations like `200ms` or `12h`. `H:P` is a host \
+     and a port.\n\n\
+     To change a *live* option without a restart, run `annulus config set`, or edit the file and \
+     send the node SIGHUP.\n"
+        .to_owned()
+        + &table(["Option", "Value", "Default", "Live", "Description"], rows)
+}
+
+fn commands() -> String {
+    let (mut annulus, mut bench) = (Arguments::command(), annulus_bench::cli::definition());
+    annulus.build();
+    bench.build();
+    let mut text = String::from(
+        "# Commands\n\nThis page lists the commands of `annulus` and `annulus-bench`. \
+         `annulus COMMAND --help` prints the same information. For exit codes, see \
+         [Errors](errors.md).\n",
+    );
+    let links = |names: &[&str]| {
+        let links = names.iter().map(|name| format!("[`{name}`](#annulus-{name})"));
+        links.collect::<Vec<_>>().join(", ")
+    };
+    let groups = GROUPS.iter().map(|(heading, names)| [(*heading).to_owned(), links(names)]);
+    text.push_str(&table(["Task", "Commands"], groups));
+    for (heading, names) in GROUPS {
+        text.push_str(&format!("\n## {heading}\n"));
+        for command in names.iter().filter_map(|name| annulus.find_subcommand(name)) {
+            push_command(&mut text, "annulus", command);
+        }
+    }
+    text.push_str("\n## Benchmark\n");
+    bench.get_subcommands().for_each(|command| push_command(&mut text, "annulus-bench", command));
+    text
+}
+
+/// Appends the section of a command, and those of its subcommands.
+fn push_command(text: &mut String, parent: &str, command: &Command) {
+    if command.get_name() == "help" {
+        return;
+    }
+    let name = format!("{parent} {}", command.get_name());
+    let about = command.get_long_about().or_else(|| command.get_about());
+    let about = sentence(&about.map(ToString::to_string).unwrap_or_default());
+    let usage = command.clone().render_usage().to_string();
+    let usage: Vec<&str> = usage.trim_start_matches("Usage:").lines().map(str::trim).collect();
+    text.push_str(&format!("\n### {name}\n\n{about}\n\n```text\n{}\n```\n", usage.join("\n")));
+    let takes_node_options = command.get_arguments().any(|it| it.get_id() == "peer_listen");
+    let is_listed = |argument: &&Arg| {
+        let id = argument.get_id().as_str();
+        let is_node_option = takes_node_options && Flags::NAMES.contains(&id);
+        !argument.is_hide_set() && id != "help" && !is_node_option
+    };
+    let rows: Vec<_> = command.get_arguments().filter(is_listed).map(argument_row).collect();
+    if !rows.is_empty() {
+        text.push_str(&table(["Argument", "Description"], rows));
+    }
+    if takes_node_options {
+        text.push_str("\nThis command also accepts all [node options](options.md).\n");
+    }
+    if let Some(notes) = command.get_after_long_help().or_else(|| command.get_after_help()) {
+        for paragraph in notes.to_string().split("\n\n") {
+            text.push_str(&match paragraph.trim_end().contains('\n') {
+                true => format!("\n```text\n{}\n```\n", paragraph.trim_end()),
+                false => format!("\n{}\n", paragraph.trim()),
+            });
+        }
+    }
+    command.get_subcommands().for_each(|command| push_command(text, &name, command));
+}
+
+fn argument_row(argument: &Arg) -> [String; 2] {
+    let takes_values = argument.get_action().takes_values();
+    let name = match argument.get_long() {
+        Some(long) if takes_values => format!("--{long} {}", value_name(argument)),
+        Some(long) => format!("--{long}"),
+        None => value_name(argument),
+    };
+    let mut description = sentence(&help_of(argument)) + &values_of(argument);
+    let defaults: Vec<_> =
+        argument.get_default_values().iter().map(|it| it.to_string_lossy()).collect();
+    if takes_values && !defaults.is_empty() && !argument.is_hide_default_value_set() {
+        description.push_str(&format!(" Default: `{}`.", defaults.join(",")));
+    }
+    if let Some(variable) = argument.get_env() {
+        description.push_str(&format!(" Environment: `{}`.", variable.display()));
+    }
+    [code(name), description]
+}
+
+/// A snapshot in which every optional metric is present.
+fn complete_snapshot() -> NodeSnapshot {
+    let member = MemberView {
+        node: NodeId(1),
+        status: membership::Status::Alive,
+        incarnation: 0,
+        heartbeat: 0,
+        heartbeat_age_nanos: 0,
+        health: Default::default(),
+        clock_ahead_us: Some(0),
+    };
+    let shard = ShardSnapshot {
+        standing: Standing { hints_owed: Some(0), as_of_lag_ms: Some(0) },
+        tombstones_waiting_for: vec![(1, 0)],
+        peer_refusals: vec![("", 0)],
+        members: vec![member],
+        ..ShardSnapshot::default()
+    };
+    NodeSnapshot {
+        certificate_seconds: Some(0),
+        backup_age_seconds: Some(0),
+
+        shards: vec![shard],
+        ..NodeSnapshot::default()
+    }
+}
+
+fn metrics() -> String {
+    #[derive(Default)]
+    struct Metric<'a> {
+        help: &'a str,
+        kind: &'a str,
+        labels: BTreeSet<&'a str>,
+    }
+    let mut backups = BackupMetrics::default();
+    backups.archive_lag_seconds = Some(0);
+    let exposition = complete_snapshot().to_prometheus_with(&backups);
+    let mut metrics: BTreeMap<&str, Metric<'_>> = BTreeMap::new();
+    let mut current = "";
+    for line in exposition.lines() {
+        let comment = |prefix| line.strip_prefix(prefix).and_then(|rest| rest.split_once(' '));
+        if let Some((name, help)) = comment("# HELP ") {
+            current = name;
+            let metric = metrics.entry(name).or_default();
+            metric.help = help;
+            // The snapshot contains no namespaces, so these metrics have no samples.
+            metric.labels.extend(name.starts_with("annulus_namespace_").then_some("namespace"));
+        } else if let Some((name, kind)) = comment("# TYPE ") {
+            metrics.entry(name).or_default().kind = kind;
+        } else if let Some((_, labels)) = line.split_once('{') {
+            let names = labels.split(',').filter_map(|label| Some(label.split_once('=')?.0));
+            metrics.entry(current).or_default().labels.extend(names.filter(|name| *name != "le"));
+        }
+    }
+    let rows = metrics.into_iter().map(|(name, metric)| {
+        let labels: Vec<String> = metric.labels.into_iter().map(code).collect();
+        [code(name), metric.kind.to_owned(), labels.join(", "), metric.help.to_owned()]
+    });
+    "# Metrics\n\n\
+     Each node serves these metrics in the Prometheus text format at `/metrics` on its \
+     `admin-listen` address:\n\n\
+     ```text\ncurl http://127.0.0.1:7303/metrics\n```\n\n\
+     A metric is absent while it does not apply. For example, `annulus_backup_age_seconds` \
+     requires the `backup` option.\n"
+        .to_owned()
+        + &table(["Metric", "Type", "Labels", "Description"], rows)
+}
+
+fn errors() -> String {
+    let exits = Exit::MEANINGS.map(|(exit, meaning)| [(exit as u8).to_string(), sentence(meaning)]);
+    let mut text = String::from(
+        "# Errors\n\nThis page lists the exit codes of `annulus` and the statuses that nodes \
+         return to clients.\n\n## Exit codes\n",
+    );
+    text.push_str(&table(["Code", "Meaning"], exits));
+    text.push_str(
+        "\n## Statuses\n\nThe class of a status tells a client whether the request was applied, \
+         and whether a retry can succeed.\n",
+    );
+    for (class, heading, meaning) in [
+        (Class::Answered, "Answered", "The request was executed, and this is its result."),
+        (Class::Refused, "Refused", "The request was not applied. An unchanged retry fails again."),
+        (
+            Class::NotStarted,
+            "Not started",
+            "The request was not applied. A retry can succeed later or on another node.",
+        ),
+        (
+            Class::MayBeApplied,
+            "May be applied",
+            "The outcome is unknown. The request is applied at most once, possibly later.",
+        ),
+    ] {
+        let rows = Status::ALL.iter().filter(|status| status.class() == class).map(|status| {
+            let description = status.description().unwrap_or_default().to_owned();
+            [status.0.to_string(), code(status.name()), description]
+        });
+        text.push_str(&format!("\n### {heading}\n\n{meaning}\n"));
+        text.push_str(&table(["Number", "Name", "Meaning"], rows));
+    }
+    text
+}
+
+fn redis_commands() -> String {
+    let mut text = String::from(
+        "# Redis commands\n\nA node recognizes these commands on its `redis-listen` and \
+         `redis-cluster-listen` addresses. Any other command returns `ERR unknown command`. Some \
+         connection and server commands exist only so that Redis clients can connect, and support \
+         only part of what they do in Redis.\n\nThe number of arguments does not include the \
+         command name.\n",
+    );
+    for (class, heading) in [
+        (redis::Class::Read, "Read one key"),
+        (redis::Class::Key, "Change one key"),
+        (redis::Class::Keys, "Several keys"),
+        (redis::Class::Database, "Database"),
+        (redis::Class::Connection, "Connection and server"),
+    ] {
+        let rows = COMMANDS.iter().filter(|command| command.class == class).map(|command| {
+            let more = if command.arity < 0 { " or more" } else { "" };
+            [code(command.name.to_uppercase()), format!("{}{more}", command.arity.abs() - 1)]
+        });
+        text.push_str(&format!("\n## {heading}\n{}", table(["Command", "Arguments"], rows)));
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reference_pages_are_up_to_date() {
+        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/reference");
+        if std::env::var_os("ANNULUS_BLESS").is_some_and(|value| value == "1") {
+            write(&dir).unwrap();
+        }
+        for (name, text) in pages() {
+            let stored = std::fs::read_to_string(dir.join(name)).unwrap_or_default();
+            assert!(stored == text, "docs/reference/{name} is stale; run `{REGENERATE}`");
+        }
+    }
+}

@@ -1,0 +1,180 @@
+//! Arguments of the commands that manage users, logins and certificates.
+
+use std::path::PathBuf;
+
+use annulus_node::units::Span;
+use clap::{Args, Subcommand};
+
+use crate::cli::arguments::{ListArguments, NameArguments, Server};
+
+#[derive(Debug, Args)]
+pub(crate) struct UserArguments {
+    #[command(subcommand)]
+    pub(crate) command: UserCommand,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum UserCommand {
+    /// Add a user and print its login.
+    #[command(after_help = "Examples:\n  \
+        annulus user add shop --read prices --write carts,orders\n  \
+        annulus user add monitor --observe\n  \
+        annulus user add ann --admin\n\n\
+        Save the login: it cannot be shown again. Once the first user exists, every client needs \
+        a login.")]
+    Add(UserAddArguments),
+    /// List all users and their permissions.
+    #[command(after_help = "Example:\n  \
+        annulus user list --json")]
+    List(ListArguments),
+    /// Replace a user's secret and print the new login.
+    #[command(after_help = "Example:\n  \
+        annulus user rotate shop > login.txt")]
+    Rotate(UserRotateArguments),
+    /// Add permissions to a user. The login does not change.
+    #[command(after_help = "Example:\n  \
+        annulus user grant shop --read orders --write orders")]
+    Grant(PermissionArguments),
+    /// Remove permissions from a user. The login does not change.
+    #[command(after_help = "Example:\n  \
+        annulus user revoke shop --write orders\n\n\
+        The change also applies to open connections. Revoking `*` keeps permissions that were \
+        granted on individual namespaces.")]
+    Revoke(UserRevokeArguments),
+    /// Remove a user and close its connections.
+    #[command(after_help = "Example:\n  \
+        annulus user drop shop")]
+    Drop(NameArguments),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct UserAddArguments {
+    /// Name of the user.
+    pub(crate) name: String,
+    /// Permission to read in these namespaces; `*` for all.
+    #[arg(long, value_name = "NS,...", value_delimiter = ',')]
+    pub(crate) read: Vec<String>,
+    /// Permission to write and delete in these namespaces; `*` for all.
+    #[arg(long, value_name = "NS,...", value_delimiter = ',')]
+    pub(crate) write: Vec<String>,
+    /// Permission to change and drop these namespaces; `*` for all.
+    #[arg(long, value_name = "NS,...", value_delimiter = ',')]
+    pub(crate) govern: Vec<String>,
+    /// Permission to see status, placement and counters.
+    #[arg(long)]
+    pub(crate) observe: bool,
+    /// Permission to add a node.
+    #[arg(long)]
+    pub(crate) join: bool,
+    /// Permission to do everything, including managing users.
+    #[arg(long)]
+    pub(crate) admin: bool,
+    /// Authenticate the user with the client certificate in this PEM file instead of a secret.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) certificate: Option<PathBuf>,
+    /// How long the login is valid [default: until it is rotated].
+    #[arg(long = "for", value_name = "TIME")]
+    pub(crate) valid_for: Option<Span>,
+    #[command(flatten)]
+    pub(crate) server: Server,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct PermissionArguments {
+    /// Name of the user.
+    pub(crate) name: String,
+    /// Permission to read in these namespaces; `*` for all.
+    #[arg(long, value_name = "NS,...", value_delimiter = ',')]
+    pub(crate) read: Vec<String>,
+    /// Permission to write and delete in these namespaces; `*` for all.
+    #[arg(long, value_name = "NS,...", value_delimiter = ',')]
+    pub(crate) write: Vec<String>,
+    /// Permission to change and drop these namespaces; `*` for all.
+    #[arg(long, value_name = "NS,...", value_delimiter = ',')]
+    pub(crate) govern: Vec<String>,
+    /// Permission to see status, placement and counters.
+    #[arg(long)]
+    pub(crate) observe: bool,
+    /// Permission to add a node.
+    #[arg(long)]
+    pub(crate) join: bool,
+    /// Permission to do everything, including managing users.
+    #[arg(long)]
+    pub(crate) admin: bool,
+    #[command(flatten)]
+    pub(crate) server: Server,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct UserRevokeArguments {
+    /// Revoke --admin even from the last administrator.
+    #[arg(long, requires = "admin")]
+    pub(crate) force: bool,
+    #[command(flatten)]
+    pub(crate) permissions: PermissionArguments,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct UserRotateArguments {
+    /// Name of the user.
+    pub(crate) name: String,
+    /// How long the old login stays valid.
+    #[arg(long, value_name = "TIME", default_value = "24h")]
+    pub(crate) old_for: Span,
+    #[command(flatten)]
+    pub(crate) server: Server,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct InviteArguments {
+    /// How long the invitation is valid.
+    #[arg(long = "for", value_name = "TIME", default_value = "1h")]
+    pub(crate) valid_for: Span,
+    #[command(flatten)]
+    pub(crate) server: Server,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct CertArguments {
+    #[command(subcommand)]
+    pub(crate) command: CertCommand,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum CertCommand {
+    /// Print the certificate of the cluster's certificate authority (CA) in PEM format.
+    #[command(after_help = "Examples:\n  \
+        annulus cert ca > ca.pem\n  \
+        curl --cacert ca.pem https://db1:7303/ready")]
+    Ca(Server),
+    /// Replace the cluster secret, from which the CA is derived.
+    #[command(after_help = "Examples:\n  \
+        annulus cert rotate\n  \
+        annulus cert rotate --revoke\n\n\
+        Without --revoke, nodes and logins that use the old CA are accepted until the next \
+        rotation.\n\n\
+        Use --revoke if a node, a copy of its data directory or an invitation is compromised. \
+        First stop or isolate any compromised node. Backups do not contain the cluster secret, so \
+        a leaked backup does not require a rotation.")]
+    Rotate(CertRotateArguments),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct CertRotateArguments {
+    /// Stop accepting the old secret immediately. A node that is down during the rotation must
+    /// rejoin with an empty data directory, and clients on other hosts need new logins (`annulus
+    /// user rotate`).
+    #[arg(long)]
+    pub(crate) revoke: bool,
+    #[command(flatten)]
+    pub(crate) server: Server,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct LoginArguments {
+    /// Log in as `operator`, who has all permissions, using the data directory of a local node.
+    #[arg(long, value_name = "DIR")]
+    pub(crate) data_dir: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) server: Server,
+}

@@ -1,0 +1,131 @@
+//! Arguments of the commands that show and change the state of the cluster, and of `annulus snapshot`.
+
+use std::ffi::OsString;
+
+use annulus_node::units::Span;
+use clap::{Args, Subcommand};
+
+use crate::cli::arguments::{InNamespace, ListArguments, NameArguments, Server};
+
+#[derive(Debug, Args)]
+pub(crate) struct RingArguments {
+    /// Show only this partition.
+    #[arg(long, value_name = "P", conflicts_with = "key")]
+    pub(crate) partition: Option<u32>,
+    /// Show only the partition of this key.
+    #[arg(long)]
+    pub(crate) key: Option<OsString>,
+    /// Show all partitions and columns, even if they do not fit the terminal.
+    #[arg(long)]
+    pub(crate) wide: bool,
+    #[command(flatten)]
+    pub(crate) namespace: InNamespace,
+    #[command(flatten)]
+    pub(crate) server: Server,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct StatsArguments {
+    /// Address of the node, instead of --addr.
+    #[arg(long, value_name = "H:P")]
+    pub(crate) node: Option<String>,
+    /// Show all columns, even if the terminal is too narrow.
+    #[arg(long)]
+    pub(crate) wide: bool,
+    #[command(flatten)]
+    pub(crate) server: Server,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct StatusArguments {
+    /// Wait until all partitions have moved, and show the progress.
+    #[arg(long)]
+    pub(crate) wait: bool,
+    /// Show all columns, even if the terminal is too narrow.
+    #[arg(long)]
+    pub(crate) wide: bool,
+    #[command(flatten)]
+    pub(crate) server: Server,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct RepairArguments {
+    /// Repair only the partitions of this namespace. Namespaces with the same number of replicas
+    /// share partitions.
+    #[arg(long, value_name = "NS", conflicts_with = "status")]
+    pub(crate) ns: Option<String>,
+    /// Show the repair status without starting a repair.
+    #[arg(long)]
+    pub(crate) status: bool,
+    /// Also read and verify all records.
+    #[arg(long, conflicts_with = "status")]
+    pub(crate) scrub: bool,
+    #[command(flatten)]
+    pub(crate) server: Server,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct MemberArguments {
+    /// ID of the node, as shown by `annulus status`.
+    pub(crate) node: u32,
+    /// Wait until the node has left the cluster, and show the progress.
+    #[arg(long)]
+    pub(crate) wait: bool,
+    #[command(flatten)]
+    pub(crate) server: Server,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct WeightArguments {
+    /// ID of the node, as shown by `annulus status`.
+    pub(crate) node: u32,
+    /// Share of the data relative to other nodes, 1 to 1000.
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=1000))]
+    pub(crate) weight: u32,
+    /// Wait until all partitions have moved, and show the progress.
+    #[arg(long)]
+    pub(crate) wait: bool,
+    #[command(flatten)]
+    pub(crate) server: Server,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct DrainArguments {
+    /// ID of the node, as shown by `annulus status`.
+    pub(crate) node: u32,
+    /// How long the node may be down before it can be replaced automatically.
+    #[arg(long = "for", value_name = "TIME")]
+    pub(crate) time: Span,
+    /// Announce the downtime, but do not stop the node.
+    #[arg(long)]
+    pub(crate) keep_running: bool,
+    #[command(flatten)]
+    pub(crate) server: Server,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct SnapshotArguments {
+    #[command(subcommand)]
+    pub(crate) command: SnapshotCommand,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum SnapshotCommand {
+    /// Create a snapshot. It consists of hard links, so it initially takes no extra space.
+    #[command(after_help = "Example:\n  annulus snapshot create monday")]
+    Create(SnapshotCreateArguments),
+    /// List all snapshots.
+    #[command(after_help = "Example:\n  annulus snapshot list --json")]
+    List(ListArguments),
+    /// Delete a snapshot.
+    #[command(after_help = "Example:\n  annulus snapshot delete monday")]
+    Delete(NameArguments),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct SnapshotCreateArguments {
+    /// Name of the snapshot [default: the current time, such as 2026-01-31T12-00-00Z].
+    pub(crate) name: Option<String>,
+    #[command(flatten)]
+    pub(crate) server: Server,
+}

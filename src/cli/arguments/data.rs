@@ -1,0 +1,251 @@
+//! Arguments of the commands that read and write keys.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+
+use annulus_net::wire::Level;
+use annulus_node::units::Span;
+use clap::Args;
+
+use crate::cli::arguments::{Expected, InNamespace, Server};
+use crate::config::LISTEN_DEFAULT;
+
+/// Consistency level and context of a write.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct WriteLevel {
+    /// Write consistency level: a number of replicas, one, quorum, all, local (a quorum in the
+    /// coordinator's data centre) or each (a quorum in every data centre) [default: the namespace's
+    /// setting].
+    #[arg(long, env = "ANNULUS_W", value_name = "LEVEL")]
+    pub(crate) w: Option<Level>,
+    /// The `context` from an earlier `get --json`. The write replaces the values that this read
+    /// returned.
+    #[arg(long, value_name = "HEX")]
+    pub(crate) context: Option<String>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct PutArguments {
+    /// The key, 1 to 4096 bytes.
+    pub(crate) key: OsString,
+    /// The value, or `-` to read it from stdin.
+    #[arg(required_unless_present = "file", conflicts_with = "file")]
+    pub(crate) value: Option<OsString>,
+    /// Read the value from a file.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) file: Option<PathBuf>,
+    /// Time to live (TTL); 0s means no expiry [default: the namespace's setting].
+    #[arg(long, value_name = "TIME")]
+    pub(crate) ttl: Option<Span>,
+    /// Store only if the key has this version. Use a linearizable namespace: in a last-write-wins
+    /// namespace, such as `default`, a condition can lose updates when a node pauses.
+    #[arg(long, value_name = "VERSION", conflicts_with = "if_absent")]
+    pub(crate) if_version: Option<String>,
+    /// Store only if the key does not exist. Use a linearizable namespace: in a last-write-wins
+    /// namespace, such as `default`, a condition can lose updates when a node pauses.
+    #[arg(long)]
+    pub(crate) if_absent: bool,
+    /// Print each step of the write to stderr.
+    #[arg(long)]
+    pub(crate) trace: bool,
+    #[command(flatten)]
+    pub(crate) write: WriteLevel,
+    #[command(flatten)]
+    pub(crate) namespace: InNamespace,
+    #[command(flatten)]
+    pub(crate) server: Server,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct GetArguments {
+    /// The key, 1 to 4096 bytes.
+    pub(crate) key: OsString,
+    /// Read consistency level: a number of replicas, one, quorum, all, local (a quorum in the
+    /// coordinator's data centre) or each (a quorum in every data centre) [default: the namespace's
+    /// setting].
+    #[arg(long, env = "ANNULUS_R", value_name = "LEVEL")]
+    pub(crate) r: Option<Level>,
+    /// Require a result that is at most this far out of date. This is an additional requirement: it
+    /// does not lower the consistency level, and the read fails if no replica is fresh enough.
+    #[arg(long, value_name = "TIME")]
+    pub(crate) max_staleness: Option<Span>,
+    /// Print each step of the read to stderr.
+    #[arg(long)]
+    pub(crate) trace: bool,
+    #[command(flatten)]
+    pub(crate) namespace: InNamespace,
+    #[command(flatten)]
+    pub(crate) server: Server,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct DelArguments {
+    /// The key, 1 to 4096 bytes.
+    pub(crate) key: OsString,
+    /// Delete only if the key has this version. Use a linearizable namespace: in a last-write-wins
+    /// namespace, such as `default`, a condition can lose updates when a node pauses.
+    #[arg(long, value_name = "VERSION")]
+    pub(crate) if_version: Option<String>,
+    #[command(flatten)]
+    pub(crate) write: WriteLevel,
+    #[command(flatten)]
+    pub(crate) namespace: InNamespace,
+    #[command(flatten)]
+    pub(crate) server: Server,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ScanArguments {
+    /// Prefix of the keys [default: all keys].
+    #[arg(default_value = "", hide_default_value = true)]
+    pub(crate) prefix: OsString,
+    /// Maximum number of keys to list.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    pub(crate) limit: Option<u64>,
+    #[command(flatten)]
+    pub(crate) replicas: ScanReplicas,
+    #[command(flatten)]
+    pub(crate) namespace: InNamespace,
+    #[command(flatten)]
+    pub(crate) server: Server,
+}
+
+/// Which replicas a scan reads.
+#[derive(Debug, Args)]
+pub(crate) struct ScanReplicas {
+    /// Read each key from one replica instead of a read quorum. Works without a quorum, but can miss
+    /// acknowledged writes.
+    #[arg(long)]
+    single_replica: bool,
+}
+
+impl ScanReplicas {
+    /// The flags of the scan.
+    pub(crate) fn flags(&self) -> u16 {
+        if self.single_replica { annulus_net::wire::scan::SINGLE_REPLICA } else { 0 }
+    }
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ShellArguments {
+    #[command(flatten)]
+    pub(crate) namespace: InNamespace,
+    /// Addresses of nodes. The first node that replies is used.
+    #[arg(long, env = "ANNULUS_ADDR", value_name = "H:P,...", default_value = LISTEN_DEFAULT)]
+    pub(crate) addr: String,
+    /// Timeout of each request, unless a command sets its own.
+    #[arg(long, env = "ANNULUS_TIMEOUT", value_name = "TIME")]
+    pub(crate) timeout: Option<Span>,
+    /// Connect with TLS, and trust the certificate authorities in this PEM file.
+    #[arg(long, env = "ANNULUS_TLS_CA", value_name = "FILE")]
+    pub(crate) tls_ca: Option<PathBuf>,
+}
+
+/// Format of a file to import.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Format {
+    /// JSON objects, one per line or in an array.
+    #[value(alias = "json")]
+    Jsonl,
+    /// A key, a tab and a value on each line. Quotes and header rows are treated as data.
+    Tsv,
+    /// CSV as written by spreadsheets, with quoted fields and an optional header row.
+    Csv,
+    /// Output of `redis-cli --csv`: keys and values alternate.
+    Redis,
+}
+
+/// Yes or no, without a default.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Choice {
+    Yes,
+    No,
+}
+
+/// A field separator.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Delimiter(pub(crate) u8);
+
+impl std::str::FromStr for Delimiter {
+    type Err = Expected;
+
+    fn from_str(text: &str) -> Result<Delimiter, Expected> {
+        match text.as_bytes() {
+            b"tab" | b"\\t" => Ok(Delimiter(b'\t')),
+            [byte]
+                if byte.is_ascii()
+                    && !byte.is_ascii_alphanumeric()
+                    && !b"\"\r\n".contains(byte) =>
+            {
+                Ok(Delimiter(*byte))
+            }
+            _ => Err(Expected("a single character such as `;`, or `tab`")),
+        }
+    }
+}
+
+/// A character encoding.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct TextEncoding(pub(crate) &'static encoding_rs::Encoding);
+
+impl std::str::FromStr for TextEncoding {
+    type Err = Expected;
+
+    fn from_str(text: &str) -> Result<TextEncoding, Expected> {
+        let found = encoding_rs::Encoding::for_label_no_replacement(text.as_bytes());
+        found
+            .map(TextEncoding)
+            .ok_or(Expected("an encoding such as windows-1252, shift_jis or utf-16le"))
+    }
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ImportArguments {
+    /// File to import, or `-` for stdin. The file may be compressed with gzip.
+    pub(crate) file: PathBuf,
+    /// Format of the file [default: from the file extension, otherwise jsonl].
+    #[arg(long, value_enum)]
+    pub(crate) format: Option<Format>,
+    /// Whether the first row of a CSV file is a header [default: detected].
+    #[arg(long, value_enum)]
+    pub(crate) header: Option<Choice>,
+    /// Field separator of a CSV file, such as `;` or tab [default: detected].
+    #[arg(long, value_name = "CHARACTER")]
+    pub(crate) delimiter: Option<Delimiter>,
+    /// Ignore a space after each separator of a CSV file.
+    #[arg(long)]
+    pub(crate) skip_space: bool,
+    /// Character encoding, such as windows-1252 [default: UTF-8, or UTF-16 if detected].
+    #[arg(long, value_name = "NAME")]
+    pub(crate) encoding: Option<TextEncoding>,
+    /// Maximum number of keys per second.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    pub(crate) rate: Option<u64>,
+    /// Stop at the first invalid line.
+    #[arg(long)]
+    pub(crate) strict: bool,
+    #[command(flatten)]
+    pub(crate) namespace: InNamespace,
+    #[command(flatten)]
+    pub(crate) server: Server,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ExportArguments {
+    /// Export only this partition.
+    #[arg(long, value_name = "P")]
+    pub(crate) partition: Option<u32>,
+    /// Include versions and deleted keys.
+    #[arg(long)]
+    pub(crate) versions: bool,
+    /// Print only the remaining time (`ttl`), without the expiry time (`expires_at`). Use this for
+    /// an older `import` that does not support `expires_at`.
+    #[arg(long)]
+    pub(crate) time_left: bool,
+    #[command(flatten)]
+    pub(crate) replicas: ScanReplicas,
+    #[command(flatten)]
+    pub(crate) namespace: InNamespace,
+    #[command(flatten)]
+    pub(crate) server: Server,
+}

@@ -1,0 +1,91 @@
+//! Arguments of `annulus ns`.
+
+use annulus_node::metadata::namespaces::{self, Availability, Mode};
+use annulus_node::units::Span;
+use clap::{Args, Subcommand};
+
+use crate::cli::arguments::{ListArguments, Server};
+use crate::config::Compression;
+
+#[derive(Debug, Args)]
+pub(crate) struct NsArguments {
+    #[command(subcommand)]
+    pub(crate) command: NsCommand,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum NsCommand {
+    /// Create a namespace.
+    #[command(after_help = "Example:\n  \
+        annulus ns create carts --n 3 --mode siblings --ttl 30d\n\n\
+        Defaults: `--w quorum --r quorum --mode lww --ttl 0s`, and `--availability ap` (`cp` for \
+        a linearizable namespace). --n defaults to that of the namespace `default`, --dc to that \
+        of the other namespaces, and --compression to the node's option.")]
+    Create(NsChangeArguments),
+    /// List all namespaces.
+    #[command(after_help = "Example:\n  \
+        annulus ns list --json")]
+    List(ListArguments),
+    /// Change the settings of one or more namespaces.
+    #[command(after_help = "Examples:\n  \
+        annulus ns set carts --ttl 60d\n  \
+        annulus ns set default,carts --dc dc1=3,dc2=3\n\n\
+        Separate several names with commas. Settings that you omit keep their current values.\n\n\
+        To change where replicas are placed, name all namespaces and give them the same replica \
+        counts. Data then moves in the background, and `annulus status` shows the progress.")]
+    Set(NsChangeArguments),
+    /// Delete all keys of one or more namespaces, but keep their settings and permissions.
+    #[command(after_help = "Example:\n  \
+        annulus ns truncate carts\n\n\
+        Separate several names with commas. The keys are deleted in one step, and connected \
+        clients see no errors. Requires the `govern` permission.")]
+    Truncate(NsRemoveArguments),
+    /// Delete a namespace and all its keys.
+    #[command(after_help = "Example:\n  \
+        annulus ns drop carts")]
+    Drop(NsRemoveArguments),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct NsRemoveArguments {
+    /// Name of the namespace.
+    pub(crate) name: String,
+    /// Do not ask for confirmation. The command asks only when it runs on a terminal.
+    #[arg(long, short)]
+    pub(crate) yes: bool,
+    #[command(flatten)]
+    pub(crate) server: Server,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct NsChangeArguments {
+    /// Name of the namespace: 1 to 64 letters, digits, `-`, `_` or `.`.
+    pub(crate) name: String,
+    /// Number of replicas of each key, 1 to 16.
+    #[arg(long)]
+    pub(crate) n: Option<u8>,
+    /// Write consistency level: a number of replicas, one, quorum, all, local or each.
+    #[arg(long, value_name = "LEVEL")]
+    pub(crate) w: Option<namespaces::Level>,
+    /// Read consistency level: a number of replicas, one, quorum, all, local or each.
+    #[arg(long, value_name = "LEVEL")]
+    pub(crate) r: Option<namespaces::Level>,
+    /// How concurrent writes are resolved. Cannot be changed after creation. In a cluster, writes
+    /// to a linearizable namespace are synced to disk even with `--durability periodic`.
+    #[arg(long, value_enum)]
+    pub(crate) mode: Option<Mode>,
+    /// Behaviour during a network partition.
+    #[arg(long, value_enum)]
+    pub(crate) availability: Option<Availability>,
+    /// Compression of data on disk.
+    #[arg(long, value_enum)]
+    pub(crate) compression: Option<Compression>,
+    /// Time to live (TTL) of keys that are written without one; 0s means no expiry.
+    #[arg(long, value_name = "TIME")]
+    pub(crate) ttl: Option<Span>,
+    /// Number of replicas in each data centre. The numbers must add up to --n.
+    #[arg(long, value_name = "NAME=N,...", value_delimiter = ',')]
+    pub(crate) dc: Vec<String>,
+    #[command(flatten)]
+    pub(crate) server: Server,
+}

@@ -1,0 +1,116 @@
+//! Arguments of the commands that run, check or inspect a node.
+
+#[cfg(feature = "uring")]
+use std::ffi::OsString;
+use std::path::PathBuf;
+
+#[cfg(feature = "uring")]
+use annulus_node::units::Span;
+use clap::Args;
+
+use crate::cli::arguments::PlanArguments;
+use crate::config::Flags;
+
+/// Options of `dev`.
+#[cfg(feature = "uring")]
+#[derive(Clone, Debug, Args)]
+pub(crate) struct DevArguments {
+    /// Number of nodes.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=16))]
+    pub(crate) nodes: u32,
+    /// Number of data centres to spread the nodes over. They are named dc1, dc2, and so on.
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=8))]
+    pub(crate) dcs: u32,
+    /// Simulated round-trip time between data centres.
+    #[arg(long, value_name = "TIME")]
+    pub(crate) wan_delay: Option<Span>,
+    /// Directory for the data and logs of all nodes.
+    #[arg(long, value_name = "DIR", default_value = "./annulus-dev")]
+    pub(crate) data_dir: PathBuf,
+    /// First port of the first node.
+    #[arg(long, value_name = "PORT", default_value_t = 7401)]
+    pub(crate) base_port: u16,
+    /// Stop node I of the running cluster.
+    #[arg(long, value_name = "I", conflicts_with = "start")]
+    pub(crate) stop: Option<u32>,
+    /// Restart node I of the running cluster.
+    #[arg(long, value_name = "I")]
+    pub(crate) start: Option<u32>,
+    /// Add nodes under load, up to this total, and remove them when they are idle.
+    #[arg(long, value_name = "MOST")]
+    pub(crate) scale: Option<u32>,
+    /// Add a node to the running cluster.
+    #[arg(long, conflicts_with_all = ["start", "stop", "remove"])]
+    pub(crate) add: bool,
+    /// Remove the node that was added last from the running cluster.
+    #[arg(long, conflicts_with_all = ["start", "stop"])]
+    pub(crate) remove: bool,
+    /// Additional `serve` options for every node.
+    #[arg(last = true, value_name = "SERVE OPTIONS")]
+    pub(crate) serve: Vec<OsString>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ServeArguments {
+    /// Configuration file in TOML format. Its keys are the names of the node options.
+    #[arg(long, env = "ANNULUS_CONFIG", value_name = "FILE")]
+    pub(crate) config: Option<PathBuf>,
+    /// Start even if acknowledged records in the commit log are unreadable. Applies to this start
+    /// only.
+    ///
+    /// Without this option, the node refuses to start and lists the records. With it, the node
+    /// keeps the readable records, logs and counts the others, and saves the damaged files as
+    /// `log/*.log.damaged`. A single node may then return an older value of a key. A node in a
+    /// cluster does not serve the affected data until the other nodes have rebuilt it.
+    #[arg(long)]
+    pub(crate) accept_loss: bool,
+    /// Open a copy of a data directory, such as a snapshot, as a standalone node.
+    ///
+    /// The node serves the copied data and never contacts the original cluster. No other node can
+    /// join it. The change is permanent: never use this option on the directory of a node that
+    /// should stay in its cluster.
+    #[arg(long)]
+    pub(crate) standalone: bool,
+    /// Also support the next version of the protocols, as the next release would: to test upgrades of a
+    /// cluster with two versions.
+    #[arg(long, env = "ANNULUS_SPEAK_NEXT", value_parser = clap::builder::FalseyValueParser::new(),
+        hide = true)]
+    pub(crate) speak_next: bool,
+    #[command(flatten)]
+    pub(crate) flags: Flags,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct DoctorArguments {
+    #[command(flatten)]
+    pub(crate) plan: PlanArguments,
+    /// Configuration file (TOML), as for `serve`.
+    #[arg(long, env = "ANNULUS_CONFIG", value_name = "FILE")]
+    pub(crate) config: Option<PathBuf>,
+    /// Print the result as JSON.
+    #[arg(long)]
+    pub(crate) json: bool,
+    #[command(flatten)]
+    pub(crate) flags: Flags,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct InspectArguments {
+    /// A data directory, or a file or subdirectory in it.
+    pub(crate) path: PathBuf,
+    /// Verify every checksum. The exit code is 1 if damage is found.
+    #[arg(long)]
+    pub(crate) verify: bool,
+    /// Print JSON, one document per line.
+    #[arg(long)]
+    pub(crate) json: bool,
+    /// Also print records, even for directories.
+    #[arg(long)]
+    pub(crate) records: bool,
+}
+
+impl InspectArguments {
+    pub(crate) fn options(&self) -> crate::inspect::Options {
+        crate::inspect::Options { verify: self.verify, json: self.json, records: self.records }
+    }
+}

@@ -476,7 +476,8 @@ impl Step {
     ) -> bool {
         // Of another shard or node.
         if let Answer::Raw(status, body) = answer
-            && !matches!(self, Step::Walk(_) | Step::Create(_) | Step::Flush(_))
+            && (status.class() != Class::Answered
+                || !matches!(self, Step::Walk(_) | Step::Create(_) | Step::Flush(_)))
         {
             let body = body.side_by_side();
             let broken =
@@ -567,5 +568,24 @@ pub(crate) fn entry_of(values: &[ValueRef<'_>]) -> (Entry, Option<Version>) {
     match values.first() {
         None => (Entry { data: Data::Absent, ..Entry::default() }, None),
         Some(found) => (Entry::stored(found.value.to_vec(), found.expiry_ms), Some(found.version)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_net::redis::table::Verb;
+
+    use super::*;
+
+    /// The body of the failure used to be decoded as a page.
+    #[test]
+    fn scan_reports_the_failure_of_another_node() {
+        let mut step = Step::Walk(Box::new(Walk::new(Verb::Dbsize, NamespaceId(0), 0)));
+        let (status, body) = Answer::Failure(Failure::new(Status::BUSY, "overloaded")).to_bytes();
+        let (mut out, moment) = (Vec::new(), Moment { now_ms: 0, chance: 0, size_max: 0 });
+        let reply = &mut Reply { out: &mut out, is_resp3: false };
+        let answer = Answer::Raw(status, body.as_slice().into());
+        assert!(step.take(&answer, reply, moment, &mut After::default()));
+        assert_eq!(out, b"-TRYAGAIN overloaded\r\n");
     }
 }

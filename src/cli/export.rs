@@ -17,6 +17,7 @@ use crate::cli::arguments::ExportArguments;
 use crate::cli::lines::{Expiry, Line};
 use crate::cli::output::{Output, complain, finish, many};
 use crate::cli::remote::{TIMEOUT_LONG, connect, failure, namespace};
+use crate::cli::scan::warn_of_older_nodes;
 use crate::cli::{Exit, Failure, Outcome};
 
 pub(super) fn run(arguments: ExportArguments) -> Outcome {
@@ -38,7 +39,7 @@ pub(super) fn run(arguments: ExportArguments) -> Outcome {
         }
     };
     let flags = arguments.replicas.flags() | if arguments.versions { scan::TOMBSTONES } else { 0 };
-    let records = namespace.scan(ScanOptions { range, flags, ..ScanOptions::default() });
+    let mut records = namespace.scan(ScanOptions { range, flags, ..ScanOptions::default() });
     let bar = if io::stderr().is_terminal() && !io::stdout().is_terminal() {
         let bar = ProgressBar::new_spinner();
         bar.set_draw_target(ProgressDrawTarget::stderr_with_hz(5));
@@ -51,7 +52,7 @@ pub(super) fn run(arguments: ExportArguments) -> Outcome {
     let mut siblings = SiblingCounter::default();
     let mut failed = None;
     let printed = (|| {
-        for record in records {
+        for record in &mut records {
             let record = match record.map_err(failure) {
                 Ok(record) => record,
                 Err(error) => {
@@ -81,6 +82,7 @@ pub(super) fn run(arguments: ExportArguments) -> Outcome {
     })();
     bar.finish_and_clear();
     finish(output, printed)?;
+    warn_of_older_nodes(&client, &records);
     if siblings.keys > 0 {
         complain(&format!(
             "exported {} with concurrent values: import into a namespace with `--mode siblings`, because other modes \

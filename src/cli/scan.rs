@@ -5,27 +5,29 @@
 use std::io::Write as _;
 use std::os::unix::ffi::OsStrExt as _;
 
-use annulus_net::client::ScanOptions;
+use annulus_net::client::{BlockingClient, Records, ScanOptions};
 use annulus_net::wire::{OperationFlags, scan};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
 
 use crate::cli::arguments::ScanArguments;
-use crate::cli::output::{Output, finish, say};
-use crate::cli::remote::{TIMEOUT_LONG, connect_to_namespace, failure};
+use crate::cli::output::{Output, complain, finish, say};
+use crate::cli::remote::{TIMEOUT_LONG, connect, failure, namespace};
 use crate::cli::{Exit, Outcome};
 
 pub(super) fn run(arguments: ScanArguments) -> Outcome {
-    let namespace = connect_to_namespace(&arguments.server, &arguments.namespace, TIMEOUT_LONG)?;
+    let client = connect(&arguments.server, TIMEOUT_LONG)?;
+    let flags = scan::KEYS_ONLY | arguments.replicas.flags();
+    let options = ScanOptions { flags, ..ScanOptions::default() };
+    let mut records = namespace(&client, &arguments.namespace)?.scan(options);
     let prefix = arguments.prefix.as_bytes();
     let most = arguments.limit.unwrap_or(u64::MAX);
     let mut output = Output::stdout();
     let (mut shown, mut is_more, mut failed) = (0, false, None);
     let mut last = (Vec::new(), false);
     let printed = (|| {
-        let flags = scan::KEYS_ONLY | arguments.replicas.flags();
-        for record in namespace.scan(ScanOptions { flags, ..ScanOptions::default() }) {
+        for record in &mut records {
             let (is_hashed, key) = match record {
                 Ok(record) => {
                     (OperationFlags::of_record(&record).has(OperationFlags::HASHED), record.key)
@@ -66,6 +68,7 @@ pub(super) fn run(arguments: ScanArguments) -> Outcome {
         Ok(())
     })();
     finish(output, printed)?;
+    warn_of_older_nodes(&client, &records);
     if let Some(failed) = failed {
         return Err(failed);
     }
@@ -75,4 +78,14 @@ pub(super) fn run(arguments: ScanArguments) -> Outcome {
         _ => {}
     }
     Ok(if shown == 0 { Exit::Negative } else { Exit::Success })
+}
+
+/// Warns if a scan of a cluster was not checked against a read quorum.
+pub(super) fn warn_of_older_nodes(client: &BlockingClient, records: &Records) {
+    if records.has_met_older_node() && client.welcome().is_some_and(|it| it.nodes.len() > 1) {
+        complain(
+            "warning: the output may lack acknowledged writes, because nodes of an earlier release read only their \
+             own replica; repeat the command after all nodes are upgraded",
+        );
+    }
 }

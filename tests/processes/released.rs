@@ -276,6 +276,10 @@ fn upgrade_from(old: &Path) {
     eventually("the release is finalized", SETTLED, || {
         ask(old, &nodes[0], &["finalize"], "").code == 0
     });
+    let is_export_unchecked = |node: &Server| {
+        node.cli(&["export"]).expect_code(0).stderr.contains("may lack acknowledged writes")
+    };
+    assert!(is_export_unchecked(&nodes[0]));
     let level = |node: &Server| node.status()["level"].as_u64().unwrap();
     let (released_level, highest) = (level(&nodes[0]), u64::from(LEVELS.highest));
     let stores = {
@@ -317,6 +321,7 @@ fn upgrade_from(old: &Path) {
             eventually("all nodes use the new formats", SETTLED, || {
                 nodes.iter().all(|node| level(node) == highest)
             });
+            assert!(!is_export_unchecked(&nodes[0]));
             ["default", "locks"].iter().for_each(|name| old_client(old, &nodes[2], name));
         }));
         is_over.store(true, Ordering::Relaxed);

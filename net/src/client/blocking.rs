@@ -255,6 +255,14 @@ pub struct Records {
     done: bool,
 }
 
+impl Records {
+    /// See [`Scanner::has_met_older_node`].
+    #[must_use]
+    pub fn has_met_older_node(&self) -> bool {
+        self.scanner.has_met_older_node()
+    }
+}
+
 impl Iterator for Records {
     type Item = Result<Record>;
 

@@ -102,12 +102,21 @@ pub struct Scanner {
     begun_in: Option<NamespaceId>,
     options: ScanOptions,
     next: Option<Cursor>,
+    /// Whether a node of an earlier release has refused a flag about replicas.
+    has_met_older_node: bool,
 }
 
 impl Scanner {
     pub(super) fn new(namespace: Namespace, options: ScanOptions) -> Scanner {
         let next = Some(Cursor { first: options.range.first, after: Vec::new() });
-        Scanner { namespace, begun_in: None, options, next }
+        Scanner { namespace, begun_in: None, options, next, has_met_older_node: false }
+    }
+
+    /// Whether a node of an earlier release may have served a page so far. Such a node reads only
+    /// its own replica, so in a cluster the scan may have missed acknowledged writes.
+    #[must_use]
+    pub fn has_met_older_node(&self) -> bool {
+        self.has_met_older_node
     }
 
     /// The next page, never empty; `None` at the end.
@@ -145,6 +154,11 @@ impl Scanner {
         decode: impl Fn(NamespaceId, &[u8]) -> std::result::Result<Page<T>, Malformed>,
     ) -> Result<Option<Vec<T>>> {
         while let Some(Cursor { first, after }) = &self.next {
+            let flags = match self.has_met_older_node {
+                true => flags & !(scan::SINGLE_REPLICA | scan::QUORUM_REQUIRED),
+                false if flags & scan::SINGLE_REPLICA == 0 => flags | scan::QUORUM_REQUIRED,
+                false => flags,
+            };
             let scan = Scan {
                 namespace: self.begun_in.unwrap_or_else(|| self.namespace.id()),
                 count_max: self.options.count_max,
@@ -153,7 +167,15 @@ impl Scanner {
                 range: TokenRange { first: *first, last: self.options.range.last },
                 after,
             };
-            let (id, answer) = self.request_page(scan).await?;
+            let (id, answer) = match self.request_page(scan).await {
+                Err(Error::Refused { status: Status::UNSUPPORTED, .. })
+                    if !self.has_met_older_node =>
+                {
+                    self.has_met_older_node = true;
+                    continue;
+                }
+                answer => answer?,
+            };
             self.begun_in = Some(id);
             let Page { items, next } = decode(id, &answer.body).map_err(broken)?;
             let stuck = next == self.next && items.is_empty();

@@ -10,7 +10,8 @@
 //! | 4      | 4    | count_max  | maximum records of the page; 0: the server's limit     |
 //! | 8      | 4    | bytes_max  | target size of the page; 0: the server's limit         |
 //! | 12     | 2    | flags      | 1 keys only, 2 tombstones and expired records as well, |
-//! |        |      |            | 4 each key as GET answers it, 8 a single replica       |
+//! |        |      |            | 4 each key as GET answers it, 8 a single replica,      |
+//! |        |      |            | 16 a quorum is required                                |
 //! | 14     | 2    | after_size | bytes of `after`                                       |
 //! | 16     | 8    | first      | first token of the range                               |
 //! | 24     | 8    | last       | last token of the range, included                      |
@@ -32,6 +33,9 @@ pub const READS: u16 = 1 << 2;
 /// Flag: read one replica instead of the namespace's read quorum, so acknowledged writes may be missing. Nodes of
 /// formats 1 and 2 refuse the flag and always read one replica.
 pub const SINGLE_REPLICA: u16 = 1 << 3;
+/// Flag: the page must be checked against the read quorum. That is the default; the flag only makes nodes of formats 1
+/// and 2 refuse the request instead of reading one replica.
+pub const QUORUM_REQUIRED: u16 = 1 << 4;
 
 /// A request for one page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,7 +46,7 @@ pub struct Scan<'a> {
     pub count_max: u32,
     /// Target size of the page in bytes; 0 for the server's limit. At least one record is returned.
     pub bytes_max: u32,
-    /// [`KEYS_ONLY`], [`TOMBSTONES`], [`READS`], [`SINGLE_REPLICA`].
+    /// [`KEYS_ONLY`], [`TOMBSTONES`], [`READS`], [`SINGLE_REPLICA`], [`QUORUM_REQUIRED`].
     pub flags: u16,
     /// Range of tokens to scan.
     pub range: TokenRange,
@@ -65,8 +69,11 @@ impl<'a> Scan<'a> {
         let range = TokenRange { first: Token(reader.u64()?), last: Token(reader.u64()?) };
         let after = reader.bytes(after_size)?;
         reader.finish()?;
-        if flags & !(KEYS_ONLY | TOMBSTONES | READS | SINGLE_REPLICA) != 0
-            || flags & (TOMBSTONES | READS) == 6
+        let known = KEYS_ONLY | TOMBSTONES | READS | SINGLE_REPLICA | QUORUM_REQUIRED;
+        let has_both = |pair: u16| flags & pair == pair;
+        if flags & !known != 0
+            || has_both(TOMBSTONES | READS)
+            || has_both(SINGLE_REPLICA | QUORUM_REQUIRED)
         {
             return Err(Refusal::new(Status::UNSUPPORTED, "unknown flag of a scan"));
         }

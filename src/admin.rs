@@ -617,7 +617,7 @@ mod tests {
     }
 
     #[test]
-    fn each_page_answers() {
+    fn admin_pages_all_respond() {
         let (admin, _) = start(Fake::default());
         let metrics = get(&admin, "/metrics");
         assert!(metrics.contains("200 OK") && metrics.contains("text/plain; version=0.0.4"));
@@ -644,7 +644,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_or_poisoned_shard_makes_the_node_unhealthy() {
+    fn unresponsive_or_poisoned_shard_makes_the_node_unhealthy() {
         let (admin, _) = start(Fake { silent: true, ..Fake::default() });
         let answer = get(&admin, "/health");
         assert!(answer.contains("503") && answer.contains("\"shards_silent\":1"), "{answer}");
@@ -656,7 +656,7 @@ mod tests {
     }
 
     #[test]
-    fn shards_are_asked_once_an_interval_however_many_scrape() {
+    fn shards_are_polled_once_per_interval_for_all_scrapers() {
         let (admin, fake) = start(Fake::default());
         let begin = Instant::now();
         for _ in 0..50 {
@@ -667,7 +667,7 @@ mod tests {
     }
 
     #[test]
-    fn strangers_hosts_origins_and_methods_are_refused() {
+    fn foreign_hosts_origins_and_methods_are_refused() {
         let (admin, _) = start(Fake::default());
         let own = admin.address();
         let ask = |method: &str, headers: &str| {
@@ -696,7 +696,7 @@ mod tests {
     }
 
     #[test]
-    fn health_checks_of_load_balancers_are_answered() {
+    fn load_balancer_health_checks_succeed() {
         let (admin, _) = start(Fake::default());
         let own = admin.address();
         for head in [
@@ -723,7 +723,7 @@ mod tests {
     }
 
     #[test]
-    fn a_huge_head_is_refused_and_the_next_request_served() {
+    fn oversized_header_is_refused_and_next_request_is_served() {
         let (admin, _) = start(Fake::default());
         let answer = get(&admin, &format!("/{}", "a".repeat(10 << 20)));
         assert!(!answer.contains("200 OK"));
@@ -731,7 +731,7 @@ mod tests {
     }
 
     #[test]
-    fn dropping_it_frees_the_port() {
+    fn dropping_the_server_frees_the_port() {
         let (admin, _) = start(Fake::default());
         let address = admin.address();
         drop(admin);

@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn the_file_reads_back_and_other_text_is_refused() {
+    fn boots_file_round_trips_and_invalid_text_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(Boots::load(dir.path()), Ok(None));
         let mut boots = Boots::default();
@@ -215,7 +215,7 @@ mod tests {
     /// A start that is refused appends to the log and is counted, but that does not make a copy look like the
     /// node.
     #[test]
-    fn a_copy_that_is_started_again_and_again_stays_one() {
+    fn copy_is_still_detected_after_repeated_starts() {
         let mut boots = Boots::default();
         let first = boot(boots.count_start(Some(10), 1), 5);
         boots.end_last(0, 3);
@@ -230,7 +230,7 @@ mod tests {
 
     /// A release without this file counts its starts, and is known by them.
     #[test]
-    fn a_directory_that_an_earlier_release_has_used_goes_on() {
+    fn directory_used_by_an_earlier_release_is_not_a_copy() {
         let mut boots = Boots::default();
         let seen = |epoch| LastSeen { boot: boot(epoch, 0), log_end: 0 };
         let upgraded = boot(boots.count_start(Some(20), 1), 5);

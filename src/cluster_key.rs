@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_key_makes_one_cluster_and_another_key_another() {
+    fn cluster_id_is_derived_from_the_key() {
         let (a, b) = (ClusterKey::of_members(1), ClusterKey::of_members(2));
         assert_eq!(a.cluster(), ClusterKey::of_members(1).cluster());
         assert_ne!(a.cluster(), b.cluster());
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_short_key_is_refused_and_a_line_end_does_not_count() {
+    fn short_key_is_refused_and_trailing_newline_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("key");
         std::fs::write(&path, "0123456789abcde\n").unwrap();

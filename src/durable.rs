@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_new_file_takes_the_place_of_the_old_one_and_nothing_is_left_aside() {
+    fn replacement_leaves_the_new_file_and_no_temporary_file() {
         let dir = tempfile::tempdir().unwrap();
         for bytes in [&b"a first one"[..], b"another"] {
             replace(dir.path(), "FILE", bytes, SECRET).unwrap();

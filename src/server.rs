@@ -554,7 +554,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_that_shards_of_another_process_share_is_refused() {
+    fn address_used_by_another_process_is_refused() {
         let any = SocketAddr::from(([127, 0, 0, 1], 0));
         let theirs = listen(any).unwrap();
         let address = theirs.local_addr().unwrap();

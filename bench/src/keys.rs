@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn zipf_favours_few_keys_and_uniform_none() {
+    fn zipf_is_skewed_and_uniform_is_not() {
         let mut chance = Chance::new(mix(1));
         let top = |distribution, chance: &mut Chance| {
             let chooser = KeyChooser::new(distribution, 1000);
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn stripes_share_out_every_key_once() {
+    fn stripes_assign_every_key_once() {
         for (keys, count) in [(10, 1), (10, 3), (3, 4), (12, 4)] {
             let of = |index| {
                 let stripe = Stripe { index, count };
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_have_the_size_asked_for_and_differ() {
+    fn keys_are_distinct_and_have_the_requested_size() {
         let (mut a, mut b) = (Vec::new(), Vec::new());
         write_key(123, 16, &mut a);
         write_key(124, 16, &mut b);
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_distribution_is_named() {
+    fn invalid_distribution_error_names_it() {
         let error = "zipf:2".parse::<Distribution>().unwrap_err();
         assert!(error.contains("between 0 and 1"), "{error}");
     }

@@ -301,7 +301,7 @@ mod tests {
     /// Regression test: an overdue generator must not spin on a core that the server needs.
     #[test]
     #[expect(clippy::disallowed_methods, reason = "a slow server of threads, in real time")]
-    fn an_open_loop_that_is_behind_sleeps_until_a_reply() {
+    fn lagging_open_loop_sleeps_until_a_reply() {
         let server = TcpListener::bind("127.0.0.1:0").unwrap();
         let load = Load {
             addresses: vec![server.local_addr().unwrap()],

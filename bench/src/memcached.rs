@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replies_are_the_same_however_the_bytes_are_split() {
+    fn replies_parse_identically_at_any_split() {
         let stream = b"STORED\r\nVALUE k 0 5\r\nhe\r\no\r\nEND\r\nEND\r\nSERVER_ERROR full\r\n";
         for cut in 0..stream.len() {
             let (mut target, mut out, mut seen) = (Memcached::default(), Vec::new(), Vec::new());

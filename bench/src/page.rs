@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_is_whole_and_what_it_is_told_is_text() {
+    fn page_is_complete_and_escapes_its_input() {
         let page = render(&[run("<b>")]);
         assert!(page.starts_with("<!doctype html>") && page.ends_with("</html>\n"));
         assert!(page.contains("get on &lt;b&gt;") && !page.contains("<b>"));
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn a_comparison_has_a_table_and_curves_for_each_load() {
+    fn comparison_has_a_table_and_curves_for_each_load() {
         let runs = || vec![("<b>ours".to_owned(), run("a")), ("theirs".to_owned(), run("b"))];
         let page = comparison(&[("reads".to_owned(), runs()), ("writes".to_owned(), runs())]);
         assert_eq!((page.matches("<svg").count(), page.matches("<polyline").count()), (2, 4));
@@ -323,14 +323,14 @@ mod tests {
     }
 
     #[test]
-    fn a_run_that_ends_within_a_step_shows_no_drop() {
+    fn partial_last_step_shows_no_throughput_drop() {
         let run = run("a");
         assert_eq!(run.steps.len(), 8);
         assert!(run.steps.iter().all(|step| step[4] > 900.0), "{:?}", run.steps);
     }
 
     #[test]
-    fn another_run_is_added_to_a_page() {
+    fn second_run_is_appended_to_the_page() {
         let mut runs = runs_of(&render(&[run("first")])).unwrap();
         runs.push(run("second"));
         let page = render(&runs);

@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replies_are_the_same_however_the_bytes_are_split() {
+    fn replies_parse_identically_at_any_split() {
         let stream = b"+OK\r\n$5\r\nhe\r\no\r\n$-1\r\n-ERR no\r\n";
         for cut in 0..stream.len() {
             let (mut resp, mut out, mut seen) = (Resp::default(), Vec::new(), Vec::new());

@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_metric_is_summed_over_its_labels_and_not_confused_with_longer_names() {
+    fn metric_is_summed_over_labels_by_exact_name() {
         let text = "a_total{shard=\"0\"} 2\na_total{shard=\"1\"} 3.5\na_total_more 100\nb 7\n";
         assert_eq!(metric(text, "a_total"), Some(5.5));
         assert_eq!(metric(text, "b"), Some(7.0));
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_tells_its_disk_and_cpu() {
+    fn server_disk_and_cpu_usage_are_read() {
         let text = "annulus_device_reads_total{shard=\"0\"} 2\nannulus_log_write_bytes_total 3\n\
             annulus_flush_write_bytes_total 4\nannulus_compaction_write_bytes_total 5\n\
             annulus_process_cpu_seconds_total 0.5\n";
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn this_process_has_used_some_cpu() {
+    fn own_cpu_usage_is_positive() {
         let mut x = 1u64;
         for i in 0..3_000_000u64 {
             x = x.wrapping_mul(i | 1);

@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_kind_of_wrong_answer_is_counted() {
+    fn wrong_replies_are_counted_by_kind() {
         let mut book = Book::new(Stripe::WHOLE, 4);
         let mut value = Vec::new();
         let version = book.next_version(2);

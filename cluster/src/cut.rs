@@ -66,7 +66,7 @@ mod tests {
     use annulus_engine::model::Token;
 
     #[test]
-    fn a_token_stays_on_its_shard_whatever_is_split() {
+    fn token_stays_on_its_shard_across_splits() {
         for shards in 1..=7 {
             for token in (0..1 << 10).map(|it| Token(it << 54)) {
                 let shard = |splits| {
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn each_shard_has_one_run_in_each_placement_group() {
+    fn shard_has_one_run_per_placement_group() {
         for (shards, splits) in (1..=7).flat_map(|shards| [(shards, 0), (shards, 2)]) {
             let cut = Cut { bits: 9 + splits, splits };
             for partition in cut.all() {

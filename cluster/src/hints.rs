@@ -121,7 +121,7 @@ mod tests {
     const SECOND: u64 = 1_000_000_000;
 
     #[test]
-    fn what_does_not_fit_is_refused_until_a_partition_goes_home() {
+    fn hints_over_quota_are_refused_until_a_handoff() {
         let mut room = Room::new(1000);
         for partition in [PartitionId(3), PartitionId(4)] {
             assert!(room.admit(500));
@@ -136,14 +136,14 @@ mod tests {
     }
 
     #[test]
-    fn no_room_at_all_refuses_everything_and_says_so() {
+    fn zero_quota_refuses_all_hints_and_announces_it() {
         let mut room = Room::new(0);
         assert!(!room.admit(1));
         assert_eq!(room.poll_tell(Instant(5 * SECOND)), Some(false));
     }
 
     #[test]
-    fn counting_anew_replaces_what_was_counted() {
+    fn recount_replaces_the_previous_count() {
         let mut room = Room::new(1000);
         room.keep(PartitionId(1), 900);
         room.count_anew([(PartitionId(2), 100), (PartitionId(7), 50)]);
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn others_hear_of_little_room_before_there_is_none_again_and_again_and_of_its_end_once() {
+    fn low_space_is_announced_repeatedly_and_recovery_once() {
         let mut room = Room::new(1600);
         room.keep(PartitionId(1), 1499);
         assert_eq!(room.poll_tell(Instant(SECOND)), None);

@@ -77,7 +77,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_is_an_ordered_map(steps in prop::collection::vec((0u32..40, any::<Option<u8>>()), 0..200)) {
+        fn partition_map_behaves_like_an_ordered_map(steps in prop::collection::vec((0u32..40, any::<Option<u8>>()), 0..200)) {
             let (mut map, mut tree) = (PartitionMap::default(), BTreeMap::new());
             for (number, value) in steps {
                 let key = PartitionId(number);

@@ -181,14 +181,14 @@ mod tests {
     }
 
     #[test]
-    fn load_that_stands_wants_more_and_quiet_that_stands_one_fewer() {
+    fn sustained_load_scales_up_and_sustained_idle_scales_down() {
         let load = |second| if (20..100).contains(&second) { 900 } else { 100 };
         let found = wishes(400, |second| cluster(4, load(second), 10));
         assert_eq!(found, [(30, 3, "load"), (110, 0, ""), (340, -1, "idle")]);
     }
 
     #[test]
-    fn peaks_lulls_and_what_lies_between_want_nothing() {
+    fn short_peaks_and_lulls_cause_no_scaling() {
         assert_eq!(
             wishes(600, |second| cluster(4, if second % 9 == 0 { 100 } else { 900 }, 10)),
             []
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_will_be_full_within_the_horizon_wants_more_before_it_is() {
+    fn disk_predicted_to_fill_triggers_early_scale_up() {
         let found = wishes(100, |second| cluster(4, 500, 300 + 3 * second));
         // 3 a second are 720 in a horizon of 240 s: 4,320 of 4,000, as soon as that was measured.
         assert_eq!(found, [(20, 2, "disk")]);
@@ -207,12 +207,12 @@ mod tests {
     }
 
     #[test]
-    fn who_is_missing_for_all_copies_is_wanted() {
+    fn too_few_nodes_for_the_replicas_trigger_scale_up() {
         assert_eq!(wishes(60, |_| cluster(2, 500, 10)), [(10, 1, "copies")]);
     }
 
     #[test]
-    fn nothing_is_wished_for_while_members_change() {
+    fn scaling_pauses_during_membership_changes() {
         let mut scaler = Scaler::new(OPTIONS);
         let busy = cluster(3, 2_000, 10);
         let mut look = |second: u64, is_settled| {

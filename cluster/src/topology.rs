@@ -513,14 +513,14 @@ mod tests {
     }
 
     #[test]
-    fn a_lone_node_holds_everything_whatever_is_asked_for() {
+    fn single_node_holds_everything_with_any_replication() {
         let topology = Topology::new(NodeId(1), 7, nodes(1), [3]).unwrap();
         assert!(topology.is_alone());
         assert_eq!(topology.replicas(PartitionId(7)), [NodeId(1)]);
     }
 
     #[test]
-    fn each_placement_group_has_its_own_copies_and_one_that_is_not_in_use_has_no_replicas() {
+    fn groups_have_their_own_replicas_and_unused_ones_have_none() {
         let topology = Topology::new(NodeId(2), 9, nodes(5), [3, 1]).unwrap();
         assert_eq!(topology.partitions().count(), 128);
         for partition in (0..512).map(PartitionId) {
@@ -536,7 +536,7 @@ mod tests {
     }
 
     #[test]
-    fn each_data_centre_has_its_copies_or_as_many_as_it_has_members() {
+    fn data_centre_replicas_are_capped_by_its_node_count() {
         let mut nodes = nodes(5);
         nodes[3].dc = "dc2".into();
         nodes[4].dc = "dc2".into();
@@ -558,7 +558,7 @@ mod tests {
 
     /// A ring of many members takes long to compute: a shard's thread must find it in the cache.
     #[test]
-    fn rings_that_another_thread_made_are_taken_as_they_are() {
+    fn precomputed_rings_are_used_unchanged() {
         let mut map = ClusterMap::found(7, 7, 7, nodes(4));
         let topology = Topology::of_map(NodeId(1), &map, [3, 1]).unwrap();
         map.join(nodes(9).remove(8)).unwrap();

@@ -171,7 +171,7 @@ fn seeds() -> Vec<(String, Vec<u8>)> {
 }
 
 #[test]
-fn every_stored_input_is_survived() {
+fn corpus_inputs_do_not_panic() {
     if std::env::var_os("ANNULUS_BLESS").is_some() {
         for (name, bytes) in seeds() {
             std::fs::write(corpus().join(name), bytes).unwrap();
@@ -195,7 +195,7 @@ fn every_stored_input_is_survived() {
 }
 
 #[test]
-fn the_seeds_in_the_corpus_are_the_messages_of_today() {
+fn corpus_seeds_match_the_current_messages() {
     for (name, bytes) in seeds() {
         assert_eq!(std::fs::read(corpus().join(&name)).unwrap(), bytes, "{name} has changed");
     }

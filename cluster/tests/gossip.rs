@@ -25,7 +25,7 @@ fn with_loss(seed: u64, nodes: u32, loss: u64) -> World {
 }
 
 #[test]
-fn in_peace_everybody_is_alive_to_everybody() {
+fn healthy_nodes_see_each_other_as_alive() {
     for nodes in [2, 3, 10] {
         let world = settled(Setting::new(1, nodes));
         assert_eq!(world.pairs_seen_as(Status::Alive), nodes * (nodes - 1));
@@ -37,7 +37,7 @@ fn in_peace_everybody_is_alive_to_everybody() {
 }
 
 #[test]
-fn a_death_is_known_to_all_in_time_whatever_is_lost() {
+fn failure_is_detected_by_all_in_time_despite_packet_loss() {
     for (nodes, loss, seconds) in
         [(3, 0, 6), (3, 50, 12), (10, 10, 6), (10, 50, 8), (10, 200, 20), (100, 10, 9)]
     {
@@ -53,7 +53,7 @@ fn a_death_is_known_to_all_in_time_whatever_is_lost() {
 }
 
 #[test]
-fn half_a_cluster_dies_and_the_rest_knows() {
+fn loss_of_half_the_cluster_is_detected() {
     let mut world = with_loss(4, 60, 10);
     (0..30).for_each(|node| world.kill(node * 2));
     let all_known = |it: &World| (0..30).all(|node| it.seen_as(node * 2, Status::Down) == 30);
@@ -63,7 +63,7 @@ fn half_a_cluster_dies_and_the_rest_knows() {
 }
 
 #[test]
-fn who_starts_again_is_alive_at_once() {
+fn restarted_node_is_alive_immediately() {
     for seed in 1..=5 {
         let mut world = with_loss(seed, 10, 10);
         world.kill(4);
@@ -75,7 +75,7 @@ fn who_starts_again_is_alive_at_once() {
 }
 
 #[test]
-fn no_living_node_is_down_in_an_hour_of_loss() {
+fn hour_of_packet_loss_marks_no_live_node_down() {
     for (seed, nodes) in [(1, 3), (2, 10)] {
         let mut world = with_loss(seed, nodes, 10);
         world.run(3600 * SECOND);
@@ -86,7 +86,7 @@ fn no_living_node_is_down_in_an_hour_of_loss() {
 /// A node that receives nothing from any other soon stops suspecting them: it notices that it receives
 /// nothing. And its suspicion alone takes no node down.
 #[test]
-fn a_node_that_hears_nothing_soon_suspects_nobody() {
+fn node_that_receives_nothing_stops_suspecting_others() {
     for seed in 1..=5 {
         let mut world = with_loss(seed, 10, 0);
         world.cut_inbound(3, true);
@@ -109,7 +109,7 @@ fn a_node_that_hears_nothing_soon_suspects_nobody() {
 }
 
 #[test]
-fn a_node_that_nobody_hears_is_down_and_returns() {
+fn node_that_cannot_send_is_marked_down_and_returns() {
     let mut world = with_loss(1, 10, 0);
     world.cut_outbound(3, true);
     world.wait(30 * SECOND, |it| it.seen_as(3, Status::Down) == 9).expect("as good as dead");
@@ -129,7 +129,7 @@ fn a_slanderer(seed: u64, options: Options) -> World {
 }
 
 #[test]
-fn one_reporter_alone_takes_nobody_down() {
+fn single_reporter_cannot_mark_a_node_down() {
     for seed in 1..=5 {
         let world = a_slanderer(seed, Options::default());
         assert!(world.figures(5).suspicions > 0, "it does suspect: {seed}");
@@ -141,7 +141,7 @@ fn one_reporter_alone_takes_nobody_down() {
 }
 
 #[test]
-fn two_nodes_never_say_down() {
+fn two_node_cluster_never_marks_a_node_down() {
     let mut world = with_loss(1, 2, 0);
     world.kill(1);
     let took = world.wait(60 * SECOND, |it| it.status(1, 0) == Status::Unreachable);
@@ -153,7 +153,7 @@ fn two_nodes_never_say_down() {
 }
 
 #[test]
-fn a_lost_rack_does_not_lose_the_others() {
+fn lost_rack_does_not_affect_the_others() {
     // Racks are 0, 3, 6, 9 | 1, 4, 7 | 2, 5, 8.
     let rack = |node: u32| node % 3;
     let mut world = with_loss(7, 10, 0);
@@ -174,7 +174,7 @@ fn a_lost_rack_does_not_lose_the_others() {
 }
 
 #[test]
-fn a_node_that_stopped_for_a_while_comes_back_and_suspects_nobody() {
+fn paused_node_returns_and_suspects_no_peer() {
     for (seed, seconds) in [(1, 1), (2, 5), (3, 60)] {
         let mut world = with_loss(seed, 6, 10);
         let before = world.figures(2).suspicions;
@@ -188,7 +188,7 @@ fn a_node_that_stopped_for_a_while_comes_back_and_suspects_nobody() {
 }
 
 #[test]
-fn flapping_ways_take_nobody_down() {
+fn flapping_links_mark_no_node_down() {
     let mut world = with_loss(11, 10, 10);
     for round in 0..200u32 {
         let (from, to) = (round % 10, (round * 7 + 3) % 10);
@@ -201,7 +201,7 @@ fn flapping_ways_take_nobody_down() {
 }
 
 #[test]
-fn slow_nodes_take_nobody_else_down() {
+fn slow_nodes_mark_no_other_node_down() {
     let mut world = settled(Setting { loss: 10, slow_percent: 5, ..Setting::new(5, 20) });
     world.run(600 * SECOND);
     // Node 19 is slow. The others are not affected.
@@ -212,7 +212,7 @@ fn slow_nodes_take_nobody_else_down() {
 }
 
 #[test]
-fn what_is_sent_does_not_grow_with_the_cluster() {
+fn traffic_per_node_is_independent_of_cluster_size() {
     let idle = |nodes: u32, seconds: u64| {
         let mut world = settled(Setting::new(1, nodes));
         world.run(seconds * SECOND);
@@ -224,7 +224,7 @@ fn what_is_sent_does_not_grow_with_the_cluster() {
 }
 
 #[test]
-fn a_greater_epoch_is_everywhere_within_seconds() {
+fn new_epoch_reaches_all_nodes_within_seconds() {
     let mut world = with_loss(3, 100, 10);
     let health = NodeHealth { settings_epoch: 9, load: 4, ..NodeHealth::default() };
     world.machine_mut(7).set_health(health);

@@ -233,7 +233,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn behaves_like_a_vector(parts in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..3000), 0..20)) {
+        fn buffer_behaves_like_a_vector(parts in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..3000), 0..20)) {
             let (mut buf, mut twin) = (AlignedBuf::with_capacity(0), Vec::new());
             for part in &parts {
                 buf.extend_from_slice(part);
@@ -249,7 +249,7 @@ mod tests {
     /// Regression test. The property test above found it in one run of twelve, because it rarely
     /// draws an empty first part: a buffer without memory started at address 1.
     #[test]
-    fn a_buffer_without_memory_is_aligned_too() {
+    fn empty_buffer_is_aligned() {
         let mut buf = AlignedBuf::with_capacity(0);
         assert_eq!(buf.as_ptr() as usize % BUFFER_ALIGNMENT, 0);
         buf.extend_from_slice(&[]);
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn a_zeroed_buffer_is_zero_also_when_its_memory_was_used() {
+    fn zeroed_buffer_is_zero_after_memory_reuse() {
         let mut used = AlignedBuf::with_capacity(4096);
         used.extend_from_slice(&[7; 4096]);
         drop(used);

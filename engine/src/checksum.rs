@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_salt_tells_files_and_offsets_apart() {
+    fn salt_distinguishes_files_and_offsets() {
         let sum = salted(1, 4096, b"block");
         assert_ne!(sum, salted(2, 4096, b"block"));
         assert_ne!(sum, salted(1, 8192, b"block"));

@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_way_to_say_that_nothing_more_fits_is_full() {
+    fn out_of_space_errors_all_map_to_full() {
         let is_full = |source| Error::io("write", "x", source).is_full();
         for errno in [libc_errno::ENOSPC, libc_errno::EDQUOT, libc_errno::EFBIG] {
             assert!(is_full(io::Error::from_raw_os_error(errno)), "errno {errno}");

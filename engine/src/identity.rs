@@ -399,14 +399,14 @@ mod tests {
     }
 
     #[test]
-    fn what_was_made_is_opened_also_after_a_power_cut() {
+    fn identity_reopens_after_power_loss() {
         let (executor, disk) = made(1);
         let disk = disk.crash(1);
         assert_eq!(open(&executor, &disk).unwrap(), identity());
     }
 
     #[test]
-    fn a_power_cut_while_it_is_made_leaves_it_whole_or_absent() {
+    fn power_loss_during_creation_leaves_identity_whole_or_absent() {
         for number in 1..20 {
             for seed in 0..10 {
                 let (executor, disk) = world(seed);
@@ -422,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn any_damaged_byte_of_one_copy_is_mended_from_the_other() {
+    fn damaged_identity_copy_is_repaired_from_the_other() {
         let (executor, disk) = made(2);
         let whole = disk.read_file(&path()).unwrap();
         for byte in (0..80).chain(4096..4176) {
@@ -442,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn two_damaged_copies_are_refused_and_never_made_anew() {
+    fn two_damaged_copies_are_refused_and_not_recreated() {
         let (executor, disk) = made(3);
         disk.flip_bit(&path(), 40 * 8);
         disk.flip_bit(&path(), (4096 + 30) * 8);
@@ -455,7 +455,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_that_holds_anything_gets_no_new_identity() {
+    fn nonempty_directory_gets_no_new_identity() {
         for name in ["MANIFEST-0000000001", "log/0000000001.log", "table/0000000001.sst"] {
             let (executor, disk) = world(4);
             disk.write_file(&dir().join(name), b"data");
@@ -465,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn anothers_directory_is_refused_and_the_field_named() {
+    fn foreign_directory_is_refused_and_the_field_is_named() {
         let (executor, disk) = made(5);
         let others: [(&str, Identity); 6] = [
             ("cluster", Identity { cluster: 1, ..identity() }),
@@ -485,7 +485,7 @@ mod tests {
     }
 
     #[test]
-    fn a_power_cut_during_a_replacement_leaves_the_old_or_the_new() {
+    fn power_loss_during_replacement_leaves_old_or_new_identity() {
         let new = Identity { node: OriginId(6), ..identity() };
         for number in 1..16 {
             for seed in 0..10 {
@@ -501,7 +501,7 @@ mod tests {
     }
 
     #[test]
-    fn the_file_has_these_bytes() {
+    fn identity_file_matches_golden_bytes() {
         let (_, disk) = made(6);
         let bytes = disk.read_file(&path()).unwrap();
         assert_eq!(bytes.len(), 8192);

@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_missing_is_named() {
+    fn missing_kernel_operations_are_listed() {
         assert_eq!(missing(|_| true), None);
         assert_eq!(missing(|number| number != 39 && number != 3).unwrap(), "fsync, linkat");
     }

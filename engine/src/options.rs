@@ -294,19 +294,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_defaults_are_valid() {
+    fn defaults_are_valid() {
         Options::default().validate().unwrap();
     }
 
     #[test]
-    fn a_refusal_names_the_option_and_the_range() {
+    fn error_names_the_option_and_its_range() {
         let options = Options { partition_bits: 20, ..Options::default() };
         let error = options.validate().unwrap_err().to_string();
         assert_eq!(error, "invalid partition_bits 20: expected 0 to 19");
     }
 
     #[test]
-    fn what_does_not_fit_together_is_refused() {
+    fn inconsistent_options_are_refused() {
         let changes: [fn(&mut Options); 5] = [
             |options| options.space.reserve = options.space.refuse_below + 1,
             |options| options.compaction.rate_min = options.compaction.rate_max + 1,

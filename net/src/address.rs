@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_address_of_a_server_may_lack_its_port_and_have_blanks_around() {
+    fn server_address_allows_missing_port_and_whitespace() {
         for (text, address) in [
             (" 127.0.0.1:1 ", "127.0.0.1:1"),
             ("db", "db:7301"),
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_keeps_its_port_and_its_brackets() {
+    fn host_keeps_its_port_and_brackets() {
         for (text, host, port) in [
             ("node-a", "node-a", None),
             ("node-a:7301", "node-a", Some(7301)),
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_address_is_told_apart() {
+    fn invalid_addresses_are_detected() {
         for text in ["", ":7301", "a:b", "a:70000", "[a]:1", "[::1", "[::1]7301", "::1]", "a:1:2"] {
             assert_eq!(split(text), None, "{text}");
         }

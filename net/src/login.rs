@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_login_is_read_as_it_was_written_and_hides_its_secret() {
+    fn login_round_trips_and_hides_its_secret() {
         let login = Login {
             name: "shop".into(),
             secret: std::array::from_fn(|at| u8::try_from(at * 13).unwrap()),

@@ -23,13 +23,13 @@ fn lines(driver: &Path) -> (bool, Vec<String>) {
 }
 
 #[test]
-fn the_rust_driver_keeps_the_rules() {
+fn rust_driver_passes_the_conformance_kit() {
     let (is_good, lines) = lines(&example("driver"));
     assert!(is_good && lines.len() >= 9, "{lines:#?}");
 }
 
 #[test]
-fn a_driver_that_only_repeats_the_commands_passes_nothing() {
+fn echoing_driver_fails_every_conformance_check() {
     let (is_good, lines) = lines(Path::new("cat"));
     assert!(!is_good && lines.iter().all(|line| line.starts_with("FAILED")), "{lines:#?}");
 }

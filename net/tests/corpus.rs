@@ -165,7 +165,7 @@ fn seeds() -> Vec<(String, Vec<u8>)> {
 }
 
 #[test]
-fn every_stored_input_is_survived_by_every_target() {
+fn corpus_inputs_panic_in_no_target() {
     if std::env::var_os("ANNULUS_BLESS").is_some() {
         for (name, bytes) in seeds() {
             std::fs::write(corpus().join(name), bytes).unwrap();

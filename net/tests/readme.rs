@@ -347,7 +347,7 @@ fn vectors(frames: &BTreeMap<String, (u64, Vec<u8>)>) -> String {
 }
 
 #[test]
-fn the_vectors_for_programs_are_those_of_the_page() {
+fn vectors_file_matches_the_code() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/vectors.json");
     let mut frames = conversation();
     frames.append(&mut peer_conversation());
@@ -360,7 +360,7 @@ fn the_vectors_for_programs_are_those_of_the_page() {
 }
 
 #[test]
-fn every_hex_dump_is_what_the_code_says() {
+fn hex_dumps_match_the_code() {
     let bless = std::env::var_os("ANNULUS_BLESS").is_some();
     for (path, frames) in [(CLIENT_PAGE, conversation()), (PEER_PAGE, peer_conversation())] {
         let mut page = std::fs::read_to_string(path).unwrap();
@@ -384,7 +384,7 @@ fn every_hex_dump_is_what_the_code_says() {
 }
 
 #[test]
-fn every_status_is_in_the_readme() {
+fn statuses_are_all_documented() {
     let page = std::fs::read_to_string(CLIENT_PAGE).unwrap();
     for status in Status::ALL {
         let row = format!("| {} | `{}` |", status.0, status.name());
@@ -401,7 +401,7 @@ fn every_status_is_in_the_readme() {
 }
 
 #[test]
-fn every_reason_to_refuse_a_peer_is_in_the_readme() {
+fn peer_refusals_are_all_documented() {
     let page = std::fs::read_to_string(PEER_PAGE).unwrap();
     for refusal in PeerRefusal::ALL {
         let row = format!("| {} | `{}` |", refusal.number(), refusal.label());

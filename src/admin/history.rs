@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sample_has_the_requests_of_its_interval_and_an_hour_is_kept() {
+    fn samples_cover_their_interval_and_are_kept_for_an_hour() {
         let (mut history, mut latency) = (History::default(), Latency::default());
         for second in 0..1_000 {
             latency.record_many(50_000, second);

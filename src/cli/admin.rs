@@ -505,7 +505,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stats_have_a_row_a_shard_and_one_for_all() {
+    fn stats_have_a_row_per_shard_and_a_total() {
         let mut shard = ShardSnapshot { shard: 1, ..ShardSnapshot::default() };
         shard.metrics.counters.gets = 5;
         shard.gauges.memtable_bytes = 2 << 20;
@@ -524,7 +524,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_named_by_the_time_has_a_good_name() {
+    fn default_snapshot_name_is_valid() {
         check_snapshot_name(&name_of_now()).unwrap();
     }
 }

@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn the_definition_holds_together() {
+    fn argument_definition_is_consistent() {
         Arguments::command().debug_assert();
     }
 
@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_comes_from_one_place() {
+    fn value_has_exactly_one_source() {
         assert!(parse("annulus put k v").is_ok());
         assert!(parse("annulus put k -").is_ok());
         assert!(parse("annulus put k --file f").is_ok());
@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_levels_and_times_are_read() {
+    fn addresses_levels_and_times_are_parsed() {
         let Ok(Command::Get(get)) =
             parse("annulus get k --addr a:1,b:2 --r quorum --timeout 250ms --ns users")
         else {

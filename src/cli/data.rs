@@ -233,7 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn moments_are_read_as_they_are_written_and_with_offsets() {
+    fn timestamps_round_trip_and_accept_offsets() {
         for millis in [1, 999, 94_694_400_123, 1 << 45] {
             assert_eq!(moment_of(&moment(millis * 1000)), Ok(millis));
         }
@@ -255,13 +255,13 @@ mod tests {
     }
 
     #[test]
-    fn moments_are_written_in_utc() {
+    fn timestamps_are_printed_in_utc() {
         assert_eq!(moment(0), "2024-01-01T00:00:00.000Z");
         assert_eq!(moment(u64::MAX), "9999-12-31T23:59:59.000Z");
     }
 
     #[test]
-    fn a_ttl_of_zero_is_for_ever() {
+    fn zero_ttl_means_no_expiry() {
         assert_eq!(ttl(None), Ttl::Default);
         assert_eq!(ttl(Some("0s".parse().unwrap())), Ttl::Never);
         assert_eq!(ttl(Some("1us".parse().unwrap())), Ttl::Millis(1));
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_shows_what_it_was_worth() {
+    fn read_output_includes_consistency_details() {
         let document = read_json(&Read::default());
         assert_eq!(document["values"], json!([]));
         assert!(document["context"].is_null() && document["as_of"].is_null());
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_have_their_bounds() {
+    fn key_length_is_validated() {
         assert!(key(OsStr::new("")).is_err());
         assert!(key(OsStr::new(&"k".repeat(4097))).is_err());
         assert_eq!(key(OsStr::from_bytes(&[0xff, 1])).unwrap(), &[0xff, 1]);

@@ -558,7 +558,7 @@ mod tests {
 
     /// After a keeper was killed, and another process has its process id.
     #[test]
-    fn a_cluster_whose_keeper_was_killed_gets_another_one() {
+    fn killed_keeper_is_replaced() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let cluster = Cluster { dir: dir.path().to_owned() };
         fs::write(cluster.file(0, "pid"), "1").expect("a file");
@@ -570,7 +570,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_are_dealt_out_to_data_centres() {
+    fn nodes_are_distributed_over_data_centres() {
         let all = |nodes, dcs| -> Vec<String> {
             (1..=nodes).map(|node| data_centre(node, nodes, dcs)).collect()
         };
@@ -580,13 +580,13 @@ mod tests {
     }
 
     #[test]
-    fn neighbours_have_different_cores() {
+    fn adjacent_nodes_use_different_cores() {
         let cores = [1, 2, 3].map(|node| core_of(node, &[4, 7]));
         assert_eq!(cores, ["4", "7", "4"]);
     }
 
     #[test]
-    fn what_the_user_says_is_not_said_again() {
+    fn user_supplied_options_are_not_duplicated() {
         let serve = ["--shards", "2", "--spin=1ms", "--racks"].map(OsString::from);
         assert!(is_given("--shards", &serve) && is_given("--spin", &serve));
         assert!(!is_given("--rack", &serve) && !is_given("--memory", &serve));

@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn a_live_value_keeps_its_moment_or_the_time_it_has_left_and_for_ever_is_said() {
+    fn live_value_exports_expiry_time_ttl_or_no_expiry() {
         let expiry = |expiry_ms, time_left| {
             let record = record(Kind::Put, expiry_ms);
             lines_of(&record, WallMicros(5_000_000), &how(false, time_left)).unwrap()[0].expiry
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_is_none_is_an_error() {
+    fn invalid_record_is_an_error() {
         let bad = Record { value: vec![9; 3], ..record(Kind::Siblings, 0) };
         assert!(lines_of(&bad, WallMicros(1), &how(false, false)).is_err());
     }

@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_configuration_file_has_each_option_and_its_defaults_are_valid() {
+    fn sample_configuration_has_all_options_with_valid_defaults() {
         let text = configuration();
         assert!(Flags::from_toml(&text).unwrap() == Flags::default(), "all of it is commented out");
         let lines: Vec<&str> = text
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn each_command_has_a_page_and_shells_know_them() {
+    fn commands_have_man_pages_and_completions() {
         let dir = tempfile::tempdir().unwrap();
         write(dir.path()).unwrap();
         let read = |name: &str| std::fs::read_to_string(dir.path().join(name)).unwrap();

@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_of_any_bytes_stay_on_their_line() {
+    fn binary_keys_are_printed_on_one_line() {
         assert_eq!(shown(&STANDARD.encode("user:7")), "user:7");
         assert_eq!(shown(&STANDARD.encode("a\n\x1b[31mb")), "a\\n\\u{1b}[31mb");
         assert!(shown(&STANDARD.encode([b'x'; 500])).len() < 70);

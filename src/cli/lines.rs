@@ -225,7 +225,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_exported_imports_to_the_same_bytes(
+        fn export_and_import_round_trip(
             key in prop::collection::vec(any::<u8>(), 1..40),
             is_hashed: bool,
             value in prop::option::of(prop::collection::vec(any::<u8>(), 0..40)),
@@ -243,14 +243,14 @@ mod tests {
         }
 
         #[test]
-        fn no_line_panics(line in prop::collection::vec(any::<u8>(), 0..80)) {
+        fn line_parser_never_panics(line in prop::collection::vec(any::<u8>(), 0..80)) {
             let _ = Line::parse(&line, LineFormat::Json);
             let _ = Line::parse(&line, LineFormat::Tsv);
         }
     }
 
     #[test]
-    fn the_documented_forms_are_read() {
+    fn documented_forms_are_parsed() {
         let line = json(r#"{"key":"k","value":"v","ttl":"12h"}"#).unwrap();
         assert_eq!((line.key, line.value), (b"k".to_vec(), Some(b"v".to_vec())));
         assert_eq!(line.expiry, Expiry::After("12h".parse().unwrap()));
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn parse_errors_name_the_problem() {
         for (line, word) in [
             ("{", "EOF"),
             (r#"{"value":"v"}"#, "no `key`"),
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn tabs_separate_and_escapes_stand_for_what_they_say() {
+    fn tsv_fields_are_split_and_unescaped() {
         let tsv = |line: &[u8]| Line::parse(line, LineFormat::Tsv).map(|line| line.unwrap());
         let line = tsv(b"a\\tb\tline\\nback\\\\slash \xff").unwrap();
         assert_eq!(line.key, b"a\tb");

@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn copies_are_read_once_each() {
+    fn replica_counts_allow_each_data_centre_once() {
         let parts = ["east=3".to_owned(), "west=2".to_owned()];
         assert_eq!(copies(&parts).unwrap()["west"], 2);
         for bad in [vec!["east"], vec!["east=x"], vec!["east=1", "east=2"]] {
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn the_servers_list_can_be_printed() {
+    fn namespace_list_from_the_server_is_printable() {
         let schema = Schema::new(Compression::Lz4);
         let reply = serde_json::json!(schema.iter().next());
         let row: Row = serde_json::from_value(reply).unwrap();

@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn columns_that_matter_least_go_first_and_all_that_fit_stay() {
+    fn narrow_table_drops_least_important_columns_first() {
         let table = Table {
             header: &["ID", "P99", "P99", "STATE"],
             rows: vec![vec!["1".into(), "100us".into(), "200us".into(), "up".into()]],

@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn exit_codes_say_what_may_have_happened() {
+    fn exit_codes_match_the_error_class() {
         let not_started = |status| Error::NotStarted {
             status,
             retry_after: Duration::ZERO,
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_may_have_blanks_between_and_lack_their_port() {
+    fn addresses_allow_whitespace_and_missing_ports() {
         let list = |text: &str| addresses(&text.split(',').map(str::to_owned).collect::<Vec<_>>());
         let found = list("127.0.0.1:1, db ,[::1], [::1]:5,").unwrap();
         assert_eq!(found, ["127.0.0.1:1", "db:7301", "[::1]:7301", "[::1]:5"]);
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_tell_absence_from_bad_input() {
+    fn commands_distinguish_absence_from_invalid_input() {
         let fail = |error| command_failure(&AdminCommand::Stats, error).exit;
         assert_eq!(fail(refused(Status::FAILED, 0)), Exit::Negative);
         assert_eq!(fail(refused(Status::DENIED, 0)), Exit::NotStarted);

@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_has_the_address_and_namespace_of_the_shell_unless_it_says_others() {
+    fn commands_inherit_the_shells_address_and_namespace() {
         let read = |line: &str| {
             let words = line.split(' ');
             let matches = shell().grammar().try_get_matches_from(words).unwrap();
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_prompt_does_itself_is_no_command() {
+    fn shell_builtins_do_not_collide_with_commands() {
         let mut shell = shell();
         assert_eq!(shell.line("use carts"), Some(Exit::Success));
         assert_eq!(shell.ns, "carts");

@@ -42,7 +42,7 @@ mod tests {
     use crate::cli::arguments::Arguments;
 
     #[test]
-    fn tips_name_commands_that_there_are_for_those_that_there_are_not() {
+    fn tips_map_unknown_commands_to_existing_ones() {
         let commands = Arguments::command();
         let is_command = |name: &str| commands.get_subcommands().any(|it| it.get_name() == name);
         for typed in

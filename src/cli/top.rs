@@ -287,7 +287,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rates_and_tails_are_those_between_two_looks() {
+    fn rates_and_tails_cover_the_sampling_interval() {
         let document = |gets: u64, slow: u64| {
             json!({ "counters": { "gets": gets, "puts": 5, "deletes": 1 },
                 "latency_buckets": { "read": [[100.0, gets - slow], [9000.0, slow]], "write": [[200.0, 6]] } })

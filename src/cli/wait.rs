@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn how_far_it_is_says_what_is_known() {
+    fn progress_shows_only_known_values() {
         let mut moves = MovesRow::default();
         assert_eq!(how_far(&moves), None);
         moves.partitions_left = 40;

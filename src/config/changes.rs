@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn each_changeable_option_changes_and_is_shown() {
+    fn runtime_options_can_be_changed_and_shown() {
         let before = resolved(&given());
         for name in CHANGEABLE {
             let value = match *name {
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_read_at_a_start_is_refused_with_what_can_be_changed() {
+    fn startup_option_change_is_refused_with_the_alternatives() {
         let refusal = |name, value| given().set(name, value).unwrap_err();
         assert!(refusal("memory", "1GiB").contains("cannot be changed at run time"));
         assert!(refusal("memry", "1GiB").contains("unknown option `memry`"));

@@ -24,7 +24,7 @@ fn refusal(line: &str) -> String {
 }
 
 #[test]
-fn nothing_given_means_the_documented_defaults() {
+fn empty_configuration_gives_the_documented_defaults() {
     let config = resolve("").unwrap();
     assert_eq!(config.data_dir, PathBuf::from("./annulus-data"));
     assert_eq!(config.listen.to_string(), LISTEN_DEFAULT);
@@ -37,7 +37,7 @@ fn nothing_given_means_the_documented_defaults() {
 }
 
 #[test]
-fn flags_win_over_the_file_and_the_file_over_defaults() {
+fn flags_override_the_file_and_the_file_overrides_defaults() {
     let file = Flags::from_toml(
         "shards = 3\nmemory = \"1GiB\"\njoin = [\"a:1\", \"b:2\"]\ncores = \"0-1\"\nspin = 0",
     )
@@ -52,7 +52,7 @@ fn flags_win_over_the_file_and_the_file_over_defaults() {
 }
 
 #[test]
-fn the_log_tells_what_differs_from_the_defaults_and_nothing_else() {
+fn startup_log_lists_only_non_default_options() {
     let line = "annulus --shards 1 --listen 127.0.0.1:7301 --memory 1GiB --log-level info \
                 --join a:1,b:2 --idle-timeout 0s --log-format json --cores 0,1 --drain-timeout 1500ms";
     let flags = Line::try_parse_from(line.split_whitespace()).unwrap().flags;
@@ -64,7 +64,7 @@ fn the_log_tells_what_differs_from_the_defaults_and_nothing_else() {
 }
 
 #[test]
-fn a_level_that_means_nothing_is_refused_with_those_that_do() {
+fn invalid_log_level_error_lists_the_valid_ones() {
     for line in ["--log-level loud", "--log-level info;debug", "--log-level annulus=loud"] {
         let error = refusal(line);
         assert!(error.contains("log-level") && error.contains("error, warn, info"), "{error}");
@@ -73,7 +73,7 @@ fn a_level_that_means_nothing_is_refused_with_those_that_do() {
 }
 
 #[test]
-fn room_for_others_is_bytes_or_a_part_of_the_disk() {
+fn hint_quota_is_bytes_or_a_share_of_the_disk() {
     for (line, bytes) in
         [("", 1 << 30), ("--hint-size-max 0", 0), ("--hint-size-max 64MiB", 64 << 20)]
     {
@@ -85,7 +85,7 @@ fn room_for_others_is_bytes_or_a_part_of_the_disk() {
 }
 
 #[test]
-fn every_option_is_a_flag_a_variable_and_a_key_of_one_name() {
+fn option_names_match_across_flag_variable_and_file() {
     use clap::CommandFactory;
     let command = Line::command();
     for name in Flags::NAMES {
@@ -102,7 +102,7 @@ fn every_option_is_a_flag_a_variable_and_a_key_of_one_name() {
 }
 
 #[test]
-fn the_file_refuses_names_it_does_not_know_and_says_where() {
+fn unknown_file_key_is_refused_with_its_line() {
     let error = Flags::from_toml("memory = \"1GiB\"\nmemroy = \"2GiB\"\n").unwrap_err();
     assert!(error.contains("memroy") && error.contains("line 2"), "{error}");
     let error = Flags::from_toml("request-timeout = 5").unwrap_err();
@@ -110,7 +110,7 @@ fn the_file_refuses_names_it_does_not_know_and_says_where() {
 }
 
 #[test]
-fn addresses_that_strangers_may_reach_are_guarded_unless_asked_otherwise() {
+fn public_addresses_are_secured_by_default() {
     assert_eq!(
         resolve("--listen 127.0.0.1:9000 --admin-listen [::1]:9001").unwrap().guarded(),
         None
@@ -124,7 +124,7 @@ fn addresses_that_strangers_may_reach_are_guarded_unless_asked_otherwise() {
 }
 
 #[test]
-fn the_engine_accepts_what_was_accepted_here() {
+fn engine_accepts_every_validated_configuration() {
     for line in [
         "",
         "--durability periodic --periodic-window 5ms --memory 100MiB --shards 2",
@@ -142,7 +142,7 @@ fn the_engine_accepts_what_was_accepted_here() {
 }
 
 #[test]
-fn values_out_of_range_are_refused_with_the_range() {
+fn out_of_range_values_are_refused_with_the_range() {
     for (line, expected) in [
         ("--shards 0", "1 to 256"),
         ("--weight 0", "1 to 1000"),
@@ -167,7 +167,7 @@ fn values_out_of_range_are_refused_with_the_range() {
 }
 
 #[test]
-fn a_small_disk_gets_small_files_and_a_refusal_where_they_do_not_fit() {
+fn small_disk_gets_small_files_or_a_refusal() {
     let config = resolve("--memory 1GiB --shards 1").unwrap();
     for disk in [100 << 20, 200 << 20, 1 << 30] {
         let options = config.engine_options(1, disk).unwrap();
@@ -183,7 +183,7 @@ fn a_small_disk_gets_small_files_and_a_refusal_where_they_do_not_fit() {
 }
 
 #[test]
-fn limits_of_the_host_are_told_before_they_are_met() {
+fn host_limits_are_reported_in_advance() {
     let warning = |line: &str| resolve(line).unwrap().memory_warning();
     assert_eq!(warning("--memory 8GiB"), None);
     assert!(warning("--memory 9GiB").is_some_and(|text| text.contains("8GiB")));

@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_reads_and_changes_nothing() {
+    fn inspection_modifies_no_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("f");
         std::fs::write(&path, vec![7; 1000]).unwrap();

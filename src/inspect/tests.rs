@@ -123,7 +123,7 @@ fn flip(path: &Path, at: usize) {
 }
 
 #[test]
-fn a_whole_directory_is_whole() {
+fn intact_directory_passes_inspection() {
     let store = Store::new();
     let (whole, text) = verify(store.dir.path());
     assert!(whole, "{text}");
@@ -154,7 +154,7 @@ fn json_shows_every_record_with_its_version_and_tombstones() {
 }
 
 #[test]
-fn damage_in_any_file_is_found_and_named() {
+fn damage_in_any_file_is_detected_and_reported() {
     let store = Store::new();
     let manifest = store
         .files(SHARD, "")
@@ -193,7 +193,7 @@ fn damage_in_any_file_is_found_and_named() {
 }
 
 #[test]
-fn a_log_tells_its_torn_tail_from_damage() {
+fn torn_log_tail_is_distinguished_from_damage() {
     let store = Store::new();
     // The segment with most batches; recycled segments contain stale batches of earlier use.
     let field = |text: &str, name: &str| -> usize {
@@ -221,7 +221,7 @@ fn a_log_tells_its_torn_tail_from_damage() {
 }
 
 #[test]
-fn missing_and_left_over_tables_are_told_apart() {
+fn missing_and_orphaned_tables_are_distinguished() {
     let store = Store::new();
     let table = store.table();
     fs::copy(&table, table.with_file_name("0000099999.sst")).unwrap();
@@ -233,7 +233,7 @@ fn missing_and_left_over_tables_are_told_apart() {
 }
 
 #[test]
-fn single_files_are_read_by_name_or_by_their_first_bytes() {
+fn single_files_are_identified_by_name_or_magic_bytes() {
     let store = Store::new();
     let (whole, text) = inspect(&store.table(), Options::default());
     assert!(whole && text.contains("put token="), "{text}");
@@ -282,7 +282,7 @@ fn with_registers() -> (Store, PathBuf) {
 }
 
 #[test]
-fn registers_are_shown_with_what_was_promised_and_accepted() {
+fn registers_are_shown_with_promised_and_accepted_state() {
     let (store, path) = with_registers();
     let (whole, text) = verify(store.dir.path());
     assert!(whole && text.contains("REGISTERS"), "{text}");
@@ -310,7 +310,7 @@ fn registers_are_shown_with_what_was_promised_and_accepted() {
 }
 
 #[test]
-fn damaged_registers_are_named_whichever_bit_it_is() {
+fn flipped_bit_in_the_registers_file_is_reported() {
     let (store, path) = with_registers();
     let before = fs::read(&path).unwrap();
     let used = 64 + u32::from_le_bytes(before[12..16].try_into().unwrap()) as usize;

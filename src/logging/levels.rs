@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn levels_and_modules_pass() {
+    fn filter_matches_levels_and_modules() {
         for text in [
             "info",
             "WARN",
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn what_means_nothing_is_refused_with_what_is_allowed() {
+    fn invalid_filter_error_lists_the_allowed_values() {
         for text in
             ["", "loud", "warning", "verbose", "6", "info;debug", "info,", "annulus=loud", "=info"]
         {

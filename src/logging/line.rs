@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_of_text_stays_one_line() {
+    fn text_record_stays_on_one_line() {
         let text = line().render(LogFormat::Text, false, TIME);
         let wanted = "2026-12-21T00:00:00.000000Z  WARN annulus::serve: no \"link\" reason=\"refused\" \
                       path=/a\\n{\"level\":\"ERROR\"}\\u{1b}[2J level=7 left_out=3\n";
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn json_is_one_object_a_line_whatever_is_in_it() {
+    fn json_log_has_one_object_per_line_for_any_content() {
         let text = line().render(LogFormat::Json, true, TIME);
         assert_eq!(text.matches('\n').count(), 1);
         let object: serde_json::Value = serde_json::from_str(&text).unwrap();
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_warning_is_the_same_whatever_its_numbers_are_but_not_about_another_node() {
+    fn warning_identity_ignores_numbers_except_the_node_id() {
         let warn = |node: &str, address: &str, error: &str| {
             let mut line = Line::new(Level::WARN, "annulus", "no link");
             line.fields.push(("node", Value::Plain(node.into())));

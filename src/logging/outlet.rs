@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_full_disk_did_not_take_is_counted_and_told_when_it_takes_again() {
+    fn lines_lost_to_a_full_disk_are_counted_and_reported() {
         let (paper, counts) = (Paper::default(), Arc::<Counts>::default());
         let mut writer = Writer::new(|bytes: &[u8]| paper.write(bytes), notice, &counts);
         let mut say = |line: &str| writer.take(Item::Line(line.to_owned()));
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_pipe_holds_nobody_up_and_loses_nothing_that_was_queued() {
+    fn full_pipe_does_not_block_or_lose_queued_lines() {
         let (mut reader, writer) = io::pipe().unwrap();
         let outlet = Outlet::start("test", &writer, notice, || {}).unwrap();
         drop(writer);
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_is_bounded_and_a_reader_that_has_gone_ends_nothing() {
+    fn queue_is_bounded_and_closed_reader_is_harmless() {
         let (reader, writer) = io::pipe().unwrap();
         let outlet = Outlet::start("test", &writer, notice, || {}).unwrap();
         let count = 2 * WAITING_BYTES_MAX / 1000;

@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_warning_comes_once_a_minute_with_a_count() {
+    fn repeated_warning_is_logged_once_a_minute_with_a_count() {
         let mut repeats = Repeats::new();
         let key = Key { place: 1, about: 7 };
         let shown: Vec<(u64, u64)> = (0..=180)
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_left_out_is_told_though_it_does_not_come_again() {
+    fn suppressed_count_is_logged_without_a_further_repeat() {
         let mut repeats = Repeats::new();
         let key = Key { place: 1, about: 7 };
         let shown = (0..5).filter_map(|second| repeats.admit(key, at(second), &"x"));
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_of_different_warnings_from_one_place_is_bounded() {
+    fn flood_of_distinct_warnings_from_one_site_is_bounded() {
         let mut repeats = Repeats::new();
         let shown = (0..1000)
             .filter(|about| repeats.admit(Key { place: 1, about: *about }, at(0), &"x").is_some())

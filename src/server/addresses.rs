@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_is_where_it_says_or_where_its_name_leads_now() {
+    fn node_address_follows_announcement_or_current_dns() {
         let info = |id, peer: &str| NodeInfo {
             id: NodeId(id),
             peer: peer.to_owned(),

@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_is_given_back_when_it_is_calm_or_too_much() {
+    fn memory_is_trimmed_when_idle_or_over_the_limit() {
         let mut watch = TrimWatch::default();
         let mut at = 0;
         let mut due = |watch: &mut TrimWatch, spent_ms: u64, resident_mib: u64| {

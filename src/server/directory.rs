@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_that_cannot_be_used_says_why() {
+    fn unusable_directory_error_states_the_reason() {
         let dir = tempfile::tempdir().expect("a folder for the test");
         let io =
             |errno| Error::io("open", dir.path().join("LOCK"), io::Error::from_raw_os_error(errno));

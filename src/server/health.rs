@@ -224,7 +224,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_phase_is_what_was_set_and_says_what_it_waits_for() {
+    fn phases_round_trip_and_report_their_wait_reason() {
         let health = ShardHealth::new();
         for phase in Phase::ALL {
             health.set_phase(phase);
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn closing_tells_the_tasks_that_run_and_what_the_log_waits_for() {
+    fn closing_phase_reports_running_tasks_and_log_state() {
         let health = ShardHealth::new();
         let tasks = BackgroundTask::Flush.bit() | BackgroundTask::Watch.bit();
         health.note_closing(Closing { stage: ClosingStage::Tasks, tasks, ..Closing::default() });
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_shard_that_serves_or_drains_is_waited_for() {
+    fn only_serving_or_draining_shards_are_awaited() {
         let health = ShardHealth::new();
         let waited: Vec<Phase> = Phase::ALL
             .into_iter()

@@ -129,7 +129,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
     #[test]
-    fn one_runs_at_a_time_and_knows_the_wish() {
+    fn hook_runs_one_at_a_time_and_gets_the_recommendation() {
         let dir = tempfile::tempdir().unwrap();
         let (program, said, go) =
             (dir.path().join("hook"), dir.path().join("said"), dir.path().join("go"));

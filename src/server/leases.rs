@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn leases_never_apply_to_snapshots_of_operators() {
+    fn leases_never_apply_to_operator_snapshots() {
         let root = tempfile::tempdir().unwrap();
         for (name, has_schema, is_leftover) in [
             ("backup-tail-19b3f0a1c2d", false, true),

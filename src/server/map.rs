@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_alone_has_every_partition_in_runs_by_shard() {
+    fn single_node_map_has_all_partitions_in_runs_by_shard() {
         let facts = ClientFacts { address: "h:1".into(), shard_count: 2 };
         let clients = BTreeMap::from([(NodeId(1), facts)]);
         let cut = Cut { bits: 4, splits: 0 };
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_map_is_whole_when_every_replica_is_named_and_names_members_only() {
+    fn map_is_complete_when_all_replicas_are_known_members() {
         let topology = Topology::new(NodeId(1), 4, vec![info(1), info(2)], [2]).unwrap();
         let facts = |id| (NodeId(id), ClientFacts { address: format!("c:{id}"), shard_count: 2 });
         let map = |known: &[u32]| {

@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_is_as_busy_as_its_scarcest_part() {
+    fn node_load_is_that_of_its_busiest_resource() {
         let scale = Scale {
             hook: None,
             after: LOOK,

@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn each_node_accepts_the_tickets_of_others_until_their_secret_is_revoked() {
+    fn session_tickets_work_across_nodes_until_revocation() {
         assert_eq!(CLIENTS.as_bytes(), tls::ALPN);
         let [one, other, strange] = [of(&[1]), of(&[2, 1]), of(&[3])];
         let ticket = one.clients.ticketer.encrypt(b"a session").unwrap();
@@ -452,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_accept_members_of_their_cluster_and_nobody_else() {
+    fn nodes_accept_only_members_of_their_cluster() {
         let [one, other, newer, strange] = [of(&[1]), of(&[1]), of(&[2, 1]), of(&[3])];
         let links = |from: &Security, to: &Security| reaches(&from.dialling, &to.peers);
         assert!(links(&one, &other));

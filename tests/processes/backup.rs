@@ -35,7 +35,7 @@ fn backup(nodes: &Nodes, target: &Path) -> Value {
 }
 
 #[test]
-fn the_page_leads_to_a_tried_restore() {
+fn backup_page_commands_run() {
     let Some(mut site) = Site::new(&["db1", "db2"]) else { return };
     let mounted = scratch();
     let edit = |line: &str| line.replace("/mnt/backups", text(mounted.path()));
@@ -47,7 +47,7 @@ fn the_page_leads_to_a_tried_restore() {
 }
 
 #[test]
-fn a_cluster_of_another_size_gets_what_was_there_and_nothing_else() {
+fn restore_into_a_different_cluster_size_is_exact() {
     let dir = scratch();
     let (target, nodes) =
         (dir.path().join("target"), Nodes::start_with(&dir.path().join("a"), 3, &DEV, &SERVE));
@@ -126,7 +126,7 @@ fn a_cluster_of_another_size_gets_what_was_there_and_nothing_else() {
 }
 
 #[test]
-fn a_backup_beside_writes_has_all_that_was_acknowledged_before_and_nothing_that_began_after() {
+fn backup_under_load_has_exactly_the_earlier_writes() {
     let dir = scratch();
     let (target, nodes) =
         (dir.path().join("target"), Nodes::start_with(&dir.path().join("a"), 3, &DEV, &SERVE));
@@ -179,7 +179,7 @@ fn a_backup_beside_writes_has_all_that_was_acknowledged_before_and_nothing_that_
 }
 
 #[test]
-fn a_backup_that_is_cut_off_is_not_in_the_list_and_the_next_one_goes_on() {
+fn interrupted_backup_is_unlisted_and_the_next_one_resumes() {
     let dir = scratch();
     let target = dir.path().join("target");
     let node = alone(&dir.path().join("a"), "1");
@@ -206,7 +206,7 @@ fn a_backup_that_is_cut_off_is_not_in_the_list_and_the_next_one_goes_on() {
 }
 
 #[test]
-fn a_target_that_is_full_is_named_and_has_no_half_of_a_backup() {
+fn full_target_is_reported_and_has_no_partial_backup() {
     let dir = scratch();
     let target = dir.path().join("target");
     let node = alone(&dir.path().join("a"), "1");
@@ -240,7 +240,7 @@ fn a_target_that_is_full_is_named_and_has_no_half_of_a_backup() {
 }
 
 #[test]
-fn backups_that_are_too_old_are_removed_with_what_only_they_needed() {
+fn expired_backups_are_removed_with_their_unshared_objects() {
     let dir = scratch();
     let target = dir.path().join("target");
     let node = alone(&dir.path().join("a"), "1");
@@ -259,7 +259,7 @@ fn backups_that_are_too_old_are_removed_with_what_only_they_needed() {
 }
 
 #[test]
-fn damage_in_the_target_is_named_and_a_key_file_is_needed_where_one_was_given() {
+fn target_damage_is_reported_and_encryption_needs_its_key() {
     let dir = scratch();
     let (target, key) = (dir.path().join("target"), dir.path().join("key"));
     std::fs::write(&key, "0123456789abcdef0123456789abcdef\n").unwrap();
@@ -300,7 +300,7 @@ fn damage_in_the_target_is_named_and_a_key_file_is_needed_where_one_was_given() 
 
 /// After a step back a node gives names of tables again that the target has from before.
 #[test]
-fn a_node_that_was_set_back_to_a_snapshot_is_backed_up_as_it_is() {
+fn node_rolled_back_to_a_snapshot_is_backed_up_correctly() {
     let dir = scratch();
     let (target, data) = (dir.path().join("target"), dir.path().join("a"));
     let fill = |node: &Server, value: u8| {
@@ -328,7 +328,7 @@ fn files_of(dir: &Path) -> Vec<std::path::PathBuf> {
 }
 
 #[test]
-fn a_restore_stops_at_the_time_that_it_is_given() {
+fn restore_stops_at_the_given_time() {
     let dir = scratch();
     let target = dir.path().join("target");
     let setup = Setup::new(dir.path().join("a"))
@@ -377,7 +377,7 @@ fn a_restore_stops_at_the_time_that_it_is_given() {
 }
 
 #[test]
-fn nodes_make_backups_by_themselves_and_another_one_goes_on_when_the_first_dies() {
+fn scheduled_backups_fail_over_to_another_node() {
     let dir = scratch();
     let target = dir.path().join("target");
     let serve = [&SERVE[..], &["--backup", text(&target), "--backup-every", "10s"]].concat();

@@ -76,7 +76,7 @@ fn metric(node: &Server, name: &str) -> Option<u64> {
 }
 
 #[test]
-fn locations_with_other_content_and_mistyped_names_are_refused_untouched() {
+fn foreign_and_mistyped_locations_are_refused_untouched() {
     let dir = scratch();
     let node = cluster(dir.path(), "node");
     let (used, data) = (dir.path().join("used"), node.setup().data_dir());
@@ -101,7 +101,7 @@ fn locations_with_other_content_and_mistyped_names_are_refused_untouched() {
 }
 
 #[test]
-fn retention_in_an_adopted_target_deletes_no_foreign_file_and_follows_no_link() {
+fn retention_in_adopted_target_spares_foreign_files_and_links() {
     let dir = scratch();
     let (node, target) = (cluster(dir.path(), "node"), dir.path().join("target"));
     let logs = || {
@@ -131,7 +131,7 @@ fn retention_in_an_adopted_target_deletes_no_foreign_file_and_follows_no_link() 
 }
 
 #[test]
-fn a_replacement_cluster_is_refused_until_the_target_is_transferred() {
+fn new_cluster_is_refused_until_the_target_is_transferred() {
     let dir = scratch();
     let (old, target) = (cluster(dir.path(), "old"), dir.path().join("target"));
     let real = back_up(&old, &target, &[]).expect_code(0).json();
@@ -202,7 +202,7 @@ fn standalone_copy_is_refused_until_the_target_is_transferred() {
 }
 
 #[test]
-fn a_cluster_that_is_rebuilt_with_the_same_id_is_refused_and_deletes_nothing() {
+fn rebuilt_cluster_with_same_id_is_refused_and_deletes_nothing() {
     let dir = scratch();
     let (target, peer) = (dir.path().join("target"), format!("127.0.0.1:{}", free_ports(1, 1)));
     let start =
@@ -226,7 +226,7 @@ fn a_cluster_that_is_rebuilt_with_the_same_id_is_refused_and_deletes_nothing() {
 }
 
 #[test]
-fn a_node_that_has_lost_its_disk_does_not_stand_in_for_a_missing_one() {
+fn node_with_a_lost_disk_does_not_cover_for_a_missing_node() {
     let dir = scratch();
     let (target, port) = (dir.path().join("target"), free_ports(1, 6));
     let address = |index: u16| format!("127.0.0.1:{}", port + index);
@@ -250,7 +250,7 @@ fn a_node_that_has_lost_its_disk_does_not_stand_in_for_a_missing_one() {
 }
 
 #[test]
-fn a_target_that_disappears_is_reported_and_not_created_again() {
+fn vanished_target_is_reported_and_not_recreated() {
     let dir = scratch();
     let (target, unmounted) = (dir.path().join("target"), dir.path().join("unmounted"));
     let node = setup(dir.path(), "a").with("backup", text(&target));
@@ -267,7 +267,7 @@ fn a_target_that_disappears_is_reported_and_not_created_again() {
 }
 
 #[test]
-fn of_two_clusters_that_claim_a_target_at_once_one_wins() {
+fn concurrent_claims_of_a_target_have_one_winner() {
     let dir = scratch();
     let nodes = ["a", "b"].map(|name| cluster(dir.path(), name));
     for round in 0..3 {
@@ -283,7 +283,7 @@ fn of_two_clusters_that_claim_a_target_at_once_one_wins() {
 }
 
 #[test]
-fn the_clock_of_the_commands_host_neither_names_nor_expires_backups() {
+fn client_clock_neither_names_nor_expires_backups() {
     const YEAR_AHEAD: &str = "#include <sys/syscall.h>\n#include <time.h>\n#include <unistd.h>\n\
         int clock_gettime(clockid_t id, struct timespec *t) {\n\
           int result = syscall(SYS_clock_gettime, id, t);\n\
@@ -331,7 +331,7 @@ const DUMMY: [&str; 3] =
     ["AWS_ACCESS_KEY_ID=dummy", "AWS_SECRET_ACCESS_KEY=dummy", "AWS_ALLOW_HTTP=true"];
 
 #[test]
-fn a_node_keeps_serving_with_bad_bucket_settings_and_reports_them() {
+fn node_keeps_serving_and_reports_invalid_bucket_settings() {
     let (dir, bucket) = (scratch(), Bucket::start());
     let endpoint = format!("AWS_ENDPOINT_URL={}", bucket.endpoint());
     // A credentials server whose token cannot be validated beforehand, and is no valid header.
@@ -359,7 +359,7 @@ fn a_node_keeps_serving_with_bad_bucket_settings_and_reports_them() {
 }
 
 #[test]
-fn a_bucket_gets_no_foreign_variables_and_keeps_no_failed_upload() {
+fn bucket_gets_no_foreign_variables_and_keeps_no_failed_upload() {
     let (dir, bucket) = (scratch(), Bucket::start());
     let node = setup(dir.path(), "node").with("memory", "512MiB").with("memtable-size", "32MiB");
     let node = node.with("segment-size", "32MiB").with("table-size", "32MiB").start();

@@ -7,7 +7,7 @@ use crate::support::site::Site;
 const LISTEN: &str = "--listen 0.0.0.0:7301 --peer-listen 0.0.0.0:7302 --admin-listen 0.0.0.0:7303";
 
 #[test]
-fn the_page_leads_out_of_each_trouble() {
+fn troubleshooting_page_commands_run() {
     let Some(mut site) = Site::new(&["db1", "db2", "db3", "db4"]) else { return };
     let mounted = scratch();
     let place = mounted.path().display().to_string();

@@ -25,7 +25,7 @@ fn lines(text: &str) -> Vec<Value> {
 }
 
 #[test]
-fn every_command_has_help_with_an_example_and_bad_usage_is_2() {
+fn commands_have_help_examples_and_bad_usage_exits_2() {
     let commands: &[&[&str]] = &[
         &["serve"],
         &["doctor"],
@@ -60,7 +60,7 @@ fn every_command_has_help_with_an_example_and_bad_usage_is_2() {
 }
 
 #[test]
-fn without_a_server_every_command_says_so_with_3() {
+fn commands_exit_3_without_a_server() {
     let address = format!("127.0.0.1:{}", free_ports(1, 1));
     let commands: &[&[&str]] = &[
         &["put", "k", "v"],
@@ -111,7 +111,7 @@ fn put_get_and_del_print_values_or_nothing() {
 }
 
 #[test]
-fn json_says_what_an_answer_was_worth() {
+fn json_output_includes_consistency_details() {
     let dir = scratch();
     let server = setup(&dir).start();
     let put = server.cli(&["put", "k", "v", "--json"]).expect_code(0).json();
@@ -153,7 +153,7 @@ fn conditions_and_ttl_work_from_the_command_line() {
 }
 
 #[test]
-fn siblings_are_1_and_json_shows_them_and_a_context_replaces_them() {
+fn siblings_exit_1_show_in_json_and_resolve_with_a_context() {
     let dir = scratch();
     let server = setup(&dir).start();
     let _ = server.cli(&["ns", "create", "carts", "--n", "1", "--mode", "siblings"]).expect_code(0);
@@ -174,7 +174,7 @@ fn siblings_are_1_and_json_shows_them_and_a_context_replaces_them() {
 }
 
 #[test]
-fn import_reports_bad_lines_by_number_and_strict_stops_at_the_first() {
+fn import_reports_bad_lines_and_strict_stops_at_the_first() {
     let dir = scratch();
     let server = setup(&dir).start();
     let input = b"{\"key\":\"a\",\"value\":\"1\"}\n\
@@ -208,7 +208,7 @@ fn import_reports_bad_lines_by_number_and_strict_stops_at_the_first() {
 }
 
 #[test]
-fn what_export_prints_import_reads_back() {
+fn export_and_import_round_trip() {
     let (dir, other) = (scratch(), scratch());
     let server = setup(&dir).start();
     let mut input = String::new();
@@ -265,7 +265,7 @@ fn in_shell(script: &str, variables: &[(&str, &str)]) -> (i32, String) {
 }
 
 #[test]
-fn a_copy_keeps_expiry_siblings_deletes_and_every_byte() {
+fn copy_preserves_expiry_siblings_deletes_and_bytes() {
     let dir = scratch();
     let server = setup(&dir).with("value-size-max", "2MiB").start();
     for (from, to, mode) in [("a", "b", "lww"), ("c", "d", "siblings")] {
@@ -326,7 +326,7 @@ fn values_of(keys: &BlockingNamespace, key: &[u8], flags: OperationFlags) -> Vec
 }
 
 #[test]
-fn hashed_keys_survive_export_import_backup_and_restore_in_every_mode() {
+fn hashed_keys_survive_export_import_backup_and_restore() {
     const FLAGS: [OperationFlags; 2] = [OperationFlags::HASHED, OperationFlags(0)];
     let dir = scratch();
     let source = Nodes::start_with(&dir.path().join("source"), 3, &[], &["--partition-bits", "7"]);
@@ -401,7 +401,7 @@ fn hashed_keys_survive_export_import_backup_and_restore_in_every_mode() {
 }
 
 #[test]
-fn the_last_line_of_a_key_wins() {
+fn last_line_of_a_key_wins() {
     let dir = scratch();
     let server = setup(&dir).start();
     let line = |n: u32| format!("{{\"key\":\"k{}\",\"value\":\"{n}\"}}\n", n % 7);
@@ -415,7 +415,7 @@ fn the_last_line_of_a_key_wins() {
 }
 
 #[test]
-fn a_file_that_import_cannot_read_is_refused_before_anything_is_stored() {
+fn unreadable_import_file_is_refused_before_any_write() {
     let dir = scratch();
     let server = setup(&dir).start();
     let file = dir.path().join("users.csv");
@@ -434,7 +434,7 @@ fn a_file_that_import_cannot_read_is_refused_before_anything_is_stored() {
 }
 
 #[test]
-fn a_change_whose_result_cannot_be_printed_does_not_count_as_not_made() {
+fn output_failure_does_not_report_an_applied_change_as_failed() {
     let dir = scratch();
     let server = setup(&dir).start();
     let (address, file) = (server.client.to_string(), dir.path().join("one.jsonl"));
@@ -495,7 +495,7 @@ fn messages_name_the_cause() {
 }
 
 #[test]
-fn operators_documents_have_their_fields() {
+fn operator_json_documents_have_their_fields() {
     let dir = scratch();
     let server = setup(&dir).start();
     let _ = server.cli(&["put", "k", "v"]).expect_code(0);
@@ -528,7 +528,7 @@ fn operators_documents_have_their_fields() {
 }
 
 #[test]
-fn doctor_tells_the_host_as_one_document() {
+fn doctor_reports_the_host_as_one_json_document() {
     let dir = scratch();
     let data = dir.path().join("data");
     let ran = annulus(["doctor", "--json", "--data-dir", data.to_str().unwrap()]);
@@ -584,7 +584,7 @@ fn inspect_shows_a_store_and_finds_a_flipped_bit() {
 }
 
 #[test]
-fn a_snapshot_is_a_directory_that_can_be_served() {
+fn snapshot_directory_can_be_served() {
     let (dir, other) = (scratch(), scratch());
     let server = setup(&dir).start();
     let input: String =
@@ -617,7 +617,7 @@ fn a_snapshot_is_a_directory_that_can_be_served() {
 }
 
 #[test]
-fn configuration_comes_from_flags_then_environment_then_file() {
+fn configuration_precedence_is_flags_environment_file() {
     let dir = scratch();
     let config = dir.path().join("annulus.toml");
     fs::write(&config, "shards = 2\nmemory = \"256MiB\"\nsegment-size = \"1MiB\"\n").unwrap();

@@ -19,7 +19,7 @@ fn start(dir: &tempfile::TempDir, shards: &str, option: &str, value: &str) -> Se
 }
 
 #[test]
-fn a_connection_without_requests_is_closed_after_the_idle_timeout() {
+fn idle_connection_is_closed_after_the_idle_timeout() {
     let dir = scratch();
     let server = start(&dir, "1", "idle-timeout", "1s");
     let greeted = || Raw::greeted(server.client, &Hello::default()).unwrap().0;
@@ -39,7 +39,7 @@ fn a_connection_without_requests_is_closed_after_the_idle_timeout() {
 }
 
 #[test]
-fn connections_max_counts_all_shards_and_who_is_above_it_is_told() {
+fn connection_limit_spans_shards_and_excess_gets_an_error() {
     let dir = scratch();
     let server = start(&dir, "2", "connections-max", "20");
     // However the kernel distributes them over the shards, the node accepts as many as its limit.
@@ -57,7 +57,7 @@ fn connections_max_counts_all_shards_and_who_is_above_it_is_told() {
 }
 
 #[test]
-fn a_reader_that_is_slow_but_steady_is_not_cut_off() {
+fn slow_steady_reader_is_not_disconnected() {
     let dir = scratch();
     let server = start(&dir, "1", "cores", "0");
     let value = vec![7; 1_000_000];
@@ -84,7 +84,7 @@ fn a_reader_that_is_slow_but_steady_is_not_cut_off() {
 }
 
 #[test]
-fn the_last_line_of_a_key_wins_in_an_import() {
+fn last_line_of_a_key_wins_in_an_import() {
     let dir = scratch();
     let server = start(&dir, "2", "memory", "512MiB");
     let line = |key, value| format!("{{\"key\":\"k{key}\",\"value\":\"{value}\"}}\n");

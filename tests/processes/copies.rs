@@ -49,7 +49,7 @@ fn write_everywhere(nodes: &[Server], what: &str) {
 }
 
 #[test]
-fn copies_of_running_members_are_refused_and_the_cluster_does_not_notice() {
+fn copies_of_running_nodes_are_refused_without_disruption() {
     let dir = scratch();
     let nodes = found(dir.path());
     write_everywhere(&nodes, "before");
@@ -98,7 +98,7 @@ fn copies_of_running_members_are_refused_and_the_cluster_does_not_notice() {
 }
 
 #[test]
-fn an_old_copy_does_not_take_the_place_of_its_node_and_a_moved_directory_does() {
+fn old_copy_is_refused_and_moved_directory_is_accepted() {
     let dir = scratch();
     let mut nodes = found(dir.path());
     write_everywhere(&nodes, "before");

@@ -48,7 +48,7 @@ fn get(keys: &BlockingNamespace, level: Level) -> Duration {
 }
 
 #[test]
-fn a_data_centre_serves_as_if_the_other_were_not_far_or_gone() {
+fn data_centre_is_unaffected_by_a_distant_or_lost_one() {
     schedule::run_alone();
     let dir = scratch();
     // Periodic durability is fast on any machine; disk latency is not measured here.
@@ -122,7 +122,7 @@ fn insist<T, E: std::fmt::Debug>(mut act: impl FnMut() -> Result<T, E>) -> T {
 }
 
 #[test]
-fn a_second_data_centre_gets_all_records_while_they_are_written_and_read() {
+fn added_data_centre_receives_all_records_under_load() {
     let dir = scratch();
     let dev = ["--dcs", "2", "--wan-delay", "5ms"];
     let nodes = Nodes::start_with(&dir.path().join("dev"), 6, &dev, &["--partition-bits=7"]);

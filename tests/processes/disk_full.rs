@@ -54,7 +54,7 @@ fn on_a_small_disk(dir: &Path) -> Setup {
 }
 
 #[test]
-fn a_full_disk_refuses_new_data_serves_the_rest_and_recovers_by_itself() {
+fn full_disk_refuses_new_data_serves_the_rest_and_recovers() {
     if !namespaces_are_allowed() {
         skip("this host lets nobody mount a tmpfs of their own");
         return;
@@ -141,7 +141,7 @@ fn a_full_disk_refuses_new_data_serves_the_rest_and_recovers_by_itself() {
 
 /// A program that goes on writing, such as a runaway log, takes the space of the ballast as well.
 #[test]
-fn a_node_starts_and_serves_reads_without_a_free_byte() {
+fn node_starts_and_serves_reads_with_no_free_space() {
     if !namespaces_are_allowed() {
         skip("this host lets nobody mount a tmpfs of their own");
         return;
@@ -186,7 +186,7 @@ fn a_node_starts_and_serves_reads_without_a_free_byte() {
 
 /// The data itself fills the disk, down to the reserve and no further.
 #[test]
-fn data_that_fills_the_disk_stops_above_the_reserve_and_overwrites_leave_room() {
+fn writes_stop_above_the_reserve_and_overwrites_leave_space() {
     if !namespaces_are_allowed() {
         skip("this host lets nobody mount a tmpfs of their own");
         return;

@@ -224,9 +224,9 @@ fn fork_with_open_connections() {
 }
 
 #[test]
-fn a_forked_client_refuses_another_cluster_at_the_same_address() {
+fn forked_client_refuses_another_cluster_at_the_same_address() {
     in_own_process(
-        "a_forked_client_refuses_another_cluster_at_the_same_address",
+        "forked_client_refuses_another_cluster_at_the_same_address",
         fork_after_the_cluster_was_replaced,
     );
 }
@@ -368,7 +368,7 @@ fn if_unchanged_holds_for_absent_and_present_keys() {
 }
 
 #[test]
-fn a_batch_checks_a_delete_of_an_absent_key_in_its_order() {
+fn batch_checks_delete_of_an_absent_key_in_order() {
     let dir = scratch();
     let server = start(&dir, "1");
     for mode in ["linearizable", "lww", "siblings"] {
@@ -392,7 +392,7 @@ fn a_batch_checks_a_delete_of_an_absent_key_in_its_order() {
 }
 
 #[test]
-fn every_operation_follows_a_namespace_that_is_created_again() {
+fn operations_follow_a_recreated_namespace() {
     let dir = scratch();
     let server = start(&dir, "2");
     create(&server, "carts", "lww");
@@ -454,7 +454,7 @@ fn every_operation_follows_a_namespace_that_is_created_again() {
 }
 
 #[test]
-fn a_user_with_few_permissions_follows_a_namespace() {
+fn restricted_user_follows_a_recreated_namespace() {
     let dir = scratch();
     let server = start(&dir, "2");
     let run = |login: &str, arguments: &[&str]| {
@@ -482,7 +482,7 @@ fn a_user_with_few_permissions_follows_a_namespace() {
 }
 
 #[test]
-fn a_full_socket_does_not_block_the_caller_beyond_its_deadline() {
+fn full_socket_does_not_block_the_caller_past_its_deadline() {
     let dir = scratch();
     let server = start(&dir, "1");
     let keys = server.namespace();

@@ -141,7 +141,7 @@ fn gets(nodes: &Nodes, node: u16) -> u64 {
 }
 
 #[test]
-fn a_paused_node_and_a_killed_one_cost_at_most_the_write_that_was_under_way() {
+fn paused_or_killed_node_fails_at_most_the_in_flight_write() {
     schedule::run_alone();
     let dir = scratch();
     let nodes = Nodes::start(&dir.path().join("dev"), 3);

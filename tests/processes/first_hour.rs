@@ -22,7 +22,7 @@ fn start(dir: &tempfile::TempDir) -> Server {
 }
 
 #[test]
-fn a_terminal_says_what_each_command_did() {
+fn commands_confirm_their_effect_on_a_terminal() {
     let dir = scratch();
     let server = start(&dir);
     for (command, shown) in [
@@ -47,7 +47,7 @@ fn a_terminal_says_what_each_command_did() {
 }
 
 #[test]
-fn tables_fit_a_terminal_and_programs_get_all_columns() {
+fn tables_fit_the_terminal_and_pipes_get_all_columns() {
     let dir = scratch();
     let server = start(&dir);
     for command in ["status", "stats", "ring", "ns list", "repair --status"] {
@@ -66,7 +66,7 @@ fn tables_fit_a_terminal_and_programs_get_all_columns() {
 }
 
 #[test]
-fn a_wrong_address_is_told_with_what_to_do() {
+fn wrong_address_error_includes_a_remedy() {
     let dir = scratch();
     let setup = Setup::new(dir.path().join("data")).with("shards", "1");
     // An ephemeral port could be given to another test's server once this one has stopped.
@@ -97,7 +97,7 @@ fn a_wrong_address_is_told_with_what_to_do() {
 }
 
 #[test]
-fn a_start_says_which_directory_it_opens_and_whether_it_is_new() {
+fn startup_reports_the_data_directory_and_whether_it_is_new() {
     let dir = scratch();
     let place = dir.path().join("data");
     let server = start(&dir);
@@ -111,7 +111,7 @@ fn a_start_says_which_directory_it_opens_and_whether_it_is_new() {
 }
 
 #[test]
-fn the_second_of_two_nodes_may_end_and_the_first_says_what_to_do() {
+fn loss_of_one_of_two_nodes_is_reported_with_a_remedy() {
     let dir = scratch();
     let nodes = Nodes::start(&dir.path().join("dev"), 2);
     let _ = nodes.cli(1, &["put", "k", "1"]).expect_code(0);
@@ -138,7 +138,7 @@ fn the_second_of_two_nodes_may_end_and_the_first_says_what_to_do() {
 }
 
 #[test]
-fn words_of_other_stores_are_answered_with_ours() {
+fn commands_of_other_stores_suggest_the_equivalent() {
     let refused = annulus(["set", "a", "b"]).expect_code(2);
     assert_eq!(
         refused.stderr,
@@ -148,7 +148,7 @@ fn words_of_other_stores_are_answered_with_ours() {
 }
 
 #[test]
-fn the_shell_does_what_the_commands_do() {
+fn shell_matches_the_standalone_commands() {
     let dir = scratch();
     let server = start(&dir);
     let lines = b"put k 'two words'\nget k\n# a remark\nns create users\nuse users\nget k\n";
@@ -159,7 +159,7 @@ fn the_shell_does_what_the_commands_do() {
 }
 
 #[test]
-fn a_script_for_the_shell_gets_a_line_for_each_value() {
+fn shell_script_prints_one_line_per_value() {
     let dir = scratch();
     let server = start(&dir);
     let script = b"put a 1\nput b 'two words'\nget a\nget b\nget b --json\nget c\n";

@@ -43,7 +43,7 @@ fn closed_with(mut raw: Raw, reason: &str) {
 }
 
 #[test]
-fn malformed_frames_of_each_kind_are_closed_with_their_reason() {
+fn malformed_frames_close_the_connection_with_a_reason() {
     let dir = scratch();
     let server = setup(&dir).start();
     let ping = |raw: &mut Raw| raw.frames(1, &Outgoing::Ping(b"echo"));
@@ -94,7 +94,7 @@ fn malformed_frames_of_each_kind_are_closed_with_their_reason() {
 }
 
 #[test]
-fn whoever_does_not_greet_as_told_is_told_why_and_closed() {
+fn invalid_handshake_is_closed_with_a_reason() {
     let dir = scratch();
     let server = setup(&dir).start();
     let mut raw = Raw::connect(server.client).unwrap();
@@ -132,7 +132,7 @@ fn whoever_does_not_greet_as_told_is_told_why_and_closed() {
 }
 
 #[test]
-fn bodies_that_break_a_rule_are_refused_and_the_connection_lives_on() {
+fn invalid_bodies_are_refused_and_the_connection_stays_open() {
     let dir = scratch();
     let server = setup(&dir).start();
     let mut raw = greeted(&server);
@@ -178,7 +178,7 @@ fn bodies_that_break_a_rule_are_refused_and_the_connection_lives_on() {
 }
 
 #[test]
-fn a_conversation_split_at_any_byte_has_the_same_answers() {
+fn conversation_split_at_any_byte_gets_the_same_replies() {
     let dir = scratch();
     let server = setup(&dir).start();
     let conversation = |raw: &mut Raw| {
@@ -213,7 +213,7 @@ fn a_conversation_split_at_any_byte_has_the_same_answers() {
 }
 
 #[test]
-fn whoever_is_silent_or_drips_is_dropped_in_five_seconds() {
+fn silent_or_trickling_client_is_dropped_in_five_seconds() {
     schedule::run_alone();
     let dir = scratch();
     let server = setup(&dir).start();
@@ -252,7 +252,7 @@ fn whoever_is_silent_or_drips_is_dropped_in_five_seconds() {
 }
 
 #[test]
-fn whoever_takes_no_answers_is_cut_off_and_memory_stays_flat() {
+fn non_reading_client_is_disconnected_and_memory_stays_flat() {
     schedule::run_alone();
     let dir = scratch();
     let server = setup(&dir).start();
@@ -298,7 +298,7 @@ fn whoever_takes_no_answers_is_cut_off_and_memory_stays_flat() {
 }
 
 #[test]
-fn long_messages_that_lie_are_refused_before_memory_is_spent() {
+fn inconsistent_large_messages_are_refused_before_allocation() {
     let dir = scratch();
     let server = setup(&dir).start();
     let before = server.resident();
@@ -327,7 +327,7 @@ fn long_messages_that_lie_are_refused_before_memory_is_spent() {
 }
 
 #[test]
-fn thousands_of_idle_connections_cost_little_memory_and_no_time() {
+fn idle_connections_cost_little_memory_and_no_cpu() {
     schedule::run_alone();
     let dir = scratch();
     let server = setup(&dir).start();
@@ -363,7 +363,7 @@ fn thousands_of_idle_connections_cost_little_memory_and_no_time() {
 }
 
 #[test]
-fn a_storm_of_connects_and_disconnects_leaks_nothing() {
+fn connection_storm_leaks_nothing() {
     let dir = scratch();
     let server = setup(&dir).start();
     serves(&server);
@@ -404,7 +404,7 @@ fn a_storm_of_connects_and_disconnects_leaks_nothing() {
 }
 
 #[test]
-fn the_admin_address_answers_its_own_name_only_and_changes_nothing() {
+fn admin_port_checks_the_host_header_and_is_read_only() {
     let dir = scratch();
     let server = setup(&dir).start();
     server.namespace().put(b"secret-key", b"secret-value").unwrap();

@@ -176,14 +176,14 @@ fn rounds_of_kills(setup: Setup, rounds: u64) {
 }
 
 #[test]
-fn whatever_was_acknowledged_survives_kills_under_load() {
+fn acknowledged_writes_survive_kills_under_load() {
     let dir = scratch();
     let setup = Setup::new(dir.path().join("data")).with("shards", "2");
     rounds_of_kills(setup, rounds());
 }
 
 #[test]
-fn with_tiny_files_the_kills_meet_rolls_flushes_and_compactions() {
+fn writes_survive_kills_during_rolls_flushes_and_compactions() {
     let dir = scratch();
     let setup = Setup::new(dir.path().join("data"))
         .with("shards", "1")

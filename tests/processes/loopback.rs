@@ -42,7 +42,7 @@ fn value_of(seed: u64, size: usize) -> Vec<u8> {
 }
 
 #[test]
-fn what_was_put_is_got_until_it_is_deleted() {
+fn value_is_readable_until_deleted() {
     let dir = scratch();
     let server = two_shards(&dir).start();
     assert_eq!(server.shards, 2);
@@ -63,7 +63,7 @@ fn what_was_put_is_got_until_it_is_deleted() {
 }
 
 #[test]
-fn conditions_hold_or_nothing_is_written() {
+fn failed_condition_writes_nothing() {
     let dir = scratch();
     let server = two_shards(&dir).start();
     let keys = server.namespace();
@@ -104,7 +104,7 @@ fn conditions_hold_or_nothing_is_written() {
 }
 
 #[test]
-fn an_expired_value_is_not_returned_and_one_that_is_not_is() {
+fn get_returns_only_unexpired_values() {
     let dir = scratch();
     let server = two_shards(&dir).start();
     let keys = server.namespace();
@@ -131,7 +131,7 @@ fn an_expired_value_is_not_returned_and_one_that_is_not_is() {
 }
 
 #[test]
-fn a_batch_answers_each_of_its_operations() {
+fn batch_returns_a_result_for_each_operation() {
     let dir = scratch();
     let server = two_shards(&dir).start();
     let keys = server.namespace();
@@ -166,7 +166,7 @@ fn a_batch_answers_each_of_its_operations() {
 }
 
 #[test]
-fn a_scan_gives_each_key_once_in_token_order_over_both_shards() {
+fn scan_returns_each_key_once_in_token_order_across_shards() {
     let dir = scratch();
     let server = two_shards(&dir).start();
     let client = server.client();
@@ -213,7 +213,7 @@ fn a_scan_gives_each_key_once_in_token_order_over_both_shards() {
 }
 
 #[test]
-fn concurrent_writes_of_a_siblings_namespace_are_all_returned_until_reconciled() {
+fn concurrent_siblings_are_all_returned_until_reconciled() {
     let dir = scratch();
     let server = two_shards(&dir).start();
     let made = server.cli(&["ns", "create", "carts", "--n", "1", "--mode", "siblings"]);
@@ -269,7 +269,7 @@ fn concurrent_writes_of_a_siblings_namespace_are_all_returned_until_reconciled()
 }
 
 #[test]
-fn a_read_has_a_context_unless_its_client_wants_none() {
+fn read_returns_a_context_unless_the_client_declines() {
     let dir = scratch();
     let server = two_shards(&dir).start();
     let made = server.cli(&["ns", "create", "carts", "--n", "1", "--mode", "siblings"]);
@@ -288,7 +288,7 @@ fn a_read_has_a_context_unless_its_client_wants_none() {
 }
 
 #[test]
-fn values_from_nothing_to_a_mebibyte_come_back_and_larger_ones_are_refused() {
+fn values_up_to_1_mib_round_trip_and_larger_are_refused() {
     let dir = scratch();
     let server = two_shards(&dir).start();
     let keys = server.namespace();
@@ -323,7 +323,7 @@ fn values_from_nothing_to_a_mebibyte_come_back_and_larger_ones_are_refused() {
 /// Sixteen times the default, and after a restart that leaves nothing in memory: long values are
 /// complete in log, memtable and tables, whichever shard receives the request.
 #[test]
-fn values_of_the_highest_limit_come_back_from_memory_and_from_disk() {
+fn maximum_size_values_round_trip_from_memory_and_disk() {
     let dir = scratch();
     let limit = 16 << 20;
     let setup = two_shards(&dir)
@@ -358,7 +358,7 @@ fn values_of_the_highest_limit_come_back_from_memory_and_from_disk() {
 }
 
 #[test]
-fn keys_of_any_bytes_from_1_to_4096_of_them_are_kept_apart() {
+fn binary_keys_of_1_to_4096_bytes_stay_distinct() {
     let dir = scratch();
     let server = two_shards(&dir).start();
     let keys = server.namespace();
@@ -382,7 +382,7 @@ fn keys_of_any_bytes_from_1_to_4096_of_them_are_kept_apart() {
 }
 
 #[test]
-fn any_shard_answers_for_any_key_and_a_connection_gets_the_shard_it_asks_for() {
+fn any_shard_serves_any_key_and_clients_can_pick_a_shard() {
     let dir = scratch();
     let server = two_shards(&dir).start();
     let keys: Vec<Vec<u8>> = (0..64u32).map(|n| format!("hop-{n}").into_bytes()).collect();
@@ -421,7 +421,7 @@ fn any_shard_answers_for_any_key_and_a_connection_gets_the_shard_it_asks_for() {
 }
 
 #[test]
-fn periodic_durability_is_named_in_the_answer_and_a_stop_loses_nothing() {
+fn periodic_durability_shows_in_replies_and_stop_loses_nothing() {
     let dir = scratch();
     let setup = two_shards(&dir).with("durability", "periodic").with("periodic-window", "500ms");
     let server = setup.start();
@@ -444,7 +444,7 @@ fn periodic_durability_is_named_in_the_answer_and_a_stop_loses_nothing() {
 }
 
 #[test]
-fn a_stop_under_load_drains_and_keeps_what_it_acknowledged() {
+fn stop_under_load_drains_and_keeps_acknowledged_writes() {
     let dir = scratch();
     let server = two_shards(&dir).start();
     let keys = server.namespace();
@@ -479,7 +479,7 @@ fn a_stop_under_load_drains_and_keeps_what_it_acknowledged() {
 }
 
 #[test]
-fn a_stop_waits_for_no_answer_of_a_shard_that_has_gone() {
+fn stop_does_not_wait_for_an_exited_shard() {
     let dir = scratch();
     // On one core, so that one shard may end while the other has not received the stop request.
     let mut setup = two_shards(&dir).with("cores", "0");
@@ -516,7 +516,7 @@ fn a_stop_waits_for_no_answer_of_a_shard_that_has_gone() {
 }
 
 #[test]
-fn dropped_namespaces_are_gone_and_new_ones_of_the_name_are_empty() {
+fn dropped_namespace_is_gone_and_recreated_one_is_empty() {
     let dir = scratch();
     let server = two_shards(&dir).start();
     let _ = server.cli(&["ns", "create", "users", "--n", "1"]).expect_code(0);
@@ -535,7 +535,7 @@ fn dropped_namespaces_are_gone_and_new_ones_of_the_name_are_empty() {
 }
 
 #[test]
-fn a_trace_names_the_steps_of_both_paths() {
+fn trace_lists_the_steps_of_both_paths() {
     let dir = scratch();
     let server = two_shards(&dir).start();
     let keys = server.namespace();

@@ -116,7 +116,7 @@ fn write_and_read(store: &BlockingNamespace, is_over: &AtomicBool, written: &Ato
 }
 
 #[test]
-fn a_node_joins_by_one_address_and_another_leaves_while_all_is_used() {
+fn nodes_join_and_leave_under_load() {
     let dir = scratch();
     let mut first = found(dir.path(), 3);
     // A replica of one namespace that became one of the other was taken to have the data of both.
@@ -187,7 +187,7 @@ fn a_node_joins_by_one_address_and_another_leaves_while_all_is_used() {
 }
 
 #[test]
-fn nodes_join_a_node_that_was_alone_without_a_restart_of_it() {
+fn nodes_join_a_single_node_without_restarting_it() {
     let dir = scratch();
     let alone =
         Setup::new(dir.path().join("node-1")).with("shards", "2").with("partition-bits", "9");
@@ -221,7 +221,7 @@ fn nodes_join_a_node_that_was_alone_without_a_restart_of_it() {
 }
 
 #[test]
-fn a_node_that_has_data_joins_no_other_cluster() {
+fn node_with_data_cannot_join_another_cluster() {
     let dir = scratch();
     let [one, two] =
         ["one", "two"].map(|name| Setup::new(dir.path().join(name)).with("shards", "2"));
@@ -236,7 +236,7 @@ fn a_node_that_has_data_joins_no_other_cluster() {
 }
 
 #[test]
-fn a_client_that_was_there_before_a_node_joined_soon_asks_it_directly() {
+fn existing_client_soon_routes_directly_to_a_new_node() {
     let dir = scratch();
     let first = found(dir.path(), 2);
     // Each key has one replica, so a request to the wrong node is forwarded.
@@ -273,7 +273,7 @@ fn a_client_that_was_there_before_a_node_joined_soon_asks_it_directly() {
 }
 
 #[test]
-fn a_cluster_is_upgraded_node_by_node_while_it_is_used_and_then_refuses_the_older_version() {
+fn rolling_upgrade_works_and_then_refuses_the_old_version() {
     let dir = scratch();
     let mut nodes = found(dir.path(), 3);
     let (is_over, written) = (AtomicBool::new(false), AtomicU64::new(0));
@@ -321,7 +321,7 @@ fn a_cluster_is_upgraded_node_by_node_while_it_is_used_and_then_refuses_the_olde
 }
 
 #[test]
-fn who_joins_waits_for_a_member_that_is_about_to_start_and_may_be_called_off() {
+fn join_waits_for_a_starting_node_and_can_be_cancelled() {
     let dir = scratch();
     let port = free_ports(1, 2);
     let (peer, client) = (format!("127.0.0.1:{port}"), format!("127.0.0.1:{}", port + 1));

@@ -24,7 +24,7 @@ fn state_of(nodes: &Nodes, id: u32) -> Option<String> {
 }
 
 #[test]
-fn a_drained_node_stops_without_a_failed_request_and_is_not_replaced_until_it_was_back() {
+fn drained_node_fails_no_request_and_is_not_replaced() {
     let dir = scratch();
     let nodes = Nodes::start_with(&dir.path().join("dev"), 4, &[], &SERVE);
     let (stop, done) = (AtomicBool::new(false), AtomicU64::new(0));
@@ -80,7 +80,7 @@ fn a_drained_node_stops_without_a_failed_request_and_is_not_replaced_until_it_wa
 }
 
 #[test]
-fn options_change_while_a_node_runs_and_by_its_file() {
+fn options_change_at_run_time_and_on_reload() {
     let dir = scratch();
     let file = dir.path().join("annulus.toml");
     fs::write(&file, "request-timeout = \"7s\"\nfilter-bits = 12\n").unwrap();
@@ -118,7 +118,7 @@ fn options_change_while_a_node_runs_and_by_its_file() {
 }
 
 #[test]
-fn the_namespace_that_fills_the_disk_and_the_key_that_everybody_reads_are_seen() {
+fn largest_namespace_and_hottest_key_are_reported() {
     let dir = scratch();
     let node = Setup::new(dir.path().join("a")).with("shards", "2").start();
     let _ = node.cli(&["ns", "create", "photos"]).expect_code(0);
@@ -157,7 +157,7 @@ fn the_namespace_that_fills_the_disk_and_the_key_that_everybody_reads_are_seen()
 }
 
 #[test]
-fn systemd_is_told_when_a_node_serves_and_when_it_stops() {
+fn systemd_is_notified_of_readiness_and_shutdown() {
     let dir = scratch();
     let path = dir.path().join("notify");
     let socket = UnixDatagram::bind(&path).unwrap();

@@ -26,7 +26,7 @@ fn number(document: &Value, name: &str) -> f64 {
 }
 
 #[test]
-fn at_twice_its_capacity_a_server_answers_most_of_what_it_can_in_time() {
+fn server_keeps_most_throughput_at_twice_its_capacity() {
     schedule::run_alone();
     let dir = scratch();
     let server = server(&dir);

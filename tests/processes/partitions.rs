@@ -290,7 +290,7 @@ fn print_times(chapters: &[(&str, Instant)], done: &[Done]) {
 }
 
 #[test]
-fn nothing_acknowledged_is_lost_whatever_the_network_does_while_members_change() {
+fn acked_writes_survive_network_faults_and_membership_changes() {
     schedule::run_alone();
     let hosts = match Hosts::new(WITNESS + 1) {
         Ok(hosts) => hosts,

@@ -47,7 +47,7 @@ fn lines_lost(server: &Server) -> u64 {
 
 /// A single node did not sleep while it waited for links to other nodes.
 #[test]
-fn a_node_without_requests_leaves_the_processor_alone() {
+fn idle_node_uses_almost_no_cpu() {
     let dir = scratch();
     let server = Setup::new(dir.path().join("data")).with("shards", "1").start();
     let ticks = || {
@@ -65,7 +65,7 @@ fn a_node_without_requests_leaves_the_processor_alone() {
 }
 
 #[test]
-fn a_node_outlives_the_reader_of_its_log() {
+fn node_outlives_the_reader_of_its_log() {
     let dir = scratch();
     let path = dir.path().join("log");
     let reader = pipe(&path);
@@ -86,7 +86,7 @@ fn a_node_outlives_the_reader_of_its_log() {
 }
 
 #[test]
-fn a_full_pipe_holds_nothing_up_and_a_stop_loses_nothing() {
+fn full_log_pipe_blocks_nothing_and_stop_loses_nothing() {
     let dir = scratch();
     let path = dir.path().join("log");
     let mut reader = pipe(&path);
@@ -125,7 +125,7 @@ fn a_full_pipe_holds_nothing_up_and_a_stop_loses_nothing() {
 }
 
 #[test]
-fn the_log_tells_what_was_started_replayed_and_stopped_also_as_json() {
+fn log_reports_start_replay_and_stop_in_text_and_json() {
     let dir = scratch();
     let server = setup(&dir).start();
     server.namespace().put(b"key", b"value").unwrap();
@@ -149,7 +149,7 @@ fn the_log_tells_what_was_started_replayed_and_stopped_also_as_json() {
 }
 
 #[test]
-fn clients_leave_descriptors_to_files_and_to_the_admin_port() {
+fn clients_leave_descriptors_for_files_and_the_admin_port() {
     let dir = scratch();
     let low = ["sh", "-c", "ulimit -n 128; exec \"$0\" \"$@\""];
     let server = setup(&dir).with("segment-size", "64KiB").under(&low).start();
@@ -171,7 +171,7 @@ fn clients_leave_descriptors_to_files_and_to_the_admin_port() {
 
 /// A node took twice its memory: for reads, and for writes that its clients had sent ahead.
 #[test]
-fn long_values_of_many_clients_stay_within_the_memory() {
+fn large_values_from_many_clients_stay_within_memory() {
     let dir = scratch();
     let setup = Setup::bare(dir.path().join("data")).with("shards", "1");
     let server = setup.with("memory", "512MiB").start();
@@ -190,7 +190,7 @@ fn long_values_of_many_clients_stay_within_the_memory() {
 
 /// As a home directory of mode 0711 is for other users. The start failed where it syncs the parent.
 #[test]
-fn a_data_directory_may_be_in_one_that_cannot_be_read() {
+fn data_directory_may_have_an_unreadable_parent() {
     let dir = scratch();
     let set_mode =
         |mode| fs::set_permissions(dir.path(), fs::Permissions::from_mode(mode)).unwrap();

@@ -52,7 +52,7 @@ fn records(text: &[u8]) -> (BTreeMap<Vec<u8>, Vec<u8>>, usize) {
 }
 
 #[test]
-fn every_package_of_debian_survives_import_kill_and_export_byte_for_byte() {
+fn debian_package_list_survives_import_kill_and_export() {
     schedule::run_alone();
     let dir = scratch();
     let Some(path) = corpus(dir.path()) else {

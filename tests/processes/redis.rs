@@ -106,7 +106,7 @@ fn clients_of_other_nodes_do_not_notice_a_restart() {
 }
 
 #[test]
-fn commands_and_their_replies_come_in_order() {
+fn commands_and_replies_keep_their_order() {
     let dir = scratch();
     let (_server, address) = start(&dir);
     let mut client = Client::new(address);
@@ -153,7 +153,7 @@ fn commands_and_their_replies_come_in_order() {
 }
 
 #[test]
-fn a_transaction_is_not_carried_out_after_a_watched_key_has_changed() {
+fn transaction_aborts_after_a_watched_key_changes() {
     let dir = scratch();
     let (_server, address) = start(&dir);
     let (mut one, mut other) = (Client::new(address), Client::new(address));
@@ -184,7 +184,7 @@ fn a_transaction_is_not_carried_out_after_a_watched_key_has_changed() {
 }
 
 #[test]
-fn all_keys_are_found_once_and_counters_lose_nothing() {
+fn scan_finds_all_keys_once_and_counters_lose_nothing() {
     let dir = scratch();
     let (_server, address) = start(&dir);
     let mut client = Client::new(address);
@@ -232,7 +232,7 @@ impl Client {
 }
 
 #[test]
-fn users_have_their_rights_here_too() {
+fn permissions_apply_on_the_redis_port() {
     let dir = scratch();
     let (server, address) = start(&dir);
     Client::new(address).ask("SET k v", "+OK");
@@ -267,7 +267,7 @@ fn log_in(address: SocketAddr, login: &str) -> Client {
 }
 
 #[test]
-fn every_command_on_data_needs_its_permission() {
+fn data_commands_need_their_permission() {
     let dir = scratch();
     let (server, address) = start(&dir);
     Client::new(address).ask("SET k v|SELECT 1|SET k v", "+OK|+OK|+OK");
@@ -321,7 +321,7 @@ fn audit_log_has_the_changes_and_refusals_of_redis_clients() {
 }
 
 #[test]
-fn a_command_in_a_database_that_cannot_be_created_is_answered() {
+fn command_gets_a_reply_if_its_database_cannot_be_created() {
     let dir = scratch();
     let (server, address) = start(&dir);
     let _ = server.cli(&["ns", "create", "redis-1", "--mode", "siblings"]).expect_code(0);
@@ -341,7 +341,7 @@ fn a_command_in_a_database_that_cannot_be_created_is_answered() {
 }
 
 #[test]
-fn flushing_needs_govern_on_every_database_and_keeps_permissions() {
+fn flush_needs_govern_on_all_databases_and_keeps_permissions() {
     let dir = scratch();
     let (server, address) = start(&dir);
     Client::new(address).ask("SET k v|SELECT 1|SET k v", "+OK|+OK|+OK");
@@ -357,7 +357,7 @@ fn flushing_needs_govern_on_every_database_and_keeps_permissions() {
 }
 
 #[test]
-fn flushdb_keeps_the_mode_before_finalization_and_fails_no_other_client_after_it() {
+fn flushdb_is_safe_before_and_after_finalization() {
     let dir = scratch();
     let (nodes, redis, _) = three(&dir);
     let connect = |index: usize| Client::new(redis[index].parse().unwrap());
@@ -414,7 +414,7 @@ fn three(dir: &tempfile::TempDir) -> ([Server; 3], [String; 3], [String; 3]) {
 }
 
 #[test]
-fn a_cluster_goes_on_without_one_of_its_nodes() {
+fn cluster_keeps_serving_without_one_node() {
     let dir = scratch();
     let (nodes, redis, cluster) = three(&dir);
     let mut clients = [0, 1].map(|index| Client::new(redis[index].parse().unwrap()));
@@ -468,7 +468,7 @@ struct Told {
 }
 
 #[test]
-fn counters_and_locks_of_a_linearizable_database_are_exact_while_a_node_dies() {
+fn linearizable_counters_and_locks_survive_a_node_failure() {
     let dir = scratch();
     let (nodes, redis, _) = three(&dir);
     eventually("the database is made", Duration::from_secs(60), || {
@@ -541,7 +541,7 @@ fn eventually_some<T>(mut run: impl FnMut() -> Option<T>) -> Option<T> {
 
 /// Of commands that never end, the node holds as many bytes as it has memory for, and serves everybody else.
 #[test]
-fn long_commands_of_many_clients_share_the_memory_for_messages() {
+fn large_commands_share_the_message_memory() {
     let dir = scratch();
     let (server, address) = start(&dir);
     let value = "x".repeat(1_000_000);
@@ -579,7 +579,7 @@ fn long_commands_of_many_clients_share_the_memory_for_messages() {
 
 /// An MSET of more keys than are under way at a time was carried out from its end.
 #[test]
-fn of_a_repeated_key_in_one_mset_the_last_value_stays() {
+fn mset_keeps_the_last_value_of_a_repeated_key() {
     let dir = scratch();
     let (_server, address) = start(&dir);
     let mut client = Client::new(address);
@@ -592,7 +592,7 @@ fn of_a_repeated_key_in_one_mset_the_last_value_stays() {
 /// All writes of an MSET were begun at once. Where they were more than the memory of their shard takes, it was refused
 /// with TRYAGAIN however often it was repeated.
 #[test]
-fn an_mset_longer_than_the_memtables_is_slowed_down_and_not_refused() {
+fn mset_larger_than_memtables_is_throttled_not_refused() {
     for durability in ["sync", "periodic"] {
         let dir = scratch();
         let address = format!("127.0.0.1:{}", free_ports(1, 1));
@@ -610,7 +610,7 @@ fn an_mset_longer_than_the_memtables_is_slowed_down_and_not_refused() {
 
 /// As `redis-cli --pipe` sends them. Half of them were refused, because each began without waiting for the others.
 #[test]
-fn long_values_in_a_pipeline_are_slowed_down_and_not_refused() {
+fn large_pipelined_values_are_throttled_not_refused() {
     let dir = scratch();
     let address = format!("127.0.0.1:{}", free_ports(1, 1));
     let setup = Setup::bare(dir.path().join("data")).with("redis-listen", &address);
@@ -627,7 +627,7 @@ fn long_values_in_a_pipeline_are_slowed_down_and_not_refused() {
 
 /// Every reply was made at once: the node took a gigabyte, and then closed the connections.
 #[test]
-fn long_replies_of_many_pipelines_are_held_back_within_the_memory() {
+fn large_pipelined_replies_stay_within_memory() {
     let dir = scratch();
     let (server, address) = start(&dir);
     let mut client = Client::new(address);

@@ -104,7 +104,7 @@ fn inspect_finds_damage(data: &Path, words: &[&str]) {
 }
 
 #[test]
-fn a_second_process_on_the_same_directory_is_refused_and_the_first_goes_on() {
+fn second_process_on_the_same_directory_is_refused() {
     let dir = scratch();
     let server = setup(&dir).start();
     let keys = server.namespace();
@@ -118,7 +118,7 @@ fn a_second_process_on_the_same_directory_is_refused_and_the_first_goes_on() {
 }
 
 #[test]
-fn another_number_of_shards_is_refused_with_the_right_one() {
+fn wrong_shard_count_is_refused_with_the_correct_one() {
     let dir = scratch();
     let _ = setup(&dir).start().kill_nine();
     let ran = setup(&dir).with("shards", "2").refusal();
@@ -128,7 +128,7 @@ fn another_number_of_shards_is_refused_with_the_right_one() {
 }
 
 #[test]
-fn a_directory_of_something_else_is_refused_and_left_alone() {
+fn foreign_directory_is_refused_and_left_untouched() {
     let dir = scratch();
     let data = dir.path().join("data");
     fs::create_dir(&data).unwrap();
@@ -142,7 +142,7 @@ fn a_directory_of_something_else_is_refused_and_left_alone() {
 }
 
 #[test]
-fn bad_configuration_is_bad_usage() {
+fn invalid_configuration_is_a_usage_error() {
     let dir = scratch();
     for (option, value, word) in [
         ("shards", "0", "shards"),
@@ -161,7 +161,7 @@ fn bad_configuration_is_bad_usage() {
 
 /// A list of members is no secret from which certificates could follow.
 #[test]
-fn a_cluster_without_a_secret_does_not_face_strangers() {
+fn cluster_without_a_secret_refuses_public_addresses() {
     let dir = scratch();
     let peer = format!("127.0.0.1:{}", free_ports(1, 1));
     let founded = setup(&dir).with("peer-listen", &peer).with("join", &peer);
@@ -173,7 +173,7 @@ fn a_cluster_without_a_secret_does_not_face_strangers() {
 }
 
 #[test]
-fn one_damaged_copy_of_the_identity_does_no_harm_and_two_are_refused() {
+fn identity_tolerates_one_damaged_copy_but_not_two() {
     let dir = scratch();
     let setup = filled(&dir);
     let path = setup.data_dir().join("shard-000/IDENTITY");
@@ -198,7 +198,7 @@ fn one_damaged_copy_of_the_identity_does_no_harm_and_two_are_refused() {
 }
 
 #[test]
-fn an_identity_of_another_store_is_refused() {
+fn identity_of_another_store_is_refused() {
     let (dir, other) = (scratch(), scratch());
     let setup = settled(&dir);
     let foreign = settled(&other);
@@ -214,7 +214,7 @@ fn an_identity_of_another_store_is_refused() {
 }
 
 #[test]
-fn a_damaged_or_missing_manifest_is_refused_and_never_an_empty_store() {
+fn damaged_or_missing_manifest_is_refused() {
     let dir = scratch();
     let setup = filled(&dir);
     let shard = setup.data_dir().join("shard-000");
@@ -245,7 +245,7 @@ fn a_damaged_or_missing_manifest_is_refused_and_never_an_empty_store() {
 }
 
 #[test]
-fn a_missing_table_is_refused_by_name_and_a_cut_one_is_put_aside() {
+fn missing_table_is_refused_and_truncated_one_quarantined() {
     let dir = scratch();
     let setup = settled(&dir);
     let last_table = || files(&setup.data_dir().join("shard-000/table"), "sst").pop().unwrap();
@@ -279,7 +279,7 @@ fn check_unknown(keys: &BlockingNamespace) {
 }
 
 #[test]
-fn a_damaged_block_is_unknown_not_absent_and_the_rest_is_served() {
+fn damaged_block_is_unknown_and_the_rest_is_served() {
     let dir = scratch();
     let setup = filled(&dir);
     // Records in the log are also in memory after a start: flush everything to tables first.
@@ -312,7 +312,7 @@ fn a_damaged_block_is_unknown_not_absent_and_the_rest_is_served() {
 }
 
 #[test]
-fn a_node_alone_is_scrubbed_on_demand_and_says_what_it_found() {
+fn single_node_scrubs_on_demand_and_reports_the_result() {
     let dir = scratch();
     let setup = settled(&dir);
     let largest = files(&setup.data_dir().join("shard-000/table"), "sst")
@@ -352,7 +352,7 @@ fn killed(dir: &tempfile::TempDir) -> (Setup, PathBuf) {
 }
 
 #[test]
-fn a_damaged_log_is_refused_where_it_would_lose_what_was_acknowledged() {
+fn damaged_log_is_refused_if_acked_writes_would_be_lost() {
     let dir = scratch();
     let (setup, first) = killed(&dir);
     let first = &first;
@@ -369,7 +369,7 @@ fn a_damaged_log_is_refused_where_it_would_lose_what_was_acknowledged() {
 }
 
 #[test]
-fn what_a_damaged_log_still_holds_is_kept_once_the_loss_is_accepted() {
+fn accept_loss_keeps_the_readable_part_of_a_damaged_log() {
     let dir = scratch();
     let (setup, first) = killed(&dir);
     let first = &first;
@@ -411,7 +411,7 @@ fn what_a_damaged_log_still_holds_is_kept_once_the_loss_is_accepted() {
 }
 
 #[test]
-fn namespaces_that_are_gone_are_not_made_anew_over_data() {
+fn missing_namespaces_file_is_not_recreated_over_data() {
     let dir = scratch();
     let setup = filled(&dir);
     let path = setup.data_dir().join("NAMESPACES");

@@ -68,7 +68,7 @@ fn value(nodes: &Nodes, node: u16, key: &str) -> u64 {
 }
 
 #[test]
-fn a_counter_raised_through_all_nodes_counts_every_acknowledged_raise_though_one_is_killed() {
+fn counter_keeps_all_acked_increments_when_a_node_is_killed() {
     let dir = scratch();
     let nodes = Nodes::start(&dir.path().join("dev"), 3);
     let _ = nodes.cli(1, &["ns", "create", "counts", "--mode", "linearizable"]).expect_code(0);
@@ -143,7 +143,7 @@ fn a_counter_raised_through_all_nodes_counts_every_acknowledged_raise_though_one
 }
 
 #[test]
-fn a_periodic_node_serves_registers_alone_and_syncs_them_once_it_is_joined() {
+fn periodic_node_syncs_registers_once_another_node_joins() {
     let (dir, base) = (scratch(), free_ports(2, 1));
     let setup = |node: u16| {
         Setup::new(dir.path().join(format!("node-{node}")))

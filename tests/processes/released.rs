@@ -146,7 +146,7 @@ fn grow(first: Server, known: &BTreeMap<(String, String), Vec<Known>>) {
 }
 
 #[test]
-fn a_single_node_opens_with_every_key_and_becomes_a_cluster_with_them() {
+fn released_single_node_data_opens_and_forms_a_cluster() {
     let dir = scratch();
     unpack(dir.path());
     let (known, alone) = (known("one"), setup(dir.path().join("one")));
@@ -158,7 +158,7 @@ fn a_single_node_opens_with_every_key_and_becomes_a_cluster_with_them() {
 }
 
 #[test]
-fn a_single_node_that_became_a_member_by_the_release_opens_with_every_key() {
+fn released_data_of_a_node_that_became_a_member_opens() {
     let dir = scratch();
     unpack(dir.path());
     let peer = "127.77.0.5:7302";
@@ -167,7 +167,7 @@ fn a_single_node_that_became_a_member_by_the_release_opens_with_every_key() {
 }
 
 #[test]
-fn three_nodes_open_with_every_key() {
+fn released_three_node_data_opens_with_every_key() {
     let dir = scratch();
     unpack(dir.path());
     let peer = |node| format!("127.77.0.{node}:7302");
@@ -240,7 +240,7 @@ fn old_client(program: &Path, server: &Server, name: &str) {
 }
 
 #[test]
-fn a_cluster_of_each_release_is_upgraded_node_by_node_under_writes_and_can_go_back() {
+fn released_clusters_upgrade_under_writes_and_can_roll_back() {
     if release(1).is_none() {
         return;
     }
@@ -342,7 +342,7 @@ fn upgrade_from(old: &Path) {
 /// After losing a part of its log, a single node of that release numbered its writes like those of
 /// a cluster member. So nothing shows that their values have no header.
 #[test]
-fn registers_of_a_single_node_that_lost_a_part_of_its_log_are_read_whole() {
+fn single_node_registers_are_intact_after_partial_log_loss() {
     let Some(old) = release(1) else { return };
     let dir = scratch();
     let alone = setup(dir.path().join("one")).with("shards", "1").running(Some(&old));
@@ -400,7 +400,7 @@ fn names_in(document: &Value, at: &str, names: &mut BTreeSet<String>) {
 }
 
 #[test]
-fn every_option_field_and_metric_of_the_release_is_still_there() {
+fn released_options_fields_and_metrics_still_exist() {
     let dir = scratch();
     let server = Setup::new(dir.path().join("data")).with("shards", "1").start();
     drop(server.cli(&["ns", "create", "n"]).expect_code(0));

@@ -241,7 +241,7 @@ fn restore_refuses_a_time_in_a_gap_and_names_one_that_works() {
 }
 
 #[test]
-fn restore_that_was_interrupted_is_finished_by_running_it_again() {
+fn interrupted_restore_completes_when_run_again() {
     const KEYS: usize = 20_000;
     let dir = scratch();
     let (node, target) = (setup(dir.path(), "a").start(), dir.path().join("target"));
@@ -293,7 +293,7 @@ fn restore_that_was_interrupted_is_finished_by_running_it_again() {
 }
 
 #[test]
-fn restore_that_is_disturbed_fails_and_leaves_its_marker() {
+fn disturbed_restore_fails_and_leaves_its_marker() {
     let dir = scratch();
     let (node, target) = (setup(dir.path(), "a").start(), dir.path().join("target"));
     run(&node, "ns create stock --mode linearizable");
@@ -325,7 +325,7 @@ fn restore_that_is_disturbed_fails_and_leaves_its_marker() {
 }
 
 #[test]
-fn idle_archive_stores_one_document_and_is_released_by_a_signal() {
+fn idle_archive_stores_one_document_and_stops_on_a_signal() {
     let dir = scratch();
     let (node, target) = (setup(dir.path(), "a").start(), dir.path().join("target"));
     let mut archiver = Background::archiver(binary(), &node, &target);
@@ -358,7 +358,7 @@ fn slow_backup(dir: &Path, node: &Server, rate: &str) -> (Background, PathBuf) {
 }
 
 #[test]
-fn backup_that_is_interrupted_releases_its_snapshot_and_its_lock() {
+fn interrupted_backup_releases_its_snapshot_and_lock() {
     let dir = scratch();
     let node = setup(dir.path(), "a").start();
     let (mut backup, target) = slow_backup(dir.path(), &node, "10kB");
@@ -370,7 +370,7 @@ fn backup_that_is_interrupted_releases_its_snapshot_and_its_lock() {
 }
 
 #[test]
-fn backup_that_has_crashed_loses_its_lease_and_snapshots_of_operators_stay() {
+fn crashed_backup_loses_its_lease_and_operator_snapshots_stay() {
     let dir = scratch();
     let node = setup(dir.path(), "a").start();
     run(&node, "snapshot create backup-monday");

@@ -13,7 +13,7 @@ const SCALED: Duration = Duration::from_secs(240);
 const KEYS: u32 = 100;
 
 #[test]
-fn three_nodes_become_four_under_load_and_three_again_without() {
+fn cluster_scales_up_under_load_and_back_down_when_idle() {
     let dir = scratch();
     let how = [
         "--partition-bits=8",

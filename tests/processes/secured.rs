@@ -37,7 +37,7 @@ impl Founded for Site {
 }
 
 #[test]
-fn the_page_secures_three_hosts() {
+fn security_page_commands_run() {
     let Some(mut site) = Site::new(&NAMES) else { return };
     let typed = site.follow("docs/operating/security.md", str::to_owned, |line, printed| {
         assert!(!line.ends_with("get 7") || printed == "apples", "{printed}");
@@ -62,7 +62,7 @@ fn the_page_secures_three_hosts() {
 }
 
 #[test]
-fn who_is_not_invited_is_no_node() {
+fn node_without_a_valid_invitation_cannot_join() {
     let Some(mut site) = Site::new(&NAMES) else { return };
     site.found_two();
     site.succeed(0, "annulus put k v");
@@ -87,7 +87,7 @@ fn who_is_not_invited_is_no_node() {
 }
 
 #[test]
-fn a_secret_is_replaced_while_a_node_is_away() {
+fn cluster_secret_rotates_while_a_node_is_down() {
     let Some(mut site) = Site::new(&NAMES) else { return };
     site.found_two();
     site.succeed(0, "annulus invite > invitation");

@@ -83,7 +83,7 @@ fn write(
 }
 
 #[test]
-fn partitions_are_split_under_load_and_nothing_is_lost() {
+fn partitions_split_under_load_without_data_loss() {
     let dir = scratch();
     let base = free_ports(3, 1);
     let all: Vec<String> = (0..3).map(|index| format!("127.0.0.1:{}", base + index)).collect();

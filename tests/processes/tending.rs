@@ -35,7 +35,7 @@ fn are_up(server: &Server, members: usize) -> bool {
 }
 
 #[test]
-fn members_follow_move_and_replace_one_another() {
+fn nodes_change_address_and_weight_and_are_replaced() {
     let dir = scratch();
     let base = free_ports(4, 1);
     let all: Vec<String> = (0..4).map(|index| format!("127.0.0.1:{}", base + index)).collect();
@@ -88,7 +88,7 @@ fn members_follow_move_and_replace_one_another() {
 
 /// The initial nodes get one list, which contains no racks; each node knows only its own rack.
 #[test]
-fn founders_are_placed_where_each_was_told_that_it_is() {
+fn initial_nodes_use_their_configured_locations() {
     let dir = scratch();
     let base = free_ports(4, 1);
     let all: Vec<String> = (0..4).map(|index| format!("127.0.0.1:{}", base + index)).collect();
@@ -122,7 +122,7 @@ fn founders_are_placed_where_each_was_told_that_it_is() {
 /// Until the initial nodes have connected, nothing can be agreed on, not even a new address of one
 /// of them.
 #[test]
-fn a_founder_that_moves_before_it_was_heard_is_found() {
+fn initial_node_that_moves_before_first_contact_is_found() {
     let dir = scratch();
     let base = free_ports(4, 1);
     let all: Vec<String> = (0..3).map(|index| format!("127.0.0.1:{}", base + index)).collect();

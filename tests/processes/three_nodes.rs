@@ -31,7 +31,7 @@ fn line(key: &str, value: &str) -> String {
 }
 
 #[test]
-fn a_node_that_was_stopped_comes_back_and_catches_up() {
+fn stopped_node_returns_and_catches_up() {
     let dir = scratch();
     let nodes = Nodes::start(&dir.path().join("dev"), 3);
     for key in ["stays", "goes", "changes"] {
@@ -79,7 +79,7 @@ fn a_node_that_was_stopped_comes_back_and_catches_up() {
 
 /// On Linux 6.18 a peer's message woke a sleeping shard only at its next timer: 3 to 9 ms a read.
 #[test]
-fn a_read_over_two_replicas_waits_for_no_timer() {
+fn read_from_two_replicas_waits_for_no_timer() {
     schedule::run_alone();
     let dir = scratch();
     let nodes = Nodes::start(&dir.path().join("dev"), 3);
@@ -179,7 +179,7 @@ fn check(nodes: &Nodes, loads: &[(u64, Load)]) {
 }
 
 #[test]
-fn what_a_quorum_acknowledged_outlives_kills_and_pauses_of_a_node() {
+fn quorum_writes_survive_node_kills_and_pauses() {
     schedule::run_alone();
     let dir = scratch();
     let nodes = Nodes::start(&dir.path().join("dev"), 3);
@@ -267,7 +267,7 @@ fn refusals(server: &Server, reason: &str) -> u64 {
 }
 
 #[test]
-fn a_stranger_at_the_peers_port_is_refused_and_counted() {
+fn unknown_client_on_the_peer_port_is_refused_and_counted() {
     let dir = scratch();
     let base = free_ports(3, 1);
     let server = member(&dir, "one", base, &[base, base + 1, base + 2]).start();
@@ -325,7 +325,7 @@ fn a_stranger_at_the_peers_port_is_refused_and_counted() {
 }
 
 #[test]
-fn nodes_that_do_not_belong_together_say_so_and_stay_apart() {
+fn mismatched_nodes_report_it_and_stay_separate() {
     let dir = scratch();
     let base = free_ports(3, 1);
     let both = [base, base + 1];

@@ -84,7 +84,7 @@ fn one_port_serves_clients_with_and_without_tls() {
 }
 
 #[test]
-fn a_server_without_a_certificate_and_a_wrong_name_are_told_from_each_other() {
+fn missing_certificate_and_wrong_name_give_distinct_errors() {
     let dir = scratch();
     let ours = Authority::new(dir.path(), "ours");
     // A list of members has no secret from which certificates could follow.
@@ -101,7 +101,7 @@ fn a_server_without_a_certificate_and_a_wrong_name_are_told_from_each_other() {
 
 /// What `openssl req -x509` makes when nothing else is said.
 #[test]
-fn a_certificate_of_an_authority_is_refused_with_the_remedy() {
+fn ca_certificate_is_refused_with_a_remedy() {
     let dir = scratch();
     let mut parameters = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
     parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -115,7 +115,7 @@ fn a_certificate_of_an_authority_is_refused_with_the_remedy() {
 }
 
 #[test]
-fn a_node_does_not_start_with_half_a_pair() {
+fn node_needs_both_certificate_and_key_to_start() {
     let dir = scratch();
     let ours = Authority::new(dir.path(), "ours");
     let pair = Pair::new(dir.path(), ours.issue("127.0.0.1"));
@@ -131,7 +131,7 @@ fn a_node_does_not_start_with_half_a_pair() {
     );
 }
 
-/// Prolongs the exit of the process that [`a_program_ends_well_while_its_client_connects_in_the_background`] starts.
+/// Prolongs the exit of the process that [`program_exits_cleanly_during_a_background_connect`] starts.
 /// Destructors with a number run after those of the crypto library.
 #[used]
 #[unsafe(link_section = ".fini_array.00200")]
@@ -147,7 +147,7 @@ static LINGER: extern "C" fn() = {
 
 /// `annulus get` printed its value and then died of SIGABRT, when a handshake with another node began during its exit.
 #[test]
-fn a_program_ends_well_while_its_client_connects_in_the_background() {
+fn program_exits_cleanly_during_a_background_connect() {
     if let Some(given) = child::argument() {
         let (address, authority) = given.split_once(' ').unwrap();
         // While its queue is full a listener drops each SYN; the next one comes a second later.
@@ -168,13 +168,13 @@ fn a_program_ends_well_while_its_client_connects_in_the_background() {
     let ours = Authority::new(dir.path(), "ours");
     let pair = Pair::new(dir.path(), ours.issue("127.0.0.1"));
     let server = pair.serving(Setup::new(dir.path().join("data")).with("shards", "1")).start();
-    let test = "tls::a_program_ends_well_while_its_client_connects_in_the_background";
+    let test = "tls::program_exits_cleanly_during_a_background_connect";
     child::run(test, &format!("{} {}", server.client, ours.file()));
 }
 
 /// The driver connects to all nodes by TLS, and goes on when one of them ends.
 #[test]
-fn a_cluster_is_used_by_tls() {
+fn cluster_works_over_tls() {
     let dir = scratch();
     let ours = Authority::new(dir.path(), "ours");
     let pair = Pair::new(dir.path(), ours.issue("127.0.0.1"));
@@ -208,7 +208,7 @@ fn a_cluster_is_used_by_tls() {
 }
 
 #[test]
-fn a_new_certificate_is_used_when_its_key_is_there_too() {
+fn new_certificate_is_loaded_once_its_key_is_present() {
     let dir = scratch();
     let (old, new) = (Authority::new(dir.path(), "old"), Authority::new(dir.path(), "new"));
     let pair = Pair::new(dir.path(), old.issue("127.0.0.1"));

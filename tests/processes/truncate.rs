@@ -37,7 +37,7 @@ fn options(address: impl ToString) -> ClientOptions {
 }
 
 #[test]
-fn every_earlier_id_reaches_the_current_records_also_after_a_restart() {
+fn earlier_ids_reach_current_records_also_after_a_restart() {
     let dir = scratch();
     let server = Setup::new(dir.path().join("data")).with("shards", "2").start();
     let (client, store) = (server.client(), server.namespace());
@@ -75,7 +75,7 @@ fn every_earlier_id_reaches_the_current_records_also_after_a_restart() {
 }
 
 #[test]
-fn a_context_or_version_from_before_a_truncation_replaces_no_newer_value() {
+fn pre_truncation_context_or_version_replaces_no_new_value() {
     let dir = scratch();
     let server = Setup::new(dir.path().join("data")).start();
     let _ = server.cli(&["ns", "create", "carts", "--mode", "siblings"]).expect_code(0);
@@ -136,7 +136,7 @@ fn truncation_needs_govern_and_keeps_all_permissions() {
 }
 
 #[test]
-fn writers_on_three_nodes_see_no_error_no_old_value_and_lose_no_later_write() {
+fn truncation_under_load_causes_no_error_or_lost_write() {
     let dir = scratch();
     let nodes = Nodes::start_with(dir.path(), 3, &[], &["--partition-bits=8", "--shards=2"]);
     let _ = nodes.cli(1, &["status", "--wait"]).expect_code(0);

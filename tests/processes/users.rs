@@ -40,7 +40,7 @@ fn start(dir: &Path) -> Server {
 }
 
 #[test]
-fn each_user_does_what_was_written_and_nobody_else_does_anything() {
+fn users_are_limited_to_their_permissions() {
     let dir = scratch();
     let (home, server) = (dir.path().join("home"), start(dir.path()));
     let run = |login: &str, arguments: &[&str]| run(&home, login, &server, arguments);
@@ -107,7 +107,7 @@ fn each_user_does_what_was_written_and_nobody_else_does_anything() {
 
 /// By the driver, with a certificate that nobody has signed but its owner.
 #[test]
-fn a_certificate_stands_for_a_user_and_the_audit_log_has_all_that_happened() {
+fn certificate_authenticates_a_user_and_actions_are_audited() {
     let dir = scratch();
     let (home, log) = (dir.path().join("home"), dir.path().join("audit"));
     let setup = Setup::new(dir.path().join("data")).with("shards", "2");
@@ -158,7 +158,7 @@ fn a_certificate_stands_for_a_user_and_the_audit_log_has_all_that_happened() {
 }
 
 #[test]
-fn whoever_can_read_the_data_directory_is_never_locked_out() {
+fn data_directory_access_always_allows_operator_login() {
     let dir = scratch();
     let (home, server) = (dir.path().join("home"), start(dir.path()));
     let lost = with_first_user(&home, &server);
@@ -181,7 +181,7 @@ fn whoever_can_read_the_data_directory_is_never_locked_out() {
 }
 
 #[test]
-fn a_secret_is_replaced_while_programs_use_the_old_one() {
+fn secret_rotates_while_clients_use_the_old_one() {
     let dir = scratch();
     let (home, server) = (dir.path().join("home"), start(dir.path()));
     let ann = with_first_user(&home, &server);
@@ -204,7 +204,7 @@ fn a_secret_is_replaced_while_programs_use_the_old_one() {
 }
 
 #[test]
-fn users_are_known_to_all_nodes_and_a_new_node_needs_the_right_to_join() {
+fn users_replicate_to_all_nodes_and_joining_needs_permission() {
     let dir = scratch();
     let base = free_ports(3, 1);
     let all = [0, 1, 2].map(|index| format!("127.0.0.1:{}", base + index));
@@ -253,7 +253,7 @@ fn expect(code: i32, login: &str, server: &Server, line: &str) -> (String, Strin
 }
 
 #[test]
-fn grant_and_revoke_apply_to_open_connections_of_both_protocols_on_another_node() {
+fn grant_and_revoke_apply_to_open_connections_on_other_nodes() {
     let dir = scratch();
     let base = free_ports(3, 1);
     let [redis_address, peers @ ..] = [0, 1, 2].map(|index| format!("127.0.0.1:{}", base + index));
@@ -332,7 +332,7 @@ fn key_file(dir: &Path) -> String {
 }
 
 #[test]
-fn restored_users_keep_their_secrets_and_existing_users_are_not_changed() {
+fn restore_keeps_user_secrets_and_existing_users() {
     let dir = scratch();
     let (old, ann, first_shop) = with_shop(&Setup::new(dir.path().join("old")));
     let (shop, _) = expect(0, &ann, &old, "user rotate shop");
@@ -380,7 +380,7 @@ fn restored_users_keep_their_secrets_and_existing_users_are_not_changed() {
 }
 
 #[test]
-fn users_of_a_scheduled_backup_follow_renamed_namespaces_in_a_second_step() {
+fn separately_restored_users_follow_renamed_namespaces() {
     let dir = scratch();
     let (key, target) = (key_file(dir.path()), dir.path().join("target"));
     let (old, ann, shop) = with_shop(&Setup::new(dir.path().join("old")));

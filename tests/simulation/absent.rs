@@ -50,7 +50,7 @@ fn is_settled_with(cluster: &SimCluster, members: &[u32]) -> bool {
 }
 
 #[test]
-fn who_is_down_for_long_is_made_up_for_and_nothing_is_lost() {
+fn node_down_for_long_is_replaced_without_data_loss() {
     for seed in 1..=2 {
         let mut cluster = started(seed, 5);
         cluster.crash(2);
@@ -74,7 +74,7 @@ fn who_is_down_for_long_is_made_up_for_and_nothing_is_lost() {
 /// A node is stopped after an operator announced a planned downtime. The coordinator restarts in
 /// the meantime and learns of the announcement from the other nodes.
 #[test]
-fn a_planned_stop_is_not_taken_for_a_death() {
+fn planned_stop_is_not_treated_as_a_failure() {
     let mut cluster = started(4, 5);
     let drain = serde_json::json!(Drain { node: 3, for_ms: 120_000 }).to_string();
     cluster.change_members(DRAIN, drain);
@@ -94,7 +94,7 @@ fn a_planned_stop_is_not_taken_for_a_death() {
 }
 
 #[test]
-fn the_sides_of_a_partition_do_not_give_up_each_other() {
+fn partitioned_sides_do_not_remove_each_other() {
     for (seed, nodes, side) in [(2, 5, [2, 4]), (3, 4, [0, 2])] {
         let mut cluster = started(seed, nodes);
         let count = cluster.node_count();

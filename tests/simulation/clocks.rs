@@ -12,7 +12,7 @@ const MS: u64 = 1_000_000;
 const HOUR: i64 = 3_600_000_000;
 
 #[test]
-fn promises_hold_whatever_clocks_show() {
+fn guarantees_hold_with_arbitrary_clocks() {
     let run = |seed| ClusterScenario::draw_with_clocks(seed).run();
     // The last ones: a node that reached no other since its start took a new step for the right time; a kill
     // and a clock behind left a node's writes below an `as_of` that it had given.
@@ -24,7 +24,7 @@ fn promises_hold_whatever_clocks_show() {
 
 /// Without clock checks, nodes stamp writes with the host's clock, and scenarios fail.
 #[test]
-fn clocks_that_nobody_judges_are_missed() {
+fn scenarios_fail_without_clock_checks() {
     let is_missed = |seed: u64| {
         let mut scenario = ClusterScenario::draw_with_clocks(seed);
         scenario.options.judges_clocks = false;
@@ -87,7 +87,7 @@ fn assert_sound(cluster: &SimCluster) {
 }
 
 #[test]
-fn a_node_whose_clock_is_off_refuses_writes_until_it_is_right_and_serves_reads() {
+fn skewed_node_serves_reads_and_refuses_writes_until_fixed() {
     for (seed, hours) in [(1, 8), (2, -8), (3, 24), (4, -24)] {
         let mut cluster = cluster(seed, |_| {});
         start(&mut cluster);
@@ -108,7 +108,7 @@ fn a_node_whose_clock_is_off_refuses_writes_until_it_is_right_and_serves_reads()
 }
 
 #[test]
-fn a_step_that_ends_soon_costs_nothing() {
+fn brief_clock_step_fails_no_request() {
     for (seed, micros) in [(5, 8 * HOUR), (6, -8 * HOUR), (7, 24 * HOUR), (8, 2_000_000)] {
         let mut cluster = cluster(seed, |_| {});
         start(&mut cluster);
@@ -144,7 +144,7 @@ fn failed_after_all_were_ahead(follows_stamps: bool) -> u64 {
 }
 
 #[test]
-fn versions_that_run_ahead_of_right_clocks_are_followed() {
+fn nodes_follow_versions_ahead_of_correct_clocks() {
     assert_eq!(failed_after_all_were_ahead(true), 0);
     assert!(failed_after_all_were_ahead(false) > 50);
 }

@@ -18,14 +18,14 @@ fn tell(seeds: Range<u64>, draw: fn(u64) -> ClusterScenario) -> Vec<Told> {
 }
 
 #[test]
-fn promises_hold_whatever_befalls_the_nodes() {
+fn guarantees_hold_under_node_faults() {
     let told = tell(0..60, ClusterScenario::draw);
     let answered: u64 = told.iter().map(|it| it.answered).sum();
     assert!(answered > 5_000, "{answered}");
 }
 
 #[test]
-fn the_same_seed_gives_the_same_scenario() {
+fn same_seed_gives_the_same_scenario() {
     for seed in [3, 8] {
         let scenario = ClusterScenario::draw(seed);
         assert_eq!(scenario.run(), scenario.run());
@@ -33,7 +33,7 @@ fn the_same_seed_gives_the_same_scenario() {
 }
 
 #[test]
-fn namespaces_are_changed_by_all_nodes_at_once_and_never_fork() {
+fn concurrent_namespace_changes_never_fork() {
     let told = tell(0..20, ClusterScenario::draw_with_operators);
     let changes: u64 = told.iter().map(|it| it.changes).sum();
     assert!(changes > 100, "{changes}");
@@ -42,14 +42,14 @@ fn namespaces_are_changed_by_all_nodes_at_once_and_never_fork() {
 /// The proposer lost its disk after its reply, and the other node of the majority was killed before it received the
 /// schema: the change is only in the register until the planner reads that.
 #[test]
-fn an_acknowledged_change_takes_effect_although_its_proposer_is_lost() {
+fn acknowledged_change_survives_loss_of_its_proposer() {
     tell(43_000_030..43_000_031, ClusterScenario::draw_with_operators);
 }
 
 /// While nodes are cut off and killed, a user gets and loses the right to write. All others have logins too, and
 /// keep all other promises.
 #[test]
-fn a_right_that_was_taken_is_refused_by_every_node_that_has_heard_of_it() {
+fn revoked_permission_is_refused_by_every_informed_node() {
     let told = tell(0..40, ClusterScenario::draw_with_users);
     let (accepted, refused) = told
         .iter()
@@ -60,14 +60,14 @@ fn a_right_that_was_taken_is_refused_by_every_node_that_has_heard_of_it() {
 
 /// A write was accepted in the loop iteration at whose end the right was taken.
 #[test]
-fn a_right_holds_until_the_change_that_takes_it_is_stored() {
+fn permission_holds_until_its_revocation_is_stored() {
     tell(42_000_037..42_000_038, ClusterScenario::draw_with_users);
 }
 
 /// A lost disk takes a metadata replica's acceptor state with it: if the replica then votes as a
 /// new one, it undoes changes that a majority agreed on.
 #[test]
-fn namespaces_are_lost_where_a_holder_without_memory_votes() {
+fn namespaces_are_lost_if_a_node_votes_after_losing_its_disk() {
     let is_missed = |seed: u64| {
         let mut scenario = ClusterScenario::draw_with_operators(seed);
         scenario.options.recalls = false;
@@ -77,7 +77,7 @@ fn namespaces_are_lost_where_a_holder_without_memory_votes() {
 }
 
 #[test]
-fn keys_are_linearizable_registers_whatever_befalls_the_nodes() {
+fn keys_are_linearizable_under_node_faults() {
     let told = tell(0..60, ClusterScenario::draw_registers);
     let calls: u64 = told.iter().map(|it| it.calls).sum();
     let answered: u64 = told.iter().map(|it| it.answered).sum();
@@ -86,21 +86,21 @@ fn keys_are_linearizable_registers_whatever_befalls_the_nodes() {
 }
 
 #[test]
-fn registers_are_linearizable_through_crashes_with_periodic_durability() {
+fn registers_are_linearizable_with_periodic_durability() {
     let told = tell(0..20, ClusterScenario::draw_periodic_registers);
     let answered: u64 = told.iter().map(|it| it.answered).sum();
     assert!(answered > 3_000, "{answered}");
 }
 
 #[test]
-fn operations_on_one_key_keep_their_order_whatever_befalls_the_nodes() {
+fn operations_on_one_key_keep_their_order_under_node_faults() {
     tell(0..40, ClusterScenario::draw_with_bursts);
 }
 
 /// Without the ordering rule, an operation on a key can overtake an earlier one of the same
 /// connection.
 #[test]
-fn operations_of_a_connection_overtake_each_other_where_their_order_is_not_kept() {
+fn operations_are_reordered_when_ordering_is_disabled() {
     let is_missed = |seed: &u64| {
         let mut scenario = ClusterScenario::draw_with_bursts(*seed);
         scenario.options.keeps_order = false;
@@ -113,7 +113,7 @@ fn operations_of_a_connection_overtake_each_other_where_their_order_is_not_kept(
 /// Clients retry a write that was not answered. If the retry does not carry the same id, the write
 /// is applied twice.
 #[test]
-fn a_write_that_comes_again_under_another_id_happens_twice() {
+fn retry_with_a_different_id_is_applied_twice() {
     let is_missed = |seed: u64| {
         let mut scenario = ClusterScenario::draw_registers(seed);
         scenario.options.keeps_ids = false;
@@ -126,21 +126,21 @@ fn a_write_that_comes_again_under_another_id_happens_twice() {
 /// Two of three replicas were replaced shortly after one another, and a new one had crashed: no key
 /// had a quorum, so a partition's move never ended.
 #[test]
-fn a_partition_moves_though_most_of_its_replicas_are_replaced() {
+fn partition_moves_although_most_replicas_are_replaced() {
     tell(800_229..800_230, ClusterScenario::draw_registers);
 }
 
 /// A node was paused past the deadline of a write that it was about to append: it replied that nothing was
 /// done, and then appended the write.
 #[test]
-fn a_write_that_has_ended_is_not_appended() {
+fn finished_write_is_not_appended_later() {
     tell(32_000_123..32_000_124, ClusterScenario::draw_registers);
 }
 
 /// A node lost its disks, and its clock was set back. Its new writes had lower timestamps than its
 /// earlier ones, and two of three replicas never fetched them.
 #[test]
-fn what_a_node_with_new_disks_writes_reaches_all_replicas() {
+fn writes_of_a_node_with_new_disks_reach_all_replicas() {
     let seed = 1_885_172_919_175_867;
     tell(seed..seed + 1, ClusterScenario::draw);
 }
@@ -149,7 +149,7 @@ fn what_a_node_with_new_disks_writes_reaches_all_replicas() {
 /// and seed 10 a value when a new owner was filled by a node that did not consider it a replica;
 /// seed 2 waited forever for a force-removed node.
 #[test]
-fn promises_hold_while_members_change_and_partitions_move() {
+fn guarantees_hold_while_nodes_change_and_partitions_move() {
     let told = tell(0..40, ClusterScenario::draw_with_members);
     let answered: u64 = told.iter().map(|it| it.answered).sum();
     assert!(answered > 5_000, "{answered}");
@@ -158,21 +158,21 @@ fn promises_hold_while_members_change_and_partitions_move() {
 /// A node that was a replica for three-replica namespaces and became one for two-replica namespaces
 /// was taken to have the records of both.
 #[test]
-fn promises_hold_for_namespaces_with_other_numbers_of_copies_while_members_change() {
+fn guarantees_hold_with_mixed_replication_while_nodes_change() {
     let told = tell(0..20, ClusterScenario::draw_with_few_copies);
     let answered: u64 = told.iter().map(|it| it.answered).sum();
     assert!(answered > 2_500, "{answered}");
 }
 
 #[test]
-fn a_node_that_is_killed_while_it_joins_comes_to_its_share() {
+fn node_killed_while_joining_still_receives_its_share() {
     let told = tell(0..30, ClusterScenario::draw_with_killed_joiner);
     let interrupted: u64 = told.iter().map(|it| it.interrupted).sum();
     assert!(interrupted > 10, "{interrupted}");
 }
 
 #[test]
-fn promises_hold_in_two_data_centres_of_which_one_is_cut_off() {
+fn guarantees_hold_when_one_of_two_data_centres_is_cut_off() {
     let told = tell(0..40, ClusterScenario::draw_with_data_centres);
     let answered: u64 = told.iter().map(|it| it.answered).sum();
     assert!(answered > 3_000, "{answered}");
@@ -181,7 +181,7 @@ fn promises_hold_in_two_data_centres_of_which_one_is_cut_off() {
 /// A node's disks are replaced by an old copy, such as last night's backup, with all other faults:
 /// the node is refused, and gets new disks.
 #[test]
-fn promises_hold_when_old_copies_of_disks_are_put_in_the_place_of_nodes() {
+fn guarantees_hold_when_old_disk_copies_replace_nodes() {
     let told = tell(0..25, ClusterScenario::draw_with_restores);
     let answered: u64 = told.iter().map(|it| it.answered).sum();
     let refused: u64 = told.iter().map(|it| it.copies_refused).sum();
@@ -190,7 +190,7 @@ fn promises_hold_when_old_copies_of_disks_are_put_in_the_place_of_nodes() {
 
 /// A restore may refuse, but most must succeed, or the scenarios would check nothing.
 #[test]
-fn restores_to_random_times_contain_what_was_acknowledged() {
+fn restores_to_random_times_contain_acknowledged_writes() {
     let told = tell(0..20, ClusterScenario::draw_with_archive);
     let checked: u64 = told.iter().map(|it| it.restores.0).sum();
     let refused: u64 = told.iter().map(|it| it.restores.1).sum();
@@ -204,7 +204,7 @@ type Without = fn(&mut ClusterOptions);
 /// A restored copy lacks what its node has acknowledged and promised since. Most copies are made
 /// and restored within one boot, and can be recognized only by the end of their log.
 #[test]
-fn promises_are_broken_where_copies_are_not_recognised() {
+fn guarantees_fail_without_copy_detection() {
     let without: [(&str, Without); 2] = [
         ("copies are refused", |options| options.knows_copies = false),
         ("the ends of logs are known", |options| options.knows_log_ends = false),
@@ -225,7 +225,7 @@ fn promises_are_broken_where_copies_are_not_recognised() {
 /// An operator moves all replicas to a second data centre, or away from it, while clients work,
 /// with all other faults.
 #[test]
-fn promises_hold_while_copies_go_to_another_data_centre() {
+fn guarantees_hold_while_replicas_move_between_data_centres() {
     let told = tell(0..40, ClusterScenario::draw_with_copies_that_move);
     let answered: u64 = told.iter().map(|it| it.answered).sum();
     let moves: u64 = told.iter().map(|it| it.moves).sum();
@@ -234,7 +234,7 @@ fn promises_hold_while_copies_go_to_another_data_centre() {
 
 /// Reads go to the new replicas before these have all data.
 #[test]
-fn copies_that_are_read_too_soon_are_missed() {
+fn guarantees_fail_if_new_replicas_are_read_too_early() {
     let is_missed = |seed: &u64| {
         let mut scenario = ClusterScenario::draw_with_copies_that_move(*seed);
         scenario.options.rules.new_owners_ready = false;
@@ -247,14 +247,14 @@ fn copies_that_are_read_too_soon_are_missed() {
 /// All replicas of a partition were lost for good, and the node that was to take it over held hints
 /// for them: the hints could not be delivered, so the partition waited forever.
 #[test]
-fn writes_kept_for_replicas_that_are_gone_do_not_hold_up_a_move() {
+fn hints_for_removed_replicas_do_not_block_a_move() {
     assert_eq!(ClusterScenario::draw_with_few_copies(700_000_197).run().err(), None);
 }
 
 /// On a node with several shards, each shard considered the writes of the others lost, so `as_of`
 /// was never known and no tombstone was ever purged.
 #[test]
-fn every_shard_of_a_node_says_how_fresh_it_is() {
+fn shards_all_report_their_freshness() {
     let mut options = ClusterScenario::draw(1).options;
     (options.nodes, options.shards, options.replicas) = (3, 2, 3);
     (options.durability, options.weather) = (Durability::Sync, Weather::fair());
@@ -269,7 +269,7 @@ fn every_shard_of_a_node_says_how_fresh_it_is() {
 
 /// Partitions are split at any moment, while nodes are down, killed, isolated or about to join.
 #[test]
-fn promises_hold_while_partitions_are_split() {
+fn guarantees_hold_while_partitions_are_split() {
     let told = tell(0..40, ClusterScenario::draw_with_splits);
     let answered: u64 = told.iter().map(|it| it.answered).sum();
     let splits: u32 = told.iter().map(|it| it.splits).sum();
@@ -279,7 +279,7 @@ fn promises_hold_while_partitions_are_split() {
 /// Machines are lost for good, and each time the remaining members still accept changes. This fails
 /// if the metadata replicas stay on the nodes that had them before the replacement.
 #[test]
-fn machines_are_lost_one_after_another_with_a_replacement_between() {
+fn machines_are_lost_and_replaced_one_after_another() {
     tell(0..12, ClusterScenario::draw_with_lost_machines);
     let found = |seed: u64| {
         let mut scenario = ClusterScenario::draw_with_lost_machines(seed);
@@ -298,7 +298,7 @@ type LeftOut = (&'static str, fn(&mut Rules), u64);
 /// rare for scenarios. One scenario in forty shows it. Which one changes with the timing, so the
 /// following seeds are tried too.
 #[test]
-fn a_rule_of_the_moves_is_missed_when_it_is_left_out() {
+fn disabling_a_rebalance_rule_causes_a_violation() {
     let without: [LeftOut; 2] = [
         ("new owners are ready", |rules| rules.new_owners_ready = false, 33),
         ("writes to both", |rules| rules.writes_to_both = false, 11),
@@ -382,7 +382,7 @@ fn wait_for_start(cluster: &mut SimCluster, node: u32) {
 /// A new replica refused writes, votes and forwarded requests until it had the topology of their sender, and an
 /// old replica refused those of a sender that lacked its own.
 #[test]
-fn no_request_fails_while_a_single_node_grows_to_four_and_one_leaves() {
+fn growing_to_four_nodes_and_shrinking_fails_no_request() {
     for seed in 0..3 {
         let mut cluster = start_healthy(&healthy_options(seed, 1, 3));
         for node in 1..4 {
@@ -404,7 +404,7 @@ fn no_request_fails_while_a_single_node_grows_to_four_and_one_leaves() {
 
 /// Other nodes kept forwarding writes to a node until it exited, and could not tell whether it had applied them.
 #[test]
-fn no_write_is_left_in_doubt_by_a_planned_restart() {
+fn planned_restart_leaves_no_write_uncertain() {
     for seed in 0..3 {
         let mut options = healthy_options(seed, 4, 0);
         options.mix.targets.retain(|target| target.namespace != FEW);

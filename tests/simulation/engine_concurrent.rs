@@ -5,7 +5,7 @@ use annulus_tests::engine_scenario::CrashScenario;
 use annulus_tests::workload::Mix;
 
 #[test]
-fn reads_and_scans_never_go_back_while_tables_come_and_go() {
+fn reads_and_scans_stay_monotonic_while_tables_change() {
     for seed in 0..8 {
         println!("seed {seed}");
         let mix = Mix { key_count: 60, value_size_max: 1_200, ttl_one_in: 8, ..Mix::script() };
@@ -17,7 +17,7 @@ fn reads_and_scans_never_go_back_while_tables_come_and_go() {
 }
 
 #[test]
-fn a_crash_among_many_clients_costs_nothing_acknowledged() {
+fn crash_with_many_clients_loses_no_acknowledged_write() {
     for seed in 20..26 {
         println!("seed {seed}");
         let mix = Mix { key_count: 40, value_size_max: 800, ..Mix::script() };

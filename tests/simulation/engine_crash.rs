@@ -4,7 +4,7 @@ use annulus_tests::engine_scenario::{CrashScenario, run_crash};
 use annulus_tests::workload::Mix;
 
 #[test]
-fn a_crash_at_every_change_of_a_short_script() {
+fn short_script_survives_a_crash_at_every_disk_change() {
     let scenario = CrashScenario {
         seed: 1,
         operations: 200,
@@ -18,7 +18,7 @@ fn a_crash_at_every_change_of_a_short_script() {
 }
 
 #[test]
-fn crashes_of_longer_scripts_with_much_compaction() {
+fn long_scripts_with_heavy_compaction_survive_crashes() {
     for seed in 10..16 {
         println!("seed {seed}");
         let mix = Mix { value_size_max: 1_500, ..Mix::script() };

@@ -13,7 +13,7 @@ fn mix() -> Mix {
 }
 
 #[test]
-fn one_failing_operation_of_each_kind_costs_nothing_acknowledged() {
+fn single_failed_operation_loses_no_acknowledged_write() {
     for nth in [1, 2, 3, 5, 9, 17, 40] {
         for (index, rule) in single_faults(nth).into_iter().enumerate() {
             println!("nth {nth} rule {index}: {rule:?}");
@@ -23,7 +23,7 @@ fn one_failing_operation_of_each_kind_costs_nothing_acknowledged() {
 }
 
 #[test]
-fn an_operation_that_fails_for_ever_stops_what_needs_it_and_nothing_else() {
+fn permanent_failure_stops_only_dependent_operations() {
     for op in [Op::Read, Op::Write, Op::Sync, Op::SyncDir, Op::Rename, Op::Open, Op::Remove] {
         for place in ["table", "log", "MANIFEST"] {
             println!("{op:?} on {place}");
@@ -34,7 +34,7 @@ fn an_operation_that_fails_for_ever_stops_what_needs_it_and_nothing_else() {
 }
 
 #[test]
-fn several_mishaps_in_one_life() {
+fn engine_survives_several_faults_in_one_run() {
     for seed in 0..25 {
         println!("seed {seed}");
         let mut chance = Chance::new(seed);
@@ -45,7 +45,7 @@ fn several_mishaps_in_one_life() {
 }
 
 #[test]
-fn damage_of_any_file_is_an_error_or_harmless_never_a_wrong_answer() {
+fn file_damage_never_causes_a_wrong_result() {
     for kind in ["table/", "log/", "MANIFEST", "IDENTITY", "WARM"] {
         let verdicts = run_damage(3, 60, |path| path.to_string_lossy().contains(kind));
         println!("{kind}: {verdicts:?}");
@@ -54,14 +54,14 @@ fn damage_of_any_file_is_an_error_or_harmless_never_a_wrong_answer() {
 }
 
 #[test]
-fn files_in_wrong_places_are_refused_or_harmless() {
+fn misplaced_files_are_refused_or_harmless() {
     let verdicts = run_foreign(3);
     println!("{verdicts:?}");
     assert!(verdicts.struck >= 5 && verdicts.refused + verdicts.partial > 0, "{verdicts:?}");
 }
 
 #[test]
-fn a_full_disk_refuses_writes_and_goes_on_when_space_returns() {
+fn full_disk_refuses_writes_and_resumes_when_space_returns() {
     for seed in 0..4 {
         println!("seed {seed}, space is kept back");
         let space =
@@ -71,7 +71,7 @@ fn a_full_disk_refuses_writes_and_goes_on_when_space_returns() {
 }
 
 #[test]
-fn a_disk_that_gets_full_to_the_last_byte_loses_nothing() {
+fn completely_full_disk_loses_nothing() {
     for seed in 10..14 {
         println!("seed {seed}");
         run_full(seed, SpaceOptions { pace_below: 0, refuse_below: 0, reserve: 0 });

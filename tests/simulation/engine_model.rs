@@ -4,7 +4,7 @@ use annulus_tests::engine_scenario::run_model;
 use annulus_tests::workload::Mix;
 
 #[test]
-fn every_answer_is_what_the_model_says() {
+fn results_match_the_model() {
     for seed in 0..12 {
         println!("seed {seed}");
         run_model(seed, 1_500, Mix::default());
@@ -12,7 +12,7 @@ fn every_answer_is_what_the_model_says() {
 }
 
 #[test]
-fn few_hot_keys_with_many_versions() {
+fn hot_keys_with_many_versions_match_the_model() {
     for seed in 100..106 {
         println!("seed {seed}");
         run_model(seed, 1_500, Mix { key_count: 6, ..Mix::default() });
@@ -20,7 +20,7 @@ fn few_hot_keys_with_many_versions() {
 }
 
 #[test]
-fn many_keys_in_many_tables() {
+fn many_keys_in_many_tables_match_the_model() {
     for seed in 200..203 {
         println!("seed {seed}");
         let mix = Mix { key_count: 2_000, value_size_max: 900, ..Mix::default() };
@@ -29,7 +29,7 @@ fn many_keys_in_many_tables() {
 }
 
 #[test]
-fn values_that_expire_everywhere() {
+fn expiring_values_match_the_model() {
     for seed in 300..306 {
         println!("seed {seed}");
         run_model(seed, 1_200, Mix { ttl_one_in: 1, ..Mix::default() });

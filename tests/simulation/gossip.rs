@@ -55,7 +55,7 @@ fn is_seen(cluster: &SimCluster, at: u32, of: u32, status: Status) -> bool {
 }
 
 #[test]
-fn a_killed_node_is_down_to_every_shard_and_alive_once_it_is_back() {
+fn killed_node_is_down_on_every_shard_until_it_returns() {
     for seed in 1..=3 {
         let mut cluster = started(seed, 4);
         cluster.kill(2);
@@ -71,7 +71,7 @@ fn a_killed_node_is_down_to_every_shard_and_alive_once_it_is_back() {
 }
 
 #[test]
-fn a_paused_node_comes_back_and_holds_nothing_against_anybody() {
+fn paused_node_returns_and_suspects_no_peer() {
     for (seed, seconds) in [(1, 2), (2, 20)] {
         let mut cluster = started(seed, 4);
         cluster.pause(1);
@@ -87,7 +87,7 @@ fn a_paused_node_comes_back_and_holds_nothing_against_anybody() {
 }
 
 #[test]
-fn a_node_that_hears_nobody_takes_nobody_down() {
+fn isolated_node_marks_no_peer_down() {
     for seed in 1..=3 {
         let mut cluster = started(seed, 5);
         (0..4).for_each(|from| cluster.network().cut(from, 4));
@@ -113,7 +113,7 @@ fn a_node_that_hears_nobody_takes_nobody_down() {
 }
 
 #[test]
-fn the_other_of_two_nodes_is_unreachable_and_never_down() {
+fn peer_in_two_node_cluster_is_unreachable_and_never_down() {
     let mut cluster = started(1, 2);
     cluster.kill(1);
     wait(&mut cluster, 30, |it| is_seen(it, 0, 1, Status::Unreachable));

@@ -70,7 +70,7 @@ fn heal(cluster: &mut SimCluster) {
 }
 
 #[test]
-fn a_full_fallback_costs_no_write_that_replicas_can_take() {
+fn full_fallback_fails_no_write_that_replicas_can_accept() {
     let mut cluster = cluster(Level::Default);
     cluster.kill(4);
     cluster.drive(2 * SECOND);
@@ -101,7 +101,7 @@ fn a_full_fallback_costs_no_write_that_replicas_can_take() {
 }
 
 #[test]
-fn the_only_copies_are_refused_before_they_begin_when_there_is_no_room() {
+fn fallback_only_writes_are_refused_upfront_without_space() {
     let mut cluster = cluster(Level::None);
     // Some keys have two replicas left, some one, and some none; none is needed.
     [2, 3, 4].into_iter().for_each(|node| cluster.kill(node));

@@ -3,7 +3,7 @@
 use annulus_tests::log_scenario::{LogScenario, tell};
 
 #[test]
-fn a_crash_at_any_change_costs_nothing_acknowledged_and_leaves_no_hole() {
+fn crash_at_any_change_keeps_acked_records_and_leaves_no_hole() {
     for seed in 0..12 {
         println!("seed {seed}");
         tell(LogScenario { seed, steps: 60, image_one_in: 1, faults: false, periodic: false });
@@ -11,7 +11,7 @@ fn a_crash_at_any_change_costs_nothing_acknowledged_and_leaves_no_hole() {
 }
 
 #[test]
-fn many_lives_of_a_busy_log_are_read_back() {
+fn busy_log_replays_across_many_restarts() {
     for seed in 100..140 {
         println!("seed {seed}");
         tell(LogScenario { seed, steps: 400, image_one_in: 40, faults: false, periodic: false });
@@ -19,7 +19,7 @@ fn many_lives_of_a_busy_log_are_read_back() {
 }
 
 #[test]
-fn a_failing_disk_poisons_the_log_and_costs_nothing_acknowledged() {
+fn disk_failure_poisons_the_log_and_keeps_acked_records() {
     for seed in 200..260 {
         println!("seed {seed}");
         tell(LogScenario { seed, steps: 200, image_one_in: 15, faults: true, periodic: false });
@@ -27,14 +27,14 @@ fn a_failing_disk_poisons_the_log_and_costs_nothing_acknowledged() {
 }
 
 #[test]
-fn a_segment_that_could_not_be_opened_hides_nothing_behind_it() {
+fn unopenable_segment_does_not_hide_later_segments() {
     // The file was created, the open after it failed, and the log continued in the next segment:
     // replay took the empty segment for the end and dropped twelve acknowledged records.
     tell(LogScenario { seed: 211, steps: 200, image_one_in: 15, faults: true, periodic: false });
 }
 
 #[test]
-fn a_periodic_log_keeps_what_it_has_synced_and_loses_only_the_newest() {
+fn periodic_log_loses_only_the_unsynced_suffix() {
     for seed in 300..320 {
         println!("seed {seed}");
         tell(LogScenario {
@@ -48,14 +48,14 @@ fn a_periodic_log_keeps_what_it_has_synced_and_loses_only_the_newest() {
 }
 
 #[test]
-fn a_periodic_log_never_spins_on_a_deadline_that_it_cannot_act_on() {
+fn periodic_log_does_not_spin_on_a_blocked_deadline() {
     // Seed 301: the deadline of the idle mark had passed while records waited for theirs, and the
     // writer polled the clock without ever yielding: the shard hung.
     tell(LogScenario { seed: 301, steps: 200, image_one_in: 50, faults: false, periodic: true });
 }
 
 #[test]
-fn a_periodic_log_that_was_closed_cleanly_is_found_closed() {
+fn periodic_log_records_a_clean_close() {
     // Seed 1882389721645114: an idle mark was written without a sync, and the close record after it
     // with one; the power cut lost the mark, and the close record was not found.
     let seed = 1_882_389_721_645_114;

@@ -84,7 +84,7 @@ fn counter(cluster: &SimCluster, name: &str) -> u64 {
 }
 
 #[test]
-fn what_was_altered_behind_the_stores_back_is_found_and_mended() {
+fn silent_corruption_is_found_and_repaired() {
     let mut cluster = cluster();
     let shard = cluster.shard(2, 0);
     let wall = cluster.runtime().wall();
@@ -111,7 +111,7 @@ fn what_was_altered_behind_the_stores_back_is_found_and_mended() {
 }
 
 #[test]
-fn a_damaged_block_is_never_absent_and_is_filled_again() {
+fn damaged_block_is_never_absent_and_is_rebuilt() {
     let mut cluster = cluster();
     let shard = cluster.shard(1, 0);
     cluster.run(shard.flush()).expect("a flush");
@@ -150,7 +150,7 @@ fn a_damaged_block_is_never_absent_and_is_filled_again() {
 }
 
 #[test]
-fn what_was_given_up_of_a_members_log_comes_back_from_the_others() {
+fn accepted_log_loss_is_recovered_from_other_replicas() {
     let mut cluster = cluster();
     let shard = cluster.shard(1, 0);
     let (identity, options) = (*shard.identity(), *shard.options());
@@ -189,7 +189,7 @@ fn what_was_given_up_of_a_members_log_comes_back_from_the_others() {
 }
 
 #[test]
-fn a_round_over_equal_replicas_reads_nothing() {
+fn round_over_equal_replicas_reads_nothing() {
     let mut cluster = cluster();
     compare(&mut cluster);
     assert_eq!(counter(&cluster, "repair_dirty_leaves"), 0);

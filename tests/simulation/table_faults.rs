@@ -161,18 +161,18 @@ fn damaged_answers_are_right_or_errors(codec: Codec, bit_stride: u64) {
 }
 
 #[test]
-fn damage_of_a_plain_table_is_never_a_wrong_answer() {
+fn damaged_plain_table_never_returns_a_wrong_result() {
     damaged_answers_are_right_or_errors(Codec::None, 97);
 }
 
 #[test]
-fn damage_of_a_packed_table_is_never_a_wrong_answer() {
+fn damaged_compressed_table_never_returns_a_wrong_result() {
     damaged_answers_are_right_or_errors(Codec::Lz4, 211);
     damaged_answers_are_right_or_errors(Codec::Zstd, 211);
 }
 
 #[test]
-fn reads_that_lie_are_never_believed() {
+fn corrupt_reads_are_always_detected() {
     let executor = SimExecutor::new(1);
     let records = records(3, 60);
     let healthy = SimDisk::new(&executor.runtime(), SimDiskOptions::default());
@@ -187,7 +187,7 @@ fn reads_that_lie_are_never_believed() {
 }
 
 #[test]
-fn a_write_that_fails_anywhere_is_an_error_and_leaves_no_table_to_believe_in() {
+fn failed_write_is_an_error_and_leaves_no_valid_table() {
     let executor = SimExecutor::new(1);
     let records = records(3, 60);
     for fault in [Fault::Eio, Fault::NoSpace] {

@@ -154,7 +154,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn the_same_seed_gives_the_same_calls_and_every_verb_occurs() {
+    fn calls_are_deterministic_and_cover_every_operation() {
         let mix = CallMix {
             targets: vec![Target {
                 namespace: NamespaceId(0),

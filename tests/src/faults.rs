@@ -123,7 +123,7 @@ mod tests {
     use annulus_engine::sim::{SimDiskOptions, SimExecutor};
 
     #[test]
-    fn every_damage_changes_the_file_or_says_that_it_did_not() {
+    fn damage_changes_the_file_or_reports_no_change() {
         let executor = SimExecutor::new(1);
         let path = Path::new("d/file");
         let mut content = vec![0; 9 * 512];

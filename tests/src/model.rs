@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn the_greatest_version_wins_whatever_the_order_of_arrival() {
+    fn greatest_version_wins_in_any_arrival_order() {
         let mut model = Model::default();
         for (stamp, value) in [(5, "new"), (3, "old")] {
             let index = model.begin(key("k"), put(value, 0), at(stamp));
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_is_gone_from_its_expiry_on() {
+    fn value_is_absent_from_its_expiry_time() {
         let mut model = Model::default();
         let index = model.begin(key("k"), put("v", 100), at(1));
         model.acknowledge(index);
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crash_may_cost_a_suffix_of_open_writes_but_no_hole() {
+    fn crash_may_lose_a_suffix_of_pending_writes_but_no_hole() {
         let mut model = Model::default();
         let first = model.begin(key("a"), put("1", 0), at(1));
         model.begin(key("b"), put("2", 0), at(2));
@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn siblings_are_what_nobody_has_seen() {
+    fn siblings_are_the_writes_no_context_covers() {
         let mut model = SiblingModel::default();
         model.write(0, Some(b"x".to_vec()), &BTreeSet::new());
         let seen = model.context();

@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn in_fair_weather_all_arrive_once_and_in_order() {
+    fn healthy_network_delivers_once_and_in_order() {
         let mut network = Network::new(1, Weather::fair());
         (0..100).for_each(|i| assert!(network.send(later(0), parcel(0, 1, i))));
         assert_eq!(network.pop_due(later(0)), None);
@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_seed_gives_the_same_arrivals_and_foul_weather_shows() {
+    fn faulty_network_is_deterministic_and_shows_its_faults() {
         let run = |seed| {
             let weather = Weather {
                 late_one_in: 10,
@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_is_one_way_a_partition_both_and_healing_opens_all() {
+    fn cuts_are_one_way_partitions_two_way_and_healing_clears_both() {
         let mut network = Network::new(1, Weather::fair());
         network.cut(0, 1);
         network.send(later(0), parcel(0, 1, 1));
@@ -418,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flapping_way_is_open_half_of_the_time_and_then_always() {
+    fn flapping_link_is_up_half_the_time_and_then_recovers() {
         let mut network = Network::new(1, Weather::fair());
         network.flap(0, 1, MS, later(100));
         let open = (0..200).filter(|at| network.is_open(0, 1, later(*at))).count();
@@ -426,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_way_takes_its_time_for_each_byte_and_refuses_what_is_too_much() {
+    fn slow_link_limits_bandwidth_and_refuses_overflow() {
         let mut network = Network::new(1, Weather::fair());
         network.slow_down(0, 1, MS);
         (0..3).for_each(|i| assert!(network.send(later(0), parcel(0, 1, i))));
@@ -438,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_is_known_to_be_down_after_a_while_and_to_be_up_at_once() {
+    fn link_down_is_detected_late_and_link_up_immediately() {
         let mut network = Network::new(1, Weather::fair());
         assert!(!network.is_known_down(0, 1, true, later(0)));
         network.cut(1, 0);
@@ -451,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_under_way_may_outlive_its_sender() {
+    fn in_flight_message_may_outlive_its_sender() {
         let mut kept = 0;
         for seed in 0..40 {
             let mut network = Network::new(seed, Weather::fair());

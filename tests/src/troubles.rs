@@ -265,7 +265,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_seed_gives_the_same_schedule_in_the_order_of_time() {
+    fn schedule_is_deterministic_and_sorted_by_time() {
         let take = |seed| {
             let severity =
                 Severity { troubles: 20, skew_us: 200_000, disks_fail: true, disks_lost: true };

@@ -220,7 +220,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn the_same_seed_gives_the_same_operations_and_all_kinds_occur() {
+    fn workload_is_deterministic_and_covers_all_operations() {
         let take = |seed| Workload::new(seed, Mix::default()).take(2_000).collect::<Vec<_>>();
         let operations = take(4);
         assert_eq!(operations, take(4));

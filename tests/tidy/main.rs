@@ -247,7 +247,7 @@ fn crates_depend_downwards_only() {
 }
 
 #[test]
-fn only_crates_with_drivers_may_have_the_executor() {
+fn executor_dependency_is_limited_to_driver_crates() {
     for (path, manifest) in member_manifests() {
         let name = package_name(&manifest);
         for (_, dependency, how) in dependencies(&manifest) {
@@ -263,7 +263,7 @@ fn only_crates_with_drivers_may_have_the_executor() {
 }
 
 #[test]
-fn versions_and_reasons_stand_in_the_workspace() {
+fn dependency_versions_and_reasons_are_in_the_workspace() {
     let mut found = Vec::new();
     for (path, manifest) in member_manifests() {
         for (table, name, how) in dependencies(&manifest) {
@@ -289,7 +289,7 @@ fn versions_and_reasons_stand_in_the_workspace() {
 }
 
 #[test]
-fn the_executor_and_the_kernel_interface_are_named_in_their_places_only() {
+fn executor_and_io_uring_appear_only_in_allowed_files() {
     let found = violations(
         |source| !source.is_in(URING_PLACES) && !source.is_in(&["bench/rivals/"]),
         &["glommio", "io_uring"],
@@ -299,7 +299,7 @@ fn the_executor_and_the_kernel_interface_are_named_in_their_places_only() {
 }
 
 #[test]
-fn pure_crates_read_no_clock_draw_no_chance_and_do_no_io() {
+fn pure_crates_use_no_clock_randomness_or_io() {
     let words = [
         "Instant::now",
         "SystemTime",
@@ -316,7 +316,7 @@ fn pure_crates_read_no_clock_draw_no_chance_and_do_no_io() {
 }
 
 #[test]
-fn net_opens_no_file_and_awaits_in_its_places_only() {
+fn net_opens_no_file_and_awaits_only_in_allowed_files() {
     let found = violations(
         |source| source.is_in(&["net/src/"]) && !source.is_in(&["net/src/driver/"]),
         &["std::fs", "SystemTime::now", "Instant::now"],
@@ -334,7 +334,7 @@ fn net_opens_no_file_and_awaits_in_its_places_only() {
 }
 
 #[test]
-fn the_engine_knows_neither_sockets_nor_clocks_nor_files() {
+fn engine_uses_no_sockets_clocks_or_files() {
     let found = violations(
         |source| source.is_in(&["engine/src/"]) && !source.is_in(&["engine/src/driver/"]),
         &["std::net", "std::fs", "std::thread", "Instant::now", "SystemTime", "thread_rng"],
@@ -344,7 +344,7 @@ fn the_engine_knows_neither_sockets_nor_clocks_nor_files() {
 }
 
 #[test]
-fn net_and_cluster_use_only_the_lower_modules_meant_for_them() {
+fn net_and_cluster_import_only_allowed_lower_modules() {
     let mut found = Vec::new();
     for source in sources() {
         let allowed: &[(&str, &[&str])] = if source.is_in(&["net/src/driver/"]) {
@@ -430,7 +430,7 @@ fn simulator_does_not_import_the_program() {
 
 /// Whoever reads a module has to know those below it, and none above.
 #[test]
-fn modules_of_a_crate_use_each_other_in_one_direction() {
+fn modules_of_a_crate_have_no_import_cycles() {
     let crates =
         ["src/", "engine/src/", "net/src/", "cluster/src/", NODE, "tuning/src/", "bench/src/"];
     let mut found = Vec::new();
@@ -468,7 +468,7 @@ fn modules_of_a_crate_use_each_other_in_one_direction() {
 
 /// Who reads a service of the server finds what it does in its own files.
 #[test]
-fn the_methods_of_a_struct_of_the_server_are_in_three_files_at_most() {
+fn server_struct_methods_span_at_most_three_files() {
     let mut files: BTreeMap<(String, String), BTreeSet<String>> = BTreeMap::new();
     for source in sources().iter().filter(|source| source.is_in(&["src/", NODE, BACKUP])) {
         for line in code_of(&source.text).lines() {
@@ -497,7 +497,7 @@ fn the_methods_of_a_struct_of_the_server_are_in_three_files_at_most() {
 
 /// Options and the documents of `--json` have as many fields as there is to say; a service has one job.
 #[test]
-fn a_struct_of_the_server_has_at_most_twenty_fields() {
+fn server_structs_have_at_most_twenty_fields() {
     let services = [
         "src/server",
         "cluster/node/src/context",
@@ -530,7 +530,7 @@ fn a_struct_of_the_server_has_at_most_twenty_fields() {
 }
 
 #[test]
-fn every_file_opens_with_what_it_is() {
+fn source_files_start_with_a_module_comment() {
     let found: Vec<String> = sources()
         .into_iter()
         .filter(|source| {
@@ -543,7 +543,7 @@ fn every_file_opens_with_what_it_is() {
 }
 
 #[test]
-fn nothing_is_left_undone_skipped_or_silenced() {
+fn sources_have_no_todo_ignore_or_allow() {
     let words = ["todo!", "unimplemented!", "#[ignore", "#[allow(", "#![allow(", "dbg!"];
     // Compiled into each bench, which uses a part of it: what is unused differs from one to the
     // next, and `expect` would fail where nothing is.
@@ -555,7 +555,7 @@ fn nothing_is_left_undone_skipped_or_silenced() {
 /// Words of our own for what the literature has a word for: placement group, broadcast, suspect, option, shard
 /// server, health, schema, fallback replica, rebuild, scenario.
 #[test]
-fn what_has_a_standard_word_is_called_by_it() {
+fn code_and_docs_use_standard_terms() {
     let words = [
         "octant",
         "rumour",
@@ -593,7 +593,7 @@ fn what_has_a_standard_word_is_called_by_it() {
 
 /// One way to lay out a folder, so that nobody has to look in two places.
 #[test]
-fn a_folder_has_its_module_beside_it() {
+fn modules_do_not_use_mod_rs() {
     let found: Vec<String> = sources()
         .into_iter()
         .map(|source| source.path)
@@ -604,7 +604,7 @@ fn a_folder_has_its_module_beside_it() {
 }
 
 #[test]
-fn links_between_pages_and_files_lead_somewhere() {
+fn markdown_links_point_to_existing_files() {
     let root = root();
     let (mut found, mut count) = (Vec::new(), 0);
     for page in files("md") {
@@ -625,7 +625,7 @@ fn links_between_pages_and_files_lead_somewhere() {
 }
 
 #[test]
-fn net_is_safe_outside_its_drivers() {
+fn net_has_no_unsafe_outside_its_drivers() {
     let found = violations(
         |source| source.is_in(&["net/src/"]) && !source.is_in(&["net/src/driver/"]),
         &["unsafe"],
@@ -635,7 +635,7 @@ fn net_is_safe_outside_its_drivers() {
 }
 
 #[test]
-fn the_scanner_sees_code_only() {
+fn scanner_ignores_comments_and_literals() {
     let text =
         "let a = \"todo!\"; // todo!\n/* todo! */ let b = r#\"todo!\"#; let c = '\"'; todo!()";
     assert_eq!(lines_with(&code_of(text), "todo!"), [2]);

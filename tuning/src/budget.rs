@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn the_parts_never_exceed_the_memory() {
+    fn budget_parts_never_exceed_the_memory() {
         for memory_mib in [64u64, 100, 256, 1 << 10, 3 << 10, 64 << 10, 1 << 20] {
             for shards in [1, 2, 3, 16, 128] {
                 let input = input(memory_mib << 20, shards);
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_decided_is_kept() {
+    fn explicit_settings_are_kept() {
         let decided = BudgetInput {
             memtable_size: Some(8 << 20),
             cache_size: Some(100 << 20),
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_named() {
+    fn oversized_setting_is_named_in_the_error() {
         let error = Budget::divide(&input(16 << 20, 1)).unwrap_err();
         assert_eq!(error.what, "process and shards");
         let large = BudgetInput { cache_size: Some(2 << 30), ..input(1 << 30, 1) };
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_of_8_gib_gets_256_mib_memtables_and_half_of_it_cache() {
+    fn budget_of_8_gib_gives_256_mib_memtables_and_half_to_cache() {
         let budget = Budget::divide(&input(8 << 30, 2)).unwrap();
         assert_eq!(budget.memtable_size, 256 << 20);
         assert_eq!(budget.connections_max, CONNECTIONS_PROPOSED);

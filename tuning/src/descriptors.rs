@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_get_what_is_left_over() {
+    fn clients_get_the_remaining_descriptors() {
         let of = |limit, shards| Descriptors::divide(Some(limit), shards).clients;
         assert_eq!((of(1024, 1), of(256, 1), of(64, 1), of(40, 1)), (742, 142, 6, 0));
         assert!(of(524_288, 256) > 300_000);

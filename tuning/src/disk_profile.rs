@@ -221,7 +221,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_probe_measures_and_leaves_nothing_behind() {
+    fn probe_measures_and_leaves_no_files() {
         let dir = tempfile::tempdir().unwrap();
         let profile = probe(&dir.path().join("not/yet/there"));
         assert_eq!(profile.probed, dir.path());
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_mount_point_names_the_file_system() {
+    fn longest_mount_point_determines_the_file_system() {
         let mounts = "22 27 0:21 / / rw - ext4 /dev/a rw\n\
                       23 22 0:22 / /data rw shared:1 - xfs /dev/b rw\n\
                       24 22 0:23 / /da rw - tmpfs t rw\n\
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn a_summary_has_the_right_ranks() {
+    fn summary_has_the_correct_percentiles() {
         let times = summary((1..=100).rev().collect());
         assert_eq!((times.p50_us, times.p99_us, times.max_us), (51, 100, 100));
     }

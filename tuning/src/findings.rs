@@ -474,7 +474,7 @@ mod tests {
     }
 
     #[test]
-    fn a_good_host_has_nothing_to_mend() {
+    fn healthy_host_has_nothing_to_fix() {
         let all = judge(&facts(), 2, 12_000, 256 << 20);
         assert!(all.iter().all(|finding| finding.grade == Grade::Good), "{all:#?}");
         let options: Vec<_> = propose(&facts()).iter().map(|choice| choice.option).collect();
@@ -482,7 +482,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_ring_is_fatal_and_says_what_to_allow() {
+    fn refused_io_uring_is_fatal_and_names_the_remedy() {
         for (ring, disabled, container, word) in [
             (IoUring::Denied, Some(0), true, "seccomp"),
             (IoUring::Absent, None, true, "seccomp"),
@@ -502,7 +502,7 @@ mod tests {
     }
 
     #[test]
-    fn each_fault_of_a_host_gets_its_grade() {
+    fn host_problems_get_the_correct_severity() {
         type Fault = fn(&mut Facts);
         let faults: [(&str, Grade, Fault); 13] = [
             ("kernel", Grade::Fatal, |f| f.kernel.ring = IoUring::Plain),
@@ -527,7 +527,7 @@ mod tests {
     }
 
     #[test]
-    fn a_kernel_is_judged_by_its_ring_and_not_by_its_number() {
+    fn kernel_is_judged_by_io_uring_support_not_version() {
         let mut facts = facts();
         facts.kernel.release = "5.14.0-503.el9.x86_64".into();
         assert_eq!(finding(&facts, "kernel").grade, Grade::Good);
@@ -537,7 +537,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quota_switches_spinning_off() {
+    fn cpu_quota_disables_spinning() {
         let mut facts = facts();
         facts.host.cpu_quota_cores = Some(1.0);
         let choices = propose(&facts);

@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn core_lists_are_read_with_ranges() {
+    fn core_lists_parse_with_ranges() {
         assert_eq!(parse_core_list("0"), Some(vec![0]));
         assert_eq!(parse_core_list("0,2-4, 9"), Some(vec![0, 2, 3, 4, 9]));
         for text in ["", "a", "3-1", "1-", "0-99999999"] {
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn version_2_limits_are_the_tightest_on_the_way_up() {
+    fn cgroup_v2_limit_is_the_tightest_of_its_ancestors() {
         let dir = tempfile::tempdir().unwrap();
         let (proc_root, cgroup) = (dir.path().join("proc"), dir.path().join("cgroup"));
         write(&proc_root, "self/status", "Name:\tx\nCpus_allowed_list:\t0-7\n");
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn version_1_limits_are_read_and_its_unlimited_is_none() {
+    fn cgroup_v1_limits_are_parsed_including_unlimited() {
         let dir = tempfile::tempdir().unwrap();
         let (proc_root, cgroup) = (dir.path().join("proc"), dir.path().join("cgroup"));
         write(&proc_root, "self/cgroup", "4:memory:/x\n3:cpu,cpuacct:/x\n");
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_shows_nothing_still_gets_a_core_and_some_memory() {
+    fn host_without_information_gets_one_core_and_some_memory() {
         let dir = tempfile::tempdir().unwrap();
         let host = Host::probe_at(dir.path(), dir.path());
         assert_eq!(host, Host::default());
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_of_file_sizes_is_known() {
+    fn file_size_limit_is_detected() {
         let limits =
             |text: &str| format!("Max cpu time  9 9 seconds\nMax file size  {text} bytes\n");
         assert_eq!(file_size_max(&limits("1048576   unlimited")), Some(1 << 20));
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn this_host_is_readable() {
+    fn current_host_is_readable() {
         let host = Host::probe();
         assert!(!host.cores_allowed.is_empty());
         assert!(host.memory_machine.is_some());

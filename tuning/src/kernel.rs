@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_are_read_with_unlimited() {
+    fn limits_parse_including_unlimited() {
         let text = "Limit   Soft Limit   Hard Limit   Units\n\
                     Max open files            1024        524288    files\n\
                     Max locked memory         unlimited   unlimited bytes\n";
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn this_kernel_is_readable() {
+    fn current_kernel_is_readable() {
         let kernel = Kernel::probe();
         assert!(kernel.version().is_some_and(|version| version > (3, 0)), "{kernel:?}");
         assert!(kernel.clock_synced.is_some());

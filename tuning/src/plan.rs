@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn the_worked_example_of_the_page_holds() {
+    fn plan_matches_the_manuals_worked_example() {
         let needs = demand().needs(&MACHINE);
         let nodes = |resource| needs.iter().find(|it| it.resource == resource).unwrap().nodes;
         assert_eq!((needs[0].resource, needs[0].nodes), ("memory for filters and indexes", 19));
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn more_of_everything_needs_no_fewer_nodes_and_never_fewer_than_copies() {
+    fn node_count_is_monotonic_and_at_least_the_replica_count() {
         let most = |demand: &Demand| demand.needs(&MACHINE)[0].nodes;
         let small = Demand { reads: 1.0, writes: 1.0, data: 1e6, ..demand() };
         assert_eq!(most(&small), 3);

@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_calls_answer() {
+    fn system_calls_succeed() {
         let (free, total) = space(Path::new("/")).unwrap();
         assert!(free <= total && total > 0);
         assert!(space(Path::new("/no/such/place")).is_err());

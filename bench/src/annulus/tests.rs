@@ -94,7 +94,7 @@ fn levels() -> Levels {
 }
 
 #[test]
-fn every_request_ends_once_however_small_the_window() {
+fn requests_complete_once_with_any_window_size() {
     let facts = facts(3);
     let plan = Plan::new(&facts.welcome, &levels(), Route::Any).unwrap();
     let mut server = ServerConnection::new(BEGIN, &facts, MemoryBudget::new(1 << 20));
@@ -145,7 +145,7 @@ fn every_request_ends_once_however_small_the_window() {
 }
 
 #[test]
-fn what_waits_for_the_window_too_long_is_not_sent_and_the_newest_goes_first() {
+fn full_window_drops_stale_requests_and_sends_newest_first() {
     let facts = facts(1);
     let plan = Plan::new(&facts.welcome, &levels(), Route::Any).unwrap();
     let mut server = ServerConnection::new(BEGIN, &facts, MemoryBudget::new(1 << 20));
@@ -182,7 +182,7 @@ fn what_waits_for_the_window_too_long_is_not_sent_and_the_newest_goes_first() {
 }
 
 #[test]
-fn a_connection_serves_the_keys_of_its_shard_alone() {
+fn connection_serves_only_keys_of_its_shard() {
     let plan = Plan::new(&facts(8).welcome, &levels(), Route::Shards).unwrap();
     let (first, second) = (plan.connect(0), plan.connect(1));
     assert_eq!((first.lane(), second.lane(), plan.connect(2).lane()), (0, 1, 0));
@@ -195,7 +195,7 @@ fn a_connection_serves_the_keys_of_its_shard_alone() {
 }
 
 #[test]
-fn a_connection_serves_the_keys_of_which_its_server_is_the_first_replica() {
+fn connection_serves_keys_of_its_primary_replica() {
     let mut welcome = facts(8).welcome;
     let replica = |node| Replica { node: OriginId(node), shard: 0 };
     welcome.runs = vec![
@@ -221,7 +221,7 @@ fn a_connection_serves_the_keys_of_which_its_server_is_the_first_replica() {
 }
 
 #[test]
-fn a_missing_namespace_is_named() {
+fn missing_namespace_error_names_it() {
     let levels = Levels { namespace: "other".into(), ..levels() };
     let error = Plan::new(&facts(8).welcome, &levels, Route::Shards).unwrap_err();
     assert_eq!(error, "namespace other not found");
@@ -338,7 +338,7 @@ fn verified(route: Route<'_>, flaw: Flaw) -> (Report, Report, u64) {
 }
 
 #[test]
-fn a_load_writes_each_key_once_though_some_are_refused_and_finds_every_value() {
+fn load_writes_each_key_once_despite_refusals() {
     for route in [Route::Any, Route::Shards] {
         let (preload, report, wrong) = verified(route, Flaw::None);
         let preload = preload.summary("", "");
@@ -351,13 +351,13 @@ fn a_load_writes_each_key_once_though_some_are_refused_and_finds_every_value() {
 }
 
 #[test]
-fn a_server_that_damages_values_is_caught() {
+fn corrupted_values_are_detected() {
     let (_, report, wrong) = verified(Route::Any, Flaw::Lies);
     assert!(wrong > 0, "{:?}", report.summary("", ""));
 }
 
 #[test]
-fn a_lost_connection_leaves_writes_that_may_be_applied() {
+fn lost_connection_reports_writes_as_may_be_applied() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     let server = std::thread::spawn(move || {

@@ -26,7 +26,7 @@ fn threads_share_connections_rate_and_requests() {
 }
 
 #[test]
-fn threads_that_insert_or_check_do_not_meet() {
+fn inserting_and_verifying_threads_use_disjoint_keys() {
     for flags in ["--cores 1,2 --workload d", "--cores 1,2 --verify"] {
         let loads = loads(&args(flags), &[], None);
         assert_eq!(loads[1].stripe, Stripe { index: 1, count: 2 });
@@ -35,7 +35,7 @@ fn threads_that_insert_or_check_do_not_meet() {
 }
 
 #[test]
-fn a_preload_writes_every_key_once_over_all_threads() {
+fn preload_writes_every_key_once_across_threads() {
     let args = args("--cores 1,2,3 --keys 1000 --workload c");
     let all = loads(&args, &[], None);
     let preloads: Vec<_> =
@@ -45,7 +45,7 @@ fn a_preload_writes_every_key_once_over_all_threads() {
 }
 
 #[test]
-fn bad_flags_are_refused_with_the_rule() {
+fn invalid_flags_are_refused_with_the_rule() {
     for (flags, rule) in [
         ("--keys 0", "--keys"),
         ("--conns 0", "--conns"),
@@ -64,7 +64,7 @@ fn bad_flags_are_refused_with_the_rule() {
 }
 
 #[test]
-fn the_exit_code_tells_how_it_went() {
+fn exit_code_reflects_the_outcome() {
     let summary = |change: fn(&mut Summary)| {
         let mut summary = Report::default().summary("", "");
         summary.ops = 10;

@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_providers_variables_are_used() {
+    fn bucket_uses_only_its_providers_variables() {
         let all = [
             ("TOKEN", "x"),
             ("TIMEOUT", "300"),

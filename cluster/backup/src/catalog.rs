@@ -179,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_backup_is_the_last_one_created_whatever_the_clocks_showed() {
+    fn newest_backup_is_chosen_by_creation_order_not_clocks() {
         let dir = tempfile::tempdir().unwrap();
         let target = Target::open(dir.path().to_str().unwrap(), None, false).unwrap();
         let store = async |name: &str, cluster: &str, moment, sequence| {

@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn least_acks_follow_the_level_and_the_nodes_that_exist() {
+    fn minimum_acks_depend_on_level_and_node_count() {
         let default = Schema::new(Compression::None).by_name("default").unwrap().clone();
         let acks = |w, n, by_dc: &[(&str, u8)], nodes: &[(&str, usize)]| {
             let by_dc = by_dc.iter().map(|(dc, count)| ((*dc).to_owned(), *count)).collect();

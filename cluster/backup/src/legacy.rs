@@ -281,7 +281,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_may_be_missing_only_if_others_have_each_write() {
+    fn node_may_be_missing_only_if_others_have_its_writes() {
         let check = |missing: &[u32], n, w| {
             let settings = Settings { n: Some(n), w: Some(w), ..Settings::default() };
             check_missing(

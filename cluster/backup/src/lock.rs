@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whoever_lost_the_lock_while_he_stood_still_learns_it_even_when_nobody_has_it_any_more() {
+    fn lock_loss_during_a_pause_is_detected_after_release() {
         let dir = tempfile::tempdir().unwrap();
         let target = Target::open(dir.path().to_str().unwrap(), None, false).unwrap();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();

@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_document_that_names_other_files_of_this_host_is_refused() {
+    fn manifest_with_foreign_paths_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let target = Target::open(dir.path().to_str().unwrap(), None, false).unwrap();
         for (name, is_good) in

@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn backups_expire_by_age_and_the_newest_never() {
+    fn backups_expire_by_age_except_the_newest() {
         assert_eq!(kept(&[0, 6, 12, 18, 24], 12), [12, 18, 24]);
         assert_eq!(kept(&[0, 24, 48], 0), [48]);
         assert_eq!(kept(&[0, 1, 2, 26, 50], 30), [26, 50]);
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_step_does_not_expire_the_history() {
+    fn clock_step_does_not_expire_the_history() {
         assert_eq!(kept(&[0, YEAR], 12), [0, YEAR]);
         assert_eq!(kept(&[0, 6, 12, YEAR], 12), [0, 6, 12, YEAR]);
         // The clock stays ahead: the history expires at the usual pace.
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn only_unreferenced_objects_of_this_cluster_are_deleted_also_after_an_interruption() {
+    fn retention_deletes_only_own_unreferenced_objects() {
         let dir = tempfile::tempdir().unwrap();
         let target = Target::open(dir.path().to_str().unwrap(), None, false).unwrap();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();

@@ -193,7 +193,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_object_decrypts_only_unaltered_with_its_key_and_path() {
+    fn object_decrypts_only_unaltered_with_its_key_and_path() {
         let (key, mut object) = (Key([1; 32]), Vec::new());
         let mut encryptor = Encryptor::new(&key, "a").unwrap();
         encryptor.update(b"hello", &mut object);
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_file_may_end_with_a_line_break_and_must_be_long() {
+    fn key_file_allows_trailing_newline_and_needs_minimum_length() {
         let dir = tempfile::tempdir().unwrap();
         let read = |bytes: &[u8]| {
             let path = dir.path().join("key");
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn chunks_lie_one_behind_the_other() {
+    fn chunks_are_contiguous() {
         assert_eq!([0, 1, 65_536, 65_537].map(last_chunk), [0, 0, 0, 1]);
         assert_eq!([0, 1].map(place_of), [40, 40 + 65_552]);
     }

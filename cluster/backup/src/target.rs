@@ -412,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn any_range_of_an_object_reads_back_plain_and_encrypted() {
+    fn object_ranges_read_back_plain_and_encrypted() {
         let long: Vec<u8> =
             (0..3 * CHUNK_SIZE as u64 + 77).map(|i| u8::try_from(i * 7 % 251).unwrap()).collect();
         for key in [None, Some(key("0123456789abcdef0123456789abcdef"))] {
@@ -464,7 +464,7 @@ mod tests {
     }
 
     #[test]
-    fn an_encrypted_object_that_was_renamed_truncated_or_extended_is_damaged() {
+    fn renamed_or_resized_encrypted_object_is_damaged() {
         let dir = tempfile::tempdir().unwrap();
         let key = key("0123456789abcdef0123456789abcdef");
         let target = Target::open(dir.path().to_str().unwrap(), Some(key), false).unwrap();
@@ -492,7 +492,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_key_and_a_missing_one_are_told_apart_from_damage() {
+    fn wrong_or_missing_key_is_distinguished_from_damage() {
         let dir = tempfile::tempdir().unwrap();
         let open = |key| Target::open(dir.path().to_str().unwrap(), key, false).unwrap();
         let (right, wrong) =

@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_volume_holds_by_itself_is_told_from_data() {
+    fn volume_system_files_do_not_count_as_data() {
         for (name, is_dir) in [
             ("lost+found", true),
             (".snapshot", true),

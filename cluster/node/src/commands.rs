@@ -466,7 +466,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_travels_unchanged() {
+    fn commands_round_trip() {
         let settings = Settings { n: Some(5), ttl_ms: Some(9), ..Settings::default() };
         for command in [
             Command::NsList,
@@ -497,7 +497,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_command_is_refused() {
+    fn invalid_commands_are_refused() {
         for (command, arguments) in [
             ("ns.explode", "{}"),
             ("ns.create", ""),

@@ -570,7 +570,7 @@ mod tests {
     }
 
     #[test]
-    fn json_has_sums_and_each_shard() {
+    fn json_contains_totals_and_each_shard() {
         let document = node().to_json();
         assert_eq!(document["counters"]["gets"], 8);
         assert_eq!(document["gauges"]["tables"], 4);

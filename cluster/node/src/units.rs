@@ -261,14 +261,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn people_are_told_how_far_a_clock_is_off() {
+    fn clock_offset_is_formatted_readably() {
         assert_eq!(off_by(-1_250_000), "1.2 s behind");
         assert_eq!(off_by(600_000_000), "10 min ahead");
         assert_eq!(off_by(28_800_000_000), "8.0 h ahead");
     }
 
     #[test]
-    fn sizes_are_read_with_binary_and_decimal_units() {
+    fn sizes_parse_with_binary_and_decimal_units() {
         for (text, bytes) in [
             ("0", 0),
             ("512", 512),
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_size_is_refused_with_an_example() {
+    fn invalid_size_is_refused_with_an_example() {
         for text in ["", "MiB", "-1", "1.MiBx", "1e9", "99999999999TiB", "ä", "1.2.3K"] {
             let error = text.parse::<Size>().unwrap_err();
             assert!(error.contains("size"), "{text}: {error}");
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_is_bytes_or_percent_of_a_whole() {
+    fn share_is_bytes_or_a_percentage() {
         for (text, bytes) in [("10%", 100), ("0 %", 0), ("100%", 1000), ("64MiB", 64 << 20)] {
             let part: Part = text.parse().unwrap();
             assert_eq!(part.of(1000), bytes, "{text}");
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_printed_reads_back() {
+    fn formatted_units_round_trip() {
         for bytes in [0, 1, 1000, 1024, 4096, (64 << 20) + 1, 64 << 20, 3 << 40] {
             assert_eq!(Size(bytes).to_string().parse(), Ok(Size(bytes)));
         }

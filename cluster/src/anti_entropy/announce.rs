@@ -455,7 +455,7 @@ mod tests {
     /// Boot epochs of a new directory begin at the second in which it is made, and a start has several. When
     /// versions lost their upper bits, peers continued with what a lost disk had announced.
     #[test]
-    fn a_later_life_has_greater_versions_whenever_it_begins() {
+    fn later_boot_epoch_always_has_greater_versions() {
         let seconds = [0, 1, 93_000_000, 93_000_001, 93_262_144, 1 << 33];
         let lives = seconds.map(|second: u64| second * 64);
         assert!(lives.is_sorted_by_key(|life| first_version(*life)));

@@ -217,7 +217,7 @@ impl Net {
 }
 
 #[test]
-fn what_everybody_has_may_be_purged_and_nothing_else() {
+fn purge_covers_only_writes_that_all_replicas_have() {
     let mut net = Net::new(3, 3);
     for node in 1..=3 {
         net.see(node, 1, 1);
@@ -238,7 +238,7 @@ fn what_everybody_has_may_be_purged_and_nothing_else() {
 
 /// `as_of` of a replica that lacks nothing is computed from promises alone. Its slow twin compares the sets.
 #[test]
-fn as_of_follows_promises_only_while_nothing_announced_is_missing() {
+fn as_of_advances_only_while_no_announced_write_is_missing() {
     let as_of_and_twin = |net: &mut Net| {
         net.settle(6);
         let (tracking, replica) = net.tracking(3);
@@ -278,7 +278,7 @@ fn as_of_follows_promises_only_while_nothing_announced_is_missing() {
 }
 
 #[test]
-fn a_silent_member_holds_back_the_purge_and_is_named() {
+fn silent_node_blocks_the_purge_and_is_reported() {
     let mut net = Net::new(4, 3);
     for node in 1..=3 {
         net.see(node, 1, 1);
@@ -306,7 +306,7 @@ fn a_silent_member_holds_back_the_purge_and_is_named() {
 }
 
 #[test]
-fn a_write_missed_for_longer_than_the_grace_is_synced_from_its_origin() {
+fn write_missing_beyond_grace_period_is_synced_from_origin() {
     let mut net = Net::new(3, 3);
     net.see(1, 1, 1);
     net.see(2, 1, 1);
@@ -335,7 +335,7 @@ fn a_write_missed_for_longer_than_the_grace_is_synced_from_its_origin() {
 /// A node with a new disk was no replica according to an old list of members, then it was one according to
 /// the topology: it never fetched what had been announced to it in between (copies 37).
 #[test]
-fn who_becomes_a_holder_lacks_what_it_was_told_of_before() {
+fn new_replica_fetches_previously_announced_writes() {
     let mut net = Net::new(3, 2);
     net.see(1, 1, 1);
     net.see(3, 1, 2);
@@ -350,7 +350,7 @@ fn who_becomes_a_holder_lacks_what_it_was_told_of_before() {
 }
 
 #[test]
-fn the_more_a_round_has_to_say_the_longer_the_next_one_waits() {
+fn larger_round_delays_the_next_round() {
     let mut replica = Many::new(Vec::new());
     replica.changed = (0..4096).map(PartitionId).collect();
     let holders = (0..4096).map(|it| (PartitionId(it), vec![NodeId(1), NodeId(2)])).collect();
@@ -374,7 +374,7 @@ fn the_more_a_round_has_to_say_the_longer_the_next_one_waits() {
 }
 
 #[test]
-fn many_partitions_that_lack_little_catch_up_at_a_time_or_few_that_lack_much() {
+fn catch_up_concurrency_depends_on_the_backlog_size() {
     for (writes, at_once) in [(SMALL_SYNC, 16), (SMALL_SYNC + 1, 4)] {
         let partitions = || (0..60).map(PartitionId);
         let holders = partitions().map(|it| (it, vec![NodeId(1), NodeId(2)])).collect();
@@ -410,7 +410,7 @@ fn many_partitions_that_lack_little_catch_up_at_a_time_or_few_that_lack_much() {
 }
 
 #[test]
-fn writes_always_under_way_are_not_missed() {
+fn in_flight_writes_do_not_count_as_missing() {
     let mut net = Net::new(2, 2);
     for sequence in 1..50 {
         net.see(1, 1, sequence);
@@ -421,7 +421,7 @@ fn writes_always_under_way_are_not_missed() {
 }
 
 #[test]
-fn a_fallback_is_done_when_every_holder_has_on_disk_what_it_has() {
+fn fallback_is_done_when_its_writes_are_durable_on_replicas() {
     let mut net = Net::new(4, 3);
     net.see(4, 4, 1);
     net.settle(4);
@@ -457,7 +457,7 @@ fn a_fallback_is_done_when_every_holder_has_on_disk_what_it_has() {
 }
 
 #[test]
-fn a_restarted_node_learns_everything_again_and_says_it_again() {
+fn restarted_node_relearns_and_reannounces_its_state() {
     let mut net = Net::new(3, 3);
     for node in 1..=3 {
         net.see(node, 1, 1);
@@ -486,7 +486,7 @@ fn a_restarted_node_learns_everything_again_and_says_it_again() {
 }
 
 #[test]
-fn a_gap_is_closed_when_everybody_who_knows_of_this_life_has_nothing_of_it() {
+fn gap_closes_when_no_node_has_writes_of_that_boot_epoch() {
     let mut net = Net::new(4, 3);
     for node in 1..=3 {
         net.see(node, 1, 1);
@@ -512,7 +512,7 @@ fn a_gap_is_closed_when_everybody_who_knows_of_this_life_has_nothing_of_it() {
 }
 
 #[test]
-fn a_large_state_travels_in_messages_of_bounded_size() {
+fn large_state_is_sent_in_bounded_messages() {
     let count = 600u32;
     let shared = |own: u32| {
         let shared = Shared {
@@ -570,7 +570,7 @@ fn a_large_state_travels_in_messages_of_bounded_size() {
 }
 
 #[test]
-fn bad_announcements_are_refused_whole() {
+fn invalid_announcements_are_refused_entirely() {
     let mut net = Net::new(2, 2);
     let (tracking, replica) = net.tracking(1);
     let from = PeerShard { node: NodeId(2), shard: 0 };

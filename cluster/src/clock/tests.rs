@@ -97,7 +97,7 @@ fn steps() -> impl Iterator<Item = i64> {
 }
 
 #[test]
-fn a_step_of_one_clock_reaches_no_stamp_and_stops_its_node_until_it_is_over() {
+fn clock_step_affects_no_timestamp_and_stops_only_its_node() {
     for count in [3, 4, 5, 12] {
         for step in steps() {
             let mut world = World::new(&vec![0; count]);
@@ -119,7 +119,7 @@ fn a_step_of_one_clock_reaches_no_stamp_and_stops_its_node_until_it_is_over() {
 }
 
 #[test]
-fn a_step_that_ends_soon_stops_nobody() {
+fn brief_clock_step_stops_no_node() {
     for step in steps() {
         let mut world = World::new(&[0; 3]);
         world.pass(5 * SECOND);
@@ -136,7 +136,7 @@ fn a_step_that_ends_soon_stops_nobody() {
 }
 
 #[test]
-fn clocks_that_are_wrong_one_after_the_other_do_not_confirm_each_other() {
+fn successively_wrong_clocks_do_not_confirm_each_other() {
     for step in steps() {
         let mut world = World::new(&[0; 3]);
         world.pass(10 * SECOND);
@@ -156,7 +156,7 @@ fn clocks_that_are_wrong_one_after_the_other_do_not_confirm_each_other() {
 }
 
 #[test]
-fn a_clock_that_is_wrong_at_the_start_gives_no_stamp() {
+fn clock_wrong_at_startup_issues_no_timestamp() {
     for step in steps() {
         let mut world = World::new(&[0, 0, step]);
         world.judge();
@@ -169,7 +169,7 @@ fn a_clock_that_is_wrong_at_the_start_gives_no_stamp() {
 }
 
 #[test]
-fn a_clock_that_all_others_follow_is_corrected() {
+fn clock_step_shared_by_all_nodes_is_accepted() {
     // Machines without a clock battery start in the past, and are set one after the other.
     let mut world = World::new(&[-DAY; 3]);
     world.pass(5 * SECOND);
@@ -186,7 +186,7 @@ fn a_clock_that_all_others_follow_is_corrected() {
 }
 
 #[test]
-fn a_leap_second_stops_nobody() {
+fn leap_second_stops_no_node() {
     for count in [3, 5] {
         let mut world = World::new(&vec![0; count]);
         world.pass(10 * SECOND);
@@ -199,7 +199,7 @@ fn a_leap_second_stops_nobody() {
 }
 
 #[test]
-fn one_that_smears_the_leap_second_and_others_that_step_get_on() {
+fn smeared_and_stepped_leap_seconds_coexist() {
     let mut world = World::new(&[0; 3]);
     let day = DAY.unsigned_abs();
     let begin = world.now;
@@ -220,7 +220,7 @@ fn one_that_smears_the_leap_second_and_others_that_step_get_on() {
 }
 
 #[test]
-fn of_two_the_one_whose_clock_stepped_is_off() {
+fn stepped_clock_is_blamed_in_a_two_node_cluster() {
     for step in steps() {
         let mut world = World::new(&[0, 0]);
         world.pass(5 * SECOND);
@@ -236,7 +236,7 @@ fn of_two_the_one_whose_clock_stepped_is_off() {
 }
 
 #[test]
-fn of_two_the_one_that_started_last_is_off_when_they_disagree() {
+fn last_started_node_is_blamed_in_a_two_node_cluster() {
     let mut world = World::new(&[0, 0]);
     world.pass(5 * SECOND);
     world.ahead[1] = DAY;
@@ -248,7 +248,7 @@ fn of_two_the_one_that_started_last_is_off_when_they_disagree() {
 }
 
 #[test]
-fn who_hears_nobody_goes_on_after_a_while() {
+fn isolated_node_resumes_after_a_timeout() {
     let mut world = World::new(&[0; 3]);
     world.is_up = vec![true, false, false];
     world.pass(4 * SECOND);
@@ -258,7 +258,7 @@ fn who_hears_nobody_goes_on_after_a_while() {
 }
 
 #[test]
-fn a_node_that_reaches_no_other_after_its_start_trusts_no_step_that_is_new() {
+fn node_isolated_since_startup_distrusts_new_steps() {
     // Regression: it took the time after the step for right, and its timestamps were ahead for good.
     for step in steps() {
         let mut world = World::new(&[0; 3]);
@@ -273,7 +273,7 @@ fn a_node_that_reaches_no_other_after_its_start_trusts_no_step_that_is_new() {
 }
 
 #[test]
-fn a_single_node_goes_on_steadily_and_follows_a_step_that_lasts() {
+fn single_node_stays_monotonic_and_follows_a_lasting_step() {
     for step in steps() {
         let mut world = World::new(&[0]);
         world.judge();

@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn every_order_of_requests_leaves_an_acceptor_true_to_its_word() {
+    fn acceptor_keeps_promises_in_any_request_order() {
         let ballots = [ballot(1, 1), ballot(1, 2), ballot(2, 1), ballot(3, 2)];
         let mut requests: Vec<Request> = ballots.iter().copied().map(Request::Prepare).collect();
         requests.extend(ballots.iter().map(|ballot| Request::Accept(*ballot, Ballot::ZERO)));
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ballot_from_beyond_any_clock_is_refused() {
+    fn ballot_from_the_far_future_is_refused() {
         let acceptor = Acceptor::new(state(0));
         let day = Timestamp::new(WallMicros(AHEAD_MAX_US), 0).0;
         let refused = acceptor.handle_prepare(WALL, ballot(day + 1, 1));

@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ballots_grow_whatever_the_clock_does_and_pass_those_seen() {
+    fn ballots_increase_and_exceed_those_seen_with_any_clock() {
         let mut source = BallotSource::new(NodeId(2), 7);
         let mut last = Ballot::ZERO;
         for wall in [5, 5, 3, 9, 0] {

@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn holders_are_few_the_same_for_all_and_differ_between_clusters() {
+    fn metadata_nodes_are_few_deterministic_and_vary_by_cluster() {
         for (count, expected) in [(1, 1), (2, 2), (3, 3), (4, 3), (5, 5), (12, 5), (40, 7)] {
             let list = members(count, 1);
             let mut turned = list.clone();
@@ -81,7 +81,7 @@ mod tests {
     const HOLDERS_OF_TWELVE: [u32; 5] = [2, 3, 5, 6, 11];
 
     #[test]
-    fn each_data_centre_has_a_holder_before_one_has_two_more() {
+    fn metadata_nodes_spread_over_data_centres() {
         let holders = holders(7, &members(40, 3));
         for dc in 0..3 {
             let here = holders.iter().filter(|id| id.0 % 3 == dc).count();
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn two_majorities_meet() {
+    fn majorities_intersect() {
         for count in 1..=7 {
             assert!(2 * majority(count) > count && majority(count) <= count);
         }

@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_disk_is_made_up_for_by_one_of_every_majority_that_it_was_part_of() {
+    fn recall_after_disk_loss_intersects_every_majority() {
         for (holders, needed) in [(1, 0), (2, 1), (3, 2), (5, 3), (7, 4)] {
             let mut recall = recall(holders);
             for (from, counter) in (2..).map(NodeId).zip(1..=needed) {
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_cluster_begins_when_all_holders_have_met() {
+    fn new_cluster_starts_when_all_metadata_nodes_have_replied() {
         let mut recall = recall(3);
         let none = || PrepareResult::Conflict(Ballot::ZERO);
         // A repeated reply counts once.
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn when_one_has_promised_more_all_are_asked_again_with_a_greater_ballot() {
+    fn higher_promise_restarts_recall_with_a_greater_ballot() {
         let mut recall = recall(3);
         let seen = Ballot { counter: recall.ballot().counter + 7, ..recall.ballot() };
         recall.handle(NodeId(3), promised(1));

@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn attempts_are_traced_until_they_are_forgotten() {
+    fn attempts_are_tracked_until_evicted() {
         let mut state = State::default();
         for counter in 1..=40u64 {
             state = state.changed(ballot(10 * counter), counter, vec![]);
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_state_reads_back_and_a_broken_one_is_refused() {
+    fn state_round_trips_and_corrupt_state_is_refused() {
         let state = State::default().changed(ballot(3), 1, b"a".to_vec());
         let state = state.changed(ballot(5), 2, b"bc".to_vec());
         let mut bytes = Vec::new();

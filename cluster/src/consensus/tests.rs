@@ -376,7 +376,7 @@ fn failures(broken: Broken) -> (u64, Option<u64>) {
 }
 
 #[test]
-fn a_register_is_linearizable_through_crashes_loss_and_wrong_clocks() {
+fn register_is_linearizable_under_crashes_loss_and_skew() {
     let (mut made, mut perhaps, mut conflicts) = (0, 0, 0);
     for seed in 0..4 * SEEDS {
         let world = World::new(seed, Broken::Nothing).run();
@@ -392,7 +392,7 @@ fn a_register_is_linearizable_through_crashes_loss_and_wrong_clocks() {
 }
 
 #[test]
-fn each_rule_is_missed_when_it_is_left_out() {
+fn disabling_any_rule_causes_a_violation() {
     for broken in [Broken::Durability, Broken::Promises, Broken::Majorities, Broken::Memory] {
         let (failed, first) = failures(broken);
         println!("without {broken:?}: {failed} of {SEEDS} runs go wrong, first seed {first:?}");
@@ -409,7 +409,7 @@ fn alone(seed: u64) -> World {
 }
 
 #[test]
-fn a_lone_proposer_needs_one_round_trip_after_the_first() {
+fn sole_proposer_needs_one_round_trip_after_the_first() {
     let mut world = alone(1);
     let count = world.acceptors.len();
     world.submit(0, Ask::Put(1), 1_000 * MS);
@@ -428,7 +428,7 @@ fn a_lone_proposer_needs_one_round_trip_after_the_first() {
 }
 
 #[test]
-fn without_a_majority_a_change_is_refused_as_not_started_at_its_deadline() {
+fn change_without_majority_fails_as_not_started_at_deadline() {
     let mut world = alone(1);
     let count = world.acceptors.len();
     world.submit(0, Ask::Put(1), 500 * MS);
@@ -499,7 +499,7 @@ fn killed_while_accepting(broken: Broken) -> bool {
 }
 
 #[test]
-fn a_killed_proposer_does_not_use_a_ballot_again() {
+fn killed_proposer_does_not_reuse_a_ballot() {
     assert!(killed_while_accepting(Broken::Nothing));
     assert!(!killed_while_accepting(Broken::Sessions));
 }
@@ -527,7 +527,7 @@ impl Change for Look {
 /// All nodes crashed when only a former replica had accepted the change to the new ones. Every proposer
 /// then alternated between the two groups forever (scenario `members`, seed 1885153047609396).
 #[test]
-fn a_change_of_holders_that_one_of_before_alone_has_accepted_is_carried_to_its_end() {
+fn reconfiguration_accepted_by_one_old_node_is_completed() {
     let accepted = |version: u64| {
         let ballot = Ballot { counter: version, node: NodeId(2), session: 1 };
         let state = State { version, ..State::default() };

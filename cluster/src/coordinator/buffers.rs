@@ -61,7 +61,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_copy_has_nothing_of_earlier_ones(sizes in prop::collection::vec((1usize..50, 0usize..6000), 1..40)) {
+        fn reused_buffer_contains_no_old_data(sizes in prop::collection::vec((1usize..50, 0usize..6000), 1..40)) {
             let mut buffers = Buffers::default();
             for (byte, (key_size, value_size)) in (0u8..).zip(sizes) {
                 let (key, value) = (vec![byte; key_size], vec![!byte; value_size]);
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn short_buffers_are_used_again_within_the_bound() {
+    fn small_buffers_are_reused_within_the_bound() {
         let mut buffers = Buffers::default();
         buffers.give_back(vec![1; SIZE_MAX + 1]);
         (0..2 * KEPT_MAX / SIZE_MAX).for_each(|_| buffers.give_back(vec![1; SIZE_MAX]));

@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_begin_as_the_order_of_preference_and_follow_the_topology() {
+    fn fallback_lists_follow_preference_order_and_topology() {
         let mut fallbacks = Fallbacks::default();
         for count in [3, 5, 60, 4] {
             let topology = topology(count);

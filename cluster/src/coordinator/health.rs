@@ -527,7 +527,7 @@ mod tests {
     }
 
     #[test]
-    fn a_window_that_is_used_grows_and_is_bounded() {
+    fn used_window_grows_up_to_its_bound() {
         let mut health = Health::new();
         let sent = load(&mut health, 2000, MILLI);
         assert!(sent > 1000, "{sent}");
@@ -535,7 +535,7 @@ mod tests {
     }
 
     #[test]
-    fn a_window_shrinks_when_answers_come_later_but_not_to_nothing() {
+    fn window_shrinks_with_rising_latency_but_not_to_zero() {
         let mut health = Health::new();
         load(&mut health, 50, MILLI);
         let before = window(&health);
@@ -545,7 +545,7 @@ mod tests {
     }
 
     #[test]
-    fn failures_close_a_window_to_a_few_and_answers_open_it_again() {
+    fn failures_shrink_the_window_and_replies_reopen_it() {
         let mut health = Health::new();
         for milliseconds in 0..1000 {
             health.sent(Instant(0), NODE);
@@ -558,7 +558,7 @@ mod tests {
     }
 
     #[test]
-    fn who_keeps_to_what_is_told_never_meets_a_closed_window() {
+    fn client_within_advertised_window_is_never_refused() {
         let mut health = Health::new();
         assert_eq!(health.window(NodeId(9)), None);
         health.sent(Instant(0), NODE);
@@ -593,7 +593,7 @@ mod tests {
     }
 
     #[test]
-    fn a_thousand_failures_at_one_moment_are_one() {
+    fn simultaneous_failures_count_once() {
         let mut health = Health::new();
         (0..100).for_each(|_| health.sent(Instant(0), NODE));
         (0..100).for_each(|_| health.failed(at(50), NODE, Verb::Write, MILLI));
@@ -601,7 +601,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_answers_nothing_is_no_longer_asked() {
+    fn unresponsive_node_gets_no_more_requests() {
         let mut health = Health::new();
         let sent = (0..10_000).take_while(|_| {
             health.sent(Instant(0), NODE);
@@ -616,7 +616,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_and_what_is_said_are_two_things() {
+    fn link_state_and_gossip_state_are_independent() {
         let mut health = Health::new();
         health.set_linked(NODE, false);
         health.set_standing(NODE, Standing::Suspected);
@@ -628,7 +628,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_ask_the_fast_first_and_the_suspected_last() {
+    fn reads_prefer_fast_replicas_and_try_suspects_last() {
         let mut health = Health::new();
         for (node, nanos) in [(1, 900_000), (2, 100_000), (3, 50_000)] {
             for _ in 0..64 {
@@ -646,7 +646,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_slow_is_tried_again_after_a_while() {
+    fn slow_replica_is_retried_after_a_delay() {
         let mut health = Health::new();
         for (node, nanos) in [(1, 8 * MILLI), (2, MILLI)] {
             for _ in 0..64 {
@@ -665,7 +665,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_quantile_is_right_within_a_quarter(mut nanos in prop::collection::vec(8_192u64..1 << 33, 32..500)) {
+        fn quantile_is_accurate_within_a_quarter(mut nanos in prop::collection::vec(8_192u64..1 << 33, 32..500)) {
             let mut latencies = Latencies::new();
             nanos.iter().for_each(|nanos| latencies.add(*nanos));
             nanos.sort_unstable();
@@ -678,7 +678,7 @@ mod tests {
     }
 
     #[test]
-    fn any_latency_has_a_bucket_and_old_ones_are_forgotten() {
+    fn latencies_all_have_a_bucket_and_old_ones_decay() {
         let mut latencies = Latencies::new();
         [0, 1, u64::MAX].iter().for_each(|nanos| latencies.add(*nanos));
         (0..5000).for_each(|_| latencies.add(64 * MILLI));

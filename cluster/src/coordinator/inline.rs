@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_list_takes_nothing_more() {
+    fn full_list_rejects_more_items() {
         let mut list: Inline<u8, 2> = Inline::new(0);
         assert!(list.push(1) && list.push(2) && !list.push(3));
         assert_eq!(*list, [1, 2]);

@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_refused_can_be_met_and_by_no_less_than_asked_for() {
+    fn accepted_quorum_is_satisfiable_and_not_weakened() {
         let mut met = 0;
         for n in 1..=5 {
             for (w, pw, dw) in levels() {
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_is_the_least_that_meets_itself() {
+    fn majority_is_the_smallest_self_intersecting_quorum() {
         for n in 1..=5 {
             let most = majority(n);
             assert!(overlaps(n, most, most));
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn overlap_means_that_no_two_sets_are_apart() {
+    fn overlap_means_all_quorum_pairs_intersect() {
         for n in 1u8..=5 {
             for (w, r) in (1..=n).flat_map(|w| (1..=n).map(move |r| (w, r))) {
                 let sets = |size: u8| {
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn the_chapters_four_are_presets() {
+    fn presets_have_the_expected_quorums() {
         assert_eq!(Preset::Quorum.of(3), (2, 2));
         assert_eq!(Preset::FastWrite.of(3), (1, 3));
         assert_eq!(Preset::FastRead.of(3), (3, 1));
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn what_can_never_be_is_a_bad_request_and_what_more_servers_could_do_is_unavailable() {
+    fn impossible_level_is_bad_request_and_unmet_is_unavailable() {
         let small = Defaults { n: 3, copies: 1, w: 1, r: 1, ..defaults(3) };
         let read = |level| Requirement::read(&small, level, Level::Default, OperationFlags(0));
         assert_eq!(read(Level::Count(4)).unwrap_err().status, Status::BAD_REQUEST);
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sloppy_write_needs_one_replica_unless_told_otherwise() {
+    fn sloppy_write_needs_one_primary_by_default() {
         let ap = Defaults { sloppy: true, ..defaults(3) };
         let write = |pw, flags| {
             Requirement::write(&ap, Level::Default, pw, Level::Default, flags).unwrap().primary
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn levels_by_data_centre_are_majorities_of_the_copies_that_count() {
+    fn data_centre_levels_are_majorities_of_their_replicas() {
         for level in [Level::Local, Level::Each, Level::Global] {
             let one = Requirement::read(&defaults(3), level, Level::Default, OperationFlags(0));
             assert_eq!(one.unwrap().total, 2);

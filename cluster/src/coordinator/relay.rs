@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn one_copy_goes_to_a_data_centre_and_any_replica_there_ends_it() {
+    fn relay_sends_one_copy_per_data_centre_and_any_ack_ends_it() {
         for from in FAR {
             let mut t = Fixture::default();
             t.begin(OP, 100);
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_replica_is_sent_what_the_first_does_not_acknowledge_and_no_third() {
+    fn unacknowledged_relay_goes_to_one_more_replica_only() {
         let mut t = Fixture::default();
         t.begin(OP, 100);
         assert!(t.wait(WAIT_NANOS_MIN - 1).is_empty());
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn who_refuses_or_is_gone_is_replaced_at_once() {
+    fn refusing_or_lost_relay_target_is_replaced_immediately() {
         let mut t = Fixture::default();
         t.begin(OP, 1);
         t.out.clear();
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn a_data_centre_that_is_gone_holds_nothing_and_a_silent_one_little() {
+    fn relay_memory_is_bounded_for_lost_and_silent_data_centres() {
         let mut t = Fixture::default();
         FAR.iter().for_each(|node| t.health.set_linked(*node, false));
         t.begin(OP, 100);

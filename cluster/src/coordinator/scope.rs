@@ -91,14 +91,14 @@ mod tests {
     }
 
     #[test]
-    fn each_scope_has_its_sets_with_the_own_data_centre_first() {
+    fn scopes_list_the_local_data_centre_first() {
         assert_eq!(divided(3, Scope::Own, &[1, 3, 2, 4]), [[3, 4]]);
         assert_eq!(divided(3, Scope::Each, &[5, 1, 3, 2, 4]), [vec![3, 4], vec![5], vec![1, 2]]);
         assert!(divided(3, Scope::All, &[1, 3, 2, 4]).is_empty());
     }
 
     #[test]
-    fn without_replicas_here_all_count_or_each_data_centre_that_has_some() {
+    fn scope_without_local_replicas_uses_other_data_centres() {
         assert!(divided(5, Scope::Own, &[1, 3, 2, 4]).is_empty());
         assert_eq!(divided(5, Scope::Each, &[1, 3, 2, 4]), [[1, 2], [3, 4]]);
         assert!(divided(1, Scope::Own, &[1, 2]).is_empty());

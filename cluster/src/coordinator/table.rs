@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_finds_its_own_item_or_none() {
+    fn id_finds_only_its_own_item() {
         // The first number comes from the seconds since 2024, so it has many bits: with the highest bit set,
         // acknowledgements would be taken for those of registers.
         let mut table = Table::new(u64::MAX - 1);
@@ -177,7 +177,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn items_are_due_when_they_were_last_said_to_be(steps in prop::collection::vec((0u8..4, 0u64..50), 0..300)) {
+        fn items_expire_at_their_latest_deadline(steps in prop::collection::vec((0u8..4, 0u64..50), 0..300)) {
             let mut table = Table::new(7);
             let mut model: BTreeMap<OpId, u64> = BTreeMap::new();
             for (what, number) in steps {

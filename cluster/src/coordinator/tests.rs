@@ -202,7 +202,7 @@ fn fixture() -> Fixture {
 }
 
 #[test]
-fn a_write_is_answered_at_w_and_leaves_when_all_have_answered() {
+fn write_succeeds_at_w_and_is_removed_after_all_replies() {
     let mut t = fixture();
     let op = t.write(need(3, 2, false), 3).unwrap();
     assert_eq!((t.network.len(), t.in_flight()), (2, 3));
@@ -220,7 +220,7 @@ fn a_write_is_answered_at_w_and_leaves_when_all_have_answered() {
 }
 
 #[test]
-fn a_write_without_its_acks_may_be_applied_at_its_deadline() {
+fn write_without_enough_acks_may_be_applied_at_deadline() {
     let mut t = fixture();
     let op = t.write(need(3, 2, false), 3).unwrap();
     t.acked(op, ME);
@@ -233,7 +233,7 @@ fn a_write_without_its_acks_may_be_applied_at_its_deadline() {
 }
 
 #[test]
-fn a_server_that_goes_down_ends_what_waited_for_it_alone() {
+fn node_failure_ends_only_operations_that_depend_on_it() {
     let mut t = fixture();
     let ops: Vec<OpId> = (0..10).map(|_| t.write(need(2, 2, false), 2).unwrap()).collect();
     let moment = t.moment();
@@ -251,7 +251,7 @@ fn a_server_that_goes_down_ends_what_waited_for_it_alone() {
 }
 
 #[test]
-fn a_sloppy_write_goes_to_the_next_in_line_when_one_goes_down() {
+fn sloppy_write_moves_to_next_fallback_on_node_failure() {
     let mut t = fixture();
     let op = t.write(need(3, 3, true), 3).unwrap();
     let moment = t.moment();
@@ -267,7 +267,7 @@ fn a_sloppy_write_goes_to_the_next_in_line_when_one_goes_down() {
 }
 
 #[test]
-fn a_read_repairs_who_lacks_something_before_it_answers() {
+fn read_repair_updates_stale_replica_before_replying() {
     let mut t = fixture();
     t.versions = BTreeMap::from([(ME, 1), (NodeId(1), 3), (NodeId(2), 2)]);
     let op = t.read(need_read(3, 3, false), 3).unwrap();
@@ -279,7 +279,7 @@ fn a_read_repairs_who_lacks_something_before_it_answers() {
 }
 
 #[test]
-fn a_young_write_is_not_repaired_because_it_is_on_its_way() {
+fn recent_write_is_not_read_repaired() {
     let mut t = fixture();
     let young = WallMicros(1000);
     t.versions = BTreeMap::from([(NodeId(1), 3)]);
@@ -303,7 +303,7 @@ fn a_young_write_is_not_repaired_because_it_is_on_its_way() {
 }
 
 #[test]
-fn a_late_answer_is_hedged_inside_the_budget() {
+fn late_read_is_hedged_within_the_budget() {
     let mut t = fixture();
     let reads = 1000;
     for _ in 0..reads {
@@ -324,7 +324,7 @@ fn a_late_answer_is_hedged_inside_the_budget() {
 
 /// One of three replicas is paused: it is hedged even if earlier reads have used up the budget.
 #[test]
-fn a_read_that_a_silent_server_holds_up_asks_another_without_budget() {
+fn read_blocked_by_silent_node_is_retried_without_budget() {
     for busy in [false, true] {
         let mut t = fixture();
         t.coordinator.hedge_tokens = 0;
@@ -360,7 +360,7 @@ fn a_read_that_a_silent_server_holds_up_asks_another_without_budget() {
 
 /// With one replica down, a fallback replica used to outrun the only other replica that had the last write.
 #[test]
-fn a_hedge_goes_to_a_fallback_only_after_a_long_wait() {
+fn hedge_goes_to_a_fallback_only_after_a_long_wait() {
     let mut t = fixture();
     t.coordinator.health_mut().set_standing(NodeId(2), Standing::Down);
     let request = ReadRequest {
@@ -387,7 +387,7 @@ fn a_hedge_goes_to_a_fallback_only_after_a_long_wait() {
 }
 
 #[test]
-fn a_server_whose_own_disk_hangs_asks_others_first() {
+fn node_with_hung_disk_reads_from_others_first() {
     let mut t = fixture();
     let read = |t: &mut Fixture| {
         t.read(need_read(3, 1, false), 3).unwrap();
@@ -406,7 +406,7 @@ fn a_server_whose_own_disk_hangs_asks_others_first() {
 }
 
 #[test]
-fn nothing_is_hedged_while_somebody_is_busy() {
+fn hedging_stops_while_a_node_is_busy() {
     let mut t = fixture();
     t.read(need_read(3, 2, false), 3).unwrap();
     let to_peer = t.network.pop().unwrap();
@@ -417,7 +417,7 @@ fn nothing_is_hedged_while_somebody_is_busy() {
 }
 
 #[test]
-fn what_is_beyond_the_bounds_is_refused_before_it_begins() {
+fn operations_beyond_the_bounds_are_refused_before_starting() {
     let mut t = Fixture::new(CoordinatorOptions { operations_max: 3, bytes_max: 250 });
     t.write(need(2, 2, false), 2).unwrap();
     t.write(need(2, 2, false), 2).unwrap();
@@ -433,7 +433,7 @@ fn what_is_beyond_the_bounds_is_refused_before_it_begins() {
 }
 
 #[test]
-fn a_hung_server_stops_being_asked_and_the_others_go_on() {
+fn hung_node_is_skipped_and_others_continue() {
     let mut t = fixture();
     let mut sent_to_hung = 0;
     for _ in 0..3000 {
@@ -494,7 +494,7 @@ fn steps() -> impl Strategy<Value = Step> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(600))]
     #[test]
-    fn random_histories_answer_each_operation_once_and_leave_nothing_behind(
+    fn random_histories_complete_each_operation_once_without_leaks(
         steps in prop::collection::vec(steps(), 0..120),
         versions in prop::collection::vec(0u64..4, 6),
     ) {
@@ -551,7 +551,7 @@ proptest! {
 }
 
 #[test]
-fn a_fallback_without_room_is_as_none_and_one_that_has_room_again_stands_in() {
+fn full_fallback_is_skipped_until_it_has_space() {
     let mut fixture = Fixture::new(CoordinatorOptions::default());
     let down = |fixture: &mut Fixture, node| {
         fixture.coordinator.health_mut().set_standing(NodeId(node), Standing::Down);

@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_ballot_that_was_granted_last_is_accepted_and_only_once() {
+    fn acceptor_accepts_only_the_last_granted_ballot_once() {
         let mut promises = promises();
         assert_eq!(promises.ask(T, Timestamp(10), P), Err(Timestamp(10)));
         assert_eq!(promises.ask(T, Timestamp(11), P), Ok(()));
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_below_a_promise_is_merged_and_what_is_above_ends_it() {
+    fn promise_blocks_lower_merges_and_ends_at_a_higher_one() {
         let mut promises = promises();
         assert!(
             !promises.may_merge(T, Timestamp(10), Q) && promises.may_merge(T, Timestamp(11), Q)
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_barred_promise_still_keeps_out_what_is_below_it() {
+    fn barred_promise_still_blocks_lower_ballots() {
         let mut promises = promises();
         promises.ask(T, Timestamp(20), P).unwrap();
         assert!(promises.grant(T, Timestamp(20)));
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_promised_and_purged_in_a_partition_holds_for_its_halves() {
+    fn promises_and_purge_floors_survive_a_split() {
         let mut promises = promises();
         let whole = Token(u64::MAX).partition(3);
         promises.raise(whole, Timestamp(30));
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_forgotten_for_want_of_room_stays_promised() {
+    fn evicted_promises_stay_in_force() {
         let mut promises = promises().with_most(2);
         for (token, ballot) in [(1, 20), (2, 30), (3, 40)] {
             promises.ask(Token(token), Timestamp(ballot), P).unwrap();
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_promised_with_an_accept_is_kept_for_its_proposer_and_not_put_off() {
+    fn promise_made_on_accept_is_reserved_and_not_extended() {
         let mut promises = promises();
         promises.ask(T, Timestamp(20), P).unwrap();
         assert!(promises.grant(T, Timestamp(20)));
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn a_barred_promise_is_its_proposers_no_more() {
+    fn barred_promise_is_unusable_by_its_proposer() {
         let mut promises = promises();
         promises.ask(T, Timestamp(20), P).unwrap();
         assert!(promises.grant(T, Timestamp(20)));

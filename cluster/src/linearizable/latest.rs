@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_goes_and_what_was_put_again_is_not_the_oldest() {
+    fn eviction_removes_the_least_recently_put_entry() {
         let mut latest = Latest::new(2);
         assert_eq!(latest.put(Token(1), 'a'), None);
         assert_eq!(latest.put(Token(2), 'b'), None);
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn neither_values_nor_their_order_grow_without_bound() {
+    fn values_and_eviction_order_are_bounded() {
         let mut latest = Latest::new(8);
         for number in 0..1000 {
             let token = Token(number % 11);

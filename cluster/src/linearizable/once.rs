@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_write_of_each_client_is_known_and_those_before_it_cannot_be_told() {
+    fn memory_keeps_only_the_last_write_of_each_client() {
         let memory = Memory::default().after(Some(once(1, 5)), version(10));
         let memory = memory.after(Some(once(2, 5)), version(20)).after(None, version(30));
         assert_eq!(memory.earlier(once(1, 5)), Earlier::Made(version(10)));
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn what_had_no_room_is_never_taken_for_new() {
+    fn evicted_id_is_never_treated_as_new() {
         let mut memory = Memory::default();
         for client in 1..=CLIENTS_MAX as u64 + 3 {
             memory = memory.after(Some(once(client, client)), version(client));
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_is_remembered_for_as_long_as_a_copy_may_be_made() {
+    fn write_is_remembered_for_the_whole_retry_window() {
         let first = once(1, 7);
         let memory = Memory::default().after(Some(first), version(7));
         for (stamp, is_known) in [(7 + COPIES_US, true), (8 + COPIES_US, false)] {

@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_kept_is_taken_once_and_for_the_same_key_and_map() {
+    fn cached_promise_is_used_once_for_the_same_key_and_map() {
         let mut recent = Recent::default();
         for (name, epoch, is_found) in
             [(&b"k"[..], 1, true), (b"other", 1, false), (b"k", 2, false)]
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_is_forgotten_for_want_of_room() {
+    fn oldest_entry_is_evicted_when_full() {
         let mut recent = Recent::default();
         for token in 0..=RECENT_MAX as u64 {
             recent.keep(Token(token), (NS, b"k"), 1, kept(10 + token));

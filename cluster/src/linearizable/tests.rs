@@ -95,13 +95,13 @@ fn outlives_a_promise_of_a_lost_disk(broken: Broken) -> bool {
 }
 
 #[test]
-fn a_promise_of_a_lost_disk_is_not_built_upon() {
+fn promise_from_a_lost_disk_is_not_trusted() {
     assert!(outlives_a_promise_of_a_lost_disk(Broken::Nothing));
     assert!(!outlives_a_promise_of_a_lost_disk(Broken::Bar));
 }
 
 #[test]
-fn a_key_is_linearizable_through_crashes_lost_disks_late_records_and_purges() {
+fn key_is_linearizable_under_crashes_disk_loss_and_purges() {
     let (mut answered, mut mended, mut unasked) = (0, 0, 0);
     for seed in 0..SEEDS {
         let (is_right, world) = run(seed, Broken::Nothing);
@@ -116,7 +116,7 @@ fn a_key_is_linearizable_through_crashes_lost_disks_late_records_and_purges() {
 }
 
 #[test]
-fn a_write_that_comes_again_and_again_is_made_once() {
+fn retried_write_is_applied_once() {
     let (mut recalled, mut made) = (0, 0);
     for seed in 0..SEEDS {
         let (is_right, world) = run_with_repeats(seed, Broken::Nothing);
@@ -130,7 +130,7 @@ fn a_write_that_comes_again_and_again_is_made_once() {
 }
 
 #[test]
-fn each_rule_is_missed_when_it_is_left_out() {
+fn disabling_any_rule_causes_a_violation() {
     // Each search starts near the first seed that fails, because some are rare.
     for (broken, first) in [
         (Broken::Promises, 1_600),

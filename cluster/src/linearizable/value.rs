@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_is_put_again_and_again_keeps_its_version_and_what_it_remembers() {
+    fn rewritten_value_keeps_its_version_and_idempotency_keys() {
         for (memory, expiry_ms) in memories().iter().flat_map(|it| [(it, 0), (it, EXPIRY)]) {
             let (_, _, first) = stored(Some(b"some value"), expiry_ms, version(5), memory);
             let written = record(Value::Whole(&first), version(5));
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_deleted_or_expires_soon_stays_for_what_it_remembers() {
+    fn deleted_or_expiring_value_keeps_its_idempotency_keys() {
         let [nothing, own, ..] = &memories()[..] else { unreachable!("five") };
         let kept_until = version(5).0.wall().as_millis() + KEPT_MS;
         for (memory, value, expiry_ms, kept) in [
@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_with_an_id_takes_17_bytes_more_than_its_value_and_one_without_1() {
+    fn header_takes_17_bytes_with_an_id_and_1_without() {
         let [nothing, own, ..] = &memories()[..] else { unreachable!("five") };
         assert_eq!(stored(Some(b"v"), 0, version(5), nothing).2, b"\0v");
         assert_eq!(stored(Some(b"v"), 0, version(5), own).2.len(), 17 + 1);
@@ -391,7 +391,7 @@ mod tests {
 
     /// Values of a single node once lost leading bytes, or could not be read, after it had become a member.
     #[test]
-    fn what_a_single_node_stored_is_all_the_clients_whatever_it_begins_with() {
+    fn single_node_values_are_read_without_a_header() {
         let version = (version(5).0, Dot { origin: SINGLE_NODE, sequence: 7 });
         let long = vec![0; 3 * HEAD_SIZE_MAX];
         let forms = (0..=u8::MAX).map(|form| vec![form; 100]);
@@ -426,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_no_head_is_no_register() {
+    fn value_without_a_header_is_not_a_register() {
         let mut crowded = [17; 1_000];
         crowded[0] = OTHERS;
         for value in [&b""[..], &[1; VERSION_SIZE], &[ONCE; 16], &[16; 40], &crowded] {

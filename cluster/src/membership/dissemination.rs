@@ -163,12 +163,12 @@ mod tests {
     }
 
     #[test]
-    fn how_often_grows_with_the_logarithm() {
+    fn retransmit_count_grows_logarithmically() {
         assert_eq!([1, 3, 10, 99, 999].map(times_sent), [2, 3, 5, 8, 12]);
     }
 
     #[test]
-    fn a_broadcast_is_sent_so_many_times_and_the_newest_first() {
+    fn broadcasts_are_sent_newest_first_a_bounded_number_of_times() {
         let mut broadcasts = Broadcasts::default();
         broadcasts.claim(alive(1, 1));
         broadcasts.claim(alive(2, 1));
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn reporters_stand_beside_each_other_and_a_contradiction_ends_them() {
+    fn suspicions_coexist_per_reporter_until_refuted() {
         let mut broadcasts = Broadcasts::default();
         broadcasts.claim(suspected(1, 2));
         broadcasts.claim(suspected(1, 3));

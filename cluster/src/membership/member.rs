@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn an_suspicion_holds_until_a_greater_incarnation() {
+    fn suspicion_holds_until_a_greater_incarnation() {
         let mut row = row();
         assert_eq!(suspect(&mut row, 6, 2), Heard::Nothing, "history");
         assert_eq!(suspect(&mut row, 7, 2), Heard::Suspected);
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_down_returns_only_by_a_greater_incarnation() {
+    fn down_node_returns_only_with_a_greater_incarnation() {
         let mut row = row();
         row.state = State::Down([NodeId(2), NodeId(3)]);
         assert_eq!(suspect(&mut row, 7, 4), Heard::Nothing);
@@ -226,13 +226,13 @@ mod tests {
     }
 
     #[test]
-    fn a_life_beats_all_contradictions_of_the_one_before() {
+    fn new_boot_epoch_overrides_earlier_incarnations() {
         assert!(first_incarnation(3) > first_incarnation(2) + u64::from(u32::MAX >> 1));
         assert!(first_incarnation(u64::MAX) < u64::MAX);
     }
 
     #[test]
-    fn the_newest_report_stays_and_a_new_life_counts_from_nothing() {
+    fn newest_report_wins_and_new_boot_epoch_resets_it() {
         let mut row = row();
         let report = |life, heartbeat, epoch| Report {
             node: NodeId(1),

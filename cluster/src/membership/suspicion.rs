@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_is_the_formula() {
+    fn timeout_table_matches_the_formula() {
         for (k, row) in SHORTENED.iter().enumerate().skip(1) {
             for (n, milli) in row.iter().enumerate().take(k + 1) {
                 let exact = ((n + 1) as f64).ln() / ((k + 1) as f64).ln() * 1000.0;
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn each_reporter_shortens_the_time_down_to_its_minimum() {
+    fn each_reporter_shortens_the_timeout_down_to_its_minimum() {
         let bounds = Bounds::new(1000, HALF_SECOND);
         assert_eq!((bounds.min_nanos, bounds.max_nanos), (6_000_000_000, 36_000_000_000));
         let timeouts = [1, 2, 3, 4].map(|reporters| bounds.timeout(reporters, 998));
@@ -149,14 +149,14 @@ mod tests {
     }
 
     #[test]
-    fn two_are_all_that_three_nodes_can_have() {
+    fn three_node_cluster_needs_at_most_two_reporters() {
         let bounds = Bounds::new(3, HALF_SECOND);
         assert_eq!(bounds.timeout(2, 2), 2_000_000_000);
         assert_eq!(bounds.timeout(1, 1), bounds.max_nanos);
     }
 
     #[test]
-    fn a_reporter_counts_once_and_one_from_another_rack_displaces_one() {
+    fn reporters_count_once_and_other_racks_take_precedence() {
         let mut suspicion = Suspicion::new(Instant(0), NodeId(1));
         assert!(!suspicion.add(NodeId(1), rack));
         for node in 2..=4 {
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn one_is_no_witness() {
+    fn single_reporter_is_insufficient() {
         let suspicion = Suspicion::new(Instant(0), NodeId(1));
         assert_eq!(suspicion.witnesses(false, rack), None);
     }

@@ -93,7 +93,7 @@ fn gossip_of(output: &Output) -> Option<&Gossip> {
 }
 
 #[test]
-fn down_is_believed_of_two_racks_and_not_of_one() {
+fn down_verdict_needs_reporters_from_two_racks() {
     let mut node = Fixture::new(8);
     node.tell(3, &[(7, Said::Alive), (7, down(3, 4))]);
     assert_eq!(node.status(7), Status::Suspect, "both are in one rack, and others are alive");
@@ -102,7 +102,7 @@ fn down_is_believed_of_two_racks_and_not_of_one() {
 }
 
 #[test]
-fn one_rack_is_enough_where_all_the_living_are_in_it() {
+fn one_rack_suffices_if_it_has_all_live_nodes() {
     let mut node = Fixture::new(4);
     node.tell(2, &[(3, suspect(2)), (4, suspect(2))]);
     assert_eq!(node.status(3), Status::Suspect);
@@ -111,7 +111,7 @@ fn one_rack_is_enough_where_all_the_living_are_in_it() {
 }
 
 #[test]
-fn one_reporter_is_not_enough_however_often_and_for_however_long() {
+fn repeated_reports_from_one_node_are_insufficient() {
     let mut node = Fixture::new(8);
     for _ in 0..200 {
         node.tell(5, &[(7, suspect(5))]);
@@ -121,7 +121,7 @@ fn one_reporter_is_not_enough_however_often_and_for_however_long() {
 }
 
 #[test]
-fn a_second_reporter_after_the_time_decides_at_once() {
+fn second_reporter_after_the_timeout_decides_immediately() {
     let mut node = Fixture::new(8);
     node.tell(5, &[(7, suspect(5))]);
     node.pass(20 * SECOND, false);
@@ -132,7 +132,7 @@ fn a_second_reporter_after_the_time_decides_at_once() {
 }
 
 #[test]
-fn who_is_suspected_contradicts_in_the_answer() {
+fn suspect_refutes_the_suspicion_in_its_reply() {
     let mut node = Fixture::new(4);
     let before = node.machine.own_report().incarnation;
     let incarnation = before;
@@ -149,7 +149,7 @@ fn who_is_suspected_contradicts_in_the_answer() {
 }
 
 #[test]
-fn the_suspected_is_told_first_of_all() {
+fn suspect_is_notified_first() {
     let mut node = Fixture::new(4);
     node.tell(3, &[(4, suspect(3))]);
     let out = node.tell(4, &[]);
@@ -158,7 +158,7 @@ fn the_suspected_is_told_first_of_all() {
 }
 
 #[test]
-fn strangers_are_not_believed_nor_believed_of() {
+fn gossip_from_or_about_non_members_is_ignored() {
     let mut node = Fixture::new(4);
     assert!(node.tell(99, &[(3, down(2, 4))]).is_empty());
     node.tell(2, &[(3, down(98, 99)), (77, suspect(2)), (4, suspect(99))]);
@@ -166,7 +166,7 @@ fn strangers_are_not_believed_nor_believed_of() {
 }
 
 #[test]
-fn nothing_heard_is_no_suspicion_but_unreachable() {
+fn isolated_node_marks_peers_unreachable_not_suspect() {
     let mut node = Fixture::new(8);
     node.pass(60 * SECOND, false);
     let figures = node.machine.figures();
@@ -181,7 +181,7 @@ fn nothing_heard_is_no_suspicion_but_unreachable() {
 }
 
 #[test]
-fn a_sleeper_suspects_nobody_for_what_it_slept_through() {
+fn paused_node_raises_no_suspicion_for_the_pause() {
     let mut node = Fixture::new(8);
     node.pass(SECOND, true);
     node.tell(5, &[(7, suspect(5)), (7, suspect(3)), (7, suspect(2))]);
@@ -194,7 +194,7 @@ fn a_sleeper_suspects_nobody_for_what_it_slept_through() {
 }
 
 #[test]
-fn a_message_is_bounded_however_much_there_is_to_tell() {
+fn gossip_message_size_is_bounded() {
     let mut node = Fixture::new(1000);
     for first in (2..1000).step_by(50) {
         let claims: Vec<(u32, Said)> = (first..first + 50)
@@ -216,7 +216,7 @@ fn a_message_is_bounded_however_much_there_is_to_tell() {
 }
 
 #[test]
-fn a_helper_says_yes_or_no() {
+fn indirect_probe_returns_ack_or_nack() {
     let mut node = Fixture::new(4);
     node.pass(SECOND, true);
     let ask = |id| PeerMessage::ProbeFor { id, target: NodeId(4), gossip: Gossip::default() };

@@ -74,7 +74,7 @@ mod tests {
     use crate::message::ReadResult;
 
     #[test]
-    fn an_envelope_says_how_often_its_sender_has_split() {
+    fn envelope_carries_the_senders_split_count() {
         for splits in 0..4 {
             let mut envelope: Vec<u8> = mark(splits).into_iter().collect();
             PeerMessage::Room { is_left: true }.encode(&mut envelope);
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_go_to_who_has_split_as_often_or_more() {
+    fn writes_need_a_receiver_with_at_least_as_many_splits() {
         let found = PeerMessage::ReadDone { id: 1, result: ReadResult::Unknown };
         let fits = [(0, 1), (1, 1), (2, 1)].map(|(theirs, ours)| found.fit(theirs, ours));
         assert_eq!(fits, [Fit::Taken, Fit::Taken, Fit::Refused]);

@@ -32,7 +32,7 @@ mod tests {
     use crate::message::{PeerMessage, Want};
 
     #[test]
-    fn the_token_is_that_of_the_message() {
+    fn peeked_token_matches_the_message() {
         let (token, namespace) = (Token(0x0102_0304_0506_0708), NamespaceId(3));
         let record = RecordRef {
             token,

@@ -354,7 +354,7 @@ fn decode_hostile(bytes: &[u8]) {
 
 proptest! {
     #[test]
-    fn a_message_reads_back(parts in parts()) {
+    fn message_round_trips(parts in parts()) {
         let message = parts.message();
         let bytes = encoded(&message);
         let decoded = PeerMessage::decode(&bytes);
@@ -367,7 +367,7 @@ proptest! {
     }
 
     #[test]
-    fn a_message_cut_short_or_too_long_is_refused(parts in parts(), at: prop::sample::Index) {
+    fn truncated_or_oversized_message_is_refused(parts in parts(), at: prop::sample::Index) {
         let mut bytes = encoded(&parts.message());
         let cut = &bytes[..at.index(bytes.len())];
         // A forwarded body extends to the end of the message, so a shorter one is another valid message.
@@ -381,7 +381,7 @@ proptest! {
     }
 
     #[test]
-    fn changed_bytes_are_refused_or_another_message(parts in parts(), at: prop::sample::Index, to: u8) {
+    fn altered_bytes_are_refused_or_decode_differently(parts in parts(), at: prop::sample::Index, to: u8) {
         let mut bytes = encoded(&parts.message());
         let at = at.index(bytes.len());
         bytes[at] = to;
@@ -389,7 +389,7 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_are_refused_or_a_message(kind in 0u8..=39, bytes: Vec<u8>) {
+    fn random_bytes_are_refused_or_decode(kind in 0u8..=39, bytes: Vec<u8>) {
         decode_hostile(&bytes);
         decode_hostile(&[&[kind], &bytes[..]].concat());
     }
@@ -412,7 +412,7 @@ fn readme_dump(name: &str) -> Vec<u8> {
 }
 
 #[test]
-fn the_bytes_of_a_write_never_change() {
+fn write_message_matches_golden_bytes() {
     let record = record(Kind::Put, b"key", b"value");
     let write = PeerMessage::Write {
         id: 0x0102_0304_0506_0708,
@@ -440,7 +440,7 @@ fn the_bytes_of_a_write_never_change() {
 }
 
 #[test]
-fn every_kind_begins_with_its_number() {
+fn messages_start_with_their_kind_number() {
     let parts = Parts {
         kind: 0,
         choice: 0,
@@ -464,7 +464,7 @@ fn every_kind_begins_with_its_number() {
 }
 
 #[test]
-fn lists_that_announce_more_than_they_hold_cost_nothing() {
+fn inflated_list_length_allocates_nothing() {
     let fetch = PeerMessage::Fetch { id: 1, partition: PartitionId(2), tokens: Vec::new() };
     let mut bytes = encoded(&fetch);
     let at = bytes.len() - 4;
@@ -483,7 +483,7 @@ fn claim_bytes(said: u8, node: u32, incarnation: u64, others: &[u32]) -> Vec<u8>
 }
 
 #[test]
-fn the_bytes_of_gossip_never_change() {
+fn gossip_message_matches_golden_bytes() {
     let report = Report {
         node: NodeId(7),
         incarnation: 0x0102_0304_0506_0708,
@@ -523,7 +523,7 @@ fn the_bytes_of_gossip_never_change() {
 }
 
 #[test]
-fn a_claim_that_cannot_be_is_refused() {
+fn impossible_claim_is_refused() {
     let verdict = |bytes: &[u8]| PeerMessage::decode(bytes).map(|message| message.name());
     assert_eq!(verdict(&claim_bytes(0, 1, 5, &[])), Ok("gossip"));
     assert_eq!(verdict(&claim_bytes(2, 1, 5, &[2, 3])), Ok("gossip"));
@@ -553,7 +553,7 @@ fn gossip_longer_than_a_packet_is_refused() {
 }
 
 #[test]
-fn a_good_record_passes_and_tells_its_partition() {
+fn valid_record_passes_and_yields_its_partition() {
     for (kind, value) in [(Kind::Put, &b"v"[..]), (Kind::Delete, b"")] {
         let record = record(kind, b"key", value);
         assert_eq!(
@@ -565,7 +565,7 @@ fn a_good_record_passes_and_tells_its_partition() {
 }
 
 #[test]
-fn a_record_with_a_foreign_token_is_refused() {
+fn record_with_wrong_token_is_refused() {
     let mut forged = record(Kind::Put, b"key", b"");
     forged.token = Token(forged.token.0 ^ 1);
     assert_eq!(check_record(&forged.as_ref(), SEED, 4, WALL), Err(Reason::Token));
@@ -574,14 +574,14 @@ fn a_record_with_a_foreign_token_is_refused() {
 }
 
 #[test]
-fn a_key_may_be_the_hash_in_its_token() {
+fn hashed_key_can_supply_its_token() {
     let mut hashed = record(Kind::Put, b"12345678rest", b"");
     hashed.token = Token::of_hashed(hashed.namespace, &hashed.key).unwrap();
     assert!(check_record(&hashed.as_ref(), SEED, 4, WALL).is_ok());
 }
 
 #[test]
-fn a_stamp_too_far_ahead_is_refused() {
+fn timestamp_too_far_ahead_is_refused() {
     let mut record = record(Kind::Put, b"key", b"");
     record.timestamp = Timestamp::new(WallMicros(WALL.0 + 500_000), 4095);
     assert!(check_record(&record.as_ref(), SEED, 4, WALL).is_ok());
@@ -590,7 +590,7 @@ fn a_stamp_too_far_ahead_is_refused() {
 }
 
 #[test]
-fn a_record_of_forbidden_size_is_refused() {
+fn record_of_invalid_size_is_refused() {
     let long = vec![1; KEY_SIZE_MAX + 1];
     let records = [
         record(Kind::Put, b"", b""),
@@ -629,7 +629,7 @@ fn siblings_are_checked_one_by_one() {
 }
 
 #[test]
-fn messages_of_registers_that_no_proposer_sends_are_refused() {
+fn invalid_register_messages_are_refused() {
     let ballot = Ballot { counter: 7, node: NodeId(1), session: 3 };
     let register = RegisterId::NAMESPACES;
     let state = State::default();

@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_down_all_the_time_is_gone_and_who_was_back_begins_anew() {
+    fn absence_timer_needs_continuous_downtime() {
         let mut absences = Absences::default();
         for second in 0..=60 {
             let third = if second == 30 { Status::Suspect } else { Status::Down };
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_planned_stop_does_not_count_until_its_time_is_over_or_the_member_is_back() {
+    fn planned_downtime_is_excluded_until_it_ends() {
         let node = NodeId(2);
         let down_for = |starts: fn(u64) -> u64, seconds: u64| {
             let mut absences = Absences::default();
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn time_in_which_nobody_looked_does_not_count() {
+    fn unobserved_time_does_not_count_as_downtime() {
         let mut absences = Absences::default();
         let down = [(NodeId(2), Status::Down)];
         absences.look(at(0), down);
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_sides_at_most_one_gives_up_the_other() {
+    fn network_partition_lets_at_most_one_side_remove_the_other() {
         let map = founded(5);
         assert!(try_without(4, &map, &[4, 5]).is_ok());
         let no_majority = Err(Kept::NoMajority { alive: 2, members: 5 });
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn no_quorum_is_given_up_and_the_second_goes_when_the_first_is_made_up_for() {
+    fn removal_spares_quorums_and_proceeds_one_node_at_a_time() {
         let mut map = try_without(4, &founded(6), &[4, 5]).unwrap();
         assert!(matches!(try_without(5, &map, &[4, 5]), Err(Kept::Quorum(_))));
         assert_eq!(

@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_rest_takes_as_long_as_what_has_moved_and_changes_add_up() {
+    fn estimate_extrapolates_progress_and_changes_accumulate() {
         let mut progress = Progress::default();
         progress.note(Instant(100), 40);
         assert_eq!(progress.nanos(Instant(200)), None, "nothing to judge by");

@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn who_leaves_or_is_replaced_must_fit_on_the_others() {
+    fn leaving_nodes_data_must_fit_on_the_others() {
         let before = founded(4);
         let mut after = before.clone();
         after.leave(NodeId(4), 3).unwrap();
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn who_joins_must_have_room_for_its_share_and_may_relieve_full_ones() {
+    fn joining_node_needs_space_and_may_relieve_full_nodes() {
         let before = founded(3);
         let mut after = before.clone();
         after.join(info(4)).unwrap();
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_greater_weight_is_more_to_hold() {
+    fn greater_weight_needs_more_space() {
         let before = founded(6);
         let mut after = before.clone();
         after.weigh(NodeId(2), Weight(2 * Weight::ONE.0)).unwrap();

@@ -88,7 +88,7 @@ fn read_back(map: &ClusterMap) -> ClusterMap {
 }
 
 #[test]
-fn a_join_moves_a_few_partitions_at_a_time_stage_by_stage_and_is_over() {
+fn join_moves_partitions_in_small_staged_batches() {
     let mut map = founded(3);
     assert!(map.is_settled());
     let id = map.join(info(9)).unwrap();
@@ -112,7 +112,7 @@ fn a_join_moves_a_few_partitions_at_a_time_stage_by_stage_and_is_over() {
 }
 
 #[test]
-fn who_leaves_is_drained_first_and_its_id_is_never_given_again() {
+fn leaving_node_is_drained_and_its_id_is_not_reused() {
     let mut map = founded(4);
     map.leave(NodeId(2), 3).unwrap();
     let mut last = Vec::new();
@@ -143,7 +143,7 @@ fn can_lose_any(map: &ClusterMap) -> bool {
 }
 
 #[test]
-fn when_a_change_of_members_is_over_the_metadata_is_where_the_rule_says() {
+fn metadata_placement_is_correct_after_membership_change() {
     let mut map = founded(1);
     for id in 2..=9 {
         map.join(info(id)).unwrap();
@@ -161,7 +161,7 @@ fn when_a_change_of_members_is_over_the_metadata_is_where_the_rule_says() {
 /// A cluster that had replaced a dead node was left with the two survivors as metadata replicas. It could
 /// not replace the next node that failed.
 #[test]
-fn one_machine_after_the_other_is_lost_and_replaced() {
+fn successively_lost_machines_are_replaced() {
     let lose_three = |rules| {
         let mut map = founded(3);
         (1..=3).all(|gone| {
@@ -185,7 +185,7 @@ fn one_machine_after_the_other_is_lost_and_replaced() {
 
 /// As left by earlier releases.
 #[test]
-fn metadata_that_stayed_with_the_first_few_goes_where_it_should_be() {
+fn metadata_on_the_initial_nodes_is_rebalanced() {
     let mut map = founded(5);
     map.holders = vec![NodeId(1)];
     assert!(map.is_settled() && map.has_steps(CLUSTER));
@@ -195,7 +195,7 @@ fn metadata_that_stayed_with_the_first_few_goes_where_it_should_be() {
 }
 
 #[test]
-fn who_still_keeps_something_for_others_does_not_go() {
+fn node_with_pending_hints_does_not_leave() {
     let mut map = founded(4);
     map.leave(NodeId(2), 3).unwrap();
     for _ in 0..200 {
@@ -210,7 +210,7 @@ fn who_still_keeps_something_for_others_does_not_go() {
 }
 
 #[test]
-fn a_silent_old_replica_holds_a_move_up_until_it_is_replaced() {
+fn silent_old_replica_blocks_a_move_until_replaced() {
     let mut map = founded(5);
     map.join(info(9)).unwrap();
     settle(&mut map, &[3], |_, _| {});
@@ -229,7 +229,7 @@ fn a_silent_old_replica_holds_a_move_up_until_it_is_replaced() {
 /// Scenario 800229 of the registers: two of three replicas were replaced shortly after one another. No
 /// majority of the three could agree on a key any more, so the move of its partition never ended.
 #[test]
-fn those_that_are_left_agree_where_most_replicas_are_replaced() {
+fn survivors_agree_when_most_replicas_are_replaced() {
     let mut map = founded(6);
     let is_replica = |it: &PartitionId| {
         let topology = topology(&map, 1);
@@ -256,7 +256,7 @@ fn those_that_are_left_agree_where_most_replicas_are_replaced() {
 }
 
 #[test]
-fn a_new_owner_that_is_not_ready_or_gone_is_waited_for_or_given_up() {
+fn unready_new_owner_is_awaited_and_lost_one_abandoned() {
     let mut map = founded(3);
     map.join(info(9)).unwrap();
     let step = |map: &ClusterMap, standings: &BTreeMap<NodeId, Standing>| {
@@ -276,7 +276,7 @@ fn a_new_owner_that_is_not_ready_or_gone_is_waited_for_or_given_up() {
 }
 
 #[test]
-fn another_weight_is_another_share_of_the_partitions() {
+fn weight_change_alters_the_partition_share() {
     let mut map = founded(6);
     let before = map.clone();
     map.weigh(NodeId(2), Weight::ONE).unwrap();
@@ -293,7 +293,7 @@ fn another_weight_is_another_share_of_the_partitions() {
 }
 
 #[test]
-fn what_cannot_be_is_refused() {
+fn impossible_changes_are_refused() {
     let mut map = founded(3);
     let before = map.clone();
     let taken = Refused::AddressTaken { address: "node-2:1".into(), node: NodeId(2) };
@@ -307,7 +307,7 @@ fn what_cannot_be_is_refused() {
 }
 
 #[test]
-fn changes_while_partitions_move_add_up_and_are_bounded() {
+fn changes_during_a_move_accumulate_up_to_a_bound() {
     let mut map = founded(3);
     let mut refused = false;
     for id in 10..30 {
@@ -331,7 +331,7 @@ fn changes_while_partitions_move_add_up_and_are_bounded() {
 /// A write under one of two consecutive topologies reaches its consistency level on the replicas that reads
 /// use under the other.
 #[test]
-fn neighbouring_stages_agree_on_who_must_have_a_write() {
+fn adjacent_stages_agree_on_required_write_replicas() {
     let mut map = founded(3);
     map.join(info(9)).unwrap();
     settle(&mut map, &[], |before, after| {
@@ -352,7 +352,7 @@ fn neighbouring_stages_agree_on_who_must_have_a_write() {
 
 /// A second data centre gets replicas of everything, then the first one loses its own before all have moved.
 #[test]
-fn copies_that_change_go_where_they_belong_stage_by_stage_with_the_same_members() {
+fn replication_change_moves_partitions_in_stages() {
     let by_dc = |copies: &[(&str, u8)]| Copies {
         n: copies.iter().map(|(_, count)| count).sum(),
         by_dc: copies.iter().map(|(dc, count)| ((*dc).to_owned(), *count)).collect(),
@@ -396,7 +396,7 @@ fn copies_that_change_go_where_they_belong_stage_by_stage_with_the_same_members(
 /// Members that were created in one rack report that they are in two: partitions move there stage by stage,
 /// and are read from their old replicas meanwhile.
 #[test]
-fn members_in_other_racks_get_partitions_where_their_racks_have_them() {
+fn rack_change_moves_partitions_to_match_the_racks() {
     let in_racks = |id: u32| NodeInfo { rack: format!("r{}", id % 2), ..info(id) };
     let at = |map: &ClusterMap| Topology::of_map(NodeId(1), map, [2]).unwrap();
     let mut map = founded(4);
@@ -427,7 +427,7 @@ fn members_in_other_racks_get_partitions_where_their_racks_have_them() {
 
 /// A split moves no data. Then the halves move to where the finer ring has them, all others stay.
 #[test]
-fn halves_begin_where_their_whole_was_and_end_on_the_finer_ring() {
+fn split_halves_start_in_place_and_move_to_the_finer_ring() {
     let mut map = founded(6);
     let before = topology(&map, 1);
     let mut moving = map.clone();
@@ -455,7 +455,7 @@ fn halves_begin_where_their_whole_was_and_end_on_the_finer_ring() {
 }
 
 #[test]
-fn where_all_hold_everything_a_split_is_over_at_once_and_there_is_an_end_of_them() {
+fn fully_replicated_split_is_instant_and_splits_are_bounded() {
     let mut map = founded(3);
     for splits in 1..=SPLITS_MAX {
         map.split().unwrap();
@@ -472,7 +472,7 @@ fn where_all_hold_everything_a_split_is_over_at_once_and_there_is_an_end_of_them
 /// A second placement group with one replica starts while partitions of the first one move, moves like it,
 /// and a third one takes the place of the second.
 #[test]
-fn each_placement_group_has_its_copies_wherever_partitions_are() {
+fn placement_groups_keep_their_replica_count_during_moves() {
     let mut map = founded(4);
     map.join(info(9)).unwrap();
     let placement_groups: Vec<PlacementGroup> = PlacementGroup::all().collect();

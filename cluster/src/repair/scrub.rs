@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn each_leaf_has_its_turn_and_a_share_of_them_each_day() {
+    fn scrub_visits_every_leaf_at_a_daily_rate() {
         let partitions = partitions(&[(3, 0), (5, 4), (9, 7)]);
         let options = ScrubOptions { share_per_day_ppm: 20_000, ..ScrubOptions::default() };
         let mut scrubber = Scrubber::new(options, ScrubPosition::default(), Instant(0));
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn on_demand_all_of_it_is_read_at_its_own_speed() {
+    fn on_demand_scrub_reads_everything_at_its_own_rate() {
         let partitions = partitions(&[(0, 3), (1, 2)]);
         let options = ScrubOptions { share_per_day_ppm: 0, demand_bytes_per_second: 1000 };
         let mut scrubber = Scrubber::new(options, ScrubPosition::default(), Instant(0));
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_place_in_the_data_outlives_another_number_of_leaves_and_lost_partitions() {
+    fn scrub_position_survives_resizing_and_lost_partitions() {
         let options = ScrubOptions::default();
         let position = ScrubPosition { partition: PartitionId(4), part: 1 << 31 };
         let mut scrubber = Scrubber::new(options, position, Instant(0));

@@ -260,7 +260,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
         #[test]
-        fn what_is_kept_of_the_nodes_is_what_they_are(
+        fn cached_node_capacity_matches_recomputation(
             nodes in prop::collection::vec((1u32..3000, 0u8..3, 0u8..3), 1..14),
             bits in 0u32..=7,
             copies in 1usize..=4,

@@ -61,7 +61,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn every_partition_has_distinct_servers_and_no_server_passes_its_cap(
+    fn partitions_have_distinct_nodes_within_their_caps(
         weights in prop::collection::vec(1u32..3000, 1..16),
         bits in 0u32..=10,
         replicas in 1usize..=5,
@@ -84,7 +84,7 @@ proptest! {
 
     /// Partitions are indivisible: a share of 97 may become 100, which is more than 3 %.
     #[test]
-    fn no_server_has_more_than_two_percent_and_one_partition_above_its_share(
+    fn node_load_is_within_two_percent_plus_one_partition(
         weights in prop::collection::vec(512u32..=2048, 8..20),
         replicas in 1usize..=3,
     ) {
@@ -99,7 +99,7 @@ proptest! {
     }
 
     #[test]
-    fn the_order_in_which_members_are_told_does_not_matter(
+    fn placement_is_independent_of_member_order(
         weights in prop::collection::vec(1u32..600, 3..8),
         turn in 0usize..8,
     ) {
@@ -110,7 +110,7 @@ proptest! {
     }
 
     #[test]
-    fn the_walk_goes_on_to_every_server_once(count in 3usize..10, partition in 0u32..256) {
+    fn ring_walk_visits_every_node_once(count in 3usize..10, partition in 0u32..256) {
         let ring = Ring::new(8, 3, &equal(count)).unwrap();
         let mut order = ring.preference(PartitionId(partition));
         prop_assert_eq!(&order[..3], ring.replicas(PartitionId(partition)));
@@ -120,7 +120,7 @@ proptest! {
 }
 
 #[test]
-fn a_join_moves_about_the_new_servers_share() {
+fn join_moves_about_the_new_nodes_share() {
     let before = Ring::new(12, 3, &equal(12)).unwrap();
     let after = Ring::new(12, 3, &equal(13)).unwrap();
     let part = ratio(moved(&before, &after), 3 * 4096);
@@ -129,7 +129,7 @@ fn a_join_moves_about_the_new_servers_share() {
 }
 
 #[test]
-fn servers_of_weights_one_two_and_four_carry_one_two_and_four() {
+fn node_load_is_proportional_to_weight() {
     let weights: Vec<u32> = [1024, 2048, 4096].repeat(4);
     let loads = loads(&Ring::new(12, 3, &members(&weights)).unwrap());
     let total: u64 = weights.iter().map(|weight| u64::from(*weight)).sum();
@@ -141,7 +141,7 @@ fn servers_of_weights_one_two_and_four_carry_one_two_and_four() {
 }
 
 #[test]
-fn a_server_heavier_than_all_others_has_each_partition_once() {
+fn very_heavy_node_holds_each_partition_once() {
     let ring = Ring::new(8, 3, &members(&[60_000, 1024, 1024, 1024])).unwrap();
     let loads = loads(&ring);
     assert_eq!(loads[&NodeId(1)], 256);
@@ -151,14 +151,14 @@ fn a_server_heavier_than_all_others_has_each_partition_once() {
 }
 
 #[test]
-fn a_token_is_held_by_the_servers_of_its_partition() {
+fn token_maps_to_the_replicas_of_its_partition() {
     let ring = Ring::new(10, 3, &equal(5)).unwrap();
     let token = Token::of_key(b"key", 7);
     assert_eq!(ring.replicas_of(token), ring.replicas(token.partition(10)));
 }
 
 #[test]
-fn placement_is_the_same_for_ever() {
+fn placement_matches_golden_values() {
     // Golden: every node computes the placement itself, so another build must agree.
     let ring = Ring::new(12, 3, &equal(12)).unwrap();
     let firsts: Vec<u32> =
@@ -168,7 +168,7 @@ fn placement_is_the_same_for_ever() {
 }
 
 #[test]
-fn what_cannot_be_placed_is_refused() {
+fn impossible_placement_is_refused() {
     let twins = [equal(1), equal(1)].concat();
     assert_eq!(Ring::new(17, 1, &equal(1)), Err(RingError::TooManyPartitions));
     assert_eq!(Ring::new(8, 0, &equal(1)), Err(RingError::NoReplicas));
@@ -181,7 +181,7 @@ mod data_centres;
 mod racks;
 
 #[test]
-fn caps_are_rounded_up_in_clusters_of_released_sizes_only() {
+fn caps_are_rounded_up_only_for_released_cluster_sizes() {
     let fullest = |bits, nodes| {
         let ring = Ring::new(bits, 3, &equal(nodes)).unwrap();
         loads(&ring).into_values().max().unwrap()

@@ -47,7 +47,7 @@ mod tests {
     use crate::model::chance::Chance;
 
     #[test]
-    fn most_recent_keys_are_remembered_and_no_others() {
+    fn ghost_list_keeps_only_the_most_recent_keys() {
         let mut chance = Chance::new(1);
         let hashes: Vec<u64> = (0..5000).map(|_| chance.next_u64()).collect();
         let mut ghost = Ghost { count: u32::MAX - 3500, ..Ghost::new(1000) };

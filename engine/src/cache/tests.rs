@@ -79,7 +79,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn the_lists_agree_and_the_bound_holds_after_each_step(
+    fn lists_stay_consistent_and_bounded_after_each_step(
         steps in prop::collection::vec(step(), 1..300),
     ) {
         let blocks = blocks(60);
@@ -108,7 +108,7 @@ proptest! {
     }
 
     #[test]
-    fn a_warm_list_comes_back_and_a_damaged_one_does_not(
+    fn warm_list_round_trips_and_damage_is_refused(
         list in prop::collection::vec((any::<u64>().prop_map(TableId), any::<u64>()), 0..50),
         padding in 0usize..600, flip in any::<prop::sample::Index>(),
     ) {
@@ -132,7 +132,7 @@ fn read(cache: &mut BlockCache, table: u64, block: &Rc<Block>) -> bool {
 }
 
 #[test]
-fn a_scan_does_not_wash_out_what_is_read_often() {
+fn scan_does_not_evict_hot_blocks() {
     let blocks = blocks(2000);
     let (hot, cold) = blocks.split_at(50);
     let mut cache = BlockCache::new(100 * (1060 + ENTRY_OVERHEAD + size_of::<Block>()));
@@ -194,7 +194,7 @@ fn with_and_without_admission(draw: Draw) -> [CacheStats; 2] {
 }
 
 #[test]
-fn uniform_reads_insert_few_blocks_and_hit_as_often() {
+fn uniform_reads_insert_few_blocks_at_the_same_hit_rate() {
     let [with, without] = with_and_without_admission(|chance, _| chance.index(20_000));
     assert!(with.inserts < without.inserts / 5, "{with:?} {without:?}");
     assert!(with.misses < without.misses * 101 / 100, "{with:?} {without:?}");
@@ -224,7 +224,7 @@ fn admission_costs_other_reads_few_misses() {
 }
 
 #[test]
-fn a_removed_table_is_the_first_to_go() {
+fn blocks_of_a_removed_table_are_evicted_first() {
     let blocks = blocks(40);
     let mut cache = BlockCache::new(1 << 20);
     for block in &blocks {
@@ -243,7 +243,7 @@ fn a_removed_table_is_the_first_to_go() {
 }
 
 #[test]
-fn what_is_too_long_or_of_a_scan_is_not_kept() {
+fn oversized_and_scanned_blocks_are_not_cached() {
     let table = table_of(&[100_000]);
     let handle = table.index().handle(0);
     let mut cache = BlockCache::new(400_000);
@@ -264,7 +264,7 @@ fn what_is_too_long_or_of_a_scan_is_not_kept() {
 }
 
 #[test]
-fn the_warm_list_begins_with_the_best() {
+fn warm_list_starts_with_the_hottest_blocks() {
     let blocks = blocks(10);
     let mut cache = BlockCache::new(1 << 20);
     for block in &blocks {

@@ -350,7 +350,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_merge_is_what_a_map_of_newest_versions_holds(
+        fn merge_yields_the_newest_version_of_each_key(
             tables in prop::collection::vec(prop::collection::vec(record(), 0..20), 0..7),
             batch in 1usize..5, now in 0u64..20_000, is_bottom: bool,
         ) {
@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_states_of_one_version_the_later_one_stays() {
+    fn later_state_wins_between_equal_versions() {
         // A merge that found only older siblings has its predecessor's version.
         let state = |value: &[u8]| Record {
             token: Token(7),
@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn many_keys_of_one_token_come_out_in_the_order_of_keys() {
+    fn keys_with_one_token_are_merged_in_key_order() {
         let record = |key: u32, stamp: u64| Record {
             token: Token(7),
             namespace: NamespaceId(0),

@@ -284,14 +284,14 @@ mod tests {
     const CAPACITY: Capacity = Capacity { compaction: 200.0 * MIB, flush: 400.0 * MIB };
 
     #[test]
-    fn within_the_target_no_write_is_delayed() {
+    fn writes_are_not_delayed_within_the_target() {
         for upper in [0.0, 1000.0, 1536.0, 1600.0] {
             assert_eq!(write_delay(&pressure(upper), &unflushed(1.0), &CAPACITY), 0.0);
         }
     }
 
     #[test]
-    fn writers_at_full_speed_settle_below_a_third_over_the_target() {
+    fn saturating_writers_settle_within_a_third_over_target() {
         // Writers send 400 MiB/s if not delayed; compaction writes 200 MiB/s. In steps of 20 ms the
         // upper tables grow by what comes in and shrink by what was merged.
         let (mut upper, mut slowest, mut before) = (1536.0, f64::MAX, 0.0);
@@ -313,7 +313,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_delay_rises_with_the_debt_and_without_steps(upper in 0.0f64..20_000.0, more in 0.0f64..8.0, memtables in 0.0f64..3.0) {
+        fn delay_rises_smoothly_with_the_debt(upper in 0.0f64..20_000.0, more in 0.0f64..8.0, memtables in 0.0f64..3.0) {
             let delay = |upper, memtables| write_delay(&pressure(upper), &unflushed(memtables), &CAPACITY);
             let (here, there) = (delay(upper, memtables), delay(upper + more, memtables));
             prop_assert!(here <= there);
@@ -324,7 +324,7 @@ mod tests {
         }
 
         #[test]
-        fn odd_inputs_stay_within_the_bounds(
+        fn unusual_inputs_stay_within_the_bounds(
             n in prop::array::uniform4(any::<f64>()), p99 in prop::option::of(any::<u64>()),
             now: u64, bytes: u64, nanos_per_byte: f64,
         ) {
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn slow_reads_halve_the_rate_and_quick_ones_raise_it_a_tenth() {
+    fn slow_reads_halve_the_rate_and_fast_ones_raise_it() {
         let mut pace = Pace::new(&CompactionOptions::default());
         (0..100).for_each(|_| pace.observe_latency(None));
         let fast = pace.rate();
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn work_is_spread_at_the_rate() {
+    fn work_is_paced_at_the_rate() {
         let mut pace = Pace::new(&CompactionOptions::default());
         let mut now = Instant(1_000_000_000);
         for _ in 0..320 {
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn many_writers_share_one_delay() {
+    fn concurrent_writers_share_one_delay() {
         let mut throttle = WriteThrottle::default();
         let now = Instant(500);
         let last = (0..100).map(|_| throttle.admit(now, 1000, 10.0, DELAY_MAX_NANOS)).last();
@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_falls_behind_slows_writers_before_it_refuses_them() {
+    fn lagging_log_slows_writers_before_refusing_them() {
         // 800 writers in a closed loop send 170 bytes each after every reply, up to 200 bytes/us;
         // the disk takes nothing for half a second, then 50 bytes/us.
         let (pending_max, mut pending) = (16u64 << 20, 0u64);
@@ -395,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_delay_grows_only_with_a_debt_far_beyond_its_target() {
+    fn maximum_delay_grows_only_with_extreme_debt() {
         let target = pressure(0.0);
         assert_eq!(delay_max(&target), DELAY_MAX_NANOS);
         let far = pressure(1e6);

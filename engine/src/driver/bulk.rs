@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn long_runs_of_writes_are_cut_while_somebody_reads_and_only_then() {
+    fn long_write_runs_are_split_only_during_reads() {
         let work = BulkWork::default();
         work.note_read(MIB);
         assert_eq!(flushes(&work, 100), [], "compaction reads, but nobody waits");
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn bulk_work_takes_turns_while_somebody_reads() {
+    fn bulk_work_yields_during_reads() {
         let work = BulkWork::default();
         let free = work.turn(MIB).now_or_never().expect("nobody reads");
         assert!(free.is_none());

@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_lack_of_descriptors_is_one() {
+    fn descriptor_exhaustion_is_distinguished_from_other_errors() {
         let before = shortages();
         assert!(note_shortage(libc::EMFILE) && note_shortage(libc::ENFILE));
         assert!(!note_shortage(libc::ENOENT));
@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn the_limit_is_raised_as_far_as_it_goes() {
+    fn descriptor_limit_is_raised_to_the_maximum() {
         let raised = raise_limit().unwrap();
         assert!(raised.now >= raised.before);
         let again = raise_limit().unwrap();

@@ -545,7 +545,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_that_a_killed_process_still_has_locked_is_waited_for() {
+    fn startup_waits_for_memory_locked_by_a_killed_process() {
         let mut tries = 0;
         let mut make = |last: u32, errno: i32| {
             tries += 1;

@@ -639,7 +639,7 @@ mod tests {
     /// A file system that supports direct I/O refuses a misaligned length with the same error with
     /// which others refuse all direct I/O.
     #[test]
-    fn a_refused_direct_transfer_goes_through_the_page_cache() {
+    fn refused_direct_io_falls_back_to_the_page_cache() {
         let test = |ring: Ring, runtime| async move {
             let folder = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
             let (disk, path) = (RingDisk::new(&ring), folder.path().join("a"));

@@ -223,7 +223,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn spinning_that_does_not_pay_fades_to_nothing() {
+    fn unproductive_spinning_decays_to_zero() {
         let mut spin = Spin::new(50_000);
         for _ in 0..6 {
             spin.slept(10_000_000);
@@ -232,14 +232,14 @@ mod tests {
     }
 
     #[test]
-    fn a_short_sleep_brings_the_whole_spin_back() {
+    fn short_sleep_restores_the_full_spin() {
         let mut spin = Spin { full: 50_000, budget: 0 };
         spin.slept(80_000);
         assert_eq!(spin.budget(), 50_000);
     }
 
     #[test]
-    fn a_spin_of_zero_stays_zero() {
+    fn zero_spin_stays_zero() {
         let mut spin = Spin::new(0);
         spin.slept(1);
         spin.hit();

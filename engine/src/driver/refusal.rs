@@ -162,13 +162,13 @@ mod tests {
     }
 
     #[test]
-    fn a_host_wide_switch_is_named_with_its_value() {
+    fn refusal_names_the_host_wide_setting_and_its_value() {
         let (path, text) = explain(libc::EPERM, &Facts { disabled: Some(2), ..facts() });
         assert!(path.ends_with("io_uring_disabled") && text.contains("= 2"), "{text}");
     }
 
     #[test]
-    fn a_container_profile_is_named_when_the_switch_allows() {
+    fn refusal_names_container_profile_if_the_host_allows() {
         for errno in [libc::EPERM, libc::ENOSYS] {
             let facts = Facts { disabled: Some(0), seccomp: true, ..facts() };
             assert!(explain(errno, &facts).1.contains("seccomp"));
@@ -176,13 +176,13 @@ mod tests {
     }
 
     #[test]
-    fn locked_memory_is_named_with_the_limit_and_the_need() {
+    fn refusal_names_locked_memory_limit_and_requirement() {
         let (_, text) = explain(libc::ENOMEM, &Facts { memlock: Some(65536), ..facts() });
         assert!(text.contains("64 KiB") && text.contains("512 KiB"), "{text}");
     }
 
     #[test]
-    fn every_refusal_has_a_text() {
+    fn refusals_all_have_a_message() {
         for errno in 1..134 {
             assert!(!explain(errno, &facts()).1.is_empty());
         }

@@ -606,7 +606,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_operations_that_are_asked_for_are_those_that_are_sent() {
+    fn probed_operations_match_the_submitted_ones() {
         let sent = [
             opcode::Fsync::CODE,
             opcode::PollAdd::CODE,
@@ -629,7 +629,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_next_turn_meets_again_is_no_failure() {
+    fn transient_enter_errors_are_not_failures() {
         check_entered(None);
         for errno in [libc::EINTR, libc::ETIME, libc::EAGAIN, libc::EBUSY, libc::ENOMEM] {
             check_entered(Some(io::Error::from_raw_os_error(errno)));
@@ -638,7 +638,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "lost a completion (EBADR")]
-    fn a_lost_completion_ends_the_process() {
+    fn lost_completion_aborts_the_process() {
         check_entered(Some(io::Error::from_raw_os_error(libc::EBADR)));
     }
 }

@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_slice_is_short_and_the_rest_as_before() {
+    fn shortening_the_time_slice_keeps_other_settings() {
         std::thread::spawn(|| {
             let before = scheduling().unwrap();
             shorten();

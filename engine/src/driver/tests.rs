@@ -51,7 +51,7 @@ async fn create(disk: &RingDisk, path: &Path) -> files::RingFile {
 }
 
 #[test]
-fn what_was_written_is_read_back() {
+fn written_data_reads_back() {
     on_disk(|disk, folder| async move {
         let file = create(&disk, &folder.join("a")).await;
         let unit = file.alignment();
@@ -70,7 +70,7 @@ fn what_was_written_is_read_back() {
 }
 
 #[test]
-fn a_read_beyond_the_end_is_short() {
+fn read_beyond_the_end_is_short() {
     on_disk(|disk, folder| async move {
         let file = create(&disk, &folder.join("a")).await;
         let unit = file.alignment();
@@ -86,7 +86,7 @@ fn a_read_beyond_the_end_is_short() {
 }
 
 #[test]
-fn a_large_write_goes_through_whole() {
+fn large_write_completes_fully() {
     on_disk(|disk, folder| async move {
         let file = create(&disk, &folder.join("a")).await;
         let big = filled(33 << 20, 7);
@@ -109,7 +109,7 @@ fn misaligned_reads_and_writes_are_refused() {
 }
 
 #[test]
-fn names_obey_the_contract() {
+fn file_name_operations_follow_the_disk_contract() {
     on_disk(|disk, folder| async move {
         let (a, b, c) = (folder.join("a"), folder.join("b"), folder.join("c"));
         assert!(disk.open(&a, OpenMode::Read).await.err().unwrap().is_not_found());
@@ -147,7 +147,7 @@ fn files_and_directories_are_private() {
 }
 
 #[test]
-fn a_punched_range_reads_as_zeros_and_gives_space_back() {
+fn punched_range_reads_as_zeros_and_frees_space() {
     use std::os::unix::fs::MetadataExt;
     on_disk(|disk, folder| async move {
         let path = folder.join("a");
@@ -164,7 +164,7 @@ fn a_punched_range_reads_as_zeros_and_gives_space_back() {
 }
 
 #[test]
-fn a_directory_has_one_owner() {
+fn directory_lock_is_exclusive() {
     on_disk(|disk, folder| async move {
         let held = disk.lock(&folder).await.unwrap();
         let Err(Error::Mismatch { what, .. }) = disk.lock(&folder).await else {
@@ -179,7 +179,7 @@ fn a_directory_has_one_owner() {
 }
 
 #[test]
-fn a_file_system_without_direct_io_is_read_all_the_same() {
+fn file_system_without_direct_io_is_readable() {
     on_disk(|disk, _| async move {
         let file = disk.open(Path::new("/proc/self/status"), OpenMode::Read).await.unwrap();
         assert!(!file.is_direct());
@@ -188,7 +188,7 @@ fn a_file_system_without_direct_io_is_read_all_the_same() {
 }
 
 #[test]
-fn a_path_with_a_zero_byte_is_an_error() {
+fn path_with_a_nul_byte_is_an_error() {
     on_disk(|disk, _| async move {
         let refused = disk.open(Path::new("a\0b"), OpenMode::Read).await;
         assert!(matches!(refused.err(), Some(Error::Invalid { .. })));
@@ -206,7 +206,7 @@ async fn begin_and_drop(future: impl Future) {
 }
 
 #[test]
-fn a_dropped_write_still_arrives_and_its_buffer_lives_until_then() {
+fn dropped_write_completes_and_keeps_its_buffer_alive() {
     on_shard(|ring, runtime| async move {
         let folder = tempfile::tempdir().unwrap();
         let disk = RingDisk::new(&ring);
@@ -237,7 +237,7 @@ fn open_below(folder: &Path) -> usize {
 }
 
 #[test]
-fn no_descriptor_is_left_behind() {
+fn descriptors_are_not_leaked() {
     on_shard(|ring, runtime| async move {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().to_owned();
@@ -258,7 +258,7 @@ fn no_descriptor_is_left_behind() {
 }
 
 #[test]
-fn more_operations_than_the_queues_hold_all_complete() {
+fn operations_beyond_queue_capacity_all_complete() {
     on_shard(|ring, runtime| async move {
         let done = std::rc::Rc::new(std::cell::Cell::new(0));
         for _ in 0..20_000 {
@@ -282,7 +282,7 @@ fn more_operations_than_the_queues_hold_all_complete() {
 }
 
 #[test]
-fn a_durable_write_counts_as_a_log_write_while_it_is_in_flight() {
+fn durable_write_counts_as_a_log_write_while_in_flight() {
     on_shard(|ring, runtime| async move {
         let folder = tempfile::tempdir().unwrap();
         let disk = RingDisk::new(&ring);
@@ -328,7 +328,7 @@ fn foreground_timers_fire_in_order_while_the_shard_sleeps() {
 }
 
 #[test]
-fn a_background_task_sleeps_and_reads_while_the_shard_sleeps() {
+fn background_task_runs_while_the_shard_sleeps() {
     on_shard(|ring, runtime| async move {
         let folder = tempfile::tempdir().unwrap();
         let disk = RingDisk::new(&ring);
@@ -356,7 +356,7 @@ fn a_background_task_sleeps_and_reads_while_the_shard_sleeps() {
 }
 
 #[test]
-fn the_shard_gets_its_turn_beside_a_busy_background_task() {
+fn busy_background_task_does_not_starve_the_shard() {
     on_shard(|ring, runtime| async move {
         let stop = std::rc::Rc::new(std::cell::Cell::new(false));
         let (stopped, inner) = (stop.clone(), runtime.clone());
@@ -407,7 +407,7 @@ fn yielding_lets_other_foreground_tasks_run() {
 }
 
 #[test]
-fn another_thread_wakes_a_sleeping_shard() {
+fn other_thread_wakes_a_sleeping_shard() {
     let (tell, told) = mpsc::channel();
     let turns = Arc::new(AtomicU64::new(0));
     let counted = Arc::clone(&turns);
@@ -444,7 +444,7 @@ fn cpu_ns() -> u64 {
 }
 
 #[test]
-fn an_idle_shard_with_a_background_task_costs_next_to_nothing() {
+fn idle_shard_with_background_task_uses_almost_no_cpu() {
     let (cpu, wall) = on_shard(|ring, runtime| async move {
         let inner = runtime.clone();
         runtime.spawn(Class::Background, async move {
@@ -467,7 +467,7 @@ fn an_idle_shard_with_a_background_task_costs_next_to_nothing() {
 }
 
 #[test]
-fn another_thread_ends_a_sleep_each_time() {
+fn cross_thread_wakeup_ends_every_sleep() {
     on_shard(|ring, _| async move {
         let (done, is_done) = mpsc::channel::<()>();
         let waker = ring.waker();
@@ -497,7 +497,7 @@ fn another_thread_ends_a_sleep_each_time() {
 }
 
 #[test]
-fn an_error_names_operation_and_file() {
+fn error_names_operation_and_file() {
     on_disk(|disk, folder| async move {
         let path = folder.join("a");
         drop(create(&disk, &path).await);
@@ -509,7 +509,7 @@ fn an_error_names_operation_and_file() {
 }
 
 #[test]
-fn a_turn_that_asks_for_a_time_gets_it_while_the_shard_sleeps() {
+fn requested_wakeup_time_is_honoured_while_sleeping() {
     let (turns, took) = on_shard(|ring, runtime| async move {
         let start = runtime.now();
         let wanted = start.after_nanos(20 * MS);

@@ -58,7 +58,7 @@ mod tests {
     const MS: u64 = 1_000_000;
 
     #[test]
-    fn what_waits_since_a_mark_is_late_two_windows_and_a_grace_after_it() {
+    fn unsynced_writes_are_late_after_two_windows_plus_grace() {
         let mut lag = Lag::new(80 * MS);
         lag.note(Instant(1000 * MS), 10, 10);
         assert_eq!(lag.late_at(), None);

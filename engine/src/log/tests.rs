@@ -127,7 +127,7 @@ fn after_crash(disk: &SimDisk, seed: u64) -> (SimExecutor, SimDisk, SimRuntime) 
 }
 
 #[test]
-fn what_was_appended_is_given_to_the_sink_and_replayed() {
+fn appended_records_reach_the_sink_and_are_replayed() {
     let (executor, disk, runtime) = world(1);
     executor.run(async {
         let (log, sunk) = open(&disk, &runtime, small()).await.unwrap();
@@ -159,7 +159,7 @@ fn in_pieces(record: &Record) -> Pieces {
 }
 
 #[test]
-fn long_records_keep_their_place_among_others_and_are_never_copied_for_the_sink() {
+fn large_records_keep_their_order_and_are_not_copied() {
     for options in [small(), periodic()] {
         let (executor, disk, runtime) = world(31);
         executor.run(async {
@@ -200,7 +200,7 @@ fn long_records_keep_their_place_among_others_and_are_never_copied_for_the_sink(
 /// A long record delays others by one step at a time: small ones after it are written meanwhile,
 /// though they are acknowledged after it.
 #[test]
-fn what_comes_behind_a_long_record_is_on_its_way_before_it_is_done() {
+fn records_after_a_large_one_are_submitted_without_waiting() {
     let (executor, disk, runtime) = world(32);
     executor.run(async {
         let options = LogOptions { segment_size: 8 << 20, ..LogOptions::default() };
@@ -216,7 +216,7 @@ fn what_comes_behind_a_long_record_is_on_its_way_before_it_is_done() {
 }
 
 #[test]
-fn a_clean_close_is_known_after_the_restart_and_numbers_go_on() {
+fn clean_close_is_detected_and_numbering_continues() {
     let (executor, disk, runtime) = world(2);
     executor.run(async {
         for life in 0..3 {
@@ -239,7 +239,7 @@ fn a_clean_close_is_known_after_the_restart_and_numbers_go_on() {
 }
 
 #[test]
-fn a_dropped_log_ends_its_tasks() {
+fn dropped_log_ends_its_tasks() {
     let (executor, disk, runtime) = world(3);
     executor.run(async {
         let (log, _) = open(&disk, &runtime, small()).await.unwrap();
@@ -252,7 +252,7 @@ fn a_dropped_log_ends_its_tasks() {
 }
 
 #[test]
-fn a_lone_record_is_written_at_once_and_company_shares_a_batch() {
+fn single_record_is_written_at_once_and_others_are_batched() {
     let (executor, disk, runtime) = world(4);
     executor.run(async {
         let options = LogOptions { quiet_mark_ms: 0, ..small() };
@@ -272,7 +272,7 @@ fn a_lone_record_is_written_at_once_and_company_shares_a_batch() {
 }
 
 #[test]
-fn control_records_have_numbers_of_their_own_and_are_replayed() {
+fn control_records_are_numbered_separately_and_replayed() {
     let (executor, disk, runtime) = world(5);
     executor.run(async {
         let (log, sunk) = open(&disk, &runtime, small()).await.unwrap();
@@ -301,7 +301,7 @@ fn control_records_have_numbers_of_their_own_and_are_replayed() {
 }
 
 #[test]
-fn released_segments_are_recycled_and_their_records_gone() {
+fn released_segments_are_recycled_without_their_records() {
     let (executor, disk, runtime) = world(6);
     executor.run(async {
         let (log, _) = open(&disk, &runtime, small()).await.unwrap();
@@ -326,7 +326,7 @@ fn released_segments_are_recycled_and_their_records_gone() {
 /// A segment was extended for a long record, the sync of that failed, and the log was opened again and recycled it.
 /// Its header got the length that was not durable, and after a crash the log was refused as cut short.
 #[test]
-fn a_recycled_segment_does_not_rely_on_an_extension_that_was_never_synced() {
+fn recycled_segment_does_not_rely_on_unsynced_extension() {
     for seed in 0..20 {
         let (executor, disk, runtime) = world(seed);
         let last = executor.run(async {
@@ -379,7 +379,7 @@ fn records_larger_than_a_segment_fit() {
 }
 
 #[test]
-fn too_large_and_empty_keys_are_refused() {
+fn oversized_and_empty_keys_are_refused() {
     let (executor, disk, runtime) = world(8);
     executor.run(async {
         let (log, _) = open(&disk, &runtime, small()).await.unwrap();
@@ -395,7 +395,7 @@ fn too_large_and_empty_keys_are_refused() {
 }
 
 #[test]
-fn beyond_the_bound_of_waiting_bytes_appends_answer_busy() {
+fn appends_return_busy_beyond_the_pending_byte_limit() {
     let (executor, disk, runtime) = world(9);
     executor.run(async {
         let options = LogOptions { pending_size_max: 64 << 10, ..small() };
@@ -412,7 +412,7 @@ fn beyond_the_bound_of_waiting_bytes_appends_answer_busy() {
 }
 
 #[test]
-fn a_failed_write_poisons_and_nothing_after_it_is_acknowledged() {
+fn failed_write_poisons_the_log_and_stops_acknowledgements() {
     for nth in 1..=6 {
         let (executor, disk, runtime) = world(10 + nth);
         executor.run(async {
@@ -446,7 +446,7 @@ fn a_failed_write_poisons_and_nothing_after_it_is_acknowledged() {
 }
 
 #[test]
-fn closing_after_a_failure_waits_for_writes_under_way() {
+fn close_after_failure_waits_for_in_flight_writes() {
     let (executor, disk, runtime) = world(18);
     executor.run(async {
         let options = LogOptions { segment_size: 1 << 20, ..small() };
@@ -466,7 +466,7 @@ fn closing_after_a_failure_waits_for_writes_under_way() {
 }
 
 #[test]
-fn a_segment_is_not_recycled_while_a_write_to_it_is_under_way() {
+fn segment_with_in_flight_write_is_not_recycled() {
     let (executor, disk, runtime) = world(19);
     executor.run(async {
         let options = LogOptions { quiet_mark_ms: 1, ..small() };
@@ -486,7 +486,7 @@ fn a_segment_is_not_recycled_while_a_write_to_it_is_under_way() {
 }
 
 #[test]
-fn a_failed_sync_poisons_and_is_not_retried() {
+fn failed_sync_poisons_the_log_and_is_not_retried() {
     let (executor, disk, runtime) = world(20);
     executor.run(async {
         let (log, _) = open(&disk, &runtime, periodic()).await.unwrap();
@@ -512,7 +512,7 @@ fn a_failed_sync_poisons_and_is_not_retried() {
 }
 
 #[test]
-fn periodic_writes_are_visible_at_once_and_durable_after_the_window() {
+fn periodic_writes_are_visible_at_once_and_synced_in_window() {
     let (executor, disk, runtime) = world(21);
     executor.run(async {
         let (log, sunk) = open(&disk, &runtime, periodic()).await.unwrap();
@@ -537,7 +537,7 @@ fn periodic_writes_are_visible_at_once_and_durable_after_the_window() {
 }
 
 #[test]
-fn under_a_steady_stream_each_window_is_synced() {
+fn steady_stream_is_synced_every_window() {
     let (executor, disk, runtime) = world(22);
     executor.run(async {
         let options = LogOptions { segment_size: 1 << 20, ..periodic() };
@@ -556,7 +556,7 @@ fn under_a_steady_stream_each_window_is_synced() {
 }
 
 #[test]
-fn a_disk_that_stands_still_costs_two_windows_of_periodic_writes_and_no_more() {
+fn stalled_disk_risks_at_most_two_periodic_windows() {
     let (executor, disk, runtime) = world(23);
     executor.run(async {
         let options = LogOptions { segment_size: 1 << 20, ..periodic() };
@@ -579,7 +579,7 @@ fn a_disk_that_stands_still_costs_two_windows_of_periodic_writes_and_no_more() {
 }
 
 #[test]
-fn a_want_of_descriptors_refuses_and_poisons_nothing() {
+fn descriptor_exhaustion_refuses_writes_without_poisoning() {
     let (executor, disk, runtime) = world(29);
     executor.run(async {
         let (log, _) = open(&disk, &runtime, small()).await.unwrap();
@@ -612,7 +612,7 @@ fn a_want_of_descriptors_refuses_and_poisons_nothing() {
 }
 
 #[test]
-fn a_full_disk_refuses_before_anything_is_done_and_ends_by_itself() {
+fn full_disk_refuses_writes_upfront_and_recovers() {
     let (executor, disk, runtime) = world(23);
     executor.run(async {
         let (log, _) = open(&disk, &runtime, small()).await.unwrap();
@@ -651,7 +651,7 @@ fn a_full_disk_refuses_before_anything_is_done_and_ends_by_itself() {
 }
 
 #[test]
-fn a_full_disk_while_a_record_needs_a_larger_segment_only_delays_it() {
+fn full_disk_only_delays_a_record_needing_a_larger_segment() {
     let (executor, disk, runtime) = world(24);
     executor.run(async {
         let (log, _) = open(&disk, &runtime, small()).await.unwrap();
@@ -669,7 +669,7 @@ fn a_full_disk_while_a_record_needs_a_larger_segment_only_delays_it() {
 }
 
 #[test]
-fn batches_in_flight_are_acknowledged_in_order_only() {
+fn in_flight_batches_are_acknowledged_in_order() {
     for seed in 30..60 {
         let (executor, disk, runtime) = world(seed);
         executor.run(async {
@@ -698,7 +698,7 @@ fn batches_in_flight_are_acknowledged_in_order_only() {
 }
 
 #[test]
-fn replay_of_nothing_is_a_fresh_log_but_an_emptied_one_is_refused() {
+fn new_log_starts_empty_but_emptied_log_is_refused() {
     let (executor, disk, runtime) = world(60);
     executor.run(async {
         let (end, _) = read(&disk, Lsn(9)).await.unwrap();

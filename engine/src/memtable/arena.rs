@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_are_distinct_and_keep_their_bytes() {
+    fn allocations_are_distinct_and_keep_their_bytes() {
         let mut arena = Arena::new(0);
         let mut given = Vec::new();
         for i in 0..5000usize {
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_released_large_entry_gives_its_memory_back() {
+    fn released_large_entry_frees_its_memory() {
         let mut arena = Arena::new(0);
         arena.append([b"small", b"", b""]);
         let before = arena.bytes();

@@ -261,7 +261,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(1000))]
         #[test]
-        fn every_record_comes_back(
+        fn records_round_trip(
             kind in 1u8..4, sequence in sized(64, 24), expiry_ms in sized(64, 0), ids in ids(),
             base in sized(64, 60), distance in sized(64, 46), token: u64,
             key in prop::collection::vec(any::<u8>(), 1..=300),
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ordinary_header_has_sixteen_bytes() {
+    fn ordinary_header_is_sixteen_bytes() {
         let stamp = Timestamp::new(crate::model::WallMicros(1 << 46), 0);
         let record = RecordRef {
             token: Token(1),

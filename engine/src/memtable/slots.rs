@@ -278,7 +278,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_tokens_are_kept_in_order_and_found(tokens in tokens()) {
+        fn tokens_are_kept_sorted_and_found(tokens in tokens()) {
             let leaf = fill(&tokens);
             let mut wanted: Vec<(u64, u32)> = tokens.iter().zip(1..).map(|(t, i)| (*t, i)).collect();
             wanted.sort_unstable();
@@ -294,7 +294,7 @@ mod tests {
         }
 
         #[test]
-        fn a_split_never_parts_equal_tokens_unless_all_are_equal(tokens in tokens()) {
+        fn split_keeps_equal_tokens_together_unless_all_are_equal(tokens in tokens()) {
             prop_assume!(tokens.len() > 1);
             let mut lower = fill(&tokens);
             let (first, upper) = lower.split();
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn slots_stay_two_thirds_full_or_better() {
+    fn slots_stay_at_least_two_thirds_full() {
         let mut state = 1u64;
         let tokens: Vec<u64> = (0..LEAF_LEN_MAX)
             .map(|_| {

@@ -70,7 +70,7 @@ fn records() -> impl Strategy<Value = Record> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
     #[test]
-    fn behaves_like_a_sorted_map(records in prop::collection::vec(records(), 0..1500), range: (u64, u64), cut in 0usize..1500) {
+    fn memtable_behaves_like_a_sorted_map(records in prop::collection::vec(records(), 0..1500), range: (u64, u64), cut in 0usize..1500) {
         let (mut memtable, mut model) = (Memtable::new(1 << 20), Model::new());
         for (i, record) in records.iter().enumerate() {
             prop_assert_eq!(memtable.insert(&record.as_ref()), insert_model(&mut model, record));
@@ -116,7 +116,7 @@ fn ordinary(i: u64, key: &mut [u8; 16]) -> RecordRef<'_> {
 }
 
 #[test]
-fn a_million_small_records_cost_at_most_36_bytes_each_beyond_key_and_value() {
+fn small_records_have_at_most_36_bytes_of_overhead() {
     let mut memtable = Memtable::new(1 << 30);
     let overhead = |memtable: &Memtable| memtable.bytes() / memtable.len() - 116;
     for i in 0..1_000_000 {
@@ -130,7 +130,7 @@ fn a_million_small_records_cost_at_most_36_bytes_each_beyond_key_and_value() {
 }
 
 #[test]
-fn bytes_are_what_the_parts_have_allocated() {
+fn byte_count_matches_the_allocations() {
     let mut memtable = Memtable::new(1 << 20);
     let mut state = 1u64;
     while !memtable.is_full() {
@@ -144,7 +144,7 @@ fn bytes_are_what_the_parts_have_allocated() {
 }
 
 #[test]
-fn a_hundred_thousand_equal_tokens_are_found_in_a_few_comparisons() {
+fn lookup_among_many_equal_tokens_needs_few_comparisons() {
     // Keys crafted to share one token. Comparisons are counted, because timing is unreliable in a test.
     let mut memtable = Memtable::new(1 << 30);
     let token = Token(0x7777);
@@ -172,7 +172,7 @@ fn a_hundred_thousand_equal_tokens_are_found_in_a_few_comparisons() {
 }
 
 #[test]
-fn tokens_in_rising_order_leave_full_leaves() {
+fn ascending_tokens_leave_full_leaves() {
     // A partition that is received in token order, not at random.
     let mut memtable = Memtable::new(1 << 30);
     for i in 0..50_000 {
@@ -183,7 +183,7 @@ fn tokens_in_rising_order_leave_full_leaves() {
 }
 
 #[test]
-fn overwriting_takes_no_more_memory() {
+fn overwriting_uses_no_extra_memory() {
     let mut memtable = Memtable::new(1 << 20);
     let small = record(1, 0, b"small", 1, &[1; 100]);
     let large = record(2, 0, b"large", 1, &[1; 100_000]);
@@ -204,7 +204,7 @@ fn overwriting_takes_no_more_memory() {
 }
 
 #[test]
-fn an_older_record_changes_nothing() {
+fn older_record_changes_nothing() {
     let mut memtable = Memtable::new(1 << 20);
     let (old, new) = (record(1, 0, b"k", 1, b"old"), record(1, 0, b"k", 2, b"new"));
     assert_eq!(memtable.insert(&new.as_ref()), Inserted::New);
@@ -215,7 +215,7 @@ fn an_older_record_changes_nothing() {
 }
 
 #[test]
-fn bounds_are_those_of_what_was_stored() {
+fn bounds_match_the_stored_records() {
     let mut memtable = Memtable::new(1 << 20);
     assert_eq!(memtable.expiry_bounds(), None);
     for (token, stamp, expiry_ms) in [(1, 5, 0), (2, 9, 70), (3, 7, 30)] {
@@ -227,7 +227,7 @@ fn bounds_are_those_of_what_was_stored() {
 }
 
 #[test]
-fn keys_of_one_token_and_namespaces_of_one_key_are_apart() {
+fn equal_tokens_and_keys_stay_distinct_across_namespaces() {
     let mut memtable = Memtable::new(1 << 20);
     for (namespace, key) in [(0, &b"a"[..]), (0, b"b"), (1, b"a")] {
         memtable.insert(&record(5, namespace, key, 1, key).as_ref());

@@ -146,14 +146,14 @@ mod tests {
     }
 
     #[test]
-    fn the_chapters_ancestor_is_an_ancestor() {
+    fn example_ancestor_is_ordered_before_its_descendant() {
         let (old, new) = (vector(&[(0, 1), (1, 1)]), vector(&[(0, 1), (1, 2)]));
         assert_eq!(old.partial_cmp(&new), Some(Ordering::Less));
         assert_eq!(new.partial_cmp(&old), Some(Ordering::Greater));
     }
 
     #[test]
-    fn the_chapters_siblings_are_siblings() {
+    fn example_siblings_are_concurrent() {
         let (one, other) = (vector(&[(0, 1), (1, 2)]), vector(&[(0, 2), (1, 1)]));
         assert_eq!(one.partial_cmp(&other), None);
         assert_eq!(one.partial_cmp(&one), Some(Ordering::Equal));

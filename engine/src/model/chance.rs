@@ -86,14 +86,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_sequence_of_a_seed_never_changes() {
+    fn seed_sequence_matches_golden_values() {
         let mut chance = Chance::new(1);
         assert_eq!(chance.next_u64(), 0x910a_2dec_8902_5cc1);
         assert_eq!(chance.next_u64(), 0xbeeb_8da1_658e_ec67);
     }
 
     #[test]
-    fn a_shuffle_keeps_the_elements_and_follows_from_the_seed() {
+    fn shuffle_keeps_elements_and_is_deterministic() {
         let shuffled = |seed| {
             let mut numbers: Vec<u32> = (0..100).collect();
             Chance::new(seed).shuffle(&mut numbers);
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn chance_is_even_and_repeatable() {
+    fn rng_is_uniform_and_repeatable() {
         let (mut one, mut two) = (Chance::new(5), Chance::new(5));
         let mut counts = [0u32; 7];
         for _ in 0..70_000 {

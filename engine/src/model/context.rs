@@ -249,7 +249,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_context_comes_back_for_its_key_only(context in contexts(), bit in 0u32..64) {
+        fn context_decodes_only_for_its_key(context in contexts(), bit in 0u32..64) {
             let bytes = encode(&context);
             prop_assert_eq!(BoundContext::decode(SECRET, NAMESPACE, TOKEN, &bytes), Ok(context));
             let refused = Err(BadContext::NotOfThisKey);
@@ -262,14 +262,14 @@ mod tests {
         }
 
         #[test]
-        fn a_versions_context_is_one_without_entries(stamp: u64) {
+        fn version_context_has_no_entries(stamp: u64) {
             let context = Context { vector: VersionVector::new(), timestamp: Timestamp(stamp) };
             let bytes = version_context(SECRET, NAMESPACE, TOKEN, Timestamp(stamp));
             prop_assert_eq!(&bytes[..], &encode(&BoundContext { context, epoch: 1 })[..]);
         }
 
         #[test]
-        fn an_altered_context_is_refused(context in contexts(), at: prop::sample::Index, bit in 0u32..8) {
+        fn altered_context_is_refused(context in contexts(), at: prop::sample::Index, bit in 0u32..8) {
             let mut bytes = encode(&context);
             let at = at.index(bytes.len());
             bytes[at] ^= 1 << bit;
@@ -278,7 +278,7 @@ mod tests {
         }
 
         #[test]
-        fn a_signed_body_of_any_bytes_is_refused_or_is_what_encode_writes(mut body in prop::collection::vec(0u8..4, 1..40)) {
+        fn signed_random_body_is_refused_or_canonical(mut body in prop::collection::vec(0u8..4, 1..40)) {
             // What a node of a later version, or with a bug, might sign.
             body[0] = FORMAT;
             let mut bytes = body.clone();
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_context_is_within_the_bound() {
+    fn longest_context_is_within_the_bound() {
         let dot = |i: usize| Dot {
             origin: OriginId(u32::MAX - u32::try_from(i).unwrap()),
             sequence: u64::MAX,
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_was_never_made_is_refused_and_an_unknown_origin_kept() {
+    fn context_refuses_unissued_dot_and_keeps_unknown_origin() {
         let dot = |origin, sequence| Dot { origin: OriginId(origin), sequence };
         let vector = [dot(1, 10), dot(2, 1000)].into_iter().collect();
         let context = Context { vector, timestamp: Timestamp(0) };
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn siphash_gives_the_papers_example() {
+    fn siphash_matches_the_reference_vector() {
         // Appendix A: key 00..0f, input 00..0e.
         let key = [0x0706_0504_0302_0100, 0x0f0e_0d0c_0b0a_0908];
         let input: Vec<u8> = (0..15).collect();
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn the_format_is_version_1() {
+    fn context_format_is_version_1() {
         let vector = [Dot { origin: OriginId(300), sequence: 2 }].into_iter().collect();
         let context = Context { vector, timestamp: Timestamp(0x0102) };
         let bytes = encode(&BoundContext { context, epoch: 130 });

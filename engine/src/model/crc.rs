@@ -55,7 +55,7 @@ mod tests {
     use crate::model::chance::Chance;
 
     #[test]
-    fn every_length_and_alignment_has_the_sum_of_the_package() {
+    fn crc_matches_reference_crate_at_any_length_and_alignment() {
         let mut chance = Chance::new(1);
         let bytes: Vec<u8> = (0..128).flat_map(|_| chance.next_u64().to_le_bytes()).collect();
         let mut sum = 0;

@@ -133,21 +133,21 @@ mod tests {
         }
 
         #[test]
-        fn the_last_write_wins_among_plain_records(a in plain(), b in plain()) {
+        fn last_write_wins_among_plain_records(a in plain(), b in plain()) {
             let winner = if a.as_ref().version() >= b.as_ref().version() { &a } else { &b };
             prop_assert_eq!(&merge(&a, &b), winner);
         }
     }
 
     #[test]
-    fn a_dropped_incarnation_gives_way_whatever_its_stamp() {
+    fn dropped_incarnation_loses_regardless_of_timestamp() {
         let old = Record { timestamp: Timestamp(99), ..record(Kind::Put, 1, b"old") };
         let new = Record { timestamp: Timestamp(1), ..record(Kind::Put, 2, b"new") };
         assert_eq!(merge(&old, &new), new);
     }
 
     #[test]
-    fn a_namespace_that_changes_its_mode_loses_nothing_unseen() {
+    fn mode_change_loses_no_unseen_write() {
         let plain = |stamp: u64, value: &[u8]| Record {
             dot: Dot { origin: OriginId(1), sequence: stamp },
             timestamp: Timestamp(stamp),

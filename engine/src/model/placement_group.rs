@@ -117,7 +117,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_key_is_in_the_placement_group_of_its_namespace(id: u32, key: [u8; 9], bits in 3u32..=19) {
+        fn key_is_in_the_placement_group_of_its_namespace(id: u32, key: [u8; 9], bits in 3u32..=19) {
             let namespace = NamespaceId(id);
             let placement_group = namespace.placement_group();
             for token in [Token::of(namespace, &key, 7), Token::of_hashed(namespace, &key).unwrap()] {
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn placement_groups_cover_the_ring_one_after_the_other() {
+    fn placement_groups_cover_the_ring_contiguously() {
         let ranges: Vec<TokenRange> = PlacementGroup::all().map(PlacementGroup::range).collect();
         assert_eq!((ranges[0].first, ranges[7].last), (Token::MIN, Token::MAX));
         assert!(ranges.windows(2).all(|two| two[0].last.0 + 1 == two[1].first.0));

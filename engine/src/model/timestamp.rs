@@ -167,7 +167,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn ticks_strictly_increase_whatever_the_wall_clock_does(walls in prop::collection::vec(0u64..1 << 50, 1..50)) {
+        fn ticks_strictly_increase_with_any_wall_clock(walls in prop::collection::vec(0u64..1 << 50, 1..50)) {
             let mut clock = HybridClock::default();
             let mut last = Timestamp::ZERO;
             for wall in walls {
@@ -178,7 +178,7 @@ mod tests {
         }
 
         #[test]
-        fn a_tick_is_above_what_was_observed(seen in 0u64..1 << 60, now in 0u64..1 << 50) {
+        fn tick_exceeds_observed_timestamps(seen in 0u64..1 << 60, now in 0u64..1 << 50) {
             let mut clock = HybridClock::default();
             let seen = Timestamp(seen);
             match clock.observe(seen, WallMicros(now), 500_000) {
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_restarted_ahead_of_the_wall_accepts_its_own_stamps() {
+    fn clock_restarted_ahead_accepts_its_own_timestamps() {
         // Regression: a client that read and wrote back within two seconds of a restart was
         // refused.
         let mut clock = HybridClock::starting_above(Timestamp::new(WallMicros(5_000_000), 0));
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_follows_stamps_far_ahead_takes_those_of_others_that_do() {
+    fn clock_following_far_future_accepts_similar_timestamps() {
         let now = WallMicros(3_000_000);
         let far = Timestamp::new(WallMicros(now.0 + 28_800_000_000), 0);
         let mut clock = HybridClock::default();
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_counter_carries_into_the_microseconds() {
+    fn counter_overflow_carries_into_the_microseconds() {
         let mut clock = HybridClock::starting_above(Timestamp::new(WallMicros(9), COUNTER_MAX));
         assert_eq!(clock.tick(WallMicros(9)), Timestamp::new(WallMicros(10), 0));
     }

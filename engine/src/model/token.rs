@@ -184,7 +184,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_partitions_range_holds_exactly_its_tokens(token: u64, bits in 0u32..=19) {
+        fn partition_range_holds_exactly_its_tokens(token: u64, bits in 0u32..=19) {
             let token = Token(token);
             let partition = token.partition(bits);
             let range = partition.range(bits);
@@ -200,7 +200,7 @@ mod tests {
         }
 
         #[test]
-        fn a_split_takes_one_more_bit_of_the_token(token: u64, bits in 0u32..=13, splits in 0u32..=3) {
+        fn split_uses_one_more_bit_of_the_token(token: u64, bits in 0u32..=13, splits in 0u32..=3) {
             let (whole, part) = (Token(token).partition(bits), Token(token).partition(bits + splits));
             prop_assert_eq!(part.whole(splits), whole);
             let parts: Vec<_> = whole.parts(splits).collect();

@@ -380,7 +380,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn however_bytes_are_cut_the_value_is_the_same(
+        fn value_is_independent_of_its_chunking(
             bytes in prop::collection::vec(0u8..3, 0..60),
             other in prop::collection::vec(0u8..3, 0..60),
             sizes in prop::collection::vec(1usize..9, 1..4),
@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_shares_the_memory_of_its_piece() {
+    fn subslice_shares_the_memory_of_its_piece() {
         let mut buf = AlignedBuf::with_capacity(8);
         buf.extend_from_slice(b"01234567");
         let piece = Piece::read(buf);
@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_has_pieces_of_a_slice() {
+    fn copy_is_stored_in_slice_sized_pieces() {
         let bytes = vec![7; 2 * PIECE_SIZE + 1];
         let sizes: Vec<usize> =
             Pieces::of(Value::Whole(&bytes)).list().iter().map(|piece| piece.len).collect();

@@ -81,7 +81,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn numbers_come_back(value: u64, shift in 0u32..64) {
+        fn varints_round_trip(value: u64, shift in 0u32..64) {
             let mut bytes = Vec::new();
             put(&mut bytes, value >> shift);
             let mut reader = Reader::new(&bytes);
@@ -90,7 +90,7 @@ mod tests {
         }
 
         #[test]
-        fn what_is_read_is_the_only_form_of_its_number(bytes in prop::collection::vec(any::<u8>(), 0..12)) {
+        fn decodable_varint_is_canonical(bytes in prop::collection::vec(any::<u8>(), 0..12)) {
             let mut reader = Reader::new(&bytes);
             if let Some(value) = reader.number() {
                 let mut again = Vec::new();

@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wall_time_follows_the_steady_clock_until_it_is_set() {
+    fn wall_time_follows_the_monotonic_clock_until_set() {
         let host = HostClocks { steady_us: 1_000, wall: WallMicros(500_000) };
         let clock = NodeClock::new(host, ClockState::Unknown);
         assert_eq!(clock.wall_at(1_250), WallMicros(500_250));

@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_beyond_the_bound_wait_for_their_turn() {
+    fn reads_beyond_the_bound_are_queued() {
         let reads = LongReads::new(10);
         let mut context = Context::from_waker(Waker::noop());
         let mut large = pin!(reads.turn(50));

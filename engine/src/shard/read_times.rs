@@ -74,7 +74,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn the_tail_is_that_of_reads_of_late() {
+    fn tail_latency_reflects_recent_reads() {
         let times = ReadTimes::default();
         assert_eq!(times.take_p99_us(), None);
         (0..980).for_each(|_| times.record(100_000));
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn a_single_read_is_its_own_tail() {
+    fn single_read_is_its_own_tail() {
         let times = ReadTimes::default();
         times.record(3_000_000);
         assert!((3_000..3_751).contains(&times.take_p99_us().unwrap()));
@@ -98,7 +98,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_time_lies_in_its_bucket(nanos: u64) {
+        fn latency_falls_within_its_bucket(nanos: u64) {
             let bucket = bucket_of(nanos);
             prop_assert!(bucket < BUCKETS && (nanos < end_of(bucket) || nanos == u64::MAX));
             prop_assert!(bucket <= bucket_of(4) || nanos >= end_of(bucket - 1));

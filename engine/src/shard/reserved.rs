@@ -228,7 +228,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn promises_wait_for_versions_that_are_out_in_any_order() {
+    fn promises_wait_for_reserved_versions_in_any_order() {
         let mut reserved = Reserved::default();
         for stamp in [5, 7, 9] {
             reserved.end(Timestamp(stamp), Fate::Open(Token::MIN, Dot::default()));

@@ -211,7 +211,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pieces_cover_the_ring_once_a_round_from_wherever_they_begin() {
+    fn pieces_cover_the_ring_once_per_round_from_any_start() {
         for (first, share) in [(0, RING / 7), (u64::MAX, RING / 3), (1 << 63, RING), (5, 1 << 61)] {
             let scrub = Scrub::new(Token(first), true);
             scrub.demanded.set(RING);
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn a_share_of_the_data_is_due_each_day() {
+    fn scrub_schedules_a_share_of_the_data_each_day() {
         let day = u64::try_from(DAY_NANOS).expect("a day fits");
         assert_eq!(allowance(1_000_000_000, day), 15_000_000);
         assert_eq!(allowance(1 << 40, LOOK_NANOS), 11_453_246);

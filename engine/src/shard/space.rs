@@ -189,7 +189,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn levels_follow_free_space_both_ways() {
+    fn space_levels_follow_free_space_in_both_directions() {
         let space = |free| Space { free, total: 1000 };
         let watch = SpaceWatch::new(thresholds(), space(500));
         for (free, level) in [
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_level_that_was_reached_ends_a_little_above_where_it_began() {
+    fn space_levels_have_hysteresis() {
         let space = |free| Space { free, total: 1000 };
         let watch = SpaceWatch::new(thresholds(), space(500));
         let mut changes = 0;
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_in_memory_counts_as_taken() {
+    fn buffered_writes_count_as_used_space() {
         let space = |free| Space { free, total: 1000 };
         let watch = SpaceWatch::new(thresholds(), space(290));
         assert!(!watch.refuses_data(45));
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_found_no_space_counts_more_than_what_the_disk_says() {
+    fn out_of_space_error_overrides_reported_free_space() {
         let watch = SpaceWatch::new(thresholds(), Space { free: 900, total: 1000 });
         watch.set_short("over quota");
         watch.update(Space { free: 900, total: 1000 }, 0);

@@ -157,7 +157,7 @@ fn value_of(i: usize) -> Vec<u8> {
 }
 
 #[test]
-fn what_was_written_is_read_before_and_after_a_crash() {
+fn writes_are_readable_before_and_after_a_crash() {
     let mut world = World::new();
     let shard = world.open();
     world.put(&shard, "a", b"1");
@@ -171,7 +171,7 @@ fn what_was_written_is_read_before_and_after_a_crash() {
 }
 
 #[test]
-fn thousands_of_keys_go_through_flush_and_compaction_and_come_back() {
+fn thousands_of_keys_survive_flush_and_compaction() {
     let mut world = World::new();
     let shard = world.open();
     for round in 0..3 {
@@ -205,7 +205,7 @@ fn thousands_of_keys_go_through_flush_and_compaction_and_come_back() {
 
 /// Catch-up of a replica that was down for a minute must not read all data.
 #[test]
-fn a_scan_of_what_is_new_leaves_old_tables_unread() {
+fn scan_of_recent_writes_skips_old_tables() {
     let world = World::new();
     let shard = world.open();
     world.put(&shard, "old", b"1");
@@ -230,7 +230,7 @@ fn a_scan_of_what_is_new_leaves_old_tables_unread() {
 }
 
 #[test]
-fn an_expired_key_is_gone_and_its_space_comes_back() {
+fn expired_key_disappears_and_frees_its_space() {
     let world = World::new();
     let shard = world.open();
     let now_ms = world.executor.runtime().wall().as_millis();
@@ -273,7 +273,7 @@ fn conditions_hold_under_concurrent_writers() {
 }
 
 #[test]
-fn conditions_are_judged_from_memory_only_if_every_write_of_the_key_is_visible() {
+fn conditions_use_memory_only_if_all_key_writes_are_visible() {
     let world = World::new();
     let shard = world.open();
     let write = |condition| {
@@ -322,7 +322,7 @@ fn siblings_are_kept_until_a_context_covers_them() {
 }
 
 #[test]
-fn a_snapshot_opens_as_a_shard_and_does_not_change() {
+fn snapshot_opens_as_a_shard_and_does_not_change() {
     let mut world = World::new();
     let shard = world.open();
     for i in 0..2000 {
@@ -353,7 +353,7 @@ fn a_snapshot_opens_as_a_shard_and_does_not_change() {
 }
 
 #[test]
-fn a_snapshot_of_a_moment_has_what_was_written_before_and_nothing_after() {
+fn timestamped_snapshot_has_only_earlier_writes() {
     let mut world = World::new();
     let shard = world.open();
     let (dir, keys) = (Path::new("snap/shard-000"), 300);
@@ -394,7 +394,7 @@ fn a_snapshot_of_a_moment_has_what_was_written_before_and_nothing_after() {
 }
 
 #[test]
-fn tails_that_overlap_have_every_write_between_two_moments() {
+fn overlapping_tails_cover_all_writes_between_timestamps() {
     let world = World::new();
     let shard = world.open();
     let dir = |number: u32| Path::new("tails").join(number.to_string());
@@ -426,7 +426,7 @@ fn tails_that_overlap_have_every_write_between_two_moments() {
 }
 
 #[test]
-fn a_snapshot_is_not_ended_by_a_shard_that_was_opened_since() {
+fn reopened_shard_cannot_finish_an_earlier_snapshot() {
     let mut world = World::new();
     let shard = world.open();
     let dir = Path::new("snap/shard-000");
@@ -438,7 +438,7 @@ fn a_snapshot_is_not_ended_by_a_shard_that_was_opened_since() {
 }
 
 #[test]
-fn what_is_too_long_is_refused_with_the_limit() {
+fn oversized_input_is_refused_with_the_limit() {
     let world = World::new();
     let shard = world.open();
     let wall = world.executor.runtime().wall();
@@ -450,7 +450,7 @@ fn what_is_too_long_is_refused_with_the_limit() {
 }
 
 #[test]
-fn a_shard_settles_when_writes_have_ceased_and_not_before() {
+fn shard_settles_only_after_writes_stop() {
     let world = World::new();
     let shard = world.open();
     for i in 0..500 {
@@ -472,7 +472,7 @@ fn a_shard_settles_when_writes_have_ceased_and_not_before() {
 }
 
 #[test]
-fn what_expires_on_an_idle_shard_gives_its_space_back() {
+fn expired_data_on_an_idle_shard_frees_its_space() {
     let world = World::new();
     let shard = world.open();
     let now_ms = world.executor.runtime().wall().as_millis();

@@ -306,7 +306,7 @@ mod tests {
     use crate::model::{Dot, Kind, NamespaceId, Value};
 
     #[test]
-    fn a_ceiling_is_reserved_before_it_is_passed_and_not_again_below_it() {
+    fn ceiling_is_reserved_once_before_it_is_reached() {
         let mut versions = Versions::starting_above(Timestamp::ZERO, 0, 4);
         let stamp = versions.clock.tick(WallMicros(1000));
         let sequence = versions.next_sequence(PartitionId(3));
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn restarts_in_a_row_do_not_drive_the_clock_ahead() {
+    fn repeated_restarts_do_not_push_the_clock_ahead() {
         let (mut floor, mut sequence) = (Timestamp::ZERO, 0);
         let wall = WallMicros(7_000_000);
         for _ in 0..20 {
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn unsettled_writes_are_found_until_visible() {
+    fn pending_writes_are_tracked_until_visible() {
         let mut unsettled = Unsettled::new();
         let before = unsettled.writes_of(Token(7));
         unsettled.push(Lsn(1), &record(7, 10), true, Lsn(0));

@@ -557,13 +557,13 @@ mod tests {
     }
 
     #[test]
-    fn the_same_seed_gives_the_same_history() {
+    fn same_seed_gives_the_same_history() {
         assert_eq!(history(1), history(1));
         assert_ne!(history(1).0, history(2).0);
     }
 
     #[test]
-    fn time_jumps_when_all_wait_and_timers_fire_in_order() {
+    fn time_advances_when_idle_and_timers_fire_in_order() {
         let executor = SimExecutor::new(3);
         let runtime = executor.runtime();
         let start = runtime.wall();
@@ -577,7 +577,7 @@ mod tests {
     }
 
     #[test]
-    fn a_loop_that_yields_until_a_deadline_ends() {
+    fn loop_yielding_until_a_deadline_terminates() {
         let executor = SimExecutor::new(3);
         let handle = executor.runtime();
         executor.run(async move {
@@ -589,7 +589,7 @@ mod tests {
     }
 
     #[test]
-    fn waiting_for_nothing_is_a_deadlock_and_a_halt_stops_the_run() {
+    fn deadlock_is_detected_and_halt_stops_the_run() {
         let executor = SimExecutor::new(3);
         assert_eq!(executor.try_run(std::future::pending::<()>()), Err(Stopped::Deadlock));
         let runtime = executor.runtime();
@@ -602,7 +602,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "a task spins")]
-    fn a_loop_that_waits_for_the_clock_without_yielding_is_found() {
+    fn busy_wait_on_the_clock_is_detected() {
         let executor = SimExecutor::new(3);
         let handle = executor.runtime();
         executor.run(async move {
@@ -612,7 +612,7 @@ mod tests {
     }
 
     #[test]
-    fn the_wall_clock_may_jump_back() {
+    fn wall_clock_can_jump_back() {
         let executor = SimExecutor::new(3);
         let runtime = executor.runtime();
         let (wall, now) = (runtime.wall(), runtime.now());
@@ -622,7 +622,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_have_their_own_clocks_pauses_and_deaths() {
+    fn groups_have_their_own_clocks_pauses_and_kills() {
         let executor = SimExecutor::new(3);
         let polls = Rc::new(RefCell::new([0; 3]));
         for group in 0..3u32 {

@@ -533,7 +533,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn varints_come_back_and_have_the_length_said(number: u64, shift in 0u32..64) {
+        fn varints_round_trip_with_the_predicted_length(number: u64, shift in 0u32..64) {
             let number = number >> shift;
             let mut bytes = Vec::new();
             put_varint(&mut bytes, number);
@@ -544,12 +544,12 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_as_a_record_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
+        fn random_record_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
             let _ = decode(Token(1), &bytes);
         }
 
         #[test]
-        fn any_bytes_as_a_block_never_panic(
+        fn random_block_bytes_never_panic(
             mut bytes in prop::collection::vec(any::<u8>(), 600),
             count in 1u16..40, codec in 0u8..3, stored in 0u32..700, raw in 0u32..700,
         ) {
@@ -602,7 +602,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_tokens_are_told_apart_by_key() {
+    fn equal_tokens_are_distinguished_by_key() {
         let keys: Vec<Vec<u8>> = (0..200u32).map(|n| n.to_be_bytes().to_vec()).collect();
         let records: Vec<Record> = keys.iter().map(|key| record(42, key)).collect();
         let block = block_of(&records);

@@ -89,7 +89,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_packed_comes_back(
+        fn compressed_data_round_trips(
             seed in prop::collection::vec(any::<u8>(), 1..50), repeat in 1usize..200,
         ) {
             let raw = seed.repeat(repeat);
@@ -107,7 +107,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_unpacked_or_refused(
+        fn random_bytes_decompress_or_are_refused(
             bytes in prop::collection::vec(any::<u8>(), 0..300), raw_len in 0usize..5000,
         ) {
             let _ = unpack(Codec::Lz4, &bytes, raw_len);
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bomb_is_refused_before_memory_is_taken() {
+    fn decompression_bomb_is_refused_before_allocation() {
         let bytes = vec![0; 8 << 20];
         let mut packed = Vec::new();
         assert!(Packer::new(1).pack(Codec::Zstd, &bytes, &mut packed));

@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn false_positives_are_within_a_tenth_of_theory_on_the_whole_ring() {
+    fn false_positive_rate_matches_theory_on_the_whole_ring() {
         for bits_per_key in [8, 10, 12] {
             let ratio = ratio(bits_per_key, 0, 0);
             assert!((0.9..1.1).contains(&ratio), "{bits_per_key} bits: {ratio} of theory");
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn false_positives_are_within_a_tenth_of_theory_in_any_slice_of_the_ring() {
+    fn false_positive_rate_matches_theory_on_any_ring_slice() {
         for (bits, number) in [(4, 9), (6, 0), (6, 37), (6, 63), (16, 54_321)] {
             let ratio = ratio(10, bits, number);
             assert!((0.9..1.1).contains(&ratio), "slice {number} of 2^{bits}: {ratio} of theory");
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn the_theory_gives_the_known_rates() {
+    fn formula_gives_the_known_false_positive_rates() {
         // (1 - (63/64)^j)^8 under a Poisson of 512 / bits keys per block, computed separately.
         for (bits, rate) in [(8.0, 0.02931), (10.0, 0.01049), (12.0, 0.00422), (16.0, 0.00091)] {
             assert!((expected_rate(512.0 / bits) - rate).abs() < 0.000_01);
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn no_key_is_ever_denied() {
+    fn filter_has_no_false_negatives() {
         let count = if cfg!(debug_assertions) { 1_000_000 } else { 100_000_000 };
         for (bits, number) in [(0, 0), (6, 37)] {
             let mut filter = BlockedBloom::with_capacity(count / 2, 10);
@@ -232,13 +232,13 @@ mod tests {
     }
 
     #[test]
-    fn a_full_filter_denies_nothing() {
+    fn saturated_filter_rejects_nothing() {
         assert!(tokens(4, 1000, 0, 0).all(|token| BlockedBloom::full().may_contain(token)));
     }
 
     proptest! {
         #[test]
-        fn any_tokens_are_found_again_after_encoding(
+        fn tokens_are_found_after_encoding(
             tokens in prop::collection::vec(any::<u64>(), 0..500),
             bits_per_key in 0u32..50, salt: u64,
         ) {
@@ -254,7 +254,7 @@ mod tests {
         }
 
         #[test]
-        fn forged_sections_are_refused_or_read(mut bytes in prop::collection::vec(any::<u8>(), 64..600)) {
+        fn forged_sections_never_panic(mut bytes in prop::collection::vec(any::<u8>(), 64..600)) {
             seal_section(&mut bytes, 1, 0);
             if let Ok(filter) = BlockedBloom::decode(&bytes, 1, 0) {
                 let _ = filter.may_contain(Token(1));

@@ -472,7 +472,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_of_the_whole_ring_or_one_partition_takes_about_one_probe() {
+    fn contiguous_table_needs_about_one_probe() {
         for arc in [(0, u64::MAX), (37 << 58, 1 << 58), (12345 << 48, 1 << 48)] {
             let tokens = sorted_tokens(100_000, &[arc]);
             let index = index_of(&tokens, tokens[tokens.len() - 1]);
@@ -482,7 +482,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_of_scattered_arcs_takes_a_few_probes() {
+    fn table_of_scattered_arcs_needs_few_probes() {
         // A node among 48 with 3 replicas and 16 virtual nodes: 5 % of the ring in 48 arcs.
         let mut chance = Chance::new(3);
         let arcs: Vec<(u64, u64)> = (0..48).map(|_| (chance.next_u64() / 2, 1 << 54)).collect();
@@ -493,7 +493,7 @@ mod tests {
     }
 
     #[test]
-    fn the_directory_takes_at_most_eight_bytes_a_block() {
+    fn directory_uses_at_most_eight_bytes_per_block() {
         for count in [1, 2, 3, 1000, 1025, 65_536, 70_000] {
             let tokens = sorted_tokens(count, &[(0, u64::MAX)]);
             let index = index_of(&tokens, u64::MAX);
@@ -503,7 +503,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn locate_names_the_last_block_that_begins_at_or_before(
+        fn locate_returns_the_last_block_starting_at_or_before(
             mut tokens in prop::collection::vec(prop_oneof![any::<u64>(), 0u64..100, Just(u64::MAX)], 1..200),
             probes in prop::collection::vec(prop_oneof![any::<u64>(), 0u64..100, Just(u64::MAX)], 50),
             more in 0u64..3,
@@ -518,7 +518,7 @@ mod tests {
         }
 
         #[test]
-        fn a_separator_lies_between_its_neighbours(
+        fn separator_lies_between_its_neighbours(
             mut keys in prop::collection::vec((0u32..2, prop::collection::vec(0u8..3, 1..6)), 2),
         ) {
             keys.sort();
@@ -534,7 +534,7 @@ mod tests {
         }
 
         #[test]
-        fn forged_sections_are_refused_or_read(
+        fn forged_sections_never_panic(
             mut bytes in prop::collection::vec(any::<u8>(), 32..600), blocks in 0u32..20,
             separators in 0u32..3, sorted in any::<bool>(),
         ) {

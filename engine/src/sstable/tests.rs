@@ -55,7 +55,7 @@ fn scan(table: &Rc<Table<MemFile>>, range: TokenRange, read_size: usize) -> Vec<
 }
 
 #[test]
-fn a_hit_costs_exactly_one_read() {
+fn hit_costs_exactly_one_read() {
     for codec in Codec::ALL {
         for alignment in [512, 4096] {
             let file = MemFile::new(alignment);
@@ -74,7 +74,7 @@ fn a_hit_costs_exactly_one_read() {
 }
 
 #[test]
-fn a_hit_inside_a_run_of_one_token_costs_one_read_too() {
+fn hit_among_equal_tokens_costs_one_read() {
     let records = one_token(20_000, 10);
     let (file, table) = table_of(&records, TableOptions::default());
     assert!(table.meta().block_count > 100);
@@ -90,7 +90,7 @@ fn a_hit_inside_a_run_of_one_token_costs_one_read_too() {
 }
 
 #[test]
-fn packed_blocks_are_near_the_target_and_smaller_in_sum() {
+fn compressed_blocks_are_near_target_size_and_save_space() {
     let records = spread(5000, 400);
     let (_, plain) = table_of(&records, options(Codec::None));
     for codec in [Codec::Lz4, Codec::Zstd] {
@@ -103,7 +103,7 @@ fn packed_blocks_are_near_the_target_and_smaller_in_sum() {
 }
 
 #[test]
-fn what_does_not_pack_is_stored_as_it_is() {
+fn incompressible_data_is_stored_uncompressed() {
     let noise =
         |n: u64| (0..50).flat_map(|i| Token(n * 64 + i + 1).remix().to_le_bytes()).collect();
     let mut records = spread(2000, 0);
@@ -117,7 +117,7 @@ fn what_does_not_pack_is_stored_as_it_is() {
 }
 
 #[test]
-fn records_of_1_kib_take_hardly_more_than_their_bytes() {
+fn records_of_1_kib_have_little_overhead() {
     let (_, table) = table_of(&spread(4000, 1024), TableOptions::default());
     let meta = table.meta();
     let share = meta.data_bytes * 100 / meta.raw_bytes;
@@ -137,7 +137,7 @@ fn reads(table: &Table<MemFile>, record: &Record) -> usize {
 }
 
 #[test]
-fn large_values_have_blocks_of_their_own() {
+fn large_values_get_their_own_blocks() {
     for codec in Codec::ALL {
         let mut records = spread(40, 50);
         records[7].value = vec![3; 1 << 20];
@@ -155,7 +155,7 @@ fn large_values_have_blocks_of_their_own() {
 }
 
 #[test]
-fn what_breaks_the_rules_is_refused_and_changes_nothing() {
+fn invalid_record_is_refused_and_changes_nothing() {
     block_on(async {
         let mut writer = TableWriter::new(MemFile::new(512), identity(), TableOptions::default());
         writer.add(&record(5, b"b", b"").as_ref()).unwrap();
@@ -206,7 +206,7 @@ fn never_wrong(bytes: Vec<u8>, records: &[Record], scenario: &str) {
 }
 
 #[test]
-fn a_flipped_bit_in_any_byte_gives_an_error_or_the_right_answer() {
+fn flipped_bit_gives_an_error_or_the_correct_result() {
     for codec in Codec::ALL {
         let (bytes, records) = small(codec);
         // The sections after the blocks are the same for all codecs.
@@ -221,7 +221,7 @@ fn a_flipped_bit_in_any_byte_gives_an_error_or_the_right_answer() {
 }
 
 #[test]
-fn a_zeroed_or_swapped_sector_gives_an_error_or_the_right_answer() {
+fn zeroed_or_swapped_sector_gives_error_or_correct_result() {
     let (bytes, records) = small(Codec::None);
     let sectors = bytes.len() / SECTOR;
     for sector in 0..sectors {
@@ -236,7 +236,7 @@ fn a_zeroed_or_swapped_sector_gives_an_error_or_the_right_answer() {
 }
 
 #[test]
-fn a_cut_empty_or_longer_file_is_refused() {
+fn truncated_empty_or_extended_file_is_refused() {
     let (bytes, _) = small(Codec::Lz4);
     let cut = (0..bytes.len()).step_by(SECTOR).chain([1, 511, bytes.len() - 1]);
     let longer = [1, 511, 512, 4096].map(|more| bytes.len() + more);
@@ -249,7 +249,7 @@ fn a_cut_empty_or_longer_file_is_refused() {
 }
 
 #[test]
-fn another_table_shard_or_cluster_is_refused() {
+fn file_of_another_table_shard_or_cluster_is_refused() {
     let (bytes, _) = small(Codec::None);
     let open_as = |identity: TableIdentity| {
         block_on(Table::open(MemFile::of(bytes.clone()), identity)).expect_err("not this table")
@@ -271,7 +271,7 @@ fn sections(meta: &TableMeta, bytes: &[u8]) -> (usize, usize) {
 }
 
 #[test]
-fn a_damaged_filter_or_index_is_rebuilt_from_the_blocks() {
+fn damaged_filter_or_index_is_rebuilt_from_the_blocks() {
     for codec in Codec::ALL {
         let (bytes, records) = small(codec);
         let sound = open(&MemFile::of(bytes.clone())).unwrap();
@@ -291,7 +291,7 @@ fn a_damaged_filter_or_index_is_rebuilt_from_the_blocks() {
 }
 
 #[test]
-fn a_damaged_block_under_a_damaged_filter_hides_nothing() {
+fn damaged_filter_does_not_hide_a_damaged_block() {
     let (bytes, records) = small(Codec::None);
     let sound = open(&MemFile::of(bytes.clone())).unwrap();
     let (filter, index) = sections(sound.meta(), &bytes);
@@ -308,7 +308,7 @@ fn a_damaged_block_under_a_damaged_filter_hides_nothing() {
 }
 
 #[test]
-fn a_scan_names_the_damage_and_goes_on_behind_it() {
+fn scan_reports_damage_and_continues_after_it() {
     let (bytes, records) = small(Codec::None);
     let sound = open(&MemFile::of(bytes.clone())).unwrap();
     let second = sound.index().handle(1);
@@ -331,7 +331,7 @@ fn a_scan_names_the_damage_and_goes_on_behind_it() {
 }
 
 #[test]
-fn a_newer_format_is_named_as_such() {
+fn newer_format_is_reported_as_newer() {
     let (mut bytes, _) = small(Codec::None);
     let at = bytes.len() - SECTOR;
     let mut footer: super::format::Footer = bytemuck::pod_read_unaligned(&bytes[at..]);
@@ -390,7 +390,7 @@ fn golden_records() -> Vec<Record> {
 }
 
 #[test]
-fn bytes_of_version_1_are_as_they_were_and_can_be_read() {
+fn version_1_golden_bytes_are_stable_and_readable() {
     let golden = include_str!("golden_v1.txt");
     let file = MemFile::new(512);
     let options = TableOptions { block_size: 512, partition_bits: 1, ..TableOptions::default() };
@@ -466,7 +466,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
 
     #[test]
-    fn a_table_answers_like_a_sorted_list(
+    fn table_behaves_like_a_sorted_list(
         records in prop::collection::vec(any_record(), 1..150),
         absent in prop::collection::vec(any_record(), 1..20),
         options in any_options(),
@@ -582,7 +582,7 @@ mod on_the_simulated_disk {
     }
 
     #[test]
-    fn a_finished_table_survives_the_crash_and_an_unfinished_one_is_no_table() {
+    fn finished_table_survives_crash_and_unfinished_is_refused() {
         let records = spread(600, 90);
         for seed in 0..6 {
             let (executor, whole) = disk(seed);
@@ -603,7 +603,7 @@ mod on_the_simulated_disk {
     }
 
     #[test]
-    fn a_failing_write_or_sync_fails_the_table() {
+    fn failed_write_or_sync_fails_the_table() {
         let records = spread(600, 90);
         for (op, fault) in
             [(Op::Write, Fault::Eio), (Op::Write, Fault::NoSpace), (Op::Sync, Fault::Eio)]
@@ -616,7 +616,7 @@ mod on_the_simulated_disk {
     }
 
     #[test]
-    fn a_read_that_lies_is_caught() {
+    fn corrupt_read_is_detected() {
         let records = spread(300, 90);
         for nth in 1..40 {
             for fault in [Fault::FlipBit, Fault::Misdirect(512), Fault::Misdirect(-512), Fault::Eio]
@@ -630,7 +630,7 @@ mod on_the_simulated_disk {
     }
 
     #[test]
-    fn a_punched_range_reads_as_damage_and_the_rest_as_it_was() {
+    fn punched_range_reads_as_damage_and_the_rest_is_intact() {
         let records = spread(2000, 90);
         let (executor, disk) = disk(1);
         executor.run(async {

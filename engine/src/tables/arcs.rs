@@ -134,7 +134,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_token_sees_exactly_the_tables_where_it_is_live(
+        fn token_lookup_returns_exactly_its_live_tables(
             spans in prop::collection::vec((0u64..40, 0u64..40), 0..6),
             cuts in prop::collection::vec((0usize..6, 0u64..40, 0u64..40), 0..8),
         ) {

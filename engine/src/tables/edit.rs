@@ -428,12 +428,12 @@ pub(crate) mod tests {
 
     proptest! {
         #[test]
-        fn an_edit_reads_back_as_written(edit in edit()) {
+        fn edit_round_trips(edit in edit()) {
             prop_assert_eq!(TableSetEdit::decode(&edit.encode()), Ok(edit));
         }
 
         #[test]
-        fn an_edit_of_version_1_is_read(edit in edit()) {
+        fn version_1_edit_is_readable(edit in edit()) {
             let edit = TableSetEdit { facts: Facts::default(), ..edit };
             let mut bytes = edit.encode();
             let mut facts = Vec::new();
@@ -446,7 +446,7 @@ pub(crate) mod tests {
         }
 
         #[test]
-        fn a_flipped_bit_or_a_cut_is_an_error(edit in edit(), at: prop::sample::Index, bit in 0u8..8) {
+        fn flipped_bit_or_truncation_is_an_error(edit in edit(), at: prop::sample::Index, bit in 0u8..8) {
             let mut bytes = edit.encode();
             prop_assert!(TableSetEdit::decode(&bytes[..at.index(bytes.len())]).is_err());
             let place = at.index(bytes.len());
@@ -455,7 +455,7 @@ pub(crate) mod tests {
         }
 
         #[test]
-        fn any_bytes_are_an_error_at_worst(mut bytes in prop::collection::vec(any::<u8>(), 0..300)) {
+        fn random_bytes_never_panic(mut bytes in prop::collection::vec(any::<u8>(), 0..300)) {
             let _ = TableSetEdit::decode(&bytes);
             // With a valid checksum too, so that the code after it is reached.
             if bytes.len() >= 6 {

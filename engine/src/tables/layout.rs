@@ -399,7 +399,7 @@ pub(crate) mod tests {
     const UPPER: fn(u64) -> Level = |order| Level::Upper { order };
 
     #[test]
-    fn upper_tables_stand_newest_first_and_last_ones_by_token() {
+    fn upper_tables_sort_by_age_and_last_level_by_token() {
         let layout = Layout::default()
             .apply(&adding(&[
                 table(1, UPPER(1), (0, 9), 10),
@@ -416,7 +416,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn edits_that_do_not_fit_are_refused() {
+    fn inconsistent_edits_are_refused() {
         let base = Layout::default()
             .apply(&adding(&[table(1, UPPER(0), (0, 9), 10), table(2, Level::Last, (0, 9), 10)]))
             .unwrap();
@@ -435,7 +435,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_layout_states_itself_in_one_edit() {
+    fn layout_round_trips_through_one_edit() {
         let layout = Layout::default()
             .apply(&adding(&[table(1, UPPER(0), (0, 99), 100), table(2, Level::Last, (0, 9), 10)]))
             .unwrap()

@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ends_of_the_ring_do_not_overflow() {
+    fn ring_boundaries_do_not_overflow() {
         let mut set = Ranges::of(TokenRange::FULL);
         set.subtract(&range(0, 0));
         set.subtract(&range(u64::MAX, u64::MAX));

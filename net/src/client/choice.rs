@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_healthy_replica_is_best() {
+    fn first_healthy_replica_is_preferred() {
         let best = |all: &[Candidate]| super::best(all, Need::Best, 5).map(|node| node.0);
         let (far, near) = (node(1, Healthy, None), node(2, Healthy, Some(0)));
         assert_eq!(best(&[far, node(3, Healthy, Some(1)), near]), Some(2));
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_that_is_far_is_asked_only_when_all_near_nodes_are_gone() {
+    fn remote_replica_is_used_only_when_local_nodes_are_down() {
         let far = |candidate| Candidate { is_far: true, ..candidate };
         let gone = |candidate| Candidate { is_gone: true, ..candidate };
         let best = |all: &[Candidate]| super::best(all, Need::Best, 0).map(|node| node.0);
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn without_replicas_healthy_nodes_take_turns() {
+    fn healthy_nodes_rotate_when_no_replica_is_available() {
         let all = [node(1, Healthy, None), node(2, Silent, None), node(3, Healthy, None)];
         let mut taken: Vec<u32> =
             (0..300).map(|turn| best(&all, Need::Best, turn).unwrap().0).collect();
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn another_one_is_healthy_and_was_not_asked() {
+    fn alternative_node_is_healthy_and_not_yet_tried() {
         let another = |all: &[Candidate]| super::best(all, Need::Another, 0).map(|node| node.0);
         let replica = asked(node(1, Silent, Some(0)));
         assert_eq!(another(&[replica, node(2, Held, Some(1)), node(3, Healthy, Some(2))]), Some(3));

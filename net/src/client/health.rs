@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_is_overdue_after_eight_times_the_usual_and_not_before_the_floor() {
+    fn reply_is_overdue_after_eight_times_usual_latency_or_floor() {
         let mut health = health();
         assert_eq!(health.bound(Kind::Read), 50 * MS);
         health.answered(at(1), Kind::Read, at(0));
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn an_overdue_answer_makes_a_node_silent_until_a_probe_is_answered() {
+    fn overdue_reply_marks_node_silent_until_a_probe_succeeds() {
         let mut health = health();
         assert_eq!(health.next_probe(), None);
         assert!(health.overdue(at(50), Kind::Write, at(0)));
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_falls_silent_again_and_again_is_held_for_longer_until_it_is_forgiven() {
+    fn flapping_node_is_avoided_for_increasing_periods() {
         let mut health = health();
         let mut ms = 100;
         let mut holds = Vec::new();
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_behind_is_left_alone_for_a_second() {
+    fn lagging_node_is_avoided_for_a_second() {
         let mut health = health();
         health.behind(at(10));
         assert_eq!(health.standing(at(1_009)), Standing::Held);
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn probes_that_fail_are_made_less_and_less_often() {
+    fn failed_probes_back_off() {
         let mut health = health();
         health.lost(at(10));
         let mut probes = 0;
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn something_long_that_is_late_is_no_evidence_but_a_probe_that_is_late_too_is() {
+    fn slow_large_request_counts_only_if_the_probe_is_late_too() {
         let mut health = health();
         assert!(!health.overdue(at(50), Kind::Long, at(0)));
         assert_eq!(health.standing(at(50)), Standing::Healthy);
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answered_probe_clears_the_doubt_and_is_not_repeated_at_once() {
+    fn successful_probe_clears_doubt_and_is_not_repeated_at_once() {
         let mut health = health();
         assert!(!health.overdue(at(50), Kind::Long, at(0)));
         assert!(health.begin_probe(at(50)));
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_pause_does_not_make_the_next_one_hard_to_notice() {
+    fn long_pause_does_not_delay_detecting_the_next_one() {
         let mut health = health();
         for ms in 0..50 {
             health.answered(at(ms + 1), Kind::Read, at(ms));
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_always_takes_longer_than_the_floor_is_learned() {
+    fn threshold_adapts_to_a_consistently_slow_node() {
         let mut health = health();
         let mut ms = 0;
         for _ in 0..100 {

@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn the_estimate_rests_where_few_reads_are_above_and_follows_them() {
+    fn estimate_tracks_a_high_latency_percentile() {
         let (mut hedge, mut state) = (hedge(5), 1);
         for scale in [20 * MS, 4 * MS, 60 * MS] {
             for _ in 0..5_000 {
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn no_read_is_late_before_the_floor() {
+    fn reads_are_never_hedged_before_the_minimum_delay() {
         let mut hedge = hedge(5);
         for _ in 0..10_000 {
             hedge.read(80 * US);
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn hedges_are_a_twentieth_of_reads_after_the_burst() {
+    fn hedges_are_five_percent_of_reads_after_the_burst() {
         let mut hedge = hedge(5);
         let mut taken = 0;
         for _ in 0..10_000 {
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn none_are_made_while_servers_are_busy_or_when_turned_off() {
+    fn hedging_stops_when_servers_are_busy_or_it_is_disabled() {
         let mut hedge = hedge(5);
         hedge.busy(Instant(MS));
         assert!(!hedge.take(Instant(500 * MS)));

@@ -517,7 +517,7 @@ mod tests {
     }
 
     #[test]
-    fn those_that_wait_go_in_order_until_the_oldest_has_waited_for_half_of_its_time() {
+    fn queue_is_fifo_until_the_oldest_has_used_half_its_timeout() {
         let mut waiters = Waiters::default();
         let mut all: Vec<_> = (0..5).map(|at| wait(&mut waiters, at)).collect();
         assert!(waiters.wake_one(Instant(40 * MS)) && is_woken(&mut all[0]));

@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn many_replies_lead_to_one_question_within_a_second() {
+    fn stale_map_replies_trigger_one_refresh_per_second() {
         let mut asking = Asking::default();
         let due = asking.heard(at(5), 7 * SECOND + 3).unwrap();
         assert_eq!(due, Instant(5 * SECOND + 3));
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn questions_that_bring_nothing_new_are_asked_less_and_less_often() {
+    fn unproductive_map_refreshes_back_off() {
         let (mut asking, mut now, mut pauses) = (Asking::default(), at(0), Vec::new());
         for _ in 0..8 {
             asking.ended(now, false);

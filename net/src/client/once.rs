@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_tell_the_servers_time_grow_and_are_shared_by_none_under_way() {
+    fn ids_carry_server_time_increase_and_are_unique_in_flight() {
         let mut ids = Ids::new(u64::MAX);
         ids.tell_time(5_000, Instant(1_000_000));
         let first = ids.take(Instant(3_000_000));

@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_waits_for_all_before_it_and_reads_wait_for_writes_alone() {
+    fn writes_wait_for_all_and_reads_wait_only_for_writes() {
         let order = KeyOrder::default();
         let enter = |intent| order.enter(&[KeyUse { token: Token(7), intent }], LATE);
         let (read, other_read, write, last) =
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_waits_for_longer_than_the_deadline_of_those_before() {
+    fn wait_is_bounded_by_the_deadlines_of_earlier_operations() {
         let order = KeyOrder::default();
         order.enter(&[KeyUse { token: Token(7), intent: Intent::Write }], LATE);
         let second =

@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn retries_are_a_tenth_of_successes_after_the_burst() {
+    fn retries_are_ten_percent_of_successes_after_the_burst() {
         let mut retry = retry(1);
         let mut taken = 0;
         while retry.next(0, Duration::ZERO).is_some() {
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_needed_leaves_half_of_the_burst() {
+    fn optional_requests_leave_half_of_the_burst() {
         let mut retry = retry(1);
         assert_eq!((0..100).filter(|_| retry.take_spare()).count() as u64, BURST - BURST / 2);
         assert_eq!((0..100).filter(|_| retry.take()).count() as u64, BURST / 2);
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn waits_double_up_to_the_greatest_and_are_spread() {
+    fn backoff_doubles_up_to_the_maximum_with_jitter() {
         for attempt in 0..40 {
             let bound = Duration::from_millis(5 << attempt.min(7)).min(Duration::from_millis(500));
             let waits: Vec<Duration> =
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_seed_waits_the_same_and_not_less_than_told() {
+    fn backoff_is_deterministic_and_respects_retry_after() {
         let least = Duration::from_millis(70);
         assert_eq!(retry(3).next(2, least), retry(3).next(2, least));
         assert!(retry(3).next(0, least).unwrap() >= least);

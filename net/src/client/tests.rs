@@ -343,7 +343,7 @@ fn handle(
 }
 
 #[test]
-fn values_are_put_got_and_deleted() {
+fn put_get_and_delete_work() {
     let server = FakeServer::start();
     let space = server.namespace();
     assert_eq!(space.get(b"k").unwrap(), None);
@@ -357,7 +357,7 @@ fn values_are_put_got_and_deleted() {
 }
 
 #[test]
-fn long_values_travel_in_slices() {
+fn large_values_are_sent_in_slices() {
     let server = FakeServer::start();
     let space = server.namespace();
     let value: Vec<u8> = (0..250_000u32).map(|i| u8::try_from(i % 253).unwrap()).collect();
@@ -366,7 +366,7 @@ fn long_values_travel_in_slices() {
 }
 
 #[test]
-fn what_is_over_a_limit_is_refused_before_it_is_sent() {
+fn oversized_request_is_refused_before_sending() {
     let server = FakeServer::start();
     let space = server.namespace();
     let sent = server.store.requests.load(Ordering::SeqCst);
@@ -437,7 +437,7 @@ fn many_requests_share_the_connections() {
 }
 
 #[test]
-fn a_narrow_window_is_kept_and_nothing_fails() {
+fn narrow_window_is_respected_without_failures() {
     let mut facts = facts();
     facts.welcome.limits.in_flight_max = 2;
     let server = FakeServer::with(facts);
@@ -457,7 +457,7 @@ fn a_narrow_window_is_kept_and_nothing_fails() {
 }
 
 #[test]
-fn busy_is_tried_again_within_the_budget() {
+fn busy_is_retried_within_the_budget() {
     let server = FakeServer::start();
     let space = server.namespace();
     server.store.busy.store(3, Ordering::SeqCst);
@@ -472,7 +472,7 @@ fn busy_is_tried_again_within_the_budget() {
 }
 
 #[test]
-fn writes_of_a_pipeline_that_are_refused_as_busy_pause_together() {
+fn pipelined_writes_back_off_together_on_busy() {
     let server = FakeServer::start();
     let space = server.namespace();
     server.store.busy.store(8, Ordering::SeqCst);
@@ -494,7 +494,7 @@ fn writes_of_a_pipeline_that_are_refused_as_busy_pause_together() {
 }
 
 #[test]
-fn a_write_that_is_tried_again_is_not_overtaken_by_later_ones_of_its_key() {
+fn retried_write_is_not_overtaken_on_its_key() {
     let server = FakeServer::start();
     let space = server.namespace();
     for round in 0..10u32 {
@@ -513,7 +513,7 @@ fn a_write_that_is_tried_again_is_not_overtaken_by_later_ones_of_its_key() {
 }
 
 #[test]
-fn a_lost_connection_leaves_a_write_unsure_and_a_read_is_tried_again() {
+fn lost_connection_leaves_write_uncertain_and_retries_read() {
     let server = FakeServer::start();
     let space = server.namespace();
     server.store.hang_up.store(true, Ordering::SeqCst);
@@ -534,7 +534,7 @@ fn server_that_remembers() -> FakeServer {
 }
 
 #[test]
-fn a_write_with_a_once_id_is_tried_again() {
+fn write_with_idempotency_key_is_retried() {
     let server = server_that_remembers();
     let space = server.namespace();
     server.store.hang_up.store(true, Ordering::SeqCst);
@@ -542,7 +542,7 @@ fn a_write_with_a_once_id_is_tried_again() {
 }
 
 #[test]
-fn a_write_whose_id_says_nothing_goes_without_it_unless_it_may_be_applied() {
+fn write_drops_a_refused_id_unless_it_may_be_applied() {
     let server = server_that_remembers();
     let space = server.namespace();
     server.store.forgets.store(true, Ordering::SeqCst);
@@ -554,7 +554,7 @@ fn a_write_whose_id_says_nothing_goes_without_it_unless_it_may_be_applied() {
 }
 
 #[test]
-fn that_a_key_is_there_is_no_last_word_on_an_earlier_try() {
+fn existing_key_does_not_resolve_an_uncertain_earlier_attempt() {
     let server = server_that_remembers();
     let space = server.namespace();
     space.put(b"k", b"v").unwrap();
@@ -567,7 +567,7 @@ fn that_a_key_is_there_is_no_last_word_on_an_earlier_try() {
 }
 
 #[test]
-fn no_operation_outlives_its_deadline() {
+fn operations_end_by_their_deadline() {
     let server = FakeServer::start();
     let space = server.namespace();
     let timeout = Some(Duration::from_millis(50));
@@ -579,7 +579,7 @@ fn no_operation_outlives_its_deadline() {
 }
 
 #[test]
-fn a_false_condition_tells_the_live_version() {
+fn failed_condition_returns_the_live_version() {
     let server = FakeServer::start();
     let space = server.namespace();
     let if_absent = WriteOptions { condition: Condition::IfAbsent, ..Default::default() };
@@ -606,7 +606,7 @@ fn siblings_are_an_error_or_are_resolved_and_written_back() {
 }
 
 #[test]
-fn a_batch_is_split_by_shard_and_answered_in_order() {
+fn batch_is_split_by_shard_and_results_keep_their_order() {
     let server = FakeServer::start();
     let space = server.namespace();
     let key = |i: u8| vec![b'b', i];
@@ -628,7 +628,7 @@ fn a_batch_is_split_by_shard_and_answered_in_order() {
 }
 
 #[test]
-fn a_scan_sees_every_record_once_in_order() {
+fn scan_returns_every_record_once_in_order() {
     let server = FakeServer::start();
     let space = server.namespace();
     for i in 0..100u8 {
@@ -641,7 +641,7 @@ fn a_scan_sees_every_record_once_in_order() {
 }
 
 #[test]
-fn stats_admin_and_ping_answer() {
+fn stats_admin_and_ping_succeed() {
     let server = FakeServer::start();
     let client = server.client();
     assert_eq!(client.stats().unwrap(), r#"{"gets":1}"#);
@@ -652,7 +652,7 @@ fn stats_admin_and_ping_answer() {
 }
 
 #[test]
-fn a_draining_server_is_left_without_an_error() {
+fn client_leaves_a_draining_server_without_errors() {
     let server = FakeServer::start();
     let space = server.namespace();
     server.store.drain.store(true, Ordering::SeqCst);
@@ -662,7 +662,7 @@ fn a_draining_server_is_left_without_an_error() {
 }
 
 #[test]
-fn an_unknown_namespace_is_named() {
+fn unknown_namespace_error_names_it() {
     let mut facts = facts();
     facts.welcome.namespaces.push(NamespaceFact {
         id: NamespaceId(2),

@@ -210,7 +210,7 @@ mod tests {
     use crate::client::block_on;
 
     #[test]
-    fn waits_end_in_the_order_of_their_times() {
+    fn timers_fire_in_deadline_order() {
         let timer = Timer::start().unwrap();
         let late = timer.wait_until(timer.clock.after(Duration::from_millis(20)));
         let soon = timer.wait_until(timer.clock.after(Duration::from_millis(1)));
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn it_begins_to_tick_at_the_time_asked_for_and_alarms_are_never_early() {
+    fn timer_starts_on_schedule_and_never_fires_early() {
         struct Tell(Mutex<Option<oneshot::Sender<Instant>>>);
         impl Ticked for Tell {
             fn tick(&self, now: Instant) -> bool {
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_when_the_timer_goes_is_released() {
+    fn dropping_the_timer_releases_its_waiters() {
         let timer = Timer::start().unwrap();
         let wait = timer.wait_until(timer.clock.after(Duration::from_secs(3600)));
         drop(timer);

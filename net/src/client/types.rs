@@ -497,7 +497,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn contexts_read_back_from_text() {
+    fn contexts_round_trip_through_text() {
         let context = Context(vec![0, 0x1f, 0xff]);
         assert_eq!(context.to_string(), "001fff");
         assert_eq!("001fff".parse(), Ok(context));
@@ -507,7 +507,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_big_is_told_its_limit() {
+    fn too_big_error_states_the_limit() {
         for (what, limit) in [("value", "5 bytes"), ("ttl", "5 ms"), ("batch", "5 operations")] {
             let failure = Failure { detail: 5, ..Failure::new(Status::TOO_BIG, what) };
             let text = Error::of(&failure).to_string();
@@ -518,7 +518,7 @@ mod tests {
     }
 
     #[test]
-    fn every_status_becomes_an_error_of_its_class() {
+    fn statuses_map_to_errors_of_their_class() {
         for &status in Status::ALL {
             if status.class() != Class::Answered {
                 assert_eq!(Error::of(&Failure::new(status, "")).class(), status.class());

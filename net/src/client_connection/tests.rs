@@ -111,7 +111,7 @@ impl Pair {
 }
 
 #[test]
-fn a_request_waits_for_the_welcome() {
+fn request_waits_for_the_welcome() {
     let mut pair = Pair::new(&Hello::default());
     assert_eq!(pair.send(&Outgoing::Stats), Err(Unsent::NotOpen));
     pair.deliver();
@@ -125,7 +125,7 @@ fn a_request_waits_for_the_welcome() {
 }
 
 #[test]
-fn long_messages_go_both_ways() {
+fn large_messages_work_in_both_directions() {
     let mut pair = Pair::open();
     let value = vec![3; 250_000];
     pair.send(&Outgoing::Operation(put(b"k", &value))).unwrap();
@@ -136,7 +136,7 @@ fn long_messages_go_both_ways() {
 }
 
 #[test]
-fn replies_may_come_in_any_order() {
+fn replies_may_arrive_in_any_order() {
     let mut pair = Pair::open();
     for _ in 0..3 {
         pair.send(&Outgoing::Operation(delete(b"hold"))).unwrap();
@@ -151,7 +151,7 @@ fn replies_may_come_in_any_order() {
 }
 
 #[test]
-fn the_window_is_kept_and_opens_again() {
+fn window_is_respected_and_reopens() {
     let mut pair = Pair::open();
     pair.server.set_window(2);
     pair.send(&Outgoing::Ping(b"")).unwrap();
@@ -170,7 +170,7 @@ fn the_window_is_kept_and_opens_again() {
 }
 
 #[test]
-fn a_late_reply_is_dropped() {
+fn late_reply_is_dropped() {
     let mut pair = Pair::open();
     pair.send(&Outgoing::Operation(get(b"hold"))).unwrap();
     pair.deliver();
@@ -186,14 +186,14 @@ fn a_late_reply_is_dropped() {
 }
 
 #[test]
-fn an_unanswered_hello_is_a_lost_connection() {
+fn unanswered_hello_is_a_lost_connection() {
     let mut pair = Pair::new(&Hello::default());
     assert_eq!(pair.client.handle_timeout(LATER, &mut |_| {}), Err(Lost::NoWelcome));
 }
 
 /// Regression: with the admin port, or the port for other nodes, the error was about checksums.
 #[test]
-fn who_asks_at_the_wrong_port_is_told_which_is_right() {
+fn wrong_port_error_names_the_correct_port() {
     for answer in [&b"HTTP/1.1 400 Bad Request\r\ncontent-length: 0\r\n\r\n"[..], &[0xA5; 64]] {
         let mut pair = Pair::new(&Hello::default());
         let Err(lost) = pair.client.receive(answer, &mut |_| {}) else { panic!("not refused") };
@@ -202,7 +202,7 @@ fn who_asks_at_the_wrong_port_is_told_which_is_right() {
 }
 
 #[test]
-fn a_refused_hello_says_why() {
+fn refused_hello_reports_the_reason() {
     let mut pair = Pair::new(&Hello { cluster: 9, ..Hello::default() });
     pair.deliver();
     let Err(Lost::Refused { status, .. }) = pair.answer() else { panic!("not refused") };
@@ -210,7 +210,7 @@ fn a_refused_hello_says_why() {
 }
 
 #[test]
-fn a_draining_server_answers_what_it_has_and_takes_no_more() {
+fn draining_server_finishes_requests_and_refuses_new_ones() {
     let mut pair = Pair::open();
     pair.send(&Outgoing::Operation(get(b"hold"))).unwrap();
     pair.deliver();
@@ -231,7 +231,7 @@ fn a_draining_server_answers_what_it_has_and_takes_no_more() {
 }
 
 #[test]
-fn heat_comes_with_the_reply() {
+fn reply_carries_the_heat_level() {
     let mut pair = Pair::open();
     pair.send(&Outgoing::Operation(get(b"hold"))).unwrap();
     pair.deliver();
@@ -250,7 +250,7 @@ fn heat_comes_with_the_reply() {
 }
 
 #[test]
-fn a_client_hears_that_its_map_is_old_and_is_told_the_facts_again() {
+fn stale_map_is_reported_and_metadata_is_resent() {
     let mut pair = Pair::new(&Hello { features: FEATURE_MAP, ..Hello::default() });
     pair.facts.welcome.features = FEATURE_MAP;
     pair.deliver();
@@ -285,7 +285,7 @@ fn a_client_hears_that_its_map_is_old_and_is_told_the_facts_again() {
 }
 
 #[test]
-fn a_flag_that_a_server_does_not_know_is_not_sent_to_it() {
+fn unsupported_flag_is_not_sent_to_the_server() {
     for features in [0, FEATURE_NO_CONTEXT] {
         let mut pair = Pair::new(&Hello { features: FEATURE_NO_CONTEXT, ..Hello::default() });
         pair.facts.welcome.features = features;
@@ -308,7 +308,7 @@ fn a_flag_that_a_server_does_not_know_is_not_sent_to_it() {
 }
 
 #[test]
-fn what_the_server_never_may_say_loses_the_connection() {
+fn protocol_violation_by_the_server_closes_the_connection() {
     let reply = |id, opcode: u8| {
         let (mut writer, mut out) = (FrameWriter::default(), Vec::new());
         let head = Head { request_id: id, opcode, ..Head::default() };
@@ -336,7 +336,7 @@ proptest! {
 }
 
 #[test]
-fn who_answers_is_called_by_its_name() {
+fn foreign_protocol_is_identified_in_the_error() {
     let answered = |bytes: &[u8]| {
         let mut connection = ClientConnection::new(&Hello::default(), LATER, &mut Vec::new());
         connection.receive(bytes, &mut |_| {}).unwrap_err().to_string()

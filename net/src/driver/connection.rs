@@ -360,7 +360,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_tag_gives_back_what_it_was_made_of(index: u32, generation in 0..=GENERATION_MASK) {
+        fn tag_round_trips(index: u32, generation in 0..=GENERATION_MASK) {
             let id = ConnId { index, generation };
             prop_assert_eq!(ConnId::from_key(id.key()), id);
             for purpose in [

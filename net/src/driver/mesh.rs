@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_queue_gives_the_message_back() {
+    fn full_queue_returns_the_message() {
         let mesh = Mesh::new(2, 2);
         let a = port(&mesh, 0);
         a.send(1, 1).unwrap();

@@ -53,7 +53,7 @@ mod tests {
     use std::os::fd::AsRawFd;
 
     #[test]
-    fn only_a_connection_that_nobody_has_is_new() {
+    fn only_unowned_connection_counts_as_new() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let client = TcpStream::connect(address).unwrap();

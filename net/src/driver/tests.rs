@@ -103,7 +103,7 @@ fn expect_end(stream: &mut TcpStream) {
 }
 
 #[test]
-fn many_connections_get_their_own_bytes_back() {
+fn many_connections_echo_their_own_bytes() {
     let server = Server::start(Limits::default(), echo);
     let mut streams: Vec<_> = (0..200).map(|_| server.connect()).collect();
     for round in 0..20 {
@@ -119,7 +119,7 @@ fn many_connections_get_their_own_bytes_back() {
 }
 
 #[test]
-fn bytes_cut_anywhere_arrive_in_order() {
+fn bytes_split_anywhere_arrive_in_order() {
     let server = Server::start(Limits::default(), echo);
     let mut stream = server.connect();
     for cut in 1..64 {
@@ -132,7 +132,7 @@ fn bytes_cut_anywhere_arrive_in_order() {
 }
 
 #[test]
-fn a_reply_larger_than_all_socket_buffers_arrives_whole() {
+fn reply_larger_than_socket_buffers_arrives_intact() {
     let server = Server::start(Limits::default(), |connections, event| {
         if let Event::Received(id, _) = event {
             connections.out(id).unwrap().extend_from_slice(&pattern(20 << 20, 3));
@@ -150,7 +150,7 @@ fn a_reply_larger_than_all_socket_buffers_arrives_whole() {
 }
 
 #[test]
-fn a_reader_that_stops_stops_the_server_from_receiving_and_loses_nothing() {
+fn stopped_reader_applies_backpressure_without_loss() {
     let limits = Limits { out_pause_bytes: 64 << 10, ..Limits::default() };
     let server = Server::start(limits, echo);
     let mut stream = server.connect();
@@ -166,7 +166,7 @@ fn a_reader_that_stops_stops_the_server_from_receiving_and_loses_nothing() {
 }
 
 #[test]
-fn a_reader_that_asks_for_more_than_the_bound_is_shed() {
+fn reader_exceeding_the_output_bound_is_disconnected() {
     let limits = Limits { out_shed_bytes: 8 << 20, ..Limits::default() };
     let reasons = Arc::new(AtomicU64::new(0));
     let seen = Arc::clone(&reasons);
@@ -192,7 +192,7 @@ fn a_reader_that_asks_for_more_than_the_bound_is_shed() {
 }
 
 #[test]
-fn a_reader_that_stalls_is_shed_even_while_the_shard_is_idle() {
+fn stalled_reader_is_disconnected_on_an_idle_shard() {
     let limits = Limits { stall_ms: 500, ..Limits::default() };
     let server = Server::start(limits, |connections, event| {
         if let Event::Received(id, _) = event {
@@ -210,7 +210,7 @@ fn a_reader_that_stalls_is_shed_even_while_the_shard_is_idle() {
 }
 
 #[test]
-fn a_paused_connection_is_not_heard_and_loses_nothing() {
+fn paused_connection_delivers_nothing_and_loses_nothing() {
     let handled = Arc::new(AtomicU64::new(0));
     let seen = Arc::clone(&handled);
     let mut paused = Vec::new();
@@ -279,7 +279,7 @@ fn many_paused_connections_leave_their_bytes_in_the_sockets() {
 }
 
 #[test]
-fn bytes_before_the_end_of_a_paused_peer_come_before_its_end() {
+fn paused_peers_data_is_delivered_before_its_eof() {
     let log = Arc::new(AtomicU64::new(0));
     let seen = Arc::clone(&log);
     let mut paused = None;
@@ -311,7 +311,7 @@ fn bytes_before_the_end_of_a_paused_peer_come_before_its_end() {
 }
 
 #[test]
-fn a_closed_connection_sends_its_last_words_although_the_peer_talks_on() {
+fn closed_connection_flushes_although_the_peer_keeps_sending() {
     let server = Server::start(Limits::default(), |connections, event| {
         if let Event::Received(id, _) = event
             && let Some(out) = connections.out(id)
@@ -330,7 +330,7 @@ fn a_closed_connection_sends_its_last_words_although_the_peer_talks_on() {
 }
 
 #[test]
-fn an_aborted_connection_ends_at_once() {
+fn aborted_connection_ends_immediately() {
     let server = Server::start(Limits::default(), |connections, event| {
         if let Event::Received(id, _) = event {
             connections.out(id).unwrap().extend_from_slice(b"never sent");
@@ -347,7 +347,7 @@ fn an_aborted_connection_ends_at_once() {
 }
 
 #[test]
-fn a_peer_that_has_said_all_still_gets_its_answer() {
+fn half_closed_peer_still_gets_its_reply() {
     let server = Server::start(Limits::default(), echo);
     let mut stream = server.connect();
     stream.write_all(&pattern(50_000, 1)).unwrap();
@@ -358,7 +358,7 @@ fn a_peer_that_has_said_all_still_gets_its_answer() {
 }
 
 #[test]
-fn connections_beyond_the_limit_are_closed_and_a_place_is_used_again() {
+fn connections_over_the_limit_are_closed_and_slots_reused() {
     let ids = Arc::new(AtomicU64::new(0));
     let seen = Arc::clone(&ids);
     let mut first = None;
@@ -395,7 +395,7 @@ fn connections_beyond_the_limit_are_closed_and_a_place_is_used_again() {
 }
 
 #[test]
-fn more_senders_than_buffers_are_all_served() {
+fn senders_outnumbering_buffers_are_all_served() {
     let server = Server::start(Limits::default(), echo);
     let mut streams: Vec<_> = (0..600).map(|_| server.connect()).collect();
     let request = pattern(60_000, 2);
@@ -488,7 +488,7 @@ fn two_shards(tls: Option<Arc<ServerConfig>>) -> (SocketAddr, impl FnOnce() -> u
 }
 
 #[test]
-fn a_connection_moves_between_shards_while_bytes_flow() {
+fn connection_moves_between_shards_during_transfer() {
     let (address, end) = two_shards(None);
     let clients: Vec<_> = (0..8u8)
         .map(|salt| {
@@ -514,7 +514,7 @@ fn a_connection_moves_between_shards_while_bytes_flow() {
 }
 
 #[test]
-fn sockets_dropped_in_the_middle_of_everything_end_cleanly() {
+fn sockets_dropped_mid_operation_close_cleanly() {
     for _ in 0..5 {
         let server = Server::start(Limits::default(), |connections, event| {
             if let Event::Received(id, _) = event {
@@ -537,7 +537,7 @@ fn sockets_dropped_in_the_middle_of_everything_end_cleanly() {
 }
 
 #[test]
-fn a_shard_that_stops_accepting_serves_on() {
+fn shard_keeps_serving_after_it_stops_accepting() {
     let server = Server::start(Limits::default(), echo);
     let mut stream = server.connect();
     stream.write_all(&pattern(10, 0)).unwrap();
@@ -600,7 +600,7 @@ fn clients_leave_descriptors_for_files_and_other_nodes() {
 }
 
 #[test]
-fn quiet_connections_give_way_where_descriptors_are_missing() {
+fn idle_connections_are_evicted_when_descriptors_run_out() {
     let server = Server::start(Limits::default(), |connections, event| {
         if let Event::Received(id, b"give way") = event {
             connections.give_way(2, 0);
@@ -627,7 +627,7 @@ fn quiet_connections_give_way_where_descriptors_are_missing() {
 /// Kernels before 6.8 return the mask of poll events when they have lost the connection: it may be
 /// the number of another descriptor.
 #[test]
-fn a_number_that_ends_an_accept_and_is_no_connection_is_left_alone() {
+fn spurious_accept_result_does_not_close_another_descriptor() {
     let (reader, mut writer) = std::io::pipe().unwrap();
     let number = std::os::fd::AsRawFd::as_raw_fd(&reader);
     let thread = start_shard(Default::default(), move |ring, _| async move {

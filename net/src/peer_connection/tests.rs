@@ -126,7 +126,7 @@ fn hello(change: impl FnOnce(&mut PeerHello)) -> Vec<u8> {
 }
 
 #[test]
-fn messages_flow_once_both_know_each_other() {
+fn messages_flow_after_the_handshake() {
     let mut pair = Pair::new();
     pair.send(b"early");
     assert_eq!(pair.there.len(), HEADER_SIZE + PEER_HELLO_SIZE, "nothing but the hello goes out");
@@ -141,7 +141,7 @@ fn messages_flow_once_both_know_each_other() {
 }
 
 #[test]
-fn a_connection_for_another_shard_is_handed_over_with_its_bytes() {
+fn connection_for_another_shard_is_handed_over_with_its_bytes() {
     let mut pair = Pair::with(facts(1), facts(2), target(1));
     let sent = [&pair.there[..], b"more"].concat();
     let received = pair.deliver_bytes(&sent);
@@ -155,7 +155,7 @@ fn a_connection_for_another_shard_is_handed_over_with_its_bytes() {
 }
 
 #[test]
-fn whoever_does_not_belong_here_is_refused_by_its_first_frame() {
+fn foreign_peer_is_refused_at_its_first_frame() {
     type Change = fn(&mut PeerHello);
     let cases: [(PeerRefusal, Change); 12] = [
         (PeerRefusal::Cluster, |hello| hello.cluster = 78),
@@ -180,7 +180,7 @@ fn whoever_does_not_belong_here_is_refused_by_its_first_frame() {
 }
 
 #[test]
-fn another_version_is_refused_whatever_follows_it() {
+fn unsupported_version_is_refused_regardless_of_payload() {
     let mut body = Vec::new();
     facts(1).hello(target(0)).encode(&mut body);
     body[8] = 2;
@@ -191,7 +191,7 @@ fn another_version_is_refused_whatever_follows_it() {
 }
 
 #[test]
-fn neighbouring_versions_speak_the_older_one_and_others_are_told_both() {
+fn adjacent_versions_use_the_older_and_mismatch_names_both() {
     let spoken = |pair: &mut Pair, lowest: [u16; 2]| {
         for (facts, lowest) in pair.facts.iter_mut().zip(lowest) {
             facts.options.versions = Versions { lowest, highest: lowest + 1 };
@@ -219,7 +219,7 @@ fn neighbouring_versions_speak_the_older_one_and_others_are_told_both() {
 }
 
 #[test]
-fn a_malformed_hello_is_refused() {
+fn malformed_hello_is_refused() {
     let mut body = Vec::new();
     facts(1).hello(target(0)).encode(&mut body);
     for bytes in [&body[..79], &[&body[..], b"x"].concat(), &body[..9]] {
@@ -230,7 +230,7 @@ fn a_malformed_hello_is_refused() {
 }
 
 #[test]
-fn clients_and_strangers_are_refused() {
+fn clients_and_unknown_protocols_are_refused() {
     for (opcode, body) in [
         (Opcode::Hello.request(), &b"ANNULUS\0"[..]),
         (Opcode::Get.request(), b""),
@@ -247,7 +247,7 @@ fn clients_and_strangers_are_refused() {
 }
 
 #[test]
-fn a_second_hello_is_refused() {
+fn second_hello_is_refused() {
     let mut pair = Pair::greeted();
     let mut body = Vec::new();
     facts(1).hello(target(0)).encode(&mut body);
@@ -256,7 +256,7 @@ fn a_second_hello_is_refused() {
 }
 
 #[test]
-fn frames_recorded_on_one_connection_are_refused_on_every_other() {
+fn frames_replayed_on_another_connection_are_refused() {
     let mut recorded = Pair::new();
     let mut tape = recorded.there.clone();
     recorded.deliver().unwrap();
@@ -279,7 +279,7 @@ fn frames_recorded_on_one_connection_are_refused_on_every_other() {
 }
 
 #[test]
-fn a_frame_or_message_over_the_limit_is_refused_before_memory_is_taken() {
+fn oversized_frame_or_message_is_refused_before_allocation() {
     // A hello that announces more than the handshake may hold.
     let mut pair = Pair::new();
     let header = FrameHeader { body_size: 2000, opcode: PEER_HELLO, ..FrameHeader::default() };
@@ -294,7 +294,7 @@ fn a_frame_or_message_over_the_limit_is_refused_before_memory_is_taken() {
 }
 
 #[test]
-fn frames_that_have_no_place_there_are_refused() {
+fn unexpected_frames_are_refused() {
     let strange: [Head; 5] = [
         head(Opcode::Get.request()),
         head(PEER_WELCOME),
@@ -310,7 +310,7 @@ fn frames_that_have_no_place_there_are_refused() {
 }
 
 #[test]
-fn slices_that_contradict_each_other_are_refused() {
+fn inconsistent_slices_are_refused() {
     let slice = |total: u32, offset: u32, piece: &[u8]| {
         [&total.to_le_bytes(), &offset.to_le_bytes(), piece].concat()
     };
@@ -333,7 +333,7 @@ fn slices_that_contradict_each_other_are_refused() {
 }
 
 #[test]
-fn a_dialer_speaks_to_the_one_it_meant_only() {
+fn dialer_accepts_only_its_intended_peer() {
     type Change = fn(&mut PeerWelcome);
     let cases: [(PeerRefusal, Change); 7] = [
         (PeerRefusal::Version, |welcome| welcome.version = 2),
@@ -371,7 +371,7 @@ fn a_dialer_speaks_to_the_one_it_meant_only() {
 }
 
 #[test]
-fn what_is_half_said_ends_in_time() {
+fn incomplete_peer_message_times_out() {
     let limit = Instant(5 * SECOND);
     let mut pair = Pair::new();
     assert_eq!(pair.listener.next_timeout(&pair.facts[1]), Some(limit));
@@ -432,7 +432,7 @@ fn remember(boots: &mut BootFacts, seen: LastSeen) {
 }
 
 #[test]
-fn a_node_that_goes_on_is_let_in_and_shows_how_far_its_log_is() {
+fn restarted_node_is_accepted_and_reports_its_log_end() {
     let mut pair = pair_with_boots(|boots| {
         boots.note_seen(OriginId(1), 0, seen(10, 5, 70));
     });
@@ -455,7 +455,7 @@ fn a_node_that_goes_on_is_let_in_and_shows_how_far_its_log_is() {
 }
 
 #[test]
-fn a_copy_is_refused_by_both_ends_before_it_says_anything() {
+fn copied_directory_is_refused_by_both_ends_at_handshake() {
     type Change = fn(&mut BootFacts);
     let cases: [(PeerRefusal, Change); 3] = [
         // The log of the node was longer, or it has started again.
@@ -481,7 +481,7 @@ fn a_copy_is_refused_by_both_ends_before_it_says_anything() {
 }
 
 #[test]
-fn a_copy_that_is_dialled_is_left_alone_and_what_it_remembers_proves_nothing() {
+fn dialled_copy_is_ignored_and_its_claims_are_not_trusted() {
     let mut pair = pair_with_boots(|boots| remember(boots, seen(12, 1, 1)));
     pair.facts[0].boots.note_seen(OriginId(2), 0, seen(11, 7, 0));
     pair.deliver().unwrap();
@@ -491,7 +491,7 @@ fn a_copy_that_is_dialled_is_left_alone_and_what_it_remembers_proves_nothing() {
 
 /// At a node's former address, its old directory may have been started.
 #[test]
-fn a_node_finds_out_whether_it_is_itself_that_answers() {
+fn node_detects_a_connection_to_itself() {
     for (number, refusal) in [(6, PeerRefusal::Node), (8, PeerRefusal::Running)] {
         let mut pair = pair_with_boots(|_| {});
         pair.facts[0].node = OriginId(2);
@@ -505,14 +505,14 @@ fn a_node_finds_out_whether_it_is_itself_that_answers() {
 }
 
 #[test]
-fn an_owner_may_end_it_and_says_why() {
+fn owner_can_close_the_connection_with_a_reason() {
     let mut pair = Pair::greeted();
     pair.listener.refuse(PeerRefusal::Replaced, &mut pair.back);
     assert_eq!(pair.answer(), Err(PeerRefusal::Replaced));
 }
 
 #[test]
-fn a_short_message_passes_between_the_slices_of_long_ones_that_keep_their_order() {
+fn short_message_interleaves_with_ordered_large_messages() {
     let mut pair = Pair::greeted();
     pair.send(&vec![1; 150_000]);
     pair.send(&vec![2; 40_000]);
@@ -536,7 +536,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn split_anywhere_gives_the_same_messages(
+    fn messages_parse_identically_at_any_split(
         messages in messages(),
         early in 0usize..4,
         cuts in prop::collection::vec(any::<prop::sample::Index>(), 0..12),
@@ -574,7 +574,7 @@ proptest! {
     }
 
     #[test]
-    fn any_changed_byte_is_found(at: prop::sample::Index, by in 1u8..) {
+    fn changed_byte_is_detected(at: prop::sample::Index, by in 1u8..) {
         let mut pair = Pair::greeted();
         pair.send(b"a message");
         let mut bytes = std::mem::take(&mut pair.there);
@@ -585,7 +585,7 @@ proptest! {
     }
 
     #[test]
-    fn strangers_cost_little_whatever_they_say(pieces in prop::collection::vec(
+    fn unauthenticated_peers_use_bounded_resources(pieces in prop::collection::vec(
         prop::collection::vec(any::<u8>(), 0..2000), 0..8,
     )) {
         let mut pair = Pair::new();

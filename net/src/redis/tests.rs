@@ -40,7 +40,7 @@ fn check(lines: &[(&str, &str)]) {
 }
 
 #[test]
-fn strings_and_counters_answer_as_redis_does() {
+fn strings_and_counters_match_redis() {
     check(&[
         ("get k", "$-1"),
         ("set k 10", "+OK"),
@@ -73,7 +73,7 @@ fn strings_and_counters_answer_as_redis_does() {
 }
 
 #[test]
-fn keys_expire_as_redis_says() {
+fn key_expiry_matches_redis() {
     check(&[
         ("expire k 10", ":0"),
         ("ttl k", ":-2"),
@@ -106,7 +106,7 @@ fn keys_expire_as_redis_says() {
 }
 
 #[test]
-fn hashes_are_one_value() {
+fn hash_is_stored_as_one_value() {
     check(&[
         ("hset h a 1 b 2", ":2"),
         ("hset h a 3 c 4", ":1"),
@@ -127,7 +127,7 @@ fn hashes_are_one_value() {
 }
 
 #[test]
-fn numbers_have_one_form_and_decimals_are_exact() {
+fn numbers_are_canonical_and_decimals_are_exact() {
     for (text, number) in [
         ("0", Some(0)),
         ("-1", Some(-1)),
@@ -185,7 +185,7 @@ fn patterns_match_as_in_redis() {
 }
 
 #[test]
-fn the_table_is_sorted_and_finds_names_in_any_case() {
+fn command_table_is_sorted_and_case_insensitive() {
     assert!(table::COMMANDS.windows(2).all(|pair| pair[0].name < pair[1].name));
     assert_eq!(table::find(b"GeT").unwrap().verb, table::Verb::Get);
     assert!(table::find(b"lpush").is_none());
@@ -205,7 +205,7 @@ fn words(bytes: &[u8], ranges: &[Range<u32>]) -> Vec<Vec<u8>> {
 
 proptest! {
     #[test]
-    fn a_request_is_read_whole_wherever_it_is_cut(
+    fn request_parses_identically_at_any_split(
         arguments in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..20), 1..6),
     ) {
         let mut bytes = format!("*{}\r\n", arguments.len()).into_bytes();
@@ -224,7 +224,7 @@ proptest! {
     }
 
     #[test]
-    fn what_is_too_long_is_skipped_wherever_it_is_cut(
+    fn oversized_input_is_skipped_at_any_split(
         sizes in proptest::collection::vec(0usize..40, 1..6), pieces in proptest::collection::vec(1usize..30, 1..9),
     ) {
         let mut bytes = format!("*{}\r\n", sizes.len()).into_bytes();
@@ -254,7 +254,7 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_are_survived(bytes: Vec<u8>, pattern: Vec<u8>) {
+    fn random_bytes_never_panic(bytes: Vec<u8>, pattern: Vec<u8>) {
         let _ = parse(&bytes, SIZE_MAX, TOTAL_MAX, &mut Vec::new());
         let _ = parse(&[b"*2\r\n$", &bytes[..]].concat(), SIZE_MAX, TOTAL_MAX, &mut Vec::new());
         super::request::keys(&[b"*2\r\n$3\r\nGET\r\n$", &bytes[..]].concat(), &mut |_, _| {});
@@ -264,7 +264,7 @@ proptest! {
 }
 
 #[test]
-fn the_keys_ahead_are_found() {
+fn lookahead_finds_upcoming_keys() {
     let one = |name: &str, key: &str, more: &str| {
         let count = 2 + more.matches('$').count();
         format!("*{count}\r\n$3\r\n{name}\r\n${}\r\n{key}\r\n{more}", key.len())
@@ -284,7 +284,7 @@ fn the_keys_ahead_are_found() {
 }
 
 #[test]
-fn a_line_is_split_as_in_a_shell() {
+fn inline_command_is_split_as_in_a_shell() {
     let mut ranges = Vec::new();
     assert_eq!(parse(b"  set  a b\r\n", SIZE_MAX, TOTAL_MAX, &mut ranges), Parsed::Whole(12));
     assert_eq!(words(b"  set  a b\r\n", &ranges), [&b"set"[..], b"a", b"b"]);

@@ -274,7 +274,7 @@ fn read_replies(decoder: &mut FrameDecoder, bytes: &[u8]) -> Vec<Reply> {
 }
 
 #[test]
-fn hello_put_get_delete_answer_in_order() {
+fn hello_put_get_and_delete_reply_in_order() {
     let mut server = Fixture::new();
     let mut client = Speaker::hello();
     client
@@ -298,7 +298,7 @@ fn hello_put_get_delete_answer_in_order() {
 }
 
 #[test]
-fn batch_scan_stats_and_admin_answer() {
+fn batch_scan_stats_and_admin_get_replies() {
     let mut server = Fixture::new();
     let mut client = Speaker::hello();
     let operations = [put(b"a", b"1"), get(b"b"), delete(b"c")];
@@ -331,7 +331,7 @@ fn batch_scan_stats_and_admin_answer() {
 }
 
 #[test]
-fn a_connection_for_another_shard_is_handed_over_with_all_its_bytes() {
+fn connection_for_another_shard_is_handed_over_with_its_bytes() {
     let mut client = Speaker::default();
     client.say(0, &Outgoing::Hello(Hello { shard: 1, ..Hello::default() }));
     client.say(1, &Outgoing::Operation(put(b"key", b"value")));
@@ -352,7 +352,7 @@ fn a_connection_for_another_shard_is_handed_over_with_all_its_bytes() {
 }
 
 #[test]
-fn strangers_are_refused_by_their_first_frame() {
+fn unknown_protocols_are_refused_at_the_first_frame() {
     let refused = |hello: Hello<'_>| {
         let mut client = Speaker::default();
         client.say(0, &Outgoing::Hello(hello));
@@ -400,7 +400,7 @@ fn statuses(replies: &[Reply]) -> Vec<(u32, Status)> {
 }
 
 #[test]
-fn a_stranger_holds_less_than_8_kib() {
+fn connection_before_handshake_uses_less_than_8_kib() {
     let mut server = Fixture::new();
     let mut client = Speaker::default();
     let name = "n".repeat(hello::NAME_SIZE_MAX);
@@ -422,7 +422,7 @@ fn a_stranger_holds_less_than_8_kib() {
 }
 
 #[test]
-fn an_idle_connection_holds_almost_nothing_again() {
+fn idle_connection_releases_its_memory() {
     let (mut server, mut client) = greeted(|_| {});
     client.say(1, &Outgoing::Operation(put(b"k", &[1; 20_000])));
     let bytes = client.take();
@@ -436,7 +436,7 @@ fn an_idle_connection_holds_almost_nothing_again() {
 }
 
 #[test]
-fn half_said_things_end_in_time() {
+fn incomplete_requests_time_out() {
     // No HELLO.
     let mut server = Fixture::new();
     assert_eq!(server.connection.next_timeout(&server.facts), Some(millis(5_000)));
@@ -474,7 +474,7 @@ fn half_said_things_end_in_time() {
 }
 
 #[test]
-fn who_takes_no_answers_is_cut_off() {
+fn client_that_reads_no_replies_is_disconnected() {
     let (mut server, _) = greeted(|_| {});
     server.connection.sent(millis(10), 100, 50);
     server.connection.sent(millis(20), 0, 50);
@@ -488,7 +488,7 @@ fn who_takes_no_answers_is_cut_off() {
 }
 
 #[test]
-fn requests_beyond_the_window_are_refused_before_anything_is_done() {
+fn requests_beyond_the_window_are_refused_before_starting() {
     let (mut server, mut client) = greeted(|facts| facts.welcome.limits.in_flight_max = 2);
     server.hold = true;
     for id in 1..=4 {
@@ -521,7 +521,7 @@ fn bytes_in_flight_are_bounded_but_one_request_always_fits() {
 }
 
 #[test]
-fn a_value_over_the_limit_is_refused_at_its_first_slice_and_others_live_on() {
+fn oversized_value_is_refused_at_its_first_slice_alone() {
     let (mut server, mut client) = greeted(|facts| facts.welcome.limits.message_size_max = 1000);
     client.say(1, &Outgoing::Operation(put(b"k", &[0; 400_000])));
     client.say(2, &Outgoing::Ping(b"alive"));
@@ -563,7 +563,7 @@ fn is_paused(server: &Fixture) -> bool {
 }
 
 #[test]
-fn a_long_request_waits_in_line_for_the_memory_of_others() {
+fn large_request_queues_for_shared_memory() {
     let budget = MemoryBudget::new(100_000);
     let mut servers = sharing(&budget, 4);
     let bytes = long_put(1, 60_000);
@@ -606,7 +606,7 @@ fn a_long_request_waits_in_line_for_the_memory_of_others() {
 }
 
 #[test]
-fn a_long_request_waits_until_the_shard_can_take_it() {
+fn large_request_waits_until_the_shard_can_accept_it() {
     let budget = MemoryBudget::new(1_000_000);
     budget.set_requests_max(100_000);
     let mut servers = sharing(&budget, 2);
@@ -625,7 +625,7 @@ fn a_long_request_waits_until_the_shard_can_take_it() {
 
 /// Also requests that are hardly longer than a frame.
 #[test]
-fn every_answered_request_gives_its_memory_back() {
+fn completed_request_releases_its_memory() {
     let (mut server, mut client) = greeted(|_| {});
     for (id, size) in (1..).zip(FRAME_BODY_MAX - 100..FRAME_BODY_MAX + 100) {
         client.say(id, &Outgoing::Operation(put(b"k", &vec![0; size])));
@@ -645,7 +645,7 @@ fn every_answered_request_gives_its_memory_back() {
 }
 
 #[test]
-fn a_long_request_is_refused_where_another_must_go_on_or_memory_is_too_small_for_good() {
+fn large_request_is_refused_if_waiting_cannot_help() {
     let budget = MemoryBudget::new(100_000);
     let mut server = sharing(&budget, 1).remove(0);
     server.hear(&first_slices(3)).unwrap();
@@ -659,7 +659,7 @@ fn a_long_request_is_refused_where_another_must_go_on_or_memory_is_too_small_for
 }
 
 #[test]
-fn too_many_long_requests_at_once_are_refused() {
+fn excess_concurrent_large_requests_are_refused() {
     let mut facts = facts();
     facts.options.long_requests_max = 2;
     let mut server = Fixture::with(facts);
@@ -684,7 +684,7 @@ fn first_slices(count: u32) -> Vec<u8> {
 }
 
 #[test]
-fn long_answers_that_nobody_takes_become_busy() {
+fn unread_large_replies_turn_into_busy() {
     let (mut server, mut client) = greeted(|facts| facts.options.long_reply_bytes_max = 500_000);
     client.say(1, &Outgoing::Operation(put(b"k", &[7; 290_000])));
     server.hear(&client.take()).unwrap();
@@ -703,7 +703,7 @@ fn long_answers_that_nobody_takes_become_busy() {
 }
 
 #[test]
-fn slices_that_come_after_the_deadline_are_expired() {
+fn slices_arriving_after_the_deadline_are_expired() {
     let (mut server, mut client) = greeted(|_| {});
     client.say_until(1, 1_000, &Outgoing::Operation(put(b"k", &[0; 40_000])));
     let bytes = client.take();
@@ -716,7 +716,7 @@ fn slices_that_come_after_the_deadline_are_expired() {
 }
 
 #[test]
-fn what_is_refused_leaves_the_connection_alive() {
+fn refused_request_keeps_the_connection_open() {
     let mut server = Fixture::new();
     let mut client = Speaker::hello();
     let raw = |client: &mut Speaker, id: u32, opcode: u8, code: u16, body: &[u8]| {
@@ -760,7 +760,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
-    fn split_anywhere_gives_the_same_answers(
+    fn requests_parse_identically_at_any_split(
         requests in prop::collection::vec((0u8..6, 0u8..4, 0usize..300), 1..12),
         long in 0usize..70_000,
         cuts in prop::collection::vec(any::<prop::sample::Index>(), 0..12),
@@ -798,7 +798,7 @@ proptest! {
     }
 
     #[test]
-    fn frames_with_random_bodies_are_answered_once_each(
+    fn frames_with_random_bodies_get_one_reply_each(
         frames in prop::collection::vec((any::<u8>(), prop::collection::vec(any::<u8>(), 0..100), any::<u16>()), 0..20)
     ) {
         let mut server = Fixture::new();

@@ -41,7 +41,7 @@ fn connected() -> [TlsSession; 2] {
 }
 
 #[test]
-fn the_first_bytes_tell_tls_from_the_protocol() {
+fn first_bytes_distinguish_tls_from_plaintext() {
     assert_eq!(is_tls(&[]), None);
     assert_eq!(is_tls(&[0x16, 3]), None);
     assert_eq!(is_tls(&[0x16, 3, 1, 2]), Some(true));
@@ -60,7 +60,7 @@ fn the_first_bytes_tell_tls_from_the_protocol() {
 /// However the bytes are cut, both ends read what the other has written, also what arrives together with the
 /// last message of the handshake.
 #[test]
-fn any_cut_of_the_bytes_gives_the_same_plaintext() {
+fn plaintext_is_identical_at_any_split() {
     let (server, client) = configs();
     for seed in 0..40 {
         let mut chance = Chance::new(seed);
@@ -93,7 +93,7 @@ fn any_cut_of_the_bytes_gives_the_same_plaintext() {
 }
 
 #[test]
-fn bytes_that_are_no_tls_are_refused_with_an_alert() {
+fn non_tls_bytes_are_refused_with_an_alert() {
     let (server, _) = configs();
     let mut end = TlsSession::server(&server).unwrap();
     assert!(end.receive(&mut [0x16, 3, 1, 0, 6, 1, 0, 0, 2, 9, 9], &mut Vec::new()).is_err());
@@ -105,7 +105,7 @@ fn bytes_that_are_no_tls_are_refused_with_an_alert() {
 
 /// A changed record is refused, and the plaintext before it stays.
 #[test]
-fn a_changed_record_ends_the_connection() {
+fn altered_record_closes_the_connection() {
     let [mut client, mut server] = connected();
     let (mut wire, mut plain) = (Vec::new(), Vec::new());
     client.send(b"first", &mut wire).unwrap();
@@ -120,7 +120,7 @@ fn a_changed_record_ends_the_connection() {
 
 /// What follows the announcement of the end is not kept: it could be without end.
 #[test]
-fn the_last_plaintext_arrives_before_the_end_and_nothing_after_it() {
+fn plaintext_is_delivered_up_to_close_notify_only() {
     let [mut client, mut server] = connected();
     let (mut wire, mut plain) = (Vec::new(), Vec::new());
     client.finish(b"bye");
@@ -134,7 +134,7 @@ fn the_last_plaintext_arrives_before_the_end_and_nothing_after_it() {
 /// Bytes that are changed, lost, doubled or cut anywhere, during the handshake and after it, end the connection
 /// or are waited for. They never stop the server, and little is kept of them.
 #[test]
-fn no_stream_of_a_stranger_stops_the_server() {
+fn arbitrary_client_stream_does_not_stop_the_server() {
     let (server, client) = configs();
     for seed in 0..1500 {
         let mut chance = Chance::new(seed);

@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_goes_on_and_every_kind_of_copy_is_told_from_it() {
+    fn restarted_node_is_distinguished_from_every_kind_of_copy() {
         let first = start(&BootList::default(), 10, 501, 0);
         // Durable up to 70 when it was last seen; a crash cannot undo that.
         let heard = seen(10, 501, 70);
@@ -299,8 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_directory_in_the_place_of_a_lost_one_is_no_copy_nor_is_one_of_before_the_oldest_boot()
-    {
+    fn replacement_directory_and_forgotten_boot_are_not_copies() {
         let new = start(&BootList::default(), 1_000, 9, 0);
         assert!(new.follows(&seen(999, 5, 7)) && !new.follows(&seen(1_000, 5, 7)));
         assert!(!start(&BootList::default(), 998, 4, 0).follows(&seen(999, 5, 7)));
@@ -312,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_takes_the_place_of_a_process_that_is_connected() {
+    fn connected_process_cannot_be_displaced() {
         let list = start(&BootList::default(), 10, 501, 0);
         let mut facts = BootFacts::default();
         assert!(
@@ -332,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn a_report_reads_back_and_other_bytes_are_refused() {
+    fn report_round_trips_and_invalid_bytes_are_refused() {
         let mut facts =
             BootFacts { own: start(&BootList::default(), 1, 2, 3), ..BootFacts::default() };
         for _ in 0..2 {

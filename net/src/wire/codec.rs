@@ -218,7 +218,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_reads_back(a: u8, b: u16, c: u32, d: u64, e: u128, f: Vec<u8>) {
+        fn fields_round_trip(a: u8, b: u16, c: u32, d: u64, e: u128, f: Vec<u8>) {
             let mut bytes = Vec::new();
             bytes.put_u8(a);
             bytes.put_u16(b);
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_byte_consumes_nothing() {
+    fn short_input_consumes_nothing() {
         let mut reader = Reader::new(&[1, 2, 3]);
         assert!(reader.u32().is_err());
         assert_eq!(reader.remaining(), 3);

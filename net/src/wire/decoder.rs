@@ -201,7 +201,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn split_anywhere_gives_the_same_frames(
+        fn frames_parse_identically_at_any_split(
             bodies in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..80), 1..6),
             cuts in prop::collection::vec(0usize..600, 0..10),
         ) {
@@ -222,7 +222,7 @@ mod tests {
         }
 
         #[test]
-        fn random_bytes_never_panic_and_never_gather_more_than_a_frame(
+        fn random_bytes_never_panic_or_buffer_more_than_a_frame(
             pieces in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..200), 0..20)
         ) {
             let mut decoder = FrameDecoder::new();
@@ -240,7 +240,7 @@ mod tests {
         }
 
         #[test]
-        fn any_flipped_bit_of_a_stream_is_found(bit in 0usize..(24 + 9) * 8) {
+        fn flipped_bit_in_a_stream_is_detected(bit in 0usize..(24 + 9) * 8) {
             let mut bytes = stream(&[b"nine byte".to_vec()]);
             bytes[bit / 8] ^= 1 << (bit % 8);
             let mut input = &bytes[..];
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn one_byte_at_a_time_gives_the_frames() {
+    fn frames_decode_one_byte_at_a_time() {
         let bytes = stream(&[b"first".to_vec(), Vec::new(), vec![7; 1000]]);
         let (mut decoder, mut frames) = (FrameDecoder::new(), Vec::new());
         for byte in &bytes {
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn a_doubled_frame_is_found() {
+    fn duplicated_frame_is_detected() {
         let bytes = stream(&[b"again".to_vec()]);
         let doubled = [&bytes[..], &bytes[..]].concat();
         let (mut decoder, mut input) = (FrameDecoder::new(), &doubled[..]);

@@ -366,7 +366,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn every_byte_is_one_level_or_none() {
+    fn level_byte_is_canonical_or_invalid() {
         for byte in 0..=u8::MAX {
             match Level::from_u8(byte) {
                 Ok(level) => assert_eq!(level.to_u8(), byte),
@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn levels_read_from_the_command_line() {
+    fn levels_parse_from_the_command_line() {
         assert_eq!("one".parse(), Ok(Level::Count(1)));
         assert_eq!("3".parse(), Ok(Level::Count(3)));
         assert_eq!("quorum".parse(), Ok(Level::Quorum));
@@ -387,7 +387,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn versions_read_back_as_bytes_and_as_text(timestamp: u64, sequence: u64, origin: u32) {
+        fn versions_round_trip_as_bytes_and_text(timestamp: u64, sequence: u64, origin: u32) {
             let version = Version {
                 timestamp: Timestamp(timestamp),
                 dot: Dot { origin: OriginId(origin), sequence },
@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn broken_versions_are_refused() {
+    fn malformed_versions_are_refused() {
         for text in ["", "1", "1-2", "1-2-3-4", "1-2-x", "1-2-100000000"] {
             assert!(text.parse::<Version>().is_err(), "{text}");
         }

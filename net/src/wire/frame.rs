@@ -264,7 +264,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_header_reads_back(body_size in 0..=FRAME_BODY_MAX, request_id: u32, time: u32, code: u16,
+        fn header_round_trips(body_size in 0..=FRAME_BODY_MAX, request_id: u32, time: u32, code: u16,
                                opcode: u8, flags: u8, body_checksum: u32, position: u64) {
             let body_size = u32::try_from(body_size).unwrap();
             let header = FrameHeader { body_size, request_id, time_or_window: time, code, opcode,
@@ -273,14 +273,14 @@ mod tests {
         }
 
         #[test]
-        fn any_flipped_bit_is_found(bit in 0usize..HEADER_SIZE * 8) {
+        fn flipped_bit_is_detected(bit in 0usize..HEADER_SIZE * 8) {
             let mut bytes = header().encode(99);
             bytes[bit / 8] ^= 1 << (bit % 8);
             prop_assert_eq!(FrameHeader::decode(&bytes, 99), Err(FrameError::HeaderChecksum));
         }
 
         #[test]
-        fn a_frame_at_another_position_is_found(a: u32, b: u32) {
+        fn frame_at_the_wrong_position_is_detected(a: u32, b: u32) {
             prop_assume!(a != b);
             let bytes = header().encode(u64::from(a));
             prop_assert_eq!(FrameHeader::decode(&bytes, u64::from(b)), Err(FrameError::HeaderChecksum));
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_hold_even_when_the_checksum_is_right() {
+    fn limits_apply_despite_a_valid_checksum() {
         let large = FrameHeader { body_size: 1 + (32 << 10), ..header() };
         assert_eq!(FrameHeader::decode(&large.encode(0), 0), Err(FrameError::BodyTooBig));
         let strange = FrameHeader { flags: flag::COMPRESSED, ..header() };
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn the_checksum_is_the_one_that_the_readme_names() {
+    fn checksum_matches_the_specification() {
         assert_eq!(crc32c::crc32c(b"123456789"), 0xe306_9283);
         assert_eq!(crc32c::crc32c(b""), 0);
         // By hand: the position takes the place of the checksum.
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn every_opcode_reads_back() {
+    fn opcodes_round_trip() {
         for byte in 0..=u8::MAX {
             if let Some(opcode) = Opcode::from_u8(byte) {
                 assert_eq!(opcode.request(), byte & !REPLY);

@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tokens_are_those_of_the_keys() {
+    fn peeked_tokens_match_the_keys() {
         let bytes = [frame(b"one"), frame(b"two"), frame(b"three")].concat();
         let mut seen = Vec::new();
         operations(&bytes[..bytes.len() - 1], 7, &mut |token, is_write| {
@@ -78,7 +78,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_will_do(bytes in prop::collection::vec(any::<u8>(), 0..500)) {
+        fn random_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..500)) {
             tokens(&bytes, 1, &mut |_| {});
         }
     }

@@ -306,7 +306,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_hello_reads_back(bytes: [u8; 2], a: [u32; 5], b: [u64; 3], cluster: u128) {
+        fn hello_round_trips(bytes: [u8; 2], a: [u32; 5], b: [u64; 3], cluster: u128) {
             let hello = PeerHello {
                 versions: Versions { lowest: 3, highest: 5 },
                 lane: bytes[0], partition_bits: bytes[1], node: OriginId(a[0]), cluster,
@@ -324,7 +324,7 @@ mod tests {
         }
 
         #[test]
-        fn a_welcome_reads_back(cluster: u128, a: [u32; 3], b: [u64; 2]) {
+        fn welcome_round_trips(cluster: u128, a: [u32; 3], b: [u64; 2]) {
             let welcome = PeerWelcome { version: 2, cluster, node: OriginId(a[0]), shard: a[1],
                 shard_count: a[2], life: b[0], session: b[1] };
             let mut body = Vec::new();
@@ -334,14 +334,14 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_survived(bytes: Vec<u8>) {
+        fn random_bytes_never_panic(bytes: Vec<u8>) {
             let _ = PeerHello::decode(&bytes, PEER_VERSIONS);
             let _ = PeerWelcome::decode(&bytes);
         }
     }
 
     #[test]
-    fn reasons_are_known_by_their_numbers_and_have_names_of_their_own() {
+    fn refusal_reasons_have_unique_numbers_and_names() {
         let labels: std::collections::BTreeSet<&str> =
             PeerRefusal::ALL.iter().map(|refusal| refusal.label()).collect();
         assert_eq!(labels.len(), PeerRefusal::COUNT);

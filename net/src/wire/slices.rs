@@ -393,7 +393,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(32))]
         #[test]
-        fn long_messages_arrive_whole_whatever_their_size(sizes in prop::collection::vec(0usize..100_000, 1..4)) {
+        fn large_messages_of_any_size_arrive_intact(sizes in prop::collection::vec(0usize..100_000, 1..4)) {
             let (mut writer, mut out) = (FrameWriter::default(), Vec::new());
             let mut expected = Vec::new();
             for (id, &size) in sizes.iter().enumerate() {
@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn a_small_message_overtakes_a_long_one() {
+    fn small_message_overtakes_a_large_one() {
         let (mut writer, mut out) = (FrameWriter::default(), Vec::new());
         writer.owned_message(&mut out, head(1), vec![1; 150_000]);
         writer.flush_slices(&mut out, 1);
@@ -425,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn long_messages_take_turns() {
+    fn large_messages_are_interleaved() {
         let (mut writer, mut out) = (FrameWriter::default(), Vec::new());
         writer.owned_message(&mut out, head(1), vec![1; 150_000]);
         writer.owned_message(&mut out, head(2), vec![2; 40_000]);
@@ -436,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_over_a_bound_is_refused_at_its_first_slice_and_then_dropped() {
+    fn oversized_message_is_refused_at_first_slice_and_discarded() {
         let (mut writer, mut out) = (FrameWriter::default(), Vec::new());
         writer.owned_message(&mut out, head(1), vec![1; 200_001]);
         writer.flush_slices(&mut out, usize::MAX);
@@ -451,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn slices_that_contradict_each_other_are_refused() {
+    fn inconsistent_slices_are_refused() {
         let slice = |total: u32, offset: u32, piece: &[u8]| {
             let mut body = total.to_le_bytes().to_vec();
             body.extend_from_slice(&offset.to_le_bytes());

@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_distinct_ordered_and_classed() {
+    fn status_numbers_are_distinct_ordered_and_classified() {
         assert!(Status::ALL.windows(2).all(|pair| pair[0] < pair[1]));
         assert_eq!(Status::OK.class(), Class::Answered);
         assert_eq!(Status::BAD_CONTEXT.class(), Class::Refused);
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_status_still_has_a_class() {
+    fn unknown_status_has_a_class() {
         assert_eq!(Status(127).class(), Class::NotStarted);
         assert_eq!(Status(u16::MAX).class(), Class::MayBeApplied);
         assert_eq!(Status(127).to_string(), "status 127");

@@ -137,7 +137,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn writes_read_back((options, context) in owned_options(), key in prop::collection::vec(any::<u8>(), 1..100),
+    fn writes_round_trip((options, context) in owned_options(), key in prop::collection::vec(any::<u8>(), 1..100),
                         value in bytes(200), ttl in ttls()) {
         let options = WriteOptions { context: context.as_deref(), ..options };
         through(put_of(&key, &value, ttl, options)).unwrap();
@@ -151,13 +151,13 @@ proptest! {
     }
 
     #[test]
-    fn gets_read_back(level in levels(), primary in levels(), max_staleness_ms: u32, key in prop::collection::vec(any::<u8>(), 1..100)) {
+    fn gets_round_trip(level in levels(), primary in levels(), max_staleness_ms: u32, key in prop::collection::vec(any::<u8>(), 1..100)) {
         let Operation::Get(get) = get_of(&key, OperationFlags::TRACE.with(OperationFlags::STALE_OK)) else { unreachable!() };
         through(Operation::Get(Get { level, primary, max_staleness_ms, ..get })).unwrap();
     }
 
     #[test]
-    fn a_key_may_be_the_hash_in_its_token(key in prop::collection::vec(any::<u8>(), 1..40)) {
+    fn hashed_key_can_supply_its_token(key in prop::collection::vec(any::<u8>(), 1..40)) {
         let request = Outgoing::Operation(get_of(&key, OperationFlags::HASHED));
         let body = encoded(&request);
         match decode(&request, &body) {
@@ -171,7 +171,7 @@ proptest! {
     }
 
     #[test]
-    fn batches_read_back(keys in prop::collection::vec((prop::collection::vec(any::<u8>(), 1..50), bytes(50)), 1..=4)) {
+    fn batches_round_trip(keys in prop::collection::vec((prop::collection::vec(any::<u8>(), 1..50), bytes(50)), 1..=4)) {
         let operations: Vec<Operation<'_>> = keys.iter()
             .map(|(key, value)| put_of(key, value, Ttl::Default, WriteOptions::default()))
             .collect();
@@ -185,7 +185,7 @@ proptest! {
     }
 
     #[test]
-    fn scans_read_back(a: u64, b: u64, count_max: u32, bytes_max: u32, flags in 0u16..4, after in bytes(50)) {
+    fn scans_round_trip(a: u64, b: u64, count_max: u32, bytes_max: u32, flags in 0u16..4, after in bytes(50)) {
         let range = TokenRange { first: Token(a.min(b)), last: Token(a.max(b)) };
         let scan = Scan { namespace: NamespaceId(3), count_max, bytes_max, flags, range, after: &after };
         let request = Outgoing::Scan(scan);
@@ -195,7 +195,7 @@ proptest! {
     }
 
     #[test]
-    fn hellos_read_back(version_min in 0u16..9, more in 1u16..9, shard: u32, features: u64, cluster: u128,
+    fn hellos_round_trip(version_min in 0u16..9, more in 1u16..9, shard: u32, features: u64, cluster: u128,
                         wants: u32, name in "[a-zé]{0,100}", credential in bytes(hello::CREDENTIAL_SIZE_MAX)) {
         let hello = Hello { version_min, version_max: version_min + more, shard, features, cluster, wants,
             name: &name, credential: &credential };
@@ -206,7 +206,7 @@ proptest! {
     }
 
     #[test]
-    fn welcomes_read_back(bits in 0u8..=6, cuts in prop::collection::vec(1u32..64, 0..5), wants in 0u32..16, name in ".{0,50}") {
+    fn welcomes_round_trip(bits in 0u8..=6, cuts in prop::collection::vec(1u32..64, 0..5), wants in 0u32..16, name in ".{0,50}") {
         let mut left = 1u32 << bits;
         let mut runs = Vec::new();
         for (index, cut) in (0u32..).zip(cuts.into_iter().chain([64])) {
@@ -241,7 +241,7 @@ proptest! {
     }
 
     #[test]
-    fn read_replies_read_back(values in prop::collection::vec((versions(), any::<u64>(), bytes(100)), 0..4),
+    fn read_replies_round_trip(values in prop::collection::vec((versions(), any::<u64>(), bytes(100)), 0..4),
                               as_of: u64, answers: u8, primaries: u8, context in bytes(60), trace in bytes(20)) {
         let facts = ReadFacts { as_of: Timestamp(as_of), answers, primaries, context: &context, trace: &trace };
         let values: Vec<ValueRef<'_>> = values.iter()
@@ -262,7 +262,7 @@ proptest! {
     }
 
     #[test]
-    fn write_replies_read_back(version in versions(), acks: u8, primary: u8, durable: u8, window_ms: u32,
+    fn write_replies_round_trip(version in versions(), acks: u8, primary: u8, durable: u8, window_ms: u32,
                                context in bytes(60), trace in bytes(20)) {
         let facts = WriteFacts { version, acks, primary, durable, window_ms, context: &context, trace: &trace };
         let mut body = Vec::new();
@@ -272,7 +272,7 @@ proptest! {
     }
 
     #[test]
-    fn failures_read_back_and_long_messages_are_cut(status: u16, retry_after_ms: u32, acks: u8, detail: u64, message in ".{0,1200}") {
+    fn failures_round_trip_and_long_messages_are_truncated(status: u16, retry_after_ms: u32, acks: u8, detail: u64, message in ".{0,1200}") {
         let failure = Failure { status: Status(status), retry_after_ms, acks, primary: 1, durable: 2, detail, message: &message };
         let mut body = Vec::new();
         response::encode_failure(&mut body, &failure);
@@ -283,7 +283,7 @@ proptest! {
     }
 
     #[test]
-    fn pages_read_back(records in prop::collection::vec((any::<u64>(), versions(), any::<u64>(), bytes(30), bytes(60), 1u8..=3), 0..6),
+    fn pages_round_trip(records in prop::collection::vec((any::<u64>(), versions(), any::<u64>(), bytes(30), bytes(60), 1u8..=3), 0..6),
                        next in prop::option::of((any::<u64>(), bytes(20)))) {
         let scan = Scan { namespace: NamespaceId(3), count_max: 0, bytes_max: 0, flags: 0, range: TokenRange::FULL, after: b"" };
         let records: Vec<RecordRef<'_>> = records.iter().map(|(token, version, expiry_ms, key, value, kind)| RecordRef {
@@ -330,7 +330,7 @@ fn keys_are_1_to_4096_bytes() {
 }
 
 #[test]
-fn values_are_0_to_the_limit() {
+fn value_sizes_range_from_0_to_the_limit() {
     let value = vec![1; 10_001];
     let status = |size: usize| {
         let put = put_of(b"k", &value[..size], Ttl::Default, WriteOptions::default());
@@ -342,7 +342,7 @@ fn values_are_0_to_the_limit() {
 }
 
 #[test]
-fn ttls_are_1_to_the_limit_or_for_ever() {
+fn ttls_range_from_1_to_the_limit_or_never_expire() {
     let status = |millis: u64| {
         status_of(through(put_of(b"k", b"", Ttl::Millis(millis), WriteOptions::default())))
     };
@@ -356,7 +356,7 @@ fn ttls_are_1_to_the_limit_or_for_ever() {
 }
 
 #[test]
-fn contexts_and_pings_and_batches_have_limits() {
+fn contexts_pings_and_batches_have_limits() {
     let context = vec![9; CONTEXT_SIZE_MAX + 1];
     let status = |size: usize| {
         let options = WriteOptions { context: Some(&context[..size]), ..WriteOptions::default() };
@@ -380,7 +380,7 @@ fn contexts_and_pings_and_batches_have_limits() {
 }
 
 #[test]
-fn a_batch_that_lies_about_its_count_is_refused() {
+fn batch_with_a_wrong_count_is_refused() {
     let mut body = Vec::new();
     batch::encode(&[get_of(b"k", OperationFlags::default())], &mut body);
     for count in [0u32, 2, 3, u32::MAX] {
@@ -392,7 +392,7 @@ fn a_batch_that_lies_about_its_count_is_refused() {
 /// The fuzzer found that the check of a batch let such a key pass, which then had no token: the
 /// batch had fewer operations than its count, and would never have been answered.
 #[test]
-fn a_batch_with_a_hashed_key_that_is_too_short_is_refused() {
+fn batch_with_a_short_hashed_key_is_refused() {
     let hashed = get_of(b"1234567", OperationFlags::HASHED);
     let operations = [get_of(b"k", OperationFlags::default()), hashed];
     let request = Outgoing::Batch(&operations);
@@ -400,7 +400,7 @@ fn a_batch_with_a_hashed_key_that_is_too_short_is_refused() {
 }
 
 #[test]
-fn every_flag_is_known_for_the_verb_or_refused() {
+fn flags_invalid_for_the_opcode_are_refused() {
     let key = b"12345678";
     for (verb, allowed) in [(3u8, 0b1110_0000_1111u16), (4, 0b1_1111_1111), (5, 0b1_1010_1111)] {
         for bit in 0..16 {
@@ -427,7 +427,7 @@ fn every_flag_is_known_for_the_verb_or_refused() {
 }
 
 #[test]
-fn contradictions_are_refused() {
+fn contradictory_options_are_refused() {
     let sloppy_and_strict = OperationFlags::SLOPPY.with(OperationFlags::STRICT);
     assert_eq!(status_of(through(get_of(b"k", sloppy_and_strict))), Status::BAD_REQUEST);
     let request = Outgoing::Operation(get_of(b"k", OperationFlags::default()));
@@ -448,7 +448,7 @@ fn contradictions_are_refused() {
 }
 
 #[test]
-fn a_scan_backwards_is_refused() {
+fn reversed_scan_range_is_refused() {
     let range = TokenRange { first: Token(2), last: Token(1) };
     let scan =
         Scan { namespace: NamespaceId(1), count_max: 0, bytes_max: 0, flags: 0, range, after: b"" };
@@ -462,7 +462,7 @@ fn a_scan_backwards_is_refused() {
 }
 
 #[test]
-fn a_page_keeps_its_bounds_and_leaves_values_out_when_told() {
+fn page_respects_its_bounds_and_the_keys_only_flag() {
     let record = RecordRef {
         token: Token(1),
         namespace: NamespaceId(1),
@@ -514,7 +514,7 @@ fn admin_commands_are_plain_words() {
 }
 
 #[test]
-fn batch_results_read_back_in_any_order() {
+fn batch_results_round_trip_in_any_order() {
     let mut results = BatchResults::new(3);
     let failure = Failure::new(Status::BUSY, "later");
     results.failure(2, Opcode::Delete, &failure);
@@ -537,7 +537,7 @@ fn batch_results_read_back_in_any_order() {
 }
 
 #[test]
-fn hellos_of_something_else_are_refused() {
+fn hellos_of_other_protocols_are_refused() {
     let body = encoded(&Outgoing::Hello(Hello::default()));
     for (at, byte) in [(0, b'B'), (7, 1), (8, 9), (44, 1), (46, 1), (45, 2), (47, 5)] {
         let mut broken = body.clone();

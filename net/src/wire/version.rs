@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_greatest_common_version_is_used_whoever_asks() {
+    fn negotiation_picks_the_highest_common_version() {
         let of = |lowest, highest| Versions { lowest, highest };
         for (one, other, common) in [
             (of(1, 1), of(1, 1), Some(1)),

@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_that_has_the_number_of_a_keeper_is_none() {
+    fn process_with_a_reused_pid_is_not_a_keeper() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let own = libc::pid_t::try_from(std::process::id()).expect("a process id");
         assert!(!works(own, "dev", dir.path()), "it is this one");
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn a_keeper_says_where_it_keeps_its_cluster() {
+    fn keeper_reports_its_cluster_directory() {
         let dir = |words: &[&str]| data_dir(words).display().to_string();
         assert_eq!(dir(&["annulus", "dev", "--data-dir", "/a", "--nodes", "3"]), "/a");
         assert_eq!(dir(&["annulus", "dev", "--data-dir=b"]), "b");

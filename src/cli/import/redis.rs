@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_told_from_csv_where_they_differ() {
+    fn redis_dump_is_distinguished_from_csv() {
         let of = |text: &'static str| likeness(text.lines().map(str::as_bytes));
         assert_eq!(of("\"a\",\"1\"\n\"b\",\"2\""), Likeness::No);
         assert_eq!(of("\"a\",\"{\\\"n\\\":1}\""), Likeness::Certain);

@@ -86,7 +86,7 @@ fn savings(text: &str) -> Vec<(&'static str, Vec<u8>)> {
 }
 
 #[test]
-fn each_form_is_read_however_it_was_saved() {
+fn formats_are_read_in_any_file_encoding() {
     let expected = pairs(&[("user:1", "Ada \u{e9}\u{4e00}"), ("user:2", "Bob"), ("user:3", "")]);
     for (name, text) in [
         (
@@ -111,7 +111,7 @@ fn each_form_is_read_however_it_was_saved() {
 }
 
 #[test]
-fn the_name_of_a_file_says_its_format() {
+fn file_name_determines_the_format() {
     for (name, format) in [
         ("a.tsv", Format::Tsv),
         ("dir.csv/a.TSV.GZ", Format::Tsv),
@@ -126,7 +126,7 @@ fn the_name_of_a_file_says_its_format() {
 }
 
 #[test]
-fn json_objects_may_be_on_several_lines_or_in_an_array() {
+fn json_objects_may_span_lines_or_be_in_an_array() {
     let expected = pairs(&[("a", "1"), ("b", "}{\"")]);
     for text in [
         r#"[{"key":"a","value":"1"},{"key":"b","value":"}{\""}]"#,
@@ -152,7 +152,7 @@ fn json_objects_may_be_on_several_lines_or_in_an_array() {
 }
 
 #[test]
-fn a_bad_line_is_a_bad_line() {
+fn invalid_line_is_reported() {
     let good = "{\"key\":\"a\",\"value\":\"1\"}";
     let (keys, wrong) =
         read("a.jsonl", format!("not json\n{good}\n{{\"key\":\"b\"\n{good}\n\u{feff}{good}"))
@@ -166,7 +166,7 @@ fn a_bad_line_is_a_bad_line() {
 }
 
 #[test]
-fn in_tsv_quotes_title_lines_and_bytes_are_data() {
+fn tsv_treats_quotes_headers_and_raw_bytes_as_data() {
     let text = b"key\tvalue\n\"a\"\t\"x, y\"\nb\t\\tc\xff\nc\td\re\n";
     let expected =
         pairs(&[("key", "value"), ("\"a\"", "\"x, y\""), ("b", "\tc\u{fffd}"), ("c", "d\re")]);
@@ -179,7 +179,7 @@ fn in_tsv_quotes_title_lines_and_bytes_are_data() {
 }
 
 #[test]
-fn csv_is_read_as_spreadsheets_write_it() {
+fn spreadsheet_csv_is_parsed() {
     for (text, expected) in [
         ("a:1,\"x, \"\"y\"\"\r\nz\"\r\nb:2,2", vec![("a:1", "x, \"y\"\r\nz"), ("b:2", "2")]),
         ("sep=;\nkey;value\na;1\n", vec![("a", "1")]),
@@ -211,7 +211,7 @@ fn csv_is_read_as_spreadsheets_write_it() {
 }
 
 #[test]
-fn rows_are_numbered_by_the_line_where_they_begin() {
+fn rows_are_numbered_by_their_first_line() {
     let text = "a:1,\"1\n2\"\n\nb:2,1,2,3\r\nc:3,3\r\n\r\nd:4\n".to_owned() + &"e:5,5\n".repeat(20);
     assert_eq!(read("a.csv", text.clone()).unwrap().1, [4, 7]);
     let crazy = text + "f,\"x\"y\ng,1\nh,\"never closed\ni,1\n";
@@ -219,7 +219,7 @@ fn rows_are_numbered_by_the_line_where_they_begin() {
 }
 
 #[test]
-fn what_redis_cli_wrote_is_told_from_csv() {
+fn redis_cli_output_is_distinguished_from_csv() {
     let text = "\"user:1\",\"{\\\"name\\\":\\\"Ada\\\"}\"\n\"user:2\",\"\\xc3\\xa9\\n\"\n";
     let expected = pairs(&[("user:1", "{\"name\":\"Ada\"}"), ("user:2", "\u{e9}\n")]);
     assert_eq!(read("a.csv", text), expected);
@@ -232,7 +232,7 @@ fn what_redis_cli_wrote_is_told_from_csv() {
 }
 
 #[test]
-fn what_is_no_file_of_keys_is_refused_with_its_name_and_what_to_do() {
+fn unsupported_file_is_refused_with_its_type_and_a_remedy() {
     let latin =
         |text: &str| text.chars().map(|c| u8::try_from(u32::from(c)).unwrap()).collect::<Vec<u8>>();
     let tar = [vec![b'a'; 257], b"ustar".to_vec()].concat();
@@ -282,7 +282,7 @@ fn what_is_no_file_of_keys_is_refused_with_its_name_and_what_to_do() {
 }
 
 #[test]
-fn damaged_files_end_in_an_error_and_not_in_other_data() {
+fn damaged_files_give_an_error_and_no_wrong_data() {
     let text = "{\"key\":\"a\",\"value\":\"\u{e9}\"}\n".repeat(100_000);
     let packed = gzip(text.as_bytes());
     let error = read("a.jsonl", &packed[..packed.len() / 2]).unwrap_err();
@@ -294,7 +294,7 @@ fn damaged_files_end_in_an_error_and_not_in_other_data() {
 }
 
 #[test]
-fn a_first_value_longer_than_the_sample_is_read() {
+fn first_value_longer_than_the_sample_is_read() {
     let long = "\u{e9},\n\"\"".repeat(500_000);
     let table = format!("\u{feff}\"a;1\";\"{long}\"\nb;2\n");
     let (keys, wrong) = read_up_to(16 << 20, &wish("a.csv"), table).unwrap();
@@ -305,7 +305,7 @@ fn a_first_value_longer_than_the_sample_is_read() {
 }
 
 #[test]
-fn what_is_too_long_is_read_over_and_not_kept() {
+fn oversized_input_is_skipped_without_buffering() {
     let long = "x".repeat(3 << 20);
     let good = "{\"key\":\"a\",\"value\":\"1\"}";
     let lines = format!("{good}\n{{\"key\":\"b\",\"value\":\"{long}\"}}\n{good}\n");
@@ -320,7 +320,7 @@ fn what_is_too_long_is_read_over_and_not_kept() {
 }
 
 #[test]
-fn the_worst_failure_decides_the_exit_code() {
+fn worst_failure_determines_the_exit_code() {
     let mut tally = Tally::default();
     assert_eq!(tally.exit(), Exit::Success);
     tally.fail(1, Exit::Usage, "bad");

@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_end_is_found_and_told_three_times() {
+    fn expiry_is_parsed_and_reported_three_times() {
         let mut params = rcgen::CertificateParams::new(vec!["db1".to_owned()]).unwrap();
         params.not_after = rcgen::date_time_ymd(2027, 1, 1);
         let signed = params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap();

@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_leave_in_order_when_their_time_has_come_and_are_bounded() {
+    fn delayed_messages_are_ordered_punctual_and_bounded() {
         let to = |node| PeerShard { node: NodeId(node), shard: 0 };
         let mut delay = Delay::default();
         delay.set(BTreeSet::from([NodeId(4)]), 10);

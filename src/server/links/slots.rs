@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_finds_its_own_value_only() {
+    fn id_finds_only_its_own_value() {
         let (old, new) = (ConnId::from_key(3), ConnId::from_key(1 << 32 | 3));
         let mut slots = Slots::default();
         slots.insert(old, "old");

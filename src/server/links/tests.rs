@@ -316,7 +316,7 @@ fn expect_in_order(side: &Side, from: NodeId, count: u64) {
 }
 
 #[test]
-fn a_hundred_thousand_messages_arrive_in_order_both_ways_in_both_lanes() {
+fn many_messages_arrive_in_order_on_both_lanes_and_directions() {
     const COUNT: u64 = 50_000;
     let (one, two, _) = pair();
     for (side, to) in [(&one, NodeId(2)), (&two, NodeId(1))] {
@@ -334,7 +334,7 @@ fn a_hundred_thousand_messages_arrive_in_order_both_ways_in_both_lanes() {
 }
 
 #[test]
-fn messages_longer_than_frames_and_socket_buffers_arrive_whole() {
+fn messages_larger_than_frames_and_buffers_arrive_intact() {
     let (one, two, _) = pair();
     let (to, shard) = (NodeId(2), 0);
     for lane in Lane::ALL {
@@ -356,7 +356,7 @@ fn messages_longer_than_frames_and_socket_buffers_arrive_whole() {
 }
 
 #[test]
-fn a_side_that_was_killed_and_started_again_is_linked_again() {
+fn killed_peer_is_reconnected_after_restart() {
     let (one_listener, one_address) = listener();
     let (two_listener, two_address) = listener();
     let to_two = vec![address_of(2, two_address)];
@@ -390,7 +390,7 @@ fn a_side_that_was_killed_and_started_again_is_linked_again() {
 /// Replies to a node that has just come back are sent over the links to it: if one slept on while the other
 /// direction is up, every reply would be lost.
 #[test]
-fn a_node_that_dials_is_dialled_at_once_however_long_its_links_were_to_sleep() {
+fn inbound_dial_triggers_an_immediate_outbound_dial() {
     let (one_listener, one_address) = listener();
     let (two_listener, two_address) = listener();
     drop(two_listener);
@@ -413,7 +413,7 @@ fn a_node_that_dials_is_dialled_at_once_however_long_its_links_were_to_sleep() {
 }
 
 #[test]
-fn a_connection_for_another_shard_gets_there_and_a_shard_that_is_not_there_is_left_alone() {
+fn connection_reaches_its_shard_and_missing_shard_is_skipped() {
     let (listener, address) = listener();
     let mesh = Mesh::new(2, 16);
     // Only shard 0 listens, so connections for shard 1 have to be moved there.
@@ -455,7 +455,7 @@ fn two_shards(listener: TcpListener, life: u64) -> [Side; 2] {
 
 /// The node counted as up, so requests that were lost with the link waited for their deadline.
 #[test]
-fn a_link_that_breaks_while_another_stays_up_is_reported() {
+fn broken_link_is_reported_while_another_stays_up() {
     let (listener, address) = listener();
     let [zero, first] = two_shards(listener, 1);
     let one = Side::start(facts(1, 0, 1, 1), None, vec![address_of(2, address)]);
@@ -469,7 +469,7 @@ fn a_link_that_breaks_while_another_stays_up_is_reported() {
 }
 
 #[test]
-fn a_broken_connection_that_carries_replies_is_reported() {
+fn broken_reply_connection_is_reported() {
     let (one_listener, one_address) = listener();
     let (two_listener, two_address) = listener();
     let [zero, first] = two_shards(two_listener, 1);
@@ -499,7 +499,7 @@ fn goodbye(stream: &mut TcpStream) -> PeerRefusal {
 }
 
 #[test]
-fn strangers_are_refused_and_told_why() {
+fn unknown_peers_are_refused_with_a_reason() {
     let options = PeerOptions { handshake_timeout_ms: 1_000, ..PeerOptions::default() };
     let (one, two, address) = pair_with(PeerFacts { options, ..facts(1, 0, 1, 1) });
     let hello = |change: fn(&mut PeerHello)| {
@@ -554,7 +554,7 @@ fn strangers_are_refused_and_told_why() {
 }
 
 #[test]
-fn a_newer_connection_of_the_same_shard_takes_the_place_of_the_older() {
+fn newer_connection_replaces_the_older_one_of_its_shard() {
     let (one, two, address) = pair();
     one.wait_for(|_, incoming| incoming.open == 1 && incoming.half_open == 0);
     // A second process with the same id and a later boot epoch: the first is disconnected, and dials again. On a
@@ -572,7 +572,7 @@ fn a_newer_connection_of_the_same_shard_takes_the_place_of_the_older() {
 }
 
 #[test]
-fn a_node_that_is_not_there_costs_nothing_but_a_dial_now_and_then() {
+fn absent_node_costs_only_occasional_dials() {
     let (taken, address) = listener();
     drop(taken);
     let one = Side::start(facts(1, 0, 1, 1), None, vec![address_of(2, address)]);

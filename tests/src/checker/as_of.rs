@@ -97,13 +97,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn right_histories_pass() {
+    fn valid_histories_pass() {
         clean(check, Mode::Lww);
         clean(check, Mode::Siblings);
     }
 
     #[test]
-    fn a_reply_that_calls_itself_complete_and_is_not_is_caught() {
+    fn false_completeness_claim_is_caught() {
         caught(check, Mode::Lww, Bug::BoastAsOf);
         caught(check, Mode::Siblings, Bug::BoastAsOf);
     }

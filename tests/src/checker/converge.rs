@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_records_are_equal_and_others_are_not() {
+    fn convergence_check_compares_records() {
         let one = record(Kind::Put, 1, 0, b"value");
         assert!(!differ(&one, &one));
         assert!(differ(&one, &record(Kind::Put, 2, 0, b"value")));
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn what_readers_do_not_get_makes_no_difference() {
+    fn records_invisible_to_readers_are_ignored() {
         let tombstone = record(Kind::Delete, 1, 0, b"");
         assert!(!differ(&tombstone, &record(Kind::Delete, 2, 0, b"")));
         assert!(!differ(&tombstone, &record(Kind::Put, 2, 9, b"expired at 9 ms")));

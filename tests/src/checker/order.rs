@@ -64,12 +64,12 @@ mod tests {
     use crate::history::Mode;
 
     #[test]
-    fn right_histories_pass() {
+    fn valid_histories_pass() {
         clean(check, Mode::Lww);
     }
 
     #[test]
-    fn a_stamp_of_a_clock_that_had_stepped_ahead_is_caught() {
+    fn timestamp_from_a_stepped_clock_is_caught() {
         caught(check, Mode::Lww, Bug::FollowSteps);
     }
 }

@@ -123,24 +123,24 @@ mod tests {
     use crate::history::{Expect, Mode, Receipt};
 
     #[test]
-    fn right_histories_pass() {
+    fn valid_histories_pass() {
         clean(check, Mode::Lww);
         clean(check, Mode::Siblings);
     }
 
     #[test]
-    fn a_refused_write_that_shows_is_caught() {
+    fn visible_refused_write_is_caught() {
         caught(check, Mode::Lww, Bug::ApplyRefused);
         caught(check, Mode::Siblings, Bug::ApplyRefused);
     }
 
     #[test]
-    fn two_writes_under_one_dot_are_caught() {
+    fn duplicate_dot_is_caught() {
         caught(check, Mode::Lww, Bug::ReuseDots);
     }
 
     #[test]
-    fn a_dot_may_come_again_after_a_write_that_only_a_lost_disk_had() {
+    fn dot_may_be_reused_if_only_a_lost_disk_had_it() {
         let write = |value, invoked, acks| {
             let dot = Dot { origin: origin_of(0), sequence: 7 };
             let version = Version { timestamp: Timestamp(invoked), dot };
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_of_another_key_or_of_nobody_is_caught() {
+    fn foreign_or_unwritten_value_is_caught() {
         for shift in [1, 1_000_000] {
             let mut history = tell(1, Mode::Lww, None);
             for event in &mut history.events {

@@ -77,12 +77,12 @@ mod tests {
     use crate::history::Mode;
 
     #[test]
-    fn right_histories_pass() {
+    fn valid_histories_pass() {
         clean(check, Mode::Lww);
     }
 
     #[test]
-    fn a_tombstone_that_goes_too_early_is_caught() {
+    fn premature_tombstone_purge_is_caught() {
         caught(check, Mode::Lww, Bug::PurgeEarly);
     }
 }

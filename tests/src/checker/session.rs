@@ -52,13 +52,13 @@ mod tests {
     use crate::history::Mode;
 
     #[test]
-    fn right_histories_pass() {
+    fn valid_histories_pass() {
         clean(check, Mode::Lww);
         clean(check, Mode::Siblings);
     }
 
     #[test]
-    fn a_clock_that_does_not_observe_contexts_is_caught() {
+    fn clock_that_ignores_contexts_is_caught() {
         caught(check, Mode::Lww, Bug::IgnoreContext);
     }
 }

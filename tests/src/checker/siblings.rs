@@ -144,12 +144,12 @@ mod tests {
     use crate::history::Mode;
 
     #[test]
-    fn right_histories_pass() {
+    fn valid_histories_pass() {
         clean(check, Mode::Siblings);
     }
 
     #[test]
-    fn a_lost_sibling_is_caught() {
+    fn lost_sibling_is_caught() {
         caught(check, Mode::Siblings, Bug::AckBeforeStore);
         caught(check, Mode::Siblings, Bug::KeepOneSibling);
         caught(check, Mode::Siblings, Bug::DropHints);
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replaced_value_that_comes_back_is_caught() {
+    fn resurrected_value_is_caught() {
         caught(check, Mode::Siblings, Bug::ForgetReplaced);
     }
 }

@@ -71,13 +71,13 @@ mod tests {
     use crate::history::Mode;
 
     #[test]
-    fn right_histories_pass() {
+    fn valid_histories_pass() {
         clean(check, Mode::Lww);
         clean(check, Mode::Siblings);
     }
 
     #[test]
-    fn a_value_that_outlives_its_time_is_caught() {
+    fn value_outliving_its_ttl_is_caught() {
         caught(check, Mode::Lww, Bug::ServeExpired);
     }
 }

@@ -75,22 +75,22 @@ mod tests {
     use crate::history::{Answer, Call, Mark, Mode, Receipt};
 
     #[test]
-    fn right_histories_pass() {
+    fn valid_histories_pass() {
         clean(check, Mode::Lww);
     }
 
     #[test]
-    fn an_acknowledgement_before_the_write_is_caught() {
+    fn acknowledgement_before_the_write_is_caught() {
         caught(check, Mode::Lww, Bug::AckBeforeStore);
     }
 
     #[test]
-    fn a_quorum_read_of_too_few_is_caught() {
+    fn quorum_read_from_too_few_replicas_is_caught() {
         caught(check, Mode::Lww, Bug::ReadTooFew);
     }
 
     #[test]
-    fn hints_that_are_dropped_are_caught_after_healing() {
+    fn dropped_hints_are_caught_after_healing() {
         caught(check, Mode::Lww, Bug::DropHints);
     }
 
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crash_may_cost_what_was_not_synced_and_nothing_else() {
+    fn crash_may_lose_only_unsynced_writes() {
         let lost = |durable, window_nanos| {
             wrong((2, durable), window_nanos, |_, end| {
                 (0..2).map(|node| Mark::Crashed { node, at: end + 10 }).collect()
@@ -135,7 +135,7 @@ mod tests {
 
     /// Scenario 1885179117305883 of the members: a force-removed node acknowledged a write alone.
     #[test]
-    fn a_node_that_is_given_up_may_take_writes_with_it_until_it_has_left() {
+    fn replaced_node_may_lose_writes_until_it_has_left() {
         let given_up = |acks| {
             wrong((acks, acks), 0, |begin, end| {
                 let (node, at) = (1, end + 5000);

@@ -345,7 +345,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_is_known_by_its_bytes_and_a_wrong_byte_is_found() {
+    fn value_is_identified_by_its_bytes_and_corruption_is_found() {
         for value in 1..300 {
             let mut bytes = value_bytes(value);
             assert_eq!(value_of(&bytes), Ok(value));

@@ -90,7 +90,7 @@ fn restore(later: &[Interval], seconds: u64, count: usize) -> Result<usize, Refu
 }
 
 #[test]
-fn selection_ends_at_the_time_and_refuses_times_outside_the_archive() {
+fn selection_ends_at_the_time_and_stays_within_the_archive() {
     let (base, later) = (backup(), archive(3, |_, report| Some(report)));
     assert_eq!(restore(&later, 4, 2), Err(Refusal::BackupIsLater));
     assert_eq!(restore(&later, 31, 2), Err(Refusal::ArchiveEnds));
@@ -100,7 +100,7 @@ fn selection_ends_at_the_time_and_refuses_times_outside_the_archive() {
 }
 
 #[test]
-fn missing_node_is_a_gap_only_in_namespaces_that_it_may_have_acknowledged_alone() {
+fn missing_node_is_a_gap_only_where_it_could_ack_alone() {
     let later = archive(4, |sequence, it| Some(it).filter(|it| (sequence, it.node) != (2, 3)));
     assert_eq!((restore(&later, 9, 2), restore(&later, 35, 1)), (Ok(1), Ok(4)));
     let gap = Gap { namespace: "cache".to_owned(), nodes: vec![3] };
@@ -108,7 +108,7 @@ fn missing_node_is_a_gap_only_in_namespaces_that_it_may_have_acknowledged_alone(
 }
 
 #[test]
-fn different_nodes_missing_in_consecutive_intervals_are_a_gap() {
+fn consecutive_intervals_missing_different_nodes_are_a_gap() {
     let without = |missing: [(u64, u32); 2]| {
         archive(4, move |sequence, it| {
             Some(it).filter(|it| !missing.contains(&(sequence, it.node)))
@@ -119,7 +119,7 @@ fn different_nodes_missing_in_consecutive_intervals_are_a_gap() {
 }
 
 #[test]
-fn time_during_a_clock_step_is_refused_and_later_times_are_exact() {
+fn time_during_clock_step_is_refused_and_later_ones_are_exact() {
     for step in [3_600, -7] {
         let edit = |sequence, it| Some(if sequence == 2 { shifted(it, step, false) } else { it });
         let later = archive(4, edit);
@@ -139,7 +139,7 @@ fn node_with_a_wrong_clock_counts_as_missing_at_the_time() {
 }
 
 #[test]
-fn time_that_the_clock_showed_twice_is_ambiguous() {
+fn repeated_clock_time_is_ambiguous() {
     let edit = |sequence, it| Some(if sequence < 4 { it } else { shifted(it, -25, sequence > 4) });
     let last = archive(7, edit).pop().unwrap();
     assert_eq!(
@@ -149,7 +149,7 @@ fn time_that_the_clock_showed_twice_is_ambiguous() {
 }
 
 #[test]
-fn idle_intervals_combine_into_one_that_covers_all_their_times() {
+fn idle_intervals_merge_into_one() {
     let mut later = archive(3, |_, report| Some(report));
     let (first, second) = (later.remove(0), later.remove(0));
     assert!(!later[0].absorb(&first) && later[0].absorb(&second) && later[0].absorb(&first));
@@ -158,7 +158,7 @@ fn idle_intervals_combine_into_one_that_covers_all_their_times() {
 }
 
 #[test]
-fn journal_that_was_opened_anew_under_the_same_number_does_not_continue_a_backup() {
+fn reopened_journal_does_not_continue_a_backup() {
     let later = archive(2, |_, mut report| {
         report.shards[0].instance = 8;
         Some(report)
@@ -167,7 +167,7 @@ fn journal_that_was_opened_anew_under_the_same_number_does_not_continue_a_backup
 }
 
 #[test]
-fn node_that_begins_an_interval_late_is_missing_for_namespaces_created_in_it() {
+fn late_node_is_missing_for_namespaces_created_in_the_interval() {
     let later = archive(3, |sequence, mut report| {
         // `cache` does not exist before journal 3, and node 3 is missing in journal 2.
         report.shards[0].quorums.truncate(if sequence < 3 { 1 } else { 2 });

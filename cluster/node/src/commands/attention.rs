@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_healthy_cluster_needs_nobody_and_each_trouble_names_its_remedy() {
+    fn attention_list_names_a_remedy_for_each_problem() {
         assert_eq!(status(json!({})).attention(), []);
         for (change, what, remedy) in [
             (json!({ "disk_level": "refuse" }), "disk of node 2 is full", "annulus invite"),

@@ -58,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn the_level_is_raised_when_all_members_do_it_and_not_before() {
+    fn format_version_rises_only_when_all_nodes_support_it() {
         let all = |levels: &[Option<u16>]| -> Vec<NodeRow> {
             (1..).zip(levels).map(|(id, level)| member(id, *level)).collect()
         };

@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rates_of_the_same_key_add_up_and_the_hottest_is_first() {
+    fn key_rates_are_summed_and_sorted_hottest_first() {
         let reply = |key: &str, reads| HotReply {
             keys: vec![HotKeyRow { ns: "n".into(), key_base64: key.into(), reads, writes: 1.0 }],
             partitions: vec![HotPartitionRow { partition: 7, requests: reads }],

@@ -113,7 +113,7 @@ mod tests {
     use crate::commands::Named;
 
     #[test]
-    fn namespace_commands_leave_the_old_schema_alone() {
+    fn namespace_commands_do_not_modify_the_old_schema() {
         let schema = Schema::new(Compression::None);
         let create = Command::parse("ns.create", "{\"name\":\"a\"}").unwrap();
         let apply = |command: &Command, schema: &Schema| {

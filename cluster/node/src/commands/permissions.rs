@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn revoke_undoes_grant_and_repeating_either_changes_nothing() {
+    fn revoke_undoes_grant_and_both_are_idempotent() {
         let mut schema = schema_with(&[("shop", "default:read", 0)]);
         let before = schema.users().to_vec();
         let permissions = change("shop", "observe carts:read default:write *:admin");
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_permanent_administrator_is_only_revoked_by_force() {
+    fn last_permanent_administrator_is_revoked_only_by_force() {
         let mut schema =
             schema_with(&[("ann", "admin", 0), ("bob", "admin", 0), ("temp", "admin", 9)]);
         revoke(&change("bob", "admin"), &mut schema).unwrap();

@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_ring_answers_for_keys_partitions_and_all() {
+    fn ring_query_supports_keys_partitions_and_all() {
         let copies = |partition: PartitionId| {
             let own = Replica { node: 1, shard: Some(partition.0 % 2), address: None };
             Copies { replicas: vec![own], fallbacks: Vec::new() }

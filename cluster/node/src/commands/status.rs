@@ -308,7 +308,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_that_gossips_and_has_not_introduced_itself_is_starting() {
+    fn gossiping_node_without_introduction_is_starting() {
         let state = |shards, heartbeat| {
             let (status, node) = (Status::Alive, annulus_cluster::NodeId(2));
             let (incarnation, heartbeat_age_nanos, clock_ahead_us) = (1, 0, None);

@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn import_translates_namespaces_and_keeps_secrets_and_existing_users() {
+    fn import_maps_namespaces_and_keeps_secrets_and_existing_users() {
         let mut source = schema_with(&["a", "b"]);
         let id = |schema: &Schema, name| schema.by_name(name).unwrap().id;
         let mut shop = user("shop", 0, 0);
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_import_adds_no_user() {
+    fn refused_import_adds_no_user() {
         let encode = |users: &[User]| {
             let mut bytes = Vec::new();
             users.iter().for_each(|user| user.encode(&mut bytes));
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_set_fits_into_one_request() {
+    fn largest_user_set_fits_in_one_request() {
         let mut largest = user(&"u".repeat(64), 0, 0);
         largest.rotate(SecretHash([8; 32]), WallMicros(1));
         largest.rights.namespaces = (0..).take(RIGHTS_MAX).map(|id| (NamespaceId(id), 1)).collect();

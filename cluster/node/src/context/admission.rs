@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn at_or_below_its_capacity_nothing_is_limited() {
+    fn load_within_capacity_is_not_limited() {
         let mut shop = Shop::new(50);
         shop.run(5_000, 80, 100);
         shop.run(5_000, 100, 100);
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn at_twice_its_capacity_all_is_done_that_can_be_and_nobody_waits_long() {
+    fn double_load_keeps_full_throughput_and_short_waits() {
         let mut shop = Shop::new(50);
         shop.run(1_000, 80, 100);
         shop.run(2_000, 200, 100);
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn when_the_load_is_less_again_the_limit_goes_within_seconds() {
+    fn limit_is_lifted_within_seconds_after_overload() {
         let mut shop = Shop::new(50);
         shop.run(5_000, 1000, 100);
         assert!(shop.admission.limit().is_some());
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn a_burst_is_no_standing_queue() {
+    fn burst_is_not_a_standing_queue() {
         let mut shop = Shop::new(50);
         for _ in 0..50 {
             shop.run(1, 2_000, 100);
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn a_place_that_always_takes_long_is_slow_and_not_overloaded() {
+    fn consistently_slow_stage_is_not_overloaded() {
         let mut admission = Admission::new(Instant(0));
         for turn in 0..2_000u64 {
             admission.begin_turn(Instant(turn * MS));
@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn only_in_a_standing_queue_and_only_what_cannot_be_in_time_is_in_vain() {
+    fn deadline_miss_is_predicted_only_in_a_standing_queue() {
         let mut shop = Shop::new(1);
         shop.run(1_000, 80, 100);
         assert!(!shop.admission.is_in_vain(Place::Read, 1_000_000, 1));
@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_are_told_what_other_replicas_take_while_they_ask_for_it() {
+    fn client_windows_follow_the_capacity_of_other_replicas() {
         let mut admission = Admission::new(Instant(0));
         let mut seen = [0; 4];
         admission.set_replicas(Some(128));
@@ -414,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn a_queue_that_windows_cannot_shorten_never_passes_for_none() {
+    fn irreducible_queue_still_counts_as_standing() {
         let mut shop = Shop::new(1_000);
         shop.run(1_000, 80, 100);
         shop.run(15_000, 1_000, 100);
@@ -424,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn turns_that_are_always_long_close_the_windows_but_never_quite() {
+    fn long_loop_iterations_shrink_windows_but_not_to_zero() {
         let mut admission = Admission::new(Instant(0));
         let mut seen = [0; 1000];
         let mut now = 0;

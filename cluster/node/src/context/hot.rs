@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn the_hottest_keys_are_found_among_many_with_their_rates() {
+    fn hottest_keys_are_found_with_their_rates() {
         let (mut hot, mut chance, mut now) = (HotKeys::new(Instant(0)), Chance::new(7), Instant(0));
         // 100,000 requests a second for 25 s: a fifth to one key, a twentieth to another.
         for _ in 0..2_500_000u32 {
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_sudden_load_few_requests_are_looked_at_and_all_are_counted() {
+    fn sudden_load_is_sampled_sparsely_but_fully_counted() {
         let (mut hot, mut looks) = (HotKeys::new(Instant(0)), 0);
         for micros in 0..1_000_000 {
             looks += u64::from(hot.left == 0);
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn a_few_requests_are_all_seen_and_forgotten_after_a_pause() {
+    fn sparse_requests_are_all_sampled_and_expire_after_a_pause() {
         let mut hot = HotKeys::new(Instant(0));
         let put = Operation::Put(Put {
             token: Token(1),

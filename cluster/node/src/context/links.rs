@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lane_is_known_by_its_number() {
+    fn lane_number_round_trips() {
         assert_eq!(Lane::ALL.map(|lane| Lane::from_u8(lane.as_u8())), Lane::ALL.map(Some));
         assert_eq!(Lane::from_u8(2), None);
     }

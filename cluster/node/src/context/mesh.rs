@@ -256,7 +256,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_partition_has_one_shard_and_runs_are_whole() {
+    fn partitions_map_to_one_shard_in_contiguous_runs() {
         for count in 1..=7 {
             let map = ShardMap::new(0, count, 11);
             let shards: Vec<u32> = (0..256).map(|p| map.shard_of_partition(p)).collect();

@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_leave_once_in_order_behind_the_mark() {
+    fn messages_are_sent_once_in_order_after_the_mark() {
         let mut outbox = Outbox::default();
         let to = |node| PeerShard { node: NodeId(node), shard: 0 };
         for mark in [None, Some(0x81)] {

@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_cover_a_small_store_once_and_a_part_of_a_large_one() {
+    fn samples_cover_small_store_fully_and_large_store_partly() {
         let run = |first, last| TokenRange { first: Token(first), last: Token(last) };
         let runs = [run(0, 1023), run(u64::MAX - 4_095, u64::MAX)];
         let all = places(&runs, 1.0);

@@ -255,7 +255,7 @@ impl World {
 }
 
 #[test]
-fn of_what_times_out_between_shards_only_writes_may_be_applied() {
+fn cross_shard_timeout_is_may_be_applied_only_for_writes() {
     let mut world = World::new();
     let mut silent = Silent::default();
     let begun = world.executor.runtime().now();
@@ -282,7 +282,7 @@ fn of_what_times_out_between_shards_only_writes_may_be_applied() {
 }
 
 #[test]
-fn a_poisoned_log_costs_what_waited_and_the_shard_comes_back_by_itself() {
+fn poisoned_log_fails_pending_writes_and_shard_recovers() {
     let mut world = World::new();
     for i in 0..300 {
         let id = world.put(&format!("key{i}"), Condition::Always);
@@ -329,7 +329,7 @@ fn a_poisoned_log_costs_what_waited_and_the_shard_comes_back_by_itself() {
 }
 
 #[test]
-fn a_value_lives_until_its_moment_and_one_that_is_over_hides_what_was_there() {
+fn expired_value_hides_the_previous_value() {
     let mut world = World::new();
     let now = world.executor.runtime().wall().as_millis();
     for (key, moment, status) in
@@ -347,7 +347,7 @@ fn a_value_lives_until_its_moment_and_one_that_is_over_hides_what_was_there() {
 }
 
 #[test]
-fn one_failure_is_over_in_a_blink() {
+fn single_log_failure_is_recovered_quickly() {
     let mut world = World::new();
     let id = world.put("before", Condition::Always);
     assert_eq!(world.answer(id), Status::OK);
@@ -367,7 +367,7 @@ fn one_failure_is_over_in_a_blink() {
 }
 
 #[test]
-fn a_connection_that_was_closed_for_what_it_sent_leaves_nothing_behind() {
+fn connection_closed_for_bad_input_leaks_nothing() {
     let mut world = World::new();
     let key = ConnectionKey(7);
     world.server.accepted(key);
@@ -379,7 +379,7 @@ fn a_connection_that_was_closed_for_what_it_sent_leaves_nothing_behind() {
 }
 
 #[test]
-fn a_connection_that_comes_while_the_shard_drains_has_its_requests_refused() {
+fn draining_shard_refuses_requests_of_new_connections() {
     let mut world = World::new();
     world.server.drain(&mut NoWires);
     let key = ConnectionKey(7);

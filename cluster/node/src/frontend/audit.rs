@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn many_refusals_are_counted_and_not_all_logged() {
+    fn repeated_refusals_are_counted_but_rate_limited_in_log() {
         let mut state = State::default();
         let admitted = (0..50).filter(|_| state.admit(WallMicros(7)).is_some()).count();
         assert_eq!(admitted, 10);

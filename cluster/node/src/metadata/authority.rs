@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn members_accept_each_other_and_strangers_do_not() {
+    fn nodes_accept_each_other_and_reject_outsiders() {
         let [old, new, strange] = [1, 2, 3].map(|it| ClusterSecret([it; 32]));
         let fingerprint = |secret| Authority::of(&secret).unwrap().fingerprint().unwrap();
         assert_eq!(fingerprint(old), fingerprint(old));

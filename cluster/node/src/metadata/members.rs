@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn every_member_gives_everyone_the_same_id() {
+    fn nodes_assign_identical_ids() {
         let entries = list(&["127.0.0.1:7412", "127.0.0.1:7402", "127.0.0.1:7422@dc2/r9/200"]);
         let mut turned = entries.clone();
         turned.reverse();
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_is_found_by_the_host_that_it_advertises() {
+    fn node_is_found_by_its_advertised_host() {
         let any = SocketAddr::from(([0, 0, 0, 0], 7402));
         for (entry, host) in [("a:7402", "a"), ("a:7402", "a:7401"), ("[::1]:7402", "::1")] {
             let entries = list(&["b:7402", entry]);
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_tells_its_address_only_if_the_known_one_does_not_lead_to_it() {
+    fn node_announces_its_address_only_if_the_known_one_is_wrong() {
         let any = SocketAddr::from(([0, 0, 0, 0], 7402));
         assert_eq!(new_address("127.0.0.1:7402", own(), None), None);
         assert_eq!(new_address("localhost:7402", own(), None), None);
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_without_this_node_or_with_one_twice_is_refused() {
+    fn list_missing_this_node_or_with_duplicates_is_refused() {
         let refused = |entries: &[&str]| Members::resolve(&list(entries), own(), None).unwrap_err();
         assert!(refused(&["127.0.0.1:1", "127.0.0.1:2"]).contains("not in the list of members"));
         assert!(refused(&["127.0.0.1:7402", "127.0.0.1:7402"]).contains("twice"));

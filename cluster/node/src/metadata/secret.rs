@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_follows_differs_by_secret_and_purpose() {
+    fn derived_secrets_differ_by_secret_and_purpose() {
         let (one, other) = (ClusterSecret([1; 32]), ClusterSecret([2; 32]));
         assert_ne!(one.derive("a"), one.derive("b"));
         assert_ne!(one.derive("a"), other.derive("a"));

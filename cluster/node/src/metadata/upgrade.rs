@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_works_at_the_levels_that_it_does_and_is_told_what_to_start_elsewhere() {
+    fn unsupported_format_version_error_names_release_to_start() {
         let done = Versions { lowest: 2, highest: 3 };
         assert!(check(2, done).is_ok() && check(3, done).is_ok());
         assert!(check(4, done).unwrap_err().contains("start the newer version"));

@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn a_user_is_read_as_it_was_written_and_no_part_of_it_is_one() {
+    fn user_round_trips_and_truncated_input_is_refused() {
         let mut user = user();
         user.rotate(SecretHash::of(&[8; SECRET_SIZE]), WallMicros(5));
         let mut bytes = Vec::new();
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn the_old_secret_ends_and_a_third_one_replaces_the_first() {
+    fn old_secret_expires_and_third_secret_replaces_the_first() {
         let mut user = user();
         user.rotate(SecretHash([1; 32]), WallMicros(100));
         let valid = |user: &User, now| {
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn rights_are_on_one_namespace_on_all_or_on_everything() {
+    fn permissions_cover_one_namespace_all_or_everything() {
         let mut rights = user().rights;
         let (own, other) = (NamespaceId(8), NamespaceId(16));
         assert!(
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn the_operators_secret_follows_from_that_of_the_cluster() {
+    fn operator_secret_is_derived_from_cluster_secret() {
         let login = |secret| operator(ContextSecret(secret), Vec::new()).secret;
         assert_eq!(login([1, 2]), login([1, 2]));
         assert_ne!(login([1, 2]), login([2, 1]));

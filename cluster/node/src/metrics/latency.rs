@@ -219,7 +219,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn buckets_follow_one_another_without_gaps() {
+    fn buckets_are_contiguous() {
         let mut end = 0;
         for bucket in 0..BUCKETS {
             assert_eq!(bucket_of(end), bucket, "bucket of {end}");
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn quantiles_are_within_three_percent_and_never_below() {
+    fn quantiles_are_within_three_percent_and_never_too_low() {
         let mut latency = Latency::default();
         for nanos in 1..=100_000u64 {
             latency.record(nanos * 10);
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tail_in_prometheus_is_within_a_tenth() {
+    fn prometheus_tail_is_within_ten_percent() {
         let mut latency = Latency::default();
         (1..=10_000u64).for_each(|times| latency.record(times * 100_000));
         let borders: Vec<(u64, u64)> = latency.counts_below_tenths().collect();
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn a_coarse_histogram_has_the_same_tail_within_an_eighth() {
+    fn coarse_histogram_tail_is_within_an_eighth() {
         let (mut coarse, mut latency, mut merged) =
             (Coarse::default(), Latency::default(), Latency::default());
         for nanos in (1..=5_000u64).map(|it| it * 977) {
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn merging_is_recording_in_one() {
+    fn merging_equals_recording_into_one_histogram() {
         let (mut one, mut two, mut all) =
             (Latency::default(), Latency::default(), Latency::default());
         for nanos in [1, 31, 32, 1000, 1 << 30, u64::MAX] {

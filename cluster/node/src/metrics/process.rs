@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_process_can_be_read() {
+    fn process_statistics_are_readable() {
         let process = Process::probe();
         assert!(process.resident_bytes > 0 && process.threads > 0 && process.open_files > 2);
         let stat = "7 (a (b) c) S 1 7 7 0 -1 0 1 2 3 4 150 50 0 0 20 0 9 0 100";

@@ -358,7 +358,7 @@ mod tests {
 
     /// An alert on a metric that does not exist never fires.
     #[test]
-    fn what_alerts_dashboard_and_their_page_name_exists() {
+    fn metrics_in_alerts_dashboard_and_manual_exist() {
         let text = text();
         let is_of_name = |letter: char| letter.is_ascii_alphanumeric() || letter == '_';
         for (file, count) in [

@@ -253,7 +253,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_namespace_has_its_own_requests_and_only_the_busiest_have_latencies() {
+    fn namespaces_count_requests_and_busiest_have_latencies() {
         let mut usage = Usage::default();
         for id in 0..50u32 {
             for _ in 0..=id {

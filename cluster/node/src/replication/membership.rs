@@ -306,7 +306,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_who_is_down_takes_no_requests() {
+    fn requests_skip_only_down_nodes() {
         let standings = Status::ALL.map(standing_of);
         let [healthy, suspected, down] = [Standing::Healthy, Standing::Suspected, Standing::Down];
         assert_eq!(standings, [healthy, suspected, suspected, down]);
@@ -315,7 +315,7 @@ mod tests {
     /// Another shard of the node may have applied a new topology while this one was still opening. Found by
     /// the swarm (members 3845).
     #[test]
-    fn who_was_removed_while_it_started_has_no_machine() {
+    fn node_removed_during_startup_has_no_membership_state() {
         let others = [1, 2].map(|id| NodeInfo {
             id: NodeId(id),
             peer: String::new(),

@@ -213,7 +213,7 @@ mod tests {
         }
 
         #[test]
-        fn no_text_panics(prefix_size in 0usize..26, suffix in "\\PC{0,12}") {
+        fn time_parser_never_panics(prefix_size in 0usize..26, suffix in "\\PC{0,12}") {
             let _ = parse_time(&format!("{}{suffix}", &"2026-01-31T12:00:00.5+02:00"[..prefix_size]));
         }
     }

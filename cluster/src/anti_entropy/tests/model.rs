@@ -161,24 +161,24 @@ fn siblings_converge_and_deletes_stay_deleted() {
 }
 
 #[test]
-fn siblings_may_be_purged_by_what_is_stable() {
+fn siblings_can_be_purged_at_the_stable_timestamp() {
     holds(Rules { purge: Purge::Stable, ..SIBLINGS }, 300);
 }
 
 #[test]
-fn five_holders_converge() {
+fn five_replicas_converge() {
     holds(Rules { holders: 5, fallbacks: 1, ..RULES }, 100);
     holds(Rules { holders: 5, fallbacks: 1, ..SIBLINGS }, 100);
 }
 
 #[test]
-fn slow_fallbacks_hold_back_the_purge_and_lose_nothing() {
+fn slow_fallbacks_delay_the_purge_and_lose_nothing() {
     holds(Rules { slow_fallbacks: true, fallback_percent: 40, ..RULES }, 200);
     holds(Rules { slow_fallbacks: true, fallback_percent: 40, ..SIBLINGS }, 200);
 }
 
 #[test]
-fn crashes_lose_nothing_that_was_durable_somewhere() {
+fn crashes_lose_no_durable_write() {
     let crashes = Rules { crash_percent: 70, ..RULES };
     assert!(holds(crashes, 300).voided > 300);
     holds(Rules { mode: Mode::Siblings, ..crashes }, 300);
@@ -187,7 +187,7 @@ fn crashes_lose_nothing_that_was_durable_somewhere() {
 }
 
 #[test]
-fn equal_seen_is_equal_data() {
+fn equal_seen_sets_imply_equal_data() {
     for mode in [Mode::LastWrite, Mode::Siblings] {
         let rules = Rules { mode, compares_always: true, loss_percent: 10, ..RULES };
         assert!(holds(rules, 150).compared > 1000);
@@ -195,7 +195,7 @@ fn equal_seen_is_equal_data() {
 }
 
 #[test]
-fn without_fill_replicas_diverge() {
+fn replicas_diverge_without_fill() {
     // Every message arrives, late; catch-up would hide it.
     let late = Rules { slow_percent: 50, loss_percent: 0, keys: 2, fallbacks: 0, ..SIBLINGS };
     let rules =
@@ -205,28 +205,28 @@ fn without_fill_replicas_diverge() {
 }
 
 #[test]
-fn tombstones_purged_at_once_let_old_values_back() {
+fn immediate_tombstone_purge_resurrects_values() {
     fails(Rules { purge: Purge::AtOnce, ..RULES });
     fails(Rules { purge: Purge::AtOnce, ..SIBLINGS });
 }
 
 #[test]
-fn that_all_have_the_tombstone_is_not_enough_where_the_last_write_wins() {
+fn lww_purge_is_unsafe_on_tombstone_presence_alone() {
     fails(Rules { purge: Purge::DotEverywhere, knows_all: true, ..RULES });
 }
 
 #[test]
-fn that_all_have_the_tombstones_dot_is_not_enough_for_siblings() {
+fn sibling_purge_is_unsafe_on_tombstone_dot_alone() {
     fails(Rules { purge: Purge::DotOnly, knows_all: true, ..SIBLINGS });
 }
 
 #[test]
-fn without_the_promises_of_fallbacks_their_late_writes_come_back() {
+fn ignoring_fallback_promises_resurrects_late_writes() {
     fails(Rules { purge: Purge::Holders, slow_fallbacks: true, fallback_percent: 40, ..RULES });
 }
 
 #[test]
-fn announcing_what_is_not_durable_brings_back_purged_values() {
+fn announcing_unsynced_writes_resurrects_purged_values() {
     let rules = Rules { crash_percent: 25, keys: 2, fallbacks: 0, fallback_percent: 0, ..RULES };
     let rules = Rules { quiet_sync_percent: 2, ..rules };
     holds(rules, 200);
@@ -234,7 +234,7 @@ fn announcing_what_is_not_durable_brings_back_purged_values() {
 }
 
 #[test]
-fn a_sequence_used_again_after_a_crash_loses_a_write() {
+fn sequence_reuse_after_a_crash_loses_a_write() {
     fails(Rules { reuses_sequences: true, crash_percent: 70, ..RULES });
 }
 
@@ -244,29 +244,29 @@ fn writes_sent_as_events_are_lost() {
 }
 
 #[test]
-fn adopting_the_set_of_the_last_page_loses_what_came_behind_the_cursor() {
+fn adopting_last_pages_seen_set_loses_writes_behind_cursor() {
     fails(Rules { adopts_last: true, keys: 12, loss_percent: 40, ..RULES });
 }
 
 #[test]
-fn passing_over_states_by_their_newest_dot_loses_the_others() {
+fn skipping_states_by_newest_dot_loses_other_dots() {
     fails(Rules { skips_by_newest: true, ..SIBLINGS });
 }
 
 #[test]
-fn a_gap_declared_void_without_asking_loses_what_others_have() {
+fn voiding_a_gap_without_querying_peers_loses_writes() {
     fails(Rules { voids_at_once: true, crash_percent: 70, ..RULES });
 }
 
 #[test]
-fn siblings_written_by_who_does_not_know_all_his_own_writes_drop_those() {
+fn origin_unaware_of_its_own_writes_drops_siblings() {
     fails(Rules { writes_with_gaps: true, crash_percent: 70, ..SIBLINGS });
     let fallbacks = Rules { fallbacks: 1, fallback_percent: 50, ..SIBLINGS };
     fails(Rules { writes_with_gaps: true, ..fallbacks });
 }
 
 #[test]
-fn a_message_of_an_earlier_life_after_the_void_splits_the_replicas() {
+fn old_boot_epoch_message_after_void_splits_the_replicas() {
     let rules =
         Rules { crash_percent: 50, slow_percent: 90, loss_percent: 0, fallbacks: 0, ..SIBLINGS };
     let rules = Rules { fallback_percent: 0, ..rules };

@@ -98,7 +98,7 @@ fn search(
 }
 
 #[test]
-fn the_search_knows_right_from_wrong() {
+fn history_search_accepts_valid_and_rejects_invalid() {
     let operation = |ask, invoked, returned, told| Operation { ask, invoked, returned, told };
     let put = |value, invoked, returned| operation(Ask::Put(value), invoked, returned, Told::Made);
     let read =

@@ -285,7 +285,7 @@ fn versions(count: u32) -> impl Iterator<Item = Vec<u64>> {
 }
 
 #[test]
-fn every_order_of_answers_ends_once_and_keeps_the_promise() {
+fn read_completes_once_and_correctly_in_any_reply_order() {
     let mut states = 0;
     for n in 1u8..=3 {
         for r in 1..=n {
@@ -299,7 +299,7 @@ fn every_order_of_answers_ends_once_and_keeps_the_promise() {
 }
 
 #[test]
-fn fallbacks_answer_for_replicas_that_do_not() {
+fn fallbacks_reply_for_unresponsive_replicas() {
     let mut states = 0;
     for n in 1u8..=2 {
         for (r, pr) in (1..=n).flat_map(|r| (0..=r).map(move |pr| (r, pr))) {
@@ -318,7 +318,7 @@ fn fallbacks_answer_for_replicas_that_do_not() {
 }
 
 #[test]
-fn a_fresh_enough_replica_is_looked_for_and_its_absence_admitted() {
+fn bounded_staleness_read_finds_fresh_replica_or_fails() {
     for stale_ok in [false, true] {
         for at_least in [100, 101, 102, 103] {
             for versions in versions(3) {
@@ -346,7 +346,7 @@ fn a_fresh_enough_replica_is_looked_for_and_its_absence_admitted() {
 
 /// The guarantee of W + R > N: whatever the order of replies, a read sees what W replicas have.
 #[test]
-fn a_read_sees_what_a_quorum_has() {
+fn read_sees_writes_acknowledged_by_a_quorum() {
     for (w, r) in [(1usize, 3u8), (2, 2), (3, 1), (2, 3), (3, 3)] {
         for versions in versions(3) {
             if versions.iter().filter(|version| **version == 2).count() < w {
@@ -373,7 +373,7 @@ fn a_read_sees_what_a_quorum_has() {
 }
 
 #[test]
-fn equal_digests_need_one_state_and_differing_ones_are_fetched_once_each() {
+fn states_are_fetched_once_per_distinct_digest() {
     let all: BTreeSet<NodeId> = nodes(0..3).into_iter().collect();
     let equal = Fixture::begin(need(3, 3, 3, false), None, vec![1, 1, 1], all.clone());
     let full = |fixture: &Fixture| fixture.asked.iter().filter(|(_, full)| *full).count();
@@ -392,7 +392,7 @@ fn equal_digests_need_one_state_and_differing_ones_are_fetched_once_each() {
 }
 
 #[test]
-fn a_damaged_range_is_never_absent() {
+fn damaged_range_is_never_reported_absent() {
     let mut fixture =
         Fixture::begin(need(1, 1, 1, false), None, vec![0], nodes(0..1).into_iter().collect());
     fixture.happen(Event::Unknown(NodeId(0)));
@@ -407,7 +407,7 @@ fn a_damaged_range_is_never_absent() {
 }
 
 #[test]
-fn a_state_that_cannot_be_read_counts_as_no_answer() {
+fn unreadable_state_counts_as_no_reply() {
     let all: BTreeSet<NodeId> = nodes(0..2).into_iter().collect();
     let mut fixture = Fixture::begin(need(2, 1, 1, false), None, vec![1, 1], all);
     let broken = Record { kind: Kind::Siblings, value: vec![9], ..record(1).unwrap() };
@@ -419,7 +419,7 @@ fn a_state_that_cannot_be_read_counts_as_no_answer() {
 }
 
 #[test]
-fn a_state_of_another_key_counts_as_no_answer() {
+fn state_of_another_key_counts_as_no_reply() {
     let mut op = ReadOp::begin(need(2, 2, 2, false), NodeId(0), &nodes(0..2), &[], &[], None);
     let mut asks = no_asks();
     op.advance(0, |_| true, &mut asks);
@@ -451,7 +451,7 @@ fn state(writes: &[(u32, u64)], context: &[(u32, u64)]) -> Record {
 }
 
 #[test]
-fn digests_tell_values_apart_and_not_what_replicas_have_seen() {
+fn digests_depend_on_values_and_not_on_seen_sets() {
     let plain = state(&[(1, 5)], &[]);
     assert_eq!(digest(&plain.as_ref()), digest(&state(&[(1, 5)], &[(2, 9)]).as_ref()));
     assert_ne!(digest(&plain.as_ref()), digest(&state(&[(2, 5)], &[]).as_ref()));
@@ -484,7 +484,7 @@ fn concurrent_values_are_merged_and_both_replicas_repaired() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(1500))]
     #[test]
-    fn random_schedules_end_once_and_keep_the_promise(
+    fn read_completes_once_and_correctly_on_random_schedules(
         n in 1u8..=12,
         levels in any::<(u8, u8, bool)>(),
         versions in prop::collection::vec(0u64..5, 16),
@@ -511,7 +511,7 @@ proptest! {
 }
 
 #[test]
-fn each_data_centre_must_answer_by_itself() {
+fn each_level_needs_a_quorum_in_every_data_centre() {
     let (two, far) = (need(3, 2, 2, false), nodes(3..6));
     let others = [OtherReplicas { replicas: &far, requirement: two }];
     let begin = || ReadOp::begin(two, NodeId(0), &nodes(0..3), &others, &[], None);

@@ -167,7 +167,7 @@ fn subsets(nodes: &[NodeId]) -> impl Iterator<Item = BTreeSet<NodeId>> + '_ {
 }
 
 #[test]
-fn every_order_of_events_answers_once_and_keeps_the_promise() {
+fn write_completes_once_and_correctly_in_any_event_order() {
     let (mut begun, mut refused, mut states) = (0, 0, 0);
     for n in 1u8..=3 {
         let primaries = nodes(0..n.into());
@@ -214,7 +214,7 @@ fn refused_rightly(need: &Requirement, me: NodeId, healthy: &BTreeSet<NodeId>, a
 }
 
 #[test]
-fn two_of_three_are_enough_and_the_third_is_still_counted() {
+fn write_succeeds_on_two_acks_and_still_counts_the_third() {
     let need = need(3, 2, 2, 2, false);
     let mut op = WriteOp::plan(need, NodeId(0), &nodes(0..3), &[], |_| true).unwrap();
     assert_eq!(op.acked(NodeId(0), true), Decision::Wait);
@@ -228,7 +228,7 @@ fn two_of_three_are_enough_and_the_third_is_still_counted() {
 /// A client that has three acknowledgements may read from any one replica, even if the replicas have
 /// changed meanwhile (seed 11 of the `members` scenario).
 #[test]
-fn while_the_partition_moves_no_more_acks_are_told_than_either_replicas_have() {
+fn moving_partition_reports_the_lower_ack_count() {
     let need = need(3, 2, 2, 2, false);
     let replicas = nodes(1..4);
     let other = OtherReplicas { replicas: &replicas, requirement: need };
@@ -243,7 +243,7 @@ fn while_the_partition_moves_no_more_acks_are_told_than_either_replicas_have() {
 }
 
 #[test]
-fn each_data_centre_must_have_its_quorum_and_none_stands_in_for_another() {
+fn each_level_needs_a_separate_quorum_per_data_centre() {
     let need = need(3, 2, 2, 2, false);
     let (second, third) = (nodes(3..6), nodes(6..7));
     let others = [
@@ -269,7 +269,7 @@ fn each_data_centre_must_have_its_quorum_and_none_stands_in_for_another() {
 }
 
 #[test]
-fn acks_of_a_moving_partition_are_summed_over_data_centres_for_each_layout() {
+fn moving_partition_sums_acks_over_data_centres_per_layout() {
     let need = need(3, 2, 2, 0, false);
     // Node 6 replaces node 5 in the second data centre.
     let sets = [nodes(3..6), nodes(0..3), vec![NodeId(3), NodeId(4), NodeId(6)]];
@@ -285,7 +285,7 @@ fn acks_of_a_moving_partition_are_summed_over_data_centres_for_each_layout() {
 }
 
 #[test]
-fn who_gets_it_by_way_of_others_counts_and_is_not_waited_for() {
+fn relayed_replica_counts_but_is_not_awaited() {
     let need = need(4, 3, 3, 3, false);
     let mut op = WriteOp::plan(need, NodeId(0), &nodes(0..4), &[], |_| true).unwrap();
     op.relay(|node| node.0 >= 2);
@@ -298,7 +298,7 @@ fn who_gets_it_by_way_of_others_counts_and_is_not_waited_for() {
 }
 
 #[test]
-fn an_ack_that_comes_twice_counts_once() {
+fn duplicate_ack_counts_once() {
     let need = need(3, 3, 3, 0, false);
     let mut op = WriteOp::plan(need, NodeId(0), &nodes(0..3), &[], |_| true).unwrap();
     for _ in 0..5 {
@@ -309,7 +309,7 @@ fn an_ack_that_comes_twice_counts_once() {
 }
 
 #[test]
-fn a_sloppy_write_takes_the_next_in_line_for_one_that_fails() {
+fn sloppy_write_replaces_failed_replica_with_next_fallback() {
     let need = need(3, 2, 1, 0, true);
     let down = |node| node != NodeId(1) && node != NodeId(3);
     let mut op = WriteOp::plan(need, NodeId(0), &nodes(0..3), &nodes(3..6), down).unwrap();
@@ -323,7 +323,7 @@ fn a_sloppy_write_takes_the_next_in_line_for_one_that_fails() {
 }
 
 #[test]
-fn a_strict_write_without_its_majority_is_not_begun() {
+fn strict_write_without_a_majority_is_not_started() {
     let need = need(3, 2, 2, 2, false);
     let alone = |_| false;
     let plan = |me| WriteOp::plan(need, NodeId(me), &nodes(0..3), &nodes(3..6), alone);
@@ -332,7 +332,7 @@ fn a_strict_write_without_its_majority_is_not_begun() {
 }
 
 #[test]
-fn without_replicas_only_a_write_that_asks_for_none_is_begun() {
+fn write_without_primaries_starts_only_if_it_requires_none() {
     let no_replica = |node: NodeId| node.0 >= 3;
     let plan = |pw| {
         WriteOp::plan(need(3, 2, pw, 0, true), NodeId(4), &nodes(0..3), &nodes(3..8), no_replica)
@@ -343,7 +343,7 @@ fn without_replicas_only_a_write_that_asks_for_none_is_begun() {
 }
 
 #[test]
-fn defaults_and_plan_agree_on_what_can_be_met() {
+fn defaults_and_plan_agree_on_satisfiable_levels() {
     for n in 1u8..=5 {
         for (w, sloppy) in (1..=n).flat_map(|w| [(w, false), (w, true)]) {
             let defaults = Defaults { n, copies: n, w, r: 1, sloppy, synced: true };
@@ -378,7 +378,7 @@ fn schedules() -> impl Strategy<Value = Schedule> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
     #[test]
-    fn random_schedules_answer_once_and_keep_the_promise(schedule in schedules()) {
+    fn write_completes_once_and_correctly_on_random_schedules(schedule in schedules()) {
         let n = u32::from(schedule.need.n);
         let healthy: BTreeSet<NodeId> =
             (0..20).filter(|i| schedule.healthy >> i & 1 == 1).map(NodeId).collect();

@@ -20,7 +20,7 @@ fn shown(stamp: u64) -> Shown {
 /// still had its purge floor. So it took a tombstone of the others for one that was purged here, did not
 /// merge it, and no catch-up that brought it made progress.
 #[test]
-fn a_tombstone_that_came_late_is_merged_though_it_may_be_purged() {
+fn late_tombstone_is_merged_even_if_purgeable() {
     let replicas = [NodeId(1), NodeId(2), NodeId(3)];
     let goal = Goal::Mend(Timestamp(5));
     let mut op = KeyOp::new(NodeId(1), &[&replicas], goal, 0, Instant(u64::MAX), 7);
@@ -41,7 +41,7 @@ fn a_tombstone_that_came_late_is_merged_though_it_may_be_purged() {
 /// Seed 1234 of the register scenarios: a read that found the replicas different requested the value,
 /// took a late head, the reply to its first request, for the reply, and returned "absent".
 #[test]
-fn a_late_head_does_not_answer_a_question_for_the_value() {
+fn late_header_reply_does_not_satisfy_a_value_request() {
     let replicas = [NodeId(1), NodeId(2), NodeId(3)];
     let mut op = KeyOp::new(NodeId(1), &[&replicas], Goal::Read, 0, Instant(u64::MAX), 7);
     let mut out = Vec::new();

@@ -34,7 +34,7 @@ fn tree_of<'a>(keys: u64, records: impl IntoIterator<Item = &'a Record>) -> Merk
 
 /// "How to build a Merkle tree": the key space is 1 to 12.
 #[test]
-fn twelve_keys_in_four_leaves() {
+fn tree_of_twelve_keys_has_four_leaves() {
     // Step 1: divide the key space into buckets: 1-3, 4-6, 7-9, 10-12.
     let bucket_of = |key: u64| (key - 1) / 3;
     let record_of = |key: u64, sequence| record(bucket_of(key) << 62 | key, sequence);
@@ -71,14 +71,14 @@ fn twelve_keys_in_four_leaves() {
 }
 
 #[test]
-fn a_leaf_has_about_512_keys_and_a_tree_at_most_4096_leaves() {
+fn leaves_hold_about_512_keys_and_number_at_most_4096() {
     let bits = |keys| MerkleTree::empty(PartitionId(0), 12, keys, SEED).leaf_bits();
     assert_eq!([bits(0), bits(512), bits(513), bits(1_000_000)], [0, 0, 1, 11]);
     assert_eq!([bits(1 << 21), bits(u64::MAX)], [12, 12]);
 }
 
 #[test]
-fn a_node_holds_its_tokens_and_its_children_share_them_out() {
+fn children_partition_their_parents_token_range() {
     let partition = PartitionId(5);
     let whole = Node::ROOT.range(partition, 4);
     assert_eq!(whole, partition.range(4));
@@ -101,7 +101,7 @@ fn a_node_holds_its_tokens_and_its_children_share_them_out() {
 }
 
 #[test]
-fn a_write_over_an_unknown_version_makes_its_leaf_dirty_until_it_is_read() {
+fn write_over_unknown_version_dirties_its_leaf_until_read() {
     let records = [record(1, 1), record(u64::MAX, 2)];
     let mut tree = tree_of(2 * KEYS_PER_LEAF, &records);
     let before = tree.sum(Node::ROOT, NOW).unwrap();
@@ -120,7 +120,7 @@ fn a_write_over_an_unknown_version_makes_its_leaf_dirty_until_it_is_read() {
 }
 
 #[test]
-fn neighbouring_dirty_leaves_are_read_as_one_range() {
+fn adjacent_dirty_leaves_are_read_as_one_range() {
     let tree = MerkleTree::unread(PartitionId(3), 4, 100_000, SEED);
     assert_eq!(tree.dirty_ranges(Node::ROOT), [PartitionId(3).range(4)]);
     let tree = MerkleTree::unread(PartitionId(0), 0, 100_000, SEED);
@@ -128,7 +128,7 @@ fn neighbouring_dirty_leaves_are_read_as_one_range() {
 }
 
 #[test]
-fn a_write_while_a_leaf_is_read_makes_the_reading_void() {
+fn concurrent_write_invalidates_a_leaf_read() {
     let mut tree = MerkleTree::unread(PartitionId(0), 0, 10, SEED);
     let mut reading = tree.begin_reading(Node::ROOT, NOW);
     reading.add(&record(1, 1).as_ref());
@@ -138,7 +138,7 @@ fn a_write_while_a_leaf_is_read_makes_the_reading_void() {
 }
 
 #[test]
-fn a_reading_that_disagrees_with_a_clean_leaf_is_told_and_then_believed() {
+fn mismatch_with_a_clean_leaf_is_reported_and_adopted() {
     let (kept, lost) = (record(1, 1), record(2, 2));
     let mut tree = tree_of(10, [&kept, &lost]);
     assert_eq!(tree.recompute(0, NOW, [kept.as_ref(), lost.as_ref()]), Finished::Agrees);
@@ -172,7 +172,7 @@ fn replicas_that_purge_expired_values_at_different_times_agree() {
 }
 
 #[test]
-fn a_crowd_of_lives_costs_memory_in_proportion_to_its_values_at_most() {
+fn memory_for_many_ttls_is_proportional_to_the_values() {
     let records: Vec<Record> = (0..2000)
         .map(|i| Record { expiry_ms: (i % 700) * 3_600_000 + 1, ..record(i, i * HOUR_US / 100) })
         .collect();
@@ -189,7 +189,7 @@ fn a_crowd_of_lives_costs_memory_in_proportion_to_its_values_at_most() {
 }
 
 #[test]
-fn a_tree_is_made_coarser_for_nothing_and_finer_by_reading() {
+fn tree_coarsens_without_reads_and_refines_by_reading() {
     let records: Vec<Record> = (0..3000).map(|i| record(i << 52, i)).collect();
     let mut tree = tree_of(3000, &records);
     let root = tree.sum(Node::ROOT, NOW).unwrap();
@@ -220,7 +220,7 @@ fn made(key: u64, sequence: u64) -> Record {
 
 proptest! {
     #[test]
-    fn sums_are_a_commutative_group(a in any::<[u64; 2]>(), b in any::<[u64; 2]>(), c in any::<[u64; 2]>()) {
+    fn sums_form_a_commutative_group(a in any::<[u64; 2]>(), b in any::<[u64; 2]>(), c in any::<[u64; 2]>()) {
         let (a, b, c) = (Sum(a), Sum(b), Sum(c));
         prop_assert_eq!(a + b, b + a);
         prop_assert_eq!((a + b) + c, a + (b + c));
@@ -229,7 +229,7 @@ proptest! {
     }
 
     #[test]
-    fn kept_up_by_differences_a_tree_is_what_reading_everything_gives(
+    fn incremental_tree_equals_a_full_rebuild(
         edits in edits(), keys in 0u64..4000, hour in 0u32..120,
     ) {
         let mut tree = MerkleTree::empty(PartitionId(0), 0, keys, SEED);
@@ -255,7 +255,7 @@ proptest! {
     }
 
     #[test]
-    fn the_order_of_writes_does_not_matter_and_a_finer_tree_answers_for_a_coarser(
+    fn tree_is_independent_of_write_order_and_resolution(
         keys in prop::collection::btree_map(0u64..1000, 1u64..1000, 0..100),
         fine in 0u64..200_000, coarse in 0u64..200_000,
     ) {
@@ -272,7 +272,7 @@ proptest! {
     }
 
     #[test]
-    fn a_detail_agrees_with_the_tree_and_with_its_own_parts(
+    fn detail_agrees_with_the_tree_and_its_own_parts(
         keys in prop::collection::btree_map(0u64..1000, 1u64..1000, 0..100),
     ) {
         let records: Vec<Record> = keys.iter().map(|(key, sequence)| made(*key, *sequence)).collect();

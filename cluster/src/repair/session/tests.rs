@@ -46,7 +46,7 @@ fn equal_replicas_compare_their_roots_and_read_nothing() {
 }
 
 #[test]
-fn lost_and_old_records_are_found_and_repaired_over_a_bad_network() {
+fn lost_and_stale_records_are_repaired_over_a_lossy_network() {
     for seed in 0..8 {
         // Trees of 1, 16 and 256 leaves.
         let mut world = World::new(&[500, 8_000, 100_000], quick(), seed);
@@ -93,7 +93,7 @@ fn faults_while_writes_go_on(seed: u64, are_histories_told: bool) -> (u64, u64) 
 }
 
 #[test]
-fn replicas_of_equal_history_never_differ_while_writes_go_on() {
+fn replicas_with_equal_history_never_differ_under_writes() {
     for seed in 0..8 {
         let (faults, equal) = faults_while_writes_go_on(seed, true);
         assert_eq!(faults, 0, "seed {seed}");
@@ -102,13 +102,13 @@ fn replicas_of_equal_history_never_differ_while_writes_go_on() {
 }
 
 #[test]
-fn were_histories_not_compared_first_writes_under_way_would_look_like_faults() {
+fn in_flight_writes_look_like_faults_without_history_check() {
     let faults: u64 = (0..2).map(|seed| faults_while_writes_go_on(seed, false).0).sum();
     assert!(faults > 0);
 }
 
 #[test]
-fn a_write_lost_behind_the_trees_back_is_found_by_reading_and_then_repaired() {
+fn write_lost_unknown_to_the_tree_is_found_and_repaired() {
     let options = RepairOptions {
         scrub: ScrubOptions { share_per_day_ppm: 1_000_000, ..ScrubOptions::default() },
         ..quick()
@@ -130,7 +130,7 @@ fn a_write_lost_behind_the_trees_back_is_found_by_reading_and_then_repaired() {
 }
 
 #[test]
-fn a_range_that_cannot_be_read_is_unknown_and_the_rest_goes_on() {
+fn unreadable_range_is_unknown_and_repair_continues() {
     let mut world = World::new(&[5_000, 5_000], quick(), 4);
     (0..5_000).for_each(|key| world.write_everywhere(key));
     world.replicas[1].damaged = Some(Token(77));
@@ -146,7 +146,7 @@ fn a_range_that_cannot_be_read_is_unknown_and_the_rest_goes_on() {
 }
 
 #[test]
-fn a_leaf_with_more_keys_than_are_kept_apart_is_compared_part_by_part() {
+fn oversized_leaf_is_compared_in_parts() {
     let mut world = World::new(&[500, 500], quick(), 12);
     (0..6_000).for_each(|key| world.write_everywhere(key));
     world.run(60);
@@ -161,7 +161,7 @@ fn a_leaf_with_more_keys_than_are_kept_apart_is_compared_part_by_part() {
 }
 
 #[test]
-fn a_node_that_is_down_is_not_asked_and_one_that_is_silent_is_given_up() {
+fn repair_skips_down_nodes_and_abandons_silent_ones() {
     let mut world = World::new(&[0, 0], quick(), 5);
     (0..10).for_each(|key| world.write_everywhere(key));
     let moment = world.moment();
@@ -180,7 +180,7 @@ fn a_node_that_is_down_is_not_asked_and_one_that_is_silent_is_given_up() {
 }
 
 #[test]
-fn a_partition_that_was_dropped_or_cut_anew_leaves_nothing_waiting() {
+fn dropped_or_split_partition_leaves_nothing_pending() {
     let mut world = World::new(&[5_000, 5_000], quick(), 6);
     (0..5_000).for_each(|key| world.write_everywhere(key));
     world.run(30);
@@ -234,7 +234,7 @@ fn bytes_to_find(world: &World, differing: usize) -> u64 {
 }
 
 #[test]
-fn bytes_are_in_proportion_to_the_difference_not_to_the_data() {
+fn repair_traffic_is_proportional_to_the_difference() {
     // A tenth of it in unoptimized builds.
     let keys = if cfg!(debug_assertions) { 100_000 } else { 1_000_000 };
     let mut world = World::new(&[keys], RepairOptions { reads_max: 4096, ..quick() }, 7);
@@ -273,7 +273,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn whatever_the_other_side_answers_a_round_ends(
+    fn round_ends_on_any_peer_reply(
         results in prop::collection::vec(results(), 1..20),
         level in any::<u8>(), index in any::<u32>(),
     ) {

@@ -27,13 +27,13 @@ fn parts(record: &Record) -> Vec<(Hour, Sum)> {
 }
 
 #[test]
-fn a_tombstone_adds_nothing() {
+fn tombstone_does_not_change_the_sum() {
     let tombstone = Record { kind: Kind::Delete, value: Vec::new(), ..record("") };
     assert_eq!(parts(&tombstone), []);
 }
 
 #[test]
-fn every_field_that_replicas_must_agree_on_changes_the_sum_and_the_incarnation_does_not() {
+fn sum_covers_all_replicated_fields_but_not_the_incarnation() {
     let base = record("value");
     let others = [
         Record { token: Token(98), ..base.clone() },
@@ -52,7 +52,7 @@ fn every_field_that_replicas_must_agree_on_changes_the_sum_and_the_incarnation_d
 }
 
 #[test]
-fn a_plain_record_adds_what_the_same_write_adds_as_a_key_state() {
+fn plain_record_and_key_state_have_the_same_sum() {
     let plain = record("value");
     let state = KeyState::of_record(&plain.as_ref()).unwrap().to_record(&plain.as_ref());
     assert_eq!(state.kind, Kind::Siblings);
@@ -60,14 +60,14 @@ fn a_plain_record_adds_what_the_same_write_adds_as_a_key_state() {
 }
 
 #[test]
-fn a_state_that_cannot_be_read_differs_from_every_sound_one() {
+fn unreadable_state_differs_from_every_valid_state() {
     let broken = Record { kind: Kind::Siblings, ..record("value") };
     assert_eq!(parts(&broken).len(), 1);
     assert_ne!(parts(&broken), parts(&Record { value: b"other".to_vec(), ..broken.clone() }));
 }
 
 #[test]
-fn all_lives_of_one_length_end_their_comparison_in_a_few_hours() {
+fn equal_ttls_map_to_few_comparison_cutoffs() {
     let written = WallMicros(0);
     let month_ms = 720 * HOUR_MS;
     let mut untils: Vec<Hour> = (0..720)
@@ -87,7 +87,7 @@ fn all_lives_of_one_length_end_their_comparison_in_a_few_hours() {
 }
 
 #[test]
-fn the_sums_are_the_same_for_ever() {
+fn sums_match_golden_values() {
     // Golden: nodes of different builds compare their trees.
     assert_eq!(
         parts(&record("value"))[0].1,

@@ -26,7 +26,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn each_data_centre_has_its_copies_and_no_server_passes_its_cap(
+    fn data_centres_get_their_replicas_within_node_caps(
         sizes in prop::collection::vec(1usize..8, 1..4),
         copies in prop::collection::vec(1usize..4, 3),
         bits in 0u32..=8,
@@ -57,7 +57,7 @@ proptest! {
     }
 
     #[test]
-    fn one_data_centre_with_all_copies_is_the_ring_that_it_always_was(
+    fn single_data_centre_ring_matches_the_plain_ring(
         size in 1usize..12,
         copies in 1usize..5,
     ) {
@@ -68,7 +68,7 @@ proptest! {
 }
 
 #[test]
-fn a_join_moves_about_the_new_servers_share_and_nothing_elsewhere() {
+fn join_moves_its_share_and_only_in_its_data_centre() {
     let before = in_data_centres(&[6, 6]);
     let mut after = before.clone();
     let new = Member { id: NodeId(13), ..before[11].clone() };
@@ -88,7 +88,7 @@ fn a_join_moves_about_the_new_servers_share_and_nothing_elsewhere() {
 }
 
 #[test]
-fn the_first_replicas_are_in_each_data_centre_in_turn() {
+fn first_replicas_alternate_between_data_centres() {
     let members = in_data_centres(&[3, 3]);
     let ring = ring(8, &[3, 3], &members);
     let firsts = (0..256).filter(|it| ring.replicas(PartitionId(*it))[0].0 <= 3).count();
@@ -96,7 +96,7 @@ fn the_first_replicas_are_in_each_data_centre_in_turn() {
 }
 
 #[test]
-fn a_data_centre_without_enough_members_has_no_ring() {
+fn data_centre_with_too_few_nodes_has_no_ring() {
     let members = in_data_centres(&[3, 1]);
     let refused =
         |copies: &[(&str, usize)]| Ring::in_data_centres(4, copies, &members).unwrap_err();

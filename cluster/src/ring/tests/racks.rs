@@ -38,7 +38,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
 
     #[test]
-    fn replicas_spread_over_data_centres_and_racks_within_bounded_loads(
+    fn replicas_spread_over_data_centres_and_racks_within_caps(
         members in clusters(),
         bits in 0u32..=8,
         copies in 1usize..=6,
@@ -84,7 +84,7 @@ proptest! {
     }
 
     #[test]
-    fn neither_the_order_of_members_nor_another_run_matters(
+    fn rack_placement_is_deterministic_in_any_member_order(
         members in clusters(),
         turn in 0usize..24,
     ) {
@@ -95,7 +95,7 @@ proptest! {
     }
 
     #[test]
-    fn racks_that_all_share_or_none_shares_change_nothing(
+    fn identical_or_unique_racks_do_not_change_placement(
         members in clusters(),
         copies in 1usize..=4,
     ) {
@@ -126,7 +126,7 @@ fn extremes(ring: &Ring) -> (f64, f64) {
 }
 
 #[test]
-fn twelve_servers_in_racks_are_balanced_and_a_join_moves_about_its_share() {
+fn twelve_nodes_in_racks_stay_balanced_across_a_join() {
     for racks in [3, 4] {
         let before = Ring::new(12, 3, &in_racks(equal(12), racks)).unwrap();
         assert_eq!(before.crowded(), 0);
@@ -156,7 +156,7 @@ fn twelve_servers_in_racks_are_balanced_and_a_join_moves_about_its_share() {
 }
 
 #[test]
-fn weights_one_two_and_four_hold_in_racks() {
+fn load_is_proportional_to_weight_with_racks() {
     let weights: Vec<u32> = [1024, 2048, 4096].repeat(4);
     let mut members = members(&weights);
     for (index, member) in members.iter_mut().enumerate() {
@@ -181,7 +181,7 @@ fn weights_one_two_and_four_hold_in_racks() {
 }
 
 #[test]
-fn a_rack_somewhat_too_light_carries_its_part_and_one_far_too_light_does_not() {
+fn light_rack_carries_its_share_unless_far_too_light() {
     let with_third = |servers: usize| {
         let mut members = equal(13);
         for (index, member) in members.iter_mut().enumerate() {
@@ -202,7 +202,7 @@ fn a_rack_somewhat_too_light_carries_its_part_and_one_far_too_light_does_not() {
 }
 
 #[test]
-fn a_rack_is_named_inside_its_data_centre() {
+fn rack_names_are_scoped_to_their_data_centre() {
     let mut members = in_racks(equal(12), 2);
     for member in &mut members[6..] {
         member.dc = "dc2".into();
@@ -213,7 +213,7 @@ fn a_rack_is_named_inside_its_data_centre() {
 }
 
 #[test]
-fn placement_in_racks_is_the_same_for_ever() {
+fn rack_placement_matches_golden_values() {
     let mut members = in_racks(equal(12), 2);
     for member in &mut members[..6] {
         member.dc = "dc2".into();

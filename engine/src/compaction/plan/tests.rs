@@ -192,7 +192,7 @@ fn overwrite(store: &mut Store, keys: u64, rounds: u64) -> (f64, f64) {
 }
 
 #[test]
-fn random_overwrites_of_5_gib_write_under_3_bytes_a_byte_in_under_1_4_of_space() {
+fn overwrites_bound_write_and_space_amplification() {
     // 80 memtables: 5 GiB with memtables of 64 MiB, scaled down by 64.
     let (mut store, keys) = loaded(80, options(0.30, 64));
     let (writes, space) = overwrite(&mut store, keys, 2);
@@ -205,7 +205,7 @@ fn random_overwrites_of_5_gib_write_under_3_bytes_a_byte_in_under_1_4_of_space()
 }
 
 #[test]
-fn the_curve_of_space_against_writes() {
+fn space_amplification_trades_off_against_writes() {
     for target in [0.20, 0.40] {
         let (mut store, keys) = loaded(48, options(target, 64));
         let (writes, space) = overwrite(&mut store, keys, 1);
@@ -217,7 +217,7 @@ fn the_curve_of_space_against_writes() {
 }
 
 #[test]
-fn tiers_bound_the_tables_at_a_token() {
+fn tiers_bound_the_tables_per_token() {
     for (runs_max, writes_max) in [(16, 5.0), (32, 4.0)] {
         let (mut store, keys) =
             loaded(80, PlanOptions { tier_width: 6, ..options(0.30, runs_max) });
@@ -231,7 +231,7 @@ fn tiers_bound_the_tables_at_a_token() {
 }
 
 #[test]
-fn loading_new_keys_costs_a_few_writes_a_byte() {
+fn loading_new_keys_has_low_write_amplification() {
     let (store, keys) = loaded(80, options(0.30, 64));
     let writes = store.bytes_written as f64 / (keys * KIB) as f64;
     println!("load: writes {writes:.2}");
@@ -239,7 +239,7 @@ fn loading_new_keys_costs_a_few_writes_a_byte() {
 }
 
 #[test]
-fn idle_time_brings_the_upper_tables_down_and_then_rests() {
+fn idle_compaction_shrinks_upper_tables_and_then_stops() {
     let (mut store, keys) = loaded(20, options(0.30, 64));
     overwrite(&mut store, keys, 0);
     store.settle(Mode::Idle);
@@ -255,7 +255,7 @@ fn idle_time_brings_the_upper_tables_down_and_then_rests() {
 }
 
 #[test]
-fn deletes_bring_space_back_before_idle_time() {
+fn deletes_reclaim_space_without_idle_time() {
     // Tombstones are small; they count as the records they hide, or no compaction would be due.
     let (mut store, keys) = loaded(40, options(0.30, 64));
     (0..keys).for_each(|key| store.write(key, false));
@@ -266,7 +266,7 @@ fn deletes_bring_space_back_before_idle_time() {
 }
 
 #[test]
-fn tables_are_cut_where_a_partition_begins() {
+fn tables_are_split_at_partition_boundaries() {
     let (mut store, keys) = loaded(24, options(0.30, 64));
     overwrite(&mut store, keys, 0);
     let bits = store.options.partition_bits;
@@ -281,7 +281,7 @@ fn tables_are_cut_where_a_partition_begins() {
 }
 
 #[test]
-fn a_partition_larger_than_a_table_gets_several() {
+fn large_partition_spans_several_tables() {
     let (mut store, keys) = loaded(24, PlanOptions { partition_bits: 1, ..options(0.30, 64) });
     let (_, space) = overwrite(&mut store, keys, 1);
     assert!(store.layout.last().len() >= 8, "{}", store.layout.last().len());
@@ -289,7 +289,7 @@ fn a_partition_larger_than_a_table_gets_several() {
 }
 
 #[test]
-fn an_empty_layout_needs_nothing() {
+fn empty_layout_needs_no_compaction() {
     for mode in [Mode::Busy, Mode::Idle, Mode::Settle, Mode::Drain, Mode::Relieve] {
         assert_eq!(plan(&Layout::default(), &PlanOptions::default(), WallMicros(0), mode), None);
     }
@@ -298,7 +298,7 @@ fn an_empty_layout_needs_nothing() {
 }
 
 #[test]
-fn a_table_whose_records_expired_is_rewritten_once() {
+fn table_with_expired_records_is_rewritten_once() {
     let options = options(0.30, 64);
     let mut added = table(1, Level::Last, (0, 1 << 60), 1 << 20);
     added.summary = TableSummary {
@@ -355,7 +355,7 @@ fn with_room(layout: &Layout, mode: Mode, room: u64) -> Option<Step> {
 }
 
 #[test]
-fn a_step_whose_output_does_not_fit_is_passed_over_for_one_that_does() {
+fn step_that_does_not_fit_is_skipped_for_one_that_does() {
     // New data at the hand, tombstones for all of the last quarter.
     let layout = quarters(&[(0, 1, 2 << 20, 0), (3, 3, 1 << 20, 1000)]);
     let first = |mode, room| with_room(&layout, mode, room).map(|step| step.last[0].0);
@@ -374,7 +374,7 @@ fn a_step_whose_output_does_not_fit_is_passed_over_for_one_that_does() {
 }
 
 #[test]
-fn with_little_space_what_gives_back_most_goes_first() {
+fn low_space_prioritizes_steps_that_reclaim_the_most() {
     let layout = quarters(&[(0, 0, 3 << 20, 0), (2, 2, 1 << 20, 500), (3, 3, 1 << 20, 1000)]);
     let first = |room| with_room(&layout, Mode::Relieve, room).map(|step| step.last[0].0);
     assert_eq!(first(u64::MAX), Some(4));
@@ -385,7 +385,7 @@ fn with_little_space_what_gives_back_most_goes_first() {
 }
 
 #[test]
-fn where_nothing_fits_the_last_level_upper_tables_are_merged_among_themselves() {
+fn upper_tables_merge_when_the_last_level_does_not_fit() {
     let layout = quarters(&[(0, 3, 4 << 20, 0), (0, 3, 4 << 20, 0), (1, 3, 3 << 20, 0)]);
     for room in [1 << 20, 2 << 20] {
         let step = with_room(&layout, Mode::Relieve, room).expect("a small one");
@@ -399,7 +399,7 @@ fn where_nothing_fits_the_last_level_upper_tables_are_merged_among_themselves() 
 }
 
 #[test]
-fn on_a_full_disk_every_step_fits_and_deletes_give_all_of_it_back() {
+fn full_disk_compaction_fits_and_reclaims_deleted_data() {
     let (mut store, keys) = loaded(24, options(0.30, 64));
     store.settle(Mode::Drain);
     // The deletes arrive while compaction is stopped, and leave free space for a quarter of a table.
@@ -431,7 +431,7 @@ fn on_a_full_disk_every_step_fits_and_deletes_give_all_of_it_back() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
     #[test]
-    fn whatever_is_written_stays_readable_and_every_plan_ends(
+    fn plans_terminate_and_keep_all_writes_readable(
         seed: u64, space_target in 0.1f64..0.6, runs_max in 1usize..12, tier_width in 0usize..8,
         bits in 0u32..12, keys in 500u64..20_000, skew in any::<bool>(),
     ) {

@@ -216,7 +216,7 @@ impl World {
 }
 
 #[test]
-fn compaction_changes_no_answer_and_leaves_no_file() {
+fn compaction_preserves_reads_and_leaks_no_file() {
     for seed in 0..4 {
         let mut world = World::new(seed);
         for _ in 0..30 {
@@ -257,7 +257,7 @@ fn many_runs_are_merged_in_tiers() {
 }
 
 #[test]
-fn a_reader_with_an_old_set_reads_on_while_its_tables_are_given_up() {
+fn reader_keeps_using_tables_after_their_removal() {
     let mut world = World::new(10);
     for _ in 0..6 {
         world.write_and_flush(100);
@@ -280,7 +280,7 @@ fn a_reader_with_an_old_set_reads_on_while_its_tables_are_given_up() {
 }
 
 #[test]
-fn consumed_ranges_are_given_back_to_the_disk() {
+fn consumed_ranges_are_freed_on_disk() {
     let mut world = World::new(11);
     // One big upper table, in which blocks of 4096 bytes can be punched.
     for _ in 0..8 {
@@ -303,7 +303,7 @@ fn consumed_ranges_are_given_back_to_the_disk() {
 }
 
 #[test]
-fn a_snapshot_stays_as_it_was_whatever_happens_to_the_shard() {
+fn snapshot_is_unaffected_by_later_shard_changes() {
     let mut world = World::new(12);
     for _ in 0..5 {
         world.write_and_flush(100);
@@ -331,7 +331,7 @@ fn a_snapshot_stays_as_it_was_whatever_happens_to_the_shard() {
 }
 
 #[test]
-fn a_stop_ends_a_step_without_a_trace() {
+fn stop_aborts_a_step_cleanly() {
     let mut world = World::new(13);
     for _ in 0..4 {
         world.write_and_flush(300);
@@ -358,7 +358,7 @@ fn a_stop_ends_a_step_without_a_trace() {
 }
 
 #[test]
-fn a_failing_disk_fails_the_step_and_nothing_else() {
+fn disk_failure_fails_only_the_current_step() {
     for fault in [Fault::Eio, Fault::NoSpace] {
         for op in [Op::Read, Op::Write, Op::Sync, Op::Open, Op::SyncDir, Op::Rename] {
             for nth in 1..8 {
@@ -383,7 +383,7 @@ fn a_failing_disk_fails_the_step_and_nothing_else() {
 }
 
 #[test]
-fn a_damaged_input_fails_its_step_and_the_hand_moves_on() {
+fn damaged_input_fails_its_step_and_the_cursor_advances() {
     let mut world = World::new(30);
     for _ in 0..6 {
         world.write_and_flush(200);
@@ -416,7 +416,7 @@ fn a_damaged_input_fails_its_step_and_the_hand_moves_on() {
 }
 
 #[test]
-fn a_damaged_run_does_not_keep_the_others_from_being_merged() {
+fn damaged_run_does_not_block_other_merges() {
     let mut world = World::new(32);
     // Too few bytes to move the hand, too many runs for a read.
     world.compactor.as_mut().unwrap().options.plan.memtable_size = 64 << 10;
@@ -462,7 +462,7 @@ fn a_damaged_run_does_not_keep_the_others_from_being_merged() {
 }
 
 #[test]
-fn open_removes_what_no_edit_names_refuses_what_is_missing_and_puts_aside_what_is_damaged() {
+fn open_handles_orphaned_missing_and_damaged_tables() {
     let mut world = World::new(31);
     world.write_and_flush(50);
     world.write_and_flush(50);
@@ -499,7 +499,7 @@ fn open_removes_what_no_edit_names_refuses_what_is_missing_and_puts_aside_what_i
 }
 
 #[test]
-fn a_crash_at_every_operation_loses_no_flush_that_was_committed() {
+fn crash_at_any_operation_loses_no_committed_flush() {
     let mut cut = 1;
     loop {
         let mut world = World::new(cut);
@@ -552,7 +552,7 @@ fn a_crash_at_every_operation_loses_no_flush_that_was_committed() {
 }
 
 #[test]
-fn expired_records_and_dropped_incarnations_leave_with_the_hand() {
+fn compaction_removes_expired_and_dropped_records() {
     struct DropFirst;
     impl Retention for DropFirst {
         fn is_dropped(&self, record: &RecordRef<'_>) -> bool {
@@ -584,7 +584,7 @@ fn expired_records_and_dropped_incarnations_leave_with_the_hand() {
 }
 
 #[test]
-fn an_empty_memtable_flushes_to_an_edit_without_tables() {
+fn empty_memtable_flushes_to_an_edit_without_tables() {
     let mut world = World::new(41);
     let executor = Rc::clone(&world.executor);
     executor.run(world.flush()).unwrap();
@@ -595,7 +595,7 @@ fn an_empty_memtable_flushes_to_an_edit_without_tables() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 12, ..ProptestConfig::default() })]
     #[test]
-    fn any_run_of_flushes_steps_and_crashes_reads_as_the_map(
+    fn random_flushes_steps_and_crashes_match_the_model(
         seed: u64, moves in prop::collection::vec((0u8..8, 1u64..150), 1..25),
     ) {
         let mut world = World::new(seed);

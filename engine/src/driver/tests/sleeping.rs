@@ -22,7 +22,7 @@ extern "C" fn doze(_: libc::c_int) {
 }
 
 #[test]
-fn a_shard_that_loses_its_core_at_any_moment_wakes_all_the_same() {
+fn preempted_shard_never_misses_a_wakeup() {
     const PAUSES: u64 = 500;
     // SAFETY: installs a handler that touches no memory, for an otherwise unused signal.
     unsafe { libc::signal(libc::SIGURG, doze as extern "C" fn(libc::c_int) as usize) };
@@ -83,7 +83,7 @@ fn a_shard_that_loses_its_core_at_any_moment_wakes_all_the_same() {
 }
 
 #[test]
-fn a_shard_that_nobody_else_wakes_sleeps_as_often_as_it_likes() {
+fn shard_without_remote_wakers_can_sleep_repeatedly() {
     // The executor counts the references to a task in 15 bits.
     const SLEEPS: u64 = 40_000;
     let turns = on_shard(|ring, runtime| async move {
@@ -107,7 +107,7 @@ fn a_shard_that_nobody_else_wakes_sleeps_as_often_as_it_likes() {
 }
 
 #[test]
-fn another_thread_gets_a_turn_of_a_shard_that_waits_beside_a_busy_background_task() {
+fn remote_wakeup_works_despite_a_busy_background_task() {
     let asked = Arc::new(AtomicBool::new(false));
     let (tell, told) = mpsc::channel();
     let for_shard = Arc::clone(&asked);

@@ -211,7 +211,7 @@ fn sweep_in(
 }
 
 #[test]
-fn a_power_cut_at_any_moment_costs_nothing_acknowledged_and_leaves_no_hole() {
+fn power_loss_keeps_acknowledged_records_and_leaves_no_hole() {
     for seed in 1..=8 {
         let images = sweep(seed, small(), 40);
         assert!(images > 50, "seed {seed}: {images}");
@@ -219,7 +219,7 @@ fn a_power_cut_at_any_moment_costs_nothing_acknowledged_and_leaves_no_hole() {
 }
 
 #[test]
-fn a_power_cut_of_a_periodic_log_costs_a_suffix_after_the_last_sync() {
+fn power_loss_in_periodic_mode_loses_only_unsynced_suffix() {
     for seed in 101..=106 {
         let options = LogOptions { durability: Durability::Periodic { window_ms: 20 }, ..small() };
         let images = sweep(seed, options, 40);
@@ -228,14 +228,14 @@ fn a_power_cut_of_a_periodic_log_costs_a_suffix_after_the_last_sync() {
 }
 
 #[test]
-fn with_one_batch_in_flight_and_no_spare_segments_it_is_the_same() {
+fn power_loss_is_safe_with_one_batch_and_no_spare_segments() {
     let options =
         LogOptions { batches_in_flight: 1, segments_free_max: 0, quiet_mark_ms: 1, ..small() };
     sweep(201, options, 40);
 }
 
 #[test]
-fn on_a_device_of_4096_byte_sectors_it_is_the_same() {
+fn power_loss_is_safe_with_4096_byte_sectors() {
     for seed in 211..=213 {
         let executor = SimExecutor::new(seed);
         let options = SimDiskOptions { alignment: 4096, ..SimDiskOptions::seeded(seed) };
@@ -247,7 +247,7 @@ fn on_a_device_of_4096_byte_sectors_it_is_the_same() {
 }
 
 #[test]
-fn a_log_that_moves_to_larger_sectors_is_made_durable_there() {
+fn log_moved_to_larger_sectors_is_made_durable() {
     let (executor, disk, runtime) = world(220);
     executor.run(async {
         let (log, _) = open(&disk, &runtime, small()).await.unwrap();
@@ -335,7 +335,7 @@ fn live_with_fault(seed: u64, nth: u64, fault: Fault, options: LogOptions) -> bo
 }
 
 #[test]
-fn whatever_operation_fails_what_was_promised_is_found_again() {
+fn acknowledged_records_survive_any_failed_operation() {
     for (seed, fault) in [(1, Fault::Eio), (2, Fault::NoSpace)] {
         for options in [small(), periodic()] {
             let mut nth = 1;
@@ -348,7 +348,7 @@ fn whatever_operation_fails_what_was_promised_is_found_again() {
 }
 
 #[test]
-fn a_kill_keeps_what_was_handed_to_the_kernel() {
+fn kill_keeps_writes_submitted_to_the_kernel() {
     let (executor, disk, runtime) = world(300);
     executor.run(async {
         let (log, _) = open(&disk, &runtime, periodic()).await.unwrap();
@@ -365,7 +365,7 @@ fn a_kill_keeps_what_was_handed_to_the_kernel() {
 }
 
 #[test]
-fn what_a_restart_after_a_kill_has_served_survives_a_later_power_cut() {
+fn records_served_after_a_kill_survive_later_power_loss() {
     for seed in 310..330 {
         let (executor, disk, runtime) = world(seed);
         // Many small segments, or one whose tail takes several writes to become durable.
@@ -404,7 +404,7 @@ fn what_a_restart_after_a_kill_has_served_survives_a_later_power_cut() {
 }
 
 #[test]
-fn crashes_in_a_row_do_not_make_recovery_longer() {
+fn repeated_crashes_do_not_lengthen_recovery() {
     let (executor, disk, runtime) = world(301);
     executor.run(async {
         let (log, _) = open(&disk, &runtime, small()).await.unwrap();

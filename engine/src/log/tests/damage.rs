@@ -20,7 +20,7 @@ fn closed_log(seed: u64) -> (SimExecutor, SimDisk, PathBuf) {
 }
 
 #[test]
-fn a_flipped_bit_anywhere_is_refused_or_harmless() {
+fn flipped_bit_is_refused_or_harmless() {
     let (executor, disk, path) = closed_log(400);
     let (_, whole) = executor.run(read(&disk, Lsn(1))).unwrap();
     assert_eq!(whole.len(), 7);
@@ -62,7 +62,7 @@ fn a_flipped_bit_anywhere_is_refused_or_harmless() {
 }
 
 #[test]
-fn zeroed_and_stale_sectors_are_refused_too() {
+fn zeroed_and_stale_sectors_are_refused() {
     let (executor, disk, path) = closed_log(401);
     for sector in [0u64, 8, 9, 10] {
         let before = disk.read_file(&path).unwrap();
@@ -77,7 +77,7 @@ fn zeroed_and_stale_sectors_are_refused_too() {
 }
 
 #[test]
-fn damage_in_the_last_batch_is_known_once_the_log_was_quiet_or_began_again() {
+fn last_batch_damage_is_detected_after_idle_or_restart() {
     let (executor, disk, runtime) = world(402);
     let path = dir().join("0000000001.log");
     executor.run(async {
@@ -127,7 +127,7 @@ fn segment(id: u64) -> PathBuf {
 }
 
 #[test]
-fn missing_cut_and_exchanged_segments_are_refused() {
+fn missing_truncated_and_swapped_segments_are_refused() {
     type Damage = (&'static str, fn(&SimDisk));
     let damages: [Damage; 6] = [
         ("missing first", |disk| assert!(disk.remove_file(&segment(1)))),
@@ -149,7 +149,7 @@ fn missing_cut_and_exchanged_segments_are_refused() {
 }
 
 #[test]
-fn another_log_and_a_newer_version_are_refused_by_name() {
+fn foreign_log_and_newer_version_are_refused_by_name() {
     let (executor, disk) = long_log(404);
     let theirs = LogIdentity { shard: 4, ..IDENTITY };
     let result = executor.run(replay(&disk, &dir(), theirs, Lsn(1), &mut |_, _| {}));
@@ -161,14 +161,14 @@ fn another_log_and_a_newer_version_are_refused_by_name() {
 }
 
 #[test]
-fn an_unreadable_segment_is_an_error_and_not_an_end() {
+fn unreadable_segment_is_an_error_not_end_of_log() {
     let (executor, disk) = long_log(405);
     disk.inject(Rule::nth(Op::Read, 1, Fault::Eio).on("0000000002.log").forever());
     assert!(matches!(executor.run(read(&disk, Lsn(1))), Err(Error::Io { .. })));
 }
 
 #[test]
-fn what_a_former_life_left_in_a_recycled_segment_is_never_read() {
+fn stale_data_in_a_recycled_segment_is_never_read() {
     let (executor, disk, runtime) = world(406);
     executor.run(async {
         let (log, _) = open(&disk, &runtime, small()).await.unwrap();
@@ -187,7 +187,7 @@ fn what_a_former_life_left_in_a_recycled_segment_is_never_read() {
 
 proptest::proptest! {
     #[test]
-    fn bytes_of_any_kind_never_panic(bytes in proptest::collection::vec(proptest::prelude::any::<u8>(), 0..300), salt: u64) {
+    fn random_bytes_never_panic(bytes in proptest::collection::vec(proptest::prelude::any::<u8>(), 0..300), salt: u64) {
         use super::super::format::{BatchHeader, Records, SegmentHeader};
         let _ = SegmentHeader::decode(&bytes);
         let _ = BatchHeader::decode(&bytes, salt, 4096);

@@ -15,7 +15,7 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn the_segment_header_has_these_bytes() {
+fn segment_header_matches_golden_bytes() {
     let header = SegmentHeader::new(IDENTITY, 7, 2, Lsn(40), Lsn(41), 65536);
     let bytes = bytemuck::bytes_of(&header);
     assert_eq!(hex(bytes), SEGMENT);
@@ -24,7 +24,7 @@ fn the_segment_header_has_these_bytes() {
 }
 
 #[test]
-fn the_batch_header_has_these_bytes() {
+fn batch_header_matches_golden_bytes() {
     let salt = IDENTITY.segment_salt(7, 2);
     let header = BatchHeader {
         checksum: 0,
@@ -46,7 +46,7 @@ fn the_batch_header_has_these_bytes() {
 }
 
 #[test]
-fn the_records_have_these_bytes() {
+fn records_match_golden_bytes() {
     let salt = IDENTITY.record_salt(2);
     let put = Record {
         token: Token(0x0807_0605_0403_0201),
@@ -82,7 +82,7 @@ fn the_records_have_these_bytes() {
 }
 
 #[test]
-fn names_of_segments_are_their_numbers() {
+fn segment_names_are_their_numbers() {
     assert_eq!(segment_name(7), "0000000007.log");
     assert_eq!(parse_name("0000000007.log"), Some(7));
     assert_eq!(parse_name(&segment_name(u64::MAX)), Some(u64::MAX));

@@ -73,7 +73,7 @@ proptest! {
     }
 
     #[test]
-    fn what_is_seen_in_any_order_is_the_same_set(dots in dots(), shuffled in Just(()).prop_perturb(|(), mut random| random.next_u64())) {
+    fn seen_set_is_independent_of_insertion_order(dots in dots(), shuffled in Just(()).prop_perturb(|(), mut random| random.next_u64())) {
         let mut order: Vec<Dot> = dots.iter().copied().collect();
         order.sort_by_key(|dot| (dot.sequence * 31 + u64::from(dot.origin.0)).wrapping_mul(shuffled | 1));
         let seen = seen_in_order(order);
@@ -93,7 +93,7 @@ proptest! {
     }
 
     #[test]
-    fn a_dot_is_news_once(dots in dots(), again in (0u32..3, 1u64..14)) {
+    fn dot_is_new_only_once(dots in dots(), again in (0u32..3, 1u64..14)) {
         let mut seen = set(&dots);
         let again = dot(again.0, again.1);
         prop_assert_eq!(seen.see(again, stamp(again)), !dots.contains(&again));
@@ -101,7 +101,7 @@ proptest! {
     }
 
     #[test]
-    fn union_covers_and_counts_are_those_of_plain_sets(a in dots(), b in dots()) {
+    fn union_covers_and_counts_match_plain_sets(a in dots(), b in dots()) {
         let (one, other) = (set(&a), set(&b));
         prop_assert_eq!(union(&one, &other), set(&(&a | &b)));
         prop_assert_eq!(one.covers(&other), a.is_superset(&b));
@@ -112,7 +112,7 @@ proptest! {
     }
 
     #[test]
-    fn all_that_is_lacked_is_stamped_later_and_nothing_sharper_is_true(a in dots(), b in dots()) {
+    fn missing_writes_have_a_tight_timestamp_bound(a in dots(), b in dots()) {
         let lacked = &b - &a;
         let Some(after) = set(&a).lacks(&set(&b)) else {
             prop_assert!(lacked.is_empty());
@@ -125,7 +125,7 @@ proptest! {
     }
 
     #[test]
-    fn a_void_before_the_first_write_is_no_mass_of_writes(first in VOID_MIN..u64::MAX / 2, more in 1u64..9) {
+    fn initial_void_does_not_count_as_many_missing_writes(first in VOID_MIN..u64::MAX / 2, more in 1u64..9) {
         let mut seen = SeenSet::new();
         seen.void_up_to(OriginId(1), first, Timestamp::ZERO);
         prop_assert_eq!(SeenSet::new().lacked(&seen), 1);
@@ -135,7 +135,7 @@ proptest! {
     }
 
     #[test]
-    fn a_void_closes_the_gaps_below_it(dots in dots(), sequence in 1u64..16) {
+    fn void_closes_the_gaps_below_it(dots in dots(), sequence in 1u64..16) {
         let mut seen = set(&dots);
         seen.void_up_to(OriginId(1), sequence, stamp(dot(1, sequence)));
         let filled = &dots | &(1..=sequence).map(|sequence| dot(1, sequence)).collect();
@@ -143,7 +143,7 @@ proptest! {
     }
 
     #[test]
-    fn sets_come_back_and_cut_ones_are_refused(seen in sets()) {
+    fn sets_round_trip_and_truncated_ones_are_refused(seen in sets()) {
         let bytes = encode(&seen);
         prop_assert_eq!(SeenSet::decode(&bytes), Ok(seen));
         for cut in 0..bytes.len() {
@@ -153,7 +153,7 @@ proptest! {
     }
 
     #[test]
-    fn a_set_cut_to_a_size_claims_nothing_that_the_whole_does_not(seen in sets(), size in 0usize..400) {
+    fn size_limited_set_is_a_subset_of_the_original(seen in sets(), size in 0usize..400) {
         let mut bytes = Vec::new();
         seen.encode_within(&mut bytes, size);
         let part = SeenSet::decode(&bytes).unwrap();
@@ -164,7 +164,7 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_are_a_set_or_an_error(mut bytes in prop::collection::vec(any::<u8>(), 0..80), small in any::<bool>()) {
+    fn random_bytes_decode_to_a_set_or_an_error(mut bytes in prop::collection::vec(any::<u8>(), 0..80), small in any::<bool>()) {
         if small {
             bytes.iter_mut().for_each(|byte| *byte %= 4);
         }
@@ -190,7 +190,7 @@ proptest! {
 }
 
 #[test]
-fn a_count_beyond_the_bytes_reserves_nothing() {
+fn inflated_count_allocates_nothing() {
     assert!(SeenSet::decode(b"\x01\xff\xff\xff\xff\x0f").is_err());
     let mut bytes = b"\x01\x01\x05\x02".to_vec();
     bytes.extend_from_slice(&[0; 8]);
@@ -199,7 +199,7 @@ fn a_count_beyond_the_bytes_reserves_nothing() {
 }
 
 #[test]
-fn a_gap_that_never_closes_costs_one_run() {
+fn permanent_gap_costs_one_run() {
     // An origin that crashed continues after its ceiling, and its own gap stays until it is
     // declared void.
     let mut seen = seen_in_order((1..=9).chain(20..=500).map(|sequence| dot(1, sequence)));
@@ -216,7 +216,7 @@ fn a_gap_that_never_closes_costs_one_run() {
 /// writes before it received messages from other nodes had earlier timestamps than its lost writes,
 /// and other nodes never fetched them.
 #[test]
-fn a_directory_that_replaces_a_lost_one_may_stamp_earlier() {
+fn replacement_directory_may_use_earlier_timestamps() {
     let needy = seen_in_order((1..=9).map(|sequence| dot(1, sequence)));
     let mut helper = needy.clone();
     let born = 10_234_261;
@@ -235,7 +235,7 @@ fn a_directory_that_replaces_a_lost_one_may_stamp_earlier() {
 }
 
 #[test]
-fn what_finds_no_room_is_counted_and_not_claimed() {
+fn overflowing_dots_are_counted_but_not_marked_seen() {
     let mut seen = SeenSet::new();
     for run in 1..=RUNS_MAX as u64 {
         assert!(seen.see(dot(1, run * 2), Timestamp(run)));

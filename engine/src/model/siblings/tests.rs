@@ -70,7 +70,7 @@ proptest! {
     }
 
     #[test]
-    fn states_come_back_and_cut_ones_are_refused(state in states(), cut in 0usize..200) {
+    fn states_round_trip_and_truncated_ones_are_refused(state in states(), cut in 0usize..200) {
         let bytes = state.encode();
         prop_assert_eq!(KeyState::decode(&bytes), Ok(state));
         if cut < bytes.len() {
@@ -80,7 +80,7 @@ proptest! {
     }
 
     #[test]
-    fn whatever_decodes_is_what_encode_writes(mut bytes in prop::collection::vec(0u8..6, 0..60), junk: u8, at in 0usize..60) {
+    fn decodable_state_is_canonical(mut bytes in prop::collection::vec(0u8..6, 0..60), junk: u8, at in 0usize..60) {
         if let Some(byte) = bytes.get_mut(at) {
             *byte = junk;
         }
@@ -141,7 +141,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 
 proptest! {
     #[test]
-    fn a_replica_holds_exactly_the_writes_that_nobody_replaced(steps in steps()) {
+    fn replica_holds_exactly_the_unreplaced_writes(steps in steps()) {
         let mut replicas: [Replica; 3] = Default::default();
         let mut sequences = [0u64; 3];
         let mut clients: [(Context, BTreeSet<Dot>); 3] = Default::default();
@@ -183,7 +183,7 @@ proptest! {
 }
 
 #[test]
-fn the_chapters_walk_from_d1_to_d5() {
+fn example_history_from_d1_to_d5_merges_correctly() {
     const SX: u32 = 0;
     const SY: u32 = 1;
     const SZ: u32 = 2;
@@ -226,7 +226,7 @@ fn the_chapters_walk_from_d1_to_d5() {
 }
 
 #[test]
-fn interleaved_writers_at_one_origin_do_not_explode() {
+fn interleaved_writers_at_one_origin_keep_siblings_bounded() {
     // Sibling explosion: with plain per-server vectors the key would end with 100 values.
     let mut state = KeyState::new();
     let (mut one, mut other) = (Context::default(), Context::default());
@@ -240,7 +240,7 @@ fn interleaved_writers_at_one_origin_do_not_explode() {
 }
 
 #[test]
-fn a_delete_replaces_what_was_read_and_nothing_else() {
+fn delete_replaces_only_the_values_that_were_read() {
     let mut state = KeyState::new();
     state.write(put(dot(0, 1), b"read"), &Context::default()).unwrap();
     let context = state.context();
@@ -252,7 +252,7 @@ fn a_delete_replaces_what_was_read_and_nothing_else() {
 }
 
 #[test]
-fn the_winner_by_last_write_is_the_newest_sibling() {
+fn lww_winner_is_the_newest_sibling() {
     let mut state = KeyState::new();
     let old = Sibling { timestamp: Timestamp(5), ..put(dot(9, 1), b"old") };
     let new = Sibling { timestamp: Timestamp(6), ..put(dot(2, 1), b"new") };
@@ -262,7 +262,7 @@ fn the_winner_by_last_write_is_the_newest_sibling() {
 }
 
 #[test]
-fn a_write_that_adds_beyond_a_limit_is_refused_and_one_that_reduces_never() {
+fn limits_refuse_growing_writes_but_never_shrinking_ones() {
     let mut state = KeyState::new();
     for sequence in 1..=SIBLINGS_MAX as u64 {
         state.write(put(dot(0, sequence), b"v"), &Context::default()).unwrap();
@@ -290,7 +290,7 @@ fn a_write_that_adds_beyond_a_limit_is_refused_and_one_that_reduces_never() {
 }
 
 #[test]
-fn bytes_are_limited_but_a_single_value_is_not() {
+fn byte_limit_does_not_apply_to_a_single_value() {
     let large = vec![0; VALUE_SIZE_CEILING];
     let mut state = KeyState::new();
     state.write(put(dot(0, 1), &large), &Context::default()).unwrap();
@@ -302,7 +302,7 @@ fn bytes_are_limited_but_a_single_value_is_not() {
 }
 
 #[test]
-fn a_thousand_origins_leave_a_short_vector_and_the_value() {
+fn thousand_origins_leave_a_short_vector_and_the_value() {
     // Pruning keeps the vector short and the value intact.
     let mut state = KeyState::new();
     let mut truncated = 0;
@@ -335,7 +335,7 @@ fn chain() -> (Vec<KeyState<'static>>, KeyState<'static>) {
 }
 
 #[test]
-fn pruning_what_the_base_implies_has_no_consequence() {
+fn pruning_entries_implied_by_the_base_is_harmless() {
     let (olds, mut state) = chain();
     let whole = state.clone();
     // Origin 1 is implied, so it is dropped before the older entry of origin 0.
@@ -349,7 +349,7 @@ fn pruning_what_the_base_implies_has_no_consequence() {
 }
 
 #[test]
-fn pruning_what_nothing_implies_is_counted_and_costs_a_sibling_never_a_value() {
+fn forced_pruning_is_counted_and_never_loses_a_value() {
     let (olds, mut state) = chain();
     let value = state.siblings().to_vec();
     assert_eq!(state.prune(3, &VersionVector::new()), Pruned { implied: 0, truncated: 2 });
@@ -363,7 +363,7 @@ fn pruning_what_nothing_implies_is_counted_and_costs_a_sibling_never_a_value() {
 }
 
 #[test]
-fn an_entry_with_a_sibling_is_never_pruned() {
+fn entry_with_a_sibling_is_never_pruned() {
     let mut state = KeyState::new();
     for origin in 0..30 {
         state.write(put(dot(origin, 1), b"v"), &Context::default()).unwrap();
@@ -374,7 +374,7 @@ fn an_entry_with_a_sibling_is_never_pruned() {
 }
 
 #[test]
-fn the_format_is_version_1() {
+fn sibling_format_is_version_1() {
     let mut state = KeyState::new();
     let context = Context { vector: vector(&[(300, 2)]), timestamp: Timestamp(0x0102) };
     state.write(Sibling { expiry_ms: 129, ..put(dot(1, 5), b"hi") }, &context).unwrap();

@@ -5,7 +5,7 @@ use crate::runtime::Runtime;
 use crate::shard::{BackgroundTask, ClosingStage};
 
 #[test]
-fn it_waits_for_no_log_segment_that_nobody_needs() {
+fn close_does_not_wait_for_an_unneeded_log_segment() {
     let mut world = World::new();
     world.options.log.segment_size = 64 << 20;
     let shard = world.open();
@@ -20,7 +20,7 @@ fn it_waits_for_no_log_segment_that_nobody_needs() {
 }
 
 #[test]
-fn it_does_not_wait_until_a_slow_compaction_may_go_on() {
+fn close_does_not_wait_for_throttled_compaction() {
     let mut world = World::new();
     // A chunk of a table may be written every few minutes.
     (world.options.compaction.rate_min, world.options.compaction.rate_max) = (1000, 1000);
@@ -43,7 +43,7 @@ fn it_does_not_wait_until_a_slow_compaction_may_go_on() {
 }
 
 #[test]
-fn it_tells_how_far_it_is() {
+fn close_reports_its_progress() {
     let world = World::new();
     let shard = world.open();
     let all = BackgroundTask::ALL.iter().fold(0, |tasks, task| tasks | task.bit());

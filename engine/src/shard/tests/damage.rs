@@ -21,7 +21,7 @@ fn try_get(world: &World, shard: &TestShard, key: &str) -> Result<Option<Record>
 }
 
 #[test]
-fn a_read_error_names_file_and_offset_and_is_never_absent() {
+fn read_error_names_file_and_offset_and_is_never_absent() {
     let world = World::new();
     let (shard, _) = flushed(&world, 100);
     world.disk.inject(Rule::nth(Op::Read, 1, Fault::Eio).on(".sst").forever());
@@ -42,7 +42,7 @@ fn a_read_error_names_file_and_offset_and_is_never_absent() {
 }
 
 #[test]
-fn a_damaged_block_fails_its_own_keys_and_no_others() {
+fn damaged_block_fails_only_its_own_keys() {
     let world = World::new();
     let (shard, table) = flushed(&world, 400);
     world.disk.flip_bit(&table, 8 * 5000);

@@ -55,7 +55,7 @@ fn check_files(world: &World, shard: &TestShard) {
 }
 
 #[test]
-fn the_three_levels_pace_refuse_data_and_keep_the_reserve() {
+fn space_levels_throttle_refuse_data_and_keep_the_reserve() {
     let mut world = World::new();
     world.options.compression = crate::options::Compression::None;
     world.options.space = crate::options::SpaceOptions {
@@ -109,7 +109,7 @@ fn the_three_levels_pace_refuse_data_and_keep_the_reserve() {
 }
 
 #[test]
-fn deletes_make_room_on_a_full_disk() {
+fn deletes_free_space_on_a_full_disk() {
     let mut world = World::new();
     world.options.compression = crate::options::Compression::None;
     world.options.space = crate::options::SpaceOptions {
@@ -143,7 +143,7 @@ fn deletes_make_room_on_a_full_disk() {
 /// Connections may use up all file descriptors: open files keep working, and the rest resumes once
 /// descriptors are free.
 #[test]
-fn a_want_of_descriptors_costs_no_write_and_ends_by_itself() {
+fn descriptor_exhaustion_loses_no_write_and_recovers() {
     let world = World::new();
     let shard = world.open();
     let mut acknowledged = std::collections::BTreeMap::new();
@@ -218,7 +218,7 @@ fn delete(world: &World, shard: &TestShard, key: &str) {
 }
 
 #[test]
-fn deletes_and_flushes_have_room_when_others_left_none_and_space_comes_back() {
+fn deletes_and_flushes_work_on_an_externally_filled_disk() {
     for (index, fill) in FILLS.into_iter().enumerate() {
         let world = with_ballast();
         let shard = world.open();
@@ -249,7 +249,7 @@ fn deletes_and_flushes_have_room_when_others_left_none_and_space_comes_back() {
 }
 
 #[test]
-fn new_data_is_refused_from_the_first_write_without_space_until_the_ballast_is_back() {
+fn new_data_is_refused_until_the_ballast_is_restored() {
     let world = with_ballast();
     let shard = world.open();
     sleep(&world, 300);
@@ -275,7 +275,7 @@ fn new_data_is_refused_from_the_first_write_without_space_until_the_ballast_is_b
 }
 
 #[test]
-fn a_shard_opens_on_a_full_disk_and_serves_reads() {
+fn shard_opens_on_a_full_disk_and_serves_reads() {
     for ballast_size in [0, 400 << 10] {
         for fill in FILLS {
             let mut world = with_ballast();
@@ -389,7 +389,7 @@ fn fills_up_and_recovers(what: &str, begin: impl FnOnce(&World), end: impl FnOnc
 }
 
 #[test]
-fn a_disk_that_others_filled_costs_refusals_only() {
+fn externally_filled_disk_causes_only_refusals() {
     let refused = std::cell::Cell::new(false);
     fills_up_and_recovers(
         "filled",
@@ -403,7 +403,7 @@ fn a_disk_that_others_filled_costs_refusals_only() {
 }
 
 #[test]
-fn no_space_at_any_operation_costs_refusals_only() {
+fn out_of_space_at_any_operation_causes_only_refusals() {
     let places = [
         (Op::Open, ".sst"),
         (Op::Write, ".sst"),
@@ -437,7 +437,7 @@ fn no_space_at_any_operation_costs_refusals_only() {
 }
 
 #[test]
-fn memory_stays_within_its_bound_while_flushes_are_slow_or_fail() {
+fn memory_stays_bounded_while_flushes_are_slow_or_fail() {
     for fault in [Fault::NoSpace, Fault::Eio, Fault::Delay(3_000_000_000)] {
         let world = World::new();
         let shard = world.open();
@@ -479,7 +479,7 @@ fn memory_stays_within_its_bound_while_flushes_are_slow_or_fail() {
 }
 
 #[test]
-fn compaction_does_what_fits_when_the_hands_next_step_does_not() {
+fn compaction_runs_a_smaller_step_when_the_next_does_not_fit() {
     let mut world = World::new();
     world.options.compression = crate::options::Compression::None;
     world.options.memtable_size = 1 << 20;

@@ -4,7 +4,7 @@ use super::*;
 use crate::options::Durability;
 
 #[test]
-fn a_hot_key_takes_all_writes_of_a_periodic_log() {
+fn hot_key_accepts_all_writes_in_periodic_mode() {
     let mut world = World::new();
     world.options.log.durability = Durability::Periodic { window_ms: 1_000 };
     world.options.log.segment_size = 16 << 20;

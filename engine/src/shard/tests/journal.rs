@@ -31,7 +31,7 @@ fn keys(world: &World, journal: &EndedJournal<SimDisk, SimRuntime>) -> Result<Ve
 }
 
 #[test]
-fn journal_contains_exactly_the_writes_between_its_opening_and_its_end() {
+fn journal_contains_exactly_the_writes_while_it_is_open() {
     let (world, shard) = open_with_journals();
     let open = |prefix: &str| shard.open_journal(Path::new(JOURNALS), prefix.to_owned());
     world.put(&shard, "before", b"x");
@@ -59,7 +59,7 @@ fn journal_that_cannot_be_written_fails_and_writes_continue() {
 }
 
 #[test]
-fn snapshot_during_the_drop_of_a_partition_claims_no_write_that_it_lacks() {
+fn snapshot_during_partition_drop_claims_no_missing_write() {
     for delay_us in (0..600).step_by(3) {
         let mut world = World::new();
         world.options.replicated = true;

@@ -109,7 +109,7 @@ const DAMAGES: [(&str, Damage, &[u64], [u64; 2]); 7] = [
 ];
 
 #[test]
-fn a_refusal_names_what_is_lost_and_its_acceptance_keeps_the_rest_for_all_later_starts() {
+fn loss_is_reported_and_accepting_it_keeps_the_remaining_data() {
     for (what, damage, damaged, [fewest, most]) in DAMAGES {
         let (mut world, sequence, stamp) = logged(false);
         damage(&world.disk);
@@ -158,7 +158,7 @@ fn a_refusal_names_what_is_lost_and_its_acceptance_keeps_the_rest_for_all_later_
 }
 
 #[test]
-fn a_whole_log_is_opened_with_the_flag_as_without_it() {
+fn accept_loss_does_not_affect_an_intact_log() {
     let (world, ..) = logged(false);
     let shard = try_open(&world, OnDamage::Accept).expect("whole");
     assert_eq!(whole(&world, &shard), KEYS);
@@ -166,7 +166,7 @@ fn a_whole_log_is_opened_with_the_flag_as_without_it() {
 }
 
 #[test]
-fn power_cuts_at_any_operation_leave_a_refusal_or_a_shard_that_has_recovered() {
+fn power_loss_during_recovery_leaves_refusal_or_recovery() {
     let (two, header) = (DAMAGES[2], DAMAGES[4]);
     for (what, damage, damaged, _) in [two, header] {
         let (original, ..) = logged(false);
@@ -219,7 +219,7 @@ fn power_cuts_at_any_operation_leave_a_refusal_or_a_shard_that_has_recovered() {
 }
 
 #[test]
-fn a_member_of_a_cluster_has_not_seen_what_was_lost_until_the_others_have_refilled_it() {
+fn lost_writes_are_unseen_until_replicas_refill_them() {
     let (mut world, sequence, _) = logged(true);
     let all: Vec<Record> = {
         let shard = world.open();

@@ -64,7 +64,7 @@ fn reopen(world: &World, shard: TestShard) -> TestShard {
 }
 
 #[test]
-fn a_poisoned_shard_reads_on_and_writes_again_once_it_was_reopened() {
+fn poisoned_shard_serves_reads_and_writes_after_reopening() {
     let mut world = World::new();
     let shard = world.open();
     let mut expected = Expected::default();
@@ -102,7 +102,7 @@ fn a_poisoned_shard_reads_on_and_writes_again_once_it_was_reopened() {
 /// Found by seed 5611 of the cluster scenarios: in `periodic` mode a full disk made a single node
 /// lose acknowledged and visible writes without a crash.
 #[test]
-fn what_was_acknowledged_in_periodic_mode_survives_a_failure_of_the_log() {
+fn acknowledged_periodic_writes_survive_a_log_failure() {
     let mut world = World::new();
     world.options.log.durability = Durability::Periodic { window_ms: 1_000 };
     for op in [Op::Write, Op::Sync] {
@@ -138,7 +138,7 @@ fn what_was_acknowledged_in_periodic_mode_survives_a_failure_of_the_log() {
 }
 
 #[test]
-fn stamps_and_sequences_go_on_rising_over_a_second_life() {
+fn timestamps_and_sequences_keep_rising_after_reopening() {
     let world = World::new();
     let shard = world.open();
     let wall = world.executor.runtime().wall();
@@ -153,7 +153,7 @@ fn stamps_and_sequences_go_on_rising_over_a_second_life() {
 }
 
 #[test]
-fn whichever_operation_fails_nothing_acknowledged_is_lost_and_writes_resume() {
+fn any_failed_operation_keeps_acked_data_and_writes_resume() {
     for nth in (1..160).step_by(3) {
         println!("operation {nth}");
         let mut world = World::new();
@@ -179,7 +179,7 @@ fn whichever_operation_fails_nothing_acknowledged_is_lost_and_writes_resume() {
 }
 
 #[test]
-fn while_the_disk_goes_on_failing_reads_go_on_and_the_next_attempt_may_succeed() {
+fn reads_continue_and_reopening_retries_while_the_disk_fails() {
     let world = World::new();
     let shard = world.open();
     let mut expected = Expected::default();

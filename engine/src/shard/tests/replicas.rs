@@ -60,7 +60,7 @@ fn merge_state(world: &World, shard: &TestShard, record: &Record) -> MergedIn {
 }
 
 #[test]
-fn a_record_from_elsewhere_counts_once_and_the_greatest_version_is_read() {
+fn replicated_record_counts_once_and_newest_version_is_read() {
     let mut world = replicated();
     let shard = world.open();
     let base = Timestamp::new(world.executor.runtime().wall(), 0).0;
@@ -92,7 +92,7 @@ fn a_record_from_elsewhere_counts_once_and_the_greatest_version_is_read() {
 }
 
 #[test]
-fn a_refused_write_leaves_no_gap_and_a_clean_restart_none_either() {
+fn refused_write_and_clean_restart_leave_no_gap() {
     let world = replicated();
     let shard = world.open();
     let token = Token::of_key(b"k", 3);
@@ -118,7 +118,7 @@ fn a_refused_write_leaves_no_gap_and_a_clean_restart_none_either() {
 }
 
 #[test]
-fn what_an_unclean_end_may_have_lost_is_void_only_when_declared() {
+fn gap_after_unclean_shutdown_is_void_only_when_declared() {
     let mut world = replicated();
     let shard = world.open();
     world.put(&shard, "k", b"1");
@@ -150,7 +150,7 @@ fn put_sibling(world: &World, shard: &TestShard, value: &'static [u8], context: 
 }
 
 #[test]
-fn a_partition_that_is_dropped_hides_no_gap_of_another() {
+fn dropped_partition_hides_no_gap_of_another() {
     let world = replicated();
     let identity = Identity { created: WallMicros(5_000_000), ..world.identity() };
     let runtime = world.executor.runtime();
@@ -180,7 +180,7 @@ fn a_partition_that_is_dropped_hides_no_gap_of_another() {
 /// A node that lost its data directory returns under its old id. Only other nodes know its earlier
 /// writes, so it must not reuse those dots, and has a gap in their place.
 #[test]
-fn a_directory_that_is_made_anew_gives_out_no_dot_of_the_lost_one() {
+fn recreated_directory_reuses_no_dot_of_the_lost_one() {
     let mut dots = BTreeSet::new();
     for made_at_us in [5_000_000u64, 9_000_000] {
         let world = replicated();
@@ -223,7 +223,7 @@ fn a_directory_that_is_made_anew_gives_out_no_dot_of_the_lost_one() {
 }
 
 #[test]
-fn the_sequences_that_a_new_directory_skips_are_no_missing_writes_unless_others_had_some() {
+fn skipped_sequences_are_missing_only_if_others_have_them() {
     let own = OriginId(1);
     for had_writes in [false, true] {
         let world = replicated();
@@ -257,7 +257,7 @@ fn the_sequences_that_a_new_directory_skips_are_no_missing_writes_unless_others_
 /// greater dot wins, but a replica that had it in a table, and the other one in memory, did not
 /// search the table.
 #[test]
-fn of_equal_stamps_the_greater_dot_wins_wherever_it_lies() {
+fn greater_dot_breaks_timestamp_ties_in_any_location() {
     for is_flushed in [false, true] {
         let world = replicated();
         let shard = world.open();
@@ -281,7 +281,7 @@ fn of_equal_stamps_the_greater_dot_wins_wherever_it_lies() {
 /// as if nothing had been lost (seed 3994). A node without other replicas did so after every clean
 /// stop (seed 700000009), and may have some after its next start.
 #[test]
-fn a_dot_is_given_out_once_although_the_disk_forgets_the_write() {
+fn dot_is_not_reused_when_the_disk_loses_the_write() {
     for (periodic, alone) in [(false, false), (true, false), (false, true), (true, true)] {
         let mut world = replicated();
         if periodic {
@@ -313,7 +313,7 @@ fn a_dot_is_given_out_once_although_the_disk_forgets_the_write() {
 /// where the log ended: such a context was refused because it covered writes that were never made,
 /// and would have covered the next million writes of the partition unseen.
 #[test]
-fn contexts_of_a_life_after_a_crash_are_good_in_the_life_after_a_clean_close() {
+fn contexts_issued_after_a_crash_survive_a_clean_restart() {
     let mut world = World::new();
     let shard = world.open();
     put_sibling(&world, &shard, b"1", None);
@@ -359,7 +359,7 @@ fn two() -> ((World, TestShard), (World, TestShard)) {
 }
 
 #[test]
-fn replicas_that_exchange_key_states_agree_and_store_no_vector_that_the_base_implies() {
+fn replicas_converge_and_store_no_vector_implied_by_the_base() {
     let ((one, a), (other, b)) = two();
     put_sibling(&one, &a, b"a1", None);
     put_sibling(&other, &b, b"b1", None);
@@ -393,7 +393,7 @@ fn replicas_that_exchange_key_states_agree_and_store_no_vector_that_the_base_imp
 /// Found by seed 1885153047609551 of the `members` scenarios: if a table might have had a newer
 /// record, the one in memory was copied in pieces, and a key with many siblings was read as empty.
 #[test]
-fn a_long_state_is_one_slice_also_after_the_disk_was_asked_for_a_newer_one() {
+fn large_state_stays_contiguous_after_a_disk_lookup() {
     let mut world = replicated();
     let shard = world.open();
     let base = Timestamp::new(world.executor.runtime().wall(), 0).0;
@@ -413,7 +413,7 @@ fn a_long_state_is_one_slice_also_after_the_disk_was_asked_for_a_newer_one() {
 }
 
 #[test]
-fn a_state_that_is_obsolete_already_leaves_its_dots_seen() {
+fn obsolete_state_still_marks_its_dots_seen() {
     let ((one, a), (other, b)) = two();
     put_sibling(&one, &a, b"a1", None);
     let old = filled(&one, &a);
@@ -434,7 +434,7 @@ fn a_state_that_is_obsolete_already_leaves_its_dots_seen() {
 }
 
 #[test]
-fn an_announced_stamp_is_below_all_later_writes_also_after_a_crash() {
+fn announced_timestamp_precedes_later_writes_after_a_crash() {
     let mut world = replicated();
     let shard = world.open();
     let mut announced = Timestamp::ZERO;
@@ -458,7 +458,7 @@ fn an_announced_stamp_is_below_all_later_writes_also_after_a_crash() {
 }
 
 #[test]
-fn a_tombstone_goes_only_below_the_floor_and_after_what_was_shown_with_it_is_in_tables() {
+fn tombstone_is_purged_only_below_the_floor_and_after_flush() {
     let world = replicated();
     let shard = world.open();
     for i in 0..200 {
@@ -487,7 +487,7 @@ fn a_tombstone_goes_only_below_the_floor_and_after_what_was_shown_with_it_is_in_
 }
 
 #[test]
-fn a_dropped_partition_is_empty_at_once_and_for_ever() {
+fn partition_drop_is_immediate_and_permanent() {
     let mut world = replicated();
     let mut shard = world.open();
     let key = |i: usize| format!("key{i}");
@@ -535,7 +535,7 @@ fn a_dropped_partition_is_empty_at_once_and_for_ever() {
 }
 
 #[test]
-fn dropped_partitions_give_their_space_back_on_an_idle_shard() {
+fn dropped_partitions_free_their_space_on_an_idle_shard() {
     let world = replicated();
     let shard = world.open();
     let settle = |nanos| {
@@ -695,7 +695,7 @@ fn tell(world: &World, shard: &TestShard, book: &Book, seed: u64, steps: u64) {
 }
 
 #[test]
-fn after_a_crash_at_any_change_of_the_disk_seen_is_that_of_the_records_that_survived() {
+fn seen_set_matches_surviving_records_after_any_crash() {
     for seed in 0..4 {
         let mut world = replicated();
         if seed % 2 == 1 {
@@ -736,7 +736,7 @@ fn after_a_crash_at_any_change_of_the_disk_seen_is_that_of_the_records_that_surv
 }
 
 #[test]
-fn a_snapshot_has_seen_what_it_holds() {
+fn snapshot_seen_set_covers_its_records() {
     let world = replicated();
     let shard = world.open();
     let book = Book::default();
@@ -754,7 +754,7 @@ fn a_snapshot_has_seen_what_it_holds() {
 }
 
 #[test]
-fn a_partitions_bytes_are_counted_in_memory_and_in_tables_until_it_is_dropped() {
+fn partition_size_counts_memory_and_tables_until_dropped() {
     let mut world = replicated();
     let shard = world.open();
     let base = Timestamp::new(world.executor.runtime().wall(), 0).0;

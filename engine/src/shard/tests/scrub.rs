@@ -64,7 +64,7 @@ fn missing(world: &World, shard: &TestShard) -> usize {
 }
 
 #[test]
-fn a_flipped_bit_in_a_cold_block_is_found_without_any_read() {
+fn scrub_finds_a_flipped_bit_in_a_cold_block() {
     let (world, shard, table) = cold(false);
     world.disk.flip_bit(&table, 8_000 * 8);
     assert!(shard.unknown_ranges().is_empty());
@@ -86,7 +86,7 @@ fn a_flipped_bit_in_a_cold_block_is_found_without_any_read() {
 }
 
 #[test]
-fn a_small_share_is_read_each_day() {
+fn scrub_reads_a_small_share_each_day() {
     let (world, shard, _) = cold(false);
     let bytes = shard.stats().table_bytes;
     let read = |shard: &TestShard| shard.stats().counters.scrubbed_bytes;
@@ -97,7 +97,7 @@ fn a_small_share_is_read_each_day() {
 }
 
 #[test]
-fn everything_is_read_when_somebody_asks_and_all_damage_is_named() {
+fn requested_scrub_reads_everything_and_reports_all_damage() {
     let (world, shard, table) = cold(false);
     for byte in [600, 80_000, 160_000] {
         world.disk.flip_bit(&table, byte * 8);
@@ -114,7 +114,7 @@ fn everything_is_read_when_somebody_asks_and_all_damage_is_named() {
 }
 
 #[test]
-fn a_disk_that_cannot_be_read_is_no_damage_and_no_end() {
+fn read_errors_neither_count_as_damage_nor_end_the_scrub() {
     let (world, shard, table) = cold(false);
     world.disk.inject(Rule::nth(Op::Read, 1, Fault::Eio).on(".sst").times(3));
     shard.scrub_all();
@@ -128,7 +128,7 @@ fn a_disk_that_cannot_be_read_is_no_damage_and_no_end() {
 }
 
 #[test]
-fn a_member_of_a_cluster_leaves_it_to_the_comparison_of_replicas() {
+fn cluster_node_leaves_scrubbing_to_replica_comparison() {
     let (world, shard, _) = cold(true);
     shard.scrub_all();
     sleep(&world, 100 * 24 * HOUR);

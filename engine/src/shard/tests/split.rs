@@ -51,7 +51,7 @@ fn neighbours(shard: &TestShard) -> [String; 2] {
 }
 
 #[test]
-fn halves_begin_with_all_that_the_whole_has_and_go_on_by_themselves() {
+fn split_halves_inherit_the_state_and_advance_independently() {
     let mut world = replicated();
     let shard = world.open();
     let keys = neighbours(&shard);
@@ -98,7 +98,7 @@ struct Given {
 }
 
 #[test]
-fn a_crash_at_any_moment_around_splits_loses_nothing_and_gives_no_dot_twice() {
+fn crash_around_splits_loses_nothing_and_reuses_no_dot() {
     let world = replicated();
     let given: Rc<RefCell<Given>> = Rc::default();
     let images: Rc<RefCell<Vec<(World, Given)>>> = Rc::default();
@@ -163,7 +163,7 @@ fn a_crash_at_any_moment_around_splits_loses_nothing_and_gives_no_dot_twice() {
 }
 
 #[test]
-fn a_version_that_is_out_is_void_in_the_half_that_will_not_get_it() {
+fn reserved_version_is_void_in_the_other_half() {
     let world = replicated();
     let shard = world.open();
     let [key, other] = neighbours(&shard);
@@ -196,7 +196,7 @@ fn a_version_that_is_out_is_void_in_the_half_that_will_not_get_it() {
 /// A record of a node that had not split yet belongs to one half, and its write is missing in
 /// neither.
 #[test]
-fn a_write_that_was_numbered_by_whole_partitions_is_missed_in_no_half() {
+fn write_numbered_before_a_split_is_missing_in_neither_half() {
     let world = replicated();
     let shard = world.open();
     let [key, other] = neighbours(&shard);
@@ -223,7 +223,7 @@ fn a_write_that_was_numbered_by_whole_partitions_is_missed_in_no_half() {
 }
 
 #[test]
-fn a_shard_that_is_opened_anew_has_as_many_partitions_as_before() {
+fn reopened_shard_keeps_its_partition_count() {
     let world = replicated();
     let shard = world.open();
     put(&world, &shard, "a");

@@ -41,7 +41,7 @@ fn check(world: &World, shard: &TestShard) {
 }
 
 #[test]
-fn it_is_opened_within_the_memory_that_there_is() {
+fn long_log_tail_is_replayed_within_the_memory_limit() {
     let mut world = long_tail();
     let shard = world.open();
     let stats = shard.stats();
@@ -61,7 +61,7 @@ fn it_is_opened_within_the_memory_that_there_is() {
 }
 
 #[test]
-fn whatever_fails_meanwhile_the_next_open_finds_all_and_nothing_is_left_over() {
+fn failed_tail_replay_loses_nothing_and_leaks_no_file() {
     let count = {
         let world = long_tail();
         let before = world.disk.op_count();

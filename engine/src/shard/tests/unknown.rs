@@ -94,7 +94,7 @@ fn settle(world: &World) {
 }
 
 #[test]
-fn a_damaged_block_is_unknown_until_its_records_were_merged_in_again() {
+fn damaged_block_is_unknown_until_its_records_are_refilled() {
     let mut world = roomy();
     let (shard, records, table) = flushed(&world);
     world.disk.flip_bit(&table, 8 * 9000);
@@ -137,7 +137,7 @@ fn a_damaged_block_is_unknown_until_its_records_were_merged_in_again() {
 }
 
 #[test]
-fn a_block_that_compaction_meets_is_unknown_and_compaction_goes_on_when_it_was_filled() {
+fn compaction_pauses_at_a_damaged_block_until_it_is_refilled() {
     let world = roomy();
     let (shard, records, table) = flushed(&world);
     world.disk.flip_bit(&table, 8 * 9000);
@@ -162,7 +162,7 @@ fn without_footer(world: &World) -> (Vec<Record>, PathBuf) {
 }
 
 #[test]
-fn a_table_that_cannot_be_opened_is_put_aside_and_its_keys_are_unknown() {
+fn unopenable_table_is_quarantined_and_its_keys_are_unknown() {
     let mut world = roomy();
     let (records, table) = without_footer(&world);
     let mut shard = world.open();
@@ -192,7 +192,7 @@ fn a_table_that_cannot_be_opened_is_put_aside_and_its_keys_are_unknown() {
 }
 
 #[test]
-fn a_crash_while_a_table_is_put_aside_neither_loses_it_nor_believes_in_absence() {
+fn crash_during_quarantine_keeps_the_table_and_unknown_keys() {
     let world = roomy();
     let (_, table) = without_footer(&world);
     let aside = PathBuf::from(format!("{}.damaged", table.display()));
@@ -216,7 +216,7 @@ fn a_crash_while_a_table_is_put_aside_neither_loses_it_nor_believes_in_absence()
 }
 
 #[test]
-fn the_removal_of_the_logs_end_is_noticed() {
+fn removed_log_tail_is_detected() {
     for flushes in [false, true] {
         let mut world = roomy();
         world.options.log.segment_size = 1 << 20;

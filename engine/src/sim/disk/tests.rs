@@ -45,7 +45,7 @@ impl World {
 }
 
 #[test]
-fn a_durable_write_survives_and_a_cached_one_may_be_kept_dropped_or_torn() {
+fn durable_write_survives_and_cached_one_may_be_lost_or_torn() {
     let (mut kept, mut dropped, mut torn) = (0, 0, 0);
     for seed in 0..200 {
         let world = world(1);
@@ -64,7 +64,7 @@ fn a_durable_write_survives_and_a_cached_one_may_be_kept_dropped_or_torn() {
 }
 
 #[test]
-fn a_sync_makes_what_returned_before_it_durable_and_the_length_too() {
+fn sync_persists_completed_writes_and_the_file_length() {
     for seed in 0..50 {
         let world = world(seed);
         let file = world.durable_file("a", 1, 512);
@@ -78,7 +78,7 @@ fn a_sync_makes_what_returned_before_it_durable_and_the_length_too() {
 }
 
 #[test]
-fn an_older_cached_write_never_comes_up_through_a_newer_durable_one() {
+fn old_cached_write_never_overwrites_a_newer_durable_one() {
     for seed in 0..100 {
         let world = world(seed);
         let file = world.durable_file("a", 1, 4096);
@@ -91,7 +91,7 @@ fn an_older_cached_write_never_comes_up_through_a_newer_durable_one() {
 }
 
 #[test]
-fn a_name_is_durable_only_after_its_directory_is_synced() {
+fn file_name_is_durable_only_after_directory_sync() {
     let mut seen = [0; 2];
     for seed in 0..100 {
         let world = world(seed);
@@ -111,7 +111,7 @@ fn a_name_is_durable_only_after_its_directory_is_synced() {
 }
 
 #[test]
-fn a_replaced_name_is_old_or_new_but_never_absent() {
+fn replaced_file_name_is_old_or_new_but_never_absent() {
     let mut seen = [0; 3];
     for seed in 0..100 {
         let world = world(seed);
@@ -127,7 +127,7 @@ fn a_replaced_name_is_old_or_new_but_never_absent() {
 }
 
 #[test]
-fn a_failed_sync_forgets_and_the_next_one_succeeds() {
+fn failed_sync_drops_its_data_and_the_next_one_succeeds() {
     let mut lost = 0;
     for seed in 0..100 {
         let world = world(seed);
@@ -144,7 +144,7 @@ fn a_failed_sync_forgets_and_the_next_one_succeeds() {
 }
 
 #[test]
-fn a_rule_strikes_the_nth_match_and_counts_only_matches() {
+fn fault_rule_triggers_on_the_nth_match() {
     let world = world(1);
     let (a, b) = (world.durable_file("a", 1, 512), world.durable_file("b", 1, 512));
     world.disk.inject(Rule::nth(Op::Read, 2, Fault::Eio).on("b"));
@@ -158,7 +158,7 @@ fn a_rule_strikes_the_nth_match_and_counts_only_matches() {
 }
 
 #[test]
-fn a_full_disk_refuses_growth_but_not_overwriting_and_punching_gives_space_back() {
+fn full_disk_refuses_growth_but_allows_overwrite_and_punch() {
     let world = world(1);
     let file = world.durable_file("a", 1, 8192);
     world.disk.set_capacity(8192);
@@ -178,7 +178,7 @@ fn a_full_disk_refuses_growth_but_not_overwriting_and_punching_gives_space_back(
 }
 
 #[test]
-fn a_power_cut_halts_at_its_operation_and_old_handles_are_dead() {
+fn power_loss_halts_at_its_operation_and_invalidates_handles() {
     let world = world(1);
     let file = world.durable_file("a", 1, 512);
     world.disk.cut_power_at(world.disk.op_count() + 3);
@@ -197,7 +197,7 @@ fn a_power_cut_halts_at_its_operation_and_old_handles_are_dead() {
 }
 
 #[test]
-fn a_dropped_future_leaves_its_operation_running() {
+fn dropped_future_leaves_its_operation_running() {
     let world = world(1);
     let file = world.durable_file("a", 1, 512);
     world.executor.run(async {
@@ -214,7 +214,7 @@ fn a_dropped_future_leaves_its_operation_running() {
 }
 
 #[test]
-fn concurrent_operations_end_in_an_order_that_the_seed_decides() {
+fn seed_determines_the_completion_order() {
     let order = |seed| {
         let world = world(seed);
         let file = world.durable_file("a", 1, 4096);
@@ -236,7 +236,7 @@ fn concurrent_operations_end_in_an_order_that_the_seed_decides() {
 }
 
 #[test]
-fn damage_changes_what_is_read_and_what_survives() {
+fn injected_damage_affects_reads_and_durable_data() {
     let world = world(1);
     let file = world.durable_file("a", 1, 2048);
     world.executor.run(file.write_at(512, filled(2, 512), WriteMode::Durable)).1.unwrap();
@@ -252,7 +252,7 @@ fn damage_changes_what_is_read_and_what_survives() {
 }
 
 #[test]
-fn reads_can_lie() {
+fn reads_can_return_wrong_data() {
     let world = world(1);
     let file = world.durable_file("a", 1, 1024);
     world.write(&file, 512, 2, 512);
@@ -264,7 +264,7 @@ fn reads_can_lie() {
 }
 
 #[test]
-fn a_link_is_a_second_name_of_one_file_also_after_a_crash() {
+fn hard_link_shares_its_file_also_after_a_crash() {
     let world = world(1);
     let file = world.durable_file("a", 1, 512);
     world.executor.run(async {
@@ -279,7 +279,7 @@ fn a_link_is_a_second_name_of_one_file_also_after_a_crash() {
 }
 
 #[test]
-fn a_directory_has_one_owner_at_a_time() {
+fn directory_lock_is_exclusive() {
     let world = world(1);
     world.executor.run(async {
         world.disk.create_dir(&path("d")).await.unwrap();
@@ -294,7 +294,7 @@ fn a_directory_has_one_owner_at_a_time() {
 }
 
 #[test]
-fn a_hung_operation_never_ends_and_a_delayed_one_is_late() {
+fn hung_operation_never_ends_and_delayed_one_is_late() {
     let world = world(1);
     let file = world.durable_file("a", 1, 512);
     world.disk.inject(Rule::nth(Op::Sync, 1, Fault::Delay(10_000_000_000)));
@@ -306,7 +306,7 @@ fn a_hung_operation_never_ends_and_a_delayed_one_is_late() {
 }
 
 #[test]
-fn a_file_put_there_by_hand_is_found_and_durable() {
+fn injected_file_is_visible_and_durable() {
     let world = world(1);
     world.disk.write_file(&path("x/y/file"), b"one");
     world.disk.write_file(&path("x/y/file"), b"three");
@@ -317,7 +317,7 @@ fn a_file_put_there_by_hand_is_found_and_durable() {
 }
 
 #[test]
-fn an_observer_meets_the_states_before_and_after_each_change() {
+fn observer_sees_the_state_before_and_after_each_change() {
     let world = world(1);
     let file = world.durable_file("a", 1, 512);
     let seen = Rc::new(RefCell::new(Vec::new()));

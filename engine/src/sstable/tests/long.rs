@@ -32,7 +32,7 @@ fn records(value: Vec<u8>) -> Vec<Record> {
 }
 
 #[test]
-fn a_long_value_comes_back_whole_whatever_its_codec_and_length() {
+fn large_value_round_trips_with_any_codec_and_length() {
     let lens = [2 * PART_SIZE, 2 * PART_SIZE + 1, 3 * PART_SIZE, 3 * PART_SIZE + 5, 700_001];
     for (codec, alignment) in [(Codec::None, 512), (Codec::Lz4, 4096), (Codec::Zstd, 512)] {
         for len in lens {
@@ -57,7 +57,7 @@ fn a_long_value_comes_back_whole_whatever_its_codec_and_length() {
 }
 
 #[test]
-fn packing_parts_makes_a_table_smaller() {
+fn compressing_parts_makes_a_table_smaller() {
     let size = |codec| {
         let file = MemFile::new(512);
         write(&file, &records(mixed(1 << 20)), options(codec));
@@ -67,7 +67,7 @@ fn packing_parts_makes_a_table_smaller() {
 }
 
 #[test]
-fn a_flipped_bit_anywhere_in_a_long_block_is_found() {
+fn flipped_bit_in_a_large_block_is_detected() {
     for codec in [Codec::None, Codec::Lz4] {
         let records = records(mixed(5 * PART_SIZE + 3));
         let file = MemFile::new(512);
@@ -89,7 +89,7 @@ fn a_flipped_bit_anywhere_in_a_long_block_is_found() {
 
 /// A part that was written to the wrong place must not be accepted as another.
 #[test]
-fn parts_cannot_change_places() {
+fn swapped_parts_are_detected() {
     let file = MemFile::new(512);
     let records = records(vec![5; 4 * PART_SIZE]);
     write(&file, &records, options(Codec::None));
@@ -106,7 +106,7 @@ fn parts_cannot_change_places() {
 }
 
 #[test]
-fn others_get_their_turn_after_each_part() {
+fn large_value_processing_yields_after_each_part() {
     let file = MemFile::new(512);
     let records = records(mixed(1 << 20));
     let mut writer = TableWriter::new(file.clone(), identity(), options(Codec::Lz4));
@@ -146,7 +146,7 @@ fn golden_records() -> Vec<Record> {
 }
 
 #[test]
-fn bytes_of_version_2_are_as_they_were_and_can_be_read() {
+fn version_2_golden_bytes_are_stable_and_readable() {
     let golden = include_str!("../golden_v2.txt");
     let file = MemFile::new(512);
     let options = TableOptions { block_size: 512, partition_bits: 1, ..TableOptions::default() };

@@ -75,7 +75,7 @@ fn history(count: u64) -> History {
 /// Regression test, found by seed 22 of the test with several faults: an append failed, its edit was
 /// readable all the same, the next open built on it, and a power failure lost it below later edits.
 #[test]
-fn what_an_open_has_read_is_durable_before_anything_follows_it() {
+fn open_syncs_the_manifest_before_appending() {
     for seed in 0..20 {
         let (mut world, history) = (World::new(seed, 512), history(6));
         let mut manifest = world.create();
@@ -94,7 +94,7 @@ fn what_an_open_has_read_is_durable_before_anything_follows_it() {
 }
 
 #[test]
-fn a_reopened_manifest_says_what_was_appended() {
+fn reopened_manifest_contains_the_appended_edits() {
     for alignment in [512, 4096] {
         let (world, history) = (World::new(1, alignment), history(40));
         let mut manifest = world.create();
@@ -111,7 +111,7 @@ fn a_reopened_manifest_says_what_was_appended() {
 }
 
 #[test]
-fn a_long_manifest_is_rolled_and_the_old_file_goes() {
+fn long_manifest_is_rolled_and_the_old_file_deleted() {
     let (world, history) = (World::new(2, 4096), history(30));
     let mut manifest = world.create();
     for number in 0..30 {
@@ -127,7 +127,7 @@ fn a_long_manifest_is_rolled_and_the_old_file_goes() {
 }
 
 #[test]
-fn without_a_manifest_nothing_is_opened() {
+fn open_fails_without_a_manifest() {
     let world = World::new(3, 512);
     let error = world.open().unwrap_err();
     assert!(matches!(error, Error::Corrupt { .. }), "{error}");
@@ -140,7 +140,7 @@ fn without_a_manifest_nothing_is_opened() {
 
 /// Appends edits, and rolls occasionally, until the power fails; then reopens what is left.
 #[test]
-fn a_crash_at_every_operation_leaves_a_prefix_with_all_that_was_acknowledged() {
+fn crash_leaves_a_prefix_with_all_acknowledged_edits() {
     let history = history(12);
     for cut in 1.. {
         let mut ended = false;
@@ -190,7 +190,7 @@ fn a_crash_at_every_operation_leaves_a_prefix_with_all_that_was_acknowledged() {
 }
 
 #[test]
-fn after_a_failed_append_a_new_file_settles_what_counts() {
+fn failed_append_is_resolved_by_a_new_manifest_file() {
     for fault in [Fault::Eio, Fault::NoSpace] {
         for seed in 0..20 {
             let (world, history) = (World::new(seed, 512), history(4));
@@ -213,7 +213,7 @@ fn after_a_failed_append_a_new_file_settles_what_counts() {
 }
 
 #[test]
-fn every_flipped_bit_is_repaired_or_refused_never_believed() {
+fn flipped_bit_is_repaired_or_refused() {
     let (world, history) = (World::new(5, 512), history(6));
     let mut manifest = world.create();
     (0..6).for_each(|number| world.append(&mut manifest, &history, number));
@@ -230,7 +230,7 @@ fn every_flipped_bit_is_repaired_or_refused_never_believed() {
 }
 
 #[test]
-fn damage_of_both_copies_is_an_error_that_names_the_place() {
+fn damage_in_both_copies_is_an_error_with_its_location() {
     let (world, history) = (World::new(6, 512), history(6));
     let mut manifest = world.create();
     let mut starts = vec![];

@@ -96,7 +96,7 @@ fn if_version(length: u64) -> WriteOptions {
 }
 
 #[test]
-fn reads_and_later_writes_go_on_when_a_node_pauses_and_it_is_used_again() {
+fn client_avoids_a_paused_node_and_returns_to_it() {
     let cluster = Cluster::start();
     // Long enough that a busy machine does not make the other nodes look silent too.
     let suspect_after_min = Duration::from_millis(500);
@@ -126,7 +126,7 @@ fn reads_and_later_writes_go_on_when_a_node_pauses_and_it_is_used_again() {
 }
 
 #[test]
-fn a_blind_write_that_a_paused_node_has_is_not_sent_to_another() {
+fn blind_write_to_a_paused_node_is_not_resent() {
     let cluster = Cluster::start();
     let space = cluster.namespace(cluster.options());
     let paused = cluster.pause(0);
@@ -144,7 +144,7 @@ fn a_blind_write_that_a_paused_node_has_is_not_sent_to_another() {
 }
 
 #[test]
-fn a_lost_connection_fails_a_blind_write_at_once() {
+fn lost_connection_fails_a_blind_write_immediately() {
     let cluster = Cluster::start();
     let space = cluster.namespace(cluster.options());
     cluster.nodes[0].store.hang_up.store(true, Ordering::SeqCst);
@@ -156,7 +156,7 @@ fn a_lost_connection_fails_a_blind_write_at_once() {
 }
 
 #[test]
-fn a_conditional_write_whose_answer_is_lost_is_unsure_and_not_sent_again() {
+fn conditional_write_with_lost_reply_is_not_resent() {
     let cluster = Cluster::start();
     let space = cluster.namespace(cluster.options());
     // The first node applies the write, and closes the connection instead of answering.
@@ -170,7 +170,7 @@ fn a_conditional_write_whose_answer_is_lost_is_unsure_and_not_sent_again() {
 }
 
 #[test]
-fn a_node_that_has_not_seen_a_version_does_not_judge_it() {
+fn lagging_node_does_not_decide_a_version_condition() {
     let cluster = Cluster::start();
     let space = cluster.namespace(cluster.options());
     space.put(b"k", b"long").unwrap();
@@ -187,7 +187,7 @@ fn a_node_that_has_not_seen_a_version_does_not_judge_it() {
 }
 
 #[test]
-fn a_read_that_is_late_is_hedged_and_the_late_answer_harms_nothing() {
+fn late_read_is_hedged_and_the_late_reply_is_ignored() {
     let cluster = Cluster::start();
     // Suspicion would cause a second copy too, but only after a minute.
     let options = ClientOptions {
@@ -210,7 +210,7 @@ fn a_read_that_is_late_is_hedged_and_the_late_answer_harms_nothing() {
 }
 
 #[test]
-fn hedges_can_be_turned_off_and_one_node_has_none() {
+fn hedging_is_off_when_disabled_or_with_one_node() {
     let cluster = Cluster::start();
     let options = ClientOptions {
         suspect_after_min: Duration::from_secs(60),
@@ -231,7 +231,7 @@ fn hedges_can_be_turned_off_and_one_node_has_none() {
 }
 
 #[test]
-fn scans_and_batches_of_reads_leave_a_paused_node() {
+fn scans_and_read_batches_leave_a_paused_node() {
     let cluster = Cluster::start();
     let space = cluster.namespace(cluster.options());
     let paused = cluster.pause(0);
@@ -252,7 +252,7 @@ fn scans_and_batches_of_reads_leave_a_paused_node() {
 }
 
 #[test]
-fn a_paused_seed_does_not_hold_up_the_others() {
+fn paused_seed_does_not_delay_the_others() {
     let cluster = Cluster::start();
     let paused = cluster.pause(0);
     let options = ClientOptions { connect_timeout: Duration::from_secs(20), ..cluster.options() };
@@ -263,7 +263,7 @@ fn a_paused_seed_does_not_hold_up_the_others() {
 }
 
 #[test]
-fn addresses_that_no_server_names_are_nodes_too() {
+fn configured_addresses_missing_from_the_map_are_used() {
     let cluster = Cluster::told_of(1);
     let space = cluster.namespace(cluster.options());
     let paused = cluster.pause(0);
@@ -272,7 +272,7 @@ fn addresses_that_no_server_names_are_nodes_too() {
 }
 
 #[test]
-fn a_node_that_is_gone_is_left_and_found_again_at_its_address() {
+fn lost_node_is_rediscovered_at_its_address() {
     let cluster = Cluster::start();
     let space = cluster.namespace(cluster.options());
     let pool = space.asynchronous().client().pool.clone();
@@ -296,7 +296,7 @@ fn a_node_that_is_gone_is_left_and_found_again_at_its_address() {
 }
 
 #[test]
-fn nobody_there_is_unreachable() {
+fn absent_server_is_reported_unreachable() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     drop(listener);
@@ -305,7 +305,7 @@ fn nobody_there_is_unreachable() {
 }
 
 #[test]
-fn the_second_address_is_used_when_the_first_is_dead() {
+fn second_address_is_used_when_the_first_is_down() {
     let server = FakeServer::start();
     let addresses = ["127.0.0.1:1".to_owned(), server.address.clone()];
     let client = BlockingClient::connect(ClientOptions::new(addresses)).unwrap();

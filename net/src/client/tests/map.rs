@@ -58,7 +58,7 @@ impl Moving {
 }
 
 #[test]
-fn requests_follow_the_map_after_one_question_however_many_saw_that_it_is_old() {
+fn stale_map_is_refreshed_once_and_requests_follow_it() {
     let cluster = Moving::start();
     let space = cluster.node(1).namespace();
     space.get(b"k").unwrap();
@@ -86,7 +86,7 @@ fn requests_follow_the_map_after_one_question_however_many_saw_that_it_is_old() 
 
 /// A client that had connected while the cluster started knew one node, and waited for it when it was paused.
 #[test]
-fn a_map_that_lacks_members_is_replaced_without_a_random_pause() {
+fn incomplete_map_is_refreshed_without_jitter() {
     let cluster = Moving::start();
     for seed in 0..8 {
         cluster.tell(1, 0, &[1]);
@@ -107,7 +107,7 @@ fn a_map_that_lacks_members_is_replaced_without_a_random_pause() {
 }
 
 #[test]
-fn a_node_that_is_behind_does_not_bring_an_old_map_back() {
+fn lagging_node_does_not_restore_an_old_map() {
     let cluster = Moving::start();
     cluster.tell(1, 5, &[2, 1]);
     let space = cluster.node(1).namespace();
@@ -126,7 +126,7 @@ fn a_node_that_is_behind_does_not_bring_an_old_map_back() {
 }
 
 #[test]
-fn near_nodes_are_asked_first_and_others_while_none_of_them_answers() {
+fn remote_nodes_are_used_only_while_local_ones_are_silent() {
     let cluster = Moving::start();
     (1..=3).for_each(|node| cluster.tell(node, 2, &[1, 2, 3]));
     let options = |dc: &str, rack: &str| ClientOptions {
@@ -156,7 +156,7 @@ fn near_nodes_are_asked_first_and_others_while_none_of_them_answers() {
 
 #[test]
 #[expect(clippy::disallowed_methods, reason = "a test may sleep")]
-fn a_client_waits_for_its_data_centre_while_it_is_silent_for_a_moment() {
+fn client_stays_in_its_data_centre_during_a_brief_outage() {
     // Regression: while the client's own data centre was busy, a write went to the other one, and
     // the next read from the own did not return it.
     let cluster = Moving::start();

@@ -58,7 +58,7 @@ fn silent() -> (TcpListener, Vec<TcpStream>, SocketAddr) {
 }
 
 #[test]
-fn a_dialled_connection_is_like_any_other() {
+fn outbound_connection_behaves_like_an_inbound_one() {
     let peers = listen_for_peers(any()).unwrap();
     let address = peers.local_addr().unwrap();
     let clients = listen(any()).unwrap();
@@ -98,7 +98,7 @@ fn a_dialled_connection_is_like_any_other() {
 }
 
 #[test]
-fn the_door_of_a_connection_is_told() {
+fn connection_reports_its_listener_kind() {
     let (peers, clients) = (listen_for_peers(any()).unwrap(), listen(any()).unwrap());
     let addresses = [peers.local_addr().unwrap(), clients.local_addr().unwrap()];
     let client = std::thread::spawn(move || {
@@ -130,7 +130,7 @@ fn the_door_of_a_connection_is_told() {
 }
 
 #[test]
-fn a_refused_dial_ends_with_the_networks_reason() {
+fn refused_dial_reports_the_network_error() {
     let address = listen(any()).unwrap().local_addr().unwrap();
     let stats = run(
         Limits::default(),
@@ -149,7 +149,7 @@ fn a_refused_dial_ends_with_the_networks_reason() {
 }
 
 #[test]
-fn a_dial_that_nobody_answers_ends_in_time() {
+fn unanswered_dial_times_out() {
     let (_listener, _queued, address) = silent();
     let stats = run(
         Limits { dial_timeout_ms: 100, ..Limits::default() },
@@ -168,7 +168,7 @@ fn a_dial_that_nobody_answers_ends_in_time() {
 
 #[test]
 #[expect(clippy::disallowed_methods, reason = "a thread beside the shard waits in real time")]
-fn a_dial_can_be_given_up_and_its_place_used_again() {
+fn dial_can_be_cancelled_and_its_slot_reused() {
     let (_listener, _queued, address) = silent();
     let other = listen_for_peers(any()).unwrap();
     let good = other.local_addr().unwrap();
@@ -203,7 +203,7 @@ fn a_dial_can_be_given_up_and_its_place_used_again() {
 }
 
 #[test]
-fn sockets_may_go_while_a_dial_is_under_way() {
+fn sockets_can_be_dropped_during_a_dial() {
     let (_listener, _queued, address) = silent();
     let thread = start_shard(Default::default(), move |ring, _| async move {
         let mut sockets = Sockets::new(&ring, None, Limits::default()).unwrap();

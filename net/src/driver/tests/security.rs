@@ -67,7 +67,7 @@ fn clients_with_and_without_tls_share_a_port() {
 }
 
 #[test]
-fn a_large_reply_by_tls_arrives_whole_and_the_end_is_announced() {
+fn large_tls_reply_arrives_intact_with_close_notify() {
     let (server, client) = configs();
     let server = Server::start_by(Limits::default(), Some(server), |connections, event| {
         if let Event::Received(id, _) = event {
@@ -87,7 +87,7 @@ fn a_large_reply_by_tls_arrives_whole_and_the_end_is_announced() {
 
 /// Also when all of it arrives before the server has taken the last step of the handshake.
 #[test]
-fn a_tls_client_that_has_said_all_still_gets_its_answer() {
+fn half_closed_tls_client_still_gets_its_reply() {
     let (server, client) = configs();
     let server = Server::start_by(Limits::default(), Some(server), echo);
     let tls = Tls::from(client);
@@ -102,7 +102,7 @@ fn a_tls_client_that_has_said_all_still_gets_its_answer() {
 
 /// Half records go along with the connection.
 #[test]
-fn a_tls_connection_moves_between_shards_while_bytes_flow() {
+fn tls_connection_moves_between_shards_during_transfer() {
     let (server, client) = configs();
     let (address, end) = two_shards(Some(server));
     let mut stream = Secure::connect(address, &Tls::from(client));
@@ -119,7 +119,7 @@ fn a_tls_connection_moves_between_shards_while_bytes_flow() {
 }
 
 #[test]
-fn what_only_looks_like_tls_gets_an_alert_and_ends() {
+fn malformed_tls_gets_an_alert_and_is_closed() {
     let (server, _) = configs();
     let server = Server::start_by(Limits::default(), Some(server), echo);
     let mut stream = server.connect();
@@ -132,7 +132,7 @@ fn what_only_looks_like_tls_gets_an_alert_and_ends() {
 
 /// Clients that begin a handshake and never end it make room for later ones.
 #[test]
-fn the_oldest_incomplete_handshake_gives_way() {
+fn oldest_incomplete_handshake_is_evicted() {
     let (server, client) = configs();
     let limits = Limits { half_open: 4, ..Limits::default() };
     let server = Server::start_by(limits, Some(server), echo);
@@ -164,7 +164,7 @@ fn the_oldest_incomplete_handshake_gives_way() {
 /// Many greetings at once do not hold up a client that is there: each of its requests waits for a step of one
 /// handshake at most, not for all of them.
 #[test]
-fn a_crowd_of_handshakes_leaves_time_for_requests() {
+fn handshake_flood_does_not_starve_requests() {
     let (server, client) = configs();
     let server = Server::start_by(Limits::default(), Some(server), echo);
     let tls = Tls::from(Arc::clone(&client));

@@ -42,7 +42,7 @@ fn allowed(calls: &[(u64, u64, Call, Answer)]) -> bool {
 }
 
 #[test]
-fn one_after_the_other() {
+fn sequential_read_must_see_the_preceding_write() {
     let one = (0, 10, Call::put(1), written(1));
     assert!(allowed(&[(0, 1, Call::Get, reading(None))]));
     assert!(allowed(&[one.clone(), (11, 12, Call::Get, reading(Some(1)))]));
@@ -51,7 +51,7 @@ fn one_after_the_other() {
 }
 
 #[test]
-fn concurrent_writes_take_any_order_but_one_for_all() {
+fn concurrent_writes_need_one_agreed_order() {
     let two = [(0, 10, Call::put(1), written(1)), (0, 10, Call::put(2), written(2))];
     let then = |reads: &[(u64, ValueId)]| {
         let mut calls = two.to_vec();
@@ -67,7 +67,7 @@ fn concurrent_writes_take_any_order_but_one_for_all() {
 }
 
 #[test]
-fn what_was_never_answered_may_happen_late_once_or_never() {
+fn unacknowledged_write_may_apply_late_once_or_never() {
     let lost = (0, 10, Call::put(1), Answer::Perhaps);
     let at = |at, value| (at, at, Call::Get, reading(value));
     assert!(allowed(&[lost.clone(), at(20, None)]));
@@ -80,7 +80,7 @@ fn what_was_never_answered_may_happen_late_once_or_never() {
 }
 
 #[test]
-fn deletes_and_conditions() {
+fn deletes_and_conditions_are_checked() {
     let put = (0, 1, Call::put(1), written(1));
     let delete = Call::Delete { after: None, expect: Expect::Always };
     let gone = (2, 3, delete, written(2));
@@ -105,7 +105,7 @@ fn deletes_and_conditions() {
 /// Scenarios 1885172856258894 and 1885172856260162 of the registers: two of three replicas were
 /// force-removed at once, and the third had an older value.
 #[test]
-fn an_old_value_returns_only_when_most_copies_are_gone() {
+fn old_value_may_return_only_if_most_replicas_are_lost() {
     let calls = [
         (0, 1, Call::put(1), written(1)),
         (2, 3, Call::put(2), written(2)),
@@ -173,7 +173,7 @@ fn simulate(seed: u64, clients: u64, operations: u64) -> History {
 }
 
 #[test]
-fn every_history_of_a_variable_is_allowed() {
+fn histories_of_an_atomic_variable_are_all_allowed() {
     for seed in 0..150 {
         let history = simulate(seed, 6, 25);
         assert_eq!(judge(&history, 0, STEPS_MAX), Verdict::Linearizable, "seed {seed}");
@@ -181,7 +181,7 @@ fn every_history_of_a_variable_is_allowed() {
 }
 
 #[test]
-fn a_read_that_went_back_is_caught() {
+fn non_monotonic_read_is_caught() {
     let mut caught = 0;
     for seed in 0..100 {
         let mut history = simulate(seed, 4, 20);
@@ -203,6 +203,6 @@ fn a_read_that_went_back_is_caught() {
 }
 
 #[test]
-fn a_search_that_takes_too_long_is_given_up() {
+fn search_is_abandoned_when_it_takes_too_long() {
     assert_eq!(judge(&simulate(1, 6, 20), 0, 5), Verdict::Unknown);
 }

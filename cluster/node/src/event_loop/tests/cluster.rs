@@ -477,7 +477,7 @@ impl Cluster {
 /// The node may have been removed while it was away. Found by the swarm (members 4345): such a node served a
 /// read from its own data, though three others had acknowledged a later write.
 #[test]
-fn a_node_that_starts_answers_for_itself_when_another_has_told_it_the_settings() {
+fn starting_node_serves_after_receiving_the_settings() {
     let mut cluster = Cluster::apart(3);
     assert!(!cluster.answers_alone(1));
     cluster.meet();
@@ -493,7 +493,7 @@ fn a_node_that_starts_answers_for_itself_when_another_has_told_it_the_settings()
 
 /// The links of the other lane open later, and lose what was sent to a node that was away.
 #[test]
-fn a_node_that_starts_hears_the_settings_by_the_first_link_that_stands() {
+fn starting_node_receives_settings_over_the_first_link() {
     let mut cluster = Cluster::apart(3);
     cluster.lossy = Some(Lane::Background);
     cluster.meet();
@@ -502,7 +502,7 @@ fn a_node_that_starts_hears_the_settings_by_the_first_link_that_stands() {
 }
 
 #[test]
-fn a_namespace_is_known_where_it_was_made_and_no_id_is_given_twice() {
+fn namespace_is_visible_at_its_creator_and_ids_are_unique() {
     let mut cluster = Cluster::new(3);
     let mut ids = BTreeSet::new();
     for (at, name) in [(3, "a"), (1, "b"), (2, "c"), (3, "d")] {
@@ -524,7 +524,7 @@ fn a_namespace_is_known_where_it_was_made_and_no_id_is_given_twice() {
 }
 
 #[test]
-fn any_member_may_be_away_and_namespaces_change_without_it() {
+fn namespaces_change_with_any_one_node_down() {
     for away in 1..=3u32 {
         let mut cluster = Cluster::new(3);
         cluster.cut_off(away);
@@ -538,7 +538,7 @@ fn any_member_may_be_away_and_namespaces_change_without_it() {
 }
 
 #[test]
-fn without_a_majority_of_the_holders_namespaces_stay_as_they_are_and_keys_do_not() {
+fn metadata_minority_blocks_namespace_changes_but_not_writes() {
     let mut cluster = Cluster::new(3);
     cluster.cut_off(1);
     cluster.cut_off(3);
@@ -556,7 +556,7 @@ fn without_a_majority_of_the_holders_namespaces_stay_as_they_are_and_keys_do_not
 /// With one replica, which was away, the coordinator wrote the record to its own disk and reported that the
 /// replica had it.
 #[test]
-fn a_strict_write_of_one_copy_is_refused_while_its_replica_is_away() {
+fn strict_write_is_refused_while_its_only_replica_is_down() {
     let mut cluster = Cluster::new(3);
     let settings = Settings { n: Some(1), ..Settings::default() };
     let (status, reply) = cluster.create(1, "one", settings);
@@ -576,7 +576,7 @@ fn a_strict_write_of_one_copy_is_refused_while_its_replica_is_away() {
 /// While a node joined, one request in some hundred thousand was forwarded among nodes with different
 /// topologies until it was refused.
 #[test]
-fn who_is_handed_a_request_for_the_last_time_coordinates_it() {
+fn last_forwarding_hop_coordinates_the_request() {
     let mut cluster = Cluster::new(5);
     let is_replica = |key: &String| {
         let partition = Token::of(NamespaceId(0), key.as_bytes(), 3).partition(BITS);
@@ -598,7 +598,7 @@ fn who_is_handed_a_request_for_the_last_time_coordinates_it() {
 
 /// Regression: clients waited for their deadline although the node was known to be dead.
 #[test]
-fn what_was_handed_on_to_a_node_that_is_lost_ends_at_once() {
+fn request_forwarded_to_a_lost_node_fails_immediately() {
     let flags = OperationFlags::default();
     for (is_read, expected) in [(true, Status::NOT_FOUND), (false, Status::MAY_BE_APPLIED)] {
         let mut cluster = Cluster::new(5);
@@ -623,7 +623,7 @@ fn what_was_handed_on_to_a_node_that_is_lost_ends_at_once() {
 }
 
 #[test]
-fn what_never_left_for_a_lost_node_is_carried_out_by_another() {
+fn unsent_request_for_a_lost_node_goes_to_another_node() {
     let mut cluster = Cluster::new(5);
     for broken in 2..=5 {
         cluster.broken = Some(NodeId(broken));
@@ -637,7 +637,7 @@ fn what_never_left_for_a_lost_node_is_carried_out_by_another() {
 
 /// A replica that had not stored the new schema yet refused the write, which failed as `MAY_BE_APPLIED`.
 #[test]
-fn a_write_to_a_new_namespace_waits_for_the_schema_at_its_replicas() {
+fn write_to_new_namespace_waits_for_schema_at_its_replicas() {
     let mut cluster = Cluster::new(3);
     let mut schema = cluster.nodes[0].services.schema();
     let id = schema.create("new", &Settings::default(), Compression::Lz4).unwrap();
@@ -653,7 +653,7 @@ fn a_write_to_a_new_namespace_waits_for_the_schema_at_its_replicas() {
 }
 
 #[test]
-fn a_request_for_a_namespace_that_never_arrives_is_refused_before_its_deadline() {
+fn request_for_unknown_namespace_is_refused_before_deadline() {
     let mut cluster = Cluster::new(3);
     let mut schema = cluster.nodes[0].services.schema();
     let id = schema.create("new", &Settings::default(), Compression::Lz4).unwrap();
@@ -667,7 +667,7 @@ fn a_request_for_a_namespace_that_never_arrives_is_refused_before_its_deadline()
 }
 
 #[test]
-fn a_forwarded_request_ends_at_once_when_its_connection_is_interrupted() {
+fn forwarded_request_fails_immediately_on_disconnect() {
     let mut cluster = Cluster::new(5);
     let keys: Vec<String> = (0..50).map(|number| format!("key{number}")).collect();
     let mut requests =
@@ -680,7 +680,7 @@ fn a_forwarded_request_ends_at_once_when_its_connection_is_interrupted() {
 
 /// Each replica counted a client's write as its own: three for one.
 #[test]
-fn clients_requests_are_counted_once_in_a_cluster() {
+fn client_requests_are_counted_once_in_a_cluster() {
     let mut cluster = Cluster::new(4);
     let flags = OperationFlags::default();
     for at in (1..=4).cycle().take(30) {
@@ -697,7 +697,7 @@ fn clients_requests_are_counted_once_in_a_cluster() {
 }
 
 #[test]
-fn members_that_change_namespaces_at_once_give_no_id_twice() {
+fn concurrent_namespace_changes_allocate_unique_ids() {
     let mut cluster = Cluster::new(5);
     let mut asked = Vec::new();
     for at in 1..=5 {
@@ -728,7 +728,7 @@ fn members_that_change_namespaces_at_once_give_no_id_twice() {
 }
 
 #[test]
-fn a_schema_that_a_node_missed_comes_by_itself() {
+fn missed_schema_is_delivered_automatically() {
     let mut cluster = Cluster::new(3);
     cluster.cut_off(3);
     let (status, _) = cluster.create(2, "a", Settings::default());
@@ -747,7 +747,7 @@ fn a_schema_that_a_node_missed_comes_by_itself() {
 }
 
 #[test]
-fn the_ring_is_the_same_from_every_member_and_names_who_stands_in() {
+fn ring_is_identical_on_all_nodes_and_lists_fallbacks() {
     let mut cluster = Cluster::new(5);
     let (status, _) = cluster.create(1, "two", Settings { n: Some(2), ..Settings::default() });
     assert_eq!(status, Status::OK);
@@ -774,7 +774,7 @@ fn the_ring_is_the_same_from_every_member_and_names_who_stands_in() {
 }
 
 #[test]
-fn status_has_a_row_a_member_and_guesses_nothing() {
+fn status_has_one_row_per_node_and_omits_unknown_values() {
     let mut cluster = Cluster::new(4);
     cluster.cut_off(3);
     // The second node has lost its link to the fourth, which the first still reaches.
@@ -792,7 +792,7 @@ fn status_has_a_row_a_member_and_guesses_nothing() {
 }
 
 #[test]
-fn status_says_what_gossip_has_of_each_member_and_coordinators_believe_it() {
+fn status_and_coordinators_use_the_gossip_state() {
     let mut cluster = Cluster::new(4);
     cluster.run(3_000 * MS);
     let rows = |cluster: &mut Cluster| {
@@ -831,7 +831,7 @@ fn steps(trace: &[u8]) -> Vec<(String, u64)> {
 }
 
 #[test]
-fn a_trace_says_who_was_asked_and_who_answered() {
+fn trace_lists_contacted_and_replying_replicas() {
     let mut cluster = Cluster::new(3);
     let (status, body) = cluster.put(1, 0, "k", OperationFlags::TRACE);
     assert_eq!(status, Status::OK);
@@ -856,7 +856,7 @@ fn a_trace_says_who_was_asked_and_who_answered() {
 }
 
 #[test]
-fn a_shard_that_was_opened_anew_asks_everybody_again_before_it_closes_its_gap() {
+fn reopened_shard_queries_all_nodes_before_closing_its_gap() {
     let mut cluster = Cluster::new(3);
     let partition = Token::of(NamespaceId(0), b"k", 3).partition(BITS);
     let (status, _) = cluster.put(1, 0, "k", OperationFlags::default());
@@ -894,7 +894,7 @@ fn a_shard_that_was_opened_anew_asks_everybody_again_before_it_closes_its_gap() 
 /// Found by the swarm (members 1885153047609758): a node lost a write in a crash, and after its restart a
 /// replica reported that it did not have it. Then the write arrived there, and stayed on that replica alone.
 #[test]
-fn a_write_of_a_life_that_is_over_is_not_taken() {
+fn write_from_an_old_boot_epoch_is_refused() {
     let mut cluster = Cluster::new(3);
     let token = Token::of(NamespaceId(0), b"k", 3);
     let record = RecordRef {
@@ -933,7 +933,7 @@ fn a_write_of_a_life_that_is_over_is_not_taken() {
 
 /// The address was dropped until it came again, 10 s later. Meanwhile the node's clients had nobody to fail over to.
 #[test]
-fn a_client_address_that_arrives_before_the_link_is_up_is_kept() {
+fn client_address_received_before_link_is_up_is_kept() {
     let mut cluster = Cluster::apart(2);
     cluster.nodes[0].server.peer_up(NodeId(2), 1);
     cluster.run(10 * MS);

@@ -174,7 +174,7 @@ fn delete(key: &str) -> Operation<'_> {
 }
 
 #[test]
-fn operations_on_one_key_take_effect_in_the_order_in_which_they_were_sent() {
+fn operations_on_one_key_apply_in_send_order() {
     let mut client = Pipeliner::new(World::new());
     let first = client.get("k");
     client.put("k", b"one");
@@ -196,7 +196,7 @@ fn operations_on_one_key_take_effect_in_the_order_in_which_they_were_sent() {
 }
 
 #[test]
-fn a_long_value_has_its_place_from_its_first_slice_on() {
+fn large_value_is_ordered_by_its_first_slice() {
     let mut client = Pipeliner::new(World::new());
     client.put("gone", &[1; 100_000]);
     client.delete("gone");
@@ -210,7 +210,7 @@ fn a_long_value_has_its_place_from_its_first_slice_on() {
 }
 
 #[test]
-fn a_long_batch_has_its_place_from_its_first_slice_on() {
+fn large_batch_is_ordered_by_its_first_slice() {
     let mut client = Pipeliner::new(World::new());
     let long = vec![3; 60_000];
     let operations = [put("other", &long, Condition::Always), put("k", b"v", Condition::Always)];
@@ -221,7 +221,7 @@ fn a_long_batch_has_its_place_from_its_first_slice_on() {
 }
 
 #[test]
-fn operations_of_a_batch_on_one_key_take_effect_in_their_order() {
+fn batch_operations_on_one_key_apply_in_order() {
     let mut client = Pipeliner::new(World::new());
     let operations = [
         put("k", b"one", Condition::Always),
@@ -246,7 +246,7 @@ fn operations_of_a_batch_on_one_key_take_effect_in_their_order() {
 }
 
 #[test]
-fn other_keys_do_not_wait_and_a_hot_key_is_written_as_fast_as_others() {
+fn hot_key_blocks_neither_itself_nor_other_keys() {
     let mut client = Pipeliner::new(World::new());
     client.put("there", b"v");
     client.finish();
@@ -270,7 +270,7 @@ fn other_keys_do_not_wait_and_a_hot_key_is_written_as_fast_as_others() {
 }
 
 #[test]
-fn what_waits_is_refused_as_not_started_when_its_deadline_passes() {
+fn queued_request_fails_as_not_started_at_its_deadline() {
     let mut client = Pipeliner::new(World::new());
     // The log is blocked, so there are no replies.
     let stuck = Rule::nth(Op::Write, 1, Fault::Delay(2 * SECOND)).on("log/").forever();
@@ -284,7 +284,7 @@ fn what_waits_is_refused_as_not_started_when_its_deadline_passes() {
 }
 
 #[test]
-fn reads_of_long_values_are_held_back_until_the_client_takes_them() {
+fn large_reads_wait_until_the_client_consumes_replies() {
     let mut client = Pipeliner::new(World::new());
     let value = vec![5; 600_000];
     client.put("long", &value);
@@ -301,7 +301,7 @@ fn reads_of_long_values_are_held_back_until_the_client_takes_them() {
 }
 
 #[test]
-fn a_batch_whose_results_are_too_long_says_so_for_good() {
+fn batch_with_oversized_results_is_refused_permanently() {
     let mut client = Pipeliner::new(World::new());
     let value = vec![5; 900_000];
     client.put("long", &value);

@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slots_are_those_of_redis_and_each_has_one_node() {
+    fn slots_match_redis_and_map_to_one_node() {
         for (key, slot) in [("foo", 12_182), ("{user1000}.following", 3_443), ("foo{}{bar}", 8_363)]
         {
             assert_eq!(slot_of(key.as_bytes()), slot, "{key}");

@@ -88,7 +88,7 @@ mod tests {
     const NOTHING: Unsent = Unsent { bytes: 0, commands: 0 };
 
     #[test]
-    fn long_reads_wait_for_earlier_replies_and_for_memory() {
+    fn large_reads_wait_for_earlier_replies_and_for_memory() {
         let budget = MemoryBudget::new(1_500_000);
         let [mut first, mut second] = [(); 2].map(|()| Output::new(1_000_000));
         assert!(first.try_read(&budget, NOTHING));
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn short_reads_need_no_memory_and_one_longer_than_all_gets_all() {
+    fn small_reads_skip_the_budget_and_oversized_read_takes_it_all() {
         let (budget, mut output) = (MemoryBudget::new(100_000), Output::new(1_000_000));
         assert!(output.try_read(&budget, NOTHING));
         output.settle(NOTHING);

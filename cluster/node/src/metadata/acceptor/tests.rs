@@ -90,7 +90,7 @@ fn changed(name: &str) -> State {
 }
 
 #[test]
-fn what_was_answered_survives_a_crash() {
+fn acknowledged_vote_survives_a_crash() {
     for seed in 0..20 {
         let mut setup = Setup::new();
         let begun = state_of(&Schema::new(Compression::Lz4));
@@ -106,7 +106,7 @@ fn what_was_answered_survives_a_crash() {
 }
 
 #[test]
-fn a_vote_that_could_not_be_written_is_not_given_and_a_crash_leaves_one_of_both() {
+fn unwritten_vote_is_not_sent_and_crash_is_atomic() {
     for (at, operation) in (1..).zip([Op::Write, Op::Sync, Op::Rename, Op::SyncDir]) {
         let mut setup = Setup::new();
         setup.prepare(3).unwrap();
@@ -126,7 +126,7 @@ fn a_vote_that_could_not_be_written_is_not_given_and_a_crash_leaves_one_of_both(
 }
 
 #[test]
-fn a_changed_byte_or_anothers_file_is_refused() {
+fn corrupt_or_foreign_register_file_is_refused() {
     let mut setup = Setup::new();
     setup.accept(3, changed("a")).unwrap();
     let bytes = setup.registers.encode();
@@ -142,7 +142,7 @@ fn a_changed_byte_or_anothers_file_is_refused() {
 }
 
 #[test]
-fn what_is_no_schema_is_not_accepted() {
+fn invalid_schema_is_not_accepted() {
     let mut setup = Setup::new();
     let wrong = |mut state: State| {
         state.version += 1;
@@ -160,7 +160,7 @@ fn what_is_no_schema_is_not_accepted() {
 }
 
 #[test]
-fn on_a_new_disk_there_is_no_vote_until_there_is_a_word() {
+fn new_disk_does_not_vote_until_state_is_recalled() {
     let mut setup = Setup::new();
     setup.accept(3, changed("a")).unwrap();
     let word = setup.registers.acceptor(REGISTER).cloned();

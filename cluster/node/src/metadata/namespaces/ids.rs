@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn truncation_is_one_change_that_keeps_settings_and_permissions() {
+    fn truncation_is_atomic_and_keeps_settings_and_permissions() {
         type Empty = fn(&mut Schema, &str) -> Result<(), Refusal>;
         for (level, empty) in [(3, Schema::truncate as Empty), (2, Schema::recreate)] {
             let before = schema(level);
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn every_earlier_id_leads_to_its_namespace_and_the_schema_stays_small() {
+    fn earlier_ids_resolve_and_the_schema_stays_small() {
         let mut schema = schema(3);
         let mut owners = BTreeMap::new();
         for round in 0..3000 {
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_ids_are_used_and_then_truncation_is_refused() {
+    fn truncation_is_refused_when_ids_are_exhausted() {
         let mut schema = schema(3);
         schema.next_id = u32::MAX - 7 - 40 * ID_STEP;
         let mut count = 0;
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_that_lead_to_the_wrong_namespace_are_not_read() {
+    fn id_ranges_for_the_wrong_namespace_are_refused() {
         let mut valid = schema(3);
         valid.truncate("default").unwrap();
         let breaks: [fn(&mut Vec<IdRange>); 4] = [

@@ -26,7 +26,7 @@ fn decode(bytes: &[u8]) -> Result<Schema> {
 }
 
 #[test]
-fn what_is_encoded_decodes_also_with_padding() {
+fn schema_round_trips_with_padding() {
     let schema = schema();
     let mut bytes = schema.encode();
     assert_eq!(decode(&bytes).unwrap(), schema);
@@ -35,7 +35,7 @@ fn what_is_encoded_decodes_also_with_padding() {
 }
 
 #[test]
-fn the_bytes_of_the_file_stay_readable() {
+fn golden_schema_file_stays_readable() {
     // Golden: the file of a node with `default` alone.
     let bytes = Schema::new(Compression::None).encode();
     let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
@@ -48,7 +48,7 @@ fn the_bytes_of_the_file_stay_readable() {
 }
 
 #[test]
-fn each_flipped_bit_and_each_cut_is_an_error() {
+fn flipped_bits_and_truncation_are_errors() {
     let bytes = schema().encode();
     for bit in 0..bytes.len() * 8 {
         let mut flipped = bytes.clone();
@@ -61,7 +61,7 @@ fn each_flipped_bit_and_each_cut_is_an_error() {
 }
 
 #[test]
-fn ids_are_never_given_twice() {
+fn ids_are_never_reused() {
     let mut schema = schema();
     let first = schema.drop("carts").unwrap();
     let second = schema.create("carts", &Settings::default(), Compression::None).unwrap();
@@ -73,7 +73,7 @@ fn ids_are_never_given_twice() {
 }
 
 #[test]
-fn settings_that_do_not_fit_are_refused_and_change_nothing() {
+fn invalid_settings_are_refused_and_change_nothing() {
     let mut schema = schema();
     let before = schema.clone();
     let invalid = |settings: Settings| {
@@ -102,8 +102,7 @@ fn settings_that_do_not_fit_are_refused_and_change_nothing() {
 }
 
 #[test]
-fn namespaces_with_the_same_copies_share_an_placement_group_and_nobody_waits_for_other_data_centres_unasked()
- {
+fn equal_replication_shares_a_group_and_defaults_to_local() {
     let mut schema = Schema::new(Compression::None);
     let dc = |copies: [(&str, u8); 2]| Some(copies.map(|(dc, n)| (dc.to_owned(), n)).into());
     let both = Settings { dc: dc([("a", 3), ("b", 2)]), ..Settings::default() };
@@ -123,7 +122,7 @@ fn namespaces_with_the_same_copies_share_an_placement_group_and_nobody_waits_for
 }
 
 #[test]
-fn there_are_eight_ways_of_placing_copies_and_one_is_free_when_its_last_namespace_goes() {
+fn placement_groups_are_limited_to_eight_and_reused() {
     let mut schema = in_two_data_centres();
     let n = |n| Settings { n: Some(n), ..Settings::default() };
     let mut make = |name: &str, copies| schema.create(name, &n(copies), Compression::None);
@@ -149,7 +148,7 @@ fn there_are_eight_ways_of_placing_copies_and_one_is_free_when_its_last_namespac
 }
 
 #[test]
-fn copies_go_where_members_are_and_the_last_one_there_stays() {
+fn replicas_need_nodes_in_their_data_centre() {
     let member = |id: u32| annulus_cluster::NodeInfo {
         id: annulus_cluster::NodeId(id),
         peer: format!("h:{id}"),
@@ -193,7 +192,7 @@ fn in_two_data_centres() -> Schema {
 }
 
 #[test]
-fn the_copies_of_all_namespaces_change_together_and_partitions_move() {
+fn replication_change_applies_to_all_namespaces_of_a_group() {
     let mut schema = in_two_data_centres();
     let near = Settings { dc: Some([("a".to_owned(), 3)].into()), ..Settings::default() };
     let both = Settings {
@@ -220,7 +219,7 @@ fn the_copies_of_all_namespaces_change_together_and_partitions_move() {
 /// A node that was a replica only for a namespace with more replicas had seen the writes of one with fewer,
 /// but had none of its records. Once it became a replica of that one as well, it reported them as absent.
 #[test]
-fn copies_of_one_kind_change_and_partitions_of_others_stay() {
+fn replication_change_moves_no_partitions_of_other_groups() {
     let mut schema = in_two_data_centres();
     let copies = |n| Settings { n: Some(n), ..Settings::default() };
     let few = schema.create("few", &copies(1), Compression::None).unwrap();
@@ -245,7 +244,7 @@ fn copies_of_one_kind_change_and_partitions_of_others_stay() {
 }
 
 #[test]
-fn a_linearizable_namespace_is_cp() {
+fn linearizable_namespace_is_cp() {
     let mut schema = Schema::new(Compression::None);
     let settings = Settings { mode: Some(Mode::Linearizable), ..Settings::default() };
     let id = schema.create("bank", &settings, Compression::None).unwrap();
@@ -255,7 +254,7 @@ fn a_linearizable_namespace_is_cp() {
 }
 
 #[test]
-fn levels_count_replicas() {
+fn consistency_levels_count_replicas() {
     for (text, n, count) in [
         ("one", 3, 1),
         ("quorum", 3, 2),
@@ -273,7 +272,7 @@ fn levels_count_replicas() {
 }
 
 #[test]
-fn a_crash_while_saving_leaves_the_old_or_the_new() {
+fn crash_while_saving_leaves_old_or_new_schema() {
     use annulus_engine::sim::{SimDisk, SimDiskOptions, SimExecutor};
     let (old, new) = (Schema::new(Compression::Lz4), schema());
     let dir = Path::new("data");

@@ -80,7 +80,7 @@ mod tests {
     const NODE: NodeId = NodeId(2);
 
     #[test]
-    fn a_node_is_skipped_from_its_stop_until_its_first_message_after_the_restart() {
+    fn stopped_node_is_skipped_until_its_first_message() {
         let (health, now) = (Health::new(), Instant(0));
         let mut targets = ForwardTargets::new(std::iter::empty());
         assert!(targets.accepts(&health, now, NODE));
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_node_stays_skipped_while_it_is_suspected() {
+    fn silent_node_stays_skipped_while_suspected() {
         let (mut health, mut targets) = (Health::new(), ForwardTargets::new([NODE].into_iter()));
         targets.link_up(Instant(0), NODE);
         health.set_standing(NODE, Standing::Suspected);
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_that_arrives_before_the_link_is_up_counts() {
+    fn message_received_before_link_is_up_counts() {
         let mut targets = ForwardTargets::new([NODE].into_iter());
         targets.message_received(NODE);
         targets.link_up(Instant(0), NODE);

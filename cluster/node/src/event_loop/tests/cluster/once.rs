@@ -62,7 +62,7 @@ impl Registers {
 }
 
 #[test]
-fn a_copy_is_answered_as_the_first_was_whatever_was_written_since() {
+fn duplicate_gets_the_original_reply_despite_later_writes() {
     let mut keys = Registers::new();
     let (first, second, third) = (keys.id(1), keys.id(2), keys.id(3));
     let added = keys.add(1, "first", Ttl::Never, first);
@@ -78,7 +78,7 @@ fn a_copy_is_answered_as_the_first_was_whatever_was_written_since() {
 }
 
 #[test]
-fn a_write_is_remembered_though_its_value_has_expired() {
+fn idempotency_key_outlives_the_expired_value() {
     let mut keys = Registers::new();
     let once = keys.id(1);
     let added = keys.add(1, "short", Ttl::Millis(10), once);
@@ -90,7 +90,7 @@ fn a_write_is_remembered_though_its_value_has_expired() {
 }
 
 #[test]
-fn a_copy_that_comes_too_late_is_refused_and_so_is_an_id_that_tells_no_time() {
+fn late_duplicate_and_id_without_timestamp_are_refused() {
     let mut keys = Registers::new();
     let once = keys.id(1);
     assert_eq!(keys.add(1, "first", Ttl::Never, once).0, Status::OK);

@@ -113,7 +113,7 @@ fn scan_at_a_stale_replica_returns_every_acknowledged_write() {
 }
 
 #[test]
-fn scan_with_tombstones_lists_the_deletes_that_the_replica_missed() {
+fn scan_with_tombstones_lists_deletes_the_replica_missed() {
     let (mut cluster, id, mut expected) = with_stale_replica(Mode::Lww);
     expected.extend((20..40).map(|number| (format!("key{number}"), "deleted".to_owned())));
     assert_eq!(scan(&mut cluster, 3, id, TOMBSTONES).map(sorted), Ok(sorted(expected)));

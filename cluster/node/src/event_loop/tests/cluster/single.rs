@@ -40,7 +40,7 @@ fn read(cluster: &mut Cluster, at: u32, key: &str) -> (Vec<u8>, Version) {
 
 /// Nodes of a cluster took the first bytes for a header: values were truncated, or refused by all others.
 #[test]
-fn what_a_single_node_stored_is_read_and_overwritten_at_all_members() {
+fn single_node_data_is_readable_and_writable_on_all_nodes() {
     let mut cluster = Cluster::new(3);
     let settings = Settings { mode: Some(namespaces::Mode::Linearizable), ..Settings::default() };
     assert_eq!(cluster.create(1, "registers", settings).0, Status::OK);

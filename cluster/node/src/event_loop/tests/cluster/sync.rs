@@ -37,7 +37,7 @@ fn put_here(cluster: &Cluster, node: usize, value: &[u8], context: Option<&Conte
 /// stored without the version vector of the partition at that time, and sent with an older one. So the other
 /// replica kept what the write had replaced.
 #[test]
-fn a_key_that_is_written_while_a_page_is_made_is_sent_with_all_that_it_replaced() {
+fn key_written_during_sync_page_is_sent_with_its_full_state() {
     let mut cluster = Cluster::new(3);
     let settings = Settings { mode: Some(namespaces::Mode::Siblings), ..Settings::default() };
     assert_eq!(cluster.create(1, "siblings", settings).0, Status::OK);

@@ -94,7 +94,7 @@ fn calls_during_truncation(cluster: &mut Cluster, lag: usize) -> Vec<Call> {
 }
 
 #[test]
-fn truncation_takes_effect_at_one_moment_on_all_nodes_and_fails_no_request() {
+fn truncation_is_atomic_across_nodes_and_fails_no_request() {
     use namespaces::Mode::{Linearizable, Lww, Siblings};
     for mode in [Lww, Siblings, Linearizable] {
         let mut cluster = cluster(mode);
@@ -134,7 +134,7 @@ fn wait_without_schema(cluster: &mut Cluster, id: u64) -> Status {
 }
 
 #[test]
-fn a_node_that_missed_a_truncation_returns_no_old_value_and_loses_no_write() {
+fn missed_truncation_causes_no_stale_read_or_lost_write() {
     for mode in [namespaces::Mode::Lww, namespaces::Mode::Linearizable] {
         let mut cluster = cluster(mode);
         let old = id_at(&cluster, 3);
@@ -157,7 +157,7 @@ fn a_node_that_missed_a_truncation_returns_no_old_value_and_loses_no_write() {
 }
 
 #[test]
-fn a_forwarded_request_waits_for_the_schema_that_has_its_id() {
+fn forwarded_request_waits_for_the_schema_with_its_id() {
     let mut cluster = cluster(namespaces::Mode::Lww);
     let next = id_at(&cluster, 2) + 8;
     let write = begin(&mut cluster, 2, &put_of(next, "early", PLAIN));
@@ -170,7 +170,7 @@ fn a_forwarded_request_waits_for_the_schema_that_has_its_id() {
 }
 
 #[test]
-fn old_records_are_kept_for_requests_under_way_and_then_released() {
+fn old_records_are_kept_for_in_flight_requests_then_released() {
     let mut cluster = cluster(namespaces::Mode::Lww);
     let old = NamespaceId(id_at(&cluster, 1));
     let is_released = |node: &Node| {
@@ -196,7 +196,7 @@ fn minority_with_quorum(cluster: &Cluster) -> ([u32; 2], u32) {
 }
 
 #[test]
-fn truncation_is_refused_while_the_unreachable_nodes_are_a_quorum() {
+fn truncation_is_refused_if_unreachable_nodes_form_a_quorum() {
     let mut cluster = cluster_of(5, namespaces::Mode::Lww);
     let ([one, other], at) = minority_with_quorum(&cluster);
     cluster.cut_off(one);
@@ -211,7 +211,7 @@ fn truncation_is_refused_while_the_unreachable_nodes_are_a_quorum() {
 }
 
 #[test]
-fn truncation_that_a_quorum_has_missed_is_no_success() {
+fn truncation_missed_by_a_quorum_does_not_succeed() {
     let mut cluster = cluster_of(5, namespaces::Mode::Lww);
     let (pair, at) = minority_with_quorum(&cluster);
     cluster.cut.extend(pair);
@@ -221,7 +221,7 @@ fn truncation_that_a_quorum_has_missed_is_no_success() {
 }
 
 #[test]
-fn a_later_request_does_not_overtake_one_that_waited_for_its_schema() {
+fn request_waiting_for_schema_is_not_overtaken() {
     let mut cluster = cluster(namespaces::Mode::Lww);
     let mut schema = cluster.nodes[0].services.schema();
     let id = schema.create("new", &Settings::default(), Compression::Lz4).unwrap().0;
@@ -241,7 +241,7 @@ fn a_later_request_does_not_overtake_one_that_waited_for_its_schema() {
 }
 
 #[test]
-fn a_paused_node_delays_requests_briefly_and_a_suspected_one_not_at_all() {
+fn paused_node_delays_requests_briefly_and_suspect_not_at_all() {
     for (standing, held_ms_max) in [(Standing::Healthy, 600), (Standing::Suspected, 50)] {
         let mut cluster = cluster(namespaces::Mode::Lww);
         let (old, runtime) = (id_at(&cluster, 1), cluster.executor.runtime());
@@ -262,7 +262,7 @@ fn a_paused_node_delays_requests_briefly_and_a_suspected_one_not_at_all() {
 }
 
 #[test]
-fn a_node_that_stores_a_truncation_slowly_fails_no_write_of_its_clients() {
+fn slow_truncation_on_a_node_fails_no_client_write() {
     use crate::context::answer::Place;
     use crate::context::reply::Target;
     let mut cluster = cluster(namespaces::Mode::Lww);

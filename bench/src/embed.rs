@@ -14,7 +14,7 @@ use std::rc::Rc;
 use annulus_engine::disk::Disk;
 use annulus_engine::driver::{RingDisk, ShardRuntime, ThreadOptions, drive, start_shard};
 use annulus_engine::identity::Identity;
-use annulus_engine::model::chance::Chance;
+use annulus_engine::model::rng::Chance;
 use annulus_engine::model::{Instant, NamespaceId, OriginId, Token};
 use annulus_engine::options::{Compression, Durability, Options};
 use annulus_engine::runtime::{Class, Runtime};

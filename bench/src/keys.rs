@@ -3,7 +3,7 @@
 //! The zipfian generator is Gray et al., "Quickly generating billion-record synthetic databases"
 //! (SIGMOD 1994), as YCSB uses it; ranks are scattered over the key space by a hash.
 
-use annulus_engine::model::chance::Chance;
+use annulus_engine::model::rng::Chance;
 
 /// A pseudo-random bijection of 64 bits (splitmix64's finaliser).
 #[inline]

@@ -40,10 +40,10 @@ use annulus_engine::model::placement_group::{PLACEMENT_GROUP_BITS, bits_within};
 use annulus_engine::model::seen::{InvalidSeen, SeenSet};
 use annulus_engine::model::{Instant, OriginId, PartitionId, Timestamp};
 
-use crate::cut::Cut;
 use crate::member::NodeId;
 pub use crate::member::PeerShard;
 use crate::partition_map::PartitionMap;
+use crate::partitioning::Cut;
 use crate::topology::Topology;
 
 mod announce;

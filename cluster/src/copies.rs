@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use annulus_engine::model::{PartitionId, PlacementGroup};
 
-use crate::cut::Cut;
+use crate::partitioning::Cut;
 
 /// Most replicas of a record.
 pub const COPIES_MAX: u8 = 16;

@@ -3,7 +3,7 @@
 //! Invariant: pure. Nothing here reads a clock, uses randomness or does I/O, so all nodes with the same
 //! state compute the same placement. See `docs/internals/replication.md`.
 //!
-//! [`member`] defines nodes, [`cut`] partitions, [`ring`] the replicas of each partition, and [`topology`]
+//! [`member`] defines nodes, [`partitioning`] partitions, [`ring`] the replicas of each partition, and [`topology`]
 //! has all of them as one node sees them. [`message`] is the protocol between shards of different nodes.
 //! [`repair`] checks that replicas which have seen the same writes hold the same records, and [`anti_entropy`]
 //! records which replica has seen which writes. [`coordinator`] runs reads and writes on the replicas of a
@@ -19,7 +19,6 @@ pub mod clock;
 pub mod consensus;
 pub mod coordinator;
 mod copies;
-pub mod cut;
 pub mod hints;
 pub mod linearizable;
 pub mod map;
@@ -27,6 +26,7 @@ pub mod member;
 pub mod membership;
 pub mod message;
 mod partition_map;
+pub mod partitioning;
 pub mod rebalance;
 pub mod repair;
 pub mod ring;
@@ -34,8 +34,8 @@ pub mod scale;
 pub mod topology;
 
 pub use copies::{Copies, PlacementGroups};
-pub use cut::Cut;
 pub use member::{Member, NodeId, NodeInfo, Weight};
+pub use partitioning::Cut;
 pub use ring::{Ring, RingError, VirtualNode};
 pub use topology::{KnownRings, Topology};
 
@@ -43,5 +43,5 @@ pub use topology::{KnownRings, Topology};
 #[doc(hidden)]
 pub use {
     anti_entropy as tracking, consensus as register, hints as room, linearizable as keys,
-    rebalance as moves,
+    partitioning as cut, rebalance as moves,
 };

@@ -13,8 +13,8 @@ use annulus_engine::model::{PartitionId, PlacementGroup};
 
 use crate::consensus::holders;
 use crate::copies::{Copies, PlacementGroups};
-use crate::cut::Cut;
 use crate::member::{NodeId, NodeInfo, Weight};
+use crate::partitioning::Cut;
 
 /// Maximum number of members.
 pub const MEMBERS_MAX: usize = 1024;

@@ -29,7 +29,7 @@ mod tests;
 
 use annulus_engine::model::Instant;
 
-pub use annulus_engine::model::chance::Chance;
+pub use annulus_engine::model::rng::Chance;
 pub use member::Status;
 
 use crate::clock::Moment;

@@ -15,10 +15,10 @@ use annulus_engine::model::PartitionId;
 use annulus_engine::model::placement_group::bits_within;
 
 use crate::copies::{Copies, PlacementGroups};
-use crate::cut::Cut;
 use crate::map::{ClusterMap, MemberState, Place, Stage};
 use crate::member::majority;
 use crate::member::{Member, NodeId, Weight};
+use crate::partitioning::Cut;
 use crate::ring::{Ring, RingError};
 
 pub use crate::member::NodeInfo;

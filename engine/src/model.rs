@@ -3,13 +3,13 @@
 //! Nothing here does I/O, reads a clock, or allocates implicitly.
 
 pub mod causality;
-pub mod chance;
 pub mod context;
 pub mod crc;
 pub mod limits;
 pub mod merge;
 pub mod placement_group;
 pub mod record;
+pub mod rng;
 pub mod seen;
 pub mod siblings;
 pub mod timestamp;
@@ -26,3 +26,7 @@ pub use timestamp::{Instant, Timestamp, WallMicros};
 pub use token::{PartitionId, Token, TokenRange};
 pub use value::{Piece, Pieces, Value};
 pub use wall_clock::{ClockState, HostClocks, NodeClock};
+
+// Released name of a module.
+#[doc(hidden)]
+pub use rng as chance;

@@ -17,7 +17,7 @@ use crate::model::seen::SeenSet;
 use crate::model::token::PARTITION_BITS_MAX;
 use crate::model::{Dot, Kind, OriginId, PartitionId, RecordRef, Timestamp, Token};
 use crate::prefetch;
-use crate::tables::facts::Facts;
+use crate::tables::metadata::Facts;
 use crate::tables::{Layout, Replica};
 
 /// The generation of a partition that was never dropped.

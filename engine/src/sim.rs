@@ -39,7 +39,7 @@ pub mod fault;
 mod file;
 mod medium;
 
-pub use crate::model::chance::Chance;
+pub use crate::model::rng::Chance;
 pub use disk::{SimDisk, SimDiskOptions, SimLock};
 pub use executor::{SimExecutor, SimRuntime, Step, Stopped};
 pub use fault::{Fault, Op, OpRecord, Rule};

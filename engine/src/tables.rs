@@ -18,17 +18,21 @@
 
 pub mod arcs;
 pub mod edit;
-pub mod facts;
 pub mod layout;
 pub mod manifest;
+pub mod metadata;
 pub mod ranges;
 pub mod set;
 pub mod store;
 
 pub use edit::{AddedTable, Consumed, Level, TableSetEdit, TableSummary};
-pub use facts::{Facts, Lost, Replica};
 pub use layout::{Entry, Layout, LayoutStats};
 pub use manifest::{Manifest, Owner};
+pub use metadata::{Facts, Lost, Replica};
 pub use ranges::Ranges;
 pub use set::{Candidate, Candidates, LiveTable, TableSet};
 pub use store::{Tables, quarantine_name};
+
+// Released name of a module.
+#[doc(hidden)]
+pub use metadata as facts;

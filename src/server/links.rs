@@ -26,7 +26,7 @@ use std::net::SocketAddr;
 
 use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::PeerShard;
-use annulus_engine::model::chance::Chance;
+use annulus_engine::model::rng::Chance;
 use annulus_engine::model::{Instant, OriginId};
 use annulus_net::driver::{ClosedBy, ConnId, Connections};
 use annulus_net::peer_connection::{PeerFacts, PeerMember, PeerTarget};

@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
-use annulus_engine::model::chance::Chance;
+use annulus_engine::model::rng::Chance;
 use annulus_net::client::{ReadOptions, WriteOptions};
 use annulus_net::wire::Ttl;
 use serde_json::Value;

@@ -8,7 +8,7 @@ use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use annulus_engine::model::chance::Chance;
+use annulus_engine::model::rng::Chance;
 use serde_json::Value;
 
 use crate::support::bucket::Bucket;

@@ -17,8 +17,8 @@ use annulus_net::wire::fields::{Level, OperationFlags};
 use crate::calls::{CallMix, Target};
 use crate::checker::{Violation, describe};
 use crate::cluster::{ClusterOptions, FEW, LWW, REGISTERS, SIBLINGS, SimCluster};
+use crate::fault_plan::{self, Severity, Trouble};
 use crate::network::Weather;
-use crate::troubles::{self, Severity, Trouble};
 
 const MS: u64 = 1_000_000;
 /// The time from the end of all faults until replicas must be equal, in nanoseconds.
@@ -491,7 +491,7 @@ impl ClusterScenario {
             let ClusterOptions { nodes, spares, shards, .. } = self.options;
             let nodes = nodes + spares;
             let mut begin = cluster.now();
-            let mut plan = troubles::draw(&mut chance, nodes, shards, self.nanos, self.severity);
+            let mut plan = fault_plan::draw(&mut chance, nodes, shards, self.nanos, self.severity);
             if self.has_registers()
                 || self.options.operators + self.options.spares > 0
                 || self.options.replicas_begin > 0

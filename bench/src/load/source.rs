@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use super::connection::{Connection, Outstanding};
 use super::{Load, Until, now};
 use crate::annulus::UNSENT;
-use annulus_engine::model::chance::Chance;
+use annulus_engine::model::rng::Chance;
 
 use crate::keys::{KeyChooser, mix, write_key};
 use crate::report::{Kind, Report};

@@ -181,7 +181,7 @@ impl RunReader<'_> {
 
 #[cfg(test)]
 mod tests {
-    use annulus_engine::model::chance::Chance;
+    use annulus_engine::model::rng::Chance;
     use annulus_engine::model::{Dot, Kind, Timestamp};
 
     use super::*;

@@ -26,7 +26,7 @@ use super::state::{State, Trace};
 use crate::clock::Moment;
 use crate::member::NodeId;
 use crate::member::majority;
-use annulus_engine::model::chance::Chance;
+use annulus_engine::model::rng::Chance;
 
 /// Most queued changes.
 pub const QUEUE_MAX: usize = 64;

@@ -34,7 +34,7 @@ use crate::clock::Moment;
 use crate::member::NodeId;
 use crate::member::majority;
 use crate::message::Want;
-use annulus_engine::model::chance::Chance;
+use annulus_engine::model::rng::Chance;
 pub use step::{Ended, Expect, Goal, Step};
 
 /// Upper bound of the first random pause after a conflict, in nanoseconds; each further one doubles it.

@@ -21,9 +21,9 @@ use annulus_net::wire::codec::{Malformed, Reader, Write};
 use super::{ClusterMap, LAYOUTS_MAX, Layout, MEMBERS_MAX, MapMember, MemberState, Place, Stage};
 use crate::copies::COPIES_MAX;
 use crate::copies::{Copies, PlacementGroups};
-use crate::cut::Cut;
 use crate::member::NodeInfo;
 use crate::member::{NodeId, Weight};
+use crate::partitioning::Cut;
 
 /// Longest address, data centre or rack, in bytes.
 const TEXT_SIZE_MAX: usize = 255;

@@ -220,7 +220,7 @@ impl<'a> Rooms<'a> {
 
 #[cfg(test)]
 mod tests {
-    use annulus_engine::model::chance::Chance;
+    use annulus_engine::model::rng::Chance;
     use proptest::prelude::*;
 
     use super::*;

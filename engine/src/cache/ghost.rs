@@ -44,7 +44,7 @@ impl Ghost {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::chance::Chance;
+    use crate::model::rng::Chance;
 
     #[test]
     fn ghost_list_keeps_only_the_most_recent_keys() {

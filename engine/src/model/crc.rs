@@ -52,7 +52,7 @@ fn append_short(sum: u32, bytes: &[u8]) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::chance::Chance;
+    use crate::model::rng::Chance;
 
     #[test]
     fn crc_matches_reference_crate_at_any_length_and_alignment() {

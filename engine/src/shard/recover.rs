@@ -30,7 +30,7 @@ use crate::shard::{
     Scrub, Shard, ShardState, SpaceWatch, Tails, Thresholds, Unsettled, Versions, give_up_ballast,
 };
 use crate::sstable::{Codec, TableOptions};
-use crate::tables::facts::{Facts, LOG, Lost};
+use crate::tables::metadata::{Facts, LOG, Lost};
 use crate::tables::{Layout, Owner, TableSet, TableSetEdit, Tables};
 use crate::{Error, Result};
 

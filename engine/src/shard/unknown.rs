@@ -14,7 +14,7 @@ use crate::model::{Timestamp, Token, TokenRange};
 use crate::runtime::Runtime;
 use crate::shard::recover::LOG_DIR;
 use crate::sstable::TableId;
-use crate::tables::facts::{Facts, LOG, Lost};
+use crate::tables::metadata::{Facts, LOG, Lost};
 use crate::tables::{Layout, Ranges, TableSet, TableSetEdit, quarantine_name};
 use crate::{Error, Result};
 

@@ -22,7 +22,7 @@
 //! |        |      | shared       | table id, 8 bytes each                                   |
 //! |        |      | facts        | state besides the live tables, [`Facts`]                 |
 
-use super::facts::Facts;
+use super::metadata::Facts;
 use crate::log::Lsn;
 use crate::model::{Timestamp, Token, TokenRange};
 use crate::sstable::TableId;
@@ -331,7 +331,7 @@ impl Reader<'_> {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use super::super::facts::{Lost, Replica};
+    use super::super::metadata::{Lost, Replica};
     use super::*;
     use crate::model::{Dot, OriginId, PartitionId, SeenSet};
     use proptest::prelude::*;

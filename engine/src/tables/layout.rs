@@ -12,7 +12,7 @@ use std::rc::Rc;
 
 use super::arcs::Arcs;
 use super::edit::{AddedTable, Consumed, Level, TableSetEdit, TableSummary};
-use super::facts::{Facts, Lost, Replica};
+use super::metadata::{Facts, Lost, Replica};
 use super::ranges::Ranges;
 use crate::error::Error;
 use crate::log::Lsn;

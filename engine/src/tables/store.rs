@@ -15,9 +15,9 @@ use futures_util::StreamExt;
 use futures_util::lock::Mutex;
 
 use super::edit::{Consumed, TableSetEdit};
-use super::facts::{Facts, Lost};
 use super::layout::Layout;
 use super::manifest::{Manifest, Owner};
+use super::metadata::{Facts, Lost};
 use super::ranges::Ranges;
 use super::set::{LiveTable, TableSet};
 use crate::disk::{Disk, File, OpenMode};

@@ -1,6 +1,6 @@
 //! Both ends of a connection in memory: cut, changed and ended anywhere.
 
-use annulus_engine::model::chance::Chance;
+use annulus_engine::model::rng::Chance;
 use rustls::RootCertStore;
 use rustls::version::TLS13;
 

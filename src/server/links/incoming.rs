@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use annulus_cluster::NodeId;
-use annulus_engine::model::chance::Chance;
+use annulus_engine::model::rng::Chance;
 use annulus_engine::model::{Instant, OriginId};
 use annulus_net::driver::{ClosedBy, ConnId, Connections};
 use annulus_net::peer_connection::{PeerFacts, PeerListener, PeerMember, PeerReceived};

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use annulus_engine::model::chance::Chance;
+use annulus_engine::model::rng::Chance;
 use annulus_engine::model::{Instant, NamespaceId, Token};
 use annulus_net::wire::operation::Operation;
 

@@ -16,7 +16,7 @@
 
 use world::{Counts, World};
 
-mod judge;
+mod invariants;
 mod node;
 mod world;
 

@@ -11,8 +11,8 @@ use crate::options::CompactionOptions;
 use crate::sim::{
     Chance, Fault, Op, Rule, SimDisk, SimDiskOptions, SimExecutor, SimFile, SimRuntime,
 };
-use crate::tables::facts::Lost;
 use crate::tables::manifest::Owner;
+use crate::tables::metadata::Lost;
 use crate::tables::store::{TABLE_DIR, quarantine_name};
 use proptest::prelude::*;
 

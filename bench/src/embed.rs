@@ -14,7 +14,7 @@ use std::rc::Rc;
 use annulus_engine::disk::Disk;
 use annulus_engine::driver::{RingDisk, ShardRuntime, ThreadOptions, drive, start_shard};
 use annulus_engine::identity::Identity;
-use annulus_engine::model::rng::Chance;
+use annulus_engine::model::rng::Rng;
 use annulus_engine::model::{Instant, NamespaceId, OriginId, Token};
 use annulus_engine::options::{Compression, Durability, Options};
 use annulus_engine::runtime::{Class, Runtime};
@@ -297,7 +297,7 @@ impl Bench {
         rate: Option<f64>,
         reads: Rc<RefCell<Reads>>,
     ) -> Result<()> {
-        let mut chance = Chance::new(mix(mix(index + 77)));
+        let mut rng = Rng::new(mix(mix(index + 77)));
         let begin = self.runtime.now();
         let (mut count, mut quick) = (0u64, 0);
         while !self.stop.get() {
@@ -308,7 +308,7 @@ impl Bench {
                 due = Some(at);
             }
             count += 1;
-            let id = chance.below(self.args.keys) * 2 + odd;
+            let id = rng.below(self.args.keys) * 2 + odd;
             let start = self.runtime.now();
             let (hit, waited) = self.read(id).await?;
             let end = self.runtime.now();
@@ -363,12 +363,12 @@ impl Bench {
     ) -> Result<()> {
         let record = 16 + self.args.value_size as u64;
         let (load, durable) = (self.args.phase == Phase::Load, self.args.phase == Phase::Sync);
-        let mut chance = Chance::new(mix(mix(index + 5)));
+        let mut rng = Rng::new(mix(mix(index + 5)));
         let mut count = 0;
         while !self.stop.get() && given.get() < limit {
             let written = given.replace(given.get() + record);
-            let id = if load { written / record } else { chance.below(self.args.keys) };
-            let from = usize::try_from(chance.below(FILLER_SIZE as u64)).expect("a small size");
+            let id = if load { written / record } else { rng.below(self.args.keys) };
+            let from = usize::try_from(rng.below(FILLER_SIZE as u64)).expect("a small size");
             let value = &self.filler[from..from + self.args.value_size];
             let start = self.runtime.now();
             self.put(id * 2, value, durable).await?;
@@ -527,9 +527,9 @@ async fn measure(disk: RingDisk, runtime: ShardRuntime, args: EmbedArgs) -> Resu
     let dir = args.dir.join("shard-000");
     let begin = runtime.now();
     let shard = Shard::open(disk, runtime.clone(), &dir, &identity, options, None).await?;
-    let mut chance = Chance::new(mix(9));
+    let mut rng = Rng::new(mix(9));
     let filler = (0..(FILLER_SIZE + args.value_size).div_ceil(8))
-        .flat_map(|_| chance.next_u64().to_le_bytes())
+        .flat_map(|_| rng.next_u64().to_le_bytes())
         .collect();
     let phase = args.phase;
     let bench = Rc::new(Bench {

@@ -3,7 +3,7 @@
 //! The zipfian generator is Gray et al., "Quickly generating billion-record synthetic databases"
 //! (SIGMOD 1994), as YCSB uses it; ranks are scattered over the key space by a hash.
 
-use annulus_engine::model::rng::Chance;
+use annulus_engine::model::rng::Rng;
 
 /// A pseudo-random bijection of 64 bits (splitmix64's finaliser).
 #[inline]
@@ -71,8 +71,8 @@ impl Zipf {
     }
 
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "capped at count")]
-    fn rank(&self, count: u64, chance: &mut Chance) -> u64 {
-        let u = chance.unit();
+    fn rank(&self, count: u64, rng: &mut Rng) -> u64 {
+        let u = rng.unit();
         let scaled = u * self.zeta;
         if scaled < 1.0 {
             return 0;
@@ -99,11 +99,11 @@ impl KeyChooser {
 
     /// The next key id, if ids below `newest` (at least 1) exist.
     #[inline]
-    pub fn next(&self, newest: u64, chance: &mut Chance) -> u64 {
+    pub fn next(&self, newest: u64, rng: &mut Rng) -> u64 {
         match self.distribution {
-            Distribution::Uniform => chance.below(newest),
-            Distribution::Zipf(_) => mix(self.zipf.rank(self.count, chance)) % newest,
-            Distribution::Latest => newest - 1 - self.zipf.rank(self.count, chance).min(newest - 1),
+            Distribution::Uniform => rng.below(newest),
+            Distribution::Zipf(_) => mix(self.zipf.rank(self.count, rng)) % newest,
+            Distribution::Latest => newest - 1 - self.zipf.rank(self.count, rng).min(newest - 1),
         }
     }
 }
@@ -160,26 +160,26 @@ mod tests {
 
     #[test]
     fn zipf_is_skewed_and_uniform_is_not() {
-        let mut chance = Chance::new(mix(1));
-        let top = |distribution, chance: &mut Chance| {
+        let mut rng = Rng::new(mix(1));
+        let top = |distribution, rng: &mut Rng| {
             let chooser = KeyChooser::new(distribution, 1000);
             let mut counts = vec![0u32; 1000];
             for _ in 0..100_000 {
-                let id = chooser.next(1000, chance);
+                let id = chooser.next(1000, rng);
                 counts[usize::try_from(id).unwrap()] += 1;
             }
             counts.sort_unstable();
             counts[999]
         };
-        assert!(top(Distribution::Zipf(0.99), &mut chance) > 8_000);
-        assert!(top(Distribution::Uniform, &mut chance) < 200);
+        assert!(top(Distribution::Zipf(0.99), &mut rng) > 8_000);
+        assert!(top(Distribution::Uniform, &mut rng) < 200);
     }
 
     #[test]
     fn latest_stays_among_existing_keys() {
         let chooser = KeyChooser::new(Distribution::Latest, 1000);
-        let mut chance = Chance::new(mix(2));
-        assert!((0..10_000).all(|_| chooser.next(10, &mut chance) < 10));
+        let mut rng = Rng::new(mix(2));
+        assert!((0..10_000).all(|_| chooser.next(10, &mut rng) < 10));
     }
 
     #[test]

@@ -29,8 +29,11 @@ mod tests;
 
 use annulus_engine::model::Instant;
 
-pub use annulus_engine::model::rng::Chance;
+pub use annulus_engine::model::rng::Rng;
 pub use member::Status;
+
+#[doc(hidden)]
+pub use self::Rng as Chance;
 
 use crate::clock::Moment;
 use crate::member::NodeId;
@@ -152,7 +155,7 @@ pub struct Membership {
     exchanges: u64,
     /// The earliest end of a suspicion.
     next_end: Option<Instant>,
-    chance: Chance,
+    rng: Rng,
     figures: Figures,
 }
 
@@ -192,7 +195,7 @@ impl Membership {
         life: u64,
         members: &[NodeInfo],
         options: Options,
-        mut chance: Chance,
+        mut rng: Rng,
     ) -> Membership {
         let mut names: Vec<(&str, &str)> =
             members.iter().map(|it| (it.dc.as_str(), it.rack.as_str())).collect();
@@ -210,11 +213,11 @@ impl Membership {
         let own = rows.binary_search_by_key(&own, |row| row.node).expect("own is a member");
         rows[own].incarnation = first_incarnation(life);
         let mut order: Vec<usize> = (0..rows.len()).filter(|at| *at != own).collect();
-        chance.shuffle(&mut order);
+        rng.shuffle(&mut order);
         Membership {
             bounds: Bounds::new(rows.len(), options.probe_interval_nanos),
             times: times_sent(rows.len()),
-            prober: Prober::new(now, life, order.clone(), &options, &mut chance),
+            prober: Prober::new(now, life, order.clone(), &options, &mut rng),
             rows,
             own,
             racks: Racks { of, alive },
@@ -226,7 +229,7 @@ impl Membership {
             next_gossip: now,
             exchanges: 0,
             next_end: None,
-            chance,
+            rng,
             figures: Figures::default(),
             options,
         }
@@ -239,8 +242,8 @@ impl Membership {
     /// If this node is not among them.
     pub fn set_members(&mut self, now: Instant, members: &[NodeInfo]) {
         let own = self.own();
-        let (life, chance) = (self.rows[self.own].incarnation >> 32, self.chance.clone());
-        let mut next = Membership::new(now, own, life, members, self.options, chance);
+        let (life, rng) = (self.rows[self.own].incarnation >> 32, self.rng.clone());
+        let mut next = Membership::new(now, own, life, members, self.options, rng);
         for at in 0..next.rows.len() {
             if let Some(known) = self.find(next.rows[at].node) {
                 next.rows[at] = self.rows[known].clone();

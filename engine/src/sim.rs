@@ -39,8 +39,11 @@ pub mod fault;
 mod file;
 mod medium;
 
-pub use crate::model::rng::Chance;
+pub use crate::model::rng::Rng;
 pub use disk::{SimDisk, SimDiskOptions, SimLock};
 pub use executor::{SimExecutor, SimRuntime, Step, Stopped};
 pub use fault::{Fault, Op, OpRecord, Rule};
 pub use file::SimFile;
+
+#[doc(hidden)]
+pub use self::Rng as Chance;

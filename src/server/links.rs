@@ -26,7 +26,7 @@ use std::net::SocketAddr;
 
 use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::PeerShard;
-use annulus_engine::model::rng::Chance;
+use annulus_engine::model::rng::Rng;
 use annulus_engine::model::{Instant, OriginId};
 use annulus_net::driver::{ClosedBy, ConnId, Connections};
 use annulus_net::peer_connection::{PeerFacts, PeerMember, PeerTarget};
@@ -154,7 +154,7 @@ pub(crate) struct LinkSet {
     /// The last durable record of the shard's log.
     log_end: u64,
     now: Instant,
-    chance: Chance,
+    rng: Rng,
     /// The message being sent.
     scratch: Vec<u8>,
     /// Messages that are delayed, for tests.
@@ -198,7 +198,7 @@ impl LinkSet {
             is_held: false,
             log_end: 0,
             now: Instant(0),
-            chance: Chance::new(seed),
+            rng: Rng::new(seed),
             scratch: Vec::new(),
             delay: Delay::default(),
             stats: LinkStats::default(),
@@ -573,7 +573,7 @@ impl LinkSet {
         }
         let most = self.options.back_off_ms_min << link.failures.min(16);
         link.failures += 1;
-        let wait_ms = self.chance.up_to(most.min(self.options.back_off_ms_max) * 1000);
+        let wait_ms = self.rng.up_to(most.min(self.options.back_off_ms_max) * 1000);
         let (peer, lane) = (link.peer, link.lane);
         self.wait(index, self.now.after_nanos(wait_ms * (NANOS_PER_MS / 1000)));
         if was_up {

@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
-use annulus_engine::model::rng::Chance;
+use annulus_engine::model::rng::Rng;
 use annulus_net::client::{ReadOptions, WriteOptions};
 use annulus_net::wire::Ttl;
 use serde_json::Value;
@@ -221,9 +221,9 @@ fn full_target_is_reported_and_has_no_partial_backup() {
         command.args(["-c", &line, program, place, &address]).env_clear().output().unwrap()
     };
     assert!(backup("unlimited").status.success());
-    let mut chance = Chance::new(1);
+    let mut rng = Rng::new(1);
     for key in 0..40u32 {
-        let value: Vec<u8> = (0..4_000).flat_map(|_| chance.next_u64().to_le_bytes()).collect();
+        let value: Vec<u8> = (0..4_000).flat_map(|_| rng.next_u64().to_le_bytes()).collect();
         keys.put(&key.to_le_bytes(), &value).unwrap();
     }
     let full = backup("300");

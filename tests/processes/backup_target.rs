@@ -8,7 +8,7 @@ use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use annulus_engine::model::rng::Chance;
+use annulus_engine::model::rng::Rng;
 use serde_json::Value;
 
 use crate::support::bucket::Bucket;
@@ -363,9 +363,9 @@ fn bucket_gets_no_foreign_variables_and_keeps_no_failed_upload() {
     let (dir, bucket) = (scratch(), Bucket::start());
     let node = setup(dir.path(), "node").with("memory", "512MiB").with("memtable-size", "32MiB");
     let node = node.with("segment-size", "32MiB").with("table-size", "32MiB").start();
-    let (keys, mut chance) = (node.namespace(), Chance::new(1));
+    let (keys, mut rng) = (node.namespace(), Rng::new(1));
     for key in 0..54u32 {
-        let value: Vec<u8> = (0..62_500).flat_map(|_| chance.next_u64().to_le_bytes()).collect();
+        let value: Vec<u8> = (0..62_500).flat_map(|_| rng.next_u64().to_le_bytes()).collect();
         keys.put(&key.to_le_bytes(), &value).unwrap();
     }
     let endpoint = format!("AWS_ENDPOINT_URL={}", bucket.endpoint());

@@ -2,7 +2,7 @@
 //! Each reply is correct or a clear error; never wrong, never "absent" for a key that exists.
 
 use annulus_engine::options::SpaceOptions;
-use annulus_engine::sim::{Chance, Fault, Op, Rule};
+use annulus_engine::sim::{Fault, Op, Rng, Rule};
 use annulus_tests::engine_scenario::{
     run_damage, run_faults, run_foreign, run_full, single_faults,
 };
@@ -37,9 +37,9 @@ fn permanent_failure_stops_only_dependent_operations() {
 fn engine_survives_several_faults_in_one_run() {
     for seed in 0..25 {
         println!("seed {seed}");
-        let mut chance = Chance::new(seed);
+        let mut rng = Rng::new(seed);
         let rules: Vec<Rule> =
-            (0..3).flat_map(|_| annulus_tests::faults::draw_rules(&mut chance)).collect();
+            (0..3).flat_map(|_| annulus_tests::faults::draw_rules(&mut rng)).collect();
         run_faults(seed, 240, mix(), &rules);
     }
 }

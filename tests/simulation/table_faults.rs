@@ -11,7 +11,7 @@ use annulus_engine::disk::{Disk, OpenMode};
 use annulus_engine::model::{
     Dot, Kind, NamespaceId, OriginId, Record, Timestamp, Token, TokenRange,
 };
-use annulus_engine::sim::{Chance, Fault, Op, Rule, SimDisk, SimDiskOptions, SimExecutor};
+use annulus_engine::sim::{Fault, Op, Rng, Rule, SimDisk, SimDiskOptions, SimExecutor};
 use annulus_engine::sstable::{
     Codec, Table, TableId, TableIdentity, TableOptions, TableScan, TableWriter, file_salt,
 };
@@ -27,16 +27,16 @@ fn identity() -> TableIdentity {
 
 /// Records of all kinds and sizes, in order; some share a token, one is larger than a block.
 fn records(seed: u64, count: u64) -> Vec<Record> {
-    let mut chance = Chance::new(seed);
+    let mut rng = Rng::new(seed);
     let mut records: Vec<Record> = (0..count)
         .map(|number| {
             let key = format!("key-{number}").into_bytes();
             let token = if number % 9 == 0 { Token(1 << 60) } else { Token::of_key(&key, seed) };
             let kind = if number % 7 == 0 { Kind::Delete } else { Kind::Put };
-            let len = if number == 5 { 9_000 } else { chance.index(120) };
+            let len = if number == 5 { 9_000 } else { rng.index(120) };
             let mut value = vec![b'v'; if kind == Kind::Delete { 0 } else { len }];
             if number % 2 == 0 {
-                chance.fill(&mut value);
+                rng.fill(&mut value);
             }
             Record {
                 token,

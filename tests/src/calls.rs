@@ -4,7 +4,7 @@
 //! never deleted and never expires, so that checkers can treat its absence as an error.
 
 use annulus_engine::model::NamespaceId;
-use annulus_engine::sim::Chance;
+use annulus_engine::sim::Rng;
 use annulus_net::wire::fields::{Level, OperationFlags};
 
 /// The operation on a key.
@@ -95,7 +95,7 @@ pub struct PlannedCall {
 /// An endless sequence of calls.
 #[derive(Clone, Debug)]
 pub struct Calls {
-    chance: Chance,
+    rng: Rng,
     mix: CallMix,
 }
 
@@ -103,7 +103,7 @@ impl Calls {
     /// The calls for this seed.
     #[must_use]
     pub fn new(seed: u64, mix: CallMix) -> Calls {
-        Calls { chance: Chance::new(seed ^ 0xCA11), mix }
+        Calls { rng: Rng::new(seed ^ 0xCA11), mix }
     }
 
     /// The mix that the calls are drawn from.
@@ -114,10 +114,10 @@ impl Calls {
 
     /// The next call.
     pub fn draw(&mut self) -> PlannedCall {
-        let chance = &mut self.chance;
-        let target = &self.mix.targets[chance.index(self.mix.targets.len())];
-        let key = u32::try_from(chance.below(u64::from(target.keys))).expect("below a u32");
-        let mut lot = chance.below(target.weights.iter().sum());
+        let rng = &mut self.rng;
+        let target = &self.mix.targets[rng.index(self.mix.targets.len())];
+        let key = u32::try_from(rng.below(u64::from(target.keys))).expect("below a u32");
+        let mut lot = rng.below(target.weights.iter().sum());
         let verbs = [Verb::Get, Verb::Put, Verb::Delete, Verb::PutIfAbsent, Verb::PutIfVersion];
         let mut verb = Verb::Get;
         for (candidate, weight) in verbs.into_iter().zip(target.weights) {
@@ -131,19 +131,19 @@ impl Calls {
         if is_lasting && verb == Verb::Delete {
             verb = Verb::Put;
         }
-        let mortal = !is_lasting && target.ttl_one_in > 0 && chance.one_in(target.ttl_one_in);
+        let mortal = !is_lasting && target.ttl_one_in > 0 && rng.one_in(target.ttl_one_in);
         let (shortest, longest) = self.mix.deadline_ms;
         let (one_in, reads) = (self.mix.context_one_in, verb == Verb::Get);
         PlannedCall {
             namespace: target.namespace,
             key,
             verb,
-            ttl_ms: if mortal { chance.between(1, 8_000) } else { 0 },
-            level: self.mix.levels[chance.index(self.mix.levels.len())],
-            primary: if chance.one_in(4) { Level::ONE } else { self.mix.primary },
-            flags: self.mix.flags[chance.index(self.mix.flags.len())],
-            with_context: !reads && one_in > 0 && chance.one_in(one_in),
-            deadline_ms: chance.between(shortest, longest),
+            ttl_ms: if mortal { rng.between(1, 8_000) } else { 0 },
+            level: self.mix.levels[rng.index(self.mix.levels.len())],
+            primary: if rng.one_in(4) { Level::ONE } else { self.mix.primary },
+            flags: self.mix.flags[rng.index(self.mix.flags.len())],
+            with_context: !reads && one_in > 0 && rng.one_in(one_in),
+            deadline_ms: rng.between(shortest, longest),
         }
     }
 }

@@ -44,7 +44,7 @@ use annulus_engine::model::{Instant, NamespaceId};
 use annulus_engine::options::{Durability, Options};
 use annulus_engine::runtime::Runtime as _;
 use annulus_engine::shard::Shard;
-use annulus_engine::sim::{Chance, SimDisk, SimDiskOptions, SimExecutor, SimRuntime};
+use annulus_engine::sim::{Rng, SimDisk, SimDiskOptions, SimExecutor, SimRuntime};
 use annulus_net::wire::status::Status as ReplyStatus;
 use annulus_node::ConnectionKey;
 use annulus_node::metrics::ShardSnapshot;
@@ -96,7 +96,7 @@ struct Route {
 /// A simulated cluster; see the module.
 pub struct SimCluster {
     executor: SimExecutor,
-    chance: Chance,
+    rng: Rng,
     common: Common,
     nodes: Vec<Node>,
     network: Network,
@@ -141,8 +141,8 @@ impl SimCluster {
     /// When the namespaces cannot be created.
     #[must_use]
     pub fn new(options: &ClusterOptions) -> SimCluster {
-        let mut chance = Chance::new(options.seed ^ 0xC105_7E40);
-        let executor = SimExecutor::new(chance.next_u64());
+        let mut rng = Rng::new(options.seed ^ 0xC105_7E40);
+        let executor = SimExecutor::new(rng.next_u64());
         let mut engine = Options { partition_bits: 3 + PLACEMENT_GROUP_BITS, ..tiny_options() };
         engine.log.durability = options.durability;
         engine.replicated = true;
@@ -166,8 +166,8 @@ impl SimCluster {
         };
         common.generations.borrow_mut().note(host::node_id(0), &first);
         let mut group = 0;
-        let mut host = |node, shard, chance: &mut Chance| {
-            let seed = chance.next_u64();
+        let mut host = |node, shard, rng: &mut Rng| {
+            let seed = rng.next_u64();
             let disk = disk_options(seed, options.disk_nanos_max);
             let host = Host::new(Place { node, shard }, group, &executor, disk, 0);
             group += 1;
@@ -175,7 +175,7 @@ impl SimCluster {
         };
         let nodes = (0..all)
             .map(|node| Node {
-                hosts: (0..options.shards).map(|shard| host(node, shard, &mut chance)).collect(),
+                hosts: (0..options.shards).map(|shard| host(node, shard, &mut rng)).collect(),
                 wall_offset: 0,
                 paused: false,
                 wanted: false,
@@ -194,7 +194,7 @@ impl SimCluster {
         };
         let clients = (0..options.clients)
             .map(|number| {
-                let (seed, pause_max) = (chance.next_u64(), options.pause_max);
+                let (seed, pause_max) = (rng.next_u64(), options.pause_max);
                 let mut client = Client::new(number, all, seed, &options.mix, pause_max, now);
                 client.keeps_ids = options.keeps_ids;
                 client.bursts.clone_from(&options.bursts);
@@ -203,17 +203,17 @@ impl SimCluster {
             })
             .collect();
         let mut operators: Vec<Operator> = (0..options.operators)
-            .map(|index| Operator::new(index, all, chance.next_u64(), now))
+            .map(|index| Operator::new(index, all, rng.next_u64(), now))
             .collect();
         let has_steward = options.spares > 0 || options.replicas_begin > 0 || options.users;
         let steward = has_steward.then_some(operators.len());
         if steward.is_some() {
-            operators.push(Operator::steward(options.operators, all, chance.next_u64(), now));
+            operators.push(Operator::steward(options.operators, all, rng.next_u64(), now));
         }
         operators.iter_mut().for_each(|operator| operator.credential.clone_from(&credential));
         if options.users {
             let index = u32::try_from(operators.len()).expect("a few operators");
-            operators.push(Operator::restricted(index, all, chance.next_u64(), now));
+            operators.push(Operator::restricted(index, all, rng.next_u64(), now));
         }
         let mut book = Book::default();
         let window_nanos = match options.durability {
@@ -236,16 +236,16 @@ impl SimCluster {
         book.add_namespace(SIBLINGS, rules(Mode::Siblings));
         book.add_namespace(REGISTERS, rules(Mode::Register));
         book.add_namespace(FEW, Rules { replicas: options.replicas_few, ..rules(Mode::Lww) });
-        let mut network = Network::new(chance.next_u64(), options.weather);
+        let mut network = Network::new(rng.next_u64(), options.weather);
         if options.replicas_far > 0 {
             network.set_far((0..all).filter(|node| node % 2 == 1).collect(), options.far_nanos);
         }
         SimCluster {
             network,
-            streams: Streams::new(chance.next_u64(), 400_000),
+            streams: Streams::new(rng.next_u64(), 400_000),
             routes: BTreeMap::new(),
             executor,
-            chance,
+            rng,
             common,
             nodes,
             clients,
@@ -400,7 +400,7 @@ impl SimCluster {
         let drivers = self.clients.len();
         for node in self.member_numbers() {
             let number = u32::try_from(self.clients.len()).expect("a few clients");
-            let seed = self.chance.next_u64();
+            let seed = self.rng.next_u64();
             let mut auditor = Client::auditor(number, node, seed, &self.mix, now);
             auditor.credential.clone_from(&self.credential);
             self.clients.push(auditor);

@@ -11,7 +11,7 @@
 use annulus_cluster::rebalance::plan::Rules;
 use annulus_engine::model::limits::CLOCK_OFFSET_MAX_US;
 use annulus_engine::options::Durability;
-use annulus_engine::sim::Chance;
+use annulus_engine::sim::Rng;
 use annulus_net::wire::fields::{Level, OperationFlags};
 
 use crate::calls::{CallMix, Target};
@@ -90,16 +90,16 @@ impl ClusterScenario {
     /// A small scenario of everything, as the swarm runs it.
     #[must_use]
     pub fn draw(seed: u64) -> ClusterScenario {
-        let mut chance = Chance::new(seed ^ 0x5708);
-        let nodes = [1, 3, 3, 3, 4, 5][chance.index(6)];
+        let mut rng = Rng::new(seed ^ 0x5708);
+        let nodes = [1, 3, 3, 3, 4, 5][rng.index(6)];
         let replicas = u8::try_from(nodes.min(3)).expect("at most three");
-        let shards = [1, 2][chance.index(2)];
-        let deletes = chance.below(7);
-        let target = |namespace, chance: &mut Chance| Target {
+        let shards = [1, 2][rng.index(2)];
+        let deletes = rng.below(7);
+        let target = |namespace, rng: &mut Rng| Target {
             namespace,
-            keys: [2, 6, 12][chance.index(3)],
+            keys: [2, 6, 12][rng.index(3)],
             weights: [8, 8, deletes, 1, 1],
-            ttl_one_in: [0, 0, 4][chance.index(3)],
+            ttl_one_in: [0, 0, 4][rng.index(3)],
         };
         let several = if nodes > 1 { vec![Level::Quorum, Level::All] } else { Vec::new() };
         let levels: Vec<Level> = [Level::Default, Level::ONE].into_iter().chain(several).collect();
@@ -113,22 +113,22 @@ impl ClusterScenario {
             ],
         };
         let mix = CallMix {
-            targets: vec![target(LWW, &mut chance), target(SIBLINGS, &mut chance)],
+            targets: vec![target(LWW, &mut rng), target(SIBLINGS, &mut rng)],
             levels,
             primary: Level::Default,
             flags,
-            context_one_in: [0, 2, 2, 1][chance.index(4)],
+            context_one_in: [0, 2, 2, 1][rng.index(4)],
             contexts_of_writes: false,
-            deadline_ms: [(50, 500), (500, 3_000)][chance.index(2)],
+            deadline_ms: [(50, 500), (500, 3_000)][rng.index(2)],
         };
-        let periodic = chance.one_in(4);
+        let periodic = rng.one_in(4);
         let durability = match periodic {
-            true => Durability::Periodic { window_ms: [100, 1_000][chance.index(2)] },
+            true => Durability::Periodic { window_ms: [100, 1_000][rng.index(2)] },
             false => Durability::Sync,
         };
-        let fair = chance.one_in(2);
+        let fair = rng.one_in(2);
         // Drawn separately, so that existing seeds keep their faults.
-        let room = Chance::new(seed ^ 0x4001).index(4);
+        let room = Rng::new(seed ^ 0x4001).index(4);
         let options = ClusterOptions {
             seed,
             nodes,
@@ -151,25 +151,25 @@ impl ClusterScenario {
             far_nanos: 0,
             durability,
             room_bytes_max: [u64::MAX, u64::MAX, 2_000, 0][room],
-            disk_nanos_max: [MS / 10, MS / 10, 5 * MS, 50 * MS][chance.index(4)],
-            weather: if fair { Weather::fair() } else { Weather::draw(&mut chance) },
-            clients: u32::try_from(chance.between(2, 6)).expect("a few"),
+            disk_nanos_max: [MS / 10, MS / 10, 5 * MS, 50 * MS][rng.index(4)],
+            weather: if fair { Weather::fair() } else { Weather::draw(&mut rng) },
+            clients: u32::try_from(rng.between(2, 6)).expect("a few"),
             operators: 0,
             users: false,
             mix,
-            pause_max: [10, 40, 200][chance.index(3)] * MS,
+            pause_max: [10, 40, 200][rng.index(3)] * MS,
         };
         let severity = Severity {
-            troubles: [0, 2, 5, 10][chance.index(4)],
-            skew_us: [0, 0, 100_000, 200_000, 3_000_000][chance.index(5)],
-            disks_fail: chance.one_in(3),
+            troubles: [0, 2, 5, 10][rng.index(4)],
+            skew_us: [0, 0, 100_000, 200_000, 3_000_000][rng.index(5)],
+            disks_fail: rng.one_in(3),
             disks_lost: true,
         };
         // Long enough for some hundred calls, however slow the clients.
-        let calls = chance.between(40, 400);
+        let calls = rng.between(40, 400);
         let a_call = (options.pause_max * 2 / 5 + 2 * MS) / u64::from(options.clients);
         let nanos = (calls * a_call).clamp(300 * MS, 8_000 * MS);
-        let chapters = chance.between(1, 2);
+        let chapters = rng.between(1, 2);
         let (changes, splits, kills, restores, moves) = (0, 0, 0, 0, (0, &[][..]));
         let loses_machines = false;
         let (steps, backups, rights) = (0, 0, 0);
@@ -194,12 +194,12 @@ impl ClusterScenario {
     /// A scenario of backups at random moments, with all other faults, and sometimes with members that join and leave.
     #[must_use]
     pub fn draw_with_backups(seed: u64) -> ClusterScenario {
-        let mut chance = Chance::new(seed ^ 0xBAC0);
-        let mut scenario = match chance.one_in(3) {
+        let mut rng = Rng::new(seed ^ 0xBAC0);
+        let mut scenario = match rng.one_in(3) {
             true => ClusterScenario::draw_with_members(seed),
             false => ClusterScenario::draw(seed),
         };
-        scenario.backups = chance.between(1, 4);
+        scenario.backups = rng.between(1, 4);
         scenario
     }
 
@@ -207,7 +207,7 @@ impl ClusterScenario {
     /// schema change or clock fault, and with all other faults.
     #[must_use]
     pub fn draw_with_archive(seed: u64) -> ClusterScenario {
-        let mut chance = Chance::new(seed ^ 0xA2C1);
+        let mut rng = Rng::new(seed ^ 0xA2C1);
         let kinds: [fn(u64) -> ClusterScenario; 10] = [
             ClusterScenario::draw,
             ClusterScenario::draw_registers,
@@ -220,21 +220,21 @@ impl ClusterScenario {
             ClusterScenario::draw_with_clocks,
             ClusterScenario::draw_with_clocks,
         ];
-        let mut scenario = kinds[chance.index(kinds.len())](seed);
-        scenario.restore_points = chance.between(4, 12);
+        let mut scenario = kinds[rng.index(kinds.len())](seed);
+        scenario.restore_points = rng.between(4, 12);
         scenario
     }
 
     /// A scenario of a user whose rights change while nodes are cut off and killed. All others log in too.
     #[must_use]
     pub fn draw_with_users(seed: u64) -> ClusterScenario {
-        let mut chance = Chance::new(seed ^ 0x05E2);
+        let mut rng = Rng::new(seed ^ 0x05E2);
         let mut scenario = ClusterScenario::draw(seed);
         let options = &mut scenario.options;
         options.users = true;
         options.clients = options.clients.min(3);
-        scenario.nanos = chance.between(3_000, 12_000) * MS;
-        scenario.rights = chance.between(2, 8);
+        scenario.nanos = rng.between(3_000, 12_000) * MS;
+        scenario.rights = rng.between(2, 8);
         scenario
     }
 
@@ -242,46 +242,46 @@ impl ClusterScenario {
     /// ahead or behind, mostly one at a time and sometimes several. With all other faults.
     #[must_use]
     pub fn draw_with_clocks(seed: u64) -> ClusterScenario {
-        let mut chance = Chance::new(seed ^ 0xC10C);
-        let mut scenario = match chance.one_in(3) {
+        let mut rng = Rng::new(seed ^ 0xC10C);
+        let mut scenario = match rng.one_in(3) {
             true => ClusterScenario::draw_registers(seed),
             false => ClusterScenario::draw(seed),
         };
         scenario.severity.skew_us = 0;
-        scenario.options.mix.context_one_in = [1, 2, 4][chance.index(3)];
+        scenario.options.mix.context_one_in = [1, 2, 4][rng.index(3)];
         // The order of writes is checked where seconds are between them.
-        scenario.nanos = chance.between(4_000, 14_000) * MS;
+        scenario.nanos = rng.between(4_000, 14_000) * MS;
         scenario.options.pause_max = scenario.options.pause_max.max(40 * MS);
-        scenario.steps = chance.between(1, 4);
+        scenario.steps = rng.between(1, 4);
         scenario
     }
 
     /// A scenario of namespaces that are created and dropped on all nodes at once.
     #[must_use]
     pub fn draw_with_operators(seed: u64) -> ClusterScenario {
-        let mut chance = Chance::new(seed ^ 0x0FE2);
+        let mut rng = Rng::new(seed ^ 0x0FE2);
         let mut scenario = ClusterScenario::draw(seed);
         let options = &mut scenario.options;
-        options.nodes = [3, 3, 4, 5, 6][chance.index(5)];
+        options.nodes = [3, 3, 4, 5, 6][rng.index(5)];
         options.replicas = 3;
         options.clients = 2;
-        options.operators = u32::try_from(chance.between(2, 5)).expect("a few");
-        scenario.nanos = chance.between(2_000, 10_000) * MS;
+        options.operators = u32::try_from(rng.between(2, 5)).expect("a few");
+        scenario.nanos = rng.between(2_000, 10_000) * MS;
         scenario
     }
 
     /// A scenario of a few keys that are linearizable registers.
     #[must_use]
     pub fn draw_registers(seed: u64) -> ClusterScenario {
-        let mut chance = Chance::new(seed ^ 0x0CA5);
+        let mut rng = Rng::new(seed ^ 0x0CA5);
         let mut scenario = ClusterScenario::draw(seed);
         let options = &mut scenario.options;
-        options.nodes = [1, 3, 3, 3, 3, 4, 5, 5][chance.index(8)];
-        let copies = [3, 3, 5][chance.index(3)];
+        options.nodes = [1, 3, 3, 3, 3, 4, 5, 5][rng.index(8)];
+        let copies = [3, 3, 5][rng.index(3)];
         options.replicas = u8::try_from(options.nodes.min(copies)).expect("at most five");
-        call_registers(options, &mut chance);
-        match options.nodes >= 3 && chance.one_in(3) {
-            true => scenario.with_members(&mut chance),
+        call_registers(options, &mut rng);
+        match options.nodes >= 3 && rng.one_in(3) {
+            true => scenario.with_members(&mut rng),
             false => scenario,
         }
     }
@@ -317,22 +317,22 @@ impl ClusterScenario {
     /// A scenario of nodes that join, leave and are replaced, with all other faults.
     #[must_use]
     pub fn draw_with_members(seed: u64) -> ClusterScenario {
-        let mut chance = Chance::new(seed ^ 0x3E3B);
+        let mut rng = Rng::new(seed ^ 0x3E3B);
         let mut scenario = ClusterScenario::draw(seed);
-        scenario.options.nodes = [3, 3, 3, 4, 5][chance.index(5)];
-        scenario.with_members(&mut chance)
+        scenario.options.nodes = [3, 3, 3, 4, 5][rng.index(5)];
+        scenario.with_members(&mut rng)
     }
 
     /// A scenario of namespaces with different replication factors, while nodes join, leave and are
     /// replaced, with all other faults.
     #[must_use]
     pub fn draw_with_few_copies(seed: u64) -> ClusterScenario {
-        let mut chance = Chance::new(seed ^ 0xFE30);
+        let mut rng = Rng::new(seed ^ 0xFE30);
         let mut scenario = ClusterScenario::draw_with_members(seed);
-        scenario.call_few(if scenario.options.nodes > 3 && chance.one_in(2) { 4 } else { 2 });
+        scenario.call_few(if scenario.options.nodes > 3 && rng.one_in(2) { 4 } else { 2 });
         // Operators also create and drop others, each replication factor in a placement group of
         // its own.
-        scenario.options.operators = u32::try_from(chance.below(3)).expect("a few");
+        scenario.options.operators = u32::try_from(rng.below(3)).expect("a few");
         scenario
     }
 
@@ -347,17 +347,17 @@ impl ClusterScenario {
     /// whole and comes back, with all other faults. Sometimes nodes join and leave as well.
     #[must_use]
     pub fn draw_with_data_centres(seed: u64) -> ClusterScenario {
-        let mut chance = Chance::new(seed ^ 0xDC02);
+        let mut rng = Rng::new(seed ^ 0xDC02);
         let mut scenario = ClusterScenario::draw(seed);
         let options = &mut scenario.options;
-        options.nodes = [4, 5, 6, 6][chance.index(4)];
-        options.replicas_far = [1, 2, 2][chance.index(3)];
-        options.far_nanos = [2 * MS, 20 * MS, 60 * MS][chance.index(3)];
+        options.nodes = [4, 5, 6, 6][rng.index(4)];
+        options.replicas_far = [1, 2, 2][rng.index(3)];
+        options.far_nanos = [2 * MS, 20 * MS, 60 * MS][rng.index(3)];
         options.mix.levels = vec![Level::Default, Level::Default, Level::ONE, Level::Local];
         options.mix.levels.extend([Level::Each, Level::Global, Level::All]);
         scenario.nanos = scenario.nanos.max(2_000 * MS);
-        if chance.one_in(4) {
-            scenario = scenario.with_members(&mut chance);
+        if rng.one_in(4) {
+            scenario = scenario.with_members(&mut rng);
         }
         scenario.options.replicas = scenario.options.replicas_far + 2;
         scenario
@@ -367,23 +367,23 @@ impl ClusterScenario {
     /// second data centre gets some, or all, and loses them again. Sometimes nodes join and leave.
     #[must_use]
     pub fn draw_with_copies_that_move(seed: u64) -> ClusterScenario {
-        let mut chance = Chance::new(seed ^ 0xC0B1);
+        let mut rng = Rng::new(seed ^ 0xC0B1);
         let mut scenario = ClusterScenario::draw_with_data_centres(seed);
-        scenario.options.nodes = [4, 6, 6, 7][chance.index(4)];
+        scenario.options.nodes = [4, 6, 6, 7][rng.index(4)];
         scenario.options.clients = scenario.options.clients.min(4);
         scenario.options.pause_max = scenario.options.pause_max.max(20 * MS);
-        scenario.nanos = chance.between(4_000, 14_000) * MS;
+        scenario.nanos = rng.between(4_000, 14_000) * MS;
         // With a constant number of replicas, those that have a write and those that are read
         // overlap whenever they would without a move.
-        let (replicas, begin, places): (u8, u8, &[(u8, u8)]) = match chance.one_in(3) {
+        let (replicas, begin, places): (u8, u8, &[(u8, u8)]) = match rng.one_in(3) {
             true => (5, 3, &[(3, 2), (3, 2), (2, 2), (2, 0), (0, 3), (3, 0)]),
             false => (3, 3, &[(2, 1), (1, 2), (0, 3), (0, 3), (3, 0)]),
         };
         (scenario.options.replicas, scenario.options.replicas_begin) = (replicas, begin);
         scenario.options.replicas_far = 1;
-        scenario.moves = (chance.between(1, 3), places);
-        if chance.one_in(4) {
-            call_registers(&mut scenario.options, &mut chance);
+        scenario.moves = (rng.between(1, 3), places);
+        if rng.one_in(4) {
+            call_registers(&mut scenario.options, &mut rng);
         }
         scenario
     }
@@ -392,15 +392,15 @@ impl ClusterScenario {
     /// changes and all other faults.
     #[must_use]
     pub fn draw_with_splits(seed: u64) -> ClusterScenario {
-        let mut chance = Chance::new(seed ^ 0x5B11);
-        let mut scenario = match chance.one_in(3) {
+        let mut rng = Rng::new(seed ^ 0x5B11);
+        let mut scenario = match rng.one_in(3) {
             true => ClusterScenario::draw_registers(seed),
             false => ClusterScenario::draw(seed),
         };
-        scenario.options.nodes = [3, 3, 4, 5][chance.index(4)];
-        let mut scenario = scenario.with_members(&mut chance);
-        scenario.changes = chance.below(3);
-        scenario.splits = chance.between(1, 2);
+        scenario.options.nodes = [3, 3, 4, 5][rng.index(4)];
+        let mut scenario = scenario.with_members(&mut rng);
+        scenario.changes = rng.below(3);
+        scenario.splits = rng.between(1, 2);
         scenario
     }
 
@@ -409,14 +409,14 @@ impl ClusterScenario {
     /// the data.
     #[must_use]
     pub fn draw_with_killed_joiner(seed: u64) -> ClusterScenario {
-        let mut chance = Chance::new(seed ^ 0x701E);
+        let mut rng = Rng::new(seed ^ 0x701E);
         let mut scenario = ClusterScenario::draw_with_members(seed);
         scenario.options.spares = 1;
         scenario.options.weather = Weather::fair();
         scenario.severity.troubles = 0;
         (scenario.chapters, scenario.changes) = (1, 0);
-        scenario.kills = [1, 1, 1, 2, 4][chance.index(5)];
-        if chance.one_in(3) {
+        scenario.kills = [1, 1, 1, 2, 4][rng.index(5)];
+        if rng.one_in(3) {
             // No disk is lost, so no data may be, even with one replica.
             scenario.call_few(1);
         }
@@ -428,11 +428,11 @@ impl ClusterScenario {
     /// between the losses.
     #[must_use]
     pub fn draw_with_lost_machines(seed: u64) -> ClusterScenario {
-        let mut chance = Chance::new(seed ^ 0x1057);
+        let mut rng = Rng::new(seed ^ 0x1057);
         let mut scenario = ClusterScenario::draw(seed);
-        scenario.options.nodes = [3, 3, 4][chance.index(3)];
-        let mut scenario = scenario.with_members(&mut chance);
-        scenario.nanos = chance.between(500, 4_000) * MS;
+        scenario.options.nodes = [3, 3, 4][rng.index(3)];
+        let mut scenario = scenario.with_members(&mut rng);
+        scenario.nanos = rng.between(500, 4_000) * MS;
         (scenario.changes, scenario.chapters, scenario.loses_machines) = (0, 4, true);
         scenario.options.spares = 3;
         scenario
@@ -442,30 +442,30 @@ impl ClusterScenario {
     /// with all other faults.
     #[must_use]
     pub fn draw_with_restores(seed: u64) -> ClusterScenario {
-        let mut chance = Chance::new(seed ^ 0x0DD1);
-        let mut scenario = match chance.one_in(2) {
+        let mut rng = Rng::new(seed ^ 0x0DD1);
+        let mut scenario = match rng.one_in(2) {
             true => ClusterScenario::draw_registers(seed),
             false => ClusterScenario::draw(seed),
         };
         let options = &mut scenario.options;
-        options.nodes = [3, 3, 3, 4, 5][chance.index(5)];
+        options.nodes = [3, 3, 3, 4, 5][rng.index(5)];
         (options.replicas, options.spares) = (3, 0);
-        scenario.nanos = chance.between(1_500, 4_000) * MS;
+        scenario.nanos = rng.between(1_500, 4_000) * MS;
         // Another lost disk, or a force-removed node, could be one too many.
         (scenario.changes, scenario.restores, scenario.severity.disks_lost) = (0, 1, false);
         scenario
     }
 
     /// The same scenario with nodes that join and leave.
-    fn with_members(self, chance: &mut Chance) -> ClusterScenario {
+    fn with_members(self, rng: &mut Rng) -> ClusterScenario {
         let mut scenario = self;
         let options = &mut scenario.options;
-        options.spares = u32::try_from(chance.between(1, 3)).expect("a few");
+        options.spares = u32::try_from(rng.between(1, 3)).expect("a few");
         options.replicas = 3;
         options.clients = options.clients.min(4);
         options.pause_max = options.pause_max.max(20 * MS);
-        scenario.nanos = chance.between(4_000, 14_000) * MS;
-        scenario.changes = chance.between(1, 4);
+        scenario.nanos = rng.between(4_000, 14_000) * MS;
+        scenario.changes = rng.between(1, 4);
         scenario
     }
 
@@ -474,7 +474,7 @@ impl ClusterScenario {
     /// # Errors
     /// A description of the violations.
     pub fn run(&self) -> Result<Told, String> {
-        let mut chance = Chance::new(self.options.seed ^ 0x7E11);
+        let mut rng = Rng::new(self.options.seed ^ 0x7E11);
         let mut cluster = SimCluster::new(&self.options);
         let mut interrupted = 0;
         self.start_all(&mut cluster)?;
@@ -484,14 +484,14 @@ impl ClusterScenario {
         for chapter in 0..self.chapters {
             if chapter > 0 {
                 if self.loses_machines {
-                    self.lose_a_machine(&mut chance, &mut cluster)?;
+                    self.lose_a_machine(&mut rng, &mut cluster)?;
                 }
                 cluster.unquiet();
             }
             let ClusterOptions { nodes, spares, shards, .. } = self.options;
             let nodes = nodes + spares;
             let mut begin = cluster.now();
-            let mut plan = fault_plan::draw(&mut chance, nodes, shards, self.nanos, self.severity);
+            let mut plan = fault_plan::draw(&mut rng, nodes, shards, self.nanos, self.severity);
             if self.has_registers()
                 || self.options.operators + self.options.spares > 0
                 || self.options.replicas_begin > 0
@@ -499,18 +499,18 @@ impl ClusterScenario {
             {
                 keep_a_majority(&mut plan);
             }
-            if chance.one_in(2) {
-                let at = plan.get(chance.index(plan.len() + 1)).map_or(self.nanos, |(at, _)| *at);
-                plan.push((at, Trouble::Lull(chance.between(3_000, 6_000) * MS)));
+            if rng.one_in(2) {
+                let at = plan.get(rng.index(plan.len() + 1)).map_or(self.nanos, |(at, _)| *at);
+                plan.push((at, Trouble::Lull(rng.between(3_000, 6_000) * MS)));
                 plan.sort_by_key(|(at, _)| *at);
             }
             if self.options.replicas_far > 0 {
-                let at = chance.below(self.nanos / 2);
-                let end = at + chance.between(100 * MS, self.nanos / 2);
+                let at = rng.below(self.nanos / 2);
+                let end = at + rng.between(100 * MS, self.nanos / 2);
                 let far = (0..nodes).filter(|node| node % 2 == 1).collect();
                 plan.extend([(at, Trouble::Partition(far)), (end, Trouble::HealNetwork)]);
             }
-            plan.extend(self.draw_changes(&mut chance));
+            plan.extend(self.draw_changes(&mut rng));
             plan.sort_by_key(|(at, _)| *at);
             for (at, trouble) in plan {
                 cluster.drive_until(begin.after_nanos(at), |_| false);
@@ -545,9 +545,9 @@ impl ClusterScenario {
     }
 
     /// Loses a machine for good and replaces it by another while clients work.
-    fn lose_a_machine(&self, chance: &mut Chance, cluster: &mut SimCluster) -> Result<(), String> {
+    fn lose_a_machine(&self, rng: &mut Rng, cluster: &mut SimCluster) -> Result<(), String> {
         let members = cluster.member_numbers();
-        let lost = members[chance.index(members.len())];
+        let lost = members[rng.index(members.len())];
         cluster.note(format!("node {lost} is lost for good"));
         cluster.crash(lost);
         cluster.unquiet();
@@ -569,28 +569,28 @@ impl ClusterScenario {
     }
 
     /// Draws membership changes, in the first half so that there is time for them, and clock steps.
-    fn draw_changes(&self, chance: &mut Chance) -> Vec<(u64, Trouble)> {
+    fn draw_changes(&self, rng: &mut Rng) -> Vec<(u64, Trouble)> {
         let mut plan = Vec::new();
         let nodes = u64::from(self.options.nodes + self.options.spares);
         for _ in 0..self.changes {
-            let at = chance.below(self.nanos / 2);
-            let node = u32::try_from(chance.below(nodes)).expect("a few");
-            let change = match chance.below(6) {
+            let at = rng.below(self.nanos / 2);
+            let node = u32::try_from(rng.below(nodes)).expect("a few");
+            let change = match rng.below(6) {
                 0..=2 => Trouble::Join,
                 3 | 4 => Trouble::Leave(node),
-                _ => Trouble::Replace(node, chance.one_in(2)),
+                _ => Trouble::Replace(node, rng.one_in(2)),
             };
             plan.push((at, change));
         }
         for _ in 0..self.steps {
-            let at = chance.below(self.nanos);
+            let at = rng.below(self.nanos);
             // Each magnitude is equally likely: 50 ms times a power of two.
-            let micros = (50_000 << chance.below(21)) + chance.below(50_000);
+            let micros = (50_000 << rng.below(21)) + rng.below(50_000);
             let micros = i64::try_from(micros).expect("about a day");
-            let micros = if chance.one_in(2) { micros } else { -micros };
-            let first = chance.below(nodes);
-            let count = if chance.one_in(6) { chance.between(1, nodes) } else { 1 };
-            let lasts = [50, 300, 3_000, 60_000][chance.index(4)] * MS;
+            let micros = if rng.one_in(2) { micros } else { -micros };
+            let first = rng.below(nodes);
+            let count = if rng.one_in(6) { rng.between(1, nodes) } else { 1 };
+            let lasts = [50, 300, 3_000, 60_000][rng.index(4)] * MS;
             for node in (first..first + count).map(|node| node % nodes) {
                 let node = u32::try_from(node).expect("a few");
                 plan.push((at, Trouble::SetClock(node, micros)));
@@ -598,60 +598,60 @@ impl ClusterScenario {
             }
         }
         for _ in 0..self.backups {
-            plan.push((chance.below(self.nanos), Trouble::BackUp));
+            plan.push((rng.below(self.nanos), Trouble::BackUp));
         }
         if self.restore_points > 0 {
-            plan.extend(self.draw_archive(chance));
+            plan.extend(self.draw_archive(rng));
         }
         for change in 0..self.rights {
-            plan.push((chance.below(self.nanos), Trouble::ChangeRights(change % 2 == 1)));
+            plan.push((rng.below(self.nanos), Trouble::ChangeRights(change % 2 == 1)));
         }
         plan.retain(|(at, _)| *at < self.nanos);
         if self.kills > 0 {
             plan.push((0, Trouble::Join));
         }
         for _ in 0..self.kills {
-            let at = chance.below(self.nanos / 2);
+            let at = rng.below(self.nanos / 2);
             let joiner = self.options.nodes;
             plan.push((at, Trouble::Kill(joiner)));
-            plan.push((at + chance.between(1, 500) * MS, Trouble::Start(joiner)));
+            plan.push((at + rng.between(1, 500) * MS, Trouble::Start(joiner)));
         }
         for _ in 0..self.restores {
-            let node = u32::try_from(chance.below(nodes)).expect("a few");
-            let copied = chance.below(self.nanos / 2);
-            let restored = copied + chance.between(200 * MS, self.nanos / 2);
-            let started = restored + chance.between(1, 1_000) * MS;
+            let node = u32::try_from(rng.below(nodes)).expect("a few");
+            let copied = rng.below(self.nanos / 2);
+            let restored = copied + rng.between(200 * MS, self.nanos / 2);
+            let started = restored + rng.between(1, 1_000) * MS;
             plan.push((copied, Trouble::CopyDisks(node)));
             plan.push((restored, Trouble::RestoreDisks(node)));
             plan.push((started, Trouble::Start(node)));
         }
         let (moves, places) = self.moves;
         for _ in 0..moves {
-            let (near, far) = places[chance.index(places.len())];
-            plan.push((chance.below(self.nanos / 2), Trouble::Place(near, far)));
+            let (near, far) = places[rng.index(places.len())];
+            plan.push((rng.below(self.nanos / 2), Trouble::Place(near, far)));
         }
         // A split is refused while partitions move, so the first one comes early, before most
         // changes.
         for split in 0..self.splits {
             let soonest = split * self.nanos / 4;
-            plan.push((soonest + chance.below(self.nanos / 4), Trouble::Split));
+            plan.push((soonest + rng.below(self.nanos / 4), Trouble::Split));
         }
         plan
     }
 
     /// Draws the steps of an archive, further backups, and the times to restore.
-    fn draw_archive(&self, chance: &mut Chance) -> Vec<(u64, Trouble)> {
-        let interval = [300, 1_000, 3_000][chance.index(3)] * MS;
+    fn draw_archive(&self, rng: &mut Rng) -> Vec<(u64, Trouble)> {
+        let interval = [300, 1_000, 3_000][rng.index(3)] * MS;
         let steps = (1..=self.nanos / interval).map(|step| (step * interval, Trouble::Archive));
         let mut plan: Vec<_> = steps.collect();
-        for _ in 0..chance.below(3) {
-            plan.push((chance.below(self.nanos), Trouble::BackUpWithJournals));
+        for _ in 0..rng.below(3) {
+            plan.push((rng.below(self.nanos), Trouble::BackUpWithJournals));
         }
         // With correct clocks a restore is exact.
         let steps_us = if self.steps > 0 { CLOCK_OFFSET_MAX_US } else { 0 };
         let skew_us = 100 + steps_us + self.severity.skew_us;
         for _ in 0..self.restore_points {
-            plan.push((chance.below(self.nanos), Trouble::PlanRestore(skew_us)));
+            plan.push((rng.below(self.nanos), Trouble::PlanRestore(skew_us)));
         }
         plan
     }
@@ -780,16 +780,16 @@ impl ClusterScenario {
 }
 
 /// Most calls of clients go to a few keys that are registers.
-fn call_registers(options: &mut ClusterOptions, chance: &mut Chance) {
+fn call_registers(options: &mut ClusterOptions, rng: &mut Rng) {
     options.durability = Durability::Sync;
     let target = Target {
         namespace: REGISTERS,
-        keys: [2, 3, 5][chance.index(3)],
-        weights: [8, 4, chance.below(4), 3, 5],
+        keys: [2, 3, 5][rng.index(3)],
+        weights: [8, 4, rng.below(4), 3, 5],
         ttl_one_in: 0,
     };
     let mut targets = vec![target];
-    if chance.one_in(3) {
+    if rng.one_in(3) {
         targets.extend(options.mix.targets.pop());
     }
     options.mix.targets = targets;

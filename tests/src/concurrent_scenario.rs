@@ -13,7 +13,7 @@ use std::rc::Rc;
 use annulus_engine::model::{Dot, NamespaceId, RecordRef, Timestamp, TokenRange};
 use annulus_engine::runtime::{Class, Runtime};
 use annulus_engine::shard::{Condition, Merge, Mutation, ScanRequest};
-use annulus_engine::sim::{Chance, SimRuntime};
+use annulus_engine::sim::{Rng, SimRuntime};
 use annulus_engine::{Error, Result};
 
 use crate::engine_scenario::{CrashScenario, Images, new_store, watch_crashes};
@@ -30,7 +30,7 @@ struct Client {
     runtime: SimRuntime,
     book: Rc<RefCell<Book>>,
     keys: Rc<Vec<KeyName>>,
-    chance: Chance,
+    rng: Rng,
     value_size_max: usize,
     ttl_one_in: u64,
 }
@@ -41,7 +41,7 @@ pub fn tell(scenario: CrashScenario, clients: usize) -> Images {
     let mut store = new_store(scenario.seed);
     let images = watch_crashes(&store, scenario);
     assert!(store.open());
-    let mut chance = Chance::new(scenario.seed ^ 0xC11E);
+    let mut rng = Rng::new(scenario.seed ^ 0xC11E);
     let keys = Workload::new(scenario.seed, scenario.mix).keys().to_vec();
     let keys: Vec<KeyName> = keys.into_iter().filter(|key| key.0 != SIBLINGS).collect();
     let keys = Rc::new(keys);
@@ -53,7 +53,7 @@ pub fn tell(scenario: CrashScenario, clients: usize) -> Images {
             runtime: runtime.clone(),
             book: store.book.clone(),
             keys: keys.clone(),
-            chance: chance.fork(),
+            rng: rng.fork(),
             value_size_max: scenario.mix.value_size_max,
             ttl_one_in: scenario.mix.ttl_one_in,
         };
@@ -78,19 +78,19 @@ pub fn tell(scenario: CrashScenario, clients: usize) -> Images {
 impl Client {
     async fn run(mut self, operations: usize) {
         for _ in 0..operations {
-            let key = self.keys[self.chance.index(self.keys.len())].clone();
-            match self.chance.below(40) {
+            let key = self.keys[self.rng.index(self.keys.len())].clone();
+            match self.rng.below(40) {
                 0 => self.scan().await,
                 1 => self.shard.flush().await.unwrap(),
                 2 => {
-                    let pause = self.chance.between(1_000, 3_000_000_000);
+                    let pause = self.rng.between(1_000, 3_000_000_000);
                     self.runtime.sleep_until(self.runtime.now().after_nanos(pause)).await;
                 }
                 3..=18 => self.get(&key).await,
                 19..=23 => self.write(&key, None).await,
                 _ => {
-                    let mut value = vec![0; self.chance.index(self.value_size_max + 1)];
-                    self.chance.fill(&mut value);
+                    let mut value = vec![0; self.rng.index(self.value_size_max + 1)];
+                    self.rng.fill(&mut value);
                     self.write(&key, Some(value)).await;
                 }
             }
@@ -118,8 +118,8 @@ impl Client {
     }
 
     async fn write(&mut self, key: &KeyName, value: Option<Vec<u8>>) {
-        let mortal = value.is_some() && self.ttl_one_in > 0 && self.chance.one_in(self.ttl_one_in);
-        let expiry_ms = if mortal { self.now_ms() + self.chance.between(1, 4_000) } else { 0 };
+        let mortal = value.is_some() && self.ttl_one_in > 0 && self.rng.one_in(self.ttl_one_in);
+        let expiry_ms = if mortal { self.now_ms() + self.rng.between(1, 4_000) } else { 0 };
         let mutation = Mutation {
             token: token_of(key),
             namespace: key.0,

@@ -17,7 +17,7 @@ use annulus_engine::model::NamespaceId;
 use annulus_engine::options::{Options, SpaceOptions};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{Condition, Merge, Mutation};
-use annulus_engine::sim::{Chance, Fault, Op, Rule, SimDisk, SimDiskOptions, SimExecutor};
+use annulus_engine::sim::{Fault, Op, Rng, Rule, SimDisk, SimDiskOptions, SimExecutor};
 
 use crate::faults::Damage;
 use crate::model::name;
@@ -94,15 +94,15 @@ pub fn run_crash(scenario: CrashScenario) -> Images {
 /// From now on checks what a crash would leave behind at changes of the store's disk.
 pub(crate) fn watch_crashes(store: &Store, scenario: CrashScenario) -> Rc<Cell<Images>> {
     let CrashScenario { seed, image_one_in, survivors, .. } = scenario;
-    let (book, mut chance) = (store.book.clone(), Chance::new(seed ^ 0xC4A5));
+    let (book, mut rng) = (store.book.clone(), Rng::new(seed ^ 0xC4A5));
     let images = Rc::new(Cell::new(Images::default()));
     let (counted, wall) = (images.clone(), store.executor.runtime());
     store.disk.observe(move |disk| {
-        if !chance.one_in(image_one_in) {
+        if !rng.one_in(image_one_in) {
             return;
         }
         for _ in 0..survivors {
-            let seed = chance.next_u64();
+            let seed = rng.next_u64();
             let executor = SimExecutor::new(seed);
             // The wall clock continues from its present value.
             executor.runtime().advance_nanos(wall.now().0);
@@ -125,14 +125,14 @@ fn check_image(
     book: &Rc<RefCell<Book>>,
     seed: u64,
 ) -> bool {
-    let mut chance = Chance::new(seed);
+    let mut rng = Rng::new(seed);
     let mut image = image.clone();
     let mut book = book.borrow().clone();
     let total = book.model.writes().len();
     let runtime = executor.runtime();
     // Power fails again during the start, up to three times.
-    for _ in 0..chance.below(4) {
-        image.cut_power_at(image.op_count() + chance.between(1, 60));
+    for _ in 0..rng.below(4) {
+        image.cut_power_at(image.op_count() + rng.between(1, 60));
         let opened = executor.try_run(open(&image, &runtime, tiny_options()));
         if let Ok(opened) = &opened {
             let error = opened.as_ref().err();
@@ -140,7 +140,7 @@ fn check_image(
         }
         drop(opened);
         executor.kill_tasks();
-        image = image.crash(chance.next_u64());
+        image = image.crash(rng.next_u64());
     }
     let mut seen = None;
     let mut cut = total;
@@ -188,7 +188,7 @@ fn check_image(
         }
         drop(shard);
         executor.kill_tasks();
-        image = image.crash(chance.next_u64());
+        image = image.crash(rng.next_u64());
     }
     cut < total
 }

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use annulus_engine::model::Instant;
-use annulus_engine::sim::{Chance, Fault, Op, Rule};
+use annulus_engine::sim::{Fault, Op, Rng, Rule};
 
 use crate::cluster::SimCluster;
 use crate::network::Weather;
@@ -108,7 +108,7 @@ pub struct Severity {
 /// Draws a schedule for a run of this many nanoseconds, in the order of time.
 #[must_use]
 pub fn draw(
-    chance: &mut Chance,
+    rng: &mut Rng,
     nodes: u32,
     shards: u32,
     nanos: u64,
@@ -116,27 +116,27 @@ pub fn draw(
 ) -> Vec<(u64, Trouble)> {
     let mut plan = Vec::new();
     for node in 0..nodes {
-        if severity.skew_us > 0 && chance.one_in(2) {
-            plan.push((0, Trouble::SetClock(node, skew(chance, severity.skew_us))));
+        if severity.skew_us > 0 && rng.one_in(2) {
+            plan.push((0, Trouble::SetClock(node, skew(rng, severity.skew_us))));
         }
     }
-    for _ in 0..chance.below(6) {
-        let flush = match chance.one_in(3) {
+    for _ in 0..rng.below(6) {
+        let flush = match rng.one_in(3) {
             true => Trouble::FlushAll,
-            false => Trouble::Flush(pick(chance, nodes), pick(chance, shards)),
+            false => Trouble::Flush(pick(rng, nodes), pick(rng, shards)),
         };
-        plan.push((chance.below(nanos), flush));
+        plan.push((rng.below(nanos), flush));
     }
     for _ in 0..severity.troubles {
-        let at = chance.below(nanos);
-        let end = at + chance.between(MS, MS + (nanos - at) * 3 / 2);
-        let node = pick(chance, nodes);
-        let shard = pick(chance, shards);
-        let other = (node + 1 + pick(chance, nodes.max(2) - 1)) % nodes;
-        let (begin, finish) = match chance.below(if nodes > 1 { 18 } else { 11 }) {
+        let at = rng.below(nanos);
+        let end = at + rng.between(MS, MS + (nanos - at) * 3 / 2);
+        let node = pick(rng, nodes);
+        let shard = pick(rng, shards);
+        let other = (node + 1 + pick(rng, nodes.max(2) - 1)) % nodes;
+        let (begin, finish) = match rng.below(if nodes > 1 { 18 } else { 11 }) {
             0 | 1 => (Trouble::Crash(node), Trouble::Start(node)),
             2 => {
-                let operations = chance.between(1, 400);
+                let operations = rng.between(1, 400);
                 (Trouble::CrashAt { node, shard, operations }, Trouble::Start(node))
             }
             3 => (Trouble::Kill(node), Trouble::Start(node)),
@@ -144,27 +144,24 @@ pub fn draw(
             5 => (Trouble::CrashAll, Trouble::Start(node)),
             6 | 7 => (Trouble::Pause(node), Trouble::Resume(node)),
             8 if severity.skew_us > 0 => {
-                let (there, back) =
-                    (skew(chance, severity.skew_us), skew(chance, severity.skew_us));
+                let (there, back) = (skew(rng, severity.skew_us), skew(rng, severity.skew_us));
                 (Trouble::SetClock(node, there), Trouble::SetClock(node, back))
             }
             8..=10 => {
-                let rule = disk_rule(chance, severity.disks_fail);
+                let rule = disk_rule(rng, severity.disks_fail);
                 (Trouble::Disk(node, shard, rule), Trouble::HealDisk(node, shard))
             }
             11 => (Trouble::Cut(node, other), Trouble::HealNetwork),
             12 => {
-                let period = chance.between(50 * MS, 5_000 * MS);
+                let period = rng.between(50 * MS, 5_000 * MS);
                 (Trouble::Flap(node, other, period), Trouble::HealNetwork)
             }
-            13 => (Trouble::SlowWay(node, other, chance.between(1, 8_000)), Trouble::HealNetwork),
+            13 => (Trouble::SlowWay(node, other, rng.between(1, 8_000)), Trouble::HealNetwork),
             14 if severity.disks_lost => (Trouble::LoseDisks(node), Trouble::Start(node)),
             14 => (Trouble::Crash(node), Trouble::Start(node)),
-            15 => {
-                (Trouble::Weather(Weather::draw(chance)), Trouble::Weather(Weather::draw(chance)))
-            }
+            15 => (Trouble::Weather(Weather::draw(rng)), Trouble::Weather(Weather::draw(rng))),
             _ => {
-                let side = (0..nodes).filter(|_| chance.one_in(2)).collect();
+                let side = (0..nodes).filter(|_| rng.one_in(2)).collect();
                 (Trouble::Partition(side), Trouble::HealNetwork)
             }
         };
@@ -176,24 +173,24 @@ pub fn draw(
     plan
 }
 
-fn pick(chance: &mut Chance, count: u32) -> u32 {
-    u32::try_from(chance.below(u64::from(count))).expect("below a u32")
+fn pick(rng: &mut Rng, count: u32) -> u32 {
+    u32::try_from(rng.below(u64::from(count))).expect("below a u32")
 }
 
-fn skew(chance: &mut Chance, max_us: u64) -> i64 {
-    let micros = i64::try_from(chance.below(max_us + 1)).expect("a small number");
-    if chance.one_in(2) { micros } else { -micros }
+fn skew(rng: &mut Rng, max_us: u64) -> i64 {
+    let micros = i64::try_from(rng.below(max_us + 1)).expect("a small number");
+    if rng.one_in(2) { micros } else { -micros }
 }
 
-fn disk_rule(chance: &mut Chance, fails: bool) -> Rule {
-    let op = [Op::Write, Op::Write, Op::Sync, Op::Read, Op::Open, Op::SyncDir][chance.index(6)];
-    let fault = match chance.below(4) {
+fn disk_rule(rng: &mut Rng, fails: bool) -> Rule {
+    let op = [Op::Write, Op::Write, Op::Sync, Op::Read, Op::Open, Op::SyncDir][rng.index(6)];
+    let fault = match rng.below(4) {
         0 if fails => Fault::Eio,
         1 if fails && op == Op::Write => Fault::NoSpace,
-        _ => Fault::Delay(chance.between(MS, 3_000 * MS)),
+        _ => Fault::Delay(rng.between(MS, 3_000 * MS)),
     };
-    let rule = Rule::nth(op, chance.between(1, 60), fault);
-    if chance.one_in(2) { rule } else { rule.times(chance.between(2, 20)) }
+    let rule = Rule::nth(op, rng.between(1, 60), fault);
+    if rng.one_in(2) { rule } else { rule.times(rng.between(2, 20)) }
 }
 
 impl Trouble {
@@ -269,7 +266,7 @@ mod tests {
         let take = |seed| {
             let severity =
                 Severity { troubles: 20, skew_us: 200_000, disks_fail: true, disks_lost: true };
-            draw(&mut Chance::new(seed), 3, 2, 5_000 * MS, severity)
+            draw(&mut Rng::new(seed), 3, 2, 5_000 * MS, severity)
         };
         assert_eq!(format!("{:?}", take(1)), format!("{:?}", take(1)));
         assert_ne!(format!("{:?}", take(1)), format!("{:?}", take(2)));

@@ -6,7 +6,7 @@
 
 use std::path::Path;
 
-use annulus_engine::sim::{Chance, Fault, Op, Rule, SimDisk};
+use annulus_engine::sim::{Fault, Op, Rng, Rule, SimDisk};
 
 /// Size of a sector in bytes.
 pub const SECTOR: u64 = 512;
@@ -90,16 +90,16 @@ fn zero(disk: &SimDisk, path: &Path, offset: u64, len: u64, file_len: u64) {
 
 fn garbage(len: u64) -> Vec<u8> {
     let mut bytes = vec![0; usize::try_from(len).expect("a few sectors")];
-    Chance::new(len).fill(&mut bytes);
+    Rng::new(len).fill(&mut bytes);
     bytes
 }
 
 /// Faults of a running disk for one swarm run: usually none, rarely several.
 #[must_use]
-pub fn draw_rules(chance: &mut Chance) -> Vec<Rule> {
-    let count = [0, 0, 1, 1, 2][chance.index(5)];
+pub fn draw_rules(rng: &mut Rng) -> Vec<Rule> {
+    let count = [0, 0, 1, 1, 2][rng.index(5)];
     let draw = |_| {
-        let op = match chance.below(8) {
+        let op = match rng.below(8) {
             0 | 1 => Op::Read,
             2 | 3 => Op::Write,
             4 => Op::Sync,
@@ -107,12 +107,12 @@ pub fn draw_rules(chance: &mut Chance) -> Vec<Rule> {
             6 => Op::Rename,
             _ => Op::Open,
         };
-        let fault = match chance.below(4) {
-            0 => Fault::Delay(chance.between(1_000_000, 10_000_000_000)),
+        let fault = match rng.below(4) {
+            0 => Fault::Delay(rng.between(1_000_000, 10_000_000_000)),
             1 if matches!(op, Op::Write | Op::Open) => Fault::NoSpace,
             _ => Fault::Eio,
         };
-        Rule::nth(op, chance.between(1, 200), fault)
+        Rule::nth(op, rng.between(1, 200), fault)
     };
     (0..count).map(draw).collect()
 }
@@ -127,7 +127,7 @@ mod tests {
         let executor = SimExecutor::new(1);
         let path = Path::new("d/file");
         let mut content = vec![0; 9 * 512];
-        Chance::new(3).fill(&mut content);
+        Rng::new(3).fill(&mut content);
         let mut struck = 0;
         for damage in Damage::all(9 * 512, 1001) {
             let disk = SimDisk::new(&executor.runtime(), SimDiskOptions::default());

@@ -17,9 +17,7 @@ use annulus_engine::log::{CommitLog, Control, LogIdentity, Lsn, ReplayEnd, Repla
 use annulus_engine::model::{Dot, Kind, NamespaceId, RecordRef, Timestamp, Token};
 use annulus_engine::options::{Durability, LogOptions};
 use annulus_engine::runtime::Runtime;
-use annulus_engine::sim::{
-    Chance, Fault, Op, Rule, SimDisk, SimDiskOptions, SimExecutor, SimRuntime,
-};
+use annulus_engine::sim::{Fault, Op, Rng, Rule, SimDisk, SimDiskOptions, SimExecutor, SimRuntime};
 
 const IDENTITY: LogIdentity = LogIdentity { cluster: 9, shard: 2 };
 
@@ -123,22 +121,22 @@ fn append(log: &Log, known: &Known, value: Vec<u8>) -> Result<Lsn> {
 }
 
 /// Runs one boot: appends, waits and releases in a random order.
-async fn live(log: &Log, runtime: &SimRuntime, known: &Rc<Known>, chance: &mut Chance, steps: u64) {
+async fn live(log: &Log, runtime: &SimRuntime, known: &Rc<Known>, rng: &mut Rng, steps: u64) {
     for _ in 0..steps {
-        match chance.below(12) {
+        match rng.below(12) {
             0 => {
                 let _ = log.wait_visible(log.appended()).await;
             }
             1 => {
-                runtime.sleep_until(runtime.now().after_nanos(chance.below(100_000_000))).await;
+                runtime.sleep_until(runtime.now().after_nanos(rng.below(100_000_000))).await;
             }
-            2 if chance.one_in(3) => {
+            2 if rng.one_in(3) => {
                 // Tables hold only durable records, or the log would have a hole after a crash.
                 let up_to = log.visible().0.min(known.acknowledged.get());
                 known.released.set(up_to.max(known.released.get()));
                 log.release(Lsn(known.released.get()));
             }
-            3 if chance.one_in(3) => {
+            3 if rng.one_in(3) => {
                 let next = log.appended().0 + 1;
                 known.appended.borrow_mut().insert(next, None);
                 let ceiling = Control::Ceiling { timestamp: Timestamp(1), sequence: 2 };
@@ -148,9 +146,9 @@ async fn live(log: &Log, runtime: &SimRuntime, known: &Rc<Known>, chance: &mut C
             }
             4 => runtime.yield_now().await,
             _ => {
-                let len = if chance.one_in(20) { 20_000 } else { chance.index(900) };
+                let len = if rng.one_in(20) { 20_000 } else { rng.index(900) };
                 let mut value = vec![0; len];
-                chance.fill(&mut value);
+                rng.fill(&mut value);
                 if append(log, known, value).is_err() {
                     runtime.sleep_until(runtime.now().after_nanos(1_000_000)).await;
                 }
@@ -164,7 +162,7 @@ async fn live(log: &Log, runtime: &SimRuntime, known: &Rc<Known>, chance: &mut C
 /// Checks an image: reads it twice, restarts, crashes during the restart, reads it again.
 fn check_image(image: &SimDisk, executor: &SimExecutor, known: &Known, seed: u64) {
     let mut image = image.clone();
-    let mut chance = Chance::new(seed);
+    let mut rng = Rng::new(seed);
     let mut last = None;
     for round in 0..3 {
         let end = executor
@@ -175,9 +173,9 @@ fn check_image(image: &SimDisk, executor: &SimExecutor, known: &Known, seed: u64
             assert_eq!(found, last, "what was found once stays found");
         }
         // From the second read on, the start has made all records found durable.
-        let cut = round == 0 && chance.one_in(2);
+        let cut = round == 0 && rng.one_in(2);
         if cut {
-            image.cut_power_at(image.op_count() + chance.between(1, 30));
+            image.cut_power_at(image.op_count() + rng.between(1, 30));
         }
         let started =
             executor.try_run(start(&image, &executor.runtime(), end, options(known.periodic)));
@@ -190,7 +188,7 @@ fn check_image(image: &SimDisk, executor: &SimExecutor, known: &Known, seed: u64
             last = Some(found);
         }
         executor.kill_tasks();
-        image = image.crash_onto(&executor.runtime(), chance.next_u64());
+        image = image.crash_onto(&executor.runtime(), rng.next_u64());
     }
 }
 
@@ -214,7 +212,7 @@ pub fn tell(scenario: LogScenario) {
     let LogScenario { seed, steps, image_one_in, faults, periodic } = scenario;
     let executor = SimExecutor::new(seed);
     let runtime = executor.runtime();
-    let mut chance = Chance::new(seed ^ 0x10C);
+    let mut rng = Rng::new(seed ^ 0x10C);
     let known = Rc::new(Known { periodic, ..Known::default() });
     let mut disk = SimDisk::new(&runtime, SimDiskOptions::seeded(seed));
     executor.run(async {
@@ -223,20 +221,20 @@ pub fn tell(scenario: LogScenario) {
     });
     for life in 0..4 {
         let observed = known.clone();
-        let mut image_chance = chance.fork();
-        let images = SimExecutor::new(chance.next_u64());
+        let mut image_rng = rng.fork();
+        let images = SimExecutor::new(rng.next_u64());
         disk.observe(move |disk| {
-            if image_chance.one_in(image_one_in) {
-                let seed = image_chance.next_u64();
+            if image_rng.one_in(image_one_in) {
+                let seed = image_rng.next_u64();
                 let image = disk.image_onto(&images.runtime(), seed);
                 check_image(&image, &images, &observed, seed);
             }
         });
-        let mut life_chance = chance.fork();
+        let mut boot_rng = rng.fork();
         if faults && life > 0 {
-            let op = [Op::Write, Op::Sync, Op::SyncDir, Op::Rename, Op::Open][chance.index(5)];
-            let fault = if chance.one_in(2) { Fault::Eio } else { Fault::NoSpace };
-            disk.inject(Rule::nth(op, chance.between(1, 12), fault));
+            let op = [Op::Write, Op::Sync, Op::SyncDir, Op::Rename, Op::Open][rng.index(5)];
+            let fault = if rng.one_in(2) { Fault::Eio } else { Fault::NoSpace };
+            disk.inject(Rule::nth(op, rng.between(1, 12), fault));
         }
         executor.run(async {
             let end = match read(&disk, &known).await {
@@ -254,13 +252,13 @@ pub fn tell(scenario: LogScenario) {
                 return;
             };
             known.acknowledged.set(known.acknowledged.get().max(last));
-            live(&log, &runtime, &known, &mut life_chance, steps).await;
-            if life_chance.one_in(3) && log.close().await.is_ok() {
+            live(&log, &runtime, &known, &mut boot_rng, steps).await;
+            if boot_rng.one_in(3) && log.close().await.is_ok() {
                 known.acknowledged.set(log.visible().0.max(known.acknowledged.get()));
             }
         });
         executor.kill_tasks();
-        disk = disk.crash(chance.next_u64());
+        disk = disk.crash(rng.next_u64());
     }
     executor.run(read(&disk, &known)).unwrap();
 }

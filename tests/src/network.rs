@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_engine::model::Instant;
-use annulus_engine::sim::Chance;
+use annulus_engine::sim::Rng;
 use annulus_net::wire::boots::LastSeen;
 use annulus_node::Lane;
 
@@ -81,16 +81,16 @@ impl Weather {
 
     /// Draws random behaviour.
     #[must_use]
-    pub fn draw(chance: &mut Chance) -> Weather {
-        let rate = |chance: &mut Chance| [0, 0, 300, 50, 10, 4][chance.index(6)];
-        let delay_max = [200_000, MS, 20 * MS, 200 * MS][chance.index(4)];
+    pub fn draw(rng: &mut Rng) -> Weather {
+        let rate = |rng: &mut Rng| [0, 0, 300, 50, 10, 4][rng.index(6)];
+        let delay_max = [200_000, MS, 20 * MS, 200 * MS][rng.index(4)];
         Weather {
             delay_min: 20_000,
             delay_max,
-            late_one_in: rate(chance),
-            lost_one_in: rate(chance),
-            twice_one_in: if TWICE { rate(chance) } else { 0 },
-            ordered: chance.one_in(2),
+            late_one_in: rate(rng),
+            lost_one_in: rate(rng),
+            twice_one_in: if TWICE { rate(rng) } else { 0 },
+            ordered: rng.one_in(2),
         }
     }
 }
@@ -123,7 +123,7 @@ pub struct Traffic {
 /// The simulated network.
 #[derive(Debug)]
 pub struct Network {
-    chance: Chance,
+    rng: Rng,
     weather: Weather,
     /// By arrival time, then in the order of sending.
     under_way: BTreeMap<(Instant, u64), Parcel>,
@@ -149,7 +149,7 @@ impl Network {
     #[must_use]
     pub fn new(seed: u64, weather: Weather) -> Network {
         Network {
-            chance: Chance::new(seed ^ 0x0E70_0517_E0F0_0001),
+            rng: Rng::new(seed ^ 0x0E70_0517_E0F0_0001),
             weather,
             under_way: BTreeMap::new(),
             next: 0,
@@ -211,7 +211,7 @@ impl Network {
         let soon = now.after_nanos(1_000 * MS);
         let late = self.under_way.split_off(&(soon, 0));
         for (_, parcel) in late {
-            let arrival = now.after_nanos(self.chance.between(0, 1_000 * MS));
+            let arrival = now.after_nanos(self.rng.between(0, 1_000 * MS));
             self.under_way.insert((arrival, self.next), parcel);
             self.next += 1;
         }
@@ -247,11 +247,11 @@ impl Network {
             self.traffic.cut += 1;
             return true;
         }
-        if strikes(&mut self.chance, self.weather.lost_one_in) {
+        if strikes(&mut self.rng, self.weather.lost_one_in) {
             self.traffic.lost += 1;
             return true;
         }
-        if strikes(&mut self.chance, self.weather.twice_one_in) {
+        if strikes(&mut self.rng, self.weather.twice_one_in) {
             self.launch(now, parcel.clone());
         }
         self.launch(now, parcel);
@@ -261,10 +261,10 @@ impl Network {
     fn launch(&mut self, now: Instant, parcel: Parcel) {
         let weather = self.weather;
         let way = (parcel.from.node, parcel.to.node);
-        let mut delay = self.chance.between(weather.delay_min, weather.delay_max);
-        let late = strikes(&mut self.chance, weather.late_one_in);
+        let mut delay = self.rng.between(weather.delay_min, weather.delay_max);
+        let late = strikes(&mut self.rng, weather.late_one_in);
         if late {
-            delay = delay.saturating_mul(self.chance.between(2, 100)).min(30_000 * MS);
+            delay = delay.saturating_mul(self.rng.between(2, 100)).min(30_000 * MS);
         }
         let (far, nanos) = &self.far;
         if far.contains(&way.0) != far.contains(&way.1) {
@@ -316,7 +316,7 @@ impl Network {
     /// Handles the end of a node's process: the others' links to it break soon. By chance, messages
     /// in flight from and to it are lost with its connections, or arrive late.
     pub fn node_ended(&mut self, node: u32) {
-        if self.chance.one_in(2) {
+        if self.rng.one_in(2) {
             self.under_way.retain(|_, it| it.from.node != node && it.to.node != node);
             self.bytes_under_way.retain(|way, _| way.0 != node && way.1 != node);
         }
@@ -332,16 +332,16 @@ impl Network {
                 self.down.remove(&(from, to));
                 return false;
             }
-            (false, true) => self.chance.between(MS, 50 * MS),
-            (_, false) => self.chance.between(500 * MS, 5_000 * MS),
+            (false, true) => self.rng.between(MS, 50 * MS),
+            (_, false) => self.rng.between(500 * MS, 5_000 * MS),
         };
         let since = *self.down.entry((from, to)).or_insert_with(|| now.after_nanos(notice));
         now >= since
     }
 }
 
-fn strikes(chance: &mut Chance, one_in: u64) -> bool {
-    one_in > 0 && chance.one_in(one_in)
+fn strikes(rng: &mut Rng, one_in: u64) -> bool {
+    one_in > 0 && rng.one_in(one_in)
 }
 
 #[cfg(test)]

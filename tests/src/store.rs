@@ -19,7 +19,7 @@ use annulus_engine::model::{Context, Dot, OriginId, Timestamp, WallMicros};
 use annulus_engine::options::{CompactionOptions, LogOptions, Options, SpaceOptions};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{Applied, Condition, Merge, Mutation, Outcome, Shard};
-use annulus_engine::sim::{Chance, SimDisk, SimExecutor, SimRuntime};
+use annulus_engine::sim::{Rng, SimDisk, SimExecutor, SimRuntime};
 use annulus_engine::{Error, Result};
 
 use crate::model::{Contents, Effect, EventId, Fate, KeyName, Model, SiblingModel, name};
@@ -148,7 +148,7 @@ pub struct Store {
     pub book: Rc<RefCell<Book>>,
     options: Options,
     identity: Identity,
-    chance: Chance,
+    rng: Rng,
     shard: Option<SimShard>,
     /// Writes that wait for their acknowledgement, with their positions in the log.
     waiting: Vec<(usize, KeyName, Applied)>,
@@ -167,7 +167,7 @@ impl Store {
             book: Rc::default(),
             options,
             identity: identity(),
-            chance: Chance::new(seed ^ 0x0057_07E5),
+            rng: Rng::new(seed ^ 0x0057_07E5),
             shard: None,
             waiting: Vec::new(),
             faulty: false,
@@ -254,7 +254,7 @@ impl Store {
         self.shard = None;
         self.waiting.clear();
         self.executor.kill_tasks();
-        self.disk = self.disk.crash(self.chance.next_u64());
+        self.disk = self.disk.crash(self.rng.next_u64());
     }
 
     /// After a crash: finds the cut of the log that explains the contents. Panics if none does.
@@ -306,7 +306,7 @@ impl Store {
             Operation::Reopen => self.reopen(),
         }
         // Some writes wait together, some alone.
-        if self.waiting.len() > 8 || self.chance.one_in(3) {
+        if self.waiting.len() > 8 || self.rng.one_in(3) {
             self.settle();
         }
     }
@@ -320,10 +320,10 @@ impl Store {
 
     fn write(&mut self, key: &KeyName, value: Option<&[u8]>, expiry_ms: u64, condition: Condition) {
         let has_siblings = key.0 == SIBLINGS;
-        let read = if has_siblings && self.chance.one_in(2) {
+        let read = if has_siblings && self.rng.one_in(2) {
             let book = self.book.borrow();
             let reads = book.reads.get(key).cloned().unwrap_or_default();
-            (!reads.is_empty()).then(|| reads[self.chance.index(reads.len())].clone())
+            (!reads.is_empty()).then(|| reads[self.rng.index(reads.len())].clone())
         } else {
             None
         };
@@ -468,7 +468,7 @@ impl Store {
         for namespace in 1..=3 {
             let namespace = annulus_engine::model::NamespaceId(namespace);
             let before_ms = self.now_ms();
-            let page = 1 + self.chance.index(30);
+            let page = 1 + self.rng.index(30);
             let paged = self.executor.run(pages(&self.shard(), namespace, page, before_ms));
             self.check_contents(paged, before_ms, Some(namespace));
         }

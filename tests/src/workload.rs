@@ -6,7 +6,7 @@
 
 use annulus_engine::model::limits::KEY_SIZE_MAX;
 use annulus_engine::model::{NamespaceId, Token};
-use annulus_engine::sim::Chance;
+use annulus_engine::sim::Rng;
 
 use crate::model::KeyName;
 
@@ -103,7 +103,7 @@ impl Mix {
 /// An endless sequence of operations.
 #[derive(Clone, Debug)]
 pub struct Workload {
-    chance: Chance,
+    rng: Rng,
     mix: Mix,
     keys: Vec<KeyName>,
     writes: u64,
@@ -113,9 +113,9 @@ impl Workload {
     /// The operations of this seed.
     #[must_use]
     pub fn new(seed: u64, mix: Mix) -> Workload {
-        let mut chance = Chance::new(seed);
-        let keys = (0..mix.key_count).map(|number| draw_key(&mut chance, number)).collect();
-        Workload { chance, mix, keys, writes: 0 }
+        let mut rng = Rng::new(seed);
+        let keys = (0..mix.key_count).map(|number| draw_key(&mut rng, number)).collect();
+        Workload { rng, mix, keys, writes: 0 }
     }
 
     /// All keys that may be written.
@@ -127,18 +127,17 @@ impl Workload {
     fn key(&mut self) -> KeyName {
         // The square of a uniform draw: a few hot keys, a long tail.
         let count = self.keys.len();
-        let (one, two) = (self.chance.index(count), self.chance.index(count));
+        let (one, two) = (self.rng.index(count), self.rng.index(count));
         self.keys[one * two / count].clone()
     }
 
     fn value(&mut self) -> Vec<u8> {
         self.writes += 1;
-        let max =
-            if self.chance.one_in(50) { self.mix.large_value } else { self.mix.value_size_max };
-        let len = if self.chance.one_in(20) { 0 } else { self.chance.index(max + 1) };
+        let max = if self.rng.one_in(50) { self.mix.large_value } else { self.mix.value_size_max };
+        let len = if self.rng.one_in(20) { 0 } else { self.rng.index(max + 1) };
         let mut value = vec![0; len];
-        if self.chance.one_in(2) {
-            self.chance.fill(&mut value);
+        if self.rng.one_in(2) {
+            self.rng.fill(&mut value);
         }
         // Every value that is long enough contains the number of its write, so that no two are
         // equal.
@@ -154,7 +153,7 @@ impl Iterator for Workload {
 
     fn next(&mut self) -> Option<Operation> {
         let total: u64 = self.mix.weights.iter().sum();
-        let mut drawn = self.chance.below(total);
+        let mut drawn = self.rng.below(total);
         let kind = self.mix.weights.iter().position(|weight| {
             let here = drawn < *weight;
             drawn = drawn.saturating_sub(*weight);
@@ -164,8 +163,8 @@ impl Iterator for Workload {
             0 => Operation::Get(self.key()),
             1 => {
                 let (key, value) = (self.key(), self.value());
-                let mortal = self.mix.ttl_one_in > 0 && self.chance.one_in(self.mix.ttl_one_in);
-                let ttl_ms = if mortal { self.chance.between(1, 5_000) } else { 0 };
+                let mortal = self.mix.ttl_one_in > 0 && self.rng.one_in(self.mix.ttl_one_in);
+                let ttl_ms = if mortal { self.rng.between(1, 5_000) } else { 0 };
                 Operation::Put { key, value, ttl_ms }
             }
             2 => Operation::Delete(self.key()),
@@ -175,21 +174,21 @@ impl Iterator for Workload {
             }
             4 => {
                 let (key, value) = (self.key(), self.value());
-                let back = if self.chance.one_in(3) { 1 } else { 0 };
+                let back = if self.rng.one_in(3) { 1 } else { 0 };
                 Operation::PutIfVersion { key, value, back }
             }
             5 => Operation::Scan,
             6 => Operation::Flush,
             7 => Operation::Compact,
-            8 => Operation::Wait(self.chance.between(1, 2_000)),
+            8 => Operation::Wait(self.rng.between(1, 2_000)),
             _ => Operation::Reopen,
         })
     }
 }
 
-fn draw_key(chance: &mut Chance, number: usize) -> KeyName {
+fn draw_key(rng: &mut Rng, number: usize) -> KeyName {
     let namespace = NamespaceId(u32::try_from(number % 3).expect("below three") + 1);
-    let name = match chance.below(20) {
+    let name = match rng.below(20) {
         // One byte, distinguished by number; other kinds of keys never have one byte.
         0 if number < 256 => vec![u8::try_from(number).expect("below 256")],
         1 => {

@@ -67,9 +67,9 @@ fn key(id: u64) -> [u8; 16] {
     bytes
 }
 
-struct Chance(u64);
+struct Rng(u64);
 
-impl Chance {
+impl Rng {
     fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         mix(self.0)
@@ -192,7 +192,7 @@ fn readers(
         let per_thread = pace.map(|rate| rate as f64 / threads as f64);
         std::thread::spawn(move || {
             let (mut times, mut hits, mut count) = (histogram(), 0, 0u64);
-            let mut chance = Chance(mix(thread as u64 + 77));
+            let mut rng = Rng(mix(thread as u64 + 77));
             let begin = Instant::now();
             while !stop.load(Relaxed) {
                 // A paced read counts from when it was due: one that waits for another does not hide that.
@@ -201,7 +201,7 @@ fn readers(
                     std::thread::sleep(due.saturating_duration_since(Instant::now()));
                 }
                 count += 1;
-                let id = chance.below(keys) * 2 + odd;
+                let id = rng.below(keys) * 2 + odd;
                 let start = due.unwrap_or_else(Instant::now);
                 hits += u64::from(db.get_pinned(key(id)).expect("get").is_some());
                 times.saturating_record(start.elapsed().as_nanos() as u64);
@@ -263,8 +263,8 @@ fn write(options: &Options, phase: &str) {
             let (times, keys, size) = (Arc::clone(&times), options.keys, options.value_size);
             let load = phase == "load";
             std::thread::spawn(move || {
-                let mut chance = Chance(mix(thread as u64 + 5));
-                let filler: Vec<u8> = (0..(1 << 20) + size).map(|_| chance.next() as u8).collect();
+                let mut rng = Rng(mix(thread as u64 + 5));
+                let filler: Vec<u8> = (0..(1 << 20) + size).map(|_| rng.next() as u8).collect();
                 let mut mine = histogram();
                 let mut how = rocksdb::WriteOptions::default();
                 how.set_sync(durable);
@@ -273,8 +273,8 @@ fn write(options: &Options, phase: &str) {
                     if written >= limit {
                         break;
                     }
-                    let id = if load { written / record } else { chance.below(keys) };
-                    let from = chance.below(1 << 20) as usize;
+                    let id = if load { written / record } else { rng.below(keys) };
+                    let from = rng.below(1 << 20) as usize;
                     let start = Instant::now();
                     db.put_opt(key(id * 2), &filler[from..from + size], &how).expect("put");
                     mine.saturating_record(start.elapsed().as_nanos() as u64);

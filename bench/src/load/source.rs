@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use super::connection::{Connection, Outstanding};
 use super::{Load, Until, now};
 use crate::annulus::UNSENT;
-use annulus_engine::model::rng::Chance;
+use annulus_engine::model::rng::Rng;
 
 use crate::keys::{KeyChooser, mix, write_key};
 use crate::report::{Kind, Report};
@@ -22,7 +22,7 @@ const DRAWS_MAX: usize = 10_000;
 /// Chooses what is sent next, and when.
 pub(super) struct Source<'a> {
     pub(super) load: &'a Load,
-    chance: Chance,
+    rng: Rng,
     chooser: KeyChooser,
     /// The next key to insert.
     newest: u64,
@@ -46,14 +46,14 @@ pub(super) struct Source<'a> {
 
 impl<'a> Source<'a> {
     pub(super) fn new(load: &'a Load) -> Source<'a> {
-        let mut chance = Chance::new(mix(load.seed));
+        let mut rng = Rng::new(mix(load.seed));
         let filler = (0..(load.value_size.1 + 65_536) / 8)
-            .flat_map(|_| chance.next_u64().to_le_bytes())
+            .flat_map(|_| rng.next_u64().to_le_bytes())
             .collect();
         Source {
             load,
             chooser: KeyChooser::new(load.distribution, load.keys),
-            chance,
+            rng,
             newest: load.keys,
             readable: load.keys,
             answered: BTreeSet::new(),
@@ -161,7 +161,7 @@ impl<'a> Source<'a> {
             return true;
         }
         let mix = self.load.mix;
-        let draw = self.chance.unit();
+        let draw = self.rng.unit();
         let inserts_from = mix.reads + mix.scans;
         let pairs_from = inserts_from + mix.inserts;
         self.sent += 1;
@@ -218,9 +218,9 @@ impl<'a> Source<'a> {
         for draw in 0..DRAWS_MAX {
             // After many draws choose uniformly: a popular unsuitable key would be drawn again and again.
             let id = if draw < 100 {
-                self.chooser.next(self.readable, &mut self.chance)
+                self.chooser.next(self.readable, &mut self.rng)
             } else {
-                self.chance.below(self.readable)
+                self.rng.below(self.readable)
             };
             write_key(self.load.stripe.id(id), self.load.key_size, &mut self.key);
             if target.serves(&self.key) && fits(id) {
@@ -231,8 +231,8 @@ impl<'a> Source<'a> {
     }
 
     fn send_scan<T: Target>(&mut self, connection: &mut Connection<T>, intended: Instant) {
-        let id = self.chooser.next(self.readable, &mut self.chance);
-        let count = 1 + u32::try_from(self.chance.below(100)).expect("below 100");
+        let id = self.chooser.next(self.readable, &mut self.rng);
+        let count = 1 + u32::try_from(self.rng.below(100)).expect("below 100");
         write_key(self.load.stripe.id(id), self.load.key_size, &mut self.key);
         let kind = Kind::Scan;
         let slot = Outstanding { kind, id, version: 0, intended, bytes: 0, write_after: false };
@@ -273,13 +273,13 @@ impl<'a> Source<'a> {
     ) {
         let (least, most) = self.load.value_size;
         let spread = u64::try_from(most - least).expect("sizes fit 64 bits") + 1;
-        let size = least + usize::try_from(self.chance.below(spread)).expect("below most");
+        let size = least + usize::try_from(self.rng.below(spread)).expect("below most");
         let version = book.as_mut().map_or(0, |book| book.next_version(id));
         let name = self.load.stripe.id(id);
         if book.is_some() {
             fill_value(name, version, size.max(VALUE_SIZE_MIN), &mut self.value);
         } else {
-            let from = usize::try_from(self.chance.below(65_536 / 8)).expect("small");
+            let from = usize::try_from(self.rng.below(65_536 / 8)).expect("small");
             self.value.clear();
             self.value.extend_from_slice(&self.filler[from..from + size]);
         }

@@ -181,7 +181,7 @@ impl RunReader<'_> {
 
 #[cfg(test)]
 mod tests {
-    use annulus_engine::model::rng::Chance;
+    use annulus_engine::model::rng::Rng;
     use annulus_engine::model::{Dot, Kind, Timestamp};
 
     use super::*;
@@ -189,7 +189,7 @@ mod tests {
     #[test]
     fn sorter_returns_the_newest_record_of_each_key_in_any_range() {
         let dir = tempfile::tempdir().unwrap();
-        let (mut rng, mut model) = (Chance::new(7), BTreeMap::new());
+        let (mut rng, mut model) = (Rng::new(7), BTreeMap::new());
         let mut sorter = Sorter::new(dir.path(), 20_000);
         for _ in 0..20_000 {
             let (key, timestamp) = (rng.below(3_000), rng.next_u64());

@@ -26,7 +26,7 @@ use super::state::{State, Trace};
 use crate::clock::Moment;
 use crate::member::NodeId;
 use crate::member::majority;
-use annulus_engine::model::rng::Chance;
+use annulus_engine::model::rng::Rng;
 
 /// Most queued changes.
 pub const QUEUE_MAX: usize = 64;
@@ -194,7 +194,7 @@ pub struct Proposer<C: Change> {
     pub(super) quorum: Option<usize>,
     source: BallotSource,
     options: ProposerOptions,
-    chance: Chance,
+    rng: Rng,
     queue: VecDeque<Pending<C>>,
     /// Of the first change in the queue.
     round: Option<Round<C::Reply>>,
@@ -226,7 +226,7 @@ impl<C: Change> Proposer<C> {
             acceptors,
             source,
             options,
-            chance: Chance::new(seed),
+            rng: Rng::new(seed),
             queue: VecDeque::new(),
             round: None,
             promised: None,
@@ -576,7 +576,7 @@ impl<C: Change> Proposer<C> {
         let most = self.options.back_off_nanos << pending.conflicts.min(16);
         pending.conflicts += 1;
         let most = most.min(self.options.back_off_nanos_max);
-        self.waits_until = Some(now.after_nanos(self.chance.up_to(most)));
+        self.waits_until = Some(now.after_nanos(self.rng.up_to(most)));
     }
 
     /// Ends changes whose deadline has passed: as not started, unless one was proposed.

@@ -76,7 +76,7 @@ struct ProposerHost {
 
 struct World {
     broken: Broken,
-    chance: u64,
+    rng: u64,
     now: u64,
     acceptors: Vec<AcceptorHost>,
     proposers: Vec<ProposerHost>,
@@ -91,7 +91,7 @@ impl World {
     fn new(seed: u64, broken: Broken) -> World {
         let mut world = World {
             broken,
-            chance: seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ 0x5EED,
+            rng: seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ 0x5EED,
             now: 1_000 * MS,
             acceptors: Vec::new(),
             proposers: Vec::new(),
@@ -115,8 +115,8 @@ impl World {
     }
 
     fn below(&mut self, bound: usize) -> usize {
-        self.chance = self.chance.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut z = self.chance;
+        self.rng = self.rng.wrapping_add(0x9E37_79B9_7F4A_7C15);
+        let mut z = self.rng;
         z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
         z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
         usize::try_from((z ^ (z >> 31)) % bound as u64).unwrap()

@@ -34,7 +34,7 @@ use crate::clock::Moment;
 use crate::member::NodeId;
 use crate::member::majority;
 use crate::message::Want;
-use annulus_engine::model::rng::Chance;
+use annulus_engine::model::rng::Rng;
 pub use step::{Ended, Expect, Goal, Step};
 
 /// Upper bound of the first random pause after a conflict, in nanoseconds; each further one doubles it.
@@ -144,7 +144,7 @@ pub struct KeyOp {
     /// Request values as well: a record may have to be put again.
     want_whole: bool,
     answered: u8,
-    chance: Chance,
+    rng: Rng,
     #[cfg(test)]
     forgets: bool,
 }
@@ -180,7 +180,7 @@ impl KeyOp {
             conflicts: 0,
             want_whole: matches!(goal, Goal::Mend(_)),
             answered: 0,
-            chance: Chance::new(seed),
+            rng: Rng::new(seed),
             #[cfg(test)]
             forgets: false,
         }
@@ -471,7 +471,7 @@ impl KeyOp {
     fn pause(&mut self, moment: Moment) {
         let most = (PAUSE_NANOS << self.conflicts.min(10)).min(PAUSE_NANOS_MAX);
         self.conflicts += 1;
-        let nanos = self.chance.up_to(most);
+        let nanos = self.rng.up_to(most);
         self.phase = Phase::Pausing(moment.now.after_nanos(nanos));
     }
 

@@ -170,7 +170,7 @@ impl Membership {
         *room -= (gossip.reports.len() - before) * REPORT_SIZE;
         for _ in 0..others.min(WINDOW_CLAIMS) {
             let at = self.order[self.claims.next(others)];
-            let draw = self.chance.index(super::suspicion::REPORTERS_KEPT);
+            let draw = self.rng.index(super::suspicion::REPORTERS_KEPT);
             if at != to
                 && let Some(claim) = claim_of(&self.rows[at], draw)
             {
@@ -189,7 +189,7 @@ impl Membership {
         // The first is immediate, the second random: nodes that start together do not stay in step.
         let interval = self.options.gossip_interval_nanos;
         self.next_gossip = match self.exchanges {
-            0 => now.after_nanos(self.chance.below(interval)),
+            0 => now.after_nanos(self.rng.below(interval)),
             _ => now.after_nanos(interval),
         };
         self.exchanges += 1;
@@ -217,8 +217,8 @@ impl Membership {
         if others == 0 {
             return None;
         }
-        let first = self.chance.index(others);
-        let random = std::iter::once(first).chain((1..TRIES).map(|_| self.chance.index(others)));
+        let first = self.rng.index(others);
+        let random = std::iter::once(first).chain((1..TRIES).map(|_| self.rng.index(others)));
         let found = random.map(|place| self.order[place]).find(|at| is_meant(&self.rows[*at]));
         found.or_else(|| {
             let walk = (0..others).map(|step| self.order[(first + step) % others]);

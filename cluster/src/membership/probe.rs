@@ -18,7 +18,7 @@ use annulus_engine::model::Instant;
 
 use super::gossip::Extent;
 use super::member::Row;
-use super::{Chance, Membership, Options, Output};
+use super::{Membership, Options, Output, Rng};
 use crate::clock::Moment;
 use crate::member::NodeId;
 use crate::message::PeerMessage;
@@ -98,15 +98,15 @@ impl Prober {
         life: u64,
         mut list: Vec<usize>,
         options: &Options,
-        chance: &mut Chance,
+        rng: &mut Rng,
     ) -> Prober {
-        chance.shuffle(&mut list);
+        rng.shuffle(&mut list);
         Prober {
             list,
             place: 0,
             // So that a reply to a probe from before a restart matches none.
             next_id: life << 32,
-            next_probe: now.after_nanos(chance.below(options.probe_interval_nanos)),
+            next_probe: now.after_nanos(rng.below(options.probe_interval_nanos)),
             probing: None,
             relays: Vec::new(),
             health: 0,
@@ -217,7 +217,7 @@ impl Membership {
         for _ in 0..self.prober.list.len() {
             if self.prober.place == self.prober.list.len() {
                 self.prober.place = 0;
-                self.chance.shuffle(&mut self.prober.list);
+                self.rng.shuffle(&mut self.prober.list);
             }
             let target = self.prober.list[self.prober.place];
             self.prober.place += 1;
@@ -252,7 +252,7 @@ impl Membership {
         if self.order.len() <= wanted {
             let able = self.order.iter().filter(|at| **at != target && may_help(&self.rows[**at]));
             found = able.copied().collect();
-            self.chance.shuffle(&mut found);
+            self.rng.shuffle(&mut found);
         } else {
             for _ in 0..wanted {
                 let drawn = self.draw(may_help);

@@ -27,8 +27,8 @@ impl Fixture {
                 weight: Weight::ONE,
             })
             .collect();
-        let (options, chance) = (Options::default(), Chance::new(7));
-        let machine = Membership::new(Instant(0), NodeId(1), 3, &members, options, chance);
+        let (options, rng) = (Options::default(), Rng::new(7));
+        let machine = Membership::new(Instant(0), NodeId(1), 3, &members, options, rng);
         Fixture { machine, now: 0 }
     }
 

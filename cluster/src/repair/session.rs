@@ -146,7 +146,7 @@ impl Repairer {
             let pair = (partition, *peer);
             if let Entry::Vacant(place) = self.pairs.entry(pair) {
                 place.insert(None);
-                let wait = self.chance(pair) % self.options.interval_nanos.max(1);
+                let wait = self.random_for(pair) % self.options.interval_nanos.max(1);
                 self.begin_at(now.after_nanos(wait), pair);
             }
         }
@@ -529,7 +529,7 @@ impl Repairer {
     }
 
     /// A pseudo-random number that differs for each pair and round.
-    fn chance(&self, (partition, peer): Pair) -> u64 {
+    fn random_for(&self, (partition, peer): Pair) -> u64 {
         let pair = u64::from(partition.0) << 32 | u64::from(peer.0);
         mixed(self.jitter ^ mixed(pair ^ mixed(self.counters.rounds)))
     }

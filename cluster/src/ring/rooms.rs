@@ -220,7 +220,7 @@ impl<'a> Rooms<'a> {
 
 #[cfg(test)]
 mod tests {
-    use annulus_engine::model::rng::Chance;
+    use annulus_engine::model::rng::Rng;
     use proptest::prelude::*;
 
     use super::*;
@@ -275,7 +275,7 @@ mod tests {
             let members: Vec<Member> = (1..).zip(&nodes).map(member).collect();
             let copies = copies.min(members.len());
             let spread = Spread::new(&members, 1 << bits, copies as u64);
-            let (mut rooms, mut chance) = (Rooms::new(&spread), Chance::new(seed));
+            let (mut rooms, mut rng) = (Rooms::new(&spread), Rng::new(seed));
             for to_come in (1..=1u64 << bits).rev() {
                 rooms.begin(to_come);
                 let anew = counted_anew(&rooms, to_come);
@@ -288,7 +288,7 @@ mod tests {
                 }
                 let mut placed = 0;
                 while placed < copies {
-                    placed += usize::from(rooms.take(chance.index(members.len())));
+                    placed += usize::from(rooms.take(rng.index(members.len())));
                 }
             }
         }

@@ -9,7 +9,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
 use annulus_cluster::coordinator::Moment;
-use annulus_cluster::membership::{Chance, Figures, Membership, Options, Output, Status};
+use annulus_cluster::membership::{Figures, Membership, Options, Output, Rng, Status};
 use annulus_cluster::message::{GOSSIP_MESSAGE_SIZE_MAX, PeerMessage};
 use annulus_cluster::{NodeId, NodeInfo, Weight};
 use annulus_engine::model::{Instant, WallMicros};
@@ -184,7 +184,7 @@ impl World {
             slot.life,
             &self.members,
             self.setting.options,
-            Chance::new(seed),
+            Rng::new(seed),
         ));
         let delay = self.random.below(50 * MS);
         self.wake_at(node, self.now + delay);

@@ -44,12 +44,12 @@ impl Ghost {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::rng::Chance;
+    use crate::model::rng::Rng;
 
     #[test]
     fn ghost_list_keeps_only_the_most_recent_keys() {
-        let mut chance = Chance::new(1);
-        let hashes: Vec<u64> = (0..5000).map(|_| chance.next_u64()).collect();
+        let mut rng = Rng::new(1);
+        let hashes: Vec<u64> = (0..5000).map(|_| rng.next_u64()).collect();
         let mut ghost = Ghost { count: u32::MAX - 3500, ..Ghost::new(1000) };
         hashes[..4000].iter().for_each(|hash| ghost.remember(*hash));
         let count = |part: &[u64]| part.iter().filter(|hash| ghost.remembers(**hash, 1000)).count();

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::buffer::AlignedBuf;
 use crate::model::{NamespaceId, Token};
-use crate::sim::Chance;
+use crate::sim::Rng;
 use crate::sstable::testing::{MemFile, block_on, identity, open, record, write};
 use crate::sstable::{Table, TableOptions};
 
@@ -153,12 +153,12 @@ fn scan_does_not_evict_hot_blocks() {
 fn skewed_reads_hit_more_often_than_in_a_plain_fifo() {
     let blocks = blocks(1000);
     let mut cache = BlockCache::new(100 * (1060 + ENTRY_OVERHEAD + size_of::<Block>()));
-    let mut chance = Chance::new(5);
+    let mut rng = Rng::new(5);
     let mut fifo: VecDeque<usize> = VecDeque::new();
     let mut fifo_hits = 0;
     for _ in 0..30_000 {
         // The smallest of three: half of the reads go to a fifth of the blocks.
-        let n = (0..4).map(|_| chance.index(blocks.len())).min().unwrap();
+        let n = (0..4).map(|_| rng.index(blocks.len())).min().unwrap();
         read(&mut cache, 1, &blocks[n]);
         if fifo.contains(&n) {
             fifo_hits += 1;
@@ -175,15 +175,15 @@ fn skewed_reads_hit_more_often_than_in_a_plain_fifo() {
 }
 
 /// The block of the read with this number.
-type Draw = fn(&mut Chance, usize) -> usize;
+type Draw = fn(&mut Rng, usize) -> usize;
 
 /// Counters of a cache of 500 blocks after 200,000 reads of 20,000: with admission, and of its twin that takes all.
 fn with_and_without_admission(draw: Draw) -> [CacheStats; 2] {
     let block = &blocks(1)[0];
     let mut caches = [(); 2].map(|()| BlockCache::new(500 * charge(block)));
-    let mut chance = Chance::new(7);
+    let mut rng = Rng::new(7);
     for number in 0..200_000 {
-        let table = draw(&mut chance, number) as u64;
+        let table = draw(&mut rng, number) as u64;
         read(&mut caches[0], table, block);
         if caches[1].get(TableId(table), block.handle().offset).is_none() {
             caches[1].insert(TableId(table), Rc::clone(block));
@@ -195,7 +195,7 @@ fn with_and_without_admission(draw: Draw) -> [CacheStats; 2] {
 
 #[test]
 fn uniform_reads_insert_few_blocks_at_the_same_hit_rate() {
-    let [with, without] = with_and_without_admission(|chance, _| chance.index(20_000));
+    let [with, without] = with_and_without_admission(|rng, _| rng.index(20_000));
     assert!(with.inserts < without.inserts / 5, "{with:?} {without:?}");
     assert!(with.misses < without.misses * 101 / 100, "{with:?} {without:?}");
 }
@@ -203,17 +203,17 @@ fn uniform_reads_insert_few_blocks_at_the_same_hit_rate() {
 #[test]
 fn admission_costs_other_reads_few_misses() {
     let shapes: [(&str, Draw); 4] = [
-        ("zipfian", |chance, _| {
-            let bits = chance.index(15);
-            chance.index(1 << bits)
+        ("zipfian", |rng, _| {
+            let bits = rng.index(15);
+            rng.index(1 << bits)
         }),
         ("each block twice", |_, number| (number / 2).wrapping_sub(number % 2 * 10) % 20_000),
-        ("a hot set that moves", |chance, number| match chance.one_in(2) {
-            true => number / 20_000 * 300 + chance.index(300),
-            false => chance.index(20_000),
+        ("a hot set that moves", |rng, number| match rng.one_in(2) {
+            true => number / 20_000 * 300 + rng.index(300),
+            false => rng.index(20_000),
         }),
-        ("uniform, then each twice", |chance, number| match number < 50_000 {
-            true => chance.index(20_000),
+        ("uniform, then each twice", |rng, number| match number < 50_000 {
+            true => rng.index(20_000),
             false => number / 2 % 20_000,
         }),
     ];

@@ -19,7 +19,7 @@ use crate::model::{
 use crate::options::{Durability, LogOptions};
 use crate::runtime::Runtime;
 use crate::sim::{
-    Chance, Fault, Op, OpRecord, Rule, SimDisk, SimDiskOptions, SimExecutor, SimRuntime,
+    Fault, Op, OpRecord, Rng, Rule, SimDisk, SimDiskOptions, SimExecutor, SimRuntime,
 };
 
 const IDENTITY: LogIdentity = LogIdentity { cluster: 0xC0FF_EE00_1234, shard: 3 };
@@ -49,7 +49,7 @@ enum Seen {
 /// A record whose content follows from its tag and size.
 fn record(tag: u64, value_size: usize) -> Record {
     let mut value = vec![0; value_size];
-    Chance::new(tag).fill(&mut value);
+    Rng::new(tag).fill(&mut value);
     Record {
         token: Token(tag.wrapping_mul(0x1234_5678_9ABC_DEF1)),
         namespace: NamespaceId(7),

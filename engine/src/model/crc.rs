@@ -52,12 +52,12 @@ fn append_short(sum: u32, bytes: &[u8]) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::rng::Chance;
+    use crate::model::rng::Rng;
 
     #[test]
     fn crc_matches_reference_crate_at_any_length_and_alignment() {
-        let mut chance = Chance::new(1);
-        let bytes: Vec<u8> = (0..128).flat_map(|_| chance.next_u64().to_le_bytes()).collect();
+        let mut rng = Rng::new(1);
+        let bytes: Vec<u8> = (0..128).flat_map(|_| rng.next_u64().to_le_bytes()).collect();
         let mut sum = 0;
         for start in 0..8 {
             for end in start..=bytes.len() {

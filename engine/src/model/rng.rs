@@ -6,13 +6,16 @@
 
 /// SplitMix64 generator.
 #[derive(Clone, Debug)]
-pub struct Chance(u64);
+pub struct Rng(u64);
 
-impl Chance {
+#[doc(hidden)]
+pub use self::Rng as Chance;
+
+impl Rng {
     /// Creates a generator. Use different seeds for things that must not act in step.
     #[must_use]
-    pub fn new(seed: u64) -> Chance {
-        Chance(seed)
+    pub fn new(seed: u64) -> Rng {
+        Rng(seed)
     }
 
     /// The next 64 random bits.
@@ -68,8 +71,8 @@ impl Chance {
     }
 
     /// A new generator, independent of the later output of this one.
-    pub fn fork(&mut self) -> Chance {
-        Chance::new(self.next_u64())
+    pub fn fork(&mut self) -> Rng {
+        Rng::new(self.next_u64())
     }
 
     /// Fills a slice with random bytes.
@@ -87,16 +90,16 @@ mod tests {
 
     #[test]
     fn seed_sequence_matches_golden_values() {
-        let mut chance = Chance::new(1);
-        assert_eq!(chance.next_u64(), 0x910a_2dec_8902_5cc1);
-        assert_eq!(chance.next_u64(), 0xbeeb_8da1_658e_ec67);
+        let mut rng = Rng::new(1);
+        assert_eq!(rng.next_u64(), 0x910a_2dec_8902_5cc1);
+        assert_eq!(rng.next_u64(), 0xbeeb_8da1_658e_ec67);
     }
 
     #[test]
     fn shuffle_keeps_elements_and_is_deterministic() {
         let shuffled = |seed| {
             let mut numbers: Vec<u32> = (0..100).collect();
-            Chance::new(seed).shuffle(&mut numbers);
+            Rng::new(seed).shuffle(&mut numbers);
             numbers
         };
         assert_eq!(shuffled(1), shuffled(1));
@@ -108,7 +111,7 @@ mod tests {
 
     #[test]
     fn rng_is_uniform_and_repeatable() {
-        let (mut one, mut two) = (Chance::new(5), Chance::new(5));
+        let (mut one, mut two) = (Rng::new(5), Rng::new(5));
         let mut counts = [0u32; 7];
         for _ in 0..70_000 {
             let drawn = one.index(7);

@@ -8,7 +8,7 @@ use std::rc::Weak;
 use super::disk::{to_u64, to_usize};
 use super::fault::{Fault, OpRecord, Rule};
 use super::medium::{Entry, InodeRef, SECTOR};
-use super::{Chance, SimDisk, SimDiskOptions, SimRuntime};
+use super::{Rng, SimDisk, SimDiskOptions, SimRuntime};
 
 impl SimDisk {
     /// The disk as found after a power failure now, without faults or locks. All further operations
@@ -28,9 +28,9 @@ impl SimDisk {
     /// What [`SimDisk::crash_onto`] would return now; this disk stays usable.
     #[must_use]
     pub fn image_onto(&self, runtime: &SimRuntime, seed: u64) -> SimDisk {
-        let mut chance = Chance::new(seed);
-        let names = self.shared.names.borrow().survivor(&mut chance);
-        let options = SimDiskOptions { seed: chance.next_u64(), ..self.shared.options };
+        let mut rng = Rng::new(seed);
+        let names = self.shared.names.borrow().survivor(&mut rng);
+        let options = SimDiskOptions { seed: rng.next_u64(), ..self.shared.options };
         let survivor = SimDisk::with_names(runtime, options, names, self.shared.next_inode.get());
         survivor.set_capacity(self.shared.capacity.get());
         survivor.set_quota(self.shared.quota.get());

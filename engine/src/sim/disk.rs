@@ -16,7 +16,7 @@ use std::task::{Poll, Waker};
 
 use super::fault::{Fault, Op, OpRecord, Rule};
 use super::medium::{Entry, Inode, InodeRef, Names, SECTOR, is_parent};
-use super::{Chance, SimFile, SimRuntime};
+use super::{Rng, SimFile, SimRuntime};
 use crate::disk::{Disk, OpenMode, Space};
 use crate::error::{Error, Result};
 use crate::runtime::{Class, Runtime};
@@ -62,7 +62,7 @@ pub(super) struct Shared {
     pub(super) capacity: Cell<u64>,
     /// Bytes that may be written, whatever [`Disk::space`] reports.
     pub(super) quota: Cell<u64>,
-    pub(super) chance: RefCell<Chance>,
+    pub(super) rng: RefCell<Rng>,
     pub(super) names: RefCell<Names>,
     /// Every file that has a name or an open handle.
     pub(super) inodes: RefCell<Vec<Weak<RefCell<Inode>>>>,
@@ -135,7 +135,7 @@ impl SimDisk {
                 options,
                 capacity: Cell::new(options.capacity),
                 quota: Cell::new(u64::MAX),
-                chance: RefCell::new(Chance::new(options.seed ^ 0x0D15_C000_0000_0001)),
+                rng: RefCell::new(Rng::new(options.seed ^ 0x0D15_C000_0000_0001)),
                 names: RefCell::new(names),
                 inodes: RefCell::new(inodes),
                 next_inode: Cell::new(next_inode),
@@ -224,7 +224,7 @@ impl SimDisk {
 
     async fn pass(&self, more_nanos: u64) {
         let max = self.shared.options.latency_nanos_max;
-        let nanos = more_nanos + self.shared.chance.borrow_mut().between(0, max / 2);
+        let nanos = more_nanos + self.shared.rng.borrow_mut().between(0, max / 2);
         if nanos > 0 {
             let runtime = &self.shared.runtime;
             runtime.sleep_until(runtime.now().after_nanos(nanos)).await;
@@ -232,7 +232,7 @@ impl SimDisk {
     }
 
     pub(super) fn toss(&self) -> bool {
-        self.shared.chance.borrow_mut().one_in(2)
+        self.shared.rng.borrow_mut().one_in(2)
     }
 
     /// An operation whose effect is one step and cannot fail in part.

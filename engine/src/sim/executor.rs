@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
-use super::Chance;
+use super::Rng;
 use crate::model::{HostClocks, Instant, NodeClock, WallMicros};
 use crate::runtime::{Class, Runtime};
 
@@ -95,7 +95,7 @@ struct Group {
 }
 
 struct Shared {
-    chance: RefCell<Chance>,
+    rng: RefCell<Rng>,
     now: Cell<Instant>,
     /// By number; unused groups at the end are missing.
     groups: RefCell<Vec<Group>>,
@@ -127,7 +127,7 @@ impl SimExecutor {
     #[must_use]
     pub fn new(seed: u64) -> SimExecutor {
         let shared = Shared {
-            chance: RefCell::new(Chance::new(seed ^ 0x5EED_0F5E_C070_0001)),
+            rng: RefCell::new(Rng::new(seed ^ 0x5EED_0F5E_C070_0001)),
             now: Cell::new(Instant(1_000_000)),
             groups: RefCell::default(),
             tasks: RefCell::new(Vec::new()),
@@ -317,7 +317,7 @@ impl Shared {
         if candidates == 0 {
             return Choice::Nothing;
         }
-        let chosen = self.chance.borrow_mut().index(candidates);
+        let chosen = self.rng.borrow_mut().index(candidates);
         if chosen == ready {
             return Choice::Main;
         }
@@ -370,7 +370,7 @@ impl Shared {
     fn pass_a_moment(&self) {
         self.polls.set(self.polls.get() + 1);
         self.looks.set(0);
-        let nanos = self.chance.borrow_mut().between(20, 400);
+        let nanos = self.rng.borrow_mut().between(20, 400);
         self.set_now(self.now.get().after_nanos(nanos));
     }
 
@@ -498,7 +498,7 @@ impl Runtime for SimRuntime {
     }
 
     fn seed(&self) -> u64 {
-        self.shared.chance.borrow_mut().next_u64()
+        self.shared.rng.borrow_mut().next_u64()
     }
 }
 

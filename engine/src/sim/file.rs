@@ -56,7 +56,7 @@ impl SimFile {
             let mut buf = AlignedBuf::with_capacity(end - start);
             buf.extend_from_slice(&inode.live[start..end]);
             if fault == Some(Fault::FlipBit) && !buf.is_empty() {
-                let bit = disk.shared.chance.borrow_mut().index(buf.len() * 8);
+                let bit = disk.shared.rng.borrow_mut().index(buf.len() * 8);
                 buf[bit / 8] ^= 1 << (bit % 8);
             }
             buf
@@ -89,7 +89,7 @@ impl SimFile {
             Verdict::Fail(errno) => {
                 // Unknown to the caller: part of it may have been written, and may survive.
                 if !disk.is_dead() && !full && disk.toss() {
-                    let parts = tear(start, &buf, &mut disk.shared.chance.borrow_mut());
+                    let parts = tear(start, &buf, &mut disk.shared.rng.borrow_mut());
                     let mut inode = self.inode.borrow_mut();
                     for part in parts {
                         inode.change(part);
@@ -122,8 +122,8 @@ impl SimFile {
         match verdict {
             Verdict::Fail(errno) => {
                 if !disk.is_dead() {
-                    let mut chance = disk.shared.chance.borrow_mut();
-                    self.inode.borrow_mut().fail_sync(&covered, &mut chance);
+                    let mut rng = disk.shared.rng.borrow_mut();
+                    self.inode.borrow_mut().fail_sync(&covered, &mut rng);
                 }
                 return Err(self.failure(Op::Sync, errno));
             }

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use super::Chance;
+use super::Rng;
 
 /// Unit of tearing, in bytes.
 pub(super) const SECTOR: usize = 512;
@@ -109,10 +109,10 @@ impl Inode {
 
     /// Fails a sync that should have covered these changes: each is kept, dropped or torn, and none
     /// is pending any more, so that the next sync has nothing to report.
-    pub(super) fn fail_sync(&mut self, sequences: &[u64], chance: &mut Chance) {
+    pub(super) fn fail_sync(&mut self, sequences: &[u64], rng: &mut Rng) {
         self.settle(
             |pending| sequences.contains(&pending.sequence),
-            |change| survivor(change, chance, Mood::Mixed),
+            |change| survivor(change, rng, Mood::Mixed),
         );
     }
 
@@ -140,19 +140,19 @@ impl Inode {
     }
 
     /// What a crash leaves.
-    pub(super) fn survivor(&self, chance: &mut Chance, mood: Mood) -> Inode {
+    pub(super) fn survivor(&self, rng: &mut Rng, mood: Mood) -> Inode {
         let mut bytes = self.durable.clone();
         for pending in &self.pending {
-            for change in survivor(&pending.change, chance, mood) {
+            for change in survivor(&pending.change, rng, mood) {
                 apply(&mut bytes, &change);
             }
         }
-        if mood == Mood::Mixed && !self.pending.is_empty() && chance.one_in(3) {
+        if mood == Mood::Mixed && !self.pending.is_empty() && rng.one_in(3) {
             // The length is chosen separately, between the durable and the visible one.
             let (low, high) = (self.durable.len(), self.live.len().max(bytes.len()));
             if low < high {
                 let sectors = (high - low) / SECTOR;
-                let len = low + SECTOR * chance.index(sectors + 1);
+                let len = low + SECTOR * rng.index(sectors + 1);
                 bytes.resize(len, 0);
             }
         }
@@ -287,8 +287,8 @@ pub(super) enum Mood {
 }
 
 impl Mood {
-    pub(super) fn draw(chance: &mut Chance) -> Mood {
-        match chance.below(8) {
+    pub(super) fn draw(rng: &mut Rng) -> Mood {
+        match rng.below(8) {
             0 => Mood::Kind,
             1 => Mood::Cruel,
             _ => Mood::Mixed,
@@ -297,30 +297,30 @@ impl Mood {
 }
 
 /// What is left of a change that was not durable.
-fn survivor(change: &Change, chance: &mut Chance, mood: Mood) -> Vec<Change> {
+fn survivor(change: &Change, rng: &mut Rng, mood: Mood) -> Vec<Change> {
     match mood {
         Mood::Kind => return vec![change.clone()],
         Mood::Cruel => return Vec::new(),
         Mood::Mixed => {}
     }
-    match (change, chance.below(3)) {
+    match (change, rng.below(3)) {
         (_, 0) => Vec::new(),
-        (Change::Write { offset, bytes }, 1) => tear(*offset, bytes, chance),
+        (Change::Write { offset, bytes }, 1) => tear(*offset, bytes, rng),
         _ => vec![change.clone()],
     }
 }
 
 /// What is left of a torn write, in whole sectors: its beginning, its end, or any of them.
-pub(super) fn tear(offset: usize, bytes: &[u8], chance: &mut Chance) -> Vec<Change> {
+pub(super) fn tear(offset: usize, bytes: &[u8], rng: &mut Rng) -> Vec<Change> {
     let sectors = bytes.len().div_ceil(SECTOR);
-    let cut = chance.index(sectors + 1);
-    let manner = chance.below(3);
+    let cut = rng.index(sectors + 1);
+    let manner = rng.below(3);
     let mut left = Vec::new();
     for (sector, part) in bytes.chunks(SECTOR).enumerate() {
         let kept = match manner {
             0 => sector < cut,
             1 => sector >= cut,
-            _ => chance.one_in(2),
+            _ => rng.one_in(2),
         };
         if kept {
             left.push(Change::Write { offset: offset + sector * SECTOR, bytes: part.to_vec() });
@@ -402,12 +402,12 @@ impl Names {
 
     /// What a crash leaves: of each group of connected changes a prefix; of each file its survivor,
     /// once however many names it has; nothing below a removed directory.
-    pub(super) fn survivor(&self, chance: &mut Chance) -> Names {
-        self.survivor_of(chance, None)
+    pub(super) fn survivor(&self, rng: &mut Rng) -> Names {
+        self.survivor_of(rng, None)
     }
 
-    fn survivor_of(&self, chance: &mut Chance, forced: Option<Mood>) -> Names {
-        let mood = forced.unwrap_or_else(|| Mood::draw(chance));
+    fn survivor_of(&self, rng: &mut Rng, forced: Option<Mood>) -> Names {
+        let mood = forced.unwrap_or_else(|| Mood::draw(rng));
         let groups = self.groups();
         let mut sizes = vec![0usize; self.pending.len()];
         for group in &groups {
@@ -418,7 +418,7 @@ impl Names {
             .map(|size| match mood {
                 Mood::Kind => *size,
                 Mood::Cruel => 0,
-                Mood::Mixed => chance.index(size + 1),
+                Mood::Mixed => rng.index(size + 1),
             })
             .collect();
         let mut names = self.durable.clone();
@@ -443,8 +443,8 @@ impl Names {
                 Entry::File(inode) => {
                     let inode = inode.borrow();
                     let copy = survivors.entry(inode.id).or_insert_with(|| {
-                        let mood = forced.unwrap_or_else(|| Mood::draw(chance));
-                        Rc::new(RefCell::new(inode.survivor(chance, mood)))
+                        let mood = forced.unwrap_or_else(|| Mood::draw(rng));
+                        Rc::new(RefCell::new(inode.survivor(rng, mood)))
                     });
                     Entry::File(copy.clone())
                 }
@@ -457,7 +457,7 @@ impl Names {
     /// All names and bytes as seen now, durable.
     pub(super) fn copy(&self) -> Names {
         let all = Names { durable: self.live.clone(), ..Names::default() };
-        all.survivor_of(&mut Chance::new(0), Some(Mood::Kind))
+        all.survivor_of(&mut Rng::new(0), Some(Mood::Kind))
     }
 
     /// Adds a name durably, without an operation.

@@ -168,7 +168,7 @@ pub fn expected_rate(load: f64) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sim::Chance;
+    use crate::sim::Rng;
     use proptest::prelude::*;
 
     /// Keys and absent probes of the rate tests; a debug build is some 30 times slower.
@@ -177,9 +177,9 @@ mod tests {
 
     /// Random tokens of the `2^-bits` of the ring with this number.
     fn tokens(seed: u64, count: usize, bits: u32, number: u64) -> impl Iterator<Item = Token> {
-        let mut chance = Chance::new(seed);
+        let mut rng = Rng::new(seed);
         let slice = if bits == 0 { 0 } else { number << (64 - bits) };
-        (0..count).map(move |_| Token(slice | (chance.next_u64() >> bits)))
+        (0..count).map(move |_| Token(slice | (rng.next_u64() >> bits)))
     }
 
     fn filter_of(tokens: impl Iterator<Item = Token>, bits_per_key: u32) -> BlockedBloom {

@@ -425,7 +425,7 @@ impl IndexBuilder {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sim::Chance;
+    use crate::sim::Rng;
     use proptest::prelude::*;
 
     const DATA_LEN: u64 = 1 << 20;
@@ -460,11 +460,11 @@ mod tests {
     }
 
     fn sorted_tokens(count: usize, arcs: &[(u64, u64)]) -> Vec<u64> {
-        let mut chance = Chance::new(7);
+        let mut rng = Rng::new(7);
         let mut tokens: Vec<u64> = (0..count)
             .map(|_| {
-                let (start, len) = arcs[chance.index(arcs.len())];
-                start + chance.below(len)
+                let (start, len) = arcs[rng.index(arcs.len())];
+                start + rng.below(len)
             })
             .collect();
         tokens.sort_unstable();
@@ -484,8 +484,8 @@ mod tests {
     #[test]
     fn table_of_scattered_arcs_needs_few_probes() {
         // A node among 48 with 3 replicas and 16 virtual nodes: 5 % of the ring in 48 arcs.
-        let mut chance = Chance::new(3);
-        let arcs: Vec<(u64, u64)> = (0..48).map(|_| (chance.next_u64() / 2, 1 << 54)).collect();
+        let mut rng = Rng::new(3);
+        let arcs: Vec<(u64, u64)> = (0..48).map(|_| (rng.next_u64() / 2, 1 << 54)).collect();
         let tokens = sorted_tokens(100_000, &arcs);
         let index = index_of(&tokens, tokens[tokens.len() - 1]);
         let (mean, most) = probe_counts(&index, &tokens);

@@ -1,6 +1,6 @@
 //! Both ends of a connection in memory: cut, changed and ended anywhere.
 
-use annulus_engine::model::rng::Chance;
+use annulus_engine::model::rng::Rng;
 use rustls::RootCertStore;
 use rustls::version::TLS13;
 
@@ -63,7 +63,7 @@ fn first_bytes_distinguish_tls_from_plaintext() {
 fn plaintext_is_identical_at_any_split() {
     let (server, client) = configs();
     for seed in 0..40 {
-        let mut chance = Chance::new(seed);
+        let mut rng = Rng::new(seed);
         let name = ServerName::try_from("localhost").unwrap();
         let mut ends =
             [TlsSession::client(&client, name).unwrap(), TlsSession::server(&server).unwrap()];
@@ -77,10 +77,10 @@ fn plaintext_is_identical_at_any_split() {
         while read[0] != texts[1] || read[1] != texts[0] {
             for end in 0..2 {
                 // The client writes at once: it is kept until the handshake is over.
-                let more = (written[end] + chance.index(20_000)).min(texts[end].len());
+                let more = (written[end] + rng.index(20_000)).min(texts[end].len());
                 ends[end].send(&texts[end][written[end]..more], &mut wires[end]).unwrap();
                 written[end] = more;
-                let arrived = chance.index(wires[end].len() + 1).max(wires[end].len().min(1));
+                let arrived = rng.index(wires[end].len() + 1).max(wires[end].len().min(1));
                 let mut bytes: Vec<u8> = wires[end].drain(..arrived).collect();
                 ends[1 - end].receive(&mut bytes, &mut read[1 - end]).unwrap();
             }
@@ -137,24 +137,24 @@ fn plaintext_is_delivered_up_to_close_notify_only() {
 fn arbitrary_client_stream_does_not_stop_the_server() {
     let (server, client) = configs();
     for seed in 0..1500 {
-        let mut chance = Chance::new(seed);
+        let mut rng = Rng::new(seed);
         let name = ServerName::try_from("localhost").unwrap();
         let mut ends =
             [TlsSession::client(&client, name).unwrap(), TlsSession::server(&server).unwrap()];
-        let wrong_from = chance.index(4);
+        let wrong_from = rng.index(4);
         for turn in 0..8 {
             let mut wire = Vec::new();
             ends[0].send(&[7; 300], &mut wire).unwrap();
             if turn >= wrong_from && !wire.is_empty() {
-                let at = chance.index(wire.len());
-                match chance.index(4) {
-                    0 => wire[at] = u8::try_from(chance.index(256)).unwrap(),
+                let at = rng.index(wire.len());
+                match rng.index(4) {
+                    0 => wire[at] = u8::try_from(rng.index(256)).unwrap(),
                     1 => wire.truncate(at),
                     2 => drop(wire.drain(..at)),
                     _ => wire.extend_from_within(at..),
                 }
             }
-            let part = chance.index(wire.len() + 1).max(1);
+            let part = rng.index(wire.len() + 1).max(1);
             for bytes in wire.chunks_mut(part) {
                 let _ = ends[1].receive(bytes, &mut Vec::new());
             }

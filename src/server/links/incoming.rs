@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use annulus_cluster::NodeId;
-use annulus_engine::model::rng::Chance;
+use annulus_engine::model::rng::Rng;
 use annulus_engine::model::{Instant, OriginId};
 use annulus_net::driver::{ClosedBy, ConnId, Connections};
 use annulus_net::peer_connection::{PeerFacts, PeerListener, PeerMember, PeerReceived};
@@ -61,7 +61,7 @@ pub(crate) struct IncomingSet {
     now: Instant,
     /// When the connections must be checked even if nothing happens.
     due: Option<Instant>,
-    chance: Chance,
+    rng: Rng,
     /// The reply that is being sent.
     reply: Vec<u8>,
     lines: u32,
@@ -88,7 +88,7 @@ impl IncomingSet {
             half_open: 0,
             now: Instant(0),
             due: None,
-            chance: Chance::new(seed),
+            rng: Rng::new(seed),
             reply: Vec::new(),
             lines: 0,
             lines_since: Instant(0),
@@ -168,7 +168,7 @@ impl IncomingSet {
             return;
         }
         self.half_open += 1;
-        let listener = PeerListener::new(now, &self.facts, self.chance.next_u64());
+        let listener = PeerListener::new(now, &self.facts, self.rng.next_u64());
         self.note_due(listener.next_timeout(&self.facts));
         self.slots.insert(id, listener);
     }

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use annulus_engine::sim::Chance;
+use annulus_engine::sim::Rng;
 use annulus_tests::cluster_scenario::ClusterScenario;
 use annulus_tests::concurrent_scenario;
 use annulus_tests::engine_scenario::{self, CrashScenario};
@@ -57,51 +57,51 @@ thread_local! {
 }
 
 fn run_log(seed: u64) {
-    let mut chance = Chance::new(seed);
+    let mut rng = Rng::new(seed);
     let scenario = LogScenario {
         seed,
-        steps: chance.between(20, 600),
-        image_one_in: chance.between(1, 60),
-        faults: chance.one_in(2),
-        periodic: chance.one_in(4),
+        steps: rng.between(20, 600),
+        image_one_in: rng.between(1, 60),
+        faults: rng.one_in(2),
+        periodic: rng.one_in(4),
     };
     log_scenario::tell(scenario);
 }
 
 /// Derives a mix of operations from a seed: few keys or many, small values or large.
-fn draw_mix(chance: &mut Chance, mix: Mix) -> Mix {
+fn draw_mix(rng: &mut Rng, mix: Mix) -> Mix {
     Mix {
-        key_count: [5, 40, 300, 2_000][chance.index(4)],
-        value_size_max: [20, 300, 2_000][chance.index(3)],
-        large_value: [500, 20_000, 200_000][chance.index(3)],
-        ttl_one_in: chance.below(8),
+        key_count: [5, 40, 300, 2_000][rng.index(4)],
+        value_size_max: [20, 300, 2_000][rng.index(3)],
+        large_value: [500, 20_000, 200_000][rng.index(3)],
+        ttl_one_in: rng.below(8),
         ..mix
     }
 }
 
 fn run_model(seed: u64) {
-    let mut chance = Chance::new(seed);
-    let operations = chance.index(1_500) + 100;
-    engine_scenario::run_model(seed, operations, draw_mix(&mut chance, Mix::default()));
+    let mut rng = Rng::new(seed);
+    let operations = rng.index(1_500) + 100;
+    engine_scenario::run_model(seed, operations, draw_mix(&mut rng, Mix::default()));
 }
 
 fn run_crash(seed: u64) {
-    let mut chance = Chance::new(seed);
-    let mix = Mix { ttl_one_in: 0, ..draw_mix(&mut chance, Mix::script()) };
-    let operations = chance.index(600) + 50;
-    let image_one_in = chance.between(5, 80);
+    let mut rng = Rng::new(seed);
+    let mix = Mix { ttl_one_in: 0, ..draw_mix(&mut rng, Mix::script()) };
+    let operations = rng.index(600) + 50;
+    let image_one_in = rng.between(5, 80);
     engine_scenario::run_crash(CrashScenario { seed, operations, image_one_in, survivors: 2, mix });
 }
 
 fn run_concurrent(seed: u64) {
-    let mut chance = Chance::new(seed);
-    let crashes = chance.one_in(2);
-    let mut mix = draw_mix(&mut chance, Mix::script());
+    let mut rng = Rng::new(seed);
+    let crashes = rng.one_in(2);
+    let mut mix = draw_mix(&mut rng, Mix::script());
     // A value that expires while the state after a crash is checked would look like a loss.
     mix.ttl_one_in = if crashes { 0 } else { 6 };
-    let image_one_in = if crashes { chance.between(10, 80) } else { u64::MAX };
-    let operations = chance.index(2_000) + 100;
-    let clients = chance.index(30) + 2;
+    let image_one_in = if crashes { rng.between(10, 80) } else { u64::MAX };
+    let operations = rng.index(2_000) + 100;
+    let clients = rng.index(30) + 2;
     concurrent_scenario::tell(
         CrashScenario { seed, operations, image_one_in, survivors: 1, mix },
         clients,
@@ -109,11 +109,11 @@ fn run_concurrent(seed: u64) {
 }
 
 fn run_faults(seed: u64) {
-    let mut chance = Chance::new(seed);
-    let mut rules = faults::draw_rules(&mut chance);
-    rules.extend(faults::draw_rules(&mut chance));
-    let operations = chance.index(600) + 60;
-    let mix = draw_mix(&mut chance, Mix::default());
+    let mut rng = Rng::new(seed);
+    let mut rules = faults::draw_rules(&mut rng);
+    rules.extend(faults::draw_rules(&mut rng));
+    let operations = rng.index(600) + 60;
+    let mix = draw_mix(&mut rng, Mix::default());
     engine_scenario::run_faults(seed, operations, mix, &rules);
 }
 

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_engine::model::{Dot, OriginId, Timestamp, WallMicros};
-use annulus_engine::sim::Chance;
+use annulus_engine::sim::Rng;
 use annulus_net::wire::fields::Version;
 
 use super::Violation;
@@ -85,7 +85,7 @@ impl State {
 }
 
 struct Toy {
-    chance: Chance,
+    rng: Rng,
     bug: Option<Bug>,
     now: u64,
     stamp: Timestamp,
@@ -107,7 +107,7 @@ struct Toy {
 /// Generates the history of a seed.
 pub(super) fn tell(seed: u64, mode: Mode, bug: Option<Bug>) -> History {
     let mut toy = Toy {
-        chance: Chance::new(seed),
+        rng: Rng::new(seed),
         bug,
         now: 1_000_000,
         stamp: Timestamp::ZERO,
@@ -160,14 +160,14 @@ impl Toy {
     }
 
     fn step(&mut self) {
-        let longest = if self.chance.one_in(3) { 20_000_000 } else { 700_000_000 };
-        self.now += self.chance.between(1_000_000, longest);
-        if self.chance.one_in(4) && !self.late.is_empty() && !self.has(Bug::DropHints) {
-            let index = self.chance.index(self.late.len());
+        let longest = if self.rng.one_in(3) { 20_000_000 } else { 700_000_000 };
+        self.now += self.rng.between(1_000_000, longest);
+        if self.rng.one_in(4) && !self.late.is_empty() && !self.has(Bug::DropHints) {
+            let index = self.rng.index(self.late.len());
             self.deliver(index);
         }
-        let key = u32::try_from(self.chance.below(u64::from(KEYS))).unwrap();
-        match self.chance.below(10) {
+        let key = u32::try_from(self.rng.below(u64::from(KEYS))).unwrap();
+        match self.rng.below(10) {
             0..=4 => self.read(key, None),
             // Keys 0 and 1 are never deleted.
             5 if key >= 2 => self.write(key, true),
@@ -198,9 +198,8 @@ impl Toy {
 
     fn version(&mut self, after: Option<EventId>) -> Version {
         // Nodes' clocks differ by up to 100 ms.
-        let skewed = self.history.rules.wall_us(self.now) - self.chance.below(100_000);
-        let step =
-            if self.has(Bug::FollowSteps) && self.chance.one_in(9) { 3_600_000_000 } else { 0 };
+        let skewed = self.history.rules.wall_us(self.now) - self.rng.below(100_000);
+        let step = if self.has(Bug::FollowSteps) && self.rng.one_in(9) { 3_600_000_000 } else { 0 };
         let mut stamp = Timestamp::new(WallMicros(skewed + step), 0);
         if !self.has(Bug::IgnoreContext)
             && let Some(seen) = after.and_then(|id| self.contexts[&id].iter().next_back())
@@ -211,15 +210,15 @@ impl Toy {
             stamp = Timestamp(stamp.0 + 1);
         }
         self.stamp = stamp;
-        self.sequence += u64::from(!(self.has(Bug::ReuseDots) && self.chance.one_in(3)));
+        self.sequence += u64::from(!(self.has(Bug::ReuseDots) && self.rng.one_in(3)));
         Version { timestamp: stamp, dot: Dot { origin: OriginId(1), sequence: self.sequence } }
     }
 
     fn write(&mut self, key: u32, is_delete: bool) {
         let known = self.known.get(&key).map_or(0, Vec::len);
-        let after = (known > 0 && self.chance.one_in(2))
-            .then(|| self.known[&key][known - 1 - self.chance.index(known.min(4))]);
-        let ttl_ms = if !is_delete && self.chance.one_in(5) { self.chance.below(900) } else { 0 };
+        let after = (known > 0 && self.rng.one_in(2))
+            .then(|| self.known[&key][known - 1 - self.rng.index(known.min(4))]);
+        let ttl_ms = if !is_delete && self.rng.one_in(5) { self.rng.below(900) } else { 0 };
         let call = if is_delete {
             Call::Delete { after, expect: Expect::Always }
         } else {
@@ -228,9 +227,9 @@ impl Toy {
         };
         // The replicas that receive it at once; the first is the origin.
         let mut order: Vec<usize> = (0..REPLICAS).collect();
-        (1..REPLICAS).for_each(|at| order.swap(at, self.chance.index(at + 1)));
-        let reached = 1 + self.chance.index(REPLICAS);
-        let refused = self.chance.one_in(8);
+        (1..REPLICAS).for_each(|at| order.swap(at, self.rng.index(at + 1)));
+        let reached = 1 + self.rng.index(REPLICAS);
+        let refused = self.rng.one_in(8);
         let version = self.version(after);
         let id = self.history.events.len();
         let context = after.map(|id| self.contexts[&id].clone()).unwrap_or_default();
@@ -259,7 +258,7 @@ impl Toy {
             });
             for (place, replica) in order.iter().enumerate() {
                 let at_once = place < reached
-                    && (place == 0 || !self.has(Bug::AckBeforeStore) || self.chance.one_in(2));
+                    && (place == 0 || !self.has(Bug::AckBeforeStore) || self.rng.one_in(2));
                 match at_once {
                     true => self.apply(*replica, key, &state),
                     false => self.late.push((*replica, key, state.clone())),
@@ -269,7 +268,7 @@ impl Toy {
         let acks = u8::try_from(reached).unwrap();
         let answer = match refused {
             true => Answer::NotStarted,
-            false if self.chance.one_in(8) => Answer::Perhaps,
+            false if self.rng.one_in(8) => Answer::Perhaps,
             false => Answer::Written(Receipt { version, acks, primary: acks, durable: acks }),
         };
         if matches!(answer, Answer::Written(_)) {
@@ -282,8 +281,8 @@ impl Toy {
     /// Reads from one to all replicas, or only from the given one.
     fn read(&mut self, key: u32, only: Option<usize>) {
         let mut order: Vec<usize> = (0..REPLICAS).collect();
-        (1..REPLICAS).for_each(|at| order.swap(at, self.chance.index(at + 1)));
-        let said = 1 + self.chance.index(REPLICAS);
+        (1..REPLICAS).for_each(|at| order.swap(at, self.rng.index(at + 1)));
+        let said = 1 + self.rng.index(REPLICAS);
         let mut asked = order[..said].to_vec();
         if let Some(only) = only {
             asked = vec![only];
@@ -329,8 +328,8 @@ impl Toy {
     }
 
     fn note(&mut self, key: u32, call: Call, answer: Answer) {
-        let returned = self.now + self.chance.below(500_000);
-        let node = u32::try_from(self.chance.below(3)).unwrap();
+        let returned = self.now + self.rng.below(500_000);
+        let node = u32::try_from(self.rng.below(3)).unwrap();
         let (client, invoked) = (node, self.now - 500_000);
         self.history.push(Event { client, key, node, invoked, returned, call, answer });
     }
@@ -341,7 +340,7 @@ impl Toy {
             self.late.clear();
         }
         while !self.late.is_empty() {
-            let index = self.chance.index(self.late.len());
+            let index = self.rng.index(self.late.len());
             self.deliver(index);
         }
         self.now += 60_000_000_000;

@@ -167,13 +167,13 @@ impl SimCluster {
         let mut nodes: Vec<u32> = parts.iter().map(|part| part.place.node).collect();
         nodes.dedup();
         let (began, mut rotated) = (self.now(), BTreeMap::new());
-        let delay_max = REQUEST_NANOS_MAX[self.chance.index(REQUEST_NANOS_MAX.len())];
+        let delay_max = REQUEST_NANOS_MAX[self.rng.index(REQUEST_NANOS_MAX.len())];
         while !nodes.is_empty() {
-            let node = nodes.swap_remove(self.chance.index(nodes.len()));
-            let delay = self.chance.below(delay_max);
+            let node = nodes.swap_remove(self.rng.index(nodes.len()));
+            let delay = self.rng.below(delay_max);
             self.drive(delay);
             // Sometimes the request is lost.
-            if !self.is_up(node) || self.chance.one_in(40) {
+            if !self.is_up(node) || self.rng.one_in(40) {
                 continue;
             }
             for part in parts.iter().filter(|part| part.place.node == node) {

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use annulus_engine::model::{Dot, Instant, NamespaceId, Timestamp, Token};
-use annulus_engine::sim::Chance;
+use annulus_engine::sim::Rng;
 use annulus_net::wire::fields::{Condition, Level, OnceId, OperationFlags, Ttl, Version};
 use annulus_net::wire::operation::{Delete, Get, Operation, Put, WriteOptions};
 use annulus_net::wire::response::{ReadReply, decode_failure, decode_write};
@@ -89,15 +89,15 @@ pub(super) fn key_name(key: u32) -> Vec<u8> {
 
 /// The bytes of a value: its number, and further bytes derived from it.
 pub(super) fn value_bytes(value: ValueId) -> Vec<u8> {
-    let mut chance = Chance::new(value ^ 0x7A1E);
-    let size = match chance.below(40) {
-        0 => chance.index(6_000),
+    let mut rng = Rng::new(value ^ 0x7A1E);
+    let size = match rng.below(40) {
+        0 => rng.index(6_000),
         1..=5 => 0,
-        _ => chance.index(200),
+        _ => rng.index(200),
     };
     // At least eight more, which verify the number.
     let mut bytes = vec![0; 16 + size];
-    chance.fill(&mut bytes[8..]);
+    rng.fill(&mut bytes[8..]);
     bytes[..8].copy_from_slice(&value.to_le_bytes());
     bytes
 }

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use annulus_engine::model::{Instant, NamespaceId, Token};
-use annulus_engine::sim::Chance;
+use annulus_engine::sim::Rng;
 use annulus_net::client_connection::ClientConnection;
 use annulus_net::wire::fields::{Condition, Level, OperationFlags, Ttl};
 use annulus_net::wire::operation::{Delete, Get, Operation, Put, WriteOptions};
@@ -38,23 +38,23 @@ impl Burst {
     pub(super) fn send(
         namespace: NamespaceId,
         name: &str,
-        chance: &mut Chance,
+        rng: &mut Rng,
         connection: &mut ClientConnection,
         now: Instant,
         out: &mut Vec<u8>,
     ) -> Burst {
-        let deadline = now.after_nanos(chance.between(200, 2_000) * 1_000_000);
+        let deadline = now.after_nanos(rng.between(200, 2_000) * 1_000_000);
         let key = name.as_bytes();
         let mut calls = Vec::new();
-        for number in 0..u8::try_from(chance.between(2, 9)).expect("a few") {
-            let call = match chance.below(10) {
+        for number in 0..u8::try_from(rng.between(2, 9)).expect("a few") {
+            let call = match rng.below(10) {
                 0..=3 => Call::Put(number),
                 4 => Call::PutIfAbsent(number),
                 5 => Call::Delete,
                 _ => Call::Get,
             };
             // Some values are sent in slices, and short requests sent later overtake them.
-            let size = if chance.one_in(6) { 34_000 } else { 20 };
+            let size = if rng.one_in(6) { 34_000 } else { 20 };
             let value = vec![number; size];
             let (token, options) = (Token::MIN, WriteOptions::default());
             let put = |condition| {

@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 
 use annulus_engine::model::{Instant, NamespaceId};
-use annulus_engine::sim::Chance;
+use annulus_engine::sim::Rng;
 use annulus_net::client_connection::{ClientConnection, Event as WireEvent};
 use annulus_net::wire::fields::OnceId;
 use annulus_net::wire::hello::{FEATURE_ONCE, Hello};
@@ -79,7 +79,7 @@ struct Waiting {
 pub(super) struct Client {
     number: u32,
     nodes: u32,
-    chance: Chance,
+    rng: Rng,
     calls: Calls,
     /// If set, only these calls are made, on one node.
     script: Option<(u32, Vec<PlannedCall>)>,
@@ -117,13 +117,13 @@ impl Client {
         pause_max: u64,
         now: Instant,
     ) -> Client {
-        let mut chance = Chance::new(seed);
-        let calls = Calls::new(chance.next_u64(), mix.clone());
-        let next_at = now.after_nanos(chance.between(0, pause_max));
+        let mut rng = Rng::new(seed);
+        let calls = Calls::new(rng.next_u64(), mix.clone());
+        let next_at = now.after_nanos(rng.between(0, pause_max));
         Client {
             number,
             nodes,
-            chance,
+            rng,
             calls,
             script: None,
             pause_max,
@@ -167,7 +167,7 @@ impl Client {
     pub(super) fn wake(&mut self, now: Instant) {
         self.is_quiet = false;
         if self.waiting.is_none() && self.burst.is_none() {
-            self.next_at = now.after_nanos(self.chance.between(0, self.pause_max));
+            self.next_at = now.after_nanos(self.rng.between(0, self.pause_max));
         }
     }
 
@@ -215,10 +215,10 @@ impl Client {
                 wishes.push(Wish::Overdue { node, since, what });
                 self.disconnect(now, book, wishes);
             }
-            Some(_) if self.script.is_none() && self.chance.one_in(40) => {
+            Some(_) if self.script.is_none() && self.rng.one_in(40) => {
                 self.disconnect(now, book, wishes)
             }
-            Some(_) if !self.bursts.is_empty() && self.again.is_none() && self.chance.one_in(4) => {
+            Some(_) if !self.bursts.is_empty() && self.again.is_none() && self.rng.one_in(4) => {
                 self.send_burst(now, wishes);
             }
             Some(_) => self.call(now, book, wishes),
@@ -227,12 +227,12 @@ impl Client {
 
     fn send_burst(&mut self, now: Instant, wishes: &mut Vec<Wish>) {
         let Some(connection) = &mut self.connection else { return };
-        let namespace = self.bursts[self.chance.index(self.bursts.len())];
+        let namespace = self.bursts[self.rng.index(self.bursts.len())];
         self.bursts_made += 1;
         let name = format!("burst {} of client {}", self.bursts_made, self.number);
         let mut out = Vec::new();
         let wire = &mut connection.wire;
-        let burst = Burst::send(namespace, &name, &mut self.chance, wire, now, &mut out);
+        let burst = Burst::send(namespace, &name, &mut self.rng, wire, now, &mut out);
         wishes.push(Wish::Send(connection.key, out));
         self.next_at = burst.deadline.after_nanos(GRACE_NANOS);
         self.burst = Some(burst);
@@ -241,7 +241,7 @@ impl Client {
     fn connect(&mut self, now: Instant, wishes: &mut Vec<Wish>) {
         let node = match &self.script {
             Some((node, _)) => *node,
-            None => u32::try_from(self.chance.below(u64::from(self.nodes))).expect("a few nodes"),
+            None => u32::try_from(self.rng.below(u64::from(self.nodes))).expect("a few nodes"),
         };
         self.connections_made += 1;
         // The low half is the slot at the shard; the high half distinguishes the connections that
@@ -299,9 +299,9 @@ impl Client {
                 connection.wire.fill_output(&mut out, usize::MAX);
                 wishes.push(Wish::Send(connection.key, out));
                 let over = deadline.after_nanos(GRACE_NANOS);
-                let loses_patience = request.once.is_some() && self.chance.one_in(8);
+                let loses_patience = request.once.is_some() && self.rng.one_in(8);
                 let patience = match loses_patience {
-                    true => now.after_nanos(self.chance.between(MS, 40 * MS)),
+                    true => now.after_nanos(self.rng.between(MS, 40 * MS)),
                     false => Instant(u64::MAX),
                 };
                 self.next_at = over.min(patience);
@@ -335,7 +335,7 @@ impl Client {
             book.lost(&waiting.call, now);
             self.send_again(waiting);
         }
-        self.next_at = now.after_nanos(self.chance.between(MS, 100 * MS));
+        self.next_at = now.after_nanos(self.rng.between(MS, 100 * MS));
     }
 
     fn send_again(&mut self, waiting: Waiting) {
@@ -383,7 +383,7 @@ impl Client {
             let remembers = welcome.features & FEATURE_ONCE != 0;
             (connection.is_open, connection.since) = (true, now);
             connection.told = remembers.then_some(welcome.wall_us);
-            self.next_at = now.after_nanos(self.chance.between(0, self.pause_max));
+            self.next_at = now.after_nanos(self.rng.between(0, self.pause_max));
         }
         for (id, status, body) in answered {
             let burst = self.burst.as_mut();
@@ -393,7 +393,7 @@ impl Client {
         }
         if let Some(burst) = self.burst.take_if(|burst| burst.is_over()) {
             wishes.extend(burst.mistake().map(Wish::Disorder));
-            self.next_at = now.after_nanos(self.chance.between(0, self.pause_max));
+            self.next_at = now.after_nanos(self.rng.between(0, self.pause_max));
         }
         match received {
             Ok(()) if goodbye && self.waiting.is_none() && self.burst.is_none() => {
@@ -424,7 +424,7 @@ impl Client {
         };
         if waiting.request.once.is_some() && !is_last_word {
             book.lost(&waiting.call, now);
-            self.next_at = now.after_nanos(self.chance.between(0, self.pause_max));
+            self.next_at = now.after_nanos(self.rng.between(0, self.pause_max));
             if !is_answered {
                 self.send_again(waiting);
             }
@@ -440,13 +440,13 @@ impl Client {
             self.contexts.insert(place, (waiting.call.event, context));
         }
         // Sometimes at once, usually after a pause.
-        let pause = if self.chance.one_in(4) { self.pause_max / 50 } else { self.pause_max };
-        self.next_at = now.after_nanos(self.chance.between(0, pause));
+        let pause = if self.rng.one_in(4) { self.pause_max / 50 } else { self.pause_max };
+        self.next_at = now.after_nanos(self.rng.between(0, pause));
     }
 
     /// The shard that the client connects to on a node.
     pub(super) fn place_on(&mut self, node: u32, shards: u32) -> Place {
-        let shard = u32::try_from(self.chance.below(u64::from(shards))).expect("a few shards");
+        let shard = u32::try_from(self.rng.below(u64::from(shards))).expect("a few shards");
         Place { node, shard }
     }
 }

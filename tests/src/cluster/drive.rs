@@ -52,7 +52,7 @@ impl SimCluster {
             self.arrive(now);
         }
         let ready = self.ready_hosts(now).count();
-        if ready > 0 && self.chance.one_in(2) {
+        if ready > 0 && self.rng.one_in(2) {
             return self.turn_one_of(ready, now);
         }
         match self.executor.step() {
@@ -90,7 +90,7 @@ impl SimCluster {
 
     /// Runs a loop iteration of one of the ready shard servers.
     fn turn_one_of(&mut self, ready: usize, now: Instant) {
-        let chosen = self.chance.index(ready);
+        let chosen = self.rng.index(ready);
         let place = self.ready_hosts(now).nth(chosen).expect("chosen is below their count");
         self.turn(place);
     }
@@ -180,7 +180,7 @@ impl SimCluster {
             &waiting,
             reachable,
             self.common.shards,
-            &mut self.chance,
+            &mut self.rng,
         );
         let (is_removed, host) = (output.is_removed, &node.hosts[place.shard as usize]);
         let (life, boot) = (host.life, host.boots.own.present().unwrap_or_default());

@@ -22,7 +22,7 @@ use annulus_engine::model::{Instant, NodeClock, WallMicros};
 use annulus_engine::options::Options;
 use annulus_engine::runtime::{Class, Runtime as _};
 use annulus_engine::shard::Shard;
-use annulus_engine::sim::{Chance, SimDisk, SimDiskOptions, SimExecutor, SimRuntime};
+use annulus_engine::sim::{Rng, SimDisk, SimDiskOptions, SimExecutor, SimRuntime};
 use annulus_net::server_connection::{ConnectionOptions, ServerFacts};
 use annulus_net::wire::boots::BootFacts;
 use annulus_net::wire::hello::{FEATURE_ONCE, Limits, VERSION, Welcome};
@@ -361,7 +361,7 @@ impl Host {
         mesh_waiting: &[usize],
         reachable: NodeSet,
         shards: u32,
-        chance: &mut Chance,
+        rng: &mut Rng,
     ) -> TurnOutput {
         let (server, drain_until) = match &mut self.stage {
             Stage::Up(server) => (server, None),
@@ -409,7 +409,7 @@ impl Host {
             let from = PeerShard { node: node_id(from.node), shard: from.shard };
             server.peer_message(from, life, &bytes, &mut self.wires);
         }
-        let mut mesh = SimMesh { waiting: mesh_waiting, sent: Vec::new(), chance };
+        let mut mesh = SimMesh { waiting: mesh_waiting, sent: Vec::new(), rng };
         let mut links = SimLinks { up: reachable, sent: Vec::new() };
         let worked = server.turn(&mut self.wires, &mut mesh, &mut links);
         let (sent, envelopes) = (mesh.sent, links.sent);

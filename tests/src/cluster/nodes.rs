@@ -63,7 +63,7 @@ impl SimCluster {
             return;
         }
         self.end(node);
-        let seed = self.chance.next_u64();
+        let seed = self.rng.next_u64();
         for (index, host) in (0..).zip(&mut self.nodes[node as usize].hosts) {
             host.disk = host.disk.crash_onto(&host.runtime, seed ^ index);
         }
@@ -95,7 +95,7 @@ impl SimCluster {
 
     pub(super) fn give_new_disks(&mut self, node: u32) {
         self.restored.remove(&node);
-        let seed = self.chance.next_u64();
+        let seed = self.rng.next_u64();
         for host in &mut self.nodes[node as usize].hosts {
             let Host { place, group, life, .. } = *host;
             let disk = disk_options(seed ^ u64::from(group), self.disk_nanos_max);

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use annulus_engine::model::{Instant, Token, Value};
-use annulus_engine::sim::Chance;
+use annulus_engine::sim::Rng;
 use annulus_net::client_connection::{ClientConnection, Event as WireEvent, Lost};
 use annulus_net::wire::fields::Ttl;
 use annulus_net::wire::hello::Hello;
@@ -69,7 +69,7 @@ struct Connection {
 pub(super) struct Operator {
     number: u32,
     nodes: u32,
-    chance: Chance,
+    rng: Rng,
     connection: Option<Connection>,
     connections_made: u64,
     waiting: Option<Waiting>,
@@ -90,7 +90,7 @@ impl Operator {
         Operator {
             number: FIRST + index,
             nodes,
-            chance: Chance::new(seed),
+            rng: Rng::new(seed),
             connection: None,
             connections_made: 0,
             waiting: None,
@@ -157,7 +157,7 @@ impl Operator {
             return;
         }
         match &self.connection {
-            Some(connection) if connection.is_open && !self.chance.one_in(3) => {
+            Some(connection) if connection.is_open && !self.rng.one_in(3) => {
                 self.change(now, wishes);
             }
             // Time to try another node, or this one does not reply to HELLO.
@@ -167,7 +167,7 @@ impl Operator {
     }
 
     fn connect(&mut self, now: Instant, wishes: &mut Vec<Wish>) {
-        let node = u32::try_from(self.chance.below(u64::from(self.nodes))).expect("a few nodes");
+        let node = u32::try_from(self.rng.below(u64::from(self.nodes))).expect("a few nodes");
         self.connections_made += 1;
         let key = ConnectionKey(self.connections_made << 32 | u64::from(self.number));
         let mut out = Vec::new();
@@ -182,16 +182,16 @@ impl Operator {
 
     fn draw(&mut self) -> Ask {
         if self.is_restricted {
-            return Ask::Write(self.chance.next_u64());
+            return Ask::Write(self.rng.next_u64());
         }
         if let Some((command, arguments)) = self.script.as_ref().and_then(VecDeque::front) {
             return Ask::Members(command, arguments.clone());
         }
-        match self.chance.below(4) {
+        match self.rng.below(4) {
             0 if !self.own.is_empty() => {
-                Ask::Drop(self.own.swap_remove(self.chance.index(self.own.len())))
+                Ask::Drop(self.own.swap_remove(self.rng.index(self.own.len())))
             }
-            1 => Ask::Create(format!("common-{}", self.chance.below(COMMON_NAMES))),
+            1 => Ask::Create(format!("common-{}", self.rng.below(COMMON_NAMES))),
             _ => {
                 self.names_made += 1;
                 Ask::Create(format!("own-{}-{}", self.number - FIRST, self.names_made))
@@ -209,7 +209,7 @@ impl Operator {
             Ask::Create(name) => {
                 // Each replication factor has a placement group, which is freed when its last
                 // namespace is dropped.
-                let n = Some([3, 3, 1, 2, 4][self.chance.index(5)]);
+                let n = Some([3, 3, 1, 2, 4][self.rng.index(5)]);
                 let settings = Settings { n, ..Settings::default() };
                 let create = Command::NsCreate(NsChange { name: name.clone(), settings });
                 (create.name(), create.arguments())
@@ -219,7 +219,7 @@ impl Operator {
                 (drop.name(), drop.arguments())
             }
         };
-        let deadline = now.after_nanos(self.chance.between(300, 4_000) * MS);
+        let deadline = now.after_nanos(self.rng.between(300, 4_000) * MS);
         // No client reads this key.
         let put = Put {
             token: Token(0),
@@ -278,7 +278,7 @@ impl Operator {
         if let Some(waiting) = self.waiting.take() {
             self.settle(waiting.ask, Told::Perhaps);
         }
-        self.next_at = now.after_nanos(self.chance.between(MS, 100 * MS));
+        self.next_at = now.after_nanos(self.rng.between(MS, 100 * MS));
     }
 
     pub(super) fn closed(&mut self, key: ConnectionKey, now: Instant) {
@@ -308,7 +308,7 @@ impl Operator {
         let received = connection.wire.receive(bytes, &mut visit);
         if opened {
             connection.is_open = true;
-            self.next_at = now.after_nanos(self.chance.between(0, 50 * MS));
+            self.next_at = now.after_nanos(self.rng.between(0, 50 * MS));
         }
         if let Some((id, status, body)) = answered
             && let Some(waiting) = self.waiting.take_if(|waiting| waiting.id == id)
@@ -317,7 +317,7 @@ impl Operator {
                 wishes.push(Wish::Granted(connection.node, waiting.invoked));
             }
             self.settle(waiting.ask, told(status, &body));
-            self.next_at = now.after_nanos(self.chance.between(0, 200 * MS));
+            self.next_at = now.after_nanos(self.rng.between(0, 200 * MS));
         }
         match received {
             Ok(()) if goodbye && self.waiting.is_none() => self.disconnect(now, wishes),
@@ -329,7 +329,7 @@ impl Operator {
 
     /// The shard that the operator connects to on a node.
     pub(super) fn shard_of(&mut self, shards: u32) -> u32 {
-        u32::try_from(self.chance.below(u64::from(shards))).expect("a few shards")
+        u32::try_from(self.rng.below(u64::from(shards))).expect("a few shards")
     }
 }
 

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::PeerShard;
 use annulus_engine::model::Instant;
-use annulus_engine::sim::Chance;
+use annulus_engine::sim::Rng;
 use annulus_node::{ConnectionKey, Lane, LinkDown, Links, Message, Peers, Wires};
 
 use crate::network::Place;
@@ -47,7 +47,7 @@ pub(super) enum Delivery {
 /// The streams of all connections.
 #[derive(Debug)]
 pub(super) struct Streams {
-    chance: Chance,
+    rng: Rng,
     /// The longest delay of a piece, in nanoseconds.
     delay_max: u64,
     under_way: BTreeMap<(Instant, u64), Delivery>,
@@ -59,7 +59,7 @@ pub(super) struct Streams {
 impl Streams {
     pub(super) fn new(seed: u64, delay_max: u64) -> Streams {
         Streams {
-            chance: Chance::new(seed ^ 0x57EA_0000_0000_0001),
+            rng: Rng::new(seed ^ 0x57EA_0000_0000_0001),
             delay_max,
             under_way: BTreeMap::new(),
             next: 0,
@@ -122,8 +122,8 @@ impl Streams {
     fn pieces(&mut self, mut bytes: Vec<u8>) -> Vec<Vec<u8>> {
         let mut pieces = Vec::new();
         // Usually in one piece, sometimes cut anywhere.
-        while bytes.len() > 1 && pieces.len() < 4 && self.chance.one_in(16) {
-            let rest = bytes.split_off(self.chance.index(bytes.len() - 1) + 1);
+        while bytes.len() > 1 && pieces.len() < 4 && self.rng.one_in(16) {
+            let rest = bytes.split_off(self.rng.index(bytes.len() - 1) + 1);
             pieces.push(std::mem::replace(&mut bytes, rest));
         }
         pieces.push(bytes);
@@ -131,7 +131,7 @@ impl Streams {
     }
 
     fn launch(&mut self, now: Instant, key: ConnectionKey, up: bool, delivery: Delivery) {
-        let delay = self.chance.between(5_000, self.delay_max.max(5_000));
+        let delay = self.rng.between(5_000, self.delay_max.max(5_000));
         let end = self.ends.entry((key, up)).or_default();
         let arrival = now.after_nanos(delay).max(end.after_nanos(1));
         *end = arrival;
@@ -282,13 +282,13 @@ pub(super) struct SimMesh<'a> {
     /// Number of waiting messages, by shard.
     pub(super) waiting: &'a [usize],
     pub(super) sent: Vec<(u32, Message)>,
-    pub(super) chance: &'a mut Chance,
+    pub(super) rng: &'a mut Rng,
 }
 
 impl Peers for SimMesh<'_> {
     fn send(&mut self, shard: u32, message: Message) -> Result<(), Message> {
         let waiting = self.waiting.get(shard as usize).copied().unwrap_or(INBOX_MAX);
-        if waiting >= INBOX_MAX || self.chance.one_in(1000) {
+        if waiting >= INBOX_MAX || self.rng.one_in(1000) {
             return Err(message);
         }
         self.sent.push((shard, message));

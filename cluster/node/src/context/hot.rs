@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use annulus_engine::model::rng::Chance;
+use annulus_engine::model::rng::Rng;
 use annulus_engine::model::{Instant, NamespaceId, Token};
 use annulus_net::wire::operation::Operation;
 
@@ -60,7 +60,7 @@ pub(crate) struct HotKeys {
     left: u64,
     /// Each that is looked at stands for so many.
     weight: u64,
-    chance: Chance,
+    rng: Rng,
     began: Instant,
     looked_at: u64,
     /// When the rate was last checked.
@@ -74,7 +74,7 @@ impl HotKeys {
         HotKeys {
             left: 0,
             weight: 1,
-            chance: Chance::new(0),
+            rng: Rng::new(0),
             began: now,
             looked_at: 0,
             step_began: now,
@@ -132,7 +132,7 @@ impl HotKeys {
             }
         }
         // At random distances, so that no rhythm of the clients is missed.
-        self.left = self.chance.below(2 * self.weight - 1);
+        self.left = self.rng.below(2 * self.weight - 1);
     }
 
     /// Begins another window if this one is over.
@@ -184,14 +184,14 @@ mod tests {
 
     #[test]
     fn hottest_keys_are_found_with_their_rates() {
-        let (mut hot, mut chance, mut now) = (HotKeys::new(Instant(0)), Chance::new(7), Instant(0));
+        let (mut hot, mut rng, mut now) = (HotKeys::new(Instant(0)), Rng::new(7), Instant(0));
         // 100,000 requests a second for 25 s: a fifth to one key, a twentieth to another.
         for _ in 0..2_500_000u32 {
             now = now.after_nanos(10_000);
-            let key = match chance.next_u64() % 20 {
+            let key = match rng.next_u64() % 20 {
                 0..4 => "hot".to_owned(),
                 4 => "warm".to_owned(),
-                _ => format!("cold{}", chance.next_u64() % 100_000),
+                _ => format!("cold{}", rng.next_u64() % 100_000),
             };
             hot.note(now, 8, &get(key.as_bytes()));
         }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::coordinator::{Moment, Standing};
 use annulus_cluster::membership::{
-    Chance, Figures, MemberView, Membership, Options, Output, Status, Status as Belief,
+    Figures, MemberView, Membership, Options, Output, Rng, Status, Status as Belief,
 };
 use annulus_cluster::message::{NodeHealth, PeerMessage};
 use annulus_cluster::{NodeId, Topology};
@@ -56,8 +56,8 @@ impl Gossip {
         let is_member = topology.node(own).is_some();
         let machine = (shard == SPEAKER && is_member).then(|| {
             let seed = (u64::from(own.0) << 32) ^ life;
-            let (options, chance) = (Options::default(), Chance::new(seed));
-            Membership::new(now, own, life, topology.nodes(), options, chance)
+            let (options, rng) = (Options::default(), Rng::new(seed));
+            Membership::new(now, own, life, topology.nodes(), options, rng)
         });
         Gossip { machine, views: Arc::from([]), next_telling: now, load: 0, clock }
     }

@@ -133,7 +133,7 @@ pub(super) struct KeyReplica {
 
 pub(super) struct World {
     broken: Broken,
-    chance: u64,
+    rng: u64,
     pub(super) now: u64,
     pub(super) replicas: Vec<KeyReplica>,
     pub(super) wire: Vec<Message>,
@@ -163,7 +163,7 @@ impl World {
     pub(super) fn new(seed: u64, broken: Broken) -> World {
         let mut world = World {
             broken,
-            chance: seed,
+            rng: seed,
             now: 1_000 * MS,
             replicas: Vec::new(),
             wire: Vec::new(),
@@ -211,8 +211,8 @@ impl World {
     }
 
     fn below(&mut self, most: u64) -> u64 {
-        self.chance = self.chance.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut z = self.chance;
+        self.rng = self.rng.wrapping_add(0x9E37_79B9_7F4A_7C15);
+        let mut z = self.rng;
         z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
         z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
         (z ^ (z >> 31)) % most

@@ -172,7 +172,7 @@ impl Repairer {
                 walk.todo.push(question);
                 // The other replica has writes in flight, or reads. The pause is longer each time.
                 let pause = (self.options.timeout_nanos >> 6) << walk.tries.min(6);
-                let pause = pause / 2 + self.chance(walk.pair) % (pause / 2).max(1);
+                let pause = pause / 2 + self.random_for(walk.pair) % (pause / 2).max(1);
                 walk.step = Step::Paused(moment.now.after_nanos(pause));
                 self.walks.insert(walk.pair, walk);
                 return;
@@ -246,7 +246,7 @@ impl Repairer {
         let is_soon = differing > 0 && is_getting_less;
         let interval = self.options.interval_nanos;
         let interval = if is_soon { interval.min(SOON_NANOS) } else { interval };
-        let wait = interval - interval / 16 + self.chance(walk.pair) % (interval / 8).max(1);
+        let wait = interval - interval / 16 + self.random_for(walk.pair) % (interval / 8).max(1);
         self.begin_at(moment.now.after_nanos(wait), walk.pair);
     }
 }

@@ -8,9 +8,7 @@ use crate::compaction::merge::PurgeAll;
 use crate::log::Lsn;
 use crate::model::{Dot, Kind, NamespaceId, OriginId, Record, Timestamp, WallMicros};
 use crate::options::CompactionOptions;
-use crate::sim::{
-    Chance, Fault, Op, Rule, SimDisk, SimDiskOptions, SimExecutor, SimFile, SimRuntime,
-};
+use crate::sim::{Fault, Op, Rng, Rule, SimDisk, SimDiskOptions, SimExecutor, SimFile, SimRuntime};
 use crate::tables::manifest::Owner;
 use crate::tables::metadata::Lost;
 use crate::tables::store::{TABLE_DIR, quarantine_name};
@@ -29,7 +27,7 @@ struct World {
     tables: Option<Tables<SimDisk>>,
     compactor: Option<Compactor<SimDisk, SimRuntime>>,
     stop: Rc<Cell<bool>>,
-    chance: Chance,
+    rng: Rng,
     stamp: u64,
     memtable: Model,
     /// Expected contents after each flush, starting from nothing.
@@ -68,7 +66,7 @@ impl World {
             tables: None,
             compactor: None,
             stop: Rc::new(Cell::new(false)),
-            chance: Chance::new(seed),
+            rng: Rng::new(seed),
             stamp: 0,
             memtable: Model::new(),
             flushed: vec![Model::new()],
@@ -105,8 +103,8 @@ impl World {
     fn write(&mut self, count: u64) {
         for _ in 0..count {
             self.stamp += 1;
-            let key = self.chance.below(KEYS).to_be_bytes().to_vec();
-            let live = !self.chance.one_in(4);
+            let key = self.rng.below(KEYS).to_be_bytes().to_vec();
+            let live = !self.rng.one_in(4);
             let record = Record {
                 // Four keys share a token.
                 token: Token::of_key(&key[..7], 1 + u64::from(key[7] / 4)),
@@ -116,7 +114,7 @@ impl World {
                 dot: Dot { origin: OriginId(1), sequence: self.stamp },
                 timestamp: Timestamp(self.stamp),
                 expiry_ms: 0,
-                value: if live { vec![b'v'; 20 + self.chance.index(300)] } else { Vec::new() },
+                value: if live { vec![b'v'; 20 + self.rng.index(300)] } else { Vec::new() },
                 key,
             };
             self.memtable.insert((record.token, record.namespace, record.key.clone()), record);

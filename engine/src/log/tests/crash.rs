@@ -90,17 +90,17 @@ async fn script(
     seed: u64,
     steps: u64,
 ) {
-    let mut chance = Chance::new(seed);
+    let mut rng = Rng::new(seed);
     let end = read(&disk, Lsn(model.released.get() + 1)).await.unwrap().0;
     let log = start(&disk, &runtime, options, end, &model).await.unwrap();
     for step in 0..steps {
-        match chance.below(12) {
+        match rng.below(12) {
             0 => {
                 let lsn = model.append(&log, (seed << 20) + step, 6000);
                 log.wait_visible(lsn).await.unwrap();
             }
             1 => {
-                let sequence = chance.next_u64();
+                let sequence = rng.next_u64();
                 model.append_control(
                     &log,
                     Control::Ceiling { timestamp: Timestamp(step), sequence },
@@ -111,12 +111,12 @@ async fn script(
                 model.promised.set(model.promised.get().max(log.durable().0));
             }
             3 => {
-                let nanos = chance.between(0, 8_000_000);
+                let nanos = rng.between(0, 8_000_000);
                 runtime.sleep_until(runtime.now().after_nanos(nanos)).await;
             }
             4 => {
                 // Tables may hold only records that were visible.
-                let up_to = chance.between(model.released.get(), log.visible().0);
+                let up_to = rng.between(model.released.get(), log.visible().0);
                 model.released.set(up_to);
                 log.release(Lsn(up_to));
             }
@@ -124,8 +124,8 @@ async fn script(
                 model.append(&log, (seed << 20) + step, 20_000);
             }
             _ => {
-                for extra in 0..chance.between(1, 6) {
-                    let size = usize::try_from(chance.below(700)).unwrap();
+                for extra in 0..rng.between(1, 6) {
+                    let size = usize::try_from(rng.below(700)).unwrap();
                     model.append(&log, (seed << 20) + (step << 8) + extra, size);
                 }
             }
@@ -279,17 +279,17 @@ fn live_with_fault(seed: u64, nth: u64, fault: Fault, options: LogOptions) -> bo
     let outcome: Result<()> = executor.run(async {
         let end = read(&disk, Lsn(1)).await?.0;
         let log = start(&disk, &runtime, options, end, &model).await?;
-        let mut chance = Chance::new(seed);
+        let mut rng = Rng::new(seed);
         let outcome = async {
             for tag in 0..120 {
-                let size = usize::try_from(chance.below(900)).unwrap();
+                let size = usize::try_from(rng.below(900)).unwrap();
                 let lsn = log.append(&record(tag, size).as_ref())?;
                 model.appended.borrow_mut().insert(lsn.0, Seen::Record(record(tag, size)));
-                if chance.one_in(3) {
+                if rng.one_in(3) {
                     log.wait_durable(lsn).await?;
                     model.promised.set(model.promised.get().max(lsn.0));
                 }
-                if chance.one_in(20) {
+                if rng.one_in(20) {
                     model.released.set(log.durable().0);
                     log.release(log.durable());
                 }

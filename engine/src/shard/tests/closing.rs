@@ -26,10 +26,10 @@ fn close_does_not_wait_for_throttled_compaction() {
     (world.options.compaction.rate_min, world.options.compaction.rate_max) = (1000, 1000);
     (world.options.memtable_size, world.options.compaction.table_size) = (512 << 10, 64 << 20);
     let shard = world.open();
-    let mut chance = crate::sim::Chance::new(3);
+    let mut rng = crate::sim::Rng::new(3);
     for i in 0..4000 {
         let mut value = vec![0; 1000];
-        chance.fill(&mut value);
+        rng.fill(&mut value);
         world.put(&shard, &format!("key{i}"), &value);
     }
     let runtime = world.executor.runtime();

@@ -9,7 +9,7 @@ use crate::model::causality::KeyState;
 use crate::model::value::PIECE_SIZE;
 use crate::model::{Context, Dot, Kind, PartitionId, SeenSet, Timestamp, VersionVector};
 use crate::options::Durability;
-use crate::sim::Chance;
+use crate::sim::Rng;
 
 const BITS: u32 = 6;
 
@@ -639,18 +639,18 @@ fn keys_of(world: &World, shard: &TestShard) -> BTreeSet<String> {
 
 /// Appends own and received writes, adopted sets and drops, with flushes in between.
 fn tell(world: &World, shard: &TestShard, book: &Book, seed: u64, steps: u64) {
-    let mut chance = Chance::new(seed);
+    let mut rng = Rng::new(seed);
     let mut next: BTreeMap<(u32, u32), u64> = BTreeMap::new();
     let value = vec![7; 900];
     for step in 0..steps {
         let wall = world.executor.runtime().wall();
         let key = format!("{seed}-{step}");
         let partition = partition_of(&key);
-        let lsn = match chance.below(40) {
+        let lsn = match rng.below(40) {
             0 => {
                 let mut set = SeenSet::new();
-                for _ in 0..chance.between(1, 4) {
-                    set.see(dot(7, chance.between(1, 300)), Timestamp(1));
+                for _ in 0..rng.between(1, 4) {
+                    set.see(dot(7, rng.between(1, 300)), Timestamp(1));
                 }
                 let lsn = shard.adopt_seen(partition, &set).expect("taken");
                 book.told.borrow_mut().insert(lsn.0, Told::Seen(partition, set));
@@ -672,10 +672,10 @@ fn tell(world: &World, shard: &TestShard, book: &Book, seed: u64, steps: u64) {
                 applied.lsn
             }
             _ => {
-                let origin = u32::try_from(chance.between(2, 4)).expect("small");
+                let origin = u32::try_from(rng.between(2, 4)).expect("small");
                 let last = next.entry((partition.0, origin)).or_default();
                 // Permanent gaps.
-                *last += chance.between(1, 3) / 2 + 1;
+                *last += rng.between(1, 3) / 2 + 1;
                 let dot = dot(origin, *last + (seed << 20));
                 let stamp = Timestamp::new(wall, 0).0 - 1000 + step % 7;
                 let record = foreign(&key, dot, stamp, Some(&value));
@@ -685,7 +685,7 @@ fn tell(world: &World, shard: &TestShard, book: &Book, seed: u64, steps: u64) {
                 lsn
             }
         };
-        if chance.one_in(3) {
+        if rng.one_in(3) {
             world.run(shard.state.log.wait_durable(lsn)).expect("durable");
             book.promised.set(lsn.0);
         }
@@ -705,21 +705,21 @@ fn seen_set_matches_surviving_records_after_any_crash() {
         let book = Rc::new(Book::default());
         let images = Rc::new(Cell::new(0));
         let (known, counted) = (Rc::clone(&book), Rc::clone(&images));
-        let mut chance = Chance::new(seed ^ 0xAB);
+        let mut rng = Rng::new(seed ^ 0xAB);
         let options = world.options;
         world.disk.observe(move |disk| {
-            if !chance.one_in(7) {
+            if !rng.one_in(7) {
                 return;
             }
-            let executor = SimExecutor::new(chance.next_u64());
-            let disk = disk.image_onto(&executor.runtime(), chance.next_u64());
+            let executor = SimExecutor::new(rng.next_u64());
+            let disk = disk.image_onto(&executor.runtime(), rng.next_u64());
             let mut image = World { executor, disk, options };
             let shard = image.open();
             known.check(&shard, &keys_of(&image, &shard));
-            if chance.one_in(3) {
+            if rng.one_in(3) {
                 // Again, after a flush of the replayed records.
                 image.run(shard.flush()).expect("a flush");
-                let shard = image.crash(chance.next_u64());
+                let shard = image.crash(rng.next_u64());
                 known.check(&shard, &keys_of(&image, &shard));
             }
             counted.set(counted.get() + 1);

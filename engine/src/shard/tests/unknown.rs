@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use super::*;
-use crate::sim::Chance;
+use crate::sim::Rng;
 
 fn token_of(key: &str) -> Token {
     Token::of_key(key.as_bytes(), 3)
@@ -197,11 +197,11 @@ fn crash_during_quarantine_keeps_the_table_and_unknown_keys() {
     let (_, table) = without_footer(&world);
     let aside = PathBuf::from(format!("{}.damaged", table.display()));
     let images = Rc::new(Cell::new(0));
-    let (counted, options, mut chance) = (Rc::clone(&images), world.options, Chance::new(4));
+    let (counted, options, mut rng) = (Rc::clone(&images), world.options, Rng::new(4));
     world.disk.observe(move |disk| {
         for _ in 0..4 {
-            let executor = SimExecutor::new(chance.next_u64());
-            let disk = disk.image_onto(&executor.runtime(), chance.next_u64());
+            let executor = SimExecutor::new(rng.next_u64());
+            let disk = disk.image_onto(&executor.runtime(), rng.next_u64());
             let image = World { executor, disk, options };
             let shard = image.open();
             assert_eq!(missing(&image, &shard).len(), 399);

@@ -74,11 +74,10 @@ fn increase(verb: Verb, entry: &mut Entry, call: &mut Call<'_, '_>) -> Done {
 fn random(hash: &Hash, call: &mut Call<'_, '_>) -> Done {
     let arguments = call.arguments;
     let fields: Vec<(&[u8], &[u8])> = hash.iter().collect();
-    let mut chance = call.chance;
+    let mut rng = call.chance;
     let mut draw = |below: usize| {
-        chance =
-            chance.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        usize::try_from(chance >> 33).unwrap_or(0) % below.max(1)
+        rng = rng.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        usize::try_from(rng >> 33).unwrap_or(0) % below.max(1)
     };
     if arguments.len() == 2 {
         let field = fields.get(draw(fields.len())).map(|(field, _)| *field);

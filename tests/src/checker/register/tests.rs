@@ -1,7 +1,7 @@
 //! Histories that a register allows, and histories that it does not allow.
 
 use annulus_engine::model::{Dot, OriginId, Timestamp};
-use annulus_engine::sim::Chance;
+use annulus_engine::sim::Rng;
 
 use super::*;
 use crate::history::{Event, Mode, Reading, Receipt, Rules, Seen};
@@ -130,18 +130,18 @@ fn old_value_may_return_only_if_most_replicas_are_lost() {
 /// Concurrent clients on one variable; each operation takes effect at a moment between call and
 /// reply.
 fn simulate(seed: u64, clients: u64, operations: u64) -> History {
-    let mut chance = Chance::new(seed);
+    let mut rng = Rng::new(seed);
     let mut moments: Vec<(u64, u64, u64, u64, Call)> = Vec::new();
     let mut next = 0;
     for client in 0..clients {
         let mut now = 0;
         for _ in 0..operations {
-            let invoked = now + chance.between(1, 30);
-            let moment = invoked + chance.between(0, 40);
-            let returned = moment + chance.between(0, 40);
+            let invoked = now + rng.between(1, 30);
+            let moment = invoked + rng.between(0, 40);
+            let returned = moment + rng.between(0, 40);
             now = returned;
             next += 1;
-            let call = match chance.below(4) {
+            let call = match rng.below(4) {
                 0 | 1 => Call::Get,
                 2 => Call::put(next),
                 _ => cas(Expect::Absent, next),
@@ -156,10 +156,10 @@ fn simulate(seed: u64, clients: u64, operations: u64) -> History {
         let holds = call.expect() != Expect::Absent || value.is_none();
         let answer = match call {
             Call::Get => reading(value),
-            Call::Put { .. } if chance.one_in(9) => Answer::NotStarted,
+            Call::Put { .. } if rng.one_in(9) => Answer::NotStarted,
             Call::Put { value: new, .. } if holds => {
                 value = Some(new);
-                if chance.one_in(6) { Answer::Perhaps } else { written(new) }
+                if rng.one_in(6) { Answer::Perhaps } else { written(new) }
             }
             _ => Answer::ConditionFalse,
         };

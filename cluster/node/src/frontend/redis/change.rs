@@ -95,12 +95,12 @@ impl Change {
                     inner.array(self.commands.len());
                 }
                 for (verb, arguments) in &self.commands {
-                    let Moment { now_ms, chance, size_max } = moment;
+                    let Moment { now_ms, random, size_max } = moment;
                     let arguments = arguments.as_ref();
                     apply(
                         *verb,
                         &mut entry,
-                        Call { arguments, now_ms, chance, size_max, reply: inner },
+                        Call { arguments, now_ms, chance: random, size_max, reply: inner },
                     );
                 }
                 if !entry.is_changed {

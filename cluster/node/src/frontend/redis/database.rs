@@ -146,8 +146,8 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         let step = match command.verb {
             Verb::Dbsize => Step::Walk(Box::new(Walk::new(command.verb, namespace, 0))),
             Verb::Randomkey => {
-                let chance = Moment::of(self.cx).chance.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 3;
-                Step::Walk(Box::new(Walk::new(command.verb, namespace, chance)))
+                let random = Moment::of(self.cx).random.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 3;
+                Step::Walk(Box::new(Walk::new(command.verb, namespace, random)))
             }
             Verb::Keys => {
                 let mut walk = Walk::new(command.verb, namespace, 0);

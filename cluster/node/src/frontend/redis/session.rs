@@ -199,7 +199,7 @@ pub(crate) struct RedisSession {
 pub(crate) struct Moment {
     /// In milliseconds since 2024-01-01.
     pub(crate) now_ms: u64,
-    pub(crate) chance: u64,
+    pub(crate) random: u64,
     pub(crate) size_max: usize,
 }
 
@@ -207,7 +207,7 @@ impl Moment {
     pub(crate) fn of<D: Disk, R: Runtime>(cx: &Context<D, R>) -> Moment {
         Moment {
             now_ms: cx.wall.as_millis(),
-            chance: cx.now.0 ^ cx.wall.0.rotate_left(32),
+            random: cx.now.0 ^ cx.wall.0.rotate_left(32),
             size_max: cx.facts.welcome.limits.value_size_max as usize,
         }
     }
@@ -582,7 +582,7 @@ mod tests {
     fn scan_reports_the_failure_of_another_node() {
         let mut step = Step::Walk(Box::new(Walk::new(Verb::Dbsize, NamespaceId(0), 0)));
         let (status, body) = Answer::Failure(Failure::new(Status::BUSY, "overloaded")).to_bytes();
-        let (mut out, moment) = (Vec::new(), Moment { now_ms: 0, chance: 0, size_max: 0 });
+        let (mut out, moment) = (Vec::new(), Moment { now_ms: 0, random: 0, size_max: 0 });
         let reply = &mut Reply { out: &mut out, is_resp3: false };
         let answer = Answer::Raw(status, body.as_slice().into());
         assert!(step.take(&answer, reply, moment, &mut After::default()));

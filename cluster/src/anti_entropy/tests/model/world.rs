@@ -18,9 +18,9 @@ use crate::anti_entropy::{PeerShard, Shared};
 use crate::message::PeerMessage;
 
 /// Pseudo-random numbers: the same for the same seed (Steele, Lea, Flood: splitmix64).
-pub(super) struct Lot(pub(super) u64);
+pub(super) struct Rng(pub(super) u64);
 
-impl Lot {
+impl Rng {
     pub(super) fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -83,7 +83,7 @@ pub(super) struct Counts {
 
 pub(super) struct World {
     pub(super) rules: Rules,
-    pub(super) lot: Lot,
+    pub(super) lot: Rng,
     now: u64,
     pub(super) nodes: BTreeMap<u32, Node>,
     skews: BTreeMap<u32, u64>,
@@ -104,7 +104,7 @@ const SKEW_MAX_US: u64 = 6_000;
 
 impl World {
     pub(super) fn new(seed: u64, rules: Rules) -> World {
-        let mut lot = Lot(seed);
+        let mut lot = Rng(seed);
         let ids: Vec<u32> = (1..=rules.holders + rules.fallbacks).collect();
         let skews = ids.iter().map(|id| (*id, lot.below(3) * SKEW_MAX_US / 2)).collect();
         let shared = shared(&rules);

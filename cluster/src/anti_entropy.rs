@@ -43,7 +43,7 @@ use annulus_engine::model::{Instant, OriginId, PartitionId, Timestamp};
 use crate::member::NodeId;
 pub use crate::member::PeerShard;
 use crate::partition_map::PartitionMap;
-use crate::partitioning::Cut;
+use crate::partitioning::Partitioning;
 use crate::topology::Topology;
 
 mod announce;
@@ -96,10 +96,10 @@ pub trait Replica {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shared {
     /// How the ring is divided into partitions.
-    pub cut: Cut,
+    pub cut: Partitioning,
     /// Every member with its number of shards, including this node.
     pub members: BTreeMap<NodeId, u32>,
-    /// The partitions of the shard in each placement group: [`Cut::run_of`].
+    /// The partitions of the shard in each placement group: [`Partitioning::run_of`].
     pub run: (u32, u32),
     /// Those of them that namespaces use, in order, and their replicas.
     pub holders: Vec<(PartitionId, Vec<NodeId>)>,
@@ -130,16 +130,16 @@ impl Shared {
     /// What a shard shares with others, where all nodes have `shard_count` shards.
     #[must_use]
     pub fn new(topology: &Topology, shard: u32, shard_count: u32) -> Shared {
-        let cut = topology.cut();
-        let of_shard = |it: &PartitionId| cut.shard_of(*it, shard_count) == shard;
+        let partitioning = topology.partitioning();
+        let of_shard = |it: &PartitionId| partitioning.shard_of(*it, shard_count) == shard;
         let partitions = topology.partitions().filter(of_shard);
         let holders: Vec<_> = partitions.map(|it| (it, topology.holders(it))).collect();
         let held = holders.iter().filter(|(_, them)| them.contains(&topology.own()));
         let here_from = held.filter_map(|(it, _)| Some((*it, topology.moves_here_from(*it)?)));
         Shared {
-            cut,
+            cut: partitioning,
             members: topology.nodes().iter().map(|node| (node.id, shard_count)).collect(),
-            run: cut.run_of(shard, shard_count),
+            run: partitioning.run_of(shard, shard_count),
             moves: Moves {
                 generation: topology.generation(),
                 removed_at: topology.removed_at(),

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use annulus_engine::model::{PartitionId, PlacementGroup};
 
-use crate::partitioning::Cut;
+use crate::partitioning::Partitioning;
 
 /// Most replicas of a record.
 pub const COPIES_MAX: u8 = 16;
@@ -51,8 +51,9 @@ impl PlacementGroups {
     }
 
     /// The partitions of the placement groups in use.
-    pub fn partitions(&self, cut: Cut) -> impl Iterator<Item = PartitionId> {
-        self.iter().flat_map(move |(placement_group, _)| cut.partitions_of(placement_group))
+    pub fn partitions(&self, partitioning: Partitioning) -> impl Iterator<Item = PartitionId> {
+        self.iter()
+            .flat_map(move |(placement_group, _)| partitioning.partitions_of(placement_group))
     }
 
     /// The number of placement groups up to the last one in use, at least 1.
@@ -96,6 +97,6 @@ mod tests {
             (placement_groups.used(), placement_groups.n_max(), placement_groups.iter().count()),
             (8, 5, 3)
         );
-        assert_eq!(placement_groups.partitions(Cut { bits: 6, splits: 0 }).count(), 3 * 8);
+        assert_eq!(placement_groups.partitions(Partitioning { bits: 6, splits: 0 }).count(), 3 * 8);
     }
 }

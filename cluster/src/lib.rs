@@ -35,7 +35,7 @@ pub mod topology;
 
 pub use copies::{Copies, PlacementGroups};
 pub use member::{Member, NodeId, NodeInfo, Weight};
-pub use partitioning::Cut;
+pub use partitioning::Partitioning;
 pub use ring::{Ring, RingError, VirtualNode};
 pub use topology::{KnownRings, Topology};
 
@@ -45,3 +45,6 @@ pub use {
     anti_entropy as tracking, consensus as register, hints as room, linearizable as keys,
     partitioning as cut, rebalance as moves,
 };
+
+#[doc(hidden)]
+pub use self::Partitioning as Cut;

@@ -14,7 +14,7 @@ use annulus_engine::model::{PartitionId, PlacementGroup};
 use crate::consensus::holders;
 use crate::copies::{Copies, PlacementGroups};
 use crate::member::{NodeId, NodeInfo, Weight};
-use crate::partitioning::Cut;
+use crate::partitioning::Partitioning;
 
 /// Maximum number of members.
 pub const MEMBERS_MAX: usize = 1024;
@@ -360,8 +360,15 @@ impl ClusterMap {
 
     /// How the ring is divided into partitions.
     #[must_use]
-    pub fn cut(&self) -> Cut {
-        Cut { bits: self.partition_bits, splits: self.splits }
+    pub fn partitioning(&self) -> Partitioning {
+        Partitioning { bits: self.partition_bits, splits: self.splits }
+    }
+
+    /// Former name of [`Self::partitioning`].
+    #[deprecated(note = "renamed to `partitioning`")]
+    #[must_use]
+    pub fn cut(&self) -> Partitioning {
+        self.partitioning()
     }
 
     /// Whether the ring of a layout has half as many partitions as there are.
@@ -526,7 +533,7 @@ impl ClusterMap {
 
     /// The partitions of all placement groups in use.
     pub fn partitions(&self) -> impl Iterator<Item = PartitionId> + use<> {
-        self.cut().partitions(self.placement_groups)
+        self.partitioning().partitions(self.placement_groups)
     }
 
     /// Starts to use an empty placement group, for its first namespace: its partitions start on the last

@@ -9,14 +9,17 @@ use annulus_engine::model::{PartitionId, PlacementGroup};
 
 /// See the module.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Cut {
+pub struct Partitioning {
     /// Binary logarithm of the number of partitions.
     pub bits: u32,
     /// How often each initial partition has been split; at most `bits`.
     pub splits: u32,
 }
 
-impl Cut {
+#[doc(hidden)]
+pub use self::Partitioning as Cut;
+
+impl Partitioning {
     /// The shard of a partition on a node with `shard_count` shards.
     #[inline]
     #[must_use]
@@ -70,8 +73,8 @@ mod tests {
         for shards in 1..=7 {
             for token in (0..1 << 10).map(|it| Token(it << 54)) {
                 let shard = |splits| {
-                    let cut = Cut { bits: 7 + splits, splits };
-                    cut.shard_of(token.partition(cut.bits), shards)
+                    let partitioning = Partitioning { bits: 7 + splits, splits };
+                    partitioning.shard_of(token.partition(partitioning.bits), shards)
                 };
                 assert!((1..=5).all(|splits| shard(splits) == shard(0)), "{token} of {shards}");
             }
@@ -81,17 +84,19 @@ mod tests {
     #[test]
     fn shard_has_one_run_per_placement_group() {
         for (shards, splits) in (1..=7).flat_map(|shards| [(shards, 0), (shards, 2)]) {
-            let cut = Cut { bits: 9 + splits, splits };
-            for partition in cut.all() {
-                let (first, end) = cut.run_of(cut.shard_of(partition, shards), shards);
-                assert!((first..end).contains(&partition.in_placement_group(cut.bits).0));
+            let partitioning = Partitioning { bits: 9 + splits, splits };
+            for partition in partitioning.all() {
+                let (first, end) =
+                    partitioning.run_of(partitioning.shard_of(partition, shards), shards);
+                assert!((first..end).contains(&partition.in_placement_group(partitioning.bits).0));
             }
-            let runs: Vec<_> = (0..shards).map(|shard| cut.run_of(shard, shards)).collect();
+            let runs: Vec<_> =
+                (0..shards).map(|shard| partitioning.run_of(shard, shards)).collect();
             assert!(runs.windows(2).all(|two| two[0].1 == two[1].0));
             assert_eq!((runs[0].0, runs.last().unwrap().1), (0, 64 << splits));
             let of_placement_groups: Vec<_> =
-                PlacementGroup::all().flat_map(|it| cut.partitions_of(it)).collect();
-            assert!(cut.all().eq(of_placement_groups));
+                PlacementGroup::all().flat_map(|it| partitioning.partitions_of(it)).collect();
+            assert!(partitioning.all().eq(of_placement_groups));
         }
     }
 }

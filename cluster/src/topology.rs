@@ -18,7 +18,7 @@ use crate::copies::{Copies, PlacementGroups};
 use crate::map::{ClusterMap, MemberState, Place, Stage};
 use crate::member::majority;
 use crate::member::{Member, NodeId, Weight};
-use crate::partitioning::Cut;
+use crate::partitioning::Partitioning;
 use crate::ring::{Ring, RingError};
 
 pub use crate::member::NodeInfo;
@@ -114,7 +114,7 @@ fn ring(partition_bits: u32, members: &[Member], copies: &Copies) -> Result<Ring
 #[derive(Clone, Debug)]
 pub struct Topology {
     own: NodeId,
-    cut: Cut,
+    partitioning: Partitioning,
     generation: u32,
     removed_at: u32,
     nodes: Vec<NodeInfo>,
@@ -157,7 +157,7 @@ impl Topology {
         let rings = KnownRings::default().rings((partition_bits, 0), members, &placement_groups)?;
         Ok(Topology {
             own,
-            cut: Cut { bits: partition_bits, splits: 0 },
+            partitioning: Partitioning { bits: partition_bits, splits: 0 },
             generation: 1,
             removed_at: 0,
             nodes,
@@ -223,7 +223,7 @@ impl Topology {
         }
         Ok(Topology {
             own,
-            cut: map.cut(),
+            partitioning: map.partitioning(),
             generation: map.generation,
             removed_at: map.removed_at,
             nodes: map.nodes(),
@@ -261,18 +261,25 @@ impl Topology {
     /// Binary logarithm of the number of partitions.
     #[must_use]
     pub fn partition_bits(&self) -> u32 {
-        self.cut.bits
+        self.partitioning.bits
     }
 
     /// How the ring is divided into partitions.
     #[must_use]
-    pub fn cut(&self) -> Cut {
-        self.cut
+    pub fn partitioning(&self) -> Partitioning {
+        self.partitioning
+    }
+
+    /// Former name of [`Self::partitioning`].
+    #[deprecated(note = "renamed to `partitioning`")]
+    #[must_use]
+    pub fn cut(&self) -> Partitioning {
+        self.partitioning()
     }
 
     /// The partitions of all placement groups in use.
     pub fn partitions(&self) -> impl Iterator<Item = PartitionId> {
-        self.placement_groups.partitions(self.cut)
+        self.placement_groups.partitions(self.partitioning)
     }
 
     /// All members, by id.
@@ -322,7 +329,7 @@ impl Topology {
 
     fn ring_on(&self, partition: PartitionId, layout: u8) -> Option<&Ring> {
         let rings = self.layouts.get(usize::from(layout))?;
-        Some(&rings[partition.placement_group(self.cut.bits).index()].as_ref()?.ring)
+        Some(&rings[partition.placement_group(self.partitioning.bits).index()].as_ref()?.ring)
     }
 
     /// The replicas of a partition on a layout, in the order of the walk; empty in a placement group that is
@@ -330,7 +337,7 @@ impl Topology {
     #[must_use]
     pub fn replicas_on(&self, partition: PartitionId, layout: u8) -> &[NodeId] {
         let ring = self.ring_on(partition, layout);
-        ring.map_or(&[], |ring| ring.replicas(partition.in_placement_group(self.cut.bits)))
+        ring.map_or(&[], |ring| ring.replicas(partition.in_placement_group(self.partitioning.bits)))
     }
 
     /// The number of the layout that reads of the partition use.
@@ -387,14 +394,14 @@ impl Topology {
     pub fn preference(&self, partition: PartitionId) -> Vec<NodeId> {
         let ring = self.ring_on(partition, self.current(partition));
         ring.map_or_else(Vec::new, |ring| {
-            ring.preference(partition.in_placement_group(self.cut.bits))
+            ring.preference(partition.in_placement_group(self.partitioning.bits))
         })
     }
 
     /// The fallback replicas alone. The ring is walked as far as they are taken.
     pub(crate) fn fallbacks(&self, partition: PartitionId) -> impl Iterator<Item = NodeId> {
         let ring = self.ring_on(partition, self.current(partition));
-        let number = partition.in_placement_group(self.cut.bits);
+        let number = partition.in_placement_group(self.partitioning.bits);
         ring.into_iter().flat_map(move |ring| ring.fallbacks(number))
     }
 
@@ -448,7 +455,7 @@ impl Topology {
             let rings = it.layouts.iter().flatten().map(|ring| ring.as_ref().map(Arc::as_ptr));
             rings.collect::<Vec<_>>()
         };
-        let is_same = self.cut == before.cut
+        let is_same = self.partitioning == before.partitioning
             && self.placement_groups == before.placement_groups
             && self.removed_at == before.removed_at
             && self.replaced == before.replaced

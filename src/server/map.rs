@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use annulus_cluster::{Cut, NodeId, Topology};
+use annulus_cluster::{NodeId, Partitioning, Topology};
 use annulus_engine::model::{OriginId, PlacementGroup};
 use annulus_net::wire::hello::{Node as NodeFact, Place, Replica, Run};
 
@@ -34,7 +34,7 @@ pub(super) struct PartitionMap {
 pub(super) fn partition_map(
     topology: &Topology,
     own: NodeId,
-    cut: Cut,
+    partitioning: Partitioning,
     clients: &BTreeMap<NodeId, ClientFacts>,
 ) -> PartitionMap {
     let (mut runs, mut is_whole): (Vec<Run>, bool) = (Vec::new(), true);
@@ -51,7 +51,7 @@ pub(super) fn partition_map(
         if topology.placement_groups().get(placement_group).is_none() {
             let shard_count = clients.get(&own).map_or(1, |facts| facts.shard_count);
             for shard in 0..shard_count {
-                let (first, end) = cut.run_of(shard, shard_count);
+                let (first, end) = partitioning.run_of(shard, shard_count);
                 let here = clients.get(&own).map(|_| Replica { node: OriginId(own.0), shard });
                 if first < end {
                     add(end - first, here.as_slice());
@@ -59,14 +59,14 @@ pub(super) fn partition_map(
             }
             continue;
         };
-        for partition in cut.partitions_of(placement_group) {
+        for partition in partitioning.partitions_of(placement_group) {
             nodes.clear();
             nodes.extend_from_slice(topology.replicas(partition));
             if !far.is_empty() {
                 nodes.sort_by_key(|node| far.contains(node));
             }
             let replica = |node: &NodeId| {
-                let shard = cut.shard_of(partition, clients.get(node)?.shard_count);
+                let shard = partitioning.shard_of(partition, clients.get(node)?.shard_count);
                 Some(Replica { node: OriginId(node.0), shard })
             };
             replicas.clear();
@@ -117,10 +117,10 @@ mod tests {
     fn single_node_map_has_all_partitions_in_runs_by_shard() {
         let facts = ClientFacts { address: "h:1".into(), shard_count: 2 };
         let clients = BTreeMap::from([(NodeId(1), facts)]);
-        let cut = Cut { bits: 4, splits: 0 };
+        let partitioning = Partitioning { bits: 4, splits: 0 };
         let topology = Topology::new(NodeId(1), 4, vec![info(1)], [3]).unwrap();
         let PartitionMap { runs, nodes, is_whole } =
-            partition_map(&topology, NodeId(1), cut, &clients);
+            partition_map(&topology, NodeId(1), partitioning, &clients);
         assert!(is_whole);
         assert_eq!(
             runs.iter().map(|run| (run.length, run.replicas[0].shard)).collect::<Vec<_>>(),
@@ -135,7 +135,7 @@ mod tests {
         let facts = |id| (NodeId(id), ClientFacts { address: format!("c:{id}"), shard_count: 2 });
         let map = |known: &[u32]| {
             let clients = known.iter().map(|id| facts(*id)).collect();
-            partition_map(&topology, NodeId(1), Cut { bits: 4, splits: 0 }, &clients)
+            partition_map(&topology, NodeId(1), Partitioning { bits: 4, splits: 0 }, &clients)
         };
         assert!(!map(&[1]).is_whole);
         let map = map(&[1, 2, 9]);

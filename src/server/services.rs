@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use annulus_cluster::consensus::{Acceptor, RegisterId};
-use annulus_cluster::{Cut, KnownRings, NodeId};
+use annulus_cluster::{KnownRings, NodeId, Partitioning};
 use annulus_engine::driver::RingDisk;
 use annulus_engine::model::{Timestamp, WallMicros};
 use annulus_net::wire::status::Status;
@@ -315,7 +315,7 @@ impl Services {
     }
 
     fn partitions(&self, facts: &NodeFacts) -> u32 {
-        let cut = Cut { bits: facts.partition_bits, splits: 0 };
+        let cut = Partitioning { bits: facts.partition_bits, splits: 0 };
         let count = self.node.schema().placement_groups().partitions(cut).count();
         u32::try_from(count).unwrap_or(u32::MAX)
     }

@@ -534,7 +534,7 @@ impl ClusterScenario {
                 .sum(),
             turns: cluster.turns(),
             changes: cluster.changes_of_namespaces().0,
-            splits: cluster.cut().splits,
+            splits: cluster.partitioning().splits,
             interrupted,
             moves: cluster.moves_of_copies(),
             copies_refused: cluster.copies_refused(),

@@ -373,7 +373,7 @@ impl Network {
     #[inline]
     pub(crate) fn peer_shard(&self, node: NodeId, partition: PartitionId) -> Option<PeerShard> {
         let peer = self.peers.get(&node)?;
-        let shard = self.topology.cut().shard_of(partition, peer.shard_count);
+        let shard = self.topology.partitioning().shard_of(partition, peer.shard_count);
         Some(PeerShard { node, shard })
     }
 }

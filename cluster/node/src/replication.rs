@@ -131,7 +131,7 @@ pub(crate) fn first_id(life: u64) -> u64 {
 /// Forgets gaps of partitions that other shards of the node own: no peer would ever close them, and this
 /// shard could not report itself complete.
 pub(crate) fn forget_gaps_of_others<D: Disk, R: Runtime>(shard: &Shard<D, R>, map: ShardMap) {
-    let all = map.cut().all();
+    let all = map.partitioning().all();
     let others = all.filter(|partition| !map.is_own(*partition));
     others.for_each(|partition| shard.forget_gap(partition));
 }
@@ -325,7 +325,9 @@ impl Replication {
                     cx.network.topology = Rc::clone(&topology);
                     moved = topology.moved_since(&before);
                     match &moved {
-                        _ if topology.cut() != before.cut() => self.follow_split(cx, &before),
+                        _ if topology.partitioning() != before.partitioning() => {
+                            self.follow_split(cx, &before)
+                        }
                         Some(moved) => self.replica.tracking.follow(&topology, moved),
                         None => {
                             let shared = self.shared(cx);
@@ -435,7 +437,7 @@ impl Replication {
             self.gossip.take_views(cx, &mut self.operations, &mut self.forwards, views);
         }
         worked |= self.forwards.expire_forwards(cx, clients);
-        let mark = envelope::mark(cx.map.cut().splits);
+        let mark = envelope::mark(cx.map.partitioning().splits);
         let mut not_sent = Vec::new();
         worked |= cx.network.outbox.send(mark, |to, lane, bytes| {
             // All exchanges tolerate a lost envelope. Only forwarded requests can go to another node.

@@ -137,7 +137,7 @@ struct Net {
 
 fn shared(count: u32, holders: u32) -> Shared {
     Shared {
-        cut: Cut::default(),
+        cut: Partitioning::default(),
         members: (1..=count).map(|node| (NodeId(node), 1)).collect(),
         run: (0, 1),
         holders: vec![(P, (1..=holders).map(NodeId).collect())],
@@ -354,8 +354,12 @@ fn larger_round_delays_the_next_round() {
     let mut replica = Many::new(Vec::new());
     replica.changed = (0..4096).map(PartitionId).collect();
     let holders = (0..4096).map(|it| (PartitionId(it), vec![NodeId(1), NodeId(2)])).collect();
-    let shared =
-        Shared { cut: Cut { bits: 15, splits: 0 }, run: (0, 4096), holders, ..shared(2, 2) };
+    let shared = Shared {
+        cut: Partitioning { bits: 15, splits: 0 },
+        run: (0, 4096),
+        holders,
+        ..shared(2, 2)
+    };
     let mut tracking = Tracking::new(NodeId(1), 1, Options::default(), shared);
     // A write to every partition between any two polls.
     let (mut lines, mut sequence) = (0, 0);
@@ -378,8 +382,12 @@ fn catch_up_concurrency_depends_on_the_backlog_size() {
     for (writes, at_once) in [(SMALL_SYNC, 16), (SMALL_SYNC + 1, 4)] {
         let partitions = || (0..60).map(PartitionId);
         let holders = partitions().map(|it| (it, vec![NodeId(1), NodeId(2)])).collect();
-        let shared =
-            Shared { cut: Cut { bits: 13, splits: 0 }, run: (0, 60), holders, ..shared(2, 2) };
+        let shared = Shared {
+            cut: Partitioning { bits: 13, splits: 0 },
+            run: (0, 60),
+            holders,
+            ..shared(2, 2)
+        };
         let mut tracking = Tracking::new(NodeId(1), 1, Options::default(), shared);
         let mut seen = SeenSet::new();
         for sequence in 1..=writes {
@@ -516,7 +524,7 @@ fn large_state_is_sent_in_bounded_messages() {
     let count = 600u32;
     let shared = |own: u32| {
         let shared = Shared {
-            cut: Cut { bits: 13, splits: 0 },
+            cut: Partitioning { bits: 13, splits: 0 },
             members: (1..=2).map(|node| (NodeId(node), 1)).collect(),
             run: (0, count),
             holders: (0..count).map(|it| (PartitionId(it), vec![NodeId(1), NodeId(2)])).collect(),

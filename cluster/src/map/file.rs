@@ -23,7 +23,7 @@ use crate::copies::COPIES_MAX;
 use crate::copies::{Copies, PlacementGroups};
 use crate::member::NodeInfo;
 use crate::member::{NodeId, Weight};
-use crate::partitioning::Cut;
+use crate::partitioning::Partitioning;
 
 /// Longest address, data centre or rack, in bytes.
 const TEXT_SIZE_MAX: usize = 255;
@@ -119,8 +119,8 @@ impl ClusterMap {
     pub fn decode(reader: &mut Reader<'_>) -> Result<ClusterMap, Malformed> {
         let (generation, next_id, removed_at) = (reader.u32()?, reader.u32()?, reader.u32()?);
         let founding = reader.u64()?;
-        let cut = u32::from(reader.u8()?);
-        let (partition_bits, splits) = (cut & 31, cut >> 5);
+        let packed = u32::from(reader.u8()?);
+        let (partition_bits, splits) = (packed & 31, packed >> 5);
         let placement_groups = reader.u8()?;
         let is_cut = (PLACEMENT_GROUP_BITS..=PARTITION_BITS_MAX).contains(&partition_bits)
             && splits <= partition_bits - PLACEMENT_GROUP_BITS
@@ -140,8 +140,8 @@ impl ClusterMap {
         };
         let mut places = Vec::new();
         if has_places {
-            let cut = Cut { bits: partition_bits, splits };
-            let bytes = reader.bytes(cut.partitions(placement_groups).count())?;
+            let partitioning = Partitioning { bits: partition_bits, splits };
+            let bytes = reader.bytes(partitioning.partitions(placement_groups).count())?;
             places = bytes.iter().map(|byte| Place::from_u8(*byte)).collect();
         }
         let number_of = |number: u8| usize::from(number) < layouts.len();

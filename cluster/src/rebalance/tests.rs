@@ -436,7 +436,7 @@ fn split_halves_start_in_place_and_move_to_the_finer_ring() {
     map.split().unwrap();
     assert_eq!(read_back(&map), map);
     let after = topology(&map, 1);
-    assert_eq!((after.partition_bits(), after.cut().splits), (BITS + 1, 1));
+    assert_eq!((after.partition_bits(), after.partitioning().splits), (BITS + 1, 1));
     for whole in all() {
         for part in whole.parts(1) {
             assert_eq!(after.replicas(part), before.replicas(whole));

@@ -311,9 +311,9 @@ impl Served {
     /// Updates the partition map that clients receive.
     fn tell_map(&mut self) {
         let Some(facts) = self.node.facts() else { return };
-        let (own, cut) = (NodeId(facts.node.0), self.server.map().cut());
+        let (own, partitioning) = (NodeId(facts.node.0), self.server.map().partitioning());
         let clients = self.node.clients();
-        let told = map::partition_map(self.server.topology(), own, cut, &clients);
+        let told = map::partition_map(self.server.topology(), own, partitioning, &clients);
         let version = if told.is_whole { self.schema.generation() } else { 0 };
         self.server.set_map(version, told.runs, told.nodes);
     }

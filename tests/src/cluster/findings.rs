@@ -23,9 +23,9 @@ impl SimCluster {
     /// # Panics
     /// When the node is not running.
     pub fn dump(&self, node: u32, partition: PartitionId) -> Result<Dump, String> {
-        let cut = self.cut();
-        let range = partition.range(cut.bits);
-        let shard = cut.shard_of(partition, self.common.shards);
+        let partitioning = self.partitioning();
+        let range = partition.range(partitioning.bits);
+        let shard = partitioning.shard_of(partition, self.common.shards);
         let host = &self.nodes[node as usize].hosts[shard as usize];
         let shard = host.shard().expect("a node that serves");
         let now = self.executor.runtime().true_wall();
@@ -55,7 +55,7 @@ impl SimCluster {
         let newest = self.common.generations.borrow().newest().expect("they began with one");
         let topology = self.topology(&newest);
         let numbers = |nodes: &[NodeId]| nodes.iter().map(|node| node.0 - 1).collect::<Vec<_>>();
-        for partition in newest.placement_groups().partitions(self.cut()) {
+        for partition in newest.placement_groups().partitions(self.partitioning()) {
             let holders = topology.as_ref().map_or(vec![0], |it| numbers(&it.holders(partition)));
             let mut dumps = Vec::new();
             for node in &holders {
@@ -90,7 +90,7 @@ impl SimCluster {
     /// Finds a replica that lacks a write that another has, even if readers find the same on both:
     /// a delete that is refused while its timestamp is ahead of the clock shows only here.
     fn unequally_seen(&self, partition: PartitionId, holders: &[u32]) -> Option<Violation> {
-        let place = self.cut().shard_of(partition, self.common.shards) as usize;
+        let place = self.partitioning().shard_of(partition, self.common.shards) as usize;
         let seen = holders.iter().map(|node| {
             let shard =
                 self.nodes[*node as usize].hosts[place].shard().expect("a node that serves");

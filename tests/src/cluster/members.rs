@@ -7,7 +7,7 @@
 use std::rc::Rc;
 
 use annulus_cluster::rebalance::ClusterMap;
-use annulus_cluster::{Cut, Weight};
+use annulus_cluster::{Partitioning, Weight};
 use annulus_node::commands::{Command, NsChange};
 use annulus_node::metadata::member_commands;
 use annulus_node::metadata::namespaces::Settings;
@@ -26,9 +26,9 @@ impl SimCluster {
 
     /// How the ring is currently cut into partitions.
     #[must_use]
-    pub fn cut(&self) -> Cut {
-        let founding = Cut { bits: self.common.options.partition_bits, splits: 0 };
-        self.map().map_or(founding, |map| map.cut())
+    pub fn partitioning(&self) -> Partitioning {
+        let founding = Partitioning { bits: self.common.options.partition_bits, splits: 0 };
+        self.map().map_or(founding, |map| map.partitioning())
     }
 
     /// The numbers of the current members.

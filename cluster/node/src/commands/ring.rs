@@ -2,7 +2,7 @@
 //!
 //! Invariant: rows name nodes in the order of preference.
 
-use annulus_cluster::Cut;
+use annulus_cluster::Partitioning;
 use annulus_engine::model::{NamespaceId, PartitionId, Token};
 use serde::{Deserialize, Serialize};
 
@@ -64,12 +64,12 @@ impl RingReply {
     pub fn answer(
         query: &RingQuery,
         namespace: NamespaceId,
-        cut: Cut,
+        partitioning: Partitioning,
         hash_seed: u64,
         copies: impl Fn(PartitionId) -> Copies,
     ) -> Result<RingReply, String> {
         use base64::Engine as _;
-        let partition_bits = cut.bits;
+        let partition_bits = partitioning.bits;
         let row = |partition: PartitionId| {
             let range = partition.range(partition_bits);
             let Copies { replicas, fallbacks } = copies(partition);
@@ -97,7 +97,7 @@ impl RingReply {
                     "invalid partition {partition}: the ring has {count} partitions"
                 ));
             }
-            None => cut.partitions_of(namespace.placement_group()).map(row).collect(),
+            None => partitioning.partitions_of(namespace.placement_group()).map(row).collect(),
         };
         Ok(RingReply { partition_bits, token: None, rows })
     }
@@ -113,8 +113,8 @@ mod tests {
             let own = Replica { node: 1, shard: Some(partition.0 % 2), address: None };
             Copies { replicas: vec![own], fallbacks: Vec::new() }
         };
-        let (namespace, cut) = (NamespaceId(7), Cut { bits: 7, splits: 0 });
-        let ask = |query: RingQuery| RingReply::answer(&query, namespace, cut, 7, copies);
+        let (namespace, partitioning) = (NamespaceId(7), Partitioning { bits: 7, splits: 0 });
+        let ask = |query: RingQuery| RingReply::answer(&query, namespace, partitioning, 7, copies);
         let all = ask(RingQuery::default()).unwrap();
         assert_eq!((all.rows.len(), all.rows[15].last.as_str()), (16, "ffffffffffffffff"));
         let key = RingQuery { key_base64: Some("aGVsbG8=".into()), ..RingQuery::default() };

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use annulus_cluster::Cut;
+use annulus_cluster::Partitioning;
 use annulus_cluster::membership::MemberView;
 use annulus_engine::model::{Instant, PartitionId, Pieces, Token};
 use annulus_net::wire::codec::Reader;
@@ -25,7 +25,7 @@ use crate::context::forwarded::{Forwarded, ForwardedRequests};
 pub struct ShardMap {
     own: u32,
     count: u32,
-    cut: Cut,
+    partitioning: Partitioning,
 }
 
 impl ShardMap {
@@ -33,14 +33,14 @@ impl ShardMap {
     #[must_use]
     pub fn new(own: u32, count: u32, partition_bits: u32) -> ShardMap {
         debug_assert!(own < count);
-        ShardMap { own, count, cut: Cut { bits: partition_bits, splits: 0 } }
+        ShardMap { own, count, partitioning: Partitioning { bits: partition_bits, splits: 0 } }
     }
 
     /// The same map after `splits` splits since the cluster was created.
     #[must_use]
     pub fn split_to(self, splits: u32) -> ShardMap {
-        let bits = self.cut.bits - self.cut.splits + splits;
-        ShardMap { cut: Cut { bits, splits }, ..self }
+        let bits = self.partitioning.bits - self.partitioning.splits + splits;
+        ShardMap { partitioning: Partitioning { bits, splits }, ..self }
     }
 
     /// This shard.
@@ -54,14 +54,21 @@ impl ShardMap {
     #[inline]
     #[must_use]
     pub fn partition_bits(&self) -> u32 {
-        self.cut.bits
+        self.partitioning.bits
     }
 
     /// How the ring is cut into partitions.
     #[inline]
     #[must_use]
-    pub fn cut(&self) -> Cut {
-        self.cut
+    pub fn partitioning(&self) -> Partitioning {
+        self.partitioning
+    }
+
+    /// Former name of [`Self::partitioning`].
+    #[deprecated(note = "renamed to `partitioning`")]
+    #[must_use]
+    pub fn cut(&self) -> Partitioning {
+        self.partitioning()
     }
 
     /// The number of shards.
@@ -75,20 +82,20 @@ impl ShardMap {
     #[inline]
     #[must_use]
     pub fn shard_of_partition(&self, partition: u32) -> u32 {
-        self.cut.shard_of(PartitionId(partition), self.count)
+        self.partitioning.shard_of(PartitionId(partition), self.count)
     }
 
     /// The first partition of this shard.
     #[must_use]
     pub fn first_partition(&self) -> PartitionId {
-        PartitionId(self.cut.run_of(self.own, self.count).0)
+        PartitionId(self.partitioning.run_of(self.own, self.count).0)
     }
 
     /// Whether the partition belongs to this shard.
     #[inline]
     #[must_use]
     pub fn is_own(&self, partition: PartitionId) -> bool {
-        self.cut.shard_of(partition, self.count) == self.own
+        self.partitioning.shard_of(partition, self.count) == self.own
     }
 
     /// The shard of a token.
@@ -98,16 +105,16 @@ impl ShardMap {
         if self.count == 1 {
             return 0;
         }
-        self.shard_of_partition(token.partition(self.cut.bits).0)
+        self.shard_of_partition(token.partition(self.partitioning.bits).0)
     }
 
     /// The last token in its placement group that belongs to the shard of `token`.
     #[must_use]
     pub fn last_token_of_shard(&self, token: Token) -> Token {
-        let partition = token.partition(self.cut.bits);
-        let (_, end) = self.cut.run_of(self.shard_of(token), self.count);
-        let left = end - 1 - partition.in_placement_group(self.cut.bits).0;
-        PartitionId(partition.0 + left).range(self.cut.bits).last
+        let partition = token.partition(self.partitioning.bits);
+        let (_, end) = self.partitioning.run_of(self.shard_of(token), self.count);
+        let left = end - 1 - partition.in_placement_group(self.partitioning.bits).0;
+        PartitionId(partition.0 + left).range(self.partitioning.bits).last
     }
 }
 

@@ -115,7 +115,8 @@ impl AntiEntropy {
         catch_up.expire(cx, &mut replica.tracking);
         rebuild.turn(cx);
         // The log could not take the split when the topology arrived.
-        is_time_to_look && cx.schema.map().is_some_and(|map| map.splits > cx.map.cut().splits)
+        is_time_to_look
+            && cx.schema.map().is_some_and(|map| map.splits > cx.map.partitioning().splits)
     }
 }
 

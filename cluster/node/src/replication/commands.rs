@@ -386,13 +386,13 @@ impl Commands<'_> {
             (Status::FAILED, format!("there is no namespace `{}`", name.escape_debug()))
         })?;
         let (topology, welcome) = (&cx.network.topology, &cx.facts.welcome);
-        let cut = topology.cut();
+        let partitioning = topology.partitioning();
         let copies = |partition: PartitionId| {
             let replica = |node: &NodeId| {
                 let known = welcome.nodes.iter().find(|known| known.id.0 == node.0);
                 Replica {
                     node: node.0,
-                    shard: known.map(|known| cut.shard_of(partition, known.shard_count)),
+                    shard: known.map(|known| partitioning.shard_of(partition, known.shard_count)),
                     address: known.map(|known| known.address.clone()),
                 }
             };
@@ -403,7 +403,7 @@ impl Commands<'_> {
                 fallbacks: preference.iter().skip(nodes.len()).map(replica).collect(),
             }
         };
-        let ring = RingReply::answer(query, namespace.id, cut, welcome.hash_seed, copies);
+        let ring = RingReply::answer(query, namespace.id, partitioning, welcome.hash_seed, copies);
         to_json(&ring.map_err(|what| (Status::BAD_REQUEST, what))?)
     }
 }

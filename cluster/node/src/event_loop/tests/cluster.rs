@@ -176,7 +176,7 @@ struct Node {
 struct Cluster {
     executor: SimExecutor,
     nodes: Vec<Node>,
-    cut: BTreeSet<u32>,
+    isolated: BTreeSet<u32>,
     /// The first node's link to this one is down, and it does not know it yet.
     broken: Option<NodeId>,
     /// All messages on this lane are lost.
@@ -231,7 +231,14 @@ impl Cluster {
     fn apart(count: u32) -> Cluster {
         let executor = SimExecutor::new(7);
         let nodes = (1..=count).map(|id| Cluster::node(&executor, id, count)).collect();
-        Cluster { executor, nodes, cut: BTreeSet::new(), broken: None, lossy: None, next_id: 0 }
+        Cluster {
+            executor,
+            nodes,
+            isolated: BTreeSet::new(),
+            broken: None,
+            lossy: None,
+            next_id: 0,
+        }
     }
 
     fn meet(&mut self) {
@@ -325,7 +332,7 @@ impl Cluster {
 
     /// Cuts all connections of the node.
     fn cut_off(&mut self, node: u32) {
-        self.cut.insert(node);
+        self.isolated.insert(node);
         for (own, other) in self.pairs() {
             if own == node || other == node {
                 self.nodes[own as usize - 1].server.peer_down(NodeId(other));
@@ -351,7 +358,7 @@ impl Cluster {
             posted.extend(post.envelopes.into_iter().map(|(to, bytes)| (from, to, bytes)));
         }
         for (from, to, bytes) in posted {
-            if !self.cut.contains(&from.node.0) && !self.cut.contains(&to.node.0) {
+            if !self.isolated.contains(&from.node.0) && !self.isolated.contains(&to.node.0) {
                 self.nodes[to.node.0 as usize - 1].inbox.push((from, bytes));
             }
         }
@@ -641,10 +648,10 @@ fn write_to_new_namespace_waits_for_schema_at_its_replicas() {
     let mut cluster = Cluster::new(3);
     let mut schema = cluster.nodes[0].services.schema();
     let id = schema.create("new", &Settings::default(), Compression::Lz4).unwrap();
-    cluster.cut.insert(1);
+    cluster.isolated.insert(1);
     cluster.nodes[0].services.set(schema.clone());
     cluster.turn();
-    cluster.cut.clear();
+    cluster.isolated.clear();
     let (request, _) = cluster.hand_on(&put_of(id.0, "k", OperationFlags::default()));
     cluster.run(100 * MS);
     assert!(cluster.nodes[1].services.schema().get(id).is_none());
@@ -657,10 +664,10 @@ fn request_for_unknown_namespace_is_refused_before_deadline() {
     let mut cluster = Cluster::new(3);
     let mut schema = cluster.nodes[0].services.schema();
     let id = schema.create("new", &Settings::default(), Compression::Lz4).unwrap();
-    cluster.cut.insert(1);
+    cluster.isolated.insert(1);
     cluster.nodes[0].services.set(schema);
     cluster.turn();
-    cluster.cut.clear();
+    cluster.isolated.clear();
     let began = cluster.executor.runtime().now();
     assert_eq!(cluster.put(1, id.0, "k", OperationFlags::default()).0, Status::MAY_BE_APPLIED);
     assert!(cluster.executor.runtime().now().nanos_since(began) < 2_500 * MS);
@@ -733,15 +740,15 @@ fn missed_schema_is_delivered_automatically() {
     cluster.cut_off(3);
     let (status, _) = cluster.create(2, "a", Settings::default());
     assert_eq!(status, Status::OK);
-    cluster.cut.clear();
+    cluster.isolated.clear();
     for node in [1, 2] {
         cluster.nodes[2].server.peer_up(NodeId(node), 1);
         cluster.nodes[node as usize - 1].server.peer_up(NodeId(3), 1);
     }
     // The first message is lost; it is sent again.
-    cluster.cut.insert(3);
+    cluster.isolated.insert(3);
     cluster.run(MS);
-    cluster.cut.clear();
+    cluster.isolated.clear();
     cluster.run(11_000 * MS);
     assert!(cluster.nodes[2].services.schema.borrow().by_name("a").is_some());
 }
@@ -805,7 +812,7 @@ fn status_and_coordinators_use_the_gossip_state() {
         assert!(row.heartbeat.is_some_and(|heartbeat| heartbeat > 3), "{row:?}");
     }
     // Its links are open, but deliver nothing.
-    cluster.cut.insert(3);
+    cluster.isolated.insert(3);
     cluster.run(15_000 * MS);
     let gossip: Vec<String> = rows(&mut cluster).into_iter().filter_map(|row| row.gossip).collect();
     assert_eq!(gossip, ["alive", "alive", "down", "alive"]);
@@ -816,7 +823,7 @@ fn status_and_coordinators_use_the_gossip_state() {
         assert_eq!(status, Status::OK, "{key}");
     }
     assert!(cluster.executor.runtime().now().nanos_since(before) < 200 * MS);
-    cluster.cut.clear();
+    cluster.isolated.clear();
     cluster.run(15_000 * MS);
     assert!(rows(&mut cluster).iter().all(|row| row.gossip.as_deref() == Some("alive")));
 }
@@ -864,7 +871,7 @@ fn reopened_shard_queries_all_nodes_before_closing_its_gap() {
     cluster.run(3_000 * MS);
     assert!(cluster.nodes[0].server.shard().lost_after().is_none());
     // The other nodes receive nothing and send no replies.
-    cluster.cut.insert(1);
+    cluster.isolated.insert(1);
     cluster.nodes[0].disk.inject(Rule::nth(Op::Write, 1, Fault::Eio).on(".log"));
     let (status, _) = cluster.put(1, 0, "k", OperationFlags::default());
     assert_eq!(status, Status::MAY_BE_APPLIED);
@@ -875,7 +882,7 @@ fn reopened_shard_queries_all_nodes_before_closing_its_gap() {
     );
     // They might have the write that was lost here; their earlier announcements do not count.
     assert!(cluster.nodes[0].server.shard().lost_after().is_some());
-    cluster.cut.clear();
+    cluster.isolated.clear();
     cluster.run(5_000 * MS);
     assert!(cluster.nodes[0].server.shard().lost_after().is_none());
     for at in 1..=3 {

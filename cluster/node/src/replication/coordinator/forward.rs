@@ -143,10 +143,13 @@ impl Forwards {
     /// Sends [`STOPPING`] to every shard that may forward requests to this one. Each reply arrives after the
     /// last request from its sender, and this shard is not idle before it has all replies.
     pub(crate) fn announce_stop<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
-        let (cut, deadline) = (cx.map.cut(), cx.runtime.now().after_nanos(STOPPING_NANOS));
-        let (own_first, own_end) = cut.run_of(cx.map.own(), cx.map.count());
+        let (partitioning, deadline) =
+            (cx.map.partitioning(), cx.runtime.now().after_nanos(STOPPING_NANOS));
+        let (own_first, own_end) = partitioning.run_of(cx.map.own(), cx.map.count());
         for (node, peer) in cx.network.peers.clone() {
-            for (first, end) in (0..peer.shard_count).map(|it| cut.run_of(it, peer.shard_count)) {
+            for (first, end) in
+                (0..peer.shard_count).map(|it| partitioning.run_of(it, peer.shard_count))
+            {
                 let shared = first.max(own_first);
                 if shared < end.min(own_end) {
                     let command = Admin { command: STOPPING, json: "{}" };

@@ -33,7 +33,7 @@ pub(in crate::replication) fn split_shard<D: Disk, R: Runtime>(
     keys: &mut Keys,
     revivals: u64,
 ) -> bool {
-    let (before, splits) = (cx.map.cut().splits, cx.schema.map().map(|map| map.splits));
+    let (before, splits) = (cx.map.partitioning().splits, cx.schema.map().map(|map| map.splits));
     let Some(splits) = splits.filter(|splits| *splits != before) else { return true };
     // Each split begins a tracking epoch.
     if revivals + 1 >= LIVES_OF_A_START {
@@ -75,7 +75,7 @@ pub(in crate::replication) fn is_fit<D: Disk, R: Runtime>(
     message: &PeerMessage<'_>,
 ) -> bool {
     let is_awaited = !cx.network.fence.behind.is_empty();
-    (theirs == cx.map.cut().splits && !is_awaited)
+    (theirs == cx.map.partitioning().splits && !is_awaited)
         || look_at_splits(cx, operations, keys, from, theirs, message)
 }
 
@@ -88,7 +88,7 @@ fn look_at_splits<D: Disk, R: Runtime>(
     theirs: u32,
     message: &PeerMessage<'_>,
 ) -> bool {
-    let ours = cx.map.cut().splits;
+    let ours = cx.map.partitioning().splits;
     if theirs < ours {
         cx.correct(from);
     } else if cx.network.fence.behind.remove(&from.node) {

@@ -657,7 +657,7 @@ fn winner(here: Option<&Record>, record: &Record) -> Record {
 
 fn shared(rules: &Rules) -> Shared {
     Shared {
-        cut: crate::partitioning::Cut::default(),
+        cut: crate::partitioning::Partitioning::default(),
         members: (1..=rules.holders + rules.fallbacks).map(|id| (NodeId(id), 1)).collect(),
         run: (0, 1),
         holders: vec![(PARTITION, (1..=rules.holders).map(NodeId).collect())],

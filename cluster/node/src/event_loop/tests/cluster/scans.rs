@@ -92,7 +92,7 @@ fn with_stale_replica(mode: Mode) -> (Cluster, u32, Listing) {
             expected.push((key, "new".to_owned()));
         }
     }
-    cluster.cut.clear();
+    cluster.isolated.clear();
     cluster.meet();
     (cluster, id, sorted(expected))
 }
@@ -124,7 +124,7 @@ fn scan_uses_another_replica_if_one_does_not_reply() {
     for silent in [1, 2] {
         let (mut cluster, id, expected) = with_stale_replica(Mode::Lww);
         // Its links stay up.
-        cluster.cut.insert(silent);
+        cluster.isolated.insert(silent);
         assert_eq!(scan(&mut cluster, 3, id, 0).map(sorted), Ok(expected));
     }
 }

@@ -141,9 +141,9 @@ fn missed_truncation_causes_no_stale_read_or_lost_write() {
         assert_eq!(cluster.put(3, old, "old", PLAIN).0, Status::OK);
         // Its links stay up, as those of a paused process do.
         cluster.run(100 * MS);
-        cluster.cut.insert(3);
+        cluster.isolated.insert(3);
         assert_eq!(cluster.admin(1, &truncate()).0, Status::OK);
-        cluster.cut.clear();
+        cluster.isolated.clear();
         let read = begin(&mut cluster, 3, &get_of(old, "old", PLAIN));
         let write = begin(&mut cluster, 3, &put_of(old, "new", PLAIN));
         assert_ne!(wait_without_schema(&mut cluster, read), Status::OK, "{mode:?}");
@@ -214,7 +214,7 @@ fn truncation_is_refused_if_unreachable_nodes_form_a_quorum() {
 fn truncation_missed_by_a_quorum_does_not_succeed() {
     let mut cluster = cluster_of(5, namespaces::Mode::Lww);
     let (pair, at) = minority_with_quorum(&cluster);
-    cluster.cut.extend(pair);
+    cluster.isolated.extend(pair);
     let (status, body) = cluster.admin(at, &truncate());
     assert_eq!(status, Status::MAY_BE_APPLIED);
     assert!(String::from_utf8_lossy(&body).contains("stored but incomplete"));
@@ -245,7 +245,7 @@ fn paused_node_delays_requests_briefly_and_suspect_not_at_all() {
     for (standing, held_ms_max) in [(Standing::Healthy, 600), (Standing::Suspected, 50)] {
         let mut cluster = cluster(namespaces::Mode::Lww);
         let (old, runtime) = (id_at(&cluster, 1), cluster.executor.runtime());
-        cluster.cut.insert(3);
+        cluster.isolated.insert(3);
         while cluster.nodes[0].server.replication.operations.health().standing(NodeId(3)) < standing
         {
             cluster.turn();

@@ -73,7 +73,7 @@ fn damaged_partitions<D: Disk, R: Runtime>(cx: &Context<D, R>) -> u32 {
     let is_damaged = |partition: &PartitionId| {
         unknown.iter().any(|range| range.overlaps(&partition.range(bits)))
     };
-    let all = cx.map.cut().all();
+    let all = cx.map.partitioning().all();
     let damaged = all.filter(|partition| cx.map.is_own(*partition)).filter(is_damaged);
     u32::try_from(damaged.count()).unwrap_or(u32::MAX)
 }

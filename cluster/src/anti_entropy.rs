@@ -255,7 +255,7 @@ struct Entry {
 #[derive(Default)]
 struct Peer {
     /// The sender's boot epoch.
-    life: u64,
+    boot_epoch: u64,
     /// Everything below is as of this announcement.
     version: u128,
     /// The announcement contains all that it accepted before this time of its clock.
@@ -327,9 +327,9 @@ pub struct Tracking {
 }
 
 impl Tracking {
-    /// The tracking of one shard of `own`, with boot epoch `life`.
+    /// The tracking of one shard of `own`, with boot epoch `boot_epoch`.
     #[must_use]
-    pub fn new(own: NodeId, life: u64, options: Options, shared: Shared) -> Tracking {
+    pub fn new(own: NodeId, boot_epoch: u64, options: Options, shared: Shared) -> Tracking {
         let mut tracking = Tracking {
             own,
             options,
@@ -343,7 +343,7 @@ impl Tracking {
             known: Vec::new(),
             is_held: Vec::new(),
             peers: BTreeMap::new(),
-            version: announce::first_version(life),
+            version: announce::first_version(boot_epoch),
             told: None,
             mark: None,
             visible: Timestamp::ZERO,

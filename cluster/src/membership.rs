@@ -183,7 +183,7 @@ impl Racks {
 }
 
 impl Membership {
-    /// The state machine of `own`. `life` is its boot epoch, which is greater than all earlier ones.
+    /// The state machine of `own`. `boot_epoch` is its boot epoch, which is greater than all earlier ones.
     /// It starts at once: [`Membership::next_timeout`] is `now`.
     ///
     /// # Panics
@@ -192,7 +192,7 @@ impl Membership {
     pub fn new(
         now: Instant,
         own: NodeId,
-        life: u64,
+        boot_epoch: u64,
         members: &[NodeInfo],
         options: Options,
         mut rng: Rng,
@@ -211,13 +211,13 @@ impl Membership {
         of.iter().for_each(|(_, rack)| alive[usize::from(*rack)] += 1);
         let mut rows: Vec<Row> = of.iter().map(|(node, _)| Row::new(*node, now)).collect();
         let own = rows.binary_search_by_key(&own, |row| row.node).expect("own is a member");
-        rows[own].incarnation = first_incarnation(life);
+        rows[own].incarnation = first_incarnation(boot_epoch);
         let mut order: Vec<usize> = (0..rows.len()).filter(|at| *at != own).collect();
         rng.shuffle(&mut order);
         Membership {
             bounds: Bounds::new(rows.len(), options.probe_interval_nanos),
             times: times_sent(rows.len()),
-            prober: Prober::new(now, life, order.clone(), &options, &mut rng),
+            prober: Prober::new(now, boot_epoch, order.clone(), &options, &mut rng),
             rows,
             own,
             racks: Racks { of, alive },
@@ -242,8 +242,8 @@ impl Membership {
     /// If this node is not among them.
     pub fn set_members(&mut self, now: Instant, members: &[NodeInfo]) {
         let own = self.own();
-        let (life, rng) = (self.rows[self.own].incarnation >> 32, self.rng.clone());
-        let mut next = Membership::new(now, own, life, members, self.options, rng);
+        let (boot_epoch, rng) = (self.rows[self.own].incarnation >> 32, self.rng.clone());
+        let mut next = Membership::new(now, own, boot_epoch, members, self.options, rng);
         for at in 0..next.rows.len() {
             if let Some(known) = self.find(next.rows[at].node) {
                 next.rows[at] = self.rows[known].clone();

@@ -105,16 +105,22 @@ pub struct PeerFacts {
 
 impl PeerFacts {
     /// Records the boot epoch that a node has sent.
-    pub fn note_life(&mut self, node: OriginId, life: u64) {
+    pub fn note_boot_epoch(&mut self, node: OriginId, boot_epoch: u64) {
         if let Some(member) = self.members.iter_mut().find(|member| member.node == node) {
-            member.life = member.life.max(life);
+            member.life = member.life.max(boot_epoch);
         }
+    }
+
+    /// Former name of [`Self::note_boot_epoch`].
+    #[deprecated(note = "renamed to `note_boot_epoch`")]
+    pub fn note_life(&mut self, node: OriginId, boot_epoch: u64) {
+        self.note_boot_epoch(node, boot_epoch)
     }
 
     /// Replaces the other nodes; the known boot epochs of those that stay are kept.
     pub fn set_members(&mut self, members: &[PeerMember]) {
         let before = std::mem::replace(&mut self.members, members.to_vec());
-        before.into_iter().for_each(|member| self.note_life(member.node, member.life));
+        before.into_iter().for_each(|member| self.note_boot_epoch(member.node, member.life));
     }
 
     /// Whether the node was a member and has been removed.
@@ -124,9 +130,9 @@ impl PeerFacts {
     }
 
     /// Whether the node is another member, with a current boot epoch.
-    fn check_member(&self, node: OriginId, life: u64) -> Result<(), PeerRefusal> {
+    fn check_member(&self, node: OriginId, boot_epoch: u64) -> Result<(), PeerRefusal> {
         match self.members.iter().find(|member| member.node == node) {
-            Some(member) if node != self.node && life >= member.life => Ok(()),
+            Some(member) if node != self.node && boot_epoch >= member.life => Ok(()),
             Some(_) if node != self.node => Err(PeerRefusal::Life),
             _ => Err(PeerRefusal::Node),
         }

@@ -34,7 +34,7 @@ use crate::server::thread::dir_name;
 use crate::server::{admission, directory, single_node};
 
 /// File of the boot epoch, as text.
-const LIFE_NAME: &str = "LIFE";
+const BOOT_EPOCH_NAME: &str = "LIFE";
 
 /// Copies the secret into a snapshot.
 pub(super) fn copy_secret(from: &Path, to: &Path) -> Result<(), String> {
@@ -77,7 +77,7 @@ pub(super) async fn claim(
         upgrade::check(kept.level(), config.levels())
             .map_err(|what| format!("{}: {what}", dir.display()))?;
     }
-    let (starts, first_start) = (read_life(dir)?, runtime.wall().0 / 1_000_000);
+    let (starts, first_start) = (read_boot_epoch(dir)?, runtime.wall().0 / 1_000_000);
     let mut boots = match (Boots::load(dir)?, starts) {
         (Some(boots), _) => boots,
         // From a release without this file.
@@ -135,11 +135,11 @@ pub(super) async fn claim(
     }
     let secret = secret(dir, existing.is_some(), &key)?;
     let shards = existing.as_ref().map_or(0, |found| found.shard_count);
-    let life = boots.count_start(starts, shards);
+    let boot_epoch = boots.count_start(starts, shards);
     boots.save(dir)?;
-    write_life(dir, life)?;
+    write_boot_epoch(dir, boot_epoch)?;
     let is_standalone = boots.is_standalone;
-    node.admission.begin(boots, Boot { epoch: life, number: random_numbers()?[0] | 1 });
+    node.admission.begin(boots, Boot { epoch: boot_epoch, number: random_numbers()?[0] | 1 });
     let facts = match existing {
         Some(found) => NodeFacts {
             cluster: found.cluster,
@@ -151,7 +151,7 @@ pub(super) async fn claim(
             secret,
             disk_total: space.total,
             founding,
-            life,
+            boot_epoch,
             is_standalone,
         },
         None => NodeFacts {
@@ -167,7 +167,7 @@ pub(super) async fn claim(
             secret,
             disk_total: space.total,
             founding,
-            life,
+            boot_epoch,
             is_standalone,
         },
     };
@@ -206,7 +206,7 @@ fn refuse_foreign(dir: &Path) -> Result<(), NodeError> {
             SECRET_NAME,
             "LOCK",
             namespaces::FILE_NAME,
-            LIFE_NAME,
+            BOOT_EPOCH_NAME,
             acceptor::FILE_NAME,
             boots::FILE_NAME,
         ]
@@ -367,8 +367,8 @@ fn check_member(
 }
 
 /// The last boot epoch; `None` in a new directory, and in a snapshot.
-fn read_life(dir: &Path) -> Result<Option<u64>, NodeError> {
-    let path = dir.join(LIFE_NAME);
+fn read_boot_epoch(dir: &Path) -> Result<Option<u64>, NodeError> {
+    let path = dir.join(BOOT_EPOCH_NAME);
     match std::fs::read_to_string(&path) {
         Ok(text) => text.trim().parse::<u64>().map(Some).map_err(|_| NodeError::BootEpoch(path)),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
@@ -379,7 +379,7 @@ fn read_life(dir: &Path) -> Result<Option<u64>, NodeError> {
 /// Stores the boot epoch of this start. Durable when it returns, so that no two starts have the same one. The
 /// count of a new directory begins at the second in which it is created: a node that has lost its directory
 /// has a later boot epoch than any that its peers remember.
-fn write_life(dir: &Path, life: u64) -> Result<(), NodeError> {
-    durable::replace(dir, LIFE_NAME, format!("{life}\n").as_bytes(), durable::READABLE)
-        .map_err(NodeError::file(&dir.join(LIFE_NAME)))
+fn write_boot_epoch(dir: &Path, boot_epoch: u64) -> Result<(), NodeError> {
+    durable::replace(dir, BOOT_EPOCH_NAME, format!("{boot_epoch}\n").as_bytes(), durable::READABLE)
+        .map_err(NodeError::file(&dir.join(BOOT_EPOCH_NAME)))
 }

@@ -121,7 +121,7 @@ struct Peer {
     /// Known from its first welcome.
     shard_count: Option<u32>,
     /// The latest boot epoch in which it has dialled.
-    life: u64,
+    boot_epoch: u64,
     /// Foreground links that are up.
     up: usize,
     /// Whether it was removed from the cluster.
@@ -175,7 +175,7 @@ impl LinkSet {
             node: peer.node,
             address: peer.address,
             shard_count: None,
-            life: 0,
+            boot_epoch: 0,
             up: 0,
             is_removed: false,
             by_tls: options.by_tls,
@@ -226,7 +226,7 @@ impl LinkSet {
                 node: *node,
                 address: *address,
                 shard_count: None,
-                life: 0,
+                boot_epoch: 0,
                 up: 0,
                 is_removed: false,
                 by_tls: self.options.by_tls,
@@ -329,10 +329,10 @@ impl LinkSet {
     /// A node has dialled: it is up, and waits for replies, which are sent over the links to it. So those
     /// that sleep are dialled at once. Early only once per boot epoch, until they have been up for a while:
     /// two nodes whose links always break would wake each other for ever.
-    pub(crate) fn arrived(&mut self, node: NodeId, life: u64) {
+    pub(crate) fn arrived(&mut self, node: NodeId, boot_epoch: u64) {
         let Some(peer) = self.peer(node) else { return };
-        let is_news = life > self.peers[peer].life;
-        self.peers[peer].life = life.max(self.peers[peer].life);
+        let is_news = boot_epoch > self.peers[peer].boot_epoch;
+        self.peers[peer].boot_epoch = boot_epoch.max(self.peers[peer].boot_epoch);
         if self.is_held {
             return;
         }
@@ -360,7 +360,7 @@ impl LinkSet {
                 let welcome = *dialer.welcome().expect("just welcomed");
                 link.state = State::Up(id, self.now);
                 self.stats.opened += 1;
-                self.facts.note_life(welcome.node, welcome.life);
+                self.facts.note_boot_epoch(welcome.node, welcome.life);
                 self.raise(index, welcome.shard_count);
                 self.set_dirty(index);
             }

@@ -55,7 +55,7 @@ pub(crate) struct NodeFacts {
     /// The number with which its cluster was founded.
     pub(crate) founding: u64,
     /// Boot epoch: counts the starts of the node.
-    pub(crate) life: u64,
+    pub(crate) boot_epoch: u64,
     /// Its directory was opened apart from its cluster: it has no peers.
     pub(crate) is_standalone: bool,
 }

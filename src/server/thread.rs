@@ -283,7 +283,7 @@ fn replication(
     let room = node.config().hint_size_max(facts.disk_total) / u64::from(facts.shard_count);
     Ok(ReplicationOptions {
         topology: Rc::new(topology),
-        life: facts.life,
+        life: facts.boot_epoch,
         room_bytes_max: room,
         rules: Rules::ALL,
         replace_after: node
@@ -390,7 +390,7 @@ fn peer_facts(node: &Node, facts: &NodeFacts, shard: u32, log_end: u64) -> PeerF
         node: facts.node,
         shard,
         shard_count: facts.shard_count,
-        life: facts.life,
+        life: facts.boot_epoch,
         boots: node.admission.opened(shard, log_end),
         options: PeerOptions {
             versions: node.config().peer_versions(),

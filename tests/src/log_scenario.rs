@@ -219,7 +219,7 @@ pub fn tell(scenario: LogScenario) {
         disk.create_dir(Path::new("shard")).await.unwrap();
         disk.sync_dir(Path::new("")).await.unwrap();
     });
-    for life in 0..4 {
+    for boot_epoch in 0..4 {
         let observed = known.clone();
         let mut image_rng = rng.fork();
         let images = SimExecutor::new(rng.next_u64());
@@ -231,7 +231,7 @@ pub fn tell(scenario: LogScenario) {
             }
         });
         let mut boot_rng = rng.fork();
-        if faults && life > 0 {
+        if faults && boot_epoch > 0 {
             let op = [Op::Write, Op::Sync, Op::SyncDir, Op::Rename, Op::Open][rng.index(5)];
             let fault = if rng.one_in(2) { Fault::Eio } else { Fault::NoSpace };
             disk.inject(Rule::nth(op, rng.between(1, 12), fault));
@@ -240,7 +240,7 @@ pub fn tell(scenario: LogScenario) {
             let end = match read(&disk, &known).await {
                 Ok(end) => end,
                 Err(error) => {
-                    assert!(faults, "life {life}: a crash is no damage: {error}");
+                    assert!(faults, "life {boot_epoch}: a crash is no damage: {error}");
                     return;
                 }
             };

@@ -37,7 +37,7 @@ pub struct Parcel {
     /// The sender.
     pub from: Place,
     /// Boot epoch of the sender's node, from the connection's handshake.
-    pub life: u64,
+    pub boot_epoch: u64,
     /// What the connection shows of the sender: its boot, and how far its log is durable.
     pub seen: LastSeen,
     /// The receiver.
@@ -354,7 +354,14 @@ mod tests {
         let place = |node| Place { node, shard: 0 };
         let bytes = vec![number; 10];
         let seen = LastSeen { boot: Boot::default(), log_end: 0 };
-        Parcel { from: place(from), life: 1, seen, to: place(to), lane: Lane::Foreground, bytes }
+        Parcel {
+            from: place(from),
+            boot_epoch: 1,
+            seen,
+            to: place(to),
+            lane: Lane::Foreground,
+            bytes,
+        }
     }
 
     fn later(millis: u64) -> Instant {

@@ -541,16 +541,16 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         }
     }
 
-    /// Handles an envelope from a shard of another node, sent in that node's boot epoch `life`.
+    /// Handles an envelope from a shard of another node, sent in that node's boot epoch `boot_epoch`.
     pub fn peer_message(
         &mut self,
         from: PeerShard,
-        life: u64,
+        boot_epoch: u64,
         envelope: &[u8],
         wires: &mut dyn Wires,
     ) {
         let clients = &mut Clients { connections: &mut self.connections, wires };
-        self.replication.peer_message(&mut self.cx, from, life, envelope, clients);
+        self.replication.peer_message(&mut self.cx, from, boot_epoch, envelope, clients);
     }
 
     /// A node has connected: sends it the schema and topology.

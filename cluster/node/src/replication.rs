@@ -106,7 +106,7 @@ pub(crate) struct Replication {
     pub(crate) forwards: Forwards,
     pub(crate) replica: Replica,
     /// Boot epoch of the node, and how often this shard was reopened since.
-    life: (u64, u64),
+    boot_epoch: (u64, u64),
     settings: Settings,
     early: EarlyRequests,
     /// The nodes whose number of shards is known to differ from this node's.
@@ -124,8 +124,8 @@ pub(crate) struct Replication {
 }
 
 /// First request id of a boot epoch. Ids of earlier epochs are never reused.
-pub(crate) fn first_id(life: u64) -> u64 {
-    life << 32
+pub(crate) fn first_id(boot_epoch: u64) -> u64 {
+    boot_epoch << 32
 }
 
 /// Forgets gaps of partitions that other shards of the node own: no peer would ever close them, and this
@@ -137,12 +137,14 @@ pub(crate) fn forget_gaps_of_others<D: Disk, R: Runtime>(shard: &Shard<D, R>, ma
 }
 
 /// Most reopenings of a shard in one boot epoch that get a tracking epoch of their own.
-const LIVES_OF_A_START: u64 = 64;
+const BOOT_EPOCHS_PER_START: u64 = 64;
 
 /// Tracking epoch of a shard: grows with each reopening and with each start of the node.
-fn life_of_tracking(start: u64, revivals: u64) -> u64 {
+fn tracking_boot_epoch(start: u64, revivals: u64) -> u64 {
     // `start` may come from a peer.
-    start.saturating_mul(LIVES_OF_A_START).saturating_add(revivals.min(LIVES_OF_A_START - 1))
+    start
+        .saturating_mul(BOOT_EPOCHS_PER_START)
+        .saturating_add(revivals.min(BOOT_EPOCHS_PER_START - 1))
 }
 
 impl Replication {
@@ -167,7 +169,7 @@ impl Replication {
         let moves = Moves::new(options.rules, now);
         let mut tracking = Tracking::new(
             own,
-            life_of_tracking(options.life, 0),
+            tracking_boot_epoch(options.life, 0),
             TrackingOptions::default(),
             shared,
         );
@@ -179,7 +181,7 @@ impl Replication {
             replica: Replica { tracking, hints: Hints::new(options.room_bytes_max) },
             moves,
             absent: Absent::new(options.replace_after, now),
-            life: (options.life, 0),
+            boot_epoch: (options.life, 0),
             settings: Settings::new(&topology, now),
             early: EarlyRequests::default(),
             other_shard_counts: BTreeMap::new(),
@@ -213,7 +215,9 @@ impl Replication {
 
     /// Whether the other node is known to have restarted since boot epoch `start`.
     fn has_started_since(&self, from: PeerShard, start: u64) -> bool {
-        self.replica.tracking.knows_later_life(from, life_of_tracking(start, LIVES_OF_A_START - 1))
+        self.replica
+            .tracking
+            .knows_later_boot_epoch(from, tracking_boot_epoch(start, BOOT_EPOCHS_PER_START - 1))
     }
 
     /// The largest request window among the other replicas.
@@ -286,17 +290,19 @@ impl Replication {
         let shared = self.shared(cx);
         // Pages in flight merge into the previous shard instance, which accepts nothing.
         self.catch_up.sessions.clear();
-        self.life.1 += 1;
-        let (start, revivals) = self.life;
-        if revivals >= LIVES_OF_A_START {
+        self.boot_epoch.1 += 1;
+        let (start, revivals) = self.boot_epoch;
+        if revivals >= BOOT_EPOCHS_PER_START {
             // Epochs are used up: floors are announced again, and the known state stays.
             self.replica.tracking.set_shared(shared);
         } else {
-            let (own, life) = (cx.network.topology.own(), life_of_tracking(start, revivals));
+            let (own, boot_epoch) =
+                (cx.network.topology.own(), tracking_boot_epoch(start, revivals));
             let generation = known_since.unwrap_or(shared.moves.generation);
             let moves = TrackedMoves { generation, ..shared.moves.clone() };
             let first = Shared { moves, ..shared.clone() };
-            self.replica.tracking = Tracking::new(own, life, TrackingOptions::default(), first);
+            self.replica.tracking =
+                Tracking::new(own, boot_epoch, TrackingOptions::default(), first);
             if known_since.is_some() {
                 self.replica.tracking.set_shared(shared);
             }
@@ -313,7 +319,7 @@ impl Replication {
         let generation = cx.schema.map().map_or(before.generation(), |map| map.generation);
         let is_news =
             *before.placement_groups() != placement_groups || generation != before.generation();
-        if is_news && split_shard(cx, &mut self.operations, &mut self.keys, self.life.1) {
+        if is_news && split_shard(cx, &mut self.operations, &mut self.keys, self.boot_epoch.1) {
             let (bits, nodes) = (before.partition_bits(), before.nodes().to_vec());
             let topology = match cx.schema.map() {
                 Some(map) => before.follow(map, placement_groups, cx.services.known_rings()),

@@ -15,7 +15,7 @@ use super::{Announced, BadTrack, Entry, Options, PeerShard, Replica, Tracking, o
 use crate::message::{PeerMessage, TrackEntry};
 
 /// A version is a boot epoch and, in this many bits, a count of the changes in it.
-const LIFE_SHIFT: u32 = u64::BITS;
+const BOOT_EPOCH_SHIFT: u32 = u64::BITS;
 /// Bytes of an entry and of a message beside the sets.
 const ENTRY_SIZE: usize = 16;
 /// Partitions that are checked between two polls, and lines of a message: some 100 us of work on
@@ -24,12 +24,12 @@ const PARTITIONS_AT_ONCE: usize = 64;
 /// Partitions whose state is copied into a snapshot between two polls, some 100 us as well.
 const TAKEN_AT_ONCE: usize = 512;
 
-pub(super) fn first_version(life: u64) -> u128 {
-    (u128::from(life) << LIFE_SHIFT) + 1
+pub(super) fn first_version(boot_epoch: u64) -> u128 {
+    (u128::from(boot_epoch) << BOOT_EPOCH_SHIFT) + 1
 }
 
-fn life_of(version: u128) -> u64 {
-    u64::try_from(version >> LIFE_SHIFT).expect("half of the bits")
+fn boot_epoch_of(version: u128) -> u64 {
+    u64::try_from(version >> BOOT_EPOCH_SHIFT).expect("half of the bits")
 }
 
 /// The data of a round beside its lines.
@@ -327,11 +327,13 @@ impl Tracking {
                 out(from, &PeerMessage::TrackDone { version: has, hlc: replica.clock() });
             }
             PeerMessage::TrackDone { version, hlc } => {
-                let life = life_of(self.version);
+                let boot_epoch = boot_epoch_of(self.version);
                 let peer = self.peers.get_mut(&from).ok_or(BadTrack::Stranger(from))?;
                 // Zero is a peer that has nothing of this boot epoch. A reply from before a later one only
                 // causes some of it to be sent again.
-                if *version == 0 || (life_of(*version) == life && *version <= self.version) {
+                if *version == 0
+                    || (boot_epoch_of(*version) == boot_epoch && *version <= self.version)
+                {
                     if *version < peer.acked {
                         peer.sent = *version;
                     }
@@ -341,7 +343,7 @@ impl Tracking {
                     peer.acked = *version;
                     peer.sent = peer.sent.max(*version);
                 }
-                if life_of(*version) == life && *version > 0 {
+                if boot_epoch_of(*version) == boot_epoch && *version > 0 {
                     peer.knows_us_since.get_or_insert(*hlc);
                 }
             }
@@ -370,16 +372,30 @@ impl Tracking {
     /// Whether the message is the first of a new boot epoch of the peer: it may have forgotten what it
     /// announced before.
     #[must_use]
-    pub fn begins_life(&self, from: PeerShard, message: &PeerMessage<'_>) -> bool {
+    pub fn begins_boot_epoch(&self, from: PeerShard, message: &PeerMessage<'_>) -> bool {
         let PeerMessage::Track { version, .. } = message else { return false };
-        self.peers.get(&from).is_some_and(|peer| life_of(*version) > peer.life)
+        self.peers.get(&from).is_some_and(|peer| boot_epoch_of(*version) > peer.boot_epoch)
+    }
+
+    /// Former name of [`Self::begins_boot_epoch`].
+    #[deprecated(note = "renamed to `begins_boot_epoch`")]
+    #[must_use]
+    pub fn begins_life(&self, from: PeerShard, message: &PeerMessage<'_>) -> bool {
+        self.begins_boot_epoch(from, message)
     }
 
     /// Whether a later boot epoch of the peer is known here. Then messages of this one must be refused: the
     /// peer has received the list of its writes that are here, and may have declared the rest void.
     #[must_use]
-    pub fn knows_later_life(&self, from: PeerShard, life: u64) -> bool {
-        self.peers.get(&from).is_some_and(|peer| peer.life > life)
+    pub fn knows_later_boot_epoch(&self, from: PeerShard, boot_epoch: u64) -> bool {
+        self.peers.get(&from).is_some_and(|peer| peer.boot_epoch > boot_epoch)
+    }
+
+    /// Former name of [`Self::knows_later_boot_epoch`].
+    #[deprecated(note = "renamed to `knows_later_boot_epoch`")]
+    #[must_use]
+    pub fn knows_later_life(&self, from: PeerShard, boot_epoch: u64) -> bool {
+        self.knows_later_boot_epoch(from, boot_epoch)
     }
 
     /// Applies the lines if they continue the state that is here. Returns the version that is here after it,
@@ -395,14 +411,14 @@ impl Tracking {
     ) -> Option<u128> {
         self.received += 1;
         let peer = self.peers.get_mut(&from)?;
-        if life_of(version) < peer.life {
+        if boot_epoch_of(version) < peer.boot_epoch {
             return None;
         }
-        if life_of(version) > peer.life {
+        if boot_epoch_of(version) > peer.boot_epoch {
             // The peer has restarted: it has forgotten what was sent to it, and may have to announce
             // less than before.
             let forgotten = std::mem::take(peer);
-            peer.life = life_of(version);
+            peer.boot_epoch = boot_epoch_of(version);
             self.moved.extend(forgotten.entries.keys());
             self.known_since = self.received;
         }
@@ -457,8 +473,11 @@ mod tests {
     #[test]
     fn later_boot_epoch_always_has_greater_versions() {
         let seconds = [0, 1, 93_000_000, 93_000_001, 93_262_144, 1 << 33];
-        let lives = seconds.map(|second: u64| second * 64);
-        assert!(lives.is_sorted_by_key(|life| first_version(*life)));
-        assert_eq!(lives.map(|life| life_of(first_version(life))), lives);
+        let boot_epochs = seconds.map(|second: u64| second * 64);
+        assert!(boot_epochs.is_sorted_by_key(|boot_epoch| first_version(*boot_epoch)));
+        assert_eq!(
+            boot_epochs.map(|boot_epoch| boot_epoch_of(first_version(boot_epoch))),
+            boot_epochs
+        );
     }
 }

@@ -257,7 +257,7 @@ impl Tracking {
 
     /// Gaps from a crash that are closed: every member knows this boot epoch, has announced since then which
     /// of this node's writes it has, and none of them can be missed any more. From the moment that a member
-    /// knows a boot epoch it must refuse messages of earlier ones: [`Tracking::knows_later_life`].
+    /// knows a boot epoch it must refuse messages of earlier ones: [`Tracking::knows_later_boot_epoch`].
     #[must_use]
     pub fn gaps_closed(&self, replica: &impl Replica) -> Vec<GapClosed> {
         // Also where no namespace has records: a gap there limits the promise as well.

@@ -156,9 +156,9 @@ impl Net {
     }
 
     /// Restarts the node with the same replica.
-    fn restart(&mut self, node: u32, life: u64) {
+    fn restart(&mut self, node: u32, boot_epoch: u64) {
         let shared = shared(self.count, self.holders);
-        let tracking = Tracking::new(NodeId(node), life, Options::default(), shared);
+        let tracking = Tracking::new(NodeId(node), boot_epoch, Options::default(), shared);
         self.nodes.get_mut(&node).unwrap().1 = tracking;
     }
 

@@ -69,7 +69,7 @@ enum Clock {
 
 struct ProposerHost {
     proposer: Proposer<Ask>,
-    life: u64,
+    boot_epoch: u64,
     clock: Clock,
     operations: BTreeMap<ChangeId, usize>,
 }
@@ -122,9 +122,9 @@ impl World {
         usize::try_from((z ^ (z >> 31)) % bound as u64).unwrap()
     }
 
-    fn start(&mut self, index: usize, life: u64) -> ProposerHost {
+    fn start(&mut self, index: usize, boot_epoch: u64) -> ProposerHost {
         let acceptors = (0u32..).take(self.acceptors.len()).map(NodeId).collect();
-        let session = if self.broken == Broken::Sessions { 1 } else { life };
+        let session = if self.broken == Broken::Sessions { 1 } else { boot_epoch };
         let node = NodeId(100 + u32::try_from(index).unwrap());
         let seed = self.below(1 << 30) as u64;
         let source = BallotSource::new(node, session);
@@ -138,7 +138,7 @@ impl World {
             1 => Clock::Stopped(5_000_000),
             _ => Clock::Ahead(self.below(4) as u64 * 2_000_000),
         };
-        ProposerHost { proposer, life, clock, operations: BTreeMap::new() }
+        ProposerHost { proposer, boot_epoch, clock, operations: BTreeMap::new() }
     }
 
     fn moment(&self, proposer: usize) -> Moment {
@@ -163,7 +163,7 @@ impl World {
     }
 
     fn act(&mut self, index: usize, actions: Vec<ProposerAction<Told>>) {
-        let from = (index, self.proposers[index].life);
+        let from = (index, self.proposers[index].boot_epoch);
         let mut send = |to: NodeId, body| {
             let acceptor = to.0 as usize;
             self.messages.push(Message { proposer: from, acceptor, body });
@@ -196,7 +196,7 @@ impl World {
     }
 
     fn deliver(&mut self, message: Message) {
-        let Message { proposer: (index, life), acceptor, body } = message;
+        let Message { proposer: (index, boot_epoch), acceptor, body } = message;
         let wall = WallMicros(self.now / 1000);
         let host = &mut self.acceptors[acceptor];
         if self.broken == Broken::Promises {
@@ -215,7 +215,7 @@ impl World {
                 let moment = self.moment(index);
                 let (mut out, from) = (Vec::new(), NodeId(u32::try_from(acceptor).unwrap()));
                 let host = &mut self.proposers[index];
-                if host.life != life {
+                if host.boot_epoch != boot_epoch {
                     return;
                 }
                 match body {
@@ -230,7 +230,7 @@ impl World {
                 return self.act(index, out);
             }
         };
-        let answer = Message { proposer: (index, life), acceptor, body: answer };
+        let answer = Message { proposer: (index, boot_epoch), acceptor, body: answer };
         match durable_first {
             None => self.messages.push(answer),
             Some(durable) if self.broken == Broken::Durability => {
@@ -261,8 +261,9 @@ impl World {
     }
 
     fn crash_proposer(&mut self, index: usize) {
-        let (life, clock) = (self.proposers[index].life + 1, self.proposers[index].clock);
-        self.proposers[index] = self.start(index, life);
+        let (boot_epoch, clock) =
+            (self.proposers[index].boot_epoch + 1, self.proposers[index].clock);
+        self.proposers[index] = self.start(index, boot_epoch);
         if self.below(2) == 0 {
             self.proposers[index].clock = clock;
         }
@@ -472,8 +473,8 @@ fn killed_while_accepting(broken: Broken) -> bool {
     let mut world = World::new(0, Broken::Nothing);
     (world.broken, world.fair) = (broken, true);
     world.acceptors.truncate(3);
-    let start = |world: &mut World, index, life| {
-        let mut host = world.start(index, life);
+    let start = |world: &mut World, index, boot_epoch| {
+        let mut host = world.start(index, boot_epoch);
         host.clock = Clock::Stopped(0);
         host
     };

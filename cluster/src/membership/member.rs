@@ -15,9 +15,9 @@ use crate::member::NodeId;
 use crate::message::{NodeHealth, Report};
 
 /// The first incarnation of a boot epoch.
-pub(super) fn first_incarnation(life: u64) -> u64 {
+pub(super) fn first_incarnation(boot_epoch: u64) -> u64 {
     // More than 2^32 starts would need a start a second for a century.
-    (life.min(u64::from(u32::MAX - 1)) << 32) | 1
+    (boot_epoch.min(u64::from(u32::MAX - 1)) << 32) | 1
 }
 
 /// State of a member according to gossip.
@@ -84,7 +84,7 @@ pub(super) struct Row {
     /// Of its newest report; 0 if there is none.
     pub(super) heartbeat: u64,
     /// Boot epoch of that report.
-    life: u32,
+    boot_epoch: u32,
     /// When it was received.
     pub(super) reported: Instant,
     pub(super) health: NodeHealth,
@@ -99,7 +99,7 @@ impl Row {
             told: Status::Alive,
             incarnation: 0,
             heartbeat: 0,
-            life: 0,
+            boot_epoch: 0,
             reported: now,
             health: NodeHealth::default(),
         }
@@ -163,11 +163,11 @@ impl Row {
 
     /// Stores a report if it is newer than the last. Returns whether an epoch grew.
     pub(super) fn take_report(&mut self, now: Instant, report: &Report) -> bool {
-        let life = u32::try_from(report.incarnation >> 32).expect("half of 64 bits");
-        if (life, report.heartbeat) <= (self.life, self.heartbeat) {
+        let boot_epoch = u32::try_from(report.incarnation >> 32).expect("half of 64 bits");
+        if (boot_epoch, report.heartbeat) <= (self.boot_epoch, self.heartbeat) {
             return false;
         }
-        (self.life, self.heartbeat, self.reported) = (life, report.heartbeat, now);
+        (self.boot_epoch, self.heartbeat, self.reported) = (boot_epoch, report.heartbeat, now);
         let before = std::mem::replace(&mut self.health, report.health);
         self.health.settings_epoch > before.settings_epoch
             || self.health.members_epoch > before.members_epoch
@@ -176,7 +176,7 @@ impl Row {
     /// Its newest report, if there is one.
     pub(super) fn report(&self) -> Option<Report> {
         // A report from before a restart is outdated.
-        let is_current = self.heartbeat > 0 && u64::from(self.life) == self.incarnation >> 32;
+        let is_current = self.heartbeat > 0 && u64::from(self.boot_epoch) == self.incarnation >> 32;
         is_current.then_some(Report {
             node: self.node,
             incarnation: self.incarnation,
@@ -234,9 +234,9 @@ mod tests {
     #[test]
     fn newest_report_wins_and_new_boot_epoch_resets_it() {
         let mut row = row();
-        let report = |life, heartbeat, epoch| Report {
+        let report = |boot_epoch, heartbeat, epoch| Report {
             node: NodeId(1),
-            incarnation: first_incarnation(life),
+            incarnation: first_incarnation(boot_epoch),
             heartbeat,
             health: NodeHealth { settings_epoch: epoch, ..NodeHealth::default() },
         };

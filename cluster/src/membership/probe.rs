@@ -95,7 +95,7 @@ impl Prober {
 
     pub(super) fn new(
         now: Instant,
-        life: u64,
+        boot_epoch: u64,
         mut list: Vec<usize>,
         options: &Options,
         rng: &mut Rng,
@@ -105,7 +105,7 @@ impl Prober {
             list,
             place: 0,
             // So that a reply to a probe from before a restart matches none.
-            next_id: life << 32,
+            next_id: boot_epoch << 32,
             next_probe: now.after_nanos(rng.below(options.probe_interval_nanos)),
             probing: None,
             relays: Vec::new(),

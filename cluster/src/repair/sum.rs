@@ -99,9 +99,9 @@ impl Hour {
         if expiry_ms == 0 {
             return Hour::NEVER;
         }
-        let life_hours = expiry_ms.saturating_sub(written.as_millis()) / HOUR_MS;
+        let ttl_hours = expiry_ms.saturating_sub(written.as_millis()) / HOUR_MS;
         // The greatest power of two up to an eighth of the TTL: 8 to 17 steps a TTL.
-        let step_log = (life_hours / 8).max(1).ilog2().min(31);
+        let step_log = (ttl_hours / 8).max(1).ilog2().min(31);
         let Hour(expiry) = Hour::of_millis(expiry_ms);
         Hour((expiry >> step_log) << step_log)
     }

@@ -63,7 +63,7 @@ enum Event {
 
 struct Node {
     machine: Option<Membership>,
-    life: u64,
+    boot_epoch: u64,
     /// Number of the wake-up that is valid.
     wake: u32,
     wakes_at: u64,
@@ -142,7 +142,7 @@ impl World {
         let nodes = (0..setting.nodes)
             .map(|node| Node {
                 machine: None,
-                life: 0,
+                boot_epoch: 0,
                 wake: 0,
                 wakes_at: u64::MAX,
                 stopped: None,
@@ -176,12 +176,12 @@ impl World {
     pub(crate) fn start(&mut self, node: u32) {
         let seed = self.random.next();
         let slot = &mut self.nodes[node as usize];
-        slot.life += 1;
+        slot.boot_epoch += 1;
         slot.stopped = None;
         slot.machine = Some(Membership::new(
             Instant(self.now),
             id(node),
-            slot.life,
+            slot.boot_epoch,
             &self.members,
             self.setting.options,
             Rng::new(seed),

@@ -60,20 +60,20 @@ pub struct LogIdentity {
 impl LogIdentity {
     /// Salt of one segment: the checksums of batch headers include it and their offset.
     #[must_use]
-    pub fn segment_salt(&self, segment_id: u64, life: u64) -> u64 {
-        mix(self.file_salt(life), segment_id)
+    pub fn segment_salt(&self, segment_id: u64, boot_epoch: u64) -> u64 {
+        mix(self.file_salt(boot_epoch), segment_id)
     }
 
     /// Salt of all records of one boot epoch: their checksums include it and the record number.
     #[must_use]
-    pub fn record_salt(&self, life: u64) -> u64 {
-        mix(self.file_salt(life), u64::MAX)
+    pub fn record_salt(&self, boot_epoch: u64) -> u64 {
+        mix(self.file_salt(boot_epoch), u64::MAX)
     }
 
-    fn file_salt(&self, life: u64) -> u64 {
+    fn file_salt(&self, boot_epoch: u64) -> u64 {
         let [low, high] = halves(self.cluster);
         let log = u64::from_le_bytes(*b"ann log\0");
-        mix(mix(mix(mix(log, low), high), u64::from(self.shard)), life)
+        mix(mix(mix(mix(log, low), high), u64::from(self.shard)), boot_epoch)
     }
 }
 
@@ -135,7 +135,7 @@ impl SegmentHeader {
     pub fn new(
         identity: LogIdentity,
         segment_id: u64,
-        life: u64,
+        boot_epoch: u64,
         after: Lsn,
         first: Lsn,
         size: u64,
@@ -145,7 +145,7 @@ impl SegmentHeader {
             version: VERSION,
             checksum: 0,
             segment_id,
-            life,
+            life: boot_epoch,
             life_after: after.0,
             life_first: first.0,
             size,

@@ -57,7 +57,7 @@ pub struct ReplayEnd {
     /// Segments with lost data. The log does not modify them; the caller keeps a second link to
     /// them, and removes them when all readable records are in tables.
     pub damaged: Vec<PathBuf>,
-    pub(super) life: u64,
+    pub(super) boot_epoch: u64,
     pub(super) next_segment: u64,
     pub(super) segments: Vec<OldSegment>,
     pub(super) unproven: Vec<Extent>,
@@ -104,7 +104,7 @@ impl ReplayEnd {
             torn: None,
             losses: Vec::new(),
             damaged: Vec::new(),
-            life: 0,
+            boot_epoch: 0,
             next_segment: 1,
             segments: Vec::new(),
             unproven: Vec::new(),
@@ -340,7 +340,7 @@ impl<F: File> Walk<'_, F> {
         }
         let mut index = start;
         while index < self.segments.len() {
-            index = self.walk_life(index, visitor).await?;
+            index = self.walk_boot_epoch(index, visitor).await?;
         }
         Ok(())
     }
@@ -350,24 +350,24 @@ impl<F: File> Walk<'_, F> {
         let from = self.from;
         let starts = |index: &usize| {
             let found = &self.segments[*index];
-            let begins_life =
+            let begins_boot_epoch =
                 *index == 0 || self.segments[*index - 1].header.life != found.header.life;
             found.first.is_some_and(|first| first <= from)
-                || (begins_life && found.header.life_first <= from.0)
+                || (begins_boot_epoch && found.header.life_first <= from.0)
         };
         (0..self.segments.len()).rev().find(starts).unwrap_or(0)
     }
 
     /// Reads the segments of one boot epoch from `index` on; returns the index after them.
-    async fn walk_life(&mut self, index: usize, visitor: &mut Visitor<'_>) -> Result<usize> {
+    async fn walk_boot_epoch(&mut self, index: usize, visitor: &mut Visitor<'_>) -> Result<usize> {
         let header = self.segments[index].header;
-        let life = header.life;
+        let boot_epoch = header.life;
         self.end.clean = false;
-        let after_life = self.segments[index..]
+        let next_epoch_index = self.segments[index..]
             .iter()
-            .position(|found| found.header.life != life)
+            .position(|found| found.header.life != boot_epoch)
             .map_or(self.segments.len(), |count| index + count);
-        let whole = index == 0 || self.segments[index - 1].header.life != life;
+        let whole = index == 0 || self.segments[index - 1].header.life != boot_epoch;
         if whole && self.next.0 <= header.life_first {
             if header.life_after >= self.next.0 {
                 self.note_missing(index, header.life_after);
@@ -377,7 +377,7 @@ impl<F: File> Walk<'_, F> {
         }
         self.joined = self.joined && whole && self.next.0 == header.life_first;
         // The last record that the next epoch found valid; the rest is ignored.
-        let bound = self.segments.get(after_life).map(|found| Lsn(found.header.life_after));
+        let bound = self.segments.get(next_epoch_index).map(|found| Lsn(found.header.life_after));
         let mut at = Place::start_of(index);
         loop {
             let before = (self.joined, self.next);
@@ -387,28 +387,28 @@ impl<F: File> Walk<'_, F> {
             self.leave(at.segment, Lsn(last));
             // A segment that was renamed but could not be opened was never written to: the log
             // continued in the one after it.
-            let goes_on = self.segments[at.segment + 1..after_life]
+            let goes_on = self.segments[at.segment + 1..next_epoch_index]
                 .iter()
                 .position(|found| found.first == Some(self.next))
                 .map(|between| Place::start_of(at.segment + 1 + between));
             let next = match goes_on {
                 Some(next) => Some(next),
-                None => self.judge(at.segment, after_life, &stop).await?,
+                None => self.judge(at.segment, next_epoch_index, &stop).await?,
             };
-            let passed = next.map_or(after_life, |next| next.segment);
+            let passed = next.map_or(next_epoch_index, |next| next.segment);
             for index in at.segment + 1..passed {
                 self.leave(index, Lsn::ZERO);
             }
             let Some(next) = next else { break };
             at = next;
         }
-        self.end.life = life;
+        self.end.boot_epoch = boot_epoch;
         if bound.is_some() {
             // The next epoch began only after it had made all this durable.
             self.unproven.clear();
             self.end.torn = None;
         }
-        Ok(after_life)
+        Ok(next_epoch_index)
     }
 
     /// Records the last record that a segment is needed for. Called twice for a segment if reading
@@ -505,16 +505,21 @@ impl<F: File> Walk<'_, F> {
 
     /// Decides whether the epoch ends where reading stopped, or whether a hole follows. After a
     /// hole, returns the position where the log continues, if it does.
-    async fn judge(&mut self, at: usize, after_life: usize, stop: &Stop) -> Result<Option<Place>> {
-        let Some(claim) = self.claim(at, after_life, stop).await? else { return Ok(None) };
-        let life = self.segments[at].header.life;
-        let record_salt = self.identity.record_salt(life);
+    async fn judge(
+        &mut self,
+        at: usize,
+        next_epoch_index: usize,
+        stop: &Stop,
+    ) -> Result<Option<Place>> {
+        let Some(claim) = self.claim(at, next_epoch_index, stop).await? else { return Ok(None) };
+        let boot_epoch = self.segments[at].header.life;
+        let record_salt = self.identity.record_salt(boot_epoch);
         // Later batches that are no evidence and do not continue the log are ignored, as after any
         // torn one.
         let first = if self.joined { self.next.0 } else { 1 };
         let wanted = first..=claim.synced + 1;
         let mut place = None;
-        for (index, found) in self.segments.iter().enumerate().take(after_life).skip(at) {
+        for (index, found) in self.segments.iter().enumerate().take(next_epoch_index).skip(at) {
             let start = if index == at { stop.offset } else { SEGMENT_HEADER_SIZE as u64 };
             if let Some((offset, first)) =
                 find_batch(found, start, wanted.clone(), record_salt).await?
@@ -526,7 +531,7 @@ impl<F: File> Walk<'_, F> {
         let next = place.map_or(Lsn(claim.synced + 1), |(_, first)| first);
         let missing = self.next.max(self.from);
         if next > missing {
-            let until = place.map_or(Place::start_of(after_life), |(place, _)| place);
+            let until = place.map_or(Place::start_of(next_epoch_index), |(place, _)| place);
             self.note_damage(at, until, stop, missing, Lsn(next.0 - 1), &claim);
         }
         if self.joined || next > self.next {
@@ -538,16 +543,21 @@ impl<F: File> Walk<'_, F> {
 
     /// Evidence that more records were durable than were found; records a torn tail if there is
     /// none.
-    async fn claim(&mut self, at: usize, after_life: usize, stop: &Stop) -> Result<Option<Claim>> {
-        if let Some(next_life) = self.segments.get(after_life) {
-            let synced = next_life.header.life_after;
-            let by = next_life.path.file_name().unwrap_or_default().display().to_string();
+    async fn claim(
+        &mut self,
+        at: usize,
+        next_epoch_index: usize,
+        stop: &Stop,
+    ) -> Result<Option<Claim>> {
+        if let Some(next_boot_epoch) = self.segments.get(next_epoch_index) {
+            let synced = next_boot_epoch.header.life_after;
+            let by = next_boot_epoch.path.file_name().unwrap_or_default().display().to_string();
             // Otherwise the next epoch ignored everything beyond this point.
             return Ok((synced >= self.next.0).then_some(Claim { synced, by, offset: 32 }));
         }
         let mut begun = stop.begun;
         let mut furthest: Option<Claim> = None;
-        for index in at..after_life {
+        for index in at..next_epoch_index {
             let found = &self.segments[index];
             let start = if index == at { stop.offset } else { SEGMENT_HEADER_SIZE as u64 };
             let (claim, batches) = find_claim(found, start, self.next).await?;
@@ -628,7 +638,7 @@ impl<F: File> Walk<'_, F> {
         if !end.losses.is_empty() {
             end.clean = false;
             // An unreadable segment may be of a later epoch, whose number must not be reused.
-            end.life += end.damaged.len() as u64;
+            end.boot_epoch += end.damaged.len() as u64;
             end.last = end.last.max(Lsn(1));
             end.next = end.next.max(end.last.next());
             let damaged = &end.damaged;

@@ -33,7 +33,7 @@ pub(super) struct Segment<F> {
 
 /// A boot epoch of the log.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Life {
+pub(super) struct BootEpoch {
     pub(super) number: u64,
     /// Last valid record of the earlier epochs.
     pub(super) after: Lsn,
@@ -46,7 +46,7 @@ pub(super) struct SegmentMaker<D> {
     pub(super) disk: D,
     pub(super) dir: PathBuf,
     pub(super) identity: LogIdentity,
-    pub(super) life: Life,
+    pub(super) boot_epoch: BootEpoch,
     pub(super) size: u64,
 }
 
@@ -114,7 +114,7 @@ impl<D: Disk> SegmentMaker<D> {
             zero(&file, len / ZERO_SIZE as u64 * ZERO_SIZE as u64, self.size, give_up).await?;
         }
         let capacity = len.max(self.size);
-        let Life { number, after, first } = self.life;
+        let BootEpoch { number, after, first } = self.boot_epoch;
         // Beyond `size` the file was extended for a long record, and the sync of that may have failed.
         let header = SegmentHeader::new(self.identity, id, number, after, first, self.size);
         let mut buf = AlignedBuf::with_capacity(SEGMENT_HEADER_SIZE);

@@ -219,14 +219,14 @@ fn records_after_a_large_one_are_submitted_without_waiting() {
 fn clean_close_is_detected_and_numbering_continues() {
     let (executor, disk, runtime) = world(2);
     executor.run(async {
-        for life in 0..3 {
+        for boot_epoch in 0..3 {
             let (end, _) = read(&disk, Lsn(1)).await.unwrap();
             assert!(end.clean);
-            assert_eq!(end.next, Lsn(1 + life * 2));
+            assert_eq!(end.next, Lsn(1 + boot_epoch * 2));
             let (log, _) = open(&disk, &runtime, small()).await.unwrap();
-            log.append(&record(life, 10).as_ref()).unwrap();
+            log.append(&record(boot_epoch, 10).as_ref()).unwrap();
             log.close().await.unwrap();
-            assert_eq!(log.durable(), Lsn(2 + life * 2));
+            assert_eq!(log.durable(), Lsn(2 + boot_epoch * 2));
             assert!(matches!(log.append(&record(0, 1).as_ref()), Err(Error::Busy { .. })));
             log.close().await.unwrap();
         }

@@ -20,7 +20,7 @@ use super::format::{
 use super::large::Large;
 use super::loss::kept_aside;
 use super::replay::ReplayEnd;
-use super::segments::{Life, SegmentMaker, make_durable, never, remove_temporaries};
+use super::segments::{BootEpoch, SegmentMaker, make_durable, never, remove_temporaries};
 use super::state::{Shared, State, Urgency, Used};
 use super::wait::Wait;
 use super::{Lsn, prepare, task};
@@ -114,9 +114,14 @@ impl<D: Disk, R: Runtime> CommitLog<D, R> {
         }
         remove_temporaries(&disk, &dir).await?;
         make_durable(&disk, &end.unproven).await?;
-        let life = Life { number: end.life + 1, after: end.last, first: end.next };
-        let maker =
-            SegmentMaker { disk, dir, identity: end.identity, life, size: options.segment_size };
+        let boot_epoch = BootEpoch { number: end.boot_epoch + 1, after: end.last, first: end.next };
+        let maker = SegmentMaker {
+            disk,
+            dir,
+            identity: end.identity,
+            boot_epoch,
+            size: options.segment_size,
+        };
         let newest_is_free = end.segments.last().is_some_and(|old| old.last == Lsn::ZERO);
         let (mut used, mut free) = (VecDeque::new(), VecDeque::new());
         for old in end.segments {
@@ -168,7 +173,7 @@ impl<D: Disk, R: Runtime> CommitLog<D, R> {
         state.free = free;
         let shared = Rc::new(Shared {
             runtime: runtime.clone(),
-            record_salt: maker.identity.record_salt(life.number),
+            record_salt: maker.identity.record_salt(boot_epoch.number),
             maker,
             options,
             periodic: matches!(options.durability, Durability::Periodic { .. }),

@@ -173,7 +173,7 @@ fn foreign_peer_is_refused_at_its_first_frame() {
     ];
     for (refusal, change) in cases {
         let mut pair = Pair::new();
-        pair.facts[1].note_life(OriginId(1), 9);
+        pair.facts[1].note_boot_epoch(OriginId(1), 9);
         pair.there = hello(change);
         pair.expect_refusal(refusal);
     }
@@ -346,7 +346,7 @@ fn dialer_accepts_only_its_intended_peer() {
     ];
     for (refusal, change) in cases {
         let mut pair = Pair::new();
-        pair.facts[0].note_life(OriginId(2), 4);
+        pair.facts[0].note_boot_epoch(OriginId(2), 4);
         let mut welcome = PeerWelcome {
             version: 1,
             cluster: 77,

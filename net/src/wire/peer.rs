@@ -292,10 +292,10 @@ impl PeerWelcome {
         let (shard, shard_count) = (reader.u32()?, reader.u32()?);
         let version = reader.u16()?;
         reader.reserved(2)?;
-        let (life, session) = (reader.u64()?, reader.u64()?);
+        let (boot_epoch, session) = (reader.u64()?, reader.u64()?);
         reader.reserved(8)?;
         reader.finish()?;
-        Ok(PeerWelcome { version, cluster, node, shard, shard_count, life, session })
+        Ok(PeerWelcome { version, cluster, node, shard, shard_count, life: boot_epoch, session })
     }
 }
 

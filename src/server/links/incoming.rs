@@ -293,7 +293,7 @@ impl IncomingSet {
     /// A new connection replaces the older one of the same shard and lane: that one is dead, or its node has
     /// restarted.
     fn take_place(&mut self, id: ConnId, peer: &PeerHello, connections: &mut Connections) {
-        self.facts.note_life(peer.node, peer.life);
+        self.facts.note_boot_epoch(peer.node, peer.life);
         self.arrived.push((NodeId::from(peer.node), peer.life));
         let known = self.facts.boots.last_seen.get(&(peer.node, peer.shard));
         if known.is_none_or(|seen| seen.boot.epoch != peer.life) {

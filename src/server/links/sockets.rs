@@ -55,8 +55,8 @@ impl PeerSockets {
                 incoming.received(id, bytes, connections, &mut |from, message| {
                     receive(links, from, message);
                 });
-                for (node, life) in incoming.take_arrived() {
-                    links.arrived(node, life);
+                for (node, boot_epoch) in incoming.take_arrived() {
+                    links.arrived(node, boot_epoch);
                 }
             }
             Event::Closed(id, by) if links.owns(id) => links.closed(id, by),

@@ -58,7 +58,7 @@ struct Side {
     thread: JoinHandle<Result<(), String>>,
 }
 
-fn facts(node: u32, shard: u32, shard_count: u32, life: u64) -> PeerFacts {
+fn facts(node: u32, shard: u32, shard_count: u32, boot_epoch: u64) -> PeerFacts {
     let member = |node| PeerMember { node: OriginId(node), life: 0 };
     PeerFacts {
         cluster: 1,
@@ -70,7 +70,7 @@ fn facts(node: u32, shard: u32, shard_count: u32, life: u64) -> PeerFacts {
         node: OriginId(node),
         shard,
         shard_count,
-        life,
+        life: boot_epoch,
         boots: BootFacts::default(),
         options: PeerOptions::default(),
     }
@@ -363,7 +363,7 @@ fn killed_peer_is_reconnected_after_restart() {
     let to_one = vec![address_of(1, one_address)];
     let one = Side::start(facts(1, 0, 1, 1), Some(one_listener), to_two);
     let mut two = Side::start(facts(2, 0, 1, 1), Some(two_listener), to_one.clone());
-    for life in 2..6 {
+    for boot_epoch in 2..6 {
         one.expect_change(LinkChange::Up(NodeId(2), 1));
         two.expect_change(LinkChange::Up(NodeId(1), 1));
         for (side, to) in [(&one, NodeId(2)), (&two, NodeId(1))] {
@@ -378,7 +378,7 @@ fn killed_peer_is_reconnected_after_restart() {
         // While the node is down no message is accepted, and none is queued.
         one.order(Order::Try { to: NodeId(2), size: 10 });
         let listener = listen_for_peers(two_address).unwrap();
-        two = Side::start(facts(2, 0, 1, life), Some(listener), to_one.clone());
+        two = Side::start(facts(2, 0, 1, boot_epoch), Some(listener), to_one.clone());
     }
     one.expect_change(LinkChange::Up(NodeId(2), 1));
     let (links, _) = one.stats();
@@ -401,10 +401,10 @@ fn inbound_dial_triggers_an_immediate_outbound_dial() {
     let mesh = Mesh::new(4, 16);
     let one = Side::start_with(facts(1, 0, 1, 1), Some(one_listener), to_two, mesh, options);
     one.wait_for(|links, _| links.broken >= 1);
-    for life in 1..4 {
+    for boot_epoch in 1..4 {
         let listener = listen_for_peers(two_address).unwrap();
         let to_one = vec![address_of(1, one_address)];
-        let two = Side::start(facts(2, 0, 1, life), Some(listener), to_one);
+        let two = Side::start(facts(2, 0, 1, boot_epoch), Some(listener), to_one);
         one.expect_change(LinkChange::Up(NodeId(2), 1));
         two.die();
         one.expect_change(LinkChange::Down(NodeId(2)));
@@ -447,10 +447,11 @@ fn connection_reaches_its_shard_and_missing_shard_is_skipped() {
 }
 
 /// Node 2 with two shards, of which only the first listens.
-fn two_shards(listener: TcpListener, life: u64) -> [Side; 2] {
+fn two_shards(listener: TcpListener, boot_epoch: u64) -> [Side; 2] {
     let mesh = Mesh::new(2, 16);
-    let zero = Side::start_in(facts(2, 0, 2, life), Some(listener), Vec::new(), Arc::clone(&mesh));
-    [zero, Side::start_in(facts(2, 1, 2, life), None, Vec::new(), mesh)]
+    let zero =
+        Side::start_in(facts(2, 0, 2, boot_epoch), Some(listener), Vec::new(), Arc::clone(&mesh));
+    [zero, Side::start_in(facts(2, 1, 2, boot_epoch), None, Vec::new(), mesh)]
 }
 
 /// The node counted as up, so requests that were lost with the link waited for their deadline.
@@ -562,9 +563,9 @@ fn newer_connection_replaces_the_older_one_of_its_shard() {
     let other = Side::start(facts(2, 0, 1, 5), None, vec![address_of(1, address)]);
     other.expect_change(LinkChange::Up(NodeId(1), 1));
     two.expect_change(LinkChange::Down(NodeId(1)));
-    let life = usize::from(PeerRefusal::Life.number());
+    let boot_epoch = usize::from(PeerRefusal::Life.number());
     let replaced = usize::from(PeerRefusal::Replaced.number());
-    two.wait_for(|links, _| links.refusals[replaced] > 0 && links.refusals[life] > 0);
+    two.wait_for(|links, _| links.refusals[replaced] > 0 && links.refusals[boot_epoch] > 0);
     one.wait_for(|_, incoming| incoming.open == 1 && incoming.refusals[replaced] > 0);
     for side in [one, two, other] {
         side.die();

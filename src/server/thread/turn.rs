@@ -62,8 +62,8 @@ impl Envelopes {
         for part in self.senders.chunks(PREFETCHED_KEYS) {
             part.iter().for_each(|(.., range)| server.foresee_peer(&self.bytes[range.clone()]));
             server.fetch_foreseen();
-            for (from, life, range) in part {
-                server.peer_message(*from, *life, &self.bytes[range.clone()], wires);
+            for (from, boot_epoch, range) in part {
+                server.peer_message(*from, *boot_epoch, &self.bytes[range.clone()], wires);
             }
         }
         self.senders.clear();

@@ -183,7 +183,7 @@ impl SimCluster {
             &mut self.rng,
         );
         let (is_removed, host) = (output.is_removed, &node.hosts[place.shard as usize]);
-        let (life, boot) = (host.life, host.boots.own.present().unwrap_or_default());
+        let (boot_epoch, boot) = (host.boot_epoch, host.boots.own.present().unwrap_or_default());
         let seen = LastSeen { boot, log_end: output.log_end };
         for (shard, message) in output.mesh {
             node.hosts[shard as usize].push_mesh(message);
@@ -192,7 +192,7 @@ impl SimCluster {
         for (to, lane, bytes) in output.envelopes {
             let to = Place { node: to.node.0 - 1, shard: to.shard };
             // An envelope that is refused is lost, as when a link breaks.
-            self.network.send(now, Parcel { from: place, life, seen, to, lane, bytes });
+            self.network.send(now, Parcel { from: place, boot_epoch, seen, to, lane, bytes });
         }
         for (key, bytes) in output.bytes {
             if let Some(route) = self.routes.get(&key) {

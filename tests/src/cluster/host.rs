@@ -128,7 +128,7 @@ pub(super) struct Host {
     /// Nodes that the shard server considers reachable.
     links: NodeSet,
     /// The boot epoch of its node.
-    pub(super) life: u64,
+    pub(super) boot_epoch: u64,
     /// The boots by which restored disks are recognized.
     pub(super) boots: BootFacts,
     /// When its disk was created.
@@ -140,13 +140,13 @@ pub(super) struct Host {
 }
 
 impl Host {
-    /// Creates a shard that is down, on a new disk; `life` is its node's boot epoch.
+    /// Creates a shard that is down, on a new disk; `boot_epoch` is its node's boot epoch.
     pub(super) fn new(
         place: Place,
         group: u32,
         executor: &SimExecutor,
         disk: SimDiskOptions,
-        life: u64,
+        boot_epoch: u64,
     ) -> Host {
         let runtime = executor.runtime_of(group);
         // True time, whatever the node's own clock.
@@ -165,7 +165,7 @@ impl Host {
             parcels: VecDeque::new(),
             wires: SimWires::default(),
             links: NodeSet::default(),
-            life,
+            boot_epoch,
             boots: BootFacts::default(),
             created,
             dirty: false,
@@ -251,7 +251,7 @@ impl Host {
             self.runtime = self.runtime.with_clock(clock);
         }
         self.recorder = Recorder::new(self.runtime.clone());
-        self.life += 1;
+        self.boot_epoch += 1;
         let slot = Slot::default();
         let (disk, runtime) = (self.disk.clone(), self.runtime.clone());
         let identity = Identity { created: self.created, ..identity(self.place, common) };
@@ -405,9 +405,9 @@ impl Host {
             }
         }
         self.links = reachable;
-        for Parcel { from, life, bytes, .. } in self.parcels.drain(..) {
+        for Parcel { from, boot_epoch, bytes, .. } in self.parcels.drain(..) {
             let from = PeerShard { node: node_id(from.node), shard: from.shard };
-            server.peer_message(from, life, &bytes, &mut self.wires);
+            server.peer_message(from, boot_epoch, &bytes, &mut self.wires);
         }
         let mut mesh = SimMesh { waiting: mesh_waiting, sent: Vec::new(), rng };
         let mut links = SimLinks { up: reachable, sent: Vec::new() };
@@ -475,7 +475,7 @@ impl Host {
             services: Rc::new(ServicesOf(Rc::clone(services))),
             replication: ReplicationOptions {
                 topology: Rc::new(topology.expect("a few equal members have a ring")),
-                life: self.life,
+                life: self.boot_epoch,
                 room_bytes_max: common.room_bytes_max,
                 rules: common.rules,
                 replace_after: common.replace_after,

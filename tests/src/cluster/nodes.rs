@@ -97,9 +97,9 @@ impl SimCluster {
         self.restored.remove(&node);
         let seed = self.rng.next_u64();
         for host in &mut self.nodes[node as usize].hosts {
-            let Host { place, group, life, .. } = *host;
+            let Host { place, group, boot_epoch, .. } = *host;
             let disk = disk_options(seed ^ u64::from(group), self.disk_nanos_max);
-            *host = Host::new(place, group, &self.executor, disk, life);
+            *host = Host::new(place, group, &self.executor, disk, boot_epoch);
         }
     }
 

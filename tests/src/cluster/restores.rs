@@ -20,7 +20,7 @@ pub(super) type DiskCopy = Vec<(SimDisk, BootFacts)>;
 impl Host {
     /// Starts a boot: the shard has opened its log, which ended with this record.
     pub(super) fn begin_boot(&mut self, log_end: u64) {
-        let boot = Boot { epoch: self.life, number: self.runtime.now().0 };
+        let boot = Boot { epoch: self.boot_epoch, number: self.runtime.now().0 };
         self.boots.own.end_last(log_end);
         self.boots.own.begin(boot);
     }

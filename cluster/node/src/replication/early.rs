@@ -30,7 +30,7 @@ const BYTES_MAX: usize = 16 << 20;
 pub(super) struct EarlyRequest {
     pub(super) from: PeerShard,
     /// The boot epoch of its sender.
-    pub(super) life: u64,
+    pub(super) boot_epoch: u64,
     pub(super) envelope: Vec<u8>,
     /// When it is handled, early or not.
     pub(super) until: Instant,

@@ -47,7 +47,7 @@ impl Gossip {
     pub(super) fn new(
         topology: &Topology,
         clock: Clock,
-        life: u64,
+        boot_epoch: u64,
         shard: u32,
         now: Instant,
     ) -> Gossip {
@@ -55,9 +55,9 @@ impl Gossip {
         // A node that was removed while it started has no membership, and is about to stop.
         let is_member = topology.node(own).is_some();
         let machine = (shard == SPEAKER && is_member).then(|| {
-            let seed = (u64::from(own.0) << 32) ^ life;
+            let seed = (u64::from(own.0) << 32) ^ boot_epoch;
             let (options, rng) = (Options::default(), Rng::new(seed));
-            Membership::new(now, own, life, topology.nodes(), options, rng)
+            Membership::new(now, own, boot_epoch, topology.nodes(), options, rng)
         });
         Gossip { machine, views: Arc::from([]), next_telling: now, load: 0, clock }
     }

@@ -32,20 +32,20 @@ use crate::replication::streaming::catch_up;
 use crate::replication::truncation::note_announcement;
 
 impl Replication {
-    /// An envelope from a shard of another node, written in that node's boot epoch `life`.
+    /// An envelope from a shard of another node, written in that node's boot epoch `boot_epoch`.
     pub(crate) fn peer_message<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         from: PeerShard,
-        life: u64,
+        boot_epoch: u64,
         envelope: &[u8],
         clients: &mut impl Responder,
     ) {
         cx.metrics.borrow_mut().counters.peer_messages += 1;
         let may_wait = self.early.has_room();
-        if let Some(early) = self.dispatch(cx, from, life, envelope, may_wait, clients) {
+        if let Some(early) = self.dispatch(cx, from, boot_epoch, envelope, may_wait, clients) {
             let until = cx.now.after_nanos(early.wait_nanos);
-            self.early.push(EarlyRequest { from, life, envelope: envelope.to_vec(), until });
+            self.early.push(EarlyRequest { from, boot_epoch, envelope: envelope.to_vec(), until });
         }
     }
 
@@ -58,7 +58,8 @@ impl Replication {
         let mut worked = false;
         for request in self.early.take_due(cx.now) {
             let (from, may_wait) = (request.from, cx.now < request.until);
-            match self.dispatch(cx, from, request.life, &request.envelope, may_wait, clients) {
+            match self.dispatch(cx, from, request.boot_epoch, &request.envelope, may_wait, clients)
+            {
                 Some(_) => self.early.push(request),
                 None => worked = true,
             }
@@ -71,7 +72,7 @@ impl Replication {
         &mut self,
         cx: &mut Context<D, R>,
         from: PeerShard,
-        life: u64,
+        boot_epoch: u64,
         envelope: &[u8],
         may_wait: bool,
         clients: &mut impl Responder,
@@ -95,7 +96,7 @@ impl Replication {
         }
         // Each lane has its own connection, so an envelope can arrive after the news of its sender's
         // restart. If its write was lost in that crash, only this replica would have it.
-        if self.has_started_since(from, life) {
+        if self.has_started_since(from, boot_epoch) {
             return None;
         }
         self.forwards.targets.message_received(from.node);
@@ -187,7 +188,7 @@ impl Replication {
                 let view = self.gossip.view(from.node);
                 let clock_ahead_us = view.and_then(|view| view.clock_ahead_us);
                 self.gossip.clock.follow_stamps(cx, from.node, clock_ahead_us, *hlc);
-                if self.replica.tracking.begins_life(from, message) {
+                if self.replica.tracking.begins_boot_epoch(from, message) {
                     // Before the reply confirms the sender's new epoch.
                     self.keys.bar();
                     self.keys.replica_lost(cx, from.node);

@@ -69,7 +69,7 @@ struct Rules {
     adopts_last: bool,
     skips_by_newest: bool,
     voids_at_once: bool,
-    takes_old_lives: bool,
+    accepts_old_boot_epochs: bool,
     writes_with_gaps: bool,
 }
 
@@ -96,7 +96,7 @@ const RULES: Rules = Rules {
     adopts_last: false,
     skips_by_newest: false,
     voids_at_once: false,
-    takes_old_lives: false,
+    accepts_old_boot_epochs: false,
     writes_with_gaps: false,
 };
 
@@ -271,5 +271,5 @@ fn old_boot_epoch_message_after_void_splits_the_replicas() {
         Rules { crash_percent: 50, slow_percent: 90, loss_percent: 0, fallbacks: 0, ..SIBLINGS };
     let rules = Rules { fallback_percent: 0, ..rules };
     holds(rules, 200);
-    fails(Rules { takes_old_lives: true, ..rules });
+    fails(Rules { accepts_old_boot_epochs: true, ..rules });
 }

@@ -88,7 +88,7 @@ enum Body {
 pub(super) struct Message {
     pub(super) from: usize,
     pub(super) to: usize,
-    lives: (u64, u64),
+    boot_epochs: (u64, u64),
     op: u64,
     body: Body,
 }
@@ -106,7 +106,7 @@ struct Op {
 
 pub(super) struct KeyReplica {
     pub(super) is_up: bool,
-    life: u64,
+    boot_epoch: u64,
     founded: bool,
     clock: u64,
     pub(super) skew: i64,
@@ -186,7 +186,7 @@ impl World {
             let skew = [0, 0, 30, -30, 400][world.index(5)];
             world.replicas.push(KeyReplica {
                 is_up: true,
-                life: 1,
+                boot_epoch: 1,
                 founded: true,
                 clock: 0,
                 skew,
@@ -234,8 +234,8 @@ impl World {
     }
 
     fn send(&mut self, from: usize, to: usize, op: u64, body: Body) {
-        let lives = (self.replicas[from].life, self.replicas[to].life);
-        let message = Message { from, to, lives, op, body };
+        let boot_epochs = (self.replicas[from].boot_epoch, self.replicas[to].boot_epoch);
+        let message = Message { from, to, boot_epochs, op, body };
         if from == to {
             return self.deliver(message);
         }
@@ -245,14 +245,16 @@ impl World {
     }
 
     pub(super) fn deliver(&mut self, message: Message) {
-        let Message { from, to, lives, op, body } = message;
+        let Message { from, to, boot_epochs, op, body } = message;
         // Messages from before a restart are accepted until the receiver knows of it.
-        let is_over =
-            self.knows.iter().any(|(at, of, life)| (*at, *of) == (to, from) && *life > lives.0);
-        if is_over || self.replicas[to].life != lives.1 || !self.replicas[to].is_up {
+        let is_over = self
+            .knows
+            .iter()
+            .any(|(at, of, boot_epoch)| (*at, *of) == (to, from) && *boot_epoch > boot_epochs.0);
+        if is_over || self.replicas[to].boot_epoch != boot_epochs.1 || !self.replicas[to].is_up {
             return;
         }
-        if lives.0 == self.replicas[from].life && lives.0 > 1 {
+        if boot_epochs.0 == self.replicas[from].boot_epoch && boot_epochs.0 > 1 {
             self.hear(to, from);
         }
         match body {
@@ -299,7 +301,7 @@ impl World {
         let kept = self.index(self.replicas[at].log.len() - self.replicas[at].synced + 1);
         let broken = self.broken;
         let replica = &mut self.replicas[at];
-        replica.life += 1;
+        replica.boot_epoch += 1;
         replica.log.truncate(replica.synced + kept);
         if loses_disk {
             replica.log.clear();
@@ -325,7 +327,7 @@ impl World {
 
     /// A replica is informed that another one has restarted.
     pub(super) fn hear(&mut self, at: usize, of: usize) {
-        if at == of || !self.knows.insert((at, of, self.replicas[of].life)) {
+        if at == of || !self.knows.insert((at, of, self.replicas[of].boot_epoch)) {
             return;
         }
         if self.broken != Broken::Bar {

@@ -148,8 +148,8 @@ fn mismatch_with_a_clean_leaf_is_reported_and_adopted() {
 
 #[test]
 fn replicas_that_purge_expired_values_at_different_times_agree() {
-    let life_hours = 20;
-    let expiring = Record { expiry_ms: life_hours * 3_600_000, ..record(1, 1) };
+    let ttl_hours = 20;
+    let expiring = Record { expiry_ms: ttl_hours * 3_600_000, ..record(1, 1) };
     let lasting = record(2, 2);
     let both = tree_of(10, [&expiring, &lasting]);
     let one = tree_of(10, [&lasting]);

@@ -77,9 +77,12 @@ fn equal_ttls_map_to_few_comparison_cutoffs() {
     untils.dedup();
     assert!(untils.len() <= 13, "{}", untils.len());
     // Never after the expiry, and at most an eighth of the TTL before it.
-    for life in [1, 2, 7, 8, 9, 100, 720, 100_000] {
-        let Hour(until) = Hour::last_compared(written, life * HOUR_MS);
-        assert!(u64::from(until) <= life && u64::from(until) * 8 >= life * 7, "{life}: {until}");
+    for ttl_hours in [1, 2, 7, 8, 9, 100, 720, 100_000] {
+        let Hour(until) = Hour::last_compared(written, ttl_hours * HOUR_MS);
+        assert!(
+            u64::from(until) <= ttl_hours && u64::from(until) * 8 >= ttl_hours * 7,
+            "{ttl_hours}: {until}"
+        );
     }
     assert_eq!(Hour::last_compared(written, 0), Hour::NEVER);
     assert_eq!(Hour::last_compared(written, HOUR_MS - 1), Hour(0));

@@ -415,8 +415,8 @@ fn repeated_crashes_do_not_lengthen_recovery() {
     });
     let mut disk = disk;
     let mut costs = Vec::new();
-    for life in 0..12 {
-        let (executor, image, runtime) = after_crash(&disk, life);
+    for boot_epoch in 0..12 {
+        let (executor, image, runtime) = after_crash(&disk, boot_epoch);
         executor.run(async {
             let (end, seen) = read(&image, Lsn(1)).await.unwrap();
             assert_eq!(seen.len(), 100);

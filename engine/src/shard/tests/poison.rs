@@ -161,16 +161,16 @@ fn any_failed_operation_keeps_acked_data_and_writes_resume() {
         let mut shard = world.open();
         let mut expected = Expected::default();
         world.disk.inject(Rule::nth_of_any(nth, Fault::Eio));
-        let mut lives = 1;
+        let mut boot_epochs = 1;
         for i in 0..1200_u32 {
             let value = [i.to_le_bytes()[0]; 150];
             if !put(&world, &shard, &mut expected, &format!("key{}", i % 400), &value) {
                 shard = reopen(&world, shard);
-                lives += 1;
+                boot_epochs += 1;
                 expected.check(&world, &shard);
             }
         }
-        assert!(lives <= 3, "operation {nth}: {lives} lives");
+        assert!(boot_epochs <= 3, "operation {nth}: {boot_epochs} lives");
         assert!(put(&world, &shard, &mut expected, "last", b"v"), "operation {nth}");
         expected.check(&world, &shard);
         let shard = world.crash(nth);

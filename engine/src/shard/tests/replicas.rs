@@ -290,17 +290,17 @@ fn dot_is_not_reused_when_the_disk_loses_the_write() {
         world.options.alone = alone;
         let mut given = BTreeSet::new();
         let mut shard = world.open();
-        for life in 0..20u64 {
+        for boot_epoch in 0..20u64 {
             let wall = world.executor.runtime().wall();
             for _ in 0..3 {
                 let applied = shard.apply(&mutation("k", Some(b"v"), 0), wall).expect("taken");
-                assert!(given.insert(applied.dot), "{:?} twice, in life {life}", applied.dot);
+                assert!(given.insert(applied.dot), "{:?} twice, in life {boot_epoch}", applied.dot);
             }
-            shard = world.crash(life);
-            if life % 2 == 0 {
+            shard = world.crash(boot_epoch);
+            if boot_epoch % 2 == 0 {
                 world.run(shard.close()).expect("closes");
                 drop(shard);
-                world.options.alone = alone && life % 4 == 0;
+                world.options.alone = alone && boot_epoch % 4 == 0;
                 shard = world.open();
             }
         }

@@ -916,7 +916,7 @@ fn write_from_an_old_boot_epoch_is_refused() {
         value: b"late".into(),
     };
     let write = PeerMessage::Write { id: 0, deadline_us: 1_000_000, epoch: 1, record };
-    let next_life = PeerMessage::Track {
+    let next_boot_epoch = PeerMessage::Track {
         base_version: 0,
         // The first of 64 tracking epochs of a shard in its node's second boot epoch.
         version: (2 * 64) << 64 | 1,
@@ -926,14 +926,14 @@ fn write_from_an_old_boot_epoch_is_refused() {
         entries: Vec::new(),
         full: true,
     };
-    let mut takes = |life, message: &PeerMessage<'_>| {
+    let mut takes = |boot_epoch, message: &PeerMessage<'_>| {
         let (mut envelope, from) = (Vec::new(), PeerShard { node: NodeId(1), shard: 0 });
         message.encode(&mut envelope);
-        cluster.nodes[1].server.peer_message(from, life, &envelope, &mut NoWires);
+        cluster.nodes[1].server.peer_message(from, boot_epoch, &envelope, &mut NoWires);
         cluster.run(10 * MS);
         cluster.nodes[1].server.shard().seen(token.partition(BITS)).contains(record.dot)
     };
-    assert!(!takes(2, &next_life));
+    assert!(!takes(2, &next_boot_epoch));
     assert!(!takes(1, &write));
     assert!(takes(2, &write), "only its life was wrong");
 }

@@ -21,7 +21,7 @@ use annulus_engine::runtime::Runtime;
 use annulus_net::wire::status::Status;
 
 use crate::context::Context;
-use crate::replication::LIVES_OF_A_START;
+use crate::replication::BOOT_EPOCHS_PER_START;
 use crate::replication::coordinator::operations::Operations;
 use crate::replication::linearizable::Keys;
 
@@ -36,7 +36,7 @@ pub(in crate::replication) fn split_shard<D: Disk, R: Runtime>(
     let (before, splits) = (cx.map.partitioning().splits, cx.schema.map().map(|map| map.splits));
     let Some(splits) = splits.filter(|splits| *splits != before) else { return true };
     // Each split begins a tracking epoch.
-    if revivals + 1 >= LIVES_OF_A_START {
+    if revivals + 1 >= BOOT_EPOCHS_PER_START {
         let what = "the shard was reopened too often; restart the node";
         tracing::warn!(shard = cx.map.own(), what, "cannot split partitions yet");
         return false;

@@ -64,11 +64,11 @@ pub(crate) struct Repair {
 }
 
 impl Repair {
-    pub(in crate::replication) fn new(life: u64, now: Instant) -> Repair {
+    pub(in crate::replication) fn new(boot_epoch: u64, now: Instant) -> Repair {
         Repair {
             repairer: None,
             votes: Rc::default(),
-            instance: u16::try_from((life & 0x3FF) << 5).expect("15 bits"),
+            instance: u16::try_from((boot_epoch & 0x3FF) << 5).expect("15 bits"),
             next_look: now,
             next_sizes: now.after_nanos(SIZES_NANOS),
         }

@@ -101,12 +101,12 @@ pub(super) struct Syncing {
 
 pub(super) struct Node {
     pub(super) id: u32,
-    pub(super) life: u64,
+    pub(super) boot_epoch: u64,
     pub(super) tracking: Tracking,
     pub(super) view: View,
     pub(super) syncing: Option<Syncing>,
     /// The latest boot epoch of each peer that it knows.
-    pub(super) lives: BTreeMap<u32, u64>,
+    pub(super) boot_epochs: BTreeMap<u32, u64>,
 }
 
 /// The part of a node that its tracking sees.
@@ -223,7 +223,7 @@ impl Node {
     pub(super) fn new(id: u32, shared: Shared, rules: &Rules) -> Node {
         Node {
             id,
-            life: 1,
+            boot_epoch: 1,
             tracking: Tracking::new(NodeId(id), 1, options(), shared),
             view: View {
                 own: OriginId(id),
@@ -239,12 +239,12 @@ impl Node {
                 is_durable_at_once: rules.announces_undurable,
             },
             syncing: None,
-            lives: BTreeMap::new(),
+            boot_epochs: BTreeMap::new(),
         }
     }
 
     pub(super) fn crash(&mut self, shared: Shared, rules: &Rules) {
-        self.life += 1;
+        self.boot_epoch += 1;
         let view = &mut self.view;
         view.state = view.disk.clone();
         view.unsynced.clear();
@@ -258,8 +258,8 @@ impl Node {
             view.sequence = view.reserved;
         }
         // The clock's ceiling is durable, so it continues from where it was.
-        self.tracking = Tracking::new(NodeId(self.id), self.life, options(), shared);
+        self.tracking = Tracking::new(NodeId(self.id), self.boot_epoch, options(), shared);
         self.syncing = None;
-        self.lives.clear();
+        self.boot_epochs.clear();
     }
 }

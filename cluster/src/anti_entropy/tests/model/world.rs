@@ -49,7 +49,7 @@ enum Body {
 #[derive(Clone)]
 pub(super) struct Envelope {
     from: u32,
-    life: u64,
+    boot_epoch: u64,
     to: u32,
     /// Whether it is in flight for long.
     is_slow: bool,
@@ -335,7 +335,7 @@ impl World {
     // --- network ---
 
     fn send(&mut self, from: u32, to: u32, body: Body) {
-        let life = self.nodes[&from].life;
+        let boot_epoch = self.nodes[&from].boot_epoch;
         let copies = match self.lot.below(100) {
             n if n < self.rules.loss_percent => 0,
             n if n > 90 => 2,
@@ -344,7 +344,7 @@ impl World {
         for _ in 0..copies {
             let is_slow =
                 matches!(body, Body::Write(_)) && self.lot.percent(self.rules.slow_percent);
-            self.wire.push(Envelope { from, life, to, is_slow, body: body.clone() });
+            self.wire.push(Envelope { from, boot_epoch, to, is_slow, body: body.clone() });
         }
     }
 
@@ -365,13 +365,13 @@ impl World {
     }
 
     pub(super) fn deliver(&mut self, envelope: Envelope) {
-        let Envelope { from, life, to, body, .. } = envelope;
+        let Envelope { from, boot_epoch, to, body, .. } = envelope;
         let node = self.nodes.get_mut(&to).unwrap();
-        let known = node.lives.entry(from).or_default();
-        if life < *known && !self.rules.takes_old_lives {
+        let known = node.boot_epochs.entry(from).or_default();
+        if boot_epoch < *known && !self.rules.accepts_old_boot_epochs {
             return;
         }
-        *known = life.max(*known);
+        *known = boot_epoch.max(*known);
         match body {
             Body::Track(bytes) => {
                 let message = PeerMessage::decode(&bytes).unwrap();

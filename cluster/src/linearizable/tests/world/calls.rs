@@ -89,7 +89,7 @@ impl World {
     }
 
     fn propose(&mut self, at: usize, op: u64, step: Step) {
-        let (moment, life) = (self.moment(), self.replicas[at].life);
+        let (moment, boot_epoch) = (self.moment(), self.replicas[at].boot_epoch);
         let replica = &self.replicas[at];
         let wall = (self.now / 1000).saturating_add_signed(replica.skew);
         let Some(op_of) = replica.ops.get(&op) else { return };
@@ -132,7 +132,8 @@ impl World {
                 }
             }
             let body = Body::Accept(rec, until);
-            let message = Message { from: at, to: at, lives: (life, life), op, body };
+            let message =
+                Message { from: at, to: at, boot_epochs: (boot_epoch, boot_epoch), op, body };
             replica.accepted.push((replica.log.len(), message));
             op_of.machine.proposed(&mut steps);
         } else {

@@ -138,11 +138,11 @@ impl World {
 
     /// A replica that lost its disk votes again once all others know of it, and it has their records.
     pub(in crate::linearizable::tests) fn found(&mut self, at: usize) {
-        let life = self.replicas[at].life;
+        let boot_epoch = self.replicas[at].boot_epoch;
         let own = self.replicas[at].visible().map(|rec| rec.stored);
         let is_founded = (0..self.replicas.len()).filter(|other| *other != at).all(|other| {
             let replica = &self.replicas[other];
-            let knows = self.knows.contains(&(other, at, life)) && replica.is_up;
+            let knows = self.knows.contains(&(other, at, boot_epoch)) && replica.is_up;
             let is_told = replica.synced == replica.log.len();
             let has_it = replica.visible().is_none_or(|rec| own >= Some(rec.stored));
             knows && is_told && has_it

@@ -19,7 +19,7 @@ use std::fmt::Write as _;
 use std::path::Path;
 
 use annulus_engine::model::OriginId;
-use annulus_net::wire::boots::{Boot, BootFacts, BootList, LOG_OPEN, LastSeen, ListedBoot};
+use annulus_net::wire::boots::{Boot, BootInfo, BootList, LOG_OPEN, LastSeen, ListedBoot};
 
 use crate::durable;
 
@@ -70,17 +70,24 @@ impl Boots {
 
     /// What a shard knows after it has opened its log, which ended with this record, in this boot.
     #[must_use]
-    pub fn facts(&self, shard: u32, log_end: u64, boot: Boot) -> BootFacts {
+    pub fn info(&self, shard: u32, log_end: u64, boot: Boot) -> BootInfo {
         let mut own = self.own.get(&shard).cloned().unwrap_or_default();
         own.end_last(log_end);
         own.begin(boot);
-        BootFacts { own, last_seen: self.seen.clone(), connected: BTreeMap::new() }
+        BootInfo { own, last_seen: self.seen.clone(), connected: BTreeMap::new() }
+    }
+
+    /// Former name of [`Self::info`].
+    #[deprecated(note = "renamed to `info`")]
+    #[must_use]
+    pub fn facts(&self, shard: u32, log_end: u64, boot: Boot) -> BootInfo {
+        self.info(shard, log_end, boot)
     }
 
     /// Records boots of other nodes. Returns whether any is new.
     pub fn note_seen(&mut self, seen: Vec<((OriginId, u32), LastSeen)>) -> bool {
         let mut known =
-            BootFacts { last_seen: std::mem::take(&mut self.seen), ..Default::default() };
+            BootInfo { last_seen: std::mem::take(&mut self.seen), ..Default::default() };
         let before = known.last_seen.clone();
         for ((node, shard), seen) in seen {
             known.note_seen(node, shard, seen);
@@ -223,7 +230,7 @@ mod tests {
         let seen = LastSeen { boot: first, log_end: 70 };
         for log_end in [60, 65, 71, 90] {
             let epoch = boots.count_start(Some(boots.starts), 1);
-            assert!(!boots.facts(0, log_end, boot(epoch, 6)).own.follows(&seen), "{log_end}");
+            assert!(!boots.info(0, log_end, boot(epoch, 6)).own.follows(&seen), "{log_end}");
             boots.end_last(0, log_end);
         }
     }
@@ -234,13 +241,13 @@ mod tests {
         let mut boots = Boots::default();
         let seen = |epoch| LastSeen { boot: boot(epoch, 0), log_end: 0 };
         let upgraded = boot(boots.count_start(Some(20), 1), 5);
-        assert!(boots.facts(0, 3, upgraded).own.follows(&seen(20)));
+        assert!(boots.info(0, 3, upgraded).own.follows(&seen(20)));
         boots.end_last(0, 3);
         boots.begin(upgraded, 1);
         // Downgraded for two starts, and upgraded again.
         let again = boot(boots.count_start(Some(23), 1), 6);
-        let facts = boots.facts(0, 9, again);
-        assert!(facts.own.follows(&seen(23)));
-        assert!(facts.own.follows(&LastSeen { boot: upgraded, log_end: 3 }));
+        let info = boots.info(0, 9, again);
+        assert!(info.own.follows(&seen(23)));
+        assert!(info.own.follows(&LastSeen { boot: upgraded, log_end: 3 }));
     }
 }

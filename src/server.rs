@@ -52,7 +52,7 @@ use crate::config::Config;
 use crate::logging;
 use crate::server::error::NodeError;
 use crate::server::health::Phase;
-use crate::server::node::{Node, NodeFacts, State};
+use crate::server::node::{Node, NodeIdentity, State};
 pub use crate::server::settings::Source;
 use crate::server::thread::ShardStart;
 use crate::server::watch::{StopWatch, Watch, describe};
@@ -98,7 +98,7 @@ impl std::error::Error for ServeError {}
 /// A message to the main thread.
 pub(crate) enum Told {
     /// Shard 0 has opened the data directory; this is the node.
-    Facts(Box<NodeFacts>),
+    Identity(Box<NodeIdentity>),
     /// The shard serves.
     Ready {
         /// What it has replayed from its log.
@@ -175,18 +175,18 @@ fn serve_until_stopped(config: Config, source: Source) -> Result<(), ServeError>
     };
     let mut threads = vec![(0, start_thread(first, &config, &tell)?)];
     let mut watch = Watch::new();
-    let facts = loop {
+    let identity = loop {
         match next(&told, &mut threads, &node, &mut watch) {
-            Told::Facts(facts) => break *facts,
+            Told::Identity(identity) => break *identity,
             Told::Ended(_, Err(error)) => return Err(ServeError::new(error)),
             Told::Outdated(what) => return Err(ServeError::new(what)),
             Told::Stop(why) => return finish(&node, threads, &told, why),
             Told::Ended(_, Ok(())) | Told::Ready { .. } | Told::Prepared | Told::Reload => {}
         }
     };
-    let shards = facts.shard_count;
-    let has_peers = facts.has_peers();
-    node.set_facts(facts, Mesh::new(shards as usize, MESH_CAPACITY));
+    let shards = identity.shard_count;
+    let has_peers = identity.has_peers();
+    node.set_identity(identity, Mesh::new(shards as usize, MESH_CAPACITY));
     if has_peers {
         addresses::start(&node).map_err(ServeError::new)?;
     }
@@ -234,7 +234,7 @@ fn serve_until_stopped(config: Config, source: Source) -> Result<(), ServeError>
                 let _ = finish(&node, threads, &told, &what);
                 return Err(ServeError::new(what));
             }
-            Told::Facts(_) | Told::Reload => {}
+            Told::Identity(_) | Told::Reload => {}
         }
     }
     let admin = match config.admin_listen {
@@ -304,7 +304,7 @@ fn serve_until_stopped(config: Config, source: Source) -> Result<(), ServeError>
                 node.changed();
                 tell_manager(&[NotifyState::Ready]);
             }
-            Told::Facts(_) | Told::Ready { .. } | Told::Prepared => {}
+            Told::Identity(_) | Told::Ready { .. } | Told::Prepared => {}
         }
     };
     let why = ended.as_ref().map_or_else(String::as_str, |why| *why);

@@ -5,7 +5,7 @@ mod common;
 use annulus_engine::model::{Instant, OriginId, Token};
 use annulus_net::client_connection::ClientConnection;
 use annulus_net::server_connection::{
-    ConnectionOptions, MemoryBudget, Replies, ServerConnection, ServerFacts,
+    ConnectionOptions, MemoryBudget, Replies, ServerConnection, ServerInfo,
 };
 use annulus_net::wire::decoder::FrameDecoder;
 use annulus_net::wire::hello::{Hello, Limits, VERSION, Welcome};
@@ -16,8 +16,8 @@ use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 const COUNT: u32 = 1024;
 const LATER: Instant = Instant(1 << 50);
 
-fn facts() -> ServerFacts {
-    ServerFacts {
+fn server_info() -> ServerInfo {
+    ServerInfo {
         welcome: Welcome {
             version: VERSION,
             partition_bits: 0,
@@ -40,13 +40,13 @@ fn facts() -> ServerFacts {
 }
 
 /// A client's stream: HELLO, then `COUNT` requests.
-fn stream(facts: &ServerFacts, value: Option<&[u8]>) -> Vec<u8> {
+fn stream(info: &ServerInfo, value: Option<&[u8]>) -> Vec<u8> {
     let (mut out, mut answer) = (Vec::new(), Vec::new());
     let hello = Hello { wants: 0, ..Hello::default() };
     let mut client = ClientConnection::new(&hello, LATER, &mut out);
-    let mut server = ServerConnection::new(Instant(0), facts, MemoryBudget::new(1 << 20));
+    let mut server = ServerConnection::new(Instant(0), info, MemoryBudget::new(1 << 20));
     let mut none = |_: &mut Replies<'_>, _, _: Request<'_>| unreachable!("only HELLO was sent");
-    server.receive(Instant(0), &out, facts, &mut answer, &mut none).expect("a good HELLO");
+    server.receive(Instant(0), &out, info, &mut answer, &mut none).expect("a good HELLO");
     client.receive(&answer, &mut |_| {}).expect("a good answer");
     for id in 0..u64::from(COUNT) {
         let (key, token, namespace) = (common::key(id), Token::MIN, common::NAMESPACE);
@@ -76,8 +76,8 @@ fn stream(facts: &ServerFacts, value: Option<&[u8]>) -> Vec<u8> {
 }
 
 /// Decodes a stream in pieces; returns the sum of all requests' tokens.
-fn decode(stream: &[u8], piece: usize, facts: &ServerFacts) -> u64 {
-    let (mut decoder, context) = (FrameDecoder::new(), facts.decode_context());
+fn decode(stream: &[u8], piece: usize, info: &ServerInfo) -> u64 {
+    let (mut decoder, context) = (FrameDecoder::new(), info.decode_context());
     let mut sum = 0u64;
     for mut input in stream.chunks(piece) {
         while let Some(frame) = decoder.next(&mut input).expect("a good stream") {
@@ -93,19 +93,19 @@ fn decode(stream: &[u8], piece: usize, facts: &ServerFacts) -> u64 {
 }
 
 fn decoders(c: &mut Criterion) {
-    let facts = facts();
+    let info = server_info();
     let value = [7; 100];
     let mut fold = common::Fold::default();
     let mut group = c.benchmark_group("decoder");
     group.throughput(Throughput::Elements(COUNT.into()));
     for (name, value) in [("get", None), ("put_100", Some(&value[..]))] {
-        let stream = stream(&facts, value);
-        let whole = decode(&stream, usize::MAX, &facts);
+        let stream = stream(&info, value);
+        let whole = decode(&stream, usize::MAX, &info);
         for (how, piece) in [("whole", usize::MAX), ("pieces_of_1000", 1000)] {
             group.bench_function(format!("{name}/{how}"), |b| {
-                b.iter(|| decode(&stream, piece, &facts));
+                b.iter(|| decode(&stream, piece, &info));
             });
-            assert_eq!(decode(&stream, piece, &facts), whole, "pieces change nothing");
+            assert_eq!(decode(&stream, piece, &info), whole, "pieces change nothing");
         }
         fold.add(whole);
     }

@@ -113,8 +113,8 @@ pub fn discover(address: SocketAddr, tls: Option<(&Tls, &str)>) -> io::Result<We
             return Err(broken("the server closed the connection during the handshake".to_owned()));
         }
         let mut visit = |event: Event<'_>| {
-            if let Event::Welcome(facts) = event {
-                welcome = Some(facts);
+            if let Event::Welcome(info) = event {
+                welcome = Some(info);
             }
         };
         let received = match &mut session {
@@ -154,7 +154,7 @@ impl Plan {
     /// # Errors
     /// The server has no such namespace.
     pub fn new(welcome: &Welcome, levels: &Levels, route: Route<'_>) -> Result<Plan, String> {
-        let namespace = welcome.namespaces.iter().find(|fact| fact.name == levels.namespace);
+        let namespace = welcome.namespaces.iter().find(|entry| entry.name == levels.namespace);
         let namespace =
             namespace.ok_or_else(|| format!("namespace {} not found", levels.namespace))?;
         let lane_of = |replicas: &[Replica]| match route {
@@ -439,7 +439,7 @@ impl Target for Annulus {
         };
         let mut malformed = None;
         let mut visit = |event: Event<'_>| match event {
-            Event::Welcome(facts) => *welcome = Some(facts),
+            Event::Welcome(info) => *welcome = Some(info),
             Event::Reply(reply) => {
                 let Some((id, asked)) = asked.remove(&reply.id) else { return };
                 if let Some(key) = reading.remove(&id)

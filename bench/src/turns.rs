@@ -26,13 +26,13 @@ use annulus_engine::options::{Compression, Options};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{Condition, Merge, Mutation, PendingRead, Probe, Shard};
 use annulus_net::server_connection::{
-    Arrival, ConnectionOptions, MemoryBudget, Replies, ServerConnection, ServerFacts, Ticket,
+    Arrival, ConnectionOptions, MemoryBudget, Replies, ServerConnection, ServerInfo, Ticket,
 };
 use annulus_net::wire::fields::{Level, OperationFlags, Ttl};
 use annulus_net::wire::hello::{self, Hello, Limits, Welcome};
 use annulus_net::wire::operation::{Get, Operation, Put, WriteOptions};
 use annulus_net::wire::request::{Outgoing, Request};
-use annulus_net::wire::response::{ReadFacts, ValueRef, WriteFacts};
+use annulus_net::wire::response::{ReadInfo, ValueRef, WriteInfo};
 use annulus_net::wire::slices::{FrameWriter, Head};
 use clap::Args;
 
@@ -105,7 +105,7 @@ async fn turn() {
 struct Server {
     shard: Engine,
     runtime: ShardRuntime,
-    facts: ServerFacts,
+    info: ServerInfo,
     connection: ServerConnection,
     client: FrameWriter,
     out: Vec<u8>,
@@ -114,9 +114,9 @@ struct Server {
     sent: u64,
 }
 
-fn facts() -> ServerFacts {
+fn server_info() -> ServerInfo {
     let largest = 16 << 20;
-    ServerFacts {
+    ServerInfo {
         welcome: Welcome {
             version: hello::VERSION,
             partition_bits: 0,
@@ -190,7 +190,7 @@ impl Server {
                             match shard.probe(get.token, get.namespace, get.key, |found| {
                                 let value = ValueRef::from(&found.expect("it was put"));
                                 let ticket = ticket.take().expect("answered once");
-                                replies.read(ticket, &ReadFacts::default(), &[value]);
+                                replies.read(ticket, &ReadInfo::default(), &[value]);
                             }) {
                                 Probe::Done(()) => None,
                                 Probe::Pending(read) => {
@@ -203,7 +203,7 @@ impl Server {
                 };
             let now = self.runtime.now();
             self.connection
-                .receive(now, part, &self.facts, &mut self.out, &mut handler)
+                .receive(now, part, &self.info, &mut self.out, &mut handler)
                 .expect("whole frames");
             turn().await;
         }
@@ -211,13 +211,13 @@ impl Server {
             Some(Next::Write(lsn, ticket)) => {
                 self.shard.wait_visible(lsn).await.expect("the disk works");
                 let mut replies = self.connection.replies(&mut self.out);
-                replies.written(ticket, &WriteFacts::default());
+                replies.written(ticket, &WriteInfo::default());
             }
             Some(Next::Read(read, ticket)) => {
                 let found = read.finish(&self.shard).await.expect("the disk works");
                 let value = ValueRef::from(&found.record().expect("it was put"));
                 let mut replies = self.connection.replies(&mut self.out);
-                replies.read(ticket, &ReadFacts::default(), &[value]);
+                replies.read(ticket, &ReadInfo::default(), &[value]);
             }
             None => {}
         }
@@ -290,13 +290,13 @@ async fn measure(ring: &Ring, runtime: &ShardRuntime, dir: &Path, size: usize, c
         };
         let disk = RingDisk::new(ring);
         let shard = Shard::open(disk, runtime.clone(), dir, &identity, options, None);
-        let facts = facts();
+        let info = server_info();
         let budget = MemoryBudget::new(256 << 20);
         let mut server = Server {
             shard: shard.await.expect("a new shard"),
             runtime: runtime.clone(),
-            connection: ServerConnection::new(runtime.now(), &facts, budget),
-            facts,
+            connection: ServerConnection::new(runtime.now(), &info, budget),
+            info,
             client: FrameWriter::default(),
             out: Vec::new(),
             longest,
@@ -304,8 +304,8 @@ async fn measure(ring: &Ring, runtime: &ShardRuntime, dir: &Path, size: usize, c
         };
         let hello = server.say(&Outgoing::Hello(Hello::default()));
         let now = server.runtime.now();
-        let Server { connection, facts, out, .. } = &mut server;
-        connection.receive(now, &hello, facts, out, &mut |_, _, _| {}).expect("a greeting");
+        let Server { connection, info, out, .. } = &mut server;
+        connection.receive(now, &hello, info, out, &mut |_, _, _| {}).expect("a greeting");
         let value = value(size);
         let (mut puts, mut memory, mut disk) = (Vec::new(), Vec::new(), Vec::new());
         for id in 0..count {

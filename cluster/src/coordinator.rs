@@ -42,11 +42,14 @@ pub use buffers::Buffers;
 pub use fallbacks::Fallbacks;
 pub use health::{Health, Standing};
 pub use quorum::{Acks, Defaults, Preset, Requirement};
-pub use read::{Freshness, ReadFacts, ReadOp, digest};
+pub use read::{Freshness, ReadCoverage, ReadOp, digest};
 pub use relay::Relays;
 pub use scope::Scope;
 pub use table::OpId;
 pub use write::{OtherReplicas, WriteOp};
+
+#[doc(hidden)]
+pub use self::ReadCoverage as ReadFacts;
 
 use crate::member::NodeId;
 use health::Verb;
@@ -428,13 +431,13 @@ impl<P> Coordinator<P> {
 
     fn conclude(&mut self, moment: Moment, op: OpId, verdict: Verdict, out: &mut Vec<Action>) {
         let outcome = match verdict {
-            Verdict::Done(facts) => {
+            Verdict::Done(coverage) => {
                 self.repair(moment, op, out);
-                Outcome::Read(facts)
+                Outcome::Read(coverage)
             }
-            Verdict::Stale(facts) => {
+            Verdict::Stale(coverage) => {
                 self.counters.reads_stale += 1;
-                Outcome::Stale(facts)
+                Outcome::Stale(coverage)
             }
             Verdict::Unavailable => {
                 self.counters.reads_unavailable += 1;

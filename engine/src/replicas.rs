@@ -17,7 +17,7 @@ use crate::model::seen::SeenSet;
 use crate::model::token::PARTITION_BITS_MAX;
 use crate::model::{Dot, Kind, OriginId, PartitionId, RecordRef, Timestamp, Token};
 use crate::prefetch;
-use crate::tables::metadata::Facts;
+use crate::tables::metadata::EditMetadata;
 use crate::tables::{Layout, Replica};
 
 /// The generation of a partition that was never dropped.
@@ -175,12 +175,12 @@ impl Replicas {
     }
 
     /// Adds the differences between `layout`, the state in the manifest, and this state to an edit.
-    pub(crate) fn note_in(&self, facts: &mut Facts, layout: &Layout) {
-        facts.splits = self.splits;
+    pub(crate) fn note_in(&self, metadata: &mut EditMetadata, layout: &Layout) {
+        metadata.splits = self.splits;
         // The first edit after a split contains all partitions, because the manifest discards the
         // old ones.
         let is_same_ring = layout.splits == self.splits;
-        facts.replicas = self.changes(is_same_ring.then_some(&*layout.replicas));
+        metadata.replicas = self.changes(is_same_ring.then_some(&*layout.replicas));
     }
 
     fn changes(

@@ -28,7 +28,7 @@ pub mod store;
 pub use edit::{AddedTable, Consumed, Level, TableSetEdit, TableSummary};
 pub use layout::{Entry, Layout, LayoutStats};
 pub use manifest::{Manifest, Owner};
-pub use metadata::{Facts, Lost, Replica};
+pub use metadata::{EditMetadata, Lost, Replica};
 pub use ranges::Ranges;
 pub use set::{Candidate, Candidates, LiveTable, TableSet};
 pub use store::{Tables, quarantine_name};
@@ -36,3 +36,6 @@ pub use store::{Tables, quarantine_name};
 // Released name of a module.
 #[doc(hidden)]
 pub use metadata as facts;
+
+#[doc(hidden)]
+pub use self::EditMetadata as Facts;

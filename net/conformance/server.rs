@@ -9,15 +9,15 @@ use std::time::{Duration, Instant as Clock};
 
 use annulus_engine::model::{Instant, NamespaceId, OriginId, Timestamp};
 use annulus_net::server_connection::{
-    ConnectionOptions, MemoryBudget, Replies, ServerConnection, ServerFacts, Ticket,
+    ConnectionOptions, MemoryBudget, Replies, ServerConnection, ServerInfo, Ticket,
 };
 use annulus_net::wire::fields::Version;
 use annulus_net::wire::hello::{
-    FEATURE_GROWTH, FEATURE_MAP, FEATURE_MOMENT, Limits, Mode, NamespaceFact, Node, Place, Replica,
+    FEATURE_GROWTH, FEATURE_MAP, FEATURE_MOMENT, Limits, Mode, NamespaceInfo, Node, Place, Replica,
     Run, VERSION, Welcome,
 };
 use annulus_net::wire::request::Request;
-use annulus_net::wire::response::{Failure, ReadFacts, ValueRef, WriteFacts};
+use annulus_net::wire::response::{Failure, ReadInfo, ValueRef, WriteInfo};
 use annulus_net::wire::status::Status;
 
 use crate::scenarios::{Trouble, WRITES_OF_CONVERSATION};
@@ -124,17 +124,17 @@ fn listen(shared: &Arc<Shared>, node: usize, mut listener: TcpListener) {
 }
 
 fn serve(shared: &Shared, node: usize, mut stream: TcpStream) {
-    let facts = shared.facts(node);
-    let mut connection = ServerConnection::new(shared.now(), &facts, MemoryBudget::new(64 << 20));
+    let info = shared.server_info(node);
+    let mut connection = ServerConnection::new(shared.now(), &info, MemoryBudget::new(64 << 20));
     let mut buffer = vec![0; 64 << 10];
     // An error ends the connection, as its end does.
     while let Ok(read @ 1..) = stream.read(&mut buffer) {
         let (mut out, mut then, mut events) = (Vec::new(), Then::GoOn, 0);
-        let (facts, follows_map) = (shared.facts(node), connection.follows_map());
+        let (info, follows_map) = (shared.server_info(node), connection.follows_map());
         let received = connection.receive(
             shared.now(),
             &buffer[..read],
-            &facts,
+            &info,
             &mut out,
             &mut |replies, arrival, request| {
                 if shared.trouble == Trouble::Events {
@@ -184,7 +184,7 @@ impl Shared {
         Instant(u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX))
     }
 
-    fn facts(&self, node: usize) -> ServerFacts {
+    fn server_info(&self, node: usize) -> ServerInfo {
         let ids = [OriginId(1), OriginId(2)];
         let has_moved = self.trouble == Trouble::Move && self.state().is_over;
         let owner = ids[usize::from(has_moved)];
@@ -195,7 +195,7 @@ impl Shared {
             address: address.to_string(),
             place: Place::default(),
         });
-        ServerFacts {
+        ServerInfo {
             welcome: Welcome {
                 version: VERSION,
                 partition_bits: 4,
@@ -211,7 +211,7 @@ impl Shared {
                 runs: vec![Run { length: 16, replicas: vec![Replica { node: owner, shard: 0 }] }]
                     .into(),
                 nodes: nodes.collect(),
-                namespaces: vec![NamespaceFact {
+                namespaces: vec![NamespaceInfo {
                     id: NamespaceId(0),
                     mode: Mode::Lww,
                     name: "default".to_owned(),
@@ -284,11 +284,11 @@ impl Shared {
                     .map(|value| ValueRef { version, expiry_ms: 0, value: value.as_slice().into() })
                     .into_iter()
                     .collect();
-                replies.read(ticket, &ReadFacts { answers: 1, ..ReadFacts::default() }, &values);
+                replies.read(ticket, &ReadInfo { answers: 1, ..ReadInfo::default() }, &values);
                 return Then::GoOn;
             }
         }
-        replies.written(ticket, &WriteFacts { version, acks: 1, ..WriteFacts::default() });
+        replies.written(ticket, &WriteInfo { version, acks: 1, ..WriteInfo::default() });
         let is_first = !std::mem::replace(&mut state.is_over, true);
         match self.trouble {
             Trouble::Drain if is_first => Then::Drain,

@@ -22,7 +22,7 @@ use annulus_engine::model::OriginId;
 pub use dialer::{PeerDialer, PeerTarget};
 pub use listener::{PeerListener, PeerReceived};
 
-use crate::wire::boots::BootFacts;
+use crate::wire::boots::BootInfo;
 use crate::wire::frame::{FrameError, FrameHeader, HEADER_SIZE, flag};
 use crate::wire::peer::{
     PEER_CLOSE, PEER_HANDSHAKE_BODY_MAX, PEER_VERSIONS, PeerHello, PeerRefusal,
@@ -76,7 +76,7 @@ pub struct PeerMember {
 
 /// State shared by all peer connections of a shard. Their owner keeps it up to date.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PeerFacts {
+pub struct LocalPeerInfo {
     /// Id of the cluster.
     pub cluster: u128,
     /// Seed of the hash of keys.
@@ -98,12 +98,15 @@ pub struct PeerFacts {
     /// Boot epoch of this node: how often it has started.
     pub life: u64,
     /// Boots of this node and of others, to detect copies.
-    pub boots: BootFacts,
+    pub boots: BootInfo,
     /// Timeouts and limits.
     pub options: PeerOptions,
 }
 
-impl PeerFacts {
+#[doc(hidden)]
+pub use self::LocalPeerInfo as PeerFacts;
+
+impl LocalPeerInfo {
     /// Records the boot epoch that a node has sent.
     pub fn note_boot_epoch(&mut self, node: OriginId, boot_epoch: u64) {
         if let Some(member) = self.members.iter_mut().find(|member| member.node == node) {

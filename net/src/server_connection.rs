@@ -134,7 +134,7 @@ pub trait Gate: fmt::Debug {
 
 /// State shared by all connections of a shard. The shard server keeps it up to date.
 #[derive(Clone, Debug)]
-pub struct ServerFacts {
+pub struct ServerInfo {
     /// The answer to HELLO; `shard` is this shard, the shard server sets `wall_us` once per loop
     /// iteration, and `version` depends on the client.
     pub welcome: Welcome,
@@ -144,7 +144,10 @@ pub struct ServerFacts {
     pub gate: Option<Rc<dyn Gate>>,
 }
 
-impl ServerFacts {
+#[doc(hidden)]
+pub use self::ServerInfo as ServerFacts;
+
+impl ServerInfo {
     /// What the decoder needs.
     #[inline]
     #[must_use]
@@ -226,19 +229,19 @@ impl ServerConnection {
 
     /// A connection that was just accepted.
     #[must_use]
-    pub fn new(now: Instant, facts: &ServerFacts, budget: MemoryBudget) -> ServerConnection {
-        let options = &facts.options;
-        let limits = &facts.welcome.limits;
+    pub fn new(now: Instant, info: &ServerInfo, budget: MemoryBudget) -> ServerConnection {
+        let options = &info.options;
+        let limits = &info.welcome.limits;
         let mut decoder = FrameDecoder::new();
         decoder.set_body_size_max(HELLO_BODY_MAX);
         ServerConnection {
             decoder,
             reassembly: Reassembly::new(ReassemblyLimits {
                 messages_max: options.long_requests_max,
-                message_size_max: facts.decode_context().request_size_max(),
+                message_size_max: info.decode_context().request_size_max(),
                 bytes_max: options
                     .long_request_bytes_max
-                    .max(facts.decode_context().request_size_max()),
+                    .max(info.decode_context().request_size_max()),
             }),
             state: ReplyState {
                 writer: FrameWriter::default(),
@@ -283,7 +286,7 @@ impl ServerConnection {
         &mut self,
         now: Instant,
         bytes: &[u8],
-        facts: &ServerFacts,
+        info: &ServerInfo,
         out: &mut Vec<u8>,
         handler: &mut H,
     ) -> Result<Received, Close>
@@ -294,7 +297,7 @@ impl ServerConnection {
             return Ok(Received::Continue);
         }
         self.used_at = now;
-        let context = facts.decode_context();
+        let context = info.decode_context();
         let mut input = bytes;
         let mut took_frame = false;
         loop {
@@ -310,7 +313,7 @@ impl ServerConnection {
             }
             let mut replies = Replies { state: &mut self.state, out };
             if !self.greeted {
-                match greet(&mut replies, &frame, facts) {
+                match greet(&mut replies, &frame, info) {
                     Greeting::Welcome => {
                         self.greeted = true;
                         self.decoder.set_body_size_max(FRAME_BODY_MAX);
@@ -329,7 +332,7 @@ impl ServerConnection {
                 continue;
             }
             let longs_before = replies.state.longs.begun();
-            let timing = Timing { now, since: now, longs_before, facts, draining: self.draining };
+            let timing = Timing { now, since: now, longs_before, info, draining: self.draining };
             if !header.is_slice() {
                 replies.request(&header, frame.body, &timing, &context, handler);
                 continue;
@@ -396,19 +399,19 @@ impl ServerConnection {
     /// Whether to stop receiving until answers have been sent, or there is memory for the long
     /// request that has begun. `unsent`: bytes in the output.
     #[must_use]
-    pub fn wants_pause(&self, facts: &ServerFacts, unsent: usize) -> bool {
-        unsent + self.state.writer.queued_bytes() >= facts.options.pause_bytes
+    pub fn wants_pause(&self, info: &ServerInfo, unsent: usize) -> bool {
+        unsent + self.state.writer.queued_bytes() >= info.options.pause_bytes
             || self.state.waiting.is_some()
     }
 
     /// Takes the memory for which the connection waits, if there is enough. Until then no timeout
     /// runs against the client; but requests that have waited for the default deadline are refused.
-    pub fn claim_memory(&mut self, now: Instant, facts: &ServerFacts, out: &mut Vec<u8>) {
+    pub fn claim_memory(&mut self, now: Instant, info: &ServerInfo, out: &mut Vec<u8>) {
         if self.state.waiting.is_none() {
             return;
         }
         if !self.state.claim_long() {
-            let patience = facts.options.default_deadline_ms.saturating_mul(NANOS_PER_MS);
+            let patience = info.options.default_deadline_ms.saturating_mul(NANOS_PER_MS);
             if self.state.longs.oldest().is_some_and(|since| since.after_nanos(patience) > now) {
                 return;
             }
@@ -486,11 +489,11 @@ impl ServerConnection {
 
     /// When [`ServerConnection::handle_timeout`] must be called, if nothing happens earlier.
     #[must_use]
-    pub fn next_timeout(&self, facts: &ServerFacts) -> Option<Instant> {
+    pub fn next_timeout(&self, info: &ServerInfo) -> Option<Instant> {
         if self.closed {
             return None;
         }
-        self.timeouts(facts).into_iter().flatten().map(|(when, _)| when).min()
+        self.timeouts(info).into_iter().flatten().map(|(when, _)| when).min()
     }
 
     /// Ends the connection if a timeout has expired.
@@ -500,10 +503,10 @@ impl ServerConnection {
     pub fn handle_timeout(
         &mut self,
         now: Instant,
-        facts: &ServerFacts,
+        info: &ServerInfo,
         out: &mut Vec<u8>,
     ) -> Result<(), Close> {
-        let due = self.timeouts(facts).into_iter().flatten().find(|&(when, _)| when <= now);
+        let due = self.timeouts(info).into_iter().flatten().find(|&(when, _)| when <= now);
         match due {
             Some((_, reason)) if !self.closed && self.denied.is_some() => {
                 Err(self.close(out, Close { status: Status::DENIED, reason: reason.into() }))
@@ -521,8 +524,8 @@ impl ServerConnection {
         self.decoder.memory() + self.reassembly.bytes() + self.state.writer.queued_bytes()
     }
 
-    fn timeouts(&self, facts: &ServerFacts) -> [Option<(Instant, &'static str)>; 6] {
-        let options = &facts.options;
+    fn timeouts(&self, info: &ServerInfo) -> [Option<(Instant, &'static str)>; 6] {
+        let options = &info.options;
         let due = |since: Instant, ms: u64, reason| {
             (since.after_nanos(ms.saturating_mul(NANOS_PER_MS)), reason)
         };
@@ -614,7 +617,7 @@ enum Greeting {
 
 /// Answers the first frame, which must be a HELLO.
 #[cold]
-fn greet(replies: &mut Replies<'_>, frame: &Frame<'_>, facts: &ServerFacts) -> Greeting {
+fn greet(replies: &mut Replies<'_>, frame: &Frame<'_>, info: &ServerInfo) -> Greeting {
     let refuse =
         |status, reason: &'static str| Greeting::Close(Close { status, reason: reason.into() });
     let header = &frame.header;
@@ -624,8 +627,8 @@ fn greet(replies: &mut Replies<'_>, frame: &Frame<'_>, facts: &ServerFacts) -> G
     let Ok(hello) = Hello::decode(frame.body) else {
         return Greeting::Close(Close::of(FrameError::BadHello));
     };
-    let welcome = &facts.welcome;
-    let spoken = facts.options.versions;
+    let welcome = &info.welcome;
+    let spoken = info.options.versions;
     if spoken.common(hello.versions()).is_none() {
         let theirs = hello.versions();
         let reason = format!(
@@ -636,7 +639,7 @@ fn greet(replies: &mut Replies<'_>, frame: &Frame<'_>, facts: &ServerFacts) -> G
     if hello.cluster != 0 && hello.cluster != welcome.cluster {
         return refuse(Status::WRONG_CLUSTER, "this server belongs to another cluster");
     }
-    match &facts.gate {
+    match &info.gate {
         Some(gate) => match gate.admit(&replies.state.caller, hello.credential, welcome.wall_us) {
             Ok(user) => replies.state.user = user,
             // A client without a login has tried no secret.
@@ -652,7 +655,7 @@ fn greet(replies: &mut Replies<'_>, frame: &Frame<'_>, facts: &ServerFacts) -> G
         }
         return Greeting::Elsewhere(hello.shard);
     }
-    replies.welcome(header.request_id, &hello, facts);
+    replies.welcome(header.request_id, &hello, info);
     Greeting::Welcome
 }
 

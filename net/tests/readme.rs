@@ -10,20 +10,20 @@ use annulus_engine::model::{
     Dot, Instant, Kind, NamespaceId, OriginId, RecordRef, Timestamp, Token, TokenRange,
 };
 use annulus_net::peer_connection::{
-    PeerDialer, PeerFacts, PeerListener, PeerMember, PeerOptions, PeerTarget,
+    LocalPeerInfo, PeerDialer, PeerListener, PeerMember, PeerOptions, PeerTarget,
 };
 use annulus_net::server_connection::{
-    ConnectionOptions, MemoryBudget, ServerConnection, ServerFacts,
+    ConnectionOptions, MemoryBudget, ServerConnection, ServerInfo,
 };
-use annulus_net::wire::boots::{Boot, BootFacts};
+use annulus_net::wire::boots::{Boot, BootInfo};
 use annulus_net::wire::decoder::FrameDecoder;
 use annulus_net::wire::frame::HEADER_SIZE;
 use annulus_net::wire::hello::{
-    FEATURE_GROWTH, Hello, Limits, Mode, NamespaceFact, Node, Place, Replica, Run, VERSION, Welcome,
+    FEATURE_GROWTH, Hello, Limits, Mode, NamespaceInfo, Node, Place, Replica, Run, VERSION, Welcome,
 };
 use annulus_net::wire::peer::{PeerHello, PeerRefusal};
 use annulus_net::wire::request::{Admin, Outgoing};
-use annulus_net::wire::response::{BatchResults, Failure, Page, ReadFacts, ValueRef, WriteFacts};
+use annulus_net::wire::response::{BatchResults, Failure, Page, ReadInfo, ValueRef, WriteInfo};
 use annulus_net::wire::scan::Scan;
 use annulus_net::wire::slices::{FrameWriter, Head};
 use annulus_net::wire::{
@@ -36,9 +36,9 @@ const PEER_PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/internals/
 
 const NAMESPACE: NamespaceId = NamespaceId(1);
 
-fn facts() -> ServerFacts {
+fn server_info() -> ServerInfo {
     let replica = |shard| Replica { node: OriginId(1), shard };
-    ServerFacts {
+    ServerInfo {
         welcome: Welcome {
             version: VERSION,
             partition_bits: 12,
@@ -62,7 +62,7 @@ fn facts() -> ServerFacts {
                 address: "127.0.0.1:7301".into(),
                 place: Place::default(),
             }],
-            namespaces: vec![NamespaceFact {
+            namespaces: vec![NamespaceInfo {
                 id: NAMESPACE,
                 mode: Mode::Lww,
                 name: "default".into(),
@@ -101,7 +101,7 @@ fn serve(
     ticket: annulus_net::server_connection::Ticket,
     request: Request<'_>,
 ) {
-    let reads = ReadFacts {
+    let reads = ReadInfo {
         as_of: version(9).timestamp,
         answers: 1,
         primaries: 1,
@@ -109,7 +109,7 @@ fn serve(
         trace: b"",
     };
     let value = ValueRef { version: version(7), expiry_ms: 0, value: b"Ada".into() };
-    let written = WriteFacts {
+    let written = WriteInfo {
         version: version(8),
         acks: 1,
         primary: 1,
@@ -129,19 +129,19 @@ fn serve(
             replies.written(ticket, &written);
         }
         Request::Put(_) => {
-            let live = WriteFacts { version: version(8), context: b"ctx", ..WriteFacts::default() };
+            let live = WriteInfo { version: version(8), context: b"ctx", ..WriteInfo::default() };
             replies.condition_false(ticket, &live);
         }
         Request::Delete(_) => {
             replies.written(
                 ticket,
-                &WriteFacts { version: version(10), durable: 0, window_ms: 1000, ..written },
+                &WriteInfo { version: version(10), durable: 0, window_ms: 1000, ..written },
             );
         }
         Request::Batch(batch) => {
             let mut results = BatchResults::new(batch.count());
             results.write(1, Opcode::Put, Status::OK, &written);
-            results.read(0, &ReadFacts { context: b"", ..reads }, &[value]);
+            results.read(0, &ReadInfo { context: b"", ..reads }, &[value]);
             replies.batch(ticket, results);
         }
         Request::Scan(scan) => {
@@ -232,11 +232,11 @@ fn conversation() -> BTreeMap<String, (u64, Vec<u8>)> {
         writer.flush_slices(&mut bytes, usize::MAX);
         names.push(*name);
     }
-    let facts = facts();
-    let mut server = ServerConnection::new(Instant(0), &facts, MemoryBudget::new(1 << 20));
+    let info = server_info();
+    let mut server = ServerConnection::new(Instant(0), &info, MemoryBudget::new(1 << 20));
     let mut out = Vec::new();
     server
-        .receive(Instant(0), &bytes, &facts, &mut out, &mut |replies, arrival, request| {
+        .receive(Instant(0), &bytes, &info, &mut out, &mut |replies, arrival, request| {
             serve(replies, arrival.ticket, request);
         })
         .expect("a good conversation");
@@ -267,11 +267,11 @@ const PEER_WRITE: &str = "01080706050403020140420f000100000039b03887187bb6640500
 /// The example conversation between two nodes, in the same form.
 fn peer_conversation() -> BTreeMap<String, (u64, Vec<u8>)> {
     let boots = |node: u32| {
-        let mut boots = BootFacts::default();
+        let mut boots = BootInfo::default();
         boots.own.begin(Boot { epoch: 4, number: 0xb007_0000 | u64::from(node) });
         boots
     };
-    let facts = |node: u32| PeerFacts {
+    let info = |node: u32| LocalPeerInfo {
         cluster: 0x0123_4567_89ab_cdef_0123_4567_89ab_cdef,
         hash_seed: 7,
         partition_bits: 12,
@@ -285,7 +285,7 @@ fn peer_conversation() -> BTreeMap<String, (u64, Vec<u8>)> {
         boots: boots(node),
         options: PeerOptions::default(),
     };
-    let (one, two, session) = (facts(1), facts(2), 0x5e_5510);
+    let (one, two, session) = (info(1), info(2), 0x5e_5510);
     let target = PeerTarget { node: OriginId(2), shard: 0, lane: 0 };
     let (mut hello, mut welcome, mut boots) = (Vec::new(), Vec::new(), Vec::new());
     let mut dialer = PeerDialer::new(Instant(0), &one, target, &mut hello);

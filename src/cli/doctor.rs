@@ -6,7 +6,7 @@
 use std::io::{self, Write};
 
 use annulus_node::units::Size;
-use annulus_tuning::findings::{Choice, Facts, Finding, Grade, judge, propose};
+use annulus_tuning::findings::{Choice, Finding, Grade, SystemInfo, judge, propose};
 use annulus_tuning::host::Host;
 use annulus_tuning::kernel::Kernel;
 use annulus_tuning::{Budget, disk_profile};
@@ -32,14 +32,14 @@ pub(super) fn run(arguments: DoctorArguments) -> Outcome {
     // As `serve` does.
     let resolved = resolved.map(|config| Config { open_files: kernel.open_files_hard, ..config });
     let data_dir = flags.data_dir.unwrap_or_else(|| "./annulus-data".into());
-    let facts = Facts { host, kernel, disk: disk_profile::probe(&data_dir) };
-    let usable = u32::try_from(facts.host.cores_usable().len()).unwrap_or(u32::MAX);
+    let system = SystemInfo { host, kernel, disk: disk_profile::probe(&data_dir) };
+    let usable = u32::try_from(system.host.cores_usable().len()).unwrap_or(u32::MAX);
     let shards = resolved.as_ref().map_or(usable, |config| config.shard_count(None));
     let budget = resolved.as_ref().ok().and_then(|config| config.budget(shards).ok());
     let reserve = resolved
         .as_ref()
-        .map_or(0, |config| config.disk_reserve(facts.disk.total_bytes.unwrap_or(0)));
-    let mut findings = judge(&facts, shards, asked.unwrap_or(0), reserve);
+        .map_or(0, |config| config.disk_reserve(system.disk.total_bytes.unwrap_or(0)));
+    let mut findings = judge(&system, shards, asked.unwrap_or(0), reserve);
     if let Err(refusal) = &resolved {
         findings.push(Finding {
             area: "configuration",
@@ -52,14 +52,14 @@ pub(super) fn run(arguments: DoctorArguments) -> Outcome {
         let remedy = "lower --memory".to_owned();
         findings.push(Finding { area: "memory", grade: Grade::Costly, fact, remedy });
     }
-    let disk = resolved.as_ref().ok().zip(facts.disk.total_bytes).map(|(config, total)| Shares {
+    let disk = resolved.as_ref().ok().zip(system.disk.total_bytes).map(|(config, total)| Shares {
         disk: total,
         reserve,
         hint_size_max: config.hint_size_max(total),
     });
     let can_serve = findings.iter().all(|f| f.grade != Grade::Fatal);
     let report = Report { can_serve, findings, budget, disk };
-    let choices = propose(&facts);
+    let choices = propose(&system);
     let mut output = Output::stdout();
     let written = if arguments.json {
         output.json(&json!({
@@ -68,7 +68,7 @@ pub(super) fn run(arguments: DoctorArguments) -> Outcome {
             "proposal": choices,
             "budget": report.budget,
             "disk": report.disk,
-            "facts": facts,
+            "facts": system,
         }))
     } else {
         print(&mut output, &report, &choices)

@@ -51,9 +51,9 @@ impl<'a, W: Write> Report<'a, W> {
     }
 
     /// Prints the facts about a file, a JSON object.
-    pub(super) fn file(&mut self, path: &Path, kind: &str, facts: &Value) -> io::Result<()> {
+    pub(super) fn file(&mut self, path: &Path, kind: &str, info: &Value) -> io::Result<()> {
         self.files += 1;
-        self.item("file", path, Some(kind), facts)
+        self.item("file", path, Some(kind), info)
     }
 
     /// Prints a finding that is neither a fact about a file nor damage: a torn tail, an orphan.
@@ -62,8 +62,8 @@ impl<'a, W: Write> Report<'a, W> {
     }
 
     /// Prints an entry of a file that is not a record: a control record, an edit.
-    pub(super) fn entry(&mut self, path: &Path, kind: &str, facts: &Value) -> io::Result<()> {
-        self.item("entry", path, Some(kind), facts)
+    pub(super) fn entry(&mut self, path: &Path, kind: &str, info: &Value) -> io::Result<()> {
+        self.item("entry", path, Some(kind), info)
     }
 
     fn item(
@@ -71,7 +71,7 @@ impl<'a, W: Write> Report<'a, W> {
         kind: &str,
         path: &Path,
         what: Option<&str>,
-        facts: &Value,
+        info: &Value,
     ) -> io::Result<()> {
         if self.options.json {
             let mut document = Map::new();
@@ -80,7 +80,7 @@ impl<'a, W: Write> Report<'a, W> {
             if let Some(what) = what {
                 document.insert("kind".into(), what.into());
             }
-            document.extend(facts.as_object().cloned().unwrap_or_default());
+            document.extend(info.as_object().cloned().unwrap_or_default());
             return self.line(&Value::Object(document));
         }
         if kind == "entry" {
@@ -88,7 +88,7 @@ impl<'a, W: Write> Report<'a, W> {
         } else {
             write!(self.out, "{}: {}", path.display(), what.unwrap_or(kind))?;
         }
-        for (name, value) in facts.as_object().into_iter().flatten() {
+        for (name, value) in info.as_object().into_iter().flatten() {
             match value {
                 Value::String(text) => write!(self.out, " {name}={text}")?,
                 value => write!(self.out, " {name}={value}")?,

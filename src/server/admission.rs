@@ -23,8 +23,8 @@ use annulus_cluster::NodeId;
 use annulus_cluster::rebalance::ClusterMap;
 use annulus_engine::driver::RingDisk;
 use annulus_engine::model::{Instant, OriginId};
-use annulus_net::peer_connection::{PeerDialer, PeerFacts, PeerTarget};
-use annulus_net::wire::boots::{Boot, BootFacts, LastSeen};
+use annulus_net::peer_connection::{LocalPeerInfo, PeerDialer, PeerTarget};
+use annulus_net::wire::boots::{Boot, BootInfo, LastSeen};
 use annulus_net::wire::peer::PeerRefusal;
 use annulus_node::metadata::acceptor;
 use annulus_node::metadata::namespaces::Schema;
@@ -53,7 +53,7 @@ pub(super) struct Admission {
     boots: RwLock<Boots>,
     boot: OnceLock<Boot>,
     /// The handshake data of each shard.
-    shards: RwLock<BTreeMap<u32, PeerFacts>>,
+    shards: RwLock<BTreeMap<u32, LocalPeerInfo>>,
     is_admitted: AtomicBool,
     /// Whether the file is out of date.
     is_dirty: AtomicBool,
@@ -68,14 +68,14 @@ impl Admission {
     }
 
     /// What a shard knows of boots after it has opened its log, which ended with this record.
-    pub(super) fn opened(&self, shard: u32, log_end: u64) -> BootFacts {
+    pub(super) fn opened(&self, shard: u32, log_end: u64) -> BootInfo {
         let boots = self.boots.read().expect("no holder of this lock panics");
-        self.boot.get().map_or_else(BootFacts::default, |boot| boots.facts(shard, log_end, *boot))
+        self.boot.get().map_or_else(BootInfo::default, |boot| boots.info(shard, log_end, *boot))
     }
 
     /// Records the handshake data of a shard, and where its log ended.
-    pub(super) fn introduce(&self, shard: u32, log_end: u64, facts: PeerFacts) {
-        self.shards.write().expect("no holder of this lock panics").insert(shard, facts);
+    pub(super) fn introduce(&self, shard: u32, log_end: u64, identity: LocalPeerInfo) {
+        self.shards.write().expect("no holder of this lock panics").insert(shard, identity);
         self.boots.write().expect("no holder of this lock panics").end_last(shard, log_end);
     }
 
@@ -109,7 +109,7 @@ fn refusal(dir: &Path, node: NodeId, reason: &str) -> NodeError {
 
 /// Stops the node, whose data directory has turned out to be a copy.
 pub(super) fn refuse(node: &Node, what: &str) {
-    let own = NodeId(node.facts().map_or(0, |facts| facts.node.0));
+    let own = NodeId(node.identity().map_or(0, |identity| identity.node.0));
     node.note_outdated(&refusal(&node.config().data_dir, own, what).to_string());
 }
 
@@ -175,7 +175,7 @@ fn admit(node: &Node) -> Result<(), NodeError> {
     let shards = admission.shards.read().expect("no holder of this lock panics").clone();
     let boots = || admission.boots.read().expect("no holder of this lock panics").clone();
     // A new directory has no other boot, and is no copy.
-    if shards.values().any(|facts| facts.boots.own.iter().count() > 1) {
+    if shards.values().any(|identity| identity.boots.own.iter().count() > 1) {
         // The ends of the logs are saved before they grow further: see `Boots`.
         boots().save(dir)?;
         roll_call(node, &shards)?;
@@ -204,10 +204,10 @@ enum Answer {
 }
 
 /// Asks the other members.
-fn roll_call(node: &Node, shards: &BTreeMap<u32, PeerFacts>) -> Result<(), NodeError> {
+fn roll_call(node: &Node, shards: &BTreeMap<u32, LocalPeerInfo>) -> Result<(), NodeError> {
     let schema = node.schema();
-    let (Some(map), Some(facts)) = (schema.map(), node.facts()) else { return Ok(()) };
-    let own = NodeId(facts.node.0);
+    let (Some(map), Some(identity)) = (schema.map(), node.identity()) else { return Ok(()) };
+    let own = NodeId(identity.node.0);
     if map.members.len() == 1 {
         return Ok(());
     }
@@ -259,14 +259,14 @@ fn roll_call(node: &Node, shards: &BTreeMap<u32, PeerFacts>) -> Result<(), NodeE
     Ok(())
 }
 
-fn ask_member(id: NodeId, peer: &str, shards: &BTreeMap<u32, PeerFacts>) -> Answer {
+fn ask_member(id: NodeId, peer: &str, shards: &BTreeMap<u32, LocalPeerInfo>) -> Answer {
     let Ok(Some(address)) = peer.to_socket_addrs().map(|mut found| found.next()) else {
         return Answer::Silent;
     };
     let mut worst = Answer::Silent;
-    for (shard, facts) in shards {
+    for (shard, identity) in shards {
         let target = PeerTarget { node: OriginId(id.0), shard: *shard, lane: 0 };
-        let answer = ask_shard(address, facts, target).unwrap_or(Answer::Silent);
+        let answer = ask_shard(address, identity, target).unwrap_or(Answer::Silent);
         worst = worst.max(answer);
         if matches!(answer, Answer::Silent | Answer::Copy) {
             break;
@@ -278,11 +278,11 @@ fn ask_member(id: NodeId, peer: &str, shards: &BTreeMap<u32, PeerFacts>) -> Answ
 /// Completes the handshake, and disconnects.
 fn ask_shard(
     address: SocketAddr,
-    facts: &PeerFacts,
+    identity: &LocalPeerInfo,
     target: PeerTarget,
 ) -> std::io::Result<Answer> {
     let mut out = Vec::new();
-    let mut dialer = PeerDialer::new(Instant(0), facts, target, &mut out);
+    let mut dialer = PeerDialer::new(Instant(0), identity, target, &mut out);
     let mut stream = TcpStream::connect_timeout(&address, ANSWER_TIMEOUT)?;
     stream.set_read_timeout(Some(ANSWER_TIMEOUT))?;
     stream.write_all(&out)?;
@@ -293,7 +293,7 @@ fn ask_shard(
         if size == 0 {
             return Ok(Answer::Silent);
         }
-        let refusal = match dialer.receive(&buffer[..size], facts, &mut out) {
+        let refusal = match dialer.receive(&buffer[..size], identity, &mut out) {
             Ok(false) => continue,
             Ok(true) => return Ok(Answer::Fine),
             Err(refusal) => refusal,

@@ -35,7 +35,7 @@ const DIRS: [&str; 3] = ["", "log", "table"];
 
 /// The directory of a backup, if the request is meant for this node.
 pub(super) fn directory_of(node: &Node, id: u32, name: &str) -> Result<PathBuf, (Status, String)> {
-    let own = node.facts().map_or(0, |facts| facts.node.0);
+    let own = node.identity().map_or(0, |identity| identity.node.0);
     if own != id {
         return Err(failed(format!("this is node {own}, not {id}")));
     }

@@ -152,7 +152,7 @@ impl<'a> Scheduler<'a> {
         (wish.keep, wish.rate) = (backups.keep, backups.rate);
         wish.users = self.node.settings.backup_users();
         let mut plan = Plan::new(connector, target, Rc::clone(&self.catalog), wish, backups.every);
-        plan.own = self.node.facts().map(|facts| facts.node.0);
+        plan.own = self.node.identity().map(|identity| identity.node.0);
         plan.unbroken_from.clone_from(&self.unbroken_from);
         Ok(plan)
     }
@@ -224,8 +224,8 @@ impl<'a> Scheduler<'a> {
 
 /// Reaches the cluster as its operator.
 fn connector(node: &Node, session: &Rc<Session>) -> Result<Connector, NodeError> {
-    let (schema, facts) = (node.schema(), node.facts().ok_or(NodeError::Starting)?);
-    let mut login = operators(schema.secrets(), facts.secret).swap_remove(0);
+    let (schema, identity) = (node.schema(), node.identity().ok_or(NodeError::Starting)?);
+    let mut login = operators(schema.secrets(), identity.secret).swap_remove(0);
     if let Some(secret) = schema.secrets().first() {
         login.authority = Some(Authority::of(secret)?.fingerprint()?);
     }

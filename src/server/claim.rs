@@ -29,7 +29,7 @@ use crate::cluster_key::{ClusterKey, SECRET_NAME, random_bytes, read_secret};
 use crate::config::Config;
 use crate::durable;
 use crate::server::error::NodeError;
-use crate::server::node::{Node, NodeFacts};
+use crate::server::node::{Node, NodeIdentity};
 use crate::server::thread::dir_name;
 use crate::server::{admission, directory, single_node};
 
@@ -48,7 +48,7 @@ pub(super) async fn claim(
     node: &Node,
     disk: &RingDisk,
     runtime: &impl Runtime,
-) -> Result<(<RingDisk as Disk>::Lock, NodeFacts), NodeError> {
+) -> Result<(<RingDisk as Disk>::Lock, NodeIdentity), NodeError> {
     let config = node.config();
     let dir = &config.data_dir;
 
@@ -70,7 +70,7 @@ pub(super) async fn claim(
         config.check_room(space.free, space.total)?;
     }
     let kept = Schema::load(disk, dir).await?;
-    if kept.is_none() && facts_have_data(&first) {
+    if kept.is_none() && has_data(&first) {
         return Err(NodeError::MissingSchema(dir.join(namespaces::FILE_NAME)));
     }
     if let Some(kept) = &kept {
@@ -140,8 +140,8 @@ pub(super) async fn claim(
     write_boot_epoch(dir, boot_epoch)?;
     let is_standalone = boots.is_standalone;
     node.admission.begin(boots, Boot { epoch: boot_epoch, number: random_numbers()?[0] | 1 });
-    let facts = match existing {
-        Some(found) => NodeFacts {
+    let node_identity = match existing {
+        Some(found) => NodeIdentity {
             cluster: found.cluster,
             node: found.node,
             hash_seed: found.hash_seed,
@@ -154,7 +154,7 @@ pub(super) async fn claim(
             boot_epoch,
             is_standalone,
         },
-        None => NodeFacts {
+        None => NodeIdentity {
             cluster: key.cluster(),
             node: own,
             hash_seed: key.hash_seed(),
@@ -171,7 +171,8 @@ pub(super) async fn claim(
             is_standalone,
         },
     };
-    if let Some(member) = schema.map().and_then(|map| map.member(NodeId::from(facts.node))) {
+    if let Some(member) = schema.map().and_then(|map| map.member(NodeId::from(node_identity.node)))
+    {
         let advertised = config.advertise.as_ref().map(|_| node.peer_name());
         let known = &member.info.peer;
         if let Some(now) = new_address(known, node.peer_address(), advertised.as_deref()) {
@@ -184,10 +185,10 @@ pub(super) async fn claim(
         }
     }
     node.set_schema(schema);
-    let own = NodeId::from(facts.node);
+    let own = NodeId::from(node_identity.node);
     let registers = Registers::load(disk, dir, own).await?;
     *node.registers.lock().await = Some(registers.unwrap_or_else(|| Registers::new(own)));
-    Ok((lock, facts))
+    Ok((lock, node_identity))
 }
 
 /// An address that strangers may reach needs certificates, which follow from the cluster's secret.
@@ -228,7 +229,7 @@ fn refuse_foreign(dir: &Path) -> Result<(), NodeError> {
 }
 
 /// Whether the first shard's directory contains more than an interrupted first start leaves.
-fn facts_have_data(first: &Path) -> bool {
+fn has_data(first: &Path) -> bool {
     first.join(identity::FILE_NAME).exists()
 }
 

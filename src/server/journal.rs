@@ -164,7 +164,7 @@ async fn rotate(
 }
 
 async fn collect(node: &Node, name: &str, first: u64, last: u64) -> Result<Collected, Failure> {
-    let facts = node.facts().ok_or_else(|| failed("the node is starting"))?;
+    let identity = node.identity().ok_or_else(|| failed("the node is starting"))?;
     let request = |reply| RecorderRequest::Collect { first, last, reply };
     let file = |file: JournalFile| BackupFile {
         name: format!("{JOURNAL_DIR}/{}", file.name),
@@ -175,7 +175,7 @@ async fn collect(node: &Node, name: &str, first: u64, last: u64) -> Result<Colle
         CollectedShard::new(created, report, files.into_iter().map(file).collect())
     };
     let shards = on_all_shards(node, name, request).await?.into_iter().map(shard).collect();
-    Ok(Collected::new(facts.cluster, facts.hash_seed, facts.partition_bits, shards))
+    Ok(Collected::new(identity.cluster, identity.hash_seed, identity.partition_bits, shards))
 }
 
 async fn on_all_shards<T>(

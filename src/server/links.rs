@@ -29,8 +29,8 @@ use annulus_cluster::anti_entropy::PeerShard;
 use annulus_engine::model::rng::Rng;
 use annulus_engine::model::{Instant, OriginId};
 use annulus_net::driver::{ClosedBy, ConnId, Connections};
-use annulus_net::peer_connection::{PeerFacts, PeerMember, PeerTarget};
-use annulus_net::wire::boots::BootFacts;
+use annulus_net::peer_connection::{LocalPeerInfo, PeerMember, PeerTarget};
+use annulus_net::wire::boots::BootInfo;
 use annulus_net::wire::peer::PeerRefusal;
 
 use crate::server::links::delay::Delay;
@@ -135,7 +135,7 @@ struct Peer {
 /// The outgoing links of one shard.
 #[derive(Debug)]
 pub(crate) struct LinkSet {
-    facts: PeerFacts,
+    peer_info: LocalPeerInfo,
     options: LinkOptions,
     /// In the order in which they were added; removed ones stay, because links refer to them by index.
     peers: Vec<Peer>,
@@ -166,7 +166,7 @@ impl LinkSet {
     /// Links to these nodes; one to each is dialled in the first loop iteration. `seed` is for the random
     /// delays.
     pub(crate) fn new(
-        facts: PeerFacts,
+        peer_info: LocalPeerInfo,
         peers: &[PeerAddress],
         options: LinkOptions,
         seed: u64,
@@ -183,9 +183,9 @@ impl LinkSet {
         };
         let mut peers: Vec<Peer> = peers.iter().map(peer).collect();
         peers.sort_by_key(|peer| peer.node);
-        let own = facts.shard;
+        let own = peer_info.shard;
         let mut set = LinkSet {
-            facts,
+            peer_info,
             options,
             peers,
             links: Vec::new(),
@@ -213,7 +213,7 @@ impl LinkSet {
     /// Applies a change of the members. Links to new ones are dialled; those to removed ones are not dialled
     /// again.
     pub(crate) fn set_peers(&mut self, members: &[PeerMember], peers: &[PeerAddress]) {
-        self.facts.set_members(members);
+        self.peer_info.set_members(members);
         for PeerAddress { node, address } in peers {
             if let Some(known) = self.peer(*node) {
                 if address.is_some() && self.peers[known].address != *address {
@@ -232,7 +232,7 @@ impl LinkSet {
                 by_tls: self.options.by_tls,
                 told: None,
             });
-            let own = self.facts.shard;
+            let own = self.peer_info.shard;
             self.add(self.peers.len() - 1, own, Lane::Foreground);
         }
         for peer in &mut self.peers {
@@ -271,8 +271,8 @@ impl LinkSet {
     }
 
     /// Replaces what is known of the boots of other nodes.
-    pub(crate) fn learn_boots(&mut self, known: &BootFacts) {
-        self.facts.boots.clone_from(known);
+    pub(crate) fn learn_boots(&mut self, known: &BootInfo) {
+        self.peer_info.boots.clone_from(known);
     }
 
     /// Whether the connection is a link that waits for its welcome.
@@ -354,13 +354,13 @@ impl LinkSet {
         let Some(&mut index) = self.slots.get_mut(id) else { return };
         let link = &mut self.links[index];
         let Some(dialer) = &mut link.dialer else { return };
-        match dialer.receive(bytes, &self.facts, &mut link.out) {
+        match dialer.receive(bytes, &self.peer_info, &mut link.out) {
             Ok(false) => {}
             Ok(true) => {
                 let welcome = *dialer.welcome().expect("just welcomed");
                 link.state = State::Up(id, self.now);
                 self.stats.opened += 1;
-                self.facts.note_boot_epoch(welcome.node, welcome.life);
+                self.peer_info.note_boot_epoch(welcome.node, welcome.life);
                 self.raise(index, welcome.shard_count);
                 self.set_dirty(index);
             }
@@ -506,12 +506,12 @@ impl LinkSet {
                 State::Asleep(until) => self.note_due(until),
                 State::Begun | State::Dialling(_) | State::Greeting(_) => {
                     let Some(dialer) = &mut link.dialer else { continue };
-                    if let Err(refusal) = dialer.handle_timeout(self.now, &self.facts) {
+                    if let Err(refusal) = dialer.handle_timeout(self.now, &self.peer_info) {
                         if let Some(id) = link.state.connection() {
                             connections.abort(id);
                         }
                         self.end(index, Ended::Refused(refusal));
-                    } else if let Some(when) = dialer.next_timeout(&self.facts) {
+                    } else if let Some(when) = dialer.next_timeout(&self.peer_info) {
                         self.note_due(when);
                     }
                 }
@@ -522,8 +522,9 @@ impl LinkSet {
 
     /// Lets the link accept messages; it is dialled in this loop iteration or the next.
     fn begin(&mut self, index: usize) {
-        self.links[index].begin(self.now, &self.facts);
-        let timeout = self.links[index].dialer.as_ref().and_then(|d| d.next_timeout(&self.facts));
+        self.links[index].begin(self.now, &self.peer_info);
+        let timeout =
+            self.links[index].dialer.as_ref().and_then(|d| d.next_timeout(&self.peer_info));
         if let Some(when) = timeout {
             self.note_due(when);
         }
@@ -699,7 +700,7 @@ impl LinkSet {
         self.scratch.extend_from_slice(message);
         let link = &mut self.links[index];
         let waits = link.queued();
-        if self.scratch.len() > self.facts.options.message_size_max
+        if self.scratch.len() > self.peer_info.options.message_size_max
             || (waits > 0 && waits + self.scratch.len() > self.options.queue_bytes_max)
         {
             return None;

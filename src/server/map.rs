@@ -10,11 +10,11 @@ use std::sync::Arc;
 
 use annulus_cluster::{NodeId, Partitioning, Topology};
 use annulus_engine::model::{OriginId, PlacementGroup};
-use annulus_net::wire::hello::{Node as NodeFact, Place, Replica, Run};
+use annulus_net::wire::hello::{Node as WireNode, Place, Replica, Run};
 
 /// The client address and the number of shards of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct ClientFacts {
+pub(super) struct ClientEndpoint {
     pub(super) address: String,
     pub(super) shard_count: u32,
 }
@@ -25,7 +25,7 @@ pub(super) struct PartitionMap {
     /// Neighbouring partitions with the same nodes. Those in this node's data centre come first, as most of
     /// its clients are there. Partitions without a namespace are listed as being on this node.
     pub(super) runs: Arc<[Run]>,
-    pub(super) nodes: Vec<NodeFact>,
+    pub(super) nodes: Vec<WireNode>,
     /// Whether every replica is listed.
     pub(super) is_whole: bool,
 }
@@ -35,7 +35,7 @@ pub(super) fn partition_map(
     topology: &Topology,
     own: NodeId,
     partitioning: Partitioning,
-    clients: &BTreeMap<NodeId, ClientFacts>,
+    clients: &BTreeMap<NodeId, ClientEndpoint>,
 ) -> PartitionMap {
     let (mut runs, mut is_whole): (Vec<Run>, bool) = (Vec::new(), true);
     let members = topology.nodes().iter().map(|node| node.id);
@@ -49,7 +49,7 @@ pub(super) fn partition_map(
     let (mut nodes, mut replicas) = (Vec::new(), Vec::new());
     for placement_group in PlacementGroup::all() {
         if topology.placement_groups().get(placement_group).is_none() {
-            let shard_count = clients.get(&own).map_or(1, |facts| facts.shard_count);
+            let shard_count = clients.get(&own).map_or(1, |identity| identity.shard_count);
             for shard in 0..shard_count {
                 let (first, end) = partitioning.run_of(shard, shard_count);
                 let here = clients.get(&own).map(|_| Replica { node: OriginId(own.0), shard });
@@ -86,10 +86,10 @@ pub(super) fn partition_map(
     let nodes = clients
         .iter()
         .filter(|(node, _)| is_member(node))
-        .map(|(node, facts)| NodeFact {
+        .map(|(node, identity)| WireNode {
             id: OriginId(node.0),
-            shard_count: facts.shard_count,
-            address: facts.address.clone(),
+            shard_count: identity.shard_count,
+            address: identity.address.clone(),
             place: place(node),
         })
         .collect();
@@ -115,8 +115,8 @@ mod tests {
 
     #[test]
     fn single_node_map_has_all_partitions_in_runs_by_shard() {
-        let facts = ClientFacts { address: "h:1".into(), shard_count: 2 };
-        let clients = BTreeMap::from([(NodeId(1), facts)]);
+        let identity = ClientEndpoint { address: "h:1".into(), shard_count: 2 };
+        let clients = BTreeMap::from([(NodeId(1), identity)]);
         let partitioning = Partitioning { bits: 4, splits: 0 };
         let topology = Topology::new(NodeId(1), 4, vec![info(1)], [3]).unwrap();
         let PartitionMap { runs, nodes, is_whole } =
@@ -132,9 +132,10 @@ mod tests {
     #[test]
     fn map_is_complete_when_all_replicas_are_known_members() {
         let topology = Topology::new(NodeId(1), 4, vec![info(1), info(2)], [2]).unwrap();
-        let facts = |id| (NodeId(id), ClientFacts { address: format!("c:{id}"), shard_count: 2 });
+        let identity =
+            |id| (NodeId(id), ClientEndpoint { address: format!("c:{id}"), shard_count: 2 });
         let map = |known: &[u32]| {
-            let clients = known.iter().map(|id| facts(*id)).collect();
+            let clients = known.iter().map(|id| identity(*id)).collect();
             partition_map(&topology, NodeId(1), Partitioning { bits: 4, splits: 0 }, &clients)
         };
         assert!(!map(&[1]).is_whole);

@@ -42,7 +42,7 @@ use gauges::{FULL, Gauges};
 
 /// The identity of a node, from its data directory.
 #[derive(Clone)]
-pub(crate) struct NodeFacts {
+pub(crate) struct NodeIdentity {
     pub(crate) cluster: u128,
     pub(crate) node: OriginId,
     pub(crate) hash_seed: u64,
@@ -60,7 +60,7 @@ pub(crate) struct NodeFacts {
     pub(crate) is_standalone: bool,
 }
 
-impl NodeFacts {
+impl NodeIdentity {
     /// Whether there may be other members.
     pub(crate) fn has_peers(&self) -> bool {
         !self.is_standalone
@@ -143,7 +143,7 @@ pub(crate) struct Node {
     contacts: Contacts,
     /// Counts the client connections of all shards.
     seats: Arc<Seats>,
-    facts: OnceLock<(NodeFacts, Arc<Mesh<Parcel>>)>,
+    identity: OnceLock<(NodeIdentity, Arc<Mesh<Parcel>>)>,
     /// Whether it may take part in its cluster.
     pub(super) admission: Admission,
     /// One per shard, set when their number is known.
@@ -184,7 +184,7 @@ impl Node {
             config,
             contacts,
             seats: Arc::default(),
-            facts: OnceLock::new(),
+            identity: OnceLock::new(),
             admission: Admission::default(),
             health: OnceLock::new(),
             state: AtomicU8::new(State::Starting as u8),
@@ -236,7 +236,7 @@ impl Node {
     }
 
     fn limits(&self) -> Limits {
-        let shards = self.facts().map_or(1, |facts| facts.shard_count);
+        let shards = self.identity().map_or(1, |identity| identity.shard_count);
         let connections = self.config.budget(shards).map_or(0, |budget| budget.connections_max);
         Limits {
             connections: connections.into(),
@@ -253,7 +253,7 @@ impl Node {
     /// Ends the founding if the topology has the configured location: from then on it determines the node's
     /// weight.
     pub(super) fn end_founding(&self) {
-        if self.is_founding() && self.facts().is_some() && self.is_placed() {
+        if self.is_founding() && self.identity().is_some() && self.is_placed() {
             self.is_founding.store(false, Ordering::Release);
         }
     }
@@ -272,24 +272,24 @@ impl Node {
     /// Whether the topology has the configured location of the node.
     pub(super) fn is_placed(&self) -> bool {
         let schema = self.schema();
-        let own = self.facts().map(|facts| NodeId::from(facts.node));
+        let own = self.identity().map(|identity| NodeId::from(identity.node));
         let known = schema.map().zip(own).and_then(|(map, own)| map.member(own));
         known.is_none_or(|member| self.wanted_place().is_as_in(&member.info))
     }
 
-    pub(crate) fn set_facts(&self, facts: NodeFacts, mesh: Arc<Mesh<Parcel>>) {
-        let _ = self.health.set((0..facts.shard_count).map(|_| ShardHealth::new()).collect());
+    pub(crate) fn set_identity(&self, identity: NodeIdentity, mesh: Arc<Mesh<Parcel>>) {
+        let _ = self.health.set((0..identity.shard_count).map(|_| ShardHealth::new()).collect());
         // Set once, by the main thread.
-        let _ = self.facts.set((facts, mesh));
+        let _ = self.identity.set((identity, mesh));
         self.changed();
     }
 
-    pub(crate) fn facts(&self) -> Option<&NodeFacts> {
-        self.facts.get().map(|(facts, _)| facts)
+    pub(crate) fn identity(&self) -> Option<&NodeIdentity> {
+        self.identity.get().map(|(identity, _)| identity)
     }
 
     pub(crate) fn mesh(&self) -> Option<&Arc<Mesh<Parcel>>> {
-        self.facts.get().map(|(_, mesh)| mesh)
+        self.identity.get().map(|(_, mesh)| mesh)
     }
 
     /// The state of each shard; empty until their number is known.
@@ -421,9 +421,9 @@ impl Source for Node {
     }
 
     fn may_observe(&self, login: Credential<'_>) -> bool {
-        let (schema, Some(facts)) = (self.schema(), self.facts()) else { return false };
+        let (schema, Some(identity)) = (self.schema(), self.identity()) else { return false };
         let now = self.clock.wall_at(host_clocks().steady_us);
-        let operators = users::operator_hashes(schema.secrets(), facts.secret);
+        let operators = users::operator_hashes(schema.secrets(), identity.secret);
         let known = users::recognize(&schema, &operators, login, now);
         let is_observer =
             |user: &users::User| user.rights.include_on_cluster(users::cluster_right::OBSERVE);
@@ -431,7 +431,7 @@ impl Source for Node {
     }
 
     fn shard_count(&self) -> usize {
-        self.facts().map_or(0, |facts| facts.shard_count as usize)
+        self.identity().map_or(0, |identity| identity.shard_count as usize)
     }
 
     fn ask(&self, detail: Detail, reply: mpsc::UnboundedSender<ShardSnapshot>) {
@@ -439,14 +439,15 @@ impl Source for Node {
     }
 
     fn describe(&self) -> NodeSnapshot {
-        let facts = self.facts();
+        let identity = self.identity();
         NodeSnapshot {
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            node: facts.map_or(0, |facts| facts.node.0),
-            cluster: facts.map_or_else(String::new, |facts| format!("{:032x}", facts.cluster)),
+            node: identity.map_or(0, |identity| identity.node.0),
+            cluster: identity
+                .map_or_else(String::new, |identity| format!("{:032x}", identity.cluster)),
             uptime_seconds: self.started.elapsed().as_secs(),
             disk_free_bytes: self.gauges.disk_free.load(Ordering::Relaxed),
-            disk_total_bytes: facts.map_or(0, |facts| facts.disk_total),
+            disk_total_bytes: identity.map_or(0, |identity| identity.disk_total),
             disk_level: self.disk_level(),
             process: Process::probe(),
             load_milli: self.load_milli(),

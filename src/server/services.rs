@@ -31,8 +31,8 @@ use serde_json::json;
 
 use crate::admin::{Detail, Source as _};
 use crate::cluster_key::random_bytes;
-use crate::server::map::ClientFacts;
-use crate::server::node::{Ask, FilesStep, Node, NodeFacts, State};
+use crate::server::map::ClientEndpoint;
+use crate::server::node::{Ask, FilesStep, Node, NodeIdentity, State};
 
 /// Directory of the snapshots inside the data directory.
 pub(crate) const SNAPSHOT_DIR: &str = "snapshots";
@@ -71,7 +71,7 @@ impl NodeServices for Services {
     }
 
     fn note_client(&self, node: NodeId, address: &str, shard_count: u32) {
-        self.node.note_client(node, ClientFacts { address: address.to_owned(), shard_count });
+        self.node.note_client(node, ClientEndpoint { address: address.to_owned(), shard_count });
     }
 
     fn stop(&self) {
@@ -88,7 +88,7 @@ impl NodeServices for Services {
 
     fn apply(&self, change: &SchemaChange, schema: &Schema) -> Result<NsOutcome, (Status, String)> {
         if matches!(change, SchemaChange::Join(_))
-            && self.node.facts().is_some_and(|facts| facts.is_standalone)
+            && self.node.identity().is_some_and(|identity| identity.is_standalone)
         {
             let what = "cannot join: this node was started with --standalone, apart from its cluster; \
                         copy its data with `annulus export` and `annulus import`";
@@ -206,9 +206,9 @@ impl Services {
             let stats = self.numbers().await.to_json_with(&self.node.backup_metrics());
             return Ok(stats.to_string().into());
         }
-        let facts = self.node.facts().ok_or_else(|| failed(STARTING))?;
+        let identity = self.node.identity().ok_or_else(|| failed(STARTING))?;
         match &command {
-            AdminCommand::Base(command) => self.carry_out_base(command, facts).await,
+            AdminCommand::Base(command) => self.carry_out_base(command, identity).await,
             AdminCommand::UserExport => {
                 Ok(json!(export_users(&self.node.schema())).to_string().into())
             }
@@ -218,14 +218,14 @@ impl Services {
         }
     }
 
-    async fn carry_out_base(&self, command: &Command, facts: &NodeFacts) -> Reply {
+    async fn carry_out_base(&self, command: &Command, identity: &NodeIdentity) -> Reply {
         match command {
             Command::Status => {
-                let reply = StatusReply::of_one(&self.placement(facts), &self.numbers().await);
+                let reply = StatusReply::of_one(&self.placement(identity), &self.numbers().await);
                 let mut details = NodeDetails::default();
                 details.backup_error = self.node.backup_metrics().error;
-                details.created_us = Some(facts.created.0);
-                details.is_standalone = facts.is_standalone;
+                details.created_us = Some(identity.created.0);
+                details.is_standalone = identity.is_standalone;
                 Ok(json!(ClusterStatus::of_one(reply, &details)).to_string().into())
             }
             Command::Repair(query) => {
@@ -314,13 +314,13 @@ impl Services {
         }
     }
 
-    fn partitions(&self, facts: &NodeFacts) -> u32 {
-        let cut = Partitioning { bits: facts.partition_bits, splits: 0 };
+    fn partitions(&self, identity: &NodeIdentity) -> u32 {
+        let cut = Partitioning { bits: identity.partition_bits, splits: 0 };
         let count = self.node.schema().placement_groups().partitions(cut).count();
         u32::try_from(count).unwrap_or(u32::MAX)
     }
 
-    fn placement(&self, facts: &NodeFacts) -> Placement {
+    fn placement(&self, identity: &NodeIdentity) -> Placement {
         let config = self.node.config();
         Placement {
             address: self.node.client_address(),
@@ -328,7 +328,7 @@ impl Services {
             rack: config.rack.clone(),
             state: if self.node.state() == State::Draining { "draining" } else { "up" },
             weight: config.weight,
-            partitions: self.partitions(facts),
+            partitions: self.partitions(identity),
             level_done: config.levels().highest,
             level: self.node.schema().level(),
         }

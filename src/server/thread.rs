@@ -17,8 +17,8 @@ use annulus_engine::options::Compression;
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Shard;
 use annulus_net::driver::{Connections, Door, Limits as SocketLimits, Mesh, Sockets};
-use annulus_net::peer_connection::{PeerFacts, PeerMember, PeerOptions};
-use annulus_net::server_connection::{self, ConnectionOptions, ServerFacts};
+use annulus_net::peer_connection::{LocalPeerInfo, PeerMember, PeerOptions};
+use annulus_net::server_connection::{self, ConnectionOptions, ServerInfo};
 use annulus_net::wire::Status;
 use annulus_net::wire::hello::{self, Limits, Welcome};
 use annulus_node::metadata::namespaces::Schema;
@@ -29,8 +29,8 @@ use crate::server::claim::{self, random_numbers};
 use crate::server::error::NodeError;
 use crate::server::health::{Phase, ShardHealth};
 use crate::server::links::{IncomingSet, LinkOptions, LinkSet, PeerAddress, PeerSockets};
-use crate::server::map::ClientFacts;
-use crate::server::node::{Inbox, Node, NodeFacts, Parcel};
+use crate::server::map::ClientEndpoint;
+use crate::server::node::{Inbox, Node, NodeIdentity, Parcel};
 use crate::server::services::Services;
 use crate::server::thread::turn::{Envelopes, Served, Waiting};
 
@@ -83,22 +83,23 @@ pub(crate) async fn run(
     let mut _lock = None;
     if index == 0 {
         let claimed = drive(&ring, &runtime, claim::claim(&node, &disk, &runtime)).await;
-        let (lock, facts) = claimed?;
+        let (lock, node_identity) = claimed?;
         _lock = Some(lock);
         // The main thread waits for it.
-        let _ = tell.send(Told::Facts(Box::new(facts)));
+        let _ = tell.send(Told::Identity(Box::new(node_identity)));
     }
-    let (facts, mesh) = wait_for_facts(&node);
+    let (node_identity, mesh) = wait_for_identity(&node);
     let identity = Identity {
-        cluster: facts.cluster,
-        node: facts.node,
+        cluster: node_identity.cluster,
+        node: node_identity.node,
         shard: index,
-        shard_count: facts.shard_count,
-        hash_seed: facts.hash_seed,
-        partition_bits: facts.partition_bits,
-        created: facts.created,
+        shard_count: node_identity.shard_count,
+        hash_seed: node_identity.hash_seed,
+        partition_bits: node_identity.partition_bits,
+        created: node_identity.created,
     };
-    let mut options = node.config().engine_options(facts.shard_count, facts.disk_total)?;
+    let mut options =
+        node.config().engine_options(node_identity.shard_count, node_identity.disk_total)?;
     options.replicated = true;
     options.alone = node.schema().map().is_some_and(|map| map.members.len() == 1);
     let dir = node.config().data_dir.join(dir_name(index as usize));
@@ -109,11 +110,13 @@ pub(crate) async fn run(
         Shard::open_with(disk.clone(), opened_by, &dir, &identity, options, compression, on_damage);
     let shard = drive(&ring, &runtime, opening).await?;
     let opened = shard.stats().counters;
-    let budget = node.config().budget(facts.shard_count)?;
+    let budget = node.config().budget(node_identity.shard_count)?;
     let limits = SocketLimits {
         connections: budget.connections_max as usize,
-        descriptors: i32::try_from(node.config().descriptors(facts.shard_count).clients_below)
-            .unwrap_or(i32::MAX),
+        descriptors: i32::try_from(
+            node.config().descriptors(node_identity.shard_count).clients_below,
+        )
+        .unwrap_or(i32::MAX),
         ..SocketLimits::default()
     };
     let mut sockets = Sockets::new(&ring, listener, limits)?;
@@ -126,7 +129,7 @@ pub(crate) async fn run(
     use_tls(&node, sockets.connections());
     // Kept open even by a node apart from its cluster, so that no other process gets the port.
     let mut peer_listener = peer_listener;
-    if let Some(listener) = peer_listener.take_if(|_| facts.has_peers()) {
+    if let Some(listener) = peer_listener.take_if(|_| node_identity.has_peers()) {
         sockets.accept_from(listener, Door::Peers);
     }
     let mut cluster_port = None;
@@ -137,19 +140,19 @@ pub(crate) async fn run(
         sockets.accept_from(listener, door);
     }
     let log_end = shard.recovered().0;
-    let peer_facts = peer_facts(&node, &facts, index, log_end);
-    node.admission.introduce(index, log_end, peer_facts.clone());
-    let peers = peers_of(&node, &facts);
+    let peer_info = peer_info(&node, &node_identity, index, log_end);
+    node.admission.introduce(index, log_end, peer_info.clone());
+    let peers = peers_of(&node, &node_identity);
     let seeds = random_numbers()?;
     let link_options =
         LinkOptions { by_tls: node.security().dials_by_tls(), ..LinkOptions::default() };
-    let mut links = LinkSet::new(peer_facts.clone(), &peers, link_options, seeds[0]);
+    let mut links = LinkSet::new(peer_info.clone(), &peers, link_options, seeds[0]);
     links.hold();
-    hold_back(&mut links, &node, &facts);
-    let incoming = IncomingSet::new(peer_facts, seeds[1]);
+    hold_back(&mut links, &node, &node_identity);
+    let incoming = IncomingSet::new(peer_info, seeds[1]);
     let (asks, inbox) = mpsc::channel();
     node.join(index, Inbox { asks, waker: ring.waker() });
-    let map = ShardMap::new(index, facts.shard_count, facts.partition_bits);
+    let map = ShardMap::new(index, node_identity.shard_count, node_identity.partition_bits);
     let services = Rc::new(Services { node: Arc::clone(&node), disk });
     let known = node.schema();
     let schema = Rc::new((*known).clone());
@@ -160,13 +163,13 @@ pub(crate) async fn run(
         shard,
         runtime.clone(),
         ShardServerOptions {
-            facts: server_facts(&node, &facts, index),
+            facts: server_info(&node, &node_identity, index),
             map,
-            secret: facts.secret,
+            secret: node_identity.secret,
             schema: Rc::clone(&schema),
             message_memory: usize::try_from(budget.requests_per_shard()).unwrap_or(usize::MAX),
             services,
-            replication: replication(&node, &facts, &schema)?,
+            replication: replication(&node, &node_identity, &schema)?,
         },
     );
     server.set_schema(schema);
@@ -182,8 +185,9 @@ pub(crate) async fn run(
     {
         server.ask_for_login();
     }
-    let own = NodeId(facts.node.0);
-    let client = ClientFacts { address: node.client_address(), shard_count: facts.shard_count };
+    let own = NodeId(node_identity.node.0);
+    let client =
+        ClientEndpoint { address: node.client_address(), shard_count: node_identity.shard_count };
     node.note_client(own, client);
     server.set_waker(runtime.waker().clone());
     let health = &node.health()[index as usize];
@@ -247,10 +251,10 @@ async fn close(
 }
 
 /// Waits, yielding the thread, until the main thread has set the node's identity. Nothing else runs yet.
-fn wait_for_facts(node: &Node) -> (NodeFacts, Arc<Mesh<Parcel>>) {
+fn wait_for_identity(node: &Node) -> (NodeIdentity, Arc<Mesh<Parcel>>) {
     loop {
-        if let (Some(facts), Some(mesh)) = (node.facts(), node.mesh()) {
-            return (facts.clone(), Arc::clone(mesh));
+        if let (Some(identity), Some(mesh)) = (node.identity(), node.mesh()) {
+            return (identity.clone(), Arc::clone(mesh));
         }
         std::thread::yield_now();
     }
@@ -274,16 +278,16 @@ fn compression_of(node: &Arc<Node>) -> annulus_engine::recover::CompressionOf {
 /// The topology and options of the shard server's replication.
 fn replication(
     node: &Node,
-    facts: &NodeFacts,
+    identity: &NodeIdentity,
     schema: &Schema,
 ) -> Result<ReplicationOptions, NodeError> {
     let map = schema.map().ok_or(NodeError::NoMembers)?;
-    let topology = Topology::of_map(NodeId::from(facts.node), map, schema.placement_groups())
+    let topology = Topology::of_map(NodeId::from(identity.node), map, schema.placement_groups())
         .map_err(|error| NodeError::Placement(format!("{error:?}")))?;
-    let room = node.config().hint_size_max(facts.disk_total) / u64::from(facts.shard_count);
+    let room = node.config().hint_size_max(identity.disk_total) / u64::from(identity.shard_count);
     Ok(ReplicationOptions {
         topology: Rc::new(topology),
-        life: facts.boot_epoch,
+        life: identity.boot_epoch,
         room_bytes_max: room,
         rules: Rules::ALL,
         replace_after: node
@@ -295,27 +299,27 @@ fn replication(
 }
 
 /// The contents of the HELLO reply, and the connections' limits.
-fn server_facts(node: &Node, facts: &NodeFacts, index: u32) -> ServerFacts {
+fn server_info(node: &Node, identity: &NodeIdentity, index: u32) -> ServerInfo {
     let config = node.config();
     let defaults = Limits::default();
     let millis = |time: std::time::Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let value_size_max = config.value_size_max as usize;
     let bytes_max = usize::try_from(config.connection_bytes_max).unwrap_or(usize::MAX);
-    ServerFacts {
+    ServerInfo {
         welcome: Welcome {
             version: hello::VERSION,
-            partition_bits: u8::try_from(facts.partition_bits).expect("at most 19"),
-            shard_count: facts.shard_count,
+            partition_bits: u8::try_from(identity.partition_bits).expect("at most 19"),
+            shard_count: identity.shard_count,
             shard: index,
-            node: facts.node,
+            node: identity.node,
             features: hello::FEATURE_GROWTH
                 | hello::FEATURE_MAP
                 | hello::FEATURE_MOMENT
                 | hello::FEATURE_NO_CONTEXT
                 | hello::FEATURE_ONCE
                 | hello::FEATURE_READS,
-            cluster: facts.cluster,
-            hash_seed: facts.hash_seed,
+            cluster: identity.cluster,
+            hash_seed: identity.hash_seed,
             map_version: 0,
             wall_us: 0,
             limits: Limits {
@@ -347,10 +351,10 @@ fn server_facts(node: &Node, facts: &NodeFacts, index: u32) -> ServerFacts {
 }
 
 /// The peer addresses of the other members.
-fn peers_of(node: &Node, facts: &NodeFacts) -> Vec<PeerAddress> {
+fn peers_of(node: &Node, identity: &NodeIdentity) -> Vec<PeerAddress> {
     let schema = node.schema();
     let members = schema.map().map_or(&[][..], |map| &map.members);
-    let others = members.iter().map(|it| &it.info).filter(|it| it.id.0 != facts.node.0);
+    let others = members.iter().map(|it| &it.info).filter(|it| it.id.0 != identity.node.0);
     node.read_addresses(|addresses| {
         let peer =
             |it: &NodeInfo| PeerAddress { node: it.id, address: addresses.of(it.id, &it.peer) };
@@ -359,10 +363,10 @@ fn peers_of(node: &Node, facts: &NodeFacts) -> Vec<PeerAddress> {
 }
 
 /// Delays messages to other data centres by half of the configured round trip, if there is one.
-fn hold_back(links: &mut LinkSet, node: &Node, facts: &NodeFacts) {
+fn hold_back(links: &mut LinkSet, node: &Node, identity: &NodeIdentity) {
     let (schema, delay) = (node.schema(), node.config().wan_delay);
     let Some(map) = schema.map().filter(|_| !delay.is_zero()) else { return };
-    let own = map.member(NodeId(facts.node.0)).map(|own| &own.info.dc);
+    let own = map.member(NodeId(identity.node.0)).map(|own| &own.info.dc);
     let others = map.members.iter().map(|member| &member.info);
     let far = others.filter(|other| Some(&other.dc) != own).map(|other| other.id).collect();
     links.hold_back(far, u64::try_from(delay.as_nanos() / 2).unwrap_or(u64::MAX));
@@ -377,20 +381,20 @@ fn peer_members(node: &Node, own: OriginId) -> Vec<PeerMember> {
 }
 
 /// What a shard reports to shards of other nodes, and checks of them.
-fn peer_facts(node: &Node, facts: &NodeFacts, shard: u32, log_end: u64) -> PeerFacts {
+fn peer_info(node: &Node, identity: &NodeIdentity, shard: u32, log_end: u64) -> LocalPeerInfo {
     // A client's largest message may be forwarded; a key's siblings may be as large as two values.
     let value_size_max = (node.config().value_size_max as usize).max(SIBLING_BYTES_MAX);
-    PeerFacts {
-        cluster: facts.cluster,
-        hash_seed: facts.hash_seed,
-        partition_bits: u8::try_from(facts.partition_bits).expect("at most 19"),
-        members_digest: facts.founding,
-        members: peer_members(node, facts.node),
+    LocalPeerInfo {
+        cluster: identity.cluster,
+        hash_seed: identity.hash_seed,
+        partition_bits: u8::try_from(identity.partition_bits).expect("at most 19"),
+        members_digest: identity.founding,
+        members: peer_members(node, identity.node),
         next_node: node.schema().map().map_or(0, |map| map.next_id),
-        node: facts.node,
+        node: identity.node,
         shard,
-        shard_count: facts.shard_count,
-        life: facts.boot_epoch,
+        shard_count: identity.shard_count,
+        life: identity.boot_epoch,
         boots: node.admission.opened(shard, log_end),
         options: PeerOptions {
             versions: node.config().peer_versions(),

@@ -13,7 +13,7 @@ use crate::kernel::{IoUring, Kernel, MEMLOCK_PER_SHARD};
 
 /// All collected facts.
 #[derive(Clone, Debug, serde::Serialize)]
-pub struct Facts {
+pub struct SystemInfo {
     /// Cores and memory.
     pub host: Host,
     /// Kernel features and limits.
@@ -21,6 +21,9 @@ pub struct Facts {
     /// The data's disk.
     pub disk: DiskProfile,
 }
+
+#[doc(hidden)]
+pub use self::SystemInfo as Facts;
 
 /// Severity of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
@@ -72,18 +75,23 @@ fn fatal(area: &'static str, fact: impl Into<String>, remedy: impl Into<String>)
 
 /// Evaluates the facts for a server with this many shards, clients and reserved bytes of disk.
 #[must_use]
-pub fn judge(facts: &Facts, shards: u32, connections: u32, disk_reserve: u64) -> Vec<Finding> {
+pub fn judge(
+    system: &SystemInfo,
+    shards: u32,
+    connections: u32,
+    disk_reserve: u64,
+) -> Vec<Finding> {
     vec![
-        judge_kernel(&facts.kernel),
-        judge_ring(&facts.kernel),
-        judge_memlock(&facts.kernel, shards),
-        judge_files(&facts.kernel, shards, connections),
-        judge_cores(&facts.host, shards),
-        judge_memory(&facts.host, shards),
-        judge_numa(&facts.kernel, &facts.host),
-        judge_disk(&facts.disk, disk_reserve),
-        judge_disk_speed(&facts.disk),
-        judge_clock(&facts.kernel),
+        judge_kernel(&system.kernel),
+        judge_ring(&system.kernel),
+        judge_memlock(&system.kernel, shards),
+        judge_files(&system.kernel, shards, connections),
+        judge_cores(&system.host, shards),
+        judge_memory(&system.host, shards),
+        judge_numa(&system.kernel, &system.host),
+        judge_disk(&system.disk, disk_reserve),
+        judge_disk_speed(&system.disk),
+        judge_clock(&system.kernel),
     ]
 }
 
@@ -371,8 +379,8 @@ fn judge_clock(kernel: &Kernel) -> Finding {
 /// Proposes a configuration for this host, only where it differs from the plain defaults or is
 /// worth showing.
 #[must_use]
-pub fn propose(facts: &Facts) -> Vec<Choice> {
-    let cores = facts.host.cores_usable();
+pub fn propose(system: &SystemInfo) -> Vec<Choice> {
+    let cores = system.host.cores_usable();
     let mut choices = vec![
         Choice {
             option: "shards",
@@ -381,8 +389,8 @@ pub fn propose(facts: &Facts) -> Vec<Choice> {
         },
         Choice {
             option: "memory",
-            value: format!("\"{}MiB\"", facts.host.memory_proposed() >> 20),
-            reason: match (facts.host.memory_cgroup, facts.host.memory_machine) {
+            value: format!("\"{}MiB\"", system.host.memory_proposed() >> 20),
+            reason: match (system.host.memory_cgroup, system.host.memory_machine) {
                 (Some(cgroup), Some(machine)) if cgroup < machine => {
                     "3/4 of the cgroup's limit".to_owned()
                 }
@@ -393,14 +401,14 @@ pub fn propose(facts: &Facts) -> Vec<Choice> {
     let mut add = |option, value: &str, reason: String| {
         choices.push(Choice { option, value: value.to_owned(), reason });
     };
-    let quota_binds = facts
+    let quota_binds = system
         .host
         .cpu_quota_cores
-        .is_some_and(|quota| quota < facts.host.cores_allowed.len() as f64);
+        .is_some_and(|quota| quota < system.host.cores_allowed.len() as f64);
     if quota_binds {
         add("spin", "\"0s\"", "busy polling would count against the CPU quota".to_owned());
     }
-    if let Some(write) = facts.disk.durable_write
+    if let Some(write) = system.disk.durable_write
         && write.p50_us > 5_000
     {
         let rate = 1_000_000 / write.p50_us.max(1);
@@ -410,12 +418,12 @@ pub fn propose(facts: &Facts) -> Vec<Choice> {
         );
         add("durability", "\"sync\"", reason);
     }
-    if facts.disk.rotational == Some(true)
-        && facts.disk.random_read.is_some_and(|read| read.p50_us > 2_000)
+    if system.disk.rotational == Some(true)
+        && system.disk.random_read.is_some_and(|read| read.p50_us > 2_000)
     {
         add("block-size", "\"16KiB\"", "seeks cost more than larger reads on this disk".to_owned());
     }
-    if let Some(total) = facts.disk.total_bytes
+    if let Some(total) = system.disk.total_bytes
         && total > 1 << 40
     {
         add(
@@ -433,9 +441,9 @@ mod tests {
     use super::*;
     use crate::disk_profile::Times;
 
-    fn facts() -> Facts {
+    fn system() -> SystemInfo {
         let fast = Times { count: 100, p50_us: 90, p99_us: 200, max_us: 300 };
-        Facts {
+        SystemInfo {
             host: Host {
                 cores_allowed: vec![0, 1],
                 memory_machine: Some(8 << 30),
@@ -466,8 +474,8 @@ mod tests {
         }
     }
 
-    fn finding(facts: &Facts, area: &str) -> Finding {
-        let all = judge(facts, 2, 12_000, 256 << 20);
+    fn finding(system: &SystemInfo, area: &str) -> Finding {
+        let all = judge(system, 2, 12_000, 256 << 20);
         let found = all.into_iter().find(|finding| finding.area == area).unwrap();
         assert_eq!(found.grade == Grade::Good, found.remedy.is_empty(), "{found:?}");
         found
@@ -475,9 +483,9 @@ mod tests {
 
     #[test]
     fn healthy_host_has_nothing_to_fix() {
-        let all = judge(&facts(), 2, 12_000, 256 << 20);
+        let all = judge(&system(), 2, 12_000, 256 << 20);
         assert!(all.iter().all(|finding| finding.grade == Grade::Good), "{all:#?}");
-        let options: Vec<_> = propose(&facts()).iter().map(|choice| choice.option).collect();
+        let options: Vec<_> = propose(&system()).iter().map(|choice| choice.option).collect();
         assert_eq!(options, ["shards", "memory"]);
     }
 
@@ -491,11 +499,11 @@ mod tests {
             (IoUring::Denied, Some(0), false, "SystemCallFilter"),
             (IoUring::NoMemory, Some(0), false, "memlock"),
         ] {
-            let mut facts = facts();
-            facts.kernel.ring = ring;
-            facts.kernel.ring_disabled = disabled;
-            facts.kernel.container = container;
-            let found = finding(&facts, "io_uring");
+            let mut system = system();
+            system.kernel.ring = ring;
+            system.kernel.ring_disabled = disabled;
+            system.kernel.container = container;
+            let found = finding(&system, "io_uring");
             assert_eq!(found.grade, Grade::Fatal);
             assert!(found.remedy.contains(word), "{found:?}");
         }
@@ -503,7 +511,7 @@ mod tests {
 
     #[test]
     fn host_problems_get_the_correct_severity() {
-        type Fault = fn(&mut Facts);
+        type Fault = fn(&mut SystemInfo);
         let faults: [(&str, Grade, Fault); 13] = [
             ("kernel", Grade::Fatal, |f| f.kernel.ring = IoUring::Plain),
             ("kernel", Grade::Fatal, |f| f.kernel.ring = IoUring::Lacking("linkat".into())),
@@ -520,27 +528,27 @@ mod tests {
             ("clock", Grade::Costly, |f| f.kernel.clock_synced = Some(false)),
         ];
         for (area, grade, fault) in faults {
-            let mut facts = facts();
-            fault(&mut facts);
-            assert_eq!(finding(&facts, area).grade, grade, "{area}");
+            let mut system = system();
+            fault(&mut system);
+            assert_eq!(finding(&system, area).grade, grade, "{area}");
         }
     }
 
     #[test]
     fn kernel_is_judged_by_io_uring_support_not_version() {
-        let mut facts = facts();
-        facts.kernel.release = "5.14.0-503.el9.x86_64".into();
-        assert_eq!(finding(&facts, "kernel").grade, Grade::Good);
-        facts.kernel.release = "6.12.0".into();
-        facts.kernel.ring = IoUring::Plain;
-        assert!(finding(&facts, "kernel").remedy.contains("6.1 or later"));
+        let mut system = system();
+        system.kernel.release = "5.14.0-503.el9.x86_64".into();
+        assert_eq!(finding(&system, "kernel").grade, Grade::Good);
+        system.kernel.release = "6.12.0".into();
+        system.kernel.ring = IoUring::Plain;
+        assert!(finding(&system, "kernel").remedy.contains("6.1 or later"));
     }
 
     #[test]
     fn cpu_quota_disables_spinning() {
-        let mut facts = facts();
-        facts.host.cpu_quota_cores = Some(1.0);
-        let choices = propose(&facts);
+        let mut system = system();
+        system.host.cpu_quota_cores = Some(1.0);
+        let choices = propose(&system);
         assert!(choices.iter().any(|choice| choice.option == "spin" && choice.value == "\"0s\""));
         assert_eq!(choices[0].value, "1");
     }

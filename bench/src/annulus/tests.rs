@@ -6,13 +6,13 @@ use std::net::TcpListener;
 
 use annulus_engine::model::OriginId;
 use annulus_net::server_connection::{
-    ConnectionOptions, MemoryBudget, Replies, ServerConnection, ServerFacts,
+    ConnectionOptions, MemoryBudget, Replies, ServerConnection, ServerInfo,
 };
 use annulus_net::wire::Request as Incoming;
 use annulus_net::wire::hello::{
-    self, Limits, Mode, NamespaceFact, Replica, Run, Welcome as ServerWelcome,
+    self, Limits, Mode, NamespaceInfo, Replica, Run, Welcome as ServerWelcome,
 };
-use annulus_net::wire::response::{Failure, Page, ReadFacts, ValueRef, WriteFacts};
+use annulus_net::wire::response::{Failure, Page, ReadInfo, ValueRef, WriteInfo};
 
 use super::*;
 use crate::keys::{Distribution, Stripe};
@@ -21,9 +21,9 @@ use crate::report::Report;
 use crate::verify::Book;
 
 /// A server of two shards that stores its data in a map.
-fn facts(in_flight_max: u32) -> ServerFacts {
+fn server_info(in_flight_max: u32) -> ServerInfo {
     let replica = |shard| Replica { node: OriginId(1), shard };
-    ServerFacts {
+    ServerInfo {
         welcome: ServerWelcome {
             version: hello::VERSION,
             partition_bits: 7,
@@ -43,7 +43,7 @@ fn facts(in_flight_max: u32) -> ServerFacts {
             ]
             .into(),
             nodes: Vec::new(),
-            namespaces: vec![NamespaceFact {
+            namespaces: vec![NamespaceInfo {
                 id: NamespaceId(8),
                 mode: Mode::Lww,
                 name: "default".into(),
@@ -68,7 +68,7 @@ fn serve(
         }
         Incoming::Put(put) => {
             map.insert(put.key.to_vec(), put.value.to_vec());
-            replies.written(ticket, &WriteFacts::default());
+            replies.written(ticket, &WriteInfo::default());
         }
         Incoming::Get(get) => {
             let version = annulus_net::wire::Version::default();
@@ -77,7 +77,7 @@ fn serve(
                 expiry_ms: 0,
                 value: value.into(),
             });
-            replies.read(ticket, &ReadFacts::default(), found.as_slice());
+            replies.read(ticket, &ReadInfo::default(), found.as_slice());
         }
         Incoming::Scan(scan) => replies.page(ticket, Page::new(scan, 100, 1000), None),
         _ => replies.failure(ticket, &Failure::new(Status::UNSUPPORTED, "")),
@@ -95,9 +95,9 @@ fn levels() -> Levels {
 
 #[test]
 fn requests_complete_once_with_any_window_size() {
-    let facts = facts(3);
-    let plan = Plan::new(&facts.welcome, &levels(), Route::Any).unwrap();
-    let mut server = ServerConnection::new(BEGIN, &facts, MemoryBudget::new(1 << 20));
+    let info = server_info(3);
+    let plan = Plan::new(&info.welcome, &levels(), Route::Any).unwrap();
+    let mut server = ServerConnection::new(BEGIN, &info, MemoryBudget::new(1 << 20));
     let (mut target, mut out, mut seen) = (plan.connect(0), Vec::new(), Vec::new());
     let mut map = Map::new();
     let mut turn = |target: &mut Annulus, out: &mut Vec<u8>, seen: &mut Vec<(u32, String)>| {
@@ -108,7 +108,7 @@ fn requests_complete_once_with_any_window_size() {
                            request: Incoming<'_>| {
             serve(&mut map, replies, arrival.ticket, &request);
         };
-        server.receive(BEGIN, &bytes, &facts, &mut answers, &mut handler).unwrap();
+        server.receive(BEGIN, &bytes, &info, &mut answers, &mut handler).unwrap();
         server.fill_output(&mut answers, usize::MAX);
         let mut done = |id, reply: Reply<'_>| {
             let text = match reply {
@@ -146,9 +146,9 @@ fn requests_complete_once_with_any_window_size() {
 
 #[test]
 fn full_window_drops_stale_requests_and_sends_newest_first() {
-    let facts = facts(1);
-    let plan = Plan::new(&facts.welcome, &levels(), Route::Any).unwrap();
-    let mut server = ServerConnection::new(BEGIN, &facts, MemoryBudget::new(1 << 20));
+    let info = server_info(1);
+    let plan = Plan::new(&info.welcome, &levels(), Route::Any).unwrap();
+    let mut server = ServerConnection::new(BEGIN, &info, MemoryBudget::new(1 << 20));
     let (mut target, mut out, mut seen) = (plan.connect(0), Vec::new(), Vec::new());
     let mut map = Map::new();
     let mut turn = |target: &mut Annulus, out: &mut Vec<u8>, seen: &mut Vec<(u32, String)>| {
@@ -158,7 +158,7 @@ fn full_window_drops_stale_requests_and_sends_newest_first() {
                            request: Incoming<'_>| {
             serve(&mut map, replies, arrival.ticket, &request);
         };
-        server.receive(BEGIN, &bytes, &facts, &mut answers, &mut handler).unwrap();
+        server.receive(BEGIN, &bytes, &info, &mut answers, &mut handler).unwrap();
         let mut done = |id, reply: Reply<'_>| seen.push((id, format!("{reply:?}")));
         target.receive(&answers, out, &mut done).unwrap();
     };
@@ -183,20 +183,20 @@ fn full_window_drops_stale_requests_and_sends_newest_first() {
 
 #[test]
 fn connection_serves_only_keys_of_its_shard() {
-    let plan = Plan::new(&facts(8).welcome, &levels(), Route::Shards).unwrap();
+    let plan = Plan::new(&server_info(8).welcome, &levels(), Route::Shards).unwrap();
     let (first, second) = (plan.connect(0), plan.connect(1));
     assert_eq!((first.lane(), second.lane(), plan.connect(2).lane()), (0, 1, 0));
     for i in 0..1000 {
         let key = format!("key{i}").into_bytes();
         assert!(first.serves(&key) != second.serves(&key));
     }
-    let unaware = Plan::new(&facts(8).welcome, &levels(), Route::Any).unwrap();
+    let unaware = Plan::new(&server_info(8).welcome, &levels(), Route::Any).unwrap();
     assert!(unaware.connect(0).serves(b"a") && unaware.connect(1).serves(b"a"));
 }
 
 #[test]
 fn connection_serves_keys_of_its_primary_replica() {
-    let mut welcome = facts(8).welcome;
+    let mut welcome = server_info(8).welcome;
     let replica = |node| Replica { node: OriginId(node), shard: 0 };
     welcome.runs = vec![
         Run { length: 7, replicas: vec![replica(2), replica(1)] },
@@ -223,7 +223,7 @@ fn connection_serves_keys_of_its_primary_replica() {
 #[test]
 fn missing_namespace_error_names_it() {
     let levels = Levels { namespace: "other".into(), ..levels() };
-    let error = Plan::new(&facts(8).welcome, &levels, Route::Shards).unwrap_err();
+    let error = Plan::new(&server_info(8).welcome, &levels, Route::Shards).unwrap_err();
     assert_eq!(error, "namespace other not found");
 }
 
@@ -244,7 +244,7 @@ fn serve_sockets(listener: &TcpListener, connections: usize, flaw: Flaw) {
         .map(|_| {
             let (stream, _) = listener.accept().unwrap();
             stream.set_nonblocking(true).unwrap();
-            (stream, None::<(ServerFacts, ServerConnection)>)
+            (stream, None::<(ServerInfo, ServerConnection)>)
         })
         .collect();
     let mut input = vec![0; 64 << 10];
@@ -260,12 +260,12 @@ fn serve_sockets(listener: &TcpListener, connections: usize, flaw: Flaw) {
             };
             idle = false;
             // Identified by the shard that HELLO requests, at byte 12 of its body.
-            let (facts, server) = state.get_or_insert_with(|| {
+            let (info, server) = state.get_or_insert_with(|| {
                 let head = annulus_net::wire::frame::HEADER_SIZE + 12;
-                let mut facts = facts(8);
-                facts.welcome.shard = u32::from(input[head]) & 1;
-                let server = ServerConnection::new(BEGIN, &facts, MemoryBudget::new(1 << 20));
-                (facts, server)
+                let mut info = server_info(8);
+                info.welcome.shard = u32::from(input[head]) & 1;
+                let server = ServerConnection::new(BEGIN, &info, MemoryBudget::new(1 << 20));
+                (info, server)
             });
             let mut out = Vec::new();
             let mut handler = |replies: &mut Replies<'_>,
@@ -281,7 +281,7 @@ fn serve_sockets(listener: &TcpListener, connections: usize, flaw: Flaw) {
                 }
                 serve(&mut map.borrow_mut(), replies, arrival.ticket, &request);
             };
-            server.receive(BEGIN, &input[..size], facts, &mut out, &mut handler).unwrap();
+            server.receive(BEGIN, &input[..size], info, &mut out, &mut handler).unwrap();
             server.fill_output(&mut out, usize::MAX);
             let mut rest = &out[..];
             while !rest.is_empty() {
@@ -307,7 +307,7 @@ fn verified(route: Route<'_>, flaw: Flaw) -> (Report, Report, u64) {
         serve_sockets(&listener, 4, flaw);
     });
     // The second server starts empty, so the run is a preload and a run over one book's keys.
-    let plan = Plan::new(&facts(8).welcome, &levels(), route).unwrap();
+    let plan = Plan::new(&server_info(8).welcome, &levels(), route).unwrap();
     let load = Load {
         addresses: vec![address],
         tls: None,
@@ -362,16 +362,16 @@ fn lost_connection_reports_writes_as_may_be_applied() {
     let address = listener.local_addr().unwrap();
     let server = std::thread::spawn(move || {
         let (mut stream, _) = listener.accept().unwrap();
-        let facts = facts(8);
-        let mut server = ServerConnection::new(BEGIN, &facts, MemoryBudget::new(1 << 20));
+        let info = server_info(8);
+        let mut server = ServerConnection::new(BEGIN, &info, MemoryBudget::new(1 << 20));
         let (mut input, mut out) = (vec![0; 64 << 10], Vec::new());
         let size = stream.read(&mut input).unwrap();
         let mut handler = |_: &mut Replies<'_>, _, _: Incoming<'_>| {};
-        server.receive(BEGIN, &input[..size], &facts, &mut out, &mut handler).unwrap();
+        server.receive(BEGIN, &input[..size], &info, &mut out, &mut handler).unwrap();
         stream.write_all(&out).unwrap();
         let _ = stream.read(&mut input).unwrap();
     });
-    let plan = Plan::new(&facts(8).welcome, &levels(), Route::Any).unwrap();
+    let plan = Plan::new(&server_info(8).welcome, &levels(), Route::Any).unwrap();
     let load = Load {
         addresses: vec![address],
         tls: None,

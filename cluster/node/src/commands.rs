@@ -47,9 +47,12 @@ pub use crate::commands::permissions::PermissionChange;
 pub use crate::commands::repair::RepairReply;
 pub use crate::commands::ring::{Copies, Replica, RingReply, RingRow};
 pub use crate::commands::status::{
-    MemberFacts, MemberStatus, MovesRow, NodeRow, Placement, StatusReply,
+    MemberInfo, MemberStatus, MovesRow, NodeRow, Placement, StatusReply,
 };
 pub use crate::commands::user_set::{UserSet, UsersImported, export as export_users};
+
+#[doc(hidden)]
+pub use self::MemberInfo as MemberFacts;
 use crate::metadata::member_commands::{
     DRAIN, Drain, LEAVE, REPLACE, SPLIT, STOP, WEIGH, Weigh, Which,
 };

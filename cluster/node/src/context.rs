@@ -39,10 +39,10 @@ use annulus_engine::model::causality::ContextSecret;
 use annulus_engine::model::{Instant, NamespaceId, PartitionId, Pieces, RecordRef, WallMicros};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{Applied, Shard};
-use annulus_net::server_connection::ServerFacts;
+use annulus_net::server_connection::ServerInfo;
 use annulus_net::wire::fields::Version;
 use annulus_net::wire::frame::Opcode;
-use annulus_net::wire::response::{Failure, WriteFacts};
+use annulus_net::wire::response::{Failure, WriteInfo};
 use annulus_net::wire::status::Status;
 use futures_util::stream::FuturesUnordered;
 
@@ -84,7 +84,7 @@ pub(crate) struct Context<D: Disk, R: Runtime> {
     pub(crate) now: Instant,
     pub(crate) wall: WallMicros,
     /// The contents of the HELLO reply.
-    pub(crate) facts: Rc<ServerFacts>,
+    pub(crate) server_info: Rc<ServerInfo>,
     /// Which shard of the node serves which partition.
     pub(crate) map: ShardMap,
     /// Signs the contexts that clients carry.
@@ -163,7 +163,7 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         namespace: Option<&Namespace>,
         record: &RecordRef<'_>,
     ) -> Result<Mode, (Status, Reason)> {
-        let (seed, bits) = (self.facts.welcome.hash_seed, self.map.partition_bits());
+        let (seed, bits) = (self.server_info.welcome.hash_seed, self.map.partition_bits());
         let partition = check_record(record, seed, bits, self.store.clock_horizon(self.wall))
             .map_err(|reason| (Status::BAD_REQUEST, reason))?;
         if !self.map.is_own(partition) {
@@ -282,14 +282,14 @@ impl<D: Disk, R: Runtime> Context<D, R> {
     }
 
     /// Facts about a write that was stored on this node only.
-    pub(crate) fn write_facts<'a>(
+    pub(crate) fn write_info<'a>(
         &self,
         applied: &Applied,
         context: &'a [u8],
         trace: &'a [u8],
-    ) -> WriteFacts<'a> {
+    ) -> WriteInfo<'a> {
         let window_ms = self.store.durability_window_ms();
-        WriteFacts {
+        WriteInfo {
             version: Version { timestamp: applied.timestamp, dot: applied.dot },
             acks: 1,
             primary: 1,

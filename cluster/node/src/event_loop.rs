@@ -37,8 +37,8 @@ use annulus_engine::model::causality::ContextSecret;
 use annulus_engine::model::{Instant, NamespaceId};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Shard;
-use annulus_net::server_connection::{Gate, ServerFacts};
-use annulus_net::wire::hello::{Node as NodeFact, Run};
+use annulus_net::server_connection::{Gate, ServerInfo};
+use annulus_net::wire::hello::{Node as WireNode, Run};
 use annulus_net::wire::status::Status;
 use futures_channel::oneshot;
 use futures_util::StreamExt;
@@ -109,7 +109,7 @@ pub struct Changes {
 #[expect(missing_debug_implementations, reason = "holds trait objects")]
 pub struct ShardServerOptions {
     /// The contents of the HELLO reply, and the connections' limits.
-    pub facts: ServerFacts,
+    pub facts: ServerInfo,
     /// Which shard serves which partition, with the initial number of partitions.
     pub map: ShardMap,
     /// Signs the contexts that clients carry.
@@ -158,7 +158,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
                 runtime,
                 now,
                 wall,
-                facts: Rc::new(ServerFacts {
+                server_info: Rc::new(ServerInfo {
                     gate: Some(Rc::clone(&gate) as Rc<dyn Gate>),
                     ..options.facts
                 }),
@@ -222,13 +222,13 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         self.cx.admission.set_replicas(self.replication.window(self.cx.network.topology.own()));
         // Ids of writes are compared with timestamps, so they follow those even where they run far ahead.
         let wall_us = self.cx.store.clock_horizon(self.cx.wall).0;
-        Rc::make_mut(&mut self.cx.facts).welcome.wall_us = wall_us;
+        Rc::make_mut(&mut self.cx.server_info).welcome.wall_us = wall_us;
     }
 
     /// Collects the keys of bytes of a client that this loop iteration will handle.
     pub fn foresee(&mut self, bytes: &[u8]) {
         let (seed, database) =
-            (self.cx.facts.welcome.hash_seed, self.connections.redis.databases[0]);
+            (self.cx.server_info.welcome.hash_seed, self.connections.redis.databases[0]);
         self.foreseen.client(bytes, self.cx.map, seed, database);
     }
 
@@ -394,8 +394,8 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
     }
 
     /// Sets the partition map that clients receive.
-    pub fn set_map(&mut self, version: u64, runs: Arc<[Run]>, nodes: Vec<NodeFact>) {
-        let welcome = &mut Rc::make_mut(&mut self.cx.facts).welcome;
+    pub fn set_map(&mut self, version: u64, runs: Arc<[Run]>, nodes: Vec<WireNode>) {
+        let welcome = &mut Rc::make_mut(&mut self.cx.server_info).welcome;
         (welcome.map_version, welcome.runs, welcome.nodes) = (version, runs, nodes);
         welcome.partition_bits = u8::try_from(self.cx.map.partition_bits()).expect("at most 19");
     }
@@ -436,7 +436,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
 
     /// Applies a changed schema.
     pub fn set_schema(&mut self, schema: Rc<Schema>) {
-        Rc::make_mut(&mut self.cx.facts).welcome.namespaces = admin::namespace_facts(&schema);
+        Rc::make_mut(&mut self.cx.server_info).welcome.namespaces = admin::namespace_infos(&schema);
         self.connections.gate.set_schema(Rc::clone(&schema));
         self.cx.watched.usage.get_mut().follow(|id| schema.resolve(id).map(|it| it.id));
         let before = std::mem::replace(&mut self.cx.schema, schema);
@@ -496,7 +496,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
 
     /// Takes over what has changed in the configuration.
     pub fn configure(&mut self, changes: &Changes) {
-        let options = &mut Rc::make_mut(&mut self.cx.facts).options;
+        let options = &mut Rc::make_mut(&mut self.cx.server_info).options;
         options.hello_timeout_ms = changes.connection_timeout_ms;
         options.frame_timeout_ms = changes.connection_timeout_ms;
         options.default_deadline_ms = changes.request_timeout_ms;

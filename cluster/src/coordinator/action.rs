@@ -7,7 +7,7 @@ use annulus_engine::model::{Instant, Record};
 use annulus_net::wire::status::Status;
 
 use super::quorum::{Acks, Requirement};
-use super::read::{Freshness, ReadFacts};
+use super::read::{Freshness, ReadCoverage};
 use super::table::OpId;
 use super::write::OtherReplicas;
 use crate::member::NodeId;
@@ -72,9 +72,9 @@ pub enum Outcome {
     /// Too few nodes acknowledged the write, or not in time. It is stored on those that did.
     MayBeApplied(Acks),
     /// The merged state is the answer; without one the key is absent.
-    Read(ReadFacts),
+    Read(ReadCoverage),
     /// No replica is as fresh as the read requires.
-    Stale(ReadFacts),
+    Stale(ReadCoverage),
     /// Too few replicas can answer the read.
     Unavailable,
     /// The key's range is damaged on all replicas.

@@ -114,7 +114,7 @@ pub struct Freshness {
 
 /// How current an answer is and how many nodes it is based on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub struct ReadFacts {
+pub struct ReadCoverage {
     /// Every write at or below it is in the answer; zero when unknown.
     pub as_of: Timestamp,
     /// Nodes whose data is in the answer.
@@ -123,13 +123,16 @@ pub struct ReadFacts {
     pub primaries: u8,
 }
 
+#[doc(hidden)]
+pub use self::ReadCoverage as ReadFacts;
+
 /// Result of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verdict {
     /// The merged state is the answer.
-    Done(ReadFacts),
+    Done(ReadCoverage),
     /// Enough nodes replied, but none is as fresh as required.
-    Stale(ReadFacts),
+    Stale(ReadCoverage),
     /// Too few nodes can reply.
     Unavailable,
     /// The key's range is damaged on all replicas.
@@ -324,7 +327,7 @@ impl ReadOp {
         let tally = self.tally(None);
         let is_enough = self.sets().all(|set| self.is_enough(set));
         let stale_ok = self.freshness.is_some_and(|freshness| freshness.stale_ok);
-        Some(if is_enough && stale_ok { Verdict::Done(tally.facts) } else { Verdict::Expired })
+        Some(if is_enough && stale_ok { Verdict::Done(tally.coverage) } else { Verdict::Expired })
     }
 
     /// Marks all outstanding requests as failed.
@@ -347,19 +350,23 @@ impl ReadOp {
         }
         loop {
             let tally = self.tally(None);
-            let (facts, hoped) = (tally.facts, tally.hoped);
+            let (coverage, hoped) = (tally.coverage, tally.hoped);
             let (set, only_primaries, verdict) = if self.sets().all(|set| self.is_enough(set)) {
                 let Freshness { at_least, stale_ok } = self
                     .freshness
                     .unwrap_or(Freshness { at_least: Timestamp::ZERO, stale_ok: true });
-                if facts.as_of >= at_least {
-                    return Some(self.answer(Verdict::Done(facts)));
+                if coverage.as_of >= at_least {
+                    return Some(self.answer(Verdict::Done(coverage)));
                 }
-                if hoped.primaries > facts.primaries {
+                if hoped.primaries > coverage.primaries {
                     break;
                 }
                 // Contact one more replica, which may be fresher.
-                (None, true, if stale_ok { Verdict::Done(facts) } else { Verdict::Stale(facts) })
+                (
+                    None,
+                    true,
+                    if stale_ok { Verdict::Done(coverage) } else { Verdict::Stale(coverage) },
+                )
             } else if let Some(set) = self.sets().find(|set| !self.is_hopeful(*set)) {
                 let (need, tally) = (self.need(set), self.tally(Some(set)));
                 let verdict = match tally.damaged >= need.n {
@@ -485,13 +492,13 @@ impl ReadOp {
 
     /// Whether the replies that count for this requirement are enough.
     fn is_enough(&self, set: u8) -> bool {
-        let ReadFacts { answers, primaries, .. } = self.tally(Some(set)).facts;
+        let ReadCoverage { answers, primaries, .. } = self.tally(Some(set)).coverage;
         self.need(set).may_be_met(answers, primaries)
     }
 
     /// Whether they would be enough if all outstanding requests were answered.
     fn is_hopeful(&self, set: u8) -> bool {
-        let ReadFacts { answers, primaries, .. } = self.tally(Some(set)).hoped;
+        let ReadCoverage { answers, primaries, .. } = self.tally(Some(set)).hoped;
         self.need(set).may_be_met(answers, primaries)
     }
 
@@ -502,11 +509,11 @@ impl ReadOp {
             let primary = u8::from(place.is_primary);
             let is_covered = self.is_covered(place);
             if is_covered {
-                tally.facts.answers += 1;
-                tally.facts.primaries += primary;
+                tally.coverage.answers += 1;
+                tally.coverage.primaries += primary;
             }
             if is_covered && place.is_primary {
-                tally.facts.as_of = tally.facts.as_of.max(place.as_of);
+                tally.coverage.as_of = tally.coverage.as_of.max(place.as_of);
             }
             if is_covered || place.state.is_outstanding() || place.state == State::Digested {
                 tally.hoped.answers += 1;
@@ -567,9 +574,9 @@ impl ReadOp {
 #[derive(Clone, Copy, Debug, Default)]
 struct Tally {
     /// Nodes whose data is in the merged state.
-    facts: ReadFacts,
+    coverage: ReadCoverage,
     /// The same if all outstanding requests are answered.
-    hoped: ReadFacts,
+    hoped: ReadCoverage,
     /// Whether the state was received from, or is outstanding at, some node.
     has_state: bool,
     /// Replicas whose range is damaged.

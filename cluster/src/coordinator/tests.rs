@@ -272,8 +272,8 @@ fn read_repair_updates_stale_replica_before_replying() {
     t.versions = BTreeMap::from([(ME, 1), (NodeId(1), 3), (NodeId(2), 2)]);
     let op = t.read(need_read(3, 3, false), 3).unwrap();
     t.deliver_all();
-    let facts = ReadFacts { as_of: Timestamp(502), answers: 3, primaries: 3 };
-    assert_eq!(t.outcomes[&op], Outcome::Read(facts));
+    let coverage = ReadCoverage { as_of: Timestamp(502), answers: 3, primaries: 3 };
+    assert_eq!(t.outcomes[&op], Outcome::Read(coverage));
     assert_eq!(t.repaired, [ME, NodeId(2)]);
     t.assert_idle();
 }

@@ -180,7 +180,8 @@ impl Disk for RingDisk {
 
     async fn remove(&self, path: &Path) -> Result<()> {
         // Blocking, but the name is in the kernel's cache.
-        let is_large = |facts: fs::Metadata| facts.len() > bulk::STEP as u64 && facts.nlink() == 1;
+        let is_large =
+            |metadata: fs::Metadata| metadata.len() > bulk::STEP as u64 && metadata.nlink() == 1;
         let in_steps = self.ring.bulk().has_readers() && fs::metadata(path).is_ok_and(is_large);
         let file = if in_steps { self.open_flags(path, libc::O_RDWR).await.ok() } else { None };
         let name = Name(c_path(path)?);
@@ -235,14 +236,14 @@ impl Disk for RingDisk {
 
     async fn space(&self, path: &Path) -> Result<Space> {
         let name = c_path(path)?;
-        let mut facts = std::mem::MaybeUninit::<libc::statvfs>::zeroed();
+        let mut metadata = std::mem::MaybeUninit::<libc::statvfs>::zeroed();
         // SAFETY: a terminated path, and a writable struct of the right type.
-        let answer = unsafe { libc::statvfs(name.as_ptr(), facts.as_mut_ptr()) };
+        let answer = unsafe { libc::statvfs(name.as_ptr(), metadata.as_mut_ptr()) };
         check_errno(answer).map_err(|source| Error::io("get free space of", path, source))?;
         // SAFETY: zeroed, then filled by the call that succeeded.
-        let facts = unsafe { facts.assume_init() };
-        let bytes = |blocks: u64| blocks.saturating_mul(facts.f_frsize);
-        Ok(Space { free: bytes(facts.f_bavail), total: bytes(facts.f_blocks) })
+        let metadata = unsafe { metadata.assume_init() };
+        let bytes = |blocks: u64| blocks.saturating_mul(metadata.f_frsize);
+        Ok(Space { free: bytes(metadata.f_bavail), total: bytes(metadata.f_blocks) })
     }
 
     async fn lock(&self, dir: &Path) -> Result<DirectoryLock> {
@@ -341,17 +342,18 @@ impl OpenFile {
     }
 
     fn ask_alignment(&self) -> usize {
-        let mut facts = std::mem::MaybeUninit::<libc::statx>::zeroed();
+        let mut metadata = std::mem::MaybeUninit::<libc::statx>::zeroed();
         // SAFETY: an open descriptor, an empty terminated path, and a writable struct.
         let answer = unsafe {
             let empty = c"".as_ptr();
             let mask = libc::STATX_DIOALIGN;
-            libc::statx(self.fd, empty, libc::AT_EMPTY_PATH, mask, facts.as_mut_ptr())
+            libc::statx(self.fd, empty, libc::AT_EMPTY_PATH, mask, metadata.as_mut_ptr())
         };
         // SAFETY: zeroed, so initialised whatever the call did.
-        let facts = unsafe { facts.assume_init() };
-        let offset = facts.stx_dio_offset_align as usize;
-        if answer == 0 && facts.stx_mask & libc::STATX_DIOALIGN != 0 && offset.is_power_of_two() {
+        let metadata = unsafe { metadata.assume_init() };
+        let offset = metadata.stx_dio_offset_align as usize;
+        if answer == 0 && metadata.stx_mask & libc::STATX_DIOALIGN != 0 && offset.is_power_of_two()
+        {
             offset.max(DISK_ALIGNMENT)
         } else {
             ALIGNMENT_UNKNOWN
@@ -386,9 +388,9 @@ impl OpenFile {
     async fn release(self: Rc<Self>) {
         // SAFETY: `self` keeps the descriptor open, and `ManuallyDrop` never closes it.
         let file = ManuallyDrop::new(unsafe { fs::File::from_raw_fd(self.fd) });
-        let Ok(facts) = file.metadata() else { return };
+        let Ok(metadata) = file.metadata() else { return };
         // It may have been given another name meanwhile, by a snapshot for example.
-        let mut end = if facts.nlink() == 0 { facts.len() } else { 0 };
+        let mut end = if metadata.nlink() == 0 { metadata.len() } else { 0 };
         let ring = self.ring.clone();
         while end > 0 {
             let begin = end.saturating_sub(bulk::STEP as u64);
@@ -466,12 +468,12 @@ impl File for RingFile {
         let file = Rc::clone(&self.0);
         async move {
             // The inode of an open file is in memory: this does not block.
-            let mut facts = std::mem::MaybeUninit::<libc::stat>::zeroed();
+            let mut metadata = std::mem::MaybeUninit::<libc::stat>::zeroed();
             // SAFETY: an open descriptor and a writable struct of the right type.
-            let answer = unsafe { libc::fstat(file.fd, facts.as_mut_ptr()) };
+            let answer = unsafe { libc::fstat(file.fd, metadata.as_mut_ptr()) };
             check_errno(answer).map_err(|source| file.error("get length of", source))?;
             // SAFETY: zeroed, then filled by the call that succeeded.
-            let size = unsafe { facts.assume_init() }.st_size;
+            let size = unsafe { metadata.assume_init() }.st_size;
             Ok(u64::try_from(size).unwrap_or(0))
         }
     }

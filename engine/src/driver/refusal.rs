@@ -13,7 +13,7 @@ pub const MEMLOCK_PER_SHARD: u64 = 512 << 10;
 
 /// The system's settings for io_uring, and limits.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Facts {
+pub struct UringSettings {
     /// `kernel.io_uring_disabled`: 0 allowed, 1 privileged only, 2 disabled. `None` if unreadable.
     pub disabled: Option<u8>,
     /// Whether a seccomp filter is installed in this process.
@@ -26,17 +26,20 @@ pub struct Facts {
     pub release: String,
 }
 
-impl Facts {
+#[doc(hidden)]
+pub use self::UringSettings as Facts;
+
+impl UringSettings {
     /// Reads them from the running system.
     #[must_use]
-    pub fn read() -> Facts {
+    pub fn read() -> UringSettings {
         let text = |path: &str| fs::read_to_string(path).unwrap_or_default();
         let status = text("/proc/self/status");
         let seccomp = status
             .lines()
             .find_map(|line| line.strip_prefix("Seccomp:"))
             .is_some_and(|mode| mode.trim() != "0");
-        Facts {
+        UringSettings {
             disabled: text("/proc/sys/kernel/io_uring_disabled").trim().parse().ok(),
             seccomp,
             memlock: limit(libc::RLIMIT_MEMLOCK),
@@ -60,9 +63,9 @@ fn limit(resource: libc::__rlimit_resource_t) -> Option<u64> {
 
 /// Which file to look at, and the explanation, for a refusal of `io_uring_setup` with `errno`.
 #[must_use]
-pub fn explain(errno: i32, facts: &Facts) -> (&'static str, String) {
+pub fn explain(errno: i32, settings: &UringSettings) -> (&'static str, String) {
     match errno {
-        libc::EPERM | libc::EACCES => match facts.disabled {
+        libc::EPERM | libc::EACCES => match settings.disabled {
             Some(level @ 1..) => (
                 "/proc/sys/kernel/io_uring_disabled",
                 format!(
@@ -71,7 +74,7 @@ pub fn explain(errno: i32, facts: &Facts) -> (&'static str, String) {
                      kernel.io_uring_group"
                 ),
             ),
-            _ if facts.seccomp => seccomp(),
+            _ if settings.seccomp => seccomp(),
             _ => (
                 "/proc/self/status",
                 "the kernel does not allow this process to use io_uring, but neither kernel.io_uring_disabled \
@@ -80,10 +83,10 @@ pub fn explain(errno: i32, facts: &Facts) -> (&'static str, String) {
                     .to_owned(),
             ),
         },
-        libc::ENOSYS if facts.seccomp => seccomp(),
+        libc::ENOSYS if settings.seccomp => seccomp(),
         libc::ENOSYS => (
             "/proc/sys/kernel/osrelease",
-            format!("kernel {} is built without io_uring; {}", facts.release, wanted()),
+            format!("kernel {} is built without io_uring; {}", settings.release, wanted()),
         ),
         libc::ENOMEM => (
             "/proc/self/limits",
@@ -91,7 +94,7 @@ pub fn explain(errno: i32, facts: &Facts) -> (&'static str, String) {
                 "too little locked memory: the limit is {}, each shard needs about {} KiB; raise \
                  it (`ulimit -l unlimited`, systemd LimitMEMLOCK=infinity, docker \
                  --ulimit memlock=-1) or run fewer shards",
-                facts.memlock.map_or("none".to_owned(), |bytes| format!("{} KiB", bytes / 1024)),
+                settings.memlock.map_or("none".to_owned(), |bytes| format!("{} KiB", bytes / 1024)),
                 MEMLOCK_PER_SHARD / 1024
             ),
         ),
@@ -99,7 +102,7 @@ pub fn explain(errno: i32, facts: &Facts) -> (&'static str, String) {
             "/proc/self/limits",
             format!(
                 "out of file descriptors: the limit is {}; raise it (`ulimit -n`, systemd LimitNOFILE=)",
-                facts.files
+                settings.files
             ),
         ),
         libc::EINVAL => (
@@ -107,7 +110,7 @@ pub fn explain(errno: i32, facts: &Facts) -> (&'static str, String) {
             format!(
                 "the io_uring of kernel {} does not support the ring flags that Annulus needs (SINGLE_ISSUER, \
                  DEFER_TASKRUN); {}",
-                facts.release,
+                settings.release,
                 wanted()
             ),
         ),
@@ -136,7 +139,7 @@ fn wanted() -> String {
 pub(crate) fn lacking(operations: &str) -> Error {
     let what = format!(
         "the io_uring of kernel {} lacks {operations}; {}",
-        Facts::read().release,
+        UringSettings::read().release,
         wanted()
     );
     let source = io::Error::new(io::ErrorKind::Unsupported, what);
@@ -145,7 +148,7 @@ pub(crate) fn lacking(operations: &str) -> Error {
 
 pub(crate) fn error(source: &io::Error) -> Error {
     let errno = source.raw_os_error().unwrap_or(libc::EINVAL);
-    let (path, text) = explain(errno, &Facts::read());
+    let (path, text) = explain(errno, &UringSettings::read());
     Error::io(
         "set up io_uring, see",
         path,
@@ -157,34 +160,35 @@ pub(crate) fn error(source: &io::Error) -> Error {
 mod tests {
     use super::*;
 
-    fn facts() -> Facts {
-        Facts { files: 1024, release: "6.18".to_owned(), ..Facts::default() }
+    fn settings() -> UringSettings {
+        UringSettings { files: 1024, release: "6.18".to_owned(), ..UringSettings::default() }
     }
 
     #[test]
     fn refusal_names_the_host_wide_setting_and_its_value() {
-        let (path, text) = explain(libc::EPERM, &Facts { disabled: Some(2), ..facts() });
+        let (path, text) = explain(libc::EPERM, &UringSettings { disabled: Some(2), ..settings() });
         assert!(path.ends_with("io_uring_disabled") && text.contains("= 2"), "{text}");
     }
 
     #[test]
     fn refusal_names_container_profile_if_the_host_allows() {
         for errno in [libc::EPERM, libc::ENOSYS] {
-            let facts = Facts { disabled: Some(0), seccomp: true, ..facts() };
-            assert!(explain(errno, &facts).1.contains("seccomp"));
+            let settings = UringSettings { disabled: Some(0), seccomp: true, ..settings() };
+            assert!(explain(errno, &settings).1.contains("seccomp"));
         }
     }
 
     #[test]
     fn refusal_names_locked_memory_limit_and_requirement() {
-        let (_, text) = explain(libc::ENOMEM, &Facts { memlock: Some(65536), ..facts() });
+        let (_, text) =
+            explain(libc::ENOMEM, &UringSettings { memlock: Some(65536), ..settings() });
         assert!(text.contains("64 KiB") && text.contains("512 KiB"), "{text}");
     }
 
     #[test]
     fn refusals_all_have_a_message() {
         for errno in 1..134 {
-            assert!(!explain(errno, &facts()).1.is_empty());
+            assert!(!explain(errno, &settings()).1.is_empty());
         }
     }
 }

@@ -30,7 +30,7 @@ use crate::shard::{
     Scrub, Shard, ShardState, SpaceWatch, Tails, Thresholds, Unsettled, Versions, give_up_ballast,
 };
 use crate::sstable::{Codec, TableOptions};
-use crate::tables::metadata::{Facts, LOG, Lost};
+use crate::tables::metadata::{EditMetadata, LOG, Lost};
 use crate::tables::{Layout, Owner, TableSet, TableSetEdit, Tables};
 use crate::{Error, Result};
 
@@ -601,9 +601,10 @@ impl<D: Disk, R: Runtime> Spill<D, R> {
                 let lose = |range| Lost { table: LOG, range, max_timestamp };
                 earlier.chain(written_ranges(&replicas).into_iter().map(lose)).collect()
             });
-            let mut facts = Facts { logged: log.durable(), lost, ..Facts::default() };
-            replicas.note_in(&mut facts, layout);
-            TableSetEdit { added, released: Some(last), facts, ..TableSetEdit::default() }
+            let mut metadata =
+                EditMetadata { logged: log.durable(), lost, ..EditMetadata::default() };
+            replicas.note_in(&mut metadata, layout);
+            TableSetEdit { added, released: Some(last), facts: metadata, ..TableSetEdit::default() }
         };
         self.tables.commit(opened, edit).await?;
         log.release(last);

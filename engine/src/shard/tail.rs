@@ -27,7 +27,7 @@ use crate::replicas::is_shown;
 use crate::runtime::Runtime;
 use crate::tables::manifest::Manifest;
 use crate::tables::store::TABLE_DIR;
-use crate::tables::{Facts, Layout, Owner, TableSetEdit};
+use crate::tables::{EditMetadata, Layout, Owner, TableSetEdit};
 use crate::{Error, Result};
 
 /// Size of a tail's log segments, in bytes.
@@ -133,9 +133,9 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
                 self.flush().await?;
                 state.tables.snapshot_with(to, Some(released)).await?;
             } else {
-                let facts = Facts { splits: self.splits(), ..Facts::default() };
+                let metadata = EditMetadata { splits: self.splits(), ..EditMetadata::default() };
                 let released = Some(released);
-                let edit = TableSetEdit { released, facts, ..TableSetEdit::default() };
+                let edit = TableSetEdit { released, facts: metadata, ..TableSetEdit::default() };
                 let layout = Layout::default().apply(&edit);
                 let layout = layout.map_err(|what| Error::Invalid { what })?;
                 let owner = Owner::of(&state.identity);

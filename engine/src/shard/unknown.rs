@@ -14,7 +14,7 @@ use crate::model::{Timestamp, Token, TokenRange};
 use crate::runtime::Runtime;
 use crate::shard::recover::LOG_DIR;
 use crate::sstable::TableId;
-use crate::tables::metadata::{Facts, LOG, Lost};
+use crate::tables::metadata::{EditMetadata, LOG, Lost};
 use crate::tables::{Layout, Ranges, TableSet, TableSetEdit, quarantine_name};
 use crate::{Error, Result};
 
@@ -69,12 +69,12 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             damaged.iter().filter(done).map(|damaged| (damaged.table, damaged.offset)).collect();
         let edit = |layout: &Layout| {
             let voided = layout.voided.iter().copied().chain(voided.iter().copied());
-            let facts = Facts {
+            let metadata = EditMetadata {
                 lost: Some(without(&layout.lost, &range)),
                 voided: Some(voided.collect()),
-                ..Facts::default()
+                ..EditMetadata::default()
             };
-            TableSetEdit { facts, ..TableSetEdit::default() }
+            TableSetEdit { facts: metadata, ..TableSetEdit::default() }
         };
         state.tables.commit(Vec::new(), edit).await?;
         // More damaged blocks may have been found meanwhile.

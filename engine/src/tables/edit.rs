@@ -20,9 +20,9 @@
 //! |        |      | removed      | table id, 8 bytes each                                   |
 //! |        |      | consumed     | table id, first, last token, bytes: 32 bytes each        |
 //! |        |      | shared       | table id, 8 bytes each                                   |
-//! |        |      | facts        | state besides the live tables, [`Facts`]                 |
+//! |        |      | facts        | state besides the live tables, [`EditMetadata`]                 |
 
-use super::metadata::Facts;
+use super::metadata::EditMetadata;
 use crate::log::Lsn;
 use crate::model::{Timestamp, Token, TokenRange};
 use crate::sstable::TableId;
@@ -117,7 +117,7 @@ pub struct TableSetEdit {
     /// Raises the order of the next flush.
     pub next_order: u64,
     /// State besides the live tables.
-    pub facts: Facts,
+    pub facts: EditMetadata,
 }
 
 impl TableSetEdit {
@@ -190,16 +190,16 @@ impl TableSetEdit {
             std::array::from_fn(|_| usize::try_from(reader.u32()).expect("64-bit host"));
         let sizes = [ADDED_SIZE, 8, CONSUMED_SIZE, 8];
         let expected: usize = counts.iter().zip(sizes).map(|(count, size)| count * size).sum();
-        let Some((tables, facts)) = reader.bytes.split_at_checked(expected) else {
+        let Some((tables, metadata)) = reader.bytes.split_at_checked(expected) else {
             return Err(format!(
                 "edit counts {counts:?} need {expected} bytes, {} follow",
                 reader.bytes.len()
             ));
         };
-        let facts = match version {
-            1 if facts.is_empty() => Facts::default(),
-            1 => return Err(format!("{} bytes follow the edit", facts.len())),
-            _ => Facts::decode(facts, version == VERSION_OF_SPLIT)
+        let metadata = match version {
+            1 if metadata.is_empty() => EditMetadata::default(),
+            1 => return Err(format!("{} bytes follow the edit", metadata.len())),
+            _ => EditMetadata::decode(metadata, version == VERSION_OF_SPLIT)
                 .map_err(|error| error.to_string())?,
         };
         reader.bytes = tables;
@@ -222,7 +222,7 @@ impl TableSetEdit {
             hand: (flags & FLAG_HAND != 0).then_some(Token(hand)),
             next_table,
             next_order,
-            facts,
+            facts: metadata,
         })
     }
 }
@@ -364,7 +364,7 @@ pub(crate) mod tests {
         )
     }
 
-    fn facts() -> impl Strategy<Value = Facts> {
+    fn metadata() -> impl Strategy<Value = EditMetadata> {
         let lost = (any::<u64>(), range(), any::<u64>()).prop_map(|(id, range, stamp)| Lost {
             table: TableId(id),
             range,
@@ -388,7 +388,7 @@ pub(crate) mod tests {
             prop::collection::vec(replica, 0..4),
             0u32..3,
         )
-            .prop_map(|(logged, lost, voided, replicas, splits)| Facts {
+            .prop_map(|(logged, lost, voided, replicas, splits)| EditMetadata {
                 logged,
                 lost,
                 voided,
@@ -408,9 +408,9 @@ pub(crate) mod tests {
             prop::collection::vec(consumed, 0..5),
             prop::option::of(any::<u64>().prop_map(Lsn)),
             prop::option::of(any::<u64>().prop_map(Token)),
-            facts(),
+            metadata(),
         )
-            .prop_map(|(scalars, added, ids, consumed, released, hand, facts)| {
+            .prop_map(|(scalars, added, ids, consumed, released, hand, metadata)| {
                 TableSetEdit {
                     whole: scalars.0,
                     added,
@@ -421,7 +421,7 @@ pub(crate) mod tests {
                     hand,
                     next_table: scalars.1,
                     next_order: scalars.2,
-                    facts,
+                    facts: metadata,
                 }
             })
     }
@@ -434,11 +434,11 @@ pub(crate) mod tests {
 
         #[test]
         fn version_1_edit_is_readable(edit in edit()) {
-            let edit = TableSetEdit { facts: Facts::default(), ..edit };
+            let edit = TableSetEdit { facts: EditMetadata::default(), ..edit };
             let mut bytes = edit.encode();
-            let mut facts = Vec::new();
-            edit.facts.encode(&mut facts);
-            bytes.truncate(bytes.len() - facts.len());
+            let mut metadata = Vec::new();
+            edit.facts.encode(&mut metadata);
+            bytes.truncate(bytes.len() - metadata.len());
             bytes[4..6].copy_from_slice(&1u16.to_le_bytes());
             let checksum = crc32c::crc32c(&bytes[4..]);
             bytes[..4].copy_from_slice(&checksum.to_le_bytes());

@@ -12,7 +12,7 @@ use std::rc::Rc;
 
 use super::arcs::Arcs;
 use super::edit::{AddedTable, Consumed, Level, TableSetEdit, TableSummary};
-use super::metadata::{Facts, Lost, Replica};
+use super::metadata::{EditMetadata, Lost, Replica};
 use super::ranges::Ranges;
 use crate::error::Error;
 use crate::log::Lsn;
@@ -271,7 +271,7 @@ impl Layout {
             hand: Some(self.hand),
             next_table: self.next_table,
             next_order: self.next_order,
-            facts: Facts {
+            facts: EditMetadata {
                 logged: self.logged,
                 lost: Some(self.lost.clone()),
                 voided: Some(self.voided.iter().copied().collect()),
@@ -281,25 +281,25 @@ impl Layout {
         }
     }
 
-    fn learn(&mut self, facts: &Facts) {
-        self.logged = self.logged.max(facts.logged);
-        if let Some(lost) = &facts.lost {
+    fn learn(&mut self, metadata: &EditMetadata) {
+        self.logged = self.logged.max(metadata.logged);
+        if let Some(lost) = &metadata.lost {
             self.lost.clone_from(lost);
         }
-        if let Some(voided) = &facts.voided {
+        if let Some(voided) = &metadata.voided {
             self.voided = voided.iter().copied().collect();
         }
         if !self.voided.is_empty() {
             let live: BTreeSet<TableId> = self.entries().map(|entry| entry.id()).collect();
             self.voided.retain(|(table, _)| live.contains(table));
         }
-        if facts.splits > self.splits {
-            self.splits = facts.splits;
+        if metadata.splits > self.splits {
+            self.splits = metadata.splits;
             self.replicas = Rc::default();
         }
-        if !facts.replicas.is_empty() {
+        if !metadata.replicas.is_empty() {
             let replicas = Rc::make_mut(&mut self.replicas);
-            replicas.extend(facts.replicas.iter().cloned());
+            replicas.extend(metadata.replicas.iter().cloned());
         }
     }
 
@@ -446,7 +446,7 @@ pub(crate) mod tests {
                 hand: Some(Token(50)),
                 next_table: 9,
                 next_order: 4,
-                facts: Facts {
+                facts: EditMetadata {
                     logged: Lsn(99),
                     lost: Some(vec![Lost {
                         table: TableId(7),

@@ -56,7 +56,7 @@ pub struct Lost {
 
 /// The part of an edit that does not concern live tables.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct Facts {
+pub struct EditMetadata {
     /// Raises the position up to which the log is known to have been durable.
     pub logged: Lsn,
     /// All lost ranges, if they changed.
@@ -70,9 +70,12 @@ pub struct Facts {
     pub splits: u32,
 }
 
-/// Why the encoded [`Facts`] are invalid.
+#[doc(hidden)]
+pub use self::EditMetadata as Facts;
+
+/// Why the encoded [`EditMetadata`] are invalid.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum FactsError {
+pub(super) enum EditMetadataError {
     #[error("shard metadata is truncated or out of range")]
     Malformed,
     #[error("invalid split count")]
@@ -83,7 +86,7 @@ pub(super) enum FactsError {
     Seen { partition: u32, source: crate::model::seen::InvalidSeen },
 }
 
-impl Facts {
+impl EditMetadata {
     /// Appends the encoded facts.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         varint::put(out, self.logged.0);
@@ -116,24 +119,27 @@ impl Facts {
     ///
     /// # Errors
     /// The first violated rule. Memory is bounded by the length of `bytes`.
-    pub(super) fn decode(bytes: &[u8], has_splits: bool) -> Result<Facts, FactsError> {
+    pub(super) fn decode(
+        bytes: &[u8],
+        has_splits: bool,
+    ) -> Result<EditMetadata, EditMetadataError> {
         let mut reader = Reader::new(bytes);
-        let facts = take(&mut reader).ok_or(FactsError::Malformed)?;
+        let metadata = take(&mut reader).ok_or(EditMetadataError::Malformed)?;
         let splits = match has_splits {
             true => reader.small().filter(|splits| (1..=PARTITION_BITS_MAX).contains(splits)),
             false => Some(0),
         };
-        let splits = splits.ok_or(FactsError::Splits)?;
+        let splits = splits.ok_or(EditMetadataError::Splits)?;
         if !reader.is_empty() {
-            return Err(FactsError::Trailing);
+            return Err(EditMetadataError::Trailing);
         }
-        let mut replicas = Vec::with_capacity(facts.1.len());
-        for (partition, incarnation, set) in facts.1 {
+        let mut replicas = Vec::with_capacity(metadata.1.len());
+        for (partition, incarnation, set) in metadata.1 {
             let seen = SeenSet::decode(set)
-                .map_err(|source| FactsError::Seen { partition: partition.0, source })?;
+                .map_err(|source| EditMetadataError::Seen { partition: partition.0, source })?;
             replicas.push((partition, Replica { incarnation, seen: Rc::new(seen) }));
         }
-        Ok(Facts { replicas, splits, ..facts.0 })
+        Ok(EditMetadata { replicas, splits, ..metadata.0 })
     }
 }
 
@@ -163,7 +169,7 @@ fn take_list<'a, T>(
 /// Partition, its generation, and the bytes of a set.
 type EncodedReplica<'a> = (PartitionId, u32, &'a [u8]);
 
-fn take<'a>(reader: &mut Reader<'a>) -> Option<(Facts, Vec<EncodedReplica<'a>>)> {
+fn take<'a>(reader: &mut Reader<'a>) -> Option<(EditMetadata, Vec<EncodedReplica<'a>>)> {
     let logged = Lsn(reader.number()?);
     let lost = take_list(reader, |reader| {
         let table = TableId(reader.number()?);
@@ -179,5 +185,5 @@ fn take<'a>(reader: &mut Reader<'a>) -> Option<(Facts, Vec<EncodedReplica<'a>>)>
         Some((partition, incarnation, reader.bytes(size)?))
     });
     let replicas = replicas.collect::<Option<_>>()?;
-    Some((Facts { logged, lost, voided, ..Facts::default() }, replicas))
+    Some((EditMetadata { logged, lost, voided, ..EditMetadata::default() }, replicas))
 }

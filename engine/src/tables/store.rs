@@ -17,7 +17,7 @@ use futures_util::lock::Mutex;
 use super::edit::{Consumed, TableSetEdit};
 use super::layout::Layout;
 use super::manifest::{Manifest, Owner};
-use super::metadata::{Facts, Lost};
+use super::metadata::{EditMetadata, Lost};
 use super::ranges::Ranges;
 use super::set::{LiveTable, TableSet};
 use crate::disk::{Disk, File, OpenMode};
@@ -379,8 +379,9 @@ impl<D: Disk> Tables<D> {
         if self.current().layout().logged >= logged {
             return Ok(());
         }
-        let facts = Facts { logged, ..Facts::default() };
-        self.commit(Vec::new(), |_| TableSetEdit { facts, ..TableSetEdit::default() }).await
+        let metadata = EditMetadata { logged, ..EditMetadata::default() };
+        self.commit(Vec::new(), |_| TableSetEdit { facts: metadata, ..TableSetEdit::default() })
+            .await
     }
 
     fn note_garbage(

@@ -41,7 +41,7 @@ pub(super) struct Identity {
 impl Identity {
     /// Returns `None` if the server lists no namespace with this name.
     pub(super) fn find(welcome: &Welcome, name: &str) -> Option<Identity> {
-        let found = welcome.namespaces.iter().find(|fact| fact.name == name)?;
+        let found = welcome.namespaces.iter().find(|entry| entry.name == name)?;
         Some(Identity {
             name: name.to_owned(),
             hash_seed: welcome.hash_seed,

@@ -199,8 +199,8 @@ impl Pool {
     /// The namespace of this name, as far as known.
     pub(crate) fn namespace(&self, name: &str) -> Option<(NamespaceId, Mode)> {
         let welcome = self.welcome()?;
-        let fact = welcome.namespaces.iter().find(|fact| fact.name == name)?;
-        Some((fact.id, fact.mode))
+        let entry = welcome.namespaces.iter().find(|entry| entry.name == name)?;
+        Some((entry.id, entry.mode))
     }
 
     /// Waits for an introduction: a connection to any node, with a full welcome. Starts one if none

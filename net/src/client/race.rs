@@ -248,10 +248,10 @@ impl Client {
         if answer.status != Status::CONDITION_FALSE {
             return false;
         }
-        let (Effect::Versioned(named), Ok(facts)) = (ask.effect, decode_write(&answer.body)) else {
+        let (Effect::Versioned(named), Ok(info)) = (ask.effect, decode_write(&answer.body)) else {
             return false;
         };
-        let live = facts.version;
+        let live = info.version;
         self.pool.is_many() && live != Version::default() && live.timestamp < named.timestamp
     }
 

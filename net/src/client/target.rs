@@ -406,8 +406,8 @@ fn read_of(body: &[u8]) -> Result<Read> {
 
 fn written_of(status: Status, body: &[u8]) -> Result<Written> {
     // The write was answered, but the answer is malformed.
-    let facts = decode_write(body).map_err(|malformed| Error::may_be_applied(malformed.0))?;
-    let written = Written::of(&facts);
+    let info = decode_write(body).map_err(|malformed| Error::may_be_applied(malformed.0))?;
+    let written = Written::of(&info);
     match status {
         Status::CONDITION_FALSE => {
             Err(Error::ConditionFailed { current: written.version, context: written.context })

@@ -15,18 +15,18 @@ use std::sync::{Arc, Mutex};
 use annulus_engine::model::{Instant, NamespaceId, Record};
 
 use super::*;
-use crate::server_connection::tests::{facts, version};
+use crate::server_connection::tests::{server_info, version};
 use crate::server_connection::{
-    MemoryBudget, Received, Replies, ServerConnection, ServerFacts, Ticket,
+    MemoryBudget, Received, Replies, ServerConnection, ServerInfo, Ticket,
 };
 use crate::wire::Class;
 use crate::wire::Status;
 use crate::wire::fields::{Condition, Version};
 use crate::wire::frame::Opcode;
-use crate::wire::hello::{FEATURE_ONCE, MAGIC, Mode, NamespaceFact, Node, Run};
+use crate::wire::hello::{FEATURE_ONCE, MAGIC, Mode, NamespaceInfo, Node, Run};
 use crate::wire::operation::Operation;
 use crate::wire::request::Request;
-use crate::wire::response::{BatchResults, Failure, Page, ReadFacts, ValueRef, WriteFacts};
+use crate::wire::response::{BatchResults, Failure, Page, ReadInfo, ValueRef, WriteInfo};
 
 /// Values by `(token, key)`; more than one are siblings.
 type Values = BTreeMap<(Token, Vec<u8>), Vec<Vec<u8>>>;
@@ -76,21 +76,21 @@ struct FakeServer {
 
 impl FakeServer {
     fn start() -> FakeServer {
-        FakeServer::with(facts())
+        FakeServer::with(server_info())
     }
 
-    fn with(mut facts: ServerFacts) -> FakeServer {
+    fn with(mut info: ServerInfo) -> FakeServer {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        facts.welcome.nodes[0].address = listener.local_addr().unwrap().to_string();
-        FakeServer::listen(&listener, facts, Store::default())
+        info.welcome.nodes[0].address = listener.local_addr().unwrap().to_string();
+        FakeServer::listen(&listener, info, Store::default())
     }
 
-    fn listen(listener: &TcpListener, facts: ServerFacts, store: Store) -> FakeServer {
+    fn listen(listener: &TcpListener, info: ServerInfo, store: Store) -> FakeServer {
         let address = listener.local_addr().unwrap().to_string();
         let listener = listener.try_clone().unwrap();
         let store = Arc::new(store);
         let shared = Arc::clone(&store);
-        let ServerFacts { welcome, options, .. } = facts;
+        let ServerInfo { welcome, options, .. } = info;
         std::thread::spawn(move || {
             for socket in listener.incoming() {
                 let (welcome, store) = (welcome.clone(), Arc::clone(&shared));
@@ -100,7 +100,7 @@ impl FakeServer {
                 }
                 store.sockets.lock().unwrap().push(socket.try_clone().unwrap());
                 std::thread::spawn(move || {
-                    serve(&socket, ServerFacts { welcome, options, gate: None }, &store);
+                    serve(&socket, ServerInfo { welcome, options, gate: None }, &store);
                     // Also for the copy above.
                     let _ = socket.shutdown(std::net::Shutdown::Both);
                 });
@@ -126,9 +126,9 @@ impl FakeServer {
     }
 }
 
-fn serve(mut socket: &TcpStream, mut facts: ServerFacts, store: &Store) {
+fn serve(mut socket: &TcpStream, mut info: ServerInfo, store: &Store) {
     let budget = MemoryBudget::new(64 << 20);
-    let mut connection = ServerConnection::new(Instant(0), &facts, budget.clone());
+    let mut connection = ServerConnection::new(Instant(0), &info, budget.clone());
     let (mut out, mut buffer) = (Vec::new(), vec![0; 16 << 10]);
     let mut handed: Option<Vec<u8>> = None;
     loop {
@@ -141,7 +141,7 @@ fn serve(mut socket: &TcpStream, mut facts: ServerFacts, store: &Store) {
         };
         drop(store.pause.lock().unwrap());
         if let Some((version, runs, nodes)) = store.map.lock().unwrap().clone() {
-            let welcome = &mut facts.welcome;
+            let welcome = &mut info.welcome;
             (welcome.map_version, welcome.runs, welcome.nodes) = (version, runs.into(), nodes);
         }
         if connection.is_greeted() {
@@ -149,11 +149,11 @@ fn serve(mut socket: &TcpStream, mut facts: ServerFacts, store: &Store) {
             store.asked_again.fetch_add(hellos as u64, Ordering::SeqCst);
         }
         let mut hang_up = false;
-        let shard = facts.welcome.shard;
+        let shard = info.welcome.shard;
         let outcome = connection.receive(
             Instant(0),
             &bytes,
-            &facts,
+            &info,
             &mut out,
             &mut |replies, arrival, request| {
                 hang_up |= !handle(store, shard, replies, arrival.ticket, &request);
@@ -167,8 +167,8 @@ fn serve(mut socket: &TcpStream, mut facts: ServerFacts, store: &Store) {
         }
         match outcome {
             Ok(Received::HandOver { shard, bytes }) => {
-                facts.welcome.shard = shard;
-                connection = ServerConnection::new(Instant(0), &facts, budget.clone());
+                info.welcome.shard = shard;
+                connection = ServerConnection::new(Instant(0), &info, budget.clone());
                 handed = Some(bytes);
             }
             Ok(Received::Continue) => {}
@@ -233,8 +233,8 @@ fn handle(
                     value: value.into(),
                 })
                 .collect();
-            let facts = ReadFacts { context: b"ctx", answers: 1, ..ReadFacts::default() };
-            replies.read(ticket, &facts, &found);
+            let info = ReadInfo { context: b"ctx", answers: 1, ..ReadInfo::default() };
+            replies.read(ticket, &info, &found);
         }
         Request::Put(put) => {
             note(put.key);
@@ -249,8 +249,8 @@ fn handle(
                 Condition::IfVersion(wanted) => wanted == live,
             };
             if !holds {
-                let facts = WriteFacts { version: live, ..WriteFacts::default() };
-                replies.condition_false(ticket, &facts);
+                let info = WriteInfo { version: live, ..WriteInfo::default() };
+                replies.condition_false(ticket, &info);
                 return true;
             }
             if put.key.starts_with(b"sibling") && put.options.context.is_none() {
@@ -259,14 +259,12 @@ fn handle(
                 *siblings = vec![put.value.to_vec()];
             }
             let version = version(put.value.len() as u64);
-            replies.written(
-                ticket,
-                &WriteFacts { version, acks: 1, durable: 1, ..Default::default() },
-            );
+            replies
+                .written(ticket, &WriteInfo { version, acks: 1, durable: 1, ..Default::default() });
         }
         Request::Delete(delete) => {
             values.remove(&(delete.token, delete.key.to_vec()));
-            replies.written(ticket, &WriteFacts::default());
+            replies.written(ticket, &WriteInfo::default());
         }
         Request::Batch(batch) => {
             let mut results = BatchResults::new(batch.count());
@@ -288,14 +286,14 @@ fn handle(
                                 value: value.into(),
                             })
                             .collect();
-                        results.read(index, &ReadFacts::default(), &found);
+                        results.read(index, &ReadInfo::default(), &found);
                     }
                     Operation::Put(put) => {
                         values.insert((put.token, put.key.to_vec()), vec![put.value.to_vec()]);
-                        results.write(index, Opcode::Put, Status::OK, &WriteFacts::default());
+                        results.write(index, Opcode::Put, Status::OK, &WriteInfo::default());
                     }
                     Operation::Delete(_) => {
-                        results.write(index, Opcode::Delete, Status::OK, &WriteFacts::default());
+                        results.write(index, Opcode::Delete, Status::OK, &WriteInfo::default());
                     }
                 }
             }
@@ -438,9 +436,9 @@ fn many_requests_share_the_connections() {
 
 #[test]
 fn narrow_window_is_respected_without_failures() {
-    let mut facts = facts();
-    facts.welcome.limits.in_flight_max = 2;
-    let server = FakeServer::with(facts);
+    let mut info = server_info();
+    info.welcome.limits.in_flight_max = 2;
+    let server = FakeServer::with(info);
     let space = server.namespace();
     let mut pipeline = space.pipeline(50);
     let mut results = Vec::new();
@@ -526,11 +524,11 @@ fn lost_connection_leaves_write_uncertain_and_retries_read() {
 
 /// A server that supports once-ids.
 fn server_that_remembers() -> FakeServer {
-    let mut facts = facts();
-    facts.welcome.features = FEATURE_ONCE;
-    let namespaces = &mut facts.welcome.namespaces;
+    let mut info = server_info();
+    info.welcome.features = FEATURE_ONCE;
+    let namespaces = &mut info.welcome.namespaces;
     namespaces.iter_mut().for_each(|namespace| namespace.mode = Mode::Linearizable);
-    FakeServer::with(facts)
+    FakeServer::with(info)
 }
 
 #[test]
@@ -663,13 +661,13 @@ fn client_leaves_a_draining_server_without_errors() {
 
 #[test]
 fn unknown_namespace_error_names_it() {
-    let mut facts = facts();
-    facts.welcome.namespaces.push(NamespaceFact {
+    let mut info = server_info();
+    info.welcome.namespaces.push(NamespaceInfo {
         id: NamespaceId(2),
         mode: Mode::Siblings,
         name: "carts".to_owned(),
     });
-    let client = FakeServer::with(facts).client();
+    let client = FakeServer::with(info).client();
     let error = client.namespace("nobody").err().unwrap();
     assert_eq!(error, Error::NoNamespace { name: "nobody".to_owned() });
     let carts = client.namespace("carts").unwrap().asynchronous();

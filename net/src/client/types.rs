@@ -11,7 +11,7 @@ use annulus_engine::model::Timestamp;
 use crate::address;
 use crate::hex;
 use crate::wire::fields::{Condition, Level, OperationFlags, Ttl, Version};
-use crate::wire::response::{Failure, ReadReply, WriteFacts};
+use crate::wire::response::{Failure, ReadReply, WriteInfo};
 use crate::wire::status::{Class, Status};
 
 /// Options of a client.
@@ -307,15 +307,15 @@ pub struct Written {
 }
 
 impl Written {
-    pub(crate) fn of(facts: &WriteFacts<'_>) -> Written {
+    pub(crate) fn of(info: &WriteInfo<'_>) -> Written {
         Written {
-            version: facts.version,
-            acks: facts.acks,
-            primary: facts.primary,
-            durable: facts.durable,
-            window_ms: facts.window_ms,
-            context: Context::of(facts.context),
-            trace: text(facts.trace),
+            version: info.version,
+            acks: info.acks,
+            primary: info.primary,
+            durable: info.durable,
+            window_ms: info.window_ms,
+            context: Context::of(info.context),
+            trace: text(info.trace),
         }
     }
 }

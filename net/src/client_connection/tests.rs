@@ -4,20 +4,20 @@ use annulus_engine::model::NamespaceId;
 use proptest::prelude::*;
 
 use super::*;
-use crate::peer_connection::{PeerFacts, PeerListener, PeerOptions};
-use crate::server_connection::tests::{delete, facts, get, put, version};
-use crate::server_connection::{MemoryBudget, Replies, ServerConnection, ServerFacts, Ticket};
+use crate::peer_connection::{LocalPeerInfo, PeerListener, PeerOptions};
+use crate::server_connection::tests::{delete, get, put, server_info, version};
+use crate::server_connection::{MemoryBudget, Replies, ServerConnection, ServerInfo, Ticket};
 use crate::wire::fields::OperationFlags;
 use crate::wire::hello::{FEATURE_MAP, FEATURE_NO_CONTEXT, map_hint};
 use crate::wire::operation::Operation;
 use crate::wire::request::Request;
-use crate::wire::response::{Failure, ReadFacts, ReadReply, ValueRef, WriteFacts, decode_write};
+use crate::wire::response::{Failure, ReadInfo, ReadReply, ValueRef, WriteInfo, decode_write};
 
 const LATER: Instant = Instant(1_000_000_000);
 
 /// Two ends and the bytes between them.
 struct Pair {
-    facts: ServerFacts,
+    info: ServerInfo,
     server: ServerConnection,
     server_out: Vec<u8>,
     client: ClientConnection,
@@ -29,12 +29,12 @@ struct Pair {
 
 impl Pair {
     fn new(hello: &Hello<'_>) -> Pair {
-        let facts = facts();
+        let info = server_info();
         let mut client_out = Vec::new();
         let client = ClientConnection::new(hello, LATER, &mut client_out);
-        let server = ServerConnection::new(Instant(0), &facts, MemoryBudget::new(64 << 20));
+        let server = ServerConnection::new(Instant(0), &info, MemoryBudget::new(64 << 20));
         Pair {
-            facts,
+            info,
             server,
             server_out: Vec::new(),
             client,
@@ -60,15 +60,15 @@ impl Pair {
         let outcome = self.server.receive(
             Instant(0),
             &bytes,
-            &self.facts,
+            &self.info,
             &mut self.server_out,
             &mut |replies, arrival, request| match request {
                 Request::Put(put) if put.key != b"hold" => {
-                    let facts = WriteFacts {
+                    let info = WriteInfo {
                         version: version(put.value.len() as u64),
-                        ..WriteFacts::default()
+                        ..WriteInfo::default()
                     };
-                    replies.written(arrival.ticket, &facts);
+                    replies.written(arrival.ticket, &info);
                 }
                 Request::Get(get) if get.key != b"hold" => {
                     let value = ValueRef {
@@ -76,7 +76,7 @@ impl Pair {
                         expiry_ms: 0,
                         value: (&[9; 100_000]).into(),
                     };
-                    replies.read(arrival.ticket, &ReadFacts::default(), &[value]);
+                    replies.read(arrival.ticket, &ReadInfo::default(), &[value]);
                 }
                 _ => tickets.push(arrival.ticket),
             },
@@ -116,7 +116,7 @@ fn request_waits_for_the_welcome() {
     assert_eq!(pair.send(&Outgoing::Stats), Err(Unsent::NotOpen));
     pair.deliver();
     pair.answer().unwrap();
-    assert_eq!(pair.welcome, Some(pair.facts.welcome.clone()));
+    assert_eq!(pair.welcome, Some(pair.info.welcome.clone()));
     assert_eq!(pair.send(&Outgoing::Operation(put(b"k", b"v"))), Ok(1));
     pair.deliver();
     pair.answer().unwrap();
@@ -164,7 +164,7 @@ fn window_is_respected_and_reopens() {
     assert_eq!(pair.send(&Outgoing::Ping(b"")), Err(Unsent::WindowFull));
     pair.deliver();
     let ticket = pair.tickets.remove(0);
-    pair.server.replies(&mut pair.server_out).read(ticket, &ReadFacts::default(), &[]);
+    pair.server.replies(&mut pair.server_out).read(ticket, &ReadInfo::default(), &[]);
     pair.answer().unwrap();
     assert!(pair.send(&Outgoing::Ping(b"")).is_ok());
 }
@@ -180,7 +180,7 @@ fn late_reply_is_dropped() {
     assert_eq!(late, ["TimedOut { id: 1 }"]);
     assert_eq!((pair.client.waiting(), pair.client.next_timeout()), (0, None));
     let ticket = pair.tickets.remove(0);
-    pair.server.replies(&mut pair.server_out).read(ticket, &ReadFacts::default(), &[]);
+    pair.server.replies(&mut pair.server_out).read(ticket, &ReadInfo::default(), &[]);
     pair.answer().unwrap();
     assert!(pair.events().is_empty());
 }
@@ -220,7 +220,7 @@ fn draining_server_finishes_requests_and_refuses_new_ones() {
     pair.send(&Outgoing::Operation(get(b"k"))).unwrap();
     pair.deliver();
     let ticket = pair.tickets.remove(0);
-    pair.server.replies(&mut pair.server_out).read(ticket, &ReadFacts::default(), &[]);
+    pair.server.replies(&mut pair.server_out).read(ticket, &ReadInfo::default(), &[]);
     assert!(pair.server.is_drained());
     pair.answer().unwrap();
     assert_eq!(
@@ -238,7 +238,7 @@ fn reply_carries_the_heat_level() {
     let ticket = pair.tickets.remove(0);
     let mut replies = pair.server.replies(&mut pair.server_out);
     replies.mark_hot();
-    replies.read(ticket, &ReadFacts::default(), &[]);
+    replies.read(ticket, &ReadInfo::default(), &[]);
     let (mut seen, bytes) = (Vec::new(), std::mem::take(&mut pair.server_out));
     pair.client
         .receive(&bytes, &mut |event| match event {
@@ -252,7 +252,7 @@ fn reply_carries_the_heat_level() {
 #[test]
 fn stale_map_is_reported_and_metadata_is_resent() {
     let mut pair = Pair::new(&Hello { features: FEATURE_MAP, ..Hello::default() });
-    pair.facts.welcome.features = FEATURE_MAP;
+    pair.info.welcome.features = FEATURE_MAP;
     pair.deliver();
     pair.answer().unwrap();
     let put_by = |pair: &mut Pair, map_version| {
@@ -264,14 +264,14 @@ fn stale_map_is_reported_and_metadata_is_resent() {
         pair.events()
     };
     assert_eq!(put_by(&mut pair, 1), ["1 OK(0) 32"]);
-    pair.facts.welcome.map_version = 7;
+    pair.info.welcome.map_version = 7;
     assert_eq!(put_by(&mut pair, 1), ["map 2 is old", "2 OK(0) 32"]);
     assert_eq!(put_by(&mut pair, 7), ["3 OK(0) 32"]);
     // A node with an incomplete map does not report the map of others as old.
-    pair.facts.welcome.map_version = 0;
+    pair.info.welcome.map_version = 0;
     assert_eq!(put_by(&mut pair, 1), ["4 OK(0) 32"]);
 
-    pair.facts.welcome.map_version = 7;
+    pair.info.welcome.map_version = 7;
     pair.send(&Outgoing::Hello(Hello::default())).unwrap();
     pair.deliver();
     let bytes = std::mem::take(&mut pair.server_out);
@@ -281,27 +281,27 @@ fn stale_map_is_reported_and_metadata_is_resent() {
         other => panic!("{other:?}"),
     };
     pair.client.receive(&bytes, &mut visit).unwrap();
-    assert_eq!(told.unwrap(), Welcome { features: 0, ..pair.facts.welcome.clone() });
+    assert_eq!(told.unwrap(), Welcome { features: 0, ..pair.info.welcome.clone() });
 }
 
 #[test]
 fn unsupported_flag_is_not_sent_to_the_server() {
     for features in [0, FEATURE_NO_CONTEXT] {
         let mut pair = Pair::new(&Hello { features: FEATURE_NO_CONTEXT, ..Hello::default() });
-        pair.facts.welcome.features = features;
+        pair.info.welcome.features = features;
         pair.deliver();
         pair.answer().unwrap();
         let Operation::Get(mut get) = get(b"k") else { unreachable!("a get is one") };
         get.flags = OperationFlags::NO_CONTEXT.with(OperationFlags::STALE_OK);
         pair.send(&Outgoing::Operation(Operation::Get(get))).unwrap();
         let mut seen = None;
-        let (facts, bytes) = (&pair.facts, &pair.client_out);
+        let (info, bytes) = (&pair.info, &pair.client_out);
         let note = |_: &mut Replies<'_>, _, request: Request<'_>| {
             if let Request::Get(get) = request {
                 seen = Some(get.flags);
             }
         };
-        pair.server.receive(Instant(0), bytes, facts, &mut pair.server_out, &mut { note }).unwrap();
+        pair.server.receive(Instant(0), bytes, info, &mut pair.server_out, &mut { note }).unwrap();
         let kept = if features == 0 { OperationFlags::STALE_OK } else { get.flags };
         assert_eq!(seen, Some(kept));
     }
@@ -350,7 +350,7 @@ fn foreign_protocol_is_identified_in_the_error() {
         assert!(answered(bytes).contains(name), "{}", answered(bytes));
     }
     // A node's port for other nodes, which closes connections that do not start with a PEER_HELLO.
-    let facts = PeerFacts {
+    let info = LocalPeerInfo {
         cluster: 1,
         hash_seed: 7,
         partition_bits: 12,
@@ -361,12 +361,12 @@ fn foreign_protocol_is_identified_in_the_error() {
         shard: 0,
         shard_count: 1,
         life: 1,
-        boots: crate::wire::boots::BootFacts::default(),
+        boots: crate::wire::boots::BootInfo::default(),
         options: PeerOptions::default(),
     };
     let (mut hello, mut close) = (Vec::new(), Vec::new());
     let _ = ClientConnection::new(&Hello::default(), LATER, &mut hello);
-    let mut listener = PeerListener::new(Instant(0), &facts, 5);
-    let refused = listener.receive(Instant(0), &hello, &facts, &mut close, &mut |_, _| {});
+    let mut listener = PeerListener::new(Instant(0), &info, 5);
+    let refused = listener.receive(Instant(0), &hello, &info, &mut close, &mut |_, _| {});
     assert!(refused.is_err() && answered(&close).contains("peer port"), "{}", answered(&close));
 }

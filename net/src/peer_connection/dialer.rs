@@ -9,7 +9,7 @@ use std::mem;
 
 use annulus_engine::model::{Instant, OriginId};
 
-use super::{NANOS_PER_MS, PeerFacts, refusal_of};
+use super::{LocalPeerInfo, NANOS_PER_MS, refusal_of};
 use crate::wire::boots::{BootReport, Connected};
 use crate::wire::decoder::FrameDecoder;
 use crate::wire::frame::FRAME_BODY_MAX;
@@ -57,7 +57,7 @@ impl PeerDialer {
     #[must_use]
     pub fn new(
         now: Instant,
-        facts: &PeerFacts,
+        info: &LocalPeerInfo,
         target: PeerTarget,
         out: &mut Vec<u8>,
     ) -> PeerDialer {
@@ -65,7 +65,7 @@ impl PeerDialer {
         decoder.set_body_size_max(PEER_HANDSHAKE_BODY_MAX);
         let mut writer = FrameWriter::default();
         let head = Head { opcode: PEER_HELLO, ..Head::default() };
-        writer.message(out, head, PEER_HELLO_SIZE, |out| facts.hello(target).encode(out));
+        writer.message(out, head, PEER_HELLO_SIZE, |out| info.hello(target).encode(out));
         PeerDialer {
             decoder,
             writer,
@@ -126,7 +126,7 @@ impl PeerDialer {
     pub fn receive(
         &mut self,
         bytes: &[u8],
-        facts: &PeerFacts,
+        info: &LocalPeerInfo,
         out: &mut Vec<u8>,
     ) -> Result<bool, PeerRefusal> {
         let (mut input, mut ready) = (bytes, false);
@@ -146,8 +146,8 @@ impl PeerDialer {
                 }
                 PEER_WELCOME if self.welcome.is_some() => PeerRefusal::RepeatedHello,
                 PEER_WELCOME if super::is_plain(&header) && !header.is_slice() => {
-                    match check(frame.body, self.target, facts) {
-                        Ok((welcome, report)) => match self.greet(welcome, report, facts, out) {
+                    match check(frame.body, self.target, info) {
+                        Ok((welcome, report)) => match self.greet(welcome, report, info, out) {
                             Ok(()) => {
                                 self.send_waiting(out);
                                 ready = true;
@@ -204,8 +204,8 @@ impl PeerDialer {
 
     /// When [`PeerDialer::handle_timeout`] must be called, if nothing happens earlier.
     #[must_use]
-    pub fn next_timeout(&self, facts: &PeerFacts) -> Option<Instant> {
-        let limit = facts.options.handshake_timeout_ms.saturating_mul(NANOS_PER_MS);
+    pub fn next_timeout(&self, info: &LocalPeerInfo) -> Option<Instant> {
+        let limit = info.options.handshake_timeout_ms.saturating_mul(NANOS_PER_MS);
         (self.welcome.is_none() && !self.closed).then(|| self.opened.after_nanos(limit))
     }
 
@@ -213,8 +213,12 @@ impl PeerDialer {
     ///
     /// # Errors
     /// [`PeerRefusal::HandshakeTimeout`]; the connection must be closed.
-    pub fn handle_timeout(&mut self, now: Instant, facts: &PeerFacts) -> Result<(), PeerRefusal> {
-        match self.next_timeout(facts) {
+    pub fn handle_timeout(
+        &mut self,
+        now: Instant,
+        info: &LocalPeerInfo,
+    ) -> Result<(), PeerRefusal> {
+        match self.next_timeout(info) {
             Some(when) if when <= now => Err(self.close(PeerRefusal::HandshakeTimeout)),
             _ => Ok(()),
         }
@@ -226,13 +230,13 @@ impl PeerDialer {
         &mut self,
         welcome: PeerWelcome,
         report: Option<BootReport>,
-        facts: &PeerFacts,
+        info: &LocalPeerInfo,
         out: &mut Vec<u8>,
     ) -> Result<(), PeerRefusal> {
         self.writer.set_position(welcome.session);
         if let Some(report) = report {
-            let boots = &facts.boots;
-            if welcome.node == facts.node {
+            let boots = &info.boots;
+            if welcome.node == info.node {
                 let is_other = report.own.present() != boots.own.present();
                 return Err(if is_other { PeerRefusal::Running } else { PeerRefusal::Node });
             }
@@ -293,14 +297,14 @@ impl PeerDialer {
 fn check(
     body: &[u8],
     target: PeerTarget,
-    facts: &PeerFacts,
+    info: &LocalPeerInfo,
 ) -> Result<(PeerWelcome, Option<BootReport>), PeerRefusal> {
     let (fields, rest) = body.split_at(body.len().min(PEER_WELCOME_SIZE));
     let welcome = PeerWelcome::decode(fields).map_err(|_| PeerRefusal::BadHello)?;
-    if !facts.options.versions.include(welcome.version) {
+    if !info.options.versions.include(welcome.version) {
         return Err(PeerRefusal::Version);
     }
-    if welcome.cluster != facts.cluster {
+    if welcome.cluster != info.cluster {
         return Err(PeerRefusal::Cluster);
     }
     if welcome.node != target.node {
@@ -315,8 +319,8 @@ fn check(
         false => return Err(PeerRefusal::BadHello),
     };
     // At a former address of this node, the node itself may answer.
-    if welcome.node != facts.node || report.is_none() {
-        facts.check_member(welcome.node, welcome.life)?;
+    if welcome.node != info.node || report.is_none() {
+        info.check_member(welcome.node, welcome.life)?;
     }
     Ok((welcome, report))
 }

@@ -6,8 +6,8 @@
 
 use annulus_engine::model::Instant;
 
-use super::{NANOS_PER_MS, PeerFacts, goodbye, is_plain, log_end_of, refusal_of};
-use crate::wire::boots::{Boot, BootFacts, BootList, Connected, LastSeen};
+use super::{LocalPeerInfo, NANOS_PER_MS, goodbye, is_plain, log_end_of, refusal_of};
+use crate::wire::boots::{Boot, BootInfo, BootList, Connected, LastSeen};
 use crate::wire::codec::Reader;
 use crate::wire::decoder::{Frame, FrameDecoder};
 use crate::wire::frame::FRAME_BODY_MAX;
@@ -58,8 +58,8 @@ pub struct PeerListener {
 impl PeerListener {
     /// The end of a connection that was just accepted. `session` must be random for each connection.
     #[must_use]
-    pub fn new(now: Instant, facts: &PeerFacts, session: u64) -> PeerListener {
-        let message_size_max = facts.options.message_size_max;
+    pub fn new(now: Instant, info: &LocalPeerInfo, session: u64) -> PeerListener {
+        let message_size_max = info.options.message_size_max;
         let mut decoder = FrameDecoder::new();
         decoder.set_body_size_max(PEER_HANDSHAKE_BODY_MAX);
         PeerListener {
@@ -95,7 +95,7 @@ impl PeerListener {
     }
 
     /// Adds what this connection has shown of the other node's boots.
-    pub fn note_boots(&self, now: Instant, boots: &mut BootFacts) {
+    pub fn note_boots(&self, now: Instant, boots: &mut BootInfo) {
         let (Some(peer), Some(seen)) = (&self.peer, self.seen) else { return };
         boots.note_seen(peer.node, peer.shard, seen);
         let silent_ms = now.nanos_since(self.heard) / NANOS_PER_MS;
@@ -115,7 +115,7 @@ impl PeerListener {
         &mut self,
         now: Instant,
         bytes: &[u8],
-        facts: &PeerFacts,
+        info: &LocalPeerInfo,
         out: &mut Vec<u8>,
         handler: &mut impl FnMut(&PeerHello, &[u8]),
     ) -> Result<PeerReceived, PeerRefusal> {
@@ -129,7 +129,7 @@ impl PeerListener {
             };
             took_frame = true;
             if let (None, Some(hello)) = (&self.peer, self.greeted) {
-                match hear_boots(&frame, &hello, facts) {
+                match hear_boots(&frame, &hello, info) {
                     Ok(seen) => {
                         self.decoder.set_body_size_max(FRAME_BODY_MAX);
                         (self.peer, self.seen) = (Some(hello), seen);
@@ -139,9 +139,9 @@ impl PeerListener {
                 }
             }
             let Some(peer) = &self.peer else {
-                match greet(&frame, facts) {
-                    Ok(hello) if hello.wanted_shard == facts.shard => {
-                        self.welcome(hello, facts, out);
+                match greet(&frame, info) {
+                    Ok(hello) if hello.wanted_shard == info.shard => {
+                        self.welcome(hello, info, out);
                         continue;
                     }
                     Ok(hello) => {
@@ -150,7 +150,7 @@ impl PeerListener {
                         return Ok(PeerReceived::HandOver { shard: hello.wanted_shard, bytes });
                     }
                     Err(refusal) => {
-                        let text = text_of(refusal, frame.body, facts);
+                        let text = text_of(refusal, frame.body, info);
                         return Err(self.close_with(out, refusal, text));
                     }
                 }
@@ -198,8 +198,8 @@ impl PeerListener {
 
     /// When [`PeerListener::handle_timeout`] must be called, if nothing happens earlier.
     #[must_use]
-    pub fn next_timeout(&self, facts: &PeerFacts) -> Option<Instant> {
-        self.timeouts(facts).into_iter().flatten().map(|(when, _)| when).min()
+    pub fn next_timeout(&self, info: &LocalPeerInfo) -> Option<Instant> {
+        self.timeouts(info).into_iter().flatten().map(|(when, _)| when).min()
     }
 
     /// Ends the connection if a timeout has expired.
@@ -209,10 +209,10 @@ impl PeerListener {
     pub fn handle_timeout(
         &mut self,
         now: Instant,
-        facts: &PeerFacts,
+        info: &LocalPeerInfo,
         out: &mut Vec<u8>,
     ) -> Result<(), PeerRefusal> {
-        let due = self.timeouts(facts).into_iter().flatten().find(|(when, _)| *when <= now);
+        let due = self.timeouts(info).into_iter().flatten().find(|(when, _)| *when <= now);
         due.map_or(Ok(()), |(_, refusal)| Err(self.close(out, refusal)))
     }
 
@@ -222,11 +222,11 @@ impl PeerListener {
         self.decoder.memory() + self.reassembly.bytes()
     }
 
-    fn timeouts(&self, facts: &PeerFacts) -> [Option<(Instant, PeerRefusal)>; 3] {
+    fn timeouts(&self, info: &LocalPeerInfo) -> [Option<(Instant, PeerRefusal)>; 3] {
         if self.closed {
             return [None; 3];
         }
-        let options = &facts.options;
+        let options = &info.options;
         let due = |since: Instant, ms: u64, refusal| {
             (since.after_nanos(ms.saturating_mul(NANOS_PER_MS)), refusal)
         };
@@ -239,22 +239,22 @@ impl PeerListener {
         ]
     }
 
-    fn welcome(&mut self, hello: PeerHello, facts: &PeerFacts, out: &mut Vec<u8>) {
-        let version = facts.options.versions.common(hello.versions);
+    fn welcome(&mut self, hello: PeerHello, info: &LocalPeerInfo, out: &mut Vec<u8>) {
+        let version = info.options.versions.common(hello.versions);
         let welcome = PeerWelcome {
             version: version.expect("without a common version it is refused"),
-            cluster: facts.cluster,
-            node: facts.node,
-            shard: facts.shard,
-            shard_count: facts.shard_count,
-            life: facts.life,
+            cluster: info.cluster,
+            node: info.node,
+            shard: info.shard,
+            shard_count: info.shard_count,
+            life: info.life,
             session: self.session,
         };
         let head = Head { opcode: PEER_WELCOME, ..Head::default() };
         let mut body = Vec::with_capacity(PEER_WELCOME_SIZE);
         welcome.encode(&mut body);
         if welcome.version >= PEER_VERSION_BOOTS {
-            facts.boots.report(hello.node, hello.shard).encode(&mut body);
+            info.boots.report(hello.node, hello.shard).encode(&mut body);
             self.greeted = Some(hello);
         } else {
             self.decoder.set_body_size_max(FRAME_BODY_MAX);
@@ -278,10 +278,10 @@ impl PeerListener {
 }
 
 /// The text sent to the other end when its PEER_HELLO is refused.
-fn text_of(refusal: PeerRefusal, hello: &[u8], facts: &PeerFacts) -> String {
+fn text_of(refusal: PeerRefusal, hello: &[u8], info: &LocalPeerInfo) -> String {
     match PeerHello::versions_in(hello) {
         Some(theirs) if refusal == PeerRefusal::Version => {
-            let (node, own) = (facts.node.0, facts.options.versions);
+            let (node, own) = (info.node.0, info.options.versions);
             format!("{refusal}: the connecting node supports {theirs}, node {node} supports {own}")
         }
         _ => refusal.to_string(),
@@ -290,35 +290,35 @@ fn text_of(refusal: PeerRefusal, hello: &[u8], facts: &PeerFacts) -> String {
 
 /// Checks the first frame.
 #[cold]
-fn greet(frame: &Frame<'_>, facts: &PeerFacts) -> Result<PeerHello, PeerRefusal> {
+fn greet(frame: &Frame<'_>, info: &LocalPeerInfo) -> Result<PeerHello, PeerRefusal> {
     let header = &frame.header;
     if header.opcode != PEER_HELLO || header.is_slice() || !is_plain(header) {
         return Err(PeerRefusal::NoHello);
     }
-    let hello = PeerHello::decode(frame.body, facts.options.versions)?;
-    if hello.cluster != facts.cluster {
+    let hello = PeerHello::decode(frame.body, info.options.versions)?;
+    if hello.cluster != info.cluster {
         return Err(PeerRefusal::Cluster);
     }
-    if hello.members_digest != facts.members_digest
-        || hello.hash_seed != facts.hash_seed
-        || hello.partition_bits != facts.partition_bits
+    if hello.members_digest != info.members_digest
+        || hello.hash_seed != info.hash_seed
+        || hello.partition_bits != info.partition_bits
     {
         return Err(PeerRefusal::Digest);
     }
-    if hello.wanted_node != facts.node {
+    if hello.wanted_node != info.node {
         return Err(PeerRefusal::Node);
     }
-    if facts.is_removed(hello.node) {
+    if info.is_removed(hello.node) {
         return Err(PeerRefusal::Removed);
     }
     let tells_boots = hello.versions.highest >= PEER_VERSION_BOOTS;
-    if tells_boots && hello.node.0 >= facts.next_node && hello.node != facts.node {
+    if tells_boots && hello.node.0 >= info.next_node && hello.node != info.node {
         return Err(PeerRefusal::Newcomer);
     }
-    if hello.node != facts.node || !tells_boots {
-        facts.check_member(hello.node, hello.life)?;
+    if hello.node != info.node || !tells_boots {
+        info.check_member(hello.node, hello.life)?;
     }
-    let connected = facts.boots.connected.get(&hello.node);
+    let connected = info.boots.connected.get(&hello.node);
     if !tells_boots && connected.is_some_and(|other| other.boot.epoch != hello.life) {
         // It cannot prove that it is no copy, so it is refused until the other process is gone.
         return Err(PeerRefusal::Life);
@@ -326,7 +326,7 @@ fn greet(frame: &Frame<'_>, facts: &PeerFacts) -> Result<PeerHello, PeerRefusal>
     if hello.lane >= PEER_LANES {
         return Err(PeerRefusal::Lane);
     }
-    if hello.shard >= hello.shard_count || hello.wanted_shard >= facts.shard_count {
+    if hello.shard >= hello.shard_count || hello.wanted_shard >= info.shard_count {
         return Err(PeerRefusal::Shard);
     }
     Ok(hello)
@@ -338,7 +338,7 @@ fn greet(frame: &Frame<'_>, facts: &PeerFacts) -> Result<PeerHello, PeerRefusal>
 fn hear_boots(
     frame: &Frame<'_>,
     hello: &PeerHello,
-    facts: &PeerFacts,
+    info: &LocalPeerInfo,
 ) -> Result<Option<LastSeen>, PeerRefusal> {
     let header = &frame.header;
     if header.opcode == PEER_HELLO {
@@ -350,10 +350,10 @@ fn hear_boots(
     let mut reader = Reader::new(frame.body);
     let boots = BootList::decode(&mut reader).and_then(|boots| reader.finish().map(|()| boots));
     let boots = boots.map_err(|_| PeerRefusal::BadHello)?;
-    if hello.node == facts.node {
+    if hello.node == info.node {
         return Err(PeerRefusal::Node);
     }
-    facts.boots.check(hello.node, hello.shard, &boots)?;
+    info.boots.check(hello.node, hello.shard, &boots)?;
     Ok(boots.present().map(|boot| LastSeen { boot, log_end: 0 }))
 }
 

@@ -11,9 +11,9 @@ use annulus_engine::model::Instant;
 const SESSION: u64 = 0xfeed_0000_1234_5678;
 const SECOND: u64 = 1_000_000_000;
 
-fn facts(node: u32) -> PeerFacts {
+fn peer_info(node: u32) -> LocalPeerInfo {
     let member = |node| PeerMember { node: OriginId(node), life: 0 };
-    PeerFacts {
+    LocalPeerInfo {
         cluster: 77,
         hash_seed: 5,
         partition_bits: 4,
@@ -24,7 +24,7 @@ fn facts(node: u32) -> PeerFacts {
         shard: 0,
         shard_count: 2,
         life: 10,
-        boots: BootFacts::default(),
+        boots: BootInfo::default(),
         options: PeerOptions {
             versions: Versions { lowest: 1, highest: 1 },
             message_size_max: 300_000,
@@ -41,7 +41,7 @@ fn target(shard: u32) -> PeerTarget {
 struct Pair {
     dialer: PeerDialer,
     listener: PeerListener,
-    facts: [PeerFacts; 2],
+    peer_info: [LocalPeerInfo; 2],
     /// Bytes in transit, from the dialer and from the listener.
     there: Vec<u8>,
     back: Vec<u8>,
@@ -50,15 +50,15 @@ struct Pair {
 
 impl Pair {
     fn new() -> Pair {
-        Pair::with(facts(1), facts(2), target(0))
+        Pair::with(peer_info(1), peer_info(2), target(0))
     }
 
-    fn with(one: PeerFacts, other: PeerFacts, target: PeerTarget) -> Pair {
+    fn with(one: LocalPeerInfo, other: LocalPeerInfo, target: PeerTarget) -> Pair {
         let mut there = Vec::new();
         let dialer = PeerDialer::new(Instant(0), &one, target, &mut there);
         let listener = PeerListener::new(Instant(0), &other, SESSION);
         let (back, received) = (Vec::new(), Vec::new());
-        Pair { dialer, listener, facts: [one, other], there, back, received }
+        Pair { dialer, listener, peer_info: [one, other], there, back, received }
     }
 
     fn greeted() -> Pair {
@@ -83,14 +83,20 @@ impl Pair {
 
     fn deliver_bytes(&mut self, bytes: &[u8]) -> Result<PeerReceived, PeerRefusal> {
         let received = &mut self.received;
-        self.listener.receive(Instant(0), bytes, &self.facts[1], &mut self.back, &mut |_, body| {
-            received.push(body.to_vec());
-        })
+        self.listener.receive(
+            Instant(0),
+            bytes,
+            &self.peer_info[1],
+            &mut self.back,
+            &mut |_, body| {
+                received.push(body.to_vec());
+            },
+        )
     }
 
     fn answer(&mut self) -> Result<bool, PeerRefusal> {
         let bytes = std::mem::take(&mut self.back);
-        self.dialer.receive(&bytes, &self.facts[0], &mut self.there)
+        self.dialer.receive(&bytes, &self.peer_info[0], &mut self.there)
     }
 
     /// Expects the listener to refuse for this reason, and to send it to the dialer.
@@ -118,7 +124,7 @@ fn head(opcode: u8) -> Head {
 
 /// A hello frame, changed.
 fn hello(change: impl FnOnce(&mut PeerHello)) -> Vec<u8> {
-    let mut hello = facts(1).hello(target(0));
+    let mut hello = peer_info(1).hello(target(0));
     change(&mut hello);
     let mut body = Vec::new();
     hello.encode(&mut body);
@@ -142,12 +148,12 @@ fn messages_flow_after_the_handshake() {
 
 #[test]
 fn connection_for_another_shard_is_handed_over_with_its_bytes() {
-    let mut pair = Pair::with(facts(1), facts(2), target(1));
+    let mut pair = Pair::with(peer_info(1), peer_info(2), target(1));
     let sent = [&pair.there[..], b"more"].concat();
     let received = pair.deliver_bytes(&sent);
     assert_eq!(received, Ok(PeerReceived::HandOver { shard: 1, bytes: sent.clone() }));
     assert!(pair.back.is_empty());
-    let other = PeerFacts { shard: 1, ..facts(2) };
+    let other = LocalPeerInfo { shard: 1, ..peer_info(2) };
     let mut listener = PeerListener::new(Instant(0), &other, SESSION);
     let hello = &sent[..sent.len() - 4];
     listener.receive(Instant(0), hello, &other, &mut pair.back, &mut |_, _| {}).unwrap();
@@ -173,7 +179,7 @@ fn foreign_peer_is_refused_at_its_first_frame() {
     ];
     for (refusal, change) in cases {
         let mut pair = Pair::new();
-        pair.facts[1].note_boot_epoch(OriginId(1), 9);
+        pair.peer_info[1].note_boot_epoch(OriginId(1), 9);
         pair.there = hello(change);
         pair.expect_refusal(refusal);
     }
@@ -182,7 +188,7 @@ fn foreign_peer_is_refused_at_its_first_frame() {
 #[test]
 fn unsupported_version_is_refused_regardless_of_payload() {
     let mut body = Vec::new();
-    facts(1).hello(target(0)).encode(&mut body);
+    peer_info(1).hello(target(0)).encode(&mut body);
     body[8] = 2;
     body.extend_from_slice(b"fields of a later version");
     let mut pair = Pair::new();
@@ -193,26 +199,26 @@ fn unsupported_version_is_refused_regardless_of_payload() {
 #[test]
 fn adjacent_versions_use_the_older_and_mismatch_names_both() {
     let spoken = |pair: &mut Pair, lowest: [u16; 2]| {
-        for (facts, lowest) in pair.facts.iter_mut().zip(lowest) {
-            facts.options.versions = Versions { lowest, highest: lowest + 1 };
+        for (peer_info, lowest) in pair.peer_info.iter_mut().zip(lowest) {
+            peer_info.options.versions = Versions { lowest, highest: lowest + 1 };
         }
     };
     let (mut pair, mut out) = (Pair::new(), Vec::new());
     spoken(&mut pair, [2, 1]);
-    let mut dialer = PeerDialer::new(Instant(0), &pair.facts[0], target(0), &mut out);
+    let mut dialer = PeerDialer::new(Instant(0), &pair.peer_info[0], target(0), &mut out);
     let mut back = Vec::new();
-    let mut listener = PeerListener::new(Instant(0), &pair.facts[1], 9);
-    listener.receive(Instant(0), &out, &pair.facts[1], &mut back, &mut |_, _| {}).unwrap();
-    assert_eq!(dialer.receive(&back, &pair.facts[0], &mut Vec::new()), Ok(true));
+    let mut listener = PeerListener::new(Instant(0), &pair.peer_info[1], 9);
+    listener.receive(Instant(0), &out, &pair.peer_info[1], &mut back, &mut |_, _| {}).unwrap();
+    assert_eq!(dialer.receive(&back, &pair.peer_info[0], &mut Vec::new()), Ok(true));
     assert_eq!(dialer.welcome().unwrap().version, 2);
 
     spoken(&mut pair, [3, 1]);
     (out, back) = (Vec::new(), Vec::new());
-    let mut dialer = PeerDialer::new(Instant(0), &pair.facts[0], target(0), &mut out);
-    let mut listener = PeerListener::new(Instant(0), &pair.facts[1], 9);
-    let heard = listener.receive(Instant(0), &out, &pair.facts[1], &mut back, &mut |_, _| {});
+    let mut dialer = PeerDialer::new(Instant(0), &pair.peer_info[0], target(0), &mut out);
+    let mut listener = PeerListener::new(Instant(0), &pair.peer_info[1], 9);
+    let heard = listener.receive(Instant(0), &out, &pair.peer_info[1], &mut back, &mut |_, _| {});
     assert_eq!(heard, Err(PeerRefusal::Version));
-    let answer = dialer.receive(&back, &pair.facts[0], &mut Vec::new());
+    let answer = dialer.receive(&back, &pair.peer_info[0], &mut Vec::new());
     assert_eq!(answer, Err(PeerRefusal::Version));
     let both = "the connecting node supports versions 3 to 4, node 2 supports versions 1 to 2";
     assert!(dialer.farewell().contains(both), "{}", dialer.farewell());
@@ -221,7 +227,7 @@ fn adjacent_versions_use_the_older_and_mismatch_names_both() {
 #[test]
 fn malformed_hello_is_refused() {
     let mut body = Vec::new();
-    facts(1).hello(target(0)).encode(&mut body);
+    peer_info(1).hello(target(0)).encode(&mut body);
     for bytes in [&body[..79], &[&body[..], b"x"].concat(), &body[..9]] {
         let mut pair = Pair::new();
         pair.there = frame(0, head(PEER_HELLO), bytes);
@@ -250,7 +256,7 @@ fn clients_and_unknown_protocols_are_refused() {
 fn second_hello_is_refused() {
     let mut pair = Pair::greeted();
     let mut body = Vec::new();
-    facts(1).hello(target(0)).encode(&mut body);
+    peer_info(1).hello(target(0)).encode(&mut body);
     pair.there = frame(SESSION, head(PEER_HELLO), &body);
     pair.expect_refusal(PeerRefusal::RepeatedHello);
 }
@@ -266,7 +272,7 @@ fn frames_replayed_on_another_connection_are_refused() {
 
     // The whole recording, sent to a listener that chose another session.
     let mut pair = Pair::new();
-    pair.listener = PeerListener::new(Instant(0), &pair.facts[1], SESSION + 1);
+    pair.listener = PeerListener::new(Instant(0), &pair.peer_info[1], SESSION + 1);
     pair.there = tape;
     assert_eq!(pair.deliver(), Err(PeerRefusal::Checksum));
     assert!(pair.received.is_empty());
@@ -346,7 +352,7 @@ fn dialer_accepts_only_its_intended_peer() {
     ];
     for (refusal, change) in cases {
         let mut pair = Pair::new();
-        pair.facts[0].note_boot_epoch(OriginId(2), 4);
+        pair.peer_info[0].note_boot_epoch(OriginId(2), 4);
         let mut welcome = PeerWelcome {
             version: 1,
             cluster: 77,
@@ -374,52 +380,52 @@ fn dialer_accepts_only_its_intended_peer() {
 fn incomplete_peer_message_times_out() {
     let limit = Instant(5 * SECOND);
     let mut pair = Pair::new();
-    assert_eq!(pair.listener.next_timeout(&pair.facts[1]), Some(limit));
-    assert_eq!(pair.dialer.next_timeout(&pair.facts[0]), Some(limit));
+    assert_eq!(pair.listener.next_timeout(&pair.peer_info[1]), Some(limit));
+    assert_eq!(pair.dialer.next_timeout(&pair.peer_info[0]), Some(limit));
     let early = Instant(5 * SECOND - 1);
-    pair.listener.handle_timeout(early, &pair.facts[1], &mut pair.back).unwrap();
+    pair.listener.handle_timeout(early, &pair.peer_info[1], &mut pair.back).unwrap();
     let refusal = PeerRefusal::HandshakeTimeout;
-    assert_eq!(pair.dialer.handle_timeout(limit, &pair.facts[0]), Err(refusal));
-    let ended = pair.listener.handle_timeout(limit, &pair.facts[1], &mut pair.back);
+    assert_eq!(pair.dialer.handle_timeout(limit, &pair.peer_info[0]), Err(refusal));
+    let ended = pair.listener.handle_timeout(limit, &pair.peer_info[1], &mut pair.back);
     assert_eq!(ended, Err(refusal));
-    assert_eq!(pair.listener.next_timeout(&pair.facts[1]), None);
+    assert_eq!(pair.listener.next_timeout(&pair.peer_info[1]), None);
 
     // A frame that arrives byte by byte.
     let mut pair = Pair::greeted();
-    assert_eq!(pair.listener.next_timeout(&pair.facts[1]), None);
+    assert_eq!(pair.listener.next_timeout(&pair.peer_info[1]), None);
     pair.send(b"drip");
     let bytes = std::mem::take(&mut pair.there);
     for (second, byte) in (0u64..).zip(&bytes[..4]) {
         let now = Instant(second * SECOND);
-        let (listener, facts) = (&mut pair.listener, &pair.facts[1]);
-        listener.receive(now, &[*byte], facts, &mut pair.back, &mut |_, _| {}).unwrap();
+        let (listener, peer_info) = (&mut pair.listener, &pair.peer_info[1]);
+        listener.receive(now, &[*byte], peer_info, &mut pair.back, &mut |_, _| {}).unwrap();
     }
-    assert_eq!(pair.listener.next_timeout(&pair.facts[1]), Some(limit));
+    assert_eq!(pair.listener.next_timeout(&pair.peer_info[1]), Some(limit));
 
     // A long message that stops between two slices.
     let mut pair = Pair::greeted();
     pair.send(&vec![1; 100_000]);
     pair.dialer.fill_output(&mut pair.there, 1);
     pair.deliver().unwrap();
-    assert_eq!(pair.listener.next_timeout(&pair.facts[1]), Some(Instant(30 * SECOND)));
+    assert_eq!(pair.listener.next_timeout(&pair.peer_info[1]), Some(Instant(30 * SECOND)));
     pair.send_all();
     pair.deliver().unwrap();
-    assert_eq!(pair.listener.next_timeout(&pair.facts[1]), None);
+    assert_eq!(pair.listener.next_timeout(&pair.peer_info[1]), None);
 }
 
 /// Node 1 in its 11th boot dials node 2; the logs of both had ended with record 70.
-fn pair_with_boots(change: impl FnOnce(&mut BootFacts)) -> Pair {
-    let facts = |node| {
-        let mut facts = facts(node);
-        facts.options.versions = Versions { lowest: 1, highest: 2 };
-        facts.boots.own.begin(Boot { epoch: 10, number: 5 });
-        facts.boots.own.end_last(70);
-        facts.boots.own.begin(Boot { epoch: 11, number: 6 });
-        facts
+fn pair_with_boots(change: impl FnOnce(&mut BootInfo)) -> Pair {
+    let peer_info = |node| {
+        let mut peer_info = peer_info(node);
+        peer_info.options.versions = Versions { lowest: 1, highest: 2 };
+        peer_info.boots.own.begin(Boot { epoch: 10, number: 5 });
+        peer_info.boots.own.end_last(70);
+        peer_info.boots.own.begin(Boot { epoch: 11, number: 6 });
+        peer_info
     };
-    let mut other = facts(2);
+    let mut other = peer_info(2);
     change(&mut other.boots);
-    Pair::with(facts(1), other, target(0))
+    Pair::with(peer_info(1), other, target(0))
 }
 
 fn seen(epoch: u64, number: u64, log_end: u64) -> LastSeen {
@@ -427,7 +433,7 @@ fn seen(epoch: u64, number: u64, log_end: u64) -> LastSeen {
 }
 
 /// What node 2 has seen of node 1.
-fn remember(boots: &mut BootFacts, seen: LastSeen) {
+fn remember(boots: &mut BootInfo, seen: LastSeen) {
     assert!(boots.note_seen(OriginId(1), 0, seen));
 }
 
@@ -447,7 +453,7 @@ fn restarted_node_is_accepted_and_reports_its_log_end() {
     pair.deliver().unwrap();
     assert_eq!(pair.received[..2], [b"early".to_vec(), b"late".to_vec()]);
     assert_eq!(pair.received[2].len(), 100_000);
-    let mut boots = BootFacts::default();
+    let mut boots = BootInfo::default();
     pair.listener.note_boots(Instant(2 * SECOND), &mut boots);
     assert_eq!(boots.last_seen[&(OriginId(1), 0)], seen(11, 6, 7 << 32 | 9));
     let connected = Connected { boot: Boot { epoch: 11, number: 6 }, silent_ms: 2000 };
@@ -456,7 +462,7 @@ fn restarted_node_is_accepted_and_reports_its_log_end() {
 
 #[test]
 fn copied_directory_is_refused_by_both_ends_at_handshake() {
-    type Change = fn(&mut BootFacts);
+    type Change = fn(&mut BootInfo);
     let cases: [(PeerRefusal, Change); 3] = [
         // The log of the node was longer, or it has started again.
         (PeerRefusal::Copy, |boots| remember(boots, seen(10, 5, 71))),
@@ -483,7 +489,7 @@ fn copied_directory_is_refused_by_both_ends_at_handshake() {
 #[test]
 fn dialled_copy_is_ignored_and_its_claims_are_not_trusted() {
     let mut pair = pair_with_boots(|boots| remember(boots, seen(12, 1, 1)));
-    pair.facts[0].boots.note_seen(OriginId(2), 0, seen(11, 7, 0));
+    pair.peer_info[0].boots.note_seen(OriginId(2), 0, seen(11, 7, 0));
     pair.deliver().unwrap();
     assert_eq!(pair.answer(), Err(PeerRefusal::Life));
     assert!(!pair.dialer.is_copy());
@@ -494,11 +500,11 @@ fn dialled_copy_is_ignored_and_its_claims_are_not_trusted() {
 fn node_detects_a_connection_to_itself() {
     for (number, refusal) in [(6, PeerRefusal::Node), (8, PeerRefusal::Running)] {
         let mut pair = pair_with_boots(|_| {});
-        pair.facts[0].node = OriginId(2);
-        pair.facts[0].boots.own = Default::default();
-        pair.facts[0].boots.own.begin(Boot { epoch: 11, number });
+        pair.peer_info[0].node = OriginId(2);
+        pair.peer_info[0].boots.own = Default::default();
+        pair.peer_info[0].boots.own.begin(Boot { epoch: 11, number });
         pair.there.clear();
-        pair.dialer = PeerDialer::new(Instant(0), &pair.facts[0], target(0), &mut pair.there);
+        pair.dialer = PeerDialer::new(Instant(0), &pair.peer_info[0], target(0), &mut pair.there);
         pair.deliver().unwrap();
         assert_eq!(pair.answer(), Err(refusal));
     }
@@ -550,7 +556,7 @@ proptest! {
             pair.deliver_bytes(std::slice::from_ref(byte)).unwrap();
         }
         for byte in std::mem::take(&mut pair.back) {
-            pair.dialer.receive(&[byte], &pair.facts[0], &mut pair.there).unwrap();
+            pair.dialer.receive(&[byte], &pair.peer_info[0], &mut pair.there).unwrap();
         }
         for message in messages.iter().skip(early) {
             pair.send(message);

@@ -8,14 +8,14 @@ use annulus_engine::model::{Instant, Pieces, Token, Value};
 
 use super::budget::MemoryBudget;
 use super::longs::LongRequests;
-use super::{Arrival, Caller, NANOS_PER_MS, ServerFacts, User};
+use super::{Arrival, Caller, NANOS_PER_MS, ServerInfo, User};
 use crate::wire::codec::size_u32;
 use crate::wire::frame::{EVENT, FRAME_BODY_MAX, FrameHeader, Opcode, REPLY, flag};
 use crate::wire::hello::{
-    FEATURE_GROWTH, FEATURE_MAP, Hello, More, NamespaceFact, Welcome, map_hint,
+    FEATURE_GROWTH, FEATURE_MAP, Hello, More, NamespaceInfo, Welcome, map_hint,
 };
 use crate::wire::request::{DecodeContext, Refusal, Request};
-use crate::wire::response::{self, BatchResults, Failure, Page, ReadFacts, ValueRef, WriteFacts};
+use crate::wire::response::{self, BatchResults, Failure, Page, ReadInfo, ValueRef, WriteInfo};
 use crate::wire::slices::{FrameWriter, Head};
 use crate::wire::status::Status;
 
@@ -119,7 +119,7 @@ pub(super) struct Timing<'a> {
     pub(super) now: Instant,
     pub(super) since: Instant,
     pub(super) longs_before: u64,
-    pub(super) facts: &'a ServerFacts,
+    pub(super) info: &'a ServerInfo,
     pub(super) draining: bool,
 }
 
@@ -127,7 +127,7 @@ impl Timing<'_> {
     #[inline]
     fn deadline(&self, header: &FrameHeader) -> Instant {
         let nanos = match header.time_or_window {
-            0 => self.facts.options.default_deadline_ms.saturating_mul(NANOS_PER_MS),
+            0 => self.info.options.default_deadline_ms.saturating_mul(NANOS_PER_MS),
             micros => u64::from(micros) * 1000,
         };
         self.since.after_nanos(nanos)
@@ -167,33 +167,33 @@ impl Replies<'_> {
 
     /// Answers a read: no value means absent.
     #[inline]
-    pub fn read(&mut self, ticket: Ticket, facts: &ReadFacts<'_>, values: &[ValueRef<'_>]) {
-        let size = response::read_size(facts, values);
+    pub fn read(&mut self, ticket: Ticket, info: &ReadInfo<'_>, values: &[ValueRef<'_>]) {
+        let size = response::read_size(info, values);
         self.note_read(size);
         if !self.has_room(size) {
             return self.failure(ticket, &self.no_room(size));
         }
         if size > FRAME_BODY_MAX {
-            let body = response::read_in_pieces(facts, values);
+            let body = response::read_in_pieces(info, values);
             return self.long(&ticket, response::read_status(values), body);
         }
         self.reply(&ticket, response::read_status(values), size, |out| {
-            response::encode_read(out, facts, values);
+            response::encode_read(out, info, values);
         });
     }
 
     /// Answers a successful write.
     #[inline]
-    pub fn written(&mut self, ticket: Ticket, facts: &WriteFacts<'_>) {
-        self.reply(&ticket, Status::OK, response::write_size(facts), |out| {
-            response::encode_write(out, facts);
+    pub fn written(&mut self, ticket: Ticket, info: &WriteInfo<'_>) {
+        self.reply(&ticket, Status::OK, response::write_size(info), |out| {
+            response::encode_write(out, info);
         });
     }
 
     /// Answers a write whose condition was false; the version is the live value's.
-    pub fn condition_false(&mut self, ticket: Ticket, facts: &WriteFacts<'_>) {
-        self.reply(&ticket, Status::CONDITION_FALSE, response::write_size(facts), |out| {
-            response::encode_write(out, facts);
+    pub fn condition_false(&mut self, ticket: Ticket, info: &WriteInfo<'_>) {
+        self.reply(&ticket, Status::CONDITION_FALSE, response::write_size(info), |out| {
+            response::encode_write(out, info);
         });
     }
 
@@ -337,8 +337,8 @@ impl Replies<'_> {
                 && size <= state.budget.left())
     }
 
-    pub(super) fn welcome(&mut self, request_id: u32, hello: &Hello<'_>, facts: &ServerFacts) {
-        let body = self.greeting(hello, facts);
+    pub(super) fn welcome(&mut self, request_id: u32, hello: &Hello<'_>, info: &ServerInfo) {
+        let body = self.greeting(hello, info);
         let ticket = Ticket::new(request_id, Opcode::Hello.request());
         let head = self.head(&ticket, Status::OK);
         self.state.writer.owned_message(self.out, head, body);
@@ -346,23 +346,23 @@ impl Replies<'_> {
         self.state.writer.flush_slices(self.out, usize::MAX);
     }
 
-    fn greeting(&mut self, hello: &Hello<'_>, facts: &ServerFacts) -> Vec<u8> {
-        let (welcome, mut body) = (&facts.welcome, Vec::new());
-        let version = facts.options.versions.common(hello.versions());
+    fn greeting(&mut self, hello: &Hello<'_>, info: &ServerInfo) -> Vec<u8> {
+        let (welcome, mut body) = (&info.welcome, Vec::new());
+        let version = info.options.versions.common(hello.versions());
         let common = Welcome {
             // A later HELLO does not change the version.
             version: version.unwrap_or(welcome.version),
             features: welcome.features & hello.features,
             ..welcome.clone()
         };
-        let namespaces = match &facts.gate {
+        let namespaces = match &info.gate {
             None => common.namespaces.clone(),
             Some(gate) => {
-                let shows = |fact: &&NamespaceFact| gate.shows(self.state.user.as_ref(), fact.id);
+                let shows = |entry: &&NamespaceInfo| gate.shows(self.state.user.as_ref(), entry.id);
                 common.namespaces.iter().filter(shows).cloned().collect()
             }
         };
-        let options = &facts.options;
+        let options = &info.options;
         let more = More {
             deadline_ms: options.default_deadline_ms,
             frame_ms: options.frame_timeout_ms,
@@ -469,7 +469,7 @@ impl Replies<'_> {
             return self.failure(ticket, &late);
         }
         if self.state.follows_map && header.code != 0 {
-            let own = timing.facts.welcome.map_version;
+            let own = timing.info.welcome.map_version;
             self.state.has_old_map = own != 0 && map_hint(own) != header.code;
         }
         match request {
@@ -479,7 +479,7 @@ impl Replies<'_> {
                 });
             }
             Ok(Request::Hello(hello)) => {
-                let body = self.greeting(&hello, timing.facts);
+                let body = self.greeting(&hello, timing.info);
                 self.owned(ticket, body);
             }
             Ok(request) => {

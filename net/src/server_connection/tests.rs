@@ -9,18 +9,18 @@ use super::*;
 
 use crate::wire::fields::{Level, Ttl, Version};
 use crate::wire::frame::flag;
-use crate::wire::hello::{Limits, Mode, NamespaceFact, Node, Place, Replica, Run};
+use crate::wire::hello::{Limits, Mode, NamespaceInfo, Node, Place, Replica, Run};
 use crate::wire::operation::{Delete, Get, Operation, Put, WriteOptions};
 use crate::wire::request::{Admin, Outgoing};
-use crate::wire::response::{BatchResults, Page, ReadFacts, ValueRef, WriteFacts};
+use crate::wire::response::{BatchResults, Page, ReadInfo, ValueRef, WriteInfo};
 use crate::wire::response::{PageRef, ReadReply, decode_batch, decode_failure, decode_write};
 use crate::wire::scan::Scan;
 use crate::wire::slices::Head;
 
 /// Facts of a node with two shards, of which this is the first.
-pub(crate) fn facts() -> ServerFacts {
+pub(crate) fn server_info() -> ServerInfo {
     let replica = |shard| Replica { node: OriginId(1), shard };
-    ServerFacts {
+    ServerInfo {
         welcome: Welcome {
             version: hello::VERSION,
             partition_bits: 4,
@@ -44,7 +44,7 @@ pub(crate) fn facts() -> ServerFacts {
                 address: "127.0.0.1:7301".into(),
                 place: Place::default(),
             }],
-            namespaces: vec![NamespaceFact {
+            namespaces: vec![NamespaceInfo {
                 id: NamespaceId(1),
                 mode: Mode::Lww,
                 name: "default".into(),
@@ -128,7 +128,7 @@ impl Speaker {
 
 /// A server with a map as its store, which answers at once.
 struct Fixture {
-    facts: ServerFacts,
+    info: ServerInfo,
     budget: MemoryBudget,
     connection: ServerConnection,
     out: Vec<u8>,
@@ -153,14 +153,14 @@ struct Reply {
 
 impl Fixture {
     fn new() -> Fixture {
-        Fixture::with(facts())
+        Fixture::with(server_info())
     }
 
-    fn with(facts: ServerFacts) -> Fixture {
+    fn with(info: ServerInfo) -> Fixture {
         let budget = MemoryBudget::new(4 << 20);
         Fixture {
-            connection: ServerConnection::new(Instant(0), &facts, budget.clone()),
-            facts,
+            connection: ServerConnection::new(Instant(0), &info, budget.clone()),
+            info,
             budget,
             out: Vec::new(),
             decoder: FrameDecoder::new(),
@@ -177,8 +177,8 @@ impl Fixture {
     }
 
     fn hear_at(&mut self, now: Instant, bytes: &[u8]) -> Result<Received, Close> {
-        let Fixture { facts, connection, out, store, writes, hold, held, tokens, .. } = self;
-        connection.receive(now, bytes, facts, out, &mut |replies, arrival, request| {
+        let Fixture { info, connection, out, store, writes, hold, held, tokens, .. } = self;
+        connection.receive(now, bytes, info, out, &mut |replies, arrival, request| {
             let ticket = arrival.ticket;
             if *hold {
                 return held.push(ticket);
@@ -195,23 +195,19 @@ impl Fixture {
                         })
                         .into_iter()
                         .collect();
-                    replies.read(
-                        ticket,
-                        &ReadFacts { answers: 1, ..ReadFacts::default() },
-                        &values,
-                    );
+                    replies.read(ticket, &ReadInfo { answers: 1, ..ReadInfo::default() }, &values);
                 }
                 Request::Put(put) => {
                     tokens.push(put.token);
                     *writes += 1;
                     store.insert(put.key.to_vec(), (*writes, put.value.to_vec()));
-                    let facts =
-                        WriteFacts { version: version(*writes), acks: 1, ..Default::default() };
-                    replies.written(ticket, &facts);
+                    let info =
+                        WriteInfo { version: version(*writes), acks: 1, ..Default::default() };
+                    replies.written(ticket, &info);
                 }
                 Request::Delete(delete) => {
                     store.remove(delete.key);
-                    replies.written(ticket, &WriteFacts::default());
+                    replies.written(ticket, &WriteInfo::default());
                 }
                 Request::Batch(batch) => {
                     let mut results = BatchResults::new(batch.count());
@@ -220,12 +216,12 @@ impl Fixture {
                     for (index, operation) in operations.iter().enumerate().rev() {
                         let index = u32::try_from(index).unwrap();
                         match operation {
-                            Operation::Get(_) => results.read(index, &ReadFacts::default(), &[]),
+                            Operation::Get(_) => results.read(index, &ReadInfo::default(), &[]),
                             other => results.write(
                                 index,
                                 other.opcode(),
                                 Status::OK,
-                                &WriteFacts::default(),
+                                &WriteInfo::default(),
                             ),
                         }
                     }
@@ -287,7 +283,7 @@ fn hello_put_get_and_delete_reply_in_order() {
     let replies = server.replies();
     let ids: Vec<u32> = replies.iter().map(|reply| reply.id).collect();
     assert_eq!(ids, [0, 1, 2, 3, 4, 5]);
-    assert_eq!(Welcome::decode(&replies[0].body).unwrap(), server.facts.welcome);
+    assert_eq!(Welcome::decode(&replies[0].body).unwrap(), server.info.welcome);
     assert_eq!(decode_write(&replies[1].body).unwrap().version, version(1));
     let read = ReadReply::decode(&replies[2].body).unwrap();
     assert_eq!((replies[2].status, read.values[0].value), (Status::OK, b"value".into()));
@@ -344,9 +340,9 @@ fn connection_for_another_shard_is_handed_over_with_its_bytes() {
     };
     assert_eq!(handed, bytes);
     assert!(first.out.is_empty());
-    let mut facts = facts();
-    facts.welcome.shard = 1;
-    let mut second = Fixture::with(facts);
+    let mut info = server_info();
+    info.welcome.shard = 1;
+    let mut second = Fixture::with(info);
     second.hear(&handed).unwrap();
     assert_eq!(second.replies().len(), 2);
 }
@@ -385,10 +381,10 @@ fn millis(ms: u64) -> Instant {
 }
 
 /// A server that has received a HELLO, with these options.
-fn greeted(change: impl FnOnce(&mut ServerFacts)) -> (Fixture, Speaker) {
-    let mut facts = facts();
-    change(&mut facts);
-    let mut server = Fixture::with(facts);
+fn greeted(change: impl FnOnce(&mut ServerInfo)) -> (Fixture, Speaker) {
+    let mut info = server_info();
+    change(&mut info);
+    let mut server = Fixture::with(info);
     let mut client = Speaker::hello();
     server.hear(&client.take()).unwrap();
     server.replies();
@@ -439,20 +435,20 @@ fn idle_connection_releases_its_memory() {
 fn incomplete_requests_time_out() {
     // No HELLO.
     let mut server = Fixture::new();
-    assert_eq!(server.connection.next_timeout(&server.facts), Some(millis(5_000)));
-    let Fixture { connection, facts, out, .. } = &mut server;
-    assert_eq!(connection.handle_timeout(millis(4_999), facts, out), Ok(()));
-    let close = connection.handle_timeout(millis(5_000), facts, out).unwrap_err();
+    assert_eq!(server.connection.next_timeout(&server.info), Some(millis(5_000)));
+    let Fixture { connection, info, out, .. } = &mut server;
+    assert_eq!(connection.handle_timeout(millis(4_999), info, out), Ok(()));
+    let close = connection.handle_timeout(millis(5_000), info, out).unwrap_err();
     assert_eq!(close.reason, "timed out waiting for HELLO");
-    assert_eq!(connection.next_timeout(facts), None);
+    assert_eq!(connection.next_timeout(info), None);
 
     // A frame that comes byte by byte, one a second.
     let (mut server, mut client) = greeted(|_| {});
-    assert_eq!(server.connection.next_timeout(&server.facts), None);
+    assert_eq!(server.connection.next_timeout(&server.info), None);
     client.say(1, &Outgoing::Operation(put(b"k", b"v")));
     for (second, byte) in (0..4).zip(client.take()) {
         server.hear_at(millis(second * 1000), &[byte]).unwrap();
-        assert_eq!(server.connection.next_timeout(&server.facts), Some(millis(5_000)));
+        assert_eq!(server.connection.next_timeout(&server.info), Some(millis(5_000)));
     }
 
     // A frame that ends while another begins restarts the timeout.
@@ -461,16 +457,16 @@ fn incomplete_requests_time_out() {
     let bytes = client.take();
     server.hear_at(millis(0), &bytes[..10]).unwrap();
     server.hear_at(millis(1000), &bytes[10..30]).unwrap();
-    assert_eq!(server.connection.next_timeout(&server.facts), Some(millis(6_000)));
+    assert_eq!(server.connection.next_timeout(&server.info), Some(millis(6_000)));
     server.hear_at(millis(2000), &bytes[30..]).unwrap();
-    assert_eq!(server.connection.next_timeout(&server.facts), None);
+    assert_eq!(server.connection.next_timeout(&server.info), None);
 
     // A long message that never ends.
     let (mut server, mut client) = greeted(|_| {});
     client.say(1, &Outgoing::Operation(put(b"k", &[0; 100_000])));
     let bytes = client.take();
     server.hear_at(millis(7), &bytes[..HEADER_SIZE + FRAME_BODY_MAX]).unwrap();
-    assert_eq!(server.connection.next_timeout(&server.facts), Some(millis(30_007)));
+    assert_eq!(server.connection.next_timeout(&server.info), Some(millis(30_007)));
 }
 
 #[test]
@@ -478,18 +474,18 @@ fn client_that_reads_no_replies_is_disconnected() {
     let (mut server, _) = greeted(|_| {});
     server.connection.sent(millis(10), 100, 50);
     server.connection.sent(millis(20), 0, 50);
-    assert_eq!(server.connection.next_timeout(&server.facts), Some(millis(10_010)));
+    assert_eq!(server.connection.next_timeout(&server.info), Some(millis(10_010)));
     server.connection.sent(millis(30), 10, 40);
-    assert_eq!(server.connection.next_timeout(&server.facts), Some(millis(10_030)));
+    assert_eq!(server.connection.next_timeout(&server.info), Some(millis(10_030)));
     server.connection.sent(millis(40), 40, 0);
-    assert_eq!(server.connection.next_timeout(&server.facts), None);
-    assert!(!server.connection.wants_pause(&server.facts, 1000));
-    assert!(server.connection.wants_pause(&server.facts, 256 << 10));
+    assert_eq!(server.connection.next_timeout(&server.info), None);
+    assert!(!server.connection.wants_pause(&server.info, 1000));
+    assert!(server.connection.wants_pause(&server.info, 256 << 10));
 }
 
 #[test]
 fn requests_beyond_the_window_are_refused_before_starting() {
-    let (mut server, mut client) = greeted(|facts| facts.welcome.limits.in_flight_max = 2);
+    let (mut server, mut client) = greeted(|info| info.welcome.limits.in_flight_max = 2);
     server.hold = true;
     for id in 1..=4 {
         client.say(id, &Outgoing::Operation(get(b"k")));
@@ -498,7 +494,7 @@ fn requests_beyond_the_window_are_refused_before_starting() {
     assert_eq!(statuses(&server.replies()), [(3, Status::BUSY), (4, Status::BUSY)]);
     assert_eq!(server.connection.in_flight(), 2);
     let ticket = server.held.pop().unwrap();
-    server.connection.replies(&mut server.out).read(ticket, &ReadFacts::default(), &[]);
+    server.connection.replies(&mut server.out).read(ticket, &ReadInfo::default(), &[]);
     client.say(5, &Outgoing::Operation(get(b"k")));
     server.hear(&client.take()).unwrap();
     assert_eq!(server.connection.in_flight(), 2);
@@ -506,7 +502,7 @@ fn requests_beyond_the_window_are_refused_before_starting() {
 
 #[test]
 fn bytes_in_flight_are_bounded_but_one_request_always_fits() {
-    let (mut server, mut client) = greeted(|facts| facts.welcome.limits.in_flight_bytes_max = 1000);
+    let (mut server, mut client) = greeted(|info| info.welcome.limits.in_flight_bytes_max = 1000);
     server.hold = true;
     client
         .say(1, &Outgoing::Operation(put(b"k", &[0; 5000])))
@@ -514,7 +510,7 @@ fn bytes_in_flight_are_bounded_but_one_request_always_fits() {
     server.hear(&client.take()).unwrap();
     assert_eq!(statuses(&server.replies()), [(2, Status::BUSY)]);
     let ticket = server.held.pop().unwrap();
-    server.connection.replies(&mut server.out).written(ticket, &WriteFacts::default());
+    server.connection.replies(&mut server.out).written(ticket, &WriteInfo::default());
     client.say(3, &Outgoing::Operation(put(b"k", &[0; 10])));
     server.hear(&client.take()).unwrap();
     assert_eq!(server.held.len(), 1);
@@ -522,7 +518,7 @@ fn bytes_in_flight_are_bounded_but_one_request_always_fits() {
 
 #[test]
 fn oversized_value_is_refused_at_its_first_slice_alone() {
-    let (mut server, mut client) = greeted(|facts| facts.welcome.limits.message_size_max = 1000);
+    let (mut server, mut client) = greeted(|info| info.welcome.limits.message_size_max = 1000);
     client.say(1, &Outgoing::Operation(put(b"k", &[0; 400_000])));
     client.say(2, &Outgoing::Ping(b"alive"));
     let bytes = client.take();
@@ -538,9 +534,9 @@ fn oversized_value_is_refused_at_its_first_slice_alone() {
 /// Connections that share a budget.
 fn sharing(budget: &MemoryBudget, count: usize) -> Vec<Fixture> {
     let connection = |_| {
-        let facts = facts();
-        let connection = ServerConnection::new(Instant(0), &facts, budget.clone());
-        Fixture { connection, ..Fixture::with(facts) }
+        let info = server_info();
+        let connection = ServerConnection::new(Instant(0), &info, budget.clone());
+        Fixture { connection, ..Fixture::with(info) }
     };
     (0..count).map(connection).collect()
 }
@@ -553,13 +549,13 @@ fn long_put(request_id: u32, size: usize) -> Vec<u8> {
 
 /// Claims the memory that the connection waits for. Returns whether it still waits.
 fn still_waits(server: &mut Fixture, now: Instant) -> bool {
-    let Fixture { connection, facts, out, .. } = server;
-    connection.claim_memory(now, facts, out);
+    let Fixture { connection, info, out, .. } = server;
+    connection.claim_memory(now, info, out);
     is_paused(server)
 }
 
 fn is_paused(server: &Fixture) -> bool {
-    server.connection.wants_pause(&server.facts, 0)
+    server.connection.wants_pause(&server.info, 0)
 }
 
 #[test]
@@ -577,18 +573,18 @@ fn large_request_queues_for_shared_memory() {
     servers[0].hear(end).unwrap();
     let later = Instant(9_000_000_000);
     assert!(still_waits(&mut servers[1], later));
-    let facts = servers[1].facts.clone();
-    assert!(servers[1].connection.next_timeout(&facts).is_none());
+    let info = servers[1].info.clone();
+    assert!(servers[1].connection.next_timeout(&info).is_none());
     let ticket = servers[0].held.pop().unwrap();
     let Fixture { connection, out, .. } = &mut servers[0];
-    connection.replies(out).written(ticket, &WriteFacts::default());
+    connection.replies(out).written(ticket, &WriteInfo::default());
     assert_eq!(budget.left(), 100_000);
     // In the order of arrival, though the last one claims first, and one has been closed.
     assert!(still_waits(&mut servers[3], later));
     drop(servers.remove(1));
     assert!(!still_waits(&mut servers[1], later) && still_waits(&mut servers[2], later));
-    let facts = servers[1].facts.clone();
-    assert!(servers[1].connection.next_timeout(&facts).is_some_and(|when| when > later));
+    let info = servers[1].info.clone();
+    assert!(servers[1].connection.next_timeout(&info).is_some_and(|when| when > later));
     servers[1].hold = false;
     servers[1].hear_at(later, end).unwrap();
     assert_eq!(statuses(&servers[1].replies()), [(0, Status::OK), (1, Status::OK)]);
@@ -660,9 +656,9 @@ fn large_request_is_refused_if_waiting_cannot_help() {
 
 #[test]
 fn excess_concurrent_large_requests_are_refused() {
-    let mut facts = facts();
-    facts.options.long_requests_max = 2;
-    let mut server = Fixture::with(facts);
+    let mut info = server_info();
+    info.options.long_requests_max = 2;
+    let mut server = Fixture::with(info);
     server.hear(&first_slices(3)).unwrap();
     assert_eq!(server.connection.in_flight(), 2);
     assert_eq!(statuses(&server.replies()), [(0, Status::OK), (3, Status::BUSY)]);
@@ -685,7 +681,7 @@ fn first_slices(count: u32) -> Vec<u8> {
 
 #[test]
 fn unread_large_replies_turn_into_busy() {
-    let (mut server, mut client) = greeted(|facts| facts.options.long_reply_bytes_max = 500_000);
+    let (mut server, mut client) = greeted(|info| info.options.long_reply_bytes_max = 500_000);
     client.say(1, &Outgoing::Operation(put(b"k", &[7; 290_000])));
     server.hear(&client.take()).unwrap();
     for id in 2..=5 {

@@ -137,7 +137,7 @@ pub struct Connected {
 
 /// What a shard knows about boots: those of its own directory, and those seen of other nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct BootFacts {
+pub struct BootInfo {
     /// Boots of its own directory; empty where copies are not detected.
     pub own: BootList,
     /// Last state seen of the shards of other nodes.
@@ -146,7 +146,10 @@ pub struct BootFacts {
     pub connected: BTreeMap<OriginId, Connected>,
 }
 
-impl BootFacts {
+#[doc(hidden)]
+pub use self::BootInfo as BootFacts;
+
+impl BootInfo {
     /// Records the state seen of a shard of another node. Returns whether its boot is new.
     pub fn note_seen(&mut self, node: OriginId, shard: u32, seen: LastSeen) -> bool {
         match self.last_seen.get_mut(&(node, shard)) {
@@ -313,35 +316,34 @@ mod tests {
     #[test]
     fn connected_process_cannot_be_displaced() {
         let list = start(&BootList::default(), 10, 501, 0);
-        let mut facts = BootFacts::default();
+        let mut info = BootInfo::default();
         assert!(
-            facts.note_seen(NODE, 0, seen(10, 501, 3))
-                && !facts.note_seen(NODE, 0, seen(10, 501, 9))
+            info.note_seen(NODE, 0, seen(10, 501, 3)) && !info.note_seen(NODE, 0, seen(10, 501, 9))
         );
-        assert_eq!(facts.last_seen[&(NODE, 0)].log_end, 9);
-        assert!(!facts.note_seen(NODE, 0, seen(9, 1, 99)), "what comes late changes nothing");
-        facts.connected.insert(NODE, Connected { boot: boot(10, 501), silent_ms: 0 });
-        assert_eq!(facts.check(NODE, 0, &list), Ok(()));
+        assert_eq!(info.last_seen[&(NODE, 0)].log_end, 9);
+        assert!(!info.note_seen(NODE, 0, seen(9, 1, 99)), "what comes late changes nothing");
+        info.connected.insert(NODE, Connected { boot: boot(10, 501), silent_ms: 0 });
+        assert_eq!(info.check(NODE, 0, &list), Ok(()));
         // An exact copy: detected only because the node is running.
         let copy = start(&list, 11, 777, 9);
-        assert_eq!(facts.check(NODE, 0, &copy), Err(PeerRefusal::Running));
-        facts.connected.clear();
-        assert_eq!(facts.check(NODE, 0, &copy), Ok(()), "the directory was moved");
-        assert_eq!(facts.check(NODE, 0, &start(&list, 11, 777, 8)), Err(PeerRefusal::Copy));
+        assert_eq!(info.check(NODE, 0, &copy), Err(PeerRefusal::Running));
+        info.connected.clear();
+        assert_eq!(info.check(NODE, 0, &copy), Ok(()), "the directory was moved");
+        assert_eq!(info.check(NODE, 0, &start(&list, 11, 777, 8)), Err(PeerRefusal::Copy));
     }
 
     #[test]
     fn report_round_trips_and_invalid_bytes_are_refused() {
-        let mut facts =
-            BootFacts { own: start(&BootList::default(), 1, 2, 3), ..BootFacts::default() };
+        let mut info =
+            BootInfo { own: start(&BootList::default(), 1, 2, 3), ..BootInfo::default() };
         for _ in 0..2 {
             let mut bytes = Vec::new();
-            facts.report(NODE, 0).encode(&mut bytes);
-            assert_eq!(BootReport::decode(&bytes), Ok(facts.report(NODE, 0)));
+            info.report(NODE, 0).encode(&mut bytes);
+            assert_eq!(BootReport::decode(&bytes), Ok(info.report(NODE, 0)));
             assert!((0..bytes.len()).all(|size| BootReport::decode(&bytes[..size]).is_err()));
             assert!(BootReport::decode(&[&bytes[..], &[0]].concat()).is_err());
-            facts.note_seen(NODE, 0, seen(4, 5, 6));
-            facts.connected.insert(NODE, Connected { boot: boot(7, 8), silent_ms: 9 });
+            info.note_seen(NODE, 0, seen(4, 5, 6));
+            info.connected.insert(NODE, Connected { boot: boot(7, 8), silent_ms: 9 });
         }
         let mut unordered = Vec::new();
         BootList(vec![ListedBoot { boot: boot(1, 1), log_end: 0 }; 2]).encode(&mut unordered);

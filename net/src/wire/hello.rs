@@ -309,7 +309,7 @@ impl Mode {
 
 /// Id, mode and name of a namespace.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NamespaceFact {
+pub struct NamespaceInfo {
     /// Its id, used in data requests.
     pub id: NamespaceId,
     /// Its mode.
@@ -317,6 +317,9 @@ pub struct NamespaceFact {
     /// Its name.
     pub name: String,
 }
+
+#[doc(hidden)]
+pub use self::NamespaceInfo as NamespaceFact;
 
 /// The server's answer to HELLO.
 ///
@@ -372,7 +375,7 @@ pub struct Welcome {
     /// The nodes of the map.
     pub nodes: Vec<Node>,
     /// The namespaces.
-    pub namespaces: Vec<NamespaceFact>,
+    pub namespaces: Vec<NamespaceInfo>,
 }
 
 impl Welcome {
@@ -391,7 +394,7 @@ impl Welcome {
 
     /// The parts that `wants` names; the others are empty.
     #[must_use]
-    fn parts(&self, wants: u32) -> (&[Run], &[Node], &[NamespaceFact]) {
+    fn parts(&self, wants: u32) -> (&[Run], &[Node], &[NamespaceInfo]) {
         (
             if wants & want::MAP != 0 { &self.runs } else { &[] },
             if wants & want::NODES != 0 { &self.nodes } else { &[] },
@@ -524,7 +527,7 @@ impl Welcome {
             let mode = Mode::from_u8(reader.u8()?)?;
             reader.reserved(1)?;
             let name = reader.name(NAME_SIZE_MAX)?.to_owned();
-            welcome.namespaces.push(NamespaceFact { id, mode, name });
+            welcome.namespaces.push(NamespaceInfo { id, mode, name });
         }
         if welcome.features & FEATURE_GROWTH != 0 {
             // For drivers that do not know these limits, and for what later versions add.

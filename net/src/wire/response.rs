@@ -66,7 +66,7 @@ const ERROR_HEADER_SIZE: usize = 16;
 
 /// Details of the answer to a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub struct ReadFacts<'a> {
+pub struct ReadInfo<'a> {
     /// The answer includes every write up to this timestamp; zero when unknown.
     pub as_of: Timestamp,
     /// Replicas that answered, including fallback replicas.
@@ -78,6 +78,9 @@ pub struct ReadFacts<'a> {
     /// JSON, if requested.
     pub trace: &'a [u8],
 }
+
+#[doc(hidden)]
+pub use self::ReadInfo as ReadFacts;
 
 /// One live value of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -103,7 +106,7 @@ impl<'a> From<&RecordRef<'a>> for ValueRef<'a> {
 
 /// Details of the answer to a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub struct WriteFacts<'a> {
+pub struct WriteInfo<'a> {
     /// Of this write; when its condition was false, of the live value.
     pub version: Version,
     /// Nodes that have it.
@@ -114,11 +117,14 @@ pub struct WriteFacts<'a> {
     pub durable: u8,
     /// 0: synced before the answer. Else it will be synced within this many milliseconds.
     pub window_ms: u32,
-    /// As in [`ReadFacts`].
+    /// As in [`ReadInfo`].
     pub context: &'a [u8],
     /// JSON, if requested.
     pub trace: &'a [u8],
 }
+
+#[doc(hidden)]
+pub use self::WriteInfo as WriteFacts;
 
 /// An error reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -169,30 +175,30 @@ impl From<Refusal> for Failure<'static> {
 
 /// Bytes that [`encode_read`] appends.
 #[must_use]
-pub fn read_size(facts: &ReadFacts<'_>, values: &[ValueRef<'_>]) -> usize {
+pub fn read_size(info: &ReadInfo<'_>, values: &[ValueRef<'_>]) -> usize {
     READ_HEADER_SIZE
         + values.iter().map(|value| VALUE_HEADER_SIZE + value.value.len()).sum::<usize>()
-        + facts.context.len()
-        + facts.trace.len()
+        + info.context.len()
+        + info.trace.len()
 }
 
 /// Appends the body of an answer to a read.
 #[inline]
-pub fn encode_read(out: &mut Vec<u8>, facts: &ReadFacts<'_>, values: &[ValueRef<'_>]) {
-    put_read_head(out, facts, values);
+pub fn encode_read(out: &mut Vec<u8>, info: &ReadInfo<'_>, values: &[ValueRef<'_>]) {
+    put_read_head(out, info, values);
     for value in values {
         put_value_head(out, value);
         value.value.copy_to(out);
     }
-    out.put(facts.context);
-    out.put(facts.trace);
+    out.put(info.context);
+    out.put(info.trace);
 }
 
 /// The same body in pieces: those of a value that is in pieces are shared, all else is copied.
 #[must_use]
-pub fn read_in_pieces(facts: &ReadFacts<'_>, values: &[ValueRef<'_>]) -> Pieces {
+pub fn read_in_pieces(info: &ReadInfo<'_>, values: &[ValueRef<'_>]) -> Pieces {
     let (mut pieces, mut open) = (Vec::new(), Vec::new());
-    put_read_head(&mut open, facts, values);
+    put_read_head(&mut open, info, values);
     for value in values {
         put_value_head(&mut open, value);
         match value.value {
@@ -210,21 +216,21 @@ pub fn read_in_pieces(facts: &ReadFacts<'_>, values: &[ValueRef<'_>]) -> Pieces 
             }
         }
     }
-    open.put(facts.context);
-    open.put(facts.trace);
+    open.put(info.context);
+    open.put(info.trace);
     pieces.push(Piece::new(open));
     Pieces::new(pieces)
 }
 
 #[inline]
-fn put_read_head(out: &mut Vec<u8>, facts: &ReadFacts<'_>, values: &[ValueRef<'_>]) {
+fn put_read_head(out: &mut Vec<u8>, info: &ReadInfo<'_>, values: &[ValueRef<'_>]) {
     // Fixed parts are put together on the stack: one bounds check and one copy each.
     let mut head = [0; READ_HEADER_SIZE];
-    head[0..8].copy_from_slice(&facts.as_of.0.to_le_bytes());
+    head[0..8].copy_from_slice(&info.as_of.0.to_le_bytes());
     head[8..10].copy_from_slice(&size_u16(values.len()).to_le_bytes());
-    head[10..12].copy_from_slice(&size_u16(facts.context.len()).to_le_bytes());
-    head[12] = facts.answers;
-    head[13] = facts.primaries;
+    head[10..12].copy_from_slice(&size_u16(info.context.len()).to_le_bytes());
+    head[12] = info.answers;
+    head[13] = info.primaries;
     out.put(&head);
 }
 
@@ -239,21 +245,21 @@ fn put_value_head(out: &mut Vec<u8>, value: &ValueRef<'_>) {
 
 /// Bytes that [`encode_write`] appends.
 #[must_use]
-pub fn write_size(facts: &WriteFacts<'_>) -> usize {
-    WRITE_HEADER_SIZE + facts.context.len() + facts.trace.len()
+pub fn write_size(info: &WriteInfo<'_>) -> usize {
+    WRITE_HEADER_SIZE + info.context.len() + info.trace.len()
 }
 
 /// Appends the body of an answer to a write.
 #[inline]
-pub fn encode_write(out: &mut Vec<u8>, facts: &WriteFacts<'_>) {
+pub fn encode_write(out: &mut Vec<u8>, info: &WriteInfo<'_>) {
     let mut head = [0; WRITE_HEADER_SIZE];
-    head[0..20].copy_from_slice(&facts.version.to_bytes());
-    head[20..23].copy_from_slice(&[facts.acks, facts.primary, facts.durable]);
-    head[24..28].copy_from_slice(&facts.window_ms.to_le_bytes());
-    head[28..30].copy_from_slice(&size_u16(facts.context.len()).to_le_bytes());
+    head[0..20].copy_from_slice(&info.version.to_bytes());
+    head[20..23].copy_from_slice(&[info.acks, info.primary, info.durable]);
+    head[24..28].copy_from_slice(&info.window_ms.to_le_bytes());
+    head[28..30].copy_from_slice(&size_u16(info.context.len()).to_le_bytes());
     out.put(&head);
-    out.put(facts.context);
-    out.put(facts.trace);
+    out.put(info.context);
+    out.put(info.trace);
 }
 
 /// The message, truncated at a character boundary.
@@ -302,16 +308,16 @@ impl BatchResults {
     }
 
     /// The result of a get; no value means absent.
-    pub fn read(&mut self, index: u32, facts: &ReadFacts<'_>, values: &[ValueRef<'_>]) {
-        let size = read_size(facts, values);
+    pub fn read(&mut self, index: u32, info: &ReadInfo<'_>, values: &[ValueRef<'_>]) {
+        let size = read_size(info, values);
         self.result(index, Opcode::Get, read_status(values), size);
-        encode_read(&mut self.body, facts, values);
+        encode_read(&mut self.body, info, values);
     }
 
     /// The result of a put or delete: OK or `CONDITION_FALSE`.
-    pub fn write(&mut self, index: u32, verb: Opcode, status: Status, facts: &WriteFacts<'_>) {
-        self.result(index, verb, status, write_size(facts));
-        encode_write(&mut self.body, facts);
+    pub fn write(&mut self, index: u32, verb: Opcode, status: Status, info: &WriteInfo<'_>) {
+        self.result(index, verb, status, write_size(info));
+        encode_write(&mut self.body, info);
     }
 
     /// The error of an operation.
@@ -477,9 +483,9 @@ impl Page {
 
     /// Adds the key of a record with its live values and its context, for [`READS`](super::scan::READS).
     pub fn push_read(&mut self, record: &RecordRef<'_>, values: &[ValueRef<'_>], context: &[u8]) {
-        let facts = ReadFacts { context, answers: 1, primaries: 1, ..ReadFacts::default() };
-        self.push_head(record, KIND_READ, read_size(&facts, values));
-        encode_read(&mut self.records, &facts, values);
+        let info = ReadInfo { context, answers: 1, primaries: 1, ..ReadInfo::default() };
+        self.push_head(record, KIND_READ, read_size(&info, values));
+        encode_read(&mut self.records, &info, values);
     }
 
     fn push_head(&mut self, record: &RecordRef<'_>, kind: u8, value_size: usize) {
@@ -604,7 +610,7 @@ fn decode_page<'a, T>(
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReadReply<'a> {
     /// Details of the answer.
-    pub facts: ReadFacts<'a>,
+    pub facts: ReadInfo<'a>,
     /// The live values; none when absent.
     pub values: Vec<ValueRef<'a>>,
 }
@@ -632,7 +638,7 @@ impl<'a> ReadReply<'a> {
         }
         let context = reader.bytes(context_size)?;
         let trace = reader.rest();
-        Ok(ReadReply { facts: ReadFacts { as_of, answers, primaries, context, trace }, values })
+        Ok(ReadReply { facts: ReadInfo { as_of, answers, primaries, context, trace }, values })
     }
 }
 
@@ -640,7 +646,7 @@ impl<'a> ReadReply<'a> {
 ///
 /// # Errors
 /// [`Malformed`] when the body is malformed.
-pub fn decode_write(body: &[u8]) -> Result<WriteFacts<'_>, Malformed> {
+pub fn decode_write(body: &[u8]) -> Result<WriteInfo<'_>, Malformed> {
     let mut reader = Reader::new(body);
     let version = Version::decode(&mut reader)?;
     let [acks, primary, durable, reserved] = reader.array()?;
@@ -652,7 +658,7 @@ pub fn decode_write(body: &[u8]) -> Result<WriteFacts<'_>, Malformed> {
     }
     let context = reader.bytes(context_size)?;
     let trace = reader.rest();
-    Ok(WriteFacts { version, acks, primary, durable, window_ms, context, trace })
+    Ok(WriteInfo { version, acks, primary, durable, window_ms, context, trace })
 }
 
 /// Reads an error.

@@ -10,11 +10,11 @@ use proptest::prelude::*;
 use super::batch;
 use super::fields::{Condition, Level, OnceId, OperationFlags, Ttl, Version};
 use super::frame::Opcode;
-use super::hello::{self, Hello, Limits, Mode, NamespaceFact, Node, Place, Replica, Run, Welcome};
+use super::hello::{self, Hello, Limits, Mode, NamespaceInfo, Node, Place, Replica, Run, Welcome};
 use super::operation::{CONTEXT_SIZE_MAX, Delete, Get, Operation, Put, WriteOptions};
 use super::request::{Admin, DecodeContext, Outgoing, PING_SIZE_MAX, Refusal, Request};
-use super::response::{self, BatchResults, Failure, Page, PageRef, ReadFacts, ReadReply};
-use super::response::{ValueRef, WriteFacts, decode_batch, decode_failure, decode_write};
+use super::response::{self, BatchResults, Failure, Page, PageRef, ReadInfo, ReadReply};
+use super::response::{ValueRef, WriteInfo, decode_batch, decode_failure, decode_write};
 use super::scan::{self, Scan};
 use super::status::Status;
 
@@ -221,7 +221,7 @@ proptest! {
             cluster: 5, hash_seed: 6, map_version: 7, wall_us: 8, limits: Limits::default(), runs: runs.into(),
             nodes: vec![Node { id: OriginId(9), shard_count: 4, address: "[::1]:7301".into(),
                 place: Place { dc: "dc1".into(), rack: "r1".into() } }],
-            namespaces: vec![NamespaceFact { id: NamespaceId(1), mode: Mode::Linearizable, name }],
+            namespaces: vec![NamespaceInfo { id: NamespaceId(1), mode: Mode::Linearizable, name }],
         };
         let mut body = Vec::new();
         welcome.encode(wants, &mut body);
@@ -243,32 +243,32 @@ proptest! {
     #[test]
     fn read_replies_round_trip(values in prop::collection::vec((versions(), any::<u64>(), bytes(100)), 0..4),
                               as_of: u64, answers: u8, primaries: u8, context in bytes(60), trace in bytes(20)) {
-        let facts = ReadFacts { as_of: Timestamp(as_of), answers, primaries, context: &context, trace: &trace };
+        let info = ReadInfo { as_of: Timestamp(as_of), answers, primaries, context: &context, trace: &trace };
         let values: Vec<ValueRef<'_>> = values.iter()
             .map(|(version, expiry_ms, value)| ValueRef { version: *version, expiry_ms: *expiry_ms, value: value.into() })
             .collect();
         let mut body = Vec::new();
-        response::encode_read(&mut body, &facts, &values);
-        prop_assert_eq!(body.len(), response::read_size(&facts, &values));
-        prop_assert_eq!(response::read_in_pieces(&facts, &values).value().to_vec(), &body[..]);
+        response::encode_read(&mut body, &info, &values);
+        prop_assert_eq!(body.len(), response::read_size(&info, &values));
+        prop_assert_eq!(response::read_in_pieces(&info, &values).value().to_vec(), &body[..]);
         let cut: Vec<Pieces> = values.iter()
             .map(|it| Pieces::new(it.value.to_vec().chunks(7).map(|part| Piece::new(part.to_vec())).collect()))
             .collect();
         let in_pieces: Vec<ValueRef<'_>> = values.iter().zip(&cut)
             .map(|(it, cut)| ValueRef { value: cut.value(), ..*it })
             .collect();
-        prop_assert_eq!(response::read_in_pieces(&facts, &in_pieces).value().to_vec(), &body[..]);
-        prop_assert_eq!(ReadReply::decode(&body).unwrap(), ReadReply { facts, values });
+        prop_assert_eq!(response::read_in_pieces(&info, &in_pieces).value().to_vec(), &body[..]);
+        prop_assert_eq!(ReadReply::decode(&body).unwrap(), ReadReply { facts: info, values });
     }
 
     #[test]
     fn write_replies_round_trip(version in versions(), acks: u8, primary: u8, durable: u8, window_ms: u32,
                                context in bytes(60), trace in bytes(20)) {
-        let facts = WriteFacts { version, acks, primary, durable, window_ms, context: &context, trace: &trace };
+        let info = WriteInfo { version, acks, primary, durable, window_ms, context: &context, trace: &trace };
         let mut body = Vec::new();
-        response::encode_write(&mut body, &facts);
-        prop_assert_eq!(body.len(), response::write_size(&facts));
-        prop_assert_eq!(decode_write(&body).unwrap(), facts);
+        response::encode_write(&mut body, &info);
+        prop_assert_eq!(body.len(), response::write_size(&info));
+        prop_assert_eq!(decode_write(&body).unwrap(), info);
     }
 
     #[test]
@@ -519,9 +519,9 @@ fn batch_results_round_trip_in_any_order() {
     let failure = Failure::new(Status::BUSY, "later");
     results.failure(2, Opcode::Delete, &failure);
     let value = ValueRef { version: Version::default(), expiry_ms: 0, value: b"v".into() };
-    results.read(0, &ReadFacts::default(), &[value]);
+    results.read(0, &ReadInfo::default(), &[value]);
     assert!(!results.is_complete());
-    results.write(1, Opcode::Put, Status::CONDITION_FALSE, &WriteFacts::default());
+    results.write(1, Opcode::Put, Status::CONDITION_FALSE, &WriteInfo::default());
     assert!(results.is_complete());
     let body = results.into_body();
     let mut found = Vec::new();

@@ -11,8 +11,8 @@ use annulus_cluster::NodeId;
 use annulus_engine::model::rng::Rng;
 use annulus_engine::model::{Instant, OriginId};
 use annulus_net::driver::{ClosedBy, ConnId, Connections};
-use annulus_net::peer_connection::{PeerFacts, PeerListener, PeerMember, PeerReceived};
-use annulus_net::wire::boots::{BootFacts, LastSeen};
+use annulus_net::peer_connection::{LocalPeerInfo, PeerListener, PeerMember, PeerReceived};
+use annulus_net::wire::boots::{BootInfo, LastSeen};
 use annulus_net::wire::peer::{PeerHello, PeerRefusal};
 use annulus_node::Lane;
 
@@ -51,7 +51,7 @@ pub(crate) struct IncomingStats {
 /// The incoming connections of one shard.
 #[derive(Debug)]
 pub(crate) struct IncomingSet {
-    facts: PeerFacts,
+    peer_info: LocalPeerInfo,
     slots: Slots<PeerListener>,
     /// Connections with a completed handshake, by node, shard and lane.
     senders: BTreeMap<(OriginId, u32, u8), ConnId>,
@@ -79,9 +79,9 @@ pub(crate) struct IncomingSet {
 
 impl IncomingSet {
     /// `seed` must be secret: the first numbers of sessions depend on it.
-    pub(crate) fn new(facts: PeerFacts, seed: u64) -> IncomingSet {
+    pub(crate) fn new(peer_info: LocalPeerInfo, seed: u64) -> IncomingSet {
         IncomingSet {
-            facts,
+            peer_info,
             slots: Slots::default(),
             senders: BTreeMap::new(),
             moving: BTreeMap::new(),
@@ -101,8 +101,8 @@ impl IncomingSet {
     }
 
     /// What is known of the boots of other nodes, up to date.
-    pub(crate) fn boots(&mut self) -> &BootFacts {
-        let boots = &mut self.facts.boots;
+    pub(crate) fn boots(&mut self) -> &BootInfo {
+        let boots = &mut self.peer_info.boots;
         boots.connected.clear();
         self.slots.iter_mut().for_each(|(_, listener)| listener.note_boots(self.now, boots));
         boots
@@ -125,8 +125,8 @@ impl IncomingSet {
     /// Applies a change of the members: unknown and removed nodes are refused from then on.
     pub(crate) fn set_members(&mut self, members: &[PeerMember], next_node: u32) {
         self.outgrown_since = None;
-        self.facts.set_members(members);
-        self.facts.next_node = next_node;
+        self.peer_info.set_members(members);
+        self.peer_info.next_node = next_node;
     }
 
     /// Whether the cluster has had members for long that this node does not know, though it is the only one
@@ -168,8 +168,8 @@ impl IncomingSet {
             return;
         }
         self.half_open += 1;
-        let listener = PeerListener::new(now, &self.facts, self.rng.next_u64());
-        self.note_due(listener.next_timeout(&self.facts));
+        let listener = PeerListener::new(now, &self.peer_info, self.rng.next_u64());
+        self.note_due(listener.next_timeout(&self.peer_info));
         self.slots.insert(id, listener);
     }
 
@@ -193,8 +193,8 @@ impl IncomingSet {
             receive(peer, message);
         };
         let received =
-            listener.receive(self.now, bytes, &self.facts, &mut self.reply, &mut handler);
-        let (peer, due) = (listener.peer().copied(), listener.next_timeout(&self.facts));
+            listener.receive(self.now, bytes, &self.peer_info, &mut self.reply, &mut handler);
+        let (peer, due) = (listener.peer().copied(), listener.next_timeout(&self.peer_info));
         let claimed = listener.claimed().copied();
         self.note_due(due);
         if let Some(peer) = peer.filter(|_| !was_known) {
@@ -212,7 +212,7 @@ impl IncomingSet {
                 connections.detach(id, &bytes);
             }
             Err(refusal) => {
-                if refusal == PeerRefusal::Newcomer && self.facts.members.is_empty() {
+                if refusal == PeerRefusal::Newcomer && self.peer_info.members.is_empty() {
                     self.outgrown_since.get_or_insert(self.now);
                 }
                 self.note_refusal(refusal, claimed, id, connections);
@@ -261,8 +261,8 @@ impl IncomingSet {
         let (mut due, mut ending) = (None, Vec::new());
         for (id, listener) in self.slots.iter_mut() {
             let mut reply = Vec::new();
-            match listener.handle_timeout(now, &self.facts, &mut reply) {
-                Ok(()) => due = due.into_iter().chain(listener.next_timeout(&self.facts)).min(),
+            match listener.handle_timeout(now, &self.peer_info, &mut reply) {
+                Ok(()) => due = due.into_iter().chain(listener.next_timeout(&self.peer_info)).min(),
                 Err(refusal) => ending.push((id, refusal, listener.peer().copied(), reply)),
             }
         }
@@ -293,9 +293,9 @@ impl IncomingSet {
     /// A new connection replaces the older one of the same shard and lane: that one is dead, or its node has
     /// restarted.
     fn take_place(&mut self, id: ConnId, peer: &PeerHello, connections: &mut Connections) {
-        self.facts.note_boot_epoch(peer.node, peer.life);
+        self.peer_info.note_boot_epoch(peer.node, peer.life);
         self.arrived.push((NodeId::from(peer.node), peer.life));
-        let known = self.facts.boots.last_seen.get(&(peer.node, peer.shard));
+        let known = self.peer_info.boots.last_seen.get(&(peer.node, peer.shard));
         if known.is_none_or(|seen| seen.boot.epoch != peer.life) {
             self.next_boots = self.now;
         }
@@ -314,7 +314,7 @@ impl IncomingSet {
 
     fn drop_slot(&mut self, id: ConnId) {
         let Some(listener) = self.slots.take(id) else { return };
-        listener.note_boots(self.now, &mut self.facts.boots);
+        listener.note_boots(self.now, &mut self.peer_info.boots);
         match listener.peer() {
             None => self.half_open -= 1,
             Some(peer) => {

@@ -6,7 +6,7 @@ use std::{fmt, io, mem};
 
 use annulus_engine::model::Instant;
 use annulus_net::driver::{ConnId, Connections};
-use annulus_net::peer_connection::{PeerDialer, PeerFacts, PeerTarget};
+use annulus_net::peer_connection::{LocalPeerInfo, PeerDialer, PeerTarget};
 use annulus_net::wire::peer::PeerRefusal;
 use annulus_node::Lane;
 
@@ -115,9 +115,9 @@ impl Link {
     }
 
     /// Starts to accept messages.
-    pub(super) fn begin(&mut self, now: Instant, facts: &PeerFacts) {
+    pub(super) fn begin(&mut self, now: Instant, peer_info: &LocalPeerInfo) {
         self.out.clear();
-        self.dialer = Some(PeerDialer::new(now, facts, self.target, &mut self.out));
+        self.dialer = Some(PeerDialer::new(now, peer_info, self.target, &mut self.out));
         self.state = State::Begun;
     }
 

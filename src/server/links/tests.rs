@@ -10,7 +10,7 @@ use std::time::Duration;
 use annulus_engine::driver::{HostOptions, RingWaker, Turn, host, start_shard};
 use annulus_net::driver::{Detached, Limits, Mesh, MeshPort, Sockets, listen_for_peers};
 use annulus_net::peer_connection::{PeerMember, PeerOptions};
-use annulus_net::wire::boots::BootFacts;
+use annulus_net::wire::boots::BootInfo;
 use annulus_net::wire::frame::{FrameHeader, HEADER_SIZE};
 use annulus_net::wire::peer::{PEER_CLOSE, PEER_HELLO, PEER_VERSIONS, PeerHello};
 use annulus_net::wire::slices::{FrameWriter, Head};
@@ -58,9 +58,9 @@ struct Side {
     thread: JoinHandle<Result<(), String>>,
 }
 
-fn facts(node: u32, shard: u32, shard_count: u32, boot_epoch: u64) -> PeerFacts {
+fn peer_info(node: u32, shard: u32, shard_count: u32, boot_epoch: u64) -> LocalPeerInfo {
     let member = |node| PeerMember { node: OriginId(node), life: 0 };
-    PeerFacts {
+    LocalPeerInfo {
         cluster: 1,
         hash_seed: 2,
         partition_bits: 4,
@@ -71,7 +71,7 @@ fn facts(node: u32, shard: u32, shard_count: u32, boot_epoch: u64) -> PeerFacts 
         shard,
         shard_count,
         life: boot_epoch,
-        boots: BootFacts::default(),
+        boots: BootInfo::default(),
         options: PeerOptions::default(),
     }
 }
@@ -87,22 +87,26 @@ fn address_of(node: u32, address: SocketAddr) -> PeerAddress {
 }
 
 impl Side {
-    fn start(facts: PeerFacts, listener: Option<TcpListener>, peers: Vec<PeerAddress>) -> Side {
-        Side::start_in(facts, listener, peers, Mesh::new(4, 16))
+    fn start(
+        peer_info: LocalPeerInfo,
+        listener: Option<TcpListener>,
+        peers: Vec<PeerAddress>,
+    ) -> Side {
+        Side::start_in(peer_info, listener, peers, Mesh::new(4, 16))
     }
 
     fn start_in(
-        facts: PeerFacts,
+        peer_info: LocalPeerInfo,
         listener: Option<TcpListener>,
         peers: Vec<PeerAddress>,
         mesh: Arc<Mesh<Detached>>,
     ) -> Side {
         let options = LinkOptions { back_off_ms_max: 100, ..LinkOptions::default() };
-        Side::start_with(facts, listener, peers, mesh, options)
+        Side::start_with(peer_info, listener, peers, mesh, options)
     }
 
     fn start_with(
-        facts: PeerFacts,
+        peer_info: LocalPeerInfo,
         listener: Option<TcpListener>,
         peers: Vec<PeerAddress>,
         mesh: Arc<Mesh<Detached>>,
@@ -116,12 +120,12 @@ impl Side {
             if let Some(listener) = listener {
                 sockets.accept_from(listener, annulus_net::driver::Door::Peers);
             }
-            let seed = facts.life << 8 | u64::from(facts.node.0);
-            let links = LinkSet::new(facts.clone(), &peers, options, seed);
-            let incoming = IncomingSet::new(facts.clone(), !seed);
+            let seed = peer_info.life << 8 | u64::from(peer_info.node.0);
+            let links = LinkSet::new(peer_info.clone(), &peers, options, seed);
+            let incoming = IncomingSet::new(peer_info.clone(), !seed);
             let mut turning = Turning {
                 peers: PeerSockets::new(links, incoming),
-                port: mesh.join(facts.shard as usize, ring.waker()),
+                port: mesh.join(peer_info.shard as usize, ring.waker()),
                 tell,
                 inbox,
                 jobs: Vec::new(),
@@ -290,15 +294,16 @@ fn send(
 
 /// Two nodes of one shard each that are linked to each other.
 fn pair() -> (Side, Side, SocketAddr) {
-    pair_with(facts(1, 0, 1, 1))
+    pair_with(peer_info(1, 0, 1, 1))
 }
 
 /// The same, with these facts of the first one.
-fn pair_with(facts_of_one: PeerFacts) -> (Side, Side, SocketAddr) {
+fn pair_with(info_of_one: LocalPeerInfo) -> (Side, Side, SocketAddr) {
     let (one_listener, one_address) = listener();
     let (two_listener, two_address) = listener();
-    let one = Side::start(facts_of_one, Some(one_listener), vec![address_of(2, two_address)]);
-    let two = Side::start(facts(2, 0, 1, 1), Some(two_listener), vec![address_of(1, one_address)]);
+    let one = Side::start(info_of_one, Some(one_listener), vec![address_of(2, two_address)]);
+    let two =
+        Side::start(peer_info(2, 0, 1, 1), Some(two_listener), vec![address_of(1, one_address)]);
     one.expect_change(LinkChange::Up(NodeId(2), 1));
     two.expect_change(LinkChange::Up(NodeId(1), 1));
     (one, two, one_address)
@@ -361,8 +366,8 @@ fn killed_peer_is_reconnected_after_restart() {
     let (two_listener, two_address) = listener();
     let to_two = vec![address_of(2, two_address)];
     let to_one = vec![address_of(1, one_address)];
-    let one = Side::start(facts(1, 0, 1, 1), Some(one_listener), to_two);
-    let mut two = Side::start(facts(2, 0, 1, 1), Some(two_listener), to_one.clone());
+    let one = Side::start(peer_info(1, 0, 1, 1), Some(one_listener), to_two);
+    let mut two = Side::start(peer_info(2, 0, 1, 1), Some(two_listener), to_one.clone());
     for boot_epoch in 2..6 {
         one.expect_change(LinkChange::Up(NodeId(2), 1));
         two.expect_change(LinkChange::Up(NodeId(1), 1));
@@ -378,7 +383,7 @@ fn killed_peer_is_reconnected_after_restart() {
         // While the node is down no message is accepted, and none is queued.
         one.order(Order::Try { to: NodeId(2), size: 10 });
         let listener = listen_for_peers(two_address).unwrap();
-        two = Side::start(facts(2, 0, 1, boot_epoch), Some(listener), to_one.clone());
+        two = Side::start(peer_info(2, 0, 1, boot_epoch), Some(listener), to_one.clone());
     }
     one.expect_change(LinkChange::Up(NodeId(2), 1));
     let (links, _) = one.stats();
@@ -399,12 +404,12 @@ fn inbound_dial_triggers_an_immediate_outbound_dial() {
         LinkOptions { back_off_ms_min: an_hour, back_off_ms_max: an_hour, ..Default::default() };
     let to_two = vec![address_of(2, two_address)];
     let mesh = Mesh::new(4, 16);
-    let one = Side::start_with(facts(1, 0, 1, 1), Some(one_listener), to_two, mesh, options);
+    let one = Side::start_with(peer_info(1, 0, 1, 1), Some(one_listener), to_two, mesh, options);
     one.wait_for(|links, _| links.broken >= 1);
     for boot_epoch in 1..4 {
         let listener = listen_for_peers(two_address).unwrap();
         let to_one = vec![address_of(1, one_address)];
-        let two = Side::start(facts(2, 0, 1, boot_epoch), Some(listener), to_one);
+        let two = Side::start(peer_info(2, 0, 1, boot_epoch), Some(listener), to_one);
         one.expect_change(LinkChange::Up(NodeId(2), 1));
         two.die();
         one.expect_change(LinkChange::Down(NodeId(2)));
@@ -417,10 +422,10 @@ fn connection_reaches_its_shard_and_missing_shard_is_skipped() {
     let (listener, address) = listener();
     let mesh = Mesh::new(2, 16);
     // Only shard 0 listens, so connections for shard 1 have to be moved there.
-    let zero = Side::start_in(facts(2, 0, 2, 1), Some(listener), Vec::new(), Arc::clone(&mesh));
-    let first = Side::start_in(facts(2, 1, 2, 1), None, Vec::new(), mesh);
+    let zero = Side::start_in(peer_info(2, 0, 2, 1), Some(listener), Vec::new(), Arc::clone(&mesh));
+    let first = Side::start_in(peer_info(2, 1, 2, 1), None, Vec::new(), mesh);
     // The last shard of a node with more shards than the other one.
-    let one = Side::start(facts(1, 3, 4, 1), None, vec![address_of(2, address)]);
+    let one = Side::start(peer_info(1, 3, 4, 1), None, vec![address_of(2, address)]);
     one.expect_change(LinkChange::Up(NodeId(2), 2));
     let (to, ids) = (NodeId(2), 0..100);
     for shard in 0..2 {
@@ -449,9 +454,13 @@ fn connection_reaches_its_shard_and_missing_shard_is_skipped() {
 /// Node 2 with two shards, of which only the first listens.
 fn two_shards(listener: TcpListener, boot_epoch: u64) -> [Side; 2] {
     let mesh = Mesh::new(2, 16);
-    let zero =
-        Side::start_in(facts(2, 0, 2, boot_epoch), Some(listener), Vec::new(), Arc::clone(&mesh));
-    [zero, Side::start_in(facts(2, 1, 2, boot_epoch), None, Vec::new(), mesh)]
+    let zero = Side::start_in(
+        peer_info(2, 0, 2, boot_epoch),
+        Some(listener),
+        Vec::new(),
+        Arc::clone(&mesh),
+    );
+    [zero, Side::start_in(peer_info(2, 1, 2, boot_epoch), None, Vec::new(), mesh)]
 }
 
 /// The node counted as up, so requests that were lost with the link waited for their deadline.
@@ -459,7 +468,7 @@ fn two_shards(listener: TcpListener, boot_epoch: u64) -> [Side; 2] {
 fn broken_link_is_reported_while_another_stays_up() {
     let (listener, address) = listener();
     let [zero, first] = two_shards(listener, 1);
-    let one = Side::start(facts(1, 0, 1, 1), None, vec![address_of(2, address)]);
+    let one = Side::start(peer_info(1, 0, 1, 1), None, vec![address_of(2, address)]);
     one.expect_change(LinkChange::Up(NodeId(2), 2));
     one.order(Order::Send { to: NodeId(2), shard: 1, lane: Lane::Foreground, ids: 0..1, size: 1 });
     first.next_message();
@@ -474,9 +483,10 @@ fn broken_reply_connection_is_reported() {
     let (one_listener, one_address) = listener();
     let (two_listener, two_address) = listener();
     let [zero, first] = two_shards(two_listener, 1);
-    let one = Side::start(facts(1, 0, 1, 1), Some(one_listener), vec![address_of(2, two_address)]);
+    let one =
+        Side::start(peer_info(1, 0, 1, 1), Some(one_listener), vec![address_of(2, two_address)]);
     one.expect_change(LinkChange::Up(NodeId(2), 2));
-    let replier = Side::start(facts(2, 1, 2, 1), None, vec![address_of(1, one_address)]);
+    let replier = Side::start(peer_info(2, 1, 2, 1), None, vec![address_of(1, one_address)]);
     replier.expect_change(LinkChange::Up(NodeId(1), 1));
     replier.order(Order::Try { to: NodeId(1), size: 1 });
     one.next_message();
@@ -502,7 +512,7 @@ fn goodbye(stream: &mut TcpStream) -> PeerRefusal {
 #[test]
 fn unknown_peers_are_refused_with_a_reason() {
     let options = PeerOptions { handshake_timeout_ms: 1_000, ..PeerOptions::default() };
-    let (one, two, address) = pair_with(PeerFacts { options, ..facts(1, 0, 1, 1) });
+    let (one, two, address) = pair_with(LocalPeerInfo { options, ..peer_info(1, 0, 1, 1) });
     let hello = |change: fn(&mut PeerHello)| {
         let mut hello = PeerHello {
             versions: PEER_VERSIONS,
@@ -560,7 +570,7 @@ fn newer_connection_replaces_the_older_one_of_its_shard() {
     one.wait_for(|_, incoming| incoming.open == 1 && incoming.half_open == 0);
     // A second process with the same id and a later boot epoch: the first is disconnected, and dials again. On a
     // busy machine that may happen twice, because a slow dial is repeated.
-    let other = Side::start(facts(2, 0, 1, 5), None, vec![address_of(1, address)]);
+    let other = Side::start(peer_info(2, 0, 1, 5), None, vec![address_of(1, address)]);
     other.expect_change(LinkChange::Up(NodeId(1), 1));
     two.expect_change(LinkChange::Down(NodeId(1)));
     let boot_epoch = usize::from(PeerRefusal::Life.number());
@@ -576,7 +586,7 @@ fn newer_connection_replaces_the_older_one_of_its_shard() {
 fn absent_node_costs_only_occasional_dials() {
     let (taken, address) = listener();
     drop(taken);
-    let one = Side::start(facts(1, 0, 1, 1), None, vec![address_of(2, address)]);
+    let one = Side::start(peer_info(1, 0, 1, 1), None, vec![address_of(2, address)]);
     one.wait_for(|links, _| links.broken > 3);
     for _ in 0..100 {
         one.order(Order::Try { to: NodeId(2), size: 1000 });

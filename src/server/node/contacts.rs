@@ -12,7 +12,7 @@ use annulus_net::address;
 
 use crate::config::Config;
 use crate::server::addresses::Addresses;
-use crate::server::map::ClientFacts;
+use crate::server::map::ClientEndpoint;
 use crate::server::node::Node;
 
 pub(super) struct Contacts {
@@ -21,7 +21,7 @@ pub(super) struct Contacts {
     peer: SocketAddr,
     /// The node's own peer address, if the topology had another one at the start.
     new_peer: OnceLock<String>,
-    clients: RwLock<BTreeMap<NodeId, ClientFacts>>,
+    clients: RwLock<BTreeMap<NodeId, ClientEndpoint>>,
     clients_known: AtomicU64,
     /// The peer addresses of the other members.
     addresses: RwLock<Addresses>,
@@ -83,13 +83,13 @@ impl Node {
     }
 
     /// Records where clients reach another node.
-    pub(in crate::server) fn note_client(&self, node: NodeId, facts: ClientFacts) {
-        if facts.shard_count == 0 || facts.address.is_empty() {
+    pub(in crate::server) fn note_client(&self, node: NodeId, identity: ClientEndpoint) {
+        if identity.shard_count == 0 || identity.address.is_empty() {
             return;
         }
         let mut known = self.contacts.clients.write().expect("no holder of this lock panics");
-        if known.get(&node) != Some(&facts) {
-            known.insert(node, facts);
+        if known.get(&node) != Some(&identity) {
+            known.insert(node, identity);
             drop(known);
             self.contacts.clients_known.fetch_add(1, Ordering::AcqRel);
             self.changed();
@@ -102,7 +102,7 @@ impl Node {
     }
 
     /// Where clients reach the nodes, as far as these have reported it.
-    pub(in crate::server) fn clients(&self) -> BTreeMap<NodeId, ClientFacts> {
+    pub(in crate::server) fn clients(&self) -> BTreeMap<NodeId, ClientEndpoint> {
         self.contacts.clients.read().expect("no holder of this lock panics").clone()
     }
 

@@ -310,8 +310,8 @@ impl Served {
 
     /// Updates the partition map that clients receive.
     fn tell_map(&mut self) {
-        let Some(facts) = self.node.facts() else { return };
-        let (own, partitioning) = (NodeId(facts.node.0), self.server.map().partitioning());
+        let Some(identity) = self.node.identity() else { return };
+        let (own, partitioning) = (NodeId(identity.node.0), self.server.map().partitioning());
         let clients = self.node.clients();
         let told = map::partition_map(self.server.topology(), own, partitioning, &clients);
         let version = if told.is_whole { self.schema.generation() } else { 0 };
@@ -320,18 +320,18 @@ impl Served {
 
     /// Updates the links after a change of the members.
     fn follow_members(&mut self) {
-        let Some(facts) = self.node.facts() else { return };
+        let Some(identity) = self.node.identity() else { return };
         if self.schema.map().is_none() {
             return;
         }
         if self.server.is_removed() {
             return self.node.note_removed();
         }
-        let members = peer_members(&self.node, facts.node);
+        let members = peer_members(&self.node, identity.node);
         let next_node = self.schema.map().map_or(0, |map| map.next_id);
         self.peers.incoming.set_members(&members, next_node);
-        self.peers.links.set_peers(&members, &peers_of(&self.node, facts));
-        hold_back(&mut self.peers.links, &self.node, facts);
+        self.peers.links.set_peers(&members, &peers_of(&self.node, identity));
+        hold_back(&mut self.peers.links, &self.node, identity);
     }
 
     /// New connections use the new secret. Those with other nodes that rest on a revoked one end soon, when all

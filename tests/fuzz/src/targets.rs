@@ -8,27 +8,28 @@
 use annulus_engine::model::{Instant, NamespaceId, OriginId};
 use annulus_net::client_connection::ClientConnection;
 use annulus_net::peer_connection::{
-    HANDSHAKE_BYTES_MAX, PeerDialer, PeerFacts, PeerListener, PeerMember, PeerOptions, PeerTarget,
+    HANDSHAKE_BYTES_MAX, LocalPeerInfo, PeerDialer, PeerListener, PeerMember, PeerOptions,
+    PeerTarget,
 };
 use annulus_net::redis::change::{Call, Entry, apply};
 use annulus_net::redis::reply::Reply;
 use annulus_net::redis::request::{self, Arguments, Parsed};
 use annulus_net::redis::table::{self, Class};
 use annulus_net::server_connection::{
-    ConnectionOptions, MemoryBudget, ServerConnection, ServerFacts,
+    ConnectionOptions, MemoryBudget, ServerConnection, ServerInfo,
 };
-use annulus_net::wire::boots::BootFacts;
-use annulus_net::wire::hello::{Hello, Limits, Mode, NamespaceFact, Welcome, want};
+use annulus_net::wire::boots::BootInfo;
+use annulus_net::wire::hello::{Hello, Limits, Mode, NamespaceInfo, Welcome, want};
 use annulus_net::wire::peer::{PEER_VERSIONS, PeerHello, PeerWelcome};
 use annulus_net::wire::request::{DecodeContext, Outgoing, Request};
 use annulus_net::wire::response::{
-    self, BatchResults, Failure, Page, PageRef, ReadFacts, ReadReply, WriteFacts,
+    self, BatchResults, Failure, Page, PageRef, ReadInfo, ReadReply, WriteInfo,
 };
 use annulus_net::wire::slices::{FrameWriter, Head};
 use annulus_net::wire::{Opcode, Status};
 
-fn facts() -> ServerFacts {
-    ServerFacts {
+fn server_info() -> ServerInfo {
+    ServerInfo {
         welcome: Welcome {
             version: 1,
             partition_bits: 4,
@@ -48,7 +49,7 @@ fn facts() -> ServerFacts {
             },
             runs: std::sync::Arc::default(),
             nodes: Vec::new(),
-            namespaces: vec![NamespaceFact {
+            namespaces: vec![NamespaceInfo {
                 id: NamespaceId(1),
                 mode: Mode::Lww,
                 name: "default".into(),
@@ -79,7 +80,7 @@ fn frames(mut data: &[u8], direction: u8, writer: &mut FrameWriter, out: &mut Ve
 
 /// Arbitrary input from a client to a server.
 pub(crate) fn server(data: &[u8]) {
-    let facts = facts();
+    let info = server_info();
     let (mut writer, mut bytes) = (FrameWriter::default(), Vec::new());
     let hello = Outgoing::Hello(Hello::default());
     let (cut, data) = data.split_first().map_or((1, data), |(cut, rest)| (*cut, rest));
@@ -90,22 +91,22 @@ pub(crate) fn server(data: &[u8]) {
     }
     frames(data, 0, &mut writer, &mut bytes);
     let budget = MemoryBudget::new(100_000);
-    let mut connection = ServerConnection::new(Instant(0), &facts, budget.clone());
+    let mut connection = ServerConnection::new(Instant(0), &info, budget.clone());
     let mut out = Vec::new();
     let mut held = Vec::new();
     for piece in bytes.chunks(1 + usize::from(cut & 0x7f) * 97) {
         let outcome = connection.receive(
             Instant(0),
             piece,
-            &facts,
+            &info,
             &mut out,
             &mut |replies, arrival, request| {
                 let ticket = arrival.ticket;
                 match request {
                     Request::Get(get) if get.key == b"hold" => held.push(ticket),
-                    Request::Get(_) => replies.read(ticket, &ReadFacts::default(), &[]),
+                    Request::Get(_) => replies.read(ticket, &ReadInfo::default(), &[]),
                     Request::Put(_) | Request::Delete(_) => {
-                        replies.written(ticket, &WriteFacts::default());
+                        replies.written(ticket, &WriteInfo::default());
                     }
                     Request::Batch(batch) => {
                         let mut results = BatchResults::new(batch.count());
@@ -130,10 +131,10 @@ pub(crate) fn server(data: &[u8]) {
         }
     }
     for ticket in held {
-        connection.replies(&mut out).read(ticket, &ReadFacts::default(), &[]);
+        connection.replies(&mut out).read(ticket, &ReadInfo::default(), &[]);
     }
     connection.fill_output(&mut out, usize::MAX);
-    let _ = connection.handle_timeout(Instant(u64::MAX), &facts, &mut out);
+    let _ = connection.handle_timeout(Instant(u64::MAX), &info, &mut out);
     drop(connection);
     assert_eq!(budget.left(), 100_000, "what was taken is given back");
 }
@@ -146,7 +147,7 @@ pub(crate) fn client(data: &[u8]) {
     let (first, data) = data.split_first().map_or((1, data), |(first, rest)| (*first, rest));
     if first & 0x80 == 0 {
         let mut body = Vec::new();
-        facts().welcome.encode(want::ALL, &mut body);
+        server_info().welcome.encode(want::ALL, &mut body);
         let head = Head { opcode: 0x81, time_or_window: 8, ..Head::default() };
         writer.owned_message(&mut bytes, head, body);
         if connection.receive(&bytes, &mut |_| {}).is_err() {
@@ -177,7 +178,7 @@ pub(crate) fn client(data: &[u8]) {
 /// are as for `server`, without fields that must be zero; the highest bit of the first byte omits
 /// the PEER_HELLO.
 pub(crate) fn peer(data: &[u8]) {
-    let facts = |node: u32| PeerFacts {
+    let info = |node: u32| LocalPeerInfo {
         cluster: 1,
         hash_seed: 2,
         partition_bits: 4,
@@ -188,10 +189,10 @@ pub(crate) fn peer(data: &[u8]) {
         shard: 0,
         shard_count: 1,
         life: 1,
-        boots: BootFacts::default(),
+        boots: BootInfo::default(),
         options: PeerOptions { message_size_max: 50_000, ..PeerOptions::default() },
     };
-    let (dialing, listening) = (facts(1), facts(2));
+    let (dialing, listening) = (info(1), info(2));
     let (cut, mut data) = data.split_first().map_or((1, data), |(cut, rest)| (*cut, rest));
     let mut bytes = Vec::new();
     let target = PeerTarget { node: OriginId(2), shard: 0, lane: 0 };

@@ -312,32 +312,28 @@ impl Book {
         if let Some(newest) = values.iter().max() {
             self.shown.insert((call.namespace, call.key), newest.version);
         }
-        let facts = reply.facts;
-        if facts.context.is_empty() {
+        let info = reply.facts;
+        if info.context.is_empty() {
             self.wrong.push(format!("key {}: a read without a context", call.key));
         }
-        let reading = Reading {
-            values,
-            as_of: facts.as_of,
-            answers: facts.answers,
-            primaries: facts.primaries,
-        };
-        (Answer::Values(reading), facts.context.to_vec())
+        let reading =
+            Reading { values, as_of: info.as_of, answers: info.answers, primaries: info.primaries };
+        (Answer::Values(reading), info.context.to_vec())
     }
 }
 
 fn written(status: Status, body: &[u8]) -> Result<(Answer, Vec<u8>), String> {
-    let facts = decode_write(body).map_err(|malformed| malformed.to_string())?;
+    let info = decode_write(body).map_err(|malformed| malformed.to_string())?;
     if status == Status::CONDITION_FALSE {
         return Ok((Answer::ConditionFalse, Vec::new()));
     }
     let receipt = Receipt {
-        version: facts.version,
-        acks: facts.acks,
-        primary: facts.primary,
-        durable: facts.durable,
+        version: info.version,
+        acks: info.acks,
+        primary: info.primary,
+        durable: info.durable,
     };
-    Ok((Answer::Written(receipt), facts.context.to_vec()))
+    Ok((Answer::Written(receipt), info.context.to_vec()))
 }
 
 #[cfg(test)]

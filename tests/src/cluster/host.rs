@@ -23,8 +23,8 @@ use annulus_engine::options::Options;
 use annulus_engine::runtime::{Class, Runtime as _};
 use annulus_engine::shard::Shard;
 use annulus_engine::sim::{Rng, SimDisk, SimDiskOptions, SimExecutor, SimRuntime};
-use annulus_net::server_connection::{ConnectionOptions, ServerFacts};
-use annulus_net::wire::boots::BootFacts;
+use annulus_net::server_connection::{ConnectionOptions, ServerInfo};
+use annulus_net::wire::boots::BootInfo;
 use annulus_net::wire::hello::{FEATURE_ONCE, Limits, VERSION, Welcome};
 use annulus_node::metadata::namespaces::Schema;
 use annulus_node::metrics::ShardSnapshot;
@@ -130,7 +130,7 @@ pub(super) struct Host {
     /// The boot epoch of its node.
     pub(super) boot_epoch: u64,
     /// The boots by which restored disks are recognized.
-    pub(super) boots: BootFacts,
+    pub(super) boots: BootInfo,
     /// When its disk was created.
     created: WallMicros,
     /// A loop iteration may have something to do.
@@ -166,7 +166,7 @@ impl Host {
             wires: SimWires::default(),
             links: NodeSet::default(),
             boot_epoch,
-            boots: BootFacts::default(),
+            boots: BootInfo::default(),
             created,
             dirty: false,
             timeout: None,
@@ -467,7 +467,7 @@ impl Host {
         let own = node_id(self.place.node);
         let topology = Topology::of_map(own, map, schema.placement_groups());
         ShardServerOptions {
-            facts: ServerFacts { welcome, options: ConnectionOptions::default(), gate: None },
+            facts: ServerInfo { welcome, options: ConnectionOptions::default(), gate: None },
             map: ShardMap::new(self.place.shard, shard_count, partition_bits),
             secret: SECRET,
             schema: services.shared_schema(),

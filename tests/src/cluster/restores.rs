@@ -6,7 +6,7 @@
 
 use annulus_engine::runtime::Runtime as _;
 use annulus_engine::sim::SimDisk;
-use annulus_net::wire::boots::{Boot, BootFacts, LastSeen};
+use annulus_net::wire::boots::{Boot, BootInfo, LastSeen};
 
 use super::host::{Host, node_id};
 use super::{REGISTERS, SimCluster};
@@ -15,7 +15,7 @@ use crate::history::{Mark, origin_of};
 use crate::network::{Parcel, Place};
 
 /// An earlier copy of a node's disks, with the boots known there.
-pub(super) type DiskCopy = Vec<(SimDisk, BootFacts)>;
+pub(super) type DiskCopy = Vec<(SimDisk, BootInfo)>;
 
 impl Host {
     /// Starts a boot: the shard has opened its log, which ended with this record.

@@ -7,7 +7,7 @@ use std::ops::Deref;
 
 use serde::{Deserialize, Serialize};
 
-use crate::commands::{MemberFacts, MemberStatus, MovesRow, NodeRow, StatusReply};
+use crate::commands::{MemberInfo, MemberStatus, MovesRow, NodeRow, StatusReply};
 
 /// The reply of `status`, with the details of each node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -82,7 +82,7 @@ impl ClusterStatus {
     /// The status of the whole cluster, from a node's own status and the reports of the others.
     pub(crate) fn with_reports(
         mut self,
-        members: &[MemberFacts],
+        members: &[MemberInfo],
         reports: Vec<MemberReport>,
     ) -> ClusterStatus {
         let mut others = Vec::new();

@@ -201,7 +201,7 @@ impl StatusReply {
 
 /// What every node knows of another without a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MemberFacts {
+pub struct MemberInfo {
     /// The node's id.
     pub id: u32,
     /// Its client address, if it has reported one.
@@ -242,16 +242,16 @@ impl StatusReply {
 
     /// The status of the whole cluster: `self` is a node's own, `told` are the replies of the others.
     #[must_use]
-    pub fn with_members(mut self, members: &[MemberFacts], told: &[MemberStatus]) -> StatusReply {
+    pub fn with_members(mut self, members: &[MemberInfo], told: &[MemberStatus]) -> StatusReply {
         let mut known = std::mem::take(&mut self.nodes);
         known.extend(told.iter().map(|status| status.row.clone()));
-        let with_gossip = |member: &MemberFacts, row: NodeRow| NodeRow {
+        let with_gossip = |member: &MemberInfo, row: NodeRow| NodeRow {
             gossip: member.gossip.map(|view| view.status.name().to_owned()),
             incarnation: member.gossip.map(|view| view.incarnation),
             heartbeat: member.gossip.map(|view| view.heartbeat),
             ..row
         };
-        let row = |member: &MemberFacts| match known.iter().find(|row| row.id == member.id) {
+        let row = |member: &MemberInfo| match known.iter().find(|row| row.id == member.id) {
             Some(row) => NodeRow {
                 partitions: member.partitions,
                 // The values that placement uses, whatever the node's configuration is.
@@ -322,7 +322,7 @@ mod tests {
                 clock_ahead_us,
             });
             let (dc, rack) = (String::new(), String::new());
-            let member = MemberFacts {
+            let member = MemberInfo {
                 id: 2,
                 address: None,
                 shards,

@@ -7,7 +7,7 @@ use annulus_cluster::consensus::Acceptor;
 use annulus_cluster::{KnownRings, NodeId};
 use annulus_engine::model::WallMicros;
 use annulus_engine::shard::{ShardStats, SpaceLevel};
-use annulus_net::wire::hello::{self, NamespaceFact};
+use annulus_net::wire::hello::{self, NamespaceInfo};
 use annulus_net::wire::status::Status;
 
 use crate::commands::change::SchemaChange;
@@ -93,10 +93,10 @@ pub trait NodeServices {
 }
 
 /// The namespaces as HELLO reports them.
-pub(crate) fn namespace_facts(schema: &Schema) -> Vec<NamespaceFact> {
-    let mut facts: Vec<NamespaceFact> = schema
+pub(crate) fn namespace_infos(schema: &Schema) -> Vec<NamespaceInfo> {
+    let mut info: Vec<NamespaceInfo> = schema
         .iter()
-        .map(|namespace| NamespaceFact {
+        .map(|namespace| NamespaceInfo {
             id: schema.first_id(namespace.id),
             mode: match namespace.mode {
                 Mode::Lww => hello::Mode::Lww,
@@ -106,8 +106,8 @@ pub(crate) fn namespace_facts(schema: &Schema) -> Vec<NamespaceFact> {
             name: namespace.name.clone(),
         })
         .collect();
-    facts.sort_by_key(|fact| fact.id);
-    facts
+    info.sort_by_key(|entry| entry.id);
+    info
 }
 
 /// What the client connections of a shard currently hold.

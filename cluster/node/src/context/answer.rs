@@ -10,7 +10,7 @@ use annulus_net::server_connection::{Replies, Ticket};
 use annulus_net::wire::fields::Version;
 use annulus_net::wire::frame::{FRAME_BODY_MAX, Opcode};
 use annulus_net::wire::response::{
-    self, BatchResults, Failure, Page, ReadFacts, ValueRef, WriteFacts,
+    self, BatchResults, Failure, Page, ReadInfo, ValueRef, WriteInfo,
 };
 use annulus_net::wire::status::Status;
 use futures_channel::oneshot;
@@ -91,11 +91,11 @@ impl Origin {
 #[derive(Debug)]
 pub enum Answer<'a> {
     /// The values of a key; none if it is absent.
-    Read(ReadFacts<'a>, &'a [ValueRef<'a>]),
+    Read(ReadInfo<'a>, &'a [ValueRef<'a>]),
     /// The write was applied.
-    Written(WriteFacts<'a>),
+    Written(WriteInfo<'a>),
     /// The condition was false; the version is that of the live value.
-    ConditionFalse(WriteFacts<'a>),
+    ConditionFalse(WriteInfo<'a>),
     /// The request failed.
     Failure(Failure<'a>),
     /// An encoded answer, for example that of another shard.
@@ -107,7 +107,7 @@ impl Answer<'_> {
     pub(crate) fn condition_false(found: Option<(Timestamp, Dot)>) -> Answer<'static> {
         let (timestamp, dot) = found.unwrap_or_default();
         let version = Version { timestamp, dot };
-        Answer::ConditionFalse(WriteFacts { version, ..WriteFacts::default() })
+        Answer::ConditionFalse(WriteInfo { version, ..WriteInfo::default() })
     }
 
     /// Whether this answers a read with at least one value.
@@ -120,9 +120,9 @@ impl Answer<'_> {
     #[inline]
     pub(crate) fn to_connection(&self, replies: &mut Replies<'_>, ticket: Ticket) {
         match self {
-            Answer::Read(facts, values) => replies.read(ticket, facts, values),
-            Answer::Written(facts) => replies.written(ticket, facts),
-            Answer::ConditionFalse(facts) => replies.condition_false(ticket, facts),
+            Answer::Read(info, values) => replies.read(ticket, info, values),
+            Answer::Written(info) => replies.written(ticket, info),
+            Answer::ConditionFalse(info) => replies.condition_false(ticket, info),
             Answer::Failure(failure) => replies.failure(ticket, failure),
             Answer::Raw(status, body) => replies.raw(ticket, *status, *body),
         }
@@ -131,10 +131,10 @@ impl Answer<'_> {
     /// Adds the result to those of a batch.
     pub(crate) fn to_batch(&self, results: &mut BatchResults, index: u32, verb: Opcode) {
         match self {
-            Answer::Read(facts, values) => results.read(index, facts, values),
-            Answer::Written(facts) => results.write(index, verb, Status::OK, facts),
-            Answer::ConditionFalse(facts) => {
-                results.write(index, verb, Status::CONDITION_FALSE, facts);
+            Answer::Read(info, values) => results.read(index, info, values),
+            Answer::Written(info) => results.write(index, verb, Status::OK, info),
+            Answer::ConditionFalse(info) => {
+                results.write(index, verb, Status::CONDITION_FALSE, info);
             }
             Answer::Failure(failure) => results.failure(index, verb, failure),
             Answer::Raw(status, body) => {
@@ -146,8 +146,8 @@ impl Answer<'_> {
     /// Status and body, for another shard to forward. The pieces of a long value are shared, not copied.
     pub(crate) fn to_pieces(&self) -> (Status, Pieces) {
         match self {
-            Answer::Read(facts, values) if response::read_size(facts, values) > FRAME_BODY_MAX => {
-                (response::read_status(values), response::read_in_pieces(facts, values))
+            Answer::Read(info, values) if response::read_size(info, values) > FRAME_BODY_MAX => {
+                (response::read_status(values), response::read_in_pieces(info, values))
             }
             _ => {
                 let (status, body) = self.to_bytes();
@@ -160,16 +160,16 @@ impl Answer<'_> {
     pub(crate) fn to_bytes(&self) -> (Status, Vec<u8>) {
         let mut body = Vec::new();
         let status = match self {
-            Answer::Read(facts, values) => {
-                response::encode_read(&mut body, facts, values);
+            Answer::Read(info, values) => {
+                response::encode_read(&mut body, info, values);
                 response::read_status(values)
             }
-            Answer::Written(facts) => {
-                response::encode_write(&mut body, facts);
+            Answer::Written(info) => {
+                response::encode_write(&mut body, info);
                 Status::OK
             }
-            Answer::ConditionFalse(facts) => {
-                response::encode_write(&mut body, facts);
+            Answer::ConditionFalse(info) => {
+                response::encode_write(&mut body, info);
                 Status::CONDITION_FALSE
             }
             Answer::Failure(failure) => {

@@ -11,7 +11,7 @@ use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{Applied, Condition, Merge, Mutation, Outcome, Probe, Shard};
 use annulus_net::wire::fields::{self, OperationFlags, Ttl};
 use annulus_net::wire::operation::{Get, Operation, WriteOptions};
-use annulus_net::wire::response::{Failure, ReadFacts};
+use annulus_net::wire::response::{Failure, ReadInfo};
 use annulus_net::wire::status::Status;
 
 use crate::context::admission::Place;
@@ -193,9 +193,9 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         let Get { namespace, token, flags, .. } = *get;
         let key = ReadKey { secret, namespace, token, flags };
         let probe = shard.probe(token, namespace, get.key, |found| {
-            let facts = ReadFacts { as_of, answers: 1, primaries: 1, context: &[], trace: &trace };
+            let info = ReadInfo { as_of, answers: 1, primaries: 1, context: &[], trace: &trace };
             let context = |state: &KeyState<'_>| context_of(state, &shard.base(token));
-            with_read_answer(key, found.as_ref(), wall, facts, context, |answer| {
+            with_read_answer(key, found.as_ref(), wall, info, context, |answer| {
                 target.take().expect("a probe visits the key once").answer(answer);
                 answer.is_hit()
             })
@@ -270,7 +270,7 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         if may_answer && self.store.visible() >= applied.lsn {
             self.count_write(sample);
             self.admission.answered();
-            return target.answer(&Answer::Written(self.write_facts(&applied, &[], &[])));
+            return target.answer(&Answer::Written(self.write_info(&applied, &[], &[])));
         }
         let origin = Some(WriteOrigin::Request(target.defer()));
         let namespace = write.namespace;

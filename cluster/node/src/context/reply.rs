@@ -11,7 +11,7 @@ use annulus_engine::model::{
 use annulus_net::server_connection::{Replies, Ticket};
 use annulus_net::wire::fields::{OperationFlags, Version};
 use annulus_net::wire::frame::Opcode;
-use annulus_net::wire::response::{BatchResults, Failure, ReadFacts, ValueRef};
+use annulus_net::wire::response::{BatchResults, Failure, ReadInfo, ValueRef};
 use annulus_net::wire::status::Status;
 
 use crate::context::answer::{Answer, ConnectionKey, Origin, Place, QueueNumber};
@@ -166,20 +166,20 @@ impl ReadKey {
     }
 }
 
-/// Builds the answer to a read of `record`, and passes it to `send`. The context in `facts` is replaced;
+/// Builds the answer to a read of `record`, and passes it to `send`. The context in `info` is replaced;
 /// `context` is as in [`with_values`].
 #[inline]
 pub(crate) fn with_read_answer<T>(
     key: ReadKey,
     record: Option<&RecordRef<'_>>,
     wall: WallMicros,
-    facts: ReadFacts<'_>,
+    info: ReadInfo<'_>,
     context: impl FnOnce(&KeyState<'_>) -> Context,
     send: impl FnOnce(&Answer<'_>) -> T,
 ) -> T {
     with_values(key, record, wall, context, |found| {
         send(&match found {
-            Ok((values, context)) => Answer::Read(ReadFacts { context, ..facts }, values),
+            Ok((values, context)) => Answer::Read(ReadInfo { context, ..info }, values),
             Err(failure) => Answer::Failure(failure),
         })
     })

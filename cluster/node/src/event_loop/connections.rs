@@ -17,8 +17,11 @@ use crate::frontend::native::sessions::Session;
 impl<D: Disk, R: Runtime> ShardServer<D, R> {
     /// Adds an accepted connection.
     pub fn accepted(&mut self, connection: ConnectionKey) {
-        let mut wire =
-            ServerConnection::new(self.cx.now, &self.cx.facts, self.connections.budget.clone());
+        let mut wire = ServerConnection::new(
+            self.cx.now,
+            &self.cx.server_info,
+            self.connections.budget.clone(),
+        );
         if self.draining {
             // It has not sent HELLO, so there is nothing to send yet.
             wire.drain(&mut Vec::new());
@@ -71,15 +74,15 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         };
         self.cx.metrics.borrow_mut().counters.received_bytes += bytes.len() as u64;
         let now = self.cx.now;
-        let facts = Rc::clone(&self.cx.facts);
+        let info = Rc::clone(&self.cx.server_info);
         session.wire.set_window(self.cx.admission.window(&mut session.interval));
         let Session { wire, order, .. } = &mut *session;
         let mut requests = self.requests();
         let mut handler = |replies: &mut Replies<'_>, arrival: Arrival, request: Request<'_>| {
             requests.handle(connection, order, replies, arrival, request);
         };
-        let received = wire.receive(now, bytes, &facts, out, &mut handler);
-        drop(facts);
+        let received = wire.receive(now, bytes, &info, out, &mut handler);
+        drop(info);
         if session.order.held() > 0 {
             session.order.recheck_longs();
             if session.order.has_ready() {
@@ -88,7 +91,9 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             self.connections.note_held(connection, &mut session);
         }
         let verdict = match received {
-            Ok(Received::Continue) if session.wants_pause(&self.cx.facts, unsent + out.len()) => {
+            Ok(Received::Continue)
+                if session.wants_pause(&self.cx.server_info, unsent + out.len()) =>
+            {
                 session.paused = true;
                 Verdict::Pause
             }

@@ -9,7 +9,7 @@ use annulus_engine::model::causality::KeyState;
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Outcome;
 
-use annulus_net::wire::response::ReadFacts;
+use annulus_net::wire::response::ReadInfo;
 
 use crate::context::admission::Place;
 use crate::context::answer::{Answer, PeerRequest, Responder};
@@ -48,10 +48,10 @@ impl Done {
                         return clients.answer(cx, origin, &answer);
                     }
                 };
-                let facts =
-                    ReadFacts { as_of, answers: 1, primaries: 1, context: &[], trace: &trace };
+                let info =
+                    ReadInfo { as_of, answers: 1, primaries: 1, context: &[], trace: &trace };
                 let context = |state: &KeyState<'_>| context_of(state, &base);
-                with_read_answer(key, found.record().as_ref(), cx.wall, facts, context, |answer| {
+                with_read_answer(key, found.record().as_ref(), cx.wall, info, context, |answer| {
                     cx.metrics.borrow_mut().counters.get_hits += u64::from(answer.is_hit());
                     clients.answer(cx, origin, answer);
                 });
@@ -66,8 +66,8 @@ impl Done {
                 match outcome {
                     Ok(Outcome::Applied(applied)) => {
                         cx.count_write(sample);
-                        let facts = cx.write_facts(&applied, &context, &[]);
-                        clients.answer(cx, origin, &Answer::Written(facts));
+                        let info = cx.write_info(&applied, &context, &[]);
+                        clients.answer(cx, origin, &Answer::Written(info));
                     }
                     Ok(Outcome::ConditionFalse(version)) => {
                         clients.answer(cx, origin, &Answer::condition_false(version));

@@ -32,7 +32,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         redis.next_id += 1;
         let id = redis.next_id << 8 | u64::from(self.cx.map.own());
         let mut session =
-            RedisSession::new(id, self.cx.facts.welcome.limits.value_size_max as usize);
+            RedisSession::new(id, self.cx.server_info.welcome.limits.value_size_max as usize);
         if let Some(from) = from {
             session.set_address(from.to_canonical());
         }
@@ -72,7 +72,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         let is_full = session.is_blocked && session.input.len() >= INPUT_BYTES_MAX;
         let verdict = match () {
             () if session.is_closing && session.is_idle() => return Verdict::Close,
-            () if is_full || unsent + out.len() > self.cx.facts.options.pause_bytes => {
+            () if is_full || unsent + out.len() > self.cx.server_info.options.pause_bytes => {
                 session.is_paused = true;
                 self.connections.redis.paused.push(connection);
                 Verdict::Pause

@@ -15,7 +15,7 @@ use annulus_engine::options::{Options, SpaceOptions};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Shard;
 use annulus_engine::sim::{Fault, Op, Rule, SimDisk, SimDiskOptions, SimExecutor, SimRuntime};
-use annulus_net::server_connection::{ConnectionOptions, ServerFacts};
+use annulus_net::server_connection::{ConnectionOptions, ServerInfo};
 use annulus_net::wire::FrameHeader;
 use annulus_net::wire::fields::{Condition, Level, OperationFlags, Ttl};
 use annulus_net::wire::frame::{HEADER_SIZE, Opcode};
@@ -170,7 +170,7 @@ impl World {
             namespaces: Vec::new(),
         };
         let options = ShardServerOptions {
-            facts: ServerFacts { welcome, options: ConnectionOptions::default(), gate: None },
+            facts: ServerInfo { welcome, options: ConnectionOptions::default(), gate: None },
             map: ShardMap::new(0, 1, 6),
             secret: ContextSecret([1, 2]),
             schema: Rc::new(Schema::new(Compression::Lz4)),

@@ -50,8 +50,8 @@ pub(crate) fn answer_visible<D: Disk, R: Runtime>(
             cx.count_write(sample);
         }
         let trace = if trace { trace_of_write(cx, &applied, began) } else { String::new() };
-        let facts = cx.write_facts(&applied, &[], trace.as_bytes());
-        answer_write(cx, replication, clients, origin, &Answer::Written(facts));
+        let info = cx.write_info(&applied, &[], trace.as_bytes());
+        answer_write(cx, replication, clients, origin, &Answer::Written(info));
     }
     if !cx.writes.is_empty()
         && let Some(error) = cx.store.poisoned()

@@ -58,7 +58,7 @@ pub(super) fn authorize<D: Disk, R: Runtime>(
         return Ok(());
     }
     access::check(&cx.schema, user, action).inspect_err(|_| {
-        if let (Some(gate), Some(user)) = (&cx.facts.gate, user) {
+        if let (Some(gate), Some(user)) = (&cx.server_info.gate, user) {
             gate.note_denied(user, action.name(), cx.wall.0);
         }
     })

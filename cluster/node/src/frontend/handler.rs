@@ -102,7 +102,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
         opcode: Opcode,
         body: &Pieces,
     ) {
-        let context = self.cx.facts.decode_context();
+        let context = self.cx.server_info.decode_context();
         let origin = Origin::Shard { shard, id };
         let taken = match opcode {
             Opcode::Admin => {

@@ -134,7 +134,9 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
     }
 
     fn deadline(&self) -> Instant {
-        self.cx.now.after_nanos(self.cx.facts.options.default_deadline_ms.saturating_mul(1_000_000))
+        self.cx
+            .now
+            .after_nanos(self.cx.server_info.options.default_deadline_ms.saturating_mul(1_000_000))
     }
 
     /// Carries out the commands in these bytes, behind those that wait in the session, as far as they may begin.
@@ -222,7 +224,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         ranges: &mut Vec<Range<u32>>,
         out: &mut Vec<u8>,
     ) -> Option<usize> {
-        let limits = &self.cx.facts.welcome.limits;
+        let limits = &self.cx.server_info.welcome.limits;
         let (value_max, total_max) = (limits.value_size_max, limits.in_flight_bytes_max);
         let size_max = value_max as usize + KEY_SIZE_MAX;
         let left = session.holding.as_ref().map_or(self.connections.budget.left(), Holding::most);
@@ -325,7 +327,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
     }
 
     fn token(&self, namespace: NamespaceId, key: &[u8]) -> Token {
-        Token::of(namespace, key, self.cx.facts.welcome.hash_seed)
+        Token::of(namespace, key, self.cx.server_info.welcome.hash_seed)
     }
 
     /// Whether there is room for the reply of one more read.
@@ -366,7 +368,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         };
         // Everything else depends on the old value.
         let set = set.filter(|it| !it.if_present && !it.gets && !it.keeps_ttl);
-        let size_max = self.cx.facts.welcome.limits.value_size_max as usize;
+        let size_max = self.cx.server_info.welcome.limits.value_size_max as usize;
         if let Some(options) = set.filter(|_| arguments.get(2).len() <= size_max) {
             let (access, step, condition) = match options.if_absent {
                 false => (Access::Write, Step::Set, Condition::Always),
@@ -640,7 +642,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             let is_over = session.is_none_or(|session| {
                 let is_free = !session.is_blocked || session.input.len() < INPUT_BYTES_MAX;
                 let may_go_on =
-                    is_free && wires.unsent(connection) <= self.cx.facts.options.pause_bytes;
+                    is_free && wires.unsent(connection) <= self.cx.server_info.options.pause_bytes;
                 session.is_paused &= !may_go_on;
                 may_go_on
             });

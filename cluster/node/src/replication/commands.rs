@@ -32,7 +32,7 @@ use serde::Serialize;
 
 use crate::commands::change::{MetadataChange, SchemaChange};
 use crate::commands::{
-    AdminCommand, ClusterStatus, Command, Copies, MemberFacts, MemberReport, MovesRow, ParseError,
+    AdminCommand, ClusterStatus, Command, Copies, MemberInfo, MemberReport, MovesRow, ParseError,
     PeerCommand, Replica, RingQuery, RingReply, StatusReply, finalize,
 };
 use crate::context::Context;
@@ -169,7 +169,7 @@ impl Commands<'_> {
         body: &[u8],
         clients: &mut impl Responder,
     ) {
-        let context = cx.facts.decode_context();
+        let context = cx.server_info.decode_context();
         let Ok(Request::Admin(admin)) = Request::decode(Opcode::Admin.request(), body, &context)
         else {
             let failure = Failure::new(Status::BAD_REQUEST, "invalid ADMIN request");
@@ -267,7 +267,7 @@ impl Commands<'_> {
     }
 
     fn gather_status<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, origin: Origin) {
-        let members = self.member_facts(cx);
+        let members = self.member_info(cx);
         let reached: Vec<NodeId> = cx.network.peers.keys().copied().collect();
         let moves = MovesRow::of(&self.moves.progress, cx.now);
         let partitions = u32::try_from(cx.network.topology.partitions().count());
@@ -348,7 +348,7 @@ impl Commands<'_> {
     }
 
     /// What this node knows of every node without a request.
-    fn member_facts<D: Disk, R: Runtime>(&self, cx: &Context<D, R>) -> Vec<MemberFacts> {
+    fn member_info<D: Disk, R: Runtime>(&self, cx: &Context<D, R>) -> Vec<MemberInfo> {
         let topology = &cx.network.topology;
         let mut held = vec![0u32; topology.nodes().len()];
         for partition in topology.partitions() {
@@ -358,9 +358,9 @@ impl Commands<'_> {
                 }
             }
         }
-        let facts = |(node, partitions): (&NodeInfo, u32)| {
-            let known = cx.facts.welcome.nodes.iter().find(|known| known.id.0 == node.id.0);
-            MemberFacts {
+        let info = |(node, partitions): (&NodeInfo, u32)| {
+            let known = cx.server_info.welcome.nodes.iter().find(|known| known.id.0 == node.id.0);
+            MemberInfo {
                 id: node.id.0,
                 address: known.map(|known| known.address.clone()),
                 shards: known.map(|known| known.shard_count),
@@ -377,7 +377,7 @@ impl Commands<'_> {
                 gossip: self.gossip.view(node.id).copied(),
             }
         };
-        topology.nodes().iter().zip(held).map(facts).collect()
+        topology.nodes().iter().zip(held).map(info).collect()
     }
 
     fn ring<D: Disk, R: Runtime>(&self, cx: &Context<D, R>, query: &RingQuery) -> Reply {
@@ -385,7 +385,7 @@ impl Commands<'_> {
         let namespace = cx.schema.by_name(name).ok_or_else(|| {
             (Status::FAILED, format!("there is no namespace `{}`", name.escape_debug()))
         })?;
-        let (topology, welcome) = (&cx.network.topology, &cx.facts.welcome);
+        let (topology, welcome) = (&cx.network.topology, &cx.server_info.welcome);
         let partitioning = topology.partitioning();
         let copies = |partition: PartitionId| {
             let replica = |node: &NodeId| {

@@ -302,7 +302,7 @@ impl Replication {
             unreachable!("dispatched by its kind");
         };
         let (origin, deadline) = (Origin::Forward { from, id }, cx.deadline_in(deadline_us));
-        let context = cx.facts.decode_context();
+        let context = cx.server_info.decode_context();
         let failure = match Opcode::from_u8(opcode) {
             Some(Opcode::Scan) => match Scan::decode(body) {
                 Ok(scan) if cx.map.shard_of(scan.range.first) != cx.map.own() => {

@@ -310,7 +310,7 @@ fn begin_held<D: Disk, R: Runtime>(
         return read_page(cx, health, forwards, origin, deadline, hops, &scan);
     }
     let mut answer = None;
-    with_operation(opcode, &body, &cx.facts.decode_context(), |operation| {
+    with_operation(opcode, &body, &cx.server_info.decode_context(), |operation| {
         let target = Target::Held(&mut answer, origin);
         match operation {
             Ok(operation) => {

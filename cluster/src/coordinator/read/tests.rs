@@ -183,10 +183,10 @@ impl Fixture {
         let Some(verdict) = verdict else { return };
         self.verdict = Some(verdict);
         match verdict {
-            Verdict::Done(facts) => self.judge_done(facts),
-            Verdict::Stale(facts) => {
+            Verdict::Done(coverage) => self.judge_done(coverage),
+            Verdict::Stale(coverage) => {
                 let freshness = self.op.freshness.unwrap();
-                assert!(!freshness.stale_ok && facts.as_of < freshness.at_least);
+                assert!(!freshness.stale_ok && coverage.as_of < freshness.at_least);
             }
             Verdict::Unavailable => assert!(!self.could_succeed(), "given up early: {self:?}"),
             Verdict::Corrupt => {
@@ -200,21 +200,21 @@ impl Fixture {
         }
     }
 
-    fn judge_done(&self, facts: ReadFacts) {
+    fn judge_done(&self, coverage: ReadCoverage) {
         let merged = self.op.merged().map_or(0, |record| record.timestamp.0);
         let answered: BTreeSet<NodeId> = self.answered.iter().map(|(node, _)| *node).collect();
         // Only nodes that replied and have nothing newer may count.
         let within: BTreeSet<NodeId> =
             answered.iter().copied().filter(|node| self.version(*node) <= merged).collect();
         let replicas = within.iter().filter(|node| self.is_replica(**node));
-        assert!(usize::from(facts.answers) <= within.len(), "{self:?}");
-        assert!(usize::from(facts.primaries) <= replicas.clone().count());
-        assert!(self.op.requirement.may_be_met(facts.answers, facts.primaries));
+        assert!(usize::from(coverage.answers) <= within.len(), "{self:?}");
+        assert!(usize::from(coverage.primaries) <= replicas.clone().count());
+        assert!(self.op.requirement.may_be_met(coverage.answers, coverage.primaries));
         // `as_of` is never too high: it is that of a replica all of whose data is in the answer.
         let greatest = replicas.map(|node| as_of(*node)).max().unwrap_or_default();
-        assert!(facts.as_of <= greatest, "{self:?}");
+        assert!(coverage.as_of <= greatest, "{self:?}");
         if let Some(Freshness { at_least, stale_ok: false }) = self.op.freshness {
-            assert!(facts.as_of >= at_least);
+            assert!(coverage.as_of >= at_least);
         }
         let is_real = merged == 0 || answered.iter().any(|node| self.version(*node) == merged);
         assert!(is_real, "nobody said that");
@@ -333,9 +333,9 @@ fn bounded_staleness_read_finds_fresh_replica_or_fails() {
                     run.happen(Event::Answer(next.0, next.1));
                 }
                 match run.verdict.unwrap() {
-                    Verdict::Done(facts) => {
-                        assert!(stale_ok || facts.as_of >= Timestamp(at_least));
-                        assert!(facts.as_of >= Timestamp(at_least.min(102)));
+                    Verdict::Done(coverage) => {
+                        assert!(stale_ok || coverage.as_of >= Timestamp(at_least));
+                        assert!(coverage.as_of >= Timestamp(at_least.min(102)));
                     }
                     verdict => assert!(matches!(verdict, Verdict::Stale(_)) && at_least == 103),
                 }
@@ -403,7 +403,7 @@ fn damaged_range_is_never_reported_absent() {
     fixture.happen(Event::Fail(NodeId(1)));
     assert!(fixture.verdict.is_none());
     fixture.happen(Event::Answer(NodeId(2), true));
-    assert!(matches!(fixture.verdict, Some(Verdict::Done(facts)) if facts.answers == 1));
+    assert!(matches!(fixture.verdict, Some(Verdict::Done(coverage)) if coverage.answers == 1));
 }
 
 #[test]
@@ -474,8 +474,8 @@ fn concurrent_values_are_merged_and_both_replicas_repaired() {
     assert_eq!(op.advance(0, |_| true, &mut asks), None);
     assert_eq!(*asks, [(NodeId(1), Want::Full)]);
     op.full(NodeId(1), Timestamp(12), true, Some(&other.as_ref())).unwrap();
-    let facts = ReadFacts { as_of: Timestamp(12), answers: 2, primaries: 2 };
-    assert_eq!(op.advance(0, |_| true, &mut asks), Some(Verdict::Done(facts)));
+    let coverage = ReadCoverage { as_of: Timestamp(12), answers: 2, primaries: 2 };
+    assert_eq!(op.advance(0, |_| true, &mut asks), Some(Verdict::Done(coverage)));
     assert_eq!(op.stale().collect::<Vec<_>>(), [NodeId(0), NodeId(1)]);
     let merged = op.take_merged().unwrap();
     assert_eq!(KeyState::decode(&merged.value).unwrap().siblings().len(), 2);
@@ -535,7 +535,7 @@ fn each_level_needs_a_quorum_in_every_data_centre() {
     op.full(NodeId(5), as_of(NodeId(5)), true, newer.as_ref().map(Record::as_ref).as_ref())
         .unwrap();
     let (verdict, _) = asked(&mut op, |_| true);
-    assert!(matches!(verdict, Some(Verdict::Done(ReadFacts { answers: 4, .. }))), "{verdict:?}");
+    assert!(matches!(verdict, Some(Verdict::Done(ReadCoverage { answers: 4, .. }))), "{verdict:?}");
     assert_eq!(op.merged().map(|merged| merged.timestamp), Some(Timestamp(3)));
 
     let (verdict, _) = asked(&mut begin(), |node| node.0 < 4);

@@ -29,10 +29,10 @@ impl Cluster {
         let replica = |at| Replica { node: id(at), shard: 0 };
         let values = Arc::default();
         let start = |at: usize| {
-            let mut facts = facts();
-            facts.welcome.node = id(at);
-            facts.welcome.map_version = u64::from(count == 3);
-            facts.welcome.nodes = (0..count)
+            let mut info = server_info();
+            info.welcome.node = id(at);
+            info.welcome.map_version = u64::from(count == 3);
+            info.welcome.nodes = (0..count)
                 .map(|at| Node {
                     id: id(at),
                     shard_count: 1,
@@ -41,9 +41,9 @@ impl Cluster {
                 })
                 .collect();
             let replicas = (0..count).map(replica).collect();
-            facts.welcome.runs = vec![Run { length: 16, replicas }].into();
+            info.welcome.runs = vec![Run { length: 16, replicas }].into();
             let store = Store { values: Arc::clone(&values), ..Store::default() };
-            FakeServer::listen(&listeners[at], facts, store)
+            FakeServer::listen(&listeners[at], info, store)
         };
         Cluster { nodes: (0..3).map(start).collect() }
     }

@@ -18,9 +18,9 @@ impl Moving {
     fn start() -> Moving {
         let start = |id| {
             let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-            let mut facts = facts();
-            (facts.welcome.node, facts.welcome.features) = (OriginId(id), FEATURE_MAP);
-            FakeServer::listen(&listener, facts, Store::default())
+            let mut info = server_info();
+            (info.welcome.node, info.welcome.features) = (OriginId(id), FEATURE_MAP);
+            FakeServer::listen(&listener, info, Store::default())
         };
         let moving = Moving { nodes: (1..=3).map(start).collect() };
         (1..=3).for_each(|node| moving.tell(node, 1, &[1]));

@@ -15,7 +15,7 @@ use annulus_cluster::message::{FORWARD_HOPS_MAX, PeerMessage};
 use annulus_cluster::{NodeId, NodeInfo, Topology, Weight};
 use annulus_engine::model::{Dot, Kind, PartitionId, RecordRef, Timestamp, TokenRange};
 use annulus_net::wire::frame::Opcode;
-use annulus_net::wire::hello::{Node as NodeFact, Place};
+use annulus_net::wire::hello::{Node as WireNode, Place};
 use annulus_net::wire::response;
 use annulus_net::wire::scan::Scan;
 use annulus_net::wire::status::Class;
@@ -271,7 +271,7 @@ impl Cluster {
             disk.sync_dir(Path::new("")).await.expect("a new disk");
             Shard::open(disk.clone(), runtime.clone(), dir, &identity, options, None).await
         });
-        let known = |id| NodeFact {
+        let known = |id| WireNode {
             id: OriginId(id),
             shard_count: 1,
             address: format!("h:{id}"),
@@ -303,7 +303,7 @@ impl Cluster {
             clients: RefCell::default(),
         });
         let options = ShardServerOptions {
-            facts: ServerFacts { welcome, options: ConnectionOptions::default(), gate: None },
+            facts: ServerInfo { welcome, options: ConnectionOptions::default(), gate: None },
             map: ShardMap::new(0, 1, BITS),
             secret: ContextSecret([1, 2]),
             schema: Rc::new(schema.clone()),
@@ -842,14 +842,14 @@ fn trace_lists_contacted_and_replying_replicas() {
     let mut cluster = Cluster::new(3);
     let (status, body) = cluster.put(1, 0, "k", OperationFlags::TRACE);
     assert_eq!(status, Status::OK);
-    let facts = response::decode_write(&body).unwrap();
-    assert!(facts.acks >= 2 && facts.primary >= 2 && facts.durable >= 2, "{facts:?}");
-    let taken = steps(facts.trace);
+    let info = response::decode_write(&body).unwrap();
+    assert!(info.acks >= 2 && info.primary >= 2 && info.durable >= 2, "{info:?}");
+    let taken = steps(info.trace);
     assert_eq!(taken[0], ("stamp".to_owned(), 1));
     let count = |what: &str| taken.iter().filter(|(step, _)| step == what).count();
     // More acknowledgements than needed may arrive at the same moment.
     assert_eq!(count("ask"), 2);
-    assert!(count("ack") >= usize::from(facts.acks), "{taken:?}");
+    assert!(count("ack") >= usize::from(info.acks), "{taken:?}");
     // By then all replicas have announced their state.
     cluster.run(2_000 * MS);
     let (status, body) = cluster.get(2, 0, "k", OperationFlags::TRACE);

@@ -141,7 +141,7 @@ impl Connections {
         let mut index = 0;
         // Hundreds of clients that read long values share the memory for outgoing frames.
         let each = OUTPUT_BYTES / self.attention.len().max(1);
-        let until = each.max(OUTPUT_BYTES_LEAST).min(cx.facts.options.pause_bytes);
+        let until = each.max(OUTPUT_BYTES_LEAST).min(cx.server_info.options.pause_bytes);
         while index < self.attention.len() {
             let connection = self.attention[index];
             let waits = match self.sessions.get_mut(connection) {
@@ -166,9 +166,9 @@ impl Connections {
                     if session.paused
                         && let Some(out) = wires.out(connection)
                     {
-                        session.wire.claim_memory(cx.now, &cx.facts, out);
+                        session.wire.claim_memory(cx.now, &cx.server_info, out);
                     }
-                    if session.paused && !session.wants_pause(&cx.facts, session.unsent) {
+                    if session.paused && !session.wants_pause(&cx.server_info, session.unsent) {
                         session.paused = false;
                         worked = true;
                         wires.resume(connection);
@@ -214,12 +214,12 @@ impl Connections {
                 ending.push(connection);
                 continue;
             }
-            if session.wire.next_timeout(&cx.facts).is_none_or(|when| when > cx.now) {
+            if session.wire.next_timeout(&cx.server_info).is_none_or(|when| when > cx.now) {
                 continue;
             }
             // The socket is closed, and the event that reports it follows.
             let Some(out) = wires.out(connection) else { continue };
-            if session.wire.handle_timeout(cx.now, &cx.facts, out).is_err() {
+            if session.wire.handle_timeout(cx.now, &cx.server_info, out).is_err() {
                 ending.push(connection);
             }
         }

@@ -228,7 +228,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
         held: Held,
     ) -> bool {
         let Held { origin, deadline, opcode, body, .. } = held;
-        let context = self.cx.facts.decode_context();
+        let context = self.cx.server_info.decode_context();
         with_operation(opcode, &body, &context, |operation| {
             let operation = operation.expect("it was decoded before");
             match origin {

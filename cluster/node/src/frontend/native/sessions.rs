@@ -3,7 +3,7 @@
 //! Invariant: a key finds only the connection it was given for; the low half is a small number that sockets
 //! reuse, the high half distinguishes the uses.
 
-use annulus_net::server_connection::{ServerConnection, ServerFacts};
+use annulus_net::server_connection::{ServerConnection, ServerInfo};
 
 use crate::context::answer::ConnectionKey;
 use crate::frontend::native::order::KeyOrder;
@@ -41,9 +41,9 @@ impl Session {
 
     /// Whether no more bytes should be received until answers have been sent.
     #[inline]
-    pub(crate) fn wants_pause(&self, facts: &ServerFacts, unsent: usize) -> bool {
+    pub(crate) fn wants_pause(&self, info: &ServerInfo, unsent: usize) -> bool {
         let is_full = self.order.is_full() && !self.order.waits_for_longs();
-        is_full || self.wire.wants_pause(facts, unsent)
+        is_full || self.wire.wants_pause(info, unsent)
     }
 }
 

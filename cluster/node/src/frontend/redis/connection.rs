@@ -89,7 +89,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         // What is no secret at all is refused like a wrong one.
         let credential = login.map_or_else(|| vec![0], |login| login.credential());
         let wall = self.cx.wall.0;
-        let gate = self.cx.facts.gate.as_ref();
+        let gate = self.cx.server_info.gate.as_ref();
         let found = gate.map(|gate| gate.admit(&session.client.caller, &credential, wall));
         session.client.user = found.transpose().map_err(|_| WRONG)?.flatten();
         Ok(())
@@ -400,7 +400,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             }
             Verb::Command => commands(session, arguments, out),
             Verb::Config => {
-                let value_size_max = self.cx.facts.welcome.limits.value_size_max.to_string();
+                let value_size_max = self.cx.server_info.welcome.limits.value_size_max.to_string();
                 config(session, arguments, &value_size_max, out);
             }
             Verb::Role => session.reply(out, |reply| {
@@ -462,7 +462,8 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
 
     /// The nodes that are up.
     fn members(&self) -> Vec<Member> {
-        let (welcome, health) = (&self.cx.facts.welcome, self.replication.operations.health());
+        let (welcome, health) =
+            (&self.cx.server_info.welcome, self.replication.operations.health());
         let distance = self.connections.redis.port_distance;
         let member = |node: &Node| {
             let (host, port) = address::split(&node.address)?;

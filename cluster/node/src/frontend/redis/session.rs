@@ -208,7 +208,7 @@ impl Moment {
         Moment {
             now_ms: cx.wall.as_millis(),
             random: cx.now.0 ^ cx.wall.0.rotate_left(32),
-            size_max: cx.facts.welcome.limits.value_size_max as usize,
+            size_max: cx.server_info.welcome.limits.value_size_max as usize,
         }
     }
 }
@@ -490,8 +490,8 @@ impl Step {
             };
             return match *status {
                 Status::CONDITION_FALSE => {
-                    let facts = response::decode_write(&body).unwrap_or_default();
-                    self.take(&Answer::ConditionFalse(facts), reply, moment, after)
+                    let info = response::decode_write(&body).unwrap_or_default();
+                    self.take(&Answer::ConditionFalse(info), reply, moment, after)
                 }
                 status if status.class() != Class::Answered => {
                     let failure = response::decode_failure(status, &body).unwrap_or(broken);

@@ -111,14 +111,14 @@ fn equal_replication_shares_a_group_and_defaults_to_local() {
     for (name, settings) in [("both", &both), ("each", &each), ("other", &other)] {
         schema.create(name, settings, Compression::None).unwrap();
     }
-    let facts = |name| {
+    let info = |name| {
         let it = schema.by_name(name).unwrap();
         (it.n, it.w, it.r, it.id.placement_group().index())
     };
-    assert_eq!(facts("both"), (5, Level::Local, Level::Local, 1));
-    assert_eq!(facts("each"), (5, Level::Each, Level::Local, 1));
-    assert_eq!(facts("other"), (5, Level::Local, Level::Local, 2));
-    assert_eq!(facts("default"), (3, Level::Quorum, Level::Quorum, 0));
+    assert_eq!(info("both"), (5, Level::Local, Level::Local, 1));
+    assert_eq!(info("each"), (5, Level::Each, Level::Local, 1));
+    assert_eq!(info("other"), (5, Level::Local, Level::Local, 2));
+    assert_eq!(info("default"), (3, Level::Quorum, Level::Quorum, 0));
 }
 
 #[test]

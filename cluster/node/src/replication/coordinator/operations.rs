@@ -14,7 +14,7 @@ use annulus_engine::model::causality::KeyState;
 use annulus_engine::model::{NamespaceId, Record, Token};
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::fields::{OperationFlags, Version};
-use annulus_net::wire::response::{Failure, ReadFacts, WriteFacts};
+use annulus_net::wire::response::{Failure, ReadInfo, WriteInfo};
 use annulus_net::wire::status::Status;
 use smallvec::SmallVec;
 
@@ -265,7 +265,7 @@ impl Operations {
                 cx.count_write(sample);
                 let window_ms = cx.store.durability_window_ms();
                 let Acks { total, primary, durable } = acks;
-                let facts = WriteFacts {
+                let info = WriteInfo {
                     version,
                     acks: total,
                     primary,
@@ -274,7 +274,7 @@ impl Operations {
                     context: &context,
                     trace: trace.as_bytes(),
                 };
-                clients.answer(cx, origin, &Answer::Written(facts));
+                clients.answer(cx, origin, &Answer::Written(info));
             }
             (Ended::MayBeApplied(acks), _) => {
                 let message = "too few replicas have acknowledged the write in time";
@@ -286,20 +286,20 @@ impl Operations {
                 };
                 clients.answer(cx, origin, &Answer::Failure(failure));
             }
-            (Ended::Read(facts), What::Read { flags, .. }) => {
+            (Ended::Read(info), What::Read { flags, .. }) => {
                 let nanos = cx.now.nanos_since(began);
                 cx.count_read(nanos);
                 let record = state.as_ref().map(Record::as_ref);
                 let key = ReadKey { secret: cx.secret, namespace, token, flags };
-                let facts = ReadFacts {
-                    as_of: facts.as_of,
-                    answers: facts.answers,
-                    primaries: facts.primaries,
+                let info = ReadInfo {
+                    as_of: info.as_of,
+                    answers: info.answers,
+                    primaries: info.primaries,
                     context: &[],
                     trace: trace.as_bytes(),
                 };
                 let context = |state: &KeyState<'_>| state.context();
-                with_read_answer(key, record.as_ref(), cx.wall, facts, context, |answer| {
+                with_read_answer(key, record.as_ref(), cx.wall, info, context, |answer| {
                     cx.metrics.borrow_mut().counters.get_hits += u64::from(answer.is_hit());
                     clients.answer(cx, origin, answer);
                 });

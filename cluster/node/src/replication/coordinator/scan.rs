@@ -222,7 +222,7 @@ fn held_of<D: Disk, R: Runtime>(
 }
 
 fn page_of<D: Disk, R: Runtime>(cx: &Context<D, R>, scan: &Scan<'_>) -> Page {
-    let size_max = cx.facts.welcome.limits.message_size_max;
+    let size_max = cx.server_info.welcome.limits.message_size_max;
     Page::new(scan, size_max / 64, size_max)
 }
 

@@ -8,7 +8,7 @@ use annulus_engine::disk::Disk;
 use annulus_engine::model::{Kind, Record, RecordRef, Timestamp, Value};
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::fields::{self, OperationFlags};
-use annulus_net::wire::response::{Failure, ReadFacts, ValueRef, WriteFacts};
+use annulus_net::wire::response::{Failure, ReadInfo, ValueRef, WriteInfo};
 use annulus_net::wire::status::Status;
 
 use crate::context::Context;
@@ -40,12 +40,12 @@ pub(super) fn answer<D: Disk, R: Runtime>(
             let version =
                 found.map_or(Timestamp::ZERO, |found| Head::of(&found.as_ref()).version.0);
             let context = &key.context_of(version);
-            let facts =
-                ReadFacts { as_of: operation.as_of, answers, primaries: answers, context, trace };
+            let info =
+                ReadInfo { as_of: operation.as_of, answers, primaries: answers, context, trace };
             let is_live = |found: &RecordRef<'_>| Head::of(found).is_live(cx.wall);
             let found = found.map(Record::as_ref).filter(is_live);
             let Some(found) = found else {
-                return clients.answer(cx, origin, &Answer::Read(facts, &[]));
+                return clients.answer(cx, origin, &Answer::Read(info, &[]));
             };
             cx.metrics.borrow_mut().counters.get_hits += 1;
             with_client_record(&found, |shown| {
@@ -53,29 +53,29 @@ pub(super) fn answer<D: Disk, R: Runtime>(
                 if operation.version_only {
                     value.value = Value::EMPTY;
                 }
-                clients.answer(cx, origin, &Answer::Read(facts, &[value]));
+                clients.answer(cx, origin, &Answer::Read(info, &[value]));
             });
         }
         Ended::Written((timestamp, dot), acks) => {
             let is_put = operation.write.is_some_and(|write| write.value.is_some());
             cx.count_write(WriteSample { began: operation.began, bytes: operation.bytes, is_put });
             let window_ms = if serve::must_sync(cx) { 0 } else { cx.store.durability_window_ms() };
-            let facts = WriteFacts {
+            let info = WriteInfo {
                 version: fields::Version { timestamp, dot },
                 acks,
                 primary: acks,
                 durable: if window_ms == 0 { acks } else { 0 },
                 window_ms,
                 trace,
-                ..WriteFacts::default()
+                ..WriteInfo::default()
             };
-            clients.answer(cx, origin, &Answer::Written(facts));
+            clients.answer(cx, origin, &Answer::Written(info));
         }
         Ended::ConditionFalse(found) => {
             let (timestamp, dot) = found.unwrap_or_default();
             let version = fields::Version { timestamp, dot };
-            let facts = WriteFacts { version, trace, ..WriteFacts::default() };
-            clients.answer(cx, origin, &Answer::ConditionFalse(facts));
+            let info = WriteInfo { version, trace, ..WriteInfo::default() };
+            clients.answer(cx, origin, &Answer::ConditionFalse(info));
         }
         Ended::NotStarted { answered, is_late } => {
             let when = if is_late { " in time" } else { "" };

@@ -82,7 +82,7 @@ pub(super) fn ask<D: Disk, R: Runtime>(
         namespace.mode == Mode::Linearizable
             && cx.network.topology.is_replica_of(partition, cx.network.topology.own())
     });
-    let is_token = token.is_of(namespace, key, cx.facts.welcome.hash_seed);
+    let is_token = token.is_of(namespace, key, cx.server_info.welcome.hash_seed);
     if !is_replica || !cx.map.is_own(partition) || !is_token {
         cx.metrics.borrow_mut().counters.peer_refused += 1;
         return refuse(cx, Status::BAD_REQUEST);

@@ -141,7 +141,7 @@ impl Moves {
         // A single node of the first release has no topology.
         let Some(map) = cx.schema.map() else { return };
         if self.looked.0 != map.generation {
-            self.looked = (map.generation, map.has_steps(cx.facts.welcome.cluster));
+            self.looked = (map.generation, map.has_steps(cx.server_info.welcome.cluster));
         }
         if !self.looked.1 {
             return;
@@ -359,7 +359,7 @@ impl Moves {
     ) {
         let now = cx.now;
         assert_eq!(cx.map.own(), SPEAKER, "only shard 0 plans");
-        let cluster = cx.facts.welcome.cluster;
+        let cluster = cx.server_info.welcome.cluster;
         let standings = self.standings(cx);
         if now < self.next_step {
             return;

@@ -159,7 +159,7 @@ impl Repair {
             return;
         }
         let (bits, moment) = (cx.map.partition_bits(), Moment { now: cx.now, wall: cx.wall });
-        let seed = HashSeed(cx.facts.welcome.hash_seed);
+        let seed = HashSeed(cx.server_info.welcome.hash_seed);
         let (own, first) = (cx.map.own(), cx.map.first_partition());
         if self.repairer.is_none() {
             moved = None;
@@ -555,7 +555,7 @@ impl Repair {
             seen,
             schema: Rc::clone(&cx.schema),
             copies: topology.replicas(partition).len(),
-            seed: HashSeed(cx.facts.welcome.hash_seed),
+            seed: HashSeed(cx.server_info.welcome.hash_seed),
             votes: Rc::clone(&self.votes),
         };
         let (raw, id) = (raw.to_vec(), id.encode());

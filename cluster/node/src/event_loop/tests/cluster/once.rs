@@ -49,8 +49,8 @@ impl Registers {
 
     fn write(&mut self, at: u32, operation: &Operation<'_>) -> (Status, Version) {
         let (status, body) = self.cluster.operation(at, operation);
-        let facts = response::decode_write(&body);
-        (status, facts.map(|facts| facts.version).unwrap_or_default())
+        let info = response::decode_write(&body);
+        (status, info.map(|info| info.version).unwrap_or_default())
     }
 
     fn value(&mut self, at: u32) -> Option<String> {

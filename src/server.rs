@@ -42,7 +42,7 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use annulus_engine::driver::{ThreadOptions, start_shard};
-use annulus_net::driver::{Door, Mesh, listen, listen_for_peers};
+use annulus_net::driver::{ListenerKind, Mesh, listen, listen_for_peers};
 use sd_notify::NotifyState;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1, SIGUSR2};
 use signal_hook::iterator::Signals;
@@ -152,15 +152,15 @@ fn serve_until_stopped(config: Config, source: Source) -> Result<(), ServeError>
     let first_peer_listener = listen_for_peers(config.peer_listen).map_err(ServeError::new)?;
     let peer = first_peer_listener.local_addr().map_err(ServeError::new)?;
     let (mut redis, mut redis_listeners) = (Vec::new(), Vec::new());
-    for (option, address, door) in [
-        ("redis-listen", config.redis_listen, Door::Redis),
-        ("redis-cluster-listen", config.redis_cluster_listen, Door::RedisCluster),
+    for (option, address, listener_kind) in [
+        ("redis-listen", config.redis_listen, ListenerKind::Redis),
+        ("redis-cluster-listen", config.redis_cluster_listen, ListenerKind::RedisCluster),
     ] {
         let Some(address) = address else { continue };
         check_port(address, option)?;
         let listener = listen(address).map_err(ServeError::new)?;
-        redis.push((listener.local_addr().map_err(ServeError::new)?, door));
-        redis_listeners.push((listener, door));
+        redis.push((listener.local_addr().map_err(ServeError::new)?, listener_kind));
+        redis_listeners.push((listener, listener_kind));
     }
     watch_signals(tell.clone())?;
 
@@ -202,7 +202,7 @@ fn serve_until_stopped(config: Config, source: Source) -> Result<(), ServeError>
             },
             redis_listeners: redis
                 .iter()
-                .map(|(address, door)| Ok((listen(*address)?, *door)))
+                .map(|(address, listener_kind)| Ok((listen(*address)?, *listener_kind)))
                 .collect::<Result<_, annulus_engine::Error>>()
                 .map_err(ServeError::new)?,
         };
@@ -273,8 +273,8 @@ fn serve_until_stopped(config: Config, source: Source) -> Result<(), ServeError>
     let admin_address =
         admin.as_ref().map_or_else(|| "off".to_owned(), |admin| admin.address().to_string());
     let data = config.data_dir.display();
-    let named = |(address, door): &(SocketAddr, Door)| match door {
-        Door::RedisCluster => format!(" redis_cluster={address}"),
+    let named = |(address, listener_kind): &(SocketAddr, ListenerKind)| match listener_kind {
+        ListenerKind::RedisCluster => format!(" redis_cluster={address}"),
         _ => format!(" redis={address}"),
     };
     let redis: String = redis.iter().map(named).collect();

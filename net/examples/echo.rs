@@ -18,7 +18,7 @@ use annulus_engine::driver::{
 };
 use annulus_engine::model::Instant;
 use annulus_engine::runtime::Runtime;
-use annulus_net::driver::{Detached, Door, Event, Limits, Sockets, listen};
+use annulus_net::driver::{Detached, Event, Limits, ListenerKind, Sockets, listen};
 
 type Failure = Box<dyn std::error::Error>;
 
@@ -118,8 +118,8 @@ async fn load(
         let stream = TcpStream::connect(address)
             .and_then(|stream| stream.set_nodelay(true).map(|()| stream))
             .map_err(|source| Error::io("connect to", "echo", source))?;
-        let (socket, door) = (stream.into(), Door::Clients);
-        let connection = Detached { socket, received: Vec::new(), door, tls: None };
+        let (socket, listener_kind) = (stream.into(), ListenerKind::Clients);
+        let connection = Detached { socket, received: Vec::new(), door: listener_kind, tls: None };
         let id = sockets.connections().adopt(connection).expect("within the limit");
         sockets.connections().out(id).expect("open").extend_from_slice(&request);
     }

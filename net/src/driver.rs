@@ -13,10 +13,16 @@ pub mod mesh;
 mod owned;
 pub mod tcp;
 
-pub use connection::{ClosedBy, ConnId, Detached, Door, Limits, Seats, SocketStats};
-pub use connections::{Connections, DoorTls};
+pub use connection::{ClosedBy, ConnId, Detached, Limits, ListenerKind, Seats, SocketStats};
+pub use connections::{Connections, ListenerTls};
 pub use mesh::{Mesh, MeshPort};
 pub use tcp::{Event, Sockets, listen, listen_for_peers};
+
+#[doc(hidden)]
+pub use self::ListenerTls as DoorTls;
+
+#[doc(hidden)]
+pub use self::ListenerKind as Door;
 
 #[cfg(test)]
 mod tests;

@@ -14,7 +14,7 @@ mod tickets;
 
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
-use annulus_net::driver::DoorTls;
+use annulus_net::driver::ListenerTls;
 use annulus_net::peer_connection::farewell as peer_farewell;
 use annulus_net::server_connection::farewell;
 use annulus_net::tls::{self, NODE_NAME, any_time, provider};
@@ -349,26 +349,26 @@ impl Security {
     }
 
     /// For the clients' port; `None` if there is no certificate.
-    pub(super) fn for_clients(&self) -> Option<DoorTls> {
+    pub(super) fn for_clients(&self) -> Option<ListenerTls> {
         self.state.files.as_ref().map(drop).or_else(|| self.state.certificate().map(drop))?;
         let refusal =
             if self.guards.clients { farewell(Status::DENIED, NO_TLS) } else { Vec::new() };
-        Some(DoorTls { refusal, ..DoorTls::optional(Arc::clone(&self.clients)) })
+        Some(ListenerTls { refusal, ..ListenerTls::optional(Arc::clone(&self.clients)) })
     }
 
     /// For the port of Redis clients; `None` if there is no certificate.
-    pub(super) fn for_redis(&self) -> Option<DoorTls> {
+    pub(super) fn for_redis(&self) -> Option<ListenerTls> {
         let refusal = match self.guards.redis {
             true => b"-DENIED this cluster requires TLS\r\n".to_vec(),
             false => Vec::new(),
         };
-        Some(DoorTls { refusal, server: Arc::clone(&self.redis), ..self.for_clients()? })
+        Some(ListenerTls { refusal, server: Arc::clone(&self.redis), ..self.for_clients()? })
     }
 
     /// For the nodes' port, and connections to others; `None` if there is no certificate.
-    pub(super) fn for_peers(&self) -> Option<DoorTls> {
+    pub(super) fn for_peers(&self) -> Option<ListenerTls> {
         self.state.certificate()?;
-        Some(DoorTls {
+        Some(ListenerTls {
             server: Arc::clone(&self.peers),
             client: Some(Arc::clone(&self.dialling)),
             refusal: if self.guards.peers { peer_farewell(PeerRefusal::NoTls) } else { Vec::new() },

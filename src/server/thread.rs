@@ -16,7 +16,7 @@ use annulus_engine::model::{Instant, NamespaceId, OriginId};
 use annulus_engine::options::Compression;
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Shard;
-use annulus_net::driver::{Connections, Door, Limits as SocketLimits, Mesh, Sockets};
+use annulus_net::driver::{Connections, Limits as SocketLimits, ListenerKind, Mesh, Sockets};
 use annulus_net::peer_connection::{LocalPeerInfo, PeerMember, PeerOptions};
 use annulus_net::server_connection::{self, ConnectionOptions, ServerInfo};
 use annulus_net::wire::Status;
@@ -46,20 +46,20 @@ pub(crate) struct ShardStart {
     /// For the peer address; only if there are peers.
     pub(crate) peer_listener: Option<std::net::TcpListener>,
     /// For clients of Redis.
-    pub(crate) redis_listeners: Vec<(std::net::TcpListener, Door)>,
+    pub(crate) redis_listeners: Vec<(std::net::TcpListener, ListenerKind)>,
 }
 
 /// Uses the node's present certificates for new connections.
 fn use_tls(node: &Node, connections: &mut Connections) {
     let security = node.security();
-    for (door, tls) in [
-        (Door::Clients, security.for_clients()),
-        (Door::Peers, security.for_peers()),
-        (Door::Redis, security.for_redis()),
-        (Door::RedisCluster, security.for_redis()),
+    for (listener_kind, tls) in [
+        (ListenerKind::Clients, security.for_clients()),
+        (ListenerKind::Peers, security.for_peers()),
+        (ListenerKind::Redis, security.for_redis()),
+        (ListenerKind::RedisCluster, security.for_redis()),
     ] {
         if let Some(tls) = tls {
-            connections.set_tls(door, tls);
+            connections.set_tls(listener_kind, tls);
         }
     }
 }
@@ -130,14 +130,14 @@ pub(crate) async fn run(
     // Kept open even by a node apart from its cluster, so that no other process gets the port.
     let mut peer_listener = peer_listener;
     if let Some(listener) = peer_listener.take_if(|_| node_identity.has_peers()) {
-        sockets.accept_from(listener, Door::Peers);
+        sockets.accept_from(listener, ListenerKind::Peers);
     }
     let mut cluster_port = None;
-    for (listener, door) in redis_listeners {
-        if door == Door::RedisCluster {
+    for (listener, listener_kind) in redis_listeners {
+        if listener_kind == ListenerKind::RedisCluster {
             cluster_port = listener.local_addr().ok().map(|address| address.port());
         }
-        sockets.accept_from(listener, door);
+        sockets.accept_from(listener, listener_kind);
     }
     let log_end = shard.recovered().0;
     let peer_info = peer_info(&node, &node_identity, index, log_end);

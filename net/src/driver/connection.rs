@@ -106,7 +106,7 @@ impl ConnId {
 
 /// The listener that a connection came in by, which determines its protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Door {
+pub enum ListenerKind {
     /// The address for clients.
     Clients,
     /// The address for other nodes; also for outgoing connections.
@@ -116,6 +116,9 @@ pub enum Door {
     /// The address for those of them that know clusters.
     RedisCluster,
 }
+
+#[doc(hidden)]
+pub use self::ListenerKind as Door;
 
 /// What ended a connection that its owner did not end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -136,7 +139,7 @@ pub struct Detached {
     /// Bytes received and not yet handled.
     pub received: Vec<u8>,
     /// The listener that it came in by.
-    pub door: Door,
+    pub door: ListenerKind,
     /// Its TLS, if it has any.
     pub tls: Option<Box<TlsSession>>,
 }
@@ -244,7 +247,7 @@ pub(super) struct Connection {
     pub(super) fd: RawFd,
     pub(super) generation: u32,
     pub(super) phase: Phase,
-    pub(super) door: Door,
+    pub(super) listener_kind: ListenerKind,
     pub(super) connecting: bool,
     pub(super) receiving: bool,
     /// Whether that receive goes on after its first bytes.
@@ -282,12 +285,12 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    pub(super) fn new(fd: RawFd, generation: u32, door: Door) -> Connection {
+    pub(super) fn new(fd: RawFd, generation: u32, listener_kind: ListenerKind) -> Connection {
         Connection {
             fd,
             generation,
             phase: Phase::Open,
-            door,
+            listener_kind,
             connecting: false,
             receiving: false,
             is_multishot: false,

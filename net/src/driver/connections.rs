@@ -24,13 +24,16 @@ use annulus_engine::model::Instant;
 use io_uring::{opcode, types};
 
 use super::connection::{
-    ClosedBy, ConnId, Connection, Detached, Door, GENERATION_MASK, Layer, Limits, Notice, Phase,
-    Purpose, Seats, SocketStats, tag,
+    ClosedBy, ConnId, Connection, Detached, GENERATION_MASK, Layer, Limits, ListenerKind, Notice,
+    Phase, Purpose, Seats, SocketStats, tag,
 };
 
 use super::owned::own;
 pub(super) use receiving::BUFFER_SIZE;
-pub use security::DoorTls;
+pub use security::ListenerTls;
+
+#[doc(hidden)]
+pub use self::ListenerTls as DoorTls;
 pub(super) use security::HANDSHAKE_BYTES_MAX;
 
 /// Longest piece of one send, so that a slow reader's progress is visible.
@@ -65,7 +68,7 @@ pub struct Connections {
     rationed_until: Instant,
     pool: Vec<Vec<u8>>,
     /// By door.
-    tls: [Option<DoorTls>; 4],
+    tls: [Option<ListenerTls>; 4],
     /// Connections whose handshake has a step to do, in order.
     handshakes: VecDeque<u32>,
     /// The last connections that have begun a handshake, oldest first.
@@ -279,7 +282,7 @@ impl Connections {
         }
         let id = self.open(detached.socket.into_raw_fd(), Phase::Open, detached.door);
         let connection = &mut self.table[id.index as usize];
-        connection.has_seat = detached.door != Door::Peers;
+        connection.has_seat = detached.door != ListenerKind::Peers;
         connection.layer = detached.tls.map_or(Layer::Plain, Layer::Tls);
         if !detached.received.is_empty() {
             connection.held = detached.received;
@@ -329,64 +332,72 @@ impl Connections {
     // The rest is called by `Sockets`.
 
     /// Adds an accepted connection. `None` when a limit is reached; then it is closed.
-    pub(super) fn accept(&mut self, fd: RawFd, door: Door) -> Option<ConnId> {
-        if door != Door::Peers && fd >= self.limits.descriptors {
+    pub(super) fn accept(&mut self, fd: RawFd, listener_kind: ListenerKind) -> Option<ConnId> {
+        if listener_kind != ListenerKind::Peers && fd >= self.limits.descriptors {
             // Even sending an error would take a descriptor that files and other nodes may need.
             self.stats.refused += 1;
             self.ring.close(fd);
             return None;
         }
-        if !self.take_place(door, self.limits.connections) {
+        if !self.take_place(listener_kind, self.limits.connections) {
             self.stats.refused += 1;
-            self.turn_away(fd, door);
+            self.turn_away(fd, listener_kind);
             return None;
         }
-        let id = self.open(fd, Phase::Open, door);
+        let id = self.open(fd, Phase::Open, listener_kind);
         let connection = &mut self.table[id.index as usize];
-        connection.has_seat = door != Door::Peers;
-        if self.tls[door as usize].is_some() {
+        connection.has_seat = listener_kind != ListenerKind::Peers;
+        if self.tls[listener_kind as usize].is_some() {
             connection.layer = Layer::Unknown(Vec::new());
         }
         Some(id)
     }
 
     /// Whether one more may come in by this listener. Clients never use the limit of other nodes.
-    fn take_place(&self, door: Door, clients_max: usize) -> bool {
-        match door {
-            Door::Clients | Door::Redis | Door::RedisCluster => self.seats.take(clients_max),
-            Door::Peers => self.reserved < self.limits.reserve,
+    fn take_place(&self, listener_kind: ListenerKind, clients_max: usize) -> bool {
+        match listener_kind {
+            ListenerKind::Clients | ListenerKind::Redis | ListenerKind::RedisCluster => {
+                self.seats.take(clients_max)
+            }
+            ListenerKind::Peers => self.reserved < self.limits.reserve,
         }
     }
 
     /// Sends a client an error because the limit is reached; beyond `FAREWELLS_MAX` they are closed
     /// without one.
-    fn turn_away(&mut self, fd: RawFd, door: Door) {
-        if door == Door::Peers || self.farewell.is_empty() || self.leaving >= FAREWELLS_MAX {
+    fn turn_away(&mut self, fd: RawFd, listener_kind: ListenerKind) {
+        if listener_kind == ListenerKind::Peers
+            || self.farewell.is_empty()
+            || self.leaving >= FAREWELLS_MAX
+        {
             return self.ring.close(fd);
         }
-        let id = self.open(fd, Phase::Open, door);
+        let id = self.open(fd, Phase::Open, listener_kind);
         let farewell = mem::take(&mut self.farewell);
         if let Some(out) = self.out(id) {
-            out.extend_from_slice(match door {
-                Door::Redis | Door::RedisCluster => b"-ERR max number of clients reached\r\n",
-                Door::Clients | Door::Peers => &farewell,
+            out.extend_from_slice(match listener_kind {
+                ListenerKind::Redis | ListenerKind::RedisCluster => {
+                    b"-ERR max number of clients reached\r\n"
+                }
+                ListenerKind::Clients | ListenerKind::Peers => &farewell,
             });
         }
         self.farewell = farewell;
         self.close(id);
     }
 
-    fn open(&mut self, fd: RawFd, phase: Phase, door: Door) -> ConnId {
+    fn open(&mut self, fd: RawFd, phase: Phase, listener_kind: ListenerKind) -> ConnId {
         own(fd);
         let index = self.free.pop().unwrap_or_else(|| {
-            let fresh = Connection::new(-1, 0, Door::Clients);
+            let fresh = Connection::new(-1, 0, ListenerKind::Clients);
             self.table.push(Connection { phase: Phase::Free, ..fresh });
             u32::try_from(self.table.len() - 1).expect("fewer connections than 2^32")
         });
         let place = &mut self.table[index as usize];
         let progress = self.now;
-        *place = Connection { phase, progress, ..Connection::new(fd, place.generation, door) };
-        self.reserved += usize::from(door == Door::Peers);
+        *place =
+            Connection { phase, progress, ..Connection::new(fd, place.generation, listener_kind) };
+        self.reserved += usize::from(listener_kind == ListenerKind::Peers);
         self.stats.open += 1;
         self.stats.opened += 1;
         self.settle(index);
@@ -600,7 +611,7 @@ impl Connections {
     /// nothing was in flight.
     fn settle(&mut self, index: u32) {
         let id = self.id(index);
-        let is_rationed = self.is_rationed(self.table[index as usize].door);
+        let is_rationed = self.is_rationed(self.table[index as usize].listener_kind);
         let connection = &mut self.table[index as usize];
         let wants = connection.wants_bytes() && !connection.starved;
         if wants && !connection.receiving {
@@ -639,7 +650,8 @@ impl Connections {
             Phase::Lingering if connection.ended.is_some() => self.release(index),
             Phase::Aborting => self.release(index),
             Phase::Detaching if connection.unsent() == 0 => {
-                let (received, door) = (mem::take(&mut connection.held), connection.door);
+                let (received, listener_kind) =
+                    (mem::take(&mut connection.held), connection.listener_kind);
                 let fd = mem::replace(&mut connection.fd, -1);
                 // SAFETY: the table owned the open descriptor and has just forgotten it.
                 let socket = unsafe { OwnedFd::from_raw_fd(fd) };
@@ -648,7 +660,10 @@ impl Connections {
                     Layer::Unknown(_) | Layer::Plain => None,
                 };
                 self.forget(index);
-                self.notify(Notice::Detached(id, Detached { socket, received, door, tls }));
+                self.notify(Notice::Detached(
+                    id,
+                    Detached { socket, received, door: listener_kind, tls },
+                ));
             }
             _ => {}
         }

@@ -18,7 +18,7 @@ use annulus_engine::{Error, Result};
 use io_uring::{opcode, types};
 
 use super::connection::{
-    ClosedBy, ConnId, Detached, Door, Limits, NOBODY, Notice, Purpose, tag, untag,
+    ClosedBy, ConnId, Detached, Limits, ListenerKind, NOBODY, Notice, Purpose, tag, untag,
 };
 use super::connections::{BUFFER_SIZE, Connections};
 use super::owned::is_new_connection;
@@ -78,7 +78,7 @@ pub(super) fn prepare_peer(socket: &socket2::Socket) -> io::Result<()> {
 /// # Errors
 /// `Io` that names the address.
 pub fn listen(address: SocketAddr) -> Result<TcpListener> {
-    listen_at(address, Door::Clients)
+    listen_at(address, ListenerKind::Clients)
 }
 
 /// [`listen`] for other nodes, which detects sooner that one has vanished.
@@ -86,21 +86,21 @@ pub fn listen(address: SocketAddr) -> Result<TcpListener> {
 /// # Errors
 /// `Io` that names the address.
 pub fn listen_for_peers(address: SocketAddr) -> Result<TcpListener> {
-    listen_at(address, Door::Peers)
+    listen_at(address, ListenerKind::Peers)
 }
 
-fn listen_at(address: SocketAddr, door: Door) -> Result<TcpListener> {
+fn listen_at(address: SocketAddr, listener_kind: ListenerKind) -> Result<TcpListener> {
     let open = || -> io::Result<TcpListener> {
         let domain = socket2::Domain::for_address(address);
         let socket = socket2::Socket::new(domain, socket2::Type::STREAM, None)?;
         socket.set_reuse_address(true)?;
         socket.set_reuse_port(true)?;
         socket.set_tcp_nodelay(true)?;
-        match door {
-            Door::Clients | Door::Redis | Door::RedisCluster => {
+        match listener_kind {
+            ListenerKind::Clients | ListenerKind::Redis | ListenerKind::RedisCluster => {
                 socket.set_tcp_keepalive(&KEEPALIVE)?
             }
-            Door::Peers => prepare_peer(&socket)?,
+            ListenerKind::Peers => prepare_peer(&socket)?,
         }
         socket.bind(&address.into())?;
         socket.listen(BACKLOG)?;
@@ -113,7 +113,7 @@ fn listen_at(address: SocketAddr, door: Door) -> Result<TcpListener> {
 #[derive(Debug)]
 pub enum Event<'a> {
     /// It was accepted, by the listener for clients or for other nodes.
-    Opened(ConnId, Door),
+    Opened(ConnId, ListenerKind),
     /// It was dialled, and is established.
     Connected(ConnId),
     /// Bytes arrived, in order, split anywhere.
@@ -148,7 +148,7 @@ struct Parts {
 
 /// A listening socket, or its state after it was closed.
 struct Listener {
-    door: Door,
+    listener_kind: ListenerKind,
     socket: Option<TcpListener>,
     accepting: bool,
     /// The last accept failed for lack of a resource; the tick retries.
@@ -173,17 +173,22 @@ impl Sockets {
         };
         let mut sockets = Sockets { ring: ring.clone(), parts: Some(parts) };
         if let Some(listener) = listener {
-            sockets.accept_from(listener, Door::Clients);
+            sockets.accept_from(listener, ListenerKind::Clients);
         }
         Ok(sockets)
     }
 
     /// Accepts from one more listening socket.
-    pub fn accept_from(&mut self, listener: TcpListener, door: Door) {
+    pub fn accept_from(&mut self, listener: TcpListener, listener_kind: ListenerKind) {
         let ring = self.ring.clone();
         let parts = self.parts_mut();
         let socket = Some(listener);
-        parts.listeners.push(Listener { door, socket, accepting: false, accept_later: false });
+        parts.listeners.push(Listener {
+            listener_kind,
+            socket,
+            accepting: false,
+            accept_later: false,
+        });
         parts.accept(&ring, parts.listeners.len() - 1);
     }
 
@@ -368,8 +373,10 @@ impl Parts {
         } else if completion.result >= 0 {
             if listener.socket.is_none() {
                 ring.close(completion.result);
-            } else if let Some(id) = self.connections.accept(completion.result, listener.door) {
-                handler(&mut self.connections, Event::Opened(id, listener.door));
+            } else if let Some(id) =
+                self.connections.accept(completion.result, listener.listener_kind)
+            {
+                handler(&mut self.connections, Event::Opened(id, listener.listener_kind));
             }
         }
         if completion.more() {
@@ -381,7 +388,7 @@ impl Parts {
             return self.accept(ring, index);
         }
         // Idle clients are closed to free descriptors for files and other nodes, not for more clients.
-        if listener.door == Door::Peers {
+        if listener.listener_kind == ListenerKind::Peers {
             note_shortage(errno);
         }
         if listener.socket.is_some() {

@@ -45,7 +45,7 @@ impl Server {
             let mut handler = handler;
             let mut sockets = Sockets::new(&ring, Some(listener), limits).unwrap();
             if let Some(tls) = tls {
-                sockets.connections().set_tls(Door::Clients, DoorTls::optional(tls));
+                sockets.connections().set_tls(ListenerKind::Clients, ListenerTls::optional(tls));
             }
             tell.send(ring.waker()).unwrap();
             host(&ring, &runtime, HostOptions::default(), |now, completions| {
@@ -442,7 +442,9 @@ fn two_shards(tls: Option<Arc<ServerConfig>>) -> (SocketAddr, impl FnOnce() -> u
                 let port = mesh.join(shard, ring.waker());
                 let mut sockets = Sockets::new(&ring, listener, Limits::default()).unwrap();
                 if let Some(tls) = tls {
-                    sockets.connections().set_tls(Door::Clients, DoorTls::optional(tls));
+                    sockets
+                        .connections()
+                        .set_tls(ListenerKind::Clients, ListenerTls::optional(tls));
                 }
                 tell.send(ring.waker()).unwrap();
                 let mut moves = 0u64;

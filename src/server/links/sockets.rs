@@ -3,7 +3,7 @@
 //! Invariant: the receiver of a message may reply at once, over the links.
 
 use annulus_engine::model::Instant;
-use annulus_net::driver::{ConnId, Connections, Detached, Door, Event};
+use annulus_net::driver::{ConnId, Connections, Detached, Event, ListenerKind};
 use annulus_net::wire::peer::PeerHello;
 
 use crate::server::links::{IncomingSet, LinkSet};
@@ -43,7 +43,7 @@ impl PeerSockets {
     ) -> Option<Event<'e>> {
         let (links, incoming) = (&mut self.links, &mut self.incoming);
         match event {
-            Event::Opened(id, Door::Peers) => incoming.opened(now, id, connections),
+            Event::Opened(id, ListenerKind::Peers) => incoming.opened(now, id, connections),
             Event::Connected(id) => links.connected(id),
             Event::Received(id, bytes) if links.owns(id) => {
                 if links.is_greeting(id) {
@@ -63,7 +63,7 @@ impl PeerSockets {
             Event::Closed(id, by) if incoming.owns(id) || incoming.is_moving(id) => {
                 incoming.closed(id, by, connections);
             }
-            Event::Detached(id, detached) if detached.door == Door::Peers => {
+            Event::Detached(id, detached) if detached.door == ListenerKind::Peers => {
                 if let Some(shard) = incoming.take_target(id) {
                     hand_over(shard, detached);
                 }

@@ -118,7 +118,7 @@ impl Side {
         let thread = start_shard(Default::default(), move |ring, runtime| async move {
             let mut sockets = Sockets::new(&ring, None, Limits::default()).unwrap();
             if let Some(listener) = listener {
-                sockets.accept_from(listener, annulus_net::driver::Door::Peers);
+                sockets.accept_from(listener, annulus_net::driver::ListenerKind::Peers);
             }
             let seed = peer_info.life << 8 | u64::from(peer_info.node.0);
             let links = LinkSet::new(peer_info.clone(), &peers, options, seed);

@@ -13,7 +13,7 @@ use annulus_cluster::anti_entropy::{Census, PeerShard};
 use annulus_engine::driver::{Completion, RingDisk, ShardRuntime, Turn};
 use annulus_engine::model::{Instant, Timestamp};
 use annulus_engine::runtime::{Class, Runtime};
-use annulus_net::driver::{ConnId, Connections, Door, Event, MeshPort, Sockets};
+use annulus_net::driver::{ConnId, Connections, Event, ListenerKind, MeshPort, Sockets};
 use annulus_net::wire::peer::{PeerHello, PeerRefusal};
 use annulus_node::metadata::namespaces::Schema;
 use annulus_node::metrics::ShardSnapshot;
@@ -194,13 +194,15 @@ impl Served {
             Parcel::Message(message) => server.message(message, &mut SocketWires(connections)),
             Parcel::Connection(detached) => {
                 // At the limit the socket is dropped, which closes it.
-                let door = detached.door;
+                let listener_kind = detached.door;
                 if let Ok(id) = connections.adopt(detached) {
-                    match door {
-                        Door::Clients | Door::Redis | Door::RedisCluster => {
+                    match listener_kind {
+                        ListenerKind::Clients
+                        | ListenerKind::Redis
+                        | ListenerKind::RedisCluster => {
                             accept(server, connections, id);
                         }
-                        Door::Peers => peers.adopted(now, id, connections),
+                        ListenerKind::Peers => peers.adopted(now, id, connections),
                     }
                 }
             }
@@ -516,9 +518,9 @@ fn handle(
     event: Event<'_>,
 ) {
     match event {
-        Event::Opened(id, door @ (Door::Redis | Door::RedisCluster)) => {
+        Event::Opened(id, listener_kind @ (ListenerKind::Redis | ListenerKind::RedisCluster)) => {
             let from = connections.peer(id).ok().map(|from| from.ip());
-            server.accepted_redis(key_of(id), from, door == Door::RedisCluster);
+            server.accepted_redis(key_of(id), from, listener_kind == ListenerKind::RedisCluster);
         }
         Event::Opened(id, _) => accept(server, connections, id),
         Event::Received(id, bytes) => {

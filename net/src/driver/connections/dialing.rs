@@ -11,7 +11,7 @@ use std::os::fd::IntoRawFd;
 use annulus_engine::driver::descriptors::note_shortage;
 use io_uring::{opcode, types};
 
-use super::{ClosedBy, ConnId, Connections, Door, Layer, Notice, Phase, Purpose, tag};
+use super::{ClosedBy, ConnId, Connections, Layer, ListenerKind, Notice, Phase, Purpose, tag};
 use crate::driver::tcp::prepare_peer;
 
 impl Connections {
@@ -45,7 +45,7 @@ impl Connections {
                 note_shortage(error.raw_os_error().unwrap_or(0));
             })?;
         prepare_peer(&socket)?;
-        let id = self.open(socket.into_raw_fd(), Phase::Connecting, Door::Peers);
+        let id = self.open(socket.into_raw_fd(), Phase::Connecting, ListenerKind::Peers);
         self.stats.dials += 1;
         self.dialing += 1;
         let now = self.now;

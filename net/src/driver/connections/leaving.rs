@@ -8,8 +8,8 @@ use std::mem;
 use std::os::fd::RawFd;
 
 use super::{
-    ClosedBy, Connection, Connections, Door, FAREWELL_MS, GENERATION_MASK, LINGER_MS, Layer,
-    Notice, Phase,
+    ClosedBy, Connection, Connections, FAREWELL_MS, GENERATION_MASK, LINGER_MS, Layer,
+    ListenerKind, Notice, Phase,
 };
 use super::{Purpose, tag};
 use crate::driver::owned::disown;
@@ -73,7 +73,7 @@ impl Connections {
     /// something within `quiet_nanos`: files and other nodes need their descriptors.
     pub(in crate::driver) fn give_way(&mut self, count: usize, quiet_nanos: u64) {
         let is_quiet = |it: &Connection| {
-            let is_client = it.phase == Phase::Open && it.door != Door::Peers;
+            let is_client = it.phase == Phase::Open && it.listener_kind != ListenerKind::Peers;
             let is_idle = !it.sending && it.unsent() == 0 && it.held.is_empty();
             is_client && is_idle && self.now.nanos_since(it.progress) >= quiet_nanos
         };
@@ -182,7 +182,7 @@ impl Connections {
         debug_assert!(!connection.sending && !connection.receiving && !connection.connecting);
         let generation = connection.generation.wrapping_add(1) & GENERATION_MASK;
         let (dirty, ready, starved) = (connection.dirty, connection.ready, connection.starved);
-        self.reserved -= usize::from(connection.door == Door::Peers);
+        self.reserved -= usize::from(connection.listener_kind == ListenerKind::Peers);
         if connection.has_seat {
             self.seats.leave();
         }
@@ -192,7 +192,7 @@ impl Connections {
             dirty,
             ready,
             starved,
-            ..Connection::new(-1, generation, Door::Clients)
+            ..Connection::new(-1, generation, ListenerKind::Clients)
         };
         for buffer in buffers {
             self.give_back(buffer);

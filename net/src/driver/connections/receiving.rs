@@ -9,7 +9,7 @@
 
 use io_uring::{opcode, squeue, types};
 
-use super::{ConnId, Connections, Door, Purpose, tag};
+use super::{ConnId, Connections, ListenerKind, Purpose, tag};
 
 /// Size of a receive buffer, in bytes.
 pub(in crate::driver) const BUFFER_SIZE: u32 = 16 << 10;
@@ -20,13 +20,14 @@ const RATIONED_NANOS: u64 = 1_000_000_000;
 
 impl Connections {
     /// Whether connections of this door receive one buffer at a time.
-    pub(super) fn is_rationed(&self, door: Door) -> bool {
-        self.now < self.rationed_until && door != Door::Peers
+    pub(super) fn is_rationed(&self, listener_kind: ListenerKind) -> bool {
+        self.now < self.rationed_until && listener_kind != ListenerKind::Peers
     }
 
     /// Queues the receive of a connection that has none in flight.
     pub(super) fn begin_receive(&mut self, index: u32) {
-        let (id, is_rationed) = (self.id(index), self.is_rationed(self.table[index as usize].door));
+        let (id, is_rationed) =
+            (self.id(index), self.is_rationed(self.table[index as usize].listener_kind));
         let connection = &mut self.table[index as usize];
         (connection.receiving, connection.is_multishot) = (true, !is_rationed);
         let socket = types::Fd(connection.fd);

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ServerConfig};
 
-use super::{ClosedBy, ConnId, Connections, Door, Notice, Phase};
+use super::{ClosedBy, ConnId, Connections, ListenerKind, Notice, Phase};
 use crate::driver::connection::Layer;
 use crate::tls::{NODE_NAME, TlsSession, is_tls};
 
@@ -20,7 +20,7 @@ pub(in crate::driver) const HANDSHAKE_BYTES_MAX: usize = 64 << 10;
 
 /// TLS on the connections of a door.
 #[derive(Clone, Debug)]
-pub struct DoorTls {
+pub struct ListenerTls {
     /// For accepted connections.
     pub server: Arc<ServerConfig>,
     /// For connections that are dialled by TLS.
@@ -31,24 +31,24 @@ pub struct DoorTls {
     pub spares_own_host: bool,
 }
 
-impl DoorTls {
+impl ListenerTls {
     /// For those who want TLS; others are served as they are.
     #[must_use]
-    pub fn optional(server: Arc<ServerConfig>) -> DoorTls {
-        DoorTls { server, client: None, refusal: Vec::new(), spares_own_host: true }
+    pub fn optional(server: Arc<ServerConfig>) -> ListenerTls {
+        ListenerTls { server, client: None, refusal: Vec::new(), spares_own_host: true }
     }
 }
 
 impl Connections {
     /// Speaks TLS on new connections of this door.
-    pub fn set_tls(&mut self, door: Door, tls: DoorTls) {
-        self.tls[door as usize] = Some(tls);
+    pub fn set_tls(&mut self, listener_kind: ListenerKind, tls: ListenerTls) {
+        self.tls[listener_kind as usize] = Some(tls);
     }
 
     /// The client's end of a connection that is dialled by TLS.
     pub(super) fn secure_dial(&self) -> std::io::Result<Box<TlsSession>> {
-        let door = self.tls[Door::Peers as usize].as_ref();
-        let config = door.and_then(|tls| tls.client.as_ref());
+        let listener_kind = self.tls[ListenerKind::Peers as usize].as_ref();
+        let config = listener_kind.and_then(|tls| tls.client.as_ref());
         // As if the other end had not accepted it.
         let config = config.ok_or_else(|| std::io::Error::from_raw_os_error(libc::EPROTO))?;
         let name = ServerName::try_from(NODE_NAME).map_err(std::io::Error::other)?;
@@ -70,8 +70,9 @@ impl Connections {
 
     /// Whether the connection, which has begun without TLS, may go on.
     fn may_be_plain(&mut self, index: u32) -> bool {
-        let (id, door) = (self.id(index), self.table[index as usize].door);
-        let Some(tls) = self.tls[door as usize].as_ref().filter(|tls| !tls.refusal.is_empty())
+        let (id, listener_kind) = (self.id(index), self.table[index as usize].listener_kind);
+        let Some(tls) =
+            self.tls[listener_kind as usize].as_ref().filter(|tls| !tls.refusal.is_empty())
         else {
             return true;
         };
@@ -82,7 +83,7 @@ impl Connections {
     fn refuse_plain(&mut self, index: u32) {
         let (id, connection) = (self.id(index), &mut self.table[index as usize]);
         connection.layer = Layer::Plain;
-        if let Some(tls) = &self.tls[connection.door as usize] {
+        if let Some(tls) = &self.tls[connection.listener_kind as usize] {
             connection.out.extend_from_slice(&tls.refusal);
         }
         self.stats.refused += 1;
@@ -192,9 +193,10 @@ impl Connections {
     fn begin_session(&mut self, index: u32) -> bool {
         let id = self.id(index);
         let connection = &mut self.table[index as usize];
-        let (door, layer) = (connection.door, &mut connection.layer);
+        let (listener_kind, layer) = (connection.listener_kind, &mut connection.layer);
         let Layer::Unknown(first) = layer else { return matches!(layer, Layer::Tls(_)) };
-        let Some(tls) = self.tls[door as usize].as_ref().filter(|_| is_tls(first) == Some(true))
+        let Some(tls) =
+            self.tls[listener_kind as usize].as_ref().filter(|_| is_tls(first) == Some(true))
         else {
             return false;
         };

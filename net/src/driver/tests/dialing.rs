@@ -7,14 +7,14 @@ use super::*;
 /// Runs a shard's sockets until the handler returns true.
 fn run(
     limits: Limits,
-    doors: Vec<(TcpListener, Door)>,
+    listener_kinds: Vec<(TcpListener, ListenerKind)>,
     begin: impl FnOnce(&mut Connections) + Send + 'static,
     mut handler: impl FnMut(&mut Connections, Event<'_>) -> bool + Send + 'static,
 ) -> SocketStats {
     let thread = start_shard(Default::default(), move |ring, runtime| async move {
         let mut sockets = Sockets::new(&ring, None, limits).unwrap();
-        for (listener, door) in doors {
-            sockets.accept_from(listener, door);
+        for (listener, listener_kind) in listener_kinds {
+            sockets.accept_from(listener, listener_kind);
         }
         let (mut begin, mut done) = (Some(begin), false);
         host(&ring, &runtime, HostOptions::default(), |now, completions| {
@@ -66,7 +66,7 @@ fn outbound_connection_behaves_like_an_inbound_one() {
     let (mut dialled, mut answered) = (None, 0);
     let stats = run(
         Limits::default(),
-        vec![(clients, Door::Clients), (peers, Door::Peers)],
+        vec![(clients, ListenerKind::Clients), (peers, ListenerKind::Peers)],
         move |connections| {
             for address in [address, client_address] {
                 let id = connections.dial(address).unwrap();
@@ -77,8 +77,8 @@ fn outbound_connection_behaves_like_an_inbound_one() {
             Event::Connected(id) => {
                 dialled = dialled.or(Some(id));
                 let address = connections.peer(id).unwrap();
-                let door = if address == client_address { b"clients" } else { b"peers.." };
-                connections.out(id).unwrap().extend_from_slice(door);
+                let listener_kind = if address == client_address { b"clients" } else { b"peers.." };
+                connections.out(id).unwrap().extend_from_slice(listener_kind);
                 false
             }
             Event::Received(_, b"answer") => {
@@ -104,20 +104,21 @@ fn connection_reports_its_listener_kind() {
     let client = std::thread::spawn(move || {
         addresses.map(|address| {
             let mut stream = TcpStream::connect(address).unwrap();
-            let mut door = [0; 7];
-            stream.read_exact(&mut door).unwrap();
-            door
+            let mut listener_kind = [0; 7];
+            stream.read_exact(&mut listener_kind).unwrap();
+            listener_kind
         })
     });
     let mut closed = 0;
     run(
         Limits::default(),
-        vec![(clients, Door::Clients), (peers, Door::Peers)],
+        vec![(clients, ListenerKind::Clients), (peers, ListenerKind::Peers)],
         |_| {},
         move |connections, event| {
             match event {
-                Event::Opened(id, door) => {
-                    let name = if door == Door::Peers { b"peers.." } else { b"clients" };
+                Event::Opened(id, listener_kind) => {
+                    let name =
+                        if listener_kind == ListenerKind::Peers { b"peers.." } else { b"clients" };
                     connections.out(id).unwrap().extend_from_slice(name);
                 }
                 Event::Closed(..) => closed += 1,
@@ -175,7 +176,7 @@ fn dial_can_be_cancelled_and_its_slot_reused() {
     let mut first = None;
     let stats = run(
         Limits { reserve: 1, dial_timeout_ms: 100, ..Limits::default() },
-        vec![(other, Door::Clients)],
+        vec![(other, ListenerKind::Clients)],
         move |connections| {
             let id = connections.dial(address).unwrap();
             assert!(connections.dial(address).is_err(), "one place only");

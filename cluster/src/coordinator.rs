@@ -40,7 +40,7 @@ pub use crate::clock::Moment;
 pub use action::{Action, CoordinatorOptions, Counters, Failure, Finished, Outcome, ReadRequest};
 pub use buffers::Buffers;
 pub use fallbacks::Fallbacks;
-pub use health::{Health, Standing};
+pub use health::{Health, PeerStatus};
 pub use quorum::{Acks, Defaults, Preset, Requirement};
 pub use read::{Freshness, ReadCoverage, ReadOp, digest};
 pub use relay::Relays;
@@ -50,6 +50,9 @@ pub use write::{OtherReplicas, WriteOp};
 
 #[doc(hidden)]
 pub use self::ReadCoverage as ReadFacts;
+
+#[doc(hidden)]
+pub use self::PeerStatus as Standing;
 
 use crate::member::NodeId;
 use health::Verb;
@@ -206,7 +209,7 @@ impl<P> Coordinator<P> {
         };
         let plan = plan_among(fallbacks, &|node| health.is_healthy(node));
         let Err(refusal) = plan else { return plan };
-        let is_there = |node| health.standing(node) != Standing::Down;
+        let is_there = |node| health.peer_status(node) != PeerStatus::Down;
         if plan_among(fallbacks, &is_there).is_ok() {
             self.counters.busy += 1;
             return Err(too_much_to_do());
@@ -318,7 +321,7 @@ impl<P> Coordinator<P> {
         let (health, mut asks) = (&self.health, no_asks());
         if read.advance(0, |node| health.is_healthy(node), &mut asks).is_some() {
             let mut again = begin();
-            let is_there = |node| health.standing(node) != Standing::Down;
+            let is_there = |node| health.peer_status(node) != PeerStatus::Down;
             if again.advance(0, is_there, &mut no_asks()).is_none() {
                 self.counters.busy += 1;
                 return Err((too_much_to_do(), payload));

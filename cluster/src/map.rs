@@ -18,7 +18,7 @@ use crate::partitioning::Partitioning;
 
 /// Maximum number of members.
 pub const MEMBERS_MAX: usize = 1024;
-/// Maximum number of layouts: a [`Place`] has three bits for a layout number.
+/// Maximum number of layouts: a [`PartitionPlacement`] has three bits for a layout number.
 pub const LAYOUTS_MAX: usize = 8;
 /// How often partitions may be split: encoded in three bits beside the partition bits.
 pub const SPLITS_MAX: u32 = 7;
@@ -75,7 +75,7 @@ pub enum Stage {
 
 /// The layouts that a partition is on and moves to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct PartitionPlacement {
     /// Number of the layout that it is on.
     pub at: u8,
     /// Number of the layout that it moves to; `at` if it is settled.
@@ -84,25 +84,28 @@ pub struct Place {
     pub stage: Stage,
 }
 
-impl Place {
+#[doc(hidden)]
+pub use self::PartitionPlacement as Place;
+
+impl PartitionPlacement {
     /// Settled on a layout.
     #[must_use]
-    pub fn settled(at: u8) -> Place {
-        Place { at, to: at, stage: Stage::Settled }
+    pub fn settled(at: u8) -> PartitionPlacement {
+        PartitionPlacement { at, to: at, stage: Stage::Settled }
     }
 
     fn to_u8(self) -> u8 {
         self.at | self.to << 3 | (self.stage as u8) << 6
     }
 
-    fn from_u8(byte: u8) -> Place {
+    fn from_u8(byte: u8) -> PartitionPlacement {
         let stage = match byte >> 6 {
             0 => Stage::Settled,
             1 => Stage::Prepared,
             2 => Stage::Both,
             _ => Stage::New,
         };
-        Place { at: byte & 7, to: byte >> 3 & 7, stage }
+        PartitionPlacement { at: byte & 7, to: byte >> 3 & 7, stage }
     }
 }
 
@@ -213,7 +216,7 @@ pub struct ClusterMap {
     /// Those that partitions refer to; all partitions move to the last one.
     pub layouts: Vec<Layout>,
     /// By partition, for the placement groups in use; empty when all are settled on the only layout.
-    pub places: Vec<Place>,
+    pub places: Vec<PartitionPlacement>,
     /// The metadata replicas, by id.
     pub holders: Vec<NodeId>,
     /// The previous metadata replicas: while there are any, a majority of them must agree as well.
@@ -295,15 +298,15 @@ impl ClusterMap {
 
     /// The layouts and the move of a partition.
     #[must_use]
-    pub fn place(&self, partition: PartitionId) -> Place {
-        let last = Place::settled(self.last());
+    pub fn place(&self, partition: PartitionId) -> PartitionPlacement {
+        let last = PartitionPlacement::settled(self.last());
         self.places.get(partition.0 as usize).copied().unwrap_or(last)
     }
 
     /// Number of partitions that are not on the last layout.
     #[must_use]
     pub fn partitions_left(&self) -> usize {
-        let last = Place::settled(self.last());
+        let last = PartitionPlacement::settled(self.last());
         self.places.iter().filter(|place| **place != last).count()
     }
 
@@ -321,7 +324,7 @@ impl ClusterMap {
     /// either way, and with it any two of three are enough.
     #[must_use]
     pub fn metadata_replicas(&self, cluster: u128) -> Vec<NodeId> {
-        let last = Place::settled(self.last());
+        let last = PartitionPlacement::settled(self.last());
         let is_there = self.places.iter().all(|place| *place == last);
         let carries = |node: NodeId| self.layouts.last().is_some_and(|layout| layout.has(node));
         let is_joining = |member: &&MapMember| member.state == MemberState::Joining;
@@ -526,7 +529,7 @@ impl ClusterMap {
         self.partition_bits += 1;
         self.splits += 1;
         self.coarse_first = true;
-        self.places = self.partitions().map(|_| Place::settled(0)).collect();
+        self.places = self.partitions().map(|_| PartitionPlacement::settled(0)).collect();
         self.layouts.extend_from_within(..);
         Ok(())
     }
@@ -546,7 +549,7 @@ impl ClusterMap {
         if self.places.is_empty() {
             return;
         }
-        let last = Place::settled(self.last());
+        let last = PartitionPlacement::settled(self.last());
         self.places.resize(self.partitions().count(), last);
         for (partition, place) in self.partitions().zip(&mut self.places) {
             if partition.placement_group(self.partition_bits) == placement_group {
@@ -582,7 +585,7 @@ impl ClusterMap {
         let carriers = self.carriers().map(|it| (it.id, it.weight)).collect();
         let layout = Layout { carriers, ..Layout::default() };
         if self.places.is_empty() {
-            self.places = self.partitions().map(|_| Place::settled(0)).collect();
+            self.places = self.partitions().map(|_| PartitionPlacement::settled(0)).collect();
         }
         self.generation += 1;
         if self.layouts.last() != Some(&layout) {
@@ -608,14 +611,16 @@ impl ClusterMap {
             u8::try_from(at.expect("what is referred to is used")).expect("a few layouts")
         };
         for place in &mut self.places {
-            *place = Place { at: number(place.at), to: number(place.to), ..*place };
+            *place = PartitionPlacement { at: number(place.at), to: number(place.to), ..*place };
         }
         let mut at = 0;
         self.layouts.retain(|_| {
             at += 1;
             used.contains(&(at - 1))
         });
-        if self.layouts.len() == 1 && self.places.iter().all(|it| *it == Place::settled(0)) {
+        if self.layouts.len() == 1
+            && self.places.iter().all(|it| *it == PartitionPlacement::settled(0))
+        {
             self.places.clear();
         }
     }

@@ -52,6 +52,9 @@ pub mod space;
 mod tests;
 
 pub use crate::map::{
-    ClusterMap, LAYOUTS_MAX, Layout, MEMBERS_MAX, MapMember, MemberPlace, MemberState, Place,
-    Refused, SPLITS_MAX, Stage,
+    ClusterMap, LAYOUTS_MAX, Layout, MEMBERS_MAX, MapMember, MemberPlace, MemberState,
+    PartitionPlacement, Refused, SPLITS_MAX, Stage,
 };
+
+#[doc(hidden)]
+pub use self::PartitionPlacement as Place;

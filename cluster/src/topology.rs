@@ -15,7 +15,7 @@ use annulus_engine::model::PartitionId;
 use annulus_engine::model::placement_group::bits_within;
 
 use crate::copies::{Copies, PlacementGroups};
-use crate::map::{ClusterMap, MemberState, Place, Stage};
+use crate::map::{ClusterMap, MemberState, PartitionPlacement, Stage};
 use crate::member::majority;
 use crate::member::{Member, NodeId, Weight};
 use crate::partitioning::Partitioning;
@@ -126,7 +126,7 @@ pub struct Topology {
     /// One for each layout of the topology.
     layouts: Vec<Rings>,
     /// By partition; those beyond the end are settled on the last layout.
-    places: Vec<Place>,
+    places: Vec<PartitionPlacement>,
 }
 
 fn member_of(node: &NodeInfo, weight: Weight) -> Member {
@@ -314,10 +314,12 @@ impl Topology {
         self.nodes.len() <= 1
     }
 
-    fn place(&self, partition: PartitionId) -> Place {
+    fn place(&self, partition: PartitionId) -> PartitionPlacement {
         match self.places.get(partition.0 as usize) {
             Some(place) => *place,
-            None => Place::settled(u8::try_from(self.layouts.len() - 1).expect("a few layouts")),
+            None => PartitionPlacement::settled(
+                u8::try_from(self.layouts.len() - 1).expect("a few layouts"),
+            ),
         }
     }
 

@@ -22,7 +22,7 @@ mod slots;
 
 use std::cmp::Ordering;
 
-use arena::{Arena, Place};
+use arena::{Arena, ArenaOffset};
 use directory::{Directory, Spot};
 use shared::SharedValues;
 
@@ -240,7 +240,7 @@ impl Memtable {
     }
 
     #[inline]
-    fn entry(&self, token: Token, place: Place) -> RecordRef<'_> {
+    fn entry(&self, token: Token, place: ArenaOffset) -> RecordRef<'_> {
         entry::decode(self.arena.tail(place), token, self.base, &self.values)
     }
 
@@ -249,7 +249,7 @@ impl Memtable {
         token: Token,
         namespace: NamespaceId,
         key: &[u8],
-    ) -> Result<(Spot, Place), Spot> {
+    ) -> Result<(Spot, ArenaOffset), Spot> {
         self.directory.find(token, |place| -> Ordering {
             let entry = self.entry(token, place);
             entry.namespace.cmp(&namespace).then_with(|| entry.key.cmp(key))
@@ -264,7 +264,7 @@ impl Memtable {
         }
     }
 
-    fn append(&mut self, record: &RecordRef<'_>) -> Place {
+    fn append(&mut self, record: &RecordRef<'_>) -> ArenaOffset {
         self.note(record);
         let header = entry::header(record, self.base);
         match record.value {
@@ -276,7 +276,7 @@ impl Memtable {
         }
     }
 
-    fn overwrite(&mut self, spot: Spot, place: Place, record: &RecordRef<'_>) {
+    fn overwrite(&mut self, spot: Spot, place: ArenaOffset, record: &RecordRef<'_>) {
         let header = entry::header(record, self.base);
         let value_len = record.value.whole().map_or(entry::NUMBER_SIZE, <[u8]>::len);
         let needed = header.bytes().len() + record.key.len() + value_len;

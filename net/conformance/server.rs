@@ -13,8 +13,8 @@ use annulus_net::server_connection::{
 };
 use annulus_net::wire::fields::Version;
 use annulus_net::wire::hello::{
-    FEATURE_GROWTH, FEATURE_MAP, FEATURE_MOMENT, Limits, Mode, NamespaceInfo, Node, Place, Replica,
-    Run, VERSION, Welcome,
+    FEATURE_GROWTH, FEATURE_MAP, FEATURE_MOMENT, Limits, Mode, NamespaceInfo, Node, NodeLocation,
+    Replica, Run, VERSION, Welcome,
 };
 use annulus_net::wire::request::Request;
 use annulus_net::wire::response::{Failure, ReadInfo, ValueRef, WriteInfo};
@@ -193,7 +193,7 @@ impl Shared {
             id,
             shard_count: 1,
             address: address.to_string(),
-            place: Place::default(),
+            place: NodeLocation::default(),
         });
         ServerInfo {
             welcome: Welcome {

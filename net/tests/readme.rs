@@ -19,7 +19,8 @@ use annulus_net::wire::boots::{Boot, BootInfo};
 use annulus_net::wire::decoder::FrameDecoder;
 use annulus_net::wire::frame::HEADER_SIZE;
 use annulus_net::wire::hello::{
-    FEATURE_GROWTH, Hello, Limits, Mode, NamespaceInfo, Node, Place, Replica, Run, VERSION, Welcome,
+    FEATURE_GROWTH, Hello, Limits, Mode, NamespaceInfo, Node, NodeLocation, Replica, Run, VERSION,
+    Welcome,
 };
 use annulus_net::wire::peer::{PeerHello, PeerRefusal};
 use annulus_net::wire::request::{Admin, Outgoing};
@@ -60,7 +61,7 @@ fn server_info() -> ServerInfo {
                 id: OriginId(1),
                 shard_count: 2,
                 address: "127.0.0.1:7301".into(),
-                place: Place::default(),
+                place: NodeLocation::default(),
             }],
             namespaces: vec![NamespaceInfo {
                 id: NAMESPACE,

@@ -9,7 +9,7 @@ use annulus_cluster::NodeId;
 use annulus_cluster::membership::{self, MemberView};
 use annulus_net::redis::table::{self as redis, COMMANDS};
 use annulus_net::wire::{Class, Status};
-use annulus_node::metrics::{BackupMetrics, NodeSnapshot, ShardSnapshot, Standing};
+use annulus_node::metrics::{BackupMetrics, NodeSnapshot, ReplicationLag, ShardSnapshot};
 use clap::{Arg, Args as _, Command, CommandFactory as _};
 
 use crate::cli::Exit;
@@ -201,7 +201,7 @@ fn complete_snapshot() -> NodeSnapshot {
         clock_ahead_us: Some(0),
     };
     let shard = ShardSnapshot {
-        standing: Standing { hints_owed: Some(0), as_of_lag_ms: Some(0) },
+        standing: ReplicationLag { hints_owed: Some(0), as_of_lag_ms: Some(0) },
         tombstones_waiting_for: vec![(1, 0)],
         peer_refusals: vec![("", 0)],
         members: vec![member],

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use annulus_cluster::{NodeId, Partitioning, Topology};
 use annulus_engine::model::{OriginId, PlacementGroup};
-use annulus_net::wire::hello::{Node as WireNode, Place, Replica, Run};
+use annulus_net::wire::hello::{Node as WireNode, NodeLocation, Replica, Run};
 
 /// The client address and the number of shards of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -81,7 +81,10 @@ pub(super) fn partition_map(
     let is_member = |node: &NodeId| topology.node(*node).is_some();
     let place = |node: &NodeId| {
         let info = topology.node(*node);
-        info.map_or_else(Place::default, |it| Place { dc: it.dc.clone(), rack: it.rack.clone() })
+        info.map_or_else(NodeLocation::default, |it| NodeLocation {
+            dc: it.dc.clone(),
+            rack: it.rack.clone(),
+        })
     };
     let nodes = clients
         .iter()

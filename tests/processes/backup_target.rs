@@ -183,8 +183,7 @@ fn standalone_copy_is_refused_until_the_target_is_transferred() {
     let original = setup(dir.path(), "original").start();
     let real = back_up(&original, &target, &[]).expect_code(0).json();
     let _ = original.cli(&["snapshot", "create", "copy"]).expect_code(0);
-    let copy =
-        Setup::new(original.setup().data_dir().join("snapshots/copy")).standing_alone().start();
+    let copy = Setup::new(original.setup().data_dir().join("snapshots/copy")).standalone().start();
     assert_eq!(copy.status()["cluster"], real["cluster"]);
 
     let refusal = back_up(&copy, &target, &[]).expect_code(2).stderr;

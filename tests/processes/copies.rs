@@ -85,7 +85,7 @@ fn copies_of_running_nodes_are_refused_without_disruption() {
 
     // Apart from the cluster each copy has its data, accepts writes, and stays standalone.
     for copy in &copies[..2] {
-        for setup in [Setup::new(copy).standing_alone(), Setup::new(copy)] {
+        for setup in [Setup::new(copy).standalone(), Setup::new(copy)] {
             let alone = setup.start();
             assert_eq!(alone.cli(&["get", "before-1"]).expect_code(0).text(), "v");
             let _ = alone.cli(&["get", "after-1"]).expect_code(1);

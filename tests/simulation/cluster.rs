@@ -262,8 +262,11 @@ fn shards_all_report_their_freshness() {
     (0..3).for_each(|node| cluster.start(node));
     cluster.drive(10_000_000_000);
     for (node, shard) in (0..3).flat_map(|node| [(node, 0), (node, 1)]) {
-        let standing = cluster.numbers(node, shard).standing;
-        assert!(standing.as_of_lag_ms.is_some(), "shard {shard} of node {node}: {standing:?}");
+        let replication_lag = cluster.numbers(node, shard).standing;
+        assert!(
+            replication_lag.as_of_lag_ms.is_some(),
+            "shard {shard} of node {node}: {replication_lag:?}"
+        );
     }
 }
 

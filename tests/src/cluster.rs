@@ -60,7 +60,7 @@ use wires::Streams;
 use crate::calls::CallMix;
 use crate::checker::Violation;
 use crate::history::{History, Mark, Mode, Rules};
-use crate::network::{Network, Place};
+use crate::network::{Network, ShardAddress};
 use crate::store::tiny_options;
 
 /// Time for the final reads, in nanoseconds.
@@ -90,7 +90,7 @@ struct Node {
 #[derive(Clone, Copy, Debug)]
 struct Route {
     client: u32,
-    place: Place,
+    place: ShardAddress,
 }
 
 /// A simulated cluster; see the module.
@@ -169,7 +169,7 @@ impl SimCluster {
         let mut host = |node, shard, rng: &mut Rng| {
             let seed = rng.next_u64();
             let disk = disk_options(seed, options.disk_nanos_max);
-            let host = Host::new(Place { node, shard }, group, &executor, disk, 0);
+            let host = Host::new(ShardAddress { node, shard }, group, &executor, disk, 0);
             group += 1;
             host
         };

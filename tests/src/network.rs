@@ -24,7 +24,7 @@ const UNDER_WAY_MAX: usize = 8 << 20;
 
 /// A shard of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Place {
+pub struct ShardAddress {
     /// The node's index in the cluster.
     pub node: u32,
     /// The shard's index on the node.
@@ -35,13 +35,13 @@ pub struct Place {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Parcel {
     /// The sender.
-    pub from: Place,
+    pub from: ShardAddress,
     /// Boot epoch of the sender's node, from the connection's handshake.
     pub boot_epoch: u64,
     /// What the connection shows of the sender: its boot, and how far its log is durable.
     pub seen: LastSeen,
     /// The receiver.
-    pub to: Place,
+    pub to: ShardAddress,
     /// The lane.
     pub lane: Lane,
     /// The encoded message.
@@ -130,7 +130,7 @@ pub struct Network {
     next: u64,
     bytes_under_way: BTreeMap<Way, usize>,
     /// When the last message of a lane arrives, if order is kept.
-    lane_ends: BTreeMap<(Place, Place, Lane), Instant>,
+    lane_ends: BTreeMap<(ShardAddress, ShardAddress, Lane), Instant>,
     cuts: BTreeSet<Way>,
     flapping: BTreeMap<Way, Flapping>,
     /// Nanoseconds per byte on slow links.
@@ -351,7 +351,7 @@ mod tests {
     use super::*;
 
     fn parcel(from: u32, to: u32, number: u8) -> Parcel {
-        let place = |node| Place { node, shard: 0 };
+        let place = |node| ShardAddress { node, shard: 0 };
         let bytes = vec![number; 10];
         let seen = LastSeen { boot: Boot::default(), log_end: 0 };
         Parcel {

@@ -222,7 +222,11 @@ impl<D: Disk, R: Runtime> Context<D, R> {
     }
 
     /// How current this replica's answer about a key of the partition is.
-    pub(crate) fn standing(&self, tracking: &Tracking, partition: PartitionId) -> ReplicaStatus {
+    pub(crate) fn replica_freshness(
+        &self,
+        tracking: &Tracking,
+        partition: PartitionId,
+    ) -> ReplicaStatus {
         let view = View { shard: &self.store, wall: self.wall };
         let topology = &self.network.topology;
         ReplicaStatus {

@@ -66,7 +66,7 @@ use crate::frontend::native::connections::Connections;
 use crate::frontend::prefetch::Foreseen;
 use crate::metadata::namespaces::Schema;
 use crate::metrics::{NamespaceNumbers, ShardSnapshot};
-use crate::replication::anti_entropy::standing;
+use crate::replication::anti_entropy::replication_lag;
 use crate::replication::clock::Clock;
 use crate::replication::truncation::follow_truncations;
 use crate::replication::{Replication, ReplicationOptions};
@@ -468,7 +468,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
                 requests_in_flight: in_flight,
                 request_bytes_in_flight: held,
             },
-            standing(&self.cx, census),
+            replication_lag(&self.cx, census),
         );
         snapshot.gauges.requests_allowed = self.cx.admission.limit().map_or(0, u64::from);
         self.replication.note_hints(&mut snapshot);

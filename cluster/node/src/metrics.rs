@@ -320,7 +320,7 @@ pub struct ShardSnapshot {
     /// Present state.
     pub gauges: Gauges,
     /// Hints and replication lag.
-    pub standing: Standing,
+    pub standing: ReplicationLag,
     /// Nodes that delay the purge of tombstones, with the number of partitions.
     pub tombstones_waiting_for: Vec<(u32, u64)>,
     /// Connections between nodes that were refused or closed, by reason; empty without peers.
@@ -333,12 +333,15 @@ pub struct ShardSnapshot {
 
 /// Replication state of a shard; `None` is unknown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Standing {
+pub struct ReplicationLag {
     /// Hints that some replica has not confirmed to have.
     pub hints_owed: Option<u64>,
     /// Replication lag of the partition that lags most, in milliseconds.
     pub as_of_lag_ms: Option<u64>,
 }
+
+#[doc(hidden)]
+pub use self::ReplicationLag as Standing;
 
 /// How full the disk is, and how writes are limited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -548,7 +551,7 @@ mod tests {
             snapshot.gauges.tables = 2;
             snapshot.namespaces =
                 vec![NamespaceNumbers::of_test(0, 3), NamespaceNumbers::of_test(7, 1)];
-            snapshot.standing = Standing { hints_owed: Some(0), as_of_lag_ms: Some(40) };
+            snapshot.standing = ReplicationLag { hints_owed: Some(0), as_of_lag_ms: Some(40) };
             snapshot.members = vec![MemberView {
                 node: NodeId(2),
                 status: Status::Alive,

@@ -45,7 +45,7 @@ use std::rc::Rc;
 use annulus_cluster::anti_entropy::{
     Moves as TrackedMoves, Options as TrackingOptions, PeerShard, Shared, Tracking,
 };
-use annulus_cluster::coordinator::{Coordinator, CoordinatorOptions, Fallbacks, Standing};
+use annulus_cluster::coordinator::{Coordinator, CoordinatorOptions, Fallbacks, PeerStatus};
 use annulus_cluster::message::envelope;
 use annulus_cluster::rebalance::ClusterMap;
 use annulus_cluster::rebalance::plan::Rules;
@@ -429,7 +429,8 @@ impl Replication {
         self.settings.turn(cx);
         let (health, settings) = (self.operations.health(), &self.settings);
         let lacks_schema = |node, generation| {
-            health.standing(node) == Standing::Healthy && !settings.has_reached(node, generation)
+            health.peer_status(node) == PeerStatus::Healthy
+                && !settings.has_reached(node, generation)
         };
         if self.moves.confirm_map(cx, lacks_schema) {
             self.replica.hints.end_grace();

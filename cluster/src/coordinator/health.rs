@@ -4,7 +4,7 @@
 //! flight to a node are bounded by its window, so a slow one cannot fill the coordinator; failures and
 //! growing latency shrink a window, and latency alone never shrinks it below
 //! [`WINDOW_LATENCY_FLOOR`]. This is only the first layer of failure detection: no node is declared
-//! dead here; [`Standing`] is set from outside. Gossip status and link state are kept apart, and the
+//! dead here; [`PeerStatus`] is set from outside. Gossip status and link state are kept apart, and the
 //! worse of both counts: a restored link does not refute a suspicion, and a live node that cannot be
 //! reached from here is sent nothing.
 //!
@@ -49,7 +49,7 @@ pub const SILENT_NANOS: u64 = 100_000_000;
 
 /// Status of a node according to the failure detector.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub enum Standing {
+pub enum PeerStatus {
     /// Not suspected.
     #[default]
     Healthy,
@@ -58,6 +58,9 @@ pub enum Standing {
     /// It is sent no requests.
     Down,
 }
+
+#[doc(hidden)]
+pub use self::PeerStatus as Standing;
 
 /// Kind of request. Latencies are measured separately, because a write waits for a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -211,7 +214,7 @@ impl Window {
 struct Peer {
     node: NodeId,
     /// Reported by the failure detector.
-    said: Standing,
+    said: PeerStatus,
     /// Whether this node has a link to it.
     is_linked: bool,
     /// In another data centre.
@@ -230,7 +233,7 @@ impl Peer {
     fn new(node: NodeId) -> Peer {
         Peer {
             node,
-            said: Standing::Healthy,
+            said: PeerStatus::Healthy,
             is_linked: true,
             is_far: false,
             window: Window::new(),
@@ -246,8 +249,8 @@ impl Peer {
         self.window.in_flight > 0 && now.nanos_since(self.unanswered_since) >= SILENT_NANOS
     }
 
-    fn standing(&self) -> Standing {
-        if self.is_linked { self.said } else { Standing::Down }
+    fn peer_status(&self) -> PeerStatus {
+        if self.is_linked { self.said } else { PeerStatus::Down }
     }
 
     /// Latency estimate for a read, in nanoseconds; it halves with the age of the last sample.
@@ -270,7 +273,7 @@ pub struct PeerHealth {
     /// The node.
     pub node: NodeId,
     /// Its status.
-    pub standing: Standing,
+    pub standing: PeerStatus,
     /// Requests in flight.
     pub in_flight: u32,
     /// Limit of requests in flight.
@@ -297,8 +300,14 @@ impl Health {
     }
 
     /// Sets the status reported by the failure detector.
-    pub fn set_standing(&mut self, node: NodeId, standing: Standing) {
-        self.peer(node).said = standing;
+    pub fn set_peer_status(&mut self, node: NodeId, peer_status: PeerStatus) {
+        self.peer(node).said = peer_status;
+    }
+
+    /// Former name of [`Self::set_peer_status`].
+    #[deprecated(note = "renamed to `set_peer_status`")]
+    pub fn set_standing(&mut self, node: NodeId, peer_status: PeerStatus) {
+        self.set_peer_status(node, peer_status)
     }
 
     /// Sets whether there is a link to the node: without one it is sent no requests from here.
@@ -333,8 +342,15 @@ impl Health {
 
     /// Status of a node as seen from here: the worse of the failure detector's and the link's.
     #[must_use]
-    pub fn standing(&self, node: NodeId) -> Standing {
-        self.find(node).map_or(Standing::Healthy, Peer::standing)
+    pub fn peer_status(&self, node: NodeId) -> PeerStatus {
+        self.find(node).map_or(PeerStatus::Healthy, Peer::peer_status)
+    }
+
+    /// Former name of [`Self::peer_status`].
+    #[deprecated(note = "renamed to `peer_status`")]
+    #[must_use]
+    pub fn standing(&self, node: NodeId) -> PeerStatus {
+        self.peer_status(node)
     }
 
     /// Whether a node can be sent requests: it is not down, and its window is open.
@@ -342,7 +358,7 @@ impl Health {
     #[must_use]
     pub fn is_healthy(&self, node: NodeId) -> bool {
         self.find(node)
-            .is_none_or(|peer| peer.standing() != Standing::Down && peer.window.is_open())
+            .is_none_or(|peer| peer.peer_status() != PeerStatus::Down && peer.window.is_open())
     }
 
     /// A node reported whether it accepts hints.
@@ -433,10 +449,10 @@ impl Health {
 
     fn rank(&self, now: Instant, node: NodeId) -> impl Ord {
         let Some(peer) = self.find(node) else {
-            return (Standing::Healthy, false, false, false, 0);
+            return (PeerStatus::Healthy, false, false, false, 0);
         };
         let load = peer.believed(now).saturating_mul(4 + u64::from(peer.window.in_flight));
-        (peer.standing(), !peer.window.is_open(), peer.is_silent(now), peer.is_far, load)
+        (peer.peer_status(), !peer.window.is_open(), peer.is_silent(now), peer.is_far, load)
     }
 
     /// How long to wait for a node's reply before hedging, in nanoseconds.
@@ -458,7 +474,7 @@ impl Health {
     #[must_use]
     pub fn window(&self, me: NodeId) -> Option<u32> {
         let others = self.peers.iter().filter(|peer| peer.node != me);
-        let there = others.filter(|peer| peer.standing() != Standing::Down);
+        let there = others.filter(|peer| peer.peer_status() != PeerStatus::Down);
         // Between WINDOW_MIN and WINDOW_MAX.
         there.map(|peer| peer.window.limit).reduce(f64::max).map(whole)
     }
@@ -467,7 +483,7 @@ impl Health {
     pub fn peers(&self) -> impl Iterator<Item = PeerHealth> + '_ {
         self.peers.iter().map(|peer| PeerHealth {
             node: peer.node,
-            standing: peer.standing(),
+            standing: peer.peer_status(),
             in_flight: peer.window.in_flight,
             window: peer.window.limit,
             read_p95: peer.reads.p95,
@@ -583,11 +599,11 @@ mod tests {
             told = on_the_way.pop_front().unwrap();
         }
         assert!(told >= 32);
-        health.set_standing(NodeId(2), Standing::Healthy);
+        health.set_peer_status(NodeId(2), PeerStatus::Healthy);
         let own = whole(window(&health));
         assert_eq!(health.window(NodeId(9)), Some(own.max(128)), "the widest");
         for node in [NODE, NodeId(2)] {
-            health.set_standing(node, Standing::Down);
+            health.set_peer_status(node, PeerStatus::Down);
         }
         assert_eq!(health.window(NodeId(9)), None);
     }
@@ -608,10 +624,10 @@ mod tests {
             health.is_healthy(NODE)
         });
         assert!(sent.count() < 200);
-        health.set_standing(NODE, Standing::Down);
+        health.set_peer_status(NODE, PeerStatus::Down);
         (0..200).for_each(|_| health.refused(Instant(0), NODE));
         assert!(!health.is_healthy(NODE));
-        health.set_standing(NODE, Standing::Suspected);
+        health.set_peer_status(NODE, PeerStatus::Suspected);
         assert!(health.is_healthy(NODE), "still written to");
     }
 
@@ -619,11 +635,11 @@ mod tests {
     fn link_state_and_gossip_state_are_independent() {
         let mut health = Health::new();
         health.set_linked(NODE, false);
-        health.set_standing(NODE, Standing::Suspected);
-        assert_eq!(health.standing(NODE), Standing::Down, "unreachable from here");
+        health.set_peer_status(NODE, PeerStatus::Suspected);
+        assert_eq!(health.peer_status(NODE), PeerStatus::Down, "unreachable from here");
         health.set_linked(NODE, true);
-        assert_eq!(health.standing(NODE), Standing::Suspected, "a link does not acquit");
-        health.set_standing(NODE, Standing::Down);
+        assert_eq!(health.peer_status(NODE), PeerStatus::Suspected, "a link does not acquit");
+        health.set_peer_status(NODE, PeerStatus::Down);
         assert!(!health.is_healthy(NODE));
     }
 
@@ -636,7 +652,7 @@ mod tests {
                 health.answered(at(1), NodeId(node), Verb::Read, nanos);
             }
         }
-        health.set_standing(NodeId(3), Standing::Suspected);
+        health.set_peer_status(NodeId(3), PeerStatus::Suspected);
         let mut nodes = [NodeId(1), NodeId(3), NodeId(2)];
         health.order(at(1), &mut nodes);
         assert_eq!(nodes, [NodeId(2), NodeId(1), NodeId(3)]);

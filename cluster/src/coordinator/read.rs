@@ -91,7 +91,7 @@ impl State {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Place {
+struct ReadTarget {
     digest: u64,
     as_of: Timestamp,
     node: NodeId,
@@ -160,7 +160,7 @@ pub struct ReadOp {
     freshness: Option<Freshness>,
     is_answered: bool,
     /// In the order in which they are contacted: replicas, then fallbacks.
-    places: Inline<Place, PLACES_MAX>,
+    places: Inline<ReadTarget, PLACES_MAX>,
     merged: Option<Record>,
     merged_digest: u64,
 }
@@ -180,7 +180,7 @@ impl ReadOp {
         fallbacks: &[NodeId],
         freshness: Option<Freshness>,
     ) -> ReadOp {
-        let place = |node, is_primary, set| Place {
+        let place = |node, is_primary, set| ReadTarget {
             digest: 0,
             as_of: Timestamp::ZERO,
             node,
@@ -440,7 +440,7 @@ impl ReadOp {
         verdict
     }
 
-    fn place(&mut self, node: NodeId) -> Option<&mut Place> {
+    fn place(&mut self, node: NodeId) -> Option<&mut ReadTarget> {
         self.places.iter_mut().find(|place| place.node == node)
     }
 
@@ -465,8 +465,9 @@ impl ReadOp {
     }
 
     /// Whether all data of a node is in the merged state.
-    fn is_covered(&self, place: &Place) -> bool {
-        let has_same = |other: &Place| other.state == State::Full && other.digest == place.digest;
+    fn is_covered(&self, place: &ReadTarget) -> bool {
+        let has_same =
+            |other: &ReadTarget| other.state == State::Full && other.digest == place.digest;
         match place.state {
             State::Full => true,
             State::Digested => {
@@ -560,7 +561,7 @@ impl ReadOp {
         for at in 0..self.places.len() {
             let place = self.places[at];
             let is_fetched =
-                |other: &Place| other.state == State::Fetching && other.digest == place.digest;
+                |other: &ReadTarget| other.state == State::Fetching && other.digest == place.digest;
             let differs = place.state == State::Digested && !self.is_covered(&place);
             if differs && !self.places.iter().any(is_fetched) {
                 self.places[at].state = State::Fetching;

@@ -362,7 +362,7 @@ fn read_blocked_by_silent_node_is_retried_without_budget() {
 #[test]
 fn hedge_goes_to_a_fallback_only_after_a_long_wait() {
     let mut t = fixture();
-    t.coordinator.health_mut().set_standing(NodeId(2), Standing::Down);
+    t.coordinator.health_mut().set_peer_status(NodeId(2), PeerStatus::Down);
     let request = ReadRequest {
         requirement: need_read(3, 2, true),
         primaries: &nodes(0..3),
@@ -554,7 +554,7 @@ proptest! {
 fn full_fallback_is_skipped_until_it_has_space() {
     let mut fixture = Fixture::new(CoordinatorOptions::default());
     let down = |fixture: &mut Fixture, node| {
-        fixture.coordinator.health_mut().set_standing(NodeId(node), Standing::Down);
+        fixture.coordinator.health_mut().set_peer_status(NodeId(node), PeerStatus::Down);
     };
     // Nodes 0 to 2 are replicas, this node is one of them; 3 to 5 are fallbacks.
     down(&mut fixture, 2);

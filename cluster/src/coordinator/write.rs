@@ -46,7 +46,7 @@ enum State {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Place {
+struct WriteTarget {
     node: NodeId,
     /// Microseconds after the operation began.
     sent_us: u32,
@@ -58,7 +58,7 @@ struct Place {
 
 const _: () = assert!(OTHERS_MAX <= u16::BITS as usize);
 
-impl Place {
+impl WriteTarget {
     /// Whether it is in this further set.
     fn is_in(&self, set: usize) -> bool {
         self.others >> set & 1 == 1
@@ -114,7 +114,7 @@ pub struct WriteOp {
     data_centres: u16,
     is_answered: bool,
     /// The local node first, then the other replicas, then the fallbacks.
-    places: Inline<Place, PLACES_MAX>,
+    places: Inline<WriteTarget, PLACES_MAX>,
 }
 
 impl WriteOp {
@@ -152,7 +152,7 @@ impl WriteOp {
             let sets =
                 others.iter().enumerate().filter(|(_, other)| other.replicas.contains(&node));
             let others = sets.fold(0, |sets, (set, _)| sets | 1 << set);
-            Place { node, sent_us: 0, is_primary, others, state }
+            WriteTarget { node, sent_us: 0, is_primary, others, state }
         };
         if others.len() > OTHERS_MAX {
             return Err(unavailable(
@@ -269,7 +269,8 @@ impl WriteOp {
         if self.is_answered {
             return Decision::Wait;
         }
-        let spare = |place: &&mut Place| place.state == State::Spare && is_healthy(place.node);
+        let spare =
+            |place: &&mut WriteTarget| place.state == State::Spare && is_healthy(place.node);
         let also = self.places.iter_mut().find(spare).map(|place| {
             (place.state, place.sent_us) = (State::Waiting, now_us);
             place.node
@@ -308,12 +309,13 @@ impl WriteOp {
     /// of the old and the new replicas, so that a client can rely on it whichever of them its reads contact.
     #[must_use]
     pub fn acks(&self) -> Acks {
-        let is_current = |place: &Place| place.is_primary || place.others & self.data_centres != 0;
+        let is_current =
+            |place: &WriteTarget| place.is_primary || place.others & self.data_centres != 0;
         let current = self.acks_of(|place| is_current(place) || place.is_fallback(), is_current);
         if self.data_centres.count_ones() as usize == self.others.len() {
             return current;
         }
-        let is_moved = |place: &Place| place.others & !self.data_centres != 0;
+        let is_moved = |place: &WriteTarget| place.others & !self.data_centres != 0;
         let moved = self.acks_of(|place| is_moved(place) || place.is_fallback(), is_moved);
         Acks {
             total: current.total.min(moved.total),
@@ -328,7 +330,7 @@ impl WriteOp {
     }
 
     fn acks_here(&self) -> Acks {
-        self.acks_of(Place::counts_here, |place| place.is_primary)
+        self.acks_of(WriteTarget::counts_here, |place| place.is_primary)
     }
 
     fn acks_there(&self, set: usize) -> Acks {
@@ -337,11 +339,11 @@ impl WriteOp {
 
     fn acks_of(
         &self,
-        counts: impl Fn(&Place) -> bool,
-        is_replica: impl Fn(&Place) -> bool,
+        counts: impl Fn(&WriteTarget) -> bool,
+        is_replica: impl Fn(&WriteTarget) -> bool,
     ) -> Acks {
         let mut acks = Acks::default();
-        let has_it = |place: &&Place| matches!(place.state, State::Accepted | State::Durable);
+        let has_it = |place: &&WriteTarget| matches!(place.state, State::Accepted | State::Durable);
         for place in self.places.iter().filter(has_it).filter(|place| counts(place)) {
             acks.total += 1;
             acks.primary += u8::from(is_replica(place));
@@ -364,16 +366,16 @@ impl WriteOp {
 
     /// The acknowledgements if all outstanding requests succeed.
     fn hoped(&self) -> Acks {
-        self.hoped_of(Place::counts_here, |place| place.is_primary)
+        self.hoped_of(WriteTarget::counts_here, |place| place.is_primary)
     }
 
     fn hoped_of(
         &self,
-        counts: impl Fn(&Place) -> bool,
-        is_replica: impl Fn(&Place) -> bool,
+        counts: impl Fn(&WriteTarget) -> bool,
+        is_replica: impl Fn(&WriteTarget) -> bool,
     ) -> Acks {
         let mut hoped = Acks::default();
-        let may = |place: &&Place| !matches!(place.state, State::Spare | State::Failed);
+        let may = |place: &&WriteTarget| !matches!(place.state, State::Spare | State::Failed);
         for place in self.places.iter().filter(may).filter(|place| counts(place)) {
             hoped.total += 1;
             hoped.primary += u8::from(is_replica(place));
@@ -387,7 +389,7 @@ impl WriteOp {
         self.is_answered
     }
 
-    fn place(&mut self, node: NodeId) -> Option<&mut Place> {
+    fn place(&mut self, node: NodeId) -> Option<&mut WriteTarget> {
         self.places.iter_mut().find(|place| place.node == node)
     }
 }

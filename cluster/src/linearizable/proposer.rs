@@ -63,19 +63,19 @@ enum Vote {
 
 /// A replica and its groups: bit `i` for group `i`.
 #[derive(Clone, Copy, Debug)]
-struct Place {
+struct Voter {
     node: NodeId,
     vote: Vote,
     groups: u8,
 }
 
-fn places_of(groups: &[impl AsRef<[NodeId]>]) -> Vec<Place> {
-    let mut places: Vec<Place> = Vec::new();
+fn places_of(groups: &[impl AsRef<[NodeId]>]) -> Vec<Voter> {
+    let mut places: Vec<Voter> = Vec::new();
     for (group, replicas) in groups.iter().enumerate() {
         for node in replicas.as_ref() {
             match places.iter_mut().find(|place| place.node == *node) {
                 Some(place) => place.groups |= 1 << group,
-                None => places.push(Place { node: *node, vote: Vote::Silent, groups: 1 << group }),
+                None => places.push(Voter { node: *node, vote: Vote::Silent, groups: 1 << group }),
             }
         }
     }
@@ -124,7 +124,7 @@ pub struct KeyOp {
     /// How many replicas of each group must have a write, a majority at least.
     needed: usize,
     deadline: Instant,
-    places: Vec<Place>,
+    places: Vec<Voter>,
     /// Number of replicas of each group.
     sizes: Vec<usize>,
     phase: Phase,

@@ -18,7 +18,9 @@ use annulus_engine::model::placement_group::PLACEMENT_GROUP_BITS;
 use annulus_engine::model::token::PARTITION_BITS_MAX;
 use annulus_net::wire::codec::{Malformed, Reader, Write};
 
-use super::{ClusterMap, LAYOUTS_MAX, Layout, MEMBERS_MAX, MapMember, MemberState, Place, Stage};
+use super::{
+    ClusterMap, LAYOUTS_MAX, Layout, MEMBERS_MAX, MapMember, MemberState, PartitionPlacement, Stage,
+};
 use crate::copies::COPIES_MAX;
 use crate::copies::{Copies, PlacementGroups};
 use crate::member::NodeInfo;
@@ -142,10 +144,10 @@ impl ClusterMap {
         if has_places {
             let partitioning = Partitioning { bits: partition_bits, splits };
             let bytes = reader.bytes(partitioning.partitions(placement_groups).count())?;
-            places = bytes.iter().map(|byte| Place::from_u8(*byte)).collect();
+            places = bytes.iter().map(|byte| PartitionPlacement::from_u8(*byte)).collect();
         }
         let number_of = |number: u8| usize::from(number) < layouts.len();
-        let is_sound = |place: &Place| {
+        let is_sound = |place: &PartitionPlacement| {
             number_of(place.at)
                 && number_of(place.to)
                 && (place.stage == Stage::Settled) == (place.at == place.to)

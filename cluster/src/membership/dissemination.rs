@@ -40,13 +40,13 @@ pub(super) enum Broadcast {
 }
 
 /// Least often sent first, then the newest.
-type Place = (u32, Reverse<u64>);
+type BroadcastPriority = (u32, Reverse<u64>);
 
 /// See the module.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Broadcasts {
-    queue: BTreeMap<Place, (NodeId, Topic, Broadcast)>,
-    places: BTreeMap<(NodeId, Topic), Place>,
+    queue: BTreeMap<BroadcastPriority, (NodeId, Topic, Broadcast)>,
+    places: BTreeMap<(NodeId, Topic), BroadcastPriority>,
     count: u64,
 }
 
@@ -96,7 +96,7 @@ impl Broadcasts {
         self.put((0, Reverse(self.count)), (node, topic, broadcast));
     }
 
-    fn put(&mut self, place: Place, entry: (NodeId, Topic, Broadcast)) {
+    fn put(&mut self, place: BroadcastPriority, entry: (NodeId, Topic, Broadcast)) {
         self.places.insert((entry.0, entry.1), place);
         self.queue.insert(place, entry);
     }

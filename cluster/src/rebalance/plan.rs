@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_engine::model::PartitionId;
 
-use super::{ClusterMap, MemberState, Place, Stage};
+use super::{ClusterMap, MemberState, PartitionPlacement, Stage};
 use crate::consensus::holders;
 use crate::member::NodeId;
 use crate::topology::Topology;
@@ -19,7 +19,7 @@ const MOVING_MIN: usize = 4;
 
 /// The latest report of a node; a node without one has no entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Standing {
+pub struct MoveStatus {
     /// The topology generation that all its shards have confirmed: they refuse requests with an older one.
     pub confirmed: u32,
     /// Partitions for whose next stage it is ready, as a new replica.
@@ -27,6 +27,9 @@ pub struct Standing {
     /// It holds no data that belongs to others.
     pub is_empty: bool,
 }
+
+#[doc(hidden)]
+pub use self::MoveStatus as Standing;
 
 /// The rules, so that tests can disable one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,7 +67,7 @@ pub fn next(
     map: &ClusterMap,
     cluster: u128,
     topology: &Topology,
-    standings: &BTreeMap<NodeId, Standing>,
+    move_statuses: &BTreeMap<NodeId, MoveStatus>,
     rules: Rules,
 ) -> Option<ClusterMap> {
     if map.is_settled() && !(rules.metadata_follows && map.has_steps(cluster)) {
@@ -72,13 +75,13 @@ pub fn next(
     }
     // All nodes step together: one that reports but has not confirmed the last step is about to.
     let lags = |member: &&super::MapMember| {
-        let said = standings.get(&member.info.id);
+        let said = move_statuses.get(&member.info.id);
         said.is_some_and(|said| said.confirmed < map.generation)
     };
     if rules.old_replicas_confirm && map.members.iter().any(|member| lags(&member)) {
         return None;
     }
-    let planner = Planner { map, topology, standings, rules };
+    let planner = Planner { map, topology, move_statuses, rules };
     let mut next = map.clone();
     planner.move_partitions(&mut next);
     planner.change_members(cluster, &mut next);
@@ -96,7 +99,7 @@ pub fn next(
 struct Planner<'a> {
     map: &'a ClusterMap,
     topology: &'a Topology,
-    standings: &'a BTreeMap<NodeId, Standing>,
+    move_statuses: &'a BTreeMap<NodeId, MoveStatus>,
     rules: Rules,
 }
 
@@ -106,7 +109,7 @@ impl Planner<'_> {
     }
 
     fn has_confirmed(&self, node: NodeId) -> bool {
-        self.standings.get(&node).is_some_and(|said| said.confirmed >= self.map.generation)
+        self.move_statuses.get(&node).is_some_and(|said| said.confirmed >= self.map.generation)
     }
 
     /// Whether all replicas that the partition leaves have confirmed this topology; force-removed ones are
@@ -118,7 +121,7 @@ impl Planner<'_> {
             || old.iter().filter(must).all(|node| self.has_confirmed(*node))
     }
 
-    fn new_owners(&self, partition: PartitionId, place: Place) -> Vec<NodeId> {
+    fn new_owners(&self, partition: PartitionId, place: PartitionPlacement) -> Vec<NodeId> {
         let old = self.topology.replicas_on(partition, place.at);
         let new = self.topology.replicas_on(partition, place.to);
         new.iter().filter(|node| !old.contains(node)).copied().collect()
@@ -127,7 +130,7 @@ impl Planner<'_> {
     fn are_ready(&self, partition: PartitionId, owners: &[NodeId]) -> bool {
         let is_ready = |node: &NodeId| {
             self.has_confirmed(*node)
-                && self.standings.get(node).is_some_and(|said| said.ready.contains(&partition))
+                && self.move_statuses.get(node).is_some_and(|said| said.ready.contains(&partition))
         };
         !self.rules.new_owners_ready || owners.iter().all(is_ready)
     }
@@ -136,7 +139,7 @@ impl Planner<'_> {
     fn is_in_vain(&self, owners: &[NodeId]) -> bool {
         owners.iter().any(|node| {
             self.state(*node).is_none_or(|state| state >= MemberState::Leaving)
-                || !self.standings.contains_key(node)
+                || !self.move_statuses.contains_key(node)
         })
     }
 
@@ -153,15 +156,15 @@ impl Planner<'_> {
             match place.stage {
                 Stage::Settled if place.at == last => {}
                 Stage::Settled => {
-                    let to = Place { to: last, ..place };
+                    let to = PartitionPlacement { to: last, ..place };
                     if self.topology.is_same_on(partition, place.at, last) {
-                        *next = Place::settled(last);
+                        *next = PartitionPlacement::settled(last);
                     } else if !self.is_in_vain(&self.new_owners(partition, to)) {
                         waiting.push((self.urgency(partition, place.at), partition));
                     }
                 }
                 Stage::Prepared | Stage::Both if self.is_in_vain(&owners) => {
-                    *next = Place::settled(place.at);
+                    *next = PartitionPlacement::settled(place.at);
                     moving -= 1;
                 }
                 Stage::Prepared => {
@@ -173,13 +176,13 @@ impl Planner<'_> {
                 Stage::Both if self.are_ready(partition, &owners) => {
                     match self.rules.read_new_first {
                         true => next.stage = Stage::New,
-                        false => *next = Place::settled(place.to),
+                        false => *next = PartitionPlacement::settled(place.to),
                     }
                 }
                 Stage::Both => {}
                 Stage::New => {
                     if self.old_confirmed(partition, place.at) {
-                        *next = Place::settled(place.to);
+                        *next = PartitionPlacement::settled(place.to);
                         moving -= 1;
                     }
                 }
@@ -189,7 +192,7 @@ impl Planner<'_> {
         waiting.sort_unstable();
         for (_, partition) in waiting.into_iter().take(most.saturating_sub(moving)) {
             let place = &mut next.places[partition.0 as usize];
-            *place = Place { to: last, stage: Stage::Prepared, ..*place };
+            *place = PartitionPlacement { to: last, stage: Stage::Prepared, ..*place };
         }
     }
 
@@ -214,7 +217,7 @@ impl Planner<'_> {
     }
 
     fn change_members(&self, cluster: u128, next: &mut ClusterMap) {
-        let last = Place::settled(self.map.last());
+        let last = PartitionPlacement::settled(self.map.last());
         let is_there = next.places.iter().all(|place| *place == last);
         let carries = |node: NodeId| self.map.layouts.last().is_some_and(|layout| layout.has(node));
         // Metadata replicas first: a leaving node must not be one any more, a new node is one if selected.
@@ -246,7 +249,7 @@ impl Planner<'_> {
                 MemberState::Joining | MemberState::Up => false,
                 MemberState::Leaving => {
                     self.has_confirmed(id)
-                        && self.standings.get(&id).is_some_and(|said| said.is_empty)
+                        && self.move_statuses.get(&id).is_some_and(|said| said.is_empty)
                 }
                 MemberState::Dead => true,
             };

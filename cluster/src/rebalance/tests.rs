@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use annulus_engine::model::{PartitionId, PlacementGroup};
 use annulus_net::wire::codec::Reader;
 
-use super::plan::{Rules, Standing, next};
+use super::plan::{MoveStatus, Rules, next};
 use super::*;
 use crate::consensus::holders;
 use crate::copies::{Copies, PlacementGroups};
@@ -41,9 +41,9 @@ fn all() -> impl Iterator<Item = PartitionId> {
 }
 
 /// The reports of all nodes that are healthy, ready with everything.
-fn well(map: &ClusterMap, silent: &[u32]) -> BTreeMap<NodeId, Standing> {
+fn well(map: &ClusterMap, silent: &[u32]) -> BTreeMap<NodeId, MoveStatus> {
     let ready = map.partitions().collect();
-    let said = Standing { confirmed: map.generation, ready, is_empty: true };
+    let said = MoveStatus { confirmed: map.generation, ready, is_empty: true };
     let members = map.members.iter().map(|member| member.info.id);
     members.filter(|id| !silent.contains(&id.0)).map(|id| (id, said.clone())).collect()
 }
@@ -64,8 +64,8 @@ fn settle_by(
     mut look: impl FnMut(&ClusterMap, &ClusterMap),
 ) {
     for _ in 0..200 {
-        let standings = well(map, silent);
-        let Some(after) = next(map, CLUSTER, &topology(map, 1), &standings, rules) else {
+        let move_statuses = well(map, silent);
+        let Some(after) = next(map, CLUSTER, &topology(map, 1), &move_statuses, rules) else {
             return;
         };
         assert_eq!(read_back(&after), after);
@@ -199,9 +199,9 @@ fn node_with_pending_hints_does_not_leave() {
     let mut map = founded(4);
     map.leave(NodeId(2), 3).unwrap();
     for _ in 0..200 {
-        let mut standings = well(&map, &[]);
-        standings.get_mut(&NodeId(2)).unwrap().is_empty = false;
-        match next(&map, CLUSTER, &topology(&map, 1), &standings, Rules::ALL) {
+        let mut move_statuses = well(&map, &[]);
+        move_statuses.get_mut(&NodeId(2)).unwrap().is_empty = false;
+        match next(&map, CLUSTER, &topology(&map, 1), &move_statuses, Rules::ALL) {
             Some(after) => map = after,
             None => break,
         }
@@ -248,8 +248,8 @@ fn survivors_agree_when_most_replicas_are_replaced() {
     let gone = [4, 5];
     let is_under_way = |map: &ClusterMap| map.place(partition).stage == Stage::Both;
     while !is_under_way(&map) {
-        let standings = well(&map, &gone);
-        map = next(&map, CLUSTER, &topology(&map, 1), &standings, Rules::ALL).unwrap();
+        let move_statuses = well(&map, &gone);
+        map = next(&map, CLUSTER, &topology(&map, 1), &move_statuses, Rules::ALL).unwrap();
     }
     let new = topology(&map, 1).replicas_on(partition, map.last()).to_vec();
     assert_eq!(voters(&map), [vec![third], new]);
@@ -259,16 +259,16 @@ fn survivors_agree_when_most_replicas_are_replaced() {
 fn unready_new_owner_is_awaited_and_lost_one_abandoned() {
     let mut map = founded(3);
     map.join(info(9)).unwrap();
-    let step = |map: &ClusterMap, standings: &BTreeMap<NodeId, Standing>| {
-        next(map, CLUSTER, &topology(map, 1), standings, Rules::ALL)
+    let step = |map: &ClusterMap, move_statuses: &BTreeMap<NodeId, MoveStatus>| {
+        next(map, CLUSTER, &topology(map, 1), move_statuses, Rules::ALL)
     };
     while !map.places.iter().any(|place| place.stage == Stage::Both) {
         map = step(&map, &well(&map, &[])).unwrap();
     }
-    let mut standings = well(&map, &[]);
-    standings.get_mut(&NodeId(4)).unwrap().ready.clear();
+    let mut move_statuses = well(&map, &[]);
+    move_statuses.get_mut(&NodeId(4)).unwrap().ready.clear();
     let both = |map: &ClusterMap| map.places.iter().filter(|it| it.stage == Stage::Both).count();
-    let after = step(&map, &standings).unwrap_or_else(|| map.clone());
+    let after = step(&map, &move_statuses).unwrap_or_else(|| map.clone());
     assert_eq!(both(&after), both(&map), "it is not ready");
     let after = step(&map, &well(&map, &[4])).unwrap();
     assert_eq!(both(&after), 0, "it is gone");
@@ -316,8 +316,8 @@ fn changes_during_a_move_accumulate_up_to_a_bound() {
             assert_eq!(map, before);
             refused = true;
         }
-        let standings = well(&map, &[]);
-        if let Some(after) = next(&map, CLUSTER, &topology(&map, 1), &standings, Rules::ALL) {
+        let move_statuses = well(&map, &[]);
+        if let Some(after) = next(&map, CLUSTER, &topology(&map, 1), &move_statuses, Rules::ALL) {
             map = after;
         }
         assert!(map.layouts.len() <= LAYOUTS_MAX);
@@ -490,7 +490,7 @@ fn placement_groups_keep_their_replica_count_during_moves() {
     }
     map.begin_placement_group(placement_groups[1]);
     assert_eq!((map.placement_groups, map.places.len()), (2, 32));
-    assert!(map.places[16..].iter().all(|place| *place == Place::settled(map.last())));
+    assert!(map.places[16..].iter().all(|place| *place == PartitionPlacement::settled(map.last())));
     assert_eq!(read_back(&map), map);
     map.join(info(10)).unwrap();
     let mut moved = BTreeSet::new();

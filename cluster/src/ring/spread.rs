@@ -30,7 +30,7 @@ pub(super) const ONE: u128 = 1 << 40;
 
 /// A domain: the cluster, a data centre, a rack or a node.
 #[derive(Clone, Debug)]
-pub(super) struct Place {
+pub(super) struct FailureDomain {
     /// Index of the enclosing domain; the cluster's is its own.
     pub(super) parent: usize,
     /// Fewest replicas of one partition that it takes.
@@ -47,7 +47,7 @@ pub(super) struct Place {
 #[derive(Clone, Debug)]
 pub(super) struct Spread {
     /// The cluster, then data centres, then racks, then nodes in the order of the members.
-    pub(super) places: Vec<Place>,
+    pub(super) places: Vec<FailureDomain>,
     /// Index of the first node.
     pub(super) servers: usize,
     partitions: u64,
@@ -98,7 +98,7 @@ impl Spread {
         let dcs: Vec<usize> = distinct(locations.iter().map(|location| location.dc));
         let racks: Vec<Location> = distinct(locations.iter().copied());
         let servers = 1 + dcs.len() + racks.len();
-        let place = |parent, among: usize| Place {
+        let place = |parent, among: usize| FailureDomain {
             parent,
             least: u64::from(copies >= among as u64),
             most: if copies <= among as u64 { 1 } else { copies },
@@ -106,12 +106,12 @@ impl Spread {
             share: 0,
         };
         let index = |found: Result<usize, usize>| found.expect("every location is among them");
-        let mut places = vec![Place { least: copies, most: copies, ..place(0, 1) }];
+        let mut places = vec![FailureDomain { least: copies, most: copies, ..place(0, 1) }];
         places.extend(dcs.iter().map(|_| place(0, dcs.len())));
         places.extend(
             racks.iter().map(|rack| place(1 + index(dcs.binary_search(&rack.dc)), racks.len())),
         );
-        places.extend(locations.iter().zip(fair).map(|(location, fair)| Place {
+        places.extend(locations.iter().zip(fair).map(|(location, fair)| FailureDomain {
             parent: 1 + dcs.len() + index(racks.binary_search(location)),
             least: 0,
             most: 1,
@@ -160,13 +160,13 @@ impl Spread {
         }
     }
 
-    fn parts(&self, index: usize) -> impl Iterator<Item = &Place> {
+    fn parts(&self, index: usize) -> impl Iterator<Item = &FailureDomain> {
         self.places.iter().skip(1).filter(move |part| part.parent == index)
     }
 
     /// The domain to merge with another, so that the most stretched node is less so.
     fn too_light(&self, locations: &[Location]) -> Option<(Kind, Location)> {
-        let stretched = |place: &Place| place.share > STRETCH * place.fair;
+        let stretched = |place: &FailureDomain| place.share > STRETCH * place.fair;
         let servers = &self.places[self.servers..];
         let (location, worst) = locations
             .iter()

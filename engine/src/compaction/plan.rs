@@ -177,7 +177,7 @@ impl Step {
 
 /// A token range in which a table could not be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct UnreadableRange {
     /// The table.
     pub table: TableId,
     /// The range of the step that failed.
@@ -186,12 +186,15 @@ pub struct Place {
     pub until: Instant,
 }
 
+#[doc(hidden)]
+pub use self::UnreadableRange as Place;
+
 /// What compaction avoids for a while. Undamaged blocks are still read, and newer tables are still
 /// merged among themselves.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Avoid {
     /// Unreadable ranges.
-    pub places: Vec<Place>,
+    pub places: Vec<UnreadableRange>,
     /// Bytes that a step may write before it frees any: no step that needs more is started.
     pub room: u64,
 }
@@ -258,7 +261,7 @@ impl Pressure {
     pub fn around(layout: &Layout, options: &PlanOptions, avoid: &Avoid) -> Pressure {
         let mut pressure = Pressure::of(layout, options);
         let mut stuck = Vec::new();
-        for Place { range, .. } in &avoid.places {
+        for UnreadableRange { range, .. } in &avoid.places {
             if !stuck.contains(range) {
                 stuck.push(*range);
                 pressure.upper -= layout.upper_within(range);

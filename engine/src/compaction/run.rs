@@ -14,7 +14,7 @@ use futures_util::future::try_join_all;
 use super::merge::{Merge, MergeStats, Retention, Source, Step as Want};
 use super::output::{Breath, Ended, Outcome, Output, Written, work_of};
 use super::pace::Pace;
-use super::plan::{Avoid, Cutter, Mode, Place, PlanOptions, Pressure, Step, plan_around};
+use super::plan::{Avoid, Cutter, Mode, PlanOptions, Pressure, Step, UnreadableRange, plan_around};
 use super::reclaim::{Reclaim, reclaim};
 use crate::disk::{Disk, File};
 use crate::error::{Error, Result};
@@ -253,7 +253,7 @@ impl<D: Disk, R: Runtime> Compactor<D, R> {
         );
         let until = self.runtime.now().after_nanos(nanos);
         let avoid = &mut *self.avoid.borrow_mut();
-        avoid.places.push(Place { table, range: step.range, until });
+        avoid.places.push(UnreadableRange { table, range: step.range, until });
         self.count(|stats| stats.avoided = avoid.places.len());
     }
 

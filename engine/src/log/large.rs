@@ -52,7 +52,7 @@ impl Large {
 }
 
 /// Where the batch is written, and how.
-pub(super) struct Place<F> {
+pub(super) struct WriteLocation<F> {
     pub(super) file: F,
     pub(super) offset: u64,
     pub(super) mode: WriteMode,
@@ -61,7 +61,7 @@ pub(super) struct Place<F> {
 /// Writes a batch of this header and this one record.
 pub(super) async fn write<D: Disk, R: Runtime>(
     shared: &Shared<D, R>,
-    place: Place<D::File>,
+    place: WriteLocation<D::File>,
     header: &BatchHeader,
     large: &Large,
 ) -> Result<()> {
@@ -99,7 +99,7 @@ type Write = Pin<Box<dyn Future<Output = (AlignedBuf, Result<()>)>>>;
 /// The chunks of a batch that is being written.
 struct Chunks<'a, D: Disk, R: Runtime> {
     shared: &'a Shared<D, R>,
-    place: Place<D::File>,
+    place: WriteLocation<D::File>,
     /// File offset of the open chunk.
     next: u64,
     open: AlignedBuf,

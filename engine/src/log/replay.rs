@@ -311,15 +311,15 @@ struct Visitor<'a> {
 
 /// Current position.
 #[derive(Clone, Copy)]
-struct Place {
+struct ReplayPosition {
     segment: usize,
     offset: u64,
 }
 
-impl Place {
+impl ReplayPosition {
     /// The first batch of a segment.
-    fn start_of(segment: usize) -> Place {
-        Place { segment, offset: SEGMENT_HEADER_SIZE as u64 }
+    fn start_of(segment: usize) -> ReplayPosition {
+        ReplayPosition { segment, offset: SEGMENT_HEADER_SIZE as u64 }
     }
 }
 
@@ -378,7 +378,7 @@ impl<F: File> Walk<'_, F> {
         self.joined = self.joined && whole && self.next.0 == header.life_first;
         // The last record that the next epoch found valid; the rest is ignored.
         let bound = self.segments.get(next_epoch_index).map(|found| Lsn(found.header.life_after));
-        let mut at = Place::start_of(index);
+        let mut at = ReplayPosition::start_of(index);
         loop {
             let before = (self.joined, self.next);
             let stop = self.walk_segment(at, bound, visitor).await?;
@@ -390,7 +390,7 @@ impl<F: File> Walk<'_, F> {
             let goes_on = self.segments[at.segment + 1..next_epoch_index]
                 .iter()
                 .position(|found| found.first == Some(self.next))
-                .map(|between| Place::start_of(at.segment + 1 + between));
+                .map(|between| ReplayPosition::start_of(at.segment + 1 + between));
             let next = match goes_on {
                 Some(next) => Some(next),
                 None => self.judge(at.segment, next_epoch_index, &stop).await?,
@@ -425,7 +425,7 @@ impl<F: File> Walk<'_, F> {
     /// log.
     async fn walk_segment(
         &mut self,
-        at: Place,
+        at: ReplayPosition,
         bound: Option<Lsn>,
         visitor: &mut Visitor<'_>,
     ) -> Result<Stop> {
@@ -510,7 +510,7 @@ impl<F: File> Walk<'_, F> {
         at: usize,
         next_epoch_index: usize,
         stop: &Stop,
-    ) -> Result<Option<Place>> {
+    ) -> Result<Option<ReplayPosition>> {
         let Some(claim) = self.claim(at, next_epoch_index, stop).await? else { return Ok(None) };
         let boot_epoch = self.segments[at].header.life;
         let record_salt = self.identity.record_salt(boot_epoch);
@@ -524,14 +524,15 @@ impl<F: File> Walk<'_, F> {
             if let Some((offset, first)) =
                 find_batch(found, start, wanted.clone(), record_salt).await?
             {
-                place = Some((Place { segment: index, offset }, first));
+                place = Some((ReplayPosition { segment: index, offset }, first));
                 break;
             }
         }
         let next = place.map_or(Lsn(claim.synced + 1), |(_, first)| first);
         let missing = self.next.max(self.from);
         if next > missing {
-            let until = place.map_or(Place::start_of(next_epoch_index), |(place, _)| place);
+            let until =
+                place.map_or(ReplayPosition::start_of(next_epoch_index), |(place, _)| place);
             self.note_damage(at, until, stop, missing, Lsn(next.0 - 1), &claim);
         }
         if self.joined || next > self.next {
@@ -578,7 +579,7 @@ impl<F: File> Walk<'_, F> {
     fn note_damage(
         &mut self,
         at: usize,
-        until: Place,
+        until: ReplayPosition,
         stop: &Stop,
         first: Lsn,
         last: Lsn,

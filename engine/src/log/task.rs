@@ -310,7 +310,7 @@ impl<D: Disk, R: Runtime> Writer<D, R> {
         if batch.large.is_some() {
             let shared = Rc::clone(&self.shared);
             self.flight.push_back(Box::pin(async move {
-                let place = large::Place { file: file.clone(), offset, mode };
+                let place = large::WriteLocation { file: file.clone(), offset, mode };
                 let record = batch.large.as_ref().expect("asked above");
                 let result = large::write(&shared, place, &header, record).await;
                 Done { batch, records_size, segment: id, file, mode, began, result }

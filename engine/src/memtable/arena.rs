@@ -1,6 +1,6 @@
 //! Storage of the memtable's entries: chunks that are filled front to back and never move.
 //!
-//! Invariant: a [`Place`] stays valid until its entry is released or the arena is dropped, because
+//! Invariant: an [`ArenaOffset`] stays valid until its entry is released or the arena is dropped, because
 //! growth adds a chunk and never copies one. A place is 32 bits: chunk number, then offset in units
 //! of two bytes. An entry too long for a shared chunk gets a separate one of its exact size. Used
 //! by `memtable.rs` for writes, and as the last step of reads.
@@ -12,10 +12,10 @@ const CHUNK_SIZE_MAX: usize = 256 << 10;
 
 /// Position of an entry. Never zero, so that a zeroed slot is a free one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Place(pub(super) u32);
+pub(super) struct ArenaOffset(pub(super) u32);
 
-impl Place {
-    pub(super) const NONE: Place = Place(0);
+impl ArenaOffset {
+    pub(super) const NONE: ArenaOffset = ArenaOffset(0);
 }
 
 /// Chunks of memory, with the total of allocated bytes.
@@ -64,7 +64,7 @@ impl Arena {
     }
 
     /// Copies the parts, one after another, to a new place.
-    pub(super) fn append(&mut self, parts: [&[u8]; 3]) -> Place {
+    pub(super) fn append(&mut self, parts: [&[u8]; 3]) -> ArenaOffset {
         let len = Arena::rounded(parts.iter().map(|part| part.len()).sum());
         let chunk = if len > self.chunk_size / 8 {
             self.add_chunk(len)
@@ -82,7 +82,7 @@ impl Arena {
         }
         bytes.resize(offset + len, 0);
         let number = (chunk << self.offset_bits) | (offset / UNIT);
-        Place(u32::try_from(number + 1).expect("sealed before the places run out"))
+        ArenaOffset(u32::try_from(number + 1).expect("sealed before the places run out"))
     }
 
     pub(super) fn held(&self) -> usize {
@@ -112,28 +112,28 @@ impl Arena {
         self.chunks.len() - 1
     }
 
-    fn locate(&self, place: Place) -> (usize, usize) {
-        debug_assert_ne!(place, Place::NONE);
+    fn locate(&self, place: ArenaOffset) -> (usize, usize) {
+        debug_assert_ne!(place, ArenaOffset::NONE);
         let number = (place.0 - 1) as usize;
         (number >> self.offset_bits, (number & ((1 << self.offset_bits) - 1)) * UNIT)
     }
 
     /// The bytes from this place to the end of its chunk's content.
     #[inline]
-    pub(super) fn tail(&self, place: Place) -> &[u8] {
+    pub(super) fn tail(&self, place: ArenaOffset) -> &[u8] {
         let (chunk, offset) = self.locate(place);
         &self.chunks[chunk][offset..]
     }
 
     /// The same, mutable.
-    pub(super) fn tail_mut(&mut self, place: Place) -> &mut [u8] {
+    pub(super) fn tail_mut(&mut self, place: ArenaOffset) -> &mut [u8] {
         let (chunk, offset) = self.locate(place);
         &mut self.chunks[chunk][offset..]
     }
 
     /// Frees the memory if the entry had a separate chunk. `rounded` is its whole size. An entry in
     /// a shared chunk stays allocated until the arena is dropped.
-    pub(super) fn release(&mut self, place: Place, rounded: usize) {
+    pub(super) fn release(&mut self, place: ArenaOffset, rounded: usize) {
         if rounded > self.chunk_size / 8 {
             let (chunk, _) = self.locate(place);
             self.allocated -= self.chunks[chunk].capacity();

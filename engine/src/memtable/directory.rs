@@ -10,7 +10,7 @@
 use std::cmp::Ordering;
 use std::ops::Range;
 
-use super::arena::Place;
+use super::arena::ArenaOffset;
 use super::slots::{LEAF_LEN_MAX, Leaf};
 use crate::model::Token;
 
@@ -78,8 +78,8 @@ impl Directory {
     pub(super) fn find(
         &self,
         token: Token,
-        order: impl Fn(Place) -> Ordering,
-    ) -> Result<(Spot, Place), Spot> {
+        order: impl Fn(ArenaOffset) -> Ordering,
+    ) -> Result<(Spot, ArenaOffset), Spot> {
         let leaves = self.leaves_of(token);
         let leaf = if leaves.len() == 1 {
             leaves.start
@@ -106,7 +106,7 @@ impl Directory {
 
     /// Inserts at the spot returned by `find`. False if space had to be made: call `find` again.
     #[must_use]
-    pub(super) fn insert(&mut self, spot: Spot, token: Token, place: Place) -> bool {
+    pub(super) fn insert(&mut self, spot: Spot, token: Token, place: ArenaOffset) -> bool {
         let leaf = &mut self.leaves[spot.leaf];
         if leaf.insert(spot.slot, token, place) {
             return true;
@@ -141,7 +141,7 @@ impl Directory {
     }
 
     /// Changes the place in a used slot.
-    pub(super) fn replace(&mut self, spot: Spot, place: Place) {
+    pub(super) fn replace(&mut self, spot: Spot, place: ArenaOffset) {
         self.leaves[spot.leaf].replace(spot.slot, place);
     }
 
@@ -151,7 +151,7 @@ impl Directory {
         &mut self,
         first: Token,
         last: Token,
-        mut keep: impl FnMut(Token, Place) -> bool,
+        mut keep: impl FnMut(Token, ArenaOffset) -> bool,
     ) -> usize {
         let mut gone = 0;
         for index in (self.leaves_of(first).start..self.leaves_of(last).end).rev() {

@@ -11,7 +11,7 @@
 
 use std::ops::Range;
 
-use super::arena::Place;
+use super::arena::ArenaOffset;
 use crate::model::Token;
 use crate::prefetch;
 
@@ -23,21 +23,21 @@ pub(super) const LEAF_LEN_MAX: usize = 1024;
 struct Slot {
     token_low: u32,
     token_high: u32,
-    place: Place,
+    place: ArenaOffset,
 }
 
 impl Slot {
     /// Never sorts before a token, so that a search need not check whether a slot is free.
-    const FREE: Slot = Slot { token_low: u32::MAX, token_high: u32::MAX, place: Place::NONE };
+    const FREE: Slot = Slot { token_low: u32::MAX, token_high: u32::MAX, place: ArenaOffset::NONE };
 
     #[expect(clippy::cast_possible_truncation, reason = "the token is cut in two halves")]
-    fn new(token: Token, place: Place) -> Slot {
+    fn new(token: Token, place: ArenaOffset) -> Slot {
         Slot { token_low: token.0 as u32, token_high: (token.0 >> 32) as u32, place }
     }
 
     #[inline]
     fn is_free(&self) -> bool {
-        self.place == Place::NONE
+        self.place == ArenaOffset::NONE
     }
 
     #[inline]
@@ -140,19 +140,19 @@ impl Leaf {
 
     /// The entry of this slot, if it is used and has the token.
     #[inline]
-    pub(super) fn at(&self, at: usize, token: Token) -> Option<Place> {
+    pub(super) fn at(&self, at: usize, token: Token) -> Option<ArenaOffset> {
         let slot = self.slots.get(at)?;
         (!slot.is_free() && slot.token() == token).then_some(slot.place)
     }
 
     /// The entry of this slot, if there is such a slot and it is used.
     #[inline]
-    pub(super) fn peek(&self, at: usize) -> Option<Place> {
-        self.slots.get(at).map(|slot| slot.place).filter(|place| *place != Place::NONE)
+    pub(super) fn peek(&self, at: usize) -> Option<ArenaOffset> {
+        self.slots.get(at).map(|slot| slot.place).filter(|place| *place != ArenaOffset::NONE)
     }
 
     /// Changes the place in a used slot.
-    pub(super) fn replace(&mut self, at: usize, place: Place) {
+    pub(super) fn replace(&mut self, at: usize, place: ArenaOffset) {
         debug_assert!(!self.slots[at].is_free());
         self.slots[at].place = place;
     }
@@ -171,7 +171,7 @@ impl Leaf {
     /// Inserts before slot `at`, which is in the run of the token or at its end. False, with
     /// nothing changed, if the leaf must be rebuilt or split first.
     #[must_use]
-    pub(super) fn insert(&mut self, at: usize, token: Token, place: Place) -> bool {
+    pub(super) fn insert(&mut self, at: usize, token: Token, place: ArenaOffset) -> bool {
         if self.len >= LEAF_LEN_MAX || (self.len + 1) * 8 > self.slots.len() * 7 {
             return false;
         }
@@ -215,7 +215,7 @@ impl Leaf {
     }
 
     /// Keeps the entries for which `keep` holds; returns the number of those removed.
-    pub(super) fn retain(&mut self, mut keep: impl FnMut(Token, Place) -> bool) -> usize {
+    pub(super) fn retain(&mut self, mut keep: impl FnMut(Token, ArenaOffset) -> bool) -> usize {
         let mut sorted = self.sorted();
         sorted.retain(|slot| keep(slot.token(), slot.place));
         let gone = self.len - sorted.len();
@@ -227,7 +227,7 @@ impl Leaf {
 
     /// The first used slot at or after `from`: its index and content.
     #[inline]
-    pub(super) fn next(&self, from: usize) -> Option<(usize, Token, Place)> {
+    pub(super) fn next(&self, from: usize) -> Option<(usize, Token, ArenaOffset)> {
         let skipped = self.slots.get(from..)?.iter().position(|slot| !slot.is_free())?;
         let slot = &self.slots[from + skipped];
         Some((from + skipped, slot.token(), slot.place))
@@ -256,7 +256,7 @@ mod tests {
     fn fill(tokens: &[u64]) -> Leaf {
         let mut leaf = Leaf::new();
         for (i, token) in tokens.iter().enumerate() {
-            let (token, place) = (Token(*token), Place(u32::try_from(i).unwrap() + 1));
+            let (token, place) = (Token(*token), ArenaOffset(u32::try_from(i).unwrap() + 1));
             if !leaf.insert(leaf.run(token).end, token, place) {
                 leaf.rebuild();
                 assert!(leaf.insert(leaf.run(token).end, token, place));

@@ -91,7 +91,7 @@ impl<F: File> Cursor<F> {
 }
 
 /// The key after which a scan continues.
-struct Place {
+struct ResumeKey {
     token: Token,
     namespace: NamespaceId,
     key: Vec<u8>,
@@ -132,8 +132,8 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         visit: &mut dyn FnMut(&RecordRef<'_>) -> bool,
     ) -> Result<Option<(Token, Vec<u8>)>> {
         let token = request.range.first;
-        let mut place: Option<Place> =
-            request.after.map(|(namespace, key)| Place { token, namespace, key: key.to_vec() });
+        let mut place: Option<ResumeKey> =
+            request.after.map(|(namespace, key)| ResumeKey { token, namespace, key: key.to_vec() });
         loop {
             let epoch = self.state.memory.borrow().epoch();
             let set = self.state.tables.current();
@@ -175,7 +175,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
                 if !go_on {
                     return Ok(Some((token, key)));
                 }
-                place = Some(Place { token, namespace: record.namespace, key });
+                place = Some(ResumeKey { token, namespace: record.namespace, key });
                 steps += 1;
                 if steps % STEP_RECORDS == 0 {
                     self.state.runtime.yield_now().await;
@@ -196,7 +196,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         &self,
         cursors: &mut [Cursor<D::File>],
         range: TokenRange,
-        place: Option<&Place>,
+        place: Option<&ResumeKey>,
     ) -> Option<(Record, bool)> {
         let memory = self.state.memory.borrow();
         let mut least: Option<RecordRef<'_>> = None;
@@ -261,7 +261,7 @@ fn cursors_of<F: File>(
 }
 
 /// Moves all cursors past a key. Its token is the first of the range, so few records are skipped.
-async fn skip_to<F: File>(cursors: &mut [Cursor<F>], place: &Place) -> Result<()> {
+async fn skip_to<F: File>(cursors: &mut [Cursor<F>], place: &ResumeKey) -> Result<()> {
     for cursor in cursors {
         loop {
             cursor.fill().await?;

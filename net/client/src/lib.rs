@@ -75,7 +75,7 @@ pub use annulus_net::client::{
     Result, ScanOptions, Scanner, Sibling, Tls, WriteOptions, Written, block_on,
 };
 pub use annulus_net::wire::hello::{
-    Limits, Mode, NamespaceInfo, Node, Place, Replica, Run, Welcome,
+    Limits, Mode, NamespaceInfo, Node, NodeLocation, Replica, Run, Welcome,
 };
 pub use annulus_net::wire::{Class, Condition, Level, OperationFlags, Status, Ttl, Version};
 

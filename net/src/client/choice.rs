@@ -8,13 +8,13 @@
 
 use annulus_engine::model::OriginId;
 
-use super::health::Standing;
+use super::health::NodeState;
 
 /// A node with a connection that accepts requests.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Candidate {
     pub(crate) node: OriginId,
-    pub(crate) standing: Standing,
+    pub(crate) node_state: NodeState,
     /// In another data centre than the client.
     pub(crate) is_far: bool,
     /// Silent for so long that the client may use another data centre.
@@ -39,12 +39,12 @@ pub(crate) fn best(candidates: &[Candidate], need: Need, turn: usize) -> Option<
     let count = candidates.len();
     let stays = candidates.iter().any(|it| !it.is_far && !it.is_gone);
     let fits = |it: &Candidate| {
-        let is_fit = need == Need::Best || (it.standing == Standing::Healthy && !it.asked);
+        let is_fit = need == Need::Best || (it.node_state == NodeState::Healthy && !it.asked);
         is_fit && !(stays && it.is_far)
     };
     let rank = |(at, it): &(usize, &Candidate)| {
         let place = it.replica.unwrap_or(usize::MAX);
-        (it.standing, it.asked, place, (at + count - turn % count) % count)
+        (it.node_state, it.asked, place, (at + count - turn % count) % count)
     };
     let fitting = candidates.iter().enumerate().filter(|(_, it)| fits(it));
     fitting.min_by_key(rank).map(|(_, it)| it.node)
@@ -53,11 +53,11 @@ pub(crate) fn best(candidates: &[Candidate], need: Need, turn: usize) -> Option<
 #[cfg(test)]
 mod tests {
     use super::*;
-    use Standing::{Healthy, Held, Silent};
+    use NodeState::{Healthy, Held, Silent};
 
-    fn node(id: u32, standing: Standing, replica: Option<usize>) -> Candidate {
+    fn node(id: u32, node_state: NodeState, replica: Option<usize>) -> Candidate {
         let node = OriginId(id);
-        Candidate { node, standing, is_far: false, is_gone: false, replica, asked: false }
+        Candidate { node, node_state, is_far: false, is_gone: false, replica, asked: false }
     }
 
     fn asked(candidate: Candidate) -> Candidate {

@@ -41,7 +41,7 @@ pub(crate) enum Kind {
 
 /// State of a node. The order is that of preference.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Standing {
+pub(crate) enum NodeState {
     /// It answers.
     Healthy,
     /// It answers probes, but was silent too often, or its data is stale.
@@ -55,7 +55,7 @@ pub(crate) struct Health {
     floor: u64,
     /// Smoothed latency in nanoseconds, of reads and of writes. 0: no sample yet.
     smoothed: [u64; 2],
-    standing: Standing,
+    node_state: NodeState,
     /// When this state began, and for `Held` also when it ends.
     since: Instant,
     held_until: Instant,
@@ -78,7 +78,7 @@ impl Health {
         Health {
             floor: u64::try_from(floor.as_nanos()).unwrap_or(u64::MAX).max(1),
             smoothed: [0; 2],
-            standing: Standing::Healthy,
+            node_state: NodeState::Healthy,
             since: now,
             held_until: now,
             silent_at: None,
@@ -91,17 +91,17 @@ impl Health {
         }
     }
 
-    pub(crate) fn standing(&mut self, now: Instant) -> Standing {
-        if self.standing == Standing::Held && now >= self.held_until {
-            (self.standing, self.since) = (Standing::Healthy, self.held_until);
+    pub(crate) fn node_state(&mut self, now: Instant) -> NodeState {
+        if self.node_state == NodeState::Held && now >= self.held_until {
+            (self.node_state, self.since) = (NodeState::Healthy, self.held_until);
         }
-        self.standing
+        self.node_state
     }
 
     /// Whether it has been silent for at least `least`.
     pub(crate) fn is_silent_for(&self, now: Instant, least: Duration) -> bool {
         let silent = Duration::from_nanos(now.nanos_since(self.since));
-        self.standing == Standing::Silent && silent >= least
+        self.node_state == NodeState::Silent && silent >= least
     }
 
     /// Nanoseconds after which an answer is overdue.
@@ -134,12 +134,12 @@ impl Health {
 
     /// The answer to a request sent at `sent` is overdue. Returns whether to send it to another node.
     pub(crate) fn overdue(&mut self, now: Instant, kind: Kind, sent: Instant) -> bool {
-        let standing = self.standing(now);
+        let node_state = self.node_state(now);
         if kind == Kind::Long {
-            self.doubted |= standing == Standing::Healthy;
-            return standing != Standing::Healthy;
+            self.doubted |= node_state == NodeState::Healthy;
+            return node_state != NodeState::Healthy;
         }
-        if standing == Standing::Healthy && sent >= self.since {
+        if node_state == NodeState::Healthy && sent >= self.since {
             self.fall_silent(now);
         }
         true
@@ -147,32 +147,32 @@ impl Health {
 
     /// A connection was lost or could not be made.
     pub(crate) fn lost(&mut self, now: Instant) {
-        if self.standing(now) != Standing::Silent {
+        if self.node_state(now) != NodeState::Silent {
             self.fall_silent(now);
         }
     }
 
     fn fall_silent(&mut self, now: Instant) {
-        if now.nanos_since(self.since) >= FORGIVEN_AFTER && self.standing == Standing::Healthy {
+        if now.nanos_since(self.since) >= FORGIVEN_AFTER && self.node_state == NodeState::Healthy {
             self.strikes = 0;
         }
         self.strikes += 1;
-        (self.standing, self.since) = (Standing::Silent, now);
+        (self.node_state, self.since) = (NodeState::Silent, now);
         (self.silent_at, self.late_sampled) = (Some(now), false);
         (self.doubted, self.next_probe) = (false, now);
     }
 
     /// It answered from stale data, because it was away: it gets time to catch up.
     pub(crate) fn behind(&mut self, now: Instant) {
-        if self.standing(now) == Standing::Healthy {
-            (self.standing, self.since) = (Standing::Held, now);
+        if self.node_state(now) == NodeState::Healthy {
+            (self.node_state, self.since) = (NodeState::Held, now);
             self.held_until = now.after_nanos(HOLD_BEHIND);
         }
     }
 
     /// When the next probe is due, if one is needed and none is in flight.
     pub(crate) fn next_probe(&self) -> Option<Instant> {
-        let wanted = self.doubted || self.standing == Standing::Silent;
+        let wanted = self.doubted || self.node_state == NodeState::Silent;
         (wanted && self.probe.is_none()).then_some(self.next_probe)
     }
 
@@ -198,14 +198,14 @@ impl Health {
         (self.probe, self.probe_failures, self.doubted) = (None, 0, false);
         // Another late `Long` request does not cause a probe at once.
         self.next_probe = now.after_nanos(self.floor);
-        if self.standing == Standing::Silent {
+        if self.node_state == NodeState::Silent {
             let hold = match self.strikes {
                 0 | 1 => 0,
                 strikes => HOLD << (strikes - 2).min(6),
             };
             self.held_until = now.after_nanos(hold);
-            (self.standing, self.since) = (Standing::Held, now);
-            let _ = self.standing(now);
+            (self.node_state, self.since) = (NodeState::Held, now);
+            let _ = self.node_state(now);
         }
     }
 
@@ -238,7 +238,7 @@ mod tests {
     /// Falls silent at `ms`, and answers a probe `after` milliseconds later.
     fn pause(health: &mut Health, ms: u64, after: u64) {
         assert!(health.overdue(at(ms), Kind::Read, at(ms - 50)));
-        assert_eq!(health.standing(at(ms)), Standing::Silent);
+        assert_eq!(health.node_state(at(ms)), NodeState::Silent);
         assert!(health.begin_probe(at(ms)));
         health.probe_answered(at(ms + after));
     }
@@ -262,18 +262,18 @@ mod tests {
         let mut health = health();
         assert_eq!(health.next_probe(), None);
         assert!(health.overdue(at(50), Kind::Write, at(0)));
-        assert_eq!(health.standing(at(50)), Standing::Silent);
+        assert_eq!(health.node_state(at(50)), NodeState::Silent);
         assert!(health.begin_probe(at(50)));
         assert!(!health.begin_probe(at(5_000)), "one at a time");
-        assert_eq!(health.standing(at(5_000)), Standing::Silent);
+        assert_eq!(health.node_state(at(5_000)), NodeState::Silent);
         assert!(health.is_silent_for(at(5_000), Duration::from_millis(4_950)));
         assert!(!health.is_silent_for(at(5_000), Duration::from_millis(4_951)));
         health.probe_answered(at(5_001));
-        assert_eq!(health.standing(at(5_001)), Standing::Healthy);
+        assert_eq!(health.node_state(at(5_001)), NodeState::Healthy);
         assert!(!health.is_silent_for(at(5_001), Duration::ZERO));
         // Requests sent before it recovered go to other nodes, and do not count against it.
         assert!(health.overdue(at(5_002), Kind::Read, at(49)));
-        assert_eq!(health.standing(at(5_002)), Standing::Healthy);
+        assert_eq!(health.node_state(at(5_002)), NodeState::Healthy);
     }
 
     #[test]
@@ -283,22 +283,22 @@ mod tests {
         let mut holds = Vec::new();
         for _ in 0..10 {
             pause(&mut health, ms, 1);
-            let back = (ms + 1..).find(|ms| health.standing(at(*ms)) == Standing::Healthy);
+            let back = (ms + 1..).find(|ms| health.node_state(at(*ms)) == NodeState::Healthy);
             holds.push(back.unwrap() - ms - 1);
             ms = back.unwrap() + 60;
         }
         assert_eq!(holds, [0, 100, 200, 400, 800, 1600, 3200, 6400, 6400, 6400]);
         pause(&mut health, ms + 10_000, 1);
-        assert_eq!(health.standing(at(ms + 10_001)), Standing::Healthy);
+        assert_eq!(health.node_state(at(ms + 10_001)), NodeState::Healthy);
     }
 
     #[test]
     fn lagging_node_is_avoided_for_a_second() {
         let mut health = health();
         health.behind(at(10));
-        assert_eq!(health.standing(at(1_009)), Standing::Held);
+        assert_eq!(health.node_state(at(1_009)), NodeState::Held);
         assert_eq!(health.next_probe(), None);
-        assert_eq!(health.standing(at(1_010)), Standing::Healthy);
+        assert_eq!(health.node_state(at(1_010)), NodeState::Healthy);
     }
 
     #[test]
@@ -313,19 +313,19 @@ mod tests {
             }
         }
         assert!((10..200).contains(&probes), "{probes} probes in a minute");
-        assert_eq!(health.standing(at(60_010)), Standing::Silent);
+        assert_eq!(health.node_state(at(60_010)), NodeState::Silent);
     }
 
     #[test]
     fn slow_large_request_counts_only_if_the_probe_is_late_too() {
         let mut health = health();
         assert!(!health.overdue(at(50), Kind::Long, at(0)));
-        assert_eq!(health.standing(at(50)), Standing::Healthy);
+        assert_eq!(health.node_state(at(50)), NodeState::Healthy);
         assert!(health.begin_probe(at(50)));
         health.check_probe(at(99));
-        assert_eq!(health.standing(at(99)), Standing::Healthy);
+        assert_eq!(health.node_state(at(99)), NodeState::Healthy);
         health.check_probe(at(101));
-        assert_eq!(health.standing(at(101)), Standing::Silent);
+        assert_eq!(health.node_state(at(101)), NodeState::Silent);
         assert!(health.overdue(at(102), Kind::Long, at(0)), "now it goes elsewhere");
         assert!(!health.begin_probe(at(102)), "that probe is still under way");
     }
@@ -367,6 +367,6 @@ mod tests {
             ms += 100;
         }
         assert!(health.bound(Kind::Write) > 300 * MS);
-        assert_eq!(health.standing(at(ms)), Standing::Healthy);
+        assert_eq!(health.node_state(at(ms)), NodeState::Healthy);
     }
 }

@@ -19,7 +19,7 @@ use futures_channel::oneshot;
 use super::link::{Flush, Link, Outcome};
 use super::pool::{Pool, State};
 use super::types::ClientOptions;
-use crate::wire::hello::{Place, Replica, Welcome, map_hint};
+use crate::wire::hello::{NodeLocation, Replica, Welcome, map_hint};
 use crate::wire::request::Outgoing;
 
 /// The map requests of all clients are spread over this time, in nanoseconds.
@@ -71,7 +71,7 @@ enum Distance {
 }
 
 /// Distance of a node at `place` from a client in this data centre and rack; empty ones are unknown.
-fn distance(dc: &str, rack: &str, place: &Place) -> Distance {
+fn distance(dc: &str, rack: &str, place: &NodeLocation) -> Distance {
     match () {
         () if dc.is_empty() => Distance::Beside,
         () if dc != place.dc => Distance::Far,
@@ -129,7 +129,7 @@ impl State {
             };
         }
         let dc = &self.data_centre;
-        let distance = |place: &Place| distance(dc, &options.rack, place);
+        let distance = |place: &NodeLocation| distance(dc, &options.rack, place);
         let distances: BTreeMap<OriginId, Distance> =
             map.nodes.iter().map(|node| (node.id, distance(&node.place))).collect();
         for run in Arc::make_mut(&mut map.runs) {

@@ -11,7 +11,7 @@ use annulus_engine::model::{Instant, OriginId, PartitionId, Token};
 use futures_channel::oneshot;
 
 use super::choice::{Candidate, Need, best};
-use super::health::{Health, Kind, Standing};
+use super::health::{Health, Kind, NodeState};
 use super::link::{Ended, Flush, Link, Outcome};
 use super::pool::{Pool, State};
 use super::timer::Ticked;
@@ -122,8 +122,8 @@ impl Pool {
             && asked.is_empty()
             && !state.far.contains(&replica.node)
             && let Some(link) = state.link(replica)
-            && state.watch(replica.node, now, &self.options).health.standing(now)
-                == Standing::Healthy
+            && state.watch(replica.node, now, &self.options).health.node_state(now)
+                == NodeState::Healthy
         {
             return Some(self.chosen(state, link, kind, now));
         }
@@ -153,9 +153,9 @@ impl Pool {
                 continue;
             }
             let health = &mut state.watch(node, now, &self.options).health;
-            let standing = health.standing(now);
+            let node_state = health.node_state(now);
             let is_gone = leave_after.is_some_and(|after| health.is_silent_for(now, after));
-            candidates.push(Candidate { node, standing, is_far, is_gone, replica, asked });
+            candidates.push(Candidate { node, node_state, is_far, is_gone, replica, asked });
             links.push(link);
         }
         let node = best(&candidates, need, state.turn)?;
@@ -176,7 +176,7 @@ impl Pool {
     fn improve(&self, state: &mut State, replicas: &[Replica], asked: &[OriginId], now: Instant) {
         let wanted = replicas.iter().copied().find(|replica| {
             let health = &mut state.watch(replica.node, now, &self.options).health;
-            !asked.contains(&replica.node) && health.standing(now) != Standing::Silent
+            !asked.contains(&replica.node) && health.node_state(now) != NodeState::Silent
         });
         if let Some(wanted) = wanted
             && state.link(wanted).is_none()
@@ -265,8 +265,8 @@ impl Pool {
     /// Whether a node is considered healthy.
     pub(crate) fn is_healthy(&self, node: OriginId) -> bool {
         let now = self.timer.clock.now();
-        let standing = self.lock().watch(node, now, &self.options).health.standing(now);
-        standing == Standing::Healthy
+        let node_state = self.lock().watch(node, now, &self.options).health.node_state(now);
+        node_state == NodeState::Healthy
     }
 
     /// A server reported that it is busy: no hedges for a while.

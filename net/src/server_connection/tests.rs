@@ -9,7 +9,7 @@ use super::*;
 
 use crate::wire::fields::{Level, Ttl, Version};
 use crate::wire::frame::flag;
-use crate::wire::hello::{Limits, Mode, NamespaceInfo, Node, Place, Replica, Run};
+use crate::wire::hello::{Limits, Mode, NamespaceInfo, Node, NodeLocation, Replica, Run};
 use crate::wire::operation::{Delete, Get, Operation, Put, WriteOptions};
 use crate::wire::request::{Admin, Outgoing};
 use crate::wire::response::{BatchResults, Page, ReadInfo, ValueRef, WriteInfo};
@@ -42,7 +42,7 @@ pub(crate) fn server_info() -> ServerInfo {
                 id: OriginId(1),
                 shard_count: 2,
                 address: "127.0.0.1:7301".into(),
-                place: Place::default(),
+                place: NodeLocation::default(),
             }],
             namespaces: vec![NamespaceInfo {
                 id: NamespaceId(1),

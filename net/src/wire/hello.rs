@@ -263,12 +263,15 @@ pub struct Run {
 
 /// Location of a node. Empty names: not configured.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Place {
+pub struct NodeLocation {
     /// Its data centre.
     pub dc: String,
     /// Its rack there.
     pub rack: String,
 }
+
+#[doc(hidden)]
+pub use self::NodeLocation as Place;
 
 /// A node that clients can reach.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -280,7 +283,7 @@ pub struct Node {
     /// `host:port` for clients.
     pub address: String,
     /// Its location.
-    pub place: Place,
+    pub place: NodeLocation,
 }
 
 /// How a namespace handles concurrent writes.
@@ -519,7 +522,7 @@ impl Welcome {
                 id: OriginId(reader.u32()?),
                 shard_count: reader.u32()?,
                 address: reader.name(ADDRESS_SIZE_MAX)?.to_owned(),
-                place: Place::default(),
+                place: NodeLocation::default(),
             });
         }
         for _ in 0..namespace_count {
@@ -540,7 +543,7 @@ impl Welcome {
             reader = Reader::new(places);
             for node in &mut welcome.nodes {
                 let mut name = || reader.name(NAME_SIZE_MAX).map(str::to_owned);
-                node.place = Place { dc: name()?, rack: name()? };
+                node.place = NodeLocation { dc: name()?, rack: name()? };
             }
         }
         reader.finish()?;

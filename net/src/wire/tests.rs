@@ -10,7 +10,9 @@ use proptest::prelude::*;
 use super::batch;
 use super::fields::{Condition, Level, OnceId, OperationFlags, Ttl, Version};
 use super::frame::Opcode;
-use super::hello::{self, Hello, Limits, Mode, NamespaceInfo, Node, Place, Replica, Run, Welcome};
+use super::hello::{
+    self, Hello, Limits, Mode, NamespaceInfo, Node, NodeLocation, Replica, Run, Welcome,
+};
 use super::operation::{CONTEXT_SIZE_MAX, Delete, Get, Operation, Put, WriteOptions};
 use super::request::{Admin, DecodeContext, Outgoing, PING_SIZE_MAX, Refusal, Request};
 use super::response::{self, BatchResults, Failure, Page, PageRef, ReadInfo, ReadReply};
@@ -220,7 +222,7 @@ proptest! {
             version: 1, partition_bits: bits, shard_count: 4, shard: 2, node: OriginId(9), features: 1,
             cluster: 5, hash_seed: 6, map_version: 7, wall_us: 8, limits: Limits::default(), runs: runs.into(),
             nodes: vec![Node { id: OriginId(9), shard_count: 4, address: "[::1]:7301".into(),
-                place: Place { dc: "dc1".into(), rack: "r1".into() } }],
+                place: NodeLocation { dc: "dc1".into(), rack: "r1".into() } }],
             namespaces: vec![NamespaceInfo { id: NamespaceId(1), mode: Mode::Linearizable, name }],
         };
         let mut body = Vec::new();

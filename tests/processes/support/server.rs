@@ -227,7 +227,7 @@ impl Setup {
 
     /// Adds `--standalone`: opens the data apart from its cluster.
     #[must_use]
-    pub(crate) fn standing_alone(mut self) -> Setup {
+    pub(crate) fn standalone(mut self) -> Setup {
         self.arguments.push("--standalone".to_owned());
         self
     }

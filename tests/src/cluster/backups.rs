@@ -22,7 +22,7 @@ use super::book::key_name;
 use super::host::{Host, SimShard};
 use super::{LWW, SIBLINGS, SimCluster};
 use crate::history::{Answer, Reading};
-use crate::network::Place;
+use crate::network::ShardAddress;
 
 /// How long a step may take on a node before it counts as missing, in nanoseconds of virtual time.
 const STEP_NANOS: u64 = 3_000_000_000;
@@ -31,7 +31,7 @@ const FIRST_CLIENT: u32 = 1 << 20;
 
 /// A shard that takes part.
 pub(super) struct Part {
-    pub(super) place: Place,
+    pub(super) place: ShardAddress,
     pub(super) shard: SimShard,
     pub(super) disk: SimDisk,
     runtime: SimRuntime,

@@ -22,7 +22,7 @@ use super::book::{Book, OwnedRequest, PendingCall};
 use super::burst::Burst;
 use crate::calls::{CallMix, Calls, PlannedCall, Verb};
 use crate::history::EventId;
-use crate::network::Place;
+use crate::network::ShardAddress;
 
 const MS: u64 = 1_000_000;
 /// How long after its deadline a reply may arrive before it counts as overdue.
@@ -445,8 +445,8 @@ impl Client {
     }
 
     /// The shard that the client connects to on a node.
-    pub(super) fn place_on(&mut self, node: u32, shards: u32) -> Place {
+    pub(super) fn place_on(&mut self, node: u32, shards: u32) -> ShardAddress {
         let shard = u32::try_from(self.rng.below(u64::from(shards))).expect("a few shards");
-        Place { node, shard }
+        ShardAddress { node, shard }
     }
 }

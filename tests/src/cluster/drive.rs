@@ -14,7 +14,7 @@ use super::wires::{Delivery, NodeSet, Output};
 use super::{Route, SimCluster, operator, users};
 use crate::checker::Violation;
 use crate::history::Mark;
-use crate::network::{Parcel, Place};
+use crate::network::{Parcel, ShardAddress};
 
 /// Steps without any progress of time after which the cluster counts as stuck in a loop.
 const STEPS_MAX: u64 = 20_000_000;
@@ -75,12 +75,12 @@ impl SimCluster {
         self.crash(place.node);
     }
 
-    fn place_of(&self, group: u32) -> Place {
+    fn place_of(&self, group: u32) -> ShardAddress {
         let shards = self.common.shards;
-        Place { node: group / shards, shard: group % shards }
+        ShardAddress { node: group / shards, shard: group % shards }
     }
 
-    fn ready_hosts(&self, now: Instant) -> impl Iterator<Item = Place> + '_ {
+    fn ready_hosts(&self, now: Instant) -> impl Iterator<Item = ShardAddress> + '_ {
         let running = self.nodes.iter().filter(|node| !node.paused);
         running
             .flat_map(|node| &node.hosts)
@@ -117,7 +117,7 @@ impl SimCluster {
     }
 
     /// Handles a shard that has opened or stopped.
-    fn look_at(&mut self, place: Place) {
+    fn look_at(&mut self, place: ShardAddress) {
         let host = &mut self.nodes[place.node as usize].hosts[place.shard as usize];
         match host.look(&self.common) {
             None => {}
@@ -145,7 +145,7 @@ impl SimCluster {
     }
 
     /// Handles a shard that did not open: its node does not start.
-    fn not_opened(&mut self, place: Place, error: String) {
+    fn not_opened(&mut self, place: ShardAddress, error: String) {
         self.note(format!("{place:?} does not start: {error}"));
         if !self.nodes[place.node as usize].ailing {
             let what = format!("{place:?} does not start: {error}");
@@ -165,7 +165,7 @@ impl SimCluster {
         }
     }
 
-    fn turn(&mut self, place: Place) {
+    fn turn(&mut self, place: ShardAddress) {
         self.executor.pass_a_moment();
         self.turns += 1;
         let (now, reachable) = (self.now(), self.reachable_from(place.node));
@@ -190,7 +190,7 @@ impl SimCluster {
         }
         let now = self.now();
         for (to, lane, bytes) in output.envelopes {
-            let to = Place { node: to.node.0 - 1, shard: to.shard };
+            let to = ShardAddress { node: to.node.0 - 1, shard: to.shard };
             // An envelope that is refused is lost, as when a link breaks.
             self.network.send(now, Parcel { from: place, boot_epoch, seen, to, lane, bytes });
         }
@@ -274,11 +274,13 @@ impl SimCluster {
         }
     }
 
-    fn place_for(&mut self, number: u32, node: u32) -> Place {
+    fn place_for(&mut self, number: u32, node: u32) -> ShardAddress {
         let shards = self.common.shards;
         match number.checked_sub(operator::FIRST) {
             None => self.clients[number as usize].place_on(node, shards),
-            Some(index) => Place { node, shard: self.operators[index as usize].shard_of(shards) },
+            Some(index) => {
+                ShardAddress { node, shard: self.operators[index as usize].shard_of(shards) }
+            }
         }
     }
 

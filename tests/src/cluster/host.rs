@@ -36,7 +36,7 @@ use annulus_node::{
 use super::services::{Generations, ServicesOf, SharedServices, SimServices};
 use super::wires::{Input, NodeSet, SimLinks, SimMesh, SimWires};
 use crate::history::origin_of;
-use crate::network::{Parcel, Place};
+use crate::network::{Parcel, ShardAddress};
 use crate::workload::HASH_SEED;
 
 /// The longest time that a clean stop may take, in nanoseconds.
@@ -111,7 +111,7 @@ pub(super) struct TurnOutput {
 }
 
 pub(super) struct Host {
-    pub(super) place: Place,
+    pub(super) place: ShardAddress,
     /// Its task group in the executor.
     pub(super) group: u32,
     pub(super) runtime: SimRuntime,
@@ -142,7 +142,7 @@ pub(super) struct Host {
 impl Host {
     /// Creates a shard that is down, on a new disk; `boot_epoch` is its node's boot epoch.
     pub(super) fn new(
-        place: Place,
+        place: ShardAddress,
         group: u32,
         executor: &SimExecutor,
         disk: SimDiskOptions,
@@ -503,7 +503,7 @@ pub(super) fn node_id(node: u32) -> NodeId {
     NodeId(origin_of(node).0)
 }
 
-pub(super) fn identity(place: Place, common: &Common) -> Identity {
+pub(super) fn identity(place: ShardAddress, common: &Common) -> Identity {
     Identity {
         cluster: CLUSTER,
         node: origin_of(place.node),

@@ -12,7 +12,7 @@ use super::host::{Host, node_id};
 use super::{REGISTERS, SimCluster};
 use crate::checker::Violation;
 use crate::history::{Mark, origin_of};
-use crate::network::{Parcel, Place};
+use crate::network::{Parcel, ShardAddress};
 
 /// An earlier copy of a node's disks, with the boots known there.
 pub(super) type DiskCopy = Vec<(SimDisk, BootInfo)>;
@@ -59,7 +59,7 @@ impl SimCluster {
         self.copies_refused
     }
 
-    fn host(&self, place: Place) -> &Host {
+    fn host(&self, place: ShardAddress) -> &Host {
         &self.nodes[place.node as usize].hosts[place.shard as usize]
     }
 
@@ -125,7 +125,7 @@ impl SimCluster {
             _ => {
                 let log_end = if self.common.knows_log_ends { parcel.seen.log_end } else { 0 };
                 let seen = LastSeen { log_end, ..parcel.seen };
-                let Place { node, shard } = parcel.from;
+                let ShardAddress { node, shard } = parcel.from;
                 let to = &mut self.nodes[parcel.to.node as usize].hosts[parcel.to.shard as usize];
                 to.boots.note_seen(origin_of(node), shard, seen);
                 return true;

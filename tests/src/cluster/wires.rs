@@ -12,7 +12,7 @@ use annulus_engine::model::Instant;
 use annulus_engine::sim::Rng;
 use annulus_node::{ConnectionKey, Lane, LinkDown, Links, Message, Peers, Wires};
 
-use crate::network::Place;
+use crate::network::ShardAddress;
 
 /// Number of messages in a shard's inbox from which on others are refused.
 const INBOX_MAX: usize = 4096;
@@ -40,7 +40,7 @@ pub(super) enum Output {
 /// A delivery in transit between a client and a shard.
 #[derive(Debug)]
 pub(super) enum Delivery {
-    ToShard(Place, Input),
+    ToShard(ShardAddress, Input),
     ToClient(u32, ConnectionKey, Output),
 }
 
@@ -77,7 +77,7 @@ impl Streams {
     }
 
     /// Connects a client to the shard.
-    pub(super) fn open(&mut self, now: Instant, key: ConnectionKey, place: Place) {
+    pub(super) fn open(&mut self, now: Instant, key: ConnectionKey, place: ShardAddress) {
         self.launch(now, key, true, Delivery::ToShard(place, Input::Opened(key)));
     }
 
@@ -86,7 +86,7 @@ impl Streams {
         &mut self,
         now: Instant,
         key: ConnectionKey,
-        place: Place,
+        place: ShardAddress,
         bytes: Vec<u8>,
     ) {
         for piece in self.pieces(bytes) {
@@ -115,7 +115,12 @@ impl Streams {
     }
 
     /// The client closed the connection: the shard is notified after all bytes sent earlier.
-    pub(super) fn closed_by_client(&mut self, now: Instant, key: ConnectionKey, place: Place) {
+    pub(super) fn closed_by_client(
+        &mut self,
+        now: Instant,
+        key: ConnectionKey,
+        place: ShardAddress,
+    ) {
         self.launch(now, key, true, Delivery::ToShard(place, Input::Closed(key)));
     }
 

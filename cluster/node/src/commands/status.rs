@@ -157,11 +157,11 @@ impl StatusReply {
             .max()
             .unwrap_or(0);
         let level = json!(node.disk_level);
-        let standings = || node.shards.iter().map(|shard| shard.standing);
-        let sum = standings()
+        let replication_lags = || node.shards.iter().map(|shard| shard.standing);
+        let sum = replication_lags()
             .map(|it| it.hints_owed)
             .try_fold(0u64, |sum, owed| owed.map(|owed| sum.saturating_add(owed)));
-        let lags: Option<Vec<u64>> = standings().map(|it| it.as_of_lag_ms).collect();
+        let lags: Option<Vec<u64>> = replication_lags().map(|it| it.as_of_lag_ms).collect();
         let lag = lags.map(|lags| lags.into_iter().max().unwrap_or(0));
         let row = NodeRow {
             id: node.node,

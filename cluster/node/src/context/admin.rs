@@ -14,7 +14,7 @@ use crate::commands::change::SchemaChange;
 use crate::commands::{AdminCommand, NsOutcome};
 use crate::metadata::member_commands::WantedPlace;
 use crate::metadata::namespaces::{Mode, Schema};
-use crate::metrics::{Gauges, ShardMetrics, ShardSnapshot, Standing};
+use crate::metrics::{Gauges, ReplicationLag, ShardMetrics, ShardSnapshot};
 
 /// A running admin command. Returns its JSON, or a status and a message.
 pub type AdminJob = Pin<Box<dyn Future<Output = Result<Vec<u8>, (Status, String)>>>>;
@@ -124,7 +124,7 @@ pub(crate) fn snapshot(
     metrics: &ShardMetrics,
     stats: &ShardStats,
     clients: ClientGauges,
-    standing: Standing,
+    replication_lag: ReplicationLag,
 ) -> ShardSnapshot {
     let mut metrics = metrics.clone();
     let counters = &mut metrics.counters;
@@ -164,7 +164,7 @@ pub(crate) fn snapshot(
         log_poisoned: u64::from(stats.poisoned.is_some()),
         ..Gauges::default()
     };
-    ShardSnapshot { shard, metrics, gauges, standing, ..ShardSnapshot::default() }
+    ShardSnapshot { shard, metrics, gauges, standing: replication_lag, ..ShardSnapshot::default() }
 }
 
 /// Converts the disk's level for the metrics.

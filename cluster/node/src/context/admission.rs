@@ -56,7 +56,7 @@ const WINDOW_MAX: u32 = 65_536;
 
 /// What a request waits for after it was received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Place {
+pub(crate) enum WaitStage {
     /// Blocks from the disk, before it can be answered or written.
     Read,
     /// This shard's log.
@@ -65,7 +65,7 @@ pub(crate) enum Place {
     Replicas,
 }
 
-/// Measurements of one [`Place`].
+/// Measurements of one [`WaitStage`].
 #[derive(Clone, Copy, Debug)]
 struct Stage {
     /// Requests that passed in this interval.
@@ -203,7 +203,7 @@ impl Admission {
 
     /// Records that a request that waited in this place was answered, `nanos` after it was received.
     #[inline]
-    pub(crate) fn came_through(&mut self, place: Place, nanos: u64) {
+    pub(crate) fn came_through(&mut self, place: WaitStage, nanos: u64) {
         self.stages[place as usize].took(nanos);
     }
 
@@ -216,7 +216,7 @@ impl Admission {
     /// Whether a request that has `left` nanoseconds would wait beyond its deadline in a place where
     /// `waiting` others wait already. Only while there is a standing queue.
     #[inline]
-    pub(crate) fn is_in_vain(&self, place: Place, waiting: usize, left: u64) -> bool {
+    pub(crate) fn is_in_vain(&self, place: WaitStage, waiting: usize, left: u64) -> bool {
         self.stages[place as usize].capacity.is_some_and(|(through, nanos)| {
             waiting as u128 * u128::from(nanos) > u128::from(through) * u128::from(left)
         })
@@ -233,7 +233,7 @@ impl Admission {
         let mut stands = turns_long;
         let mut wait = 0;
         if self.answered > 0 {
-            let through = self.stages[Place::Replicas as usize].through;
+            let through = self.stages[WaitStage::Replicas as usize].through;
             self.asks_replicas = through.saturating_mul(2) >= self.answered;
         }
         for stage in &mut self.stages {
@@ -312,7 +312,7 @@ mod tests {
                 let Some(since) = self.stage.pop_front() else { break };
                 let nanos = self.now - since;
                 self.waits.push(nanos);
-                self.admission.came_through(Place::Read, nanos);
+                self.admission.came_through(WaitStage::Read, nanos);
                 self.admission.answered();
             }
             self.now += MS;
@@ -373,8 +373,8 @@ mod tests {
         let mut admission = Admission::new(Instant(0));
         for turn in 0..2_000u64 {
             admission.begin_turn(Instant(turn * MS));
-            admission.came_through(Place::Log, 40 * MS + turn % 3 * MS);
-            assert!(!admission.is_in_vain(Place::Log, 1_000_000, 1));
+            admission.came_through(WaitStage::Log, 40 * MS + turn % 3 * MS);
+            assert!(!admission.is_in_vain(WaitStage::Log, 1_000_000, 1));
         }
         assert_eq!(admission.limit(), None);
     }
@@ -383,16 +383,16 @@ mod tests {
     fn deadline_miss_is_predicted_only_in_a_standing_queue() {
         let mut shop = Shop::new(1);
         shop.run(1_000, 80, 100);
-        assert!(!shop.admission.is_in_vain(Place::Read, 1_000_000, 1));
+        assert!(!shop.admission.is_in_vain(WaitStage::Read, 1_000_000, 1));
         let mut admission = Admission::new(Instant(0));
-        admission.came_through(Place::Read, MS);
+        admission.came_through(WaitStage::Read, MS);
         admission.begin_turn(Instant(INTERVAL_NANOS));
-        (0..100).for_each(|_| admission.came_through(Place::Read, 50 * MS));
+        (0..100).for_each(|_| admission.came_through(WaitStage::Read, 50 * MS));
         admission.begin_turn(Instant(2 * INTERVAL_NANOS));
         // The throughput is one request per millisecond.
-        assert!(admission.is_in_vain(Place::Read, 60, 50 * MS));
-        assert!(!admission.is_in_vain(Place::Read, 40, 50 * MS));
-        assert!(!admission.is_in_vain(Place::Log, 60, 50 * MS), "another place");
+        assert!(admission.is_in_vain(WaitStage::Read, 60, 50 * MS));
+        assert!(!admission.is_in_vain(WaitStage::Read, 40, 50 * MS));
+        assert!(!admission.is_in_vain(WaitStage::Log, 60, 50 * MS), "another place");
     }
 
     #[test]
@@ -405,7 +405,7 @@ mod tests {
         assert_eq!(admission.window(&mut seen[0]), 32);
         let mut interval = |at, replicas| {
             (0..100).for_each(|_| admission.answered());
-            (0..replicas).for_each(|_| admission.came_through(Place::Replicas, MS));
+            (0..replicas).for_each(|_| admission.came_through(WaitStage::Replicas, MS));
             admission.begin_turn(Instant(at * INTERVAL_NANOS));
             admission.window(&mut seen[0])
         };
@@ -419,8 +419,8 @@ mod tests {
         shop.run(1_000, 80, 100);
         shop.run(15_000, 1_000, 100);
         // A thousand requests wait, for ten milliseconds each.
-        assert!(shop.admission.is_in_vain(Place::Read, 1_000, 8 * MS));
-        assert!(!shop.admission.is_in_vain(Place::Read, 1_000, 20 * MS));
+        assert!(shop.admission.is_in_vain(WaitStage::Read, 1_000, 8 * MS));
+        assert!(!shop.admission.is_in_vain(WaitStage::Read, 1_000, 20 * MS));
     }
 
     #[test]

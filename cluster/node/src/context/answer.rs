@@ -67,7 +67,7 @@ pub enum Origin {
         id: u64,
     },
     /// An operation of a connection that speaks the Redis protocol.
-    Redis(ConnectionKey, Place),
+    Redis(ConnectionKey, RedisOperationId),
     /// A task of this shard that sent a request to another node.
     Task(oneshot::Sender<(Status, Vec<u8>)>),
 }
@@ -187,7 +187,7 @@ impl Answer<'_> {
 
 /// One operation of a Redis command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct RedisOperationId {
     /// The command, counted from the first of the connection.
     pub(crate) slot: u64,
     /// Which of its operations.

@@ -14,7 +14,7 @@ use annulus_net::wire::operation::{Get, Operation, WriteOptions};
 use annulus_net::wire::response::{Failure, ReadInfo};
 use annulus_net::wire::status::Status;
 
-use crate::context::admission::Place;
+use crate::context::admission::WaitStage;
 use crate::context::answer::Answer;
 use crate::context::done::Done;
 use crate::context::reply::{
@@ -219,7 +219,7 @@ impl<D: Disk, R: Runtime> Context<D, R> {
             }
             (Probe::Pending(_), Some(target))
                 if self.admission.is_in_vain(
-                    Place::Read,
+                    WaitStage::Read,
                     self.tasks.len(),
                     deadline.nanos_since(self.now),
                 ) =>
@@ -252,7 +252,7 @@ impl<D: Disk, R: Runtime> Context<D, R> {
             Err(failure) => return target.answer(&Answer::Failure(failure)),
         };
         let mutation = Mutation { context: context.as_ref(), ..mutation };
-        if self.is_in_vain(Place::Log, deadline) {
+        if self.is_in_vain(WaitStage::Log, deadline) {
             return self.refuse_in_vain(target);
         }
         let (target, applied) = match self.append(target, deadline, &mutation) {
@@ -307,7 +307,7 @@ impl<D: Disk, R: Runtime> Context<D, R> {
                 );
                 self.refuse(target, failure.retry_after(2));
             }
-            Ok(None) if self.is_in_vain(Place::Read, deadline) => self.refuse_in_vain(target),
+            Ok(None) if self.is_in_vain(WaitStage::Read, deadline) => self.refuse_in_vain(target),
             Ok(None) => return Appended::NeedsRead(target),
             Err(error) => self.refuse(target, failure_of(&error, &told(&error))),
         }
@@ -401,8 +401,8 @@ impl<D: Disk, R: Runtime> Context<D, R> {
     }
 
     /// Whether a request would only wait for this shard's disk until its deadline.
-    pub(crate) fn is_in_vain(&self, place: Place, deadline: Instant) -> bool {
-        let waiting = if place == Place::Log { self.writes.len() } else { self.tasks.len() };
+    pub(crate) fn is_in_vain(&self, place: WaitStage, deadline: Instant) -> bool {
+        let waiting = if place == WaitStage::Log { self.writes.len() } else { self.tasks.len() };
         self.admission.is_in_vain(place, waiting, deadline.nanos_since(self.now))
     }
 

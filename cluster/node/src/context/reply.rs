@@ -14,7 +14,7 @@ use annulus_net::wire::frame::Opcode;
 use annulus_net::wire::response::{BatchResults, Failure, ReadInfo, ValueRef};
 use annulus_net::wire::status::Status;
 
-use crate::context::answer::{Answer, ConnectionKey, Origin, Place, QueueNumber};
+use crate::context::answer::{Answer, ConnectionKey, Origin, QueueNumber, RedisOperationId};
 use crate::context::mesh::Message;
 
 /// The destination of an answer that may be given at once.
@@ -26,7 +26,7 @@ pub(crate) enum Target<'r, 's> {
     /// Another shard, through the outbox.
     Shard(&'r mut Vec<(u32, Message)>, u32, u64),
     /// An operation of a connection that speaks the Redis protocol, whose answer this takes.
-    Redis(&'r mut dyn FnMut(&Answer<'_>), ConnectionKey, Place),
+    Redis(&'r mut dyn FnMut(&Answer<'_>), ConnectionKey, RedisOperationId),
     /// Another node, which forwarded the request.
     Forward(&'r mut Vec<(PeerShard, u64, Status, Vec<u8>)>, PeerShard, u64),
     /// A request that was held during a truncation; the caller delivers the answer.

@@ -12,7 +12,7 @@ use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
 use crate::context::Context;
-use crate::context::admission::Place;
+use crate::context::admission::WaitStage;
 use crate::context::answer::{Answer, Responder};
 use crate::context::trace::{Step, Trace};
 use crate::context::writes::{Waiting, WriteOrigin};
@@ -39,7 +39,7 @@ pub(crate) fn answer_visible<D: Disk, R: Runtime>(
         let began = sample.began;
         worked = true;
         let nanos = cx.now.nanos_since(began);
-        cx.admission.came_through(Place::Log, nanos);
+        cx.admission.came_through(WaitStage::Log, nanos);
         cx.metrics.borrow_mut().own_writes.record(nanos);
         // It was answered at its deadline, or is a read repair.
         let Some(origin) = origin else { continue };

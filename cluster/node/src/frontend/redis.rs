@@ -42,7 +42,7 @@ use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
 use crate::context::Context;
-use crate::context::answer::{Answer, ConnectionKey, Origin, Place};
+use crate::context::answer::{Answer, ConnectionKey, Origin, RedisOperationId};
 use crate::context::reply::Target;
 use crate::frontend::Wires;
 use crate::frontend::access::{Action, Denial};
@@ -481,7 +481,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         let operations = keys.iter().map(|(at, token)| (step(*at), *token, access));
         let slot = session.enter_all(shape, operations);
         for (part, (at, token)) in (0u32..).zip(keys) {
-            let (place, key) = (Place { slot, part }, arguments.get(at));
+            let (place, key) = (RedisOperationId { slot, part }, arguments.get(at));
             let operation = match verb {
                 Verb::Mget if is_short => {
                     Operation::Get(get(namespace, token, key, OperationFlags::NO_CONTEXT))
@@ -507,7 +507,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         &mut self,
         connection: ConnectionKey,
         session: &mut RedisSession,
-        place: Place,
+        place: RedisOperationId,
         operation: &Operation<'_>,
         out: &mut Vec<u8>,
     ) {
@@ -527,7 +527,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         &mut self,
         connection: ConnectionKey,
         session: &mut RedisSession,
-        place: Place,
+        place: RedisOperationId,
         out: &mut Vec<u8>,
     ) {
         let step = session.step(place).expect("an unanswered operation keeps its slot");
@@ -574,7 +574,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         &mut self,
         connection: ConnectionKey,
         session: &RedisSession,
-        place: Place,
+        place: RedisOperationId,
         change: &Change,
         at_once: &mut Option<(Status, Vec<u8>)>,
     ) -> Result<(), Denial> {
@@ -680,7 +680,7 @@ impl Clients<'_> {
         &mut self,
         moment: Moment,
         connection: ConnectionKey,
-        place: Place,
+        place: RedisOperationId,
         answer: &Answer<'_>,
     ) {
         let redis = &mut self.connections.redis;

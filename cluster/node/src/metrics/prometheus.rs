@@ -3,8 +3,8 @@
 use std::fmt::{Display, Write as _};
 
 use crate::metrics::{
-    BackupMetrics, Counters, Gauges, Latency, NamespaceNumbers, NodeSnapshot, ShardMetrics,
-    ShardSnapshot, Standing,
+    BackupMetrics, Counters, Gauges, Latency, NamespaceNumbers, NodeSnapshot, ReplicationLag,
+    ShardMetrics, ShardSnapshot,
 };
 
 impl NodeSnapshot {
@@ -45,7 +45,7 @@ impl NodeSnapshot {
         );
         self.labelled_to_prometheus(&mut text, waiting, "node", |it| &it.tombstones_waiting_for);
         self.members_to_prometheus(&mut text);
-        self.standing_to_prometheus(&mut text);
+        self.replication_lag_to_prometheus(&mut text);
         self.latencies_to_prometheus(&mut text);
         self.fine_latencies_to_prometheus(&mut text);
         self.namespaces_to_prometheus(&mut text);
@@ -242,8 +242,8 @@ impl NodeSnapshot {
         }
     }
 
-    fn standing_to_prometheus(&self, text: &mut String) {
-        type Pick = fn(&Standing) -> Option<u64>;
+    fn replication_lag_to_prometheus(&self, text: &mut String) {
+        type Pick = fn(&ReplicationLag) -> Option<u64>;
         let all: [(&str, &str, Pick); 2] = [
             ("hints_owed", "Hints: writes that some replica has not confirmed.", |it| {
                 it.hints_owed

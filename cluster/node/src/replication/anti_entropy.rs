@@ -12,7 +12,7 @@ use annulus_engine::runtime::Runtime;
 use crate::context::links::Lane;
 use crate::context::view::View;
 use crate::context::{Context, Network};
-use crate::metrics::Standing;
+use crate::metrics::ReplicationLag;
 use crate::replication::rebalance::moves::Moves;
 use crate::replication::replica::Replica;
 use crate::replication::streaming::catch_up::CatchUp;
@@ -121,7 +121,10 @@ impl AntiEntropy {
 }
 
 /// Hints that this shard still holds for others, and how far behind the present it is complete.
-pub(crate) fn standing<D: Disk, R: Runtime>(cx: &Context<D, R>, census: &Census) -> Standing {
+pub(crate) fn replication_lag<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    census: &Census,
+) -> ReplicationLag {
     let lag_of = |as_of: Timestamp| cx.wall.0.saturating_sub(as_of.wall().0) / 1000;
     let as_of_lag_ms = match census.as_of {
         None => Some(0),
@@ -129,5 +132,5 @@ pub(crate) fn standing<D: Disk, R: Runtime>(cx: &Context<D, R>, census: &Census)
         Some(Timestamp::ZERO) => None,
         Some(as_of) => Some(lag_of(as_of)),
     };
-    Standing { hints_owed: Some(census.hints_owed), as_of_lag_ms }
+    ReplicationLag { hints_owed: Some(census.hints_owed), as_of_lag_ms }
 }

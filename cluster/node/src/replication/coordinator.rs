@@ -23,7 +23,7 @@ pub(crate) mod write;
 use std::rc::Rc;
 
 use annulus_cluster::NodeId;
-use annulus_cluster::coordinator::{Defaults, OtherReplicas, Requirement, Scope, Standing};
+use annulus_cluster::coordinator::{Defaults, OtherReplicas, PeerStatus, Requirement, Scope};
 use annulus_cluster::message::FORWARD_HOPS_MAX;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, Timestamp, Token};
@@ -145,7 +145,7 @@ impl Replication {
         }
         let (own, health) = (topology.own(), self.operations.coordinator.health());
         let is_up = |node: &&NodeId| {
-            let is_well = || health.standing(**node) == Standing::Healthy;
+            let is_well = || health.peer_status(**node) == PeerStatus::Healthy;
             **node == own
                 || (self.accepts_forwards(cx.now, **node)
                     && is_well()
@@ -260,7 +260,11 @@ impl Replication {
         match cx.network.topology.is_alone() {
             true => cx.store.complete_up_to(cx.wall),
             false => {
-                cx.standing(&self.replica.tracking, token.partition(cx.map.partition_bits())).as_of
+                cx.replica_freshness(
+                    &self.replica.tracking,
+                    token.partition(cx.map.partition_bits()),
+                )
+                .as_of
             }
         }
     }

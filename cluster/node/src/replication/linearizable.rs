@@ -40,7 +40,7 @@ use annulus_engine::runtime::Runtime;
 use annulus_net::wire::status::Status;
 
 use crate::context::Context;
-use crate::context::admission::Place;
+use crate::context::admission::WaitStage;
 use crate::context::answer::{Origin, Responder};
 use crate::context::done::{Done, KeyRead};
 use crate::context::late::{LateRecords, Wanted};
@@ -347,7 +347,7 @@ impl Keys {
         }
         let conflicts = operation.machine.conflicts();
         cx.metrics.borrow_mut().counters.cas_conflicts += u64::from(conflicts);
-        cx.admission.came_through(Place::Replicas, cx.now.nanos_since(operation.began));
+        cx.admission.came_through(WaitStage::Replicas, cx.now.nanos_since(operation.began));
         answer::answer(cx, operation, ended, clients);
     }
 

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use annulus_cluster::anti_entropy::PeerShard;
-use annulus_cluster::coordinator::{Moment, Standing};
+use annulus_cluster::coordinator::{Moment, PeerStatus};
 use annulus_cluster::membership::{
     Figures, MemberView, Membership, Options, Output, Rng, Status, Status as Belief,
 };
@@ -111,11 +111,11 @@ impl Gossip {
 }
 
 /// Maps a gossip status to the coordinator's. Unreachable nodes are known from their links, sooner.
-fn standing_of(status: Status) -> Standing {
+fn peer_status_of(status: Status) -> PeerStatus {
     match status {
-        Status::Alive => Standing::Healthy,
-        Status::Suspect | Status::Unreachable => Standing::Suspected,
-        Status::Down => Standing::Down,
+        Status::Alive => PeerStatus::Healthy,
+        Status::Suspect | Status::Unreachable => PeerStatus::Suspected,
+        Status::Down => PeerStatus::Down,
     }
 }
 
@@ -288,7 +288,7 @@ impl Gossip {
         let own = cx.network.topology.own();
         let health = operations.coordinator.health_mut();
         for view in views.iter().filter(|view| view.node != own) {
-            health.set_standing(view.node, standing_of(view.status));
+            health.set_peer_status(view.node, peer_status_of(view.status));
             // A node that lost its power does not close its connections.
             if view.status == Status::Down {
                 forwards.lost.push(view.node);
@@ -307,9 +307,10 @@ mod tests {
 
     #[test]
     fn requests_skip_only_down_nodes() {
-        let standings = Status::ALL.map(standing_of);
-        let [healthy, suspected, down] = [Standing::Healthy, Standing::Suspected, Standing::Down];
-        assert_eq!(standings, [healthy, suspected, suspected, down]);
+        let peer_statuses = Status::ALL.map(peer_status_of);
+        let [healthy, suspected, down] =
+            [PeerStatus::Healthy, PeerStatus::Suspected, PeerStatus::Down];
+        assert_eq!(peer_statuses, [healthy, suspected, suspected, down]);
     }
 
     /// Another shard of the node may have applied a new topology while this one was still opening. Found by

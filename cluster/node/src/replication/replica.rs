@@ -196,7 +196,7 @@ impl Replica {
             let result = ReadResult::Refused(Status::BAD_REQUEST.0);
             return cx.network.post(from, Lane::Foreground, &PeerMessage::ReadDone { id, result });
         }
-        let status = cx.standing(&self.tracking, partition);
+        let status = cx.replica_freshness(&self.tracking, partition);
         let (shard, outbox) = (&cx.store, &mut cx.network.outbox);
         let probe = shard.probe(token, namespace, key, |found| {
             let found = found.map(|record| shown(shard, &record));

@@ -22,7 +22,7 @@ use std::path::Path;
 use std::rc::Rc;
 
 use annulus_cluster::NodeId;
-use annulus_cluster::coordinator::Standing;
+use annulus_cluster::coordinator::PeerStatus;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, NamespaceId};
 use annulus_engine::runtime::Runtime;
@@ -167,15 +167,15 @@ fn begin_switches<D: Disk, R: Runtime>(
     let (generation, deadline) = (cx.schema.generation(), cx.now.after_nanos(SPREAD_NANOS));
     let health = replication.operations.health();
     let mut peers: Vec<NodeId> = cx.network.peers.keys().copied().collect();
-    peers.retain(|node| health.standing(*node) != Standing::Down);
+    peers.retain(|node| health.peer_status(*node) != PeerStatus::Down);
     let schema = STANDARD.encode(cx.schema.encode());
     let ask =
         |node| Some((node, replication.forwards.ask_member(cx, node, deadline, ADOPT, &schema)?));
     let replies: Vec<_> = peers.into_iter().filter_map(ask).collect();
-    let patience_nanos = |node| match health.standing(node) {
-        Standing::Healthy if health.is_far(node) => SWITCH_FAR_NANOS,
-        Standing::Healthy => SWITCH_NANOS,
-        Standing::Suspected | Standing::Down => 0,
+    let patience_nanos = |node| match health.peer_status(node) {
+        PeerStatus::Healthy if health.is_far(node) => SWITCH_FAR_NANOS,
+        PeerStatus::Healthy => SWITCH_NANOS,
+        PeerStatus::Suspected | PeerStatus::Down => 0,
     };
     let awaited: BTreeMap<NodeId, Instant> = replies
         .iter()

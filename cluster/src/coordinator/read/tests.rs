@@ -66,7 +66,7 @@ enum Event {
 }
 
 type Key = (
-    Inline<Place, PLACES_MAX>,
+    Inline<ReadTarget, PLACES_MAX>,
     u64,
     BTreeSet<(NodeId, bool)>,
     BTreeSet<(NodeId, bool)>,

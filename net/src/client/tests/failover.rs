@@ -6,9 +6,9 @@ use std::sync::MutexGuard;
 use annulus_engine::model::OriginId;
 
 use super::*;
-use crate::client::health::Standing;
+use crate::client::health::NodeState;
 use crate::client::timer::Timer;
-use crate::wire::hello::{Place, Replica};
+use crate::wire::hello::{NodeLocation, Replica};
 
 /// Replicas of one another: node 1 is the first replica of every key, then 2, then 3.
 struct Cluster {
@@ -37,7 +37,7 @@ impl Cluster {
                     id: id(at),
                     shard_count: 1,
                     address: address(at),
-                    place: Place::default(),
+                    place: NodeLocation::default(),
                 })
                 .collect();
             let replicas = (0..count).map(replica).collect();
@@ -107,7 +107,7 @@ fn client_avoids_a_paused_node_and_returns_to_it() {
     until("the paused node is silent", || {
         space.get(b"k").unwrap();
         let (now, mut state) = (pool.timer.clock.now(), pool.lock());
-        state.watch(OriginId(1), now, &pool.options).health.standing(now) == Standing::Silent
+        state.watch(OriginId(1), now, &pool.options).health.node_state(now) == NodeState::Silent
     });
     // The node stays paused, so a request that waited for it would fail.
     for length in 1..51 {

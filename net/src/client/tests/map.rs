@@ -6,7 +6,7 @@ use annulus_engine::model::OriginId;
 
 use super::failover::until;
 use super::*;
-use crate::wire::hello::{FEATURE_MAP, Place, Replica};
+use crate::wire::hello::{FEATURE_MAP, NodeLocation, Replica};
 
 /// Nodes 1 to 3 with the same data, each of which sends clients its own map.
 struct Moving {
@@ -36,7 +36,8 @@ impl Moving {
         let id = |replica: &u32| OriginId(*replica);
         let address = |replica: &u32| self.node(*replica).address.clone();
         let dc = |replica: &u32| if *replica == 3 { "west" } else { "east" };
-        let place = |replica: &u32| Place { dc: dc(replica).into(), rack: format!("r{replica}") };
+        let place =
+            |replica: &u32| NodeLocation { dc: dc(replica).into(), rack: format!("r{replica}") };
         let replicas = on.iter().map(|replica| Replica { node: id(replica), shard: 0 }).collect();
         let nodes = on.iter().map(|it| Node {
             id: id(it),

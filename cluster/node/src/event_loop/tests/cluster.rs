@@ -15,7 +15,7 @@ use annulus_cluster::message::{FORWARD_HOPS_MAX, PeerMessage};
 use annulus_cluster::{NodeId, NodeInfo, Topology, Weight};
 use annulus_engine::model::{Dot, Kind, PartitionId, RecordRef, Timestamp, TokenRange};
 use annulus_net::wire::frame::Opcode;
-use annulus_net::wire::hello::{Node as WireNode, Place};
+use annulus_net::wire::hello::{Node as WireNode, NodeLocation};
 use annulus_net::wire::response;
 use annulus_net::wire::scan::Scan;
 use annulus_net::wire::status::Class;
@@ -275,7 +275,7 @@ impl Cluster {
             id: OriginId(id),
             shard_count: 1,
             address: format!("h:{id}"),
-            place: Place::default(),
+            place: NodeLocation::default(),
         };
         let welcome = Welcome {
             version: VERSION,

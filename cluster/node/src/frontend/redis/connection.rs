@@ -5,7 +5,7 @@
 use std::fmt::Write as _;
 
 use annulus_cluster::NodeId;
-use annulus_cluster::coordinator::Standing;
+use annulus_cluster::coordinator::PeerStatus;
 use annulus_engine::disk::Disk;
 use annulus_engine::runtime::Runtime;
 use annulus_net::login::{Login, SECRET_SIZE};
@@ -469,7 +469,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             let (host, port) = address::split(&node.address)?;
             let port = i32::from(port.unwrap_or(address::CLIENT_PORT)) + distance;
             let is_own = node.id == welcome.node;
-            let is_up = is_own || health.standing(NodeId(node.id.0)) != Standing::Down;
+            let is_up = is_own || health.peer_status(NodeId(node.id.0)) != PeerStatus::Down;
             let port = u16::try_from(port).ok().filter(|_| is_up)?;
             Some(Member { id: node.id.0, host: host.to_owned(), port, is_own })
         };

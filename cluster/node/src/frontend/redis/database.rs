@@ -5,7 +5,7 @@
 
 use std::rc::Rc;
 
-use annulus_cluster::coordinator::Standing;
+use annulus_cluster::coordinator::PeerStatus;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{NamespaceId, PartitionId};
 use annulus_engine::runtime::Runtime;
@@ -198,7 +198,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             let is_own = |partition| {
                 let mut replicas = topology.replicas(PartitionId(partition)).iter();
                 let first = replicas
-                    .find(|node| **node == own || health.standing(**node) != Standing::Down);
+                    .find(|node| **node == own || health.peer_status(**node) != PeerStatus::Down);
                 first.is_none_or(|first| *first == own)
             };
             let partitions = (0..1 << partition_bits).map(is_own).collect();

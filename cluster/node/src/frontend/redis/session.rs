@@ -24,7 +24,7 @@ use annulus_net::wire::status::{Class, Status};
 
 use crate::commands::AdminCommand;
 use crate::context::Context;
-use crate::context::answer::{Answer, Place};
+use crate::context::answer::{Answer, RedisOperationId};
 use crate::frontend::redis::change::Change;
 use crate::frontend::redis::output::{Output, Unsent};
 use crate::frontend::redis::transfer::Transfer;
@@ -176,7 +176,7 @@ pub(crate) struct RedisSession {
     /// Bytes of the values that were written since no operation was under way.
     written_bytes: usize,
     /// Operations that have their next step to do.
-    pub(crate) ready: Vec<Place>,
+    pub(crate) ready: Vec<RedisOperationId>,
     /// Commands of a transaction that are carried out one after the other.
     pub(crate) replay: VecDeque<OwnedArguments>,
     pub(crate) transaction: Option<Transaction>,
@@ -255,7 +255,7 @@ impl RedisSession {
 
     /// The next operation with a step to do, unless too much is under way.
     #[inline]
-    pub(super) fn next_ready(&mut self) -> Option<Place> {
+    pub(super) fn next_ready(&mut self) -> Option<RedisOperationId> {
         let place = *self.ready.last()?;
         let bytes = match self.step(place) {
             Some(Step::Change(change)) => change.written_bytes(),
@@ -320,11 +320,11 @@ impl RedisSession {
 
     /// Begins a command with one operation.
     #[inline]
-    pub(crate) fn enter(&mut self, step: Step, token: Token, access: Access) -> Place {
+    pub(crate) fn enter(&mut self, step: Step, token: Token, access: Access) -> RedisOperationId {
         debug_assert!(self.admits(token, access, true), "earlier operations on the key allow it");
         let first = self.part(step, token, access);
         self.slots.push_back(Slot { first, others: Vec::new(), shape: None, waiting: 1, bytes: 0 });
-        Place { slot: self.first + self.slots.len() as u64 - 1, part: 0 }
+        RedisOperationId { slot: self.first + self.slots.len() as u64 - 1, part: 0 }
     }
 
     /// Begins a command with an operation for each key, at least one.
@@ -342,7 +342,7 @@ impl RedisSession {
     }
 
     /// Begins a command beside which no other may begin.
-    pub(crate) fn enter_alone(&mut self, step: Step) -> Place {
+    pub(crate) fn enter_alone(&mut self, step: Step) -> RedisOperationId {
         assert!(self.is_idle(), "earlier commands are complete");
         self.is_exclusive = true;
         self.enter(step, Token::MIN, Access::Change)
@@ -361,7 +361,7 @@ impl RedisSession {
     }
 
     /// The step of an operation, to be taken out and put back.
-    pub(crate) fn step(&mut self, place: Place) -> Option<&mut Step> {
+    pub(crate) fn step(&mut self, place: RedisOperationId) -> Option<&mut Step> {
         let index = usize::try_from(place.slot.checked_sub(self.first)?).ok()?;
         Some(&mut self.slots.get_mut(index)?.part(place.part)?.step)
     }
@@ -369,7 +369,7 @@ impl RedisSession {
     /// Handles the answer to an operation. Its reply, and those that waited for it, go to `out`.
     pub(crate) fn answered(
         &mut self,
-        place: Place,
+        place: RedisOperationId,
         answer: &Answer<'_>,
         out: &mut Vec<u8>,
         moment: Moment,

@@ -18,7 +18,7 @@ use annulus_net::wire::response::{Failure, ReadInfo, WriteInfo};
 use annulus_net::wire::status::Status;
 use smallvec::SmallVec;
 
-use crate::context::admission::Place;
+use crate::context::admission::WaitStage;
 use crate::context::answer::{Answer, Origin, Responder};
 use crate::context::links::Lane;
 use crate::context::reply::{ReadKey, with_read_answer};
@@ -255,7 +255,7 @@ impl Operations {
         debug_assert!(finished.is_some(), "an operation is answered once");
         let Some(finished) = finished else { return };
         let Finished { payload, state, began } = finished;
-        cx.admission.came_through(Place::Replicas, cx.now.nanos_since(began));
+        cx.admission.came_through(WaitStage::Replicas, cx.now.nanos_since(began));
         let Operation { origin, token, namespace, what, trace, .. } = payload;
         let trace = trace.map_or_else(String::new, |trace| trace.end(cx.now));
         cx.watched.usage.get_mut().enter(namespace);

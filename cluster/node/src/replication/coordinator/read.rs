@@ -19,7 +19,7 @@ use annulus_net::wire::status::Status;
 use smallvec::SmallVec;
 
 use crate::context::Context;
-use crate::context::admission::Place;
+use crate::context::admission::WaitStage;
 use crate::context::done::Done;
 use crate::context::reply::Target;
 use crate::context::trace::{Step, Subject, Trace};
@@ -37,7 +37,7 @@ impl Operations {
         deadline: Instant,
     ) -> bool {
         let left = deadline.nanos_since(cx.now);
-        cx.admission.is_in_vain(Place::Replicas, self.coordinator.len(), left)
+        cx.admission.is_in_vain(WaitStage::Replicas, self.coordinator.len(), left)
     }
 
     /// Begins a read. This shard's own replica is read at once, while the prefetched record is in the core's cache.
@@ -161,7 +161,7 @@ impl Operations {
         key: &[u8],
     ) {
         let partition = token.partition(cx.map.partition_bits());
-        let status = cx.standing(&replica.tracking, partition);
+        let status = cx.replica_freshness(&replica.tracking, partition);
         let ReplicaStatus { as_of, is_primary } = status;
         let (moment, shard) = (cx.moment(), cx.store.clone());
         let own = cx.network.topology.own();

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use annulus_cluster::NodeId;
-use annulus_cluster::coordinator::{Health, Standing};
+use annulus_cluster::coordinator::{Health, PeerStatus};
 use annulus_engine::model::Instant;
 
 /// How long a node is skipped that is linked but has sent nothing, in nanoseconds. After that the failure detector
@@ -44,7 +44,7 @@ impl ForwardTargets {
             && self.skipped.get(&node).is_none_or(|skipped| match skipped {
                 Skipped::Unlinked => false,
                 Skipped::Silent { until } => {
-                    *until <= now && health.standing(node) == Standing::Healthy
+                    *until <= now && health.peer_status(node) == PeerStatus::Healthy
                 }
                 Skipped::Stopping { until } => *until <= now,
             })
@@ -99,7 +99,7 @@ mod tests {
     fn silent_node_stays_skipped_while_suspected() {
         let (mut health, mut targets) = (Health::new(), ForwardTargets::new([NODE].into_iter()));
         targets.link_up(Instant(0), NODE);
-        health.set_standing(NODE, Standing::Suspected);
+        health.set_peer_status(NODE, PeerStatus::Suspected);
         assert!(!targets.accepts(&health, Instant(SILENT_NANOS), NODE));
     }
 

@@ -17,7 +17,7 @@ use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
 use crate::context::Context;
-use crate::context::admission::Place;
+use crate::context::admission::WaitStage;
 use crate::context::answer::{Answer, Origin, Responder};
 use crate::context::done::{Done, OwnWrite};
 use crate::context::local::{Appended, OwnedMutation};
@@ -64,7 +64,7 @@ impl Operations {
         Plan { requirement, replicas, others, data_centres, fallbacks }: Plan<'_>,
         flags: OperationFlags,
     ) {
-        if self.is_in_vain(cx, deadline) || cx.is_in_vain(Place::Log, deadline) {
+        if self.is_in_vain(cx, deadline) || cx.is_in_vain(WaitStage::Log, deadline) {
             return cx.refuse_in_vain(target);
         }
         let coordinator = &mut self.coordinator;

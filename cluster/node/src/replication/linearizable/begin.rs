@@ -106,7 +106,7 @@ impl Keys {
     ) {
         let now = cx.now;
         let partition = begun.token.partition(cx.map.partition_bits());
-        let as_of = cx.standing(&replica.tracking, partition).as_of;
+        let as_of = cx.replica_freshness(&replica.tracking, partition).as_of;
         let topology = Rc::clone(&cx.network.topology);
         let own = topology.own();
         let groups = topology.voters(partition);

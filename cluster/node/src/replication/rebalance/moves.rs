@@ -17,7 +17,7 @@ use std::rc::Rc;
 use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::message::PeerMessage;
-use annulus_cluster::rebalance::plan::{Rules, Standing, next};
+use annulus_cluster::rebalance::plan::{MoveStatus, Rules, next};
 use annulus_cluster::rebalance::progress::Progress;
 use annulus_cluster::rebalance::{ClusterMap, Stage};
 use annulus_engine::disk::Disk;
@@ -295,10 +295,13 @@ impl Moves {
     }
 
     /// The recent reports by node, of nodes whose shards have all reported.
-    fn standings<D: Disk, R: Runtime>(&self, cx: &Context<D, R>) -> BTreeMap<NodeId, Standing> {
+    fn move_statuses<D: Disk, R: Runtime>(
+        &self,
+        cx: &Context<D, R>,
+    ) -> BTreeMap<NodeId, MoveStatus> {
         let (topology, own_count) = (&cx.network.topology, cx.map.count());
         let generation = topology.generation();
-        let mut standings = BTreeMap::new();
+        let mut move_statuses = BTreeMap::new();
         'nodes: for node in topology.nodes().iter().map(|node| node.id) {
             let count = match node == topology.own() {
                 true => own_count,
@@ -308,8 +311,8 @@ impl Moves {
                     None => continue,
                 },
             };
-            let mut standing =
-                Standing { confirmed: u32::MAX, is_empty: true, ..Standing::default() };
+            let mut move_status =
+                MoveStatus { confirmed: u32::MAX, is_empty: true, ..MoveStatus::default() };
             for shard in 0..count {
                 let said = self.said.get(&PeerShard { node, shard });
                 // A node counts only with recent reports of all its shards.
@@ -319,15 +322,15 @@ impl Moves {
                     continue 'nodes;
                 };
                 let is_of_this = report.generation == generation;
-                standing.confirmed = standing.confirmed.min(report.confirmed);
-                standing.is_empty &= report.is_empty && is_of_this;
+                move_status.confirmed = move_status.confirmed.min(report.confirmed);
+                move_status.is_empty &= report.is_empty && is_of_this;
                 if is_of_this {
-                    standing.ready.extend(report.ready.iter().copied());
+                    move_status.ready.extend(report.ready.iter().copied());
                 }
             }
-            standings.insert(node, standing);
+            move_statuses.insert(node, move_status);
         }
-        standings
+        move_statuses
     }
 
     /// Reads the register, to find and apply a topology that is newer than the known one.
@@ -360,7 +363,7 @@ impl Moves {
         let now = cx.now;
         assert_eq!(cx.map.own(), SPEAKER, "only shard 0 plans");
         let cluster = cx.server_info.welcome.cluster;
-        let standings = self.standings(cx);
+        let move_statuses = self.move_statuses(cx);
         if now < self.next_step {
             return;
         }
@@ -370,7 +373,8 @@ impl Moves {
             return;
         }
         // No partition is ready for its next stage.
-        let Some(step) = next(map, cluster, &cx.network.topology, &standings, self.rules) else {
+        let Some(step) = next(map, cluster, &cx.network.topology, &move_statuses, self.rules)
+        else {
             return;
         };
         self.next_step = now.after_nanos(STEP_NANOS);
@@ -395,7 +399,7 @@ impl Moves {
             self.older.len(),
             gossip.planner(&cx.network),
             self.report(cx, replica, map).ready,
-            self.standings(cx).iter().map(|(n, s)| (n.0, s.confirmed)).collect::<Vec<_>>(),
+            self.move_statuses(cx).iter().map(|(n, s)| (n.0, s.confirmed)).collect::<Vec<_>>(),
         );
         for partition in cx.own_partitions() {
             if topology.stage(partition) != Stage::Settled

@@ -33,7 +33,7 @@ use crate::context::Context;
 use crate::context::done::{Done, FilledPage};
 use crate::context::late::LateRecords;
 use crate::metadata::namespaces::Mode;
-use crate::replication::streaming::session::{Late, Place, Session, wait_for_room};
+use crate::replication::streaming::session::{Late, Session, StreamPosition, wait_for_room};
 
 /// Target size of a page, in bytes.
 const PAGE_BYTES: u32 = 256 << 10;
@@ -305,7 +305,7 @@ struct Page<D: Disk, R: Runtime> {
     runtime: R,
     range: TokenRange,
     /// Where it begins.
-    place: Place,
+    place: StreamPosition,
     /// Where the next one begins.
     next: Option<Key>,
     /// What the helper had seen before it read the page.

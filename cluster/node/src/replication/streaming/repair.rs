@@ -97,13 +97,13 @@ impl Repair {
 }
 
 /// The shard as the trees see it.
-struct Standing<'a, D: Disk, R: Runtime> {
+struct RepairView<'a, D: Disk, R: Runtime> {
     shard: &'a Shard<D, R>,
     bits: u32,
     schema: &'a Schema,
 }
 
-impl<D: Disk, R: Runtime> Local for Standing<'_, D, R> {
+impl<D: Disk, R: Runtime> Local for RepairView<'_, D, R> {
     fn seen_digest(&self, partition: PartitionId) -> Option<u64> {
         if is_damaged(self.shard, partition.range(self.bits)) {
             return None;
@@ -242,7 +242,7 @@ impl Repair {
         // A single node has no trees.
         let Some(repairer) = self.repairer.clone() else { return };
         let (bits, schema) = (cx.map.partition_bits(), &cx.schema);
-        act(&mut repairer.borrow_mut(), moment, &Standing { shard: &cx.store, bits, schema });
+        act(&mut repairer.borrow_mut(), moment, &RepairView { shard: &cx.store, bits, schema });
         loop {
             // Not in the loop's head: the borrow would last for the body.
             let output = repairer.borrow_mut().next_output();

@@ -21,7 +21,7 @@ const PAGE_TRIES: u32 = 3;
 const BUSY_PAUSE_NANOS: u64 = 5_000_000;
 
 /// A position: a token, and the key after which to continue, if any.
-pub(super) type Place = (Token, Option<(NamespaceId, Vec<u8>)>);
+pub(super) type StreamPosition = (Token, Option<(NamespaceId, Vec<u8>)>);
 
 /// The state of one transfer.
 #[derive(Debug)]
@@ -30,7 +30,7 @@ pub(in crate::replication) struct Session {
     pub(in crate::replication) partition: PartitionId,
     pub(super) helper: PeerShard,
     /// Where the expected page begins.
-    pub(super) place: Place,
+    pub(super) place: StreamPosition,
     /// How often it was requested.
     tries: u32,
     deadline: Instant,

@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_cluster::consensus::majority;
-use annulus_cluster::coordinator::{Health, Standing};
+use annulus_cluster::coordinator::{Health, PeerStatus};
 use annulus_cluster::rebalance::MemberState;
 use annulus_cluster::{NodeId, Topology};
 use annulus_engine::disk::Disk;
@@ -41,7 +41,7 @@ pub(in crate::replication) fn check_reachable<D: Disk, R: Runtime>(
 ) -> Result<(), (Status, String)> {
     let Some(names) = truncated_names(change, &cx.schema) else { return Ok(()) };
     let peers = cx.network.peers.keys().copied();
-    let reachable = peers.filter(|node| health.standing(*node) == Standing::Healthy).collect();
+    let reachable = peers.filter(|node| health.peer_status(*node) == PeerStatus::Healthy).collect();
     let found = describe_absent_quorum(&cx.schema, &cx.network.topology, names, &reachable);
     let Some((name, nodes)) = found else { return Ok(()) };
     let what = format!(

@@ -1,7 +1,7 @@
 //! Requests at all nodes while a namespace is truncated, with nodes that learn of it late or not at all.
 
 use annulus_cluster::consensus::holders;
-use annulus_cluster::coordinator::Standing;
+use annulus_cluster::coordinator::PeerStatus;
 
 use super::*;
 use crate::metadata::upgrade::TRUNCATE_LEVEL;
@@ -242,11 +242,12 @@ fn request_waiting_for_schema_is_not_overtaken() {
 
 #[test]
 fn paused_node_delays_requests_briefly_and_suspect_not_at_all() {
-    for (standing, held_ms_max) in [(Standing::Healthy, 600), (Standing::Suspected, 50)] {
+    for (peer_status, held_ms_max) in [(PeerStatus::Healthy, 600), (PeerStatus::Suspected, 50)] {
         let mut cluster = cluster(namespaces::Mode::Lww);
         let (old, runtime) = (id_at(&cluster, 1), cluster.executor.runtime());
         cluster.isolated.insert(3);
-        while cluster.nodes[0].server.replication.operations.health().standing(NodeId(3)) < standing
+        while cluster.nodes[0].server.replication.operations.health().peer_status(NodeId(3))
+            < peer_status
         {
             cluster.turn();
         }
@@ -256,14 +257,14 @@ fn paused_node_delays_requests_briefly_and_suspect_not_at_all() {
         }
         let began = runtime.now();
         assert_eq!(cluster.put(1, id_at(&cluster, 1), "k", PLAIN).0, Status::OK);
-        assert!(runtime.now().nanos_since(began) < held_ms_max * MS, "{standing:?}");
+        assert!(runtime.now().nanos_since(began) < held_ms_max * MS, "{peer_status:?}");
         assert_eq!(cluster.wait(1, command).0, Status::OK);
     }
 }
 
 #[test]
 fn slow_truncation_on_a_node_fails_no_client_write() {
-    use crate::context::answer::Place;
+    use crate::context::answer::RedisOperationId;
     use crate::context::reply::Target;
     let mut cluster = cluster(namespaces::Mode::Lww);
     let (old, runtime) = (id_at(&cluster, 3), cluster.executor.runtime());
@@ -279,7 +280,8 @@ fn slow_truncation_on_a_node_fails_no_client_write() {
     assert!(id_at(&cluster, 3) == old && id_at(&cluster, 1) != old);
     let (server, deadline) = (&mut cluster.nodes[2].server, runtime.now().after_nanos(1_000 * MS));
     let mut answer = |_: &Answer<'_>| panic!("the write was not held");
-    let client = Target::Redis(&mut answer, ConnectionKey(1), Place { slot: 0, part: 0 });
+    let client =
+        Target::Redis(&mut answer, ConnectionKey(1), RedisOperationId { slot: 0, part: 0 });
     server.replication.coordinate(&mut server.cx, client, deadline, 0, &put_of(old, "k", PLAIN));
     cluster.run(50 * MS);
     cluster.nodes[2].services.changed.set(true);

@@ -20,7 +20,7 @@ use annulus_net::wire::status::{Class, Status};
 use futures_channel::oneshot;
 
 use crate::context::Context;
-use crate::context::admission::Place;
+use crate::context::admission::WaitStage;
 use crate::context::answer::{Answer, Origin, Responder};
 use crate::context::done::Done;
 use crate::context::quorum_page::{LocalPage, PageRequest, PageStep, QuorumPage, RawReply};
@@ -115,7 +115,7 @@ pub(crate) fn continue_page<D: Disk, R: Runtime>(
 ) {
     match step {
         PageStep::LocalRead { local, last, peers, began } => {
-            cx.admission.came_through(Place::Read, cx.now.nanos_since(began));
+            cx.admission.came_through(WaitStage::Read, cx.now.nanos_since(began));
             match local {
                 Ok(local) if peers.is_empty() => {
                     let next = local.next.as_ref().map(|(token, key)| (*token, key.as_slice()));

@@ -46,18 +46,21 @@ pub struct Busy {
 
 /// How many nodes to add, or to remove if it is negative.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Wish {
+pub struct Recommendation {
     /// Number of nodes.
     pub nodes: i32,
     /// The reason: `copies`, `load`, `disk`, `idle`; empty without a recommendation.
     pub why: &'static str,
 }
 
+#[doc(hidden)]
+pub use self::Recommendation as Wish;
+
 /// See the module.
 #[derive(Clone, Debug)]
 pub struct Scaler {
     options: Options,
-    wish: Wish,
+    recommendation: Recommendation,
     /// The needed change if it is not the recommended one, and since when.
     pending: Option<(i32, Instant)>,
     /// When growth was measured last; the number of live nodes and their data then.
@@ -66,42 +69,54 @@ pub struct Scaler {
     growth: u64,
 }
 
-fn more(nodes: u64, why: &'static str) -> Wish {
-    Wish { nodes: i32::try_from(nodes).unwrap_or(i32::MAX), why }
+fn more(nodes: u64, why: &'static str) -> Recommendation {
+    Recommendation { nodes: i32::try_from(nodes).unwrap_or(i32::MAX), why }
 }
 
 impl Scaler {
     /// Without any reports.
     #[must_use]
     pub fn new(options: Options) -> Scaler {
-        Scaler { options, wish: Wish::default(), pending: None, measured: None, growth: 0 }
+        Scaler {
+            options,
+            recommendation: Recommendation::default(),
+            pending: None,
+            measured: None,
+            growth: 0,
+        }
     }
 
     /// The recommendation after these reports of the live nodes. `copies` is the greatest replication factor
     /// of a namespace; `is_settled`: no member joins or leaves, and no partition moves.
-    pub fn look(&mut self, now: Instant, members: &[Busy], copies: u8, is_settled: bool) -> Wish {
+    pub fn look(
+        &mut self,
+        now: Instant,
+        members: &[Busy],
+        copies: u8,
+        is_settled: bool,
+    ) -> Recommendation {
         if !is_settled {
             *self = Scaler::new(self.options);
-            return self.wish;
+            return self.recommendation;
         }
         self.measure(now, members);
         let need = self.need(members, copies);
         let sign = need.nodes.signum();
-        if sign == self.wish.nodes.signum() {
+        if sign == self.recommendation.nodes.signum() {
             self.pending = None;
-            return self.wish;
+            return self.recommendation;
         }
         let since = self.pending.filter(|(was, _)| *was == sign).map_or(now, |(_, since)| since);
         self.pending = Some((sign, since));
         let Options { after_nanos, horizon_nanos } = self.options;
         let stood = now.nanos_since(since);
         if stood >= if sign < 0 { horizon_nanos } else { after_nanos } {
-            (self.wish, self.pending) = (need, None);
+            (self.recommendation, self.pending) = (need, None);
         } else if stood >= after_nanos {
             // The reason of the recommendation is gone, whatever comes next.
-            self.wish = Wish::default();
+            self.recommendation = Recommendation::default();
         }
-        self.wish
+        self.recommendation
     }
 
     fn measure(&mut self, now: Instant, members: &[Busy]) {
@@ -121,10 +136,10 @@ impl Scaler {
         self.measured = Some((now, members.len(), data));
     }
 
-    fn need(&self, members: &[Busy], copies: u8) -> Wish {
+    fn need(&self, members: &[Busy], copies: u8) -> Recommendation {
         let (alive, copies) = (members.len() as u64, u64::from(copies));
         if alive == 0 {
-            return Wish::default();
+            return Recommendation::default();
         }
         if alive < copies {
             return more(copies - alive, "copies");
@@ -148,8 +163,8 @@ impl Scaler {
         // With one node fewer the load of the others is still far below what would add it again.
         let is_idle = load < IDLE_MILLI && filled * alive < IDLE_MILLI / 10 * (alive - 1);
         match is_idle && alive > copies.max(1) {
-            true => Wish { nodes: -1, why: "idle" },
-            false => Wish::default(),
+            true => Recommendation { nodes: -1, why: "idle" },
+            false => Recommendation::default(),
         }
     }
 }
@@ -167,14 +182,17 @@ mod tests {
     }
 
     /// The seconds at which the recommendation changes, and to what.
-    fn wishes(seconds: u64, members: impl Fn(u64) -> Vec<Busy>) -> Vec<(u64, i32, &'static str)> {
+    fn recommendations(
+        seconds: u64,
+        members: impl Fn(u64) -> Vec<Busy>,
+    ) -> Vec<(u64, i32, &'static str)> {
         let mut scaler = Scaler::new(OPTIONS);
-        let (mut changes, mut last) = (Vec::new(), Wish::default());
+        let (mut changes, mut last) = (Vec::new(), Recommendation::default());
         for second in 0..seconds {
-            let wish = scaler.look(Instant(second * SECOND), &members(second), 3, true);
-            if wish != last {
-                changes.push((second, wish.nodes, wish.why));
-                last = wish;
+            let recommendation = scaler.look(Instant(second * SECOND), &members(second), 3, true);
+            if recommendation != last {
+                changes.push((second, recommendation.nodes, recommendation.why));
+                last = recommendation;
             }
         }
         changes
@@ -183,32 +201,36 @@ mod tests {
     #[test]
     fn sustained_load_scales_up_and_sustained_idle_scales_down() {
         let load = |second| if (20..100).contains(&second) { 900 } else { 100 };
-        let found = wishes(400, |second| cluster(4, load(second), 10));
+        let found = recommendations(400, |second| cluster(4, load(second), 10));
         assert_eq!(found, [(30, 3, "load"), (110, 0, ""), (340, -1, "idle")]);
     }
 
     #[test]
     fn short_peaks_and_lulls_cause_no_scaling() {
         assert_eq!(
-            wishes(600, |second| cluster(4, if second % 9 == 0 { 100 } else { 900 }, 10)),
+            recommendations(600, |second| cluster(4, if second % 9 == 0 { 100 } else { 900 }, 10)),
             []
         );
-        assert_eq!(wishes(600, |_| cluster(4, 500, 10)), []);
-        assert_eq!(wishes(600, |_| cluster(3, 0, 10)), [], "three copies need three");
-        assert_eq!(wishes(600, |_| cluster(4, 0, 300)), [], "the others would have 400 each");
+        assert_eq!(recommendations(600, |_| cluster(4, 500, 10)), []);
+        assert_eq!(recommendations(600, |_| cluster(3, 0, 10)), [], "three copies need three");
+        assert_eq!(
+            recommendations(600, |_| cluster(4, 0, 300)),
+            [],
+            "the others would have 400 each"
+        );
     }
 
     #[test]
     fn disk_predicted_to_fill_triggers_early_scale_up() {
-        let found = wishes(100, |second| cluster(4, 500, 300 + 3 * second));
+        let found = recommendations(100, |second| cluster(4, 500, 300 + 3 * second));
         // 3 a second are 720 in a horizon of 240 s: 4,320 of 4,000, as soon as that was measured.
         assert_eq!(found, [(20, 2, "disk")]);
-        assert_eq!(wishes(200, |second| cluster(4, 500, 300 + second / 2)), []);
+        assert_eq!(recommendations(200, |second| cluster(4, 500, 300 + second / 2)), []);
     }
 
     #[test]
     fn too_few_nodes_for_the_replicas_trigger_scale_up() {
-        assert_eq!(wishes(60, |_| cluster(2, 500, 10)), [(10, 1, "copies")]);
+        assert_eq!(recommendations(60, |_| cluster(2, 500, 10)), [(10, 1, "copies")]);
     }
 
     #[test]

@@ -100,7 +100,7 @@ fn shown(text: &str) -> String {
 }
 
 fn run(scenario: &Scenario, command: &[String]) -> Result<(), ScenarioError> {
-    let server = Server::start(scenario.trouble).map_err(ScenarioError::StartServer)?;
+    let server = Server::start(scenario.fault).map_err(ScenarioError::StartServer)?;
     let mut driver = Driver::start(command, server.address())?;
     for (line, expected) in scenario.steps {
         let line = line.replace("LONG", &"x".repeat(100_000));

@@ -2,7 +2,7 @@
 
 /// How the server misbehaves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Trouble {
+pub(crate) enum ServerFault {
     None,
     /// Replies come in pieces of a few bytes.
     Pieces,
@@ -37,7 +37,7 @@ use Expected::{Either, One};
 
 pub(crate) struct Scenario {
     pub(crate) name: &'static str,
-    pub(crate) trouble: Trouble,
+    pub(crate) fault: ServerFault,
     pub(crate) steps: &'static [(&'static str, Expected)],
 }
 
@@ -55,18 +55,18 @@ const CONVERSATION: &[(&str, Expected)] = &[
 ];
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario { name: "values", trouble: Trouble::None, steps: CONVERSATION },
-    Scenario { name: "replies in pieces", trouble: Trouble::Pieces, steps: CONVERSATION },
-    Scenario { name: "events to ignore", trouble: Trouble::Events, steps: CONVERSATION },
-    Scenario { name: "busy once, with a pause", trouble: Trouble::Busy, steps: CONVERSATION },
+    Scenario { name: "values", fault: ServerFault::None, steps: CONVERSATION },
+    Scenario { name: "replies in pieces", fault: ServerFault::Pieces, steps: CONVERSATION },
+    Scenario { name: "events to ignore", fault: ServerFault::Events, steps: CONVERSATION },
+    Scenario { name: "busy once, with a pause", fault: ServerFault::Busy, steps: CONVERSATION },
     Scenario {
         name: "a write without an answer",
-        trouble: Trouble::Silence,
+        fault: ServerFault::Silence,
         steps: &[("put a 1", One("ok")), ("put gone 1", One("perhaps")), ("get a", One("value 1"))],
     },
     Scenario {
         name: "a connection that ends",
-        trouble: Trouble::Cut,
+        fault: ServerFault::Cut,
         steps: &[
             ("put a 1", One("ok")),
             ("put gone 1", One("perhaps")),
@@ -74,10 +74,10 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
             ("get a", One("value 1")),
         ],
     },
-    Scenario { name: "slow answers", trouble: Trouble::Slow, steps: CONVERSATION },
+    Scenario { name: "slow answers", fault: ServerFault::Slow, steps: CONVERSATION },
     Scenario {
         name: "partitions that move",
-        trouble: Trouble::Move,
+        fault: ServerFault::Move,
         steps: &[
             ("put a 1", One("ok")),
             ("get a", One("value 1")),
@@ -91,12 +91,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "a server that drains",
-        trouble: Trouble::Drain,
+        fault: ServerFault::Drain,
         steps: &[("put a 1", One("ok")), ("get a", One("value 1")), ("put b 1", One("ok"))],
     },
     Scenario {
         name: "a server that starts again",
-        trouble: Trouble::Restart,
+        fault: ServerFault::Restart,
         steps: &[
             ("put a 1", One("ok")),
             ("get a", Either(&["value 1", "not-started"])),
@@ -107,7 +107,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "statuses by their class",
-        trouble: Trouble::Statuses,
+        fault: ServerFault::Statuses,
         steps: &[
             ("put 64 1", One("refused")),
             ("put 90 1", One("refused")),

@@ -20,7 +20,7 @@ use annulus_net::wire::request::Request;
 use annulus_net::wire::response::{Failure, ReadInfo, ValueRef, WriteInfo};
 use annulus_net::wire::status::Status;
 
-use crate::scenarios::{Trouble, WRITES_OF_CONVERSATION};
+use crate::scenarios::{ServerFault, WRITES_OF_CONVERSATION};
 
 /// What a refused driver has to wait, in milliseconds.
 const PAUSE_MS: u32 = 50;
@@ -57,7 +57,7 @@ struct State {
 }
 
 struct Shared {
-    trouble: Trouble,
+    fault: ServerFault,
     /// Of the first node, and of the one to which partitions move.
     addresses: [SocketAddr; 2],
     began: Clock,
@@ -80,11 +80,11 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    pub(crate) fn start(trouble: Trouble) -> io::Result<Server> {
+    pub(crate) fn start(fault: ServerFault) -> io::Result<Server> {
         let listeners = [TcpListener::bind("127.0.0.1:0")?, TcpListener::bind("127.0.0.1:0")?];
         let addresses = [listeners[0].local_addr()?, listeners[1].local_addr()?];
         let state = Mutex::default();
-        let shared = Arc::new(Shared { trouble, addresses, began: Clock::now(), state });
+        let shared = Arc::new(Shared { fault, addresses, began: Clock::now(), state });
         for (node, listener) in listeners.into_iter().enumerate() {
             let listening = Arc::clone(&shared);
             thread::spawn(move || listen(&listening, node, listener));
@@ -107,7 +107,7 @@ fn listen(shared: &Arc<Shared>, node: usize, mut listener: TcpListener) {
     let mut was_away = false;
     loop {
         let Ok((stream, _)) = listener.accept() else { return };
-        if shared.trouble == Trouble::Restart && !was_away && shared.state().is_over {
+        if shared.fault == ServerFault::Restart && !was_away && shared.state().is_over {
             // This connection came while nobody was there.
             drop((stream, listener));
             thread::sleep(ABSENCE);
@@ -137,7 +137,7 @@ fn serve(shared: &Shared, node: usize, mut stream: TcpStream) {
             &info,
             &mut out,
             &mut |replies, arrival, request| {
-                if shared.trouble == Trouble::Events {
+                if shared.fault == ServerFault::Events {
                     replies.event(b"something new");
                     events += 1;
                 }
@@ -157,7 +157,7 @@ fn serve(shared: &Shared, node: usize, mut stream: TcpStream) {
             connection.drain(&mut out);
         }
         connection.fill_output(&mut out, usize::MAX);
-        if shared.trouble == Trouble::Slow {
+        if shared.fault == ServerFault::Slow {
             thread::sleep(DELAY);
         }
         if shared.send(&mut stream, &out).is_err() || received.is_err() {
@@ -186,9 +186,9 @@ impl Shared {
 
     fn server_info(&self, node: usize) -> ServerInfo {
         let ids = [OriginId(1), OriginId(2)];
-        let has_moved = self.trouble == Trouble::Move && self.state().is_over;
+        let has_moved = self.fault == ServerFault::Move && self.state().is_over;
         let owner = ids[usize::from(has_moved)];
-        let shown = if self.trouble == Trouble::Move { 2 } else { 1 };
+        let shown = if self.fault == ServerFault::Move { 2 } else { 1 };
         let nodes = ids.into_iter().zip(self.addresses).take(shown).map(|(id, address)| Node {
             id,
             shard_count: 1,
@@ -223,7 +223,7 @@ impl Shared {
     }
 
     fn send(&self, stream: &mut TcpStream, out: &[u8]) -> io::Result<()> {
-        if self.trouble != Trouble::Pieces {
+        if self.fault != ServerFault::Pieces {
             return stream.write_all(out);
         }
         stream.set_nodelay(true)?;
@@ -240,7 +240,7 @@ impl Shared {
     /// Notes a request that a client with the new map would have sent to the other node.
     fn note_old_way(&self, request: &Request<'_>) {
         let is_late = matches!(request, Request::Put(put) if put.key == b"late");
-        if self.trouble == Trouble::Move && is_late {
+        if self.fault == ServerFault::Move && is_late {
             self.state().violation = Some(Violation::OutdatedMap);
         }
     }
@@ -257,19 +257,19 @@ impl Shared {
             }
         };
         let mut state = self.state();
-        if let Some(then) = self.trouble_with(&mut state, key, is_write) {
+        if let Some(then) = self.fault_for(&mut state, key, is_write) {
             match then {
-                Trouble::Busy => {
+                ServerFault::Busy => {
                     let failure = Failure::new(Status::BUSY, "once").retry_after(PAUSE_MS);
                     replies.failure(ticket, &failure);
                 }
-                Trouble::Statuses => {
+                ServerFault::Statuses => {
                     let number = std::str::from_utf8(key).ok().and_then(|key| key.parse().ok());
                     let failure = Failure::new(Status(number.unwrap_or(64)), "a status");
                     replies.failure(ticket, &failure);
                 }
                 // The ticket stays unanswered.
-                Trouble::Cut => return Then::Cut,
+                ServerFault::Cut => return Then::Cut,
                 _ => {}
             }
             return Then::GoOn;
@@ -290,33 +290,33 @@ impl Shared {
         }
         replies.written(ticket, &WriteInfo { version, acks: 1, ..WriteInfo::default() });
         let is_first = !std::mem::replace(&mut state.is_over, true);
-        match self.trouble {
-            Trouble::Drain if is_first => Then::Drain,
-            Trouble::Restart if is_first => Then::Restart,
+        match self.fault {
+            ServerFault::Drain if is_first => Then::Drain,
+            ServerFault::Restart if is_first => Then::Restart,
             _ => Then::GoOn,
         }
     }
 
     /// What happens to a request instead of an answer. Notes what the driver should not have sent.
-    fn trouble_with(&self, state: &mut State, key: &[u8], is_write: bool) -> Option<Trouble> {
+    fn fault_for(&self, state: &mut State, key: &[u8], is_write: bool) -> Option<ServerFault> {
         let count = state.writes.entry(key.to_vec()).or_default();
         *count += u32::from(is_write);
         let (count, is_gone) = (*count, key == b"gone");
-        match self.trouble {
-            Trouble::Silence | Trouble::Cut if is_gone && is_write => {
+        match self.fault {
+            ServerFault::Silence | ServerFault::Cut if is_gone && is_write => {
                 if count > 1 {
                     state.violation = Some(Violation::ResentUnknownOutcome);
                 }
-                Some(self.trouble)
+                Some(self.fault)
             }
-            Trouble::Slow if count > WRITES_OF_CONVERSATION => {
+            ServerFault::Slow if count > WRITES_OF_CONVERSATION => {
                 state.violation = Some(Violation::ResentBeforeResponse);
                 None
             }
-            Trouble::Busy => match state.refused.remove(key) {
+            ServerFault::Busy => match state.refused.remove(key) {
                 None => {
                     state.refused.insert(key.to_vec(), Clock::now());
-                    Some(Trouble::Busy)
+                    Some(ServerFault::Busy)
                 }
                 Some(at) => {
                     if at.elapsed() < Duration::from_millis(u64::from(PAUSE_MS)) {
@@ -325,14 +325,14 @@ impl Shared {
                     None
                 }
             },
-            Trouble::Statuses => {
+            ServerFault::Statuses => {
                 if count > 1
                     && matches!(key, [b'6', _] | [b'9', b'0'] | [b'1', b'2', b'8'] | [b'2', ..])
                 {
                     let status = String::from_utf8_lossy(key).into_owned();
                     state.violation = Some(Violation::ResentAfterStatus { status });
                 }
-                Some(Trouble::Statuses)
+                Some(ServerFault::Statuses)
             }
             _ => None,
         }

@@ -9,13 +9,13 @@ use std::time::{Duration, UNIX_EPOCH};
 use annulus_backup::archive::INTERVAL;
 use annulus_backup::catalog::{Catalog, Listing};
 use annulus_backup::cluster::short_id;
-use annulus_backup::create::{self, Made, create};
+use annulus_backup::create::{self, BackupSummary, create};
 use annulus_backup::manifest::{self, Backup};
 use annulus_backup::schedule::{Event, LOOK, Plan, pause_after, wait};
 use annulus_backup::session::{Leases, Session, keep_leases, release};
 use annulus_backup::target::{Key, Target};
 use annulus_backup::verify::verify;
-use annulus_backup::{Connector, Trouble, chain, give_way, marker, survive_full_files};
+use annulus_backup::{BackupError, Connector, chain, give_way, marker, survive_full_files};
 use annulus_node::units::Size;
 use futures_util::future::{Either, join, select as race};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
@@ -31,15 +31,15 @@ use crate::cli::{Exit, Failure, Outcome, remote};
 /// Time for an interrupted backup to release the target's lock.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
-impl From<Trouble> for Failure {
-    fn from(trouble: Trouble) -> Failure {
-        let exit = match &trouble {
-            Trouble::Usage(_) => Exit::Usage,
-            Trouble::Negative(_) => Exit::Negative,
-            Trouble::Unreachable(_) => Exit::Unreachable,
+impl From<BackupError> for Failure {
+    fn from(error: BackupError) -> Failure {
+        let exit = match &error {
+            BackupError::Usage(_) => Exit::Usage,
+            BackupError::Negative(_) => Exit::Negative,
+            BackupError::Unreachable(_) => Exit::Unreachable,
             _ => Exit::NotStarted,
         };
-        Failure::new(exit, trouble.to_string())
+        Failure::new(exit, error.to_string())
     }
 }
 
@@ -125,31 +125,31 @@ pub(super) fn backup(arguments: BackupArguments) -> Outcome {
     // Also on the host of a node its clients come first.
     give_way();
     survive_full_files();
-    let mut wish = create::Wish::default();
-    wish.keep = arguments.keep.map(|span| span.0);
-    wish.rate = arguments.rate.map(|size| size.0);
-    wish.users = arguments.users;
+    let mut options = create::BackupOptions::default();
+    options.keep = arguments.keep.map(|span| span.0);
+    options.rate = arguments.rate.map(|size| size.0);
+    options.users = arguments.users;
     let target = arguments.target.unwrap_or_default();
     let target = Target::open(&target, key(arguments.key_file.as_ref())?, true)?;
     let connector = remote::connector(&arguments.server)?;
     let is_json = arguments.server.json;
     let Some(every) = arguments.every else {
         let bar = bar(true);
-        let made = run_with_leases(connector, async |connector| {
-            Ok(create(connector, &target, &wish, &bar).await?)
+        let summary = run_with_leases(connector, async |connector| {
+            Ok(create(connector, &target, &options, &bar).await?)
         });
         bar.finish_and_clear();
-        return tell(&made?, is_json);
+        return tell(&summary?, is_json);
     };
     if every.0 < Duration::from_secs(1) {
         return Err(Failure::usage("--every must be at least 1s"));
     }
-    if wish.keep.is_some_and(|keep| keep < every.0) {
+    if options.keep.is_some_and(|keep| keep < every.0) {
         complain("--keep is shorter than --every, so each backup removes all earlier ones");
     }
     run_with_leases(connector, async |connector| {
         let (connector, catalog) = (connector.clone(), Rc::default());
-        let mut plan = Plan::new(connector, target, catalog, wish, every.0);
+        let mut plan = Plan::new(connector, target, catalog, options, every.0);
         plan.unbroken_from = arguments.archive.then(Rc::default);
         follow(&plan, is_json).await;
         Err(Failure::new(Exit::NotStarted, "the backups were interrupted".to_owned()))
@@ -161,8 +161,8 @@ async fn follow(plan: &Plan, is_json: bool) {
     let session = &*plan.connector.session;
     // Whoever read the output may be gone: the backups go on.
     let mut report = |event| {
-        if let Event::Made(made) = event {
-            let _ = tell(&made, is_json);
+        if let Event::Made(summary) = event {
+            let _ = tell(&summary, is_json);
         }
     };
     let warn = |error: String| {
@@ -172,9 +172,9 @@ async fn follow(plan: &Plan, is_json: bool) {
     };
     let archive = async || {
         if !session.is_stopped()
-            && let Err(trouble) = plan.archive().await
+            && let Err(cause) = plan.archive().await
         {
-            warn(format!("archive: {trouble}"));
+            warn(format!("archive: {cause}"));
         }
     };
     let archiving = async {
@@ -185,9 +185,9 @@ async fn follow(plan: &Plan, is_json: bool) {
     };
     let backing_up = async {
         while !session.is_stopped() {
-            let due = plan.look(&mut report).await.unwrap_or_else(|trouble| {
-                warn(trouble.to_string());
-                pause_after(&trouble)
+            let due = plan.look(&mut report).await.unwrap_or_else(|cause| {
+                warn(cause.to_string());
+                pause_after(&cause)
             });
             wait(session, plan.unbroken_from.as_ref(), due.min(LOOK)).await;
         }
@@ -209,35 +209,35 @@ fn row(backup: &Backup) -> Value {
     })
 }
 
-fn tell(made: &Made, is_json: bool) -> Outcome {
+fn tell(summary: &BackupSummary, is_json: bool) -> Outcome {
     let mut output = Output::stdout();
-    for node in &made.backup.missing_nodes {
+    for node in &summary.backup.missing_nodes {
         complain(&format!(
             "node {node} did not respond; the backup contains its acknowledged writes from other \
          replicas"
         ));
     }
-    if let Some(spread_ms) = made.backup.spread_ms {
+    if let Some(spread_ms) = summary.backup.spread_ms {
         complain(&format!(
             "the nodes replied too slowly to be backed up at a single instant. Of the writes in the last {spread_ms} ms of \
              the backup, it may contain a later one without an earlier one"
         ));
     }
-    let (name, bytes) = (&made.backup.name, made.backup.bytes());
+    let (name, bytes) = (&summary.backup.name, summary.backup.bytes());
     let printed = if output.is_terminal() && !is_json {
         use std::io::Write as _;
-        let (copied, whole) = (Size(made.copied).rounded(), Size(bytes).rounded());
+        let (copied, whole) = (Size(summary.copied).rounded(), Size(bytes).rounded());
         writeln!(output, "created backup {name}: {whole}, of which {copied} are new")
     } else {
-        let mut document = row(&made.backup);
-        document["copied"] = json!(made.copied);
-        document["removed"] = json!(made.removed);
+        let mut document = row(&summary.backup);
+        document["copied"] = json!(summary.copied);
+        document["removed"] = json!(summary.removed);
         output.json(&document)
     };
-    made.retention_error.iter().for_each(|error| complain(&error.to_string()));
+    summary.retention_error.iter().for_each(|error| complain(&error.to_string()));
     finish(output, printed)?;
-    Ok(match made.retention_error {
-        None | Some(Trouble::Negative(_)) => Exit::Success,
+    Ok(match summary.retention_error {
+        None | Some(BackupError::Negative(_)) => Exit::Success,
         Some(_) => Exit::NotStarted,
     })
 }
@@ -262,7 +262,7 @@ fn transfer(wanted: &TransferArguments) -> Outcome {
 }
 
 /// The backups in the target that the options select.
-async fn select(target: &Target, wanted: &StoredBackupArguments) -> Result<Listing, Trouble> {
+async fn select(target: &Target, wanted: &StoredBackupArguments) -> Result<Listing, BackupError> {
     let mut listing = Catalog::default().read(target).await?;
     if let Some(cluster) = &wanted.cluster {
         listing.retain_cluster(cluster)?;
@@ -278,7 +278,7 @@ async fn select(target: &Target, wanted: &StoredBackupArguments) -> Result<Listi
 async fn with_reach(
     target: &Target,
     listing: &Listing,
-) -> Result<Vec<(Backup, Option<u64>)>, Trouble> {
+) -> Result<Vec<(Backup, Option<u64>)>, BackupError> {
     let (mut backups, mut reached_us) = (Vec::<(Backup, _)>::new(), None);
     for summary in &listing.backups {
         let backup = manifest::load(target, &summary.entry).await?;

@@ -85,9 +85,9 @@ impl Cluster {
 
     /// Makes this process the keeper, while the returned file is open.
     fn become_keeper(&self) -> Result<File, Failure> {
-        fs::create_dir_all(&self.dir).map_err(|error| trouble(&self.dir, &error))?;
+        fs::create_dir_all(&self.dir).map_err(|error| io_failure(&self.dir, &error))?;
         let path = self.file(0, "pid");
-        let failed = |error: io::Error| trouble(&path, &error);
+        let failed = |error: io::Error| io_failure(&path, &error);
         let mut options = File::options();
         let mut file =
             options.create(true).truncate(false).write(true).open(&path).map_err(failed)?;
@@ -124,7 +124,7 @@ impl Cluster {
     fn stop(&self, node: u32) -> Outcome {
         self.check(node)?;
         let marker = self.file(node, "stopped");
-        fs::write(&marker, b"").map_err(|error| trouble(&marker, &error))?;
+        fs::write(&marker, b"").map_err(|error| io_failure(&marker, &error))?;
         wait_until("the node did not stop in time", || self.pid(node).is_none())
     }
 
@@ -136,7 +136,7 @@ impl Cluster {
         wait_until("the running `annulus dev` did not respond", is_seen)?;
         match fs::remove_file(self.file(node, "stopped")) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(trouble(&self.file(node, "stopped"), &error));
+                return Err(io_failure(&self.file(node, "stopped"), &error));
             }
             _ => {}
         }
@@ -181,11 +181,11 @@ impl Cluster {
             Some(last) => last,
             None => arguments.nodes,
         });
-        fs::write(&path, founders.to_string()).map_err(|error| trouble(&path, &error))?;
+        fs::write(&path, founders.to_string()).map_err(|error| io_failure(&path, &error))?;
         let there = founders + count((founders + 1..).take_while(|node| self.is_added(*node)));
         for node in there + 1..=arguments.nodes {
             let marker = self.file(node, "added");
-            fs::write(&marker, b"").map_err(|error| trouble(&marker, &error))?;
+            fs::write(&marker, b"").map_err(|error| io_failure(&marker, &error))?;
         }
         if there > arguments.nodes {
             complain(&format!(
@@ -287,10 +287,10 @@ impl Cluster {
                     let client = line.split_once("client=").map_or("", |(_, rest)| rest);
                     let client = client.split(' ').next().unwrap_or_default();
                     let path = self.file(number, "added");
-                    fs::write(&path, client).map_err(|error| trouble(&path, &error))?;
+                    fs::write(&path, client).map_err(|error| io_failure(&path, &error))?;
                 }
                 let path = self.file(number, "ready");
-                fs::write(&path, b"").map_err(|error| trouble(&path, &error))?;
+                fs::write(&path, b"").map_err(|error| io_failure(&path, &error))?;
                 ready += 1;
             }
             if !told && ready == nodes.len() {
@@ -548,7 +548,7 @@ fn print_line(line: &str) {
     let _ = writeln!(io::stdout(), "{line}");
 }
 
-fn trouble(path: &Path, error: &io::Error) -> Failure {
+fn io_failure(path: &Path, error: &io::Error) -> Failure {
     Failure::usage(format!("{}: {error}", path.display()))
 }
 

@@ -63,7 +63,7 @@ const COMPLAINTS_MAX: u64 = 20;
 
 /// Format options given by the user.
 #[derive(Clone, Copy, Debug)]
-struct Wish {
+struct FormatOptions {
     format: Format,
     header: Option<bool>,
     delimiter: Option<u8>,
@@ -71,9 +71,9 @@ struct Wish {
     encoding: Option<&'static Encoding>,
 }
 
-impl Wish {
-    fn of(arguments: &ImportArguments) -> Wish {
-        Wish {
+impl FormatOptions {
+    fn of(arguments: &ImportArguments) -> FormatOptions {
+        FormatOptions {
             format: arguments.format.unwrap_or_else(|| format_by_name(&arguments.file)),
             header: arguments.header.map(|header| header == Choice::Yes),
             delimiter: arguments.delimiter.map(|delimiter| delimiter.0),
@@ -94,11 +94,15 @@ fn format_by_name(file: &Path) -> Format {
 }
 
 /// Detects the format of a file.
-fn read_keys(file: Box<dyn Read>, is_stream: bool, wish: &Wish) -> Result<Records, FileError> {
-    let text = input::text_of(file, is_stream, wish.encoding)?;
+fn read_keys(
+    file: Box<dyn Read>,
+    is_stream: bool,
+    options: &FormatOptions,
+) -> Result<Records, FileError> {
+    let text = input::text_of(file, is_stream, options.encoding)?;
     let (sample, is_whole) = text.sample();
-    let form = form::form_of(sample, is_whole, wish)?;
-    if wish.format == Format::Tsv && form::has_foreign_lines(sample) {
+    let form = form::form_of(sample, is_whole, options)?;
+    if options.format == Format::Tsv && form::has_foreign_lines(sample) {
         complain(
             "warning: the file is not UTF-8, and its bytes are stored unchanged; to convert them, \
              specify the encoding, for example --encoding windows-1252",
@@ -110,7 +114,7 @@ fn read_keys(file: Box<dyn Read>, is_stream: bool, wish: &Wish) -> Result<Record
         complain(&format!("warning: ignoring unknown columns: {}", table.left_out.join(", ")));
     }
     let warnings = match &form {
-        records::Form::Lines(LineFormat::Tsv, end) => warnings::for_tsv(sample, *end, wish),
+        records::Form::Lines(LineFormat::Tsv, end) => warnings::for_tsv(sample, *end, options),
         records::Form::Table(table) => table.warnings.clone(),
         _ => Vec::new(),
     };
@@ -135,7 +139,7 @@ pub(super) fn run(arguments: ImportArguments) -> Outcome {
     };
     let bar = progress(size);
     let file = Box::new(Counted { file, bar: bar.clone() });
-    let mut records = read_keys(file, size.is_none(), &Wish::of(&arguments))
+    let mut records = read_keys(file, size.is_none(), &FormatOptions::of(&arguments))
         .map_err(|why| Failure::usage(format!("{name} {why}")))?;
     let client = connect(&arguments.server, TIMEOUT_LONG)?;
     let namespace = namespace(&client, &arguments.namespace)?;

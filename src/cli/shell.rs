@@ -43,10 +43,10 @@ pub(super) fn run(arguments: ShellArguments) -> Outcome {
         }
         return Ok(exit);
     }
-    let trouble =
+    let io_failure =
         |error: ReadlineError| Failure::usage(format!("cannot read the terminal: {error}"));
-    let config = Config::builder().max_history_size(1000).map_err(trouble)?.build();
-    let mut editor = Editor::<Words, FileHistory>::with_config(config).map_err(trouble)?;
+    let config = Config::builder().max_history_size(1000).map_err(io_failure)?.build();
+    let mut editor = Editor::<Words, FileHistory>::with_config(config).map_err(io_failure)?;
     editor.set_helper(Some(Words::all()));
     let history = history();
     if let Some(path) = &history {
@@ -65,7 +65,7 @@ pub(super) fn run(arguments: ShellArguments) -> Outcome {
             }
             Err(ReadlineError::Interrupted) => {}
             Err(ReadlineError::Eof) => break,
-            Err(error) => return Err(trouble(error)),
+            Err(error) => return Err(io_failure(error)),
         }
     }
     if let Some(path) = &history {

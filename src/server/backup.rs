@@ -79,10 +79,10 @@ pub(super) async fn release(node: &Node, name: &str, dir: PathBuf) -> Result<(),
 impl Services {
     pub(super) async fn begin_backup(&self, of: &BackupBegin) -> Reply {
         let dir = directory_of(&self.node, of.node, &of.name)?;
-        let made = dir.clone();
+        let summary = dir.clone();
         on_a_thread(move || {
-            std::fs::create_dir_all(made.parent().unwrap_or(Path::new("."))).map_err(text)?;
-            std::fs::create_dir(&made).map_err(text)
+            std::fs::create_dir_all(summary.parent().unwrap_or(Path::new("."))).map_err(text)?;
+            std::fs::create_dir(&summary).map_err(text)
         })
         .await?;
         let step = if of.tables { FilesStep::Begin } else { FilesStep::Follow };

@@ -13,11 +13,11 @@ use std::time::Duration;
 use annulus_backup::archive::INTERVAL;
 use annulus_backup::catalog::Catalog;
 use annulus_backup::cluster::monotonic_now;
-use annulus_backup::create::Wish;
+use annulus_backup::create::BackupOptions;
 use annulus_backup::schedule::{Archiver, Event, LOOK, Plan, UnbrokenFrom, pause_after, wait};
 use annulus_backup::session::{Session, keep_leases};
 use annulus_backup::target::{Key, Target};
-use annulus_backup::{Connector, Trouble, give_way};
+use annulus_backup::{BackupError, Connector, give_way};
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
 use annulus_net::client::{Access, ClientOptions};
 use annulus_node::metadata::authority::Authority;
@@ -134,24 +134,26 @@ impl<'a> Scheduler<'a> {
     }
 
     /// Built for each use: options and the cluster's secret may have changed.
-    fn plan(&self) -> Result<Plan, Trouble> {
+    fn plan(&self) -> Result<Plan, BackupError> {
         let target = match &mut *self.target.borrow_mut() {
             Some(target) => target.clone(),
             none => {
                 let key = self.backups.key_file.as_deref().map(Key::read).transpose();
-                let key = key
-                    .map_err(|why| Trouble::Usage(format!("cannot use backup-key-file: {why}")))?;
+                let key = key.map_err(|why| {
+                    BackupError::Usage(format!("cannot use backup-key-file: {why}"))
+                })?;
                 none.insert(Target::open(&self.backups.target, key, true)?).clone()
             }
         };
         let config = self.node.live_config();
         let backups = config.backup.as_ref().unwrap_or(self.backups);
         let connector = connector(self.node, &self.session)
-            .map_err(|error| Trouble::Failed(error.to_string()))?;
-        let mut wish = Wish::default();
-        (wish.keep, wish.rate) = (backups.keep, backups.rate);
-        wish.users = self.node.settings.backup_users();
-        let mut plan = Plan::new(connector, target, Rc::clone(&self.catalog), wish, backups.every);
+            .map_err(|error| BackupError::Failed(error.to_string()))?;
+        let mut options = BackupOptions::default();
+        (options.keep, options.rate) = (backups.keep, backups.rate);
+        options.users = self.node.settings.backup_users();
+        let mut plan =
+            Plan::new(connector, target, Rc::clone(&self.catalog), options, backups.every);
         plan.own = self.node.identity().map(|identity| identity.node.0);
         plan.unbroken_from.clone_from(&self.unbroken_from);
         Ok(plan)
@@ -161,12 +163,12 @@ impl<'a> Scheduler<'a> {
     async fn back_up(&self) -> Duration {
         let due = async { self.plan()?.look(&mut |event| self.record(event)).await }.await;
         self.node.update_backups(|health| {
-            health.backup_error = due.as_ref().err().map(Trouble::to_string)
+            health.backup_error = due.as_ref().err().map(BackupError::to_string)
         });
-        due.unwrap_or_else(|trouble| {
-            tracing::warn!(%trouble, "backup failed; retrying");
+        due.unwrap_or_else(|error| {
+            tracing::warn!(trouble = %error, "backup failed; retrying");
             self.target.take();
-            pause_after(&trouble)
+            pause_after(&error)
         })
     }
 
@@ -179,20 +181,20 @@ impl<'a> Scheduler<'a> {
                     (health.begun_unix_us, health.retention_error) = (begun_unix_us, None);
                 }
             }),
-            Event::Made(made) => {
+            Event::Made(summary) => {
                 tracing::info!(
-                    backup = made.backup.name,
-                    size = %Size(made.backup.bytes()).rounded(),
-                    copied = %Size(made.copied).rounded(),
+                    backup = summary.backup.name,
+                    size = %Size(summary.backup.bytes()).rounded(),
+                    copied = %Size(summary.copied).rounded(),
                     "a backup was made"
                 );
-                if let Some(spread_ms) = made.backup.spread_ms {
+                if let Some(spread_ms) = summary.backup.spread_ms {
                     tracing::warn!(
                         spread_ms,
                         "the nodes replied too slowly to be backed up at a single instant"
                     );
                 }
-                let error = made.retention_error.map(|error| error.to_string());
+                let error = summary.retention_error.map(|error| error.to_string());
                 error.iter().for_each(|error| tracing::warn!("{error}"));
                 self.node.update_backups(|health| health.retention_error = error);
             }
@@ -210,12 +212,12 @@ impl<'a> Scheduler<'a> {
                 health.archived = (archiver == Archiver::ThisProcess).then_some(began);
                 health.archive_error = None;
             }),
-            Err(trouble) => {
-                tracing::warn!(%trouble, "the archive is missing the final writes");
+            Err(error) => {
+                tracing::warn!(trouble = %error, "the archive is missing the final writes");
                 self.node.update_backups(|health| {
                     health.archived.get_or_insert(began);
                     health.archive_error =
-                        Some(format!("the archive is missing the latest writes: {trouble}"));
+                        Some(format!("the archive is missing the latest writes: {error}"));
                 });
             }
         }

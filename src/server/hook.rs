@@ -19,7 +19,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use annulus_cluster::NodeId;
-use annulus_cluster::scale::Wish;
+use annulus_cluster::scale::Recommendation;
 
 /// Timeout of the program.
 const LIMIT: Duration = Duration::from_secs(600);
@@ -46,7 +46,13 @@ impl Hook {
 
     /// To be called every second or so, with the time since a fixed moment: starts the program if nodes
     /// should be added or removed, and supervises a running one.
-    pub(super) fn look(&mut self, now: Duration, wish: Wish, youngest: NodeId, address: &str) {
+    pub(super) fn look(
+        &mut self,
+        now: Duration,
+        recommendation: Recommendation,
+        youngest: NodeId,
+        address: &str,
+    ) {
         if let Some((child, began)) = &mut self.running {
             match child.try_wait() {
                 Ok(None) if now.saturating_sub(*began) < LIMIT => return,
@@ -62,10 +68,10 @@ impl Hook {
             self.running = None;
             self.next = now + self.pause;
         }
-        if wish.nodes == 0 || now < self.next {
+        if recommendation.nodes == 0 || now < self.next {
             return;
         }
-        match self.start(wish, youngest, address) {
+        match self.start(recommendation, youngest, address) {
             Ok(child) => self.running = Some((child, now)),
             Err(error) => {
                 tracing::warn!(program = %self.program.display(), %error, "cannot start the scale hook");
@@ -74,7 +80,12 @@ impl Hook {
         }
     }
 
-    fn start(&self, wish: Wish, youngest: NodeId, address: &str) -> io::Result<Child> {
+    fn start(
+        &self,
+        recommendation: Recommendation,
+        youngest: NodeId,
+        address: &str,
+    ) -> io::Result<Child> {
         let mut command = Command::new(&self.program);
         let names = std::env::vars_os().map(|(name, _)| name);
         for name in names.filter(|name| name.to_string_lossy().starts_with("ANNULUS_")) {
@@ -99,8 +110,8 @@ impl Hook {
         // SAFETY: see there; nothing is allocated, and no lock is taken.
         unsafe { command.pre_exec(limit) };
         command
-            .env("ANNULUS_SCALE_WANTED", format!("{:+}", wish.nodes))
-            .env("ANNULUS_SCALE_WHY", wish.why)
+            .env("ANNULUS_SCALE_WANTED", format!("{:+}", recommendation.nodes))
+            .env("ANNULUS_SCALE_WHY", recommendation.why)
             .env("ANNULUS_SCALE_NODE", youngest.0.to_string())
             .env("ANNULUS_ADDR", address)
             .stdin(Stdio::null())
@@ -142,20 +153,20 @@ mod tests {
         fs::write(&program, script).unwrap();
         fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
         let mut hook = Hook::new(program, Duration::from_secs(5));
-        let wish = Wish { nodes: 2, why: "load" };
-        let mut look = |second, wish| {
-            hook.look(Duration::from_secs(second), wish, NodeId(7), "h:1");
+        let recommendation = Recommendation { nodes: 2, why: "load" };
+        let mut look = |second, recommendation| {
+            hook.look(Duration::from_secs(second), recommendation, NodeId(7), "h:1");
             hook.running.is_some()
         };
-        assert!(!look(0, Wish::default()));
-        assert!((1..9).all(|second| look(second, wish)));
+        assert!(!look(0, Recommendation::default()));
+        assert!((1..9).all(|second| look(second, recommendation)));
         fs::write(go, "").unwrap();
-        while look(9, wish) {
+        while look(9, recommendation) {
             std::thread::yield_now();
         }
-        assert!(!look(13, wish), "it may take a while until the new node is seen");
-        assert!(look(14, wish));
-        while look(15, Wish::default()) {
+        assert!(!look(13, recommendation), "it may take a while until the new node is seen");
+        assert!(look(14, recommendation));
+        while look(15, Recommendation::default()) {
             std::thread::yield_now();
         }
         assert_eq!(fs::read_to_string(said).unwrap(), "+2 7 h:1\n+2 7 h:1\n");

@@ -16,7 +16,7 @@ use std::time::Duration;
 use annulus_cluster::NodeId;
 use annulus_cluster::membership::Status;
 use annulus_cluster::rebalance::space::DiskUse;
-use annulus_cluster::scale::{Busy, Options, Scaler, Wish};
+use annulus_cluster::scale::{Busy, Options, Recommendation, Scaler};
 use annulus_engine::model::Instant;
 use annulus_node::metrics::{Latency, NodeSnapshot};
 
@@ -48,7 +48,7 @@ async fn look_after(node: &Node) {
     let (after_nanos, horizon_nanos) = (nanos(scale.after), nanos(scale.horizon));
     let mut scaler = Scaler::new(Options { after_nanos, horizon_nanos });
     let mut hook = scale.hook.clone().map(|program| Hook::new(program, scale.after));
-    let (mut meter, mut wished) = (Meter::default(), Wish::default());
+    let (mut meter, mut recommended) = (Meter::default(), Recommendation::default());
     while node.state() != State::Draining {
         tokio::time::sleep(LOOK).await;
         let snapshot = counters_of(node).await;
@@ -63,21 +63,21 @@ async fn look_after(node: &Node) {
             continue;
         };
         let copies = schema.copies_max();
-        let wish = scaler.look(Instant(nanos(now)), &members, copies, map.is_settled());
-        node.note_scale(load, wish.nodes);
-        if wish != wished {
+        let recommendation = scaler.look(Instant(nanos(now)), &members, copies, map.is_settled());
+        node.note_scale(load, recommendation.nodes);
+        if recommendation != recommended {
             tracing::info!(
-                scale_wanted = wish.nodes,
-                why = wish.why,
+                scale_wanted = recommendation.nodes,
+                why = recommendation.why,
                 "scaling recommendation changed"
             );
-            wished = wish;
+            recommended = recommendation;
         }
         if let Some(hook) = &mut hook {
             // Another member acts; a hook that was started here is still supervised.
             let is_first = first.node == NodeId(snapshot.node);
-            let wish = if is_first { wish } else { Wish::default() };
-            hook.look(now, wish, last.node, &node.client_address());
+            let recommendation = if is_first { recommendation } else { Recommendation::default() };
+            hook.look(now, recommendation, last.node, &node.client_address());
         }
     }
 }

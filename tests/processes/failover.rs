@@ -83,11 +83,11 @@ fn write_until(
     outcomes
 }
 
-/// Runs reads and conditional writes during `trouble`, which returns when it began.
+/// Runs reads and conditional writes during `inject_fault`, which returns when it began.
 fn under_load(
     keys: &BlockingNamespace,
     versions: &mut Vec<(usize, Version)>,
-    trouble: impl FnOnce() -> Instant,
+    inject_fault: impl FnOnce() -> Instant,
 ) {
     let stop = AtomicBool::new(false);
     let (began, reads, writes) = thread::scope(|scope| {
@@ -95,7 +95,7 @@ fn under_load(
         let writer = scope.spawn(|| write_until(keys, versions, &stop));
         let stopper = StopOnDrop(&stop);
         thread::sleep(Duration::from_millis(1_000));
-        let began = trouble();
+        let began = inject_fault();
         drop(stopper);
         (began, reader.join().unwrap(), writer.join().unwrap())
     });

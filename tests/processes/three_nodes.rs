@@ -186,8 +186,8 @@ fn quorum_writes_survive_node_kills_and_pauses() {
     let acks = AtomicU64::new(0);
     let mut loads = Vec::new();
     // Each round disturbs one node while another receives the load.
-    type Trouble = fn(&Nodes);
-    let rounds: [(u16, Trouble); 2] = [
+    type InjectFault = fn(&Nodes);
+    let rounds: [(u16, InjectFault); 2] = [
         (1, |nodes| {
             nodes.kill_nine(2);
             thread::sleep(Duration::from_millis(700));
@@ -212,7 +212,7 @@ fn quorum_writes_survive_node_kills_and_pauses() {
             nodes.signal(3, libc::SIGCONT);
         }),
     ];
-    for ((through, trouble), first) in rounds.into_iter().zip([0, 1 << 32]) {
+    for ((through, inject_fault), first) in rounds.into_iter().zip([0, 1 << 32]) {
         let keys = nodes.namespace(through, "default");
         let stop = AtomicBool::new(false);
         let before = acks.load(Ordering::Relaxed);
@@ -223,7 +223,7 @@ fn quorum_writes_survive_node_kills_and_pauses() {
             eventually("the load runs", Duration::from_secs(20), || {
                 acks.load(Ordering::Relaxed) > before + 200 || writer.is_finished()
             });
-            trouble(&nodes);
+            inject_fault(&nodes);
             let after = acks.load(Ordering::Relaxed);
             eventually("the load continues", AGREED, || {
                 acks.load(Ordering::Relaxed) > after + 200 || writer.is_finished()

@@ -76,7 +76,7 @@ struct Node {
     /// Its disks may fail, which may keep it from starting.
     ailing: bool,
     /// Since when one of its disks has been slow or failing.
-    disk_trouble: Option<Instant>,
+    disk_faulty_since: Option<Instant>,
     /// Time of its last change: start, stop, pause, resume, disk trouble.
     disturbed: Instant,
     /// The longest time that an operation of a troubled disk may take, in nanoseconds.
@@ -180,7 +180,7 @@ impl SimCluster {
                 paused: false,
                 wanted: false,
                 ailing: false,
-                disk_trouble: None,
+                disk_faulty_since: None,
                 disturbed: Instant(0),
                 disk_delay: 0,
                 paused_at: Instant(0),

@@ -17,7 +17,7 @@ use annulus_net::wire::fields::{Level, OperationFlags};
 use crate::calls::{CallMix, Target};
 use crate::checker::{Violation, describe};
 use crate::cluster::{ClusterOptions, FEW, LWW, REGISTERS, SIBLINGS, SimCluster};
-use crate::fault_plan::{self, Severity, Trouble};
+use crate::fault_plan::{self, ScenarioEvent, Severity};
 use crate::network::Weather;
 
 const MS: u64 = 1_000_000;
@@ -160,7 +160,7 @@ impl ClusterScenario {
             pause_max: [10, 40, 200][rng.index(3)] * MS,
         };
         let severity = Severity {
-            troubles: [0, 2, 5, 10][rng.index(4)],
+            fault_count: [0, 2, 5, 10][rng.index(4)],
             skew_us: [0, 0, 100_000, 200_000, 3_000_000][rng.index(5)],
             disks_fail: rng.one_in(3),
             disks_lost: true,
@@ -413,7 +413,7 @@ impl ClusterScenario {
         let mut scenario = ClusterScenario::draw_with_members(seed);
         scenario.options.spares = 1;
         scenario.options.weather = Weather::fair();
-        scenario.severity.troubles = 0;
+        scenario.severity.fault_count = 0;
         (scenario.chapters, scenario.changes) = (1, 0);
         scenario.kills = [1, 1, 1, 2, 4][rng.index(5)];
         if rng.one_in(3) {
@@ -501,24 +501,27 @@ impl ClusterScenario {
             }
             if rng.one_in(2) {
                 let at = plan.get(rng.index(plan.len() + 1)).map_or(self.nanos, |(at, _)| *at);
-                plan.push((at, Trouble::Lull(rng.between(3_000, 6_000) * MS)));
+                plan.push((at, ScenarioEvent::Lull(rng.between(3_000, 6_000) * MS)));
                 plan.sort_by_key(|(at, _)| *at);
             }
             if self.options.replicas_far > 0 {
                 let at = rng.below(self.nanos / 2);
                 let end = at + rng.between(100 * MS, self.nanos / 2);
                 let far = (0..nodes).filter(|node| node % 2 == 1).collect();
-                plan.extend([(at, Trouble::Partition(far)), (end, Trouble::HealNetwork)]);
+                plan.extend([
+                    (at, ScenarioEvent::Partition(far)),
+                    (end, ScenarioEvent::HealNetwork),
+                ]);
             }
             plan.extend(self.draw_changes(&mut rng));
             plan.sort_by_key(|(at, _)| *at);
-            for (at, trouble) in plan {
+            for (at, event) in plan {
                 cluster.drive_until(begin.after_nanos(at), |_| false);
-                cluster.note(format!("{trouble:?}"));
+                cluster.note(format!("{event:?}"));
                 let before = cluster.now();
                 let moves = cluster.map().is_some_and(|map| !map.is_settled());
-                interrupted += u64::from(moves && matches!(trouble, Trouble::Kill(_)));
-                trouble.strike(&mut cluster);
+                interrupted += u64::from(moves && matches!(event, ScenarioEvent::Kill(_)));
+                event.strike(&mut cluster);
                 begin = begin.after_nanos(cluster.now().nanos_since(before));
             }
             cluster.drive_until(begin.after_nanos(self.nanos), |_| false);
@@ -569,16 +572,16 @@ impl ClusterScenario {
     }
 
     /// Draws membership changes, in the first half so that there is time for them, and clock steps.
-    fn draw_changes(&self, rng: &mut Rng) -> Vec<(u64, Trouble)> {
+    fn draw_changes(&self, rng: &mut Rng) -> Vec<(u64, ScenarioEvent)> {
         let mut plan = Vec::new();
         let nodes = u64::from(self.options.nodes + self.options.spares);
         for _ in 0..self.changes {
             let at = rng.below(self.nanos / 2);
             let node = u32::try_from(rng.below(nodes)).expect("a few");
             let change = match rng.below(6) {
-                0..=2 => Trouble::Join,
-                3 | 4 => Trouble::Leave(node),
-                _ => Trouble::Replace(node, rng.one_in(2)),
+                0..=2 => ScenarioEvent::Join,
+                3 | 4 => ScenarioEvent::Leave(node),
+                _ => ScenarioEvent::Replace(node, rng.one_in(2)),
             };
             plan.push((at, change));
         }
@@ -593,65 +596,66 @@ impl ClusterScenario {
             let lasts = [50, 300, 3_000, 60_000][rng.index(4)] * MS;
             for node in (first..first + count).map(|node| node % nodes) {
                 let node = u32::try_from(node).expect("a few");
-                plan.push((at, Trouble::SetClock(node, micros)));
-                plan.push((at + lasts, Trouble::SetClock(node, 0)));
+                plan.push((at, ScenarioEvent::SetClock(node, micros)));
+                plan.push((at + lasts, ScenarioEvent::SetClock(node, 0)));
             }
         }
         for _ in 0..self.backups {
-            plan.push((rng.below(self.nanos), Trouble::BackUp));
+            plan.push((rng.below(self.nanos), ScenarioEvent::BackUp));
         }
         if self.restore_points > 0 {
             plan.extend(self.draw_archive(rng));
         }
         for change in 0..self.rights {
-            plan.push((rng.below(self.nanos), Trouble::ChangeRights(change % 2 == 1)));
+            plan.push((rng.below(self.nanos), ScenarioEvent::ChangeRights(change % 2 == 1)));
         }
         plan.retain(|(at, _)| *at < self.nanos);
         if self.kills > 0 {
-            plan.push((0, Trouble::Join));
+            plan.push((0, ScenarioEvent::Join));
         }
         for _ in 0..self.kills {
             let at = rng.below(self.nanos / 2);
             let joiner = self.options.nodes;
-            plan.push((at, Trouble::Kill(joiner)));
-            plan.push((at + rng.between(1, 500) * MS, Trouble::Start(joiner)));
+            plan.push((at, ScenarioEvent::Kill(joiner)));
+            plan.push((at + rng.between(1, 500) * MS, ScenarioEvent::Start(joiner)));
         }
         for _ in 0..self.restores {
             let node = u32::try_from(rng.below(nodes)).expect("a few");
             let copied = rng.below(self.nanos / 2);
             let restored = copied + rng.between(200 * MS, self.nanos / 2);
             let started = restored + rng.between(1, 1_000) * MS;
-            plan.push((copied, Trouble::CopyDisks(node)));
-            plan.push((restored, Trouble::RestoreDisks(node)));
-            plan.push((started, Trouble::Start(node)));
+            plan.push((copied, ScenarioEvent::CopyDisks(node)));
+            plan.push((restored, ScenarioEvent::RestoreDisks(node)));
+            plan.push((started, ScenarioEvent::Start(node)));
         }
         let (moves, places) = self.moves;
         for _ in 0..moves {
             let (near, far) = places[rng.index(places.len())];
-            plan.push((rng.below(self.nanos / 2), Trouble::Place(near, far)));
+            plan.push((rng.below(self.nanos / 2), ScenarioEvent::Place(near, far)));
         }
         // A split is refused while partitions move, so the first one comes early, before most
         // changes.
         for split in 0..self.splits {
             let soonest = split * self.nanos / 4;
-            plan.push((soonest + rng.below(self.nanos / 4), Trouble::Split));
+            plan.push((soonest + rng.below(self.nanos / 4), ScenarioEvent::Split));
         }
         plan
     }
 
     /// Draws the steps of an archive, further backups, and the times to restore.
-    fn draw_archive(&self, rng: &mut Rng) -> Vec<(u64, Trouble)> {
+    fn draw_archive(&self, rng: &mut Rng) -> Vec<(u64, ScenarioEvent)> {
         let interval = [300, 1_000, 3_000][rng.index(3)] * MS;
-        let steps = (1..=self.nanos / interval).map(|step| (step * interval, Trouble::Archive));
+        let steps =
+            (1..=self.nanos / interval).map(|step| (step * interval, ScenarioEvent::Archive));
         let mut plan: Vec<_> = steps.collect();
         for _ in 0..rng.below(3) {
-            plan.push((rng.below(self.nanos), Trouble::BackUpWithJournals));
+            plan.push((rng.below(self.nanos), ScenarioEvent::BackUpWithJournals));
         }
         // With correct clocks a restore is exact.
         let steps_us = if self.steps > 0 { CLOCK_OFFSET_MAX_US } else { 0 };
         let skew_us = 100 + steps_us + self.severity.skew_us;
         for _ in 0..self.restore_points {
-            plan.push((rng.below(self.nanos), Trouble::PlanRestore(skew_us)));
+            plan.push((rng.below(self.nanos), ScenarioEvent::PlanRestore(skew_us)));
         }
         plan
     }
@@ -802,11 +806,11 @@ fn call_registers(options: &mut ClusterOptions, rng: &mut Rng) {
 
 /// Data on a majority of disks is lost with that majority, and no register survives it: at most one
 /// disk loss per chapter, because the others have not caught up.
-fn keep_a_majority(plan: &mut [(u64, Trouble)]) {
-    let losses = plan.iter_mut().filter(|(_, trouble)| matches!(trouble, Trouble::LoseDisks(_)));
-    for (_, trouble) in losses.skip(1) {
-        if let Trouble::LoseDisks(node) = trouble {
-            *trouble = Trouble::Crash(*node);
+fn keep_a_majority(plan: &mut [(u64, ScenarioEvent)]) {
+    let losses = plan.iter_mut().filter(|(_, event)| matches!(event, ScenarioEvent::LoseDisks(_)));
+    for (_, event) in losses.skip(1) {
+        if let ScenarioEvent::LoseDisks(node) = event {
+            *event = ScenarioEvent::Crash(*node);
         }
     }
 }

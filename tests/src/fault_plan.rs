@@ -15,7 +15,7 @@ const MS: u64 = 1_000_000;
 
 /// A fault or other event.
 #[derive(Clone, Debug)]
-pub enum Trouble {
+pub enum ScenarioEvent {
     /// The node's power is cut.
     Crash(u32),
     /// The node's power is cut during the given operation of a shard's disk.
@@ -96,7 +96,7 @@ pub enum Trouble {
 #[derive(Clone, Copy, Debug)]
 pub struct Severity {
     /// Number of faults that begin.
-    pub troubles: u64,
+    pub fault_count: u64,
     /// The largest offset to which clocks are set from true time, in microseconds.
     pub skew_us: u64,
     /// Whether disks may fail; otherwise they are only slow.
@@ -113,56 +113,64 @@ pub fn draw(
     shards: u32,
     nanos: u64,
     severity: Severity,
-) -> Vec<(u64, Trouble)> {
+) -> Vec<(u64, ScenarioEvent)> {
     let mut plan = Vec::new();
     for node in 0..nodes {
         if severity.skew_us > 0 && rng.one_in(2) {
-            plan.push((0, Trouble::SetClock(node, skew(rng, severity.skew_us))));
+            plan.push((0, ScenarioEvent::SetClock(node, skew(rng, severity.skew_us))));
         }
     }
     for _ in 0..rng.below(6) {
         let flush = match rng.one_in(3) {
-            true => Trouble::FlushAll,
-            false => Trouble::Flush(pick(rng, nodes), pick(rng, shards)),
+            true => ScenarioEvent::FlushAll,
+            false => ScenarioEvent::Flush(pick(rng, nodes), pick(rng, shards)),
         };
         plan.push((rng.below(nanos), flush));
     }
-    for _ in 0..severity.troubles {
+    for _ in 0..severity.fault_count {
         let at = rng.below(nanos);
         let end = at + rng.between(MS, MS + (nanos - at) * 3 / 2);
         let node = pick(rng, nodes);
         let shard = pick(rng, shards);
         let other = (node + 1 + pick(rng, nodes.max(2) - 1)) % nodes;
         let (begin, finish) = match rng.below(if nodes > 1 { 18 } else { 11 }) {
-            0 | 1 => (Trouble::Crash(node), Trouble::Start(node)),
+            0 | 1 => (ScenarioEvent::Crash(node), ScenarioEvent::Start(node)),
             2 => {
                 let operations = rng.between(1, 400);
-                (Trouble::CrashAt { node, shard, operations }, Trouble::Start(node))
+                (ScenarioEvent::CrashAt { node, shard, operations }, ScenarioEvent::Start(node))
             }
-            3 => (Trouble::Kill(node), Trouble::Start(node)),
-            4 => (Trouble::Stop(node), Trouble::Start(node)),
-            5 => (Trouble::CrashAll, Trouble::Start(node)),
-            6 | 7 => (Trouble::Pause(node), Trouble::Resume(node)),
+            3 => (ScenarioEvent::Kill(node), ScenarioEvent::Start(node)),
+            4 => (ScenarioEvent::Stop(node), ScenarioEvent::Start(node)),
+            5 => (ScenarioEvent::CrashAll, ScenarioEvent::Start(node)),
+            6 | 7 => (ScenarioEvent::Pause(node), ScenarioEvent::Resume(node)),
             8 if severity.skew_us > 0 => {
                 let (there, back) = (skew(rng, severity.skew_us), skew(rng, severity.skew_us));
-                (Trouble::SetClock(node, there), Trouble::SetClock(node, back))
+                (ScenarioEvent::SetClock(node, there), ScenarioEvent::SetClock(node, back))
             }
             8..=10 => {
                 let rule = disk_rule(rng, severity.disks_fail);
-                (Trouble::Disk(node, shard, rule), Trouble::HealDisk(node, shard))
+                (ScenarioEvent::Disk(node, shard, rule), ScenarioEvent::HealDisk(node, shard))
             }
-            11 => (Trouble::Cut(node, other), Trouble::HealNetwork),
+            11 => (ScenarioEvent::Cut(node, other), ScenarioEvent::HealNetwork),
             12 => {
                 let period = rng.between(50 * MS, 5_000 * MS);
-                (Trouble::Flap(node, other, period), Trouble::HealNetwork)
+                (ScenarioEvent::Flap(node, other, period), ScenarioEvent::HealNetwork)
             }
-            13 => (Trouble::SlowWay(node, other, rng.between(1, 8_000)), Trouble::HealNetwork),
-            14 if severity.disks_lost => (Trouble::LoseDisks(node), Trouble::Start(node)),
-            14 => (Trouble::Crash(node), Trouble::Start(node)),
-            15 => (Trouble::Weather(Weather::draw(rng)), Trouble::Weather(Weather::draw(rng))),
+            13 => (
+                ScenarioEvent::SlowWay(node, other, rng.between(1, 8_000)),
+                ScenarioEvent::HealNetwork,
+            ),
+            14 if severity.disks_lost => {
+                (ScenarioEvent::LoseDisks(node), ScenarioEvent::Start(node))
+            }
+            14 => (ScenarioEvent::Crash(node), ScenarioEvent::Start(node)),
+            15 => (
+                ScenarioEvent::Weather(Weather::draw(rng)),
+                ScenarioEvent::Weather(Weather::draw(rng)),
+            ),
             _ => {
                 let side = (0..nodes).filter(|_| rng.one_in(2)).collect();
-                (Trouble::Partition(side), Trouble::HealNetwork)
+                (ScenarioEvent::Partition(side), ScenarioEvent::HealNetwork)
             }
         };
         plan.push((at, begin));
@@ -193,66 +201,72 @@ fn disk_rule(rng: &mut Rng, fails: bool) -> Rule {
     if rng.one_in(2) { rule } else { rule.times(rng.between(2, 20)) }
 }
 
-impl Trouble {
+impl ScenarioEvent {
     /// Applies the event to the cluster.
     pub fn strike(&self, cluster: &mut SimCluster) {
         match self {
-            Trouble::Crash(node) => cluster.crash(*node),
-            Trouble::CrashAt { node, shard, operations } => {
+            ScenarioEvent::Crash(node) => cluster.crash(*node),
+            ScenarioEvent::CrashAt { node, shard, operations } => {
                 let disk = cluster.disk(*node, *shard);
                 disk.cut_power_at(disk.op_count() + operations);
                 cluster.note_disturbance(*node);
             }
-            Trouble::Kill(node) => cluster.kill(*node),
-            Trouble::LoseDisks(node) => cluster.lose_disks(*node),
-            Trouble::CopyDisks(node) => cluster.copy_disks(*node),
-            Trouble::RestoreDisks(node) => cluster.restore_disks(*node),
-            Trouble::CrashAll => (0..cluster.node_count()).for_each(|node| cluster.crash(node)),
-            Trouble::Stop(node) => cluster.stop(*node),
-            Trouble::Start(node) => cluster.start(*node),
-            Trouble::Pause(node) => cluster.pause(*node),
-            Trouble::Resume(node) => cluster.resume(*node),
-            Trouble::Partition(side) => {
+            ScenarioEvent::Kill(node) => cluster.kill(*node),
+            ScenarioEvent::LoseDisks(node) => cluster.lose_disks(*node),
+            ScenarioEvent::CopyDisks(node) => cluster.copy_disks(*node),
+            ScenarioEvent::RestoreDisks(node) => cluster.restore_disks(*node),
+            ScenarioEvent::CrashAll => {
+                (0..cluster.node_count()).for_each(|node| cluster.crash(node))
+            }
+            ScenarioEvent::Stop(node) => cluster.stop(*node),
+            ScenarioEvent::Start(node) => cluster.start(*node),
+            ScenarioEvent::Pause(node) => cluster.pause(*node),
+            ScenarioEvent::Resume(node) => cluster.resume(*node),
+            ScenarioEvent::Partition(side) => {
                 let count = cluster.node_count();
                 cluster.network().partition(side, count);
             }
-            Trouble::Cut(from, to) => cluster.network().cut(*from, *to),
-            Trouble::Flap(from, to, period) => {
+            ScenarioEvent::Cut(from, to) => cluster.network().cut(*from, *to),
+            ScenarioEvent::Flap(from, to, period) => {
                 let until = Instant(u64::MAX);
                 cluster.network().flap(*from, *to, *period, until);
             }
-            Trouble::SlowWay(from, to, nanos) => cluster.network().slow_down(*from, *to, *nanos),
-            Trouble::Weather(weather) => cluster.network().set_weather(*weather),
-            Trouble::HealNetwork => {
+            ScenarioEvent::SlowWay(from, to, nanos) => {
+                cluster.network().slow_down(*from, *to, *nanos)
+            }
+            ScenarioEvent::Weather(weather) => cluster.network().set_weather(*weather),
+            ScenarioEvent::HealNetwork => {
                 let now = cluster.now();
                 cluster.network().heal(now);
             }
-            Trouble::SetClock(node, micros) => cluster.set_clock(*node, *micros),
-            Trouble::FlushAll => cluster.flush_all(),
-            Trouble::BackUp => cluster.back_up(),
-            Trouble::Archive => cluster.archive(),
-            Trouble::BackUpWithJournals => _ = cluster.back_up_with_journals(),
-            Trouble::PlanRestore(skew_us) => cluster.plan_restore(*skew_us),
-            Trouble::ChangeRights(may_write) => cluster.change_rights(*may_write),
-            Trouble::Lull(nanos) => {
+            ScenarioEvent::SetClock(node, micros) => cluster.set_clock(*node, *micros),
+            ScenarioEvent::FlushAll => cluster.flush_all(),
+            ScenarioEvent::BackUp => cluster.back_up(),
+            ScenarioEvent::Archive => cluster.archive(),
+            ScenarioEvent::BackUpWithJournals => _ = cluster.back_up_with_journals(),
+            ScenarioEvent::PlanRestore(skew_us) => cluster.plan_restore(*skew_us),
+            ScenarioEvent::ChangeRights(may_write) => cluster.change_rights(*may_write),
+            ScenarioEvent::Lull(nanos) => {
                 cluster.quiet();
                 cluster.flush_all();
                 cluster.drive(*nanos);
                 cluster.unquiet();
             }
-            Trouble::Flush(node, shard) => cluster.flush(*node, *shard),
-            Trouble::Disk(node, shard, rule) => cluster.trouble_disk(*node, *shard, rule.clone()),
-            Trouble::HealDisk(node, shard) => cluster.heal_disk(*node, *shard),
-            Trouble::Join => cluster.join_next(),
-            Trouble::Leave(node) => cluster.leave(*node),
-            Trouble::Replace(node, dies) => {
+            ScenarioEvent::Flush(node, shard) => cluster.flush(*node, *shard),
+            ScenarioEvent::Disk(node, shard, rule) => {
+                cluster.inject_disk_fault(*node, *shard, rule.clone())
+            }
+            ScenarioEvent::HealDisk(node, shard) => cluster.heal_disk(*node, *shard),
+            ScenarioEvent::Join => cluster.join_next(),
+            ScenarioEvent::Leave(node) => cluster.leave(*node),
+            ScenarioEvent::Replace(node, dies) => {
                 if *dies {
                     cluster.crash(*node);
                 }
                 cluster.replace(*node);
             }
-            Trouble::Split => cluster.split(),
-            Trouble::Place(near, far) => cluster.place_copies(*near, *far),
+            ScenarioEvent::Split => cluster.split(),
+            ScenarioEvent::Place(near, far) => cluster.place_copies(*near, *far),
         }
     }
 }
@@ -265,7 +279,7 @@ mod tests {
     fn schedule_is_deterministic_and_sorted_by_time() {
         let take = |seed| {
             let severity =
-                Severity { troubles: 20, skew_us: 200_000, disks_fail: true, disks_lost: true };
+                Severity { fault_count: 20, skew_us: 200_000, disks_fail: true, disks_lost: true };
             draw(&mut Rng::new(seed), 3, 2, 5_000 * MS, severity)
         };
         assert_eq!(format!("{:?}", take(1)), format!("{:?}", take(1)));

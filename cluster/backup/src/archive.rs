@@ -28,7 +28,7 @@ use super::nodes::{Node, REPLY_TIMEOUT, Rotation, name_nodes, reach, rotate};
 use super::recorder::{ARCHIVE_PREFIX, PASSED};
 use super::session::{Leases, release};
 use super::target::Target;
-use super::{Connector, Result, Trouble, random_number};
+use super::{BackupError, Connector, Result, random_number};
 
 /// Time between two steps: the writes of this time may be lost with the cluster.
 pub const INTERVAL: Duration = Duration::from_secs(10);
@@ -65,7 +65,7 @@ pub(super) async fn step(
     if !reached.outdated.is_empty() {
         release(connector, Leases::Archive).await;
         let nodes = name_nodes(&reached.outdated);
-        return Err(Trouble::Failed(format!(
+        return Err(BackupError::Failed(format!(
             "upgrade {nodes}: the archive requires this release on every node"
         )));
     }
@@ -87,7 +87,7 @@ pub(super) async fn step(
         (position, rotation) = advance(connector, nodes, None).await?;
     }
     if !rotation.replies.iter().any(Result::is_ok) {
-        let unreachable = Trouble::Unreachable("no node can be reached".to_owned());
+        let unreachable = BackupError::Unreachable("no node can be reached".to_owned());
         return Err(rotation.replies.into_iter().find_map(Result::err).unwrap_or(unreachable));
     }
 
@@ -220,7 +220,7 @@ async fn load_own(
         Ok(document) => {
             Ok(Some(document).filter(|it| it.cluster == cluster.id && it.interval.is_some()))
         }
-        Err(damaged @ Trouble::Negative(_)) => {
+        Err(damaged @ BackupError::Negative(_)) => {
             tracing::warn!(%damaged, "the archive has a gap");
             Ok(None)
         }
@@ -236,7 +236,7 @@ async fn check_unchanged(
     if find_last(target, cluster).await?.as_ref() == last {
         return Ok(());
     }
-    Err(Trouble::Failed(
+    Err(BackupError::Failed(
         "another process is also archiving to this target; stop one of them".to_owned(),
     ))
 }

@@ -14,7 +14,7 @@ use super::cluster::{Directories, micros, monotonic_now, short_id};
 use super::interval::Position;
 use super::manifest::{self, BACKUPS, Backup, Entry};
 use super::target::Target;
-use super::{Result, Trouble};
+use super::{BackupError, Result};
 
 /// What is needed of a backup to choose it, schedule the next one, or let it expire.
 #[derive(Clone, Debug)]
@@ -78,7 +78,7 @@ pub struct Listing {
     /// Oldest first.
     pub backups: Vec<Summary>,
     /// Documents that cannot be read, and why.
-    pub damaged: Vec<(Entry, Trouble)>,
+    pub damaged: Vec<(Entry, BackupError)>,
 }
 
 impl Catalog {
@@ -92,7 +92,7 @@ impl Catalog {
             }
             match manifest::load(target, &entry).await {
                 Ok(backup) => listing.backups.push(Summary::of(entry, &backup)),
-                Err(damage @ Trouble::Negative(_)) => {
+                Err(damage @ BackupError::Negative(_)) => {
                     // Otherwise it is another program's file, or retention has just deleted it.
                     if entry.made_at().is_some() && target.contains(&entry.path).await? {
                         listing.damaged.push((entry, damage));
@@ -128,7 +128,7 @@ impl Listing {
             let what = format!(
                 "there is no backup of cluster {prefix} here; `annulus backup list` shows the clusters"
             );
-            return Err(Trouble::Negative(what));
+            return Err(BackupError::Negative(what));
         }
         Ok(())
     }
@@ -140,7 +140,7 @@ impl Listing {
     pub fn newest(&self) -> Result<&Summary> {
         let Some(newest) = self.backups.last() else {
             self.check_readable()?;
-            return Err(Trouble::Negative("the target contains no backup".to_owned()));
+            return Err(BackupError::Negative("the target contains no backup".to_owned()));
         };
         if let Some((_, damage)) = self.damaged.iter().rfind(|(it, _)| it.name >= newest.entry.name)
         {
@@ -165,7 +165,7 @@ impl Listing {
                 Size(it.bytes).rounded()
             )
         });
-        Err(Trouble::Usage(format!(
+        Err(BackupError::Usage(format!(
             "cannot choose a backup: the target contains backups of {} clusters. Choose one with --backup NAME; the newest \
              of each cluster are {}",
             by_cluster.len(),

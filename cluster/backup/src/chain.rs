@@ -10,7 +10,7 @@ use super::interval::{Interval, Position};
 use super::manifest::{ARCHIVE, Backup, Entry, list, load};
 use super::selection::{Point, Refusal, select};
 use super::target::Target;
-use super::{Result, Trouble, legacy, verify};
+use super::{BackupError, Result, legacy, verify};
 
 /// Documents that are loaded at once.
 const LOADS_MAX: usize = 16;
@@ -28,7 +28,7 @@ pub(super) struct Chain {
     /// The documents after the chain, of any cluster.
     rest: Vec<Entry>,
     /// The first document that is missing or could not be read.
-    pub(super) damage: Option<Trouble>,
+    pub(super) damage: Option<BackupError>,
 }
 
 impl Chain {
@@ -68,7 +68,7 @@ impl Chain {
                 Ok(document) if document.cluster == backup.cluster => document,
                 Ok(other) if index >= used && is_after_transfer(&other) => break,
                 Ok(_) => continue,
-                Err(damage @ Trouble::Negative(_)) => {
+                Err(damage @ BackupError::Negative(_)) => {
                     if index >= used && damaged.is_none() {
                         (chain.damage, damaged) = (Some(damage), Some(entries[index].clone()));
                     }
@@ -99,7 +99,7 @@ impl Chain {
                 Some(wanted) if wanted.series == interval.position.series => {
                     let next = &entries[index].path;
                     let missing = format!("a document of the archive is missing before {next}");
-                    chain.damage.get_or_insert(Trouble::Negative(missing));
+                    chain.damage.get_or_insert(BackupError::Negative(missing));
                     break;
                 }
                 _ => break,
@@ -130,10 +130,10 @@ impl Chain {
                     return Ok(true);
                 }
                 Ok(other) if other.cluster != cluster && is_after_transfer(&other) => break,
-                Err(Trouble::Negative(_)) if target.contains(&entry.path).await? => {
+                Err(BackupError::Negative(_)) if target.contains(&entry.path).await? => {
                     return Ok(true);
                 }
-                Ok(_) | Err(Trouble::Negative(_)) => {}
+                Ok(_) | Err(BackupError::Negative(_)) => {}
                 Err(error) => return Err(error),
             }
         }
@@ -167,7 +167,7 @@ pub(super) async fn last_interval(target: &Target, backup: &Backup) -> Result<Op
                 (first, found) = (middle + 1, document.interval)
             }
             Ok(_) => end = middle,
-            Err(Trouble::Negative(_)) => first = middle + 1,
+            Err(BackupError::Negative(_)) => first = middle + 1,
             Err(error) => return Err(error),
         }
     }

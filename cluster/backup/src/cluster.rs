@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use annulus_net::client::Client;
 use annulus_node::commands::{ClusterStatus, Command};
 
-use super::{Connector, Result, Trouble, ask};
+use super::{BackupError, Connector, Result, ask};
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -39,7 +39,7 @@ impl ClusterInfo {
 
     /// The cluster's time when the client connected, in microseconds since 2024.
     pub(super) fn now_of(client: &Client) -> Result<u64> {
-        let unknown = || Trouble::Failed("the node did not report its time".to_owned());
+        let unknown = || BackupError::Failed("the node did not report its time".to_owned());
         client.welcome().map(|welcome| welcome.wall_us).ok_or_else(unknown)
     }
 

@@ -21,7 +21,7 @@ use super::manifest::{Backup, StoredFile, StoredShard};
 use super::nodes::{Node, REPLY_TIMEOUT};
 use super::reply::{Collected, CollectedShard};
 use super::target::Target;
-use super::{Connector, Result, Trouble, retention, trouble};
+use super::{BackupError, Connector, Result, backup_error, retention};
 
 /// Bytes of one read. A node answers nobody else while it sends them.
 const READ_SIZE: u32 = 256 << 10;
@@ -105,7 +105,7 @@ pub(super) struct Copying<'a> {
     pub(super) tables: RefCell<Vec<StoredFile>>,
     noted: Cell<Instant>,
     /// The nodes whose files could not be read, and why.
-    lost: RefCell<BTreeMap<u32, Trouble>>,
+    lost: RefCell<BTreeMap<u32, BackupError>>,
 }
 
 /// Copies the files that the target lacks, and adds all to the document. Files other than tables go
@@ -116,7 +116,7 @@ pub(super) async fn copy<'a>(
     (series, dir): (&'a str, &str),
     sources: Vec<(&'a Node, NodeFiles)>,
     backup: &mut Backup,
-) -> Result<BTreeMap<u32, Trouble>> {
+) -> Result<BTreeMap<u32, BackupError>> {
     let rate = copying.rate.filter(|rate| *rate > 0).unwrap_or(RATE * sources.len() as u64);
     let copied: BTreeMap<_, _> =
         copying.tables.borrow().iter().map(|it| (it.object.clone(), it.clone())).collect();
@@ -124,7 +124,7 @@ pub(super) async fn copy<'a>(
     for (node, offered) in sources {
         if !backup.cluster.is_empty() && backup.cluster != offered.cluster {
             let what = "the addresses belong to different clusters; specify nodes of one cluster";
-            return Err(Trouble::Usage(what.to_owned()));
+            return Err(BackupError::Usage(what.to_owned()));
         }
         (backup.hash_seed, backup.partition_bits) = (offered.hash_seed, offered.partition_bits);
         backup.cluster = offered.cluster;
@@ -163,7 +163,7 @@ pub(super) async fn copy<'a>(
     let mut jobs: Vec<(usize, Job<'a>)> = jobs.into_iter().map(turn).collect();
     jobs.sort_by_key(|(turn, _)| *turn);
     let copied = stream::iter(jobs)
-        .map(async |(_, job)| Ok::<_, Trouble>((job.place, copying.copy(job).await?)));
+        .map(async |(_, job)| Ok::<_, BackupError>((job.place, copying.copy(job).await?)));
     let mut copied = std::pin::pin!(copied.buffer_unordered(FILES_MAX));
     while let Some((place, file)) = copied.try_next().await? {
         backup.shards[place].files.extend(file);
@@ -215,7 +215,7 @@ impl<'a> Copying<'a> {
             }
             let mut packed = GzEncoder::new(Vec::new(), Compression::fast());
             let packed = packed.write_all(&bytes).and_then(|()| packed.finish());
-            let packed = packed.map_err(|error| Trouble::Failed(error.to_string()))?;
+            let packed = packed.map_err(|error| BackupError::Failed(error.to_string()))?;
             self.sent.set(self.sent.get() + packed.len() as u64);
             self.target.put(&job.object, packed).await?;
             crc32c::crc32c(&bytes)
@@ -240,10 +240,10 @@ impl<'a> Copying<'a> {
                 return Some(bytes);
             }
             Ok(_) => "the file is shorter than the node reported".to_owned(),
-            Err(error) => trouble(error).to_string(),
+            Err(error) => backup_error(error).to_string(),
         };
         let error = format!("cannot read {} from node {}: {cause}", job.file.name, job.node.id);
-        self.lost.borrow_mut().entry(job.node.id).or_insert(Trouble::Failed(error));
+        self.lost.borrow_mut().entry(job.node.id).or_insert(BackupError::Failed(error));
         None
     }
 

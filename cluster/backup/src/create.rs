@@ -18,12 +18,12 @@ use super::nodes::name_nodes;
 use super::session::{Leases, release};
 use super::snapshots::{RESTART_TIMEOUT, make};
 use super::target::Target;
-use super::{Connector, Result, Trouble, marker, retention};
+use super::{BackupError, Connector, Result, marker, retention};
 
 /// What is wanted.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
-pub struct Wish {
+pub struct BackupOptions {
     /// How long backups are kept; `None`: for ever.
     pub keep: Option<Duration>,
     /// Most bytes a second that are read from all nodes; `None`: a moderate part of what they can do.
@@ -35,28 +35,28 @@ pub struct Wish {
 /// What was done.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
-pub struct Made {
+pub struct BackupSummary {
     pub backup: Backup,
     /// Bytes sent to the target, which did not have them.
     pub copied: u64,
     /// Old backups that were removed.
     pub removed: usize,
-    /// Why retention is incomplete: [`Trouble::Negative`] if it has skipped files, another error if it has failed. The
+    /// Why retention is incomplete: [`BackupError::Negative`] if it has skipped files, another error if it has failed. The
     /// backup is valid either way.
-    pub retention_error: Option<Trouble>,
+    pub retention_error: Option<BackupError>,
 }
 
 /// Makes a backup and removes those that are too old.
 pub async fn create(
     connector: &Connector,
     target: &Target,
-    wish: &Wish,
+    options: &BackupOptions,
     bar: &ProgressBar,
-) -> Result<Made> {
+) -> Result<BackupSummary> {
     let (cluster, catalog) = (ClusterInfo::fetch(connector).await?, Catalog::default());
     marker::claim(target, &cluster, &catalog).await?;
     let lock = connector.session.unless_stopped(Lock::take(target)).await?;
-    let made = lock.hold(async {
+    let summary = lock.hold(async {
         // The target may have been transferred while this process waited for the lock.
         marker::claim(target, &cluster, &catalog).await?;
         let listing = catalog.read(target).await?;
@@ -66,18 +66,19 @@ pub async fn create(
         let partial = resume(target, &cluster.id).await?;
         let known = known_tables(target, &listing, &cluster.id, &partial).await?;
         let users =
-            if wish.users { Some(super::users::export(connector, target).await?) } else { None };
-        let copying = Copying::new(connector, target, bar, wish.rate, RESTART_TIMEOUT);
+            if options.users { Some(super::users::export(connector, target).await?) } else { None };
+        let copying = Copying::new(connector, target, bar, options.rate, RESTART_TIMEOUT);
         // Only those that still exist count as copied.
         copying
             .tables
             .replace(partial.into_iter().filter(|it| known.contains_key(&it.object)).collect());
-        let made = connector.session.unless_stopped(make(connector, &copying, &name, &known)).await;
+        let summary =
+            connector.session.unless_stopped(make(connector, &copying, &name, &known)).await;
         release(connector, Leases::Backups).await;
-        let (mut backup, copied) = (made?, copying.sent.get());
+        let (mut backup, copied) = (summary?, copying.sent.get());
         if backup.cluster != cluster.id {
             let what = "the addresses belong to different clusters; specify nodes of one cluster";
-            return Err(Trouble::Usage(what.to_owned()));
+            return Err(BackupError::Usage(what.to_owned()));
         }
         let since_us = marker::owned_since(target).await?;
         if let Some(last) = listing.of_cluster(&cluster.id).rfind(|it| it.begun_us >= since_us) {
@@ -92,24 +93,24 @@ pub async fn create(
         backup.store(target, BACKUPS).await?;
         let removal = async {
             target.delete(PARTIAL).await?;
-            retention::apply(target, &catalog.read(target).await?, &backup, wish.keep).await
+            retention::apply(target, &catalog.read(target).await?, &backup, options.keep).await
         };
         let incomplete = |why| {
             format!("the backup {name} is complete, but not all old files were deleted: {why}")
         };
         let (removed, retention_error) = match removal.await {
             Ok(removal) => {
-                (removal.backups, removal.warning.map(incomplete).map(Trouble::Negative))
+                (removal.backups, removal.warning.map(incomplete).map(BackupError::Negative))
             }
-            Err(error) => (0, Some(Trouble::Failed(incomplete(error.to_string())))),
+            Err(error) => (0, Some(BackupError::Failed(incomplete(error.to_string())))),
         };
-        Ok(Made { backup, copied, removed, retention_error })
+        Ok(BackupSummary { backup, copied, removed, retention_error })
     });
-    let made = made.await;
+    let summary = summary.await;
     // The lock may have been lost in the middle of the work.
     release(connector, Leases::Backups).await;
     target.wait_for_aborts().await;
-    made
+    summary
 }
 
 /// A node that has lost its disk since the last backup cannot stand in for a missing node: only that one may have the
@@ -123,7 +124,7 @@ fn check_lost_disks(backup: &Backup, created_us: &BTreeMap<u32, u64>) -> Result<
     let lost = shards.filter(|it| created_us.get(&it.node).is_some_and(|us| *us != it.created));
     let lost: BTreeSet<u32> = lost.map(|it| it.node).collect();
     interval.check_with(&(&interval.nodes - &lost), &interval.namespaces()).map_err(|gap| {
-        Trouble::Failed(format!(
+        BackupError::Failed(format!(
             "cannot back up: {} cannot be reached, and {} lost a disk since the last backup, so writes to the \
              namespace `{}` may be missing. Start the missing node, or, if a majority of the nodes is up, \
              remove it with `annulus replace`",

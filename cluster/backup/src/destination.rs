@@ -20,7 +20,7 @@ use annulus_node::metadata::namespaces::{Mode, Settings};
 use serde_json::Value;
 
 use super::history::StoredNamespace;
-use super::{Result, Trouble, ask, trouble};
+use super::{BackupError, Result, ask, backup_error};
 
 /// This key exists in a namespace from the beginning of a restore until its end.
 pub(super) const MARKER_KEY: &[u8] = b"annulus:restore-in-progress";
@@ -81,13 +81,13 @@ pub(super) async fn inspect(
             continue;
         };
         if stored.settings.mode.is_some_and(|stored| stored != mode) {
-            return Err(Trouble::Negative(format!(
+            return Err(BackupError::Negative(format!(
                 "the namespace `{name}` exists with a different mode; restore it under another name with `--ns \
                  {}={name}-restored`",
                 stored.name
             )));
         }
-        let namespace = client.namespace(name).await.map_err(trouble)?;
+        let namespace = client.namespace(name).await.map_err(backup_error)?;
         let options = ScanOptions { count_max: 1, ..ScanOptions::default() };
         let is_empty = retry(async || namespace.scan(options).next_page().await).await?.is_none();
         let is_marked = !read_marker(&namespace).await?.values.is_empty();
@@ -105,8 +105,8 @@ pub(super) async fn inspect(
     }
 }
 
-pub(super) fn occupied_error(stored: &StoredNamespace, name: &str, problem: &str) -> Trouble {
-    Trouble::Negative(format!(
+pub(super) fn occupied_error(stored: &StoredNamespace, name: &str, problem: &str) -> BackupError {
+    BackupError::Negative(format!(
         "the namespace `{name}` {problem}: restore it under another name with `--ns {}={name}-restored`, or delete its keys \
          first with `annulus ns truncate {name}`",
         stored.name
@@ -127,7 +127,7 @@ pub(super) async fn open(
             create(client, name, &stored.settings).await?;
         }
         let destination = Destination {
-            namespace: client.namespace(name).await.map_err(trouble)?,
+            namespace: client.namespace(name).await.map_err(backup_error)?,
             mode: stored.settings.mode.unwrap_or(Mode::Lww),
             state: *state,
             has_written: Cell::new(false),
@@ -166,7 +166,7 @@ impl Destination {
             return Err(self.interference_error());
         }
         self.unmark().await?;
-        Err(Trouble::Negative(format!(
+        Err(BackupError::Negative(format!(
             "the namespace `{}` already contains keys; restore it under another name with `--ns`",
             self.namespace.name()
         )))
@@ -193,8 +193,8 @@ impl Destination {
         Err(self.interference_error())
     }
 
-    fn interference_error(&self) -> Trouble {
-        Trouble::Negative(format!(
+    fn interference_error(&self) -> BackupError {
+        BackupError::Negative(format!(
             "the namespace `{0}` is incomplete: a client or another restore has changed it during this restore. Stop them, \
              run `annulus ns truncate {0}`, and restore it again",
             self.namespace.name()
@@ -353,7 +353,7 @@ async fn retry<T>(mut request: impl AsyncFnMut() -> std::result::Result<T, Error
     loop {
         match request().await {
             Err(error) if is_transient(&error) => backoff.wait(error).await?,
-            done => return done.map_err(trouble),
+            done => return done.map_err(backup_error),
         }
     }
 }
@@ -367,7 +367,7 @@ impl Backoff {
     /// Waits before the next attempt, or returns the error if it has persisted for too long.
     async fn wait(&mut self, error: Error) -> Result<()> {
         if self.waited > RETRY_TIMEOUT {
-            return Err(trouble(error));
+            return Err(backup_error(error));
         }
         let pause = self.waited.clamp(Duration::from_millis(20), Duration::from_secs(2));
         tokio::time::sleep(pause).await;
@@ -376,15 +376,15 @@ impl Backoff {
     }
 }
 
-fn refusal(operation: &BatchOperation, error: Error) -> Trouble {
-    let BatchOperation::Put { key, value, .. } = operation else { return trouble(error) };
+fn refusal(operation: &BatchOperation, error: Error) -> BackupError {
+    let BatchOperation::Put { key, value, .. } = operation else { return backup_error(error) };
     match &error {
-        Error::Refused { status: Status::TOO_BIG, detail, .. } => Trouble::Failed(format!(
+        Error::Refused { status: Status::TOO_BIG, detail, .. } => BackupError::Failed(format!(
             "the value of {} has {} bytes, and this cluster accepts at most {detail}; start its nodes with a \
              larger --value-size-max",
             String::from_utf8_lossy(key).escape_debug(),
             value.len()
         )),
-        _ => trouble(error),
+        _ => backup_error(error),
     }
 }

@@ -22,7 +22,7 @@ use super::plan::{Plan, RestoreOptions, Unfit, Writes, choose};
 use super::selection::Point;
 use super::snapshots::missing_error;
 use super::target::Target;
-use super::{Connector, Result, Trouble, ask, chain};
+use super::{BackupError, Connector, Result, ask, chain};
 
 /// Timestamps that are further ahead of the archiver's clock do not tell the time, in microseconds.
 const LEAD_US_MAX: u64 = 2_000_000;
@@ -63,7 +63,7 @@ pub(super) async fn snapshots(
     if ended.iter().flat_map(|it| it.generations).collect::<BTreeSet<u64>>().len() != 1 {
         let what = "partitions or namespaces kept changing; try again when `annulus status` shows no partition \
              moves";
-        return Err(Trouble::Failed(what.to_owned()));
+        return Err(BackupError::Failed(what.to_owned()));
     }
     backup.moment = moment;
     Ok(ended.into_iter().map(NodeFiles::from).collect())
@@ -72,7 +72,7 @@ pub(super) async fn snapshots(
 /// The namespaces in the reply of `ns.list`.
 fn namespaces_of(reply: &Value) -> Result<Vec<StoredNamespace>> {
     let rows = reply["namespaces"].as_array().map(Vec::as_slice).unwrap_or_default();
-    let unreadable = || Trouble::Failed("cannot read the namespace list of a node".to_owned());
+    let unreadable = || BackupError::Failed("cannot read the namespace list of a node".to_owned());
     let stored = |row: &Value| {
         let mut row = row.as_object()?.clone();
         let (id, name) = (row.remove("id")?.as_u64()?, row.remove("name")?.as_str()?.to_owned());
@@ -116,7 +116,7 @@ pub(super) async fn chain(target: &Target, backup: &Backup, until: u64) -> Resul
             continue;
         }
         let document = match load(target, &entry).await {
-            Err(Trouble::Negative(_)) => continue,
+            Err(BackupError::Negative(_)) => continue,
             document => document?,
         };
         if document.cluster != backup.cluster {
@@ -156,7 +156,7 @@ pub(super) async fn plan(
         } else {
             format_time(until.wall().0)
         };
-        Unfit::Final(Trouble::Negative(format!("cannot restore {wanted}: {cause}")))
+        Unfit::Final(BackupError::Negative(format!("cannot restore {wanted}: {cause}")))
     };
     let is_short = match options.point {
         Point::Latest => has_later_writes(target, last).await?,
@@ -189,7 +189,7 @@ async fn has_later_writes(target: &Target, last: &Backup) -> Result<bool> {
     for entry in chain::entries(target).await?.iter().filter(|it| it.moment() > Some(last.moment)) {
         match load(target, entry).await {
             Ok(document) if document.cluster != last.cluster || !document.has_files() => {}
-            Ok(_) | Err(Trouble::Negative(_)) => return Ok(true),
+            Ok(_) | Err(BackupError::Negative(_)) => return Ok(true),
             Err(error) => return Err(error),
         }
     }

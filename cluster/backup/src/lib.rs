@@ -89,7 +89,7 @@ use serde::de::DeserializeOwned;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[doc(hidden)]
 #[non_exhaustive]
-pub enum Trouble {
+pub enum BackupError {
     /// What was asked for makes no sense.
     Usage(String),
     /// It is not there, or damaged.
@@ -100,29 +100,29 @@ pub enum Trouble {
     Failed(String),
 }
 
-impl std::fmt::Display for Trouble {
+impl std::fmt::Display for BackupError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (Trouble::Usage(what)
-        | Trouble::Negative(what)
-        | Trouble::Unreachable(what)
-        | Trouble::Failed(what)) = self;
+        let (BackupError::Usage(what)
+        | BackupError::Negative(what)
+        | BackupError::Unreachable(what)
+        | BackupError::Failed(what)) = self;
         f.write_str(what)
     }
 }
 
-impl Trouble {
+impl BackupError {
     /// Appends what the user can do.
-    fn with_advice(mut self, advice: &str) -> Trouble {
-        let (Trouble::Usage(what)
-        | Trouble::Negative(what)
-        | Trouble::Unreachable(what)
-        | Trouble::Failed(what)) = &mut self;
+    fn with_advice(mut self, advice: &str) -> BackupError {
+        let (BackupError::Usage(what)
+        | BackupError::Negative(what)
+        | BackupError::Unreachable(what)
+        | BackupError::Failed(what)) = &mut self;
         *what = format!("{what}; {advice}");
         self
     }
 }
 
-pub(crate) type Result<T> = std::result::Result<T, Trouble>;
+pub(crate) type Result<T> = std::result::Result<T, BackupError>;
 
 /// How the nodes are reached.
 #[derive(Clone)]
@@ -154,22 +154,23 @@ impl Connector {
             }
         };
         let options = ClientOptions { addresses, ..self.options.clone() };
-        Client::connect_with(options, self.access.clone()).await.map_err(trouble)
+        Client::connect_with(options, self.access.clone()).await.map_err(backup_error)
     }
 }
 
-fn trouble(error: Error) -> Trouble {
+fn backup_error(error: Error) -> BackupError {
     match error {
-        Error::Unreachable { .. } => Trouble::Unreachable(error.to_string()),
-        Error::Refused { message, .. } => Trouble::Failed(message),
-        _ => Trouble::Failed(error.to_string()),
+        Error::Unreachable { .. } => BackupError::Unreachable(error.to_string()),
+        Error::Refused { message, .. } => BackupError::Failed(message),
+        _ => BackupError::Failed(error.to_string()),
     }
 }
 
 fn random_number() -> Result<u64> {
     let mut bytes = [0; 8];
     let filled = aws_lc_rs::rand::fill(&mut bytes);
-    filled.map_err(|_| Trouble::Failed("cannot get random bytes from the system".to_owned()))?;
+    filled
+        .map_err(|_| BackupError::Failed("cannot get random bytes from the system".to_owned()))?;
     Ok(u64::from_le_bytes(bytes))
 }
 
@@ -195,6 +196,6 @@ async fn ask<T: DeserializeOwned>(
 ) -> Result<T> {
     let command: AdminCommand = command.clone().into();
     let reply = client.admin(command.name(), &command.arguments(), Some(most)).await;
-    serde_json::from_str(&reply.map_err(trouble)?)
-        .map_err(|error| Trouble::Failed(format!("invalid response from a node: {error}")))
+    serde_json::from_str(&reply.map_err(backup_error)?)
+        .map_err(|error| BackupError::Failed(format!("invalid response from a node: {error}")))
 }

@@ -10,7 +10,7 @@ use futures_util::future::{Either, select};
 use serde::{Deserialize, Serialize};
 
 use super::target::Target;
-use super::{Result, Trouble};
+use super::{BackupError, Result};
 
 pub(super) const PATH: &str = "LOCK";
 /// How often the lock is rewritten.
@@ -58,7 +58,7 @@ impl Lock<'_> {
         let found = found.and_then(|bytes| serde_json::from_slice::<Holder>(&bytes).ok());
         match found.is_some_and(|found| found.number == self.own.number) {
             true => Ok(()),
-            false => Err(Trouble::Negative(
+            false => Err(BackupError::Negative(
                 "another backup to this target started while this one was stalled".to_owned(),
             )),
         }
@@ -72,7 +72,7 @@ impl Lock<'_> {
                 tokio::time::sleep(BEAT).await;
                 // If the target is gone the work fails too, with a better reason.
                 match self.check().await {
-                    Err(lost @ Trouble::Negative(_)) => return lost,
+                    Err(lost @ BackupError::Negative(_)) => return lost,
                     Err(_) => continue,
                     Ok(()) => own.beat += 1,
                 }
@@ -100,7 +100,7 @@ pub(super) async fn is_valid(target: &Target) -> Result<bool> {
 async fn wait_for_end(target: &Target) -> Result<()> {
     let Some(first) = target.get(PATH).await? else { return Ok(()) };
     if serde_json::from_slice::<Holder>(&first).is_err() {
-        return Err(Trouble::Usage(format!(
+        return Err(BackupError::Usage(format!(
             "cannot lock {target}: its file {PATH} is damaged or belongs to another program; remove the file, or choose \
              another target"
         )));
@@ -116,7 +116,7 @@ async fn wait_for_end(target: &Target) -> Result<()> {
                 let host =
                     serde_json::from_slice::<Holder>(&found).map_or(String::new(), |it| it.host);
                 let what = format!("another backup to this target is in progress on {host}");
-                return Err(Trouble::Failed(what));
+                return Err(BackupError::Failed(what));
             }
         }
     }
@@ -137,9 +137,9 @@ mod tests {
             first.check().await.unwrap();
             // Somebody else has taken it over, and has ended.
             target.delete(PATH).await.unwrap();
-            assert!(matches!(first.check().await, Err(Trouble::Negative(_))));
+            assert!(matches!(first.check().await, Err(BackupError::Negative(_))));
             let second = Lock::take(&target).await.unwrap();
-            assert!(matches!(first.check().await, Err(Trouble::Negative(_))));
+            assert!(matches!(first.check().await, Err(BackupError::Negative(_))));
             assert_eq!(first.hold(async { Ok(1) }).await, Ok(1));
             second.check().await.expect("the first does not take it from the second");
             second.hold(async { Ok(()) }).await.unwrap();

@@ -14,7 +14,7 @@ use super::catalog::Catalog;
 use super::history::StoredNamespace;
 use super::interval::Interval;
 use super::target::Target;
-use super::{Result, Trouble};
+use super::{BackupError, Result};
 
 /// Version of the document. Older ones are read, newer ones refused.
 const VERSION: u32 = 2;
@@ -227,7 +227,7 @@ pub async fn load(target: &Target, entry: &Entry) -> Result<Backup> {
         version: u32,
     }
     let name = &entry.name;
-    let damaged = |what: &str| Trouble::Negative(format!("the backup {name} {what}"));
+    let damaged = |what: &str| BackupError::Negative(format!("the backup {name} {what}"));
     let path = &entry.path;
     let bytes = target
         .get(&entry.path)
@@ -267,7 +267,7 @@ pub async fn find(target: &Target, name: Option<&str>) -> Result<Backup> {
     let missing = || {
         let names: BTreeSet<&str> = entries.iter().map(|entry| entry.name.as_str()).collect();
         let names = names.into_iter().collect::<Vec<_>>().join(", ");
-        Trouble::Negative(format!("backup {name} not found; the target contains: {names}"))
+        BackupError::Negative(format!("backup {name} not found; the target contains: {names}"))
     };
     load(target, entries.iter().find(|entry| entry.name == name).ok_or_else(missing)?).await
 }

@@ -13,7 +13,7 @@ use super::copy::PARTIAL;
 use super::lock::{self, Lock};
 use super::manifest::{self, ARCHIVE, StoredFile};
 use super::target::Target;
-use super::{Connector, Result, Trouble};
+use super::{BackupError, Connector, Result};
 
 const PATH: &str = "ANNULUS-CLUSTER";
 const VERSION: u32 = 1;
@@ -41,7 +41,7 @@ pub struct Transfer {
 /// Checks that the cluster may write to the target, without changing it. Returns whether the target has a marker.
 ///
 /// # Errors
-/// [`Trouble::Usage`] with advice, if the target belongs to another cluster or program.
+/// [`BackupError::Usage`] with advice, if the target belongs to another cluster or program.
 pub(super) async fn check(
     target: &Target,
     cluster: &ClusterInfo,
@@ -56,7 +56,7 @@ pub(super) async fn check(
                       lost its data, restore it first"
             }
         };
-        return Err(Trouble::Usage(format!(
+        return Err(BackupError::Usage(format!(
             "cannot write to {target}: it belongs to another cluster with the same ID ({}); {reason}. To take over \
              the target, run `{}`; otherwise choose another target",
             short_id(&cluster.id),
@@ -88,7 +88,7 @@ async fn check_id(target: &Target, cluster: &str, catalog: &Catalog) -> Result<b
         Some(owner) => owner,
         // A new history on an unmounted volume would be hidden when the volume returns.
         None if catalog.was_owned.get() && catalog.read(target).await?.backups.is_empty() => {
-            return Err(Trouble::Usage(format!(
+            return Err(BackupError::Usage(format!(
                 "cannot write to {target}: its contents have disappeared. Mount it or move it back. If it was emptied on \
                  purpose, start a new history with `annulus backup {}`",
                 target_arguments(target)
@@ -124,7 +124,7 @@ pub(super) async fn claim(target: &Target, cluster: &ClusterInfo, catalog: &Cata
     }
     match check(target, cluster, catalog).await? {
         true => Ok(()),
-        false => Err(Trouble::Failed(format!(
+        false => Err(BackupError::Failed(format!(
             "cannot create {target}/{PATH}: it exists, but cannot be read"
         ))),
     }
@@ -145,7 +145,7 @@ pub async fn transfer(connector: &Connector, target: &Target) -> Result<Transfer
         Ok(Some(owner)) => Some(owner),
         Ok(None) => earlier_writers(target, &catalog).await.map(|_| None)?,
         // A readable backup shows that the key is right and the marker is damaged.
-        Err(damage @ Trouble::Negative(_)) => match listing.backups.is_empty() {
+        Err(damage @ BackupError::Negative(_)) => match listing.backups.is_empty() {
             true => return Err(damage),
             false => None,
         },
@@ -166,10 +166,10 @@ async fn read(target: &Target) -> Result<Option<String>> {
     let Some(bytes) = target.get(PATH).await? else { return Ok(None) };
     match serde_json::from_slice::<Marker>(&bytes) {
         Ok(marker) if marker.version <= VERSION => Ok(Some(marker.cluster)),
-        Ok(_) => Err(Trouble::Usage(format!(
+        Ok(_) => Err(BackupError::Usage(format!(
             "cannot write to {target}: a newer release of Annulus uses this target; use that release"
         ))),
-        Err(_) => Err(Trouble::Negative(format!(
+        Err(_) => Err(BackupError::Negative(format!(
             "cannot write to {target}: its file {PATH} is damaged or belongs to another program. If the target contains \
              backups, `{}` replaces the file; otherwise choose an empty directory or prefix",
             transfer_command(target)
@@ -193,7 +193,7 @@ async fn earlier_writers(target: &Target, catalog: &Catalog) -> Result<BTreeSet<
         match manifest::load(target, entry).await {
             Ok(document) if document.cluster.is_empty() => was_used = true,
             Ok(document) => return Ok(BTreeSet::from([document.cluster])),
-            Err(Trouble::Negative(_)) => {}
+            Err(BackupError::Negative(_)) => {}
             Err(error) => return Err(error),
         }
     }
@@ -211,7 +211,7 @@ async fn earlier_writers(target: &Target, catalog: &Catalog) -> Result<BTreeSet<
         None => !(has_lock && name == lock::PATH),
     });
     if let Some(name) = names.iter().min() {
-        return Err(Trouble::Usage(format!(
+        return Err(BackupError::Usage(format!(
             "cannot use {target} for backups: it is not empty and is not a backup target (it contains `{}`). Choose an \
              empty or new location, such as {}/annulus",
             name.escape_debug(),
@@ -220,7 +220,7 @@ async fn earlier_writers(target: &Target, catalog: &Catalog) -> Result<BTreeSet<
     }
     match target.directory().and_then(|directory| directory.enclosing_data_directory()) {
         None => Ok(BTreeSet::new()),
-        Some(data) => Err(Trouble::Usage(format!(
+        Some(data) => Err(BackupError::Usage(format!(
             "cannot use {target} for backups: it is inside the data directory {}. Choose a directory on another disk, or a \
              bucket",
             data.display()
@@ -231,7 +231,7 @@ async fn earlier_writers(target: &Target, catalog: &Catalog) -> Result<BTreeSet<
 fn refuse_data_directory(target: &Target) -> Result<()> {
     match target.directory().is_some_and(|directory| directory.is_data_directory()) {
         false => Ok(()),
-        true => Err(Trouble::Usage(format!(
+        true => Err(BackupError::Usage(format!(
             "cannot use {target} for backups: it is the data directory of a node. Choose an empty directory on another \
              disk, or a bucket"
         ))),
@@ -254,8 +254,8 @@ async fn make_private(target: &Target, cluster: &str, catalog: &Catalog) -> Resu
     Ok(())
 }
 
-fn of_another_cluster(target: &Target, owner: &str, cluster: &str) -> Trouble {
-    Trouble::Usage(format!(
+fn of_another_cluster(target: &Target, owner: &str, cluster: &str) -> BackupError {
+    BackupError::Usage(format!(
         "cannot write to {target}: it belongs to another cluster ({}; this is {}). If this cluster replaces that one, \
          restore the data first and then run `{}`; otherwise choose another target",
         short_id(owner),

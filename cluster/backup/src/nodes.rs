@@ -16,7 +16,7 @@ use super::cluster::{micros, monotonic_now};
 use super::interval::NodeReport;
 use super::recorder::Rotated;
 use super::reply::Collected;
-use super::{Connector, Result, Trouble, ask, trouble};
+use super::{BackupError, Connector, Result, ask, backup_error};
 
 /// Time for a node to accept a connection, or to reply to a request that needs no disk.
 pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -65,7 +65,7 @@ pub(super) async fn reach(connector: &Connector) -> Result<Reached> {
                 reached.nodes.push(node);
             }
             Some((_, Err(error @ Error::Refused { status: Status::DENIED, .. }))) => {
-                return Err(trouble(error));
+                return Err(backup_error(error));
             }
             _ => reached.unreachable.push(id),
         }
@@ -79,7 +79,7 @@ impl Node {
         id: u32,
         address: Option<String>,
     ) -> Result<Node> {
-        let unreachable = || Trouble::Unreachable(format!("node {id} does not reply"));
+        let unreachable = || BackupError::Unreachable(format!("node {id} does not reply"));
         let address = address.ok_or_else(unreachable)?;
         let connected =
             tokio::time::timeout(REPLY_TIMEOUT, connector.connect(Some(&address))).await;
@@ -104,7 +104,7 @@ impl Node {
         timeout: Duration,
     ) -> Result<T> {
         let reply = ask(&self.client(), command, timeout).await;
-        reply.map_err(|error| Trouble::Failed(format!("node {}: {error}", self.id)))
+        reply.map_err(|error| BackupError::Failed(format!("node {}: {error}", self.id)))
     }
 
     pub(super) async fn step<T: DeserializeOwned>(

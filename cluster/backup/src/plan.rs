@@ -16,7 +16,7 @@ use super::manifest::{self, Backup, format_time};
 use super::nodes::name_nodes;
 use super::selection::{Point, Refusal, Selection, is_ambiguous, reaches, select};
 use super::target::Target;
-use super::{Result, Trouble, legacy};
+use super::{BackupError, Result, legacy};
 
 /// What the user wants restored.
 #[derive(Clone, Debug)]
@@ -64,14 +64,14 @@ pub(super) enum Writes {
 /// Why a backup does not lead to the wanted point.
 pub(super) enum Unfit {
     /// An older backup may.
-    TryOlder(Trouble),
+    TryOlder(BackupError),
     /// It was made after that time.
     IsLater,
-    Final(Trouble),
+    Final(BackupError),
 }
 
-impl From<Trouble> for Unfit {
-    fn from(error: Trouble) -> Unfit {
+impl From<BackupError> for Unfit {
+    fn from(error: BackupError) -> Unfit {
         Unfit::Final(error)
     }
 }
@@ -80,7 +80,7 @@ impl From<Trouble> for Unfit {
 pub async fn plan(target: &Target, options: &RestoreOptions) -> Result<Plan> {
     for (index, (name, new_name)) in options.namespaces.iter().enumerate() {
         if options.namespaces[..index].iter().any(|(other, new)| other == name || new == new_name) {
-            return Err(Trouble::Usage(format!(
+            return Err(BackupError::Usage(format!(
                 "--ns {name}={new_name}: each namespace can be named once"
             )));
         }
@@ -92,7 +92,7 @@ pub async fn plan(target: &Target, options: &RestoreOptions) -> Result<Plan> {
     let name = backup.name.clone();
     plan_from(target, backup, options).await.map_err(|unfit| match unfit {
         Unfit::TryOlder(error) | Unfit::Final(error) => error,
-        Unfit::IsLater => Trouble::Negative(format!(
+        Unfit::IsLater => BackupError::Negative(format!(
             "cannot restore that time from the backup {name}: it was made later"
         )),
     })
@@ -107,7 +107,7 @@ async fn plan_any_cluster(target: &Target, options: &RestoreOptions, time_us: u6
         let choices = newest
             .values()
             .map(|it| format!("{} (cluster {})", it.entry.name, short_id(&it.cluster)));
-        return Err(Trouble::Usage(format!(
+        return Err(BackupError::Usage(format!(
             "cannot choose a backup: the target contains backups of several clusters from before that time. Add \
              --backup NAME; the newest of each cluster are {}",
             choices.collect::<Vec<_>>().join(" and ")
@@ -122,7 +122,7 @@ async fn plan_any_cluster(target: &Target, options: &RestoreOptions, time_us: u6
     }
     listing.check_readable()?;
     let error = "cannot restore that time: there is no backup from before it; `annulus backup list` shows all backups";
-    Err(Trouble::Negative(error.to_owned()))
+    Err(BackupError::Negative(error.to_owned()))
 }
 
 /// Plans with the first backup that fits; `None` if all were made after the time.
@@ -159,7 +159,7 @@ async fn plan_from(
         Point::Time(time_us) => {
             let last = chain::last_interval(target, &backup).await?;
             if last.is_some_and(|last| is_ambiguous(&last, time_us)) {
-                return Err(Unfit::Final(Trouble::Negative(format!(
+                return Err(Unfit::Final(BackupError::Negative(format!(
                     "cannot restore {}: the cluster's clock was set back and showed that time twice. Choose another \
                      time, or a backup with --backup",
                     format_time(time_us)
@@ -242,7 +242,7 @@ pub(super) fn choose(
     let find = |(name, new_name): &(String, String)| {
         let found = existing.iter().find(|it| it.name == *name).ok_or_else(|| {
             let names = existing.iter().map(|it| it.name.as_str()).collect::<Vec<_>>().join(", ");
-            Trouble::Negative(format!(
+            BackupError::Negative(format!(
                 "the backup has no namespace `{name}` at that time; it has: {names}"
             ))
         })?;
@@ -291,7 +291,7 @@ fn explain(refusal: &Refusal, backup: &Backup, chain: &Chain, point: Point) -> U
         Point::Time(time_us) => format_time(time_us),
         Point::Backup | Point::Latest => "the latest state".to_owned(),
     };
-    let error = Trouble::Negative(format!(
+    let error = BackupError::Negative(format!(
         "cannot restore {wanted}: {cause}. The last complete state before it is restored with {advice}; `annulus backup \
          list` shows all backups"
     ));

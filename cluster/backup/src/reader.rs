@@ -22,7 +22,7 @@ use super::selection::select;
 use super::sorter::{Run, RunReader, Sorter};
 use super::source::{SourceShard, Whole, open};
 use super::target::Target;
-use super::{Result, Trouble, verify};
+use super::{BackupError, Result, verify};
 
 /// Parts of a placement group that are read at once, so that all nodes are busy.
 pub(super) const PARTS: usize = 16;
@@ -66,12 +66,12 @@ impl Sources {
         for (opened, (node, ..)) in join_all(opened).await.into_iter().zip(whole.shards()) {
             match opened {
                 Ok(shard) => shards.push(shard),
-                Err(trouble @ Trouble::Negative(_)) => {
-                    tracing::warn!(%trouble, "skipping a shard of the backup");
+                Err(error @ BackupError::Negative(_)) => {
+                    tracing::warn!(trouble = %error, "skipping a shard of the backup");
                     damaged.insert(node);
-                    last_damage = Some(trouble);
+                    last_damage = Some(error);
                 }
-                Err(trouble) => return Err(trouble),
+                Err(error) => return Err(error),
             }
         }
         if let Some(damage) = last_damage.filter(|_| shards.is_empty()) {
@@ -130,21 +130,21 @@ async fn sort_journals(
     });
     let mut fetches = std::pin::pin!(stream::iter(fetches).buffered(FETCHES_MAX));
     let failed = |error| {
-        Trouble::Failed(format!(
+        BackupError::Failed(format!(
             "cannot write a temporary file in {}: {error}. Set TMPDIR to a directory with more space",
             dir.display()
         ))
     };
     let (mut sorter, mut intact) = (Sorter::new(dir, SORT_BYTES), None);
     while let Some((index, shard, file, fetched)) = fetches.next().await {
-        let invalid = |error| Trouble::Negative(format!("{}: {error}", file.object));
+        let invalid = |error| BackupError::Negative(format!("{}: {error}", file.object));
         let entries = fetched
             .as_ref()
-            .map_err(Trouble::clone)
+            .map_err(BackupError::clone)
             .and_then(|it| decode_file(it).map_err(invalid));
         let entries = match entries {
-            Err(trouble @ Trouble::Negative(_)) => {
-                tracing::warn!(%trouble, "skipping a journal file");
+            Err(cause @ BackupError::Negative(_)) => {
+                tracing::warn!(trouble = %cause, "skipping a journal file");
                 damaged.insert(shard.node);
                 let Some(index) = index else { continue };
                 let intact: &mut Vec<Interval> =
@@ -160,8 +160,8 @@ async fn sort_journals(
                     || "without --at".to_owned(),
                     |it| format!("with `--at {}`", format_time(it)),
                 );
-                return Err(Trouble::Negative(format!(
-                    "cannot restore: {trouble}, and no other node has all its writes. Recover that file, or \
+                return Err(BackupError::Negative(format!(
+                    "cannot restore: {cause}, and no other node has all its writes. Recover that file, or \
                      restore the state before it {advice}"
                 )));
             }
@@ -220,7 +220,9 @@ impl Reader<'_> {
             found.extend(match (records.pop_front_if(is_same), source) {
                 // The writes that a state was stripped of are in the shard's seen-set.
                 (Some(record), Source::Shard(shard, _)) if record.kind == Kind::Siblings => Some(
-                    shard.filled(&record).map_err(|error| Trouble::Failed(error.to_string()))?,
+                    shard
+                        .filled(&record)
+                        .map_err(|error| BackupError::Failed(error.to_string()))?,
                 ),
                 (record, _) => record,
             });
@@ -232,7 +234,7 @@ impl Reader<'_> {
         let (shard, position) = match source {
             Source::Run(run) => {
                 return run.next_page().map_err(|error| {
-                    Trouble::Failed(format!("cannot read a temporary file: {error}"))
+                    BackupError::Failed(format!("cannot read a temporary file: {error}"))
                 });
             }
             Source::Shard(shard, position) => (shard, position),
@@ -260,7 +262,7 @@ impl Reader<'_> {
             page = empty();
             next = shard.scan_readable(&request, &mut |record| page.take(record)).await;
         }
-        let next = next.map_err(|error| Trouble::Failed(error.to_string()))?;
+        let next = next.map_err(|error| BackupError::Failed(error.to_string()))?;
         *position = next.map(|(token, key)| Some((token, page.last, key)));
         Ok(Some(page.records))
     }

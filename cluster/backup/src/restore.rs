@@ -25,7 +25,7 @@ use super::merge::live_values;
 use super::plan::Plan;
 use super::reader::{Sources, split};
 use super::target::Target;
-use super::{Connector, Result, Trouble, random_number};
+use super::{BackupError, Connector, Result, random_number};
 
 /// Batches of each part of the ring that wait for their replies.
 const BATCHES_MAX: usize = 3;
@@ -81,7 +81,7 @@ pub async fn restore(
     };
     let written = walk.all(&destinations, write).await;
     written.map_err(|error| match error {
-        Trouble::Negative(_) => error,
+        BackupError::Negative(_) => error,
         _ => {
             error.with_advice("the restore is incomplete; run the same command again to finish it")
         }
@@ -127,7 +127,7 @@ async fn check_resumable(
     plan: &Plan,
     resumed: &Destinations,
 ) -> Result<()> {
-    let refusal = |id: NamespaceId| -> Trouble {
+    let refusal = |id: NamespaceId| -> BackupError {
         let (stored, name) = plan.namespaces.iter().find(|it| it.0.id == id.0).expect("planned");
         occupied_error(stored, name, "has keys or values that are not part of this restore")
     };

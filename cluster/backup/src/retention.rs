@@ -20,7 +20,7 @@ use super::cluster::{micros, short_id};
 use super::copy::PARTIAL;
 use super::manifest::{self, ARCHIVE, BACKUPS, Backup, Entry};
 use super::target::Target;
-use super::{Result, Trouble};
+use super::{BackupError, Result};
 
 const PENDING: &str = "ANNULUS-PENDING";
 /// Concurrent requests to the target. An archive may have a hundred thousand documents.
@@ -166,7 +166,7 @@ fn load_each<'a>(
     entries: &'a [Entry],
 ) -> impl Stream<Item = Result<(&'a Entry, Option<Backup>)>> {
     let load = async move |entry| match manifest::load(target, entry).await {
-        Err(Trouble::Negative(_)) => Ok((entry, None)),
+        Err(BackupError::Negative(_)) => Ok((entry, None)),
         loaded => loaded.map(|document| (entry, Some(document))),
     };
     stream::iter(entries).map(move |entry| async move { load(entry).await }).buffered(REQUESTS_MAX)
@@ -184,7 +184,7 @@ impl Removal {
         while let Some(deleted) = deletions.next().await {
             match deleted {
                 Ok(()) => count += 1,
-                Err(Trouble::Negative(why)) => self.warning = Some(why),
+                Err(BackupError::Negative(why)) => self.warning = Some(why),
                 Err(error) => return Err(error),
             }
         }
@@ -275,7 +275,7 @@ impl Pending {
     /// The list of a previous owner is ignored, so its objects stay.
     async fn load(target: &Target, cluster: &str) -> Result<Pending> {
         let bytes = match target.get(PENDING).await {
-            Err(Trouble::Negative(_)) => None,
+            Err(BackupError::Negative(_)) => None,
             bytes => bytes?,
         };
         let stored = bytes.and_then(|bytes| serde_json::from_slice::<Pending>(&bytes).ok());

@@ -13,10 +13,10 @@ use indicatif::ProgressBar;
 use super::archive::GapEnd;
 use super::catalog::{Catalog, Summary};
 use super::cluster::{ClusterInfo, micros};
-use super::create::{Made, Wish, create};
+use super::create::{BackupOptions, BackupSummary, create};
 use super::session::{Leases, Session};
 use super::target::Target;
-use super::{Connector, Result, Trouble, archive, marker};
+use super::{BackupError, Connector, Result, archive, marker};
 
 /// Longest time between two checks of the target, and between two attempts.
 pub const LOOK: Duration = Duration::from_secs(60);
@@ -32,7 +32,7 @@ pub struct Plan {
     pub connector: Connector,
     pub target: Target,
     pub catalog: Rc<Catalog>,
-    pub wish: Wish,
+    pub options: BackupOptions,
     pub every: Duration,
     /// The node that follows the plan, if others do too.
     pub own: Option<u32>,
@@ -48,7 +48,7 @@ pub type UnbrokenFrom = Rc<RefCell<Option<GapEnd>>>;
 pub enum Event {
     /// When this cluster's newest backup was begun.
     Newest(Option<WallMicros>),
-    Made(Box<Made>),
+    Made(Box<BackupSummary>),
 }
 
 /// Who continues the archive.
@@ -67,10 +67,10 @@ impl Plan {
         connector: Connector,
         target: Target,
         catalog: Rc<Catalog>,
-        wish: Wish,
+        options: BackupOptions,
         every: Duration,
     ) -> Plan {
-        Plan { connector, target, catalog, wish, every, own: None, unbroken_from: None }
+        Plan { connector, target, catalog, options, every, own: None, unbroken_from: None }
     }
 
     /// Makes a backup if the newest one is older than the plan allows. Returns when the next one is due.
@@ -91,10 +91,10 @@ impl Plan {
         if !self.is_on_turn(&cluster)? {
             return Ok(self.every);
         }
-        let made =
-            create(&self.connector, &self.target, &self.wish, &ProgressBar::hidden()).await?;
-        report(Event::Newest(made.backup.begun_us.map(WallMicros)));
-        report(Event::Made(Box::new(made)));
+        let summary =
+            create(&self.connector, &self.target, &self.options, &ProgressBar::hidden()).await?;
+        report(Event::Newest(summary.backup.begun_us.map(WallMicros)));
+        report(Event::Made(Box::new(summary)));
         // The archive may not continue this backup if it has had a gap in the meantime.
         let had_gap = self.unbroken_from.as_ref().is_some_and(|it| *it.borrow() != unbroken_from);
         Ok(if had_gap { Duration::ZERO } else { self.every })
@@ -110,7 +110,7 @@ impl Plan {
             return Ok(Archiver::Other);
         }
         marker::claim(&self.target, &cluster, &self.catalog).await?;
-        let step = archive::step(&self.connector, &self.target, &cluster, self.wish.rate);
+        let step = archive::step(&self.connector, &self.target, &cluster, self.options.rate);
         let stepped = self.connector.session.unless_stopped(step).await;
         // While the archive fails, a further backup would not be continued either.
         unbroken_from.replace(stepped.clone().ok());
@@ -119,7 +119,8 @@ impl Plan {
 
     fn is_on_turn(&self, cluster: &ClusterInfo) -> Result<bool> {
         let Some(own) = self.own else { return Ok(true) };
-        let first = cluster.first_up.ok_or_else(|| Trouble::Failed("no node is up".to_owned()))?;
+        let first =
+            cluster.first_up.ok_or_else(|| BackupError::Failed("no node is up".to_owned()))?;
         Ok(first == own)
     }
 }
@@ -137,8 +138,8 @@ pub async fn wait(session: &Session, unbroken_from: Option<&UnbrokenFrom>, durat
 }
 
 /// The time until the next attempt after an error.
-pub fn pause_after(error: &Trouble) -> Duration {
-    if matches!(error, Trouble::Usage(_)) { REFUSED_PAUSE } else { LOOK }
+pub fn pause_after(error: &BackupError) -> Duration {
+    if matches!(error, BackupError::Usage(_)) { REFUSED_PAUSE } else { LOOK }
 }
 
 /// `None` if the backup is in the future.

@@ -17,7 +17,7 @@ use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use aws_lc_rs::{hkdf, rand};
 use sha2::{Digest as _, Sha256};
 
-use super::Trouble;
+use super::BackupError;
 
 const MAGIC: [u8; 8] = *b"ANNSEAL2";
 const MAGIC_V1: [u8; 8] = *b"ANNSEAL1";
@@ -44,12 +44,12 @@ impl std::fmt::Debug for Key {
 impl Key {
     /// Reads a key file. White space around the key, as editors add it, does not count.
     #[doc(hidden)]
-    pub fn read(path: &Path) -> Result<Key, Trouble> {
+    pub fn read(path: &Path) -> Result<Key, BackupError> {
         let bytes = std::fs::read(path)
-            .map_err(|error| Trouble::Usage(format!("{}: {error}", path.display())))?;
+            .map_err(|error| BackupError::Usage(format!("{}: {error}", path.display())))?;
         let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&bytes).trim_ascii();
         if bytes.len() < KEY_SIZE_MIN {
-            return Err(Trouble::Usage(format!(
+            return Err(BackupError::Usage(format!(
                 "{} contains {} bytes, but a key requires at least {KEY_SIZE_MIN} random bytes; create one with \
                  `openssl rand -base64 32`",
                 path.display(),
@@ -123,10 +123,11 @@ pub(super) struct Encryptor {
 }
 
 impl Encryptor {
-    pub(super) fn new(key: &Key, path: &str) -> Result<Encryptor, Trouble> {
+    pub(super) fn new(key: &Key, path: &str) -> Result<Encryptor, BackupError> {
         let mut salt = [0; SALT_SIZE];
-        rand::fill(&mut salt)
-            .map_err(|_| Trouble::Failed("cannot get random bytes from the system".to_owned()))?;
+        rand::fill(&mut salt).map_err(|_| {
+            BackupError::Failed("cannot get random bytes from the system".to_owned())
+        })?;
         let head = [&MAGIC[..], &salt].concat();
         let seal = Seal::open(key, path, &head).expect("the head is valid");
         Ok(Encryptor { seal, head, chunk: Vec::new(), number: 0 })

@@ -16,7 +16,7 @@ use serde_json::Value;
 use super::cluster::monotonic_now;
 use super::nodes::{REPLY_TIMEOUT, reach};
 use super::recorder::ARCHIVE_PREFIX;
-use super::{Connector, Result, Trouble};
+use super::{BackupError, Connector, Result};
 
 /// Time between two renewals. A lease lasts for 90 s.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(15);
@@ -66,7 +66,7 @@ impl Session {
         work: impl Future<Output = Result<T>>,
     ) -> Result<T> {
         match select(pin!(self.stopped()), pin!(work)).await {
-            Either::Left(_) => Err(Trouble::Failed("the backup was interrupted".to_owned())),
+            Either::Left(_) => Err(BackupError::Failed("the backup was interrupted".to_owned())),
             Either::Right((done, _)) => done,
         }
     }

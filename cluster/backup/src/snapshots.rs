@@ -25,7 +25,7 @@ use super::manifest::{Backup, StoredFile};
 use super::nodes::{FLUSH_TIMEOUT, Node, Reached, Rotation, name_nodes, reach, rotate};
 use super::reply::Collected;
 use super::session::{Leases, release};
-use super::{Connector, Result, Trouble, legacy, random_number};
+use super::{BackupError, Connector, Result, legacy, random_number};
 
 /// How often the snapshots are taken if nodes keep failing or changing.
 const ATTEMPTS_MAX: u32 = 10;
@@ -42,11 +42,11 @@ const CUT_DELAY: Duration = Duration::from_millis(100);
 /// Why an attempt has failed.
 enum Failed {
     /// The cluster or a node that is needed is down. Nothing was flushed.
-    NotBegun(Trouble),
+    NotBegun(BackupError),
     /// A node has failed or joined.
-    Interrupted(Trouble),
+    Interrupted(BackupError),
     /// The target has failed.
-    Target(Trouble),
+    Target(BackupError),
 }
 
 /// Takes snapshots and copies the files that are not `known`. The caller releases the leases.
@@ -113,7 +113,7 @@ async fn start(reached: &Reached, series: &str) -> std::result::Result<u64, Fail
             "{} cannot be reached at the address that `annulus status` shows",
             name_nodes(&reached.unreachable)
         );
-        return Err(Failed::NotBegun(Trouble::Unreachable(what)));
+        return Err(Failed::NotBegun(BackupError::Unreachable(what)));
     }
     let opened = rotate(nodes, series, 1, 0).await.replies.into_iter().collect::<Result<Vec<_>>>();
     opened.map_err(Failed::Interrupted)?;
@@ -179,8 +179,8 @@ fn check(interval: &Interval) -> Result<()> {
 }
 
 /// The error of a backup that lacks too many nodes.
-pub(super) fn missing_error(gap: &Gap) -> Trouble {
-    Trouble::Failed(format!(
+pub(super) fn missing_error(gap: &Gap) -> BackupError {
+    BackupError::Failed(format!(
         "cannot back up: {} cannot be reached, and may have the only copy of writes to the namespace `{}`. \
          Start the node, or, if a majority of the nodes is up, remove it with `annulus replace`",
         name_nodes(&gap.nodes),

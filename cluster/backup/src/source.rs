@@ -30,7 +30,7 @@ use annulus_engine::{Error, Result};
 use super::manifest::{Backup, StoredFile, StoredShard};
 use super::reader::PARTS;
 use super::target::Target;
-use super::{Trouble, verify};
+use super::{BackupError, verify};
 
 /// Memory for parts of tables, of all shards.
 const WINDOWS_BYTES: u64 = 256 << 20;
@@ -78,11 +78,13 @@ pub(super) async fn open(
 ) -> super::Result<SourceShard> {
     let (backup, (node, shard, created)) = (whole.backup, *id);
     let place = format!("node {node} shard {shard}");
-    let damaged = |error: &dyn std::fmt::Display| Trouble::Negative(format!("{place}: {error}"));
-    let io = |error: &io::Error| Trouble::Failed(format!("{place}: {}: {error}", dir.display()));
+    let damaged =
+        |error: &dyn std::fmt::Display| BackupError::Negative(format!("{place}: {error}"));
+    let io =
+        |error: &io::Error| BackupError::Failed(format!("{place}: {}: {error}", dir.display()));
     let failed = |error: &Error| match error {
         Error::Corrupt { .. } | Error::Mismatch { .. } => damaged(error),
-        _ => Trouble::Failed(format!("{place}: {error}")),
+        _ => BackupError::Failed(format!("{place}: {error}")),
     };
     let dir = dir.join(format!("n{node}-s{shard}-{created:x}"));
     let parts: Vec<&StoredShard> = whole.parts().filter(|part| id_of(part) == *id).collect();
@@ -230,9 +232,9 @@ impl Files {
         }
         let range = number * self.window_size..(number + 1) * self.window_size;
         let read = self.target.read(object, size, range.clone()).await;
-        let read = read.map_err(|trouble| match trouble {
-            Trouble::Negative(what) => Error::corrupt(Path::new(object), range.start, what),
-            trouble => Error::io("read", object, io::Error::other(trouble.to_string())),
+        let read = read.map_err(|error| match error {
+            BackupError::Negative(what) => Error::corrupt(Path::new(object), range.start, what),
+            error => Error::io("read", object, io::Error::other(error.to_string())),
         })?;
         let window = Rc::new(read);
         let windows = &mut *self.windows.borrow_mut();

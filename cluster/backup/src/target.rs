@@ -20,7 +20,7 @@ use super::location::{Location, without_password};
 pub use super::seal::Key;
 use super::seal::{CHUNK_SIZE, Encryptor, HEAD_SIZE, Seal, is_sealed, place_of, sealed_size};
 use super::upload::Upload;
-use super::{Result, Trouble};
+use super::{BackupError, Result};
 
 /// How often a request is sent whose response ends in the middle.
 const ATTEMPTS_MAX: u32 = 8;
@@ -65,7 +65,7 @@ impl Target {
     pub fn open(text: &str, key: Option<Key>, may_create: bool) -> Result<Target> {
         let shown = without_password(text);
         let invalid = |why: &dyn std::fmt::Display| {
-            Trouble::Usage(format!("cannot use the backup target `{shown}`: {why}"))
+            BackupError::Usage(format!("cannot use the backup target `{shown}`: {why}"))
         };
         let store = match Location::parse(text) {
             // Earlier releases wrote backups to directories with mistyped names.
@@ -85,7 +85,9 @@ impl Target {
                     }
                     Err(_) if may_create => {}
                     Err(_) => {
-                        return Err(Trouble::Usage(format!("backup directory {shown} not found")));
+                        return Err(BackupError::Usage(format!(
+                            "backup directory {shown} not found"
+                        )));
                     }
                 }
                 Store::Directory(Directory(dir))
@@ -110,12 +112,12 @@ impl Target {
         self.key.is_some()
     }
 
-    pub(super) fn failed(&self, error: &Error) -> Trouble {
-        Trouble::Failed(format!("{self}: {}", describe(error)))
+    pub(super) fn failed(&self, error: &Error) -> BackupError {
+        BackupError::Failed(format!("{self}: {}", describe(error)))
     }
 
-    fn damaged(&self, path: &str, what: &str) -> Trouble {
-        Trouble::Negative(format!("{self}/{path}: {what}"))
+    fn damaged(&self, path: &str, what: &str) -> BackupError {
+        BackupError::Negative(format!("{self}/{path}: {what}"))
     }
 
     /// Runs a file operation on another thread, if the caller's thread has a runtime that it would block.
@@ -132,7 +134,7 @@ impl Target {
                 .unwrap_or_else(|error| Err(error.into())),
             Err(_) => work(path),
         };
-        done.map_err(|error| Trouble::Failed(format!("{self}/{path}: {error}")))
+        done.map_err(|error| BackupError::Failed(format!("{self}/{path}: {error}")))
     }
 
     /// Runs an operation that only a directory needs.
@@ -287,7 +289,7 @@ impl Target {
         let Some((bytes, _)) = self.fetch(path, WHOLE).await? else { return Ok(None) };
         match (&self.key, is_sealed(&bytes)) {
             (None, false) => Ok(Some(bytes)),
-            (None, true) => Err(Trouble::Usage(format!(
+            (None, true) => Err(BackupError::Usage(format!(
                 "{self}: it is encrypted; specify its key with --key-file"
             ))),
             (Some(_), false) => Err(self.damaged(path, "it is not encrypted; omit --key-file")),
@@ -297,7 +299,7 @@ impl Target {
         }
     }
 
-    fn not_opened(&self, path: &str) -> Trouble {
+    fn not_opened(&self, path: &str) -> BackupError {
         self.damaged(
             path,
             "cannot decrypt it: the key file is wrong, or the object was damaged or renamed",
@@ -336,13 +338,13 @@ impl Target {
     /// Deletes an object, if it exists.
     ///
     /// # Errors
-    /// [`Trouble::Negative`] if its path leads through a symbolic link.
+    /// [`BackupError::Negative`] if its path leads through a symbolic link.
     pub(super) async fn delete(&self, path: &str) -> Result<()> {
         match self.store.clone() {
             Store::Directory(directory) => {
                 match self.blocking(path, move |path| directory.delete(path)).await? {
                     Deletion::Done => Ok(()),
-                    Deletion::BehindLink(link) => Err(Trouble::Negative(format!(
+                    Deletion::BehindLink(link) => Err(BackupError::Negative(format!(
                         "{} is a symbolic link, and Annulus deletes nothing behind one; use a bind mount instead",
                         link.display()
                     ))),
@@ -456,7 +458,7 @@ mod tests {
             assert_eq!(std::fs::read_dir(root.join("tables/a")).unwrap().count(), 2);
             std::fs::rename(root.join("tables/a"), &elsewhere).unwrap();
             std::os::unix::fs::symlink(&elsewhere, root.join("tables/a")).unwrap();
-            assert!(matches!(target.delete("tables/a/1.sst").await, Err(Trouble::Negative(_))));
+            assert!(matches!(target.delete("tables/a/1.sst").await, Err(BackupError::Negative(_))));
             target.delete_staged("tables/a/3.sst").await.unwrap();
             assert!(target.delete("../elsewhere/1.sst").await.is_err());
             assert_eq!(std::fs::read_dir(&elsewhere).unwrap().count(), 2);
@@ -482,10 +484,10 @@ mod tests {
                 ("a", &extended),
             ] {
                 std::fs::write(dir.path().join(path), bytes).unwrap();
-                assert!(matches!(target.get(path).await, Err(Trouble::Negative(_))));
+                assert!(matches!(target.get(path).await, Err(BackupError::Negative(_))));
                 assert!(matches!(
                     target.read(path, size, 0..size).await,
-                    Err(Trouble::Negative(_))
+                    Err(BackupError::Negative(_))
                 ));
             }
         });

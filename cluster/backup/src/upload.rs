@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use super::directory::{Directory, StagedFile};
 use super::seal::Encryptor;
 use super::target::{Store, Target};
-use super::{Result, Trouble};
+use super::{BackupError, Result};
 
 /// Bytes that are sent at a time. Some servers require that all parts but the last have the same size.
 const PART_SIZE: usize = 8 << 20;
@@ -133,7 +133,7 @@ impl Multipart {
     async fn wait(&mut self, target: &Target, count: usize) -> Result<()> {
         while self.parts.len() > count {
             let sent = self.parts.join_next().await.expect("a part is in flight");
-            let sent = sent.map_err(|error| Trouble::Failed(error.to_string()))?;
+            let sent = sent.map_err(|error| BackupError::Failed(error.to_string()))?;
             sent.map_err(|error| target.failed(&error))?;
         }
         Ok(())

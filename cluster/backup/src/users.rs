@@ -18,14 +18,14 @@ use serde::de::DeserializeOwned;
 
 use super::manifest::Backup;
 use super::target::Target;
-use super::{Connector, Result, Trouble, trouble};
+use super::{BackupError, Connector, Result, backup_error};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Fetches the cluster's users for a backup in this target.
 pub(super) async fn export(connector: &Connector, target: &Target) -> Result<UserSet> {
     if !target.is_encrypted() {
-        return Err(Trouble::Usage(
+        return Err(BackupError::Usage(
             "users are only stored in encrypted backups; specify a key file".to_owned(),
         ));
     }
@@ -80,12 +80,13 @@ impl UserRestore {
     ) -> Result<UserRestore> {
         let name = &backup.name;
         let set = backup.users.clone().ok_or_else(|| {
-            Trouble::Negative(format!(
+            BackupError::Negative(format!(
                 "cannot restore users: the backup {name} was made without `--users` or `backup-users`. Nothing was \
                  restored; choose another backup, or restore only the data"
             ))
         })?;
-        let damaged = |error| Trouble::Negative(format!("the backup {name} is damaged: {error}"));
+        let damaged =
+            |error| BackupError::Negative(format!("the backup {name} is damaged: {error}"));
         let users = set.users().map_err(damaged)?;
         let client = connector.connect(None).await?;
         send::<UsersImported>(&client, &AdminCommand::UserImport(UserSet::default())).await?;
@@ -106,7 +107,7 @@ impl UserRestore {
         let client = connector.connect(None).await?;
         let nodes = client.welcome().map(|welcome| welcome.nodes.clone()).unwrap_or_default();
         let present: UserSet = send(&client, &AdminCommand::UserExport).await?;
-        let present_users = present.users().map_err(Trouble::Failed)?;
+        let present_users = present.users().map_err(BackupError::Failed)?;
         let UsersImported { added, ca } =
             send(&client, &AdminCommand::UserImport(wanted.clone())).await?;
         let (mut unchanged, mut conflicts) = (Vec::new(), Vec::new());
@@ -184,12 +185,13 @@ fn conflict(
 async fn send<T: DeserializeOwned>(client: &Client, command: &AdminCommand) -> Result<T> {
     let reply = client.admin(command.name(), &command.arguments(), Some(TIMEOUT)).await;
     let reply = reply.map_err(|error| match error {
-        Error::Refused { status: Status::UNSUPPORTED, .. } => Trouble::Failed(
+        Error::Refused { status: Status::UNSUPPORTED, .. } => BackupError::Failed(
             "cannot back up or restore users: the node runs an older version; upgrade it first"
                 .to_owned(),
         ),
-        error => trouble(error),
+        error => backup_error(error),
     })?;
-    serde_json::from_str(&reply)
-        .map_err(|error| Trouble::Failed(format!("invalid reply to `{}`: {error}", command.name())))
+    serde_json::from_str(&reply).map_err(|error| {
+        BackupError::Failed(format!("invalid reply to `{}`: {error}", command.name()))
+    })
 }

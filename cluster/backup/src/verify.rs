@@ -8,14 +8,14 @@ use indicatif::ProgressBar;
 use super::chain::Chain;
 use super::manifest::{Backup, StoredFile};
 use super::target::Target;
-use super::{Result, Trouble};
+use super::{BackupError, Result};
 
 /// Bytes that are read at a time.
 const PART_SIZE: u64 = 8 << 20;
 
 /// A short file of a backup, as it was on its node.
 pub(super) async fn load(target: &Target, file: &StoredFile) -> Result<Vec<u8>> {
-    let damaged = |what: &str| Trouble::Negative(format!("{}: {what}", file.object));
+    let damaged = |what: &str| BackupError::Negative(format!("{}: {what}", file.object));
     let packed = target.get(&file.object).await?.ok_or_else(|| damaged("it is missing"))?;
     let mut bytes = Vec::new();
     // One byte more tells that it is too long.
@@ -39,14 +39,14 @@ pub async fn verify(
     };
     let files = || [backup].into_iter().chain(&chain.documents).flat_map(Backup::files);
     bar.set_length(files().map(|file| file.size).sum());
-    let mut wrong: Vec<String> = chain.damage.iter().map(Trouble::to_string).collect();
+    let mut wrong: Vec<String> = chain.damage.iter().map(BackupError::to_string).collect();
     for file in files() {
         let checked = match file.object.ends_with(".gz") {
             true => load(target, file).await.map(drop),
             false => check_table(target, file).await,
         };
         bar.inc(file.size);
-        wrong.extend(checked.err().map(|trouble| trouble.to_string()));
+        wrong.extend(checked.err().map(|error| error.to_string()));
     }
     Ok((files().count(), wrong))
 }
@@ -63,6 +63,6 @@ async fn check_table(target: &Target, file: &StoredFile) -> Result<()> {
     }
     match (offset, crc32c) == (file.size, file.crc32c) {
         true => Ok(()),
-        false => Err(Trouble::Negative(format!("{}: it is damaged", file.object))),
+        false => Err(BackupError::Negative(format!("{}: it is damaged", file.object))),
     }
 }

@@ -17,7 +17,7 @@ use annulus_node::metadata::member_commands::Which;
 use serde_json::Value;
 
 use crate::cli::arguments::Server;
-use crate::cli::dev::{Cluster, trouble, wait_until};
+use crate::cli::dev::{Cluster, io_failure, wait_until};
 use crate::cli::{Exit, Failure, Outcome, remote, wait};
 
 /// Maximum number of nodes on one machine.
@@ -58,7 +58,7 @@ impl Cluster {
             )));
         };
         let marker = self.file(node, "added");
-        fs::write(&marker, b"").map_err(|error| trouble(&marker, &error))?;
+        fs::write(&marker, b"").map_err(|error| io_failure(&marker, &error))?;
         let joined =
             wait_until("the node did not join in time; see the logs of the other nodes", || {
                 self.is_ready(node)
@@ -78,7 +78,7 @@ impl Cluster {
             ));
         };
         let marker = self.file(node, "added");
-        let address = fs::read_to_string(&marker).map_err(|error| trouble(&marker, &error))?;
+        let address = fs::read_to_string(&marker).map_err(|error| io_failure(&marker, &error))?;
         let server =
             Server { addr: vec![address.clone()], timeout: None, tls_ca: None, json: false };
         let status: StatusReply = remote::command(&server, &Command::Status)?;
@@ -88,7 +88,7 @@ impl Cluster {
         let _: Value = remote::command(&server, &Command::MembersLeave(Which { node: id }))?;
         wait::wait_until(&server, |status| status.nodes.iter().all(|row| row.id != id))?;
         wait_until("the node did not exit in time", || self.pid(node).is_none())?;
-        fs::remove_file(&marker).map_err(|error| trouble(&marker, &error))?;
+        fs::remove_file(&marker).map_err(|error| io_failure(&marker, &error))?;
         let dir = self.dir.join(format!("node-{node}"));
         wait_until("the running `annulus dev` did not respond", || !dir.exists())
     }
@@ -108,7 +108,7 @@ impl Cluster {
             fs::set_permissions(&path, fs::Permissions::from_mode(0o755))?;
             Ok(dir.join("scale-hook"))
         };
-        write().map_err(|error| trouble(&path, &error))
+        write().map_err(|error| io_failure(&path, &error))
     }
 }
 

@@ -8,7 +8,7 @@ use encoding_rs::WINDOWS_1252;
 use serde::de::IgnoredAny;
 
 use crate::cli::arguments::Format;
-use crate::cli::import::Wish;
+use crate::cli::import::FormatOptions;
 use crate::cli::import::error::FileError;
 use crate::cli::import::input::MARK;
 use crate::cli::import::records::{Form, Values};
@@ -20,14 +20,18 @@ use crate::cli::lines::{Line, LineFormat};
 ///
 /// # Errors
 /// What is wrong, as text that follows the name of the file.
-pub(super) fn form_of(sample: &[u8], is_whole: bool, wish: &Wish) -> Result<Form, FileError> {
+pub(super) fn form_of(
+    sample: &[u8],
+    is_whole: bool,
+    options: &FormatOptions,
+) -> Result<Form, FileError> {
     let text = sample.strip_prefix(MARK).unwrap_or(sample);
-    let end = line_end(text, wish.format);
+    let end = line_end(text, options.format);
     let lines = || text.split(move |byte| *byte == end);
     // The last line may be cut.
     let whole_lines =
         || lines().take(lines().count().saturating_sub(usize::from(!is_whole)).max(1));
-    match wish.format {
+    match options.format {
         Format::Tsv => Ok(Form::Lines(LineFormat::Tsv, end)),
         Format::Redis => Ok(Form::Redis(end)),
         Format::Jsonl => json_form(text, end, whole_lines),
@@ -46,7 +50,7 @@ pub(super) fn form_of(sample: &[u8], is_whole: bool, wish: &Wish) -> Result<Form
             }
             match likeness(whole_lines()) {
                 Likeness::No => {
-                    Table::find(text, is_whole, wish).map(|table| Form::Table(Box::new(table)))
+                    Table::find(text, is_whole, options).map(|table| Form::Table(Box::new(table)))
                 }
                 Likeness::Certain => Ok(Form::Redis(end)),
                 Likeness::Unclear => Err(FileError::AmbiguousBackslashes),

@@ -9,7 +9,7 @@ use std::io::{self, BufRead};
 
 use csv_core::{ReadRecordResult, Reader, ReaderBuilder};
 
-use crate::cli::import::Wish;
+use crate::cli::import::FormatOptions;
 use crate::cli::import::error::{FileError, TableDefect};
 use crate::cli::import::input::MARK;
 use crate::cli::import::warnings::{self, Warning};
@@ -235,24 +235,28 @@ impl Table {
     ///
     /// # Errors
     /// It is not a table of keys, or is ambiguous: names the option to give.
-    pub(super) fn find(sample: &[u8], is_whole: bool, wish: &Wish) -> Result<Table, FileError> {
-        let mut table = Table::detect(sample, is_whole, wish)?;
-        table.is_spaced |= wish.skip_space;
+    pub(super) fn find(
+        sample: &[u8],
+        is_whole: bool,
+        options: &FormatOptions,
+    ) -> Result<Table, FileError> {
+        let mut table = Table::detect(sample, is_whole, options)?;
+        table.is_spaced |= options.skip_space;
         Ok(table)
     }
 
-    fn detect(sample: &[u8], is_whole: bool, wish: &Wish) -> Result<Table, FileError> {
+    fn detect(sample: &[u8], is_whole: bool, options: &FormatOptions) -> Result<Table, FileError> {
         let said = sample.strip_prefix(b"sep=").and_then(|rest| match rest {
             [delimiter, b'\r' | b'\n', ..] => Some(*delimiter),
             _ => None,
         });
-        let candidates: Vec<u8> = match wish.delimiter.or(said) {
+        let candidates: Vec<u8> = match options.delimiter.or(said) {
             Some(delimiter) => vec![delimiter],
             None => DELIMITERS.to_vec(),
         };
         if !is_whole && first_of(b"\r\n", sample).is_none() {
             // The first value is longer than the sample.
-            let delimiter = wish.delimiter.or_else(|| first_of(&DELIMITERS, sample));
+            let delimiter = options.delimiter.or_else(|| first_of(&DELIMITERS, sample));
             return Ok(Table::plain(delimiter.unwrap_or(b','), 0));
         }
         // Rate each separator by the number of rows that are a key and a value.
@@ -264,7 +268,7 @@ impl Table {
             let mut skipped = usize::from(said.is_some());
             rows.drain(..skipped.min(rows.len()));
             if let Some(table) =
-                headed(&rows, delimiter, skipped).filter(|_| wish.header != Some(false))
+                headed(&rows, delimiter, skipped).filter(|_| options.header != Some(false))
             {
                 return Ok(table);
             }
@@ -297,7 +301,7 @@ impl Table {
                 }));
             }
         };
-        let is_header = match wish.header {
+        let is_header = match options.header {
             Some(is_header) => is_header,
             None if looks_like_header(&rows) => {
                 let words: Vec<String> =
@@ -309,7 +313,7 @@ impl Table {
         };
         let data: Vec<Vec<&[u8]>> =
             rows.iter().skip(usize::from(is_header)).map(|row| row.fields().collect()).collect();
-        let warnings = warnings::for_csv(&data, wish);
+        let warnings = warnings::for_csv(&data, options);
         Ok(Table { warnings, ..Table::plain(delimiter, skipped + usize::from(is_header)) })
     }
 

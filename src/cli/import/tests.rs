@@ -7,8 +7,8 @@ use flate2::write::GzEncoder;
 
 use super::*;
 
-fn wish(name: &str) -> Wish {
-    Wish {
+fn options(name: &str) -> FormatOptions {
+    FormatOptions {
         format: format_by_name(Path::new(name)),
         header: None,
         delimiter: None,
@@ -20,12 +20,12 @@ fn wish(name: &str) -> Wish {
 /// Keys with their values and the numbers of bad lines, or why the file is refused.
 type Read = Result<(Vec<(String, String)>, Vec<u64>), String>;
 
-fn read_as(wish: &Wish, bytes: impl Into<Vec<u8>>) -> Read {
-    read_up_to(1 << 20, wish, bytes)
+fn read_as(options: &FormatOptions, bytes: impl Into<Vec<u8>>) -> Read {
+    read_up_to(1 << 20, options, bytes)
 }
 
-fn read_up_to(size_max: usize, wish: &Wish, bytes: impl Into<Vec<u8>>) -> Read {
-    let mut records = read_keys(Box::new(Cursor::new(bytes.into())), false, wish)
+fn read_up_to(size_max: usize, options: &FormatOptions, bytes: impl Into<Vec<u8>>) -> Read {
+    let mut records = read_keys(Box::new(Cursor::new(bytes.into())), false, options)
         .map_err(|error| error.to_string())?;
     records.set_size_max(size_max);
     let (mut keys, mut wrong) = (Vec::new(), Vec::new());
@@ -42,7 +42,7 @@ fn read_up_to(size_max: usize, wish: &Wish, bytes: impl Into<Vec<u8>>) -> Read {
 }
 
 fn read(name: &str, bytes: impl Into<Vec<u8>>) -> Read {
-    read_as(&wish(name), bytes)
+    read_as(&options(name), bytes)
 }
 
 fn pairs(pairs: &[(&str, &str)]) -> Read {
@@ -173,7 +173,7 @@ fn tsv_treats_quotes_headers_and_raw_bytes_as_data() {
     assert_eq!(read("a.tsv", text), expected);
     assert_eq!(read("a.tsv", "a\tb\rc"), pairs(&[("a", "b\rc")]));
     // Unless `--format csv` is given.
-    let spreadsheet = Wish { format: Format::Csv, ..wish("a.tsv") };
+    let spreadsheet = FormatOptions { format: Format::Csv, ..options("a.tsv") };
     let text = "key\tvalue\n\"a\"\t\"x,\ty\"\n";
     assert_eq!(read_as(&spreadsheet, text), pairs(&[("a", "x,\ty")]));
 }
@@ -201,7 +201,7 @@ fn spreadsheet_csv_is_parsed() {
             "key,value,ttl,expires_at\na,1,12h,\nb,1,,2024-01-02T00:00:00Z\nc,1,,\n",
         )),
         false,
-        &wish("a.csv"),
+        &options("a.csv"),
     );
     let mut expiring = expiring.unwrap();
     let mut expiry = || expiring.next().unwrap().unwrap().1.unwrap().expiry;
@@ -225,7 +225,7 @@ fn redis_cli_output_is_distinguished_from_csv() {
     assert_eq!(read("a.csv", text), expected);
     let unclear = "\"a\",\"C:\\\\new\"\n";
     assert!(read("a.csv", unclear).unwrap_err().contains("--format"));
-    let redis = Wish { format: Format::Redis, ..wish("a.csv") };
+    let redis = FormatOptions { format: Format::Redis, ..options("a.csv") };
     assert_eq!(read_as(&redis, unclear), pairs(&[("a", "C:\\new")]));
     // A hash, in the reply of HGETALL.
     assert_eq!(read_as(&redis, "\"a\",\"1\",\"b\",\"2\""), pairs(&[("a", "1"), ("b", "2")]));
@@ -273,11 +273,11 @@ fn unsupported_file_is_refused_with_its_type_and_a_remedy() {
         let why = read(name, bytes).expect_err(cause);
         assert!(why.contains(cause) && why.contains(remedy), "{name}: {cause}: {why}");
     }
-    let latin_1 = Wish { encoding: Encoding::for_label(b"latin1"), ..wish("a.csv") };
+    let latin_1 = FormatOptions { encoding: Encoding::for_label(b"latin1"), ..options("a.csv") };
     assert_eq!(read_as(&latin_1, latin("a:1,Jos\u{e9}\n")), pairs(&[("a:1", "Jos\u{e9}")]));
-    let titled = Wish { header: Some(true), ..wish("a.csv") };
+    let titled = FormatOptions { header: Some(true), ..options("a.csv") };
     assert_eq!(read_as(&titled, "id,name\nuser:1,Ada\n"), pairs(&[("user:1", "Ada")]));
-    let german = Wish { delimiter: Some(b';'), ..wish("a.csv") };
+    let german = FormatOptions { delimiter: Some(b';'), ..options("a.csv") };
     assert_eq!(read_as(&german, "a:1;1,5\n"), pairs(&[("a:1", "1,5")]));
 }
 
@@ -297,11 +297,11 @@ fn damaged_files_give_an_error_and_no_wrong_data() {
 fn first_value_longer_than_the_sample_is_read() {
     let long = "\u{e9},\n\"\"".repeat(500_000);
     let table = format!("\u{feff}\"a;1\";\"{long}\"\nb;2\n");
-    let (keys, wrong) = read_up_to(16 << 20, &wish("a.csv"), table).unwrap();
+    let (keys, wrong) = read_up_to(16 << 20, &options("a.csv"), table).unwrap();
     assert_eq!((keys.len(), wrong), (2, vec![]));
     assert!(keys[0].0 == "a;1" && keys[0].1 == long.replace("\"\"", "\""));
     let line = format!("{{\"key\":\"a\",\"value\":\"{}\"}}\n{{}}\n", "\u{e9}".repeat(2_000_000));
-    assert_eq!(read_up_to(16 << 20, &wish("a.jsonl"), line).unwrap().1, [2]);
+    assert_eq!(read_up_to(16 << 20, &options("a.jsonl"), line).unwrap().1, [2]);
 }
 
 #[test]
@@ -314,7 +314,7 @@ fn oversized_input_is_skipped_without_buffering() {
     let quoted = format!("a:1,1\nb:2,\"{long}\"\na:1,1\n");
     for (name, text) in [("a.jsonl", lines), ("a.json", array), ("a.csv", table), ("a.csv", quoted)]
     {
-        let (keys, wrong) = read_up_to(1 << 20, &wish(name), text).unwrap();
+        let (keys, wrong) = read_up_to(1 << 20, &options(name), text).unwrap();
         assert_eq!((keys.len(), wrong), (2, vec![2]), "{name}");
     }
 }

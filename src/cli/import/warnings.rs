@@ -3,7 +3,7 @@
 //!
 //! Invariant: a warning never changes what is imported. Only the beginning of the file is examined.
 
-use crate::cli::import::Wish;
+use crate::cli::import::FormatOptions;
 use crate::cli::import::input::MARK;
 
 /// Words that are more likely to be the name of a column than data.
@@ -37,21 +37,21 @@ pub(super) enum Warning {
 }
 
 /// Warnings for the rows of a CSV file whose columns are not named.
-pub(super) fn for_csv(rows: &[Vec<&[u8]>], wish: &Wish) -> Vec<Warning> {
-    let title = wish.header.is_none() && has_title(rows);
-    let spaces = (!wish.skip_space).then(|| spaces(rows, Warning::CsvSpaces)).flatten();
+pub(super) fn for_csv(rows: &[Vec<&[u8]>], options: &FormatOptions) -> Vec<Warning> {
+    let title = options.header.is_none() && has_title(rows);
+    let spaces = (!options.skip_space).then(|| spaces(rows, Warning::CsvSpaces)).flatten();
     title.then_some(Warning::CsvTitle).into_iter().chain(spaces).collect()
 }
 
 /// Warnings for the beginning of a TSV file whose lines end with `line_end`.
-pub(super) fn for_tsv(sample: &[u8], line_end: u8, wish: &Wish) -> Vec<Warning> {
+pub(super) fn for_tsv(sample: &[u8], line_end: u8, options: &FormatOptions) -> Vec<Warning> {
     let lines = sample.strip_prefix(MARK).unwrap_or(sample).split(|byte| *byte == line_end);
     let rows: Vec<Vec<&[u8]>> = lines
         .map(<[u8]>::trim_ascii_end)
         .filter(|line| !line.is_empty())
         .map(|line| line.split(|byte| *byte == b'\t').collect())
         .collect();
-    let title = wish.header != Some(false) && has_title(&rows);
+    let title = options.header != Some(false) && has_title(&rows);
     let quotes = rows.iter().flatten().any(|field| is_quoted(field));
     [
         title.then_some(Warning::TsvTitle),

@@ -32,7 +32,7 @@ const COPIES_MAX: u32 = 4;
 
 /// Actions that a client requests from the simulation.
 #[derive(Debug)]
-pub(super) enum Wish {
+pub(super) enum ClientAction {
     /// A connection to a shard of this node.
     Connect(ConnectionKey, u32),
     /// Bytes to the server.
@@ -172,10 +172,10 @@ impl Client {
     }
 
     /// Performs the next action.
-    pub(super) fn act(&mut self, now: Instant, book: &mut Book, wishes: &mut Vec<Wish>) {
+    pub(super) fn act(&mut self, now: Instant, book: &mut Book, actions: &mut Vec<ClientAction>) {
         if let Some(waiting) = &self.waiting {
             if waiting.patience <= now {
-                return self.disconnect(now, book, wishes);
+                return self.disconnect(now, book, actions);
             }
             let (deadline, over) = (waiting.deadline, waiting.deadline.after_nanos(GRACE_NANOS));
             if now < over {
@@ -184,9 +184,9 @@ impl Client {
             }
             let node = self.connection.as_ref().map_or(0, |connection| connection.node);
             let what = format!("no answer to {:?} by {deadline:?}", waiting.call);
-            wishes.push(Wish::Overdue { node, since: waiting.call.invoked, what });
+            actions.push(ClientAction::Overdue { node, since: waiting.call.invoked, what });
             // A node that does not reply gets no more requests.
-            return self.disconnect(now, book, wishes);
+            return self.disconnect(now, book, actions);
         }
         if let Some(burst) = &self.burst {
             let over = burst.deadline.after_nanos(GRACE_NANOS);
@@ -197,14 +197,14 @@ impl Client {
             let node = self.connection.as_ref().map_or(0, |connection| connection.node);
             let what = format!("no answer to all of {burst:?}");
             let since = self.connection.as_ref().map_or(now, |connection| connection.since);
-            wishes.push(Wish::Overdue { node, since, what });
-            return self.disconnect(now, book, wishes);
+            actions.push(ClientAction::Overdue { node, since, what });
+            return self.disconnect(now, book, actions);
         }
         if self.is_quiet {
             return;
         }
         match &self.connection {
-            None => self.connect(now, wishes),
+            None => self.connect(now, actions),
             Some(connection) if !connection.is_open => {
                 let since = connection.since;
                 if now < since.after_nanos(2_000 * MS) {
@@ -212,20 +212,20 @@ impl Client {
                     return;
                 }
                 let (node, what) = (connection.node, "no answer to HELLO".to_owned());
-                wishes.push(Wish::Overdue { node, since, what });
-                self.disconnect(now, book, wishes);
+                actions.push(ClientAction::Overdue { node, since, what });
+                self.disconnect(now, book, actions);
             }
             Some(_) if self.script.is_none() && self.rng.one_in(40) => {
-                self.disconnect(now, book, wishes)
+                self.disconnect(now, book, actions)
             }
             Some(_) if !self.bursts.is_empty() && self.again.is_none() && self.rng.one_in(4) => {
-                self.send_burst(now, wishes);
+                self.send_burst(now, actions);
             }
-            Some(_) => self.call(now, book, wishes),
+            Some(_) => self.call(now, book, actions),
         }
     }
 
-    fn send_burst(&mut self, now: Instant, wishes: &mut Vec<Wish>) {
+    fn send_burst(&mut self, now: Instant, actions: &mut Vec<ClientAction>) {
         let Some(connection) = &mut self.connection else { return };
         let namespace = self.bursts[self.rng.index(self.bursts.len())];
         self.bursts_made += 1;
@@ -233,12 +233,12 @@ impl Client {
         let mut out = Vec::new();
         let wire = &mut connection.wire;
         let burst = Burst::send(namespace, &name, &mut self.rng, wire, now, &mut out);
-        wishes.push(Wish::Send(connection.key, out));
+        actions.push(ClientAction::Send(connection.key, out));
         self.next_at = burst.deadline.after_nanos(GRACE_NANOS);
         self.burst = Some(burst);
     }
 
-    fn connect(&mut self, now: Instant, wishes: &mut Vec<Wish>) {
+    fn connect(&mut self, now: Instant, actions: &mut Vec<ClientAction>) {
         let node = match &self.script {
             Some((node, _)) => *node,
             None => u32::try_from(self.rng.below(u64::from(self.nodes))).expect("a few nodes"),
@@ -255,12 +255,12 @@ impl Client {
         let wire = ClientConnection::new(&hello, never, &mut out);
         let told = None;
         self.connection = Some(Connection { key, node, wire, is_open: false, since: now, told });
-        wishes.push(Wish::Connect(key, node));
-        wishes.push(Wish::Send(key, out));
+        actions.push(ClientAction::Connect(key, node));
+        actions.push(ClientAction::Send(key, out));
         self.next_at = now.after_nanos(2_000 * MS);
     }
 
-    fn call(&mut self, now: Instant, book: &mut Book, wishes: &mut Vec<Wish>) {
+    fn call(&mut self, now: Instant, book: &mut Book, actions: &mut Vec<ClientAction>) {
         let Some(connection) = &mut self.connection else { return };
         let (plan, call, mut request, copies) = match self.again.take() {
             Some(Waiting { plan, call, request, copies, .. }) => (plan, call, request, copies),
@@ -297,7 +297,7 @@ impl Client {
         match connection.wire.send(now, deadline, 0, &outgoing, &mut out) {
             Ok(id) => {
                 connection.wire.fill_output(&mut out, usize::MAX);
-                wishes.push(Wish::Send(connection.key, out));
+                actions.push(ClientAction::Send(connection.key, out));
                 let over = deadline.after_nanos(GRACE_NANOS);
                 let loses_patience = request.once.is_some() && self.rng.one_in(8);
                 let patience = match loses_patience {
@@ -316,15 +316,15 @@ impl Client {
                     book.refused(&call, now);
                 }
                 self.try_again(plan);
-                self.disconnect(now, book, wishes);
+                self.disconnect(now, book, actions);
             }
         }
     }
 
     /// Closes the connection and abandons the call on it.
-    fn disconnect(&mut self, now: Instant, book: &mut Book, wishes: &mut Vec<Wish>) {
+    fn disconnect(&mut self, now: Instant, book: &mut Book, actions: &mut Vec<ClientAction>) {
         if let Some(connection) = self.connection.take() {
-            wishes.push(Wish::Close(connection.key));
+            actions.push(ClientAction::Close(connection.key));
         }
         self.lost(now, book);
     }
@@ -367,7 +367,7 @@ impl Client {
         bytes: &[u8],
         now: Instant,
         book: &mut Book,
-        wishes: &mut Vec<Wish>,
+        actions: &mut Vec<ClientAction>,
     ) {
         let Some(connection) = self.connection.as_mut().filter(|it| it.key == key) else { return };
         let mut answered = Vec::new();
@@ -392,17 +392,17 @@ impl Client {
             }
         }
         if let Some(burst) = self.burst.take_if(|burst| burst.is_over()) {
-            wishes.extend(burst.mistake().map(Wish::Disorder));
+            actions.extend(burst.mistake().map(ClientAction::Disorder));
             self.next_at = now.after_nanos(self.rng.between(0, self.pause_max));
         }
         match received {
             Ok(()) if goodbye && self.waiting.is_none() && self.burst.is_none() => {
-                self.disconnect(now, book, wishes)
+                self.disconnect(now, book, actions)
             }
             Ok(()) => {}
             // A refused HELLO: the node is stopping or overloaded.
             Err(annulus_net::client_connection::Lost::Refused { .. }) => {
-                self.disconnect(now, book, wishes);
+                self.disconnect(now, book, actions);
             }
             Err(lost) => panic!("client {}: {lost}", self.number),
         }

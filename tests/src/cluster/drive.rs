@@ -8,7 +8,7 @@ use annulus_engine::model::Instant;
 use annulus_engine::sim::Step;
 use annulus_net::wire::boots::LastSeen;
 
-use super::client::Wish;
+use super::client::ClientAction;
 use super::host::{Change, node_id};
 use super::wires::{Delivery, NodeSet, Output};
 use super::{Route, SimCluster, operator, users};
@@ -231,7 +231,7 @@ impl SimCluster {
                 host.push_parcel(parcel);
             }
         }
-        let mut wishes = Vec::new();
+        let mut actions = Vec::new();
         while let Some(delivery) = self.streams.pop_due(now) {
             match delivery {
                 Delivery::ToShard(place, input) => {
@@ -243,33 +243,33 @@ impl SimCluster {
                 Delivery::ToClient(client, key, output) if client >= operator::FIRST => {
                     let operator = &mut self.operators[(client - operator::FIRST) as usize];
                     match output {
-                        Output::Bytes(bytes) => operator.received(key, &bytes, now, &mut wishes),
+                        Output::Bytes(bytes) => operator.received(key, &bytes, now, &mut actions),
                         Output::Closed => operator.closed(key, now),
                     }
-                    self.grant(&mut wishes, now);
+                    self.grant(&mut actions, now);
                 }
                 Delivery::ToClient(client, key, output) => {
                     let Some(client) = self.clients.get_mut(client as usize) else { continue };
                     match output {
                         Output::Bytes(bytes) => {
-                            client.received(key, &bytes, now, &mut self.book, &mut wishes);
+                            client.received(key, &bytes, now, &mut self.book, &mut actions);
                         }
                         Output::Closed => client.closed(key, now, &mut self.book),
                     }
-                    self.grant(&mut wishes, now);
+                    self.grant(&mut actions, now);
                 }
             }
         }
         for index in 0..self.clients.len() {
             if self.clients[index].next_at().is_some_and(|next| next <= now) {
-                self.clients[index].act(now, &mut self.book, &mut wishes);
-                self.grant(&mut wishes, now);
+                self.clients[index].act(now, &mut self.book, &mut actions);
+                self.grant(&mut actions, now);
             }
         }
         for index in 0..self.operators.len() {
             if self.operators[index].next_at().is_some_and(|next| next <= now) {
-                self.operators[index].act(now, &mut wishes);
-                self.grant(&mut wishes, now);
+                self.operators[index].act(now, &mut actions);
+                self.grant(&mut actions, now);
             }
         }
     }
@@ -285,10 +285,10 @@ impl SimCluster {
     }
 
     /// Carries out the requests of a client or operator.
-    fn grant(&mut self, wishes: &mut Vec<Wish>, now: Instant) {
-        for wish in wishes.drain(..) {
-            match wish {
-                Wish::Connect(key, node) => {
+    fn grant(&mut self, actions: &mut Vec<ClientAction>, now: Instant) {
+        for action in actions.drain(..) {
+            match action {
+                ClientAction::Connect(key, node) => {
                     let number = u32::try_from(key.0 & 0xffff_ffff).expect("half of a key");
                     let place = self.place_for(number, node);
                     let is_up = self.nodes[node as usize].hosts[place.shard as usize].is_up();
@@ -299,17 +299,17 @@ impl SimCluster {
                         self.streams.closed_by_shard(now, key, number);
                     }
                 }
-                Wish::Send(key, bytes) => {
+                ClientAction::Send(key, bytes) => {
                     if let Some(route) = self.routes.get(&key) {
                         self.streams.send_up(now, key, route.place, bytes);
                     }
                 }
-                Wish::Close(key) => {
+                ClientAction::Close(key) => {
                     if let Some(route) = self.routes.remove(&key) {
                         self.streams.closed_by_client(now, key, route.place);
                     }
                 }
-                Wish::Granted(node, since) => {
+                ClientAction::Granted(node, since) => {
                     if self.nodes[node as usize].restricted_may_write_at < since {
                         let what = format!(
                             "node {node} has let the restricted user write, who had no right"
@@ -318,11 +318,11 @@ impl SimCluster {
                         self.broken.push(Violation { checker, key: 0, event: None, what });
                     }
                 }
-                Wish::Disorder(what) => {
+                ClientAction::Disorder(what) => {
                     let checker = "order";
                     self.broken.push(Violation { checker, key: 0, event: None, what });
                 }
-                Wish::Overdue { node, since, what } => {
+                ClientAction::Overdue { node, since, what } => {
                     let asked = &self.nodes[node as usize];
                     let well = !asked.paused && asked.wanted && asked.disturbed < since;
                     if well {

@@ -106,7 +106,7 @@ impl SimCluster {
     pub(super) fn end(&mut self, node: u32) {
         let now = self.now();
         self.resume(node);
-        self.end_of_disk_trouble(node);
+        self.end_disk_fault(node);
         self.book.mark(Mark::Crashed { node, at: now.0 });
         self.network.node_ended(node);
         let ended = &mut self.nodes[node as usize];
@@ -146,10 +146,10 @@ impl SimCluster {
         }
     }
 
-    fn end_of_disk_trouble(&mut self, node: u32) {
+    fn end_disk_fault(&mut self, node: u32) {
         // An operation that has become slow stays slow after the disk is healthy again.
         let late = std::mem::take(&mut self.nodes[node as usize].disk_delay);
-        if let Some(from) = self.nodes[node as usize].disk_trouble.take() {
+        if let Some(from) = self.nodes[node as usize].disk_faulty_since.take() {
             let until = self.now().after_nanos(late);
             self.settles_at = self.settles_at.max(until);
             self.book.mark(Mark::Stood { node, from: from.0, until: until.0 });
@@ -199,13 +199,13 @@ impl SimCluster {
     }
 
     /// Makes a shard's disk fail by this rule.
-    pub fn trouble_disk(&mut self, node: u32, shard: u32, rule: Rule) {
+    pub fn inject_disk_fault(&mut self, node: u32, shard: u32, rule: Rule) {
         let now = self.now();
-        let troubled = &mut self.nodes[node as usize];
-        troubled.ailing = true;
-        troubled.disk_trouble.get_or_insert(now);
+        let faulty = &mut self.nodes[node as usize];
+        faulty.ailing = true;
+        faulty.disk_faulty_since.get_or_insert(now);
         if let Fault::Delay(nanos) = rule.fault() {
-            troubled.disk_delay = troubled.disk_delay.max(nanos);
+            faulty.disk_delay = faulty.disk_delay.max(nanos);
         }
         self.disk(node, shard).inject(rule);
         self.note_disturbance(node);
@@ -216,7 +216,7 @@ impl SimCluster {
         self.disk(node, shard).clear_faults();
         self.disk(node, shard).cut_power_at(u64::MAX);
         self.note_disturbance(node);
-        self.end_of_disk_trouble(node);
+        self.end_disk_fault(node);
     }
 
     /// Ends all faults, also those of clocks; nodes that are down stay down.

@@ -17,7 +17,7 @@ use annulus_node::ConnectionKey;
 use annulus_node::commands::{Command, Named, NsChange};
 use annulus_node::metadata::namespaces::{Schema, Settings};
 
-use super::client::Wish;
+use super::client::ClientAction;
 use super::{LWW, users};
 
 const MS: u64 = 1_000_000;
@@ -142,7 +142,7 @@ impl Operator {
     }
 
     /// Performs the next action.
-    pub(super) fn act(&mut self, now: Instant, wishes: &mut Vec<Wish>) {
+    pub(super) fn act(&mut self, now: Instant, actions: &mut Vec<ClientAction>) {
         if let Some(waiting) = &self.waiting {
             if now < waiting.until {
                 self.next_at = waiting.until;
@@ -150,23 +150,23 @@ impl Operator {
             }
             let node = self.connection.as_ref().map_or(0, |connection| connection.node);
             let what = format!("no answer to {:?}", waiting.ask);
-            wishes.push(Wish::Overdue { node, since: waiting.invoked, what });
-            return self.disconnect(now, wishes);
+            actions.push(ClientAction::Overdue { node, since: waiting.invoked, what });
+            return self.disconnect(now, actions);
         }
         if self.is_quiet {
             return;
         }
         match &self.connection {
             Some(connection) if connection.is_open && !self.rng.one_in(3) => {
-                self.change(now, wishes);
+                self.change(now, actions);
             }
             // Time to try another node, or this one does not reply to HELLO.
-            Some(_) => self.disconnect(now, wishes),
-            None => self.connect(now, wishes),
+            Some(_) => self.disconnect(now, actions),
+            None => self.connect(now, actions),
         }
     }
 
-    fn connect(&mut self, now: Instant, wishes: &mut Vec<Wish>) {
+    fn connect(&mut self, now: Instant, actions: &mut Vec<ClientAction>) {
         let node = u32::try_from(self.rng.below(u64::from(self.nodes))).expect("a few nodes");
         self.connections_made += 1;
         let key = ConnectionKey(self.connections_made << 32 | u64::from(self.number));
@@ -175,8 +175,8 @@ impl Operator {
         let hello = Hello { name: "operator", credential, ..Hello::default() };
         let wire = ClientConnection::new(&hello, Instant(u64::MAX), &mut out);
         self.connection = Some(Connection { key, node, wire, is_open: false });
-        wishes.push(Wish::Connect(key, node));
-        wishes.push(Wish::Send(key, out));
+        actions.push(ClientAction::Connect(key, node));
+        actions.push(ClientAction::Send(key, out));
         self.next_at = now.after_nanos(1_000 * MS);
     }
 
@@ -199,7 +199,7 @@ impl Operator {
         }
     }
 
-    fn change(&mut self, now: Instant, wishes: &mut Vec<Wish>) {
+    fn change(&mut self, now: Instant, actions: &mut Vec<ClientAction>) {
         let ask = self.draw();
         let Some(connection) = &mut self.connection else { return };
         let value = if let Ask::Write(value) = ask { value.to_le_bytes() } else { [0; 8] };
@@ -237,14 +237,14 @@ impl Operator {
         match connection.wire.send(now, deadline, 0, &outgoing, &mut out) {
             Ok(id) => {
                 connection.wire.fill_output(&mut out, usize::MAX);
-                wishes.push(Wish::Send(connection.key, out));
+                actions.push(ClientAction::Send(connection.key, out));
                 let until = deadline.after_nanos(GRACE_NANOS);
                 self.waiting = Some(Waiting { id, ask, invoked: now, until });
                 self.next_at = until;
             }
             Err(_) => {
                 self.settle(ask, Told::NotStarted);
-                self.disconnect(now, wishes);
+                self.disconnect(now, actions);
             }
         }
     }
@@ -267,9 +267,9 @@ impl Operator {
         self.ledger.push((ask, told));
     }
 
-    fn disconnect(&mut self, now: Instant, wishes: &mut Vec<Wish>) {
+    fn disconnect(&mut self, now: Instant, actions: &mut Vec<ClientAction>) {
         if let Some(connection) = self.connection.take() {
-            wishes.push(Wish::Close(connection.key));
+            actions.push(ClientAction::Close(connection.key));
         }
         self.lost(now);
     }
@@ -293,7 +293,7 @@ impl Operator {
         key: ConnectionKey,
         bytes: &[u8],
         now: Instant,
-        wishes: &mut Vec<Wish>,
+        actions: &mut Vec<ClientAction>,
     ) {
         let Some(connection) = self.connection.as_mut().filter(|it| it.key == key) else { return };
         let (mut answered, mut opened, mut goodbye) = (None, false, false);
@@ -314,15 +314,15 @@ impl Operator {
             && let Some(waiting) = self.waiting.take_if(|waiting| waiting.id == id)
         {
             if let (Ask::Write(_), Told::Done(_)) = (&waiting.ask, told(status, &body)) {
-                wishes.push(Wish::Granted(connection.node, waiting.invoked));
+                actions.push(ClientAction::Granted(connection.node, waiting.invoked));
             }
             self.settle(waiting.ask, told(status, &body));
             self.next_at = now.after_nanos(self.rng.between(0, 200 * MS));
         }
         match received {
-            Ok(()) if goodbye && self.waiting.is_none() => self.disconnect(now, wishes),
+            Ok(()) if goodbye && self.waiting.is_none() => self.disconnect(now, actions),
             Ok(()) => {}
-            Err(Lost::Refused { .. }) => self.disconnect(now, wishes),
+            Err(Lost::Refused { .. }) => self.disconnect(now, actions),
             Err(lost) => panic!("operator {}: {lost}", self.number),
         }
     }

@@ -248,7 +248,7 @@ fn login_in(header: &str) -> Option<(String, [u8; SECRET_SIZE])> {
 }
 
 /// Refuses a request for counters on a guarded address, unless its user may see them.
-fn refuse_stranger(source: &dyn Source, request: &Request) -> Option<Response> {
+fn refuse_unauthorized(source: &dyn Source, request: &Request) -> Option<Response> {
     let path = request.uri().path();
     let is_open = ["/health", "/ready"].contains(&path) || request.method() == Method::OPTIONS;
     if is_open || !source.is_guarded() {
@@ -387,7 +387,7 @@ fn router(hosts: Hosts, source: Arc<dyn Source>) -> Router {
 async fn guard(State(shared): State<Shared>, request: Request, next: Next) -> Response {
     let mut response = match shared.hosts.refuse(&request) {
         Some(refusal) => refusal.into_response(),
-        None => match refuse_stranger(shared.source.as_ref(), &request) {
+        None => match refuse_unauthorized(shared.source.as_ref(), &request) {
             Some(refusal) => refusal,
             None => next.run(request).await,
         },

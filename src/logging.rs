@@ -109,7 +109,7 @@ pub fn start(levels: &str, format: LogFormat) -> Result<(), String> {
     Registry::default().with(filter).with(Events).try_init().map_err(|error| error.to_string())?;
     // There is one log in a process.
     let _ = FILTER.set(handle);
-    for module in levels::strangers(&levels) {
+    for module in levels::unknown_modules(&levels) {
         tracing::warn!(module, "log-level refers to an unknown module");
     }
     Ok(())

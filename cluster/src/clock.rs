@@ -63,7 +63,7 @@ impl Word {
 
 /// The time that the node has to use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Judgement {
+pub struct ClockAssessment {
     /// Wall time less steady time, in microseconds.
     pub offset_us: i64,
     /// Whether the host's wall clock is right.
@@ -72,9 +72,12 @@ pub struct Judgement {
     pub is_known: bool,
 }
 
+#[doc(hidden)]
+pub use self::ClockAssessment as Judgement;
+
 /// See the module. One for each node.
 #[derive(Clone, Debug)]
-pub struct ClockJudge {
+pub struct ClockMonitor {
     held: i64,
     begun: u64,
     /// Since when the wall clock differs from `held`.
@@ -86,11 +89,14 @@ pub struct ClockJudge {
     questions: usize,
 }
 
-impl ClockJudge {
+#[doc(hidden)]
+pub use self::ClockMonitor as ClockJudge;
+
+impl ClockMonitor {
     /// For a node that starts.
     #[must_use]
-    pub fn new(host: HostClocks) -> ClockJudge {
-        ClockJudge {
+    pub fn new(host: HostClocks) -> ClockMonitor {
+        ClockMonitor {
             held: host.offset_us(),
             begun: host.steady_us,
             stepped: None,
@@ -139,25 +145,36 @@ impl ClockJudge {
     }
 
     /// The time to use, given the number of other nodes; `is_member` excludes removed ones.
-    pub fn judge(
+    pub fn assess(
         &mut self,
         host: HostClocks,
         others: usize,
         is_member: impl Fn(NodeId) -> bool,
-    ) -> Judgement {
+    ) -> ClockAssessment {
         let (now, own) = (host.steady_us, host.offset_us());
         self.words.retain(|word| now.saturating_sub(word.at) <= WORD_US && is_member(word.node));
         let has_stepped = own.abs_diff(self.held) > CLOCK_OFFSET_MAX_US;
         self.stepped = has_stepped.then(|| self.stepped.unwrap_or(now));
         let stepped_for = self.stepped.map(|since| now.saturating_sub(since));
         let state = match others {
-            0 => self.judge_alone(own, stepped_for),
-            _ => self.judge_among(now, own, others, stepped_for),
+            0 => self.assess_alone(own, stepped_for),
+            _ => self.assess_with_peers(now, own, others, stepped_for),
         };
-        Judgement { offset_us: self.held, state, is_known: self.is_known }
+        ClockAssessment { offset_us: self.held, state, is_known: self.is_known }
     }
 
-    fn judge_alone(&mut self, own: i64, stepped_for: Option<u64>) -> ClockState {
+    /// Former name of [`Self::assess`].
+    #[deprecated(note = "renamed to `assess`")]
+    pub fn judge(
+        &mut self,
+        host: HostClocks,
+        others: usize,
+        is_member: impl Fn(NodeId) -> bool,
+    ) -> ClockAssessment {
+        self.assess(host, others, is_member)
+    }
+
+    fn assess_alone(&mut self, own: i64, stepped_for: Option<u64>) -> ClockState {
         if stepped_for.is_none_or(|time| time >= CORRECTED_US) {
             (self.held, self.stepped) = (own, None);
         }
@@ -165,7 +182,7 @@ impl ClockJudge {
         ClockState::Right
     }
 
-    fn judge_among(
+    fn assess_with_peers(
         &mut self,
         now: u64,
         own: i64,

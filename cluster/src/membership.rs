@@ -307,7 +307,7 @@ impl Membership {
         self.probe_turn(moment, out);
         self.gossip_turn(now, out);
         if self.next_end.is_some_and(|end| end <= now) {
-            self.judge(now, out);
+            self.expire_suspicions(now, out);
         }
     }
 
@@ -451,7 +451,7 @@ impl Membership {
     }
 
     /// Ends expired suspicions: the member is down, or "unreachable" until there are enough reporters.
-    fn judge(&mut self, now: Instant, out: &mut Vec<Output>) {
+    fn expire_suspicions(&mut self, now: Instant, out: &mut Vec<Output>) {
         let possible = self.racks.alive();
         for at in std::mem::take(&mut self.suspects) {
             let State::Suspect(suspicion) = self.rows[at].state else { continue };

@@ -118,7 +118,7 @@ const PEERS_PORT: &str = "it is the peer port of a node (`--peer-listen`)";
 /// Identifies a server of another protocol by the first bytes of its answer to a HELLO.
 #[must_use]
 pub(crate) fn who_answers(bytes: &[u8]) -> Option<&'static str> {
-    const STRANGERS: &[(&[u8], &str)] = &[
+    const OTHER_PROTOCOLS: &[(&[u8], &str)] = &[
         (b"HTTP/", "it is an HTTP server, such as the admin port of a node (`--admin-listen`)"),
         (b"-ERR", "it is a Redis server"),
         (b"-NOAUTH", "it is a Redis server"),
@@ -128,7 +128,7 @@ pub(crate) fn who_answers(bytes: &[u8]) -> Option<&'static str> {
         (b"220 ", "it is a mail or file server"),
         (b"\x15\x03", "it is a server that requires TLS; connect with `--tls-ca` or a login"),
     ];
-    let known = STRANGERS.iter().find(|(begin, _)| bytes.starts_with(begin));
+    let known = OTHER_PROTOCOLS.iter().find(|(begin, _)| bytes.starts_with(begin));
     // MySQL sends first: a packet of up to 255 bytes, number 0, protocol 10.
     let is_mysql = matches!(bytes, [_, 0, 0, 0, 10, ..]);
     known.map(|(_, who)| *who).or(is_mysql.then_some("it is a MySQL server"))

@@ -6,7 +6,7 @@
 use std::io::{self, Write};
 
 use annulus_node::units::Size;
-use annulus_tuning::findings::{Choice, Finding, Grade, SystemInfo, judge, propose};
+use annulus_tuning::findings::{Choice, Finding, Grade, SystemInfo, evaluate, propose};
 use annulus_tuning::host::Host;
 use annulus_tuning::kernel::Kernel;
 use annulus_tuning::{Budget, disk_profile};
@@ -39,7 +39,7 @@ pub(super) fn run(arguments: DoctorArguments) -> Outcome {
     let reserve = resolved
         .as_ref()
         .map_or(0, |config| config.disk_reserve(system.disk.total_bytes.unwrap_or(0)));
-    let mut findings = judge(&system, shards, asked.unwrap_or(0), reserve);
+    let mut findings = evaluate(&system, shards, asked.unwrap_or(0), reserve);
     if let Err(refusal) = &resolved {
         findings.push(Finding {
             area: "configuration",

@@ -109,7 +109,7 @@ impl Segment {
                 "last": next.map(|next| next.0 - 1),
             }),
         )?;
-        self.judge(path, offset, next, why, report)
+        self.classify_end(path, offset, next, why, report)
     }
 
     /// Reads the batch at an offset, and checks its header.
@@ -158,7 +158,7 @@ impl Segment {
     }
 
     /// Reports what the end is: the regular end, a torn tail, or damage.
-    fn judge<W: Write>(
+    fn classify_end<W: Write>(
         &self,
         path: &Path,
         offset: u64,

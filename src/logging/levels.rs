@@ -87,7 +87,7 @@ pub(super) fn with_moved_targets(text: &str) -> String {
 }
 
 /// Modules in a text that passed which log nothing, because they are not of this program.
-pub(super) fn strangers(text: &str) -> Vec<&str> {
+pub(super) fn unknown_modules(text: &str) -> Vec<&str> {
     let modules = text.split(',').filter_map(|part| part.split_once('=')).map(|(module, _)| module);
     modules.filter(|module| !is_ours(module)).collect()
 }
@@ -115,7 +115,7 @@ mod tests {
             assert!(!checked.contains(' '));
             tracing_subscriber::EnvFilter::try_new(&checked).unwrap();
         }
-        assert_eq!(strangers("warn,hyper=info,annulus=debug"), ["hyper"]);
+        assert_eq!(unknown_modules("warn,hyper=info,annulus=debug"), ["hyper"]);
     }
 
     #[test]
@@ -147,7 +147,7 @@ mod tests {
             assert_eq!(logs_debug(text, target), expected, "{text}: {target}");
         }
         assert_eq!(with_moved_targets("info,annulus=debug"), "info,annulus=debug");
-        assert!(strangers("annulus_node=debug,annulus_backup=debug").is_empty());
+        assert!(unknown_modules("annulus_node=debug,annulus_backup=debug").is_empty());
     }
 
     #[test]

@@ -1,10 +1,12 @@
-//! Imports every released public path of the `annulus` and `annulus-cluster` crates.
+//! Imports every released public path of `annulus` and `annulus-cluster`, and the renamed
+//! paths of the other crates.
 //!
 //! This file stops compiling when such a path disappears, or when one of the enums and structs at its end gains a
 //! variant or a field. Keep an alias for a renamed or moved item; never remove a
 //! line here.
 
 #![expect(unused_imports, reason = "the compiler checks that each path exists")]
+#![expect(deprecated, reason = "renamed functions keep a deprecated wrapper")]
 
 use std::any::TypeId;
 
@@ -248,6 +250,23 @@ mod second_release_cluster {
         PlacementGroups as _, Ring as _, RingError as _, Topology as _, VirtualNode as _,
         Weight as _,
     };
+}
+
+/// Renamed items of the other crates in b578cef.
+mod second_release_renamed {
+    use annulus_engine::compaction::plan::Place as _;
+    use annulus_engine::driver::refusal::Facts as _;
+    use annulus_engine::model::chance::Chance as _;
+    use annulus_engine::sim::Chance as _;
+    use annulus_engine::tables::Facts as _;
+    use annulus_engine::tables::facts::Facts as _;
+    use annulus_net::driver::{Door as _, DoorTls as _};
+    use annulus_net::peer_connection::PeerFacts as _;
+    use annulus_net::server_connection::ServerFacts as _;
+    use annulus_net::wire::boots::BootFacts as _;
+    use annulus_net::wire::hello::{NamespaceFact as _, Place as _};
+    use annulus_net::wire::response::{ReadFacts as _, WriteFacts as _};
+    use annulus_tuning::findings::{Facts as _, judge as _};
 }
 
 #[test]

@@ -27,7 +27,7 @@ fn guarantees_hold_with_arbitrary_clocks() {
 fn scenarios_fail_without_clock_checks() {
     let is_missed = |seed: u64| {
         let mut scenario = ClusterScenario::draw_with_clocks(seed);
-        scenario.options.judges_clocks = false;
+        scenario.options.checks_clocks = false;
         scenario.run().is_err()
     };
     let missed = (0..20).filter(|seed| is_missed(*seed)).count();

@@ -156,7 +156,7 @@ impl SimCluster {
             rules: options.rules,
             replace_after: options.replace_after,
             recalls: options.recalls,
-            judges_clocks: options.judges_clocks,
+            checks_clocks: options.checks_clocks,
             follows_stamps: options.follows_stamps,
             keeps_order: options.keeps_order,
             knows_copies: options.knows_copies,

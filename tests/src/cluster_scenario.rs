@@ -139,7 +139,7 @@ impl ClusterScenario {
             knows_copies: true,
             knows_log_ends: true,
             keeps_ids: true,
-            judges_clocks: true,
+            checks_clocks: true,
             follows_stamps: true,
             keeps_order: true,
             bursts: Vec::new(),

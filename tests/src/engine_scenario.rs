@@ -323,7 +323,7 @@ pub fn run_damage(seed: u64, flips_per_file: u64, wanted: impl Fn(&Path) -> bool
                 if in_log && matches!(damage, Damage::ZeroPage(_)) {
                     book.expect_cut(&image, &executor);
                 }
-                judge(&image, &executor, &book, &path, &what, &mut verdicts);
+                check_recovery(&image, &executor, &book, &path, &what, &mut verdicts);
             }
         }
     }
@@ -346,7 +346,7 @@ pub fn run_foreign(seed: u64) -> Verdicts {
             image.write_file(path, &bytes);
             if image.read_file(path) != disk.read_file(path) {
                 let what = format!("{} in place of {}", from.display(), path.display());
-                judge(&image, &executor, &book, path, &what, &mut verdicts);
+                check_recovery(&image, &executor, &book, path, &what, &mut verdicts);
             }
         }
     }
@@ -408,7 +408,7 @@ fn closed_store(seed: u64, cluster: u128) -> (SimDisk, Book, SimExecutor) {
     (store.disk.clone(), book, store.executor)
 }
 
-fn judge(
+fn check_recovery(
     image: &SimDisk,
     executor: &SimExecutor,
     book: &Book,

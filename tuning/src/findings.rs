@@ -75,27 +75,39 @@ fn fatal(area: &'static str, fact: impl Into<String>, remedy: impl Into<String>)
 
 /// Evaluates the facts for a server with this many shards, clients and reserved bytes of disk.
 #[must_use]
-pub fn judge(
+pub fn evaluate(
     system: &SystemInfo,
     shards: u32,
     connections: u32,
     disk_reserve: u64,
 ) -> Vec<Finding> {
     vec![
-        judge_kernel(&system.kernel),
-        judge_ring(&system.kernel),
-        judge_memlock(&system.kernel, shards),
-        judge_files(&system.kernel, shards, connections),
-        judge_cores(&system.host, shards),
-        judge_memory(&system.host, shards),
-        judge_numa(&system.kernel, &system.host),
-        judge_disk(&system.disk, disk_reserve),
-        judge_disk_speed(&system.disk),
-        judge_clock(&system.kernel),
+        check_kernel(&system.kernel),
+        check_ring(&system.kernel),
+        check_memlock(&system.kernel, shards),
+        check_files(&system.kernel, shards, connections),
+        check_cores(&system.host, shards),
+        check_memory(&system.host, shards),
+        check_numa(&system.kernel, &system.host),
+        check_disk(&system.disk, disk_reserve),
+        check_disk_speed(&system.disk),
+        check_clock(&system.kernel),
     ]
 }
 
-fn judge_kernel(kernel: &Kernel) -> Finding {
+/// Former name of [`evaluate`].
+#[deprecated(note = "renamed to `evaluate`")]
+#[must_use]
+pub fn judge(
+    system: &SystemInfo,
+    shards: u32,
+    connections: u32,
+    disk_reserve: u64,
+) -> Vec<Finding> {
+    evaluate(system, shards, connections, disk_reserve)
+}
+
+fn check_kernel(kernel: &Kernel) -> Finding {
     let release = if kernel.release.is_empty() { "unknown" } else { &kernel.release };
     let newer = format!(
         "use Linux {KERNEL_MIN} or later, or a kernel with its io_uring features backported"
@@ -109,12 +121,12 @@ fn judge_kernel(kernel: &Kernel) -> Finding {
         IoUring::Lacking(operations) => {
             fatal("kernel", format!("Linux {release}: its io_uring lacks {operations}"), newer)
         }
-        // The ring's features count, not the release. `judge_ring` reports whether there is a ring.
+        // The ring's features count, not the release. `check_ring` reports whether there is a ring.
         _ => good("kernel", format!("Linux {release}")),
     }
 }
 
-fn judge_ring(kernel: &Kernel) -> Finding {
+fn check_ring(kernel: &Kernel) -> Finding {
     let allow = if kernel.container {
         "in a container, allow the system calls io_uring_setup, io_uring_enter and io_uring_register: start it \
          with a seccomp profile that allows them, or with --security-opt seccomp=unconfined; in Kubernetes with \
@@ -153,7 +165,7 @@ fn judge_ring(kernel: &Kernel) -> Finding {
     }
 }
 
-fn judge_memlock(kernel: &Kernel, shards: u32) -> Finding {
+fn check_memlock(kernel: &Kernel, shards: u32) -> Finding {
     let Some(limit) = kernel.memlock else { return good("memlock", "unlimited") };
     let needed = u64::from(shards) * MEMLOCK_PER_SHARD;
     let fact = format!(
@@ -176,7 +188,7 @@ fn judge_memlock(kernel: &Kernel, shards: u32) -> Finding {
     )
 }
 
-fn judge_files(kernel: &Kernel, shards: u32, connections: u32) -> Finding {
+fn check_files(kernel: &Kernel, shards: u32, connections: u32) -> Finding {
     // The server raises its limit to the hard one.
     let division = Descriptors::divide(kernel.open_files_hard, shards);
     let Some(limit) = division.limit else { return good("descriptors", "unlimited") };
@@ -201,7 +213,7 @@ fn judge_files(kernel: &Kernel, shards: u32, connections: u32) -> Finding {
     good("descriptors", format!("the limit is {limit}; {connections} connections need {needed}"))
 }
 
-fn judge_cores(host: &Host, shards: u32) -> Finding {
+fn check_cores(host: &Host, shards: u32) -> Finding {
     let usable = host.cores_usable();
     let quota = host
         .cpu_quota_cores
@@ -228,7 +240,7 @@ fn judge_cores(host: &Host, shards: u32) -> Finding {
     good("cores", fact)
 }
 
-fn judge_memory(host: &Host, shards: u32) -> Finding {
+fn check_memory(host: &Host, shards: u32) -> Finding {
     let proposed = host.memory_proposed();
     let source = match (host.memory_cgroup, host.memory_machine) {
         (Some(cgroup), Some(machine)) if cgroup < machine => {
@@ -261,7 +273,7 @@ fn judge_memory(host: &Host, shards: u32) -> Finding {
     }
 }
 
-fn judge_numa(kernel: &Kernel, host: &Host) -> Finding {
+fn check_numa(kernel: &Kernel, host: &Host) -> Finding {
     let usable = host.cores_usable();
     let used = kernel.numa.iter().filter(|node| node.iter().any(|core| usable.contains(core)));
     match used.count() {
@@ -274,7 +286,7 @@ fn judge_numa(kernel: &Kernel, host: &Host) -> Finding {
     }
 }
 
-fn judge_disk(disk: &DiskProfile, reserve: u64) -> Finding {
+fn check_disk(disk: &DiskProfile, reserve: u64) -> Finding {
     let place = disk.probed.display();
     let kind = if disk.file_system.is_empty() { "unknown" } else { &disk.file_system };
     let free = disk.free_bytes.unwrap_or(0);
@@ -316,7 +328,7 @@ fn judge_disk(disk: &DiskProfile, reserve: u64) -> Finding {
     }
 }
 
-fn judge_disk_speed(disk: &DiskProfile) -> Finding {
+fn check_disk_speed(disk: &DiskProfile) -> Finding {
     let (Some(write), Some(read)) = (disk.durable_write, disk.random_read) else {
         return costly("disk speed", "not measured", "");
     };
@@ -349,7 +361,7 @@ fn judge_disk_speed(disk: &DiskProfile) -> Finding {
     good("disk speed", fact)
 }
 
-fn judge_clock(kernel: &Kernel) -> Finding {
+fn check_clock(kernel: &Kernel) -> Finding {
     let source = if kernel.clock_source.is_empty() { "unknown" } else { &kernel.clock_source };
     let slow = !matches!(
         source,
@@ -475,7 +487,7 @@ mod tests {
     }
 
     fn finding(system: &SystemInfo, area: &str) -> Finding {
-        let all = judge(system, 2, 12_000, 256 << 20);
+        let all = evaluate(system, 2, 12_000, 256 << 20);
         let found = all.into_iter().find(|finding| finding.area == area).unwrap();
         assert_eq!(found.grade == Grade::Good, found.remedy.is_empty(), "{found:?}");
         found
@@ -483,7 +495,7 @@ mod tests {
 
     #[test]
     fn healthy_host_has_nothing_to_fix() {
-        let all = judge(&system(), 2, 12_000, 256 << 20);
+        let all = evaluate(&system(), 2, 12_000, 256 << 20);
         assert!(all.iter().all(|finding| finding.grade == Grade::Good), "{all:#?}");
         let options: Vec<_> = propose(&system()).iter().map(|choice| choice.option).collect();
         assert_eq!(options, ["shards", "memory"]);

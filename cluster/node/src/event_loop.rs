@@ -63,7 +63,7 @@ use crate::frontend::access::Gatekeeper;
 use crate::frontend::clients::Clients;
 use crate::frontend::entry::RequestHandler;
 use crate::frontend::native::connections::Connections;
-use crate::frontend::prefetch::Foreseen;
+use crate::frontend::prefetch::PrefetchBatch;
 use crate::metadata::namespaces::Schema;
 use crate::metrics::{NamespaceNumbers, ShardSnapshot};
 use crate::replication::anti_entropy::replication_lag;
@@ -83,7 +83,7 @@ pub struct ShardServer<D: Disk, R: Runtime> {
     connections: Connections,
     replication: Box<Replication>,
     revival: Revival<D, R>,
-    foreseen: Foreseen,
+    prefetch_batch: PrefetchBatch,
     waker: Waker,
     next_sweep: Instant,
     next_session_sweep: Instant,
@@ -185,7 +185,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             connections: Connections::new(options.message_memory, gate),
             replication: Box::new(replication),
             revival: Revival::default(),
-            foreseen: Foreseen::default(),
+            prefetch_batch: PrefetchBatch::default(),
             waker: Waker::noop().clone(),
             next_sweep: now,
             next_session_sweep: now,
@@ -226,31 +226,59 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
     }
 
     /// Collects the keys of bytes of a client that this loop iteration will handle.
-    pub fn foresee(&mut self, bytes: &[u8]) {
+    pub fn prefetch(&mut self, bytes: &[u8]) {
         let (seed, database) =
             (self.cx.server_info.welcome.hash_seed, self.connections.redis.databases[0]);
-        self.foreseen.client(bytes, self.cx.map, seed, database);
+        self.prefetch_batch.client(bytes, self.cx.map, seed, database);
+    }
+
+    /// Former name of [`Self::prefetch`].
+    #[deprecated(note = "renamed to `prefetch`")]
+    pub fn foresee(&mut self, bytes: &[u8]) {
+        self.prefetch(bytes)
     }
 
     /// Collects the key of another node's message that this loop iteration will handle.
+    pub fn prefetch_peer(&mut self, message: &[u8]) {
+        self.prefetch_batch.peer(message);
+    }
+
+    /// Former name of [`Self::prefetch_peer`].
+    #[deprecated(note = "renamed to `prefetch_peer`")]
     pub fn foresee_peer(&mut self, message: &[u8]) {
-        self.foreseen.peer(message);
+        self.prefetch_peer(message)
     }
 
     /// Keys that were collected and not prefetched.
     #[must_use]
+    pub fn prefetch_count(&self) -> usize {
+        self.prefetch_batch.len()
+    }
+
+    /// Former name of [`Self::prefetch_count`].
+    #[deprecated(note = "renamed to `prefetch_count`")]
+    #[must_use]
     pub fn foreseen_count(&self) -> usize {
-        self.foreseen.len()
+        self.prefetch_count()
     }
 
     /// Prefetches the collected keys.
-    pub fn fetch_foreseen(&mut self) {
+    pub fn run_prefetch(&mut self) {
         if !self.cx.network.topology.is_alone() {
             let (tracking, bits) =
                 (&self.replication.replica.tracking, self.cx.map.partition_bits());
-            self.foreseen.read().iter().for_each(|token| tracking.prefetch(token.partition(bits)));
+            self.prefetch_batch
+                .read()
+                .iter()
+                .for_each(|token| tracking.prefetch(token.partition(bits)));
         }
-        self.foreseen.fetch(&self.cx.store);
+        self.prefetch_batch.fetch(&self.cx.store);
+    }
+
+    /// Former name of [`Self::run_prefetch`].
+    #[deprecated(note = "renamed to `run_prefetch`")]
+    pub fn fetch_foreseen(&mut self) {
+        self.run_prefetch()
     }
 
     /// Runs one loop iteration: finished tasks, visible writes, deadlines. Returns whether there was any

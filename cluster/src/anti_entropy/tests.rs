@@ -602,7 +602,7 @@ fn invalid_announcements_are_refused_entirely() {
     assert!(matches!(error, BadTrack::Seen(_)));
     let error = handle(from, message(vec![entry(PartitionId(1), &good)]));
     assert_eq!(error, BadTrack::Partition(PartitionId(1)));
-    let stranger = PeerShard { node: NodeId(7), shard: 0 };
-    assert_eq!(handle(stranger, message(vec![])), BadTrack::Stranger(stranger));
+    let unknown_peer = PeerShard { node: NodeId(7), shard: 0 };
+    assert_eq!(handle(unknown_peer, message(vec![])), BadTrack::Stranger(unknown_peer));
     assert!(tracking.promises().all(|(_, promise)| promise == Timestamp::ZERO));
 }

@@ -11,7 +11,7 @@ const BEGIN: u64 = 1 << 45;
 
 /// Nodes that probe each other in turn, each with its own wall clock offset.
 struct World {
-    judges: Vec<ClockJudge>,
+    monitors: Vec<ClockMonitor>,
     /// How far each wall clock is ahead of true time.
     ahead: Vec<i64>,
     /// Whether each can be reached.
@@ -26,7 +26,7 @@ struct World {
 impl World {
     fn new(ahead: &[i64]) -> World {
         let mut world = World {
-            judges: Vec::new(),
+            monitors: Vec::new(),
             ahead: ahead.to_vec(),
             is_up: vec![true; ahead.len()],
             now: 10 * SECOND,
@@ -34,7 +34,7 @@ impl World {
             furthest: 0,
             seen: vec![ClockState::Unknown; ahead.len()],
         };
-        world.judges = (0..ahead.len()).map(|node| ClockJudge::new(world.host(node))).collect();
+        world.monitors = (0..ahead.len()).map(|node| ClockMonitor::new(world.host(node))).collect();
         world
     }
 
@@ -51,20 +51,20 @@ impl World {
             return;
         }
         let sent = self.host(from);
-        self.judges[from].asked(sent.wall.0, sent);
+        self.monitors[from].asked(sent.wall.0, sent);
         self.now += MS;
         let answer = self.host(to).wall.0;
         self.now += MS;
         let host = self.host(from);
         let node = NodeId(u32::try_from(to).unwrap());
-        self.judges[from].answered(node, sent.wall.0, answer, host);
+        self.monitors[from].answered(node, sent.wall.0, answer, host);
     }
 
-    fn judge(&mut self) {
-        let others = self.judges.len() - 1;
-        for node in 0..self.judges.len() {
+    fn assess(&mut self) {
+        let others = self.monitors.len() - 1;
+        for node in 0..self.monitors.len() {
             let host = self.host(node);
-            let judged = self.judges[node].judge(host, others, |_| true);
+            let judged = self.monitors[node].assess(host, others, |_| true);
             self.seen[node] = judged.state;
             if judged.is_known {
                 let time = host.steady_us.saturating_add_signed(judged.offset_us);
@@ -78,17 +78,17 @@ impl World {
         let until = self.now + time;
         while self.now < until {
             let next = self.now + 500 * MS;
-            let count = self.judges.len();
+            let count = self.monitors.len();
             for node in 0..count {
                 self.ask(node, (node + 1 + self.turn % (count - 1).max(1)) % count);
             }
             self.turn += 1;
             while self.now < next {
-                self.judge();
+                self.assess();
                 self.now += 50 * MS;
             }
         }
-        self.judge();
+        self.assess();
     }
 }
 
@@ -111,7 +111,7 @@ fn clock_step_affects_no_timestamp_and_stops_only_its_node() {
             assert!(told.abs_diff(step) < 100_000, "{told}");
             assert!((0..count).all(|node| node == 1 || world.seen[node] == ClockState::Right));
             world.ahead[1] = 0;
-            world.judge();
+            world.assess();
             assert_eq!(world.seen[1], ClockState::Right, "{count} nodes, {step}");
             assert!(world.furthest <= LEAD_US_MAX, "{count} nodes, {step}: {}", world.furthest);
         }
@@ -126,7 +126,7 @@ fn brief_clock_step_stops_no_node() {
         world.ahead[0] = step;
         for _ in 0..10 {
             world.now += 20 * MS;
-            world.judge();
+            world.assess();
             assert_eq!(world.seen[0], ClockState::Right);
         }
         world.ahead[0] = 0;
@@ -142,10 +142,10 @@ fn successively_wrong_clocks_do_not_confirm_each_other() {
         world.pass(10 * SECOND);
         world.ahead[0] = step;
         world.ask(1, 0);
-        world.judge();
+        world.assess();
         (world.ahead[0], world.ahead[1]) = (0, step);
         for _ in 0..6 {
-            world.judge();
+            world.assess();
             world.now += 50 * MS;
         }
         world.ahead[1] = 0;
@@ -159,7 +159,7 @@ fn successively_wrong_clocks_do_not_confirm_each_other() {
 fn clock_wrong_at_startup_issues_no_timestamp() {
     for step in steps() {
         let mut world = World::new(&[0, 0, step]);
-        world.judge();
+        world.assess();
         assert_eq!(world.seen, [ClockState::Unknown; 3]);
         world.pass(3 * SECOND);
         assert_eq!(world.seen[..2], [ClockState::Right; 2]);
@@ -181,7 +181,7 @@ fn clock_step_shared_by_all_nodes_is_accepted() {
     world.pass(2 * SECOND);
     assert_eq!(world.seen, [ClockState::Right; 3]);
     world.furthest = 0;
-    world.judge();
+    world.assess();
     assert!(world.furthest < 10 * MS);
 }
 
@@ -213,7 +213,7 @@ fn smeared_and_stepped_leap_seconds_coexist() {
             world.ask(node, (node + 1 + world.turn % 2) % 3);
         }
         world.turn += 1;
-        world.judge();
+        world.assess();
         assert!(!matches!(world.seen[0], ClockState::Off(_)), "after {passed} us");
         world.now += 500 * MS;
     }
@@ -229,7 +229,7 @@ fn stepped_clock_is_blamed_in_a_two_node_cluster() {
         assert!(matches!(world.seen[0], ClockState::Off(_)), "{:?}", world.seen);
         assert_eq!(world.seen[1], ClockState::Right);
         world.ahead[0] = 0;
-        world.judge();
+        world.assess();
         assert_eq!(world.seen, [ClockState::Right; 2]);
         assert!(world.furthest <= LEAD_US_MAX);
     }
@@ -240,7 +240,7 @@ fn last_started_node_is_blamed_in_a_two_node_cluster() {
     let mut world = World::new(&[0, 0]);
     world.pass(5 * SECOND);
     world.ahead[1] = DAY;
-    world.judges[1] = ClockJudge::new(world.host(1));
+    world.monitors[1] = ClockMonitor::new(world.host(1));
     world.pass(7 * SECOND);
     assert_eq!(world.seen[0], ClockState::Right);
     assert!(matches!(world.seen[1], ClockState::Off(_)), "{:?}", world.seen);
@@ -276,7 +276,7 @@ fn node_isolated_since_startup_distrusts_new_steps() {
 fn single_node_stays_monotonic_and_follows_a_lasting_step() {
     for step in steps() {
         let mut world = World::new(&[0]);
-        world.judge();
+        world.assess();
         world.ahead[0] = step;
         world.pass(30 * SECOND);
         assert_eq!(world.seen[0], ClockState::Right);

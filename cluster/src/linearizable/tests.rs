@@ -102,17 +102,20 @@ fn promise_from_a_lost_disk_is_not_trusted() {
 
 #[test]
 fn key_is_linearizable_under_crashes_disk_loss_and_purges() {
-    let (mut answered, mut mended, mut unasked) = (0, 0, 0);
+    let (mut answered, mut repaired, mut unasked) = (0, 0, 0);
     for seed in 0..SEEDS {
         let (is_right, world) = run(seed, Broken::Nothing);
         assert!(is_right, "seed {seed}");
         let is_answered = |it: &&Operation| !matches!(it.told, Told::Perhaps | Told::NotStarted);
         answered += world.history.iter().filter(is_answered).count();
-        mended += world.mended;
+        repaired += world.repaired;
         unasked += world.unasked;
     }
     assert!(answered as u64 > SEEDS * 8, "{answered} answers prove little");
-    assert!(mended > 20 && unasked > SEEDS / 2, "{mended} mended, {unasked} without a question");
+    assert!(
+        repaired > 20 && unasked > SEEDS / 2,
+        "{repaired} mended, {unasked} without a question"
+    );
 }
 
 #[test]

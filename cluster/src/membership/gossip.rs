@@ -202,7 +202,7 @@ impl Membership {
             self.exchange(to, false, out);
         }
         if !self.suspects.is_empty() {
-            self.judge(now, out);
+            self.expire_suspicions(now, out);
         }
     }
 

@@ -136,7 +136,7 @@ impl Planner<'_> {
     }
 
     /// Whether the move must be cancelled: a new replica is leaving, removed or silent.
-    fn is_in_vain(&self, owners: &[NodeId]) -> bool {
+    fn must_cancel(&self, owners: &[NodeId]) -> bool {
         owners.iter().any(|node| {
             self.state(*node).is_none_or(|state| state >= MemberState::Leaving)
                 || !self.move_statuses.contains_key(node)
@@ -159,11 +159,11 @@ impl Planner<'_> {
                     let to = PartitionPlacement { to: last, ..place };
                     if self.topology.is_same_on(partition, place.at, last) {
                         *next = PartitionPlacement::settled(last);
-                    } else if !self.is_in_vain(&self.new_owners(partition, to)) {
+                    } else if !self.must_cancel(&self.new_owners(partition, to)) {
                         waiting.push((self.urgency(partition, place.at), partition));
                     }
                 }
-                Stage::Prepared | Stage::Both if self.is_in_vain(&owners) => {
+                Stage::Prepared | Stage::Both if self.must_cancel(&owners) => {
                     *next = PartitionPlacement::settled(place.at);
                     moving -= 1;
                 }

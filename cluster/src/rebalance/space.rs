@@ -81,7 +81,7 @@ mod tests {
 
     const GIB: u64 = 1 << 30;
 
-    fn judge(
+    fn check_capacity(
         before: &ClusterMap,
         after: &ClusterMap,
         disks: &[(u32, u64, u64)],
@@ -100,13 +100,13 @@ mod tests {
         after.leave(NodeId(4), 3).unwrap();
         // 300 GiB in total, a third of it on each of the three that are left.
         let disks = |free| [(1, 75, 100), (2, 75, 100), (3, 75, free), (4, 75, 0)];
-        assert_eq!(judge(&before, &after, &disks(60)), Ok(()));
-        let no_room = judge(&before, &after, &disks(35)).unwrap_err();
+        assert_eq!(check_capacity(&before, &after, &disks(60)), Ok(()));
+        let no_room = check_capacity(&before, &after, &disks(35)).unwrap_err();
         assert_eq!((no_room.node, no_room.needed), (NodeId(3), 100 * GIB));
         assert!((93..=94).contains(&(no_room.room / GIB)), "{no_room:?}");
         // A removed node may have no report; the share of the others shows how much it had.
-        assert_eq!(judge(&before, &after, &disks(35)[..3]).unwrap_err().node, NodeId(3));
-        assert_eq!(judge(&before, &after, &[]), Ok(()), "nobody has said anything");
+        assert_eq!(check_capacity(&before, &after, &disks(35)[..3]).unwrap_err().node, NodeId(3));
+        assert_eq!(check_capacity(&before, &after, &[]), Ok(()), "nobody has said anything");
     }
 
     #[test]
@@ -115,8 +115,8 @@ mod tests {
         let mut after = before.clone();
         after.join(info(4)).unwrap();
         let disks = |free| [(1, 90, 3), (2, 90, 3), (3, 90, 3), (4, 0, free)];
-        assert_eq!(judge(&before, &after, &disks(100)), Ok(()));
-        assert_eq!(judge(&before, &after, &disks(60)).unwrap_err().node, NodeId(4));
+        assert_eq!(check_capacity(&before, &after, &disks(100)), Ok(()));
+        assert_eq!(check_capacity(&before, &after, &disks(60)).unwrap_err().node, NodeId(4));
     }
 
     #[test]
@@ -125,7 +125,7 @@ mod tests {
         let mut after = before.clone();
         after.weigh(NodeId(2), Weight(2 * Weight::ONE.0)).unwrap();
         let disks = |free| [(1, 50, 9), (2, 50, free), (3, 50, 9), (4, 50, 9), (5, 50, 9)];
-        assert_eq!(judge(&before, &after, &disks(90)), Ok(()));
-        assert_eq!(judge(&before, &after, &disks(9)).unwrap_err().node, NodeId(2));
+        assert_eq!(check_capacity(&before, &after, &disks(90)), Ok(()));
+        assert_eq!(check_capacity(&before, &after, &disks(9)).unwrap_err().node, NodeId(2));
     }
 }

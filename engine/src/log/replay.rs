@@ -393,7 +393,7 @@ impl<F: File> Walk<'_, F> {
                 .map(|between| ReplayPosition::start_of(at.segment + 1 + between));
             let next = match goes_on {
                 Some(next) => Some(next),
-                None => self.judge(at.segment, next_epoch_index, &stop).await?,
+                None => self.classify_end(at.segment, next_epoch_index, &stop).await?,
             };
             let passed = next.map_or(next_epoch_index, |next| next.segment);
             for index in at.segment + 1..passed {
@@ -505,7 +505,7 @@ impl<F: File> Walk<'_, F> {
 
     /// Decides whether the epoch ends where reading stopped, or whether a hole follows. After a
     /// hole, returns the position where the log continues, if it does.
-    async fn judge(
+    async fn classify_end(
         &mut self,
         at: usize,
         next_epoch_index: usize,

@@ -34,7 +34,7 @@ pub(crate) struct Asking {
     due: Option<Instant>,
     not_before: Instant,
     /// Consecutive requests that brought nothing new.
-    in_vain: u32,
+    fruitless_requests: u32,
 }
 
 impl Asking {
@@ -54,8 +54,9 @@ impl Asking {
 
     /// The request was answered, or will not be.
     pub(crate) fn ended(&mut self, now: Instant, brought_news: bool) {
-        self.in_vain = if brought_news { 0 } else { (self.in_vain + 1).min(6) };
-        (self.due, self.not_before) = (None, now.after_nanos(PAUSE << self.in_vain));
+        self.fruitless_requests =
+            if brought_news { 0 } else { (self.fruitless_requests + 1).min(6) };
+        (self.due, self.not_before) = (None, now.after_nanos(PAUSE << self.fruitless_requests));
     }
 }
 

@@ -199,7 +199,7 @@ impl Sockets {
 
     /// Passes to `visit` the bytes that the next [`Sockets::turn`] with the same completions will
     /// deliver, before any of them is handled: for prefetching.
-    pub fn foresee(&self, completions: &[Completion], mut visit: impl FnMut(&[u8])) {
+    pub fn peek_received(&self, completions: &[Completion], mut visit: impl FnMut(&[u8])) {
         let Some(parts) = &self.parts else { return };
         for completion in completions {
             if let (Some(Purpose::Receive), id) = untag(completion.user_data)
@@ -210,6 +210,12 @@ impl Sockets {
                 visit(parts.buffers.look(buffer, len));
             }
         }
+    }
+
+    /// Former name of [`Self::peek_received`].
+    #[deprecated(note = "renamed to `peek_received`")]
+    pub fn foresee(&self, completions: &[Completion], visit: impl FnMut(&[u8])) {
+        self.peek_received(completions, visit)
     }
 
     /// Handles the completions of one loop iteration; `handler` gets the connections to answer

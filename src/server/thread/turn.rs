@@ -60,8 +60,8 @@ impl Envelopes {
     /// Passes all messages to the server, in order, in parts whose keys are prefetched together.
     fn deliver(&mut self, server: &mut ShardServer<RingDisk, ShardRuntime>, wires: &mut dyn Wires) {
         for part in self.senders.chunks(PREFETCHED_KEYS) {
-            part.iter().for_each(|(.., range)| server.foresee_peer(&self.bytes[range.clone()]));
-            server.fetch_foreseen();
+            part.iter().for_each(|(.., range)| server.prefetch_peer(&self.bytes[range.clone()]));
+            server.run_prefetch();
             for (from, boot_epoch, range) in part {
                 server.peer_message(*from, *boot_epoch, &self.bytes[range.clone()], wires);
             }
@@ -491,11 +491,11 @@ fn prefetch(
     completions: &[Completion],
 ) -> usize {
     let mut count = 0;
-    while count < completions.len() && server.foreseen_count() < PREFETCHED_KEYS {
-        sockets.foresee(&completions[count..=count], |bytes| server.foresee(bytes));
+    while count < completions.len() && server.prefetch_count() < PREFETCHED_KEYS {
+        sockets.peek_received(&completions[count..=count], |bytes| server.prefetch(bytes));
         count += 1;
     }
-    server.fetch_foreseen();
+    server.run_prefetch();
     count
 }
 

@@ -64,19 +64,19 @@ pub fn check(history: &History) -> Vec<Violation> {
     let mut keys: Vec<u32> = history.events.iter().map(|event| event.key).collect();
     keys.sort_unstable();
     keys.dedup();
-    let judge = |key| match judge(history, key, STEPS_MAX) {
+    let check_key = |key| match check_key(history, key, STEPS_MAX) {
         Verdict::Linearizable | Verdict::Unknown => None,
         Verdict::Impossible(event) => {
             let what = "no order of the operations explains this answer".to_owned();
             Some(Violation { checker: "register", key, event: Some(event), what })
         }
     };
-    keys.into_iter().filter_map(judge).collect()
+    keys.into_iter().filter_map(check_key).collect()
 }
 
 /// Checks one key.
 #[must_use]
-pub fn judge(history: &History, key: u32, steps_max: usize) -> Verdict {
+pub fn check_key(history: &History, key: u32, steps_max: usize) -> Verdict {
     let operations = operations(history, key);
     search(&operations, steps_max)
 }

@@ -83,7 +83,7 @@ pub(super) struct Common {
     /// nodes.
     pub(super) recalls: bool,
     /// Whether nodes check their clocks, and whether they follow timestamps far ahead of them.
-    pub(super) judges_clocks: bool,
+    pub(super) checks_clocks: bool,
     pub(super) follows_stamps: bool,
     /// Whether operations of a connection on one key take effect in order.
     pub(super) keeps_order: bool,
@@ -247,7 +247,7 @@ impl Host {
         clock: &Arc<NodeClock>,
     ) {
         assert!(self.is_down(), "a shard is started when it is down");
-        if common.judges_clocks {
+        if common.checks_clocks {
             self.runtime = self.runtime.with_clock(clock);
         }
         self.recorder = Recorder::new(self.runtime.clone());
@@ -384,11 +384,11 @@ impl Host {
         let is_removed = server.is_removed();
         for input in &self.inputs {
             if let Input::Bytes(_, bytes) = input {
-                server.foresee(bytes);
+                server.prefetch(bytes);
             }
         }
-        self.parcels.iter().for_each(|parcel| server.foresee_peer(&parcel.bytes));
-        server.fetch_foreseen();
+        self.parcels.iter().for_each(|parcel| server.prefetch_peer(&parcel.bytes));
+        server.run_prefetch();
         for input in self.inputs.drain(..) {
             take_input(server, &mut self.wires, input);
         }

@@ -169,7 +169,7 @@ impl SimCluster {
         let members = self.member_numbers();
         let is_off = |node: &u32| is_far(self.nodes[*node as usize].wall_offset);
         // One that is starting may reach no other node, and trusts its own clock then.
-        let is_outvoted = self.common.judges_clocks
+        let is_outvoted = self.common.checks_clocks
             && (self.is_up(node) || self.is_down(node))
             && members.len() > 2
             && 2 * members.iter().copied().filter(|node| is_off(node)).count() < members.len();

@@ -56,7 +56,7 @@ pub struct ClusterOptions {
     /// shows why this is needed.
     pub keeps_ids: bool,
     /// Whether nodes check their clocks. Disabled only in a test that shows why this is needed.
-    pub judges_clocks: bool,
+    pub checks_clocks: bool,
     /// Whether nodes follow timestamps that run far ahead. Disabled only in a test that shows why
     /// this is needed.
     pub follows_stamps: bool,
@@ -115,7 +115,7 @@ impl ClusterOptions {
             knows_copies: true,
             knows_log_ends: true,
             keeps_ids: true,
-            judges_clocks: true,
+            checks_clocks: true,
             follows_stamps: true,
             keeps_order: true,
             bursts: Vec::new(),

@@ -9,7 +9,7 @@
 //! |---|---|---|
 //! | the client, for the window | not visible here | the client: newest first, none beyond its deadline |
 //! | the socket | the length of the last loop iteration | the windows |
-//! | blocks, the log, other replicas ([`Stage`]) | the time of each, when done | [`Admission::is_in_vain`] |
+//! | blocks, the log, other replicas ([`Stage`]) | the time of each, when done | [`Admission::would_miss_deadline`] |
 //!
 //! Stages are served in order by a device or by other nodes, and a request in one can no longer be cancelled
 //! with a known outcome. So an overloaded shard holds requests back where nothing has been done for them yet
@@ -216,7 +216,7 @@ impl Admission {
     /// Whether a request that has `left` nanoseconds would wait beyond its deadline in a place where
     /// `waiting` others wait already. Only while there is a standing queue.
     #[inline]
-    pub(crate) fn is_in_vain(&self, place: WaitStage, waiting: usize, left: u64) -> bool {
+    pub(crate) fn would_miss_deadline(&self, place: WaitStage, waiting: usize, left: u64) -> bool {
         self.stages[place as usize].capacity.is_some_and(|(through, nanos)| {
             waiting as u128 * u128::from(nanos) > u128::from(through) * u128::from(left)
         })
@@ -374,7 +374,7 @@ mod tests {
         for turn in 0..2_000u64 {
             admission.begin_turn(Instant(turn * MS));
             admission.came_through(WaitStage::Log, 40 * MS + turn % 3 * MS);
-            assert!(!admission.is_in_vain(WaitStage::Log, 1_000_000, 1));
+            assert!(!admission.would_miss_deadline(WaitStage::Log, 1_000_000, 1));
         }
         assert_eq!(admission.limit(), None);
     }
@@ -383,16 +383,16 @@ mod tests {
     fn deadline_miss_is_predicted_only_in_a_standing_queue() {
         let mut shop = Shop::new(1);
         shop.run(1_000, 80, 100);
-        assert!(!shop.admission.is_in_vain(WaitStage::Read, 1_000_000, 1));
+        assert!(!shop.admission.would_miss_deadline(WaitStage::Read, 1_000_000, 1));
         let mut admission = Admission::new(Instant(0));
         admission.came_through(WaitStage::Read, MS);
         admission.begin_turn(Instant(INTERVAL_NANOS));
         (0..100).for_each(|_| admission.came_through(WaitStage::Read, 50 * MS));
         admission.begin_turn(Instant(2 * INTERVAL_NANOS));
         // The throughput is one request per millisecond.
-        assert!(admission.is_in_vain(WaitStage::Read, 60, 50 * MS));
-        assert!(!admission.is_in_vain(WaitStage::Read, 40, 50 * MS));
-        assert!(!admission.is_in_vain(WaitStage::Log, 60, 50 * MS), "another place");
+        assert!(admission.would_miss_deadline(WaitStage::Read, 60, 50 * MS));
+        assert!(!admission.would_miss_deadline(WaitStage::Read, 40, 50 * MS));
+        assert!(!admission.would_miss_deadline(WaitStage::Log, 60, 50 * MS), "another place");
     }
 
     #[test]
@@ -419,8 +419,8 @@ mod tests {
         shop.run(1_000, 80, 100);
         shop.run(15_000, 1_000, 100);
         // A thousand requests wait, for ten milliseconds each.
-        assert!(shop.admission.is_in_vain(WaitStage::Read, 1_000, 8 * MS));
-        assert!(!shop.admission.is_in_vain(WaitStage::Read, 1_000, 20 * MS));
+        assert!(shop.admission.would_miss_deadline(WaitStage::Read, 1_000, 8 * MS));
+        assert!(!shop.admission.would_miss_deadline(WaitStage::Read, 1_000, 20 * MS));
     }
 
     #[test]

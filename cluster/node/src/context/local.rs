@@ -18,7 +18,8 @@ use crate::context::admission::WaitStage;
 use crate::context::answer::Answer;
 use crate::context::done::Done;
 use crate::context::reply::{
-    ReadKey, Target, WriteError, context_of, failure_of, in_vain, sign, told, with_read_answer,
+    ReadKey, Target, WriteError, context_of, deadline_overload, failure_of, sign, told,
+    with_read_answer,
 };
 use crate::context::writes::{Waiting, WriteOrigin, WriteSample};
 use crate::context::{Context, TASKS_MAX};
@@ -218,14 +219,14 @@ impl<D: Disk, R: Runtime> Context<D, R> {
                 target.answer(&Answer::Failure(failure.retry_after(2)));
             }
             (Probe::Pending(_), Some(target))
-                if self.admission.is_in_vain(
+                if self.admission.would_miss_deadline(
                     WaitStage::Read,
                     self.tasks.len(),
                     deadline.nanos_since(self.now),
                 ) =>
             {
                 counters.refused_busy += 1;
-                target.answer(&Answer::Failure(in_vain()));
+                target.answer(&Answer::Failure(deadline_overload()));
             }
             (Probe::Pending(read), Some(target)) => {
                 let task = self.waiting.add(target.defer(), deadline, Status::EXPIRED);
@@ -252,8 +253,8 @@ impl<D: Disk, R: Runtime> Context<D, R> {
             Err(failure) => return target.answer(&Answer::Failure(failure)),
         };
         let mutation = Mutation { context: context.as_ref(), ..mutation };
-        if self.is_in_vain(WaitStage::Log, deadline) {
-            return self.refuse_in_vain(target);
+        if self.would_miss_deadline(WaitStage::Log, deadline) {
+            return self.refuse_overloaded(target);
         }
         let (target, applied) = match self.append(target, deadline, &mutation) {
             Appended::Logged(target, applied) => (target, applied),
@@ -307,7 +308,9 @@ impl<D: Disk, R: Runtime> Context<D, R> {
                 );
                 self.refuse(target, failure.retry_after(2));
             }
-            Ok(None) if self.is_in_vain(WaitStage::Read, deadline) => self.refuse_in_vain(target),
+            Ok(None) if self.would_miss_deadline(WaitStage::Read, deadline) => {
+                self.refuse_overloaded(target)
+            }
             Ok(None) => return Appended::NeedsRead(target),
             Err(error) => self.refuse(target, failure_of(&error, &told(&error))),
         }
@@ -401,14 +404,14 @@ impl<D: Disk, R: Runtime> Context<D, R> {
     }
 
     /// Whether a request would only wait for this shard's disk until its deadline.
-    pub(crate) fn is_in_vain(&self, place: WaitStage, deadline: Instant) -> bool {
+    pub(crate) fn would_miss_deadline(&self, place: WaitStage, deadline: Instant) -> bool {
         let waiting = if place == WaitStage::Log { self.writes.len() } else { self.tasks.len() };
-        self.admission.is_in_vain(place, waiting, deadline.nanos_since(self.now))
+        self.admission.would_miss_deadline(place, waiting, deadline.nanos_since(self.now))
     }
 
     /// Refuses a request that would miss its deadline.
-    pub(crate) fn refuse_in_vain(&self, target: Target<'_, '_>) {
-        self.refuse(target, in_vain());
+    pub(crate) fn refuse_overloaded(&self, target: Target<'_, '_>) {
+        self.refuse(target, deadline_overload());
     }
 
     /// Refuses a request before any work was done for it.

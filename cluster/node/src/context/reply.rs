@@ -233,7 +233,7 @@ pub(crate) fn with_values<T>(
 }
 
 /// The request would wait beyond its deadline.
-pub(crate) fn in_vain() -> Failure<'static> {
+pub(crate) fn deadline_overload() -> Failure<'static> {
     Failure::new(Status::BUSY, "overloaded: the request would miss its deadline").retry_after(5)
 }
 

@@ -125,7 +125,7 @@ impl Gate for Gatekeeper {
         }
         if found.is_none() {
             self.refused.set(self.refused.get() + 1);
-            self.audit.stranger(login.map_or("", |login| login.name), from, now);
+            self.audit.login_refused(login.map_or("", |login| login.name), from, now);
         }
         if let Some(user) = &found {
             self.audit.login(user, now);

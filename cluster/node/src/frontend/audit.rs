@@ -71,7 +71,7 @@ impl Audit {
     }
 
     /// Somebody was not let in, who called himself so.
-    pub(crate) fn stranger(&self, name: &str, from: Option<IpAddr>, now: WallMicros) {
+    pub(crate) fn login_refused(&self, name: &str, from: Option<IpAddr>, now: WallMicros) {
         if let Some(left_out) = self.0.borrow_mut().admit(now) {
             let address = shown(from);
             tracing::warn!(target: AUDIT, user = name, address, left_out, "a login was refused");

@@ -128,9 +128,9 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
         deadline: Instant,
         operation: &Operation<'_>,
     ) {
-        match self.replication.judge_of(self.cx, operation) {
-            Some(judge) => {
-                self.replication.send_to(self.cx, target, judge, deadline, 0, operation);
+        match self.replication.condition_coordinator(self.cx, operation) {
+            Some(coordinator) => {
+                self.replication.send_to(self.cx, target, coordinator, deadline, 0, operation);
             }
             None => self.route(target, deadline, operation),
         }

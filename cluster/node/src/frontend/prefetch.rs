@@ -19,12 +19,12 @@ const KEYS_MAX: usize = 1024;
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(crate) struct Foreseen {
+pub(crate) struct PrefetchBatch {
     read: Vec<Token>,
     written: Vec<Token>,
 }
 
-impl Foreseen {
+impl PrefetchBatch {
     /// Bytes of a client's connection. `database` is that of connections of Redis clients.
     pub(crate) fn client(
         &mut self,

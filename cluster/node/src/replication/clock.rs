@@ -6,7 +6,7 @@
 //! was checked. Without a node clock it is the host's.
 
 use annulus_cluster::NodeId;
-use annulus_cluster::clock::ClockJudge;
+use annulus_cluster::clock::ClockMonitor;
 use annulus_cluster::message::PeerMessage;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::limits::CLOCK_OFFSET_MAX_US;
@@ -19,9 +19,9 @@ use crate::context::Context;
 use crate::units::off_by;
 
 /// Interval of clock comparisons, in nanoseconds.
-const JUDGE_NANOS: u64 = 50_000_000;
+const CHECK_INTERVAL_NANOS: u64 = 50_000_000;
 /// The shard that compares clocks.
-const JUDGE: u32 = 0;
+const MONITOR_SHARD: u32 = 0;
 /// Retry delay for clients while this node has not compared its clock since its start, in milliseconds.
 const UNKNOWN_PAUSE_MS: u32 = 50;
 /// Timestamps of other nodes are followed up to this far ahead of wall time: ten years, in microseconds.
@@ -30,7 +30,7 @@ const FOLLOW_US_MAX: u64 = 10 * 366 * 86_400_000_000;
 /// A shard's view of its node's clock.
 #[derive(Debug)]
 pub(crate) struct Clock {
-    judge: Option<Box<ClockJudge>>,
+    monitor: Option<Box<ClockMonitor>>,
     next: Instant,
     pub(crate) state: ClockState,
     follows_stamps: bool,
@@ -48,9 +48,9 @@ impl Clock {
         now: Instant,
     ) -> Clock {
         let clock = runtime.node_clock();
-        let judge = clock.filter(|_| shard == JUDGE);
+        let monitor = clock.filter(|_| shard == MONITOR_SHARD);
         Clock {
-            judge: judge.map(|_| Box::new(ClockJudge::new(runtime.host_clocks()))),
+            monitor: monitor.map(|_| Box::new(ClockMonitor::new(runtime.host_clocks()))),
             next: now,
             state: clock.map_or(ClockState::Right, |clock| clock.state()),
             follows_stamps,
@@ -63,8 +63,8 @@ impl Clock {
 impl Clock {
     /// At the start of a loop iteration: compares clocks if that is due, and reads the time.
     pub(crate) fn read<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
-        if self.judge.is_some() && cx.now >= self.next {
-            self.judge_host(cx);
+        if self.monitor.is_some() && cx.now >= self.next {
+            self.check_host_clock(cx);
         }
         cx.wall = cx.runtime.wall();
         if let Some(clock) = cx.runtime.node_clock() {
@@ -72,17 +72,17 @@ impl Clock {
         }
     }
 
-    fn judge_host<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
+    fn check_host_clock<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
         // Only shard 0 of a node that has a node clock compares clocks.
-        let (Some(judge), Some(clock)) = (&mut self.judge, cx.runtime.node_clock()) else {
+        let (Some(monitor), Some(clock)) = (&mut self.monitor, cx.runtime.node_clock()) else {
             return;
         };
-        self.next = cx.now.after_nanos(JUDGE_NANOS);
+        self.next = cx.now.after_nanos(CHECK_INTERVAL_NANOS);
         let host = cx.runtime.host_clocks();
         let topology = &cx.network.topology;
         let others = topology.nodes().len().saturating_sub(1);
         let is_member = |node: NodeId| topology.node(node).is_some();
-        let judged = judge.judge(host, others, is_member);
+        let judged = monitor.assess(host, others, is_member);
         clock.set(judged.offset_us, judged.state, judged.is_known);
         let before = std::mem::replace(&mut self.state, judged.state);
         let is_off = |state: ClockState| matches!(state, ClockState::Off(_));
@@ -97,7 +97,7 @@ impl Clock {
             }
             _ => {}
         }
-        let step = judge.step_us(host);
+        let step = monitor.step_us(host);
         if others == 0 && step != 0 && !self.told_step {
             tracing::warn!(
                 "this host's clock was stepped and is now {}: writes continue to use elapsed time, \
@@ -130,8 +130,10 @@ impl Clock {
         cx: &mut Context<D, R>,
         message: &PeerMessage<'_>,
     ) {
-        if let (Some(judge), PeerMessage::Probe { sent_wall_us, .. }) = (&mut self.judge, message) {
-            judge.asked(*sent_wall_us, cx.runtime.host_clocks());
+        if let (Some(monitor), PeerMessage::Probe { sent_wall_us, .. }) =
+            (&mut self.monitor, message)
+        {
+            monitor.asked(*sent_wall_us, cx.runtime.host_clocks());
         }
     }
 
@@ -142,10 +144,10 @@ impl Clock {
         from: NodeId,
         message: &PeerMessage<'_>,
     ) {
-        if let (Some(judge), PeerMessage::ProbeDone { sent_wall_us, received_wall_us, .. }) =
-            (&mut self.judge, message)
+        if let (Some(monitor), PeerMessage::ProbeDone { sent_wall_us, received_wall_us, .. }) =
+            (&mut self.monitor, message)
         {
-            judge.answered(from, *sent_wall_us, *received_wall_us, cx.runtime.host_clocks());
+            monitor.answered(from, *sent_wall_us, *received_wall_us, cx.runtime.host_clocks());
             self.next = cx.now;
         }
     }
@@ -157,7 +159,7 @@ impl Clock {
 
     /// How far another node's clock is ahead of this node's time, in microseconds, if shard 0 knows it.
     pub(crate) fn ahead_us(&self, node: NodeId) -> Option<i64> {
-        self.judge.as_ref()?.ahead_us(node)
+        self.monitor.as_ref()?.ahead_us(node)
     }
 
     /// Another node reports its latest timestamp. Timestamps far ahead of a correct clock were assigned

@@ -134,7 +134,7 @@ impl Replication {
     /// The other node that judges the condition of a request whose client has not chosen one: the key's first replica
     /// that answers. So of two clients that ask different nodes only one succeeds. Drivers send to that replica by
     /// themselves, and know better when it is behind.
-    pub(crate) fn judge_of<D: Disk, R: Runtime>(
+    pub(crate) fn condition_coordinator<D: Disk, R: Runtime>(
         &self,
         cx: &Context<D, R>,
         request: &Request<'_>,
@@ -223,7 +223,7 @@ impl Replication {
                 let failure = Failure::new(Status::UNAVAILABLE, what).retry_after(100);
                 cx.refuse(target, failure);
             }
-            _ if self.operations.is_in_vain(cx, deadline) => cx.refuse_in_vain(target),
+            _ if self.operations.would_miss_deadline(cx, deadline) => cx.refuse_overloaded(target),
             _ => {
                 self.keys.propose(cx, &self.replica, target, deadline, request, namespace, replicas)
             }

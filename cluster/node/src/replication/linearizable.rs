@@ -125,7 +125,7 @@ pub(crate) struct Keys {
     operations: BTreeMap<u64, Operation>,
     lines: BTreeMap<Token, VecDeque<u64>>,
     timers: BTreeSet<(Instant, u64)>,
-    mending: BTreeMap<u64, (NamespaceId, Vec<u8>)>,
+    repairing: BTreeMap<u64, (NamespaceId, Vec<u8>)>,
     /// Steps to carry out at the end of the loop iteration.
     steps: Vec<(u64, Step)>,
     bytes: usize,
@@ -142,7 +142,7 @@ impl Keys {
             operations: BTreeMap::new(),
             lines: BTreeMap::new(),
             timers: BTreeSet::new(),
-            mending: BTreeMap::new(),
+            repairing: BTreeMap::new(),
             steps: Vec::new(),
             bytes: 0,
             next_id: WriteId::first_linearizable(first_id),
@@ -333,7 +333,7 @@ impl Keys {
         }
         assert!(operation.version.is_none(), "a drawn version ends as a record or as a void");
         assert!(self.bytes >= operation.bytes, "its bytes were counted when it began");
-        self.mending.remove(&id);
+        self.repairing.remove(&id);
         self.bytes -= operation.bytes;
         self.keep(&operation);
         if let Some(line) = self.lines.get_mut(&operation.token) {

@@ -139,7 +139,7 @@ impl Fixture {
             Event::Deadline => {
                 let verdict = self.op.deadline();
                 assert_eq!(verdict.is_some(), self.verdict.is_none(), "answered once");
-                self.judge(verdict, true);
+                self.check_verdict(verdict, true);
             }
         }
         self.advance();
@@ -153,7 +153,7 @@ impl Fixture {
             assert!(self.verdict.is_none(), "answered twice");
             assert!(asks.is_empty() || verdict == Some(Verdict::Unavailable) || self.is_stale());
         }
-        self.judge(verdict, false);
+        self.check_verdict(verdict, false);
         if self.verdict.is_none() {
             assert!(self.op.outstanding().next().is_some(), "it waits for nothing: {self:?}");
         }
@@ -179,11 +179,11 @@ impl Fixture {
         node.0 < u32::from(self.op.requirement.n)
     }
 
-    fn judge(&mut self, verdict: Option<Verdict>, is_late: bool) {
+    fn check_verdict(&mut self, verdict: Option<Verdict>, is_late: bool) {
         let Some(verdict) = verdict else { return };
         self.verdict = Some(verdict);
         match verdict {
-            Verdict::Done(coverage) => self.judge_done(coverage),
+            Verdict::Done(coverage) => self.check_done(coverage),
             Verdict::Stale(coverage) => {
                 let freshness = self.op.freshness.unwrap();
                 assert!(!freshness.stale_ok && coverage.as_of < freshness.at_least);
@@ -200,7 +200,7 @@ impl Fixture {
         }
     }
 
-    fn judge_done(&self, coverage: ReadCoverage) {
+    fn check_done(&self, coverage: ReadCoverage) {
         let merged = self.op.merged().map_or(0, |record| record.timestamp.0);
         let answered: BTreeSet<NodeId> = self.answered.iter().map(|(node, _)| *node).collect();
         // Only nodes that replied and have nothing newer may count.

@@ -144,7 +144,7 @@ pub(super) struct World {
     lost: Option<usize>,
     /// Restarts that replicas know of: the observer, the replica, and its boot epoch.
     knows: BTreeSet<(usize, usize, u64)>,
-    pub(super) mended: u64,
+    pub(super) repaired: u64,
     /// Writes that were proposed without ASK.
     pub(super) unasked: u64,
     /// Writes have ids and are retried on any replica at any time.
@@ -173,7 +173,7 @@ impl World {
             next: 0,
             lost: None,
             knows: BTreeSet::new(),
-            mended: 0,
+            repaired: 0,
             unasked: 0,
             repeats: false,
             copies: Vec::new(),

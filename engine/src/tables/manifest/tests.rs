@@ -257,8 +257,8 @@ fn damage_in_both_copies_is_an_error_with_its_location() {
     // An empty file, and the file of another shard.
     let (_, result) = damaged_copy(&world, &whole, |disk, path| disk.truncate(path, 0));
     assert!(matches!(result.unwrap_err(), Error::Corrupt { .. }));
-    let stranger = Owner { shard: 4, ..OWNER };
-    let opened = world.executor.run(Manifest::open(world.disk.clone(), &world.dir, stranger));
+    let other_owner = Owner { shard: 4, ..OWNER };
+    let opened = world.executor.run(Manifest::open(world.disk.clone(), &world.dir, other_owner));
     assert!(matches!(opened.unwrap_err(), Error::Corrupt { .. }));
 }
 

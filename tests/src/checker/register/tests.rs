@@ -34,7 +34,7 @@ fn history(calls: &[(u64, u64, Call, Answer)]) -> History {
 }
 
 fn allowed(calls: &[(u64, u64, Call, Answer)]) -> bool {
-    match judge(&history(calls), 0, STEPS_MAX) {
+    match check_key(&history(calls), 0, STEPS_MAX) {
         Verdict::Linearizable => true,
         Verdict::Impossible(_) => false,
         Verdict::Unknown => panic!("a small history is judged"),
@@ -114,7 +114,7 @@ fn old_value_may_return_only_if_most_replicas_are_lost() {
     let judged = |marks: &[Mark], more: &[(u64, u64, Call, Answer)]| {
         let mut history = history(&[&calls, more].concat());
         history.marks = marks.to_vec();
-        judge(&history, 0, STEPS_MAX) == Verdict::Linearizable
+        check_key(&history, 0, STEPS_MAX) == Verdict::Linearizable
     };
     let lost = |node, at| Mark::DiskLost { node, at };
     assert!(judged(&[lost(0, 4), lost(1, 5)], &[]));
@@ -176,7 +176,7 @@ fn simulate(seed: u64, clients: u64, operations: u64) -> History {
 fn histories_of_an_atomic_variable_are_all_allowed() {
     for seed in 0..150 {
         let history = simulate(seed, 6, 25);
-        assert_eq!(judge(&history, 0, STEPS_MAX), Verdict::Linearizable, "seed {seed}");
+        assert_eq!(check_key(&history, 0, STEPS_MAX), Verdict::Linearizable, "seed {seed}");
     }
 }
 
@@ -204,5 +204,5 @@ fn non_monotonic_read_is_caught() {
 
 #[test]
 fn search_is_abandoned_when_it_takes_too_long() {
-    assert_eq!(judge(&simulate(1, 6, 20), 0, 5), Verdict::Unknown);
+    assert_eq!(check_key(&simulate(1, 6, 20), 0, 5), Verdict::Unknown);
 }

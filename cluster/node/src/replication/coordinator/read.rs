@@ -31,13 +31,13 @@ use crate::replication::replica::{self, Replica};
 
 impl Operations {
     /// Whether a request would only wait for other replicas until its deadline.
-    pub(super) fn is_in_vain<D: Disk, R: Runtime>(
+    pub(super) fn would_miss_deadline<D: Disk, R: Runtime>(
         &self,
         cx: &Context<D, R>,
         deadline: Instant,
     ) -> bool {
         let left = deadline.nanos_since(cx.now);
-        cx.admission.is_in_vain(WaitStage::Replicas, self.coordinator.len(), left)
+        cx.admission.would_miss_deadline(WaitStage::Replicas, self.coordinator.len(), left)
     }
 
     /// Begins a read. This shard's own replica is read at once, while the prefetched record is in the core's cache.
@@ -52,8 +52,8 @@ impl Operations {
         get: &Get<'_>,
         Plan { requirement, replicas, others, fallbacks, .. }: Plan<'_>,
     ) {
-        if self.is_in_vain(cx, deadline) {
-            return cx.refuse_in_vain(target);
+        if self.would_miss_deadline(cx, deadline) {
+            return cx.refuse_overloaded(target);
         }
         let moment = cx.moment();
         let freshness = (get.max_staleness_ms > 0).then(|| {

@@ -120,7 +120,7 @@ fn read_local_page<D: Disk, R: Runtime>(
     let (deadline, namespace) = (request.deadline, request.namespace);
     let chosen = match (cx.namespace(namespace), held_of(cx, namespace, request.range)) {
         _ if deadline <= cx.now => Err((Status::EXPIRED, "the deadline had passed")),
-        _ if cx.tasks.len() >= TASKS_MAX || cx.is_in_vain(WaitStage::Read, deadline) => {
+        _ if cx.tasks.len() >= TASKS_MAX || cx.would_miss_deadline(WaitStage::Read, deadline) => {
             Err((Status::BUSY, "overloaded: the request would miss its deadline"))
         }
         (Err(_), _) => Err((Status::NO_NAMESPACE, "no namespace has this ID")),

@@ -64,8 +64,10 @@ impl Operations {
         Plan { requirement, replicas, others, data_centres, fallbacks }: Plan<'_>,
         flags: OperationFlags,
     ) {
-        if self.is_in_vain(cx, deadline) || cx.is_in_vain(WaitStage::Log, deadline) {
-            return cx.refuse_in_vain(target);
+        if self.would_miss_deadline(cx, deadline)
+            || cx.would_miss_deadline(WaitStage::Log, deadline)
+        {
+            return cx.refuse_overloaded(target);
         }
         let coordinator = &mut self.coordinator;
         let plan = coordinator.plan_write_to_all(cx.now, requirement, replicas, others, fallbacks);

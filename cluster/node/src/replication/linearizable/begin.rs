@@ -125,7 +125,7 @@ impl Keys {
         let bytes = begun.key.len() + value.map_or(0, Vec::len);
         self.bytes += bytes;
         if matches!(begun.goal, Goal::Mend(_)) {
-            self.mending.insert(id, (begun.namespace, begun.key.clone()));
+            self.repairing.insert(id, (begun.namespace, begun.key.clone()));
         }
         let operation = Operation {
             machine,

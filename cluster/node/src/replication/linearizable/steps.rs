@@ -22,8 +22,8 @@ use crate::replication::linearizable::{Begun, Keys, Operation, Write};
 use crate::replication::replica::Replica;
 
 /// Most keys under repair at a time, and the timeout of a repair in nanoseconds.
-const MENDING_MAX: usize = 64;
-const MENDING_NANOS: u64 = 2_000_000_000;
+const KEY_REPAIRS_MAX: usize = 64;
+const KEY_REPAIR_NANOS: u64 = 2_000_000_000;
 /// How long replicas promise a key to its last writer, in microseconds: further writes within that time need
 /// one round. A proposer that overrules it uses timestamps that are this much further ahead.
 const PROMISED_US: u64 = 150_000;
@@ -49,7 +49,7 @@ impl Keys {
                 }
             }
         }
-        let mut worked = self.mend(cx, replica);
+        let mut worked = self.start_key_repairs(cx, replica);
         while !self.steps.is_empty() {
             worked = true;
             for (id, step) in std::mem::take(&mut self.steps) {
@@ -59,22 +59,26 @@ impl Keys {
         debug_assert_eq!(self.timers.len(), self.operations.len(), "one timer for each operation");
         debug_assert!(
             !self.operations.is_empty()
-                || (self.bytes == 0 && self.lines.is_empty() && self.mending.is_empty()),
+                || (self.bytes == 0 && self.lines.is_empty() && self.repairing.is_empty()),
             "operations leave nothing behind"
         );
         worked
     }
 
     /// Starts the repair of keys whose late records could not be merged.
-    fn mend<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, replica: &Replica) -> bool {
-        let deadline = cx.now.after_nanos(MENDING_NANOS);
+    fn start_key_repairs<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        replica: &Replica,
+    ) -> bool {
+        let deadline = cx.now.after_nanos(KEY_REPAIR_NANOS);
         let mut worked = false;
-        while self.mending.len() < MENDING_MAX {
+        while self.repairing.len() < KEY_REPAIRS_MAX {
             let wanted = self.wanted.borrow_mut().take();
             // No more keys wait for repair.
             let Some(((token, namespace, key), late)) = wanted else { break };
             // The key is being repaired already.
-            if self.mending.values().any(|(other, name)| *other == namespace && *name == key) {
+            if self.repairing.values().any(|(other, name)| *other == namespace && *name == key) {
                 continue;
             }
             worked = true;

@@ -39,7 +39,7 @@ impl World {
                 }
             }
             let is_long = round > if self.rules.is_lively { 80 } else { 20 };
-            if round > 4 && (is_long || self.judge_liveness().is_ok()) {
+            if round > 4 && (is_long || self.check_liveness().is_ok()) {
                 return;
             }
         }
@@ -77,7 +77,7 @@ impl World {
         Ok(())
     }
 
-    pub(super) fn judge(&self) -> Result<(), String> {
+    pub(super) fn check_invariants(&self) -> Result<(), String> {
         let wall = WallMicros(u64::MAX >> 12);
         for key in 0..self.rules.keys {
             let shown: Vec<BTreeSet<Dot>> =
@@ -110,13 +110,13 @@ impl World {
             }
         }
         if self.rules.is_lively {
-            self.judge_liveness()?;
+            self.check_liveness()?;
         }
         Ok(())
     }
 
     /// Checks that all that should end has ended.
-    fn judge_liveness(&self) -> Result<(), String> {
+    fn check_liveness(&self) -> Result<(), String> {
         for (id, node) in &self.nodes {
             let figures = node.tracking.census(&node.view).convergence;
             if figures.in_sync != figures.held || figures.hosted > 0 {

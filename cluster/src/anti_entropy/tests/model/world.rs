@@ -137,7 +137,7 @@ impl World {
             }
         }
         self.make_peace();
-        self.judge()
+        self.check_invariants()
     }
 
     pub(super) fn pass(&mut self, nanos: u64) {

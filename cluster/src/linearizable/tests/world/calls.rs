@@ -76,7 +76,7 @@ impl World {
                         && replica.taken().is_none_or(|taken| taken.stored < rec.stored)
                     {
                         self.log(at, rec);
-                        self.mended += 1;
+                        self.repaired += 1;
                     }
                 }
                 Step::End(ended) => self.end(at, op, ended),

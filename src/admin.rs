@@ -261,10 +261,10 @@ fn refuse_unauthorized(source: &dyn Source, request: &Request) -> Option<Respons
     }) {
         return None;
     }
-    let ask = [(header::WWW_AUTHENTICATE, "Basic realm=\"annulus\"")];
+    let challenge = [(header::WWW_AUTHENTICATE, "Basic realm=\"annulus\"")];
     let what = "log in as a user with the observe permission; `annulus user add NAME --observe` prints \
          annulus://NAME:SECRET@..\n";
-    Some((StatusCode::UNAUTHORIZED, ask, what).into_response())
+    Some((StatusCode::UNAUTHORIZED, challenge, what).into_response())
 }
 
 /// A host name or address without the port.
@@ -352,7 +352,7 @@ impl Hosts {
 struct Shared {
     hosts: Arc<Hosts>,
     source: Arc<dyn Source>,
-    asks: mpsc::UnboundedSender<oneshot::Sender<Arc<Collected>>>,
+    requests: mpsc::UnboundedSender<oneshot::Sender<Arc<Collected>>>,
     history: Arc<RwLock<History>>,
     /// The last answer to `/cluster`: it asks all nodes.
     cluster: Arc<Mutex<Option<(Instant, String)>>>,
@@ -365,12 +365,12 @@ struct Collected {
 }
 
 fn router(hosts: Hosts, source: Arc<dyn Source>) -> Router {
-    let (asks, queue) = mpsc::unbounded();
+    let (requests, queue) = mpsc::unbounded();
     tokio::task::spawn_local(collect(source.clone(), queue));
     let history = Arc::<RwLock<History>>::default();
     tokio::task::spawn_local(history::keep(source.clone(), history.clone()));
     let hosts = Arc::new(hosts);
-    let shared = Shared { hosts, source, asks, history, cluster: Arc::default() };
+    let shared = Shared { hosts, source, requests, history, cluster: Arc::default() };
     Router::new()
         .route("/", get(console).options(ready))
         .route("/cluster", get(cluster))
@@ -450,9 +450,9 @@ async fn collect_once(source: &dyn Source, detail: Detail) -> Collected {
 impl Shared {
     fn collected(&self) -> impl Future<Output = Result<Arc<Collected>, StatusCode>> + Send + use<> {
         let (reply, answer) = oneshot::channel();
-        let asked = self.asks.unbounded_send(reply);
+        let requested = self.requests.unbounded_send(reply);
         async move {
-            asked.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)?;
+            requested.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)?;
             answer.await.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)
         }
     }
@@ -556,7 +556,7 @@ mod tests {
 
     #[derive(Default)]
     struct Fake {
-        asked: AtomicU32,
+        collections: AtomicU32,
         silent: bool,
         poisoned: u64,
         draining: bool,
@@ -568,7 +568,7 @@ mod tests {
         }
 
         fn ask(&self, _: Detail, reply: mpsc::UnboundedSender<ShardSnapshot>) {
-            self.asked.fetch_add(1, Ordering::Relaxed);
+            self.collections.fetch_add(1, Ordering::Relaxed);
             for shard in (0..2).rev().filter(|shard| !(self.silent && *shard == 1)) {
                 let mut snapshot = ShardSnapshot { shard, ..ShardSnapshot::default() };
                 snapshot.metrics.counters.gets = 7;
@@ -663,35 +663,37 @@ mod tests {
             get(&admin, "/metrics");
         }
         let intervals = begin.elapsed().as_millis() / COLLECT_INTERVAL.as_millis() + 2;
-        assert!(u128::from(fake.asked.load(Ordering::Relaxed)) <= intervals);
+        assert!(u128::from(fake.collections.load(Ordering::Relaxed)) <= intervals);
     }
 
     #[test]
     fn foreign_hosts_origins_and_methods_are_refused() {
         let (admin, _) = start(Fake::default());
         let own = admin.address();
-        let ask = |method: &str, headers: &str| {
+        let request = |method: &str, headers: &str| {
             let head = format!("{method} /stats HTTP/1.1\r\nConnection: close\r\n{headers}\r\n");
             send(&admin, &head).lines().next().unwrap_or("").to_owned()
         };
-        assert!(ask("GET", &format!("Host: {own}\r\n")).contains("200"));
-        assert!(ask("GET", "Host: localhost\r\n").contains("200"));
-        assert!(ask("GET", "Host: NODE-A:80\r\n").contains("200"));
-        assert!(ask("GET", &format!("Host: {own}\r\nOrigin: http://{own}\r\n")).contains("200"));
+        assert!(request("GET", &format!("Host: {own}\r\n")).contains("200"));
+        assert!(request("GET", "Host: localhost\r\n").contains("200"));
+        assert!(request("GET", "Host: NODE-A:80\r\n").contains("200"));
+        assert!(
+            request("GET", &format!("Host: {own}\r\nOrigin: http://{own}\r\n")).contains("200")
+        );
         for host in ["evil.example", "10.0.0.1", "localhost.evil", "node-a.evil:80", "node-a:x"] {
             let headers = format!("Host: {host}\r\n");
-            assert!(ask("GET", &headers).contains("403"), "{host}");
+            assert!(request("GET", &headers).contains("403"), "{host}");
             let second = format!("Host: {own}\r\n{headers}");
-            assert!(!ask("GET", &second).contains("200"), "{host} behind our own");
+            assert!(!request("GET", &second).contains("200"), "{host} behind our own");
         }
-        assert!(ask("GET", "Origin: http://evil.example\r\n").contains("403"));
+        assert!(request("GET", "Origin: http://evil.example\r\n").contains("403"));
         for origin in ["http://evil.example", "null", "http://127.0.0.1:1", ""] {
             let headers = format!("Host: {own}\r\nOrigin: {origin}\r\n");
-            assert!(ask("GET", &headers).contains("403"), "{origin}");
+            assert!(request("GET", &headers).contains("403"), "{origin}");
         }
         for method in ["POST", "PUT", "DELETE", "OPTIONS"] {
             let headers = format!("Host: {own}\r\nContent-Length: 0\r\n");
-            assert!(ask(method, &headers).contains("405"), "{method}");
+            assert!(request(method, &headers).contains("405"), "{method}");
         }
     }
 

@@ -196,7 +196,7 @@ pub fn run(line: impl IntoIterator<Item = OsString>) -> ExitCode {
     match dispatch(arguments.command) {
         Ok(exit) => exit.into(),
         Err(failure) => {
-            output::complain(&failure.message);
+            output::print_error(&failure.message);
             failure.exit.into()
         }
     }

@@ -91,7 +91,7 @@ pub fn start(levels: &str, format: LogFormat) -> Result<(), String> {
     let begin = || -> io::Result<Log> {
         let (stderr, stdout) = (io::stderr(), io::stdout());
         Ok(Log {
-            stderr: Outlet::start("annulus-log", &stderr, tell_lost, tell_left_out)?,
+            stderr: Outlet::start("annulus-log", &stderr, lost_lines_message, log_suppressed)?,
             // Stdout carries results only.
             stdout: Outlet::start("annulus-stdout", &stdout, |_| String::new(), || {})?,
             format,
@@ -105,7 +105,7 @@ pub fn start(levels: &str, format: LogFormat) -> Result<(), String> {
         return Err("logging is already initialized".to_owned());
     }
     LOG_LINES_LOST.get_or_init(|| lines_lost);
-    std::panic::set_hook(Box::new(tell_panic));
+    std::panic::set_hook(Box::new(log_panic));
     Registry::default().with(filter).with(Events).try_init().map_err(|error| error.to_string())?;
     // There is one log in a process.
     let _ = FILTER.set(handle);
@@ -122,7 +122,7 @@ pub fn start(levels: &str, format: LogFormat) -> Result<(), String> {
 pub fn audit_to(path: &Path) -> Result<(), String> {
     let mut options = std::fs::File::options();
     let opened = options.create(true).append(true).mode(0o600).open(path);
-    let start = |file| Outlet::start("annulus-audit", &file, tell_lost_of_audit, || {});
+    let start = |file| Outlet::start("annulus-audit", &file, lost_audit_lines_message, || {});
     let outlet = opened
         .and_then(start)
         .map_err(|error| format!("audit-log: {}: {error}", path.display()))?;
@@ -132,17 +132,23 @@ pub fn audit_to(path: &Path) -> Result<(), String> {
 /// Prints a result line on stdout; it is dropped if stdout is not read.
 pub fn print(line: &str) {
     if let Some(log) = LOG.get() {
-        log.stdout.say(format!("{line}\n"));
+        log.stdout.enqueue(format!("{line}\n"));
     }
 }
 
 /// Logs why a node did not start or has stopped by itself, whatever `log-level` is.
-pub fn say_last(what: &str) {
+pub fn log_fatal(what: &str) {
     let Some(log) = LOG.get() else { return };
     match log.format {
-        LogFormat::Text => log.stderr.say(format!("annulus: {what}\n")),
-        LogFormat::Json => log.say(&Line::new(Level::ERROR, "annulus", what)),
+        LogFormat::Text => log.stderr.enqueue(format!("annulus: {what}\n")),
+        LogFormat::Json => log.enqueue(&Line::new(Level::ERROR, "annulus", what)),
     }
+}
+
+/// Former name of [`log_fatal`].
+#[deprecated(note = "renamed to `log_fatal`")]
+pub fn say_last(what: &str) {
+    log_fatal(what)
 }
 
 /// Waits until all lines have been written or dropped, at most for `limit`.
@@ -165,8 +171,8 @@ pub fn lines_lost() -> u64 {
 }
 
 impl Log {
-    fn say(&self, line: &Line) {
-        self.stderr.say(line.render(self.format, self.colour, &time()));
+    fn enqueue(&self, line: &Line) {
+        self.stderr.enqueue(line.render(self.format, self.colour, &time()));
     }
 
     /// Whether to log the line; a warning gets the number of similar ones that were suppressed.
@@ -194,7 +200,7 @@ fn time() -> String {
 }
 
 /// The message about lost lines, once the log thread can write again.
-fn tell_lost(lost: u64) -> String {
+fn lost_lines_message(lost: u64) -> String {
     let Some(log) = LOG.get() else { return String::new() };
     let mut line =
         Line::new(Level::WARN, "annulus::logging", "dropped log lines that could not be written");
@@ -202,7 +208,7 @@ fn tell_lost(lost: u64) -> String {
     line.render(log.format, log.colour, &time())
 }
 
-fn tell_lost_of_audit(lost: u64) -> String {
+fn lost_audit_lines_message(lost: u64) -> String {
     let mut line =
         Line::new(Level::WARN, AUDIT, "dropped audit log lines that could not be written");
     line.count("lost", lost);
@@ -210,19 +216,19 @@ fn tell_lost_of_audit(lost: u64) -> String {
 }
 
 /// Logs how many repeated warnings were suppressed and did not occur again. Called by the log thread.
-fn tell_left_out() {
+fn log_suppressed() {
     let Some(log) = LOG.get() else { return };
     let mut repeats = log.repeats.lock().unwrap_or_else(PoisonError::into_inner);
     let due = repeats.take_due(log.began.elapsed());
     drop(repeats);
     for (mut line, left_out) in due {
         line.count("left_out", left_out);
-        log.say(&line);
+        log.enqueue(&line);
     }
 }
 
 /// Replaces the standard panic hook, which blocks if stderr is not read.
-fn tell_panic(panic: &std::panic::PanicHookInfo<'_>) {
+fn log_panic(panic: &std::panic::PanicHookInfo<'_>) {
     let Some(log) = LOG.get() else { return };
     let thread = std::thread::current();
     let mut line = Line::new(
@@ -241,7 +247,7 @@ fn tell_panic(panic: &std::panic::PanicHookInfo<'_>) {
     if trace.status() == std::backtrace::BacktraceStatus::Captured {
         line = line.with("backtrace", trace.to_string());
     }
-    log.say(&line);
+    log.enqueue(&line);
     // The process is about to end, and with it the log thread.
     log.stderr.flush(PANIC_FLUSH);
 }
@@ -255,10 +261,10 @@ impl<S: Subscriber> Layer<S> for Events {
         let mut line = Line::of(event.metadata());
         event.record(&mut line);
         if let Some(file) = AUDIT_FILE.get().filter(|_| event.metadata().target() == AUDIT) {
-            return file.say(line.render(LogFormat::Json, false, &time()));
+            return file.enqueue(line.render(LogFormat::Json, false, &time()));
         }
         if log.admit(&mut line) {
-            log.say(&line);
+            log.enqueue(&line);
         }
     }
 }

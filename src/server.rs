@@ -96,7 +96,7 @@ impl fmt::Display for ServeError {
 impl std::error::Error for ServeError {}
 
 /// A message to the main thread.
-pub(crate) enum Told {
+pub(crate) enum MainEvent {
     /// Shard 0 has opened the data directory; this is the node.
     Identity(Box<NodeIdentity>),
     /// The shard serves.
@@ -132,7 +132,7 @@ pub fn serve(config: Config) -> Result<(), ServeError> {
 pub fn serve_from(config: Config, source: Source) -> Result<(), ServeError> {
     let served = serve_until_stopped(config, source);
     if let Err(error) = &served {
-        logging::say_last(&error.to_string());
+        logging::log_fatal(&error.to_string());
         logging::finish(LOG_TIMEOUT_MIN);
     }
     served
@@ -144,7 +144,7 @@ fn serve_until_stopped(config: Config, source: Source) -> Result<(), ServeError>
         tracing::warn!("{warning}");
     }
     let config = Arc::new(config);
-    let (tell, told) = mpsc::channel();
+    let (sender, receiver) = mpsc::channel();
     check_port(config.listen, "listen")?;
     let first_listener = listen(config.listen).map_err(ServeError::new)?;
     let client = first_listener.local_addr().map_err(ServeError::new)?;
@@ -162,7 +162,7 @@ fn serve_until_stopped(config: Config, source: Source) -> Result<(), ServeError>
         redis.push((listener.local_addr().map_err(ServeError::new)?, listener_kind));
         redis_listeners.push((listener, listener_kind));
     }
-    watch_signals(tell.clone())?;
+    watch_signals(sender.clone())?;
 
     let node = Node::new(Arc::clone(&config), source, client, peer).map_err(ServeError::new)?;
     let node = Arc::new(node);
@@ -173,15 +173,18 @@ fn serve_until_stopped(config: Config, source: Source) -> Result<(), ServeError>
         peer_listener: Some(first_peer_listener),
         redis_listeners,
     };
-    let mut threads = vec![(0, start_thread(first, &config, &tell)?)];
+    let mut threads = vec![(0, start_thread(first, &config, &sender)?)];
     let mut watch = Watch::new();
     let identity = loop {
-        match next(&told, &mut threads, &node, &mut watch) {
-            Told::Identity(identity) => break *identity,
-            Told::Ended(_, Err(error)) => return Err(ServeError::new(error)),
-            Told::Outdated(what) => return Err(ServeError::new(what)),
-            Told::Stop(why) => return finish(&node, threads, &told, why),
-            Told::Ended(_, Ok(())) | Told::Ready { .. } | Told::Prepared | Told::Reload => {}
+        match next(&receiver, &mut threads, &node, &mut watch) {
+            MainEvent::Identity(identity) => break *identity,
+            MainEvent::Ended(_, Err(error)) => return Err(ServeError::new(error)),
+            MainEvent::Outdated(what) => return Err(ServeError::new(what)),
+            MainEvent::Stop(why) => return finish(&node, threads, &receiver, why),
+            MainEvent::Ended(_, Ok(()))
+            | MainEvent::Ready { .. }
+            | MainEvent::Prepared
+            | MainEvent::Reload => {}
         }
     };
     let shards = identity.shard_count;
@@ -206,35 +209,35 @@ fn serve_until_stopped(config: Config, source: Source) -> Result<(), ServeError>
                 .collect::<Result<_, annulus_engine::Error>>()
                 .map_err(ServeError::new)?,
         };
-        threads.push((index, start_thread(start, &config, &tell)?));
+        threads.push((index, start_thread(start, &config, &sender)?));
     }
     // Besides the shards: the admission to the cluster, and the agreement on this node's location.
-    let others = u32::from(has_peers) + u32::from(wait_for_place(&node, &tell)?);
+    let others = u32::from(has_peers) + u32::from(wait_for_place(&node, &sender)?);
     let (mut waiting, mut opening) = (shards + others, shards);
     let mut replayed = (0, 0);
     while waiting > 0 {
-        match next(&told, &mut threads, &node, &mut watch) {
-            Told::Prepared => waiting -= 1,
-            Told::Ready { records, bytes } => {
+        match next(&receiver, &mut threads, &node, &mut watch) {
+            MainEvent::Prepared => waiting -= 1,
+            MainEvent::Ready { records, bytes } => {
                 waiting -= 1;
                 opening -= 1;
                 replayed = (replayed.0 + records, replayed.1 + bytes);
                 if opening == 0 && has_peers {
-                    admission::start(&node, tell.clone()).map_err(ServeError::new)?;
+                    admission::start(&node, sender.clone()).map_err(ServeError::new)?;
                 }
             }
-            Told::Ended(shard, ended) => {
+            MainEvent::Ended(shard, ended) => {
                 let what = ended.err().unwrap_or(NodeError::ExitedEarly);
                 let what = format!("shard {shard}: {what}");
-                let _ = finish(&node, threads, &told, &what);
+                let _ = finish(&node, threads, &receiver, &what);
                 return Err(ServeError::new(what));
             }
-            Told::Stop(why) => return finish(&node, threads, &told, why),
-            Told::Outdated(what) => {
-                let _ = finish(&node, threads, &told, &what);
+            MainEvent::Stop(why) => return finish(&node, threads, &receiver, why),
+            MainEvent::Outdated(what) => {
+                let _ = finish(&node, threads, &receiver, &what);
                 return Err(ServeError::new(what));
             }
-            Told::Identity(_) | Told::Reload => {}
+            MainEvent::Identity(_) | MainEvent::Reload => {}
         }
     }
     let admin = match config.admin_listen {
@@ -251,7 +254,7 @@ fn serve_until_stopped(config: Config, source: Source) -> Result<(), ServeError>
             match admin {
                 Ok(admin) => Some(admin),
                 Err(error) => {
-                    let _ = finish(&node, threads, &told, &error.to_string());
+                    let _ = finish(&node, threads, &receiver, &error.to_string());
                     return Err(error);
                 }
             }
@@ -282,13 +285,13 @@ fn serve_until_stopped(config: Config, source: Source) -> Result<(), ServeError>
         "annulus ready client={client} peer={peer} admin={admin_address}{redis} shards={shards} data={data}"
     ));
     tracing::info!(%client, %admin_address, shards, "serving");
-    tell_manager(&[NotifyState::Ready]);
+    notify_systemd(&[NotifyState::Ready]);
 
     let ended = loop {
-        match next(&told, &mut threads, &node, &mut watch) {
-            Told::Stop(why) => break Ok(why),
-            Told::Outdated(what) => break Err(what),
-            Told::Ended(shard, ended) => {
+        match next(&receiver, &mut threads, &node, &mut watch) {
+            MainEvent::Stop(why) => break Ok(why),
+            MainEvent::Outdated(what) => break Err(what),
+            MainEvent::Ended(shard, ended) => {
                 let what = ended.err().unwrap_or(NodeError::Exited);
                 if let Some(health) = node.health().get(shard as usize) {
                     // Also for a thread that panicked, so that nothing waits for it.
@@ -296,19 +299,19 @@ fn serve_until_stopped(config: Config, source: Source) -> Result<(), ServeError>
                 }
                 break Err(format!("shard {shard}: {what}"));
             }
-            Told::Reload => {
+            MainEvent::Reload => {
                 let now = NotifyState::monotonic_usec_now().ok();
                 let all: Vec<_> = [NotifyState::Reloading].into_iter().chain(now).collect();
-                tell_manager(&all);
+                notify_systemd(&all);
                 node.settings.reload();
                 node.changed();
-                tell_manager(&[NotifyState::Ready]);
+                notify_systemd(&[NotifyState::Ready]);
             }
-            Told::Identity(_) | Told::Ready { .. } | Told::Prepared => {}
+            MainEvent::Identity(_) | MainEvent::Ready { .. } | MainEvent::Prepared => {}
         }
     };
     let why = ended.as_ref().map_or_else(String::as_str, |why| *why);
-    let finished = finish(&node, threads, &told, why);
+    let finished = finish(&node, threads, &receiver, why);
     node.admission.save_news(&config.data_dir);
     drop(admin);
     backup_thread.iter().for_each(backups::finish);
@@ -319,7 +322,7 @@ fn serve_until_stopped(config: Config, source: Source) -> Result<(), ServeError>
 }
 
 /// Tells systemd, if that has started the node.
-fn tell_manager(state: &[NotifyState<'_>]) {
+fn notify_systemd(state: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(state) {
         tracing::warn!(%error, "cannot notify the service manager");
     }
@@ -327,13 +330,13 @@ fn tell_manager(state: &[NotifyState<'_>]) {
 
 /// A node that founds a cluster with others is ready when all have agreed on its configured location, so that
 /// no data is placed before; or after [`PLACE_TIMEOUT`], as the others may not run yet. Returns whether the
-/// start waits for that, which ends with [`Told::Prepared`].
-fn wait_for_place(node: &Arc<Node>, tell: &mpsc::Sender<Told>) -> Result<bool, ServeError> {
+/// start waits for that, which ends with [`MainEvent::Prepared`].
+fn wait_for_place(node: &Arc<Node>, sender: &mpsc::Sender<MainEvent>) -> Result<bool, ServeError> {
     node.end_founding();
     if !node.is_founding() {
         return Ok(false);
     }
-    let (node, tell) = (Arc::clone(node), tell.clone());
+    let (node, sender) = (Arc::clone(node), sender.clone());
     let wait = move || {
         let looks = PLACE_TIMEOUT.as_millis() / PLACE_PAUSE.as_millis();
         let is_placed = (0..looks).any(|_| {
@@ -346,7 +349,7 @@ fn wait_for_place(node: &Arc<Node>, tell: &mpsc::Sender<Told>) -> Result<bool, S
                  `annulus status` shows the values in effect"
             );
         }
-        let _ = tell.send(Told::Prepared);
+        let _ = sender.send(MainEvent::Prepared);
     };
     let thread = std::thread::Builder::new().name("annulus-place".into()).spawn(wait);
     thread.map(|_| true).map_err(ServeError::new)
@@ -386,32 +389,32 @@ type Thread = std::thread::JoinHandle<Result<(), String>>;
 
 /// Returns the next message. A thread that ended without one (no ring could be created) is reported as well.
 fn next(
-    told: &mpsc::Receiver<Told>,
+    receiver: &mpsc::Receiver<MainEvent>,
     threads: &mut Vec<(u32, Thread)>,
     node: &Node,
     watch: &mut Watch,
-) -> Told {
+) -> MainEvent {
     loop {
         watch.look(node);
-        if let Ok(told) = told.recv_timeout(LOOK_AT_THREADS) {
-            return told;
+        if let Ok(receiver) = receiver.recv_timeout(LOOK_AT_THREADS) {
+            return receiver;
         }
         if node.is_removed() {
-            return Told::Stop("this node was removed from its cluster");
+            return MainEvent::Stop("this node was removed from its cluster");
         }
         if node.is_to_stop() {
-            return Told::Stop("requested by an operator");
+            return MainEvent::Stop("requested by an operator");
         }
         if let Some(what) = node.outdated() {
-            return Told::Outdated(what.to_owned());
+            return MainEvent::Outdated(what.to_owned());
         }
         if let Some(index) = threads.iter().position(|(_, thread)| thread.is_finished()) {
             // It may have sent a message between the two checks.
-            if let Ok(told) = told.try_recv() {
-                return told;
+            if let Ok(receiver) = receiver.try_recv() {
+                return receiver;
             }
             let (shard, thread) = threads.swap_remove(index);
-            return Told::Ended(shard, joined(thread));
+            return MainEvent::Ended(shard, joined(thread));
         }
     }
 }
@@ -423,7 +426,7 @@ fn joined(thread: Thread) -> Result<(), NodeError> {
 fn start_thread(
     start: ShardStart,
     config: &Arc<Config>,
-    tell: &mpsc::Sender<Told>,
+    sender: &mpsc::Sender<MainEvent>,
 ) -> Result<Thread, ServeError> {
     let index = start.index;
     let options = ThreadOptions {
@@ -433,12 +436,12 @@ fn start_thread(
         clock: Some(Arc::clone(start.node.clock())),
         ..ThreadOptions::default()
     };
-    let tell_end = tell.clone();
-    let tell = tell.clone();
+    let end_sender = sender.clone();
+    let sender = sender.clone();
     start_shard(options, move |ring, runtime| async move {
-        let ended = thread::run(start, ring, runtime, &tell).await;
+        let ended = thread::run(start, ring, runtime, &sender).await;
         // The main thread runs until every shard has ended.
-        let _ = tell_end.send(Told::Ended(index, ended));
+        let _ = end_sender.send(MainEvent::Ended(index, ended));
     })
     .map_err(ServeError::new)
 }
@@ -450,13 +453,13 @@ fn start_thread(
 fn finish(
     node: &Node,
     threads: Vec<(u32, Thread)>,
-    told: &mpsc::Receiver<Told>,
+    receiver: &mpsc::Receiver<MainEvent>,
     why: &str,
 ) -> Result<(), ServeError> {
     let begun = Instant::now();
     tracing::info!(why, "stopping");
-    tell_manager(&[NotifyState::Stopping]);
-    let ended = drain(node, threads, told);
+    notify_systemd(&[NotifyState::Stopping]);
+    let ended = drain(node, threads, receiver);
     let seconds = begun.elapsed().as_secs_f32();
     match &ended {
         Ok(()) => tracing::info!(why, seconds, "stopped"),
@@ -469,7 +472,7 @@ fn finish(
 fn drain(
     node: &Node,
     mut threads: Vec<(u32, Thread)>,
-    told: &mpsc::Receiver<Told>,
+    receiver: &mpsc::Receiver<MainEvent>,
 ) -> Result<(), ServeError> {
     node.set_state(State::Draining);
     let is_opening = |shard: u32| {
@@ -480,7 +483,8 @@ fn drain(
     let mut problems = Vec::new();
     let mut watch = StopWatch::new(STOP_TIMEOUT);
     while !threads.is_empty() && watch.look(node) {
-        if let Ok(Told::Ended(shard, Err(what))) = told.recv_timeout(LOOK_AT_THREADS / 20) {
+        if let Ok(MainEvent::Ended(shard, Err(what))) = receiver.recv_timeout(LOOK_AT_THREADS / 20)
+        {
             problems.push(format!("shard {shard}: {what}"));
         }
         for index in (0..threads.len()).rev() {
@@ -506,7 +510,7 @@ fn drain(
     if problems.is_empty() { Ok(()) } else { Err(ServeError::new(problems.join("; "))) }
 }
 
-fn watch_signals(tell: mpsc::Sender<Told>) -> Result<(), ServeError> {
+fn watch_signals(sender: mpsc::Sender<MainEvent>) -> Result<(), ServeError> {
     let all = [SIGTERM, SIGINT, SIGHUP, SIGUSR1, SIGUSR2];
     let mut signals = Signals::new(all).map_err(ServeError::new)?;
     let watch = move || {
@@ -515,7 +519,7 @@ fn watch_signals(tell: mpsc::Sender<Told>) -> Result<(), ServeError> {
                 SIGTERM => "SIGTERM",
                 SIGINT => "SIGINT",
                 SIGHUP => {
-                    if tell.send(Told::Reload).is_err() {
+                    if sender.send(MainEvent::Reload).is_err() {
                         return;
                     }
                     continue;
@@ -528,7 +532,7 @@ fn watch_signals(tell: mpsc::Sender<Told>) -> Result<(), ServeError> {
                     continue;
                 }
             };
-            if tell.send(Told::Stop(why)).is_err() {
+            if sender.send(MainEvent::Stop(why)).is_err() {
                 return;
             }
         }

@@ -205,7 +205,7 @@ impl Plan {
             lane,
             connection: None,
             welcome: None,
-            asked: AHashMap::new(),
+            requested: AHashMap::new(),
             reading: AHashMap::new(),
             versions: AHashMap::new(),
             backlog: VecDeque::new(),
@@ -223,7 +223,7 @@ impl Plan {
 
 /// The operation of a request, which determines how to parse its reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Asked {
+enum RequestKind {
     Get,
     Put,
     Scan,
@@ -233,7 +233,7 @@ enum Asked {
 #[derive(Debug)]
 struct Held {
     id: u32,
-    asked: Asked,
+    requested: RequestKind,
     key: Vec<u8>,
     value: Vec<u8>,
     count: u32,
@@ -249,7 +249,7 @@ pub struct Annulus {
     connection: Option<ClientConnection>,
     welcome: Option<Welcome>,
     /// The caller's id and the operation, by the connection's id.
-    asked: AHashMap<u32, (u32, Asked)>,
+    requested: AHashMap<u32, (u32, RequestKind)>,
     /// For conditional writes: the keys of reads by the caller's id, and the versions that were read.
     reading: AHashMap<u32, Vec<u8>>,
     versions: AHashMap<Vec<u8>, Version>,
@@ -265,8 +265,8 @@ impl Annulus {
         let plan = &self.plan;
         let token = Token::MIN; // Not sent: the server makes its own.
         let namespace = plan.namespace;
-        let outgoing = match held.asked {
-            Asked::Get => Outgoing::Operation(Operation::Get(Get {
+        let outgoing = match held.requested {
+            RequestKind::Get => Outgoing::Operation(Operation::Get(Get {
                 token,
                 namespace,
                 key: held.key,
@@ -275,7 +275,7 @@ impl Annulus {
                 max_staleness_ms: 0,
                 flags: OperationFlags::NO_CONTEXT,
             })),
-            Asked::Put => Outgoing::Operation(Operation::Put(Put {
+            RequestKind::Put => Outgoing::Operation(Operation::Put(Put {
                 token,
                 namespace,
                 key: held.key,
@@ -290,7 +290,7 @@ impl Annulus {
                     ..WriteOptions::default()
                 },
             })),
-            Asked::Scan => Outgoing::Scan(Scan {
+            RequestKind::Scan => Outgoing::Scan(Scan {
                 namespace,
                 count_max: held.count,
                 bytes_max: 0,
@@ -307,7 +307,7 @@ impl Annulus {
             return false;
         };
         connection.fill_output(out, usize::MAX);
-        self.asked.insert(id, (held.id, held.asked));
+        self.requested.insert(id, (held.id, held.requested));
         true
     }
 
@@ -315,7 +315,7 @@ impl Annulus {
         if !self.backlog.is_empty() || !self.try_send(request, out) {
             self.backlog.push_back(Held {
                 id: request.id,
-                asked: request.asked,
+                requested: request.requested,
                 key: request.key.to_vec(),
                 value: request.value.to_vec(),
                 count: request.count,
@@ -337,7 +337,7 @@ impl Annulus {
             let Some(held) = next else { return };
             let request = Request {
                 id: held.id,
-                asked: held.asked,
+                requested: held.requested,
                 key: &held.key,
                 value: &held.value,
                 count: held.count,
@@ -357,7 +357,7 @@ impl Annulus {
 /// A request to send.
 struct Request<'a> {
     id: u32,
-    asked: Asked,
+    requested: RequestKind,
     key: &'a [u8],
     value: &'a [u8],
     count: u32,
@@ -413,17 +413,26 @@ impl Target for Annulus {
         if self.plan.conditional {
             self.reading.insert(id, key.to_vec());
         }
-        self.send(&Request { id, asked: Asked::Get, key, value: &[], count: 0, deadline }, out);
+        self.send(
+            &Request { id, requested: RequestKind::Get, key, value: &[], count: 0, deadline },
+            out,
+        );
     }
 
     fn put(&mut self, id: u32, write: &Write<'_>, out: &mut Vec<u8>) {
         let (key, value, deadline) = (write.key, write.value, self.deadline);
-        self.send(&Request { id, asked: Asked::Put, key, value, count: 0, deadline }, out);
+        self.send(
+            &Request { id, requested: RequestKind::Put, key, value, count: 0, deadline },
+            out,
+        );
     }
 
     fn scan(&mut self, id: u32, key: &[u8], count: u32, out: &mut Vec<u8>) -> bool {
         let deadline = self.deadline;
-        self.send(&Request { id, asked: Asked::Scan, key, value: &[], count, deadline }, out);
+        self.send(
+            &Request { id, requested: RequestKind::Scan, key, value: &[], count, deadline },
+            out,
+        );
         true
     }
 
@@ -433,7 +442,8 @@ impl Target for Annulus {
         out: &mut Vec<u8>,
         done: &mut dyn FnMut(u32, Reply<'_>),
     ) -> Result<(), String> {
-        let Annulus { connection: Some(connection), welcome, asked, reading, versions, .. } = self
+        let Annulus { connection: Some(connection), welcome, requested, reading, versions, .. } =
+            self
         else {
             return Err("received data before sending HELLO".to_owned());
         };
@@ -441,20 +451,20 @@ impl Target for Annulus {
         let mut visit = |event: Event<'_>| match event {
             Event::Welcome(info) => *welcome = Some(info),
             Event::Reply(reply) => {
-                let Some((id, asked)) = asked.remove(&reply.id) else { return };
+                let Some((id, requested)) = requested.remove(&reply.id) else { return };
                 if let Some(key) = reading.remove(&id)
                     && let Ok(read) = ReadReply::decode(reply.body)
                     && let Some(first) = read.values.first()
                 {
                     versions.insert(key, first.version);
                 }
-                if let Err(what) = answer(id, asked, reply.status, reply.body, done) {
+                if let Err(what) = answer(id, requested, reply.status, reply.body, done) {
                     malformed = Some(what);
                 }
             }
             Event::TimedOut { id } => {
-                let Some((id, asked)) = asked.remove(&id) else { return };
-                done(id, unanswered(asked, "timed out"));
+                let Some((id, requested)) = requested.remove(&id) else { return };
+                done(id, unanswered(requested, "timed out"));
             }
             // With an outdated topology requests cost a hop until the next run; after a goodbye the
             // connection ends.
@@ -470,17 +480,17 @@ impl Target for Annulus {
 }
 
 /// The result of a request without a reply.
-fn unanswered(asked: Asked, why: &str) -> Reply<'static> {
-    match asked {
-        Asked::Put => Reply::MayBeApplied(why.to_owned()),
-        Asked::Get | Asked::Scan => Reply::Refused(why.to_owned()),
+fn unanswered(requested: RequestKind, why: &str) -> Reply<'static> {
+    match requested {
+        RequestKind::Put => Reply::MayBeApplied(why.to_owned()),
+        RequestKind::Get | RequestKind::Scan => Reply::Refused(why.to_owned()),
     }
 }
 
 /// Parses a reply and passes it on.
 fn answer(
     id: u32,
-    asked: Asked,
+    requested: RequestKind,
     status: Status,
     body: &[u8],
     done: &mut dyn FnMut(u32, Reply<'_>),
@@ -488,17 +498,17 @@ fn answer(
     let broken = |malformed: annulus_net::wire::codec::Malformed| {
         format!("protocol violation by the server: {malformed}")
     };
-    match (asked, status) {
-        (Asked::Get, Status::OK) => {
+    match (requested, status) {
+        (RequestKind::Get, Status::OK) => {
             let read = ReadReply::decode(body).map_err(broken)?;
             match read.values.first() {
                 Some(first) => done(id, Reply::Value(&first.value.side_by_side())),
                 None => done(id, Reply::Absent),
             }
         }
-        (Asked::Get, Status::NOT_FOUND) => done(id, Reply::Absent),
-        (Asked::Put, Status::OK) => done(id, Reply::Written),
-        (Asked::Scan, Status::OK) => {
+        (RequestKind::Get, Status::NOT_FOUND) => done(id, Reply::Absent),
+        (RequestKind::Put, Status::OK) => done(id, Reply::Written),
+        (RequestKind::Scan, Status::OK) => {
             // A page begins with its count.
             let count = body.first_chunk().ok_or("a scan page has no record count")?;
             done(id, Reply::Scanned(u32::from_le_bytes(*count)));

@@ -247,7 +247,7 @@ fn drive<T: Target>(
             }
             let had_free = !connection.free.is_empty();
             let time = now();
-            source.tell_time(connection, time, time);
+            source.set_time(connection, time, time);
             connection.receive(&mut input, &mut |slot, reply| {
                 source.finish(&slot, &reply, time, report, book);
                 if slot.write_after {

@@ -155,7 +155,7 @@ enum Next {
 
 impl Server {
     /// Encodes a request as a client does.
-    fn say(&mut self, request: &Outgoing<'_>) -> Vec<u8> {
+    fn encode_request(&mut self, request: &Outgoing<'_>) -> Vec<u8> {
         let mut bytes = Vec::new();
         let head = Head { request_id: 1, opcode: request.opcode().request(), ..Head::default() };
         self.client.message(&mut bytes, head, request.size(), |out| request.encode(out));
@@ -302,7 +302,7 @@ async fn measure(ring: &Ring, runtime: &ShardRuntime, dir: &Path, size: usize, c
             longest,
             sent: 0,
         };
-        let hello = server.say(&Outgoing::Hello(Hello::default()));
+        let hello = server.encode_request(&Outgoing::Hello(Hello::default()));
         let now = server.runtime.now();
         let Server { connection, info, out, .. } = &mut server;
         connection.receive(now, &hello, info, out, &mut |_, _, _| {}).expect("a greeting");
@@ -318,14 +318,14 @@ async fn measure(ring: &Ring, runtime: &ShardRuntime, dir: &Path, size: usize, c
                 ttl: Ttl::Default,
                 options: WriteOptions::default(),
             });
-            let bytes = server.say(&Outgoing::Operation(put));
+            let bytes = server.encode_request(&Outgoing::Operation(put));
             turn().await;
             server.take_longest();
             server.serve(&bytes).await;
             puts.push(server.take_longest());
         }
         for id in 0..count {
-            let bytes = server.say(&Outgoing::Operation(get(&key(id))));
+            let bytes = server.encode_request(&Outgoing::Operation(get(&key(id))));
             turn().await;
             server.take_longest();
             server.serve(&bytes).await;
@@ -336,7 +336,7 @@ async fn measure(ring: &Ring, runtime: &ShardRuntime, dir: &Path, size: usize, c
         turn().await;
         let flush = server.take_longest();
         for id in 0..count {
-            let bytes = server.say(&Outgoing::Operation(get(&key(id))));
+            let bytes = server.encode_request(&Outgoing::Operation(get(&key(id))));
             turn().await;
             server.take_longest();
             server.serve(&bytes).await;

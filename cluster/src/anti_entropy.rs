@@ -293,7 +293,7 @@ pub struct Tracking {
     /// The last version assigned.
     version: u128,
     /// Clock and promise of the announced state, `None` before there is one.
-    told: Option<announce::Told>,
+    round_header: Option<announce::RoundHeader>,
     /// A position of the log that `seen` had not reached, with the clock and the confirmed topology
     /// generation at that time.
     mark: Option<(u64, Timestamp, u32)>,
@@ -344,7 +344,7 @@ impl Tracking {
             is_held: Vec::new(),
             peers: BTreeMap::new(),
             version: announce::first_version(boot_epoch),
-            told: None,
+            round_header: None,
             mark: None,
             visible: Timestamp::ZERO,
             visible_epoch: 0,

@@ -43,7 +43,7 @@ const WORD_US: u64 = 60_000_000;
 /// Most nodes whose clocks are kept, the latest ones: in a large cluster they are a sample of all.
 const WORDS_MAX: usize = 8;
 /// Probes in flight that are remembered.
-const ASKED_MAX: usize = 32;
+const PROBES_MAX: usize = 32;
 
 /// The clock reading of another node.
 #[derive(Clone, Copy, Debug)]
@@ -85,7 +85,7 @@ pub struct ClockMonitor {
     is_known: bool,
     words: Vec<Word>,
     /// Wall and steady time of the last probes.
-    asked: [(u64, u64); ASKED_MAX],
+    probes: [(u64, u64); PROBES_MAX],
     questions: usize,
 }
 
@@ -102,21 +102,27 @@ impl ClockMonitor {
             stepped: None,
             is_known: false,
             words: Vec::new(),
-            asked: [(0, 0); ASKED_MAX],
+            probes: [(0, 0); PROBES_MAX],
             questions: 0,
         }
     }
 
     /// Records a probe that is sent with this wall time.
-    pub fn asked(&mut self, sent_wall_us: u64, host: HostClocks) {
-        self.asked[self.questions % ASKED_MAX] = (sent_wall_us, host.steady_us);
+    pub fn probe_sent(&mut self, sent_wall_us: u64, host: HostClocks) {
+        self.probes[self.questions % PROBES_MAX] = (sent_wall_us, host.steady_us);
         self.questions += 1;
+    }
+
+    /// Former name of [`Self::probe_sent`].
+    #[deprecated(note = "renamed to `probe_sent`")]
+    pub fn asked(&mut self, sent_wall_us: u64, host: HostClocks) {
+        self.probe_sent(sent_wall_us, host)
     }
 
     /// Records its reply: the other clock showed `wall_us` at some moment since.
     pub fn answered(&mut self, node: NodeId, sent_wall_us: u64, wall_us: u64, host: HostClocks) {
-        let asked = self.asked.iter().filter(|(wall, _)| *wall == sent_wall_us);
-        let Some(sent) = asked.map(|(_, steady)| *steady).max() else { return };
+        let probes = self.probes.iter().filter(|(wall, _)| *wall == sent_wall_us);
+        let Some(sent) = probes.map(|(_, steady)| *steady).max() else { return };
         let taken = host.steady_us.saturating_sub(sent);
         if taken > CLOCK_OFFSET_MAX_US {
             // The error bound is too large.

@@ -57,7 +57,7 @@ pub use self::PeerStatus as Standing;
 use crate::member::NodeId;
 use health::Verb;
 use inline::Inline;
-use read::{Asks, Verdict, no_asks};
+use read::{ReadRequests, Verdict, no_requests};
 use table::{SLOTS_MAX, Table};
 use write::{Decision, PLACES_MAX, TOO_FEW_TO_READ, unavailable};
 
@@ -318,11 +318,11 @@ impl<P> Coordinator<P> {
         let ReadRequest { requirement, others, fallbacks, freshness, deadline, .. } = *request;
         let begin = || ReadOp::begin(requirement, self.me, &order, others, fallbacks, freshness);
         let mut read = begin();
-        let (health, mut asks) = (&self.health, no_asks());
-        if read.advance(0, |node| health.is_healthy(node), &mut asks).is_some() {
+        let (health, mut requests) = (&self.health, no_requests());
+        if read.advance(0, |node| health.is_healthy(node), &mut requests).is_some() {
             let mut again = begin();
             let is_there = |node| health.peer_status(node) != PeerStatus::Down;
-            if again.advance(0, is_there, &mut no_asks()).is_none() {
+            if again.advance(0, is_there, &mut no_requests()).is_none() {
                 self.counters.busy += 1;
                 return Err((too_much_to_do(), payload));
             }
@@ -331,7 +331,7 @@ impl<P> Coordinator<P> {
         }
         self.counters.reads += 1;
         self.hedge_tokens = (self.hedge_tokens + 1).min(HEDGES_SAVED_MAX * READS_PER_HEDGE);
-        let due = self.hedge_due(moment.now, &read, &asks).min(deadline);
+        let due = self.hedge_due(moment.now, &read, &requests).min(deadline);
         let op = self.table.insert(
             due,
             Entry {
@@ -344,7 +344,7 @@ impl<P> Coordinator<P> {
                 is_denied: false,
             },
         );
-        self.send(moment.now, op, &asks, out);
+        self.send(moment.now, op, &requests, out);
         Ok(op)
     }
 
@@ -418,16 +418,16 @@ impl<P> Coordinator<P> {
         let Some(entry) = self.table.get_mut(op) else { return };
         let elapsed = entry.elapsed_us(moment.now);
         let Op::Read(read) = &mut entry.op else { return };
-        let (health, mut asks) = (&self.health, no_asks());
-        let verdict = read.advance(elapsed, |node| health.is_healthy(node), &mut asks);
+        let (health, mut requests) = (&self.health, no_requests());
+        let verdict = read.advance(elapsed, |node| health.is_healthy(node), &mut requests);
         let bytes = read.merged().map_or(0, |record| record.key.len() + record.value.len());
         self.bytes = self.bytes - entry.bytes + bytes;
         entry.bytes = bytes;
         if let Some(verdict) = verdict {
             self.conclude(moment, op, verdict, out);
         } else {
-            self.counters.asked_again += asks.len() as u64;
-            self.send(moment.now, op, &asks, out);
+            self.counters.asked_again += requests.len() as u64;
+            self.send(moment.now, op, &requests, out);
         }
         self.release(op);
     }
@@ -474,8 +474,8 @@ impl<P> Coordinator<P> {
         }
     }
 
-    fn send(&mut self, now: Instant, op: OpId, asks: &Asks, out: &mut Vec<Action>) {
-        for (to, want) in asks.iter().copied() {
+    fn send(&mut self, now: Instant, op: OpId, requests: &ReadRequests, out: &mut Vec<Action>) {
+        for (to, want) in requests.iter().copied() {
             self.health.sent(now, to);
             out.push(Action::SendRead { to, op, want });
         }
@@ -627,27 +627,27 @@ impl<P> Coordinator<P> {
                 entry.is_denied = true;
                 due = moment.now.after_nanos(health::SILENT_NANOS).min(deadline);
             } else {
-                let (health, mut asks) = (&self.health, no_asks());
-                read.hedge(elapsed, |node| health.is_healthy(node), &mut asks);
+                let (health, mut requests) = (&self.health, no_requests());
+                read.hedge(elapsed, |node| health.is_healthy(node), &mut requests);
                 entry.hedges += 1;
-                let more = entry.hedges < HEDGES_PER_READ && !asks.is_empty();
+                let more = entry.hedges < HEDGES_PER_READ && !requests.is_empty();
                 if let Some(Entry { op: Op::Read(read), .. }) = self.table.get(op)
                     && more
                 {
-                    due = self.hedge_due(moment.now, read, &asks).min(deadline);
+                    due = self.hedge_due(moment.now, read, &requests).min(deadline);
                 }
-                let hedges = u32::try_from(asks.len()).expect("at most one");
+                let hedges = u32::try_from(requests.len()).expect("at most one");
                 self.hedge_tokens = self.hedge_tokens.saturating_sub(READS_PER_HEDGE * hedges);
                 self.counters.hedges += u64::from(hedges);
-                self.send(moment.now, op, &asks, out);
+                self.send(moment.now, op, &requests, out);
             }
         }
         self.table.set_due(op, due);
     }
 
     /// When the replies to these requests count as late; never if there is no other node to hedge with.
-    fn hedge_due(&self, now: Instant, read: &ReadOp, asks: &Asks) -> Instant {
-        let delay = asks.iter().map(|(node, _)| self.health.hedge_delay(*node)).max();
+    fn hedge_due(&self, now: Instant, read: &ReadOp, requests: &ReadRequests) -> Instant {
+        let delay = requests.iter().map(|(node, _)| self.health.hedge_delay(*node)).max();
         match delay {
             Some(delay) if read.has_spare() => now.after_nanos(delay),
             _ => Instant(u64::MAX),

@@ -16,9 +16,9 @@ use annulus_engine::model::{Instant, PartitionId, Value};
 /// The overhead of a record beside key and value, in bytes.
 const RECORD_OVERHEAD_BYTES: u64 = 48;
 /// How often a node repeats that its quota is nearly full, in nanoseconds.
-const TELL_NANOS: u64 = 1_000_000_000;
+const BROADCAST_INTERVAL_NANOS: u64 = 1_000_000_000;
 /// How long such a message is valid, in nanoseconds: some repeats.
-pub const BELIEVED_NANOS: u64 = 3 * TELL_NANOS;
+pub const BELIEVED_NANOS: u64 = 3 * BROADCAST_INTERVAL_NANOS;
 /// The quota counts as full while this much is left, or a sixteenth if that is less: writes in flight still
 /// fit, so that none which has begun lacks a replica.
 const MARGIN_BYTES_MAX: u64 = 64 << 20;
@@ -37,8 +37,8 @@ pub struct Room {
     bytes: u64,
     refused: u64,
     /// Last sent to other nodes: whether there is room.
-    told_room: bool,
-    told_at: Instant,
+    reported_room: bool,
+    reported_at: Instant,
 }
 
 impl Room {
@@ -50,8 +50,8 @@ impl Room {
             kept: BTreeMap::new(),
             bytes: 0,
             refused: 0,
-            told_room: true,
-            told_at: Instant(0),
+            reported_room: true,
+            reported_at: Instant(0),
         }
     }
 
@@ -85,14 +85,20 @@ impl Room {
     }
 
     /// The state to send to the other nodes, if it is time: whether this node accepts hints.
-    pub fn poll_tell(&mut self, now: Instant) -> Option<bool> {
+    pub fn poll_broadcast(&mut self, now: Instant) -> Option<bool> {
         let has_room = self.bytes < self.bytes_max - (self.bytes_max / 16).min(MARGIN_BYTES_MAX);
-        let again = !has_room && now.nanos_since(self.told_at) >= TELL_NANOS;
-        if has_room == self.told_room && !again {
+        let again = !has_room && now.nanos_since(self.reported_at) >= BROADCAST_INTERVAL_NANOS;
+        if has_room == self.reported_room && !again {
             return None;
         }
-        (self.told_room, self.told_at) = (has_room, now);
+        (self.reported_room, self.reported_at) = (has_room, now);
         Some(has_room)
+    }
+
+    /// Former name of [`Self::poll_broadcast`].
+    #[deprecated(note = "renamed to `poll_broadcast`")]
+    pub fn poll_tell(&mut self, now: Instant) -> Option<bool> {
+        self.poll_broadcast(now)
     }
 
     /// Counted bytes of all hints.
@@ -139,7 +145,7 @@ mod tests {
     fn zero_quota_refuses_all_hints_and_announces_it() {
         let mut room = Room::new(0);
         assert!(!room.admit(1));
-        assert_eq!(room.poll_tell(Instant(5 * SECOND)), Some(false));
+        assert_eq!(room.poll_broadcast(Instant(5 * SECOND)), Some(false));
     }
 
     #[test]
@@ -157,14 +163,14 @@ mod tests {
     fn low_space_is_announced_repeatedly_and_recovery_once() {
         let mut room = Room::new(1600);
         room.keep(PartitionId(1), 1499);
-        assert_eq!(room.poll_tell(Instant(SECOND)), None);
+        assert_eq!(room.poll_broadcast(Instant(SECOND)), None);
         room.keep(PartitionId(1), 1);
         assert!(room.admit(100), "what is on its way still fits");
-        assert_eq!(room.poll_tell(Instant(SECOND)), Some(false));
-        assert_eq!(room.poll_tell(Instant(SECOND + 1)), None);
-        assert_eq!(room.poll_tell(Instant(2 * SECOND)), Some(false));
+        assert_eq!(room.poll_broadcast(Instant(SECOND)), Some(false));
+        assert_eq!(room.poll_broadcast(Instant(SECOND + 1)), None);
+        assert_eq!(room.poll_broadcast(Instant(2 * SECOND)), Some(false));
         room.forget(PartitionId(1));
-        assert_eq!(room.poll_tell(Instant(2 * SECOND + 1)), Some(true));
-        assert_eq!(room.poll_tell(Instant(9 * SECOND)), None);
+        assert_eq!(room.poll_broadcast(Instant(2 * SECOND + 1)), Some(true));
+        assert_eq!(room.poll_broadcast(Instant(9 * SECOND)), None);
     }
 }

@@ -38,9 +38,9 @@ pub use self::Rng as Chance;
 use crate::clock::Moment;
 use crate::member::NodeId;
 use crate::member::NodeInfo;
-use crate::message::{Claim, NodeHealth, PeerMessage, Report, Said};
+use crate::message::{Claim, ClaimedStatus, NodeHealth, PeerMessage, Report};
 use dissemination::{Broadcasts, Cursor, times_sent};
-use member::{Heard, Row, State, first_incarnation};
+use member::{ClaimEffect, Row, State, first_incarnation};
 use probe::Prober;
 use suspicion::Bounds;
 
@@ -337,16 +337,18 @@ impl Membership {
     }
 
     /// Handles a claim, whichever member made it.
-    fn hear(&mut self, now: Instant, claim: Claim, out: &mut Vec<Output>) {
+    fn apply_claim(&mut self, now: Instant, claim: Claim, out: &mut Vec<Output>) {
         let Some(at) = self.find(claim.node) else { return };
         if at == self.own {
-            return self.hear_of_self(claim);
+            return self.apply_claim_about_self(claim);
         }
         match claim.said {
-            Said::Alive => self.hear_alive(at, claim.incarnation, out),
-            Said::Suspect { reporter } => self.suspected(now, at, claim.incarnation, reporter, out),
+            ClaimedStatus::Alive => self.apply_alive(at, claim.incarnation, out),
+            ClaimedStatus::Suspect { reporter } => {
+                self.suspected(now, at, claim.incarnation, reporter, out)
+            }
             // Accepted only if its two reporters are enough here too.
-            Said::Down { reporters } => {
+            ClaimedStatus::Down { reporters } => {
                 for reporter in reporters {
                     self.suspected(now, at, claim.incarnation, reporter, out);
                 }
@@ -358,9 +360,10 @@ impl Membership {
     }
 
     /// A member suspects this node, or knows an incarnation of it that it does not know itself.
-    fn hear_of_self(&mut self, claim: Claim) {
+    fn apply_claim_about_self(&mut self, claim: Claim) {
         let own = &mut self.rows[self.own];
-        let is_suspected = claim.said != Said::Alive && claim.incarnation >= own.incarnation;
+        let is_suspected =
+            claim.said != ClaimedStatus::Alive && claim.incarnation >= own.incarnation;
         if !is_suspected && claim.incarnation <= own.incarnation {
             return;
         }
@@ -370,20 +373,20 @@ impl Membership {
             self.prober.worsen();
             self.figures.contradictions += 1;
         }
-        self.broadcasts.claim(Claim { node, incarnation, said: Said::Alive });
+        self.broadcasts.claim(Claim { node, incarnation, said: ClaimedStatus::Alive });
     }
 
-    fn hear_alive(&mut self, at: usize, incarnation: u64, out: &mut Vec<Output>) {
+    fn apply_alive(&mut self, at: usize, incarnation: u64, out: &mut Vec<Output>) {
         let was_alive = self.rows[at].is_alive();
         // A node to which a member is new has itself just started: the others know that member. If
         // thousands started at once, each would broadcast thousands of such claims for minutes.
         let is_news = self.rows[at].incarnation > 0;
-        if self.rows[at].hear_alive(incarnation) == Heard::Returned {
+        if self.rows[at].apply_alive(incarnation) == ClaimEffect::Returned {
             self.count_alive(at, was_alive);
             let node = self.rows[at].node;
             self.broadcasts.forget(node);
             if is_news {
-                self.broadcasts.claim(Claim { node, incarnation, said: Said::Alive });
+                self.broadcasts.claim(Claim { node, incarnation, said: ClaimedStatus::Alive });
             }
             self.settle(at, out);
         }
@@ -403,18 +406,22 @@ impl Membership {
         }
         let was_alive = rows[at].is_alive();
         let node = rows[at].node;
-        match rows[at].hear_suspect(now, incarnation, reporter, |node| racks.of(node)) {
-            Heard::Nothing | Heard::Returned => return,
-            Heard::Suspected => {
+        match rows[at].apply_suspect(now, incarnation, reporter, |node| racks.of(node)) {
+            ClaimEffect::Nothing | ClaimEffect::Returned => return,
+            ClaimEffect::Suspected => {
                 self.count_alive(at, was_alive);
                 self.broadcasts.forget(node);
                 if !self.suspects.contains(&at) {
                     self.suspects.push(at);
                 }
             }
-            Heard::Confirmed => {}
+            ClaimEffect::Confirmed => {}
         }
-        self.broadcasts.claim(Claim { node, incarnation, said: Said::Suspect { reporter } });
+        self.broadcasts.claim(Claim {
+            node,
+            incarnation,
+            said: ClaimedStatus::Suspect { reporter },
+        });
         self.note_ends();
         self.settle(at, out);
     }
@@ -445,7 +452,7 @@ impl Membership {
         let (node, incarnation) = (row.node, row.incarnation);
         self.figures.downs += 1;
         self.broadcasts.forget(node);
-        self.broadcasts.claim(Claim { node, incarnation, said: Said::Down { reporters } });
+        self.broadcasts.claim(Claim { node, incarnation, said: ClaimedStatus::Down { reporters } });
         self.settle(at, out);
         true
     }
@@ -485,7 +492,7 @@ impl Membership {
     fn settle(&mut self, at: usize, out: &mut Vec<Output>) {
         let row = &mut self.rows[at];
         let status = row.status();
-        if std::mem::replace(&mut row.told, status) != status {
+        if std::mem::replace(&mut row.reported_status, status) != status {
             out.push(Output::Changed(row.node, status));
         }
     }

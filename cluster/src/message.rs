@@ -27,10 +27,16 @@ mod result;
 
 pub use check::{Reason, check_record};
 pub(crate) use gossip::REPORT_SIZE;
-pub use gossip::{Claim, GOSSIP_MESSAGE_SIZE_MAX, Gossip, NodeHealth, Report, Said};
-pub use keys::{KeyAsk, KeyResult};
+pub use gossip::{Claim, ClaimedStatus, GOSSIP_MESSAGE_SIZE_MAX, Gossip, NodeHealth, Report};
+pub use keys::{KeyRequest, KeyResult};
 pub use record::{RECORD_HEADER_SIZE, RecordList, RecordPage};
 pub use result::{ReadResult, TreeResult, WriteResult};
+
+#[doc(hidden)]
+pub use self::KeyRequest as KeyAsk;
+
+#[doc(hidden)]
+pub use self::ClaimedStatus as Said;
 
 /// Largest message, in bytes: a record with the largest value that a configuration may allow,
 /// twice that for siblings, and room for the fields around it.
@@ -309,7 +315,7 @@ pub enum PeerMessage<'a> {
         /// Topology epoch of the sender.
         epoch: u32,
         /// The request.
-        ask: KeyAsk<'a>,
+        ask: KeyRequest<'a>,
     },
     /// Reply to `KeyAsk`.
     KeySaid {
@@ -398,8 +404,8 @@ mod kind {
     pub(super) const PROMISE: u8 = 33;
     pub(super) const ACCEPT: u8 = 34;
     pub(super) const ACCEPTED: u8 = 35;
-    pub(super) const KEY_ASK: u8 = 36;
-    pub(super) const KEY_SAID: u8 = 37;
+    pub(super) const KEY_REQUEST: u8 = 36;
+    pub(super) const KEY_REPLY: u8 = 37;
     pub(super) const KEY_ACCEPT: u8 = 38;
     pub(super) const ROOM: u8 = 20;
     pub(super) const MOVING: u8 = 21;

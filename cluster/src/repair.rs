@@ -21,7 +21,7 @@ pub mod status;
 pub mod sum;
 mod walk;
 
-pub use events::{Local, Moment, Output, RepairOptions, Suspicion, TreeAsked};
+pub use events::{Local, Moment, Output, RepairOptions, Suspicion, TreeRequest};
 pub use merkle::{MerkleTree, Node, Unclear};
 pub use reading::{Detail, Finished, Reading};
 pub use reads::{Purpose, ReadId};
@@ -29,3 +29,6 @@ pub use scrub::{ScrubOptions, ScrubPosition, Scrubber};
 pub use session::Repairer;
 pub use status::{LastRound, Outcome, RepairStatus};
 pub use sum::{HashSeed, Hour, Sum};
+
+#[doc(hidden)]
+pub use self::TreeRequest as TreeAsked;

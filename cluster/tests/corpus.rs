@@ -12,8 +12,8 @@ use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::consensus::{AcceptResult, Ballot, PrepareResult, RegisterId, State};
 use annulus_cluster::message::{
-    Claim, Gossip, NodeHealth, PeerMessage, ReadResult, RecordPage, Report, Said, TrackEntry,
-    TreeResult, Want, WriteResult,
+    Claim, ClaimedStatus, Gossip, NodeHealth, PeerMessage, ReadResult, RecordPage, Report,
+    TrackEntry, TreeResult, Want, WriteResult,
 };
 use annulus_engine::model::causality::{KeyState, Sibling};
 use annulus_engine::model::{
@@ -55,7 +55,7 @@ fn seeds() -> Vec<(String, Vec<u8>)> {
     let page: RecordPage = [put.as_ref(), delete.as_ref()].into_iter().collect();
     let (as_of, is_primary) = (Timestamp(9), true);
     let entry = TrackEntry { partition, as_of, seen: b"seen" };
-    let claim = |said| Claim { node: NodeId(3), incarnation: 1 << 32, said };
+    let claim = |claimed| Claim { node: NodeId(3), incarnation: 1 << 32, said: claimed };
     let gossip = Gossip {
         reports: vec![Report {
             node: NodeId(1),
@@ -64,9 +64,9 @@ fn seeds() -> Vec<(String, Vec<u8>)> {
             health: NodeHealth { load: 5, settings_epoch: 3, ..NodeHealth::default() },
         }],
         claims: vec![
-            claim(Said::Alive),
-            claim(Said::Suspect { reporter: NodeId(1) }),
-            claim(Said::Down { reporters: [NodeId(1), NodeId(2)] }),
+            claim(ClaimedStatus::Alive),
+            claim(ClaimedStatus::Suspect { reporter: NodeId(1) }),
+            claim(ClaimedStatus::Down { reporters: [NodeId(1), NodeId(2)] }),
         ],
     };
     let register = RegisterId::NAMESPACES;

@@ -170,7 +170,7 @@ pub(crate) struct ShardState<D: Disk, R: Runtime> {
     /// Position and state of scrubbing.
     pub(crate) scrub: Scrub,
     /// Notified when a full scrub is requested.
-    pub(crate) scrub_asked: Notify,
+    pub(crate) scrub_requested: Notify,
     /// Notified when a flush has created work for compaction.
     pub(crate) work: Notify,
     /// The [`BackgroundTask::bit`]s of the running tasks.

@@ -78,7 +78,7 @@ impl Driver {
         Ok(Driver { process, input, answers })
     }
 
-    fn ask(&mut self, command: &str) -> Result<String, ScenarioError> {
+    fn send_command(&mut self, command: &str) -> Result<String, ScenarioError> {
         writeln!(self.input, "{command}")
             .and_then(|()| self.input.flush())
             .map_err(ScenarioError::ProgramEnded)?;
@@ -104,7 +104,7 @@ fn run(scenario: &Scenario, command: &[String]) -> Result<(), ScenarioError> {
     let mut driver = Driver::start(command, server.address())?;
     for (line, expected) in scenario.steps {
         let line = line.replace("LONG", &"x".repeat(100_000));
-        let outcome = driver.ask(&line)?;
+        let outcome = driver.send_command(&line)?;
         let is_expected = match expected {
             Expected::One(wanted) => outcome == wanted.replace("LONG", &"x".repeat(100_000)),
             Expected::Either(wanted) => wanted.contains(&outcome.as_str()),

@@ -92,7 +92,7 @@ use health::Kind;
 use identity::Identity;
 use link::{Answer, Flush};
 use pool::Pool;
-use race::{Ask, Tries};
+use race::{RequestSpec, Tries};
 use target::too_big;
 
 /// How a client proves who it is, and whom it trusts.
@@ -318,8 +318,8 @@ impl Client {
         timeout: Option<Duration>,
     ) -> Result<Answer> {
         let client = self.local()?;
-        let ask = Ask { token, request, effect, kind, deadline: client.deadline(timeout) };
-        client.in_this_process(effect, pin!(client.settle(&ask, Tries::default()))).await?
+        let spec = RequestSpec { token, request, effect, kind, deadline: client.deadline(timeout) };
+        client.in_this_process(effect, pin!(client.settle(&spec, Tries::default()))).await?
     }
 }
 

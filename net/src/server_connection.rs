@@ -628,11 +628,11 @@ fn greet(replies: &mut Replies<'_>, frame: &Frame<'_>, info: &ServerInfo) -> Gre
         return Greeting::Close(Close::of(FrameError::BadHello));
     };
     let welcome = &info.welcome;
-    let spoken = info.options.versions;
-    if spoken.common(hello.versions()).is_none() {
+    let supported = info.options.versions;
+    if supported.common(hello.versions()).is_none() {
         let theirs = hello.versions();
         let reason = format!(
-            "no common protocol version: the client supports {theirs}, this server supports {spoken}"
+            "no common protocol version: the client supports {theirs}, this server supports {supported}"
         );
         return Greeting::Close(Close { status: Status::UNSUPPORTED, reason: reason.into() });
     }

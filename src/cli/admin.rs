@@ -25,7 +25,7 @@ use crate::cli::arguments::{
     SnapshotCommand, StatsArguments, StatusArguments, WeightArguments,
 };
 use crate::cli::data::{key, moment};
-use crate::cli::output::{Output, Table, finish, format_micros, many, say};
+use crate::cli::output::{Output, Table, finish, format_micros, many, print_notice};
 use crate::cli::remote::{self, TIMEOUT_LONG, connect, failure};
 use crate::cli::wait::{how_far, wait_until};
 use crate::cli::{Exit, Failure, Outcome};
@@ -300,7 +300,7 @@ pub(super) fn split(arguments: StatusArguments) -> Outcome {
 
 fn change_cluster(server: &Server, command: &Command, done: &str) -> Outcome {
     let reply: Changed = remote::command(server, command)?;
-    say(done);
+    print_notice(done);
     match server.json {
         true => print_json(&reply).map_err(Failure::after_change),
         false => Ok(Exit::Success),
@@ -464,7 +464,7 @@ pub(super) fn snapshot(arguments: SnapshotArguments) -> Outcome {
             let done = format!("deleted {}", named.name);
             let command = Command::SnapshotDelete(Named { name: named.name });
             let reply: Value = remote::command(&named.server, &command)?;
-            say(&done);
+            print_notice(&done);
             match named.server.json {
                 true => print_json(&reply).map_err(Failure::after_change),
                 false => Ok(Exit::Success),

@@ -25,7 +25,7 @@ use signal_hook::consts::{SIGINT, SIGTERM};
 use crate::cli::arguments::{
     BackupArguments, BackupCommand, StoredBackupArguments, TransferArguments,
 };
-use crate::cli::output::{Output, Table, complain, finish, many};
+use crate::cli::output::{Output, Table, finish, many, print_error};
 use crate::cli::{Exit, Failure, Outcome, remote};
 
 /// Time for an interrupted backup to release the target's lock.
@@ -139,13 +139,13 @@ pub(super) fn backup(arguments: BackupArguments) -> Outcome {
             Ok(create(connector, &target, &options, &bar).await?)
         });
         bar.finish_and_clear();
-        return tell(&summary?, is_json);
+        return print_summary(&summary?, is_json);
     };
     if every.0 < Duration::from_secs(1) {
         return Err(Failure::usage("--every must be at least 1s"));
     }
     if options.keep.is_some_and(|keep| keep < every.0) {
-        complain("--keep is shorter than --every, so each backup removes all earlier ones");
+        print_error("--keep is shorter than --every, so each backup removes all earlier ones");
     }
     run_with_leases(connector, async |connector| {
         let (connector, catalog) = (connector.clone(), Rc::default());
@@ -162,12 +162,12 @@ async fn follow(plan: &Plan, is_json: bool) {
     // Whoever read the output may be gone: the backups go on.
     let mut report = |event| {
         if let Event::Made(summary) = event {
-            let _ = tell(&summary, is_json);
+            let _ = print_summary(&summary, is_json);
         }
     };
     let warn = |error: String| {
         if !session.is_stopped() {
-            complain(&format!("{error}; retrying"));
+            print_error(&format!("{error}; retrying"));
         }
     };
     let archive = async || {
@@ -209,16 +209,16 @@ fn row(backup: &Backup) -> Value {
     })
 }
 
-fn tell(summary: &BackupSummary, is_json: bool) -> Outcome {
+fn print_summary(summary: &BackupSummary, is_json: bool) -> Outcome {
     let mut output = Output::stdout();
     for node in &summary.backup.missing_nodes {
-        complain(&format!(
+        print_error(&format!(
             "node {node} did not respond; the backup contains its acknowledged writes from other \
          replicas"
         ));
     }
     if let Some(spread_ms) = summary.backup.spread_ms {
-        complain(&format!(
+        print_error(&format!(
             "the nodes replied too slowly to be backed up at a single instant. Of the writes in the last {spread_ms} ms of \
              the backup, it may contain a later one without an earlier one"
         ));
@@ -234,7 +234,7 @@ fn tell(summary: &BackupSummary, is_json: bool) -> Outcome {
         document["removed"] = json!(summary.removed);
         output.json(&document)
     };
-    summary.retention_error.iter().for_each(|error| complain(&error.to_string()));
+    summary.retention_error.iter().for_each(|error| print_error(&error.to_string()));
     finish(output, printed)?;
     Ok(match summary.retention_error {
         None | Some(BackupError::Negative(_)) => Exit::Success,
@@ -302,7 +302,7 @@ fn list(wanted: &StoredBackupArguments) -> Outcome {
         let listing = select(&target, wanted).await?;
         Ok((with_reach(&target, &listing).await?, listing.damaged))
     })?;
-    damaged.iter().for_each(|(_, damage)| complain(&damage.to_string()));
+    damaged.iter().for_each(|(_, damage)| print_error(&damage.to_string()));
     let mut output = Output::stdout();
     let printed = if wanted.json {
         let rows = backups.iter().map(|(backup, until)| {

@@ -6,7 +6,7 @@ use annulus_node::commands::{CertRotate, Command};
 use serde_json::Value;
 
 use crate::cli::arguments::{CertArguments, CertCommand};
-use crate::cli::output::{Output, finish, say};
+use crate::cli::output::{Output, finish, print_notice};
 use crate::cli::{Exit, Failure, Outcome, remote};
 
 pub(super) fn run(arguments: CertArguments) -> Outcome {
@@ -23,7 +23,7 @@ pub(super) fn run(arguments: CertArguments) -> Outcome {
         CertCommand::Rotate(rotate) => {
             let command = Command::CertRotate(CertRotate { revoke: rotate.revoke });
             let reply: Value = remote::command(&rotate.server, &command)?;
-            say(match rotate.revoke {
+            print_notice(match rotate.revoke {
                 true => {
                     "revoked the old secret; connections between nodes are renewed within \
                      seconds, and clients on other hosts need new logins (`annulus user rotate`)"

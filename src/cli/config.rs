@@ -10,7 +10,7 @@ use crate::cli::arguments::{
     ConfigArguments, ConfigCommand, ConfigSetArguments, ConfigShowArguments,
 };
 use crate::cli::nodes::Nodes;
-use crate::cli::output::{Output, Table, finish, say};
+use crate::cli::output::{Output, Table, finish, print_notice};
 use crate::cli::remote::{self, command_by};
 use crate::cli::{Exit, Failure, Outcome};
 use crate::config::Setting;
@@ -83,7 +83,7 @@ fn set(arguments: ConfigSetArguments) -> Outcome {
             changed
         }
     };
-    say(&format!(
+    print_notice(&format!(
         "set {name} to {value} until the next restart or reload; to keep it, add it to the \
          configuration file"
     ));

@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 
 use crate::cli::arguments::{DelArguments, GetArguments, PutArguments, WriteLevel};
 use crate::cli::import::Stdin;
-use crate::cli::output::{Output, complain, finish, is_watched, say};
+use crate::cli::output::{Output, finish, is_watched, print_error, print_notice};
 use crate::cli::remote::{TIMEOUT_SHORT, connect_to_namespace, failure};
 use crate::cli::{Exit, Failure, Outcome};
 
@@ -50,7 +50,7 @@ pub(super) fn put(arguments: PutArguments) -> Outcome {
     };
     let namespace = connect_to_namespace(&arguments.server, &arguments.namespace, TIMEOUT_SHORT)?;
     let exit = written(namespace.put_with(key, &value, &options), arguments.server.json)?;
-    say("stored");
+    print_notice("stored");
     Ok(exit)
 }
 
@@ -61,7 +61,7 @@ pub(super) fn del(arguments: DelArguments) -> Outcome {
     // Only for the message on a terminal, as it costs a read.
     let had_value = is_watched().then(|| namespace.get(key).map_or(true, |value| value.is_some()));
     let exit = written(namespace.delete_with(key, &options), arguments.server.json)?;
-    say(if had_value == Some(false) { "key did not exist" } else { "deleted" });
+    print_notice(if had_value == Some(false) { "key did not exist" } else { "deleted" });
     Ok(exit)
 }
 
@@ -76,7 +76,7 @@ pub(super) fn get(arguments: GetArguments) -> Outcome {
     let namespace = connect_to_namespace(&arguments.server, &arguments.namespace, TIMEOUT_SHORT)?;
     let read = namespace.read(key, &options).map_err(failure)?;
     if let Some(trace) = &read.trace {
-        complain_trace(trace);
+        print_trace(trace);
     }
     let mut output = Output::stdout();
     if arguments.server.json {
@@ -92,7 +92,7 @@ pub(super) fn get(arguments: GetArguments) -> Outcome {
     match read.values.len() {
         1 => Ok(Exit::Success),
         0 => {
-            say("not found");
+            print_notice("not found");
             Ok(Exit::Negative)
         }
         count => Err(Failure::negative(format!(
@@ -159,14 +159,14 @@ fn written(result: Result<Written, Error>, json: bool) -> Outcome {
                 }));
                 // The exit code reports the failed condition even if this cannot be printed.
                 if let Err(unprinted) = finish(output, printed) {
-                    complain(&unprinted.message);
+                    print_error(&unprinted.message);
                 }
             }
             return Err(failure(error));
         }
     };
     if let Some(trace) = &written.trace {
-        complain_trace(trace);
+        print_trace(trace);
     }
     if json {
         let mut output = Output::stdout();
@@ -184,11 +184,11 @@ fn written(result: Result<Written, Error>, json: bool) -> Outcome {
 }
 
 /// Prints a trace to stderr, one step per line.
-fn complain_trace(trace: &str) {
+fn print_trace(trace: &str) {
     let document: Value = serde_json::from_str(trace).unwrap_or_default();
     match document["steps"].as_array() {
-        Some(steps) => steps.iter().for_each(|step| complain(&format!("trace: {step}"))),
-        None => complain(&format!("trace: {trace}")),
+        Some(steps) => steps.iter().for_each(|step| print_error(&format!("trace: {step}"))),
+        None => print_error(&format!("trace: {trace}")),
     }
 }
 

@@ -33,7 +33,7 @@ use annulus_tuning::host::Host;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 use crate::cli::arguments::DevArguments;
-use crate::cli::output::{self, complain};
+use crate::cli::output::{self, print_error};
 use crate::cli::{Exit, Failure, Outcome};
 
 /// Interval at which the keeper checks its nodes, and a waiting command the files.
@@ -188,7 +188,7 @@ impl Cluster {
             fs::write(&marker, b"").map_err(|error| io_failure(&marker, &error))?;
         }
         if there > arguments.nodes {
-            complain(&format!(
+            print_error(&format!(
                 "the cluster in {} already has {there} nodes, so all of them are started; use \
                  `annulus dev --remove` to remove the node that was added last",
                 self.dir.display()
@@ -241,7 +241,7 @@ impl Cluster {
             signal_hook::flag::register(signal, Arc::clone(&stop))
                 .map_err(|error| Failure::usage(format!("cannot handle signals: {error}")))?;
         }
-        let (say, said) = mpsc::channel();
+        let (sender, receiver) = mpsc::channel();
         let mut nodes: Vec<Node> = Vec::new();
         let hook = arguments.scale.map(|most| self.write_hook(most)).transpose()?;
         let is_kept = |number: u32| number <= arguments.nodes || self.is_added(number);
@@ -262,7 +262,7 @@ impl Cluster {
         self.check_ports(arguments.base_port, &nodes)?;
         let is_new = !self.node_dir(1).exists();
         let mut ready = 0;
-        let mut told = false;
+        let mut is_reported = false;
         let failed = loop {
             let mut failed = None;
             let next = nodes.last().map_or(1, |last| last.number + 1);
@@ -274,14 +274,14 @@ impl Cluster {
             }
             for node in &mut nodes {
                 let wanted = !self.file(node.number, "stopped").exists() && is_kept(node.number);
-                match node.look(self, wanted, (arguments, hook.as_deref()), &say) {
+                match node.look(self, wanted, (arguments, hook.as_deref()), &sender) {
                     Ok(()) => {}
                     // Until all nodes are ready, one that cannot start ends the command.
-                    Err(failure) if !told => failed = Some(failure),
-                    Err(failure) => complain(&failure.message),
+                    Err(failure) if !is_reported => failed = Some(failure),
+                    Err(failure) => print_error(&failure.message),
                 }
             }
-            while let Ok((number, line)) = said.try_recv() {
+            while let Ok((number, line)) = receiver.try_recv() {
                 print_line(&line);
                 if self.is_added(number) {
                     let client = line.split_once("client=").map_or("", |(_, rest)| rest);
@@ -293,14 +293,14 @@ impl Cluster {
                 fs::write(&path, b"").map_err(|error| io_failure(&path, &error))?;
                 ready += 1;
             }
-            if !told && ready == nodes.len() {
-                told = true;
+            if !is_reported && ready == nodes.len() {
+                is_reported = true;
                 if is_new && arguments.nodes > 1 {
                     finalize(arguments.base_port, &stop);
                 }
                 print_line(&format!("cluster ready nodes={ready}"));
                 let port = arguments.base_port;
-                output::say(&format!(
+                output::print_notice(&format!(
                     "try `annulus put k v --addr 127.0.0.1:{port}` in another terminal. Ctrl-C \
                      stops the nodes, and the same command starts them again"
                 ));
@@ -332,7 +332,7 @@ fn finalize(base_port: u16, stop: &AtomicBool) {
         match attempt() {
             Err(_) if left > 0 && !stop.load(Ordering::Relaxed) => pause(),
             Err(error) => {
-                return complain(&format!(
+                return print_error(&format!(
                     "cannot enable users and truncation: {error}; run `annulus finalize`"
                 ));
             }
@@ -363,7 +363,7 @@ impl Node {
         cluster: &Cluster,
         wanted: bool,
         how: (&DevArguments, Option<&Path>),
-        say: &mpsc::Sender<(u32, String)>,
+        sender: &mpsc::Sender<(u32, String)>,
     ) -> Result<(), Failure> {
         let number = self.number;
         let Some(child) = &mut self.child else {
@@ -377,7 +377,7 @@ impl Node {
                     return Err(Failure::usage(format!("{}: {error}", path.display())));
                 }
                 if let Some(stdout) = child.stdout.take() {
-                    listen(number, stdout, say.clone());
+                    listen(number, stdout, sender.clone());
                 }
                 self.child = Some(child);
             }
@@ -505,10 +505,10 @@ fn is_given(option: &str, serve: &[OsString]) -> bool {
 }
 
 /// Reports the ready line, and reads on so that the node never blocks on its output.
-fn listen(node: u32, stdout: ChildStdout, say: mpsc::Sender<(u32, String)>) {
+fn listen(node: u32, stdout: ChildStdout, sender: mpsc::Sender<(u32, String)>) {
     std::thread::spawn(move || {
         for line in BufReader::new(stdout).lines().map_while(Result::ok) {
-            if line.starts_with("annulus ready ") && say.send((node, line)).is_err() {
+            if line.starts_with("annulus ready ") && sender.send((node, line)).is_err() {
                 return;
             }
         }

@@ -25,7 +25,7 @@ pub(super) fn run(arguments: DoctorArguments) -> Outcome {
     let host = Host::probe();
     let kernel = Kernel::probe();
     let resolved = Config::resolve(flags.clone(), &host);
-    let asked = resolved
+    let requested = resolved
         .as_ref()
         .ok()
         .and_then(|config| Some(config.budget(config.shard_count(None)).ok()?.connections_max));
@@ -39,7 +39,7 @@ pub(super) fn run(arguments: DoctorArguments) -> Outcome {
     let reserve = resolved
         .as_ref()
         .map_or(0, |config| config.disk_reserve(system.disk.total_bytes.unwrap_or(0)));
-    let mut findings = evaluate(&system, shards, asked.unwrap_or(0), reserve);
+    let mut findings = evaluate(&system, shards, requested.unwrap_or(0), reserve);
     if let Err(refusal) = &resolved {
         findings.push(Finding {
             area: "configuration",

@@ -15,7 +15,7 @@ use indicatif::{ProgressBar, ProgressDrawTarget};
 
 use crate::cli::arguments::ExportArguments;
 use crate::cli::lines::{Expiry, Line};
-use crate::cli::output::{Output, complain, finish, many};
+use crate::cli::output::{Output, finish, many, print_error};
 use crate::cli::remote::{TIMEOUT_LONG, connect, failure, namespace};
 use crate::cli::scan::warn_of_older_nodes;
 use crate::cli::{Exit, Failure, Outcome};
@@ -84,7 +84,7 @@ pub(super) fn run(arguments: ExportArguments) -> Outcome {
     finish(output, printed)?;
     warn_of_older_nodes(&client, &records);
     if siblings.keys > 0 {
-        complain(&format!(
+        print_error(&format!(
             "exported {} with concurrent values: import into a namespace with `--mode siblings`, because other modes \
              keep only the last line of a key",
             many(siblings.keys, "key")
@@ -117,19 +117,19 @@ impl SiblingCounter {
 
 /// The node's clock, which decides what has expired, whatever the clock of this host shows.
 struct ServerClock {
-    told: u64,
+    server_ms: u64,
     then: Instant,
 }
 
 #[expect(clippy::disallowed_methods, reason = "a tool's time goes on by the real clock")]
 impl ServerClock {
-    fn new(told: u64) -> ServerClock {
-        ServerClock { told, then: Instant::now() }
+    fn new(server_ms: u64) -> ServerClock {
+        ServerClock { server_ms, then: Instant::now() }
     }
 
     fn now(&self) -> WallMicros {
         let since = u64::try_from(self.then.elapsed().as_micros()).unwrap_or(u64::MAX);
-        WallMicros(self.told.saturating_add(since))
+        WallMicros(self.server_ms.saturating_add(since))
     }
 }
 

@@ -9,7 +9,7 @@ use clap::{Args as _, CommandFactory as _};
 use clap_complete::Shell;
 
 use crate::cli::arguments::{Arguments, ExtrasArguments};
-use crate::cli::output::{Output, finish, say};
+use crate::cli::output::{Output, finish, print_notice};
 use crate::cli::{Exit, Failure, Outcome, help};
 use crate::config::Flags;
 
@@ -25,7 +25,7 @@ pub(super) fn run(arguments: &ExtrasArguments) -> Outcome {
         return Ok(Exit::Success);
     }
     write(dir).map_err(failed)?;
-    say(&format!("wrote man/, completions/ and annulus.toml to {}", dir.display()));
+    print_notice(&format!("wrote man/, completions/ and annulus.toml to {}", dir.display()));
     Ok(Exit::Success)
 }
 

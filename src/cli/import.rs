@@ -9,7 +9,7 @@
 //! ```
 //!
 //! Invariant: every line is counted once, as written or as failed. Failed lines are reported on stderr with
-//! their number (the first [`COMPLAINTS_MAX`]). A bad line stops nothing unless `--strict` is given; a lost
+//! their number (the first [`REPORTED_ERRORS_MAX`]). A bad line stops nothing unless `--strict` is given; a lost
 //! connection to the node stops everything. If the node is busy, fewer writes are sent at a time, and refused
 //! ones are retried, with pauses, for at most [`PATIENCE`] per line. Only one line per key is in flight at a
 //! time, so the last one wins.
@@ -44,7 +44,7 @@ use crate::cli::import::error::FileError;
 pub(super) use crate::cli::import::input::Stdin;
 use crate::cli::import::records::Records;
 use crate::cli::lines::{Expiry, Line, LineError, LineFormat};
-use crate::cli::output::{Output, complain, finish, many};
+use crate::cli::output::{Output, finish, many, print_error};
 use crate::cli::remote::{TIMEOUT_LONG, connect, exit_of, namespace};
 use crate::cli::{Exit, Failure, Outcome};
 
@@ -59,7 +59,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// Minimum pause before a line is retried.
 const PAUSE: Duration = Duration::from_millis(20);
 /// Number of failed lines that are reported individually.
-const COMPLAINTS_MAX: u64 = 20;
+const REPORTED_ERRORS_MAX: u64 = 20;
 
 /// Format options given by the user.
 #[derive(Clone, Copy, Debug)]
@@ -103,7 +103,7 @@ fn read_keys(
     let (sample, is_whole) = text.sample();
     let form = form::form_of(sample, is_whole, options)?;
     if options.format == Format::Tsv && form::has_foreign_lines(sample) {
-        complain(
+        print_error(
             "warning: the file is not UTF-8, and its bytes are stored unchanged; to convert them, \
              specify the encoding, for example --encoding windows-1252",
         );
@@ -111,14 +111,14 @@ fn read_keys(
     if let records::Form::Table(table) = &form
         && !table.left_out.is_empty()
     {
-        complain(&format!("warning: ignoring unknown columns: {}", table.left_out.join(", ")));
+        print_error(&format!("warning: ignoring unknown columns: {}", table.left_out.join(", ")));
     }
     let warnings = match &form {
         records::Form::Lines(LineFormat::Tsv, end) => warnings::for_tsv(sample, *end, options),
         records::Form::Table(table) => table.warnings.clone(),
         _ => Vec::new(),
     };
-    warnings.iter().for_each(|warning| complain(&format!("warning: {warning}")));
+    warnings.iter().for_each(|warning| print_error(&format!("warning: {warning}")));
     Ok(Records::new(text, form))
 }
 
@@ -167,8 +167,8 @@ pub(super) fn run(arguments: ImportArguments) -> Outcome {
     import.bar.finish_and_clear();
     let seconds = begin.elapsed().as_secs_f64();
     let tally = import.tally;
-    if tally.failed > COMPLAINTS_MAX {
-        complain(&format!("{} more lines failed", tally.failed - COMPLAINTS_MAX));
+    if tally.failed > REPORTED_ERRORS_MAX {
+        print_error(&format!("{} more lines failed", tally.failed - REPORTED_ERRORS_MAX));
     }
     let mut output = Output::stdout();
     let document = json!({ "written": tally.written, "failed": tally.failed, "seconds": seconds });
@@ -452,8 +452,8 @@ impl Tally {
     fn fail(&mut self, line: u64, exit: Exit, why: &str) {
         self.failed += 1;
         self.exits.insert(exit);
-        if self.failed <= COMPLAINTS_MAX {
-            complain(&format!("line {line}: {why}"));
+        if self.failed <= REPORTED_ERRORS_MAX {
+            print_error(&format!("line {line}: {why}"));
         }
     }
 

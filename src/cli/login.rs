@@ -15,7 +15,7 @@ use annulus_node::metadata::namespaces::Schema;
 use annulus_node::metadata::users::operators;
 
 use crate::cli::arguments::{LoginArguments, Server};
-use crate::cli::output::say;
+use crate::cli::output::print_notice;
 use crate::cli::{Exit, Failure, Outcome, remote, user_file};
 use crate::cluster_key::read_secret;
 use crate::inspect::files::{Files, now};
@@ -56,7 +56,7 @@ pub(super) fn run(arguments: LoginArguments) -> Outcome {
         file.set_permissions(private).and_then(|()| writeln!(file, "{}", login.to_text()));
     written.map_err(failed)?;
     let (name, addresses) = (&login.name, login.addresses.join(", "));
-    say(&format!("logged in to {addresses} as {name}"));
+    print_notice(&format!("logged in to {addresses} as {name}"));
     Ok(Exit::Success)
 }
 
@@ -91,7 +91,9 @@ pub(crate) fn are_local(addresses: &[String]) -> bool {
 
 fn from_input() -> Result<Login, Failure> {
     if std::io::stdin().is_terminal() {
-        say("paste the login that `annulus user add` printed, then press Enter and Ctrl-D:");
+        print_notice(
+            "paste the login that `annulus user add` printed, then press Enter and Ctrl-D:",
+        );
     }
     let mut text = String::new();
     let read = std::io::stdin().lock().take(4096).read_to_string(&mut text);

@@ -11,7 +11,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::cli::arguments::{NsArguments, NsChangeArguments, NsCommand, NsRemoveArguments, Server};
-use crate::cli::output::{Output, Table, confirm, finish, say};
+use crate::cli::output::{Output, Table, confirm, finish, print_notice};
 use crate::cli::{Exit, Failure, Outcome, remote};
 
 pub(super) fn run(arguments: NsArguments) -> Outcome {
@@ -52,7 +52,7 @@ fn confirm_removal(arguments: &NsRemoveArguments, question: &str) -> Result<(), 
 
 fn change_by(server: &Server, command: &(impl Clone + Into<AdminCommand>), done: &str) -> Outcome {
     let reply = remote::command(server, command)?;
-    say(done);
+    print_notice(done);
     print_reply(reply, server.json).map_err(Failure::after_change)
 }
 

@@ -42,7 +42,7 @@ impl Nodes {
     pub(super) fn each<T>(
         &mut self,
         status: &StatusReply,
-        ask: impl Fn(&BlockingClient) -> Result<T, Failure>,
+        request: impl Fn(&BlockingClient) -> Result<T, Failure>,
     ) -> Vec<(u32, T)> {
         let mut answers = Vec::new();
         for node in status.nodes.iter().filter(|node| node.state != "down") {
@@ -55,7 +55,7 @@ impl Nodes {
                 self.clients.push((address.clone(), client));
             }
             let client = self.clients.iter().find(|(known, _)| known == address);
-            match client.map(|(_, client)| ask(client)) {
+            match client.map(|(_, client)| request(client)) {
                 Some(Ok(answer)) => answers.push((node.id, answer)),
                 // Connect again next time.
                 _ => self.clients.retain(|(known, _)| known != address),

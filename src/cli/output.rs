@@ -11,7 +11,7 @@ use serde::Serialize;
 use crate::cli::escape::{Escaper, escape};
 
 /// Prints a message to stderr.
-pub(crate) fn complain(message: &str) {
+pub(crate) fn print_error(message: &str) {
     print_to_stderr(&format!("annulus: {message}\n"));
 }
 
@@ -51,7 +51,7 @@ pub(crate) fn is_watched() -> bool {
 }
 
 /// Prints a message about what was done, on a terminal only.
-pub(crate) fn say(message: &str) {
+pub(crate) fn print_notice(message: &str) {
     if is_watched() {
         print_to_stderr(&format!("{message}\n"));
     }

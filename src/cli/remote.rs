@@ -32,10 +32,10 @@ pub(crate) fn connect(server: &Server, default: Duration) -> Result<BlockingClie
 /// Where to connect, and as whom. The other nodes of the cluster take the same login.
 pub(crate) fn logged_in(server: &Server) -> Result<(Server, Option<Login>), Failure> {
     let login = login::of(&addresses(&server.addr)?)?;
-    let is_said = is_flag_given("addr") || variable_of("addr").is_some();
+    let is_given = is_flag_given("addr") || variable_of("addr").is_some();
     let addr = match &login {
         // The login says where it is to be used.
-        Some(known) if !is_said && !known.addresses.is_empty() => known.addresses.clone(),
+        Some(known) if !is_given && !known.addresses.is_empty() => known.addresses.clone(),
         _ => server.addr.clone(),
     };
     Ok((Server { addr, ..server.clone() }, login))

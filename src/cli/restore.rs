@@ -17,7 +17,7 @@ use serde_json::json;
 
 use crate::cli::arguments::RestoreArguments;
 use crate::cli::backup::{bar, key, run};
-use crate::cli::output::{Output, complain, finish};
+use crate::cli::output::{Output, finish, print_error};
 use crate::cli::restore_users::{self, UserReport};
 use crate::cli::{Exit, Failure, Outcome, remote};
 
@@ -44,7 +44,7 @@ pub(super) fn fill(arguments: &RestoreArguments) -> Outcome {
         let has_newer = options.point == Point::Backup
             && has_newer_writes(&target, &plan.backup).await == Ok(true);
         if has_newer {
-            complain(&format!(
+            print_error(&format!(
                 "the archive contains writes that are newer than the backup {}. They are not restored without `--at latest` \
                  or `--at TIME`",
                 plan.backup.name
@@ -110,7 +110,7 @@ fn report(
     };
     finish(output, printed).map_err(Failure::after_change)?;
     if !plan.missing_nodes.is_empty() {
-        complain(&format!(
+        print_error(&format!(
             "the backup has no data from {} for that time. The other nodes had every write that \
              was acknowledged at its namespace's consistency level",
             name_nodes(&plan.missing_nodes)
@@ -118,17 +118,17 @@ fn report(
     }
     if plan.ends_at_gap {
         let time = format_time(plan.time_us);
-        complain(&format!(
+        print_error(&format!(
             "too few nodes were archived after {time}; writes after that time are not restored"
         ));
     }
     for name in &done.half_restored {
-        complain(&format!(
+        print_error(&format!(
             "the namespace `{name}` is incomplete: at the restored time, another restore was still filling it"
         ));
     }
     for node in &done.damaged_nodes {
-        complain(&format!(
+        print_error(&format!(
             "backup files of node {node} are damaged, so data that only this node stored is \
              missing; run `annulus backup verify` for details. Namespaces that may be incomplete \
              contain the key `annulus:restore-in-progress`"

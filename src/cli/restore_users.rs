@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::cli::arguments::{RestoreArguments, Server};
 use crate::cli::login::are_local;
-use crate::cli::output::{Output, complain, finish, many};
+use crate::cli::output::{Output, finish, many, print_error};
 use crate::cli::user::login_addresses;
 use crate::cli::{Exit, Failure, Outcome, remote};
 
@@ -53,7 +53,7 @@ pub(super) async fn after_data(
     }
     let count = backup.users.as_ref().and_then(|set| set.users().ok()).map_or(0, |it| it.len());
     if count > 0 {
-        complain(&format!(
+        print_error(&format!(
             "the backup also contains {}, not restored without --users: to add them now, {}",
             many(count, "user"),
             retry_advice(backup)
@@ -125,38 +125,40 @@ async fn apply(
 
 fn report(result: &RestoredUsers, login_suffix: &str) {
     let (added, existing) = (result.added.len(), result.unchanged.len() + result.conflicts.len());
-    complain(&format!("added {}; {existing} existed already", many(added, "user")));
+    print_error(&format!("added {}; {existing} existed already", many(added, "user")));
     if added > 0 {
-        complain(&format!(
+        print_error(&format!(
             "restored users keep their secrets. In each login, the text after `@` must be `{login_suffix}`"
         ));
     }
     if let Some(ca) = result.ca.as_ref().filter(|_| added > 0 && result.is_ca_new) {
-        complain(&format!(
+        print_error(&format!(
             "the certificate authority is not the one of the backed-up cluster: replace `ca=` in logins with `ca={ca}`, and \
              CA files of clients with the output of `annulus cert ca`"
         ));
     }
     if result.enables_authentication {
-        complain(
+        print_error(
             "these are the first users: from now on every client needs a login. `annulus login --data-dir DIR` on a node \
              gives you all permissions",
         );
     }
     if !result.omitted_namespaces.is_empty() {
         let names = result.omitted_namespaces.join(", ");
-        complain(&format!("permissions on namespaces outside this restore were left out: {names}"));
+        print_error(&format!(
+            "permissions on namespaces outside this restore were left out: {names}"
+        ));
     }
     for conflict in &result.conflicts {
         let name = &conflict.name;
         if conflict.has_other_secret {
-            complain(&format!(
+            print_error(&format!(
                 "user {name} exists with another secret and was not changed. To restore the backup's login, run \
                  `annulus user drop {name}`, then restore with --users-only"
             ));
         }
         if !conflict.missing_permissions.is_empty() {
-            complain(&format!(
+            print_error(&format!(
                 "user {name} exists with fewer permissions than in the backup and was not changed. To add them, run \
                  `annulus user grant {name} {}`",
                 conflict.missing_permissions.join(" ")

@@ -12,7 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
 
 use crate::cli::arguments::ScanArguments;
-use crate::cli::output::{Output, complain, finish, say};
+use crate::cli::output::{Output, finish, print_error, print_notice};
 use crate::cli::remote::{TIMEOUT_LONG, connect, failure, namespace};
 use crate::cli::{Exit, Outcome};
 
@@ -73,8 +73,8 @@ pub(super) fn run(arguments: ScanArguments) -> Outcome {
         return Err(failed);
     }
     match shown {
-        0 => say("no matching keys"),
-        _ if is_more => say("(more keys match; raise --limit to see them)"),
+        0 => print_notice("no matching keys"),
+        _ if is_more => print_notice("(more keys match; raise --limit to see them)"),
         _ => {}
     }
     Ok(if shown == 0 { Exit::Negative } else { Exit::Success })
@@ -83,7 +83,7 @@ pub(super) fn run(arguments: ScanArguments) -> Outcome {
 /// Warns if a scan of a cluster was not checked against a read quorum.
 pub(super) fn warn_of_older_nodes(client: &BlockingClient, records: &Records) {
     if records.has_met_older_node() && client.welcome().is_some_and(|it| it.nodes.len() > 1) {
-        complain(
+        print_error(
             "warning: the output may lack acknowledged writes, because nodes of an earlier release read only their \
              own replica; repeat the command after all nodes are upgraded",
         );

@@ -18,7 +18,7 @@ use rustyline::validate::Validator;
 use rustyline::{Config, Editor, Helper};
 
 use crate::cli::arguments::{Arguments, Command, ShellArguments};
-use crate::cli::output::{complain, say};
+use crate::cli::output::{print_error, print_notice};
 use crate::cli::{Exit, Failure, Outcome, dispatch, help, tips, user_file};
 
 /// Commands that run until they are stopped, and the shell itself.
@@ -53,7 +53,9 @@ pub(super) fn run(arguments: ShellArguments) -> Outcome {
         // The first time there is no history.
         let _ = editor.load_history(path);
     }
-    say("Type commands such as put, get, del and scan. `help` lists them, and Ctrl-D quits.");
+    print_notice(
+        "Type commands such as put, get, del and scan. `help` lists them, and Ctrl-D quits.",
+    );
     loop {
         match editor.readline(&format!("{}> ", shell.ns)) {
             Ok(line) => {
@@ -73,7 +75,7 @@ pub(super) fn run(arguments: ShellArguments) -> Outcome {
         if let Err(error) =
             made.map_err(ReadlineError::from).and_then(|()| editor.save_history(path))
         {
-            complain(&format!("cannot save the history to {}: {error}", path.display()));
+            print_error(&format!("cannot save the history to {}: {error}", path.display()));
         }
     }
     Ok(Exit::Success)
@@ -96,7 +98,7 @@ impl Shell {
     /// Runs a line; none ends the shell.
     fn line(&mut self, line: &str) -> Option<Exit> {
         let Some(words) = shlex::split(line) else {
-            complain("a quote is not closed");
+            print_error("a quote is not closed");
             return Some(Exit::Usage);
         };
         let words: Vec<&str> = words.iter().map(String::as_str).collect();
@@ -113,7 +115,7 @@ impl Shell {
                 Some(Exit::Success)
             }
             [first, ..] if NOT_HERE.contains(first) => {
-                complain(&format!(
+                print_error(&format!(
                     "`{first}` is not available in the shell; run `annulus {first}` outside it"
                 ));
                 Some(Exit::Usage)
@@ -133,7 +135,7 @@ impl Shell {
                 let is_value = matches!(&arguments.command, Command::Get(get) if !get.server.json)
                     && !io::stdout().is_terminal();
                 let exit = dispatch(arguments.command).unwrap_or_else(|failure| {
-                    complain(&failure.message);
+                    print_error(&failure.message);
                     failure.exit
                 });
                 if is_value && exit == Exit::Success {
@@ -143,7 +145,7 @@ impl Shell {
             }
             Err(error) => match words.first().and_then(|word| tips::for_command(word)) {
                 Some(tip) if error.kind() == clap::error::ErrorKind::InvalidSubcommand => {
-                    complain(&tip);
+                    print_error(&tip);
                     Exit::Usage
                 }
                 _ => help::print(&error),

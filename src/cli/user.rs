@@ -20,7 +20,7 @@ use crate::cli::arguments::{
     UserCommand,
 };
 use crate::cli::login::are_local;
-use crate::cli::output::{Output, Table, complain, finish, say};
+use crate::cli::output::{Output, Table, finish, print_error, print_notice};
 use crate::cli::{Exit, Failure, Outcome, remote};
 use crate::cluster_key::random_bytes;
 
@@ -42,13 +42,16 @@ pub(super) fn run(arguments: UserArguments) -> Outcome {
                 Command::UserRotate(UserRotate { name, secret_sha256, old_for_ms, until_us: 0 })
             };
             let (login, _) = make(&user.name, &user.server, rotate)?;
-            say(&format!("the old login expires in {}", user.old_for));
+            print_notice(&format!("the old login expires in {}", user.old_for));
             print(&login, user.server.json)
         }
         UserCommand::Drop(named) => {
             let command = Command::UserDrop(Named { name: named.name.clone() });
             let reply: Value = remote::command(&named.server, &command)?;
-            say(&format!("dropped user {}; its connections close within a second", named.name));
+            print_notice(&format!(
+                "dropped user {}; its connections close within a second",
+                named.name
+            ));
             if named.server.json {
                 let mut output = Output::stdout();
                 let printed = output.json(&reply);
@@ -92,7 +95,7 @@ fn change_permissions(
     let change = PermissionChange { name: user.name.clone(), cluster, namespaces, force: false };
     let reply: Value = remote::command(&user.server, &command(change))?;
     if reply["changed"] == false {
-        complain(&format!("the permissions of {} are unchanged", user.name));
+        print_error(&format!("the permissions of {} are unchanged", user.name));
     }
     let mut output = Output::stdout();
     let printed = match user.server.json {
@@ -127,7 +130,7 @@ fn add(user: &UserAddArguments) -> Outcome {
         }
     };
     if reply["users"] == 1 {
-        complain(
+        print_error(
             "this is the first user: from now on every client needs a login, and clients without \
              one are disconnected. To log in with all permissions, run `annulus login --data-dir \
              DIR` on a node",
@@ -158,7 +161,7 @@ pub(super) fn invite(arguments: &InviteArguments) -> Outcome {
         Command::UserAdd(UserAdd { name, secret_sha256, cluster, namespaces, for_ms, added_us: 0 })
     };
     let (login, _) = make(&name, &arguments.server, add)?;
-    complain(&format!(
+    print_error(&format!(
         "this invitation is valid for {} and gives access to the whole cluster; treat it as a \
          secret. To revoke it, run `annulus user drop {name}`",
         arguments.valid_for

@@ -62,7 +62,7 @@ impl Outlet {
     }
 
     /// Queues a line, which ends with a line feed.
-    pub(super) fn say(&self, line: String) {
+    pub(super) fn enqueue(&self, line: String) {
         let cost = line.len() + LINE_BYTES;
         let waiting = self.counts.waiting_bytes.fetch_add(cost, Ordering::Relaxed);
         if waiting + cost > WAITING_BYTES_MAX || self.items.send(Item::Line(line)).is_err() {
@@ -108,7 +108,7 @@ struct Writer<W> {
     notice: Notice,
     counts: Arc<Counts>,
     /// Lost lines that were spoken of.
-    told: u64,
+    reported: u64,
     /// The last write failed: before anything else it must be said that lines are missing.
     failed: bool,
     /// The last write ended inside a line.
@@ -118,7 +118,7 @@ struct Writer<W> {
 impl<W: FnMut(&[u8]) -> io::Result<usize>> Writer<W> {
     fn new(write: W, notice: Notice, counts: &Arc<Counts>) -> Writer<W> {
         let counts = Arc::clone(counts);
-        Writer { write, notice, counts, told: 0, failed: false, torn: false }
+        Writer { write, notice, counts, reported: 0, failed: false, torn: false }
     }
 
     fn run(mut self, queue: &Receiver<Item>, chore: fn()) {
@@ -126,7 +126,7 @@ impl<W: FnMut(&[u8]) -> io::Result<usize>> Writer<W> {
             let item = match queue.try_recv() {
                 Err(TryRecvError::Empty) => {
                     // What found no room came after all that has been written now.
-                    self.tell_lost();
+                    self.report_lost();
                     queue.recv_timeout(LOOK)
                 }
                 Err(TryRecvError::Disconnected) => Err(RecvTimeoutError::Disconnected),
@@ -144,13 +144,13 @@ impl<W: FnMut(&[u8]) -> io::Result<usize>> Writer<W> {
         match item {
             Item::Line(line) => {
                 let cost = line.len() + LINE_BYTES;
-                if (self.failed && !self.tell_lost()) || !self.put(line.as_bytes()) {
+                if (self.failed && !self.report_lost()) || !self.put(line.as_bytes()) {
                     self.counts.lost.fetch_add(1, Ordering::Relaxed);
                 }
                 self.counts.waiting_bytes.fetch_sub(cost, Ordering::Relaxed);
             }
             Item::Flush(done) => {
-                self.tell_lost();
+                self.report_lost();
                 // Whoever waited may have given up.
                 let _ = done.send(());
             }
@@ -158,14 +158,14 @@ impl<W: FnMut(&[u8]) -> io::Result<usize>> Writer<W> {
     }
 
     /// Says how many lines were lost since that was last said. Returns whether all is said.
-    fn tell_lost(&mut self) -> bool {
+    fn report_lost(&mut self) -> bool {
         let lost = self.counts.lost.load(Ordering::Relaxed);
-        if lost > self.told {
-            let line = (self.notice)(lost - self.told);
+        if lost > self.reported {
+            let line = (self.notice)(lost - self.reported);
             if !self.put(line.as_bytes()) {
                 return false;
             }
-            self.told = lost;
+            self.reported = lost;
         }
         true
     }
@@ -228,12 +228,12 @@ mod tests {
     fn lines_lost_to_a_full_disk_are_counted_and_reported() {
         let (paper, counts) = (Paper::default(), Arc::<Counts>::default());
         let mut writer = Writer::new(|bytes: &[u8]| paper.write(bytes), notice, &counts);
-        let mut say = |line: &str| writer.take(Item::Line(line.to_owned()));
+        let mut enqueue = |line: &str| writer.take(Item::Line(line.to_owned()));
         paper.room.set(9);
-        ["first\n", "second\n", "third\n"].into_iter().for_each(&mut say);
+        ["first\n", "second\n", "third\n"].into_iter().for_each(&mut enqueue);
         assert_eq!((paper.text().as_str(), counts.lost.load(Ordering::Relaxed)), ("first\nsec", 2));
         paper.room.set(1000);
-        ["fourth\n", "fifth\n"].into_iter().for_each(&mut say);
+        ["fourth\n", "fifth\n"].into_iter().for_each(&mut enqueue);
         assert_eq!(paper.text(), "first\nsec\n2 lost\nfourth\nfifth\n");
     }
 
@@ -245,7 +245,7 @@ mod tests {
         let line = |number: usize| format!("{number:0>999}\n");
         // Far more than the pipe takes: whoever says it goes on.
         let count = 1000;
-        (0..count).for_each(|number| outlet.say(line(number)));
+        (0..count).for_each(|number| outlet.enqueue(line(number)));
         assert!(!outlet.flush(Duration::from_millis(1)), "nobody reads");
         let reads = std::thread::spawn(move || {
             let mut text = vec![0; count * 1000];
@@ -262,7 +262,7 @@ mod tests {
         let (reader, writer) = io::pipe().unwrap();
         let outlet = Outlet::start("test", &writer, notice, || {}).unwrap();
         let count = 2 * WAITING_BYTES_MAX / 1000;
-        (0..count).for_each(|_| outlet.say("x".repeat(1000)));
+        (0..count).for_each(|_| outlet.enqueue("x".repeat(1000)));
         let lost = outlet.lost();
         assert!(lost > 0 && lost < count as u64);
         drop(reader);

@@ -30,7 +30,7 @@ use annulus_node::metadata::acceptor;
 use annulus_node::metadata::namespaces::Schema;
 
 use crate::boots::Boots;
-use crate::server::Told;
+use crate::server::MainEvent;
 use crate::server::error::NodeError;
 use crate::server::node::Node;
 
@@ -45,7 +45,7 @@ const ROUNDS_MAX: u32 = 32;
 /// this margin, in milliseconds; earlier messages may still have been under way.
 const MARGIN_MS: u32 = 300;
 /// Most members that are asked: each of them remembers the node.
-const ASKED_MAX: usize = 32;
+const QUERIED_MEMBERS_MAX: usize = 32;
 
 /// What a node knows of boots, and whether it may take part in its cluster.
 #[derive(Default)]
@@ -157,13 +157,13 @@ pub(super) async fn open_apart(
 
 /// Asks the other members on a thread of its own. The main thread receives a message when the node may take
 /// part; if it may not, the reason is recorded in the node.
-pub(super) fn start(node: &Arc<Node>, tell: mpsc::Sender<Told>) -> std::io::Result<()> {
+pub(super) fn start(node: &Arc<Node>, sender: mpsc::Sender<MainEvent>) -> std::io::Result<()> {
     let node = Arc::clone(node);
     let work = move || match admit(&node) {
         Ok(()) => {
             node.changed();
             // The main thread waits for it.
-            let _ = tell.send(Told::Prepared);
+            let _ = sender.send(MainEvent::Prepared);
         }
         Err(error) => node.note_outdated(&error.to_string()),
     };
@@ -214,18 +214,18 @@ fn roll_call(node: &Node, shards: &BTreeMap<u32, LocalPeerInfo>) -> Result<(), N
     // If this node has moved, another process of it may still run at the old address.
     let has_moved = !node.new_peer_address().is_empty();
     let members = map.members.iter().map(|member| &member.info);
-    let asked = members.filter(|info| info.id != own || has_moved).take(ASKED_MAX);
-    let asked: Vec<(NodeId, String)> = asked.map(|it| (it.id, it.peer.clone())).collect();
+    let queried = members.filter(|info| info.id != own || has_moved).take(QUERIED_MEMBERS_MAX);
+    let queried: Vec<(NodeId, String)> = queried.map(|it| (it.id, it.peer.clone())).collect();
     let refuse = |what: &str| Err(refusal(&node.config().data_dir, own, what));
-    let mut spoke = 0;
+    let mut active_rounds = 0;
     for round in 0..ROUNDS_MAX {
         let answers: Vec<(NodeId, Answer)> = std::thread::scope(|scope| {
-            let ask = |(id, peer): &(NodeId, String)| {
+            let query = |(id, peer): &(NodeId, String)| {
                 let (id, peer) = (*id, peer.clone());
-                (id, scope.spawn(move || ask_member(id, &peer, shards)))
+                (id, scope.spawn(move || query_member(id, &peer, shards)))
             };
-            let asking: Vec<_> = asked.iter().map(ask).collect();
-            let answered = asking.into_iter();
+            let queries: Vec<_> = queried.iter().map(query).collect();
+            let answered = queries.into_iter();
             answered.map(|(id, it)| (id, it.join().unwrap_or(Answer::Silent))).collect()
         });
         tracing::debug!(
@@ -242,8 +242,8 @@ fn roll_call(node: &Node, shards: &BTreeMap<u32, LocalPeerInfo>) -> Result<(), N
                     _ => None,
                 });
                 let silent_ms = silent.min().unwrap_or(u32::MAX);
-                spoke += u32::from(silent_ms.saturating_add(MARGIN_MS) < round * PAUSE_MS);
-                if spoke >= 2 || round + 1 == ROUNDS_MAX {
+                active_rounds += u32::from(silent_ms.saturating_add(MARGIN_MS) < round * PAUSE_MS);
+                if active_rounds >= 2 || round + 1 == ROUNDS_MAX {
                     return refuse(&format!(
                         "the node is already running and connected to node {by}"
                     ));
@@ -259,14 +259,14 @@ fn roll_call(node: &Node, shards: &BTreeMap<u32, LocalPeerInfo>) -> Result<(), N
     Ok(())
 }
 
-fn ask_member(id: NodeId, peer: &str, shards: &BTreeMap<u32, LocalPeerInfo>) -> Answer {
+fn query_member(id: NodeId, peer: &str, shards: &BTreeMap<u32, LocalPeerInfo>) -> Answer {
     let Ok(Some(address)) = peer.to_socket_addrs().map(|mut found| found.next()) else {
         return Answer::Silent;
     };
     let mut worst = Answer::Silent;
     for (shard, identity) in shards {
         let target = PeerTarget { node: OriginId(id.0), shard: *shard, lane: 0 };
-        let answer = ask_shard(address, identity, target).unwrap_or(Answer::Silent);
+        let answer = query_shard(address, identity, target).unwrap_or(Answer::Silent);
         worst = worst.max(answer);
         if matches!(answer, Answer::Silent | Answer::Copy) {
             break;
@@ -276,7 +276,7 @@ fn ask_member(id: NodeId, peer: &str, shards: &BTreeMap<u32, LocalPeerInfo>) -> 
 }
 
 /// Completes the handshake, and disconnects.
-fn ask_shard(
+fn query_shard(
     address: SocketAddr,
     identity: &LocalPeerInfo,
     target: PeerTarget,

@@ -23,7 +23,7 @@ use crate::admin::Source as _;
 use crate::server::journal;
 use crate::server::leases::renew;
 use crate::server::node::{FilesStep, Node};
-use crate::server::services::{Reply, SNAPSHOT_DIR, Services, ask_for_files, failed, on_a_thread};
+use crate::server::services::{Reply, SNAPSHOT_DIR, Services, failed, on_a_thread, request_files};
 use crate::server::thread::dir_name;
 
 /// The directories of backups have names that begin with this.
@@ -68,7 +68,7 @@ pub(super) async fn list_snapshot(
 /// Stops copying writes for a backup, and deletes its directory.
 pub(super) async fn release(node: &Node, name: &str, dir: PathBuf) -> Result<(), (Status, String)> {
     journal::stop(node, name).await?;
-    ask_for_files(node, FilesStep::Abandon, &dir).await?;
+    request_files(node, FilesStep::Abandon, &dir).await?;
     on_a_thread(move || match std::fs::remove_dir_all(&dir) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(text(error)),
         _ => Ok(()),
@@ -86,7 +86,7 @@ impl Services {
         })
         .await?;
         let step = if of.tables { FilesStep::Begin } else { FilesStep::Follow };
-        match ask_for_files(&self.node, step, &dir).await {
+        match request_files(&self.node, step, &dir).await {
             Ok(moments) => {
                 let moment = moments.into_iter().max().unwrap_or_default().0;
                 Ok(json!(BackupBegun { moment }).to_string().into())
@@ -102,7 +102,7 @@ impl Services {
     pub(super) async fn end_backup(&self, end: &BackupEnd) -> Reply {
         let dir = directory_of(&self.node, end.node, &end.name)?;
         let before = self.node.schema().generation();
-        ask_for_files(&self.node, FilesStep::End(Timestamp(end.moment)), &dir).await?;
+        request_files(&self.node, FilesStep::End(Timestamp(end.moment)), &dir).await?;
         let generations = [before, self.node.schema().generation()];
         let (mut shards, mut found) = (Vec::new(), None);
         for shard in 0..self.node.shard_count() {

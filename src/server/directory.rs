@@ -160,10 +160,18 @@ mod tests {
         let dir = tempfile::tempdir().expect("a folder for the test");
         let io =
             |errno| Error::io("open", dir.path().join("LOCK"), io::Error::from_raw_os_error(errno));
-        let said = |errno| explain(dir.path(), &io(errno));
-        assert!(said(libc::EROFS).contains("read-only file system"), "{}", said(libc::EROFS));
-        assert!(said(libc::EACCES).contains("mode "), "{}", said(libc::EACCES));
-        assert!(said(libc::EDQUOT).contains("the disk is full"), "{}", said(libc::EDQUOT));
+        let message_for = |errno| explain(dir.path(), &io(errno));
+        assert!(
+            message_for(libc::EROFS).contains("read-only file system"),
+            "{}",
+            message_for(libc::EROFS)
+        );
+        assert!(message_for(libc::EACCES).contains("mode "), "{}", message_for(libc::EACCES));
+        assert!(
+            message_for(libc::EDQUOT).contains("the disk is full"),
+            "{}",
+            message_for(libc::EDQUOT)
+        );
         let link = dir.path().join("link");
         std::os::unix::fs::symlink(dir.path().join("gone"), &link).expect("a link");
         let error =

@@ -76,7 +76,7 @@ pub(crate) struct ShardHealth {
     /// The space level of its disk, a `DiskLevel`.
     disk_level: AtomicU8,
     /// Whether it was logged that its loop does not run.
-    told: AtomicBool,
+    is_stall_logged: AtomicBool,
 }
 
 impl ShardHealth {
@@ -94,7 +94,7 @@ impl ShardHealth {
             ring_files: AtomicUsize::new(0),
             ring_sockets: AtomicUsize::new(0),
             disk_level: AtomicU8::new(0),
-            told: AtomicBool::new(false),
+            is_stall_logged: AtomicBool::new(false),
         }
     }
 
@@ -163,8 +163,8 @@ impl ShardHealth {
     }
 
     /// Sets whether it was logged that the loop does not run; returns the previous value.
-    pub(crate) fn tell(&self, told: bool) -> bool {
-        self.told.swap(told, Ordering::Relaxed)
+    pub(crate) fn set_stall_logged(&self, is_stall_logged: bool) -> bool {
+        self.is_stall_logged.swap(is_stall_logged, Ordering::Relaxed)
     }
 }
 

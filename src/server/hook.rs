@@ -91,9 +91,9 @@ impl Hook {
         for name in names.filter(|name| name.to_string_lossy().starts_with("ANNULUS_")) {
             command.env_remove(name);
         }
-        let (said, out) = io::pipe()?;
+        let (output, out) = io::pipe()?;
         let errors = out.try_clone()?;
-        std::thread::Builder::new().name("annulus-hook".into()).spawn(move || listen(said))?;
+        std::thread::Builder::new().name("annulus-hook".into()).spawn(move || listen(output))?;
         // Restores the usual soft limit of open files: programs that use `select` break beyond it.
         let limit = || {
             let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
@@ -122,11 +122,11 @@ impl Hook {
 }
 
 /// Copies the program's output to the log, until it and all processes that it has started have ended.
-fn listen(said: io::PipeReader) {
-    let mut said = io::BufReader::new(said);
+fn listen(output: io::PipeReader) {
+    let mut output = io::BufReader::new(output);
     let mut line = Vec::new();
     // An endless line is split; an error ends the output.
-    while let Ok(1..) = said.by_ref().take(LINE_MAX).read_until(b'\n', &mut line) {
+    while let Ok(1..) = output.by_ref().take(LINE_MAX).read_until(b'\n', &mut line) {
         let text = String::from_utf8_lossy(&line);
         tracing::info!(line = text.trim_end(), "scale hook output");
         line.clear();
@@ -142,12 +142,12 @@ mod tests {
     #[test]
     fn hook_runs_one_at_a_time_and_gets_the_recommendation() {
         let dir = tempfile::tempdir().unwrap();
-        let (program, said, go) =
+        let (program, output, go) =
             (dir.path().join("hook"), dir.path().join("said"), dir.path().join("go"));
         let script = format!(
             "#!/bin/sh\necho \"$ANNULUS_SCALE_WANTED $ANNULUS_SCALE_NODE $ANNULUS_ADDR\" >> {}\n\
              while [ ! -e {} ]; do sleep 0.02; done\n",
-            said.display(),
+            output.display(),
             go.display()
         );
         fs::write(&program, script).unwrap();
@@ -169,6 +169,6 @@ mod tests {
         while look(15, Recommendation::default()) {
             std::thread::yield_now();
         }
-        assert_eq!(fs::read_to_string(said).unwrap(), "+2 7 h:1\n+2 7 h:1\n");
+        assert_eq!(fs::read_to_string(output).unwrap(), "+2 7 h:1\n+2 7 h:1\n");
     }
 }

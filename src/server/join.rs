@@ -79,7 +79,7 @@ pub(super) fn join(node: &Node, disk_free: u64) -> Result<Begun, NodeError> {
     let arguments = serde_json::to_string(&join).map_err(|error| failed(error.into()))?;
     let invitation = config.invitation.clone();
     // The driver blocks, and this is a shard's thread; nothing else runs on it yet.
-    let asking = std::thread::Builder::new().name("annulus-join".into()).spawn(move || {
+    let join_thread = std::thread::Builder::new().name("annulus-join".into()).spawn(move || {
         let options = ClientOptions {
             timeout: TIMEOUT,
             name: "annulus-join".to_owned(),
@@ -102,9 +102,9 @@ pub(super) fn join(node: &Node, disk_free: u64) -> Result<Begun, NodeError> {
         let reply = client.admin(JOIN, &arguments, None)?;
         Ok((reply, theirs))
     });
-    let asking = asking.map_err(|error| failed(error.into()))?;
+    let join_thread = join_thread.map_err(|error| failed(error.into()))?;
     let (reply, shards) =
-        asking.join().map_err(|_| failed(JoinError::Panicked))?.map_err(failed)?;
+        join_thread.join().map_err(|_| failed(JoinError::Panicked))?.map_err(failed)?;
     let joined: Joined = serde_json::from_str(&reply).map_err(|error| failed(error.into()))?;
     let bytes = STANDARD.decode(&joined.catalogue_base64).map_err(|e| failed(e.into()))?;
     let path = config.data_dir.join(annulus_node::metadata::namespaces::FILE_NAME);

@@ -22,8 +22,8 @@ use serde_json::json;
 use crate::admin::Source as _;
 use crate::server::backup::{directory_of, list_snapshot};
 use crate::server::leases::renew;
-use crate::server::node::{Ask, FilesStep, Node};
-use crate::server::services::{Reply, Services, ask_for_files, failed, on_a_thread};
+use crate::server::node::{FilesStep, Node, ShardRequest};
+use crate::server::services::{Reply, Services, failed, on_a_thread, request_files};
 
 type Failure = (Status, String);
 type Responder<T> = oneshot::Sender<Result<T, String>>;
@@ -99,7 +99,7 @@ pub(super) async fn execute(services: &Services, request: &JournalRequest) -> Re
             json!(rotate(node, name, dir, sequence, pause_ms).await?)
         }
         JournalStep::Snapshot => {
-            ask_for_files(node, FilesStep::Make, &dir).await?;
+            request_files(node, FilesStep::Make, &dir).await?;
             json!({})
         }
         JournalStep::Collect { sequence } => json!(collect(node, name, sequence, sequence).await?),
@@ -184,10 +184,10 @@ async fn on_all_shards<T>(
     request: impl Fn(Responder<T>) -> RecorderRequest,
 ) -> Result<Vec<T>, Failure> {
     let mut receivers = Vec::new();
-    let reached = node.ask_all(|_| {
+    let reached = node.send_to_all(|_| {
         let (reply, receiver) = oneshot::channel();
         receivers.push(receiver);
-        Ask::Recorder(name.to_owned(), request(reply))
+        ShardRequest::Recorder(name.to_owned(), request(reply))
     });
     if reached < node.shard_count() {
         return Err(failed("a shard is not serving"));

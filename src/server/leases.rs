@@ -18,7 +18,7 @@ use annulus_node::metadata::namespaces::FILE_NAME;
 
 use crate::server::backup::{PREFIX, release};
 use crate::server::node::{FilesStep, Node, State};
-use crate::server::services::{SNAPSHOT_DIR, ask_for_files};
+use crate::server::services::{SNAPSHOT_DIR, request_files};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// `annulus backup` renews its leases several times within this time.
@@ -76,7 +76,7 @@ fn check(node: &Node, before: &Renewals, now: Instant) -> Renewals {
         }
         if now - since > OLD_TAIL_LEASE {
             // It fails only while the node stops.
-            let _ = block_on(ask_for_files(node, FilesStep::Abandon, &dir));
+            let _ = block_on(request_files(node, FilesStep::Abandon, &dir));
         }
         renewals.insert(file_name, (modified, since));
     }

@@ -129,7 +129,7 @@ struct Peer {
     /// Whether it is reached by TLS only.
     by_tls: bool,
     /// The last reason that was logged, so that a node that stays away is logged once.
-    told: Option<Ended>,
+    last_logged: Option<Ended>,
 }
 
 /// The outgoing links of one shard.
@@ -179,7 +179,7 @@ impl LinkSet {
             up: 0,
             is_removed: false,
             by_tls: options.by_tls,
-            told: None,
+            last_logged: None,
         };
         let mut peers: Vec<Peer> = peers.iter().map(peer).collect();
         peers.sort_by_key(|peer| peer.node);
@@ -230,7 +230,7 @@ impl LinkSet {
                 up: 0,
                 is_removed: false,
                 by_tls: self.options.by_tls,
-                told: None,
+                last_logged: None,
             });
             let own = self.peer_info.shard;
             self.add(self.peers.len() - 1, own, Lane::Foreground);
@@ -366,8 +366,8 @@ impl LinkSet {
             }
             Err(refusal) => {
                 if refusal == PeerRefusal::Version {
-                    let (node, said) = (link.target.node.0, dialer.farewell());
-                    tracing::error!(node, said, "upgrade the older of the two nodes");
+                    let (node, reason) = (link.target.node.0, dialer.farewell());
+                    tracing::error!(node, said = reason, "upgrade the older of the two nodes");
                 }
                 let is_copy = dialer.is_copy();
                 connections.abort(id);
@@ -583,11 +583,12 @@ impl LinkSet {
         if may_have_lost {
             self.interrupted(self.peers[peer].node);
         }
-        self.tell(peer, ended);
+        self.log_end(peer, ended);
         if ended == REMOVED {
             // One node alone may be wrong, or another process may have its address.
-            let say_so = self.peers.iter().filter(|peer| peer.told == Some(REMOVED)).count();
-            if say_so >= self.peers.len().min(2) {
+            let reporters =
+                self.peers.iter().filter(|peer| peer.last_logged == Some(REMOVED)).count();
+            if reporters >= self.peers.len().min(2) {
                 self.changes.push(LinkChange::Removed);
             }
         }
@@ -622,7 +623,7 @@ impl LinkSet {
                     address = peer.address.map(display),
                     "connected to node"
                 );
-                peer.told = None;
+                peer.last_logged = None;
                 self.changes.push(LinkChange::Up(peer.node, shard_count));
                 // From now on all its shards are sent requests, which a sleeping link would drop.
                 self.wake(number);
@@ -641,10 +642,10 @@ impl LinkSet {
     }
 
     /// Logs each reason once, until the node is up again.
-    fn tell(&mut self, peer: usize, ended: Ended) {
+    fn log_end(&mut self, peer: usize, ended: Ended) {
         let peer = &mut self.peers[peer];
-        if peer.told != Some(ended) {
-            peer.told = Some(ended);
+        if peer.last_logged != Some(ended) {
+            peer.last_logged = Some(ended);
             tracing::warn!(node = peer.node.0, address = peer.address.map(display), reason = %ended, "cannot \
                  connect to node");
         }

@@ -84,7 +84,7 @@ pub(crate) enum Parcel {
 }
 
 /// A request of another thread to a shard.
-pub(crate) enum Ask {
+pub(crate) enum ShardRequest {
     /// Its metrics.
     Snapshot(Detail, mpsc::UnboundedSender<ShardSnapshot>),
     /// A comparison with the other replicas.
@@ -121,7 +121,7 @@ pub(crate) enum FilesStep {
 
 /// A shard's inbox, for threads outside the mesh.
 pub(crate) struct Inbox {
-    pub(crate) asks: std_mpsc::Sender<Ask>,
+    pub(crate) requests: std_mpsc::Sender<ShardRequest>,
     pub(crate) waker: RingWaker,
 }
 
@@ -131,7 +131,7 @@ struct End {
     /// The node was removed from its cluster.
     is_removed: AtomicBool,
     /// An operator has asked for it.
-    is_asked: AtomicBool,
+    is_requested: AtomicBool,
     /// This process cannot continue in its cluster, and what to start: the cluster was finalized at a level that
     /// this version does not support, or the data directory is a copy.
     outdated: OnceLock<String>,
@@ -325,12 +325,12 @@ impl Node {
     }
 
     /// Records that an operator has asked the node to stop.
-    pub(super) fn ask_to_stop(&self) {
-        self.end.is_asked.store(true, Ordering::Release);
+    pub(super) fn request_stop(&self) {
+        self.end.is_requested.store(true, Ordering::Release);
     }
 
     pub(super) fn is_to_stop(&self) -> bool {
-        self.end.is_asked.load(Ordering::Acquire)
+        self.end.is_requested.load(Ordering::Acquire)
     }
 
     /// Records why this process cannot continue in its cluster.
@@ -395,16 +395,16 @@ impl Node {
     }
 
     /// Sends a request to each shard, except those that have ended. Returns how many received it.
-    pub(crate) fn ask_all(&self, mut ask: impl FnMut(usize) -> Ask) -> usize {
+    pub(crate) fn send_to_all(&self, mut request: impl FnMut(usize) -> ShardRequest) -> usize {
         let count = self.read_inboxes().len();
-        (0..count).filter(|index| self.ask_one(*index, || ask(*index))).count()
+        (0..count).filter(|index| self.send_to_shard(*index, || request(*index))).count()
     }
 
     /// Sends a request to a shard. Returns whether it received it.
-    fn ask_one(&self, shard: usize, ask: impl FnOnce() -> Ask) -> bool {
+    fn send_to_shard(&self, shard: usize, request: impl FnOnce() -> ShardRequest) -> bool {
         let inboxes = self.read_inboxes();
         let Some(Some(inbox)) = inboxes.get(shard) else { return false };
-        let sent = inbox.asks.send(ask()).is_ok();
+        let sent = inbox.requests.send(request()).is_ok();
         self.changes.fetch_add(1, Ordering::AcqRel);
         inbox.waker.wake();
         sent
@@ -435,7 +435,7 @@ impl Source for Node {
     }
 
     fn ask(&self, detail: Detail, reply: mpsc::UnboundedSender<ShardSnapshot>) {
-        self.ask_all(|_| Ask::Snapshot(detail, reply.clone()));
+        self.send_to_all(|_| ShardRequest::Snapshot(detail, reply.clone()));
     }
 
     fn describe(&self) -> NodeSnapshot {
@@ -469,7 +469,9 @@ impl Source for Node {
 
     fn ask_status(&self, reply: oneshot::Sender<(Status, Vec<u8>)>) {
         let mut reply = Some(reply);
-        self.ask_one(0, || Ask::Command("status", reply.take().expect("asked once")));
+        self.send_to_shard(0, || {
+            ShardRequest::Command("status", reply.take().expect("asked once"))
+        });
     }
 
     fn ready(&self) -> Result<(), String> {

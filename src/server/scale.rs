@@ -126,12 +126,12 @@ impl Meter {
         let cores = cores.min(node.shards.len()).max(1) as u64;
         let cpu = node.process.cpu_micros.saturating_sub(self.cpu_micros) * 1000 / (micros * cores);
         let served = requests.saturating_sub(self.requests) * 1_000_000_000 / micros;
-        let asked = served.checked_div(scale.rate.into()).unwrap_or(0);
+        let requested = served.checked_div(scale.rate.into()).unwrap_or(0);
         let p99 = |all: &Latency, before: &Latency| all.since(before).quantile_nanos(0.99);
         let p99 = p99(&reads, &self.reads).max(p99(&writes, &self.writes));
         let late = p99.saturating_mul(1000) / nanos(scale.latency).max(1);
         let is_first = self.at.is_zero();
-        let found = cpu.max(asked).max(if late > 1000 { late } else { 0 });
+        let found = cpu.max(requested).max(if late > 1000 { late } else { 0 });
         // Limits the effect of one extreme second.
         let found = if is_first { 0 } else { found.min(4000) };
         let load = (self.load * (SHARE - 1) + found) / SHARE;

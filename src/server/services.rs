@@ -32,7 +32,7 @@ use serde_json::json;
 use crate::admin::{Detail, Source as _};
 use crate::cluster_key::random_bytes;
 use crate::server::map::ClientEndpoint;
-use crate::server::node::{Ask, FilesStep, Node, NodeIdentity, State};
+use crate::server::node::{FilesStep, Node, NodeIdentity, ShardRequest, State};
 
 /// Directory of the snapshots inside the data directory.
 pub(crate) const SNAPSHOT_DIR: &str = "snapshots";
@@ -75,7 +75,7 @@ impl NodeServices for Services {
     }
 
     fn stop(&self) {
-        self.node.ask_to_stop();
+        self.node.request_stop();
     }
 
     fn note_moved(&self, node: NodeId, address: &str) {
@@ -178,7 +178,8 @@ impl Services {
     /// The metrics of all shards.
     async fn numbers(&self) -> NodeSnapshot {
         let (reply, mut replies) = mpsc::unbounded();
-        let mut left = self.node.ask_all(|_| Ask::Snapshot(Detail::All, reply.clone()));
+        let mut left =
+            self.node.send_to_all(|_| ShardRequest::Snapshot(Detail::All, reply.clone()));
         drop(reply);
         let mut numbers = self.node.describe();
         while left > 0
@@ -194,9 +195,9 @@ impl Services {
     /// The keys and partitions with the most load at this node.
     async fn load_by_key(&self) -> HotReply {
         let (reply, replies) = mpsc::unbounded();
-        let asked = self.node.ask_all(|_| Ask::Load(reply.clone()));
+        let shard_count = self.node.send_to_all(|_| ShardRequest::Load(reply.clone()));
         drop(reply);
-        let loads: Vec<Load> = replies.take(asked).collect().await;
+        let loads: Vec<Load> = replies.take(shard_count).collect().await;
         let schema = self.node.schema();
         HotReply::sum(loads.iter().map(|load| rates_of(load, &schema)))
     }
@@ -237,7 +238,7 @@ impl Services {
                         Some(schema.by_name(name).ok_or_else(missing)?.id)
                     }
                 };
-                self.node.ask_all(|_| Ask::Repair { only, scrub: query.scrub });
+                self.node.send_to_all(|_| ShardRequest::Repair { only, scrub: query.scrub });
                 let reply = RepairReply::of_node(&self.numbers().await);
                 Ok(json!(reply).to_string().into())
             }
@@ -360,7 +361,7 @@ impl Services {
 
     async fn fill_snapshot(&self, data_dir: &Path, dir: &Path) -> Result<(), (Status, String)> {
         let _no_change_meanwhile = self.node.changing.lock().await;
-        ask_for_files(&self.node, FilesStep::Make, dir).await?;
+        request_files(&self.node, FilesStep::Make, dir).await?;
         self.node.schema().save(&self.disk, dir).await.map_err(failed)?;
         let (from, to) = (data_dir.to_owned(), dir.to_owned());
         on_a_thread(move || crate::server::claim::copy_secret(&from, &to)).await
@@ -369,18 +370,18 @@ impl Services {
 
 /// Takes a step of a snapshot in every shard, whose directory is inside this one. Returns the greatest timestamp that
 /// each has used.
-pub(super) async fn ask_for_files(
+pub(super) async fn request_files(
     node: &Node,
     step: FilesStep,
     dir: &Path,
 ) -> Result<Vec<Timestamp>, (Status, String)> {
     let (mut replies, shards) = (Vec::new(), node.shard_count());
-    let asked = node.ask_all(|shard| {
+    let shard_count = node.send_to_all(|shard| {
         let (reply, replied) = oneshot::channel();
         replies.push(replied);
-        Ask::Files(step, dir.join(crate::server::thread::dir_name(shard)), reply)
+        ShardRequest::Files(step, dir.join(crate::server::thread::dir_name(shard)), reply)
     });
-    if asked < shards {
+    if shard_count < shards {
         return Err(failed("a shard is not serving"));
     }
     let mut stamps = Vec::new();
@@ -416,13 +417,13 @@ fn rates_of(load: &Load, schema: &Schema) -> HotReply {
 pub(super) async fn on_a_thread<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, String> + Send + 'static,
 ) -> Result<T, (Status, String)> {
-    let (tell, told) = oneshot::channel();
+    let (sender, receiver) = oneshot::channel();
     let thread = std::thread::Builder::new().name("annulus-node".into()).spawn(move || {
         // The receiver may be gone; the work is done all the same.
-        let _ = tell.send(work());
+        let _ = sender.send(work());
     });
     thread.map_err(failed)?;
-    told.await.map_err(|_| failed("the worker thread ended without a result"))?.map_err(failed)
+    receiver.await.map_err(|_| failed("the worker thread ended without a result"))?.map_err(failed)
 }
 
 fn list_snapshots(dir: &Path) -> Result<Vec<SnapshotRow>, String> {

@@ -24,7 +24,7 @@ use annulus_net::wire::hello::{self, Limits, Welcome};
 use annulus_node::metadata::namespaces::Schema;
 use annulus_node::{ReplicationOptions, ShardMap, ShardServer, ShardServerOptions};
 
-use crate::server::Told;
+use crate::server::MainEvent;
 use crate::server::claim::{self, random_numbers};
 use crate::server::error::NodeError;
 use crate::server::health::{Phase, ShardHealth};
@@ -74,7 +74,7 @@ pub(crate) async fn run(
     start: ShardStart,
     ring: Ring,
     runtime: ShardRuntime,
-    tell: &mpsc::Sender<Told>,
+    sender: &mpsc::Sender<MainEvent>,
 ) -> Result<(), NodeError> {
     let ShardStart { index, node, listener, peer_listener, redis_listeners } = start;
     let disk = RingDisk::new(&ring);
@@ -86,7 +86,7 @@ pub(crate) async fn run(
         let (lock, node_identity) = claimed?;
         _lock = Some(lock);
         // The main thread waits for it.
-        let _ = tell.send(Told::Identity(Box::new(node_identity)));
+        let _ = sender.send(MainEvent::Identity(Box::new(node_identity)));
     }
     let (node_identity, mesh) = wait_for_identity(&node);
     let identity = Identity {
@@ -150,8 +150,8 @@ pub(crate) async fn run(
     links.hold();
     hold_back(&mut links, &node, &node_identity);
     let incoming = IncomingSet::new(peer_info, seeds[1]);
-    let (asks, inbox) = mpsc::channel();
-    node.join(index, Inbox { asks, waker: ring.waker() });
+    let (requests, inbox) = mpsc::channel();
+    node.join(index, Inbox { requests, waker: ring.waker() });
     let map = ShardMap::new(index, node_identity.shard_count, node_identity.partition_bits);
     let services = Rc::new(Services { node: Arc::clone(&node), disk });
     let known = node.schema();
@@ -183,7 +183,7 @@ pub(crate) async fn run(
         .flatten()
         .any(|address| config.is_guarded(address))
     {
-        server.ask_for_login();
+        server.require_login();
     }
     let own = NodeId(node_identity.node.0);
     let client =
@@ -193,7 +193,7 @@ pub(crate) async fn run(
     let health = &node.health()[index as usize];
     health.set_phase(Phase::Serving);
     // The main thread waits for it.
-    let _ = tell.send(Told::Ready {
+    let _ = sender.send(MainEvent::Ready {
         records: opened.log_replayed_records,
         bytes: opened.log_replayed_bytes,
     });

@@ -49,7 +49,7 @@ impl Watch {
             let (turned, looks) = &mut self.seen[shard];
             if health.turned() != *turned || !health.takes_turns() {
                 (*turned, *looks) = (health.turned(), 0);
-                if health.tell(false) {
+                if health.set_stall_logged(false) {
                     tracing::warn!(shard, doing = %health, "the shard is responsive again");
                 }
                 continue;
@@ -57,7 +57,7 @@ impl Watch {
             *looks += 1;
             stalled = true;
             if *looks == LOOKS || *looks % LOOKS_AGAIN == 0 {
-                health.tell(true);
+                health.set_stall_logged(true);
                 tracing::warn!(
                     shard,
                     seconds = *looks,
@@ -77,17 +77,17 @@ impl Watch {
 pub(super) struct StopWatch {
     begun: Instant,
     limit: Duration,
-    told: usize,
+    reports_logged: usize,
     woken: Instant,
 }
 
 /// When a stop logs what it waits for, besides at its limit.
-const TELL: [Duration; 2] = [Duration::from_secs(3), Duration::from_secs(6)];
+const REPORT_AFTER: [Duration; 2] = [Duration::from_secs(3), Duration::from_secs(6)];
 
 impl StopWatch {
     pub(super) fn new(limit: Duration) -> StopWatch {
         let begun = now();
-        StopWatch { begun, limit, told: 0, woken: begun }
+        StopWatch { begun, limit, reports_logged: 0, woken: begun }
     }
 
     /// To be called often. Returns whether there is time left.
@@ -99,20 +99,20 @@ impl StopWatch {
             self.woken = now;
             node.wake_all();
         }
-        let due = TELL.iter().filter(|after| took >= **after).count();
-        if due > self.told {
-            self.told = due;
-            tell_all(node, took);
+        let due = REPORT_AFTER.iter().filter(|after| took >= **after).count();
+        if due > self.reports_logged {
+            self.reports_logged = due;
+            log_all(node, took);
         }
         if took >= self.limit {
-            tell_all(node, took);
+            log_all(node, took);
             return false;
         }
         true
     }
 }
 
-fn tell_all(node: &Node, took: Duration) {
+fn log_all(node: &Node, took: Duration) {
     for (shard, health) in node.health().iter().enumerate() {
         let seconds = took.as_secs_f32();
         tracing::warn!(shard, seconds, doing = %health, "shutdown is taking longer than expected");

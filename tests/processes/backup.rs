@@ -227,10 +227,10 @@ fn full_target_is_reported_and_has_no_partial_backup() {
         keys.put(&key.to_le_bytes(), &value).unwrap();
     }
     let full = backup("300");
-    let said = String::from_utf8_lossy(&full.stderr).into_owned();
+    let output = String::from_utf8_lossy(&full.stderr).into_owned();
     assert!(
-        !full.status.success() && said.contains("too large") && said.contains("target"),
-        "{said}"
+        !full.status.success() && output.contains("too large") && output.contains("target"),
+        "{output}"
     );
     let list = || annulus(["backup", "list", text(&target), "--json"]).expect_code(0).json();
     assert_eq!(list()["backups"].as_array().unwrap().len(), 1, "only the whole one counts");

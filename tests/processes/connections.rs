@@ -25,7 +25,7 @@ fn idle_connection_is_closed_after_the_idle_timeout() {
     let greeted = || Raw::greeted(server.client, &Hello::default()).unwrap().0;
     let begin = Instant::now();
     let (mut quiet, mut used) = (greeted(), greeted());
-    let asker = thread::spawn(move || {
+    let requester = thread::spawn(move || {
         for id in 1..12 {
             used.send(id, &raw::get(b"k")).unwrap();
             assert_eq!(used.frame().unwrap().unwrap().status(), Status::NOT_FOUND);
@@ -35,7 +35,7 @@ fn idle_connection_is_closed_after_the_idle_timeout() {
     let farewell = quiet.farewell().unwrap().expect("it is told why");
     assert!(farewell.message().contains("idle"), "{}", farewell.message());
     assert!(begin.elapsed() >= Duration::from_millis(900), "{:?}", begin.elapsed());
-    asker.join().unwrap();
+    requester.join().unwrap();
 }
 
 #[test]

@@ -81,10 +81,10 @@ fn full_disk_refuses_new_data_serves_the_rest_and_recovers() {
     eventually("free space is known", Duration::from_secs(5), || free() > 0);
     let before = free();
     fill(before - (9 << 20), "somebody-elses");
-    let (mut refused, mut asked) = (None, 1_000);
+    let (mut refused, mut requested) = (None, 1_000);
     eventually("new data is refused", Duration::from_secs(20), || {
-        asked += 1;
-        refused = put(&keys, asked, 4096).err();
+        requested += 1;
+        refused = put(&keys, requested, 4096).err();
         refused.is_some()
     });
     let Some(Error::NotStarted { status, message, .. }) = refused else { panic!("{refused:?}") };
@@ -121,8 +121,8 @@ fn full_disk_refuses_new_data_serves_the_rest_and_recovers() {
             keys.delete(&number.to_le_bytes()).is_ok()
         });
     }
-    let told = server.stderr().matches("the disk is full").count();
-    assert!((1..=4).contains(&told), "{told} lines for so few changes: {}", server.stderr());
+    let logged = server.stderr().matches("the disk is full").count();
+    assert!((1..=4).contains(&logged), "{logged} lines for so few changes: {}", server.stderr());
     // Space returns, and normal operation resumes.
     std::fs::remove_file(seen_from_here(&server, "to-the-last-byte")).unwrap();
     std::fs::remove_file(seen_from_here(&server, "somebody-elses")).unwrap();
@@ -135,7 +135,7 @@ fn full_disk_refuses_new_data_serves_the_rest_and_recovers() {
     for number in 70..200u64 {
         assert!(keys.get(&number.to_le_bytes()).unwrap().is_some(), "{number}");
     }
-    assert!(keys.get(&asked.to_le_bytes()).unwrap().is_none(), "what was refused is there");
+    assert!(keys.get(&requested.to_le_bytes()).unwrap().is_none(), "what was refused is there");
     let _ = server.terminate();
 }
 

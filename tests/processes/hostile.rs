@@ -61,8 +61,8 @@ fn malformed_frames_close_the_connection_with_a_reason() {
         spoil(&mut bytes);
         raw.stream.write_all(&bytes).unwrap();
         let farewell = raw.farewell().unwrap().expect(reason);
-        let said = farewell.message();
-        assert!(reason.split('|').any(|reason| said.contains(reason)), "{said}: {reason}");
+        let message = farewell.message();
+        assert!(reason.split('|').any(|reason| message.contains(reason)), "{message}: {reason}");
     }
     // The same frame twice: the position is wrong the second time.
     let mut raw = greeted(&server);
@@ -137,7 +137,7 @@ fn invalid_bodies_are_refused_and_the_connection_stays_open() {
     let server = setup(&dir).start();
     let mut raw = greeted(&server);
     let mut id = 0;
-    let mut ask = |raw: &mut Raw, opcode: u8, body: &[u8]| {
+    let mut request = |raw: &mut Raw, opcode: u8, body: &[u8]| {
         id += 1;
         let head = Head { request_id: id, opcode, ..Head::default() };
         let bytes = raw.frames_of(head, &|out| out.extend_from_slice(body));
@@ -150,31 +150,31 @@ fn invalid_bodies_are_refused_and_the_connection_stays_open() {
     raw::put(b"key", b"value").encode(&mut put);
     for opcode in 3..=9u8 {
         for cut in 0..put.len() {
-            let status = ask(&mut raw, opcode, &put[..cut]);
+            let status = request(&mut raw, opcode, &put[..cut]);
             let fine = opcode == 8 && cut == 0;
             assert!(fine || status != Status::OK, "opcode {opcode}, cut {cut}: {status}");
         }
-        let _ = ask(&mut raw, opcode, &[0xff; 300]);
-        let _ = ask(&mut raw, opcode, &[0; 300]);
+        let _ = request(&mut raw, opcode, &[0xff; 300]);
+        let _ = request(&mut raw, opcode, &[0; 300]);
     }
     for opcode in [0, 10, 0x3f, 0x40, 0x7e] {
-        assert_eq!(ask(&mut raw, opcode, b""), Status::UNSUPPORTED, "opcode {opcode}");
+        assert_eq!(request(&mut raw, opcode, b""), Status::UNSUPPORTED, "opcode {opcode}");
     }
     // One byte of a valid body changed: a result or an error, never silence.
     for at in 0..put.len() {
         for bit in [1u8, 0x80] {
             let mut spoilt = put.clone();
             spoilt[at] ^= bit;
-            let _ = ask(&mut raw, Opcode::Put.request(), &spoilt);
+            let _ = request(&mut raw, Opcode::Put.request(), &spoilt);
         }
     }
-    assert_eq!(ask(&mut raw, Opcode::Put.request(), &put), Status::OK);
-    assert_ne!(ask(&mut raw, Opcode::Ping.request(), &[1; 1025]), Status::OK);
+    assert_eq!(request(&mut raw, Opcode::Put.request(), &put), Status::OK);
+    assert_ne!(request(&mut raw, Opcode::Ping.request(), &[1; 1025]), Status::OK);
     let mut hello = Vec::new();
     Outgoing::Hello(Hello::default()).encode(&mut hello);
     // A second HELLO requests the current facts.
-    assert_eq!(ask(&mut raw, Opcode::Hello.request(), &hello), Status::OK);
-    assert_eq!(ask(&mut raw, Opcode::Ping.request(), b"alive"), Status::OK);
+    assert_eq!(request(&mut raw, Opcode::Hello.request(), &hello), Status::OK);
+    assert_eq!(request(&mut raw, Opcode::Ping.request(), b"alive"), Status::OK);
 }
 
 #[test]
@@ -277,10 +277,10 @@ fn non_reading_client_is_disconnected_and_memory_stays_flat() {
     let mut slowest = Duration::ZERO;
     let keys = server.namespace();
     while begin.elapsed() < Duration::from_secs(4) {
-        let asked = Instant::now();
+        let requested_at = Instant::now();
         keys.put(b"small", b"v").unwrap();
         assert!(keys.get(b"small").unwrap().is_some());
-        slowest = slowest.max(asked.elapsed());
+        slowest = slowest.max(requested_at.elapsed());
         most = most.max(server.resident());
         thread::sleep(Duration::from_millis(20));
     }
@@ -408,7 +408,7 @@ fn admin_port_checks_the_host_header_and_is_read_only() {
     let dir = scratch();
     let server = setup(&dir).start();
     server.namespace().put(b"secret-key", b"secret-value").unwrap();
-    let ask = |method: &str, path: &str, headers: &str| {
+    let request = |method: &str, path: &str, headers: &str| {
         let head = format!("{method} {path} HTTP/1.1\r\n{headers}Connection: close\r\n\r\n");
         server.http(&head)
     };
@@ -419,30 +419,30 @@ fn admin_port_checks_the_host_header_and_is_read_only() {
         ("/ready", "ready"),
         ("/stats", "\"shards\""),
     ] {
-        let (status, body) = ask("GET", path, &own);
+        let (status, body) = request("GET", path, &own);
         assert_eq!(status, 200, "{path}: {body}");
         assert!(body.contains(word), "{path}: {body}");
         assert!(!body.contains("secret"), "{path} shows keys or values");
     }
-    assert_eq!(ask("GET", "/nothing", &own).0, 404);
-    assert_eq!(ask("GET", "/metrics", "Host: evil.example\r\n").0, 403);
-    assert_eq!(ask("GET", "/metrics", "Host: evil.example:7303\r\n").0, 403);
+    assert_eq!(request("GET", "/nothing", &own).0, 404);
+    assert_eq!(request("GET", "/metrics", "Host: evil.example\r\n").0, 403);
+    assert_eq!(request("GET", "/metrics", "Host: evil.example:7303\r\n").0, 403);
     // Health checks may send no Host; a browser that resolved a name to this address always does.
-    assert_eq!(ask("GET", "/metrics", "").0, 200);
+    assert_eq!(request("GET", "/metrics", "").0, 200);
     let foreign = format!("{own}Origin: http://evil.example\r\n");
-    assert_eq!(ask("GET", "/stats", &foreign).0, 403);
+    assert_eq!(request("GET", "/stats", &foreign).0, 403);
     let itself = format!("{own}Origin: http://{}\r\n", server.admin);
-    assert_eq!(ask("GET", "/stats", &itself).0, 200);
+    assert_eq!(request("GET", "/stats", &itself).0, 200);
     for method in ["POST", "PUT", "DELETE", "PATCH"] {
-        assert_eq!(ask(method, "/stats", &own).0, 405, "{method}");
+        assert_eq!(request(method, "/stats", &own).0, 405, "{method}");
     }
     let long = format!("/{}", "a".repeat(1 << 20));
-    let (status, _) = ask("GET", &long, &own);
+    let (status, _) = request("GET", &long, &own);
     assert!(matches!(status, 0 | 400 | 414 | 431), "{status}");
     // Under frequent scraping the shards reply as usual.
     let begin = Instant::now();
     for _ in 0..300 {
-        assert_eq!(ask("GET", "/metrics", &own).0, 200);
+        assert_eq!(request("GET", "/metrics", &own).0, 200);
     }
     assert!(begin.elapsed() < Duration::from_secs(10));
     serves(&server);

@@ -488,19 +488,19 @@ fn stop_does_not_wait_for_an_exited_shard() {
         let (mut raw, _) = Raw::greeted(server.client, &Hello::default()).unwrap();
         // One connection constantly requests keys of both shards from its own; the other shard has
         // no other work.
-        let asker = thread::spawn(move || {
-            let mut asked = 0u32;
+        let requester = thread::spawn(move || {
+            let mut requested = 0u32;
             loop {
                 for number in 0..512u64 {
-                    asked += 1;
+                    requested += 1;
                     let key = number.to_le_bytes();
-                    if raw.send(asked, &raw::get(&key)).is_err() {
-                        return asked;
+                    if raw.send(requested, &raw::get(&key)).is_err() {
+                        return requested;
                     }
                 }
                 for _ in 0..512 {
                     if !matches!(raw.frame(), Ok(Some(_))) {
-                        return asked;
+                        return requested;
                     }
                 }
             }
@@ -510,7 +510,7 @@ fn stop_does_not_wait_for_an_exited_shard() {
         });
         let took;
         (setup, took) = server.terminate();
-        assert!(asker.join().unwrap() > 64);
+        assert!(requester.join().unwrap() > 64);
         assert!(took < Duration::from_secs(4), "{took:?}");
     }
 }

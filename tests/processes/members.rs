@@ -288,7 +288,7 @@ fn rolling_upgrade_works_and_then_refuses_the_old_version() {
                 }
                 let before = written.load(Ordering::Relaxed);
                 let (older, _) = nodes.remove(0).terminate();
-                nodes.push(older.clone().speaking_next().start());
+                nodes.push(older.clone().with_next_level().start());
                 eventually("all are there again", SETTLED, || nodes[0].is_settled(3));
                 eventually("it is written to", SETTLED, || {
                     written.load(Ordering::Relaxed) > before + KEYS
@@ -317,7 +317,7 @@ fn rolling_upgrade_works_and_then_refuses_the_old_version() {
     drop(nodes.remove(0));
     let refused = older[0].refusal();
     assert!(refused.stderr.contains("start the newer version"), "{refused:?}");
-    nodes.push(older[0].clone().speaking_next().start());
+    nodes.push(older[0].clone().with_next_level().start());
 }
 
 #[test]

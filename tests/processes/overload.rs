@@ -49,6 +49,6 @@ fn server_keeps_most_throughput_at_twice_its_capacity() {
     let (refused, begun) = (number(&much, "not_started"), number(&much, "may_be_applied"));
     assert!(refused > 0.0 && begun * 20.0 <= refused, "{much}");
     let less = open(0.3, "3s");
-    let (asked, good) = (peak * 0.3, number(&less, "goodput_ops"));
-    assert!(good > asked * 0.6, "asked for {asked}, answered {good}: {less}");
+    let (requested, good) = (peak * 0.3, number(&less, "goodput_ops"));
+    assert!(good > requested * 0.6, "asked for {requested}, answered {good}: {less}");
 }

@@ -192,7 +192,7 @@ fn setup(hosts: &Hosts, dir: &Path, host: u8, join: &str) -> Setup {
         .with("join", join)
 }
 
-fn tell(
+fn run_scenario(
     scenario: &mut Scenario<'_>,
     dir: &Path,
     strict: &BlockingNamespace,
@@ -336,7 +336,7 @@ fn acked_writes_survive_network_faults_and_membership_changes() {
         let (strict, loose) = hosts.on(WITNESS, || {
             (witness.namespace(STRICT).unwrap(), witness.namespace(LOOSE).unwrap())
         });
-        tell(&mut scenario, dir.path(), &strict, &loose);
+        run_scenario(&mut scenario, dir.path(), &strict, &loose);
         drop(stopper);
         working.into_iter().map(|it| it.join().unwrap()).collect()
     });

@@ -77,10 +77,10 @@ fn node_outlives_the_reader_of_its_log() {
     server.namespace().put(b"key", b"value").unwrap();
     // A log collector that reconnects is informed that lines are missing.
     let mut reader = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(&path).unwrap();
-    let mut said = String::new();
+    let mut output = String::new();
     eventually("it is told", SOON, || {
-        let _ = reader.read_to_string(&mut said);
-        said.contains("could not be written lost=")
+        let _ = reader.read_to_string(&mut output);
+        output.contains("could not be written lost=")
     });
     server.terminate();
 }
@@ -107,21 +107,21 @@ fn full_log_pipe_blocks_nothing_and_stop_loses_nothing() {
     let reads = thread::spawn(move || {
         // The stop has begun, and waits for a reader.
         thread::sleep(Duration::from_secs(1));
-        let mut said = Vec::new();
-        while !said.ends_with(b"\n") || !String::from_utf8_lossy(&said).contains(" stopped ") {
+        let mut output = Vec::new();
+        while !output.ends_with(b"\n") || !String::from_utf8_lossy(&output).contains(" stopped ") {
             let mut part = [0; 4096];
             match reader.read(&mut part) {
                 Ok(0) => break,
-                Ok(count) => said.extend_from_slice(&part[..count]),
+                Ok(count) => output.extend_from_slice(&part[..count]),
                 Err(_) => thread::sleep(Duration::from_millis(5)),
             }
         }
-        String::from_utf8(said).unwrap()
+        String::from_utf8(output).unwrap()
     });
     server.terminate();
-    let said = reads.join().unwrap();
-    assert!(said.contains("starting") && said.contains("stopped why=\"SIGTERM\""), "{said}");
-    assert!(said.matches("ignoring the signal").count() > 50, "{said}");
+    let output = reads.join().unwrap();
+    assert!(output.contains("starting") && output.contains("stopped why=\"SIGTERM\""), "{output}");
+    assert!(output.matches("ignoring the signal").count() > 50, "{output}");
 }
 
 #[test]
@@ -134,9 +134,9 @@ fn log_reports_start_replay_and_stop_in_text_and_json() {
     let log = setup.data_dir().with_extension("stderr");
     let before = fs::read_to_string(&log).unwrap().find("\n{").unwrap() + 1;
     server.terminate();
-    let said = fs::read_to_string(&log).unwrap();
+    let output = fs::read_to_string(&log).unwrap();
     let lines: Vec<Value> =
-        said[before..].lines().map(|line| serde_json::from_str(line).expect(line)).collect();
+        output[before..].lines().map(|line| serde_json::from_str(line).expect(line)).collect();
     let find = |message: &str| lines.iter().find(|line| line["message"] == message).unwrap();
     let starting = find("starting");
     assert_eq!(starting["version"], env!("CARGO_PKG_VERSION"));

@@ -31,7 +31,7 @@ impl Client {
 
     /// Sends lines, and expects these replies, all in one piece.
     #[track_caller]
-    fn ask(&mut self, lines: &str, replies: &str) {
+    fn expect_replies(&mut self, lines: &str, replies: &str) {
         self.0.write_all(format!("{}\r\n", lines.replace('|', "\r\n")).as_bytes()).unwrap();
         let expected = format!("{}\r\n", replies.replace('|', "\r\n"));
         assert_eq!(self.read(expected.len()), expected, "{lines}");
@@ -111,24 +111,29 @@ fn commands_and_replies_keep_their_order() {
     let (_server, address) = start(&dir);
     let mut client = Client::new(address);
     // A read sees the write before it, which has to reach the disk first.
-    client
-        .ask("SET a 1|GET a|INCR a|APPEND a 0|GET a|DEL a b|GET a", "+OK|$1|1|:2|:2|$2|20|:1|$-1");
-    client.ask("MSET x 1 y 2|MGET x none y|EXISTS x x z", "+OK|*3|$1|1|$-1|$1|2|:2");
-    client.ask("SET l me NX EX 9|SET l you NX|TTL l", "+OK|$-1|:9");
-    client.ask("MULTI|INCR n|INCR n|EXEC", "+OK|+QUEUED|+QUEUED|*2|:1|:2");
-    client.ask("MULTI|SET k 1|GET x|EXEC", "+OK|+QUEUED|+QUEUED|*2|+OK|$1|1");
-    client.ask("MULTI|NONSENSE|EXEC", "+OK|-ERR unknown command 'NONSENSE', with args beginning with: |-EXECABORT Transaction discarded because of previous errors.");
-    client.ask("RENAME x z|GET z|GET x|RENAME none z", "+OK|$1|1|$-1|-ERR no such key");
-    client.ask(
+    client.expect_replies(
+        "SET a 1|GET a|INCR a|APPEND a 0|GET a|DEL a b|GET a",
+        "+OK|$1|1|:2|:2|$2|20|:1|$-1",
+    );
+    client.expect_replies("MSET x 1 y 2|MGET x none y|EXISTS x x z", "+OK|*3|$1|1|$-1|$1|2|:2");
+    client.expect_replies("SET l me NX EX 9|SET l you NX|TTL l", "+OK|$-1|:9");
+    client.expect_replies("MULTI|INCR n|INCR n|EXEC", "+OK|+QUEUED|+QUEUED|*2|:1|:2");
+    client.expect_replies("MULTI|SET k 1|GET x|EXEC", "+OK|+QUEUED|+QUEUED|*2|+OK|$1|1");
+    client.expect_replies("MULTI|NONSENSE|EXEC", "+OK|-ERR unknown command 'NONSENSE', with args beginning with: |-EXECABORT Transaction discarded because of previous errors.");
+    client.expect_replies("RENAME x z|GET z|GET x|RENAME none z", "+OK|$1|1|$-1|-ERR no such key");
+    client.expect_replies(
         "HSET h f v|HGETALL h|TYPE h|GET h",
         ":1|*2|$1|f|$1|v|+hash|-WRONGTYPE Operation against a key holding the wrong kind of value",
     );
-    client.ask("SELECT 3|GET z|SET z 3|SELECT 0|GET z", "+OK|$-1|+OK|+OK|$1|1");
-    client.ask(
+    client.expect_replies("SELECT 3|GET z|SET z 3|SELECT 0|GET z", "+OK|$-1|+OK|+OK|$1|1");
+    client.expect_replies(
         "FLUSHDB|DBSIZE|SELECT 3|GET z|SELECT 16",
         "+OK|:0|+OK|$1|3|-ERR DB index is out of range",
     );
-    client.ask("HELLO 3|GET none", "%7|$6|server|$5|redis|$7|version|$5|7.2.4|$5|proto|:3|$2|id");
+    client.expect_replies(
+        "HELLO 3|GET none",
+        "%7|$6|server|$5|redis|$7|version|$5|7.2.4|$5|proto|:3|$2|id",
+    );
     // Too long for this server, and the next command is carried out all the same.
     let mut client = Client::new(address);
     let long = "x".repeat(3 << 20);
@@ -142,11 +147,14 @@ fn commands_and_replies_keep_their_order() {
     assert_eq!(client.read(14), "+PONG\r\n+PONG\r\n");
     // More keys in one command than a shard takes operations at once.
     let keys = |end: &str| (0..6000).map(|key| format!(" many:{key}{end}")).collect::<String>();
-    client.ask(&format!("MSET{}|DEL many:7", keys(" v")), "+OK|:1");
+    client.expect_replies(&format!("MSET{}|DEL many:7", keys(" v")), "+OK|:1");
     let found = client.line(&format!("MGET{}", keys("")));
     assert_eq!(found, "*6000");
     client.read(5999 * 7 + 5);
-    client.ask(&format!("EXISTS{}|DEL{}|DEL{}", keys(""), keys(""), keys("")), ":5999|:5999|:0");
+    client.expect_replies(
+        &format!("EXISTS{}|DEL{}|DEL{}", keys(""), keys(""), keys("")),
+        ":5999|:5999|:0",
+    );
     let mut browser = Client::new(address);
     assert!(browser.line("POST / HTTP/1.1").starts_with("-ERR unknown command 'POST'"));
     assert_eq!(browser.0.read(&mut [0; 9]).unwrap(), 0, "it is closed");
@@ -157,27 +165,30 @@ fn transaction_aborts_after_a_watched_key_changes() {
     let dir = scratch();
     let (_server, address) = start(&dir);
     let (mut one, mut other) = (Client::new(address), Client::new(address));
-    one.ask("SET k 1|WATCH k|MULTI|INCR k", "+OK|+OK|+OK|+QUEUED");
-    other.ask("SET k 5", "+OK");
-    one.ask("EXEC|GET k", "*-1|$1|5");
-    one.ask("WATCH k|MULTI|INCR k|EXEC", "+OK|+OK|+QUEUED|*1|:6");
+    one.expect_replies("SET k 1|WATCH k|MULTI|INCR k", "+OK|+OK|+OK|+QUEUED");
+    other.expect_replies("SET k 5", "+OK");
+    one.expect_replies("EXEC|GET k", "*-1|$1|5");
+    one.expect_replies("WATCH k|MULTI|INCR k|EXEC", "+OK|+OK|+QUEUED|*1|:6");
     for delete in ["DEL", "UNLINK"] {
-        one.ask(&format!("SET d 1|WATCH d|MULTI|{delete} d"), "+OK|+OK|+OK|+QUEUED");
-        other.ask("SET d 2", "+OK");
-        one.ask("EXEC|GET d", "*-1|$1|2");
-        one.ask(&format!("WATCH d|MULTI|{delete} d|EXEC|GET d"), "+OK|+OK|+QUEUED|*1|:1|$-1");
-        one.ask(
+        one.expect_replies(&format!("SET d 1|WATCH d|MULTI|{delete} d"), "+OK|+OK|+OK|+QUEUED");
+        other.expect_replies("SET d 2", "+OK");
+        one.expect_replies("EXEC|GET d", "*-1|$1|2");
+        one.expect_replies(
+            &format!("WATCH d|MULTI|{delete} d|EXEC|GET d"),
+            "+OK|+OK|+QUEUED|*1|:1|$-1",
+        );
+        one.expect_replies(
             &format!("WATCH d|MULTI|SET d 3|{delete} d|EXISTS d|EXEC"),
             "+OK|+OK|+QUEUED|+QUEUED|+QUEUED|*3|+OK|:1|:0",
         );
-        one.ask(&format!("WATCH d|MULTI|{delete} d k"), "+OK|+OK|+QUEUED");
+        one.expect_replies(&format!("WATCH d|MULTI|{delete} d k"), "+OK|+OK|+QUEUED");
         assert!(one.line("EXEC").starts_with("-EXECABORT "));
     }
     let long = "k".repeat(annulus_engine::model::limits::KEY_SIZE_MAX + 1);
     assert!(one.line(&format!("WATCH {long}")).starts_with("-ERR invalid key size"));
-    one.ask(&format!("MULTI|SET {long} v|EXEC"), "+OK|+QUEUED|*1");
+    one.expect_replies(&format!("MULTI|SET {long} v|EXEC"), "+OK|+QUEUED|*1");
     assert!(one.reply().unwrap().starts_with("-ERR invalid key size"));
-    one.ask(
+    one.expect_replies(
         "WATCH k|MULTI|SET other 1|EXEC",
         "+OK|+OK|+QUEUED|-EXECABORT a transaction that writes after WATCH must watch and access one key only",
     );
@@ -189,7 +200,7 @@ fn scan_finds_all_keys_once_and_counters_lose_nothing() {
     let (_server, address) = start(&dir);
     let mut client = Client::new(address);
     let lines: Vec<String> = (0..500).map(|key| format!("SET key-{key} {key}")).collect();
-    client.ask(&lines.join("|"), &vec!["+OK"; 500].join("|"));
+    client.expect_replies(&lines.join("|"), &vec!["+OK"; 500].join("|"));
     let (mut cursor, mut found) = ("0".to_owned(), Vec::new());
     loop {
         assert_eq!(client.line(&format!("SCAN {cursor} COUNT 7 MATCH key-*")), "*2");
@@ -218,7 +229,7 @@ fn scan_finds_all_keys_once_and_counters_lose_nothing() {
             });
         }
     });
-    client.ask("GET n", "$3|200");
+    client.expect_replies("GET n", "$3|200");
 }
 
 impl Client {
@@ -235,20 +246,20 @@ impl Client {
 fn permissions_apply_on_the_redis_port() {
     let dir = scratch();
     let (server, address) = start(&dir);
-    Client::new(address).ask("SET k v", "+OK");
+    Client::new(address).expect_replies("SET k v", "+OK");
     let add = ["user", "add", "shop", "--read", "redis-0"];
     let login = server.cli(&add).expect_code(0).text().trim_end().to_owned();
     let secret = login.split([':', '@']).nth(2).unwrap();
     let mut client = Client::new(address);
-    client.ask("GET k", "-NOAUTH Authentication required.");
-    client.ask(
+    client.expect_replies("GET k", "-NOAUTH Authentication required.");
+    client.expect_replies(
         &format!("AUTH shop {}", "0".repeat(40)),
         "-WRONGPASS invalid username-password pair or user is disabled.",
     );
-    client.ask(&format!("AUTH shop {secret}|GET k|ACL WHOAMI"), "+OK|$1|v|$4|shop");
+    client.expect_replies(&format!("AUTH shop {secret}|GET k|ACL WHOAMI"), "+OK|$1|v|$4|shop");
     assert!(client.line("SET k w").starts_with("-NOPERM "));
     // For clients that only know a password.
-    Client::new(address).ask(&format!("AUTH shop:{secret}|GET k"), "+OK|$1|v");
+    Client::new(address).expect_replies(&format!("AUTH shop:{secret}|GET k"), "+OK|$1|v");
 }
 
 /// Adds a user as the user of `login`, or as the first user. Returns the new login.
@@ -262,7 +273,7 @@ fn add_user(server: &Server, login: &str, arguments: &str) -> String {
 
 fn log_in(address: SocketAddr, login: &str) -> Client {
     let mut client = Client::new(address);
-    client.ask(&format!("AUTH {}", login.split(['/', '@']).nth(2).unwrap()), "+OK");
+    client.expect_replies(&format!("AUTH {}", login.split(['/', '@']).nth(2).unwrap()), "+OK");
     client
 }
 
@@ -270,7 +281,7 @@ fn log_in(address: SocketAddr, login: &str) -> Client {
 fn data_commands_need_their_permission() {
     let dir = scratch();
     let (server, address) = start(&dir);
-    Client::new(address).ask("SET k v|SELECT 1|SET k v", "+OK|+OK|+OK");
+    Client::new(address).expect_replies("SET k v|SELECT 1|SET k v", "+OK|+OK|+OK");
     let admin = add_user(&server, "", "ann --admin");
     let mut outsider = log_in(address, &add_user(&server, &admin, "out --read redis-1"));
     let mut reader = log_in(address, &add_user(&server, &admin, "reader --read redis-0"));
@@ -281,9 +292,9 @@ fn data_commands_need_their_permission() {
         assert!(!command.writes() || reader.line(&line).starts_with("-NOPERM "), "{line}");
     }
     assert!(outsider.line("WATCH k").starts_with("-NOPERM "));
-    outsider.ask("MULTI|DBSIZE|EXEC", "+OK|+QUEUED|*1");
+    outsider.expect_replies("MULTI|DBSIZE|EXEC", "+OK|+QUEUED|*1");
     assert!(outsider.reply().unwrap().starts_with("-NOPERM "));
-    reader.ask("DBSIZE|KEYS *|MULTI|PERSIST absent", ":1|*1|$1|k|+OK|+QUEUED");
+    reader.expect_replies("DBSIZE|KEYS *|MULTI|PERSIST absent", ":1|*1|$1|k|+OK|+QUEUED");
     assert!(reader.line("EXEC").starts_with("-NOPERM "));
     for (mut client, may_observe) in [(reader, false), (log_in(address, &admin), true)] {
         let size = client.line("INFO")[1..].parse().unwrap();
@@ -300,7 +311,7 @@ fn audit_log_has_the_changes_and_refusals_of_redis_clients() {
     let setup = Setup::new(dir.path().join("data")).with("redis-listen", &address);
     let server = setup.with("audit-log", log.to_str().unwrap()).start();
     let address = address.parse().unwrap();
-    Client::new(address).ask("SET k 1", "+OK");
+    Client::new(address).expect_replies("SET k 1", "+OK");
     let admin = add_user(&server, "", "ann --admin");
     let mut writer = log_in(address, &add_user(&server, &admin, "writer --write redis-0"));
     let is_audited = |user: &str, field: &str, value: &str| {
@@ -315,7 +326,7 @@ fn audit_log_has_the_changes_and_refusals_of_redis_clients() {
         assert!(writer.line(line).starts_with("-NOPERM "), "{line}");
         is_audited("writer", "request", request);
     }
-    log_in(address, &admin).ask("FLUSHDB|SELECT 1|SET k v", "+OK|+OK|+OK");
+    log_in(address, &admin).expect_replies("FLUSHDB|SELECT 1|SET k v", "+OK|+OK|+OK");
     is_audited("ann", "command", "ns.truncate");
     is_audited("ann", "command", "ns.create");
 }
@@ -328,32 +339,35 @@ fn command_gets_a_reply_if_its_database_cannot_be_created() {
     let admin = add_user(&server, "", "ann --admin");
     let mut shop = log_in(address, &add_user(&server, &admin, "shop --read * --write *"));
     let mut ann = log_in(address, &admin);
-    ann.ask("SELECT 1", "+OK");
+    ann.expect_replies("SELECT 1", "+OK");
     for (client, advice) in [(&mut shop, "`annulus ns create redis-0`"), (&mut ann, "`siblings`")] {
         for line in ["GET k", "SET k v", "DBSIZE", "FLUSHDB"] {
             assert!(client.line(line).contains(advice), "{line}");
         }
-        client.ask("MULTI|INCR k", "+OK|+QUEUED");
+        client.expect_replies("MULTI|INCR k", "+OK|+QUEUED");
         assert!(client.line("EXEC").contains(advice));
     }
-    ann.ask("SELECT 0|SET k v", "+OK|+OK");
-    shop.ask("GET k", "$1|v");
+    ann.expect_replies("SELECT 0|SET k v", "+OK|+OK");
+    shop.expect_replies("GET k", "$1|v");
 }
 
 #[test]
 fn flush_needs_govern_on_all_databases_and_keeps_permissions() {
     let dir = scratch();
     let (server, address) = start(&dir);
-    Client::new(address).ask("SET k v|SELECT 1|SET k v", "+OK|+OK|+OK");
+    Client::new(address).expect_replies("SET k v|SELECT 1|SET k v", "+OK|+OK|+OK");
     let admin = add_user(&server, "", "ann --admin");
     let rights = "shop --read redis-0,redis-1 --write redis-0 --govern redis-0";
     let mut shop = log_in(address, &add_user(&server, &admin, rights));
     assert!(shop.line("FLUSHALL").starts_with("-NOPERM "));
-    shop.ask("FLUSHDB now|GET k", "-ERR syntax error|$1|v");
-    shop.ask("FLUSHDB|GET k|SET n 1|FLUSHDB ASYNC|INCR n|DBSIZE", "+OK|$-1|+OK|+OK|:1|:1");
-    shop.ask("SELECT 1|GET k", "+OK|$1|v");
-    log_in(address, &admin).ask("FLUSHALL|SELECT 1|SET a b|DBSIZE", "+OK|+OK|+OK|:1");
-    shop.ask("GET k|GET a|SELECT 0|INCR n", "$-1|$1|b|+OK|:1");
+    shop.expect_replies("FLUSHDB now|GET k", "-ERR syntax error|$1|v");
+    shop.expect_replies(
+        "FLUSHDB|GET k|SET n 1|FLUSHDB ASYNC|INCR n|DBSIZE",
+        "+OK|$-1|+OK|+OK|:1|:1",
+    );
+    shop.expect_replies("SELECT 1|GET k", "+OK|$1|v");
+    log_in(address, &admin).expect_replies("FLUSHALL|SELECT 1|SET a b|DBSIZE", "+OK|+OK|+OK|:1");
+    shop.expect_replies("GET k|GET a|SELECT 0|INCR n", "$-1|$1|b|+OK|:1");
 }
 
 #[test]
@@ -370,14 +384,15 @@ fn flushdb_is_safe_before_and_after_finalization() {
         let mut client = connect(index);
         eventually("it serves", Duration::from_secs(60), || client.line("SET k v") == "+OK");
     }
-    flusher.ask("FLUSHDB|GET k", "+OK|$-1");
+    flusher.expect_replies("FLUSHDB|GET k", "+OK|$-1");
     eventually("it is finalized", Duration::from_secs(60), || {
         nodes[0].cli(&["finalize"]).code == 0
     });
     std::thread::scope(|scope| {
         let flushes = scope.spawn(move || {
-            (0..30)
-                .for_each(|_| flusher.ask("SET own 1|FLUSHDB|INCR own|GET own", "+OK|+OK|:1|$1|1"));
+            (0..30).for_each(|_| {
+                flusher.expect_replies("SET own 1|FLUSHDB|INCR own|GET own", "+OK|+OK|:1|$1|1")
+            });
         });
         let mut clients = [0, 1, 2].map(connect);
         while !flushes.is_finished() {
@@ -432,7 +447,7 @@ fn cluster_keeps_serving_without_one_node() {
             });
         }
     });
-    clients[0].ask("GET together", "$3|120");
+    clients[0].expect_replies("GET together", "$3|120");
     // Clients of clusters find all nodes, and each key at one of them.
     let mut members = cluster.clone().map(|address| Client::new(address.parse().unwrap()));
     eventually("all are in the slots", Duration::from_secs(20), || {
@@ -461,7 +476,7 @@ fn cluster_keeps_serving_without_one_node() {
 
 /// What a client was told of its changes.
 #[derive(Default)]
-struct Told {
+struct ChangeCounts {
     made: u64,
     /// Perhaps made.
     uncertain: u64,
@@ -478,7 +493,7 @@ fn linearizable_counters_and_locks_survive_a_node_failure() {
     eventually("it answers", Duration::from_secs(60), || first.line("SET count 0") == "+OK");
     let redis = &redis;
     let work = |worker: usize| {
-        let (mut counted, mut locked) = (Told::default(), Vec::new());
+        let (mut counted, mut locked) = (ChangeCounts::default(), Vec::new());
         let mut node = worker % 3;
         let mut client = Client::new(redis[node].parse().unwrap());
         for round in 0..150 {
@@ -510,7 +525,7 @@ fn linearizable_counters_and_locks_survive_a_node_failure() {
         (counted, locked)
     };
     let [_first, _second, third] = nodes;
-    let told: Vec<(Told, Vec<u32>)> = std::thread::scope(|scope| {
+    let counts: Vec<(ChangeCounts, Vec<u32>)> = std::thread::scope(|scope| {
         let workers: Vec<_> = (0..6).map(|worker| scope.spawn(move || work(worker))).collect();
         eventually("they are at work", Duration::from_secs(60), || {
             first.line("EXISTS lock:40") == ":1"
@@ -518,15 +533,15 @@ fn linearizable_counters_and_locks_survive_a_node_failure() {
         third.kill_nine();
         workers.into_iter().map(|worker| worker.join().unwrap()).collect()
     });
-    let made: u64 = told.iter().map(|it| it.0.made).sum();
-    let uncertain: u64 = told.iter().map(|it| it.0.uncertain).sum();
+    let made: u64 = counts.iter().map(|it| it.0.made).sum();
+    let uncertain: u64 = counts.iter().map(|it| it.0.uncertain).sum();
     let count: u64 = first.line("INCRBY count 0")[1..].parse().unwrap();
     assert!(
         (made..=made + uncertain).contains(&count),
         "{made} <= {count} <= {made} + {uncertain}"
     );
     assert!(made > 800 && uncertain < 50, "{made} {uncertain}");
-    let mut locks: Vec<u32> = told.into_iter().flat_map(|it| it.1).collect();
+    let mut locks: Vec<u32> = counts.into_iter().flat_map(|it| it.1).collect();
     let all = locks.len();
     locks.sort_unstable();
     locks.dedup();
@@ -554,7 +569,7 @@ fn large_commands_share_the_message_memory() {
         client.0.write_all(unfinished.as_bytes()).unwrap();
     }
     let mut other = Client::new(address);
-    other.ask("SET a 1|GET a", "+OK|$1|1");
+    other.expect_replies("SET a 1|GET a", "+OK|$1|1");
     let held = server.resident().saturating_sub(before);
     assert!(held < 150 << 20, "{} MiB of 280 are held", held >> 20);
     // Who was refused is told so, and may repeat it when there is room.
@@ -585,7 +600,10 @@ fn mset_keeps_the_last_value_of_a_repeated_key() {
     let mut client = Client::new(address);
     for others in [1, 3000] {
         let between: String = (0..others).map(|number| format!("k{number} v ")).collect();
-        client.ask(&format!("MSET key first {between}key last|GET key|GET k0"), "+OK|$4|last|$1|v");
+        client.expect_replies(
+            &format!("MSET key first {between}key last|GET key|GET k0"),
+            "+OK|$4|last|$1|v",
+        );
     }
 }
 
@@ -604,7 +622,7 @@ fn mset_larger_than_memtables_is_throttled_not_refused() {
         let pairs: String = (10..26).map(|key| format!("|$2|{key}|$500000|{value}")).collect();
         let mset = format!("*33|$4|MSET{pairs}").replace('|', "\r\n");
         eventually("all of it is taken", Duration::from_secs(10), || client.line(&mset) == "+OK");
-        client.ask("STRLEN 10|STRLEN 25", ":500000|:500000");
+        client.expect_replies("STRLEN 10|STRLEN 25", ":500000|:500000");
     }
 }
 

@@ -208,34 +208,35 @@ fn number(store: &BlockingNamespace, key: usize) -> u64 {
 }
 
 /// Runs the released program as a client of this server.
-fn ask(program: &Path, server: &Server, words: &[&str], input: &str) -> Ran {
+fn run_client(program: &Path, server: &Server, words: &[&str], input: &str) -> Ran {
     let address = server.client.to_string();
     let all = words.iter().copied().chain(["--addr", &address, "--timeout", "20s"]);
     run_with_input(program, all, input.as_bytes())
 }
 
 fn old_client(program: &Path, server: &Server, name: &str) {
-    let ask = |words: &[&str], input: &str| ask(program, server, words, input).expect_code(0);
+    let run_client =
+        |words: &[&str], input: &str| run_client(program, server, words, input).expect_code(0);
     let in_namespace = ["--ns", name];
     let words = |words: &[&'static str]| [words, &in_namespace[..]].concat();
     // Nodes that have just met may lack a majority for a moment: then nothing was done.
     eventually("a majority answers", SETTLED, || {
-        let put = self::ask(program, server, &words(&["put", "old", "client"]), "");
+        let put = self::run_client(program, server, &words(&["put", "old", "client"]), "");
         put.code != 4 && put.expect_code(0).stdout.is_empty()
     });
-    assert_eq!(ask(&words(&["get", "old"]), "").stdout, b"client");
+    assert_eq!(run_client(&words(&["get", "old"]), "").stdout, b"client");
     let lines = "{\"key\":\"old 1\",\"value\":\"\\u0000\"}\n{\"key\":\"old 2\",\"value\":\"2\",\"ttl\":\"1h\"}\n";
-    let imported = ask(&words(&["import", "-", "--json"]), lines).json();
+    let imported = run_client(&words(&["import", "-", "--json"]), lines).json();
     assert_eq!((&imported["written"], &imported["failed"]), (&2.into(), &0.into()));
     // A scan returns what the contacted replica has: the last write may still be in transit to it.
     let lines =
         ["{\"key\":\"old\",\"value\":\"client\"", "{\"key\":\"old 2\",\"value\":\"2\",\"ttl\":"];
     eventually("the export has what was stored", SETTLED, || {
-        let exported = ask(&words(&["export"]), "");
+        let exported = run_client(&words(&["export"]), "");
         lines.iter().all(|line| exported.text().contains(line))
     });
-    drop(ask(&words(&["del", "old"]), ""));
-    let values = ask(&["status", "--json"], "").json();
+    drop(run_client(&words(&["del", "old"]), ""));
+    let values = run_client(&["status", "--json"], "").json();
     assert_eq!(values["nodes"].as_array().map(Vec::len), Some(3));
 }
 
@@ -274,7 +275,7 @@ fn upgrade_from(old: &Path) {
     drop(nodes[0].cli(&created).expect_code(0));
     // The cluster uses the newest formats of its release.
     eventually("the release is finalized", SETTLED, || {
-        ask(old, &nodes[0], &["finalize"], "").code == 0
+        run_client(old, &nodes[0], &["finalize"], "").code == 0
     });
     let is_export_unchecked = |node: &Server| {
         node.cli(&["export"]).expect_code(0).stderr.contains("may lack acknowledged writes")

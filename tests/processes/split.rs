@@ -106,8 +106,8 @@ fn partitions_split_under_load_without_data_loss() {
             eventually("there is a load", SETTLED, || {
                 written.load(Ordering::Relaxed) > before + 4 * KEYS
             });
-            let told = nodes[node].cli(&["split", "--json"]).expect_code(0).json();
-            assert_eq!(told["partitions"], count);
+            let reply = nodes[node].cli(&["split", "--json"]).expect_code(0).json();
+            assert_eq!(reply["partitions"], count);
             eventually("all have split", SETTLED, || {
                 nodes.iter().all(|node| has_partitions(node, count))
             });

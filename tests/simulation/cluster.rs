@@ -8,19 +8,19 @@ use annulus_net::wire::fields::{Level, OperationFlags};
 use annulus_net::wire::status::Status;
 use annulus_tests::calls::{CallMix, Target};
 use annulus_tests::cluster::{ClusterOptions, FEW, LWW, REGISTERS, SIBLINGS, SimCluster};
-use annulus_tests::cluster_scenario::{ClusterScenario, Told};
+use annulus_tests::cluster_scenario::{ClusterScenario, ScenarioStats};
 use annulus_tests::network::Weather;
 
 /// Runs the scenarios of these seeds, all of which must pass.
 #[track_caller]
-fn tell(seeds: Range<u64>, draw: fn(u64) -> ClusterScenario) -> Vec<Told> {
+fn run_seeds(seeds: Range<u64>, draw: fn(u64) -> ClusterScenario) -> Vec<ScenarioStats> {
     seeds.map(|seed| draw(seed).run().unwrap_or_else(|found| panic!("{found}"))).collect()
 }
 
 #[test]
 fn guarantees_hold_under_node_faults() {
-    let told = tell(0..60, ClusterScenario::draw);
-    let answered: u64 = told.iter().map(|it| it.answered).sum();
+    let stats = run_seeds(0..60, ClusterScenario::draw);
+    let answered: u64 = stats.iter().map(|it| it.answered).sum();
     assert!(answered > 5_000, "{answered}");
 }
 
@@ -34,8 +34,8 @@ fn same_seed_gives_the_same_scenario() {
 
 #[test]
 fn concurrent_namespace_changes_never_fork() {
-    let told = tell(0..20, ClusterScenario::draw_with_operators);
-    let changes: u64 = told.iter().map(|it| it.changes).sum();
+    let stats = run_seeds(0..20, ClusterScenario::draw_with_operators);
+    let changes: u64 = stats.iter().map(|it| it.changes).sum();
     assert!(changes > 100, "{changes}");
 }
 
@@ -43,15 +43,15 @@ fn concurrent_namespace_changes_never_fork() {
 /// schema: the change is only in the register until the planner reads that.
 #[test]
 fn acknowledged_change_survives_loss_of_its_proposer() {
-    tell(43_000_030..43_000_031, ClusterScenario::draw_with_operators);
+    run_seeds(43_000_030..43_000_031, ClusterScenario::draw_with_operators);
 }
 
 /// While nodes are cut off and killed, a user gets and loses the right to write. All others have logins too, and
 /// keep all other promises.
 #[test]
 fn revoked_permission_is_refused_by_every_informed_node() {
-    let told = tell(0..40, ClusterScenario::draw_with_users);
-    let (accepted, refused) = told
+    let stats = run_seeds(0..40, ClusterScenario::draw_with_users);
+    let (accepted, refused) = stats
         .iter()
         .map(|it| it.restricted_writes)
         .fold((0, 0), |sum, it| (sum.0 + it.0, sum.1 + it.1));
@@ -61,7 +61,7 @@ fn revoked_permission_is_refused_by_every_informed_node() {
 /// A write was accepted in the loop iteration at whose end the right was taken.
 #[test]
 fn permission_holds_until_its_revocation_is_stored() {
-    tell(42_000_037..42_000_038, ClusterScenario::draw_with_users);
+    run_seeds(42_000_037..42_000_038, ClusterScenario::draw_with_users);
 }
 
 /// A lost disk takes a metadata replica's acceptor state with it: if the replica then votes as a
@@ -78,23 +78,23 @@ fn namespaces_are_lost_if_a_node_votes_after_losing_its_disk() {
 
 #[test]
 fn keys_are_linearizable_under_node_faults() {
-    let told = tell(0..60, ClusterScenario::draw_registers);
-    let calls: u64 = told.iter().map(|it| it.calls).sum();
-    let answered: u64 = told.iter().map(|it| it.answered).sum();
+    let stats = run_seeds(0..60, ClusterScenario::draw_registers);
+    let calls: u64 = stats.iter().map(|it| it.calls).sum();
+    let answered: u64 = stats.iter().map(|it| it.answered).sum();
     // Majorities are often missing, and deadlines short; but most calls succeed.
     assert!(answered * 2 > calls && answered > 5_000, "{answered} of {calls}");
 }
 
 #[test]
 fn registers_are_linearizable_with_periodic_durability() {
-    let told = tell(0..20, ClusterScenario::draw_periodic_registers);
-    let answered: u64 = told.iter().map(|it| it.answered).sum();
+    let stats = run_seeds(0..20, ClusterScenario::draw_periodic_registers);
+    let answered: u64 = stats.iter().map(|it| it.answered).sum();
     assert!(answered > 3_000, "{answered}");
 }
 
 #[test]
 fn operations_on_one_key_keep_their_order_under_node_faults() {
-    tell(0..40, ClusterScenario::draw_with_bursts);
+    run_seeds(0..40, ClusterScenario::draw_with_bursts);
 }
 
 /// Without the ordering rule, an operation on a key can overtake an earlier one of the same
@@ -127,14 +127,14 @@ fn retry_with_a_different_id_is_applied_twice() {
 /// had a quorum, so a partition's move never ended.
 #[test]
 fn partition_moves_although_most_replicas_are_replaced() {
-    tell(800_229..800_230, ClusterScenario::draw_registers);
+    run_seeds(800_229..800_230, ClusterScenario::draw_registers);
 }
 
 /// A node was paused past the deadline of a write that it was about to append: it replied that nothing was
 /// done, and then appended the write.
 #[test]
 fn finished_write_is_not_appended_later() {
-    tell(32_000_123..32_000_124, ClusterScenario::draw_registers);
+    run_seeds(32_000_123..32_000_124, ClusterScenario::draw_registers);
 }
 
 /// A node lost its disks, and its clock was set back. Its new writes had lower timestamps than its
@@ -142,7 +142,7 @@ fn finished_write_is_not_appended_later() {
 #[test]
 fn writes_of_a_node_with_new_disks_reach_all_replicas() {
     let seed = 1_885_172_919_175_867;
-    tell(seed..seed + 1, ClusterScenario::draw);
+    run_seeds(seed..seed + 1, ClusterScenario::draw);
 }
 
 /// Nodes join, leave and are replaced, with all other faults. Of these seeds, seed 19 lost a delete
@@ -150,8 +150,8 @@ fn writes_of_a_node_with_new_disks_reach_all_replicas() {
 /// seed 2 waited forever for a force-removed node.
 #[test]
 fn guarantees_hold_while_nodes_change_and_partitions_move() {
-    let told = tell(0..40, ClusterScenario::draw_with_members);
-    let answered: u64 = told.iter().map(|it| it.answered).sum();
+    let stats = run_seeds(0..40, ClusterScenario::draw_with_members);
+    let answered: u64 = stats.iter().map(|it| it.answered).sum();
     assert!(answered > 5_000, "{answered}");
 }
 
@@ -159,22 +159,22 @@ fn guarantees_hold_while_nodes_change_and_partitions_move() {
 /// was taken to have the records of both.
 #[test]
 fn guarantees_hold_with_mixed_replication_while_nodes_change() {
-    let told = tell(0..20, ClusterScenario::draw_with_few_copies);
-    let answered: u64 = told.iter().map(|it| it.answered).sum();
+    let stats = run_seeds(0..20, ClusterScenario::draw_with_few_copies);
+    let answered: u64 = stats.iter().map(|it| it.answered).sum();
     assert!(answered > 2_500, "{answered}");
 }
 
 #[test]
 fn node_killed_while_joining_still_receives_its_share() {
-    let told = tell(0..30, ClusterScenario::draw_with_killed_joiner);
-    let interrupted: u64 = told.iter().map(|it| it.interrupted).sum();
+    let stats = run_seeds(0..30, ClusterScenario::draw_with_killed_joiner);
+    let interrupted: u64 = stats.iter().map(|it| it.interrupted).sum();
     assert!(interrupted > 10, "{interrupted}");
 }
 
 #[test]
 fn guarantees_hold_when_one_of_two_data_centres_is_cut_off() {
-    let told = tell(0..40, ClusterScenario::draw_with_data_centres);
-    let answered: u64 = told.iter().map(|it| it.answered).sum();
+    let stats = run_seeds(0..40, ClusterScenario::draw_with_data_centres);
+    let answered: u64 = stats.iter().map(|it| it.answered).sum();
     assert!(answered > 3_000, "{answered}");
 }
 
@@ -182,18 +182,18 @@ fn guarantees_hold_when_one_of_two_data_centres_is_cut_off() {
 /// the node is refused, and gets new disks.
 #[test]
 fn guarantees_hold_when_old_disk_copies_replace_nodes() {
-    let told = tell(0..25, ClusterScenario::draw_with_restores);
-    let answered: u64 = told.iter().map(|it| it.answered).sum();
-    let refused: u64 = told.iter().map(|it| it.copies_refused).sum();
+    let stats = run_seeds(0..25, ClusterScenario::draw_with_restores);
+    let answered: u64 = stats.iter().map(|it| it.answered).sum();
+    let refused: u64 = stats.iter().map(|it| it.copies_refused).sum();
     assert!(answered > 2_000 && refused > 15, "{answered} {refused}");
 }
 
 /// A restore may refuse, but most must succeed, or the scenarios would check nothing.
 #[test]
 fn restores_to_random_times_contain_acknowledged_writes() {
-    let told = tell(0..20, ClusterScenario::draw_with_archive);
-    let checked: u64 = told.iter().map(|it| it.restores.0).sum();
-    let refused: u64 = told.iter().map(|it| it.restores.1).sum();
+    let stats = run_seeds(0..20, ClusterScenario::draw_with_archive);
+    let checked: u64 = stats.iter().map(|it| it.restores.0).sum();
+    let refused: u64 = stats.iter().map(|it| it.restores.1).sum();
     println!("{checked} restores were checked, {refused} refused");
     assert!(checked > 150 && checked > 2 * refused, "{checked} {refused}");
 }
@@ -226,9 +226,9 @@ fn guarantees_fail_without_copy_detection() {
 /// with all other faults.
 #[test]
 fn guarantees_hold_while_replicas_move_between_data_centres() {
-    let told = tell(0..40, ClusterScenario::draw_with_copies_that_move);
-    let answered: u64 = told.iter().map(|it| it.answered).sum();
-    let moves: u64 = told.iter().map(|it| it.moves).sum();
+    let stats = run_seeds(0..40, ClusterScenario::draw_with_copies_that_move);
+    let answered: u64 = stats.iter().map(|it| it.answered).sum();
+    let moves: u64 = stats.iter().map(|it| it.moves).sum();
     assert!(answered > 5_000 && moves > 40, "{answered} {moves}");
 }
 
@@ -273,9 +273,9 @@ fn shards_all_report_their_freshness() {
 /// Partitions are split at any moment, while nodes are down, killed, isolated or about to join.
 #[test]
 fn guarantees_hold_while_partitions_are_split() {
-    let told = tell(0..40, ClusterScenario::draw_with_splits);
-    let answered: u64 = told.iter().map(|it| it.answered).sum();
-    let splits: u32 = told.iter().map(|it| it.splits).sum();
+    let stats = run_seeds(0..40, ClusterScenario::draw_with_splits);
+    let answered: u64 = stats.iter().map(|it| it.answered).sum();
+    let splits: u32 = stats.iter().map(|it| it.splits).sum();
     assert!(answered > 5_000 && splits > 30, "{answered} {splits}");
 }
 
@@ -283,7 +283,7 @@ fn guarantees_hold_while_partitions_are_split() {
 /// if the metadata replicas stay on the nodes that had them before the replacement.
 #[test]
 fn machines_are_lost_and_replaced_one_after_another() {
-    tell(0..12, ClusterScenario::draw_with_lost_machines);
+    run_seeds(0..12, ClusterScenario::draw_with_lost_machines);
     let found = |seed: u64| {
         let mut scenario = ClusterScenario::draw_with_lost_machines(seed);
         scenario.options.rules.metadata_follows = false;

@@ -109,7 +109,7 @@ pub struct SimCluster {
     /// The number of schemas already processed for new and removed members.
     tended: usize,
     /// Number of nodes that were requested to join so far.
-    asked: u32,
+    joins_requested: u32,
     mix: CallMix,
     /// Number of data centres.
     centres: usize,
@@ -123,7 +123,7 @@ pub struct SimCluster {
     /// Nodes whose disks were restored from such a copy.
     restored: BTreeSet<u32>,
     /// Those of them that stay down until a node that can recognize the copy is reachable.
-    unasked: BTreeSet<u32>,
+    kept_down: BTreeSet<u32>,
     copies_refused: u64,
     archive: archives::Archive,
     book: Book,
@@ -252,7 +252,7 @@ impl SimCluster {
             operators,
             steward,
             tended: 0,
-            asked: options.nodes,
+            joins_requested: options.nodes,
             mix: options.mix.clone(),
             credential,
             centres: centres(options),
@@ -260,7 +260,7 @@ impl SimCluster {
             disk_nanos_max: options.disk_nanos_max,
             disk_copies: BTreeMap::new(),
             restored: BTreeSet::new(),
-            unasked: BTreeSet::new(),
+            kept_down: BTreeSet::new(),
             copies_refused: 0,
             archive: archives::Archive::default(),
             book,

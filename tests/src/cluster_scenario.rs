@@ -63,7 +63,7 @@ pub struct ClusterScenario {
 
 /// Statistics of a scenario.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Told {
+pub struct ScenarioStats {
     /// Calls of all clients.
     pub calls: u64,
     /// Calls that were answered with a result.
@@ -473,7 +473,7 @@ impl ClusterScenario {
     ///
     /// # Errors
     /// A description of the violations.
-    pub fn run(&self) -> Result<Told, String> {
+    pub fn run(&self) -> Result<ScenarioStats, String> {
         let mut rng = Rng::new(self.options.seed ^ 0x7E11);
         let mut cluster = SimCluster::new(&self.options);
         let mut interrupted = 0;
@@ -527,7 +527,7 @@ impl ClusterScenario {
             cluster.drive_until(begin.after_nanos(self.nanos), |_| false);
             self.heal(&mut cluster)?;
         }
-        let told = Told {
+        let stats = ScenarioStats {
             calls: cluster.histories().map(|(_, history)| history.events.len() as u64).sum(),
             answered: cluster
                 .answers()
@@ -544,7 +544,7 @@ impl ClusterScenario {
             restricted_writes: cluster.restricted_writes(),
             restores: cluster.restores(),
         };
-        Ok(told)
+        Ok(stats)
     }
 
     /// Loses a machine for good and replaces it by another while clients work.

@@ -37,7 +37,7 @@ struct Client {
 
 /// Runs the scenario with `clients` concurrent clients and crashes as in
 /// [`crate::engine_scenario`].
-pub fn tell(scenario: CrashScenario, clients: usize) -> Images {
+pub fn run_scenario(scenario: CrashScenario, clients: usize) -> Images {
     let mut store = new_store(scenario.seed);
     let images = watch_crashes(&store, scenario);
     assert!(store.open());

@@ -459,11 +459,11 @@ fn check_recovery(
 /// Asserts that an error about damage names the file, or at least its directory if the file is
 /// missing.
 fn assert_clear(error: &Error, path: &Path, what: &str) {
-    let told = error.to_string();
+    let message = error.to_string();
     let dir = path.parent().unwrap().to_str().unwrap();
-    assert!(told.contains(dir), "{what}: this does not say where: {told}");
+    assert!(message.contains(dir), "{what}: this does not say where: {message}");
     assert!(
         matches!(error, Error::Corrupt { .. } | Error::Mismatch { .. } | Error::Io { .. }),
-        "{what}: {told}"
+        "{what}: {message}"
     );
 }

@@ -208,7 +208,7 @@ pub struct LogScenario {
 }
 
 /// Runs the scenario. Panics when a guarantee is violated.
-pub fn tell(scenario: LogScenario) {
+pub fn run_scenario(scenario: LogScenario) {
     let LogScenario { seed, steps, image_one_in, faults, periodic } = scenario;
     let executor = SimExecutor::new(seed);
     let runtime = executor.runtime();

@@ -96,7 +96,7 @@ impl<'a> Source<'a> {
     }
 
     /// Passes a connection the time and the deadline of a request that was due at `intended`.
-    pub(super) fn tell_time<T: Target>(
+    pub(super) fn set_time<T: Target>(
         &self,
         connection: &mut Connection<T>,
         time: Instant,
@@ -133,7 +133,7 @@ impl<'a> Source<'a> {
                 report.unsuccessful(Kind::Read, &Reply::NotStarted(UNSENT.to_owned()));
                 continue;
             }
-            self.tell_time(connection, time, intended);
+            self.set_time(connection, time, intended);
             if connection.free.is_empty() || !self.send(connection, intended, book) {
                 ready.pop_front();
                 continue;

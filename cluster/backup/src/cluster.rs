@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use annulus_net::client::Client;
 use annulus_node::commands::{ClusterStatus, Command};
 
-use super::{BackupError, Connector, Result, ask};
+use super::{BackupError, Connector, Result, send_command};
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -29,7 +29,7 @@ impl ClusterInfo {
         let client = connector.connect(None).await?;
         let wall_us = ClusterInfo::now_of(&client)?;
         let received = monotonic_now();
-        let status: ClusterStatus = ask(&client, &Command::Status, STATUS_TIMEOUT).await?;
+        let status: ClusterStatus = send_command(&client, &Command::Status, STATUS_TIMEOUT).await?;
         let first_up = status.nodes.iter().filter(|row| row.state == "up").map(|row| row.id).min();
         let created_us = status.details.iter().filter_map(|(id, it)| Some((*id, it.created_us?)));
         let is_standalone = status.details.values().any(|it| it.is_standalone);

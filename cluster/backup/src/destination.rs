@@ -20,7 +20,7 @@ use annulus_node::metadata::namespaces::{Mode, Settings};
 use serde_json::Value;
 
 use super::history::StoredNamespace;
-use super::{BackupError, Result, ask, backup_error};
+use super::{BackupError, Result, backup_error, send_command};
 
 /// This key exists in a namespace from the beginning of a restore until its end.
 pub(super) const MARKER_KEY: &[u8] = b"annulus:restore-in-progress";
@@ -69,7 +69,7 @@ pub(super) async fn inspect(
     client: &Client,
     wanted: &[(StoredNamespace, String)],
 ) -> Result<Vec<State>> {
-    let listed: Value = ask(client, &Command::NsList, TIMEOUT).await?;
+    let listed: Value = send_command(client, &Command::NsList, TIMEOUT).await?;
     let rows = listed["namespaces"].as_array().map(Vec::as_slice).unwrap_or_default();
     let mut states = Vec::new();
     for (stored, name) in wanted {
@@ -140,12 +140,12 @@ pub(super) async fn open(
 /// Creates a namespace. Replicas by data centre are spread over all if the cluster has others.
 async fn create(client: &Client, name: &str, settings: &Settings) -> Result<()> {
     let of = |settings| Command::NsCreate(NsChange { name: name.to_owned(), settings });
-    let created = ask::<Value>(client, &of(settings.clone()), TIMEOUT).await;
+    let created = send_command::<Value>(client, &of(settings.clone()), TIMEOUT).await;
     if created.is_ok() || settings.dc.as_ref().is_none_or(BTreeMap::is_empty) {
         return created.map(drop);
     }
     let anywhere = Settings { dc: None, ..settings.clone() };
-    ask::<Value>(client, &of(anywhere), TIMEOUT).await.map(drop)
+    send_command::<Value>(client, &of(anywhere), TIMEOUT).await.map(drop)
 }
 
 async fn read_marker(namespace: &Namespace) -> Result<Read> {

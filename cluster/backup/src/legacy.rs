@@ -22,7 +22,7 @@ use super::plan::{Plan, RestoreOptions, Unfit, Writes, choose};
 use super::selection::Point;
 use super::snapshots::missing_error;
 use super::target::Target;
-use super::{BackupError, Connector, Result, ask, chain};
+use super::{BackupError, Connector, Result, chain, send_command};
 
 /// Timestamps that are further ahead of the archiver's clock do not tell the time, in microseconds.
 const LEAD_US_MAX: u64 = 2_000_000;
@@ -37,7 +37,8 @@ pub(super) async fn describe(
     backup: &mut Backup,
 ) -> Result<()> {
     let client = connector.connect(None).await?;
-    backup.namespaces = namespaces_of(&ask(&client, &Command::NsList, FLUSH_TIMEOUT).await?)?;
+    backup.namespaces =
+        namespaces_of(&send_command(&client, &Command::NsList, FLUSH_TIMEOUT).await?)?;
     backup.missing_nodes.clone_from(&reached.unreachable);
     let members = reached.nodes.len() + reached.unreachable.len();
     check_missing(&backup.namespaces, &reached.unreachable, members)

@@ -189,7 +189,7 @@ pub fn survive_full_files() {
 }
 
 /// Sends a command to a node and reads its reply.
-async fn ask<T: DeserializeOwned>(
+async fn send_command<T: DeserializeOwned>(
     client: &Client,
     command: &(impl Clone + Into<AdminCommand>),
     most: Duration,

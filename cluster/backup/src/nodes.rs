@@ -16,7 +16,7 @@ use super::cluster::{micros, monotonic_now};
 use super::interval::NodeReport;
 use super::recorder::Rotated;
 use super::reply::Collected;
-use super::{BackupError, Connector, Result, ask, backup_error};
+use super::{BackupError, Connector, Result, backup_error, send_command};
 
 /// Time for a node to accept a connection, or to reply to a request that needs no disk.
 pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -41,7 +41,7 @@ pub(super) struct Reached {
 /// The IDs and client addresses of all nodes.
 pub(super) async fn members(connector: &Connector) -> Result<Vec<(u32, Option<String>)>> {
     let client = connector.connect(None).await?;
-    let status: StatusReply = ask(&client, &Command::Status, FLUSH_TIMEOUT).await?;
+    let status: StatusReply = send_command(&client, &Command::Status, FLUSH_TIMEOUT).await?;
     let addresses = status.nodes.iter().filter_map(|row| row.address.clone());
     connector.session.addresses.replace(addresses.collect());
     Ok(status.nodes.into_iter().map(|row| (row.id, row.address)).collect())
@@ -103,7 +103,7 @@ impl Node {
         command: &(impl Clone + Into<AdminCommand>),
         timeout: Duration,
     ) -> Result<T> {
-        let reply = ask(&self.client(), command, timeout).await;
+        let reply = send_command(&self.client(), command, timeout).await;
         reply.map_err(|error| BackupError::Failed(format!("node {}: {error}", self.id)))
     }
 

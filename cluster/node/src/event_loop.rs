@@ -204,8 +204,14 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
     }
 
     /// Asks each client for a login, also before there are users.
+    pub fn require_login(&mut self) {
+        self.connections.gate.require_login();
+    }
+
+    /// Former name of [`Self::require_login`].
+    #[deprecated(note = "renamed to `require_login`")]
     pub fn ask_for_login(&mut self) {
-        self.connections.gate.ask_for_login();
+        self.require_login()
     }
 
     /// Sets whether operations of a connection on one key take effect in their order. They do, except in
@@ -511,12 +517,12 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
     }
 
     /// Carries out a command without arguments as for a client that may do everything.
-    pub fn command(&mut self, command: &str, tell: oneshot::Sender<(Status, Vec<u8>)>) {
+    pub fn command(&mut self, command: &str, sender: oneshot::Sender<(Status, Vec<u8>)>) {
         let deadline = self.cx.now.after_nanos(COMMAND_NANOS);
         let ShardServer { cx, replication, .. } = self;
         replication.commands().begin(
             cx,
-            Origin::Task(tell),
+            Origin::Task(sender),
             deadline,
             AdminCommand::parse(command, "{}"),
         );

@@ -361,7 +361,7 @@ impl Replication {
             self.registers.set_voters(moment, voters);
         }
         self.repair.place(cx, moved);
-        cx.tell_all_settings();
+        cx.broadcast_settings();
     }
 
     /// Updates all services that depend on the topology.

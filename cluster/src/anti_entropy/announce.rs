@@ -34,7 +34,7 @@ fn boot_epoch_of(version: u128) -> u64 {
 
 /// The data of a round beside its lines.
 #[derive(Clone, Copy)]
-pub(super) struct Told {
+pub(super) struct RoundHeader {
     /// The lines contain all that was accepted before this moment.
     clock: Timestamp,
     /// The lines contain all own writes stamped at or below this.
@@ -46,7 +46,7 @@ pub(super) struct Told {
 /// The state at one moment, and perhaps some later writes: what a partition has seen only grows. It may be
 /// announced once the log is durable up to `position`.
 pub(super) struct Snapshot {
-    told: Told,
+    round_header: RoundHeader,
     /// Partitions that may have changed, whose state is still to be copied.
     untaken: Vec<PartitionId>,
     /// Partitions whose state is still to be checked.
@@ -130,10 +130,11 @@ impl Tracking {
         let lines = u64::try_from(untaken.len()).expect("at most 2^19");
         let Options { announce_every, announce_line, announce_every_max, .. } = self.options;
         self.announce_pause = announce_every.max((announce_line * lines).min(announce_every_max));
-        let told = Told { clock: self.visible, promise, epoch: self.visible_epoch };
+        let round_header = RoundHeader { clock: self.visible, promise, epoch: self.visible_epoch };
         let candidates = Vec::with_capacity(untaken.len());
         let position = replica.visible();
-        self.snapshot = Some(Snapshot { told, untaken, candidates, position, has_begun: false });
+        self.snapshot =
+            Some(Snapshot { round_header, untaken, candidates, position, has_begun: false });
     }
 
     /// Releases a snapshot for announcement, a part in each poll. Lines without the clock that belongs to
@@ -141,10 +142,10 @@ impl Tracking {
     fn release(&mut self, mut snapshot: Snapshot) {
         let rest = snapshot.candidates.len().saturating_sub(PARTITIONS_AT_ONCE);
         for (partition, seen) in snapshot.candidates.split_off(rest) {
-            self.look_at(partition, seen, snapshot.told.promise);
+            self.look_at(partition, seen, snapshot.round_header.promise);
         }
         match rest {
-            0 => self.told = Some(snapshot.told),
+            0 => self.round_header = Some(snapshot.round_header),
             _ => self.snapshot = Some(Snapshot { has_begun: true, ..snapshot }),
         }
     }
@@ -215,7 +216,7 @@ impl Tracking {
 
     /// Whether the partition is announced to the node: to replicas by all nodes, to fallback replicas by
     /// replicas, and to every node that coordinated a write in it, so that it finds out which were not lost.
-    fn is_told(&self, to: PeerShard, partition: PartitionId) -> bool {
+    fn is_recipient(&self, to: PeerShard, partition: PartitionId) -> bool {
         let Some(local) = self.local(partition) else { return false };
         self.peer_shard(to.node, partition) == Some(to)
             && (local.holders.contains(&to.node)
@@ -244,7 +245,7 @@ impl Tracking {
             || (is_complete
                 && peer.sent != self.version
                 && quiet >= options.announce_every.min(options.repeat_after));
-        let (true, Some(told)) = (is_due, self.told) else { return };
+        let (true, Some(round_header)) = (is_due, self.round_header) else { return };
         peer.sent_at = Some(now);
         let base_version = peer.sent;
         let mut sets = Vec::new();
@@ -253,7 +254,7 @@ impl Tracking {
         let mut is_last = true;
         let after = (Bound::Excluded(base_version), Bound::Unbounded);
         for (number, partition) in self.changes.range(after) {
-            if !self.is_told(to, *partition) {
+            if !self.is_recipient(to, *partition) {
                 continue;
             }
             let announced = &self.local(*partition).expect("of this shard").announced;
@@ -278,9 +279,9 @@ impl Tracking {
         let message = PeerMessage::Track {
             base_version,
             version,
-            hlc: of_round(told.clock),
-            hint_floor: of_round(told.promise),
-            epoch: if is_last { told.epoch } else { 0 },
+            hlc: of_round(round_header.clock),
+            hint_floor: of_round(round_header.promise),
+            epoch: if is_last { round_header.epoch } else { 0 },
             entries: lines.iter().map(line).collect(),
             full: base_version == 0,
         };

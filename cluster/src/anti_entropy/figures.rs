@@ -106,7 +106,7 @@ impl Tracking {
         if lacked > 0 {
             figures.behind += 1;
             figures.writes_lacked = figures.writes_lacked.saturating_add(lacked);
-        } else if others().any(|(node, ..)| !self.is_heard(node, partition)) {
+        } else if others().any(|(node, ..)| !self.has_announced(node, partition)) {
             figures.unknown += 1;
         } else if others().any(|(_, _, theirs)| !theirs.covers(seen)) {
             figures.ahead += 1;
@@ -119,7 +119,7 @@ impl Tracking {
     }
 
     /// Whether the node has completed a round of announcements that covers the partition.
-    fn is_heard(&self, node: NodeId, partition: PartitionId) -> bool {
+    fn has_announced(&self, node: NodeId, partition: PartitionId) -> bool {
         self.peer(node, partition).is_some_and(|peer| peer.clock > Timestamp::ZERO)
     }
 

@@ -46,12 +46,12 @@ impl World {
         }
     }
 
-    fn ask(&mut self, from: usize, to: usize) {
+    fn probe(&mut self, from: usize, to: usize) {
         if from == to || !self.is_up[from] || !self.is_up[to] {
             return;
         }
         let sent = self.host(from);
-        self.monitors[from].asked(sent.wall.0, sent);
+        self.monitors[from].probe_sent(sent.wall.0, sent);
         self.now += MS;
         let answer = self.host(to).wall.0;
         self.now += MS;
@@ -80,7 +80,7 @@ impl World {
             let next = self.now + 500 * MS;
             let count = self.monitors.len();
             for node in 0..count {
-                self.ask(node, (node + 1 + self.turn % (count - 1).max(1)) % count);
+                self.probe(node, (node + 1 + self.turn % (count - 1).max(1)) % count);
             }
             self.turn += 1;
             while self.now < next {
@@ -105,10 +105,10 @@ fn clock_step_affects_no_timestamp_and_stops_only_its_node() {
             assert!(world.seen.iter().all(|state| *state == ClockState::Right));
             world.ahead[1] = step;
             world.pass(4 * SECOND);
-            let ClockState::Off(told) = world.seen[1] else {
+            let ClockState::Off(reported) = world.seen[1] else {
                 panic!("{count} nodes, {step}: {:?}", world.seen);
             };
-            assert!(told.abs_diff(step) < 100_000, "{told}");
+            assert!(reported.abs_diff(step) < 100_000, "{reported}");
             assert!((0..count).all(|node| node == 1 || world.seen[node] == ClockState::Right));
             world.ahead[1] = 0;
             world.assess();
@@ -141,7 +141,7 @@ fn successively_wrong_clocks_do_not_confirm_each_other() {
         let mut world = World::new(&[0; 3]);
         world.pass(10 * SECOND);
         world.ahead[0] = step;
-        world.ask(1, 0);
+        world.probe(1, 0);
         world.assess();
         (world.ahead[0], world.ahead[1]) = (0, step);
         for _ in 0..6 {
@@ -210,7 +210,7 @@ fn smeared_and_stepped_leap_seconds_coexist() {
             (world.ahead[1], world.ahead[2]) = (-1_000_000, -1_000_000);
         }
         for node in 0..3 {
-            world.ask(node, (node + 1 + world.turn % 2) % 3);
+            world.probe(node, (node + 1 + world.turn % 2) % 3);
         }
         world.turn += 1;
         world.assess();

@@ -133,12 +133,12 @@ mod tests {
 
     /// The replies of an acceptor, to check that they are consistent.
     #[derive(Clone, Default)]
-    struct Said {
+    struct Replies {
         promised: Vec<(Ballot, Ballot)>,
         accepted: Vec<Ballot>,
     }
 
-    impl Said {
+    impl Replies {
         fn note(&mut self, acceptor: &mut Acceptor, request: Request) {
             let (promised, accepted) = (acceptor.promised, acceptor.accepted);
             let durable_first = match request {
@@ -176,15 +176,15 @@ mod tests {
         }
     }
 
-    fn explore(depth: u32, requests: &[Request], acceptor: &Acceptor, said: &Said) -> u64 {
+    fn explore(depth: u32, requests: &[Request], acceptor: &Acceptor, replies: &Replies) -> u64 {
         if depth == 0 {
             return 1;
         }
         let mut paths = 0;
         for request in requests {
-            let (mut acceptor, mut said) = (acceptor.clone(), said.clone());
-            said.note(&mut acceptor, *request);
-            paths += explore(depth - 1, requests, &acceptor, &said);
+            let (mut acceptor, mut replies) = (acceptor.clone(), replies.clone());
+            replies.note(&mut acceptor, *request);
+            paths += explore(depth - 1, requests, &acceptor, &replies);
         }
         paths
     }
@@ -197,7 +197,7 @@ mod tests {
         requests.push(Request::Accept(ballot(1, 1), ballot(2, 1)));
         requests.push(Request::Accept(ballot(2, 2), ballot(3, 1)));
         let fresh = Acceptor::new(State::default());
-        assert_eq!(explore(5, &requests, &fresh, &Said::default()), 100_000);
+        assert_eq!(explore(5, &requests, &fresh, &Replies::default()), 100_000);
     }
 
     #[test]

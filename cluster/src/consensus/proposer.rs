@@ -351,8 +351,9 @@ impl<C: Change> Proposer<C> {
         // Additional groups do no harm, and are dropped when a majority has accepted. They must not be
         // dropped earlier: a state that names fewer may have been accepted by a minority, and the replicas
         // that it names would name the others again, forever.
-        let is_asked = |named: &Vec<Vec<NodeId>>| named.iter().all(|it| self.groups.contains(it));
-        if let Some(named) = named.filter(|named| !is_asked(named))
+        let is_included =
+            |named: &Vec<Vec<NodeId>>| named.iter().all(|it| self.groups.contains(it));
+        if let Some(named) = named.filter(|named| !is_included(named))
             && self.take_voters(named)
         {
             // Other replicas hold it, and they may have later changes.
@@ -476,8 +477,8 @@ impl<C: Change> Proposer<C> {
         // A state that a majority accepted last needs no second acceptance to be returned.
         let is_outdated = self.queue.front().is_some_and(|it| it.change.is_outdated(&state));
         let is_new = matches!(purpose, Purpose::Made(by) if by == ballot);
-        let is_told = is_chosen && !is_new && !is_outdated;
-        if is_told {
+        let is_settled = is_chosen && !is_new && !is_outdated;
+        if is_settled {
             self.promised = Some((ballot, Rc::clone(&state)));
             let outcome = self.accepted(purpose, state);
             return self.finish(moment, outcome, out);

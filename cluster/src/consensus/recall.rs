@@ -47,7 +47,7 @@ impl Recall {
     }
 
     /// The ballot to send, and the nodes to send it to: all that have not promised, in these groups.
-    pub fn ask(&mut self, wall: WallMicros, groups: Vec<Vec<NodeId>>) -> (Ballot, Vec<NodeId>) {
+    pub fn prepare(&mut self, wall: WallMicros, groups: Vec<Vec<NodeId>>) -> (Ballot, Vec<NodeId>) {
         if self.ballot == Ballot::ZERO || groups != self.groups {
             self.ballot = self.source.next(WallMicros(wall.0.saturating_add(AHEAD_US)));
             self.groups = groups;
@@ -55,11 +55,17 @@ impl Recall {
         }
         let own = self.source.node();
         let has_promised = |node: &NodeId| matches!(self.answers.get(node), Some(Some(_)));
-        let mut asked: Vec<NodeId> = self.groups.iter().flatten().copied().collect();
-        asked.retain(|node| *node != own && !has_promised(node));
-        asked.sort_unstable();
-        asked.dedup();
-        (self.ballot, asked)
+        let mut recipients: Vec<NodeId> = self.groups.iter().flatten().copied().collect();
+        recipients.retain(|node| *node != own && !has_promised(node));
+        recipients.sort_unstable();
+        recipients.dedup();
+        (self.ballot, recipients)
+    }
+
+    /// Former name of [`Self::prepare`].
+    #[deprecated(note = "renamed to `prepare`")]
+    pub fn ask(&mut self, wall: WallMicros, groups: Vec<Vec<NodeId>>) -> (Ballot, Vec<NodeId>) {
+        self.prepare(wall, groups)
     }
 
     /// The current ballot.
@@ -124,8 +130,8 @@ mod tests {
     fn recall(holders: u32) -> Recall {
         let mut recall = Recall::new(BallotSource::new(OWN, 9));
         let group: Vec<NodeId> = (1..=holders).map(NodeId).collect();
-        let (ballot, asked) = recall.ask(WallMicros(5), vec![group.clone()]);
-        assert_eq!((ballot, asked.as_slice()), (recall.ballot(), &group[1..]));
+        let (ballot, recipients) = recall.prepare(WallMicros(5), vec![group.clone()]);
+        assert_eq!((ballot, recipients.as_slice()), (recall.ballot(), &group[1..]));
         recall
     }
 
@@ -171,8 +177,9 @@ mod tests {
         let seen = Ballot { counter: recall.ballot().counter + 7, ..recall.ballot() };
         recall.handle(NodeId(3), promised(1));
         recall.handle(NodeId(2), PrepareResult::Conflict(seen));
-        let (second, asked) = recall.ask(WallMicros(5), vec![(1..=3).map(NodeId).collect()]);
-        assert!(second > seen && asked.len() == 2);
+        let (second, recipients) =
+            recall.prepare(WallMicros(5), vec![(1..=3).map(NodeId).collect()]);
+        assert!(second > seen && recipients.len() == 2);
         recall.handle(NodeId(2), promised(1));
         assert_eq!(recall.word(state(0)), None);
     }

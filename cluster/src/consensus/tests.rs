@@ -13,7 +13,7 @@ use annulus_engine::model::{Instant, WallMicros};
 use super::*;
 use crate::clock::Moment;
 use crate::member::NodeId;
-use history::{Ask, Operation, Told, is_linearizable};
+use history::{Call, CallResult, Operation, is_linearizable};
 
 const MS: u64 = 1_000_000;
 /// Enough to detect each rule left out, and quick.
@@ -68,7 +68,7 @@ enum Clock {
 }
 
 struct ProposerHost {
-    proposer: Proposer<Ask>,
+    proposer: Proposer<Call>,
     boot_epoch: u64,
     clock: Clock,
     operations: BTreeMap<ChangeId, usize>,
@@ -149,20 +149,25 @@ impl World {
         Moment { now: Instant(self.now), wall: WallMicros(wall) }
     }
 
-    fn submit(&mut self, index: usize, ask: Ask, patience: u64) {
+    fn submit(&mut self, index: usize, call: Call, patience: u64) {
         let moment = self.moment(index);
         let mut out = Vec::new();
         let operation = self.history.len();
         let invoked = self.now;
-        self.history.push(Operation { ask, invoked, returned: u64::MAX, told: Told::Perhaps });
+        self.history.push(Operation {
+            call,
+            invoked,
+            returned: u64::MAX,
+            result: CallResult::Perhaps,
+        });
         let deadline = moment.now.after_nanos(patience);
         let host = &mut self.proposers[index];
-        let id = host.proposer.submit(moment, ask, deadline, &mut out).expect("a short line");
+        let id = host.proposer.submit(moment, call, deadline, &mut out).expect("a short line");
         host.operations.insert(id, operation);
         self.act(index, out);
     }
 
-    fn act(&mut self, index: usize, actions: Vec<ProposerAction<Told>>) {
+    fn act(&mut self, index: usize, actions: Vec<ProposerAction<CallResult>>) {
         let from = (index, self.proposers[index].boot_epoch);
         let mut send = |to: NodeId, body| {
             let acceptor = to.0 as usize;
@@ -187,10 +192,10 @@ impl World {
             let operation = self.proposers[index].operations.remove(&id).expect("asked once");
             let operation = &mut self.history[operation];
             operation.returned = self.now;
-            operation.told = match outcome {
-                Outcome::Changed(told, _) | Outcome::Kept(told, _) => told,
-                Outcome::NotStarted { .. } => Told::NotStarted,
-                Outcome::MayBeApplied => Told::Perhaps,
+            operation.result = match outcome {
+                Outcome::Changed(result, _) | Outcome::Kept(result, _) => result,
+                Outcome::NotStarted { .. } => CallResult::NotStarted,
+                Outcome::MayBeApplied => CallResult::Perhaps,
             };
         }
     }
@@ -306,8 +311,8 @@ impl World {
         let ready: Vec<usize> = (0..self.messages.len())
             .filter(|at| {
                 let message = &self.messages[*at];
-                let asks = matches!(message.body, Body::Prepare(_) | Body::Accept(..));
-                !asks || self.acceptors[message.acceptor].writing.is_none()
+                let is_request = matches!(message.body, Body::Prepare(_) | Body::Accept(..));
+                !is_request || self.acceptors[message.acceptor].writing.is_none()
             })
             .collect();
         if ready.is_empty() {
@@ -336,34 +341,34 @@ impl World {
             }
             let index = self.below(self.proposers.len());
             next_value += 1;
-            let from = self.history.iter().rev().find_map(|it| match (it.ask, it.told) {
-                (_, Told::Value(found)) => Some(found),
-                (Ask::Put(to) | Ask::Swap { to, .. }, _) => Some(Some(to)),
+            let from = self.history.iter().rev().find_map(|it| match (it.call, it.result) {
+                (_, CallResult::Value(found)) => Some(found),
+                (Call::Put(to) | Call::Swap { to, .. }, _) => Some(Some(to)),
                 _ => None,
             });
-            let ask = match self.below(4) {
-                0 => Ask::Read,
-                1 => Ask::Put(next_value),
-                _ => Ask::Swap { from: from.flatten(), to: next_value },
+            let call = match self.below(4) {
+                0 => Call::Read,
+                1 => Call::Put(next_value),
+                _ => Call::Swap { from: from.flatten(), to: next_value },
             };
             let patience = [30, 300, 3_000][self.below(3)] * MS;
-            self.submit(index, ask, patience);
+            self.submit(index, call, patience);
         }
         for _ in 0..60 {
             self.step();
         }
         self.fair = true;
         let last = self.history.len();
-        self.submit(0, Ask::Read, 3_600_000 * MS);
+        self.submit(0, Call::Read, 3_600_000 * MS);
         for _ in 0..20_000 {
             if self.proposers.iter().all(|host| host.proposer.is_idle()) {
                 break;
             }
             self.step();
         }
-        match self.history[last].told {
-            Told::Value(_) if is_linearizable(&self.history) => Ok(self),
-            Told::Value(_) => Err(format!("no order explains {:#?}", self.history)),
+        match self.history[last].result {
+            CallResult::Value(_) if is_linearizable(&self.history) => Ok(self),
+            CallResult::Value(_) => Err(format!("no order explains {:#?}", self.history)),
             _ => Err(format!("the last read was not answered: {:?}", self.history[last])),
         }
     }
@@ -382,9 +387,9 @@ fn register_is_linearizable_under_crashes_loss_and_skew() {
     for seed in 0..4 * SEEDS {
         let world = World::new(seed, Broken::Nothing).run();
         let world = world.unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}"));
-        let count = |told| world.history.iter().filter(|it| it.told == told).count();
-        made += count(Told::Made);
-        perhaps += count(Told::Perhaps);
+        let count = |result| world.history.iter().filter(|it| it.result == result).count();
+        made += count(CallResult::Made);
+        perhaps += count(CallResult::Perhaps);
         conflicts += world.proposers.iter().map(|it| it.proposer.conflicts()).sum::<u64>();
     }
     println!("{made} changes made, {perhaps} perhaps, {conflicts} conflicts");
@@ -413,26 +418,26 @@ fn alone(seed: u64) -> World {
 fn sole_proposer_needs_one_round_trip_after_the_first() {
     let mut world = alone(1);
     let count = world.acceptors.len();
-    world.submit(0, Ask::Put(1), 1_000 * MS);
+    world.submit(0, Call::Put(1), 1_000 * MS);
     assert_eq!(world.messages.len(), count);
     while !world.proposers[0].proposer.is_idle() {
         world.step();
     }
     world.messages.clear();
-    world.submit(0, Ask::Swap { from: Some(1), to: 2 }, 1_000 * MS);
+    world.submit(0, Call::Swap { from: Some(1), to: 2 }, 1_000 * MS);
     assert!(world.messages.iter().all(|it| matches!(it.body, Body::Accept(..))));
     assert_eq!(world.messages.len(), count);
     while !world.proposers[0].proposer.is_idle() {
         world.step();
     }
-    assert!(world.history.iter().all(|it| it.told == Told::Made));
+    assert!(world.history.iter().all(|it| it.result == CallResult::Made));
 }
 
 #[test]
 fn change_without_majority_fails_as_not_started_at_deadline() {
     let mut world = alone(1);
     let count = world.acceptors.len();
-    world.submit(0, Ask::Put(1), 500 * MS);
+    world.submit(0, Call::Put(1), 500 * MS);
     for _ in 0..200 {
         // Only the last acceptor answers.
         world.messages.retain(|it| it.acceptor == count - 1);
@@ -441,9 +446,9 @@ fn change_without_majority_fails_as_not_started_at_deadline() {
         }
         world.step();
     }
-    let told = world.history[0];
-    assert_eq!(told.told, Told::NotStarted);
-    assert!(told.returned >= told.invoked + 500 * MS);
+    let result = world.history[0];
+    assert_eq!(result.result, CallResult::NotStarted);
+    assert!(result.returned >= result.invoked + 500 * MS);
 }
 
 impl World {
@@ -462,7 +467,7 @@ impl World {
 
     fn read(&mut self, proposer: usize, acceptors: &[usize]) {
         self.now += MS;
-        self.submit(proposer, Ask::Read, 1_000 * MS);
+        self.submit(proposer, Call::Read, 1_000 * MS);
         self.pass(acceptors, |world| world.proposers[proposer].proposer.is_idle());
     }
 }
@@ -479,7 +484,7 @@ fn killed_while_accepting(broken: Broken) -> bool {
         host
     };
     world.proposers = (0..3).map(|index| start(&mut world, index, 1)).collect();
-    world.submit(0, Ask::Put(1), 1_000 * MS);
+    world.submit(0, Call::Put(1), 1_000 * MS);
     let accepts = |world: &World| {
         world.messages.iter().any(|message| matches!(message.body, Body::Accept(..)))
     };
@@ -488,13 +493,13 @@ fn killed_while_accepting(broken: Broken) -> bool {
     world.written(0);
     world.messages.clear();
     world.proposers[0] = start(&mut world, 0, 2);
-    world.submit(0, Ask::Put(2), 1_000 * MS);
+    world.submit(0, Call::Put(2), 1_000 * MS);
     world.pass(&[1, 2], |world| world.proposers[0].proposer.is_idle());
-    assert_eq!(world.history[1].told, Told::Made);
+    assert_eq!(world.history[1].result, CallResult::Made);
     for (reader, acceptors) in [(1, [0, 1]), (2, [1, 2])] {
         world.proposers[reader].clock = Clock::Ahead(reader as u64 * 1_000_000);
         world.read(reader, &acceptors);
-        assert!(matches!(world.history.last().unwrap().told, Told::Value(Some(_))));
+        assert!(matches!(world.history.last().unwrap().result, CallResult::Value(Some(_))));
     }
     is_linearizable(&world.history)
 }

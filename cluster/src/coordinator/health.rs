@@ -214,7 +214,7 @@ impl Window {
 struct Peer {
     node: NodeId,
     /// Reported by the failure detector.
-    said: PeerStatus,
+    detected: PeerStatus,
     /// Whether this node has a link to it.
     is_linked: bool,
     /// In another data centre.
@@ -233,7 +233,7 @@ impl Peer {
     fn new(node: NodeId) -> Peer {
         Peer {
             node,
-            said: PeerStatus::Healthy,
+            detected: PeerStatus::Healthy,
             is_linked: true,
             is_far: false,
             window: Window::new(),
@@ -250,7 +250,7 @@ impl Peer {
     }
 
     fn peer_status(&self) -> PeerStatus {
-        if self.is_linked { self.said } else { PeerStatus::Down }
+        if self.is_linked { self.detected } else { PeerStatus::Down }
     }
 
     /// Latency estimate for a read, in nanoseconds; it halves with the age of the last sample.
@@ -301,7 +301,7 @@ impl Health {
 
     /// Sets the status reported by the failure detector.
     pub fn set_peer_status(&mut self, node: NodeId, peer_status: PeerStatus) {
-        self.peer(node).said = peer_status;
+        self.peer(node).detected = peer_status;
     }
 
     /// Former name of [`Self::set_peer_status`].
@@ -583,11 +583,11 @@ mod tests {
         assert_eq!(health.window(NODE), None, "its own does not count");
         // One client with as many requests in flight as the window it received, some replies ago. Latency
         // grows with the number in flight, so the window grows and shrinks.
-        let (mut told, mut in_flight) = (128, 0u32);
+        let (mut advertised, mut in_flight) = (128, 0u32);
         let mut on_the_way = std::collections::VecDeque::from([128; 16]);
         for round in 0..20_000u64 {
-            while in_flight < told {
-                assert!(health.is_healthy(NODE), "round {round}: {in_flight} of {told}");
+            while in_flight < advertised {
+                assert!(health.is_healthy(NODE), "round {round}: {in_flight} of {advertised}");
                 health.sent(Instant(0), NODE);
                 in_flight += 1;
             }
@@ -596,9 +596,9 @@ mod tests {
             health.answered(Instant(round * 10_000), NODE, Verb::Write, nanos);
             in_flight -= 1;
             on_the_way.push_back(health.window(NodeId(9)).unwrap());
-            told = on_the_way.pop_front().unwrap();
+            advertised = on_the_way.pop_front().unwrap();
         }
-        assert!(told >= 32);
+        assert!(advertised >= 32);
         health.set_peer_status(NodeId(2), PeerStatus::Healthy);
         let own = whole(window(&health));
         assert_eq!(health.window(NodeId(9)), Some(own.max(128)), "the widest");

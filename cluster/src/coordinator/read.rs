@@ -142,12 +142,22 @@ pub enum Verdict {
 }
 
 /// Nodes to send requests to, and what to request.
-pub type Asks = Inline<(NodeId, Want), PLACES_MAX>;
+pub type ReadRequests = Inline<(NodeId, Want), PLACES_MAX>;
+
+#[doc(hidden)]
+pub use self::ReadRequests as Asks;
 
 /// An empty list.
 #[must_use]
-pub fn no_asks() -> Asks {
+pub fn no_requests() -> ReadRequests {
     Inline::new((NodeId(0), Want::Digest))
+}
+
+/// Former name of [`no_requests`].
+#[deprecated(note = "renamed to `no_requests`")]
+#[must_use]
+pub fn no_asks() -> ReadRequests {
+    no_requests()
 }
 
 /// See the module. Owns at most one state: the merged one.
@@ -302,11 +312,16 @@ impl ReadOp {
     }
 
     /// A reply is late: sends a request to one more node, if there is one.
-    pub fn hedge(&mut self, now_us: u32, is_healthy: impl Fn(NodeId) -> bool, asks: &mut Asks) {
+    pub fn hedge(
+        &mut self,
+        now_us: u32,
+        is_healthy: impl Fn(NodeId) -> bool,
+        requests: &mut ReadRequests,
+    ) {
         if !self.is_answered {
             let has_state = self.places.iter().any(|place| place.state == State::Full);
             let want = if has_state { Want::Digest } else { Want::Full };
-            self.ask_one_more(None, false, want, now_us, &is_healthy, asks);
+            self.request_one_more(None, false, want, now_us, &is_healthy, requests);
         }
     }
 
@@ -338,12 +353,12 @@ impl ReadOp {
         }
     }
 
-    /// Evaluates all replies so far: returns the verdict, once, or fills `asks` with requests to send.
+    /// Evaluates all replies so far: returns the verdict, once, or fills `requests` with requests to send.
     pub fn advance(
         &mut self,
         now_us: u32,
         is_healthy: impl Fn(NodeId) -> bool,
-        asks: &mut Asks,
+        requests: &mut ReadRequests,
     ) -> Option<Verdict> {
         if self.is_answered {
             return None;
@@ -378,11 +393,11 @@ impl ReadOp {
                 break;
             };
             let want = if tally.has_state { Want::Digest } else { Want::Full };
-            if !self.ask_one_more(set, only_primaries, want, now_us, &is_healthy, asks) {
+            if !self.request_one_more(set, only_primaries, want, now_us, &is_healthy, requests) {
                 return Some(self.answer(verdict));
             }
         }
-        self.fetch_what_differs(now_us, asks);
+        self.fetch_what_differs(now_us, requests);
         None
     }
 
@@ -528,14 +543,14 @@ impl ReadOp {
     }
 
     /// Adds a request to the next healthy node, of one set or of any. Returns whether there was one.
-    fn ask_one_more(
+    fn request_one_more(
         &mut self,
         set: Option<u8>,
         only_primaries: bool,
         want: Want,
         now_us: u32,
         is_healthy: &impl Fn(NodeId) -> bool,
-        asks: &mut Asks,
+        requests: &mut ReadRequests,
     ) -> bool {
         let me = self.me;
         let next = self.places.iter_mut().find(|place| {
@@ -548,12 +563,12 @@ impl ReadOp {
         let want = if place.node == me { Want::Full } else { want };
         place.state = if want == Want::Full { State::Reading } else { State::Digesting };
         place.sent_us = now_us;
-        asks.push((place.node, want))
+        requests.push((place.node, want))
     }
 
     /// Requests the states behind digests that differ, from one node for each such digest. While the first
     /// state is outstanding no digest is known to differ.
-    fn fetch_what_differs(&mut self, now_us: u32, asks: &mut Asks) {
+    fn fetch_what_differs(&mut self, now_us: u32, requests: &mut ReadRequests) {
         let any = |state| self.places.iter().any(|place| place.state == state);
         if any(State::Reading) && !any(State::Full) {
             return;
@@ -566,7 +581,7 @@ impl ReadOp {
             if differs && !self.places.iter().any(is_fetched) {
                 self.places[at].state = State::Fetching;
                 self.places[at].sent_us = now_us;
-                asks.push((place.node, Want::Full));
+                requests.push((place.node, Want::Full));
             }
         }
     }

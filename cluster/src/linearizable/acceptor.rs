@@ -4,7 +4,7 @@
 //! be chosen. Promises are in memory and lost in a crash: they are sent only when a ceiling on disk is
 //! not below them, and a restart begins with that ceiling as the [floor](Promises::new). Where there
 //! are too many, the oldest are merged into the floor of their partition; that is never wrong, only
-//! stricter. What a key holds on disk is not known here: the caller reads it between [`Promises::ask`]
+//! stricter. What a key holds on disk is not known here: the caller reads it between [`Promises::prepare`]
 //! and [`Promises::grant`].
 //!
 //! An ACCEPT may request the next promise with it: all ballots up to some timestamp are then reserved
@@ -116,7 +116,7 @@ impl Promises {
     ///
     /// # Errors
     /// The ballot that was promised; nothing changed.
-    pub fn ask(
+    pub fn prepare(
         &mut self,
         token: Token,
         ballot: Timestamp,
@@ -128,6 +128,17 @@ impl Promises {
         }
         self.put(token, Promise { ballot, proposer, from: ballot, is_granted: false });
         Ok(())
+    }
+
+    /// Former name of [`Self::prepare`].
+    #[deprecated(note = "renamed to `prepare`")]
+    pub fn ask(
+        &mut self,
+        token: Token,
+        ballot: Timestamp,
+        proposer: NodeId,
+    ) -> Result<(), Timestamp> {
+        self.prepare(token, ballot, proposer)
     }
 
     /// Grants a ballot: what the key holds, including everything that the log had accepted, is below it and
@@ -228,12 +239,12 @@ mod tests {
     #[test]
     fn acceptor_accepts_only_the_last_granted_ballot_once() {
         let mut promises = promises();
-        assert_eq!(promises.ask(T, Timestamp(10), P), Err(Timestamp(10)));
-        assert_eq!(promises.ask(T, Timestamp(11), P), Ok(()));
+        assert_eq!(promises.prepare(T, Timestamp(10), P), Err(Timestamp(10)));
+        assert_eq!(promises.prepare(T, Timestamp(11), P), Ok(()));
         assert!(!promises.accepts(T, Timestamp(11), P), "what the key holds was not told yet");
         assert!(promises.grant(T, Timestamp(11)));
-        assert_eq!(promises.ask(T, Timestamp(11), P), Err(Timestamp(11)));
-        assert_eq!(promises.ask(T, Timestamp(13), P), Ok(()));
+        assert_eq!(promises.prepare(T, Timestamp(11), P), Err(Timestamp(11)));
+        assert_eq!(promises.prepare(T, Timestamp(13), P), Ok(()));
         assert!(!promises.grant(T, Timestamp(11)) && !promises.accepts(T, Timestamp(11), P));
         assert!(promises.grant(T, Timestamp(13)) && promises.accepts(T, Timestamp(13), P));
         promises.merged(T, Timestamp(13));
@@ -246,7 +257,7 @@ mod tests {
         assert!(
             !promises.may_merge(T, Timestamp(10), Q) && promises.may_merge(T, Timestamp(11), Q)
         );
-        promises.ask(T, Timestamp(20), P).unwrap();
+        promises.prepare(T, Timestamp(20), P).unwrap();
         assert!(
             !promises.may_merge(T, Timestamp(19), Q) && promises.may_merge(T, Timestamp(21), Q)
         );
@@ -258,7 +269,7 @@ mod tests {
     #[test]
     fn barred_promise_still_blocks_lower_ballots() {
         let mut promises = promises();
-        promises.ask(T, Timestamp(20), P).unwrap();
+        promises.prepare(T, Timestamp(20), P).unwrap();
         assert!(promises.grant(T, Timestamp(20)));
         promises.bar();
         assert!(!promises.accepts(T, Timestamp(20), P) && !promises.may_merge(T, Timestamp(19), Q));
@@ -270,7 +281,7 @@ mod tests {
         let whole = Token(u64::MAX).partition(3);
         promises.raise(whole, Timestamp(30));
         promises.purge(whole, Timestamp(20));
-        promises.ask(T, Timestamp(40), P).unwrap();
+        promises.prepare(T, Timestamp(40), P).unwrap();
         promises.split();
         for token in [whole.range(3).first, whole.range(3).last] {
             let floors = (promises.floor_of(token), promises.purged_of(token));
@@ -284,11 +295,11 @@ mod tests {
     fn evicted_promises_stay_in_force() {
         let mut promises = promises().with_most(2);
         for (token, ballot) in [(1, 20), (2, 30), (3, 40)] {
-            promises.ask(Token(token), Timestamp(ballot), P).unwrap();
+            promises.prepare(Token(token), Timestamp(ballot), P).unwrap();
         }
         assert_eq!((promises.len(), promises.floor_of(Token(1))), (2, Timestamp(20)));
         assert!(!promises.grant(Token(1), Timestamp(20)));
-        assert_eq!(promises.ask(Token(1), Timestamp(20), P), Err(Timestamp(20)));
+        assert_eq!(promises.prepare(Token(1), Timestamp(20), P), Err(Timestamp(20)));
         // Another partition is not affected.
         assert_eq!(promises.floor_of(Token(u64::MAX)), Timestamp(10));
     }
@@ -296,33 +307,33 @@ mod tests {
     #[test]
     fn promise_made_on_accept_is_reserved_and_not_extended() {
         let mut promises = promises();
-        promises.ask(T, Timestamp(20), P).unwrap();
+        promises.prepare(T, Timestamp(20), P).unwrap();
         assert!(promises.grant(T, Timestamp(20)));
         promises.accepted(T, Timestamp(20), P, Timestamp(50));
         assert!(promises.accepts(T, Timestamp(30), P) && !promises.accepts(T, Timestamp(30), Q));
         assert!(
             promises.may_merge(T, Timestamp(30), P) && !promises.may_merge(T, Timestamp(30), Q)
         );
-        assert_eq!(promises.ask(T, Timestamp(40), Q), Err(Timestamp(50)));
+        assert_eq!(promises.prepare(T, Timestamp(40), Q), Err(Timestamp(50)));
         promises.accepted(T, Timestamp(30), P, Timestamp(50));
         assert!(!promises.accepts(T, Timestamp(30), P) && promises.accepts(T, Timestamp(50), P));
         assert!(!promises.accepts(T, Timestamp(51), P));
         // Its proposer may use a ballot below it, others only one above it.
         let mut other = promises.clone();
-        assert_eq!(other.ask(T, Timestamp(31), P), Ok(()));
+        assert_eq!(other.prepare(T, Timestamp(31), P), Ok(()));
         assert!(!other.accepts(T, Timestamp(40), P));
-        assert_eq!(promises.ask(T, Timestamp(51), Q), Ok(()));
+        assert_eq!(promises.prepare(T, Timestamp(51), Q), Ok(()));
         assert!(!promises.accepts(T, Timestamp(40), P));
     }
 
     #[test]
     fn barred_promise_is_unusable_by_its_proposer() {
         let mut promises = promises();
-        promises.ask(T, Timestamp(20), P).unwrap();
+        promises.prepare(T, Timestamp(20), P).unwrap();
         assert!(promises.grant(T, Timestamp(20)));
         promises.accepted(T, Timestamp(20), P, Timestamp(50));
         promises.bar();
         assert!(!promises.accepts(T, Timestamp(30), P) && !promises.may_merge(T, Timestamp(30), P));
-        assert_eq!(promises.ask(T, Timestamp(30), P), Err(Timestamp(50)));
+        assert_eq!(promises.prepare(T, Timestamp(30), P), Err(Timestamp(50)));
     }
 }

@@ -52,7 +52,7 @@ enum Vote {
     /// No reply.
     Silent,
     /// It returned this, and has promised the ballot if there is one.
-    Said(Shown),
+    Replied(Shown),
     /// It refused the ballot.
     Refused,
     /// It cannot be reached, has no valid data, or does not vote.
@@ -102,7 +102,7 @@ enum Phase {
     /// For a version.
     Drawing,
     /// For replies; without a ballot if the version's timestamp is zero.
-    Asking {
+    Preparing {
         version: Version,
         want: Want,
         /// Set when the replies are not enough: how long to wait for the others.
@@ -262,7 +262,7 @@ impl KeyOp {
     pub fn next_timeout(&self) -> Instant {
         let sooner = match self.phase {
             Phase::Pausing(until) => Some(until),
-            Phase::Asking { patience, .. } => patience,
+            Phase::Preparing { patience, .. } => patience,
             _ => None,
         };
         sooner.map_or(self.deadline, |sooner| sooner.min(self.deadline))
@@ -271,7 +271,7 @@ impl KeyOp {
     /// Begins. All operations but reads wait for their turn.
     pub fn begin(&mut self, out: &mut Vec<Step>) {
         match self.goal {
-            Goal::Read => self.ask(Version::default(), Want::Digest, out),
+            Goal::Read => self.send_requests(Version::default(), Want::Digest, out),
             Goal::Write(..) | Goal::Mend(_) => out.push(Step::Line),
         }
     }
@@ -290,7 +290,7 @@ impl KeyOp {
                 self.kept = kept.filter(|kept| is_enough && holds(kept) && is_new(kept));
                 self.draw_ballot(out);
             }
-            (Phase::Waiting, _) => self.ask(Version::default(), Want::Full, out),
+            (Phase::Waiting, _) => self.send_requests(Version::default(), Want::Full, out),
             _ => {}
         }
     }
@@ -309,12 +309,12 @@ impl KeyOp {
             Some(kept) => {
                 let shown = Shown { purged: Timestamp::ZERO, head: Some(kept.head) };
                 self.memory = kept.memory.clone();
-                self.places.iter_mut().for_each(|place| place.vote = Vote::Said(shown));
+                self.places.iter_mut().for_each(|place| place.vote = Vote::Replied(shown));
                 let then = Ended::Written(version, 0);
                 self.phase = Phase::Proposing(Proposal { version, then, is_own: true });
                 out.push(Step::ProposeOwn);
             }
-            None => self.ask_with(version, out),
+            None => self.request_with_ballot(version, out),
         }
     }
 
@@ -329,7 +329,7 @@ impl KeyOp {
     /// only its head; a request for the record ignores heads, which may be late replies to an earlier
     /// request. `memory`: the writes that it remembers. Returns whether the reply counts: the caller keeps
     /// what a replica returned until its next reply that does.
-    pub fn said(
+    pub fn handle_reply(
         &mut self,
         moment: Moment,
         from: NodeId,
@@ -337,20 +337,33 @@ impl KeyOp {
         (shown, memory, is_whole): (Shown, Memory, bool),
         out: &mut Vec<Step>,
     ) -> bool {
-        if matches!(self.phase, Phase::Asking { want: Want::Full, .. }) && !is_whole {
+        if matches!(self.phase, Phase::Preparing { want: Want::Full, .. }) && !is_whole {
             return false;
         }
-        if self.ballot() != Some(ballot) || !self.note(from, Vote::Said(shown)) {
+        if self.ballot() != Some(ballot) || !self.note(from, Vote::Replied(shown)) {
             return false;
         }
         self.memories.insert(from, memory);
         match self.phase {
-            Phase::Asking { .. } => self.look(moment, out),
+            Phase::Preparing { .. } => self.look(moment, out),
             // One more replica that may accept it.
             Phase::Accepting(_) => out.push(Step::Accept(from)),
             _ => {}
         }
         true
+    }
+
+    /// Former name of [`Self::handle_reply`].
+    #[deprecated(note = "renamed to `handle_reply`")]
+    pub fn said(
+        &mut self,
+        moment: Moment,
+        from: NodeId,
+        ballot: Timestamp,
+        reply: (Shown, Memory, bool),
+        out: &mut Vec<Step>,
+    ) -> bool {
+        self.handle_reply(moment, from, ballot, reply, out)
     }
 
     /// A replica has promised or holds a ballot that is as great as this one, or greater.
@@ -396,7 +409,7 @@ impl KeyOp {
         let Phase::Proposing(proposal) = self.phase else { return };
         self.phase = Phase::Accepting(proposal);
         let others = self.places.iter().filter(|place| place.node != self.me);
-        let promised = others.filter(|place| matches!(place.vote, Vote::Said(_)));
+        let promised = others.filter(|place| matches!(place.vote, Vote::Replied(_)));
         out.extend(promised.map(|place| Step::Accept(place.node)));
     }
 
@@ -406,7 +419,7 @@ impl KeyOp {
         let Phase::Proposing(proposal) = self.phase else { return };
         match is_overruled {
             // No ASK was sent yet.
-            true if self.kept.is_some() => self.ask_with(proposal.version, out),
+            true if self.kept.is_some() => self.request_with_ballot(proposal.version, out),
             true => self.retreat(moment, out),
             false => self.give_up(false, out),
         }
@@ -422,7 +435,7 @@ impl KeyOp {
                 Goal::Read if !self.want_whole => self.begin(out),
                 _ => self.draw_ballot(out),
             },
-            Phase::Asking { version, patience: Some(until), .. } if until <= moment.now => {
+            Phase::Preparing { version, patience: Some(until), .. } if until <= moment.now => {
                 match version.0 {
                     Timestamp::ZERO => self.settle(out),
                     _ => self.retreat(moment, out),
@@ -435,20 +448,20 @@ impl KeyOp {
     /// The ballot for which it waits for replies; zero for none.
     fn ballot(&self) -> Option<Timestamp> {
         match self.phase {
-            Phase::Asking { version, .. } => Some(version.0),
+            Phase::Preparing { version, .. } => Some(version.0),
             Phase::Proposing(proposal) | Phase::Accepting(proposal) => Some(proposal.version.0),
             Phase::Waiting | Phase::Drawing | Phase::Pausing(_) | Phase::Over => None,
         }
     }
 
-    fn ask_with(&mut self, version: Version, out: &mut Vec<Step>) {
+    fn request_with_ballot(&mut self, version: Version, out: &mut Vec<Step>) {
         self.kept = None;
         let want = if self.want_whole { Want::Full } else { Want::Digest };
-        self.ask(version, want, out);
+        self.send_requests(version, want, out);
     }
 
-    fn ask(&mut self, version: Version, want: Want, out: &mut Vec<Step>) {
-        self.phase = Phase::Asking { version, want, patience: None };
+    fn send_requests(&mut self, version: Version, want: Want, out: &mut Vec<Step>) {
+        self.phase = Phase::Preparing { version, want, patience: None };
         for place in &mut self.places {
             place.vote = Vote::Silent;
             // The local record is as cheap as its head.

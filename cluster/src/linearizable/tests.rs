@@ -10,24 +10,24 @@ mod world;
 use world::{Broken, MS, Message, World};
 
 use super::*;
-use crate::consensus::tests::history::{Ask, Operation, Told, is_linearizable};
+use crate::consensus::tests::history::{Call, CallResult, Operation, is_linearizable};
 
 /// Enough to detect each rule left out, and quick.
 const SEEDS: u64 = 3_000;
 
 /// Runs a seed; returns whether it was linearizable.
 fn run(seed: u64, broken: Broken) -> (bool, World) {
-    tell(World::new(seed, broken))
+    run_to_end(World::new(seed, broken))
 }
 
 /// The same with writes that have ids and are sent three times, to any replica at any time.
 fn run_with_repeats(seed: u64, broken: Broken) -> (bool, World) {
     let mut world = World::new(seed, broken);
     world.repeats = true;
-    tell(world)
+    run_to_end(world)
 }
 
-fn tell(mut world: World) -> (bool, World) {
+fn run_to_end(mut world: World) -> (bool, World) {
     let mut calls = 24;
     for _ in 0..700 {
         world.step(&mut calls);
@@ -54,10 +54,10 @@ fn outlives_a_promise_of_a_lost_disk(broken: Broken) -> bool {
     }
     let [lost, proposer, third, other, last] = [0, 1, 2, 3, 4];
     world.replicas[proposer].skew = 400;
-    let absent = Ask::Swap { from: None, to: 1 };
+    let absent = Call::Swap { from: None, to: 1 };
     world.begin(proposer, Goal::Write(Expect::Absent, None), Some(absent));
-    let asked = world.wire.clone();
-    for message in asked.into_iter().filter(|it| [lost, third].contains(&it.to)) {
+    let requested = world.wire.clone();
+    for message in requested.into_iter().filter(|it| [lost, third].contains(&it.to)) {
         world.deliver(message);
     }
     world.wire.retain(|it| it.to == proposer);
@@ -72,16 +72,16 @@ fn outlives_a_promise_of_a_lost_disk(broken: Broken) -> bool {
     world.replicas[proposer].synced = 0;
     (world.replicas[lost].is_up, world.replicas[proposer].is_up) = (true, true);
     world.replicas[lost].ceiling = 1 << 50;
-    (1..5).for_each(|at| world.hear(at, lost));
+    (1..5).for_each(|at| world.learn_of_restart(at, lost));
     world.found(lost);
-    world.begin(other, Goal::Write(Expect::Always, None), Some(Ask::Put(2)));
+    world.begin(other, Goal::Write(Expect::Always, None), Some(Call::Put(2)));
     let voters = [lost, other, last];
     deliver_all(&mut world, |it| voters.contains(&it.from) && voters.contains(&it.to));
     world.wire.clear();
     world.deliver(accept);
     world.sync(third);
     world.now += MS;
-    world.begin(last, Goal::Read, Some(Ask::Read));
+    world.begin(last, Goal::Read, Some(Call::Read));
     let readers = [lost, third, last];
     let among = |it: &Message| readers.contains(&it.from) && readers.contains(&it.to);
     for _ in 0..160 {
@@ -89,8 +89,8 @@ fn outlives_a_promise_of_a_lost_disk(broken: Broken) -> bool {
         world.time(last);
         deliver_all(&mut world, among);
     }
-    assert_eq!(world.history[1].told, Told::Made);
-    assert!(matches!(world.history[2].told, Told::Value(_)), "{:?}", world.history);
+    assert_eq!(world.history[1].result, CallResult::Made);
+    assert!(matches!(world.history[2].result, CallResult::Value(_)), "{:?}", world.history);
     is_linearizable(&world.history)
 }
 
@@ -102,19 +102,20 @@ fn promise_from_a_lost_disk_is_not_trusted() {
 
 #[test]
 fn key_is_linearizable_under_crashes_disk_loss_and_purges() {
-    let (mut answered, mut repaired, mut unasked) = (0, 0, 0);
+    let (mut answered, mut repaired, mut without_prepare) = (0, 0, 0);
     for seed in 0..SEEDS {
         let (is_right, world) = run(seed, Broken::Nothing);
         assert!(is_right, "seed {seed}");
-        let is_answered = |it: &&Operation| !matches!(it.told, Told::Perhaps | Told::NotStarted);
+        let is_answered =
+            |it: &&Operation| !matches!(it.result, CallResult::Perhaps | CallResult::NotStarted);
         answered += world.history.iter().filter(is_answered).count();
         repaired += world.repaired;
-        unasked += world.unasked;
+        without_prepare += world.without_prepare;
     }
     assert!(answered as u64 > SEEDS * 8, "{answered} answers prove little");
     assert!(
-        repaired > 20 && unasked > SEEDS / 2,
-        "{repaired} mended, {unasked} without a question"
+        repaired > 20 && without_prepare > SEEDS / 2,
+        "{repaired} mended, {without_prepare} without a question"
     );
 }
 
@@ -125,7 +126,7 @@ fn retried_write_is_applied_once() {
         let (is_right, world) = run_with_repeats(seed, Broken::Nothing);
         assert!(is_right, "seed {seed}");
         recalled += world.recalled;
-        made += world.history.iter().filter(|it| it.told == Told::Made).count();
+        made += world.history.iter().filter(|it| it.result == CallResult::Made).count();
     }
     assert!(recalled > SEEDS && made as u64 > SEEDS, "{recalled} recalled, {made} made");
     let is_missed = (0..SEEDS).any(|seed| !run_with_repeats(seed, Broken::Once).0);

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 use super::suspicion::log10_milli;
 use crate::member::NodeId;
-use crate::message::{Claim, Said};
+use crate::message::{Claim, ClaimedStatus};
 
 /// How many times a broadcast is sent: `4 x log10(members + 1)`, rounded up.
 pub(super) fn times_sent(members: usize) -> u32 {
@@ -58,8 +58,8 @@ impl Broadcasts {
     /// Adds a claim. Unless it is a further suspicion it replaces the earlier ones of the member.
     pub(super) fn claim(&mut self, claim: Claim) {
         let topic = match claim.said {
-            Said::Suspect { reporter } => Topic::Suspected(reporter),
-            Said::Alive | Said::Down { .. } => {
+            ClaimedStatus::Suspect { reporter } => Topic::Suspected(reporter),
+            ClaimedStatus::Alive | ClaimedStatus::Down { .. } => {
                 self.forget_suspicions(claim.node);
                 Topic::State
             }
@@ -141,12 +141,12 @@ mod tests {
     use super::*;
 
     fn alive(node: u32, incarnation: u64) -> Claim {
-        Claim { node: NodeId(node), incarnation, said: Said::Alive }
+        Claim { node: NodeId(node), incarnation, said: ClaimedStatus::Alive }
     }
 
     fn suspected(node: u32, reporter: u32) -> Claim {
-        let said = Said::Suspect { reporter: NodeId(reporter) };
-        Claim { node: NodeId(node), incarnation: 1, said }
+        let claimed = ClaimedStatus::Suspect { reporter: NodeId(reporter) };
+        Claim { node: NodeId(node), incarnation: 1, said: claimed }
     }
 
     /// Sends a message with space for so many broadcasts.

@@ -11,7 +11,9 @@ use super::member::{Row, State};
 use super::{DOWN_ONE_IN, Membership, Output};
 use crate::clock::Moment;
 use crate::member::NodeId;
-use crate::message::{Claim, GOSSIP_MESSAGE_SIZE_MAX, Gossip, PeerMessage, REPORT_SIZE, Said};
+use crate::message::{
+    Claim, ClaimedStatus, GOSSIP_MESSAGE_SIZE_MAX, Gossip, PeerMessage, REPORT_SIZE,
+};
 
 /// Reports of others in an exchange.
 const WINDOW_REPORTS: usize = 3;
@@ -76,7 +78,7 @@ impl Membership {
             PeerMessage::Gossip { is_answer, gossip } => {
                 self.take(now, gossip, out);
                 if *is_answer {
-                    self.prober.heard(now);
+                    self.prober.reply_received(now);
                 } else {
                     self.exchange(at, true, out);
                 }
@@ -93,26 +95,32 @@ impl Membership {
     }
 
     /// Requests the member's time at once, without waiting for its regular probe.
-    pub fn ask_time(&mut self, moment: Moment, node: NodeId, out: &mut Vec<Output>) {
+    pub fn request_time(&mut self, moment: Moment, node: NodeId, out: &mut Vec<Output>) {
         if let Some(at) = self.find(node).filter(|at| *at != self.own) {
-            self.ask(moment, at, out);
+            self.start_probe(moment, at, out);
         }
+    }
+
+    /// Former name of [`Self::request_time`].
+    #[deprecated(note = "renamed to `request_time`")]
+    pub fn ask_time(&mut self, moment: Moment, node: NodeId, out: &mut Vec<Output>) {
+        self.request_time(moment, node, out)
     }
 
     /// Applies received reports and claims.
     fn take(&mut self, now: Instant, gossip: &Gossip, out: &mut Vec<Output>) {
         for report in &gossip.reports {
-            let said = Said::Alive;
+            let claimed = ClaimedStatus::Alive;
             let Some(at) = self.find(report.node) else { continue };
             if report.incarnation != self.rows[at].incarnation {
                 let (node, incarnation) = (report.node, report.incarnation);
-                self.hear(now, Claim { node, incarnation, said }, out);
+                self.apply_claim(now, Claim { node, incarnation, said: claimed }, out);
             }
             if at != self.own && self.rows[at].take_report(now, report) {
                 self.broadcasts.epochs(report.node);
             }
         }
-        gossip.claims.iter().for_each(|claim| self.hear(now, *claim, out));
+        gossip.claims.iter().for_each(|claim| self.apply_claim(now, *claim, out));
     }
 
     /// The gossip for a message to the member.
@@ -120,7 +128,7 @@ impl Membership {
         let mut room = GOSSIP_MESSAGE_SIZE_MAX - AROUND_SIZE;
         let mut gossip = Gossip { reports: vec![self.own_report()], claims: Vec::new() };
         room -= REPORT_SIZE;
-        let against = claim_of(&self.rows[to], 0).filter(|it| it.said != Said::Alive);
+        let against = claim_of(&self.rows[to], 0).filter(|it| it.said != ClaimedStatus::Alive);
         if let Some(claim) = against {
             room -= claim.size();
             gossip.claims.push(claim);
@@ -230,14 +238,14 @@ impl Membership {
 /// The state of the member as a claim; `draw` selects one of several reporters. `None` for a member
 /// of which nothing was received.
 fn claim_of(row: &Row, draw: usize) -> Option<Claim> {
-    let said = match &row.state {
+    let claimed = match &row.state {
         State::Alive if row.incarnation == 0 => return None,
-        State::Alive => Said::Alive,
+        State::Alive => ClaimedStatus::Alive,
         State::Suspect(suspicion) => {
             let reporters = suspicion.reporters();
-            Said::Suspect { reporter: reporters[draw % reporters.len()] }
+            ClaimedStatus::Suspect { reporter: reporters[draw % reporters.len()] }
         }
-        State::Down(reporters) => Said::Down { reporters: *reporters },
+        State::Down(reporters) => ClaimedStatus::Down { reporters: *reporters },
     };
-    Some(Claim { node: row.node, incarnation: row.incarnation, said })
+    Some(Claim { node: row.node, incarnation: row.incarnation, said: claimed })
 }

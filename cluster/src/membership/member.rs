@@ -61,7 +61,7 @@ impl Status {
 
 /// Effect of a claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Heard {
+pub(super) enum ClaimEffect {
     Nothing,
     /// The member is alive, at a new incarnation.
     Returned,
@@ -79,7 +79,7 @@ pub(super) struct Row {
     /// This node's own probes do not reach it.
     pub(super) is_unreached: bool,
     /// The status that was reported last.
-    pub(super) told: Status,
+    pub(super) reported_status: Status,
     pub(super) incarnation: u64,
     /// Of its newest report; 0 if there is none.
     pub(super) heartbeat: u64,
@@ -96,7 +96,7 @@ impl Row {
             node,
             state: State::Alive,
             is_unreached: false,
-            told: Status::Alive,
+            reported_status: Status::Alive,
             incarnation: 0,
             heartbeat: 0,
             boot_epoch: 0,
@@ -126,37 +126,37 @@ impl Row {
     }
 
     /// Applies a claim that it was alive at this incarnation.
-    pub(super) fn hear_alive(&mut self, incarnation: u64) -> Heard {
+    pub(super) fn apply_alive(&mut self, incarnation: u64) -> ClaimEffect {
         if incarnation <= self.incarnation {
-            return Heard::Nothing;
+            return ClaimEffect::Nothing;
         }
         self.incarnation = incarnation;
         self.state = State::Alive;
         self.is_unreached = false;
-        Heard::Returned
+        ClaimEffect::Returned
     }
 
     /// Applies a claim that `reporter` suspects it.
-    pub(super) fn hear_suspect(
+    pub(super) fn apply_suspect(
         &mut self,
         now: Instant,
         incarnation: u64,
         reporter: NodeId,
         rack_of: impl Fn(NodeId) -> u16,
-    ) -> Heard {
+    ) -> ClaimEffect {
         match (incarnation.cmp(&self.incarnation), &mut self.state) {
-            (Ordering::Less, _) | (Ordering::Equal, State::Down(_)) => Heard::Nothing,
+            (Ordering::Less, _) | (Ordering::Equal, State::Down(_)) => ClaimEffect::Nothing,
             (Ordering::Equal, State::Suspect(suspicion)) => {
                 if suspicion.add(reporter, rack_of) {
-                    Heard::Confirmed
+                    ClaimEffect::Confirmed
                 } else {
-                    Heard::Nothing
+                    ClaimEffect::Nothing
                 }
             }
             (Ordering::Equal, State::Alive) | (Ordering::Greater, _) => {
                 self.incarnation = incarnation;
                 self.state = State::Suspect(Suspicion::new(now, reporter));
-                Heard::Suspected
+                ClaimEffect::Suspected
             }
         }
     }
@@ -194,23 +194,23 @@ mod tests {
 
     fn row() -> Row {
         let mut row = Row::new(NodeId(1), NOW);
-        row.hear_alive(7);
+        row.apply_alive(7);
         row
     }
 
-    fn suspect(row: &mut Row, incarnation: u64, reporter: u32) -> Heard {
-        row.hear_suspect(NOW, incarnation, NodeId(reporter), |_| 0)
+    fn suspect(row: &mut Row, incarnation: u64, reporter: u32) -> ClaimEffect {
+        row.apply_suspect(NOW, incarnation, NodeId(reporter), |_| 0)
     }
 
     #[test]
     fn suspicion_holds_until_a_greater_incarnation() {
         let mut row = row();
-        assert_eq!(suspect(&mut row, 6, 2), Heard::Nothing, "history");
-        assert_eq!(suspect(&mut row, 7, 2), Heard::Suspected);
-        assert_eq!(suspect(&mut row, 7, 2), Heard::Nothing, "said before");
-        assert_eq!(suspect(&mut row, 7, 3), Heard::Confirmed);
-        assert_eq!(row.hear_alive(7), Heard::Nothing, "not a contradiction");
-        assert_eq!(row.hear_alive(8), Heard::Returned);
+        assert_eq!(suspect(&mut row, 6, 2), ClaimEffect::Nothing, "history");
+        assert_eq!(suspect(&mut row, 7, 2), ClaimEffect::Suspected);
+        assert_eq!(suspect(&mut row, 7, 2), ClaimEffect::Nothing, "said before");
+        assert_eq!(suspect(&mut row, 7, 3), ClaimEffect::Confirmed);
+        assert_eq!(row.apply_alive(7), ClaimEffect::Nothing, "not a contradiction");
+        assert_eq!(row.apply_alive(8), ClaimEffect::Returned);
         assert_eq!(row.status(), Status::Alive);
     }
 
@@ -218,11 +218,11 @@ mod tests {
     fn down_node_returns_only_with_a_greater_incarnation() {
         let mut row = row();
         row.state = State::Down([NodeId(2), NodeId(3)]);
-        assert_eq!(suspect(&mut row, 7, 4), Heard::Nothing);
-        assert_eq!(row.hear_alive(7), Heard::Nothing);
+        assert_eq!(suspect(&mut row, 7, 4), ClaimEffect::Nothing);
+        assert_eq!(row.apply_alive(7), ClaimEffect::Nothing);
         assert!(row.is_down());
-        assert_eq!(suspect(&mut row, 9, 4), Heard::Suspected, "it was back at 9");
-        assert_eq!(row.hear_alive(first_incarnation(1)), Heard::Returned);
+        assert_eq!(suspect(&mut row, 9, 4), ClaimEffect::Suspected, "it was back at 9");
+        assert_eq!(row.apply_alive(first_incarnation(1)), ClaimEffect::Returned);
     }
 
     #[test]
@@ -245,7 +245,7 @@ mod tests {
         assert!(!row.take_report(NOW, &report(1, 101, 4)), "the same epoch");
         assert_eq!(row.report(), None, "its incarnation is not known yet");
         assert!(!row.take_report(NOW, &report(2, 1, 4)));
-        row.hear_alive(first_incarnation(2));
+        row.apply_alive(first_incarnation(2));
         assert_eq!(row.report().map(|report| report.heartbeat), Some(1));
     }
 }

@@ -36,7 +36,7 @@ const ANSWER_FACTOR: u64 = 3;
 /// Probes for others in flight; further requests are ignored.
 const RELAYS_MAX: usize = 64;
 /// A node that received a reply within this time can receive, in nanoseconds.
-const HEARING_NANOS: u64 = 1_000_000_000;
+const RECEIVE_WINDOW_NANOS: u64 = 1_000_000_000;
 /// If so many of the last eight probes brought no reply from any member, this node is nearly isolated.
 const SILENT_MAX: u32 = 6;
 /// Candidates considered for each helper.
@@ -50,7 +50,7 @@ struct Probing {
     sent: Instant,
     /// When helpers are used; `None` once they have been.
     direct_until: Option<Instant>,
-    asked: usize,
+    helper_count: usize,
     refusals: usize,
 }
 
@@ -58,8 +58,8 @@ struct Probing {
 #[derive(Clone, Debug)]
 struct Relay {
     id: u64,
-    asker: NodeId,
-    asked_id: u64,
+    requester: NodeId,
+    request_id: u64,
     target: usize,
     until: Instant,
 }
@@ -78,7 +78,7 @@ pub(super) struct Prober {
     health: u32,
     /// One bit for each of the last probes: whether no member at all replied.
     silent: u8,
-    heard: Instant,
+    last_reply: Instant,
     /// The last reply times, in microseconds.
     answers: [u32; ANSWERS_KEPT],
     answered: usize,
@@ -88,7 +88,8 @@ impl Prober {
     /// Continues after a change of members: keeps this node's local health and its ids.
     pub(super) fn go_on_from(&mut self, before: &Prober) {
         self.next_id = before.next_id + 1;
-        (self.health, self.silent, self.heard) = (before.health, before.silent, before.heard);
+        (self.health, self.silent, self.last_reply) =
+            (before.health, before.silent, before.last_reply);
         (self.answers, self.answered) = (before.answers, before.answered);
         self.next_probe = before.next_probe;
     }
@@ -111,7 +112,7 @@ impl Prober {
             relays: Vec::new(),
             health: 0,
             silent: 0,
-            heard: now,
+            last_reply: now,
             answers: [0; ANSWERS_KEPT],
             answered: 0,
         }
@@ -126,8 +127,8 @@ impl Prober {
     }
 
     /// A member replied to this node.
-    pub(super) fn heard(&mut self, now: Instant) {
-        self.heard = now;
+    pub(super) fn reply_received(&mut self, now: Instant) {
+        self.last_reply = now;
     }
 
     pub(super) fn next_timeout(&self) -> Instant {
@@ -175,7 +176,7 @@ impl Membership {
         let direct = self.prober.probing.as_ref().and_then(|probing| probing.direct_until);
         if now < self.prober.next_probe {
             if direct.is_some_and(|until| until <= now) {
-                self.ask_helpers(out);
+                self.send_indirect_probes(out);
             }
             return;
         }
@@ -192,7 +193,7 @@ impl Membership {
             target,
             sent: now,
             direct_until: Some(now.after_nanos(timeout)),
-            asked: 0,
+            helper_count: 0,
             refusals: 0,
         });
         self.figures.probes += 1;
@@ -201,7 +202,7 @@ impl Membership {
 
     /// A probe in addition to the current one: a reply shows that the member is alive, no reply shows
     /// nothing.
-    pub(super) fn ask(&mut self, moment: Moment, target: usize, out: &mut Vec<Output>) {
+    pub(super) fn start_probe(&mut self, moment: Moment, target: usize, out: &mut Vec<Output>) {
         let id = self.prober.id();
         self.send_probe(moment, id, target, out);
     }
@@ -228,19 +229,19 @@ impl Membership {
         None
     }
 
-    fn ask_helpers(&mut self, out: &mut Vec<Output>) {
+    fn send_indirect_probes(&mut self, out: &mut Vec<Output>) {
         let Some(probing) = &self.prober.probing else { return };
         let (id, target) = (probing.id, probing.target);
         let helpers = self.draw_helpers(target);
         if let Some(probing) = &mut self.prober.probing {
             probing.direct_until = None;
-            probing.asked = helpers.len();
+            probing.helper_count = helpers.len();
         }
         for helper in helpers {
             let gossip = self.gossip_for(helper, Extent::Broadcasts);
             let target = self.rows[target].node;
-            let ask = PeerMessage::ProbeFor { id, target, gossip };
-            out.push(Output::Send(self.rows[helper].node, ask));
+            let request = PeerMessage::ProbeFor { id, target, gossip };
+            out.push(Output::Send(self.rows[helper].node, request));
         }
     }
 
@@ -273,14 +274,14 @@ impl Membership {
         id: u64,
         out: &mut Vec<Output>,
     ) {
-        self.prober.heard(now);
+        self.prober.reply_received(now);
         if self.rows[from].is_unreached {
             self.rows[from].is_unreached = false;
             self.settle(from, out);
         }
         if let Some(at) = self.prober.relays.iter().position(|relay| relay.id == id) {
             let relay = self.prober.relays.swap_remove(at);
-            self.answer_asker(&relay, true, out);
+            self.reply_to_requester(&relay, true, out);
         }
         let is_current = |probing: &Probing| probing.id == id && probing.target == from;
         if let Some(probing) = self.prober.probing.take_if(|it| is_current(it)) {
@@ -302,7 +303,7 @@ impl Membership {
         is_reached: bool,
         out: &mut Vec<Output>,
     ) {
-        self.prober.heard(now);
+        self.prober.reply_received(now);
         let Some(probing) = &mut self.prober.probing else { return };
         let at = probing.target;
         if probing.id != id || self.rows[at].node != target {
@@ -324,14 +325,15 @@ impl Membership {
         self.figures.probes_failed += 1;
         let prober = &mut self.prober;
         prober.silent = prober.silent << 1 | u8::from(probing.refusals == 0);
-        if probing.refusals < probing.asked {
+        if probing.refusals < probing.helper_count {
             prober.worsen();
         }
-        let has_heard = probing.refusals > 0 || now.nanos_since(prober.heard) <= HEARING_NANOS;
+        let can_receive =
+            probing.refusals > 0 || now.nanos_since(prober.last_reply) <= RECEIVE_WINDOW_NANOS;
         let is_deaf = prober.silent.count_ones() >= SILENT_MAX;
         let at = probing.target;
         self.rows[at].is_unreached = true;
-        if has_heard && !is_deaf {
+        if can_receive && !is_deaf {
             let (reporter, incarnation) = (self.own(), self.rows[at].incarnation);
             self.figures.suspicions += 1;
             self.suspected(now, at, incarnation, reporter, out);
@@ -346,8 +348,8 @@ impl Membership {
     pub(super) fn probe_for(
         &mut self,
         moment: Moment,
-        asker: NodeId,
-        asked_id: u64,
+        requester: NodeId,
+        request_id: u64,
         target: NodeId,
         out: &mut Vec<Output>,
     ) {
@@ -359,9 +361,9 @@ impl Membership {
         let wait = self.options.probe_interval_nanos / HELPER_PARTS;
         let wait = self.prober.timeout(&self.options).min(wait);
         let until = moment.now.after_nanos(wait);
-        let relay = Relay { id, asker, asked_id, target, until };
+        let relay = Relay { id, requester, request_id, target, until };
         if target == self.own {
-            return self.answer_asker(&relay, true, out);
+            return self.reply_to_requester(&relay, true, out);
         }
         self.prober.relays.push(relay);
         self.send_probe(moment, id, target, out);
@@ -370,17 +372,17 @@ impl Membership {
     fn expire_relays(&mut self, now: Instant, out: &mut Vec<Output>) {
         let late = |relay: &mut Relay| relay.until <= now;
         let late: Vec<Relay> = self.prober.relays.extract_if(.., late).collect();
-        late.iter().for_each(|relay| self.answer_asker(relay, false, out));
+        late.iter().for_each(|relay| self.reply_to_requester(relay, false, out));
     }
 
-    fn answer_asker(&mut self, relay: &Relay, is_reached: bool, out: &mut Vec<Output>) {
-        let Some(asker) = self.find(relay.asker) else { return };
+    fn reply_to_requester(&mut self, relay: &Relay, is_reached: bool, out: &mut Vec<Output>) {
+        let Some(requester) = self.find(relay.requester) else { return };
         let answer = PeerMessage::ProbeForDone {
-            id: relay.asked_id,
+            id: relay.request_id,
             target: self.rows[relay.target].node,
             is_reached,
-            gossip: self.gossip_for(asker, Extent::Broadcasts),
+            gossip: self.gossip_for(requester, Extent::Broadcasts),
         };
-        out.push(Output::Send(relay.asker, answer));
+        out.push(Output::Send(relay.requester, answer));
     }
 }

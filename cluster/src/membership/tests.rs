@@ -36,28 +36,31 @@ impl Fixture {
         Moment { now: Instant(self.now), wall: WallMicros(self.now / 1000) }
     }
 
-    fn hear(&mut self, from: u32, message: &PeerMessage<'static>) -> Vec<Output> {
+    fn receive(&mut self, from: u32, message: &PeerMessage<'static>) -> Vec<Output> {
         let mut out = Vec::new();
         self.machine.handle_message(self.moment(), NodeId(from), message, &mut out);
         out
     }
 
     /// Delivers claims from a member. Returns the reply, and what changed.
-    fn tell(&mut self, from: u32, claims: &[(u32, Said)]) -> Vec<Output> {
-        let claim =
-            |(node, said): &(u32, Said)| Claim { node: NodeId(*node), incarnation: 9, said: *said };
+    fn deliver_claims(&mut self, from: u32, claims: &[(u32, ClaimedStatus)]) -> Vec<Output> {
+        let claim = |(node, claimed): &(u32, ClaimedStatus)| Claim {
+            node: NodeId(*node),
+            incarnation: 9,
+            said: *claimed,
+        };
         let claims = claims.iter().map(claim).collect();
         let gossip = Gossip { reports: Vec::new(), claims };
-        self.hear(from, &PeerMessage::Gossip { is_answer: false, gossip })
+        self.receive(from, &PeerMessage::Gossip { is_answer: false, gossip })
     }
 
     fn status(&self, node: u32) -> Status {
         self.machine.status(NodeId(node)).unwrap()
     }
 
-    /// Lets time pass without replies. With `hears` one member sends gossip, so that the machine does not
+    /// Lets time pass without replies. With `receives` one member sends gossip, so that the machine does not
     /// consider itself isolated. Returns what was sent.
-    fn pass(&mut self, nanos: u64, hears: bool) -> Vec<Output> {
+    fn pass(&mut self, nanos: u64, receives: bool) -> Vec<Output> {
         let end = self.now + nanos;
         let mut all = Vec::new();
         while self.machine.next_timeout().0 <= end {
@@ -65,9 +68,9 @@ impl Fixture {
             let mut out = Vec::new();
             self.machine.handle_timeout(self.moment(), &mut out);
             all.append(&mut out);
-            if hears {
+            if receives {
                 let gossip = Gossip::default();
-                self.hear(2, &PeerMessage::Gossip { is_answer: true, gossip });
+                self.receive(2, &PeerMessage::Gossip { is_answer: true, gossip });
             }
         }
         self.now = end;
@@ -75,12 +78,12 @@ impl Fixture {
     }
 }
 
-fn suspect(reporter: u32) -> Said {
-    Said::Suspect { reporter: NodeId(reporter) }
+fn suspect(reporter: u32) -> ClaimedStatus {
+    ClaimedStatus::Suspect { reporter: NodeId(reporter) }
 }
 
-fn down(first: u32, second: u32) -> Said {
-    Said::Down { reporters: [NodeId(first), NodeId(second)] }
+fn down(first: u32, second: u32) -> ClaimedStatus {
+    ClaimedStatus::Down { reporters: [NodeId(first), NodeId(second)] }
 }
 
 fn gossip_of(output: &Output) -> Option<&Gossip> {
@@ -95,18 +98,18 @@ fn gossip_of(output: &Output) -> Option<&Gossip> {
 #[test]
 fn down_verdict_needs_reporters_from_two_racks() {
     let mut node = Fixture::new(8);
-    node.tell(3, &[(7, Said::Alive), (7, down(3, 4))]);
+    node.deliver_claims(3, &[(7, ClaimedStatus::Alive), (7, down(3, 4))]);
     assert_eq!(node.status(7), Status::Suspect, "both are in one rack, and others are alive");
-    node.tell(3, &[(7, down(4, 5))]);
+    node.deliver_claims(3, &[(7, down(4, 5))]);
     assert_eq!(node.status(7), Status::Down);
 }
 
 #[test]
 fn one_rack_suffices_if_it_has_all_live_nodes() {
     let mut node = Fixture::new(4);
-    node.tell(2, &[(3, suspect(2)), (4, suspect(2))]);
+    node.deliver_claims(2, &[(3, suspect(2)), (4, suspect(2))]);
     assert_eq!(node.status(3), Status::Suspect);
-    node.tell(2, &[(3, down(1, 2))]);
+    node.deliver_claims(2, &[(3, down(1, 2))]);
     assert_eq!(node.status(3), Status::Down);
 }
 
@@ -114,7 +117,7 @@ fn one_rack_suffices_if_it_has_all_live_nodes() {
 fn repeated_reports_from_one_node_are_insufficient() {
     let mut node = Fixture::new(8);
     for _ in 0..200 {
-        node.tell(5, &[(7, suspect(5))]);
+        node.deliver_claims(5, &[(7, suspect(5))]);
         node.pass(SECOND / 2, false);
         assert_ne!(node.status(7), Status::Down);
     }
@@ -123,10 +126,10 @@ fn repeated_reports_from_one_node_are_insufficient() {
 #[test]
 fn second_reporter_after_the_timeout_decides_immediately() {
     let mut node = Fixture::new(8);
-    node.tell(5, &[(7, suspect(5))]);
+    node.deliver_claims(5, &[(7, suspect(5))]);
     node.pass(20 * SECOND, false);
     assert_eq!(node.status(7), Status::Unreachable, "it does not answer here either");
-    node.tell(3, &[(7, suspect(3))]);
+    node.deliver_claims(3, &[(7, suspect(3))]);
     node.pass(SECOND, false);
     assert_eq!(node.status(7), Status::Down);
 }
@@ -138,21 +141,25 @@ fn suspect_refutes_the_suspicion_in_its_reply() {
     let incarnation = before;
     let claim = Claim { node: NodeId(1), incarnation, said: suspect(3) };
     let gossip = Gossip { reports: Vec::new(), claims: vec![claim] };
-    let out = node.hear(3, &PeerMessage::Gossip { is_answer: false, gossip: gossip.clone() });
+    let out = node.receive(3, &PeerMessage::Gossip { is_answer: false, gossip: gossip.clone() });
     let answer = gossip_of(&out[0]).unwrap();
     assert_eq!(answer.reports[0].incarnation, before + 1);
-    assert!(answer.claims.contains(&Claim { incarnation: before + 1, said: Said::Alive, ..claim }));
+    assert!(answer.claims.contains(&Claim {
+        incarnation: before + 1,
+        said: ClaimedStatus::Alive,
+        ..claim
+    }));
     assert_eq!(node.machine.figures().contradictions, 1);
     assert_eq!(node.machine.figures().local_health, 1, "it may be its own fault");
-    node.hear(3, &PeerMessage::Gossip { is_answer: false, gossip });
+    node.receive(3, &PeerMessage::Gossip { is_answer: false, gossip });
     assert_eq!(node.machine.figures().contradictions, 1, "history");
 }
 
 #[test]
 fn suspect_is_notified_first() {
     let mut node = Fixture::new(4);
-    node.tell(3, &[(4, suspect(3))]);
-    let out = node.tell(4, &[]);
+    node.deliver_claims(3, &[(4, suspect(3))]);
+    let out = node.deliver_claims(4, &[]);
     let claims = &gossip_of(&out[0]).unwrap().claims;
     assert_eq!(claims[0], Claim { node: NodeId(4), incarnation: 9, said: suspect(3) });
 }
@@ -160,8 +167,8 @@ fn suspect_is_notified_first() {
 #[test]
 fn gossip_from_or_about_non_members_is_ignored() {
     let mut node = Fixture::new(4);
-    assert!(node.tell(99, &[(3, down(2, 4))]).is_empty());
-    node.tell(2, &[(3, down(98, 99)), (77, suspect(2)), (4, suspect(99))]);
+    assert!(node.deliver_claims(99, &[(3, down(2, 4))]).is_empty());
+    node.deliver_claims(2, &[(3, down(98, 99)), (77, suspect(2)), (4, suspect(99))]);
     assert_eq!([2, 3, 4].map(|it| node.status(it)), [Status::Alive; 3]);
 }
 
@@ -173,10 +180,10 @@ fn isolated_node_marks_peers_unreachable_not_suspect() {
     assert!(figures.withheld > 0 && figures.suspicions <= 3, "{figures:?}");
     assert!((2..=8).all(|other| node.status(other) != Status::Down));
     assert_eq!(figures.local_health, 7);
-    let mut hearing = Fixture::new(8);
-    hearing.pass(60 * SECOND, true);
-    assert!(hearing.machine.figures().suspicions > 0);
-    let downs = (2..=8).filter(|other| hearing.status(*other) == Status::Down).count();
+    let mut receiving = Fixture::new(8);
+    receiving.pass(60 * SECOND, true);
+    assert!(receiving.machine.figures().suspicions > 0);
+    let downs = (2..=8).filter(|other| receiving.status(*other) == Status::Down).count();
     assert_eq!(downs, 0, "its own word alone");
 }
 
@@ -184,7 +191,7 @@ fn isolated_node_marks_peers_unreachable_not_suspect() {
 fn paused_node_raises_no_suspicion_for_the_pause() {
     let mut node = Fixture::new(8);
     node.pass(SECOND, true);
-    node.tell(5, &[(7, suspect(5)), (7, suspect(3)), (7, suspect(2))]);
+    node.deliver_claims(5, &[(7, suspect(5)), (7, suspect(3)), (7, suspect(2))]);
     let suspicions = node.machine.figures().suspicions;
     node.now += 3600 * SECOND;
     let mut out = Vec::new();
@@ -197,11 +204,11 @@ fn paused_node_raises_no_suspicion_for_the_pause() {
 fn gossip_message_size_is_bounded() {
     let mut node = Fixture::new(1000);
     for first in (2..1000).step_by(50) {
-        let claims: Vec<(u32, Said)> = (first..first + 50)
+        let claims: Vec<(u32, ClaimedStatus)> = (first..first + 50)
             .filter(|it| *it <= 1000)
             .map(|it| (it, down(1, if it == 3 { 5 } else { 3 })))
             .collect();
-        node.tell(2, &claims);
+        node.deliver_claims(2, &claims);
     }
     assert!(node.machine.figures().broadcasts > 900);
     let mut bytes = Vec::new();
@@ -219,10 +226,10 @@ fn gossip_message_size_is_bounded() {
 fn indirect_probe_returns_ack_or_nack() {
     let mut node = Fixture::new(4);
     node.pass(SECOND, true);
-    let ask = |id| PeerMessage::ProbeFor { id, target: NodeId(4), gossip: Gossip::default() };
-    let asked = node.hear(2, &ask(70));
-    let [Output::Send(NodeId(4), PeerMessage::Probe { id, .. })] = asked[..] else {
-        panic!("{asked:?}")
+    let request = |id| PeerMessage::ProbeFor { id, target: NodeId(4), gossip: Gossip::default() };
+    let outputs = node.receive(2, &request(70));
+    let [Output::Send(NodeId(4), PeerMessage::Probe { id, .. })] = outputs[..] else {
+        panic!("{outputs:?}")
     };
     let done = PeerMessage::ProbeDone {
         id,
@@ -237,8 +244,8 @@ fn indirect_probe_returns_ack_or_nack() {
                 if *it == id && *is_reached == reached)
         })
     };
-    assert!(answered(&node.hear(4, &done), 70, true));
-    node.hear(2, &ask(71));
+    assert!(answered(&node.receive(4, &done), 70, true));
+    node.receive(2, &request(71));
     let out = node.pass(SECOND, true);
     assert!(answered(&out, 71, false) && !answered(&out, 71, true));
 }

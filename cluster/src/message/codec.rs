@@ -211,9 +211,11 @@ impl<'a> PeerMessage<'a> {
                 register::encode_head(kind::ACCEPTED, *register, *ballot, out);
                 register::encode_accepted(*result, out);
             }
-            PeerMessage::KeyAsk { id, epoch, ask } => keys::encode_ask(*id, *epoch, ask, out),
+            PeerMessage::KeyAsk { id, epoch, ask: request } => {
+                keys::encode_request(*id, *epoch, request, out)
+            }
             PeerMessage::KeySaid { id, ballot, result } => {
-                keys::encode_said(*id, *ballot, result, out);
+                keys::encode_reply(*id, *ballot, result, out);
             }
             PeerMessage::KeyAccept { id, epoch, until, record } => {
                 keys::encode_accept(*id, *epoch, *until, record, out);
@@ -385,7 +387,9 @@ impl<'a> PeerMessage<'a> {
             kind::PREPARE | kind::PROMISE | kind::ACCEPT | kind::ACCEPTED => {
                 register::decode(kind, &mut reader)?
             }
-            kind::KEY_ASK | kind::KEY_SAID | kind::KEY_ACCEPT => keys::decode(kind, &mut reader)?,
+            kind::KEY_REQUEST | kind::KEY_REPLY | kind::KEY_ACCEPT => {
+                keys::decode(kind, &mut reader)?
+            }
             kind::ROOM => PeerMessage::Room { is_left: flag(&mut reader)? },
             kind::MOVING => PeerMessage::Moving {
                 generation: reader.u32()?,

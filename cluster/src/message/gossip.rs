@@ -60,7 +60,7 @@ pub struct Report {
 
 /// Claimed status of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Said {
+pub enum ClaimedStatus {
     /// It is alive.
     Alive,
     /// It replied neither to `reporter` nor to the helpers of that one.
@@ -83,7 +83,7 @@ pub struct Claim {
     /// Below `u64::MAX`, so that it can be refuted.
     pub incarnation: u64,
     /// Its status.
-    pub said: Said,
+    pub said: ClaimedStatus,
 }
 
 /// Gossip in probes and exchanges.
@@ -99,24 +99,24 @@ impl Claim {
     /// Size of its encoding, in bytes.
     pub(crate) fn size(&self) -> usize {
         match self.said {
-            Said::Alive => 13,
-            Said::Suspect { .. } => 17,
-            Said::Down { .. } => 21,
+            ClaimedStatus::Alive => 13,
+            ClaimedStatus::Suspect { .. } => 17,
+            ClaimedStatus::Down { .. } => 21,
         }
     }
 
     fn encode(&self, out: &mut Vec<u8>) {
         out.put_u8(match self.said {
-            Said::Alive => 0,
-            Said::Suspect { .. } => 1,
-            Said::Down { .. } => 2,
+            ClaimedStatus::Alive => 0,
+            ClaimedStatus::Suspect { .. } => 1,
+            ClaimedStatus::Down { .. } => 2,
         });
         out.put_u32(self.node.0);
         out.put_u64(self.incarnation);
         match self.said {
-            Said::Alive => {}
-            Said::Suspect { reporter } => out.put_u32(reporter.0),
-            Said::Down { reporters } => reporters.iter().for_each(|it| out.put_u32(it.0)),
+            ClaimedStatus::Alive => {}
+            ClaimedStatus::Suspect { reporter } => out.put_u32(reporter.0),
+            ClaimedStatus::Down { reporters } => reporters.iter().for_each(|it| out.put_u32(it.0)),
         }
     }
 
@@ -124,23 +124,23 @@ impl Claim {
         let kind = reader.u8()?;
         let node = NodeId(reader.u32()?);
         let incarnation = incarnation(reader)?;
-        let said = match kind {
-            0 => Said::Alive,
-            1 => Said::Suspect { reporter: NodeId(reader.u32()?) },
-            2 => Said::Down { reporters: [NodeId(reader.u32()?), NodeId(reader.u32()?)] },
+        let claimed = match kind {
+            0 => ClaimedStatus::Alive,
+            1 => ClaimedStatus::Suspect { reporter: NodeId(reader.u32()?) },
+            2 => ClaimedStatus::Down { reporters: [NodeId(reader.u32()?), NodeId(reader.u32()?)] },
             _ => return Err(Malformed("unknown kind of claim")),
         };
-        match said {
-            Said::Suspect { reporter } if reporter == node => {
+        match claimed {
+            ClaimedStatus::Suspect { reporter } if reporter == node => {
                 Err(Malformed("a member suspects itself"))
             }
-            Said::Down { reporters } if reporters.contains(&node) => {
+            ClaimedStatus::Down { reporters } if reporters.contains(&node) => {
                 Err(Malformed("a member suspects itself"))
             }
-            Said::Down { reporters: [first, second] } if first >= second => {
+            ClaimedStatus::Down { reporters: [first, second] } if first >= second => {
                 Err(Malformed("reporters are duplicated or out of order"))
             }
-            said => Ok(Claim { node, incarnation, said }),
+            claimed => Ok(Claim { node, incarnation, said: claimed }),
         }
     }
 }

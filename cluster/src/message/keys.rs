@@ -29,7 +29,7 @@ pub enum KeyResult<'a> {
 
 /// Request about a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct KeyAsk<'a> {
+pub struct KeyRequest<'a> {
     /// The ballot to promise, or zero.
     pub ballot: Timestamp,
     /// Hash of the key.
@@ -42,15 +42,15 @@ pub struct KeyAsk<'a> {
     pub want: Want,
 }
 
-pub(super) fn encode_ask(id: u64, epoch: u32, ask: &KeyAsk<'_>, out: &mut Vec<u8>) {
-    out.put_u8(kind::KEY_ASK);
+pub(super) fn encode_request(id: u64, epoch: u32, request: &KeyRequest<'_>, out: &mut Vec<u8>) {
+    out.put_u8(kind::KEY_REQUEST);
     out.put_u64(id);
     out.put_u32(epoch);
-    out.put_u64(ask.ballot.0);
-    out.put_u64(ask.token.0);
-    out.put_u32(ask.namespace.0);
-    out.put_short(ask.key);
-    out.put_u8(byte_of(ask.want));
+    out.put_u64(request.ballot.0);
+    out.put_u64(request.token.0);
+    out.put_u32(request.namespace.0);
+    out.put_short(request.key);
+    out.put_u8(byte_of(request.want));
 }
 
 fn byte_of(want: Want) -> u8 {
@@ -60,8 +60,8 @@ fn byte_of(want: Want) -> u8 {
     }
 }
 
-pub(super) fn encode_said(id: u64, ballot: Timestamp, result: &KeyResult<'_>, out: &mut Vec<u8>) {
-    out.put_u8(kind::KEY_SAID);
+pub(super) fn encode_reply(id: u64, ballot: Timestamp, result: &KeyResult<'_>, out: &mut Vec<u8>) {
+    out.put_u8(kind::KEY_REPLY);
     out.put_u64(id);
     out.put_u64(ballot.0);
     match result {
@@ -101,10 +101,10 @@ pub(super) fn encode_accept(
 pub(super) fn decode<'a>(kind: u8, reader: &mut Reader<'a>) -> Result<PeerMessage<'a>, Malformed> {
     let id = reader.u64()?;
     Ok(match kind {
-        kind::KEY_ASK => PeerMessage::KeyAsk {
+        kind::KEY_REQUEST => PeerMessage::KeyAsk {
             id,
             epoch: reader.u32()?,
-            ask: KeyAsk {
+            ask: KeyRequest {
                 ballot: Timestamp(reader.u64()?),
                 token: Token(reader.u64()?),
                 namespace: annulus_engine::model::NamespaceId(reader.u32()?),
@@ -119,7 +119,7 @@ pub(super) fn decode<'a>(kind: u8, reader: &mut Reader<'a>) -> Result<PeerMessag
                 },
             },
         },
-        kind::KEY_SAID => PeerMessage::KeySaid {
+        kind::KEY_REPLY => PeerMessage::KeySaid {
             id,
             ballot: Timestamp(reader.u64()?),
             result: match reader.u8()? {

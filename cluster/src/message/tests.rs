@@ -144,11 +144,11 @@ impl Parts {
             node: NodeId(node),
             incarnation: incarnation(pair.1),
             said: match at % 3 {
-                0 => Said::Alive,
-                1 => Said::Suspect { reporter: NodeId(node + 1 + reporter) },
+                0 => ClaimedStatus::Alive,
+                1 => ClaimedStatus::Suspect { reporter: NodeId(node + 1 + reporter) },
                 _ => {
                     let first = node + 1 + reporter;
-                    Said::Down { reporters: [NodeId(first), NodeId(first + 1 + other)] }
+                    ClaimedStatus::Down { reporters: [NodeId(first), NodeId(first + 1 + other)] }
                 }
             },
         };
@@ -287,7 +287,7 @@ impl Parts {
             36 => PeerMessage::KeyAsk {
                 id,
                 epoch,
-                ask: KeyAsk {
+                ask: KeyRequest {
                     ballot: Timestamp(long2),
                     token: Token(long1),
                     namespace: NamespaceId(index),
@@ -474,8 +474,8 @@ fn inflated_list_length_allocates_nothing() {
 }
 
 /// The bytes of an exchange of gossip with one claim.
-fn claim_bytes(said: u8, node: u32, incarnation: u64, others: &[u32]) -> Vec<u8> {
-    let mut bytes = vec![19, 0, 0, 1, said];
+fn claim_bytes(claimed: u8, node: u32, incarnation: u64, others: &[u32]) -> Vec<u8> {
+    let mut bytes = vec![19, 0, 0, 1, claimed];
     bytes.put_u32(node);
     bytes.put_u64(incarnation);
     others.iter().for_each(|other| bytes.put_u32(*other));
@@ -499,8 +499,8 @@ fn gossip_message_matches_golden_bytes() {
             free_bytes: 8,
         },
     };
-    let said = Said::Down { reporters: [NodeId(2), NodeId(3)] };
-    let claim = Claim { node: NodeId(1), incarnation: 4, said };
+    let claimed = ClaimedStatus::Down { reporters: [NodeId(2), NodeId(3)] };
+    let claim = Claim { node: NodeId(1), incarnation: 4, said: claimed };
     let gossip = Gossip { reports: vec![report], claims: vec![claim] };
     let message = PeerMessage::ProbeForDone { id: 5, target: NodeId(6), is_reached: true, gossip };
     let expected = [
@@ -541,7 +541,7 @@ fn impossible_claim_is_refused() {
 
 #[test]
 fn gossip_longer_than_a_packet_is_refused() {
-    let claim = Claim { node: NodeId(1), incarnation: 1, said: Said::Alive };
+    let claim = Claim { node: NodeId(1), incarnation: 1, said: ClaimedStatus::Alive };
     let message = |count: usize| PeerMessage::Gossip {
         is_answer: false,
         gossip: Gossip { reports: Vec::new(), claims: vec![claim; count] },

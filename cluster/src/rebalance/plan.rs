@@ -75,8 +75,8 @@ pub fn next(
     }
     // All nodes step together: one that reports but has not confirmed the last step is about to.
     let lags = |member: &&super::MapMember| {
-        let said = move_statuses.get(&member.info.id);
-        said.is_some_and(|said| said.confirmed < map.generation)
+        let status = move_statuses.get(&member.info.id);
+        status.is_some_and(|status| status.confirmed < map.generation)
     };
     if rules.old_replicas_confirm && map.members.iter().any(|member| lags(&member)) {
         return None;
@@ -109,7 +109,7 @@ impl Planner<'_> {
     }
 
     fn has_confirmed(&self, node: NodeId) -> bool {
-        self.move_statuses.get(&node).is_some_and(|said| said.confirmed >= self.map.generation)
+        self.move_statuses.get(&node).is_some_and(|status| status.confirmed >= self.map.generation)
     }
 
     /// Whether all replicas that the partition leaves have confirmed this topology; force-removed ones are
@@ -130,7 +130,10 @@ impl Planner<'_> {
     fn are_ready(&self, partition: PartitionId, owners: &[NodeId]) -> bool {
         let is_ready = |node: &NodeId| {
             self.has_confirmed(*node)
-                && self.move_statuses.get(node).is_some_and(|said| said.ready.contains(&partition))
+                && self
+                    .move_statuses
+                    .get(node)
+                    .is_some_and(|status| status.ready.contains(&partition))
         };
         !self.rules.new_owners_ready || owners.iter().all(is_ready)
     }
@@ -249,7 +252,7 @@ impl Planner<'_> {
                 MemberState::Joining | MemberState::Up => false,
                 MemberState::Leaving => {
                     self.has_confirmed(id)
-                        && self.move_statuses.get(&id).is_some_and(|said| said.is_empty)
+                        && self.move_statuses.get(&id).is_some_and(|status| status.is_empty)
                 }
                 MemberState::Dead => true,
             };

@@ -43,9 +43,9 @@ fn all() -> impl Iterator<Item = PartitionId> {
 /// The reports of all nodes that are healthy, ready with everything.
 fn well(map: &ClusterMap, silent: &[u32]) -> BTreeMap<NodeId, MoveStatus> {
     let ready = map.partitions().collect();
-    let said = MoveStatus { confirmed: map.generation, ready, is_empty: true };
+    let status = MoveStatus { confirmed: map.generation, ready, is_empty: true };
     let members = map.members.iter().map(|member| member.info.id);
-    members.filter(|id| !silent.contains(&id.0)).map(|id| (id, said.clone())).collect()
+    members.filter(|id| !silent.contains(&id.0)).map(|id| (id, status.clone())).collect()
 }
 
 /// Applies steps until there are none; `look` sees each.
@@ -478,8 +478,8 @@ fn placement_groups_keep_their_replica_count_during_moves() {
     let placement_groups: Vec<PlacementGroup> = PlacementGroup::all().collect();
     let step = |map: &ClusterMap, copies: [u8; 2]| {
         let topology = Topology::of_map(NodeId(1), map, copies).unwrap();
-        let is_as_asked = map.layouts.iter().all(|it| it.copies == PlacementGroups::default());
-        for partition in map.partitions().filter(|_| is_as_asked) {
+        let is_as_requested = map.layouts.iter().all(|it| it.copies == PlacementGroups::default());
+        for partition in map.partitions().filter(|_| is_as_requested) {
             let n = copies[partition.placement_group(BITS).index()];
             assert_eq!(topology.replicas(partition).len(), usize::from(n));
         }

@@ -74,7 +74,7 @@ pub enum Suspicion {
 /// A received `Tree` message, with its fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "each field is documented in PeerMessage::Tree")]
-pub struct TreeAsked {
+pub struct TreeRequest {
     pub id: u64,
     pub partition: PartitionId,
     pub seen_digest: u64,

@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use annulus_engine::model::{Instant, PartitionId, RecordRef, Token};
 
 use super::compare::{Question, compare};
-use super::events::{Local, Moment, Output, RepairOptions, Suspicion, TreeAsked};
+use super::events::{Local, Moment, Output, RepairOptions, Suspicion, TreeRequest};
 use super::merkle::{MerkleTree, Node};
 use super::reading::Finished;
 use super::reads::{ReadId, Reads};
@@ -70,7 +70,7 @@ pub struct Repairer {
     walks: BTreeMap<Pair, Walk>,
     reads: Reads,
     /// Requests that wait until their node has been read.
-    asked: Vec<(NodeId, TreeAsked, Question)>,
+    pending_requests: Vec<(NodeId, TreeRequest, Question)>,
     outputs: VecDeque<Output>,
     /// Rounds left that an operator has requested.
     demanded: usize,
@@ -105,7 +105,7 @@ impl Repairer {
             down: BTreeSet::new(),
             walks: BTreeMap::new(),
             reads: Reads::new(options.read_bytes_per_second, scrubber),
-            asked: Vec::new(),
+            pending_requests: Vec::new(),
             outputs: VecDeque::new(),
             demanded: 0,
             next_id: 0,
@@ -156,7 +156,7 @@ impl Repairer {
     fn start_over(&mut self, partition: PartitionId, now: Instant) {
         self.cursors.remove(&partition);
         self.reads.forget(partition);
-        self.asked.retain(|(_, asked, _)| asked.partition != partition);
+        self.pending_requests.retain(|(_, request, _)| request.partition != partition);
         for walk in self.walks.values_mut().filter(|walk| walk.pair.0 == partition) {
             if matches!(walk.step, Step::Reading(_)) {
                 walk.step = Step::Paused(now);
@@ -280,7 +280,8 @@ impl Repairer {
 
     /// Whether one more round may begin. Those that wait for scans do not block the others.
     fn may_start(&self) -> bool {
-        let talks = |walk: &&Walk| matches!(walk.step, Step::Asked { .. } | Step::Fetching { .. });
+        let talks =
+            |walk: &&Walk| matches!(walk.step, Step::Requested { .. } | Step::Fetching { .. });
         self.walks.values().filter(talks).count() < self.options.open_max
             && self.walks.len() < self.options.open_max * WAITING_PER_OPEN
     }
@@ -300,22 +301,34 @@ impl Repairer {
     }
 
     /// Handles a `Tree` message.
-    pub fn tree_asked(
+    pub fn handle_tree_request(
         &mut self,
         from: NodeId,
-        asked: TreeAsked,
+        request: TreeRequest,
         moment: Moment,
         local: &dyn Local,
     ) {
         self.note_hour(moment);
-        let TreeAsked { id, partition, seen_digest, level, index } = asked;
+        let TreeRequest { id, partition, seen_digest, level, index } = request;
         let message = PeerMessage::Tree { id, partition, seen_digest, level, index };
         self.counters.bytes_received += size_of_message(&message);
         match Question::of_message(level, index) {
-            Ok(question) => self.answer(from, asked, question, true, local),
+            Ok(question) => self.answer(from, request, question, true, local),
             Err(_) => self.counters.malformed += 1,
         }
         self.poll(moment, local);
+    }
+
+    /// Former name of [`Self::handle_tree_request`].
+    #[deprecated(note = "renamed to `handle_tree_request`")]
+    pub fn tree_asked(
+        &mut self,
+        from: NodeId,
+        request: TreeRequest,
+        moment: Moment,
+        local: &dyn Local,
+    ) {
+        self.handle_tree_request(from, request, moment, local)
     }
 
     /// Handles a `TreeDone` message.
@@ -331,7 +344,8 @@ impl Repairer {
         let bytes = size_of_message(&PeerMessage::TreeDone { id, result: result.clone() });
         self.counters.bytes_received += bytes;
         let is_awaited = |walk: &&Walk| {
-            walk.pair.1 == from && matches!(walk.step, Step::Asked { id: open, .. } if open == id)
+            walk.pair.1 == from
+                && matches!(walk.step, Step::Requested { id: open, .. } if open == id)
         };
         let Some(pair) = self.walks.values().find(is_awaited).map(|walk| walk.pair) else {
             // Late or duplicate.
@@ -339,7 +353,9 @@ impl Repairer {
         };
         let Some(mut walk) = self.walks.remove(&pair) else { return };
         walk.bytes += bytes;
-        if let Step::Asked { question, own, .. } = std::mem::replace(&mut walk.step, Step::Ready) {
+        if let Step::Requested { question, own, .. } =
+            std::mem::replace(&mut walk.step, Step::Ready)
+        {
             let range = question.node.range(pair.0, self.partition_bits);
             self.compared(walk, question, compare(question, range, &own, result), moment, local);
         }
@@ -442,12 +458,12 @@ impl Repairer {
                 self.advance(walk, moment, local);
             }
         }
-        let asked = std::mem::take(&mut self.asked);
-        for (from, asked, question) in asked {
-            if asked.partition == partition && question.node == node {
-                self.answer(from, asked, question, false, local);
+        let pending = std::mem::take(&mut self.pending_requests);
+        for (from, request, question) in pending {
+            if request.partition == partition && question.node == node {
+                self.answer(from, request, question, false, local);
             } else {
-                self.asked.push((from, asked, question));
+                self.pending_requests.push((from, request, question));
             }
         }
         self.poll(moment, local);
@@ -464,21 +480,21 @@ impl Repairer {
     fn answer(
         &mut self,
         from: NodeId,
-        asked: TreeAsked,
+        request: TreeRequest,
         question: Question,
         may_wait: bool,
         local: &dyn Local,
     ) {
-        let partition = asked.partition;
-        let is_same = self.digest(partition, local) == Some(asked.seen_digest);
+        let partition = request.partition;
+        let is_same = self.digest(partition, local) == Some(request.seen_digest);
         let own = if is_same { self.own(partition, question) } else { Err(Missing::Nothing) };
         let result = match own {
             Ok(own) => own.answer(question),
             Err(Missing::Detail) => {
                 self.reads.want(partition, question.node);
                 let waits = may_wait && self.reads.is_wanted(partition, question.node);
-                if waits && self.asked.len() < ANSWERS_WAITING_MAX {
-                    self.asked.push((from, asked, question));
+                if waits && self.pending_requests.len() < ANSWERS_WAITING_MAX {
+                    self.pending_requests.push((from, request, question));
                     return;
                 }
                 TreeResult::NotComparable
@@ -495,7 +511,7 @@ impl Repairer {
             }
             Err(Missing::Nothing) => TreeResult::NotComparable,
         };
-        self.send(from, PeerMessage::TreeDone { id: asked.id, result });
+        self.send(from, PeerMessage::TreeDone { id: request.id, result });
     }
 
     /// Digest of the seen writes and of the hour: both sides leave out expiring values from the same hour on.

@@ -27,7 +27,7 @@ pub(super) enum Step {
     /// Waits until this node has been read.
     Reading(Node),
     /// Waits for the reply.
-    Asked { id: u64, question: Question, own: Own, sent_at: Instant },
+    Requested { id: u64, question: Question, own: Own, sent_at: Instant },
     /// Waits until this moment: the other replica was not comparable.
     Paused(Instant),
     /// Waits for the records.
@@ -117,7 +117,7 @@ impl Walk {
             Step::Ready => Instant(0),
             // The end of the scan wakes it.
             Step::Reading(_) => Instant(u64::MAX),
-            Step::Asked { sent_at, .. } | Step::Fetching { sent_at, .. } => {
+            Step::Requested { sent_at, .. } | Step::Fetching { sent_at, .. } => {
                 sent_at.after_nanos(timeout_nanos)
             }
             Step::Paused(until) => *until,

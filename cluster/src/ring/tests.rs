@@ -103,10 +103,10 @@ proptest! {
         weights in prop::collection::vec(1u32..600, 3..8),
         turn in 0usize..8,
     ) {
-        let told = members(&weights);
-        let mut otherwise = told.clone();
-        otherwise.rotate_left(turn % told.len());
-        prop_assert_eq!(Ring::new(8, 3, &told), Ring::new(8, 3, &otherwise));
+        let listed = members(&weights);
+        let mut otherwise = listed.clone();
+        otherwise.rotate_left(turn % listed.len());
+        prop_assert_eq!(Ring::new(8, 3, &listed), Ring::new(8, 3, &otherwise));
     }
 
     #[test]

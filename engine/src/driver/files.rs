@@ -94,10 +94,10 @@ impl RingDisk {
 }
 
 /// All shards on a file system detect it; only one logs it.
-static TOLD_BUFFERED: AtomicBool = AtomicBool::new(false);
+static WARNED_BUFFERED: AtomicBool = AtomicBool::new(false);
 
-fn tell_buffered(path: &Path, why: &io::Error) {
-    if !TOLD_BUFFERED.swap(true, Ordering::Relaxed) {
+fn warn_buffered(path: &Path, why: &io::Error) {
+    if !WARNED_BUFFERED.swap(true, Ordering::Relaxed) {
         tracing::warn!(
             path = %path.display(), %why,
             "the file system does not support direct I/O; using the page cache"
@@ -156,7 +156,7 @@ impl Disk for RingDisk {
         if !self.buffered.get()
             && let Err(why) = open.set_direct()
         {
-            tell_buffered(path, &why);
+            warn_buffered(path, &why);
         }
         Ok(RingFile(file))
     }
@@ -316,7 +316,7 @@ impl OpenFile {
         // SAFETY: as above.
         check_errno(unsafe { libc::fcntl(self.fd, libc::F_SETFL, flags | libc::O_DIRECT) })?;
         self.direct.set(true);
-        self.alignment = self.ask_alignment();
+        self.alignment = self.query_alignment();
         Ok(())
     }
 
@@ -337,11 +337,11 @@ impl OpenFile {
         }
         self.direct.set(false);
         self.buffered.set(true);
-        tell_buffered(&self.path, &io::Error::from_raw_os_error(-result));
+        warn_buffered(&self.path, &io::Error::from_raw_os_error(-result));
         true
     }
 
-    fn ask_alignment(&self) -> usize {
+    fn query_alignment(&self) -> usize {
         let mut metadata = std::mem::MaybeUninit::<libc::statx>::zeroed();
         // SAFETY: an open descriptor, an empty terminated path, and a writable struct.
         let answer = unsafe {

@@ -334,7 +334,7 @@ fn background_task_runs_while_the_shard_sleeps() {
         let disk = RingDisk::new(&ring);
         let path = folder.path().join("a");
         let done = std::rc::Rc::new(std::cell::Cell::new(false));
-        let (told, inner) = (done.clone(), runtime.clone());
+        let (shared, inner) = (done.clone(), runtime.clone());
         runtime.spawn(Class::Background, async move {
             let file = create(&disk, &path).await;
             for i in 0..20 {
@@ -344,8 +344,8 @@ fn background_task_runs_while_the_shard_sleeps() {
                 assert_eq!(file.read_at(0, 4096).await.unwrap()[0], i);
             }
             // A background task may wake a foreground one.
-            let told = told.clone();
-            inner.spawn(Class::Foreground, async move { told.set(true) });
+            let shared = shared.clone();
+            inner.spawn(Class::Foreground, async move { shared.set(true) });
         });
         host(&ring, &runtime, HostOptions::default(), |_, _| match done.get() {
             true => Turn::Stop,
@@ -408,11 +408,11 @@ fn yielding_lets_other_foreground_tasks_run() {
 
 #[test]
 fn other_thread_wakes_a_sleeping_shard() {
-    let (tell, told) = mpsc::channel();
+    let (sender, receiver) = mpsc::channel();
     let turns = Arc::new(AtomicU64::new(0));
     let counted = Arc::clone(&turns);
     let shard = start_shard(ThreadOptions::default(), move |ring, runtime| async move {
-        tell.send(ring.waker()).unwrap();
+        sender.send(ring.waker()).unwrap();
         let options = HostOptions { spin_us: 0, slice_us: 200 };
         host(&ring, &runtime, options, |_, _| match counted.fetch_add(1, Ordering::SeqCst) {
             200.. => Turn::Stop,
@@ -421,7 +421,7 @@ fn other_thread_wakes_a_sleeping_shard() {
         .await;
     })
     .unwrap();
-    let waker = told.recv().unwrap();
+    let waker = receiver.recv().unwrap();
     while turns.load(Ordering::SeqCst) <= 200 {
         let before = turns.load(Ordering::SeqCst);
         waker.wake();

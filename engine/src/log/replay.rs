@@ -676,7 +676,7 @@ pub(super) struct Window<'a, F> {
     file: &'a F,
     end: u64,
     ahead: FuturesOrdered<Read>,
-    ask_next: u64,
+    next_read_offset: u64,
     bytes: AlignedBuf,
     base: u64,
 }
@@ -687,15 +687,15 @@ impl<F: File> Window<'_, F> {
         // Rounded down, because direct reads start at multiples of the file's alignment.
         let base = start / SEGMENT_HEADER_SIZE as u64 * SEGMENT_HEADER_SIZE as u64;
         let bytes = AlignedBuf::with_capacity(0);
-        Window { file, end, ahead: FuturesOrdered::new(), ask_next: base, bytes, base }
+        Window { file, end, ahead: FuturesOrdered::new(), next_read_offset: base, bytes, base }
     }
 
     /// The bytes at `offset`: `size` of them, or fewer at the file's end. Offsets never go back.
     pub(super) async fn get(&mut self, offset: u64, size: usize) -> Result<&[u8]> {
         while self.bytes.len() < self.skip(offset) + size {
-            while self.ahead.len() < READS_AHEAD && self.ask_next < self.end {
-                self.ahead.push_back(Box::pin(self.file.read_at(self.ask_next, READ_SIZE)));
-                self.ask_next += READ_SIZE as u64;
+            while self.ahead.len() < READS_AHEAD && self.next_read_offset < self.end {
+                self.ahead.push_back(Box::pin(self.file.read_at(self.next_read_offset, READ_SIZE)));
+                self.next_read_offset += READ_SIZE as u64;
             }
             let Some(read) = self.ahead.next().await else { break };
             let read = read?;
@@ -704,7 +704,7 @@ impl<F: File> Window<'_, F> {
             if read.len() < READ_SIZE {
                 // End of file: the reads requested beyond it return nothing.
                 self.ahead = FuturesOrdered::new();
-                self.ask_next = self.end;
+                self.next_read_offset = self.end;
             }
         }
         let skip = self.skip(offset);

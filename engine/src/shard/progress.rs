@@ -41,9 +41,9 @@ impl Changed {
 
     /// Replaces each partition by its two halves.
     pub(super) fn split(&mut self) {
-        let told = self.take();
+        let progress = self.take();
         self.is_listed = vec![false; self.is_listed.len() * 2];
-        told.into_iter().flat_map(|whole| whole.parts(1)).for_each(|part| self.note(part));
+        progress.into_iter().flat_map(|whole| whole.parts(1)).for_each(|part| self.note(part));
     }
 
     pub(super) fn take(&mut self) -> Vec<PartitionId> {

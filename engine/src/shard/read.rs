@@ -295,7 +295,7 @@ impl<F: File> PendingRead<F> {
                 // Another read has loaded it meanwhile.
                 continue;
             }
-            let asked = state.runtime.now();
+            let requested_at = state.runtime.now();
             let block = match table.read_block(handle).await {
                 Ok(block) => Rc::new(block),
                 Err(error) if state.tables.current().layout().is_voided(table.id(), &error) => {
@@ -315,7 +315,7 @@ impl<F: File> PendingRead<F> {
                     return Err(error);
                 }
             };
-            let nanos = state.runtime.now().nanos_since(asked);
+            let nanos = state.runtime.now().nanos_since(requested_at);
             {
                 let stats = &mut *state.stats.borrow_mut();
                 stats.blocks_read += 1;

@@ -254,7 +254,7 @@ async fn prepare_with<D: Disk, R: Runtime>(
     let damaged = std::mem::take(&mut end.damaged);
     let gave_up = (!losses.is_empty()).then_some(end.last);
     if gave_up.is_some() {
-        tell_losses(&losses, &end);
+        log_losses(&losses, &end);
         let kept = match spill.all().await {
             Ok(()) => keep_aside(&disk, &log_dir, &damaged).await,
             failed => failed,
@@ -368,7 +368,7 @@ async fn prepare_with<D: Disk, R: Runtime>(
         ballast,
         space_unknown: Cell::new(false),
         scrub: Scrub::new(scrub_start, !options.replicated),
-        scrub_asked: Notify::default(),
+        scrub_requested: Notify::default(),
         stats: RefCell::new(counters),
         dropped_at: Cell::new(Lsn::ZERO),
         keep,
@@ -420,7 +420,7 @@ impl Replayed {
 }
 
 /// Logs the accepted losses.
-fn tell_losses(losses: &[Loss], end: &ReplayEnd) {
+fn log_losses(losses: &[Loss], end: &ReplayEnd) {
     for loss in losses {
         tracing::warn!(
             file = %loss.path.display(),

@@ -81,7 +81,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         self.state.scrub.is_on.set(!is_compared);
         if !is_compared {
             self.start_scrubbing();
-            self.state.scrub_asked.notify();
+            self.state.scrub_requested.notify();
         }
     }
 
@@ -90,7 +90,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     pub fn scrub_all(&self) {
         if self.state.scrub.is_on.get() {
             self.state.scrub.demanded.set(RING);
-            self.state.scrub_asked.notify();
+            self.state.scrub_requested.notify();
         }
     }
 
@@ -119,15 +119,15 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             looked = now;
             let piece = (bytes / PIECES).clamp(PIECE_MIN, PIECE_MAX);
             let is_on = state.scrub.is_on.get();
-            let is_asked = is_on && state.scrub.demanded.get() > 0;
+            let is_requested = is_on && state.scrub.demanded.get() > 0;
             if !is_on {
                 credit = 0;
             }
-            if !is_asked && credit < piece {
+            if !is_requested && credit < piece {
                 self.await_scrub(now.after_nanos(LOOK_NANOS)).await;
                 continue;
             }
-            let piece = if is_asked { DEMAND_PIECE } else { piece };
+            let piece = if is_requested { DEMAND_PIECE } else { piece };
             let share = (RING * u128::from(piece)).div_ceil(u128::from(bytes.max(piece)));
             let range = state.scrub.take(share);
             let read = match self.scrub_piece(range).await {
@@ -139,7 +139,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             };
             // A piece larger than what was due is paid off before the next one.
             credit = credit.saturating_sub(read.max(1));
-            if is_asked {
+            if is_requested {
                 let pause = u128::from(read) * 1_000_000_000 / DEMAND_BYTES_PER_SECOND;
                 self.pause(u64::try_from(pause).unwrap_or(LOOK_NANOS)).await;
             }
@@ -149,14 +149,14 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     /// Sleeps until this time, a request for a full scrub, or the end.
     async fn await_scrub(&self, until: Instant) {
         let state = &*self.state;
-        let (asked, stopped) = (state.scrub_asked.ticket(), state.lifecycle.ticket());
+        let (requested, stopped) = (state.scrub_requested.ticket(), state.lifecycle.ticket());
         if state.stop.get() || (state.scrub.is_on.get() && state.scrub.demanded.get() > 0) {
             return;
         }
-        let asked = std::pin::pin!(state.scrub_asked.changed(asked));
+        let requested = std::pin::pin!(state.scrub_requested.changed(requested));
         let stopped = std::pin::pin!(state.lifecycle.changed(stopped));
         let later = std::pin::pin!(state.runtime.sleep_until(until));
-        select(select(asked, stopped), later).await;
+        select(select(requested, stopped), later).await;
     }
 
     /// Reads the blocks of all tables in the range. Returns the number of bytes read.

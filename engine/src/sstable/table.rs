@@ -218,13 +218,13 @@ impl<F: File> Table<F> {
     ) -> Result<Block> {
         let mut value = Vec::with_capacity(head.count());
         let known = head.before(len);
-        let mut asked = known.end;
+        let mut requested = known.end;
         self.take_parts(handle, &head, known, (buf, at), 0, &mut value).await?;
         let mut reads = FuturesOrdered::new();
         loop {
-            while asked < head.count() && reads.len() < PART_READS {
-                let parts = head.fitting(asked, PART_READ_SIZE);
-                asked = parts.end;
+            while requested < head.count() && reads.len() < PART_READS {
+                let parts = head.fitting(requested, PART_READ_SIZE);
+                requested = parts.end;
                 let span = head.span(parts.clone());
                 let offset = handle.offset + span.start as u64;
                 reads.push_back(async move {

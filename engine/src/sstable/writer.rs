@@ -95,7 +95,7 @@ pub struct TableWriter<F> {
     block: BlockBuilder,
     packer: Packer,
     /// Bytes of the open block by requested codec.
-    asked: [usize; Codec::ALL.len()],
+    bytes_by_codec: [usize; Codec::ALL.len()],
     /// Average compressed size of this table's blocks, in 1/256 of their content; changes slowly.
     packed_ratio: usize,
     index: IndexBuilder,
@@ -128,7 +128,7 @@ impl<F: File> TableWriter<F> {
             written: 0,
             out: AlignedBuf::with_capacity(CHUNK + (64 << 10)),
             block: BlockBuilder::default(),
-            asked: [0; Codec::ALL.len()],
+            bytes_by_codec: [0; Codec::ALL.len()],
             packed_ratio: 256,
             index: IndexBuilder::default(),
             tokens: Vec::new(),
@@ -277,7 +277,7 @@ impl<F: File> TableWriter<F> {
                 .separate((self.last.namespace, &self.last.key), (record.namespace, record.key));
         }
         self.block.push(record);
-        self.asked[codec as usize] += len;
+        self.bytes_by_codec[codec as usize] += len;
         self.note(record, len);
         Ok(())
     }
@@ -377,7 +377,7 @@ impl<F: File> TableWriter<F> {
     fn dominant_codec(&self) -> Codec {
         let mut dominant = Codec::None;
         for codec in Codec::ALL {
-            if self.asked[codec as usize] > self.asked[dominant as usize] {
+            if self.bytes_by_codec[codec as usize] > self.bytes_by_codec[dominant as usize] {
                 dominant = codec;
             }
         }
@@ -395,7 +395,7 @@ impl<F: File> TableWriter<F> {
             let ratio = (handle.len as usize * 256 / raw_len).clamp(32, 256);
             self.packed_ratio = (self.packed_ratio * 3 + ratio) / 4;
         }
-        self.asked = [0; Codec::ALL.len()];
+        self.bytes_by_codec = [0; Codec::ALL.len()];
         self.index.push(first_token, unit(offset));
     }
 

@@ -22,7 +22,7 @@ pub(crate) struct Candidate {
     /// Its index among the key's replicas, if it is one.
     pub(crate) replica: Option<usize>,
     /// The request has already been sent to it.
-    pub(crate) asked: bool,
+    pub(crate) tried: bool,
 }
 
 /// Requirement on the chosen node.
@@ -39,12 +39,12 @@ pub(crate) fn best(candidates: &[Candidate], need: Need, turn: usize) -> Option<
     let count = candidates.len();
     let stays = candidates.iter().any(|it| !it.is_far && !it.is_gone);
     let fits = |it: &Candidate| {
-        let is_fit = need == Need::Best || (it.node_state == NodeState::Healthy && !it.asked);
+        let is_fit = need == Need::Best || (it.node_state == NodeState::Healthy && !it.tried);
         is_fit && !(stays && it.is_far)
     };
     let rank = |(at, it): &(usize, &Candidate)| {
         let place = it.replica.unwrap_or(usize::MAX);
-        (it.node_state, it.asked, place, (at + count - turn % count) % count)
+        (it.node_state, it.tried, place, (at + count - turn % count) % count)
     };
     let fitting = candidates.iter().enumerate().filter(|(_, it)| fits(it));
     fitting.min_by_key(rank).map(|(_, it)| it.node)
@@ -57,11 +57,11 @@ mod tests {
 
     fn node(id: u32, node_state: NodeState, replica: Option<usize>) -> Candidate {
         let node = OriginId(id);
-        Candidate { node, node_state, is_far: false, is_gone: false, replica, asked: false }
+        Candidate { node, node_state, is_far: false, is_gone: false, replica, tried: false }
     }
 
-    fn asked(candidate: Candidate) -> Candidate {
-        Candidate { asked: true, ..candidate }
+    fn tried(candidate: Candidate) -> Candidate {
+        Candidate { tried: true, ..candidate }
     }
 
     #[test]
@@ -73,8 +73,8 @@ mod tests {
         assert_eq!(best(&[far, node(3, Held, Some(1)), node(2, Silent, Some(0))]), Some(1));
         assert_eq!(best(&[node(1, Silent, None), node(3, Held, Some(1))]), Some(3));
         assert_eq!(best(&[node(1, Silent, None), node(2, Silent, Some(0))]), Some(2));
-        assert_eq!(best(&[far, asked(near)]), Some(1), "elsewhere");
-        assert_eq!(best(&[asked(near), node(1, Silent, None)]), Some(2), "again");
+        assert_eq!(best(&[far, tried(near)]), Some(1), "elsewhere");
+        assert_eq!(best(&[tried(near), node(1, Silent, None)]), Some(2), "again");
         assert_eq!(best(&[]), None);
     }
 
@@ -88,11 +88,11 @@ mod tests {
         assert_eq!(best(&[replica, node(2, Healthy, None)]), Some(2));
         assert_eq!(best(&[replica, node(2, Healthy, None), node(3, Healthy, Some(1))]), Some(3));
         assert_eq!(best(&[replica, node(2, Silent, None), node(3, Held, Some(1))]), Some(3));
-        assert_eq!(best(&[replica, asked(node(2, Silent, None))]), Some(2));
-        assert_eq!(another(&[replica, asked(node(2, Silent, None))]), None);
+        assert_eq!(best(&[replica, tried(node(2, Silent, None))]), Some(2));
+        assert_eq!(another(&[replica, tried(node(2, Silent, None))]), None);
         assert_ne!(best(&[replica, gone(node(2, Silent, None)), node(3, Silent, None)]), Some(1));
         assert_eq!(best(&[replica, gone(node(2, Silent, None))]), Some(1));
-        assert_eq!(another(&[replica, gone(asked(node(2, Silent, None)))]), Some(1));
+        assert_eq!(another(&[replica, gone(tried(node(2, Silent, None)))]), Some(1));
         assert_eq!(best(&[replica]), Some(1));
     }
 
@@ -109,9 +109,9 @@ mod tests {
     #[test]
     fn alternative_node_is_healthy_and_not_yet_tried() {
         let another = |all: &[Candidate]| super::best(all, Need::Another, 0).map(|node| node.0);
-        let replica = asked(node(1, Silent, Some(0)));
+        let replica = tried(node(1, Silent, Some(0)));
         assert_eq!(another(&[replica, node(2, Held, Some(1)), node(3, Healthy, Some(2))]), Some(3));
         assert_eq!(another(&[replica, node(2, Held, Some(1)), node(3, Silent, None)]), None);
-        assert_eq!(another(&[asked(node(1, Healthy, Some(0)))]), None);
+        assert_eq!(another(&[tried(node(1, Healthy, Some(0)))]), None);
     }
 }

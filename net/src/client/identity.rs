@@ -13,7 +13,7 @@ use std::time::Duration;
 use annulus_engine::model::{Instant, NamespaceId, Token};
 
 use super::health::Kind;
-use super::race::{Ask, Tries};
+use super::race::{RequestSpec, Tries};
 use super::types::{Error, Result};
 use super::{Client, Effect};
 use crate::wire::hello::{FEATURE_MAP, Hello, Mode, Welcome, want};
@@ -142,9 +142,14 @@ impl Client {
         let request = Outgoing::Hello(Hello { wants: want::NAMESPACES, ..self.pool.hello() });
         // With a token, the request fails over when its node does not answer.
         let token = Some(Token(self.pool.client_id));
-        let ask =
-            Ask { token, request: &request, effect: Effect::None, kind: Kind::Long, deadline };
-        let answer = self.settle(&ask, Tries::default()).await?;
+        let spec = RequestSpec {
+            token,
+            request: &request,
+            effect: Effect::None,
+            kind: Kind::Long,
+            deadline,
+        };
+        let answer = self.settle(&spec, Tries::default()).await?;
         let listed = Welcome::decode(&answer.body)
             .map_err(|malformed| Error::Protocol { what: malformed.0.to_owned() })?;
         if let Some(known) = &mut self.pool.lock().welcome

@@ -101,7 +101,7 @@ struct State {
     /// A thread is writing to the socket, and continues until `out` is empty.
     flushing: bool,
     /// The writer thread has been notified to do so.
-    writer_asked: bool,
+    writer_notified: bool,
     lost: bool,
 }
 
@@ -148,7 +148,7 @@ impl Shared {
             match written {
                 Ok(true) => {}
                 Ok(false) => {
-                    self.lock().writer_asked = true;
+                    self.lock().writer_notified = true;
                     self.work.notify_one();
                     return;
                 }
@@ -291,7 +291,7 @@ impl Link {
                 answers: BTreeMap::new(),
                 waiting: Waiters::default(),
                 flushing: false,
-                writer_asked: false,
+                writer_notified: false,
                 lost: false,
             }),
             work: Condvar::new(),
@@ -342,7 +342,7 @@ impl Link {
         if !state.flushing {
             state.flushing = true;
             if !flush_here {
-                state.writer_asked = true;
+                state.writer_notified = true;
                 self.shared.work.notify_one();
             }
         }
@@ -483,13 +483,13 @@ fn read_loop(shared: &Shared, clock: Clock, mut buffer: ReadBuffer) {
 fn write_loop(shared: &Shared) {
     loop {
         let mut state = shared.lock();
-        while !state.writer_asked && !state.lost {
+        while !state.writer_notified && !state.lost {
             state = shared.work.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
         if state.lost {
             return;
         }
-        state.writer_asked = false;
+        state.writer_notified = false;
         drop(state);
         if shared.stream.write_unsent().is_err() {
             shared.lose();

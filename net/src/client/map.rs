@@ -8,7 +8,7 @@
 //! Invariants: an older map never replaces a newer one; one map request at a time, and the pause
 //! before the next grows while they bring nothing new. Connections to nodes that are no longer in
 //! the map are closed, once there is one to a member; requests in flight on them end first.
-//! [`Asking`] decides when to request the map, and is pure.
+//! [`RefreshSchedule`] decides when to request the map, and is pure.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,16 +30,16 @@ const PAUSE: u64 = 1_000_000_000;
 
 /// Schedule of the map requests.
 #[derive(Debug, Default)]
-pub(crate) struct Asking {
+pub(crate) struct RefreshSchedule {
     due: Option<Instant>,
     not_before: Instant,
     /// Consecutive requests that brought nothing new.
     fruitless_requests: u32,
 }
 
-impl Asking {
+impl RefreshSchedule {
     /// A reply reported that the map is old. Returns when to request it, unless that is already scheduled.
-    pub(crate) fn heard(&mut self, now: Instant, random: u64) -> Option<Instant> {
+    pub(crate) fn note_stale(&mut self, now: Instant, random: u64) -> Option<Instant> {
         if self.due.is_some() {
             return None;
         }
@@ -84,7 +84,7 @@ fn distance(dc: &str, rack: &str, place: &NodeLocation) -> Distance {
 /// The map request in flight, and the node that it goes to.
 #[derive(Default)]
 pub(super) struct Question {
-    pub(super) asking: Asking,
+    pub(super) refresh: RefreshSchedule,
     to: OriginId,
     answer: Option<oneshot::Receiver<Outcome>>,
 }
@@ -107,16 +107,16 @@ impl State {
     }
 
     /// Applies the welcome of an introduction. Its map and its nodes are ignored if newer ones are known.
-    pub(super) fn introduced(&mut self, told: &Welcome, options: &ClientOptions) {
-        let mut told = told.clone();
+    pub(super) fn introduced(&mut self, welcome: &Welcome, options: &ClientOptions) {
+        let mut welcome = welcome.clone();
         if let Some(known) = &self.welcome
-            && told.map_version < known.map_version
+            && welcome.map_version < known.map_version
         {
-            told.map_version = known.map_version;
-            told.partition_bits = known.partition_bits;
-            (told.runs, told.nodes) = (known.runs.clone(), known.nodes.clone());
+            welcome.map_version = known.map_version;
+            welcome.partition_bits = known.partition_bits;
+            (welcome.runs, welcome.nodes) = (known.runs.clone(), known.nodes.clone());
         }
-        self.follow(told, options);
+        self.follow(welcome, options);
     }
 
     /// Routes requests by this map, to near replicas first.
@@ -180,7 +180,7 @@ impl Pool {
         let random = if state.knows_all_members() { random } else { 0 };
         // Otherwise the newer map has arrived meanwhile.
         if known == state.map_hint()
-            && let Some(due) = state.question.asking.heard(now, random)
+            && let Some(due) = state.question.refresh.note_stale(now, random)
         {
             state.question.to = node;
             drop(state);
@@ -200,11 +200,11 @@ impl Pool {
             state.question.answer = None;
             drop(state);
             // An error reply is not a welcome either.
-            let told = outcome.and_then(|answer| Welcome::decode(&answer.body).ok());
-            self.told(now, told);
+            let welcome = outcome.and_then(|answer| Welcome::decode(&answer.body).ok());
+            self.apply_reply(now, welcome);
             return false;
         }
-        let Some(due) = state.question.asking.due() else { return false };
+        let Some(due) = state.question.refresh.due() else { return false };
         if now < due {
             drop(state);
             self.timer.tick_at(due);
@@ -217,25 +217,26 @@ impl Pool {
         match sent {
             Some(Ok(answer)) => state.question.answer = Some(answer),
             // Another node will report the new map too.
-            Some(Err(_)) | None => state.question.asking.ended(now, false),
+            Some(Err(_)) | None => state.question.refresh.ended(now, false),
         }
         state.question.answer.is_some()
     }
 
-    fn told(&self, now: Instant, told: Option<Welcome>) {
+    fn apply_reply(&self, now: Instant, welcome: Option<Welcome>) {
         let mut state = self.lock();
         let known = state.welcome.clone();
-        let newer = told.zip(known).filter(|(told, known)| told.map_version > known.map_version);
-        state.question.asking.ended(now, newer.is_some());
-        let Some((told, known)) = newer else { return };
+        let newer =
+            welcome.zip(known).filter(|(welcome, known)| welcome.map_version > known.map_version);
+        state.question.refresh.ended(now, newer.is_some());
+        let Some((welcome, known)) = newer else { return };
         // Requests without a key still go to the node of the last introduction.
         let map = Welcome {
-            map_version: told.map_version,
+            map_version: welcome.map_version,
             // Partitions may have been split.
-            partition_bits: told.partition_bits,
-            runs: told.runs,
-            nodes: told.nodes,
-            namespaces: told.namespaces,
+            partition_bits: welcome.partition_bits,
+            runs: welcome.runs,
+            nodes: welcome.nodes,
+            namespaces: welcome.namespaces,
             ..(*known).clone()
         };
         state.follow(map, &self.options);
@@ -258,28 +259,28 @@ mod tests {
 
     #[test]
     fn stale_map_replies_trigger_one_refresh_per_second() {
-        let mut asking = Asking::default();
-        let due = asking.heard(at(5), 7 * SECOND + 3).unwrap();
+        let mut refresh = RefreshSchedule::default();
+        let due = refresh.note_stale(at(5), 7 * SECOND + 3).unwrap();
         assert_eq!(due, Instant(5 * SECOND + 3));
         for random in 0..1_000 {
-            assert_eq!(asking.heard(at(5), random), None);
+            assert_eq!(refresh.note_stale(at(5), random), None);
         }
-        assert_eq!(asking.due(), Some(due));
-        asking.ended(at(6), true);
-        assert_eq!(asking.due(), None);
+        assert_eq!(refresh.due(), Some(due));
+        refresh.ended(at(6), true);
+        assert_eq!(refresh.due(), None);
     }
 
     #[test]
     fn unproductive_map_refreshes_back_off() {
-        let (mut asking, mut now, mut pauses) = (Asking::default(), at(0), Vec::new());
+        let (mut refresh, mut now, mut pauses) = (RefreshSchedule::default(), at(0), Vec::new());
         for _ in 0..8 {
-            asking.ended(now, false);
-            let due = asking.heard(now, 0).unwrap();
+            refresh.ended(now, false);
+            let due = refresh.note_stale(now, 0).unwrap();
             pauses.push(due.nanos_since(now) / SECOND);
             now = due;
         }
         assert_eq!(pauses, [2, 4, 8, 16, 32, 64, 64, 64]);
-        asking.ended(now, true);
-        assert_eq!(asking.heard(now, 0), Some(now.after_nanos(SECOND)));
+        refresh.ended(now, true);
+        assert_eq!(refresh.note_stale(now, 0), Some(now.after_nanos(SECOND)));
     }
 }

@@ -95,13 +95,13 @@ impl State {
 impl Pool {
     /// The best connection for a token; `None` when there is none as `need` requires. Starts to
     /// open a better one in the background. Requests without a token go to the node of the last
-    /// introduction: an operator may mean that one. `asked`: nodes that the request was already
+    /// introduction: an operator may mean that one. `tried`: nodes that the request was already
     /// sent to.
     pub(crate) fn choose(
         &self,
         token: Option<Token>,
         kind: Kind,
-        asked: &[OriginId],
+        tried: &[OriginId],
         need: Need,
     ) -> Option<Chosen> {
         let now = self.timer.clock.now();
@@ -109,7 +109,7 @@ impl Pool {
         let state = &mut *guard;
         let Some(token) = token else {
             let introduced = state.welcome.as_ref().and_then(|it| state.link_to(it.node));
-            let link = introduced.or_else(|| self.any(state, &[], asked, need, now))?;
+            let link = introduced.or_else(|| self.any(state, &[], tried, need, now))?;
             return Some(self.chosen(state, link, kind, now));
         };
         if !state.is_spread {
@@ -119,7 +119,7 @@ impl Pool {
         let row = state.replicas(token);
         let replicas: &[Replica] = row.as_deref().unwrap_or_default();
         if let Some(&replica) = replicas.first()
-            && asked.is_empty()
+            && tried.is_empty()
             && !state.far.contains(&replica.node)
             && let Some(link) = state.link(replica)
             && state.watch(replica.node, now, &self.options).health.node_state(now)
@@ -127,8 +127,8 @@ impl Pool {
         {
             return Some(self.chosen(state, link, kind, now));
         }
-        self.improve(state, replicas, asked, now);
-        let link = self.any(state, replicas, asked, need, now)?;
+        self.improve(state, replicas, tried, now);
+        let link = self.any(state, replicas, tried, need, now)?;
         Some(self.chosen(state, link, kind, now))
     }
 
@@ -136,7 +136,7 @@ impl Pool {
         &self,
         state: &mut State,
         replicas: &[Replica],
-        asked: &[OriginId],
+        tried: &[OriginId],
         need: Need,
         now: Instant,
     ) -> Option<Arc<Link>> {
@@ -147,7 +147,7 @@ impl Pool {
             let replica = replicas.iter().position(|replica| replica.node == node);
             let of_shard = replica.and_then(|at| state.link(replicas[at]));
             let Some(link) = of_shard.or_else(|| state.link_to(node)) else { continue };
-            let (is_far, asked) = (state.far.contains(&node), asked.contains(&node));
+            let (is_far, tried) = (state.far.contains(&node), tried.contains(&node));
             let leave_after = self.options.leave_after;
             if is_far && leave_after.is_none() {
                 continue;
@@ -155,7 +155,7 @@ impl Pool {
             let health = &mut state.watch(node, now, &self.options).health;
             let node_state = health.node_state(now);
             let is_gone = leave_after.is_some_and(|after| health.is_silent_for(now, after));
-            candidates.push(Candidate { node, node_state, is_far, is_gone, replica, asked });
+            candidates.push(Candidate { node, node_state, is_far, is_gone, replica, tried });
             links.push(link);
         }
         let node = best(&candidates, need, state.turn)?;
@@ -173,10 +173,10 @@ impl Pool {
 
     /// Starts to connect to the shard that is best for the request. Nodes that are silent are left
     /// to their probes.
-    fn improve(&self, state: &mut State, replicas: &[Replica], asked: &[OriginId], now: Instant) {
+    fn improve(&self, state: &mut State, replicas: &[Replica], tried: &[OriginId], now: Instant) {
         let wanted = replicas.iter().copied().find(|replica| {
             let health = &mut state.watch(replica.node, now, &self.options).health;
-            !asked.contains(&replica.node) && health.node_state(now) != NodeState::Silent
+            !tried.contains(&replica.node) && health.node_state(now) != NodeState::Silent
         });
         if let Some(wanted) = wanted
             && state.link(wanted).is_none()

@@ -18,22 +18,28 @@ pub(super) struct Ids {
     free: Vec<u64>,
     last_number: u64,
     /// The clock of the server that answered the last HELLO, in microseconds, and when that was.
-    told: (u64, Instant),
+    server_time: (u64, Instant),
 }
 
 impl Ids {
     pub(super) fn new(first: u64) -> Ids {
-        Ids { first, count: 0, free: Vec::new(), last_number: 0, told: (0, Instant::default()) }
+        Ids {
+            first,
+            count: 0,
+            free: Vec::new(),
+            last_number: 0,
+            server_time: (0, Instant::default()),
+        }
     }
 
     /// Records a server's time.
-    pub(super) fn tell_time(&mut self, wall_us: u64, now: Instant) {
-        self.told = (wall_us, now);
+    pub(super) fn set_server_time(&mut self, wall_us: u64, now: Instant) {
+        self.server_time = (wall_us, now);
     }
 
     /// The server's time, in microseconds since 2024-01-01.
     pub(super) fn wall_us(&self, now: Instant) -> u64 {
-        let (wall_us, then) = self.told;
+        let (wall_us, then) = self.server_time;
         wall_us + now.nanos_since(then) / 1000
     }
 
@@ -76,11 +82,11 @@ mod tests {
     #[test]
     fn ids_carry_server_time_increase_and_are_unique_in_flight() {
         let mut ids = Ids::new(u64::MAX);
-        ids.tell_time(5_000, Instant(1_000_000));
+        ids.set_server_time(5_000, Instant(1_000_000));
         let first = ids.take(Instant(3_000_000));
         assert_eq!(first.number, 7_000);
         // A server whose clock is behind.
-        ids.tell_time(10, Instant(3_000_000));
+        ids.set_server_time(10, Instant(3_000_000));
         let second = ids.take(Instant(3_000_000));
         assert_eq!(second.number, 7_001);
         assert_ne!(first.client, second.client);

@@ -243,16 +243,16 @@ impl Pool {
     /// Tries the addresses in turn; the next one also when the previous one takes long.
     fn introduce_by(&self, addresses: &[String]) -> Result<()> {
         let mut failed: Vec<String> = Vec::new();
-        let (tell, told) = mpsc::channel();
+        let (sender, receiver) = mpsc::channel();
         let (mut rest, mut under_way) = (addresses.iter(), 0);
         loop {
             if let Some(address) = rest.next().cloned() {
-                let (this, tell) = (self.this.clone(), tell.clone());
+                let (this, sender) = (self.this.clone(), sender.clone());
                 let spawned = spawn_connect(move || {
                     let Some(pool) = this.upgrade() else { return };
                     let link = pool.connect(&address, ANY_SHARD, want::ALL);
                     // Another one may have been faster: then this connection is dropped.
-                    let _ = tell.send((address, link));
+                    let _ = sender.send((address, link));
                 });
                 match spawned {
                     Ok(()) => under_way += 1,
@@ -267,7 +267,7 @@ impl Pool {
                 return Err(Error::Unreachable { what });
             }
             let patience = self.options.connect_timeout / if rest.len() > 0 { 4 } else { 1 };
-            match told.recv_timeout(patience) {
+            match receiver.recv_timeout(patience) {
                 Ok((address, Ok(link))) => {
                     self.install(link, Some(&address));
                     return Ok(());
@@ -329,7 +329,7 @@ impl Pool {
             return;
         }
         self.cluster.get_or_init(|| welcome.cluster);
-        state.ids.tell_time(welcome.wall_us, now);
+        state.ids.set_server_time(welcome.wall_us, now);
         let slot = state.slots.entry((welcome.node, welcome.shard)).or_default();
         // An introduction and a connection to the shard may coincide: the first one stays.
         if !slot.link.as_ref().is_some_and(|link| link.is_usable()) {

@@ -28,7 +28,7 @@ use crate::wire::status::{Class, Status};
 const FLIGHTS_MAX: usize = 3;
 
 /// A request, and what decides how it may be resent.
-pub(super) struct Ask<'a> {
+pub(super) struct RequestSpec<'a> {
     pub(super) token: Option<Token>,
     pub(super) request: &'a Outgoing<'a>,
     pub(super) effect: Effect,
@@ -52,7 +52,7 @@ struct Flight {
 #[derive(Default)]
 pub(super) struct Tries {
     flights: Vec<Flight>,
-    asked: Vec<OriginId>,
+    tried: Vec<OriginId>,
     /// When the first copy was sent, and when a hedge is due.
     began: Instant,
     hedge_at: Option<Instant>,
@@ -70,15 +70,15 @@ enum Event {
 
 impl Tries {
     /// Sends the first copy.
-    pub(super) async fn begin(client: &Client, ask: &Ask<'_>) -> Result<Tries> {
+    pub(super) async fn begin(client: &Client, spec: &RequestSpec<'_>) -> Result<Tries> {
         let mut tries = Tries::default();
-        client.start(ask, &mut tries).await?;
+        client.start(spec, &mut tries).await?;
         Ok(tries)
     }
 
     fn add(&mut self, flight: Flight) {
-        if !self.asked.contains(&flight.node) {
-            self.asked.push(flight.node);
+        if !self.tried.contains(&flight.node) {
+            self.tried.push(flight.node);
         }
         self.flights.push(flight);
     }
@@ -103,7 +103,7 @@ impl Tries {
     }
 
     /// The error to return: "not started" holds for the last copy only, not for those before it.
-    fn told(&self, error: Error) -> Error {
+    fn final_error(&self, error: Error) -> Error {
         match error {
             Error::MayBeApplied { .. } => error,
             _ if self.unsure => Error::may_be_applied(format!(
@@ -117,10 +117,10 @@ impl Tries {
 
 impl Client {
     /// Waits for the answer, trying again while that is safe, the budget lasts and there is time.
-    pub(super) async fn settle(&self, ask: &Ask<'_>, mut tries: Tries) -> Result<Answer> {
+    pub(super) async fn settle(&self, spec: &RequestSpec<'_>, mut tries: Tries) -> Result<Answer> {
         loop {
-            let error = match self.round(ask, &mut tries).await {
-                Ok(answer) if tries.is_open(ask.effect, &answer) => {
+            let error = match self.round(spec, &mut tries).await {
+                Ok(answer) if tries.is_open(spec.effect, &answer) => {
                     let what = "the key exists now, but an earlier attempt may still be applied";
                     return Err(Error::may_be_applied(what));
                 }
@@ -130,10 +130,10 @@ impl Client {
                 }
                 Err(error) => error,
             };
-            let Some(until) = self.next_round(ask, &tries, &error) else {
+            let Some(until) = self.next_round(spec, &tries, &error) else {
                 return match tries.stale.take() {
                     Some(answer) if !tries.unsure => Ok(answer),
-                    _ => Err(tries.told(error)),
+                    _ => Err(tries.final_error(error)),
                 };
             };
             // A dropped timer releases its waits: the client is being dropped.
@@ -143,10 +143,10 @@ impl Client {
     }
 
     /// When to try again after this error; `None` when not at all.
-    fn next_round(&self, ask: &Ask<'_>, tries: &Tries, error: &Error) -> Option<Instant> {
+    fn next_round(&self, spec: &RequestSpec<'_>, tries: &Tries, error: &Error) -> Option<Instant> {
         let at_least = match error {
             Error::NotStarted { retry_after, .. } => *retry_after,
-            Error::MayBeApplied { .. } if !tries.may_repeat(ask.effect) => return None,
+            Error::MayBeApplied { .. } if !tries.may_repeat(spec.effect) => return None,
             Error::Unreachable { .. } | Error::MayBeApplied { .. } => Duration::ZERO,
             _ => return None,
         };
@@ -156,25 +156,25 @@ impl Client {
         }
         let wait = self.pool.retry().next(tries.rounds, at_least)?;
         let until = self.pool.timer.clock.after(wait);
-        (until < ask.deadline).then_some(until)
+        (until < spec.deadline).then_some(until)
     }
 
     /// Sends the request, unless it is in flight, and waits until a copy is answered or none is left.
-    async fn round(&self, ask: &Ask<'_>, tries: &mut Tries) -> Result<Answer> {
+    async fn round(&self, spec: &RequestSpec<'_>, tries: &mut Tries) -> Result<Answer> {
         if tries.flights.is_empty() {
-            self.start(ask, tries).await?;
+            self.start(spec, tries).await?;
         }
         loop {
             let (flight, outcome) = match self.event(tries).await {
                 Event::Ended(flight, outcome) => (flight, outcome),
                 Event::Alarm => {
-                    self.ring(ask, tries);
+                    self.ring(spec, tries);
                     continue;
                 }
             };
-            let error = match self.land(ask, tries, &flight, outcome) {
+            let error = match self.land(spec, tries, &flight, outcome) {
                 Ok(answer) => {
-                    if !self.is_behind(ask, &answer) {
+                    if !self.is_behind(spec, &answer) {
                         self.leave(tries);
                         return Ok(answer);
                     }
@@ -185,7 +185,7 @@ impl Client {
                 }
                 Err(error) => {
                     let is_unsure = matches!(error, Error::MayBeApplied { .. });
-                    tries.unsure |= is_unsure && ask.effect != Effect::None;
+                    tries.unsure |= is_unsure && spec.effect != Effect::None;
                     error
                 }
             };
@@ -198,21 +198,21 @@ impl Client {
     /// Interprets the end of one copy.
     fn land(
         &self,
-        ask: &Ask<'_>,
+        spec: &RequestSpec<'_>,
         tries: &mut Tries,
         flight: &Flight,
         outcome: std::result::Result<Outcome, oneshot::Canceled>,
     ) -> Result<Answer> {
-        let unsure = |what: &str| match ask.effect {
+        let unsure = |what: &str| match spec.effect {
             Effect::None => Error::not_started(Status::UNAVAILABLE, what),
             _ => Error::may_be_applied(what),
         };
         match outcome {
             Ok(Ok(answer)) if answer.status.class() == Class::Answered => {
-                let is_first_round = ask.kind == Kind::Read && tries.rounds == 0;
+                let is_first_round = spec.kind == Kind::Read && tries.rounds == 0;
                 let took = self.pool.timer.clock.now().nanos_since(tries.began);
                 let took = is_first_round.then_some(took);
-                self.pool.answered(flight.node, ask.kind, flight.sent, took);
+                self.pool.answered(flight.node, spec.kind, flight.sent, took);
                 Ok(answer)
             }
             Ok(Ok(answer)) => {
@@ -225,7 +225,7 @@ impl Client {
                 Err(match decode_failure(answer.status, &answer.body) {
                     // Earlier releases return this for reads that timed out between nodes.
                     Ok(failure) if failure.status.class() == Class::MayBeApplied => {
-                        match ask.effect {
+                        match spec.effect {
                             Effect::None => unsure(failure.message),
                             _ => Error::of(&failure),
                         }
@@ -244,11 +244,11 @@ impl Client {
 
     /// Whether a node found a condition false because it has not received the named version yet:
     /// the version of a key never decreases.
-    fn is_behind(&self, ask: &Ask<'_>, answer: &Answer) -> bool {
+    fn is_behind(&self, spec: &RequestSpec<'_>, answer: &Answer) -> bool {
         if answer.status != Status::CONDITION_FALSE {
             return false;
         }
-        let (Effect::Versioned(named), Ok(info)) = (ask.effect, decode_write(&answer.body)) else {
+        let (Effect::Versioned(named), Ok(info)) = (spec.effect, decode_write(&answer.body)) else {
             return false;
         };
         let live = info.version;
@@ -288,44 +288,44 @@ impl Client {
     }
 
     /// Handles an alarm: sends a hedge, or a copy to another node.
-    fn ring(&self, ask: &Ask<'_>, tries: &mut Tries) {
+    fn ring(&self, spec: &RequestSpec<'_>, tries: &mut Tries) {
         let now = self.pool.timer.clock.now();
         if tries.hedge_at.is_some_and(|at| at <= now) {
             tries.hedge_at = None;
-            self.send_another(ask, tries, || self.pool.take_hedge());
+            self.send_another(spec, tries, || self.pool.take_hedge());
         }
         for flight in &mut tries.flights {
             if flight.alarm <= now {
-                let overdue = self.pool.overdue(flight.node, &flight.link, ask.kind, flight.sent);
+                let overdue = self.pool.overdue(flight.node, &flight.link, spec.kind, flight.sent);
                 flight.alarm = now.after_nanos(overdue.look_again);
                 flight.is_overdue = overdue.elsewhere;
             }
         }
         if tries.flights.iter().all(|flight| flight.is_overdue) {
-            self.send_another(ask, tries, || self.pool.retry().take());
+            self.send_another(spec, tries, || self.pool.retry().take());
         }
     }
 
     /// Sends one more copy, to a healthy node that has none, if that is harmless and the budget allows it.
-    fn send_another(&self, ask: &Ask<'_>, tries: &mut Tries, pay: impl FnOnce() -> bool) {
+    fn send_another(&self, spec: &RequestSpec<'_>, tries: &mut Tries, pay: impl FnOnce() -> bool) {
         // A node that is only slow, or was suspended and resumed, executes its copy as well: a
         // condition that it checks against its own data does not prevent that.
-        let harmless = ask.token.is_some() && tries.may_repeat(ask.effect);
+        let harmless = spec.token.is_some() && tries.may_repeat(spec.effect);
         if !harmless || tries.flights.len() >= FLIGHTS_MAX {
             return;
         }
-        let chosen = self.pool.choose(ask.token, ask.kind, &tries.asked, Need::Another);
+        let chosen = self.pool.choose(spec.token, spec.kind, &tries.tried, Need::Another);
         if let Some(chosen) = chosen
             && pay()
-            && let Ok(flight) = self.send(ask, &chosen)
+            && let Ok(flight) = self.send(spec, &chosen)
         {
             tries.add(flight);
         }
     }
 
-    fn send(&self, ask: &Ask<'_>, chosen: &Chosen) -> std::result::Result<Flight, Unsent> {
+    fn send(&self, spec: &RequestSpec<'_>, chosen: &Chosen) -> std::result::Result<Flight, Unsent> {
         let sent = self.pool.timer.clock.now();
-        let receiver = chosen.link.send(ask.deadline, chosen.known, ask.request, self.flush)?;
+        let receiver = chosen.link.send(spec.deadline, chosen.known, spec.request, self.flush)?;
         Ok(Flight {
             receiver,
             link: std::sync::Arc::clone(&chosen.link),
@@ -337,28 +337,28 @@ impl Client {
     }
 
     /// Sends a request, after waiting for a connection and for room. On errors nothing was sent.
-    async fn start(&self, ask: &Ask<'_>, tries: &mut Tries) -> Result<()> {
+    async fn start(&self, spec: &RequestSpec<'_>, tries: &mut Tries) -> Result<()> {
         loop {
-            let choose = || self.pool.choose(ask.token, ask.kind, &tries.asked, Need::Best);
+            let choose = || self.pool.choose(spec.token, spec.kind, &tries.tried, Need::Best);
             let Some(chosen) = choose() else {
-                self.introduce(ask.deadline).await?;
+                self.introduce(spec.deadline).await?;
                 if choose().is_none() {
                     return Err(Error::Unreachable { what: "the connection was lost".to_owned() });
                 }
                 continue;
             };
-            match self.send(ask, &chosen) {
+            match self.send(spec, &chosen) {
                 Ok(flight) => {
-                    if tries.asked.is_empty() {
+                    if tries.tried.is_empty() {
                         tries.began = flight.sent;
-                        let is_read = ask.kind == Kind::Read && ask.token.is_some();
+                        let is_read = spec.kind == Kind::Read && spec.token.is_some();
                         let after = chosen.hedge_after.filter(|_| is_read);
                         tries.hedge_at = after.map(|after| flight.sent.after_nanos(after));
                     }
                     tries.add(flight);
                     return Ok(());
                 }
-                Err(Unsent::WindowFull) => self.wait_for_room(ask, &chosen).await?,
+                Err(Unsent::WindowFull) => self.wait_for_room(spec, &chosen).await?,
                 Err(Unsent::TooBig { limit }) => {
                     return Err(Error::Refused {
                         status: Status::TOO_BIG,
@@ -373,19 +373,19 @@ impl Client {
     }
 
     /// Waits until there may be room in the window of a connection, or the request should go to another node.
-    async fn wait_for_room(&self, ask: &Ask<'_>, chosen: &Chosen) -> Result<()> {
+    async fn wait_for_room(&self, spec: &RequestSpec<'_>, chosen: &Chosen) -> Result<()> {
         let clock = &self.pool.timer.clock;
-        let mut room = chosen.link.wait_for_room(ask.deadline);
+        let mut room = chosen.link.wait_for_room(spec.deadline);
         loop {
             // The request keeps its place in the queue while the node is healthy.
             let until = match self.pool.is_many() {
-                true => ask.deadline.min(clock.now().after_nanos(chosen.bound)),
-                false => ask.deadline,
+                true => spec.deadline.min(clock.now().after_nanos(chosen.bound)),
+                false => spec.deadline,
             };
             if self.within(until, &mut room).await.is_some() {
                 return Ok(());
             }
-            if clock.now() >= ask.deadline {
+            if clock.now() >= spec.deadline {
                 let what = "the server did not accept the request before the deadline";
                 return Err(Error::not_started(Status::BUSY, what));
             }

@@ -10,7 +10,7 @@ use annulus_engine::model::{NamespaceId, Record, Token, TokenRange};
 use super::health::Kind;
 use super::identity::Follower;
 use super::link::Answer;
-use super::race::{Ask, Tries};
+use super::race::{RequestSpec, Tries};
 use super::target::broken;
 use super::types::{Error, Read, Result};
 use super::{Effect, Namespace};
@@ -201,8 +201,14 @@ impl Scanner {
             let mut follower = Follower::new(&self.namespace.identity, &client, deadline);
             loop {
                 let (token, request) = (Some(scan.range.first), &Outgoing::Scan(scan));
-                let ask = Ask { token, request, effect: Effect::None, kind: Kind::Long, deadline };
-                match client.settle(&ask, Tries::default()).await {
+                let spec = RequestSpec {
+                    token,
+                    request,
+                    effect: Effect::None,
+                    kind: Kind::Long,
+                    deadline,
+                };
+                match client.settle(&spec, Tries::default()).await {
                     Err(error) if follower.should_resend(scan.namespace, &error).await => {}
                     answer => return Ok((scan.namespace, answer?)),
                 }

@@ -7,7 +7,7 @@ use annulus_engine::model::{Instant, NamespaceId, Token};
 use super::health::Kind;
 use super::link::Answer;
 use super::once::Once;
-use super::race::{Ask, Tries};
+use super::race::{RequestSpec, Tries};
 use super::types::{
     BatchAnswer, BatchOperation, Error, Read, ReadOptions, Result, WriteOptions, Written,
 };
@@ -33,7 +33,7 @@ struct Part<'a> {
 /// A part whose response is outstanding.
 struct SentPart<'a> {
     part: &'a Part<'a>,
-    ask: Ask<'a>,
+    spec: RequestSpec<'a>,
     tries: Result<Tries>,
 }
 
@@ -55,8 +55,8 @@ impl Target<'_> {
         let get = self.get_operation(key, options)?;
         let request = Outgoing::Operation(get);
         let (token, kind, effect) = (Some(get.token()), Kind::Read, Effect::None);
-        let ask = Ask { token, request: &request, effect, kind, deadline };
-        let answer = self.client.settle(&ask, Tries::default()).await?;
+        let spec = RequestSpec { token, request: &request, effect, kind, deadline };
+        let answer = self.client.settle(&spec, Tries::default()).await?;
         read_of(&answer.body)
     }
 
@@ -79,9 +79,9 @@ impl Target<'_> {
             let only_reads = wire.iter().all(|operation| matches!(operation, Operation::Get(_)));
             let effect = if only_reads { Effect::None } else { Effect::Again };
             let token = wire.first().map(Operation::token);
-            let ask = Ask { token, request, effect, kind: Kind::Long, deadline };
-            let tries = Tries::begin(self.client, &ask).await;
-            sent.push(SentPart { part, ask, tries });
+            let spec = RequestSpec { token, request, effect, kind: Kind::Long, deadline };
+            let tries = Tries::begin(self.client, &spec).await;
+            sent.push(SentPart { part, spec, tries });
         }
         self.settle_parts(sent, results).await;
         for (operation, result) in operations.iter().zip(results) {
@@ -100,9 +100,9 @@ impl Target<'_> {
         sent: Vec<SentPart<'_>>,
         results: &mut [Option<Result<BatchAnswer>>],
     ) {
-        for SentPart { part, ask, tries } in sent {
+        for SentPart { part, spec, tries } in sent {
             let answer = match tries {
-                Ok(tries) => self.client.settle(&ask, tries).await,
+                Ok(tries) => self.client.settle(&spec, tries).await,
                 Err(error) => Err(error),
             };
             fill_results(part, answer, results);
@@ -182,8 +182,8 @@ impl Target<'_> {
         let kind = if operation.size() > LONG_SIZE_MIN { Kind::Long } else { Kind::Write };
         let request = Outgoing::Operation(operation);
         let token = Some(operation.token());
-        let ask = Ask { token, request: &request, effect, kind, deadline };
-        let answer = self.client.settle(&ask, Tries::default()).await?;
+        let spec = RequestSpec { token, request: &request, effect, kind, deadline };
+        let answer = self.client.settle(&spec, Tries::default()).await?;
         written_of(answer.status, &answer.body)
     }
 

@@ -64,7 +64,7 @@ struct Store {
     /// Partition map sent to clients from then on.
     map: Mutex<Option<PartitionMap>>,
     /// Number of HELLOs after the first of each connection.
-    asked_again: AtomicU64,
+    repeated_hellos: AtomicU64,
     /// Drain all connections at their next request.
     drain: AtomicBool,
 }
@@ -146,7 +146,7 @@ fn serve(mut socket: &TcpStream, mut info: ServerInfo, store: &Store) {
         }
         if connection.is_greeted() {
             let hellos = bytes.windows(MAGIC.len()).filter(|bytes| **bytes == MAGIC).count();
-            store.asked_again.fetch_add(hellos as u64, Ordering::SeqCst);
+            store.repeated_hellos.fetch_add(hellos as u64, Ordering::SeqCst);
         }
         let mut hang_up = false;
         let shard = info.welcome.shard;

@@ -222,23 +222,23 @@ mod tests {
 
     #[test]
     fn timer_starts_on_schedule_and_never_fires_early() {
-        struct Tell(Mutex<Option<oneshot::Sender<Instant>>>);
-        impl Ticked for Tell {
+        struct TickSender(Mutex<Option<oneshot::Sender<Instant>>>);
+        impl Ticked for TickSender {
             fn tick(&self, now: Instant) -> bool {
                 // Further ticks do nothing.
-                let _ = self.0.lock().unwrap().take().map(|tell| tell.send(now));
+                let _ = self.0.lock().unwrap().take().map(|sender| sender.send(now));
                 false
             }
         }
         let timer = Timer::start().unwrap();
-        let (tell, told) = oneshot::channel();
-        let tell = Arc::new(Tell(Mutex::new(Some(tell))));
-        let weak = Arc::downgrade(&tell);
+        let (sender, receiver) = oneshot::channel();
+        let sender = Arc::new(TickSender(Mutex::new(Some(sender))));
+        let weak = Arc::downgrade(&sender);
         timer.register(weak);
         let when = timer.clock.after(Duration::from_millis(3));
         timer.tick_at(timer.clock.after(Duration::from_secs(3600)));
         timer.tick_at(when);
-        assert!(block_on(told).unwrap() >= when);
+        assert!(block_on(receiver).unwrap() >= when);
         let when = timer.clock.after(Duration::from_micros(1_300));
         block_on(timer.alarm(when)).unwrap();
         assert!(timer.clock.now() >= when);

@@ -275,13 +275,13 @@ fn stale_map_is_reported_and_metadata_is_resent() {
     pair.send(&Outgoing::Hello(Hello::default())).unwrap();
     pair.deliver();
     let bytes = std::mem::take(&mut pair.server_out);
-    let mut told = None;
+    let mut welcome = None;
     let mut visit = |event: Event<'_>| match event {
-        Event::Reply(reply) => told = Some(Welcome::decode(reply.body).unwrap()),
+        Event::Reply(reply) => welcome = Some(Welcome::decode(reply.body).unwrap()),
         other => panic!("{other:?}"),
     };
     pair.client.receive(&bytes, &mut visit).unwrap();
-    assert_eq!(told.unwrap(), Welcome { features: 0, ..pair.info.welcome.clone() });
+    assert_eq!(welcome.unwrap(), Welcome { features: 0, ..pair.info.welcome.clone() });
 }
 
 #[test]

@@ -236,7 +236,7 @@ impl Sockets {
             }
         }
         any |= parts.connections.continue_handshake();
-        any |= parts.tell(&mut handler);
+        any |= parts.deliver_notices(&mut handler);
         parts.arm_tick(&ring);
         any
     }
@@ -405,7 +405,7 @@ impl Parts {
     }
 
     /// Passes notices to the owner, including those that it causes meanwhile.
-    fn tell(&mut self, handler: &mut impl FnMut(&mut Connections, Event<'_>)) -> bool {
+    fn deliver_notices(&mut self, handler: &mut impl FnMut(&mut Connections, Event<'_>)) -> bool {
         let mut any = false;
         loop {
             let notices = self.connections.take_notices();

@@ -40,14 +40,14 @@ impl Server {
         let address = listener.local_addr().unwrap();
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
-        let (tell, told) = std::sync::mpsc::channel();
+        let (sender, receiver) = std::sync::mpsc::channel();
         let thread = start_shard(Default::default(), move |ring, runtime| async move {
             let mut handler = handler;
             let mut sockets = Sockets::new(&ring, Some(listener), limits).unwrap();
             if let Some(tls) = tls {
                 sockets.connections().set_tls(ListenerKind::Clients, ListenerTls::optional(tls));
             }
-            tell.send(ring.waker()).unwrap();
+            sender.send(ring.waker()).unwrap();
             host(&ring, &runtime, HostOptions::default(), |now, completions| {
                 let busy = sockets.turn(now, completions, &mut handler);
                 sockets.connections().flush();
@@ -61,7 +61,7 @@ impl Server {
             sockets.connections().stats()
         })
         .unwrap();
-        Server { address, stop, waker: told.recv().unwrap(), thread }
+        Server { address, stop, waker: receiver.recv().unwrap(), thread }
     }
 
     fn connect(&self) -> TcpStream {
@@ -244,11 +244,11 @@ fn paused_connection_delivers_nothing_and_loses_nothing() {
 /// Each connection took all that its socket had before its pause took effect.
 #[test]
 fn many_paused_connections_leave_their_bytes_in_the_sockets() {
-    let (tell, held) = std::sync::mpsc::channel();
+    let (sender, held) = std::sync::mpsc::channel();
     let (mut paused, mut is_resumed) = (Vec::new(), false);
     let server = Server::start(Limits::default(), move |connections, event| match event {
         Event::Received(_, b"resume") => {
-            tell.send(connections.stats().received_bytes).unwrap();
+            sender.send(connections.stats().received_bytes).unwrap();
             is_resumed = true;
             paused.drain(..).for_each(|id| connections.resume(id));
         }
@@ -433,10 +433,10 @@ fn two_shards(tls: Option<Arc<ServerConfig>>) -> (SocketAddr, impl FnOnce() -> u
     let address = listener.local_addr().unwrap();
     let mut listener = Some(listener);
     let stop = Arc::new(AtomicBool::new(false));
-    let (tell, told) = std::sync::mpsc::channel();
+    let (sender, receiver) = std::sync::mpsc::channel();
     let threads: Vec<_> = (0..2)
         .map(|shard| {
-            let (mesh, stop, tell) = (Arc::clone(&mesh), Arc::clone(&stop), tell.clone());
+            let (mesh, stop, sender) = (Arc::clone(&mesh), Arc::clone(&stop), sender.clone());
             let (listener, tls) = (listener.take(), tls.clone());
             start_shard(Default::default(), move |ring, runtime| async move {
                 let port = mesh.join(shard, ring.waker());
@@ -446,7 +446,7 @@ fn two_shards(tls: Option<Arc<ServerConfig>>) -> (SocketAddr, impl FnOnce() -> u
                         .connections()
                         .set_tls(ListenerKind::Clients, ListenerTls::optional(tls));
                 }
-                tell.send(ring.waker()).unwrap();
+                sender.send(ring.waker()).unwrap();
                 let mut moves = 0u64;
                 host(&ring, &runtime, HostOptions::default(), |now, completions| {
                     let connections = sockets.connections();
@@ -480,7 +480,7 @@ fn two_shards(tls: Option<Arc<ServerConfig>>) -> (SocketAddr, impl FnOnce() -> u
             .unwrap()
         })
         .collect();
-    let wakers = [told.recv().unwrap(), told.recv().unwrap()];
+    let wakers = [receiver.recv().unwrap(), receiver.recv().unwrap()];
     let end = move || {
         stop.store(true, Ordering::Relaxed);
         wakers.iter().for_each(RingWaker::wake);

@@ -46,7 +46,7 @@ pub struct PeerListener {
     /// The boot of the dialling node, and the record up to which its log is durable; none if it sends none.
     seen: Option<LastSeen>,
     /// When the last bytes arrived.
-    heard: Instant,
+    last_received: Instant,
     opened: Instant,
     /// When the unfinished frame began.
     partial_since: Option<Instant>,
@@ -74,7 +74,7 @@ impl PeerListener {
             peer: None,
             greeted: None,
             seen: None,
-            heard: now,
+            last_received: now,
             opened: now,
             partial_since: None,
             slice_at: None,
@@ -98,7 +98,7 @@ impl PeerListener {
     pub fn note_boots(&self, now: Instant, boots: &mut BootInfo) {
         let (Some(peer), Some(seen)) = (&self.peer, self.seen) else { return };
         boots.note_seen(peer.node, peer.shard, seen);
-        let silent_ms = now.nanos_since(self.heard) / NANOS_PER_MS;
+        let silent_ms = now.nanos_since(self.last_received) / NANOS_PER_MS;
         let silent_ms = u32::try_from(silent_ms).unwrap_or(u32::MAX);
         let connected = Connected { boot: seen.boot, silent_ms };
         let known = boots.connected.entry(peer.node).or_insert(connected);
@@ -120,7 +120,7 @@ impl PeerListener {
         handler: &mut impl FnMut(&PeerHello, &[u8]),
     ) -> Result<PeerReceived, PeerRefusal> {
         let (mut input, mut took_frame) = (bytes, false);
-        self.heard = now;
+        self.last_received = now;
         while !self.closed {
             let frame = match self.decoder.next(&mut input) {
                 Ok(Some(frame)) => frame,
@@ -129,7 +129,7 @@ impl PeerListener {
             };
             took_frame = true;
             if let (None, Some(hello)) = (&self.peer, self.greeted) {
-                match hear_boots(&frame, &hello, info) {
+                match receive_boots(&frame, &hello, info) {
                     Ok(seen) => {
                         self.decoder.set_body_size_max(FRAME_BODY_MAX);
                         (self.peer, self.seen) = (Some(hello), seen);
@@ -311,15 +311,15 @@ fn greet(frame: &Frame<'_>, info: &LocalPeerInfo) -> Result<PeerHello, PeerRefus
     if info.is_removed(hello.node) {
         return Err(PeerRefusal::Removed);
     }
-    let tells_boots = hello.versions.highest >= PEER_VERSION_BOOTS;
-    if tells_boots && hello.node.0 >= info.next_node && hello.node != info.node {
+    let sends_boots = hello.versions.highest >= PEER_VERSION_BOOTS;
+    if sends_boots && hello.node.0 >= info.next_node && hello.node != info.node {
         return Err(PeerRefusal::Newcomer);
     }
-    if hello.node != info.node || !tells_boots {
+    if hello.node != info.node || !sends_boots {
         info.check_member(hello.node, hello.life)?;
     }
     let connected = info.boots.connected.get(&hello.node);
-    if !tells_boots && connected.is_some_and(|other| other.boot.epoch != hello.life) {
+    if !sends_boots && connected.is_some_and(|other| other.boot.epoch != hello.life) {
         // It cannot prove that it is no copy, so it is refused until the other process is gone.
         return Err(PeerRefusal::Life);
     }
@@ -335,7 +335,7 @@ fn greet(frame: &Frame<'_>, info: &LocalPeerInfo) -> Result<PeerHello, PeerRefus
 /// Checks the second frame: whether the dialling node runs on its own directory. Returns what is
 /// known of it after that.
 #[cold]
-fn hear_boots(
+fn receive_boots(
     frame: &Frame<'_>,
     hello: &PeerHello,
     info: &LocalPeerInfo,

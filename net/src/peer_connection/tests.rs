@@ -198,13 +198,13 @@ fn unsupported_version_is_refused_regardless_of_payload() {
 
 #[test]
 fn adjacent_versions_use_the_older_and_mismatch_names_both() {
-    let spoken = |pair: &mut Pair, lowest: [u16; 2]| {
+    let negotiated = |pair: &mut Pair, lowest: [u16; 2]| {
         for (peer_info, lowest) in pair.peer_info.iter_mut().zip(lowest) {
             peer_info.options.versions = Versions { lowest, highest: lowest + 1 };
         }
     };
     let (mut pair, mut out) = (Pair::new(), Vec::new());
-    spoken(&mut pair, [2, 1]);
+    negotiated(&mut pair, [2, 1]);
     let mut dialer = PeerDialer::new(Instant(0), &pair.peer_info[0], target(0), &mut out);
     let mut back = Vec::new();
     let mut listener = PeerListener::new(Instant(0), &pair.peer_info[1], 9);
@@ -212,12 +212,13 @@ fn adjacent_versions_use_the_older_and_mismatch_names_both() {
     assert_eq!(dialer.receive(&back, &pair.peer_info[0], &mut Vec::new()), Ok(true));
     assert_eq!(dialer.welcome().unwrap().version, 2);
 
-    spoken(&mut pair, [3, 1]);
+    negotiated(&mut pair, [3, 1]);
     (out, back) = (Vec::new(), Vec::new());
     let mut dialer = PeerDialer::new(Instant(0), &pair.peer_info[0], target(0), &mut out);
     let mut listener = PeerListener::new(Instant(0), &pair.peer_info[1], 9);
-    let heard = listener.receive(Instant(0), &out, &pair.peer_info[1], &mut back, &mut |_, _| {});
-    assert_eq!(heard, Err(PeerRefusal::Version));
+    let received =
+        listener.receive(Instant(0), &out, &pair.peer_info[1], &mut back, &mut |_, _| {});
+    assert_eq!(received, Err(PeerRefusal::Version));
     let answer = dialer.receive(&back, &pair.peer_info[0], &mut Vec::new());
     assert_eq!(answer, Err(PeerRefusal::Version));
     let both = "the connecting node supports versions 3 to 4, node 2 supports versions 1 to 2";

@@ -93,17 +93,17 @@ pub(crate) fn delete(key: &[u8]) -> Operation<'_> {
 
 /// Client's frames of one connection.
 #[derive(Default)]
-struct Speaker {
+struct ClientFrames {
     writer: FrameWriter,
     bytes: Vec<u8>,
 }
 
-impl Speaker {
-    fn say(&mut self, id: u32, request: &Outgoing<'_>) -> &mut Speaker {
-        self.say_until(id, 0, request)
+impl ClientFrames {
+    fn push(&mut self, id: u32, request: &Outgoing<'_>) -> &mut ClientFrames {
+        self.push_until(id, 0, request)
     }
 
-    fn say_until(&mut self, id: u32, micros: u32, request: &Outgoing<'_>) -> &mut Speaker {
+    fn push_until(&mut self, id: u32, micros: u32, request: &Outgoing<'_>) -> &mut ClientFrames {
         let head = Head {
             request_id: id,
             time_or_window: micros,
@@ -115,10 +115,10 @@ impl Speaker {
         self
     }
 
-    fn hello() -> Speaker {
-        let mut speaker = Speaker::default();
-        speaker.say(0, &Outgoing::Hello(Hello::default()));
-        speaker
+    fn hello() -> ClientFrames {
+        let mut frames = ClientFrames::default();
+        frames.push(0, &Outgoing::Hello(Hello::default()));
+        frames
     }
 
     fn take(&mut self) -> Vec<u8> {
@@ -172,11 +172,11 @@ impl Fixture {
         }
     }
 
-    fn hear(&mut self, bytes: &[u8]) -> Result<Received, Close> {
-        self.hear_at(Instant(0), bytes)
+    fn receive(&mut self, bytes: &[u8]) -> Result<Received, Close> {
+        self.receive_at(Instant(0), bytes)
     }
 
-    fn hear_at(&mut self, now: Instant, bytes: &[u8]) -> Result<Received, Close> {
+    fn receive_at(&mut self, now: Instant, bytes: &[u8]) -> Result<Received, Close> {
         let Fixture { info, connection, out, store, writes, hold, held, tokens, .. } = self;
         connection.receive(now, bytes, info, out, &mut |replies, arrival, request| {
             let ticket = arrival.ticket;
@@ -272,14 +272,14 @@ fn read_replies(decoder: &mut FrameDecoder, bytes: &[u8]) -> Vec<Reply> {
 #[test]
 fn hello_put_get_and_delete_reply_in_order() {
     let mut server = Fixture::new();
-    let mut client = Speaker::hello();
+    let mut client = ClientFrames::hello();
     client
-        .say(1, &Outgoing::Operation(put(b"key", b"value")))
-        .say(2, &Outgoing::Operation(get(b"key")))
-        .say(3, &Outgoing::Operation(delete(b"key")))
-        .say(4, &Outgoing::Operation(get(b"key")))
-        .say(5, &Outgoing::Ping(b"echo"));
-    assert_eq!(server.hear(&client.take()), Ok(Received::Continue));
+        .push(1, &Outgoing::Operation(put(b"key", b"value")))
+        .push(2, &Outgoing::Operation(get(b"key")))
+        .push(3, &Outgoing::Operation(delete(b"key")))
+        .push(4, &Outgoing::Operation(get(b"key")))
+        .push(5, &Outgoing::Ping(b"echo"));
+    assert_eq!(server.receive(&client.take()), Ok(Received::Continue));
     let replies = server.replies();
     let ids: Vec<u32> = replies.iter().map(|reply| reply.id).collect();
     assert_eq!(ids, [0, 1, 2, 3, 4, 5]);
@@ -296,7 +296,7 @@ fn hello_put_get_and_delete_reply_in_order() {
 #[test]
 fn batch_scan_stats_and_admin_get_replies() {
     let mut server = Fixture::new();
-    let mut client = Speaker::hello();
+    let mut client = ClientFrames::hello();
     let operations = [put(b"a", b"1"), get(b"b"), delete(b"c")];
     let scan = Scan {
         namespace: NamespaceId(1),
@@ -307,11 +307,11 @@ fn batch_scan_stats_and_admin_get_replies() {
         after: b"",
     };
     client
-        .say(1, &Outgoing::Batch(&operations))
-        .say(2, &Outgoing::Scan(scan))
-        .say(3, &Outgoing::Stats)
-        .say(4, &Outgoing::Admin(Admin { command: "ns.list", json: "[1]" }));
-    server.hear(&client.take()).unwrap();
+        .push(1, &Outgoing::Batch(&operations))
+        .push(2, &Outgoing::Scan(scan))
+        .push(3, &Outgoing::Stats)
+        .push(4, &Outgoing::Admin(Admin { command: "ns.list", json: "[1]" }));
+    server.receive(&client.take()).unwrap();
     let replies = server.replies();
     let mut found = BTreeMap::new();
     decode_batch(&replies[1].body, &mut |result| {
@@ -328,14 +328,14 @@ fn batch_scan_stats_and_admin_get_replies() {
 
 #[test]
 fn connection_for_another_shard_is_handed_over_with_its_bytes() {
-    let mut client = Speaker::default();
-    client.say(0, &Outgoing::Hello(Hello { shard: 1, ..Hello::default() }));
-    client.say(1, &Outgoing::Operation(put(b"key", b"value")));
+    let mut client = ClientFrames::default();
+    client.push(0, &Outgoing::Hello(Hello { shard: 1, ..Hello::default() }));
+    client.push(1, &Outgoing::Operation(put(b"key", b"value")));
     let bytes = client.take();
     let mut first = Fixture::new();
     // Cut inside the HELLO, so that it is gathered before it is handed over.
-    assert_eq!(first.hear(&bytes[..30]), Ok(Received::Continue));
-    let Ok(Received::HandOver { shard: 1, bytes: handed }) = first.hear(&bytes[30..]) else {
+    assert_eq!(first.receive(&bytes[..30]), Ok(Received::Continue));
+    let Ok(Received::HandOver { shard: 1, bytes: handed }) = first.receive(&bytes[30..]) else {
         panic!("not handed over");
     };
     assert_eq!(handed, bytes);
@@ -343,17 +343,17 @@ fn connection_for_another_shard_is_handed_over_with_its_bytes() {
     let mut info = server_info();
     info.welcome.shard = 1;
     let mut second = Fixture::with(info);
-    second.hear(&handed).unwrap();
+    second.receive(&handed).unwrap();
     assert_eq!(second.replies().len(), 2);
 }
 
 #[test]
 fn unknown_protocols_are_refused_at_the_first_frame() {
     let refused = |hello: Hello<'_>| {
-        let mut client = Speaker::default();
-        client.say(0, &Outgoing::Hello(hello));
+        let mut client = ClientFrames::default();
+        client.push(0, &Outgoing::Hello(hello));
         let mut server = Fixture::new();
-        let close = server.hear(&client.take()).unwrap_err();
+        let close = server.receive(&client.take()).unwrap_err();
         let last = server.replies().pop().unwrap();
         assert_eq!((last.opcode, last.status), (0x7f, close.status));
         assert_eq!(decode_failure(last.status, &last.body).unwrap().message, close.reason);
@@ -368,12 +368,16 @@ fn unknown_protocols_are_refused_at_the_first_frame() {
     assert_eq!(refused(Hello { credential: b"x", ..Hello::default() }), Status::UNSUPPORTED);
 
     let mut server = Fixture::new();
-    assert!(server.hear(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n").is_err());
+    assert!(server.receive(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n").is_err());
     let mut server = Fixture::new();
-    let mut client = Speaker::default();
-    client.say(0, &Outgoing::Ping(b""));
-    assert_eq!(server.hear(&client.take()), Err(Close::of(FrameError::NoHello)));
-    assert_eq!(server.hear(b"more"), Ok(Received::Continue), "a closed connection hears nothing");
+    let mut client = ClientFrames::default();
+    client.push(0, &Outgoing::Ping(b""));
+    assert_eq!(server.receive(&client.take()), Err(Close::of(FrameError::NoHello)));
+    assert_eq!(
+        server.receive(b"more"),
+        Ok(Received::Continue),
+        "a closed connection hears nothing"
+    );
 }
 
 fn millis(ms: u64) -> Instant {
@@ -381,12 +385,12 @@ fn millis(ms: u64) -> Instant {
 }
 
 /// A server that has received a HELLO, with these options.
-fn greeted(change: impl FnOnce(&mut ServerInfo)) -> (Fixture, Speaker) {
+fn greeted(change: impl FnOnce(&mut ServerInfo)) -> (Fixture, ClientFrames) {
     let mut info = server_info();
     change(&mut info);
     let mut server = Fixture::with(info);
-    let mut client = Speaker::hello();
-    server.hear(&client.take()).unwrap();
+    let mut client = ClientFrames::hello();
+    server.receive(&client.take()).unwrap();
     server.replies();
     (server, client)
 }
@@ -398,11 +402,11 @@ fn statuses(replies: &[Reply]) -> Vec<(u32, Status)> {
 #[test]
 fn connection_before_handshake_uses_less_than_8_kib() {
     let mut server = Fixture::new();
-    let mut client = Speaker::default();
+    let mut client = ClientFrames::default();
     let name = "n".repeat(hello::NAME_SIZE_MAX);
-    client.say(0, &Outgoing::Hello(Hello { name: &name, ..Hello::default() }));
+    client.push(0, &Outgoing::Hello(Hello { name: &name, ..Hello::default() }));
     for byte in client.take() {
-        server.hear(&[byte]).unwrap();
+        server.receive(&[byte]).unwrap();
         assert!(server.connection.memory() < 8 << 10);
     }
     assert!(server.connection.is_greeted());
@@ -410,23 +414,23 @@ fn connection_before_handshake_uses_less_than_8_kib() {
 
     // A long first frame is refused by its header, before its body has arrived.
     let mut server = Fixture::new();
-    let mut client = Speaker::default();
+    let mut client = ClientFrames::default();
     let credential = vec![0; 3000];
-    client.say(0, &Outgoing::Hello(Hello { credential: &credential, ..Hello::default() }));
+    client.push(0, &Outgoing::Hello(Hello { credential: &credential, ..Hello::default() }));
     let bytes = client.take();
-    assert_eq!(server.hear(&bytes[..24]), Err(Close::of(FrameError::BodyTooBig)));
+    assert_eq!(server.receive(&bytes[..24]), Err(Close::of(FrameError::BodyTooBig)));
 }
 
 #[test]
 fn idle_connection_releases_its_memory() {
     let (mut server, mut client) = greeted(|_| {});
-    client.say(1, &Outgoing::Operation(put(b"k", &[1; 20_000])));
+    client.push(1, &Outgoing::Operation(put(b"k", &[1; 20_000])));
     let bytes = client.take();
-    server.hear(&bytes[..100]).unwrap();
-    server.hear(&bytes[100..]).unwrap();
-    client.say(2, &Outgoing::Operation(put(b"k", &[1; 250_000])));
-    server.hear(&client.take()).unwrap();
-    server.hear(&[]).unwrap();
+    server.receive(&bytes[..100]).unwrap();
+    server.receive(&bytes[100..]).unwrap();
+    client.push(2, &Outgoing::Operation(put(b"k", &[1; 250_000])));
+    server.receive(&client.take()).unwrap();
+    server.receive(&[]).unwrap();
     assert!(server.connection.memory() <= 512, "{}", server.connection.memory());
     assert_eq!(server.budget.left(), 4 << 20);
 }
@@ -445,27 +449,27 @@ fn incomplete_requests_time_out() {
     // A frame that comes byte by byte, one a second.
     let (mut server, mut client) = greeted(|_| {});
     assert_eq!(server.connection.next_timeout(&server.info), None);
-    client.say(1, &Outgoing::Operation(put(b"k", b"v")));
+    client.push(1, &Outgoing::Operation(put(b"k", b"v")));
     for (second, byte) in (0..4).zip(client.take()) {
-        server.hear_at(millis(second * 1000), &[byte]).unwrap();
+        server.receive_at(millis(second * 1000), &[byte]).unwrap();
         assert_eq!(server.connection.next_timeout(&server.info), Some(millis(5_000)));
     }
 
     // A frame that ends while another begins restarts the timeout.
     let (mut server, mut client) = greeted(|_| {});
-    client.say(1, &Outgoing::Ping(b"")).say(2, &Outgoing::Ping(b""));
+    client.push(1, &Outgoing::Ping(b"")).push(2, &Outgoing::Ping(b""));
     let bytes = client.take();
-    server.hear_at(millis(0), &bytes[..10]).unwrap();
-    server.hear_at(millis(1000), &bytes[10..30]).unwrap();
+    server.receive_at(millis(0), &bytes[..10]).unwrap();
+    server.receive_at(millis(1000), &bytes[10..30]).unwrap();
     assert_eq!(server.connection.next_timeout(&server.info), Some(millis(6_000)));
-    server.hear_at(millis(2000), &bytes[30..]).unwrap();
+    server.receive_at(millis(2000), &bytes[30..]).unwrap();
     assert_eq!(server.connection.next_timeout(&server.info), None);
 
     // A long message that never ends.
     let (mut server, mut client) = greeted(|_| {});
-    client.say(1, &Outgoing::Operation(put(b"k", &[0; 100_000])));
+    client.push(1, &Outgoing::Operation(put(b"k", &[0; 100_000])));
     let bytes = client.take();
-    server.hear_at(millis(7), &bytes[..HEADER_SIZE + FRAME_BODY_MAX]).unwrap();
+    server.receive_at(millis(7), &bytes[..HEADER_SIZE + FRAME_BODY_MAX]).unwrap();
     assert_eq!(server.connection.next_timeout(&server.info), Some(millis(30_007)));
 }
 
@@ -488,15 +492,15 @@ fn requests_beyond_the_window_are_refused_before_starting() {
     let (mut server, mut client) = greeted(|info| info.welcome.limits.in_flight_max = 2);
     server.hold = true;
     for id in 1..=4 {
-        client.say(id, &Outgoing::Operation(get(b"k")));
+        client.push(id, &Outgoing::Operation(get(b"k")));
     }
-    server.hear(&client.take()).unwrap();
+    server.receive(&client.take()).unwrap();
     assert_eq!(statuses(&server.replies()), [(3, Status::BUSY), (4, Status::BUSY)]);
     assert_eq!(server.connection.in_flight(), 2);
     let ticket = server.held.pop().unwrap();
     server.connection.replies(&mut server.out).read(ticket, &ReadInfo::default(), &[]);
-    client.say(5, &Outgoing::Operation(get(b"k")));
-    server.hear(&client.take()).unwrap();
+    client.push(5, &Outgoing::Operation(get(b"k")));
+    server.receive(&client.take()).unwrap();
     assert_eq!(server.connection.in_flight(), 2);
 }
 
@@ -505,28 +509,28 @@ fn bytes_in_flight_are_bounded_but_one_request_always_fits() {
     let (mut server, mut client) = greeted(|info| info.welcome.limits.in_flight_bytes_max = 1000);
     server.hold = true;
     client
-        .say(1, &Outgoing::Operation(put(b"k", &[0; 5000])))
-        .say(2, &Outgoing::Operation(put(b"k", &[0; 10])));
-    server.hear(&client.take()).unwrap();
+        .push(1, &Outgoing::Operation(put(b"k", &[0; 5000])))
+        .push(2, &Outgoing::Operation(put(b"k", &[0; 10])));
+    server.receive(&client.take()).unwrap();
     assert_eq!(statuses(&server.replies()), [(2, Status::BUSY)]);
     let ticket = server.held.pop().unwrap();
     server.connection.replies(&mut server.out).written(ticket, &WriteInfo::default());
-    client.say(3, &Outgoing::Operation(put(b"k", &[0; 10])));
-    server.hear(&client.take()).unwrap();
+    client.push(3, &Outgoing::Operation(put(b"k", &[0; 10])));
+    server.receive(&client.take()).unwrap();
     assert_eq!(server.held.len(), 1);
 }
 
 #[test]
 fn oversized_value_is_refused_at_its_first_slice_alone() {
     let (mut server, mut client) = greeted(|info| info.welcome.limits.message_size_max = 1000);
-    client.say(1, &Outgoing::Operation(put(b"k", &[0; 400_000])));
-    client.say(2, &Outgoing::Ping(b"alive"));
+    client.push(1, &Outgoing::Operation(put(b"k", &[0; 400_000])));
+    client.push(2, &Outgoing::Ping(b"alive"));
     let bytes = client.take();
-    server.hear(&bytes[..HEADER_SIZE + FRAME_BODY_MAX]).unwrap();
+    server.receive(&bytes[..HEADER_SIZE + FRAME_BODY_MAX]).unwrap();
     let replies = server.replies();
     assert_eq!(statuses(&replies), [(1, Status::TOO_BIG)]);
     assert_eq!(server.connection.memory(), 0);
-    server.hear(&bytes[HEADER_SIZE + FRAME_BODY_MAX..]).unwrap();
+    server.receive(&bytes[HEADER_SIZE + FRAME_BODY_MAX..]).unwrap();
     assert_eq!(statuses(&server.replies()), [(2, Status::OK)]);
     assert_eq!(server.connection.in_flight(), 0);
 }
@@ -542,8 +546,8 @@ fn sharing(budget: &MemoryBudget, count: usize) -> Vec<Fixture> {
 }
 
 fn long_put(request_id: u32, size: usize) -> Vec<u8> {
-    let mut client = Speaker::hello();
-    client.say(request_id, &Outgoing::Operation(put(b"k", &vec![0; size])));
+    let mut client = ClientFrames::hello();
+    client.push(request_id, &Outgoing::Operation(put(b"k", &vec![0; size])));
     client.take()
 }
 
@@ -566,11 +570,11 @@ fn large_request_queues_for_shared_memory() {
     let (begin, end) = bytes.split_at(bytes.len() - 1);
     for server in &mut servers {
         server.hold = true;
-        server.hear(begin).unwrap();
+        server.receive(begin).unwrap();
     }
     assert_eq!(servers.iter().map(is_paused).collect::<Vec<_>>(), [false, true, true, true]);
     // A request has its memory until it is answered, and those that wait do not time out meanwhile.
-    servers[0].hear(end).unwrap();
+    servers[0].receive(end).unwrap();
     let later = Instant(9_000_000_000);
     assert!(still_waits(&mut servers[1], later));
     let info = servers[1].info.clone();
@@ -586,7 +590,7 @@ fn large_request_queues_for_shared_memory() {
     let info = servers[1].info.clone();
     assert!(servers[1].connection.next_timeout(&info).is_some_and(|when| when > later));
     servers[1].hold = false;
-    servers[1].hear_at(later, end).unwrap();
+    servers[1].receive_at(later, end).unwrap();
     assert_eq!(statuses(&servers[1].replies()), [(0, Status::OK), (1, Status::OK)]);
     // The last one has waited for as long as a request may take.
     let first = servers.remove(1);
@@ -595,7 +599,7 @@ fn large_request_queues_for_shared_memory() {
     assert_eq!(statuses(&servers[1].replies()), [(0, Status::OK), (1, Status::BUSY)]);
     assert_eq!(servers[1].connection.in_flight(), 0);
     assert!(servers[1].connection.memory() < FRAME_BODY_MAX, "only a frame that is cut");
-    servers[1].hear(end).unwrap();
+    servers[1].receive(end).unwrap();
     assert_eq!(statuses(&servers[1].replies()), [], "the rest of it is dropped");
     drop((first, servers));
     assert_eq!(budget.left(), 100_000);
@@ -608,14 +612,14 @@ fn large_request_waits_until_the_shard_can_accept_it() {
     let mut servers = sharing(&budget, 2);
     let bytes = long_put(1, 60_000);
     let (begin, end) = bytes.split_at(bytes.len() - 1);
-    servers.iter_mut().for_each(|server| assert!(server.hear(begin).is_ok()));
+    servers.iter_mut().for_each(|server| assert!(server.receive(begin).is_ok()));
     assert_eq!(servers.iter().map(is_paused).collect::<Vec<_>>(), [false, true]);
     budget.set_requests_max(0);
-    servers[0].hear(end).unwrap();
+    servers[0].receive(end).unwrap();
     assert!(still_waits(&mut servers[1], Instant(0)), "all of it waits for a flush");
     budget.set_requests_max(1);
     assert!(!still_waits(&mut servers[1], Instant(0)), "one alone is taken");
-    servers[1].hear(end).unwrap();
+    servers[1].receive(end).unwrap();
     assert_eq!(statuses(&servers[1].replies()), [(0, Status::OK), (1, Status::OK)]);
 }
 
@@ -624,8 +628,8 @@ fn large_request_waits_until_the_shard_can_accept_it() {
 fn completed_request_releases_its_memory() {
     let (mut server, mut client) = greeted(|_| {});
     for (id, size) in (1..).zip(FRAME_BODY_MAX - 100..FRAME_BODY_MAX + 100) {
-        client.say(id, &Outgoing::Operation(put(b"k", &vec![0; size])));
-        server.hear(&client.take()).unwrap();
+        client.push(id, &Outgoing::Operation(put(b"k", &vec![0; size])));
+        server.receive(&client.take()).unwrap();
         assert_eq!(statuses(&server.replies()), [(id, Status::OK)], "{size}");
         assert_eq!(server.budget.left(), 4 << 20, "{size}");
     }
@@ -634,7 +638,7 @@ fn completed_request_releases_its_memory() {
         let body = [&20_000u32.to_le_bytes()[..], &at.to_le_bytes(), &[1; 10_000]].concat();
         let head = Head { request_id: 7, opcode: 4, flags: flag::SLICE, ..Head::default() };
         client.writer.message(&mut client.bytes, head, body.len(), |out| out.extend(&body));
-        server.hear(&client.take()).unwrap();
+        server.receive(&client.take()).unwrap();
     }
     assert_eq!(statuses(&server.replies()), [(7, Status::BAD_REQUEST)]);
     assert_eq!(server.budget.left(), 4 << 20);
@@ -644,12 +648,12 @@ fn completed_request_releases_its_memory() {
 fn large_request_is_refused_if_waiting_cannot_help() {
     let budget = MemoryBudget::new(100_000);
     let mut server = sharing(&budget, 1).remove(0);
-    server.hear(&first_slices(3)).unwrap();
+    server.receive(&first_slices(3)).unwrap();
     assert!(!is_paused(&server), "the first two are yet to arrive");
     assert_eq!(statuses(&server.replies()), [(0, Status::OK), (3, Status::BUSY)]);
     drop(server);
     let mut server = sharing(&budget, 1).remove(0);
-    server.hear(&long_put(1, 100_001)).unwrap();
+    server.receive(&long_put(1, 100_001)).unwrap();
     assert_eq!(statuses(&server.replies()), [(0, Status::OK), (1, Status::TOO_BIG)]);
     assert_eq!((server.connection.memory(), budget.left()), (0, 100_000));
 }
@@ -659,14 +663,14 @@ fn excess_concurrent_large_requests_are_refused() {
     let mut info = server_info();
     info.options.long_requests_max = 2;
     let mut server = Fixture::with(info);
-    server.hear(&first_slices(3)).unwrap();
+    server.receive(&first_slices(3)).unwrap();
     assert_eq!(server.connection.in_flight(), 2);
     assert_eq!(statuses(&server.replies()), [(0, Status::OK), (3, Status::BUSY)]);
 }
 
 /// A HELLO, and the first slice of each of `count` long requests, in one stream.
 fn first_slices(count: u32) -> Vec<u8> {
-    let mut client = Speaker::hello();
+    let mut client = ClientFrames::hello();
     let mut body = 40_000u32.to_le_bytes().to_vec();
     body.extend_from_slice(&[0; 4]);
     body.extend_from_slice(&[1; 20_000]);
@@ -682,12 +686,12 @@ fn first_slices(count: u32) -> Vec<u8> {
 #[test]
 fn unread_large_replies_turn_into_busy() {
     let (mut server, mut client) = greeted(|info| info.options.long_reply_bytes_max = 500_000);
-    client.say(1, &Outgoing::Operation(put(b"k", &[7; 290_000])));
-    server.hear(&client.take()).unwrap();
+    client.push(1, &Outgoing::Operation(put(b"k", &[7; 290_000])));
+    server.receive(&client.take()).unwrap();
     for id in 2..=5 {
-        client.say(id, &Outgoing::Operation(get(b"k")));
+        client.push(id, &Outgoing::Operation(get(b"k")));
     }
-    server.hear(&client.take()).unwrap();
+    server.receive(&client.take()).unwrap();
     assert!(server.connection.memory() < 300_000, "one long answer waits");
     assert!(server.budget.left() < (4 << 20) - 290_000);
     let replies = statuses(&server.replies());
@@ -701,11 +705,11 @@ fn unread_large_replies_turn_into_busy() {
 #[test]
 fn slices_arriving_after_the_deadline_are_expired() {
     let (mut server, mut client) = greeted(|_| {});
-    client.say_until(1, 1_000, &Outgoing::Operation(put(b"k", &[0; 40_000])));
+    client.push_until(1, 1_000, &Outgoing::Operation(put(b"k", &[0; 40_000])));
     let bytes = client.take();
     let cut = HEADER_SIZE + FRAME_BODY_MAX;
-    server.hear_at(millis(0), &bytes[..cut]).unwrap();
-    server.hear_at(millis(2), &bytes[cut..]).unwrap();
+    server.receive_at(millis(0), &bytes[..cut]).unwrap();
+    server.receive_at(millis(2), &bytes[cut..]).unwrap();
     assert!(server.store.is_empty());
     assert_eq!(server.connection.in_flight(), 0);
     assert_eq!(statuses(&server.replies()), [(1, Status::EXPIRED)]);
@@ -714,8 +718,8 @@ fn slices_arriving_after_the_deadline_are_expired() {
 #[test]
 fn refused_request_keeps_the_connection_open() {
     let mut server = Fixture::new();
-    let mut client = Speaker::hello();
-    let raw = |client: &mut Speaker, id: u32, opcode: u8, code: u16, body: &[u8]| {
+    let mut client = ClientFrames::hello();
+    let raw = |client: &mut ClientFrames, id: u32, opcode: u8, code: u16, body: &[u8]| {
         let head = Head { request_id: id, opcode, code, ..Head::default() };
         client.writer.message(&mut client.bytes, head, body.len(), |out| {
             out.extend_from_slice(body);
@@ -726,9 +730,9 @@ fn refused_request_keeps_the_connection_open() {
     // The hint of an old map, and a later HELLO, are requests like others.
     raw(&mut client, 3, Opcode::Stats.request(), 0x100, b"");
     raw(&mut client, 4, Opcode::Hello.request(), 0, b"");
-    client.say(5, &Outgoing::Hello(Hello::default()));
-    client.say(6, &Outgoing::Ping(b""));
-    server.hear(&client.take()).unwrap();
+    client.push(5, &Outgoing::Hello(Hello::default()));
+    client.push(6, &Outgoing::Ping(b""));
+    server.receive(&client.take()).unwrap();
     assert_eq!(
         statuses(&server.replies()),
         [
@@ -749,7 +753,7 @@ fn replies_from_a_client_close_the_connection() {
     let (mut server, mut client) = greeted(|_| {});
     let head = Head { request_id: 1, opcode: Opcode::Get.reply(), ..Head::default() };
     client.writer.message(&mut client.bytes, head, 0, |_| {});
-    assert_eq!(server.hear(&client.take()), Err(Close::of(FrameError::WrongDirection)));
+    assert_eq!(server.receive(&client.take()), Err(Close::of(FrameError::WrongDirection)));
 }
 
 proptest! {
@@ -761,30 +765,30 @@ proptest! {
         long in 0usize..70_000,
         cuts in prop::collection::vec(any::<prop::sample::Index>(), 0..12),
     ) {
-        let mut client = Speaker::hello();
+        let mut client = ClientFrames::hello();
         let value = vec![5; 300.max(long)];
         for (id, (what, key, size)) in (1u32..).zip(&requests) {
             let key = [*key];
             let operations = [put(&key, &value[..*size]), get(&key)];
             match what {
-                0 => client.say(id, &Outgoing::Operation(put(&key, &value[..*size]))),
-                1 => client.say(id, &Outgoing::Operation(get(&key))),
-                2 => client.say(id, &Outgoing::Operation(put(&key, &value[..long]))),
-                3 => client.say(id, &Outgoing::Operation(delete(&key))),
-                4 => client.say(id, &Outgoing::Batch(&operations)),
-                _ => client.say(id, &Outgoing::Ping(&value[..*size])),
+                0 => client.push(id, &Outgoing::Operation(put(&key, &value[..*size]))),
+                1 => client.push(id, &Outgoing::Operation(get(&key))),
+                2 => client.push(id, &Outgoing::Operation(put(&key, &value[..long]))),
+                3 => client.push(id, &Outgoing::Operation(delete(&key))),
+                4 => client.push(id, &Outgoing::Batch(&operations)),
+                _ => client.push(id, &Outgoing::Ping(&value[..*size])),
             };
         }
         let bytes = client.take();
         let mut whole = Fixture::new();
-        whole.hear(&bytes).unwrap();
+        whole.receive(&bytes).unwrap();
         whole.connection.fill_output(&mut whole.out, usize::MAX);
 
         let mut cuts: Vec<usize> = cuts.iter().map(|cut| cut.index(bytes.len())).collect();
         cuts.sort_unstable();
         let (mut pieces, mut start) = (Fixture::new(), 0);
         for cut in cuts.into_iter().chain([bytes.len()]) {
-            pieces.hear(&bytes[start..cut]).unwrap();
+            pieces.receive(&bytes[start..cut]).unwrap();
             start = cut;
         }
         pieces.connection.fill_output(&mut pieces.out, usize::MAX);
@@ -798,12 +802,12 @@ proptest! {
         frames in prop::collection::vec((any::<u8>(), prop::collection::vec(any::<u8>(), 0..100), any::<u16>()), 0..20)
     ) {
         let mut server = Fixture::new();
-        let mut client = Speaker::hello();
+        let mut client = ClientFrames::hello();
         for (id, (opcode, body, code)) in (1u32..).zip(&frames) {
             let head = Head { request_id: id, opcode: opcode & 0x7f, code: *code & 0x1ff, ..Head::default() };
             client.writer.message(&mut client.bytes, head, body.len(), |out| out.extend_from_slice(body));
         }
-        prop_assert_eq!(server.hear(&client.take()), Ok(Received::Continue));
+        prop_assert_eq!(server.receive(&client.take()), Ok(Received::Continue));
         let ids: Vec<u32> = server.replies().iter().map(|reply| reply.id).collect();
         let expected: Vec<u32> = (0..=u32::try_from(frames.len()).unwrap()).collect();
         prop_assert_eq!(ids, expected);
@@ -814,13 +818,13 @@ proptest! {
         slices in prop::collection::vec((0u32..4, 0u32..200, 0u32..200, prop::collection::vec(any::<u8>(), 0..100)), 0..20)
     ) {
         let mut server = Fixture::new();
-        let mut client = Speaker::hello();
+        let mut client = ClientFrames::hello();
         for (request_id, total, offset, piece) in slices {
             let body = [&total.to_le_bytes()[..], &offset.to_le_bytes(), &piece].concat();
             let head = Head { request_id, opcode: 4, flags: flag::SLICE, ..Head::default() };
             client.writer.message(&mut client.bytes, head, body.len(), |out| out.extend_from_slice(&body));
         }
-        let _ = server.hear(&client.take());
+        let _ = server.receive(&client.take());
         prop_assert!(server.connection.memory() < 4 * 200 + 512 + 64);
         prop_assert!(server.connection.in_flight() <= 4);
     }

@@ -279,14 +279,14 @@ mod tests {
     fn restarted_node_is_distinguished_from_every_kind_of_copy() {
         let first = start(&BootList::default(), 10, 501, 0);
         // Durable up to 70 when it was last seen; a crash cannot undo that.
-        let heard = seen(10, 501, 70);
+        let reported = seen(10, 501, 70);
         assert!(
-            start(&first, 11, 502, 70).follows(&heard)
-                && start(&first, 11, 502, 75).follows(&heard)
+            start(&first, 11, 502, 70).follows(&reported)
+                && start(&first, 11, 502, 75).follows(&reported)
         );
-        assert!(first.follows(&heard), "the same process, connected again");
+        assert!(first.follows(&reported), "the same process, connected again");
         // A copy made within the boot, when the log ended earlier.
-        assert!(!start(&first, 11, 777, 69).follows(&heard));
+        assert!(!start(&first, 11, 777, 69).follows(&reported));
         // The node has started again since the copy was made, whatever either has written.
         let second = seen(11, 502, 71);
         for log_end in [69, 71, 1_000] {
@@ -298,7 +298,7 @@ mod tests {
         // A copy that was started repeatedly, which made its log longer.
         let mut refused = first.clone();
         refused.end_last(69);
-        assert!(!start(&refused, 15, 779, 90).follows(&heard));
+        assert!(!start(&refused, 15, 779, 90).follows(&reported));
     }
 
     #[test]

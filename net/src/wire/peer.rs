@@ -212,13 +212,13 @@ impl PeerHello {
     /// # Errors
     /// `NoHello` if it is no PEER_HELLO, `Version` when there is no common version, whatever
     /// follows, `BadHello` if it is malformed.
-    pub fn decode(body: &[u8], spoken: Versions) -> Result<PeerHello, PeerRefusal> {
+    pub fn decode(body: &[u8], supported: Versions) -> Result<PeerHello, PeerRefusal> {
         let mut reader = Reader::new(body);
         if reader.array::<8>() != Ok(PEER_MAGIC) {
             return Err(PeerRefusal::NoHello);
         }
         let versions = PeerHello::versions_in(body).ok_or(PeerRefusal::BadHello)?;
-        if spoken.common(versions).is_none() {
+        if supported.common(versions).is_none() {
             return Err(PeerRefusal::Version);
         }
         PeerHello::fields(reader, versions).map_err(|_| PeerRefusal::BadHello)

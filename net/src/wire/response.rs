@@ -440,7 +440,8 @@ impl Page {
     /// An empty page with the limits of the request and of the server.
     #[must_use]
     pub fn new(scan: &super::scan::Scan<'_>, count_max: u32, bytes_max: u32) -> Page {
-        let least = |asked: u32, limit: u32| if asked == 0 { limit } else { asked.min(limit) };
+        let least =
+            |requested: u32, limit: u32| if requested == 0 { limit } else { requested.min(limit) };
         Page {
             records: Vec::new(),
             count: 0,

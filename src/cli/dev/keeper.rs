@@ -50,7 +50,7 @@ pub(super) fn end_orphan(pid: libc::pid_t, data_dir: &Path) {
 
 /// Makes the kernel stop the process when the keeper ends for any reason.
 pub(super) fn end_with_keeper(command: &mut Command) {
-    let ask = || {
+    let request = || {
         // SAFETY: one system call with integer arguments, which neither allocates nor takes a lock.
         match unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGTERM) } {
             0 => Ok(()),
@@ -58,7 +58,7 @@ pub(super) fn end_with_keeper(command: &mut Command) {
         }
     };
     // SAFETY: between fork and exec only that system call is made.
-    unsafe { command.pre_exec(ask) };
+    unsafe { command.pre_exec(request) };
 }
 
 #[cfg(test)]

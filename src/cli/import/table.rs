@@ -246,11 +246,11 @@ impl Table {
     }
 
     fn detect(sample: &[u8], is_whole: bool, options: &FormatOptions) -> Result<Table, FileError> {
-        let said = sample.strip_prefix(b"sep=").and_then(|rest| match rest {
+        let declared = sample.strip_prefix(b"sep=").and_then(|rest| match rest {
             [delimiter, b'\r' | b'\n', ..] => Some(*delimiter),
             _ => None,
         });
-        let candidates: Vec<u8> = match options.delimiter.or(said) {
+        let candidates: Vec<u8> = match options.delimiter.or(declared) {
             Some(delimiter) => vec![delimiter],
             None => DELIMITERS.to_vec(),
         };
@@ -265,7 +265,7 @@ impl Table {
         let (mut widest, mut wrong) = (0, None);
         for delimiter in candidates {
             let mut rows = rows_of(sample, is_whole, delimiter);
-            let mut skipped = usize::from(said.is_some());
+            let mut skipped = usize::from(declared.is_some());
             rows.drain(..skipped.min(rows.len()));
             if let Some(table) =
                 headed(&rows, delimiter, skipped).filter(|_| options.header != Some(false))

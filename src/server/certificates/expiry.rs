@@ -37,7 +37,7 @@ pub(super) fn end_of(certificate: &CertificateDer<'_>) -> Option<u64> {
 #[derive(Debug, Default)]
 pub(super) struct Reminder {
     /// The end of which it has reminded last, and how many days before.
-    told: Option<(u64, u64)>,
+    last_reminder: Option<(u64, u64)>,
 }
 
 impl Reminder {
@@ -45,10 +45,10 @@ impl Reminder {
     pub(super) fn look(&mut self, end: u64, now: u64) -> Option<u64> {
         let left = end.saturating_sub(now).div_ceil(DAY);
         let stage = *REMINDERS.iter().find(|days| left <= **days)?;
-        if self.told.is_some_and(|(of, at)| of == end && at <= stage) {
+        if self.last_reminder.is_some_and(|(of, at)| of == end && at <= stage) {
             return None;
         }
-        self.told = Some((end, stage));
+        self.last_reminder = Some((end, stage));
         Some(left)
     }
 }
@@ -65,9 +65,9 @@ mod tests {
         let end = end_of(signed.der()).unwrap();
         assert_eq!(end, 1_798_761_600);
         let mut reminder = Reminder::default();
-        let told: Vec<u64> =
+        let last_reminder: Vec<u64> =
             (0..40).rev().filter_map(|days| reminder.look(end, end - days * DAY)).collect();
-        assert_eq!(told, [30, 7, 1]);
+        assert_eq!(last_reminder, [30, 7, 1]);
         assert_eq!(reminder.look(end + 5 * DAY, end), Some(5), "another certificate");
     }
 }

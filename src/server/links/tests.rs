@@ -24,7 +24,7 @@ const DIGEST: u64 = 42;
 
 /// A report of a side to the test.
 #[derive(Debug, PartialEq, Eq)]
-enum Told {
+enum SideReport {
     Change(LinkChange),
     Message { from: NodeId, shard: u32, lane: u64, id: u64, size: usize },
     Stats(Box<(LinkStats, IncomingStats)>),
@@ -53,7 +53,7 @@ enum Order {
 /// A shard of a node, with links and nothing else.
 struct Side {
     orders: Sender<Order>,
-    told: Receiver<Told>,
+    reports: Receiver<SideReport>,
     waker: RingWaker,
     thread: JoinHandle<Result<(), String>>,
 }
@@ -113,8 +113,8 @@ impl Side {
         options: LinkOptions,
     ) -> Side {
         let (orders, inbox) = channel();
-        let (tell, told) = channel();
-        let (tell_waker, waker) = channel();
+        let (sender, receiver) = channel();
+        let (waker_sender, waker) = channel();
         let thread = start_shard(Default::default(), move |ring, runtime| async move {
             let mut sockets = Sockets::new(&ring, None, Limits::default()).unwrap();
             if let Some(listener) = listener {
@@ -126,18 +126,18 @@ impl Side {
             let mut turning = Turning {
                 peers: PeerSockets::new(links, incoming),
                 port: mesh.join(peer_info.shard as usize, ring.waker()),
-                tell,
+                report_sender: sender,
                 inbox,
                 jobs: Vec::new(),
             };
-            tell_waker.send(ring.waker()).unwrap();
+            waker_sender.send(ring.waker()).unwrap();
             host(&ring, &runtime, HostOptions::default(), |now, completions| {
                 turning.turn(now, &mut sockets, completions)
             })
             .await;
         });
         let waker = waker.recv_timeout(WAIT).unwrap();
-        Side { orders, told, waker, thread: thread.unwrap() }
+        Side { orders, reports: receiver, waker, thread: thread.unwrap() }
     }
 
     fn order(&self, order: Order) {
@@ -145,18 +145,18 @@ impl Side {
         self.waker.wake();
     }
 
-    fn next(&self) -> Told {
-        self.told.recv_timeout(WAIT).expect("the other side says something")
+    fn next(&self) -> SideReport {
+        self.reports.recv_timeout(WAIT).expect("the other side says something")
     }
 
     fn expect_change(&self, change: LinkChange) {
         loop {
             match self.next() {
-                Told::Change(told) if told == change => return,
+                SideReport::Change(receiver) if receiver == change => return,
                 // The connections of a node that dies end in any order.
-                Told::Change(LinkChange::Interrupted(_)) => {}
-                Told::Change(told) => panic!("expected {change:?}, got {told:?}"),
-                Told::Message { .. } | Told::Stats(_) => {}
+                SideReport::Change(LinkChange::Interrupted(_)) => {}
+                SideReport::Change(receiver) => panic!("expected {change:?}, got {receiver:?}"),
+                SideReport::Message { .. } | SideReport::Stats(_) => {}
             }
         }
     }
@@ -164,7 +164,7 @@ impl Side {
     /// The next message; other reports are skipped.
     fn next_message(&self) -> (NodeId, u32, u64, u64, usize) {
         loop {
-            if let Told::Message { from, shard, lane, id, size } = self.next() {
+            if let SideReport::Message { from, shard, lane, id, size } = self.next() {
                 return (from, shard, lane, id, size);
             }
         }
@@ -173,7 +173,7 @@ impl Side {
     fn stats(&self) -> (LinkStats, IncomingStats) {
         self.order(Order::Stats);
         loop {
-            if let Told::Stats(stats) = self.next() {
+            if let SideReport::Stats(stats) = self.next() {
                 return *stats;
             }
         }
@@ -201,7 +201,7 @@ impl Side {
 struct Turning {
     peers: PeerSockets,
     port: MeshPort<Detached>,
-    tell: Sender<Told>,
+    report_sender: Sender<SideReport>,
     inbox: Receiver<Order>,
     jobs: Vec<(NodeId, u32, Lane, std::ops::Range<u64>, usize)>,
 }
@@ -213,18 +213,22 @@ impl Turning {
         sockets: &mut Sockets,
         completions: &[annulus_engine::driver::Completion],
     ) -> Turn {
-        let (peers, port, tell) = (&mut self.peers, &self.port, &self.tell);
+        let (peers, port, sender) = (&mut self.peers, &self.port, &self.report_sender);
         let mut worked = sockets.turn(now, completions, |connections, event| {
             let mut receive = |_: &mut LinkSet, peer: &PeerHello, message: &[u8]| {
                 let (from, shard) = (NodeId::from(peer.node), peer.shard);
-                let told = match PeerMessage::decode(message).unwrap() {
-                    PeerMessage::Forward { id, opcode, body, .. } => {
-                        Told::Message { from, shard, lane: opcode.into(), id, size: body.len() }
-                    }
+                let receiver = match PeerMessage::decode(message).unwrap() {
+                    PeerMessage::Forward { id, opcode, body, .. } => SideReport::Message {
+                        from,
+                        shard,
+                        lane: opcode.into(),
+                        id,
+                        size: body.len(),
+                    },
                     other => panic!("{other:?}"),
                 };
                 // The test may be over.
-                let _ = tell.send(told);
+                let _ = sender.send(receiver);
             };
             let mut hand_over = |shard: u32, detached| {
                 port.send(shard as usize, detached).map_err(drop).unwrap();
@@ -248,7 +252,7 @@ impl Turning {
                 }
                 Order::Stats => {
                     let stats = (peers.links.stats(), peers.incoming.stats());
-                    let _ = tell.send(Told::Stats(Box::new(stats)));
+                    let _ = sender.send(SideReport::Stats(Box::new(stats)));
                 }
                 Order::Die => return Turn::Stop,
             }
@@ -265,7 +269,7 @@ impl Turning {
         self.jobs.retain(|job| !job.3.is_empty());
         worked |= peers.turn(now, connections);
         for change in peers.links.take_changes() {
-            let _ = tell.send(Told::Change(change));
+            let _ = sender.send(SideReport::Change(change));
         }
         connections.flush();
         let soon = (!self.jobs.is_empty()).then(|| now.after_nanos(1_000_000));

@@ -23,7 +23,7 @@ use crate::admin::Detail;
 use crate::config::Config;
 use crate::server::health::{self, Load, Phase, ShardHealth};
 use crate::server::links::{LinkChange, LinkSet, PeerSockets};
-use crate::server::node::{Ask, FilesStep, Node, Parcel, State};
+use crate::server::node::{FilesStep, Node, Parcel, ShardRequest, State};
 use crate::server::thread::{hold_back, peer_members, peers_of, use_tls};
 use crate::server::{admission, map, settings};
 
@@ -133,7 +133,7 @@ pub(super) struct Served {
     pub(super) peers: PeerSockets,
     pub(super) envelopes: Envelopes,
     pub(super) port: MeshPort<Parcel>,
-    pub(super) inbox: mpsc::Receiver<Ask>,
+    pub(super) inbox: mpsc::Receiver<ShardRequest>,
     pub(super) node: Arc<Node>,
     pub(super) runtime: ShardRuntime,
     pub(super) waiting: Waiting,
@@ -311,13 +311,13 @@ impl Served {
     }
 
     /// Updates the partition map that clients receive.
-    fn tell_map(&mut self) {
+    fn publish_map(&mut self) {
         let Some(identity) = self.node.identity() else { return };
         let (own, partitioning) = (NodeId(identity.node.0), self.server.map().partitioning());
         let clients = self.node.clients();
-        let told = map::partition_map(self.server.topology(), own, partitioning, &clients);
-        let version = if told.is_whole { self.schema.generation() } else { 0 };
-        self.server.set_map(version, told.runs, told.nodes);
+        let client_map = map::partition_map(self.server.topology(), own, partitioning, &clients);
+        let version = if client_map.is_whole { self.schema.generation() } else { 0 };
+        self.server.set_map(version, client_map.runs, client_map.nodes);
     }
 
     /// Updates the links after a change of the members.
@@ -359,7 +359,7 @@ impl Served {
             self.schema = schema;
             self.follow_members();
             // Replicas may have moved to other nodes.
-            self.tell_map();
+            self.publish_map();
         }
         if self.node.admission.is_admitted() {
             self.peers.links.release(now);
@@ -372,22 +372,22 @@ impl Served {
         let clients_known = self.node.clients_known();
         if self.clients_known != clients_known {
             self.clients_known = clients_known;
-            self.tell_map();
+            self.publish_map();
         }
-        while let Ok(ask) = self.inbox.try_recv() {
-            match ask {
-                Ask::Snapshot(Detail::All, reply) => self.waiting.late.push(reply),
-                Ask::Snapshot(Detail::Counters, reply) => {
+        while let Ok(shard_request) = self.inbox.try_recv() {
+            match shard_request {
+                ShardRequest::Snapshot(Detail::All, reply) => self.waiting.late.push(reply),
+                ShardRequest::Snapshot(Detail::Counters, reply) => {
                     // The requester may have timed out.
                     let _ = reply.unbounded_send(self.snapshot(&Census::default()));
                 }
-                Ask::Load(reply) => {
+                ShardRequest::Load(reply) => {
                     let _ = reply.unbounded_send(self.server.load_by_key());
                 }
-                Ask::Command(command, reply) => self.server.command(command, reply),
-                Ask::Repair { only, scrub } => self.server.start_repair(only, scrub),
-                Ask::Files(step, dir, reply) => self.snapshot_files(step, dir, reply),
-                Ask::Recorder(name, request) => {
+                ShardRequest::Command(command, reply) => self.server.command(command, reply),
+                ShardRequest::Repair { only, scrub } => self.server.start_repair(only, scrub),
+                ShardRequest::Files(step, dir, reply) => self.snapshot_files(step, dir, reply),
+                ShardRequest::Recorder(name, request) => {
                     let shard = (self.server.shard(), &*self.schema);
                     request.execute(&name, &mut self.recorder, shard, &self.runtime);
                 }

@@ -113,16 +113,16 @@ impl Nodes {
         // Through `eprintln!`, so that the harness shows these lines only if the test fails.
         thread::spawn(|| stderr.lines().map_while(Result::ok).for_each(|line| eprintln!("{line}")));
         let nodes = Nodes { keeper, dir: dir.to_owned(), base, count };
-        let (tell, told) = mpsc::channel();
+        let (sender, receiver) = mpsc::channel();
         thread::spawn(move || {
             for line in BufReader::new(stdout).lines().map_while(Result::ok) {
                 // The test may have ended.
-                let _ = tell.send(line);
+                let _ = sender.send(line);
             }
         });
         let until = Instant::now() + START_TIMEOUT;
         loop {
-            match told.recv_timeout(until.saturating_duration_since(Instant::now())) {
+            match receiver.recv_timeout(until.saturating_duration_since(Instant::now())) {
                 Ok(line) if line == format!("cluster ready nodes={count}") => return Some(nodes),
                 Ok(_) => {}
                 Err(_) => return None,

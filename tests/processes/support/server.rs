@@ -235,7 +235,7 @@ impl Setup {
     /// Adds `--speak-next`: supports the next version of the protocols as well, as the next release
     /// would.
     #[must_use]
-    pub(crate) fn speaking_next(mut self) -> Setup {
+    pub(crate) fn with_next_level(mut self) -> Setup {
         self.arguments.push("--speak-next".to_owned());
         self
     }
@@ -307,7 +307,7 @@ impl Setup {
     pub(crate) fn try_start(&self) -> Result<Server, Ran> {
         let log = self.data_dir.with_extension("stderr");
         let stderr = File::options().create(true).append(true).open(&log).expect("a log file");
-        let said_before = stderr.metadata().expect("a log file").len();
+        let log_start = stderr.metadata().expect("a log file").len();
         let child = self.command().stdout(Stdio::piped()).stderr(stderr).spawn();
         let mut server = Server {
             child: child.expect("the program starts"),
@@ -318,22 +318,22 @@ impl Setup {
             admin: nowhere(),
             shards: 0,
             log,
-            said_before,
+            log_start,
             rest_of_stdout: None,
         };
         let stdout = server.child.stdout.take().expect("piped");
-        let (tell, told) = mpsc::channel();
+        let (sender, receiver) = mpsc::channel();
         server.rest_of_stdout = Some(thread::spawn(move || {
             let mut stdout = BufReader::new(stdout);
             let mut line = String::new();
             // An error gives an empty line, which no server prints.
             let _ = stdout.read_line(&mut line);
-            let _ = tell.send(line);
+            let _ = sender.send(line);
             let mut rest = Vec::new();
             let _ = stdout.read_to_end(&mut rest);
             rest
         }));
-        let line = told.recv_timeout(START_TIMEOUT).unwrap_or_default();
+        let line = receiver.recv_timeout(START_TIMEOUT).unwrap_or_default();
         if line.starts_with("annulus ready ") {
             server.read_ready(line.trim_end());
             return Ok(server);
@@ -376,7 +376,7 @@ pub(crate) struct Server {
     /// The number of shards.
     pub shards: u32,
     log: PathBuf,
-    said_before: u64,
+    log_start: u64,
     rest_of_stdout: Option<thread::JoinHandle<Vec<u8>>>,
 }
 
@@ -411,7 +411,7 @@ impl Server {
     #[must_use]
     pub(crate) fn stderr(&self) -> String {
         let bytes = fs::read(&self.log).unwrap_or_default();
-        let from = usize::try_from(self.said_before).expect("a log fits memory").min(bytes.len());
+        let from = usize::try_from(self.log_start).expect("a log fits memory").min(bytes.len());
         String::from_utf8_lossy(&bytes[from..]).into_owned()
     }
 

@@ -53,7 +53,7 @@ const KINDS: &[Kind] = &[
 
 thread_local! {
     /// The kind and the seed that this thread runs, for the line that a panic prints.
-    static TOLD: Cell<(&'static str, u64)> = const { Cell::new(("", 0)) };
+    static CURRENT_RUN: Cell<(&'static str, u64)> = const { Cell::new(("", 0)) };
 }
 
 fn run_log(seed: u64) {
@@ -65,7 +65,7 @@ fn run_log(seed: u64) {
         faults: rng.one_in(2),
         periodic: rng.one_in(4),
     };
-    log_scenario::tell(scenario);
+    log_scenario::run_scenario(scenario);
 }
 
 /// Derives a mix of operations from a seed: few keys or many, small values or large.
@@ -102,7 +102,7 @@ fn run_concurrent(seed: u64) {
     let image_one_in = if crashes { rng.between(10, 80) } else { u64::MAX };
     let operations = rng.index(2_000) + 100;
     let clients = rng.index(30) + 2;
-    concurrent_scenario::tell(
+    concurrent_scenario::run_scenario(
         CrashScenario { seed, operations, image_one_in, survivors: 1, mix },
         clients,
     );
@@ -160,26 +160,26 @@ fn main() -> ExitCode {
     let first = arguments.seed.or(arguments.first).unwrap_or(by_clock);
     let last = count.map_or(u64::MAX, |count| first.saturating_add(count));
     let until = arguments.seconds.map(|seconds| now() + Duration::from_secs(seconds));
-    let asked = |kind: &&Kind| arguments.scenario.as_ref().is_none_or(|name| name == kind.0);
+    let is_selected = |kind: &&Kind| arguments.scenario.as_ref().is_none_or(|name| name == kind.0);
 
     let usual = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         usual(panic);
-        let (name, seed) = TOLD.get();
+        let (name, seed) = CURRENT_RUN.get();
         println!(
             "FAILED: cargo run -p annulus-tests --bin swarm -- --scenario {name} --seed {seed}"
         );
     }));
-    let (next, told, failed) = (AtomicU64::new(first), AtomicU64::new(0), AtomicU64::new(0));
-    let tell = || {
+    let (next, completed, failed) = (AtomicU64::new(first), AtomicU64::new(0), AtomicU64::new(0));
+    let worker = || {
         while until.is_none_or(|until| now() < until) {
             let seed = next.fetch_add(1, Ordering::Relaxed);
             if seed >= last {
                 break;
             }
-            for (name, scenario) in KINDS.iter().filter(asked) {
-                TOLD.set((name, seed));
-                told.fetch_add(1, Ordering::Relaxed);
+            for (name, scenario) in KINDS.iter().filter(is_selected) {
+                CURRENT_RUN.set((name, seed));
+                completed.fetch_add(1, Ordering::Relaxed);
                 if catch_unwind(AssertUnwindSafe(|| scenario(seed))).is_err() {
                     failed.fetch_add(1, Ordering::Relaxed);
                 }
@@ -188,10 +188,10 @@ fn main() -> ExitCode {
     };
     thread::scope(|threads| {
         for _ in 0..thread::available_parallelism().map_or(1, NonZero::get) {
-            threads.spawn(tell);
+            threads.spawn(worker);
         }
     });
-    let (told, failed) = (told.into_inner(), failed.into_inner());
-    println!("{told} scenarios, {failed} failed");
+    let (completed, failed) = (completed.into_inner(), failed.into_inner());
+    println!("{completed} scenarios, {failed} failed");
     if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

@@ -116,7 +116,7 @@ fn violation(event: &Event, id: EventId, what: String) -> Violation {
 
 #[cfg(test)]
 mod tests {
-    use super::super::toy::{Bug, caught, clean, tell};
+    use super::super::toy::{Bug, caught, clean, generate};
     use annulus_engine::model::Timestamp;
 
     use super::*;
@@ -155,7 +155,7 @@ mod tests {
             }
         };
         for (acks, node, is_right) in [(1, 0, true), (2, 0, false), (1, 1, false)] {
-            let mut history = tell(1, Mode::Lww, None);
+            let mut history = generate(1, Mode::Lww, None);
             history.events = vec![write(1, 10, acks), write(2, 30, 1)];
             history.marks = vec![Mark::DiskLost { node, at: 20 }];
             assert_eq!(check(&history).is_empty(), is_right, "{acks} {node}");
@@ -165,7 +165,7 @@ mod tests {
     #[test]
     fn foreign_or_unwritten_value_is_caught() {
         for shift in [1, 1_000_000] {
-            let mut history = tell(1, Mode::Lww, None);
+            let mut history = generate(1, Mode::Lww, None);
             for event in &mut history.events {
                 if let Answer::Values(reading) = &mut event.answer {
                     reading.values.iter_mut().for_each(|seen| seen.value += shift);

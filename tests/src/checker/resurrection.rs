@@ -37,8 +37,8 @@ pub fn check(history: &History) -> Vec<Violation> {
         let Some(seen) = reading.winner() else {
             let quiet = |write: &Write| !(converged..event.returned).contains(&write.invoked);
             let is_newer = gone.get(&event.key).is_none_or(|(_, since, _)| *since < converged);
-            let is_told = reads_a_holder(history, reading, converged, event.returned);
-            if is_newer && is_told && writes.iter().all(quiet) {
+            let is_informed = reads_a_holder(history, reading, converged, event.returned);
+            if is_newer && is_informed && writes.iter().all(quiet) {
                 gone.insert(event.key, (event.returned, converged, id));
             }
             continue;

@@ -105,7 +105,7 @@ struct Toy {
 }
 
 /// Generates the history of a seed.
-pub(super) fn tell(seed: u64, mode: Mode, bug: Option<Bug>) -> History {
+pub(super) fn generate(seed: u64, mode: Mode, bug: Option<Bug>) -> History {
     let mut toy = Toy {
         rng: Rng::new(seed),
         bug,
@@ -132,7 +132,7 @@ pub(super) fn tell(seed: u64, mode: Mode, bug: Option<Bug>) -> History {
 /// Checks many correct histories, in which a checker must find nothing.
 pub(super) fn clean(check: impl Fn(&History) -> Vec<Violation>, mode: Mode) {
     for seed in 0..200 {
-        let history = tell(seed, mode, None);
+        let history = generate(seed, mode, None);
         let found = check(&history);
         if let Some(violation) = found.first() {
             panic!("seed {seed}: {violation}\n{}", super::describe(&history, violation.key));
@@ -142,7 +142,7 @@ pub(super) fn clean(check: impl Fn(&History) -> Vec<Violation>, mode: Mode) {
 
 /// Checks histories with a bug; the checker must find at least one violation.
 pub(super) fn caught(check: impl Fn(&History) -> Vec<Violation>, mode: Mode, bug: Bug) {
-    let bad = (0..100).filter(|seed| !check(&tell(*seed, mode, Some(bug))).is_empty()).count();
+    let bad = (0..100).filter(|seed| !check(&generate(*seed, mode, Some(bug))).is_empty()).count();
     assert!(bad > 0, "{bug:?} was not caught in 100 histories");
 }
 
@@ -282,15 +282,15 @@ impl Toy {
     fn read(&mut self, key: u32, only: Option<usize>) {
         let mut order: Vec<usize> = (0..REPLICAS).collect();
         (1..REPLICAS).for_each(|at| order.swap(at, self.rng.index(at + 1)));
-        let said = 1 + self.rng.index(REPLICAS);
-        let mut asked = order[..said].to_vec();
+        let reply_count = 1 + self.rng.index(REPLICAS);
+        let mut queried = order[..reply_count].to_vec();
         if let Some(only) = only {
-            asked = vec![only];
-        } else if self.has(Bug::ReadTooFew) && said > 1 {
-            asked.pop();
+            queried = vec![only];
+        } else if self.has(Bug::ReadTooFew) && reply_count > 1 {
+            queried.pop();
         }
         let mut state = State::default();
-        for replica in &asked {
+        for replica in &queried {
             if let Some(here) = self.replicas[*replica].get(&key) {
                 state.merge(here, None);
             }
@@ -317,9 +317,9 @@ impl Toy {
         };
         let as_of = match self.has(Bug::BoastAsOf) {
             true => self.stamp,
-            false => asked.iter().map(complete).max().unwrap(),
+            false => queried.iter().map(complete).max().unwrap(),
         };
-        let primaries = u8::try_from(if only.is_some() { 1 } else { said }).unwrap();
+        let primaries = u8::try_from(if only.is_some() { 1 } else { reply_count }).unwrap();
         let reading = Reading { values: values.collect(), as_of, answers: primaries, primaries };
         let id = self.history.events.len();
         self.known.entry(key).or_default().push(id);

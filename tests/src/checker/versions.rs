@@ -70,7 +70,7 @@ fn violation(event: &Event, id: EventId, what: String) -> Violation {
 
 #[cfg(test)]
 mod tests {
-    use super::super::toy::{Bug, caught, clean, tell};
+    use super::super::toy::{Bug, caught, clean, generate};
     use super::*;
     use crate::history::{Answer, Call, Mark, Mode, Receipt};
 
@@ -102,7 +102,7 @@ mod tests {
         window_nanos: u64,
         marks: impl Fn(u64, u64) -> Vec<Mark>,
     ) -> usize {
-        let mut history = tell(3, Mode::Lww, None);
+        let mut history = generate(3, Mode::Lww, None);
         history.rules.window_nanos = window_nanos;
         history.events.retain(|event| event.receipt().is_some());
         history.events.truncate(1);

@@ -58,7 +58,7 @@ struct Connection {
     since: Instant,
     /// The server's clock in its HELLO reply, in microseconds; none: the node keeps no ids of
     /// writes.
-    told: Option<u64>,
+    server_time_us: Option<u64>,
 }
 
 /// The call in progress.
@@ -253,8 +253,9 @@ impl Client {
         // The client checks its time-outs itself.
         let never = Instant(u64::MAX);
         let wire = ClientConnection::new(&hello, never, &mut out);
-        let told = None;
-        self.connection = Some(Connection { key, node, wire, is_open: false, since: now, told });
+        let server_time_us = None;
+        self.connection =
+            Some(Connection { key, node, wire, is_open: false, since: now, server_time_us });
         actions.push(ClientAction::Connect(key, node));
         actions.push(ClientAction::Send(key, out));
         self.next_at = now.after_nanos(2_000 * MS);
@@ -283,7 +284,7 @@ impl Client {
             }
         };
         let is_remembered = plan.namespace == REGISTERS && plan.verb != Verb::Get;
-        if let Some(wall_us) = connection.told.filter(|_| is_remembered)
+        if let Some(wall_us) = connection.server_time_us.filter(|_| is_remembered)
             && (copies == 0 || !self.keeps_ids)
         {
             let passed_us = now.nanos_since(connection.since) / 1000;
@@ -382,7 +383,7 @@ impl Client {
         if let Some(welcome) = opened {
             let remembers = welcome.features & FEATURE_ONCE != 0;
             (connection.is_open, connection.since) = (true, now);
-            connection.told = remembers.then_some(welcome.wall_us);
+            connection.server_time_us = remembers.then_some(welcome.wall_us);
             self.next_at = now.after_nanos(self.rng.between(0, self.pause_max));
         }
         for (id, status, body) in answered {

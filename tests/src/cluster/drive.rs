@@ -323,8 +323,8 @@ impl SimCluster {
                     self.broken.push(Violation { checker, key: 0, event: None, what });
                 }
                 ClientAction::Overdue { node, since, what } => {
-                    let asked = &self.nodes[node as usize];
-                    let well = !asked.paused && asked.wanted && asked.disturbed < since;
+                    let target = &self.nodes[node as usize];
+                    let well = !target.paused && target.wanted && target.disturbed < since;
                     if well {
                         let what = format!("node {node}: {what}");
                         let checker = "deadline";

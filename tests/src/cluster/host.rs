@@ -256,7 +256,7 @@ impl Host {
         let (disk, runtime) = (self.disk.clone(), self.runtime.clone());
         let identity = Identity { created: self.created, ..identity(self.place, common) };
         let options = common.options;
-        let (told, shared) = (Rc::clone(&slot), Rc::clone(shared));
+        let (result_slot, shared) = (Rc::clone(&slot), Rc::clone(shared));
         let owner = (node_id(self.place.node), services_disk.clone());
         let first = common.schemas[self.place.node as usize].clone();
         let first = first.expect("only members are started");
@@ -270,7 +270,7 @@ impl Host {
                 Ok((shard, services))
             };
             let opened = open.await;
-            *told.borrow_mut() = Some(opened);
+            *result_slot.borrow_mut() = Some(opened);
         });
         self.stage = Stage::Opening(slot);
     }
@@ -374,10 +374,10 @@ impl Host {
         let now = self.runtime.now();
         let log_end = server.shard().durable().0;
         server.tick(now);
-        if let Some((services, told)) = &mut self.services
-            && *told != services.changes()
+        if let Some((services, result_slot)) = &mut self.services
+            && *result_slot != services.changes()
         {
-            *told = services.changes();
+            *result_slot = services.changes();
             self.recorder.note_schema(&services.shared_schema());
             server.set_schema(services.shared_schema());
         }
@@ -434,11 +434,11 @@ impl Host {
         let shard = server.shard().clone();
         drop(server);
         let slot = Slot::default();
-        let (told, closing) = (Rc::clone(&slot), shard.clone());
+        let (result_slot, closing) = (Rc::clone(&slot), shard.clone());
         self.runtime.spawn(Class::Foreground, async move {
             let closed = shard.close().await;
             drop(shard);
-            *told.borrow_mut() = Some(closed);
+            *result_slot.borrow_mut() = Some(closed);
         });
         (self.stage, self.timeout, self.dirty) = (Stage::Closing(slot, closing), None, false);
     }

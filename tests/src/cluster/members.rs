@@ -53,24 +53,24 @@ impl SimCluster {
     pub fn change_members(&mut self, command: &'static str, arguments: String) {
         let now = self.now();
         if let Some(steward) = self.steward {
-            self.operators[steward].ask(command, arguments, now);
+            self.operators[steward].send_command(command, arguments, now);
         }
     }
 
     /// Lets the next spare node join. Does nothing if there is none.
     pub fn join_next(&mut self) {
-        if self.asked >= self.node_count() {
+        if self.joins_requested >= self.node_count() {
             return;
         }
-        let peer = format!("node-{}:1", self.asked);
-        let dc = data_centre(self.asked, self.centres);
+        let peer = format!("node-{}:1", self.joins_requested);
+        let dc = data_centre(self.joins_requested, self.centres);
         let rack = "rack".to_owned();
         let (level_min, level_max) = (LEVELS.lowest, LEVELS.highest);
         let (weight, disk_free) = (Weight::ONE.0, 0);
         let join =
             member_commands::Join { peer, dc, rack, weight, disk_free, level_min, level_max };
         let arguments = serde_json::to_string(&join).expect("plain text");
-        self.asked += 1;
+        self.joins_requested += 1;
         self.change_members(member_commands::JOIN, arguments);
     }
 

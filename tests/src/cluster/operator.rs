@@ -32,7 +32,7 @@ const COMMON_NAMES: u64 = 4;
 
 /// A change that an operator requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Ask {
+enum OperatorRequest {
     Create(String),
     Drop(String),
     /// A change of membership, which is repeated until it is answered.
@@ -43,7 +43,7 @@ enum Ask {
 
 /// The result of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Told {
+enum RequestOutcome {
     /// Done; the id of the namespace.
     Done(u64),
     /// The current schema does not allow the change.
@@ -54,7 +54,7 @@ enum Told {
 
 struct Waiting {
     id: u32,
-    ask: Ask,
+    request: OperatorRequest,
     invoked: Instant,
     until: Instant,
 }
@@ -80,7 +80,7 @@ pub(super) struct Operator {
     script: Option<VecDeque<(&'static str, String)>>,
     pub(super) credential: Vec<u8>,
     is_restricted: bool,
-    ledger: Vec<(Ask, Told)>,
+    ledger: Vec<(OperatorRequest, RequestOutcome)>,
     next_at: Instant,
     pub(super) is_quiet: bool,
 }
@@ -117,7 +117,7 @@ impl Operator {
         Operator { credential, is_restricted: true, ..Operator::new(index, nodes, seed, now) }
     }
 
-    pub(super) fn ask(&mut self, command: &'static str, arguments: String, now: Instant) {
+    pub(super) fn send_command(&mut self, command: &'static str, arguments: String, now: Instant) {
         if let Some(script) = &mut self.script {
             script.push_back((command, arguments));
             self.next_at = self.next_at.max(now);
@@ -149,7 +149,7 @@ impl Operator {
                 return;
             }
             let node = self.connection.as_ref().map_or(0, |connection| connection.node);
-            let what = format!("no answer to {:?}", waiting.ask);
+            let what = format!("no answer to {:?}", waiting.request);
             actions.push(ClientAction::Overdue { node, since: waiting.invoked, what });
             return self.disconnect(now, actions);
         }
@@ -180,33 +180,34 @@ impl Operator {
         self.next_at = now.after_nanos(1_000 * MS);
     }
 
-    fn draw(&mut self) -> Ask {
+    fn draw(&mut self) -> OperatorRequest {
         if self.is_restricted {
-            return Ask::Write(self.rng.next_u64());
+            return OperatorRequest::Write(self.rng.next_u64());
         }
         if let Some((command, arguments)) = self.script.as_ref().and_then(VecDeque::front) {
-            return Ask::Members(command, arguments.clone());
+            return OperatorRequest::Members(command, arguments.clone());
         }
         match self.rng.below(4) {
             0 if !self.own.is_empty() => {
-                Ask::Drop(self.own.swap_remove(self.rng.index(self.own.len())))
+                OperatorRequest::Drop(self.own.swap_remove(self.rng.index(self.own.len())))
             }
-            1 => Ask::Create(format!("common-{}", self.rng.below(COMMON_NAMES))),
+            1 => OperatorRequest::Create(format!("common-{}", self.rng.below(COMMON_NAMES))),
             _ => {
                 self.names_made += 1;
-                Ask::Create(format!("own-{}-{}", self.number - FIRST, self.names_made))
+                OperatorRequest::Create(format!("own-{}-{}", self.number - FIRST, self.names_made))
             }
         }
     }
 
     fn change(&mut self, now: Instant, actions: &mut Vec<ClientAction>) {
-        let ask = self.draw();
+        let request = self.draw();
         let Some(connection) = &mut self.connection else { return };
-        let value = if let Ask::Write(value) = ask { value.to_le_bytes() } else { [0; 8] };
-        let (command, arguments) = match &ask {
-            Ask::Write(_) => ("", String::new()),
-            Ask::Members(command, arguments) => (*command, arguments.clone()),
-            Ask::Create(name) => {
+        let value =
+            if let OperatorRequest::Write(value) = request { value.to_le_bytes() } else { [0; 8] };
+        let (command, arguments) = match &request {
+            OperatorRequest::Write(_) => ("", String::new()),
+            OperatorRequest::Members(command, arguments) => (*command, arguments.clone()),
+            OperatorRequest::Create(name) => {
                 // Each replication factor has a placement group, which is freed when its last
                 // namespace is dropped.
                 let n = Some([3, 3, 1, 2, 4][self.rng.index(5)]);
@@ -214,7 +215,7 @@ impl Operator {
                 let create = Command::NsCreate(NsChange { name: name.clone(), settings });
                 (create.name(), create.arguments())
             }
-            Ask::Drop(name) => {
+            OperatorRequest::Drop(name) => {
                 let drop = Command::NsDrop(Named { name: name.clone() });
                 (drop.name(), drop.arguments())
             }
@@ -229,8 +230,8 @@ impl Operator {
             ttl: Ttl::Default,
             options: WriteOptions::default(),
         };
-        let outgoing = match ask {
-            Ask::Write(_) => Outgoing::Operation(Operation::Put(put)),
+        let outgoing = match request {
+            OperatorRequest::Write(_) => Outgoing::Operation(Operation::Put(put)),
             _ => Outgoing::Admin(Admin { command, json: &arguments }),
         };
         let mut out = Vec::new();
@@ -239,32 +240,34 @@ impl Operator {
                 connection.wire.fill_output(&mut out, usize::MAX);
                 actions.push(ClientAction::Send(connection.key, out));
                 let until = deadline.after_nanos(GRACE_NANOS);
-                self.waiting = Some(Waiting { id, ask, invoked: now, until });
+                self.waiting = Some(Waiting { id, request, invoked: now, until });
                 self.next_at = until;
             }
             Err(_) => {
-                self.settle(ask, Told::NotStarted);
+                self.settle(request, RequestOutcome::NotStarted);
                 self.disconnect(now, actions);
             }
         }
     }
 
-    fn settle(&mut self, ask: Ask, told: Told) {
+    fn settle(&mut self, request: OperatorRequest, outcome: RequestOutcome) {
         if let Some(script) = &mut self.script {
-            let is_over = matches!(told, Told::Done(_) | Told::Refused);
+            let is_over = matches!(outcome, RequestOutcome::Done(_) | RequestOutcome::Refused);
             if is_over
-                && script.front().is_some_and(|front| ask == Ask::Members(front.0, front.1.clone()))
+                && script.front().is_some_and(|front| {
+                    request == OperatorRequest::Members(front.0, front.1.clone())
+                })
             {
                 script.pop_front();
             }
             return;
         }
-        if let (Ask::Create(name), Told::Done(_)) = (&ask, told)
+        if let (OperatorRequest::Create(name), RequestOutcome::Done(_)) = (&request, outcome)
             && name.starts_with("own")
         {
             self.own.push(name.clone());
         }
-        self.ledger.push((ask, told));
+        self.ledger.push((request, outcome));
     }
 
     fn disconnect(&mut self, now: Instant, actions: &mut Vec<ClientAction>) {
@@ -276,7 +279,7 @@ impl Operator {
 
     fn lost(&mut self, now: Instant) {
         if let Some(waiting) = self.waiting.take() {
-            self.settle(waiting.ask, Told::Perhaps);
+            self.settle(waiting.request, RequestOutcome::Perhaps);
         }
         self.next_at = now.after_nanos(self.rng.between(MS, 100 * MS));
     }
@@ -313,10 +316,12 @@ impl Operator {
         if let Some((id, status, body)) = answered
             && let Some(waiting) = self.waiting.take_if(|waiting| waiting.id == id)
         {
-            if let (Ask::Write(_), Told::Done(_)) = (&waiting.ask, told(status, &body)) {
+            if let (OperatorRequest::Write(_), RequestOutcome::Done(_)) =
+                (&waiting.request, outcome_of(status, &body))
+            {
                 actions.push(ClientAction::Granted(connection.node, waiting.invoked));
             }
-            self.settle(waiting.ask, told(status, &body));
+            self.settle(waiting.request, outcome_of(status, &body));
             self.next_at = now.after_nanos(self.rng.between(0, 200 * MS));
         }
         match received {
@@ -333,37 +338,49 @@ impl Operator {
     }
 }
 
-fn told(status: Status, body: &[u8]) -> Told {
+fn outcome_of(status: Status, body: &[u8]) -> RequestOutcome {
     match status.class() {
         Class::Answered => {
             let reply: serde_json::Value = serde_json::from_slice(body).unwrap_or_default();
-            Told::Done(reply["id"].as_u64().unwrap_or_default())
+            RequestOutcome::Done(reply["id"].as_u64().unwrap_or_default())
         }
-        _ if status == Status::FAILED => Told::Refused,
-        Class::Refused | Class::NotStarted => Told::NotStarted,
-        Class::MayBeApplied => Told::Perhaps,
+        _ if status == Status::FAILED => RequestOutcome::Refused,
+        Class::Refused | Class::NotStarted => RequestOutcome::NotStarted,
+        Class::MayBeApplied => RequestOutcome::Perhaps,
     }
 }
 
 /// All requests with their results so far.
-fn all(operators: &[Operator]) -> impl Iterator<Item = (&Ask, Told)> {
+fn all(operators: &[Operator]) -> impl Iterator<Item = (&OperatorRequest, RequestOutcome)> {
     operators.iter().flat_map(|operator| {
-        let waiting = operator.waiting.iter().map(|waiting| (&waiting.ask, Told::Perhaps));
-        operator.ledger.iter().map(|(ask, told)| (ask, *told)).chain(waiting)
+        let waiting =
+            operator.waiting.iter().map(|waiting| (&waiting.request, RequestOutcome::Perhaps));
+        operator.ledger.iter().map(|(request, outcome)| (request, *outcome)).chain(waiting)
     })
 }
 
 /// Number of changes known to be made, and of those with an unknown outcome.
 pub(super) fn counts(operators: &[Operator]) -> (u64, u64) {
-    let count = |is: fn(Told) -> bool| all(operators).filter(|(_, told)| is(*told)).count() as u64;
-    (count(|told| matches!(told, Told::Done(_))), count(|told| told == Told::Perhaps))
+    let count = |is: fn(RequestOutcome) -> bool| {
+        all(operators).filter(|(_, outcome)| is(*outcome)).count() as u64
+    };
+    (
+        count(|outcome| matches!(outcome, RequestOutcome::Done(_))),
+        count(|outcome| outcome == RequestOutcome::Perhaps),
+    )
 }
 
 /// Writes of the restricted user that were accepted, and those that were refused.
 pub(super) fn restricted_writes(operators: &[Operator]) -> (u64, u64) {
-    let writes = || all(operators).filter(|(ask, _)| matches!(ask, Ask::Write(_)));
-    let count = |is: fn(Told) -> bool| writes().filter(|(_, told)| is(*told)).count() as u64;
-    (count(|told| matches!(told, Told::Done(_))), count(|told| told == Told::NotStarted))
+    let writes =
+        || all(operators).filter(|(request, _)| matches!(request, OperatorRequest::Write(_)));
+    let count = |is: fn(RequestOutcome) -> bool| {
+        writes().filter(|(_, outcome)| is(*outcome)).count() as u64
+    };
+    (
+        count(|outcome| matches!(outcome, RequestOutcome::Done(_))),
+        count(|outcome| outcome == RequestOutcome::NotStarted),
+    )
 }
 
 /// Errors in the final schema of all nodes.
@@ -372,18 +389,22 @@ pub(super) fn check(operators: &[Operator], schema: &Schema) -> Vec<String> {
     let mut ids: BTreeMap<u64, &str> = BTreeMap::new();
     let mut made: BTreeSet<&str> = BTreeSet::new();
     let dropped: BTreeSet<&str> = all(operators)
-        .filter_map(|(ask, told)| match ask {
-            Ask::Drop(name) if told != Told::NotStarted => Some(name.as_str()),
+        .filter_map(|(request, outcome)| match request {
+            OperatorRequest::Drop(name) if outcome != RequestOutcome::NotStarted => {
+                Some(name.as_str())
+            }
             _ => None,
         })
         .collect();
-    for (ask, told) in all(operators) {
-        let (Ask::Create(name) | Ask::Drop(name)) = ask else { continue };
+    for (request, outcome) in all(operators) {
+        let (OperatorRequest::Create(name) | OperatorRequest::Drop(name)) = request else {
+            continue;
+        };
         let found = schema.by_name(name).map(|it| u64::from(it.id.0));
         // No other operator uses such a name.
         let is_own = name.starts_with("own");
-        match (ask, told) {
-            (Ask::Create(_), Told::Done(id)) => {
+        match (request, outcome) {
+            (OperatorRequest::Create(_), RequestOutcome::Done(id)) => {
                 if let Some(other) = ids.insert(id, name) {
                     wrong.push(format!("{id} was given to {other} and to {name}"));
                 }
@@ -394,16 +415,18 @@ pub(super) fn check(operators: &[Operator], schema: &Schema) -> Vec<String> {
                     wrong.push(format!("{name} was created as {id} and is {found:?}"));
                 }
             }
-            (Ask::Drop(_), Told::Done(_)) if found.is_some() => {
+            (OperatorRequest::Drop(_), RequestOutcome::Done(_)) if found.is_some() => {
                 wrong.push(format!("{name} was dropped and is there"));
             }
-            (Ask::Create(_), Told::NotStarted) if found.is_some() && is_own => {
+            (OperatorRequest::Create(_), RequestOutcome::NotStarted)
+                if found.is_some() && is_own =>
+            {
                 wrong.push(format!("{name} was not started and is there"));
             }
-            (Ask::Create(_), Told::Refused) if is_own => {
+            (OperatorRequest::Create(_), RequestOutcome::Refused) if is_own => {
                 wrong.push(format!("{name} was refused, and nobody else wants it"));
             }
-            (Ask::Drop(_), Told::Refused) => {
+            (OperatorRequest::Drop(_), RequestOutcome::Refused) => {
                 wrong.push(format!("{name} could not be dropped, and nobody else would"));
             }
             _ => {}

@@ -67,7 +67,7 @@ impl SimCluster {
     ///
     /// With linearizable keys an operator does not let such a node run: together with a replica
     /// that was also down it is a majority that lacks what the third replica acknowledged.
-    fn is_copy_that_nobody_can_tell(&self, node: u32) -> bool {
+    fn is_undetectable_copy(&self, node: u32) -> bool {
         let has_registers =
             self.common.schemas.iter().flatten().any(|schema| schema.get(REGISTERS).is_some());
         if !has_registers || !self.common.knows_copies || !self.restored.contains(&node) {
@@ -76,34 +76,34 @@ impl SimCluster {
         let knows = |other: &u32| {
             let others = self.nodes[*other as usize].hosts.iter();
             let mut pairs = others.zip(&self.nodes[node as usize].hosts);
-            !self.unasked.contains(other) && pairs.any(|(asked, own)| !asked.knows_no_better(own))
+            !self.kept_down.contains(other)
+                && pairs.any(|(queried, own)| !queried.knows_no_better(own))
         };
         let mut knowing = (0..self.node_count()).filter(knows).peekable();
-        knowing.peek().is_some() && !knowing.any(|other| self.can_be_asked(node, other))
+        knowing.peek().is_some() && !knowing.any(|other| self.can_query(node, other))
     }
 
     /// Whether a node that starts gets replies from another.
-    fn can_be_asked(&self, node: u32, other: u32) -> bool {
+    fn can_query(&self, node: u32, other: u32) -> bool {
         let is_open = |from, to| self.network.is_open(from, to, self.now());
-        let asked = &self.nodes[other as usize];
-        let is_up = asked.hosts.iter().all(Host::is_up);
-        is_up && other != node && !asked.paused && is_open(node, other) && is_open(other, node)
+        let queried = &self.nodes[other as usize];
+        let is_up = queried.hosts.iter().all(Host::is_up);
+        is_up && other != node && !queried.paused && is_open(node, other) && is_open(other, node)
     }
 
     /// Called when all shards of a node have opened: the other nodes check whether its disks are
     /// current.
     pub(super) fn call_the_roll(&mut self, node: u32) {
-        let is_refused =
-            (0..self.node_count()).filter(|it| self.can_be_asked(node, *it)).any(|it| {
-                let mut pairs =
-                    self.nodes[it as usize].hosts.iter().zip(&self.nodes[node as usize].hosts);
-                pairs.any(|(asked, own)| !asked.knows_no_better(own))
-            });
-        self.unasked.remove(&node);
+        let is_refused = (0..self.node_count()).filter(|it| self.can_query(node, *it)).any(|it| {
+            let mut pairs =
+                self.nodes[it as usize].hosts.iter().zip(&self.nodes[node as usize].hosts);
+            pairs.any(|(queried, own)| !queried.knows_no_better(own))
+        });
+        self.kept_down.remove(&node);
         if is_refused && self.common.knows_copies {
             self.refuse_copy(node);
-        } else if self.is_copy_that_nobody_can_tell(node) {
-            self.unasked.insert(node);
+        } else if self.is_undetectable_copy(node) {
+            self.kept_down.insert(node);
             self.kill(node);
         }
     }

@@ -14,7 +14,7 @@ use crate::commands::{
     Command, JournalRequest, JournalStep, Named, PermissionChange, UserSet, read,
 };
 use crate::metadata::member_commands::{
-    ADOPT, ASK_PLACE, JOIN, Join, PLANNED, Planned, READDRESS, Readdress, STOPPING,
+    ADOPT, GET_LOCATION, JOIN, Join, PLANNED, Planned, READDRESS, Readdress, STOPPING,
 };
 
 /// An admin command with its arguments.
@@ -122,7 +122,7 @@ impl AdminCommand {
             })?),
             STOPPING => PeerCommand::Stopping,
             PLANNED => PeerCommand::PlannedStop(read(arguments)?),
-            ASK_PLACE => PeerCommand::Location,
+            GET_LOCATION => PeerCommand::Location,
             _ => return AdminCommand::parse(name, arguments),
         }))
     }
@@ -144,7 +144,7 @@ impl AdminCommand {
             AdminCommand::Peer(PeerCommand::AdoptSchema(_)) => ADOPT,
             AdminCommand::Peer(PeerCommand::Stopping) => STOPPING,
             AdminCommand::Peer(PeerCommand::PlannedStop(_)) => PLANNED,
-            AdminCommand::Peer(PeerCommand::Location) => ASK_PLACE,
+            AdminCommand::Peer(PeerCommand::Location) => GET_LOCATION,
         }
     }
 

@@ -116,8 +116,8 @@ fn store(name: &str, mut next: Rights, schema: &mut Schema) -> Result<Value, Ref
         let mut changed = schema.clone();
         changed.set_user_rights(name, next)?;
         // A user who can only add a node does not make logins mandatory.
-        if changed.asks_for_login() != schema.asks_for_login() {
-            let effect = match schema.asks_for_login() {
+        if changed.requires_login() != schema.requires_login() {
+            let effect = match schema.requires_login() {
                 true => "off, because all users could only add nodes; add another user first",
                 false => {
                     "on, because the cluster only has invitations; use `annulus user add` or `annulus user drop`"

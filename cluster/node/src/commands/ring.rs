@@ -114,15 +114,18 @@ mod tests {
             Copies { replicas: vec![own], fallbacks: Vec::new() }
         };
         let (namespace, partitioning) = (NamespaceId(7), Partitioning { bits: 7, splits: 0 });
-        let ask = |query: RingQuery| RingReply::answer(&query, namespace, partitioning, 7, copies);
-        let all = ask(RingQuery::default()).unwrap();
+        let reply_to =
+            |query: RingQuery| RingReply::answer(&query, namespace, partitioning, 7, copies);
+        let all = reply_to(RingQuery::default()).unwrap();
         assert_eq!((all.rows.len(), all.rows[15].last.as_str()), (16, "ffffffffffffffff"));
         let key = RingQuery { key_base64: Some("aGVsbG8=".into()), ..RingQuery::default() };
-        let reply = ask(key).unwrap();
+        let reply = reply_to(key).unwrap();
         let token = Token::of(namespace, b"hello", 7);
         assert_eq!(reply.token, Some(token.to_string()));
         assert_eq!(reply.rows, vec![all.rows[token.partition(7).0 as usize - 112].clone()]);
-        assert!(ask(RingQuery { partition: Some(128), ..RingQuery::default() }).is_err());
-        assert!(ask(RingQuery { key_base64: Some("?".into()), ..RingQuery::default() }).is_err());
+        assert!(reply_to(RingQuery { partition: Some(128), ..RingQuery::default() }).is_err());
+        assert!(
+            reply_to(RingQuery { key_base64: Some("?".into()), ..RingQuery::default() }).is_err()
+        );
     }
 }

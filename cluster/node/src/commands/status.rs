@@ -240,11 +240,15 @@ impl StatusReply {
         self.moves.partitions_left == 0 && !self.nodes.iter().any(is_changing)
     }
 
-    /// The status of the whole cluster: `self` is a node's own, `told` are the replies of the others.
+    /// The status of the whole cluster: `self` is a node's own, `reported` are the replies of the others.
     #[must_use]
-    pub fn with_members(mut self, members: &[MemberInfo], told: &[MemberStatus]) -> StatusReply {
+    pub fn with_members(
+        mut self,
+        members: &[MemberInfo],
+        reported: &[MemberStatus],
+    ) -> StatusReply {
         let mut known = std::mem::take(&mut self.nodes);
-        known.extend(told.iter().map(|status| status.row.clone()));
+        known.extend(reported.iter().map(|status| status.row.clone()));
         let with_gossip = |member: &MemberInfo, row: NodeRow| NodeRow {
             gossip: member.gossip.map(|view| view.status.name().to_owned()),
             incarnation: member.gossip.map(|view| view.incarnation),
@@ -262,7 +266,7 @@ impl StatusReply {
                 ..row.clone()
             },
             None => {
-                let is_reached = told.iter().any(|status| status.reaches.contains(&member.id));
+                let is_reached = reported.iter().any(|status| status.reaches.contains(&member.id));
                 let has_begun =
                     |view: MemberView| view.status == Status::Alive && view.heartbeat > 0;
                 let is_starting = member.shards.is_none() && member.gossip.is_some_and(has_begun);

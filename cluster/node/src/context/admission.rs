@@ -134,7 +134,7 @@ pub(crate) struct Admission {
     /// The widest window of another replica, in requests.
     replicas: Option<u32>,
     /// Whether most client requests need other replicas.
-    asks_replicas: bool,
+    needs_replicas: bool,
 }
 
 impl Admission {
@@ -152,7 +152,7 @@ impl Admission {
             limit: None,
             window: u32::MAX,
             replicas: None,
-            asks_replicas: true,
+            needs_replicas: true,
         }
     }
 
@@ -193,7 +193,7 @@ impl Admission {
             self.active[0] += 1;
         }
         match self.replicas {
-            Some(requests) if self.asks_replicas => {
+            Some(requests) if self.needs_replicas => {
                 let active = self.active[0].max(self.active[1]).max(1);
                 self.window.min((requests / active).max(1))
             }
@@ -234,7 +234,7 @@ impl Admission {
         let mut wait = 0;
         if self.answered > 0 {
             let through = self.stages[WaitStage::Replicas as usize].through;
-            self.asks_replicas = through.saturating_mul(2) >= self.answered;
+            self.needs_replicas = through.saturating_mul(2) >= self.answered;
         }
         for stage in &mut self.stages {
             stands |= stage.close(nanos);

@@ -17,7 +17,7 @@ pub(crate) struct Fence {
     coming: BTreeMap<PartitionId, u32>,
     /// Nodes that may not have split their partitions as often as this shard: see `replication/rebalance/split.rs`.
     pub(crate) behind: BTreeSet<NodeId>,
-    pub(crate) next_telling: Instant,
+    pub(crate) next_broadcast: Instant,
 }
 
 impl Fence {
@@ -28,7 +28,7 @@ impl Fence {
             confirmed: generation,
             coming: BTreeMap::new(),
             behind: BTreeSet::new(),
-            next_telling: now,
+            next_broadcast: now,
         }
     }
 

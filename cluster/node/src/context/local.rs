@@ -18,7 +18,7 @@ use crate::context::admission::WaitStage;
 use crate::context::answer::Answer;
 use crate::context::done::Done;
 use crate::context::reply::{
-    ReadKey, Target, WriteError, context_of, deadline_overload, failure_of, sign, told,
+    ReadKey, Target, WriteError, client_message, context_of, deadline_overload, failure_of, sign,
     with_read_answer,
 };
 use crate::context::writes::{Waiting, WriteOrigin, WriteSample};
@@ -29,7 +29,7 @@ use crate::metadata::namespaces::{Mode, Namespace};
 const CONTEXT_IDS_MAX: usize = 64;
 
 /// A client's operation, with the defaults of its namespace.
-pub(crate) enum Asked<'a> {
+pub(crate) enum ResolvedOperation<'a> {
     Read(&'a Get<'a>),
     Write(ClientWrite<'a>),
 }
@@ -111,12 +111,12 @@ impl OwnedMutation {
 impl<D: Disk, R: Runtime> Context<D, R> {
     /// Completes an operation with the defaults of its namespace.
     #[inline]
-    pub(crate) fn asked<'a>(
+    pub(crate) fn resolve_operation<'a>(
         &self,
         operation: &'a Operation<'a>,
-    ) -> Result<Asked<'a>, Failure<'static>> {
-        Ok(Asked::Write(match operation {
-            Operation::Get(get) => return Ok(Asked::Read(get)),
+    ) -> Result<ResolvedOperation<'a>, Failure<'static>> {
+        Ok(ResolvedOperation::Write(match operation {
+            Operation::Get(get) => return Ok(ResolvedOperation::Read(get)),
             Operation::Put(put) => ClientWrite {
                 token: put.token,
                 namespace: put.namespace,
@@ -143,12 +143,12 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         deadline: Instant,
         operation: &Operation<'_>,
     ) {
-        match self.asked(operation) {
-            Ok(Asked::Read(get)) => {
+        match self.resolve_operation(operation) {
+            Ok(ResolvedOperation::Read(get)) => {
                 let as_of = self.store.complete_up_to(self.wall);
                 self.get(target, deadline, get, as_of);
             }
-            Ok(Asked::Write(write)) => self.write(target, deadline, &write),
+            Ok(ResolvedOperation::Write(write)) => self.write(target, deadline, &write),
             Err(failure) => target.answer(&Answer::Failure(failure)),
         }
     }
@@ -312,7 +312,7 @@ impl<D: Disk, R: Runtime> Context<D, R> {
                 self.refuse_overloaded(target)
             }
             Ok(None) => return Appended::NeedsRead(target),
-            Err(error) => self.refuse(target, failure_of(&error, &told(&error))),
+            Err(error) => self.refuse(target, failure_of(&error, &client_message(&error))),
         }
         Appended::Refused
     }

@@ -81,7 +81,7 @@ impl Target<'_, '_> {
 }
 
 /// An error as clients are told: the places of files are for the log.
-pub(crate) fn told(error: &Error) -> String {
+pub(crate) fn client_message(error: &Error) -> String {
     match error {
         Error::Io { source, .. } => format!("disk I/O failed on this shard: {source}"),
         Error::Corrupt { what, .. } => format!("data of this shard is damaged: {what}"),
@@ -123,7 +123,7 @@ impl WriteError {
     /// Passes the answer for the client to `send`.
     pub(crate) fn with_answer(&self, send: impl FnOnce(&Answer<'_>)) {
         let (WriteError::NotStarted(error) | WriteError::MayBeApplied(error)) = self;
-        let message = told(error);
+        let message = client_message(error);
         let mut failure = failure_of(error, &message);
         if matches!(self, WriteError::MayBeApplied(_)) {
             failure.status = Status::MAY_BE_APPLIED;

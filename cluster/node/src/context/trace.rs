@@ -116,7 +116,7 @@ impl Trace {
     }
 
     /// A request was sent to a node, or to this one.
-    pub(crate) fn asked(&mut self, now: Instant, node: NodeId, subject: Subject) {
+    pub(crate) fn request_sent(&mut self, now: Instant, node: NodeId, subject: Subject) {
         self.add(now, Step::Ask { node: node.0, r#for: subject });
     }
 
@@ -152,7 +152,7 @@ mod tests {
     fn trace_keeps_its_released_json() {
         let mut trace = Trace::begun(Instant(0));
         trace.add_untimed(Step::Stamp { node: None, timestamp: 7, sequence: 8 });
-        trace.asked(Instant(1000), NodeId(2), Subject::Digest);
+        trace.request_sent(Instant(1000), NodeId(2), Subject::Digest);
         trace.add(Instant(2000), Step::NoAnswer { node: 2 });
         let expected = serde_json::json!({ "steps": [
             { "step": "stamp", "timestamp": 7, "sequence": 8 },

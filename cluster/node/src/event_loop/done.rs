@@ -14,7 +14,7 @@ use annulus_net::wire::response::ReadInfo;
 use crate::context::admission::WaitStage;
 use crate::context::answer::{Answer, PeerRequest, Responder};
 use crate::context::done::Done;
-use crate::context::reply::{context_of, failure_of, told, with_read_answer};
+use crate::context::reply::{client_message, context_of, failure_of, with_read_answer};
 use crate::context::{Context, sizes};
 use crate::frontend::clients::Clients;
 use crate::replication::Replication;
@@ -43,7 +43,7 @@ impl Done {
                     Ok(found) => found,
                     Err(error) => {
                         tracing::error!(%error, "a read failed");
-                        let message = told(&error);
+                        let message = client_message(&error);
                         let answer = Answer::Failure(failure_of(&error, &message));
                         return clients.answer(cx, origin, &answer);
                     }

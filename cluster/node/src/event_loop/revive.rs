@@ -101,13 +101,13 @@ impl<D: Disk, R: Runtime> Revival<D, R> {
             }
             Stage::Pause(until) if *until > cx.now => false,
             Stage::Pause(_) => {
-                let (tell, attempt) = oneshot::channel();
+                let (sender, attempt) = oneshot::channel();
                 let shard = cx.store.clone();
                 cx.runtime.spawn(Class::Background, async move {
                     let opened = shard.reopen().await;
                     drop(shard);
                     // If the node has stopped, the receiver is gone, and the shard is dropped here.
-                    let _ = tell.send(opened);
+                    let _ = sender.send(opened);
                 });
                 self.attempts += 1;
                 self.stage = Stage::Opening(attempt);
@@ -116,8 +116,10 @@ impl<D: Disk, R: Runtime> Revival<D, R> {
             Stage::Opening(attempt) => {
                 let mut context = task::Context::from_waker(waker);
                 // The attempt wakes the loop when it ends.
-                let Poll::Ready(told) = Pin::new(attempt).poll(&mut context) else { return false };
-                match told {
+                let Poll::Ready(result) = Pin::new(attempt).poll(&mut context) else {
+                    return false;
+                };
+                match result {
                     Ok(Ok(shard)) => self.change_over(cx, replication, clients, shard),
                     Ok(Err(error)) => self.note_failed_attempt(cx, &error.to_string()),
                     Err(oneshot::Canceled) => {

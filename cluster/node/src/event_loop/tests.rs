@@ -50,9 +50,9 @@ impl Wires for NoWires {
 
 /// Collects the replies.
 #[derive(Default)]
-struct Asker(BTreeMap<u64, Status>);
+struct ReplyCollector(BTreeMap<u64, Status>);
 
-impl Peers for Asker {
+impl Peers for ReplyCollector {
     fn send(&mut self, _shard: u32, message: Message) -> Result<(), Message> {
         let Message::Answer { id, status, .. } = message else { return Err(message) };
         assert!(self.0.insert(id, status).is_none(), "request {id} was answered twice");
@@ -125,7 +125,7 @@ struct World {
     executor: SimExecutor,
     disk: SimDisk,
     server: ShardServer<SimDisk, SimRuntime>,
-    asker: Asker,
+    collector: ReplyCollector,
     next_id: u64,
 }
 
@@ -186,10 +186,10 @@ impl World {
             },
         };
         let server = ShardServer::new(shard.expect("the shard opens"), runtime, options);
-        World { executor, disk, server, asker: Asker::default(), next_id: 0 }
+        World { executor, disk, server, collector: ReplyCollector::default(), next_id: 0 }
     }
 
-    fn ask(&mut self, operation: &Operation<'_>) -> u64 {
+    fn send_request(&mut self, operation: &Operation<'_>) -> u64 {
         let runtime = self.executor.runtime();
         self.server.tick(runtime.now());
         let body = operation.to_pieces();
@@ -207,7 +207,7 @@ impl World {
 
     fn put_with(&mut self, key: &str, ttl: Ttl, condition: Condition) -> u64 {
         let key = key.as_bytes();
-        self.ask(&Operation::Put(Put {
+        self.send_request(&Operation::Put(Put {
             token: Token::of_key(key, 3),
             namespace: NamespaceId(0),
             key,
@@ -219,7 +219,7 @@ impl World {
 
     fn get(&mut self, key: &str) -> u64 {
         let key = key.as_bytes();
-        self.ask(&Operation::Get(Get {
+        self.send_request(&Operation::Get(Get {
             token: Token::of_key(key, 3),
             namespace: NamespaceId(0),
             key,
@@ -234,14 +234,14 @@ impl World {
     fn turn(&mut self) -> Instant {
         let runtime = self.executor.runtime();
         self.server.tick(runtime.now());
-        self.server.turn(&mut NoWires, &mut self.asker, &mut NoLinks);
+        self.server.turn(&mut NoWires, &mut self.collector, &mut NoLinks);
         self.executor.run(runtime.sleep_until(runtime.now().after_nanos(300_000)));
         runtime.now()
     }
 
     fn answer(&mut self, id: u64) -> Status {
         for _ in 0..100_000 {
-            if let Some(status) = self.asker.0.remove(&id) {
+            if let Some(status) = self.collector.0.remove(&id) {
                 return status;
             }
             self.turn();

@@ -64,12 +64,12 @@ impl Gatekeeper {
     }
 
     /// Asks for a login also before there are users.
-    pub(crate) fn ask_for_login(&self) {
+    pub(crate) fn require_login(&self) {
         self.is_guarded.set(true);
     }
 
-    fn asks_for_login(&self) -> bool {
-        self.is_guarded.get() || self.schema.borrow().asks_for_login()
+    fn requires_login(&self) -> bool {
+        self.is_guarded.get() || self.schema.borrow().requires_login()
     }
 
     pub(crate) fn refused(&self) -> u64 {
@@ -84,7 +84,7 @@ impl Gatekeeper {
     /// Why a connected client may no longer be connected.
     pub(crate) fn has_ended(&self, user: Option<&User>, now: WallMicros) -> Option<&'static str> {
         let schema = self.schema.borrow();
-        let Some(user) = user else { return self.asks_for_login().then_some(LOG_IN) };
+        let Some(user) = user else { return self.requires_login().then_some(LOG_IN) };
         let is_operator = *user.name == *OPERATOR
             && self.operators.borrow().iter().any(|it| it.number() == user.secret);
         let is_valid = is_operator
@@ -112,14 +112,14 @@ impl Gate for Gatekeeper {
                 self.audit.login(&user, now);
                 return Ok(Some(user));
             }
-            return if self.asks_for_login() { Err(LOG_IN) } else { Ok(None) };
+            return if self.requires_login() { Err(LOG_IN) } else { Ok(None) };
         }
         let login = Credential::decode(credential);
         let found = login.and_then(|login| {
             let hash = users::recognize(&schema, &self.operators.borrow(), login, now)?;
             Some(User { name: login.name.into(), secret: hash.number(), from })
         });
-        if found.is_none() && login.is_some() && !self.asks_for_login() {
+        if found.is_none() && login.is_some() && !self.requires_login() {
             // A login for another cluster does no harm here.
             return Ok(None);
         }
@@ -157,7 +157,7 @@ enum Access<'a> {
 
 fn rights<'a>(schema: &'a Schema, user: Option<&User>) -> Access<'a> {
     match user {
-        None if !schema.asks_for_login() => Access::Everything,
+        None if !schema.requires_login() => Access::Everything,
         Some(user) if *user.name == *OPERATOR => Access::Everything,
         None => Access::Nothing,
         Some(user) => {

@@ -83,7 +83,7 @@ impl Responder for Clients<'_> {
                 self.answer_redis(Moment::of(cx), connection, place, answer);
             }
             // The task may have ended.
-            Origin::Task(tell) => drop(tell.send(answer.to_bytes())),
+            Origin::Task(sender) => drop(sender.send(answer.to_bytes())),
         }
     }
 

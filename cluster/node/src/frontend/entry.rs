@@ -54,7 +54,7 @@ pub(super) fn authorize<D: Disk, R: Runtime>(
     action: Action<'_>,
 ) -> Result<(), Denial> {
     // Authentication is disabled.
-    if user.is_none() && !cx.schema.asks_for_login() {
+    if user.is_none() && !cx.schema.requires_login() {
         return Ok(());
     }
     access::check(&cx.schema, user, action).inspect_err(|_| {

@@ -22,7 +22,7 @@ use crate::frontend::BATCH_RESULT_BYTES_MAX;
 use crate::frontend::access::Action;
 use crate::frontend::entry::{RequestHandler, admit};
 use crate::frontend::native::connections::BatchInProgress;
-use crate::frontend::native::in_order::{Asker, Moment};
+use crate::frontend::native::in_order::{Moment, ParentRequest};
 use crate::frontend::native::order::KeyOrder;
 use crate::replication::Replication;
 use crate::replication::coordinator::scan::start_scan;
@@ -74,8 +74,8 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
         if let Err(denial) = admit(self.cx, replies.user(), Action::Operation(&operation)) {
             return replies.failure(ticket, &denial.failure());
         }
-        let asker = Asker::Single(ticket);
-        self.carry_out_in_order(connection, order, replies, asker, moment, &operation);
+        let parent = ParentRequest::Single(ticket);
+        self.carry_out_in_order(connection, order, replies, parent, moment, &operation);
     }
 
     fn handle_command(
@@ -156,8 +156,8 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
                 results.failure(index, verb, &results_too_big());
                 continue;
             }
-            let asker = Asker::Batch(&mut results, id, index);
-            self.carry_out_in_order(connection, order, replies, asker, moment, &operation);
+            let parent = ParentRequest::Batch(&mut results, id, index);
+            self.carry_out_in_order(connection, order, replies, parent, moment, &operation);
         }
         if results.is_complete() {
             self.cx.admission.answered();

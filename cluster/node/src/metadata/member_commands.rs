@@ -27,7 +27,10 @@ pub const STOP: &str = "members.stop";
 /// Passes a planned stop on to another member: [`Planned`].
 pub const PLANNED: &str = "members.planned";
 /// Asks a member for its configured location; no arguments. The reply is a [`WantedPlace`].
-pub const ASK_PLACE: &str = "members.where";
+pub const GET_LOCATION: &str = "members.where";
+
+#[doc(hidden)]
+pub use self::GET_LOCATION as ASK_PLACE;
 /// Between nodes only: adopts the schema in the arguments, in base64.
 pub(crate) const ADOPT: &str = "ns.adopt";
 /// Between nodes only: the sender is about to stop, and must not be forwarded any more requests. No arguments.

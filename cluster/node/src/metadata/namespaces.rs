@@ -620,7 +620,7 @@ impl Schema {
         for user in &mut users {
             user.rights.namespaces.remove(&id);
         }
-        if self.asks_for_login() && users.iter().all(User::is_invitation) {
+        if self.requires_login() && users.iter().all(User::is_invitation) {
             return Err(Refusal::State(format!(
                 "cannot drop `{name}`: this would turn authentication off, because all users could only add nodes; add \
                  another user first"
@@ -705,8 +705,15 @@ impl Schema {
     /// Whether clients need a login. An invitation alone does not change what others may do.
     #[inline]
     #[must_use]
-    pub fn asks_for_login(&self) -> bool {
+    pub fn requires_login(&self) -> bool {
         self.users.iter().any(|user| !user.is_invitation())
+    }
+
+    /// Former name of [`Self::requires_login`].
+    #[deprecated(note = "renamed to `requires_login`")]
+    #[must_use]
+    pub fn asks_for_login(&self) -> bool {
+        self.requires_login()
     }
 
     /// Adds a user who logs in with this secret, and removes invitations that are over.

@@ -294,14 +294,15 @@ fn histogram(
     latency: &Latency,
     borders: impl Iterator<Item = (u64, u64)>,
 ) {
-    let mut say = |line: std::fmt::Arguments<'_>| text.write_fmt(line).expect("a string takes all");
+    let mut emit =
+        |line: std::fmt::Arguments<'_>| text.write_fmt(line).expect("a string takes all");
     for (border, below) in borders {
         let le = border as f64 / 1e9;
-        say(format_args!("annulus_{name}_bucket{{{label},le=\"{le}\"}} {below}\n"));
+        emit(format_args!("annulus_{name}_bucket{{{label},le=\"{le}\"}} {below}\n"));
     }
     let (count, sum) = (latency.count(), latency.sum_nanos() as f64 / 1e9);
-    say(format_args!("annulus_{name}_bucket{{{label},le=\"+Inf\"}} {count}\n"));
-    say(format_args!(
+    emit(format_args!("annulus_{name}_bucket{{{label},le=\"+Inf\"}} {count}\n"));
+    emit(format_args!(
         "annulus_{name}_sum{{{label}}} {sum}\nannulus_{name}_count{{{label}}} {count}\n"
     ));
 }

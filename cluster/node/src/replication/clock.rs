@@ -35,9 +35,9 @@ pub(crate) struct Clock {
     pub(crate) state: ClockState,
     follows_stamps: bool,
     /// A clock step was logged. Only for a node without peers to compare with.
-    told_step: bool,
+    logged_step: bool,
     /// It was logged that timestamps run ahead.
-    told_ahead: bool,
+    logged_ahead: bool,
 }
 
 impl Clock {
@@ -54,8 +54,8 @@ impl Clock {
             next: now,
             state: clock.map_or(ClockState::Right, |clock| clock.state()),
             follows_stamps,
-            told_step: false,
-            told_ahead: false,
+            logged_step: false,
+            logged_ahead: false,
         }
     }
 }
@@ -98,14 +98,14 @@ impl Clock {
             _ => {}
         }
         let step = monitor.step_us(host);
-        if others == 0 && step != 0 && !self.told_step {
+        if others == 0 && step != 0 && !self.logged_step {
             tracing::warn!(
                 "this host's clock was stepped and is now {}: writes continue to use elapsed time, \
                  and the new time is adopted if it lasts for a minute",
                 off_by(step)
             );
         }
-        self.told_step = step != 0;
+        self.logged_step = step != 0;
     }
 
     /// Why this node does not accept client writes because of its clock, if so.
@@ -125,7 +125,7 @@ impl Clock {
     }
 
     /// A clock probe is being sent to another node.
-    pub(crate) fn asked<D: Disk, R: Runtime>(
+    pub(crate) fn probe_sent<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         message: &PeerMessage<'_>,
@@ -133,7 +133,7 @@ impl Clock {
         if let (Some(monitor), PeerMessage::Probe { sent_wall_us, .. }) =
             (&mut self.monitor, message)
         {
-            monitor.asked(*sent_wall_us, cx.runtime.host_clocks());
+            monitor.probe_sent(*sent_wall_us, cx.runtime.host_clocks());
         }
     }
 
@@ -183,7 +183,7 @@ impl Clock {
             return;
         }
         cx.store.clock_follow(stamp);
-        if !std::mem::replace(&mut self.told_ahead, true) {
+        if !std::mem::replace(&mut self.logged_ahead, true) {
             tracing::warn!(
                 node = from.0,
                 ahead_seconds = ahead_us / 1_000_000,

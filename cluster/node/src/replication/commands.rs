@@ -42,7 +42,7 @@ use crate::context::done::Done;
 use crate::metadata::member_commands::Which;
 use crate::metadata::namespaces::DEFAULT_NAME;
 use crate::replication::consensus::Registers;
-use crate::replication::coordinator::forward::{Forwards, Telling};
+use crate::replication::coordinator::forward::{Forwards, PendingReply};
 use crate::replication::membership::Gossip;
 use crate::replication::rebalance::absent::Absent;
 use crate::replication::rebalance::moves::Moves;
@@ -246,14 +246,14 @@ impl Commands<'_> {
             return reply(cx, origin, Ok(b"{}".to_vec()));
         }
         let is_reached = cx.network.peers.contains_key(&node);
-        let told = is_reached.then(|| {
-            self.forwards.ask_member(cx, node, deadline, command.name(), &command.arguments())
+        let replies = is_reached.then(|| {
+            self.forwards.send_to_member(cx, node, deadline, command.name(), &command.arguments())
         });
         cx.spawn(async move {
             let away = || (Status::FAILED, format!("node {} cannot be reached", node.0));
-            let reply = match told.flatten() {
+            let reply = match replies.flatten() {
                 None => Err(away()),
-                Some(telling) => match telling.await {
+                Some(pending) => match pending.await {
                     Ok((Status::OK, reply)) => Ok(reply),
                     Ok((Status::UNSUPPORTED, _)) => {
                         let what = format!("node {} runs an older version that cannot be stopped remotely; stop it on its host", node.0);
@@ -273,12 +273,18 @@ impl Commands<'_> {
         let partitions = u32::try_from(cx.network.topology.partitions().count());
         let partitions = partitions.unwrap_or(u32::MAX);
         let deadline = cx.now.after_nanos(STATUS_NANOS);
-        let asked: Vec<(u32, Telling)> = reached
+        let requests: Vec<(u32, PendingReply)> = reached
             .iter()
             .filter_map(|node| {
                 Some((
                     node.0,
-                    self.forwards.ask_member(cx, *node, deadline, Command::Status.name(), "{}")?,
+                    self.forwards.send_to_member(
+                        cx,
+                        *node,
+                        deadline,
+                        Command::Status.name(),
+                        "{}",
+                    )?,
                 ))
             })
             .collect();
@@ -289,9 +295,9 @@ impl Commands<'_> {
                 Err(refusal) => return Done::Admin { origin, reply: Err(refusal) },
             };
             let mut reports = Vec::new();
-            for (node, telling) in asked {
+            for (node, pending) in requests {
                 // A node without a valid report is shown as down or unreachable.
-                if let Ok((Status::OK, body)) = telling.await
+                if let Ok((Status::OK, body)) = pending.await
                     && let Ok(report) = serde_json::from_slice::<MemberReport>(&body)
                     && report.node() == node
                 {
@@ -314,10 +320,10 @@ impl Commands<'_> {
         origin: Origin,
         deadline: Instant,
     ) {
-        let (tell, told) = oneshot::channel();
-        self.gather_status(cx, Origin::Task(tell));
+        let (sender, receiver) = oneshot::channel();
+        self.gather_status(cx, Origin::Task(sender));
         cx.spawn(async move {
-            let level = match told.await {
+            let level = match receiver.await {
                 Ok((Status::OK, status)) => serde_json::from_slice::<StatusReply>(&status)
                     .map_err(|error| error.to_string())
                     .and_then(|status| finalize::agree(&status.nodes)),

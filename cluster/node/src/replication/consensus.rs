@@ -215,9 +215,9 @@ impl Registers {
         cx: &mut Context<D, R>,
         change: SchemaChange,
     ) {
-        let (tell, _) = oneshot::channel();
+        let (sender, _) = oneshot::channel();
         let deadline = cx.now.after_nanos(STEP_DEADLINE_NANOS);
-        self.change(cx, Origin::Task(tell), deadline, MetadataChange::Base(change));
+        self.change(cx, Origin::Task(sender), deadline, MetadataChange::Base(change));
     }
 
     /// Begins a change of the metadata.
@@ -281,11 +281,15 @@ impl Registers {
         for action in actions {
             match action {
                 ProposerAction::Prepare { to, ballot } => {
-                    self.ask_holder(cx, to, &PeerMessage::Prepare { register, ballot });
+                    self.send_to_holder(cx, to, &PeerMessage::Prepare { register, ballot });
                 }
                 ProposerAction::Accept { to, ballot, next, state } => {
                     let state = (*state).clone();
-                    self.ask_holder(cx, to, &PeerMessage::Accept { register, ballot, next, state });
+                    self.send_to_holder(
+                        cx,
+                        to,
+                        &PeerMessage::Accept { register, ballot, next, state },
+                    );
                 }
                 ProposerAction::Done(id, outcome) => self.change_ended(cx, id, outcome),
             }
@@ -316,9 +320,9 @@ impl Registers {
             return cx.spawn(async move { Done::Recalled(has_word.await) });
         }
         let groups = recalling.groups.as_ref().expect("checked above, and never unset");
-        let (ballot, asked) = recalling.recall.ask(wall, groups.clone());
+        let (ballot, recipients) = recalling.recall.prepare(wall, groups.clone());
         let question = PeerMessage::Prepare { register: RegisterId::NAMESPACES, ballot };
-        asked.into_iter().for_each(|holder| self.ask_holder(cx, holder, &question));
+        recipients.into_iter().for_each(|holder| self.send_to_holder(cx, holder, &question));
     }
 
     /// It is known whether this node has acceptor state.
@@ -342,7 +346,7 @@ impl Registers {
     }
 
     /// Sends a request to a metadata replica; if it cannot be reached, the request is repeated later.
-    fn ask_holder<D: Disk, R: Runtime>(
+    fn send_to_holder<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         to: NodeId,
@@ -494,13 +498,13 @@ impl Registers {
             return self.end_change(cx, waiting, reply);
         }
         let deadline = cx.now.after_nanos(SPREAD_NANOS).min(waiting.until);
-        let told = forwards.tell_schema(cx, deadline);
+        let replies = forwards.broadcast_schema(cx, deadline);
         if let Some(origin) = cx.waiting.take(waiting.task) {
             let (schema, topology) = (Rc::clone(&cx.schema), Rc::clone(&cx.network.topology));
             cx.spawn(async move {
                 // The others get it with the regular schema exchange, once they can be reached.
                 let mut confirmed = BTreeSet::new();
-                for (node, adopted) in told {
+                for (node, adopted) in replies {
                     if matches!(adopted.await, Ok((Status::OK, _))) {
                         confirmed.insert(node);
                     }

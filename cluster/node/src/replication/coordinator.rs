@@ -37,7 +37,7 @@ use annulus_net::wire::status::Status;
 
 use crate::context::Context;
 use crate::context::answer::{Answer, PeerRequest};
-use crate::context::local::Asked;
+use crate::context::local::ResolvedOperation;
 use crate::context::reply::Target;
 use crate::context::view::View;
 use crate::metadata::namespaces::{Availability, Mode, Namespace};
@@ -393,8 +393,8 @@ impl Replication {
         }
         let data_centres = sets.len().saturating_sub(1);
         let plan = Plan { requirement, replicas: counted, others: &other, data_centres, fallbacks };
-        let write = match cx.asked(request) {
-            Ok(Asked::Read(get)) => {
+        let write = match cx.resolve_operation(request) {
+            Ok(ResolvedOperation::Read(get)) => {
                 let alone = requirement.needed() <= 1 && is_replica && other.is_empty();
                 if alone && get.max_staleness_ms == 0 {
                     return cx.get(target, deadline, get, self.as_of(cx, get.token));
@@ -403,7 +403,7 @@ impl Replication {
                 return operations
                     .read_replicas(cx, replica, forwards, target, deadline, get, plan);
             }
-            Ok(Asked::Write(write)) => write,
+            Ok(ResolvedOperation::Write(write)) => write,
             Err(failure) => return cx.refuse(target, failure),
         };
         if is_alone {

@@ -109,7 +109,9 @@ pub(super) fn is_replica_request_early<D: Disk, R: Runtime>(
         | PeerMessage::Relay { epoch, record, .. }
         | PeerMessage::KeyAccept { epoch, record, .. } => (*epoch, record.token, record.namespace),
         PeerMessage::Read { epoch, token, namespace, .. } => (*epoch, *token, *namespace),
-        PeerMessage::KeyAsk { epoch, ask, .. } => (*epoch, ask.token, ask.namespace),
+        PeerMessage::KeyAsk { epoch, ask: request, .. } => {
+            (*epoch, request.token, request.namespace)
+        }
         _ => return false,
     };
     let topology = &cx.network.topology;

@@ -14,7 +14,7 @@ use crate::context::Context;
 use crate::context::links::Lane;
 
 /// Shortest interval between two schema messages to nodes with an old topology, in nanoseconds.
-const TELL_NANOS: u64 = 50_000_000;
+const BROADCAST_INTERVAL_NANOS: u64 = 50_000_000;
 
 impl<D: Disk, R: Runtime> Context<D, R> {
     /// Whether a request of this topology generation is too old for the token, or this node may serve none.
@@ -34,16 +34,16 @@ impl<D: Disk, R: Runtime> Context<D, R> {
 
     /// Sends the present schema to a node with an old topology, at a limited rate.
     pub(super) fn correct(&mut self, node: PeerShard) {
-        if self.now >= self.network.fence.next_telling {
-            self.network.fence.next_telling = self.now.after_nanos(TELL_NANOS);
+        if self.now >= self.network.fence.next_broadcast {
+            self.network.fence.next_broadcast = self.now.after_nanos(BROADCAST_INTERVAL_NANOS);
             let shard = self.map.own().min(node.shard);
-            self.tell_settings(PeerShard { shard, ..node });
+            self.send_settings(PeerShard { shard, ..node });
         }
     }
 
     /// Sends a node the schema and this node's addresses. In the foreground lane, whose link state is
     /// known: a node that has just started serves nothing until it has this message.
-    pub(super) fn tell_settings(&mut self, to: PeerShard) {
+    pub(super) fn send_settings(&mut self, to: PeerShard) {
         let schema = self.schema.encode();
         let (client, peer) = (self.services.client_address(), self.services.new_peer_address());
         let settings = PeerMessage::Settings {
@@ -56,7 +56,7 @@ impl<D: Disk, R: Runtime> Context<D, R> {
     }
 
     /// Sends the schema to every reachable node.
-    pub(super) fn tell_all_settings(&mut self) {
+    pub(super) fn broadcast_settings(&mut self) {
         for (node, peer) in self.network.peers.clone() {
             self.send_settings_to_node(node, peer.shard_count);
         }
@@ -66,7 +66,7 @@ impl<D: Disk, R: Runtime> Context<D, R> {
     /// this node, also if the other node has more shards.
     pub(super) fn send_settings_to_node(&mut self, node: NodeId, shard_count: u32) {
         for shard in (self.map.own()..shard_count).step_by(self.map.count() as usize) {
-            self.tell_settings(PeerShard { node, shard });
+            self.send_settings(PeerShard { node, shard });
         }
     }
 }

@@ -146,7 +146,7 @@ impl Hints {
         tracking: &Tracking,
     ) {
         // No announcement is due.
-        let Some(is_left) = self.quota.poll_tell(cx.now) else { return };
+        let Some(is_left) = self.quota.poll_broadcast(cx.now) else { return };
         let Network { outbox, peers, .. } = &mut cx.network;
         let reached = tracking.peer_shards().filter(|peer| peers.contains_key(&peer.node));
         let message = PeerMessage::Room { is_left };

@@ -33,7 +33,7 @@ use annulus_cluster::coordinator::Moment;
 use annulus_cluster::linearizable::{
     Ended, Goal, Head, Kept, KeyOp, Promises, Recent, Step, Version, value,
 };
-use annulus_cluster::message::{KeyAsk, KeyResult, Want, WriteResult};
+use annulus_cluster::message::{KeyRequest, KeyResult, Want, WriteResult};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, NamespaceId, Record, Timestamp, Token};
 use annulus_engine::runtime::Runtime;
@@ -47,7 +47,7 @@ use crate::context::late::{LateRecords, Wanted};
 use crate::context::trace::{self, Subject, Trace};
 use crate::replication::ids::WriteId;
 pub use crate::replication::linearizable::answer::with_client_record;
-use crate::replication::linearizable::serve::{Contents, Said};
+use crate::replication::linearizable::serve::{Contents, LocalReply};
 
 /// For how long after its start an operation is resumed while its partition moves, in nanoseconds.
 const RESUMING_NANOS_MAX: u64 = 3_000_000_000;
@@ -182,7 +182,7 @@ impl Keys {
         let Some(operation) = self.operations.get(&id) else { return };
         let key = (operation.namespace, operation.key.as_slice());
         let kept = self.recent.take(token, key, operation.epoch);
-        self.tell(id, |machine, out| machine.turn_came(moment, kept, out));
+        self.drive(id, |machine, out| machine.turn_came(moment, kept, out));
     }
 
     /// Keeps what a majority has accepted, for the next write of the key.
@@ -209,14 +209,14 @@ impl Keys {
     }
 
     /// Passes an event to an operation's state machine.
-    fn tell<T>(
+    fn drive<T>(
         &mut self,
         id: u64,
-        tell: impl FnOnce(&mut KeyOp, &mut Vec<Step>) -> T,
+        handle: impl FnOnce(&mut KeyOp, &mut Vec<Step>) -> T,
     ) -> Option<T> {
         let operation = self.operations.get_mut(&id)?;
         let mut out = Vec::new();
-        let told = tell(&mut operation.machine, &mut out);
+        let result = handle(&mut operation.machine, &mut out);
         self.steps.extend(out.into_iter().map(|step| (id, step)));
         let due = operation.machine.next_timeout();
         if due != operation.due {
@@ -224,53 +224,55 @@ impl Keys {
             self.timers.insert((due, id));
             operation.due = due;
         }
-        Some(told)
+        Some(result)
     }
 }
 
 impl Keys {
     /// A proposer's request; `from` is `None` for this shard's own operation `id`.
-    pub(in crate::replication) fn asked<D: Disk, R: Runtime>(
+    pub(in crate::replication) fn handle_request<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         from: Option<PeerShard>,
         id: u64,
         epoch: u32,
-        ask: &KeyAsk<'_>,
+        request: &KeyRequest<'_>,
     ) {
-        if let Some(said) = serve::ask(cx, &self.promises, from, id, epoch, ask) {
-            self.said_here(cx, id, ask.ballot, said);
+        if let Some(reply) = serve::handle_request(cx, &self.promises, from, id, epoch, request) {
+            self.handle_local_reply(cx, id, request.ballot, reply);
         }
     }
 
     /// A key was read for a proposer.
     pub(crate) fn read_done<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, read: KeyRead) {
         let (id, ballot) = (read.id, read.ballot);
-        if let Some(said) = serve::read_done(cx, &self.promises, read) {
-            self.said_here(cx, id, ballot, said);
+        if let Some(reply) = serve::read_done(cx, &self.promises, read) {
+            self.handle_local_reply(cx, id, ballot, reply);
         }
     }
 
     /// This shard has replied to its own proposer.
-    fn said_here<D: Disk, R: Runtime>(
+    fn handle_local_reply<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         id: u64,
         ballot: Timestamp,
-        said: Said,
+        reply: LocalReply,
     ) {
         let own = cx.network.topology.own();
-        match said {
-            Said::Shown(contents, record) => {
+        match reply {
+            LocalReply::Shown(contents, record) => {
                 self.showed(cx, own, id, ballot, contents, Some(record));
             }
-            Said::Conflict(seen) => self.promised_to_another(cx.moment(), own, id, ballot, seen),
-            Said::Refused => self.replica_failed(cx, own, id),
+            LocalReply::Conflict(seen) => {
+                self.promised_to_another(cx.moment(), own, id, ballot, seen)
+            }
+            LocalReply::Refused => self.replica_failed(cx, own, id),
         }
     }
 
     /// A replica has replied.
-    pub(in crate::replication) fn said<D: Disk, R: Runtime>(
+    pub(in crate::replication) fn handle_reply<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         from: NodeId,
@@ -313,7 +315,7 @@ impl Keys {
         seen: Timestamp,
     ) {
         self.note(id, |trace| trace.add(moment.now, trace::Step::Conflict { node: from.0 }));
-        self.tell(id, |machine, out| machine.refused(moment, from, ballot, seen, out));
+        self.drive(id, |machine, out| machine.refused(moment, from, ballot, seen, out));
     }
 
     pub(super) fn end<D: Disk, R: Runtime>(
@@ -389,7 +391,8 @@ impl Keys {
         let found = Some(shown.head.is_some());
         self.note(id, |trace| trace.replied(moment.now, from, what, Timestamp::ZERO, found));
         let shown = (shown, memory, whole.is_some());
-        let is_news = self.tell(id, |machine, out| machine.said(moment, from, ballot, shown, out));
+        let is_news =
+            self.drive(id, |machine, out| machine.handle_reply(moment, from, ballot, shown, out));
         if let (Some(true), Some(whole), Some(operation)) =
             (is_news, whole, self.operations.get_mut(&id))
         {
@@ -414,7 +417,7 @@ impl Keys {
                 trace.add(moment.now, trace::Step::Refused { node: from.0 });
             }
         });
-        self.tell(id, |machine, out| match result {
+        self.drive(id, |machine, out| match result {
             WriteResult::Durable => machine.accepted(moment, from, ballot, out),
             WriteResult::Refused(status, _) if status == Status::CONDITION_FALSE.0 => {
                 machine.refused(moment, from, ballot, ballot, out);
@@ -475,7 +478,7 @@ impl Keys {
         self.recent.clear();
         let ids: Vec<u64> = self.operations.keys().copied().collect();
         for id in ids {
-            self.tell(id, |machine, out| machine.failed(moment, node, out));
+            self.drive(id, |machine, out| machine.failed(moment, node, out));
         }
     }
 
@@ -485,10 +488,10 @@ impl Keys {
             // Another version was drawn since, or the operation is over.
             drawn if drawn != Some(version) => {}
             _ if is_drawn => {
-                self.tell(id, |machine, out| machine.balloted(version, out));
+                self.drive(id, |machine, out| machine.balloted(version, out));
             }
             _ => {
-                self.tell(id, |machine, out| machine.not_balloted(out));
+                self.drive(id, |machine, out| machine.not_balloted(out));
             }
         }
     }

@@ -27,9 +27,9 @@ use crate::replication::coordinator::forward::Forwards;
 use crate::replication::coordinator::operations::Operations;
 
 /// The shard that runs gossip for its node.
-const SPEAKER: u32 = 0;
+const GOSSIP_SHARD: u32 = 0;
 /// How often the full member list is sent to all shards, in nanoseconds.
-const TELL_NANOS: u64 = 1_000_000_000;
+const BROADCAST_INTERVAL_NANOS: u64 = 1_000_000_000;
 
 /// A shard's view of the other members.
 pub(crate) struct Gossip {
@@ -37,7 +37,7 @@ pub(crate) struct Gossip {
     machine: Option<Membership>,
     /// As last received from that shard.
     views: Arc<[MemberView]>,
-    next_telling: Instant,
+    next_broadcast: Instant,
     /// Load of the whole node, as the server measures it.
     load: u64,
     pub(crate) clock: Clock,
@@ -54,17 +54,17 @@ impl Gossip {
         let own = topology.own();
         // A node that was removed while it started has no membership, and is about to stop.
         let is_member = topology.node(own).is_some();
-        let machine = (shard == SPEAKER && is_member).then(|| {
+        let machine = (shard == GOSSIP_SHARD && is_member).then(|| {
             let seed = (u64::from(own.0) << 32) ^ boot_epoch;
             let (options, rng) = (Options::default(), Rng::new(seed));
             Membership::new(now, own, boot_epoch, topology.nodes(), options, rng)
         });
-        Gossip { machine, views: Arc::from([]), next_telling: now, load: 0, clock }
+        Gossip { machine, views: Arc::from([]), next_broadcast: now, load: 0, clock }
     }
 
     pub(super) fn next_timeout(&self) -> Option<Instant> {
         let machine = self.machine.as_ref()?;
-        Some(machine.next_timeout().min(self.next_telling))
+        Some(machine.next_timeout().min(self.next_broadcast))
     }
 
     /// The last known status of all members.
@@ -141,7 +141,7 @@ impl Gossip {
         for output in outputs {
             match output {
                 Output::Send(node, message) => {
-                    let to = PeerShard { node, shard: SPEAKER };
+                    let to = PeerShard { node, shard: GOSSIP_SHARD };
                     network.post(to, Lane::Foreground, &message);
                 }
                 Output::Changed(node, status) => {
@@ -162,12 +162,12 @@ impl Gossip {
         let moment = Moment { now: cx.now, wall: cx.runtime.host_clocks().wall };
         // Only shard 0 of a member runs the protocol.
         let Some(machine) = &mut self.machine else { return None };
-        let is_told = cx.now < self.next_telling;
-        if machine.next_timeout() > cx.now && is_told {
+        let is_broadcast_recent = cx.now < self.next_broadcast;
+        if machine.next_timeout() > cx.now && is_broadcast_recent {
             return None;
         }
         let members_epoch = cx.network.topology.generation().into();
-        if !is_told {
+        if !is_broadcast_recent {
             let stats = cx.store.stats();
             let data_bytes = stats.table_bytes + stats.memory_bytes as u64;
             // Heat and the oldest hint are not measured for a whole node.
@@ -184,17 +184,17 @@ impl Gossip {
         }
         let mut out = Vec::new();
         machine.handle_timeout(moment, &mut out);
-        (self.send(cx, out) || !is_told).then(|| self.tell_views(cx)).flatten()
+        (self.send(cx, out) || !is_broadcast_recent).then(|| self.broadcast_views(cx)).flatten()
     }
 
     /// A gossip message. Only shard 0 of a node sends any.
-    pub(super) fn hear<D: Disk, R: Runtime>(
+    pub(super) fn handle_gossip<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         from: PeerShard,
         message: &PeerMessage<'_>,
     ) -> Option<Arc<[MemberView]>> {
-        if from.shard != SPEAKER {
+        if from.shard != GOSSIP_SHARD {
             return None;
         }
         self.clock.answered(cx, from.node, message);
@@ -206,9 +206,9 @@ impl Gossip {
         machine.handle_message(moment, from.node, message, &mut out);
         if wants_time {
             // The link to it is up in both directions, so it can reply.
-            machine.ask_time(moment, from.node, &mut out);
+            machine.request_time(moment, from.node, &mut out);
         }
-        self.send(cx, out).then(|| self.tell_views(cx)).flatten()
+        self.send(cx, out).then(|| self.broadcast_views(cx)).flatten()
     }
 
     /// The topology has other members.
@@ -219,7 +219,7 @@ impl Gossip {
             && topology.node(topology.own()).is_some()
         {
             machine.set_members(now, topology.nodes());
-            self.next_telling = now;
+            self.next_broadcast = now;
         }
     }
 
@@ -233,7 +233,7 @@ impl Gossip {
         let Some(machine) = &mut self.machine else { return };
         let mut out = Vec::new();
         machine.greet(node, &mut out);
-        machine.ask_time(moment, node, &mut out);
+        machine.request_time(moment, node, &mut out);
         self.send(cx, out);
     }
 
@@ -241,27 +241,27 @@ impl Gossip {
     fn send<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, outputs: Vec<Output>) -> bool {
         for output in &outputs {
             if let Output::Send(_, message) = output {
-                self.clock.asked(cx, message);
+                self.clock.probe_sent(cx, message);
             }
         }
         Gossip::post(&mut cx.network, outputs)
     }
 
     /// Sends the member list to all shards of this node.
-    fn tell_views<D: Disk, R: Runtime>(
+    fn broadcast_views<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
     ) -> Option<Arc<[MemberView]>> {
         let (now, shards) = (cx.now, cx.map.count());
         let machine = self.machine.as_ref()?;
-        assert_eq!(cx.map.own(), SPEAKER, "the member list has one source in a node");
+        assert_eq!(cx.map.own(), GOSSIP_SHARD, "the member list has one source in a node");
         let with_clock = |view: MemberView| MemberView {
             clock_ahead_us: self.clock.ahead_us(view.node),
             ..view
         };
         let views: Arc<[MemberView]> = machine.views(now).map(with_clock).collect();
-        self.next_telling = now.after_nanos(TELL_NANOS);
-        for shard in (0..shards).filter(|shard| *shard != SPEAKER) {
+        self.next_broadcast = now.after_nanos(BROADCAST_INTERVAL_NANOS);
+        for shard in (0..shards).filter(|shard| *shard != GOSSIP_SHARD) {
             cx.mesh.outbox.push((shard, Message::Members(Arc::clone(&views))));
         }
         Some(views)
@@ -269,7 +269,7 @@ impl Gossip {
 
     /// An inbox was full: send the list again in the next loop iteration.
     pub(crate) fn views_refused<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
-        self.next_telling = cx.now;
+        self.next_broadcast = cx.now;
     }
 
     /// Adds the membership metrics.
@@ -328,8 +328,8 @@ mod tests {
         let members = |own| Topology::new(NodeId(own), 3, others.to_vec(), [1]).unwrap();
         let runtime = SimExecutor::new(1).runtime();
         let has_machine = |own| {
-            let clock = Clock::new(&runtime, SPEAKER, true, Instant(0));
-            Gossip::new(&members(own), clock, 1, SPEAKER, Instant(0)).machine.is_some()
+            let clock = Clock::new(&runtime, GOSSIP_SHARD, true, Instant(0));
+            Gossip::new(&members(own), clock, 1, GOSSIP_SHARD, Instant(0)).machine.is_some()
         };
         assert!(has_machine(2));
         assert!(!has_machine(3));

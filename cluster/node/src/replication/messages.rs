@@ -146,7 +146,7 @@ impl Replication {
             | PeerMessage::ProbeFor { .. }
             | PeerMessage::ProbeForDone { .. }
             | PeerMessage::Gossip { .. } => {
-                if let Some(views) = self.gossip.hear(cx, from, &message) {
+                if let Some(views) = self.gossip.handle_gossip(cx, from, &message) {
                     self.gossip.take_views(cx, &mut self.operations, &mut self.forwards, views);
                 }
             }
@@ -156,11 +156,11 @@ impl Replication {
             answer @ (PeerMessage::Promise { .. } | PeerMessage::Accepted { .. }) => {
                 self.registers.holder_answered(cx, from.node, answer);
             }
-            PeerMessage::KeyAsk { id, epoch, ask } => {
-                self.keys.asked(cx, Some(from), id, epoch, &ask);
+            PeerMessage::KeyAsk { id, epoch, ask: query } => {
+                self.keys.handle_request(cx, Some(from), id, epoch, &query);
             }
             PeerMessage::KeySaid { id, ballot, result } => {
-                self.keys.said(cx, from.node, id, ballot, &result);
+                self.keys.handle_reply(cx, from.node, id, ballot, &result);
             }
             PeerMessage::KeyAccept { id, epoch, until, record } => {
                 let request = PeerRequest { from, id };
@@ -169,7 +169,7 @@ impl Replication {
             PeerMessage::Room { is_left } => {
                 self.operations.coordinator.health_mut().set_room(cx.now, from.node, is_left)
             }
-            PeerMessage::Moving { .. } => self.moves.hear_moving(cx, from, &message),
+            PeerMessage::Moving { .. } => self.moves.handle_moves_report(cx, from, &message),
             background => self.exchange(cx, from, &background, bytes),
         }
         None

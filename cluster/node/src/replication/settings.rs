@@ -17,7 +17,7 @@ use crate::context::done::Done;
 use crate::metadata::member_commands::Readdress;
 use crate::replication::consensus::Registers;
 use crate::replication::membership::Gossip;
-use crate::replication::rebalance::moves::SPEAKER;
+use crate::replication::rebalance::moves::PLANNER_SHARD;
 
 /// How often the schema is sent to all nodes, in nanoseconds: it is the one message that is not repeated
 /// otherwise and may be lost.
@@ -31,7 +31,7 @@ pub(super) struct Settings {
     begun: Option<Instant>,
     /// The newest generation among the first messages of the other nodes. Their later messages bring changes that
     /// this node has not missed by being down.
-    told: Option<u64>,
+    first_reported: Option<u64>,
     /// By node, the newest generation that it has sent.
     generations: BTreeMap<NodeId, u64>,
     /// When the schema is sent to all nodes again.
@@ -44,7 +44,7 @@ impl Settings {
     pub(super) fn new(topology: &Topology, now: Instant) -> Settings {
         Settings {
             begun: (!topology.is_alone()).then_some(now),
-            told: None,
+            first_reported: None,
             generations: BTreeMap::new(),
             next: now,
             early: BTreeMap::new(),
@@ -55,7 +55,8 @@ impl Settings {
     /// schema that is not newer than its own, of this generation. After [`ALONE_NANOS`] it serves all the
     /// same: it may be the only node left.
     pub(super) fn may_be_replaced(&self, now: Instant, generation: u64) -> bool {
-        self.told.is_none_or(|told| told > generation) && self.has_just_started(now)
+        self.first_reported.is_none_or(|first_reported| first_reported > generation)
+            && self.has_just_started(now)
     }
 
     /// Whether this node started so recently that its links may still be coming up.
@@ -70,9 +71,9 @@ impl Settings {
 
     /// Sends the schema to all nodes if it is due.
     pub(super) fn turn<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
-        if cx.map.own() == SPEAKER && cx.now >= self.next {
+        if cx.map.own() == PLANNER_SHARD && cx.now >= self.next {
             self.next = cx.now.after_nanos(SETTINGS_NANOS);
-            cx.tell_all_settings();
+            cx.broadcast_settings();
         }
     }
 
@@ -98,7 +99,7 @@ impl Settings {
         bytes: &[u8],
     ) {
         if !self.generations.contains_key(&from.node) {
-            self.told = self.told.max(Some(generation));
+            self.first_reported = self.first_reported.max(Some(generation));
         }
         let known = self.generations.entry(from.node).or_default();
         *known = generation.max(*known);
@@ -133,7 +134,7 @@ pub(super) fn follow_address<D: Disk, R: Runtime>(
     let own = cx.network.topology.own();
     let known = cx.schema.map().and_then(|map| map.member(node));
     let is_news = known.is_some_and(|it| !peer.is_empty() && it.info.peer.as_bytes() != peer);
-    if is_news && cx.map.own() == SPEAKER && gossip.planner(&cx.network) == Some(own) {
+    if is_news && cx.map.own() == PLANNER_SHARD && gossip.planner(&cx.network) == Some(own) {
         tracing::info!(node = node.0, address, "node address changed");
         let peer = address.to_owned();
         registers.submit(cx, SchemaChange::Readdress(Readdress { node: node.0, peer }));

@@ -169,9 +169,10 @@ fn begin_switches<D: Disk, R: Runtime>(
     let mut peers: Vec<NodeId> = cx.network.peers.keys().copied().collect();
     peers.retain(|node| health.peer_status(*node) != PeerStatus::Down);
     let schema = STANDARD.encode(cx.schema.encode());
-    let ask =
-        |node| Some((node, replication.forwards.ask_member(cx, node, deadline, ADOPT, &schema)?));
-    let replies: Vec<_> = peers.into_iter().filter_map(ask).collect();
+    let send = |node| {
+        Some((node, replication.forwards.send_to_member(cx, node, deadline, ADOPT, &schema)?))
+    };
+    let replies: Vec<_> = peers.into_iter().filter_map(send).collect();
     let patience_nanos = |node| match health.peer_status(node) {
         PeerStatus::Healthy if health.is_far(node) => SWITCH_FAR_NANOS,
         PeerStatus::Healthy => SWITCH_NANOS,

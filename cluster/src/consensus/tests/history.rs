@@ -11,7 +11,7 @@ use crate::consensus::{Applied, Change, State};
 
 /// An operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Ask {
+pub(crate) enum Call {
     Read,
     Put(u64),
     Delete,
@@ -20,7 +20,7 @@ pub(crate) enum Ask {
 
 /// Its result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Told {
+pub(crate) enum CallResult {
     /// The value read, or found by a swap whose condition was false.
     Value(Option<u64>),
     Made,
@@ -30,51 +30,56 @@ pub(crate) enum Told {
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Operation {
-    pub(crate) ask: Ask,
+    pub(crate) call: Call,
     pub(crate) invoked: u64,
     pub(crate) returned: u64,
-    pub(crate) told: Told,
+    pub(crate) result: CallResult,
 }
 
 fn value_of(state: &State) -> Option<u64> {
     state.value.first_chunk::<8>().map(|bytes| u64::from_le_bytes(*bytes))
 }
 
-impl Change for Ask {
-    type Reply = Told;
+impl Change for Call {
+    type Reply = CallResult;
 
-    fn apply(&mut self, current: &State) -> Applied<Told> {
+    fn apply(&mut self, current: &State) -> Applied<CallResult> {
         let found = value_of(current);
         let value = match *self {
-            Ask::Read => return Applied::Keep(Told::Value(found)),
-            Ask::Swap { from, .. } if from != found => return Applied::Keep(Told::Value(found)),
-            Ask::Put(to) | Ask::Swap { to, .. } => to.to_le_bytes().to_vec(),
-            Ask::Delete => Vec::new(),
+            Call::Read => return Applied::Keep(CallResult::Value(found)),
+            Call::Swap { from, .. } if from != found => {
+                return Applied::Keep(CallResult::Value(found));
+            }
+            Call::Put(to) | Call::Swap { to, .. } => to.to_le_bytes().to_vec(),
+            Call::Delete => Vec::new(),
         };
-        Applied::Write { version: current.version + 1, value, reply: Told::Made }
+        Applied::Write { version: current.version + 1, value, reply: CallResult::Made }
     }
 }
 
 /// Whether some order of the operations explains every result.
 pub(crate) fn is_linearizable(history: &[Operation]) -> bool {
-    let asked: Vec<Operation> = history
+    let operations: Vec<Operation> = history
         .iter()
-        .filter(|it| it.told != Told::NotStarted && (it.ask, it.told) != (Ask::Read, Told::Perhaps))
+        .filter(|it| {
+            it.result != CallResult::NotStarted
+                && (it.call, it.result) != (Call::Read, CallResult::Perhaps)
+        })
         .copied()
         .collect();
-    assert!(asked.len() <= 64, "histories are short");
-    search(&asked, 0, None, &mut BTreeSet::new())
+    assert!(operations.len() <= 64, "histories are short");
+    search(&operations, 0, None, &mut BTreeSet::new())
 }
 
 fn search(
-    asked: &[Operation],
+    operations: &[Operation],
     done: u64,
     value: Option<u64>,
     seen: &mut BTreeSet<(u64, Option<u64>)>,
 ) -> bool {
-    let left = || asked.iter().enumerate().filter(|(i, _)| done >> i & 1 == 0);
+    let left = || operations.iter().enumerate().filter(|(i, _)| done >> i & 1 == 0);
     let Some(first_return) =
-        left().filter(|(_, it)| it.told != Told::Perhaps).map(|(_, it)| it.returned).min()
+        left().filter(|(_, it)| it.result != CallResult::Perhaps).map(|(_, it)| it.returned).min()
     else {
         return true;
     };
@@ -82,31 +87,33 @@ fn search(
         return false;
     }
     left().filter(|(_, it)| it.invoked <= first_return).any(|(i, it)| {
-        let after = match (it.ask, it.told) {
-            (_, Told::Value(found)) => (found == value).then_some(value),
-            (Ask::Read, _) => Some(value),
-            (Ask::Put(to), _) => Some(Some(to)),
-            (Ask::Delete, _) => Some(None),
-            (Ask::Swap { from, to }, Told::Made) => (from == value).then_some(Some(to)),
-            (Ask::Swap { from, to }, _) => Some(if from == value { Some(to) } else { value }),
+        let after = match (it.call, it.result) {
+            (_, CallResult::Value(found)) => (found == value).then_some(value),
+            (Call::Read, _) => Some(value),
+            (Call::Put(to), _) => Some(Some(to)),
+            (Call::Delete, _) => Some(None),
+            (Call::Swap { from, to }, CallResult::Made) => (from == value).then_some(Some(to)),
+            (Call::Swap { from, to }, _) => Some(if from == value { Some(to) } else { value }),
         };
         // A swap that returned another value must not have found the one it expected.
-        let is_honest = !matches!((it.ask, it.told),
-            (Ask::Swap { from, .. }, Told::Value(found)) if found == from);
-        is_honest && after.is_some_and(|value| search(asked, done | 1 << i, value, seen))
+        let is_honest = !matches!((it.call, it.result),
+            (Call::Swap { from, .. }, CallResult::Value(found)) if found == from);
+        is_honest && after.is_some_and(|value| search(operations, done | 1 << i, value, seen))
     })
 }
 
 #[test]
 fn history_search_accepts_valid_and_rejects_invalid() {
-    let operation = |ask, invoked, returned, told| Operation { ask, invoked, returned, told };
-    let put = |value, invoked, returned| operation(Ask::Put(value), invoked, returned, Told::Made);
-    let read =
-        |value, invoked, returned| operation(Ask::Read, invoked, returned, Told::Value(value));
+    let operation = |call, invoked, returned, result| Operation { call, invoked, returned, result };
+    let put =
+        |value, invoked, returned| operation(Call::Put(value), invoked, returned, CallResult::Made);
+    let read = |value, invoked, returned| {
+        operation(Call::Read, invoked, returned, CallResult::Value(value))
+    };
     assert!(is_linearizable(&[put(1, 0, 9), read(None, 1, 2), read(Some(1), 3, 4)]));
     assert!(!is_linearizable(&[put(1, 0, 9), read(Some(1), 1, 2), read(None, 3, 4)]));
     assert!(!is_linearizable(&[put(1, 0, 1), put(2, 2, 3), read(Some(1), 4, 5)]));
-    let perhaps = operation(Ask::Put(3), 2, 3, Told::Perhaps);
+    let perhaps = operation(Call::Put(3), 2, 3, CallResult::Perhaps);
     assert!(is_linearizable(&[put(1, 0, 1), perhaps, read(Some(1), 4, 5), read(Some(3), 6, 7)]));
     assert!(!is_linearizable(&[
         perhaps,
@@ -115,9 +122,9 @@ fn history_search_accepts_valid_and_rejects_invalid() {
         read(Some(1), 8, 9),
         read(Some(3), 10, 11)
     ]));
-    let never = operation(Ask::Put(3), 2, 3, Told::NotStarted);
+    let never = operation(Call::Put(3), 2, 3, CallResult::NotStarted);
     assert!(!is_linearizable(&[never, read(Some(3), 4, 5)]));
-    let swap = |from, to, at| operation(Ask::Swap { from, to }, at, at + 1, Told::Made);
+    let swap = |from, to, at| operation(Call::Swap { from, to }, at, at + 1, CallResult::Made);
     assert!(is_linearizable(&[swap(None, 1, 0), swap(Some(1), 2, 2)]));
     assert!(!is_linearizable(&[swap(None, 1, 0), swap(None, 2, 2)]));
 }

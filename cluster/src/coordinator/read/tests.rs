@@ -48,7 +48,7 @@ struct Fixture {
     op: ReadOp,
     versions: Vec<u64>,
     healthy: BTreeSet<NodeId>,
-    asked: BTreeSet<(NodeId, bool)>,
+    requested: BTreeSet<(NodeId, bool)>,
     answered: BTreeSet<(NodeId, bool)>,
     failed: BTreeSet<NodeId>,
     damaged: BTreeSet<NodeId>,
@@ -89,7 +89,7 @@ impl Fixture {
             op,
             versions,
             healthy,
-            asked: BTreeSet::new(),
+            requested: BTreeSet::new(),
             answered: BTreeSet::new(),
             failed: BTreeSet::new(),
             damaged: BTreeSet::new(),
@@ -101,8 +101,9 @@ impl Fixture {
     }
 
     fn key(&self) -> Key {
-        let Fixture { op, asked, answered, failed, damaged, hedged, verdict, .. } = self.clone();
-        (op.places, op.merged_digest, asked, answered, failed, damaged, hedged, verdict)
+        let Fixture { op, requested, answered, failed, damaged, hedged, verdict, .. } =
+            self.clone();
+        (op.places, op.merged_digest, requested, answered, failed, damaged, hedged, verdict)
     }
 
     fn version(&self, node: NodeId) -> u64 {
@@ -132,9 +133,9 @@ impl Fixture {
             }
             Event::Hedge => {
                 self.hedged = true;
-                let (mut asks, healthy) = (no_asks(), self.healthy.clone());
-                self.op.hedge(3, |node| healthy.contains(&node), &mut asks);
-                self.sent(&asks);
+                let (mut requests, healthy) = (no_requests(), self.healthy.clone());
+                self.op.hedge(3, |node| healthy.contains(&node), &mut requests);
+                self.sent(&requests);
             }
             Event::Deadline => {
                 let verdict = self.op.deadline();
@@ -146,12 +147,14 @@ impl Fixture {
     }
 
     fn advance(&mut self) {
-        let (mut asks, healthy) = (no_asks(), self.healthy.clone());
-        let verdict = self.op.advance(1, |node| healthy.contains(&node), &mut asks);
-        self.sent(&asks);
+        let (mut requests, healthy) = (no_requests(), self.healthy.clone());
+        let verdict = self.op.advance(1, |node| healthy.contains(&node), &mut requests);
+        self.sent(&requests);
         if verdict.is_some() {
             assert!(self.verdict.is_none(), "answered twice");
-            assert!(asks.is_empty() || verdict == Some(Verdict::Unavailable) || self.is_stale());
+            assert!(
+                requests.is_empty() || verdict == Some(Verdict::Unavailable) || self.is_stale()
+            );
         }
         self.check_verdict(verdict, false);
         if self.verdict.is_none() {
@@ -163,16 +166,16 @@ impl Fixture {
         self.op.freshness.is_some()
     }
 
-    fn sent(&mut self, asks: &Asks) {
-        for (node, want) in asks.iter() {
+    fn sent(&mut self, requests: &ReadRequests) {
+        for (node, want) in requests.iter() {
             assert!(node.0 < u32::from(self.op.requirement.n) || self.op.requirement.sloppy);
-            assert!(*node == NodeId(0) || self.healthy.contains(node) || self.asked(*node));
-            assert!(self.asked.insert((*node, *want == Want::Full)), "asked twice: {self:?}");
+            assert!(*node == NodeId(0) || self.healthy.contains(node) || self.was_requested(*node));
+            assert!(self.requested.insert((*node, *want == Want::Full)), "asked twice: {self:?}");
         }
     }
 
-    fn asked(&self, node: NodeId) -> bool {
-        self.asked.contains(&(node, true)) || self.asked.contains(&(node, false))
+    fn was_requested(&self, node: NodeId) -> bool {
+        self.requested.contains(&(node, true)) || self.requested.contains(&(node, false))
     }
 
     fn is_replica(&self, node: NodeId) -> bool {
@@ -230,13 +233,13 @@ impl Fixture {
     fn could_succeed(&self) -> bool {
         let all = nodes(0..u32::try_from(self.versions.len()).unwrap());
         let usable = all.iter().filter(|node| {
-            let asked = self.asked(**node);
+            let requested = self.was_requested(**node);
             let is_out = self.op.places.iter().any(|place| {
                 place.node == **node && matches!(place.state, State::Failed | State::Unknown)
             });
             let is_well = **node == NodeId(0) || self.healthy.contains(node);
             let may_count = self.op.requirement.sloppy || self.is_replica(**node);
-            may_count && !is_out && (asked || is_well)
+            may_count && !is_out && (requested || is_well)
         });
         let replicas = usable.clone().filter(|node| self.is_replica(**node)).count();
         let need = &self.op.requirement;
@@ -245,7 +248,7 @@ impl Fixture {
 
     fn possible(&self) -> Vec<Event> {
         let mut events: Vec<Event> = Vec::new();
-        for (node, is_full) in self.asked.difference(&self.answered) {
+        for (node, is_full) in self.requested.difference(&self.answered) {
             // Also from a node that counted as failed: its reply was only late.
             events.push(Event::Answer(*node, *is_full));
             if self.op.outstanding_since(*node).is_some() {
@@ -329,7 +332,7 @@ fn bounded_staleness_read_finds_fresh_replica_or_fails() {
                 fixture.clone().walk();
                 let mut run = fixture;
                 while run.verdict.is_none() {
-                    let next = *run.asked.difference(&run.answered).next().unwrap();
+                    let next = *run.requested.difference(&run.answered).next().unwrap();
                     run.happen(Event::Answer(next.0, next.1));
                 }
                 match run.verdict.unwrap() {
@@ -376,9 +379,9 @@ fn read_sees_writes_acknowledged_by_a_quorum() {
 fn states_are_fetched_once_per_distinct_digest() {
     let all: BTreeSet<NodeId> = nodes(0..3).into_iter().collect();
     let equal = Fixture::begin(need(3, 3, 3, false), None, vec![1, 1, 1], all.clone());
-    let full = |fixture: &Fixture| fixture.asked.iter().filter(|(_, full)| *full).count();
+    let full = |fixture: &Fixture| fixture.requested.iter().filter(|(_, full)| *full).count();
     let run = |mut fixture: Fixture| {
-        while let Some((node, is_full)) = fixture.asked.difference(&fixture.answered).next() {
+        while let Some((node, is_full)) = fixture.requested.difference(&fixture.answered).next() {
             let event = Event::Answer(*node, *is_full);
             fixture.happen(event);
         }
@@ -421,13 +424,13 @@ fn unreadable_state_counts_as_no_reply() {
 #[test]
 fn state_of_another_key_counts_as_no_reply() {
     let mut op = ReadOp::begin(need(2, 2, 2, false), NodeId(0), &nodes(0..2), &[], &[], None);
-    let mut asks = no_asks();
-    op.advance(0, |_| true, &mut asks);
+    let mut requests = no_requests();
+    op.advance(0, |_| true, &mut requests);
     let (right, wrong) =
         (record(1).unwrap(), Record { key: b"other".to_vec(), ..record(2).unwrap() });
     op.full(NodeId(0), Timestamp(1), true, Some(&right.as_ref())).unwrap();
     assert!(op.full(NodeId(1), Timestamp(1), true, Some(&wrong.as_ref())).is_err());
-    assert_eq!(op.advance(0, |_| true, &mut asks), Some(Verdict::Unavailable));
+    assert_eq!(op.advance(0, |_| true, &mut requests), Some(Verdict::Unavailable));
 }
 
 fn state(writes: &[(u32, u64)], context: &[(u32, u64)]) -> Record {
@@ -465,17 +468,17 @@ fn digests_depend_on_values_and_not_on_seen_sets() {
 fn concurrent_values_are_merged_and_both_replicas_repaired() {
     let (one, other) = (state(&[(1, 5)], &[]), state(&[(2, 6)], &[]));
     let mut op = ReadOp::begin(need(2, 2, 2, false), NodeId(0), &nodes(0..2), &[], &[], None);
-    let mut asks = no_asks();
-    assert_eq!(op.advance(0, |_| true, &mut asks), None);
-    assert_eq!(*asks, [(NodeId(0), Want::Full), (NodeId(1), Want::Digest)]);
+    let mut requests = no_requests();
+    assert_eq!(op.advance(0, |_| true, &mut requests), None);
+    assert_eq!(*requests, [(NodeId(0), Want::Full), (NodeId(1), Want::Digest)]);
     op.full(NodeId(0), Timestamp(10), true, Some(&one.as_ref())).unwrap();
     op.digest(NodeId(1), Timestamp(11), true, digest(&other.as_ref()).unwrap());
-    asks.clear();
-    assert_eq!(op.advance(0, |_| true, &mut asks), None);
-    assert_eq!(*asks, [(NodeId(1), Want::Full)]);
+    requests.clear();
+    assert_eq!(op.advance(0, |_| true, &mut requests), None);
+    assert_eq!(*requests, [(NodeId(1), Want::Full)]);
     op.full(NodeId(1), Timestamp(12), true, Some(&other.as_ref())).unwrap();
     let coverage = ReadCoverage { as_of: Timestamp(12), answers: 2, primaries: 2 };
-    assert_eq!(op.advance(0, |_| true, &mut asks), Some(Verdict::Done(coverage)));
+    assert_eq!(op.advance(0, |_| true, &mut requests), Some(Verdict::Done(coverage)));
     assert_eq!(op.stale().collect::<Vec<_>>(), [NodeId(0), NodeId(1)]);
     let merged = op.take_merged().unwrap();
     assert_eq!(KeyState::decode(&merged.value).unwrap().siblings().len(), 2);
@@ -515,29 +518,33 @@ fn each_level_needs_a_quorum_in_every_data_centre() {
     let (two, far) = (need(3, 2, 2, false), nodes(3..6));
     let others = [OtherReplicas { replicas: &far, requirement: two }];
     let begin = || ReadOp::begin(two, NodeId(0), &nodes(0..3), &others, &[], None);
-    let asked = |op: &mut ReadOp, is_healthy: fn(NodeId) -> bool| {
-        let mut asks = no_asks();
-        let verdict = op.advance(0, is_healthy, &mut asks);
-        (verdict, asks.iter().map(|(node, _)| node.0).collect::<Vec<u32>>())
+    let requested = |op: &mut ReadOp, is_healthy: fn(NodeId) -> bool| {
+        let mut requests = no_requests();
+        let verdict = op.advance(0, is_healthy, &mut requests);
+        (verdict, requests.iter().map(|(node, _)| node.0).collect::<Vec<u32>>())
     };
     let mut op = begin();
-    assert_eq!(asked(&mut op, |_| true), (None, vec![0, 1, 3, 4]));
+    assert_eq!(requested(&mut op, |_| true), (None, vec![0, 1, 3, 4]));
     let newer = record(3);
     let older = record(1);
     op.full(NodeId(0), as_of(NodeId(0)), true, older.as_ref().map(Record::as_ref).as_ref())
         .unwrap();
     op.digest(NodeId(1), as_of(NodeId(1)), true, digest_at(1));
     op.failed(NodeId(3));
-    assert_eq!(asked(&mut op, |_| true), (None, vec![5]), "another one of the same data centre");
+    assert_eq!(
+        requested(&mut op, |_| true),
+        (None, vec![5]),
+        "another one of the same data centre"
+    );
     op.digest(NodeId(4), as_of(NodeId(4)), true, digest_at(1));
     op.digest(NodeId(5), as_of(NodeId(5)), true, digest_at(3));
-    assert_eq!(asked(&mut op, |_| true), (None, vec![5]), "what is newer there is fetched");
+    assert_eq!(requested(&mut op, |_| true), (None, vec![5]), "what is newer there is fetched");
     op.full(NodeId(5), as_of(NodeId(5)), true, newer.as_ref().map(Record::as_ref).as_ref())
         .unwrap();
-    let (verdict, _) = asked(&mut op, |_| true);
+    let (verdict, _) = requested(&mut op, |_| true);
     assert!(matches!(verdict, Some(Verdict::Done(ReadCoverage { answers: 4, .. }))), "{verdict:?}");
     assert_eq!(op.merged().map(|merged| merged.timestamp), Some(Timestamp(3)));
 
-    let (verdict, _) = asked(&mut begin(), |node| node.0 < 4);
+    let (verdict, _) = requested(&mut begin(), |node| node.0 < 4);
     assert_eq!(verdict, Some(Verdict::Unavailable), "one of three is no quorum there");
 }

@@ -14,10 +14,10 @@ use crate::message::Want;
 impl KeyOp {
     pub(super) fn look(&mut self, moment: Moment, out: &mut Vec<Step>) {
         match self.phase {
-            Phase::Asking { version, want, .. } if version.0 == Timestamp::ZERO => {
+            Phase::Preparing { version, want, .. } if version.0 == Timestamp::ZERO => {
                 self.look_at_answers(moment, want, out);
             }
-            Phase::Asking { version, want, .. } => {
+            Phase::Preparing { version, want, .. } => {
                 self.look_at_promises(moment, version, want, out);
             }
             Phase::Accepting(proposal) => self.look_at_acceptance(moment, proposal, out),
@@ -27,7 +27,7 @@ impl KeyOp {
 
     /// A record that a majority holds is chosen.
     fn look_at_answers(&mut self, moment: Moment, want: Want, out: &mut Vec<Step>) {
-        let is_said = |vote: &Vote| matches!(vote, Vote::Said(_));
+        let has_replied = |vote: &Vote| matches!(vote, Vote::Replied(_));
         if let Some((from, shown, agreed)) = self.greatest(moment.wall)
             && self.is_chosen(&shown, moment.wall)
             && self.is_new_enough(&shown)
@@ -46,12 +46,12 @@ impl KeyOp {
                 return self.end_as(from, agreed, out);
             }
         }
-        let done = self.count(|vote| *vote == Vote::Failed) + self.count(is_said);
+        let done = self.count(|vote| *vote == Vote::Failed) + self.count(has_replied);
         if self.miss_majority(|vote| *vote == Vote::Failed) {
             self.give_up(false, out);
         } else if done == self.places.len() {
             self.settle(out);
-        } else if self.have_majority(is_said) {
+        } else if self.have_majority(has_replied) {
             self.wait_for_others(moment);
         }
     }
@@ -59,7 +59,7 @@ impl KeyOp {
     /// Limits the wait for the remaining replicas: they may never reply, and a greater ballot may not need
     /// them.
     fn wait_for_others(&mut self, moment: Moment) {
-        if let Phase::Asking { patience, .. } = &mut self.phase {
+        if let Phase::Preparing { patience, .. } = &mut self.phase {
             patience.get_or_insert(moment.now.after_nanos(PATIENCE_NANOS));
         }
     }
@@ -83,10 +83,10 @@ impl KeyOp {
     ) {
         let is_failed = |vote: &Vote| *vote == Vote::Failed;
         let is_lost = |vote: &Vote| matches!(vote, Vote::Failed | Vote::Refused);
-        let is_said = |vote: &Vote| matches!(vote, Vote::Said(_));
+        let has_replied = |vote: &Vote| matches!(vote, Vote::Replied(_));
         let own = self.places.iter().find(|place| place.node == self.me);
         match own.map(|place| place.vote) {
-            Some(Vote::Said(_)) if self.have_majority(is_said) => {
+            Some(Vote::Replied(_)) if self.have_majority(has_replied) => {
                 self.promised(moment, version, want, out);
             }
             Some(Vote::Refused) => self.retreat(moment, out),

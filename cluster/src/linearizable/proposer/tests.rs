@@ -33,8 +33,20 @@ fn late_tombstone_is_merged_even_if_purgeable() {
     let head = tombstone.head.as_mut().unwrap();
     (head.is_put, head.kept_until_ms) = (false, 0);
     let zero = Timestamp::ZERO;
-    assert!(op.said(moment(0), NodeId(1), zero, (nothing, Memory::default(), true), &mut out));
-    assert!(op.said(moment(0), NodeId(2), zero, (tombstone, Memory::default(), true), &mut out));
+    assert!(op.handle_reply(
+        moment(0),
+        NodeId(1),
+        zero,
+        (nothing, Memory::default(), true),
+        &mut out
+    ));
+    assert!(op.handle_reply(
+        moment(0),
+        NodeId(2),
+        zero,
+        (tombstone, Memory::default(), true),
+        &mut out
+    ));
     assert_eq!(out, [Step::Learn(NodeId(2)), Step::End(Ended::Mended)]);
 }
 
@@ -47,16 +59,46 @@ fn late_header_reply_does_not_satisfy_a_value_request() {
     let mut out = Vec::new();
     op.begin(&mut out);
     let zero = Timestamp::ZERO;
-    assert!(op.said(moment(0), NodeId(1), zero, (shown(5), Memory::default(), true), &mut out));
-    assert!(op.said(moment(0), NodeId(2), zero, (shown(9), Memory::default(), false), &mut out));
+    assert!(op.handle_reply(
+        moment(0),
+        NodeId(1),
+        zero,
+        (shown(5), Memory::default(), true),
+        &mut out
+    ));
+    assert!(op.handle_reply(
+        moment(0),
+        NodeId(2),
+        zero,
+        (shown(9), Memory::default(), false),
+        &mut out
+    ));
     op.handle_timeout(moment(PATIENCE_NANOS), &mut out);
     assert_eq!(out.pop(), Some(Step::Line));
     op.turn_came(moment(1), None, &mut out);
     out.clear();
-    assert!(!op.said(moment(1), NodeId(3), zero, (shown(9), Memory::default(), false), &mut out));
-    assert!(op.said(moment(1), NodeId(2), zero, (shown(9), Memory::default(), true), &mut out));
+    assert!(!op.handle_reply(
+        moment(1),
+        NodeId(3),
+        zero,
+        (shown(9), Memory::default(), false),
+        &mut out
+    ));
+    assert!(op.handle_reply(
+        moment(1),
+        NodeId(2),
+        zero,
+        (shown(9), Memory::default(), true),
+        &mut out
+    ));
     assert_eq!(out, []);
-    assert!(op.said(moment(1), NodeId(3), zero, (shown(9), Memory::default(), true), &mut out));
+    assert!(op.handle_reply(
+        moment(1),
+        NodeId(3),
+        zero,
+        (shown(9), Memory::default(), true),
+        &mut out
+    ));
     let read = Ended::Read { from: NodeId(3), answers: 2 };
     assert_eq!(out, [Step::End(read)]);
 }

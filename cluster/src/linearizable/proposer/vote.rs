@@ -48,7 +48,7 @@ impl KeyOp {
 
     /// Whether so many replicas of each group did, and a majority.
     pub(super) fn is_held(&self, needed: usize, shown: &Shown, wall: WallMicros) -> bool {
-        self.have(needed, |vote| matches!(vote, Vote::Said(other) if other.agrees(shown, wall)))
+        self.have(needed, |vote| matches!(vote, Vote::Replied(other) if other.agrees(shown, wall)))
     }
 
     pub(super) fn count(&self, is_counted: impl Fn(&Vote) -> bool) -> usize {
@@ -62,12 +62,12 @@ impl KeyOp {
         };
         let is_news = matches!(
             (place.vote, vote),
-            (Vote::Silent, Vote::Said(_) | Vote::Refused | Vote::Accepted)
-                | (Vote::Said(_), Vote::Refused | Vote::Accepted)
+            (Vote::Silent, Vote::Replied(_) | Vote::Refused | Vote::Accepted)
+                | (Vote::Replied(_), Vote::Refused | Vote::Accepted)
         );
         if is_news {
             place.vote = vote;
-            let answered = self.count(|vote| matches!(vote, Vote::Said(_) | Vote::Refused));
+            let answered = self.count(|vote| matches!(vote, Vote::Replied(_) | Vote::Refused));
             self.answered = self.answered.max(u8::try_from(answered).unwrap_or(u8::MAX));
         }
         is_news
@@ -76,7 +76,7 @@ impl KeyOp {
     /// The replicas that replied, with what they hold.
     pub(super) fn shown(&self) -> impl Iterator<Item = (NodeId, Shown)> + '_ {
         self.places.iter().filter_map(|place| match place.vote {
-            Vote::Said(shown) => Some((place.node, shown)),
+            Vote::Replied(shown) => Some((place.node, shown)),
             _ => None,
         })
     }

@@ -12,7 +12,7 @@ use annulus_engine::model::limits::MEMBER_SEQUENCE_MIN;
 use annulus_engine::model::{Instant, NamespaceId, Timestamp, Token, WallMicros};
 
 use crate::clock::Moment;
-use crate::consensus::tests::history::{Ask, Operation};
+use crate::consensus::tests::history::{Call, Operation};
 use crate::linearizable::{
     Ended, Goal, Head, KeyOp, Memory, Promises, Recent, Shown, Step, Version,
 };
@@ -76,8 +76,8 @@ impl Rec {
 
 #[derive(Clone, Copy, Debug)]
 enum Body {
-    Ask(Timestamp),
-    Said(Timestamp, Timestamp, Option<Rec>),
+    Prepare(Timestamp),
+    Promise(Timestamp, Timestamp, Option<Rec>),
     Refused(Timestamp, Timestamp),
     /// With the timestamp up to which to promise ballots.
     Accept(Rec, Timestamp),
@@ -112,7 +112,7 @@ pub(super) struct KeyReplica {
     pub(super) skew: i64,
     sequence: u64,
     pub(super) ceiling: u64,
-    ceiling_asked: u64,
+    ceiling_requested: u64,
     promises: Promises,
     recent: Recent,
     pub(super) log: Vec<Rec>,
@@ -125,7 +125,7 @@ pub(super) struct KeyReplica {
     ops: BTreeMap<u64, Op>,
     line: VecDeque<u64>,
     /// ASKs whose ballot waits for the ceiling.
-    asked: Vec<Message>,
+    waiting_requests: Vec<Message>,
     drawn: Vec<(u64, Version)>,
     /// ACCEPTs that wait for the log.
     accepted: Vec<(usize, Message)>,
@@ -146,11 +146,11 @@ pub(super) struct World {
     knows: BTreeSet<(usize, usize, u64)>,
     pub(super) repaired: u64,
     /// Writes that were proposed without ASK.
-    pub(super) unasked: u64,
+    pub(super) without_prepare: u64,
     /// Writes have ids and are retried on any replica at any time.
     pub(super) repeats: bool,
     /// Retries to come, with the index of their operation.
-    copies: Vec<(usize, Goal, Ask)>,
+    copies: Vec<(usize, Goal, Call)>,
     /// Attempts that were started, by operation.
     begun: BTreeMap<usize, u32>,
     /// The writes that each record remembers, by its version.
@@ -174,7 +174,7 @@ impl World {
             lost: None,
             knows: BTreeSet::new(),
             repaired: 0,
-            unasked: 0,
+            without_prepare: 0,
             repeats: false,
             copies: Vec::new(),
             begun: BTreeMap::new(),
@@ -192,7 +192,7 @@ impl World {
                 skew,
                 sequence: MEMBER_SEQUENCE_MIN,
                 ceiling: 0,
-                ceiling_asked: 0,
+                ceiling_requested: 0,
                 promises: Promises::new(3, Timestamp::ZERO),
                 recent: Recent::default(),
                 log: Vec::new(),
@@ -202,7 +202,7 @@ impl World {
                 out: BTreeSet::new(),
                 ops: BTreeMap::new(),
                 line: VecDeque::new(),
-                asked: Vec::new(),
+                waiting_requests: Vec::new(),
                 drawn: Vec::new(),
                 accepted: Vec::new(),
             });
@@ -255,10 +255,10 @@ impl World {
             return;
         }
         if boot_epochs.0 == self.replicas[from].boot_epoch && boot_epochs.0 > 1 {
-            self.hear(to, from);
+            self.learn_of_restart(to, from);
         }
         match body {
-            Body::Ask(ballot) => self.ask(message, ballot),
+            Body::Prepare(ballot) => self.prepare(message, ballot),
             Body::Accept(rec, until) => self.accept(message, rec, until),
             answer => {
                 let moment = self.moment();
@@ -266,16 +266,22 @@ impl World {
                 let mut steps = Vec::new();
                 let (broken, count) = (self.broken, self.replicas.len());
                 let memory = match answer {
-                    Body::Said(_, _, Some(rec)) => self.memory_of(&rec),
+                    Body::Promise(_, _, Some(rec)) => self.memory_of(&rec),
                     _ => Memory::default(),
                 };
                 let Some(op_of) = self.replicas[to].ops.get_mut(&op) else { return };
                 let machine = &mut op_of.machine;
                 match answer {
-                    Body::Said(ballot, purged, rec) => {
+                    Body::Promise(ballot, purged, rec) => {
                         let head = rec.map(|rec| rec.head());
                         let shown = Shown { purged, head };
-                        if machine.said(moment, node, ballot, (shown, memory, true), &mut steps) {
+                        if machine.handle_reply(
+                            moment,
+                            node,
+                            ballot,
+                            (shown, memory, true),
+                            &mut steps,
+                        ) {
                             op_of.whole.insert(node, rec);
                         }
                         let is_read = machine.goal() == Goal::Read;
@@ -290,7 +296,7 @@ impl World {
                         machine.refused(moment, node, ballot, seen, &mut steps);
                     }
                     Body::Accepted(ballot) => machine.accepted(moment, node, ballot, &mut steps),
-                    Body::Ask(_) | Body::Accept(..) => {}
+                    Body::Prepare(_) | Body::Accept(..) => {}
                 }
                 self.carry_out(to, op, steps);
             }
@@ -312,21 +318,21 @@ impl World {
         let greatest = replica.log.iter().map(|rec| rec.stored.0.0).max().unwrap_or(0);
         let floor = if broken == Broken::Ceiling { 0 } else { replica.ceiling.max(greatest) };
         replica.clock = replica.ceiling.max(greatest);
-        replica.ceiling_asked = replica.ceiling;
+        replica.ceiling_requested = replica.ceiling;
         replica.promises = Promises::new(3, Timestamp(floor));
         replica.purged = Timestamp::ZERO;
         replica.recent.clear();
         replica.out.clear();
         replica.ops.clear();
         replica.line.clear();
-        replica.asked.clear();
+        replica.waiting_requests.clear();
         replica.drawn.clear();
         replica.accepted.clear();
         replica.is_up = false;
     }
 
     /// A replica is informed that another one has restarted.
-    pub(super) fn hear(&mut self, at: usize, of: usize) {
+    pub(super) fn learn_of_restart(&mut self, at: usize, of: usize) {
         if at == of || !self.knows.insert((at, of, self.replicas[of].boot_epoch)) {
             return;
         }
@@ -376,7 +382,9 @@ impl World {
                 self.crash(at, true);
             }
             78..83 => self.replicas[at].is_up = true,
-            83..88 if self.replicas[at].is_up && self.replicas[other].is_up => self.hear(at, other),
+            83..88 if self.replicas[at].is_up && self.replicas[other].is_up => {
+                self.learn_of_restart(at, other)
+            }
             88..94 if self.replicas[at].is_up && self.replicas[other].is_up => self.pull(at, other),
             94..97 if self.below(2) == 0 => self.purge(),
             97 => {

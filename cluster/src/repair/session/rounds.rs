@@ -44,7 +44,7 @@ impl Repairer {
                 Ok(own) => {
                     walk.todo.pop();
                     walk.questions_left -= 1;
-                    self.ask(&mut walk, question, own, seen_digest, moment);
+                    self.send_request(&mut walk, question, own, seen_digest, moment);
                 }
                 Err(missing) => self.make_up(&mut walk, question, missing, moment),
             }
@@ -109,7 +109,14 @@ impl Repairer {
         }
     }
 
-    fn ask(&mut self, walk: &mut Walk, question: Question, own: Own, seen: u64, moment: Moment) {
+    fn send_request(
+        &mut self,
+        walk: &mut Walk,
+        question: Question,
+        own: Own,
+        seen: u64,
+        moment: Moment,
+    ) {
         self.next_id += 1;
         let id = self.next_id;
         let message = PeerMessage::Tree {
@@ -120,7 +127,7 @@ impl Repairer {
             index: question.node.index,
         };
         walk.bytes += self.send(walk.pair.1, message);
-        walk.step = Step::Asked { id, question, own, sent_at: moment.now };
+        walk.step = Step::Requested { id, question, own, sent_at: moment.now };
     }
 
     /// Sends our records of the keys that differ, and requests those of the other replica.
@@ -191,7 +198,7 @@ impl Repairer {
         for pair in late {
             let Some(mut walk) = self.walks.remove(&pair) else { continue };
             let step = std::mem::replace(&mut walk.step, Step::Ready);
-            if matches!(step, Step::Asked { .. } | Step::Fetching { .. }) {
+            if matches!(step, Step::Requested { .. } | Step::Fetching { .. }) {
                 walk.tries += 1;
                 if walk.tries >= self.options.attempts_max {
                     self.end(walk, Outcome::Unreachable, moment);
@@ -199,7 +206,7 @@ impl Repairer {
                 }
             }
             match step {
-                Step::Asked { question, .. } => walk.todo.push(question),
+                Step::Requested { question, .. } => walk.todo.push(question),
                 Step::Fetching { tokens, .. } => {
                     self.fetch(&mut walk, tokens, moment);
                     self.walks.insert(pair, walk);

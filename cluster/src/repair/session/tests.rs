@@ -68,12 +68,15 @@ fn lost_and_stale_records_are_repaired_over_a_lossy_network() {
 }
 
 /// Faults found, and rounds without one, among three replicas with writes all the time.
-fn faults_while_writes_go_on(seed: u64, are_histories_told: bool) -> (u64, u64) {
+fn faults_while_writes_go_on(seed: u64, compares_histories: bool) -> (u64, u64) {
     // Rounds are as frequent as the writes' delays are long.
     let options =
         RepairOptions { interval_nanos: 10_000_000, timeout_nanos: 40_000_000, ..quick() };
     let mut world = World::new(&[400, 3_000, 40_000], options, seed);
-    world.replicas.iter_mut().for_each(|replica| replica.seen.is_not_told = !are_histories_told);
+    world
+        .replicas
+        .iter_mut()
+        .for_each(|replica| replica.seen.ignores_histories = !compares_histories);
     (world.lost, world.doubled, world.delay_max) = (10, 10, 2_000_000);
     for step in 0..1_000 {
         let at = usize::try_from(world.roll(3)).unwrap();
@@ -282,8 +285,8 @@ proptest! {
         let replica = &mut world.replicas[0];
         let mut moment = Moment { now: Instant(0), wall: WallMicros(0) };
         let mut turn = results.iter().cycle();
-        let asked = TreeAsked { id: 1, partition: PARTITION, seen_digest: 0, level, index };
-        replica.repairer.tree_asked(NodeId(1), asked, moment, &replica.seen);
+        let request = TreeRequest { id: 1, partition: PARTITION, seen_digest: 0, level, index };
+        replica.repairer.handle_tree_request(NodeId(1), request, moment, &replica.seen);
         for _ in 0..3_000 {
             match replica.repairer.next_output() {
                 Some(Output::Send { message: PeerMessage::Tree { id, .. }, .. }) => {

@@ -46,12 +46,12 @@ pub(super) struct Seen {
     dots: BTreeSet<Dot>,
     digest: u64,
     /// Simulates the error that the rule of equal histories prevents.
-    pub(super) is_not_told: bool,
+    pub(super) ignores_histories: bool,
 }
 
 impl Local for Seen {
     fn seen_digest(&self, _: PartitionId) -> Option<u64> {
-        Some(if self.is_not_told { 0 } else { self.digest })
+        Some(if self.ignores_histories { 0 } else { self.digest })
     }
 }
 
@@ -298,8 +298,8 @@ impl World {
         let replica = &mut self.replicas[to];
         match message {
             PeerMessage::Tree { id, partition, seen_digest, level, index } => {
-                let asked = TreeAsked { id, partition, seen_digest, level, index };
-                replica.repairer.tree_asked(from, asked, moment, &replica.seen);
+                let request = TreeRequest { id, partition, seen_digest, level, index };
+                replica.repairer.handle_tree_request(from, request, moment, &replica.seen);
             }
             PeerMessage::TreeDone { id, result } => {
                 replica.repairer.tree_answered(from, id, &result, moment, &replica.seen);

@@ -26,23 +26,23 @@ fn preempted_shard_never_misses_a_wakeup() {
     const PAUSES: u64 = 500;
     // SAFETY: installs a handler that touches no memory, for an otherwise unused signal.
     unsafe { libc::signal(libc::SIGURG, doze as extern "C" fn(libc::c_int) as usize) };
-    let (asked, seen) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
+    let (requested, seen) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
     let stop = Arc::new(AtomicBool::new(false));
-    let (tell, told) = mpsc::channel();
-    let shared = (Arc::clone(&asked), Arc::clone(&seen), Arc::clone(&stop));
+    let (sender, receiver) = mpsc::channel();
+    let shared = (Arc::clone(&requested), Arc::clone(&seen), Arc::clone(&stop));
     let shard = start_shard(ThreadOptions::default(), move |ring, runtime| async move {
-        let (asked, seen, stop) = shared;
+        let (requested, seen, stop) = shared;
         // SAFETY: no arguments, no memory.
-        tell.send((ring.waker(), unsafe { libc::pthread_self() })).unwrap();
+        sender.send((ring.waker(), unsafe { libc::pthread_self() })).unwrap();
         let options = HostOptions { spin_us: 0, slice_us: 200 };
         host(&ring, &runtime, options, |_, _| {
-            seen.store(asked.load(Ordering::SeqCst), Ordering::SeqCst);
+            seen.store(requested.load(Ordering::SeqCst), Ordering::SeqCst);
             if stop.load(Ordering::SeqCst) { Turn::Stop } else { Turn::Idle }
         })
         .await;
     })
     .unwrap();
-    let (waker, thread) = told.recv().unwrap();
+    let (waker, thread) = receiver.recv().unwrap();
     let pausing = Arc::new(AtomicBool::new(true));
     let (still_pausing, turned) = (Arc::clone(&pausing), Arc::clone(&seen));
     let pauser = std::thread::spawn(move || {
@@ -64,7 +64,7 @@ fn preempted_shard_never_misses_a_wakeup() {
     let mut round = 0;
     while pausing.load(Ordering::SeqCst) {
         round += 1;
-        asked.store(round, Ordering::SeqCst);
+        requested.store(round, Ordering::SeqCst);
         waker.wake();
         let since = std::time::Instant::now();
         while seen.load(Ordering::SeqCst) != round {
@@ -108,11 +108,11 @@ fn shard_without_remote_wakers_can_sleep_repeatedly() {
 
 #[test]
 fn remote_wakeup_works_despite_a_busy_background_task() {
-    let asked = Arc::new(AtomicBool::new(false));
-    let (tell, told) = mpsc::channel();
-    let for_shard = Arc::clone(&asked);
+    let requested = Arc::new(AtomicBool::new(false));
+    let (sender, receiver) = mpsc::channel();
+    let for_shard = Arc::clone(&requested);
     let shard = start_shard(ThreadOptions::default(), move |ring, runtime| async move {
-        tell.send(ring.waker()).unwrap();
+        sender.send(ring.waker()).unwrap();
         let (busy, worker) = (Rc::new(Cell::new(true)), runtime.clone());
         let still_busy = Rc::clone(&busy);
         runtime.spawn(Class::Background, async move {
@@ -133,9 +133,9 @@ fn remote_wakeup_works_despite_a_busy_background_task() {
         busy.set(false);
     })
     .unwrap();
-    let waker = told.recv().unwrap();
+    let waker = receiver.recv().unwrap();
     std::thread::sleep(Duration::from_millis(300));
-    asked.store(true, Ordering::SeqCst);
+    requested.store(true, Ordering::SeqCst);
     let since = std::time::Instant::now();
     waker.wake();
     while !shard.is_finished() && since.elapsed() < Duration::from_secs(2) {

@@ -6,27 +6,27 @@ use crate::sim::{Fault, Op, Rule};
 
 /// The result of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Told {
+enum WriteOutcome {
     Done,
     Full,
     Busy,
     Poisoned,
 }
 
-fn write(world: &World, shard: &TestShard, key: &str, value: Option<&[u8]>) -> Told {
+fn write(world: &World, shard: &TestShard, key: &str, value: Option<&[u8]>) -> WriteOutcome {
     let wall = world.executor.runtime().wall();
     match shard.apply(&mutation(key, value, 0), wall) {
         Ok(applied) => match world.run(shard.wait_visible(applied.lsn)) {
-            Ok(()) => Told::Done,
-            Err(Error::Poisoned { .. }) => Told::Poisoned,
+            Ok(()) => WriteOutcome::Done,
+            Err(Error::Poisoned { .. }) => WriteOutcome::Poisoned,
             Err(error) => panic!("{error}"),
         },
         Err(error @ Error::Full { .. }) => {
             assert!(error.to_string().contains("full"), "{error}");
-            Told::Full
+            WriteOutcome::Full
         }
-        Err(Error::Busy { .. }) => Told::Busy,
-        Err(Error::Poisoned { .. }) => Told::Poisoned,
+        Err(Error::Busy { .. }) => WriteOutcome::Busy,
+        Err(Error::Poisoned { .. }) => WriteOutcome::Poisoned,
         Err(error) => panic!("{error}"),
     }
 }
@@ -68,9 +68,9 @@ fn space_levels_throttle_refuse_data_and_keep_the_reserve() {
     let mut written = 0;
     let mut paced = 0;
     let refused = loop {
-        let told = write(&world, &shard, &format!("key{written}"), Some(&[byte(written); 900]));
-        if told != Told::Done {
-            break told;
+        let outcome = write(&world, &shard, &format!("key{written}"), Some(&[byte(written); 900]));
+        if outcome != WriteOutcome::Done {
+            break outcome;
         }
         if shard.space_level() == SpaceLevel::Pace {
             let now = world.executor.runtime().now();
@@ -80,26 +80,26 @@ fn space_levels_throttle_refuse_data_and_keep_the_reserve() {
         written += 1;
         assert!(written < 20_000, "never full");
     };
-    assert_eq!(refused, Told::Full);
+    assert_eq!(refused, WriteOutcome::Full);
     assert_eq!(shard.space_level(), SpaceLevel::RefuseData);
     assert!(paced > 0 && written > 1000, "{written} written, {paced} paced");
     // Deletes are accepted, reads continue.
-    assert_eq!(write(&world, &shard, "key0", None), Told::Done);
+    assert_eq!(write(&world, &shard, "key0", None), WriteOutcome::Done);
     assert_eq!(world.get(&shard, "key0"), None);
     assert_eq!(world.get(&shard, "key1"), Some(vec![1; 900]));
     // Another program fills the disk: deletes and reads continue.
     world.disk.set_capacity(world.disk.used() + (1 << 20));
     sleep(&world, 300);
     assert_eq!(shard.space_level(), SpaceLevel::Reserve);
-    assert_eq!(write(&world, &shard, "key0", None), Told::Done);
-    assert_eq!(write(&world, &shard, "new", Some(b"v")), Told::Full);
+    assert_eq!(write(&world, &shard, "key0", None), WriteOutcome::Done);
+    assert_eq!(write(&world, &shard, "new", Some(b"v")), WriteOutcome::Full);
     assert_eq!(world.get(&shard, "key2"), Some(vec![2; 900]));
     // Space returns.
     world.disk.set_capacity(64 << 20);
     sleep(&world, 300);
     assert_eq!(shard.space_level(), SpaceLevel::Normal);
     for i in 0..500 {
-        assert_eq!(write(&world, &shard, &format!("new{i}"), Some(&[1; 900])), Told::Done);
+        assert_eq!(write(&world, &shard, &format!("new{i}"), Some(&[1; 900])), WriteOutcome::Done);
     }
     for i in 1..written {
         assert_eq!(world.get(&shard, &format!("key{i}")), Some(vec![byte(i); 900]), "key{i}");
@@ -120,13 +120,13 @@ fn deletes_free_space_on_a_full_disk() {
     world.disk.set_capacity(10 << 20);
     let shard = world.open();
     let mut written = 0;
-    while write(&world, &shard, &format!("key{written}"), Some(&[7; 900])) == Told::Done {
+    while write(&world, &shard, &format!("key{written}"), Some(&[7; 900])) == WriteOutcome::Done {
         written += 1;
     }
     let before = shard.stats().disk_free_bytes;
     for i in 0..written {
         let mut tries = 0;
-        while write(&world, &shard, &format!("key{i}"), None) != Told::Done {
+        while write(&world, &shard, &format!("key{i}"), None) != WriteOutcome::Done {
             sleep(&world, 100);
             tries += 1;
             assert!(tries < 100, "key{i}: {:?}", shard.stats());
@@ -137,7 +137,7 @@ fn deletes_free_space_on_a_full_disk() {
     let stats = shard.stats();
     assert!(stats.disk_free_bytes > before, "{stats:?}");
     assert_eq!(stats.space_level, SpaceLevel::Normal, "{stats:?}");
-    assert_eq!(write(&world, &shard, "again", Some(&[1; 900])), Told::Done);
+    assert_eq!(write(&world, &shard, "again", Some(&[1; 900])), WriteOutcome::Done);
 }
 
 /// Connections may use up all file descriptors: open files keep working, and the rest resumes once
@@ -159,12 +159,12 @@ fn descriptor_exhaustion_loses_no_write_and_recovers() {
         }
         let key = format!("key{}", i % 700);
         match write(&world, &shard, &key, Some(&[byte(i); 900])) {
-            Told::Done => drop(acknowledged.insert(key, vec![byte(i); 900])),
-            Told::Busy if i < 8_000 => {
+            WriteOutcome::Done => drop(acknowledged.insert(key, vec![byte(i); 900])),
+            WriteOutcome::Busy if i < 8_000 => {
                 refused += 1;
                 sleep(&world, 10);
             }
-            told => panic!("write {i} is {told:?}: {:?}", shard.stats()),
+            outcome => panic!("write {i} is {outcome:?}: {:?}", shard.stats()),
         }
     }
     assert!(refused > 0 && !shard.is_poisoned(), "{refused}");
@@ -200,9 +200,9 @@ const FILLS: [Fill; 2] = [
 /// Writes a value. The first write after a start may have to wait for its sequence.
 fn put_soon(world: &World, shard: &TestShard, key: &str) {
     let done = (0..20).any(|_| {
-        let told = write(world, shard, key, Some(&[1; 900]));
-        sleep(world, if told == Told::Done { 0 } else { 100 });
-        told == Told::Done
+        let outcome = write(world, shard, key, Some(&[1; 900]));
+        sleep(world, if outcome == WriteOutcome::Done { 0 } else { 100 });
+        outcome == WriteOutcome::Done
     });
     assert!(done, "{key}: {:?}", shard.stats());
 }
@@ -210,7 +210,7 @@ fn put_soon(world: &World, shard: &TestShard, key: &str) {
 /// Deletes a key, which may have to wait for a flush but not for space from other programs.
 fn delete(world: &World, shard: &TestShard, key: &str) {
     let mut tries = 0;
-    while write(world, shard, key, None) != Told::Done {
+    while write(world, shard, key, None) != WriteOutcome::Done {
         sleep(world, 100);
         tries += 1;
         assert!(tries < 20, "{key}: {:?}", shard.stats());
@@ -224,8 +224,8 @@ fn deletes_and_flushes_work_on_an_externally_filled_disk() {
         let shard = world.open();
         sleep(&world, 300);
         for i in 0..4_000 {
-            let told = write(&world, &shard, &format!("key{i}"), Some(&[byte(i); 900]));
-            assert_eq!(told, Told::Done, "{i}: {:?}", shard.stats());
+            let outcome = write(&world, &shard, &format!("key{i}"), Some(&[byte(i); 900]));
+            assert_eq!(outcome, WriteOutcome::Done, "{i}: {:?}", shard.stats());
         }
         fill(&world);
         for i in 0..3_500 {
@@ -255,7 +255,7 @@ fn new_data_is_refused_until_the_ballast_is_restored() {
     sleep(&world, 300);
     world.disk.set_quota(world.disk.used() + (64 << 10));
     let mut written = 0;
-    while write(&world, &shard, &format!("key{written}"), Some(&[7; 900])) == Told::Done {
+    while write(&world, &shard, &format!("key{written}"), Some(&[7; 900])) == WriteOutcome::Done {
         written += 1;
         assert!(written < 4_000, "never full");
     }
@@ -271,7 +271,7 @@ fn new_data_is_refused_until_the_ballast_is_restored() {
     world.disk.set_quota(u64::MAX);
     sleep(&world, 10_000);
     assert_eq!(shard.space_level(), SpaceLevel::Normal, "{:?}", shard.stats());
-    assert_eq!(write(&world, &shard, "after", Some(b"v")), Told::Done);
+    assert_eq!(write(&world, &shard, "after", Some(b"v")), WriteOutcome::Done);
 }
 
 #[test]
@@ -283,8 +283,8 @@ fn shard_opens_on_a_full_disk_and_serves_reads() {
             let mut shard = world.open();
             sleep(&world, 300);
             for i in 0..1_000 {
-                let told = write(&world, &shard, &format!("key{i}"), Some(&[byte(i); 900]));
-                assert_eq!(told, Told::Done);
+                let outcome = write(&world, &shard, &format!("key{i}"), Some(&[byte(i); 900]));
+                assert_eq!(outcome, WriteOutcome::Done);
             }
             fill(&world);
             for start in 0..6 {
@@ -322,13 +322,13 @@ fn fills_up_and_recovers(what: &str, begin: impl FnOnce(&World), end: impl FnOnc
     let mut put = |shard: &mut TestShard, i: usize| {
         let key = format!("key{}", i % 700);
         let value = value_of(i).repeat(4);
-        let told = write(&world, shard, &key, Some(&value));
-        match told {
-            Told::Done => {
+        let outcome = write(&world, shard, &key, Some(&value));
+        match outcome {
+            WriteOutcome::Done => {
                 perhaps.remove(&key);
                 acknowledged.insert(key, value);
             }
-            Told::Poisoned => {
+            WriteOutcome::Poisoned => {
                 perhaps.insert(key);
                 for _ in 0..50 {
                     if let Ok(new) = world.run(shard.reopen()) {
@@ -338,13 +338,13 @@ fn fills_up_and_recovers(what: &str, begin: impl FnOnce(&World), end: impl FnOnc
                     sleep(&world, 200);
                 }
             }
-            Told::Full | Told::Busy => {}
+            WriteOutcome::Full | WriteOutcome::Busy => {}
         }
         for (key, value) in acknowledged.iter().skip(i % 97).step_by(97) {
             let found = world.get(shard, key);
             assert!(perhaps.contains(key) || found.as_ref() == Some(value), "{what}: {key}");
         }
-        told
+        outcome
     };
     for i in 0..700 {
         put(&mut shard, i);
@@ -352,9 +352,9 @@ fn fills_up_and_recovers(what: &str, begin: impl FnOnce(&World), end: impl FnOnc
     begin(&world);
     let mut refused = 0;
     for i in 700..3000 {
-        let told = put(&mut shard, i);
-        refused += usize::from(told != Told::Done);
-        if told != Told::Done {
+        let outcome = put(&mut shard, i);
+        refused += usize::from(outcome != WriteOutcome::Done);
+        if outcome != WriteOutcome::Done {
             sleep(&world, 20);
         }
         if refused > 40 {
@@ -369,15 +369,20 @@ fn fills_up_and_recovers(what: &str, begin: impl FnOnce(&World), end: impl FnOnc
     }
     assert!(!shard.is_poisoned(), "{what}");
     for i in 3000..3700 {
-        let mut told = put(&mut shard, i);
+        let mut outcome = put(&mut shard, i);
         for _ in 0..20 {
-            if told == Told::Done {
+            if outcome == WriteOutcome::Done {
                 break;
             }
             sleep(&world, 100);
-            told = put(&mut shard, i);
+            outcome = put(&mut shard, i);
         }
-        assert_eq!(told, Told::Done, "{what}: it resumes by itself: {:?}", shard.stats());
+        assert_eq!(
+            outcome,
+            WriteOutcome::Done,
+            "{what}: it resumes by itself: {:?}",
+            shard.stats()
+        );
     }
     world.run(shard.flush()).expect("a flush");
     for (key, value) in &acknowledged {
@@ -474,7 +479,7 @@ fn memory_stays_bounded_while_flushes_are_slow_or_fail() {
         assert!(refused > 1000 && taken > 100, "{fault:?}: {taken} taken, {refused} refused");
         world.disk.clear_faults();
         sleep(&world, 10_000);
-        assert_eq!(write(&world, &shard, "after", Some(b"v")), Told::Done);
+        assert_eq!(write(&world, &shard, "after", Some(b"v")), WriteOutcome::Done);
     }
 }
 
@@ -493,7 +498,10 @@ fn compaction_runs_a_smaller_step_when_the_next_does_not_fit() {
     let shard = world.open();
     let token = |i: usize| Token::of_key(format!("key{i}").as_bytes(), 3);
     for i in 0..3_000 {
-        assert_eq!(write(&world, &shard, &format!("key{i}"), Some(&[byte(i); 900])), Told::Done);
+        assert_eq!(
+            write(&world, &shard, &format!("key{i}"), Some(&[byte(i); 900])),
+            WriteOutcome::Done
+        );
     }
     world.run(shard.flush()).expect("a flush");
     sleep(&world, 60_000);
@@ -504,11 +512,11 @@ fn compaction_runs_a_smaller_step_when_the_next_does_not_fit() {
     keys.sort_by_key(from_hand);
     let (kept, deleted) = keys.split_at(2_000);
     for i in kept.iter().step_by(40) {
-        assert_eq!(write(&world, &shard, &format!("key{i}"), Some(&[1; 900])), Told::Done);
+        assert_eq!(write(&world, &shard, &format!("key{i}"), Some(&[1; 900])), WriteOutcome::Done);
     }
     world.run(shard.flush()).expect("a flush");
     for i in deleted {
-        assert_eq!(write(&world, &shard, &format!("key{i}"), None), Told::Done);
+        assert_eq!(write(&world, &shard, &format!("key{i}"), None), WriteOutcome::Done);
     }
     world.run(shard.flush()).expect("a flush");
     assert!(shard.stats().debt_bytes > 0, "nothing was compacted meanwhile");

@@ -121,9 +121,9 @@ fn loss_is_reported_and_accepting_it_keeps_the_remaining_data() {
         assert!(before.is_some(), "{what}");
         let refused = try_open(&world, OnDamage::Refuse).expect_err(what);
         assert!(matches!(refused, Error::Corrupt { .. }), "{what}: {refused}");
-        let told = refused.to_string();
+        let message = refused.to_string();
         for part in ["offset", "possibly lost", "records", "bytes", "--accept-loss"] {
-            assert!(told.contains(part), "{what}: {told}");
+            assert!(message.contains(part), "{what}: {message}");
         }
         let shard = try_open(&world, OnDamage::Accept).expect(what);
         let counters = shard.stats().counters;

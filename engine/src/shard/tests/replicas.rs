@@ -565,7 +565,7 @@ fn dropped_partitions_free_their_space_on_an_idle_shard() {
 
 /// The items appended to the log.
 #[derive(Clone, Debug)]
-enum Told {
+enum LoggedItem {
     Write { key: String, dot: Dot },
     Seen(PartitionId, SeenSet),
     Drop(PartitionId),
@@ -573,7 +573,7 @@ enum Told {
 
 #[derive(Default)]
 struct Book {
-    told: RefCell<BTreeMap<u64, Told>>,
+    items: RefCell<BTreeMap<u64, LoggedItem>>,
     /// Items up to this number are durable.
     promised: Cell<u64>,
 }
@@ -589,17 +589,17 @@ struct Expected {
 impl Book {
     fn up_to(&self, last: u64) -> Expected {
         let mut expected = Expected::default();
-        for (_, told) in self.told.borrow().range(..=last) {
-            match told {
-                Told::Write { key, dot } => {
+        for (_, item) in self.items.borrow().range(..=last) {
+            match item {
+                LoggedItem::Write { key, dot } => {
                     expected.keys.insert(key.clone());
                     let seen = expected.seen.entry(partition_of(key).0).or_default();
                     seen.see(*dot, Timestamp(1));
                 }
-                Told::Seen(partition, set) => {
+                LoggedItem::Seen(partition, set) => {
                     expected.seen.entry(partition.0).or_default().union(set);
                 }
-                Told::Drop(partition) => {
+                LoggedItem::Drop(partition) => {
                     expected.keys.retain(|key| partition_of(key) != *partition);
                     expected.seen.remove(&partition.0);
                     *expected.incarnations.entry(partition.0).or_insert(1) += 1;
@@ -612,7 +612,7 @@ impl Book {
     /// Checks that the state of the shard matches some end of the log at or after the durable
     /// position.
     fn check(&self, shard: &TestShard, keys: &BTreeSet<String>) {
-        let last = self.told.borrow().last_key_value().map_or(0, |(lsn, _)| *lsn);
+        let last = self.items.borrow().last_key_value().map_or(0, |(lsn, _)| *lsn);
         let fits = |expected: &Expected| {
             expected.keys == *keys
                 && (0..1 << BITS).all(|id| {
@@ -638,7 +638,7 @@ fn keys_of(world: &World, shard: &TestShard) -> BTreeSet<String> {
 }
 
 /// Appends own and received writes, adopted sets and drops, with flushes in between.
-fn tell(world: &World, shard: &TestShard, book: &Book, seed: u64, steps: u64) {
+fn run_workload(world: &World, shard: &TestShard, book: &Book, seed: u64, steps: u64) {
     let mut rng = Rng::new(seed);
     let mut next: BTreeMap<(u32, u32), u64> = BTreeMap::new();
     let value = vec![7; 900];
@@ -653,12 +653,12 @@ fn tell(world: &World, shard: &TestShard, book: &Book, seed: u64, steps: u64) {
                     set.see(dot(7, rng.between(1, 300)), Timestamp(1));
                 }
                 let lsn = shard.adopt_seen(partition, &set).expect("taken");
-                book.told.borrow_mut().insert(lsn.0, Told::Seen(partition, set));
+                book.items.borrow_mut().insert(lsn.0, LoggedItem::Seen(partition, set));
                 lsn
             }
             1 => {
                 let lsn = shard.drop_partition(partition).expect("taken");
-                book.told.borrow_mut().insert(lsn.0, Told::Drop(partition));
+                book.items.borrow_mut().insert(lsn.0, LoggedItem::Drop(partition));
                 lsn
             }
             2 => {
@@ -667,8 +667,8 @@ fn tell(world: &World, shard: &TestShard, book: &Book, seed: u64, steps: u64) {
             }
             3..20 => {
                 let applied = shard.apply(&mutation(&key, Some(&value), 0), wall).expect("taken");
-                let told = Told::Write { key, dot: applied.dot };
-                book.told.borrow_mut().insert(applied.lsn.0, told);
+                let item = LoggedItem::Write { key, dot: applied.dot };
+                book.items.borrow_mut().insert(applied.lsn.0, item);
                 applied.lsn
             }
             _ => {
@@ -681,7 +681,7 @@ fn tell(world: &World, shard: &TestShard, book: &Book, seed: u64, steps: u64) {
                 let record = foreign(&key, dot, stamp, Some(&value));
                 let merged = shard.merge_in(&record.as_ref(), wall).expect("taken");
                 let MergedIn::Applied(lsn) = merged else { panic!("{dot:?} is new") };
-                book.told.borrow_mut().insert(lsn.0, Told::Write { key, dot });
+                book.items.borrow_mut().insert(lsn.0, LoggedItem::Write { key, dot });
                 lsn
             }
         };
@@ -724,7 +724,7 @@ fn seen_set_matches_surviving_records_after_any_crash() {
             }
             counted.set(counted.get() + 1);
         });
-        tell(&world, &shard, &book, seed, 400);
+        run_workload(&world, &shard, &book, seed, 400);
         world.disk.observe(|_| {});
         assert!(images.get() > 50, "{}", images.get());
         assert!(shard.stats().counters.flushes > 3, "{:?}", shard.stats());
@@ -740,10 +740,10 @@ fn snapshot_seen_set_covers_its_records() {
     let world = replicated();
     let shard = world.open();
     let book = Book::default();
-    tell(&world, &shard, &book, 9, 200);
+    run_workload(&world, &shard, &book, 9, 200);
     world.run(shard.snapshot(Path::new("snap/shard-000"))).expect("a snapshot");
     let promised = book.promised.get();
-    tell(&world, &shard, &book, 10, 50);
+    run_workload(&world, &shard, &book, 10, 50);
     book.promised.set(promised);
     let identity = &world.identity();
     let (disk, runtime) = (world.disk.clone(), world.executor.runtime());

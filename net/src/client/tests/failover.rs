@@ -17,11 +17,11 @@ struct Cluster {
 
 impl Cluster {
     fn start() -> Cluster {
-        Cluster::told_of(3)
+        Cluster::cluster_listing(3)
     }
 
     /// Three nodes, each of which sends clients a list of only the first `count`.
-    fn told_of(count: usize) -> Cluster {
+    fn cluster_listing(count: usize) -> Cluster {
         let listeners: Vec<TcpListener> =
             (0..3).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
         let id = |at: usize| OriginId(u32::try_from(at + 1).unwrap());
@@ -264,7 +264,7 @@ fn paused_seed_does_not_delay_the_others() {
 
 #[test]
 fn configured_addresses_missing_from_the_map_are_used() {
-    let cluster = Cluster::told_of(1);
+    let cluster = Cluster::cluster_listing(1);
     let space = cluster.namespace(cluster.options());
     let paused = cluster.pause(0);
     assert_eq!(space.get(b"k").unwrap(), Some(b"v".to_vec()));

@@ -23,7 +23,7 @@ impl Moving {
             FakeServer::listen(&listener, info, Store::default())
         };
         let moving = Moving { nodes: (1..=3).map(start).collect() };
-        (1..=3).for_each(|node| moving.tell(node, 1, &[1]));
+        (1..=3).for_each(|node| moving.set_map(node, 1, &[1]));
         moving
     }
 
@@ -32,7 +32,7 @@ impl Moving {
     }
 
     /// Gives a node a map with these members, which are the replicas of all keys in this order.
-    fn tell(&self, node: u32, version: u64, on: &[u32]) {
+    fn set_map(&self, node: u32, version: u64, on: &[u32]) {
         let id = |replica: &u32| OriginId(*replica);
         let address = |replica: &u32| self.node(*replica).address.clone();
         let dc = |replica: &u32| if *replica == 3 { "west" } else { "east" };
@@ -53,8 +53,8 @@ impl Moving {
         self.node(node).store.requests.load(Ordering::SeqCst)
     }
 
-    fn asked_again(&self) -> Vec<u64> {
-        self.nodes.iter().map(|node| node.store.asked_again.load(Ordering::SeqCst)).collect()
+    fn repeated_hellos(&self) -> Vec<u64> {
+        self.nodes.iter().map(|node| node.store.repeated_hellos.load(Ordering::SeqCst)).collect()
     }
 }
 
@@ -63,7 +63,7 @@ fn stale_map_is_refreshed_once_and_requests_follow_it() {
     let cluster = Moving::start();
     let space = cluster.node(1).namespace();
     space.get(b"k").unwrap();
-    (1..=3).for_each(|node| cluster.tell(node, 5, &[2, 3]));
+    (1..=3).for_each(|node| cluster.set_map(node, 5, &[2, 3]));
     until("the new replica is asked", || {
         space.get(b"k").unwrap();
         cluster.requests(2) > 0
@@ -74,7 +74,7 @@ fn stale_map_is_refreshed_once_and_requests_follow_it() {
         space.get(b"k").unwrap();
     }
     assert_eq!(cluster.requests(1), before);
-    assert_eq!(cluster.asked_again(), [1, 0, 0]);
+    assert_eq!(cluster.repeated_hellos(), [1, 0, 0]);
     // Removed nodes have no connection, and each member has one.
     let pool = space.asynchronous().client().pool.clone();
     let connected = || {
@@ -90,18 +90,18 @@ fn stale_map_is_refreshed_once_and_requests_follow_it() {
 fn incomplete_map_is_refreshed_without_jitter() {
     let cluster = Moving::start();
     for seed in 0..8 {
-        cluster.tell(1, 0, &[1]);
+        cluster.set_map(1, 0, &[1]);
         let options = ClientOptions { seed: Some(seed), ..cluster.node(1).options() };
         let client = BlockingClient::connect(options).unwrap();
         let space = client.namespace("default").unwrap();
-        cluster.tell(1, 1, &[1, 2]);
+        cluster.set_map(1, 1, &[1, 2]);
         space.get(b"k").unwrap();
         let pool = client.asynchronous().pool;
         until("the request is scheduled", || {
             let state = pool.lock();
-            state.question.asking.due().is_some() || state.addresses.len() == 2
+            state.question.refresh.due().is_some() || state.addresses.len() == 2
         });
-        let due = pool.lock().question.asking.due();
+        let due = pool.lock().question.refresh.due();
         assert!(due.is_none_or(|due| due <= pool.timer.clock.now()), "{due:?}");
         until("the other member is known", || client.welcome().unwrap().nodes.len() == 2);
     }
@@ -110,12 +110,12 @@ fn incomplete_map_is_refreshed_without_jitter() {
 #[test]
 fn lagging_node_does_not_restore_an_old_map() {
     let cluster = Moving::start();
-    cluster.tell(1, 5, &[2, 1]);
+    cluster.set_map(1, 5, &[2, 1]);
     let space = cluster.node(1).namespace();
     // The second node still has the first map, reports a difference, and its map brings nothing new.
     until("it is asked", || {
         space.get(b"k").unwrap();
-        cluster.asked_again()[1] > 0
+        cluster.repeated_hellos()[1] > 0
     });
     let before = cluster.requests(2);
     for _ in 0..100 {
@@ -129,7 +129,7 @@ fn lagging_node_does_not_restore_an_old_map() {
 #[test]
 fn remote_nodes_are_used_only_while_local_ones_are_silent() {
     let cluster = Moving::start();
-    (1..=3).for_each(|node| cluster.tell(node, 2, &[1, 2, 3]));
+    (1..=3).for_each(|node| cluster.set_map(node, 2, &[1, 2, 3]));
     let options = |dc: &str, rack: &str| ClientOptions {
         data_centre: dc.to_owned(),
         rack: rack.to_owned(),
@@ -139,19 +139,19 @@ fn remote_nodes_are_used_only_while_local_ones_are_silent() {
     for (dc, rack, near) in [("west", "", 3), ("east", "r2", 2), ("east", "r9", 1)] {
         let client = BlockingClient::connect(options(dc, rack)).unwrap();
         let space = client.namespace("default").unwrap();
-        let is_asked = || {
+        let is_requested = || {
             let before = cluster.requests(near);
             space.get(b"k").unwrap();
             cluster.requests(near) > before
         };
-        until("the near one is asked", is_asked);
-        assert!((0..50).all(|_| is_asked()), "{dc} {rack}");
+        until("the near one is asked", is_requested);
+        assert!((0..50).all(|_| is_requested()), "{dc} {rack}");
         let paused = cluster.node(near).store.pause.lock().unwrap();
         for _ in 0..20 {
             space.get(b"k").unwrap();
         }
         drop(paused);
-        until("it is asked again", is_asked);
+        until("it is asked again", is_requested);
     }
 }
 
@@ -161,7 +161,7 @@ fn client_stays_in_its_data_centre_during_a_brief_outage() {
     // Regression: while the client's own data centre was busy, a write went to the other one, and
     // the next read from the own did not return it.
     let cluster = Moving::start();
-    (1..=3).for_each(|node| cluster.tell(node, 2, &[1, 2, 3]));
+    (1..=3).for_each(|node| cluster.set_map(node, 2, &[1, 2, 3]));
     let elsewhere = || cluster.requests(1) + cluster.requests(2);
     for leave_after in [ClientOptions::default().leave_after, None] {
         let options = ClientOptions {

@@ -706,15 +706,15 @@ fn client_requests_are_counted_once_in_a_cluster() {
 #[test]
 fn concurrent_namespace_changes_allocate_unique_ids() {
     let mut cluster = Cluster::new(5);
-    let mut asked = Vec::new();
+    let mut requested = Vec::new();
     for at in 1..=5 {
         for name in ["same".to_owned(), format!("own-{at}")] {
             let change = NsChange { name: name.clone(), settings: Settings::default() };
-            asked.push((at, name, cluster.begin_admin(at, &Command::NsCreate(change))));
+            requested.push((at, name, cluster.begin_admin(at, &Command::NsCreate(change))));
         }
     }
     let mut made = BTreeMap::new();
-    for (at, name, id) in asked {
+    for (at, name, id) in requested {
         let (status, body) = cluster.wait(at, id);
         match status {
             Status::OK => {

@@ -53,11 +53,11 @@ impl Pipeliner {
         new
     }
 
-    fn say(&mut self, request: &Outgoing<'_>) -> u32 {
-        self.say_within(10 * SECOND, request)
+    fn send(&mut self, request: &Outgoing<'_>) -> u32 {
+        self.send_within(10 * SECOND, request)
     }
 
-    fn say_within(&mut self, nanos: u64, request: &Outgoing<'_>) -> u32 {
+    fn send_within(&mut self, nanos: u64, request: &Outgoing<'_>) -> u32 {
         let now = self.world.executor.runtime().now();
         let sent = self.client.send(now, now.after_nanos(nanos), 0, request, &mut self.bytes);
         sent.expect("the window takes it")
@@ -68,15 +68,15 @@ impl Pipeliner {
     }
 
     fn put_if(&mut self, key: &str, value: &[u8], condition: Condition) -> u32 {
-        self.say(&Outgoing::Operation(put(key, value, condition)))
+        self.send(&Outgoing::Operation(put(key, value, condition)))
     }
 
     fn get(&mut self, key: &str) -> u32 {
-        self.say(&Outgoing::Operation(get(key)))
+        self.send(&Outgoing::Operation(get(key)))
     }
 
     fn delete(&mut self, key: &str) -> u32 {
-        self.say(&Outgoing::Operation(delete(key)))
+        self.send(&Outgoing::Operation(delete(key)))
     }
 
     /// Delivers all requests; long values are cut into slices, interleaved with the rest.
@@ -108,7 +108,7 @@ impl Pipeliner {
     fn turn(&mut self) {
         let runtime = self.world.executor.runtime();
         self.world.server.tick(runtime.now());
-        self.world.server.turn(&mut self.wire, &mut self.world.asker, &mut NoLinks);
+        self.world.server.turn(&mut self.wire, &mut self.world.collector, &mut NoLinks);
         self.take();
         self.world.executor.run(runtime.sleep_until(runtime.now().after_nanos(100_000)));
     }
@@ -214,7 +214,7 @@ fn large_batch_is_ordered_by_its_first_slice() {
     let mut client = Pipeliner::new(World::new());
     let long = vec![3; 60_000];
     let operations = [put("other", &long, Condition::Always), put("k", b"v", Condition::Always)];
-    client.say(&Outgoing::Batch(&operations));
+    client.send(&Outgoing::Batch(&operations));
     let read = client.get("k");
     client.finish();
     assert_eq!(client.value(read).as_deref(), Some(&b"v"[..]));
@@ -231,7 +231,7 @@ fn batch_operations_on_one_key_apply_in_order() {
         get("k"),
         put("k", b"three", Condition::IfAbsent),
     ];
-    let batch = client.say(&Outgoing::Batch(&operations));
+    let batch = client.send(&Outgoing::Batch(&operations));
     let after = client.get("k");
     client.finish();
     let mut statuses = [Status::BUSY; 6];
@@ -276,7 +276,7 @@ fn queued_request_fails_as_not_started_at_its_deadline() {
     let stuck = Rule::nth(Op::Write, 1, Fault::Delay(2 * SECOND)).on("log/").forever();
     client.world.disk.inject(stuck);
     client.put("k", b"one");
-    let late = client.say_within(SECOND / 10, &Outgoing::Operation(get("k")));
+    let late = client.send_within(SECOND / 10, &Outgoing::Operation(get("k")));
     let in_time = client.get("k");
     client.finish();
     assert_eq!(client.status(late), Status::EXPIRED);
@@ -307,7 +307,7 @@ fn batch_with_oversized_results_is_refused_permanently() {
     client.put("long", &value);
     client.finish();
     let operations: Vec<Operation<'_>> = (0..20).map(|_| get("long")).collect();
-    let batch = client.say(&Outgoing::Batch(&operations));
+    let batch = client.send(&Outgoing::Batch(&operations));
     client.finish();
     let mut statuses = Vec::new();
     decode_batch(&client.answers[&batch].1, &mut |result| {

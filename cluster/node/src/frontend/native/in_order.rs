@@ -24,7 +24,7 @@ use crate::frontend::native::sessions::Session;
 use crate::metadata::namespaces::Mode;
 
 /// The request that an operation belongs to.
-pub(crate) enum Asker<'a> {
+pub(crate) enum ParentRequest<'a> {
     /// A request with this operation only.
     Single(Ticket),
     /// A batch: its results, its id, and the index of the operation.
@@ -46,12 +46,12 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
         connection: ConnectionKey,
         order: &mut KeyOrder,
         replies: &mut Replies<'_>,
-        asker: Asker<'_>,
+        parent: ParentRequest<'_>,
         moment: Moment,
         operation: &Operation<'_>,
     ) {
         if !self.connections.keeps_order {
-            self.begin(connection, replies, asker, 0, moment.deadline, operation);
+            self.begin(connection, replies, parent, 0, moment.deadline, operation);
             return;
         }
         let token = operation.token();
@@ -68,12 +68,14 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
                 let what =
                     "too many requests are queued behind a large request that is still arriving";
                 let failure = Failure::new(Status::BUSY, what).retry_after(5);
-                return answer_at_once(replies, asker, operation, &Answer::Failure(failure));
+                return answer_at_once(replies, parent, operation, &Answer::Failure(failure));
             }
             let verb = operation.opcode();
-            let origin = match asker {
-                Asker::Single(ticket) => Origin::Connection(connection, ticket),
-                Asker::Batch(_, batch, index) => Origin::Batch { batch, index, verb, place: 0 },
+            let origin = match parent {
+                ParentRequest::Single(ticket) => Origin::Connection(connection, ticket),
+                ParentRequest::Batch(_, batch, index) => {
+                    Origin::Batch { batch, index, verb, place: 0 }
+                }
             };
             let held = Held {
                 origin,
@@ -91,7 +93,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
             }
             return;
         }
-        if self.begin(connection, replies, asker, number, moment.deadline, operation) {
+        if self.begin(connection, replies, parent, number, moment.deadline, operation) {
             order.enter(number, token, self.access_of(operation));
         }
     }
@@ -101,19 +103,19 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
         &mut self,
         connection: ConnectionKey,
         replies: &mut Replies<'_>,
-        asker: Asker<'_>,
+        parent: ParentRequest<'_>,
         number: QueueNumber,
         deadline: Instant,
         operation: &Operation<'_>,
     ) -> bool {
-        match asker {
-            Asker::Single(mut ticket) => {
+        match parent {
+            ParentRequest::Single(mut ticket) => {
                 ticket.set_place(number);
                 let before = replies.in_flight();
                 self.route(Target::Connection(replies, connection, ticket), deadline, operation);
                 replies.in_flight() == before
             }
-            Asker::Batch(results, batch, index) => {
+            ParentRequest::Batch(results, batch, index) => {
                 let (before, size) = (results.remaining(), results.size());
                 let verb = operation.opcode();
                 let target = Target::Batch(&mut *results, batch, index, verb, number);
@@ -236,9 +238,9 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
                     // `Connections::forget` removes a batch only together with its held operations.
                     let waiting = self.connections.batches.remove(&batch);
                     let mut waiting = waiting.expect("a batch outlives its held operations");
-                    let asker = Asker::Batch(&mut waiting.results, batch, index);
+                    let parent = ParentRequest::Batch(&mut waiting.results, batch, index);
                     let is_under_way =
-                        self.begin(connection, replies, asker, number, deadline, &operation);
+                        self.begin(connection, replies, parent, number, deadline, &operation);
                     if !waiting.results.is_complete() {
                         self.connections.batches.insert(batch, waiting);
                     } else if let Some(ticket) = waiting.ticket {
@@ -248,8 +250,8 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
                     is_under_way
                 }
                 Origin::Connection(_, ticket) => {
-                    let asker = Asker::Single(ticket);
-                    self.begin(connection, replies, asker, number, deadline, &operation)
+                    let parent = ParentRequest::Single(ticket);
+                    self.begin(connection, replies, parent, number, deadline, &operation)
                 }
                 _ => unreachable!("only requests of connections are held"),
             }
@@ -265,12 +267,14 @@ fn is_crowded(order: &KeyOrder, replies: &Replies<'_>, opcode: Opcode) -> bool {
 
 fn answer_at_once(
     replies: &mut Replies<'_>,
-    asker: Asker<'_>,
+    parent: ParentRequest<'_>,
     operation: &Operation<'_>,
     answer: &Answer<'_>,
 ) {
-    match asker {
-        Asker::Single(ticket) => answer.to_connection(replies, ticket),
-        Asker::Batch(results, _, index) => answer.to_batch(results, index, operation.opcode()),
+    match parent {
+        ParentRequest::Single(ticket) => answer.to_connection(replies, ticket),
+        ParentRequest::Batch(results, _, index) => {
+            answer.to_batch(results, index, operation.opcode())
+        }
     }
 }

@@ -239,7 +239,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             }
             Verb::Readonly | Verb::Readwrite => Ok("OK"),
             _ => {
-                self.tell(session, verb, arguments, out);
+                self.server_query(session, verb, arguments, out);
                 return Begun::Yes;
             }
         };
@@ -369,7 +369,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
     }
 
     /// Answers what tools ask about a server.
-    fn tell(
+    fn server_query(
         &self,
         session: &mut RedisSession,
         verb: Verb,
@@ -654,11 +654,11 @@ fn config(
     let settings = || SETTINGS.iter().copied().chain([("proto-max-bulk-len", value_size_max)]);
     session.reply(out, |reply| match arguments.get(1) {
         part if is(part, "get") && arguments.len() > 2 => {
-            let is_asked = |name: &str| {
+            let is_requested = |name: &str| {
                 let name = name.as_bytes();
                 arguments.from(2).iter().any(|it| glob::matches(&it.to_ascii_lowercase(), name))
             };
-            let found: Vec<_> = settings().filter(|(name, _)| is_asked(name)).collect();
+            let found: Vec<_> = settings().filter(|(name, _)| is_requested(name)).collect();
             reply.map(found.len());
             for (name, value) in found {
                 reply.bulk(name.as_bytes());

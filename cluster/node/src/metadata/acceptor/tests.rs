@@ -41,7 +41,7 @@ impl Setup {
         executor.run(recalled).unwrap()
     }
 
-    fn ask(&mut self, request: &PeerMessage<'_>) -> Result<PeerMessage<'static>, NoVote> {
+    fn request_vote(&mut self, request: &PeerMessage<'_>) -> Result<PeerMessage<'static>, NoVote> {
         let mut bytes = Vec::new();
         request.encode(&mut bytes);
         let Setup { executor, disk, registers } = self;
@@ -60,7 +60,7 @@ impl Setup {
 
     fn prepare(&mut self, counter: u64) -> Result<PrepareResult, NoVote> {
         let ballot = ballot(counter);
-        match self.ask(&PeerMessage::Prepare { register: REGISTER, ballot })? {
+        match self.request_vote(&PeerMessage::Prepare { register: REGISTER, ballot })? {
             PeerMessage::Promise { result, .. } => Ok(result),
             other => panic!("{other:?}"),
         }
@@ -68,7 +68,7 @@ impl Setup {
 
     fn accept(&mut self, counter: u64, state: State) -> Result<AcceptResult, NoVote> {
         let (ballot, next) = (ballot(counter), ballot(counter + 1));
-        match self.ask(&PeerMessage::Accept { register: REGISTER, ballot, next, state })? {
+        match self.request_vote(&PeerMessage::Accept { register: REGISTER, ballot, next, state })? {
             PeerMessage::Accepted { result, .. } => Ok(result),
             other => panic!("{other:?}"),
         }
@@ -152,9 +152,9 @@ fn invalid_schema_is_not_accepted() {
         assert!(matches!(setup.accept(3, state), Err(NoVote::Refused(_))));
     }
     let unknown = PeerMessage::Prepare { register: RegisterId(9), ballot: ballot(1) };
-    assert!(matches!(setup.ask(&unknown), Err(NoVote::Refused(_))));
+    assert!(matches!(setup.request_vote(&unknown), Err(NoVote::Refused(_))));
     let none = PeerMessage::Room { is_left: true };
-    assert!(matches!(setup.ask(&none), Err(NoVote::Refused(_))));
+    assert!(matches!(setup.request_vote(&none), Err(NoVote::Refused(_))));
     let begun = Acceptor::new(state_of(&Schema::new(Compression::Lz4)));
     assert_eq!(setup.registers.acceptor(REGISTER), Some(&begun));
 }

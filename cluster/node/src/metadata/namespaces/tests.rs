@@ -308,5 +308,5 @@ fn dropping_a_namespace_never_turns_authentication_off() {
     assert_eq!(schema, before);
     schema.add_user("ann", secret, Rights::default(), WallMicros(0)).unwrap();
     schema.drop("carts").unwrap();
-    assert!(schema.asks_for_login());
+    assert!(schema.requires_login());
 }

@@ -34,8 +34,8 @@ const STOPPING_NANOS: u64 = 1_000_000_000;
 const SWEEP_NANOS: u64 = 5_000_000;
 
 /// A node's reply: status and body.
-pub(crate) type Told = (Status, Vec<u8>);
-pub(in crate::replication) type Telling = oneshot::Receiver<Told>;
+pub(crate) type PeerReply = (Status, Vec<u8>);
+pub(in crate::replication) type PendingReply = oneshot::Receiver<PeerReply>;
 
 /// The shard of `node` that has `partition`.
 #[derive(Clone, Copy, Debug)]
@@ -112,14 +112,14 @@ impl Forwards {
 
     /// Sends a command to another node. The receiver gets its reply, or an error if none arrives in time.
     /// `None`: the node cannot be reached, and nothing was sent.
-    pub(in crate::replication) fn ask_member<D: Disk, R: Runtime>(
+    pub(in crate::replication) fn send_to_member<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         node: NodeId,
         deadline: Instant,
         command: &str,
         arguments: &str,
-    ) -> Option<Telling> {
+    ) -> Option<PendingReply> {
         let to = Route { node, partition: cx.map.first_partition() };
         self.send_command(cx, to, deadline, Admin { command, json: arguments })
     }
@@ -131,7 +131,7 @@ impl Forwards {
         to: Route,
         deadline: Instant,
         command: Admin<'_>,
-    ) -> Option<Telling> {
+    ) -> Option<PendingReply> {
         let (sender, receiver) = oneshot::channel();
         let mut body = Vec::new();
         Outgoing::Admin(command).encode(&mut body);
@@ -163,15 +163,15 @@ impl Forwards {
     // ---- namespaces -------------------------------------------------------------------------
 
     /// Sends this node's schema to all reachable nodes; returns a receiver for each reply.
-    pub(crate) fn tell_schema<D: Disk, R: Runtime>(
+    pub(crate) fn broadcast_schema<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         deadline: Instant,
-    ) -> Vec<(NodeId, Telling)> {
+    ) -> Vec<(NodeId, PendingReply)> {
         let arguments = STANDARD.encode(cx.services.schema().encode());
         let others: Vec<NodeId> = cx.network.peers.keys().copied().collect();
-        let ask = |node| Some((node, self.ask_member(cx, node, deadline, ADOPT, &arguments)?));
-        others.into_iter().filter_map(ask).collect()
+        let send = |node| Some((node, self.send_to_member(cx, node, deadline, ADOPT, &arguments)?));
+        others.into_iter().filter_map(send).collect()
     }
 
     /// Forwards a request to a node.

@@ -156,7 +156,7 @@ impl Operations {
 
     fn send_write<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, to: NodeId, op: OpId) {
         let moment = cx.moment();
-        self.note(op, |trace| trace.asked(moment.now, to, Subject::Write));
+        self.note(op, |trace| trace.request_sent(moment.now, to, Subject::Write));
         let bits = cx.network.topology.partition_bits();
         // The client has its answer already; the replica gets the write by catch-up.
         let Some(Operation { token, what: What::Write { envelope, .. }, .. }) =
@@ -183,8 +183,8 @@ impl Operations {
         want: Want,
     ) {
         let moment = cx.moment();
-        let asked = if want == Want::Full { Subject::State } else { Subject::Digest };
-        self.note(op, |trace| trace.asked(moment.now, to, asked));
+        let requested = if want == Want::Full { Subject::State } else { Subject::Digest };
+        self.note(op, |trace| trace.request_sent(moment.now, to, requested));
         let deadline = self.coordinator.deadline(op).unwrap_or(moment.now);
         // The client has its answer already.
         let Some(Operation { token, namespace, epoch, what: What::Read { key, .. }, .. }) =
@@ -229,7 +229,7 @@ impl Operations {
     ) {
         cx.metrics.borrow_mut().counters.read_repairs += 1;
         let (now, own) = (cx.now, cx.network.topology.own());
-        self.note(op, |trace| trace.asked(now, to, Subject::Repair));
+        self.note(op, |trace| trace.request_sent(now, to, Subject::Repair));
         // No replica has a record, or the operation has ended.
         let Some(record) = self.coordinator.merged(op).cloned() else { return };
         let record = record.as_ref();

@@ -176,8 +176,8 @@ impl RelayedWrites {
             let envelope = (RelayEnvelope::clone(&envelope), size);
             self.0.begin(now, op, replicas, envelope, health, &mut sent);
         }
-        let asked = sent.iter().map(|(node, _)| *node).collect();
+        let requested = sent.iter().map(|(node, _)| *node).collect();
         post(&mut cx.network, sent);
-        asked
+        requested
     }
 }

@@ -184,7 +184,7 @@ impl Operations {
         let Operations { coordinator, relays, .. } = self;
         let relayed = relays.begin(cx, coordinator.health_mut(), op, record, epoch, deadline);
         for node in relayed {
-            self.note(op, |trace| trace.asked(moment.now, node, Subject::Relay));
+            self.note(op, |trace| trace.request_sent(moment.now, node, Subject::Relay));
         }
         op
     }

@@ -20,7 +20,7 @@ use annulus_net::wire::status::Status;
 
 use crate::context::Context;
 use crate::context::answer::Origin;
-use crate::context::local::Asked;
+use crate::context::local::ResolvedOperation;
 use crate::context::reply::Target;
 use crate::context::trace::Trace;
 use crate::metadata::namespaces::Namespace;
@@ -149,7 +149,7 @@ impl Keys {
         self.timers.insert((deadline, id));
         let replaced = self.operations.insert(id, operation);
         assert!(replaced.is_none(), "an operation ID is used once");
-        self.tell(id, |machine, out| machine.begin(out));
+        self.drive(id, |machine, out| machine.begin(out));
     }
 }
 
@@ -158,7 +158,9 @@ fn goal_of<D: Disk, R: Runtime>(
     cx: &Context<D, R>,
     request: &Request<'_>,
 ) -> Result<(Goal, Option<Write>), Failure<'static>> {
-    let Asked::Write(write) = cx.asked(request)? else { return Ok((Goal::Read, None)) };
+    let ResolvedOperation::Write(write) = cx.resolve_operation(request)? else {
+        return Ok((Goal::Read, None));
+    };
     let size_max = VALUE_SIZE_CEILING - HEAD_SIZE_MAX;
     if write.value.is_some_and(|value| value.len() > size_max) {
         let what = "the value is too long for a linearizable namespace";

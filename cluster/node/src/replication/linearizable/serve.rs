@@ -13,7 +13,7 @@ use std::cell::RefCell;
 
 use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::linearizable::{Head, Memory, Promises, Shown, value};
-use annulus_cluster::message::{KeyAsk, KeyResult, PeerMessage, Reason, Want, WriteResult};
+use annulus_cluster::message::{KeyRequest, KeyResult, PeerMessage, Reason, Want, WriteResult};
 use annulus_engine::Error;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::limits::CLOCK_OFFSET_MAX_US;
@@ -32,7 +32,7 @@ use crate::metadata::namespaces::Mode;
 
 /// The reply of this shard, as a replica of a key, to its own proposer.
 #[expect(clippy::large_enum_variant, reason = "lives for one call")]
-pub(super) enum Said {
+pub(super) enum LocalReply {
     /// All that it holds.
     Shown(Contents, Option<Record>),
     /// It has promised this ballot to another proposer.
@@ -64,17 +64,17 @@ fn may_promise(record: &RecordRef<'_>, until: Timestamp) -> bool {
 }
 
 /// A proposer's request; `from` is `None` for this shard's own operation `id`.
-pub(super) fn ask<D: Disk, R: Runtime>(
+pub(super) fn handle_request<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
     promises: &RefCell<Promises>,
     from: Option<PeerShard>,
     id: u64,
     epoch: u32,
-    ask: &KeyAsk<'_>,
-) -> Option<Said> {
-    let KeyAsk { ballot, token, namespace, key, want } = *ask;
+    request: &KeyRequest<'_>,
+) -> Option<LocalReply> {
+    let KeyRequest { ballot, token, namespace, key, want } = *request;
     let refuse = |cx: &mut Context<D, R>, status: Status| {
-        tell(cx, from, id, ballot, &KeyResult::Refused(status.0))
+        reply_to_proposer(cx, from, id, ballot, &KeyResult::Refused(status.0))
     };
     let partition = token.partition(cx.map.partition_bits());
     let proposer = from.map_or(cx.network.topology.own(), |from| from.node);
@@ -98,9 +98,9 @@ pub(super) fn ask<D: Disk, R: Runtime>(
     }
     let mut ceiling = None;
     if ballot > Timestamp::ZERO {
-        let promised = promises.borrow_mut().ask(token, ballot, proposer);
+        let promised = promises.borrow_mut().prepare(token, ballot, proposer);
         if let Err(seen) = promised {
-            return tell(cx, from, id, ballot, &KeyResult::Conflict(seen));
+            return reply_to_proposer(cx, from, id, ballot, &KeyResult::Conflict(seen));
         }
         ceiling = match cx.store.ceiling_above(ballot, cx.wall) {
             Ok(ceiling) => ceiling,
@@ -165,11 +165,11 @@ pub(super) fn read_done<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
     promises: &RefCell<Promises>,
     read: KeyRead,
-) -> Option<Said> {
+) -> Option<LocalReply> {
     let KeyRead { from, id, epoch, ballot, token, want, found } = read;
     if cx.is_fenced(epoch, token) {
         let refused = KeyResult::Refused(Status::UNAVAILABLE.0);
-        return tell(cx, from, id, ballot, &refused);
+        return reply_to_proposer(cx, from, id, ballot, &refused);
     }
     let found = match found {
         Ok(found) => found,
@@ -178,7 +178,7 @@ pub(super) fn read_done<D: Disk, R: Runtime>(
             if matches!(error, Error::Corrupt { .. }) {
                 cx.damage_met = true;
             }
-            return tell(cx, from, id, ballot, &KeyResult::Refused(status.0));
+            return reply_to_proposer(cx, from, id, ballot, &KeyResult::Refused(status.0));
         }
     };
     let mut known = promises.borrow_mut();
@@ -188,13 +188,13 @@ pub(super) fn read_done<D: Disk, R: Runtime>(
         if seen >= ballot || !known.grant(token, ballot) {
             drop(known);
             let seen = seen.max(ballot);
-            return tell(cx, from, id, ballot, &KeyResult::Conflict(seen));
+            return reply_to_proposer(cx, from, id, ballot, &KeyResult::Conflict(seen));
         }
     }
     drop(known);
     let record = found.as_ref().map(Record::as_ref);
     let Some(from) = from else {
-        return Some(Said::Shown(shown(purged, record.as_ref()), found));
+        return Some(LocalReply::Shown(shown(purged, record.as_ref()), found));
     };
     let with_header = record.as_ref().and_then(value::with_header);
     let record = with_header.as_ref().map(Record::as_ref).or(record);
@@ -209,21 +209,21 @@ pub(super) fn read_done<D: Disk, R: Runtime>(
 }
 
 /// Replies to a proposer; returns the reply if it is this shard's own.
-fn tell<D: Disk, R: Runtime>(
+fn reply_to_proposer<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
     from: Option<PeerShard>,
     id: u64,
     ballot: Timestamp,
     result: &KeyResult<'_>,
-) -> Option<Said> {
+) -> Option<LocalReply> {
     let Some(from) = from else {
         return Some(match result {
-            KeyResult::Conflict(seen) => Said::Conflict(*seen),
-            KeyResult::Refused(_) | KeyResult::Shown { .. } => Said::Refused,
+            KeyResult::Conflict(seen) => LocalReply::Conflict(*seen),
+            KeyResult::Refused(_) | KeyResult::Shown { .. } => LocalReply::Refused,
         });
     };
-    let said = PeerMessage::KeySaid { id, ballot, result: *result };
-    cx.network.post(from, Lane::Foreground, &said);
+    let message = PeerMessage::KeySaid { id, ballot, result: *result };
+    cx.network.post(from, Lane::Foreground, &message);
     None
 }
 

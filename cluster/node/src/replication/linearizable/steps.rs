@@ -5,7 +5,7 @@
 
 use annulus_cluster::NodeId;
 use annulus_cluster::linearizable::{Goal, Step, Version, value};
-use annulus_cluster::message::{KeyAsk, PeerMessage, Want};
+use annulus_cluster::message::{KeyRequest, PeerMessage, Want};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Kind, Record, Timestamp, WallMicros};
 use annulus_engine::runtime::Runtime;
@@ -41,7 +41,7 @@ impl Keys {
             && due <= moment.now
         {
             self.timers.remove(&(due, id));
-            self.tell(id, |machine, out| machine.handle_timeout(moment, out));
+            self.drive(id, |machine, out| machine.handle_timeout(moment, out));
             if let Some(operation) = self.operations.get(&id) {
                 self.timers.insert((operation.due, id));
                 if operation.due <= moment.now {
@@ -99,7 +99,7 @@ impl Keys {
     ) {
         let moment = cx.moment();
         match step {
-            Step::Ask { to, ballot, want } => self.ask_replica(cx, to, id, ballot, want),
+            Step::Ask { to, ballot, want } => self.send_to_replica(cx, to, id, ballot, want),
             Step::Line => {
                 // An earlier step has ended the operation.
                 let Some(operation) = self.operations.get(&id) else { return };
@@ -124,7 +124,7 @@ impl Keys {
         }
     }
 
-    fn ask_replica<D: Disk, R: Runtime>(
+    fn send_to_replica<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         to: NodeId,
@@ -134,21 +134,21 @@ impl Keys {
     ) {
         let now = cx.now;
         let what = if ballot == Timestamp::ZERO { Subject::State } else { Subject::Promise };
-        self.note(id, |trace| trace.asked(now, to, what));
+        self.note(id, |trace| trace.request_sent(now, to, what));
         // An earlier step has ended the operation.
         let Some(operation) = self.operations.get(&id) else { return };
         let (token, namespace, epoch) = (operation.token, operation.namespace, operation.epoch);
         let key = operation.key.clone();
-        let ask = KeyAsk { ballot, token, namespace, key: &key, want };
+        let request = KeyRequest { ballot, token, namespace, key: &key, want };
         if to == cx.network.topology.own() {
-            return self.asked(cx, None, id, epoch, &ask);
+            return self.handle_request(cx, None, id, epoch, &request);
         }
         let partition = token.partition(cx.network.topology.partition_bits());
         // A node that has not split its partitions would promise, and then refuse the write.
         let is_behind = cx.network.fence.behind.contains(&to);
         match cx.network.peer_shard(to, partition).filter(|_| !is_behind) {
             Some(to) => {
-                let message = PeerMessage::KeyAsk { id, epoch, ask };
+                let message = PeerMessage::KeyAsk { id, epoch, ask: request };
                 cx.network.post(to, Lane::Foreground, &message);
             }
             None => self.replica_failed(cx, to, id),
@@ -163,7 +163,7 @@ impl Keys {
     ) {
         let moment = cx.moment();
         self.note(id, |trace| trace.add(moment.now, trace::Step::NoAnswer { node: node.0 }));
-        self.tell(id, |machine, out| machine.failed(moment, node, out));
+        self.drive(id, |machine, out| machine.failed(moment, node, out));
     }
 
     fn draw_version<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, id: u64) {
@@ -173,7 +173,7 @@ impl Keys {
         let Some(operation) = self.operations.get_mut(&id) else { return };
         let drawn = shard.reserve_version(operation.token, wall);
         let Ok(version) = drawn else {
-            self.tell(id, |machine, out| machine.not_balloted(out));
+            self.drive(id, |machine, out| machine.not_balloted(out));
             return;
         };
         assert!(operation.version.is_none(), "the previous version was voided");
@@ -215,11 +215,11 @@ impl Keys {
         }
         if operation.epoch < confirmed {
             // Its replicas are no longer those of the key.
-            self.tell(id, |machine, out| machine.not_proposed(moment, false, out));
+            self.drive(id, |machine, out| machine.not_proposed(moment, false, out));
             return;
         }
         if !self.promises.borrow().accepts(operation.token, version.0, own) {
-            self.tell(id, |machine, out| machine.not_proposed(moment, true, out));
+            self.drive(id, |machine, out| machine.not_proposed(moment, true, out));
             return;
         }
         let record = operation.proposal(version, same);
@@ -231,7 +231,7 @@ impl Keys {
             Ok(lsn) => lsn,
             Err(error) => {
                 tracing::debug!(%error, "cannot append a linearizable write to the log");
-                self.tell(id, |machine, out| machine.not_proposed(moment, false, out));
+                self.drive(id, |machine, out| machine.not_proposed(moment, false, out));
                 return;
             }
         };
@@ -244,7 +244,7 @@ impl Keys {
             trace.stamped(moment.now, &record.as_ref());
         }
         operation.record = Some(record);
-        self.tell(id, |machine, out| machine.proposed(out));
+        self.drive(id, |machine, out| machine.proposed(out));
         let not_before = cx.throttle(sample.bytes);
         cx.writes.push(Waiting {
             applied: Applied { lsn, timestamp: version.0, dot: version.1 },
@@ -291,7 +291,7 @@ impl Operation {
 impl Keys {
     fn send_accept<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, to: NodeId, id: u64) {
         let now = cx.now;
-        self.note(id, |trace| trace.asked(now, to, Subject::Accept));
+        self.note(id, |trace| trace.request_sent(now, to, Subject::Accept));
         // An earlier step has ended the operation.
         let Some(operation) = self.operations.get(&id) else { return };
         debug_assert!(operation.record.is_some(), "a proposal is logged here before it is sent");

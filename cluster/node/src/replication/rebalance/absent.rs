@@ -29,12 +29,12 @@ use crate::metadata::member_commands::{DRAIN, Drain, PLANNED, Planned};
 use crate::replication::Gossip;
 use crate::replication::consensus::Registers;
 use crate::replication::coordinator::forward::Forwards;
-use crate::replication::rebalance::moves::SPEAKER;
+use crate::replication::rebalance::moves::PLANNER_SHARD;
 
 /// Interval of checks for nodes that are down, in nanoseconds.
 const LOOK_NANOS: u64 = 1_000_000_000;
 /// Timeout for sending a planned stop to a node, in nanoseconds.
-const TELL_NANOS: u64 = 5_000_000_000;
+const SEND_TIMEOUT_NANOS: u64 = 5_000_000_000;
 /// Longest planned stop, in milliseconds: a year.
 const PLANNED_MS_MAX: u64 = 365 * 24 * 3_600_000;
 
@@ -45,9 +45,9 @@ pub(crate) struct Absent {
     absences: Absences,
     next_look: Instant,
     /// Nodes for which the reason to keep them was logged.
-    told: BTreeSet<NodeId>,
+    logged: BTreeSet<NodeId>,
     /// The node to which planned stops were sent last.
-    told_last: NodeId,
+    last_recipient: NodeId,
 }
 
 impl Absent {
@@ -56,8 +56,8 @@ impl Absent {
             after,
             absences: Absences::default(),
             next_look: now,
-            told: BTreeSet::new(),
-            told_last: NodeId(0),
+            logged: BTreeSet::new(),
+            last_recipient: NodeId(0),
         }
     }
 }
@@ -74,12 +74,12 @@ impl Absent {
     }
 
     /// The node after the last one that planned stops were sent to, if there are any.
-    fn next_to_tell(&mut self, peers: &BTreeMap<NodeId, Peer>) -> Option<NodeId> {
+    fn next_recipient(&mut self, peers: &BTreeMap<NodeId, Peer>) -> Option<NodeId> {
         self.absences.planned().next()?;
-        let after = (Bound::Excluded(self.told_last), Bound::Unbounded);
+        let after = (Bound::Excluded(self.last_recipient), Bound::Unbounded);
         let next = peers.range(after).next().or_else(|| peers.first_key_value());
         let next = *next?.0;
-        self.told_last = next;
+        self.last_recipient = next;
         Some(next)
     }
 
@@ -93,12 +93,12 @@ impl Absent {
         deadline: Instant,
         drain: Drain,
     ) {
-        if cx.map.own() != SPEAKER {
+        if cx.map.own() != PLANNER_SHARD {
             let mut body = Vec::new();
             let json = &serde_json::json!(drain).to_string();
             Outgoing::Admin(Admin { command: DRAIN, json }).encode(&mut body);
             let body = body.into();
-            if let Err(origin) = cx.forward(SPEAKER, Opcode::Admin, body, deadline, origin) {
+            if let Err(origin) = cx.forward(PLANNER_SHARD, Opcode::Admin, body, deadline, origin) {
                 forwards.refuse_later(
                     origin,
                     Status::BUSY,
@@ -115,12 +115,13 @@ impl Absent {
         };
         let json = serde_json::json!(planned).to_string();
         let others: Vec<NodeId> = cx.network.peers.keys().copied().collect();
-        let tell = |node| Some((node, forwards.ask_member(cx, node, deadline, PLANNED, &json)?));
-        let told: Vec<_> = others.into_iter().filter_map(tell).collect();
+        let send =
+            |node| Some((node, forwards.send_to_member(cx, node, deadline, PLANNED, &json)?));
+        let replies: Vec<_> = others.into_iter().filter_map(send).collect();
         cx.spawn(async move {
             let mut reply = Ok(json.into_bytes());
-            for (node, telling) in told {
-                if let Ok((Status::UNSUPPORTED, _)) = telling.await {
+            for (node, pending) in replies {
+                if let Ok((Status::UNSUPPORTED, _)) = pending.await {
                     let what = format!(
                         "node {node} runs an older version, which may still replace the stopped node; \
                      upgrade node {node} first"
@@ -174,13 +175,13 @@ impl Absent {
     }
 
     /// Sends all planned stops to a node, which may have missed or forgotten them.
-    pub(in crate::replication) fn tell_planned<D: Disk, R: Runtime>(
+    pub(in crate::replication) fn send_planned_stops<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         forwards: &mut Forwards,
         to: NodeId,
     ) {
-        if cx.map.own() != SPEAKER {
+        if cx.map.own() != PLANNER_SHARD {
             return;
         }
         let planned: Vec<_> = self.absences.planned().collect();
@@ -188,7 +189,13 @@ impl Absent {
             let planned = Planned { node: node.0, until_us: until.0, starts };
             let json = serde_json::json!(planned).to_string();
             // It gets them from other nodes too.
-            let _ = forwards.ask_member(cx, to, cx.now.after_nanos(TELL_NANOS), PLANNED, &json);
+            let _ = forwards.send_to_member(
+                cx,
+                to,
+                cx.now.after_nanos(SEND_TIMEOUT_NANOS),
+                PLANNED,
+                &json,
+            );
         }
     }
 
@@ -202,7 +209,8 @@ impl Absent {
     ) {
         let (now, wall, shard) = (cx.now, cx.wall, cx.map.own());
         // Only shard 0 checks, once in an interval, and only if nodes may be replaced.
-        let Some(after) = self.after.filter(|_| shard == SPEAKER && now >= self.next_look) else {
+        let Some(after) = self.after.filter(|_| shard == PLANNER_SHARD && now >= self.next_look)
+        else {
             return;
         };
         self.next_look = now.after_nanos(LOOK_NANOS);
@@ -210,14 +218,14 @@ impl Absent {
         let views = gossip.views();
         self.absences.look(now, views.iter().map(|view| (view.node, view.status)));
         let gone: Vec<NodeId> = self.absences.for_nanos(after).collect();
-        self.told.retain(|node| gone.contains(node));
+        self.logged.retain(|node| gone.contains(node));
         let is_planner = gossip.planner(&cx.network) == Some(cx.network.topology.own());
-        let next = self.next_to_tell(&cx.network.peers);
+        let next = self.next_recipient(&cx.network.peers);
         if !gone.is_empty() && is_planner {
             self.give_up_one(cx, gossip, registers, &gone);
         }
         if let Some(node) = next {
-            self.tell_planned(cx, forwards, node);
+            self.send_planned_stops(cx, forwards, node);
         }
     }
 
@@ -230,7 +238,7 @@ impl Absent {
         gone: &[NodeId],
     ) {
         let topology = &cx.network.topology;
-        assert_eq!(cx.map.own(), SPEAKER, "only shard 0 removes nodes");
+        assert_eq!(cx.map.own(), PLANNER_SHARD, "only shard 0 removes nodes");
         debug_assert_eq!(
             gossip.planner(&cx.network),
             Some(topology.own()),
@@ -267,7 +275,7 @@ impl Absent {
             registers.submit(cx, SchemaChange::Step(Box::new(step)));
         }
         for (node, why) in kept {
-            if self.told.insert(node) {
+            if self.logged.insert(node) {
                 tracing::warn!(
                     node = node.0,
                     why,

@@ -51,7 +51,7 @@ const STEP_NANOS: u64 = 500_000_000;
 const FIRST_READ_NANOS: u64 = 2_000_000_000;
 const READ_NANOS: u64 = 20_000_000_000;
 /// The shard that plans.
-pub(in crate::replication) const SPEAKER: u32 = 0;
+pub(in crate::replication) const PLANNER_SHARD: u32 = 0;
 
 /// A topology that was applied and is not confirmed yet.
 #[derive(Clone, Copy, Debug)]
@@ -74,7 +74,7 @@ pub(crate) struct Moves {
     /// Held by merges that began under earlier topologies, while there are any.
     older: Vec<Rc<()>>,
     /// On the planning shard: the last report of each shard.
-    said: BTreeMap<PeerShard, (Instant, MovesReport)>,
+    reports: BTreeMap<PeerShard, (Instant, MovesReport)>,
     /// On the planning shard: when the nodes are next asked for their location.
     pub(in crate::replication) next_places: Option<Instant>,
     next_report: Instant,
@@ -92,7 +92,7 @@ impl Moves {
             rules,
             taken_over: None,
             older: Vec::new(),
-            said: BTreeMap::new(),
+            reports: BTreeMap::new(),
             next_places: None,
             next_report: now,
             next_step: now,
@@ -149,19 +149,19 @@ impl Moves {
         if now < self.next_report || cx.network.topology.generation() == 0 {
             return;
         }
-        let is_speaker = cx.map.own() == SPEAKER;
+        let is_planner = cx.map.own() == PLANNER_SHARD;
         let planner = gossip.planner(&cx.network);
         let report = self.report(cx, replica, map);
         self.next_report = now.after_nanos(REPORT_NANOS);
         let own = cx.network.topology.own();
         let from = PeerShard { node: own, shard: cx.map.own() };
         match planner {
-            Some(node) if node == own && is_speaker => self.take_report(cx, from, report),
+            Some(node) if node == own && is_planner => self.take_report(cx, from, report),
             Some(node) if node == own => {
-                cx.mesh.outbox.push((SPEAKER, Message::Moving(from.shard, Box::new(report))));
+                cx.mesh.outbox.push((PLANNER_SHARD, Message::Moving(from.shard, Box::new(report))));
             }
             Some(node) => {
-                let to = PeerShard { node, shard: SPEAKER };
+                let to = PeerShard { node, shard: PLANNER_SHARD };
                 let message = PeerMessage::Moving {
                     generation: report.generation,
                     confirmed: report.confirmed,
@@ -172,7 +172,7 @@ impl Moves {
             }
             None => {}
         }
-        if is_speaker && planner == Some(own) {
+        if is_planner && planner == Some(own) {
             self.plan_step(cx, registers);
         }
     }
@@ -272,11 +272,11 @@ impl Moves {
         report: MovesReport,
     ) {
         let now = cx.now;
-        self.said.insert(from, (now, report));
+        self.reports.insert(from, (now, report));
     }
 
     /// The same from another node.
-    pub(in crate::replication) fn hear_moving<D: Disk, R: Runtime>(
+    pub(in crate::replication) fn handle_moves_report<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         from: PeerShard,
@@ -314,10 +314,10 @@ impl Moves {
             let mut move_status =
                 MoveStatus { confirmed: u32::MAX, is_empty: true, ..MoveStatus::default() };
             for shard in 0..count {
-                let said = self.said.get(&PeerShard { node, shard });
+                let last_report = self.reports.get(&PeerShard { node, shard });
                 // A node counts only with recent reports of all its shards.
                 let Some((_, report)) =
-                    said.filter(|(at, _)| cx.now.nanos_since(*at) < BELIEVED_NANOS)
+                    last_report.filter(|(at, _)| cx.now.nanos_since(*at) < BELIEVED_NANOS)
                 else {
                     continue 'nodes;
                 };
@@ -341,7 +341,7 @@ impl Moves {
         registers: &mut Registers,
     ) {
         let now = cx.now;
-        if cx.map.own() != SPEAKER || now < self.next_read {
+        if cx.map.own() != PLANNER_SHARD || now < self.next_read {
             return;
         }
         self.next_read = now.after_nanos(READ_NANOS);
@@ -361,7 +361,7 @@ impl Moves {
         registers: &mut Registers,
     ) {
         let now = cx.now;
-        assert_eq!(cx.map.own(), SPEAKER, "only shard 0 plans");
+        assert_eq!(cx.map.own(), PLANNER_SHARD, "only shard 0 plans");
         let cluster = cx.server_info.welcome.cluster;
         let move_statuses = self.move_statuses(cx);
         if now < self.next_step {

@@ -20,18 +20,18 @@ use annulus_net::wire::status::Status;
 use crate::commands::change::SchemaChange;
 use crate::context::Context;
 use crate::context::done::Done;
-use crate::metadata::member_commands::{ASK_PLACE, Places, WantedPlace};
+use crate::metadata::member_commands::{GET_LOCATION, Places, WantedPlace};
 use crate::replication::consensus::Registers;
 use crate::replication::coordinator::forward::Forwards;
 use crate::replication::membership::Gossip;
-use crate::replication::rebalance::moves::{Moves, SPEAKER};
+use crate::replication::rebalance::moves::{Moves, PLANNER_SHARD};
 
 /// Delay before the nodes are asked after one has connected, and before they are asked again while the
 /// topology differs, in nanoseconds.
 const SOON_NANOS: u64 = 100_000_000;
 const AGAIN_NANOS: u64 = 500_000_000;
 /// Timeout for the replies, in nanoseconds.
-const ASK_NANOS: u64 = 1_000_000_000;
+const REPLY_TIMEOUT_NANOS: u64 = 1_000_000_000;
 
 impl Moves {
     /// A node has connected, and its location may have changed.
@@ -40,7 +40,7 @@ impl Moves {
         cx: &mut Context<D, R>,
     ) {
         let soon = cx.now.after_nanos(SOON_NANOS);
-        if cx.map.own() == SPEAKER {
+        if cx.map.own() == PLANNER_SHARD {
             self.next_places = Some(soon);
         }
     }
@@ -71,14 +71,15 @@ impl Moves {
         if !others.iter().all(|node| cx.network.peers.contains_key(node)) {
             return;
         }
-        let deadline = now.after_nanos(ASK_NANOS);
-        let ask = |node: NodeId| (node, forwards.ask_member(cx, node, deadline, ASK_PLACE, "{}"));
-        let asked: Vec<_> = others.into_iter().map(ask).collect();
+        let deadline = now.after_nanos(REPLY_TIMEOUT_NANOS);
+        let send =
+            |node: NodeId| (node, forwards.send_to_member(cx, node, deadline, GET_LOCATION, "{}"));
+        let requests: Vec<_> = others.into_iter().map(send).collect();
         let mut places = BTreeMap::from([(own.0, cx.services.wanted_place())]);
         cx.spawn(async move {
-            for (node, telling) in asked {
-                let Some(telling) = telling else { return Done::Places(None) };
-                let place = match telling.await {
+            for (node, pending) in requests {
+                let Some(pending) = pending else { return Done::Places(None) };
+                let place = match pending.await {
                     Ok((Status::OK, json)) => serde_json::from_slice::<WantedPlace>(&json).ok(),
                     _ => None,
                 };

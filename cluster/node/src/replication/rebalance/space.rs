@@ -44,12 +44,12 @@ impl Gossip {
             return None;
         }
         let after = before.follow(next, copies, KnownRings::default()).ok()?;
-        let told = self.views().iter().map(|view| {
+        let reported = self.views().iter().map(|view| {
             (view.node, DiskUse { data: view.health.data_bytes, free: view.health.free_bytes })
         });
         let new = next.members.iter().map(|member| member.info.id);
         let new = new.filter(|node| known.member(*node).is_none());
-        let disks: BTreeMap<NodeId, DiskUse> = told
+        let disks: BTreeMap<NodeId, DiskUse> = reported
             .chain(new.map(|node| (node, DiskUse { data: 0, free: joining })))
             .filter(|(_, disk)| disk.data + disk.free > 0)
             .collect();

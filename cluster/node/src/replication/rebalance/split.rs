@@ -137,7 +137,7 @@ fn refuse_split<D: Disk, R: Runtime>(
             operations.read_done(cx, from.node, *id, &ReadResult::Refused(status));
         }
         PeerMessage::KeySaid { id, ballot, .. } => {
-            keys.said(cx, from.node, *id, *ballot, &KeyResult::Refused(status));
+            keys.handle_reply(cx, from.node, *id, *ballot, &KeyResult::Refused(status));
         }
         _ => {}
     }

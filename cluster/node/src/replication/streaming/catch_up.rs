@@ -79,7 +79,7 @@ impl CatchUp {
     ) {
         let first = partition.range(cx.map.partition_bits()).first;
         let mut session = Session::new(partition, first, helper, cx.now);
-        session.ask(cx, &cx.store.seen(partition), PAGE_BYTES);
+        session.request_next_page(cx, &cx.store.seen(partition), PAGE_BYTES);
         self.sessions.push(Fetch { session, adopted: None, last: Lsn(0), is_spoiled: false });
     }
 
@@ -163,7 +163,7 @@ impl CatchUp {
         cx.metrics.borrow_mut().counters.synced_records += page.merged;
         let partition = fetch.session.partition;
         if fetch.session.merged(page.merged, page.next) {
-            return fetch.session.ask(cx, &cx.store.seen(partition), PAGE_BYTES);
+            return fetch.session.request_next_page(cx, &cx.store.seen(partition), PAGE_BYTES);
         }
         if fetch.is_spoiled {
             return self.end(cx, tracking, id, false);
@@ -186,8 +186,8 @@ impl CatchUp {
         let mut given_up = Vec::new();
         for Fetch { session, .. } in &mut self.sessions {
             match session.late(cx.now) {
-                Some(Late::AskAgain) => {
-                    session.ask(cx, &cx.store.seen(session.partition), PAGE_BYTES);
+                Some(Late::Resend) => {
+                    session.request_next_page(cx, &cx.store.seen(session.partition), PAGE_BYTES);
                 }
                 Some(Late::GiveUp) => given_up.push(session.id),
                 None => {}

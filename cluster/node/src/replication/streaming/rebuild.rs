@@ -86,7 +86,7 @@ impl Rebuild {
             self.next_look = now;
         }
         match self.filling.as_ref().and_then(|filling| filling.session.late(now)) {
-            Some(Late::AskAgain) => return self.ask_page(cx),
+            Some(Late::Resend) => return self.request_page(cx),
             Some(Late::GiveUp) => return self.end(cx, false),
             None => {}
         }
@@ -147,13 +147,13 @@ impl Rebuild {
         let session = Session::new(partition, range.first, helper, cx.now);
         assert!(self.filling.is_none(), "one rebuild runs at a time");
         self.filling = Some(Filling { session, range, seen, floor: None });
-        self.ask_page(cx);
+        self.request_page(cx);
     }
 
-    fn ask_page<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
+    fn request_page<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
         let Filling { session, .. } = self.filling.as_mut().expect("a rebuild is in progress");
         match cx.network.peers.contains_key(&session.helper.node) {
-            true => session.ask(cx, &SeenSet::new(), PAGE_BYTES),
+            true => session.request_next_page(cx, &SeenSet::new(), PAGE_BYTES),
             false => self.end(cx, false),
         }
     }
@@ -228,7 +228,7 @@ impl Rebuild {
         };
         cx.metrics.borrow_mut().counters.refilled_records += page.merged;
         if filling.session.merged(page.merged, page.next) {
-            return self.ask_page(cx);
+            return self.request_page(cx);
         }
         filling.session.merging = true;
         let (shard, range) = (cx.store.clone(), filling.range);

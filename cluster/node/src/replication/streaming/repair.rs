@@ -20,7 +20,7 @@ use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::message::{PeerMessage, RecordPage, TreeResult};
 use annulus_cluster::repair::{
     HashSeed, Local, Moment, Output, ReadId, RepairOptions, RepairStatus, Repairer, ScrubPosition,
-    TreeAsked,
+    TreeRequest,
 };
 use annulus_engine::Error;
 use annulus_engine::disk::Disk;
@@ -221,7 +221,7 @@ impl Repair {
     }
 
     /// Passes every write that became visible to the trees.
-    fn hear_touched<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
+    fn apply_touched<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
         // A single node has no trees.
         let Some(repairer) = self.repairer.clone() else { return };
         let mut repairer = repairer.borrow_mut();
@@ -237,7 +237,7 @@ impl Repair {
         cx: &mut Context<D, R>,
         act: impl FnOnce(&mut Repairer, Moment, &dyn Local),
     ) {
-        self.hear_touched(cx);
+        self.apply_touched(cx);
         let moment = Moment { now: cx.now, wall: cx.wall };
         // A single node has no trees.
         let Some(repairer) = self.repairer.clone() else { return };
@@ -256,7 +256,7 @@ impl Repair {
 
     /// Runs what is due.
     pub(in crate::replication) fn turn<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
-        self.hear_touched(cx);
+        self.apply_touched(cx);
         let now = cx.now;
         if now >= self.next_sizes {
             self.next_sizes = now.after_nanos(SIZES_NANOS);
@@ -413,7 +413,7 @@ impl Repair {
     ) {
         match message {
             PeerMessage::Tree { id, partition, seen_digest, level, index } => {
-                let asked = TreeAsked {
+                let request = TreeRequest {
                     id: *id,
                     partition: *partition,
                     seen_digest: *seen_digest,
@@ -421,7 +421,7 @@ impl Repair {
                     index: *index,
                 };
                 self.act(cx, |repairer, moment, local| {
-                    repairer.tree_asked(from.node, asked, moment, local);
+                    repairer.handle_tree_request(from.node, request, moment, local);
                 });
             }
             PeerMessage::TreeDone { id, result } => self.tree_done(cx, from, *id, result),

@@ -42,7 +42,7 @@ pub(in crate::replication) struct Session {
 
 /// What to do about a late page.
 pub(super) enum Late {
-    AskAgain,
+    Resend,
     GiveUp,
 }
 
@@ -68,7 +68,7 @@ impl Session {
 
     /// Requests the page at its place: all that the helper has, except what is in `seen`. The timeout is 2 s
     /// and doubles each time, as the helper may only be slow.
-    pub(super) fn ask<D: Disk, R: Runtime>(
+    pub(super) fn request_next_page<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         seen: &SeenSet,
@@ -82,7 +82,7 @@ impl Session {
         let mut bytes = Vec::new();
         seen.encode(&mut bytes);
         let (from, after) = &self.place;
-        let ask = PeerMessage::Sync {
+        let request = PeerMessage::Sync {
             id: self.id,
             partition: self.partition,
             seen: &bytes,
@@ -90,7 +90,7 @@ impl Session {
             after: after.as_ref().map(|(namespace, key)| (*namespace, key.as_slice())),
             bytes_max,
         };
-        cx.network.post(self.helper, Lane::Background, &ask);
+        cx.network.post(self.helper, Lane::Background, &request);
     }
 
     /// Whether this is the expected page.
@@ -112,7 +112,7 @@ impl Session {
     /// What to do if the page is late.
     pub(super) fn late(&self, now: Instant) -> Option<Late> {
         let is_late = !self.merging && self.deadline <= now;
-        is_late.then_some(if self.tries < PAGE_TRIES { Late::AskAgain } else { Late::GiveUp })
+        is_late.then_some(if self.tries < PAGE_TRIES { Late::Resend } else { Late::GiveUp })
     }
 }
 

@@ -8,7 +8,7 @@ use annulus_engine::model::{Dot, Instant, OriginId, Timestamp};
 use annulus_net::wire::fields::OnceId;
 
 use super::{Body, Broken, MS, Message, NS, Op, PROMISED_US, Rec, T, World, id, place};
-use crate::consensus::tests::history::{Ask, Operation, Told};
+use crate::consensus::tests::history::{Call, CallResult, Operation};
 use crate::linearizable::{Ended, Expect, Goal, Kept, KeyOp, Memory, Step, Version};
 use crate::member::NodeId;
 
@@ -33,7 +33,7 @@ impl World {
         for step in steps {
             match step {
                 Step::Ask { to, ballot, .. } => {
-                    self.send(at, place(to), op, Body::Ask(ballot));
+                    self.send(at, place(to), op, Body::Prepare(ballot));
                 }
                 Step::Line => {
                     let line = &mut self.replicas[at].line;
@@ -50,7 +50,7 @@ impl World {
                     let origin = OriginId(u32::try_from(at).unwrap() + 1);
                     let version = (Timestamp(stamp), Dot { origin, sequence: replica.sequence });
                     replica.out.insert(version.0);
-                    replica.ceiling_asked = replica.ceiling_asked.max(stamp);
+                    replica.ceiling_requested = replica.ceiling_requested.max(stamp);
                     if replica.ceiling >= stamp {
                         self.balloted(at, op, version);
                     } else {
@@ -121,7 +121,7 @@ impl World {
         let replica = &mut self.replicas[at];
         let Some(op_of) = replica.ops.get_mut(&op) else { return };
         if is_taken {
-            self.unasked += u64::from(promised.is_some());
+            self.without_prepare += u64::from(promised.is_some());
             (op_of.version, op_of.record, op_of.until) = (None, Some(rec), until);
             self.memories.insert(rec.stored, memory);
             if let Some(value) = rec.value {
@@ -157,40 +157,40 @@ impl World {
         self.turn(at);
         let Some(event) = op_of.event else { return };
         let value_of = |version: Option<Version>| version.map(|it| self.values[&it]);
-        let told = match ended {
+        let result = match ended {
             Ended::Read { from, .. } => {
                 let read = op_of.whole.get(&from).copied().flatten();
                 if let Some(Rec { value: Some(value), version, .. }) = read {
                     self.versions.insert(value, version);
                 }
-                Told::Value(read.and_then(|rec| rec.value))
+                CallResult::Value(read.and_then(|rec| rec.value))
             }
             Ended::Written(version, _) => {
                 self.recalled += u64::from(op_of.record.is_none());
                 if let Some(value) = op_of.write.flatten() {
                     self.versions.insert(value, version);
                 }
-                Told::Made
+                CallResult::Made
             }
-            Ended::ConditionFalse(found) => Told::Value(value_of(found)),
-            Ended::NotStarted { .. } => Told::NotStarted,
-            Ended::MayBeApplied(_) | Ended::Forgotten | Ended::Mended => Told::Perhaps,
+            Ended::ConditionFalse(found) => CallResult::Value(value_of(found)),
+            Ended::NotStarted { .. } => CallResult::NotStarted,
+            Ended::MayBeApplied(_) | Ended::Forgotten | Ended::Mended => CallResult::Perhaps,
         };
-        if self.is_last_word(event, told) {
-            (self.history[event].told, self.history[event].returned) = (told, self.now);
+        if self.is_last_word(event, result) {
+            (self.history[event].result, self.history[event].returned) = (result, self.now);
         }
     }
 
     /// Whether the result of one attempt is that of the write. If it was not made the others may still be:
     /// except with a condition on a version that is gone, which never comes back.
-    fn is_last_word(&mut self, event: usize, told: Told) -> bool {
+    fn is_last_word(&mut self, event: usize, result: CallResult) -> bool {
         let Some(begun) = self.begun.get(&event) else { return true };
-        let (is_alone, ask) = (*begun == 1, self.history[event].ask);
-        let is_false = matches!(told, Told::Value(_));
-        let is_last = match ask {
-            _ if self.history[event].told != Told::Perhaps => false,
-            Ask::Swap { from: Some(_), .. } => is_false || told == Told::Made,
-            _ => is_false && is_alone || told == Told::Made,
+        let (is_alone, call) = (*begun == 1, self.history[event].call);
+        let is_false = matches!(result, CallResult::Value(_));
+        let is_last = match call {
+            _ if self.history[event].result != CallResult::Perhaps => false,
+            Call::Swap { from: Some(_), .. } => is_false || result == CallResult::Made,
+            _ => is_false && is_alone || result == CallResult::Made,
         };
         if is_last && is_false {
             self.copies.retain(|(other, ..)| *other != event);
@@ -217,17 +217,17 @@ impl World {
         &mut self,
         at: usize,
         goal: Goal,
-        ask: Option<Ask>,
+        call: Option<Call>,
     ) {
-        let event = ask.map(|ask| {
+        let event = call.map(|call| {
             let (invoked, returned) = (self.now, u64::MAX);
-            self.history.push(Operation { ask, invoked, returned, told: Told::Perhaps });
+            self.history.push(Operation { call, invoked, returned, result: CallResult::Perhaps });
             self.history.len() - 1
         });
-        self.begin_copy(at, goal, ask, event);
+        self.begin_copy(at, goal, call, event);
     }
 
-    fn begin_copy(&mut self, at: usize, goal: Goal, ask: Option<Ask>, event: Option<usize>) {
+    fn begin_copy(&mut self, at: usize, goal: Goal, call: Option<Call>, event: Option<usize>) {
         let nodes: Vec<NodeId> = (0..self.replicas.len()).map(id).collect();
         let deadline = Instant(self.now + (2 + self.below(60)) * MS);
         let seed = self.below(u64::MAX);
@@ -237,10 +237,10 @@ impl World {
         if broken == Broken::Memory {
             machine.forgets_what_it_sent();
         }
-        let write = match ask {
-            Some(Ask::Put(to) | Ask::Swap { to, .. }) => Some(Some(to)),
-            Some(Ask::Delete) => Some(None),
-            Some(Ask::Read) | None => None,
+        let write = match call {
+            Some(Call::Put(to) | Call::Swap { to, .. }) => Some(Some(to)),
+            Some(Call::Delete) => Some(None),
+            Some(Call::Read) | None => None,
         };
         let mut steps = Vec::new();
         machine.begin(&mut steps);
@@ -254,39 +254,39 @@ impl World {
     pub(super) fn call(&mut self, at: usize) {
         let value = self.history.len() as u64 + 1;
         let seen: Vec<u64> = self.versions.keys().copied().collect();
-        let ask = match self.below(10) {
-            0..4 => Ask::Read,
-            4..6 => Ask::Put(value),
-            6..8 => Ask::Delete,
-            8 => Ask::Swap { from: None, to: value },
-            _ if seen.is_empty() => Ask::Read,
+        let call = match self.below(10) {
+            0..4 => Call::Read,
+            4..6 => Call::Put(value),
+            6..8 => Call::Delete,
+            8 => Call::Swap { from: None, to: value },
+            _ if seen.is_empty() => Call::Read,
             _ => {
                 let back = self.index(seen.len().min(3));
-                Ask::Swap { from: Some(seen[seen.len() - 1 - back]), to: value }
+                Call::Swap { from: Some(seen[seen.len() - 1 - back]), to: value }
             }
         };
-        let goal = match ask {
-            Ask::Read => Goal::Read,
-            Ask::Put(_) | Ask::Delete => Goal::Write(Expect::Always, None),
-            Ask::Swap { from: None, .. } => Goal::Write(Expect::Absent, None),
-            Ask::Swap { from: Some(from), .. } => {
+        let goal = match call {
+            Call::Read => Goal::Read,
+            Call::Put(_) | Call::Delete => Goal::Write(Expect::Always, None),
+            Call::Swap { from: None, .. } => Goal::Write(Expect::Absent, None),
+            Call::Swap { from: Some(from), .. } => {
                 Goal::Write(Expect::Version(self.versions[&from]), None)
             }
         };
         match goal {
-            Goal::Write(expect, _) if self.repeats => self.call_with_id(at, expect, ask),
-            _ => self.begin(at, goal, Some(ask)),
+            Goal::Write(expect, _) if self.repeats => self.call_with_id(at, expect, call),
+            _ => self.begin(at, goal, Some(call)),
         }
     }
 
     /// A write that is sent three times.
-    fn call_with_id(&mut self, at: usize, expect: Expect, ask: Ask) {
+    fn call_with_id(&mut self, at: usize, expect: Expect, call: Call) {
         let event = self.history.len();
         let once = OnceId { client: event as u64, number: self.now / 1000 };
         let goal = Goal::Write(expect, Some(once));
         self.begun.insert(event, 1);
-        self.copies.extend([(event, goal, ask); 2]);
-        self.begin(at, goal, Some(ask));
+        self.copies.extend([(event, goal, call); 2]);
+        self.begin(at, goal, Some(call));
     }
 
     /// Sends another attempt of a write to some replica.
@@ -296,8 +296,8 @@ impl World {
             return;
         }
         let index = self.index(self.copies.len());
-        let (event, goal, ask) = self.copies.swap_remove(index);
+        let (event, goal, call) = self.copies.swap_remove(index);
         *self.begun.entry(event).or_default() += 1;
-        self.begin_copy(at, goal, Some(ask), Some(event));
+        self.begin_copy(at, goal, Some(call), Some(event));
     }
 }

@@ -40,7 +40,7 @@ impl World {
         replica.log.push(rec);
     }
 
-    pub(super) fn ask(&mut self, message: Message, ballot: Timestamp) {
+    pub(super) fn prepare(&mut self, message: Message, ballot: Timestamp) {
         let Message { from, to, op, .. } = message;
         let replica = &mut self.replicas[to];
         if !replica.founded {
@@ -48,15 +48,15 @@ impl World {
         }
         if ballot == Timestamp::ZERO {
             let (purged, rec) = (replica.purged(self.broken), replica.visible());
-            return self.send(to, from, op, Body::Said(ballot, purged, rec));
+            return self.send(to, from, op, Body::Promise(ballot, purged, rec));
         }
         replica.clock = replica.clock.max(ballot.0);
-        if let Err(seen) = replica.promises.ask(T, ballot, id(from)) {
+        if let Err(seen) = replica.promises.prepare(T, ballot, id(from)) {
             return self.send(to, from, op, Body::Refused(ballot, seen));
         }
-        replica.ceiling_asked = replica.ceiling_asked.max(ballot.0);
+        replica.ceiling_requested = replica.ceiling_requested.max(ballot.0);
         if replica.ceiling < ballot.0 && self.broken != Broken::Ceiling {
-            replica.asked.push(message);
+            replica.waiting_requests.push(message);
         } else {
             self.grant(message, ballot);
         }
@@ -67,12 +67,12 @@ impl World {
         let replica = &mut self.replicas[to];
         // It must not be lost after the reply, or a later read would not find what this one returned.
         if replica.synced < replica.log.len() {
-            return replica.asked.push(message);
+            return replica.waiting_requests.push(message);
         }
         let (purged, rec) = (replica.purged(self.broken), replica.taken());
         let seen = rec.map_or(Timestamp::ZERO, |rec| rec.stored.0);
         let body = match seen < ballot && replica.promises.grant(T, ballot) {
-            true => Body::Said(ballot, purged, rec),
+            true => Body::Promise(ballot, purged, rec),
             false => Body::Refused(ballot, seen),
         };
         self.send(to, from, op, body);
@@ -92,7 +92,7 @@ impl World {
             return false;
         }
         let until = if broken == Broken::Ahead { ballot } else { until };
-        replica.ceiling_asked = replica.ceiling_asked.max(until.0);
+        replica.ceiling_requested = replica.ceiling_requested.max(until.0);
         replica.promises.accepted(T, ballot, id(from), until);
         replica.clock = replica.clock.max(ballot.0);
         replica.log.push(rec);
@@ -111,12 +111,12 @@ impl World {
     pub(in crate::linearizable::tests) fn sync(&mut self, at: usize) {
         let replica = &mut self.replicas[at];
         replica.synced = replica.log.len();
-        if replica.ceiling < replica.ceiling_asked {
-            replica.ceiling = replica.ceiling_asked + 20;
+        if replica.ceiling < replica.ceiling_requested {
+            replica.ceiling = replica.ceiling_requested + 20;
         }
-        replica.ceiling_asked = replica.ceiling_asked.max(replica.clock);
+        replica.ceiling_requested = replica.ceiling_requested.max(replica.clock);
         let accepted = std::mem::take(&mut replica.accepted);
-        let asked = std::mem::take(&mut replica.asked);
+        let requested = std::mem::take(&mut replica.waiting_requests);
         let drawn = std::mem::take(&mut replica.drawn);
         for (_, message) in accepted {
             if let Body::Accept(rec, _) = message.body {
@@ -126,8 +126,8 @@ impl World {
                 self.send(at, message.from, message.op, Body::Accepted(rec.stored.0));
             }
         }
-        for message in asked {
-            if let Body::Ask(ballot) = message.body {
+        for message in requested {
+            if let Body::Prepare(ballot) = message.body {
                 self.grant(message, ballot);
             }
         }
@@ -143,9 +143,9 @@ impl World {
         let is_founded = (0..self.replicas.len()).filter(|other| *other != at).all(|other| {
             let replica = &self.replicas[other];
             let knows = self.knows.contains(&(other, at, boot_epoch)) && replica.is_up;
-            let is_told = replica.synced == replica.log.len();
+            let is_informed = replica.synced == replica.log.len();
             let has_it = replica.visible().is_none_or(|rec| own >= Some(rec.stored));
-            knows && is_told && has_it
+            knows && is_informed && has_it
         });
         if is_founded {
             self.replicas[at].founded = true;
@@ -167,7 +167,7 @@ impl World {
     }
 
     pub(super) fn purge(&mut self) {
-        let is_told = self.replicas.iter().all(|replica| replica.is_up && replica.founded);
+        let is_informed = self.replicas.iter().all(|replica| replica.is_up && replica.founded);
         let floor = self.replicas.iter().map(|replica| replica.promise()).min().unwrap();
         // All records that will ever be at or below the floor are on all replicas.
         let records = || self.replicas.iter().flat_map(|replica| &replica.log);
@@ -177,7 +177,7 @@ impl World {
                     || replica.log[..replica.synced].iter().any(|own| own.stored >= rec.stored)
             })
         });
-        if !is_told || !is_complete {
+        if !is_informed || !is_complete {
             return;
         }
         for at in 0..self.replicas.len() {

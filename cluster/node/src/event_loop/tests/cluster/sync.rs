@@ -51,7 +51,7 @@ fn key_written_during_sync_page_is_sent_with_its_full_state() {
     let partition = Token::of(SIBLINGS, b"k", 3).partition(BITS);
     let mut nothing = Vec::new();
     SeenSet::new().encode(&mut nothing);
-    let ask = PeerMessage::Sync {
+    let request = PeerMessage::Sync {
         id: 77,
         partition,
         seen: &nothing,
@@ -60,7 +60,7 @@ fn key_written_during_sync_page_is_sent_with_its_full_state() {
         bytes_max: 64 << 10,
     };
     let mut bytes = Vec::new();
-    ask.encode(&mut bytes);
+    request.encode(&mut bytes);
     let needy = PeerShard { node: NodeId(2), shard: 0 };
     cluster.nodes[0].server.peer_message(needy, 1, &bytes, &mut NoWires);
     // The page is read in the next loop iteration.

@@ -24,7 +24,7 @@ use crate::context::admission::WaitStage;
 use crate::context::answer::{Answer, Origin, Responder};
 use crate::context::done::Done;
 use crate::context::quorum_page::{LocalPage, PageRequest, PageStep, QuorumPage, RawReply};
-use crate::context::reply::{Target, failure_of, told};
+use crate::context::reply::{Target, client_message, failure_of};
 use crate::metadata::namespaces::{Mode, Namespace};
 use crate::replication::Replication;
 use crate::replication::coordinator::forward::{ForwardRequest, Forwards, Route};
@@ -125,7 +125,7 @@ pub(crate) fn continue_page<D: Disk, R: Runtime>(
                     request_versions(cx, &mut replication.forwards, request, local, last, &peers);
                 }
                 Err(error) => {
-                    let message = told(&error);
+                    let message = client_message(&error);
                     let answer = Answer::Failure(failure_of(&error, &message));
                     clients.answer(cx, request.origin, &answer);
                 }

@@ -206,13 +206,14 @@ async fn serve(
             let _held = held;
             // Any error concerns the client only, which got a reply or is gone.
             let _ =
-                timeout(CONNECTION_TIMEOUT, converse(stream, router, acceptor, needs_tls)).await;
+                timeout(CONNECTION_TIMEOUT, serve_connection(stream, router, acceptor, needs_tls))
+                    .await;
         });
     }
 }
 
 /// Serves a connection, by TLS if it begins with that.
-async fn converse(
+async fn serve_connection(
     stream: TcpStream,
     router: Router,
     acceptor: Option<TlsAcceptor>,

@@ -312,7 +312,7 @@ fn serve_until_stopped(config: Config, source: Source) -> Result<(), ServeError>
     };
     let why = ended.as_ref().map_or_else(String::as_str, |why| *why);
     let finished = finish(&node, threads, &receiver, why);
-    node.admission.save_news(&config.data_dir);
+    node.admission.save_new_boots(&config.data_dir);
     drop(admin);
     backup_thread.iter().for_each(backups::finish);
     match ended {

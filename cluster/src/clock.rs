@@ -39,7 +39,7 @@ const ALONE_US: u64 = 5_000_000;
 /// On a node that has no other clock to compare with, a step that has lasted this long is taken for a correction.
 const CORRECTED_US: u64 = 60_000_000;
 /// How long the clock reading of another node is valid.
-const WORD_US: u64 = 60_000_000;
+const READING_VALID_US: u64 = 60_000_000;
 /// Most nodes whose clocks are kept, the latest ones: in a large cluster they are a sample of all.
 const WORDS_MAX: usize = 8;
 /// Probes in flight that are remembered.
@@ -47,7 +47,7 @@ const PROBES_MAX: usize = 32;
 
 /// The clock reading of another node.
 #[derive(Clone, Copy, Debug)]
-struct Word {
+struct PeerReading {
     node: NodeId,
     /// Its wall time less this node's steady time, in microseconds, and the error bound.
     offset: i64,
@@ -55,7 +55,7 @@ struct Word {
     at: u64,
 }
 
-impl Word {
+impl PeerReading {
     fn is_near(&self, offset: i64) -> bool {
         self.offset.abs_diff(offset) <= CLOCK_OFFSET_MAX_US + self.error
     }
@@ -83,7 +83,7 @@ pub struct ClockMonitor {
     /// Since when the wall clock differs from `held`.
     stepped: Option<u64>,
     is_known: bool,
-    words: Vec<Word>,
+    readings: Vec<PeerReading>,
     /// Wall and steady time of the last probes.
     probes: [(u64, u64); PROBES_MAX],
     questions: usize,
@@ -101,7 +101,7 @@ impl ClockMonitor {
             begun: host.steady_us,
             stepped: None,
             is_known: false,
-            words: Vec::new(),
+            readings: Vec::new(),
             probes: [(0, 0); PROBES_MAX],
             questions: 0,
         }
@@ -130,17 +130,17 @@ impl ClockMonitor {
         }
         let middle = sent + taken / 2;
         let offset = wall_us.cast_signed().wrapping_sub(middle.cast_signed());
-        self.words.retain(|word| word.node != node);
-        if self.words.len() >= WORDS_MAX {
-            self.words.remove(0);
+        self.readings.retain(|word| word.node != node);
+        if self.readings.len() >= WORDS_MAX {
+            self.readings.remove(0);
         }
-        self.words.push(Word { node, offset, error: taken / 2, at: host.steady_us });
+        self.readings.push(PeerReading { node, offset, error: taken / 2, at: host.steady_us });
     }
 
     /// How far the clock of a node is ahead of this node's time, in microseconds, if known.
     #[must_use]
     pub fn ahead_us(&self, node: NodeId) -> Option<i64> {
-        let word = self.words.iter().find(|word| word.node == node)?;
+        let word = self.readings.iter().find(|word| word.node == node)?;
         Some(word.offset.saturating_sub(self.held))
     }
 
@@ -158,7 +158,8 @@ impl ClockMonitor {
         is_member: impl Fn(NodeId) -> bool,
     ) -> ClockAssessment {
         let (now, own) = (host.steady_us, host.offset_us());
-        self.words.retain(|word| now.saturating_sub(word.at) <= WORD_US && is_member(word.node));
+        self.readings
+            .retain(|word| now.saturating_sub(word.at) <= READING_VALID_US && is_member(word.node));
         let has_stepped = own.abs_diff(self.held) > CLOCK_OFFSET_MAX_US;
         self.stepped = has_stepped.then(|| self.stepped.unwrap_or(now));
         let stepped_for = self.stepped.map(|since| now.saturating_sub(since));
@@ -203,7 +204,7 @@ impl ClockMonitor {
             return ClockState::Right;
         }
         let others_agree =
-            self.words.iter().find_map(|word| self.agreed(word.offset, None, None, majority));
+            self.readings.iter().find_map(|word| self.agreed(word.offset, None, None, majority));
         if let Some(time) = others_agree {
             let was_right = self.is_known && self.held.abs_diff(time) <= CLOCK_OFFSET_MAX_US;
             self.held = if was_right { close_to(self.held, time) } else { time };
@@ -226,7 +227,7 @@ impl ClockMonitor {
         if now.saturating_sub(self.begun) < ALONE_US || !is_steady {
             return ClockState::Unknown;
         }
-        match self.words.iter().find(|word| !word.is_near(own)) {
+        match self.readings.iter().find(|word| !word.is_near(own)) {
             Some(word) => ClockState::Off(own.saturating_sub(word.offset)),
             None => {
                 (self.held, self.is_known) = (own, true);
@@ -245,7 +246,7 @@ impl ClockMonitor {
         majority: usize,
     ) -> Option<i64> {
         let near = self
-            .words
+            .readings
             .iter()
             .filter(|word| since.is_none_or(|since| word.at > since) && word.is_near(offset));
         let near = near.map(|word| word.offset);

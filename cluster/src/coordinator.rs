@@ -212,7 +212,7 @@ impl<P> Coordinator<P> {
         let is_there = |node| health.peer_status(node) != PeerStatus::Down;
         if plan_among(fallbacks, &is_there).is_ok() {
             self.counters.busy += 1;
-            return Err(too_much_to_do());
+            return Err(overload_refusal());
         }
         self.counters.writes_unavailable += 1;
         if plan_among(all_fallbacks, &is_there).is_ok() {
@@ -324,7 +324,7 @@ impl<P> Coordinator<P> {
             let is_there = |node| health.peer_status(node) != PeerStatus::Down;
             if again.advance(0, is_there, &mut no_requests()).is_none() {
                 self.counters.busy += 1;
-                return Err((too_much_to_do(), payload));
+                return Err((overload_refusal(), payload));
             }
             self.counters.reads_unavailable += 1;
             return Err((unavailable(TOO_FEW_TO_READ), payload));
@@ -751,7 +751,7 @@ impl<P> Coordinator<P> {
 }
 
 /// For replicas that are up but whose windows are full.
-fn too_much_to_do() -> Refusal {
+fn overload_refusal() -> Refusal {
     Refusal::new(Status::BUSY, "the replicas of the key are overloaded")
 }
 

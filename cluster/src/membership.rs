@@ -255,7 +255,7 @@ impl Membership {
                 next.count_alive(at, true);
             }
         }
-        next.prober.go_on_from(&self.prober);
+        next.prober.continue_from(&self.prober);
         next.figures = self.figures;
         next.note_ends();
         *self = next;
@@ -353,7 +353,7 @@ impl Membership {
                     self.suspected(now, at, claim.incarnation, reporter, out);
                 }
                 if claim.incarnation == self.rows[at].incarnation {
-                    self.convict(at, out);
+                    self.confirm_down(at, out);
                 }
             }
         }
@@ -370,7 +370,7 @@ impl Membership {
         own.incarnation = claim.incarnation + 1;
         let (node, incarnation) = (own.node, own.incarnation);
         if is_suspected {
-            self.prober.worsen();
+            self.prober.degrade_health();
             self.figures.contradictions += 1;
         }
         self.broadcasts.claim(Claim { node, incarnation, said: ClaimedStatus::Alive });
@@ -437,7 +437,7 @@ impl Membership {
     }
 
     /// Marks a suspect as down if it has enough reporters. Returns whether it has.
-    fn convict(&mut self, at: usize, out: &mut Vec<Output>) -> bool {
+    fn confirm_down(&mut self, at: usize, out: &mut Vec<Output>) -> bool {
         let State::Suspect(suspicion) = self.rows[at].state else { return false };
         // Suspected members count neither as live nor as possible reporters.
         let must_differ = self.racks.are_several_alive();
@@ -463,7 +463,7 @@ impl Membership {
         for at in std::mem::take(&mut self.suspects) {
             let State::Suspect(suspicion) = self.rows[at].state else { continue };
             let is_over = suspicion.ends(self.bounds, possible) <= now;
-            if is_over && self.convict(at, out) {
+            if is_over && self.confirm_down(at, out) {
                 continue;
             }
             if let State::Suspect(suspicion) = &mut self.rows[at].state {

@@ -86,7 +86,7 @@ const _: () = assert!(size_of::<Copied>() == 80 && offset_of!(Copied, checksum) 
 const _: () = assert!(offset_of!(Copied, node) == 56);
 
 /// Why a copy cannot be used.
-enum Bad {
+enum CopyError {
     Damaged(&'static str),
     Newer(u32),
 }
@@ -118,18 +118,19 @@ impl Copied {
         salted_parts(SALT, offset, &bytes[..12], &bytes[16..])
     }
 
-    fn decode(file: &[u8], offset: usize) -> std::result::Result<(u64, Identity), Bad> {
-        let bytes =
-            file.get(offset..offset + size_of::<Copied>()).ok_or(Bad::Damaged("truncated"))?;
+    fn decode(file: &[u8], offset: usize) -> std::result::Result<(u64, Identity), CopyError> {
+        let bytes = file
+            .get(offset..offset + size_of::<Copied>())
+            .ok_or(CopyError::Damaged("truncated"))?;
         let copy: Copied = bytemuck::pod_read_unaligned(bytes);
         if copy.magic != MAGIC {
-            return Err(Bad::Damaged("not an identity file (wrong magic number)"));
+            return Err(CopyError::Damaged("not an identity file (wrong magic number)"));
         }
         if copy.version > VERSION {
-            return Err(Bad::Newer(copy.version));
+            return Err(CopyError::Newer(copy.version));
         }
         if copy.checksum != copy.expected_checksum(offset as u64) {
-            return Err(Bad::Damaged("checksum"));
+            return Err(CopyError::Damaged("checksum"));
         }
         let identity = Identity {
             cluster: u128::from(copy.cluster[0]) | (u128::from(copy.cluster[1]) << 64),
@@ -141,7 +142,7 @@ impl Copied {
             created: WallMicros(copy.created),
         };
         if copy.version != VERSION || copy.reserved != 0 || !identity.is_possible() {
-            return Err(Bad::Damaged("invalid fields"));
+            return Err(CopyError::Damaged("invalid fields"));
         }
         Ok((copy.generation, identity))
     }
@@ -200,7 +201,7 @@ impl Identity {
         let bytes = file.read_at(0, COPIES * COPY_SIZE).await?;
         let copies = [0, 1].map(|copy| Copied::decode(&bytes, copy * COPY_SIZE));
         if let Some(newer) = copies.iter().find_map(|copy| match copy {
-            Err(Bad::Newer(version)) => Some(version),
+            Err(CopyError::Newer(version)) => Some(version),
             _ => None,
         }) {
             return Err(Error::Mismatch {
@@ -220,7 +221,7 @@ impl Identity {
                 }
             }
             [Ok(good), Err(_)] | [Err(_), Ok(good)] => *good,
-            [Err(Bad::Damaged(what)), _] => {
+            [Err(CopyError::Damaged(what)), _] => {
                 return Err(Error::Corrupt {
                     path,
                     offset: 0,
@@ -229,7 +230,7 @@ impl Identity {
                          then be read with the wrong hash seed",
                 });
             }
-            [Err(Bad::Newer(_)), _] => unreachable!("refused above"),
+            [Err(CopyError::Newer(_)), _] => unreachable!("refused above"),
         };
         if let Some(expected) = expected {
             identity.check(expected, &path)?;
@@ -290,8 +291,10 @@ impl Identity {
     pub fn copies(file: &[u8]) -> [std::result::Result<Identity, String>; COPIES] {
         [0, 1].map(|copy| match Copied::decode(file, copy * COPY_SIZE) {
             Ok((_, identity)) => Ok(identity),
-            Err(Bad::Damaged(what)) => Err(what.to_owned()),
-            Err(Bad::Newer(version)) => Err(format!("version {version}, newer than {VERSION}")),
+            Err(CopyError::Damaged(what)) => Err(what.to_owned()),
+            Err(CopyError::Newer(version)) => {
+                Err(format!("version {version}, newer than {VERSION}"))
+            }
         })
     }
 

@@ -23,7 +23,7 @@ mod slots;
 use std::cmp::Ordering;
 
 use arena::{Arena, ArenaOffset};
-use directory::{Directory, Spot};
+use directory::{Directory, SlotPosition};
 use shared::SharedValues;
 
 use crate::model::causality::supersedes;
@@ -233,7 +233,7 @@ impl Memtable {
         last: Token,
     ) -> Sorted<'_> {
         let spot = match self.find(token, namespace, key) {
-            Ok((spot, _)) => Spot { slot: spot.slot + 1, ..spot },
+            Ok((spot, _)) => SlotPosition { slot: spot.slot + 1, ..spot },
             Err(spot) => spot,
         };
         Sorted { memtable: self, spot, last }
@@ -249,7 +249,7 @@ impl Memtable {
         token: Token,
         namespace: NamespaceId,
         key: &[u8],
-    ) -> Result<(Spot, ArenaOffset), Spot> {
+    ) -> Result<(SlotPosition, ArenaOffset), SlotPosition> {
         self.directory.find(token, |place| -> Ordering {
             let entry = self.entry(token, place);
             entry.namespace.cmp(&namespace).then_with(|| entry.key.cmp(key))
@@ -276,7 +276,7 @@ impl Memtable {
         }
     }
 
-    fn overwrite(&mut self, spot: Spot, place: ArenaOffset, record: &RecordRef<'_>) {
+    fn overwrite(&mut self, spot: SlotPosition, place: ArenaOffset, record: &RecordRef<'_>) {
         let header = entry::header(record, self.base);
         let value_len = record.value.whole().map_or(entry::NUMBER_SIZE, <[u8]>::len);
         let needed = header.bytes().len() + record.key.len() + value_len;
@@ -313,7 +313,7 @@ const READ_AHEAD: usize = 10;
 #[derive(Clone)]
 pub struct Sorted<'a> {
     memtable: &'a Memtable,
-    spot: Spot,
+    spot: SlotPosition,
     last: Token,
 }
 
@@ -335,7 +335,7 @@ impl<'a> Iterator for Sorted<'a> {
                 }
                 return Some(self.memtable.entry(token, place));
             }
-            self.spot = Spot { leaf: self.spot.leaf + 1, slot: 0 };
+            self.spot = SlotPosition { leaf: self.spot.leaf + 1, slot: 0 };
         }
     }
 }

@@ -63,7 +63,7 @@ pub(crate) use memory::Memory;
 pub(crate) use notify::Notify;
 pub(crate) use read_times::ReadTimes;
 pub(crate) use reserved::Reserved;
-pub(crate) use retention::Keep;
+pub(crate) use retention::RetentionRules;
 pub(crate) use scrub::Scrub;
 pub(crate) use space::{SpaceWatch, Thresholds};
 pub(crate) use tail::Tails;
@@ -141,7 +141,7 @@ pub(crate) struct ShardState<D: Disk, R: Runtime> {
     /// The log record of the last drop of a partition.
     pub(crate) dropped_at: Cell<Lsn>,
     /// Which records may be purged.
-    pub(crate) keep: Rc<Keep>,
+    pub(crate) keep: Rc<RetentionRules>,
     /// Blocks with checksum errors.
     pub(crate) damaged: RefCell<Vec<Damaged>>,
     /// Kept for reopening the shard.

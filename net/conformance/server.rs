@@ -66,7 +66,7 @@ struct Shared {
 
 /// What follows an answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Then {
+enum AfterReply {
     GoOn,
     /// The connection ends, and nothing more is sent.
     Cut,
@@ -129,7 +129,7 @@ fn serve(shared: &Shared, node: usize, mut stream: TcpStream) {
     let mut buffer = vec![0; 64 << 10];
     // An error ends the connection, as its end does.
     while let Ok(read @ 1..) = stream.read(&mut buffer) {
-        let (mut out, mut then, mut events) = (Vec::new(), Then::GoOn, 0);
+        let (mut out, mut then, mut events) = (Vec::new(), AfterReply::GoOn, 0);
         let (info, follows_map) = (shared.server_info(node), connection.follows_map());
         let received = connection.receive(
             shared.now(),
@@ -145,15 +145,15 @@ fn serve(shared: &Shared, node: usize, mut stream: TcpStream) {
                     shared.note_old_way(&request);
                 }
                 let next = shared.answer(replies, arrival.ticket, &request);
-                if next != Then::GoOn {
+                if next != AfterReply::GoOn {
                     then = next;
                 }
             },
         );
-        if then == Then::Cut {
+        if then == AfterReply::Cut {
             break;
         }
-        if then == Then::Drain {
+        if then == AfterReply::Drain {
             connection.drain(&mut out);
         }
         connection.fill_output(&mut out, usize::MAX);
@@ -163,7 +163,7 @@ fn serve(shared: &Shared, node: usize, mut stream: TcpStream) {
         if shared.send(&mut stream, &out).is_err() || received.is_err() {
             break;
         }
-        if then == Then::Restart {
+        if then == AfterReply::Restart {
             for connection in std::mem::take(&mut shared.state().connections) {
                 // The client may have closed it.
                 let _ = connection.shutdown(std::net::Shutdown::Both);
@@ -245,7 +245,12 @@ impl Shared {
         }
     }
 
-    fn answer(&self, replies: &mut Replies<'_>, ticket: Ticket, request: &Request<'_>) -> Then {
+    fn answer(
+        &self,
+        replies: &mut Replies<'_>,
+        ticket: Ticket,
+        request: &Request<'_>,
+    ) -> AfterReply {
         let (key, is_write) = match request {
             Request::Get(get) => (get.key, false),
             Request::Put(put) => (put.key, true),
@@ -253,7 +258,7 @@ impl Shared {
             _ => {
                 let failure = Failure::new(Status::UNSUPPORTED, "this server has keys only");
                 replies.failure(ticket, &failure);
-                return Then::GoOn;
+                return AfterReply::GoOn;
             }
         };
         let mut state = self.state();
@@ -269,10 +274,10 @@ impl Shared {
                     replies.failure(ticket, &failure);
                 }
                 // The ticket stays unanswered.
-                ServerFault::Cut => return Then::Cut,
+                ServerFault::Cut => return AfterReply::Cut,
                 _ => {}
             }
-            return Then::GoOn;
+            return AfterReply::GoOn;
         }
         let version = Version { timestamp: Timestamp(1 << 12), ..Version::default() };
         match request {
@@ -285,15 +290,15 @@ impl Shared {
                     .into_iter()
                     .collect();
                 replies.read(ticket, &ReadInfo { answers: 1, ..ReadInfo::default() }, &values);
-                return Then::GoOn;
+                return AfterReply::GoOn;
             }
         }
         replies.written(ticket, &WriteInfo { version, acks: 1, ..WriteInfo::default() });
         let is_first = !std::mem::replace(&mut state.is_over, true);
         match self.fault {
-            ServerFault::Drain if is_first => Then::Drain,
-            ServerFault::Restart if is_first => Then::Restart,
-            _ => Then::GoOn,
+            ServerFault::Drain if is_first => AfterReply::Drain,
+            ServerFault::Restart if is_first => AfterReply::Restart,
+            _ => AfterReply::GoOn,
         }
     }
 

@@ -161,7 +161,7 @@ impl Client {
     pub async fn connect_with(options: ClientOptions, access: Access) -> Result<Client> {
         let unreachable = |error: std::io::Error| Error::Unreachable { what: error.to_string() };
         let access = access.secured().map_err(unreachable)?;
-        let pool = Pool::start(options.tidied(), access)?;
+        let pool = Pool::start(options.normalized(), access)?;
         let client = Client { owner: Owner::new(Arc::clone(&pool)), pool, flush: Flush::Writer };
         client.refresh().await?;
         Ok(client)

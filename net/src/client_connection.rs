@@ -117,7 +117,7 @@ const PEERS_PORT: &str = "it is the peer port of a node (`--peer-listen`)";
 
 /// Identifies a server of another protocol by the first bytes of its answer to a HELLO.
 #[must_use]
-pub(crate) fn who_answers(bytes: &[u8]) -> Option<&'static str> {
+pub(crate) fn detect_protocol(bytes: &[u8]) -> Option<&'static str> {
     const OTHER_PROTOCOLS: &[(&[u8], &str)] = &[
         (b"HTTP/", "it is an HTTP server, such as the admin port of a node (`--admin-listen`)"),
         (b"-ERR", "it is a Redis server"),
@@ -277,7 +277,7 @@ impl ClientConnection {
         self.decoder = decoder;
         match result {
             Err(lost @ (Lost::Protocol(_) | Lost::Body(_))) if self.limits.is_none() => {
-                let named = who_answers(bytes).map(str::to_owned);
+                let named = detect_protocol(bytes).map(str::to_owned);
                 Err(Lost::Stranger(named.unwrap_or_else(|| lost.to_string())))
             }
             result => result,

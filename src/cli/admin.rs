@@ -27,7 +27,7 @@ use crate::cli::arguments::{
 use crate::cli::data::{key, moment};
 use crate::cli::output::{Output, Table, finish, format_micros, many, print_notice};
 use crate::cli::remote::{self, TIMEOUT_LONG, connect, failure};
-use crate::cli::wait::{how_far, wait_until};
+use crate::cli::wait::{progress_text, wait_until};
 use crate::cli::{Exit, Failure, Outcome};
 
 fn print_json(document: &impl serde::Serialize) -> Outcome {
@@ -202,7 +202,7 @@ pub(super) fn status(arguments: StatusArguments) -> Outcome {
     let mut output = Output::stdout();
     let attention =
         reply.attention().into_iter().map(|found| format!("{}: {}", found.what, found.remedy));
-    let lines = how_far(&reply.moves).into_iter().chain(attention);
+    let lines = progress_text(&reply.moves).into_iter().chain(attention);
     let least = &[
         "LEVEL",
         "VERSION",

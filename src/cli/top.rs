@@ -16,7 +16,7 @@ use crate::cli::arguments::TopArguments;
 use crate::cli::nodes::Nodes;
 use crate::cli::output::{Output, Table, finish, format_micros, many};
 use crate::cli::remote::{failure, parse};
-use crate::cli::wait::how_far;
+use crate::cli::wait::progress_text;
 use crate::cli::{Exit, Failure, Outcome};
 
 /// Namespaces that are shown.
@@ -220,7 +220,7 @@ impl<'a> Frame<'a> {
         let header = &["NAMESPACE", "READS/S", "WRITES/S", "ERRORS/S", "REPLICAS", "BYTES"];
         let least = &["ERRORS/S", "REPLICAS"];
         output.table_that_fits(&Table { header, rows: rows.collect(), least, wide: false })?;
-        if let Some(moves) = how_far(&status.moves) {
+        if let Some(moves) = progress_text(&status.moves) {
             writeln!(output, "\n{moves}")?;
         }
         for Attention { what, remedy } in &self.attention {

@@ -17,7 +17,7 @@ const LOOK: Duration = Duration::from_millis(500);
 const SILENCES_MAX: u32 = 20;
 
 /// Progress of partition moves as text; none if none moves.
-pub(super) fn how_far(moves: &MovesRow) -> Option<String> {
+pub(super) fn progress_text(moves: &MovesRow) -> Option<String> {
     let MovesRow { partitions_left: left, partitions_per_second, seconds_left, .. } = *moves;
     let pace = match (partitions_per_second, seconds_left) {
         (Some(pace), Some(seconds)) => {
@@ -43,7 +43,7 @@ pub(super) fn wait_until(
                 let moves = &status.moves;
                 bar.set_length((moves.partitions_moved + moves.partitions_left) as u64);
                 bar.set_position(moves.partitions_moved as u64);
-                bar.set_message(how_far(moves).unwrap_or_default());
+                bar.set_message(progress_text(moves).unwrap_or_default());
                 if is_done(&status) {
                     bar.finish_and_clear();
                     return Ok(());
@@ -86,11 +86,11 @@ mod tests {
     #[test]
     fn progress_shows_only_known_values() {
         let mut moves = MovesRow::default();
-        assert_eq!(how_far(&moves), None);
+        assert_eq!(progress_text(&moves), None);
         moves.partitions_left = 40;
-        assert_eq!(how_far(&moves).unwrap(), "40 partitions left to move");
+        assert_eq!(progress_text(&moves).unwrap(), "40 partitions left to move");
         (moves.partitions_per_second, moves.seconds_left) = (Some(2.04), Some(20));
         let line = "40 partitions left to move, 2.0 partitions/s, about 20s left";
-        assert_eq!(how_far(&moves).unwrap(), line);
+        assert_eq!(progress_text(&moves).unwrap(), line);
     }
 }

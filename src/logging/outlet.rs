@@ -203,12 +203,12 @@ mod tests {
 
     /// A reader that takes so many bytes, and then none until it is given more.
     #[derive(Default)]
-    struct Paper {
+    struct LimitedReader {
         room: Cell<usize>,
         text: RefCell<Vec<u8>>,
     }
 
-    impl Paper {
+    impl LimitedReader {
         fn write(&self, bytes: &[u8]) -> io::Result<usize> {
             let count = bytes.len().min(self.room.get());
             if count == 0 {
@@ -226,7 +226,7 @@ mod tests {
 
     #[test]
     fn lines_lost_to_a_full_disk_are_counted_and_reported() {
-        let (paper, counts) = (Paper::default(), Arc::<Counts>::default());
+        let (paper, counts) = (LimitedReader::default(), Arc::<Counts>::default());
         let mut writer = Writer::new(|bytes: &[u8]| paper.write(bytes), notice, &counts);
         let mut enqueue = |line: &str| writer.take(Item::Line(line.to_owned()));
         paper.room.set(9);

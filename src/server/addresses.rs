@@ -71,7 +71,7 @@ pub(super) fn start(node: &Arc<Node>) -> std::io::Result<()> {
             if node.take_names_wanted() {
                 look_up(&node);
             }
-            node.admission.save_news(&node.config().data_dir);
+            node.admission.save_new_boots(&node.config().data_dir);
             pause();
         }
     };

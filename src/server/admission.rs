@@ -91,7 +91,7 @@ impl Admission {
     }
 
     /// Saves the boots of other nodes in the data directory, if any are new.
-    pub(super) fn save_news(&self, dir: &Path) {
+    pub(super) fn save_new_boots(&self, dir: &Path) {
         if self.is_admitted() && self.is_dirty.swap(false, Ordering::AcqRel) {
             let boots = self.boots.read().expect("no holder of this lock panics").clone();
             if let Err(what) = boots.save(dir) {
@@ -178,7 +178,7 @@ fn admit(node: &Node) -> Result<(), NodeError> {
     if shards.values().any(|identity| identity.boots.own.iter().count() > 1) {
         // The ends of the logs are saved before they grow further: see `Boots`.
         boots().save(dir)?;
-        roll_call(node, &shards)?;
+        query_members(node, &shards)?;
     }
     let boot = admission.boot.get().copied().unwrap_or_default();
     let count = u32::try_from(shards.len()).unwrap_or(u32::MAX);
@@ -204,7 +204,7 @@ enum Answer {
 }
 
 /// Asks the other members.
-fn roll_call(node: &Node, shards: &BTreeMap<u32, LocalPeerInfo>) -> Result<(), NodeError> {
+fn query_members(node: &Node, shards: &BTreeMap<u32, LocalPeerInfo>) -> Result<(), NodeError> {
     let schema = node.schema();
     let (Some(map), Some(identity)) = (schema.map(), node.identity()) else { return Ok(()) };
     let own = NodeId(identity.node.0);

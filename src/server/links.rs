@@ -218,7 +218,7 @@ impl LinkSet {
             if let Some(known) = self.peer(*node) {
                 if address.is_some() && self.peers[known].address != *address {
                     self.peers[known].address = *address;
-                    self.hasten(known);
+                    self.dial_soon(known);
                 }
                 continue;
             }
@@ -375,7 +375,7 @@ impl LinkSet {
                 self.end(index, Ended::Refused(refusal));
                 if refusal == PeerRefusal::NoTls && !self.peers[peer].by_tls {
                     self.peers[peer].by_tls = true;
-                    self.hasten(peer);
+                    self.dial_soon(peer);
                 }
                 if is_copy && self.peers.iter().all(|peer| peer.up == 0) {
                     let node = self.peers[self.links[index].peer].node;
@@ -450,7 +450,7 @@ impl LinkSet {
     }
 
     /// Dials the node's sleeping links in the next loop iteration.
-    fn hasten(&mut self, peer: usize) {
+    fn dial_soon(&mut self, peer: usize) {
         for index in 0..self.links.len() {
             if self.links[index].peer == peer && matches!(self.links[index].state, State::Asleep(_))
             {

@@ -76,7 +76,7 @@ pub(crate) enum State {
 }
 
 /// What shards send to each other.
-pub(crate) enum Parcel {
+pub(crate) enum ShardMessage {
     /// A request or an answer.
     Message(Message),
     /// A connection that requested the receiving shard.
@@ -143,7 +143,7 @@ pub(crate) struct Node {
     contacts: Contacts,
     /// Counts the client connections of all shards.
     seats: Arc<Seats>,
-    identity: OnceLock<(NodeIdentity, Arc<Mesh<Parcel>>)>,
+    identity: OnceLock<(NodeIdentity, Arc<Mesh<ShardMessage>>)>,
     /// Whether it may take part in its cluster.
     pub(super) admission: Admission,
     /// One per shard, set when their number is known.
@@ -277,7 +277,7 @@ impl Node {
         known.is_none_or(|member| self.wanted_place().is_as_in(&member.info))
     }
 
-    pub(crate) fn set_identity(&self, identity: NodeIdentity, mesh: Arc<Mesh<Parcel>>) {
+    pub(crate) fn set_identity(&self, identity: NodeIdentity, mesh: Arc<Mesh<ShardMessage>>) {
         let _ = self.health.set((0..identity.shard_count).map(|_| ShardHealth::new()).collect());
         // Set once, by the main thread.
         let _ = self.identity.set((identity, mesh));
@@ -288,7 +288,7 @@ impl Node {
         self.identity.get().map(|(identity, _)| identity)
     }
 
-    pub(crate) fn mesh(&self) -> Option<&Arc<Mesh<Parcel>>> {
+    pub(crate) fn mesh(&self) -> Option<&Arc<Mesh<ShardMessage>>> {
         self.identity.get().map(|(_, mesh)| mesh)
     }
 

@@ -30,7 +30,7 @@ use crate::server::error::NodeError;
 use crate::server::health::{Phase, ShardHealth};
 use crate::server::links::{IncomingSet, LinkOptions, LinkSet, PeerAddress, PeerSockets};
 use crate::server::map::ClientEndpoint;
-use crate::server::node::{Inbox, Node, NodeIdentity, Parcel};
+use crate::server::node::{Inbox, Node, NodeIdentity, ShardMessage};
 use crate::server::services::Services;
 use crate::server::thread::turn::{Envelopes, Served, Waiting};
 
@@ -251,7 +251,7 @@ async fn close(
 }
 
 /// Waits, yielding the thread, until the main thread has set the node's identity. Nothing else runs yet.
-fn wait_for_identity(node: &Node) -> (NodeIdentity, Arc<Mesh<Parcel>>) {
+fn wait_for_identity(node: &Node) -> (NodeIdentity, Arc<Mesh<ShardMessage>>) {
     loop {
         if let (Some(identity), Some(mesh)) = (node.identity(), node.mesh()) {
             return (identity.clone(), Arc::clone(mesh));

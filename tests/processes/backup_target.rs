@@ -15,7 +15,7 @@ use crate::support::bucket::Bucket;
 use crate::support::nodes::free_ports;
 use crate::support::schedule;
 use crate::support::server::{
-    Ran, Server, Setup, annulus, binary, eventually, run_with_input, scratch,
+    CommandOutput, Server, Setup, annulus, binary, eventually, run_with_input, scratch,
 };
 
 const PATIENCE: Duration = Duration::from_secs(120);
@@ -35,12 +35,12 @@ fn cluster(dir: &Path, name: &str) -> Server {
     node
 }
 
-fn back_up(node: &Server, target: &Path, options: &[&str]) -> Ran {
+fn back_up(node: &Server, target: &Path, options: &[&str]) -> CommandOutput {
     node.cli(&[&["backup", text(target), "--json"], options].concat())
 }
 
 /// Runs the command line with only these variables; `env` options may precede them.
-fn cli_with(node: &Server, variables: &[&str], line: &[&str]) -> Ran {
+fn cli_with(node: &Server, variables: &[&str], line: &[&str]) -> CommandOutput {
     let address = node.client.to_string();
     let arguments = [&["-i"], variables, &[text(binary())], line, &["--addr", &address]].concat();
     run_with_input(Path::new("env"), arguments, b"")

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use crate::support::nodes::free_ports;
-use crate::support::server::{Ran, Server, Setup, eventually, scratch};
+use crate::support::server::{CommandOutput, Server, Setup, eventually, scratch};
 
 const SETTLED: Duration = Duration::from_secs(240);
 
@@ -35,7 +35,7 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[track_caller]
-fn expect_refusal(ran: &Ran) {
+fn expect_refusal(ran: &CommandOutput) {
     assert_eq!(ran.code, 4, "{ran:?}");
     for words in ["is a copy of the data directory of node", "annulus replace", "--standalone"] {
         assert!(ran.stderr.contains(words), "{words}: {ran:?}");

@@ -12,7 +12,7 @@ use annulus_net::client::{BlockingNamespace, Error, WriteOptions};
 use annulus_net::wire::Status;
 
 use crate::support::nodes::free_ports;
-use crate::support::server::{Ran, Setup, annulus, scratch};
+use crate::support::server::{CommandOutput, Setup, annulus, scratch};
 
 const KEYS: u64 = 3_000;
 
@@ -87,7 +87,7 @@ fn flip(path: &Path, at: usize) {
 }
 
 /// Asserts that the server refused to start without a crash, and gave the reason.
-fn refused(ran: &Ran, words: &[&str]) {
+fn refused(ran: &CommandOutput, words: &[&str]) {
     assert_eq!(ran.code, 4, "{ran:?}");
     assert!(ran.stdout.is_empty(), "{ran:?}");
     for word in words {

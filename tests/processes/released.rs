@@ -26,7 +26,7 @@ use serde_json::Value;
 
 use crate::support::nodes::free_ports;
 use crate::support::server::{
-    Ran, Server, Setup, eventually, release, releases, run_with_input, scratch,
+    CommandOutput, Server, Setup, eventually, release, releases, run_with_input, scratch,
 };
 
 /// Time for all partitions to complete their moves.
@@ -208,7 +208,7 @@ fn number(store: &BlockingNamespace, key: usize) -> u64 {
 }
 
 /// Runs the released program as a client of this server.
-fn run_client(program: &Path, server: &Server, words: &[&str], input: &str) -> Ran {
+fn run_client(program: &Path, server: &Server, words: &[&str], input: &str) -> CommandOutput {
     let address = server.client.to_string();
     let all = words.iter().copied().chain(["--addr", &address, "--timeout", "20s"]);
     run_with_input(program, all, input.as_bytes())

@@ -15,7 +15,9 @@ use serde_json::Value;
 
 use crate::support::nodes::free_ports;
 use crate::support::schedule;
-use crate::support::server::{Ran, Server, Setup, annulus, binary, eventually, release, scratch};
+use crate::support::server::{
+    CommandOutput, Server, Setup, annulus, binary, eventually, release, scratch,
+};
 
 const LONG: Duration = Duration::from_secs(120);
 const MARKER: &[u8] = b"annulus:restore-in-progress";
@@ -90,7 +92,7 @@ fn mark_time() -> String {
 }
 
 /// Restores as soon as the archive reaches the time.
-fn restore_at(node: &Server, target: &Path, time: &str, more: &[&str]) -> Ran {
+fn restore_at(node: &Server, target: &Path, time: &str, more: &[&str]) -> CommandOutput {
     let line = [&["restore", text(target), "--at", time, "--json"], more].concat();
     let mut last = None;
     eventually("the archive reaches the time", LONG, || {

@@ -9,7 +9,7 @@ use annulus_net::wire::status::Status;
 use annulus_tests::calls::{CallMix, Target};
 use annulus_tests::cluster::{ClusterOptions, FEW, LWW, REGISTERS, SIBLINGS, SimCluster};
 use annulus_tests::cluster_scenario::{ClusterScenario, ScenarioStats};
-use annulus_tests::network::Weather;
+use annulus_tests::network::NetworkConditions;
 
 /// Runs the scenarios of these seeds, all of which must pass.
 #[track_caller]
@@ -257,7 +257,7 @@ fn hints_for_removed_replicas_do_not_block_a_move() {
 fn shards_all_report_their_freshness() {
     let mut options = ClusterScenario::draw(1).options;
     (options.nodes, options.shards, options.replicas) = (3, 2, 3);
-    (options.durability, options.weather) = (Durability::Sync, Weather::fair());
+    (options.durability, options.conditions) = (Durability::Sync, NetworkConditions::fair());
     let mut cluster = SimCluster::new(&options);
     (0..3).for_each(|node| cluster.start(node));
     cluster.drive(10_000_000_000);

@@ -236,7 +236,7 @@ impl SimCluster {
         book.add_namespace(SIBLINGS, rules(Mode::Siblings));
         book.add_namespace(REGISTERS, rules(Mode::Register));
         book.add_namespace(FEW, Rules { replicas: options.replicas_few, ..rules(Mode::Lww) });
-        let mut network = Network::new(rng.next_u64(), options.weather);
+        let mut network = Network::new(rng.next_u64(), options.conditions);
         if options.replicas_far > 0 {
             network.set_far((0..all).filter(|node| node % 2 == 1).collect(), options.far_nanos);
         }

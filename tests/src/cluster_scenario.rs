@@ -18,7 +18,7 @@ use crate::calls::{CallMix, Target};
 use crate::checker::{Violation, describe};
 use crate::cluster::{ClusterOptions, FEW, LWW, REGISTERS, SIBLINGS, SimCluster};
 use crate::fault_plan::{self, ScenarioEvent, Severity};
-use crate::network::Weather;
+use crate::network::NetworkConditions;
 
 const MS: u64 = 1_000_000;
 /// The time from the end of all faults until replicas must be equal, in nanoseconds.
@@ -152,7 +152,11 @@ impl ClusterScenario {
             durability,
             room_bytes_max: [u64::MAX, u64::MAX, 2_000, 0][room],
             disk_nanos_max: [MS / 10, MS / 10, 5 * MS, 50 * MS][rng.index(4)],
-            weather: if fair { Weather::fair() } else { Weather::draw(&mut rng) },
+            conditions: if fair {
+                NetworkConditions::fair()
+            } else {
+                NetworkConditions::draw(&mut rng)
+            },
             clients: u32::try_from(rng.between(2, 6)).expect("a few"),
             operators: 0,
             users: false,
@@ -412,7 +416,7 @@ impl ClusterScenario {
         let mut rng = Rng::new(seed ^ 0x701E);
         let mut scenario = ClusterScenario::draw_with_members(seed);
         scenario.options.spares = 1;
-        scenario.options.weather = Weather::fair();
+        scenario.options.conditions = NetworkConditions::fair();
         scenario.severity.fault_count = 0;
         (scenario.chapters, scenario.changes) = (1, 0);
         scenario.kills = [1, 1, 1, 2, 4][rng.index(5)];

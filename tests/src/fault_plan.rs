@@ -9,7 +9,7 @@ use annulus_engine::model::Instant;
 use annulus_engine::sim::{Fault, Op, Rng, Rule};
 
 use crate::cluster::SimCluster;
-use crate::network::Weather;
+use crate::network::NetworkConditions;
 
 const MS: u64 = 1_000_000;
 
@@ -54,7 +54,7 @@ pub enum ScenarioEvent {
     /// The link from the first to the second takes this many nanoseconds per byte.
     SlowWay(u32, u32, u64),
     /// The random behaviour of the network changes.
-    Weather(Weather),
+    Weather(NetworkConditions),
     /// All links are open and reliable.
     HealNetwork,
     /// The node's wall clock jumps to this many microseconds from true time.
@@ -165,8 +165,8 @@ pub fn draw(
             }
             14 => (ScenarioEvent::Crash(node), ScenarioEvent::Start(node)),
             15 => (
-                ScenarioEvent::Weather(Weather::draw(rng)),
-                ScenarioEvent::Weather(Weather::draw(rng)),
+                ScenarioEvent::Weather(NetworkConditions::draw(rng)),
+                ScenarioEvent::Weather(NetworkConditions::draw(rng)),
             ),
             _ => {
                 let side = (0..nodes).filter(|_| rng.one_in(2)).collect();
@@ -234,7 +234,7 @@ impl ScenarioEvent {
             ScenarioEvent::SlowWay(from, to, nanos) => {
                 cluster.network().slow_down(*from, *to, *nanos)
             }
-            ScenarioEvent::Weather(weather) => cluster.network().set_weather(*weather),
+            ScenarioEvent::Weather(conditions) => cluster.network().set_weather(*conditions),
             ScenarioEvent::HealNetwork => {
                 let now = cluster.now();
                 cluster.network().heal(now);

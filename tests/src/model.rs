@@ -44,7 +44,7 @@ impl Effect {
 
 /// Whether a write must be visible.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate {
+pub enum WriteFate {
     /// May be visible: no reply yet, or one that leaves it open.
     Open,
     /// It, or a write that replaced it, must be visible.
@@ -63,7 +63,7 @@ pub struct Write {
     /// Its position in the last-write-wins order.
     pub version: (Timestamp, Dot),
     /// The outcome.
-    pub fate: Fate,
+    pub fate: WriteFate,
 }
 
 /// All visible values, by key.
@@ -82,18 +82,18 @@ impl Model {
     pub fn begin(&mut self, key: KeyName, effect: Effect, version: (Timestamp, Dot)) -> usize {
         let index = self.writes.len();
         self.by_key.entry(key.clone()).or_default().push(index);
-        self.writes.push(Write { key, effect, version, fate: Fate::Open });
+        self.writes.push(Write { key, effect, version, fate: WriteFate::Open });
         index
     }
 
     /// Records that the write was acknowledged.
     pub fn acknowledge(&mut self, index: usize) {
-        self.writes[index].fate = Fate::Acknowledged;
+        self.writes[index].fate = WriteFate::Acknowledged;
     }
 
     /// Records the reply that the write was not started.
     pub fn refuse(&mut self, index: usize) {
-        self.writes[index].fate = Fate::Refused;
+        self.writes[index].fate = WriteFate::Refused;
     }
 
     /// The writes, in order.
@@ -118,7 +118,9 @@ impl Model {
     pub fn winner(&self, key: &KeyName) -> Option<&Write> {
         let indices = self.by_key.get(key)?;
         let writes = indices.iter().map(|index| &self.writes[*index]);
-        writes.filter(|write| write.fate == Fate::Acknowledged).max_by_key(|write| write.version)
+        writes
+            .filter(|write| write.fate == WriteFate::Acknowledged)
+            .max_by_key(|write| write.version)
     }
 
     /// The value that a read must return when no write is open.
@@ -147,7 +149,7 @@ impl Model {
             return true;
         }
         self.writes_of(key).any(|write| {
-            write.fate != Fate::Refused
+            write.fate != WriteFate::Refused
                 && Some(write.version) >= floor
                 && write.effect.value_at(now_ms) == answer
         })
@@ -167,7 +169,7 @@ impl Model {
     /// # Errors
     /// A description of the error, when no cut explains it.
     pub fn settle_after_crash(&mut self, seen: &Contents, now_ms: u64) -> Result<usize, String> {
-        let acknowledged = self.writes.iter().rposition(|w| w.fate == Fate::Acknowledged);
+        let acknowledged = self.writes.iter().rposition(|w| w.fate == WriteFate::Acknowledged);
         let lowest = acknowledged.map_or(0, |index| index + 1);
         self.settle_from(lowest, seen, now_ms)
     }
@@ -188,8 +190,9 @@ impl Model {
             if self.contents_up_to(cut, now_ms) == *seen {
                 self.by_key.values_mut().for_each(|indices| indices.retain(|index| *index < cut));
                 for (index, write) in self.writes.iter_mut().enumerate() {
-                    let happened = index < cut && write.fate != Fate::Refused;
-                    write.fate = if happened { Fate::Acknowledged } else { Fate::Refused };
+                    let happened = index < cut && write.fate != WriteFate::Refused;
+                    write.fate =
+                        if happened { WriteFate::Acknowledged } else { WriteFate::Refused };
                 }
                 return Ok(cut);
             }
@@ -204,7 +207,7 @@ impl Model {
             let writes = indices.iter().filter(|index| **index < cut);
             let winner = writes
                 .map(|index| &self.writes[*index])
-                .filter(|write| write.fate != Fate::Refused)
+                .filter(|write| write.fate != WriteFate::Refused)
                 .max_by_key(|write| write.version);
             if let Some(value) = winner.and_then(|write| write.effect.value_at(now_ms)) {
                 contents.insert(key.clone(), value.to_vec());

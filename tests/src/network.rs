@@ -33,7 +33,7 @@ pub struct ShardAddress {
 
 /// A message in flight.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Parcel {
+pub struct Packet {
     /// The sender.
     pub from: ShardAddress,
     /// Boot epoch of the sender's node, from the connection's handshake.
@@ -50,7 +50,7 @@ pub struct Parcel {
 
 /// Random behaviour of the network in the absence of faults.
 #[derive(Clone, Copy, Debug)]
-pub struct Weather {
+pub struct NetworkConditions {
     /// Lowest latency of a message, in nanoseconds.
     pub delay_min: u64,
     /// Highest ordinary latency, in nanoseconds.
@@ -65,11 +65,11 @@ pub struct Weather {
     pub ordered: bool,
 }
 
-impl Weather {
+impl NetworkConditions {
     /// A reliable network: low latency, no loss, messages in order.
     #[must_use]
-    pub fn fair() -> Weather {
-        Weather {
+    pub fn fair() -> NetworkConditions {
+        NetworkConditions {
             delay_min: 20_000,
             delay_max: 300_000,
             late_one_in: 0,
@@ -81,10 +81,10 @@ impl Weather {
 
     /// Draws random behaviour.
     #[must_use]
-    pub fn draw(rng: &mut Rng) -> Weather {
+    pub fn draw(rng: &mut Rng) -> NetworkConditions {
         let rate = |rng: &mut Rng| [0, 0, 300, 50, 10, 4][rng.index(6)];
         let delay_max = [200_000, MS, 20 * MS, 200 * MS][rng.index(4)];
-        Weather {
+        NetworkConditions {
             delay_min: 20_000,
             delay_max,
             late_one_in: rate(rng),
@@ -124,9 +124,9 @@ pub struct Traffic {
 #[derive(Debug)]
 pub struct Network {
     rng: Rng,
-    weather: Weather,
+    conditions: NetworkConditions,
     /// By arrival time, then in the order of sending.
-    under_way: BTreeMap<(Instant, u64), Parcel>,
+    under_way: BTreeMap<(Instant, u64), Packet>,
     next: u64,
     bytes_under_way: BTreeMap<Way, usize>,
     /// When the last message of a lane arrives, if order is kept.
@@ -147,10 +147,10 @@ pub struct Network {
 impl Network {
     /// Creates a network without messages in flight.
     #[must_use]
-    pub fn new(seed: u64, weather: Weather) -> Network {
+    pub fn new(seed: u64, conditions: NetworkConditions) -> Network {
         Network {
             rng: Rng::new(seed ^ 0x0E70_0517_E0F0_0001),
-            weather,
+            conditions,
             under_way: BTreeMap::new(),
             next: 0,
             bytes_under_way: BTreeMap::new(),
@@ -172,8 +172,8 @@ impl Network {
     }
 
     /// Changes the random behaviour.
-    pub fn set_weather(&mut self, weather: Weather) {
-        self.weather = weather;
+    pub fn set_weather(&mut self, conditions: NetworkConditions) {
+        self.conditions = conditions;
     }
 
     /// Permanently adds this latency between these nodes and all others.
@@ -210,9 +210,9 @@ impl Network {
     pub fn heal(&mut self, now: Instant) {
         let soon = now.after_nanos(1_000 * MS);
         let late = self.under_way.split_off(&(soon, 0));
-        for (_, parcel) in late {
+        for (_, packet) in late {
             let arrival = now.after_nanos(self.rng.between(0, 1_000 * MS));
-            self.under_way.insert((arrival, self.next), parcel);
+            self.under_way.insert((arrival, self.next), packet);
             self.next += 1;
         }
         self.lane_ends.clear();
@@ -220,7 +220,7 @@ impl Network {
         self.cuts.clear();
         self.flapping.clear();
         self.slow.clear();
-        self.weather = Weather::fair();
+        self.conditions = NetworkConditions::fair();
     }
 
     /// Whether messages currently get from one node to the other.
@@ -235,34 +235,34 @@ impl Network {
     }
 
     /// Sends a message. Returns false when the link refuses it because too much is in flight.
-    pub fn send(&mut self, now: Instant, parcel: Parcel) -> bool {
-        let way = (parcel.from.node, parcel.to.node);
+    pub fn send(&mut self, now: Instant, packet: Packet) -> bool {
+        let way = (packet.from.node, packet.to.node);
         let waiting = self.bytes_under_way.entry(way).or_default();
-        if *waiting + parcel.bytes.len() > UNDER_WAY_MAX {
+        if *waiting + packet.bytes.len() > UNDER_WAY_MAX {
             return false;
         }
         self.traffic.sent += 1;
-        self.traffic.bytes += parcel.bytes.len() as u64;
+        self.traffic.bytes += packet.bytes.len() as u64;
         if !self.is_open(way.0, way.1, now) {
             self.traffic.cut += 1;
             return true;
         }
-        if strikes(&mut self.rng, self.weather.lost_one_in) {
+        if strikes(&mut self.rng, self.conditions.lost_one_in) {
             self.traffic.lost += 1;
             return true;
         }
-        if strikes(&mut self.rng, self.weather.twice_one_in) {
-            self.launch(now, parcel.clone());
+        if strikes(&mut self.rng, self.conditions.twice_one_in) {
+            self.launch(now, packet.clone());
         }
-        self.launch(now, parcel);
+        self.launch(now, packet);
         true
     }
 
-    fn launch(&mut self, now: Instant, parcel: Parcel) {
-        let weather = self.weather;
-        let way = (parcel.from.node, parcel.to.node);
-        let mut delay = self.rng.between(weather.delay_min, weather.delay_max);
-        let late = strikes(&mut self.rng, weather.late_one_in);
+    fn launch(&mut self, now: Instant, packet: Packet) {
+        let conditions = self.conditions;
+        let way = (packet.from.node, packet.to.node);
+        let mut delay = self.rng.between(conditions.delay_min, conditions.delay_max);
+        let late = strikes(&mut self.rng, conditions.late_one_in);
         if late {
             delay = delay.saturating_mul(self.rng.between(2, 100)).min(30_000 * MS);
         }
@@ -273,17 +273,17 @@ impl Network {
         let mut start = now;
         if let Some(nanos_per_byte) = self.slow.get(&way) {
             let free = self.busy_until.entry(way).or_default();
-            start = start.max(*free).after_nanos(parcel.bytes.len() as u64 * nanos_per_byte);
+            start = start.max(*free).after_nanos(packet.bytes.len() as u64 * nanos_per_byte);
             *free = start;
         }
         let mut arrival = start.after_nanos(delay);
-        if weather.ordered && !late {
-            let end = self.lane_ends.entry((parcel.from, parcel.to, parcel.lane)).or_default();
+        if conditions.ordered && !late {
+            let end = self.lane_ends.entry((packet.from, packet.to, packet.lane)).or_default();
             arrival = arrival.max(end.after_nanos(1));
             *end = arrival;
         }
-        *self.bytes_under_way.entry(way).or_default() += parcel.bytes.len();
-        self.under_way.insert((arrival, self.next), parcel);
+        *self.bytes_under_way.entry(way).or_default() += packet.bytes.len();
+        self.under_way.insert((arrival, self.next), packet);
         self.next += 1;
     }
 
@@ -294,19 +294,19 @@ impl Network {
     }
 
     /// Returns the next message that has arrived by now.
-    pub fn pop_due(&mut self, now: Instant) -> Option<Parcel> {
+    pub fn pop_due(&mut self, now: Instant) -> Option<Packet> {
         while let Some(entry) = self.under_way.first_entry() {
             let (arrival, _) = *entry.key();
             if arrival > now {
                 return None;
             }
-            let parcel = entry.remove();
-            let way = (parcel.from.node, parcel.to.node);
+            let packet = entry.remove();
+            let way = (packet.from.node, packet.to.node);
             let waiting = self.bytes_under_way.entry(way).or_default();
-            *waiting = waiting.saturating_sub(parcel.bytes.len());
+            *waiting = waiting.saturating_sub(packet.bytes.len());
             if self.is_open(way.0, way.1, arrival) {
                 self.traffic.arrived += 1;
-                return Some(parcel);
+                return Some(packet);
             }
             self.traffic.cut += 1;
         }
@@ -350,11 +350,11 @@ mod tests {
 
     use super::*;
 
-    fn parcel(from: u32, to: u32, number: u8) -> Parcel {
+    fn packet(from: u32, to: u32, number: u8) -> Packet {
         let place = |node| ShardAddress { node, shard: 0 };
         let bytes = vec![number; 10];
         let seen = LastSeen { boot: Boot::default(), log_end: 0 };
-        Parcel {
+        Packet {
             from: place(from),
             boot_epoch: 1,
             seen,
@@ -369,13 +369,13 @@ mod tests {
     }
 
     fn arrivals(network: &mut Network, until: Instant) -> Vec<u8> {
-        std::iter::from_fn(|| network.pop_due(until)).map(|parcel| parcel.bytes[0]).collect()
+        std::iter::from_fn(|| network.pop_due(until)).map(|packet| packet.bytes[0]).collect()
     }
 
     #[test]
     fn healthy_network_delivers_once_and_in_order() {
-        let mut network = Network::new(1, Weather::fair());
-        (0..100).for_each(|i| assert!(network.send(later(0), parcel(0, 1, i))));
+        let mut network = Network::new(1, NetworkConditions::fair());
+        (0..100).for_each(|i| assert!(network.send(later(0), packet(0, 1, i))));
         assert_eq!(network.pop_due(later(0)), None);
         assert_eq!(arrivals(&mut network, later(100)), (0..100).collect::<Vec<u8>>());
         assert_eq!(network.next_due(), None);
@@ -384,15 +384,15 @@ mod tests {
     #[test]
     fn faulty_network_is_deterministic_and_shows_its_faults() {
         let run = |seed| {
-            let weather = Weather {
+            let conditions = NetworkConditions {
                 late_one_in: 10,
                 lost_one_in: 5,
                 twice_one_in: 5,
                 ordered: false,
-                ..Weather::fair()
+                ..NetworkConditions::fair()
             };
-            let mut network = Network::new(seed, weather);
-            (0..200).for_each(|i| assert!(network.send(later(0), parcel(0, 1, i))));
+            let mut network = Network::new(seed, conditions);
+            (0..200).for_each(|i| assert!(network.send(later(0), packet(0, 1, i))));
             arrivals(&mut network, later(100_000))
         };
         let got = run(7);
@@ -406,27 +406,27 @@ mod tests {
 
     #[test]
     fn cuts_are_one_way_partitions_two_way_and_healing_clears_both() {
-        let mut network = Network::new(1, Weather::fair());
+        let mut network = Network::new(1, NetworkConditions::fair());
         network.cut(0, 1);
-        network.send(later(0), parcel(0, 1, 1));
-        network.send(later(0), parcel(1, 0, 2));
+        network.send(later(0), packet(0, 1, 1));
+        network.send(later(0), packet(1, 0, 2));
         assert_eq!(arrivals(&mut network, later(10)), [2]);
         network.partition(&BTreeSet::from([2]), 3);
         for (from, to) in [(0, 2), (1, 2), (2, 0), (2, 1)] {
             assert!(!network.is_open(from, to, later(0)));
         }
         assert!(network.is_open(1, 0, later(0)));
-        network.send(later(10), parcel(1, 0, 3));
+        network.send(later(10), packet(1, 0, 3));
         network.cut(1, 0);
         assert_eq!(arrivals(&mut network, later(20)), [0; 0], "cut while it was under way");
         network.heal(later(0));
-        network.send(later(20), parcel(0, 1, 4));
+        network.send(later(20), packet(0, 1, 4));
         assert_eq!(arrivals(&mut network, later(30)), [4]);
     }
 
     #[test]
     fn flapping_link_is_up_half_the_time_and_then_recovers() {
-        let mut network = Network::new(1, Weather::fair());
+        let mut network = Network::new(1, NetworkConditions::fair());
         network.flap(0, 1, MS, later(100));
         let open = (0..200).filter(|at| network.is_open(0, 1, later(*at))).count();
         assert_eq!(open, 50 + 100);
@@ -434,19 +434,19 @@ mod tests {
 
     #[test]
     fn slow_link_limits_bandwidth_and_refuses_overflow() {
-        let mut network = Network::new(1, Weather::fair());
+        let mut network = Network::new(1, NetworkConditions::fair());
         network.slow_down(0, 1, MS);
-        (0..3).for_each(|i| assert!(network.send(later(0), parcel(0, 1, i))));
+        (0..3).for_each(|i| assert!(network.send(later(0), packet(0, 1, i))));
         assert_eq!(arrivals(&mut network, later(22)), [0, 1]);
         assert_eq!(arrivals(&mut network, later(40)), [2]);
-        let large = Parcel { bytes: vec![0; UNDER_WAY_MAX - 5], ..parcel(0, 1, 0) };
+        let large = Packet { bytes: vec![0; UNDER_WAY_MAX - 5], ..packet(0, 1, 0) };
         assert!(network.send(later(50), large));
-        assert!(!network.send(later(50), parcel(0, 1, 9)));
+        assert!(!network.send(later(50), packet(0, 1, 9)));
     }
 
     #[test]
     fn link_down_is_detected_late_and_link_up_immediately() {
-        let mut network = Network::new(1, Weather::fair());
+        let mut network = Network::new(1, NetworkConditions::fair());
         assert!(!network.is_known_down(0, 1, true, later(0)));
         network.cut(1, 0);
         assert!(!network.is_known_down(0, 1, true, later(0)));
@@ -461,8 +461,8 @@ mod tests {
     fn in_flight_message_may_outlive_its_sender() {
         let mut kept = 0;
         for seed in 0..40 {
-            let mut network = Network::new(seed, Weather::fair());
-            network.send(later(0), parcel(0, 1, 1));
+            let mut network = Network::new(seed, NetworkConditions::fair());
+            network.send(later(0), packet(0, 1, 1));
             network.node_ended(0);
             kept += arrivals(&mut network, later(100)).len();
         }

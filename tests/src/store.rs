@@ -22,7 +22,7 @@ use annulus_engine::shard::{Applied, Condition, Merge, Mutation, Outcome, Shard}
 use annulus_engine::sim::{Rng, SimDisk, SimExecutor, SimRuntime};
 use annulus_engine::{Error, Result};
 
-use crate::model::{Contents, Effect, EventId, Fate, KeyName, Model, SiblingModel, name};
+use crate::model::{Contents, Effect, EventId, KeyName, Model, SiblingModel, WriteFate, name};
 use crate::reading::{check_files, contents, join, pages, readable};
 use crate::workload::{HASH_SEED, Operation, SIBLINGS, token_of};
 
@@ -130,8 +130,9 @@ impl Book {
     /// The winner as the shard will see it when everything in its log has become visible.
     fn current(&self, key: &KeyName) -> Option<(&Effect, (Timestamp, Dot))> {
         let writes = self.model.writes_of(key);
-        let winner =
-            writes.filter(|write| write.fate != Fate::Refused).max_by_key(|write| write.version)?;
+        let winner = writes
+            .filter(|write| write.fate != WriteFate::Refused)
+            .max_by_key(|write| write.version)?;
         Some((&winner.effect, winner.version))
     }
 }
@@ -444,7 +445,7 @@ impl Store {
         {
             let state = KeyState::of_record(&record.as_ref()).unwrap();
             // With open writes it is not known what was read.
-            let settled = book.model.writes_of(key).all(|write| write.fate != Fate::Open);
+            let settled = book.model.writes_of(key).all(|write| write.fate != WriteFate::Open);
             if settled {
                 let seen = book.siblings.get(key).map(SiblingModel::context).unwrap_or_default();
                 let read = Read { context: state.context(), seen };

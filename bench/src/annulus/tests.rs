@@ -229,7 +229,7 @@ fn missing_namespace_error_names_it() {
 
 /// Defect of a server.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Flaw {
+enum Defect {
     None,
     /// Every seventh request is refused.
     Busy,
@@ -238,7 +238,7 @@ enum Flaw {
 }
 
 /// Serves `connections` connections, one after another in turns, until all are closed.
-fn serve_sockets(listener: &TcpListener, connections: usize, flaw: Flaw) {
+fn serve_sockets(listener: &TcpListener, connections: usize, defect: Defect) {
     let map = RefCell::new(Map::new());
     let mut open: Vec<_> = (0..connections)
         .map(|_| {
@@ -272,10 +272,10 @@ fn serve_sockets(listener: &TcpListener, connections: usize, flaw: Flaw) {
                                arrival: annulus_net::server_connection::Arrival,
                                request: Incoming<'_>| {
                 answered += 1;
-                if flaw == Flaw::Lies && answered == 500 {
+                if defect == Defect::Lies && answered == 500 {
                     map.borrow_mut().values_mut().for_each(|value| value[20] ^= 1);
                 }
-                if flaw == Flaw::Busy && answered % 7 == 0 {
+                if defect == Defect::Busy && answered % 7 == 0 {
                     let busy = Failure::new(Status::BUSY, "later");
                     return replies.failure(arrival.ticket, &busy);
                 }
@@ -299,12 +299,12 @@ fn serve_sockets(listener: &TcpListener, connections: usize, flaw: Flaw) {
     }
 }
 
-fn verified(route: Route<'_>, flaw: Flaw) -> (Report, Report, u64) {
+fn verified(route: Route<'_>, defect: Defect) -> (Report, Report, u64) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     let server = std::thread::spawn(move || {
-        serve_sockets(&listener, 4, Flaw::Busy);
-        serve_sockets(&listener, 4, flaw);
+        serve_sockets(&listener, 4, Defect::Busy);
+        serve_sockets(&listener, 4, defect);
     });
     // The second server starts empty, so the run is a preload and a run over one book's keys.
     let plan = Plan::new(&server_info(8).welcome, &levels(), route).unwrap();
@@ -340,7 +340,7 @@ fn verified(route: Route<'_>, flaw: Flaw) -> (Report, Report, u64) {
 #[test]
 fn load_writes_each_key_once_despite_refusals() {
     for route in [Route::Any, Route::Shards] {
-        let (preload, report, wrong) = verified(route, Flaw::None);
+        let (preload, report, wrong) = verified(route, Defect::None);
         let preload = preload.summary("", "");
         assert_eq!((preload.writes_us.count, preload.errors), (200, 0));
         let summary = report.summary("", "");
@@ -352,7 +352,7 @@ fn load_writes_each_key_once_despite_refusals() {
 
 #[test]
 fn corrupted_values_are_detected() {
-    let (_, report, wrong) = verified(Route::Any, Flaw::Lies);
+    let (_, report, wrong) = verified(Route::Any, Defect::Lies);
     assert!(wrong > 0, "{:?}", report.summary("", ""));
 }
 

@@ -59,7 +59,7 @@ use crate::context::{Context, Network, Watched};
 use crate::event_loop::mesh::send_messages;
 use crate::event_loop::revive::Revival;
 use crate::frontend::Wires;
-use crate::frontend::access::Gatekeeper;
+use crate::frontend::access::Authenticator;
 use crate::frontend::clients::Clients;
 use crate::frontend::entry::RequestHandler;
 use crate::frontend::native::connections::Connections;
@@ -150,7 +150,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             ),
             crate::replication::first_id(options.replication.life),
         );
-        let gate = Rc::new(Gatekeeper::new(Rc::clone(&options.schema), options.secret));
+        let gate = Rc::new(Authenticator::new(Rc::clone(&options.schema), options.secret));
         let replication = Replication::new(options.replication, cluster, map, clock, floor, now);
         ShardServer {
             cx: Context {
@@ -314,7 +314,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             self.next_session_sweep = self.cx.now.after_nanos(SESSION_SWEEP_NANOS);
             worked |= self.connections.sweep(&self.cx, wires);
         }
-        worked |= self.requests().carry_on(wires) | self.redis().carry_on(wires);
+        worked |= self.requests().resume(wires) | self.redis().resume(wires);
         let ShardServer { cx, connections, replication, .. } = self;
         let clients = &mut Clients { connections, wires };
         worked |= replication.turn(cx, clients, links);

@@ -249,7 +249,7 @@ impl Replication {
     /// everything again.
     pub(crate) fn replicate_anew<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
         forget_gaps_of_others(&cx.store, cx.map);
-        self.track_anew(cx, None);
+        self.restart_tracking(cx, None);
         self.replica.hints.count(cx, &self.replica.tracking);
         self.keys.forget_promises(cx);
     }
@@ -276,13 +276,13 @@ impl Replication {
             false => self.other_shard_counts.insert(node, count),
         };
         if assumed.unwrap_or(cx.map.count()) != count {
-            self.track_anew(cx, None);
+            self.restart_tracking(cx, None);
         }
     }
 
     /// Begins a new tracking epoch. `known_since`: the topology generation since which the other nodes know
     /// what this node holds; the present one if `None`.
-    fn track_anew<D: Disk, R: Runtime>(
+    fn restart_tracking<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         known_since: Option<u32>,
@@ -394,9 +394,9 @@ impl Replication {
         let now = cx.network.topology.generation();
         // The topology right after a split moves no partition.
         let known_since = (before.generation() + 1 == now).then_some(before.generation());
-        self.track_anew(cx, known_since);
+        self.restart_tracking(cx, known_since);
         self.rebuild.forget();
-        self.repair.replant(cx);
+        self.repair.rebuild_trees(cx);
     }
 
     /// The services that handle operator commands.

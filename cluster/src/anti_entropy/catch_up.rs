@@ -31,7 +31,7 @@ pub(super) struct Behind {
 /// Catch-ups in progress, and helpers that failed.
 #[derive(Default)]
 pub(super) struct CatchUp {
-    under_way: BTreeMap<PartitionId, UnderWay>,
+    under_way: BTreeMap<PartitionId, ActiveCatchUp>,
     failed: BTreeMap<(PartitionId, NodeId), Failed>,
     /// Partitions that are behind.
     pub(super) waiting: BTreeSet<PartitionId>,
@@ -61,7 +61,7 @@ impl CatchUp {
     }
 }
 
-struct UnderWay {
+struct ActiveCatchUp {
     helper: NodeId,
     is_small: bool,
 }
@@ -143,7 +143,8 @@ impl Tracking {
             }
             let seen = replica.seen(partition);
             if let Some((helper, lacked)) = self.helper(now, partition, &seen, is_up) {
-                let under_way = UnderWay { helper: helper.node, is_small: lacked <= SMALL_SYNC };
+                let under_way =
+                    ActiveCatchUp { helper: helper.node, is_small: lacked <= SMALL_SYNC };
                 self.catch_up.under_way.insert(partition, under_way);
                 wanted.push(SyncWanted { partition, helper });
             }
@@ -217,7 +218,7 @@ impl Tracking {
 
     /// Ends a catch-up; `is_done`: the helper's set was adopted.
     pub fn sync_ended(&mut self, now: Instant, partition: PartitionId, is_done: bool) {
-        let Some(UnderWay { helper, .. }) = self.catch_up.under_way.remove(&partition) else {
+        let Some(ActiveCatchUp { helper, .. }) = self.catch_up.under_way.remove(&partition) else {
             return;
         };
         let key = (partition, helper);

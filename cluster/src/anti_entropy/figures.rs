@@ -113,7 +113,7 @@ impl Tracking {
         } else {
             figures.in_sync += 1;
         }
-        for node in self.blamed_for_tombstones(partition, seen.newest()) {
+        for node in self.tombstone_blockers(partition, seen.newest()) {
             *census.waiting_for.entry(node).or_insert(0) += 1;
         }
     }
@@ -124,7 +124,7 @@ impl Tracking {
     }
 
     /// Nodes that may hold back the purge of a partition's tombstones.
-    fn blamed_for_tombstones(&self, partition: PartitionId, newest: Timestamp) -> Vec<NodeId> {
+    fn tombstone_blockers(&self, partition: PartitionId, newest: Timestamp) -> Vec<NodeId> {
         if self.purge_floor(partition) >= newest {
             return Vec::new();
         }

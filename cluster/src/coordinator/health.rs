@@ -254,7 +254,7 @@ impl Peer {
     }
 
     /// Latency estimate for a read, in nanoseconds; it halves with the age of the last sample.
-    fn believed(&self, now: Instant) -> u64 {
+    fn estimated_latency(&self, now: Instant) -> u64 {
         let age = now.nanos_since(self.sampled) / FORGET_NANOS;
         self.reads.p50.checked_shr(u32::try_from(age).unwrap_or(64)).unwrap_or(0)
     }
@@ -442,7 +442,7 @@ impl Health {
     #[must_use]
     pub fn is_too_slow(&self, now: Instant, me: NodeId, next: NodeId) -> bool {
         let assumed = LATENCY_ASSUMED_NANOS / 4;
-        let latency = |node| self.find(node).map_or(assumed, |peer| peer.believed(now));
+        let latency = |node| self.find(node).map_or(assumed, |peer| peer.estimated_latency(now));
         let (own, next) = (latency(me), latency(next));
         own > OWN_SLOW_NANOS && own / OWN_FACTOR > next
     }
@@ -451,7 +451,7 @@ impl Health {
         let Some(peer) = self.find(node) else {
             return (PeerStatus::Healthy, false, false, false, 0);
         };
-        let load = peer.believed(now).saturating_mul(4 + u64::from(peer.window.in_flight));
+        let load = peer.estimated_latency(now).saturating_mul(4 + u64::from(peer.window.in_flight));
         (peer.peer_status(), !peer.window.is_open(), peer.is_silent(now), peer.is_far, load)
     }
 

@@ -193,7 +193,7 @@ impl WriteOp {
         });
         let op =
             WriteOp { requirement, others: needs, data_centres: 0, is_answered: false, places };
-        let hoped = op.hoped();
+        let hoped = op.possible_acks();
         if !op.may_be_met_there() {
             let what = "too few replicas can be reached in a data centre, or among the nodes that the key is \
                  moving to";
@@ -275,7 +275,7 @@ impl WriteOp {
             (place.state, place.sent_us) = (State::Waiting, now_us);
             place.node
         });
-        let hoped = self.hoped();
+        let hoped = self.possible_acks();
         let may_be_met = self.requirement.may_be_met(hoped.total, hoped.primary);
         if !may_be_met || !self.may_be_met_there() {
             // It cannot succeed: do not send it to another node.
@@ -359,17 +359,18 @@ impl WriteOp {
 
     fn may_be_met_there(&self) -> bool {
         self.sets().all(|set| {
-            let hoped = self.hoped_of(|place| place.counts_in(set), |place| place.is_in(set));
+            let hoped =
+                self.possible_acks_of(|place| place.counts_in(set), |place| place.is_in(set));
             self.others[set].may_be_met(hoped.total, hoped.primary)
         })
     }
 
     /// The acknowledgements if all outstanding requests succeed.
-    fn hoped(&self) -> Acks {
-        self.hoped_of(WriteTarget::counts_here, |place| place.is_primary)
+    fn possible_acks(&self) -> Acks {
+        self.possible_acks_of(WriteTarget::counts_here, |place| place.is_primary)
     }
 
-    fn hoped_of(
+    fn possible_acks_of(
         &self,
         counts: impl Fn(&WriteTarget) -> bool,
         is_replica: impl Fn(&WriteTarget) -> bool,

@@ -420,7 +420,7 @@ impl KeyOp {
         match is_overruled {
             // No ASK was sent yet.
             true if self.kept.is_some() => self.request_with_ballot(proposal.version, out),
-            true => self.retreat(moment, out),
+            true => self.back_off(moment, out),
             false => self.give_up(false, out),
         }
     }
@@ -438,7 +438,7 @@ impl KeyOp {
             Phase::Preparing { version, patience: Some(until), .. } if until <= moment.now => {
                 match version.0 {
                     Timestamp::ZERO => self.settle(out),
-                    _ => self.retreat(moment, out),
+                    _ => self.back_off(moment, out),
                 }
             }
             _ => {}
@@ -476,7 +476,7 @@ impl KeyOp {
     }
 
     /// Releases the ballot and tries another one after a pause.
-    fn retreat(&mut self, moment: Moment, out: &mut Vec<Step>) {
+    fn back_off(&mut self, moment: Moment, out: &mut Vec<Step>) {
         out.push(Step::Void);
         self.pause(moment);
     }

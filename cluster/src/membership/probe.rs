@@ -86,7 +86,7 @@ pub(super) struct Prober {
 
 impl Prober {
     /// Continues after a change of members: keeps this node's local health and its ids.
-    pub(super) fn go_on_from(&mut self, before: &Prober) {
+    pub(super) fn continue_from(&mut self, before: &Prober) {
         self.next_id = before.next_id + 1;
         (self.health, self.silent, self.last_reply) =
             (before.health, before.silent, before.last_reply);
@@ -122,7 +122,7 @@ impl Prober {
         self.health
     }
 
-    pub(super) fn worsen(&mut self) {
+    pub(super) fn degrade_health(&mut self) {
         self.health = (self.health + 1).min(LOCAL_HEALTH_MAX);
     }
 
@@ -142,7 +142,7 @@ impl Prober {
         self.probing = None;
         self.relays.clear();
         self.next_probe = self.next_probe.max(now);
-        self.worsen();
+        self.degrade_health();
     }
 
     fn factor(&self) -> u64 {
@@ -326,7 +326,7 @@ impl Membership {
         let prober = &mut self.prober;
         prober.silent = prober.silent << 1 | u8::from(probing.refusals == 0);
         if probing.refusals < probing.helper_count {
-            prober.worsen();
+            prober.degrade_health();
         }
         let can_receive =
             probing.refusals > 0 || now.nanos_since(prober.last_reply) <= RECEIVE_WINDOW_NANOS;
@@ -339,7 +339,7 @@ impl Membership {
             self.suspected(now, at, incarnation, reporter, out);
         } else {
             self.figures.withheld += 1;
-            self.prober.worsen();
+            self.prober.degrade_health();
         }
         self.settle(at, out);
     }

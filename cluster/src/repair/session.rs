@@ -422,7 +422,7 @@ impl Repairer {
             self.cursors.insert(partition, node.ancestor(tree.leaf_bits()).index + 1);
             self.reads.keep(partition, open.reading.into_detail());
         }
-        self.go_on_after(partition, node, moment, local);
+        self.resume_after(partition, node, moment, local);
     }
 
     /// Ends a scan that found a block that cannot be read.
@@ -442,11 +442,11 @@ impl Repairer {
                 self.end(walk, Outcome::NotComparable, moment);
             }
         }
-        self.go_on_after(partition, node, moment, local);
+        self.resume_after(partition, node, moment, local);
     }
 
     /// Continues what waited for a scan of this node.
-    fn go_on_after(
+    fn resume_after(
         &mut self,
         partition: PartitionId,
         node: Node,

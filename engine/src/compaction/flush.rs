@@ -8,7 +8,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use super::merge::Retention;
-use super::output::{Breath, Ended, Outcome, Output, work_of};
+use super::output::{Ended, Outcome, Output, Yielder, work_of};
 use super::plan::Cutter;
 use crate::disk::Disk;
 use crate::error::Result;
@@ -79,13 +79,13 @@ pub async fn flush<'a, D: Disk, R: Runtime>(
     options: FlushOptions,
     stop: &Rc<Cell<bool>>,
 ) -> Result<Option<Flushed<D>>> {
-    let mut breath = Breath::new(runtime.clone(), Rc::clone(stop));
+    let mut yielder = Yielder::new(runtime.clone(), Rc::clone(stop));
     // The remaining size is not known.
     let cutter = Cutter::new(options.table.partition_bits, options.table_size, u64::MAX);
     let level = Level::Upper { order: options.order };
     let mut output =
         Output::new(tables.clone(), options.table.clone(), level, runtime.wall(), cutter);
-    let written = match write(&mut output, &mut breath, retention, records).await {
+    let written = match write(&mut output, &mut yielder, retention, records).await {
         Ok(()) => output.finish().await.map_err(Ended::from),
         Err(ended) => Err(ended),
     };
@@ -95,7 +95,7 @@ pub async fn flush<'a, D: Disk, R: Runtime>(
             let next_order = options.order + 1;
             let released = Some(options.released);
             let edit = TableSetEdit { added, released, next_order, ..TableSetEdit::default() };
-            let (replicas, nanos) = (options.replicas, breath.worked());
+            let (replicas, nanos) = (options.replicas, yielder.worked());
             Ok(Some(Flushed { opened, edit, replicas, bytes, nanos }))
         }
         Err(ended) => {
@@ -110,7 +110,7 @@ pub async fn flush<'a, D: Disk, R: Runtime>(
 
 async fn write<'a, D: Disk, R: Runtime>(
     output: &mut Output<D>,
-    breath: &mut Breath<R>,
+    yielder: &mut Yielder<R>,
     retention: &dyn Retention,
     records: impl Iterator<Item = RecordRef<'a>>,
 ) -> Outcome<()> {
@@ -121,11 +121,11 @@ async fn write<'a, D: Disk, R: Runtime>(
         if output.needs_table(&record) {
             output.next_table().await?;
         }
-        if output.add(&record, breath).await? {
+        if output.add(&record, yielder).await? {
             output.flush().await?;
-            breath.take(None).await?;
-        } else if breath.is_due(work_of(&record)) {
-            breath.take(None).await?;
+            yielder.take(None).await?;
+        } else if yielder.is_due(work_of(&record)) {
+            yielder.take(None).await?;
         }
     }
     Ok(())

@@ -43,7 +43,7 @@ impl From<Error> for Ended {
 }
 
 /// Yields to other tasks between pieces of work, and checks for a stop.
-pub(super) struct Breath<R> {
+pub(super) struct Yielder<R> {
     runtime: R,
     stop: Rc<Cell<bool>>,
     /// When it last yielded.
@@ -55,13 +55,13 @@ pub(super) struct Breath<R> {
     slept: u64,
 }
 
-impl<R: Runtime> Breath<R> {
-    pub(super) fn new(runtime: R, stop: Rc<Cell<bool>>) -> Breath<R> {
+impl<R: Runtime> Yielder<R> {
+    pub(super) fn new(runtime: R, stop: Rc<Cell<bool>>) -> Yielder<R> {
         let started = runtime.now();
-        Breath { runtime, stop, started, since_look: 0, since_yield: 0, began: started, slept: 0 }
+        Yielder { runtime, stop, started, since_look: 0, since_yield: 0, began: started, slept: 0 }
     }
 
-    /// Whether [`Breath::take`] is due, after `bytes` more of work.
+    /// Whether [`Yielder::take`] is due, after `bytes` more of work.
     #[inline]
     pub(super) fn is_due(&mut self, bytes: usize) -> bool {
         self.since_look += bytes;
@@ -168,10 +168,10 @@ impl<D: Disk> Output<D> {
     pub(super) async fn add<R: Runtime>(
         &mut self,
         record: &RecordRef<'_>,
-        breath: &Breath<R>,
+        yielder: &Yielder<R>,
     ) -> Result<bool> {
         let writer = self.current.as_mut().expect("needs_table was asked");
-        writer.append(record, &async || breath.runtime.yield_now().await).await?;
+        writer.append(record, &async || yielder.runtime.yield_now().await).await?;
         Ok(writer.should_flush())
     }
 

@@ -12,7 +12,7 @@ use std::rc::Rc;
 use futures_util::future::try_join_all;
 
 use super::merge::{Merge, MergeStats, Retention, Source, Step as Want};
-use super::output::{Breath, Ended, Outcome, Output, Written, work_of};
+use super::output::{Ended, Outcome, Output, Written, Yielder, work_of};
 use super::pace::Pace;
 use super::plan::{Avoid, Cutter, Mode, PlanOptions, Pressure, Step, UnreadableRange, plan_around};
 use super::reclaim::{Reclaim, reclaim};
@@ -288,10 +288,10 @@ impl<D: Disk, R: Runtime> Compactor<D, R> {
     }
 
     async fn run(&self, set: Rc<TableSet<D::File>>, step: &Step) -> Outcome<()> {
-        let mut breath = Breath::new(self.runtime.clone(), Rc::clone(&self.stop));
+        let mut yielder = Yielder::new(self.runtime.clone(), Rc::clone(&self.stop));
         let mut merge = self.open_inputs(&set, step);
         let mut output = self.open_output(step);
-        let written = match self.write(&mut merge, &mut output, &mut breath).await {
+        let written = match self.write(&mut merge, &mut output, &mut yielder).await {
             Ok(()) => output.finish().await.map_err(Ended::from),
             Err(ended) => Err(ended),
         };
@@ -321,7 +321,7 @@ impl<D: Disk, R: Runtime> Compactor<D, R> {
             stats.records.purged += records.purged;
             stats.records.kept += records.kept;
         });
-        self.pace.borrow_mut().compacted(bytes, breath.worked());
+        self.pace.borrow_mut().compacted(bytes, yielder.worked());
         Ok(())
     }
 
@@ -364,7 +364,7 @@ impl<D: Disk, R: Runtime> Compactor<D, R> {
         &self,
         merge: &mut Merge<Slice<D::File>>,
         output: &mut Output<D>,
-        breath: &mut Breath<R>,
+        yielder: &mut Yielder<R>,
     ) -> Outcome<()> {
         // The first reads of all inputs run concurrently; later ones follow as each input runs out.
         try_join_all(merge.sources_mut().iter_mut().map(Slice::refill)).await?;
@@ -376,19 +376,19 @@ impl<D: Disk, R: Runtime> Compactor<D, R> {
                     if output.needs_table(&record) {
                         output.next_table().await?;
                     }
-                    let is_full = output.add(&record, breath).await?;
+                    let is_full = output.add(&record, yielder).await?;
                     merge.advance();
                     if is_full {
                         let bytes = output.flush().await?;
                         let not_before = self.pace.borrow_mut().take(self.runtime.now(), bytes);
-                        breath.take(Some(not_before)).await?;
-                    } else if breath.is_due(work) {
-                        breath.take(None).await?;
+                        yielder.take(Some(not_before)).await?;
+                    } else if yielder.is_due(work) {
+                        yielder.take(None).await?;
                     }
                 }
                 Want::Gone => {
-                    if breath.is_due(40) {
-                        breath.take(None).await?;
+                    if yielder.is_due(40) {
+                        yielder.take(None).await?;
                     }
                 }
                 Want::Dry(index) => {

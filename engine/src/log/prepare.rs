@@ -20,7 +20,7 @@ use crate::runtime::Runtime;
 const FAULT_RETRY_NANOS: u64 = 1_000_000_000;
 
 /// The preparer's next action.
-enum Chore {
+enum PreparerAction {
     Make { id: u64, recycled: Option<PathBuf> },
     Remove(PathBuf),
     Wait,
@@ -30,8 +30,8 @@ enum Chore {
 /// Prepares segments in advance, and removes free ones beyond the limit.
 pub(super) async fn prepare<D: Disk, R: Runtime>(shared: Rc<Shared<D, R>>) {
     loop {
-        match shared.next_chore() {
-            Chore::Make { id, recycled } => {
+        match shared.next_action() {
+            PreparerAction::Make { id, recycled } => {
                 let made = match &recycled {
                     Some(path) => shared.maker.recycle(path, id).await,
                     None => shared.maker.create(id, &|| shared.needs_no_segment()).await,
@@ -47,12 +47,12 @@ pub(super) async fn prepare<D: Disk, R: Runtime>(shared: Rc<Shared<D, R>>) {
                     }
                 }
             }
-            Chore::Remove(path) => {
+            PreparerAction::Remove(path) => {
                 // Best effort: the next start finds and frees what remains.
                 let _ = shared.maker.disk.remove(&path).await;
             }
-            Chore::Wait => shared.wait_for_chore().await,
-            Chore::End => break,
+            PreparerAction::Wait => shared.wait_for_action().await,
+            PreparerAction::End => break,
         }
     }
     shared.end_task();
@@ -66,11 +66,11 @@ impl<D: Disk, R: Runtime> Shared<D, R> {
         state.stop || state.poison.is_some() || (state.closing && !state.starved)
     }
 
-    fn next_chore(&self) -> Chore {
+    fn next_action(&self) -> PreparerAction {
         let mut state = self.state.borrow_mut();
         let writer_ended = state.tasks == 1;
         if state.stop || state.poison.is_some() || writer_ended {
-            return Chore::End;
+            return PreparerAction::End;
         }
         let wanted =
             if state.closing { usize::from(state.starved) } else { self.options.segments_ready };
@@ -83,23 +83,23 @@ impl<D: Disk, R: Runtime> Shared<D, R> {
                         "the commit log is waiting for a flush to free a segment".to_owned(),
                     ));
                 }
-                return Chore::Wait;
+                return PreparerAction::Wait;
             }
             // Free space is measured again only later.
             state.may_create &= state.keeps_free;
             let id = state.next_segment;
             state.next_segment += 1;
-            return Chore::Make { id, recycled: state.free.pop_front() };
+            return PreparerAction::Make { id, recycled: state.free.pop_front() };
         }
         let free_max = if state.keeps_free { self.options.segments_free_max } else { 0 };
         if state.free.len() > free_max {
-            return state.free.pop_front().map_or(Chore::Wait, Chore::Remove);
+            return state.free.pop_front().map_or(PreparerAction::Wait, PreparerAction::Remove);
         }
-        Chore::Wait
+        PreparerAction::Wait
     }
 
     /// Waits until [`Shared::nudge_preparer`].
-    async fn wait_for_chore(&self) {
+    async fn wait_for_action(&self) {
         let mut waited = false;
         poll_fn(|context| {
             if waited {

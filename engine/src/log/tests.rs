@@ -64,9 +64,9 @@ fn record(tag: u64, value_size: usize) -> Record {
 }
 
 /// The records passed to the sink, shared with the test.
-type Sunk = Rc<RefCell<Vec<(Lsn, Record)>>>;
+type SinkRecords = Rc<RefCell<Vec<(Lsn, Record)>>>;
 
-fn sink_into(sunk: &Sunk) -> Sink {
+fn sink_into(sunk: &SinkRecords) -> Sink {
     let sunk = Rc::clone(sunk);
     Box::new(move |lsn, item| {
         if let ReplayItem::Record(record) = item {
@@ -100,9 +100,13 @@ async fn read(disk: &SimDisk, from: Lsn) -> Result<(ReplayEnd, Vec<(Lsn, Seen)>)
     Ok((end, seen))
 }
 
-async fn open(disk: &SimDisk, runtime: &SimRuntime, options: LogOptions) -> Result<(Log, Sunk)> {
+async fn open(
+    disk: &SimDisk,
+    runtime: &SimRuntime,
+    options: LogOptions,
+) -> Result<(Log, SinkRecords)> {
     let (end, _) = read(disk, Lsn(1)).await?;
-    let sunk = Sunk::default();
+    let sunk = SinkRecords::default();
     let sink = sink_into(&sunk);
     let log = CommitLog::start(disk.clone(), runtime.clone(), dir(), options, end, sink).await?;
     Ok((log, sunk))
@@ -728,7 +732,7 @@ fn tables_may_be_ahead_of_a_periodic_log_after_a_crash() {
     executor.run(async {
         let (end, seen) = read(&disk, Lsn(41)).await.unwrap();
         assert_eq!((end.next, seen.len()), (Lsn(41), 0));
-        let sunk = Sunk::default();
+        let sunk = SinkRecords::default();
         let log = CommitLog::start(
             disk.clone(),
             runtime.clone(),

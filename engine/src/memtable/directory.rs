@@ -16,7 +16,7 @@ use crate::model::Token;
 
 /// Position of an entry, or where to insert it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Spot {
+pub(super) struct SlotPosition {
     pub(super) leaf: usize,
     pub(super) slot: usize,
 }
@@ -79,7 +79,7 @@ impl Directory {
         &self,
         token: Token,
         order: impl Fn(ArenaOffset) -> Ordering,
-    ) -> Result<(Spot, ArenaOffset), Spot> {
+    ) -> Result<(SlotPosition, ArenaOffset), SlotPosition> {
         let leaves = self.leaves_of(token);
         let leaf = if leaves.len() == 1 {
             leaves.start
@@ -98,15 +98,15 @@ impl Directory {
             match order(place) {
                 Ordering::Less => low = slot + 1,
                 Ordering::Greater => high = slot,
-                Ordering::Equal => return Ok((Spot { leaf, slot }, place)),
+                Ordering::Equal => return Ok((SlotPosition { leaf, slot }, place)),
             }
         }
-        Err(Spot { leaf, slot: low })
+        Err(SlotPosition { leaf, slot: low })
     }
 
     /// Inserts at the spot returned by `find`. False if space had to be made: call `find` again.
     #[must_use]
-    pub(super) fn insert(&mut self, spot: Spot, token: Token, place: ArenaOffset) -> bool {
+    pub(super) fn insert(&mut self, spot: SlotPosition, token: Token, place: ArenaOffset) -> bool {
         let leaf = &mut self.leaves[spot.leaf];
         if leaf.insert(spot.slot, token, place) {
             return true;
@@ -141,7 +141,7 @@ impl Directory {
     }
 
     /// Changes the place in a used slot.
-    pub(super) fn replace(&mut self, spot: Spot, place: ArenaOffset) {
+    pub(super) fn replace(&mut self, spot: SlotPosition, place: ArenaOffset) {
         self.leaves[spot.leaf].replace(spot.slot, place);
     }
 
@@ -171,8 +171,8 @@ impl Directory {
     }
 
     /// The first spot with a token at or after this one.
-    pub(super) fn seek(&self, token: Token) -> Spot {
+    pub(super) fn seek(&self, token: Token) -> SlotPosition {
         let leaf = self.leaves_of(token).start;
-        Spot { leaf, slot: self.leaves[leaf].seek(token) }
+        SlotPosition { leaf, slot: self.leaves[leaf].seek(token) }
     }
 }

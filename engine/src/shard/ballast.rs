@@ -45,7 +45,7 @@ impl Ballast {
     }
 
     /// Schedules the next attempt after the ballast was deleted.
-    fn put_off(&self, now: Instant) {
+    fn postpone(&self, now: Instant) {
         let lasted = now.nanos_since(self.retry_at.get()) >= PAUSE_NANOS_MAX;
         let twice = (2 * self.pause_nanos.get()).min(PAUSE_NANOS_MAX);
         let pause = if lasted { PAUSE_NANOS } else { twice };
@@ -92,7 +92,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         if !state.ballast.is_held.replace(false) {
             return false;
         }
-        state.ballast.put_off(state.runtime.now());
+        state.ballast.postpone(state.runtime.now());
         let given_up = give_up(&state.disk, &state.dir).await;
         self.look_at_space().await;
         given_up

@@ -29,7 +29,7 @@ pub enum Probe<T, F> {
 
 /// A key to look for.
 #[derive(Clone, Copy, Debug)]
-struct Wanted<'a> {
+struct LookupKey<'a> {
     token: Token,
     namespace: NamespaceId,
     key: &'a [u8],
@@ -37,7 +37,7 @@ struct Wanted<'a> {
 
 /// The best record found so far, and what keeps its bytes alive.
 #[derive(Debug)]
-enum Best {
+enum BestRecord {
     /// Copied from a memtable, which may change during a disk read; without its value, which is
     /// shared if it is in pieces.
     Copied(Record, Pieces),
@@ -45,8 +45,8 @@ enum Best {
     InBlock(Rc<Block>),
 }
 
-impl Best {
-    fn copied(record: &RecordRef<'_>) -> Best {
+impl BestRecord {
+    fn copied(record: &RecordRef<'_>) -> BestRecord {
         let head = RecordRef { value: Value::EMPTY, ..*record }.to_owned();
         // Same layout as in the memtable: the state of a key with siblings is one slice, whatever
         // its size.
@@ -54,15 +54,15 @@ impl Best {
             Value::Whole(bytes) => Pieces::from(bytes.to_vec()),
             Value::Pieces(pieces) => pieces.clone(),
         };
-        Best::Copied(head, value)
+        BestRecord::Copied(head, value)
     }
 
-    fn record<'a>(&'a self, wanted: &Wanted<'_>) -> Option<RecordRef<'a>> {
+    fn record<'a>(&'a self, wanted: &LookupKey<'_>) -> Option<RecordRef<'a>> {
         match self {
-            Best::Copied(record, value) => {
+            BestRecord::Copied(record, value) => {
                 Some(RecordRef { value: value.value(), ..record.as_ref() })
             }
-            Best::InBlock(block) => block.get(wanted.token, wanted.namespace, wanted.key),
+            BestRecord::InBlock(block) => block.get(wanted.token, wanted.namespace, wanted.key),
         }
     }
 }
@@ -93,7 +93,7 @@ pub struct PendingRead<F> {
     token: Token,
     namespace: NamespaceId,
     key: Box<[u8]>,
-    best: Option<Best>,
+    best: Option<BestRecord>,
     /// Number of candidate tables already searched.
     position: usize,
 }
@@ -104,14 +104,14 @@ pub struct Found {
     token: Token,
     namespace: NamespaceId,
     key: Box<[u8]>,
-    best: Option<Best>,
+    best: Option<BestRecord>,
 }
 
 impl Found {
     /// The record, if the key has one (possibly a tombstone or expired).
     #[must_use]
     pub fn record(&self) -> Option<RecordRef<'_>> {
-        let wanted = Wanted { token: self.token, namespace: self.namespace, key: &self.key };
+        let wanted = LookupKey { token: self.token, namespace: self.namespace, key: &self.key };
         self.best.as_ref()?.record(&wanted)
     }
 }
@@ -127,7 +127,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         key: &[u8],
         visit: impl FnOnce(Option<RecordRef<'_>>) -> T,
     ) -> Probe<T, D::File> {
-        let wanted = Wanted { token, namespace, key };
+        let wanted = LookupKey { token, namespace, key };
         let state = &*self.state;
         let memory = state.memory.borrow();
         let in_memory = memory.get(token, namespace, key);
@@ -151,7 +151,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         match step {
             // Lost tables are checked in `finish`, which can return an error.
             Step::Done if set.layout().lost.is_empty() => {
-                let in_tables = best.as_ref().and_then(|best: &Best| best.record(&wanted));
+                let in_tables = best.as_ref().and_then(|best: &BestRecord| best.record(&wanted));
                 Probe::Done(visit(in_tables.or(in_memory)))
             }
             Step::Done | Step::Read(..) => Probe::Pending(Box::new(PendingRead {
@@ -160,7 +160,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
                 token,
                 namespace,
                 key: key.into(),
-                best: best.or_else(|| in_memory.map(|found| Best::copied(&found))),
+                best: best.or_else(|| in_memory.map(|found| BestRecord::copied(&found))),
                 position,
             })),
         }
@@ -263,7 +263,7 @@ impl<F: File> PendingRead<F> {
         let state = &*shard.state;
         let mut fresh: Option<(TableId, u64, Rc<Block>)> = None;
         loop {
-            let wanted = Wanted { token: self.token, namespace: self.namespace, key: &self.key };
+            let wanted = LookupKey { token: self.token, namespace: self.namespace, key: &self.key };
             let floor =
                 self.best.as_ref().and_then(|best| best.record(&wanted)).map(|r| r.version());
             let mut search = Search { wanted, incarnation: self.incarnation, floor };
@@ -336,7 +336,7 @@ impl<F: File> PendingRead<F> {
 
 /// A key to look for in tables.
 struct Search<'a> {
-    wanted: Wanted<'a>,
+    wanted: LookupKey<'a>,
     /// Records of earlier partition generations are ignored.
     incarnation: u32,
     /// The version that a record in a table must exceed.
@@ -349,7 +349,7 @@ impl Search<'_> {
     fn run<F: File>(
         &mut self,
         candidates: Candidates<'_, F>,
-        best: &mut Option<Best>,
+        best: &mut Option<BestRecord>,
         position: &mut usize,
         mut block_of: impl FnMut(TableId, BlockHandle) -> Option<Rc<Block>>,
     ) -> Step<F> {
@@ -371,7 +371,7 @@ impl Search<'_> {
                     && floor.is_none_or(|floor| version > floor)
                 {
                     *floor = Some(version);
-                    *best = Some(Best::InBlock(block));
+                    *best = Some(BestRecord::InBlock(block));
                 }
             }
             *position += 1;

@@ -26,8 +26,9 @@ use crate::model::{NamespaceId, PartitionId, Timestamp, Token, TokenRange, WallM
 use crate::options::{Compression, Options};
 use crate::runtime::Runtime;
 use crate::shard::{
-    Ballast, Counters, FIRST_INCARNATION, Journals, Keep, LongReads, Memory, Notify, Replicas,
-    Scrub, Shard, ShardState, SpaceWatch, Tails, Thresholds, Unsettled, Versions, give_up_ballast,
+    Ballast, Counters, FIRST_INCARNATION, Journals, LongReads, Memory, Notify, Replicas,
+    RetentionRules, Scrub, Shard, ShardState, SpaceWatch, Tails, Thresholds, Unsettled, Versions,
+    give_up_ballast,
 };
 use crate::sstable::{Codec, TableOptions};
 use crate::tables::metadata::{EditMetadata, LOG, Lost};
@@ -322,7 +323,7 @@ async fn prepare_with<D: Disk, R: Runtime>(
     let tables_max = greatest_stamp(&tables.current());
     let pace = Rc::new(RefCell::new(Pace::new(&options.compaction)));
     let stop = Rc::new(Cell::new(false));
-    let keep = Rc::new(Keep::new(Rc::clone(&memory), options.replicated));
+    let keep = Rc::new(RetentionRules::new(Rc::clone(&memory), options.replicated));
     let compactor = Compactor::new(
         tables.clone(),
         runtime.clone(),
@@ -472,7 +473,7 @@ fn versions(
             // ceiling in any case.
             versions.begin(partition, replica.incarnation);
         } else if is_clean && options.replicated && !options.alone {
-            versions.go_on_from(partition, replica.seen.last(own).max(first));
+            versions.continue_from(partition, replica.seen.last(own).max(first));
         }
     }
     if !options.replicated || options.alone {
@@ -536,7 +537,7 @@ impl<D: Disk, R: Runtime> Spill<D, R> {
         };
         let (tables, runtime) = (self.tables.clone(), self.runtime.clone());
         let (memory, spilled) = (Rc::clone(&self.memory), Rc::clone(&self.spilled));
-        let retention = Keep::new(Rc::clone(&memory), self.options.replicated);
+        let retention = RetentionRules::new(Rc::clone(&memory), self.options.replicated);
         Some(Box::pin(async move {
             let never = Rc::new(Cell::new(false));
             let records = sealed.memtable.sorted();

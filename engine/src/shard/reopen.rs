@@ -69,7 +69,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         new.tables.hold_files(move || elder.strong_count() > 0);
         shard.reserve_at_start().await;
         shard.start_tasks();
-        if let Err(error) = shard.go_on_from(old).await {
+        if let Err(error) = shard.continue_from(old).await {
             // The old instance keeps everything for the next attempt.
             let _ = shard.close().await;
             return Err(error);
@@ -78,7 +78,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     }
 
     /// Carries over what the old instance has returned or promised.
-    async fn go_on_from(&self, old: &ShardState<D, R>) -> Result<()> {
+    async fn continue_from(&self, old: &ShardState<D, R>) -> Result<()> {
         // The caller already uses this number of partitions.
         self.split_to(old.partition_bits.get() - old.identity.partition_bits)?;
         match old.options.log.durability {

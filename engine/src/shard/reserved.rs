@@ -19,7 +19,7 @@ use crate::runtime::Runtime;
 use crate::{Error, Result};
 
 #[derive(Clone, Copy, Debug)]
-enum Fate {
+enum ReservationState {
     /// Undecided.
     Open(Token, Dot),
     /// To be voided, in the partition of this token.
@@ -31,7 +31,7 @@ enum Fate {
 /// The reserved versions of this shard that are undecided.
 #[derive(Debug, Default)]
 pub(crate) struct Reserved {
-    versions: BTreeMap<Timestamp, Fate>,
+    versions: BTreeMap<Timestamp, ReservationState>,
     /// Undecided versions at the time of a split, and the half that will not get them.
     elsewhere: Vec<(PartitionId, Timestamp, Dot)>,
 }
@@ -40,14 +40,14 @@ impl Reserved {
     /// The smallest timestamp of an undecided version.
     pub(super) fn oldest(&mut self, visible: Lsn) -> Option<Timestamp> {
         while let Some(first) = self.versions.first_entry()
-            && matches!(first.get(), Fate::Ends(lsn) if *lsn <= visible)
+            && matches!(first.get(), ReservationState::Ends(lsn) if *lsn <= visible)
         {
             first.remove();
         }
         self.versions.first_key_value().map(|(stamp, _)| *stamp)
     }
 
-    fn end(&mut self, stamp: Timestamp, fate: Fate) {
+    fn end(&mut self, stamp: Timestamp, fate: ReservationState) {
         self.versions.insert(stamp, fate);
     }
 
@@ -59,10 +59,10 @@ impl Reserved {
             .into_iter()
             .flat_map(|(whole, stamp, dot)| whole.parts(1).map(move |part| (part, stamp, dot)));
         let out = self.versions.iter().filter_map(|(stamp, fate)| match fate {
-            Fate::Open(token, dot) | Fate::Void(token, dot) => {
+            ReservationState::Open(token, dot) | ReservationState::Void(token, dot) => {
                 Some((PartitionId(token.partition(bits).0 ^ 1), *stamp, *dot))
             }
-            Fate::Ends(_) => None,
+            ReservationState::Ends(_) => None,
         });
         self.elsewhere = known.chain(out).collect();
     }
@@ -99,7 +99,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         versions.issue(partition, sequence);
         drop(versions);
         let dot = Dot { origin: self.state.identity.node, sequence };
-        self.state.reserved.borrow_mut().end(stamp, Fate::Open(token, dot));
+        self.state.reserved.borrow_mut().end(stamp, ReservationState::Open(token, dot));
         Ok((stamp, dot))
     }
 
@@ -109,13 +109,13 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     /// As [`Shard::merge_again`]. State: unchanged, the version is still reserved.
     pub fn apply_reserved(&self, record: &RecordRef<'_>, wall: WallMicros) -> Result<Lsn> {
         let lsn = self.merge_again(record, wall)?;
-        self.state.reserved.borrow_mut().end(record.timestamp, Fate::Ends(lsn));
+        self.state.reserved.borrow_mut().end(record.timestamp, ReservationState::Ends(lsn));
         Ok(lsn)
     }
 
     /// Declares that no write has this version: immediately, or as soon as the log accepts it.
     pub fn void_reserved(&self, token: Token, (stamp, dot): (Timestamp, Dot)) {
-        self.state.reserved.borrow_mut().end(stamp, Fate::Void(token, dot));
+        self.state.reserved.borrow_mut().end(stamp, ReservationState::Void(token, dot));
         self.void_late();
     }
 
@@ -123,8 +123,8 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         let (elsewhere, late): (Vec<_>, Vec<(Timestamp, Token, Dot)>) = {
             let reserved = self.state.reserved.borrow();
             let late = reserved.versions.iter().filter_map(|(stamp, fate)| match fate {
-                Fate::Void(token, dot) => Some((*stamp, *token, *dot)),
-                Fate::Open(..) | Fate::Ends(_) => None,
+                ReservationState::Void(token, dot) => Some((*stamp, *token, *dot)),
+                ReservationState::Open(..) | ReservationState::Ends(_) => None,
             });
             (reserved.elsewhere.clone(), late.collect())
         };
@@ -135,7 +135,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         for (stamp, token, dot) in late {
             let partition = self.partition_of(token);
             let Ok(lsn) = self.adopt_seen(partition, &set_of([(dot, stamp)])) else { return };
-            self.state.reserved.borrow_mut().end(stamp, Fate::Ends(lsn));
+            self.state.reserved.borrow_mut().end(stamp, ReservationState::Ends(lsn));
         }
     }
 
@@ -231,11 +231,11 @@ mod tests {
     fn promises_wait_for_reserved_versions_in_any_order() {
         let mut reserved = Reserved::default();
         for stamp in [5, 7, 9] {
-            reserved.end(Timestamp(stamp), Fate::Open(Token::MIN, Dot::default()));
+            reserved.end(Timestamp(stamp), ReservationState::Open(Token::MIN, Dot::default()));
         }
-        reserved.end(Timestamp(7), Fate::Ends(Lsn(1)));
+        reserved.end(Timestamp(7), ReservationState::Ends(Lsn(1)));
         assert_eq!(reserved.oldest(Lsn(1)), Some(Timestamp(5)));
-        reserved.end(Timestamp(5), Fate::Ends(Lsn(2)));
+        reserved.end(Timestamp(5), ReservationState::Ends(Lsn(2)));
         assert_eq!(reserved.oldest(Lsn(1)), Some(Timestamp(5)));
         assert_eq!(reserved.oldest(Lsn(2)), Some(Timestamp(9)));
     }

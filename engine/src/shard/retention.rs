@@ -36,7 +36,7 @@ impl Floor {
 }
 
 /// The retention rules that compactions use.
-pub(crate) struct Keep {
+pub(crate) struct RetentionRules {
     memory: Rc<RefCell<Memory>>,
     /// The dropped namespaces, as sorted and disjoint ranges.
     namespaces: RefCell<Vec<RangeInclusive<NamespaceId>>>,
@@ -45,8 +45,8 @@ pub(crate) struct Keep {
     floors: RefCell<Vec<Floor>>,
 }
 
-impl Keep {
-    pub(crate) fn new(memory: Rc<RefCell<Memory>>, replicated: bool) -> Keep {
+impl RetentionRules {
+    pub(crate) fn new(memory: Rc<RefCell<Memory>>, replicated: bool) -> RetentionRules {
         let nothing = Floor {
             settled: Timestamp::ZERO,
             next: (Timestamp::ZERO, Lsn::ZERO),
@@ -54,7 +54,7 @@ impl Keep {
         };
         let count = memory.borrow().replicas().partitions().count();
         let floors = if replicated { vec![nothing; count] } else { Vec::new() };
-        Keep { memory, namespaces: RefCell::default(), floors: RefCell::new(floors) }
+        RetentionRules { memory, namespaces: RefCell::default(), floors: RefCell::new(floors) }
     }
 
     pub(crate) fn set_dropped(&self, mut ranges: Vec<RangeInclusive<NamespaceId>>) {
@@ -62,7 +62,7 @@ impl Keep {
         *self.namespaces.borrow_mut() = ranges;
     }
 
-    pub(crate) fn copy_dropped(&self, other: &Keep) {
+    pub(crate) fn copy_dropped(&self, other: &RetentionRules) {
         self.namespaces.borrow_mut().clone_from(&other.namespaces.borrow());
     }
 
@@ -110,7 +110,7 @@ impl Keep {
     }
 }
 
-impl Retention for Keep {
+impl Retention for RetentionRules {
     fn is_dropped(&self, record: &RecordRef<'_>) -> bool {
         let namespaces = self.namespaces.borrow();
         let index = namespaces.partition_point(|range| *range.end() < record.namespace);

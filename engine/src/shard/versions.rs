@@ -94,7 +94,7 @@ impl Versions {
     }
 
     /// Continues a partition after this sequence, although the ceiling is higher.
-    pub(crate) fn go_on_from(&mut self, partition: PartitionId, sequence: u64) {
+    pub(crate) fn continue_from(&mut self, partition: PartitionId, sequence: u64) {
         self.sequences[partition.0 as usize] = sequence;
         self.starts[partition.0 as usize] = sequence;
     }

@@ -198,7 +198,7 @@ impl SimDisk {
             Some(Fault::NoSpace) => Verdict::Fail(ENOSPC),
             Some(Fault::NoDescriptor) => Verdict::Fail(EMFILE),
             Some(Fault::OverQuota) => Verdict::Fail(EDQUOT),
-            Some(Fault::PowerCut) if self.toss() => Verdict::EffectThenCut,
+            Some(Fault::PowerCut) if self.flip_coin() => Verdict::EffectThenCut,
             Some(Fault::PowerCut) => Verdict::Cut,
             other => Verdict::Go(other),
         }
@@ -231,7 +231,7 @@ impl SimDisk {
         }
     }
 
-    pub(super) fn toss(&self) -> bool {
+    pub(super) fn flip_coin(&self) -> bool {
         self.shared.rng.borrow_mut().one_in(2)
     }
 

@@ -88,7 +88,7 @@ impl SimFile {
         match verdict {
             Verdict::Fail(errno) => {
                 // Unknown to the caller: part of it may have been written, and may survive.
-                if !disk.is_dead() && !full && disk.toss() {
+                if !disk.is_dead() && !full && disk.flip_coin() {
                     let parts = tear(start, &buf, &mut disk.shared.rng.borrow_mut());
                     let mut inode = self.inode.borrow_mut();
                     for part in parts {

@@ -112,7 +112,7 @@ impl Inode {
     pub(super) fn fail_sync(&mut self, sequences: &[u64], rng: &mut Rng) {
         self.settle(
             |pending| sequences.contains(&pending.sequence),
-            |change| survivor(change, rng, Mood::Mixed),
+            |change| survivor(change, rng, CrashMode::Mixed),
         );
     }
 
@@ -140,14 +140,14 @@ impl Inode {
     }
 
     /// What a crash leaves.
-    pub(super) fn survivor(&self, rng: &mut Rng, mood: Mood) -> Inode {
+    pub(super) fn survivor(&self, rng: &mut Rng, crash_mode: CrashMode) -> Inode {
         let mut bytes = self.durable.clone();
         for pending in &self.pending {
-            for change in survivor(&pending.change, rng, mood) {
+            for change in survivor(&pending.change, rng, crash_mode) {
                 apply(&mut bytes, &change);
             }
         }
-        if mood == Mood::Mixed && !self.pending.is_empty() && rng.one_in(3) {
+        if crash_mode == CrashMode::Mixed && !self.pending.is_empty() && rng.one_in(3) {
             // The length is chosen separately, between the durable and the visible one.
             let (low, high) = (self.durable.len(), self.live.len().max(bytes.len()));
             if low < high {
@@ -277,7 +277,7 @@ fn cut_out(waiting: Vec<Pending>, start: usize, len: usize) -> Vec<Pending> {
 
 /// What a crash does to changes that are not durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Mood {
+pub(super) enum CrashMode {
     /// All of it is kept.
     Kind,
     /// All of it is lost.
@@ -286,22 +286,22 @@ pub(super) enum Mood {
     Mixed,
 }
 
-impl Mood {
-    pub(super) fn draw(rng: &mut Rng) -> Mood {
+impl CrashMode {
+    pub(super) fn draw(rng: &mut Rng) -> CrashMode {
         match rng.below(8) {
-            0 => Mood::Kind,
-            1 => Mood::Cruel,
-            _ => Mood::Mixed,
+            0 => CrashMode::Kind,
+            1 => CrashMode::Cruel,
+            _ => CrashMode::Mixed,
         }
     }
 }
 
 /// What is left of a change that was not durable.
-fn survivor(change: &Change, rng: &mut Rng, mood: Mood) -> Vec<Change> {
-    match mood {
-        Mood::Kind => return vec![change.clone()],
-        Mood::Cruel => return Vec::new(),
-        Mood::Mixed => {}
+fn survivor(change: &Change, rng: &mut Rng, crash_mode: CrashMode) -> Vec<Change> {
+    match crash_mode {
+        CrashMode::Kind => return vec![change.clone()],
+        CrashMode::Cruel => return Vec::new(),
+        CrashMode::Mixed => {}
     }
     match (change, rng.below(3)) {
         (_, 0) => Vec::new(),
@@ -406,8 +406,8 @@ impl Names {
         self.survivor_of(rng, None)
     }
 
-    fn survivor_of(&self, rng: &mut Rng, forced: Option<Mood>) -> Names {
-        let mood = forced.unwrap_or_else(|| Mood::draw(rng));
+    fn survivor_of(&self, rng: &mut Rng, forced: Option<CrashMode>) -> Names {
+        let crash_mode = forced.unwrap_or_else(|| CrashMode::draw(rng));
         let groups = self.groups();
         let mut sizes = vec![0usize; self.pending.len()];
         for group in &groups {
@@ -415,10 +415,10 @@ impl Names {
         }
         let mut kept: Vec<usize> = sizes
             .iter()
-            .map(|size| match mood {
-                Mood::Kind => *size,
-                Mood::Cruel => 0,
-                Mood::Mixed => rng.index(size + 1),
+            .map(|size| match crash_mode {
+                CrashMode::Kind => *size,
+                CrashMode::Cruel => 0,
+                CrashMode::Mixed => rng.index(size + 1),
             })
             .collect();
         let mut names = self.durable.clone();
@@ -443,8 +443,8 @@ impl Names {
                 Entry::File(inode) => {
                     let inode = inode.borrow();
                     let copy = survivors.entry(inode.id).or_insert_with(|| {
-                        let mood = forced.unwrap_or_else(|| Mood::draw(rng));
-                        Rc::new(RefCell::new(inode.survivor(rng, mood)))
+                        let crash_mode = forced.unwrap_or_else(|| CrashMode::draw(rng));
+                        Rc::new(RefCell::new(inode.survivor(rng, crash_mode)))
                     });
                     Entry::File(copy.clone())
                 }
@@ -457,7 +457,7 @@ impl Names {
     /// All names and bytes as seen now, durable.
     pub(super) fn copy(&self) -> Names {
         let all = Names { durable: self.live.clone(), ..Names::default() };
-        all.survivor_of(&mut Rng::new(0), Some(Mood::Kind))
+        all.survivor_of(&mut Rng::new(0), Some(CrashMode::Kind))
     }
 
     /// Adds a name durably, without an operation.

@@ -85,7 +85,7 @@ impl<'a, F: File> Walk<'a, F> {
 }
 
 /// Last key of the preceding block.
-type Before = Option<(Token, NamespaceId, Vec<u8>)>;
+type PreviousKey = Option<(Token, NamespaceId, Vec<u8>)>;
 
 /// Rebuilds the index.
 ///
@@ -98,7 +98,7 @@ pub(super) async fn index<F: File>(
 ) -> Result<TokenIndex> {
     let mut walk = Walk::new(file, identity, footer);
     let mut builder = IndexBuilder::default();
-    let mut before: Before = None;
+    let mut before: PreviousKey = None;
     loop {
         let start = walk.offset;
         let Some(block) = walk.next().await? else { break };
@@ -119,7 +119,7 @@ fn unit(offset: u64) -> u32 {
     u32::try_from(offset / BLOCK_UNIT as u64).expect("bounded by the footer's check")
 }
 
-fn separate(builder: &mut IndexBuilder, before: &Before, first: &RecordRef<'_>) {
+fn separate(builder: &mut IndexBuilder, before: &PreviousKey, first: &RecordRef<'_>) {
     if let Some((token, namespace, key)) = before
         && *token == first.token
     {

@@ -77,7 +77,7 @@ impl std::fmt::Debug for TableOptions {
 
 /// The greatest key so far.
 #[derive(Debug, Default)]
-struct Last {
+struct LastKey {
     token: Token,
     namespace: NamespaceId,
     key: Vec<u8>,
@@ -101,7 +101,7 @@ pub struct TableWriter<F> {
     index: IndexBuilder,
     tokens: Vec<Vec<u64>>,
     partitions: Vec<PartitionRun>,
-    last: Last,
+    last: LastKey,
     /// Counts and bounds, updated as records are added.
     footer: Footer,
     failure: Option<Error>,
@@ -133,7 +133,7 @@ impl<F: File> TableWriter<F> {
             index: IndexBuilder::default(),
             tokens: Vec::new(),
             partitions: Vec::new(),
-            last: Last::default(),
+            last: LastKey::default(),
             footer,
             failure: None,
         }

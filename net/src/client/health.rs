@@ -140,7 +140,7 @@ impl Health {
             return node_state != NodeState::Healthy;
         }
         if node_state == NodeState::Healthy && sent >= self.since {
-            self.fall_silent(now);
+            self.mark_silent(now);
         }
         true
     }
@@ -148,11 +148,11 @@ impl Health {
     /// A connection was lost or could not be made.
     pub(crate) fn lost(&mut self, now: Instant) {
         if self.node_state(now) != NodeState::Silent {
-            self.fall_silent(now);
+            self.mark_silent(now);
         }
     }
 
-    fn fall_silent(&mut self, now: Instant) {
+    fn mark_silent(&mut self, now: Instant) {
         if now.nanos_since(self.since) >= FORGIVEN_AFTER && self.node_state == NodeState::Healthy {
             self.strikes = 0;
         }
@@ -189,7 +189,7 @@ impl Health {
     pub(crate) fn check_probe(&mut self, now: Instant) {
         let bound = self.bound(Kind::Read);
         if self.doubted && self.probe.is_some_and(|since| now.nanos_since(since) > bound) {
-            self.fall_silent(now);
+            self.mark_silent(now);
         }
     }
 

@@ -28,7 +28,7 @@ use super::stream::{ReadBuffer, Stream};
 use super::timer::{Clock, Ticked, Timer};
 use super::types::Error;
 use crate::address;
-use crate::client_connection::{ClientConnection, Event, Lost, Unsent, who_answers};
+use crate::client_connection::{ClientConnection, Event, Lost, Unsent, detect_protocol};
 use crate::wire::hello::{Hello, Welcome};
 use crate::wire::request::Outgoing;
 use crate::wire::status::Status;
@@ -265,7 +265,7 @@ impl Link {
                 Err(error) => return Err(unreachable(&error)),
             };
             if bytes.is_empty() {
-                return Err(match who_answers(&first) {
+                return Err(match detect_protocol(&first) {
                     Some(who) => unreachable(&Lost::Stranger(who.to_owned())),
                     None => unreachable(&"the server closed the connection during the handshake"),
                 });
@@ -402,7 +402,7 @@ fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> std::io::Result<()>
 
 /// Why a server that accepted the connection has not answered the HELLO.
 fn silence(first: &[u8], timeout: Duration) -> String {
-    match who_answers(first) {
+    match detect_protocol(first) {
         Some(who) => Lost::Stranger(who.to_owned()).to_string(),
         None => format!(
             "timed out: connected, but received no response in {timeout:?}. The node is stopped or overloaded, \

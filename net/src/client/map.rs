@@ -159,7 +159,7 @@ impl State {
 
     /// Removes the connections to nodes that are no longer members, if there is one to a member.
     /// Drop them outside the lock, because that wakes the tasks that wait for them.
-    pub(super) fn let_go(&mut self) -> Vec<Arc<Link>> {
+    pub(super) fn take_unused_links(&mut self) -> Vec<Arc<Link>> {
         let addresses = &self.addresses;
         let is_member = |node: &OriginId| addresses.contains_key(node);
         if !self.slots.iter().any(|((node, _), slot)| is_member(node) && slot.link.is_some()) {
@@ -240,7 +240,7 @@ impl Pool {
             ..(*known).clone()
         };
         state.follow(map, &self.options);
-        let left = state.let_go();
+        let left = state.take_unused_links();
         self.note_many(&state);
         drop(state);
         drop(left);

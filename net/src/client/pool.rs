@@ -345,7 +345,7 @@ impl Pool {
             state.introduced(&welcome, &self.options);
             self.note_many(&state);
         }
-        let left = state.let_go();
+        let left = state.take_unused_links();
         drop(state);
         drop(left);
     }

@@ -95,10 +95,10 @@ impl ClientOptions {
     }
 
     /// Normalizes each address. An invalid one stays as it is, and causes an error when it is used.
-    pub(crate) fn tidied(mut self) -> ClientOptions {
+    pub(crate) fn normalized(mut self) -> ClientOptions {
         for address in &mut self.addresses {
-            if let Ok(tidied) = address::of_server(address) {
-                *address = tidied;
+            if let Ok(normalized) = address::of_server(address) {
+                *address = normalized;
             }
         }
         self

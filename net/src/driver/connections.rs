@@ -341,7 +341,7 @@ impl Connections {
         }
         if !self.take_place(listener_kind, self.limits.connections) {
             self.stats.refused += 1;
-            self.turn_away(fd, listener_kind);
+            self.reject(fd, listener_kind);
             return None;
         }
         let id = self.open(fd, Phase::Open, listener_kind);
@@ -365,7 +365,7 @@ impl Connections {
 
     /// Sends a client an error because the limit is reached; beyond `FAREWELLS_MAX` they are closed
     /// without one.
-    fn turn_away(&mut self, fd: RawFd, listener_kind: ListenerKind) {
+    fn reject(&mut self, fd: RawFd, listener_kind: ListenerKind) {
         if listener_kind == ListenerKind::Peers
             || self.farewell.is_empty()
             || self.leaving >= FAREWELLS_MAX
@@ -492,7 +492,7 @@ impl Connections {
     }
 
     /// Buffers are free again: starved connections receive again.
-    pub(super) fn feed_starved(&mut self) {
+    pub(super) fn resume_starved(&mut self) {
         for index in mem::take(&mut self.starved) {
             self.table[index as usize].starved = false;
             self.settle(index);

@@ -265,7 +265,7 @@ impl Sockets {
         }
         if !completions.is_empty() {
             parts.buffers.publish();
-            parts.connections.feed_starved();
+            parts.connections.resume_starved();
         }
         any || !completions.is_empty()
     }

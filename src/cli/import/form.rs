@@ -12,7 +12,7 @@ use crate::cli::import::FormatOptions;
 use crate::cli::import::error::FileError;
 use crate::cli::import::input::MARK;
 use crate::cli::import::records::{Form, Values};
-use crate::cli::import::redis::{Likeness, likeness};
+use crate::cli::import::redis::{FormatMatch, match_format};
 use crate::cli::import::table::Table;
 use crate::cli::lines::{Line, LineFormat};
 
@@ -48,12 +48,12 @@ pub(super) fn form_of(
             if let Some(line) = whole_lines().position(is_foreign) {
                 return Err(FileError::NotUtf8 { line: line + 1 });
             }
-            match likeness(whole_lines()) {
-                Likeness::No => {
+            match match_format(whole_lines()) {
+                FormatMatch::No => {
                     Table::find(text, is_whole, options).map(|table| Form::Table(Box::new(table)))
                 }
-                Likeness::Certain => Ok(Form::Redis(end)),
-                Likeness::Unclear => Err(FileError::AmbiguousBackslashes),
+                FormatMatch::Certain => Ok(Form::Redis(end)),
+                FormatMatch::Unclear => Err(FileError::AmbiguousBackslashes),
             }
         }
     }

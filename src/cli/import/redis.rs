@@ -93,7 +93,7 @@ fn quoted_field(mut rest: &[u8]) -> Result<(Vec<u8>, &[u8]), LineError> {
 
 /// Whether a text is in this format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Likeness {
+pub(super) enum FormatMatch {
     /// No, or it means the same in CSV.
     No,
     /// Yes: it cannot be CSV.
@@ -103,11 +103,11 @@ pub(super) enum Likeness {
 }
 
 /// Checks the lines of a sample for this format.
-pub(super) fn likeness<'a>(lines: impl Iterator<Item = &'a [u8]>) -> Likeness {
-    let mut found = Likeness::No;
+pub(super) fn match_format<'a>(lines: impl Iterator<Item = &'a [u8]>) -> FormatMatch {
+    let mut found = FormatMatch::No;
     for line in lines.map(<[u8]>::trim_ascii).filter(|line| !line.is_empty()) {
         if fields_of(line).is_err() {
-            return Likeness::No;
+            return FormatMatch::No;
         }
         let mut rest = line;
         while let Some(at) = rest.iter().position(|byte| *byte == b'\\') {
@@ -115,9 +115,9 @@ pub(super) fn likeness<'a>(lines: impl Iterator<Item = &'a [u8]>) -> Likeness {
             // In CSV this quote would end the field, and only a comma could follow.
             let is_quote = *escaped == b'"' && !matches!(behind.first(), None | Some(b','));
             found = match found {
-                _ if is_quote || *escaped == b'x' => Likeness::Certain,
-                Likeness::Certain => Likeness::Certain,
-                _ => Likeness::Unclear,
+                _ if is_quote || *escaped == b'x' => FormatMatch::Certain,
+                FormatMatch::Certain => FormatMatch::Certain,
+                _ => FormatMatch::Unclear,
             };
             rest = behind;
         }
@@ -154,12 +154,12 @@ mod tests {
 
     #[test]
     fn redis_dump_is_distinguished_from_csv() {
-        let of = |text: &'static str| likeness(text.lines().map(str::as_bytes));
-        assert_eq!(of("\"a\",\"1\"\n\"b\",\"2\""), Likeness::No);
-        assert_eq!(of("\"a\",\"{\\\"n\\\":1}\""), Likeness::Certain);
-        assert_eq!(of("\"a\",\"\\xff\""), Likeness::Certain);
-        assert_eq!(of("\"a\",\"C:\\\\new\""), Likeness::Unclear);
-        assert_eq!(of("\"a\",\"say \"\"hi\"\" \\n\""), Likeness::No);
-        assert_eq!(of("a,C:\\new"), Likeness::No);
+        let of = |text: &'static str| match_format(text.lines().map(str::as_bytes));
+        assert_eq!(of("\"a\",\"1\"\n\"b\",\"2\""), FormatMatch::No);
+        assert_eq!(of("\"a\",\"{\\\"n\\\":1}\""), FormatMatch::Certain);
+        assert_eq!(of("\"a\",\"\\xff\""), FormatMatch::Certain);
+        assert_eq!(of("\"a\",\"C:\\\\new\""), FormatMatch::Unclear);
+        assert_eq!(of("\"a\",\"say \"\"hi\"\" \\n\""), FormatMatch::No);
+        assert_eq!(of("a,C:\\new"), FormatMatch::No);
     }
 }

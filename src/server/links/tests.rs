@@ -123,7 +123,7 @@ impl Side {
             let seed = peer_info.life << 8 | u64::from(peer_info.node.0);
             let links = LinkSet::new(peer_info.clone(), &peers, options, seed);
             let incoming = IncomingSet::new(peer_info.clone(), !seed);
-            let mut turning = Turning {
+            let mut turning = SideLoop {
                 peers: PeerSockets::new(links, incoming),
                 port: mesh.join(peer_info.shard as usize, ring.waker()),
                 report_sender: sender,
@@ -198,7 +198,7 @@ impl Side {
 }
 
 /// The event loop of a side's thread.
-struct Turning {
+struct SideLoop {
     peers: PeerSockets,
     port: MeshPort<Detached>,
     report_sender: Sender<SideReport>,
@@ -206,7 +206,7 @@ struct Turning {
     jobs: Vec<(NodeId, u32, Lane, std::ops::Range<u64>, usize)>,
 }
 
-impl Turning {
+impl SideLoop {
     fn turn(
         &mut self,
         now: Instant,

@@ -23,7 +23,7 @@ use crate::admin::Detail;
 use crate::config::Config;
 use crate::server::health::{self, Load, Phase, ShardHealth};
 use crate::server::links::{LinkChange, LinkSet, PeerSockets};
-use crate::server::node::{FilesStep, Node, Parcel, ShardRequest, State};
+use crate::server::node::{FilesStep, Node, ShardMessage, ShardRequest, State};
 use crate::server::thread::{hold_back, peer_members, peers_of, use_tls};
 use crate::server::{admission, map, settings};
 
@@ -106,13 +106,13 @@ impl Wires for SocketWires<'_> {
 }
 
 /// [`Peers`] over the mesh.
-struct MeshPeers<'a>(&'a MeshPort<Parcel>);
+struct MeshPeers<'a>(&'a MeshPort<ShardMessage>);
 
 impl Peers for MeshPeers<'_> {
     fn send(&mut self, shard: u32, message: Message) -> Result<(), Message> {
-        self.0.send(shard as usize, Parcel::Message(message)).map_err(|parcel| match parcel {
-            Parcel::Message(message) => message,
-            Parcel::Connection(_) => unreachable!("a message was sent"),
+        self.0.send(shard as usize, ShardMessage::Message(message)).map_err(|parcel| match parcel {
+            ShardMessage::Message(message) => message,
+            ShardMessage::Connection(_) => unreachable!("a message was sent"),
         })
     }
 }
@@ -132,7 +132,7 @@ pub(super) struct Served {
     pub(super) sockets: Sockets,
     pub(super) peers: PeerSockets,
     pub(super) envelopes: Envelopes,
-    pub(super) port: MeshPort<Parcel>,
+    pub(super) port: MeshPort<ShardMessage>,
     pub(super) inbox: mpsc::Receiver<ShardRequest>,
     pub(super) node: Arc<Node>,
     pub(super) runtime: ShardRuntime,
@@ -171,7 +171,7 @@ impl Served {
             };
             let mut hand_over = |shard: u32, detached| {
                 // A full mesh drops the socket, which closes it; the node dials again.
-                let _ = port.send(shard as usize, Parcel::Connection(detached));
+                let _ = port.send(shard as usize, ShardMessage::Connection(detached));
             };
             let event = peers.event(now, connections, event, &mut receive, &mut hand_over);
             if let Some(event) = event {
@@ -191,8 +191,10 @@ impl Served {
             envelopes.deliver(server, &mut SocketWires(connections));
         }
         worked |= port.drain(|_, parcel| match parcel {
-            Parcel::Message(message) => server.message(message, &mut SocketWires(connections)),
-            Parcel::Connection(detached) => {
+            ShardMessage::Message(message) => {
+                server.message(message, &mut SocketWires(connections))
+            }
+            ShardMessage::Connection(detached) => {
                 // At the limit the socket is dropped, which closes it.
                 let listener_kind = detached.door;
                 if let Ok(id) = connections.adopt(detached) {
@@ -513,7 +515,7 @@ fn accept(
 
 fn handle(
     server: &mut ShardServer<RingDisk, ShardRuntime>,
-    port: &MeshPort<Parcel>,
+    port: &MeshPort<ShardMessage>,
     connections: &mut Connections,
     event: Event<'_>,
 ) {
@@ -550,7 +552,7 @@ fn handle(
         Event::Detached(id, detached) => {
             if let Some(shard) = server.take_target(key_of(id)) {
                 // A full mesh drops the socket, which closes it; the client connects again.
-                let _ = port.send(shard as usize, Parcel::Connection(detached));
+                let _ = port.send(shard as usize, ShardMessage::Connection(detached));
             }
         }
     }

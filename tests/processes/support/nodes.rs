@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use annulus_net::client::{BlockingClient, BlockingNamespace, ClientOptions};
 
 use super::server::{
-    DISK_RESERVE, Ran, annulus, annulus_with_input, binary, eventually, plain_command,
+    CommandOutput, DISK_RESERVE, annulus, annulus_with_input, binary, eventually, plain_command,
 };
 
 /// How long a cluster may take to become ready.
@@ -150,13 +150,18 @@ impl Nodes {
 
     /// Runs the command line client against one node.
     #[must_use]
-    pub(crate) fn cli(&self, node: u16, arguments: &[&str]) -> Ran {
+    pub(crate) fn cli(&self, node: u16, arguments: &[&str]) -> CommandOutput {
         self.cli_with_input(node, arguments, b"")
     }
 
     /// Like [`Nodes::cli`], with input.
     #[must_use]
-    pub(crate) fn cli_with_input(&self, node: u16, arguments: &[&str], input: &[u8]) -> Ran {
+    pub(crate) fn cli_with_input(
+        &self,
+        node: u16,
+        arguments: &[&str],
+        input: &[u8],
+    ) -> CommandOutput {
         let address = self.client_address(node).to_string();
         let timeout = ["--addr", &address, "--timeout", "20s"];
         annulus_with_input([arguments, &timeout[..]].concat(), input)
@@ -174,7 +179,7 @@ impl Nodes {
         let _ = self.dev("--start", node).expect_code(0);
     }
 
-    fn dev(&self, what: &str, node: u16) -> Ran {
+    fn dev(&self, what: &str, node: u16) -> CommandOutput {
         let dir = self.dir.to_str().expect("a path of ours is text");
         annulus(["dev", what, &node.to_string(), "--data-dir", dir])
     }

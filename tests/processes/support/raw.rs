@@ -17,14 +17,14 @@ use annulus_net::wire::{FrameHeader, Level, Opcode, OperationFlags, Status, Ttl}
 
 /// A received frame.
 #[derive(Clone, Debug)]
-pub(crate) struct Got {
+pub(crate) struct ReceivedFrame {
     /// The header.
     pub header: FrameHeader,
     /// The body.
     pub body: Vec<u8>,
 }
 
-impl Got {
+impl ReceivedFrame {
     /// The status of the reply.
     #[must_use]
     pub(crate) fn status(&self) -> Status {
@@ -129,7 +129,7 @@ impl Raw {
     ///
     /// # Errors
     /// Any error of the system, or bytes that are no frame.
-    pub(crate) fn frame(&mut self) -> io::Result<Option<Got>> {
+    pub(crate) fn frame(&mut self) -> io::Result<Option<ReceivedFrame>> {
         let mut head = [0; HEADER_SIZE];
         match self.stream.read(&mut head) {
             Ok(0) => return Ok(None),
@@ -142,14 +142,14 @@ impl Raw {
         let mut body = vec![0; header.body_size as usize];
         self.stream.read_exact(&mut body)?;
         self.received += header.frame_size() as u64;
-        Ok(Some(Got { header, body }))
+        Ok(Some(ReceivedFrame { header, body }))
     }
 
     /// Reads until the server closes the connection, and returns its CLOSE, if there was one.
     ///
     /// # Errors
     /// Any error of the system, or bytes that are no frame.
-    pub(crate) fn farewell(&mut self) -> io::Result<Option<Got>> {
+    pub(crate) fn farewell(&mut self) -> io::Result<Option<ReceivedFrame>> {
         let mut farewell = None;
         while let Some(got) = self.frame()? {
             if got.is_close() {

@@ -95,7 +95,7 @@ pub(crate) fn scratch() -> tempfile::TempDir {
 
 /// The result of a command.
 #[derive(Clone, Debug)]
-pub(crate) struct Ran {
+pub(crate) struct CommandOutput {
     /// The exit code; -1 when a signal ended it.
     pub code: i32,
     /// Standard output.
@@ -104,7 +104,7 @@ pub(crate) struct Ran {
     pub stderr: String,
 }
 
-impl Ran {
+impl CommandOutput {
     /// Standard output as text.
     #[must_use]
     pub(crate) fn text(&self) -> &str {
@@ -122,7 +122,7 @@ impl Ran {
     /// Asserts the exit code.
     #[must_use]
     #[track_caller]
-    pub(crate) fn expect_code(self, code: i32) -> Ran {
+    pub(crate) fn expect_code(self, code: i32) -> CommandOutput {
         assert_eq!(self.code, code, "stdout {:?}, stderr {}", self.text(), self.stderr);
         self
     }
@@ -132,7 +132,7 @@ impl Ran {
 pub(crate) fn annulus_with_input<S: AsRef<OsStr>>(
     arguments: impl IntoIterator<Item = S>,
     input: &[u8],
-) -> Ran {
+) -> CommandOutput {
     run_with_input(binary(), arguments, input)
 }
 
@@ -141,7 +141,7 @@ pub(crate) fn run_with_input<S: AsRef<OsStr>>(
     program: &Path,
     arguments: impl IntoIterator<Item = S>,
     input: &[u8],
-) -> Ran {
+) -> CommandOutput {
     let mut child = plain_command(program)
         .args(arguments)
         .stdin(Stdio::piped())
@@ -154,7 +154,7 @@ pub(crate) fn run_with_input<S: AsRef<OsStr>>(
     let feed = thread::spawn(move || drop(stdin.write_all(&input)));
     let output = child.wait_with_output().expect("the program ends");
     feed.join().expect("nothing panics there");
-    Ran {
+    CommandOutput {
         code: output.status.code().unwrap_or(-1),
         stdout: output.stdout,
         stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
@@ -162,7 +162,7 @@ pub(crate) fn run_with_input<S: AsRef<OsStr>>(
 }
 
 /// Runs the program with these arguments.
-pub(crate) fn annulus<S: AsRef<OsStr>>(arguments: impl IntoIterator<Item = S>) -> Ran {
+pub(crate) fn annulus<S: AsRef<OsStr>>(arguments: impl IntoIterator<Item = S>) -> CommandOutput {
     annulus_with_input(arguments, b"")
 }
 
@@ -293,7 +293,7 @@ impl Setup {
     /// When it starts.
     #[must_use]
     #[track_caller]
-    pub(crate) fn refusal(&self) -> Ran {
+    pub(crate) fn refusal(&self) -> CommandOutput {
         match self.try_start() {
             Ok(server) => panic!("it serves: {}", server.ready),
             Err(ran) => ran,
@@ -304,7 +304,7 @@ impl Setup {
     ///
     /// # Errors
     /// The exit code and output.
-    pub(crate) fn try_start(&self) -> Result<Server, Ran> {
+    pub(crate) fn try_start(&self) -> Result<Server, CommandOutput> {
         let log = self.data_dir.with_extension("stderr");
         let stderr = File::options().create(true).append(true).open(&log).expect("a log file");
         let log_start = stderr.metadata().expect("a log file").len();
@@ -341,7 +341,7 @@ impl Setup {
         let status = server.wait(Duration::from_secs(10));
         let stdout = line.into_bytes();
         let code = status.and_then(|status| status.code()).unwrap_or(-1);
-        Err(Ran { code, stdout, stderr: server.stderr() })
+        Err(CommandOutput { code, stdout, stderr: server.stderr() })
     }
 }
 
@@ -434,13 +434,13 @@ impl Server {
 
     /// Runs the command line client against it.
     #[must_use]
-    pub(crate) fn cli(&self, arguments: &[&str]) -> Ran {
+    pub(crate) fn cli(&self, arguments: &[&str]) -> CommandOutput {
         self.cli_with_input(arguments, b"")
     }
 
     /// Like [`Server::cli`], with input.
     #[must_use]
-    pub(crate) fn cli_with_input(&self, arguments: &[&str], input: &[u8]) -> Ran {
+    pub(crate) fn cli_with_input(&self, arguments: &[&str], input: &[u8]) -> CommandOutput {
         let address = self.client.to_string();
         // After the arguments, but before values that begin like options.
         let end = arguments.iter().position(|word| *word == "--").unwrap_or(arguments.len());

@@ -14,7 +14,7 @@ use super::wires::{Delivery, NodeSet, Output};
 use super::{Route, SimCluster, operator, users};
 use crate::checker::Violation;
 use crate::history::Mark;
-use crate::network::{Parcel, ShardAddress};
+use crate::network::{Packet, ShardAddress};
 
 /// Steps without any progress of time after which the cluster counts as stuck in a loop.
 const STEPS_MAX: u64 = 20_000_000;
@@ -192,7 +192,7 @@ impl SimCluster {
         for (to, lane, bytes) in output.envelopes {
             let to = ShardAddress { node: to.node.0 - 1, shard: to.shard };
             // An envelope that is refused is lost, as when a link breaks.
-            self.network.send(now, Parcel { from: place, boot_epoch, seen, to, lane, bytes });
+            self.network.send(now, Packet { from: place, boot_epoch, seen, to, lane, bytes });
         }
         for (key, bytes) in output.bytes {
             if let Some(route) = self.routes.get(&key) {
@@ -222,13 +222,13 @@ impl SimCluster {
 
     /// Delivers everything that is due, then runs the clients whose next action is due.
     fn arrive(&mut self, now: Instant) {
-        while let Some(parcel) = self.network.pop_due(now) {
-            if !self.is_admitted(&parcel) {
+        while let Some(packet) = self.network.pop_due(now) {
+            if !self.is_admitted(&packet) {
                 continue;
             }
-            let host = &mut self.nodes[parcel.to.node as usize].hosts[parcel.to.shard as usize];
+            let host = &mut self.nodes[packet.to.node as usize].hosts[packet.to.shard as usize];
             if host.takes_input() {
-                host.push_parcel(parcel);
+                host.push_parcel(packet);
             }
         }
         let mut actions = Vec::new();

@@ -36,7 +36,7 @@ use annulus_node::{
 use super::services::{Generations, ServicesOf, SharedServices, SimServices};
 use super::wires::{Input, NodeSet, SimLinks, SimMesh, SimWires};
 use crate::history::origin_of;
-use crate::network::{Parcel, ShardAddress};
+use crate::network::{Packet, ShardAddress};
 use crate::workload::HASH_SEED;
 
 /// The longest time that a clean stop may take, in nanoseconds.
@@ -123,7 +123,7 @@ pub(super) struct Host {
     services: Option<(Rc<SimServices>, u64)>,
     inputs: VecDeque<Input>,
     mesh: VecDeque<Message>,
-    parcels: VecDeque<Parcel>,
+    packets: VecDeque<Packet>,
     wires: SimWires,
     /// Nodes that the shard server considers reachable.
     links: NodeSet,
@@ -162,7 +162,7 @@ impl Host {
             services: None,
             inputs: VecDeque::new(),
             mesh: VecDeque::new(),
-            parcels: VecDeque::new(),
+            packets: VecDeque::new(),
             wires: SimWires::default(),
             links: NodeSet::default(),
             boot_epoch,
@@ -282,7 +282,7 @@ impl Host {
         executor.kill_group(self.group);
         self.inputs.clear();
         self.mesh.clear();
-        self.parcels.clear();
+        self.packets.clear();
         self.links = NodeSet::default();
         (self.dirty, self.timeout) = (false, None);
         std::mem::take(&mut self.wires).keys()
@@ -346,8 +346,8 @@ impl Host {
         self.dirty = true;
     }
 
-    pub(super) fn push_parcel(&mut self, parcel: Parcel) {
-        self.parcels.push_back(parcel);
+    pub(super) fn push_parcel(&mut self, packet: Packet) {
+        self.packets.push_back(packet);
         self.dirty = true;
     }
 
@@ -387,7 +387,7 @@ impl Host {
                 server.prefetch(bytes);
             }
         }
-        self.parcels.iter().for_each(|parcel| server.prefetch_peer(&parcel.bytes));
+        self.packets.iter().for_each(|packet| server.prefetch_peer(&packet.bytes));
         server.run_prefetch();
         for input in self.inputs.drain(..) {
             take_input(server, &mut self.wires, input);
@@ -405,7 +405,7 @@ impl Host {
             }
         }
         self.links = reachable;
-        for Parcel { from, boot_epoch, bytes, .. } in self.parcels.drain(..) {
+        for Packet { from, boot_epoch, bytes, .. } in self.packets.drain(..) {
             let from = PeerShard { node: node_id(from.node), shard: from.shard };
             server.peer_message(from, boot_epoch, &bytes, &mut self.wires);
         }

@@ -16,7 +16,7 @@ use annulus_node::metadata::namespaces::{
 
 use super::{host, users};
 use crate::calls::CallMix;
-use crate::network::Weather;
+use crate::network::NetworkConditions;
 
 /// The last-write-wins namespace.
 pub const LWW: NamespaceId = NamespaceId(0);
@@ -87,7 +87,7 @@ pub struct ClusterOptions {
     /// often.
     pub disk_nanos_max: u64,
     /// Behaviour of the network.
-    pub weather: Weather,
+    pub conditions: NetworkConditions,
     /// Number of clients.
     pub clients: u32,
     /// Number of operators that create and drop namespaces.
@@ -128,7 +128,7 @@ impl ClusterOptions {
             durability: Durability::Sync,
             room_bytes_max: u64::MAX,
             disk_nanos_max: 100_000,
-            weather: Weather::fair(),
+            conditions: NetworkConditions::fair(),
             clients: 0,
             operators: 0,
             users: false,

@@ -12,7 +12,7 @@ use super::host::{Host, node_id};
 use super::{REGISTERS, SimCluster};
 use crate::checker::Violation;
 use crate::history::{Mark, origin_of};
-use crate::network::{Parcel, ShardAddress};
+use crate::network::{Packet, ShardAddress};
 
 /// An earlier copy of a node's disks, with the boots known there.
 pub(super) type DiskCopy = Vec<(SimDisk, BootInfo)>;
@@ -110,23 +110,23 @@ impl SimCluster {
 
     /// Whether a message is delivered: a connection between its ends would be accepted, since
     /// neither has restored disks. Records the boot and the log end of its sender.
-    pub(super) fn is_admitted(&mut self, parcel: &Parcel) -> bool {
-        let (from, to) = (self.host(parcel.from), self.host(parcel.to));
+    pub(super) fn is_admitted(&mut self, packet: &Packet) -> bool {
+        let (from, to) = (self.host(packet.from), self.host(packet.to));
         if !self.common.knows_copies || !to.takes_input() {
             return true;
         }
-        if from.boots.own.present() != Some(parcel.seen.boot) {
+        if from.boots.own.present() != Some(packet.seen.boot) {
             // It was in flight when its sender stopped.
             return true;
         }
         let copy = match (to.knows_no_better(from), from.knows_no_better(to)) {
-            (false, _) => parcel.from.node,
-            (_, false) => parcel.to.node,
+            (false, _) => packet.from.node,
+            (_, false) => packet.to.node,
             _ => {
-                let log_end = if self.common.knows_log_ends { parcel.seen.log_end } else { 0 };
-                let seen = LastSeen { log_end, ..parcel.seen };
-                let ShardAddress { node, shard } = parcel.from;
-                let to = &mut self.nodes[parcel.to.node as usize].hosts[parcel.to.shard as usize];
+                let log_end = if self.common.knows_log_ends { packet.seen.log_end } else { 0 };
+                let seen = LastSeen { log_end, ..packet.seen };
+                let ShardAddress { node, shard } = packet.from;
+                let to = &mut self.nodes[packet.to.node as usize].hosts[packet.to.shard as usize];
                 to.boots.note_seen(origin_of(node), shard, seen);
                 return true;
             }

@@ -203,7 +203,7 @@ impl Admission {
 
     /// Records that a request that waited in this place was answered, `nanos` after it was received.
     #[inline]
-    pub(crate) fn came_through(&mut self, place: WaitStage, nanos: u64) {
+    pub(crate) fn record_wait(&mut self, place: WaitStage, nanos: u64) {
         self.stages[place as usize].took(nanos);
     }
 
@@ -274,7 +274,7 @@ mod tests {
     const MS: u64 = 1_000_000;
 
     /// A simulated shard, and clients that send as many requests as their windows allow.
-    struct Shop {
+    struct LoadModel {
         admission: Admission,
         now: u64,
         /// Arrival times of the requests in the stage, oldest first.
@@ -284,9 +284,9 @@ mod tests {
         waits: Vec<u64>,
     }
 
-    impl Shop {
-        fn new(connections: usize) -> Shop {
-            Shop {
+    impl LoadModel {
+        fn new(connections: usize) -> LoadModel {
+            LoadModel {
                 admission: Admission::new(Instant(0)),
                 now: 0,
                 stage: std::collections::VecDeque::new(),
@@ -312,7 +312,7 @@ mod tests {
                 let Some(since) = self.stage.pop_front() else { break };
                 let nanos = self.now - since;
                 self.waits.push(nanos);
-                self.admission.came_through(WaitStage::Read, nanos);
+                self.admission.record_wait(WaitStage::Read, nanos);
                 self.admission.answered();
             }
             self.now += MS;
@@ -331,40 +331,40 @@ mod tests {
 
     #[test]
     fn load_within_capacity_is_not_limited() {
-        let mut shop = Shop::new(50);
-        shop.run(5_000, 80, 100);
-        shop.run(5_000, 100, 100);
-        assert_eq!(shop.admission.limit(), None);
-        assert!(shop.windows.iter().all(|window| *window == 1024));
+        let mut model = LoadModel::new(50);
+        model.run(5_000, 80, 100);
+        model.run(5_000, 100, 100);
+        assert_eq!(model.admission.limit(), None);
+        assert!(model.windows.iter().all(|window| *window == 1024));
     }
 
     #[test]
     fn double_load_keeps_full_throughput_and_short_waits() {
-        let mut shop = Shop::new(50);
-        shop.run(1_000, 80, 100);
-        shop.run(2_000, 200, 100);
-        let done = shop.run(10_000, 200, 100);
+        let mut model = LoadModel::new(50);
+        model.run(1_000, 80, 100);
+        model.run(2_000, 200, 100);
+        let done = model.run(10_000, 200, 100);
         assert!(done >= 990_000, "{done}");
-        assert!(shop.worst_ms() <= 15, "{} ms", shop.worst_ms());
+        assert!(model.worst_ms() <= 15, "{} ms", model.worst_ms());
     }
 
     #[test]
     fn limit_is_lifted_within_seconds_after_overload() {
-        let mut shop = Shop::new(50);
-        shop.run(5_000, 1000, 100);
-        assert!(shop.admission.limit().is_some());
-        shop.run(10_000, 80, 100);
-        assert_eq!(shop.admission.limit(), None);
-        assert!(shop.waits.iter().rev().take(1000).all(|wait| *wait <= MS));
+        let mut model = LoadModel::new(50);
+        model.run(5_000, 1000, 100);
+        assert!(model.admission.limit().is_some());
+        model.run(10_000, 80, 100);
+        assert_eq!(model.admission.limit(), None);
+        assert!(model.waits.iter().rev().take(1000).all(|wait| *wait <= MS));
     }
 
     #[test]
     fn burst_is_not_a_standing_queue() {
-        let mut shop = Shop::new(50);
+        let mut model = LoadModel::new(50);
         for _ in 0..50 {
-            shop.run(1, 2_000, 100);
-            shop.run(99, 50, 100);
-            assert_eq!(shop.admission.limit(), None);
+            model.run(1, 2_000, 100);
+            model.run(99, 50, 100);
+            assert_eq!(model.admission.limit(), None);
         }
     }
 
@@ -373,7 +373,7 @@ mod tests {
         let mut admission = Admission::new(Instant(0));
         for turn in 0..2_000u64 {
             admission.begin_turn(Instant(turn * MS));
-            admission.came_through(WaitStage::Log, 40 * MS + turn % 3 * MS);
+            admission.record_wait(WaitStage::Log, 40 * MS + turn % 3 * MS);
             assert!(!admission.would_miss_deadline(WaitStage::Log, 1_000_000, 1));
         }
         assert_eq!(admission.limit(), None);
@@ -381,13 +381,13 @@ mod tests {
 
     #[test]
     fn deadline_miss_is_predicted_only_in_a_standing_queue() {
-        let mut shop = Shop::new(1);
-        shop.run(1_000, 80, 100);
-        assert!(!shop.admission.would_miss_deadline(WaitStage::Read, 1_000_000, 1));
+        let mut model = LoadModel::new(1);
+        model.run(1_000, 80, 100);
+        assert!(!model.admission.would_miss_deadline(WaitStage::Read, 1_000_000, 1));
         let mut admission = Admission::new(Instant(0));
-        admission.came_through(WaitStage::Read, MS);
+        admission.record_wait(WaitStage::Read, MS);
         admission.begin_turn(Instant(INTERVAL_NANOS));
-        (0..100).for_each(|_| admission.came_through(WaitStage::Read, 50 * MS));
+        (0..100).for_each(|_| admission.record_wait(WaitStage::Read, 50 * MS));
         admission.begin_turn(Instant(2 * INTERVAL_NANOS));
         // The throughput is one request per millisecond.
         assert!(admission.would_miss_deadline(WaitStage::Read, 60, 50 * MS));
@@ -405,7 +405,7 @@ mod tests {
         assert_eq!(admission.window(&mut seen[0]), 32);
         let mut interval = |at, replicas| {
             (0..100).for_each(|_| admission.answered());
-            (0..replicas).for_each(|_| admission.came_through(WaitStage::Replicas, MS));
+            (0..replicas).for_each(|_| admission.record_wait(WaitStage::Replicas, MS));
             admission.begin_turn(Instant(at * INTERVAL_NANOS));
             admission.window(&mut seen[0])
         };
@@ -415,12 +415,12 @@ mod tests {
 
     #[test]
     fn irreducible_queue_still_counts_as_standing() {
-        let mut shop = Shop::new(1_000);
-        shop.run(1_000, 80, 100);
-        shop.run(15_000, 1_000, 100);
+        let mut model = LoadModel::new(1_000);
+        model.run(1_000, 80, 100);
+        model.run(15_000, 1_000, 100);
         // A thousand requests wait, for ten milliseconds each.
-        assert!(shop.admission.would_miss_deadline(WaitStage::Read, 1_000, 8 * MS));
-        assert!(!shop.admission.would_miss_deadline(WaitStage::Read, 1_000, 20 * MS));
+        assert!(model.admission.would_miss_deadline(WaitStage::Read, 1_000, 8 * MS));
+        assert!(!model.admission.would_miss_deadline(WaitStage::Read, 1_000, 20 * MS));
     }
 
     #[test]

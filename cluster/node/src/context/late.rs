@@ -24,12 +24,12 @@ type Key = (Token, NamespaceId, Vec<u8>);
 
 /// Keys to repair, each once, with the timestamp of the newest late record.
 #[derive(Debug, Default)]
-pub(crate) struct Wanted {
+pub(crate) struct RepairQueue {
     line: VecDeque<Key>,
     known: BTreeMap<Key, Timestamp>,
 }
 
-impl Wanted {
+impl RepairQueue {
     fn push(&mut self, record: &RecordRef<'_>) {
         let key = (record.token, record.namespace, record.key.to_vec());
         if let Some(late) = self.known.get_mut(&key) {
@@ -52,13 +52,13 @@ impl Wanted {
 #[derive(Clone, Debug)]
 pub(crate) struct LateRecords {
     promises: Rc<RefCell<Promises>>,
-    wanted: Rc<RefCell<Wanted>>,
+    wanted: Rc<RefCell<RepairQueue>>,
 }
 
 impl LateRecords {
     pub(crate) fn new(
         promises: &Rc<RefCell<Promises>>,
-        wanted: &Rc<RefCell<Wanted>>,
+        wanted: &Rc<RefCell<RepairQueue>>,
     ) -> LateRecords {
         LateRecords { promises: Rc::clone(promises), wanted: Rc::clone(wanted) }
     }

@@ -33,7 +33,7 @@ impl Done {
         match self {
             Done::Read { task, key, as_of, trace, base, found, began } => {
                 let nanos = cx.now.nanos_since(began);
-                cx.admission.came_through(WaitStage::Read, nanos);
+                cx.admission.record_wait(WaitStage::Read, nanos);
                 // It was answered at its deadline.
                 let Some(origin) = cx.waiting.take(task) else { return };
                 cx.watched.usage.get_mut().enter(key.namespace);
@@ -58,7 +58,7 @@ impl Done {
             }
             Done::Write { task, namespace, sample, outcome, context } => {
                 let nanos = cx.now.nanos_since(sample.began);
-                cx.admission.came_through(WaitStage::Read, nanos);
+                cx.admission.record_wait(WaitStage::Read, nanos);
                 cx.metrics.borrow_mut().own_writes.record(nanos);
                 // It was answered at its deadline.
                 let Some(origin) = cx.waiting.take(task) else { return };

@@ -162,7 +162,7 @@ impl<D: Disk, R: Runtime> Revival<D, R> {
         cx.store = shard;
         replication.replicate_anew(cx);
         replication.rebuild.forget();
-        replication.repair.replant(cx);
+        replication.repair.rebuild_trees(cx);
         self.stage = Stage::Well;
         self.since = Some(cx.now);
         cx.metrics.borrow_mut().counters.log_reopened += 1;

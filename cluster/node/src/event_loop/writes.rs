@@ -39,7 +39,7 @@ pub(crate) fn answer_visible<D: Disk, R: Runtime>(
         let began = sample.began;
         worked = true;
         let nanos = cx.now.nanos_since(began);
-        cx.admission.came_through(WaitStage::Log, nanos);
+        cx.admission.record_wait(WaitStage::Log, nanos);
         cx.metrics.borrow_mut().own_writes.record(nanos);
         // It was answered at its deadline, or is a read repair.
         let Some(origin) = origin else { continue };

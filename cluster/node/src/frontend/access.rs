@@ -30,7 +30,7 @@ const LOG_IN: &str = "this cluster requires a login: set ANNULUS_LOGIN to the lo
 const REFUSED: &str = "unknown user, or wrong secret";
 
 /// Checks the logins of a shard's clients.
-pub(crate) struct Gatekeeper {
+pub(crate) struct Authenticator {
     schema: RefCell<Rc<Schema>>,
     /// The secret of the cluster's contexts.
     contexts: ContextSecret,
@@ -43,15 +43,15 @@ pub(crate) struct Gatekeeper {
     audit: Audit,
 }
 
-impl std::fmt::Debug for Gatekeeper {
+impl std::fmt::Debug for Authenticator {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Gatekeeper").field("refused", &self.refused).finish_non_exhaustive()
     }
 }
 
-impl Gatekeeper {
-    pub(crate) fn new(schema: Rc<Schema>, contexts: ContextSecret) -> Gatekeeper {
-        let gatekeeper = Gatekeeper {
+impl Authenticator {
+    pub(crate) fn new(schema: Rc<Schema>, contexts: ContextSecret) -> Authenticator {
+        let authenticator = Authenticator {
             schema: RefCell::new(Rc::clone(&schema)),
             contexts,
             operators: RefCell::default(),
@@ -59,8 +59,8 @@ impl Gatekeeper {
             refused: Cell::new(0),
             audit: Audit::default(),
         };
-        gatekeeper.set_schema(schema);
-        gatekeeper
+        authenticator.set_schema(schema);
+        authenticator
     }
 
     /// Asks for a login also before there are users.
@@ -96,7 +96,7 @@ impl Gatekeeper {
     }
 }
 
-impl Gate for Gatekeeper {
+impl Gate for Authenticator {
     fn admit(
         &self,
         caller: &Caller,

@@ -15,7 +15,7 @@ use crate::context::answer::{Answer, Origin, Responder};
 use crate::context::mesh::Message;
 use crate::frontend::handler::results_too_big;
 use crate::frontend::native::connections::Connections;
-use crate::frontend::redis::session::Moment;
+use crate::frontend::redis::session::ReplyContext;
 use crate::frontend::{BATCH_RESULT_BYTES_MAX, Wires};
 
 /// The connections and their sockets, which are both needed to answer.
@@ -80,7 +80,7 @@ impl Responder for Clients<'_> {
             }
             Origin::Redis(connection, place) => {
                 cx.admission.answered();
-                self.answer_redis(Moment::of(cx), connection, place, answer);
+                self.answer_redis(ReplyContext::of(cx), connection, place, answer);
             }
             // The task may have ended.
             Origin::Task(sender) => drop(sender.send(answer.to_bytes())),

@@ -22,7 +22,7 @@ use crate::frontend::BATCH_RESULT_BYTES_MAX;
 use crate::frontend::access::Action;
 use crate::frontend::entry::{RequestHandler, admit};
 use crate::frontend::native::connections::BatchInProgress;
-use crate::frontend::native::in_order::{Moment, ParentRequest};
+use crate::frontend::native::in_order::{OperationTiming, ParentRequest};
 use crate::frontend::native::order::KeyOrder;
 use crate::replication::Replication;
 use crate::replication::coordinator::scan::start_scan;
@@ -38,7 +38,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
         request: Request<'_>,
     ) {
         let Arrival { ticket, deadline, longs_before } = arrival;
-        let moment = Moment { deadline, longs_before };
+        let moment = OperationTiming { deadline, longs_before };
         let operation = match request {
             Request::Get(get) => Operation::Get(get),
             Request::Put(put) => Operation::Put(put),
@@ -143,7 +143,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
         order: &mut KeyOrder,
         replies: &mut Replies<'_>,
         ticket: Ticket,
-        moment: Moment,
+        moment: OperationTiming,
         batch: &Batch<'_>,
     ) {
         self.cx.metrics.borrow_mut().counters.batches += 1;

@@ -51,12 +51,12 @@ use crate::frontend::entry::{RequestHandler, admit};
 use crate::frontend::native::connections::Connections;
 use crate::frontend::native::sessions::Sessions;
 use crate::frontend::redis::change::{Change, Write};
-use crate::frontend::redis::cluster::Shown;
+use crate::frontend::redis::cluster::VisiblePartitions;
 use crate::frontend::redis::database::DATABASES;
 use crate::frontend::redis::error::CommandError;
 use crate::frontend::redis::permissions::authorize;
 use crate::frontend::redis::session::{
-    Access, Moment, OPERATIONS_MAX, RedisSession, Shape, Step, WRITTEN_BYTES_MAX,
+    Access, OPERATIONS_MAX, RedisSession, ReplyContext, Shape, Step, WRITTEN_BYTES_MAX,
 };
 use crate::replication::Replication;
 
@@ -86,7 +86,7 @@ pub(crate) struct RedisConnections {
     /// Port for clients of clusters less that for other clients, the same on all nodes.
     pub(crate) port_distance: i32,
     /// When they were looked up, and which.
-    shown: ((u32, u64), Rc<Shown>),
+    shown: ((u32, u64), Rc<VisiblePartitions>),
 }
 
 /// Whether a command has begun, and so is taken from the input.
@@ -511,7 +511,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         operation: &Operation<'_>,
         out: &mut Vec<u8>,
     ) {
-        let (moment, deadline) = (Moment::of(self.cx), self.deadline());
+        let (moment, deadline) = (ReplyContext::of(self.cx), self.deadline());
         session.under_way += 1;
         let admitted = admit(self.cx, session.client.user.as_ref(), Action::Operation(operation));
         if let Err(denial) = admitted {
@@ -562,10 +562,15 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         };
         *session.step(place).expect("an unanswered operation keeps its slot") = step;
         if let Err(denial) = admitted {
-            session.answered(place, &Answer::Failure(denial.failure()), out, Moment::of(self.cx));
+            session.answered(
+                place,
+                &Answer::Failure(denial.failure()),
+                out,
+                ReplyContext::of(self.cx),
+            );
         } else if let Some((status, body)) = answer {
             let answer = Answer::Raw(status, Value::Whole(&body));
-            session.answered(place, &answer, out, Moment::of(self.cx));
+            session.answered(place, &answer, out, ReplyContext::of(self.cx));
         }
     }
 
@@ -631,7 +636,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
     }
 
     /// Goes on with the connections that have something to do.
-    pub(crate) fn carry_on(&mut self, wires: &mut dyn Wires) -> bool {
+    pub(crate) fn resume(&mut self, wires: &mut dyn Wires) -> bool {
         self.pass_on_reply_memory(wires);
         let redis = &mut self.connections.redis;
         let mut worked = false;
@@ -678,7 +683,7 @@ impl Clients<'_> {
     /// Passes the answer to an operation of a Redis connection on.
     pub(crate) fn answer_redis(
         &mut self,
-        moment: Moment,
+        moment: ReplyContext,
         connection: ConnectionKey,
         place: RedisOperationId,
         answer: &Answer<'_>,

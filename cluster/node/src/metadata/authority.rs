@@ -80,7 +80,7 @@ impl Authority {
     }
 
     /// Its certificate, signed by another authority: whoever trusts that one trusts this one too.
-    fn vouched_by(&self, other: &Authority) -> Result<CertificateDer<'static>, String> {
+    fn cross_signed_by(&self, other: &Authority) -> Result<CertificateDer<'static>, String> {
         let issuer = Issuer::from_params(&other.params, &other.key);
         let signed = self.params.signed_by(&self.key, &issuer).map_err(text)?;
         Ok(signed.der().clone())
@@ -112,7 +112,7 @@ pub fn certify(secrets: &[ClusterSecret], names: &[String]) -> Result<CertifiedK
     let mut chain = vec![own.der().clone(), authority.certificate()?.der().clone()];
     for older in older {
         let older = Authority::of(older)?;
-        chain.extend([authority.vouched_by(&older)?, older.certificate()?.der().clone()]);
+        chain.extend([authority.cross_signed_by(&older)?, older.certificate()?.der().clone()]);
     }
     let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.serialize_der()));
     CertifiedKey::from_der(chain, key, &provider()).map_err(|error| format!("certificate: {error}"))

@@ -579,7 +579,10 @@ impl Schema {
         debug_assert!(self.namespaces.iter().all(|it| it.id < id), "an ID is never reused");
         next.namespaces.push(namespace);
         next.check()?;
-        debug_assert!(next.torn_apart().is_none(), "a placement group has one placement");
+        debug_assert!(
+            next.conflicting_placements().is_none(),
+            "a placement group has one placement"
+        );
         next.next_id = next_id;
         next.generation += 1;
         *self = next;

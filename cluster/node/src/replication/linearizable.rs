@@ -43,7 +43,7 @@ use crate::context::Context;
 use crate::context::admission::WaitStage;
 use crate::context::answer::{Origin, Responder};
 use crate::context::done::{Done, KeyRead};
-use crate::context::late::{LateRecords, Wanted};
+use crate::context::late::{LateRecords, RepairQueue};
 use crate::context::trace::{self, Subject, Trace};
 use crate::replication::ids::WriteId;
 pub use crate::replication::linearizable::answer::with_client_record;
@@ -120,7 +120,7 @@ struct Begun {
 /// The proposer and acceptor state of a shard.
 pub(crate) struct Keys {
     pub(in crate::replication) promises: Rc<RefCell<Promises>>,
-    wanted: Rc<RefCell<Wanted>>,
+    wanted: Rc<RefCell<RepairQueue>>,
     recent: Recent,
     operations: BTreeMap<u64, Operation>,
     lines: BTreeMap<Token, VecDeque<u64>>,
@@ -349,7 +349,7 @@ impl Keys {
         }
         let conflicts = operation.machine.conflicts();
         cx.metrics.borrow_mut().counters.cas_conflicts += u64::from(conflicts);
-        cx.admission.came_through(WaitStage::Replicas, cx.now.nanos_since(operation.began));
+        cx.admission.record_wait(WaitStage::Replicas, cx.now.nanos_since(operation.began));
         answer::answer(cx, operation, ended, clients);
     }
 

@@ -89,10 +89,10 @@ impl KeyOp {
             Some(Vote::Replied(_)) if self.have_majority(has_replied) => {
                 self.promised(moment, version, want, out);
             }
-            Some(Vote::Refused) => self.retreat(moment, out),
+            Some(Vote::Refused) => self.back_off(moment, out),
             Some(Vote::Failed) | None => self.give_up(false, out),
             _ if self.miss_majority(is_failed) => self.give_up(false, out),
-            _ if self.miss_majority(is_lost) => self.retreat(moment, out),
+            _ if self.miss_majority(is_lost) => self.back_off(moment, out),
             _ if self.count(|vote| *vote == Vote::Refused) > 0 => self.wait_for_others(moment),
             _ => {}
         }

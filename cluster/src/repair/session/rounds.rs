@@ -46,7 +46,7 @@ impl Repairer {
                     walk.questions_left -= 1;
                     self.send_request(&mut walk, question, own, seen_digest, moment);
                 }
-                Err(missing) => self.make_up(&mut walk, question, missing, moment),
+                Err(missing) => self.read_missing(&mut walk, question, missing, moment),
             }
             if !matches!(walk.step, Step::Ready) {
                 break;
@@ -56,7 +56,13 @@ impl Repairer {
     }
 
     /// Reads what is missing for the next request, or skips it.
-    fn make_up(&mut self, walk: &mut Walk, question: Question, missing: Missing, moment: Moment) {
+    fn read_missing(
+        &mut self,
+        walk: &mut Walk,
+        question: Question,
+        missing: Missing,
+        moment: Moment,
+    ) {
         let partition = walk.pair.0;
         let wanted = match missing {
             Missing::Leaf(leaf) if walk.reads_left > 0 => {

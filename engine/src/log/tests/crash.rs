@@ -389,7 +389,7 @@ fn records_served_after_a_kill_survive_later_power_loss() {
         executor.kill_tasks();
         let served = executor.run(async {
             let (end, seen) = read(&disk, Lsn(1)).await.unwrap();
-            let sunk = Sunk::default();
+            let sunk = SinkRecords::default();
             let sink = sink_into(&sunk);
             let started =
                 CommitLog::start(disk.clone(), runtime.clone(), dir(), options, end, sink);

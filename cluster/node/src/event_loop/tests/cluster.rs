@@ -125,7 +125,7 @@ impl NodeServices for MemoryServices {
 
 /// What a node sends in one loop iteration.
 #[derive(Default)]
-struct Post {
+struct SentMessages {
     envelopes: Vec<(PeerShard, Vec<u8>)>,
     /// The link to this node is down.
     broken: Option<NodeId>,
@@ -133,7 +133,7 @@ struct Post {
     lossy: Option<Lane>,
 }
 
-impl Links for Post {
+impl Links for SentMessages {
     fn send(&mut self, to: PeerShard, lane: Lane, message: &[u8]) -> Result<(), LinkDown> {
         if self.broken == Some(to.node) {
             return Err(LinkDown);
@@ -352,7 +352,7 @@ impl Cluster {
                 node.server.peer_message(from, 1, &bytes, &mut NoWires);
             }
             let broken = self.broken.filter(|_| id == 1);
-            let mut post = Post { broken, lossy: self.lossy, ..Post::default() };
+            let mut post = SentMessages { broken, lossy: self.lossy, ..SentMessages::default() };
             node.server.turn(&mut NoWires, &mut node.answers, &mut post);
             let from = PeerShard { node: NodeId(id), shard: 0 };
             posted.extend(post.envelopes.into_iter().map(|(to, bytes)| (from, to, bytes)));

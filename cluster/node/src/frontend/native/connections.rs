@@ -16,7 +16,7 @@ use annulus_net::wire::status::Status;
 use crate::context::Context;
 use crate::context::answer::{ConnectionKey, Origin};
 use crate::frontend::Wires;
-use crate::frontend::access::Gatekeeper;
+use crate::frontend::access::Authenticator;
 use crate::frontend::native::sessions::{Session, Sessions};
 use crate::frontend::redis::RedisConnections;
 
@@ -48,7 +48,7 @@ pub(crate) struct Connections {
     pub(crate) batches: BTreeMap<usize, BatchInProgress>,
     pub(crate) next_batch: usize,
     /// Who may connect.
-    pub(crate) gate: Rc<Gatekeeper>,
+    pub(crate) gate: Rc<Authenticator>,
     /// Whether operations of a connection on one key take effect in their order.
     pub(crate) keeps_order: bool,
     /// Connections that speak the Redis protocol.
@@ -57,7 +57,7 @@ pub(crate) struct Connections {
 
 impl Connections {
     /// `message_memory`: for long messages of all connections, in bytes.
-    pub(crate) fn new(message_memory: usize, gate: Rc<Gatekeeper>) -> Connections {
+    pub(crate) fn new(message_memory: usize, gate: Rc<Authenticator>) -> Connections {
         Connections {
             sessions: Sessions::default(),
             moving: BTreeMap::new(),

@@ -33,7 +33,7 @@ pub(crate) enum ParentRequest<'a> {
 
 /// The deadline of an operation, and its position among long requests.
 #[derive(Clone, Copy)]
-pub(crate) struct Moment {
+pub(crate) struct OperationTiming {
     pub(crate) deadline: Instant,
     /// How many long requests had begun on the connection before it.
     pub(crate) longs_before: u64,
@@ -47,7 +47,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
         order: &mut KeyOrder,
         replies: &mut Replies<'_>,
         parent: ParentRequest<'_>,
-        moment: Moment,
+        moment: OperationTiming,
         operation: &Operation<'_>,
     ) {
         if !self.connections.keeps_order {
@@ -167,7 +167,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
     }
 
     /// Begins the held operations that no earlier one blocks any more.
-    pub(crate) fn carry_on(&mut self, wires: &mut dyn Wires) -> bool {
+    pub(crate) fn resume(&mut self, wires: &mut dyn Wires) -> bool {
         if self.connections.unblocked.is_empty() {
             return false;
         }
@@ -181,12 +181,12 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
             let Session { wire, order, .. } = &mut *session;
             let replies = &mut wire.replies(out);
             while let Some(number) = order.next_ready() {
-                worked |= self.carry_on_with(connection, order, replies, number);
+                worked |= self.resume_key(connection, order, replies, number);
             }
             while !is_crowded(order, replies, Opcode::Get)
                 && let Some(number) = order.next_crowded()
             {
-                worked |= self.carry_on_with(connection, order, replies, number);
+                worked |= self.resume_key(connection, order, replies, number);
             }
             Connections::attend(&mut self.connections.attention, connection, &mut session);
             self.connections.sessions.insert(connection, session);
@@ -195,7 +195,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
     }
 
     /// The same for one key. Returns whether anything was begun.
-    fn carry_on_with(
+    fn resume_key(
         &mut self,
         connection: ConnectionKey,
         order: &mut KeyOrder,

@@ -11,7 +11,7 @@ use annulus_net::redis::table::Verb;
 use annulus_net::wire::fields::{Condition, Ttl, Version};
 
 use crate::context::answer::Answer;
-use crate::frontend::redis::session::{Moment, entry_of, error_of};
+use crate::frontend::redis::session::{ReplyContext, entry_of, error_of};
 
 /// What to write after the read.
 #[derive(Debug)]
@@ -80,7 +80,7 @@ impl Change {
         &mut self,
         answer: &Answer<'_>,
         reply: &mut Reply<'_>,
-        moment: Moment,
+        moment: ReplyContext,
     ) -> bool {
         match answer {
             Answer::Read(_, values) => {
@@ -95,7 +95,7 @@ impl Change {
                     inner.array(self.commands.len());
                 }
                 for (verb, arguments) in &self.commands {
-                    let Moment { now_ms, random, size_max } = moment;
+                    let ReplyContext { now_ms, random, size_max } = moment;
                     let arguments = arguments.as_ref();
                     apply(
                         *verb,

@@ -128,12 +128,12 @@ fn shard_node(member: &Member, reply: &mut Reply<'_>) {
 
 /// The partitions whose keys this node shows.
 #[derive(Debug, Default)]
-pub(crate) struct Shown {
+pub(crate) struct VisiblePartitions {
     pub(super) partition_bits: u32,
     pub(super) partitions: Vec<bool>,
 }
 
-impl Shown {
+impl VisiblePartitions {
     pub(super) fn has(&self, token: Token) -> bool {
         let partition = token.partition(self.partition_bits).0 as usize;
         self.partitions.get(partition).copied().unwrap_or(true)

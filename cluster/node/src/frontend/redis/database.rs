@@ -16,10 +16,10 @@ use annulus_net::redis::table::{Command, Verb};
 use crate::commands::{self, AdminCommand, Named, NsChange};
 use crate::frontend::access::Action;
 use crate::frontend::entry;
-use crate::frontend::redis::cluster::Shown;
+use crate::frontend::redis::cluster::VisiblePartitions;
 use crate::frontend::redis::error::CommandError;
 use crate::frontend::redis::permissions::authorize;
-use crate::frontend::redis::session::{Moment, RedisSession, Step};
+use crate::frontend::redis::session::{RedisSession, ReplyContext, Step};
 use crate::frontend::redis::transfer::Transfer;
 use crate::frontend::redis::walk::{Kind, Walk};
 use crate::frontend::redis::{Begun, RedisHandler, refuse};
@@ -146,7 +146,8 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         let step = match command.verb {
             Verb::Dbsize => Step::Walk(Box::new(Walk::new(command.verb, namespace, 0))),
             Verb::Randomkey => {
-                let random = Moment::of(self.cx).random.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 3;
+                let random =
+                    ReplyContext::of(self.cx).random.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 3;
                 Step::Walk(Box::new(Walk::new(command.verb, namespace, random)))
             }
             Verb::Keys => {
@@ -188,7 +189,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
     }
 
     /// The partitions whose first replica that is up is this node. Looked up once a second, or when they move.
-    fn shown(&mut self) -> Rc<Shown> {
+    fn shown(&mut self) -> Rc<VisiblePartitions> {
         let RedisHandler { cx, replication, connections } = self;
         let (topology, health) = (&cx.network.topology, replication.operations.health());
         let age = (topology.generation(), cx.now.0 / 1_000_000_000);
@@ -202,7 +203,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                 first.is_none_or(|first| *first == own)
             };
             let partitions = (0..1 << partition_bits).map(is_own).collect();
-            *cached = (age, Rc::new(Shown { partition_bits, partitions }));
+            *cached = (age, Rc::new(VisiblePartitions { partition_bits, partitions }));
         }
         Rc::clone(&cached.1)
     }

@@ -80,7 +80,7 @@ pub(crate) enum Step {
 
 /// What an operation leaves behind for the commands that follow.
 #[derive(Debug, Default)]
-pub(crate) struct After {
+pub(crate) struct SessionEffects {
     /// The ID of a namespace that was created or emptied.
     made: Option<NamespaceId>,
     watched: Vec<(Vec<u8>, Version)>,
@@ -196,16 +196,16 @@ pub(crate) struct RedisSession {
 
 /// What answers need besides the session.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Moment {
+pub(crate) struct ReplyContext {
     /// In milliseconds since 2024-01-01.
     pub(crate) now_ms: u64,
     pub(crate) random: u64,
     pub(crate) size_max: usize,
 }
 
-impl Moment {
-    pub(crate) fn of<D: Disk, R: Runtime>(cx: &Context<D, R>) -> Moment {
-        Moment {
+impl ReplyContext {
+    pub(crate) fn of<D: Disk, R: Runtime>(cx: &Context<D, R>) -> ReplyContext {
+        ReplyContext {
             now_ms: cx.wall.as_millis(),
             random: cx.now.0 ^ cx.wall.0.rotate_left(32),
             size_max: cx.server_info.welcome.limits.value_size_max as usize,
@@ -372,7 +372,7 @@ impl RedisSession {
         place: RedisOperationId,
         answer: &Answer<'_>,
         out: &mut Vec<u8>,
-        moment: Moment,
+        moment: ReplyContext,
     ) {
         assert!(self.under_way > 0, "an operation gets one answer");
         self.under_way -= 1;
@@ -385,7 +385,7 @@ impl RedisSession {
         let part = slot.part(place.part).expect("the place is one of this command");
         assert!(!matches!(part.step, Step::Done), "a complete operation gets no answer");
         let reply = &mut Reply { out: if is_next { out } else { &mut part.reply }, is_resp3 };
-        let (begin, mut after) = (reply.out.len(), After::default());
+        let (begin, mut after) = (reply.out.len(), SessionEffects::default());
         if !part.step.take(answer, reply, moment, &mut after) {
             return self.ready.push(place);
         }
@@ -471,8 +471,8 @@ impl Step {
         &mut self,
         answer: &Answer<'_>,
         reply: &mut Reply<'_>,
-        moment: Moment,
-        after: &mut After,
+        moment: ReplyContext,
+        after: &mut SessionEffects,
     ) -> bool {
         // Of another shard or node.
         if let Answer::Raw(status, body) = answer
@@ -582,10 +582,10 @@ mod tests {
     fn scan_reports_the_failure_of_another_node() {
         let mut step = Step::Walk(Box::new(Walk::new(Verb::Dbsize, NamespaceId(0), 0)));
         let (status, body) = Answer::Failure(Failure::new(Status::BUSY, "overloaded")).to_bytes();
-        let (mut out, moment) = (Vec::new(), Moment { now_ms: 0, random: 0, size_max: 0 });
+        let (mut out, moment) = (Vec::new(), ReplyContext { now_ms: 0, random: 0, size_max: 0 });
         let reply = &mut Reply { out: &mut out, is_resp3: false };
         let answer = Answer::Raw(status, body.as_slice().into());
-        assert!(step.take(&answer, reply, moment, &mut After::default()));
+        assert!(step.take(&answer, reply, moment, &mut SessionEffects::default()));
         assert_eq!(out, b"-TRYAGAIN overloaded\r\n");
     }
 }

@@ -15,7 +15,7 @@ use annulus_net::redis::{glob, hash};
 use annulus_net::wire::response::PageRef;
 use annulus_net::wire::scan::{KEYS_ONLY, Scan};
 
-use crate::frontend::redis::cluster::Shown;
+use crate::frontend::redis::cluster::VisiblePartitions;
 
 /// Bits of a token within its namespace's placement group.
 const TOKEN_MASK: u64 = (1 << 61) - 1;
@@ -47,7 +47,7 @@ pub(crate) struct Walk {
     names_size: usize,
     total: usize,
     /// To clients of clusters each key is shown by one node.
-    shown: Option<Rc<Shown>>,
+    shown: Option<Rc<VisiblePartitions>>,
     /// RANDOMKEY has begun again at the first key.
     is_again: bool,
 }
@@ -76,7 +76,7 @@ impl Walk {
         }
     }
 
-    pub(super) fn show(&mut self, shown: Rc<Shown>) {
+    pub(super) fn show(&mut self, shown: Rc<VisiblePartitions>) {
         self.shown = Some(shown);
     }
 

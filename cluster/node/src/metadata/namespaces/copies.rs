@@ -72,7 +72,7 @@ impl Schema {
     /// # Errors
     /// [`Refusal`]: namespaces of a placement group would differ, or partitions cannot move now.
     pub(super) fn move_copies(&mut self, before: &Schema) -> Result<(), Refusal> {
-        if let Some(names) = self.torn_apart() {
+        if let Some(names) = self.conflicting_placements() {
             return Err(Refusal::Invalid(format!(
                 "these namespaces share a replica placement: change them together with `annulus ns set \
                  {names}`, or create another namespace and copy the data with export and import"
@@ -96,7 +96,7 @@ impl Schema {
     }
 
     /// The names of namespaces that share a placement group but differ in placement, separated by commas.
-    pub(super) fn torn_apart(&self) -> Option<String> {
+    pub(super) fn conflicting_placements(&self) -> Option<String> {
         let placement_groups = self.placement_groups();
         let is_other =
             |it: &&Namespace| placement_groups.get(it.id.placement_group()) != Some(&it.copies());

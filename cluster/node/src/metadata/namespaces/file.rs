@@ -252,7 +252,7 @@ impl Schema {
                 "the default namespace is missing, or bytes are left",
             ));
         }
-        if !next_id.is_multiple_of(ID_STEP) || schema.torn_apart().is_some() {
+        if !next_id.is_multiple_of(ID_STEP) || schema.conflicting_placements().is_some() {
             return Err(corrupt(24, "invalid placement groups of namespaces"));
         }
         let used = schema.placement_groups().used();

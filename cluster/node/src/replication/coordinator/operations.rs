@@ -37,13 +37,13 @@ pub(in crate::replication) struct Operation {
     pub(super) namespace: NamespaceId,
     /// The topology generation by which its replicas were chosen.
     pub(super) epoch: u32,
-    pub(super) what: What,
+    pub(super) what: OperationKind,
     /// The steps so far, if the client wants a trace.
     pub(super) trace: Option<Box<Trace>>,
 }
 
 #[derive(Debug)]
-pub(super) enum What {
+pub(super) enum OperationKind {
     Write {
         /// The message to every replica.
         envelope: Vec<u8>,
@@ -159,7 +159,7 @@ impl Operations {
         self.note(op, |trace| trace.request_sent(moment.now, to, Subject::Write));
         let bits = cx.network.topology.partition_bits();
         // The client has its answer already; the replica gets the write by catch-up.
-        let Some(Operation { token, what: What::Write { envelope, .. }, .. }) =
+        let Some(Operation { token, what: OperationKind::Write { envelope, .. }, .. }) =
             self.coordinator.payload(op)
         else {
             return;
@@ -187,8 +187,9 @@ impl Operations {
         self.note(op, |trace| trace.request_sent(moment.now, to, requested));
         let deadline = self.coordinator.deadline(op).unwrap_or(moment.now);
         // The client has its answer already.
-        let Some(Operation { token, namespace, epoch, what: What::Read { key, .. }, .. }) =
-            self.coordinator.payload(op)
+        let Some(Operation {
+            token, namespace, epoch, what: OperationKind::Read { key, .. }, ..
+        }) = self.coordinator.payload(op)
         else {
             return;
         };
@@ -255,12 +256,12 @@ impl Operations {
         debug_assert!(finished.is_some(), "an operation is answered once");
         let Some(finished) = finished else { return };
         let Finished { payload, state, began } = finished;
-        cx.admission.came_through(WaitStage::Replicas, cx.now.nanos_since(began));
+        cx.admission.record_wait(WaitStage::Replicas, cx.now.nanos_since(began));
         let Operation { origin, token, namespace, what, trace, .. } = payload;
         let trace = trace.map_or_else(String::new, |trace| trace.end(cx.now));
         cx.watched.usage.get_mut().enter(namespace);
         match (outcome, what) {
-            (Ended::Written(acks), What::Write { envelope, version, context, sample }) => {
+            (Ended::Written(acks), OperationKind::Write { envelope, version, context, sample }) => {
                 self.coordinator.buffers().give_back(envelope);
                 cx.count_write(sample);
                 let window_ms = cx.store.durability_window_ms();
@@ -286,7 +287,7 @@ impl Operations {
                 };
                 clients.answer(cx, origin, &Answer::Failure(failure));
             }
-            (Ended::Read(info), What::Read { flags, .. }) => {
+            (Ended::Read(info), OperationKind::Read { flags, .. }) => {
                 let nanos = cx.now.nanos_since(began);
                 cx.count_read(nanos);
                 let record = state.as_ref().map(Record::as_ref);

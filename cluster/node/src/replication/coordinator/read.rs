@@ -26,7 +26,7 @@ use crate::context::trace::{Step, Subject, Trace};
 use crate::context::view::ReplicaStatus;
 use crate::replication::coordinator::Plan;
 use crate::replication::coordinator::forward::Forwards;
-use crate::replication::coordinator::operations::{Operation, Operations, What};
+use crate::replication::coordinator::operations::{Operation, OperationKind, Operations};
 use crate::replication::replica::{self, Replica};
 
 impl Operations {
@@ -75,7 +75,7 @@ impl Operations {
             token: get.token,
             namespace: get.namespace,
             epoch: cx.network.topology.generation(),
-            what: What::Read { key: SmallVec::from_slice(get.key), flags: get.flags },
+            what: OperationKind::Read { key: SmallVec::from_slice(get.key), flags: get.flags },
             trace: Trace::wanted(get.flags, cx.now),
         };
         let (earlier, actions) = (self.actions.len(), &mut self.actions);
@@ -112,7 +112,7 @@ impl Operations {
             ReadResult::Unknown => trace.add(moment.now, Step::Damaged { node: from.0 }),
         });
         let coordinator = &mut self.coordinator;
-        let Some(Operation { token, namespace, what: What::Read { key, .. }, .. }) =
+        let Some(Operation { token, namespace, what: OperationKind::Read { key, .. }, .. }) =
             coordinator.payload(op)
         else {
             // The client has its reply: only the latency is recorded.

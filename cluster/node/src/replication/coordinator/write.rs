@@ -26,7 +26,7 @@ use crate::context::trace::{Step, Subject, Trace};
 use crate::context::writes::{Waiting, WriteOrigin, WriteSample};
 use crate::replication::coordinator::Plan;
 use crate::replication::coordinator::forward::micros_until;
-use crate::replication::coordinator::operations::{Operation, Operations, What};
+use crate::replication::coordinator::operations::{Operation, OperationKind, Operations};
 use crate::replication::hints::QuotaFull;
 use crate::replication::ids::WriteId;
 use crate::replication::replica::Replica;
@@ -160,7 +160,7 @@ impl Operations {
             token: record.token,
             namespace: record.namespace,
             epoch,
-            what: What::Write { envelope, version, context, sample },
+            what: OperationKind::Write { envelope, version, context, sample },
             trace,
         };
         let actions = &mut self.actions;
@@ -175,7 +175,7 @@ impl Operations {
             epoch,
             record: *record,
         };
-        let Some(Operation { what: What::Write { envelope, .. }, .. }) =
+        let Some(Operation { what: OperationKind::Write { envelope, .. }, .. }) =
             self.coordinator.payload_mut(op)
         else {
             unreachable!("the write has just begun");
@@ -271,7 +271,7 @@ impl Operations {
 
     /// Sets the version of the write itself; the state that was sent may contain a newer one.
     fn set_version(&mut self, op: OpId, applied: &Applied) {
-        let Some(Operation { what: What::Write { version, .. }, .. }) =
+        let Some(Operation { what: OperationKind::Write { version, .. }, .. }) =
             self.coordinator.payload_mut(op)
         else {
             unreachable!("the write has just begun");

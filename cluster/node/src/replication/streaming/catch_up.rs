@@ -33,7 +33,9 @@ use crate::context::late::LateRecords;
 use crate::context::links::Lane;
 use crate::metadata::namespaces::Mode;
 use crate::replication::replica::{shown, with_header};
-use crate::replication::streaming::session::{Late, Session, page_message, wait_for_room};
+use crate::replication::streaming::session::{
+    LatePageAction, Session, page_message, wait_for_room,
+};
 
 /// Target size of a page, in bytes.
 const PAGE_BYTES: u32 = 256 << 10;
@@ -186,10 +188,10 @@ impl CatchUp {
         let mut given_up = Vec::new();
         for Fetch { session, .. } in &mut self.sessions {
             match session.late(cx.now) {
-                Some(Late::Resend) => {
+                Some(LatePageAction::Resend) => {
                     session.request_next_page(cx, &cx.store.seen(session.partition), PAGE_BYTES);
                 }
-                Some(Late::GiveUp) => given_up.push(session.id),
+                Some(LatePageAction::GiveUp) => given_up.push(session.id),
                 None => {}
             }
         }

@@ -33,7 +33,9 @@ use crate::context::Context;
 use crate::context::done::{Done, FilledPage};
 use crate::context::late::LateRecords;
 use crate::metadata::namespaces::Mode;
-use crate::replication::streaming::session::{Late, Session, StreamPosition, wait_for_room};
+use crate::replication::streaming::session::{
+    LatePageAction, Session, StreamPosition, wait_for_room,
+};
 
 /// Target size of a page, in bytes.
 const PAGE_BYTES: u32 = 256 << 10;
@@ -86,8 +88,8 @@ impl Rebuild {
             self.next_look = now;
         }
         match self.filling.as_ref().and_then(|filling| filling.session.late(now)) {
-            Some(Late::Resend) => return self.request_page(cx),
-            Some(Late::GiveUp) => return self.end(cx, false),
+            Some(LatePageAction::Resend) => return self.request_page(cx),
+            Some(LatePageAction::GiveUp) => return self.end(cx, false),
             None => {}
         }
         if self.filling.is_some() || now < self.next_look {

@@ -181,7 +181,7 @@ impl Repair {
     }
 
     /// Creates all trees again: the shard was reopened.
-    pub(crate) fn replant<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
+    pub(crate) fn rebuild_trees<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
         self.repairer = None;
         self.place(cx, None);
     }

@@ -41,7 +41,7 @@ pub(in crate::replication) struct Session {
 }
 
 /// What to do about a late page.
-pub(super) enum Late {
+pub(super) enum LatePageAction {
     Resend,
     GiveUp,
 }
@@ -110,9 +110,13 @@ impl Session {
     }
 
     /// What to do if the page is late.
-    pub(super) fn late(&self, now: Instant) -> Option<Late> {
+    pub(super) fn late(&self, now: Instant) -> Option<LatePageAction> {
         let is_late = !self.merging && self.deadline <= now;
-        is_late.then_some(if self.tries < PAGE_TRIES { Late::Resend } else { Late::GiveUp })
+        is_late.then_some(if self.tries < PAGE_TRIES {
+            LatePageAction::Resend
+        } else {
+            LatePageAction::GiveUp
+        })
     }
 }
 

@@ -115,7 +115,7 @@ pub(crate) fn continue_page<D: Disk, R: Runtime>(
 ) {
     match step {
         PageStep::LocalRead { local, last, peers, began } => {
-            cx.admission.came_through(WaitStage::Read, cx.now.nanos_since(began));
+            cx.admission.record_wait(WaitStage::Read, cx.now.nanos_since(began));
             match local {
                 Ok(local) if peers.is_empty() => {
                     let next = local.next.as_ref().map(|(token, key)| (*token, key.as_slice()));

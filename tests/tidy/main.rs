@@ -591,6 +591,98 @@ fn code_and_docs_use_standard_terms() {
     assert_none("not the field's words", &found);
 }
 
+/// Words that no identifier may contain: each has a standard term, such as send, receive, request,
+/// reply, options, error, boot epoch or prefetch.
+const RETIRED_WORDS: &str = "ask asked asker asking asks chance door doors facts foresee foreseen \
+    hear heard hearing hears judge judgement judges life lives mend mended mending said say says \
+    standing stranger strangers tell telling tells told trouble troubles unasked vain wish wishes";
+
+/// Names that no type may have, because they do not identify its subject.
+const RETIRED_TYPES: &[&str] = &["Cut", "Made", "Place"];
+
+/// Released names that cannot have an alias. `.name` allows only an access, `name:` only a
+/// declaration or initializer, and `name=` only a log field.
+const RELEASED_NAMES: &[&str] = &[
+    // Public fields and metrics.
+    ".door door: .facts facts: .life life: .said said: .standing standing: .chance chance: ask:",
+    "asked_again keys_mended life_after life_first",
+    // Enum variants.
+    "Ask KeyAsk KeySaid Life Mend Mended Stranger",
+    // Methods of the trait `admin::Source`.
+    "ask( ask_status",
+    // Log fields.
+    "said= trouble=",
+];
+
+/// The lower-case words of an identifier in snake case or camel case.
+fn words_of(identifier: &str) -> Vec<String> {
+    let (mut spaced, mut previous) = (String::new(), '_');
+    for letter in identifier.chars() {
+        if letter.is_ascii_uppercase() && previous.is_ascii_lowercase() {
+            spaced.push('_');
+        }
+        spaced.push(letter.to_ascii_lowercase());
+        previous = letter;
+    }
+    spaced.split('_').map(str::to_owned).collect()
+}
+
+/// The identifiers with a retired name, each with its line number. Hidden aliases, deprecated
+/// wrappers and the names of test functions are exempt.
+fn retired_identifiers(text: &str) -> Vec<(usize, String)> {
+    let released: BTreeSet<&str> = RELEASED_NAMES.iter().flat_map(|it| it.split(' ')).collect();
+    let retired: BTreeSet<&str> = RETIRED_WORDS.split(' ').collect();
+    let (mut found, mut is_exempt) = (Vec::new(), false);
+    for (index, line) in code_of(text).lines().map(str::trim).enumerate() {
+        if line.starts_with("#[") {
+            let marks = ["#[test]", "#[tokio::test", "#[deprecated"];
+            is_exempt |= marks.iter().any(|mark| line.starts_with(mark));
+            continue;
+        }
+        let is_alias = line.starts_with("pub use ") && line.contains(" as ");
+        if is_alias || (line.contains("fn ") && std::mem::take(&mut is_exempt)) {
+            continue;
+        }
+        let mut at = 0;
+        for name in line.split(|it: char| !it.is_ascii_alphanumeric() && it != '_') {
+            let (before, after) = (&line[..at], &line[at + name.len()..]);
+            at += name.len() + 1;
+            let is_type = ["struct ", "enum ", "type "].iter().any(|it| before.ends_with(it));
+            let is_retired = words_of(name).iter().any(|word| retired.contains(word.as_str()))
+                || (is_type && RETIRED_TYPES.contains(&name));
+            let previous = before.chars().next_back().unwrap_or(' ');
+            let next = after.trim_start().chars().next().unwrap_or(' ');
+            let forms = [name.to_owned(), format!("{previous}{name}"), format!("{name}{next}")];
+            let is_released = !is_type
+                && !before.ends_with("let ")
+                && forms.iter().any(|form| released.contains(form.as_str()));
+            if is_retired && !is_released {
+                found.push((index + 1, name.to_owned()));
+            }
+        }
+    }
+    found
+}
+
+#[test]
+fn identifiers_use_standard_terms() {
+    let released = ["tests/released/programs/", "tests/processes/released_paths.rs"];
+    let mut found = Vec::new();
+    for source in sources().iter().filter(|source| !source.is_in(&released)) {
+        let names = retired_identifiers(&source.text).into_iter();
+        found.extend(names.map(|(line, name)| format!("{}:{line}: {name}", source.path)));
+    }
+    assert_none("identifiers with a retired word", &found);
+}
+
+#[test]
+fn retired_word_scanner_exempts_only_released_forms() {
+    let text = "struct Place;\nlet life = hello.life;\nfn tell_all(task: Task, it: DoorTls) {}\n\
+        #[deprecated]\npub fn foresee() {}\npub use self::Rng as Chance;\nlet said = 1; // told";
+    let expected = [(1, "Place"), (2, "life"), (3, "tell_all"), (3, "DoorTls"), (7, "said")];
+    assert_eq!(retired_identifiers(text), expected.map(|(line, name)| (line, name.to_owned())));
+}
+
 /// One way to lay out a folder, so that nobody has to look in two places.
 #[test]
 fn modules_do_not_use_mod_rs() {

@@ -70,7 +70,10 @@ impl Exit {
     /// Every exit code with its meaning, for `--help` and the reference manual.
     const MEANINGS: [(Exit, &str); 6] = [
         (Exit::Success, "Success"),
-        (Exit::Negative, "Not found, condition failed, or a check found a problem"),
+        (
+            Exit::Negative,
+            "Not found, condition failed, siblings found, or a check or admin command failed",
+        ),
         (Exit::Usage, "Invalid arguments or input"),
         (Exit::Unreachable, "No node could be reached, or the login was refused"),
         (Exit::NotStarted, "The request was refused and was not applied"),

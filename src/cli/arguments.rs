@@ -170,7 +170,7 @@ pub(crate) enum Command {
         annulus login --data-dir annulus-data\n\n\
         Reads the login that `annulus user add` printed from stdin, and saves it in \
         ~/.config/annulus/login. The saved login is used only for the addresses that it contains. \
-        The environment variable ANNULUS_LOGIN overrides it, and is also read by client programs \
+        The environment variable ANNULUS_LOGIN overrides it, and is also read by the Python driver \
         and by `annulus serve --join`.")]
     Login(LoginArguments),
     /// Print an invitation that lets a new node join.
@@ -345,7 +345,7 @@ pub(crate) struct ListArguments {
 
 #[derive(Debug, Args)]
 pub(crate) struct NameArguments {
-    /// The name.
+    /// Name of the namespace, user or snapshot.
     pub(crate) name: String,
     #[command(flatten)]
     pub(crate) server: Server,

@@ -249,7 +249,7 @@ options! {
     join: AddressList, "ANNULUS_JOIN", "H:P,...";
     /// File with a secret of at least 16 bytes that all nodes share. The cluster's identity is
     /// derived from it. Required to create a cluster from a `join` list with `insecure-public`
-    /// [default: a random number, or the join list]
+    /// [default: none; the identity is random, or derived from the `join` list]
     cluster_key_file: PathBuf, "ANNULUS_CLUSTER_KEY_FILE", "FILE";
     /// PEM file with a certificate chain for this node, for clients that do not trust the cluster's
     /// own certificate authority. You can replace this file and `tls-key` at any time; new

@@ -108,13 +108,13 @@ numbers! {
     compaction_write_bytes;
     /// Syncs of the commit log, and writes that were durable when they returned.
     log_syncs;
-    /// Time of these, in microseconds.
+    /// Time spent in syncs of the commit log, in microseconds.
     log_sync_micros;
     /// Reads of table blocks from the device for gets.
     device_reads;
-    /// Time of these, in microseconds.
+    /// Time spent in device reads for gets, in microseconds.
     device_read_micros;
-    /// Bytes of those reads.
+    /// Bytes read from the device for gets.
     device_read_bytes;
     /// Blocks found in the block cache.
     cache_hits;
@@ -124,7 +124,7 @@ numbers! {
     corruptions;
     /// Damaged parts of the commit log that this start was told to skip.
     log_losses;
-    /// Records in these parts, as far as their number is known.
+    /// Records in the skipped parts of the commit log, as far as their number is known.
     log_records_lost;
     /// Messages received by the replication of this shard.
     peer_messages;

@@ -95,9 +95,9 @@ statuses! {
     BUSY = 96;
     /// Too few replicas can be reached for the requested levels.
     UNAVAILABLE = 97;
-    /// Requests for this key exceed its rate limit.
+    /// Reserved for rate limits. No node sends this status.
     RATE_LIMITED = 98;
-    /// Free disk space is below the reserve; reads and deletes still work.
+    /// Too little disk space is free for new data; reads and deletes still work.
     FULL = 99;
     /// The client's partition map is too old; `detail` is the map version.
     STALE_EPOCH = 100;

@@ -57,7 +57,7 @@ pub(crate) struct UserAddArguments {
     /// Permission to write and delete in these namespaces; `*` for all.
     #[arg(long, value_name = "NS,...", value_delimiter = ',')]
     pub(crate) write: Vec<String>,
-    /// Permission to change and drop these namespaces; `*` for all.
+    /// Permission to change, truncate and drop these namespaces; `*` for all.
     #[arg(long, value_name = "NS,...", value_delimiter = ',')]
     pub(crate) govern: Vec<String>,
     /// Permission to see status, placement and counters.
@@ -89,7 +89,7 @@ pub(crate) struct PermissionArguments {
     /// Permission to write and delete in these namespaces; `*` for all.
     #[arg(long, value_name = "NS,...", value_delimiter = ',')]
     pub(crate) write: Vec<String>,
-    /// Permission to change and drop these namespaces; `*` for all.
+    /// Permission to change, truncate and drop these namespaces; `*` for all.
     #[arg(long, value_name = "NS,...", value_delimiter = ',')]
     pub(crate) govern: Vec<String>,
     /// Permission to see status, placement and counters.

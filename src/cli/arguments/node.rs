@@ -37,7 +37,7 @@ pub(crate) struct DevArguments {
     #[arg(long, value_name = "I")]
     pub(crate) start: Option<u32>,
     /// Add nodes under load, up to this total, and remove them when they are idle.
-    #[arg(long, value_name = "MOST")]
+    #[arg(long, value_name = "NODES")]
     pub(crate) scale: Option<u32>,
     /// Add a node to the running cluster.
     #[arg(long, conflicts_with_all = ["start", "stop", "remove"])]

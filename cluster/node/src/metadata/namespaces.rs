@@ -166,9 +166,9 @@ impl<'de> Deserialize<'de> for Level {
 #[serde(rename_all = "lowercase")]
 #[repr(u8)]
 pub enum Mode {
-    /// The greatest version wins.
+    /// Last write wins: of concurrent writes, the one with the greatest version is kept.
     Lww = 1,
-    /// Concurrent versions are kept until a write that has seen them.
+    /// Concurrent values are all kept, until a write with the context of a read replaces them.
     Siblings = 2,
     /// Each key is a linearizable register.
     Linearizable = 3,

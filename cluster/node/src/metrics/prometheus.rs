@@ -40,7 +40,7 @@ impl NodeSnapshot {
         self.labelled_to_prometheus(&mut text, refusals, "reason", |it| &it.peer_refusals);
         let waiting = (
             "tombstones_waiting_for",
-            "Partitions whose tombstones wait for news of this node.",
+            "Partitions whose tombstones cannot be purged until the labelled node reports its progress.",
             "gauge",
         );
         self.labelled_to_prometheus(&mut text, waiting, "node", |it| &it.tombstones_waiting_for);
@@ -58,7 +58,7 @@ impl NodeSnapshot {
             ),
             (
                 "memory_max_bytes",
-                "What the node may use of the memory, as configured.",
+                "Configured memory budget of the node.",
                 "gauge",
                 self.limits.memory_bytes.to_string(),
             ),
@@ -76,7 +76,7 @@ impl NodeSnapshot {
             ),
             (
                 "uptime_seconds",
-                "Seconds since the node serves.",
+                "Time since the node started to serve requests.",
                 "gauge",
                 self.uptime_seconds.to_string(),
             ),
@@ -94,7 +94,7 @@ impl NodeSnapshot {
             ),
             (
                 "disk_level",
-                "0 ok, 1 pace, 2 refuse, 3 reserve.",
+                "Free disk space: 0 enough, 1 writes are slowed, 2 new data is refused, 3 below the reserve.",
                 "gauge",
                 (self.disk_level as u8).to_string(),
             ),
@@ -118,19 +118,19 @@ impl NodeSnapshot {
             ),
             (
                 "load_ratio",
-                "What the node does, of what it can.",
+                "Load of the node as a fraction of its capacity.",
                 "gauge",
                 format!("{}", self.load_milli as f64 / 1000.0),
             ),
             (
                 "scale_wanted",
-                "So many nodes should join the cluster; leave it, if negative.",
+                "Recommended number of nodes to add; negative for nodes to remove.",
                 "gauge",
                 self.scale_wanted.to_string(),
             ),
             (
                 "clock_off_seconds",
-                "How far the host's clock is ahead of the cluster's; 0 if it is right, else no writes.",
+                "Offset of the host's clock from the cluster's, or 0 if it is tolerated. Writes are refused while it is not 0.",
                 "gauge",
                 format!("{}", self.clock_off_us as f64 / 1e6),
             ),
@@ -185,7 +185,12 @@ impl NodeSnapshot {
     /// Latencies of the whole node, with borders close enough for a tail within a tenth.
     fn fine_latencies_to_prometheus(&self, text: &mut String) {
         let name = "request_seconds";
-        heading(text, name, "From a request's frame to its reply, in fine steps.", "histogram");
+        heading(
+            text,
+            name,
+            "Time from the arrival of a request to its reply, with fine buckets.",
+            "histogram",
+        );
         let reads = self.latency(|metrics| &metrics.read_latency);
         let writes = self.latency(|metrics| &metrics.write_latency);
         for (operation, latency) in [("read", reads), ("write", writes)] {
@@ -232,7 +237,7 @@ impl NodeSnapshot {
         let members = self.shards.first().map_or(&[][..], |shard| &shard.members);
         let name = "member_status";
         if !members.is_empty() {
-            let help = "0 alive, 1 suspect, 2 unreachable, 3 down, as gossip has it.";
+            let help = "Gossip status of a node: 0 alive, 1 suspect, 2 unreachable, 3 down.";
             heading(text, name, help, "gauge");
         }
         for member in members {
@@ -248,7 +253,7 @@ impl NodeSnapshot {
             ("hints_owed", "Hints: writes that some replica has not confirmed.", |it| {
                 it.hints_owed
             }),
-            ("as_of_lag_ms", "How far the partition that lags most may lag behind.", |it| {
+            ("as_of_lag_ms", "Age of the oldest `as_of` among the partitions.", |it| {
                 it.as_of_lag_ms
             }),
         ];
@@ -270,9 +275,11 @@ impl NodeSnapshot {
         let all: [(&str, &str, Pick); 3] = [
             ("read_latency_seconds", "From a get's frame to its reply.", |m| &m.read_latency),
             ("write_latency_seconds", "From a write's frame to its reply.", |m| &m.write_latency),
-            ("turn_seconds", "Turns of the shard's loop: requests wait for their end.", |m| {
-                &m.turn_time
-            }),
+            (
+                "turn_seconds",
+                "Duration of the shard's loop iterations, which delay its requests.",
+                |m| &m.turn_time,
+            ),
         ];
         for (name, help, pick) in all {
             heading(text, name, help, "histogram");

@@ -76,7 +76,7 @@ impl Exit {
         ),
         (Exit::Usage, "Invalid arguments or input"),
         (Exit::Unreachable, "No node could be reached, or the login was refused"),
-        (Exit::NotStarted, "The request was refused and was not applied"),
+        (Exit::NotStarted, "The request was refused or not started, and was not applied"),
         (Exit::MayBeApplied, "The change may have been applied"),
     ];
 }

@@ -298,8 +298,8 @@ fn redis_commands() -> String {
          `redis-cluster-listen` addresses. Any other command returns `ERR unknown command`. Some \
          connection and server commands exist only so that Redis clients can connect, and support \
          only part of what they do in Redis. `MOVE` and `SUBSCRIBE` are recognized but refused, and \
-         `PUBLISH` delivers nothing.\n\nThe number of arguments does not include the \
-         command name.\n",
+         `PUBLISH` delivers nothing. `MSETNX` accepts only one key.\n\nThe number of arguments \
+         does not include the command name.\n",
     );
     for (class, heading) in [
         (redis::Class::Read, "Read one key"),

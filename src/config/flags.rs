@@ -27,7 +27,7 @@ pub enum Durability {
     /// After the write is on disk: a power failure loses no acknowledged write.
     #[default]
     Sync,
-    /// After the write is in memory: a power failure loses up to `periodic-window` of writes.
+    /// After the write is in memory: a power failure loses about `periodic-window` of writes.
     Periodic,
 }
 
@@ -258,7 +258,8 @@ options! {
     /// PEM file with the private key of `tls-cert`: ECDSA, Ed25519 or 2,048-bit RSA [default: none]
     tls_key: PathBuf, "ANNULUS_TLS_KEY", "FILE";
     /// Host name or address that clients and other nodes use to reach this node. Set it if the node
-    /// listens on a wildcard address or is behind NAT [default: the listen address]
+    /// listens on a wildcard address or is behind NAT [default: the listen address; for a wildcard,
+    /// the address of the host's default route]
     advertise: String, "ANNULUS_ADVERTISE", "HOST";
     /// Data centre of this node; replicas are spread over data centres [default: dc1]
     dc: String, "ANNULUS_DC", "NAME";
@@ -273,13 +274,15 @@ options! {
     /// CPU cores for the shards, such as 0,2-5 [default: all that the process may use]. Set it if
     /// other programs on the host are pinned to cores
     cores: CoreList, "ANNULUS_CORES", "LIST";
-    /// Memory limit of the node [default: 3/4 of the cgroup limit, or half of the machine's
-    /// memory]. Raise it on a dedicated host: spare memory is used as cache
+    /// Memory budget of the node [default: 3/4 of the cgroup limit, or half of the machine's
+    /// memory]. This is not a hard limit: filters and indexes grow with the data and can exceed it.
+    /// Raise it on a dedicated host: spare memory is used as cache
     memory: Size, "ANNULUS_MEMORY", "SIZE";
     /// Whether a write must be on disk before it is acknowledged [default: sync]
     durability: Durability, "ANNULUS_DURABILITY", "LEVEL", [value_enum];
     /// Maximum time between disk syncs with `periodic` durability, 5ms to 1s. A power failure can
-    /// lose the writes of this period [default: 1s]
+    /// lose about this period of writes, or twice the period plus 100ms if the disk stalls
+    /// [default: 1s]
     periodic_window: Span, "ANNULUS_PERIODIC_WINDOW", "TIME";
     /// How long an idle shard polls for work before it sleeps, 0 to 1ms [default: 50us].
     /// Use 0 on shared hosts; longer polling costs CPU and reduces the latency of isolated requests
@@ -289,7 +292,8 @@ options! {
     /// Size of each memtable of a shard [default: derived from memory, at most 256MiB]. Larger
     /// memtables cause fewer but larger flushes, and slower restarts
     memtable_size: Size, "ANNULUS_MEMTABLE_SIZE", "SIZE";
-    /// Size of the node's block cache [default: the remaining memory]
+    /// Size of the node's block cache. The cache, filters and indexes share the part of `memory` that
+    /// connections, requests and memtables leave [default: 3/4 of the shared part]
     cache_size: Size, "ANNULUS_CACHE_SIZE", "SIZE";
     /// Size of a commit log segment, 64KiB to 1GiB [default: 64MiB, less on a small disk]. Smaller
     /// segments free disk space sooner, but are switched more often
@@ -308,7 +312,7 @@ options! {
     /// Maximum size of a value, up to 16MiB [default: 1MiB]
     value_size_max: Size, "ANNULUS_VALUE_SIZE_MAX", "SIZE";
     /// Disk space reserved for the commit log and compaction. Writes slow down when free space
-    /// falls below 16 times this size. Below 4 times this size, new data is refused, but deletes
+    /// falls below 16 times this size. Below 4 times this size, new data fails with FULL, but deletes
     /// still work. Raise it on a shared disk [default: 1/64 of the disk, at most 256MiB]
     disk_reserve: Size, "ANNULUS_DISK_RESERVE", "SIZE";
     /// Maximum size of the hints (writes kept for unavailable nodes) on this node, in bytes or as a
@@ -359,9 +363,9 @@ options! {
     /// Simulated round-trip time to nodes in other data centres, 0 to 10s, for tests on one
     /// machine. Each message is delayed by half of this time [default: 0s]
     wan_delay: Span, "ANNULUS_WAN_DELAY", "TIME";
-    /// The ring has 2^N partitions, where N is 3 to 19. Namespaces with the same replica placement
-    /// share one eighth of the partitions. `annulus split` raises N by one. Use a higher value for
-    /// more than 100 nodes [default: 15]
+    /// A new cluster has 2^N partitions, where N is 3 to 19. Namespaces with the same replication
+    /// settings share one eighth of the partitions. `annulus split` raises N by one. With three
+    /// replicas, use a higher value for more than 768 shards in the whole cluster [default: 15]
     partition_bits: u32, "ANNULUS_PARTITION_BITS", "N";
     /// Automatically replace a node that all other nodes have seen as down for this long, as
     /// `annulus replace` does; 0s disables this. Raise it if nodes often return after longer

@@ -150,7 +150,7 @@ numbers! {
     repair_bytes;
     /// Bytes read for comparisons and scrubs.
     repair_read_bytes;
-    /// Leaves of trees, or pieces of tables, read by scrubs.
+    /// Key ranges (Merkle tree leaves), or pieces of tables, read by scrubs.
     scrubbed_leaves;
     /// Scans of comparisons and scrubs that found damage; on a single node, damaged blocks.
     scrub_damaged;
@@ -160,7 +160,7 @@ numbers! {
     hints_refused;
     /// Reads that found a stale replica and repaired it.
     read_repairs;
-    /// Times a ballot for a key of a linearizable namespace was overruled.
+    /// Attempts at a linearizable operation that lost to a competing attempt on the same key.
     cas_conflicts;
     /// Keys of linearizable namespaces repaired because a late record could not be merged.
     keys_mended;
@@ -257,19 +257,19 @@ numbers! {
     writes_lacked;
     /// Catch-up sessions in progress.
     syncs;
-    /// Pairs of a partition and another replica that are compared periodically.
+    /// Repair pairs: one for each partition of this shard and each other replica of that partition.
     repair_pairs;
-    /// Pairs that were compared completely in their last round.
+    /// Repair pairs (a partition and another replica) whose last comparison was complete.
     repair_checked;
-    /// Pairs that differed in their last round.
+    /// Repair pairs (a partition and another replica) whose last comparison found a difference.
     repair_differing;
     /// Comparisons in progress.
     repair_open;
-    /// Leaves of trees that must be read before they can be compared.
+    /// Key ranges (Merkle tree leaves) that must be read before repair can compare them.
     repair_dirty_leaves;
-    /// Memory used by trees, in bytes.
+    /// Memory used by the Merkle trees with which repair compares replicas, in bytes.
     repair_tree_bytes;
-    /// Leaves that a requested scrub has still to read.
+    /// Key ranges (Merkle tree leaves) that a requested scrub has still to read.
     scrub_demanded;
     /// Bytes that a requested scrub has still to read, on a single node.
     scrub_bytes_left;
@@ -279,7 +279,7 @@ numbers! {
     peer_connections;
     /// Incoming connections of other nodes whose handshake is not complete.
     peer_connections_half_open;
-    /// Local health multiplier of gossip: 0 is good, 7 the worst.
+    /// Gossip's estimate of how slow this node itself is: 0 is healthy, 7 the worst.
     gossip_local_health;
     /// Broadcasts that wait to be sent with a message.
     gossip_rumours;

@@ -99,7 +99,7 @@ statuses! {
     RATE_LIMITED = 98;
     /// Too little disk space is free for new data; reads and deletes still work.
     FULL = 99;
-    /// The client's partition map is too old; `detail` is the map version.
+    /// Reserved for an outdated partition map. No node sends this status.
     STALE_EPOCH = 100;
     /// A clock is off by more than the limit; another node may accept the request.
     CLOCK_SKEW = 101;
@@ -107,7 +107,7 @@ statuses! {
     SHUTTING_DOWN = 102;
     /// The deadline passed before the request started.
     EXPIRED = 103;
-    /// The partition is on another shard, and this one could not forward; `detail` is the shard.
+    /// Reserved for a request that a shard cannot forward. No node sends this status.
     WRONG_SHARD = 104;
     /// No replica is as fresh as `max_staleness` requires.
     STALE_UNAVAILABLE = 105;

@@ -89,7 +89,8 @@ pub(crate) struct RestoreArguments {
     /// backup].
     #[arg(long, value_name = "NAME")]
     pub(crate) backup: Option<String>,
-    /// Restore the state at this time, such as 2026-12-22T13:05:00Z, or `latest`. Requires an archive.
+    /// Restore the state at this time, such as 2026-12-22T13:05:00Z, which requires an archive.
+    /// `latest` restores to the end of the archive, or the backup alone if there is no archive.
     #[arg(long, value_name = "TIME")]
     pub(crate) at: Option<String>,
     /// Restore only this namespace, optionally under a new name. Can be repeated.

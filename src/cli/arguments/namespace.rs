@@ -19,8 +19,9 @@ pub(crate) enum NsCommand {
     #[command(after_help = "Example:\n  \
         annulus ns create carts --n 3 --mode siblings --ttl 30d\n\n\
         Defaults: `--w quorum --r quorum --mode lww --ttl 0s`, and `--availability ap` (`cp` for \
-        a linearizable namespace). --n defaults to that of the namespace `default`, --dc to that \
-        of the other namespaces, and --compression to the node's option.")]
+        a linearizable namespace). With several data centres, --w and --r default to `local`, \
+        unless the namespace is linearizable. If you give neither --n nor --dc, both are copied \
+        from the namespace `default`. --compression defaults to the node's option.")]
     Create(NsChangeArguments),
     /// List all namespaces.
     #[command(after_help = "Example:\n  \
@@ -31,8 +32,8 @@ pub(crate) enum NsCommand {
         annulus ns set carts --ttl 60d\n  \
         annulus ns set default,carts --dc dc1=3,dc2=3\n\n\
         Separate several names with commas. Settings that you omit keep their current values.\n\n\
-        To change where replicas are placed, name all namespaces and give them the same replica \
-        counts. Data then moves in the background, and `annulus status` shows the progress.")]
+        To change where replicas are placed, name all namespaces that have the same --n and --dc \
+        settings. Data then moves in the background, and `annulus status` shows the progress.")]
     Set(NsChangeArguments),
     /// Delete all keys of one or more namespaces, but keep their settings and permissions.
     #[command(after_help = "Example:\n  \

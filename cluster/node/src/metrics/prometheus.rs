@@ -130,7 +130,7 @@ impl NodeSnapshot {
             ),
             (
                 "clock_off_seconds",
-                "Offset of the host's clock from the cluster's, or 0 if it is tolerated. Writes are refused while it is not 0.",
+                "How far the host's clock is ahead of the cluster's (negative if behind), or 0 if the offset is tolerated. Writes are refused while it is not 0.",
                 "gauge",
                 format!("{}", self.clock_off_us as f64 / 1e6),
             ),
@@ -253,9 +253,11 @@ impl NodeSnapshot {
             ("hints_owed", "Hints: writes that some replica has not confirmed.", |it| {
                 it.hints_owed
             }),
-            ("as_of_lag_ms", "Age of the oldest `as_of` among the partitions.", |it| {
-                it.as_of_lag_ms
-            }),
+            (
+                "as_of_lag_ms",
+                "Replication lag: age of the oldest `as_of`, the time up to which a partition has all writes.",
+                |it| it.as_of_lag_ms,
+            ),
         ];
         for (name, help, pick) in all {
             let known: Vec<(u32, u64)> = self
@@ -273,8 +275,12 @@ impl NodeSnapshot {
     fn latencies_to_prometheus(&self, text: &mut String) {
         type Pick = fn(&ShardMetrics) -> &Latency;
         let all: [(&str, &str, Pick); 3] = [
-            ("read_latency_seconds", "From a get's frame to its reply.", |m| &m.read_latency),
-            ("write_latency_seconds", "From a write's frame to its reply.", |m| &m.write_latency),
+            ("read_latency_seconds", "Time from the arrival of a get to its reply.", |m| {
+                &m.read_latency
+            }),
+            ("write_latency_seconds", "Time from the arrival of a write to its reply.", |m| {
+                &m.write_latency
+            }),
             (
                 "turn_seconds",
                 "Duration of the shard's loop iterations, which delay its requests.",

@@ -286,8 +286,8 @@ pub(crate) enum PageStep {
         peers: Vec<NodeId>,
         began: Instant,
     },
-    /// The other replicas have replied; `None` if the request could not be sent.
-    PeersReplied { local: LocalPage, replies: Vec<(NodeId, Option<RawReply>)> },
+    /// The other replicas have replied for the tokens up to `last`; `None` if the request could not be sent.
+    PeersReplied { local: LocalPage, last: Token, replies: Vec<(NodeId, Option<RawReply>)> },
     /// Some of the keys that differ were read. No further read begins after `until`.
     KeysRead { page: QuorumPage, replies: Vec<Option<RawReply>>, until: Instant },
 }

@@ -131,8 +131,8 @@ pub(crate) fn continue_page<D: Disk, R: Runtime>(
                 }
             }
         }
-        PageStep::PeersReplied { local, replies } => {
-            let Some(others) = decode_pages(&mut request, &replies) else {
+        PageStep::PeersReplied { local, last, replies } => {
+            let Some(others) = decode_pages(&mut request, last, &replies) else {
                 let (health, forwards) =
                     (replication.operations.health(), &mut replication.forwards);
                 return read_local_page(cx, health, forwards, request);
@@ -201,21 +201,23 @@ fn request_versions<D: Disk, R: Runtime>(
         for (peer, receiver) in receivers {
             replies.push((peer, receiver.await.ok()));
         }
-        Done::Scan(Box::new((request, PageStep::PeersReplied { local, replies })))
+        Done::Scan(Box::new((request, PageStep::PeersReplied { local, last, replies })))
     });
 }
 
-/// The pages of all other replicas. `None` if one is missing; the request then records which, and why.
+/// The pages of all other replicas, up to `last`. `None` if one is missing; the request then records which, and why.
 fn decode_pages<'a>(
     request: &mut PageRequest,
+    last: Token,
     replies: &'a [(NodeId, Option<RawReply>)],
 ) -> Option<Vec<PageRef<'a>>> {
-    let mut pages = Vec::new();
+    let (mut pages, range) = (Vec::new(), request.range.first..=last);
+    let is_in_range = |page: &PageRef<'_>| page.records.iter().all(|it| range.contains(&it.token));
     for (peer, reply) in replies {
         match reply {
             Some((Status::OK, body)) => match PageRef::decode(body, request.namespace) {
-                Ok(page) => pages.push(page),
-                Err(_) => request.failed.push(*peer),
+                Ok(page) if is_in_range(&page) => pages.push(page),
+                _ => request.failed.push(*peer),
             },
             Some((Status::UNSUPPORTED, _)) if !request.older.contains(peer) => {
                 request.older.push(*peer);

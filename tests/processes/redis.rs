@@ -130,6 +130,7 @@ fn commands_and_replies_keep_their_order() {
         "FLUSHDB|DBSIZE|SELECT 3|GET z|SELECT 16",
         "+OK|:0|+OK|$1|3|-ERR DB index is out of range",
     );
+    client.expect_replies("INCR r|RESET|GET r|SELECT 3|GET r", ":1|+RESET|$-1|+OK|$1|1");
     client.expect_replies(
         "HELLO 3|GET none",
         "%7|$6|server|$5|redis|$7|version|$5|7.2.4|$5|proto|:3|$2|id",

@@ -212,6 +212,8 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                 session.is_closing = true;
                 return Begun::Yes;
             }
+            // Commands under way belong to the old database and user.
+            Verb::Reset if !session.is_idle() => return Begun::Later,
             Verb::Reset => {
                 let client = &mut session.client;
                 (client.is_resp3, client.database, client.user) = (false, 0, None);

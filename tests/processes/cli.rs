@@ -631,3 +631,25 @@ fn configuration_precedence_is_flags_environment_file() {
     let ran = annulus_with_input(["serve", "--config", "/no/such.toml"], b"").expect_code(2);
     assert!(ran.stderr.contains("/no/such.toml"), "{}", ran.stderr);
 }
+
+/// A page with such a key after others was too large for a message between nodes.
+#[test]
+fn export_of_a_cluster_includes_keys_with_large_siblings() {
+    let dir = scratch();
+    let nodes = Nodes::start_with(dir.path(), 3, &[], &["--partition-bits=5"]);
+    let _ = nodes.cli(1, &["ns", "create", "carts", "--mode", "siblings"]).expect_code(0);
+    let carts = nodes.namespace(1, "carts");
+    for key in 0..40 {
+        let (count, size) = if key % 8 == 0 { (3, 900_000) } else { (1, 240_000) };
+        for _ in 0..count {
+            eventually("the value is written", Duration::from_secs(60), || {
+                match carts.put(format!("key-{key}").as_bytes(), &vec![b'v'; size]) {
+                    Err(Error::NotStarted { .. }) => false,
+                    written => written.map(|_| true).unwrap(),
+                }
+            });
+        }
+    }
+    let exported = nodes.cli(2, &["export", "--ns", "carts"]).expect_code(0);
+    assert_eq!(exported.text().lines().count(), 35 + 5 * 3);
+}

@@ -67,6 +67,23 @@ impl PageRequest {
     }
 }
 
+/// The other replicas that are compared for a page.
+#[derive(Debug)]
+pub(crate) struct Quorum {
+    pub(crate) peers: Vec<NodeId>,
+    /// The last token up to which they and this node are a read quorum.
+    pub(crate) last: Token,
+    /// Whether each of them could be replaced by another healthy replica.
+    pub(crate) has_spare: bool,
+}
+
+impl Quorum {
+    /// The local replica is enough, up to this token.
+    pub(crate) fn local(last: Token) -> Quorum {
+        Quorum { peers: Vec::new(), last, has_spare: false }
+    }
+}
+
 /// What is compared of one replica's record.
 #[derive(Clone, Copy, Debug)]
 struct Summary {
@@ -279,13 +296,8 @@ pub(crate) type RawReply = (Status, Vec<u8>);
 /// What a page has waited for.
 #[derive(Debug)]
 pub(crate) enum PageStep {
-    /// The local replica was read, up to `last` at most; `peers` are the other replicas of the quorum.
-    LocalRead {
-        local: annulus_engine::Result<LocalPage>,
-        last: Token,
-        peers: Vec<NodeId>,
-        began: Instant,
-    },
+    /// The local replica was read.
+    LocalRead { local: annulus_engine::Result<LocalPage>, quorum: Quorum, began: Instant },
     /// The other replicas have replied for the tokens up to `last`; `None` if the request could not be sent.
     PeersReplied { local: LocalPage, last: Token, replies: Vec<(NodeId, Option<RawReply>)> },
     /// Some of the keys that differ were read. No further read begins after `until`.

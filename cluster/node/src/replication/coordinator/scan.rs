@@ -25,15 +25,17 @@ use annulus_net::wire::status::Status;
 use crate::context::admission::WaitStage;
 use crate::context::answer::Origin;
 use crate::context::done::Done;
-use crate::context::quorum_page::{LocalPage, PageRequest, PageStep};
+use crate::context::quorum_page::{LocalPage, PageRequest, PageStep, Quorum};
 use crate::context::reply::{ReadKey, context_of, with_values};
 use crate::context::truncation::HeldRequest;
 use crate::context::{Context, TASKS_MAX};
 use crate::metadata::namespaces::Mode;
 use crate::replication::coordinator::forward::Forwards;
-use crate::replication::coordinator::scan::quorum::Quorum;
 use crate::replication::truncation::hold;
 use crate::replication::with_client_record;
+
+/// A key whose siblings have more bytes begins a new page, so that the page fits into a message between nodes.
+const SIBLINGS_LARGE: usize = 1 << 20;
 
 pub(crate) fn route_scan<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
@@ -46,8 +48,8 @@ pub(crate) fn route_scan<D: Disk, R: Runtime>(
     let placement_group = scan.namespace.placement_group().range();
     let Some(range) = scan.range.intersection(&placement_group) else {
         let local = Ok(LocalPage::new(page_of(cx, scan)));
-        let (last, peers) = (scan.range.last, Vec::new());
-        let step = PageStep::LocalRead { local, last, peers, began: cx.now };
+        let step =
+            PageStep::LocalRead { local, quorum: Quorum::local(scan.range.last), began: cx.now };
         let done = Done::Scan(Box::new((PageRequest::new(origin, deadline, scan), step)));
         return cx.spawn(std::future::ready(done));
     };
@@ -129,10 +131,11 @@ fn read_local_page<D: Disk, R: Runtime>(
             .map(|quorum| (quorum, settings.mode == Mode::Linearizable))
             .ok_or((Status::UNAVAILABLE, quorum::NO_QUORUM)),
     };
-    let (Quorum { peers, last }, is_register) = match chosen {
+    let (quorum, is_register) = match chosen {
         Ok(chosen) => chosen,
         Err((status, message)) => return forwards.refuse_later(request.origin, status, message),
     };
+    let last = quorum.last;
     debug_assert!(last <= request.range.last, "a page ends within the requested range");
     let format = PageFormat { flags: request.flags, is_register, secret: cx.secret, wall: cx.wall };
     let mut local = LocalPage::new(page_of(cx, &request.scan()));
@@ -142,12 +145,18 @@ fn read_local_page<D: Disk, R: Runtime>(
         let after = (!request.after.is_empty()).then_some((namespace, request.after.as_slice()));
         let scan =
             ScanRequest { range, after, namespace: Some(namespace), newer_than: Timestamp::ZERO };
+        let (mut previous, mut deferred) = (None, None);
         let next = shard
             .scan(&scan, &mut |record| {
+                let is_large = record.kind == Kind::Siblings && record.value.len() > SIBLINGS_LARGE;
+                if previous.replace(record.token).is_some_and(|it| is_large && it < record.token) {
+                    deferred = Some(record.token);
+                    return false;
+                }
                 let start = local.page.mark();
                 format.push(&mut local.page, &shard, record);
                 match is_register {
-                    _ if peers.is_empty() => {}
+                    _ if quorum.peers.is_empty() => {}
                     true => with_client_record(record, |record| local.list(record, start)),
                     false => local.list(record, start),
                 }
@@ -156,10 +165,10 @@ fn read_local_page<D: Disk, R: Runtime>(
             .await;
         let beyond = (last < request.range.last).then(|| (Token(last.0 + 1), Vec::new()));
         let local = next.map(|next| {
-            local.next = next.or(beyond);
+            local.next = deferred.map(|token| (token, Vec::new())).or(next).or(beyond);
             local
         });
-        Done::Scan(Box::new((request, PageStep::LocalRead { local, last, peers, began })))
+        Done::Scan(Box::new((request, PageStep::LocalRead { local, quorum, began })))
     });
 }
 

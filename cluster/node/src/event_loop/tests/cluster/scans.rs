@@ -154,3 +154,24 @@ fn scan_at_any_of_five_nodes_covers_the_whole_ring() {
     assert_eq!(scan(&mut cluster, 5, 0, 0), Err(Status::UNAVAILABLE));
     assert_eq!(scan(&mut cluster, 5, 0, SINGLE_REPLICA), Ok(listing));
 }
+
+#[test]
+fn scan_waits_for_a_slow_replica_if_no_other_is_left() {
+    let (mut cluster, id, _) = with_stale_replica(Mode::Lww);
+    cluster.cut_off(2);
+    let (namespace, mut body) = (NamespaceId(id), Vec::new());
+    let range = namespace.placement_group().range();
+    Scan { namespace, count_max: 1, bytes_max: 0, flags: 0, range, after: &[] }.encode(&mut body);
+    let request = cluster.begin(3, Opcode::Scan, body);
+    let is_request = |(_, bytes): &(PeerShard, Vec<u8>)| {
+        matches!(PeerMessage::decode(bytes), Ok(PeerMessage::Forward { .. }))
+    };
+    let at = (0..100).find_map(|_| {
+        cluster.turn();
+        cluster.nodes[0].inbox.iter().position(is_request)
+    });
+    let delayed = cluster.nodes[0].inbox.remove(at.unwrap());
+    cluster.run(3_000 * MS);
+    cluster.nodes[0].inbox.push(delayed);
+    assert_eq!(cluster.wait(3, request).0, Status::OK);
+}

@@ -23,7 +23,7 @@ use crate::context::Context;
 use crate::context::admission::WaitStage;
 use crate::context::answer::{Answer, Origin, Responder};
 use crate::context::done::Done;
-use crate::context::quorum_page::{LocalPage, PageRequest, PageStep, QuorumPage, RawReply};
+use crate::context::quorum_page::{LocalPage, PageRequest, PageStep, Quorum, QuorumPage, RawReply};
 use crate::context::reply::{Target, client_message, failure_of};
 use crate::metadata::namespaces::{Mode, Namespace};
 use crate::replication::Replication;
@@ -34,19 +34,12 @@ use crate::replication::coordinator::scan::{page_of, read_local_page};
 const READS_AT_ONCE: usize = 8;
 /// Keys that another replica may list beyond the number of local ones.
 const EXTRA_KEYS: usize = 256;
-/// Longest wait for a replica while another one could be used instead, in nanoseconds.
+/// Wait for a replica while another one could be used instead, in nanoseconds, unless the local page was slow too.
 const REPLICA_WAIT_NANOS: u64 = 2_000_000_000;
 
 /// Error message when too few replicas are left.
 pub(super) const NO_QUORUM: &str = "cannot scan: too few replicas are reachable for the namespace's \
     read level; retry, or use `annulus export --single-replica`, which can miss writes";
-
-/// The other replicas that are compared for a page.
-pub(super) struct Quorum {
-    pub(super) peers: Vec<NodeId>,
-    /// The last token up to which they and this node are a read quorum.
-    pub(super) last: Token,
-}
 
 /// Replicas of which a read needs `needed`.
 struct ReplicaSet {
@@ -80,15 +73,16 @@ pub(super) fn choose<D: Disk, R: Runtime>(
 ) -> Option<Quorum> {
     let (topology, bits) = (&cx.network.topology, cx.map.partition_bits());
     if request.flags & SINGLE_REPLICA != 0 || topology.is_alone() {
-        return Some(Quorum { peers: Vec::new(), last: held });
+        return Some(Quorum::local(held));
     }
     let (own, first) = (topology.own(), request.range.first.partition(bits));
-    let mut peers = Vec::new();
+    let (mut peers, mut has_spare) = (Vec::new(), true);
     for ReplicaSet { mut replicas, needed } in replica_sets(topology, namespace, first) {
         let needed = needed.saturating_sub(usize::from(replicas.contains(&own)));
         replicas.retain(|it| *it != own && health.is_healthy(*it) && !request.failed.contains(it));
         health.order(cx.now, &mut replicas);
         peers.extend_from_slice(replicas.get(..needed)?);
+        has_spare &= needed == 0 || replicas.len() > needed;
     }
     debug_assert!(
         peers.iter().enumerate().all(|(at, it)| *it != own && !peers[..at].contains(it)),
@@ -102,7 +96,7 @@ pub(super) fn choose<D: Disk, R: Runtime>(
     };
     let partitions = (first.0..=held.partition(bits).0).map(PartitionId);
     let last = partitions.take_while(is_quorum).last().expect("the first has its quorum");
-    Some(Quorum { last: last.range(bits).last.min(held), peers })
+    Some(Quorum { last: last.range(bits).last.min(held), peers, has_spare })
 }
 
 /// Continues a page after a step has ended.
@@ -114,15 +108,16 @@ pub(crate) fn continue_page<D: Disk, R: Runtime>(
     step: PageStep,
 ) {
     match step {
-        PageStep::LocalRead { local, last, peers, began } => {
-            cx.admission.record_wait(WaitStage::Read, cx.now.nanos_since(began));
+        PageStep::LocalRead { local, quorum, began } => {
+            let nanos = cx.now.nanos_since(began);
+            cx.admission.record_wait(WaitStage::Read, nanos);
             match local {
-                Ok(local) if peers.is_empty() => {
+                Ok(local) if quorum.peers.is_empty() => {
                     let next = local.next.as_ref().map(|(token, key)| (*token, key.as_slice()));
                     clients.answer_page(cx, request.origin, local.page, next);
                 }
                 Ok(local) => {
-                    request_versions(cx, &mut replication.forwards, request, local, last, &peers);
+                    request_versions(cx, &mut replication.forwards, request, local, &quorum, nanos);
                 }
                 Err(error) => {
                     let message = client_message(&error);
@@ -156,18 +151,19 @@ pub(crate) fn continue_page<D: Disk, R: Runtime>(
     }
 }
 
-/// Requests the versions of the local page's range from the other replicas.
+/// Requests the versions of the local page's range from the other replicas. `local_nanos` is the time that the local
+/// page took.
 fn request_versions<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
     forwards: &mut Forwards,
     request: PageRequest,
     local: LocalPage,
-    last: Token,
-    peers: &[NodeId],
+    quorum: &Quorum,
+    local_nanos: u64,
 ) {
     // The version of a record does not identify a set of siblings, so their values are needed too.
     let has_siblings = cx.namespace(request.namespace).is_ok_and(|it| it.mode == Mode::Siblings);
-    let last = local.next.as_ref().map_or(last, |(token, _)| last.min(*token));
+    let last = local.next.as_ref().map_or(quorum.last, |(token, _)| quorum.last.min(*token));
     let scan = Scan {
         count_max: u32::try_from(local.key_count() + EXTRA_KEYS).expect("a page is short"),
         bytes_max: 0,
@@ -176,15 +172,11 @@ fn request_versions<D: Disk, R: Runtime>(
         ..request.scan()
     };
     let partition = scan.range.first.partition(cx.map.partition_bits());
-    let spare = cx.network.topology.replicas(partition).len().saturating_sub(1 + peers.len());
-    let deadline = match spare > request.failed.len() {
-        true => {
-            cx.now.after_nanos(REPLICA_WAIT_NANOS.min(request.deadline.nanos_since(cx.now) / 2))
-        }
-        false => request.deadline,
-    };
+    let wait_nanos =
+        REPLICA_WAIT_NANOS.max(2 * local_nanos).min(request.deadline.nanos_since(cx.now) / 2);
+    let deadline = if quorum.has_spare { cx.now.after_nanos(wait_nanos) } else { request.deadline };
     let mut receivers = Vec::new();
-    for peer in peers {
+    for peer in &quorum.peers {
         // An earlier release refuses the flag, and always reads only its own replica.
         let flag = if request.older.contains(peer) { 0 } else { SINGLE_REPLICA };
         let mut body = Vec::with_capacity(scan.size());

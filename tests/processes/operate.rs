@@ -98,7 +98,7 @@ fn options_change_at_run_time_and_on_reload() {
     let _ = node.cli(&["config", "set", "log-level", "debug", "--all"]).expect_code(0);
     let refusal = node.cli(&["config", "set", "memory", "1GiB"]).expect_code(2).stderr;
     assert!(
-        refusal.contains("memory is read at a start") && refusal.contains("log-level"),
+        refusal.contains("`memory` cannot be changed at run time") && refusal.contains("log-level"),
         "{refusal}"
     );
 
@@ -151,7 +151,7 @@ fn largest_namespace_and_hottest_key_are_reported() {
     let shown = node.cli(&["hot"]).expect_code(0);
     assert!(shown.text().lines().nth(1).unwrap().starts_with("user:7"), "{}", shown.text());
     let top = node.cli(&["top", "--interval", "200ms"]).expect_code(0);
-    assert!(top.text().contains("photos") && top.text().contains("1 nodes"), "{}", top.text());
+    assert!(top.text().contains("photos") && top.text().contains("1 node,"), "{}", top.text());
     let (status, cluster) = node.http("GET /cluster HTTP/1.1\r\nHost: localhost\r\n\r\n");
     assert!(status == 200 && cluster.contains("\"ready\":\"ready\""), "{cluster}");
 }

@@ -478,7 +478,7 @@ fn open_handles_orphaned_missing_and_damaged_tables() {
     world.disk.write_file(&orphan, &[1; 512]);
     world.disk.remove_file(&path);
     let error = world.open().unwrap_err();
-    assert!(error.to_string().contains("it is missing"), "{error}");
+    assert!(error.to_string().contains("its file is missing"), "{error}");
     // A failed open removes nothing.
     assert!(world.disk.read_file(&orphan).is_some());
 

@@ -185,7 +185,7 @@ class Blocking(unittest.TestCase):
             self.keys.put_many([("good", "1"), ("", "2")])
         self.assertEqual(list(raised.exception.failed), [b""])
         self.assertEqual(self.keys.get("good"), b"1")
-        with self.assertRaisesRegex(TypeError, "several"):
+        with self.assertRaisesRegex(TypeError, "collection of keys"):
             self.keys.get_many("good")
 
     def test_errors_tell_what_to_do(self) -> None:

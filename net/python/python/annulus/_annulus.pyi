@@ -61,7 +61,7 @@ class Error(Exception):
 class NotStarted(Error):
     """Nothing was written, and the same call may succeed later. The client has already retried.
 
-    `status` names the reason, and `retry_after` is the least time to wait, in seconds.
+    `status` names the reason, and `retry_after` is the minimum time to wait, in seconds.
     """
 
     status: str

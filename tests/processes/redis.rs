@@ -170,6 +170,9 @@ fn transaction_aborts_after_a_watched_key_changes() {
     other.expect_replies("SET k 5", "+OK");
     one.expect_replies("EXEC|GET k", "*-1|$1|5");
     one.expect_replies("WATCH k|MULTI|INCR k|EXEC", "+OK|+OK|+QUEUED|*1|:6");
+    one.expect_replies("WATCH k w|MULTI|GET k", "+OK|+OK|+QUEUED");
+    other.expect_replies("SET w 1", "+OK");
+    one.expect_replies("EXEC|WATCH w|MULTI|GET k|EXEC", "*-1|+OK|+OK|+QUEUED|*1|$1|6");
     for delete in ["DEL", "UNLINK"] {
         one.expect_replies(&format!("SET d 1|WATCH d|MULTI|{delete} d"), "+OK|+OK|+OK|+QUEUED");
         other.expect_replies("SET d 2", "+OK");

@@ -333,16 +333,15 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             }
         }
         let watched = std::mem::take(&mut session.watched);
-        let is_exact = watched.is_empty()
-            || (is_one_key && watched.iter().all(|(key, _)| *key == first))
-            || !writes;
+        let watches_own_key_only = is_one_key && watched.iter().all(|(key, _)| *key == first);
+        let is_exact = watched.is_empty() || watches_own_key_only || !writes;
         if !is_exact {
             session.transaction = None;
             let what = "EXECABORT a transaction that writes after WATCH must watch and access one key only";
             session.reply(out, |reply| reply.error(what));
             return Begun::Yes;
         }
-        if !watched.is_empty() && !is_one_key {
+        if !watched.is_empty() && !watches_own_key_only {
             let commands = session.transaction.take().map(|it| it.commands).unwrap_or_default();
             let step = Step::Verify { keys: watched, at: 0, commands };
             let place = session.enter_alone(step);

@@ -37,6 +37,7 @@ impl From<BackupError> for Failure {
             BackupError::Usage(_) => Exit::Usage,
             BackupError::Negative(_) => Exit::Negative,
             BackupError::Unreachable(_) => Exit::Unreachable,
+            BackupError::Uncertain(_) => Exit::MayBeApplied,
             _ => Exit::NotStarted,
         };
         Failure::new(exit, error.to_string())

@@ -41,9 +41,11 @@ pub(super) fn fill(arguments: &RestoreArguments) -> Outcome {
         let plan = plan(&target, &options).await?;
         // The note comes first, so that the user can stop a long restore. A damaged archive does
         // not keep a backup from being restored.
-        let has_newer = options.point == Point::Backup
-            && has_newer_writes(&target, &plan.backup).await == Ok(true);
-        if has_newer {
+        let has_newer = match options.point == Point::Backup {
+            true => has_newer_writes(&target, &plan.backup).await.ok(),
+            false => None,
+        };
+        if has_newer == Some(true) {
             print_error(&format!(
                 "the archive contains writes that are newer than the backup {}. They are not restored without `--at latest` \
                  or `--at TIME`",
@@ -83,7 +85,7 @@ fn report(
     plan: &Plan,
     done: &Restored,
     users: UserReport,
-    has_newer: bool,
+    has_newer: Option<bool>,
     arguments: &RestoreArguments,
 ) -> Outcome {
     let mut output = Output::stdout();

@@ -150,6 +150,7 @@ fn restore_to_a_time_has_the_namespaces_of_that_time() {
     let other = setup(dir.path(), "b").start();
     let restored = restore_at(&other, &target, &first, &[]).expect_code(0).json();
     assert_eq!(restored["namespaces"], serde_json::json!(["default", "dropped", "brief"]));
+    assert!(restored["archive_has_newer_writes"].is_null(), "{restored}");
     assert_eq!(
         (keys(&other, "default"), keys(&other, "brief")),
         (vec!["flushed".into()], vec!["cart".into()])

@@ -98,6 +98,8 @@ pub enum BackupError {
     Unreachable(String),
     /// The target or a node has failed. A backup is then not in the list.
     Failed(String),
+    /// A change of the cluster may or may not have been applied.
+    Uncertain(String),
 }
 
 impl std::fmt::Display for BackupError {
@@ -105,6 +107,7 @@ impl std::fmt::Display for BackupError {
         let (BackupError::Usage(what)
         | BackupError::Negative(what)
         | BackupError::Unreachable(what)
+        | BackupError::Uncertain(what)
         | BackupError::Failed(what)) = self;
         f.write_str(what)
     }
@@ -116,6 +119,7 @@ impl BackupError {
         let (BackupError::Usage(what)
         | BackupError::Negative(what)
         | BackupError::Unreachable(what)
+        | BackupError::Uncertain(what)
         | BackupError::Failed(what)) = &mut self;
         *what = format!("{what}; {advice}");
         self

@@ -189,6 +189,9 @@ async fn send<T: DeserializeOwned>(client: &Client, command: &AdminCommand) -> R
             "cannot back up or restore users: the node runs an older version; upgrade it first"
                 .to_owned(),
         ),
+        Error::MayBeApplied { .. } if command.changes() => {
+            BackupError::Uncertain(error.to_string())
+        }
         error => backup_error(error),
     })?;
     serde_json::from_str(&reply).map_err(|error| {

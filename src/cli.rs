@@ -76,7 +76,10 @@ impl Exit {
         ),
         (Exit::Usage, "Invalid arguments or input"),
         (Exit::Unreachable, "No node could be reached, or the login was refused"),
-        (Exit::NotStarted, "The request was refused or not started, and was not applied"),
+        (
+            Exit::NotStarted,
+            "A request was not applied (refused or not started); earlier ones may have been",
+        ),
         (Exit::MayBeApplied, "The change may have been applied"),
     ];
 }

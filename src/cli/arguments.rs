@@ -269,9 +269,9 @@ pub(crate) enum Command {
         annulus inspect annulus-data/shard-000/IDENTITY\n  \
         annulus inspect annulus-data --verify\n  \
         annulus inspect annulus-data --records --json\n\n\
-        Supports log segments, tables, manifests, and the identity, namespaces and registers \
-        files. The command only reads. If the node is running, it may see a file that is partly \
-        written.")]
+        Supports log segments, tables, manifests, and the metadata files IDENTITY, NAMESPACES \
+        and REGISTERS. The command only reads. If the node is running, it may see a file that is \
+        partly written.")]
     Inspect(InspectArguments),
     /// Print a shell completion script.
     #[command(after_help = "Examples:\n  \
@@ -345,7 +345,7 @@ pub(crate) struct ListArguments {
 
 #[derive(Debug, Args)]
 pub(crate) struct NameArguments {
-    /// Name of the namespace, user or snapshot.
+    /// Name of the user or snapshot.
     pub(crate) name: String,
     #[command(flatten)]
     pub(crate) server: Server,

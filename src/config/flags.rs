@@ -317,8 +317,8 @@ options! {
     disk_reserve: Size, "ANNULUS_DISK_RESERVE", "SIZE";
     /// Maximum size of the hints (writes kept for unavailable nodes) on this node, in bytes or as a
     /// percentage of the disk; 0 disables hints. When the limit is reached, only the available
-    /// replicas store a write, and a write with no available replica is refused even with a sloppy
-    /// quorum and PW=0. Raise it to cover outages of several days [default: 10%]
+    /// replicas store a write. A write is then refused if none of its replicas is available. Raise
+    /// it to cover outages of several days [default: 10%]
     hint_size_max: Part, "ANNULUS_HINT_SIZE_MAX", "SIZE|N%";
     /// Back up the whole cluster to this directory or bucket (s3://, gs:// or az://). Bucket
     /// credentials are read from the environment. Set the same target on all nodes; one of them
@@ -367,7 +367,7 @@ options! {
     /// settings share one eighth of the partitions. `annulus split` raises N by one. With three
     /// replicas, use a higher value for more than 768 shards in the whole cluster [default: 15]
     partition_bits: u32, "ANNULUS_PARTITION_BITS", "N";
-    /// Automatically replace a node that all other nodes have seen as down for this long, as
+    /// Automatically replace a node that the failure detector has marked as down for this long, as
     /// `annulus replace` does; 0s disables this. Raise it if nodes often return after longer
     /// outages [default: 30m]
     replace_after: Span, "ANNULUS_REPLACE_AFTER", "TIME";

@@ -152,9 +152,9 @@ numbers! {
     repair_read_bytes;
     /// Key ranges (Merkle tree leaves), or pieces of tables, read by scrubs.
     scrubbed_leaves;
-    /// Scans of comparisons and scrubs that found damage; on a single node, damaged blocks.
+    /// Table reads for repair or scrubbing that found damage; on a single node, damaged blocks.
     scrub_damaged;
-    /// Scans whose records did not match the stored hashes.
+    /// Table reads for repair or scrubbing whose records did not match the stored hashes.
     scrub_mismatches;
     /// Hints for other nodes refused because the hint quota was full.
     hints_refused;
@@ -162,9 +162,11 @@ numbers! {
     read_repairs;
     /// Attempts at a linearizable operation that lost to a competing attempt on the same key.
     cas_conflicts;
-    /// Keys of linearizable namespaces repaired because a late record could not be merged.
+    /// Linearizable keys read again from a majority because a record from catch-up or repair was
+    /// older than a promise. This is normal after an outage.
     keys_mended;
-    /// Records of linearizable namespaces merged here because a majority had accepted them.
+    /// Records of linearizable keys that this replica adopted after finding that a majority had
+    /// accepted them.
     keys_learned;
     /// Nanoseconds for which writes were delayed because compaction was behind.
     write_delay_nanos;
@@ -172,29 +174,29 @@ numbers! {
     turns;
     /// Messages sent to shards of other nodes.
     peer_messages_sent;
-    /// Messages to shards of other nodes that were dropped: the link was down, or its queue was full.
+    /// Messages to shards of other nodes that were dropped: the connection was down, or its queue was full.
     peer_messages_refused;
     /// Messages received from shards of other nodes.
     peer_messages_received;
     /// Bytes received from shards of other nodes.
     peer_received_bytes;
-    /// Links opened to shards of other nodes.
+    /// Connections opened to shards of other nodes.
     peer_links_opened;
-    /// Links to shards of other nodes that broke or could not be opened.
+    /// Connections to shards of other nodes that broke or could not be opened.
     peer_links_broken;
     /// Connections between nodes that were refused or closed for a protocol reason.
     peer_refusals;
-    /// Probes sent to other members.
+    /// Probes sent to other nodes.
     gossip_probes;
-    /// Probes without a reply, neither direct nor through another member.
+    /// Probes without a reply, neither direct nor through another node.
     gossip_probes_failed;
-    /// Times this node suspected a member.
+    /// Times this node suspected another node.
     gossip_accusations;
     /// Suspicions withheld because this node itself receives too few replies.
     gossip_withheld;
     /// Suspicions of this node that it refuted.
     gossip_contradictions;
-    /// Times a member was declared down.
+    /// Times a node was declared down.
     gossip_downs;
 }
 
@@ -239,9 +241,9 @@ numbers! {
     partitions_held;
     /// Partitions whose replicas have all seen the same writes.
     partitions_in_sync;
-    /// Partitions of which another replica has writes that this one lacks.
+    /// Partitions in which this replica lacks writes that another replica has.
     partitions_behind;
-    /// Partitions of which only other replicas lack writes.
+    /// Partitions in which this replica is up to date and another replica lacks writes.
     partitions_ahead;
     /// Partitions with a replica that has not reported its state.
     partitions_unknown;
@@ -255,7 +257,7 @@ numbers! {
     partitions_damaged;
     /// Writes that this node lacks.
     writes_lacked;
-    /// Catch-up sessions in progress.
+    /// Catch-up sessions in progress, in which this replica fetches writes that it missed.
     syncs;
     /// Repair pairs: one for each partition of this shard and each other replica of that partition.
     repair_pairs;
@@ -273,7 +275,7 @@ numbers! {
     scrub_demanded;
     /// Bytes that a requested scrub has still to read, on a single node.
     scrub_bytes_left;
-    /// Open links to shards of other nodes.
+    /// Open connections to shards of other nodes.
     peer_links_up;
     /// Connections from shards of other nodes.
     peer_connections;
@@ -283,13 +285,13 @@ numbers! {
     gossip_local_health;
     /// Broadcasts that wait to be sent with a message.
     gossip_rumours;
-    /// Members believed to be alive, including this one.
+    /// Nodes believed to be alive, including this one.
     members_alive;
-    /// Members that some member could not reach.
+    /// Nodes that some other node could not reach.
     members_suspect;
-    /// Members that this node cannot reach, and no second member has confirmed it.
+    /// Nodes that this node cannot reach, but that no second node has reported.
     members_unreachable;
-    /// Members that are down.
+    /// Nodes that are down.
     members_down;
 }
 

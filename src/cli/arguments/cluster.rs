@@ -50,7 +50,7 @@ pub(crate) struct StatusArguments {
 
 #[derive(Debug, Args)]
 pub(crate) struct RepairArguments {
-    /// Repair only the partitions of this namespace. Namespaces with the same number of replicas
+    /// Repair only the partitions of this namespace. Namespaces with the same --n and --dc settings
     /// share partitions.
     #[arg(long, value_name = "NS", conflicts_with = "status")]
     pub(crate) ns: Option<String>,

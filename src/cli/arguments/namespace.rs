@@ -19,9 +19,9 @@ pub(crate) enum NsCommand {
     #[command(after_help = "Example:\n  \
         annulus ns create carts --n 3 --mode siblings --ttl 30d\n\n\
         Defaults: `--w quorum --r quorum --mode lww --ttl 0s`, and `--availability ap` (`cp` for \
-        a linearizable namespace). With several data centres, --w and --r default to `local`, \
-        unless the namespace is linearizable. If you give neither --n nor --dc, both are copied \
-        from the namespace `default`. --compression defaults to the node's option.")]
+        a linearizable namespace). If --dc names several data centres, --w and --r default to \
+        `local`, unless the namespace is linearizable. If you give neither --n nor --dc, both are \
+        copied from the namespace `default`. --compression defaults to the node's option.")]
     Create(NsChangeArguments),
     /// List all namespaces.
     #[command(after_help = "Example:\n  \
@@ -49,7 +49,7 @@ pub(crate) enum NsCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct NsRemoveArguments {
-    /// Name of the namespace.
+    /// Name of the namespace. `ns truncate` accepts a comma-separated list.
     pub(crate) name: String,
     /// Do not ask for confirmation. The command asks only when it runs on a terminal.
     #[arg(long, short)]
@@ -60,7 +60,8 @@ pub(crate) struct NsRemoveArguments {
 
 #[derive(Debug, Args)]
 pub(crate) struct NsChangeArguments {
-    /// Name of the namespace: 1 to 64 letters, digits, `-`, `_` or `.`.
+    /// Name of the namespace: 1 to 64 letters, digits, `-`, `_` or `.`. `ns set` accepts a
+    /// comma-separated list.
     pub(crate) name: String,
     /// Number of replicas of each key, 1 to 16.
     #[arg(long)]
@@ -71,8 +72,9 @@ pub(crate) struct NsChangeArguments {
     /// Read consistency level: a number of replicas, one, quorum, all, local or each.
     #[arg(long, value_name = "LEVEL")]
     pub(crate) r: Option<namespaces::Level>,
-    /// How concurrent writes are resolved. Cannot be changed after creation. In a cluster, writes
-    /// to a linearizable namespace are synced to disk even with `--durability periodic`.
+    /// How concurrent writes are resolved. Only `ns create` can choose the mode; `ns set` cannot
+    /// change it. In a cluster, writes to a linearizable namespace are synced to disk even with
+    /// `--durability periodic`.
     #[arg(long, value_enum)]
     pub(crate) mode: Option<Mode>,
     /// Behaviour during a network partition.
@@ -84,7 +86,7 @@ pub(crate) struct NsChangeArguments {
     /// Time to live (TTL) of keys that are written without one; 0s means no expiry.
     #[arg(long, value_name = "TIME")]
     pub(crate) ttl: Option<Span>,
-    /// Number of replicas in each data centre. The numbers must add up to --n.
+    /// Number of replicas in each data centre. If you also give --n, it must be their sum.
     #[arg(long, value_name = "NAME=N,...", value_delimiter = ',')]
     pub(crate) dc: Vec<String>,
     #[command(flatten)]

@@ -24,8 +24,9 @@ impl Client {
     }
 
     fn read(&mut self, size: usize) -> String {
-        let mut bytes = vec![0; size];
-        self.0.read_exact(&mut bytes).unwrap();
+        let mut bytes = Vec::new();
+        let result = (&self.0).take(size as u64).read_to_end(&mut bytes);
+        assert_eq!(bytes.len(), size, "{result:?} after \"{}\"", bytes.escape_ascii());
         String::from_utf8(bytes).unwrap()
     }
 
@@ -196,6 +197,28 @@ fn transaction_aborts_after_a_watched_key_changes() {
         "WATCH k|MULTI|SET other 1|EXEC",
         "+OK|+OK|+QUEUED|-EXECABORT a transaction that writes after WATCH must watch and access one key only",
     );
+}
+
+/// With this many keys, some belong to the other shard, which answers after the command has returned.
+#[test]
+fn watch_works_for_keys_of_all_shards() {
+    let dir = scratch();
+    let (_server, address) = start(&dir);
+    let mut client = Client::new(address);
+    client.expect_replies("SET k 1", "+OK");
+    for key in (0..32).map(|number| format!("w{number}")) {
+        client.expect_replies(&format!("WATCH {key}|MULTI|GET k|EXEC"), "+OK|+OK|+QUEUED|*1|$1|1");
+        for (forget, replies) in [("UNWATCH", "+OK"), ("MULTI|DISCARD", "+OK|+OK")] {
+            client.expect_replies(
+                &format!("WATCH {key}|{forget}|SET {key} 1|MULTI|GET k|EXEC"),
+                &format!("+OK|{replies}|+OK|+OK|+QUEUED|*1|$1|1"),
+            );
+        }
+        client.expect_replies(
+            &format!("WATCH k {key}|SET {key} 2|MULTI|GET k|EXEC"),
+            "+OK|+OK|+OK|+QUEUED|*-1",
+        );
+    }
 }
 
 #[test]

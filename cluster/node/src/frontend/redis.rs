@@ -694,7 +694,7 @@ impl Clients<'_> {
         let mut nowhere = Vec::new();
         let out = self.wires.out(connection).unwrap_or(&mut nowhere);
         session.answered(place, answer, out, moment);
-        if !session.ready.is_empty() || session.is_blocked || session.is_closing {
+        if session.has_work() {
             redis.unblocked.push(connection);
         }
     }

@@ -270,16 +270,16 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         if !session.is_idle() || !session.ready.is_empty() || self.awaits_schema(session) {
             return Begun::Later;
         }
-        let Some(namespace) = self.known_database(session) else {
+        if self.known_database(session).is_none() {
             // An empty database: the keys are absent.
             let absent = arguments.from(1).iter().map(|key| (key.to_vec(), Default::default()));
             session.watched.extend(absent);
             session.reply(out, |reply| reply.simple("OK"));
             return Begun::Yes;
-        };
+        }
         let keys = arguments.from(1).iter().map(<[u8]>::to_vec).collect();
-        let token = self.token(namespace, arguments.get(1));
-        let place = session.enter(Step::Watch { keys, found: Vec::new() }, token, Access::Change);
+        // A later UNWATCH, DISCARD or write of this connection must not overtake the reads.
+        let place = session.enter_alone(Step::Watch { keys, found: Vec::new() });
         session.ready.push(place);
         Begun::Yes
     }

@@ -247,6 +247,12 @@ impl RedisSession {
         self.slots.is_empty()
     }
 
+    /// Whether the session must be resumed after an answer, without waiting for more input.
+    #[inline]
+    pub(super) fn has_work(&self) -> bool {
+        !self.ready.is_empty() || !self.replay.is_empty() || self.is_blocked || self.is_closing
+    }
+
     /// What is to be sent: these bytes, and the replies to the commands under way.
     #[inline]
     pub(super) fn unsent(&self, bytes: usize) -> Unsent {

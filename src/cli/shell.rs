@@ -29,7 +29,7 @@ const OWN: [&str; 3] = ["exit", "help", "use"];
 pub(super) fn run(arguments: ShellArguments) -> Outcome {
     let timeout = arguments.timeout.map(|timeout| timeout.to_string());
     let (addr, ns, tls_ca) = (arguments.addr, arguments.namespace.ns, arguments.tls_ca);
-    let mut shell = Shell { addr, ns, timeout, tls_ca };
+    let mut shell = Shell { addr, ns, timeout, tls_ca, execute: dispatch };
     if !io::stdin().is_terminal() {
         let mut exit = Exit::Success;
         for line in io::stdin().lock().lines() {
@@ -92,6 +92,8 @@ struct Shell {
     ns: String,
     timeout: Option<String>,
     tls_ca: Option<PathBuf>,
+    /// Runs a command. Unit tests replace it: a test that can reach `dispatch` compiles the whole server again.
+    execute: fn(Command) -> Outcome,
 }
 
 impl Shell {
@@ -134,7 +136,7 @@ impl Shell {
                 // Values end their line here, or several of them would run into each other.
                 let is_value = matches!(&arguments.command, Command::Get(get) if !get.server.json)
                     && !io::stdout().is_terminal();
-                let exit = dispatch(arguments.command).unwrap_or_else(|failure| {
+                let exit = (self.execute)(arguments.command).unwrap_or_else(|failure| {
                     print_error(&failure.message);
                     failure.exit
                 });
@@ -249,7 +251,8 @@ mod tests {
     use super::*;
 
     fn shell() -> Shell {
-        Shell { addr: "h:1".into(), ns: "users".into(), timeout: None, tls_ca: None }
+        let execute = |_| panic!("no line of these tests runs a command");
+        Shell { addr: "h:1".into(), ns: "users".into(), timeout: None, tls_ca: None, execute }
     }
 
     #[test]

@@ -405,6 +405,27 @@ fn growing_to_four_nodes_and_shrinking_fails_no_request() {
     }
 }
 
+/// After its first restart, a node that had joined took the partitions that it had received for incomplete, and did
+/// not vote on their registers until every other node was up.
+#[test]
+fn joined_node_votes_after_a_restart_while_another_node_is_down() {
+    let mut options = healthy_options(0, 3, 1);
+    options.mix.targets.retain(|target| target.namespace == REGISTERS);
+    let mut cluster = start_healthy(&options);
+    cluster.quiet();
+    cluster.join_next();
+    settle(&mut cluster, 4);
+    cluster.drive(3 * SECOND);
+    cluster.crash(2);
+    cluster.crash(3);
+    cluster.start(3);
+    cluster.drive(5 * SECOND);
+    wait_for_start(&mut cluster, 3);
+    cluster.drive(3 * SECOND);
+    assert_eq!(failures(&cluster), 0, "{:?}", cluster.answers());
+    assert!(cluster.answers()[&Status::OK] > 100, "{:?}", cluster.answers());
+}
+
 /// Other nodes kept forwarding writes to a node until it exited, and could not tell whether it had applied them.
 #[test]
 fn planned_restart_leaves_no_write_uncertain() {

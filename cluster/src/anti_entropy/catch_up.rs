@@ -268,6 +268,22 @@ impl Tracking {
             .collect()
     }
 
+    /// The partitions that this node holds and in which a gap may be declared void, among those that `has_gap`
+    /// selects. It is for gaps that were closed while the node was not a replica yet.
+    #[must_use]
+    pub fn held_gaps_closed(
+        &self,
+        replica: &impl Replica,
+        has_gap: impl Fn(PartitionId) -> bool,
+    ) -> Vec<GapClosed> {
+        self.partitions()
+            .filter(|partition| self.is_holder(*partition) && has_gap(*partition))
+            .filter(|partition| self.is_closed(*partition, &replica.seen(*partition)))
+            .filter(|partition| self.has_all(*partition, replica))
+            .map(|partition| GapClosed { partition, is_void: true })
+            .collect()
+    }
+
     /// Whether this replica has seen all that any other has announced of the partition.
     #[must_use]
     pub fn has_all(&self, partition: PartitionId, replica: &impl Replica) -> bool {

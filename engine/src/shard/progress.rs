@@ -113,6 +113,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     }
 
     /// Ignores own writes missing in a partition that is held elsewhere: see [`Shard::has_gap`].
+    /// This is not logged, so the gap opens again at the next start.
     pub fn forget_gap(&self, partition: PartitionId) {
         self.state.versions.borrow_mut().forget_gap(partition);
     }
@@ -121,6 +122,17 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     /// declared void: see [`Shard::declare_own_void`].
     #[must_use]
     pub fn has_gap(&self, partition: PartitionId) -> bool {
+        !self.state.versions.borrow().is_forgotten(partition) && self.lacks_own_writes(partition)
+    }
+
+    /// Whether the partition has a gap that only [`Shard::forget_gap`] hides.
+    /// [`Shard::declare_own_void`] closes it permanently.
+    #[must_use]
+    pub fn has_forgotten_gap(&self, partition: PartitionId) -> bool {
+        self.state.versions.borrow().is_forgotten(partition) && self.lacks_own_writes(partition)
+    }
+
+    fn lacks_own_writes(&self, partition: PartitionId) -> bool {
         let (end, _) = self.state.versions.borrow().void_end(partition);
         self.with_seen(partition, |seen| seen.of(self.state.identity.node).base() < end)
     }

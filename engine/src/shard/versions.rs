@@ -41,6 +41,8 @@ pub(crate) struct Versions {
     starts: Vec<u64>,
     /// Whether none of the sequences up to there was ever used, indexed by partition.
     unused: Vec<bool>,
+    /// Whether missing sequences up to there are ignored, indexed by partition.
+    forgotten: Vec<bool>,
     /// The partition generation under which writes are logged, indexed by partition.
     incarnations: Vec<u32>,
     /// This boot epoch uses timestamps above it.
@@ -63,6 +65,7 @@ impl Versions {
             sequences: vec![sequence; 1 << partition_bits],
             starts: vec![sequence; 1 << partition_bits],
             unused: vec![false; 1 << partition_bits],
+            forgotten: vec![false; 1 << partition_bits],
             incarnations: vec![FIRST_INCARNATION; 1 << partition_bits],
             floor: stamp,
             ceiling_stamp: stamp,
@@ -117,7 +120,12 @@ impl Versions {
 
     /// Ignores what is missing in a partition.
     pub(crate) fn forget_gap(&mut self, partition: PartitionId) {
-        self.starts[partition.0 as usize] = 0;
+        self.forgotten[partition.0 as usize] = true;
+    }
+
+    /// Whether what is missing in a partition is ignored.
+    pub(crate) fn is_forgotten(&self, partition: PartitionId) -> bool {
+        self.forgotten[partition.0 as usize]
     }
 
     /// The partition generation under which the partition's writes are logged.
@@ -131,6 +139,7 @@ impl Versions {
         self.incarnations[partition.0 as usize] = incarnation;
         self.starts[partition.0 as usize] = self.sequences[partition.0 as usize];
         self.unused[partition.0 as usize] = false;
+        self.forgotten[partition.0 as usize] = false;
     }
 
     /// Splits each partition; both halves continue from the same numbers.
@@ -138,6 +147,7 @@ impl Versions {
         self.sequences = twice(&self.sequences);
         self.starts = twice(&self.starts);
         self.unused = twice(&self.unused);
+        self.forgotten = twice(&self.forgotten);
         self.incarnations = twice(&self.incarnations);
     }
 

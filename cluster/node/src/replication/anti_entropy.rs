@@ -88,6 +88,9 @@ impl AntiEntropy {
                         || tracking.has_all(gap.partition, &view)
                 });
             }
+            // A partition that has moved here must not look incomplete after the next start: it could
+            // then vote again only when every other node is up.
+            closed.extend(tracking.held_gaps_closed(&view, |it| cx.store.has_forgotten_gap(it)));
         }
         for floor in floors {
             if let Some(floor) = rebuild.hold(floor) {

@@ -98,8 +98,7 @@ pub struct InvalidState(pub &'static str);
 pub struct Pruned {
     /// Entries that the base implies: dropping them has no effect.
     pub implied: usize,
-    /// Entries that nothing implies: a stale replica's value may reappear as a sibling. Counted as
-    /// `clock_truncated`.
+    /// Entries that nothing implies: a stale replica's value may reappear as a sibling.
     pub truncated: usize,
 }
 

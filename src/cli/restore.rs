@@ -124,6 +124,12 @@ fn report(
             "too few nodes were archived after {time}; writes after that time are not restored"
         ));
     }
+    for name in &done.without_data_centres {
+        print_error(&format!(
+            "the namespace `{name}` was created without its `--dc` setting, because this cluster lacks one \
+             of its data centres; set it with `annulus ns set {name} --dc`"
+        ));
+    }
     for name in &done.half_restored {
         print_error(&format!(
             "the namespace `{name}` is incomplete: at the restored time, another restore was still filling it"

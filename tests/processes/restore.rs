@@ -439,3 +439,23 @@ fn backup_of_a_released_node_is_restored() {
     run(&other, &format!("restore {}", text(&target)));
     assert_eq!(keys(&other, "default"), ["key"]);
 }
+
+#[test]
+fn restore_keeps_data_centres_or_reports_that_it_cannot() {
+    let dir = scratch();
+    let target = dir.path().join("target");
+    let east = setup(dir.path(), "east").with("dc", "east").start();
+    let _ = east.cli(&["ns", "create", "near", "--dc", "east=1"]).expect_code(0);
+    let _ = east.cli(&["put", "key", "value", "--ns", "near"]).expect_code(0);
+    let _ = east.cli(&["backup", text(&target)]).expect_code(0);
+    let west = setup(dir.path(), "west").with("dc", "west").start();
+    for (node, is_kept) in [(&east, true), (&west, false)] {
+        let restored = node.cli(&["restore", text(&target), "--ns", "near=again"]).expect_code(0);
+        assert_eq!(restored.stderr.contains("without its `--dc`"), !is_kept, "{restored:?}");
+        let listed = node.cli(&["ns", "list", "--json"]).json();
+        let mut rows = listed["namespaces"].as_array().unwrap().iter();
+        let row = rows.find(|row| row["name"] == "again").unwrap();
+        assert_eq!(row["dc"]["east"] == 1, is_kept, "{row}");
+        assert_eq!(node.cli(&["get", "key", "--ns", "again"]).expect_code(0).stdout, b"value");
+    }
+}

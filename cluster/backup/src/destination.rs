@@ -137,15 +137,18 @@ pub(super) async fn open(
     Ok(destinations)
 }
 
-/// Creates a namespace. Replicas by data centre are spread over all if the cluster has others.
+/// Creates a namespace with the settings of the backup, as far as the cluster has its data centres.
 async fn create(client: &Client, name: &str, settings: &Settings) -> Result<()> {
-    let of = |settings| Command::NsCreate(NsChange { name: name.to_owned(), settings });
-    let created = send_command::<Value>(client, &of(settings.clone()), TIMEOUT).await;
-    if created.is_ok() || settings.dc.as_ref().is_none_or(BTreeMap::is_empty) {
-        return created.map(drop);
-    }
-    let anywhere = Settings { dc: None, ..settings.clone() };
-    send_command::<Value>(client, &of(anywhere), TIMEOUT).await.map(drop)
+    let dc = settings.dc.clone().filter(|_| !lacks_data_centre(client, settings));
+    let change = NsChange { name: name.to_owned(), settings: Settings { dc, ..settings.clone() } };
+    send_command::<Value>(client, &Command::NsCreate(change), TIMEOUT).await.map(drop)
+}
+
+/// Whether the settings place replicas in a data centre in which the cluster has no node.
+pub(super) fn lacks_data_centre(client: &Client, settings: &Settings) -> bool {
+    let Some(welcome) = client.welcome() else { return false };
+    let mut wanted = settings.dc.iter().flat_map(BTreeMap::keys);
+    wanted.any(|dc| welcome.nodes.iter().all(|node| node.place.dc != *dc))
 }
 
 async fn read_marker(namespace: &Namespace) -> Result<Read> {

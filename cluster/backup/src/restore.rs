@@ -45,6 +45,9 @@ pub struct Restored {
     pub damaged_nodes: BTreeSet<u32>,
     /// Namespaces that an earlier restore was still filling at the restored time.
     pub half_restored: Vec<String>,
+    /// Namespaces that were created without their replicas per data centre, because the cluster lacks
+    /// one of those data centres.
+    pub without_data_centres: Vec<String>,
 }
 
 /// Carries out a plan. `dir` is for temporary files.
@@ -64,6 +67,11 @@ pub async fn restore(
     let resumed = destination::open(&client, &plan.namespaces, &states, has_keys).await?;
     check_resumable(connector, &walk, plan, &resumed).await?;
 
+    let without_data_centres = (plan.namespaces.iter().zip(&states))
+        .filter(|(_, state)| **state == State::Missing)
+        .filter(|((stored, _), _)| destination::lacks_data_centre(&client, &stored.settings))
+        .map(|((_, name), _)| name.clone())
+        .collect();
     let destinations = destination::open(&client, &plan.namespaces, &states, |_| true).await?;
     let run = format!("restore {:016x} of the backup {}", random_number()?, plan.backup.name);
     let to_fill = || destinations.values().filter(|it| it.state != State::Occupied);
@@ -103,6 +111,7 @@ pub async fn restore(
         bytes: bytes.get(),
         half_restored: half_restored.map(|(_, name)| name.clone()).collect(),
         damaged_nodes,
+        without_data_centres,
     })
 }
 

@@ -64,6 +64,7 @@ pub(crate) use notify::Notify;
 pub(crate) use read_times::ReadTimes;
 pub(crate) use reserved::Reserved;
 pub(crate) use retention::RetentionRules;
+pub(crate) use scan::ScanBuffers;
 pub(crate) use scrub::Scrub;
 pub(crate) use space::{SpaceWatch, Thresholds};
 pub(crate) use tail::Tails;
@@ -159,6 +160,7 @@ pub(crate) struct ShardState<D: Disk, R: Runtime> {
     pub(crate) pressure_epoch: Cell<u64>,
     pub(crate) throttle: RefCell<WriteThrottle>,
     pub(crate) long_reads: LongReads,
+    pub(crate) scan_buffers: RefCell<ScanBuffers>,
     /// Recent block read times of point reads.
     pub(crate) read_times: ReadTimes,
     /// Interval between checks of the disk's free space, in nanoseconds; simulations increase it.

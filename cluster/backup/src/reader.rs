@@ -28,6 +28,9 @@ use super::{BackupError, Result, verify};
 pub(super) const PARTS: usize = 16;
 /// Memory for the records that were read ahead, in bytes.
 const AHEAD_BYTES: usize = 256 << 20;
+/// Memory for the table blocks that the scans of all shards have read ahead, in bytes. More memory allows
+/// larger reads, and so fewer requests to an object store.
+const SCAN_BYTES: usize = 256 << 20;
 /// Memory for sorting the records of journals, in bytes.
 const SORT_BYTES: usize = 256 << 20;
 /// Memory of a record besides its key and value.
@@ -76,6 +79,9 @@ impl Sources {
         }
         if let Some(damage) = last_damage.filter(|_| shards.is_empty()) {
             return Err(damage);
+        }
+        for shard in &shards {
+            shard.raise_scan_memory(SCAN_BYTES / shards.len());
         }
         let runs = sort_journals(target, plan, dir, &mut damaged).await?;
         Ok(Sources { shards, runs, damaged_nodes: RefCell::new(damaged) })

@@ -286,6 +286,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             self.look_at_space().await;
             self.balance().await;
             self.give_log_back(&mut relieved);
+            state.scan_buffers.borrow_mut().expire(state.runtime.now());
             state.pace.borrow_mut().observe_latency(state.read_times.take_p99_us());
             self.update_pressure();
         }

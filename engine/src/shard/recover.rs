@@ -384,6 +384,7 @@ async fn prepare_with<D: Disk, R: Runtime>(
         throttle: RefCell::new(WriteThrottle::default()),
         // The same limit as for pending writes.
         long_reads: LongReads::new(options.log.pending_size_max),
+        scan_buffers: RefCell::new(crate::shard::ScanBuffers::new(options.cache_size)),
         read_times: crate::shard::ReadTimes::default(),
         watch_nanos: Cell::new(0),
         stop,

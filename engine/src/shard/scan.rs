@@ -7,22 +7,29 @@
 //! Memory is searched again for each step, because it changes while a page waits for the disk. If a
 //! memtable was sealed meanwhile, its records may have moved to a table that the scan does not
 //! read, so it restarts after the last key.
+//!
+//! `merge.rs` merges the tables, with a `cursor.rs` for each table that the page reaches.
+//! `buffers.rs` keeps what a page has read ahead for the next page.
 
-use std::rc::Rc;
+mod buffers;
+mod cursor;
+mod merge;
+mod position;
 
-use super::Shard;
+pub(crate) use buffers::ScanBuffers;
+use merge::{TableMerge, merge_order};
+use position::Position;
+
 use super::read::Damage;
-use crate::disk::{Disk, File};
-use crate::model::{NamespaceId, Record, RecordRef, Timestamp, Token, TokenRange};
+use super::{Memory, Shard};
+use crate::Result;
+use crate::disk::Disk;
+use crate::model::{NamespaceId, RecordRef, Timestamp, Token, TokenRange};
 use crate::runtime::Runtime;
-use crate::sstable::{Block, TableScan};
-use crate::tables::{LiveTable, TableSet};
-use crate::{Error, Result};
+use crate::sstable::SHORT_BLOCK_MAX;
 
-/// Size of one read, in bytes.
-const READ_SIZE: usize = 256 << 10;
-/// Number of records between two yields to other tasks.
-const STEP_RECORDS: usize = 256;
+/// Number of steps between two yields to other tasks. A step handles one key or one block.
+const STEPS_PER_YIELD: usize = 256;
 
 /// The records to scan.
 #[derive(Clone, Copy, Debug)]
@@ -38,63 +45,16 @@ pub struct ScanRequest<'a> {
     pub newer_than: Timestamp,
 }
 
-/// Position of a scan in one table: the live ranges still to read, and the current block.
-struct Cursor<F> {
-    set: Rc<TableSet<F>>,
-    table: Rc<LiveTable<F>>,
-    damage: Damage,
-    ranges: std::vec::IntoIter<TokenRange>,
-    /// The live range that `scan` reads.
-    range: TokenRange,
-    scan: Option<TableScan<F>>,
-    block: Option<(Block, std::ops::Range<usize>)>,
-}
-
-impl<F: File> Cursor<F> {
-    /// Loads the block of the next record, if there is one.
-    async fn fill(&mut self) -> Result<()> {
-        loop {
-            if self.block.as_ref().is_some_and(|(_, positions)| !positions.is_empty()) {
-                return Ok(());
-            }
-            self.block = None;
-            let Some(scan) = &mut self.scan else {
-                let Some(range) = self.ranges.next() else { return Ok(()) };
-                self.scan = Some(TableScan::new(Rc::clone(self.table.table()), range, READ_SIZE));
-                self.range = range;
-                continue;
-            };
-            match scan.next_block().await {
-                Ok(Some(block)) => {
-                    let positions = block.positions(self.range);
-                    self.block = Some((block, positions));
-                }
-                Ok(None) => self.scan = None,
-                // Already declared void: skip it.
-                Err(error) if self.set.layout().is_voided(self.table.id(), &error) => {}
-                Err(Error::Corrupt { .. }) if self.damage == Damage::PassedOver => {}
-                Err(error) => return Err(error),
-            }
-        }
-    }
-
-    fn peek(&self) -> Option<RecordRef<'_>> {
-        let (block, positions) = self.block.as_ref()?;
-        Some(block.record(positions.start))
-    }
-
-    fn advance(&mut self) {
-        if let Some((_, positions)) = &mut self.block {
-            positions.start += 1;
-        }
-    }
-}
-
-/// The key after which a scan continues.
-struct ResumeKey {
-    token: Token,
-    namespace: NamespaceId,
-    key: Vec<u8>,
+/// The outcome of one step of a page.
+enum Step {
+    /// A key was passed.
+    Passed,
+    /// A table must be read before the next key is known.
+    NeedsBlock,
+    /// The visitor has ended the page at this key.
+    Stopped(Token, Vec<u8>),
+    /// No key is left in the range.
+    Ended,
 }
 
 impl<D: Disk, R: Runtime> Shard<D, R> {
@@ -125,154 +85,123 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         self.scan_by(Damage::PassedOver, request, visit).await
     }
 
+    /// Raises the memory in which scans keep what they have read ahead, for callers that run many
+    /// scans at once or read from slow storage. The default is a sixteenth of the block cache, but
+    /// at least 4 MiB and at most 64 MiB.
+    pub fn raise_scan_memory(&self, bytes: usize) {
+        self.state.scan_buffers.borrow_mut().raise_budget(bytes);
+    }
+
     async fn scan_by(
         &self,
         damage: Damage,
         request: &ScanRequest<'_>,
         visit: &mut dyn FnMut(&RecordRef<'_>) -> bool,
     ) -> Result<Option<(Token, Vec<u8>)>> {
-        let token = request.range.first;
-        let mut place: Option<ResumeKey> =
-            request.after.map(|(namespace, key)| ResumeKey { token, namespace, key: key.to_vec() });
+        let state = &*self.state;
+        let mut position = Position::new(request.range.first, request.after);
+        let mut steps = 0;
         loop {
-            let epoch = self.state.memory.borrow().epoch();
-            let set = self.state.tables.current();
-            let first = place.as_ref().map_or(request.range.first, |place| place.token);
-            let mut rest = TokenRange { first, last: request.range.last };
+            let epoch = state.memory.borrow().epoch();
+            let set = state.tables.current();
+            let mut rest = TokenRange { first: position.token, last: request.range.last };
             // Records lost with quarantined tables end the scan with an error.
             let lost = match damage {
                 Damage::Met => self.first_lost(&set, &rest),
                 Damage::PassedOver => None,
             };
             if let Some((token, error)) = &lost {
-                if *token <= first {
+                if *token <= rest.first {
                     return Err(error.clone());
                 }
                 rest.last = Token(token.0 - 1);
             }
-            let mut cursors = cursors_of(&set, rest, damage, request.newer_than);
-            if let Some(place) = &place {
-                self.noting(skip_to(&mut cursors, place).await)?;
-            }
-            let mut steps = 0;
-            loop {
-                for cursor in &mut cursors {
-                    self.noting(cursor.fill().await)?;
-                }
-                if self.state.memory.borrow().epoch() != epoch {
+            let mut tables = TableMerge::new(set, position.clone(), rest.last, request.newer_than);
+            let result = loop {
+                if state.memory.borrow().epoch() != epoch {
                     // Restart after the last key, with the current tables.
-                    break;
+                    break None;
                 }
-                let Some((record, is_current)) =
-                    self.next_record(&mut cursors, rest, place.as_ref())
-                else {
-                    return lost.map_or(Ok(None), |(_, error)| Err(error));
-                };
-                let wanted =
-                    is_current && request.namespace.is_none_or(|wanted| wanted == record.namespace);
-                let go_on = !wanted || visit(&record.as_ref());
-                let (token, key) = (record.token, record.key);
-                if !go_on {
-                    return Ok(Some((token, key)));
+                match self.step(&mut tables, &mut position, rest.last, request.namespace, visit) {
+                    Step::Passed => {}
+                    Step::NeedsBlock => {
+                        let loaded = tables.load(&state.scan_buffers, damage).await;
+                        loaded.inspect_err(|error| {
+                            self.note_damage(error);
+                        })?;
+                    }
+                    Step::Stopped(token, key) => break Some(Ok(Some((token, key)))),
+                    Step::Ended => break Some(lost.map_or(Ok(None), |(_, error)| Err(error))),
                 }
-                place = Some(ResumeKey { token, namespace: record.namespace, key });
                 steps += 1;
-                if steps % STEP_RECORDS == 0 {
-                    self.state.runtime.yield_now().await;
+                if steps % STEPS_PER_YIELD == 0 {
+                    state.runtime.yield_now().await;
                 }
-            }
-        }
-    }
-
-    fn noting<T>(&self, result: Result<T>) -> Result<T> {
-        result.inspect_err(|error| {
-            self.note_damage(error);
-        })
-    }
-
-    /// The record with the smallest key after `place`, merged from memory and cursors, which are
-    /// advanced past it; and whether it belongs to the current generation of its partition.
-    fn next_record(
-        &self,
-        cursors: &mut [Cursor<D::File>],
-        range: TokenRange,
-        place: Option<&ResumeKey>,
-    ) -> Option<(Record, bool)> {
-        let memory = self.state.memory.borrow();
-        let mut least: Option<RecordRef<'_>> = None;
-        let better = |candidate: RecordRef<'_>, least: &Option<RecordRef<'_>>| {
-            least.as_ref().is_none_or(|least| {
-                let order = candidate.cmp_by_key(least);
-                let rank = |record: &RecordRef<'_>| (record.incarnation, record.version());
-                order.is_lt() || order.is_eq() && rank(&candidate) > rank(least)
-            })
-        };
-        for memtable in memory.newest_first() {
-            let next = match place {
-                None => memtable.sorted_range(range).next(),
-                Some(place) => memtable
-                    .sorted_after(place.token, place.namespace, &place.key, range.last)
-                    .next(),
             };
-            if let Some(record) = next
-                && better(record, &least)
-            {
-                least = Some(record);
+            tables.suspend(&position, &mut state.scan_buffers.borrow_mut(), state.runtime.now());
+            if let Some(result) = result {
+                return result;
             }
         }
-        for cursor in &*cursors {
-            if let Some(record) = cursor.peek()
-                && better(record, &least)
-            {
-                least = Some(record);
-            }
+    }
+
+    /// Finds the first key after `position`, up to the token `last`, and visits its newest record if
+    /// that belongs to the namespace and to the current generation of its partition.
+    fn step(
+        &self,
+        tables: &mut TableMerge<D::File>,
+        position: &mut Position,
+        last: Token,
+        namespace: Option<NamespaceId>,
+        visit: &mut dyn FnMut(&RecordRef<'_>) -> bool,
+    ) -> Step {
+        let memory = self.state.memory.borrow();
+        let in_memory = least_in_memory(&memory, position, last);
+        if !tables.gather(in_memory.map_or(last, |record| record.token)) {
+            return Step::NeedsBlock;
         }
-        let record = least?.to_owned();
-        let is_current = memory.replicas().is_current(&record.as_ref());
-        for cursor in cursors {
-            if cursor.peek().is_some_and(|other| other.cmp_by_key(&record.as_ref()).is_eq()) {
-                cursor.advance();
-            }
+        let in_tables = (tables.least())
+            .filter(|record| in_memory.is_none_or(|other| merge_order(record, &other).is_lt()));
+        let Some(least) = in_tables.or(in_memory) else { return Step::Ended };
+        if !memory.replicas().is_current(&least)
+            || namespace.is_some_and(|wanted| wanted != least.namespace)
+        {
+            position.pass(&least);
+            tables.advance(position);
+            return Step::Passed;
         }
-        Some((record, is_current))
+        // The visitor may write to the shard, and expects a value in one piece.
+        let copy;
+        let record = match in_tables {
+            Some(record) if record.value.whole().is_some() => record,
+            _ => {
+                copy = least.to_owned();
+                copy.as_ref()
+            }
+        };
+        drop(memory);
+        let stop = (!visit(&record)).then(|| Step::Stopped(record.token, record.key.to_vec()));
+        // The buffers are left before the last record of a page, because some callers begin the
+        // next page with it. A large value is not worth that memory.
+        if stop.is_none() || record.value.len() > SHORT_BLOCK_MAX as usize {
+            position.pass(&record);
+            tables.advance(position);
+        }
+        stop.unwrap_or(Step::Passed)
     }
 }
 
-fn cursors_of<F: File>(
-    set: &Rc<TableSet<F>>,
-    range: TokenRange,
-    damage: Damage,
-    newer_than: Timestamp,
-) -> Vec<Cursor<F>> {
-    set.slices(range)
-        .filter(|(table, _)| {
-            table.entry().summary.max_timestamp > newer_than || newer_than == Timestamp::ZERO
-        })
-        .map(|(table, ranges)| Cursor {
-            set: Rc::clone(set),
-            table: Rc::clone(table),
-            damage,
-            ranges: ranges.into_iter(),
-            range,
-            scan: None,
-            block: None,
-        })
-        .collect()
-}
-
-/// Moves all cursors past a key. Its token is the first of the range, so few records are skipped.
-async fn skip_to<F: File>(cursors: &mut [Cursor<F>], place: &ResumeKey) -> Result<()> {
-    for cursor in cursors {
-        loop {
-            cursor.fill().await?;
-            let behind = cursor.peek().is_none_or(|record| {
-                record.cmp_key(place.token, place.namespace, &place.key).is_gt()
-            });
-            if behind {
-                break;
-            }
-            cursor.advance();
+/// The newest version of the first key in the memtables after `position`, up to the token `last`.
+fn least_in_memory<'a>(
+    memory: &'a Memory,
+    position: &Position,
+    last: Token,
+) -> Option<RecordRef<'a>> {
+    let firsts = memory.newest_first().filter_map(|memtable| match position.after() {
+        None => memtable.sorted_range(TokenRange { first: position.token, last }).next(),
+        Some((namespace, key)) => {
+            memtable.sorted_after(position.token, namespace, key, last).next()
         }
-    }
-    Ok(())
+    });
+    firsts.min_by(merge_order)
 }

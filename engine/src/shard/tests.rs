@@ -19,6 +19,7 @@ mod loss;
 mod poison;
 mod prefetch;
 mod replicas;
+mod scan;
 mod scrub;
 mod split;
 mod tail;

@@ -14,7 +14,7 @@ use super::table::{Table, read_span};
 use crate::buffer::AlignedBuf;
 use crate::disk::File;
 use crate::error::Result;
-use crate::model::TokenRange;
+use crate::model::{NamespaceId, Token, TokenRange};
 
 /// The last read.
 #[derive(Debug)]
@@ -26,6 +26,25 @@ struct Chunk {
     offset: u64,
     /// Positions of the blocks that it contains completely.
     blocks: Range<usize>,
+}
+
+/// The position and the last read of a [`TableScan`], without a reference to the table.
+#[derive(Debug)]
+pub(crate) struct SuspendedScan {
+    next_block: usize,
+    chunk: Option<Chunk>,
+}
+
+impl SuspendedScan {
+    /// Position in the index of the block that the scan would have returned next.
+    pub(crate) fn next_block(&self) -> usize {
+        self.next_block
+    }
+
+    /// Bytes of memory.
+    pub(crate) fn bytes(&self) -> usize {
+        self.chunk.as_ref().map_or(0, |chunk| chunk.buf.capacity())
+    }
 }
 
 /// A scan of one table. Blocks share the buffer of their read, so keep few of them.
@@ -80,6 +99,49 @@ impl<F: File> TableScan<F> {
             chunk.at + usize::try_from(handle.offset - chunk.offset).expect("inside the chunk");
         let salt = self.table.identity().salt;
         self.table.check(handle, Block::parse_shared(&chunk.buf, at, handle, salt)).map(Some)
+    }
+
+    /// Skips the blocks that the index shows to end before `token`, or before its key `after`.
+    pub(crate) fn seek(&mut self, token: Token, after: Option<(NamespaceId, &[u8])>) {
+        let index = self.table.index();
+        let located = after.and_then(|(namespace, key)| index.locate(token, namespace, key));
+        if let Some(block) = located.and_then(|handle| index.block_at(handle.offset)) {
+            self.blocks.start = block.clamp(self.blocks.start, self.blocks.end);
+        }
+        // A long block contains a single record.
+        let is_passed =
+            |block| index.handle(block).len > SHORT_BLOCK_MAX && index.first_token(block) < token;
+        self.blocks.start += usize::from(self.position().is_some_and(is_passed));
+    }
+
+    /// Position in the index of the next block, or `None` at the end.
+    pub(crate) fn position(&self) -> Option<usize> {
+        self.blocks.clone().next()
+    }
+
+    /// First token of the next block, or `None` at the end.
+    pub(crate) fn next_token(&self) -> Option<Token> {
+        self.position().map(|block| self.table.index().first_token(block))
+    }
+
+    /// Changes the size of later reads.
+    pub(crate) fn set_read_size(&mut self, read_size: usize) {
+        self.read_size = read_size;
+    }
+
+    /// Ends the scan. Its last read is kept if it has blocks left, or if `current` shares it.
+    pub(crate) fn suspend(self, current: Option<&Block>) -> SuspendedScan {
+        let next_block = self.blocks.start;
+        let is_needed =
+            current.is_some_and(Block::is_shared) || self.chunk_of(next_block).is_some();
+        SuspendedScan { next_block, chunk: self.chunk.filter(|_| is_needed) }
+    }
+
+    /// Skips ahead to where another scan of the same table was suspended.
+    pub(crate) fn resume(&mut self, suspended: SuspendedScan) {
+        debug_assert!(suspended.next_block >= self.blocks.start);
+        self.blocks = suspended.next_block..self.blocks.end.max(suspended.next_block);
+        self.chunk = suspended.chunk;
     }
 
     fn chunk_of(&self, block: usize) -> Option<&Chunk> {

@@ -91,6 +91,12 @@ impl Arcs {
         }
     }
 
+    /// The first token of the arc after the one that contains `token`.
+    pub(super) fn next_start(&self, token: Token) -> Option<Token> {
+        let next = self.starts.partition_point(|&start| start <= token.0);
+        self.starts.get(next).copied().map(Token)
+    }
+
     /// The upper tables of arc `index`, newest first.
     #[must_use]
     pub fn tables_of(&self, index: usize) -> &[ArcTable] {

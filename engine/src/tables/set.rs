@@ -134,8 +134,24 @@ impl<F> TableSet<F> {
         }
     }
 
-    /// For a scan: each table with live tokens in `range`, newest first, with those tokens. Scans
-    /// merge the records of all of them by key.
+    /// The tables that are live at the token, each with its position in [`TableSet::tables`].
+    pub(crate) fn tables_at(
+        &self,
+        token: Token,
+    ) -> impl Iterator<Item = (&Rc<LiveTable<F>>, usize)> {
+        let upper = self.layout.arcs().at(token).iter().map(place).map(|at| (&self.upper[at], at));
+        upper.chain(self.layout.last_at(token).map(|at| (&self.last[at], self.upper.len() + at)))
+    }
+
+    /// A token above `token` such that no live range of a table begins between the two; `None` if
+    /// none begins above `token`.
+    pub(crate) fn next_boundary(&self, token: Token) -> Option<Token> {
+        let first = |table: &Rc<LiveTable<F>>| table.entry.summary.span.first;
+        let next = self.last.get(self.last.partition_point(|table| first(table) <= token));
+        next.map(first).into_iter().chain(self.layout.arcs().next_start(token)).min()
+    }
+
+    /// Each table with live tokens in `range`, newest first, with those tokens. Costs O(tables).
     pub fn slices(
         &self,
         range: TokenRange,

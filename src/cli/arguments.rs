@@ -241,9 +241,9 @@ pub(crate) enum Command {
     /// Stop a node for maintenance.
     #[command(after_help = "Example:\n  \
         annulus drain 2 --for 2h\n\n\
-        The node sends its clients to other nodes, then stops. It is not replaced during the time \
-        given with --for. Start it again when you are done. Without this command, a node that is \
-        down for 30 minutes (`replace-after`) is replaced automatically.")]
+        The node sends native clients to other nodes, disconnects Redis clients, and stops. Start \
+        it again when you are done. A node that is down for 30 minutes (`replace-after`) is \
+        removed automatically, but the time given with --for does not count.")]
     Drain(DrainArguments),
     /// Change a node's share of the data.
     #[command(after_help = "Example:\n  \

@@ -236,8 +236,10 @@ options! {
     /// `advertise` host and, from this machine, localhost are always accepted. Set this if a proxy
     /// or a monitoring system uses another name [default: none]
     admin_hosts: HostList, "ANNULUS_ADMIN_HOSTS", "HOST,...";
-    /// Do not require TLS or a login on non-loopback addresses. Anyone who can reach the ports can
-    /// then read and change all data, so use this only on a private network [default: false]
+    /// Do not require TLS on non-loopback addresses, and require a login only once the cluster has
+    /// users. Anyone who can reach the peer port can then read and change all data. Without users,
+    /// so can anyone who can reach the client port. Use this only on a private network
+    /// [default: false]
     insecure_public: bool, "ANNULUS_INSECURE_PUBLIC", "BOOL",
         [num_args = 0..=1, default_missing_value = "true", require_equals = true];
     /// The cluster to join or create; read only at the first start. To join a cluster, use the
@@ -292,8 +294,9 @@ options! {
     /// Size of each memtable of a shard [default: derived from memory, at most 256MiB]. Larger
     /// memtables cause fewer but larger flushes, and slower restarts
     memtable_size: Size, "ANNULUS_MEMTABLE_SIZE", "SIZE";
-    /// Size of the node's block cache. The cache, filters and indexes share the part of `memory` that
-    /// connections, requests and memtables leave [default: 3/4 of the shared part]
+    /// Size of the node's block cache. The cache, filters and indexes share what remains of
+    /// `memory` after connections, requests and memtables [default: 3/4 of the memory for cache,
+    /// filters and indexes]
     cache_size: Size, "ANNULUS_CACHE_SIZE", "SIZE";
     /// Size of a commit log segment, 64KiB to 1GiB [default: 64MiB, less on a small disk]. Smaller
     /// segments free disk space sooner, but are switched more often
@@ -317,8 +320,8 @@ options! {
     disk_reserve: Size, "ANNULUS_DISK_RESERVE", "SIZE";
     /// Maximum size of the hints (writes kept for unavailable nodes) on this node, in bytes or as a
     /// percentage of the disk; 0 disables hints. When the limit is reached, only the available
-    /// replicas store a write. A write is then refused if none of its replicas is available. Raise
-    /// it to cover outages of several days [default: 10%]
+    /// replicas store a write. A write that only fallback replicas could store (PW=0) is then
+    /// refused. Raise the limit to cover outages of several days [default: 10%]
     hint_size_max: Part, "ANNULUS_HINT_SIZE_MAX", "SIZE|N%";
     /// Back up the whole cluster to this directory or bucket (s3://, gs:// or az://). Bucket
     /// credentials are read from the environment. Set the same target on all nodes; one of them
@@ -367,7 +370,7 @@ options! {
     /// settings share one eighth of the partitions. `annulus split` raises N by one. With three
     /// replicas, use a higher value for more than 768 shards in the whole cluster [default: 15]
     partition_bits: u32, "ANNULUS_PARTITION_BITS", "N";
-    /// Automatically replace a node that the failure detector has marked as down for this long, as
+    /// Automatically remove a node that the failure detector has marked as down for this long, as
     /// `annulus replace` does; 0s disables this. Raise it if nodes often return after longer
     /// outages [default: 30m]
     replace_after: Span, "ANNULUS_REPLACE_AFTER", "TIME";

@@ -162,8 +162,9 @@ numbers! {
     read_repairs;
     /// Attempts at a linearizable operation that lost to a competing attempt on the same key.
     cas_conflicts;
-    /// Linearizable keys read again from a majority because a record from catch-up or repair was
-    /// older than a promise. This is normal after an outage.
+    /// Linearizable keys that this replica read from a majority while fetching missed writes or
+    /// repairing. It does so when it has already agreed to reject writes as old as the fetched one.
+    /// This is normal after an outage.
     keys_mended;
     /// Records of linearizable keys that this replica adopted after finding that a majority had
     /// accepted them.

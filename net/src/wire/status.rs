@@ -62,7 +62,7 @@ macro_rules! statuses {
 statuses! {
     /// The request succeeded.
     OK = 0;
-    /// The key has no live value.
+    /// The key is absent, deleted or expired.
     NOT_FOUND = 1;
     /// The condition (expected version, if-absent) does not hold; nothing was written.
     CONDITION_FALSE = 2;

@@ -154,16 +154,17 @@ pub(crate) enum CertCommand {
         Without --revoke, nodes and logins that use the old CA are accepted until the next \
         rotation.\n\n\
         Use --revoke if a node, a copy of its data directory or an invitation is compromised. \
-        First stop or isolate any compromised node. Backups do not contain the cluster secret, so \
-        a leaked backup does not require a rotation.")]
+        First stop or isolate any compromised node, and drop a compromised invitation with \
+        `annulus user drop`. Backups do not contain the cluster secret, so a leaked backup does \
+        not require a rotation.")]
     Rotate(CertRotateArguments),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct CertRotateArguments {
-    /// Stop accepting the old secret immediately. A node that is down during the rotation must
-    /// rejoin with an empty data directory, and clients on other hosts need new logins (`annulus
-    /// user rotate`).
+    /// Stop accepting the old secret immediately. A node that is down during the rotation must be
+    /// removed (`annulus replace`) and added again as a new node. Clients on other hosts need new
+    /// logins (`annulus user rotate`).
     #[arg(long)]
     pub(crate) revoke: bool,
     #[command(flatten)]

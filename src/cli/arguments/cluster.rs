@@ -93,7 +93,8 @@ pub(crate) struct WeightArguments {
 pub(crate) struct DrainArguments {
     /// ID of the node, as shown by `annulus status`.
     pub(crate) node: u32,
-    /// How long the node may be down before it can be replaced automatically.
+    /// Planned downtime. The `replace-after` timer for automatic removal starts only after this
+    /// time.
     #[arg(long = "for", value_name = "TIME")]
     pub(crate) time: Span,
     /// Announce the downtime, but do not stop the node.

@@ -129,7 +129,7 @@ pub(crate) struct PlanArguments {
     /// CPU cores per node.
     #[arg(long, value_name = "N", requires = "plan", default_value_t = 16, value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) node_cores: u32,
-    /// Memory per node.
+    /// Value of the `memory` option on each node, usually 3/4 of its RAM.
     #[arg(long, value_name = "SIZE", requires = "plan", default_value = "64GiB")]
     pub(crate) node_memory: Size,
     /// Disk capacity per node.

@@ -8,7 +8,7 @@
 //! Invariant: each partition has N distinct nodes, in distinct data centres while there are unused ones,
 //! then in distinct racks while there are unused ones, and no node holds more than its cap, 1.02 of its
 //! share. Shares are by weight as far as that allows, see `ring/spread.rs`; why the walk always finds
-//! enough nodes, see `ring/rooms.rs`.
+//! enough nodes, see `ring/capacity.rs`.
 
 use std::collections::BTreeSet;
 
@@ -18,10 +18,10 @@ use annulus_engine::model::{PartitionId, Token};
 
 use crate::member::{Member, NodeId, Weight};
 
-mod rooms;
+mod capacity;
 mod spread;
 
-use rooms::Rooms;
+use capacity::Rooms;
 use spread::{Spread, distinct, locations};
 
 /// A point of a node on the ring.
@@ -248,7 +248,7 @@ impl Ring {
         assert_eq!(
             replicas.len(),
             partitions as usize * self.replica_count,
-            "a choice remains, see the proof in ring/rooms.rs"
+            "a choice remains, see the proof in ring/capacity.rs"
         );
         self.replicas = replicas;
     }

@@ -8,7 +8,7 @@
 //! server.
 
 mod budget;
-mod longs;
+mod long_requests;
 mod replies;
 
 use std::borrow::Cow;
@@ -29,7 +29,7 @@ use crate::wire::response::{self, Failure};
 use crate::wire::slices::{FrameWriter, Gathered, Head, Reassembly, ReassemblyLimits};
 use crate::wire::status::Status;
 use crate::wire::version::Versions;
-use longs::LongRequests;
+use long_requests::LongRequests;
 use replies::{ReplyState, TOO_MANY, Timing};
 
 /// Largest body of a HELLO, in bytes: an unknown client costs little memory.

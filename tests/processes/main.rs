@@ -6,7 +6,6 @@
 
 mod backup;
 mod backup_target;
-mod bad_day;
 mod cli;
 mod client_crate;
 mod connections;
@@ -34,11 +33,12 @@ mod released_paths;
 mod restore;
 mod scale;
 mod secured;
+mod self_healing;
 mod split;
 mod support;
-mod tending;
 mod terminal;
 mod three_nodes;
 mod tls;
+mod troubleshooting;
 mod truncate;
 mod users;

@@ -1,7 +1,7 @@
 //! Runs the `sh` blocks of the README and the operating pages, each page on a host of its own.
 //!
 //! Each test names all blocks of its page, so a new block fails the test until the test runs it. The
-//! `console` blocks need several hosts, and run in `secured`, `backup` and `bad_day`.
+//! `console` blocks need several hosts, and run in `secured`, `backup` and `troubleshooting`.
 
 #![expect(clippy::unwrap_used, reason = "a missing file or block fails the test")]
 

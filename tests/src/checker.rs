@@ -20,7 +20,6 @@
 
 pub mod as_of;
 pub mod converge;
-mod duty;
 mod ledger;
 pub mod order;
 pub mod origin;
@@ -32,6 +31,7 @@ pub mod siblings;
 mod toy;
 pub mod ttl;
 pub mod versions;
+mod visibility;
 
 use std::fmt;
 

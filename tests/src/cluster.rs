@@ -13,18 +13,18 @@
 //! `options.rs` has the configuration, `host.rs` one shard, `services.rs` what a node's shards
 //! share, `wires.rs` the connections, `client.rs` the clients, `operator.rs` the operators that
 //! change namespaces, `nodes.rs` starts, stops and faults of nodes, `members.rs` membership
-//! changes, `book.rs` the clients' histories, `drive.rs` the event loop, `findings.rs` the checks
+//! changes, `history_log.rs` the clients' histories, `drive.rs` the event loop, `findings.rs` the checks
 //! after a run, `restores.rs` disks restored from a copy, `archives.rs` backups and the archive,
 //! `point_in_time.rs` restores of them, `backups.rs` backups as earlier releases make them. Nodes are
 //! numbered from 0; as origins of writes, from 1.
 
 mod archives;
 mod backups;
-mod book;
 mod burst;
 mod client;
 mod drive;
 mod findings;
+mod history_log;
 mod host;
 mod members;
 mod nodes;
@@ -48,8 +48,8 @@ use annulus_engine::sim::{Rng, SimDisk, SimDiskOptions, SimExecutor, SimRuntime}
 use annulus_net::wire::status::Status as ReplyStatus;
 use annulus_node::ConnectionKey;
 use annulus_node::metrics::ShardSnapshot;
-use book::Book;
 use client::Client;
+use history_log::Book;
 use host::{Common, Host};
 use operator::Operator;
 pub use options::{ClusterOptions, FEW, LWW, REGISTERS, SIBLINGS};

@@ -9,7 +9,7 @@
 //! turn()  finished tasks, visible writes, messages, deadlines -> answers
 //! ```
 //! `connections.rs` and `redis.rs` pass received bytes to the frontend, `done.rs` handles finished tasks, `writes.rs`
-//! answers visible writes, and `revive.rs` reopens a failed store. `context/admission.rs` describes where requests
+//! answers visible writes, and `reopen.rs` reopens a failed store. `context/admission.rs` describes where requests
 //! wait, and how overload is handled.
 //!
 //! Invariants: every request is answered once; a write is answered only when the log reports it as visible;
@@ -19,7 +19,7 @@ mod connections;
 mod done;
 mod mesh;
 mod redis;
-mod revive;
+mod reopen;
 mod writes;
 
 #[cfg(test)]
@@ -57,7 +57,7 @@ use crate::context::waiting::WaitingTasks;
 use crate::context::writes::WriteQueue;
 use crate::context::{Context, Network, Watched};
 use crate::event_loop::mesh::send_messages;
-use crate::event_loop::revive::Revival;
+use crate::event_loop::reopen::Revival;
 use crate::frontend::Wires;
 use crate::frontend::access::Authenticator;
 use crate::frontend::clients::Clients;

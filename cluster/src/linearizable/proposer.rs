@@ -8,7 +8,7 @@
 //!                        +-------------------------+   accepted by a majority: Ended
 //! next:  turn_came(kept) -> Ballot -> Propose: promised with the previous ACCEPT
 //! ```
-//! `step.rs` defines input and output, `vote.rs` counts the replies, `look.rs` decides what follows
+//! `step.rs` defines input and output, `vote.rs` counts the replies, `evaluate.rs` decides what follows
 //! from them.
 //!
 //! Invariant: an operation ends once, unless the caller resumes it instead of reporting the end. It ends
@@ -19,7 +19,7 @@
 //! the write is proposed, again if necessary. Operations on one key are queued at their proposer; the
 //! caller keeps the queue, draws versions, reads and appends.
 
-mod look;
+mod evaluate;
 mod step;
 mod vote;
 

@@ -7,7 +7,7 @@
 use annulus_engine::model::{Instant, Pieces, Token, Value};
 
 use super::budget::MemoryBudget;
-use super::longs::LongRequests;
+use super::long_requests::LongRequests;
 use super::{Arrival, Caller, NANOS_PER_MS, ServerInfo, User};
 use crate::wire::codec::size_u32;
 use crate::wire::frame::{EVENT, FRAME_BODY_MAX, FrameHeader, Opcode, REPLY, flag};

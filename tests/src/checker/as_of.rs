@@ -6,10 +6,10 @@
 //! never further ahead of true time than clocks may be.
 
 use super::Violation;
-use super::duty::survives;
 use super::ledger::{Ledger, Write};
 use super::siblings::Replacements;
 use super::versions::{is_at_or_below, misses};
+use super::visibility::survives;
 use crate::history::{Event, EventId, History, Mark, Mode, Reading, origin_of};
 
 /// Returns all violations.

@@ -11,8 +11,8 @@
 use std::collections::BTreeMap;
 
 use super::Violation;
-use super::duty::{reads_a_holder, survives};
 use super::ledger::{Ledger, Write};
+use super::visibility::{reads_a_holder, survives};
 use crate::history::{Call, EventId, History, ValueId};
 
 /// Returns all violations.

@@ -1,7 +1,7 @@
 //! Siblings: a read returns every value that was not replaced, and none that was.
 //!
 //! Invariant checked: a write replaces what its client had read, by the context, and nothing else.
-//! So a read that must see a put (`duty.rs`) returns its value, unless a write of a client that had
+//! So a read that must see a put (`visibility.rs`) returns its value, unless a write of a client that had
 //! read it may have replaced it; a read that must see a write returns nothing that this write
 //! replaced; and no read returns both.
 //!
@@ -12,8 +12,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Violation;
-use super::duty::must_see;
 use super::ledger::{Ledger, Write};
+use super::visibility::must_see;
 use crate::history::{Call, Event, EventId, History, ValueId};
 
 /// Which writes replaced which values.

@@ -1,7 +1,7 @@
 //! Last write wins: a read returns the winner of all writes that it must see, or a newer one.
 //!
 //! Invariant checked: let F be the greatest version of a write that the read must see according to
-//! `duty.rs`. Then the read returns a version not below F; or it finds the key absent, and there is
+//! `visibility.rs`. Then the read returns a version not below F; or it finds the key absent, and there is
 //! a delete, or an expired value, that may be above F. So no acknowledged write is lost either:
 //! after convergence every read must see all of them.
 //!
@@ -12,8 +12,8 @@ use annulus_engine::model::Timestamp;
 use annulus_net::wire::fields::Version;
 
 use super::Violation;
-use super::duty::must_see;
 use super::ledger::{Ledger, Write};
+use super::visibility::must_see;
 use crate::history::{Event, EventId, History, Reading};
 
 /// Returns all violations.

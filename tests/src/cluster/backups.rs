@@ -18,7 +18,7 @@ use annulus_engine::shard::{ScanRequest, Shard};
 use annulus_engine::sim::{SimDisk, SimRuntime};
 use annulus_node::metadata::namespaces;
 
-use super::book::key_name;
+use super::history_log::key_name;
 use super::host::{Host, SimShard};
 use super::{LWW, SIBLINGS, SimCluster};
 use crate::history::{Answer, Reading};

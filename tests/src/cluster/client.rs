@@ -18,8 +18,8 @@ use annulus_net::wire::status::{Class, Status};
 use annulus_node::ConnectionKey;
 
 use super::REGISTERS;
-use super::book::{Book, OwnedRequest, PendingCall};
 use super::burst::Burst;
+use super::history_log::{Book, OwnedRequest, PendingCall};
 use crate::calls::{CallMix, Calls, PlannedCall, Verb};
 use crate::history::EventId;
 use crate::network::ShardAddress;

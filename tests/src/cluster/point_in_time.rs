@@ -14,7 +14,7 @@ use annulus_engine::model::{Instant, NamespaceId, Record, Timestamp, TokenRange,
 use annulus_node::metadata::namespaces::Mode;
 
 use super::archives::{Stored, archive_name};
-use super::book::key_name;
+use super::history_log::key_name;
 use super::{REGISTERS, SIBLINGS, SimCluster};
 use crate::checker::Violation;
 use crate::history::{Answer, Call, EventId, History, Mark, Reading, Seen};

@@ -22,7 +22,7 @@ use annulus_net::login::Login;
 use annulus_net::wire::Versions;
 use annulus_net::wire::peer::PEER_VERSIONS;
 pub use annulus_node::metadata::compression::{Compression, ZSTD_LEVEL};
-use annulus_node::metadata::member_commands::WantedPlace;
+use annulus_node::metadata::member_commands::ConfiguredLocation;
 use annulus_node::metadata::upgrade::LEVELS;
 use annulus_node::units::{Part, Size, Span};
 use annulus_tuning::host::Host;
@@ -96,7 +96,7 @@ pub struct Config {
     pub rack: String,
     pub weight: u32,
     /// Which of `dc`, `rack` and `weight` were given; the others have their defaults.
-    pub place: WantedPlace,
+    pub place: ConfiguredLocation,
     /// The requested number of shards. None takes that of the directory, or the number of cores for a new
     /// one. See [`Config::shard_count`].
     pub shards: Option<u32>,
@@ -214,8 +214,11 @@ impl Config {
         };
         let shards =
             flags.shards.map(|shards| range("shards", shards, 1, SHARDS_MAX)).transpose()?;
-        let place =
-            WantedPlace { dc: flags.dc.clone(), rack: flags.rack.clone(), weight: flags.weight };
+        let place = ConfiguredLocation {
+            dc: flags.dc.clone(),
+            rack: flags.rack.clone(),
+            weight: flags.weight,
+        };
         let mut join = flags.join.map(|list| list.0).unwrap_or_default();
         let invitation = join.first().and_then(|first| first.parse::<Login>().ok());
         if let Some(login) = &invitation {
@@ -380,12 +383,12 @@ impl Config {
 
     /// Validates combinations of options.
     fn check_relations(&self) -> Result<(), String> {
-        if let Some(max) = self.file_size_max.filter(|max| *max < FILE_SIZE_LEAST) {
+        if let Some(max) = self.file_size_max.filter(|max| *max < FILE_SIZE_LIMIT_MIN) {
             return Err(format!(
                 "the file size limit of this process is {}, but a node requires {}; raise it with \
                  `ulimit -f`, or LimitFSIZE= in systemd",
                 Size(max),
-                Size(FILE_SIZE_LEAST)
+                Size(FILE_SIZE_LIMIT_MIN)
             ));
         }
         if !(self.block_size as usize).is_multiple_of(DISK_ALIGNMENT) {
@@ -641,7 +644,7 @@ const SEGMENT_SIZE: u64 = 64 << 20;
 /// Default size of a table on a large disk.
 const TABLE_SIZE: u64 = 256 << 20;
 /// Minimum limit of file sizes with which a node starts, in bytes.
-const FILE_SIZE_LEAST: u64 = 8 << 20;
+const FILE_SIZE_LIMIT_MIN: u64 = 8 << 20;
 
 /// Maximum number of shards of a node.
 pub const SHARDS_MAX: u32 = 256;

@@ -246,7 +246,7 @@ fn inspect_identity<W: Write>(
             "shard": identity.shard,
             "shard_count": identity.shard_count,
             "partition_bits": identity.partition_bits,
-            "created": report::moment(identity.created.0),
+            "created": report::format_time(identity.created.0),
         }),
     )?;
     Ok(Some(identity))

@@ -70,10 +70,10 @@ const LOG_TIMEOUT_MIN: Duration = Duration::from_millis(300);
 const PORT_TRIES: u32 = 40;
 const PORT_PAUSE: Duration = Duration::from_millis(50);
 /// How long a founding member waits until the others agree on its location, and the interval of the checks.
-const PLACE_TIMEOUT: Duration = Duration::from_secs(5);
-const PLACE_PAUSE: Duration = Duration::from_millis(50);
+const LOCATION_TIMEOUT: Duration = Duration::from_secs(5);
+const LOCATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval of the check for threads that should have sent a message.
-const LOOK_AT_THREADS: Duration = Duration::from_millis(200);
+const THREAD_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Why the server did not start, or stopped by itself.
 #[derive(Debug)]
@@ -212,7 +212,7 @@ fn serve_until_stopped(config: Config, source: Source) -> Result<(), ServeError>
         threads.push((index, start_thread(start, &config, &sender)?));
     }
     // Besides the shards: the admission to the cluster, and the agreement on this node's location.
-    let others = u32::from(has_peers) + u32::from(wait_for_place(&node, &sender)?);
+    let others = u32::from(has_peers) + u32::from(wait_for_location(&node, &sender)?);
     let (mut waiting, mut opening) = (shards + others, shards);
     let mut replayed = (0, 0);
     while waiting > 0 {
@@ -329,18 +329,21 @@ fn notify_systemd(state: &[NotifyState<'_>]) {
 }
 
 /// A node that founds a cluster with others is ready when all have agreed on its configured location, so that
-/// no data is placed before; or after [`PLACE_TIMEOUT`], as the others may not run yet. Returns whether the
+/// no data is placed before; or after [`LOCATION_TIMEOUT`], as the others may not run yet. Returns whether the
 /// start waits for that, which ends with [`MainEvent::Prepared`].
-fn wait_for_place(node: &Arc<Node>, sender: &mpsc::Sender<MainEvent>) -> Result<bool, ServeError> {
-    node.end_founding();
-    if !node.is_founding() {
+fn wait_for_location(
+    node: &Arc<Node>,
+    sender: &mpsc::Sender<MainEvent>,
+) -> Result<bool, ServeError> {
+    node.end_bootstrap();
+    if !node.is_bootstrapping() {
         return Ok(false);
     }
     let (node, sender) = (Arc::clone(node), sender.clone());
     let wait = move || {
-        let looks = PLACE_TIMEOUT.as_millis() / PLACE_PAUSE.as_millis();
-        let is_placed = (0..looks).any(|_| {
-            pause(PLACE_PAUSE);
+        let checks = LOCATION_TIMEOUT.as_millis() / LOCATION_POLL_INTERVAL.as_millis();
+        let is_placed = (0..checks).any(|_| {
+            pause(LOCATION_POLL_INTERVAL);
             node.is_placed()
         });
         if !is_placed {
@@ -395,8 +398,8 @@ fn next(
     watch: &mut Watch,
 ) -> MainEvent {
     loop {
-        watch.look(node);
-        if let Ok(receiver) = receiver.recv_timeout(LOOK_AT_THREADS) {
+        watch.tick(node);
+        if let Ok(receiver) = receiver.recv_timeout(THREAD_CHECK_INTERVAL) {
             return receiver;
         }
         if node.is_removed() {
@@ -482,8 +485,9 @@ fn drain(
     threads.retain(|(shard, thread)| thread.is_finished() || !is_opening(*shard));
     let mut problems = Vec::new();
     let mut watch = StopWatch::new(STOP_TIMEOUT);
-    while !threads.is_empty() && watch.look(node) {
-        if let Ok(MainEvent::Ended(shard, Err(what))) = receiver.recv_timeout(LOOK_AT_THREADS / 20)
+    while !threads.is_empty() && watch.tick(node) {
+        if let Ok(MainEvent::Ended(shard, Err(what))) =
+            receiver.recv_timeout(THREAD_CHECK_INTERVAL / 20)
         {
             problems.push(format!("shard {shard}: {what}"));
         }

@@ -21,7 +21,7 @@ const IDENTITY: LogIdentity = LogIdentity { cluster: 1, shard: 0 };
 const BUSY_NANOS: u64 = 100_000;
 
 /// Computes in slices until stopped, as reads and compaction would.
-async fn be_busy(runtime: ShardRuntime, stop: Rc<Cell<bool>>) {
+async fn burn_cpu(runtime: ShardRuntime, stop: Rc<Cell<bool>>) {
     while !stop.get() {
         let end = runtime.now().after_nanos(BUSY_NANOS);
         let mut x = 0;
@@ -84,7 +84,7 @@ fn measure(writers: u64, busy: bool, count: u64) -> (Duration, u64) {
         .expect("a new log");
         let stop = Rc::new(Cell::new(!busy));
         if busy {
-            let busy = be_busy(runtime.clone(), Rc::clone(&stop));
+            let busy = burn_cpu(runtime.clone(), Rc::clone(&stop));
             runtime.spawn(Class::Background, busy);
         }
         let taken = append_all(log.clone(), runtime.clone(), writers, count).await;

@@ -28,7 +28,7 @@ use mio::{Events, Interest, Poll, Token};
 use crate::keys::{Distribution, Stripe};
 use crate::report::{Kind, Report};
 use crate::target::{Reply, Target};
-use crate::verify::Book;
+use crate::verify::VersionLog;
 use connection::Connection;
 use source::Source;
 
@@ -106,7 +106,7 @@ pub struct Progress {
 const DRAIN: Duration = Duration::from_secs(10);
 const INPUT_SIZE: usize = 256 << 10;
 
-/// Runs the load and records into `report`; with a book, checks every value.
+/// Runs the load and records into `report`; with a version log, checks every value.
 ///
 /// A broken connection ends the run, but the measurement remains valid: outstanding requests are counted as
 /// possibly applied (writes) or failed (reads), and `report.lost` has the reason.
@@ -117,7 +117,7 @@ pub fn run<T: Target>(
     load: &Load,
     connect: impl FnMut(usize) -> T,
     report: &mut Report,
-    mut book: Option<&mut Book>,
+    mut version_log: Option<&mut VersionLog>,
 ) -> io::Result<()> {
     let mut poll = Poll::new()?;
     let mut connections = open(load, connect, &mut poll)?;
@@ -127,7 +127,7 @@ pub fn run<T: Target>(
     }
     let mut source = Source::new(load);
     report.begin(source.begin);
-    if let Err(error) = drive(&mut source, &mut connections, &mut poll, report, &mut book) {
+    if let Err(error) = drive(&mut source, &mut connections, &mut poll, report, &mut version_log) {
         abandon(&mut connections, report, "connection lost");
         report.lost = Some(error.to_string());
     }
@@ -209,7 +209,7 @@ fn drive<T: Target>(
     connections: &mut [Connection<T>],
     poll: &mut Poll,
     report: &mut Report,
-    book: &mut Option<&mut Book>,
+    version_log: &mut Option<&mut VersionLog>,
 ) -> io::Result<()> {
     let load = source.load;
     let mut events = Events::with_capacity(1024);
@@ -218,7 +218,7 @@ fn drive<T: Target>(
     let mut follow: Vec<u64> = Vec::new();
     loop {
         load.progress.answered.store(report.all.len(), Ordering::Relaxed);
-        source.fill(connections, &mut ready, report, book);
+        source.fill(connections, &mut ready, report, version_log);
         for connection in &mut *connections {
             connection.flush()?;
         }
@@ -249,16 +249,16 @@ fn drive<T: Target>(
             let time = now();
             source.set_time(connection, time, time);
             connection.receive(&mut input, &mut |slot, reply| {
-                source.finish(&slot, &reply, time, report, book);
+                source.finish(&slot, &reply, time, report, version_log);
                 if slot.write_after {
                     follow.push(slot.id);
                 }
             })?;
             for id in follow.drain(..) {
-                if book.as_ref().is_some_and(|book| book.is_writing(id)) {
+                if version_log.as_ref().is_some_and(|version_log| version_log.is_writing(id)) {
                     continue;
                 }
-                source.send_write(connection, id, time, book);
+                source.send_write(connection, id, time, version_log);
             }
             // A connection that had nothing left to send may have refused writes to retry.
             let again = had_free && !source.refused.is_empty() && !ready.contains(&index);

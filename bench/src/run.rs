@@ -29,7 +29,7 @@ use crate::page::{self, Run};
 use crate::report::{Report, Server, Summary};
 use crate::resp::Resp;
 use crate::usage::{self, Usage};
-use crate::verify::{Book, VALUE_SIZE_MIN};
+use crate::verify::{VALUE_SIZE_MIN, VersionLog};
 
 /// Minimum number of outstanding requests per connection while keys are preloaded.
 const PRELOAD_DEPTH: usize = 16;
@@ -523,14 +523,14 @@ fn wall() -> SystemTime {
     SystemTime::now()
 }
 
-/// Runs one load per thread and merges the results. Each thread has its own book.
+/// Runs one load per thread and merges the results. Each thread has its own version log.
 fn run_all(
     loads: &[Load],
     driven: &Driven,
     cores: Option<&Cores>,
-    books: &mut [Option<Book>],
+    version_logs: &mut [Option<VersionLog>],
 ) -> io::Result<Report> {
-    let one = |index: usize, book: Option<&mut Book>| -> io::Result<Report> {
+    let one = |index: usize, version_log: Option<&mut VersionLog>| -> io::Result<Report> {
         if let Some(&id) = cores.and_then(|cores| cores.0.get(index))
             && !core_affinity::set_for_current(CoreId { id })
         {
@@ -539,9 +539,13 @@ fn run_all(
         let mut report = Report::default();
         let load = &loads[index];
         match driven {
-            Driven::Annulus(plan) => load::run(load, |i| plan.connect(i), &mut report, book)?,
-            Driven::Redis => load::run(load, |_| Resp::default(), &mut report, book)?,
-            Driven::Memcached => load::run(load, |_| Memcached::default(), &mut report, book)?,
+            Driven::Annulus(plan) => {
+                load::run(load, |i| plan.connect(i), &mut report, version_log)?
+            }
+            Driven::Redis => load::run(load, |_| Resp::default(), &mut report, version_log)?,
+            Driven::Memcached => {
+                load::run(load, |_| Memcached::default(), &mut report, version_log)?
+            }
         }
         Ok(report)
     };
@@ -550,10 +554,10 @@ fn run_all(
         let one = &one;
         scope.spawn(|| watch(loads, &ended));
         // Collected before the first join, so that all threads run at once.
-        let threads: Vec<_> = books
+        let threads: Vec<_> = version_logs
             .iter_mut()
             .enumerate()
-            .map(|(index, book)| scope.spawn(move || one(index, book.as_mut())))
+            .map(|(index, version_log)| scope.spawn(move || one(index, version_log.as_mut())))
             .collect();
         let parts =
             threads.into_iter().map(std::thread::ScopedJoinHandle::join).collect::<Vec<_>>();
@@ -620,17 +624,19 @@ pub fn take(args: &RunArgs) -> Result<(Report, Summary, String), Failed> {
     let tls = tls(args)?;
     let (addresses, driven, name) = find(args, tls.as_ref())?;
     let loads = loads(args, &addresses, tls.as_ref());
-    let mut books: Vec<Option<Book>> =
-        loads.iter().map(|load| args.verify.then(|| Book::new(load.stripe, load.keys))).collect();
+    let mut version_logs: Vec<Option<VersionLog>> = loads
+        .iter()
+        .map(|load| args.verify.then(|| VersionLog::new(load.stripe, load.keys)))
+        .collect();
     if args.verify && args.value_size.0 < VALUE_SIZE_MIN {
         eprintln!("annulus-bench: --verify writes values of at least {VALUE_SIZE_MIN} bytes");
     }
     if args.preload || args.verify {
-        preload(args, &loads, &driven, &mut books)?;
+        preload(args, &loads, &driven, &mut version_logs)?;
     }
     let began = humantime::format_rfc3339_seconds(wall()).to_string();
     let before = usage(args, admin);
-    let report = run_all(&loads, &driven, args.cores.as_ref(), &mut books)
+    let report = run_all(&loads, &driven, args.cores.as_ref(), &mut version_logs)
         .map_err(|error| Failed::of(&error, &name))?;
     let after = usage(args, admin);
 
@@ -645,8 +651,8 @@ pub fn take(args: &RunArgs) -> Result<(Report, Summary, String), Failed> {
     if args.server_pid.is_some() || admin.is_some() {
         summary.server = Some(server_figures(&before, &after, &report));
     }
-    for book in books.iter().flatten() {
-        let (wrong, first) = book.verdict();
+    for version_log in version_logs.iter().flatten() {
+        let (wrong, first) = version_log.verdict();
         summary.wrong = Some(summary.wrong.unwrap_or(0) + wrong);
         if summary.first_wrong.is_none() {
             summary.first_wrong = first.map(str::to_owned);
@@ -659,11 +665,11 @@ fn preload(
     args: &RunArgs,
     loads: &[Load],
     driven: &Driven,
-    books: &mut [Option<Book>],
+    version_logs: &mut [Option<VersionLog>],
 ) -> Result<(), Failed> {
     let loads: Vec<Load> =
         loads.iter().enumerate().map(|(i, load)| preloading(load, args, i)).collect();
-    let report = run_all(&loads, driven, args.cores.as_ref(), books)
+    let report = run_all(&loads, driven, args.cores.as_ref(), version_logs)
         .map_err(|error| Failed::of(&error, "preload"))?;
     let summary = report.summary("", "");
     if let Some(lost) = summary.lost {

@@ -1,7 +1,7 @@
 //! Verification of values: their content, and a record of the versions that each key may have.
 //!
 //! A value contains its key and version and is filled from both, so that any mixed-up, torn or stale value is
-//! detected. Invariant of the [`Book`]: a read that began after version `a` was acknowledged and ended before
+//! detected. Invariant of the [`VersionLog`]: a read that began after version `a` was acknowledged and ended before
 //! version `b + 1` was sent may only return versions `a..=b`.
 
 use crate::keys::{Stripe, mix};
@@ -34,7 +34,7 @@ pub fn read_value(id: u64, value: &[u8]) -> Option<u32> {
 
 /// For each key of a stripe, by its id there, the last version sent and the last acknowledged.
 #[derive(Debug)]
-pub struct Book {
+pub struct VersionLog {
     stripe: Stripe,
     sent: Vec<u32>,
     acknowledged: Vec<u32>,
@@ -44,18 +44,21 @@ pub struct Book {
     first_wrong: Option<String>,
 }
 
+#[doc(hidden)]
+pub use self::VersionLog as Book;
+
 fn index(id: u64) -> usize {
-    usize::try_from(id).expect("the book has a row for each key")
+    usize::try_from(id).expect("the version log has a row for each key")
 }
 
-impl Book {
-    /// A book for the first `keys` keys of a stripe, without any writes.
+impl VersionLog {
+    /// A version log for the first `keys` keys of a stripe, without any writes.
     #[must_use]
-    pub fn new(stripe: Stripe, keys: u64) -> Book {
+    pub fn new(stripe: Stripe, keys: u64) -> VersionLog {
         let rows = vec![0; index(keys)];
         let writing = vec![false; index(keys)];
         let (sent, acknowledged) = (rows.clone(), rows);
-        Book { stripe, sent, acknowledged, writing, wrong: 0, first_wrong: None }
+        VersionLog { stripe, sent, acknowledged, writing, wrong: 0, first_wrong: None }
     }
 
     /// Adds rows up to this key, which is being inserted.
@@ -103,7 +106,7 @@ impl Book {
         self.acknowledged[index(id)]
     }
 
-    /// Checks the reply to a read; `floor` is the result of [`Book::floor`] when it was sent.
+    /// Checks the reply to a read; `floor` is the result of [`VersionLog::floor`] when it was sent.
     pub fn check(&mut self, id: u64, floor: u32, value: Option<&[u8]>) {
         let name = self.stripe.id(id);
         let problem = match value.map(|value| read_value(name, value)) {
@@ -137,21 +140,21 @@ mod tests {
 
     #[test]
     fn wrong_replies_are_counted_by_kind() {
-        let mut book = Book::new(Stripe::WHOLE, 4);
+        let mut version_log = VersionLog::new(Stripe::WHOLE, 4);
         let mut value = Vec::new();
-        let version = book.next_version(2);
-        book.acknowledge(2, version);
+        let version = version_log.next_version(2);
+        version_log.acknowledge(2, version);
         fill_value(2, version, 100, &mut value);
-        book.check(2, book.floor(2), Some(&value));
-        assert_eq!(book.verdict(), (0, None));
+        version_log.check(2, version_log.floor(2), Some(&value));
+        assert_eq!(version_log.verdict(), (0, None));
 
-        book.check(2, 1, None);
-        book.check(3, 0, Some(&value));
+        version_log.check(2, 1, None);
+        version_log.check(3, 0, Some(&value));
         value[50] ^= 1;
-        book.check(2, 1, Some(&value));
+        version_log.check(2, 1, Some(&value));
         fill_value(2, 9, 100, &mut value);
-        book.check(2, 1, Some(&value));
-        assert_eq!(book.verdict().0, 4);
-        assert_eq!(book.verdict().1, Some("key 2: absent, but version 1 was acknowledged"));
+        version_log.check(2, 1, Some(&value));
+        assert_eq!(version_log.verdict().0, 4);
+        assert_eq!(version_log.verdict().1, Some("key 2: absent, but version 1 was acknowledged"));
     }
 }

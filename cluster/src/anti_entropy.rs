@@ -416,7 +416,7 @@ impl Tracking {
             let them = holders.next_if(|(it, _)| *it == partition).map(|(_, them)| them);
             self.set_holders(partition, them.unwrap_or_default());
         }
-        self.look_again();
+        self.restart_search();
     }
 
     /// Applies a topology that differs from the previous one only in where these partitions are: see
@@ -424,7 +424,7 @@ impl Tracking {
     pub fn follow(&mut self, topology: &Topology, moved: &[PartitionId]) {
         self.shared.moves.generation = topology.generation();
         for partition in moved.iter().copied() {
-            if self.place(partition).is_none() {
+            if self.index_of(partition).is_none() {
                 continue;
             }
             let holders = topology.holders(partition);
@@ -435,12 +435,12 @@ impl Tracking {
             };
             self.set_holders(partition, holders);
         }
-        self.look_again();
+        self.restart_search();
     }
 
     fn set_holders(&mut self, partition: PartitionId, holders: Vec<NodeId>) {
         let (own, generation) = (self.own, self.shared.moves.generation);
-        let Some(at) = self.place(partition) else { return };
+        let Some(at) = self.index_of(partition) else { return };
         let local = &mut self.locals[at];
         if local.holders.is_empty() && holders.is_empty() {
             return;
@@ -481,10 +481,10 @@ impl Tracking {
     }
 
     /// Searches again: a new replica may lack everything.
-    fn look_again(&mut self) {
+    fn restart_search(&mut self) {
         self.received += 1;
         self.known_since = self.received;
-        self.catch_up.look_again(&self.shared);
+        self.catch_up.restart_search(&self.shared);
     }
 
     /// Sets the topology generation below which the shard refuses requests.
@@ -520,7 +520,7 @@ impl Tracking {
     }
 
     #[inline]
-    fn place(&self, partition: PartitionId) -> Option<usize> {
+    fn index_of(&self, partition: PartitionId) -> Option<usize> {
         let ((first, end), bits) = (self.shared.run, self.shared.cut.bits);
         let number = partition.in_placement_group(bits).0;
         let at = partition.placement_group(bits).index() * (end - first) as usize;
@@ -529,11 +529,11 @@ impl Tracking {
     }
 
     fn local(&self, partition: PartitionId) -> Option<&Local> {
-        Some(&self.locals[self.place(partition)?])
+        Some(&self.locals[self.index_of(partition)?])
     }
 
     fn local_mut(&mut self, partition: PartitionId) -> Option<&mut Local> {
-        let at = self.place(partition)?;
+        let at = self.index_of(partition)?;
         Some(&mut self.locals[at])
     }
 
@@ -558,7 +558,7 @@ impl Tracking {
     /// Whether this node is one of the partition's replicas.
     #[must_use]
     pub fn is_holder(&self, partition: PartitionId) -> bool {
-        self.place(partition).is_some_and(|at| self.is_held[at])
+        self.index_of(partition).is_some_and(|at| self.is_held[at])
     }
 
     /// The shard of another node that has the partition.

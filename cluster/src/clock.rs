@@ -33,7 +33,7 @@ pub struct Moment {
 const LEAD_US_MAX: u64 = CLOCK_OFFSET_MAX_US / 2;
 /// How long a clock that was right may differ from all others before it is reported as wrong: the others
 /// may have stepped too, as at a leap second, and are read again within this time.
-const PATIENCE_US: u64 = 2_000_000;
+const DISAGREEMENT_GRACE_US: u64 = 2_000_000;
 /// A node that has received no clock for this long since its start trusts its own.
 const ALONE_US: u64 = 5_000_000;
 /// On a node that has no other clock to compare with, a step that has lasted this long is taken for a correction.
@@ -197,7 +197,7 @@ impl ClockMonitor {
         stepped_for: Option<u64>,
     ) -> ClockState {
         let majority = others.min(WORDS_MAX).div_ceil(2) + 1;
-        let is_patient = stepped_for.is_some_and(|time| time < PATIENCE_US);
+        let is_patient = stepped_for.is_some_and(|time| time < DISAGREEMENT_GRACE_US);
         if let Some(middle) = self.agreed(own, Some(own), self.stepped, majority) {
             (self.held, self.stepped) = (close_to(own, middle), None);
             self.is_known = true;

@@ -59,7 +59,7 @@ use health::Verb;
 use inline::Inline;
 use read::{ReadRequests, Verdict, no_requests};
 use table::{SLOTS_MAX, Table};
-use write::{Decision, PLACES_MAX, TOO_FEW_TO_READ, unavailable};
+use write::{Decision, TARGETS_MAX, TOO_FEW_TO_READ, unavailable};
 
 /// Reads that pay for one hedge: the budget is 2 %.
 const READS_PER_HEDGE: u32 = 50;
@@ -93,7 +93,7 @@ impl Op {
         }
     }
 
-    fn outstanding(&self) -> Inline<NodeId, PLACES_MAX> {
+    fn outstanding(&self) -> Inline<NodeId, TARGETS_MAX> {
         let mut nodes = Inline::new(NodeId(0));
         let mut push = |node| {
             nodes.push(node);
@@ -198,7 +198,7 @@ impl<P> Coordinator<P> {
     ) -> Result<WriteOp, Refusal> {
         self.admit()?;
         let health = &self.health;
-        let mut roomy = Inline::<NodeId, PLACES_MAX>::new(self.me);
+        let mut roomy = Inline::<NodeId, TARGETS_MAX>::new(self.me);
         for node in fallbacks.iter().filter(|node| health.has_room(now, **node)) {
             roomy.push(*node);
         }
@@ -487,7 +487,7 @@ impl<P> Coordinator<P> {
         now: Instant,
         request: &ReadRequest<'_>,
         is_likely_fresh: impl Fn(NodeId) -> bool,
-    ) -> Inline<NodeId, PLACES_MAX> {
+    ) -> Inline<NodeId, TARGETS_MAX> {
         let mut order = Inline::new(self.me);
         for node in request.primaries {
             order.push(*node);

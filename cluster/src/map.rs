@@ -124,12 +124,15 @@ pub struct Layout {
 /// Location and weight of a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the fields of a member")]
-pub struct MemberPlace {
+pub struct MemberLocation {
     pub node: NodeId,
     pub dc: String,
     pub rack: String,
     pub weight: Weight,
 }
+
+#[doc(hidden)]
+pub use self::MemberLocation as MemberPlace;
 
 impl Layout {
     /// Whether a node holds data on this layout.
@@ -298,9 +301,16 @@ impl ClusterMap {
 
     /// The layouts and the move of a partition.
     #[must_use]
-    pub fn place(&self, partition: PartitionId) -> PartitionPlacement {
+    pub fn placement(&self, partition: PartitionId) -> PartitionPlacement {
         let last = PartitionPlacement::settled(self.last());
         self.places.get(partition.0 as usize).copied().unwrap_or(last)
+    }
+
+    /// Former name of [`Self::placement`].
+    #[deprecated(note = "renamed to `placement`")]
+    #[must_use]
+    pub fn place(&self, partition: PartitionId) -> PartitionPlacement {
+        self.placement(partition)
     }
 
     /// Number of partitions that are not on the last layout.
@@ -469,9 +479,9 @@ impl ClusterMap {
     ///
     /// # Errors
     /// [`Refused`].
-    pub fn relocate(&mut self, places: &[MemberPlace]) -> Result<(), Refused> {
+    pub fn relocate(&mut self, places: &[MemberLocation]) -> Result<(), Refused> {
         let mut next = self.clone();
-        for MemberPlace { node, dc, rack, weight } in places {
+        for MemberLocation { node, dc, rack, weight } in places {
             let found = next.members.iter_mut().find(|member| member.info.id == *node);
             let Some(member) = found.filter(|member| member.state <= MemberState::Up) else {
                 continue;
@@ -556,7 +566,7 @@ impl ClusterMap {
                 *place = last;
             }
         }
-        self.tidy();
+        self.drop_unused_layouts();
     }
 
     /// Records the old replication of a placement group whose namespaces have a new one: its partitions move
@@ -591,7 +601,7 @@ impl ClusterMap {
         if self.layouts.last() != Some(&layout) {
             self.layouts.push(layout);
         }
-        self.tidy();
+        self.drop_unused_layouts();
         if self.layouts.len() > LAYOUTS_MAX {
             return Err(Refused::TooMany);
         }
@@ -599,7 +609,7 @@ impl ClusterMap {
     }
 
     /// Deletes layouts that are not in use, except the last one.
-    pub(crate) fn tidy(&mut self) {
+    pub(crate) fn drop_unused_layouts(&mut self) {
         let last = self.layouts.len() - 1;
         let mut used: BTreeSet<usize> = BTreeSet::from([last]);
         for place in &self.places {

@@ -380,12 +380,12 @@ impl Membership {
         let was_alive = self.rows[at].is_alive();
         // A node to which a member is new has itself just started: the others know that member. If
         // thousands started at once, each would broadcast thousands of such claims for minutes.
-        let is_news = self.rows[at].incarnation > 0;
+        let is_new = self.rows[at].incarnation > 0;
         if self.rows[at].apply_alive(incarnation) == ClaimEffect::Returned {
             self.count_alive(at, was_alive);
             let node = self.rows[at].node;
             self.broadcasts.forget(node);
-            if is_news {
+            if is_new {
                 self.broadcasts.claim(Claim { node, incarnation, said: ClaimedStatus::Alive });
             }
             self.settle(at, out);

@@ -52,9 +52,12 @@ pub mod space;
 mod tests;
 
 pub use crate::map::{
-    ClusterMap, LAYOUTS_MAX, Layout, MEMBERS_MAX, MapMember, MemberPlace, MemberState,
+    ClusterMap, LAYOUTS_MAX, Layout, MEMBERS_MAX, MapMember, MemberLocation, MemberState,
     PartitionPlacement, Refused, SPLITS_MAX, Stage,
 };
+
+#[doc(hidden)]
+pub use self::MemberLocation as MemberPlace;
 
 #[doc(hidden)]
 pub use self::PartitionPlacement as Place;

@@ -21,7 +21,7 @@ use crate::member::{Member, NodeId, Weight};
 mod capacity;
 mod spread;
 
-use capacity::Rooms;
+use capacity::FreeCapacity;
 use spread::{Spread, distinct, locations};
 
 /// A point of a node on the ring.
@@ -116,7 +116,7 @@ impl Ring {
         points.sort_unstable();
         let replicas = Vec::new();
         let mut ring = Ring { partition_bits, splits: 0, replica_count, members, points, replicas };
-        ring.place();
+        ring.assign_replicas();
         Ok(ring)
     }
 
@@ -233,16 +233,16 @@ impl Ring {
         after.iter().chain(before).map(|point| point.node)
     }
 
-    fn place(&mut self) {
+    fn assign_replicas(&mut self) {
         let partitions = self.partition_count();
         let spread = Spread::new(&self.members, partitions.into(), self.replica_count as u64);
-        let mut rooms = Rooms::new(&spread);
+        let mut capacity = FreeCapacity::new(&spread);
         let mut replicas = Vec::with_capacity(partitions as usize * self.replica_count);
         for partition in 0..partitions {
-            rooms.begin(u64::from(partitions - partition));
+            capacity.begin(u64::from(partitions - partition));
             let walk = self.walk(PartitionId(partition));
             replicas.extend(
-                walk.filter(|node| rooms.take(self.index_of(*node))).take(self.replica_count),
+                walk.filter(|node| capacity.take(self.index_of(*node))).take(self.replica_count),
             );
         }
         assert_eq!(

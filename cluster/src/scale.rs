@@ -88,7 +88,7 @@ impl Scaler {
 
     /// The recommendation after these reports of the live nodes. `copies` is the greatest replication factor
     /// of a namespace; `is_settled`: no member joins or leaves, and no partition moves.
-    pub fn look(
+    pub fn recommend(
         &mut self,
         now: Instant,
         members: &[Busy],
@@ -117,6 +117,18 @@ impl Scaler {
             self.recommendation = Recommendation::default();
         }
         self.recommendation
+    }
+
+    /// Former name of [`Self::recommend`].
+    #[deprecated(note = "renamed to `recommend`")]
+    pub fn look(
+        &mut self,
+        now: Instant,
+        members: &[Busy],
+        copies: u8,
+        is_settled: bool,
+    ) -> Recommendation {
+        self.recommend(now, members, copies, is_settled)
     }
 
     fn measure(&mut self, now: Instant, members: &[Busy]) {
@@ -189,7 +201,8 @@ mod tests {
         let mut scaler = Scaler::new(OPTIONS);
         let (mut changes, mut last) = (Vec::new(), Recommendation::default());
         for second in 0..seconds {
-            let recommendation = scaler.look(Instant(second * SECOND), &members(second), 3, true);
+            let recommendation =
+                scaler.recommend(Instant(second * SECOND), &members(second), 3, true);
             if recommendation != last {
                 changes.push((second, recommendation.nodes, recommendation.why));
                 last = recommendation;
@@ -237,10 +250,13 @@ mod tests {
     fn scaling_pauses_during_membership_changes() {
         let mut scaler = Scaler::new(OPTIONS);
         let busy = cluster(3, 2_000, 10);
-        let mut look = |second: u64, is_settled| {
-            scaler.look(Instant(second * SECOND), &busy, 3, is_settled).nodes
+        let mut recommend = |second: u64, is_settled| {
+            scaler.recommend(Instant(second * SECOND), &busy, 3, is_settled).nodes
         };
-        assert_eq!((look(0, true), look(10, true)), (0, 3), "at most twice as many");
-        assert_eq!((look(11, false), look(12, true), look(21, true), look(22, true)), (0, 0, 0, 3));
+        assert_eq!((recommend(0, true), recommend(10, true)), (0, 3), "at most twice as many");
+        assert_eq!(
+            (recommend(11, false), recommend(12, true), recommend(21, true), recommend(22, true)),
+            (0, 0, 0, 3)
+        );
     }
 }

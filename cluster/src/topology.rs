@@ -34,20 +34,20 @@ struct Cause {
 
 /// A ring with its input.
 #[derive(Debug)]
-struct Placed {
+struct RingWithInput {
     cause: Cause,
     ring: Ring,
 }
 
 /// The rings of one layout, by placement group.
-type Rings = [Option<Arc<Placed>>; 8];
+type Rings = [Option<Arc<RingWithInput>>; 8];
 
 /// A cache of rings: only changes of members and replication make new ones.
 ///
 /// With a thousand members a ring takes half a second to compute: a shard's thread leaves that to another
 /// one, and shards share the ring.
 #[derive(Clone, Debug, Default)]
-pub struct KnownRings(Vec<Arc<Placed>>);
+pub struct KnownRings(Vec<Arc<RingWithInput>>);
 
 impl KnownRings {
     /// The rings of the topology in `map`, reused from `known` where possible. Empty if a ring cannot be
@@ -62,12 +62,12 @@ impl KnownRings {
         KnownRings(layouts.iter().flatten().flatten().cloned().collect())
     }
 
-    fn ring(&mut self, cause: Cause) -> Result<Arc<Placed>, RingError> {
+    fn ring(&mut self, cause: Cause) -> Result<Arc<RingWithInput>, RingError> {
         if let Some(same) = self.0.iter().find(|placed| placed.cause == cause) {
             return Ok(Arc::clone(same));
         }
         let ring = ring(cause.partition_bits, &cause.members, &cause.copies)?.split(cause.splits);
-        self.0.push(Arc::new(Placed { cause, ring }));
+        self.0.push(Arc::new(RingWithInput { cause, ring }));
         Ok(Arc::clone(&self.0[self.0.len() - 1]))
     }
 
@@ -314,9 +314,9 @@ impl Topology {
         self.nodes.len() <= 1
     }
 
-    fn place(&self, partition: PartitionId) -> PartitionPlacement {
+    fn placement(&self, partition: PartitionId) -> PartitionPlacement {
         match self.places.get(partition.0 as usize) {
-            Some(place) => *place,
+            Some(placement) => *placement,
             None => PartitionPlacement::settled(
                 u8::try_from(self.layouts.len() - 1).expect("a few layouts"),
             ),
@@ -326,7 +326,7 @@ impl Topology {
     /// The stage of the partition's move.
     #[must_use]
     pub fn stage(&self, partition: PartitionId) -> Stage {
-        self.place(partition).stage
+        self.placement(partition).stage
     }
 
     fn ring_on(&self, partition: PartitionId, layout: u8) -> Option<&Ring> {
@@ -344,8 +344,8 @@ impl Topology {
 
     /// The number of the layout that reads of the partition use.
     fn current(&self, partition: PartitionId) -> u8 {
-        let place = self.place(partition);
-        if place.stage == Stage::New { place.to } else { place.at }
+        let placement = self.placement(partition);
+        if placement.stage == Stage::New { placement.to } else { placement.at }
     }
 
     /// The replicas of a partition that reads use, in the order of the walk.
@@ -361,11 +361,11 @@ impl Topology {
         if self.places.is_empty() {
             return None;
         }
-        let place = self.place(partition);
-        match place.stage {
+        let placement = self.placement(partition);
+        match placement.stage {
             Stage::Settled | Stage::Prepared => None,
-            Stage::Both => Some(self.replicas_on(partition, place.to)),
-            Stage::New => Some(self.replicas_on(partition, place.at)),
+            Stage::Both => Some(self.replicas_on(partition, placement.to)),
+            Stage::New => Some(self.replicas_on(partition, placement.at)),
         }
     }
 
@@ -431,17 +431,17 @@ impl Topology {
     /// replica counts from the start, except for itself: first it has to drop its own hints.
     #[must_use]
     pub fn holders(&self, partition: PartitionId) -> Vec<NodeId> {
-        let place = self.place(partition);
-        if place.stage == Stage::Prepared
+        let placement = self.placement(partition);
+        if placement.stage == Stage::Prepared
             && let Some(old) = self.moves_here_from(partition)
         {
             // The replicas that need its hints: neither other new replicas, which start empty, nor
             // force-removed ones.
             return old;
         }
-        let mut holders = sorted(self.replicas_on(partition, place.at));
-        if place.stage != Stage::Settled {
-            holders.extend(self.replicas_on(partition, place.to));
+        let mut holders = sorted(self.replicas_on(partition, placement.at));
+        if placement.stage != Stage::Settled {
+            holders.extend(self.replicas_on(partition, placement.to));
             holders.sort_unstable();
             holders.dedup();
         }
@@ -464,7 +464,7 @@ impl Topology {
             && rings(self) == rings(before)
             && ids(self) == ids(before);
         let has_moved =
-            |partition: &PartitionId| self.place(*partition) != before.place(*partition);
+            |partition: &PartitionId| self.placement(*partition) != before.placement(*partition);
         is_same.then(|| self.partitions().filter(has_moved).collect())
     }
 
@@ -492,13 +492,13 @@ impl Topology {
     /// The old replicas that are not force-removed, if the partition moves to `own` as a new replica.
     #[must_use]
     pub fn moves_here_from(&self, partition: PartitionId) -> Option<Vec<NodeId>> {
-        let place = self.place(partition);
-        if place.stage == Stage::Settled {
+        let placement = self.placement(partition);
+        if placement.stage == Stage::Settled {
             return None;
         }
-        let mut old = sorted(self.replicas_on(partition, place.at));
-        let is_new =
-            !old.contains(&self.own) && self.replicas_on(partition, place.to).contains(&self.own);
+        let mut old = sorted(self.replicas_on(partition, placement.at));
+        let is_new = !old.contains(&self.own)
+            && self.replicas_on(partition, placement.to).contains(&self.own);
         old.retain(|node| !self.replaced.contains(node));
         is_new.then_some(old)
     }

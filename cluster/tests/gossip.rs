@@ -119,7 +119,7 @@ fn node_that_cannot_send_is_marked_down_and_returns() {
 
 /// Node 5 alone gets no reply from node 0, by itself or through others; and node 0, which would refute the
 /// suspicion at once, never receives it.
-fn a_slanderer(seed: u64, options: Options) -> World {
+fn false_suspicion_scenario(seed: u64, options: Options) -> World {
     // The result of a single reporter has no encoding.
     let check_codec = options == Options::default();
     let mut world = settled(Setting { options, check_codec, ..Setting::new(seed, 6) });
@@ -131,11 +131,12 @@ fn a_slanderer(seed: u64, options: Options) -> World {
 #[test]
 fn single_reporter_cannot_mark_a_node_down() {
     for seed in 1..=5 {
-        let world = a_slanderer(seed, Options::default());
+        let world = false_suspicion_scenario(seed, Options::default());
         assert!(world.figures(5).suspicions > 0, "it does suspect: {seed}");
         assert_eq!(world.tally.false_downs, 0, "{seed}: {:?}", world.last_false);
         // The same scenario without the rule, to show its effect.
-        let lone = a_slanderer(seed, Options { reporters_min: 1, ..Options::default() });
+        let lone =
+            false_suspicion_scenario(seed, Options { reporters_min: 1, ..Options::default() });
         assert!(lone.tally.false_downs > 0, "the rule makes the difference: {seed}");
     }
 }
@@ -180,7 +181,7 @@ fn paused_node_returns_and_suspects_no_peer() {
         let before = world.figures(2).suspicions;
         world.stop(2);
         world.run(seconds * SECOND);
-        world.go_on(2);
+        world.resume(2);
         let back = world.wait(20 * SECOND, |it| it.pairs_seen_as(Status::Alive) == 30);
         assert!(back.is_some(), "{seed}");
         assert_eq!(world.figures(2).suspicions, before, "{seed}");

@@ -391,7 +391,7 @@ mod tests {
         (executor, disk)
     }
 
-    fn made(seed: u64) -> (SimExecutor, SimDisk) {
+    fn disk_with_identity(seed: u64) -> (SimExecutor, SimDisk) {
         let (executor, disk) = world(seed);
         executor.run(Identity::create(&disk, &dir(), &identity())).unwrap();
         (executor, disk)
@@ -403,7 +403,7 @@ mod tests {
 
     #[test]
     fn identity_reopens_after_power_loss() {
-        let (executor, disk) = made(1);
+        let (executor, disk) = disk_with_identity(1);
         let disk = disk.crash(1);
         assert_eq!(open(&executor, &disk).unwrap(), identity());
     }
@@ -426,7 +426,7 @@ mod tests {
 
     #[test]
     fn damaged_identity_copy_is_repaired_from_the_other() {
-        let (executor, disk) = made(2);
+        let (executor, disk) = disk_with_identity(2);
         let whole = disk.read_file(&path()).unwrap();
         for byte in (0..80).chain(4096..4176) {
             disk.flip_bit(&path(), byte * 8 + byte % 8);
@@ -446,7 +446,7 @@ mod tests {
 
     #[test]
     fn two_damaged_copies_are_refused_and_not_recreated() {
-        let (executor, disk) = made(3);
+        let (executor, disk) = disk_with_identity(3);
         disk.flip_bit(&path(), 40 * 8);
         disk.flip_bit(&path(), (4096 + 30) * 8);
         let error = open(&executor, &disk).unwrap_err();
@@ -469,7 +469,7 @@ mod tests {
 
     #[test]
     fn foreign_directory_is_refused_and_the_field_is_named() {
-        let (executor, disk) = made(5);
+        let (executor, disk) = disk_with_identity(5);
         let others: [(&str, Identity); 6] = [
             ("cluster", Identity { cluster: 1, ..identity() }),
             ("node is 5, expected 6", Identity { node: OriginId(6), ..identity() }),
@@ -492,7 +492,7 @@ mod tests {
         let new = Identity { node: OriginId(6), ..identity() };
         for number in 1..16 {
             for seed in 0..10 {
-                let (executor, disk) = made(seed);
+                let (executor, disk) = disk_with_identity(seed);
                 disk.cut_power_at(disk.op_count() + number);
                 let replaced = executor.try_run(Identity::replace(&disk, &dir(), &new));
                 executor.kill_tasks();
@@ -505,7 +505,7 @@ mod tests {
 
     #[test]
     fn identity_file_matches_golden_bytes() {
-        let (_, disk) = made(6);
+        let (_, disk) = disk_with_identity(6);
         let bytes = disk.read_file(&path()).unwrap();
         assert_eq!(bytes.len(), 8192);
         let copy = Copied::new(&identity(), 1, 0);

@@ -83,22 +83,22 @@ impl Memtable {
         if self.len == 0 {
             self.base = record.timestamp;
         }
-        let found = self.directory.find(record.token, |place| {
-            let entry = self.entry(record.token, place);
+        let found = self.directory.find(record.token, |address| {
+            let entry = self.entry(record.token, address);
             entry.namespace.cmp(&record.namespace).then_with(|| entry.key.cmp(record.key))
         });
         match found {
-            Ok((spot, place)) => {
-                if !supersedes(record, &self.entry(record.token, place)) {
+            Ok((spot, address)) => {
+                if !supersedes(record, &self.entry(record.token, address)) {
                     return Inserted::Kept;
                 }
-                self.overwrite(spot, place, record);
+                self.overwrite(spot, address, record);
                 Inserted::Replaced
             }
             Err(spot) => {
-                let place = self.append(record);
+                let address = self.append(record);
                 let mut spot = spot;
-                while !self.directory.insert(spot, record.token, place) {
+                while !self.directory.insert(spot, record.token, address) {
                     spot = match self.find(record.token, record.namespace, record.key) {
                         Ok(_) => unreachable!("the key was not there"),
                         Err(spot) => spot,
@@ -121,8 +121,8 @@ impl Memtable {
             return Some(record);
         }
         // Another key has the same token: search by key, also in the leaves before this one.
-        let (_, place) = self.find(token, namespace, key).ok()?;
-        Some(self.entry(token, place))
+        let (_, address) = self.find(token, namespace, key).ok()?;
+        Some(self.entry(token, address))
     }
 
     /// Prefetches the slot of this token, without waiting. Call it for all requests of a batch
@@ -143,8 +143,8 @@ impl Memtable {
     #[inline]
     pub(crate) fn try_prefetch_entry(&self, token: Token) -> bool {
         let leaf = &self.directory.leaves()[self.directory.leaf_of(token)];
-        let Some(place) = leaf.at(leaf.seek(token), token) else { return false };
-        prefetch::record(self.arena.tail(place));
+        let Some(address) = leaf.at(leaf.seek(token), token) else { return false };
+        prefetch::record(self.arena.tail(address));
         true
     }
 
@@ -196,8 +196,8 @@ impl Memtable {
     ) -> usize {
         let TokenRange { first, last } = partition.range(bits);
         let (arena, values, base) = (&self.arena, &self.values, self.base);
-        let gone = self.directory.retain(first, last, |token, place| {
-            entry::decode(arena.tail(place), token, base, values).incarnation > incarnation
+        let gone = self.directory.retain(first, last, |token, address| {
+            entry::decode(arena.tail(address), token, base, values).incarnation > incarnation
         });
         self.len -= gone;
         gone
@@ -240,8 +240,8 @@ impl Memtable {
     }
 
     #[inline]
-    fn entry(&self, token: Token, place: ArenaOffset) -> RecordRef<'_> {
-        entry::decode(self.arena.tail(place), token, self.base, &self.values)
+    fn entry(&self, token: Token, address: ArenaOffset) -> RecordRef<'_> {
+        entry::decode(self.arena.tail(address), token, self.base, &self.values)
     }
 
     fn find(
@@ -250,8 +250,8 @@ impl Memtable {
         namespace: NamespaceId,
         key: &[u8],
     ) -> Result<(SlotPosition, ArenaOffset), SlotPosition> {
-        self.directory.find(token, |place| -> Ordering {
-            let entry = self.entry(token, place);
+        self.directory.find(token, |address| -> Ordering {
+            let entry = self.entry(token, address);
             entry.namespace.cmp(&namespace).then_with(|| entry.key.cmp(key))
         })
     }
@@ -276,12 +276,12 @@ impl Memtable {
         }
     }
 
-    fn overwrite(&mut self, spot: SlotPosition, place: ArenaOffset, record: &RecordRef<'_>) {
+    fn overwrite(&mut self, spot: SlotPosition, address: ArenaOffset, record: &RecordRef<'_>) {
         let header = entry::header(record, self.base);
         let value_len = record.value.whole().map_or(entry::NUMBER_SIZE, <[u8]>::len);
         let needed = header.bytes().len() + record.key.len() + value_len;
-        let room = entry::room(self.arena.tail(place));
-        if let Some(number) = entry::shared(self.arena.tail(place)) {
+        let room = entry::room(self.arena.tail(address));
+        if let Some(number) = entry::shared(self.arena.tail(address)) {
             self.values.release(number);
         }
         if needed <= room {
@@ -294,11 +294,11 @@ impl Memtable {
                     &number[..]
                 }
             };
-            entry::overwrite(self.arena.tail_mut(place), room, &header, record.key, value);
+            entry::overwrite(self.arena.tail_mut(address), room, &header, record.key, value);
         } else {
             let grown = self.append(record);
             self.directory.replace(spot, grown);
-            self.arena.release(place, room);
+            self.arena.release(address, room);
         }
     }
 }
@@ -324,16 +324,16 @@ impl<'a> Iterator for Sorted<'a> {
         let leaves = self.memtable.directory.leaves();
         loop {
             let leaf = leaves.get(self.spot.leaf)?;
-            if let Some((slot, token, place)) = leaf.next(self.spot.slot) {
+            if let Some((slot, token, address)) = leaf.next(self.spot.slot) {
                 if token > self.last {
                     return None;
                 }
                 self.spot.slot = slot + 1;
                 // Entries are stored in order of arrival: each is a cache miss.
-                if let Some(place) = leaf.peek(slot + READ_AHEAD) {
-                    prefetch::record(self.memtable.arena.tail(place));
+                if let Some(address) = leaf.peek(slot + READ_AHEAD) {
+                    prefetch::record(self.memtable.arena.tail(address));
                 }
-                return Some(self.memtable.entry(token, place));
+                return Some(self.memtable.entry(token, address));
             }
             self.spot = SlotPosition { leaf: self.spot.leaf + 1, slot: 0 };
         }

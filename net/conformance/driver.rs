@@ -17,7 +17,7 @@ fn outcome_of(error: &Error) -> String {
     .to_owned()
 }
 
-fn carry_out(keys: &BlockingNamespace, line: &str) -> Result<String, Error> {
+fn execute(keys: &BlockingNamespace, line: &str) -> Result<String, Error> {
     let words: Vec<&str> = line.split(' ').collect();
     Ok(match words[..] {
         ["put", key, value] => {
@@ -40,7 +40,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let address = std::env::var("ANNULUS_ADDRESS")?;
     let keys = BlockingClient::connect(ClientOptions::new([address]))?.namespace("default")?;
     for line in std::io::stdin().lock().lines() {
-        let outcome = carry_out(&keys, &line?).unwrap_or_else(|error| outcome_of(&error));
+        let outcome = execute(&keys, &line?).unwrap_or_else(|error| outcome_of(&error));
         writeln!(std::io::stdout(), "{outcome}")?;
     }
     Ok(())

@@ -142,7 +142,7 @@ fn serve(shared: &Shared, node: usize, mut stream: TcpStream) {
                     events += 1;
                 }
                 if node == 0 && follows_map {
-                    shared.note_old_way(&request);
+                    shared.note_stale_route(&request);
                 }
                 let next = shared.answer(replies, arrival.ticket, &request);
                 if next != AfterReply::GoOn {
@@ -238,7 +238,7 @@ impl Shared {
     }
 
     /// Notes a request that a client with the new map would have sent to the other node.
-    fn note_old_way(&self, request: &Request<'_>) {
+    fn note_stale_route(&self, request: &Request<'_>) {
         let is_late = matches!(request, Request::Put(put) if put.key == b"late");
         if self.fault == ServerFault::Move && is_late {
             self.state().violation = Some(Violation::OutdatedMap);

@@ -92,7 +92,7 @@ use health::Kind;
 use identity::Identity;
 use link::{Answer, Flush};
 use pool::Pool;
-use race::{RequestSpec, Tries};
+use race::{Attempts, RequestSpec};
 use target::too_big;
 
 /// How a client proves who it is, and whom it trusts.
@@ -319,7 +319,7 @@ impl Client {
     ) -> Result<Answer> {
         let client = self.local()?;
         let spec = RequestSpec { token, request, effect, kind, deadline: client.deadline(timeout) };
-        client.in_this_process(effect, pin!(client.settle(&spec, Tries::default()))).await?
+        client.in_this_process(effect, pin!(client.settle(&spec, Attempts::default()))).await?
     }
 }
 

@@ -13,7 +13,7 @@ pub mod mesh;
 mod owned;
 pub mod tcp;
 
-pub use connection::{ClosedBy, ConnId, Detached, Limits, ListenerKind, Seats, SocketStats};
+pub use connection::{ClientSlots, ClosedBy, ConnId, Detached, Limits, ListenerKind, SocketStats};
 pub use connections::{Connections, ListenerTls};
 pub use mesh::{Mesh, MeshPort};
 pub use tcp::{Event, Sockets, listen, listen_for_peers};
@@ -23,6 +23,9 @@ pub use self::ListenerTls as DoorTls;
 
 #[doc(hidden)]
 pub use self::ListenerKind as Door;
+
+#[doc(hidden)]
+pub use self::ClientSlots as Seats;
 
 #[cfg(test)]
 mod tests;

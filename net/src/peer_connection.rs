@@ -185,14 +185,21 @@ fn log_end_of(header: &FrameHeader) -> u64 {
 
 /// The only frame sent to a dialling end that is refused before its PEER_HELLO is read.
 #[must_use]
-pub fn farewell(refusal: PeerRefusal) -> Vec<u8> {
+pub fn refusal_frame(refusal: PeerRefusal) -> Vec<u8> {
     let mut out = Vec::new();
-    goodbye(&mut FrameWriter::default(), &mut out, refusal, refusal.to_string());
+    push_close(&mut FrameWriter::default(), &mut out, refusal, refusal.to_string());
     out
 }
 
+/// Former name of [`refusal_frame`].
+#[deprecated(note = "renamed to `refusal_frame`")]
+#[must_use]
+pub fn farewell(refusal: PeerRefusal) -> Vec<u8> {
+    refusal_frame(refusal)
+}
+
 /// Appends the last frame of a listener: the reason.
-fn goodbye(writer: &mut FrameWriter, out: &mut Vec<u8>, refusal: PeerRefusal, text: String) {
+fn push_close(writer: &mut FrameWriter, out: &mut Vec<u8>, refusal: PeerRefusal, text: String) {
     let head = Head { opcode: PEER_CLOSE, code: refusal.number(), ..Head::default() };
     writer.owned_message(out, head, text.into_bytes());
 }

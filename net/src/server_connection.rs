@@ -385,8 +385,14 @@ impl ServerConnection {
     }
 
     /// The client read some of its answers at that time, though no send has ended since.
-    pub fn took_some(&mut self, at: Instant) {
+    pub fn note_send_progress(&mut self, at: Instant) {
         self.stalled_since = self.stalled_since.map(|since| since.max(at));
+    }
+
+    /// Former name of [`Self::note_send_progress`].
+    #[deprecated(note = "renamed to `note_send_progress`")]
+    pub fn took_some(&mut self, at: Instant) {
+        self.note_send_progress(at)
     }
 
     /// Called periodically: a connection with waiting requests or answers counts as in use.
@@ -476,7 +482,7 @@ impl ServerConnection {
     /// Answers new requests with `SHUTTING_DOWN` from then on, and notifies the client.
     pub fn drain(&mut self, out: &mut Vec<u8>) {
         if !self.draining && self.greeted {
-            self.replies(out).goodbye(Status::SHUTTING_DOWN, "the server is draining");
+            self.replies(out).push_close(Status::SHUTTING_DOWN, "the server is draining");
         }
         self.draining = true;
     }
@@ -562,7 +568,7 @@ impl ServerConnection {
     #[cold]
     fn close(&mut self, out: &mut Vec<u8>, close: Close) -> Close {
         self.closed = true;
-        self.replies(out).goodbye(close.status, &close.reason);
+        self.replies(out).push_close(close.status, &close.reason);
         close
     }
 }
@@ -595,7 +601,7 @@ impl Close {
 
 /// The only frame sent to a client whose connection is refused: a CLOSE, before its HELLO is read.
 #[must_use]
-pub fn farewell(status: Status, reason: &str) -> Vec<u8> {
+pub fn refusal_frame(status: Status, reason: &str) -> Vec<u8> {
     let (failure, mut out) = (Failure::new(status, reason), Vec::new());
     let opcode = Opcode::Close.request() | REPLY;
     let head = Head { time_or_window: 1, code: status.0, opcode, ..Head::default() };
@@ -604,6 +610,13 @@ pub fn farewell(status: Status, reason: &str) -> Vec<u8> {
         response::encode_failure(out, &failure);
     });
     out
+}
+
+/// Former name of [`refusal_frame`].
+#[deprecated(note = "renamed to `refusal_frame`")]
+#[must_use]
+pub fn farewell(status: Status, reason: &str) -> Vec<u8> {
+    refusal_frame(status, reason)
 }
 
 /// Result of the first frame.

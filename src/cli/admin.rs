@@ -13,7 +13,7 @@ use annulus_node::commands::{
     ClusterStatus, Command, Named, RepairQuery, RepairReply, Replica, RingQuery, RingReply,
     RingRow, SnapshotReply, SnapshotRow, StatusReply, check_snapshot_name,
 };
-use annulus_node::metadata::member_commands::{Drain, Weigh, Which};
+use annulus_node::metadata::member_commands::{Drain, MemberArgs, WeightArgs};
 use annulus_node::metadata::members::weight_of;
 use annulus_node::units::Size;
 use base64::Engine as _;
@@ -24,7 +24,7 @@ use crate::cli::arguments::{
     DrainArguments, MemberArguments, RepairArguments, RingArguments, Server, SnapshotArguments,
     SnapshotCommand, StatsArguments, StatusArguments, WeightArguments,
 };
-use crate::cli::data::{key, moment};
+use crate::cli::data::{format_time, key};
 use crate::cli::output::{Output, Table, finish, format_micros, many, print_notice};
 use crate::cli::remote::{self, TIMEOUT_LONG, connect, failure};
 use crate::cli::wait::{progress_text, wait_until};
@@ -228,7 +228,7 @@ pub(super) fn status(arguments: StatusArguments) -> Outcome {
 type Changed = serde_json::Map<String, serde_json::Value>;
 
 pub(super) fn decommission(arguments: MemberArguments) -> Outcome {
-    let command = Command::MembersLeave(Which { node: arguments.node });
+    let command = Command::MembersLeave(MemberArgs { node: arguments.node });
     let done = format!(
         "decommissioning node {}: it moves its partitions to the other nodes, then exits",
         arguments.node
@@ -238,7 +238,7 @@ pub(super) fn decommission(arguments: MemberArguments) -> Outcome {
 }
 
 pub(super) fn replace(arguments: MemberArguments) -> Outcome {
-    let command = Command::MembersReplace(Which { node: arguments.node });
+    let command = Command::MembersReplace(MemberArgs { node: arguments.node });
     let done = format!("replacing node {}: the other nodes rebuild its replicas", arguments.node);
     change_cluster(&arguments.server, &command, &done)?;
     wait_for_end(&arguments)
@@ -254,7 +254,7 @@ pub(super) fn drain(arguments: DrainArguments) -> Outcome {
     }
     let _: Changed = remote::command(&server, &announce)?;
     let done = format!("stopping node {node}; it will not be replaced for {time}");
-    let stopped = change_cluster(&server, &Command::MembersStop(Which { node }), &done);
+    let stopped = change_cluster(&server, &Command::MembersStop(MemberArgs { node }), &done);
     stopped.map_err(|failure| Failure {
         message: format!(
             "cannot stop node {node}, although it will not be replaced for {time}: {}",
@@ -266,7 +266,7 @@ pub(super) fn drain(arguments: DrainArguments) -> Outcome {
 
 pub(super) fn weight(arguments: WeightArguments) -> Outcome {
     let weight = weight_of(arguments.weight).0;
-    let command = Command::MembersWeigh(Weigh { node: arguments.node, weight });
+    let command = Command::MembersWeigh(WeightArgs { node: arguments.node, weight });
     let done = format!("changed the weight of node {}; partitions are moving", arguments.node);
     change_cluster(&arguments.server, &command, &done)?;
     if arguments.wait {
@@ -485,7 +485,7 @@ fn print_snapshots(snapshots: &[SnapshotRow], wide: bool) -> Outcome {
             let since_2024 = row.created_unix_ms.saturating_sub(EPOCH_UNIX_MICROS / 1000);
             vec![
                 row.name.clone(),
-                moment(since_2024.saturating_mul(1000)),
+                format_time(since_2024.saturating_mul(1000)),
                 Size(row.bytes).rounded(),
                 row.path.clone(),
             ]

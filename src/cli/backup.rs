@@ -11,11 +11,13 @@ use annulus_backup::catalog::{Catalog, Listing};
 use annulus_backup::cluster::short_id;
 use annulus_backup::create::{self, BackupSummary, create};
 use annulus_backup::manifest::{self, Backup};
-use annulus_backup::schedule::{Event, LOOK, Plan, pause_after, wait};
+use annulus_backup::schedule::{CHECK_INTERVAL, Event, Plan, pause_after, wait};
 use annulus_backup::session::{Leases, Session, keep_leases, release};
 use annulus_backup::target::{Key, Target};
 use annulus_backup::verify::verify;
-use annulus_backup::{BackupError, Connector, chain, give_way, marker, survive_full_files};
+use annulus_backup::{
+    BackupError, Connector, chain, lower_thread_priority, marker, survive_full_files,
+};
 use annulus_node::units::Size;
 use futures_util::future::{Either, join, select as race};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
@@ -124,7 +126,7 @@ pub(super) fn backup(arguments: BackupArguments) -> Outcome {
         None => {}
     }
     // Also on the host of a node its clients come first.
-    give_way();
+    lower_thread_priority();
     survive_full_files();
     let mut options = create::BackupOptions::default();
     options.keep = arguments.keep.map(|span| span.0);
@@ -186,11 +188,11 @@ async fn follow(plan: &Plan, is_json: bool) {
     };
     let backing_up = async {
         while !session.is_stopped() {
-            let due = plan.look(&mut report).await.unwrap_or_else(|cause| {
+            let due = plan.back_up_if_due(&mut report).await.unwrap_or_else(|cause| {
                 warn(cause.to_string());
                 pause_after(&cause)
             });
-            wait(session, plan.unbroken_from.as_ref(), due.min(LOOK)).await;
+            wait(session, plan.unbroken_from.as_ref(), due.min(CHECK_INTERVAL)).await;
         }
     };
     // The archive continues only backups that were begun after it.

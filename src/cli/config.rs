@@ -17,7 +17,7 @@ use crate::config::Setting;
 
 /// The reply of `config.show`.
 #[derive(Deserialize)]
-struct Shown {
+struct ConfigReply {
     settings: Vec<Setting>,
 }
 
@@ -29,7 +29,7 @@ pub(super) fn run(arguments: ConfigArguments) -> Outcome {
 }
 
 fn show(arguments: &ConfigShowArguments) -> Outcome {
-    let Shown { mut settings } = remote::command(&arguments.server, &Command::ConfigShow)?;
+    let ConfigReply { mut settings } = remote::command(&arguments.server, &Command::ConfigShow)?;
     if let Some(name) = &arguments.name {
         settings.retain(|setting| setting.name == *name);
         if settings.is_empty() {

@@ -201,7 +201,7 @@ fn read_json(read: &Read) -> Value {
                 "value": std::str::from_utf8(&sibling.value).ok(),
                 "value_base64": STANDARD.encode(&sibling.value),
                 "version": sibling.version.to_string(),
-                "expires_at": (sibling.expiry_ms != 0).then(|| moment(sibling.expiry_ms * 1000)),
+                "expires_at": (sibling.expiry_ms != 0).then(|| format_time(sibling.expiry_ms * 1000)),
             })
         })
         .collect();
@@ -209,14 +209,14 @@ fn read_json(read: &Read) -> Value {
     json!({
         "values": values,
         "context": read.context.as_ref().map(ToString::to_string),
-        "as_of": as_of.map(|stamp| moment(stamp.wall().0)),
+        "as_of": as_of.map(|stamp| format_time(stamp.wall().0)),
         "as_of_timestamp": as_of.map(|stamp| format!("{:x}", stamp.0)),
         "primaries_read": read.primaries_read,
     })
 }
 
 /// Formats a time in microseconds since 2024-01-01 as RFC 3339.
-pub(super) fn moment(micros: u64) -> String {
+pub(super) fn format_time(micros: u64) -> String {
     let unix = Duration::from_micros(micros.saturating_add(EPOCH_UNIX_MICROS));
     // The format ends with the year 9999.
     let last = Duration::from_secs(253_402_300_799);
@@ -224,7 +224,7 @@ pub(super) fn moment(micros: u64) -> String {
 }
 
 /// Parses an expiry time into milliseconds since 2024-01-01. The result is at least 1, because 0 means "never".
-pub(super) fn moment_of(text: &str) -> Result<u64, String> {
+pub(super) fn parse_expiry_time(text: &str) -> Result<u64, String> {
     Ok(parse_time(text)?.as_millis().max(1))
 }
 
@@ -235,7 +235,7 @@ mod tests {
     #[test]
     fn timestamps_round_trip_and_accept_offsets() {
         for millis in [1, 999, 94_694_400_123, 1 << 45] {
-            assert_eq!(moment_of(&moment(millis * 1000)), Ok(millis));
+            assert_eq!(parse_expiry_time(&format_time(millis * 1000)), Ok(millis));
         }
         for text in [
             "2024-01-02T01:00:00Z",
@@ -244,20 +244,23 @@ mod tests {
             "2024-01-02T03:30:00.000+02:30",
             "2024-01-01T20:00:00-0500",
         ] {
-            assert_eq!(moment_of(text), Ok(25 * 3_600_000), "{text}");
+            assert_eq!(parse_expiry_time(text), Ok(25 * 3_600_000), "{text}");
         }
-        assert_eq!(moment_of("1999-01-01T00:00:00Z"), Ok(1), "long over");
+        assert_eq!(parse_expiry_time("1999-01-01T00:00:00Z"), Ok(1), "long over");
         for text in
             ["", "soon", "2026-01-31T12:00:00+x", "12h", "\u{e9}2026-01-31T12:00:00+\u{e9}1"]
         {
-            assert!(moment_of(text).unwrap_err().contains("2026-01-31T12:00:00Z"), "{text}");
+            assert!(
+                parse_expiry_time(text).unwrap_err().contains("2026-01-31T12:00:00Z"),
+                "{text}"
+            );
         }
     }
 
     #[test]
     fn timestamps_are_printed_in_utc() {
-        assert_eq!(moment(0), "2024-01-01T00:00:00.000Z");
-        assert_eq!(moment(u64::MAX), "9999-12-31T23:59:59.000Z");
+        assert_eq!(format_time(0), "2024-01-01T00:00:00.000Z");
+        assert_eq!(format_time(u64::MAX), "9999-12-31T23:59:59.000Z");
     }
 
     #[test]

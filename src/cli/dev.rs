@@ -37,13 +37,13 @@ use crate::cli::output::{self, print_error};
 use crate::cli::{Exit, Failure, Outcome};
 
 /// Interval at which the keeper checks its nodes, and a waiting command the files.
-const LOOK: Duration = Duration::from_millis(50);
-/// How often a new cluster is asked to finalize, with a pause of [`LOOK`] in between.
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// How often a new cluster is asked to finalize, with a pause of [`CHECK_INTERVAL`] in between.
 const FINALIZE_ATTEMPTS: u32 = 100;
 /// Number of checks until a node must be ready, stopped, or killed: 30 s.
-const LOOKS_MAX: u32 = 600;
+const CHECKS_MAX: u32 = 600;
 /// Number of checks until the ports of a killed node must be free: 2 s.
-const PORT_LOOKS: u32 = 40;
+const PORT_CHECKS_MAX: u32 = 40;
 /// Distance between the ports of two nodes.
 const PORT_STEP: u16 = 10;
 
@@ -207,7 +207,7 @@ impl Cluster {
         let addresses: Vec<SocketAddr> = ports.flatten().collect();
         // The kernel frees the ports of a killed node with a delay.
         let are_free = || !addresses.iter().any(is_taken);
-        if (0..PORT_LOOKS).any(|_| {
+        if (0..PORT_CHECKS_MAX).any(|_| {
             are_free() || {
                 pause();
                 false
@@ -274,7 +274,7 @@ impl Cluster {
             }
             for node in &mut nodes {
                 let wanted = !self.file(node.number, "stopped").exists() && is_kept(node.number);
-                match node.look(self, wanted, (arguments, hook.as_deref()), &sender) {
+                match node.supervise(self, wanted, (arguments, hook.as_deref()), &sender) {
                     Ok(()) => {}
                     // Until all nodes are ready, one that cannot start ends the command.
                     Err(failure) if !is_reported => failed = Some(failure),
@@ -358,7 +358,7 @@ struct Node {
 
 impl Node {
     /// Starts or stops the process as wanted, and notices its end.
-    fn look(
+    fn supervise(
         &mut self,
         cluster: &Cluster,
         wanted: bool,
@@ -411,7 +411,7 @@ impl Node {
     fn end(&mut self, cluster: &Cluster) {
         let Some(mut child) = self.child.take() else { return };
         terminate(&child);
-        for _ in 0..LOOKS_MAX {
+        for _ in 0..CHECKS_MAX {
             if !matches!(child.try_wait(), Ok(None)) {
                 break;
             }
@@ -529,7 +529,7 @@ fn has_ended(pid: libc::pid_t) -> bool {
 }
 
 fn wait_until(what: &str, mut done: impl FnMut() -> bool) -> Outcome {
-    for _ in 0..LOOKS_MAX {
+    for _ in 0..CHECKS_MAX {
         if done() {
             return Ok(Exit::Success);
         }
@@ -540,7 +540,7 @@ fn wait_until(what: &str, mut done: impl FnMut() -> bool) -> Outcome {
 
 #[expect(clippy::disallowed_methods, reason = "a tool that waits for processes, not a shard")]
 fn pause() {
-    std::thread::sleep(LOOK);
+    std::thread::sleep(CHECK_INTERVAL);
 }
 
 fn print_line(line: &str) {

@@ -16,7 +16,7 @@ use crate::cli::{Exit, Failure, Outcome};
 /// Time over which nodes count.
 const WINDOW: Duration = Duration::from_secs(10);
 /// Keys with a smaller part of the load are not shown.
-const PART_LEAST: f64 = 0.005;
+const SHARE_SHOWN_MIN: f64 = 0.005;
 /// Letters of a key that are shown.
 const KEY_LETTERS: usize = 60;
 
@@ -38,7 +38,7 @@ pub(super) fn run(arguments: HotArguments) -> Outcome {
         let replies: Vec<HotReply> =
             answers.into_iter().map(|(_, answer)| answer).collect::<Result<_, Failure>>()?;
         let mut hot = HotReply::sum(replies);
-        let least = hot.requests * PART_LEAST;
+        let least = hot.requests * SHARE_SHOWN_MIN;
         hot.keys.retain(|it| it.reads + it.writes >= least);
         hot.keys.truncate(arguments.limit as usize);
         hot.partitions.truncate(arguments.limit as usize);

@@ -11,7 +11,7 @@
 //! Invariant: every line is counted once, as written or as failed. Failed lines are reported on stderr with
 //! their number (the first [`REPORTED_ERRORS_MAX`]). A bad line stops nothing unless `--strict` is given; a lost
 //! connection to the node stops everything. If the node is busy, fewer writes are sent at a time, and refused
-//! ones are retried, with pauses, for at most [`PATIENCE`] per line. Only one line per key is in flight at a
+//! ones are retried, with pauses, for at most [`RETRY_TIMEOUT`] per line. Only one line per key is in flight at a
 //! time, so the last one wins.
 
 mod error;
@@ -55,7 +55,7 @@ const DEPTH_MIN: usize = 8;
 /// Maximum size of the lines in memory; a single line may be larger.
 const BYTES_MAX: usize = 64 << 20;
 /// How long a line is retried while the node is busy.
-const PATIENCE: Duration = Duration::from_secs(60);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Minimum pause before a line is retried.
 const PAUSE: Duration = Duration::from_millis(20);
 /// Number of failed lines that are reported individually.
@@ -153,7 +153,7 @@ pub(super) fn run(arguments: ImportArguments) -> Outcome {
         answered: 0,
         again: VecDeque::new(),
         keys: BTreeMap::new(),
-        has_lost_patience: false,
+        has_timed_out: false,
         behind: 0,
         bytes: 0,
         pace: arguments.rate.map(Pace::new),
@@ -235,8 +235,8 @@ struct Import {
     again: VecDeque<Sent>,
     /// Keys in flight, each with the lines that wait for the one before.
     keys: BTreeMap<Vec<u8>, VecDeque<Sent>>,
-    /// A line was refused for [`PATIENCE`], and no other waits so long.
-    has_lost_patience: bool,
+    /// A line was refused for [`RETRY_TIMEOUT`], and no other waits so long.
+    has_timed_out: bool,
     /// Number of lines that wait in `keys`.
     behind: usize,
     /// Size of the keys and values of all lines in memory.
@@ -282,7 +282,7 @@ impl Import {
         }
         let size = line.size();
         while self.bytes + size > BYTES_MAX && self.bytes > 0 {
-            self.go_on();
+            self.wait_for_progress();
         }
         self.bytes += size;
         let sent = Sent { number, line, first_refused: None, due: None };
@@ -291,7 +291,7 @@ impl Import {
                 behind.push_back(sent);
                 self.behind += 1;
                 while self.behind >= DEPTH_MAX {
-                    self.go_on();
+                    self.wait_for_progress();
                 }
             }
             None => {
@@ -304,7 +304,7 @@ impl Import {
     }
 
     /// Waits for progress.
-    fn go_on(&mut self) {
+    fn wait_for_progress(&mut self) {
         self.send_again();
         self.finish_one();
     }
@@ -322,7 +322,7 @@ impl Import {
                     );
                 }
             }
-            self.go_on();
+            self.wait_for_progress();
         }
     }
 
@@ -372,7 +372,7 @@ impl Import {
     }
 
     /// Counts a line's result. A line that was not started, because the node is busy or replicas cannot be reached, is only
-    /// counted after [`PATIENCE`].
+    /// counted after [`RETRY_TIMEOUT`].
     #[expect(clippy::disallowed_methods, reason = "a tool's patience follows the real clock")]
     fn finished(&mut self, mut sent: Sent, result: Result<Written, Error>) {
         self.under_way -= 1;
@@ -382,7 +382,7 @@ impl Import {
             && *status != Status::FULL
         {
             let first = *sent.first_refused.get_or_insert(now);
-            if now.duration_since(first) < PATIENCE && !self.has_lost_patience {
+            if now.duration_since(first) < RETRY_TIMEOUT && !self.has_timed_out {
                 // Writes that were sent together are refused together, and halve it once.
                 if self.again.is_empty() {
                     self.depth = (self.depth / 2).max(DEPTH_MIN);
@@ -390,9 +390,9 @@ impl Import {
                 sent.due = Some(now + PAUSE.max(*retry_after));
                 return self.again.push_back(sent);
             }
-            self.has_lost_patience = true;
+            self.has_timed_out = true;
         }
-        self.has_lost_patience &= result.is_err();
+        self.has_timed_out &= result.is_err();
         self.answered += 1;
         if self.answered >= self.depth {
             self.answered = 0;

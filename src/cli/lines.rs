@@ -13,7 +13,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 
-use crate::cli::data::{moment, moment_of};
+use crate::cli::data::{format_time, parse_expiry_time};
 pub(crate) use crate::cli::lines::error::LineError;
 
 /// Format of a line.
@@ -120,7 +120,7 @@ impl Line {
             Expiry::At(millis) => {
                 let left = millis.saturating_sub(now.as_millis()).max(1);
                 document.ttl = Some(Span(Duration::from_millis(left)));
-                document.expires_at = Some(moment(millis.saturating_mul(1000)));
+                document.expires_at = Some(format_time(millis.saturating_mul(1000)));
             }
         }
         (document.key, document.key_base64) = text_or_base64(&self.key);
@@ -179,7 +179,7 @@ impl Document {
         }
         // The expiry time takes precedence over the remaining time at the export.
         let expiry = match (&self.expires_at, self.ttl) {
-            (Some(text), _) => Expiry::At(moment_of(text).map_err(LineError::Time)?),
+            (Some(text), _) => Expiry::At(parse_expiry_time(text).map_err(LineError::Time)?),
             (None, Some(ttl)) => Expiry::After(ttl),
             (None, None) => Expiry::Default,
         };

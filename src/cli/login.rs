@@ -39,7 +39,7 @@ pub(super) fn run(arguments: LoginArguments) -> Outcome {
     let login = Login { addresses: remote::addresses(&addresses)?, ..login };
     let server = Server { addr: login.addresses.clone(), ..arguments.server };
     drop(remote::connect_as(&server, remote::TIMEOUT_SHORT, Some(login.clone()))?);
-    let path = place().ok_or_else(|| {
+    let path = login_path().ok_or_else(|| {
         Failure::usage(format!(
             "cannot save the login: HOME is not set; set {VARIABLE} to the login instead"
         ))
@@ -102,7 +102,7 @@ fn from_input() -> Result<Login, Failure> {
 }
 
 /// The file of the kept login.
-fn place() -> Option<PathBuf> {
+fn login_path() -> Option<PathBuf> {
     user_file("XDG_CONFIG_HOME", ".config", "login")
 }
 
@@ -113,7 +113,7 @@ pub(crate) fn of(addresses: &[String]) -> Result<Option<Login>, Failure> {
         let login = text.parse().map_err(|what| Failure::usage(format!("{VARIABLE}: {what}")));
         return login.map(Some);
     }
-    let Some(path) = place() else { return Ok(None) };
+    let Some(path) = login_path() else { return Ok(None) };
     let Ok(text) = std::fs::read_to_string(&path) else { return Ok(None) };
     let login: Login = text.parse().map_err(|what| {
         Failure::usage(format!(

@@ -46,8 +46,8 @@ pub(super) fn run(arguments: ShellArguments) -> Outcome {
     let io_failure =
         |error: ReadlineError| Failure::usage(format!("cannot read the terminal: {error}"));
     let config = Config::builder().max_history_size(1000).map_err(io_failure)?.build();
-    let mut editor = Editor::<Words, FileHistory>::with_config(config).map_err(io_failure)?;
-    editor.set_helper(Some(Words::all()));
+    let mut editor = Editor::<ShellHelper, FileHistory>::with_config(config).map_err(io_failure)?;
+    editor.set_helper(Some(ShellHelper::all()));
     let history = history();
     if let Some(path) = &history {
         // The first time there is no history.
@@ -188,13 +188,13 @@ impl Shell {
 }
 
 /// Completes the names of commands and options.
-struct Words {
+struct ShellHelper {
     /// Each command with its options.
     commands: Vec<(String, Vec<String>)>,
 }
 
-impl Words {
-    fn all() -> Words {
+impl ShellHelper {
+    fn all() -> ShellHelper {
         let command = Arguments::command();
         let here = command.get_subcommands().filter(|it| !NOT_HERE.contains(&it.get_name()));
         let options = |command: &clap::Command| -> Vec<String> {
@@ -206,7 +206,7 @@ impl Words {
             here.map(|it| (it.get_name().to_owned(), options(it))).collect();
         commands.extend(OWN.map(|own| (own.to_owned(), Vec::new())));
         commands.sort();
-        Words { commands }
+        ShellHelper { commands }
     }
 
     /// Start of the last word of the line, and its completions.
@@ -225,7 +225,7 @@ impl Words {
     }
 }
 
-impl Completer for Words {
+impl Completer for ShellHelper {
     type Candidate = String;
 
     fn complete(
@@ -238,13 +238,13 @@ impl Completer for Words {
     }
 }
 
-impl Hinter for Words {
+impl Hinter for ShellHelper {
     type Hint = String;
 }
 
-impl Highlighter for Words {}
-impl Validator for Words {}
-impl Helper for Words {}
+impl Highlighter for ShellHelper {}
+impl Validator for ShellHelper {}
+impl Helper for ShellHelper {}
 
 #[cfg(test)]
 mod tests {
@@ -283,7 +283,7 @@ mod tests {
 
     #[test]
     fn commands_and_their_options_are_completed() {
-        let words = Words::all();
+        let words = ShellHelper::all();
         assert_eq!(words.complete_line("ge"), (0, vec!["get".to_owned()]));
         assert_eq!(words.complete_line("put k v --if-a").1, ["--if-absent"]);
         assert_eq!(words.complete_line("ns cr").1, ["create"]);

@@ -23,7 +23,7 @@ use crate::cli::{Exit, Failure, Outcome};
 const NAMESPACES_MAX: usize = 15;
 
 /// What all nodes report at a time.
-struct Look {
+struct ClusterSample {
     at: Instant,
     status: ClusterStatus,
     /// The documents of `stats`, by node.
@@ -31,10 +31,10 @@ struct Look {
 }
 
 #[expect(clippy::disallowed_methods, reason = "a tool that watches a cluster, not a shard")]
-fn look(nodes: &mut Nodes) -> Result<Look, Failure> {
+fn sample(nodes: &mut Nodes) -> Result<ClusterSample, Failure> {
     let status = nodes.status()?;
     let stats = nodes.each(&status, |client| parse(&client.stats().map_err(failure)?));
-    Ok(Look { at: Instant::now(), status, stats: stats.into_iter().collect() })
+    Ok(ClusterSample { at: Instant::now(), status, stats: stats.into_iter().collect() })
 }
 
 /// The load between two looks.
@@ -127,9 +127,9 @@ impl Load {
 }
 
 /// The sums of each namespace over all nodes.
-fn namespaces(look: &Look) -> BTreeMap<String, [u64; 5]> {
+fn namespaces(sample: &ClusterSample) -> BTreeMap<String, [u64; 5]> {
     let mut sums: BTreeMap<String, [u64; 5]> = BTreeMap::new();
-    let rows = look.stats.values().filter_map(|stats| stats["namespaces"].as_array()).flatten();
+    let rows = sample.stats.values().filter_map(|stats| stats["namespaces"].as_array()).flatten();
     for row in rows {
         let sum = sums.entry(row["name"].as_str().unwrap_or_default().to_owned()).or_default();
         for (sum, field) in sum.iter_mut().zip(["gets", "writes", "errors", "keys", "bytes"]) {
@@ -140,7 +140,7 @@ fn namespaces(look: &Look) -> BTreeMap<String, [u64; 5]> {
 }
 
 impl<'a> Frame<'a> {
-    fn between(before: &Look, now: &'a Look) -> Frame<'a> {
+    fn between(before: &ClusterSample, now: &'a ClusterSample) -> Frame<'a> {
         let seconds = now.at.duration_since(before.at).as_secs_f64().max(0.001);
         let node = |row: &'a NodeRow| {
             let (old, new) = (before.stats.get(&row.id), now.stats.get(&row.id));
@@ -254,14 +254,14 @@ fn pause(time: Duration) {
 pub(super) fn run(arguments: TopArguments) -> Outcome {
     let mut nodes = Nodes::new(&arguments.server)?;
     let interval = arguments.interval.0.max(Duration::from_millis(100));
-    let mut before = look(&mut nodes)?;
+    let mut before = sample(&mut nodes)?;
     let is_live = Output::stdout().is_terminal() && !arguments.server.json;
     if is_live {
         watch_keys();
     }
     loop {
         pause(interval);
-        let now = look(&mut nodes)?;
+        let now = sample(&mut nodes)?;
         let frame = Frame::between(&before, &now);
         let mut output = Output::stdout();
         let printed = match arguments.server.json {

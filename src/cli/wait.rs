@@ -12,7 +12,7 @@ use crate::cli::arguments::Server;
 use crate::cli::{Failure, remote};
 
 /// Interval of status requests.
-const LOOK: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of consecutive failed requests.
 const SILENCES_MAX: u32 = 20;
 
@@ -76,7 +76,7 @@ fn bar() -> ProgressBar {
 
 #[expect(clippy::disallowed_methods, reason = "a tool that waits for a cluster, not a shard")]
 fn pause() {
-    std::thread::sleep(LOOK);
+    std::thread::sleep(CHECK_INTERVAL);
 }
 
 #[cfg(test)]

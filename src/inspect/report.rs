@@ -125,10 +125,10 @@ impl<'a, W: Write> Report<'a, W> {
             record.token,
             record.namespace.0,
             shown(record.key),
-            moment(record.timestamp.wall().0),
+            format_time(record.timestamp.wall().0),
         )?;
         if record.expiry_ms != 0 {
-            write!(self.out, " expires={}", moment(record.expiry_ms.saturating_mul(1000)))?;
+            write!(self.out, " expires={}", format_time(record.expiry_ms.saturating_mul(1000)))?;
         }
         if record.kind != Kind::Delete {
             write!(
@@ -201,9 +201,9 @@ fn record_json(path: &Path, place: (&str, u64), record: &RecordRef<'_>, version:
     let (name, value) = text_or_base64("key", record.key);
     put(&name, value);
     put("version", version.to_string().into());
-    put("at", moment(record.timestamp.wall().0).into());
+    put("at", format_time(record.timestamp.wall().0).into());
     if record.expiry_ms != 0 {
-        put("expires_at", moment(record.expiry_ms.saturating_mul(1000)).into());
+        put("expires_at", format_time(record.expiry_ms.saturating_mul(1000)).into());
     }
     match record.kind {
         Kind::Put => {
@@ -241,7 +241,7 @@ fn siblings_json(state: &KeyState<'_>) -> Value {
                 document.insert(name, value);
             }
             if sibling.expiry_ms != 0 {
-                let expires = moment(sibling.expiry_ms.saturating_mul(1000));
+                let expires = format_time(sibling.expiry_ms.saturating_mul(1000));
                 document.insert("expires_at".into(), expires.into());
             }
             Value::Object(document)
@@ -265,7 +265,7 @@ fn shown(bytes: &[u8]) -> String {
 }
 
 /// Formats a time given in microseconds since 2024-01-01.
-pub(super) fn moment(micros: u64) -> String {
+pub(super) fn format_time(micros: u64) -> String {
     let unix = Duration::from_micros(micros.saturating_add(EPOCH_UNIX_MICROS));
     // The format ends with the year 9999.
     let last = Duration::from_secs(253_402_300_799);

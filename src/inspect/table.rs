@@ -17,7 +17,7 @@ use annulus_engine::tables::manifest::Owner;
 use serde_json::json;
 
 use crate::inspect::files::{Files, OpenFile, now};
-use crate::inspect::report::{Report, moment};
+use crate::inspect::report::{Report, format_time};
 
 /// Bytes per read of blocks and sections.
 const READ_SIZE: usize = 1 << 20;
@@ -52,7 +52,7 @@ pub(super) fn inspect<W: Write>(
             "index_bytes": footer.index_len,
             "first_token": format!("{:016x}", footer.first_token),
             "last_token": format!("{:016x}", footer.last_token),
-            "newest": moment(footer.timestamp_max >> 12),
+            "newest": format_time(footer.timestamp_max >> 12),
             "live_ranges": live.map(<[TokenRange]>::len),
         }),
     )?;

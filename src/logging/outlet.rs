@@ -16,7 +16,7 @@ pub(super) const WAITING_BYTES_MAX: usize = 4 << 20;
 /// What a waiting line costs beyond its bytes.
 const LINE_BYTES: usize = 64;
 /// How often a writer that has lost lines tries to say so, and calls its chore.
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Makes the line that says how many were lost; nothing where nothing but results belongs.
 pub(super) type Notice = fn(lost: u64) -> String;
@@ -127,7 +127,7 @@ impl<W: FnMut(&[u8]) -> io::Result<usize>> Writer<W> {
                 Err(TryRecvError::Empty) => {
                     // What found no room came after all that has been written now.
                     self.report_lost();
-                    queue.recv_timeout(LOOK)
+                    queue.recv_timeout(CHECK_INTERVAL)
                 }
                 Err(TryRecvError::Disconnected) => Err(RecvTimeoutError::Disconnected),
                 Ok(item) => Ok(item),

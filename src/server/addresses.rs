@@ -56,10 +56,10 @@ impl Addresses {
 
     /// Records the results of lookups. Returns whether an address has changed.
     fn note_found(&mut self, found: Vec<(String, SocketAddr)>) -> bool {
-        let is_news = |(name, address): (String, SocketAddr)| {
+        let is_changed = |(name, address): (String, SocketAddr)| {
             self.found.insert(name, address) != Some(address)
         };
-        found.into_iter().map(is_news).fold(false, |any, it| any | it)
+        found.into_iter().map(is_changed).fold(false, |any, it| any | it)
     }
 }
 

@@ -17,11 +17,11 @@ use annulus_node::metrics::Process;
 use crate::server::node::{Node, State};
 
 /// Interval of the checks.
-const LOOK: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Free memory that is worth returning, in bytes.
-const WORTH_BYTES: u64 = 64 << 20;
+const TRIM_BYTES_MIN: u64 = 64 << 20;
 /// Most CPU time of a calm process between two checks, in microseconds.
-const CALM_MICROS: u64 = 200_000;
+const IDLE_CPU_US_MAX: u64 = 200_000;
 
 /// Buffers of at least this size are mapped individually, and unmapped when they are freed.
 #[cfg(target_env = "gnu")]
@@ -47,7 +47,7 @@ pub(super) fn watch(node: &Arc<Node>) -> std::io::Result<()> {
         let memory = node.config().memory;
         let mut watch = TrimWatch::default();
         while node.state() != State::Draining {
-            crate::server::pause(LOOK);
+            crate::server::pause(CHECK_INTERVAL);
             let process = Process::probe();
             if watch.is_due(&process, memory) {
                 trim();
@@ -80,7 +80,7 @@ impl TrimWatch {
         self.cpu_micros = process.cpu_micros;
         self.left = self.left.min(process.resident_bytes);
         let grown = process.resident_bytes - self.left;
-        grown >= WORTH_BYTES && (spent <= CALM_MICROS || process.resident_bytes > memory)
+        grown >= TRIM_BYTES_MIN && (spent <= IDLE_CPU_US_MAX || process.resident_bytes > memory)
     }
 
     fn trimmed(&mut self, left: u64) {

@@ -7,7 +7,7 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use annulus_backup::give_way;
+use annulus_backup::lower_thread_priority;
 use annulus_engine::disk::Disk as _;
 use annulus_engine::driver::RingDisk;
 use annulus_engine::identity::Identity;
@@ -136,7 +136,7 @@ impl Services {
         };
         let (offset, size) = (read.offset, read.size as usize);
         on_a_thread(move || {
-            give_way();
+            lower_thread_priority();
             renew(&dir).map_err(text)?;
             let mut bytes = vec![0; size];
             let read = std::fs::File::open(&path).and_then(|file| {

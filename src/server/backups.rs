@@ -14,10 +14,12 @@ use annulus_backup::archive::INTERVAL;
 use annulus_backup::catalog::Catalog;
 use annulus_backup::cluster::monotonic_now;
 use annulus_backup::create::BackupOptions;
-use annulus_backup::schedule::{Archiver, Event, LOOK, Plan, UnbrokenFrom, pause_after, wait};
+use annulus_backup::schedule::{
+    Archiver, CHECK_INTERVAL, Event, Plan, UnbrokenFrom, pause_after, wait,
+};
 use annulus_backup::session::{Session, keep_leases};
 use annulus_backup::target::{Key, Target};
-use annulus_backup::{BackupError, Connector, give_way};
+use annulus_backup::{BackupError, Connector, lower_thread_priority};
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
 use annulus_net::client::{Access, ClientOptions};
 use annulus_node::metadata::authority::Authority;
@@ -43,7 +45,7 @@ pub(super) fn start(node: &Arc<Node>) -> Option<JoinHandle<()>> {
     let started =
         tokio::runtime::Builder::new_current_thread().enable_all().build().and_then(|runtime| {
             std::thread::Builder::new().name(THREAD_NAME.into()).spawn(move || {
-                give_way();
+                lower_thread_priority();
                 runtime.block_on(Scheduler::new(&own, &backups).run());
             })
         });
@@ -113,7 +115,12 @@ impl<'a> Scheduler<'a> {
         let session = &*self.session;
         let backing_up = async {
             while !session.is_stopped() {
-                wait(session, self.unbroken_from.as_ref(), self.back_up().await.min(LOOK)).await;
+                wait(
+                    session,
+                    self.unbroken_from.as_ref(),
+                    self.back_up().await.min(CHECK_INTERVAL),
+                )
+                .await;
             }
         };
         let archiving = async {
@@ -161,7 +168,8 @@ impl<'a> Scheduler<'a> {
 
     /// Makes a backup if one is due. Returns when to check again.
     async fn back_up(&self) -> Duration {
-        let due = async { self.plan()?.look(&mut |event| self.record(event)).await }.await;
+        let due =
+            async { self.plan()?.back_up_if_due(&mut |event| self.record(event)).await }.await;
         self.node.update_backups(|health| {
             health.backup_error = due.as_ref().err().map(BackupError::to_string)
         });

@@ -16,7 +16,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 
 /// How often the files are checked for changes.
-const LOOK: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Longest PKCS #8 encoding of an RSA key of 2,048 bits, in bytes.
 const RSA_2048_SIZE_MAX: usize = 1300;
 
@@ -119,12 +119,12 @@ impl Certificates {
         let (mut seen, mut reminder) = (self.changed(), expiry::Reminder::default());
         loop {
             if let end @ 1.. = self.end.load(Ordering::Relaxed)
-                && let Some(days) = reminder.look(end, now())
+                && let Some(days) = reminder.reminder_due(end, now())
             {
                 let file = self.cert.display();
                 tracing::warn!(%file, days, "the certificate expires soon; replace tls-cert and tls-key");
             }
-            crate::server::pause(LOOK);
+            crate::server::pause(CHECK_INTERVAL);
             let changed = self.changed();
             if changed == seen {
                 continue;

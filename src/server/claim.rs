@@ -8,7 +8,7 @@ use std::path::Path;
 
 use annulus_backup::volume::is_of_volume;
 use annulus_cluster::linearizable::value::SINGLE_NODE;
-use annulus_cluster::rebalance::{ClusterMap, MemberPlace};
+use annulus_cluster::rebalance::{ClusterMap, MemberLocation};
 use annulus_cluster::{NodeId, NodeInfo};
 use annulus_engine::disk::Disk;
 use annulus_engine::driver::RingDisk;
@@ -277,7 +277,7 @@ fn begin(node: &Node, disk_free: u64) -> Result<Begun, NodeError> {
         let schema = schema.with_origin(random_numbers()?[0] | 1);
         let schema = schema.with_secret(ClusterSecret(random_bytes()?));
         let cluster = config.cluster_key(schema.origin(), true)?.cluster();
-        let schema = found_alone(node, schema, cluster, config.partition_bits)?;
+        let schema = bootstrap_single_node(node, schema, cluster, config.partition_bits)?;
         return Ok(Begun { schema, own: SINGLE_NODE, shard_count: None });
     }
     if !Members::names(join, node.peer_address(), advertise) {
@@ -285,7 +285,7 @@ fn begin(node: &Node, disk_free: u64) -> Result<Begun, NodeError> {
     }
     let members = Members::resolve(join, node.peer_address(), advertise)?;
     let key = config.cluster_key(members.digest(), false)?;
-    let nodes = founding_nodes(node, &members);
+    let nodes = initial_members(node, &members);
     let map = ClusterMap::found(key.cluster(), members.digest(), config.partition_bits, nodes);
     let own = OriginId(members.own().0);
     Ok(Begun { schema: schema.founded(map), own, shard_count: None })
@@ -293,18 +293,18 @@ fn begin(node: &Node, disk_free: u64) -> Result<Begun, NodeError> {
 
 /// The members that found a cluster. All of them must begin with the same topology, so configured locations
 /// take effect with its first change (`replication/rebalance/places.rs`), unless the node is the only one.
-fn founding_nodes(node: &Node, members: &Members) -> Vec<NodeInfo> {
-    node.note_founding();
+fn initial_members(node: &Node, members: &Members) -> Vec<NodeInfo> {
+    node.note_bootstrap();
     let mut nodes = members.nodes().to_vec();
     if let [only] = nodes.as_mut_slice() {
-        let MemberPlace { dc, rack, weight, .. } = node.wanted_place().or_as_in(only);
+        let MemberLocation { dc, rack, weight, .. } = node.wanted_place().or_as_in(only);
         *only = NodeInfo { dc, rack, weight, ..only.clone() };
     }
     nodes
 }
 
 /// Creates a cluster with this node as the only one, which others can join.
-pub(super) fn found_alone(
+pub(super) fn bootstrap_single_node(
     node: &Node,
     schema: Schema,
     cluster: u128,
@@ -312,7 +312,7 @@ pub(super) fn found_alone(
 ) -> Result<Schema, NodeError> {
     let (own, advertise) = (node.peer_address(), node.config().advertise.as_deref());
     let members = Members::resolve(&[node.peer_name()], own, advertise)?;
-    let nodes = founding_nodes(node, &members);
+    let nodes = initial_members(node, &members);
     let map = ClusterMap::found(cluster, schema.origin(), partition_bits, nodes);
     Ok(schema.founded(map))
 }

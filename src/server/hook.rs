@@ -46,7 +46,7 @@ impl Hook {
 
     /// To be called every second or so, with the time since a fixed moment: starts the program if nodes
     /// should be added or removed, and supervises a running one.
-    pub(super) fn look(
+    pub(super) fn tick(
         &mut self,
         now: Duration,
         recommendation: Recommendation,
@@ -154,19 +154,19 @@ mod tests {
         fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
         let mut hook = Hook::new(program, Duration::from_secs(5));
         let recommendation = Recommendation { nodes: 2, why: "load" };
-        let mut look = |second, recommendation| {
-            hook.look(Duration::from_secs(second), recommendation, NodeId(7), "h:1");
+        let mut tick = |second, recommendation| {
+            hook.tick(Duration::from_secs(second), recommendation, NodeId(7), "h:1");
             hook.running.is_some()
         };
-        assert!(!look(0, Recommendation::default()));
-        assert!((1..9).all(|second| look(second, recommendation)));
+        assert!(!tick(0, Recommendation::default()));
+        assert!((1..9).all(|second| tick(second, recommendation)));
         fs::write(go, "").unwrap();
-        while look(9, recommendation) {
+        while tick(9, recommendation) {
             std::thread::yield_now();
         }
-        assert!(!look(13, recommendation), "it may take a while until the new node is seen");
-        assert!(look(14, recommendation));
-        while look(15, Recommendation::default()) {
+        assert!(!tick(13, recommendation), "it may take a while until the new node is seen");
+        assert!(tick(14, recommendation));
+        while tick(15, Recommendation::default()) {
             std::thread::yield_now();
         }
         assert_eq!(fs::read_to_string(output).unwrap(), "+2 7 h:1\n+2 7 h:1\n");

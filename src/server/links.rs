@@ -331,7 +331,7 @@ impl LinkSet {
     /// two nodes whose links always break would wake each other for ever.
     pub(crate) fn arrived(&mut self, node: NodeId, boot_epoch: u64) {
         let Some(peer) = self.peer(node) else { return };
-        let is_news = boot_epoch > self.peers[peer].boot_epoch;
+        let is_new = boot_epoch > self.peers[peer].boot_epoch;
         self.peers[peer].boot_epoch = boot_epoch.max(self.peers[peer].boot_epoch);
         if self.is_held {
             return;
@@ -341,7 +341,7 @@ impl LinkSet {
             if link.peer != peer {
                 continue;
             }
-            link.hastened &= !is_news;
+            link.hastened &= !is_new;
             if matches!(link.state, State::Asleep(_)) && !link.hastened {
                 link.hastened = true;
                 self.begin(index);
@@ -366,7 +366,7 @@ impl LinkSet {
             }
             Err(refusal) => {
                 if refusal == PeerRefusal::Version {
-                    let (node, reason) = (link.target.node.0, dialer.farewell());
+                    let (node, reason) = (link.target.node.0, dialer.close_reason());
                     tracing::error!(node, said = reason, "upgrade the older of the two nodes");
                 }
                 let is_copy = dialer.is_copy();

@@ -11,11 +11,11 @@ use annulus_cluster::{KnownRings, NodeId};
 use annulus_engine::driver::{RingWaker, host_clocks};
 use annulus_engine::model::causality::ContextSecret;
 use annulus_engine::model::{ClockState, NamespaceId, NodeClock, OriginId, Timestamp, WallMicros};
-use annulus_net::driver::{Detached, Mesh, Seats};
+use annulus_net::driver::{ClientSlots, Detached, Mesh};
 use annulus_net::login::Credential;
 use annulus_net::wire::status::Status;
 use annulus_node::metadata::acceptor::Registers;
-use annulus_node::metadata::member_commands::WantedPlace;
+use annulus_node::metadata::member_commands::ConfiguredLocation;
 use annulus_node::metadata::namespaces::Schema;
 use annulus_node::metadata::users;
 use annulus_node::metrics::{
@@ -142,7 +142,7 @@ pub(crate) struct Node {
     pub(super) settings: Settings,
     contacts: Contacts,
     /// Counts the client connections of all shards.
-    seats: Arc<Seats>,
+    client_slots: Arc<ClientSlots>,
     identity: OnceLock<(NodeIdentity, Arc<Mesh<ShardMessage>>)>,
     /// Whether it may take part in its cluster.
     pub(super) admission: Admission,
@@ -150,7 +150,7 @@ pub(crate) struct Node {
     health: OnceLock<Vec<ShardHealth>>,
     state: AtomicU8,
     /// Whether the node founds a cluster with others that have not agreed on its configured location yet.
-    is_founding: AtomicBool,
+    is_bootstrapping: AtomicBool,
     end: End,
     /// Counts changes of state, namespaces and inboxes.
     changes: AtomicU64,
@@ -183,12 +183,12 @@ impl Node {
             settings: Settings::new(&config, source),
             config,
             contacts,
-            seats: Arc::default(),
+            client_slots: Arc::default(),
             identity: OnceLock::new(),
             admission: Admission::default(),
             health: OnceLock::new(),
             state: AtomicU8::new(State::Starting as u8),
-            is_founding: AtomicBool::new(false),
+            is_bootstrapping: AtomicBool::new(false),
             end: End::default(),
             changes: AtomicU64::new(1),
             schema: RwLock::new(Arc::new(schema)),
@@ -208,8 +208,8 @@ impl Node {
     }
 
     /// Counts the client connections of all shards.
-    pub(super) fn seats(&self) -> &Arc<Seats> {
-        &self.seats
+    pub(super) fn client_slots(&self) -> &Arc<ClientSlots> {
+        &self.client_slots
     }
 
     /// As at the start.
@@ -246,27 +246,27 @@ impl Node {
     }
 
     /// Records that the node founds a cluster with others in this start.
-    pub(super) fn note_founding(&self) {
-        self.is_founding.store(true, Ordering::Release);
+    pub(super) fn note_bootstrap(&self) {
+        self.is_bootstrapping.store(true, Ordering::Release);
     }
 
     /// Ends the founding if the topology has the configured location: from then on it determines the node's
     /// weight.
-    pub(super) fn end_founding(&self) {
-        if self.is_founding() && self.identity().is_some() && self.is_placed() {
-            self.is_founding.store(false, Ordering::Release);
+    pub(super) fn end_bootstrap(&self) {
+        if self.is_bootstrapping() && self.identity().is_some() && self.is_placed() {
+            self.is_bootstrapping.store(false, Ordering::Release);
         }
     }
 
-    pub(super) fn is_founding(&self) -> bool {
-        self.is_founding.load(Ordering::Acquire)
+    pub(super) fn is_bootstrapping(&self) -> bool {
+        self.is_bootstrapping.load(Ordering::Acquire)
     }
 
     /// The location of the node, as configured at this start. Its weight counts until the topology has it
     /// once; from then on `annulus weight` changes it.
-    pub(super) fn wanted_place(&self) -> WantedPlace {
+    pub(super) fn wanted_place(&self) -> ConfiguredLocation {
         let place = self.config.place.clone();
-        WantedPlace { weight: place.weight.filter(|_| self.is_founding()), ..place }
+        ConfiguredLocation { weight: place.weight.filter(|_| self.is_bootstrapping()), ..place }
     }
 
     /// Whether the topology has the configured location of the node.
@@ -366,7 +366,7 @@ impl Node {
     pub(crate) fn set_schema(&self, schema: Schema) {
         self.security.follow(schema.secrets());
         *self.schema.write().expect("no holder of this lock panics") = Arc::new(schema);
-        self.end_founding();
+        self.end_bootstrap();
         // There may be new members.
         self.want_names();
         self.changed();

@@ -26,7 +26,7 @@ use crate::server::hook::Hook;
 use crate::server::node::{Node, State};
 
 /// Interval of the measurements.
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The last second counts for one part in this many of the load, which is a moving average.
 const SHARE: u64 = 4;
 
@@ -38,11 +38,11 @@ fn nanos(time: Duration) -> u64 {
 pub(super) fn start(node: &Arc<Node>) -> std::io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
     let node = Arc::clone(node);
-    let work = move || runtime.block_on(look_after(&node));
+    let work = move || runtime.block_on(monitor_load(&node));
     std::thread::Builder::new().name("annulus-scale".into()).spawn(work).map(drop)
 }
 
-async fn look_after(node: &Node) {
+async fn monitor_load(node: &Node) {
     let began = tokio::time::Instant::now();
     let scale = node.config().scale.clone();
     let (after_nanos, horizon_nanos) = (nanos(scale.after), nanos(scale.horizon));
@@ -50,7 +50,7 @@ async fn look_after(node: &Node) {
     let mut hook = scale.hook.clone().map(|program| Hook::new(program, scale.after));
     let (mut meter, mut recommended) = (Meter::default(), Recommendation::default());
     while node.state() != State::Draining {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
         let snapshot = counters_of(node).await;
         let now = began.elapsed();
         let live = node.live_config();
@@ -63,7 +63,8 @@ async fn look_after(node: &Node) {
             continue;
         };
         let copies = schema.copies_max();
-        let recommendation = scaler.look(Instant(nanos(now)), &members, copies, map.is_settled());
+        let recommendation =
+            scaler.recommend(Instant(nanos(now)), &members, copies, map.is_settled());
         node.note_scale(load, recommendation.nodes);
         if recommendation != recommended {
             tracing::info!(
@@ -77,7 +78,7 @@ async fn look_after(node: &Node) {
             // Another member acts; a hook that was started here is still supervised.
             let is_first = first.node == NodeId(snapshot.node);
             let recommendation = if is_first { recommendation } else { Recommendation::default() };
-            hook.look(now, recommendation, last.node, &node.client_address());
+            hook.tick(now, recommendation, last.node, &node.client_address());
         }
     }
 }
@@ -151,8 +152,8 @@ mod tests {
     fn node_load_is_that_of_its_busiest_resource() {
         let scale = Scale {
             hook: None,
-            after: LOOK,
-            horizon: LOOK,
+            after: CHECK_INTERVAL,
+            horizon: CHECK_INTERVAL,
             latency: Duration::from_millis(10),
             rate: 100,
         };

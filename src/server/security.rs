@@ -15,8 +15,8 @@ mod tickets;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use annulus_net::driver::ListenerTls;
-use annulus_net::peer_connection::farewell as peer_farewell;
-use annulus_net::server_connection::farewell;
+use annulus_net::peer_connection::refusal_frame as peer_refusal_frame;
+use annulus_net::server_connection::refusal_frame;
 use annulus_net::tls::{self, NODE_NAME, any_time, provider};
 use annulus_net::wire::peer::PeerRefusal;
 use annulus_net::wire::status::Status;
@@ -73,12 +73,12 @@ struct State {
     /// Names and addresses of this node.
     names: Vec<String>,
     files: Option<Arc<Certificates>>,
-    own: RwLock<Own>,
+    own: RwLock<SecretMaterial>,
 }
 
 /// What follows from the cluster's secrets.
 #[derive(Debug, Default)]
-struct Own {
+struct SecretMaterial {
     secrets: Vec<ClusterSecret>,
     trust: Option<Trust>,
 }
@@ -110,7 +110,7 @@ impl Trust {
 }
 
 impl State {
-    fn own(&self) -> RwLockReadGuard<'_, Own> {
+    fn own(&self) -> RwLockReadGuard<'_, SecretMaterial> {
         self.own.read().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -344,7 +344,7 @@ impl Security {
                 }
             },
         };
-        let own = Own { secrets: secrets.to_vec(), trust };
+        let own = SecretMaterial { secrets: secrets.to_vec(), trust };
         *self.state.own.write().unwrap_or_else(PoisonError::into_inner) = own;
     }
 
@@ -352,7 +352,7 @@ impl Security {
     pub(super) fn for_clients(&self) -> Option<ListenerTls> {
         self.state.files.as_ref().map(drop).or_else(|| self.state.certificate().map(drop))?;
         let refusal =
-            if self.guards.clients { farewell(Status::DENIED, NO_TLS) } else { Vec::new() };
+            if self.guards.clients { refusal_frame(Status::DENIED, NO_TLS) } else { Vec::new() };
         Some(ListenerTls { refusal, ..ListenerTls::optional(Arc::clone(&self.clients)) })
     }
 
@@ -371,7 +371,11 @@ impl Security {
         Some(ListenerTls {
             server: Arc::clone(&self.peers),
             client: Some(Arc::clone(&self.dialling)),
-            refusal: if self.guards.peers { peer_farewell(PeerRefusal::NoTls) } else { Vec::new() },
+            refusal: if self.guards.peers {
+                peer_refusal_frame(PeerRefusal::NoTls)
+            } else {
+                Vec::new()
+            },
             spares_own_host: false,
         })
     }

@@ -17,7 +17,7 @@ use annulus_node::commands::{
     apply_to_namespaces, export_users,
 };
 use annulus_node::metadata::authority::Authority;
-use annulus_node::metadata::member_commands::WantedPlace;
+use annulus_node::metadata::member_commands::ConfiguredLocation;
 use annulus_node::metadata::namespaces::Schema;
 use annulus_node::metadata::secret::ClusterSecret;
 use annulus_node::metadata::upgrade;
@@ -59,7 +59,7 @@ impl NodeServices for Services {
 
     fn execute(&self, command: AdminCommand) -> AdminJob {
         let services = self.clone();
-        Box::pin(async move { services.carry_out(command).await })
+        Box::pin(async move { services.run_command(command).await })
     }
 
     fn client_address(&self) -> String {
@@ -157,7 +157,7 @@ impl NodeServices for Services {
         })
     }
 
-    fn wanted_place(&self) -> WantedPlace {
+    fn wanted_place(&self) -> ConfiguredLocation {
         self.node.wanted_place()
     }
 
@@ -202,14 +202,14 @@ impl Services {
         HotReply::sum(loads.iter().map(|load| rates_of(load, &schema)))
     }
 
-    async fn carry_out(&self, command: AdminCommand) -> Reply {
+    async fn run_command(&self, command: AdminCommand) -> Reply {
         if command == AdminCommand::Stats {
             let stats = self.numbers().await.to_json_with(&self.node.backup_metrics());
             return Ok(stats.to_string().into());
         }
         let identity = self.node.identity().ok_or_else(|| failed(STARTING))?;
         match &command {
-            AdminCommand::Base(command) => self.carry_out_base(command, identity).await,
+            AdminCommand::Base(command) => self.execute_base(command, identity).await,
             AdminCommand::UserExport => {
                 Ok(json!(export_users(&self.node.schema())).to_string().into())
             }
@@ -219,7 +219,7 @@ impl Services {
         }
     }
 
-    async fn carry_out_base(&self, command: &Command, identity: &NodeIdentity) -> Reply {
+    async fn execute_base(&self, command: &Command, identity: &NodeIdentity) -> Reply {
         match command {
             Command::Status => {
                 let reply = StatusReply::of_one(&self.placement(identity), &self.numbers().await);

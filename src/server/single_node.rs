@@ -13,7 +13,7 @@ use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{Condition, Merge, Mutation, ScanRequest, Shard};
 use annulus_node::metadata::namespaces::{Mode, Schema};
 
-use crate::server::claim::{found_alone, random_numbers};
+use crate::server::claim::{bootstrap_single_node, random_numbers};
 use crate::server::error::NodeError;
 use crate::server::node::Node;
 use crate::server::thread::dir_name;
@@ -42,7 +42,7 @@ pub(super) async fn convert(
         0 => kept.with_origin(random_numbers()?[0] | 1),
         _ => kept,
     };
-    found_alone(node, kept, found.cluster, found.partition_bits)
+    bootstrap_single_node(node, kept, found.cluster, found.partition_bits)
 }
 
 /// Single nodes stored the values of linearizable namespaces without a header. The sequence of a write shows

@@ -124,8 +124,8 @@ pub(crate) async fn run(
         "too many connections: the limit is {} (`connections-max`)",
         budget.connections_max
     );
-    let farewell = server_connection::farewell(Status::BUSY, &full);
-    sockets.connections().share_seats(Arc::clone(node.seats()), farewell);
+    let refusal_frame = server_connection::refusal_frame(Status::BUSY, &full);
+    sockets.connections().share_client_slots(Arc::clone(node.client_slots()), refusal_frame);
     use_tls(&node, sockets.connections());
     // Kept open even by a node apart from its cluster, so that no other process gets the port.
     let mut peer_listener = peer_listener;

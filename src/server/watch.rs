@@ -9,13 +9,13 @@ use crate::server::health::ShardHealth;
 use crate::server::node::Node;
 
 /// Interval of the checks.
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Consecutive checks at which a shard's loop had not run since it was woken, before that is logged. An idle
 /// shard's loop runs ten times a second; checks are counted and not seconds, so that a pause of the whole
 /// process is not attributed to a shard.
-const LOOKS: u32 = 2;
+const STALLED_CHECKS: u32 = 2;
 /// It is logged again after this many further checks.
-const LOOKS_AGAIN: u32 = 30;
+const STALLED_CHECKS_REPEAT: u32 = 30;
 
 /// Checks each shard once a second.
 pub(super) struct Watch {
@@ -31,36 +31,36 @@ fn now() -> Instant {
 
 impl Watch {
     pub(super) fn new() -> Watch {
-        Watch { next: now() + LOOK, seen: Vec::new() }
+        Watch { next: now() + CHECK_INTERVAL, seen: Vec::new() }
     }
 
     /// To be called often; acts once a second.
-    pub(super) fn look(&mut self, node: &Node) {
+    pub(super) fn tick(&mut self, node: &Node) {
         let now = now();
         if now < self.next {
             return;
         }
-        self.next = now + LOOK;
+        self.next = now + CHECK_INTERVAL;
         let mut stalled = false;
         for (shard, health) in node.health().iter().enumerate() {
             if self.seen.len() <= shard {
                 self.seen.resize(shard + 1, (0, 0));
             }
-            let (turned, looks) = &mut self.seen[shard];
+            let (turned, checks) = &mut self.seen[shard];
             if health.turned() != *turned || !health.takes_turns() {
-                (*turned, *looks) = (health.turned(), 0);
+                (*turned, *checks) = (health.turned(), 0);
                 if health.set_stall_logged(false) {
                     tracing::warn!(shard, doing = %health, "the shard is responsive again");
                 }
                 continue;
             }
-            *looks += 1;
+            *checks += 1;
             stalled = true;
-            if *looks == LOOKS || *looks % LOOKS_AGAIN == 0 {
+            if *checks == STALLED_CHECKS || *checks % STALLED_CHECKS_REPEAT == 0 {
                 health.set_stall_logged(true);
                 tracing::warn!(
                     shard,
-                    seconds = *looks,
+                    seconds = *checks,
                     doing = %health,
                     "the shard is stalled: its thread is blocked by the system or by a task that does not yield"
                 );
@@ -91,10 +91,10 @@ impl StopWatch {
     }
 
     /// To be called often. Returns whether there is time left.
-    pub(super) fn look(&mut self, node: &Node) -> bool {
+    pub(super) fn tick(&mut self, node: &Node) -> bool {
         let now = now();
         let took = now.duration_since(self.begun);
-        if now.duration_since(self.woken) >= LOOK {
+        if now.duration_since(self.woken) >= CHECK_INTERVAL {
             // So that the logged state is current.
             self.woken = now;
             node.wake_all();

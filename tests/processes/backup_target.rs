@@ -18,7 +18,7 @@ use crate::support::server::{
     CommandOutput, Server, Setup, annulus, binary, eventually, run_with_input, scratch,
 };
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 fn text(path: &Path) -> &str {
     path.to_str().unwrap()
@@ -141,10 +141,10 @@ fn new_cluster_is_refused_until_the_target_is_transferred() {
     let new = new.with("backup-archive", "true").start();
     schedule::release_slot();
     let advice = format!("annulus backup transfer {}", text(&target));
-    eventually("status shows the refusal", PATIENCE, || {
+    eventually("status shows the refusal", WAIT_TIMEOUT, || {
         new.cli(&["status"]).text().contains(&advice)
     });
-    eventually("the log shows it", PATIENCE, || new.stderr().contains(&advice));
+    eventually("the log shows it", WAIT_TIMEOUT, || new.stderr().contains(&advice));
     assert!(new.stderr().contains("backup-keep is shorter than backup-every"));
     assert_eq!(metric(&new, "backup_failing"), Some(1));
     let _ = new.cli(&["restore", text(&target)]).expect_code(0);
@@ -155,7 +155,7 @@ fn new_cluster_is_refused_until_the_target_is_transferred() {
 
     let _ = new.cli(&["backup", "transfer", text(&target)]).expect_code(0);
     assert!(back_up(&old, &target, &[]).expect_code(2).stderr.contains("another cluster"));
-    eventually("the node makes backups again", PATIENCE, || {
+    eventually("the node makes backups again", WAIT_TIMEOUT, || {
         metric(&new, "backup_failing") == Some(0) && list(&target).len() > 1
     });
     assert!(metric(&new, "backup_archive_lag_seconds").is_some());
@@ -235,13 +235,13 @@ fn node_with_a_lost_disk_does_not_cover_for_a_missing_node() {
         setup.with("listen", &address(index + 3)).with("join", &members).start()
     };
     let (first, second, third) = (start("a", 0), start("b", 1), start("c", 2));
-    eventually("all nodes are backed up", PATIENCE, || {
+    eventually("all nodes are backed up", WAIT_TIMEOUT, || {
         let ran = back_up(&third, &target, &[]);
         ran.code == 0 && ran.json()["missing_nodes"] == serde_json::json!([])
     });
     drop((first, second));
     let _wiped = start("empty", 0);
-    eventually("the backup is refused", PATIENCE, || {
+    eventually("the backup is refused", WAIT_TIMEOUT, || {
         let ran = back_up(&third, &target, &[]);
         assert_ne!(ran.code, 0);
         ran.stderr.contains("lost a disk")
@@ -255,14 +255,16 @@ fn vanished_target_is_reported_and_not_recreated() {
     let node = setup(dir.path(), "a").with("backup", text(&target));
     let node = node.with("backup-archive", "true").start();
     schedule::release_slot();
-    eventually("a backup is made", PATIENCE, || node.stderr().contains("a backup was made"));
+    eventually("a backup is made", WAIT_TIMEOUT, || node.stderr().contains("a backup was made"));
     fs::rename(&target, &unmounted).unwrap();
-    eventually("status shows the error", PATIENCE, || {
+    eventually("status shows the error", WAIT_TIMEOUT, || {
         node.cli(&["status"]).text().contains("its contents have disappeared")
     });
     assert!(!target.exists());
     let _ = back_up(&node, &target, &[]).expect_code(0);
-    eventually("the archive continues", PATIENCE, || metric(&node, "backup_failing") == Some(0));
+    eventually("the archive continues", WAIT_TIMEOUT, || {
+        metric(&node, "backup_failing") == Some(0)
+    });
 }
 
 #[test]
@@ -323,7 +325,9 @@ fn backups_in_a_directory_are_private() {
 fn backup_options_without_a_target_get_a_warning() {
     let dir = scratch();
     let node = setup(dir.path(), "node").with("backup-every", "1h").start();
-    eventually("the node warns", PATIENCE, || node.stderr().contains("backup-every has no effect"));
+    eventually("the node warns", WAIT_TIMEOUT, || {
+        node.stderr().contains("backup-every has no effect")
+    });
 }
 
 const DUMMY: [&str; 3] =
@@ -350,7 +354,7 @@ fn node_keeps_serving_and_reports_invalid_bucket_settings() {
     for (number, (variables, reported)) in cases.into_iter().enumerate() {
         let node = setup(dir.path(), &format!("node-{number}")).with("backup", "s3://bucket/b");
         let node = node.under(&[&["env", "-i"], &variables[..]].concat()).start();
-        eventually(reported, PATIENCE, || node.cli(&["status"]).text().contains(reported));
+        eventually(reported, WAIT_TIMEOUT, || node.cli(&["status"]).text().contains(reported));
         assert_eq!(metric(&node, "backup_failing"), Some(1));
         node.namespace().put(b"key", b"value").unwrap();
         let _ = node.terminate();

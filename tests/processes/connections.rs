@@ -32,8 +32,8 @@ fn idle_connection_is_closed_after_the_idle_timeout() {
             thread::sleep(Duration::from_millis(250));
         }
     });
-    let farewell = quiet.farewell().unwrap().expect("it is told why");
-    assert!(farewell.message().contains("idle"), "{}", farewell.message());
+    let close = quiet.read_close().unwrap().expect("it is told why");
+    assert!(close.message().contains("idle"), "{}", close.message());
     assert!(begin.elapsed() >= Duration::from_millis(900), "{:?}", begin.elapsed());
     requester.join().unwrap();
 }
@@ -48,9 +48,9 @@ fn connection_limit_spans_shards_and_excess_gets_an_error() {
     for _ in 0..5 {
         let mut one_more = Raw::connect(server.client).unwrap();
         one_more.send(0, &Outgoing::Hello(Hello::default())).unwrap();
-        let farewell = one_more.farewell().unwrap().expect("it is told why");
-        assert_eq!(farewell.status(), Status::BUSY);
-        assert!(farewell.message().contains("connections-max"), "{}", farewell.message());
+        let close = one_more.read_close().unwrap().expect("it is told why");
+        assert_eq!(close.status(), Status::BUSY);
+        assert!(close.message().contains("connections-max"), "{}", close.message());
     }
     all.truncate(15);
     eventually("places are free again", Duration::from_secs(10), || connect().is_ok());

@@ -109,7 +109,7 @@ fn hold(nodes: &Nodes, near: u64, far: u64) -> bool {
 }
 
 /// Retries an idempotent operation until it succeeds.
-fn insist<T, E: std::fmt::Debug>(mut act: impl FnMut() -> Result<T, E>) -> T {
+fn retry_until_ok<T, E: std::fmt::Debug>(mut act: impl FnMut() -> Result<T, E>) -> T {
     let mut last = None;
     for _ in 0..200 {
         match act() {
@@ -134,7 +134,7 @@ fn added_data_centre_receives_all_records_under_load() {
     let name = |number: u32| format!("key-{number}").into_bytes();
     let (near, far) = (nodes.namespace(2, "default"), nodes.namespace(5, "default"));
     for number in 0..300 {
-        let _ = insist(|| near.put(&name(number), b"0"));
+        let _ = retry_until_ok(|| near.put(&name(number), b"0"));
     }
 
     let is_over = AtomicBool::new(false);
@@ -145,8 +145,8 @@ fn added_data_centre_receives_all_records_under_load() {
                 rounds += 1;
                 let value = rounds.to_string().into_bytes();
                 for number in 0..100 {
-                    let _ = insist(|| near.put(&name(number), &value));
-                    assert_eq!(insist(|| near.get(&name(number))).as_ref(), Some(&value));
+                    let _ = retry_until_ok(|| near.put(&name(number), &value));
+                    assert_eq!(retry_until_ok(|| near.get(&name(number))).as_ref(), Some(&value));
                 }
             }
             rounds
@@ -154,7 +154,7 @@ fn added_data_centre_receives_all_records_under_load() {
         let reader = scope.spawn(|| {
             while !is_over.load(Ordering::Relaxed) {
                 for number in 100..300 {
-                    let found = insist(|| far.get(&name(number)));
+                    let found = retry_until_ok(|| far.get(&name(number)));
                     assert_eq!(found.as_deref(), Some(&b"0"[..]), "{number}, from the second");
                 }
             }
@@ -173,7 +173,7 @@ fn added_data_centre_receives_all_records_under_load() {
     (1..=3).for_each(|node| nodes.kill_nine(node));
     for number in 0..300 {
         let value = if number < 100 { rounds } else { 0 };
-        let found = insist(|| far.get(&name(number)));
+        let found = retry_until_ok(|| far.get(&name(number)));
         assert_eq!(found, Some(value.to_string().into_bytes()), "{number}, without the first");
     }
 }

@@ -24,7 +24,7 @@ use crate::support::child;
 use crate::support::nodes::free_ports;
 use crate::support::server::{Server, Setup, eventually, scratch};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn start(dir: &tempfile::TempDir, shards: &str) -> Server {
     Setup::new(dir.path().join("data")).with("shards", shards).start()
@@ -41,7 +41,11 @@ fn create_again(server: &Server, name: &str, mode: &str) {
 
 fn options(address: SocketAddr) -> ClientOptions {
     let addresses = [address.to_string()];
-    ClientOptions { timeout: PATIENCE, connect_timeout: PATIENCE, ..ClientOptions::new(addresses) }
+    ClientOptions {
+        timeout: WAIT_TIMEOUT,
+        connect_timeout: WAIT_TIMEOUT,
+        ..ClientOptions::new(addresses)
+    }
 }
 
 fn read(keys: &BlockingNamespace, key: &[u8]) -> Read {
@@ -128,7 +132,7 @@ fn in_child<T>(inherited: T, work: impl FnOnce(T)) -> T {
         // SAFETY: ends the child without the test harness's exit handlers.
         unsafe { libc::_exit(i32::from(failed)) };
     }
-    let (until, mut status) = (Instant::now() + PATIENCE * 2, 0);
+    let (until, mut status) = (Instant::now() + WAIT_TIMEOUT * 2, 0);
     // SAFETY: `status` is valid for writes.
     while unsafe { libc::waitpid(child, &raw mut status, libc::WNOHANG) } == 0 {
         if Instant::now() > until {
@@ -183,7 +187,7 @@ fn fork_with_open_connections() {
         .flat_map(|value| relay.idempotency_ids(format!("worker{value}").as_bytes()));
     assert_eq!(ids.collect::<BTreeSet<_>>().len(), 7);
     let closed = || relay.closed_by_clients.load(Ordering::SeqCst);
-    eventually("the children's connections end", PATIENCE, || closed() == 6);
+    eventually("the children's connections end", WAIT_TIMEOUT, || closed() == 6);
 
     // The only handle is dropped, or closed, in a child that never used it.
     keys = in_child(keys, drop);
@@ -498,7 +502,7 @@ fn full_socket_does_not_block_the_caller_past_its_deadline() {
     let longest = took.max().unwrap();
     server.signal(libc::SIGCONT);
     assert!(longest < Duration::from_secs(8), "{longest:?}");
-    eventually("the node serves again", PATIENCE, || keys.put(b"after", b"v").is_ok());
+    eventually("the node serves again", WAIT_TIMEOUT, || keys.put(b"after", b"v").is_ok());
 }
 
 #[test]
@@ -511,7 +515,7 @@ fn close_ends_the_connections_of_all_handles() {
     keys.put(b"k", b"v").unwrap();
     client.close();
     assert!(matches!(keys.get(b"k"), Err(Error::Unreachable { what }) if what.contains("closed")));
-    eventually("the connection ends", PATIENCE, || {
+    eventually("the connection ends", WAIT_TIMEOUT, || {
         relay.closed_by_clients.load(Ordering::SeqCst) == 1
     });
 }

@@ -38,8 +38,8 @@ fn serves(server: &Server) {
 
 /// Asserts that the server sends CLOSE with this reason and closes the connection.
 fn closed_with(mut raw: Raw, reason: &str) {
-    let farewell = raw.farewell().unwrap().unwrap_or_else(|| panic!("no farewell: {reason}"));
-    assert!(farewell.message().contains(reason), "{}: {reason}", farewell.message());
+    let close = raw.read_close().unwrap().unwrap_or_else(|| panic!("no CLOSE: {reason}"));
+    assert!(close.message().contains(reason), "{}: {reason}", close.message());
 }
 
 #[test]
@@ -47,8 +47,8 @@ fn malformed_frames_close_the_connection_with_a_reason() {
     let dir = scratch();
     let server = setup(&dir).start();
     let ping = |raw: &mut Raw| raw.frames(1, &Outgoing::Ping(b"echo"));
-    type Spoil = fn(&mut Vec<u8>);
-    let spoils: [(&str, Spoil); 5] = [
+    type Corruption = fn(&mut Vec<u8>);
+    let spoils: [(&str, Corruption); 5] = [
         ("frame header checksum mismatch", |bytes| bytes[4] ^= 1),
         ("frame header checksum mismatch", |bytes| bytes[20] ^= 0x80),
         ("frame body checksum mismatch", |bytes| bytes[25] ^= 1),
@@ -60,8 +60,8 @@ fn malformed_frames_close_the_connection_with_a_reason() {
         let mut bytes = ping(&mut raw);
         spoil(&mut bytes);
         raw.stream.write_all(&bytes).unwrap();
-        let farewell = raw.farewell().unwrap().expect(reason);
-        let message = farewell.message();
+        let close = raw.read_close().unwrap().expect(reason);
+        let message = close.message();
         assert!(reason.split('|').any(|reason| message.contains(reason)), "{message}: {reason}");
     }
     // The same frame twice: the position is wrong the second time.
@@ -234,12 +234,8 @@ fn silent_or_trickling_client_is_dropped_in_five_seconds() {
     closed_with(half, "timed out waiting for the rest of a frame");
     closed_with(slow_hello, "timed out waiting for HELLO");
     for mut raw in mute {
-        let farewell = raw.farewell().unwrap().expect("a farewell");
-        assert!(
-            farewell.message().contains("timed out waiting for HELLO"),
-            "{}",
-            farewell.message()
-        );
+        let close = raw.read_close().unwrap().expect("a CLOSE");
+        assert!(close.message().contains("timed out waiting for HELLO"), "{}", close.message());
     }
     let took = begin.elapsed();
     assert!((4.5..9.0).contains(&took.as_secs_f64()), "{took:?}");

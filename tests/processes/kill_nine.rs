@@ -30,7 +30,7 @@ struct Expected {
     acknowledged: u64,
 }
 
-type Book = BTreeMap<u64, Expected>;
+type ExpectedKeys = BTreeMap<u64, Expected>;
 
 fn rounds() -> u64 {
     let given = std::env::var("ANNULUS_KILL_ROUNDS").ok();
@@ -59,13 +59,19 @@ fn is_delete(key: u64, number: u64) -> bool {
 }
 
 /// Writes until the server is gone; pipelined, so that batches are in progress at any moment.
-fn write(keys: &BlockingNamespace, writer: u64, book: &mut Book, stop: &AtomicBool, seed: u64) {
+fn write(
+    keys: &BlockingNamespace,
+    writer: u64,
+    expected_keys: &mut ExpectedKeys,
+    stop: &AtomicBool,
+    seed: u64,
+) {
     let mut pipeline = keys.pipeline::<(u64, u64)>(64);
     let mut state = seed.wrapping_mul(WRITERS).wrapping_add(writer) | 1;
-    let note = |book: &mut Book, finished: Option<((u64, u64), Result<_, _>)>| {
+    let note = |expected_keys: &mut ExpectedKeys, finished: Option<((u64, u64), Result<_, _>)>| {
         let Some(((key, number), result)) = finished else { return true };
         if result.is_ok() {
-            let expected = book.get_mut(&key).expect("it was sent");
+            let expected = expected_keys.get_mut(&key).expect("it was sent");
             expected.acknowledged = expected.acknowledged.max(number);
         }
         result.is_ok()
@@ -84,7 +90,7 @@ fn write(keys: &BlockingNamespace, writer: u64, book: &mut Book, stop: &AtomicBo
         if recent.len() > 64 {
             recent.pop_front();
         }
-        let expected = book.entry(key).or_default();
+        let expected = expected_keys.entry(key).or_default();
         expected.sent += 1;
         let number = expected.sent;
         // A failed write is not sent again, so that each write has only one unknown outcome.
@@ -95,19 +101,19 @@ fn write(keys: &BlockingNamespace, writer: u64, book: &mut Book, stop: &AtomicBo
         } else {
             pipeline.put((key, number), key_of(key), value_of(key, number), options)
         };
-        if !note(book, finished) {
+        if !note(expected_keys, finished) {
             break;
         }
     }
     while let Some(finished) = pipeline.finish_one() {
-        note(book, Some(finished));
+        note(expected_keys, Some(finished));
     }
 }
 
 /// Reads every key and compares; what it finds is the expected state from now on.
-fn check(keys: &BlockingNamespace, book: &mut Book, round: u64) -> usize {
+fn check(keys: &BlockingNamespace, expected_keys: &mut ExpectedKeys, round: u64) -> usize {
     let mut present = 0;
-    for (&key, expected) in book.iter_mut() {
+    for (&key, expected) in expected_keys.iter_mut() {
         let read = keys.read(&key_of(key), &ReadOptions::default()).unwrap();
         let about = format!("round {round}, key {key}, {expected:?}");
         assert!(read.values.len() <= 1, "{about}: siblings");
@@ -137,30 +143,39 @@ fn check(keys: &BlockingNamespace, book: &mut Book, round: u64) -> usize {
 
 fn rounds_of_kills(setup: Setup, rounds: u64) {
     let mut setup = setup;
-    let mut books: Vec<Book> = (0..WRITERS).map(|_| Book::new()).collect();
+    let mut expected_by_writer: Vec<ExpectedKeys> =
+        (0..WRITERS).map(|_| ExpectedKeys::new()).collect();
     let (mut acknowledged, mut slowest) = (0u64, Duration::ZERO);
     for round in 0..rounds {
         let begin = Instant::now();
         let server = setup.start();
         slowest = slowest.max(begin.elapsed());
         let keys = server.namespace();
-        for book in &mut books {
-            check(&keys, book, round);
+        for expected_keys in &mut expected_by_writer {
+            check(&keys, expected_keys, round);
         }
         let stop = Arc::new(AtomicBool::new(false));
-        let before: u64 = books.iter().flat_map(Book::values).map(|key| key.acknowledged).sum();
+        let before: u64 = expected_by_writer
+            .iter()
+            .flat_map(ExpectedKeys::values)
+            .map(|key| key.acknowledged)
+            .sum();
         setup = thread::scope(|scope| {
-            for (writer, book) in books.iter_mut().enumerate() {
+            for (writer, expected_keys) in expected_by_writer.iter_mut().enumerate() {
                 let (keys, stop) = (server.namespace(), Arc::clone(&stop));
                 let writer = u64::try_from(writer).expect("few");
-                scope.spawn(move || write(&keys, writer, book, &stop, round * 7919 + 1));
+                scope.spawn(move || write(&keys, writer, expected_keys, &stop, round * 7919 + 1));
             }
             // Different moments: some in the first batches, some after flushes.
             let _stopper = StopOnDrop(&stop);
             thread::sleep(Duration::from_millis(20 + round * 137 % 700));
             server.kill_nine()
         });
-        let after: u64 = books.iter().flat_map(Book::values).map(|key| key.acknowledged).sum();
+        let after: u64 = expected_by_writer
+            .iter()
+            .flat_map(ExpectedKeys::values)
+            .map(|key| key.acknowledged)
+            .sum();
         acknowledged += after.saturating_sub(before);
         // Verify every checksum of the files that the kill left behind.
         let data_dir = setup.data_dir().as_os_str();
@@ -168,7 +183,10 @@ fn rounds_of_kills(setup: Setup, rounds: u64) {
     }
     let server = setup.start();
     let keys = server.namespace();
-    let present: usize = books.iter_mut().map(|book| check(&keys, book, rounds)).sum();
+    let present: usize = expected_by_writer
+        .iter_mut()
+        .map(|expected_keys| check(&keys, expected_keys, rounds))
+        .sum();
     println!("{rounds} kills, {acknowledged} acknowledged, {present} present, start {slowest:?}");
     assert!(acknowledged > rounds * 20, "the load was none: {acknowledged}");
     assert!(present > 0);

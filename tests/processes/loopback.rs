@@ -416,8 +416,8 @@ fn any_shard_serves_any_key_and_clients_can_pick_a_shard() {
     let hello = Hello { shard: 2, ..Hello::default() };
     let mut raw = Raw::connect(server.client).unwrap();
     raw.send(0, &annulus_net::wire::request::Outgoing::Hello(hello)).unwrap();
-    let farewell = raw.farewell().unwrap().expect("a reason");
-    assert!(farewell.message().contains("no such shard"), "{}", farewell.message());
+    let close = raw.read_close().unwrap().expect("a reason");
+    assert!(close.message().contains("no such shard"), "{}", close.message());
 }
 
 #[test]

@@ -24,7 +24,7 @@ const SETTLED: Duration = Duration::from_secs(240);
 /// Number of keys that are written repeatedly.
 const KEYS: u64 = 400;
 
-fn founded(base: u16, dir: &std::path::Path, index: u16, all: &str) -> Setup {
+fn initial_member_setup(base: u16, dir: &std::path::Path, index: u16, all: &str) -> Setup {
     let address = |more| format!("127.0.0.1:{}", base + 2 * index + more);
     Setup::new(dir.join(format!("node-{}", index + 1)))
         .with("shards", "2")
@@ -54,7 +54,7 @@ fn found(dir: &std::path::Path, count: u16) -> Vec<Server> {
     let all: Vec<String> = (0..count).map(peer).collect();
     let all = all.join(",");
     let first: Vec<Server> = thread::scope(|scope| {
-        let start = |index| founded(base, dir, index, &all).start();
+        let start = |index| initial_member_setup(base, dir, index, &all).start();
         let starting: Vec<_> = (0..count).map(|index| scope.spawn(move || start(index))).collect();
         starting.into_iter().map(|it| it.join().unwrap()).collect()
     });

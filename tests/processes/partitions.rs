@@ -21,7 +21,7 @@ use crate::support::schedule;
 use crate::support::server::{Server, Setup, StopOnDrop, eventually, scratch, skip};
 
 /// The initial nodes of the cluster are on the first hosts.
-const FOUNDERS: u8 = 5;
+const INITIAL_NODES: u8 = 5;
 /// The host of the node that joins them.
 const JOINER: u8 = 5;
 /// The host of clients that are always with the majority.
@@ -165,7 +165,7 @@ impl Scenario<'_> {
     }
 
     /// Asserts that for this long no node reports any other as down.
-    fn nobody_is_down(&self, time: Duration) {
+    fn assert_no_node_down(&self, time: Duration) {
         let until = Instant::now() + time;
         while Instant::now() < until {
             for host in (0..=JOINER).filter(|host| self.nodes[usize::from(*host)].is_some()) {
@@ -215,7 +215,7 @@ fn run_scenario(
 
     scenario.chapter("one does not hear another");
     hosts.cut(&[2], &[3]);
-    scenario.nobody_is_down(Duration::from_secs(6));
+    scenario.assert_no_node_down(Duration::from_secs(6));
     hosts.heal();
 
     scenario.chapter("links flap");
@@ -229,7 +229,7 @@ fn run_scenario(
                 thread::sleep(Duration::from_millis(300));
             }
         });
-        scenario.nobody_is_down(Duration::from_secs(5));
+        scenario.assert_no_node_down(Duration::from_secs(5));
     });
 
     scenario.chapter("two are cut off");
@@ -299,12 +299,13 @@ fn acked_writes_survive_network_faults_and_membership_changes() {
     let dir = scratch();
     std::fs::write(dir.path().join(KEY_FILE), "only the members of this test know it").unwrap();
     let founders: Vec<String> =
-        (0..FOUNDERS).map(|host| format!("{}:7302", hosts.address(host))).collect();
+        (0..INITIAL_NODES).map(|host| format!("{}:7302", hosts.address(host))).collect();
     let nodes: Vec<Option<Server>> = thread::scope(|scope| {
         let start = |host| setup(&hosts, dir.path(), host, &founders.join(",")).start();
         let hosts = &hosts;
-        let starting: Vec<_> =
-            (0..FOUNDERS).map(|host| scope.spawn(move || hosts.on(host, || start(host)))).collect();
+        let starting: Vec<_> = (0..INITIAL_NODES)
+            .map(|host| scope.spawn(move || hosts.on(host, || start(host))))
+            .collect();
         starting.into_iter().map(|it| Some(it.join().unwrap())).chain([None]).collect()
     });
     let rounds = &AtomicU64::new(0);
@@ -314,7 +315,7 @@ fn acked_writes_survive_network_faults_and_membership_changes() {
     scenario.command(&["ns", "create", LOOSE, "--n", "3", "--availability", "ap"]);
 
     let addresses: Vec<String> =
-        (0..FOUNDERS).map(|host| format!("{}:7301", hosts.address(host))).collect();
+        (0..INITIAL_NODES).map(|host| format!("{}:7301", hosts.address(host))).collect();
     let clients = hosts.on(CLIENTS, || client(&addresses, Duration::from_secs(2)));
     let witness = hosts.on(WITNESS, || client(&addresses[3..], Duration::from_secs(1)));
     let stop = AtomicBool::new(false);

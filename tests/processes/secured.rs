@@ -13,14 +13,14 @@ const NAMES: [&str; 4] = ["db1", "db2", "db3", "app"];
 const LISTEN: &str = "--listen 0.0.0.0:7301 --peer-listen 0.0.0.0:7302 --admin-listen 0.0.0.0:7303 --shards 1 --partition-bits 7";
 
 /// What a site of this page needs besides.
-trait Founded {
-    fn found_two(&mut self);
+trait Bootstrapped {
+    fn bootstrap_two_nodes(&mut self);
     fn join(&mut self, host: u8);
 }
 
-impl Founded for Site {
+impl Bootstrapped for Site {
     /// A cluster of two nodes, and its operator on the first host.
-    fn found_two(&mut self) {
+    fn bootstrap_two_nodes(&mut self) {
         self.serve(0, &format!("annulus serve {LISTEN} --advertise db1"));
         self.succeed(0, "annulus login --data-dir annulus-data && annulus invite > invitation");
         self.copy(0);
@@ -64,7 +64,7 @@ fn security_page_commands_run() {
 #[test]
 fn node_without_a_valid_invitation_cannot_join() {
     let Some(mut site) = Site::new(&NAMES) else { return };
-    site.found_two();
+    site.bootstrap_two_nodes();
     site.succeed(0, "annulus put k v");
     site.succeed(0, "annulus user add shop --read '*' --write '*' > shop.login");
     site.succeed(0, "annulus invite --for 1s > late");
@@ -89,7 +89,7 @@ fn node_without_a_valid_invitation_cannot_join() {
 #[test]
 fn cluster_secret_rotates_while_a_node_is_down() {
     let Some(mut site) = Site::new(&NAMES) else { return };
-    site.found_two();
+    site.bootstrap_two_nodes();
     site.succeed(0, "annulus invite > invitation");
     site.copy(0);
     site.join(2);

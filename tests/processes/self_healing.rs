@@ -14,7 +14,7 @@ use crate::support::server::{Server, Setup, eventually, scratch};
 /// Time for every operation to complete.
 const SETTLED: Duration = Duration::from_secs(240);
 
-fn founded(base: u16, dir: &Path, index: u16, all: &str) -> Setup {
+fn initial_member_setup(base: u16, dir: &Path, index: u16, all: &str) -> Setup {
     Setup::new(dir.join(format!("node-{}", index + 1)))
         .with("shards", "1")
         .with("partition-bits", "8")
@@ -41,7 +41,7 @@ fn nodes_change_address_and_weight_and_are_replaced() {
     let all: Vec<String> = (0..4).map(|index| format!("127.0.0.1:{}", base + index)).collect();
     let all = all.join(",");
     let mut nodes: Vec<Server> = std::thread::scope(|scope| {
-        let start = |index| founded(base, dir.path(), index, &all).start();
+        let start = |index| initial_member_setup(base, dir.path(), index, &all).start();
         let starting: Vec<_> = (0..4).map(|index| scope.spawn(move || start(index))).collect();
         starting.into_iter().map(|it| it.join().unwrap()).collect()
     });
@@ -96,7 +96,7 @@ fn initial_nodes_use_their_configured_locations() {
     let racks = ["a", "a", "b", "b"];
     let nodes: Vec<Server> = std::thread::scope(|scope| {
         let start = |index: u16| {
-            let setup = founded(base, dir.path(), index, &all);
+            let setup = initial_member_setup(base, dir.path(), index, &all);
             let setup = setup.with("rack", racks[usize::from(index)]);
             if index == 3 { setup.with("weight", "200") } else { setup }.start()
         };
@@ -127,10 +127,10 @@ fn initial_node_that_moves_before_first_contact_is_found() {
     let base = free_ports(4, 1);
     let all: Vec<String> = (0..3).map(|index| format!("127.0.0.1:{}", base + index)).collect();
     let all = all.join(",");
-    let first = founded(base, dir.path(), 0, &all).start().kill_nine();
+    let first = initial_member_setup(base, dir.path(), 0, &all).start().kill_nine();
     let first = first.with("peer-listen", &format!("127.0.0.1:{}", base + 3)).start();
-    let second = founded(base, dir.path(), 1, &all).start();
-    let _third = founded(base, dir.path(), 2, &all).start();
+    let second = initial_member_setup(base, dir.path(), 1, &all).start();
+    let _third = initial_member_setup(base, dir.path(), 2, &all).start();
     eventually("all are up", SETTLED, || are_up(&first, 3) && are_up(&second, 3));
     eventually("they agree on a change", SETTLED, || {
         second.cli(&["ns", "create", "first"]).code == 0

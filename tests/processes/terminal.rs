@@ -83,7 +83,7 @@ fn completions_are_printed_for_known_shells() {
 }
 
 #[test]
-fn drop_and_truncate_ask_for_confirmation_only_on_a_terminal() {
+fn drop_and_truncate_prompt_only_on_a_terminal() {
     let dir = scratch();
     let server = start(&dir);
     for (command, code_after) in [("truncate", 1), ("drop", 4)] {

@@ -284,7 +284,7 @@ fn unknown_client_on_the_peer_port_is_refused_and_counted() {
         let mut raw = Raw::connect(server.peer).unwrap();
         send(&mut raw);
         // The server reports the reason, if that is possible, and closes.
-        let _ = raw.farewell();
+        let _ = raw.read_close();
         eventually(reason, Duration::from_secs(10), || refusals(&server, reason) > before);
     };
     counted("checksum", &|raw| {

@@ -352,7 +352,7 @@ fn start_healthy(options: &ClusterOptions) -> SimCluster {
     cluster.quiet();
     (0..options.nodes).for_each(|node| cluster.start(node));
     cluster.drive(if options.nodes == 1 { 2 } else { 8 } * SECOND);
-    cluster.unquiet();
+    cluster.resume_clients();
     cluster
 }
 
@@ -379,7 +379,7 @@ fn wait_for_start(cluster: &mut SimCluster, node: u32) {
     let until = cluster.now().after_nanos(30 * SECOND);
     assert!(cluster.drive_until(until, |it| it.is_up(node)), "node {node} does not start");
     cluster.drive(SECOND / 2);
-    cluster.unquiet();
+    cluster.resume_clients();
 }
 
 /// A new replica refused writes, votes and forwarded requests until it had the topology of their sender, and an

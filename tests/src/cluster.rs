@@ -49,7 +49,7 @@ use annulus_net::wire::status::Status as ReplyStatus;
 use annulus_node::ConnectionKey;
 use annulus_node::metrics::ShardSnapshot;
 use client::Client;
-use history_log::Book;
+use history_log::HistoryLog;
 use host::{Common, Host};
 use operator::Operator;
 pub use options::{ClusterOptions, FEW, LWW, REGISTERS, SIBLINGS};
@@ -90,7 +90,7 @@ struct Node {
 #[derive(Clone, Copy, Debug)]
 struct Route {
     client: u32,
-    place: ShardAddress,
+    address: ShardAddress,
 }
 
 /// A simulated cluster; see the module.
@@ -105,7 +105,7 @@ pub struct SimCluster {
     clients: Vec<Client>,
     operators: Vec<Operator>,
     /// The operator that changes membership; none if membership is fixed.
-    steward: Option<usize>,
+    membership_operator: Option<usize>,
     /// The number of schemas already processed for new and removed members.
     tended: usize,
     /// Number of nodes that were requested to join so far.
@@ -126,11 +126,11 @@ pub struct SimCluster {
     kept_down: BTreeSet<u32>,
     copies_refused: u64,
     archive: archives::Archive,
-    book: Book,
+    history_log: HistoryLog,
     /// Violations that are not found in histories.
     broken: Vec<Violation>,
     /// Log of what happened to the nodes.
-    diary: Vec<(Instant, String)>,
+    event_log: Vec<(Instant, String)>,
     turns: u64,
 }
 
@@ -189,7 +189,7 @@ impl SimCluster {
             .collect();
         let now = executor.runtime().now();
         let credential = match options.users {
-            true => users::login(users::EVERYBODY).credential(),
+            true => users::login(users::DEFAULT_USER).credential(),
             false => Vec::new(),
         };
         let clients = (0..options.clients)
@@ -205,17 +205,23 @@ impl SimCluster {
         let mut operators: Vec<Operator> = (0..options.operators)
             .map(|index| Operator::new(index, all, rng.next_u64(), now))
             .collect();
-        let has_steward = options.spares > 0 || options.replicas_begin > 0 || options.users;
-        let steward = has_steward.then_some(operators.len());
-        if steward.is_some() {
-            operators.push(Operator::steward(options.operators, all, rng.next_u64(), now));
+        let has_membership_operator =
+            options.spares > 0 || options.replicas_begin > 0 || options.users;
+        let membership_operator = has_membership_operator.then_some(operators.len());
+        if membership_operator.is_some() {
+            operators.push(Operator::membership_operator(
+                options.operators,
+                all,
+                rng.next_u64(),
+                now,
+            ));
         }
         operators.iter_mut().for_each(|operator| operator.credential.clone_from(&credential));
         if options.users {
             let index = u32::try_from(operators.len()).expect("a few operators");
             operators.push(Operator::restricted(index, all, rng.next_u64(), now));
         }
-        let mut book = Book::default();
+        let mut history_log = HistoryLog::default();
         let window_nanos = match options.durability {
             Durability::Sync => 0,
             // Time for the disk: for the write, for a sync in progress when the window has passed,
@@ -232,10 +238,11 @@ impl SimCluster {
             window_nanos,
             ..Rules::of(mode)
         };
-        book.add_namespace(LWW, rules(Mode::Lww));
-        book.add_namespace(SIBLINGS, rules(Mode::Siblings));
-        book.add_namespace(REGISTERS, rules(Mode::Register));
-        book.add_namespace(FEW, Rules { replicas: options.replicas_few, ..rules(Mode::Lww) });
+        history_log.add_namespace(LWW, rules(Mode::Lww));
+        history_log.add_namespace(SIBLINGS, rules(Mode::Siblings));
+        history_log.add_namespace(REGISTERS, rules(Mode::Register));
+        history_log
+            .add_namespace(FEW, Rules { replicas: options.replicas_few, ..rules(Mode::Lww) });
         let mut network = Network::new(rng.next_u64(), options.conditions);
         if options.replicas_far > 0 {
             network.set_far((0..all).filter(|node| node % 2 == 1).collect(), options.far_nanos);
@@ -250,7 +257,7 @@ impl SimCluster {
             nodes,
             clients,
             operators,
-            steward,
+            membership_operator,
             tended: 0,
             joins_requested: options.nodes,
             mix: options.mix.clone(),
@@ -263,9 +270,9 @@ impl SimCluster {
             kept_down: BTreeSet::new(),
             copies_refused: 0,
             archive: archives::Archive::default(),
-            book,
+            history_log,
             broken: Vec::new(),
-            diary: Vec::new(),
+            event_log: Vec::new(),
             turns: 0,
         }
     }
@@ -342,13 +349,20 @@ impl SimCluster {
 
     /// Adds an entry to the log of what happened to the nodes.
     pub fn note(&mut self, what: String) {
-        self.diary.push((self.now(), what));
+        self.event_log.push((self.now(), what));
     }
 
     /// The log of what happened to the nodes.
     #[must_use]
+    pub fn event_log(&self) -> &[(Instant, String)] {
+        &self.event_log
+    }
+
+    /// Former name of [`Self::event_log`].
+    #[deprecated(note = "renamed to `event_log`")]
+    #[must_use]
     pub fn diary(&self) -> &[(Instant, String)] {
-        &self.diary
+        self.event_log()
     }
 
     /// Number of bursts of operations on one key that clients have sent.
@@ -366,12 +380,12 @@ impl SimCluster {
     /// Replies so far, by status.
     #[must_use]
     pub fn answers(&self) -> &BTreeMap<ReplyStatus, u64> {
-        &self.book.answers
+        &self.history_log.answers
     }
 
     /// The histories so far, by namespace.
     pub fn histories(&self) -> impl Iterator<Item = (NamespaceId, &History)> {
-        self.book.histories()
+        self.history_log.histories()
     }
 
     /// Stops clients from starting calls; calls in progress continue.
@@ -381,7 +395,7 @@ impl SimCluster {
     }
 
     /// Lets clients make calls again.
-    pub fn unquiet(&mut self) {
+    pub fn resume_clients(&mut self) {
         let now = self.now();
         for client in &mut self.clients {
             client.wake(now);
@@ -389,6 +403,12 @@ impl SimCluster {
         for operator in &mut self.operators {
             operator.wake(now);
         }
+    }
+
+    /// Former name of [`Self::resume_clients`].
+    #[deprecated(note = "renamed to `resume_clients`")]
+    pub fn unquiet(&mut self) {
+        self.resume_clients()
     }
 
     /// Reads every key from every node, at every level of the mix, and waits for the replies.
@@ -415,7 +435,7 @@ impl SimCluster {
         let is_over = |route: &Route| auditors.contains(&(route.client as usize));
         let over = self.routes.extract_if(.., |_, route| is_over(route));
         for (key, route) in over {
-            self.streams.closed_by_client(now, key, route.place);
+            self.streams.closed_by_client(now, key, route.address);
         }
         if ended { Ok(()) } else { Err("final reads were not answered".to_owned()) }
     }
@@ -430,7 +450,7 @@ impl SimCluster {
     /// Records that all replicas are equal now and nothing is in progress.
     pub fn mark_converged(&mut self) {
         let at = self.now().0;
-        self.book.mark(Mark::Converged { at });
+        self.history_log.mark(Mark::Converged { at });
     }
 }
 

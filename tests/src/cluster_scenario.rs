@@ -490,7 +490,7 @@ impl ClusterScenario {
                 if self.loses_machines {
                     self.lose_a_machine(&mut rng, &mut cluster)?;
                 }
-                cluster.unquiet();
+                cluster.resume_clients();
             }
             let ClusterOptions { nodes, spares, shards, .. } = self.options;
             let nodes = nodes + spares;
@@ -557,7 +557,7 @@ impl ClusterScenario {
         let lost = members[rng.index(members.len())];
         cluster.note(format!("node {lost} is lost for good"));
         cluster.crash(lost);
-        cluster.unquiet();
+        cluster.resume_clients();
         cluster.join_next();
         cluster.replace(lost);
         for _ in 0..SETTLING_SECONDS {
@@ -773,7 +773,7 @@ impl ClusterScenario {
             disk_nanos_max / 1000
         ));
         text.push_str("what happened:\n");
-        for (at, what) in cluster.diary() {
+        for (at, what) in cluster.event_log() {
             text.push_str(&format!("{:>12} us {what}\n", at.0 / 1000));
         }
         for (namespace, key) in violations.first().into_iter().filter_map(|it| cluster.subject(it))

@@ -19,7 +19,7 @@ use annulus_engine::{Error, Result};
 use crate::engine_scenario::{CrashScenario, Images, new_store, watch_crashes};
 use crate::model::{Effect, KeyName, name};
 use crate::reading::readable;
-use crate::store::{Book, SimShard};
+use crate::store::{Oracle, SimShard};
 use crate::workload::{SIBLINGS, Workload, token_of};
 
 type Version = (Timestamp, Dot);
@@ -28,7 +28,7 @@ type Version = (Timestamp, Dot);
 struct Client {
     shard: SimShard,
     runtime: SimRuntime,
-    book: Rc<RefCell<Book>>,
+    book: Rc<RefCell<Oracle>>,
     keys: Rc<Vec<KeyName>>,
     rng: Rng,
     value_size_max: usize,

@@ -22,7 +22,7 @@ use annulus_engine::sim::{Fault, Op, Rng, Rule, SimDisk, SimDiskOptions, SimExec
 use crate::faults::Damage;
 use crate::model::name;
 use crate::reading::{check_files, contents, read};
-use crate::store::{Book, Store, open, tiny_options};
+use crate::store::{Oracle, Store, open, tiny_options};
 use crate::workload::{Mix, Operation, Workload, token_of};
 
 pub(crate) fn new_store(seed: u64) -> Store {
@@ -122,7 +122,7 @@ pub(crate) fn watch_crashes(store: &Store, scenario: CrashScenario) -> Rc<Cell<I
 fn check_image(
     image: &SimDisk,
     executor: SimExecutor,
-    book: &Rc<RefCell<Book>>,
+    book: &Rc<RefCell<Oracle>>,
     seed: u64,
 ) -> bool {
     let mut rng = Rng::new(seed);
@@ -353,7 +353,7 @@ pub fn run_foreign(seed: u64) -> Verdicts {
     verdicts
 }
 
-impl Book {
+impl Oracle {
     /// Treats a suffix of the log as lost, if that explains what a start finds.
     fn expect_cut(&mut self, image: &SimDisk, executor: &SimExecutor) {
         let (runtime, now_ms) = (executor.runtime(), executor.runtime().wall().as_millis());
@@ -384,7 +384,7 @@ fn last_segment(disk: &SimDisk) -> Option<PathBuf> {
 
 /// Creates a store with tables of both levels, a manifest with edits and a log, and closes it
 /// cleanly.
-fn closed_store(seed: u64, cluster: u128) -> (SimDisk, Book, SimExecutor) {
+fn closed_store(seed: u64, cluster: u128) -> (SimDisk, Oracle, SimExecutor) {
     let mut store = new_store(seed).of_cluster(cluster);
     assert!(store.open());
     let mix = Mix { value_size_max: 150, large_value: 3_000, ttl_one_in: 0, ..Mix::script() };
@@ -411,7 +411,7 @@ fn closed_store(seed: u64, cluster: u128) -> (SimDisk, Book, SimExecutor) {
 fn check_recovery(
     image: &SimDisk,
     executor: &SimExecutor,
-    book: &Book,
+    book: &Oracle,
     path: &Path,
     what: &str,
     verdicts: &mut Verdicts,

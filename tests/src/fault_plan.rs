@@ -234,7 +234,7 @@ impl ScenarioEvent {
             ScenarioEvent::SlowWay(from, to, nanos) => {
                 cluster.network().slow_down(*from, *to, *nanos)
             }
-            ScenarioEvent::Weather(conditions) => cluster.network().set_weather(*conditions),
+            ScenarioEvent::Weather(conditions) => cluster.network().set_conditions(*conditions),
             ScenarioEvent::HealNetwork => {
                 let now = cluster.now();
                 cluster.network().heal(now);
@@ -250,7 +250,7 @@ impl ScenarioEvent {
                 cluster.quiet();
                 cluster.flush_all();
                 cluster.drive(*nanos);
-                cluster.unquiet();
+                cluster.resume_clients();
             }
             ScenarioEvent::Flush(node, shard) => cluster.flush(*node, *shard),
             ScenarioEvent::Disk(node, shard, rule) => {
@@ -266,7 +266,7 @@ impl ScenarioEvent {
                 cluster.replace(*node);
             }
             ScenarioEvent::Split => cluster.split(),
-            ScenarioEvent::Place(near, far) => cluster.place_copies(*near, *far),
+            ScenarioEvent::Place(near, far) => cluster.set_replica_counts(*near, *far),
         }
     }
 }

@@ -96,7 +96,7 @@ impl NetworkConditions {
 }
 
 /// One direction between two nodes.
-type Way = (u32, u32);
+type DirectedLink = (u32, u32);
 
 /// A direction that goes down and up periodically.
 #[derive(Clone, Copy, Debug)]
@@ -128,19 +128,19 @@ pub struct Network {
     /// By arrival time, then in the order of sending.
     under_way: BTreeMap<(Instant, u64), Packet>,
     next: u64,
-    bytes_under_way: BTreeMap<Way, usize>,
+    bytes_under_way: BTreeMap<DirectedLink, usize>,
     /// When the last message of a lane arrives, if order is kept.
     lane_ends: BTreeMap<(ShardAddress, ShardAddress, Lane), Instant>,
-    cuts: BTreeSet<Way>,
-    flapping: BTreeMap<Way, Flapping>,
+    cuts: BTreeSet<DirectedLink>,
+    flapping: BTreeMap<DirectedLink, Flapping>,
     /// Nanoseconds per byte on slow links.
-    slow: BTreeMap<Way, u64>,
+    slow: BTreeMap<DirectedLink, u64>,
     /// When a slow link is free again.
-    busy_until: BTreeMap<Way, Instant>,
+    busy_until: BTreeMap<DirectedLink, Instant>,
     /// Nodes that are far from all others, and the additional latency between them, in nanoseconds.
     far: (BTreeSet<u32>, u64),
     /// Links that the sender has found to be down, and since when.
-    down: BTreeMap<Way, Instant>,
+    down: BTreeMap<DirectedLink, Instant>,
     traffic: Traffic,
 }
 
@@ -172,8 +172,14 @@ impl Network {
     }
 
     /// Changes the random behaviour.
-    pub fn set_weather(&mut self, conditions: NetworkConditions) {
+    pub fn set_conditions(&mut self, conditions: NetworkConditions) {
         self.conditions = conditions;
+    }
+
+    /// Former name of [`Self::set_conditions`].
+    #[deprecated(note = "renamed to `set_conditions`")]
+    pub fn set_weather(&mut self, conditions: NetworkConditions) {
+        self.set_conditions(conditions)
     }
 
     /// Permanently adds this latency between these nodes and all others.

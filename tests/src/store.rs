@@ -93,7 +93,7 @@ struct Read {
 
 /// The model of all operations on the shard, shared with observers of the disk.
 #[derive(Clone, Default)]
-pub struct Book {
+pub struct Oracle {
     /// The expected contents.
     pub model: Model,
     siblings: BTreeMap<KeyName, SiblingModel>,
@@ -104,7 +104,10 @@ pub struct Book {
     sequences: BTreeMap<u32, u64>,
 }
 
-impl Book {
+#[doc(hidden)]
+pub use self::Oracle as Book;
+
+impl Oracle {
     /// Checks the version of a new write: it must be above every version that may have been visible
     /// in any boot epoch. (A version that was lost before it was durable was never visible.)
     pub fn note_version(&mut self, key: &KeyName, applied: &Applied) {
@@ -146,7 +149,7 @@ pub struct Store {
     /// Writes that were refused because the disk is full.
     pub refused_for_space: u64,
     /// The model across all restarts.
-    pub book: Rc<RefCell<Book>>,
+    pub book: Rc<RefCell<Oracle>>,
     options: Options,
     identity: Identity,
     rng: Rng,
@@ -513,7 +516,7 @@ impl Store {
     }
 }
 
-impl Book {
+impl Oracle {
     fn sibling_effect(
         &mut self,
         key: &KeyName,

@@ -37,7 +37,7 @@ const LAYERS: &[(&str, &[&str])] = &[
 ];
 
 /// Places that may name the executor and the kernel interface.
-const URING_PLACES: &[&str] =
+const URING_PATHS: &[&str] =
     &["engine/src/driver/", "net/src/driver/", "src/serve.rs", "src/main.rs"];
 
 const NODE: &str = "cluster/node/src/";
@@ -61,8 +61,8 @@ struct Source {
 }
 
 impl Source {
-    fn is_in(&self, places: &[&str]) -> bool {
-        places.iter().any(|place| self.path.starts_with(place))
+    fn is_in(&self, paths: &[&str]) -> bool {
+        paths.iter().any(|place| self.path.starts_with(place))
     }
 }
 
@@ -291,7 +291,7 @@ fn dependency_versions_and_reasons_are_in_the_workspace() {
 #[test]
 fn executor_and_io_uring_appear_only_in_allowed_files() {
     let found = violations(
-        |source| !source.is_in(URING_PLACES) && !source.is_in(&["bench/rivals/"]),
+        |source| !source.is_in(URING_PATHS) && !source.is_in(&["bench/rivals/"]),
         &["glommio", "io_uring"],
         |_, _| false,
     );
@@ -324,9 +324,9 @@ fn net_opens_no_file_and_awaits_only_in_allowed_files() {
         |source, _| source.is_in(&["net/src/client"]),
     );
     assert_none("net's logic is sans-I/O", &found);
-    let places = ["net/src/driver/", "net/src/transport.rs", "net/src/client"];
+    let paths = ["net/src/driver/", "net/src/transport.rs", "net/src/client"];
     let found = violations(
-        |source| source.is_in(&["net/src/"]) && !source.is_in(&places),
+        |source| source.is_in(&["net/src/"]) && !source.is_in(&paths),
         &["async", "await"],
         |_, _| false,
     );
@@ -593,12 +593,15 @@ fn code_and_docs_use_standard_terms() {
 
 /// Words that no identifier may contain: each has a standard term, such as send, receive, request,
 /// reply, options, error, boot epoch or prefetch.
-const RETIRED_WORDS: &str = "ask asked asker asking asks chance door doors facts foresee foreseen \
-    hear heard hearing hears judge judgement judges life lives mend mended mending said say says \
-    standing stranger strangers tell telling tells told trouble troubles unasked vain wish wishes";
+const RETIRED_WORDS: &str = "ask asked asker asking asks chance diary door doors facts \
+    farewell farewells foresee foreseen hear heard hearing hears hopeful hopeless judge judgement \
+    judges life lives mend mended mending nudge nudged said say says seat seats slanderer \
+    standing steward stranger strangers tell telling tells told trouble troubles unasked unquiet \
+    vain wish wishes";
 
 /// Names that no type may have, because they do not identify its subject.
-const RETIRED_TYPES: &[&str] = &["Cut", "Made", "Place"];
+const RETIRED_TYPES: &[&str] =
+    &["Book", "Cut", "Look", "Made", "More", "Place", "Places", "Question", "Which", "Whole"];
 
 /// Released names that cannot have an alias. `.name` allows only an access, `name:` only a
 /// declaration or initializer, and `name=` only a log field.

@@ -94,7 +94,7 @@ impl Budget {
     /// [`BudgetError`] when the sizes that are set do not fit.
     pub fn divide(input: &BudgetInput) -> Result<Budget, BudgetError> {
         let shards = u64::from(input.shards.max(1));
-        let mut left = Left { memory: input.memory, used: 0 };
+        let mut left = Remaining { memory: input.memory, used: 0 };
 
         let fixed = PROCESS_BYTES.saturating_add(shards.saturating_mul(SHARD_BYTES));
         left.take(fixed, "process and shards")?;
@@ -170,12 +170,12 @@ impl Budget {
     }
 }
 
-struct Left {
+struct Remaining {
     memory: u64,
     used: u64,
 }
 
-impl Left {
+impl Remaining {
     fn rest(&self) -> u64 {
         self.memory - self.used
     }

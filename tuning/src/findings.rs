@@ -547,7 +547,7 @@ mod tests {
     }
 
     #[test]
-    fn kernel_is_judged_by_io_uring_support_not_version() {
+    fn kernel_check_tests_io_uring_support_not_version() {
         let mut system = system();
         system.kernel.release = "5.14.0-503.el9.x86_64".into();
         assert_eq!(finding(&system, "kernel").grade, Grade::Good);

@@ -18,7 +18,7 @@ use super::*;
 use crate::keys::{Distribution, Stripe};
 use crate::load::{Load, Mix, Until};
 use crate::report::Report;
-use crate::verify::Book;
+use crate::verify::VersionLog;
 
 /// A server of two shards that stores its data in a map.
 fn server_info(in_flight_max: u32) -> ServerInfo {
@@ -306,7 +306,7 @@ fn verified(route: Route<'_>, defect: Defect) -> (Report, Report, u64) {
         serve_sockets(&listener, 4, Defect::Busy);
         serve_sockets(&listener, 4, defect);
     });
-    // The second server starts empty, so the run is a preload and a run over one book's keys.
+    // The second server starts empty, so the run is a preload and a run over one version log's keys.
     let plan = Plan::new(&server_info(8).welcome, &levels(), route).unwrap();
     let load = Load {
         addresses: vec![address],
@@ -328,13 +328,13 @@ fn verified(route: Route<'_>, defect: Defect) -> (Report, Report, u64) {
         progress: std::sync::Arc::default(),
     };
     let (mut preload, mut report) = (Report::default(), Report::default());
-    let mut unused = Book::new(load.stripe, load.keys);
+    let mut unused = VersionLog::new(load.stripe, load.keys);
     crate::load::run(&load, |i| plan.connect(i), &mut preload, Some(&mut unused)).unwrap();
-    let mut book = Book::new(load.stripe, load.keys);
+    let mut version_log = VersionLog::new(load.stripe, load.keys);
     let load = Load { sequential: false, until: Until::Sent(3000), ..load };
-    crate::load::run(&load, |i| plan.connect(i), &mut report, Some(&mut book)).unwrap();
+    crate::load::run(&load, |i| plan.connect(i), &mut report, Some(&mut version_log)).unwrap();
     server.join().unwrap();
-    (preload, report, book.verdict().0)
+    (preload, report, version_log.verdict().0)
 }
 
 #[test]

@@ -12,7 +12,7 @@ use annulus_engine::model::rng::Rng;
 use crate::keys::{KeyChooser, mix, write_key};
 use crate::report::{Kind, Report};
 use crate::target::{Reply, Target, Write};
-use crate::verify::{Book, VALUE_SIZE_MIN, fill_value};
+use crate::verify::{VALUE_SIZE_MIN, VersionLog, fill_value};
 
 /// Deadline sent with requests if the load has none.
 const DEADLINE_NONE: Duration = Duration::from_secs(30);
@@ -122,7 +122,7 @@ impl<'a> Source<'a> {
         connections: &mut [Connection<T>],
         ready: &mut VecDeque<usize>,
         report: &mut Report,
-        book: &mut Option<&mut Book>,
+        version_log: &mut Option<&mut VersionLog>,
     ) {
         let time = now();
         while let Some(&index) = ready.front() {
@@ -134,7 +134,7 @@ impl<'a> Source<'a> {
                 continue;
             }
             self.set_time(connection, time, intended);
-            if connection.free.is_empty() || !self.send(connection, intended, book) {
+            if connection.free.is_empty() || !self.send(connection, intended, version_log) {
                 ready.pop_front();
                 continue;
             }
@@ -152,12 +152,12 @@ impl<'a> Source<'a> {
         &mut self,
         connection: &mut Connection<T>,
         intended: Instant,
-        book: &mut Option<&mut Book>,
+        version_log: &mut Option<&mut VersionLog>,
     ) -> bool {
         if self.load.sequential {
             let Some(id) = self.next_in_order(&connection.target) else { return false };
             self.sent += 1;
-            self.send_write(connection, id, intended, book);
+            self.send_write(connection, id, intended, version_log);
             return true;
         }
         let mix = self.load.mix;
@@ -166,24 +166,25 @@ impl<'a> Source<'a> {
         let pairs_from = inserts_from + mix.inserts;
         self.sent += 1;
         if draw < mix.reads {
-            self.send_read(connection, intended, false, book);
+            self.send_read(connection, intended, false, version_log);
         } else if draw < inserts_from {
             self.send_scan(connection, intended);
         } else if draw < pairs_from {
             // A new key is sent on any connection, whatever its partition.
             let id = self.newest;
             self.newest += 1;
-            if let Some(book) = book {
-                book.grow(id);
+            if let Some(version_log) = version_log {
+                version_log.grow(id);
             }
-            self.send_write(connection, id, intended, book);
+            self.send_write(connection, id, intended, version_log);
         } else if draw < pairs_from + mix.read_modify_writes {
-            self.send_read(connection, intended, true, book);
+            self.send_read(connection, intended, true, version_log);
         } else {
-            let fits = |id| book.as_ref().is_none_or(|book| !book.is_writing(id));
+            let fits =
+                |id| version_log.as_ref().is_none_or(|version_log| !version_log.is_writing(id));
             match self.pick(&connection.target, fits) {
-                Some(id) => self.send_write(connection, id, intended, book),
-                None => self.send_read(connection, intended, false, book),
+                Some(id) => self.send_write(connection, id, intended, version_log),
+                None => self.send_read(connection, intended, false, version_log),
             }
         }
         true
@@ -247,18 +248,19 @@ impl<'a> Source<'a> {
         connection: &mut Connection<T>,
         intended: Instant,
         write_after: bool,
-        book: &Option<&mut Book>,
+        version_log: &Option<&mut VersionLog>,
     ) {
         // A key without an acknowledged write may still have a value of an earlier run.
         let fits = |id| {
-            book.as_ref()
-                .is_none_or(|book| book.is_written(id) && !(write_after && book.is_writing(id)))
+            version_log.as_ref().is_none_or(|version_log| {
+                version_log.is_written(id) && !(write_after && version_log.is_writing(id))
+            })
         };
         let id = self.pick(&connection.target, fits).unwrap_or_else(|| {
             write_key(self.load.stripe.id(0), self.load.key_size, &mut self.key);
             0
         });
-        let version = book.as_ref().map_or(0, |book| book.floor(id));
+        let version = version_log.as_ref().map_or(0, |version_log| version_log.floor(id));
         let slot = Outstanding { kind: Kind::Read, id, version, intended, bytes: 0, write_after };
         let request = connection.take(slot);
         connection.target.get(request, &self.key, &mut connection.out);
@@ -269,14 +271,14 @@ impl<'a> Source<'a> {
         connection: &mut Connection<T>,
         id: u64,
         intended: Instant,
-        book: &mut Option<&mut Book>,
+        version_log: &mut Option<&mut VersionLog>,
     ) {
         let (least, most) = self.load.value_size;
         let spread = u64::try_from(most - least).expect("sizes fit 64 bits") + 1;
         let size = least + usize::try_from(self.rng.below(spread)).expect("below most");
-        let version = book.as_mut().map_or(0, |book| book.next_version(id));
+        let version = version_log.as_mut().map_or(0, |version_log| version_log.next_version(id));
         let name = self.load.stripe.id(id);
-        if book.is_some() {
+        if version_log.is_some() {
             fill_value(name, version, size.max(VALUE_SIZE_MIN), &mut self.value);
         } else {
             let from = usize::try_from(self.rng.below(65_536 / 8)).expect("small");
@@ -309,7 +311,7 @@ impl<'a> Source<'a> {
         reply: &Reply<'_>,
         time: Instant,
         report: &mut Report,
-        book: &mut Option<&mut Book>,
+        version_log: &mut Option<&mut VersionLog>,
     ) {
         let latency = time.saturating_duration_since(slot.intended);
         let is_result =
@@ -323,14 +325,14 @@ impl<'a> Source<'a> {
         match reply {
             Reply::Value(_) | Reply::Absent => {
                 let value = if let Reply::Value(value) = reply { Some(*value) } else { None };
-                if let (Some(book), Kind::Read) = (book.as_mut(), slot.kind) {
-                    book.check(slot.id, slot.version, value);
+                if let (Some(version_log), Kind::Read) = (version_log.as_mut(), slot.kind) {
+                    version_log.check(slot.id, slot.version, value);
                 }
                 report.done(slot.kind, latency, time, value.is_some());
             }
             Reply::Written => {
-                if let Some(book) = book.as_mut() {
-                    book.acknowledge(slot.id, slot.version);
+                if let Some(version_log) = version_log.as_mut() {
+                    version_log.acknowledge(slot.id, slot.version);
                 }
                 report.wrote(slot.bytes);
                 report.done(slot.kind, latency, time, true);
@@ -339,8 +341,8 @@ impl<'a> Source<'a> {
             Reply::NotStarted(_) | Reply::MayBeApplied(_) | Reply::Refused(_)
                 if slot.kind == Kind::Write =>
             {
-                if let Some(book) = book.as_mut() {
-                    book.give_up(slot.id);
+                if let Some(version_log) = version_log.as_mut() {
+                    version_log.give_up(slot.id);
                 }
                 if self.load.sequential && self.retries > 0 && matches!(reply, Reply::NotStarted(_))
                 {

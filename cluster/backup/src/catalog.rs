@@ -38,7 +38,7 @@ impl Summary {
         // In earlier releases the moment is that of the last write, and the name follows the clock of the command's
         // host. The later of the two never lets a backup expire early.
         let begun_us = backup.begun_us.unwrap_or_else(|| {
-            let named = entry.made_at().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+            let named = entry.started_at().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
             backup.wall().0.max(named.map_or(0, micros).saturating_sub(EPOCH_UNIX_MICROS))
         });
         Summary {
@@ -94,7 +94,7 @@ impl Catalog {
                 Ok(backup) => listing.backups.push(Summary::of(entry, &backup)),
                 Err(damage @ BackupError::Negative(_)) => {
                     // Otherwise it is another program's file, or retention has just deleted it.
-                    if entry.made_at().is_some() && target.contains(&entry.path).await? {
+                    if entry.started_at().is_some() && target.contains(&entry.path).await? {
                         listing.damaged.push((entry, damage));
                     }
                 }

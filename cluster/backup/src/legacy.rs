@@ -17,8 +17,8 @@ use super::copy::NodeFiles;
 use super::history::StoredNamespace;
 use super::interval::Gap;
 use super::manifest::{Backup, format_time, load};
-use super::nodes::{FLUSH_TIMEOUT, Node, Reached, name_nodes};
-use super::plan::{Plan, RestoreOptions, Unfit, Writes, choose};
+use super::nodes::{FLUSH_TIMEOUT, Node, ReachableNodes, name_nodes};
+use super::plan::{Plan, RestoreOptions, UnusableBackup, Writes, choose};
 use super::selection::Point;
 use super::snapshots::missing_error;
 use super::target::Target;
@@ -33,7 +33,7 @@ const LEAD_US_MAX: u64 = 2_000_000;
 /// A node is missing that may have the only copy of a write.
 pub(super) async fn describe(
     connector: &Connector,
-    reached: &Reached,
+    reached: &ReachableNodes,
     backup: &mut Backup,
 ) -> Result<()> {
     let client = connector.connect(None).await?;
@@ -139,7 +139,7 @@ pub(super) async fn plan(
     target: &Target,
     backup: Backup,
     options: &RestoreOptions,
-) -> std::result::Result<Plan, Unfit> {
+) -> std::result::Result<Plan, UnusableBackup> {
     let until = match options.point {
         Point::Backup => Timestamp(backup.moment),
         Point::Latest => Timestamp::MAX,
@@ -147,7 +147,7 @@ pub(super) async fn plan(
         Point::Time(time_us) => Timestamp::new(WallMicros(time_us).min(Timestamp::MAX.wall()), 0),
     };
     if until.0 < backup.moment {
-        return Err(Unfit::IsLater);
+        return Err(UnusableBackup::IsLater);
     }
     let later = chain(target, &backup, until.0).await?;
     let last = later.last().unwrap_or(&backup);
@@ -157,7 +157,7 @@ pub(super) async fn plan(
         } else {
             format_time(until.wall().0)
         };
-        Unfit::Final(BackupError::Negative(format!("cannot restore {wanted}: {cause}")))
+        UnusableBackup::Final(BackupError::Negative(format!("cannot restore {wanted}: {cause}")))
     };
     let is_short = match options.point {
         Point::Latest => has_later_writes(target, last).await?,

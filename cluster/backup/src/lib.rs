@@ -180,7 +180,7 @@ fn random_number() -> Result<u64> {
 
 /// Lets other threads of this host go first. Threads that this one starts do the same.
 #[doc(hidden)]
-pub fn give_way() {
+pub fn lower_thread_priority() {
     // SAFETY: plain numbers; without effect where they are refused.
     unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, 10) };
 }

@@ -196,7 +196,7 @@ impl Entry {
     }
 
     /// When it was begun, as its name says.
-    pub(crate) fn made_at(&self) -> Option<SystemTime> {
+    pub(crate) fn started_at(&self) -> Option<SystemTime> {
         let (date, time) = self.name.split_once('T')?;
         humantime::parse_rfc3339(&format!("{date}T{}", time.replace('-', ":"))).ok()
     }

@@ -31,7 +31,7 @@ pub(super) struct Node {
 }
 
 /// The nodes that reply.
-pub(super) struct Reached {
+pub(super) struct ReachableNodes {
     pub(super) nodes: Vec<Node>,
     pub(super) unreachable: Vec<u32>,
     /// Those of `nodes` that run a release without journals.
@@ -48,7 +48,7 @@ pub(super) async fn members(connector: &Connector) -> Result<Vec<(u32, Option<St
 }
 
 /// Connects to all nodes.
-pub(super) async fn reach(connector: &Connector) -> Result<Reached> {
+pub(super) async fn reach(connector: &Connector) -> Result<ReachableNodes> {
     let probes = members(connector).await?.into_iter().map(async |(id, address)| {
         let Ok(node) = Node::connect(connector, id, address).await else { return (id, None) };
         let probe = node.journal_command("probe", JournalStep::Renew);
@@ -56,7 +56,8 @@ pub(super) async fn reach(connector: &Connector) -> Result<Reached> {
             node.client().admin(probe.name(), &probe.arguments(), Some(REPLY_TIMEOUT)).await;
         (id, Some((node, reply)))
     });
-    let mut reached = Reached { nodes: Vec::new(), unreachable: Vec::new(), outdated: Vec::new() };
+    let mut reached =
+        ReachableNodes { nodes: Vec::new(), unreachable: Vec::new(), outdated: Vec::new() };
     for (id, probed) in join_all(probes).await {
         match probed {
             Some((node, Ok(_))) => reached.nodes.push(node),

@@ -62,7 +62,7 @@ pub(super) enum Writes {
 }
 
 /// Why a backup does not lead to the wanted point.
-pub(super) enum Unfit {
+pub(super) enum UnusableBackup {
     /// An older backup may.
     TryOlder(BackupError),
     /// It was made after that time.
@@ -70,9 +70,9 @@ pub(super) enum Unfit {
     Final(BackupError),
 }
 
-impl From<BackupError> for Unfit {
-    fn from(error: BackupError) -> Unfit {
-        Unfit::Final(error)
+impl From<BackupError> for UnusableBackup {
+    fn from(error: BackupError) -> UnusableBackup {
+        UnusableBackup::Final(error)
     }
 }
 
@@ -91,8 +91,8 @@ pub async fn plan(target: &Target, options: &RestoreOptions) -> Result<Plan> {
     let backup = manifest::find(target, options.backup.as_deref()).await?;
     let name = backup.name.clone();
     plan_from(target, backup, options).await.map_err(|unfit| match unfit {
-        Unfit::TryOlder(error) | Unfit::Final(error) => error,
-        Unfit::IsLater => BackupError::Negative(format!(
+        UnusableBackup::TryOlder(error) | UnusableBackup::Final(error) => error,
+        UnusableBackup::IsLater => BackupError::Negative(format!(
             "cannot restore that time from the backup {name}: it was made later"
         )),
     })
@@ -135,9 +135,9 @@ async fn plan_newest(
     for summary in backups {
         match plan_from(target, manifest::load(target, &summary.entry).await?, options).await {
             Ok(plan) => return Ok(Some(plan)),
-            Err(Unfit::IsLater) => {}
-            Err(Unfit::TryOlder(error)) => refusal = refusal.or(Some(error)),
-            Err(Unfit::Final(error)) => return Err(refusal.unwrap_or(error)),
+            Err(UnusableBackup::IsLater) => {}
+            Err(UnusableBackup::TryOlder(error)) => refusal = refusal.or(Some(error)),
+            Err(UnusableBackup::Final(error)) => return Err(refusal.unwrap_or(error)),
         }
     }
     refusal.map_or(Ok(None), Err)
@@ -147,19 +147,19 @@ async fn plan_from(
     target: &Target,
     backup: Backup,
     options: &RestoreOptions,
-) -> std::result::Result<Plan, Unfit> {
+) -> std::result::Result<Plan, UnusableBackup> {
     let Some(base) = &backup.interval else { return legacy::plan(target, backup, options).await };
     let point = options.point;
     let mut chain = match point {
         Point::Backup => Chain::default(),
         Point::Latest => Chain::load(target, &backup, |_, _| false).await?,
         Point::Time(_) if select(base, &[], point) == Err(Refusal::BackupIsLater) => {
-            return Err(Unfit::IsLater);
+            return Err(UnusableBackup::IsLater);
         }
         Point::Time(time_us) => {
             let last = chain::last_interval(target, &backup).await?;
             if last.is_some_and(|last| is_ambiguous(&last, time_us)) {
-                return Err(Unfit::Final(BackupError::Negative(format!(
+                return Err(UnusableBackup::Final(BackupError::Negative(format!(
                     "cannot restore {}: the cluster's clock was set back and showed that time twice. Choose another \
                      time, or a backup with --backup",
                     format_time(time_us)
@@ -251,9 +251,9 @@ pub(super) fn choose(
     options.namespaces.iter().map(find).collect()
 }
 
-fn explain(refusal: &Refusal, backup: &Backup, chain: &Chain, point: Point) -> Unfit {
+fn explain(refusal: &Refusal, backup: &Backup, chain: &Chain, point: Point) -> UnusableBackup {
     let usable = match refusal {
-        Refusal::BackupIsLater => return Unfit::IsLater,
+        Refusal::BackupIsLater => return UnusableBackup::IsLater,
         Refusal::Gap(index, _) => &chain.intervals[..*index],
         Refusal::ArchiveEnds | Refusal::ClockInDoubt => &chain.intervals[..],
     };
@@ -295,5 +295,5 @@ fn explain(refusal: &Refusal, backup: &Backup, chain: &Chain, point: Point) -> U
         "cannot restore {wanted}: {cause}. The last complete state before it is restored with {advice}; `annulus backup \
          list` shows all backups"
     ));
-    if usable.is_empty() { Unfit::TryOlder(error) } else { Unfit::Final(error) }
+    if usable.is_empty() { UnusableBackup::TryOlder(error) } else { UnusableBackup::Final(error) }
 }

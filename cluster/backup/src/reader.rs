@@ -20,7 +20,7 @@ use super::manifest::{StoredFile, format_time};
 use super::plan::{Plan, Writes};
 use super::selection::select;
 use super::sorter::{Run, RunReader, Sorter};
-use super::source::{SourceShard, Whole, open};
+use super::source::{BackupWithTails, SourceShard, open};
 use super::target::Target;
 use super::{BackupError, Result, verify};
 
@@ -58,9 +58,11 @@ impl Sources {
     /// Opens the snapshots and sorts the journals. `dir` is for temporary files.
     pub(super) async fn open(target: &Target, plan: &Plan, dir: &Path) -> Result<Sources> {
         let whole = &match &plan.writes {
-            Writes::Tails(later, moment) => Whole { backup: &plan.backup, later, moment: *moment },
+            Writes::Tails(later, moment) => {
+                BackupWithTails { backup: &plan.backup, later, moment: *moment }
+            }
             Writes::Journals(..) => {
-                Whole { backup: &plan.backup, later: &[], moment: Timestamp::MAX }
+                BackupWithTails { backup: &plan.backup, later: &[], moment: Timestamp::MAX }
             }
         };
         let opened =

@@ -228,7 +228,7 @@ impl Removal {
                 for file in document.iter().flat_map(Backup::files) {
                     objects.remove(&file.object);
                 }
-                let is_needed = entry.made_at().is_some()
+                let is_needed = entry.started_at().is_some()
                     || entry.moment().is_some_and(|end| end >= oldest_moment);
                 if document.is_none() && is_needed && target.contains(&entry.path).await? {
                     is_uncertain = true;

@@ -19,7 +19,7 @@ use super::target::Target;
 use super::{BackupError, Connector, Result, archive, marker};
 
 /// Longest time between two checks of the target, and between two attempts.
-pub const LOOK: Duration = Duration::from_secs(60);
+pub const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Time between two checks of a target that is refused. They are cheap, and an operator is probably fixing the cause.
 const REFUSED_PAUSE: Duration = Duration::from_secs(10);
 const WAIT_POLL: Duration = Duration::from_millis(100);
@@ -74,7 +74,7 @@ impl Plan {
     }
 
     /// Makes a backup if the newest one is older than the plan allows. Returns when the next one is due.
-    pub async fn look(&self, report: &mut dyn FnMut(Event)) -> Result<Duration> {
+    pub async fn back_up_if_due(&self, report: &mut dyn FnMut(Event)) -> Result<Duration> {
         let cluster = ClusterInfo::fetch(&self.connector).await?;
         marker::check(&self.target, &cluster, &self.catalog).await?;
         let listing = self.catalog.read(&self.target).await?;
@@ -88,7 +88,7 @@ impl Plan {
         if let Some(age) = age.filter(|age| *age < self.every) {
             return Ok(self.every - age);
         }
-        if !self.is_on_turn(&cluster)? {
+        if !self.is_responsible(&cluster)? {
             return Ok(self.every);
         }
         let summary =
@@ -104,7 +104,7 @@ impl Plan {
     pub async fn archive(&self) -> Result<Archiver> {
         let Some(unbroken_from) = &self.unbroken_from else { return Ok(Archiver::Other) };
         let cluster = ClusterInfo::fetch(&self.connector).await?;
-        if !self.is_on_turn(&cluster)? {
+        if !self.is_responsible(&cluster)? {
             unbroken_from.take();
             self.connector.session.forget(Leases::Archive);
             return Ok(Archiver::Other);
@@ -117,7 +117,7 @@ impl Plan {
         stepped.map(|_| Archiver::ThisProcess)
     }
 
-    fn is_on_turn(&self, cluster: &ClusterInfo) -> Result<bool> {
+    fn is_responsible(&self, cluster: &ClusterInfo) -> Result<bool> {
         let Some(own) = self.own else { return Ok(true) };
         let first =
             cluster.first_up.ok_or_else(|| BackupError::Failed("no node is up".to_owned()))?;
@@ -139,7 +139,7 @@ pub async fn wait(session: &Session, unbroken_from: Option<&UnbrokenFrom>, durat
 
 /// The time until the next attempt after an error.
 pub fn pause_after(error: &BackupError) -> Duration {
-    if matches!(error, BackupError::Usage(_)) { REFUSED_PAUSE } else { LOOK }
+    if matches!(error, BackupError::Usage(_)) { REFUSED_PAUSE } else { CHECK_INTERVAL }
 }
 
 /// `None` if the backup is in the future.

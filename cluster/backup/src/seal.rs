@@ -185,7 +185,7 @@ fn last_chunk(size: u64) -> u64 {
 }
 
 /// Where a chunk begins in the object.
-pub(super) fn place_of(chunk: u64) -> u64 {
+pub(super) fn chunk_offset(chunk: u64) -> u64 {
     HEAD_SIZE as u64 + chunk * (CHUNK_SIZE + TAG_SIZE) as u64
 }
 
@@ -240,6 +240,6 @@ mod tests {
     #[test]
     fn chunks_are_contiguous() {
         assert_eq!([0, 1, 65_536, 65_537].map(last_chunk), [0, 0, 0, 1]);
-        assert_eq!([0, 1].map(place_of), [40, 40 + 65_552]);
+        assert_eq!([0, 1].map(chunk_offset), [40, 40 + 65_552]);
     }
 }

@@ -22,7 +22,7 @@ use super::cluster::monotonic_now;
 use super::copy::{Copying, NodeFiles, copy};
 use super::interval::{Gap, Interval, NodeReport, Position};
 use super::manifest::{Backup, StoredFile};
-use super::nodes::{FLUSH_TIMEOUT, Node, Reached, Rotation, name_nodes, reach, rotate};
+use super::nodes::{FLUSH_TIMEOUT, Node, ReachableNodes, Rotation, name_nodes, reach, rotate};
 use super::reply::Collected;
 use super::session::{Leases, release};
 use super::{BackupError, Connector, Result, legacy, random_number};
@@ -106,7 +106,7 @@ async fn attempt(
 
 /// Opens the first journal on all nodes, and checks that those nodes are enough. Returns the number
 /// of the open journal.
-async fn start(reached: &Reached, series: &str) -> std::result::Result<u64, Failed> {
+async fn start(reached: &ReachableNodes, series: &str) -> std::result::Result<u64, Failed> {
     let nodes = &reached.nodes;
     if nodes.is_empty() {
         let what = format!(

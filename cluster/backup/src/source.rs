@@ -45,7 +45,7 @@ const ALIGNMENT: usize = 512;
 pub(super) type SourceShard = Shard<SourceDisk, HostRuntime>;
 
 /// A backup with the tails that an earlier release has archived after it, up to a moment.
-pub(super) struct Whole<'a> {
+pub(super) struct BackupWithTails<'a> {
     pub(super) backup: &'a Backup,
     pub(super) later: &'a [Backup],
     pub(super) moment: Timestamp,
@@ -58,7 +58,7 @@ fn id_of(stored: &StoredShard) -> ShardId {
     (stored.node, stored.shard, stored.created)
 }
 
-impl Whole<'_> {
+impl BackupWithTails<'_> {
     fn parts(&self) -> impl Iterator<Item = &StoredShard> {
         [self.backup].into_iter().chain(self.later).flat_map(|part| &part.shards)
     }
@@ -73,7 +73,7 @@ impl Whole<'_> {
 pub(super) async fn open(
     target: &Target,
     dir: &Path,
-    whole: &Whole<'_>,
+    whole: &BackupWithTails<'_>,
     id: &ShardId,
 ) -> super::Result<SourceShard> {
     let (backup, (node, shard, created)) = (whole.backup, *id);

@@ -18,7 +18,7 @@ use super::bucket::{self, describe};
 use super::directory::{Deletion, Directory};
 use super::location::{Location, without_password};
 pub use super::seal::Key;
-use super::seal::{CHUNK_SIZE, Encryptor, HEAD_SIZE, Seal, is_sealed, place_of, sealed_size};
+use super::seal::{CHUNK_SIZE, Encryptor, HEAD_SIZE, Seal, chunk_offset, is_sealed, sealed_size};
 use super::upload::Upload;
 use super::{BackupError, Result};
 
@@ -324,7 +324,7 @@ impl Target {
         let Some(key) = &self.key else { return fetch(range).await };
         let head = fetch(0..HEAD_SIZE as u64).await?;
         let (first, last) = (range.start / CHUNK_SIZE as u64, (range.end - 1) / CHUNK_SIZE as u64);
-        let sealed = fetch(place_of(first)..place_of(last + 1).min(expected)).await?;
+        let sealed = fetch(chunk_offset(first)..chunk_offset(last + 1).min(expected)).await?;
         let plain =
             Seal::open(key, path, &head).and_then(|seal| seal.open_chunks(first, size, &sealed));
         let mut plain = plain.ok_or_else(|| self.not_opened(path))?;
@@ -475,7 +475,7 @@ mod tests {
             target.put("a", vec![7; 2 * CHUNK_SIZE]).await.unwrap();
             let whole = std::fs::read(dir.path().join("a")).unwrap();
             let (extended, boundary) =
-                ([&whole[..], &[0]].concat(), usize::try_from(place_of(1)).unwrap());
+                ([&whole[..], &[0]].concat(), usize::try_from(chunk_offset(1)).unwrap());
             for (path, bytes) in [
                 ("b", &whole[..]),
                 ("a", &whole[..HEAD_SIZE]),

@@ -1,7 +1,7 @@
 //! Recognizes the files that a volume contains by itself, so that a mount point with only these counts as empty.
 
 /// Names that file systems and their tools create in the root of a volume, and whether each is a directory.
-const OF_VOLUMES: [(&str, bool); 29] = [
+const VOLUME_ROOT_NAMES: [(&str, bool); 29] = [
     ("lost+found", true),
     // Snapshots of NetApp, Isilon, ZFS, Btrfs tools, GPFS, CephFS, Synology and QNAP.
     (".snapshot", true),
@@ -37,14 +37,14 @@ const OF_VOLUMES: [(&str, bool); 29] = [
     (".DS_Store", false),
 ];
 /// The same by prefix: trash of a user, and files that were removed while open.
-const OF_VOLUMES_NUMBERED: [(&str, bool); 3] =
+const VOLUME_ROOT_PREFIXES: [(&str, bool); 3] =
     [(".Trash-", true), (".nfs", false), (".fuse_hidden", false)];
 
 /// Whether a file system or its tools have created this, so that it is no user data.
 pub fn is_of_volume(name: &str, is_dir: bool) -> bool {
     let numbered = |rest: &str| !rest.is_empty() && rest.bytes().all(|b| b.is_ascii_hexdigit());
-    OF_VOLUMES.contains(&(name, is_dir))
-        || OF_VOLUMES_NUMBERED
+    VOLUME_ROOT_NAMES.contains(&(name, is_dir))
+        || VOLUME_ROOT_PREFIXES
             .iter()
             .any(|(begin, dir)| *dir == is_dir && name.strip_prefix(begin).is_some_and(numbered))
 }

@@ -54,7 +54,7 @@ pub use crate::commands::user_set::{UserSet, UsersImported, export as export_use
 #[doc(hidden)]
 pub use self::MemberInfo as MemberFacts;
 use crate::metadata::member_commands::{
-    DRAIN, Drain, LEAVE, REPLACE, SPLIT, STOP, WEIGH, Weigh, Which,
+    DRAIN, Drain, LEAVE, MemberArgs, REPLACE, SPLIT, STOP, WEIGH, WeightArgs,
 };
 use crate::metadata::namespaces::Settings;
 
@@ -117,15 +117,15 @@ pub enum Command {
     /// `repair.status`: whether the replicas agree, and the progress of repair.
     RepairStatus,
     /// `members.leave`: removes a node: its partitions move to the others, and its process ends.
-    MembersLeave(Which),
+    MembersLeave(MemberArgs),
     /// `members.replace`: removes a node that will not come back.
-    MembersReplace(Which),
+    MembersReplace(MemberArgs),
     /// `members.weight`: changes a node's share of the data.
-    MembersWeigh(Weigh),
+    MembersWeigh(WeightArgs),
     /// `members.drain`: announces planned downtime of a node, which is not replaced meanwhile.
     MembersDrain(Drain),
     /// `members.stop`: stops a node, after its clients were sent to others.
-    MembersStop(Which),
+    MembersStop(MemberArgs),
     /// `finalize`: enables the formats and messages of a newer version, once all nodes run it.
     Finalize,
     /// `map.split`: splits each partition in two.

@@ -57,7 +57,7 @@ use crate::context::waiting::WaitingTasks;
 use crate::context::writes::WriteQueue;
 use crate::context::{Context, Network, Watched};
 use crate::event_loop::mesh::send_messages;
-use crate::event_loop::reopen::Revival;
+use crate::event_loop::reopen::Reopener;
 use crate::frontend::Wires;
 use crate::frontend::access::Authenticator;
 use crate::frontend::clients::Clients;
@@ -82,7 +82,7 @@ pub struct ShardServer<D: Disk, R: Runtime> {
     cx: Context<D, R>,
     connections: Connections,
     replication: Box<Replication>,
-    revival: Revival<D, R>,
+    revival: Reopener<D, R>,
     prefetch_batch: PrefetchBatch,
     waker: Waker,
     next_sweep: Instant,
@@ -184,7 +184,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             },
             connections: Connections::new(options.message_memory, gate),
             replication: Box::new(replication),
-            revival: Revival::default(),
+            revival: Reopener::default(),
             prefetch_batch: PrefetchBatch::default(),
             waker: Waker::noop().clone(),
             next_sweep: now,

@@ -317,9 +317,9 @@ impl Replication {
         let placement_groups = schema.placement_groups();
         let before = Rc::clone(&cx.network.topology);
         let generation = cx.schema.map().map_or(before.generation(), |map| map.generation);
-        let is_news =
+        let is_new =
             *before.placement_groups() != placement_groups || generation != before.generation();
-        if is_news && split_shard(cx, &mut self.operations, &mut self.keys, self.boot_epoch.1) {
+        if is_new && split_shard(cx, &mut self.operations, &mut self.keys, self.boot_epoch.1) {
             let (bits, nodes) = (before.partition_bits(), before.nodes().to_vec());
             let topology = match cx.schema.map() {
                 Some(map) => before.follow(map, placement_groups, cx.services.known_rings()),
@@ -360,7 +360,7 @@ impl Replication {
         if let Some(voters) = voters {
             self.registers.set_voters(moment, voters);
         }
-        self.repair.place(cx, moved);
+        self.repair.update_placement(cx, moved);
         cx.broadcast_settings();
     }
 

@@ -77,7 +77,7 @@ impl Tracking {
         replica: &mut impl Replica,
         out: &mut impl FnMut(PeerShard, &PeerMessage<'_>) -> bool,
     ) {
-        self.look_at_log(replica);
+        self.check_log_visibility(replica);
         if self.snapshot.is_none()
             && self.snapshot_at.is_none_or(|at| now.nanos_since(at) >= self.announce_pause)
         {
@@ -99,7 +99,7 @@ impl Tracking {
 
     /// A write that was accepted but is not visible is in no snapshot, so the snapshot's clock must be from
     /// before it was accepted.
-    fn look_at_log(&mut self, replica: &impl Replica) {
+    fn check_log_visibility(&mut self, replica: &impl Replica) {
         let visible = replica.visible();
         if let Some((_, clock, epoch)) = self.mark.take_if(|mark| mark.0 <= visible) {
             (self.visible, self.visible_epoch) = (clock, epoch);
@@ -142,7 +142,7 @@ impl Tracking {
     fn release(&mut self, mut snapshot: Snapshot) {
         let rest = snapshot.candidates.len().saturating_sub(PARTITIONS_AT_ONCE);
         for (partition, seen) in snapshot.candidates.split_off(rest) {
-            self.look_at(partition, seen, snapshot.round_header.promise);
+            self.note_change(partition, seen, snapshot.round_header.promise);
         }
         match rest {
             0 => self.round_header = Some(snapshot.round_header),
@@ -151,8 +151,8 @@ impl Tracking {
     }
 
     /// Records a change of a partition, as seen at the moment of the promise, if there is one.
-    fn look_at(&mut self, partition: PartitionId, seen: Rc<SeenSet>, promise: Timestamp) {
-        let Some(at) = self.place(partition) else { return };
+    fn note_change(&mut self, partition: PartitionId, seen: Rc<SeenSet>, promise: Timestamp) {
+        let Some(at) = self.index_of(partition) else { return };
         if self.locals[at].holders.is_empty() {
             // Not announced until a namespace with records there is known.
             return;
@@ -163,11 +163,11 @@ impl Tracking {
         let is_holder = local.holders.contains(&self.own);
         local.complete = if is_holder { local.complete.max(complete) } else { complete };
         let (complete, before) = (local.complete, &local.announced);
-        let is_news = !Rc::ptr_eq(&seen, &before.seen) && seen != before.seen;
+        let has_new_writes = !Rc::ptr_eq(&seen, &before.seen) && seen != before.seen;
         // An idle replica sends nothing once it is complete beyond its newest write: no tombstone of any
         // replica waits for more, unless it is of a write that will be new here.
         let is_complete_further = complete > before.complete && before.complete < seen.newest();
-        if !is_news && !is_complete_further {
+        if !has_new_writes && !is_complete_further {
             return;
         }
         match complete < seen.newest() {
@@ -360,7 +360,7 @@ impl Tracking {
     ) -> Result<Vec<(PartitionId, Entry)>, BadTrack> {
         let read = |entry: &TrackEntry<'_>| {
             if self.peer_shard(from.node, entry.partition) != Some(from)
-                || self.place(entry.partition).is_none()
+                || self.index_of(entry.partition).is_none()
             {
                 return Err(BadTrack::Partition(entry.partition));
             }
@@ -443,7 +443,7 @@ impl Tracking {
         entry: Entry,
         replica: &impl Replica,
     ) {
-        if let Some(at) = self.place(partition) {
+        if let Some(at) = self.index_of(partition) {
             self.known[at].take();
         }
         let Some(peer) = self.peers.get_mut(&from) else { return };

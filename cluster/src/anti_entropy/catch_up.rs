@@ -54,7 +54,7 @@ impl CatchUp {
     }
 
     /// Searches again after a change of replicas: a new one may lack everything.
-    pub(super) fn look_again(&mut self, shared: &Shared) {
+    pub(super) fn restart_search(&mut self, shared: &Shared) {
         let new = shared.moves.here_from.keys().copied();
         self.waiting.extend(new);
         self.searched_at = None;
@@ -262,7 +262,8 @@ impl Tracking {
     #[must_use]
     pub fn gaps_closed(&self, replica: &impl Replica) -> Vec<GapClosed> {
         // Also where no namespace has records: a gap there limits the promise as well.
-        let gaps = replica.gaps().into_iter().filter(|partition| self.place(*partition).is_some());
+        let gaps =
+            replica.gaps().into_iter().filter(|partition| self.index_of(*partition).is_some());
         gaps.filter(|partition| self.is_closed(*partition, &replica.seen(*partition)))
             .map(|partition| GapClosed { partition, is_void: self.is_holder(partition) })
             .collect()

@@ -86,7 +86,7 @@ impl Tracking {
     #[inline]
     #[must_use]
     pub fn as_of(&self, partition: PartitionId, replica: &impl Replica) -> Timestamp {
-        let Some(at) = self.place(partition) else { return Timestamp::ZERO };
+        let Some(at) = self.index_of(partition) else { return Timestamp::ZERO };
         let known = match self.known[at].get() {
             known if known.received == self.received => known,
             _ => self.find_known(at, partition, replica),
@@ -97,7 +97,7 @@ impl Tracking {
     /// Loads what [`Tracking::as_of`] reads. In a loop over many partitions their cache misses overlap.
     #[inline]
     pub fn prefetch(&self, partition: PartitionId) {
-        std::hint::black_box(self.place(partition).map(|at| self.known[at].get().received));
+        std::hint::black_box(self.index_of(partition).map(|at| self.known[at].get().received));
     }
 
     /// A replica computes it once for all messages received, since it stays true; the hints of a fallback

@@ -72,19 +72,19 @@ impl Replica for Node {
 }
 
 /// A replica of many partitions: these have their own sets, all others share that of the node.
-struct Many {
+struct ManyPartitions {
     sets: Vec<Rc<SeenSet>>,
     changed: Vec<PartitionId>,
     node: Node,
 }
 
-impl Many {
-    fn new(sets: Vec<Rc<SeenSet>>) -> Many {
-        Many { sets, changed: Vec::new(), node: Node::new() }
+impl ManyPartitions {
+    fn new(sets: Vec<Rc<SeenSet>>) -> ManyPartitions {
+        ManyPartitions { sets, changed: Vec::new(), node: Node::new() }
     }
 }
 
-impl Replica for Many {
+impl Replica for ManyPartitions {
     fn seen(&self, partition: PartitionId) -> Rc<SeenSet> {
         Rc::clone(self.sets.get(partition.0 as usize).unwrap_or(&self.node.seen))
     }
@@ -351,7 +351,7 @@ fn new_replica_fetches_previously_announced_writes() {
 
 #[test]
 fn larger_round_delays_the_next_round() {
-    let mut replica = Many::new(Vec::new());
+    let mut replica = ManyPartitions::new(Vec::new());
     replica.changed = (0..4096).map(PartitionId).collect();
     let holders = (0..4096).map(|it| (PartitionId(it), vec![NodeId(1), NodeId(2)])).collect();
     let shared = Shared {
@@ -405,7 +405,8 @@ fn catch_up_concurrency_depends_on_the_backlog_size() {
             entries: partitions().map(line).collect(),
             full: true,
         };
-        let (from, mut replica) = (PeerShard { node: NodeId(2), shard: 0 }, Many::new(Vec::new()));
+        let (from, mut replica) =
+            (PeerShard { node: NodeId(2), shard: 0 }, ManyPartitions::new(Vec::new()));
         tracking.handle(Instant(0), from, &message, &replica, &mut |_, _| true).unwrap();
         let wanted = tracking.sync_wanted(Instant(400 * MS), &replica, &|_| true);
         assert_eq!(wanted.len(), at_once, "{writes} writes");
@@ -540,9 +541,9 @@ fn large_state_is_sent_in_bounded_messages() {
             Rc::make_mut(set).see(dot, Timestamp(run));
         }
     }
-    let mut sender = (Many::new(sets.clone()), shared(1));
+    let mut sender = (ManyPartitions::new(sets.clone()), shared(1));
     let empty = (0..count).map(|_| Rc::default()).collect();
-    let mut receiver = (Many::new(empty), shared(2));
+    let mut receiver = (ManyPartitions::new(empty), shared(2));
     let now = Instant(0);
     let mut wire = Vec::new();
     for _ in 0..100 {

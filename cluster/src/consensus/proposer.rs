@@ -328,7 +328,7 @@ impl<C: Change> Proposer<C> {
         let Phase::Prepare { best, is_unanimous } = &mut round.phase else { return };
         let (accepted, state) = match result {
             PrepareResult::Promised(accepted, state) => (accepted, state),
-            PrepareResult::Conflict(seen) => return self.overruled(moment, from, seen),
+            PrepareResult::Conflict(seen) => return self.handle_rejection(moment, from, seen),
         };
         // Of states that were never accepted, the one of the highest version is the newest known.
         let (ballot_of, version) =
@@ -377,7 +377,7 @@ impl<C: Change> Proposer<C> {
             return;
         }
         if let AcceptResult::Conflict(seen) = result {
-            return self.overruled(moment, from, seen);
+            return self.handle_rejection(moment, from, seen);
         }
         round.agreed.push(from);
         let agreed = round.agreed.clone();
@@ -554,7 +554,7 @@ impl<C: Change> Proposer<C> {
     }
 
     /// An acceptor has refused. The others may still be enough.
-    fn overruled(&mut self, moment: Moment, from: NodeId, seen: Ballot) {
+    fn handle_rejection(&mut self, moment: Moment, from: NodeId, seen: Ballot) {
         self.source.observe(seen);
         let patient = moment.now.after_nanos(self.options.patience_nanos);
         let Some(round) = &mut self.round else { return };

@@ -512,12 +512,12 @@ fn killed_proposer_does_not_reuse_a_ballot() {
 
 /// A read of a register whose first states are held by the old and the new replicas, later ones by the
 /// new ones.
-struct Look;
+struct ReadSetup;
 
 const NOW: [NodeId; 3] = [NodeId(3), NodeId(5), NodeId(6)];
 const BEFORE: [NodeId; 2] = [NodeId(2), NodeId(3)];
 
-impl Change for Look {
+impl Change for ReadSetup {
     type Reply = ();
 
     fn voters(&self, state: &State) -> Option<Vec<Vec<NodeId>>> {
@@ -545,7 +545,7 @@ fn reconfiguration_accepted_by_one_old_node_is_completed() {
     let source = BallotSource::new(NodeId(5), 1);
     let mut proposer = Proposer::new(NOW.to_vec(), source, 1, ProposerOptions::default());
     let mut actions = Vec::new();
-    assert!(proposer.submit(moment, Look, Instant(MS), &mut actions).is_ok());
+    assert!(proposer.submit(moment, ReadSetup, Instant(MS), &mut actions).is_ok());
     for _ in 0..50 {
         let mut out = Vec::new();
         match actions.remove(0) {

@@ -8,7 +8,7 @@ use std::rc::{Rc, Weak};
 use annulus_engine::model::PartitionId;
 
 use super::Scope;
-use super::write::PLACES_MAX;
+use super::write::TARGETS_MAX;
 use crate::member::NodeId;
 use crate::partition_map::PartitionMap;
 use crate::topology::Topology;
@@ -23,7 +23,7 @@ pub struct Fallbacks {
 }
 
 impl Fallbacks {
-    /// The first [`PLACES_MAX`] nodes that may replace replicas of the partition in this scope, in order.
+    /// The first [`TARGETS_MAX`] nodes that may replace replicas of the partition in this scope, in order.
     pub fn of(
         &mut self,
         topology: &Rc<Topology>,
@@ -42,7 +42,7 @@ impl Fallbacks {
         if !lists.contains_key(&partition) {
             let is_in_scope = |node: &NodeId| scope == Scope::All || topology.is_near(*node);
             let nodes = topology.fallbacks(partition).filter(is_in_scope);
-            lists.insert(partition, nodes.take(PLACES_MAX).collect());
+            lists.insert(partition, nodes.take(TARGETS_MAX).collect());
         }
         lists.get(&partition).expect("just inserted")
     }
@@ -73,7 +73,7 @@ mod tests {
             for partition in topology.partitions().chain(topology.partitions()) {
                 let mut all = topology.preference(partition).split_off(3);
                 assert_eq!(all.len(), count as usize - 3);
-                let first = |nodes: &[NodeId]| nodes[..nodes.len().min(PLACES_MAX)].to_vec();
+                let first = |nodes: &[NodeId]| nodes[..nodes.len().min(TARGETS_MAX)].to_vec();
                 assert_eq!(fallbacks.of(&topology, partition, Scope::All), first(&all));
                 all.retain(|node| node.0 % 2 == 1);
                 assert_eq!(fallbacks.of(&topology, partition, Scope::Own), first(&all));

@@ -20,7 +20,7 @@ use annulus_engine::model::{Dot, Kind, Record, RecordRef, Timestamp};
 use super::buffers::Buffers;
 use super::inline::Inline;
 use super::quorum::Requirement;
-use super::write::{OTHERS_MAX, OtherReplicas, PLACES_MAX};
+use super::write::{OTHERS_MAX, OtherReplicas, TARGETS_MAX};
 use crate::member::NodeId;
 use crate::message::Want;
 
@@ -56,7 +56,7 @@ fn mix(sum: u64, word: u64) -> u64 {
 }
 
 /// The digest of a state to be merged; an error if it is of another key.
-fn digest_beside(merged: Option<&Record>, record: &RecordRef<'_>) -> Result<u64, InvalidState> {
+fn checked_digest(merged: Option<&Record>, record: &RecordRef<'_>) -> Result<u64, InvalidState> {
     if merged.is_some_and(|merged| merged.as_ref().cmp_by_key(record).is_ne()) {
         return Err(InvalidState("it is of another key"));
     }
@@ -142,7 +142,7 @@ pub enum Verdict {
 }
 
 /// Nodes to send requests to, and what to request.
-pub type ReadRequests = Inline<(NodeId, Want), PLACES_MAX>;
+pub type ReadRequests = Inline<(NodeId, Want), TARGETS_MAX>;
 
 #[doc(hidden)]
 pub use self::ReadRequests as Asks;
@@ -170,7 +170,7 @@ pub struct ReadOp {
     freshness: Option<Freshness>,
     is_answered: bool,
     /// In the order in which they are contacted: replicas, then fallbacks.
-    places: Inline<ReadTarget, PLACES_MAX>,
+    targets: Inline<ReadTarget, TARGETS_MAX>,
     merged: Option<Record>,
     merged_digest: u64,
 }
@@ -190,7 +190,7 @@ impl ReadOp {
         fallbacks: &[NodeId],
         freshness: Option<Freshness>,
     ) -> ReadOp {
-        let place = |node, is_primary, set| ReadTarget {
+        let target = |node, is_primary, set| ReadTarget {
             digest: 0,
             as_of: Timestamp::ZERO,
             node,
@@ -199,20 +199,20 @@ impl ReadOp {
             set,
             state: State::Spare,
         };
-        let mut places = Inline::new(place(me, false, 0));
+        let mut targets = Inline::new(target(me, false, 0));
         for node in primaries {
-            places.push(place(*node, true, 0));
+            targets.push(target(*node, true, 0));
         }
         let mut needs = Inline::new(requirement);
         for (set, other) in (1..).zip(others) {
             needs.push(other.requirement);
             for node in other.replicas {
-                places.push(place(*node, true, set));
+                targets.push(target(*node, true, set));
             }
         }
         for node in fallbacks.iter().filter(|_| requirement.sloppy) {
-            if !places.iter().any(|place| place.node == *node) {
-                places.push(place(*node, false, 0));
+            if !targets.iter().any(|target| target.node == *node) {
+                targets.push(target(*node, false, 0));
             }
         }
         ReadOp {
@@ -221,7 +221,7 @@ impl ReadOp {
             me,
             freshness,
             is_answered: false,
-            places,
+            targets,
             merged: None,
             merged_digest: 0,
         }
@@ -255,21 +255,21 @@ impl ReadOp {
     ) -> Result<(), InvalidState> {
         let is_answered = self.is_answered;
         let merged = self.merged.as_ref();
-        let place = self.places.iter_mut().find(|place| place.node == node);
-        let Some(place) = place else { return Ok(()) };
-        if matches!(place.state, State::Spare | State::Full) {
+        let target = self.targets.iter_mut().find(|target| target.node == node);
+        let Some(target) = target else { return Ok(()) };
+        if matches!(target.state, State::Spare | State::Full) {
             return Ok(());
         }
-        let digest = match record.map_or(Ok(0), |record| digest_beside(merged, record)) {
+        let digest = match record.map_or(Ok(0), |record| checked_digest(merged, record)) {
             Ok(digest) => digest,
             Err(invalid) => {
-                place.state = State::Failed;
+                target.state = State::Failed;
                 return Err(invalid);
             }
         };
-        place.state = State::Full;
-        place.is_primary &= is_primary;
-        (place.digest, place.as_of) = (digest, as_of);
+        target.state = State::Full;
+        target.is_primary &= is_primary;
+        (target.digest, target.as_of) = (digest, as_of);
         if let Some(record) = record
             && !is_answered
         {
@@ -280,13 +280,13 @@ impl ReadOp {
 
     /// A node replied with its digest; 0 means that it has no record.
     pub fn digest(&mut self, node: NodeId, as_of: Timestamp, is_primary: bool, digest: u64) {
-        let Some(place) = self.place(node) else { return };
-        match place.state {
+        let Some(target) = self.target(node) else { return };
+        match target.state {
             // Including a late reply of a node that counted as failed.
             State::Digesting | State::Failed | State::Unknown => {
-                place.state = State::Digested;
-                place.is_primary &= is_primary;
-                (place.digest, place.as_of) = (digest, as_of);
+                target.state = State::Digested;
+                target.is_primary &= is_primary;
+                (target.digest, target.as_of) = (digest, as_of);
             }
             // A duplicate or late message.
             _ => {}
@@ -304,10 +304,10 @@ impl ReadOp {
     }
 
     fn set_out(&mut self, node: NodeId, state: State) {
-        if let Some(place) = self.place(node)
-            && place.state.is_outstanding()
+        if let Some(target) = self.target(node)
+            && target.state.is_outstanding()
         {
-            place.state = state;
+            target.state = state;
         }
     }
 
@@ -319,7 +319,7 @@ impl ReadOp {
         requests: &mut ReadRequests,
     ) {
         if !self.is_answered {
-            let has_state = self.places.iter().any(|place| place.state == State::Full);
+            let has_state = self.targets.iter().any(|target| target.state == State::Full);
             let want = if has_state { Want::Digest } else { Want::Full };
             self.request_one_more(None, false, want, now_us, &is_healthy, requests);
         }
@@ -327,9 +327,9 @@ impl ReadOp {
 
     /// Whether a hedge would be sent to a replica, not to a fallback replica.
     pub(super) fn has_spare_replica(&self, is_healthy: impl Fn(NodeId) -> bool) -> bool {
-        self.places.iter().any(|place| {
-            let is_usable = place.node == self.me || is_healthy(place.node);
-            place.state == State::Spare && place.is_primary && is_usable
+        self.targets.iter().any(|target| {
+            let is_usable = target.node == self.me || is_healthy(target.node);
+            target.state == State::Spare && target.is_primary && is_usable
         })
     }
 
@@ -348,8 +348,8 @@ impl ReadOp {
     /// Marks all outstanding requests as failed.
     pub fn give_up(&mut self) {
         debug_assert!(self.is_answered, "first comes the deadline");
-        for place in self.places.iter_mut().filter(|place| place.state.is_outstanding()) {
-            place.state = State::Failed;
+        for target in self.targets.iter_mut().filter(|target| target.state.is_outstanding()) {
+            target.state = State::Failed;
         }
     }
 
@@ -382,7 +382,7 @@ impl ReadOp {
                     true,
                     if stale_ok { Verdict::Done(coverage) } else { Verdict::Stale(coverage) },
                 )
-            } else if let Some(set) = self.sets().find(|set| !self.is_hopeful(*set)) {
+            } else if let Some(set) = self.sets().find(|set| !self.can_still_succeed(*set)) {
                 let (need, tally) = (self.need(set), self.tally(Some(set)));
                 let verdict = match tally.damaged >= need.n {
                     true => Verdict::Corrupt,
@@ -397,7 +397,7 @@ impl ReadOp {
                 return Some(self.answer(verdict));
             }
         }
-        self.fetch_what_differs(now_us, requests);
+        self.fetch_differing_states(now_us, requests);
         None
     }
 
@@ -417,29 +417,29 @@ impl ReadOp {
 
     /// The replicas known to lack a part of the merged state.
     pub fn stale(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.places
+        self.targets
             .iter()
-            .filter(|place| place.is_primary && self.is_covered(place))
-            .filter(|place| place.digest != self.merged_digest)
-            .map(|place| place.node)
+            .filter(|target| target.is_primary && self.is_covered(target))
+            .filter(|target| target.digest != self.merged_digest)
+            .map(|target| target.node)
     }
 
     /// The nodes with an outstanding request.
     pub fn outstanding(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.places.iter().filter(|place| place.state.is_outstanding()).map(|place| place.node)
+        self.targets.iter().filter(|target| target.state.is_outstanding()).map(|target| target.node)
     }
 
     /// When the outstanding request to this node was sent, in microseconds after the beginning.
     #[must_use]
     pub fn outstanding_since(&self, node: NodeId) -> Option<u32> {
-        let place = self.places.iter().find(|place| place.node == node)?;
-        place.state.is_outstanding().then_some(place.sent_us)
+        let target = self.targets.iter().find(|target| target.node == node)?;
+        target.state.is_outstanding().then_some(target.sent_us)
     }
 
     /// Whether there is a node that was not sent a request.
     #[must_use]
     pub fn has_spare(&self) -> bool {
-        self.places.iter().any(|place| place.state == State::Spare)
+        self.targets.iter().any(|target| target.state == State::Spare)
     }
 
     /// Whether the client has been answered.
@@ -455,8 +455,8 @@ impl ReadOp {
         verdict
     }
 
-    fn place(&mut self, node: NodeId) -> Option<&mut ReadTarget> {
-        self.places.iter_mut().find(|place| place.node == node)
+    fn target(&mut self, node: NodeId) -> Option<&mut ReadTarget> {
+        self.targets.iter_mut().find(|target| target.node == node)
     }
 
     fn merge(&mut self, buffers: &mut Buffers, record: &RecordRef<'_>, digest: u64) {
@@ -480,15 +480,15 @@ impl ReadOp {
     }
 
     /// Whether all data of a node is in the merged state.
-    fn is_covered(&self, place: &ReadTarget) -> bool {
+    fn is_covered(&self, target: &ReadTarget) -> bool {
         let has_same =
-            |other: &ReadTarget| other.state == State::Full && other.digest == place.digest;
-        match place.state {
+            |other: &ReadTarget| other.state == State::Full && other.digest == target.digest;
+        match target.state {
             State::Full => true,
             State::Digested => {
-                place.digest == 0
-                    || place.digest == self.merged_digest
-                    || self.places.iter().any(has_same)
+                target.digest == 0
+                    || target.digest == self.merged_digest
+                    || self.targets.iter().any(has_same)
             }
             _ => false,
         }
@@ -513,7 +513,7 @@ impl ReadOp {
     }
 
     /// Whether they would be enough if all outstanding requests were answered.
-    fn is_hopeful(&self, set: u8) -> bool {
+    fn can_still_succeed(&self, set: u8) -> bool {
         let ReadCoverage { answers, primaries, .. } = self.tally(Some(set)).hoped;
         self.need(set).may_be_met(answers, primaries)
     }
@@ -521,23 +521,23 @@ impl ReadOp {
     /// Counts the replies of one set, or of all.
     fn tally(&self, set: Option<u8>) -> Tally {
         let mut tally = Tally::default();
-        for place in self.places.iter().filter(|place| set.is_none_or(|set| place.set == set)) {
-            let primary = u8::from(place.is_primary);
-            let is_covered = self.is_covered(place);
+        for target in self.targets.iter().filter(|target| set.is_none_or(|set| target.set == set)) {
+            let primary = u8::from(target.is_primary);
+            let is_covered = self.is_covered(target);
             if is_covered {
                 tally.coverage.answers += 1;
                 tally.coverage.primaries += primary;
             }
-            if is_covered && place.is_primary {
-                tally.coverage.as_of = tally.coverage.as_of.max(place.as_of);
+            if is_covered && target.is_primary {
+                tally.coverage.as_of = tally.coverage.as_of.max(target.as_of);
             }
-            if is_covered || place.state.is_outstanding() || place.state == State::Digested {
+            if is_covered || target.state.is_outstanding() || target.state == State::Digested {
                 tally.hoped.answers += 1;
                 tally.hoped.primaries += primary;
             }
-            let has_state = matches!(place.state, State::Reading | State::Fetching | State::Full);
+            let has_state = matches!(target.state, State::Reading | State::Fetching | State::Full);
             tally.has_state |= has_state;
-            tally.damaged += u8::from(place.state == State::Unknown) * primary;
+            tally.damaged += u8::from(target.state == State::Unknown) * primary;
         }
         tally
     }
@@ -553,35 +553,36 @@ impl ReadOp {
         requests: &mut ReadRequests,
     ) -> bool {
         let me = self.me;
-        let next = self.places.iter_mut().find(|place| {
-            let is_in = set.is_none_or(|set| place.set == set);
-            let fits = is_in && (place.is_primary || !only_primaries);
-            place.state == State::Spare && fits && (place.node == me || is_healthy(place.node))
+        let next = self.targets.iter_mut().find(|target| {
+            let is_in = set.is_none_or(|set| target.set == set);
+            let fits = is_in && (target.is_primary || !only_primaries);
+            target.state == State::Spare && fits && (target.node == me || is_healthy(target.node))
         });
-        let Some(place) = next else { return false };
+        let Some(target) = next else { return false };
         // The local state is as cheap as its digest.
-        let want = if place.node == me { Want::Full } else { want };
-        place.state = if want == Want::Full { State::Reading } else { State::Digesting };
-        place.sent_us = now_us;
-        requests.push((place.node, want))
+        let want = if target.node == me { Want::Full } else { want };
+        target.state = if want == Want::Full { State::Reading } else { State::Digesting };
+        target.sent_us = now_us;
+        requests.push((target.node, want))
     }
 
     /// Requests the states behind digests that differ, from one node for each such digest. While the first
     /// state is outstanding no digest is known to differ.
-    fn fetch_what_differs(&mut self, now_us: u32, requests: &mut ReadRequests) {
-        let any = |state| self.places.iter().any(|place| place.state == state);
+    fn fetch_differing_states(&mut self, now_us: u32, requests: &mut ReadRequests) {
+        let any = |state| self.targets.iter().any(|target| target.state == state);
         if any(State::Reading) && !any(State::Full) {
             return;
         }
-        for at in 0..self.places.len() {
-            let place = self.places[at];
-            let is_fetched =
-                |other: &ReadTarget| other.state == State::Fetching && other.digest == place.digest;
-            let differs = place.state == State::Digested && !self.is_covered(&place);
-            if differs && !self.places.iter().any(is_fetched) {
-                self.places[at].state = State::Fetching;
-                self.places[at].sent_us = now_us;
-                requests.push((place.node, Want::Full));
+        for at in 0..self.targets.len() {
+            let target = self.targets[at];
+            let is_fetched = |other: &ReadTarget| {
+                other.state == State::Fetching && other.digest == target.digest
+            };
+            let differs = target.state == State::Digested && !self.is_covered(&target);
+            if differs && !self.targets.iter().any(is_fetched) {
+                self.targets[at].state = State::Fetching;
+                self.targets[at].sent_us = now_us;
+                requests.push((target.node, Want::Full));
             }
         }
     }

@@ -24,7 +24,11 @@ use super::quorum::{Acks, COPIES_MAX, Requirement};
 use crate::member::NodeId;
 
 /// Most nodes that one operation considers.
-pub const PLACES_MAX: usize = COPIES_MAX as usize;
+pub const TARGETS_MAX: usize = COPIES_MAX as usize;
+
+#[doc(hidden)]
+pub use self::TARGETS_MAX as PLACES_MAX;
+
 /// Most further replica sets of one operation.
 pub const OTHERS_MAX: usize = 16;
 
@@ -114,7 +118,7 @@ pub struct WriteOp {
     data_centres: u16,
     is_answered: bool,
     /// The local node first, then the other replicas, then the fallbacks.
-    places: Inline<WriteTarget, PLACES_MAX>,
+    targets: Inline<WriteTarget, TARGETS_MAX>,
 }
 
 impl WriteOp {
@@ -148,7 +152,7 @@ impl WriteOp {
         fallbacks: &[NodeId],
         is_healthy: impl Fn(NodeId) -> bool,
     ) -> Result<WriteOp, Refusal> {
-        let place = |node, is_primary, state| {
+        let target = |node, is_primary, state| {
             let sets =
                 others.iter().enumerate().filter(|(_, other)| other.replicas.contains(&node));
             let others = sets.fold(0, |sets, (set, _)| sets | 1 << set);
@@ -163,38 +167,38 @@ impl WriteOp {
         if !is_replica && !requirement.sloppy {
             return Err(unavailable("no replica of the key can be reached"));
         }
-        let mut places = Inline::new(place(me, is_replica, State::Spare));
-        places.push(place(me, is_replica, State::Waiting));
-        let mut targets = 1;
+        let mut targets = Inline::new(target(me, is_replica, State::Spare));
+        targets.push(target(me, is_replica, State::Waiting));
+        let mut target_count = 1;
         for node in primaries.iter().filter(|node| **node != me) {
             let state = if is_healthy(*node) { State::Waiting } else { State::Spare };
-            targets += u8::from(state == State::Waiting);
-            places.push(place(*node, true, state));
+            target_count += u8::from(state == State::Waiting);
+            targets.push(target(*node, true, state));
         }
         for node in others.iter().flat_map(|other| other.replicas) {
-            if places.iter().any(|place| place.node == *node) {
+            if targets.iter().any(|target| target.node == *node) {
                 continue;
             }
             let state = if is_healthy(*node) { State::Waiting } else { State::Spare };
-            places.push(place(*node, false, state));
+            targets.push(target(*node, false, state));
         }
         for node in fallbacks.iter().filter(|_| requirement.sloppy) {
-            if places.iter().any(|place| place.node == *node) {
+            if targets.iter().any(|target| target.node == *node) {
                 continue;
             }
-            let is_target = targets < requirement.n && is_healthy(*node);
-            targets += u8::from(is_target);
+            let is_target = target_count < requirement.n && is_healthy(*node);
+            target_count += u8::from(is_target);
             let state = if is_target { State::Waiting } else { State::Spare };
-            places.push(place(*node, false, state));
+            targets.push(target(*node, false, state));
         }
         let mut needs = Inline::new(requirement);
         others.iter().for_each(|other| {
             needs.push(other.requirement);
         });
         let op =
-            WriteOp { requirement, others: needs, data_centres: 0, is_answered: false, places };
+            WriteOp { requirement, others: needs, data_centres: 0, is_answered: false, targets };
         let hoped = op.possible_acks();
-        if !op.may_be_met_there() {
+        if !op.may_be_met_in_other_sets() {
             let what = "too few replicas can be reached in a data centre, or among the nodes that the key is \
                  moving to";
             return Err(unavailable(what));
@@ -217,35 +221,38 @@ impl WriteOp {
     /// Marks the nodes that are sent it through another node: they count, but are not waited for once the
     /// write is answered.
     pub fn relay(&mut self, is_far: impl Fn(NodeId) -> bool) {
-        for place in self.places.iter_mut().filter(|place| place.state == State::Waiting) {
-            if is_far(place.node) {
-                place.state = State::Relayed;
+        for target in self.targets.iter_mut().filter(|target| target.state == State::Waiting) {
+            if is_far(target.node) {
+                target.state = State::Relayed;
             }
         }
     }
 
     /// The nodes that it has been sent to, or must be sent to next, and that have not replied.
     pub fn outstanding(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.places.iter().filter(|place| place.state == State::Waiting).map(|place| place.node)
+        self.targets
+            .iter()
+            .filter(|target| target.state == State::Waiting)
+            .map(|target| target.node)
     }
 
     /// When it was sent to this node, in microseconds after the beginning, if the reply is outstanding.
     #[must_use]
     pub fn outstanding_since(&self, node: NodeId) -> Option<u32> {
-        let place = self.places.iter().find(|place| place.node == node)?;
-        (place.state == State::Waiting).then_some(place.sent_us)
+        let target = self.targets.iter().find(|target| target.node == node)?;
+        (target.state == State::Waiting).then_some(target.sent_us)
     }
 
     /// A node has the write, the local one included. Each may report it twice: first in memory, then on
     /// disk. A late acknowledgement from a node that counted as failed counts too.
     pub fn acked(&mut self, node: NodeId, is_durable: bool) -> Decision {
-        let Some(place) = self.place(node) else { return Decision::Wait };
+        let Some(target) = self.target(node) else { return Decision::Wait };
         let state = if is_durable { State::Durable } else { State::Accepted };
-        if place.state == State::Spare || place.state == State::Durable {
+        if target.state == State::Spare || target.state == State::Durable {
             return Decision::Wait;
         }
-        place.state = state;
-        let is_met = self.requirement.is_met(self.acks_here()) && self.is_met_there();
+        target.state = state;
+        let is_met = self.requirement.is_met(self.acks_here()) && self.is_met_in_other_sets();
         if self.is_answered || !is_met {
             return Decision::Wait;
         }
@@ -261,26 +268,26 @@ impl WriteOp {
         now_us: u32,
         is_healthy: impl Fn(NodeId) -> bool,
     ) -> Decision {
-        let Some(place) = self.place(node) else { return Decision::Wait };
-        if place.state != State::Waiting {
+        let Some(target) = self.target(node) else { return Decision::Wait };
+        if target.state != State::Waiting {
             return Decision::Wait;
         }
-        place.state = State::Failed;
+        target.state = State::Failed;
         if self.is_answered {
             return Decision::Wait;
         }
         let spare =
-            |place: &&mut WriteTarget| place.state == State::Spare && is_healthy(place.node);
-        let also = self.places.iter_mut().find(spare).map(|place| {
-            (place.state, place.sent_us) = (State::Waiting, now_us);
-            place.node
+            |target: &&mut WriteTarget| target.state == State::Spare && is_healthy(target.node);
+        let also = self.targets.iter_mut().find(spare).map(|target| {
+            (target.state, target.sent_us) = (State::Waiting, now_us);
+            target.node
         });
         let hoped = self.possible_acks();
         let may_be_met = self.requirement.may_be_met(hoped.total, hoped.primary);
-        if !may_be_met || !self.may_be_met_there() {
+        if !may_be_met || !self.may_be_met_in_other_sets() {
             // It cannot succeed: do not send it to another node.
-            if let Some(place) = also.and_then(|node| self.place(node)) {
-                place.state = State::Spare;
+            if let Some(target) = also.and_then(|node| self.target(node)) {
+                target.state = State::Spare;
             }
             self.is_answered = true;
             return Decision::MayBeApplied(self.acks());
@@ -300,8 +307,8 @@ impl WriteOp {
     /// Marks all outstanding requests as failed. Late acknowledgements still count.
     pub fn give_up(&mut self) {
         debug_assert!(self.is_answered, "first comes the deadline");
-        for place in self.places.iter_mut().filter(|place| place.state == State::Waiting) {
-            place.state = State::Failed;
+        for target in self.targets.iter_mut().filter(|target| target.state == State::Waiting) {
+            target.state = State::Failed;
         }
     }
 
@@ -310,13 +317,13 @@ impl WriteOp {
     #[must_use]
     pub fn acks(&self) -> Acks {
         let is_current =
-            |place: &WriteTarget| place.is_primary || place.others & self.data_centres != 0;
-        let current = self.acks_of(|place| is_current(place) || place.is_fallback(), is_current);
+            |target: &WriteTarget| target.is_primary || target.others & self.data_centres != 0;
+        let current = self.acks_of(|target| is_current(target) || target.is_fallback(), is_current);
         if self.data_centres.count_ones() as usize == self.others.len() {
             return current;
         }
-        let is_moved = |place: &WriteTarget| place.others & !self.data_centres != 0;
-        let moved = self.acks_of(|place| is_moved(place) || place.is_fallback(), is_moved);
+        let is_moved = |target: &WriteTarget| target.others & !self.data_centres != 0;
+        let moved = self.acks_of(|target| is_moved(target) || target.is_fallback(), is_moved);
         Acks {
             total: current.total.min(moved.total),
             primary: current.primary.min(moved.primary),
@@ -330,11 +337,11 @@ impl WriteOp {
     }
 
     fn acks_here(&self) -> Acks {
-        self.acks_of(WriteTarget::counts_here, |place| place.is_primary)
+        self.acks_of(WriteTarget::counts_here, |target| target.is_primary)
     }
 
-    fn acks_there(&self, set: usize) -> Acks {
-        self.acks_of(|place| place.counts_in(set), |place| place.is_in(set))
+    fn acks_in_other_sets(&self, set: usize) -> Acks {
+        self.acks_of(|target| target.counts_in(set), |target| target.is_in(set))
     }
 
     fn acks_of(
@@ -343,31 +350,32 @@ impl WriteOp {
         is_replica: impl Fn(&WriteTarget) -> bool,
     ) -> Acks {
         let mut acks = Acks::default();
-        let has_it = |place: &&WriteTarget| matches!(place.state, State::Accepted | State::Durable);
-        for place in self.places.iter().filter(has_it).filter(|place| counts(place)) {
+        let has_it =
+            |target: &&WriteTarget| matches!(target.state, State::Accepted | State::Durable);
+        for target in self.targets.iter().filter(has_it).filter(|target| counts(target)) {
             acks.total += 1;
-            acks.primary += u8::from(is_replica(place));
-            acks.durable += u8::from(place.state == State::Durable);
+            acks.primary += u8::from(is_replica(target));
+            acks.durable += u8::from(target.state == State::Durable);
         }
         acks
     }
 
     /// Whether enough nodes of each further set have it.
-    fn is_met_there(&self) -> bool {
-        self.sets().all(|set| self.others[set].is_met(self.acks_there(set)))
+    fn is_met_in_other_sets(&self) -> bool {
+        self.sets().all(|set| self.others[set].is_met(self.acks_in_other_sets(set)))
     }
 
-    fn may_be_met_there(&self) -> bool {
+    fn may_be_met_in_other_sets(&self) -> bool {
         self.sets().all(|set| {
             let hoped =
-                self.possible_acks_of(|place| place.counts_in(set), |place| place.is_in(set));
+                self.possible_acks_of(|target| target.counts_in(set), |target| target.is_in(set));
             self.others[set].may_be_met(hoped.total, hoped.primary)
         })
     }
 
     /// The acknowledgements if all outstanding requests succeed.
     fn possible_acks(&self) -> Acks {
-        self.possible_acks_of(WriteTarget::counts_here, |place| place.is_primary)
+        self.possible_acks_of(WriteTarget::counts_here, |target| target.is_primary)
     }
 
     fn possible_acks_of(
@@ -376,10 +384,10 @@ impl WriteOp {
         is_replica: impl Fn(&WriteTarget) -> bool,
     ) -> Acks {
         let mut hoped = Acks::default();
-        let may = |place: &&WriteTarget| !matches!(place.state, State::Spare | State::Failed);
-        for place in self.places.iter().filter(may).filter(|place| counts(place)) {
+        let may = |target: &&WriteTarget| !matches!(target.state, State::Spare | State::Failed);
+        for target in self.targets.iter().filter(may).filter(|target| counts(target)) {
             hoped.total += 1;
-            hoped.primary += u8::from(is_replica(place));
+            hoped.primary += u8::from(is_replica(target));
         }
         Acks { durable: hoped.total, ..hoped }
     }
@@ -390,8 +398,8 @@ impl WriteOp {
         self.is_answered
     }
 
-    fn place(&mut self, node: NodeId) -> Option<&mut WriteTarget> {
-        self.places.iter_mut().find(|place| place.node == node)
+    fn target(&mut self, node: NodeId) -> Option<&mut WriteTarget> {
+        self.targets.iter_mut().find(|target| target.node == node)
     }
 }
 

@@ -43,7 +43,7 @@ const PAUSE_NANOS: u64 = 500_000;
 const PAUSE_NANOS_MAX: u64 = 100_000_000;
 /// How long to wait for the remaining replicas when the replies differ, or one of them has promised a
 /// greater ballot, in nanoseconds.
-const PATIENCE_NANOS: u64 = 2_000_000;
+const STRAGGLER_WAIT_NANOS: u64 = 2_000_000;
 /// Pause before an operation continues with other replicas, in nanoseconds.
 const RESUME_NANOS: u64 = 5_000_000;
 
@@ -69,17 +69,17 @@ struct Voter {
     groups: u8,
 }
 
-fn places_of(groups: &[impl AsRef<[NodeId]>]) -> Vec<Voter> {
-    let mut places: Vec<Voter> = Vec::new();
+fn voters_of(groups: &[impl AsRef<[NodeId]>]) -> Vec<Voter> {
+    let mut voters: Vec<Voter> = Vec::new();
     for (group, replicas) in groups.iter().enumerate() {
         for node in replicas.as_ref() {
-            match places.iter_mut().find(|place| place.node == *node) {
-                Some(place) => place.groups |= 1 << group,
-                None => places.push(Voter { node: *node, vote: Vote::Silent, groups: 1 << group }),
+            match voters.iter_mut().find(|voter| voter.node == *node) {
+                Some(voter) => voter.groups |= 1 << group,
+                None => voters.push(Voter { node: *node, vote: Vote::Silent, groups: 1 << group }),
             }
         }
     }
-    places
+    voters
 }
 
 fn sizes_of(groups: &[impl AsRef<[NodeId]>]) -> Vec<usize> {
@@ -124,7 +124,7 @@ pub struct KeyOp {
     /// How many replicas of each group must have a write, a majority at least.
     needed: usize,
     deadline: Instant,
-    places: Vec<Voter>,
+    voters: Vec<Voter>,
     /// Number of replicas of each group.
     sizes: Vec<usize>,
     phase: Phase,
@@ -168,7 +168,7 @@ impl KeyOp {
             goal,
             needed,
             deadline,
-            places: places_of(groups),
+            voters: voters_of(groups),
             sizes: sizes_of(groups),
             phase: Phase::Waiting,
             kept: None,
@@ -227,7 +227,7 @@ impl KeyOp {
     /// voids the ballot, keeps the operation's place in the queue, and drops replies to earlier rounds.
     pub fn resume(&mut self, moment: Moment, groups: &[impl AsRef<[NodeId]>]) {
         assert!(std::mem::take(&mut self.is_resumable), "its outcome is final");
-        (self.places, self.sizes, self.kept) = (places_of(groups), sizes_of(groups), None);
+        (self.voters, self.sizes, self.kept) = (voters_of(groups), sizes_of(groups), None);
         self.phase = Phase::Pausing(moment.now.after_nanos(RESUME_NANOS));
     }
 
@@ -277,7 +277,7 @@ impl KeyOp {
     }
 
     /// All earlier operations in the queue have ended. `kept`: the state that the last one left.
-    pub fn turn_came(&mut self, moment: Moment, kept: Option<Kept>, out: &mut Vec<Step>) {
+    pub fn begin_after_queue(&mut self, moment: Moment, kept: Option<Kept>, out: &mut Vec<Step>) {
         match (self.phase, self.goal) {
             (Phase::Waiting, Goal::Write(expect, once)) => {
                 // ASK is needed if the condition seems to be false, if the write was made before, or if
@@ -295,6 +295,12 @@ impl KeyOp {
         }
     }
 
+    /// Former name of [`Self::begin_after_queue`].
+    #[deprecated(note = "renamed to `begin_after_queue`")]
+    pub fn turn_came(&mut self, moment: Moment, kept: Option<Kept>, out: &mut Vec<Step>) {
+        self.begin_after_queue(moment, kept, out)
+    }
+
     /// A version was drawn.
     pub fn balloted(&mut self, version: Version, out: &mut Vec<Step>) {
         if self.phase != Phase::Drawing {
@@ -309,7 +315,7 @@ impl KeyOp {
             Some(kept) => {
                 let shown = Shown { purged: Timestamp::ZERO, head: Some(kept.head) };
                 self.memory = kept.memory.clone();
-                self.places.iter_mut().for_each(|place| place.vote = Vote::Replied(shown));
+                self.voters.iter_mut().for_each(|voter| voter.vote = Vote::Replied(shown));
                 let then = Ended::Written(version, 0);
                 self.phase = Phase::Proposing(Proposal { version, then, is_own: true });
                 out.push(Step::ProposeOwn);
@@ -345,7 +351,7 @@ impl KeyOp {
         }
         self.memories.insert(from, memory);
         match self.phase {
-            Phase::Preparing { .. } => self.look(moment, out),
+            Phase::Preparing { .. } => self.evaluate(moment, out),
             // One more replica that may accept it.
             Phase::Accepting(_) => out.push(Step::Accept(from)),
             _ => {}
@@ -377,7 +383,7 @@ impl KeyOp {
     ) {
         if self.ballot() == Some(ballot) && self.note(from, Vote::Refused) {
             out.push(Step::Observe(seen));
-            self.look(moment, out);
+            self.evaluate(moment, out);
         }
     }
 
@@ -391,26 +397,26 @@ impl KeyOp {
     ) {
         let is_awaited = matches!(self.phase, Phase::Accepting(_));
         if is_awaited && self.ballot() == Some(ballot) && self.note(from, Vote::Accepted) {
-            self.look(moment, out);
+            self.evaluate(moment, out);
         }
     }
 
     /// A replica cannot be reached, has no valid data for the key, or has restarted: its reply no longer
     /// counts.
     pub fn failed(&mut self, moment: Moment, from: NodeId, out: &mut Vec<Step>) {
-        let place = self.places.iter_mut().find(|place| place.node == from);
-        let Some(place) = place.filter(|place| place.vote != Vote::Failed) else { return };
-        place.vote = Vote::Failed;
-        self.look(moment, out);
+        let voter = self.voters.iter_mut().find(|voter| voter.node == from);
+        let Some(voter) = voter.filter(|voter| voter.vote != Vote::Failed) else { return };
+        voter.vote = Vote::Failed;
+        self.evaluate(moment, out);
     }
 
     /// The proposal is in the local log: it is sent to the others.
     pub fn proposed(&mut self, out: &mut Vec<Step>) {
         let Phase::Proposing(proposal) = self.phase else { return };
         self.phase = Phase::Accepting(proposal);
-        let others = self.places.iter().filter(|place| place.node != self.me);
-        let promised = others.filter(|place| matches!(place.vote, Vote::Replied(_)));
-        out.extend(promised.map(|place| Step::Accept(place.node)));
+        let others = self.voters.iter().filter(|voter| voter.node != self.me);
+        let promised = others.filter(|voter| matches!(voter.vote, Vote::Replied(_)));
+        out.extend(promised.map(|voter| Step::Accept(voter.node)));
     }
 
     /// The proposal is not in the local log, and was sent to no replica: a greater ballot was promised
@@ -462,11 +468,11 @@ impl KeyOp {
 
     fn send_requests(&mut self, version: Version, want: Want, out: &mut Vec<Step>) {
         self.phase = Phase::Preparing { version, want, patience: None };
-        for place in &mut self.places {
-            place.vote = Vote::Silent;
+        for voter in &mut self.voters {
+            voter.vote = Vote::Silent;
             // The local record is as cheap as its head.
-            let want = if place.node == self.me { Want::Full } else { want };
-            out.push(Step::Ask { to: place.node, ballot: version.0, want });
+            let want = if voter.node == self.me { Want::Full } else { want };
+            out.push(Step::Ask { to: voter.node, ballot: version.0, want });
         }
     }
 

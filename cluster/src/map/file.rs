@@ -33,9 +33,9 @@ const TEXT_SIZE_MAX: usize = 255;
 const WITH_COPIES: u16 = 1 << 15;
 /// Flag in the same count: the nodes' old locations follow. The first release cannot decode it, so it is set
 /// only while partitions move because of new locations, and all members have reported that they can.
-const WITH_PLACES: u16 = 1 << 14;
+const WITH_LOCATIONS: u16 = 1 << 14;
 
-const _: () = assert!(MEMBERS_MAX < WITH_PLACES as usize, "a count and two marks in one number");
+const _: () = assert!(MEMBERS_MAX < WITH_LOCATIONS as usize, "a count and two marks in one number");
 
 fn small(count: usize) -> u8 {
     u8::try_from(count).expect("a few")
@@ -76,7 +76,7 @@ impl ClusterMap {
         for layout in &self.layouts {
             let has_copies = layout.copies != PlacementGroups::default();
             let mark = if has_copies { WITH_COPIES } else { 0 };
-            let mark = if layout.places.is_empty() { mark } else { mark | WITH_PLACES };
+            let mark = if layout.places.is_empty() { mark } else { mark | WITH_LOCATIONS };
             out.put_u16(count(layout.carriers.len()) | mark);
             for (node, weight) in &layout.carriers {
                 out.put_u32(node.0);
@@ -134,14 +134,14 @@ impl ClusterMap {
         let layouts = layouts(reader, &members)?;
         let holders = holders(reader, &members)?;
         let former = holders_or_none(reader, &members)?;
-        let (has_places, coarse_first) = match reader.u8()? {
+        let (has_locations, coarse_first) = match reader.u8()? {
             0 => (false, false),
             1 => (true, false),
             2 if splits > 0 && layouts.len() > 1 => (true, true),
             _ => return Err(Malformed("unknown kind of partition placement")),
         };
         let mut places = Vec::new();
-        if has_places {
+        if has_locations {
             let partitioning = Partitioning { bits: partition_bits, splits };
             let bytes = reader.bytes(partitioning.partitions(placement_groups).count())?;
             places = bytes.iter().map(|byte| PartitionPlacement::from_u8(*byte)).collect();
@@ -152,7 +152,7 @@ impl ClusterMap {
                 && number_of(place.to)
                 && (place.stage == Stage::Settled) == (place.at == place.to)
         };
-        if !places.iter().all(is_sound) || (!has_places && layouts.len() != 1) {
+        if !places.iter().all(is_sound) || (!has_locations && layouts.len() != 1) {
             return Err(Malformed("a partition refers to an unknown layout"));
         }
         let map = ClusterMap {
@@ -230,7 +230,7 @@ fn layouts(reader: &mut Reader<'_>, members: &[MapMember]) -> Result<Vec<Layout>
     for _ in 0..count {
         let mark = reader.u16()?;
         let mut carriers: Vec<(NodeId, Weight)> = Vec::new();
-        for _ in 0..mark & !(WITH_COPIES | WITH_PLACES) {
+        for _ in 0..mark & !(WITH_COPIES | WITH_LOCATIONS) {
             let carrier = (NodeId(reader.u32()?), weight(reader)?);
             let is_next = carriers.last().is_none_or(|last| last.0 < carrier.0);
             if !is_next || !is_member(members, carrier.0) {
@@ -255,9 +255,9 @@ fn layouts(reader: &mut Reader<'_>, members: &[MapMember]) -> Result<Vec<Layout>
                 ));
             }
         }
-        let places = match mark & WITH_PLACES {
+        let places = match mark & WITH_LOCATIONS {
             0 => BTreeMap::new(),
-            _ => places(reader, &carriers)?,
+            _ => decode_locations(reader, &carriers)?,
         };
         layouts.push(Layout { carriers, copies: before, places });
     }
@@ -269,7 +269,7 @@ fn layouts(reader: &mut Reader<'_>, members: &[MapMember]) -> Result<Vec<Layout>
     Ok(layouts)
 }
 
-fn places(
+fn decode_locations(
     reader: &mut Reader<'_>,
     carriers: &[(NodeId, Weight)],
 ) -> Result<BTreeMap<NodeId, (String, String)>, Malformed> {

@@ -92,7 +92,7 @@ pub fn next(
     if next.members.len() < map.members.len() {
         next.removed_at = next.generation;
     }
-    next.tidy();
+    next.drop_unused_layouts();
     Some(next)
 }
 

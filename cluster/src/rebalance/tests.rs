@@ -246,7 +246,7 @@ fn survivors_agree_when_most_replicas_are_replaced() {
     map.replace(NodeId(5), 3).unwrap();
     assert_eq!(voters(&map)[0].len(), 3, "one copy is not enough where nothing moves");
     let gone = [4, 5];
-    let is_under_way = |map: &ClusterMap| map.place(partition).stage == Stage::Both;
+    let is_under_way = |map: &ClusterMap| map.placement(partition).stage == Stage::Both;
     while !is_under_way(&map) {
         let move_statuses = well(&map, &gone);
         map = next(&map, CLUSTER, &topology(&map, 1), &move_statuses, Rules::ALL).unwrap();
@@ -403,7 +403,7 @@ fn rack_change_moves_partitions_to_match_the_racks() {
     let before = at(&map);
     let place = |id| {
         let NodeInfo { id: node, dc, rack, weight, .. } = in_racks(id);
-        MemberPlace { node, dc, rack, weight }
+        MemberLocation { node, dc, rack, weight }
     };
     map.relocate(&[]).unwrap();
     assert_eq!(map, founded(4));
@@ -495,7 +495,7 @@ fn placement_groups_keep_their_replica_count_during_moves() {
     map.join(info(10)).unwrap();
     let mut moved = BTreeSet::new();
     while let Some(after) = step(&map, [3, 1]) {
-        let is_moving = |it: &PartitionId| after.place(*it).stage != Stage::Settled;
+        let is_moving = |it: &PartitionId| after.placement(*it).stage != Stage::Settled;
         moved.extend(after.partitions().filter(is_moving).map(|it| it.placement_group(BITS)));
         assert_eq!(read_back(&after), after);
         map = after;

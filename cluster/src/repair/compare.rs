@@ -22,24 +22,27 @@ pub const SUM_ONLY: u8 = 0x80;
 
 /// A request to another replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Question {
+pub struct ComparisonRequest {
     /// The tree node.
     pub node: Node,
     /// Whether its own sum is requested, not its children's.
     pub is_sum_only: bool,
 }
 
-impl Question {
+#[doc(hidden)]
+pub use self::ComparisonRequest as Question;
+
+impl ComparisonRequest {
     /// The first request of each comparison.
-    pub const ROOT: Question = Question { node: Node::ROOT, is_sum_only: true };
+    pub const ROOT: ComparisonRequest = ComparisonRequest { node: Node::ROOT, is_sum_only: true };
 
     /// The request in a message.
     ///
     /// # Errors
     /// What is wrong with it: there is no such node.
-    pub fn of_message(level: u8, index: u32) -> Result<Question, &'static str> {
+    pub fn of_message(level: u8, index: u32) -> Result<ComparisonRequest, &'static str> {
         let node = Node::new(level & !SUM_ONLY, index).ok_or("unknown Merkle tree node")?;
-        Ok(Question { node, is_sum_only: level & SUM_ONLY != 0 })
+        Ok(ComparisonRequest { node, is_sum_only: level & SUM_ONLY != 0 })
     }
 
     /// The level as encoded in the message.
@@ -61,7 +64,7 @@ pub enum Own {
 impl Own {
     /// The reply to a request for it.
     #[must_use]
-    pub fn answer(&self, question: Question) -> TreeResult {
+    pub fn answer(&self, question: ComparisonRequest) -> TreeResult {
         match self {
             Own::Sums(sums) => TreeResult::Different(flat(sums)),
             Own::Detail(detail) if question.is_sum_only => {
@@ -76,7 +79,7 @@ impl Own {
         }
     }
 
-    fn sums(&self, question: Question) -> Vec<Sum> {
+    fn sums(&self, question: ComparisonRequest) -> Vec<Sum> {
         match self {
             Own::Sums(sums) => sums.clone(),
             Own::Detail(detail) if question.is_sum_only => vec![detail.sum()],
@@ -127,7 +130,12 @@ pub enum Compared {
 
 /// Compares both sides' state of the requested node. `range` is the node's tokens.
 #[must_use]
-pub fn compare(question: Question, range: TokenRange, own: &Own, answer: &TreeResult) -> Compared {
+pub fn compare(
+    question: ComparisonRequest,
+    range: TokenRange,
+    own: &Own,
+    answer: &TreeResult,
+) -> Compared {
     match answer {
         TreeResult::Equal => Compared::Equal,
         TreeResult::NotComparable => Compared::NotComparable,
@@ -154,7 +162,7 @@ pub fn compare(question: Question, range: TokenRange, own: &Own, answer: &TreeRe
     }
 }
 
-fn compare_sums(question: Question, own: &[Sum], words: &[u64]) -> Compared {
+fn compare_sums(question: ComparisonRequest, own: &[Sum], words: &[u64]) -> Compared {
     let (pairs, rest) = words.as_chunks::<2>();
     let theirs: Vec<Sum> = pairs.iter().copied().map(Sum).collect();
     let counts = if question.is_sum_only { 1..=1 } else { 2..=1 << FAN_OUT_BITS };

@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use annulus_engine::model::{Instant, PartitionId, RecordRef, Token};
 
-use super::compare::{Question, compare};
+use super::compare::{ComparisonRequest, compare};
 use super::events::{Local, Moment, Output, RepairOptions, Suspicion, TreeRequest};
 use super::merkle::{MerkleTree, Node};
 use super::reading::Finished;
@@ -70,7 +70,7 @@ pub struct Repairer {
     walks: BTreeMap<Pair, Walk>,
     reads: Reads,
     /// Requests that wait until their node has been read.
-    pending_requests: Vec<(NodeId, TreeRequest, Question)>,
+    pending_requests: Vec<(NodeId, TreeRequest, ComparisonRequest)>,
     outputs: VecDeque<Output>,
     /// Rounds left that an operator has requested.
     demanded: usize,
@@ -312,7 +312,7 @@ impl Repairer {
         let TreeRequest { id, partition, seen_digest, level, index } = request;
         let message = PeerMessage::Tree { id, partition, seen_digest, level, index };
         self.counters.bytes_received += size_of_message(&message);
-        match Question::of_message(level, index) {
+        match ComparisonRequest::of_message(level, index) {
             Ok(question) => self.answer(from, request, question, true, local),
             Err(_) => self.counters.malformed += 1,
         }
@@ -481,7 +481,7 @@ impl Repairer {
         &mut self,
         from: NodeId,
         request: TreeRequest,
-        question: Question,
+        question: ComparisonRequest,
         may_wait: bool,
         local: &dyn Local,
     ) {

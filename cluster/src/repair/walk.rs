@@ -4,7 +4,7 @@
 
 use annulus_engine::model::{Instant, PartitionId, Token};
 
-use super::compare::{Keys, Own, Question};
+use super::compare::{ComparisonRequest, Keys, Own};
 use super::merkle::Node;
 use crate::member::NodeId;
 
@@ -15,7 +15,7 @@ pub(super) const FETCH_MAX: usize = 256;
 const DETAILS_MAX: u32 = 4096;
 
 /// Most requests in one round. Two million keys that all differ take about as many.
-const QUESTIONS_MAX: u32 = 1 << 17;
+const REQUESTS_PER_ROUND_MAX: u32 = 1 << 17;
 
 /// A partition, and the replica that it is compared with.
 pub(super) type Pair = (PartitionId, NodeId);
@@ -27,7 +27,7 @@ pub(super) enum Step {
     /// Waits until this node has been read.
     Reading(Node),
     /// Waits for the reply.
-    Requested { id: u64, question: Question, own: Own, sent_at: Instant },
+    Requested { id: u64, question: ComparisonRequest, own: Own, sent_at: Instant },
     /// Waits until this moment: the other replica was not comparable.
     Paused(Instant),
     /// Waits for the records.
@@ -39,9 +39,9 @@ pub(super) struct Walk {
     pub(super) pair: Pair,
     pub(super) step: Step,
     /// A stack: the last one is sent next.
-    pub(super) todo: Vec<Question>,
+    pub(super) todo: Vec<ComparisonRequest>,
     /// Requests that may still be sent: the other replica's replies might never come to an end.
-    pub(super) questions_left: u32,
+    pub(super) requests_left: u32,
     /// Dirty leaves that may still be read.
     pub(super) reads_left: u32,
     /// Scans below the leaves that may still be made: only where replicas differ.
@@ -64,8 +64,8 @@ impl Walk {
         Walk {
             pair,
             step: Step::Ready,
-            todo: vec![Question::ROOT],
-            questions_left: QUESTIONS_MAX,
+            todo: vec![ComparisonRequest::ROOT],
+            requests_left: REQUESTS_PER_ROUND_MAX,
             reads_left: reads,
             details_left: DETAILS_MAX,
             splits_left: reads,
@@ -108,7 +108,7 @@ impl Walk {
         }
         self.splits_left -= 1;
         let children = (0..1 << bits).map(|index| node.child(bits, index));
-        self.todo.extend(children.map(|node| Question { node, is_sum_only: true }));
+        self.todo.extend(children.map(|node| ComparisonRequest { node, is_sum_only: true }));
     }
 
     /// When to check it again, if no message comes in.

@@ -118,9 +118,9 @@ impl Sum {
 }
 
 /// See the module.
-pub(super) struct Rooms<'a> {
+pub(super) struct FreeCapacity<'a> {
     spread: &'a Spread,
-    rooms: Vec<u64>,
+    free_slots: Vec<u64>,
     states: Vec<State>,
     /// The nodes as they are in `sums`.
     counted: Vec<Server>,
@@ -132,29 +132,29 @@ pub(super) struct Rooms<'a> {
     room_max: u64,
 }
 
-impl<'a> Rooms<'a> {
+impl<'a> FreeCapacity<'a> {
     /// Without replicas.
-    pub(super) fn new(spread: &'a Spread) -> Rooms<'a> {
+    pub(super) fn new(spread: &'a Spread) -> FreeCapacity<'a> {
         let states = spread
-            .places
+            .domains
             .iter()
-            .map(|place| State { least: place.least, most: place.most, ..State::default() })
+            .map(|domain| State { least: domain.least, most: domain.most, ..State::default() })
             .collect();
-        let rooms = spread.caps();
+        let free_slots = spread.caps();
         let (counted, sums) =
-            (vec![Server::default(); rooms.len()], vec![Sum::default(); spread.servers]);
+            (vec![Server::default(); free_slots.len()], vec![Sum::default(); spread.servers]);
         let (taken, room_max) =
-            ((0..rooms.len()).collect(), rooms.iter().copied().max().unwrap_or(0));
-        Rooms { spread, rooms, states, counted, sums, taken, room_max }
+            ((0..free_slots.len()).collect(), free_slots.iter().copied().max().unwrap_or(0));
+        FreeCapacity { spread, free_slots, states, counted, sums, taken, room_max }
     }
 
     /// Counts a node again, for this many remaining partitions.
     fn count(&mut self, server: usize, to_come: u64) {
-        let room = self.rooms[server];
+        let room = self.free_slots[server];
         let (old, new) = (self.counted[server], Server { room, is_tight: room >= to_come });
         self.counted[server] = new;
         let index = self.spread.servers + server;
-        self.sums[self.spread.places[index].parent].change(old, new);
+        self.sums[self.spread.domains[index].parent].change(old, new);
         self.states[index].own =
             Loss { least: 0, most: room.min(1), base: 0, free: u64::from(new.is_tight) };
     }
@@ -163,7 +163,7 @@ impl<'a> Rooms<'a> {
     pub(super) fn begin(&mut self, to_come: u64) {
         let later = to_come - 1;
         if to_come <= self.room_max {
-            (0..self.rooms.len()).for_each(|server| self.count(server, to_come));
+            (0..self.free_slots.len()).for_each(|server| self.count(server, to_come));
             self.taken.clear();
         }
         while let Some(server) = self.taken.pop() {
@@ -182,7 +182,7 @@ impl<'a> Rooms<'a> {
             state.own = state.bound(state.parts).expect("a choice remains, see the module");
             if index > 0 {
                 let State { own, capacity, .. } = *state;
-                let parent = &mut self.states[self.spread.places[index].parent];
+                let parent = &mut self.states[self.spread.domains[index].parent];
                 parent.parts = parent.parts.and(own);
                 parent.capacity += capacity;
             }
@@ -201,7 +201,7 @@ impl<'a> Rooms<'a> {
         let mut path = [(index, Loss::default(), new); 4];
         for step in &mut path[1..] {
             let old = self.states[index].own;
-            index = self.spread.places[index].parent;
+            index = self.spread.domains[index].parent;
             let state = &self.states[index];
             let parts = state.parts.without(old).and(new);
             let Some(bound) = state.bound(parts) else { return false };
@@ -212,7 +212,7 @@ impl<'a> Rooms<'a> {
             self.states[index].parts = parts;
             self.states[index].own = own;
         }
-        self.rooms[server] -= 1;
+        self.free_slots[server] -= 1;
         self.taken.push(server);
         true
     }
@@ -227,15 +227,15 @@ mod tests {
     use crate::member::{Member, NodeId, Weight};
 
     /// The states at the start of a partition, from every node anew.
-    fn counted_anew(rooms: &Rooms<'_>, to_come: u64) -> Vec<State> {
-        let (later, mut states) = (to_come - 1, rooms.states.clone());
+    fn counted_anew(free_slots: &FreeCapacity<'_>, to_come: u64) -> Vec<State> {
+        let (later, mut states) = (to_come - 1, free_slots.states.clone());
         for state in &mut states {
             (state.parts, state.capacity) = (Loss::default(), 0);
         }
         for index in (0..states.len()).rev() {
             let state = &mut states[index];
-            if let Some(server) = index.checked_sub(rooms.spread.servers) {
-                let room = rooms.rooms[server];
+            if let Some(server) = index.checked_sub(free_slots.spread.servers) {
+                let room = free_slots.free_slots[server];
                 let free = u64::from(room >= to_come);
                 state.own = Loss { least: 0, most: room.min(1), base: 0, free };
                 state.capacity = room.min(later);
@@ -248,7 +248,7 @@ mod tests {
             }
             if index > 0 {
                 let State { own, capacity, .. } = *state;
-                let parent = &mut states[rooms.spread.places[index].parent];
+                let parent = &mut states[free_slots.spread.domains[index].parent];
                 parent.parts = parent.parts.and(own);
                 parent.capacity += capacity;
             }
@@ -275,11 +275,11 @@ mod tests {
             let members: Vec<Member> = (1..).zip(&nodes).map(member).collect();
             let copies = copies.min(members.len());
             let spread = Spread::new(&members, 1 << bits, copies as u64);
-            let (mut rooms, mut rng) = (Rooms::new(&spread), Rng::new(seed));
+            let (mut free_slots, mut rng) = (FreeCapacity::new(&spread), Rng::new(seed));
             for to_come in (1..=1u64 << bits).rev() {
-                rooms.begin(to_come);
-                let anew = counted_anew(&rooms, to_come);
-                for (index, (kept, anew)) in rooms.states.iter().zip(&anew).enumerate() {
+                free_slots.begin(to_come);
+                let anew = counted_anew(&free_slots, to_come);
+                for (index, (kept, anew)) in free_slots.states.iter().zip(&anew).enumerate() {
                     prop_assert_eq!(kept.own, anew.own, "{} with {} to come", index, to_come);
                     if index < spread.servers {
                         let of = |it: &State| (it.parts, it.capacity, it.excess, it.budget);
@@ -288,7 +288,7 @@ mod tests {
                 }
                 let mut placed = 0;
                 while placed < copies {
-                    placed += usize::from(rooms.take(rng.index(members.len())));
+                    placed += usize::from(free_slots.take(rng.index(members.len())));
                 }
             }
         }

@@ -47,7 +47,7 @@ pub(super) struct FailureDomain {
 #[derive(Clone, Debug)]
 pub(super) struct Spread {
     /// The cluster, then data centres, then racks, then nodes in the order of the members.
-    pub(super) places: Vec<FailureDomain>,
+    pub(super) domains: Vec<FailureDomain>,
     /// Index of the first node.
     pub(super) servers: usize,
     partitions: u64,
@@ -72,17 +72,17 @@ impl Spread {
                     (location.dc == from.dc && location.rack != from.rack).then_some(location.rack)
                 }
             };
-            let weight = |place: usize| -> u128 {
+            let weight = |domain: usize| -> u128 {
                 let of = locations
                     .iter()
                     .zip(&fair)
-                    .filter(|(location, _)| other(location) == Some(place));
+                    .filter(|(location, _)| other(location) == Some(domain));
                 of.map(|(_, fair)| *fair).sum()
             };
             let others: BTreeSet<usize> = locations.iter().filter_map(other).collect();
             let lightest = others
                 .into_iter()
-                .min_by_key(|place| weight(*place))
+                .min_by_key(|domain| weight(*domain))
                 .expect("shares are fair where there is one data centre with one rack");
             for location in &mut locations {
                 match kind {
@@ -98,7 +98,7 @@ impl Spread {
         let dcs: Vec<usize> = distinct(locations.iter().map(|location| location.dc));
         let racks: Vec<Location> = distinct(locations.iter().copied());
         let servers = 1 + dcs.len() + racks.len();
-        let place = |parent, among: usize| FailureDomain {
+        let domain = |parent, among: usize| FailureDomain {
             parent,
             least: u64::from(copies >= among as u64),
             most: if copies <= among as u64 { 1 } else { copies },
@@ -106,19 +106,19 @@ impl Spread {
             share: 0,
         };
         let index = |found: Result<usize, usize>| found.expect("every location is among them");
-        let mut places = vec![FailureDomain { least: copies, most: copies, ..place(0, 1) }];
-        places.extend(dcs.iter().map(|_| place(0, dcs.len())));
-        places.extend(
-            racks.iter().map(|rack| place(1 + index(dcs.binary_search(&rack.dc)), racks.len())),
+        let mut domains = vec![FailureDomain { least: copies, most: copies, ..domain(0, 1) }];
+        domains.extend(dcs.iter().map(|_| domain(0, dcs.len())));
+        domains.extend(
+            racks.iter().map(|rack| domain(1 + index(dcs.binary_search(&rack.dc)), racks.len())),
         );
-        places.extend(locations.iter().zip(fair).map(|(location, fair)| FailureDomain {
+        domains.extend(locations.iter().zip(fair).map(|(location, fair)| FailureDomain {
             parent: 1 + dcs.len() + index(racks.binary_search(location)),
             least: 0,
             most: 1,
             fair: *fair,
             share: 0,
         }));
-        let mut spread = Spread { places, servers, partitions };
+        let mut spread = Spread { domains, servers, partitions };
         spread.sum_up();
         spread.divide_down();
         spread
@@ -133,16 +133,16 @@ impl Spread {
                 most += part.most;
                 fair += part.fair;
             }
-            let place = &mut self.places[index];
-            place.least = place.least.max(least);
-            place.most = place.most.min(most);
-            place.fair = fair;
+            let domain = &mut self.domains[index];
+            domain.least = domain.least.max(least);
+            domain.most = domain.most.min(most);
+            domain.fair = fair;
         }
     }
 
     fn divide_down(&mut self) {
         let all = u128::from(self.partitions) * ONE;
-        self.places[0].share = self.places[0].fair;
+        self.domains[0].share = self.domains[0].fair;
         for index in 0..self.servers {
             let claims: Vec<Claim> = self
                 .parts(index)
@@ -152,8 +152,8 @@ impl Spread {
                     most: all * u128::from(part.most),
                 })
                 .collect();
-            let shares = divide(self.places[index].share, &claims);
-            let parts = self.places.iter_mut().skip(1).filter(|part| part.parent == index);
+            let shares = divide(self.domains[index].share, &claims);
+            let parts = self.domains.iter_mut().skip(1).filter(|part| part.parent == index);
             for (part, share) in parts.zip(shares) {
                 part.share = share;
             }
@@ -161,26 +161,26 @@ impl Spread {
     }
 
     fn parts(&self, index: usize) -> impl Iterator<Item = &FailureDomain> {
-        self.places.iter().skip(1).filter(move |part| part.parent == index)
+        self.domains.iter().skip(1).filter(move |part| part.parent == index)
     }
 
     /// The domain to merge with another, so that the most stretched node is less so.
     fn too_light(&self, locations: &[Location]) -> Option<(Kind, Location)> {
-        let stretched = |place: &FailureDomain| place.share > STRETCH * place.fair;
-        let servers = &self.places[self.servers..];
+        let stretched = |domain: &FailureDomain| domain.share > STRETCH * domain.fair;
+        let servers = &self.domains[self.servers..];
         let (location, worst) = locations
             .iter()
             .zip(servers)
             .max_by(|(_, a), (_, b)| (a.share * b.fair).cmp(&(b.share * a.fair)))?;
-        let dc = self.places[worst.parent].parent;
+        let dc = self.domains[worst.parent].parent;
         let only_rack = self.parts(dc).count() == 1;
-        let kind = if only_rack || stretched(&self.places[dc]) { Kind::Dc } else { Kind::Rack };
+        let kind = if only_rack || stretched(&self.domains[dc]) { Kind::Dc } else { Kind::Rack };
         stretched(worst).then_some((kind, *location))
     }
 
     /// How many partitions each node may hold: 1.02 of its share, rounded, at most all.
     pub(super) fn caps(&self) -> Vec<u64> {
-        let is_rounded_up = self.places.len() - self.servers <= ROUNDED_UP_NODES_MAX;
+        let is_rounded_up = self.domains.len() - self.servers <= ROUNDED_UP_NODES_MAX;
         let cap = |share: u128| {
             let cap = match is_rounded_up {
                 true => (CAP_PERCENT * share).div_ceil(100 * ONE),
@@ -188,13 +188,13 @@ impl Spread {
             };
             u64::try_from(cap).map_or(self.partitions, |cap| cap.min(self.partitions))
         };
-        self.places[self.servers..].iter().map(|server| cap(server.share)).collect()
+        self.domains[self.servers..].iter().map(|server| cap(server.share)).collect()
     }
 
     /// Shares of the nodes by weight alone.
     #[cfg(test)]
     pub(super) fn fair(&self) -> impl Iterator<Item = u128> {
-        self.places[self.servers..].iter().map(|server| server.fair)
+        self.domains[self.servers..].iter().map(|server| server.fair)
     }
 }
 

@@ -200,7 +200,7 @@ impl World {
     }
 
     /// Resumes a node: first its clock, then the messages that wait.
-    pub(crate) fn go_on(&mut self, node: u32) {
+    pub(crate) fn resume(&mut self, node: u32) {
         let waiting = self.nodes[node as usize].stopped.take().unwrap_or_default();
         self.wake_at(node, self.now);
         for (from, message) in waiting {
@@ -290,12 +290,12 @@ impl World {
             self.now = self.now.max(at);
             let event = self.events[slot].take().expect("scheduled once");
             self.free.push(slot);
-            self.happen(event);
+            self.apply_event(event);
         }
         self.now = self.now.max(end);
     }
 
-    fn happen(&mut self, event: Event) {
+    fn apply_event(&mut self, event: Event) {
         let moment = Moment { now: Instant(self.now), wall: WallMicros(self.now / 1000) };
         let mut out = std::mem::take(&mut self.out);
         let node = match event {
@@ -321,7 +321,7 @@ impl World {
             }
         };
         for output in out.drain(..) {
-            self.carry_out(node, output);
+            self.execute(node, output);
         }
         self.out = out;
         let slot = &self.nodes[node as usize];
@@ -335,7 +335,7 @@ impl World {
         }
     }
 
-    fn carry_out(&mut self, node: u32, output: Output) {
+    fn execute(&mut self, node: u32, output: Output) {
         match output {
             Output::Changed(of, status) => {
                 let of = of.0 - 1;
@@ -407,7 +407,7 @@ impl World {
 /// Removes from a message what the victim must not receive. Returns whether the message must be dropped:
 /// the node that suspects the victim must receive nothing from it.
 fn is_kept_back(
-    (victim, slanderer): (u32, u32),
+    (victim, suspecting_node): (u32, u32),
     from: u32,
     to: u32,
     message: &mut PeerMessage<'static>,
@@ -429,7 +429,7 @@ fn is_kept_back(
     if to == victim {
         gossip.claims.retain(|claim| claim.node != id(victim));
     }
-    to == slanderer && is_word_of_victim
+    to == suspecting_node && is_word_of_victim
 }
 
 /// Nodes count from 0, members from 1.

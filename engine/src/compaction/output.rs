@@ -18,12 +18,12 @@ use crate::tables::store::Tables;
 /// Longest work between two yields, in nanoseconds.
 const SLICE_NANOS: u64 = 200_000;
 /// Bytes of work between two clock readings.
-const LOOK_BYTES: usize = 16 << 10;
+const CLOCK_CHECK_BYTES: usize = 16 << 10;
 /// Bytes of work after which it always yields.
 const SLICE_BYTES: usize = 1 << 20;
 
 /// Longest sleep between two checks of the stop flag, in nanoseconds.
-const STOP_LOOK_NANOS: u64 = 100_000_000;
+const STOP_CHECK_NANOS: u64 = 100_000_000;
 
 /// Why background work ended early.
 #[derive(Debug)]
@@ -48,7 +48,7 @@ pub(super) struct Yielder<R> {
     stop: Rc<Cell<bool>>,
     /// When it last yielded.
     started: Instant,
-    since_look: usize,
+    bytes_since_check: usize,
     since_yield: usize,
     began: Instant,
     /// Time slept to limit the rate, in nanoseconds.
@@ -58,17 +58,25 @@ pub(super) struct Yielder<R> {
 impl<R: Runtime> Yielder<R> {
     pub(super) fn new(runtime: R, stop: Rc<Cell<bool>>) -> Yielder<R> {
         let started = runtime.now();
-        Yielder { runtime, stop, started, since_look: 0, since_yield: 0, began: started, slept: 0 }
+        Yielder {
+            runtime,
+            stop,
+            started,
+            bytes_since_check: 0,
+            since_yield: 0,
+            began: started,
+            slept: 0,
+        }
     }
 
     /// Whether [`Yielder::take`] is due, after `bytes` more of work.
     #[inline]
     pub(super) fn is_due(&mut self, bytes: usize) -> bool {
-        self.since_look += bytes;
-        if self.since_look < LOOK_BYTES {
+        self.bytes_since_check += bytes;
+        if self.bytes_since_check < CLOCK_CHECK_BYTES {
             return false;
         }
-        self.since_yield += std::mem::take(&mut self.since_look);
+        self.since_yield += std::mem::take(&mut self.bytes_since_check);
         self.since_yield >= SLICE_BYTES
             || self.runtime.now().nanos_since(self.started) >= SLICE_NANOS
     }
@@ -79,7 +87,7 @@ impl<R: Runtime> Yielder<R> {
         match not_before {
             Some(at) if at > now => {
                 while self.runtime.now() < at && !self.stop.get() {
-                    let look = self.runtime.now().after_nanos(STOP_LOOK_NANOS);
+                    let look = self.runtime.now().after_nanos(STOP_CHECK_NANOS);
                     self.runtime.sleep_until(at.min(look)).await;
                 }
                 self.slept += self.runtime.now().nanos_since(now);
@@ -87,7 +95,7 @@ impl<R: Runtime> Yielder<R> {
             _ => self.runtime.yield_now().await,
         }
         self.started = self.runtime.now();
-        (self.since_look, self.since_yield) = (0, 0);
+        (self.bytes_since_check, self.since_yield) = (0, 0);
         if self.stop.get() { Err(Ended::Stopped) } else { Ok(()) }
     }
 

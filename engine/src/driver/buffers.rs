@@ -110,13 +110,20 @@ impl BufferRing {
     /// Reads the first `len` bytes of a buffer that a completion has named and that has not been
     /// recycled since.
     #[must_use]
-    pub fn look(&self, id: u16, len: usize) -> &[u8] {
+    pub fn filled(&self, id: u16, len: usize) -> &[u8] {
         assert!(id < self.count && len <= self.size, "the kernel names buffers of this group");
         // SAFETY: as in `claim`: a named buffer is out of the ring of entries.
         unsafe {
             let start = self.buffers.memory.as_ptr().add(usize::from(id) * self.size);
             std::slice::from_raw_parts(start, len)
         }
+    }
+
+    /// Former name of [`Self::filled`].
+    #[deprecated(note = "renamed to `filled`")]
+    #[must_use]
+    pub fn look(&self, id: u16, len: usize) -> &[u8] {
+        self.filled(id, len)
     }
 
     /// Returns a held buffer, visible to the kernel after [`BufferRing::publish`].

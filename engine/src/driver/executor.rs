@@ -240,7 +240,7 @@ impl ShardRuntime {
 
     /// Yields the core to background tasks until there is work for the shard, or none of them is
     /// runnable. At least one must be runnable, because the last of them returns the core.
-    pub(crate) async fn give_core(&self) {
+    pub(crate) async fn yield_to_background(&self) {
         let mut given = false;
         poll_fn(|context| {
             let waker = (!given).then(|| context.waker().clone());
@@ -482,9 +482,9 @@ where
 {
     slice::shorten();
     // Created first: its error explains a refusal, and glommio's ring would be refused as well.
-    let ring = with_patience(MEMORY_PAUSE, || Ring::new(options.ring))?;
+    let ring = retry_on_memlock_limit(MEMORY_PAUSE, || Ring::new(options.ring))?;
     let placement = options.core.map_or(Placement::Unbound, Placement::Fixed);
-    let executor = with_patience(MEMORY_PAUSE, || {
+    let executor = retry_on_memlock_limit(MEMORY_PAUSE, || {
         LocalExecutorBuilder::new(placement.clone())
             .name(&options.name)
             .io_memory(GLOMMIO_IO_MEMORY)
@@ -513,11 +513,11 @@ where
 /// Retries for a while when too little memory may be locked: the kernel tears down the rings of a
 /// killed process after it has exited, and only then releases their locked memory, so a node that
 /// is restarted immediately may find it still in use.
-fn with_patience<T>(pause: Duration, mut make: impl FnMut() -> Result<T>) -> Result<T> {
+fn retry_on_memlock_limit<T>(pause: Duration, mut make: impl FnMut() -> Result<T>) -> Result<T> {
     let is_short = |error: &Error| matches!(error, Error::Io { source, .. } if source.kind() == std::io::ErrorKind::OutOfMemory);
     for _ in 0..MEMORY_TRIES {
         match make() {
-            Err(error) if is_short(&error) && !refusal::is_memlock_hopeless() => {}
+            Err(error) if is_short(&error) && !refusal::is_memlock_too_small() => {}
             other => return other,
         }
         wait(pause);
@@ -552,8 +552,8 @@ mod tests {
             let refused = std::io::Error::from_raw_os_error(errno);
             if tries < last { Err(refusal::error(&refused)) } else { Ok(tries) }
         };
-        assert_eq!(with_patience(Duration::ZERO, || make(20, libc::ENOMEM)).unwrap(), 20);
-        assert!(with_patience(Duration::ZERO, || make(30, libc::EPERM)).is_err());
+        assert_eq!(retry_on_memlock_limit(Duration::ZERO, || make(20, libc::ENOMEM)).unwrap(), 20);
+        assert!(retry_on_memlock_limit(Duration::ZERO, || make(30, libc::EPERM)).is_err());
         assert_eq!(tries, 21, "what time does not mend is not tried again");
     }
 }

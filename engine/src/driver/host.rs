@@ -109,7 +109,7 @@ pub async fn host(
             }
         } else if runtime.has_background_work() {
             // Idle time goes to background tasks first.
-            runtime.give_core().await;
+            runtime.yield_to_background().await;
             slice_start = runtime.now();
         } else {
             idle(ring, runtime, &mut spin, received);

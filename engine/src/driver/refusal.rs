@@ -50,7 +50,7 @@ impl UringSettings {
 }
 
 /// Whether the limit of locked memory is too small for any ring.
-pub(super) fn is_memlock_hopeless() -> bool {
+pub(super) fn is_memlock_too_small() -> bool {
     limit(libc::RLIMIT_MEMLOCK).is_some_and(|bytes| bytes < MEMLOCK_PER_SHARD)
 }
 

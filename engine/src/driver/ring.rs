@@ -33,7 +33,7 @@ use crate::kernel;
 pub const NETWORK: u64 = 1 << 63;
 
 /// `user_data` of entries whose completion is ignored.
-const UNATTENDED: u64 = NETWORK - 1;
+const IGNORED_COMPLETION: u64 = NETWORK - 1;
 
 /// `user_data` of the poll that ends a sleep.
 const WAKE: u64 = NETWORK - 2;
@@ -252,7 +252,7 @@ impl Ring {
     pub fn close(&self, fd: RawFd) {
         let entry = opcode::Close::new(types::Fd(fd)).build().flags(squeue::Flags::ASYNC);
         // SAFETY: the entry points to no memory.
-        unsafe { self.push(entry.user_data(UNATTENDED)) };
+        unsafe { self.push(entry.user_data(IGNORED_COMPLETION)) };
     }
 
     /// One loop iteration: submits queued entries, runs the kernel's deferred work, wakes the
@@ -438,7 +438,7 @@ impl Inner {
                     continue;
                 }
                 self.files_in_flight.set(self.files_in_flight.get() - 1);
-                if user_data != UNATTENDED {
+                if user_data != IGNORED_COMPLETION {
                     let index = u32::try_from(user_data).expect("slots are numbered in 32 bits");
                     settled.extend(self.settle(&mut slots, index, result));
                 }

@@ -98,7 +98,7 @@ impl<D: Disk, R: Runtime> Shared<D, R> {
         PreparerAction::Wait
     }
 
-    /// Waits until [`Shared::nudge_preparer`].
+    /// Waits until [`Shared::wake_preparer`].
     async fn wait_for_action(&self) {
         let mut waited = false;
         poll_fn(|context| {
@@ -121,7 +121,7 @@ impl<D: Disk, R: Runtime> Shared<D, R> {
         }
         self.set_full(None);
         self.set_short(false);
-        self.nudge_writer();
+        self.wake_writer();
     }
 
     /// Records why no segment could be created; returns the delay before the next attempt.
@@ -151,12 +151,12 @@ impl<D: Disk, R: Runtime> Shared<D, R> {
         if state.closing && is_last {
             state.stop = true;
             drop(state);
-            self.nudge_all();
+            self.wake_log_tasks();
         }
     }
 
     pub(super) fn end_task(&self) {
         self.state.borrow_mut().tasks -= 1;
-        self.nudge_all();
+        self.wake_log_tasks();
     }
 }

@@ -87,7 +87,7 @@ pub(super) struct State<F> {
     pub(super) pool: Vec<AlignedBuf>,
     /// Size of the open batch at which an append wakes the writer.
     pub(super) wake_at: usize,
-    pub(super) nudged: bool,
+    pub(super) is_notified: bool,
     pub(super) writer: Option<Waker>,
     pub(super) preparer: Option<Waker>,
     pub(super) tasks: usize,
@@ -180,7 +180,7 @@ impl<D: Disk, R: Runtime> Shared<D, R> {
         self.appended.set(lsn.0);
         self.pending.set(pending + size);
         if wake || state.open.buf.len() >= state.wake_at {
-            state.nudged = true;
+            state.is_notified = true;
             if let Some(waker) = state.writer.take() {
                 drop(state);
                 waker.wake();
@@ -206,7 +206,7 @@ impl<D: Disk, R: Runtime> Shared<D, R> {
         self.appended.set(lsn.0);
         self.pending.set(pending + size);
         drop(state);
-        self.nudge_writer();
+        self.wake_writer();
         Ok(lsn)
     }
 
@@ -292,7 +292,7 @@ impl<D: Disk, R: Runtime> Shared<D, R> {
             state.refuse = true;
         }
         drop(state);
-        self.nudge_all();
+        self.wake_log_tasks();
     }
 
     /// Sets or clears the reason why the disk is full.
@@ -320,16 +320,16 @@ impl<D: Disk, R: Runtime> Shared<D, R> {
         u64::from(self.state.borrow().tasks == 0)
     }
 
-    pub(super) fn nudge_writer(&self) {
+    pub(super) fn wake_writer(&self) {
         let waker = {
             let mut state = self.state.borrow_mut();
-            state.nudged = true;
+            state.is_notified = true;
             state.writer.take()
         };
         waker.into_iter().for_each(Waker::wake);
     }
 
-    pub(super) fn nudge_preparer(&self) {
+    pub(super) fn wake_preparer(&self) {
         let waker = self.state.borrow_mut().preparer.take();
         waker.into_iter().for_each(Waker::wake);
     }
@@ -347,9 +347,9 @@ impl<D: Disk, R: Runtime> Shared<D, R> {
         ready.into_values().for_each(Waker::wake);
     }
 
-    pub(super) fn nudge_all(&self) {
-        self.nudge_writer();
-        self.nudge_preparer();
+    pub(super) fn wake_log_tasks(&self) {
+        self.wake_writer();
+        self.wake_preparer();
         self.wake_waiters(u64::MAX - 1);
     }
 }
@@ -372,7 +372,7 @@ impl<F> State<F> {
             sealed: VecDeque::with_capacity(64),
             pool: Vec::with_capacity(options.batches_in_flight + 2),
             wake_at: 0,
-            nudged: false,
+            is_notified: false,
             writer: None,
             preparer: None,
             tasks: 2,

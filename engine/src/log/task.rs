@@ -217,7 +217,7 @@ impl<D: Disk, R: Runtime> Writer<D, R> {
         let next = self.shared.state.borrow_mut().ready.pop_front();
         let Some(mut next) = next else {
             self.shared.state.borrow_mut().starved = true;
-            self.shared.nudge_preparer();
+            self.shared.wake_preparer();
             return Ok(false);
         };
         let needed = SEGMENT_HEADER_SIZE as u64 + size.next_multiple_of(SEGMENT_HEADER_SIZE as u64);
@@ -265,7 +265,7 @@ impl<D: Disk, R: Runtime> Writer<D, R> {
         }
         self.offset = SEGMENT_HEADER_SIZE as u64;
         self.current = Some(next);
-        self.shared.nudge_preparer();
+        self.shared.wake_preparer();
     }
 
     /// Starts the write of a batch at the end of the current segment.
@@ -341,7 +341,7 @@ impl<D: Disk, R: Runtime> Writer<D, R> {
             state.free_segments()
         };
         if freed {
-            self.shared.nudge_preparer();
+            self.shared.wake_preparer();
         }
         if let Err(error) = result {
             return self.shared.poison(&error);
@@ -514,8 +514,8 @@ impl<D: Disk, R: Runtime> Writer<D, R> {
                 return Poll::Ready(Event::Look);
             }
             let mut state = self.shared.state.borrow_mut();
-            if state.nudged {
-                state.nudged = false;
+            if state.is_notified {
+                state.is_notified = false;
                 return Poll::Ready(Event::Look);
             }
             if !state.writer.as_ref().is_some_and(|waker| waker.will_wake(context.waker())) {

@@ -88,7 +88,7 @@ struct Owner<D: Disk, R: Runtime>(Rc<Shared<D, R>>);
 impl<D: Disk, R: Runtime> Drop for Owner<D, R> {
     fn drop(&mut self) {
         self.0.state.borrow_mut().stop = true;
-        self.0.nudge_all();
+        self.0.wake_log_tasks();
     }
 }
 
@@ -302,7 +302,7 @@ impl<D: Disk, R: Runtime> CommitLog<D, R> {
                 let mut state = self.shared.state.borrow_mut();
                 state.sync_until = state.sync_until.max(lsn.0);
             }
-            self.shared.nudge_writer();
+            self.shared.wake_writer();
         }
     }
 
@@ -319,7 +319,7 @@ impl<D: Disk, R: Runtime> CommitLog<D, R> {
             state.free_segments()
         };
         if freed {
-            self.shared.nudge_preparer();
+            self.shared.wake_preparer();
         }
     }
 
@@ -353,11 +353,11 @@ impl<D: Disk, R: Runtime> CommitLog<D, R> {
     pub fn set_short(&self, is_short: bool, may_create: bool) {
         let mut state = self.shared.state.borrow_mut();
         let may_create = may_create || !is_short;
-        let is_news = state.keeps_free == is_short || state.may_create != may_create;
+        let is_changed = state.keeps_free == is_short || state.may_create != may_create;
         (state.keeps_free, state.may_create) = (!is_short, may_create);
         drop(state);
-        if is_news {
-            self.shared.nudge_preparer();
+        if is_changed {
+            self.shared.wake_preparer();
         }
     }
 
@@ -391,7 +391,7 @@ impl<D: Disk, R: Runtime> CommitLog<D, R> {
     /// As [`CommitLog::close`].
     pub async fn close_with(&self, last: Control<'_>) -> Result<()> {
         self.shared.append_close(last);
-        self.shared.nudge_all();
+        self.shared.wake_log_tasks();
         Wait::new(&self.shared, Lsn(1), Shared::ended).until_ended().await;
         match self.poisoned() {
             None => Ok(()),

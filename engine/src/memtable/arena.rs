@@ -1,7 +1,7 @@
 //! Storage of the memtable's entries: chunks that are filled front to back and never move.
 //!
 //! Invariant: an [`ArenaOffset`] stays valid until its entry is released or the arena is dropped, because
-//! growth adds a chunk and never copies one. A place is 32 bits: chunk number, then offset in units
+//! growth adds a chunk and never copies one. An address is 32 bits: chunk number, then offset in units
 //! of two bytes. An entry too long for a shared chunk gets a separate one of its exact size. Used
 //! by `memtable.rs` for writes, and as the last step of reads.
 
@@ -26,7 +26,7 @@ pub(super) struct Arena {
     /// The shared chunk being filled, or `usize::MAX`.
     open: usize,
     chunk_size: usize,
-    /// Bits of a place that hold the offset inside its chunk.
+    /// Bits of an address that hold the offset inside its chunk.
     offset_bits: u32,
     allocated: usize,
 }
@@ -63,7 +63,7 @@ impl Arena {
         len.next_multiple_of(UNIT)
     }
 
-    /// Copies the parts, one after another, to a new place.
+    /// Copies the parts, one after another, to a new address.
     pub(super) fn append(&mut self, parts: [&[u8]; 3]) -> ArenaOffset {
         let len = Arena::rounded(parts.iter().map(|part| part.len()).sum());
         let chunk = if len > self.chunk_size / 8 {
@@ -89,7 +89,7 @@ impl Arena {
         self.allocated
     }
 
-    /// Drops chunks of about `bytes` bytes; false when there was none. Invalidates all places.
+    /// Drops chunks of about `bytes` bytes; false when there was none. Invalidates all addresses.
     pub(super) fn dismantle(&mut self, bytes: usize) -> bool {
         let mut dropped = 0;
         while dropped < bytes
@@ -112,30 +112,30 @@ impl Arena {
         self.chunks.len() - 1
     }
 
-    fn locate(&self, place: ArenaOffset) -> (usize, usize) {
-        debug_assert_ne!(place, ArenaOffset::NONE);
-        let number = (place.0 - 1) as usize;
+    fn locate(&self, address: ArenaOffset) -> (usize, usize) {
+        debug_assert_ne!(address, ArenaOffset::NONE);
+        let number = (address.0 - 1) as usize;
         (number >> self.offset_bits, (number & ((1 << self.offset_bits) - 1)) * UNIT)
     }
 
-    /// The bytes from this place to the end of its chunk's content.
+    /// The bytes from this address to the end of its chunk's content.
     #[inline]
-    pub(super) fn tail(&self, place: ArenaOffset) -> &[u8] {
-        let (chunk, offset) = self.locate(place);
+    pub(super) fn tail(&self, address: ArenaOffset) -> &[u8] {
+        let (chunk, offset) = self.locate(address);
         &self.chunks[chunk][offset..]
     }
 
     /// The same, mutable.
-    pub(super) fn tail_mut(&mut self, place: ArenaOffset) -> &mut [u8] {
-        let (chunk, offset) = self.locate(place);
+    pub(super) fn tail_mut(&mut self, address: ArenaOffset) -> &mut [u8] {
+        let (chunk, offset) = self.locate(address);
         &mut self.chunks[chunk][offset..]
     }
 
     /// Frees the memory if the entry had a separate chunk. `rounded` is its whole size. An entry in
     /// a shared chunk stays allocated until the arena is dropped.
-    pub(super) fn release(&mut self, place: ArenaOffset, rounded: usize) {
+    pub(super) fn release(&mut self, address: ArenaOffset, rounded: usize) {
         if rounded > self.chunk_size / 8 {
-            let (chunk, _) = self.locate(place);
+            let (chunk, _) = self.locate(address);
             self.allocated -= self.chunks[chunk].capacity();
             self.chunks[chunk] = Vec::new();
             self.vacant.push(chunk);
@@ -156,9 +156,9 @@ mod tests {
             let bytes = vec![i.to_le_bytes()[0]; len];
             given.push((arena.append([&bytes, b"x", b""]), bytes));
         }
-        for (place, bytes) in &given {
-            assert_eq!(&arena.tail(*place)[..bytes.len()], &bytes[..]);
-            assert_eq!(arena.tail(*place)[bytes.len()], b'x');
+        for (address, bytes) in &given {
+            assert_eq!(&arena.tail(*address)[..bytes.len()], &bytes[..]);
+            assert_eq!(arena.tail(*address)[bytes.len()], b'x');
         }
     }
 
@@ -167,12 +167,12 @@ mod tests {
         let mut arena = Arena::new(0);
         arena.append([b"small", b"", b""]);
         let before = arena.bytes();
-        let place = arena.append([&vec![7; 1 << 20], b"", b""]);
+        let address = arena.append([&vec![7; 1 << 20], b"", b""]);
         assert!(arena.bytes() >= before + (1 << 20));
-        arena.release(place, 1 << 20);
+        arena.release(address, 1 << 20);
         assert!(arena.bytes() < before + 4096);
         let chunks = arena.chunks.len();
-        assert_eq!(arena.append([&vec![7; 1 << 20], b"", b""]), place);
+        assert_eq!(arena.append([&vec![7; 1 << 20], b"", b""]), address);
         assert_eq!(arena.chunks.len(), chunks);
     }
 }

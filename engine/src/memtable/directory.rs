@@ -85,7 +85,7 @@ impl Directory {
             leaves.start
         } else {
             let begins_before = |leaf: &Leaf| {
-                leaf.next(0).is_none_or(|(_, _, place)| order(place) != Ordering::Greater)
+                leaf.next(0).is_none_or(|(_, _, address)| order(address) != Ordering::Greater)
             };
             let before = self.leaves[leaves.clone()].partition_point(begins_before);
             leaves.start + before.saturating_sub(1)
@@ -94,11 +94,11 @@ impl Directory {
         let (mut low, mut high) = (run.start, run.end);
         while low < high {
             let slot = low.midpoint(high);
-            let place = self.leaves[leaf].at(slot, token).expect("inside the run");
-            match order(place) {
+            let address = self.leaves[leaf].at(slot, token).expect("inside the run");
+            match order(address) {
                 Ordering::Less => low = slot + 1,
                 Ordering::Greater => high = slot,
-                Ordering::Equal => return Ok((SlotPosition { leaf, slot }, place)),
+                Ordering::Equal => return Ok((SlotPosition { leaf, slot }, address)),
             }
         }
         Err(SlotPosition { leaf, slot: low })
@@ -106,9 +106,14 @@ impl Directory {
 
     /// Inserts at the spot returned by `find`. False if space had to be made: call `find` again.
     #[must_use]
-    pub(super) fn insert(&mut self, spot: SlotPosition, token: Token, place: ArenaOffset) -> bool {
+    pub(super) fn insert(
+        &mut self,
+        spot: SlotPosition,
+        token: Token,
+        address: ArenaOffset,
+    ) -> bool {
         let leaf = &mut self.leaves[spot.leaf];
-        if leaf.insert(spot.slot, token, place) {
+        if leaf.insert(spot.slot, token, address) {
             return true;
         }
         self.leaf_bytes -= leaf.bytes();
@@ -141,8 +146,8 @@ impl Directory {
     }
 
     /// Changes the place in a used slot.
-    pub(super) fn replace(&mut self, spot: SlotPosition, place: ArenaOffset) {
-        self.leaves[spot.leaf].replace(spot.slot, place);
+    pub(super) fn replace(&mut self, spot: SlotPosition, address: ArenaOffset) {
+        self.leaves[spot.leaf].replace(spot.slot, address);
     }
 
     /// Removes the entries with tokens from `first` to `last` for which `keep` is false; returns
@@ -157,7 +162,8 @@ impl Directory {
         for index in (self.leaves_of(first).start..self.leaves_of(last).end).rev() {
             let leaf = &mut self.leaves[index];
             self.leaf_bytes -= leaf.bytes();
-            gone += leaf.retain(|token, place| token < first || token > last || keep(token, place));
+            gone +=
+                leaf.retain(|token, address| token < first || token > last || keep(token, address));
             if leaf.len() > 0 || index == 0 {
                 self.leaf_bytes += leaf.bytes();
             } else {

@@ -287,10 +287,10 @@ mod tests {
             prop_assert_eq!(shared(&bytes), None);
             prop_assert_eq!(room(&bytes), Arena::rounded(bytes.len() - later.len()));
             let room_before = bytes.len() + 9;
-            let mut place = vec![0xee; room_before];
-            overwrite(&mut place, room_before, &header, &key, &value);
-            prop_assert_eq!(decode(&place, record.token, Timestamp(base), &apart), record);
-            prop_assert_eq!(room(&place), room_before);
+            let mut address = vec![0xee; room_before];
+            overwrite(&mut address, room_before, &header, &key, &value);
+            prop_assert_eq!(decode(&address, record.token, Timestamp(base), &apart), record);
+            prop_assert_eq!(room(&address), room_before);
             let (mut apart, pieces) = (apart, Pieces::new(vec![Piece::new(value.clone()); 2]));
             let record = RecordRef { value: Value::Pieces(&pieces), ..record };
             let number = apart.keep(&pieces);

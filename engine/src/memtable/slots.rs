@@ -1,4 +1,4 @@
-//! One leaf of the memtable: slots `(token, place)` in token order, with gaps to insert into.
+//! One leaf of the memtable: slots `(token, address)` in token order, with gaps to insert into.
 //!
 //! A slot's home is its token's position between the leaf's first and last token, scaled to the
 //! number of slots. This is linear probing with an order-preserving hash function, so a lookup
@@ -23,21 +23,22 @@ pub(super) const LEAF_LEN_MAX: usize = 1024;
 struct Slot {
     token_low: u32,
     token_high: u32,
-    place: ArenaOffset,
+    address: ArenaOffset,
 }
 
 impl Slot {
     /// Never sorts before a token, so that a search need not check whether a slot is free.
-    const FREE: Slot = Slot { token_low: u32::MAX, token_high: u32::MAX, place: ArenaOffset::NONE };
+    const FREE: Slot =
+        Slot { token_low: u32::MAX, token_high: u32::MAX, address: ArenaOffset::NONE };
 
     #[expect(clippy::cast_possible_truncation, reason = "the token is cut in two halves")]
-    fn new(token: Token, place: ArenaOffset) -> Slot {
-        Slot { token_low: token.0 as u32, token_high: (token.0 >> 32) as u32, place }
+    fn new(token: Token, address: ArenaOffset) -> Slot {
+        Slot { token_low: token.0 as u32, token_high: (token.0 >> 32) as u32, address }
     }
 
     #[inline]
     fn is_free(&self) -> bool {
-        self.place == ArenaOffset::NONE
+        self.address == ArenaOffset::NONE
     }
 
     #[inline]
@@ -49,11 +50,11 @@ impl Slot {
 pub(super) struct Leaf {
     slots: Vec<Slot>,
     len: usize,
-    homes: Homes,
+    homes: SlotMapping,
 }
 
 /// Maps tokens to homes: a line through the first and the last token at the last rebuild.
-struct Homes {
+struct SlotMapping {
     first: u64,
     span: u64,
     shift: u32,
@@ -61,11 +62,16 @@ struct Homes {
     slope: u64,
 }
 
-impl Homes {
-    fn new(first: Token, last: Token, count: usize) -> Homes {
+impl SlotMapping {
+    fn new(first: Token, last: Token, count: usize) -> SlotMapping {
         let span = last.0 - first.0;
         let shift = (64 - span.leading_zeros()).saturating_sub(32);
-        Homes { first: first.0, span, shift, slope: ((count as u64) << 32) / ((span >> shift) + 1) }
+        SlotMapping {
+            first: first.0,
+            span,
+            shift,
+            slope: ((count as u64) << 32) / ((span >> shift) + 1),
+        }
     }
 
     /// Monotone, and below the `count` it was built for.
@@ -90,7 +96,7 @@ impl Leaf {
             [only] => (only.token(), only.token()),
             [first, .., last] => (first.token(), last.token()),
         };
-        let homes = Homes::new(first, last, homes_count);
+        let homes = SlotMapping::new(first, last, homes_count);
         // Tokens clustered near the end are pushed beyond the last home.
         let end = sorted.iter().fold(0, |end, slot| homes.home(slot.token()).max(end) + 1);
         let mut slots = Vec::with_capacity(end.max(homes_count) + tail);
@@ -142,19 +148,19 @@ impl Leaf {
     #[inline]
     pub(super) fn at(&self, at: usize, token: Token) -> Option<ArenaOffset> {
         let slot = self.slots.get(at)?;
-        (!slot.is_free() && slot.token() == token).then_some(slot.place)
+        (!slot.is_free() && slot.token() == token).then_some(slot.address)
     }
 
     /// The entry of this slot, if there is such a slot and it is used.
     #[inline]
     pub(super) fn peek(&self, at: usize) -> Option<ArenaOffset> {
-        self.slots.get(at).map(|slot| slot.place).filter(|place| *place != ArenaOffset::NONE)
+        self.slots.get(at).map(|slot| slot.address).filter(|address| *address != ArenaOffset::NONE)
     }
 
     /// Changes the place in a used slot.
-    pub(super) fn replace(&mut self, at: usize, place: ArenaOffset) {
+    pub(super) fn replace(&mut self, at: usize, address: ArenaOffset) {
         debug_assert!(!self.slots[at].is_free());
-        self.slots[at].place = place;
+        self.slots[at].address = address;
     }
 
     /// The slots with this token: an empty range at the insert position if there are none.
@@ -171,7 +177,7 @@ impl Leaf {
     /// Inserts before slot `at`, which is in the run of the token or at its end. False, with
     /// nothing changed, if the leaf must be rebuilt or split first.
     #[must_use]
-    pub(super) fn insert(&mut self, at: usize, token: Token, place: ArenaOffset) -> bool {
+    pub(super) fn insert(&mut self, at: usize, token: Token, address: ArenaOffset) -> bool {
         if self.len >= LEAF_LEN_MAX || (self.len + 1) * 8 > self.slots.len() * 7 {
             return false;
         }
@@ -181,7 +187,7 @@ impl Leaf {
             return false;
         }
         self.slots.copy_within(at..free, at + 1);
-        self.slots[at] = Slot::new(token, place);
+        self.slots[at] = Slot::new(token, address);
         self.len += 1;
         true
     }
@@ -217,7 +223,7 @@ impl Leaf {
     /// Keeps the entries for which `keep` holds; returns the number of those removed.
     pub(super) fn retain(&mut self, mut keep: impl FnMut(Token, ArenaOffset) -> bool) -> usize {
         let mut sorted = self.sorted();
-        sorted.retain(|slot| keep(slot.token(), slot.place));
+        sorted.retain(|slot| keep(slot.token(), slot.address));
         let gone = self.len - sorted.len();
         if gone > 0 {
             *self = Leaf::build(&sorted);
@@ -230,7 +236,7 @@ impl Leaf {
     pub(super) fn next(&self, from: usize) -> Option<(usize, Token, ArenaOffset)> {
         let skipped = self.slots.get(from..)?.iter().position(|slot| !slot.is_free())?;
         let slot = &self.slots[from + skipped];
-        Some((from + skipped, slot.token(), slot.place))
+        Some((from + skipped, slot.token(), slot.address))
     }
 }
 
@@ -256,10 +262,10 @@ mod tests {
     fn fill(tokens: &[u64]) -> Leaf {
         let mut leaf = Leaf::new();
         for (i, token) in tokens.iter().enumerate() {
-            let (token, place) = (Token(*token), ArenaOffset(u32::try_from(i).unwrap() + 1));
-            if !leaf.insert(leaf.run(token).end, token, place) {
+            let (token, address) = (Token(*token), ArenaOffset(u32::try_from(i).unwrap() + 1));
+            if !leaf.insert(leaf.run(token).end, token, address) {
                 leaf.rebuild();
-                assert!(leaf.insert(leaf.run(token).end, token, place));
+                assert!(leaf.insert(leaf.run(token).end, token, address));
             }
             check(&leaf);
         }
@@ -283,8 +289,8 @@ mod tests {
             let mut wanted: Vec<(u64, u32)> = tokens.iter().zip(1..).map(|(t, i)| (*t, i)).collect();
             wanted.sort_unstable();
             let (mut at, mut found) = (0, Vec::new());
-            while let Some((slot, token, place)) = leaf.next(at) {
-                found.push((token.0, place.0));
+            while let Some((slot, token, address)) = leaf.next(at) {
+                found.push((token.0, address.0));
                 at = slot + 1;
             }
             prop_assert_eq!(found, wanted);

@@ -156,9 +156,9 @@ fn lookup_among_many_equal_tokens_needs_few_comparisons() {
     for i in (0..100_000).step_by(97) {
         let key = Token(i).remix().to_le_bytes();
         let comparisons = std::cell::Cell::new(0);
-        let found = memtable.directory.find(token, |place| {
+        let found = memtable.directory.find(token, |address| {
             comparisons.set(comparisons.get() + 1);
-            memtable.entry(token, place).key.cmp(&key)
+            memtable.entry(token, address).key.cmp(&key)
         });
         assert!(found.is_ok() && comparisons.get() <= 20, "{}", comparisons.get());
     }

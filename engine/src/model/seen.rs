@@ -299,7 +299,7 @@ impl SeenSet {
     /// What has been seen of this origin.
     #[must_use]
     pub fn of(&self, origin: OriginId) -> &SeenOrigin {
-        match self.place(origin) {
+        match self.position_of(origin) {
             Ok(at) => &self.origins[at].1,
             Err(_) => &NOTHING,
         }
@@ -311,7 +311,7 @@ impl SeenSet {
         if dot.sequence == 0 || self.contains(dot) {
             return false;
         }
-        let is_noted = match self.place_for(dot.origin) {
+        let is_noted = match self.position_or_insert(dot.origin) {
             Some(at) => self.origins[at].1.note(dot.sequence, stamp),
             None => false,
         };
@@ -354,7 +354,7 @@ impl SeenSet {
     /// Adds everything that the other has seen.
     pub fn union(&mut self, other: &SeenSet) {
         for (origin, seen) in other.iter() {
-            self.unnoted += match self.place_for(origin) {
+            self.unnoted += match self.position_or_insert(origin) {
                 Some(at) => self.origins[at].1.union(seen),
                 None => 1,
             };
@@ -394,7 +394,7 @@ impl SeenSet {
         if sequence == 0 {
             return;
         }
-        match self.place_for(origin) {
+        match self.position_or_insert(origin) {
             Some(at) => self.origins[at].1.raise(sequence, stamp),
             None => self.unnoted += 1,
         }
@@ -482,12 +482,12 @@ impl SeenSet {
         Ok(SeenSet { origins, unnoted: 0 })
     }
 
-    fn place(&self, origin: OriginId) -> Result<usize, usize> {
+    fn position_of(&self, origin: OriginId) -> Result<usize, usize> {
         self.origins.binary_search_by_key(&origin, |entry| entry.0)
     }
 
-    fn place_for(&mut self, origin: OriginId) -> Option<usize> {
-        match self.place(origin) {
+    fn position_or_insert(&mut self, origin: OriginId) -> Option<usize> {
+        match self.position_of(origin) {
             Ok(at) => Some(at),
             Err(_) if self.origins.len() >= ORIGINS_MAX => None,
             Err(at) => {

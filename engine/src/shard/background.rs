@@ -33,7 +33,7 @@ const LOG_KEPT_BYTES: u64 = 256 << 20;
 /// Time without writes after which an idle shard works off its compaction debt.
 const SETTLE_NANOS: u64 = 2_000 * NANOS_PER_MS;
 /// Interval at which an idle shard without compaction debt checks for expired records.
-const IDLE_LOOK_NANOS: u64 = 30_000 * NANOS_PER_MS;
+const IDLE_CHECK_NANOS: u64 = 30_000 * NANOS_PER_MS;
 /// Maximum number of blocks read when the cache is warmed.
 const WARM_BLOCKS_MAX: usize = 16_384;
 /// File name of the list of hot blocks.
@@ -130,7 +130,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
                         continue;
                     }
                     let before = state.background_error.borrow_mut().replace(error.clone());
-                    if is_news(before.as_ref(), &error) {
+                    if should_log_failure(before.as_ref(), &error) {
                         tracing::error!(
                             dir = %state.dir.display(), %error, "flush failed; retrying"
                         );
@@ -184,7 +184,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         }
         state.log.release(sealed.last);
         // Flushed data no longer counts as memory.
-        self.look_at_space().await;
+        self.refresh_free_space().await;
         self.update_pressure();
         // If a scan still holds the memtable, the scan drops it.
         if let Ok(mut sealed) = Rc::try_unwrap(sealed) {
@@ -210,7 +210,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
                 (written, quiet_since) = (count, now);
             }
             let idle = now.nanos_since(quiet_since) >= SETTLE_NANOS;
-            self.look_at_space().await;
+            self.refresh_free_space().await;
             state.compactor.set_room(state.space.room(state.options.memtable_size as u64));
             // While new data is refused, only what deletes and overwrites left behind can free
             // space.
@@ -231,7 +231,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
                         break;
                     }
                     // Expiring records create work too.
-                    let later = state.runtime.now().after_nanos(IDLE_LOOK_NANOS);
+                    let later = state.runtime.now().after_nanos(IDLE_CHECK_NANOS);
                     let work = std::pin::pin!(state.work.changed(ticket));
                     let stop = std::pin::pin!(state.lifecycle.changed(stopped));
                     let later = std::pin::pin!(state.runtime.sleep_until(later));
@@ -240,7 +240,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
                 Ok(false) => self.pause(SETTLE_NANOS / 4).await,
                 Err(error) => {
                     self.note_damage(&error);
-                    if is_news(failed.as_ref(), &error) {
+                    if should_log_failure(failed.as_ref(), &error) {
                         tracing::error!(dir = %state.dir.display(), %error, "compaction failed");
                     }
                     if error.is_full() {
@@ -283,9 +283,9 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         let mut relieved = state.runtime.now();
         while !state.stop.get() {
             self.pause(state.watch_nanos.get().max(WATCH_NANOS)).await;
-            self.look_at_space().await;
+            self.refresh_free_space().await;
             self.balance().await;
-            self.give_log_back(&mut relieved);
+            self.seal_to_release_log(&mut relieved);
             state.scan_buffers.borrow_mut().expire(state.runtime.now());
             state.pace.borrow_mut().observe_latency(state.read_times.take_p99_us());
             self.update_pressure();
@@ -296,7 +296,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     /// keys fill only the log, and small records of a single writer take at least a sector each.
     /// When space is short, it is flushed whatever it contains, so that log segments and deleted
     /// records free their space. `last` is the time of the last such flush.
-    fn give_log_back(&self, last: &mut Instant) {
+    fn seal_to_release_log(&self, last: &mut Instant) {
         let state = &*self.state;
         let mut memory = state.memory.borrow_mut();
         if memory.sealed_count() > 0 {
@@ -344,7 +344,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
 
 /// Whether to log a failure. A full disk is reported once, by its space level, not by every write
 /// attempt.
-fn is_news(before: Option<&Error>, now: &Error) -> bool {
+fn should_log_failure(before: Option<&Error>, now: &Error) -> bool {
     !now.is_full() && before.is_none_or(|before| before.to_string() != now.to_string())
 }
 

@@ -27,7 +27,7 @@ const PAUSE_NANOS_MAX: u64 = 64_000_000_000;
 /// Delay before the next attempt after a failed one, in nanoseconds.
 const RETRY_NANOS: u64 = 5_000_000_000;
 /// Minimum size of the tables and manifest edits of a flush, however little is in memory.
-const FLUSH_BYTES_LEAST: u64 = 32 << 10;
+const FLUSH_BYTES_MIN: u64 = 32 << 10;
 
 /// State of a shard's ballast.
 #[derive(Debug)]
@@ -94,12 +94,12 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         }
         state.ballast.postpone(state.runtime.now());
         let given_up = give_up(&state.disk, &state.dir).await;
-        self.look_at_space().await;
+        self.refresh_free_space().await;
         given_up
     }
 
     /// Updates the free space.
-    pub(super) async fn look_at_space(&self) {
+    pub(super) async fn refresh_free_space(&self) {
         let state = &*self.state;
         match state.disk.space(&state.dir).await {
             Ok(space) => {
@@ -107,7 +107,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
                 let unflushed = self.unflushed_bytes();
                 state.space.update(space, unflushed);
                 // A flush has priority: it frees segments.
-                let flush = unflushed / 4 * 5 + FLUSH_BYTES_LEAST;
+                let flush = unflushed / 4 * 5 + FLUSH_BYTES_MIN;
                 let may_create = space.free >= state.options.log.segment_size + flush;
                 state.log.set_short(state.space.is_short(), may_create);
             }
@@ -152,7 +152,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             ballast.is_held.set(true);
         }
         state.space.end_short();
-        self.look_at_space().await;
+        self.refresh_free_space().await;
     }
 
     /// Half as much again must fit, or the next writes would fill the disk.

@@ -17,7 +17,7 @@ pub(crate) struct LongReads {
 
 /// A permit to read this many bytes.
 #[derive(Debug)]
-pub(crate) struct Turn<'a> {
+pub(crate) struct ReadPermit<'a> {
     reads: &'a LongReads,
     bytes: usize,
 }
@@ -28,20 +28,20 @@ impl LongReads {
     }
 
     /// Waits until `bytes` more may be read.
-    pub(super) async fn turn(&self, bytes: usize) -> Turn<'_> {
+    pub(super) async fn turn(&self, bytes: usize) -> ReadPermit<'_> {
         loop {
             let ticket = self.given_back.ticket();
             let taken = self.taken.get();
             if taken == 0 || taken + bytes <= self.bytes_max {
                 self.taken.set(taken + bytes);
-                return Turn { reads: self, bytes };
+                return ReadPermit { reads: self, bytes };
             }
             self.given_back.changed(ticket).await;
         }
     }
 }
 
-impl Drop for Turn<'_> {
+impl Drop for ReadPermit<'_> {
     fn drop(&mut self) {
         self.reads.taken.set(self.reads.taken.get() - self.bytes);
         self.reads.given_back.notify();

@@ -263,7 +263,7 @@ async fn prepare_with<D: Disk, R: Runtime>(
         if let Err(error) = kept {
             return spill.abandon(error).await;
         }
-        found.outlast_losses(runtime.wall(), options.replicated);
+        found.advance_past_lost_ceilings(runtime.wall(), options.replicated);
     }
     // The log was closed cleanly, and is not that of a snapshot: nothing can have been lost.
     let is_clean = end.clean && logged >= end.last && end.last > Lsn::ZERO;
@@ -410,7 +410,7 @@ impl Replayed {
     /// clock, and no partition receives one write per microsecond, so both restart above everything
     /// that was used. Sequences of a single node stay below those of cluster members, which always
     /// distinguishes them.
-    fn outlast_losses(&mut self, wall: WallMicros, replicated: bool) {
+    fn advance_past_lost_ceilings(&mut self, wall: WallMicros, replicated: bool) {
         if replicated {
             self.sequence = self.sequence.max(wall.0);
         } else {

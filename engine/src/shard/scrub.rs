@@ -24,7 +24,7 @@ const DAY_NANOS: u128 = 86_400_000_000_000;
 /// Share of the data that is read per day, in millionths: 1.5 %, as in a cluster.
 const SHARE_PER_DAY_PPM: u128 = 15_000;
 /// Interval between checks of what is due, in nanoseconds.
-const LOOK_NANOS: u64 = 60_000_000_000;
+const CHECK_INTERVAL_NANOS: u64 = 60_000_000_000;
 /// Read rate of a requested full scrub, in bytes per second.
 const DEMAND_BYTES_PER_SECOND: u128 = 64 << 20;
 /// Minimum number of pieces of the ring, and the minimum and maximum size of a piece in bytes.
@@ -124,7 +124,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
                 credit = 0;
             }
             if !is_requested && credit < piece {
-                self.await_scrub(now.after_nanos(LOOK_NANOS)).await;
+                self.await_scrub(now.after_nanos(CHECK_INTERVAL_NANOS)).await;
                 continue;
             }
             let piece = if is_requested { DEMAND_PIECE } else { piece };
@@ -141,7 +141,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             credit = credit.saturating_sub(read.max(1));
             if is_requested {
                 let pause = u128::from(read) * 1_000_000_000 / DEMAND_BYTES_PER_SECOND;
-                self.pause(u64::try_from(pause).unwrap_or(LOOK_NANOS)).await;
+                self.pause(u64::try_from(pause).unwrap_or(CHECK_INTERVAL_NANOS)).await;
             }
         }
     }
@@ -230,7 +230,7 @@ mod tests {
     fn scrub_schedules_a_share_of_the_data_each_day() {
         let day = u64::try_from(DAY_NANOS).expect("a day fits");
         assert_eq!(allowance(1_000_000_000, day), 15_000_000);
-        assert_eq!(allowance(1 << 40, LOOK_NANOS), 11_453_246);
+        assert_eq!(allowance(1 << 40, CHECK_INTERVAL_NANOS), 11_453_246);
         assert_eq!((allowance(0, day), allowance(1 << 30, 0)), (0, 0));
     }
 }

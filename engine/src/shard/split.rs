@@ -83,7 +83,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     ///
     /// # Errors
     /// As [`Shard::adopt_seen`]. State: other replicas have to report it.
-    pub fn note_of_whole(&self, record: &RecordRef<'_>, splits: u32) -> Result<()> {
+    pub fn note_pre_split_record(&self, record: &RecordRef<'_>, splits: u32) -> Result<()> {
         let mut dots = vec![(record.dot, record.timestamp)];
         if record.kind == Kind::Siblings
             && let Ok(state) = KeyState::of_record(record)
@@ -93,5 +93,11 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         let (own, seen) = (self.partition_of(record.token), set_of(dots));
         let mut others = own.whole(splits).parts(splits).filter(|part| *part != own);
         others.try_for_each(|part| self.adopt_seen(part, &seen).map(drop))
+    }
+
+    /// Former name of [`Self::note_pre_split_record`].
+    #[deprecated(note = "renamed to `note_pre_split_record`")]
+    pub fn note_of_whole(&self, record: &RecordRef<'_>, splits: u32) -> Result<()> {
+        self.note_pre_split_record(record, splits)
     }
 }

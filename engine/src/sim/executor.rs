@@ -28,7 +28,7 @@ const WALL_START_US: u64 = 365 * 86_400 * 1_000_000;
 const RUN_NANOS_MAX: u64 = 3_600 * 1_000_000_000;
 /// Clock readings within one poll after which the task is reported as spinning: time stands still
 /// while it does not yield.
-const LOOKS_PER_POLL_MAX: u64 = 100_000;
+const CLOCK_READS_PER_POLL_MAX: u64 = 100_000;
 /// Polls after which an unfinished run is aborted.
 const RUN_POLLS_MAX: u64 = 10_000_000;
 
@@ -106,7 +106,7 @@ struct Shared {
     halted: Cell<Option<u32>>,
     polls: Cell<u64>,
     /// Clock readings since the last poll began.
-    looks: Cell<u64>,
+    clock_reads: Cell<u64>,
 }
 
 /// The executor. Owns the tasks; dropping it drops them, as killing the process does.
@@ -135,7 +135,7 @@ impl SimExecutor {
             timers: RefCell::new(BTreeMap::new()),
             halted: Cell::new(None),
             polls: Cell::new(0),
-            looks: Cell::new(0),
+            clock_reads: Cell::new(0),
         };
         SimExecutor { runtime: SimRuntime { shared: Rc::new(shared), group: 0, clock: None } }
     }
@@ -168,8 +168,14 @@ impl SimExecutor {
     }
 
     /// Advances time a little, as before each poll: for what a loop does between two steps.
+    pub fn advance_slightly(&self) {
+        self.runtime.shared.advance_slightly();
+    }
+
+    /// Former name of [`Self::advance_slightly`].
+    #[deprecated(note = "renamed to `advance_slightly`")]
     pub fn pass_a_moment(&self) {
-        self.runtime.shared.pass_a_moment();
+        self.advance_slightly()
     }
 
     /// Moves the clocks to `then`, unless they are past it, and fires the timers that are due.
@@ -235,7 +241,7 @@ impl SimExecutor {
             match shared.choose(flag.is_set()) {
                 Choice::Main => {
                     flag.take();
-                    shared.pass_a_moment();
+                    shared.advance_slightly();
                     if let Poll::Ready(value) =
                         future.as_mut().poll(&mut Context::from_waker(&waker))
                     {
@@ -335,7 +341,7 @@ impl Shared {
             (task.id, task.group, task.flag.clone(), future)
         };
         flag.take();
-        self.pass_a_moment();
+        self.advance_slightly();
         let waker = Waker::from(flag);
         let ended = future.as_mut().poll(&mut Context::from_waker(&waker)).is_ready();
         let finished = {
@@ -367,9 +373,9 @@ impl Shared {
         change(&mut groups[index])
     }
 
-    fn pass_a_moment(&self) {
+    fn advance_slightly(&self) {
         self.polls.set(self.polls.get() + 1);
-        self.looks.set(0);
+        self.clock_reads.set(0);
         let nanos = self.rng.borrow_mut().between(20, 400);
         self.set_now(self.now.get().after_nanos(nanos));
     }
@@ -450,9 +456,9 @@ impl SimRuntime {
 
 impl Runtime for SimRuntime {
     fn now(&self) -> Instant {
-        let looks = self.shared.looks.get() + 1;
-        self.shared.looks.set(looks);
-        assert!(looks < LOOKS_PER_POLL_MAX, "a task spins and does not yield");
+        let clock_reads = self.shared.clock_reads.get() + 1;
+        self.shared.clock_reads.set(clock_reads);
+        assert!(clock_reads < CLOCK_READS_PER_POLL_MAX, "a task spins and does not yield");
         self.shared.now.get()
     }
 

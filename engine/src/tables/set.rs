@@ -139,7 +139,8 @@ impl<F> TableSet<F> {
         &self,
         token: Token,
     ) -> impl Iterator<Item = (&Rc<LiveTable<F>>, usize)> {
-        let upper = self.layout.arcs().at(token).iter().map(place).map(|at| (&self.upper[at], at));
+        let upper =
+            self.layout.arcs().at(token).iter().map(upper_index).map(|at| (&self.upper[at], at));
         upper.chain(self.layout.last_at(token).map(|at| (&self.last[at], self.upper.len() + at)))
     }
 
@@ -209,7 +210,7 @@ impl<'a, F: crate::disk::File> Candidates<'a, F> {
     /// Prefetches every candidate's filter, and the index of the last level, which has most keys.
     pub fn prefetch(&self, token: Token) {
         for table in self.arc {
-            self.upper[place(table)].prefetch(token);
+            self.upper[upper_index(table)].prefetch(token);
         }
         if let Some(last) = self.last {
             last.prefetch(token);
@@ -226,7 +227,7 @@ impl<'a, F> Iterator for Candidates<'a, F> {
         if let Some((first, rest)) = self.arc.split_first() {
             self.arc = rest;
             let rest_max = first.rest_max.max(self.last_max);
-            return Some(Candidate { table: &self.upper[place(first)], rest_max });
+            return Some(Candidate { table: &self.upper[upper_index(first)], rest_max });
         }
         self.last.take().map(|table| Candidate { table, rest_max: Timestamp::ZERO })
     }
@@ -240,6 +241,6 @@ impl<'a, F> Iterator for Candidates<'a, F> {
 impl<F> ExactSizeIterator for Candidates<'_, F> {}
 
 #[inline]
-fn place(table: &ArcTable) -> usize {
+fn upper_index(table: &ArcTable) -> usize {
     usize::try_from(table.place).expect("64-bit host")
 }

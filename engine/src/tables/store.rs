@@ -185,7 +185,7 @@ impl<D: Disk> Tables<D> {
         let used = ids.iter().map(|id| id.0 + 1).max().unwrap_or(0);
         layout.next_table = layout.next_table.max(used);
         let tables = Tables::start(disk, dir, owner, manifest, TableSet::new(layout, &opened));
-        tables.give_back_again();
+        tables.free_ranges_after_open();
         Ok(tables)
     }
 
@@ -414,7 +414,7 @@ impl<D: Disk> Tables<D> {
     }
 
     /// After an open: a crash may have occurred between an edit and freeing its ranges.
-    fn give_back_again(&self) {
+    fn free_ranges_after_open(&self) {
         let mut garbage = self.inner.garbage.borrow_mut();
         for live in self.current().upper() {
             let mut gone = Ranges::of(live.entry().summary.span);

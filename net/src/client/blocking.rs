@@ -345,7 +345,7 @@ impl<T> Pipeline<T> {
         }));
         // The next write to the key has waited for this one: polling it sends it.
         if let Some(next) = self.keys.iter().position(|other| *other == token) {
-            look_at(&mut self.under_way[next].1);
+            poll_once(&mut self.under_way[next].1);
         }
         Some((tag, outcome))
     }
@@ -359,7 +359,7 @@ impl<T> Pipeline<T> {
         let finished = if self.under_way.len() >= self.depth { self.finish_one() } else { None };
         let mut writing: Writing = Box::pin(writing);
         // The first poll sends the request. `finish_one` polls again with its own waker.
-        look_at(&mut writing);
+        poll_once(&mut writing);
         self.under_way.push_back((tag, writing));
         self.keys.push_back(token);
         finished
@@ -367,7 +367,7 @@ impl<T> Pipeline<T> {
 }
 
 /// Polls once, and keeps the result if there is one.
-fn look_at(writing: &mut Writing) {
+fn poll_once(writing: &mut Writing) {
     if let Poll::Ready(outcome) = writing.as_mut().poll(&mut TaskContext::from_waker(Waker::noop()))
     {
         *writing = Box::pin(std::future::ready(outcome));

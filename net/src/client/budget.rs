@@ -21,7 +21,7 @@ impl Budget {
     }
 
     /// Records a success.
-    pub(crate) fn earn(&mut self) {
+    pub(crate) fn record_success(&mut self) {
         self.units = (self.units + self.earned).min(self.full);
     }
 

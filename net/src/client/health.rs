@@ -19,7 +19,7 @@ const OVERDUE_FACTOR: u64 = 8;
 /// The smoothed latency moves by one part in this many towards each sample.
 const SMOOTHING: u64 = 8;
 /// A node that was healthy for this time, in nanoseconds, has its earlier silences forgotten.
-const FORGIVEN_AFTER: u64 = 10_000_000_000;
+const HEALTH_RESET_NANOS: u64 = 10_000_000_000;
 /// How long a node is held after its second silence, in nanoseconds; doubles up to 2^6 times.
 const HOLD: u64 = 100_000_000;
 /// How long a node with stale data is held, in nanoseconds.
@@ -153,7 +153,9 @@ impl Health {
     }
 
     fn mark_silent(&mut self, now: Instant) {
-        if now.nanos_since(self.since) >= FORGIVEN_AFTER && self.node_state == NodeState::Healthy {
+        if now.nanos_since(self.since) >= HEALTH_RESET_NANOS
+            && self.node_state == NodeState::Healthy
+        {
             self.strikes = 0;
         }
         self.strikes += 1;

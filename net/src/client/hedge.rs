@@ -47,7 +47,7 @@ impl Hedge {
 
     /// Records the latency of an answered read, which earns a part of a hedge.
     pub(crate) fn read(&mut self, took: u64) {
-        self.budget.earn();
+        self.budget.record_success();
         self.estimate = if took > self.estimate {
             self.estimate.saturating_add(self.estimate / 8 + 1).min(ESTIMATE_MAX)
         } else {

@@ -13,7 +13,7 @@ use std::time::Duration;
 use annulus_engine::model::{Instant, NamespaceId, Token};
 
 use super::health::Kind;
-use super::race::{RequestSpec, Tries};
+use super::race::{Attempts, RequestSpec};
 use super::types::{Error, Result};
 use super::{Client, Effect};
 use crate::wire::hello::{FEATURE_MAP, Hello, Mode, Welcome, want};
@@ -149,7 +149,7 @@ impl Client {
             kind: Kind::Long,
             deadline,
         };
-        let answer = self.settle(&spec, Tries::default()).await?;
+        let answer = self.settle(&spec, Attempts::default()).await?;
         let listed = Welcome::decode(&answer.body)
             .map_err(|malformed| Error::Protocol { what: malformed.0.to_owned() })?;
         if let Some(known) = &mut self.pool.lock().welcome

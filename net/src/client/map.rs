@@ -83,7 +83,7 @@ fn distance(dc: &str, rack: &str, place: &NodeLocation) -> Distance {
 
 /// The map request in flight, and the node that it goes to.
 #[derive(Default)]
-pub(super) struct Question {
+pub(super) struct MapRequest {
     pub(super) refresh: RefreshSchedule,
     to: OriginId,
     answer: Option<oneshot::Receiver<Outcome>>,

@@ -37,7 +37,7 @@ pub(crate) struct Overdue {
     /// The request should be sent to another node.
     pub(crate) elsewhere: bool,
     /// Nanoseconds after which to check again.
-    pub(crate) look_again: u64,
+    pub(crate) must_recheck: u64,
 }
 
 /// A connection for a request, and what goes with it.
@@ -239,12 +239,12 @@ impl Pool {
         let health = &mut watched.health;
         let elsewhere = health.overdue(now, kind, sent);
         // By then a probe that begins now is overdue.
-        let look_again = health.bound(Kind::Read) + PROBE_DELAY;
+        let must_recheck = health.bound(Kind::Read) + PROBE_DELAY;
         if watched.health.next_probe().is_some_and(|at| at <= now) {
             watched.via = Arc::downgrade(link);
             self.timer.wake();
         }
-        Overdue { elsewhere, look_again }
+        Overdue { elsewhere, must_recheck }
     }
 
     /// A connection to a node was lost.
@@ -282,12 +282,7 @@ impl Pool {
     }
 
     /// Checks the PING in flight to a node, if there is one. Returns the connections to close.
-    fn look_at_ping(
-        state: &mut State,
-        node: OriginId,
-        now: Instant,
-        random: u64,
-    ) -> Vec<Arc<Link>> {
+    fn check_ping(state: &mut State, node: OriginId, now: Instant, random: u64) -> Vec<Arc<Link>> {
         let Some(watched) = state.watched.get_mut(&node) else { return Vec::new() };
         let outcome = match watched.ping.as_mut().map(oneshot::Receiver::try_recv) {
             None => return Vec::new(),
@@ -345,7 +340,7 @@ impl Ticked for Pool {
         let nodes: Vec<OriginId> = state.watched.keys().copied().collect();
         let (mut next, mut ended) = (None, Vec::new());
         for node in nodes {
-            ended.extend(Pool::look_at_ping(state, node, now, random));
+            ended.extend(Pool::check_ping(state, node, now, random));
             if state.watch(node, now, &self.options).health.begin_probe(now) {
                 self.probe(state, node, now, random);
             }

@@ -142,7 +142,7 @@ impl KeyOrder {
 }
 
 /// The keys of an operation in flight. Operations behind it continue when this is dropped.
-pub(super) struct Turn {
+pub(super) struct OrderGuard {
     order: Arc<KeyOrder>,
     process: Process,
     id: u64,
@@ -150,7 +150,7 @@ pub(super) struct Turn {
     others: Vec<KeyUse>,
 }
 
-impl Drop for Turn {
+impl Drop for OrderGuard {
     fn drop(&mut self) {
         self.order.leave(self.first, self.id, self.process);
         for key in &self.others {
@@ -169,10 +169,11 @@ impl Client {
         token: Token,
         intent: Intent,
         deadline: Instant,
-    ) -> Result<Turn> {
+    ) -> Result<OrderGuard> {
         let order = Arc::clone(&self.pool.order);
         let id = order.enter(&[KeyUse { token, intent }], deadline);
-        let turn = Turn { order, process: self.pool.process, id, first: token, others: Vec::new() };
+        let turn =
+            OrderGuard { order, process: self.pool.process, id, first: token, others: Vec::new() };
         self.wait_for_turn(&turn, deadline).await?;
         Ok(turn)
     }
@@ -182,16 +183,16 @@ impl Client {
         &self,
         mut keys: Vec<KeyUse>,
         deadline: Instant,
-    ) -> Result<Option<Turn>> {
+    ) -> Result<Option<OrderGuard>> {
         let order = Arc::clone(&self.pool.order);
         let id = order.enter(&keys, deadline);
         let Some(KeyUse { token: first, .. }) = keys.pop() else { return Ok(None) };
-        let turn = Turn { order, process: self.pool.process, id, first, others: keys };
+        let turn = OrderGuard { order, process: self.pool.process, id, first, others: keys };
         self.wait_for_turn(&turn, deadline).await?;
         Ok(Some(turn))
     }
 
-    async fn wait_for_turn(&self, turn: &Turn, deadline: Instant) -> Result<()> {
+    async fn wait_for_turn(&self, turn: &OrderGuard, deadline: Instant) -> Result<()> {
         let clock = &self.pool.timer.clock;
         let others = turn.others.iter().map(|key| key.token);
         let mut now = clock.now();

@@ -24,7 +24,7 @@ use super::exit::Gate;
 use super::fork::Process;
 use super::hedge::Hedge;
 use super::link::Link;
-use super::map::Question;
+use super::map::MapRequest;
 use super::nodes::Watched;
 use super::once::Ids;
 use super::order::KeyOrder;
@@ -65,7 +65,7 @@ pub(super) struct State {
     pub(super) welcome: Option<Arc<Welcome>>,
     /// The replicas of each partition, in order of preference.
     pub(super) rows: Vec<Arc<[Replica]>>,
-    pub(super) question: Question,
+    pub(super) question: MapRequest,
     pub(super) addresses: BTreeMap<OriginId, String>,
     /// Nodes in another data centre than the client.
     pub(super) far: BTreeSet<OriginId>,
@@ -109,7 +109,7 @@ impl Pool {
             state: Mutex::new(State {
                 welcome: None,
                 rows: Vec::new(),
-                question: Question::default(),
+                question: MapRequest::default(),
                 addresses: BTreeMap::new(),
                 far: BTreeSet::new(),
                 data_centre: String::new(),

@@ -38,7 +38,7 @@ pub(super) struct RequestSpec<'a> {
 
 /// A copy of a request in flight. It holds its connection, which would otherwise close when another
 /// one replaces it in its slot.
-struct Flight {
+struct InFlightAttempt {
     receiver: oneshot::Receiver<Outcome>,
     link: std::sync::Arc<Link>,
     node: OriginId,
@@ -50,8 +50,8 @@ struct Flight {
 
 /// State of a request's attempts.
 #[derive(Default)]
-pub(super) struct Tries {
-    flights: Vec<Flight>,
+pub(super) struct Attempts {
+    flights: Vec<InFlightAttempt>,
     tried: Vec<OriginId>,
     /// When the first copy was sent, and when a hedge is due.
     began: Instant,
@@ -64,19 +64,19 @@ pub(super) struct Tries {
 }
 
 enum Event {
-    Ended(Flight, std::result::Result<Outcome, oneshot::Canceled>),
+    Ended(InFlightAttempt, std::result::Result<Outcome, oneshot::Canceled>),
     Alarm,
 }
 
-impl Tries {
+impl Attempts {
     /// Sends the first copy.
-    pub(super) async fn begin(client: &Client, spec: &RequestSpec<'_>) -> Result<Tries> {
-        let mut tries = Tries::default();
+    pub(super) async fn begin(client: &Client, spec: &RequestSpec<'_>) -> Result<Attempts> {
+        let mut tries = Attempts::default();
         client.start(spec, &mut tries).await?;
         Ok(tries)
     }
 
-    fn add(&mut self, flight: Flight) {
+    fn add(&mut self, flight: InFlightAttempt) {
         if !self.tried.contains(&flight.node) {
             self.tried.push(flight.node);
         }
@@ -117,7 +117,11 @@ impl Tries {
 
 impl Client {
     /// Waits for the answer, trying again while that is safe, the budget lasts and there is time.
-    pub(super) async fn settle(&self, spec: &RequestSpec<'_>, mut tries: Tries) -> Result<Answer> {
+    pub(super) async fn settle(
+        &self,
+        spec: &RequestSpec<'_>,
+        mut tries: Attempts,
+    ) -> Result<Answer> {
         loop {
             let error = match self.round(spec, &mut tries).await {
                 Ok(answer) if tries.is_open(spec.effect, &answer) => {
@@ -143,7 +147,12 @@ impl Client {
     }
 
     /// When to try again after this error; `None` when not at all.
-    fn next_round(&self, spec: &RequestSpec<'_>, tries: &Tries, error: &Error) -> Option<Instant> {
+    fn next_round(
+        &self,
+        spec: &RequestSpec<'_>,
+        tries: &Attempts,
+        error: &Error,
+    ) -> Option<Instant> {
         let at_least = match error {
             Error::NotStarted { retry_after, .. } => *retry_after,
             Error::MayBeApplied { .. } if !tries.may_repeat(spec.effect) => return None,
@@ -160,7 +169,7 @@ impl Client {
     }
 
     /// Sends the request, unless it is in flight, and waits until a copy is answered or none is left.
-    async fn round(&self, spec: &RequestSpec<'_>, tries: &mut Tries) -> Result<Answer> {
+    async fn round(&self, spec: &RequestSpec<'_>, tries: &mut Attempts) -> Result<Answer> {
         if tries.flights.is_empty() {
             self.start(spec, tries).await?;
         }
@@ -172,7 +181,7 @@ impl Client {
                     continue;
                 }
             };
-            let error = match self.land(spec, tries, &flight, outcome) {
+            let error = match self.finish_attempt(spec, tries, &flight, outcome) {
                 Ok(answer) => {
                     if !self.is_behind(spec, &answer) {
                         self.leave(tries);
@@ -196,11 +205,11 @@ impl Client {
     }
 
     /// Interprets the end of one copy.
-    fn land(
+    fn finish_attempt(
         &self,
         spec: &RequestSpec<'_>,
-        tries: &mut Tries,
-        flight: &Flight,
+        tries: &mut Attempts,
+        flight: &InFlightAttempt,
         outcome: std::result::Result<Outcome, oneshot::Canceled>,
     ) -> Result<Answer> {
         let unsure = |what: &str| match spec.effect {
@@ -256,14 +265,14 @@ impl Client {
     }
 
     /// After the answer: nodes whose copies are still unanswered become doubtful, and are probed.
-    fn leave(&self, tries: &Tries) {
+    fn leave(&self, tries: &Attempts) {
         for flight in &tries.flights {
             let _ = self.pool.overdue(flight.node, &flight.link, Kind::Long, flight.sent);
         }
     }
 
     /// Waits for the end of a copy, or for the next alarm.
-    async fn event(&self, tries: &mut Tries) -> Event {
+    async fn event(&self, tries: &mut Attempts) -> Event {
         let next = if self.pool.is_many() { tries.next_alarm() } else { None };
         let mut alarm = next.map(|at| self.pool.timer.alarm(at));
         std::future::poll_fn(|context| {
@@ -288,7 +297,7 @@ impl Client {
     }
 
     /// Handles an alarm: sends a hedge, or a copy to another node.
-    fn ring(&self, spec: &RequestSpec<'_>, tries: &mut Tries) {
+    fn ring(&self, spec: &RequestSpec<'_>, tries: &mut Attempts) {
         let now = self.pool.timer.clock.now();
         if tries.hedge_at.is_some_and(|at| at <= now) {
             tries.hedge_at = None;
@@ -297,7 +306,7 @@ impl Client {
         for flight in &mut tries.flights {
             if flight.alarm <= now {
                 let overdue = self.pool.overdue(flight.node, &flight.link, spec.kind, flight.sent);
-                flight.alarm = now.after_nanos(overdue.look_again);
+                flight.alarm = now.after_nanos(overdue.must_recheck);
                 flight.is_overdue = overdue.elsewhere;
             }
         }
@@ -307,7 +316,12 @@ impl Client {
     }
 
     /// Sends one more copy, to a healthy node that has none, if that is harmless and the budget allows it.
-    fn send_another(&self, spec: &RequestSpec<'_>, tries: &mut Tries, pay: impl FnOnce() -> bool) {
+    fn send_another(
+        &self,
+        spec: &RequestSpec<'_>,
+        tries: &mut Attempts,
+        pay: impl FnOnce() -> bool,
+    ) {
         // A node that is only slow, or was suspended and resumed, executes its copy as well: a
         // condition that it checks against its own data does not prevent that.
         let harmless = spec.token.is_some() && tries.may_repeat(spec.effect);
@@ -323,10 +337,14 @@ impl Client {
         }
     }
 
-    fn send(&self, spec: &RequestSpec<'_>, chosen: &Chosen) -> std::result::Result<Flight, Unsent> {
+    fn send(
+        &self,
+        spec: &RequestSpec<'_>,
+        chosen: &Chosen,
+    ) -> std::result::Result<InFlightAttempt, Unsent> {
         let sent = self.pool.timer.clock.now();
         let receiver = chosen.link.send(spec.deadline, chosen.known, spec.request, self.flush)?;
-        Ok(Flight {
+        Ok(InFlightAttempt {
             receiver,
             link: std::sync::Arc::clone(&chosen.link),
             node: chosen.node,
@@ -337,7 +355,7 @@ impl Client {
     }
 
     /// Sends a request, after waiting for a connection and for room. On errors nothing was sent.
-    async fn start(&self, spec: &RequestSpec<'_>, tries: &mut Tries) -> Result<()> {
+    async fn start(&self, spec: &RequestSpec<'_>, tries: &mut Attempts) -> Result<()> {
         loop {
             let choose = || self.pool.choose(spec.token, spec.kind, &tries.tried, Need::Best);
             let Some(chosen) = choose() else {

@@ -29,7 +29,7 @@ impl Retry {
 
     /// Records a success, which earns a part of a retry.
     pub(crate) fn succeeded(&mut self) {
-        self.budget.earn();
+        self.budget.record_success();
     }
 
     /// Takes a retry that is sent to another node at once; false when the budget is used up.

@@ -10,7 +10,7 @@ use annulus_engine::model::{NamespaceId, Record, Token, TokenRange};
 use super::health::Kind;
 use super::identity::Follower;
 use super::link::Answer;
-use super::race::{RequestSpec, Tries};
+use super::race::{Attempts, RequestSpec};
 use super::target::broken;
 use super::types::{Error, Read, Result};
 use super::{Effect, Namespace};
@@ -208,7 +208,7 @@ impl Scanner {
                     kind: Kind::Long,
                     deadline,
                 };
-                match client.settle(&spec, Tries::default()).await {
+                match client.settle(&spec, Attempts::default()).await {
                     Err(error) if follower.should_resend(scan.namespace, &error).await => {}
                     answer => return Ok((scan.namespace, answer?)),
                 }

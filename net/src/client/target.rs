@@ -7,7 +7,7 @@ use annulus_engine::model::{Instant, NamespaceId, Token};
 use super::health::Kind;
 use super::link::Answer;
 use super::once::Once;
-use super::race::{RequestSpec, Tries};
+use super::race::{Attempts, RequestSpec};
 use super::types::{
     BatchAnswer, BatchOperation, Error, Read, ReadOptions, Result, WriteOptions, Written,
 };
@@ -34,7 +34,7 @@ struct Part<'a> {
 struct SentPart<'a> {
     part: &'a Part<'a>,
     spec: RequestSpec<'a>,
-    tries: Result<Tries>,
+    tries: Result<Attempts>,
 }
 
 /// One namespace, by its ID, and the client of the current process: builds and sends requests.
@@ -56,7 +56,7 @@ impl Target<'_> {
         let request = Outgoing::Operation(get);
         let (token, kind, effect) = (Some(get.token()), Kind::Read, Effect::None);
         let spec = RequestSpec { token, request: &request, effect, kind, deadline };
-        let answer = self.client.settle(&spec, Tries::default()).await?;
+        let answer = self.client.settle(&spec, Attempts::default()).await?;
         read_of(&answer.body)
     }
 
@@ -80,7 +80,7 @@ impl Target<'_> {
             let effect = if only_reads { Effect::None } else { Effect::Again };
             let token = wire.first().map(Operation::token);
             let spec = RequestSpec { token, request, effect, kind: Kind::Long, deadline };
-            let tries = Tries::begin(self.client, &spec).await;
+            let tries = Attempts::begin(self.client, &spec).await;
             sent.push(SentPart { part, spec, tries });
         }
         self.settle_parts(sent, results).await;
@@ -131,7 +131,7 @@ impl Target<'_> {
         is_remembered.then(|| Once::begin(pool))
     }
 
-    fn takes_moments(&self) -> bool {
+    fn supports_absolute_ttl(&self) -> bool {
         self.client.pool.welcome().is_some_and(|welcome| welcome.features & FEATURE_MOMENT != 0)
     }
 
@@ -183,7 +183,7 @@ impl Target<'_> {
         let request = Outgoing::Operation(operation);
         let token = Some(operation.token());
         let spec = RequestSpec { token, request: &request, effect, kind, deadline };
-        let answer = self.client.settle(&spec, Tries::default()).await?;
+        let answer = self.client.settle(&spec, Attempts::default()).await?;
         written_of(answer.status, &answer.body)
     }
 
@@ -209,7 +209,7 @@ impl Target<'_> {
         once: Option<OnceId>,
     ) -> Result<Operation<'a>> {
         let ttl = match options.ttl {
-            Ttl::At(moment) if !self.takes_moments() => self.time_left(moment),
+            Ttl::At(moment) if !self.supports_absolute_ttl() => self.time_left(moment),
             ttl => ttl,
         };
         if matches!(ttl, Ttl::Millis(0) | Ttl::At(0)) {

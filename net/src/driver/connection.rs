@@ -16,7 +16,7 @@ use crate::tls::TlsSession;
 /// Limits of a shard's sockets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Maximum client connections, over all shards that share [`Seats`]; further ones are sent an
+    /// Maximum client connections, over all shards that share [`ClientSlots`]; further ones are sent an
     /// error and closed.
     pub connections: usize,
     /// Client connections with this descriptor or a higher one are refused. The system assigns the
@@ -55,9 +55,12 @@ impl Default for Limits {
 
 /// Counts the clients' connections of all shards of a node.
 #[derive(Debug, Default)]
-pub struct Seats(AtomicUsize);
+pub struct ClientSlots(AtomicUsize);
 
-impl Seats {
+#[doc(hidden)]
+pub use self::ClientSlots as Seats;
+
+impl ClientSlots {
     /// Takes one if fewer than `max` are taken.
     pub(super) fn take(&self, max: usize) -> bool {
         let one_more = |taken: usize| (taken < max).then_some(taken + 1);
@@ -216,7 +219,7 @@ pub(super) fn untag(user_data: u64) -> (Option<Purpose>, ConnId) {
     (purpose, ConnId { index, generation: high & GENERATION_MASK })
 }
 
-pub(super) const NOBODY: ConnId = ConnId { index: 0, generation: 0 };
+pub(super) const NO_CONNECTION: ConnId = ConnId { index: 0, generation: 0 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
@@ -275,7 +278,7 @@ pub(super) struct Connection {
     /// Bytes that the peer had acknowledged at the last check.
     pub(super) acked: u64,
     /// Counted among the clients' connections.
-    pub(super) has_seat: bool,
+    pub(super) has_client_slot: bool,
     /// Nobody has asked for its certificate yet.
     pub(super) is_new: bool,
     pub(super) out: Vec<u8>,
@@ -307,7 +310,7 @@ impl Connection {
             address: None,
             progress: Instant(0),
             acked: 0,
-            has_seat: false,
+            has_client_slot: false,
             is_new: true,
             out: Vec::new(),
             in_flight: Vec::new(),

@@ -24,8 +24,8 @@ use annulus_engine::model::Instant;
 use io_uring::{opcode, types};
 
 use super::connection::{
-    ClosedBy, ConnId, Connection, Detached, GENERATION_MASK, Layer, Limits, ListenerKind, Notice,
-    Phase, Purpose, Seats, SocketStats, tag,
+    ClientSlots, ClosedBy, ConnId, Connection, Detached, GENERATION_MASK, Layer, Limits,
+    ListenerKind, Notice, Phase, Purpose, SocketStats, tag,
 };
 
 use super::owned::own;
@@ -47,9 +47,9 @@ const POOL_SIZE: usize = 256;
 /// Longest wait for the peer to close its side, in milliseconds.
 const LINGER_MS: u64 = 2_000;
 /// Longest time without progress in sending the rest of a closing connection, in milliseconds.
-const FAREWELL_MS: u64 = 5_000;
+const CLOSE_TIMEOUT_MS: u64 = 5_000;
 /// Maximum connections at a time that are sent an error because the limit is reached.
-const FAREWELLS_MAX: usize = 256;
+const REFUSALS_MAX: usize = 256;
 
 /// The connections of one shard. Calls with a stale id have no effect.
 pub struct Connections {
@@ -81,11 +81,11 @@ pub struct Connections {
     leaving: usize,
     /// Connections between nodes, which have a separate limit.
     reserved: usize,
-    seats: Arc<Seats>,
-    /// Whether other shards count theirs in `seats` too.
-    shares_seats: bool,
+    client_slots: Arc<ClientSlots>,
+    /// Whether other shards count theirs in `client_slots` too.
+    shares_client_slots: bool,
     /// Sent to clients above the limit.
-    farewell: Vec<u8>,
+    refusal_frame: Vec<u8>,
     stats: SocketStats,
 }
 
@@ -111,18 +111,25 @@ impl Connections {
             sending: 0,
             leaving: 0,
             reserved: 0,
-            seats: Arc::default(),
-            shares_seats: false,
-            farewell: Vec::new(),
+            client_slots: Arc::default(),
+            shares_client_slots: false,
+            refusal_frame: Vec::new(),
             stats: SocketStats::default(),
         }
     }
 
-    /// Shares the limit of client connections with all shards that have these seats. Clients above
-    /// it are sent `farewell`.
-    pub fn share_seats(&mut self, seats: Arc<Seats>, farewell: Vec<u8>) {
+    /// Shares the limit of client connections with all shards that have these slots. Clients above
+    /// it are sent `refusal_frame`.
+    pub fn share_client_slots(&mut self, client_slots: Arc<ClientSlots>, refusal_frame: Vec<u8>) {
         debug_assert_eq!(self.stats.open - self.reserved, 0, "before the first client");
-        (self.seats, self.shares_seats, self.farewell) = (seats, true, farewell);
+        (self.client_slots, self.shares_client_slots, self.refusal_frame) =
+            (client_slots, true, refusal_frame);
+    }
+
+    /// Former name of [`Self::share_client_slots`].
+    #[deprecated(note = "renamed to `share_client_slots`")]
+    pub fn share_seats(&mut self, client_slots: Arc<ClientSlots>, refusal_frame: Vec<u8>) {
+        self.share_client_slots(client_slots, refusal_frame)
     }
 
     /// When the peer last accepted bytes of the send in flight, to a second; `None` when there is none.
@@ -274,15 +281,15 @@ impl Connections {
     /// # Errors
     /// The connection, when the limit is reached.
     pub fn adopt(&mut self, detached: Detached) -> Result<ConnId, Detached> {
-        // With shared seats it had one, and released it when it was detached.
-        let max = if self.shares_seats { usize::MAX } else { self.limits.connections };
-        if !self.take_place(detached.door, max) {
+        // With shared slots it had one, and released it when it was detached.
+        let max = if self.shares_client_slots { usize::MAX } else { self.limits.connections };
+        if !self.take_connection_slot(detached.door, max) {
             self.stats.refused += 1;
             return Err(detached);
         }
         let id = self.open(detached.socket.into_raw_fd(), Phase::Open, detached.door);
         let connection = &mut self.table[id.index as usize];
-        connection.has_seat = detached.door != ListenerKind::Peers;
+        connection.has_client_slot = detached.door != ListenerKind::Peers;
         connection.layer = detached.tls.map_or(Layer::Plain, Layer::Tls);
         if !detached.received.is_empty() {
             connection.held = detached.received;
@@ -339,14 +346,14 @@ impl Connections {
             self.ring.close(fd);
             return None;
         }
-        if !self.take_place(listener_kind, self.limits.connections) {
+        if !self.take_connection_slot(listener_kind, self.limits.connections) {
             self.stats.refused += 1;
             self.reject(fd, listener_kind);
             return None;
         }
         let id = self.open(fd, Phase::Open, listener_kind);
         let connection = &mut self.table[id.index as usize];
-        connection.has_seat = listener_kind != ListenerKind::Peers;
+        connection.has_client_slot = listener_kind != ListenerKind::Peers;
         if self.tls[listener_kind as usize].is_some() {
             connection.layer = Layer::Unknown(Vec::new());
         }
@@ -354,35 +361,35 @@ impl Connections {
     }
 
     /// Whether one more may come in by this listener. Clients never use the limit of other nodes.
-    fn take_place(&self, listener_kind: ListenerKind, clients_max: usize) -> bool {
+    fn take_connection_slot(&self, listener_kind: ListenerKind, clients_max: usize) -> bool {
         match listener_kind {
             ListenerKind::Clients | ListenerKind::Redis | ListenerKind::RedisCluster => {
-                self.seats.take(clients_max)
+                self.client_slots.take(clients_max)
             }
             ListenerKind::Peers => self.reserved < self.limits.reserve,
         }
     }
 
-    /// Sends a client an error because the limit is reached; beyond `FAREWELLS_MAX` they are closed
+    /// Sends a client an error because the limit is reached; beyond `REFUSALS_MAX` they are closed
     /// without one.
     fn reject(&mut self, fd: RawFd, listener_kind: ListenerKind) {
         if listener_kind == ListenerKind::Peers
-            || self.farewell.is_empty()
-            || self.leaving >= FAREWELLS_MAX
+            || self.refusal_frame.is_empty()
+            || self.leaving >= REFUSALS_MAX
         {
             return self.ring.close(fd);
         }
         let id = self.open(fd, Phase::Open, listener_kind);
-        let farewell = mem::take(&mut self.farewell);
+        let refusal_frame = mem::take(&mut self.refusal_frame);
         if let Some(out) = self.out(id) {
             out.extend_from_slice(match listener_kind {
                 ListenerKind::Redis | ListenerKind::RedisCluster => {
                     b"-ERR max number of clients reached\r\n"
                 }
-                ListenerKind::Clients | ListenerKind::Peers => &farewell,
+                ListenerKind::Clients | ListenerKind::Peers => &refusal_frame,
             });
         }
-        self.farewell = farewell;
+        self.refusal_frame = refusal_frame;
         self.close(id);
     }
 

@@ -13,21 +13,21 @@ const TRACKED: usize = 1 << 12;
 
 static OWNED: [AtomicU64; TRACKED / 64] = [const { AtomicU64::new(0) }; TRACKED / 64];
 
-fn place(fd: RawFd) -> Option<(&'static AtomicU64, u64)> {
+fn bit_of(fd: RawFd) -> Option<(&'static AtomicU64, u64)> {
     let number = usize::try_from(fd).ok()?;
     Some((OWNED.get(number / 64)?, 1 << (number % 64)))
 }
 
 /// Marks a connection that a shard has taken.
 pub(super) fn own(fd: RawFd) {
-    if let Some((word, bit)) = place(fd) {
+    if let Some((word, bit)) = bit_of(fd) {
         word.fetch_or(bit, Ordering::Relaxed);
     }
 }
 
 /// Unmarks a connection that is being closed.
-pub(super) fn disown(fd: RawFd) {
-    if let Some((word, bit)) = place(fd) {
+pub(super) fn unmark_owned(fd: RawFd) {
+    if let Some((word, bit)) = bit_of(fd) {
         word.fetch_and(!bit, Ordering::Relaxed);
     }
 }
@@ -37,7 +37,7 @@ pub(super) fn disown(fd: RawFd) {
 /// connection and return the mask of poll events instead, mostly 195, which may be any descriptor
 /// of this process: Linux a37ee9e117ef, "io_uring/net: fix multishot accept overflow handling".
 pub(super) fn is_new_connection(fd: RawFd, listening: Option<SocketAddr>) -> bool {
-    if place(fd).is_some_and(|(word, bit)| word.load(Ordering::Relaxed) & bit != 0) {
+    if bit_of(fd).is_some_and(|(word, bit)| word.load(Ordering::Relaxed) & bit != 0) {
         return false;
     }
     // SAFETY: never dropped, so nothing is closed; the calls fail on what is no open socket.
@@ -62,7 +62,7 @@ mod tests {
         assert!(is_new(accepted.as_raw_fd()));
         own(accepted.as_raw_fd());
         assert!(!is_new(accepted.as_raw_fd()), "a shard has it");
-        disown(accepted.as_raw_fd());
+        unmark_owned(accepted.as_raw_fd());
         let (pipe, _other) = std::io::pipe().unwrap();
         for fd in [client.as_raw_fd(), listener.as_raw_fd(), pipe.as_raw_fd(), 1 << 20] {
             assert!(!is_new(fd), "{fd}");

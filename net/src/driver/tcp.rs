@@ -18,7 +18,7 @@ use annulus_engine::{Error, Result};
 use io_uring::{opcode, types};
 
 use super::connection::{
-    ClosedBy, ConnId, Detached, Limits, ListenerKind, NOBODY, Notice, Purpose, tag, untag,
+    ClosedBy, ConnId, Detached, Limits, ListenerKind, NO_CONNECTION, Notice, Purpose, tag, untag,
 };
 use super::connections::{BUFFER_SIZE, Connections};
 use super::owned::is_new_connection;
@@ -29,9 +29,9 @@ const BUFFER_COUNT: u16 = 256;
 const BACKLOG: i32 = 4096;
 
 /// Interval of the checks for a shortage of descriptors, in nanoseconds.
-const LOOK_NANOS: u64 = 100_000_000;
+const CHECK_INTERVAL_NANOS: u64 = 100_000_000;
 /// Client connections that are closed at such a check, if they have been idle for `QUIET_NANOS`.
-const GIVE_WAY: usize = 16;
+const IDLE_CLOSES_MAX: usize = 16;
 const QUIET_NANOS: u64 = 1_000_000_000;
 
 /// A client that vanished without closing is detected after about two minutes.
@@ -45,7 +45,7 @@ const PEER_KEEPALIVE: socket2::TcpKeepalive = socket2::TcpKeepalive::new()
     .with_interval(Duration::from_secs(1))
     .with_retries(3);
 /// A connection to a node that acknowledges no bytes for this long is closed.
-const PEER_PATIENCE: Duration = Duration::from_secs(5);
+const PEER_ACK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Errors after which the next accept may succeed at once: they were of one connection, which is
 /// gone (accept(2)), or of the operation. After all others, an immediate retry would loop forever.
@@ -69,7 +69,7 @@ const ACCEPT_ON: [i32; 13] = [
 pub(super) fn prepare_peer(socket: &socket2::Socket) -> io::Result<()> {
     socket.set_tcp_nodelay(true)?;
     socket.set_tcp_keepalive(&PEER_KEEPALIVE)?;
-    socket.set_tcp_user_timeout(Some(PEER_PATIENCE))
+    socket.set_tcp_user_timeout(Some(PEER_ACK_TIMEOUT))
 }
 
 /// A listening socket whose address several shards may share (`SO_REUSEPORT`); the kernel
@@ -142,7 +142,7 @@ struct Parts {
     ticking: bool,
     tick: Box<types::Timespec>,
     /// When to check next for a shortage of descriptors, and the count at the last check.
-    next_look: Instant,
+    next_check: Instant,
     shortages: u64,
 }
 
@@ -168,7 +168,7 @@ impl Sockets {
             listeners: Vec::new(),
             ticking: false,
             tick: Box::new(types::Timespec::new().sec(1)),
-            next_look: Instant(0),
+            next_check: Instant(0),
             shortages: shortages(),
         };
         let mut sockets = Sockets { ring: ring.clone(), parts: Some(parts) };
@@ -207,7 +207,7 @@ impl Sockets {
                 && let Some(buffer) = completion.buffer()
                 && let Ok(len) = usize::try_from(completion.result)
             {
-                visit(parts.buffers.look(buffer, len));
+                visit(parts.buffers.filled(buffer, len));
             }
         }
     }
@@ -229,10 +229,10 @@ impl Sockets {
         let mut any = self.handle(now, completions, &mut handler);
         let ring = self.ring.clone();
         let parts = self.parts_mut();
-        if now >= parts.next_look {
-            parts.next_look = now.after_nanos(LOOK_NANOS);
+        if now >= parts.next_check {
+            parts.next_check = now.after_nanos(CHECK_INTERVAL_NANOS);
             if std::mem::replace(&mut parts.shortages, shortages()) != parts.shortages {
-                parts.connections.give_way(GIVE_WAY, QUIET_NANOS);
+                parts.connections.close_idle_clients(IDLE_CLOSES_MAX, QUIET_NANOS);
             }
         }
         any |= parts.connections.continue_handshake();
@@ -279,9 +279,9 @@ impl Sockets {
             // SAFETY: an open descriptor and no memory.
             unsafe { libc::shutdown(socket.as_raw_fd(), libc::SHUT_RDWR) };
             if listener.accepting {
-                let entry = opcode::AsyncCancel::new(tag(Purpose::Accept, place(index)))
+                let entry = opcode::AsyncCancel::new(tag(Purpose::Accept, listener_id(index)))
                     .build()
-                    .user_data(tag(Purpose::Cancel, NOBODY));
+                    .user_data(tag(Purpose::Cancel, NO_CONNECTION));
                 // SAFETY: the entry points to no memory.
                 unsafe { ring.push(entry) };
             }
@@ -301,7 +301,7 @@ impl Parts {
         let entry = opcode::AcceptMulti::new(types::Fd(socket.as_raw_fd()))
             .flags(libc::SOCK_CLOEXEC)
             .build()
-            .user_data(tag(Purpose::Accept, place(index)));
+            .user_data(tag(Purpose::Accept, listener_id(index)));
         // SAFETY: the entry points to no memory.
         unsafe { ring.push(entry) };
     }
@@ -431,7 +431,7 @@ impl Parts {
             self.ticking = true;
             let entry = opcode::Timeout::new(&raw const *self.tick)
                 .build()
-                .user_data(tag(Purpose::Tick, NOBODY));
+                .user_data(tag(Purpose::Tick, NO_CONNECTION));
             // SAFETY: the time is on the heap, never changed, and goes to `Ring::retain` when
             // `Sockets` is dropped.
             unsafe { ring.push(entry) };
@@ -440,7 +440,7 @@ impl Parts {
 }
 
 /// Id of a listener's entries: its index.
-fn place(index: usize) -> ConnId {
+fn listener_id(index: usize) -> ConnId {
     ConnId { index: u32::try_from(index).expect("a few listeners"), generation: 0 }
 }
 

@@ -605,7 +605,7 @@ fn clients_leave_descriptors_for_files_and_other_nodes() {
 fn idle_connections_are_evicted_when_descriptors_run_out() {
     let server = Server::start(Limits::default(), |connections, event| {
         if let Event::Received(id, b"give way") = event {
-            connections.give_way(2, 0);
+            connections.close_idle_clients(2, 0);
             assert!(!connections.is_open(id), "all are as quiet");
         } else {
             echo(connections, event);

@@ -41,7 +41,7 @@ pub struct PeerDialer {
     target: PeerTarget,
     welcome: Option<PeerWelcome>,
     /// The text of the other end's PEER_CLOSE.
-    farewell: String,
+    close_reason: String,
     /// This node's directory is a copy, as the other end's records show.
     is_copy: bool,
     /// Another process of this node that the other end is connected with.
@@ -73,7 +73,7 @@ impl PeerDialer {
             waiting_bytes: 0,
             target,
             welcome: None,
-            farewell: String::new(),
+            close_reason: String::new(),
             is_copy: false,
             other_process: None,
             log_end: 0,
@@ -96,8 +96,15 @@ impl PeerDialer {
 
     /// The other end's reason for closing, as text; empty when it sent none.
     #[must_use]
+    pub fn close_reason(&self) -> &str {
+        &self.close_reason
+    }
+
+    /// Former name of [`Self::close_reason`].
+    #[deprecated(note = "renamed to `close_reason`")]
+    #[must_use]
     pub fn farewell(&self) -> &str {
-        &self.farewell
+        self.close_reason()
     }
 
     /// Whether the other end has seen a later state of this node than its directory has: then that is a copy.
@@ -139,7 +146,7 @@ impl PeerDialer {
             let header = frame.header;
             let refusal = match header.opcode {
                 PEER_CLOSE => {
-                    self.farewell = String::from_utf8_lossy(frame.body).into_owned();
+                    self.close_reason = String::from_utf8_lossy(frame.body).into_owned();
                     let reason = PeerRefusal::from_number(header.code);
                     self.is_copy = matches!(reason, Some(PeerRefusal::Copy | PeerRefusal::Life));
                     reason.unwrap_or(PeerRefusal::Unexpected)

@@ -6,7 +6,7 @@
 
 use annulus_engine::model::Instant;
 
-use super::{LocalPeerInfo, NANOS_PER_MS, goodbye, is_plain, log_end_of, refusal_of};
+use super::{LocalPeerInfo, NANOS_PER_MS, is_plain, log_end_of, push_close, refusal_of};
 use crate::wire::boots::{Boot, BootInfo, BootList, Connected, LastSeen};
 use crate::wire::codec::Reader;
 use crate::wire::decoder::{Frame, FrameDecoder};
@@ -272,7 +272,7 @@ impl PeerListener {
     #[cold]
     fn close_with(&mut self, out: &mut Vec<u8>, refusal: PeerRefusal, text: String) -> PeerRefusal {
         self.closed = true;
-        goodbye(&mut self.writer, out, refusal, text);
+        push_close(&mut self.writer, out, refusal, text);
         refusal
     }
 }

@@ -222,7 +222,7 @@ fn adjacent_versions_use_the_older_and_mismatch_names_both() {
     let answer = dialer.receive(&back, &pair.peer_info[0], &mut Vec::new());
     assert_eq!(answer, Err(PeerRefusal::Version));
     let both = "the connecting node supports versions 3 to 4, node 2 supports versions 1 to 2";
-    assert!(dialer.farewell().contains(both), "{}", dialer.farewell());
+    assert!(dialer.close_reason().contains(both), "{}", dialer.close_reason());
 }
 
 #[test]

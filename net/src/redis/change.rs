@@ -133,16 +133,16 @@ pub struct Call<'a, 'r> {
 /// Carries a command out on the value of its key. The reply is an error if it is refused.
 pub fn apply(verb: Verb, entry: &mut Entry, mut call: Call<'_, '_>) {
     let begin = call.reply.out.len();
-    if let Err(refusal) = carry_out(verb, entry, &mut call) {
+    if let Err(refusal) = execute(verb, entry, &mut call) {
         call.reply.out.truncate(begin);
         call.reply.error(&refusal);
     }
 }
 
-fn carry_out(verb: Verb, entry: &mut Entry, call: &mut Call<'_, '_>) -> Done {
+fn execute(verb: Verb, entry: &mut Entry, call: &mut Call<'_, '_>) -> Done {
     match verb {
         Verb::Bitcount | Verb::Bitpos | Verb::Getbit | Verb::Setbit => {
-            bits::carry_out(verb, entry, call)
+            bits::execute(verb, entry, call)
         }
         Verb::Hdel
         | Verb::Hexists
@@ -159,7 +159,7 @@ fn carry_out(verb: Verb, entry: &mut Entry, call: &mut Call<'_, '_>) -> Done {
         | Verb::Hset
         | Verb::Hsetnx
         | Verb::Hstrlen
-        | Verb::Hvals => hashes::carry_out(verb, entry, call),
+        | Verb::Hvals => hashes::execute(verb, entry, call),
         Verb::Expire
         | Verb::Expireat
         | Verb::Expiretime
@@ -168,7 +168,7 @@ fn carry_out(verb: Verb, entry: &mut Entry, call: &mut Call<'_, '_>) -> Done {
         | Verb::Pexpireat
         | Verb::Pexpiretime
         | Verb::Pttl
-        | Verb::Ttl => times::carry_out(verb, entry, call),
+        | Verb::Ttl => times::execute(verb, entry, call),
         Verb::Del | Verb::Unlink => {
             let is_there = entry.data != Data::Absent;
             if is_there {
@@ -194,7 +194,7 @@ fn carry_out(verb: Verb, entry: &mut Entry, call: &mut Call<'_, '_>) -> Done {
             Ok(())
         }
         Verb::Object | Verb::Memory => describe(verb, entry, call),
-        _ => strings::carry_out(verb, entry, call),
+        _ => strings::execute(verb, entry, call),
     }
 }
 

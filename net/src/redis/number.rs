@@ -4,9 +4,9 @@
 //! to 17 places.
 
 /// Places behind the point.
-const PLACES: u32 = 17;
+const DECIMAL_DIGITS: u32 = 17;
 /// One, with these places.
-const ONE: i128 = 10i128.pow(PLACES);
+const ONE: i128 = 10i128.pow(DECIMAL_DIGITS);
 
 /// Reads an integer.
 #[inline]
@@ -62,7 +62,7 @@ impl Decimal {
         if (whole.is_empty() && part.is_empty()) || !is_digits(whole) || !is_digits(part) {
             return None;
         }
-        let places = i32::try_from(PLACES).ok()?;
+        let places = i32::try_from(DECIMAL_DIGITS).ok()?;
         let mut value: i128 = 0;
         let mut left = i32::try_from(whole.len()).ok()?.saturating_add(exponent);
         for digit in whole.bytes().chain(part.bytes()) {

@@ -12,7 +12,7 @@ use super::{Arrival, Caller, NANOS_PER_MS, ServerInfo, User};
 use crate::wire::codec::size_u32;
 use crate::wire::frame::{EVENT, FRAME_BODY_MAX, FrameHeader, Opcode, REPLY, flag};
 use crate::wire::hello::{
-    FEATURE_GROWTH, FEATURE_MAP, Hello, More, NamespaceInfo, Welcome, map_hint,
+    FEATURE_GROWTH, FEATURE_MAP, GrowthLimits, Hello, NamespaceInfo, Welcome, map_hint,
 };
 use crate::wire::request::{DecodeContext, Refusal, Request};
 use crate::wire::response::{self, BatchResults, Failure, Page, ReadInfo, ValueRef, WriteInfo};
@@ -40,14 +40,27 @@ impl Ticket {
     /// A number that the holder keeps with the request; 0 at first.
     #[inline]
     #[must_use]
-    pub fn place(&self) -> u32 {
+    pub fn tag(&self) -> u32 {
         self.place
+    }
+
+    /// Former name of [`Self::tag`].
+    #[deprecated(note = "renamed to `tag`")]
+    #[must_use]
+    pub fn place(&self) -> u32 {
+        self.tag()
     }
 
     /// Changes that number.
     #[inline]
-    pub fn set_place(&mut self, place: u32) {
+    pub fn set_tag(&mut self, place: u32) {
         self.place = place;
+    }
+
+    /// Former name of [`Self::set_tag`].
+    #[deprecated(note = "renamed to `set_tag`")]
+    pub fn set_place(&mut self, place: u32) {
+        self.set_tag(place)
     }
 
     /// The client's id of the request.
@@ -363,7 +376,7 @@ impl Replies<'_> {
             }
         };
         let options = &info.options;
-        let more = More {
+        let more = GrowthLimits {
             deadline_ms: options.default_deadline_ms,
             frame_ms: options.frame_timeout_ms,
             message_ms: options.message_timeout_ms,
@@ -388,7 +401,7 @@ impl Replies<'_> {
     }
 
     #[cold]
-    pub(super) fn goodbye(&mut self, status: Status, reason: &str) {
+    pub(super) fn push_close(&mut self, status: Status, reason: &str) {
         let ticket = Ticket::new(0, Opcode::Close.request());
         self.refuse(&ticket, &Failure::new(status, reason));
     }

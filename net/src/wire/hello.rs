@@ -45,7 +45,7 @@ pub const FEATURE_MAP: u64 = 1 << 1;
 pub const FEATURE_MOMENT: u64 = 1 << 2;
 /// Feature: a get may omit the context, [`NO_CONTEXT`](super::fields::OperationFlags::NO_CONTEXT).
 pub const FEATURE_NO_CONTEXT: u64 = 1 << 3;
-/// Feature: the answer has a part that may grow, [`More`], and the server may send frames with the opcode
+/// Feature: the answer has a part that may grow, [`GrowthLimits`], and the server may send frames with the opcode
 /// [`EVENT`](super::frame::EVENT), which a client may ignore.
 pub const FEATURE_GROWTH: u64 = 1 << 4;
 /// Feature: a scan can return each key as a GET answers it, [`READS`](super::scan::READS).
@@ -218,7 +218,7 @@ impl Default for Limits {
 /// | 24     | 4    | message_ms       | time for all slices of a message to arrive                  |
 /// | 28     | 4    | idle_ms          | a connection without requests is closed after this; 0: never |
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub struct More {
+pub struct GrowthLimits {
     /// Of requests that name none, in milliseconds.
     pub deadline_ms: u64,
     /// Time for a frame to arrive, in milliseconds.
@@ -229,11 +229,14 @@ pub struct More {
     pub idle_ms: u64,
 }
 
-impl More {
+#[doc(hidden)]
+pub use self::GrowthLimits as More;
+
+impl GrowthLimits {
     const SIZE: u32 = 32;
 
     fn encode(&self, out: &mut Vec<u8>) {
-        out.put_u32(More::SIZE);
+        out.put_u32(GrowthLimits::SIZE);
         out.put_u64(annulus_engine::model::limits::TTL_MS_MAX);
         out.put_u32(size_u32(super::operation::CONTEXT_SIZE_MAX));
         out.put_u32(size_u32(super::request::PING_SIZE_MAX));
@@ -346,7 +349,7 @@ pub use self::NamespaceInfo as NamespaceFact;
 /// | 104    |      | runs            | each: length 4, replicas 2, reserved 2, per replica node 4, shard 4 |
 /// |        |      | nodes           | each: id 4, shard count 4, address size 2, address                 |
 /// |        |      | namespaces      | each: id 4, mode 1, reserved 1, name size 2, name                  |
-/// |        |      | more            | with [`FEATURE_GROWTH`]: size 4, [`More`]                          |
+/// |        |      | more            | with [`FEATURE_GROWTH`]: size 4, [`GrowthLimits`]                          |
 /// |        |      | places          | of each node, if requested: size 2, data centre, size 2, rack      |
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Welcome {
@@ -408,12 +411,12 @@ impl Welcome {
     /// Appends the body, with the parts that `wants` names.
     #[doc(hidden)]
     pub fn encode(&self, wants: u32, out: &mut Vec<u8>) {
-        self.encode_with(wants, &More::default(), out);
+        self.encode_with(wants, &GrowthLimits::default(), out);
     }
 
     /// The same with further limits, for clients with [`FEATURE_GROWTH`].
     #[doc(hidden)]
-    pub fn encode_with(&self, wants: u32, more: &More, out: &mut Vec<u8>) {
+    pub fn encode_with(&self, wants: u32, more: &GrowthLimits, out: &mut Vec<u8>) {
         let (runs, nodes, namespaces) = self.parts(wants);
         out.put(&MAGIC);
         out.put_u16(self.version);

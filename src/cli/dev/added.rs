@@ -13,7 +13,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 
 use annulus_node::commands::{Command, StatusReply};
-use annulus_node::metadata::member_commands::Which;
+use annulus_node::metadata::member_commands::MemberArgs;
 use serde_json::Value;
 
 use crate::cli::arguments::Server;
@@ -85,7 +85,7 @@ impl Cluster {
         let row = status.nodes.iter().find(|row| row.address.as_ref() == Some(&address));
         let id =
             row.ok_or_else(|| Failure::negative("the node is missing from the cluster status"))?.id;
-        let _: Value = remote::command(&server, &Command::MembersLeave(Which { node: id }))?;
+        let _: Value = remote::command(&server, &Command::MembersLeave(MemberArgs { node: id }))?;
         wait::wait_until(&server, |status| status.nodes.iter().all(|row| row.id != id))?;
         wait_until("the node did not exit in time", || self.pid(node).is_none())?;
         fs::remove_file(&marker).map_err(|error| io_failure(&marker, &error))?;

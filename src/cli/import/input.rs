@@ -106,7 +106,7 @@ const GZIP: &[u8] = b"\x1f\x8b\x08";
 /// The type of a file that is not text, and a remedy.
 fn other_than_text(head: &[u8]) -> Option<(&'static str, &'static str)> {
     const AS_CSV: &str = "save it as `CSV UTF-8` in the spreadsheet program, and import that";
-    const BY_HAND: &str = "convert it to JSON lines, CSV or TSV first";
+    const CONVERT_ADVICE: &str = "convert it to JSON lines, CSV or TSV first";
     const AS_UTF8: &str = "save it as UTF-8";
     const KNOWN: &[(&[u8], &str, &str)] = &[
         (GZIP, "gzipped twice", "unpack it with `gzip -dc FILE | annulus import -`"),
@@ -129,16 +129,16 @@ fn other_than_text(head: &[u8]) -> Option<(&'static str, &'static str)> {
         (b"7z\xbc\xaf\x27\x1c", "a 7z archive", "unpack it, and import the files in it"),
         (b"Rar!\x1a\x07", "a RAR archive", "unpack it, and import the files in it"),
         (b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1", "an old Excel workbook (xls)", AS_CSV),
-        (b"PAR1\x15", "a Parquet file", BY_HAND),
-        (b"Obj\x01", "an Avro file", BY_HAND),
-        (b"ARROW1\0\0", "an Arrow file", BY_HAND),
+        (b"PAR1\x15", "a Parquet file", CONVERT_ADVICE),
+        (b"Obj\x01", "an Avro file", CONVERT_ADVICE),
+        (b"ARROW1\0\0", "an Arrow file", CONVERT_ADVICE),
         (
             b"SQLite format 3\0",
             "an SQLite database",
             "write its rows as CSV: `sqlite3 -csv FILE 'select ...'`",
         ),
-        (b"%PDF-", "a PDF document", BY_HAND),
-        (b"\x7fELF", "a program", BY_HAND),
+        (b"%PDF-", "a PDF document", CONVERT_ADVICE),
+        (b"\x7fELF", "a program", CONVERT_ADVICE),
         (b"\x89PNG\r\n", "an image", "store it as one value: `annulus put KEY --file FILE`"),
         (b"\xff\xd8\xff", "an image", "store it as one value: `annulus put KEY --file FILE`"),
         (b"\xff\xfe\0\0", "text in UTF-32", AS_UTF8),

@@ -106,7 +106,7 @@ impl Rows {
             }
             let blank = bytes.iter().take_while(|byte| matches!(byte, b'\r' | b'\n')).count();
             let is_over = blank < bytes.len();
-            let _ = self.look_at(&bytes[..blank]);
+            let _ = self.track_position(&bytes[..blank]);
             input.consume(blank);
             if is_over {
                 break;
@@ -126,7 +126,7 @@ impl Rows {
             let bytes = if has_ended { b"\n" } else { bytes };
             let (result, read, wrote, ended) =
                 self.core.read_record(bytes, &mut row.text[text_len..], &mut row.ends[ends_len..]);
-            if let Some(wrong) = self.look_at(&bytes[..read]) {
+            if let Some(wrong) = self.track_position(&bytes[..read]) {
                 row.wrong = Some(wrong);
             }
             input.consume(if has_ended { 0 } else { read });
@@ -160,7 +160,7 @@ impl Rows {
     }
 
     /// Counts lines, and detects text after a closing quote.
-    fn look_at(&mut self, bytes: &[u8]) -> Option<LineError> {
+    fn track_position(&mut self, bytes: &[u8]) -> Option<LineError> {
         let mut wrong = None;
         for byte in bytes {
             match byte {

@@ -42,7 +42,7 @@ pub(super) struct Reminder {
 
 impl Reminder {
     /// The days that are left, if it is time to say so. Both times are seconds of Unix time.
-    pub(super) fn look(&mut self, end: u64, now: u64) -> Option<u64> {
+    pub(super) fn reminder_due(&mut self, end: u64, now: u64) -> Option<u64> {
         let left = end.saturating_sub(now).div_ceil(DAY);
         let stage = *REMINDERS.iter().find(|days| left <= **days)?;
         if self.last_reminder.is_some_and(|(of, at)| of == end && at <= stage) {
@@ -66,8 +66,8 @@ mod tests {
         assert_eq!(end, 1_798_761_600);
         let mut reminder = Reminder::default();
         let last_reminder: Vec<u64> =
-            (0..40).rev().filter_map(|days| reminder.look(end, end - days * DAY)).collect();
+            (0..40).rev().filter_map(|days| reminder.reminder_due(end, end - days * DAY)).collect();
         assert_eq!(last_reminder, [30, 7, 1]);
-        assert_eq!(reminder.look(end + 5 * DAY, end), Some(5), "another certificate");
+        assert_eq!(reminder.reminder_due(end + 5 * DAY, end), Some(5), "another certificate");
     }
 }

@@ -200,7 +200,7 @@ impl IncomingSet {
         if let Some(peer) = peer.filter(|_| !was_known) {
             self.half_open -= 1;
             self.stats.welcomed += 1;
-            self.take_place(id, &peer, connections);
+            self.replace_connection(id, &peer, connections);
         }
         self.send_reply(id, connections);
         match received {
@@ -292,7 +292,7 @@ impl IncomingSet {
 
     /// A new connection replaces the older one of the same shard and lane: that one is dead, or its node has
     /// restarted.
-    fn take_place(&mut self, id: ConnId, peer: &PeerHello, connections: &mut Connections) {
+    fn replace_connection(&mut self, id: ConnId, peer: &PeerHello, connections: &mut Connections) {
         self.peer_info.note_boot_epoch(peer.node, peer.life);
         self.arrived.push((NodeId::from(peer.node), peer.life));
         let known = self.peer_info.boots.last_seen.get(&(peer.node, peer.shard));

@@ -502,7 +502,7 @@ fn broken_reply_connection_is_reported() {
 }
 
 /// The reason in the last frame before the other side closes the connection.
-fn goodbye(stream: &mut TcpStream) -> PeerRefusal {
+fn close_reason(stream: &mut TcpStream) -> PeerRefusal {
     stream.set_read_timeout(Some(WAIT)).unwrap();
     let mut answer = Vec::new();
     // A reset after the goodbye is an end as well.
@@ -553,7 +553,7 @@ fn unknown_peers_are_refused_with_a_reason() {
     for (refusal, bytes) in &cases {
         let mut stream = TcpStream::connect(address).unwrap();
         stream.write_all(bytes).unwrap();
-        assert_eq!(goodbye(&mut stream), *refusal, "{:?}", one.stats());
+        assert_eq!(close_reason(&mut stream), *refusal, "{:?}", one.stats());
     }
     let (_, incoming) = one.stats();
     for (refusal, _) in &cases {

@@ -159,7 +159,7 @@ impl Served {
     pub(super) fn turn(&mut self, now: Instant, completions: &[Completion]) -> Turn {
         self.server.tick(now);
         if self.node.changes() != self.changes {
-            self.look_at_changes(now);
+            self.handle_node_changes(now);
         }
         let (server, port, peers) = (&mut self.server, &self.port, &mut self.peers);
         let envelopes = &mut self.envelopes;
@@ -349,7 +349,7 @@ impl Served {
     }
 
     /// Handles changes of the node: namespaces, state, addresses, and requests from other threads.
-    fn look_at_changes(&mut self, now: Instant) {
+    fn handle_node_changes(&mut self, now: Instant) {
         self.changes = self.node.changes();
         let schema = self.node.schema();
         if !Arc::ptr_eq(&schema, &self.schema) {

@@ -93,7 +93,7 @@ impl Hosts {
     ///
     /// # Errors
     /// The file with the names cannot be written.
-    pub(crate) fn name_them(&self, names: &[&str]) -> std::io::Result<()> {
+    pub(crate) fn assign_names(&self, names: &[&str]) -> std::io::Result<()> {
         let line = |(host, name): (u8, &&str)| format!("{} {name}\n", self.address(host));
         let known: String = (0..).zip(names).map(line).collect();
         for host in 0..self.count {

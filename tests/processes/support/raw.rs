@@ -149,14 +149,14 @@ impl Raw {
     ///
     /// # Errors
     /// Any error of the system, or bytes that are no frame.
-    pub(crate) fn farewell(&mut self) -> io::Result<Option<ReceivedFrame>> {
-        let mut farewell = None;
+    pub(crate) fn read_close(&mut self) -> io::Result<Option<ReceivedFrame>> {
+        let mut close = None;
         while let Some(got) = self.frame()? {
             if got.is_close() {
-                farewell = Some(got);
+                close = Some(got);
             }
         }
-        Ok(farewell)
+        Ok(close)
     }
 }
 

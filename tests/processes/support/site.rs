@@ -47,7 +47,7 @@ impl Site {
                 return None;
             }
         };
-        hosts.name_them(names).unwrap();
+        hosts.assign_names(names).unwrap();
         Some(Site { hosts, names, dir: scratch(), nodes: Vec::new() })
     }
 

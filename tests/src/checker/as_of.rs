@@ -37,7 +37,7 @@ pub fn check(history: &History) -> Vec<Violation> {
                 Some(_) => survives(history, write, event.returned),
                 None => !disks_lost && rules.window_nanos == 0,
             };
-            if !lasts || is_of_a_forgetful_origin(history, reading, write) {
+            if !lasts || is_from_origin_with_lost_disks(history, reading, write) {
                 continue;
             }
             let what = match rules.mode {
@@ -61,7 +61,7 @@ pub fn check(history: &History) -> Vec<Violation> {
 
 /// Whether the origin lost its disks, and with them its promised timestamps, before it stamped the
 /// write, and the reply may rest on a promise made before the loss.
-fn is_of_a_forgetful_origin(history: &History, reading: &Reading, write: &Write) -> bool {
+fn is_from_origin_with_lost_disks(history: &History, reading: &Reading, write: &Write) -> bool {
     let rules = &history.rules;
     let slack = rules.skew_us + rules.max_offset_us + rules.ahead_us;
     let forgot = |node: u32, at: u64| {

@@ -74,8 +74,8 @@ impl SimCluster {
         for node in all {
             let hosts = &mut self.nodes[node as usize].hosts;
             hosts.iter_mut().for_each(|host| host.recorder.discard(&name, sequence - 1));
-            if parts.iter().all(|part| part.place.node != node) {
-                self.note_believed_clock(node);
+            if parts.iter().all(|part| part.address.node != node) {
+                self.note_first_accepted_clock(node);
             }
         }
         let previous = self.archive.documents.last();
@@ -101,7 +101,7 @@ impl SimCluster {
     }
 
     /// A recorder that has just started believes the first clock that its node accepts.
-    fn note_believed_clock(&mut self, node: u32) {
+    fn note_first_accepted_clock(&mut self, node: u32) {
         let runtime = &self.nodes[node as usize].hosts[0].runtime;
         let wall = if runtime.node_clock().is_some_and(|clock| clock.is_known()) {
             runtime.wall()
@@ -159,12 +159,12 @@ impl SimCluster {
         sequence: u64,
         pause: Pause,
     ) -> (Vec<Part>, BTreeMap<u32, Rotated>, u64) {
-        parts.retain(|part| !self.nodes[part.place.node as usize].paused);
+        parts.retain(|part| !self.nodes[part.address.node as usize].paused);
         self.on_all(&mut parts, |part| {
             let (disk, dir) = (part.disk.clone(), part.dir.clone());
             async move { disk.create_dir(&dir).await }
         });
-        let mut nodes: Vec<u32> = parts.iter().map(|part| part.place.node).collect();
+        let mut nodes: Vec<u32> = parts.iter().map(|part| part.address.node).collect();
         nodes.dedup();
         let (began, mut rotated) = (self.now(), BTreeMap::new());
         let delay_max = REQUEST_NANOS_MAX[self.rng.index(REQUEST_NANOS_MAX.len())];
@@ -176,8 +176,8 @@ impl SimCluster {
             if !self.is_up(node) || self.rng.one_in(40) {
                 continue;
             }
-            for part in parts.iter().filter(|part| part.place.node == node) {
-                let host = &mut self.nodes[node as usize].hosts[part.place.shard as usize];
+            for part in parts.iter().filter(|part| part.address.node == node) {
+                let host = &mut self.nodes[node as usize].hosts[part.address.shard as usize];
                 rotated.insert(node, host.rotate(&name_of(part), &part.dir, sequence));
             }
             if pause == Pause::Yes {
@@ -187,7 +187,7 @@ impl SimCluster {
         if pause == Pause::Yes {
             rotated.keys().for_each(|node| self.resume(*node));
         }
-        parts.retain(|part| rotated.contains_key(&part.place.node));
+        parts.retain(|part| rotated.contains_key(&part.address.node));
         (parts, rotated, self.now().nanos_since(began) / 1000 + 1)
     }
 
@@ -200,13 +200,13 @@ impl SimCluster {
         round_us: u64,
     ) -> Stored {
         let collecting = parts.iter().map(|part| {
-            let host = &self.nodes[part.place.node as usize].hosts[part.place.shard as usize];
+            let host = &self.nodes[part.address.node as usize].hosts[part.address.shard as usize];
             let sequences = position.sequence..=position.sequence;
-            (part.place, host.recorder.collect(&position.series, sequences))
+            (part.address, host.recorder.collect(&position.series, sequences))
         });
         let collecting = std::cell::RefCell::new(collecting.collect::<BTreeMap<_, _>>());
         let collected = self.on_all(parts, |part| {
-            let collecting = collecting.borrow_mut().remove(&part.place).expect("one for each");
+            let collecting = collecting.borrow_mut().remove(&part.address).expect("one for each");
             let (disk, dir) = (part.disk.clone(), part.dir.clone());
             async move {
                 let (report, files) = collecting.await?;
@@ -217,7 +217,7 @@ impl SimCluster {
         let mut shards: BTreeMap<u32, Vec<ShardReport>> = BTreeMap::new();
         let mut journals = Vec::new();
         for (part, (report, files)) in parts.iter().zip(collected) {
-            let (node, began_us) = (part.place.node + 1, report.began_us);
+            let (node, began_us) = (part.address.node + 1, report.began_us);
             journals.extend(files.into_iter().map(|bytes| StoredJournal { node, began_us, bytes }));
             shards.entry(node).or_default().push(report);
         }

@@ -31,7 +31,7 @@ const FIRST_CLIENT: u32 = 1 << 20;
 
 /// A shard that takes part.
 pub(super) struct Part {
-    pub(super) place: ShardAddress,
+    pub(super) address: ShardAddress,
     pub(super) shard: SimShard,
     pub(super) disk: SimDisk,
     runtime: SimRuntime,
@@ -42,7 +42,7 @@ impl Part {
     /// `None` if the shard is not running.
     pub(super) fn of(host: &Host, dir: PathBuf) -> Option<Part> {
         let (disk, runtime) = (host.disk.clone(), host.runtime.clone());
-        Some(Part { place: host.place, shard: host.shard()?, disk, runtime, dir })
+        Some(Part { address: host.address, shard: host.shard()?, disk, runtime, dir })
     }
 }
 
@@ -60,7 +60,7 @@ impl SimCluster {
             if [LWW, SIBLINGS].contains(&target.namespace) {
                 for key in 0..target.keys {
                     let client = FIRST_CLIENT + number;
-                    let read = self.book.begin_read(now, client, target.namespace, key);
+                    let read = self.history_log.begin_read(now, client, target.namespace, key);
                     reads.push((target.namespace, key, read));
                 }
             }
@@ -71,7 +71,7 @@ impl SimCluster {
         });
         let Some(moment) = begun.into_iter().max() else {
             for (namespace, _, read) in reads {
-                self.book.end_read(namespace, read, now, Answer::NotStarted);
+                self.history_log.end_read(namespace, read, now, Answer::NotStarted);
             }
             return;
         };
@@ -86,18 +86,18 @@ impl SimCluster {
         for record in found.into_iter().flatten() {
             records.entry((record.namespace, record.key.clone())).or_default().push(record);
         }
-        let nodes: BTreeSet<u32> = parts.iter().map(|part| part.place.node).collect();
+        let nodes: BTreeSet<u32> = parts.iter().map(|part| part.address.node).collect();
         let members = self.member_numbers().len();
         let missing = members.saturating_sub(nodes.len());
         self.note(format!("a backup of {} of {members} nodes at {moment:?}", nodes.len()));
         let small = |count: usize| u8::try_from(count).unwrap_or(u8::MAX);
         for (namespace, key, read) in reads {
-            let replicas = usize::from(self.book.replicas(namespace)).min(members);
+            let replicas = usize::from(self.history_log.replicas(namespace)).min(members);
             let primaries = small(replicas.saturating_sub(missing));
             // Partitions may have moved while the snapshots ended: a real backup is then begun anew. Without any
             // replica of a key it is refused.
             if before != after || before.len() != 1 || primaries == 0 {
-                self.book.end_read(namespace, read, returned, Answer::NotStarted);
+                self.history_log.end_read(namespace, read, returned, Answer::NotStarted);
                 continue;
             }
             let mode = match namespace {
@@ -107,11 +107,11 @@ impl SimCluster {
             let of_key = records.get(&(namespace, key_name(key))).map_or(&[][..], Vec::as_slice);
             let values = live_values(of_key, mode, wall);
             let values = self
-                .book
+                .history_log
                 .seen(key, values.iter().map(|it| (it.version, it.expiry_ms, &it.value[..])));
             let answers = small(nodes.len());
             let reading = Reading { values, as_of: Timestamp::ZERO, answers, primaries };
-            self.book.end_read(namespace, read, returned, Answer::Values(reading));
+            self.history_log.end_read(namespace, read, returned, Answer::Values(reading));
         }
     }
 
@@ -142,11 +142,11 @@ impl SimCluster {
         let mut done = Vec::new();
         for (part, slot) in parts.iter().zip(slots) {
             match slot.borrow_mut().take() {
-                Some(Ok(value)) => done.push((part.place.node, value)),
-                _ => _ = lost.insert(part.place.node),
+                Some(Ok(value)) => done.push((part.address.node, value)),
+                _ => _ = lost.insert(part.address.node),
             }
         }
-        parts.retain(|part| !lost.contains(&part.place.node));
+        parts.retain(|part| !lost.contains(&part.address.node));
         done.retain(|(node, _)| !lost.contains(node));
         done.into_iter().map(|(_, value)| value).collect()
     }

@@ -101,7 +101,7 @@ impl Burst {
     }
 
     /// The first wrong reply, if any.
-    pub(super) fn mistake(&self) -> Option<String> {
+    pub(super) fn first_wrong_reply(&self) -> Option<String> {
         // The number of the current value; the outer `None`: unknown.
         let mut there: Option<Option<u8>> = Some(None);
         for (index, (id, call)) in self.calls.iter().enumerate() {

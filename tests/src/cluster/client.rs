@@ -1,7 +1,7 @@
 //! A simulated client: production's client side of a connection, driven by a seed.
 //!
 //! Invariant: except for bursts (`burst.rs`) it makes one call at a time, and records each request
-//! and reply in the book at the time it happens; so many clients make a concurrent history. It has
+//! and reply in the history log at the time it happens; so many clients make a concurrent history. It has
 //! no information that a real client would not have. A write that carries an id is one call,
 //! however often it is sent: when its reply is lost, or does not come soon enough, the client sends
 //! it again to another node.
@@ -19,7 +19,7 @@ use annulus_node::ConnectionKey;
 
 use super::REGISTERS;
 use super::burst::Burst;
-use super::history_log::{Book, OwnedRequest, PendingCall};
+use super::history_log::{HistoryLog, OwnedRequest, PendingCall};
 use crate::calls::{CallMix, Calls, PlannedCall, Verb};
 use crate::history::EventId;
 use crate::network::ShardAddress;
@@ -172,10 +172,15 @@ impl Client {
     }
 
     /// Performs the next action.
-    pub(super) fn act(&mut self, now: Instant, book: &mut Book, actions: &mut Vec<ClientAction>) {
+    pub(super) fn act(
+        &mut self,
+        now: Instant,
+        history_log: &mut HistoryLog,
+        actions: &mut Vec<ClientAction>,
+    ) {
         if let Some(waiting) = &self.waiting {
             if waiting.patience <= now {
-                return self.disconnect(now, book, actions);
+                return self.disconnect(now, history_log, actions);
             }
             let (deadline, over) = (waiting.deadline, waiting.deadline.after_nanos(GRACE_NANOS));
             if now < over {
@@ -186,7 +191,7 @@ impl Client {
             let what = format!("no answer to {:?} by {deadline:?}", waiting.call);
             actions.push(ClientAction::Overdue { node, since: waiting.call.invoked, what });
             // A node that does not reply gets no more requests.
-            return self.disconnect(now, book, actions);
+            return self.disconnect(now, history_log, actions);
         }
         if let Some(burst) = &self.burst {
             let over = burst.deadline.after_nanos(GRACE_NANOS);
@@ -198,7 +203,7 @@ impl Client {
             let what = format!("no answer to all of {burst:?}");
             let since = self.connection.as_ref().map_or(now, |connection| connection.since);
             actions.push(ClientAction::Overdue { node, since, what });
-            return self.disconnect(now, book, actions);
+            return self.disconnect(now, history_log, actions);
         }
         if self.is_quiet {
             return;
@@ -213,15 +218,15 @@ impl Client {
                 }
                 let (node, what) = (connection.node, "no answer to HELLO".to_owned());
                 actions.push(ClientAction::Overdue { node, since, what });
-                self.disconnect(now, book, actions);
+                self.disconnect(now, history_log, actions);
             }
             Some(_) if self.script.is_none() && self.rng.one_in(40) => {
-                self.disconnect(now, book, actions)
+                self.disconnect(now, history_log, actions)
             }
             Some(_) if !self.bursts.is_empty() && self.again.is_none() && self.rng.one_in(4) => {
                 self.send_burst(now, actions);
             }
-            Some(_) => self.call(now, book, actions),
+            Some(_) => self.call(now, history_log, actions),
         }
     }
 
@@ -261,7 +266,12 @@ impl Client {
         self.next_at = now.after_nanos(2_000 * MS);
     }
 
-    fn call(&mut self, now: Instant, book: &mut Book, actions: &mut Vec<ClientAction>) {
+    fn call(
+        &mut self,
+        now: Instant,
+        history_log: &mut HistoryLog,
+        actions: &mut Vec<ClientAction>,
+    ) {
         let Some(connection) = &mut self.connection else { return };
         let (plan, call, mut request, copies) = match self.again.take() {
             Some(Waiting { plan, call, request, copies, .. }) => (plan, call, request, copies),
@@ -279,7 +289,8 @@ impl Client {
                 let context = (plan.with_context)
                     .then(|| self.contexts.get(&(plan.namespace, plan.key)).cloned())
                     .flatten();
-                let (call, request) = book.begin(now, self.number, connection.node, &plan, context);
+                let (call, request) =
+                    history_log.begin(now, self.number, connection.node, &plan, context);
                 (plan, call, request, 0)
             }
         };
@@ -300,8 +311,8 @@ impl Client {
                 connection.wire.fill_output(&mut out, usize::MAX);
                 actions.push(ClientAction::Send(connection.key, out));
                 let over = deadline.after_nanos(GRACE_NANOS);
-                let loses_patience = request.once.is_some() && self.rng.one_in(8);
-                let patience = match loses_patience {
+                let times_out = request.once.is_some() && self.rng.one_in(8);
+                let patience = match times_out {
                     true => now.after_nanos(self.rng.between(MS, 40 * MS)),
                     false => Instant(u64::MAX),
                 };
@@ -314,26 +325,31 @@ impl Client {
             // applied.
             Err(_) => {
                 if copies == 0 {
-                    book.refused(&call, now);
+                    history_log.refused(&call, now);
                 }
                 self.try_again(plan);
-                self.disconnect(now, book, actions);
+                self.disconnect(now, history_log, actions);
             }
         }
     }
 
     /// Closes the connection and abandons the call on it.
-    fn disconnect(&mut self, now: Instant, book: &mut Book, actions: &mut Vec<ClientAction>) {
+    fn disconnect(
+        &mut self,
+        now: Instant,
+        history_log: &mut HistoryLog,
+        actions: &mut Vec<ClientAction>,
+    ) {
         if let Some(connection) = self.connection.take() {
             actions.push(ClientAction::Close(connection.key));
         }
-        self.lost(now, book);
+        self.lost(now, history_log);
     }
 
-    fn lost(&mut self, now: Instant, book: &mut Book) {
+    fn lost(&mut self, now: Instant, history_log: &mut HistoryLog) {
         self.burst = None;
         if let Some(waiting) = self.waiting.take() {
-            book.lost(&waiting.call, now);
+            history_log.lost(&waiting.call, now);
             self.send_again(waiting);
         }
         self.next_at = now.after_nanos(self.rng.between(MS, 100 * MS));
@@ -354,10 +370,15 @@ impl Client {
     }
 
     /// The connection was closed.
-    pub(super) fn closed(&mut self, key: ConnectionKey, now: Instant, book: &mut Book) {
+    pub(super) fn closed(
+        &mut self,
+        key: ConnectionKey,
+        now: Instant,
+        history_log: &mut HistoryLog,
+    ) {
         if self.connection.as_ref().is_some_and(|connection| connection.key == key) {
             self.connection = None;
-            self.lost(now, book);
+            self.lost(now, history_log);
         }
     }
 
@@ -367,16 +388,16 @@ impl Client {
         key: ConnectionKey,
         bytes: &[u8],
         now: Instant,
-        book: &mut Book,
+        history_log: &mut HistoryLog,
         actions: &mut Vec<ClientAction>,
     ) {
         let Some(connection) = self.connection.as_mut().filter(|it| it.key == key) else { return };
         let mut answered = Vec::new();
-        let (mut opened, mut goodbye) = (None, false);
+        let (mut opened, mut is_close_received) = (None, false);
         let mut visit = |event: WireEvent<'_>| match event {
             WireEvent::Welcome(welcome) => opened = Some(welcome),
             WireEvent::Reply(reply) => answered.push((reply.id, reply.status, reply.body.to_vec())),
-            WireEvent::Goodbye { .. } => goodbye = true,
+            WireEvent::Goodbye { .. } => is_close_received = true,
             WireEvent::OldMap { .. } | WireEvent::TimedOut { .. } => {}
         };
         let received = connection.wire.receive(bytes, &mut visit);
@@ -389,33 +410,40 @@ impl Client {
         for (id, status, body) in answered {
             let burst = self.burst.as_mut();
             if !burst.is_some_and(|burst| burst.answered(id, status, &body)) {
-                self.answered(id, status, &body, now, book);
+                self.answered(id, status, &body, now, history_log);
             }
         }
         if let Some(burst) = self.burst.take_if(|burst| burst.is_over()) {
-            actions.extend(burst.mistake().map(ClientAction::Disorder));
+            actions.extend(burst.first_wrong_reply().map(ClientAction::Disorder));
             self.next_at = now.after_nanos(self.rng.between(0, self.pause_max));
         }
         match received {
-            Ok(()) if goodbye && self.waiting.is_none() && self.burst.is_none() => {
-                self.disconnect(now, book, actions)
+            Ok(()) if is_close_received && self.waiting.is_none() && self.burst.is_none() => {
+                self.disconnect(now, history_log, actions)
             }
             Ok(()) => {}
             // A refused HELLO: the node is stopping or overloaded.
             Err(annulus_net::client_connection::Lost::Refused { .. }) => {
-                self.disconnect(now, book, actions);
+                self.disconnect(now, history_log, actions);
             }
             Err(lost) => panic!("client {}: {lost}", self.number),
         }
     }
 
-    fn answered(&mut self, id: u32, status: Status, body: &[u8], now: Instant, book: &mut Book) {
+    fn answered(
+        &mut self,
+        id: u32,
+        status: Status,
+        body: &[u8],
+        now: Instant,
+        history_log: &mut HistoryLog,
+    ) {
         let Some(waiting) = self.waiting.take_if(|waiting| waiting.id == id) else { return };
         let (is_alone, is_answered) = (waiting.copies == 1, status.class() == Class::Answered);
         // A reply to a later copy settles the earlier ones only if the write was applied or the
         // expected version is gone for good. A value that made a put-if-absent fail can be deleted
         // before they arrive.
-        let is_last_word = match status.class() {
+        let is_final_result = match status.class() {
             Class::Answered if status == Status::CONDITION_FALSE => {
                 is_alone || waiting.plan.verb != Verb::PutIfAbsent
             }
@@ -423,8 +451,8 @@ impl Client {
             Class::Refused | Class::NotStarted => is_alone,
             Class::MayBeApplied => false,
         };
-        if waiting.request.once.is_some() && !is_last_word {
-            book.lost(&waiting.call, now);
+        if waiting.request.once.is_some() && !is_final_result {
+            history_log.lost(&waiting.call, now);
             self.next_at = now.after_nanos(self.rng.between(0, self.pause_max));
             if !is_answered {
                 self.send_again(waiting);
@@ -434,11 +462,11 @@ impl Client {
         if !is_answered {
             self.try_again(waiting.plan);
         }
-        let context = book.end(&waiting.call, now, status, body);
-        let place = (waiting.call.namespace, waiting.call.key);
+        let context = history_log.end(&waiting.call, now, status, body);
+        let context_key = (waiting.call.namespace, waiting.call.key);
         let wanted = self.calls.mix().contexts_of_writes || waiting.call.is_read;
         if let Some(context) = context.filter(|_| wanted) {
-            self.contexts.insert(place, (waiting.call.event, context));
+            self.contexts.insert(context_key, (waiting.call.event, context));
         }
         // Sometimes at once, usually after a pause.
         let pause = if self.rng.one_in(4) { self.pause_max / 50 } else { self.pause_max };
@@ -446,7 +474,7 @@ impl Client {
     }
 
     /// The shard that the client connects to on a node.
-    pub(super) fn place_on(&mut self, node: u32, shards: u32) -> ShardAddress {
+    pub(super) fn address_on(&mut self, node: u32, shards: u32) -> ShardAddress {
         let shard = u32::try_from(self.rng.below(u64::from(shards))).expect("a few shards");
         ShardAddress { node, shard }
     }

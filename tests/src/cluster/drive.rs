@@ -32,8 +32,11 @@ impl SimCluster {
     /// When the cluster loops without progress.
     pub fn drive_until(&mut self, until: Instant, done: impl Fn(&SimCluster) -> bool) -> bool {
         // A task that was run to completion, such as a scan, may have ended other tasks.
-        let places = self.nodes.iter().flat_map(|node| &node.hosts).map(|host| host.place);
-        places.collect::<Vec<_>>().into_iter().for_each(|place| self.look_at(place));
+        let places = self.nodes.iter().flat_map(|node| &node.hosts).map(|host| host.address);
+        places
+            .collect::<Vec<_>>()
+            .into_iter()
+            .for_each(|address| self.handle_stage_change(address));
         for _ in 0..STEPS_MAX {
             if done(self) {
                 return true;
@@ -62,7 +65,7 @@ impl SimCluster {
             Step::Idle(timer) => {
                 let next = timer.into_iter().chain(self.next_arrival()).chain(self.next_timeout());
                 let next = next.min().map_or(until, |next| next.min(until));
-                self.executor.pass_a_moment();
+                self.executor.advance_slightly();
                 self.executor.advance_to(next);
             }
         }
@@ -70,12 +73,12 @@ impl SimCluster {
 
     /// The power of a group was cut by one of its own disk operations.
     pub(super) fn halted(&mut self, group: u32) {
-        let place = self.place_of(group);
-        self.note(format!("the power of node {} is gone", place.node));
-        self.crash(place.node);
+        let address = self.address_of_group(group);
+        self.note(format!("the power of node {} is gone", address.node));
+        self.crash(address.node);
     }
 
-    fn place_of(&self, group: u32) -> ShardAddress {
+    fn address_of_group(&self, group: u32) -> ShardAddress {
         let shards = self.common.shards;
         ShardAddress { node: group / shards, shard: group % shards }
     }
@@ -85,14 +88,14 @@ impl SimCluster {
         running
             .flat_map(|node| &node.hosts)
             .filter(move |host| host.dirty || host.timeout.is_some_and(|timeout| timeout <= now))
-            .map(|host| host.place)
+            .map(|host| host.address)
     }
 
     /// Runs a loop iteration of one of the ready shard servers.
     fn turn_one_of(&mut self, ready: usize, now: Instant) {
         let chosen = self.rng.index(ready);
-        let place = self.ready_hosts(now).nth(chosen).expect("chosen is below their count");
-        self.turn(place);
+        let address = self.ready_hosts(now).nth(chosen).expect("chosen is below their count");
+        self.turn(address);
     }
 
     /// When the next time-out of a shard server is due.
@@ -110,50 +113,50 @@ impl SimCluster {
 
     /// Handles a poll of a task of the group.
     fn polled(&mut self, group: u32) {
-        let place = self.place_of(group);
-        let host = &mut self.nodes[place.node as usize].hosts[place.shard as usize];
+        let address = self.address_of_group(group);
+        let host = &mut self.nodes[address.node as usize].hosts[address.shard as usize];
         host.dirty = host.takes_input();
-        self.look_at(place);
+        self.handle_stage_change(address);
     }
 
     /// Handles a shard that has opened or stopped.
-    fn look_at(&mut self, place: ShardAddress) {
-        let host = &mut self.nodes[place.node as usize].hosts[place.shard as usize];
-        match host.look(&self.common) {
+    fn handle_stage_change(&mut self, address: ShardAddress) {
+        let host = &mut self.nodes[address.node as usize].hosts[address.shard as usize];
+        match host.poll_stage(&self.common) {
             None => {}
             Some(Change::Opened) => {
-                self.note(format!("{place:?} serves"));
-                self.note_disturbance(place.node);
-                if self.is_up(place.node) {
-                    self.call_the_roll(place.node);
+                self.note(format!("{address:?} serves"));
+                self.note_disturbance(address.node);
+                if self.is_up(address.node) {
+                    self.check_disks_are_current(address.node);
                 }
             }
             Some(Change::Stopped(in_good_order)) => {
-                self.note(format!("{place:?} has stopped"));
+                self.note(format!("{address:?} has stopped"));
                 if !in_good_order {
                     // Writes that a failing disk had not accepted are lost with the process, as in
                     // a crash.
-                    let (node, at) = (place.node, self.now().0);
-                    self.book.mark(Mark::Crashed { node, at });
+                    let (node, at) = (address.node, self.now().0);
+                    self.history_log.mark(Mark::Crashed { node, at });
                 }
-                let host = &mut self.nodes[place.node as usize].hosts[place.shard as usize];
+                let host = &mut self.nodes[address.node as usize].hosts[address.shard as usize];
                 let keys = host.end(&self.executor);
                 self.hang_up(&keys);
             }
-            Some(Change::NotOpened(error)) => self.not_opened(place, error),
+            Some(Change::NotOpened(error)) => self.not_opened(address, error),
         }
     }
 
     /// Handles a shard that did not open: its node does not start.
-    fn not_opened(&mut self, place: ShardAddress, error: String) {
-        self.note(format!("{place:?} does not start: {error}"));
-        if !self.nodes[place.node as usize].ailing {
-            let what = format!("{place:?} does not start: {error}");
+    fn not_opened(&mut self, address: ShardAddress, error: String) {
+        self.note(format!("{address:?} does not start: {error}"));
+        if !self.nodes[address.node as usize].ailing {
+            let what = format!("{address:?} does not start: {error}");
             self.broken.push(Violation { checker: "start", key: 0, event: None, what });
         }
         // The node counts as down, but its tasks would continue and write beside its next boot
         // epoch.
-        self.end_process(place.node);
+        self.end_process(address.node);
     }
 
     fn hang_up(&mut self, keys: &[annulus_node::ConnectionKey]) {
@@ -165,24 +168,24 @@ impl SimCluster {
         }
     }
 
-    fn turn(&mut self, place: ShardAddress) {
-        self.executor.pass_a_moment();
+    fn turn(&mut self, address: ShardAddress) {
+        self.executor.advance_slightly();
         self.turns += 1;
-        let (now, reachable) = (self.now(), self.reachable_from(place.node));
-        let node = &mut self.nodes[place.node as usize];
+        let (now, reachable) = (self.now(), self.reachable_from(address.node));
+        let node = &mut self.nodes[address.node as usize];
         let waiting: Vec<usize> = node.hosts.iter().map(|host| host.mesh_waiting()).collect();
         // Requests are checked against the schema that the iteration begins with; it may end with another.
-        let schema = node.hosts[place.shard as usize].schema();
+        let schema = node.hosts[address.shard as usize].schema();
         if schema.is_some_and(|schema| users::restricted_may_write(&schema)) {
             node.restricted_may_write_at = now;
         }
-        let output = node.hosts[place.shard as usize].turn(
+        let output = node.hosts[address.shard as usize].turn(
             &waiting,
             reachable,
             self.common.shards,
             &mut self.rng,
         );
-        let (is_removed, host) = (output.is_removed, &node.hosts[place.shard as usize]);
+        let (is_removed, host) = (output.is_removed, &node.hosts[address.shard as usize]);
         let (boot_epoch, boot) = (host.boot_epoch, host.boots.own.present().unwrap_or_default());
         let seen = LastSeen { boot, log_end: output.log_end };
         for (shard, message) in output.mesh {
@@ -192,7 +195,7 @@ impl SimCluster {
         for (to, lane, bytes) in output.envelopes {
             let to = ShardAddress { node: to.node.0 - 1, shard: to.shard };
             // An envelope that is refused is lost, as when a link breaks.
-            self.network.send(now, Packet { from: place, boot_epoch, seen, to, lane, bytes });
+            self.network.send(now, Packet { from: address, boot_epoch, seen, to, lane, bytes });
         }
         for (key, bytes) in output.bytes {
             if let Some(route) = self.routes.get(&key) {
@@ -200,11 +203,11 @@ impl SimCluster {
             }
         }
         self.hang_up(&output.closed);
-        if is_removed && self.is_up(place.node) {
-            self.note(format!("node {} is removed", place.node));
-            self.stop(place.node);
+        if is_removed && self.is_up(address.node) {
+            self.note(format!("node {} is removed", address.node));
+            self.stop(address.node);
         }
-        self.tend();
+        self.reconcile_members();
     }
 
     /// The nodes with established links from this one, as far as it knows.
@@ -234,8 +237,8 @@ impl SimCluster {
         let mut actions = Vec::new();
         while let Some(delivery) = self.streams.pop_due(now) {
             match delivery {
-                Delivery::ToShard(place, input) => {
-                    let host = &mut self.nodes[place.node as usize].hosts[place.shard as usize];
+                Delivery::ToShard(address, input) => {
+                    let host = &mut self.nodes[address.node as usize].hosts[address.shard as usize];
                     if host.takes_input() {
                         host.push_input(input);
                     }
@@ -252,9 +255,9 @@ impl SimCluster {
                     let Some(client) = self.clients.get_mut(client as usize) else { continue };
                     match output {
                         Output::Bytes(bytes) => {
-                            client.received(key, &bytes, now, &mut self.book, &mut actions);
+                            client.received(key, &bytes, now, &mut self.history_log, &mut actions);
                         }
-                        Output::Closed => client.closed(key, now, &mut self.book),
+                        Output::Closed => client.closed(key, now, &mut self.history_log),
                     }
                     self.grant(&mut actions, now);
                 }
@@ -262,7 +265,7 @@ impl SimCluster {
         }
         for index in 0..self.clients.len() {
             if self.clients[index].next_at().is_some_and(|next| next <= now) {
-                self.clients[index].act(now, &mut self.book, &mut actions);
+                self.clients[index].act(now, &mut self.history_log, &mut actions);
                 self.grant(&mut actions, now);
             }
         }
@@ -274,10 +277,10 @@ impl SimCluster {
         }
     }
 
-    fn place_for(&mut self, number: u32, node: u32) -> ShardAddress {
+    fn address_for(&mut self, number: u32, node: u32) -> ShardAddress {
         let shards = self.common.shards;
         match number.checked_sub(operator::FIRST) {
-            None => self.clients[number as usize].place_on(node, shards),
+            None => self.clients[number as usize].address_on(node, shards),
             Some(index) => {
                 ShardAddress { node, shard: self.operators[index as usize].shard_of(shards) }
             }
@@ -290,23 +293,23 @@ impl SimCluster {
             match action {
                 ClientAction::Connect(key, node) => {
                     let number = u32::try_from(key.0 & 0xffff_ffff).expect("half of a key");
-                    let place = self.place_for(number, node);
-                    let is_up = self.nodes[node as usize].hosts[place.shard as usize].is_up();
+                    let address = self.address_for(number, node);
+                    let is_up = self.nodes[node as usize].hosts[address.shard as usize].is_up();
                     if is_up {
-                        self.routes.insert(key, Route { client: number, place });
-                        self.streams.open(now, key, place);
+                        self.routes.insert(key, Route { client: number, address });
+                        self.streams.open(now, key, address);
                     } else {
                         self.streams.closed_by_shard(now, key, number);
                     }
                 }
                 ClientAction::Send(key, bytes) => {
                     if let Some(route) = self.routes.get(&key) {
-                        self.streams.send_up(now, key, route.place, bytes);
+                        self.streams.send_up(now, key, route.address, bytes);
                     }
                 }
                 ClientAction::Close(key) => {
                     if let Some(route) = self.routes.remove(&key) {
-                        self.streams.closed_by_client(now, key, route.place);
+                        self.streams.closed_by_client(now, key, route.address);
                     }
                 }
                 ClientAction::Granted(node, since) => {

@@ -11,7 +11,7 @@ use annulus_engine::model::{NamespaceId, PartitionId, RecordRef, Timestamp};
 use annulus_engine::shard::ScanRequest;
 use annulus_node::metadata::namespaces::Schema;
 
-use super::{SimCluster, book, host, operator};
+use super::{SimCluster, history_log, host, operator};
 use crate::checker::{self, Dump, Violation};
 
 impl SimCluster {
@@ -90,10 +90,10 @@ impl SimCluster {
     /// Finds a replica that lacks a write that another has, even if readers find the same on both:
     /// a delete that is refused while its timestamp is ahead of the clock shows only here.
     fn unequally_seen(&self, partition: PartitionId, holders: &[u32]) -> Option<Violation> {
-        let place = self.partitioning().shard_of(partition, self.common.shards) as usize;
+        let shard_index = self.partitioning().shard_of(partition, self.common.shards) as usize;
         let seen = holders.iter().map(|node| {
             let shard =
-                self.nodes[*node as usize].hosts[place].shard().expect("a node that serves");
+                self.nodes[*node as usize].hosts[shard_index].shard().expect("a node that serves");
             (node, shard.seen(partition))
         });
         let seen: Vec<_> = seen.collect();
@@ -199,7 +199,7 @@ impl SimCluster {
             event: None,
             what: what.clone(),
         }));
-        found.extend(self.book.wrong.iter().map(|what| Violation {
+        found.extend(self.history_log.wrong.iter().map(|what| Violation {
             checker: "bytes",
             key: 0,
             event: None,
@@ -223,7 +223,7 @@ impl SimCluster {
             .iter()
             .flat_map(|target| (0..target.keys).map(move |key| (target.namespace, key)));
         let mut keys = keys.filter(|(namespace, key)| {
-            let place = match violation.event {
+            let prefix = match violation.event {
                 // Checkers of a history name its key by number.
                 Some(_) if *key != violation.key => return false,
                 Some(_) => format!("namespace {}:", namespace.0),
@@ -233,7 +233,7 @@ impl SimCluster {
                     format!("namespace {} key {name:?}", namespace.0)
                 }
             };
-            violation.what.starts_with(&place)
+            violation.what.starts_with(&prefix)
         });
         keys.next()
     }

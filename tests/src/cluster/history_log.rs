@@ -113,7 +113,7 @@ pub(super) fn value_of(bytes: &[u8]) -> Result<ValueId, String> {
 
 /// All histories of a run.
 #[derive(Debug, Default)]
-pub(super) struct Book {
+pub(super) struct HistoryLog {
     histories: BTreeMap<NamespaceId, History>,
     next_value: ValueId,
     /// The versions that reads last returned, for conditional writes.
@@ -124,7 +124,7 @@ pub(super) struct Book {
     pub(super) answers: BTreeMap<Status, u64>,
 }
 
-impl Book {
+impl HistoryLog {
     pub(super) fn add_namespace(&mut self, namespace: NamespaceId, rules: Rules) {
         self.histories.insert(namespace, History::new(rules));
     }

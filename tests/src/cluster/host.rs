@@ -111,7 +111,7 @@ pub(super) struct TurnOutput {
 }
 
 pub(super) struct Host {
-    pub(super) place: ShardAddress,
+    pub(super) address: ShardAddress,
     /// Its task group in the executor.
     pub(super) group: u32,
     pub(super) runtime: SimRuntime,
@@ -142,7 +142,7 @@ pub(super) struct Host {
 impl Host {
     /// Creates a shard that is down, on a new disk; `boot_epoch` is its node's boot epoch.
     pub(super) fn new(
-        place: ShardAddress,
+        address: ShardAddress,
         group: u32,
         executor: &SimExecutor,
         disk: SimDiskOptions,
@@ -153,7 +153,7 @@ impl Host {
         let created = runtime.true_wall();
         let disk = SimDisk::new(&runtime, disk);
         Host {
-            place,
+            address,
             group,
             recorder: Recorder::new(runtime.clone()),
             runtime,
@@ -254,11 +254,11 @@ impl Host {
         self.boot_epoch += 1;
         let slot = Slot::default();
         let (disk, runtime) = (self.disk.clone(), self.runtime.clone());
-        let identity = Identity { created: self.created, ..identity(self.place, common) };
+        let identity = Identity { created: self.created, ..identity(self.address, common) };
         let options = common.options;
         let (result_slot, shared) = (Rc::clone(&slot), Rc::clone(shared));
-        let owner = (node_id(self.place.node), services_disk.clone());
-        let first = common.schemas[self.place.node as usize].clone();
+        let owner = (node_id(self.address.node), services_disk.clone());
+        let first = common.schemas[self.address.node as usize].clone();
         let first = first.expect("only members are started");
         let (generations, recalls) = (Rc::clone(&common.generations), common.recalls);
         self.runtime.spawn(Class::Foreground, async move {
@@ -301,7 +301,7 @@ impl Host {
     }
 
     /// Checks whether a task of the current stage has ended.
-    pub(super) fn look(&mut self, common: &Common) -> Option<Change> {
+    pub(super) fn poll_stage(&mut self, common: &Common) -> Option<Change> {
         match &self.stage {
             Stage::Opening(slot) => {
                 let opened = slot.borrow_mut().take()?;
@@ -445,12 +445,12 @@ impl Host {
 
     fn server_options(&self, common: &Common, services: &Rc<SimServices>) -> ShardServerOptions {
         let Identity { shard_count, partition_bits, hash_seed, node, cluster, .. } =
-            identity(self.place, common);
+            identity(self.address, common);
         let welcome = Welcome {
             version: VERSION,
             partition_bits: u8::try_from(partition_bits).expect("at most 19"),
             shard_count,
-            shard: self.place.shard,
+            shard: self.address.shard,
             node,
             features: services.shared_schema().map().map_or(0, |_| FEATURE_ONCE),
             cluster,
@@ -464,11 +464,11 @@ impl Host {
         };
         let schema = services.shared_schema();
         let map = schema.map().expect("each node is a member");
-        let own = node_id(self.place.node);
+        let own = node_id(self.address.node);
         let topology = Topology::of_map(own, map, schema.placement_groups());
         ShardServerOptions {
             facts: ServerInfo { welcome, options: ConnectionOptions::default(), gate: None },
-            map: ShardMap::new(self.place.shard, shard_count, partition_bits),
+            map: ShardMap::new(self.address.shard, shard_count, partition_bits),
             secret: SECRET,
             schema: services.shared_schema(),
             message_memory: 4 << 20,
@@ -503,11 +503,11 @@ pub(super) fn node_id(node: u32) -> NodeId {
     NodeId(origin_of(node).0)
 }
 
-pub(super) fn identity(place: ShardAddress, common: &Common) -> Identity {
+pub(super) fn identity(address: ShardAddress, common: &Common) -> Identity {
     Identity {
         cluster: CLUSTER,
-        node: origin_of(place.node),
-        shard: place.shard,
+        node: origin_of(address.node),
+        shard: address.shard,
         shard_count: common.shards,
         hash_seed: HASH_SEED,
         partition_bits: common.options.partition_bits,

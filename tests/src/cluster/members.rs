@@ -45,15 +45,15 @@ impl SimCluster {
     #[must_use]
     pub fn describe_moves(&self) -> String {
         let hosts = self.nodes.iter().flat_map(|node| &node.hosts);
-        hosts.map(|host| format!("{:?}: {}\n", host.place, host.describe_moves())).collect()
+        hosts.map(|host| format!("{:?}: {}\n", host.address, host.describe_moves())).collect()
     }
 
     /// Requests a change of membership from the operator responsible: one after the other, each
     /// repeated until it is answered.
     pub fn change_members(&mut self, command: &'static str, arguments: String) {
         let now = self.now();
-        if let Some(steward) = self.steward {
-            self.operators[steward].send_command(command, arguments, now);
+        if let Some(membership_operator) = self.membership_operator {
+            self.operators[membership_operator].send_command(command, arguments, now);
         }
     }
 
@@ -82,7 +82,7 @@ impl SimCluster {
     /// Force-removes a node: data that it alone has is lost.
     pub fn replace(&mut self, node: u32) {
         let at = self.now().0;
-        self.book.mark(Mark::GivenUp { node, at });
+        self.history_log.mark(Mark::GivenUp { node, at });
         self.change_members(member_commands::REPLACE, which(node));
     }
 
@@ -92,7 +92,7 @@ impl SimCluster {
     }
 
     /// Sets the number of replicas of all namespaces in the first and in the second data centre.
-    pub fn place_copies(&mut self, near: u8, far: u8) {
+    pub fn set_replica_counts(&mut self, near: u8, far: u8) {
         let names: Vec<String> = self
             .schemas()
             .first()
@@ -104,17 +104,23 @@ impl SimCluster {
         self.change_members(set.name(), set.arguments());
     }
 
+    /// Former name of [`Self::set_replica_counts`].
+    #[deprecated(note = "renamed to `set_replica_counts`")]
+    pub fn place_copies(&mut self, near: u8, far: u8) {
+        self.set_replica_counts(near, far)
+    }
+
     /// Requests no more changes of membership; one in progress continues.
     pub fn end_changes(&mut self) {
-        if let Some(steward) = self.steward {
-            self.operators[steward].forget_script();
+        if let Some(membership_operator) = self.membership_operator {
+            self.operators[membership_operator].forget_script();
         }
     }
 
     /// Starts nodes that have joined, and records those that were removed.
-    pub(super) fn tend(&mut self) {
+    pub(super) fn reconcile_members(&mut self) {
         let count = self.common.generations.borrow().count();
-        if self.steward.is_none() || count == self.tended {
+        if self.membership_operator.is_none() || count == self.tended {
             return;
         }
         self.tended = count;
@@ -129,7 +135,7 @@ impl SimCluster {
                 self.note(format!("node {node} has joined"));
                 self.start(node);
             } else if map.is_removed(host::node_id(node)) {
-                self.book.mark(Mark::Left { node, at });
+                self.history_log.mark(Mark::Left { node, at });
             }
         }
     }
@@ -153,6 +159,6 @@ fn summary(map: &ClusterMap) -> String {
 }
 
 fn which(node: u32) -> String {
-    let which = member_commands::Which { node: host::node_id(node).0 };
+    let which = member_commands::MemberArgs { node: host::node_id(node).0 };
     serde_json::to_string(&which).expect("a number")
 }

@@ -30,7 +30,7 @@ impl SimCluster {
         let is_far = is_far(self.nodes[node as usize].wall_offset);
         if is_far && self.is_down(node) {
             // A node that reaches no other node trusts its own clock.
-            self.book.note_skew(self.nodes[node as usize].wall_offset.unsigned_abs());
+            self.history_log.note_skew(self.nodes[node as usize].wall_offset.unsigned_abs());
         }
         let schema = self.common.schemas[node as usize].as_ref();
         let is_alone = schema.and_then(|it| it.map()).is_none_or(|map| map.members.len() < 2);
@@ -89,17 +89,17 @@ impl SimCluster {
     pub fn lose_disks(&mut self, node: u32) {
         self.crash(node);
         let at = self.now().0;
-        self.give_new_disks(node);
-        self.book.mark(Mark::DiskLost { node, at });
+        self.replace_disks(node);
+        self.history_log.mark(Mark::DiskLost { node, at });
     }
 
-    pub(super) fn give_new_disks(&mut self, node: u32) {
+    pub(super) fn replace_disks(&mut self, node: u32) {
         self.restored.remove(&node);
         let seed = self.rng.next_u64();
         for host in &mut self.nodes[node as usize].hosts {
-            let Host { place, group, boot_epoch, .. } = *host;
+            let Host { address, group, boot_epoch, .. } = *host;
             let disk = disk_options(seed ^ u64::from(group), self.disk_nanos_max);
-            *host = Host::new(place, group, &self.executor, disk, boot_epoch);
+            *host = Host::new(address, group, &self.executor, disk, boot_epoch);
         }
     }
 
@@ -107,7 +107,7 @@ impl SimCluster {
         let now = self.now();
         self.resume(node);
         self.end_disk_fault(node);
-        self.book.mark(Mark::Crashed { node, at: now.0 });
+        self.history_log.mark(Mark::Crashed { node, at: now.0 });
         self.network.node_ended(node);
         let ended = &mut self.nodes[node as usize];
         ended.wanted = false;
@@ -137,7 +137,7 @@ impl SimCluster {
         if node.paused != paused && !(paused && node.hosts.iter().all(Host::is_down)) {
             if !paused {
                 let (from, until) = (node.paused_at.0, now.0);
-                self.book.mark(Mark::Stood { node: number, from, until });
+                self.history_log.mark(Mark::Stood { node: number, from, until });
             }
             (node.paused, node.paused_at, node.disturbed) = (paused, now, now);
             for host in &node.hosts {
@@ -152,7 +152,7 @@ impl SimCluster {
         if let Some(from) = self.nodes[node as usize].disk_faulty_since.take() {
             let until = self.now().after_nanos(late);
             self.settles_at = self.settles_at.max(until);
-            self.book.mark(Mark::Stood { node, from: from.0, until: until.0 });
+            self.history_log.mark(Mark::Stood { node, from: from.0, until: until.0 });
         }
     }
 
@@ -175,7 +175,7 @@ impl SimCluster {
             && 2 * members.iter().copied().filter(|node| is_off(node)).count() < members.len();
         let skew_us = micros.unsigned_abs();
         let seen = if is_outvoted { skew_us.min(CLOCK_OFFSET_MAX_US) } else { skew_us };
-        self.book.note_skew(seen);
+        self.history_log.note_skew(seen);
         let node = &mut self.nodes[node as usize];
         node.hosts.iter().for_each(|host| host.runtime.set_wall_offset(micros));
     }

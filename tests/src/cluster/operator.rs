@@ -106,7 +106,7 @@ impl Operator {
     }
 
     /// An operator that makes the requested changes of membership.
-    pub(super) fn steward(index: u32, nodes: u32, seed: u64, now: Instant) -> Operator {
+    pub(super) fn membership_operator(index: u32, nodes: u32, seed: u64, now: Instant) -> Operator {
         let script = Some(VecDeque::new());
         Operator { script, ..Operator::new(index, nodes, seed, now) }
     }
@@ -299,13 +299,13 @@ impl Operator {
         actions: &mut Vec<ClientAction>,
     ) {
         let Some(connection) = self.connection.as_mut().filter(|it| it.key == key) else { return };
-        let (mut answered, mut opened, mut goodbye) = (None, false, false);
+        let (mut answered, mut opened, mut is_close_received) = (None, false, false);
         let mut visit = |event: WireEvent<'_>| match event {
             WireEvent::Welcome(_) => opened = true,
             WireEvent::Reply(reply) => {
                 answered = Some((reply.id, reply.status, reply.body.to_vec()));
             }
-            WireEvent::Goodbye { .. } => goodbye = true,
+            WireEvent::Goodbye { .. } => is_close_received = true,
             WireEvent::OldMap { .. } | WireEvent::TimedOut { .. } => {}
         };
         let received = connection.wire.receive(bytes, &mut visit);
@@ -325,7 +325,7 @@ impl Operator {
             self.next_at = now.after_nanos(self.rng.between(0, 200 * MS));
         }
         match received {
-            Ok(()) if goodbye && self.waiting.is_none() => self.disconnect(now, actions),
+            Ok(()) if is_close_received && self.waiting.is_none() => self.disconnect(now, actions),
             Ok(()) => {}
             Err(Lost::Refused { .. }) => self.disconnect(now, actions),
             Err(lost) => panic!("operator {}: {lost}", self.number),

@@ -63,8 +63,8 @@ impl SimCluster {
             for key in 0..target.keys {
                 // A restore may contain a value that a register has accepted and not yet chosen.
                 let is_read = target.namespace != REGISTERS;
-                let read =
-                    is_read.then(|| self.book.begin_read(now, client, target.namespace, key));
+                let read = is_read
+                    .then(|| self.history_log.begin_read(now, client, target.namespace, key));
                 reads.push((target.namespace, key, read));
             }
         }
@@ -155,17 +155,17 @@ impl SimCluster {
             let records = records.map_or(&[][..], Vec::as_slice);
             let values = live_values(records, mode, WallMicros(point.time_us));
             let values = values.iter().map(|it| (it.version, it.expiry_ms, &it.value[..]));
-            let values = self.book.seen(key, values);
+            let values = self.history_log.seen(key, values);
             found.entry(namespace).or_default().push((key, values.clone()));
             let Some(read) = read else { continue };
-            let replicas = self.book.replicas(namespace);
+            let replicas = self.history_log.replicas(namespace);
             // Whatever is missing, a restore that succeeds overlaps every majority.
             let present =
                 replicas.saturating_sub(u8::try_from(restored.missing).unwrap_or(u8::MAX));
             let overlapping = if self.centres == 1 { replicas - replicas / 2 } else { 0 };
             let primaries = present.max(overlapping);
             let reading = Reading { values, as_of: Timestamp::ZERO, answers: primaries, primaries };
-            self.book.end_read(namespace, read, point.latest, Answer::Values(reading));
+            self.history_log.end_read(namespace, read, point.latest, Answer::Values(reading));
         }
         let histories: BTreeMap<_, _> = self.histories().collect();
         let began = |(namespace, keys): (&NamespaceId, &Vec<(u32, Vec<Seen>)>)| {

@@ -27,8 +27,8 @@ impl Host {
 
     /// Whether the other shard's directory is the one that its node used last, as far as this shard
     /// knows.
-    fn knows_no_better(&self, other: &Host) -> bool {
-        let seen = self.boots.last_seen.get(&(origin_of(other.place.node), other.place.shard));
+    fn assumes_directory_current(&self, other: &Host) -> bool {
+        let seen = self.boots.last_seen.get(&(origin_of(other.address.node), other.address.shard));
         seen.is_none_or(|seen| other.boots.own.follows(seen))
     }
 }
@@ -50,7 +50,7 @@ impl SimCluster {
         }
         self.restored.insert(node);
         let at = self.now().0;
-        self.book.mark(Mark::DiskLost { node, at });
+        self.history_log.mark(Mark::DiskLost { node, at });
     }
 
     /// The number of copies that were refused.
@@ -59,8 +59,8 @@ impl SimCluster {
         self.copies_refused
     }
 
-    fn host(&self, place: ShardAddress) -> &Host {
-        &self.nodes[place.node as usize].hosts[place.shard as usize]
+    fn host(&self, address: ShardAddress) -> &Host {
+        &self.nodes[address.node as usize].hosts[address.shard as usize]
     }
 
     /// Whether some node would recognize the node's disks as a copy, but none such is reachable.
@@ -77,7 +77,7 @@ impl SimCluster {
             let others = self.nodes[*other as usize].hosts.iter();
             let mut pairs = others.zip(&self.nodes[node as usize].hosts);
             !self.kept_down.contains(other)
-                && pairs.any(|(queried, own)| !queried.knows_no_better(own))
+                && pairs.any(|(queried, own)| !queried.assumes_directory_current(own))
         };
         let mut knowing = (0..self.node_count()).filter(knows).peekable();
         knowing.peek().is_some() && !knowing.any(|other| self.can_query(node, other))
@@ -93,11 +93,11 @@ impl SimCluster {
 
     /// Called when all shards of a node have opened: the other nodes check whether its disks are
     /// current.
-    pub(super) fn call_the_roll(&mut self, node: u32) {
+    pub(super) fn check_disks_are_current(&mut self, node: u32) {
         let is_refused = (0..self.node_count()).filter(|it| self.can_query(node, *it)).any(|it| {
             let mut pairs =
                 self.nodes[it as usize].hosts.iter().zip(&self.nodes[node as usize].hosts);
-            pairs.any(|(queried, own)| !queried.knows_no_better(own))
+            pairs.any(|(queried, own)| !queried.assumes_directory_current(own))
         });
         self.kept_down.remove(&node);
         if is_refused && self.common.knows_copies {
@@ -119,7 +119,7 @@ impl SimCluster {
             // It was in flight when its sender stopped.
             return true;
         }
-        let copy = match (to.knows_no_better(from), from.knows_no_better(to)) {
+        let copy = match (to.assumes_directory_current(from), from.assumes_directory_current(to)) {
             (false, _) => packet.from.node,
             (_, false) => packet.to.node,
             _ => {
@@ -145,10 +145,10 @@ impl SimCluster {
             self.broken.push(Violation { checker: "copies", key: 0, event: None, what });
         }
         self.end(node);
-        self.give_new_disks(node);
+        self.replace_disks(node);
         // While it was isolated it may have acknowledged writes that need no other node.
         let at = self.now().0;
-        self.book.mark(Mark::DiskLost { node, at });
+        self.history_log.mark(Mark::DiskLost { node, at });
         self.start(node);
     }
 }

@@ -15,7 +15,7 @@ use annulus_node::metadata::users::{SecretHash, right};
 use super::{LWW, SimCluster};
 
 /// The user of all others.
-pub(super) const EVERYBODY: &str = "everybody";
+pub(super) const DEFAULT_USER: &str = "everybody";
 pub(super) const RESTRICTED: &str = "restricted";
 
 pub(super) fn login(name: &str) -> Login {
@@ -39,7 +39,7 @@ fn add(name: &str, cluster: &[&str], on_default: &[&str]) -> Command {
 /// The schema with both users.
 pub(super) fn with_users(schema: Schema) -> Schema {
     let schema = schema.with_secret(ClusterSecret([9; 32]));
-    let users = [add(EVERYBODY, &["admin"], &["read"]), add(RESTRICTED, &[], &["write"])];
+    let users = [add(DEFAULT_USER, &["admin"], &["read"]), add(RESTRICTED, &[], &["write"])];
     users.into_iter().fold(schema, |schema, user| {
         let added = SchemaChange::Namespaces(user).apply(&schema, Compression::None);
         added.expect("a user can be added").changed.expect("there is one more")

@@ -77,8 +77,8 @@ impl Streams {
     }
 
     /// Connects a client to the shard.
-    pub(super) fn open(&mut self, now: Instant, key: ConnectionKey, place: ShardAddress) {
-        self.launch(now, key, true, Delivery::ToShard(place, Input::Opened(key)));
+    pub(super) fn open(&mut self, now: Instant, key: ConnectionKey, address: ShardAddress) {
+        self.launch(now, key, true, Delivery::ToShard(address, Input::Opened(key)));
     }
 
     /// Sends bytes to the shard.
@@ -86,11 +86,11 @@ impl Streams {
         &mut self,
         now: Instant,
         key: ConnectionKey,
-        place: ShardAddress,
+        address: ShardAddress,
         bytes: Vec<u8>,
     ) {
         for piece in self.pieces(bytes) {
-            self.launch(now, key, true, Delivery::ToShard(place, Input::Bytes(key, piece)));
+            self.launch(now, key, true, Delivery::ToShard(address, Input::Bytes(key, piece)));
         }
     }
 
@@ -119,9 +119,9 @@ impl Streams {
         &mut self,
         now: Instant,
         key: ConnectionKey,
-        place: ShardAddress,
+        address: ShardAddress,
     ) {
-        self.launch(now, key, true, Delivery::ToShard(place, Input::Closed(key)));
+        self.launch(now, key, true, Delivery::ToShard(address, Input::Closed(key)));
     }
 
     fn pieces(&mut self, mut bytes: Vec<u8>) -> Vec<Vec<u8>> {

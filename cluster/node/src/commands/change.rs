@@ -4,7 +4,7 @@
 //! them one after the other (`consensus.rs`). A command is parsed into one of these where it arrives.
 
 use annulus_cluster::member::Weight;
-use annulus_cluster::rebalance::{ClusterMap, MapMember, MemberPlace, Refused};
+use annulus_cluster::rebalance::{ClusterMap, MapMember, MemberLocation, Refused};
 use annulus_cluster::{NodeId, NodeInfo};
 use annulus_engine::model::WallMicros;
 use annulus_net::wire::Versions;
@@ -19,7 +19,9 @@ use crate::commands::{
     permissions, user_set,
 };
 use crate::metadata::compression::Compression;
-use crate::metadata::member_commands::{Join, Joined, Places, Raise, Readdress, Weigh, Which};
+use crate::metadata::member_commands::{
+    Join, Joined, MemberArgs, MemberLocations, Raise, Readdress, WeightArgs,
+};
 use crate::metadata::namespaces::{Refusal, Schema};
 use crate::metadata::upgrade;
 
@@ -34,15 +36,15 @@ pub enum SchemaChange {
     /// Add a node.
     Join(Join),
     /// Remove a member after other nodes have taken over its partitions.
-    Leave(Which),
+    Leave(MemberArgs),
     /// Replace a member that will not come back.
-    Replace(Which),
+    Replace(MemberArgs),
     /// Change a member's share of the data.
-    Weigh(Weigh),
+    Weigh(WeightArgs),
     /// Change a member's address.
     Readdress(Readdress),
     /// Correct data centres, racks and weights of members.
-    Place(Places),
+    Place(MemberLocations),
     /// Split each partition in two.
     Split,
     /// Raise the level of formats and messages that the members use.
@@ -205,26 +207,26 @@ impl SchemaChange {
                 let info = NodeInfo { id, peer, client: String::new(), dc, rack, weight };
                 joined = Some(map.join(info).map_err(refused)?);
             }
-            SchemaChange::Leave(Which { node }) => {
+            SchemaChange::Leave(MemberArgs { node }) => {
                 map.leave(NodeId(*node), copies).map_err(refused)?;
                 reply = json!({ "leaving": node });
             }
-            SchemaChange::Replace(Which { node }) => {
+            SchemaChange::Replace(MemberArgs { node }) => {
                 map.replace(NodeId(*node), copies).map_err(refused)?;
                 reply = json!({ "replaced": node });
             }
-            SchemaChange::Weigh(Weigh { node, weight: of_ring }) => {
+            SchemaChange::Weigh(WeightArgs { node, weight: of_ring }) => {
                 map.weigh(NodeId(*node), weight(*of_ring)?).map_err(refused)?;
             }
             SchemaChange::Split => {
                 map.split().map_err(refused)?;
                 reply = json!({ "partitions": map.partitions().count() });
             }
-            SchemaChange::Place(Places { places }) => {
+            SchemaChange::Place(MemberLocations { places }) => {
                 let place = |member: &MapMember| {
                     Some(places.get(&member.info.id.0)?.or_as_in(&member.info))
                 };
-                let places: Vec<MemberPlace> = known.members.iter().filter_map(place).collect();
+                let places: Vec<MemberLocation> = known.members.iter().filter_map(place).collect();
                 for place in &places {
                     text("data centre", &place.dc)?;
                     text("rack", &place.rack)?;
@@ -265,8 +267,8 @@ impl SchemaChange {
             let catalogue_base64 = STANDARD.encode(changed.encode());
             reply = json!(Joined { id: id.0, catalogue_base64 });
         }
-        let is_news = changed != *schema;
-        Ok(NsOutcome { changed: is_news.then_some(changed), reply })
+        let is_changed = changed != *schema;
+        Ok(NsOutcome { changed: is_changed.then_some(changed), reply })
     }
 }
 

@@ -12,7 +12,7 @@ use annulus_net::wire::status::Status;
 
 use crate::commands::change::SchemaChange;
 use crate::commands::{AdminCommand, NsOutcome};
-use crate::metadata::member_commands::WantedPlace;
+use crate::metadata::member_commands::ConfiguredLocation;
 use crate::metadata::namespaces::{Mode, Schema};
 use crate::metrics::{Gauges, ReplicationLag, ShardMetrics, ShardSnapshot};
 
@@ -81,8 +81,8 @@ pub trait NodeServices {
     fn note_moved(&self, _node: NodeId, _address: &str) {}
 
     /// The location of this node, as configured at its start.
-    fn wanted_place(&self) -> WantedPlace {
-        WantedPlace::default()
+    fn wanted_place(&self) -> ConfiguredLocation {
+        ConfiguredLocation::default()
     }
 
     /// Rings that another thread has computed for the newest schema. Missing ones are computed in the shard's

@@ -22,7 +22,7 @@ use crate::context::reply::{ReadKey, WriteError};
 use crate::context::sizes::Counted;
 use crate::context::view::ReplicaStatus;
 use crate::context::writes::WriteSample;
-use crate::metadata::member_commands::Places;
+use crate::metadata::member_commands::MemberLocations;
 
 /// The result of a task.
 pub(crate) enum Done {
@@ -60,7 +60,7 @@ pub(crate) enum Done {
         level: Result<u16, String>,
     },
     /// The locations of all members; `None` if some did not reply.
-    Places(Option<Places>),
+    Places(Option<MemberLocations>),
     /// The register of namespaces has completed a change.
     Changed(Changed),
     /// A node has replied to a schema that truncates namespaces, or has failed to.

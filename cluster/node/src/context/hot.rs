@@ -1,6 +1,6 @@
 //! Keys and partitions that get the most load.
 //!
-//! Invariant: a request costs a subtraction; only one in many is looked at, as many as [`LOOKS`] in a window whatever
+//! Invariant: a request costs a subtraction; only one in many is looked at, as many as [`SAMPLES_PER_WINDOW`] in a window whatever
 //! the load is. Memory is bounded: a new key takes the place of the one with the least load, and its count (Metwally,
 //! Agrawal, El Abbadi, "Efficient Computation of Frequent and Top-k Elements in Data Streams", 2005).
 
@@ -13,9 +13,9 @@ use annulus_net::wire::operation::Operation;
 /// Time over which load is counted, in nanoseconds.
 const WINDOW_NANOS: u64 = 10_000_000_000;
 /// Requests that are looked at in a window, about.
-const LOOKS: u64 = 8192;
+const SAMPLES_PER_WINDOW: u64 = 8192;
 /// Their rate is checked each time that so many were looked at.
-const STEP_LOOKS: u64 = 1024;
+const SAMPLES_PER_STEP: u64 = 1024;
 /// Keys that are counted at a time.
 const KEYS_MAX: usize = 128;
 
@@ -89,12 +89,12 @@ impl HotKeys {
         if self.left > 0 {
             self.left -= 1;
         } else {
-            self.look_at(now, partition_bits, request);
+            self.sample_request(now, partition_bits, request);
         }
     }
 
     #[cold]
-    fn look_at(&mut self, now: Instant, partition_bits: u32, request: &Operation<'_>) {
+    fn sample_request(&mut self, now: Instant, partition_bits: u32, request: &Operation<'_>) {
         self.turn(now);
         self.looked_at += 1;
         let (weight, token) = (self.weight, request.token());
@@ -124,9 +124,9 @@ impl HotKeys {
             Operation::Put(_) | Operation::Delete(_) => found.writes += weight,
         }
         assert!(self.load.keys.len() <= KEYS_MAX, "the number of counted keys is bounded");
-        if self.looked_at.is_multiple_of(STEP_LOOKS) {
+        if self.looked_at.is_multiple_of(SAMPLES_PER_STEP) {
             let nanos = now.nanos_since(std::mem::replace(&mut self.step_began, now));
-            if nanos < WINDOW_NANOS / LOOKS * STEP_LOOKS / 2 {
+            if nanos < WINDOW_NANOS / SAMPLES_PER_WINDOW * SAMPLES_PER_STEP / 2 {
                 // More than twice the load that the weight is for.
                 self.weight *= 2;
             }
@@ -145,7 +145,7 @@ impl HotKeys {
         let requests: u64 = load.partitions.values().sum();
         // After a long pause nothing is known of the time just before.
         self.last = if nanos < 2 * WINDOW_NANOS { load } else { Load::default() };
-        self.weight = (requests / LOOKS).max(1);
+        self.weight = (requests / SAMPLES_PER_WINDOW).max(1);
         (self.began, self.step_began, self.looked_at, self.left) = (now, now, 0, 0);
     }
 
@@ -206,17 +206,17 @@ mod tests {
         assert!(cold.map(|it| it.reads).max() < Some(20_000));
         let all: u64 = load.partitions.values().sum();
         assert!((all as f64 / 1e6 - 1.0).abs() < 0.05, "{all}");
-        assert!(load.keys.len() <= KEYS_MAX && hot.looked_at <= 2 * LOOKS);
+        assert!(load.keys.len() <= KEYS_MAX && hot.looked_at <= 2 * SAMPLES_PER_WINDOW);
     }
 
     #[test]
     fn sudden_load_is_sampled_sparsely_but_fully_counted() {
-        let (mut hot, mut looks) = (HotKeys::new(Instant(0)), 0);
+        let (mut hot, mut samples) = (HotKeys::new(Instant(0)), 0);
         for micros in 0..1_000_000 {
-            looks += u64::from(hot.left == 0);
+            samples += u64::from(hot.left == 0);
             hot.note(Instant(micros * 1000), 8, &get(b"key"));
         }
-        assert!(looks <= 2 * LOOKS, "{looks}");
+        assert!(samples <= 2 * SAMPLES_PER_WINDOW, "{samples}");
         let reads = hot.load(Instant(1_000_000_000)).keys[0].reads;
         assert!(reads.abs_diff(1_000_000) < 50_000, "{reads}");
     }

@@ -137,7 +137,7 @@ impl<D: Disk, R: Runtime> Context<D, R> {
     }
 
     /// Executes an operation that needs no other replica.
-    pub(crate) fn carry_out_alone(
+    pub(crate) fn execute_single_replica(
         &mut self,
         target: Target<'_, '_>,
         deadline: Instant,

@@ -22,7 +22,7 @@ const RECORDS: f64 = 32_768.0;
 /// Bytes that are read, about.
 const BYTES: f64 = 32.0 * 1024.0 * 1024.0;
 /// Places in each run of partitions from which records are read.
-const PLACES: u64 = 8;
+const SAMPLE_RANGES: u64 = 8;
 /// Shortest pause between two counts, in nanoseconds.
 const PAUSE_NANOS: u64 = 5_000_000_000;
 /// A pause is this many times as long as the count before it.
@@ -62,19 +62,19 @@ impl Sizes {
 }
 
 /// Splits runs of neighbouring partitions into pieces, and takes the first `part` of each.
-fn places(runs: &[TokenRange], part: f64) -> Vec<TokenRange> {
+fn sample_ranges(runs: &[TokenRange], part: f64) -> Vec<TokenRange> {
     let mut places = Vec::new();
     for run in runs {
-        let piece = (run.last.0 - run.first.0) / PLACES;
+        let piece = (run.last.0 - run.first.0) / SAMPLE_RANGES;
         #[expect(
             clippy::cast_possible_truncation,
             clippy::cast_sign_loss,
             reason = "part is in 0..=1"
         )]
         let taken = (piece as f64 * part) as u64;
-        for place in 0..PLACES {
+        for place in 0..SAMPLE_RANGES {
             let first = run.first.0 + place * piece;
-            let last = match (part >= 1.0, place == PLACES - 1) {
+            let last = match (part >= 1.0, place == SAMPLE_RANGES - 1) {
                 (true, true) => run.last.0,
                 (true, false) => first + piece - 1,
                 (false, _) => first + taken.min(piece - 1),
@@ -118,7 +118,7 @@ pub(crate) fn turn<D: Disk, R: Runtime>(cx: &mut Context<D, R>) {
     cx.spawn(async move {
         let mut found: BTreeMap<NamespaceId, StoredSize> = BTreeMap::new();
         let mut expires = None;
-        for range in places(&runs, part) {
+        for range in sample_ranges(&runs, part) {
             let request =
                 ScanRequest { range, after: None, namespace: None, newer_than: Timestamp::ZERO };
             let mut count = |record: &RecordRef<'_>| {
@@ -172,7 +172,7 @@ mod tests {
     fn samples_cover_small_store_fully_and_large_store_partly() {
         let run = |first, last| TokenRange { first: Token(first), last: Token(last) };
         let runs = [run(0, 1023), run(u64::MAX - 4_095, u64::MAX)];
-        let all = places(&runs, 1.0);
+        let all = sample_ranges(&runs, 1.0);
         assert_eq!(all.len(), 16);
         for two in all.windows(2).filter(|two| two[1].first != runs[1].first) {
             assert_eq!(two[0].last.0 + 1, two[1].first.0);
@@ -181,7 +181,8 @@ mod tests {
             (all[0].first, all[7].last, all[15].last),
             (Token(0), Token(1023), Token(u64::MAX))
         );
-        let covered: u64 = places(&runs, 0.25).iter().map(|it| it.last.0 - it.first.0 + 1).sum();
+        let covered: u64 =
+            sample_ranges(&runs, 0.25).iter().map(|it| it.last.0 - it.first.0 + 1).sum();
         assert!((1_200..1_400).contains(&covered), "{covered}");
     }
 }

@@ -107,7 +107,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
                 return Verdict::Close;
             }
         };
-        Connections::attend(&mut self.connections.attention, connection, &mut session);
+        Connections::watch_output(&mut self.connections.attention, connection, &mut session);
         self.connections.sessions.insert(connection, session);
         verdict
     }

@@ -43,7 +43,7 @@ enum Stage<D: Disk, R: Runtime> {
 }
 
 /// Reopens a shard after its log was poisoned.
-pub(crate) struct Revival<D: Disk, R: Runtime> {
+pub(crate) struct Reopener<D: Disk, R: Runtime> {
     stage: Stage<D, R>,
     /// Attempts since the shard last worked for [`HEALTHY_NANOS`].
     attempts: u32,
@@ -51,13 +51,13 @@ pub(crate) struct Revival<D: Disk, R: Runtime> {
     since: Option<Instant>,
 }
 
-impl<D: Disk, R: Runtime> Default for Revival<D, R> {
-    fn default() -> Revival<D, R> {
-        Revival { stage: Stage::Well, attempts: 0, since: None }
+impl<D: Disk, R: Runtime> Default for Reopener<D, R> {
+    fn default() -> Reopener<D, R> {
+        Reopener { stage: Stage::Well, attempts: 0, since: None }
     }
 }
 
-impl<D: Disk, R: Runtime> Revival<D, R> {
+impl<D: Disk, R: Runtime> Reopener<D, R> {
     /// When the next attempt is due.
     pub(crate) fn next_timeout(&self) -> Option<Instant> {
         match self.stage {

@@ -39,12 +39,12 @@ impl Responder for Clients<'_> {
                 cx.admission.answered();
                 // The connection may have been closed since the request began.
                 let Some(session) = self.connections.sessions.get_mut(connection) else { return };
-                if session.order.finish(ticket.place()) {
+                if session.order.finish(ticket.tag()) {
                     self.connections.unblocked.push(connection);
                 }
                 if let Some(out) = self.wires.out(connection) {
                     answer.to_connection(&mut session.wire.replies(out), ticket);
-                    Connections::attend(&mut self.connections.attention, connection, session);
+                    Connections::watch_output(&mut self.connections.attention, connection, session);
                 }
             }
             Origin::Batch { batch, index, verb, place } => {
@@ -100,7 +100,7 @@ impl Responder for Clients<'_> {
                 && let Some(out) = self.wires.out(connection)
             {
                 session.wire.replies(out).page(ticket, page, next);
-                Connections::attend(&mut self.connections.attention, connection, session);
+                Connections::watch_output(&mut self.connections.attention, connection, session);
             }
         } else {
             let body = page.into_body(next);
@@ -119,7 +119,7 @@ impl Clients<'_> {
             && let Some(out) = self.wires.out(done.connection)
         {
             session.wire.replies(out).batch(ticket, done.results);
-            Connections::attend(&mut self.connections.attention, done.connection, session);
+            Connections::watch_output(&mut self.connections.attention, done.connection, session);
         }
     }
 
@@ -135,7 +135,7 @@ impl Clients<'_> {
                     && let Some(out) = self.wires.out(connection)
                 {
                     session.wire.replies(out).json(ticket, json);
-                    Connections::attend(&mut self.connections.attention, connection, session);
+                    Connections::watch_output(&mut self.connections.attention, connection, session);
                 }
             }
             (Ok(json), origin) => {

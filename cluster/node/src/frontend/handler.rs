@@ -75,7 +75,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
             return replies.failure(ticket, &denial.failure());
         }
         let parent = ParentRequest::Single(ticket);
-        self.carry_out_in_order(connection, order, replies, parent, moment, &operation);
+        self.execute_in_order(connection, order, replies, parent, moment, &operation);
     }
 
     fn handle_command(
@@ -157,7 +157,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
                 continue;
             }
             let parent = ParentRequest::Batch(&mut results, id, index);
-            self.carry_out_in_order(connection, order, replies, parent, moment, &operation);
+            self.execute_in_order(connection, order, replies, parent, moment, &operation);
         }
         if results.is_complete() {
             self.cx.admission.answered();

@@ -4,29 +4,29 @@
 use std::collections::BTreeMap;
 
 use annulus_cluster::NodeInfo;
-use annulus_cluster::rebalance::MemberPlace;
+use annulus_cluster::rebalance::MemberLocation;
 use serde::{Deserialize, Serialize};
 
 use crate::metadata::members::weight_of;
 
 /// A node joins: [`Join`]. The reply is a [`Joined`].
 pub const JOIN: &str = "members.join";
-/// Removes a member: [`Which`].
+/// Removes a member: [`MemberArgs`].
 pub const LEAVE: &str = "members.leave";
-/// Replaces a member that will not come back: [`Which`].
+/// Replaces a member that will not come back: [`MemberArgs`].
 pub const REPLACE: &str = "members.replace";
-/// Changes a member's share of the data: [`Weigh`].
+/// Changes a member's share of the data: [`WeightArgs`].
 pub const WEIGH: &str = "members.weight";
 /// Changes a member's address: [`Readdress`].
 pub const READDRESS: &str = "members.address";
 /// Announces that a member will be stopped for a while, and must not be replaced meanwhile: [`Drain`]. All
 /// members keep it in memory, and send it to those that start.
 pub const DRAIN: &str = "members.drain";
-/// Stops a member as SIGTERM does: [`Which`].
+/// Stops a member as SIGTERM does: [`MemberArgs`].
 pub const STOP: &str = "members.stop";
 /// Passes a planned stop on to another member: [`Planned`].
 pub const PLANNED: &str = "members.planned";
-/// Asks a member for its configured location; no arguments. The reply is a [`WantedPlace`].
+/// Asks a member for its configured location; no arguments. The reply is a [`ConfiguredLocation`].
 pub const GET_LOCATION: &str = "members.where";
 
 #[doc(hidden)]
@@ -75,20 +75,26 @@ pub struct Joined {
 /// Arguments of [`LEAVE`], [`REPLACE`] and [`STOP`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Which {
+pub struct MemberArgs {
     /// The member's id.
     pub node: u32,
 }
 
+#[doc(hidden)]
+pub use self::MemberArgs as Which;
+
 /// Arguments of [`WEIGH`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Weigh {
+pub struct WeightArgs {
     /// The member's id.
     pub node: u32,
     /// Weight on the ring, where 1024 is the default.
     pub weight: u32,
 }
+
+#[doc(hidden)]
+pub use self::WeightArgs as Weigh;
 
 /// Arguments of [`DRAIN`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -115,7 +121,7 @@ pub struct Planned {
 /// The configured location of a member; `None` where nothing is configured.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct WantedPlace {
+pub struct ConfiguredLocation {
     /// Data centre.
     pub dc: Option<String>,
     /// Rack.
@@ -124,11 +130,14 @@ pub struct WantedPlace {
     pub weight: Option<u32>,
 }
 
-impl WantedPlace {
+#[doc(hidden)]
+pub use self::ConfiguredLocation as WantedPlace;
+
+impl ConfiguredLocation {
     /// The configured location, completed from the topology.
     #[must_use]
-    pub fn or_as_in(&self, info: &NodeInfo) -> MemberPlace {
-        MemberPlace {
+    pub fn or_as_in(&self, info: &NodeInfo) -> MemberLocation {
+        MemberLocation {
             node: info.id,
             dc: self.dc.clone().unwrap_or_else(|| info.dc.clone()),
             rack: self.rack.clone().unwrap_or_else(|| info.rack.clone()),
@@ -139,17 +148,20 @@ impl WantedPlace {
     /// Whether the topology agrees with the configured location.
     #[must_use]
     pub fn is_as_in(&self, info: &NodeInfo) -> bool {
-        let MemberPlace { node: _, dc, rack, weight } = self.or_as_in(info);
+        let MemberLocation { node: _, dc, rack, weight } = self.or_as_in(info);
         (dc, rack, weight) == (info.dc.clone(), info.rack.clone(), info.weight)
     }
 }
 
 /// The locations of all members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Places {
+pub struct MemberLocations {
     /// By the members' ids.
-    pub places: BTreeMap<u32, WantedPlace>,
+    pub places: BTreeMap<u32, ConfiguredLocation>,
 }
+
+#[doc(hidden)]
+pub use self::MemberLocations as Places;
 
 /// Arguments of [`READDRESS`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

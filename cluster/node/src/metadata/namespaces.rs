@@ -858,8 +858,8 @@ fn check_name(what: &str, name: &str) -> Result<(), Refusal> {
 /// Applies settings to a namespace, if the result is valid.
 fn changed(mut namespace: Namespace, settings: &Settings) -> Result<Namespace, Refusal> {
     if let Some(dc) = &settings.dc {
-        let is_news = dc.len() > 1 && namespace.dc.len() <= 1;
-        if is_news && settings.mode.unwrap_or(namespace.mode) != Mode::Linearizable {
+        let is_new = dc.len() > 1 && namespace.dc.len() <= 1;
+        if is_new && settings.mode.unwrap_or(namespace.mode) != Mode::Linearizable {
             // The default level does not wait for other data centres.
             for level in [&mut namespace.w, &mut namespace.r] {
                 if *level == Level::Quorum {

@@ -31,12 +31,12 @@ const REST_NANOS: u64 = 200_000_000;
 pub(super) struct AntiEntropy {
     pub(super) next_exchange: Instant,
     /// For gaps, hints and splits.
-    next_look: Instant,
+    next_check: Instant,
 }
 
 impl AntiEntropy {
     pub(super) fn new(now: Instant) -> AntiEntropy {
-        AntiEntropy { next_exchange: now, next_look: now }
+        AntiEntropy { next_exchange: now, next_check: now }
     }
 
     /// Runs what is due; messages leave with the other envelopes. Returns whether partitions are to be
@@ -53,7 +53,7 @@ impl AntiEntropy {
             return false;
         }
         let mut view = View { shard: &cx.store, wall: cx.wall };
-        let AntiEntropy { next_exchange, next_look } = self;
+        let AntiEntropy { next_exchange, next_check } = self;
         let tracking = &mut replica.tracking;
         let Network { outbox, peers, .. } = &mut cx.network;
         tracking.poll(cx.now, &mut view, &mut |to, message| {
@@ -74,9 +74,9 @@ impl AntiEntropy {
         *next_exchange = cx.now.after_nanos(pause);
         // Both scan every partition, and neither is urgent.
         let (mut closed, mut done) = (Vec::new(), Vec::new());
-        let is_time_to_look = cx.now >= *next_look;
-        if is_time_to_look {
-            *next_look = cx.now.after_nanos(REST_NANOS);
+        let is_check_due = cx.now >= *next_check;
+        if is_check_due {
+            *next_check = cx.now.after_nanos(REST_NANOS);
             done = tracking.fallbacks_done(&view);
             if cx.store.lost_after().is_some() {
                 closed = tracking.gaps_closed(&view);
@@ -108,7 +108,7 @@ impl AntiEntropy {
             tracing::debug!(partition = partition.0, "dropping hints: all replicas have them");
             let _ = cx.store.drop_partition(partition);
         }
-        if is_time_to_look {
+        if is_check_due {
             replica.hints.forget_gone(cx);
         }
         replica.hints.announce(cx, &replica.tracking);
@@ -118,8 +118,7 @@ impl AntiEntropy {
         catch_up.expire(cx, &mut replica.tracking);
         rebuild.turn(cx);
         // The log could not take the split when the topology arrived.
-        is_time_to_look
-            && cx.schema.map().is_some_and(|map| map.splits > cx.map.partitioning().splits)
+        is_check_due && cx.schema.map().is_some_and(|map| map.splits > cx.map.partitioning().splits)
     }
 }
 

@@ -39,7 +39,7 @@ use crate::context::Context;
 use crate::context::admin::AdminJob;
 use crate::context::answer::{Answer, Origin, Responder};
 use crate::context::done::Done;
-use crate::metadata::member_commands::Which;
+use crate::metadata::member_commands::MemberArgs;
 use crate::metadata::namespaces::DEFAULT_NAME;
 use crate::replication::consensus::Registers;
 use crate::replication::coordinator::forward::{Forwards, PendingReply};
@@ -238,7 +238,7 @@ impl Commands<'_> {
         cx: &mut Context<D, R>,
         origin: Origin,
         deadline: Instant,
-        which: Which,
+        which: MemberArgs,
     ) {
         let (node, command) = (NodeId(which.node), Command::MembersStop(which));
         if node == cx.network.topology.own() {

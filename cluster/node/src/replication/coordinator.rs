@@ -302,7 +302,7 @@ impl Replication {
         }
         // Fast path of a single node.
         if namespace.mode == Mode::Lww && cx.network.topology.is_alone() && !needs_others(request) {
-            return cx.carry_out_alone(target, deadline, request);
+            return cx.execute_single_replica(target, deadline, request);
         }
         if namespace.mode == Mode::Linearizable {
             return self.coordinate_key(cx, target, deadline, hops, request, namespace);

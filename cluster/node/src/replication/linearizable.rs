@@ -182,7 +182,7 @@ impl Keys {
         let Some(operation) = self.operations.get(&id) else { return };
         let key = (operation.namespace, operation.key.as_slice());
         let kept = self.recent.take(token, key, operation.epoch);
-        self.drive(id, |machine, out| machine.turn_came(moment, kept, out));
+        self.drive(id, |machine, out| machine.begin_after_queue(moment, kept, out));
     }
 
     /// Keeps what a majority has accepted, for the next write of the key.
@@ -391,10 +391,10 @@ impl Keys {
         let found = Some(shown.head.is_some());
         self.note(id, |trace| trace.replied(moment.now, from, what, Timestamp::ZERO, found));
         let shown = (shown, memory, whole.is_some());
-        let is_news =
+        let is_new =
             self.drive(id, |machine, out| machine.handle_reply(moment, from, ballot, shown, out));
         if let (Some(true), Some(whole), Some(operation)) =
-            (is_news, whole, self.operations.get_mut(&id))
+            (is_new, whole, self.operations.get_mut(&id))
         {
             operation.whole.insert(from, whole);
         }

@@ -129,7 +129,7 @@ impl Replication {
                 self.replica.read(cx, PeerRequest { from, id }, token, namespace, key, want);
             }
             PeerMessage::Forward { .. } => {
-                return self.carry_out_forwarded(cx, from, &message, may_wait, clients);
+                return self.serve_forwarded(cx, from, &message, may_wait, clients);
             }
             PeerMessage::WriteDone { id, result } => match WriteId::decode(id) {
                 WriteId::Replicated(op) => self.operations.write_done(cx, from.node, op, result),
@@ -290,7 +290,7 @@ impl Replication {
     }
 
     /// Executes a forwarded request, unless it is early and `may_wait`.
-    fn carry_out_forwarded<D: Disk, R: Runtime>(
+    fn serve_forwarded<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         from: PeerShard,

@@ -133,8 +133,8 @@ pub(super) fn follow_address<D: Disk, R: Runtime>(
     cx.services.note_moved(node, address);
     let own = cx.network.topology.own();
     let known = cx.schema.map().and_then(|map| map.member(node));
-    let is_news = known.is_some_and(|it| !peer.is_empty() && it.info.peer.as_bytes() != peer);
-    if is_news && cx.map.own() == PLANNER_SHARD && gossip.planner(&cx.network) == Some(own) {
+    let is_new = known.is_some_and(|it| !peer.is_empty() && it.info.peer.as_bytes() != peer);
+    if is_new && cx.map.own() == PLANNER_SHARD && gossip.planner(&cx.network) == Some(own) {
         tracing::info!(node = node.0, address, "node address changed");
         let peer = address.to_owned();
         registers.submit(cx, SchemaChange::Readdress(Readdress { node: node.0, peer }));

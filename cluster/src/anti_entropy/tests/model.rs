@@ -136,7 +136,7 @@ fn holds(rules: Rules, schedules: u64) -> Counts {
 }
 
 /// Asserts that no schedule fails, without checks of liveness.
-fn holds_quietly(rules: Rules, schedules: u64) {
+fn assert_safety(rules: Rules, schedules: u64) {
     let (bad, counts) = run(Rules { is_lively: false, ..rules }, schedules, 160);
     assert!(bad.is_empty(), "{} of {schedules} schedules, the first: {}", bad.len(), bad[0]);
     assert!(counts.purged > schedules / 2, "{counts:?}");
@@ -183,7 +183,7 @@ fn crashes_lose_no_durable_write() {
     assert!(holds(crashes, 300).voided > 300);
     holds(Rules { mode: Mode::Siblings, ..crashes }, 300);
     // The gap of a fallback replica is never void, so `stable` ends before it: the floor does not.
-    holds_quietly(Rules { mode: Mode::Siblings, purge: Purge::Stable, ..crashes }, 300);
+    assert_safety(Rules { mode: Mode::Siblings, purge: Purge::Stable, ..crashes }, 300);
 }
 
 #[test]
@@ -200,7 +200,7 @@ fn replicas_diverge_without_fill() {
     let late = Rules { slow_percent: 50, loss_percent: 0, keys: 2, fallbacks: 0, ..SIBLINGS };
     let rules =
         Rules { syncs: false, knows_all: true, fallback_percent: 0, purge: Purge::Stable, ..late };
-    holds_quietly(rules, 300);
+    assert_safety(rules, 300);
     fails(Rules { fills: false, ..rules });
 }
 

@@ -66,7 +66,7 @@ enum Event {
 }
 
 type Key = (
-    Inline<ReadTarget, PLACES_MAX>,
+    Inline<ReadTarget, TARGETS_MAX>,
     u64,
     BTreeSet<(NodeId, bool)>,
     BTreeSet<(NodeId, bool)>,
@@ -103,14 +103,14 @@ impl Fixture {
     fn key(&self) -> Key {
         let Fixture { op, requested, answered, failed, damaged, hedged, verdict, .. } =
             self.clone();
-        (op.places, op.merged_digest, requested, answered, failed, damaged, hedged, verdict)
+        (op.targets, op.merged_digest, requested, answered, failed, damaged, hedged, verdict)
     }
 
     fn version(&self, node: NodeId) -> u64 {
         self.versions[node.0 as usize]
     }
 
-    fn happen(&mut self, event: Event) {
+    fn apply_event(&mut self, event: Event) {
         match event {
             Event::Answer(node, is_full) => {
                 self.answered.insert((node, is_full));
@@ -234,8 +234,8 @@ impl Fixture {
         let all = nodes(0..u32::try_from(self.versions.len()).unwrap());
         let usable = all.iter().filter(|node| {
             let requested = self.was_requested(**node);
-            let is_out = self.op.places.iter().any(|place| {
-                place.node == **node && matches!(place.state, State::Failed | State::Unknown)
+            let is_out = self.op.targets.iter().any(|target| {
+                target.node == **node && matches!(target.state, State::Failed | State::Unknown)
             });
             let is_well = **node == NodeId(0) || self.healthy.contains(node);
             let may_count = self.op.requirement.sloppy || self.is_replica(**node);
@@ -273,7 +273,7 @@ impl Fixture {
             }
             for event in fixture.possible() {
                 let mut next = fixture.clone();
-                next.happen(event);
+                next.apply_event(event);
                 if fixture.verdict.is_none() {
                     stack.push(next);
                 }
@@ -333,7 +333,7 @@ fn bounded_staleness_read_finds_fresh_replica_or_fails() {
                 let mut run = fixture;
                 while run.verdict.is_none() {
                     let next = *run.requested.difference(&run.answered).next().unwrap();
-                    run.happen(Event::Answer(next.0, next.1));
+                    run.apply_event(Event::Answer(next.0, next.1));
                 }
                 match run.verdict.unwrap() {
                     Verdict::Done(coverage) => {
@@ -367,7 +367,7 @@ fn read_sees_writes_acknowledged_by_a_quorum() {
                 }
                 for event in fixture.possible() {
                     let mut next = fixture.clone();
-                    next.happen(event);
+                    next.apply_event(event);
                     stack.push(next);
                 }
             }
@@ -383,7 +383,7 @@ fn states_are_fetched_once_per_distinct_digest() {
     let run = |mut fixture: Fixture| {
         while let Some((node, is_full)) = fixture.requested.difference(&fixture.answered).next() {
             let event = Event::Answer(*node, *is_full);
-            fixture.happen(event);
+            fixture.apply_event(event);
         }
         fixture
     };
@@ -398,14 +398,14 @@ fn states_are_fetched_once_per_distinct_digest() {
 fn damaged_range_is_never_reported_absent() {
     let mut fixture =
         Fixture::begin(need(1, 1, 1, false), None, vec![0], nodes(0..1).into_iter().collect());
-    fixture.happen(Event::Unknown(NodeId(0)));
+    fixture.apply_event(Event::Unknown(NodeId(0)));
     assert_eq!(fixture.verdict, Some(Verdict::Corrupt));
     let all: BTreeSet<NodeId> = nodes(0..3).into_iter().collect();
     let mut fixture = Fixture::begin(need(3, 1, 1, false), None, vec![1, 1, 1], all);
-    fixture.happen(Event::Unknown(NodeId(0)));
-    fixture.happen(Event::Fail(NodeId(1)));
+    fixture.apply_event(Event::Unknown(NodeId(0)));
+    fixture.apply_event(Event::Fail(NodeId(1)));
     assert!(fixture.verdict.is_none());
-    fixture.happen(Event::Answer(NodeId(2), true));
+    fixture.apply_event(Event::Answer(NodeId(2), true));
     assert!(matches!(fixture.verdict, Some(Verdict::Done(coverage)) if coverage.answers == 1));
 }
 
@@ -417,7 +417,7 @@ fn unreadable_state_counts_as_no_reply() {
     let broken = Some(&broken.as_ref()).copied();
     assert!(fixture.op.full(NodeId(0), Timestamp(1), true, broken.as_ref()).is_err());
     fixture.advance();
-    fixture.happen(Event::Answer(NodeId(1), true));
+    fixture.apply_event(Event::Answer(NodeId(1), true));
     assert!(matches!(fixture.verdict, Some(Verdict::Done(_))));
 }
 
@@ -506,9 +506,9 @@ proptest! {
                 true => events[usize::from(pick) % events.len()],
                 false => *answers[usize::from(pick) % answers.len()],
             };
-            fixture.happen(event);
+            fixture.apply_event(event);
         }
-        fixture.happen(Event::Deadline);
+        fixture.apply_event(Event::Deadline);
         prop_assert!(fixture.verdict.is_some());
     }
 }

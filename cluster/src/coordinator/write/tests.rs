@@ -65,7 +65,7 @@ enum Event {
 }
 
 /// Applies an event to the operation and to the model, and checks the guarantees.
-fn happen(
+fn apply_event(
     op: &mut WriteOp,
     model: &mut Model,
     event: Event,
@@ -151,7 +151,7 @@ fn walk(op: WriteOp, model: Model, healthy: &BTreeSet<NodeId>) -> usize {
         }
         for event in possible(&op, &model) {
             let (mut next, mut after) = (op, model.clone());
-            happen(&mut next, &mut after, event, healthy);
+            apply_event(&mut next, &mut after, event, healthy);
             if !model.answered {
                 stack.push((next, after));
             }
@@ -192,7 +192,7 @@ fn write_completes_once_and_correctly_in_any_event_order() {
                             Err(refusal) => {
                                 refused += 1;
                                 assert_eq!(refusal.status, Status::UNAVAILABLE);
-                                refused_rightly(&need, me, &healthy, &all);
+                                is_refusal_justified(&need, me, &healthy, &all);
                             }
                         }
                     }
@@ -204,7 +204,12 @@ fn write_completes_once_and_correctly_in_any_event_order() {
 }
 
 /// A write may be refused only if the healthy nodes could not meet the requirement.
-fn refused_rightly(need: &Requirement, me: NodeId, healthy: &BTreeSet<NodeId>, all: &[NodeId]) {
+fn is_refusal_justified(
+    need: &Requirement,
+    me: NodeId,
+    healthy: &BTreeSet<NodeId>,
+    all: &[NodeId],
+) {
     let is_replica = |node: NodeId| node.0 < u32::from(need.n);
     let there = all.iter().filter(|node| **node == me || healthy.contains(node));
     let replicas = there.clone().filter(|node| is_replica(**node)).count();
@@ -397,9 +402,9 @@ proptest! {
                 4..=6 => continue,
                 _ => Event::Deadline,
             };
-            happen(&mut op, &mut model, event, &healthy);
+            apply_event(&mut op, &mut model, event, &healthy);
         }
-        happen(&mut op, &mut model, Event::Deadline, &healthy);
+        apply_event(&mut op, &mut model, Event::Deadline, &healthy);
         prop_assert!(op.is_answered());
     }
 }

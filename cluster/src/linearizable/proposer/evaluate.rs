@@ -5,28 +5,28 @@
 use annulus_engine::model::Timestamp;
 use annulus_net::wire::fields::OnceId;
 
-use super::{Ended, Goal, KeyOp, PATIENCE_NANOS, Phase, Proposal, Step, Vote};
+use super::{Ended, Goal, KeyOp, Phase, Proposal, STRAGGLER_WAIT_NANOS, Step, Vote};
 use crate::clock::Moment;
 use crate::linearizable::once::Earlier;
 use crate::linearizable::{Head, Shown, Version};
 use crate::message::Want;
 
 impl KeyOp {
-    pub(super) fn look(&mut self, moment: Moment, out: &mut Vec<Step>) {
+    pub(super) fn evaluate(&mut self, moment: Moment, out: &mut Vec<Step>) {
         match self.phase {
             Phase::Preparing { version, want, .. } if version.0 == Timestamp::ZERO => {
-                self.look_at_answers(moment, want, out);
+                self.evaluate_reads(moment, want, out);
             }
             Phase::Preparing { version, want, .. } => {
-                self.look_at_promises(moment, version, want, out);
+                self.evaluate_promises(moment, version, want, out);
             }
-            Phase::Accepting(proposal) => self.look_at_acceptance(moment, proposal, out),
+            Phase::Accepting(proposal) => self.evaluate_acceptance(moment, proposal, out),
             _ => {}
         }
     }
 
     /// A record that a majority holds is chosen.
-    fn look_at_answers(&mut self, moment: Moment, want: Want, out: &mut Vec<Step>) {
+    fn evaluate_reads(&mut self, moment: Moment, want: Want, out: &mut Vec<Step>) {
         let has_replied = |vote: &Vote| matches!(vote, Vote::Replied(_));
         if let Some((from, shown, agreed)) = self.greatest(moment.wall)
             && self.is_chosen(&shown, moment.wall)
@@ -49,7 +49,7 @@ impl KeyOp {
         let done = self.count(|vote| *vote == Vote::Failed) + self.count(has_replied);
         if self.miss_majority(|vote| *vote == Vote::Failed) {
             self.give_up(false, out);
-        } else if done == self.places.len() {
+        } else if done == self.voters.len() {
             self.settle(out);
         } else if self.have_majority(has_replied) {
             self.wait_for_others(moment);
@@ -60,7 +60,7 @@ impl KeyOp {
     /// them.
     fn wait_for_others(&mut self, moment: Moment) {
         if let Phase::Preparing { patience, .. } = &mut self.phase {
-            patience.get_or_insert(moment.now.after_nanos(PATIENCE_NANOS));
+            patience.get_or_insert(moment.now.after_nanos(STRAGGLER_WAIT_NANOS));
         }
     }
 
@@ -74,7 +74,7 @@ impl KeyOp {
         out.push(Step::Line);
     }
 
-    fn look_at_promises(
+    fn evaluate_promises(
         &mut self,
         moment: Moment,
         version: Version,
@@ -84,8 +84,8 @@ impl KeyOp {
         let is_failed = |vote: &Vote| *vote == Vote::Failed;
         let is_lost = |vote: &Vote| matches!(vote, Vote::Failed | Vote::Refused);
         let has_replied = |vote: &Vote| matches!(vote, Vote::Replied(_));
-        let own = self.places.iter().find(|place| place.node == self.me);
-        match own.map(|place| place.vote) {
+        let own = self.voters.iter().find(|voter| voter.node == self.me);
+        match own.map(|voter| voter.vote) {
             Some(Vote::Replied(_)) if self.have_majority(has_replied) => {
                 self.promised(moment, version, want, out);
             }
@@ -160,7 +160,7 @@ impl KeyOp {
         self.end(ended, out);
     }
 
-    fn look_at_acceptance(&mut self, moment: Moment, proposal: Proposal, out: &mut Vec<Step>) {
+    fn evaluate_acceptance(&mut self, moment: Moment, proposal: Proposal, out: &mut Vec<Step>) {
         let acks = self.count(|vote| *vote == Vote::Accepted);
         let needed = if matches!(proposal.then, Ended::Written(..)) { self.needed } else { 0 };
         if self.have(needed, |vote| *vote == Vote::Accepted) {

@@ -57,7 +57,7 @@ pub enum Step {
         /// Whether the value is requested.
         want: Want,
     },
-    /// Wait for the earlier operations on this key; then [`super::KeyOp::turn_came`].
+    /// Wait for the earlier operations on this key; then [`super::KeyOp::begin_after_queue`].
     Line,
     /// Draw a version and make a ceiling above its timestamp durable; then [`super::KeyOp::balloted`].
     Ballot,

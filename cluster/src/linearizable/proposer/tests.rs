@@ -26,7 +26,7 @@ fn late_tombstone_is_merged_even_if_purgeable() {
     let mut op = KeyOp::new(NodeId(1), &[&replicas], goal, 0, Instant(u64::MAX), 7);
     let mut out = Vec::new();
     op.begin(&mut out);
-    op.turn_came(moment(0), None, &mut out);
+    op.begin_after_queue(moment(0), None, &mut out);
     out.clear();
     let nothing = Shown { purged: Timestamp(9), head: None };
     let mut tombstone = shown(5);
@@ -73,9 +73,9 @@ fn late_header_reply_does_not_satisfy_a_value_request() {
         (shown(9), Memory::default(), false),
         &mut out
     ));
-    op.handle_timeout(moment(PATIENCE_NANOS), &mut out);
+    op.handle_timeout(moment(STRAGGLER_WAIT_NANOS), &mut out);
     assert_eq!(out.pop(), Some(Step::Line));
-    op.turn_came(moment(1), None, &mut out);
+    op.begin_after_queue(moment(1), None, &mut out);
     out.clear();
     assert!(!op.handle_reply(
         moment(1),

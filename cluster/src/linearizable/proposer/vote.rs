@@ -13,8 +13,8 @@ impl KeyOp {
     /// For each group, the number of replicas for which this holds, and its size.
     fn by_group(&self, holds: impl Fn(&Vote) -> bool) -> impl Iterator<Item = (usize, usize)> {
         self.sizes.iter().enumerate().map(move |(group, size)| {
-            let of_group = self.places.iter().filter(|place| place.groups & 1 << group != 0);
-            (of_group.filter(|place| holds(&place.vote)).count(), *size)
+            let of_group = self.voters.iter().filter(|voter| voter.groups & 1 << group != 0);
+            (of_group.filter(|voter| holds(&voter.vote)).count(), *size)
         })
     }
 
@@ -52,31 +52,31 @@ impl KeyOp {
     }
 
     pub(super) fn count(&self, is_counted: impl Fn(&Vote) -> bool) -> usize {
-        self.places.iter().filter(|place| is_counted(&place.vote)).count()
+        self.voters.iter().filter(|voter| is_counted(&voter.vote)).count()
     }
 
     /// Records a vote; returns whether it is new.
     pub(super) fn note(&mut self, from: NodeId, vote: Vote) -> bool {
-        let Some(place) = self.places.iter_mut().find(|place| place.node == from) else {
+        let Some(voter) = self.voters.iter_mut().find(|voter| voter.node == from) else {
             return false;
         };
-        let is_news = matches!(
-            (place.vote, vote),
+        let is_new = matches!(
+            (voter.vote, vote),
             (Vote::Silent, Vote::Replied(_) | Vote::Refused | Vote::Accepted)
                 | (Vote::Replied(_), Vote::Refused | Vote::Accepted)
         );
-        if is_news {
-            place.vote = vote;
+        if is_new {
+            voter.vote = vote;
             let answered = self.count(|vote| matches!(vote, Vote::Replied(_) | Vote::Refused));
             self.answered = self.answered.max(u8::try_from(answered).unwrap_or(u8::MAX));
         }
-        is_news
+        is_new
     }
 
     /// The replicas that replied, with what they hold.
     pub(super) fn shown(&self) -> impl Iterator<Item = (NodeId, Shown)> + '_ {
-        self.places.iter().filter_map(|place| match place.vote {
-            Vote::Replied(shown) => Some((place.node, shown)),
+        self.voters.iter().filter_map(|voter| match voter.vote {
+            Vote::Replied(shown) => Some((voter.node, shown)),
             _ => None,
         })
     }

@@ -298,7 +298,7 @@ impl World {
                     Body::Accepted(ballot) => machine.accepted(moment, node, ballot, &mut steps),
                     Body::Prepare(_) | Body::Accept(..) => {}
                 }
-                self.carry_out(to, op, steps);
+                self.execute(to, op, steps);
             }
         }
     }
@@ -347,7 +347,7 @@ impl World {
             if let Some(op) = self.replicas[at].ops.get_mut(&op) {
                 op.machine.failed(moment, id(of), &mut steps);
             }
-            self.carry_out(at, op, steps);
+            self.execute(at, op, steps);
         }
     }
 
@@ -407,7 +407,7 @@ impl World {
             {
                 op.machine.handle_timeout(moment, &mut steps);
             }
-            self.carry_out(at, op, steps);
+            self.execute(at, op, steps);
         }
     }
 }
@@ -416,6 +416,6 @@ fn id(place: usize) -> NodeId {
     NodeId(u32::try_from(place).unwrap() + 1)
 }
 
-fn place(node: NodeId) -> usize {
+fn node_index(node: NodeId) -> usize {
     node.0 as usize - 1
 }

@@ -209,7 +209,7 @@ fn edits() -> impl Strategy<Value = Vec<Edit>> {
     prop::collection::vec((0u64..40, prop::option::weighted(0.8, 1u64..1000)), 0..200)
 }
 
-fn made(key: u64, sequence: u64) -> Record {
+fn new_record(key: u64, sequence: u64) -> Record {
     let made = record(key.wrapping_mul(0x9E37_79B9_7F4A_7C15), sequence);
     match sequence % 5 {
         0 => Record { kind: Kind::Delete, value: Vec::new(), ..made },
@@ -235,7 +235,7 @@ proptest! {
         let mut tree = MerkleTree::empty(PartitionId(0), 0, keys, SEED);
         let mut data: BTreeMap<u64, Record> = BTreeMap::new();
         for (key, sequence) in edits {
-            let new = sequence.map(|sequence| made(key, sequence));
+            let new = sequence.map(|sequence| new_record(key, sequence));
             let old = data.remove(&key);
             tree.apply(old.as_ref().map(Record::as_ref).as_ref(), new.as_ref().map(Record::as_ref).as_ref());
             data.extend(new.map(|new| (key, new)));
@@ -260,7 +260,7 @@ proptest! {
         fine in 0u64..200_000, coarse in 0u64..200_000,
     ) {
         let (fine, coarse) = (fine.max(coarse), fine.min(coarse));
-        let records: Vec<Record> = keys.iter().map(|(key, sequence)| made(*key, *sequence)).collect();
+        let records: Vec<Record> = keys.iter().map(|(key, sequence)| new_record(*key, *sequence)).collect();
         let fine = tree_of(fine, &records);
         let coarse = tree_of(coarse, records.iter().rev());
         for level in 0..=coarse.leaf_bits() {
@@ -275,7 +275,7 @@ proptest! {
     fn detail_agrees_with_the_tree_and_its_own_parts(
         keys in prop::collection::btree_map(0u64..1000, 1u64..1000, 0..100),
     ) {
-        let records: Vec<Record> = keys.iter().map(|(key, sequence)| made(*key, *sequence)).collect();
+        let records: Vec<Record> = keys.iter().map(|(key, sequence)| new_record(*key, *sequence)).collect();
         let tree = tree_of(2000, &records);
         for index in 0..1 << tree.leaf_bits() {
             let node = Node { level: tree.leaf_bits(), index };

@@ -4,7 +4,7 @@ use annulus_engine::model::{PartitionId, Token};
 
 use super::{Missing, Repairer};
 use crate::message::PeerMessage;
-use crate::repair::compare::{Compared, Own, Question};
+use crate::repair::compare::{Compared, ComparisonRequest, Own};
 use crate::repair::events::{Local, Moment, Output};
 use crate::repair::merkle::{FAN_OUT_BITS, MerkleTree, Unclear};
 use crate::repair::status::{LastRound, Outcome};
@@ -37,13 +37,13 @@ impl Repairer {
                 return self.end(walk, Outcome::NotComparable, moment);
             };
             match self.own(partition, question) {
-                Ok(_) if walk.questions_left == 0 => {
+                Ok(_) if walk.requests_left == 0 => {
                     walk.todo.clear();
                     walk.is_partial = true;
                 }
                 Ok(own) => {
                     walk.todo.pop();
-                    walk.questions_left -= 1;
+                    walk.requests_left -= 1;
                     self.send_request(&mut walk, question, own, seen_digest, moment);
                 }
                 Err(missing) => self.read_missing(&mut walk, question, missing, moment),
@@ -59,7 +59,7 @@ impl Repairer {
     fn read_missing(
         &mut self,
         walk: &mut Walk,
-        question: Question,
+        question: ComparisonRequest,
         missing: Missing,
         moment: Moment,
     ) {
@@ -94,7 +94,7 @@ impl Repairer {
     pub(super) fn own(
         &mut self,
         partition: PartitionId,
-        question: Question,
+        question: ComparisonRequest,
     ) -> Result<Own, Missing> {
         let tree = self.trees.get(&partition).ok_or(Missing::Nothing)?;
         let node = question.node;
@@ -118,7 +118,7 @@ impl Repairer {
     fn send_request(
         &mut self,
         walk: &mut Walk,
-        question: Question,
+        question: ComparisonRequest,
         own: Own,
         seen: u64,
         moment: Moment,
@@ -162,7 +162,7 @@ impl Repairer {
     pub(super) fn compared(
         &mut self,
         mut walk: Walk,
-        question: Question,
+        question: ComparisonRequest,
         compared: Compared,
         moment: Moment,
         local: &dyn Local,
@@ -170,7 +170,7 @@ impl Repairer {
         match compared {
             Compared::Equal => {}
             Compared::Deeper(nodes) => {
-                let deeper = |node| Question { node, is_sum_only: false };
+                let deeper = |node| ComparisonRequest { node, is_sum_only: false };
                 walk.todo.extend(nodes.into_iter().rev().map(deeper));
             }
             Compared::Keys(keys) => {

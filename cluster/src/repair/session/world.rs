@@ -223,7 +223,7 @@ impl World {
     pub(super) fn run_nanos(&mut self, nanos: u64) {
         let end = self.now + nanos;
         loop {
-            self.carry_out();
+            self.execute();
             let event = self.events.keys().next().map_or(u64::MAX, |(at, _)| *at);
             let timer = self.replicas.iter().map(|replica| replica.repairer.wake_at().0).min();
             let next = event.min(timer.unwrap_or(u64::MAX)).max(self.now);
@@ -312,7 +312,7 @@ impl World {
         }
     }
 
-    fn carry_out(&mut self) {
+    fn execute(&mut self) {
         for at in 0..self.replicas.len() {
             while let Some(output) = self.replicas[at].repairer.next_output() {
                 match output {

@@ -19,7 +19,7 @@ impl Expected {
         self.keys.insert(key.to_owned(), vec![value.map(<[u8]>::to_vec)]);
     }
 
-    fn perhaps(&mut self, key: &str, value: Option<&[u8]>) {
+    fn maybe_applied(&mut self, key: &str, value: Option<&[u8]>) {
         let values = self.keys.entry(key.to_owned()).or_insert_with(|| vec![None]);
         values.push(value.map(<[u8]>::to_vec));
     }
@@ -42,7 +42,7 @@ fn put(world: &World, shard: &TestShard, expected: &mut Expected, key: &str, val
         Ok(applied) => match world.run(shard.wait_visible(applied.lsn)) {
             Ok(()) => expected.acknowledged(key, Some(value)),
             Err(Error::Poisoned { .. }) => {
-                expected.perhaps(key, Some(value));
+                expected.maybe_applied(key, Some(value));
                 return false;
             }
             Err(error) => panic!("{error}"),

@@ -572,7 +572,7 @@ enum LoggedItem {
 }
 
 #[derive(Default)]
-struct Book {
+struct Oracle {
     items: RefCell<BTreeMap<u64, LoggedItem>>,
     /// Items up to this number are durable.
     promised: Cell<u64>,
@@ -586,7 +586,7 @@ struct Expected {
     incarnations: BTreeMap<u32, u32>,
 }
 
-impl Book {
+impl Oracle {
     fn up_to(&self, last: u64) -> Expected {
         let mut expected = Expected::default();
         for (_, item) in self.items.borrow().range(..=last) {
@@ -638,7 +638,7 @@ fn keys_of(world: &World, shard: &TestShard) -> BTreeSet<String> {
 }
 
 /// Appends own and received writes, adopted sets and drops, with flushes in between.
-fn run_workload(world: &World, shard: &TestShard, book: &Book, seed: u64, steps: u64) {
+fn run_workload(world: &World, shard: &TestShard, oracle: &Oracle, seed: u64, steps: u64) {
     let mut rng = Rng::new(seed);
     let mut next: BTreeMap<(u32, u32), u64> = BTreeMap::new();
     let value = vec![7; 900];
@@ -653,12 +653,12 @@ fn run_workload(world: &World, shard: &TestShard, book: &Book, seed: u64, steps:
                     set.see(dot(7, rng.between(1, 300)), Timestamp(1));
                 }
                 let lsn = shard.adopt_seen(partition, &set).expect("taken");
-                book.items.borrow_mut().insert(lsn.0, LoggedItem::Seen(partition, set));
+                oracle.items.borrow_mut().insert(lsn.0, LoggedItem::Seen(partition, set));
                 lsn
             }
             1 => {
                 let lsn = shard.drop_partition(partition).expect("taken");
-                book.items.borrow_mut().insert(lsn.0, LoggedItem::Drop(partition));
+                oracle.items.borrow_mut().insert(lsn.0, LoggedItem::Drop(partition));
                 lsn
             }
             2 => {
@@ -668,7 +668,7 @@ fn run_workload(world: &World, shard: &TestShard, book: &Book, seed: u64, steps:
             3..20 => {
                 let applied = shard.apply(&mutation(&key, Some(&value), 0), wall).expect("taken");
                 let item = LoggedItem::Write { key, dot: applied.dot };
-                book.items.borrow_mut().insert(applied.lsn.0, item);
+                oracle.items.borrow_mut().insert(applied.lsn.0, item);
                 applied.lsn
             }
             _ => {
@@ -681,17 +681,17 @@ fn run_workload(world: &World, shard: &TestShard, book: &Book, seed: u64, steps:
                 let record = foreign(&key, dot, stamp, Some(&value));
                 let merged = shard.merge_in(&record.as_ref(), wall).expect("taken");
                 let MergedIn::Applied(lsn) = merged else { panic!("{dot:?} is new") };
-                book.items.borrow_mut().insert(lsn.0, LoggedItem::Write { key, dot });
+                oracle.items.borrow_mut().insert(lsn.0, LoggedItem::Write { key, dot });
                 lsn
             }
         };
         if rng.one_in(3) {
             world.run(shard.state.log.wait_durable(lsn)).expect("durable");
-            book.promised.set(lsn.0);
+            oracle.promised.set(lsn.0);
         }
     }
     world.run(shard.state.log.wait_durable(shard.state.log.appended())).expect("durable");
-    book.promised.set(shard.state.log.appended().0);
+    oracle.promised.set(shard.state.log.appended().0);
 }
 
 #[test]
@@ -702,9 +702,9 @@ fn seen_set_matches_surviving_records_after_any_crash() {
             world.options.log.durability = Durability::Periodic { window_ms: 50 };
         }
         let shard = world.open();
-        let book = Rc::new(Book::default());
+        let oracle = Rc::new(Oracle::default());
         let images = Rc::new(Cell::new(0));
-        let (known, counted) = (Rc::clone(&book), Rc::clone(&images));
+        let (known, counted) = (Rc::clone(&oracle), Rc::clone(&images));
         let mut rng = Rng::new(seed ^ 0xAB);
         let options = world.options;
         world.disk.observe(move |disk| {
@@ -724,14 +724,14 @@ fn seen_set_matches_surviving_records_after_any_crash() {
             }
             counted.set(counted.get() + 1);
         });
-        run_workload(&world, &shard, &book, seed, 400);
+        run_workload(&world, &shard, &oracle, seed, 400);
         world.disk.observe(|_| {});
         assert!(images.get() > 50, "{}", images.get());
         assert!(shard.stats().counters.flushes > 3, "{:?}", shard.stats());
-        book.check(&shard, &keys_of(&world, &shard));
+        oracle.check(&shard, &keys_of(&world, &shard));
         world.run(shard.close()).expect("closes");
         let shard = world.open();
-        book.check(&shard, &keys_of(&world, &shard));
+        oracle.check(&shard, &keys_of(&world, &shard));
     }
 }
 
@@ -739,18 +739,18 @@ fn seen_set_matches_surviving_records_after_any_crash() {
 fn snapshot_seen_set_covers_its_records() {
     let world = replicated();
     let shard = world.open();
-    let book = Book::default();
-    run_workload(&world, &shard, &book, 9, 200);
+    let oracle = Oracle::default();
+    run_workload(&world, &shard, &oracle, 9, 200);
     world.run(shard.snapshot(Path::new("snap/shard-000"))).expect("a snapshot");
-    let promised = book.promised.get();
-    run_workload(&world, &shard, &book, 10, 50);
-    book.promised.set(promised);
+    let promised = oracle.promised.get();
+    run_workload(&world, &shard, &oracle, 10, 50);
+    oracle.promised.set(promised);
     let identity = &world.identity();
     let (disk, runtime) = (world.disk.clone(), world.executor.runtime());
     let dir = Path::new("snap/shard-000");
     let old = world.run(Shard::open(disk, runtime, dir, identity, world.options, None));
     let old = old.expect("the snapshot opens");
-    book.check(&old, &keys_of(&world, &old));
+    oracle.check(&old, &keys_of(&world, &old));
 }
 
 #[test]

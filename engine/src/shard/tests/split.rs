@@ -92,7 +92,7 @@ fn split_halves_inherit_the_state_and_advance_independently() {
 
 /// The acknowledged keys, and every dot that was issued.
 #[derive(Clone, Default)]
-struct Given {
+struct Issued {
     keys: Vec<String>,
     dots: Vec<(Token, Dot)>,
 }
@@ -100,8 +100,8 @@ struct Given {
 #[test]
 fn crash_around_splits_loses_nothing_and_reuses_no_dot() {
     let world = replicated();
-    let given: Rc<RefCell<Given>> = Rc::default();
-    let images: Rc<RefCell<Vec<(World, Given)>>> = Rc::default();
+    let given: Rc<RefCell<Issued>> = Rc::default();
+    let images: Rc<RefCell<Vec<(World, Issued)>>> = Rc::default();
     let (known, taken, options) = (Rc::clone(&given), Rc::clone(&images), world.options);
     let shard = world.open();
     world.disk.observe(move |disk| {
@@ -214,7 +214,7 @@ fn write_numbered_before_a_split_is_missing_in_neither_half() {
         key: key.as_bytes(),
         value: Value::from(&b"theirs"[..]),
     };
-    shard.note_of_whole(&record, 1).expect("taken");
+    shard.note_pre_split_record(&record, 1).expect("taken");
     assert!(matches!(shard.merge_in(&record, wall), Ok(MergedIn::Applied(_))));
     world.run(shard.wait_visible(shard.appended())).expect("durable");
     for key in [&key, &other] {

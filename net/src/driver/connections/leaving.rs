@@ -8,11 +8,11 @@ use std::mem;
 use std::os::fd::RawFd;
 
 use super::{
-    ClosedBy, Connection, Connections, FAREWELL_MS, GENERATION_MASK, LINGER_MS, Layer,
+    CLOSE_TIMEOUT_MS, ClosedBy, Connection, Connections, GENERATION_MASK, LINGER_MS, Layer,
     ListenerKind, Notice, Phase,
 };
 use super::{Purpose, tag};
-use crate::driver::owned::disown;
+use crate::driver::owned::unmark_owned;
 use io_uring::opcode;
 
 /// A send that made progress within this time is not checked, in nanoseconds.
@@ -55,7 +55,7 @@ impl Connections {
                 Phase::Lingering if waited > LINGER_MS * 1_000_000 => self.start_aborting(index),
                 // A connection that is already closing gets less time.
                 Phase::Closing
-                    if connection.sending && waited > stall.min(FAREWELL_MS * 1_000_000) =>
+                    if connection.sending && waited > stall.min(CLOSE_TIMEOUT_MS * 1_000_000) =>
                 {
                     self.stats.shed += 1;
                     self.fail(index, ClosedBy::SlowReader);
@@ -71,7 +71,7 @@ impl Connections {
 
     /// Closes at most `count` idle client connections, longest idle first, and none that was sent
     /// something within `quiet_nanos`: files and other nodes need their descriptors.
-    pub(in crate::driver) fn give_way(&mut self, count: usize, quiet_nanos: u64) {
+    pub(in crate::driver) fn close_idle_clients(&mut self, count: usize, quiet_nanos: u64) {
         let is_quiet = |it: &Connection| {
             let is_client = it.phase == Phase::Open && it.listener_kind != ListenerKind::Peers;
             let is_idle = !it.sending && it.unsent() == 0 && it.held.is_empty();
@@ -171,7 +171,7 @@ impl Connections {
     pub(super) fn release(&mut self, index: u32) {
         let fd = self.table[index as usize].fd;
         self.leaving -= 1;
-        disown(fd);
+        unmark_owned(fd);
         self.ring.close(fd);
         self.forget(index);
     }
@@ -183,8 +183,8 @@ impl Connections {
         let generation = connection.generation.wrapping_add(1) & GENERATION_MASK;
         let (dirty, ready, starved) = (connection.dirty, connection.ready, connection.starved);
         self.reserved -= usize::from(connection.listener_kind == ListenerKind::Peers);
-        if connection.has_seat {
-            self.seats.leave();
+        if connection.has_client_slot {
+            self.client_slots.leave();
         }
         let buffers = [mem::take(&mut connection.in_flight), mem::take(&mut connection.out)];
         *connection = Connection {

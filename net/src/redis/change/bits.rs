@@ -45,7 +45,7 @@ fn range(
     })
 }
 
-pub(super) fn carry_out(verb: Verb, entry: &mut Entry, call: &mut Call<'_, '_>) -> Done {
+pub(super) fn execute(verb: Verb, entry: &mut Entry, call: &mut Call<'_, '_>) -> Done {
     let arguments = call.arguments;
     match verb {
         Verb::Getbit => {

@@ -151,7 +151,7 @@ fn scan(hash: &Hash, call: &mut Call<'_, '_>) -> Done {
     Ok(())
 }
 
-pub(super) fn carry_out(verb: Verb, entry: &mut Entry, call: &mut Call<'_, '_>) -> Done {
+pub(super) fn execute(verb: Verb, entry: &mut Entry, call: &mut Call<'_, '_>) -> Done {
     let arguments = call.arguments;
     match verb {
         Verb::Hset | Verb::Hmset => return set(verb, entry, call),

@@ -158,7 +158,7 @@ fn set_range(entry: &mut Entry, call: &mut Call<'_, '_>) -> Done {
     Ok(())
 }
 
-pub(super) fn carry_out(verb: Verb, entry: &mut Entry, call: &mut Call<'_, '_>) -> Done {
+pub(super) fn execute(verb: Verb, entry: &mut Entry, call: &mut Call<'_, '_>) -> Done {
     let arguments = call.arguments;
     let number = |index: usize| parse_integer(arguments.get(index));
     match verb {

@@ -69,7 +69,7 @@ fn expire(verb: Verb, entry: &mut Entry, call: &mut Call<'_, '_>) -> Done {
     Ok(())
 }
 
-pub(super) fn carry_out(verb: Verb, entry: &mut Entry, call: &mut Call<'_, '_>) -> Done {
+pub(super) fn execute(verb: Verb, entry: &mut Entry, call: &mut Call<'_, '_>) -> Done {
     let left = |unit: u64| match (&entry.data, entry.expiry_ms) {
         (Data::Absent, _) => -2,
         (_, 0) => -1,

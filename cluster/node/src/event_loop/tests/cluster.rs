@@ -52,7 +52,7 @@ impl MemoryServices {
         self.changed.set(true);
     }
 
-    fn carry_out(&self, command: &str, arguments: &str) -> Result<Vec<u8>, (Status, String)> {
+    fn execute(&self, command: &str, arguments: &str) -> Result<Vec<u8>, (Status, String)> {
         let command = Command::parse(command, arguments).unwrap();
         if command == Command::Status {
             let placement = Placement {
@@ -74,7 +74,7 @@ impl MemoryServices {
 
 impl NodeServices for MemoryServices {
     fn begin(&self, command: &str, arguments: &str) -> AdminJob {
-        Box::pin(std::future::ready(self.carry_out(command, arguments)))
+        Box::pin(std::future::ready(self.execute(command, arguments)))
     }
 
     fn client_address(&self) -> String {
@@ -401,7 +401,7 @@ impl Cluster {
     }
 
     /// Begins an operation at the first node; returns the node that it is forwarded to, if any.
-    fn hand_on(&mut self, operation: &Operation<'_>) -> (u64, Option<u32>) {
+    fn begin_forwarded(&mut self, operation: &Operation<'_>) -> (u64, Option<u32>) {
         let mut body = Vec::new();
         operation.encode(&mut body);
         let id = self.begin(1, operation.opcode(), body);
@@ -612,7 +612,7 @@ fn request_forwarded_to_a_lost_node_fails_immediately() {
         let mut ended = false;
         for key in (0..50).map(|number| format!("key{number}")) {
             let operation = if is_read { get_of(0, &key, flags) } else { put_of(0, &key, flags) };
-            let (id, to) = cluster.hand_on(&operation);
+            let (id, to) = cluster.begin_forwarded(&operation);
             let began = cluster.executor.runtime().now();
             let Some(to) = to else {
                 let _ = cluster.wait(1, id);
@@ -652,7 +652,7 @@ fn write_to_new_namespace_waits_for_schema_at_its_replicas() {
     cluster.nodes[0].services.set(schema.clone());
     cluster.turn();
     cluster.isolated.clear();
-    let (request, _) = cluster.hand_on(&put_of(id.0, "k", OperationFlags::default()));
+    let (request, _) = cluster.begin_forwarded(&put_of(id.0, "k", OperationFlags::default()));
     cluster.run(100 * MS);
     assert!(cluster.nodes[1].services.schema().get(id).is_none());
     cluster.nodes[1].services.set(schema);
@@ -678,7 +678,7 @@ fn forwarded_request_fails_immediately_on_disconnect() {
     let mut cluster = Cluster::new(5);
     let keys: Vec<String> = (0..50).map(|number| format!("key{number}")).collect();
     let mut requests =
-        keys.iter().map(|key| cluster.hand_on(&get_of(0, key, OperationFlags::default())));
+        keys.iter().map(|key| cluster.begin_forwarded(&get_of(0, key, OperationFlags::default())));
     let (request, to) = requests.find_map(|(id, to)| Some((id, to?))).expect("one is forwarded");
     cluster.nodes[to as usize - 1].inbox.clear();
     cluster.nodes[0].server.peer_interrupted(NodeId(to));

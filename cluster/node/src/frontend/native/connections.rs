@@ -23,7 +23,7 @@ use crate::frontend::redis::RedisConnections;
 /// Most bytes of long answers in the output buffers of all connections together.
 const OUTPUT_BYTES: usize = 16 << 20;
 /// Minimum share of one connection: a frame.
-const OUTPUT_BYTES_LEAST: usize = 32 << 10;
+const OUTPUT_BYTES_MIN: usize = 32 << 10;
 
 /// A batch with unfinished operations.
 #[derive(Debug)]
@@ -75,7 +75,7 @@ impl Connections {
 
     /// Lists a connection if its output must be watched.
     #[inline]
-    pub(crate) fn attend(
+    pub(crate) fn watch_output(
         attention: &mut Vec<ConnectionKey>,
         connection: ConnectionKey,
         session: &mut Session,
@@ -141,7 +141,7 @@ impl Connections {
         let mut index = 0;
         // Hundreds of clients that read long values share the memory for outgoing frames.
         let each = OUTPUT_BYTES / self.attention.len().max(1);
-        let until = each.max(OUTPUT_BYTES_LEAST).min(cx.server_info.options.pause_bytes);
+        let until = each.max(OUTPUT_BYTES_MIN).min(cx.server_info.options.pause_bytes);
         while index < self.attention.len() {
             let connection = self.attention[index];
             let waits = match self.sessions.get_mut(connection) {
@@ -203,7 +203,7 @@ impl Connections {
                 session.wire.sent(cx.now, session.unsent.saturating_sub(unsent), unsent);
                 session.unsent = unsent;
                 if let Some(at) = wires.taken_at(connection) {
-                    session.wire.took_some(at);
+                    session.wire.note_send_progress(at);
                 }
             }
             if session.wire.is_greeted()

@@ -41,7 +41,7 @@ pub(crate) struct OperationTiming {
 
 impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
     /// Executes an operation, or holds it until earlier ones on its key are answered.
-    pub(crate) fn carry_out_in_order(
+    pub(crate) fn execute_in_order(
         &mut self,
         connection: ConnectionKey,
         order: &mut KeyOrder,
@@ -110,7 +110,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
     ) -> bool {
         match parent {
             ParentRequest::Single(mut ticket) => {
-                ticket.set_place(number);
+                ticket.set_tag(number);
                 let before = replies.in_flight();
                 self.route(Target::Connection(replies, connection, ticket), deadline, operation);
                 replies.in_flight() == before
@@ -188,7 +188,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
             {
                 worked |= self.resume_key(connection, order, replies, number);
             }
-            Connections::attend(&mut self.connections.attention, connection, &mut session);
+            Connections::watch_output(&mut self.connections.attention, connection, &mut session);
             self.connections.sessions.insert(connection, session);
         }
         worked

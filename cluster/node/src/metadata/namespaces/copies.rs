@@ -10,7 +10,7 @@
 
 use std::collections::BTreeSet;
 
-use annulus_cluster::coordinator::write::PLACES_MAX;
+use annulus_cluster::coordinator::write::TARGETS_MAX;
 use annulus_cluster::{Copies, NodeId, PlacementGroups, Topology};
 use annulus_engine::model::PlacementGroup;
 
@@ -86,11 +86,11 @@ impl Schema {
             map.change_copies(placement_group, copies)
                 .map_err(|why| Refusal::Invalid(why.to_string()))?;
         }
-        if old == new || self.replicas_max() <= PLACES_MAX {
+        if old == new || self.replicas_max() <= TARGETS_MAX {
             return Ok(());
         }
         Err(Refusal::Invalid(format!(
-            "while partitions move, a write would need more than {PLACES_MAX} replicas; make the \
+            "while partitions move, a write would need more than {TARGETS_MAX} replicas; make the \
              change in smaller steps"
         )))
     }

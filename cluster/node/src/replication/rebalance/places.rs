@@ -20,7 +20,7 @@ use annulus_net::wire::status::Status;
 use crate::commands::change::SchemaChange;
 use crate::context::Context;
 use crate::context::done::Done;
-use crate::metadata::member_commands::{GET_LOCATION, Places, WantedPlace};
+use crate::metadata::member_commands::{ConfiguredLocation, GET_LOCATION, MemberLocations};
 use crate::replication::consensus::Registers;
 use crate::replication::coordinator::forward::Forwards;
 use crate::replication::membership::Gossip;
@@ -80,13 +80,15 @@ impl Moves {
             for (node, pending) in requests {
                 let Some(pending) = pending else { return Done::Places(None) };
                 let place = match pending.await {
-                    Ok((Status::OK, json)) => serde_json::from_slice::<WantedPlace>(&json).ok(),
+                    Ok((Status::OK, json)) => {
+                        serde_json::from_slice::<ConfiguredLocation>(&json).ok()
+                    }
                     _ => None,
                 };
                 let Some(place) = place else { return Done::Places(None) };
                 places.insert(node.0, place);
             }
-            Done::Places(Some(Places { places }))
+            Done::Places(Some(MemberLocations { places }))
         });
     }
 
@@ -95,11 +97,11 @@ impl Moves {
         &mut self,
         cx: &mut Context<D, R>,
         registers: &mut Registers,
-        known: Option<Places>,
+        known: Option<MemberLocations>,
     ) {
         // A node has not replied; all are asked again when one connects.
-        let Some((Places { places }, map)) = known.zip(cx.schema.map()) else { return };
-        let is_as_in_map = |(node, place): (&u32, &WantedPlace)| {
+        let Some((MemberLocations { places }, map)) = known.zip(cx.schema.map()) else { return };
+        let is_as_in_map = |(node, place): (&u32, &ConfiguredLocation)| {
             let known = map.member(NodeId(*node)).filter(|it| it.state <= MemberState::Up);
             known.is_none_or(|member| place.is_as_in(&member.info))
         };
@@ -109,7 +111,7 @@ impl Moves {
         tracing::info!(
             "node locations differ from the topology: updating it and moving partitions"
         );
-        registers.submit(cx, SchemaChange::Place(Places { places }));
+        registers.submit(cx, SchemaChange::Place(MemberLocations { places }));
         let again = cx.now.after_nanos(AGAIN_NANOS);
         self.next_places = Some(again);
     }

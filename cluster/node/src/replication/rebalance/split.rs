@@ -104,7 +104,7 @@ fn look_at_splits<D: Disk, R: Runtime>(
                 && cx.check_peer_record(record).is_ok()
             {
                 // If this fails, other nodes report it partition by partition.
-                let _ = cx.store.note_of_whole(record, ours - theirs);
+                let _ = cx.store.note_pre_split_record(record, ours - theirs);
             }
             true
         }

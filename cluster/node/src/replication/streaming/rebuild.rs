@@ -40,7 +40,7 @@ use crate::replication::streaming::session::{
 /// Target size of a page, in bytes.
 const PAGE_BYTES: u32 = 256 << 10;
 /// Interval of checks for damage, in nanoseconds.
-const LOOK_NANOS: u64 = 1_000_000_000;
+const CHECK_INTERVAL_NANOS: u64 = 1_000_000_000;
 
 /// How often a merge is tried for a register that must be repaired first.
 const REGISTER_TRIES_MAX: u32 = 400;
@@ -60,14 +60,14 @@ struct Filling {
 #[derive(Debug)]
 pub(crate) struct Rebuild {
     filling: Option<Filling>,
-    next_look: Instant,
+    next_check: Instant,
     /// Counts attempts, so that ranges and helpers alternate.
     attempts: usize,
 }
 
 impl Rebuild {
     pub(in crate::replication) fn new(now: Instant) -> Rebuild {
-        Rebuild { filling: None, next_look: now, attempts: 0 }
+        Rebuild { filling: None, next_check: now, attempts: 0 }
     }
 
     /// Holds a purge floor back while its partition is being rebuilt.
@@ -85,17 +85,17 @@ impl Rebuild {
     pub(in crate::replication) fn turn<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
         let now = cx.now;
         if std::mem::take(&mut cx.damage_met) {
-            self.next_look = now;
+            self.next_check = now;
         }
         match self.filling.as_ref().and_then(|filling| filling.session.late(now)) {
             Some(LatePageAction::Resend) => return self.request_page(cx),
             Some(LatePageAction::GiveUp) => return self.end(cx, false),
             None => {}
         }
-        if self.filling.is_some() || now < self.next_look {
+        if self.filling.is_some() || now < self.next_check {
             return;
         }
-        self.next_look = now.after_nanos(LOOK_NANOS);
+        self.next_check = now.after_nanos(CHECK_INTERVAL_NANOS);
         let unknown = cx.store.unknown_ranges();
         if !unknown.is_empty() {
             self.begin(cx, &unknown);
@@ -272,7 +272,7 @@ impl Rebuild {
             let promised = cx.store.clock_now(cx.wall);
             cx.late.raise(filling.session.partition, promised);
             cx.store.touch_partition(filling.session.partition);
-            self.next_look = now;
+            self.next_check = now;
         }
     }
 

@@ -41,7 +41,7 @@ use crate::replication::streaming::repair::merge::{MergeAgain, Votes};
 use crate::replication::streaming::session::page_message;
 
 /// Shortest interval between two checks for due work, in nanoseconds.
-const LOOK_NANOS: u64 = 1_000_000;
+const CHECK_INTERVAL_NANOS: u64 = 1_000_000;
 /// How often the trees are resized to the number of keys, in nanoseconds.
 const SIZES_NANOS: u64 = 600_000_000_000;
 /// Most bytes of records in one reply.
@@ -59,7 +59,7 @@ pub(crate) struct Repair {
     /// Identifies the present trees in request IDs: 10 bits of the boot epoch, then 5 bits that count how often
     /// the trees were created since.
     instance: u16,
-    next_look: Instant,
+    next_check: Instant,
     next_sizes: Instant,
 }
 
@@ -69,13 +69,13 @@ impl Repair {
             repairer: None,
             votes: Rc::default(),
             instance: u16::try_from((boot_epoch & 0x3FF) << 5).expect("15 bits"),
-            next_look: now,
+            next_check: now,
             next_sizes: now.after_nanos(SIZES_NANOS),
         }
     }
 
     pub(in crate::replication) fn next_timeout(&self) -> Instant {
-        self.next_look
+        self.next_check
     }
 
     /// New trees count their requests from the first id again: late replies to the old ones must not match.
@@ -148,7 +148,7 @@ impl Repair {
 
     /// Updates the trees after a change of the schema, or of the placement of these partitions, or of all if
     /// `None`. A single node has no trees: its data is only scrubbed.
-    pub(in crate::replication) fn place<D: Disk, R: Runtime>(
+    pub(in crate::replication) fn update_placement<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         mut moved: Option<Vec<PartitionId>>,
@@ -183,7 +183,7 @@ impl Repair {
     /// Creates all trees again: the shard was reopened.
     pub(crate) fn rebuild_trees<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
         self.repairer = None;
-        self.place(cx, None);
+        self.update_placement(cx, None);
     }
 
     /// Updates replicas and sizes of the trees of these partitions.
@@ -212,7 +212,7 @@ impl Repair {
             }
         }
         drop(repairer);
-        self.next_look = now;
+        self.next_check = now;
     }
 
     /// The results of comparisons so far.
@@ -248,10 +248,10 @@ impl Repair {
             let output = repairer.borrow_mut().next_output();
             // All results were carried out.
             let Some(output) = output else { break };
-            self.carry_out(cx, &repairer, output);
+            self.execute(cx, &repairer, output);
         }
-        let wake = repairer.borrow().wake_at().max(cx.now.after_nanos(LOOK_NANOS));
-        self.next_look = self.next_look.min(wake);
+        let wake = repairer.borrow().wake_at().max(cx.now.after_nanos(CHECK_INTERVAL_NANOS));
+        self.next_check = self.next_check.min(wake);
     }
 
     /// Runs what is due.
@@ -262,10 +262,10 @@ impl Repair {
             self.next_sizes = now.after_nanos(SIZES_NANOS);
             return self.size_trees(cx, cx.own_partitions());
         }
-        if now < self.next_look {
+        if now < self.next_check {
             return;
         }
-        self.next_look = Instant(u64::MAX);
+        self.next_check = Instant(u64::MAX);
         self.act(cx, |repairer, moment, local| repairer.poll(moment, local));
     }
 
@@ -304,7 +304,7 @@ impl Repair {
         }
     }
 
-    fn carry_out<D: Disk, R: Runtime>(
+    fn execute<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         repairer: &Rc<RefCell<Repairer>>,

@@ -14,7 +14,7 @@ impl World {
     // --- the end ---
 
     /// Stops all faults; advances time until there is nothing left to do.
-    pub(super) fn make_peace(&mut self) {
+    pub(super) fn heal_and_settle(&mut self) {
         self.rules.loss_percent = 0;
         self.rules.slow_fallbacks = false;
         let ids: Vec<u32> = self.nodes.keys().copied().collect();

@@ -136,7 +136,7 @@ impl World {
                 self.compare()?;
             }
         }
-        self.make_peace();
+        self.heal_and_settle();
         self.check_invariants()
     }
 

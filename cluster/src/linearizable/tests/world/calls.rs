@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use annulus_engine::model::{Dot, Instant, OriginId, Timestamp};
 use annulus_net::wire::fields::OnceId;
 
-use super::{Body, Broken, MS, Message, NS, Op, PROMISED_US, Rec, T, World, id, place};
+use super::{Body, Broken, MS, Message, NS, Op, PROMISED_US, Rec, T, World, id, node_index};
 use crate::consensus::tests::history::{Call, CallResult, Operation};
 use crate::linearizable::{Ended, Expect, Goal, Kept, KeyOp, Memory, Step, Version};
 use crate::member::NodeId;
@@ -19,7 +19,7 @@ impl World {
             op.version = Some(version);
             op.machine.balloted(version, &mut steps);
         }
-        self.carry_out(at, op, steps);
+        self.execute(at, op, steps);
     }
 
     fn void(&mut self, at: usize, op: u64) {
@@ -29,11 +29,11 @@ impl World {
         }
     }
 
-    pub(super) fn carry_out(&mut self, at: usize, op: u64, steps: Vec<Step>) {
+    pub(super) fn execute(&mut self, at: usize, op: u64, steps: Vec<Step>) {
         for step in steps {
             match step {
                 Step::Ask { to, ballot, .. } => {
-                    self.send(at, place(to), op, Body::Prepare(ballot));
+                    self.send(at, node_index(to), op, Body::Prepare(ballot));
                 }
                 Step::Line => {
                     let line = &mut self.replicas[at].line;
@@ -62,7 +62,7 @@ impl World {
                 Step::Accept(to) => {
                     let proposed = self.replicas[at].ops.get(&op).map(|op| (op.record, op.until));
                     if let Some((Some(rec), until)) = proposed {
-                        self.send(at, place(to), op, Body::Accept(rec, until));
+                        self.send(at, node_index(to), op, Body::Accept(rec, until));
                     }
                 }
                 Step::Observe(seen) => {
@@ -139,7 +139,7 @@ impl World {
         } else {
             op_of.machine.not_proposed(moment, true, &mut steps);
         }
-        self.carry_out(at, op, steps);
+        self.execute(at, op, steps);
     }
 
     fn end(&mut self, at: usize, op: u64, ended: Ended) {
@@ -176,14 +176,14 @@ impl World {
             Ended::NotStarted { .. } => CallResult::NotStarted,
             Ended::MayBeApplied(_) | Ended::Forgotten | Ended::Mended => CallResult::Perhaps,
         };
-        if self.is_last_word(event, result) {
+        if self.is_final_result(event, result) {
             (self.history[event].result, self.history[event].returned) = (result, self.now);
         }
     }
 
     /// Whether the result of one attempt is that of the write. If it was not made the others may still be:
     /// except with a condition on a version that is gone, which never comes back.
-    fn is_last_word(&mut self, event: usize, result: CallResult) -> bool {
+    fn is_final_result(&mut self, event: usize, result: CallResult) -> bool {
         let Some(begun) = self.begun.get(&event) else { return true };
         let (is_alone, call) = (*begun == 1, self.history[event].call);
         let is_false = matches!(result, CallResult::Value(_));
@@ -208,9 +208,9 @@ impl World {
             replica.recent = before;
         }
         if let Some(op) = replica.ops.get_mut(&op) {
-            op.machine.turn_came(moment, kept, &mut steps);
+            op.machine.begin_after_queue(moment, kept, &mut steps);
         }
-        self.carry_out(at, op, steps);
+        self.execute(at, op, steps);
     }
 
     pub(in crate::linearizable::tests) fn begin(
@@ -248,7 +248,7 @@ impl World {
         let until = Timestamp::ZERO;
         let op_of = Op { machine, event, write, version: None, record: None, until, whole };
         self.replicas[at].ops.insert(op, op_of);
-        self.carry_out(at, op, steps);
+        self.execute(at, op, steps);
     }
 
     pub(super) fn call(&mut self, at: usize) {

@@ -22,13 +22,18 @@ impl std::fmt::Debug for ClusterKey {
     }
 }
 
+/// The system's random number generator cannot be read.
+#[derive(Debug, thiserror::Error)]
+#[error("/dev/urandom: {0}")]
+pub(crate) struct RandomError(std::io::Error);
+
 /// Random bytes from the system's generator.
-pub(crate) fn random_bytes<const N: usize>() -> Result<[u8; N], String> {
+pub(crate) fn random_bytes<const N: usize>() -> Result<[u8; N], RandomError> {
     use std::io::Read as _;
     let mut bytes = [0; N];
     std::fs::File::open("/dev/urandom")
         .and_then(|mut source| source.read_exact(&mut bytes))
-        .map_err(|error| format!("/dev/urandom: {error}"))?;
+        .map_err(RandomError)?;
     Ok(bytes)
 }
 

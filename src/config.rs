@@ -5,6 +5,7 @@
 //! purpose of an option are documented only in [`Flags`], whose comments are the `--help` texts.
 
 mod changes;
+mod error;
 mod flags;
 
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -30,6 +31,7 @@ use annulus_tuning::{Budget, BudgetInput, Descriptors};
 
 use crate::cluster_key::ClusterKey;
 pub use crate::config::changes::{CHANGEABLE, Setting};
+use crate::config::error::ConfigError;
 use crate::config::flags::check_address;
 pub use crate::config::flags::{
     ADMIN_LISTEN_DEFAULT, AddressList, CoreList, Durability, Flags, HostList, LISTEN_DEFAULT,
@@ -154,12 +156,12 @@ pub struct Config {
 fn tls_files(
     cert: Option<PathBuf>,
     key: Option<PathBuf>,
-) -> Result<Option<(PathBuf, PathBuf)>, String> {
+) -> Result<Option<(PathBuf, PathBuf)>, ConfigError> {
     match (cert, key) {
         (Some(cert), Some(key)) => Ok(Some((cert, key))),
         (None, None) => Ok(None),
-        (Some(_), None) => Err("tls-key: required when tls-cert is set".to_owned()),
-        (None, Some(_)) => Err("tls-cert: required when tls-key is set".to_owned()),
+        (Some(_), None) => Err(ConfigError::Required { option: "tls-key", given: "tls-cert" }),
+        (None, Some(_)) => Err(ConfigError::Required { option: "tls-cert", given: "tls-key" }),
     }
 }
 
@@ -382,35 +384,29 @@ impl Config {
     }
 
     /// Validates combinations of options.
-    fn check_relations(&self) -> Result<(), String> {
+    fn check_relations(&self) -> Result<(), ConfigError> {
         if let Some(max) = self.file_size_max.filter(|max| *max < FILE_SIZE_LIMIT_MIN) {
-            return Err(format!(
-                "the file size limit of this process is {}, but a node requires {}; raise it with \
-                 `ulimit -f`, or LimitFSIZE= in systemd",
-                Size(max),
-                Size(FILE_SIZE_LIMIT_MIN)
-            ));
+            return Err(ConfigError::FileSizeLimit { limit: Size(max) });
         }
         if !(self.block_size as usize).is_multiple_of(DISK_ALIGNMENT) {
-            return Err(format!("block-size: must be a multiple of {DISK_ALIGNMENT}"));
+            return Err(ConfigError::UnalignedBlockSize);
         }
         let value = u64::from(self.value_size_max);
         if self.connection_bytes_max < 2 * value.min(VALUE_SIZE_DEFAULT as u64) {
-            return Err(format!(
-                "connection-bytes-max: {} is too small for two values of {}",
-                Size(self.connection_bytes_max),
-                Size(value)
-            ));
+            return Err(ConfigError::ConnectionBytes {
+                limit: Size(self.connection_bytes_max),
+                value: Size(value),
+            });
         }
         if self.segment_size.is_some_and(|size| !size.is_multiple_of(4096)) {
-            return Err("segment-size: must be a multiple of 4KiB".to_owned());
+            return Err(ConfigError::UnalignedSegmentSize);
         }
         let fixed: Vec<_> =
             self.listeners().map(|(_, address)| address).filter(|it| it.port() != 0).collect();
         if (1..fixed.len()).any(|i| fixed[..i].contains(&fixed[i])) {
-            return Err("the addresses of listen, peer-listen, admin-listen, redis-listen and redis-cluster-listen must differ".to_owned());
+            return Err(ConfigError::DuplicateListener);
         }
-        self.budget(self.shard_count(None)).map(drop)
+        self.memory_budget(self.shard_count(None)).map(drop)
     }
 
     /// Whether other hosts can reach this address, so that the node requires TLS and a login on it.
@@ -614,7 +610,7 @@ impl Config {
         Ok(budget)
     }
 
-    fn memory_budget(&self, shards: u32) -> Result<Budget, String> {
+    fn memory_budget(&self, shards: u32) -> Result<Budget, ConfigError> {
         Budget::divide(&BudgetInput {
             memory: self.memory,
             shards,
@@ -623,9 +619,7 @@ impl Config {
             cache_size: self.cache_size,
             connections_max: self.connections_max,
         })
-        .map_err(|error| {
-            format!("memory: {error}; raise --memory, or lower shards, cache-size or memtable-size")
-        })
+        .map_err(ConfigError::Memory)
     }
 }
 
@@ -649,57 +643,51 @@ const FILE_SIZE_LIMIT_MIN: u64 = 8 << 20;
 /// Maximum number of shards of a node.
 pub const SHARDS_MAX: u32 = 256;
 
-fn address(option: &str, text: &str) -> Result<SocketAddr, String> {
-    check_address(text).map_err(|error| format!("{option}: {error}"))?;
+fn address(option: &'static str, text: &str) -> Result<SocketAddr, ConfigError> {
+    check_address(text).map_err(|source| ConfigError::Address { option, source })?;
     text.to_socket_addrs()
-        .map_err(|error| format!("{option}: cannot look up {text}: {error}"))?
+        .map_err(|source| ConfigError::Lookup { option, address: text.to_owned(), source })?
         .next()
-        .ok_or_else(|| format!("{option}: {text} has no address"))
+        .ok_or_else(|| ConfigError::Unresolved { option, address: text.to_owned() })
 }
 
-fn advertised(text: String) -> Result<String, String> {
+fn advertised(text: String) -> Result<String, ConfigError> {
     let text = name("advertise", text)?;
     match address::split(&text) {
         Some(_) => Ok(text),
-        None => Err(format!(
-            "advertise: invalid host `{text}`: expected a name or address, with a port if clients \
-             use a different one than `listen`, such as node-a, node-a:7301 or [::1]:7301"
-        )),
+        None => Err(ConfigError::Advertise(text)),
     }
 }
 
-fn name(option: &str, text: String) -> Result<String, String> {
+fn name(option: &'static str, text: String) -> Result<String, ConfigError> {
     let plain = |b: u8| b.is_ascii_alphanumeric() || b"-_.:[]".contains(&b);
     if !text.is_empty() && text.len() <= 64 && text.bytes().all(plain) {
         return Ok(text);
     }
-    Err(format!(
-        "{option}: `{}` must be 1 to 64 letters, digits, `-`, `_` or `.`",
-        text.escape_debug()
-    ))
+    Err(ConfigError::Name { option, name: text })
 }
 
-fn range(option: &str, value: u32, least: u32, most: u32) -> Result<u32, String> {
+fn range(option: &'static str, value: u32, least: u32, most: u32) -> Result<u32, ConfigError> {
     if (least..=most).contains(&value) {
         return Ok(value);
     }
-    Err(format!("{option}: {value} is out of range: expected {least} to {most}"))
+    Err(ConfigError::out_of_range(option, value, least, most))
 }
 
-fn bytes(option: &str, size: Size, least: u64, most: u64) -> Result<u64, String> {
+fn bytes(option: &'static str, size: Size, least: u64, most: u64) -> Result<u64, ConfigError> {
     if (least..=most).contains(&size.0) {
         return Ok(size.0);
     }
-    Err(format!("{option}: {size} is out of range: expected {} to {}", Size(least), Size(most)))
+    Err(ConfigError::out_of_range(option, size, Size(least), Size(most)))
 }
 
 fn sized(
-    option: &str,
+    option: &'static str,
     size: Option<Size>,
     default: u64,
     least: u64,
     most: u64,
-) -> Result<u64, String> {
+) -> Result<u64, ConfigError> {
     bytes(option, size.unwrap_or(Size(default)), least, most)
 }
 
@@ -708,18 +696,18 @@ fn narrow(size: u64) -> u32 {
 }
 
 fn time(
-    option: &str,
+    option: &'static str,
     value: Option<Span>,
     default: &str,
     least: &str,
     most: &str,
-) -> Result<Duration, String> {
+) -> Result<Duration, ConfigError> {
     let parse = |text: &str| text.parse::<Span>().expect("a time in the source is well formed");
     let value = value.unwrap_or_else(|| parse(default));
     if (parse(least)..=parse(most)).contains(&value) {
         return Ok(value.0);
     }
-    Err(format!("{option}: {value} is out of range: expected {least} to {most}"))
+    Err(ConfigError::out_of_range(option, value, least, most))
 }
 
 #[cfg(test)]

@@ -30,6 +30,7 @@ use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Registry, reload};
 
+use crate::logging::levels::LevelError;
 pub(crate) use crate::logging::levels::check as check_levels;
 use crate::logging::line::Line;
 pub use crate::logging::line::LogFormat;
@@ -57,16 +58,14 @@ static AUDIT_FILE: OnceLock<Outlet> = OnceLock::new();
 /// Changes what is logged.
 static FILTER: OnceLock<reload::Handle<EnvFilter, Registry>> = OnceLock::new();
 
-fn filter(levels: &str) -> Result<EnvFilter, String> {
-    let text = |error: &dyn std::fmt::Display| format!("log-level: {error}");
-    let filter =
-        EnvFilter::try_new(levels::with_moved_targets(levels)).map_err(|error| text(&error))?;
+fn filter(levels: &str) -> Result<EnvFilter, LevelError> {
+    let filter = EnvFilter::try_new(levels::with_moved_targets(levels))?;
     if AUDIT_FILE.get().is_none() {
         return Ok(filter);
     }
     // Complete, whatever the log has.
     let all = format!("{AUDIT}=info").parse();
-    Ok(filter.add_directive(all.map_err(|error| text(&error))?))
+    Ok(filter.add_directive(all?))
 }
 
 /// Changes what is logged from now on.

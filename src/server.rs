@@ -30,6 +30,7 @@ mod map;
 mod node;
 mod scale;
 mod security;
+mod service_error;
 mod services;
 mod settings;
 mod single_node;

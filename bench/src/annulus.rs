@@ -472,7 +472,7 @@ impl Target for Annulus {
         };
         connection.receive(bytes, &mut visit).map_err(|lost| lost.to_string())?;
         if let Some(what) = malformed {
-            return Err(what);
+            return Err(what.to_string());
         }
         self.send_backlog(out, done);
         Ok(())
@@ -487,6 +487,15 @@ fn unanswered(requested: RequestKind, why: &str) -> Reply<'static> {
     }
 }
 
+/// Why a reply of the server cannot be decoded.
+#[derive(Debug, thiserror::Error)]
+enum InvalidReply {
+    #[error("protocol violation by the server: {0}")]
+    Malformed(#[from] annulus_net::wire::codec::Malformed),
+    #[error("a scan page has no record count")]
+    NoRecordCount,
+}
+
 /// Parses a reply and passes it on.
 fn answer(
     id: u32,
@@ -494,13 +503,10 @@ fn answer(
     status: Status,
     body: &[u8],
     done: &mut dyn FnMut(u32, Reply<'_>),
-) -> Result<(), String> {
-    let broken = |malformed: annulus_net::wire::codec::Malformed| {
-        format!("protocol violation by the server: {malformed}")
-    };
+) -> Result<(), InvalidReply> {
     match (requested, status) {
         (RequestKind::Get, Status::OK) => {
-            let read = ReadReply::decode(body).map_err(broken)?;
+            let read = ReadReply::decode(body)?;
             match read.values.first() {
                 Some(first) => done(id, Reply::Value(&first.value.side_by_side())),
                 None => done(id, Reply::Absent),
@@ -510,11 +516,11 @@ fn answer(
         (RequestKind::Put, Status::OK) => done(id, Reply::Written),
         (RequestKind::Scan, Status::OK) => {
             // A page begins with its count.
-            let count = body.first_chunk().ok_or("a scan page has no record count")?;
+            let count = body.first_chunk().ok_or(InvalidReply::NoRecordCount)?;
             done(id, Reply::Scanned(u32::from_le_bytes(*count)));
         }
         (_, status) => {
-            let failure = decode_failure(status, body).map_err(broken)?;
+            let failure = decode_failure(status, body)?;
             let reason = if failure.message.is_empty() {
                 status.to_string()
             } else {

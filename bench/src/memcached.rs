@@ -1,6 +1,6 @@
 //! The text protocol of memcached, limited to `get` and `set`, so that the same tool can measure it in the same run.
 
-use crate::target::{InOrder, Reply, Target, Write};
+use crate::target::{InOrder, Parsed, Reply, Target, Write};
 
 /// A connection's state.
 #[derive(Debug, Default)]
@@ -12,7 +12,7 @@ pub struct Memcached {
 const END: &[u8] = b"\r\nEND\r\n";
 
 /// Parses one reply at the start of `input`; returns its length and content.
-fn parse(input: &[u8]) -> Result<Option<(usize, Reply<'_>)>, String> {
+fn parse(input: &[u8]) -> Parsed<'_> {
     let Some(end) = input.windows(2).position(|pair| pair == b"\r\n") else { return Ok(None) };
     let (line, body) = (&input[..end], end + 2);
     let text = String::from_utf8_lossy(line);

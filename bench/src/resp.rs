@@ -1,7 +1,7 @@
 //! The Redis protocol (RESP2), limited to GET and SET, so that the same tool can measure other databases in
 //! the same run.
 
-use crate::target::{InOrder, Reply, Target, Write};
+use crate::target::{InOrder, Parsed, Reply, Target, Write};
 
 /// A RESP connection's state.
 #[derive(Debug, Default)]
@@ -16,7 +16,7 @@ fn bulk(out: &mut Vec<u8>, bytes: &[u8]) {
 }
 
 /// Parses one reply at the start of `input`; returns its length and content.
-fn parse(input: &[u8]) -> Result<Option<(usize, Reply<'_>)>, String> {
+fn parse(input: &[u8]) -> Parsed<'_> {
     let Some(end) = input.windows(2).position(|pair| pair == b"\r\n") else { return Ok(None) };
     let (line, body) = (&input[1..end], end + 2);
     match input[0] {

@@ -12,7 +12,7 @@ use annulus_engine::model::limits::KEY_SIZE_MAX;
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
 use annulus_net::client::{Context, Error, Read, ReadOptions, WriteOptions, Written};
 use annulus_net::wire::{Condition, OperationFlags, Ttl, Version};
-use annulus_node::units::{Span, parse_time};
+use annulus_node::units::{InvalidTime, Span, parse_time};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
@@ -224,7 +224,7 @@ pub(super) fn format_time(micros: u64) -> String {
 }
 
 /// Parses an expiry time into milliseconds since 2024-01-01. The result is at least 1, because 0 means "never".
-pub(super) fn parse_expiry_time(text: &str) -> Result<u64, String> {
+pub(super) fn parse_expiry_time(text: &str) -> Result<u64, InvalidTime> {
     Ok(parse_time(text)?.as_millis().max(1))
 }
 
@@ -251,7 +251,7 @@ mod tests {
             ["", "soon", "2026-01-31T12:00:00+x", "12h", "\u{e9}2026-01-31T12:00:00+\u{e9}1"]
         {
             assert!(
-                parse_expiry_time(text).unwrap_err().contains("2026-01-31T12:00:00Z"),
+                parse_expiry_time(text).unwrap_err().to_string().contains("2026-01-31T12:00:00Z"),
                 "{text}"
             );
         }

@@ -72,8 +72,8 @@ fn operator_of(dir: &Path, addresses: Vec<String>) -> Result<Login, Failure> {
     let authority = match schema.secrets().first() {
         // Also for a node on this host: other nodes need it.
         Some(secret) => {
-            let authority = Authority::of(secret).map_err(Failure::usage)?;
-            Some(authority.fingerprint().map_err(Failure::usage)?)
+            let fingerprint = Authority::of(secret).and_then(|it| it.fingerprint());
+            Some(fingerprint.map_err(|error| Failure::usage(error.to_string()))?)
         }
         None => None,
     };

@@ -86,7 +86,7 @@ fn access(
 /// Parses the addresses of `--addr`, which may have blanks around them.
 pub(crate) fn addresses(given: &[String]) -> Result<Vec<String>, Failure> {
     let given = given.iter().map(|address| address.trim()).filter(|address| !address.is_empty());
-    match given.map(address::of_server).collect::<Result<Vec<_>, String>>() {
+    match given.map(address::of_server).collect::<Result<Vec<_>, _>>() {
         Ok(addresses) if addresses.is_empty() => {
             let message = format!("{} is empty; expected HOST:PORT", name_of("addr"));
             Err(Failure::usage(message))

@@ -153,7 +153,7 @@ fn key_of(file: &Path) -> Result<[u8; 32], Failure> {
 
 /// `annulus invite`: a user who can add a node, and nothing else, for a while.
 pub(super) fn invite(arguments: &InviteArguments) -> Outcome {
-    let number: [u8; 4] = random_bytes().map_err(Failure::usage)?;
+    let number: [u8; 4] = random_bytes().map_err(|error| Failure::usage(error.to_string()))?;
     let name = format!("invitation-{}", hex::encode(&number));
     let add = |secret_sha256| {
         let (name, cluster) = (name.clone(), vec!["join".to_owned()]);
@@ -175,7 +175,7 @@ fn make(
     server: &Server,
     command: impl FnOnce(String) -> Command,
 ) -> Result<(Login, Value), Failure> {
-    let secret = random_bytes().map_err(Failure::usage)?;
+    let secret = random_bytes().map_err(|error| Failure::usage(error.to_string()))?;
     let command = command(hex::encode(&SecretHash::of(&secret).0));
     let client = remote::connect(server, remote::TIMEOUT_LONG)?;
     let reply: Value = remote::command_by(&client, &command)?;

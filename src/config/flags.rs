@@ -11,6 +11,7 @@ use annulus_node::units::{Part, Size, Span};
 use annulus_tuning::host::parse_core_list;
 use serde::{Deserialize, Serialize};
 
+use crate::config::error::InvalidAddress;
 use crate::logging::LogFormat;
 
 /// Default address for clients.
@@ -62,7 +63,8 @@ impl std::str::FromStr for AddressList {
             text.split(',').map(|part| part.trim().to_owned()).filter(|p| !p.is_empty()).collect();
         for part in &parts {
             // An entry of `join` may also have a location.
-            check_address(part.split_once('@').map_or(part, |(address, _)| address))?;
+            check_address(part.split_once('@').map_or(part, |(address, _)| address))
+                .map_err(|error| error.to_string())?;
         }
         Ok(AddressList(parts))
     }
@@ -94,9 +96,8 @@ impl std::str::FromStr for HostList {
 }
 
 /// Whether the text has the form `HOST:PORT`; the host is not looked up.
-pub(super) fn check_address(text: &str) -> Result<(), String> {
-    let refuse =
-        || format!("invalid address `{text}`: expected HOST:PORT, for example {LISTEN_DEFAULT}");
+pub(super) fn check_address(text: &str) -> Result<(), InvalidAddress> {
+    let refuse = || InvalidAddress(text.to_owned());
     let (host, port) = text.rsplit_once(':').ok_or_else(refuse)?;
     port.parse::<u16>().map_err(|_| refuse())?;
     if host.is_empty() { Err(refuse()) } else { Ok(()) }

@@ -43,11 +43,32 @@ fn is_path(text: &str) -> bool {
     !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "_:-.".contains(c))
 }
 
+/// Why a text is not a valid `log-level`.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LevelError {
+    /// One part of the list is neither a level nor a module with a level.
+    #[error(
+        "invalid log-level `{}`: expected error, warn, info, debug, trace, off or MODULE=LEVEL, for example \
+         info,annulus_engine=debug",
+        .0.escape_debug()
+    )]
+    InvalidPart(String),
+    #[error("log-level: {0}")]
+    Filter(#[from] tracing_subscriber::filter::ParseError),
+}
+
+/// The released functions of the log and the configuration return text.
+impl From<LevelError> for String {
+    fn from(error: LevelError) -> String {
+        error.to_string()
+    }
+}
+
 /// Checks the option's text; gives it back without blanks.
 ///
 /// # Errors
 /// The first part that is wrong, with what is allowed.
-pub(crate) fn check(text: &str) -> Result<String, String> {
+pub(crate) fn check(text: &str) -> Result<String, LevelError> {
     let mut parts = Vec::new();
     for part in text.split(',').map(str::trim) {
         let means_something = match part.split_once('=') {
@@ -55,11 +76,7 @@ pub(crate) fn check(text: &str) -> Result<String, String> {
             None => is_level(part) || is_ours(part) && is_path(part),
         };
         if !means_something {
-            return Err(format!(
-                "invalid log-level `{}`: expected error, warn, info, debug, trace, off or MODULE=LEVEL, for \
-                 example info,annulus_engine=debug",
-                part.escape_debug()
-            ));
+            return Err(LevelError::InvalidPart(part.to_owned()));
         }
         parts.push(part.replace(' ', ""));
     }
@@ -155,7 +172,7 @@ mod tests {
         for text in
             ["", "loud", "warning", "verbose", "6", "info;debug", "info,", "annulus=loud", "=info"]
         {
-            let error = check(text).unwrap_err();
+            let error = check(text).unwrap_err().to_string();
             assert!(error.contains("error, warn, info, debug, trace"), "{text}: {error}");
         }
     }

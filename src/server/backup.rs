@@ -12,7 +12,6 @@ use annulus_engine::disk::Disk as _;
 use annulus_engine::driver::RingDisk;
 use annulus_engine::identity::Identity;
 use annulus_engine::model::Timestamp;
-use annulus_net::wire::status::Status;
 use annulus_node::commands::{
     BackupBegin, BackupBegun, BackupEnd, BackupEnded, BackupFile, BackupOf, BackupRead,
     BackupShard, JOURNAL_DIR, READ_SIZE_MAX, check_snapshot_name, is_file_of_backup,
@@ -23,7 +22,8 @@ use crate::admin::Source as _;
 use crate::server::journal;
 use crate::server::leases::renew;
 use crate::server::node::{FilesStep, Node};
-use crate::server::services::{Reply, SNAPSHOT_DIR, Services, failed, on_a_thread, request_files};
+use crate::server::service_error::ServiceError;
+use crate::server::services::{Reply, SNAPSHOT_DIR, Services, on_a_thread, request_files};
 use crate::server::thread::dir_name;
 
 /// The directories of backups have names that begin with this.
@@ -34,12 +34,12 @@ const MARKED_SIZE: usize = 512;
 const DIRS: [&str; 3] = ["", "log", "table"];
 
 /// The directory of a backup, if the request is meant for this node.
-pub(super) fn directory_of(node: &Node, id: u32, name: &str) -> Result<PathBuf, (Status, String)> {
+pub(super) fn directory_of(node: &Node, id: u32, name: &str) -> Result<PathBuf, ServiceError> {
     let own = node.identity().map_or(0, |identity| identity.node.0);
     if own != id {
-        return Err(failed(format!("this is node {own}, not {id}")));
+        return Err(ServiceError::WrongNode { own, wanted: id });
     }
-    check_snapshot_name(name).map_err(|what| (Status::BAD_REQUEST, what))?;
+    check_snapshot_name(name).map_err(ServiceError::InvalidSnapshotName)?;
     Ok(node.config().data_dir.join(SNAPSHOT_DIR).join(format!("{PREFIX}{name}")))
 }
 
@@ -48,29 +48,29 @@ pub(super) async fn list_snapshot(
     disk: &RingDisk,
     dir: &Path,
     shard: usize,
-) -> Result<Vec<BackupFile>, (Status, String)> {
+) -> Result<Vec<BackupFile>, ServiceError> {
     let (shard_dir, mut names) = (dir.join(dir_name(shard)), Vec::new());
     for part in DIRS {
         let found = match disk.list(&shard_dir.join(part)).await {
             Err(error) if error.is_not_found() && !part.is_empty() => Vec::new(),
-            found => found.map_err(failed)?,
+            found => found?,
         };
         let whole = |name| if part.is_empty() { name } else { format!("{part}/{name}") };
         names.extend(found.into_iter().map(whole).filter(|name| is_file_of_backup(name)));
     }
     on_a_thread(move || {
         let files = names.into_iter().map(|name| describe(&shard_dir, name));
-        files.collect::<io::Result<_>>().map_err(text)
+        files.collect::<io::Result<_>>().map_err(ServiceError::Io)
     })
     .await
 }
 
 /// Stops copying writes for a backup, and deletes its directory.
-pub(super) async fn release(node: &Node, name: &str, dir: PathBuf) -> Result<(), (Status, String)> {
+pub(super) async fn release(node: &Node, name: &str, dir: PathBuf) -> Result<(), ServiceError> {
     journal::stop(node, name).await?;
     request_files(node, FilesStep::Abandon, &dir).await?;
     on_a_thread(move || match std::fs::remove_dir_all(&dir) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(text(error)),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error.into()),
         _ => Ok(()),
     })
     .await
@@ -79,10 +79,10 @@ pub(super) async fn release(node: &Node, name: &str, dir: PathBuf) -> Result<(),
 impl Services {
     pub(super) async fn begin_backup(&self, of: &BackupBegin) -> Reply {
         let dir = directory_of(&self.node, of.node, &of.name)?;
-        let summary = dir.clone();
+        let created = dir.clone();
         on_a_thread(move || {
-            std::fs::create_dir_all(summary.parent().unwrap_or(Path::new("."))).map_err(text)?;
-            std::fs::create_dir(&summary).map_err(text)
+            std::fs::create_dir_all(created.parent().unwrap_or(Path::new(".")))?;
+            std::fs::create_dir(&created).map_err(ServiceError::Io)
         })
         .await?;
         let step = if of.tables { FilesStep::Begin } else { FilesStep::Follow };
@@ -106,14 +106,14 @@ impl Services {
         let generations = [before, self.node.schema().generation()];
         let (mut shards, mut found) = (Vec::new(), None);
         for shard in 0..self.node.shard_count() {
-            let number = u32::try_from(shard).map_err(failed)?;
+            let number = u32::try_from(shard).expect("at most SHARDS_MAX");
             let shard_dir = dir.join(dir_name(shard));
-            let identity = Identity::open(&self.disk, &shard_dir, None).await.map_err(failed)?;
+            let identity = Identity::open(&self.disk, &shard_dir, None).await?;
             let files = list_snapshot(&self.disk, &dir, shard).await?;
             shards.push(BackupShard { shard: number, created: identity.created.0, files });
             found = Some(identity);
         }
-        let identity = found.ok_or_else(|| failed("this node has no shards"))?;
+        let identity = found.ok_or(ServiceError::NoShards)?;
         let ended = BackupEnded {
             cluster: format!("{:032x}", identity.cluster),
             hash_seed: identity.hash_seed,
@@ -126,8 +126,7 @@ impl Services {
 
     pub(super) async fn read_backup(&self, read: &BackupRead) -> Reply {
         if !is_file_of_backup(&read.file) || read.size > READ_SIZE_MAX {
-            let what = format!("{} is not a backup file", read.file.escape_debug());
-            return Err((Status::BAD_REQUEST, what));
+            return Err(ServiceError::NotBackupFile(read.file.clone()));
         }
         let dir = directory_of(&self.node, read.node, &read.name)?;
         let path = match read.file.starts_with(JOURNAL_DIR) {
@@ -137,7 +136,7 @@ impl Services {
         let (offset, size) = (read.offset, read.size as usize);
         on_a_thread(move || {
             lower_thread_priority();
-            renew(&dir).map_err(text)?;
+            renew(&dir)?;
             let mut bytes = vec![0; size];
             let read = std::fs::File::open(&path).and_then(|file| {
                 let mut done = 0;
@@ -151,7 +150,7 @@ impl Services {
                 }
                 Ok(done)
             });
-            bytes.truncate(read.map_err(text)?);
+            bytes.truncate(read?);
             Ok(bytes)
         })
         .await
@@ -162,11 +161,6 @@ impl Services {
         release(&self.node, &of.name, dir).await?;
         Ok(json!({ "deleted": of.name }).to_string().into())
     }
-}
-
-#[expect(clippy::needless_pass_by_value, reason = "for map_err")]
-fn text(error: io::Error) -> String {
-    error.to_string()
 }
 
 /// A file in the directory of a shard.

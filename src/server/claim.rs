@@ -30,6 +30,7 @@ use crate::config::Config;
 use crate::durable;
 use crate::server::error::NodeError;
 use crate::server::node::{Node, NodeIdentity};
+use crate::server::service_error::ServiceError;
 use crate::server::thread::dir_name;
 use crate::server::{admission, directory, single_node};
 
@@ -37,10 +38,10 @@ use crate::server::{admission, directory, single_node};
 const BOOT_EPOCH_NAME: &str = "LIFE";
 
 /// Copies the secret into a snapshot.
-pub(super) fn copy_secret(from: &Path, to: &Path) -> Result<(), String> {
+pub(super) fn copy_secret(from: &Path, to: &Path) -> Result<(), ServiceError> {
     std::fs::copy(from.join(SECRET_NAME), to.join(SECRET_NAME))
         .map(drop)
-        .map_err(|error| format!("{SECRET_NAME}: {error}"))
+        .map_err(|source| ServiceError::File { path: SECRET_NAME.into(), source })
 }
 
 /// Opens the data directory: lock, identity, secret, namespaces. Creates what a new one lacks.

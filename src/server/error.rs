@@ -7,7 +7,9 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use annulus_cluster::NodeId;
+use annulus_node::metadata::authority::AuthorityError;
 
+use crate::cluster_key::RandomError;
 use crate::server::certificates::CertificateError;
 use crate::server::join::JoinError;
 
@@ -89,6 +91,10 @@ pub(crate) enum NodeError {
     Placement(String),
     #[error(transparent)]
     Certificate(#[from] CertificateError),
+    #[error(transparent)]
+    Authority(#[from] AuthorityError),
+    #[error(transparent)]
+    Random(#[from] RandomError),
     #[error("tls: {0}")]
     Tls(#[from] rustls::Error),
     #[error("tls: {0}")]

@@ -12,7 +12,6 @@ use annulus_backup::reply::{Collected, CollectedShard};
 use annulus_engine::driver::{RingDisk, ShardRuntime};
 use annulus_engine::runtime::{Class, Runtime as _};
 use annulus_engine::shard::{JournalFile, Shard};
-use annulus_net::wire::status::Status;
 use annulus_node::commands::{BackupFile, JOURNAL_DIR, JournalRequest, JournalStep, PAUSE_MS_MAX};
 use annulus_node::metadata::namespaces::Schema;
 use futures_channel::oneshot;
@@ -23,10 +22,10 @@ use crate::admin::Source as _;
 use crate::server::backup::{directory_of, list_snapshot};
 use crate::server::leases::renew;
 use crate::server::node::{FilesStep, Node, ShardRequest};
-use crate::server::services::{Reply, Services, failed, on_a_thread, request_files};
+use crate::server::service_error::ServiceError;
+use crate::server::services::{Reply, Services, on_a_thread, request_files};
 
-type Failure = (Status, String);
-type Responder<T> = oneshot::Sender<Result<T, String>>;
+type Responder<T> = oneshot::Sender<Result<T, ServiceError>>;
 
 /// A request to the recorder of one shard.
 pub(crate) enum RecorderRequest {
@@ -68,14 +67,14 @@ impl RecorderRequest {
                     reason = "no write may be acknowledged meanwhile"
                 )]
                 std::thread::sleep(pause);
-                let _ = reply.send(rotated.map_err(|error| error.to_string()));
+                let _ = reply.send(rotated.map_err(ServiceError::from));
             }
             RecorderRequest::Collect { first, last, reply } => {
                 let (collected, created) =
                     (recorder.collect(name, first..=last), shard.identity().created.0);
                 runtime.spawn(Class::Foreground, async move {
                     let collected = collected.await.map(|(report, files)| (created, report, files));
-                    let _ = reply.send(collected.map_err(|error| error.to_string()));
+                    let _ = reply.send(collected.map_err(ServiceError::from));
                 });
             }
             RecorderRequest::Discard { sequence, reply } => {
@@ -113,7 +112,7 @@ pub(super) async fn execute(services: &Services, request: &JournalRequest) -> Re
         }
         JournalStep::Discard { sequence } => {
             on_all_shards(node, name, |reply| RecorderRequest::Discard { sequence, reply }).await?;
-            on_a_thread(move || delete_files(&dir, sequence).map_err(|it| it.to_string())).await?;
+            on_a_thread(move || delete_files(&dir, sequence).map_err(ServiceError::Io)).await?;
             json!({})
         }
         JournalStep::Renew => {
@@ -125,7 +124,7 @@ pub(super) async fn execute(services: &Services, request: &JournalRequest) -> Re
 }
 
 /// Stops a series on all shards.
-pub(super) async fn stop(node: &Node, name: &str) -> Result<(), Failure> {
+pub(super) async fn stop(node: &Node, name: &str) -> Result<(), ServiceError> {
     on_all_shards(node, name, |reply| RecorderRequest::Stop { reply }).await.map(drop)
 }
 
@@ -135,15 +134,14 @@ async fn rotate(
     dir: PathBuf,
     sequence: u64,
     pause_ms: u32,
-) -> Result<Rotated, Failure> {
+) -> Result<Rotated, ServiceError> {
     if pause_ms > PAUSE_MS_MAX {
-        let what = format!("invalid pause of {pause_ms} ms: expected at most {PAUSE_MS_MAX}");
-        return Err((Status::BAD_REQUEST, what));
+        return Err(ServiceError::InvalidPause { pause_ms });
     }
     let (journals, pause) = (dir.join(JOURNAL_DIR), Duration::from_millis(pause_ms.into()));
     let created = on_a_thread(move || {
         let created = std::fs::create_dir_all(dir.join(JOURNAL_DIR)).and_then(|()| renew(&dir));
-        created.map_err(|error| format!("{}: {error}", dir.display()))
+        created.map_err(|source| ServiceError::File { path: dir, source })
     });
     let request = |reply| RecorderRequest::Rotate { dir: journals.clone(), sequence, pause, reply };
     let rotated = on_all_shards(node, name, request);
@@ -157,14 +155,19 @@ async fn rotate(
     };
     let rotated = created.and(rotated)?;
     let moment = rotated.iter().map(|it| it.moment).max().unwrap_or(0);
-    let last = rotated.iter().max_by_key(|it| it.wall_us).ok_or_else(|| failed("no shards"))?;
+    let last = rotated.iter().max_by_key(|it| it.wall_us).ok_or(ServiceError::NoJournals)?;
     let mut rotated = *last;
     rotated.moment = moment;
     Ok(rotated)
 }
 
-async fn collect(node: &Node, name: &str, first: u64, last: u64) -> Result<Collected, Failure> {
-    let identity = node.identity().ok_or_else(|| failed("the node is starting"))?;
+async fn collect(
+    node: &Node,
+    name: &str,
+    first: u64,
+    last: u64,
+) -> Result<Collected, ServiceError> {
+    let identity = node.identity().ok_or(ServiceError::Starting)?;
     let request = |reply| RecorderRequest::Collect { first, last, reply };
     let file = |file: JournalFile| BackupFile {
         name: format!("{JOURNAL_DIR}/{}", file.name),
@@ -182,7 +185,7 @@ async fn on_all_shards<T>(
     node: &Node,
     name: &str,
     request: impl Fn(Responder<T>) -> RecorderRequest,
-) -> Result<Vec<T>, Failure> {
+) -> Result<Vec<T>, ServiceError> {
     let mut receivers = Vec::new();
     let reached = node.send_to_all(|_| {
         let (reply, receiver) = oneshot::channel();
@@ -190,11 +193,11 @@ async fn on_all_shards<T>(
         ShardRequest::Recorder(name.to_owned(), request(reply))
     });
     if reached < node.shard_count() {
-        return Err(failed("a shard is not serving"));
+        return Err(ServiceError::ShardNotServing);
     }
     let mut replies = Vec::new();
     for receiver in receivers {
-        replies.push(receiver.await.map_err(|_| failed("a shard stopped"))?.map_err(failed)?);
+        replies.push(receiver.await.map_err(|_| ServiceError::ShardStopped)??);
     }
     Ok(replies)
 }

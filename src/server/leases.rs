@@ -66,7 +66,7 @@ fn check(node: &Node, before: &Renewals, now: Instant) -> Renewals {
         let lease = if dir.join(JOURNAL_DIR).exists() { LEASE } else { OLD_SNAPSHOT_LEASE };
         if now - since > lease {
             let released = block_on(release(node, name.unwrap_or_default(), dir));
-            let error = released.err().map(|(_, error)| error);
+            let error = released.err().map(|error| error.to_string());
             tracing::warn!(
                 snapshot = file_name,
                 error,

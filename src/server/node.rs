@@ -32,6 +32,7 @@ use crate::server::admission::Admission;
 use crate::server::error::NodeError;
 use crate::server::health::ShardHealth;
 use crate::server::security::Security;
+use crate::server::service_error::ServiceError;
 use crate::server::settings::{self, Settings};
 
 mod contacts;
@@ -99,7 +100,7 @@ pub(crate) enum ShardRequest {
     /// The reply to a command without arguments.
     Command(&'static str, oneshot::Sender<(Status, Vec<u8>)>),
     /// A snapshot of its files in this directory. The reply has the greatest timestamp that it has used.
-    Files(FilesStep, std::path::PathBuf, oneshot::Sender<Result<Timestamp, String>>),
+    Files(FilesStep, std::path::PathBuf, oneshot::Sender<Result<Timestamp, ServiceError>>),
     /// A step of the series of journals with this name.
     Recorder(String, super::journal::RecorderRequest),
 }

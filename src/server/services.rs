@@ -2,6 +2,7 @@
 //!
 //! Invariant: a change is answered when it is durable and all shards have been notified.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -18,7 +19,7 @@ use annulus_node::commands::{
 };
 use annulus_node::metadata::authority::Authority;
 use annulus_node::metadata::member_commands::ConfiguredLocation;
-use annulus_node::metadata::namespaces::Schema;
+use annulus_node::metadata::namespaces::{Refusal, Schema};
 use annulus_node::metadata::secret::ClusterSecret;
 use annulus_node::metadata::upgrade;
 use annulus_node::metrics::NodeSnapshot;
@@ -33,14 +34,12 @@ use crate::admin::{Detail, Source as _};
 use crate::cluster_key::random_bytes;
 use crate::server::map::ClientEndpoint;
 use crate::server::node::{FilesStep, Node, NodeIdentity, ShardRequest, State};
+use crate::server::service_error::ServiceError;
 
 /// Directory of the snapshots inside the data directory.
 pub(crate) const SNAPSHOT_DIR: &str = "snapshots";
 
-/// Why a node does not vote. No vote is requested before it has its data directory.
-const STARTING: &str = "the node is starting";
-
-pub(super) type Reply = Result<Vec<u8>, (Status, String)>;
+pub(super) type Reply = Result<Vec<u8>, ServiceError>;
 
 /// The node's services, as one shard uses them.
 #[derive(Clone)]
@@ -59,7 +58,7 @@ impl NodeServices for Services {
 
     fn execute(&self, command: AdminCommand) -> AdminJob {
         let services = self.clone();
-        Box::pin(async move { services.run_command(command).await })
+        Box::pin(async move { Ok(services.run_command(command).await?) })
     }
 
     fn client_address(&self) -> String {
@@ -90,19 +89,17 @@ impl NodeServices for Services {
         if matches!(change, SchemaChange::Join(_))
             && self.node.identity().is_some_and(|identity| identity.is_standalone)
         {
-            let what = "cannot join: this node was started with --standalone, apart from its cluster; \
-                        copy its data with `annulus export` and `annulus import`";
-            return Err((Status::FAILED, what.to_owned()));
+            return Err(ServiceError::Standalone.into());
         }
         let mut outcome = change.apply(schema, self.node.config().compression)?;
         if let Some(changed) = outcome.changed.as_mut().filter(|it| change.needs_secret(it)) {
-            self.add_secret(changed).map_err(failed)?;
+            self.add_secret(changed).map_err(ServiceError::Io)?;
         }
         Ok(outcome)
     }
 
-    fn add_secret(&self, changed: &mut Schema) -> std::io::Result<()> {
-        changed.add_secret(ClusterSecret(random_bytes().map_err(std::io::Error::other)?));
+    fn add_secret(&self, changed: &mut Schema) -> io::Result<()> {
+        changed.add_secret(ClusterSecret(random_bytes().map_err(io::Error::other)?));
         Ok(())
     }
 
@@ -110,7 +107,7 @@ impl NodeServices for Services {
         let (services, request) = (self.clone(), request.to_vec());
         Box::pin(async move {
             let mut registers = services.node.registers.lock().await;
-            let registers = registers.as_mut().ok_or(STARTING)?;
+            let registers = registers.as_mut().ok_or_else(not_started)?;
             let dir = &services.node.config().data_dir;
             let vote = registers.vote(&services.disk, dir, wall, &request).await;
             vote.map_err(|no_vote| no_vote.to_string())
@@ -121,7 +118,7 @@ impl NodeServices for Services {
         let services = self.clone();
         Box::pin(async move {
             let mut registers = services.node.registers.lock().await;
-            let registers = registers.as_mut().ok_or(STARTING)?;
+            let registers = registers.as_mut().ok_or_else(not_started)?;
             let (dir, register) = (&services.node.config().data_dir, RegisterId::NAMESPACES);
             let has_word = registers.recall(&services.disk, dir, register, word).await;
             has_word.map_err(|no_vote| no_vote.to_string())
@@ -131,28 +128,7 @@ impl NodeServices for Services {
     fn adopt_schema(&self, bytes: &[u8]) -> AdminJob {
         let (services, bytes) = (self.clone(), bytes.to_vec());
         Box::pin(async move {
-            let path =
-                services.node.config().data_dir.join(annulus_node::metadata::namespaces::FILE_NAME);
-            let schema = Schema::decode(&bytes, &path).map_err(failed)?;
-            if let Err(what) = upgrade::check(schema.level(), services.node.config().levels()) {
-                services.node.note_outdated(&what);
-                return Err(failed(what));
-            }
-            let _one_change_at_a_time = services.node.changing.lock().await;
-            if schema.generation() > services.node.schema().generation() {
-                schema
-                    .save(&services.disk, &services.node.config().data_dir)
-                    .await
-                    .map_err(failed)?;
-                let (copies, known) = (schema.placement_groups(), services.node.known_rings());
-                if let Some(map) = schema.map().cloned()
-                    && let Ok(rings) =
-                        on_a_thread(move || Ok(KnownRings::of_map(&map, copies, known))).await
-                {
-                    services.node.set_known_rings(rings);
-                }
-                services.node.set_schema(schema);
-            }
+            services.store_newer_schema(&bytes).await?;
             Ok(Vec::new())
         })
     }
@@ -166,15 +142,35 @@ impl NodeServices for Services {
     }
 }
 
-pub(super) fn failed(what: impl std::fmt::Display) -> (Status, String) {
-    (Status::FAILED, what.to_string())
-}
-
-fn not_local(command: &str) -> (Status, String) {
-    failed(format!("`{command}` involves other nodes and cannot be executed locally"))
+/// Why a node does not vote. No vote is requested before it has its data directory.
+fn not_started() -> String {
+    ServiceError::Starting.to_string()
 }
 
 impl Services {
+    /// Stores another node's schema and switches to it, unless this node's is at least as new.
+    async fn store_newer_schema(&self, bytes: &[u8]) -> Result<(), ServiceError> {
+        let path = self.node.config().data_dir.join(annulus_node::metadata::namespaces::FILE_NAME);
+        let schema = Schema::decode(bytes, &path)?;
+        if let Err(what) = upgrade::check(schema.level(), self.node.config().levels()) {
+            self.node.note_outdated(&what);
+            return Err(ServiceError::UnsupportedLevel(what));
+        }
+        let _one_change_at_a_time = self.node.changing.lock().await;
+        if schema.generation() > self.node.schema().generation() {
+            schema.save(&self.disk, &self.node.config().data_dir).await?;
+            let (copies, known) = (schema.placement_groups(), self.node.known_rings());
+            if let Some(map) = schema.map().cloned()
+                && let Ok(rings) =
+                    on_a_thread(move || Ok(KnownRings::of_map(&map, copies, known))).await
+            {
+                self.node.set_known_rings(rings);
+            }
+            self.node.set_schema(schema);
+        }
+        Ok(())
+    }
+
     /// The metrics of all shards.
     async fn numbers(&self) -> NodeSnapshot {
         let (reply, mut replies) = mpsc::unbounded();
@@ -207,7 +203,7 @@ impl Services {
             let stats = self.numbers().await.to_json_with(&self.node.backup_metrics());
             return Ok(stats.to_string().into());
         }
-        let identity = self.node.identity().ok_or_else(|| failed(STARTING))?;
+        let identity = self.node.identity().ok_or(ServiceError::Starting)?;
         match &command {
             AdminCommand::Base(command) => self.execute_base(command, identity).await,
             AdminCommand::UserExport => {
@@ -215,7 +211,7 @@ impl Services {
             }
             AdminCommand::BackupJournal(request) => super::journal::execute(self, request).await,
             // The shard server executes all others.
-            other => Err(not_local(other.name())),
+            other => Err(ServiceError::NotLocal(other.name())),
         }
     }
 
@@ -234,7 +230,7 @@ impl Services {
                 let only = match &query.namespace {
                     None => None,
                     Some(name) => {
-                        let missing = || failed(format!("there is no namespace `{name}`"));
+                        let missing = || Refusal::NotFound(name.clone());
                         Some(schema.by_name(name).ok_or_else(missing)?.id)
                     }
                 };
@@ -249,7 +245,7 @@ impl Services {
             Command::SnapshotCreate(named) => self.create_snapshot(&named.name).await,
             Command::SnapshotList => {
                 let dir = self.node.config().data_dir.join(SNAPSHOT_DIR);
-                let snapshots = on_a_thread(move || list_snapshots(&dir)).await?;
+                let snapshots = on_a_thread(move || Ok(list_snapshots(&dir)?)).await?;
                 Ok(json!(SnapshotReply { snapshots }).to_string().into())
             }
             Command::SnapshotDelete(named) => {
@@ -257,9 +253,9 @@ impl Services {
                 let name = named.name.clone();
                 on_a_thread(move || {
                     if !dir.is_dir() {
-                        return Err(format!("there is no snapshot `{name}`"));
+                        return Err(ServiceError::NoSnapshot(name));
                     }
-                    std::fs::remove_dir_all(&dir).map_err(|error| error.to_string())
+                    Ok(std::fs::remove_dir_all(&dir)?)
                 })
                 .await?;
                 Ok(json!({ "deleted": named.name }).to_string().into())
@@ -269,16 +265,16 @@ impl Services {
                 let listed = apply_to_namespaces(command, &schema, self.node.config().compression);
                 match listed {
                     Some(Ok(outcome)) => Ok(outcome.reply.to_string().into()),
-                    Some(Err(refusal)) => Err((refusal.status(), refusal.to_string())),
-                    None => Err(failed("not a namespace command")),
+                    Some(Err(refusal)) => Err(refusal.into()),
+                    None => Err(ServiceError::NotNamespaceCommand),
                 }
             }
             Command::CertCa => {
                 let schema = self.node.schema();
-                let what = "this cluster has no certificates: run `annulus finalize` once every node has this version";
-                let secret = schema.secrets().first().ok_or_else(|| failed(what))?;
+
+                let secret = schema.secrets().first().ok_or(ServiceError::NoCertificates)?;
                 let authority = Authority::of(secret).and_then(|it| it.certificate());
-                Ok(json!({ "pem": authority.map_err(failed)?.pem() }).to_string().into())
+                Ok(json!({ "pem": authority?.pem() }).to_string().into())
             }
             Command::BackupBegin(of) => self.begin_backup(of).await,
             Command::BackupEnd(end) => self.end_backup(end).await,
@@ -291,8 +287,7 @@ impl Services {
             Command::ConfigSet(ConfigSet { name, value }) => {
                 // Names of hosts among the options are looked up.
                 let (node, option, wanted) = (Arc::clone(&self.node), name.clone(), value.clone());
-                let changed = on_a_thread(move || Ok(node.settings.set(&option, &wanted))).await?;
-                changed.map_err(|what| (Status::BAD_REQUEST, what))?;
+                on_a_thread(move || Ok(node.settings.set(&option, &wanted)?)).await?;
                 self.node.changed();
                 Ok(json!({ "name": name, "value": value }).to_string().into())
             }
@@ -311,7 +306,7 @@ impl Services {
             | Command::CertRotate(_)
             | Command::NsSet(_)
             | Command::NsDrop(_)
-            | Command::Finalize => Err(not_local(command.name())),
+            | Command::Finalize => Err(ServiceError::NotLocal(command.name())),
         }
     }
 
@@ -338,31 +333,28 @@ impl Services {
     async fn create_snapshot(&self, name: &str) -> Reply {
         let data_dir = &self.node.config().data_dir;
         let dir = data_dir.join(SNAPSHOT_DIR).join(name);
-        let made = dir.clone();
+        let created = dir.clone();
         on_a_thread(move || {
-            if made.exists() {
-                return Err("a snapshot with this name already exists".to_owned());
+            if created.exists() {
+                return Err(ServiceError::SnapshotExists);
             }
-            std::fs::create_dir_all(&made).map_err(|error| error.to_string())
+            Ok(std::fs::create_dir_all(&created)?)
         })
         .await?;
         let written = self.fill_snapshot(data_dir, &dir).await;
         if written.is_err() {
             let leftover = dir.clone();
-            let _ = on_a_thread(move || {
-                std::fs::remove_dir_all(&leftover).map_err(|error| error.to_string())
-            })
-            .await;
+            let _ = on_a_thread(move || Ok(std::fs::remove_dir_all(&leftover)?)).await;
         }
         written?;
-        let row = on_a_thread(move || row_of(&dir)).await?;
+        let row = on_a_thread(move || Ok(row_of(&dir)?)).await?;
         Ok(json!(row).to_string().into())
     }
 
-    async fn fill_snapshot(&self, data_dir: &Path, dir: &Path) -> Result<(), (Status, String)> {
+    async fn fill_snapshot(&self, data_dir: &Path, dir: &Path) -> Result<(), ServiceError> {
         let _no_change_meanwhile = self.node.changing.lock().await;
         request_files(&self.node, FilesStep::Make, dir).await?;
-        self.node.schema().save(&self.disk, dir).await.map_err(failed)?;
+        self.node.schema().save(&self.disk, dir).await?;
         let (from, to) = (data_dir.to_owned(), dir.to_owned());
         on_a_thread(move || crate::server::claim::copy_secret(&from, &to)).await
     }
@@ -374,7 +366,7 @@ pub(super) async fn request_files(
     node: &Node,
     step: FilesStep,
     dir: &Path,
-) -> Result<Vec<Timestamp>, (Status, String)> {
+) -> Result<Vec<Timestamp>, ServiceError> {
     let (mut replies, shards) = (Vec::new(), node.shard_count());
     let shard_count = node.send_to_all(|shard| {
         let (reply, replied) = oneshot::channel();
@@ -382,11 +374,11 @@ pub(super) async fn request_files(
         ShardRequest::Files(step, dir.join(crate::server::thread::dir_name(shard)), reply)
     });
     if shard_count < shards {
-        return Err(failed("a shard is not serving"));
+        return Err(ServiceError::ShardNotServing);
     }
     let mut stamps = Vec::new();
     for replied in replies {
-        stamps.push(replied.await.map_err(|_| failed("a shard stopped"))?.map_err(failed)?);
+        stamps.push(replied.await.map_err(|_| ServiceError::ShardStopped)??);
     }
     Ok(stamps)
 }
@@ -415,26 +407,26 @@ fn rates_of(load: &Load, schema: &Schema) -> HotReply {
 
 /// Runs blocking work on a thread of its own, so that the shard continues.
 pub(super) async fn on_a_thread<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, String> + Send + 'static,
-) -> Result<T, (Status, String)> {
+    work: impl FnOnce() -> Result<T, ServiceError> + Send + 'static,
+) -> Result<T, ServiceError> {
     let (sender, receiver) = oneshot::channel();
     let thread = std::thread::Builder::new().name("annulus-node".into()).spawn(move || {
         // The receiver may be gone; the work is done all the same.
         let _ = sender.send(work());
     });
-    thread.map_err(failed)?;
-    receiver.await.map_err(|_| failed("the worker thread ended without a result"))?.map_err(failed)
+    thread?;
+    receiver.await.map_err(|_| ServiceError::WorkerEnded)?
 }
 
-fn list_snapshots(dir: &Path) -> Result<Vec<SnapshotRow>, String> {
+fn list_snapshots(dir: &Path) -> io::Result<Vec<SnapshotRow>> {
     let entries = match std::fs::read_dir(dir) {
         Ok(entries) => entries,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(error.to_string()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        Err(error) => return Err(error),
     };
     let mut rows = Vec::new();
     for entry in entries {
-        let entry = entry.map_err(|error| error.to_string())?;
+        let entry = entry?;
         // The directories of running backups come and go, and operators cannot delete them.
         if !entry.file_name().to_string_lossy().starts_with(super::backup::PREFIX) {
             rows.push(row_of(&entry.path())?);
@@ -444,8 +436,8 @@ fn list_snapshots(dir: &Path) -> Result<Vec<SnapshotRow>, String> {
     Ok(rows)
 }
 
-fn row_of(dir: &Path) -> Result<SnapshotRow, String> {
-    let metadata = std::fs::metadata(dir).map_err(|error| error.to_string())?;
+fn row_of(dir: &Path) -> io::Result<SnapshotRow> {
+    let metadata = std::fs::metadata(dir)?;
     let created =
         metadata.modified().ok().and_then(|at| at.duration_since(std::time::UNIX_EPOCH).ok());
     Ok(SnapshotRow {
@@ -457,12 +449,12 @@ fn row_of(dir: &Path) -> Result<SnapshotRow, String> {
     })
 }
 
-fn size_of_tree(root: &Path) -> Result<u64, String> {
+fn size_of_tree(root: &Path) -> io::Result<u64> {
     let (mut bytes, mut dirs): (u64, Vec<PathBuf>) = (0, vec![root.to_owned()]);
     while let Some(dir) = dirs.pop() {
-        for entry in std::fs::read_dir(&dir).map_err(|error| error.to_string())? {
-            let entry = entry.map_err(|error| error.to_string())?;
-            let metadata = entry.metadata().map_err(|error| error.to_string())?;
+        for entry in std::fs::read_dir(&dir)? {
+            let entry = entry?;
+            let metadata = entry.metadata()?;
             if metadata.is_dir() {
                 dirs.push(entry.path());
             } else {

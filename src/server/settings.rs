@@ -20,6 +20,20 @@ pub struct Source {
     pub file: Option<PathBuf>,
 }
 
+/// Why the options of a running node cannot be changed. Each text comes from a released function.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SettingsError {
+    /// The configuration file cannot be read or parsed.
+    #[error("{0}")]
+    File(String),
+    /// An option is unknown, cannot be changed at run time, or has an invalid value.
+    #[error("{0}")]
+    InvalidOption(String),
+    /// The log level cannot be applied.
+    #[error("{0}")]
+    Logging(String),
+}
+
 /// See the module.
 pub(super) struct Settings {
     source: Source,
@@ -49,9 +63,9 @@ impl Settings {
         self.now.read().unwrap_or_else(PoisonError::into_inner).0.settings()
     }
 
-    fn take(&self, flags: &Flags) -> Result<(), String> {
-        let config = self.config().changed_by(flags)?;
-        logging::set_levels(&config.log_level)?;
+    fn take(&self, flags: &Flags) -> Result<(), SettingsError> {
+        let config = self.config().changed_by(flags).map_err(SettingsError::InvalidOption)?;
+        logging::set_levels(&config.log_level).map_err(SettingsError::Logging)?;
         let mut now = self.now.write().unwrap_or_else(PoisonError::into_inner);
         let known = now.0.backup_warnings();
         *now = (now.0.with_changes_of(flags), Arc::new(config));
@@ -65,10 +79,10 @@ impl Settings {
     ///
     /// # Errors
     /// Why it cannot be changed.
-    pub(super) fn set(&self, name: &str, value: &str) -> Result<(), String> {
+    pub(super) fn set(&self, name: &str, value: &str) -> Result<(), SettingsError> {
         let flags = {
             let now = self.now.read().unwrap_or_else(PoisonError::into_inner);
-            now.0.set(name, value)?
+            now.0.set(name, value).map_err(SettingsError::InvalidOption)?
         };
         self.take(&flags)?;
         tracing::info!(option = name, value, "changed an option");
@@ -82,7 +96,7 @@ impl Settings {
             return tracing::info!("no configuration file to reload");
         };
         let before = self.now.read().unwrap_or_else(PoisonError::into_inner).0.clone();
-        let read = given.over_file(Some(&file)).and_then(|flags| {
+        let read = given.over_file(Some(&file)).map_err(SettingsError::File).and_then(|flags| {
             self.take(&flags)?;
             Ok(flags)
         });
@@ -97,7 +111,8 @@ impl Settings {
                     ),
                 }
             }
-            Err(what) => {
+            Err(error) => {
+                let what = error.to_string();
                 tracing::error!(what, "cannot reload the configuration; keeping the previous one")
             }
         }

@@ -686,6 +686,98 @@ fn retired_word_scanner_exempts_only_released_forms() {
     assert_eq!(retired_identifiers(text), expected.map(|(line, name)| (line, name.to_owned())));
 }
 
+/// The functions and type aliases that may have text as their error, by file: their signatures
+/// are released, or they implement or name such a signature.
+const RELEASED_TEXT_ERRORS: &[(&str, &str)] = &[
+    ("bench/src/annulus.rs", "new check_sizes receive"),
+    ("bench/src/keys.rs", "from_str"),
+    ("bench/src/memcached.rs", "receive"),
+    ("bench/src/page.rs", "runs_of"),
+    ("bench/src/resp.rs", "receive"),
+    ("bench/src/target.rs", "check_sizes receive Parsed receive"),
+    ("cluster/node/src/commands.rs", "parse check_snapshot_name"),
+    ("cluster/node/src/commands/change.rs", "parse apply"),
+    ("cluster/node/src/commands/finalize.rs", "agree"),
+    ("cluster/node/src/commands/namespaces.rs", "apply_named_to_namespaces"),
+    ("cluster/node/src/commands/ring.rs", "answer"),
+    ("cluster/node/src/context/admin.rs", "AdminJob Vote Recalled apply"),
+    ("cluster/node/src/metadata/members.rs", "resolve"),
+    ("cluster/node/src/metadata/namespaces.rs", "from_str"),
+    ("cluster/node/src/metadata/upgrade.rs", "check"),
+    ("cluster/node/src/units.rs", "from_str from_str from_str"),
+    ("engine/src/driver/executor.rs", "start_shard"),
+    ("engine/src/identity.rs", "copies"),
+    ("engine/src/tables/edit.rs", "decode"),
+    ("engine/src/tables/layout.rs", "apply"),
+    ("net/src/address.rs", "of_server"),
+    ("net/src/client/types.rs", "from_str"),
+    ("net/src/wire/fields.rs", "from_str from_str"),
+    ("src/admin.rs", "ready"),
+    ("src/boots.rs", "decode load save"),
+    ("src/cluster_key.rs", "read_secret read"),
+    ("src/config.rs", "resolve cluster_key check_room engine_options budget"),
+    ("src/config/changes.rs", "set changed_by"),
+    ("src/config/flags.rs", "from_str from_str from_str from_toml over_file"),
+    ("src/logging.rs", "set_levels start audit_to"),
+    ("src/server.rs", "Thread"),
+    ("src/server/node.rs", "ready"),
+    ("src/server/services.rs", "apply"),
+];
+
+/// The functions and type aliases with a `Result` whose error is `String` or `(Status, String)`.
+/// A `Result` elsewhere is reported with the name of the preceding item. Unit tests are exempt.
+fn text_errors(text: &str) -> Vec<String> {
+    let code = code_of(text);
+    let code = code.split("#[cfg(test)]\nmod tests {").next().unwrap();
+    let mut found = Vec::new();
+    for (at, _) in code.match_indices("Result<") {
+        let (mut depth, mut arguments) = (0, vec![String::new()]);
+        for letter in code[at + "Result<".len()..].replace("->", "").chars() {
+            match letter {
+                '>' if depth == 0 => break,
+                ',' if depth == 0 => arguments.push(String::new()),
+                _ if letter.is_whitespace() => {}
+                _ => {
+                    depth += i32::from("<([".contains(letter)) - i32::from(">)]".contains(letter));
+                    arguments.last_mut().unwrap().push(letter);
+                }
+            }
+        }
+        if arguments.get(1).is_some_and(|error| error == "String" || error == "(Status,String)") {
+            let words: Vec<&str> = code[..at].split_whitespace().collect();
+            let is_item = |pair: &&[&str]| ["fn", "type", "struct", "enum"].contains(&pair[0]);
+            let item = words.windows(2).rfind(is_item).map_or("", |pair| pair[1]);
+            found.push(item.split(['(', '<']).next().unwrap().to_owned());
+        }
+    }
+    found
+}
+
+#[test]
+fn errors_are_types_except_in_released_signatures() {
+    let is_test =
+        |source: &&Source| source.path.split('/').any(|part| part == "tests" || part == "tests.rs");
+    let mut released: BTreeMap<_, _> = RELEASED_TEXT_ERRORS.iter().copied().collect();
+    let mut found = Vec::new();
+    for source in sources().iter().filter(|source| !is_test(source)) {
+        let allowed = released.remove(source.path.as_str()).unwrap_or("");
+        let items = text_errors(&source.text).join(" ");
+        if items != allowed {
+            found.push(format!("{}: found `{items}`, allowed `{allowed}`", source.path));
+        }
+    }
+    found.extend(released.keys().map(|path| format!("{path}: the file is gone")));
+    assert_none("errors that are text; define an error type", &found);
+}
+
+#[test]
+fn text_error_scanner_finds_only_the_error_argument() {
+    let text = "fn a() -> Result<Vec<(u8, String)>, Error> {}\nfn b<T>() -> Result<\n[T; 2],\nString,\n> {}\n\
+        type C = Box<Result<fn() -> u8, (Status, String)>>;\nfn d() -> io::Result<String> {}\n\
+        struct E { e: Result<(), String> }\n#[cfg(test)]\nmod tests { fn f() -> Result<(), String> {} }";
+    assert_eq!(text_errors(text), ["b", "C", "E"]);
+}
+
 /// One way to lay out a folder, so that nobody has to look in two places.
 #[test]
 fn modules_do_not_use_mod_rs() {

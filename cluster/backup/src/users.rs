@@ -107,7 +107,8 @@ impl UserRestore {
         let client = connector.connect(None).await?;
         let nodes = client.welcome().map(|welcome| welcome.nodes.clone()).unwrap_or_default();
         let present: UserSet = send(&client, &AdminCommand::UserExport).await?;
-        let present_users = present.users().map_err(BackupError::Failed)?;
+        let present_users =
+            present.users().map_err(|error| BackupError::Failed(error.to_string()))?;
         let UsersImported { added, ca } =
             send(&client, &AdminCommand::UserImport(wanted.clone())).await?;
         let (mut unchanged, mut conflicts) = (Vec::new(), Vec::new());

@@ -13,6 +13,7 @@ mod attention;
 mod backup;
 pub mod change;
 mod cluster_status;
+pub(crate) mod error;
 #[doc(hidden)]
 pub mod finalize;
 mod hot;
@@ -49,7 +50,9 @@ pub use crate::commands::ring::{Copies, Replica, RingReply, RingRow};
 pub use crate::commands::status::{
     MemberInfo, MemberStatus, MovesRow, NodeRow, Placement, StatusReply,
 };
-pub use crate::commands::user_set::{UserSet, UsersImported, export as export_users};
+pub use crate::commands::user_set::{
+    InvalidUserSet, UserSet, UsersImported, export as export_users,
+};
 
 #[doc(hidden)]
 pub use self::MemberInfo as MemberFacts;

@@ -389,7 +389,7 @@ impl Table {
                 Some(Column::ValueBase64) => document.value_base64 = some()?,
                 Some(Column::Ttl) => {
                     document.ttl =
-                        word()?.map(|ttl| ttl.parse()).transpose().map_err(LineError::Time)?
+                        word()?.map(|ttl| ttl.parse()).transpose().map_err(LineError::Ttl)?
                 }
                 Some(Column::ExpiresAt) => document.expires_at = word()?,
                 Some(Column::Version) => document.version = word()?,

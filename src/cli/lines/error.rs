@@ -1,6 +1,7 @@
 //! Why a line of an imported file is invalid. The message follows the line number.
 
 use annulus_engine::model::limits::KEY_SIZE_MAX;
+use annulus_node::units::InvalidTime;
 
 /// Why a line, a CSV row or a JSON object cannot be imported.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -21,8 +22,10 @@ pub(crate) enum LineError {
     ValueAndDeleted,
     #[error("`{field}_base64` is not valid base64: {reason}")]
     Base64 { field: &'static str, reason: base64::DecodeError },
+    #[error(transparent)]
+    Time(InvalidTime),
     #[error("{0}")]
-    Time(String),
+    Ttl(String),
     #[error("invalid `{field}` value `{text}`: expected true or false")]
     Flag { field: &'static str, text: String },
     #[error("invalid key of {0} bytes: expected 1 to {KEY_SIZE_MAX} bytes")]

@@ -24,6 +24,7 @@ use crate::config::Config;
 use crate::server::health::{self, Load, Phase, ShardHealth};
 use crate::server::links::{LinkChange, LinkSet, PeerSockets};
 use crate::server::node::{FilesStep, Node, ShardMessage, ShardRequest, State};
+use crate::server::service_error::ServiceError;
 use crate::server::thread::{hold_back, peer_members, peers_of, use_tls};
 use crate::server::{admission, map, settings};
 
@@ -465,7 +466,7 @@ impl Served {
         &self,
         step: FilesStep,
         dir: PathBuf,
-        reply: futures_channel::oneshot::Sender<Result<Timestamp, String>>,
+        reply: futures_channel::oneshot::Sender<Result<Timestamp, ServiceError>>,
     ) {
         let shard = self.server.shard().clone();
         self.runtime.spawn(Class::Foreground, async move {
@@ -479,7 +480,7 @@ impl Served {
                     Ok(())
                 }
             };
-            let made = made.map(|()| shard.clock_last()).map_err(|error| error.to_string());
+            let made = made.map(|()| shard.clock_last()).map_err(ServiceError::from);
             // The requester may have timed out.
             let _ = reply.send(made);
         });

@@ -13,6 +13,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
 
+use crate::commands::error::AdminError;
 use crate::commands::namespaces::emptied;
 use crate::commands::{
     AdminCommand, Command, NsOutcome, ParseError, PermissionChange, UserSet, apply_to_namespaces,
@@ -75,8 +76,8 @@ impl MetadataChange {
     pub(crate) fn apply(
         &self,
         schema: &Schema,
-        apply_base: impl FnOnce(&SchemaChange) -> Result<NsOutcome, (Status, String)>,
-    ) -> Result<NsOutcome, (Status, String)> {
+        apply_base: impl FnOnce(&SchemaChange) -> Result<NsOutcome, AdminError>,
+    ) -> Result<NsOutcome, AdminError> {
         let mut changed = schema.clone();
         let with_reply = |reply, changed: Schema| {
             let changed = (changed.generation() > schema.generation()).then_some(changed);
@@ -100,7 +101,7 @@ impl MetadataChange {
                 user_set::import(set, &mut changed).map(|reply| with_reply(reply, changed))
             }
         };
-        outcome.map_err(to_reply)
+        Ok(outcome?)
     }
 }
 

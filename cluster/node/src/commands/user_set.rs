@@ -37,15 +37,20 @@ pub struct UsersImported {
     pub ca: Option<String>,
 }
 
+/// The users of a [`UserSet`] cannot be decoded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("invalid encoding of the users")]
+#[non_exhaustive]
+pub struct InvalidUserSet;
+
 impl UserSet {
     /// The users, with the namespace IDs of the exporting cluster.
     #[doc(hidden)]
-    pub fn users(&self) -> Result<Vec<User>, String> {
-        let invalid = || "invalid encoding of the users".to_owned();
-        let bytes = STANDARD.decode(&self.users_base64).map_err(|_| invalid())?;
+    pub fn users(&self) -> Result<Vec<User>, InvalidUserSet> {
+        let bytes = STANDARD.decode(&self.users_base64).map_err(|_| InvalidUserSet)?;
         let (mut rest, mut users) = (bytes.as_slice(), Vec::new());
         while !rest.is_empty() {
-            users.push(User::decode(&mut rest).ok_or_else(invalid)?);
+            users.push(User::decode(&mut rest).ok_or(InvalidUserSet)?);
         }
         Ok(users)
     }
@@ -72,7 +77,7 @@ pub(super) fn import(set: &UserSet, schema: &mut Schema) -> Result<Value, Refusa
         let namespace = schema.by_name(name).ok_or_else(|| Refusal::NotFound(name.clone()))?;
         ids.insert(NamespaceId(*id), namespace.id);
     }
-    let mut users = set.users().map_err(Refusal::Invalid)?;
+    let mut users = set.users().map_err(|error| Refusal::Invalid(error.to_string()))?;
     users.retain(|user| schema.user(&user.name).is_none());
     for user in &mut users {
         let exported = std::mem::take(&mut user.rights.namespaces).into_iter();

@@ -25,6 +25,11 @@ pub type Vote = Pin<Box<dyn Future<Output = Result<Vec<u8>, String>>>>;
 /// Whether this node has acceptor state for a register, or why that is unknown.
 pub type Recalled = Pin<Box<dyn Future<Output = Result<bool, String>>>>;
 
+/// The message with which a [`Vote`] or a [`Recalled`] has failed.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct AcceptorError(pub(crate) String);
+
 /// Executes admin commands: it has access to the whole node, the shard server only to one shard.
 pub trait NodeServices {
     /// Starts a command that is given by name; `stats` is the STATS request. The shard server calls this only for

@@ -14,8 +14,9 @@ use annulus_engine::Error;
 use annulus_engine::log::Lsn;
 use annulus_engine::model::{Instant, NamespaceId, Record, Timestamp, Token, VersionVector};
 use annulus_engine::shard::{Found, Outcome};
-use annulus_net::wire::status::Status;
 
+use crate::commands::error::AdminError;
+use crate::context::admin::AcceptorError;
 use crate::context::answer::{Origin, PeerRequest};
 use crate::context::quorum_page::{PageRequest, PageStep};
 use crate::context::reply::{ReadKey, WriteError};
@@ -51,13 +52,13 @@ pub(crate) enum Done {
     Sized(Counted),
     Admin {
         origin: Origin,
-        reply: Result<Vec<u8>, (Status, String)>,
+        reply: Result<Vec<u8>, AdminError>,
     },
     /// The highest level that all members support, or which member prevents an upgrade.
     Agreed {
         origin: Origin,
         deadline: Instant,
-        level: Result<u16, String>,
+        level: Result<u16, AdminError>,
     },
     /// The locations of all members; `None` if some did not reply.
     Places(Option<MemberLocations>),
@@ -68,10 +69,10 @@ pub(crate) enum Done {
     /// This node's vote on a register for another node, or why there is none.
     Voted {
         from: PeerShard,
-        vote: Result<Vec<u8>, String>,
+        vote: Result<Vec<u8>, AcceptorError>,
     },
     /// Whether this node has acceptor state for the register of namespaces.
-    Recalled(Result<bool, String>),
+    Recalled(Result<bool, AcceptorError>),
     /// A coordinator's record was merged, and is visible if a coordinator waits for it.
     Merged {
         origin: Option<PeerRequest>,
@@ -121,7 +122,7 @@ pub(crate) enum Done {
     /// A register was read for its proposer.
     KeyRead(KeyRead),
     /// Another node's newer schema was adopted, or could not be.
-    Adopted(Result<(), (Status, String)>),
+    Adopted(Result<(), AdminError>),
     /// A page was read for a replica that catches up.
     SyncServed {
         to: PeerShard,
@@ -191,7 +192,7 @@ pub(crate) struct KeyRead {
 #[derive(Debug)]
 pub(crate) struct Changed {
     pub(crate) waiting: ChangeWaiter,
-    pub(crate) reply: Result<Vec<u8>, (Status, String)>,
+    pub(crate) reply: Result<Vec<u8>, AdminError>,
 }
 
 /// The client that waits for a change, by task id, and until when.

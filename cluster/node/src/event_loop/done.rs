@@ -120,7 +120,8 @@ impl Done {
             },
             Done::KeyRead(read) => replication.keys.read_done(cx, read),
             Done::Adopted(adopted) => {
-                if let Err((_, what)) = adopted {
+                if let Err(error) = adopted {
+                    let what = error.to_string();
                     tracing::warn!(what, "cannot apply the schema from another node");
                 }
             }

@@ -9,6 +9,7 @@ use annulus_net::wire::frame::Opcode;
 use annulus_net::wire::response::{Failure, Page};
 use annulus_net::wire::status::Status;
 
+use crate::commands::error::AdminError;
 use crate::context::Context;
 use crate::context::admission::Admission;
 use crate::context::answer::{Answer, Origin, Responder};
@@ -127,7 +128,7 @@ impl Clients<'_> {
         &mut self,
         cx: &mut Context<D, R>,
         origin: Origin,
-        reply: Result<Vec<u8>, (Status, String)>,
+        reply: Result<Vec<u8>, AdminError>,
     ) {
         match (reply, origin) {
             (Ok(json), Origin::Connection(connection, ticket)) => {
@@ -141,8 +142,9 @@ impl Clients<'_> {
             (Ok(json), origin) => {
                 self.answer(cx, origin, &Answer::Raw(Status::OK, Value::Whole(&json)))
             }
-            (Err((status, message)), origin) => {
-                let failure = Failure::new(status, &message);
+            (Err(error), origin) => {
+                let message = error.to_string();
+                let failure = Failure::new(error.status(), &message);
                 self.answer(cx, origin, &Answer::Failure(failure));
             }
         }

@@ -28,8 +28,22 @@ pub struct Authority {
     key: KeyPair,
 }
 
-fn text(error: rcgen::Error) -> String {
-    format!("certificate: {error}")
+/// Why a certificate cannot be made.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum AuthorityError {
+    /// There is no secret to derive the authority's key from.
+    #[error("the cluster has no secret")]
+    NoSecret,
+    /// A key cannot be generated, or a certificate cannot be signed.
+    #[error("certificate: {0}")]
+    Signing(#[from] rcgen::Error),
+    /// The authority's certificate cannot be parsed.
+    #[error("certificate: unreadable")]
+    Unreadable,
+    /// The TLS library refuses the certificate or its key.
+    #[error("certificate: {0}")]
+    Tls(#[from] rustls::Error),
 }
 
 fn lasting(mut params: CertificateParams) -> CertificateParams {
@@ -50,7 +64,7 @@ impl Authority {
     ///
     /// # Errors
     /// No key can be made.
-    pub fn of(secret: &ClusterSecret) -> Result<Authority, String> {
+    pub fn of(secret: &ClusterSecret) -> Result<Authority, AuthorityError> {
         let private = secret.derive("annulus authority");
         let key = PrivatePkcs8KeyDer::from([&PKCS8_P256[..], &private].concat());
         let key = KeyPair::from_pkcs8_der_and_sign_algo(&key, &PKCS_ECDSA_P256_SHA256);
@@ -60,29 +74,32 @@ impl Authority {
         // Two authorities of a cluster are told apart by their names too.
         let number = annulus_net::hex::encode(&secret.derive("annulus authority name")[..4]);
         params.distinguished_name = named(&format!("Annulus cluster authority {number}"));
-        Ok(Authority { params, key: key.map_err(text)? })
+        Ok(Authority { params, key: key? })
     }
 
     /// Its certificate, which clients trust.
     ///
     /// # Errors
     /// It cannot be signed.
-    pub fn certificate(&self) -> Result<rcgen::Certificate, String> {
-        self.params.self_signed(&self.key).map_err(text)
+    pub fn certificate(&self) -> Result<rcgen::Certificate, AuthorityError> {
+        self.params.self_signed(&self.key).map_err(AuthorityError::Signing)
     }
 
     /// SHA-256 of its public key.
     ///
     /// # Errors
     /// As [`Authority::certificate`].
-    pub fn fingerprint(&self) -> Result<[u8; 32], String> {
-        fingerprint(self.certificate()?.der()).ok_or_else(|| "certificate: unreadable".to_owned())
+    pub fn fingerprint(&self) -> Result<[u8; 32], AuthorityError> {
+        fingerprint(self.certificate()?.der()).ok_or(AuthorityError::Unreadable)
     }
 
     /// Its certificate, signed by another authority: whoever trusts that one trusts this one too.
-    fn cross_signed_by(&self, other: &Authority) -> Result<CertificateDer<'static>, String> {
+    fn cross_signed_by(
+        &self,
+        other: &Authority,
+    ) -> Result<CertificateDer<'static>, AuthorityError> {
         let issuer = Issuer::from_params(&other.params, &other.key);
-        let signed = self.params.signed_by(&self.key, &issuer).map_err(text)?;
+        let signed = self.params.signed_by(&self.key, &issuer)?;
         Ok(signed.der().clone())
     }
 }
@@ -92,30 +109,33 @@ impl Authority {
 ///
 /// # Errors
 /// There is no secret, or no certificate can be made.
-pub fn certify(secrets: &[ClusterSecret], names: &[String]) -> Result<CertifiedKey, String> {
-    let [newest, older @ ..] = secrets else { return Err("the cluster has no secret".to_owned()) };
+pub fn certify(
+    secrets: &[ClusterSecret],
+    names: &[String],
+) -> Result<CertifiedKey, AuthorityError> {
+    let [newest, older @ ..] = secrets else { return Err(AuthorityError::NoSecret) };
     let authority = Authority::of(newest)?;
     let is_name = |name: &&String| name.is_ascii() && !name.is_empty();
     let mut names: Vec<String> = names.iter().filter(is_name).cloned().collect();
     names.push(NODE_NAME.to_owned());
     names.sort_unstable();
     names.dedup();
-    let mut params = lasting(CertificateParams::new(names).map_err(text)?);
+    let mut params = lasting(CertificateParams::new(names)?);
     params.distinguished_name = named("Annulus node");
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages =
         vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     params.use_authority_key_identifier_extension = true;
-    let key = KeyPair::generate().map_err(text)?;
+    let key = KeyPair::generate()?;
     let issuer = Issuer::from_params(&authority.params, &authority.key);
-    let own = params.signed_by(&key, &issuer).map_err(text)?;
+    let own = params.signed_by(&key, &issuer)?;
     let mut chain = vec![own.der().clone(), authority.certificate()?.der().clone()];
     for older in older {
         let older = Authority::of(older)?;
         chain.extend([authority.cross_signed_by(&older)?, older.certificate()?.der().clone()]);
     }
     let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.serialize_der()));
-    CertifiedKey::from_der(chain, key, &provider()).map_err(|error| format!("certificate: {error}"))
+    CertifiedKey::from_der(chain, key, &provider()).map_err(AuthorityError::Tls)
 }
 
 #[cfg(test)]
@@ -157,6 +177,6 @@ mod tests {
         assert!(is_accepted(new, &certified, "db1") && is_accepted(old, &certified, "db1"));
         assert!(!is_accepted(strange, &certified, "db1"));
         assert!(!is_accepted(new, &certify(&[old], &names).unwrap(), "db1"));
-        assert!(certify(&[], &names).unwrap_err().contains("no secret"));
+        assert!(certify(&[], &names).unwrap_err().to_string().contains("no secret"));
     }
 }

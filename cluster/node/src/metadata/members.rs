@@ -21,6 +21,21 @@ pub const MEMBERS_MAX: usize = 64;
 /// The value of `--weight` that equals weight 1 on the ring.
 const WEIGHT_ORDINARY: u32 = 100;
 
+/// Why an entry of the list is invalid.
+#[derive(Debug, thiserror::Error)]
+enum EntryError {
+    #[error("no port")]
+    NoPort,
+    #[error("invalid host or port")]
+    Address,
+    #[error("a data centre or rack name has at most 64 characters and no whitespace")]
+    Name,
+    #[error("the weight must be 1 to 1000 (default 100)")]
+    Weight,
+    #[error("unexpected text after the weight")]
+    TrailingText,
+}
+
 /// The founding members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Members {
@@ -40,7 +55,15 @@ impl Members {
         own: SocketAddr,
         advertise: Option<&str>,
     ) -> Result<Members, String> {
-        let mut nodes = entries.iter().map(|entry| parse(entry)).collect::<Result<Vec<_>, _>>()?;
+        let parse = |entry: &String| {
+            parse_entry(entry).map_err(|why| {
+                format!(
+                    "join: `{}`: {why}; write HOST:PORT or HOST:PORT@DC/RACK/WEIGHT",
+                    entry.escape_debug()
+                )
+            })
+        };
+        let mut nodes = entries.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
         nodes.sort_by(|a, b| a.peer.cmp(&b.peer));
         if nodes.len() > MEMBERS_MAX {
             return Err(format!("join: at most {MEMBERS_MAX} members"));
@@ -67,7 +90,7 @@ impl Members {
     #[must_use]
     pub fn names(entries: &[String], own: SocketAddr, advertise: Option<&str>) -> bool {
         Members::resolve(entries, own, advertise).is_ok()
-            || entries.iter().any(|entry| parse(entry).is_err())
+            || entries.iter().any(|entry| parse_entry(entry).is_err())
     }
 
     /// All members, by id.
@@ -136,17 +159,11 @@ pub(crate) fn percent(weight: Weight) -> u32 {
     weight.0 * WEIGHT_ORDINARY / Weight::ONE.0
 }
 
-fn parse(entry: &str) -> Result<NodeInfo, String> {
-    let bad = |why: &str| {
-        format!(
-            "join: `{}`: {why}; write HOST:PORT or HOST:PORT@DC/RACK/WEIGHT",
-            entry.escape_debug()
-        )
-    };
+fn parse_entry(entry: &str) -> Result<NodeInfo, EntryError> {
     let (peer, place) = entry.split_once('@').unwrap_or((entry, ""));
-    let (host, port) = peer.rsplit_once(':').ok_or_else(|| bad("no port"))?;
+    let (host, port) = peer.rsplit_once(':').ok_or(EntryError::NoPort)?;
     if host.is_empty() || port.parse::<u16>().is_err() {
-        return Err(bad("invalid host or port"));
+        return Err(EntryError::Address);
     }
     let mut parts = place.split('/');
     let mut name = |default: &str| match parts.next() {
@@ -154,20 +171,18 @@ fn parse(entry: &str) -> Result<NodeInfo, String> {
         Some(name) if name.len() <= 64 && !name.contains(char::is_whitespace) => {
             Ok(name.to_owned())
         }
-        Some(_) => {
-            Err(bad("a data centre or rack name has at most 64 characters and no whitespace"))
-        }
+        Some(_) => Err(EntryError::Name),
     };
     let (dc, rack) = (name("dc1")?, name("rack1")?);
     let weight = match parts.next() {
         None => WEIGHT_ORDINARY,
         Some(text) => match text.parse() {
             Ok(weight @ 1..=1000) => weight,
-            _ => return Err(bad("the weight must be 1 to 1000 (default 100)")),
+            _ => return Err(EntryError::Weight),
         },
     };
     if parts.next().is_some() {
-        return Err(bad("unexpected text after the weight"));
+        return Err(EntryError::TrailingText);
     }
     let weight = weight_of(weight);
     Ok(NodeInfo { id: NodeId(0), peer: peer.to_owned(), client: String::new(), dc, rack, weight })

@@ -31,6 +31,7 @@ use futures_channel::oneshot;
 use serde::Serialize;
 
 use crate::commands::change::{MetadataChange, SchemaChange};
+use crate::commands::error::AdminError;
 use crate::commands::{
     AdminCommand, ClusterStatus, Command, Copies, MemberInfo, MemberReport, MovesRow, ParseError,
     PeerCommand, Replica, RingQuery, RingReply, StatusReply, finalize,
@@ -40,7 +41,7 @@ use crate::context::admin::AdminJob;
 use crate::context::answer::{Answer, Origin, Responder};
 use crate::context::done::Done;
 use crate::metadata::member_commands::MemberArgs;
-use crate::metadata::namespaces::DEFAULT_NAME;
+use crate::metadata::namespaces::{DEFAULT_NAME, Refusal};
 use crate::replication::consensus::Registers;
 use crate::replication::coordinator::forward::{Forwards, PendingReply};
 use crate::replication::membership::Gossip;
@@ -51,8 +52,8 @@ use crate::replication::truncation::quorum::check_reachable;
 /// Timeout for a node's status row, in nanoseconds.
 const STATUS_NANOS: u64 = 1_000_000_000;
 
-/// The result of an [`AdminJob`].
-type Reply = Result<Vec<u8>, (Status, String)>;
+/// The JSON of a reply, or why there is none.
+type Reply = Result<Vec<u8>, AdminError>;
 
 /// The services that handle operator commands.
 pub(crate) struct Commands<'a> {
@@ -80,7 +81,7 @@ impl Commands<'_> {
                 let job = cx.services.begin(&name, &arguments);
                 return reply_after(cx, origin, job);
             }
-            Err(error) => return reply(cx, origin, Err((error.status(), error.to_string()))),
+            Err(error) => return reply(cx, origin, Err(error.into())),
         };
         let base = MetadataChange::Base;
         let change = match command {
@@ -152,7 +153,7 @@ impl Commands<'_> {
         if let MetadataChange::Base(change) = &change
             && let Some(what) = self.gossip.lacks_room(cx, change)
         {
-            return reply(cx, origin, Err((Status::FAILED, what)));
+            return reply(cx, origin, Err(AdminError::NoDiskSpace(what)));
         }
         match check_reachable(cx, self.health, &change) {
             Ok(()) => self.registers.change(cx, origin, deadline, change),
@@ -196,7 +197,10 @@ impl Commands<'_> {
                 let reaches = cx.network.peers.keys().map(|node| node.0).collect();
                 let job = cx.services.execute(Command::Status.into());
                 cx.spawn(async move {
-                    let reply = job.await.and_then(|json| member_status(&json, reaches));
+                    let reply = job
+                        .await
+                        .map_err(AdminError::from)
+                        .and_then(|json| member_status(&json, reaches));
                     Done::Admin { origin, reply }
                 });
             }
@@ -250,16 +254,12 @@ impl Commands<'_> {
             self.forwards.send_to_member(cx, node, deadline, command.name(), &command.arguments())
         });
         cx.spawn(async move {
-            let away = || (Status::FAILED, format!("node {} cannot be reached", node.0));
             let reply = match replies.flatten() {
-                None => Err(away()),
+                None => Err(AdminError::Unreachable(node)),
                 Some(pending) => match pending.await {
                     Ok((Status::OK, reply)) => Ok(reply),
-                    Ok((Status::UNSUPPORTED, _)) => {
-                        let what = format!("node {} runs an older version that cannot be stopped remotely; stop it on its host", node.0);
-                        Err((Status::UNSUPPORTED, what))
-                    }
-                    _ => Err(away()),
+                    Ok((Status::UNSUPPORTED, _)) => Err(AdminError::RemoteStopUnsupported(node)),
+                    _ => Err(AdminError::Unreachable(node)),
                 },
             };
             Done::Admin { origin, reply }
@@ -292,7 +292,7 @@ impl Commands<'_> {
         cx.spawn(async move {
             let own = match own.await {
                 Ok(own) => own,
-                Err(refusal) => return Done::Admin { origin, reply: Err(refusal) },
+                Err(refusal) => return Done::Admin { origin, reply: Err(refusal.into()) },
             };
             let mut reports = Vec::new();
             for (node, pending) in requests {
@@ -325,12 +325,11 @@ impl Commands<'_> {
         cx.spawn(async move {
             let level = match receiver.await {
                 Ok((Status::OK, status)) => serde_json::from_slice::<StatusReply>(&status)
-                    .map_err(|error| error.to_string())
-                    .and_then(|status| finalize::agree(&status.nodes)),
-                _ => Err(
-                    "cannot finalize: the status of the nodes could not be collected; try again"
-                        .to_owned(),
-                ),
+                    .map_err(AdminError::from)
+                    .and_then(|status| {
+                        finalize::agree(&status.nodes).map_err(AdminError::CannotFinalize)
+                    }),
+                _ => Err(AdminError::StatusNotCollected),
             };
             Done::Agreed { origin, deadline, level }
         });
@@ -342,14 +341,14 @@ impl Commands<'_> {
         cx: &mut Context<D, R>,
         origin: Origin,
         deadline: Instant,
-        level: Result<u16, String>,
+        level: Result<u16, AdminError>,
     ) {
         match level {
             Ok(level) => {
                 let change = MetadataChange::Base(SchemaChange::Raise(level));
                 self.registers.change(cx, origin, deadline, change);
             }
-            Err(what) => reply(cx, origin, Err((Status::FAILED, what))),
+            Err(error) => reply(cx, origin, Err(error)),
         }
     }
 
@@ -388,9 +387,10 @@ impl Commands<'_> {
 
     fn ring<D: Disk, R: Runtime>(&self, cx: &Context<D, R>, query: &RingQuery) -> Reply {
         let name = query.ns.as_deref().unwrap_or(DEFAULT_NAME);
-        let namespace = cx.schema.by_name(name).ok_or_else(|| {
-            (Status::FAILED, format!("there is no namespace `{}`", name.escape_debug()))
-        })?;
+        let namespace = cx
+            .schema
+            .by_name(name)
+            .ok_or_else(|| Refusal::NotFound(name.escape_debug().to_string()))?;
         let (topology, welcome) = (&cx.network.topology, &cx.server_info.welcome);
         let partitioning = topology.partitioning();
         let copies = |partition: PartitionId| {
@@ -410,7 +410,7 @@ impl Commands<'_> {
             }
         };
         let ring = RingReply::answer(query, namespace.id, partitioning, welcome.hash_seed, copies);
-        to_json(&ring.map_err(|what| (Status::BAD_REQUEST, what))?)
+        to_json(&ring.map_err(AdminError::InvalidRingQuery)?)
     }
 }
 
@@ -420,7 +420,7 @@ fn reply<D: Disk, R: Runtime>(cx: &mut Context<D, R>, origin: Origin, reply: Rep
 }
 
 fn reply_after<D: Disk, R: Runtime>(cx: &mut Context<D, R>, origin: Origin, job: AdminJob) {
-    cx.spawn(async move { Done::Admin { origin, reply: job.await } });
+    cx.spawn(async move { Done::Admin { origin, reply: job.await.map_err(AdminError::from) } });
 }
 
 fn execute_locally<D: Disk, R: Runtime>(
@@ -433,15 +433,15 @@ fn execute_locally<D: Disk, R: Runtime>(
 }
 
 fn to_json(value: &impl Serialize) -> Reply {
-    serde_json::to_vec(value).map_err(|error| (Status::FAILED, error.to_string()))
+    serde_json::to_vec(value).map_err(AdminError::from)
 }
 
-fn parse_status(json: &[u8]) -> Result<ClusterStatus, (Status, String)> {
-    serde_json::from_slice(json).map_err(|error| (Status::FAILED, error.to_string()))
+fn parse_status(json: &[u8]) -> Result<ClusterStatus, AdminError> {
+    serde_json::from_slice(json).map_err(AdminError::from)
 }
 
 /// A node's own row, with the nodes that it reaches.
 fn member_status(json: &[u8], reaches: BTreeSet<u32>) -> Reply {
     let report = parse_status(json)?.into_report(reaches);
-    to_json(&report.ok_or_else(|| (Status::FAILED, "the node's status has no row".to_owned()))?)
+    to_json(&report.ok_or(AdminError::EmptyStatus)?)
 }

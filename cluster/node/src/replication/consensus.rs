@@ -34,7 +34,8 @@ use futures_channel::oneshot;
 
 use crate::commands::Command;
 use crate::commands::change::{MetadataChange, SchemaChange};
-use crate::context::admin::NodeServices;
+use crate::commands::error::AdminError;
+use crate::context::admin::{AcceptorError, NodeServices};
 use crate::context::answer::Origin;
 use crate::context::done::{ChangeWaiter, Changed, Done};
 use crate::context::links::Lane;
@@ -58,7 +59,7 @@ const SHARDS_OF_A_START: u64 = 1 << 16;
 const RECALL_NANOS: u64 = 200_000_000;
 
 /// The reply to a change.
-type Reply = Result<Vec<u8>, (Status, String)>;
+type Reply = Result<Vec<u8>, AdminError>;
 
 /// A change, and the services that apply it here.
 pub(crate) struct NamespaceChange {
@@ -97,18 +98,17 @@ impl Change for NamespaceChange {
         // A majority once accepted what this node knows. It can be newer than the register only where the
         // metadata replicas lost their state, or never had it.
         let Some(current) = self.newest(current) else {
-            let what = "cannot decode the schema that a majority of the metadata nodes accepted";
-            return Applied::Keep(Err((Status::FAILED, what.to_owned())));
+            return Applied::Keep(Err(AdminError::UndecodableSchema));
         };
         let mut outcome =
-            match self.change.apply(&current, |base| self.services.apply(base, &current)) {
+            match self.change.apply(&current, |base| Ok(self.services.apply(base, &current)?)) {
                 Ok(outcome) => outcome,
                 Err(refusal) => return Applied::Keep(Err(refusal)),
             };
         if let Some(changed) = outcome.changed.as_mut().filter(|it| it.lacks_secret())
             && let Err(error) = self.services.add_secret(changed)
         {
-            return Applied::Keep(Err((Status::FAILED, error.to_string())));
+            return Applied::Keep(Err(AdminError::Secret(error)));
         }
         let reply = Ok(outcome.reply.to_string().into());
         match outcome.changed.map(|changed| state_of(&changed)) {
@@ -237,13 +237,11 @@ impl Registers {
         let reached: Vec<NodeId> =
             proposer.acceptors().iter().copied().filter(is_reached).collect();
         let refusal = if let Some(group) = proposer.lacking(&reached) {
-            let what = format!(
-                "cannot change cluster metadata: {} of the metadata nodes {} are required; {} can be reached",
-                majority(group.len()),
-                names(group),
-                group.iter().filter(|node| reached.contains(node)).count(),
-            );
-            Some((Status::UNAVAILABLE, what))
+            AdminError::MetadataUnreachable {
+                needed: majority(group.len()),
+                nodes: names(group),
+                reachable: group.iter().filter(|node| reached.contains(node)).count(),
+            }
         } else {
             let truncated = truncated_names(&change, &cx.schema).map(str::to_owned);
             log_deletion(&change);
@@ -256,15 +254,10 @@ impl Registers {
                     debug_assert!(replaced.is_none(), "a change ID is used once");
                     return;
                 }
-                Err(_) => Some((
-                    Status::BUSY,
-                    "overloaded: too many metadata changes are pending".to_owned(),
-                )),
+                Err(_) => AdminError::TooManyChanges,
             }
         };
-        if let Some(refusal) = refusal {
-            cx.spawn(async move { Done::Admin { origin, reply: Err(refusal) } });
-        }
+        cx.spawn(async move { Done::Admin { origin, reply: Err(refusal) } });
     }
 
     /// Handles timeouts and carries out decisions: sends requests, ends changes.
@@ -308,7 +301,7 @@ impl Registers {
         recalling.next_at = now.after_nanos(RECALL_NANOS);
         if recalling.groups.is_none() {
             let has_word = cx.services.recall(None);
-            return cx.spawn(async move { Done::Recalled(has_word.await) });
+            return cx.spawn(async move { Done::Recalled(has_word.await.map_err(AcceptorError)) });
         }
         // A newer schema received since then names the present metadata replicas; earlier ones may be gone.
         let schema = cx.services.schema();
@@ -317,7 +310,7 @@ impl Registers {
             && !recalling.follow(schema_of(&word.state).as_ref().and_then(Schema::map))
         {
             let has_word = cx.services.recall(Some(word));
-            return cx.spawn(async move { Done::Recalled(has_word.await) });
+            return cx.spawn(async move { Done::Recalled(has_word.await.map_err(AcceptorError)) });
         }
         let groups = recalling.groups.as_ref().expect("checked above, and never unset");
         let (ballot, recipients) = recalling.recall.prepare(wall, groups.clone());
@@ -329,7 +322,7 @@ impl Registers {
     pub(crate) fn recalled<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        has_word: Result<bool, String>,
+        has_word: Result<bool, AcceptorError>,
     ) {
         let Registers { recalling, proposer, .. } = self;
         match (has_word, recalling) {
@@ -338,7 +331,7 @@ impl Registers {
                 recalling.groups = Some(vec![proposer.acceptors().to_vec()]);
                 recalling.next_at = cx.now;
             }
-            (Err(what), _) => {
+            (Err(AcceptorError(what)), _) => {
                 tracing::warn!(what, "cannot recover this node's metadata vote yet; retrying")
             }
             (Ok(false), None) => {}
@@ -373,7 +366,7 @@ impl Registers {
         // A proposer without a reply repeats its request.
         if cx.tasks.len() < TASKS_MAX {
             let job = cx.services.vote(cx.wall, request);
-            cx.spawn(async move { Done::Voted { from, vote: job.await } });
+            cx.spawn(async move { Done::Voted { from, vote: job.await.map_err(AcceptorError) } });
         }
     }
 
@@ -382,7 +375,7 @@ impl Registers {
         &mut self,
         cx: &mut Context<D, R>,
         from: PeerShard,
-        vote: Result<Vec<u8>, String>,
+        vote: Result<Vec<u8>, AcceptorError>,
     ) {
         let own = cx.network.topology.own();
         match vote {
@@ -391,7 +384,7 @@ impl Registers {
                 Err(error) => tracing::error!(%error, "cannot decode this node's metadata vote"),
             },
             Ok(bytes) => cx.network.outbox.post_bytes(from, Lane::Foreground, &bytes),
-            Err(what) => {
+            Err(AcceptorError(what)) => {
                 cx.metrics.borrow_mut().counters.peer_refused += 1;
                 tracing::warn!(node = from.node.0, what, "cannot vote on a metadata change");
             }
@@ -437,7 +430,7 @@ impl Registers {
     ) {
         let own_generation = cx.services.schema().generation();
         let holders = self.proposer.acceptors();
-        let (needed, of) = (majority(holders.len()), names(holders));
+        let (needed, nodes) = (majority(holders.len()), names(holders));
         let waiting = self.waiting.remove(&id);
         debug_assert!(waiting.is_some(), "a change ends once");
         let Some(waiting) = waiting else { return };
@@ -447,28 +440,17 @@ impl Registers {
             Outcome::Kept(reply, state) if state.version > own_generation => (reply, state),
             Outcome::Kept(reply, _) => return self.end_change(cx, waiting, reply),
             Outcome::NotStarted { answered } => {
-                let what = format!(
-                    "cannot change cluster metadata: {needed} of the metadata nodes {of} are required; \
-                     {answered} answered in time, and nothing was changed"
-                );
-                return self.end_change(cx, waiting, Err((Status::UNAVAILABLE, what)));
+                let error = AdminError::MetadataTimeout { needed, nodes, answered };
+                return self.end_change(cx, waiting, Err(error));
             }
             Outcome::MayBeApplied => {
-                let what = format!(
-                    "the change may have been applied: too few of the metadata nodes {of} \
-                     confirmed it in time"
-                );
-                return self.end_change(cx, waiting, Err((Status::MAY_BE_APPLIED, what)));
+                return self.end_change(cx, waiting, Err(AdminError::ChangeUnconfirmed { nodes }));
             }
         };
         let job = cx.services.adopt_schema(&state.value);
         cx.spawn(async move {
             let reply = match (job.await, reply) {
-                (Err((_, what)), Ok(_)) => {
-                    let what =
-                        format!("the change was committed, but this node cannot store it: {what}");
-                    Err((Status::MAY_BE_APPLIED, what))
-                }
+                (Err(cause), Ok(_)) => Err(AdminError::ChangeNotStored(Box::new(cause.into()))),
                 (_, reply) => reply,
             };
             Done::Changed(Changed { waiting, reply })

@@ -12,6 +12,7 @@ use annulus_engine::model::Instant;
 use annulus_engine::runtime::Runtime;
 
 use crate::commands::change::SchemaChange;
+use crate::commands::error::AdminError;
 use crate::context::Context;
 use crate::context::done::Done;
 use crate::metadata::member_commands::Readdress;
@@ -111,7 +112,7 @@ impl Settings {
         }
         if generation > cx.schema.generation() {
             let job = cx.services.adopt_schema(bytes);
-            cx.spawn(async move { Done::Adopted(job.await.map(drop)) });
+            cx.spawn(async move { Done::Adopted(job.await.map(drop).map_err(AdminError::from)) });
         }
     }
 }

@@ -34,6 +34,7 @@ use annulus_net::wire::status::Status;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
+use crate::commands::error::AdminError;
 use crate::context::answer::{Answer, Responder};
 use crate::context::done::{Done, SwitchReply};
 use crate::context::mesh::with_operation;
@@ -104,8 +105,7 @@ impl<D: Disk, R: Runtime> Context<D, R> {
 pub(crate) fn hold<D: Disk, R: Runtime>(cx: &mut Context<D, R>, request: HeldRequest) {
     let truncations = &mut cx.network.truncations;
     if truncations.held.len() >= HELD_MAX || truncations.held_bytes >= HELD_BYTES_MAX {
-        let what = "overloaded: too many requests wait for a change of their namespace";
-        let (origin, reply) = (request.origin, Err((Status::BUSY, what.to_owned())));
+        let (origin, reply) = (request.origin, Err(AdminError::TooManyHeldRequests));
         return cx.spawn(std::future::ready(Done::Admin { origin, reply }));
     }
     truncations.wake_at(request.deadline);

@@ -10,6 +10,18 @@ use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
 
 const MICROS_PER_MINUTE: i64 = 60_000_000;
 
+/// A text that is not a point in time.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "invalid time `{}`: {reason}; write for example 2026-01-31T12:00:00Z or 2026-01-31T14:00:00+02:00",
+    text.escape_debug()
+)]
+#[non_exhaustive]
+pub struct InvalidTime {
+    text: String,
+    reason: &'static str,
+}
+
 /// Parses `DATE TIME [ZONE]`, a superset of RFC 3339.
 ///
 /// | part | forms                                                                      |
@@ -22,14 +34,10 @@ const MICROS_PER_MINUTE: i64 = 60_000_000;
 /// [`WallMicros`] begins, return zero.
 ///
 /// # Errors
-/// A message that quotes the text, names the invalid part and gives an example.
-pub fn parse_time(text: &str) -> Result<WallMicros, String> {
-    let unix_us = parse_unix_us(text.trim()).map_err(|reason| {
-        format!(
-            "invalid time `{}`: {reason}; write for example 2026-01-31T12:00:00Z or 2026-01-31T14:00:00+02:00",
-            text.escape_debug()
-        )
-    })?;
+/// Its message quotes the text, names the invalid part and gives an example.
+pub fn parse_time(text: &str) -> Result<WallMicros, InvalidTime> {
+    let unix_us = parse_unix_us(text.trim())
+        .map_err(|reason| InvalidTime { text: text.to_owned(), reason })?;
     Ok(WallMicros(u64::try_from(unix_us).unwrap_or(0).saturating_sub(EPOCH_UNIX_MICROS)))
 }
 
@@ -166,7 +174,10 @@ mod tests {
             "2026-01-31 12:00:00 UTC+2",
             "2026-01-31 02:00:00 PM",
         ] {
-            assert!(parse_time(text).unwrap_err().contains("2026-01-31T12:00:00Z"), "{text}");
+            assert!(
+                parse_time(text).unwrap_err().to_string().contains("2026-01-31T12:00:00Z"),
+                "{text}"
+            );
         }
     }
 

@@ -22,6 +22,7 @@ use annulus_net::wire::response::Page;
 use annulus_net::wire::scan::{KEYS_ONLY, READS, Scan, TOMBSTONES};
 use annulus_net::wire::status::Status;
 
+use crate::commands::error::AdminError;
 use crate::context::admission::WaitStage;
 use crate::context::answer::Origin;
 use crate::context::done::Done;
@@ -66,7 +67,7 @@ pub(crate) fn route_scan<D: Disk, R: Runtime>(
     if let Err(origin) = cx.forward(shard, Opcode::Scan, body.into(), deadline, origin) {
         cx.tasks.push(Box::pin(std::future::ready(Done::Admin {
             origin,
-            reply: Err((Status::BUSY, "the key's shard is overloaded".to_owned())),
+            reply: Err(AdminError::ShardOverloaded),
         })));
     }
 }

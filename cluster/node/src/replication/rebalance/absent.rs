@@ -22,6 +22,7 @@ use annulus_net::wire::request::{Admin, Outgoing};
 use annulus_net::wire::status::Status;
 
 use crate::commands::change::SchemaChange;
+use crate::commands::error::AdminError;
 use crate::context::answer::Origin;
 use crate::context::done::Done;
 use crate::context::{Context, Peer};
@@ -126,7 +127,7 @@ impl Absent {
                         "node {node} runs an older version, which may still replace the stopped node; \
                      upgrade node {node} first"
                     );
-                    reply = Err((Status::FAILED, what));
+                    reply = Err((Status::FAILED, what).into());
                 }
             }
             Done::Admin { origin, reply }
@@ -138,8 +139,8 @@ impl Absent {
         cx: &mut Context<D, R>,
         gossip: &Gossip,
         Drain { node, for_ms }: Drain,
-    ) -> Result<Planned, (Status, String)> {
-        let bad = |what: String| (Status::BAD_REQUEST, what);
+    ) -> Result<Planned, AdminError> {
+        let bad = |what: String| AdminError::from((Status::BAD_REQUEST, what));
         if !(1..=PLANNED_MS_MAX).contains(&for_ms) {
             return Err(bad("invalid drain duration: expected 1 ms to 365 days".to_owned()));
         }
@@ -147,12 +148,14 @@ impl Absent {
         match known.map(|member| member.state) {
             Some(MemberState::Joining | MemberState::Up) => {}
             Some(state) => {
-                return Err((Status::FAILED, format!("node {node} is already {}", state.name())));
+                return Err(
+                    (Status::FAILED, format!("node {node} is already {}", state.name())).into()
+                );
             }
             None => {
                 let what =
                     format!("node {node} is not a member; `annulus status` lists the members");
-                return Err((Status::FAILED, what));
+                return Err((Status::FAILED, what).into());
             }
         }
         let until_us = cx.wall.0.saturating_add(for_ms * 1000);

@@ -14,9 +14,9 @@ use annulus_cluster::rebalance::MemberState;
 use annulus_cluster::{NodeId, Topology};
 use annulus_engine::disk::Disk;
 use annulus_engine::runtime::Runtime;
-use annulus_net::wire::status::Status;
 
 use crate::commands::change::MetadataChange;
+use crate::commands::error::AdminError;
 use crate::context::Context;
 use crate::metadata::namespaces::{Level, Namespace, Schema};
 use crate::metadata::upgrade::TRUNCATE_LEVEL;
@@ -38,17 +38,13 @@ pub(in crate::replication) fn check_reachable<D: Disk, R: Runtime>(
     cx: &Context<D, R>,
     health: &Health,
     change: &MetadataChange,
-) -> Result<(), (Status, String)> {
+) -> Result<(), AdminError> {
     let Some(names) = truncated_names(change, &cx.schema) else { return Ok(()) };
     let peers = cx.network.peers.keys().copied();
     let reachable = peers.filter(|node| health.peer_status(*node) == PeerStatus::Healthy).collect();
     let found = describe_absent_quorum(&cx.schema, &cx.network.topology, names, &reachable);
     let Some((name, nodes)) = found else { return Ok(()) };
-    let what = format!(
-        "cannot truncate `{name}`: the unreachable nodes ({nodes}) are a quorum for some of its keys, and could \
-         acknowledge writes that would be lost; nothing was changed. Try again when they are back or replaced"
-    );
-    Err((Status::UNAVAILABLE, what))
+    Err(AdminError::TruncationUnsafe { name: name.to_owned(), nodes })
 }
 
 /// Fails a truncation that has been made if the nodes that have not confirmed it include a quorum.
@@ -57,15 +53,10 @@ pub(in crate::replication) fn check_confirmed(
     topology: &Topology,
     names: &str,
     confirmed: &BTreeSet<NodeId>,
-) -> Result<(), (Status, String)> {
+) -> Result<(), AdminError> {
     let found = describe_absent_quorum(schema, topology, names, confirmed);
     let Some((name, nodes)) = found else { return Ok(()) };
-    let what = format!(
-        "the truncation of `{name}` is stored but incomplete: the nodes that did not confirm it ({nodes}) are a quorum \
-         for some keys. Until they reconnect, they can return old values and acknowledge writes that will be deleted. \
-         Check `annulus status`"
-    );
-    Err((Status::MAY_BE_APPLIED, what))
+    Err(AdminError::TruncationIncomplete { name: name.to_owned(), nodes })
 }
 
 /// The first of these namespaces that has a quorum outside `present`, and the list of the absent nodes.

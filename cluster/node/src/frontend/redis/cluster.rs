@@ -31,6 +31,10 @@ impl Member {
 /// The members in the order of their ids, each with its first and last slot.
 fn ranges(members: &[Member]) -> impl Iterator<Item = (&Member, usize, usize)> {
     let count = members.len();
+    assert!(
+        members.is_sorted_by_key(|member| member.id),
+        "all nodes assign slots in the same order"
+    );
     let begin = move |index: usize| index * SLOTS / count;
     members.iter().enumerate().map(move |(at, member)| (member, begin(at), begin(at + 1) - 1))
 }
@@ -135,8 +139,9 @@ pub(crate) struct VisiblePartitions {
 
 impl VisiblePartitions {
     pub(super) fn has(&self, token: Token) -> bool {
-        let partition = token.partition(self.partition_bits).0 as usize;
-        self.partitions.get(partition).copied().unwrap_or(true)
+        // Otherwise no node, or every node, would show the keys of the missing partitions.
+        assert_eq!(self.partitions.len(), 1 << self.partition_bits, "each partition has an entry");
+        self.partitions[token.partition(self.partition_bits).0 as usize]
     }
 }
 

@@ -56,6 +56,10 @@ impl Output {
                     .holding
                     .get_or_insert_with(|| budget.holding())
                     .resize(all.min(budget.total())));
+        if fits && all > SHORT {
+            let held = self.holding.as_ref().map(|holding| holding.most() - budget.left());
+            assert_eq!(held, Some(all.min(budget.total())), "a large read has its memory");
+        }
         self.is_waiting = !fits;
         fits
     }
@@ -64,7 +68,8 @@ impl Output {
     pub(super) fn settle(&mut self, unsent: Unsent) {
         match (self.bytes_of(unsent), &mut self.holding) {
             (bytes, Some(holding)) if bytes > SHORT => {
-                holding.resize(bytes.min(holding.most()));
+                let is_resized = holding.resize(bytes.min(holding.most()));
+                assert!(is_resized, "a connection takes no more memory than is available");
             }
             _ => self.holding = None,
         }

@@ -73,9 +73,12 @@ impl Transfer {
     /// The next read or write.
     pub(super) fn operation(&self) -> Change {
         let Some((value, version, expiry_ms)) = &self.found else {
+            assert!(!self.is_written, "the version of the old key is kept until it is deleted");
             return Change { key: self.from.clone(), takes_all: true, ..Change::default() };
         };
+        assert_ne!(self.from, self.to, "deleting the old key must not delete the new one");
         let (key, write) = if self.is_written {
+            assert_ne!(self.verb, Verb::Copy, "COPY keeps the old key");
             let condition = Condition::IfVersion(*version);
             (&self.from, Write { value: None, ttl: Ttl::Never, condition })
         } else {
@@ -112,8 +115,12 @@ impl Transfer {
     /// Takes an answer. Returns whether all is done, with the reply.
     pub(super) fn take(&mut self, answer: &Answer<'_>, reply: &mut Reply<'_>) -> bool {
         match answer {
-            Answer::Read(_, values) => return self.read(values, reply),
+            Answer::Read(_, values) if self.found.is_none() => return self.read(values, reply),
             Answer::Failure(failure) => reply.error(&error_of(failure)),
+            // The answer may come from another node, so a mismatch with the step is an error and is not asserted.
+            _ if self.found.is_none() || matches!(answer, Answer::Read(..)) => {
+                reply.error("ERR unexpected response from another shard or node");
+            }
             Answer::ConditionFalse(_) if !self.is_written => self.finish(false, reply),
             Answer::Written(_) if !self.is_written && self.verb != Verb::Copy => {
                 self.is_written = true;

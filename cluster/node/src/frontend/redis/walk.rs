@@ -8,6 +8,7 @@
 
 use std::rc::Rc;
 
+use annulus_engine::model::placement_group::PLACEMENT_GROUP_BITS;
 use annulus_engine::model::{NamespaceId, Token, TokenRange};
 use annulus_net::redis::reply::Reply;
 use annulus_net::redis::table::Verb;
@@ -19,6 +20,7 @@ use crate::frontend::redis::cluster::VisiblePartitions;
 
 /// Bits of a token within its namespace's placement group.
 const TOKEN_MASK: u64 = (1 << 61) - 1;
+const _: () = assert!(TOKEN_MASK == u64::MAX >> PLACEMENT_GROUP_BITS);
 /// Longest reply of KEYS, in bytes.
 const NAMES_SIZE_MAX: usize = 4 << 20;
 
@@ -60,6 +62,7 @@ impl Walk {
             0 => all.first,
             cursor => Token(all.first.0 | (cursor - 1) & TOKEN_MASK),
         };
+        assert!((all.first..=all.last).contains(&first), "every cursor is within the namespace");
         Walk {
             verb,
             namespace,
@@ -89,6 +92,8 @@ impl Walk {
 
     /// The next page to read.
     pub(crate) fn scan(&self) -> Scan<'_> {
+        // A cursor holds only a token, so SCAN cannot resume after a key.
+        assert!(self.verb != Verb::Scan || self.after.is_empty(), "SCAN resumes at a token");
         let count_max = match self.verb {
             // One more, because the last may share its token with the next.
             Verb::Scan => {
@@ -169,6 +174,11 @@ impl Walk {
             }
             _ => {
                 if self.verb == Verb::Scan {
+                    assert_ne!(cursor, Some(0), "cursor 0 means that the scan is complete");
+                    assert!(
+                        cursor.is_none() || self.total >= self.count as usize,
+                        "SCAN pauses only after COUNT keys"
+                    );
                     reply.array(2);
                     reply.bulk(cursor.unwrap_or(0).to_string().as_bytes());
                 }

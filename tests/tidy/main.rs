@@ -702,7 +702,7 @@ const RELEASED_TEXT_ERRORS: &[(&str, &str)] = &[
     ("cluster/node/src/commands/ring.rs", "answer"),
     ("cluster/node/src/context/admin.rs", "AdminJob Vote Recalled apply"),
     ("cluster/node/src/metadata/members.rs", "resolve"),
-    ("cluster/node/src/metadata/namespaces.rs", "from_str"),
+    ("cluster/node/src/metadata/namespaces/level.rs", "from_str"),
     ("cluster/node/src/metadata/upgrade.rs", "check"),
     ("cluster/node/src/units.rs", "from_str from_str from_str"),
     ("engine/src/driver/executor.rs", "start_shard"),

@@ -2,29 +2,30 @@
 //!
 //! Invariant: an id is never reused, so records of a dropped namespace can never appear in another; id 0 leads to
 //! `default`, which always exists. The last three bits of an id are the placement group (`copies.rs`). A truncated
-//! namespace has had several ids (`ids.rs`).
+//! namespace has had several ids (`ids.rs`). `settings.rs` defines one namespace, and `level.rs` its consistency levels.
 //! Changes are pure and validated; the file is replaced as a whole (written aside, synced, renamed, directory
 //! synced), so a crash leaves the old schema or the new one. Off the hot path: requests carry the id.
 
 mod copies;
 mod file;
 mod ids;
+mod level;
+mod settings;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::Range;
-use std::str::FromStr;
 
+use annulus_cluster::NodeId;
 use annulus_cluster::rebalance::ClusterMap;
-use annulus_cluster::{Copies, NodeId};
-use annulus_engine::model::limits::TTL_MS_MAX;
 use annulus_engine::model::placement_group::PLACEMENT_GROUP_BITS;
 use annulus_engine::model::{NamespaceId, WallMicros};
-use annulus_net::wire::fields::Level as WireLevel;
-use serde::{Deserialize, Serialize};
 
 use crate::metadata::compression::Compression;
 use crate::metadata::namespaces::ids::IdRanges;
+pub use crate::metadata::namespaces::level::Level;
+pub use crate::metadata::namespaces::settings::{Availability, Mode, Namespace, Settings};
+use crate::metadata::namespaces::settings::{changed, check_name, fresh};
 use crate::metadata::secret::ClusterSecret;
 use crate::metadata::upgrade::{LEVELS, TRUNCATE_LEVEL, USERS_LEVEL};
 use crate::metadata::users::{Rights, SecretHash, StoredSecret, USERS_MAX, User};
@@ -45,224 +46,6 @@ pub const DATA_CENTRES_MAX: usize = 16;
 const ID_STEP: u32 = 1 << PLACEMENT_GROUP_BITS;
 /// Secrets of a cluster that are valid at once: the newest, and the one that it replaced.
 const SECRETS_MAX: usize = 2;
-
-/// How many replicas must acknowledge a request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Level {
-    /// This many, at least 1; `one` is 1.
-    Count(u8),
-    /// A majority of the replicas.
-    Quorum,
-    /// All replicas.
-    All,
-    /// A majority of the replicas in the coordinator's data centre.
-    Local,
-    /// A majority of the replicas in each data centre.
-    Each,
-    /// A majority of the replicas of all data centres: an alias of [`Level::Quorum`].
-    Global,
-}
-
-impl From<Level> for WireLevel {
-    fn from(level: Level) -> WireLevel {
-        match level {
-            Level::Count(count) => WireLevel::Count(count),
-            Level::Quorum => WireLevel::Quorum,
-            Level::All => WireLevel::All,
-            Level::Local => WireLevel::Local,
-            Level::Each => WireLevel::Each,
-            Level::Global => WireLevel::Global,
-        }
-    }
-}
-
-impl Level {
-    /// The number of acknowledgements for `n` replicas that count.
-    #[must_use]
-    pub fn of(self, n: u8) -> u8 {
-        match self {
-            Level::Count(count) => count,
-            Level::Quorum | Level::Local | Level::Each | Level::Global => n / 2 + 1,
-            Level::All => n,
-        }
-    }
-
-    fn to_u8(self) -> u8 {
-        match self {
-            Level::Count(count) => count,
-            Level::Local => 251,
-            Level::Each => 252,
-            Level::Global => 253,
-            Level::Quorum => 254,
-            Level::All => 255,
-        }
-    }
-
-    fn from_u8(byte: u8) -> Option<Level> {
-        match byte {
-            1..=REPLICAS_MAX => Some(Level::Count(byte)),
-            251 => Some(Level::Local),
-            252 => Some(Level::Each),
-            253 => Some(Level::Global),
-            254 => Some(Level::Quorum),
-            255 => Some(Level::All),
-            _ => None,
-        }
-    }
-}
-
-impl FromStr for Level {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Level, String> {
-        match text {
-            "one" => Ok(Level::Count(1)),
-            "quorum" => Ok(Level::Quorum),
-            "all" => Ok(Level::All),
-            "local" => Ok(Level::Local),
-            "each" => Ok(Level::Each),
-            "global" => Ok(Level::Global),
-            _ => match text.parse::<u8>() {
-                Ok(count @ 1..=REPLICAS_MAX) => Ok(Level::Count(count)),
-                _ => Err(format!(
-                    "invalid consistency level `{}`: expected one, quorum, all, local, each, global, or \
-                     a number from 1 to {REPLICAS_MAX}",
-                    text.escape_debug()
-                )),
-            },
-        }
-    }
-}
-
-impl fmt::Display for Level {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Level::Count(1) => f.write_str("one"),
-            Level::Count(count) => write!(f, "{count}"),
-            Level::Quorum => f.write_str("quorum"),
-            Level::All => f.write_str("all"),
-            Level::Local => f.write_str("local"),
-            Level::Each => f.write_str("each"),
-            Level::Global => f.write_str("global"),
-        }
-    }
-}
-
-impl Serialize for Level {
-    fn serialize<S: serde::Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
-        s.collect_str(self)
-    }
-}
-
-impl<'de> Deserialize<'de> for Level {
-    fn deserialize<D: serde::Deserializer<'de>>(d: D) -> Result<Level, D::Error> {
-        String::deserialize(d)?.parse().map_err(serde::de::Error::custom)
-    }
-}
-
-/// How a namespace handles concurrent versions of a key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
-#[serde(rename_all = "lowercase")]
-#[repr(u8)]
-pub enum Mode {
-    /// Last write wins: of concurrent writes, the one with the greatest version is kept.
-    Lww = 1,
-    /// Concurrent values are all kept, until a write with the context of a read replaces them.
-    Siblings = 2,
-    /// Each key is a linearizable register.
-    Linearizable = 3,
-}
-
-/// Preference when replicas cannot reach each other.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
-#[serde(rename_all = "lowercase")]
-#[repr(u8)]
-pub enum Availability {
-    /// Accept writes on both sides, reconcile later.
-    Ap = 1,
-    /// Refuse requests when too few replicas can be reached.
-    Cp = 2,
-}
-
-/// One namespace.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Namespace {
-    /// The number under which its records are stored. Never reused; truncation changes it.
-    #[serde(serialize_with = "serialize_id")]
-    pub id: NamespaceId,
-    /// Name: letters, digits, `-`, `_`, `.`.
-    pub name: String,
-    /// Replicas of each record, if the cluster has as many nodes.
-    pub n: u8,
-    /// Replicas that must acknowledge a write, unless the request sets a level.
-    pub w: Level,
-    /// Replicas that must reply to a read, unless the request sets a level.
-    pub r: Level,
-    /// How concurrent versions are handled.
-    pub mode: Mode,
-    /// Behaviour during a network partition.
-    pub availability: Availability,
-    /// Compression of its blocks.
-    pub compression: Compression,
-    /// Default time to live of records, in milliseconds; 0: they never expire.
-    pub ttl_ms: u64,
-    /// Replicas per data centre; if empty, `n` is spread over all.
-    pub dc: BTreeMap<String, u8>,
-}
-
-impl Namespace {
-    /// Its settings, to make another like it.
-    #[must_use]
-    pub fn settings(&self) -> Settings {
-        Settings {
-            n: Some(self.n),
-            w: Some(self.w),
-            r: Some(self.r),
-            mode: Some(self.mode),
-            availability: Some(self.availability),
-            compression: Some(self.compression),
-            ttl_ms: Some(self.ttl_ms),
-            dc: Some(self.dc.clone()),
-        }
-    }
-
-    /// The number and placement of its replicas.
-    #[inline]
-    #[must_use]
-    pub fn copies(&self) -> Copies {
-        Copies { n: self.n, by_dc: self.dc.clone() }
-    }
-}
-
-fn serialize_id<S: serde::Serializer>(id: &NamespaceId, s: S) -> Result<S::Ok, S::Error> {
-    s.serialize_u32(id.0)
-}
-
-/// The settings to change; an absent one keeps its value, or its default in a new namespace. Also the format
-/// between `annulus ns` and the server.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-#[expect(missing_docs, reason = "each field is documented in Namespace")]
-pub struct Settings {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub n: Option<u8>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub w: Option<Level>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub r: Option<Level>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub mode: Option<Mode>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub availability: Option<Availability>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub compression: Option<Compression>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub ttl_ms: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub dc: Option<BTreeMap<String, u8>>,
-}
 
 /// Why a change was refused. The schema is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -827,98 +610,6 @@ impl Schema {
         let found = self.namespaces.iter().position(|namespace| namespace.name == name);
         found.ok_or_else(|| Refusal::NotFound(name.to_owned()))
     }
-}
-
-fn fresh(id: NamespaceId, name: &str) -> Namespace {
-    Namespace {
-        id,
-        name: name.to_owned(),
-        n: 3,
-        w: Level::Quorum,
-        r: Level::Quorum,
-        mode: Mode::Lww,
-        availability: Availability::Ap,
-        compression: Compression::Lz4,
-        ttl_ms: 0,
-        dc: BTreeMap::new(),
-    }
-}
-
-fn check_name(what: &str, name: &str) -> Result<(), Refusal> {
-    let plain = |b: u8| b.is_ascii_alphanumeric() || b"-_.".contains(&b);
-    if (1..=NAME_SIZE_MAX).contains(&name.len()) && name.bytes().all(plain) {
-        return Ok(());
-    }
-    Err(Refusal::Invalid(format!(
-        "invalid {what} name `{}`: expected 1 to {NAME_SIZE_MAX} letters, digits, `-`, `_` or `.`",
-        name.escape_debug()
-    )))
-}
-
-/// Applies settings to a namespace, if the result is valid.
-fn changed(mut namespace: Namespace, settings: &Settings) -> Result<Namespace, Refusal> {
-    if let Some(dc) = &settings.dc {
-        let is_new = dc.len() > 1 && namespace.dc.len() <= 1;
-        if is_new && settings.mode.unwrap_or(namespace.mode) != Mode::Linearizable {
-            // The default level does not wait for other data centres.
-            for level in [&mut namespace.w, &mut namespace.r] {
-                if *level == Level::Quorum {
-                    *level = Level::Local;
-                }
-            }
-        }
-        namespace.dc.clone_from(dc);
-        // The number of replicas is the sum over the data centres, unless it is set too.
-        if !dc.is_empty() && settings.n.is_none() {
-            let sum = dc.values().try_fold(0u8, |sum, copies| sum.checked_add(*copies));
-            namespace.n = sum.unwrap_or(u8::MAX);
-        }
-    }
-    namespace.n = settings.n.unwrap_or(namespace.n);
-    namespace.w = settings.w.unwrap_or(namespace.w);
-    namespace.r = settings.r.unwrap_or(namespace.r);
-    namespace.mode = settings.mode.unwrap_or(namespace.mode);
-    namespace.availability = settings.availability.unwrap_or(namespace.availability);
-    namespace.compression = settings.compression.unwrap_or(namespace.compression);
-    namespace.ttl_ms = settings.ttl_ms.unwrap_or(namespace.ttl_ms);
-    check(&namespace)?;
-    Ok(namespace)
-}
-
-/// Returns the first rule that a namespace breaks. Also used to check files.
-fn check(namespace: &Namespace) -> Result<(), Refusal> {
-    let invalid = |what: String| Err(Refusal::Invalid(what));
-    check_name("namespace", &namespace.name)?;
-    let n = namespace.n;
-    if !(1..=REPLICAS_MAX).contains(&n) {
-        return invalid(format!("n is {n}, but must be 1 to {REPLICAS_MAX}"));
-    }
-    for (what, level) in [("w", namespace.w), ("r", namespace.r)] {
-        if !(1..=n).contains(&level.of(n)) {
-            return invalid(format!("{what} is {level}, but must be 1 to n, which is {n}"));
-        }
-    }
-    if namespace.mode == Mode::Linearizable && namespace.availability == Availability::Ap {
-        return invalid(
-            "a linearizable namespace cannot be ap: every operation requires a majority".into(),
-        );
-    }
-    if namespace.ttl_ms > TTL_MS_MAX {
-        return invalid(format!("ttl is {} ms, but may be {TTL_MS_MAX} at most", namespace.ttl_ms));
-    }
-    if namespace.dc.len() > DATA_CENTRES_MAX {
-        return invalid(format!("more than {DATA_CENTRES_MAX} data centres"));
-    }
-    for name in namespace.dc.keys() {
-        check_name("data centre", name)?;
-    }
-    let sum: u32 = namespace.dc.values().map(|copies| u32::from(*copies)).sum();
-    if !namespace.dc.is_empty() && (sum != u32::from(n) || namespace.dc.values().any(|c| *c == 0)) {
-        return invalid(format!(
-            "each data centre needs at least 1 replica, and their sum ({sum}) must equal n ({n})"
-        ));
-    }
-    Ok(())
 }
 
 #[cfg(test)]

@@ -41,9 +41,10 @@ use annulus_net::wire::codec::Reader;
 use crate::durable::{read_from, replace_on};
 use crate::metadata::compression::Compression;
 use crate::metadata::namespaces::ids::{ID_RANGES_MAX, IdRange, IdRanges};
+use crate::metadata::namespaces::settings::check;
 use crate::metadata::namespaces::{
     Availability, DATA_CENTRES_MAX, DEFAULT_NAME, FILE_NAME, ID_STEP, Level, Mode, NAME_SIZE_MAX,
-    NAMESPACES_MAX, Namespace, Schema, check,
+    NAMESPACES_MAX, Namespace, Schema,
 };
 use crate::metadata::secret::{CLUSTER_SECRET_SIZE, ClusterSecret};
 use crate::metadata::users::{RIGHTS_MAX, USERS_MAX, User};

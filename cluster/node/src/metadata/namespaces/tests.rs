@@ -1,5 +1,6 @@
 //! The schema's rules, the format of its file, and crashes while it is saved.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use annulus_engine::disk::Disk;

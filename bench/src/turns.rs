@@ -43,7 +43,7 @@ use crate::usage::thread_cpu_nanos;
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Example:\n  annulus-bench turns --dir /tmp --sizes 100,10240,1048576")]
 pub struct TurnsArgs {
-    /// Directory for the shards' data, which is removed at the end.
+    /// Directory in which to create temporary subdirectories. Only those are removed at the end.
     #[arg(long)]
     dir: PathBuf,
     /// Sizes of values in bytes; each is measured separately.

@@ -345,7 +345,7 @@ pub(crate) struct ListArguments {
 
 #[derive(Debug, Args)]
 pub(crate) struct NameArguments {
-    /// Name of the user or snapshot.
+    /// Name to remove, as the `list` subcommand shows it.
     pub(crate) name: String,
     #[command(flatten)]
     pub(crate) server: Server,

@@ -270,7 +270,11 @@ fn errors() -> String {
     );
     for (class, heading, meaning) in [
         (Class::Answered, "Answered", "The request was executed, and this is its result."),
-        (Class::Refused, "Refused", "The request was not applied. An unchanged retry fails again."),
+        (
+            Class::Refused,
+            "Refused",
+            "The request was not applied. An unchanged retry fails until the cause is fixed.",
+        ),
         (
             Class::NotStarted,
             "Not started",

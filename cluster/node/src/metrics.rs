@@ -106,7 +106,7 @@ numbers! {
     compaction_read_bytes;
     /// Bytes written to the device by compaction.
     compaction_write_bytes;
-    /// Syncs of the commit log, and writes that were durable when they returned.
+    /// Syncs of the commit log. A disk write that is durable without a separate sync counts as one.
     log_syncs;
     /// Time spent in syncs of the commit log, in microseconds.
     log_sync_micros;
@@ -162,12 +162,12 @@ numbers! {
     read_repairs;
     /// Attempts at a linearizable operation that lost to a competing attempt on the same key.
     cas_conflicts;
-    /// Linearizable keys that this replica read from a majority while fetching missed writes or
-    /// repairing. It does so when it has already agreed to reject writes as old as the fetched one.
-    /// This is normal after an outage.
+    /// Majority reads of linearizable keys that this replica started during catch-up or repair. It
+    /// starts one when a fetched record is older than a ballot that it has promised, and so cannot
+    /// be stored directly. This is normal after an outage.
     keys_mended;
-    /// Records of linearizable keys that this replica adopted after finding that a majority had
-    /// accepted them.
+    /// Records of linearizable keys that this replica lacked, and stored after a majority read
+    /// returned them. The read can be a client's, or one that catch-up or repair started.
     keys_learned;
     /// Nanoseconds for which writes were delayed because compaction was behind.
     write_delay_nanos;

@@ -77,7 +77,8 @@ statuses! {
     TOO_BIG = 67;
     /// The context belongs to another key or namespace, or contains sequence numbers that no node has issued.
     BAD_CONTEXT = 68;
-    /// The stored data fails its checksum. This does not mean that the key is absent.
+    /// The stored data fails its checksum. This does not mean that the key is absent. A retry can
+    /// succeed after the data has been rebuilt from another replica.
     CORRUPT = 69;
     /// No namespace has this id or name.
     NO_NAMESPACE = 70;

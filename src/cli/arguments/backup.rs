@@ -32,7 +32,7 @@ pub(crate) struct BackupArguments {
     /// Requires `--every`.
     #[arg(long, requires = "every")]
     pub(crate) archive: bool,
-    /// Maximum bytes per second to read from all nodes together [default: 32MiB per node].
+    /// Maximum bytes per second to read, in total [default: 32MiB times the number of nodes].
     #[arg(long, value_name = "SIZE")]
     pub(crate) rate: Option<Size>,
     #[command(flatten)]

@@ -49,7 +49,7 @@ pub(crate) enum NsCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct NsRemoveArguments {
-    /// Name of the namespace. `ns truncate` accepts a comma-separated list.
+    /// Name of the namespace.
     pub(crate) name: String,
     /// Do not ask for confirmation. The command asks only when it runs on a terminal.
     #[arg(long, short)]
@@ -60,8 +60,7 @@ pub(crate) struct NsRemoveArguments {
 
 #[derive(Debug, Args)]
 pub(crate) struct NsChangeArguments {
-    /// Name of the namespace: 1 to 64 letters, digits, `-`, `_` or `.`. `ns set` accepts a
-    /// comma-separated list.
+    /// Name of the namespace: 1 to 64 letters, digits, `-`, `_` or `.`.
     pub(crate) name: String,
     /// Number of replicas of each key, 1 to 16.
     #[arg(long)]
@@ -72,8 +71,8 @@ pub(crate) struct NsChangeArguments {
     /// Read consistency level: a number of replicas, one, quorum, all, local or each.
     #[arg(long, value_name = "LEVEL")]
     pub(crate) r: Option<namespaces::Level>,
-    /// How concurrent writes are resolved. Only `ns create` can choose the mode; `ns set` cannot
-    /// change it. In a cluster, writes to a linearizable namespace are synced to disk even with
+    /// How concurrent writes are resolved. The mode is fixed when the namespace is created. In a
+    /// cluster, writes to a linearizable namespace are synced to disk even with
     /// `--durability periodic`.
     #[arg(long, value_enum)]
     pub(crate) mode: Option<Mode>,

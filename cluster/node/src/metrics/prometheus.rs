@@ -250,7 +250,7 @@ impl NodeSnapshot {
     fn replication_lag_to_prometheus(&self, text: &mut String) {
         type Pick = fn(&ReplicationLag) -> Option<u64>;
         let all: [(&str, &str, Pick); 2] = [
-            ("hints_owed", "Hints: writes that some replica has not confirmed.", |it| {
+            ("hints_owed", "Writes held as hints for other nodes and not yet delivered.", |it| {
                 it.hints_owed
             }),
             (

@@ -5,7 +5,7 @@
 //! - [`connections`]: the table of connections: output buffers, back-pressure, dialling, closing, moving
 //!   between shards.
 //!   [`connection`]: one connection, its ids and limits.
-//! - [`mesh`]: bounded queues from every shard to every other.
+//! - [`mesh`]: a bounded inbox per shard, for messages from the other shards.
 
 pub mod connection;
 pub mod connections;

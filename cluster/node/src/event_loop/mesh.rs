@@ -10,7 +10,7 @@ use crate::frontend::clients::Clients;
 use crate::replication::membership::Gossip;
 
 /// Sends the queued messages to other shards. If an inbox is full, requests fail, and replies stay for the
-/// next loop iteration.
+/// next loop iteration; the mesh wakes this shard when that inbox has room.
 pub(crate) fn send_messages<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
     gossip: &mut Gossip,

@@ -30,6 +30,8 @@ use crate::replication::coordinator::operations::Operations;
 const GOSSIP_SHARD: u32 = 0;
 /// How often the full member list is sent to all shards, in nanoseconds.
 const BROADCAST_INTERVAL_NANOS: u64 = 1_000_000_000;
+/// Delay before the list is sent again because an inbox was full, in nanoseconds.
+const BROADCAST_RETRY_NANOS: u64 = 10_000_000;
 
 /// A shard's view of the other members.
 pub(crate) struct Gossip {
@@ -267,9 +269,9 @@ impl Gossip {
         Some(views)
     }
 
-    /// An inbox was full: send the list again in the next loop iteration.
+    /// An inbox was full: send the list again soon. Not in every loop iteration, because it goes to all shards.
     pub(crate) fn views_refused<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
-        self.next_broadcast = cx.now;
+        self.next_broadcast = self.next_broadcast.min(cx.now.after_nanos(BROADCAST_RETRY_NANOS));
     }
 
     /// Adds the membership metrics.

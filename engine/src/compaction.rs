@@ -18,9 +18,11 @@ pub mod pace;
 pub mod plan;
 mod reclaim;
 pub mod run;
+mod shared_space;
 
 pub use flush::{Flushed, flush};
 pub use merge::{Merge, MergeStats, PurgeAll, Retention};
 pub use pace::{Pace, Unflushed, WriteThrottle, write_delay};
 pub use plan::{Mode, PlanOptions, Pressure, Step, plan};
 pub use run::{Compactor, CompactorOptions, CompactorStats};
+pub use shared_space::SharedSpace;

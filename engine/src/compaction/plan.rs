@@ -595,6 +595,6 @@ impl Cutter {
     }
 }
 
-mod room;
+pub(super) mod room;
 #[cfg(test)]
 mod tests;

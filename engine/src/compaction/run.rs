@@ -8,14 +8,17 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use futures_util::future::try_join_all;
 
 use super::merge::{Merge, MergeStats, Retention, Source, Step as Want};
 use super::output::{Ended, Outcome, Output, Written, Yielder, work_of};
 use super::pace::Pace;
+use super::plan::room::output_of;
 use super::plan::{Avoid, Cutter, Mode, PlanOptions, Pressure, Step, UnreadableRange, plan_around};
 use super::reclaim::{Reclaim, reclaim};
+use super::shared_space::SharedSpace;
 use crate::disk::{Disk, File};
 use crate::error::{Error, Result};
 use crate::model::limits::CLOCK_OFFSET_MAX_US;
@@ -106,6 +109,10 @@ pub struct Compactor<D: Disk, R: Runtime> {
     /// Bytes for which there was recently no space although it seemed to suffice, and until when no
     /// step may need as many.
     no_room: Cell<Option<(u64, Instant)>>,
+    /// The claims of all shards on this disk, and this shard's number among them.
+    shared_space: RefCell<Option<(Arc<SharedSpace>, u32)>>,
+    /// The last planned step has not started, because other shards have claimed the space.
+    awaits_space: Cell<bool>,
     stats: Cell<CompactorStats>,
 }
 
@@ -132,6 +139,8 @@ impl<D: Disk, R: Runtime> Compactor<D, R> {
             settling: Cell::new(false),
             avoid: RefCell::default(),
             no_room: Cell::new(None),
+            shared_space: RefCell::new(None),
+            awaits_space: Cell::new(false),
             stats: Cell::default(),
         }
     }
@@ -151,6 +160,7 @@ impl<D: Disk, R: Runtime> Compactor<D, R> {
     /// When a step is running: there is one background task.
     pub async fn step(&self, mode: Mode) -> Result<bool> {
         assert!(!self.running.replace(true), "one compaction step at a time");
+        self.awaits_space.set(false);
         let result = self.plan_and_run(mode).await;
         self.running.set(false);
         // What is left when the shard closes is removed at the next open.
@@ -161,6 +171,9 @@ impl<D: Disk, R: Runtime> Compactor<D, R> {
                 // be written before.
                 let _ = self.tables.sync_dir().await;
             }
+        }
+        if !self.awaits_space.get() {
+            self.release_space();
         }
         result
     }
@@ -200,6 +213,10 @@ impl<D: Disk, R: Runtime> Compactor<D, R> {
                 }
             }
         };
+        if !self.claim_space(output_of(set.layout(), &step, self.runtime.wall())) {
+            self.awaits_space.set(true);
+            return Ok(false);
+        }
         match self.run(set, &step).await {
             Ok(()) => Ok(true),
             Err(Ended::Stopped) => Ok(false),
@@ -225,6 +242,36 @@ impl<D: Disk, R: Runtime> Compactor<D, R> {
         let cap = self.no_room.get().filter(|(_, until)| *until > self.runtime.now());
         self.no_room.set(cap);
         self.avoid.borrow_mut().room = cap.map_or(bytes, |(cap, _)| bytes.min(cap));
+    }
+
+    /// Makes each further step claim its output in `space`, under this shard number.
+    pub(crate) fn share_space(&self, space: Arc<SharedSpace>, shard: u32) {
+        self.release_space();
+        self.shared_space.replace(Some((space, shard)));
+    }
+
+    /// Shares disk space with the same shards as `other` does.
+    pub(crate) fn share_space_like(&self, other: &Compactor<D, R>) {
+        self.shared_space.replace(other.shared_space.borrow().clone());
+    }
+
+    /// Whether a step is due, but other shards have claimed the space for it. The caller must call
+    /// [`Self::step`] again soon, or [`Self::release_space`]: later claims wait for this one.
+    pub(crate) fn awaits_space(&self) -> bool {
+        self.awaits_space.get()
+    }
+
+    fn claim_space(&self, bytes: u64) -> bool {
+        let room = self.avoid.borrow().room;
+        let shared = self.shared_space.borrow();
+        shared.as_ref().is_none_or(|(space, shard)| space.claim(*shard, bytes, room))
+    }
+
+    /// Ends this shard's claim on the shared disk space.
+    pub(crate) fn release_space(&self) {
+        if let Some((space, shard)) = &*self.shared_space.borrow() {
+            space.release(*shard);
+        }
     }
 
     /// How far the tables are from their targets.

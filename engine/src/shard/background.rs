@@ -5,6 +5,7 @@
 
 use std::path::Path;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use futures_util::future::select;
 
@@ -14,7 +15,7 @@ use crate::cache::{decode_warm_list, encode_warm_list};
 use crate::compaction::Mode;
 use crate::compaction::flush::{FlushOptions, flush};
 use crate::compaction::pace::{DELAY_FULL_MAX_NANOS, delay_max};
-use crate::compaction::{Unflushed, write_delay};
+use crate::compaction::{SharedSpace, Unflushed, write_delay};
 use crate::disk::{Disk, File, OpenMode, WriteMode};
 use crate::model::Instant;
 use crate::runtime::{Class, Runtime};
@@ -24,6 +25,8 @@ use crate::{Error, Result};
 const NANOS_PER_MS: u64 = 1_000_000;
 /// Delay before a failed flush or compaction is retried.
 const RETRY_NANOS: u64 = 500 * NANOS_PER_MS;
+/// Interval at which a compaction step checks whether other shards have released its disk space.
+const CLAIM_NANOS: u64 = 250 * NANOS_PER_MS;
 /// Interval between checks of disk space and pace.
 const WATCH_NANOS: u64 = 100 * NANOS_PER_MS;
 /// Minimum interval between early flushes that free space when the disk is nearly full.
@@ -44,6 +47,12 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     /// Changes the greatest rate of background work, in bytes a second.
     pub fn set_background_rate(&self, rate_max: u64) {
         self.state.pace.borrow_mut().set_rate_max(rate_max);
+    }
+
+    /// Shares the free disk space with the other shards of the node: a compaction step then waits
+    /// until its output fits beside theirs. Call it right after opening the shard.
+    pub fn share_space(&self, space: Arc<SharedSpace>) {
+        self.state.compactor.share_space(space, self.state.identity.shard);
     }
 
     /// Starts the background tasks.
@@ -224,6 +233,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
                     failed = None;
                     self.update_pressure();
                 }
+                Ok(false) if state.compactor.awaits_space() => self.pause(CLAIM_NANOS).await,
                 Ok(false) if idle => {
                     // No compaction debt: the next flush creates new work.
                     let stopped = state.lifecycle.ticket();
@@ -251,6 +261,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
                 }
             }
         }
+        state.compactor.release_space();
     }
 
     /// Recomputes the write delay.

@@ -64,6 +64,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         *new.stats.borrow_mut() = *old.stats.borrow();
         new.keep.copy_dropped(&old.keep);
         new.pace.borrow_mut().limit_like(&old.pace.borrow());
+        new.compactor.share_space_like(&old.compactor);
         new.watch_nanos.set(old.watch_nanos.get());
         let elder = Rc::downgrade(&self.state);
         new.tables.hold_files(move || elder.strong_count() > 0);

@@ -161,9 +161,10 @@ impl SpaceWatch {
         self.is_short.get().then(|| self.why.borrow().clone())
     }
 
-    /// Bytes that a compaction step may write before it frees any: all free space, including the
-    /// reserve, which is meant for this. But a flush of a memtable must still fit, because
-    /// tombstones free nothing until they are in a table.
+    /// Bytes that the compaction steps of all shards may write before they free any: all free space,
+    /// including the reserve, which is meant for this. But a flush of a memtable must still fit,
+    /// because tombstones free nothing until they are in a table.
+    /// [`SharedSpace`](crate::compaction::SharedSpace) divides these bytes among the shards.
     pub(crate) fn room(&self, memtable_size: u64) -> u64 {
         let free = self.last.get().free;
         let kept = memtable_size.min(self.thresholds.reserve / 2);

@@ -25,7 +25,7 @@ const NARROWEST: u64 = 16;
 
 /// Expected output of a step in bytes: each tombstone hides a record, and expired records are
 /// dropped. Overwritten records are not known in advance, so they count as kept.
-pub(super) fn output_of(layout: &Layout, step: &Step, now: WallMicros) -> u64 {
+pub(crate) fn output_of(layout: &Layout, step: &Step, now: WallMicros) -> u64 {
     if step.into != Level::Last {
         return step.bytes;
     }

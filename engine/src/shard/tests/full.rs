@@ -533,3 +533,43 @@ fn compaction_runs_a_smaller_step_when_the_next_does_not_fit() {
     }
     check_files(&world, &shard);
 }
+
+#[test]
+fn compaction_waits_for_space_that_another_shard_has_claimed() {
+    const OTHER: u32 = 1;
+    const CAPACITY: u64 = 8 << 20;
+    let mut world = World::new();
+    world.options.compression = crate::options::Compression::None;
+    world.disk.set_capacity(CAPACITY);
+    let space = std::sync::Arc::new(crate::compaction::SharedSpace::default());
+    let other_takes_all = || space.claim(OTHER, CAPACITY, CAPACITY);
+    let make_debt = |shard: &TestShard| {
+        (0..500).for_each(|i| world.put(shard, &format!("key{i}"), &[byte(i); 900]));
+        world.run(shard.flush()).expect("a flush");
+        sleep(&world, 60_000);
+    };
+    let shard = world.open();
+    shard.share_space(std::sync::Arc::clone(&space));
+    assert!(other_takes_all());
+    make_debt(&shard);
+    assert_eq!(shard.stats().compactions, 0);
+
+    space.release(OTHER);
+    sleep(&world, 1_000);
+    assert!(shard.stats().compactions > 0, "{:?}", shard.stats());
+    sleep(&world, 60_000);
+    assert!(other_takes_all(), "a shard without work claims nothing");
+
+    // A reopened shard still shares the space, and a closed one leaves the queue.
+    world.disk.inject(Rule::nth(Op::Write, 1, Fault::Eio).on(".log"));
+    assert_eq!(write(&world, &shard, "key0", Some(b"v")), WriteOutcome::Poisoned);
+    world.disk.clear_faults();
+    let shard = world.run(shard.reopen()).expect("the shard opens");
+    make_debt(&shard);
+    assert_eq!(shard.stats().compactions, 0);
+    space.release(OTHER);
+    assert!(!other_takes_all(), "the shard has waited longer");
+    space.release(OTHER);
+    world.run(shard.close()).expect("the shard closes");
+    assert!(other_takes_all());
+}

@@ -102,7 +102,8 @@ pub struct Config {
     /// The requested number of shards. None takes that of the directory, or the number of cores for a new
     /// one. See [`Config::shard_count`].
     pub shards: Option<u32>,
-    /// Cores for the shards, at least one. Shard i goes to core `cores[i % cores.len()]`.
+    /// Cores for the shards, at least one. If shards are pinned, shard i goes to core
+    /// `cores[i % cores.len()]`.
     pub cores: Vec<usize>,
     pub memory: u64,
     /// Memory of the machine or of the cgroup; none if unknown.
@@ -463,6 +464,12 @@ impl Config {
         self.disk_reserve.unwrap_or((disk_total / 64).min(256 << 20))
     }
 
+    /// Free space below which the node warns and slows writes, in bytes.
+    fn pace_below(&self, disk_total: u64) -> u64 {
+        let by_disk = if self.disk_reserve.is_none() { disk_total / 50 } else { 0 };
+        self.disk_reserve(disk_total).saturating_mul(16).max(by_disk)
+    }
+
     /// A warning if `memory` exceeds the memory of the machine or cgroup.
     #[must_use]
     pub fn memory_warning(&self) -> Option<String> {
@@ -572,7 +579,7 @@ impl Config {
             space: SpaceOptions {
                 reserve,
                 refuse_below: reserve.saturating_mul(4),
-                pace_below: reserve.saturating_mul(16),
+                pace_below: self.pace_below(disk_total),
             },
             ballast_size: if reserve == 0 { 0 } else { sizes.ballast },
             compaction: CompactionOptions {
@@ -580,6 +587,7 @@ impl Config {
                 rate_min: defaults
                     .compaction
                     .rate_min
+                    .min(NODE_COMPACTION_RATE_MIN / u64::from(shards.max(1)))
                     .min(self.background_rate.unwrap_or(u64::MAX)),
                 rate_max: self.background_rate.unwrap_or(defaults.compaction.rate_max),
                 ..defaults.compaction
@@ -637,6 +645,8 @@ struct Sizes {
 const SEGMENT_SIZE: u64 = 64 << 20;
 /// Default size of a table on a large disk.
 const TABLE_SIZE: u64 = 256 << 20;
+/// Compaction rate that all shards together may use however slow reads are, in bytes per second.
+const NODE_COMPACTION_RATE_MIN: u64 = 128 << 20;
 /// Minimum limit of file sizes with which a node starts, in bytes.
 const FILE_SIZE_LIMIT_MIN: u64 = 8 << 20;
 

@@ -316,8 +316,8 @@ options! {
     /// Maximum size of a value, up to 16MiB [default: 1MiB]
     value_size_max: Size, "ANNULUS_VALUE_SIZE_MAX", "SIZE";
     /// Disk space reserved for the commit log and compaction. Writes slow down when free space
-    /// falls below 16 times this size. Below 4 times this size, new data fails with FULL, but deletes
-    /// still work. Raise it on a shared disk [default: 1/64 of the disk, at most 256MiB]
+    /// falls below 16 times this size or, if the option is not set, below 2% of the disk. Below 4 times
+    /// this size, new data fails with FULL, but deletes still work. Raise it on a shared disk [default: 1/64 of the disk, at most 256MiB]
     disk_reserve: Size, "ANNULUS_DISK_RESERVE", "SIZE";
     /// Maximum size of the hints (writes kept for unavailable nodes) on this node, in bytes or as a
     /// percentage of the disk; 0 disables hints. When the limit is reached, only the available
@@ -348,8 +348,8 @@ options! {
     /// Maximum rate of background work other than flushes, in bytes per second per shard [default:
     /// limited only by request latency]. Set it on a shared disk
     background_rate: Size, "ANNULUS_BACKGROUND_RATE", "SIZE";
-    /// Maximum number of client connections to the node [default: derived from memory, at most
-    /// 12000]
+    /// Maximum number of client connections to the node [default: 1024 per shard and at least
+    /// 12000, as far as memory and the open-file limit allow]
     connections_max: u32, "ANNULUS_CONNECTIONS_MAX", "N";
     /// Maximum number of requests in flight per connection, 1 to 65536 [default: 1024]
     connection_requests_max: u32, "ANNULUS_CONNECTION_REQUESTS_MAX", "N";

@@ -195,3 +195,32 @@ fn host_limits_are_reported_in_advance() {
     let longest = options.log.segment_size.max(options.compaction.table_size);
     assert!(longest.max(options.ballast_size) <= 32 << 20, "{options:?}");
 }
+
+#[test]
+fn shards_share_the_minimum_compaction_rate() {
+    let config = resolve("--memory 64GiB").unwrap();
+    let of_node = |shards: u32| {
+        config.engine_options(shards, 8 << 40).unwrap().compaction.rate_min * u64::from(shards)
+    };
+    assert_eq!([1, 4, 32, 256].map(of_node), [32 << 20, 128 << 20, 128 << 20, 128 << 20]);
+}
+
+#[test]
+fn default_disk_warning_grows_with_the_disk() {
+    let space = |line, disk| resolve(line).unwrap().engine_options(2, disk).unwrap().space;
+    assert_eq!(space("", 1 << 30).pace_below, 256 << 20);
+    assert_eq!(space("", 100 << 30).pace_below, 4 << 30);
+    let large = space("", 8_000 << 30);
+    assert_eq!((large.pace_below, large.refuse_below), (160 << 30, 1 << 30));
+    assert_eq!(space("--disk-reserve 1GiB", 8_000 << 30).pace_below, 16 << 30);
+    assert_eq!(space("--disk-reserve 0", 8_000 << 30).pace_below, 0);
+}
+
+#[test]
+fn default_connection_limit_stays_within_the_descriptors() {
+    let config = resolve("--memory 256GiB --shards 192").unwrap();
+    let with = |open_files| Config { open_files: Some(open_files), ..config.clone() };
+    assert_eq!(with(1 << 20).budget(192).unwrap().connections_max, 192 * 1024);
+    let low = with(65_536);
+    assert_eq!(u64::from(low.budget(192).unwrap().connections_max), low.descriptors(192).clients);
+}

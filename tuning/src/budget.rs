@@ -17,8 +17,16 @@ pub const MEMTABLES_PER_SHARD: u64 = 3;
 pub const MEMTABLE_PROPOSED_MIN: u64 = 1 << 20;
 /// Largest proposed memtable, in bytes: beyond it, flushes are no cheaper.
 pub const MEMTABLE_PROPOSED_MAX: u64 = 256 << 20;
-/// Proposed connections where memory allows.
+/// Proposed connections where memory allows, unless [`CONNECTIONS_PER_SHARD`] gives more.
 pub const CONNECTIONS_PROPOSED: u32 = 12_000;
+/// Proposed connections per shard where memory allows: a client process connects to every shard.
+pub const CONNECTIONS_PER_SHARD: u32 = 1024;
+
+/// Memory of one shard's inbox for messages from the other shards, in bytes.
+#[must_use]
+pub fn inbox_bytes(shards: u32) -> u64 {
+    u64::from(shards.saturating_sub(1).min(4)) * (258 << 10)
+}
 
 /// Memory to divide, and sizes that are already set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -121,6 +129,16 @@ impl Budget {
         let memtables = memtable_size.saturating_mul(shards * MEMTABLES_PER_SHARD);
         left.take(memtables, "memtables")?;
 
+        // These two parts take at most a quarter of the spare memory each, so they never prevent a
+        // start. A whole inbox is less than the allowed slack of the smallest shard.
+        let spare = left.rest().saturating_sub(input.cache_size.unwrap_or(0)) / 4;
+        let inboxes = (shards * inbox_bytes(input.shards)).min(spare);
+        let more = more_connections(input, connections_max, spare);
+        let more_bytes = u64::from(more) * CONNECTION_BYTES;
+        left.take(inboxes + more_bytes, "inboxes and connections")?;
+        let fixed = fixed + inboxes;
+        let (connections_max, connections) = (connections_max + more, connections + more_bytes);
+
         let cache = input.cache_size.unwrap_or(left.rest() - left.rest() / 4);
         left.take(cache, "cache")?;
         let pinned = left.rest();
@@ -160,7 +178,7 @@ impl Budget {
     #[must_use]
     pub fn parts(&self) -> [(&'static str, u64, &'static str); 6] {
         [
-            ("fixed", self.fixed, "process, rings, receive buffers, log and flush buffers"),
+            ("fixed", self.fixed, "process, rings, inboxes, receive, log and flush buffers"),
             ("connections", self.connections, "8 KiB per allowed connection"),
             ("requests", self.requests, "requests and replies in flight"),
             ("memtables", self.memtables, "three per shard: one active, two sealed"),
@@ -168,6 +186,15 @@ impl Budget {
             ("cache", self.cache, "blocks read from tables"),
         ]
     }
+}
+
+/// Connections that a node with many shards allows in addition to `allowed`, within `spare` bytes.
+fn more_connections(input: &BudgetInput, allowed: u32, spare: u64) -> u32 {
+    if input.connections_max.is_some() || allowed < CONNECTIONS_PROPOSED {
+        return 0;
+    }
+    let wanted = input.shards.saturating_mul(CONNECTIONS_PER_SHARD).saturating_sub(allowed);
+    wanted.min(u32::try_from(spare / CONNECTION_BYTES).unwrap_or(u32::MAX))
 }
 
 struct Remaining {
@@ -220,6 +247,22 @@ mod tests {
                 assert!(budget.requests_per_shard() >= 2 * input.value_size_max);
             }
         }
+    }
+
+    #[test]
+    fn inboxes_and_default_connections_grow_with_the_shards() {
+        let large = Budget::divide(&input(256 << 30, 192)).unwrap();
+        assert_eq!(large.fixed, PROCESS_BYTES + 192 * (SHARD_BYTES + inbox_bytes(192)));
+        assert_eq!(large.connections_max, 192 * CONNECTIONS_PER_SHARD);
+        let small = Budget::divide(&input(4 << 30, 192)).unwrap();
+        assert!((CONNECTIONS_PROPOSED..large.connections_max).contains(&small.connections_max));
+        assert_eq!(small.connections, u64::from(small.connections_max) * CONNECTION_BYTES);
+        let set = BudgetInput { connections_max: Some(20_000), ..input(256 << 30, 192) };
+        assert_eq!(Budget::divide(&set).unwrap().connections_max, 20_000);
+        // They give way to a configured cache.
+        let cache_size = Some(large.cache + large.pinned + large.connections / 2);
+        let tight = Budget::divide(&BudgetInput { cache_size, ..input(256 << 30, 192) }).unwrap();
+        assert!(tight.connections_max < large.connections_max && tight.sum() <= tight.memory);
     }
 
     #[test]

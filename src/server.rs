@@ -1,4 +1,4 @@
-//! `annulus serve`: threads, sockets and signals around the shard servers. One pinned executor per shard.
+//! `annulus serve`: threads, sockets and signals around the shard servers. One executor per shard.
 //!
 //! ```text
 //! main thread   binds the addresses, starts shard 0, which opens the data directory and identifies
@@ -28,6 +28,7 @@ mod leases;
 mod links;
 mod map;
 mod node;
+mod pinning;
 mod scale;
 mod security;
 mod service_error;
@@ -42,8 +43,10 @@ use std::net::{SocketAddr, TcpListener};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
+use annulus_engine::compaction::SharedSpace;
 use annulus_engine::driver::{ThreadOptions, start_shard};
 use annulus_net::driver::{ListenerKind, Mesh, listen, listen_for_peers};
+use annulus_tuning::host::Host;
 use sd_notify::NotifyState;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1, SIGUSR2};
 use signal_hook::iterator::Signals;
@@ -54,11 +57,12 @@ use crate::logging;
 use crate::server::error::NodeError;
 use crate::server::health::Phase;
 use crate::server::node::{Node, NodeIdentity, State};
+use crate::server::pinning::Pinning;
 pub use crate::server::settings::Source;
 use crate::server::thread::ShardStart;
 use crate::server::watch::{StopWatch, Watch, describe};
 
-/// Most messages that may wait from one shard to another.
+/// Most messages that may wait from one shard to another. The memory budget counts the inboxes that result.
 const MESH_CAPACITY: usize = 4096;
 /// A stop ends within 10 s: first the drain, which has its own limit, then closing the shards, which gets all
 /// the remaining time if the disk is slow.
@@ -167,14 +171,18 @@ fn serve_until_stopped(config: Config, source: Source) -> Result<(), ServeError>
 
     let node = Node::new(Arc::clone(&config), source, client, peer).map_err(ServeError::new)?;
     let node = Arc::new(node);
+    let space = Arc::new(SharedSpace::default());
     let first = ShardStart {
         index: 0,
         node: Arc::clone(&node),
+        space: Arc::clone(&space),
         listener: Some(first_listener),
         peer_listener: Some(first_peer_listener),
         redis_listeners,
     };
-    let mut threads = vec![(0, start_thread(first, &config, &sender)?)];
+    let pinning = Pinning::new(&config, node.settings.is_cores_set(), &Host::probe());
+    let first_core = pinning.core(0, config.shard_count(None));
+    let mut threads = vec![(0, start_thread(first, first_core, &sender)?)];
     let mut watch = Watch::new();
     let identity = loop {
         match next(&receiver, &mut threads, &node, &mut watch) {
@@ -189,6 +197,13 @@ fn serve_until_stopped(config: Config, source: Source) -> Result<(), ServeError>
         }
     };
     let shards = identity.shard_count;
+    // An existing directory, or the cluster, may have another number of shards than the configuration.
+    if pinning.core(0, shards) != first_core
+        && let Some((_, thread)) = threads.first()
+        && let Err(error) = pinning.repin(thread, pinning.core(0, shards))
+    {
+        tracing::warn!(%error, "cannot change the CPU affinity of shard 0");
+    }
     let has_peers = identity.has_peers();
     node.set_identity(identity, Mesh::new(shards as usize, MESH_CAPACITY));
     if has_peers {
@@ -199,6 +214,7 @@ fn serve_until_stopped(config: Config, source: Source) -> Result<(), ServeError>
         let start = ShardStart {
             index,
             node: Arc::clone(&node),
+            space: Arc::clone(&space),
             listener: Some(listener),
             peer_listener: match has_peers {
                 true => Some(listen_for_peers(peer).map_err(ServeError::new)?),
@@ -210,7 +226,7 @@ fn serve_until_stopped(config: Config, source: Source) -> Result<(), ServeError>
                 .collect::<Result<_, annulus_engine::Error>>()
                 .map_err(ServeError::new)?,
         };
-        threads.push((index, start_thread(start, &config, &sender)?));
+        threads.push((index, start_thread(start, pinning.core(index, shards), &sender)?));
     }
     // Besides the shards: the admission to the cluster, and the agreement on this node's location.
     let others = u32::from(has_peers) + u32::from(wait_for_location(&node, &sender)?);
@@ -429,12 +445,12 @@ fn joined(thread: Thread) -> Result<(), NodeError> {
 
 fn start_thread(
     start: ShardStart,
-    config: &Arc<Config>,
+    core: Option<usize>,
     sender: &mpsc::Sender<MainEvent>,
 ) -> Result<Thread, ServeError> {
     let index = start.index;
     let options = ThreadOptions {
-        core: Some(config.cores[index as usize % config.cores.len()]),
+        core,
         name: format!("annulus-{index}"),
         seed: u64::from(index),
         clock: Some(Arc::clone(start.node.clock())),
@@ -572,5 +588,15 @@ mod tests {
         drop(theirs);
         assert!(check_port(address, "listen").is_ok());
         assert!(check_port(any, "listen").is_ok());
+    }
+
+    #[test]
+    fn budget_covers_the_inboxes_between_shards() {
+        for shards in 2..=crate::config::SHARDS_MAX {
+            let mesh = Mesh::<node::ShardMessage>::new(shards as usize, MESH_CAPACITY);
+            let (used, counted) =
+                (mesh.bytes_per_shard() as u64, annulus_tuning::budget::inbox_bytes(shards));
+            assert!(used <= counted, "{shards} shards: {used} bytes, {counted} in the budget");
+        }
     }
 }

@@ -274,8 +274,9 @@ options! {
     /// Number of shards, each with its own thread. Fixed when the data directory is created
     /// [default: one per usable core]. Lower it to leave cores for other programs
     shards: u32, "ANNULUS_SHARDS", "N";
-    /// CPU cores for the shards, such as 0,2-5 [default: all that the process may use]. Set it if
-    /// other programs on the host are pinned to cores
+    /// CPU cores to pin the shards to, such as 0,2-5 [default: all that the process may use; shards
+    /// are pinned only if they occupy all of these]. Set it if other programs on the host are pinned
+    /// to cores
     cores: CoreList, "ANNULUS_CORES", "LIST";
     /// Memory budget of the node [default: 3/4 of the cgroup limit, or half of the machine's
     /// memory]. This is not a hard limit: filters and indexes grow with the data and can exceed it.

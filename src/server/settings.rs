@@ -59,6 +59,11 @@ impl Settings {
         self.now.read().unwrap_or_else(PoisonError::into_inner).0.backup_users == Some(true)
     }
 
+    /// Whether the option `cores` was given. [`Config`] contains the cores, but not where they came from.
+    pub(super) fn is_cores_set(&self) -> bool {
+        self.now.read().unwrap_or_else(PoisonError::into_inner).0.cores.is_some()
+    }
+
     pub(super) fn shown(&self) -> Vec<Setting> {
         self.now.read().unwrap_or_else(PoisonError::into_inner).0.settings()
     }

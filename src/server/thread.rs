@@ -8,6 +8,7 @@ use std::sync::{Arc, mpsc};
 use annulus_cluster::message::MESSAGE_SIZE_MAX;
 use annulus_cluster::rebalance::plan::Rules;
 use annulus_cluster::{NodeId, NodeInfo, Topology};
+use annulus_engine::compaction::SharedSpace;
 use annulus_engine::driver::{HostOptions, Ring, RingDisk, ShardRuntime, drive, host};
 use annulus_engine::identity::Identity;
 use annulus_engine::log::OnDamage;
@@ -42,6 +43,8 @@ const LONG_BYTES_MIN: usize = 16 << 20;
 pub(crate) struct ShardStart {
     pub(crate) index: u32,
     pub(crate) node: Arc<Node>,
+    /// The disk space that the compactions of all shards have claimed.
+    pub(crate) space: Arc<SharedSpace>,
     pub(crate) listener: Option<std::net::TcpListener>,
     /// For the peer address; only if there are peers.
     pub(crate) peer_listener: Option<std::net::TcpListener>,
@@ -76,7 +79,7 @@ pub(crate) async fn run(
     runtime: ShardRuntime,
     sender: &mpsc::Sender<MainEvent>,
 ) -> Result<(), NodeError> {
-    let ShardStart { index, node, listener, peer_listener, redis_listeners } = start;
+    let ShardStart { index, node, space, listener, peer_listener, redis_listeners } = start;
     let disk = RingDisk::new(&ring);
 
     // Held until the thread ends: no other process may use the directory.
@@ -109,6 +112,7 @@ pub(crate) async fn run(
     let opening =
         Shard::open_with(disk.clone(), opened_by, &dir, &identity, options, compression, on_damage);
     let shard = drive(&ring, &runtime, opening).await?;
+    shard.share_space(space);
     let opened = shard.stats().counters;
     let budget = node.config().budget(node_identity.shard_count)?;
     let limits = SocketLimits {

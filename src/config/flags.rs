@@ -368,9 +368,10 @@ options! {
     /// Simulated round-trip time to nodes in other data centres, 0 to 10s, for tests on one
     /// machine. Each message is delayed by half of this time [default: 0s]
     wan_delay: Span, "ANNULUS_WAN_DELAY", "TIME";
-    /// A new cluster has 2^N partitions, where N is 3 to 19. Namespaces with the same replication
-    /// settings share one eighth of the partitions. `annulus split` raises N by one. With three
-    /// replicas, use a higher value for more than 768 shards in the whole cluster [default: 15]
+    /// A new cluster has 2^N partitions, where N is 3 to 19. The partitions form eight equal sets,
+    /// and all namespaces with the same replication settings use the same set. `annulus split`
+    /// raises N by one. With three replicas, use a higher value for more than 768 shards in the
+    /// whole cluster [default: 15]
     partition_bits: u32, "ANNULUS_PARTITION_BITS", "N";
     /// Automatically remove a node that the failure detector has marked as down for this long, as
     /// `annulus replace` does; 0s disables this. Raise it if nodes often return after longer

@@ -132,7 +132,7 @@ numbers! {
     peer_refused;
     /// Requests forwarded to replicas of their keys on other nodes.
     forwarded;
-    /// Records that this replica had missed and fetched by catch-up.
+    /// Records that this replica had missed and later fetched from other replicas (catch-up).
     synced_records;
     /// Records repaired here after a comparison with other replicas.
     repaired_records;
@@ -162,12 +162,13 @@ numbers! {
     read_repairs;
     /// Attempts at a linearizable operation that lost to a competing attempt on the same key.
     cas_conflicts;
-    /// Majority reads of linearizable keys that this replica started during catch-up or repair. It
-    /// starts one when a fetched record is older than a ballot that it has promised, and so cannot
-    /// be stored directly. This is normal after an outage.
+    /// Linearizable keys that this replica read from a majority because a record that it had
+    /// fetched from one other replica might have been outdated. This is normal after an outage and
+    /// needs no action.
     keys_mended;
-    /// Records of linearizable keys that this replica lacked, and stored after a majority read
-    /// returned them. The read can be a client's, or one that catch-up or repair started.
+    /// Outdated or missing records of linearizable keys that this replica updated from the result
+    /// of a majority read. The read can be a client's, or one that `annulus_keys_mended_total`
+    /// counts. This is normal after an outage and needs no action.
     keys_learned;
     /// Nanoseconds for which writes were delayed because compaction was behind.
     write_delay_nanos;

@@ -71,9 +71,9 @@ pub(crate) struct NsChangeArguments {
     /// Read consistency level: a number of replicas, one, quorum, all, local or each.
     #[arg(long, value_name = "LEVEL")]
     pub(crate) r: Option<namespaces::Level>,
-    /// How concurrent writes are resolved. The mode is fixed when the namespace is created. In a
-    /// cluster, writes to a linearizable namespace are synced to disk even with
-    /// `--durability periodic`.
+    /// How concurrent writes are resolved. The mode is fixed when the namespace is created, so `ns
+    /// set` refuses a different mode. In a cluster, writes to a linearizable namespace are synced
+    /// to disk even with `--durability periodic`.
     #[arg(long, value_enum)]
     pub(crate) mode: Option<Mode>,
     /// Behaviour during a network partition.

@@ -22,7 +22,7 @@ pub enum Mode {
     Lww = 1,
     /// Concurrent values are all kept, until a write with the context of a read replaces them.
     Siblings = 2,
-    /// Each key is a linearizable register.
+    /// Each key behaves like a single copy, so conditions are exact.
     Linearizable = 3,
 }
 
@@ -32,7 +32,7 @@ pub enum Mode {
 #[serde(rename_all = "lowercase")]
 #[repr(u8)]
 pub enum Availability {
-    /// Accept writes on both sides, reconcile later.
+    /// Let other nodes accept writes in place of unreachable replicas, and reconcile later.
     Ap = 1,
     /// Refuse requests when too few replicas can be reached.
     Cp = 2,

@@ -8,8 +8,7 @@ use std::time::{Duration, Instant};
 
 use annulus_engine::model::siblings::KeyState;
 use annulus_engine::model::{PartitionId, Record, TokenRange, WallMicros};
-use annulus_net::client::ScanOptions;
-use annulus_net::wire::{OperationFlags, Version, scan};
+use annulus_net::wire::{OperationFlags, Version};
 use annulus_node::units::Span;
 use indicatif::{ProgressBar, ProgressDrawTarget};
 
@@ -38,8 +37,9 @@ pub(super) fn run(arguments: ExportArguments) -> Outcome {
             PartitionId(partition).range(bits)
         }
     };
-    let flags = arguments.replicas.flags() | if arguments.versions { scan::TOMBSTONES } else { 0 };
-    let mut records = namespace.scan(ScanOptions { range, flags, ..ScanOptions::default() });
+    let options = arguments.replicas.scan_options().with_range(range);
+    let options = if arguments.versions { options.with_tombstones() } else { options };
+    let mut records = namespace.scan(options);
     let bar = if io::stderr().is_terminal() && !io::stdout().is_terminal() {
         let bar = ProgressBar::new_spinner();
         bar.set_draw_target(ProgressDrawTarget::stderr_with_hz(5));

@@ -5,8 +5,8 @@
 use std::io::Write as _;
 use std::os::unix::ffi::OsStrExt as _;
 
-use annulus_net::client::{BlockingClient, Records, ScanOptions};
-use annulus_net::wire::{OperationFlags, scan};
+use annulus_net::client::{BlockingClient, Records};
+use annulus_net::wire::OperationFlags;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
@@ -18,8 +18,7 @@ use crate::cli::{Exit, Outcome};
 
 pub(super) fn run(arguments: ScanArguments) -> Outcome {
     let client = connect(&arguments.server, TIMEOUT_LONG)?;
-    let flags = scan::KEYS_ONLY | arguments.replicas.flags();
-    let options = ScanOptions { flags, ..ScanOptions::default() };
+    let options = arguments.replicas.scan_options().keys_only();
     let mut records = namespace(&client, &arguments.namespace)?.scan(options);
     let prefix = arguments.prefix.as_bytes();
     let most = arguments.limit.unwrap_or(u64::MAX);

@@ -3,6 +3,7 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
+use annulus_net::client::ScanOptions;
 use annulus_net::wire::Level;
 use annulus_node::units::Span;
 use clap::Args;
@@ -120,9 +121,10 @@ pub(crate) struct ScanReplicas {
 }
 
 impl ScanReplicas {
-    /// The flags of the scan.
-    pub(crate) fn flags(&self) -> u16 {
-        if self.single_replica { annulus_net::wire::scan::SINGLE_REPLICA } else { 0 }
+    /// The options of a scan of these replicas.
+    pub(crate) fn scan_options(&self) -> ScanOptions {
+        let options = ScanOptions::default();
+        if self.single_replica { options.single_replica() } else { options }
     }
 }
 

@@ -92,6 +92,14 @@ impl<'a> Scan<'a> {
         32 + self.after.len()
     }
 
+    /// The body in a new buffer.
+    #[must_use]
+    pub fn to_vec(&self) -> Vec<u8> {
+        let mut body = Vec::with_capacity(self.size());
+        self.encode(&mut body);
+        body
+    }
+
     /// Appends the body.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.put_u32(self.namespace.0);

@@ -40,7 +40,7 @@ use crate::context::answer::{Answer, PeerRequest};
 use crate::context::local::ResolvedOperation;
 use crate::context::reply::Target;
 use crate::context::view::View;
-use crate::metadata::namespaces::{Availability, Mode, Namespace};
+use crate::metadata::namespaces::{self, Availability, Mode, Namespace};
 use crate::replication::Replication;
 use crate::replication::coordinator::forward::{ForwardRequest, Route};
 use crate::replication::truncation::coordinate_truncated;
@@ -108,11 +108,16 @@ pub(super) fn defaults<D: Disk, R: Runtime>(
     Defaults {
         n: namespace.n,
         copies,
-        w: namespace.w.of(copies).min(copies),
-        r: namespace.r.of(copies).min(copies),
+        w: replicas_needed(namespace.w, copies),
+        r: replicas_needed(namespace.r, copies),
         sloppy: namespace.availability == Availability::Ap,
         synced: cx.store.durability_window_ms() == 0,
     }
+}
+
+/// How many of `copies` replicas a namespace's consistency level requires.
+fn replicas_needed(level: namespaces::Level, copies: u8) -> u8 {
+    level.of(copies).min(copies)
 }
 
 /// Whether the request depends on what the key holds.

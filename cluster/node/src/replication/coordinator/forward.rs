@@ -229,10 +229,8 @@ impl Forwards {
             let what = "cannot scan: no replica of the token range is reachable";
             return self.refuse_later(origin, Status::UNAVAILABLE, what);
         };
-        let mut body = Vec::with_capacity(scan.size());
-        scan.encode(&mut body);
         let route = Route { node: replica, partition };
-        let request = ForwardRequest { opcode: Opcode::Scan, hops, body };
+        let request = ForwardRequest { opcode: Opcode::Scan, hops, body: scan.to_vec() };
         if let Err(origin) = self.forward(cx, route, request, deadline, origin) {
             self.refuse_later(
                 origin,

@@ -4,12 +4,10 @@
 //! the page contains every write that a read would return. Fallback replicas never count. A replica that cannot
 //! serve the range refuses the request instead of forwarding it, so no replica counts twice.
 
-use annulus_cluster::coordinator::quorum::majority;
-use annulus_cluster::coordinator::{Health, Scope};
+use annulus_cluster::NodeId;
 use annulus_cluster::message::FORWARD_HOPS_MAX;
-use annulus_cluster::{NodeId, Topology};
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{Instant, PartitionId, Token, TokenRange, Value};
+use annulus_engine::model::{Instant, Token, TokenRange, Value};
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::fields::{Level, OperationFlags};
 use annulus_net::wire::frame::Opcode;
@@ -25,10 +23,10 @@ use crate::context::answer::{Answer, Origin, Responder};
 use crate::context::done::Done;
 use crate::context::quorum_page::{LocalPage, PageRequest, PageStep, Quorum, QuorumPage, RawReply};
 use crate::context::reply::{Target, client_message, failure_of};
-use crate::metadata::namespaces::{Mode, Namespace};
+use crate::metadata::namespaces::Mode;
 use crate::replication::Replication;
 use crate::replication::coordinator::forward::{ForwardRequest, Forwards, Route};
-use crate::replication::coordinator::scan::{page_of, read_local_page};
+use crate::replication::coordinator::scan::{page_of, retry_page};
 
 /// Keys that are read at the same time; bounds the memory for their values.
 const READS_AT_ONCE: usize = 8;
@@ -40,64 +38,6 @@ const REPLICA_WAIT_NANOS: u64 = 2_000_000_000;
 /// Error message when too few replicas are left.
 pub(super) const NO_QUORUM: &str = "cannot scan: too few replicas are reachable for the namespace's \
     read level; retry, or use `annulus export --single-replica`, which can miss writes";
-
-/// Replicas of which a read needs `needed`.
-struct ReplicaSet {
-    replicas: Vec<NodeId>,
-    needed: usize,
-}
-
-fn replica_sets(topology: &Topology, namespace: &Namespace, part: PartitionId) -> Vec<ReplicaSet> {
-    let replicas = topology.replicas(part);
-    let is_linearizable = namespace.mode == Mode::Linearizable;
-    let scope = if is_linearizable { Scope::All } else { Scope::of(namespace.r.into()) };
-    let mut sets = scope.divide(topology, replicas);
-    if sets.is_empty() {
-        sets.push(replicas.to_vec());
-    }
-    let with_level = |replicas: Vec<NodeId>| {
-        let copies = u8::try_from(replicas.len()).unwrap_or(u8::MAX);
-        let needed = if is_linearizable { majority(copies) } else { namespace.r.of(copies) };
-        ReplicaSet { replicas, needed: usize::from(needed.min(copies)) }
-    };
-    sets.into_iter().map(with_level).collect()
-}
-
-/// Chooses the replicas for a page that ends at `held` at the latest; `None` if too few are reachable.
-pub(super) fn choose<D: Disk, R: Runtime>(
-    cx: &Context<D, R>,
-    health: &Health,
-    request: &PageRequest,
-    namespace: &Namespace,
-    held: Token,
-) -> Option<Quorum> {
-    let (topology, bits) = (&cx.network.topology, cx.map.partition_bits());
-    if request.flags & SINGLE_REPLICA != 0 || topology.is_alone() {
-        return Some(Quorum::local(held));
-    }
-    let (own, first) = (topology.own(), request.range.first.partition(bits));
-    let (mut peers, mut has_spare) = (Vec::new(), true);
-    for ReplicaSet { mut replicas, needed } in replica_sets(topology, namespace, first) {
-        let needed = needed.saturating_sub(usize::from(replicas.contains(&own)));
-        replicas.retain(|it| *it != own && health.is_healthy(*it) && !request.failed.contains(it));
-        health.order(cx.now, &mut replicas);
-        peers.extend_from_slice(replicas.get(..needed)?);
-        has_spare &= needed == 0 || replicas.len() > needed;
-    }
-    debug_assert!(
-        peers.iter().enumerate().all(|(at, it)| *it != own && !peers[..at].contains(it)),
-        "no replica counts twice"
-    );
-    let is_quorum = |partition: &PartitionId| {
-        replica_sets(topology, namespace, *partition).iter().all(|set| {
-            let members = set.replicas.iter().filter(|it| **it == own || peers.contains(it));
-            members.count() >= set.needed
-        })
-    };
-    let partitions = (first.0..=held.partition(bits).0).map(PartitionId);
-    let last = partitions.take_while(is_quorum).last().expect("the first has its quorum");
-    Some(Quorum { last: last.range(bits).last.min(held), peers, has_spare })
-}
 
 /// Continues a page after a step has ended.
 pub(crate) fn continue_page<D: Disk, R: Runtime>(
@@ -130,7 +70,7 @@ pub(crate) fn continue_page<D: Disk, R: Runtime>(
             let Some(others) = decode_pages(&mut request, last, &replies) else {
                 let (health, forwards) =
                     (replication.operations.health(), &mut replication.forwards);
-                return read_local_page(cx, health, forwards, request);
+                return retry_page(cx, health, forwards, request);
             };
             let page = QuorumPage::new(&request, local, &others, page_of(cx, &request.scan()));
             let until = cx.now.after_nanos(request.deadline.nanos_since(cx.now) / 2);
@@ -179,8 +119,7 @@ fn request_versions<D: Disk, R: Runtime>(
     for peer in &quorum.peers {
         // An earlier release refuses the flag, and always reads only its own replica.
         let flag = if request.older.contains(peer) { 0 } else { SINGLE_REPLICA };
-        let mut body = Vec::with_capacity(scan.size());
-        Scan { flags: scan.flags | flag, ..scan }.encode(&mut body);
+        let body = Scan { flags: scan.flags | flag, ..scan }.to_vec();
         let (sender, receiver) = oneshot::channel();
         let to = Route { node: *peer, partition };
         let last_hop = ForwardRequest { opcode: Opcode::Scan, hops: FORWARD_HOPS_MAX - 1, body };

@@ -1,0 +1,109 @@
+//! The replicas that serve a page of a scan, and the partitions for which they can serve it.
+//!
+//! Invariant: a page covers a partition only if this node is one of its replicas, and forms the namespace's read
+//! quorum there together with the chosen peers. All checks use the topology of the start of the page.
+
+use std::rc::Rc;
+
+use annulus_cluster::coordinator::{Health, Scope};
+use annulus_cluster::{NodeId, Topology};
+use annulus_engine::disk::Disk;
+use annulus_engine::model::{PartitionId, Token};
+use annulus_engine::runtime::Runtime;
+use annulus_net::wire::scan::SINGLE_REPLICA;
+
+use crate::context::Context;
+use crate::context::quorum_page::{PageRequest, Quorum};
+use crate::metadata::namespaces::{Level, Mode, Namespace};
+use crate::replication::coordinator::replicas_needed;
+
+/// See the module.
+pub(super) struct PageReplicas {
+    pub(super) topology: Rc<Topology>,
+    pub(super) partition_bits: u32,
+    /// `None` if the local replica is enough.
+    pub(super) level: Option<Level>,
+    pub(super) peers: Vec<NodeId>,
+    /// Whether each peer could be replaced by another healthy replica.
+    pub(super) has_spare: bool,
+    /// The end of the requested range or of this shard's tokens, whichever comes first.
+    pub(super) limit: Token,
+}
+
+impl PageReplicas {
+    /// Chooses a quorum of the first partition of a page; `None` if too few replicas are reachable.
+    pub(super) fn choose<D: Disk, R: Runtime>(
+        cx: &Context<D, R>,
+        health: &Health,
+        request: &PageRequest,
+        namespace: &Namespace,
+    ) -> Option<PageReplicas> {
+        let (topology, partition_bits) = (Rc::clone(&cx.network.topology), cx.map.partition_bits());
+        let level = match namespace.mode {
+            _ if request.flags & SINGLE_REPLICA != 0 || topology.is_alone() => None,
+            Mode::Linearizable => Some(Level::Quorum),
+            _ => Some(namespace.r),
+        };
+        let (own, first) = (topology.own(), request.range.first.partition(partition_bits));
+        let (mut peers, mut has_spare) = (Vec::new(), true);
+        let add_peers = |replicas: &[NodeId], needed: usize| {
+            let needed = needed.saturating_sub(usize::from(replicas.contains(&own)));
+            let mut usable = replicas.to_vec();
+            usable
+                .retain(|it| *it != own && health.is_healthy(*it) && !request.failed.contains(it));
+            health.order(cx.now, &mut usable);
+            peers.extend(usable.iter().take(needed));
+            has_spare &= needed == 0 || usable.len() > needed;
+            usable.len() >= needed
+        };
+        if level.is_some_and(|level| !all_replica_sets(&topology, level, first, add_peers)) {
+            return None;
+        }
+        debug_assert!(
+            peers.iter().enumerate().all(|(at, it)| *it != own && !peers[..at].contains(it)),
+            "no replica counts twice"
+        );
+        let limit = cx.map.last_token_of_shard(request.range.first).min(request.range.last);
+        Some(PageReplicas { topology, partition_bits, level, peers, has_spare, limit })
+    }
+
+    /// The last token up to which these replicas can serve the page from `first` on, within at most `partitions`
+    /// partitions. `None` if they cannot serve `first`.
+    pub(super) fn last_served(&self, first: Token, partitions: usize) -> Option<Token> {
+        let bits = self.partition_bits;
+        let rest = (first.partition(bits).0..=self.limit.partition(bits).0).map(PartitionId);
+        let last = rest.take(partitions).take_while(|it| self.serves(*it)).last()?;
+        Some(last.range(bits).last.min(self.limit)).filter(|last| first <= *last)
+    }
+
+    /// The quorum of a page that ends at `last` at the latest.
+    pub(super) fn into_quorum(self, last: Token) -> Quorum {
+        Quorum { peers: self.peers, last, has_spare: self.has_spare }
+    }
+
+    fn serves(&self, partition: PartitionId) -> bool {
+        let (topology, own) = (&*self.topology, self.topology.own());
+        let has_quorum = |replicas: &[NodeId], needed: usize| {
+            replicas.iter().filter(|it| **it == own || self.peers.contains(it)).count() >= needed
+        };
+        topology.is_replica(partition)
+            && self.level.is_none_or(|it| all_replica_sets(topology, it, partition, has_quorum))
+    }
+}
+
+/// Whether `check` accepts each set of replicas in which the level must be met, given how many of them it needs.
+/// Allocates only for levels that distinguish data centres.
+fn all_replica_sets(
+    topology: &Topology,
+    level: Level,
+    partition: PartitionId,
+    mut check: impl FnMut(&[NodeId], usize) -> bool,
+) -> bool {
+    let mut check = |replicas: &[NodeId]| {
+        let copies = u8::try_from(replicas.len()).unwrap_or(u8::MAX);
+        check(replicas, replicas_needed(level, copies).into())
+    };
+    let replicas = topology.replicas(partition);
+    let sets = Scope::of(level.into()).divide(topology, replicas);
+    if sets.is_empty() { check(replicas) } else { sets.iter().all(|set| check(set)) }
+}

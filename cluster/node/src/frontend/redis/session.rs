@@ -509,6 +509,14 @@ impl Step {
                     }
                     Err(_) => self.take(&Answer::Failure(broken), reply, moment, after),
                 },
+                // RENAME deletes the old key next, so only the response to a write may confirm the new key.
+                status
+                    if matches!(self, Step::Transfer(_))
+                        && (status != Status::OK || response::decode_write(&body).is_err()) =>
+                {
+                    reply.error("ERR unexpected response from another shard or node");
+                    true
+                }
                 _ => self.take(&Answer::Written(Default::default()), reply, moment, after),
             };
         }
@@ -579,9 +587,79 @@ pub(crate) fn entry_of(values: &[ValueRef<'_>]) -> (Entry, Option<Version>) {
 
 #[cfg(test)]
 mod tests {
+    use annulus_engine::model::Timestamp;
     use annulus_net::redis::table::Verb;
+    use annulus_net::wire::response::{ReadInfo, WriteInfo};
 
     use super::*;
+
+    const UNEXPECTED: &str = "-ERR unexpected response from another shard or node\r\n";
+
+    /// Passes answers to a RENAME, RENAMENX or COPY. Returns the reply, if the last answer ends the command.
+    fn transfer_reply(verb: Verb, answers: &[&Answer<'_>]) -> Option<String> {
+        let mut arguments = OwnedArguments::default();
+        ["command", "old", "new"].iter().for_each(|it| arguments.push(it.as_bytes()));
+        let mut step = Step::Transfer(Box::new(Transfer::new(verb, arguments.as_ref()).unwrap()));
+        let (mut out, moment) = (Vec::new(), ReplyContext { now_ms: 0, random: 0, size_max: 0 });
+        let mut is_done = false;
+        for answer in answers {
+            assert!(!is_done, "{verb:?} ended before {answer:?}");
+            let reply = &mut Reply { out: &mut out, is_resp3: false };
+            is_done = step.take(answer, reply, moment, &mut SessionEffects::default());
+        }
+        is_done.then(|| String::from_utf8(out).unwrap())
+    }
+
+    fn one_value() -> [ValueRef<'static>; 1] {
+        let version = Version { timestamp: Timestamp(1 << 60), ..Version::default() };
+        [ValueRef { version, expiry_ms: 0, value: b"value".into() }]
+    }
+
+    #[test]
+    fn transfer_fails_on_an_answer_that_does_not_match_its_step() {
+        let values = one_value();
+        let found = Answer::Read(ReadInfo::default(), &values);
+        let absent = Answer::Read(ReadInfo::default(), &[]);
+        let written = Answer::Written(WriteInfo::default());
+        let condition_false = Answer::ConditionFalse(WriteInfo::default());
+        for verb in [Verb::Rename, Verb::Renamenx, Verb::Copy] {
+            let mut cases = vec![
+                vec![&written],
+                vec![&condition_false],
+                vec![&found, &found],
+                vec![&found, &absent],
+            ];
+            if verb != Verb::Copy {
+                cases.push(vec![&found, &written, &found]);
+            }
+            for answers in cases {
+                let reply = transfer_reply(verb, &answers);
+                assert_eq!(reply.as_deref(), Some(UNEXPECTED), "{verb:?} {answers:?}");
+            }
+        }
+    }
+
+    /// Any successful status used to confirm the write of the new key, and RENAME then deleted the old key.
+    #[test]
+    fn transfer_accepts_only_a_write_response_from_another_node() {
+        let values = one_value();
+        let encoded = [
+            Answer::Read(ReadInfo::default(), &values).to_bytes(),
+            Answer::Read(ReadInfo::default(), &[]).to_bytes(),
+            Answer::Written(WriteInfo::default()).to_bytes(),
+        ];
+        let [found, absent, written] =
+            encoded.each_ref().map(|(status, body)| Answer::Raw(*status, body.as_slice().into()));
+        for verb in [Verb::Rename, Verb::Renamenx, Verb::Copy] {
+            for answer in [&absent, &found] {
+                let reply = transfer_reply(verb, &[&found, answer]);
+                assert_eq!(reply.as_deref(), Some(UNEXPECTED), "{verb:?} {answer:?}");
+            }
+        }
+        let renamed = transfer_reply(Verb::Rename, &[&found, &written, &written]);
+        assert_eq!(renamed.as_deref(), Some("+OK\r\n"));
+        assert_eq!(transfer_reply(Verb::Copy, &[&found, &written]).as_deref(), Some(":1\r\n"));
+    }
 
     /// The body of the failure used to be decoded as a page.
     #[test]

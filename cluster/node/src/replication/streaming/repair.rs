@@ -413,6 +413,9 @@ impl Repair {
     ) {
         match message {
             PeerMessage::Tree { id, partition, seen_digest, level, index } => {
+                if !cx.has_partition(*partition) {
+                    return cx.count_peer_refusal(from);
+                }
                 let request = TreeRequest {
                     id: *id,
                     partition: *partition,

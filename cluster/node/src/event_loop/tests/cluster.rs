@@ -2,6 +2,7 @@
 
 mod harness;
 pub(crate) mod once;
+pub(crate) mod peer_input;
 pub(crate) mod scans;
 pub(crate) mod single;
 pub(crate) mod sync;

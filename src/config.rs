@@ -18,6 +18,7 @@ use annulus_engine::model::limits::{
 use annulus_engine::model::placement_group::PLACEMENT_GROUP_BITS;
 use annulus_engine::model::token::PARTITION_BITS_MAX;
 use annulus_engine::options::{self, CompactionOptions, LogOptions, Options, SpaceOptions};
+use annulus_engine::tables::TableLimits;
 use annulus_net::address;
 use annulus_net::login::Login;
 use annulus_net::wire::Versions;
@@ -605,6 +606,15 @@ impl Config {
     #[must_use]
     pub fn descriptors(&self, shards: u32) -> Descriptors {
         Descriptors::divide(self.open_files, shards)
+    }
+
+    /// The limits on the tables of each shard.
+    pub(crate) fn table_limits(&self, shards: u32) -> TableLimits {
+        let mut limits = TableLimits::default();
+        if let Some(count) = self.descriptors(shards).tables_per_shard(shards) {
+            limits.open_files_max = usize::try_from(count).unwrap_or(usize::MAX);
+        }
+        limits
     }
 
     /// Divides the memory among this number of shards. Connections are limited by the file descriptors too.

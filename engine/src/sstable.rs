@@ -22,6 +22,7 @@
 
 pub mod block;
 mod codec;
+mod file_cache;
 pub mod filter;
 pub mod format;
 pub mod index;
@@ -36,6 +37,7 @@ mod tests;
 pub mod writer;
 
 pub use block::Block;
+pub(crate) use file_cache::{FileCache, TableFile};
 pub use filter::BlockedBloom;
 pub use format::{BlockHandle, Codec, PartitionRun, TableId, TableIdentity, TableMeta, file_salt};
 pub use index::TokenIndex;

@@ -9,6 +9,7 @@ use annulus_engine::driver::RingDisk;
 use annulus_engine::identity::Identity;
 use annulus_engine::model::limits::MEMBER_SEQUENCE_MIN;
 use annulus_engine::model::{NamespaceId, Record, Timestamp, Token, TokenRange};
+use annulus_engine::recover::OpenOptions;
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{Condition, Merge, Mutation, ScanRequest, Shard};
 use annulus_node::metadata::namespaces::{Mode, Schema};
@@ -62,9 +63,11 @@ async fn convert_registers(
     for shard in 0..found.shard_count {
         let dir = config.data_dir.join(dir_name(shard as usize));
         let identity = Identity { shard, ..*found };
+        let mut open = OpenOptions::default();
+        open.limits = config.table_limits(found.shard_count);
         let opening =
-            Shard::open(disk.clone(), runtime.clone(), &dir, &identity, options, None).await;
-        let shard = opening?;
+            Shard::open_with_options(disk.clone(), runtime.clone(), &dir, &identity, options, open);
+        let shard = opening.await?;
         let issued = shard.issued(Token::MIN, found.node);
         if issued.is_some_and(|sequence| sequence >= MEMBER_SEQUENCE_MIN) {
             for namespace in registers {

@@ -15,6 +15,7 @@ use annulus_engine::log::OnDamage;
 use annulus_engine::model::limits::SIBLING_BYTES_MAX;
 use annulus_engine::model::{Instant, NamespaceId, OriginId};
 use annulus_engine::options::Compression;
+use annulus_engine::recover::OpenOptions;
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::Shard;
 use annulus_net::driver::{Connections, Limits as SocketLimits, ListenerKind, Mesh, Sockets};
@@ -106,11 +107,12 @@ pub(crate) async fn run(
     options.replicated = true;
     options.alone = node.schema().map().is_some_and(|map| map.members.len() == 1);
     let dir = node.config().data_dir.join(dir_name(index as usize));
-    let compression = compression_of(&node);
-    let on_damage = if node.config().accept_loss { OnDamage::Accept } else { OnDamage::Refuse };
-    let (opened_by, compression) = (runtime.clone(), Some(compression));
+    let mut open = OpenOptions::default();
+    open.compression = Some(compression_of(&node));
+    open.on_damage = if node.config().accept_loss { OnDamage::Accept } else { OnDamage::Refuse };
+    open.limits = node.config().table_limits(node_identity.shard_count);
     let opening =
-        Shard::open_with(disk.clone(), opened_by, &dir, &identity, options, compression, on_damage);
+        Shard::open_with_options(disk.clone(), runtime.clone(), &dir, &identity, options, open);
     let shard = drive(&ring, &runtime, opening).await?;
     shard.share_space(space);
     let opened = shard.stats().counters;

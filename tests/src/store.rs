@@ -17,9 +17,11 @@ use annulus_engine::identity::Identity;
 use annulus_engine::model::siblings::KeyState;
 use annulus_engine::model::{Context, Dot, OriginId, Timestamp, WallMicros};
 use annulus_engine::options::{CompactionOptions, LogOptions, Options, SpaceOptions};
+use annulus_engine::recover::OpenOptions;
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{Applied, Condition, Merge, Mutation, Outcome, Shard};
 use annulus_engine::sim::{Rng, SimDisk, SimExecutor, SimRuntime};
+use annulus_engine::tables::TableLimits;
 use annulus_engine::{Error, Result};
 
 use crate::model::{Contents, Effect, EventId, KeyName, Model, SiblingModel, WriteFate, name};
@@ -60,6 +62,15 @@ pub fn tiny_options() -> Options {
         },
         ..Options::default()
     }
+}
+
+/// Limits so small that most reads reopen a table. Even seeds have no limits.
+fn limits_of(seed: u64) -> TableLimits {
+    let mut limits = TableLimits::default();
+    if seed % 2 == 1 {
+        limits.open_files_max = if seed % 4 == 1 { 1 } else { 3 };
+    }
+    limits
 }
 
 /// The identity of the shard.
@@ -151,6 +162,7 @@ pub struct Store {
     /// The model across all restarts.
     pub book: Rc<RefCell<Oracle>>,
     options: Options,
+    limits: TableLimits,
     identity: Identity,
     rng: Rng,
     shard: Option<SimShard>,
@@ -170,6 +182,7 @@ impl Store {
             refused_for_space: 0,
             book: Rc::default(),
             options,
+            limits: limits_of(seed),
             identity: identity(),
             rng: Rng::new(seed ^ 0x0057_07E5),
             shard: None,
@@ -219,7 +232,10 @@ impl Store {
     pub fn open(&mut self) -> bool {
         let (disk, runtime) = (self.disk.clone(), self.executor.runtime());
         let dir = dir();
-        let opening = Shard::open(disk, runtime, &dir, &self.identity, self.options, None);
+        let mut open = OpenOptions::default();
+        open.limits = self.limits;
+        let opening =
+            Shard::open_with_options(disk, runtime, &dir, &self.identity, self.options, open);
         let opened = self.executor.run(opening);
         match opened {
             Ok(shard) => self.shard = Some(shard),

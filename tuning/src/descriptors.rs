@@ -1,7 +1,7 @@
 //! Division of a node's file descriptors between clients and everything else. Pure arithmetic.
 //!
-//! Invariant: clients get what is left over. The number of tables and of other nodes grows, and the
-//! admin port must respond when clients use all that they may.
+//! Invariant: clients and tables together never reach the limit. The number of other nodes grows,
+//! and flushes and the admin port must work when clients and tables use all that they may.
 
 /// Descriptors of an idle node: standard streams and their copies, the lock, the admin port.
 const PROCESS: u64 = 16;
@@ -35,6 +35,14 @@ impl Descriptors {
         Descriptors { limit, clients_below, clients: clients_below.saturating_sub(own) }
     }
 
+    /// Descriptors with which each of `shards` shards reads its tables: together half of what
+    /// clients leave free, and at least one each. `None` if unlimited.
+    #[must_use]
+    pub fn tables_per_shard(&self, shards: u32) -> Option<u64> {
+        let free = self.limit?.saturating_sub(self.clients_below);
+        Some((free / 2 / u64::from(shards.max(1))).max(1))
+    }
+
     /// The limit needed for this many clients.
     #[must_use]
     pub fn limit_for(clients: u64, shards: u32) -> u64 {
@@ -47,6 +55,15 @@ impl Descriptors {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn tables_get_half_of_what_clients_leave_free() {
+        let of = |limit, shards| Descriptors::divide(limit, shards).tables_per_shard(shards);
+        assert_eq!(of(Some(1024), 1), Some(128));
+        assert_eq!(of(Some(1 << 20), 32), Some(4096));
+        assert_eq!(of(Some(64), 64), Some(1));
+        assert_eq!(of(None, 4), None);
+    }
 
     #[test]
     fn clients_get_the_remaining_descriptors() {

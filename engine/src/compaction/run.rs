@@ -286,7 +286,8 @@ impl<D: Disk, R: Runtime> Compactor<D, R> {
     fn avoid_input(&self, step: &Step, error: &Error) {
         let (path, nanos) = match error {
             Error::Corrupt { path, .. } => (path, DAMAGE_NANOS),
-            Error::Io { path, .. } => (path, FAULT_NANOS),
+            // A lack of descriptors is not a fault of the table.
+            Error::Io { path, .. } if !error.is_shortage() => (path, FAULT_NANOS),
             _ => return,
         };
         let mut inputs = step.upper.iter().chain(&step.last);

@@ -3,7 +3,8 @@
 //! Invariant: an operation in flight owns its buffer and its open file, so neither is freed nor
 //! closed too early, and a descriptor is closed once, by its last owner. Operations that may take
 //! long in the kernel (open with creation, rename, unlink, sync, close) run on kernel workers by
-//! io_uring's own rule; listing, locking and space queries block, and are meant for start-up.
+//! io_uring's own rule; listing, locking and space queries block, and are meant for start-up. A
+//! file that was not written and still has a name is closed at once.
 //!
 //! Used by the commit log, the tables and the manifest. The contract is in `disk.rs`.
 
@@ -86,6 +87,7 @@ impl RingDisk {
             fd,
             ring: self.ring.clone(),
             path: path.to_owned(),
+            is_written: Cell::new(flags & libc::O_CREAT != 0),
             alignment: DISK_ALIGNMENT,
             direct: Cell::new(false),
             buffered: Rc::clone(&self.buffered),
@@ -292,6 +294,8 @@ struct OpenFile {
     fd: RawFd,
     ring: Ring,
     path: PathBuf,
+    /// Whether the file was created or written through this descriptor.
+    is_written: Cell<bool>,
     alignment: usize,
     direct: Cell<bool>,
     /// Shared with the disk: whether its file system has refused a direct transfer.
@@ -303,7 +307,15 @@ impl KeepAlive for (AlignedBuf, Rc<OpenFile>) {}
 
 impl Drop for OpenFile {
     fn drop(&mut self) {
-        self.ring.close(self.fd);
+        // SAFETY: an open descriptor, which `ManuallyDrop` does not close.
+        let file = ManuallyDrop::new(unsafe { fs::File::from_raw_fd(self.fd) });
+        // Such a close frees no blocks. On a kernel worker it could lag behind the opens of the
+        // tables' file cache, which would then exceed its limit.
+        if !self.is_written.get() && file.metadata().is_ok_and(|metadata| metadata.nlink() > 0) {
+            drop(ManuallyDrop::into_inner(file));
+        } else {
+            self.ring.close(self.fd);
+        }
     }
 }
 
@@ -588,6 +600,7 @@ async fn write(
     if let Err(error) = file.check_aligned("write", offset, buf.len()) {
         return (buf, Err(error));
     }
+    file.is_written.set(true);
     let (flags, weight) = match mode {
         WriteMode::Cached => (0, Weight::Plain),
         WriteMode::Durable => (libc::RWF_DSYNC, Weight::LogWrite),

@@ -16,7 +16,7 @@ use std::rc::Rc;
 use crate::cache::BlockCache;
 use crate::compaction::flush::FlushOptions;
 use crate::compaction::{Compactor, CompactorOptions, Flushed, Pace, WriteThrottle, flush};
-use crate::disk::Disk;
+use crate::disk::{Disk, File};
 use crate::identity::Identity;
 use crate::log::{
     CommitLog, Control, LogIdentity, Loss, Lsn, OnDamage, Relief, ReplayEnd, ReplayItem,
@@ -32,7 +32,7 @@ use crate::shard::{
 };
 use crate::sstable::{Codec, TableOptions};
 use crate::tables::metadata::{EditMetadata, LOG, Lost};
-use crate::tables::{Layout, Owner, TableSet, TableSetEdit, Tables};
+use crate::tables::{Layout, Owner, TableLimits, TablePool, TableSet, TableSetEdit, Tables};
 use crate::{Error, Result};
 
 /// Directory of the log inside a shard's directory.
@@ -40,6 +40,40 @@ pub const LOG_DIR: &str = "log";
 
 /// The compression of each namespace's blocks; the server changes it when namespaces change.
 pub type CompressionOf = Rc<dyn Fn(NamespaceId) -> Compression>;
+
+/// How [`Shard::open_with_options`] opens a shard.
+#[derive(Clone)]
+#[non_exhaustive]
+pub struct OpenOptions {
+    /// Called for each namespace when tables are written. Default: [`Options::compression`].
+    pub compression: Option<CompressionOf>,
+    /// What to do if durable records of the log cannot be read. Default: refuse to open.
+    pub on_damage: OnDamage,
+    /// Limits on the resources of tables. Default: none.
+    pub limits: TableLimits,
+}
+
+impl Default for OpenOptions {
+    fn default() -> OpenOptions {
+        let limits = TableLimits::default();
+        OpenOptions { compression: None, on_damage: OnDamage::Refuse, limits }
+    }
+}
+
+/// The arguments of [`prepare`] besides the directory and its options.
+#[derive(Clone)]
+pub(crate) struct Startup<F> {
+    pub(crate) compression: Option<CompressionOf>,
+    pub(crate) on_damage: OnDamage,
+    pub(crate) pool: TablePool<F>,
+}
+
+impl<F: File> Startup<F> {
+    fn new<D: Disk<File = F>>(disk: &D, open: OpenOptions) -> Startup<F> {
+        let OpenOptions { compression, on_damage, limits } = open;
+        Startup { compression, on_damage, pool: TablePool::new(disk, limits) }
+    }
+}
 
 /// The identity that the log of a shard must have.
 #[must_use]
@@ -94,8 +128,8 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         options: Options,
         moment: Timestamp,
     ) -> Result<Shard<D, R>> {
-        let (refuse, allowed) = (OnDamage::Refuse, Spilling::Allowed);
-        prepare_with(disk, runtime, dir, wanted, options, None, refuse, allowed, Some(moment)).await
+        let (startup, allowed) = (Startup::new(&disk, OpenOptions::default()), Spilling::Allowed);
+        prepare_with(disk, runtime, dir, wanted, options, startup, allowed, Some(moment)).await
     }
 
     /// As [`Shard::open`], with a choice of what to do if durable records of the log cannot be
@@ -115,7 +149,24 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         compression: Option<CompressionOf>,
         on_damage: OnDamage,
     ) -> Result<Shard<D, R>> {
-        let shard = prepare(disk, runtime, dir, wanted, options, compression, on_damage).await?;
+        let open = OpenOptions { compression, on_damage, ..OpenOptions::default() };
+        Shard::open_with_options(disk, runtime, dir, wanted, options, open).await
+    }
+
+    /// As [`Shard::open_with`], with limits on the resources of tables.
+    ///
+    /// # Errors
+    /// As [`Shard::open`].
+    pub async fn open_with_options(
+        disk: D,
+        runtime: R,
+        dir: &Path,
+        wanted: &Identity,
+        options: Options,
+        open: OpenOptions,
+    ) -> Result<Shard<D, R>> {
+        let startup = Startup::new(&disk, open);
+        let shard = prepare(disk, runtime, dir, wanted, options, startup).await?;
         shard.reserve_at_start().await;
         shard.start_tasks();
         Ok(shard)
@@ -132,12 +183,11 @@ pub(crate) async fn prepare<D: Disk, R: Runtime>(
     dir: &Path,
     wanted: &Identity,
     options: Options,
-    compression: Option<CompressionOf>,
-    on_damage: OnDamage,
+    startup: Startup<D::File>,
 ) -> Result<Shard<D, R>> {
     let attempt = |spilling| {
-        let (disk, runtime, compression) = (disk.clone(), runtime.clone(), compression.clone());
-        prepare_with(disk, runtime, dir, wanted, options, compression, on_damage, spilling, None)
+        let (disk, runtime, startup) = (disk.clone(), runtime.clone(), startup.clone());
+        prepare_with(disk, runtime, dir, wanted, options, startup, spilling, None)
     };
     match attempt(Spilling::Allowed).await {
         Err(error) if error.is_full() => {
@@ -163,15 +213,15 @@ async fn prepare_with<D: Disk, R: Runtime>(
     dir: &Path,
     wanted: &Identity,
     options: Options,
-    compression: Option<CompressionOf>,
-    on_damage: OnDamage,
+    startup: Startup<D::File>,
     spilling: Spilling,
     moment: Option<Timestamp>,
 ) -> Result<Shard<D, R>> {
+    let Startup { compression, on_damage, pool } = startup;
     options.validate()?;
     let identity = Identity::open_or_create(&disk, dir, wanted).await?;
     let owner = Owner::of(&identity);
-    let tables = open_tables(&disk, dir, owner).await?;
+    let tables = open_tables(&disk, dir, owner, &pool).await?;
     let set = tables.current();
     let released = set.layout().released;
     let replicas = Replicas::new(identity.partition_bits, set.layout());
@@ -632,10 +682,15 @@ fn written_ranges(replicas: &Replicas) -> Vec<TokenRange> {
 
 /// Opens the live tables; creates an empty set only if the directory contains nothing but the
 /// identity.
-async fn open_tables<D: Disk>(disk: &D, dir: &Path, owner: Owner) -> Result<Tables<D>> {
+async fn open_tables<D: Disk>(
+    disk: &D,
+    dir: &Path,
+    owner: Owner,
+    pool: &TablePool<D::File>,
+) -> Result<Tables<D>> {
     let names = disk.list(dir).await?;
     if names.iter().any(|name| crate::tables::manifest::parse_manifest_name(name).is_some()) {
-        return Tables::open(disk.clone(), dir, owner).await;
+        return Tables::open_in(disk.clone(), dir, owner, Some(pool)).await;
     }
     // The first start may have been interrupted before it wrote the manifest: then there is no log
     // either.
@@ -650,7 +705,7 @@ async fn open_tables<D: Disk>(disk: &D, dir: &Path, owner: Owner) -> Result<Tabl
             "the manifest is missing, but the shard has a commit log",
         ));
     }
-    Tables::create(disk.clone(), dir, owner).await
+    Tables::create_in(disk.clone(), dir, owner, Some(pool)).await
 }
 
 fn table_options(options: &Options, compression: Option<CompressionOf>) -> TableOptions {

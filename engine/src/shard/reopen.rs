@@ -6,7 +6,7 @@
 //!
 //! Invariant: before the directory is reopened, the old instance no longer writes to it: its tasks
 //! have ended, its log has no operation in progress, and its tables accept no commit. The old
-//! instance keeps serving reads from its memory and open files as long as it is referenced; during
+//! instance keeps serving reads from its memory and tables as long as it is referenced; during
 //! that time the new one neither removes nor punches holes in shared files.
 //!
 //! In `periodic` mode the old instance has acknowledged and returned writes that were not on disk.
@@ -43,14 +43,18 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         // Returns an error, because the log is poisoned, once no operation of it is in progress.
         let _ = old.log.close().await;
         old.tables.retire().await;
+        let startup = recover::Startup {
+            compression: old.compression.clone(),
+            on_damage: OnDamage::Refuse,
+            pool: old.tables.hand_over(),
+        };
         let shard = recover::prepare(
             old.disk.clone(),
             old.runtime.clone(),
             &old.dir,
             &old.identity,
             old.options,
-            old.compression.clone(),
-            OnDamage::Refuse,
+            startup,
         )
         .await?;
         let new = &*shard.state;

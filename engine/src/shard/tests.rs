@@ -15,6 +15,7 @@ mod damage;
 mod full;
 mod hot;
 mod journal;
+mod limits;
 mod loss;
 mod poison;
 mod prefetch;

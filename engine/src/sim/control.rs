@@ -97,6 +97,19 @@ impl SimDisk {
         self.shared.quota.set(bytes);
     }
 
+    /// Makes an open fail with EMFILE while `count` files are open.
+    pub fn set_open_files_max(&self, count: usize) {
+        self.shared.descriptors_max.set(count);
+    }
+
+    /// Number of open descriptors.
+    #[must_use]
+    pub fn open_files(&self) -> usize {
+        let mut descriptors = self.shared.descriptors.borrow_mut();
+        descriptors.retain(|descriptor| descriptor.strong_count() > 0);
+        descriptors.len()
+    }
+
     /// Space that files use, in bytes; pages never written or punched use none.
     #[must_use]
     pub fn used(&self) -> u64 {

@@ -67,6 +67,9 @@ pub(super) struct Shared {
     /// Every file that has a name or an open handle.
     pub(super) inodes: RefCell<Vec<Weak<RefCell<Inode>>>>,
     pub(super) next_inode: Cell<u64>,
+    /// One entry for each open of a file; it is dead once all clones of the file are dropped.
+    pub(super) descriptors: RefCell<Vec<Weak<PathBuf>>>,
+    pub(super) descriptors_max: Cell<usize>,
     pub(super) locks: RefCell<BTreeSet<PathBuf>>,
     pub(super) rules: RefCell<Vec<Rule>>,
     pub(super) log: RefCell<VecDeque<OpRecord>>,
@@ -139,6 +142,8 @@ impl SimDisk {
                 names: RefCell::new(names),
                 inodes: RefCell::new(inodes),
                 next_inode: Cell::new(next_inode),
+                descriptors: RefCell::default(),
+                descriptors_max: Cell::new(usize::MAX),
                 locks: RefCell::default(),
                 rules: RefCell::default(),
                 log: RefCell::default(),
@@ -314,6 +319,9 @@ impl Disk for SimDisk {
 
     fn open(&self, path: &Path, mode: OpenMode) -> impl Future<Output = Result<SimFile>> {
         self.named(Op::Open, path, move |disk, path| {
+            if disk.open_files() >= disk.shared.descriptors_max.get() {
+                return Err(failure(Op::Open, path, EMFILE));
+            }
             let found = disk.shared.names.borrow().file(path);
             let inode = match (mode, found) {
                 (OpenMode::Read | OpenMode::Write, Some(inode)) => inode,
@@ -332,7 +340,9 @@ impl Disk for SimDisk {
                 }
             };
             let writable = mode != OpenMode::Read;
-            Ok(SimFile { disk: disk.clone(), inode, path: Rc::new(path.to_owned()), writable })
+            let path = Rc::new(path.to_owned());
+            disk.shared.descriptors.borrow_mut().push(Rc::downgrade(&path));
+            Ok(SimFile { disk: disk.clone(), inode, path, writable })
         })
     }
 

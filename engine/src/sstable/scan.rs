@@ -10,7 +10,7 @@ use std::rc::Rc;
 use super::block::Block;
 use super::format::BlockHandle;
 use super::long::SHORT_BLOCK_MAX;
-use super::table::{Table, read_span};
+use super::table::Table;
 use crate::buffer::AlignedBuf;
 use crate::disk::File;
 use crate::error::Result;
@@ -161,8 +161,7 @@ impl<F: File> TableScan<F> {
             len += next;
             end += 1;
         }
-        let table = &self.table;
-        let (buf, at) = read_span(table.file(), table.identity(), handle.offset, len).await?;
+        let (buf, at) = self.table.read_span(handle.offset, len).await?;
         Ok(Chunk { buf: Rc::new(buf), at, offset: handle.offset, blocks: block..end })
     }
 }

@@ -10,6 +10,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesOrdered;
 
 use super::block::Block;
+use super::file_cache::TableFile;
 use super::filter::BlockedBloom;
 use super::format::{
     BlockHandle, Footer, Invalid, SECTOR, TableId, TableIdentity, TableMeta, corrupt,
@@ -38,7 +39,9 @@ const PUNCH_UNIT: u64 = 4096;
 /// One open table.
 #[derive(Debug)]
 pub struct Table<F> {
-    file: F,
+    file: TableFile<F>,
+    /// The file's [`File::alignment`].
+    alignment: usize,
     identity: TableIdentity,
     meta: TableMeta,
     filter: BlockedBloom,
@@ -54,8 +57,18 @@ impl<F: File> Table<F> {
     /// `Corrupt` when footer, partitions, or what a rebuild needs are damaged; `Mismatch` when it
     /// is another table or a newer format; else file errors. Nothing is changed.
     pub async fn open(file: F, identity: TableIdentity) -> Result<Table<F>> {
-        let footer = read_footer(&file, &identity).await?;
-        let read = async |offset, len| read_section(&file, &identity, offset, len).await;
+        Table::open_from(TableFile::Owned(file), identity).await
+    }
+
+    /// As [`Table::open`], for a file that may belong to a cache.
+    pub(crate) async fn open_from(
+        table_file: TableFile<F>,
+        identity: TableIdentity,
+    ) -> Result<Table<F>> {
+        let open = table_file.open().await?;
+        let file = &*open;
+        let footer = read_footer(file, &identity).await?;
+        let read = async |offset, len| read_section(file, &identity, offset, len).await;
         let bytes = read(footer.partitions_offset(), footer.partitions_len).await?;
         let partitions = decode_partitions(&bytes, identity.salt, footer.partitions_offset())
             .map_err(|what| corrupt(&identity.path, footer.partitions_offset(), what))?;
@@ -64,7 +77,7 @@ impl<F: File> Table<F> {
             Ok(index) => index,
             Err(what) => {
                 warn(&identity, footer.index_offset(), what);
-                rebuild::index(&file, &identity, &footer).await?
+                rebuild::index(file, &identity, &footer).await?
             }
         };
         let bytes = read(footer.filter_offset(), footer.filter_len).await?;
@@ -72,11 +85,13 @@ impl<F: File> Table<F> {
             Ok(filter) => filter,
             Err(what) => {
                 warn(&identity, footer.filter_offset(), what);
-                rebuild::filter(&file, &identity, &footer).await?
+                rebuild::filter(file, &identity, &footer).await?
             }
         };
         let meta = TableMeta::new(&footer, partitions);
-        Ok(Table { file, identity, meta, filter, index })
+        let alignment = file.alignment();
+        drop(open);
+        Ok(Table { file: table_file, alignment, identity, meta, filter, index })
     }
 
     /// Properties of the table that are known without reading blocks.
@@ -100,7 +115,17 @@ impl<F: File> Table<F> {
     /// The open file, for callers that link, punch or remove it.
     #[must_use]
     pub fn file(&self) -> &F {
-        &self.file
+        self.file.owned().expect("the tables of a shard do not leave the engine")
+    }
+
+    /// As [`File::punch`]; opens the file if necessary.
+    pub(crate) async fn punch(&self, offset: u64, len: u64) -> Result<()> {
+        self.file.open().await?.punch(offset, len).await
+    }
+
+    /// As [`read_span`]; opens the file if necessary.
+    pub(crate) async fn read_span(&self, offset: u64, len: usize) -> Result<(AlignedBuf, usize)> {
+        read_span(&*self.file.open().await?, &self.identity, offset, len).await
     }
 
     /// The index, for planning by bytes and blocks.
@@ -183,7 +208,7 @@ impl<F: File> Table<F> {
     /// The read that contains a block: offset and length, extended to the device's units.
     #[must_use]
     pub fn read_range(&self, handle: BlockHandle) -> (u64, usize) {
-        let (start, _, len) = round_out(&self.file, handle.offset, handle.len as usize);
+        let (start, _, len) = round_out(self.alignment, handle.offset, handle.len as usize);
         (start, len)
     }
 
@@ -195,7 +220,7 @@ impl<F: File> Table<F> {
     pub async fn read_block(&self, handle: BlockHandle) -> Result<Block> {
         let len = handle.len as usize;
         let first = if handle.len > SHORT_BLOCK_MAX { len.min(PART_READ_SIZE) } else { len };
-        let (mut buf, mut at) = read_span(&self.file, &self.identity, handle.offset, first).await?;
+        let (mut buf, mut at) = self.read_span(handle.offset, first).await?;
         if handle.len > SHORT_BLOCK_MAX {
             let head = Head::parse(&buf[at..], handle, self.identity.salt);
             if let Some(head) = self.valid(handle, head)? {
@@ -203,7 +228,7 @@ impl<F: File> Table<F> {
             }
         }
         if first < len {
-            (buf, at) = read_span(&self.file, &self.identity, handle.offset, len).await?;
+            (buf, at) = self.read_span(handle.offset, len).await?;
         }
         self.check(handle, Block::parse(buf, at, handle, self.identity.salt))
     }
@@ -228,7 +253,7 @@ impl<F: File> Table<F> {
                 let span = head.span(parts.clone());
                 let offset = handle.offset + span.start as u64;
                 reads.push_back(async move {
-                    let read = read_span(&self.file, &self.identity, offset, span.len()).await?;
+                    let read = self.read_span(offset, span.len()).await?;
                     Result::Ok((parts, read, span.start))
                 });
             }
@@ -267,7 +292,7 @@ impl<F: File> Table<F> {
     /// # Errors
     /// `Corrupt` when the block fails its check.
     pub fn parse_block(&self, bytes: AlignedBuf, handle: BlockHandle) -> Result<Block> {
-        let (_, at, _) = round_out(&self.file, handle.offset, handle.len as usize);
+        let (_, at, _) = round_out(self.alignment, handle.offset, handle.len as usize);
         self.check(handle, Block::parse(bytes, at, handle, self.identity.salt))
     }
 
@@ -352,8 +377,7 @@ pub async fn read_footer<F: File>(file: &F, identity: &TableIdentity) -> Result<
 }
 
 /// Extends a span to the device's units: returns its offset, the span's position in it, its length.
-fn round_out<F: File>(file: &F, offset: u64, len: usize) -> (u64, usize, usize) {
-    let unit = file.alignment();
+fn round_out(unit: usize, offset: u64, len: usize) -> (u64, usize, usize) {
     let start = offset - offset % unit as u64;
     let at = usize::try_from(offset - start).expect("below the alignment");
     (start, at, (at + len).next_multiple_of(unit))
@@ -367,7 +391,7 @@ pub(crate) async fn read_span<F: File>(
     offset: u64,
     len: usize,
 ) -> Result<(AlignedBuf, usize)> {
-    let (start, at, rounded) = round_out(file, offset, len);
+    let (start, at, rounded) = round_out(file.alignment(), offset, len);
     let buf = file.read_at(start, rounded).await?;
     if buf.len() < at + len {
         return Err(corrupt(

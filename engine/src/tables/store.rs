@@ -18,13 +18,14 @@ use super::edit::{Consumed, TableSetEdit};
 use super::layout::Layout;
 use super::manifest::{Manifest, Owner};
 use super::metadata::{EditMetadata, Lost};
+use super::pool::TablePool;
 use super::ranges::Ranges;
 use super::set::{LiveTable, TableSet};
 use crate::disk::{Disk, File, OpenMode};
 use crate::error::{Error, Result};
 use crate::log::Lsn;
 use crate::model::{Token, TokenRange};
-use crate::sstable::{Table, TableId, TableIdentity, file_salt};
+use crate::sstable::{FileCache, Table, TableFile, TableId, TableIdentity, file_salt};
 
 /// Directory of the tables inside a shard's directory.
 pub const TABLE_DIR: &str = "table";
@@ -66,6 +67,8 @@ struct Inner<D: Disk> {
     disk: D,
     dir: PathBuf,
     owner: Owner,
+    /// Without it, each table keeps its file open.
+    files: Option<Rc<FileCache<D::File>>>,
     current: RefCell<Rc<TableSet<D::File>>>,
     manifest: Mutex<Manifest<D>>,
     next_table: Cell<u64>,
@@ -103,6 +106,16 @@ impl<D: Disk> Tables<D> {
     /// # Errors
     /// `Mismatch` when there is a manifest already, else disk errors.
     pub async fn create(disk: D, dir: &Path, owner: Owner) -> Result<Tables<D>> {
+        Tables::create_in(disk, dir, owner, None).await
+    }
+
+    /// As [`Tables::create`], within the limits of a pool.
+    pub(crate) async fn create_in(
+        disk: D,
+        dir: &Path,
+        owner: Owner,
+        pool: Option<&TablePool<D::File>>,
+    ) -> Result<Tables<D>> {
         disk.create_dir(&dir.join(TABLE_DIR)).await?;
         // Durable before the manifest is renamed: a manifest without the directory beside it is
         // refused.
@@ -110,7 +123,7 @@ impl<D: Disk> Tables<D> {
         let mut layout = Layout::default();
         layout.next_table = 1;
         let manifest = Manifest::create(disk.clone(), dir, owner, &layout).await?;
-        Ok(Tables::start(disk, dir, owner, manifest, TableSet::new(layout, &BTreeMap::new())))
+        Ok(Tables::start(disk, dir, owner, pool, manifest, TableSet::new(layout, &BTreeMap::new())))
     }
 
     /// Opens the set of a shard directory: replays the manifest, opens every table it names, then
@@ -123,10 +136,23 @@ impl<D: Disk> Tables<D> {
     /// `Corrupt` when the manifest is missing or damaged, or a file that it names is missing. State:
     /// no table file has been removed.
     pub async fn open(disk: D, dir: &Path, owner: Owner) -> Result<Tables<D>> {
+        Tables::open_in(disk, dir, owner, None).await
+    }
+
+    /// As [`Tables::open`], within the limits of a pool. The tables that the pool has inherited are
+    /// not opened again, and their files stay until they have no readers.
+    pub(crate) async fn open_in(
+        disk: D,
+        dir: &Path,
+        owner: Owner,
+        pool: Option<&TablePool<D::File>>,
+    ) -> Result<Tables<D>> {
+        let files = pool.map(|pool| &pool.files);
+        let inherited = |id| pool.and_then(|pool| pool.inherited.get(&id));
         let (mut manifest, mut layout) = Manifest::open(disk.clone(), dir, owner).await?;
         let table_dir = dir.join(TABLE_DIR);
         let names = disk.list(&table_dir).await?;
-        let ids: Vec<TableId> =
+        let ids: BTreeSet<TableId> =
             names.iter().filter_map(|name| TableId::from_file_name(name)).collect();
         let mut edit = TableSetEdit::default();
         let mut lost = layout.lost.clone();
@@ -136,8 +162,12 @@ impl<D: Disk> Tables<D> {
                 let (disk, table_dir) = (&disk, &table_dir);
                 let is_there = ids.contains(&id);
                 async move {
-                    let opened = open_table(disk, table_dir, owner, id, Some(entry.summary.size));
-                    (entry, is_there, opened.await)
+                    let (identity, size) = (identity(table_dir, owner, id), entry.summary.size);
+                    let table = match inherited(id).filter(|_| is_there) {
+                        Some(table) => Ok(Rc::clone(table)),
+                        None => open_table(disk, files, identity, Some(size)).await,
+                    };
+                    (entry, is_there, table)
                 }
             });
             let mut opens = futures_util::stream::iter(opens).buffer_unordered(OPENS_IN_FLIGHT);
@@ -165,6 +195,7 @@ impl<D: Disk> Tables<D> {
                 .map_err(|what| Error::Invalid { what: format!("table set edit: {what}") })?;
             manifest.append(&edit, &layout).await?;
         }
+        let mut in_use = Vec::new();
         for name in &names {
             let id = TableId::from_file_name(name);
             let path = table_dir.join(name);
@@ -173,6 +204,10 @@ impl<D: Disk> Tables<D> {
                 Some(id) if layout.lost.iter().any(|lost| lost.table == id) => {
                     disk.rename(&path, &table_dir.join(quarantine_name(id))).await?;
                     disk.sync_dir(&table_dir).await?;
+                }
+                Some(id) if inherited(id).is_some() => {
+                    let watch = inherited(id).map_or_else(Weak::new, Rc::downgrade);
+                    in_use.push(Garbage::Remove { id, watch });
                 }
                 None if name.ends_with(QUARANTINED) => {}
                 _ => {
@@ -184,7 +219,9 @@ impl<D: Disk> Tables<D> {
         // The number of an orphaned file is not reused either.
         let used = ids.iter().map(|id| id.0 + 1).max().unwrap_or(0);
         layout.next_table = layout.next_table.max(used);
-        let tables = Tables::start(disk, dir, owner, manifest, TableSet::new(layout, &opened));
+        let tables =
+            Tables::start(disk, dir, owner, pool, manifest, TableSet::new(layout, &opened));
+        tables.inner.garbage.replace(in_use);
         tables.free_ranges_after_open();
         Ok(tables)
     }
@@ -193,6 +230,7 @@ impl<D: Disk> Tables<D> {
         disk: D,
         dir: &Path,
         owner: Owner,
+        pool: Option<&TablePool<D::File>>,
         manifest: Manifest<D>,
         set: TableSet<D::File>,
     ) -> Tables<D> {
@@ -202,6 +240,7 @@ impl<D: Disk> Tables<D> {
                 disk,
                 dir: dir.to_owned(),
                 owner,
+                files: pool.map(|pool| Rc::clone(&pool.files)),
                 next_table: Cell::new(layout.next_table),
                 next_order: Cell::new(layout.next_order),
                 current: RefCell::new(Rc::new(set)),
@@ -237,6 +276,20 @@ impl<D: Disk> Tables<D> {
     pub async fn retire(&self) {
         let _manifest = self.inner.manifest.lock().await;
         self.inner.retired.set(true);
+    }
+
+    /// The pool for the next instance of the directory, with every table that may still be read.
+    pub(crate) fn hand_over(&self) -> TablePool<D::File> {
+        let (set, garbage) = (self.current(), self.inner.garbage.borrow());
+        let removed = garbage.iter().filter_map(|garbage| match garbage {
+            Garbage::Remove { watch, .. } => watch.upgrade(),
+            Garbage::Punch { .. } => None,
+        });
+        let tables = set.tables().map(|live| Rc::clone(live.table())).chain(removed);
+        TablePool {
+            files: self.inner.files.clone().expect("a shard's tables have a pool"),
+            inherited: tables.map(|table| (table.id(), table)).collect(),
+        }
     }
 
     /// The disk.
@@ -277,8 +330,7 @@ impl<D: Disk> Tables<D> {
     /// # Errors
     /// `Corrupt` when it does not read back, else disk errors.
     pub async fn open_file(&self, id: TableId) -> Result<Rc<Table<D::File>>> {
-        let inner = &self.inner;
-        open_table(&inner.disk, &inner.dir.join(TABLE_DIR), inner.owner, id, None).await
+        open_table(&self.inner.disk, self.inner.files.as_ref(), self.identity(id), None).await
     }
 
     /// Makes the names of new tables durable: before the edit that names them.
@@ -512,14 +564,20 @@ fn identity(table_dir: &Path, owner: Owner, id: TableId) -> TableIdentity {
 
 async fn open_table<D: Disk>(
     disk: &D,
-    table_dir: &Path,
-    owner: Owner,
-    id: TableId,
+    files: Option<&Rc<FileCache<D::File>>>,
+    identity: TableIdentity,
     size: Option<u64>,
 ) -> Result<Rc<Table<D::File>>> {
-    let identity = identity(table_dir, owner, id);
     let path = identity.path.clone();
-    let file = match disk.open(&path, OpenMode::Write).await {
+    let opening = async {
+        let file = match files {
+            Some(files) => files.file(path.clone()),
+            None => TableFile::Owned(disk.open(&path, OpenMode::Write).await?),
+        };
+        let len = file.open().await?.len().await?;
+        Result::Ok((file, len))
+    };
+    let (file, len) = match opening.await {
         Err(error) if error.is_not_found() => {
             return Err(Error::corrupt(
                 path,
@@ -527,14 +585,13 @@ async fn open_table<D: Disk>(
                 "the table is in the manifest, but its file is missing",
             ));
         }
-        file => file?,
+        opened => opened?,
     };
-    let len = file.len().await?;
     if let Some(size) = size.filter(|&size| size != len) {
         let what = format!("the file has {len} bytes, but the manifest records {size}");
         return Err(Error::corrupt(path, len.min(size), what));
     }
-    Table::open(file, identity).await.map(Rc::new)
+    Table::open_from(file, identity).await.map(Rc::new)
 }
 
 /// `range`, with the consumed tokens just before it: the block at the boundary is consumed as a whole.
@@ -558,7 +615,7 @@ async fn punch<F: File>(table: &Table<F>, gone: TokenRange, fresh: Token) {
     }
     let end = bytes.end & !(PUNCH_UNIT - 1);
     if start < end
-        && let Err(error) = table.file().punch(start, end - start).await
+        && let Err(error) = table.punch(start, end - start).await
     {
         tracing::warn!(%error, table = table.id().0, "cannot free the disk space of a compacted range");
     }

@@ -609,8 +609,10 @@ impl Config {
     }
 
     /// The limits on the tables of each shard.
-    pub(crate) fn table_limits(&self, shards: u32) -> TableLimits {
+    pub(crate) fn table_limits(&self, budget: &Budget) -> TableLimits {
         let mut limits = TableLimits::default();
+        let (shards, memory) = (budget.shards, budget.pinned_per_shard());
+        limits.memory_size = usize::try_from(memory).unwrap_or(usize::MAX);
         if let Some(count) = self.descriptors(shards).tables_per_shard(shards) {
             limits.open_files_max = usize::try_from(count).unwrap_or(usize::MAX);
         }

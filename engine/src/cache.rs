@@ -2,7 +2,8 @@
 //!
 //! Invariant: blocks and bookkeeping never exceed the budget, and each block is in exactly one of
 //! three lists: *small* (new), *main* (read again), *doomed* (of removed tables). On the read path
-//! between the index and the device; one cache per shard.
+//! between the index and the device; one cache per shard. It also holds pages of evicted indexes, which
+//! it treats like blocks.
 //!
 //! Follows Yang et al., "FIFO queues are all you need for cache eviction" (SOSP 2023), S3-FIFO: a block
 //! enters *small*, a tenth of the budget. If it is read again before it reaches the end it moves to
@@ -18,7 +19,7 @@ use std::rc::Rc;
 use ahash::{AHashMap, RandomState};
 
 use crate::model::Token;
-use crate::sstable::{Block, TableId};
+use crate::sstable::{Block, TableId, TokenIndex};
 use crate::{checksum, prefetch};
 use admission::Admission;
 use ghost::Ghost;
@@ -35,6 +36,8 @@ const BLOCK_PART: usize = 8;
 const DOOMED_A_TURN: usize = 8;
 /// Usual minimum size of a block; determines the initial capacity of the bookkeeping.
 const BLOCK_BYTES_EXPECTED: usize = 3 << 10;
+/// Set in the offset of a key that is the number of a page of an index.
+const PAGE_FLAG: u64 = 1 << 63;
 /// No slot.
 const NONE: u32 = u32::MAX;
 
@@ -51,11 +54,29 @@ enum Queue {
     Main,
 }
 
+/// What a slot holds.
+#[derive(Debug)]
+pub(crate) enum Content {
+    Free,
+    Block(Rc<Block>),
+    Page(Rc<TokenIndex>),
+}
+
+impl Content {
+    #[inline]
+    pub(crate) fn block(&self) -> Option<&Rc<Block>> {
+        match self {
+            Content::Block(block) => Some(block),
+            Content::Free | Content::Page(_) => None,
+        }
+    }
+}
+
 /// A block in the cache, linked into its queue and into the list of its table.
 #[derive(Debug)]
 struct Slot {
     key: Key,
-    block: Option<Rc<Block>>,
+    content: Content,
     bytes: usize,
     frequency: u8,
     queue: Queue,
@@ -119,6 +140,10 @@ fn hasher() -> RandomState {
 }
 
 impl Key {
+    fn of_page(table: TableId, page: usize) -> Key {
+        Key { table, offset: PAGE_FLAG | page as u64 }
+    }
+
     /// A hash that is the same on every host, as the simulation needs it.
     fn ghost_hash(self) -> u64 {
         Token(Token(self.table.0).remix() ^ self.offset).remix()
@@ -184,15 +209,31 @@ impl BlockCache {
         if slot.queue == Queue::Small {
             self.admission.hit();
         }
-        slot.block.clone()
+        slot.content.block().cloned()
+    }
+
+    /// A page of the table's index, if it is cached. Not counted as a hit or miss.
+    pub(crate) fn page(&mut self, table: TableId, page: usize) -> Option<Rc<TokenIndex>> {
+        let slot = &mut self.slots[*self.map.get(&Key::of_page(table, page))? as usize];
+        slot.frequency = (slot.frequency + 1).min(FREQUENCY_MAX);
+        match &slot.content {
+            Content::Page(index) => Some(Rc::clone(index)),
+            Content::Free | Content::Block(_) => None,
+        }
+    }
+
+    /// Inserts a page of the table's index. Pages bypass admission: each serves many blocks.
+    pub(crate) fn insert_page(&mut self, table: TableId, page: usize, index: Rc<TokenIndex>) {
+        let bytes = index.size() + size_of::<TokenIndex>() + ENTRY_OVERHEAD;
+        self.insert_content(Key::of_page(table, page), Content::Page(index), bytes);
     }
 
     /// Where the block is kept, if it is cached: prefetched, not waited for. Does not count as a read.
     #[inline]
-    pub(crate) fn prefetch_slot(&self, table: TableId, offset: u64) -> Option<&Option<Rc<Block>>> {
+    pub(crate) fn prefetch_slot(&self, table: TableId, offset: u64) -> Option<&Content> {
         let slot = &self.slots[*self.map.get(&Key { table, offset })? as usize];
         prefetch::all(std::slice::from_ref(slot));
-        Some(&slot.block)
+        Some(&slot.content)
     }
 
     /// Whether the block is cached; does not count as a read.
@@ -218,10 +259,14 @@ impl BlockCache {
     /// Inserts a block and evicts others for it. Does nothing if the block is already cached, is
     /// too long for this cache, or comes from a scan.
     pub fn insert(&mut self, table: TableId, block: Rc<Block>) {
-        let key = Key { table, offset: block.handle().offset };
-        let bytes = charge(&block);
-        let fits = bytes <= self.budget / BLOCK_PART && !block.is_shared();
-        if !fits || self.map.contains_key(&key) {
+        if !block.is_shared() {
+            let (key, bytes) = (Key { table, offset: block.handle().offset }, charge(&block));
+            self.insert_content(key, Content::Block(block), bytes);
+        }
+    }
+
+    fn insert_content(&mut self, key: Key, content: Content, bytes: usize) {
+        if bytes > self.budget / BLOCK_PART || self.map.contains_key(&key) {
             return;
         }
         for _ in 0..DOOMED_A_TURN {
@@ -231,7 +276,7 @@ impl BlockCache {
         }
         self.make_room(bytes);
         let queue = if self.is_ghost(key) { Queue::Main } else { Queue::Small };
-        let slot = self.take_slot(key, block, bytes, queue);
+        let slot = self.take_slot(key, content, bytes, queue);
         self.map.insert(key, slot);
         self.push_newest(slot);
         self.link_to_table(slot);
@@ -254,7 +299,7 @@ impl BlockCache {
             let mut at = fifo.newest;
             while at != NONE {
                 let slot = &self.slots[at as usize];
-                if self.tables.contains_key(&slot.key.table) {
+                if slot.content.block().is_some() && self.tables.contains_key(&slot.key.table) {
                     let rank = slot.frequency + proven;
                     list.push((std::cmp::Reverse(rank), slot.key.table, slot.key.offset));
                 }
@@ -328,16 +373,16 @@ impl BlockCache {
     fn release(&mut self, at: u32) {
         self.unlink(at);
         let slot = &mut self.slots[at as usize];
-        slot.block = None;
+        slot.content = Content::Free;
         let key = slot.key;
         self.map.remove(&key);
         self.free.push(at);
     }
 
-    fn take_slot(&mut self, key: Key, block: Rc<Block>, bytes: usize, queue: Queue) -> u32 {
+    fn take_slot(&mut self, key: Key, content: Content, bytes: usize, queue: Queue) -> u32 {
         let slot = Slot {
             key,
-            block: Some(block),
+            content,
             bytes,
             frequency: 0,
             queue,

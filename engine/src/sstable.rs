@@ -10,14 +10,15 @@
 //! |---|---|---|
 //! | blocks: token column, offsets, records; none, LZ4 or zstd | no, `cache.rs` holds some | `block.rs` |
 //! | of them, those of a long value: in parts, each compressed and checked separately | no | `long.rs` |
-//! | filter: blocked bloom, one cache line a probe | yes | `filter.rs` |
-//! | index: first token and position of each block | yes, with a radix directory | `index.rs` |
+//! | filter: blocked bloom, one cache line a probe | if it fits | `filter.rs` |
+//! | index: first token and position of each block | if it fits, with a radix directory; else in pages | `index.rs`, `pages.rs` |
 //! | partitions: number, generations, records and bytes of each | yes | `format.rs` |
 //! | footer: where the sections are, counts, bounds | yes, as [`TableMeta`] | `format.rs` |
 //!
 //! Invariant: a lookup determines in memory which single block may hold a key
-//! (`Table::may_contain`, `Table::locate`), so a hit costs exactly one device read. The read path's
-//! pure parts (`filter`, `index`, `block`) never access a file; `table`, `writer` and `scan` do.
+//! (`Table::may_contain`, `Table::locate`), so a hit costs exactly one device read; an evicted
+//! index adds the read of a page (`resident.rs`). The read path's pure parts (`filter`, `index`,
+//! `block`) never access a file; `table`, `pages`, `writer` and `scan` do.
 //! Flush and compaction write tables, both in the background class.
 
 pub mod block;
@@ -27,7 +28,9 @@ pub mod filter;
 pub mod format;
 pub mod index;
 mod long;
+mod pages;
 mod rebuild;
+mod resident;
 pub mod scan;
 pub mod table;
 #[cfg(test)]
@@ -42,6 +45,8 @@ pub use filter::BlockedBloom;
 pub use format::{BlockHandle, Codec, PartitionRun, TableId, TableIdentity, TableMeta, file_salt};
 pub use index::TokenIndex;
 pub(crate) use long::SHORT_BLOCK_MAX;
+pub(crate) use resident::{IndexResidency, MemoryAccount, PartSizes, Residency};
 pub use scan::TableScan;
+pub(crate) use table::Located;
 pub use table::Table;
 pub use writer::{TableOptions, TableWriter};

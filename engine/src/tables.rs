@@ -23,6 +23,7 @@ pub mod manifest;
 pub mod metadata;
 mod pool;
 pub mod ranges;
+mod residency;
 pub mod set;
 pub mod store;
 

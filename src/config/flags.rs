@@ -279,7 +279,7 @@ options! {
     /// to cores
     cores: CoreList, "ANNULUS_CORES", "LIST";
     /// Memory budget of the node [default: 3/4 of the cgroup limit, or half of the machine's
-    /// memory]. This is not a hard limit: filters and indexes grow with the data and can exceed it.
+    /// memory]. Filters and indexes that do not fit are read from disk, which slows reads.
     /// Raise it on a dedicated host: spare memory is used as cache
     memory: Size, "ANNULUS_MEMORY", "SIZE";
     /// Whether a write must be on disk before it is acknowledged [default: sync]

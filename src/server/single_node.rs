@@ -64,7 +64,7 @@ async fn convert_registers(
         let dir = config.data_dir.join(dir_name(shard as usize));
         let identity = Identity { shard, ..*found };
         let mut open = OpenOptions::default();
-        open.limits = config.table_limits(found.shard_count);
+        open.limits = config.table_limits(&config.budget(found.shard_count)?);
         let opening =
             Shard::open_with_options(disk.clone(), runtime.clone(), &dir, &identity, options, open);
         let shard = opening.await?;

@@ -107,16 +107,16 @@ pub(crate) async fn run(
     options.replicated = true;
     options.alone = node.schema().map().is_some_and(|map| map.members.len() == 1);
     let dir = node.config().data_dir.join(dir_name(index as usize));
+    let budget = node.config().budget(node_identity.shard_count)?;
     let mut open = OpenOptions::default();
     open.compression = Some(compression_of(&node));
     open.on_damage = if node.config().accept_loss { OnDamage::Accept } else { OnDamage::Refuse };
-    open.limits = node.config().table_limits(node_identity.shard_count);
+    open.limits = node.config().table_limits(&budget);
     let opening =
         Shard::open_with_options(disk.clone(), runtime.clone(), &dir, &identity, options, open);
     let shard = drive(&ring, &runtime, opening).await?;
     shard.share_space(space);
     let opened = shard.stats().counters;
-    let budget = node.config().budget(node_identity.shard_count)?;
     let limits = SocketLimits {
         connections: budget.connections_max as usize,
         descriptors: i32::try_from(

@@ -64,13 +64,16 @@ pub fn tiny_options() -> Options {
     }
 }
 
-/// Limits so small that most reads reopen a table. Even seeds have no limits.
-fn limits_of(seed: u64) -> TableLimits {
+/// For odd seeds, limits so small that most reads reopen a table, and that some or all filters and
+/// indexes are evicted. Those may take memory from the cache, so it shrinks too.
+fn with_limits(seed: u64, mut options: Options) -> (Options, TableLimits) {
     let mut limits = TableLimits::default();
     if seed % 2 == 1 {
-        limits.open_files_max = if seed % 4 == 1 { 1 } else { 3 };
+        (limits.open_files_max, options.cache_size) =
+            if seed % 4 == 1 { (1, 0) } else { (3, 12 << 10) };
+        limits.memory_size = 0;
     }
-    limits
+    (options, limits)
 }
 
 /// The identity of the shard.
@@ -176,13 +179,14 @@ impl Store {
     /// A closed store on an empty disk.
     #[must_use]
     pub fn new(seed: u64, disk: SimDisk, executor: SimExecutor, options: Options) -> Store {
+        let (options, limits) = with_limits(seed, options);
         Store {
             executor,
             disk,
             refused_for_space: 0,
             book: Rc::default(),
             options,
-            limits: limits_of(seed),
+            limits,
             identity: identity(),
             rng: Rng::new(seed ^ 0x0057_07E5),
             shard: None,

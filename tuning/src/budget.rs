@@ -64,7 +64,7 @@ pub struct Budget {
     pub memtable_size: u64,
     /// All memtables of the node.
     pub memtables: u64,
-    /// Filters and indexes, pinned, whole node.
+    /// Filters and indexes, whole node. Beyond this they take memory from the cache.
     pub pinned: u64,
     /// Block cache, whole node.
     pub cache: u64,
@@ -168,6 +168,12 @@ impl Budget {
         self.cache / u64::from(self.shards)
     }
 
+    /// Filters and indexes of one shard.
+    #[must_use]
+    pub fn pinned_per_shard(&self) -> u64 {
+        self.pinned / u64::from(self.shards)
+    }
+
     /// Requests and replies in flight of one shard.
     #[must_use]
     pub fn requests_per_shard(&self) -> u64 {
@@ -182,7 +188,7 @@ impl Budget {
             ("connections", self.connections, "8 KiB per allowed connection"),
             ("requests", self.requests, "requests and replies in flight"),
             ("memtables", self.memtables, "three per shard: one active, two sealed"),
-            ("pinned", self.pinned, "filters and indexes of tables; 2 to 4 bytes per key"),
+            ("pinned", self.pinned, "filters and indexes of tables; any excess shrinks the cache"),
             ("cache", self.cache, "blocks read from tables"),
         ]
     }

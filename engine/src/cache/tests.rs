@@ -37,7 +37,7 @@ fn check(cache: &BlockCache) {
             let slot = &cache.slots[at as usize];
             assert_eq!((slot.queue, slot.newer), (queue, newer));
             assert_eq!(cache.map.get(&slot.key), Some(&at));
-            assert!(slot.block.is_some());
+            assert!(slot.content.block().is_some());
             bytes += slot.bytes;
             count += 1;
             (newer, at) = (at, slot.older);

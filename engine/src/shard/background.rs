@@ -19,7 +19,7 @@ use crate::compaction::{SharedSpace, Unflushed, write_delay};
 use crate::disk::{Disk, File, OpenMode, WriteMode};
 use crate::model::Instant;
 use crate::runtime::{Class, Runtime};
-use crate::sstable::TableOptions;
+use crate::sstable::{Located, TableOptions};
 use crate::{Error, Result};
 
 const NANOS_PER_MS: u64 = 1_000_000;
@@ -296,11 +296,18 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             self.pause(state.watch_nanos.get().max(WATCH_NANOS)).await;
             self.refresh_free_space().await;
             self.balance().await;
+            state.tables.balance_memory().await;
+            self.fit_cache();
             self.seal_to_release_log(&mut relieved);
             state.scan_buffers.borrow_mut().expire(state.runtime.now());
             state.pace.borrow_mut().observe_latency(state.read_times.take_p99_us());
             self.update_pressure();
         }
+    }
+
+    /// Gives the block cache the memory that filters and indexes leave.
+    pub(super) fn fit_cache(&self) {
+        self.state.cache.borrow_mut().set_budget(self.state.tables.cache_budget());
     }
 
     /// Seals the memtable if it retains too much log though it is not full: overwrites of a few
@@ -342,7 +349,17 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
                 return;
             }
             let Some(live) = set.table(table) else { continue };
-            let Some(handle) = live.handle_at(offset) else { continue };
+            let handle = match live.find_offset(offset) {
+                Located::Block(handle) => handle,
+                Located::Page(page) => {
+                    let mut index = state.cache.borrow_mut().page(table, page);
+                    if index.is_none() {
+                        index = self.read_page(live, page).await.ok();
+                    }
+                    index.and_then(|index| index.handle_at(offset))
+                }
+            };
+            let Some(handle) = handle else { continue };
             if state.cache.borrow().contains(table, offset) {
                 continue;
             }

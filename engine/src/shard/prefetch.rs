@@ -13,6 +13,7 @@ use crate::disk::Disk;
 use crate::model::{NamespaceId, Token};
 use crate::prefetch;
 use crate::runtime::Runtime;
+use crate::sstable::Located;
 
 /// Keys that take a step together: more than a core has misses in flight, and few enough for its first cache.
 const GROUP_LEN: usize = 32;
@@ -72,15 +73,16 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         let mut places = Group::new();
         for &(token, table) in &tables {
             // The key matters only where one token fills several blocks.
-            let handle = table.locate(token, NamespaceId(0), &[]);
-            places.extend(handle.map(|handle| (token, table.id(), handle.offset)));
+            if let Located::Block(Some(handle)) = table.find(token, NamespaceId(0), &[]) {
+                places.push((token, table.id(), handle.offset));
+            }
         }
         let mut slots = Group::new();
         for &(token, table, offset) in &places {
             slots.extend(cache.prefetch_slot(table, offset).map(|slot| (token, slot)));
         }
         let blocks: Group<_> =
-            slots.iter().filter_map(|(token, slot)| Some((*token, slot.as_ref()?))).collect();
+            slots.iter().filter_map(|(token, slot)| Some((*token, slot.block()?))).collect();
         blocks.iter().for_each(|(_, block)| prefetch::shared(block));
         blocks.iter().for_each(|(_, block)| block.prefetch_columns());
         blocks.iter().for_each(|(token, block)| block.prefetch_record(*token));

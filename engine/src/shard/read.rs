@@ -1,5 +1,5 @@
 //! The read path below the shard server: memory, filters, index, cache, and one await for the
-//! block.
+//! block. If the table's index is evicted, a page of it is looked up and read in the same way first.
 //!
 //! Invariant: the result is the record with the greatest `(timestamp, dot)` among all that the
 //! shard held at one moment between the call and its return. A table is skipped when its greatest
@@ -8,13 +8,15 @@
 //! [`Shard::probe`] uses only memory and cache and allocates nothing; [`PendingRead::finish`]
 //! continues from where it stopped, with disk reads.
 
+use std::cell::RefCell;
 use std::rc::Rc;
 
 use super::Shard;
+use crate::cache::BlockCache;
 use crate::disk::{Disk, File};
 use crate::model::{Dot, NamespaceId, Pieces, Record, RecordRef, Timestamp, Token, Value};
 use crate::runtime::Runtime;
-use crate::sstable::{Block, BlockHandle, SHORT_BLOCK_MAX, TableId};
+use crate::sstable::{Block, BlockHandle, Located, SHORT_BLOCK_MAX, TableId, TokenIndex};
 use crate::tables::{Candidates, LiveTable, TableSet};
 use crate::{Error, Result};
 
@@ -73,6 +75,40 @@ enum Step<F> {
     Done,
     /// Read this block of this table.
     Read(Rc<LiveTable<F>>, BlockHandle),
+    /// Read this page of this table's index.
+    ReadPage(Rc<LiveTable<F>>, usize),
+}
+
+/// Where a search finds blocks and pages without a disk read.
+struct Loaded<'a> {
+    cache: &'a RefCell<BlockCache>,
+    /// The last block and the last page that the search has read, which the cache may have refused.
+    block: Option<(TableId, u64, Rc<Block>)>,
+    page: Option<(TableId, usize, Rc<TokenIndex>)>,
+}
+
+impl Loaded<'_> {
+    #[inline]
+    fn new(cache: &RefCell<BlockCache>) -> Loaded<'_> {
+        Loaded { cache, block: None, page: None }
+    }
+
+    #[inline]
+    fn block(&self, table: TableId, offset: u64) -> Option<Rc<Block>> {
+        match &self.block {
+            Some((id, at, block)) if (*id, *at) == (table, offset) => Some(Rc::clone(block)),
+            _ => self.cache.borrow_mut().get(table, offset),
+        }
+    }
+
+    /// Keeps the page, because the cache may evict it during the read of the block.
+    #[cold]
+    fn page(&mut self, table: TableId, page: usize) -> Option<&TokenIndex> {
+        if self.page.as_ref().is_none_or(|(id, number, _)| (*id, *number) != (table, page)) {
+            self.page = Some((table, page, self.cache.borrow_mut().page(table, page)?));
+        }
+        self.page.as_ref().map(|(.., index)| &**index)
+    }
 }
 
 /// How to handle damaged blocks, and records lost with tables.
@@ -145,24 +181,24 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         candidates.prefetch(token);
         let incarnation = memory.replicas().incarnation(token);
         let mut search = Search { wanted, incarnation, floor };
-        let step = search.run(candidates, &mut best, &mut position, |id, handle| {
-            state.cache.borrow_mut().get(id, handle.offset)
-        });
+        let step = search.run(candidates, &mut best, &mut position, &mut Loaded::new(&state.cache));
         match step {
             // Lost tables are checked in `finish`, which can return an error.
             Step::Done if set.layout().lost.is_empty() => {
                 let in_tables = best.as_ref().and_then(|best: &BestRecord| best.record(&wanted));
                 Probe::Done(visit(in_tables.or(in_memory)))
             }
-            Step::Done | Step::Read(..) => Probe::Pending(Box::new(PendingRead {
-                set,
-                incarnation,
-                token,
-                namespace,
-                key: key.into(),
-                best: best.or_else(|| in_memory.map(|found| BestRecord::copied(&found))),
-                position,
-            })),
+            Step::Done | Step::Read(..) | Step::ReadPage(..) => {
+                Probe::Pending(Box::new(PendingRead {
+                    set,
+                    incarnation,
+                    token,
+                    namespace,
+                    key: key.into(),
+                    best: best.or_else(|| in_memory.map(|found| BestRecord::copied(&found))),
+                    position,
+                }))
+            }
         }
     }
 
@@ -226,7 +262,11 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
                 continue;
             }
             steps.push(format!(r#"{{"step":"filter","table":{id},"says":"perhaps"}}"#));
-            if let Some(handle) = table.locate(token, namespace, key) {
+            let located = table.find(token, namespace, key);
+            if let Located::Page(page) = located {
+                steps.push(format!(r#"{{"step":"index","table":{id},"page":{page}}}"#));
+            }
+            if let Located::Block(Some(handle)) = located {
                 let cached = state.cache.borrow().contains(table.id(), handle.offset);
                 steps.push(format!(
                     r#"{{"step":"block","table":{id},"offset":{},"bytes":{},"cached":{cached}}}"#,
@@ -235,6 +275,31 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             }
         }
         format!(r#"{{"steps":[{}]}}"#, steps.join(","))
+    }
+
+    /// Reads a page of an evicted index for a point read, and caches it.
+    pub(super) async fn read_page(
+        &self,
+        table: &LiveTable<D::File>,
+        page: usize,
+    ) -> Result<Rc<TokenIndex>> {
+        let index = table.read_page(page).await?;
+        self.state.cache.borrow_mut().insert_page(table.id(), page, Rc::clone(&index));
+        Ok(index)
+    }
+
+    /// Records a failed read of a table. Returns the error unless the search may skip the table.
+    #[cold]
+    fn skip_unreadable(&self, table: TableId, error: Error, damage: Damage) -> Result<()> {
+        if self.state.tables.current().layout().is_voided(table, &error) {
+            return Ok(());
+        }
+        self.note_damage(&error);
+        let corrupt = matches!(error, Error::Corrupt { .. });
+        let stats = &mut *self.state.stats.borrow_mut();
+        stats.corrupt_reads += u64::from(corrupt);
+        stats.failed_reads += u64::from(!corrupt);
+        if corrupt && damage == Damage::PassedOver { Ok(()) } else { Err(error) }
     }
 }
 
@@ -261,7 +326,7 @@ impl<F: File> PendingRead<F> {
         R: Runtime,
     {
         let state = &*shard.state;
-        let mut fresh: Option<(TableId, u64, Rc<Block>)> = None;
+        let mut loaded = Loaded::new(&state.cache);
         loop {
             let wanted = LookupKey { token: self.token, namespace: self.namespace, key: &self.key };
             let floor =
@@ -271,13 +336,19 @@ impl<F: File> PendingRead<F> {
                 self.set.candidates(self.token),
                 &mut self.best,
                 &mut self.position,
-                |id, handle| match &fresh {
-                    Some((table, offset, block)) if *table == id && *offset == handle.offset => {
-                        Some(Rc::clone(block))
-                    }
-                    _ => state.cache.borrow_mut().get(id, handle.offset),
-                },
+                &mut loaded,
             );
+            if let Step::ReadPage(table, page) = step {
+                // Boxed, so that it does not enlarge the future of every read.
+                match Box::pin(shard.read_page(&table, page)).await {
+                    Ok(index) => loaded.page = Some((table.id(), page, index)),
+                    Err(error) => {
+                        shard.skip_unreadable(table.id(), error, damage)?;
+                        self.position += 1;
+                    }
+                }
+                continue;
+            }
             let Step::Read(table, handle) = step else {
                 if damage == Damage::Met {
                     let floor = search.floor.map(|(stamp, _)| stamp);
@@ -298,21 +369,10 @@ impl<F: File> PendingRead<F> {
             let requested_at = state.runtime.now();
             let block = match table.read_block(handle).await {
                 Ok(block) => Rc::new(block),
-                Err(error) if state.tables.current().layout().is_voided(table.id(), &error) => {
+                Err(error) => {
+                    shard.skip_unreadable(table.id(), error, damage)?;
                     self.position += 1;
                     continue;
-                }
-                Err(error) => {
-                    shard.note_damage(&error);
-                    let corrupt = matches!(error, Error::Corrupt { .. });
-                    let stats = &mut *state.stats.borrow_mut();
-                    stats.corrupt_reads += u64::from(corrupt);
-                    stats.failed_reads += u64::from(!corrupt);
-                    if corrupt && damage == Damage::PassedOver {
-                        self.position += 1;
-                        continue;
-                    }
-                    return Err(error);
                 }
             };
             let nanos = state.runtime.now().nanos_since(requested_at);
@@ -328,7 +388,7 @@ impl<F: File> PendingRead<F> {
                 true => state.cache.borrow_mut().insert(table.id(), Rc::clone(&block)),
                 false => state.cache.borrow_mut().offer(table.id(), &block),
             }
-            fresh = Some((table.id(), handle.offset, block));
+            loaded.block = Some((table.id(), handle.offset, block));
             drop(turn);
         }
     }
@@ -344,25 +404,33 @@ struct Search<'a> {
 }
 
 impl Search<'_> {
-    /// Searches the candidate tables from `position` on, newest first, as long as `block_of`
-    /// returns blocks. Replaces `best` if it finds a newer version.
+    /// Searches the candidate tables from `position` on, newest first, as long as `loaded` has
+    /// the pages and blocks. Replaces `best` if it finds a newer version.
     fn run<F: File>(
         &mut self,
         candidates: Candidates<'_, F>,
         best: &mut Option<BestRecord>,
         position: &mut usize,
-        mut block_of: impl FnMut(TableId, BlockHandle) -> Option<Rc<Block>>,
+        loaded: &mut Loaded<'_>,
     ) -> Step<F> {
         let Search { wanted, incarnation, floor } = self;
         for candidate in candidates.skip(*position) {
             let table = candidate.table;
             let beaten =
                 floor.is_some_and(|(stamp, _)| table.entry().summary.max_timestamp < stamp);
-            if !beaten
-                && table.may_contain(wanted.token)
-                && let Some(handle) = table.locate(wanted.token, wanted.namespace, wanted.key)
-            {
-                let Some(block) = block_of(table.id(), handle) else {
+            let located = match !beaten && table.may_contain(wanted.token) {
+                true => table.find(wanted.token, wanted.namespace, wanted.key),
+                false => Located::Block(None),
+            };
+            let handle = match located {
+                Located::Block(handle) => handle,
+                Located::Page(page) => match loaded.page(table.id(), page) {
+                    Some(index) => index.locate(wanted.token, wanted.namespace, wanted.key),
+                    None => return Step::ReadPage(Rc::clone(table), page),
+                },
+            };
+            if let Some(handle) = handle {
+                let Some(block) = loaded.block(table.id(), handle.offset) else {
                     return Step::Read(Rc::clone(table), handle);
                 };
                 let found = block.get(wanted.token, wanted.namespace, wanted.key);

@@ -69,9 +69,9 @@ pub(crate) struct Startup<F> {
 }
 
 impl<F: File> Startup<F> {
-    fn new<D: Disk<File = F>>(disk: &D, open: OpenOptions) -> Startup<F> {
+    fn new<D: Disk<File = F>>(disk: &D, options: &Options, open: OpenOptions) -> Startup<F> {
         let OpenOptions { compression, on_damage, limits } = open;
-        Startup { compression, on_damage, pool: TablePool::new(disk, limits) }
+        Startup { compression, on_damage, pool: TablePool::new(disk, limits, options.cache_size) }
     }
 }
 
@@ -128,7 +128,8 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         options: Options,
         moment: Timestamp,
     ) -> Result<Shard<D, R>> {
-        let (startup, allowed) = (Startup::new(&disk, OpenOptions::default()), Spilling::Allowed);
+        let (startup, allowed) =
+            (Startup::new(&disk, &options, OpenOptions::default()), Spilling::Allowed);
         prepare_with(disk, runtime, dir, wanted, options, startup, allowed, Some(moment)).await
     }
 
@@ -165,7 +166,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         options: Options,
         open: OpenOptions,
     ) -> Result<Shard<D, R>> {
-        let startup = Startup::new(&disk, open);
+        let startup = Startup::new(&disk, &options, open);
         let shard = prepare(disk, runtime, dir, wanted, options, startup).await?;
         shard.reserve_at_start().await;
         shard.start_tasks();
@@ -451,6 +452,7 @@ async fn prepare_with<D: Disk, R: Runtime>(
         }
     });
     let shard = Shard { state };
+    shard.fit_cache();
     shard.update_pressure();
     Ok(shard)
 }

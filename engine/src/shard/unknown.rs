@@ -8,7 +8,7 @@
 //! Damaged blocks are known once a read finds them; a restart forgets them until they are found
 //! again. Quarantined tables are in the manifest.
 
-use crate::disk::{Disk, File};
+use crate::disk::Disk;
 use crate::log::Lsn;
 use crate::model::{Timestamp, Token, TokenRange};
 use crate::runtime::Runtime;
@@ -161,16 +161,4 @@ fn without(lost: &[Lost], range: &TokenRange) -> Vec<Lost> {
         left.iter().map(|range| Lost { range, ..*lost }).collect::<Vec<_>>()
     });
     left.collect()
-}
-
-impl<F: File> crate::sstable::Table<F> {
-    /// The tokens that the block at this offset may hold, both ends included.
-    fn tokens_at(&self, offset: u64) -> Option<TokenRange> {
-        let index = self.index();
-        let block = index.block_at(offset)?;
-        let next = block + 1;
-        let is_last = next == index.block_count();
-        let last = if is_last { index.last_token() } else { index.first_token(next) };
-        Some(TokenRange { first: index.first_token(block), last })
-    }
 }

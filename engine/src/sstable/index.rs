@@ -131,14 +131,25 @@ impl TokenIndex {
     #[inline]
     #[must_use]
     pub fn locate(&self, token: Token, namespace: NamespaceId, key: &[u8]) -> Option<BlockHandle> {
+        self.position(token, namespace, key).map(|block| self.handle(block))
+    }
+
+    /// Position of the block that [`TokenIndex::locate`] returns.
+    #[inline]
+    pub(super) fn position(
+        &self,
+        token: Token,
+        namespace: NamespaceId,
+        key: &[u8],
+    ) -> Option<usize> {
         if token > self.last_token {
             return None;
         }
         let last = self.blocks_up_to(token).checked_sub(1)?;
         if self.separators.is_empty() || self.entries[last].token() != token.0 {
-            return Some(self.handle(last));
+            return Some(last);
         }
-        Some(self.handle(self.locate_in_run(last, token, namespace, key)))
+        Some(self.locate_in_run(last, token, namespace, key))
     }
 
     /// As [`TokenIndex::locate`], where `last` begins with the token itself and the table has
@@ -197,6 +208,20 @@ impl TokenIndex {
         let unit = u32::try_from(offset / BLOCK_UNIT as u64).ok()?;
         let block = self.blocks().binary_search_by_key(&unit, |entry| entry.unit).ok()?;
         (block < self.block_count() && self.handle(block).offset == offset).then_some(block)
+    }
+
+    /// Position of the block that contains the byte at this offset.
+    pub(super) fn block_around(&self, offset: u64) -> Option<usize> {
+        let unit = u32::try_from(offset / BLOCK_UNIT as u64).ok()?;
+        let block = self.entries.partition_point(|entry| entry.unit <= unit).checked_sub(1)?;
+        (block < self.block_count()).then_some(block)
+    }
+
+    /// The tokens that a block may hold, both ends included.
+    pub(super) fn tokens_of(&self, block: usize) -> TokenRange {
+        let is_last = block + 1 == self.block_count();
+        let last = if is_last { self.last_token } else { self.first_token(block + 1) };
+        TokenRange { first: self.first_token(block), last }
     }
 
     /// Positions of the blocks that may hold a token of the range.
@@ -268,12 +293,28 @@ impl TokenIndex {
         if count == 0 || count > BLOCKS_MAX || header.reserved != [0; 8] {
             return Err("the index's header is out of range");
         }
-        let tokens = take(&mut rest, count * 8)?.as_chunks::<8>().0;
-        let units = take(&mut rest, (count + 1) * 4)?.as_chunks::<4>().0;
+        let tokens = take(&mut rest, count * 8)?;
+        let units = take(&mut rest, (count + 1) * 4)?;
         let separators =
             take(&mut rest, header.separator_count as usize * size_of::<SeparatorEntry>())?;
         let keys = take(&mut rest, header.separator_bytes as usize)?;
-        let separators = decode_separators(separators, keys, count)?;
+        let columns = Columns { tokens, units, separators, keys, first_block: 0, first_key: 0 };
+        let index = TokenIndex::from_columns(&columns, Token(header.last_token))?;
+        let bytes = index.bytes(0..count);
+        if bytes.start != 0 || bytes.end.next_multiple_of(SECTOR as u64) != data_len {
+            return Err("the index does not cover the blocks");
+        }
+        Ok(index)
+    }
+
+    /// The index of the blocks in `columns`, which hold no token above `last_token`.
+    pub(super) fn from_columns(
+        columns: &Columns<'_>,
+        last_token: Token,
+    ) -> Result<TokenIndex, Invalid> {
+        let (tokens, units) = (columns.tokens.as_chunks::<8>().0, columns.units.as_chunks::<4>().0);
+        assert!(!tokens.is_empty() && units.len() == tokens.len() + 1);
+        let separators = decode_separators(columns, tokens.len())?;
         let tokens: Box<[u64]> = tokens.iter().map(|token| u64::from_le_bytes(*token)).collect();
         if !tokens.is_sorted() {
             return Err("the index's tokens are out of order");
@@ -282,18 +323,48 @@ impl TokenIndex {
             entries: entries(&tokens, units),
             directory: Directory::new(&tokens),
             separators,
-            last_token: Token(header.last_token),
+            last_token,
         };
-        index.check(data_len)?;
+        index.check()?;
         Ok(index)
     }
 
-    fn check(&self, data_len: u64) -> Result<(), Invalid> {
-        let units = |pair: &[Entry]| (u64::from(pair[0].unit), u64::from(pair[1].unit));
-        let end = u64::from(self.entries[self.block_count()].unit) * BLOCK_UNIT as u64;
-        if self.entries[0].unit != 0 || end.next_multiple_of(SECTOR as u64) != data_len {
-            return Err("the index does not cover the blocks");
+    /// An index with one entry for each `step` blocks.
+    pub(super) fn sample(&self, step: usize) -> TokenIndex {
+        let firsts = || self.blocks().iter().step_by(step);
+        let tokens: Vec<u64> = firsts().map(|entry| entry.token()).collect();
+        let step = u32::try_from(step).expect("a page has few blocks");
+        let separators = self.separators.iter().filter(|it| it.block.is_multiple_of(step));
+        TokenIndex {
+            entries: firsts().chain(self.entries.last()).copied().collect(),
+            separators: separators
+                .map(|it| Separator { block: it.block / step, ..it.clone() })
+                .collect(),
+            last_token: self.last_token,
+            directory: Directory::new(&tokens),
         }
+    }
+
+    /// The block and the key's length of each separator, in order.
+    pub(super) fn separator_sizes(&self) -> impl Iterator<Item = (usize, usize)> {
+        self.separators.iter().map(|separator| (separator.block as usize, separator.key.len()))
+    }
+
+    /// The columns after the tokens, as in the section.
+    pub(super) fn encode_positions(&self) -> Vec<u8> {
+        let units: Vec<[u8; 4]> = self.entries.iter().map(|it| it.unit.to_le_bytes()).collect();
+        let (mut bytes, mut key_end) = (units.into_flattened(), 0);
+        for Separator { block, namespace, key } in &self.separators {
+            key_end += u32::try_from(key.len()).expect("decoded from 32-bit positions");
+            let entry = SeparatorEntry { block: *block, namespace: namespace.0, key_end };
+            bytes.extend_from_slice(bytemuck::bytes_of(&entry));
+        }
+        self.separators.iter().for_each(|separator| bytes.extend_from_slice(&separator.key));
+        bytes
+    }
+
+    fn check(&self) -> Result<(), Invalid> {
+        let units = |pair: &[Entry]| (u64::from(pair[0].unit), u64::from(pair[1].unit));
         let units_max = (RAW_LEN_MAX / BLOCK_UNIT) as u64 + 2;
         let in_order = self.entries.windows(2).all(|pair| {
             let (start, end) = units(pair);
@@ -307,6 +378,20 @@ impl TokenIndex {
         }
         Ok(())
     }
+}
+
+/// The encoded columns of consecutive blocks: of a whole section, or of a page.
+pub(super) struct Columns<'a> {
+    pub(super) tokens: &'a [u8],
+    /// One more than there are blocks.
+    pub(super) units: &'a [u8],
+    /// Without a separator of the first block.
+    pub(super) separators: &'a [u8],
+    pub(super) keys: &'a [u8],
+    /// Position of the first block in the section.
+    pub(super) first_block: usize,
+    /// Position of `keys` among the keys of the section.
+    pub(super) first_key: u32,
 }
 
 /// Builds the searchable columns. `units` has one more element.
@@ -330,22 +415,24 @@ fn take<'a>(bytes: &mut &'a [u8], len: usize) -> Result<&'a [u8], Invalid> {
 }
 
 fn decode_separators(
-    entries: &[u8],
-    keys: &[u8],
+    columns: &Columns<'_>,
     block_count: usize,
 ) -> Result<Box<[Separator]>, Invalid> {
     let mut start = 0;
     let mut separators: Vec<Separator> = Vec::new();
-    for entry in entries.chunks_exact(size_of::<SeparatorEntry>()) {
+    let first_block = u32::try_from(columns.first_block).expect("at most 2^31 blocks");
+    for entry in columns.separators.chunks_exact(size_of::<SeparatorEntry>()) {
         let entry: SeparatorEntry = bytemuck::pod_read_unaligned(entry);
-        let end = entry.key_end as usize;
-        let key = keys.get(start..end).ok_or("a separator's key lies outside the index")?;
+        // Values below the first wrap around, and are out of range then.
+        let block = entry.block.wrapping_sub(first_block);
+        let end = entry.key_end.wrapping_sub(columns.first_key) as usize;
+        let key = columns.keys.get(start..end).ok_or("a separator's key lies outside the index")?;
         let above = separators.last().map_or(0, |before| before.block);
-        if entry.block <= above || entry.block as usize >= block_count {
+        if block <= above || block as usize >= block_count {
             return Err("the separators are out of order");
         }
         let namespace = NamespaceId(entry.namespace);
-        separators.push(Separator { block: entry.block, namespace, key: key.into() });
+        separators.push(Separator { block, namespace, key: key.into() });
         start = end;
     }
     Ok(separators.into_boxed_slice())
@@ -392,6 +479,24 @@ impl IndexBuilder {
     /// Bytes of the separators' keys so far.
     pub(crate) fn separator_bytes(&self) -> usize {
         self.separator_keys.len()
+    }
+
+    /// The index of the blocks so far, which end before `end_unit`.
+    pub(super) fn finish(
+        mut self,
+        end_unit: u32,
+        last_token: Token,
+    ) -> Result<TokenIndex, Invalid> {
+        self.units.push(end_unit);
+        let columns = Columns {
+            tokens: bytemuck::cast_slice(&self.first_tokens),
+            units: bytemuck::cast_slice(&self.units),
+            separators: bytemuck::cast_slice(&self.separators),
+            keys: &self.separator_keys,
+            first_block: 0,
+            first_key: 0,
+        };
+        TokenIndex::from_columns(&columns, last_token)
     }
 
     /// Encodes the section for `offset`; the blocks end before `end_unit`.

@@ -2,8 +2,9 @@
 //!
 //! Invariant: a rebuilt index or filter equals the one that was written, so no key of the table is
 //! missed. If a block is damaged as well, the rebuilt filter matches every key, and the index
-//! cannot be rebuilt: the table cannot be opened. Used only by `table.rs`.
+//! cannot be rebuilt: the table cannot be opened. Used by `table.rs` and `pages.rs`.
 
+use std::ops::Range;
 use std::rc::Rc;
 
 use super::block::{Block, HEADER};
@@ -24,22 +25,28 @@ struct Walk<'a, F> {
     file: &'a F,
     identity: &'a TableIdentity,
     offset: u64,
-    data_len: u64,
-    blocks_left: u32,
+    /// Offset that no block reaches past.
+    end: u64,
+    blocks_left: usize,
     /// The last read, and its offset in the file.
     chunk: Rc<AlignedBuf>,
     chunk_offset: u64,
 }
 
 impl<'a, F: File> Walk<'a, F> {
-    fn new(file: &'a F, identity: &'a TableIdentity, footer: &Footer) -> Walk<'a, F> {
+    fn new(
+        file: &'a F,
+        identity: &'a TableIdentity,
+        bytes: Range<u64>,
+        block_count: usize,
+    ) -> Walk<'a, F> {
         let chunk = Rc::new(AlignedBuf::with_capacity(0));
         Walk {
             file,
             identity,
-            offset: 0,
-            data_len: footer.data_len,
-            blocks_left: footer.block_count,
+            offset: bytes.start,
+            end: bytes.end,
+            blocks_left: block_count,
             chunk,
             chunk_offset: 0,
         }
@@ -65,12 +72,12 @@ impl<'a, F: File> Walk<'a, F> {
 
     /// Loads `len` bytes from the current position into the chunk, and returns their position in it.
     async fn fill(&mut self, len: usize) -> Result<usize> {
-        if len as u64 > self.data_len - self.offset {
+        if len as u64 > self.end - self.offset {
             return Err(self.invalid("a block reaches past the blocks' end"));
         }
         let end = self.chunk_offset + self.chunk.len() as u64;
         if self.offset < self.chunk_offset || self.offset + len as u64 > end {
-            let left = usize::try_from(self.data_len - self.offset).unwrap_or(usize::MAX);
+            let left = usize::try_from(self.end - self.offset).unwrap_or(usize::MAX);
             let want = len.max(WALK_READ.min(left));
             let (buf, at) = read_span(self.file, self.identity, self.offset, want).await?;
             self.chunk = Rc::new(buf);
@@ -96,7 +103,33 @@ pub(super) async fn index<F: File>(
     identity: &TableIdentity,
     footer: &Footer,
 ) -> Result<TokenIndex> {
-    let mut walk = Walk::new(file, identity, footer);
+    let mut walk = Walk::new(file, identity, 0..footer.data_len, footer.block_count as usize);
+    let builder = collect(&mut walk).await?;
+    let offset = footer.index_offset();
+    let section =
+        builder.encode(unit(walk.offset), Token(footer.last_token), identity.salt, offset);
+    TokenIndex::decode(&section, identity.salt, offset, footer.data_len)
+        .map_err(|what| corrupt(&identity.path, offset, what))
+}
+
+/// Rebuilds the page of the index that lists the `block_count` blocks in `bytes`.
+///
+/// # Errors
+/// `Corrupt` when one of the blocks is damaged too.
+pub(super) async fn page<F: File>(
+    file: &F,
+    identity: &TableIdentity,
+    bytes: Range<u64>,
+    block_count: usize,
+    last_token: Token,
+) -> Result<TokenIndex> {
+    let mut walk = Walk::new(file, identity, bytes, block_count);
+    let builder = collect(&mut walk).await?;
+    builder.finish(unit(walk.offset), last_token).map_err(|what| walk.invalid(what))
+}
+
+/// Collects the index entries of all blocks of the walk.
+async fn collect<F: File>(walk: &mut Walk<'_, F>) -> Result<IndexBuilder> {
     let mut builder = IndexBuilder::default();
     let mut before: PreviousKey = None;
     loop {
@@ -108,11 +141,7 @@ pub(super) async fn index<F: File>(
         let last = block.record(block.len() - 1);
         before = Some((last.token, last.namespace, last.key.to_vec()));
     }
-    let offset = footer.index_offset();
-    let section =
-        builder.encode(unit(walk.offset), Token(footer.last_token), identity.salt, offset);
-    TokenIndex::decode(&section, identity.salt, offset, footer.data_len)
-        .map_err(|what| corrupt(&identity.path, offset, what))
+    Ok(builder)
 }
 
 fn unit(offset: u64) -> u32 {
@@ -140,7 +169,7 @@ pub(super) async fn filter<F: File>(
     let bits = footer.filter_len.saturating_mul(8) / footer.record_count;
     let bits = u32::try_from(bits.clamp(4, 32)).expect("clamped");
     let mut filter = BlockedBloom::with_capacity(key_count, bits);
-    let mut walk = Walk::new(file, identity, footer);
+    let mut walk = Walk::new(file, identity, 0..footer.data_len, footer.block_count as usize);
     loop {
         match walk.next().await {
             Ok(Some(block)) => {

@@ -2,13 +2,14 @@
 //!
 //! Invariant: returns every block that may hold a token of the range, in order, each once; the
 //! records at either end may lie outside the range ([`Block::iter_range`] skips them). A long block
-//! is read separately, in parts. Used by compaction, export, Merkle leaves and scrub.
+//! is read separately, in parts. An evicted index is read page by page. Used by compaction, export, Merkle leaves and scrub.
 
 use std::ops::Range;
 use std::rc::Rc;
 
 use super::block::Block;
 use super::format::BlockHandle;
+use super::index::TokenIndex;
 use super::long::SHORT_BLOCK_MAX;
 use super::table::Table;
 use crate::buffer::AlignedBuf;
@@ -33,6 +34,8 @@ struct Chunk {
 pub(crate) struct SuspendedScan {
     next_block: usize,
     chunk: Option<Chunk>,
+    /// The current page of an evicted index.
+    page: Option<IndexPart>,
 }
 
 impl SuspendedScan {
@@ -43,7 +46,31 @@ impl SuspendedScan {
 
     /// Bytes of memory.
     pub(crate) fn bytes(&self) -> usize {
-        self.chunk.as_ref().map_or(0, |chunk| chunk.buf.capacity())
+        let page = self.page.as_ref().map_or(0, |page| page.index.size());
+        page + self.chunk.as_ref().map_or(0, |chunk| chunk.buf.capacity())
+    }
+}
+
+/// The whole index of a table, or one page of it.
+#[derive(Clone, Debug)]
+struct IndexPart {
+    index: Rc<TokenIndex>,
+    /// Position of its first block in the whole index.
+    first_block: usize,
+    is_page: bool,
+}
+
+impl IndexPart {
+    fn blocks(&self) -> Range<usize> {
+        self.first_block..self.first_block + self.index.block_count()
+    }
+
+    fn first_token(&self, block: usize) -> Token {
+        self.index.first_token(block - self.first_block)
+    }
+
+    fn handle(&self, block: usize) -> BlockHandle {
+        self.index.handle(block - self.first_block)
     }
 }
 
@@ -51,7 +78,10 @@ impl SuspendedScan {
 #[derive(Debug)]
 pub struct TableScan<F> {
     table: Rc<Table<F>>,
+    range: TokenRange,
+    /// The remaining blocks. An end whose page is not loaded yet is rounded out to that page.
     blocks: Range<usize>,
+    part: Option<IndexPart>,
     read_size: usize,
     chunk: Option<Chunk>,
 }
@@ -61,8 +91,16 @@ impl<F: File> TableScan<F> {
     /// bytes (at least one block each).
     #[must_use]
     pub fn new(table: Rc<Table<F>>, range: TokenRange, read_size: usize) -> TableScan<F> {
-        let blocks = table.index().touching(range);
-        TableScan { table, blocks, read_size, chunk: None }
+        let part =
+            table.whole_index().map(|index| IndexPart { index, first_block: 0, is_page: false });
+        let blocks = match &part {
+            Some(part) => part.index.touching(range),
+            None => {
+                let touched = table.pages().top().touching(range);
+                table.pages().first_block(touched.start)..table.pages().first_block(touched.end)
+            }
+        };
+        TableScan { table, range, blocks, part, read_size, chunk: None }
     }
 
     /// Bytes of the remaining blocks.
@@ -81,12 +119,13 @@ impl<F: File> TableScan<F> {
     /// The next block, or `None` at the end.
     ///
     /// # Errors
-    /// `Corrupt` for a damaged block, else file errors. State: the block is skipped, and the next
-    /// call continues after it, so that a scrub can report all damage; a caller that needs every
-    /// record must stop.
+    /// `Corrupt` for a damaged block, else file errors. State: the block is skipped, or all blocks
+    /// of an unreadable page of the index. The next call continues after them, so that a scrub can
+    /// report all damage; a caller that needs every record must stop.
     pub async fn next_block(&mut self) -> Result<Option<Block>> {
+        self.load_part().await?;
         let Some(block) = self.blocks.next() else { return Ok(None) };
-        let handle = self.table.index().handle(block);
+        let handle = self.part_of(block).expect("loaded just now").handle(block);
         if handle.len > SHORT_BLOCK_MAX {
             return self.table.read_block(handle).await.map(Some);
         }
@@ -102,16 +141,37 @@ impl<F: File> TableScan<F> {
     }
 
     /// Skips the blocks that the index shows to end before `token`, or before its key `after`.
-    pub(crate) fn seek(&mut self, token: Token, after: Option<(NamespaceId, &[u8])>) {
-        let index = self.table.index();
-        let located = after.and_then(|(namespace, key)| index.locate(token, namespace, key));
-        if let Some(block) = located.and_then(|handle| index.block_at(handle.offset)) {
-            self.blocks.start = block.clamp(self.blocks.start, self.blocks.end);
+    ///
+    /// # Errors
+    /// As [`TableScan::next_block`], for a page of the index.
+    pub(crate) async fn seek(
+        &mut self,
+        token: Token,
+        after: Option<(NamespaceId, &[u8])>,
+    ) -> Result<()> {
+        let position = |index: &TokenIndex| {
+            after.and_then(|(namespace, key)| index.position(token, namespace, key))
+        };
+        if self.part.is_none() {
+            let pages = self.table.pages();
+            if let Some(page) = position(pages.top()) {
+                self.blocks.start =
+                    pages.first_block(page).clamp(self.blocks.start, self.blocks.end);
+            }
+            self.load_part().await?;
+        }
+        let Some(part) = self.part.as_ref().filter(|_| !self.blocks.is_empty()) else {
+            return Ok(());
+        };
+        if let Some(block) = position(&part.index) {
+            self.blocks.start =
+                (part.first_block + block).clamp(self.blocks.start, self.blocks.end);
         }
         // A long block contains a single record.
         let is_passed =
-            |block| index.handle(block).len > SHORT_BLOCK_MAX && index.first_token(block) < token;
+            |block| part.handle(block).len > SHORT_BLOCK_MAX && part.first_token(block) < token;
         self.blocks.start += usize::from(self.position().is_some_and(is_passed));
+        Ok(())
     }
 
     /// Position in the index of the next block, or `None` at the end.
@@ -119,9 +179,13 @@ impl<F: File> TableScan<F> {
         self.blocks.clone().next()
     }
 
-    /// First token of the next block, or `None` at the end.
+    /// First token of the next block, or of its page if that is not loaded; `None` at the end.
     pub(crate) fn next_token(&self) -> Option<Token> {
-        self.position().map(|block| self.table.index().first_token(block))
+        let block = self.position()?;
+        Some(match self.part_of(block) {
+            Some(part) => part.first_token(block),
+            None => self.table.pages().top().first_token(self.table.pages().page_of(block)),
+        })
     }
 
     /// Changes the size of later reads.
@@ -134,7 +198,8 @@ impl<F: File> TableScan<F> {
         let next_block = self.blocks.start;
         let is_needed =
             current.is_some_and(Block::is_shared) || self.chunk_of(next_block).is_some();
-        SuspendedScan { next_block, chunk: self.chunk.filter(|_| is_needed) }
+        let page = self.part.filter(|part| part.is_page);
+        SuspendedScan { next_block, chunk: self.chunk.filter(|_| is_needed), page }
     }
 
     /// Skips ahead to where another scan of the same table was suspended.
@@ -142,6 +207,46 @@ impl<F: File> TableScan<F> {
         debug_assert!(suspended.next_block >= self.blocks.start);
         self.blocks = suspended.next_block..self.blocks.end.max(suspended.next_block);
         self.chunk = suspended.chunk;
+        let page = suspended.page.filter(|page| page.blocks().contains(&suspended.next_block));
+        if let Some(page) = page.filter(|_| self.part_of(suspended.next_block).is_none()) {
+            self.enter(page);
+        }
+    }
+
+    fn part_of(&self, block: usize) -> Option<&IndexPart> {
+        self.part.as_ref().filter(|part| part.blocks().contains(&block))
+    }
+
+    /// Reads the page of the index that lists the next block, if necessary. Skips an unreadable one.
+    async fn load_part(&mut self) -> Result<()> {
+        if self.blocks.is_empty() || self.part_of(self.blocks.start).is_some() {
+            return Ok(());
+        }
+        let pages = self.table.pages();
+        let page = pages.page_of(self.blocks.start);
+        match Box::pin(self.table.read_page(page)).await {
+            Ok(index) => {
+                pages.share(page, &index);
+                let first_block = pages.first_block(page);
+                self.enter(IndexPart { index, first_block, is_page: true });
+                Ok(())
+            }
+            Err(error) => {
+                self.blocks.start = pages.first_block(page + 1).min(self.blocks.end);
+                Err(error)
+            }
+        }
+    }
+
+    /// Continues with the page of the next block, without its blocks outside the range.
+    fn enter(&mut self, part: IndexPart) {
+        debug_assert!(part.blocks().contains(&self.blocks.start));
+        let touched = part.index.touching(self.range);
+        self.blocks.start = self.blocks.start.max(part.first_block + touched.start);
+        if touched.end < part.index.block_count() {
+            self.blocks.end = (part.first_block + touched.end).max(self.blocks.start);
+        }
+        self.part = Some(part);
     }
 
     fn chunk_of(&self, block: usize) -> Option<&Chunk> {
@@ -150,11 +255,11 @@ impl<F: File> TableScan<F> {
 
     /// Reads as many whole blocks as fit the read size, starting with this one.
     async fn read(&self, block: usize, handle: BlockHandle) -> Result<Chunk> {
-        let index = self.table.index();
+        let part = self.part_of(block).expect("its handle is known");
         let mut end = block + 1;
         let mut len = handle.len as usize;
-        while end < self.blocks.end {
-            let next = index.handle(end).len as usize;
+        while end < self.blocks.end.min(part.blocks().end) {
+            let next = part.handle(end).len as usize;
             if len + next > self.read_size || next > SHORT_BLOCK_MAX as usize {
                 break;
             }

@@ -1,10 +1,15 @@
-//! An open table: filter and index in memory, blocks on the device.
+//! An open table: filter and index in memory as far as they fit, blocks on the device.
 //!
 //! Invariant: a point lookup reads exactly one block, and none where the filter excludes the key.
 //! Pure code decides what to read ([`Table::may_contain`], [`Table::locate`]); one await fetches
 //! the block; pure code searches it. Damage is `Corrupt`, which means unknown, never absent.
+//!
+//! A shard may evict the descriptor, the filter and the index of its tables. So the engine does not
+//! call the public methods that depend on them being there: `file`, `filter`, `index`, `locate`,
+//! `handle_at`, `bytes_touching`, `bytes_inside` and `get`.
 
 use std::ops::Range;
+use std::rc::Rc;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesOrdered;
@@ -18,7 +23,9 @@ use super::format::{
 };
 use super::index::TokenIndex;
 use super::long::{HEAD_SIZE_MAX, Head, PART_SIZE, SHORT_BLOCK_MAX, YieldOnce};
+use super::pages::Pages;
 use super::rebuild;
+use super::resident::{IndexResidency, MemoryAccount, PartSizes, Residency, Resident};
 use crate::buffer::AlignedBuf;
 use crate::disk::File;
 use crate::error::Result;
@@ -44,8 +51,16 @@ pub struct Table<F> {
     alignment: usize,
     identity: TableIdentity,
     meta: TableMeta,
-    filter: BlockedBloom,
-    index: TokenIndex,
+    resident: Resident,
+}
+
+/// The result of a lookup in the part of an index that is in memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Located {
+    /// The block, or `None` if the table has none that matches.
+    Block(Option<BlockHandle>),
+    /// This page of the index has the answer.
+    Page(usize),
 }
 
 impl<F: File> Table<F> {
@@ -57,13 +72,15 @@ impl<F: File> Table<F> {
     /// `Corrupt` when footer, partitions, or what a rebuild needs are damaged; `Mismatch` when it
     /// is another table or a newer format; else file errors. Nothing is changed.
     pub async fn open(file: F, identity: TableIdentity) -> Result<Table<F>> {
-        Table::open_from(TableFile::Owned(file), identity).await
+        Table::open_from(TableFile::Owned(file), identity, None).await
     }
 
-    /// As [`Table::open`], for a file that may belong to a cache.
+    /// As [`Table::open`], for a file that may belong to a cache. With an `account`, the filter and
+    /// the index can be evicted.
     pub(crate) async fn open_from(
         table_file: TableFile<F>,
         identity: TableIdentity,
+        account: Option<&MemoryAccount>,
     ) -> Result<Table<F>> {
         let open = table_file.open().await?;
         let file = &*open;
@@ -73,25 +90,23 @@ impl<F: File> Table<F> {
         let partitions = decode_partitions(&bytes, identity.salt, footer.partitions_offset())
             .map_err(|what| corrupt(&identity.path, footer.partitions_offset(), what))?;
         let bytes = read(footer.index_offset(), footer.index_len).await?;
-        let index = match decode_index(&bytes, &footer, identity.salt) {
-            Ok(index) => index,
+        let (index, pages) = match decode_index(&bytes, &footer, identity.salt) {
+            Ok(index) => {
+                let pages = account.map(|_| Pages::new(&index, &bytes, footer.index_offset()));
+                (index, pages)
+            }
             Err(what) => {
                 warn(&identity, footer.index_offset(), what);
-                rebuild::index(file, &identity, &footer).await?
+                (rebuild::index(file, &identity, &footer).await?, None)
             }
         };
-        let bytes = read(footer.filter_offset(), footer.filter_len).await?;
-        let filter = match decode_filter(&bytes, &footer, identity.salt) {
-            Ok(filter) => filter,
-            Err(what) => {
-                warn(&identity, footer.filter_offset(), what);
-                rebuild::filter(file, &identity, &footer).await?
-            }
-        };
-        let meta = TableMeta::new(&footer, partitions);
-        let alignment = file.alignment();
+        drop(bytes);
+        let filter = read_filter(file, &identity, &footer).await?;
+        let other_bytes = size_of_val(&*partitions) + size_of::<Table<F>>();
+        let resident = Resident::new(filter, index, pages, account, other_bytes);
+        let (meta, alignment) = (TableMeta::new(&footer, partitions), file.alignment());
         drop(open);
-        Ok(Table { file: table_file, alignment, identity, meta, filter, index })
+        Ok(Table { file: table_file, alignment, identity, meta, resident })
     }
 
     /// Properties of the table that are known without reading blocks.
@@ -131,22 +146,58 @@ impl<F: File> Table<F> {
     /// The index, for planning by bytes and blocks.
     #[must_use]
     pub fn index(&self) -> &TokenIndex {
-        &self.index
+        self.resident.index.fixed()
     }
 
     /// The filter.
     #[must_use]
     pub fn filter(&self) -> &BlockedBloom {
-        &self.filter
+        self.resident.filter.fixed()
     }
 
     /// Bytes of memory that the open table holds.
     #[must_use]
     pub fn memory(&self) -> usize {
-        self.filter.size()
-            + self.index.size()
-            + size_of_val(&*self.meta.partitions)
-            + size_of::<Table<F>>()
+        self.resident.bytes()
+    }
+
+    /// Which parts are in memory.
+    pub(crate) fn residency(&self) -> Residency {
+        self.resident.residency()
+    }
+
+    /// Bytes of the parts that can be evicted.
+    pub(crate) fn part_sizes(&self) -> PartSizes {
+        self.resident.sizes()
+    }
+
+    /// Frees the parts that `kept` does not include.
+    pub(crate) fn evict(&self, kept: Residency) {
+        self.resident.evict(kept);
+    }
+
+    /// Reads the parts of `wanted` that are not in memory.
+    ///
+    /// # Errors
+    /// `Corrupt` when the footer or the index is damaged, else file errors. State: lookups still
+    /// work.
+    pub(crate) async fn load(&self, wanted: Residency) -> Result<()> {
+        let (file, identity) = (&*self.file.open().await?, &self.identity);
+        let footer = read_footer(file, identity).await?;
+        if wanted.has_filter && !self.residency().has_filter {
+            self.resident.set_filter(read_filter(file, identity, &footer).await?);
+        }
+        if wanted.index > self.residency().index {
+            let offset = footer.index_offset();
+            let bytes = read_section(file, identity, offset, footer.index_len).await?;
+            let index = decode_index(&bytes, &footer, identity.salt)
+                .map_err(|what| corrupt(&identity.path, offset, what))?;
+            self.resident.set_index(index);
+            if wanted.index < IndexResidency::Whole {
+                self.evict(Residency { has_filter: true, ..wanted });
+            }
+        }
+        Ok(())
     }
 
     /// Whether the table may hold a key with this token. False is certain.
@@ -155,44 +206,103 @@ impl<F: File> Table<F> {
     pub fn may_contain(&self, token: Token) -> bool {
         self.meta.first_token <= token
             && token <= self.meta.last_token
-            && self.filter.may_contain(token)
+            && self.resident.filter.with(|filter| filter.may_contain(token)).unwrap_or(true)
     }
 
     /// Prefetches the memory that [`Table::may_contain`] will read.
     #[inline]
     pub fn prefetch(&self, token: Token) {
-        self.filter.prefetch(token);
+        self.resident.filter.with(|filter| filter.prefetch(token));
     }
 
     /// Prefetches the memory that [`Table::locate`] reads first.
     #[inline]
     pub(crate) fn prefetch_directory(&self, token: Token) {
-        self.index.prefetch_directory(token);
+        self.resident.index.with(|index| index.prefetch_directory(token));
     }
 
     /// Prefetches the memory that it reads then.
     #[inline]
     pub(crate) fn prefetch_index(&self, token: Token) {
-        self.index.prefetch_entries(token);
+        self.resident.index.with(|index| index.prefetch_entries(token));
     }
 
     /// The one block that may hold the key. `None` when the token lies outside the table.
     #[inline]
     #[must_use]
     pub fn locate(&self, token: Token, namespace: NamespaceId, key: &[u8]) -> Option<BlockHandle> {
-        self.index.locate(token, namespace, key)
+        self.index().locate(token, namespace, key)
+    }
+
+    /// As [`Table::locate`], for an index that may be evicted.
+    #[inline]
+    pub(crate) fn find(&self, token: Token, namespace: NamespaceId, key: &[u8]) -> Located {
+        match self.resident.index.with(|index| index.locate(token, namespace, key)) {
+            Some(handle) => Located::Block(handle),
+            None => self.find_page(token, namespace, key),
+        }
+    }
+
+    #[cold]
+    fn find_page(&self, token: Token, namespace: NamespaceId, key: &[u8]) -> Located {
+        let page = self.pages().top().position(token, namespace, key);
+        page.map_or(Located::Block(None), Located::Page)
+    }
+
+    /// As [`Table::handle_at`], for an index that may be evicted.
+    pub(crate) fn find_offset(&self, offset: u64) -> Located {
+        match self.whole_index() {
+            Some(index) => Located::Block(index.handle_at(offset)),
+            None => {
+                self.pages().top().block_around(offset).map_or(Located::Block(None), Located::Page)
+            }
+        }
+    }
+
+    /// The index, unless it is evicted.
+    pub(super) fn whole_index(&self) -> Option<Rc<TokenIndex>> {
+        self.resident.index.with(Rc::clone)
+    }
+
+    /// The pages of an index that is or was evicted.
+    pub(super) fn pages(&self) -> &Pages {
+        self.resident.pages().expect("only an index with pages is evicted")
+    }
+
+    /// Reads the page of the index that [`Located::Page`] names.
+    ///
+    /// # Errors
+    /// `Corrupt` when the page is damaged and cannot be rebuilt, else file errors.
+    pub(crate) async fn read_page(&self, page: usize) -> Result<Rc<TokenIndex>> {
+        if let Some(index) = self.pages().in_memory(page) {
+            return Ok(index);
+        }
+        let index = self.pages().read(&*self.file.open().await?, &self.identity, page).await?;
+        self.resident.update_account();
+        Ok(index)
+    }
+
+    /// The tokens that damage at this offset may affect: those of a block or of a page of the index.
+    /// While the index is evicted, a block counts as its whole page.
+    pub(crate) fn tokens_at(&self, offset: u64) -> Option<TokenRange> {
+        let page = self.resident.pages().and_then(|pages| pages.page_damaged_at(offset));
+        if let (None, Some(index)) = (page, self.whole_index()) {
+            return index.block_at(offset).map(|block| index.tokens_of(block));
+        }
+        let top = self.pages().top();
+        page.or_else(|| top.block_around(offset)).map(|page| top.tokens_of(page))
     }
 
     /// The block that begins at this offset, if one does: for warm lists.
     #[must_use]
     pub fn handle_at(&self, offset: u64) -> Option<BlockHandle> {
-        self.index.handle_at(offset)
+        self.index().handle_at(offset)
     }
 
     /// Bytes of the blocks that may hold tokens of the range, as stored.
     #[must_use]
     pub fn bytes_touching(&self, range: TokenRange) -> u64 {
-        let bytes = self.index.bytes(self.index.touching(range));
+        let bytes = self.index().bytes(self.index().touching(range));
         bytes.end - bytes.start
     }
 
@@ -200,9 +310,26 @@ impl<F: File> Table<F> {
     /// pages: may be punched when the range has been consumed.
     #[must_use]
     pub fn bytes_inside(&self, range: TokenRange) -> Range<u64> {
-        let bytes = self.index.bytes(self.index.inside(range));
-        let start = bytes.start.next_multiple_of(PUNCH_UNIT);
-        start..(bytes.end - bytes.end % PUNCH_UNIT).max(start)
+        bytes_inside(self.index(), range)
+    }
+
+    /// File range to punch when the tokens of `gone` are consumed, and those before `fresh` were
+    /// punched earlier. While the index is evicted, it covers only whole pages of the index.
+    pub(crate) fn bytes_to_punch(&self, gone: TokenRange, fresh: Token) -> Range<u64> {
+        let whole = self.whole_index();
+        let finest = whole.as_deref().unwrap_or_else(|| self.pages().top());
+        let mut bytes = bytes_inside(finest, gone);
+        if gone.first < fresh {
+            // The index may have been evicted when the earlier tokens were punched.
+            let evicted = self.resident.pages().filter(|pages| pages.was_evicted.get());
+            let coarsest = evicted.map_or(finest, Pages::top);
+            let before = TokenRange { first: gone.first, last: Token(fresh.0 - 1) };
+            let punched = bytes_inside(coarsest, before);
+            if !punched.is_empty() {
+                bytes.start = bytes.start.max(punched.end);
+            }
+        }
+        bytes
     }
 
     /// The read that contains a block: offset and length, extended to the device's units.
@@ -324,6 +451,28 @@ impl<F: File> Table<F> {
         let Some(handle) = self.locate(token, namespace, key) else { return Ok(None) };
         let block = self.read_block(handle).await?;
         Ok(block.get(token, namespace, key).map(|record| record.to_owned()))
+    }
+}
+
+fn bytes_inside(index: &TokenIndex, range: TokenRange) -> Range<u64> {
+    let bytes = index.bytes(index.inside(range));
+    let start = bytes.start.next_multiple_of(PUNCH_UNIT);
+    start..(bytes.end - bytes.end % PUNCH_UNIT).max(start)
+}
+
+/// Reads the filter, or rebuilds it if it is damaged.
+async fn read_filter<F: File>(
+    file: &F,
+    identity: &TableIdentity,
+    footer: &Footer,
+) -> Result<BlockedBloom> {
+    let bytes = read_section(file, identity, footer.filter_offset(), footer.filter_len).await?;
+    match decode_filter(&bytes, footer, identity.salt) {
+        Ok(filter) => Ok(filter),
+        Err(what) => {
+            warn(identity, footer.filter_offset(), what);
+            rebuild::filter(file, identity, footer).await
+        }
     }
 }
 

@@ -1,6 +1,7 @@
 //! Tests of whole tables: written records are found, and damage is detected.
 
 mod long;
+mod pages;
 
 use std::rc::Rc;
 

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use super::residency::TableMemory;
 use crate::disk::{Disk, File};
 use crate::sstable::{FileCache, Table, TableId};
 
@@ -16,24 +17,45 @@ pub struct TableLimits {
     /// Most descriptors that are open for finished tables, at least 1. Other tables are opened on
     /// demand. Flush and compaction need one more descriptor each.
     pub open_files_max: usize,
+    /// Bytes for filters and indexes. Beyond this they take memory from the block cache, so that
+    /// both together stay within the sum of their budgets. What still does not fit is evicted.
+    pub memory_size: usize,
 }
 
 impl Default for TableLimits {
     fn default() -> TableLimits {
-        TableLimits { open_files_max: usize::MAX }
+        TableLimits { open_files_max: usize::MAX, memory_size: usize::MAX }
     }
+}
+
+/// The descriptors and the memory of a shard's tables.
+pub(super) struct Resources<F> {
+    pub(super) files: Rc<FileCache<F>>,
+    pub(super) memory: TableMemory,
 }
 
 /// What a shard's tables are opened with.
 #[derive(Clone)]
 pub(crate) struct TablePool<F> {
-    pub(super) files: Rc<FileCache<F>>,
+    pub(super) resources: Rc<Resources<F>>,
     /// Tables that an earlier instance of the shard may still read.
     pub(super) inherited: BTreeMap<TableId, Rc<Table<F>>>,
 }
 
 impl<F: File> TablePool<F> {
-    pub(crate) fn new<D: Disk<File = F>>(disk: &D, limits: TableLimits) -> TablePool<F> {
-        TablePool { files: FileCache::new(disk, limits.open_files_max), inherited: BTreeMap::new() }
+    pub(crate) fn new<D: Disk<File = F>>(
+        disk: &D,
+        limits: TableLimits,
+        cache_size: usize,
+    ) -> TablePool<F> {
+        let files = FileCache::new(disk, limits.open_files_max);
+        let memory = TableMemory::new(limits.memory_size, cache_size);
+        TablePool { resources: Rc::new(Resources { files, memory }), inherited: BTreeMap::new() }
+    }
+
+    /// Bytes of memory of all tables.
+    #[cfg(all(test, feature = "sim"))]
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.resources.memory.account().get()
     }
 }

@@ -14,27 +14,27 @@ use std::rc::{Rc, Weak};
 use futures_util::StreamExt;
 use futures_util::lock::Mutex;
 
-use super::edit::{Consumed, TableSetEdit};
+use super::edit::{Consumed, TableSetEdit, TableSummary};
 use super::layout::Layout;
 use super::manifest::{Manifest, Owner};
 use super::metadata::{EditMetadata, Lost};
-use super::pool::TablePool;
+use super::pool::{Resources, TablePool};
 use super::ranges::Ranges;
+use super::residency::Arrival;
 use super::set::{LiveTable, TableSet};
 use crate::disk::{Disk, File, OpenMode};
 use crate::error::{Error, Result};
 use crate::log::Lsn;
 use crate::model::{Token, TokenRange};
-use crate::sstable::{FileCache, Table, TableFile, TableId, TableIdentity, file_salt};
+use crate::sstable::format::SECTOR;
+use crate::sstable::{Table, TableFile, TableId, TableIdentity, file_salt};
 
 /// Directory of the tables inside a shard's directory.
 pub const TABLE_DIR: &str = "table";
-/// Tables opened at the same time.
+/// Most tables opened at the same time.
 const OPENS_IN_FLIGHT: usize = 16;
 /// Suffix of a quarantined table's file name.
 const QUARANTINED: &str = ".damaged";
-/// Ranges are freed in whole blocks of the file system, in bytes.
-const PUNCH_UNIT: u64 = 4096;
 
 /// What to free once no reader can reach it. In the order of the edits.
 enum Garbage<F> {
@@ -67,8 +67,8 @@ struct Inner<D: Disk> {
     disk: D,
     dir: PathBuf,
     owner: Owner,
-    /// Without it, each table keeps its file open.
-    files: Option<Rc<FileCache<D::File>>>,
+    /// Without it, each table keeps its file open, and its filter and index in memory.
+    resources: Option<Rc<Resources<D::File>>>,
     current: RefCell<Rc<TableSet<D::File>>>,
     manifest: Mutex<Manifest<D>>,
     next_table: Cell<u64>,
@@ -147,7 +147,7 @@ impl<D: Disk> Tables<D> {
         owner: Owner,
         pool: Option<&TablePool<D::File>>,
     ) -> Result<Tables<D>> {
-        let files = pool.map(|pool| &pool.files);
+        let resources = pool.map(|pool| &*pool.resources);
         let inherited = |id| pool.and_then(|pool| pool.inherited.get(&id));
         let (mut manifest, mut layout) = Manifest::open(disk.clone(), dir, owner).await?;
         let table_dir = dir.join(TABLE_DIR);
@@ -165,12 +165,16 @@ impl<D: Disk> Tables<D> {
                     let (identity, size) = (identity(table_dir, owner, id), entry.summary.size);
                     let table = match inherited(id).filter(|_| is_there) {
                         Some(table) => Ok(Rc::clone(table)),
-                        None => open_table(disk, files, identity, Some(size)).await,
+                        None => open_table(disk, resources, identity, Some(size)).await,
                     };
                     (entry, is_there, table)
                 }
             });
-            let mut opens = futures_util::stream::iter(opens).buffer_unordered(OPENS_IN_FLIGHT);
+            let largest = layout.entries().map(|entry| section_bytes_max(&entry.summary)).max();
+            let fitting =
+                resources.zip(largest).map(|(it, bytes)| it.memory.concurrent_opens(bytes));
+            let in_flight = fitting.unwrap_or(OPENS_IN_FLIGHT).min(OPENS_IN_FLIGHT);
+            let mut opens = futures_util::stream::iter(opens).buffer_unordered(in_flight);
             let mut opened = BTreeMap::new();
             while let Some((entry, is_there, table)) = opens.next().await {
                 match table {
@@ -223,6 +227,7 @@ impl<D: Disk> Tables<D> {
             Tables::start(disk, dir, owner, pool, manifest, TableSet::new(layout, &opened));
         tables.inner.garbage.replace(in_use);
         tables.free_ranges_after_open();
+        while tables.balance_memory().await {}
         Ok(tables)
     }
 
@@ -240,7 +245,7 @@ impl<D: Disk> Tables<D> {
                 disk,
                 dir: dir.to_owned(),
                 owner,
-                files: pool.map(|pool| Rc::clone(&pool.files)),
+                resources: pool.map(|pool| Rc::clone(&pool.resources)),
                 next_table: Cell::new(layout.next_table),
                 next_order: Cell::new(layout.next_order),
                 current: RefCell::new(Rc::new(set)),
@@ -287,9 +292,25 @@ impl<D: Disk> Tables<D> {
         });
         let tables = set.tables().map(|live| Rc::clone(live.table())).chain(removed);
         TablePool {
-            files: self.inner.files.clone().expect("a shard's tables have a pool"),
+            resources: Rc::clone(self.resources()),
             inherited: tables.map(|table| (table.id(), table)).collect(),
         }
+    }
+
+    fn resources(&self) -> &Rc<Resources<D::File>> {
+        self.inner.resources.as_ref().expect("a shard's tables have a pool")
+    }
+
+    /// Evicts filters and indexes that no longer fit, and loads some that fit again. Returns whether
+    /// there may be more to load.
+    pub(crate) async fn balance_memory(&self) -> bool {
+        let Some(resources) = &self.inner.resources else { return false };
+        resources.memory.balance(self.current()).await
+    }
+
+    /// Bytes that filters and indexes leave for the block cache.
+    pub(crate) fn cache_budget(&self) -> usize {
+        self.resources().memory.cache_budget()
     }
 
     /// The disk.
@@ -330,7 +351,7 @@ impl<D: Disk> Tables<D> {
     /// # Errors
     /// `Corrupt` when it does not read back, else disk errors.
     pub async fn open_file(&self, id: TableId) -> Result<Rc<Table<D::File>>> {
-        open_table(&self.inner.disk, self.inner.files.as_ref(), self.identity(id), None).await
+        open_table(&self.inner.disk, self.inner.resources.as_deref(), self.identity(id), None).await
     }
 
     /// Makes the names of new tables durable: before the edit that names them.
@@ -416,6 +437,9 @@ impl<D: Disk> Tables<D> {
         *inner.current.borrow_mut() = Rc::clone(&after);
         self.note_garbage(&before, &after, &edit);
         drop(before);
+        if let Some(resources) = &inner.resources {
+            resources.memory.shed(&after);
+        }
         // The manifest's content is certain again, and names none of these.
         let doubtful = inner.doubtful.take();
         drop(manifest);
@@ -562,16 +586,23 @@ fn identity(table_dir: &Path, owner: Owner, id: TableId) -> TableIdentity {
     TableIdentity { id, salt, path: table_dir.join(id.file_name()) }
 }
 
+/// An upper estimate of a table's filter and index: 4 bytes per record, and 12 per block.
+fn section_bytes_max(summary: &TableSummary) -> u64 {
+    let blocks = summary.record_count.min(summary.size / SECTOR as u64);
+    summary.record_count.saturating_mul(4).saturating_add(blocks * 12)
+}
+
+/// Opens a table whose `size` is in the manifest, or else one that was just written.
 async fn open_table<D: Disk>(
     disk: &D,
-    files: Option<&Rc<FileCache<D::File>>>,
+    resources: Option<&Resources<D::File>>,
     identity: TableIdentity,
     size: Option<u64>,
 ) -> Result<Rc<Table<D::File>>> {
     let path = identity.path.clone();
     let opening = async {
-        let file = match files {
-            Some(files) => files.file(path.clone()),
+        let file = match resources {
+            Some(resources) => resources.files.file(path.clone()),
             None => TableFile::Owned(disk.open(&path, OpenMode::Write).await?),
         };
         let len = file.open().await?.len().await?;
@@ -591,7 +622,12 @@ async fn open_table<D: Disk>(
         let what = format!("the file has {len} bytes, but the manifest records {size}");
         return Err(Error::corrupt(path, len.min(size), what));
     }
-    Table::open_from(file, identity).await.map(Rc::new)
+    let memory = resources.map(|resources| &resources.memory);
+    let table = Table::open_from(file, identity, memory.map(|memory| memory.account())).await?;
+    if let Some(memory) = memory {
+        memory.admit(&table, if size.is_some() { Arrival::Recovered } else { Arrival::Written });
+    }
+    Ok(Rc::new(table))
 }
 
 /// `range`, with the consumed tokens just before it: the block at the boundary is consumed as a whole.
@@ -607,13 +643,7 @@ fn with_gone_before(live: &Ranges, span: TokenRange, range: TokenRange) -> Token
 /// Frees the bytes of a consumed range, in whole file system blocks; those before `fresh` were
 /// freed earlier.
 async fn punch<F: File>(table: &Table<F>, gone: TokenRange, fresh: Token) {
-    let bytes = table.bytes_inside(gone);
-    let mut start = bytes.start.next_multiple_of(PUNCH_UNIT);
-    if gone.first < fresh {
-        let before = TokenRange { first: gone.first, last: Token(fresh.0 - 1) };
-        start = start.max(table.bytes_inside(before).end & !(PUNCH_UNIT - 1));
-    }
-    let end = bytes.end & !(PUNCH_UNIT - 1);
+    let std::ops::Range { start, end } = table.bytes_to_punch(gone, fresh);
     if start < end
         && let Err(error) = table.punch(start, end - start).await
     {

@@ -85,7 +85,7 @@ impl<F: File> Cursor<F> {
     ) -> Result<()> {
         debug_assert!(self.block.is_none() && self.token.is_some());
         let loaded = match &mut self.scan {
-            None => Ok(self.seek(start, &mut buffers.borrow_mut())),
+            None => self.seek(start, buffers).await,
             Some(scan) => {
                 let level = self.table.entry().level;
                 scan.set_read_size(buffers.borrow().read_size(&mut self.read_ahead, level));
@@ -106,16 +106,21 @@ impl<F: File> Cursor<F> {
     }
 
     /// Finds the first block. Returns it if the previous page has left it loaded.
-    fn seek(&mut self, start: &Position, buffers: &mut ScanBuffers) -> Option<Block> {
+    async fn seek(
+        &mut self,
+        start: &Position,
+        buffers: &RefCell<ScanBuffers>,
+    ) -> Result<Option<Block>> {
         let range_start = Position::new(self.range.first, None);
         let start = start.max(&range_start);
         let id = self.table_id();
         let scan = self.scan.insert(TableScan::new(Rc::clone(self.table.table()), self.range, 0));
-        scan.seek(start.token, start.after());
-        let buffer = buffers.take(id, scan.position()?, start)?;
+        scan.seek(start.token, start.after()).await?;
+        let buffer = scan.position().and_then(|block| buffers.borrow_mut().take(id, block, start));
+        let Some(buffer) = buffer else { return Ok(None) };
         scan.resume(buffer.scan);
         self.read_ahead = buffer.read_ahead;
-        buffer.block
+        Ok(buffer.block)
     }
 
     fn update_token(&mut self) {

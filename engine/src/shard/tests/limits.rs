@@ -1,4 +1,4 @@
-//! Shards with more tables than descriptors.
+//! Shards with more tables than descriptors, or than memory for their filters and indexes.
 
 #![expect(clippy::unwrap_used, reason = "an error fails the test")]
 
@@ -6,10 +6,12 @@ use futures_util::FutureExt;
 use futures_util::future::join_all;
 
 use super::*;
+use crate::log::OnDamage;
 use crate::options::Compression;
-use crate::recover::OpenOptions;
+use crate::recover::{OpenOptions, Startup, prepare};
 use crate::sim::{Fault, Op, Rule};
-use crate::tables::{TableLimits, TableSetEdit};
+use crate::sstable::Residency;
+use crate::tables::{TableLimits, TablePool, TableSetEdit};
 
 /// Descriptors besides those for reading tables: log segments, manifest, and tables being written.
 const OTHER_FILES: usize = 8;
@@ -25,7 +27,11 @@ fn small_tables() -> World {
 }
 
 fn files(open_files_max: usize) -> TableLimits {
-    TableLimits { open_files_max }
+    TableLimits { open_files_max, ..TableLimits::default() }
+}
+
+fn memory(memory_size: usize) -> TableLimits {
+    TableLimits { memory_size, ..TableLimits::default() }
 }
 
 fn open(world: &World, limits: TableLimits) -> TestShard {
@@ -50,11 +56,12 @@ fn sleep(world: &World, ms: u64) {
 
 /// Writes `count` keys into tables.
 fn load(world: &World, shard: &TestShard, count: usize) {
+    let batch = world.options.memtable_size / 440;
     for number in 0..count {
         let (key, value) = (key(number), value(number));
         let wall = world.executor.runtime().wall();
         let applied = shard.apply(&mutation(&key, Some(&value), 0), wall).unwrap();
-        if number % 150 == 149 || number + 1 == count {
+        if (number + 1) % batch == 0 || number + 1 == count {
             world.run(shard.wait_visible(applied.lsn)).unwrap();
             world.run(shard.flush()).unwrap();
             sleep(world, 200);
@@ -183,4 +190,127 @@ fn failed_or_cancelled_reopen_affects_only_its_read() {
     world.disk.clear_faults();
     assert!((0..100).all(|number| read(&shard, number).now_or_never().is_none()));
     check(&world, &shard, 1_000);
+}
+
+/// A closed shard with `count` keys in tables of up to 3,000 blocks, and the memory of those.
+fn with_large_indexes(count: usize) -> (World, usize) {
+    let mut world = small_tables();
+    world.options.partition_bits = 2;
+    world.options.memtable_size = 256 << 10;
+    world.options.compaction.table_size = 1 << 20;
+    let shard = world.open();
+    load(&world, &shard, count);
+    let needed = shard.stats().pinned_bytes;
+    world.run(shard.close()).unwrap();
+    (world, needed)
+}
+
+/// Device reads of 300 GETs, one after the other.
+fn reads_of_300_gets(world: &World, shard: &TestShard, count: usize) -> usize {
+    let first = world.disk.op_count();
+    for number in (0..count).step_by(count / 300).take(300) {
+        assert_eq!(world.run(read(shard, number)).unwrap(), Some(value(number)));
+    }
+    world.disk.op_log().iter().filter(|it| it.number > first && it.op == Op::Read).count()
+}
+
+#[test]
+fn four_times_the_budget_costs_at_most_one_more_read() {
+    for count in [3_000, 30_000] {
+        let (mut world, needed) = with_large_indexes(count);
+        // The server's default: the cache is three times as large.
+        let budget = needed / 4;
+        world.options.cache_size = 3 * budget;
+
+        let pool = TablePool::new(&world.disk, memory(budget), 3 * budget);
+        let startup =
+            Startup { compression: None, on_damage: OnDamage::Refuse, pool: pool.clone() };
+        let (disk, runtime) = (world.disk.clone(), world.executor.runtime());
+        let identity = world.identity();
+        let opening = prepare(disk, runtime, Path::new(DIR), &identity, world.options, startup);
+        let (mut opening, mut peak) = (Box::pin(opening), 0);
+        let shard = world.run(std::future::poll_fn(|context| {
+            peak = peak.max(pool.memory_bytes());
+            opening.as_mut().poll(context)
+        }));
+        let shard = shard.unwrap();
+        assert!(peak <= budget + 3 * budget / 4 * 3, "{peak} of {needed} at start-up");
+
+        let reads = reads_of_300_gets(&world, &shard, count);
+        println!("{count} keys: {needed} bytes needed, {peak} at start-up, {reads} reads");
+        assert!((301..=630).contains(&reads), "{reads}");
+        let stats = shard.stats();
+        assert!(stats.pinned_bytes <= 2 * budget, "{stats:?}");
+        assert!(stats.pinned_bytes + stats.cache_bytes <= 4 * budget, "{stats:?}");
+        assert_eq!(world.scan(&shard, 1_000).len(), count);
+    }
+}
+
+#[test]
+fn memory_stays_within_the_budget_while_tables_grow() {
+    let (mut world, needed) = with_large_indexes(3_000);
+    let budget = needed / 2;
+    world.options.cache_size = 3 * budget;
+    let shard = open(&world, memory(budget));
+    for count in [6_000, 12_000] {
+        load(&world, &shard, count);
+        check(&world, &shard, count);
+        let stats = shard.stats();
+        assert!(stats.pinned_bytes + stats.cache_bytes <= 4 * budget, "{stats:?}");
+        assert!(stats.cache_bytes > 0 && stats.compactions > 0, "{stats:?}");
+    }
+    // Compaction has ended, and no table is loaded or evicted again and again.
+    sleep(&world, 10_000);
+    let first = world.disk.op_count();
+    sleep(&world, 10_000);
+    assert!(world.disk.op_log().iter().all(|it| it.number <= first || it.op != Op::Read));
+}
+
+#[test]
+fn repeated_get_needs_no_read_although_the_index_is_evicted() {
+    let (mut world, _) = with_large_indexes(3_000);
+    world.options.cache_size = 1 << 20;
+    let shard = open(&world, memory(0));
+    shard.state.tables.current().tables().for_each(|table| table.evict(Residency::NONE));
+    // A commit notices what is missing.
+    world.run(shard.state.tables.commit(Vec::new(), |_| TableSetEdit::default())).unwrap();
+    world.run(read(&shard, 7)).unwrap();
+    assert_eq!(read(&shard, 7).now_or_never().unwrap().unwrap(), Some(value(7)));
+    // There is room for everything, so it is loaded again, though not at the first attempt.
+    let is_whole =
+        || shard.state.tables.current().tables().all(|it| it.residency() == Residency::ALL);
+    world.disk.inject(Rule::nth(Op::Read, 1, Fault::Eio).on(".sst").forever());
+    sleep(&world, 1_000);
+    assert!(!is_whole());
+    world.disk.clear_faults();
+    sleep(&world, 70_000);
+    assert!(is_whole());
+}
+
+#[test]
+fn unreadable_page_is_never_reported_as_absent() {
+    let (world, _) = with_large_indexes(3_000);
+    let shard = open(&world, memory(0));
+    sleep(&world, 10_000);
+    world.disk.inject(Rule::nth(Op::Read, 1, Fault::Eio).on(".sst"));
+    assert!(matches!(world.run(read(&shard, 7)), Err(Error::Io { .. })));
+    assert!(shard.unknown_ranges().is_empty());
+    assert_eq!(world.run(read(&shard, 7)).unwrap(), Some(value(7)));
+
+    // Neither the index nor the blocks of one table are left.
+    let table = Rc::clone(&shard.state.tables.current().last()[0]);
+    let zeros = vec![0; usize::try_from(table.meta().size).unwrap()];
+    world.disk.overwrite(&table.identity().path, 0, &zeros);
+    let mut lost = Vec::new();
+    for number in 0..300 {
+        match world.run(read(&shard, number)) {
+            Ok(found) => assert_eq!(found, Some(value(number))),
+            Err(Error::Corrupt { .. }) => lost.push(number),
+            Err(error) => panic!("{error}"),
+        }
+    }
+    assert!(!lost.is_empty());
+    assert!(lost.iter().all(|it| shard.is_unknown(Token::of_key(key(*it).as_bytes(), 3))));
+    world.run(shard.clear_unknown(TokenRange::FULL)).unwrap();
+    assert!(lost.iter().all(|it| world.run(read(&shard, *it)).unwrap().is_none()));
 }

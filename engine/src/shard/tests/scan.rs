@@ -6,7 +6,7 @@ use super::*;
 use crate::log::ReplayItem;
 use crate::model::{Dot, Kind, RecordRef};
 use crate::sim::{Op, Rng};
-use crate::sstable::{TableId, TableWriter};
+use crate::sstable::{Residency, TableId, TableWriter};
 use crate::tables::layout::tests::table;
 use crate::tables::{Consumed, Level, TableSetEdit};
 
@@ -100,6 +100,8 @@ struct Fixture {
     world: World,
     shard: TestShard,
     block_size: usize,
+    /// What stays in memory of each table.
+    kept: Residency,
 }
 
 impl Fixture {
@@ -107,7 +109,7 @@ impl Fixture {
         let world = World::new();
         let shard = world.open();
         world.run(shard.stop_tasks());
-        Fixture { world, shard, block_size: 4096 }
+        Fixture { world, shard, block_size: 4096, kept: Residency::ALL }
     }
 
     /// Adds a table of sorted records.
@@ -128,6 +130,7 @@ impl Fixture {
             tables.commit(vec![tables.open_file(id).await?], |_| edit).await
         });
         written.expect("the table is written");
+        tables.current().table(id).expect("it is live").evict(self.kept);
         id
     }
 
@@ -154,7 +157,7 @@ impl Fixture {
 
     fn stored_bytes(&self) -> u64 {
         let set = self.shard.state.tables.current();
-        set.tables().map(|table| table.bytes_touching(TokenRange::FULL)).sum()
+        set.tables().map(|table| table.meta().data_bytes).sum()
     }
 
     fn page(&self, pager: &mut Pager, count: usize) -> Vec<Record> {
@@ -195,7 +198,8 @@ fn scan_pages_match_a_model_in_random_table_layouts() {
     for seed in 0..60 {
         println!("seed {seed}");
         let mut rng = Rng::new(seed);
-        let fixture = Fixture { block_size: 512 << rng.below(3), ..Fixture::new() };
+        let kept = if seed % 2 == 0 { Residency::ALL } else { Residency::NONE };
+        let fixture = Fixture { block_size: 512 << rng.below(3), kept, ..Fixture::new() };
         let tokens = [3, 40, 2000][rng.index(3)];
         let mut model: BTreeMap<Key, Record> = BTreeMap::new();
         // Among equal versions, the record that was added last wins.
@@ -338,6 +342,13 @@ fn scans_read_each_byte_about_once_at_any_number_of_tables() {
             }
         });
     }
+}
+
+#[test]
+fn scan_reads_each_page_of_an_evicted_index_about_once() {
+    let fixture = Fixture { kept: Residency::NONE, ..Fixture::new() };
+    let mut pager = Pager::new(fixture.fill(4, 400, 4, 1000));
+    fixture.assert_reads_all_about_once(|| while !fixture.page(&mut pager, 10).is_empty() {});
 }
 
 #[test]

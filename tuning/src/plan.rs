@@ -61,12 +61,14 @@ const BUSY: f64 = 0.7;
 const FULL: f64 = 0.8;
 /// Bytes on disk for each byte of data. Measured: 1.17 after overwrites of 1 KiB values.
 const SPACE: f64 = 1.18;
-/// Memory of filters for each key, and of an index for each block of 4 KiB.
+/// Memory of filters for each key, and of an index for each block: 12 bytes, and 4 to 8 of its directory.
 const FILTER: f64 = 1.3;
-const INDEX: f64 = 8.0;
-/// Parts of a node's memory for filters with indexes, and for the cache.
-const PINNED: f64 = 0.2;
-const CACHE: f64 = 0.6;
+const INDEX: f64 = 18.0;
+/// Bytes of a block. A longer record has a block of its own.
+const BLOCK: f64 = 4096.0;
+/// Parts of a node's memory that filters with indexes can take before any is evicted, and that the cache has then.
+const PINNED: f64 = 0.3;
+const CACHE: f64 = 0.5;
 /// Bytes of a request or reply besides the record, headers of the network included.
 const FRAME: f64 = 120.0;
 
@@ -101,7 +103,8 @@ impl Demand {
             Need { resource, nodes, total }
         };
         let disk = stored * SPACE / (machine.disk * FULL);
-        let pinned = stored / self.record.max(1.0) * FILTER + stored / 4096.0 * INDEX;
+        let pinned =
+            stored / self.record.max(1.0) * FILTER + stored / self.record.max(BLOCK) * INDEX;
         let memory = pinned / (machine.memory * PINNED);
         let least = disk.max(memory).max(self.copies);
         let (cpu, from_disk) = nodes(least);
@@ -159,9 +162,18 @@ mod tests {
     fn plan_matches_the_manuals_worked_example() {
         let needs = demand().needs(&MACHINE);
         let nodes = |resource| needs.iter().find(|it| it.resource == resource).unwrap().nodes;
-        assert_eq!((needs[0].resource, needs[0].nodes), ("memory for filters and indexes", 19));
+        assert_eq!((needs[0].resource, needs[0].nodes), ("memory for filters and indexes", 23));
         let others = ["disk space", "cores", "disk reads", "disk writes", "network"].map(nodes);
         assert_eq!(others, [15, 14, 13, 10, 8]);
+    }
+
+    #[test]
+    fn memory_per_terabyte_matches_the_size_of_filters_and_indexes() {
+        for (record, total) in [(100.0, "17 GB"), (1024.0, "6 GB"), (16_384.0, "1 GB")] {
+            let needs = Demand { data: 1e12, copies: 1.0, record, ..demand() }.needs(&MACHINE);
+            let memory = needs.iter().find(|it| it.resource.starts_with("memory")).unwrap();
+            assert_eq!(memory.total, total);
+        }
     }
 
     #[test]

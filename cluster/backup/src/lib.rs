@@ -49,6 +49,7 @@ pub mod merge;
 pub mod nodes;
 #[doc(hidden)]
 pub mod plan;
+mod ranges;
 mod reader;
 #[doc(hidden)]
 pub mod recorder;

@@ -25,7 +25,7 @@ use super::target::Target;
 use super::{BackupError, Result, verify};
 
 /// Parts of a placement group that are read at once, so that all nodes are busy.
-pub(super) const PARTS: usize = 16;
+const PARTS: usize = 16;
 /// Memory for the records that were read ahead, in bytes.
 const AHEAD_BYTES: usize = 256 << 20;
 /// Memory for the table blocks that the scans of all shards have read ahead, in bytes. More memory allows

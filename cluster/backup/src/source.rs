@@ -2,10 +2,8 @@
 //!
 //! Invariant: nothing in the target changes.
 
-use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::ops::RangeInclusive;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -28,16 +26,12 @@ use annulus_engine::tables::manifest::{manifest_name, parse_manifest_name, repla
 use annulus_engine::{Error, Result};
 
 use super::manifest::{Backup, StoredFile, StoredShard};
-use super::reader::PARTS;
+use super::ranges::RangeReader;
 use super::target::Target;
 use super::{BackupError, verify};
 
-/// Memory for parts of tables, of all shards.
-const WINDOWS_BYTES: u64 = 256 << 20;
-/// Bytes of a table that are fetched at a time.
-const WINDOW_SIZES: RangeInclusive<u64> = (64 << 10)..=(2 << 20);
-/// Such windows of a shard in memory: it is read at as many places at once.
-const WINDOWS_MIN: u64 = PARTS as u64;
+/// Memory for decrypted chunks of tables, of all shards.
+const CHUNKS_BYTES: usize = 256 << 20;
 /// Memory for the writes that follow a shard's tables; more is written to the directory.
 const MEMTABLE_SIZE: usize = 16 << 20;
 const ALIGNMENT: usize = 512;
@@ -91,15 +85,8 @@ pub(super) async fn open(
     let tables = parts.iter().flat_map(|part| &part.files).filter(|file| !is_short(file));
     let tables =
         tables.map(|file| (dir.join(&file.name), (file.object.clone(), file.size))).collect();
-    let share = WINDOWS_BYTES / whole.shards().count().max(1) as u64;
-    let window_size = (share / WINDOWS_MIN).clamp(*WINDOW_SIZES.start(), *WINDOW_SIZES.end());
-    let disk = SourceDisk(Rc::new(Files {
-        target: target.clone(),
-        tables,
-        window_size,
-        windows_max: share.div_ceil(window_size).max(WINDOWS_MIN),
-        windows: RefCell::default(),
-    }));
+    let reader = RangeReader::new(target.clone(), CHUNKS_BYTES / whole.shards().count().max(1));
+    let disk = SourceDisk(Rc::new(Files { reader, tables }));
     let cluster = u128::from_str_radix(&backup.cluster, 16).map_err(|error| damaged(&error))?;
     let identity = Identity {
         cluster,
@@ -209,45 +196,9 @@ async fn join_logs(disk: &SourceDisk, identity: &Identity, dirs: &[PathBuf]) -> 
 }
 
 pub(super) struct Files {
-    target: Target,
+    reader: RangeReader,
     /// Object and size of each table.
     tables: BTreeMap<PathBuf, (String, u64)>,
-    window_size: u64,
-    windows_max: u64,
-    windows: RefCell<Windows>,
-}
-
-/// The parts of tables that were fetched last.
-#[derive(Default)]
-struct Windows {
-    found: BTreeMap<(String, u64), Rc<Vec<u8>>>,
-    order: VecDeque<(String, u64)>,
-}
-
-impl Files {
-    async fn window(&self, object: &str, size: u64, number: u64) -> Result<Rc<Vec<u8>>> {
-        let place = (object.to_owned(), number);
-        if let Some(window) = self.windows.borrow().found.get(&place) {
-            return Ok(Rc::clone(window));
-        }
-        let range = number * self.window_size..(number + 1) * self.window_size;
-        let read = self.target.read(object, size, range.clone()).await;
-        let read = read.map_err(|error| match error {
-            BackupError::Negative(what) => Error::corrupt(Path::new(object), range.start, what),
-            error => Error::io("read", object, io::Error::other(error.to_string())),
-        })?;
-        let window = Rc::new(read);
-        let windows = &mut *self.windows.borrow_mut();
-        if windows.found.insert(place.clone(), Rc::clone(&window)).is_none() {
-            windows.order.push_back(place);
-        }
-        if windows.order.len() as u64 > self.windows_max
-            && let Some(oldest) = windows.order.pop_front()
-        {
-            windows.found.remove(&oldest);
-        }
-        Ok(window)
-    }
 }
 
 /// See the module.
@@ -351,19 +302,14 @@ impl File for SourceFile {
                     Ok(buf)
                 }
                 SourceFile::Table(files, object, size) => {
-                    let end = offset.saturating_add(len as u64).min(size);
+                    let range = offset..offset.saturating_add(len as u64);
+                    let read = files.reader.read(&object, size, range).await;
+                    let bytes = read.map_err(|error| match error {
+                        BackupError::Negative(what) => Error::corrupt(&object, offset, what),
+                        error => Error::io("read", &object, io::Error::other(error.to_string())),
+                    })?;
                     let mut buf = AlignedBuf::with_capacity(len);
-                    let mut at = offset;
-                    while at < end {
-                        let number = at / files.window_size;
-                        let window = files.window(&object, size, number).await?;
-                        let first = number * files.window_size;
-                        let inside = |at: u64| usize::try_from(at - first).expect("in a window");
-                        let last = inside(end.min(first + files.window_size)).min(window.len());
-                        let Some(part @ [_, ..]) = window.get(inside(at)..last) else { break };
-                        buf.extend_from_slice(part);
-                        at += part.len() as u64;
-                    }
+                    buf.extend_from_slice(&bytes);
                     Ok(buf)
                 }
             }

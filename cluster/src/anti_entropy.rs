@@ -269,6 +269,8 @@ struct Peer {
     /// All up to this announcement was sent to it.
     sent: u128,
     sent_at: Option<Instant>,
+    /// The confirmed topology generation of the last round that was begun for it.
+    sent_epoch: u32,
     /// Whether the last message did not complete its round.
     has_more: bool,
     /// Since when a reply is outstanding.

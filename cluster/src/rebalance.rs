@@ -47,6 +47,7 @@ pub mod absent;
 pub mod plan;
 pub mod progress;
 pub mod space;
+pub mod window;
 
 #[cfg(test)]
 mod tests;

@@ -426,6 +426,23 @@ fn joined_node_votes_after_a_restart_while_another_node_is_down() {
     assert!(cluster.answers()[&Status::OK] > 100, "{:?}", cluster.answers());
 }
 
+/// Each stage of each batch of partitions waited for several timers. The time is simulated.
+#[test]
+fn empty_cluster_grows_to_three_nodes_within_five_seconds() {
+    for seed in [0, 3] {
+        let options = ClusterOptions { clients: 0, ..healthy_options(seed, 1, 2) };
+        let mut cluster = start_healthy(&options);
+        let begin = cluster.now();
+        cluster.join_next();
+        // The second join comes too late to share the moves of the first.
+        cluster.drive(SECOND);
+        cluster.join_next();
+        settle(&mut cluster, 3);
+        let millis = cluster.now().nanos_since(begin) / 1_000_000;
+        assert!(millis <= 5_000, "seed {seed}: {millis} ms\n{:#?}", cluster.diary());
+    }
+}
+
 /// Other nodes kept forwarding writes to a node until it exited, and could not tell whether it had applied them.
 #[test]
 fn planned_restart_leaves_no_write_uncertain() {

@@ -154,6 +154,7 @@ impl SimCluster {
             options: engine,
             room_bytes_max: options.room_bytes_max,
             rules: options.rules,
+            moving_bytes_per_shard: options.moving_bytes_per_shard,
             replace_after: options.replace_after,
             recalls: options.recalls,
             checks_clocks: options.checks_clocks,

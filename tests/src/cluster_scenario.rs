@@ -9,6 +9,7 @@
 //! key.
 
 use annulus_cluster::rebalance::plan::Rules;
+use annulus_cluster::rebalance::window::BYTES_PER_SHARD;
 use annulus_engine::model::limits::CLOCK_OFFSET_MAX_US;
 use annulus_engine::options::Durability;
 use annulus_engine::sim::Rng;
@@ -129,11 +130,13 @@ impl ClusterScenario {
         let fair = rng.one_in(2);
         // Drawn separately, so that existing seeds keep their faults.
         let room = Rng::new(seed ^ 0x4001).index(4);
+        let moves_at_once = Rng::new(seed ^ 0xBA7C).one_in(3);
         let options = ClusterOptions {
             seed,
             nodes,
             spares: 0,
             rules: Rules::ALL,
+            moving_bytes_per_shard: if moves_at_once { BYTES_PER_SHARD } else { 0 },
             replace_after: None,
             recalls: true,
             knows_copies: true,

@@ -78,9 +78,11 @@ impl Tracking {
         out: &mut impl FnMut(PeerShard, &PeerMessage<'_>) -> bool,
     ) {
         self.check_log_visibility(replica);
-        if self.snapshot.is_none()
-            && self.snapshot_at.is_none_or(|at| now.nanos_since(at) >= self.announce_pause)
-        {
+        // A new replica waits for the announcement of a confirmed topology, so that one is not delayed.
+        let is_epoch_new = self.round_header.is_some_and(|last| last.epoch < self.visible_epoch);
+        let has_paused =
+            self.snapshot_at.is_none_or(|at| now.nanos_since(at) >= self.announce_pause);
+        if self.snapshot.is_none() && (has_paused || is_epoch_new) {
             self.begin_snapshot(replica);
             self.snapshot_at = Some(now);
         }
@@ -240,13 +242,15 @@ impl Tracking {
         }
         // Changes are announced at once, when the round is complete.
         let is_complete = self.snapshot.as_ref().is_none_or(|snapshot| !snapshot.has_begun);
+        let is_epoch_new = self.round_header.is_some_and(|last| last.epoch > peer.sent_epoch);
         let is_due = std::mem::take(&mut peer.has_more)
+            || is_epoch_new
             || quiet >= options.heartbeat_every
             || (is_complete
                 && peer.sent != self.version
                 && quiet >= options.announce_every.min(options.repeat_after));
         let (true, Some(round_header)) = (is_due, self.round_header) else { return };
-        peer.sent_at = Some(now);
+        (peer.sent_at, peer.sent_epoch) = (Some(now), round_header.epoch);
         let base_version = peer.sent;
         let mut sets = Vec::new();
         let mut lines: Vec<(PartitionId, Timestamp, usize, usize)> = Vec::new();

@@ -607,3 +607,21 @@ fn invalid_announcements_are_refused_entirely() {
     assert_eq!(handle(unknown_peer, message(vec![])), BadTrack::Stranger(unknown_peer));
     assert!(tracking.promises().all(|(_, promise)| promise == Timestamp::ZERO));
 }
+
+/// A move waited for the next heartbeat of the old replica.
+#[test]
+fn confirmed_topology_is_announced_at_once_and_only_once() {
+    let mut net = Net::new(2, 2);
+    net.settle(3);
+    let has_all = |net: &mut Net| {
+        let (tracking, replica) = net.tracking(2);
+        tracking.has_all_of(P, &[NodeId(1)], 7, replica)
+    };
+    assert!(!has_all(&mut net));
+    net.tracking(1).0.set_epoch(7);
+    net.poll();
+    net.poll();
+    let [sent] = &std::mem::take(&mut net.wire)[..] else { panic!("expected one announcement") };
+    net.deliver(sent);
+    assert!(has_all(&mut net));
+}

@@ -8,14 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_engine::model::PartitionId;
 
+use super::window::{Candidate, Moving, Window};
 use super::{ClusterMap, MemberState, PartitionPlacement, Stage};
 use crate::consensus::holders;
 use crate::member::NodeId;
 use crate::topology::Topology;
-
-/// One in this many partitions moves at a time, and at least [`MOVING_MIN`].
-const MOVING_PARTS: usize = 16;
-const MOVING_MIN: usize = 4;
 
 /// The latest report of a node; a node without one has no entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -60,8 +57,7 @@ impl Rules {
     };
 }
 
-/// The next topology; `None` while there is nothing to do, or nodes must be waited for. `topology` is that
-/// of `map`.
+/// [`next_within`] the default [`Window`].
 #[must_use]
 pub fn next(
     map: &ClusterMap,
@@ -69,6 +65,20 @@ pub fn next(
     topology: &Topology,
     move_statuses: &BTreeMap<NodeId, MoveStatus>,
     rules: Rules,
+) -> Option<ClusterMap> {
+    next_within(map, cluster, topology, move_statuses, rules, Window::default)
+}
+
+/// The next topology; `None` while there is nothing to do, or nodes must be waited for. `topology` is that
+/// of `map`. `window` is called only if a partition could begin to move.
+#[must_use]
+pub fn next_within(
+    map: &ClusterMap,
+    cluster: u128,
+    topology: &Topology,
+    move_statuses: &BTreeMap<NodeId, MoveStatus>,
+    rules: Rules,
+    window: impl FnOnce() -> Window,
 ) -> Option<ClusterMap> {
     if map.is_settled() && !(rules.metadata_follows && map.has_steps(cluster)) {
         return None;
@@ -83,7 +93,7 @@ pub fn next(
     }
     let planner = Planner { map, topology, move_statuses, rules };
     let mut next = map.clone();
-    planner.move_partitions(&mut next);
+    planner.move_partitions(&mut next, window);
     planner.change_members(cluster, &mut next);
     if next == *map {
         return None;
@@ -146,11 +156,9 @@ impl Planner<'_> {
         })
     }
 
-    fn move_partitions(&self, next: &mut ClusterMap) {
+    fn move_partitions(&self, next: &mut ClusterMap, window: impl FnOnce() -> Window) {
         let last = self.map.last();
-        let mut moving = self.map.places.iter().filter(|p| p.stage != Stage::Settled).count();
-        let most = (self.map.places.len() / MOVING_PARTS).max(MOVING_MIN);
-        let mut waiting: Vec<(u8, PartitionId)> = Vec::new();
+        let (mut moving, mut candidates) = (Moving::default(), Vec::new());
         let partitions = (0..).map(PartitionId);
         for ((partition, place), next) in
             partitions.zip(self.map.places.iter().copied()).zip(&mut next.places)
@@ -163,12 +171,13 @@ impl Planner<'_> {
                     if self.topology.is_same_on(partition, place.at, last) {
                         *next = PartitionPlacement::settled(last);
                     } else if !self.must_cancel(&self.new_owners(partition, to)) {
-                        waiting.push((self.urgency(partition, place.at), partition));
+                        let urgency = self.urgency(partition, place.at);
+                        let receivers = self.receivers(partition, to);
+                        candidates.push(Candidate { partition, urgency, receivers });
                     }
                 }
                 Stage::Prepared | Stage::Both if self.must_cancel(&owners) => {
                     *next = PartitionPlacement::settled(place.at);
-                    moving -= 1;
                 }
                 Stage::Prepared => {
                     if self.old_confirmed(partition, place.at) && self.are_ready(partition, &owners)
@@ -186,19 +195,34 @@ impl Planner<'_> {
                 Stage::New => {
                     if self.old_confirmed(partition, place.at) {
                         *next = PartitionPlacement::settled(place.to);
-                        moving -= 1;
                     }
                 }
             }
+            moving.count += usize::from(next.stage != Stage::Settled);
+            if matches!(next.stage, Stage::Prepared | Stage::Both) {
+                moving.copying.push((partition, self.receivers(partition, place)));
+            }
         }
-        // First partitions with a removed replica, then those that leaving nodes hold.
-        waiting.sort_unstable();
-        for (_, partition) in waiting.into_iter().take(most.saturating_sub(moving)) {
+        if candidates.is_empty() {
+            return;
+        }
+        for partition in window().select(self.topology, self.map.places.len(), &moving, candidates)
+        {
             let place = &mut next.places[partition.0 as usize];
             *place = PartitionPlacement { to: last, stage: Stage::Prepared, ..*place };
         }
     }
 
+    /// The new owners. A partition that only loses replicas has none, and counts for the replicas that stay.
+    fn receivers(&self, partition: PartitionId, place: PartitionPlacement) -> Vec<NodeId> {
+        let owners = self.new_owners(partition, place);
+        match owners.is_empty() {
+            true => self.topology.replicas_on(partition, place.to).to_vec(),
+            false => owners,
+        }
+    }
+
+    /// First partitions with a removed replica, then those that leaving nodes hold.
     fn urgency(&self, partition: PartitionId, at: u8) -> u8 {
         let states = self.topology.replicas_on(partition, at).iter().map(|it| self.state(*it));
         states

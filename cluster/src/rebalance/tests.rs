@@ -6,7 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use annulus_engine::model::{PartitionId, PlacementGroup};
 use annulus_net::wire::codec::Reader;
 
-use super::plan::{MoveStatus, Rules, next};
+use super::plan::{MoveStatus, Rules, next, next_within};
+use super::window::{BYTES_PER_SHARD, Window};
 use super::*;
 use crate::consensus::holders;
 use crate::copies::{Copies, PlacementGroups};
@@ -109,6 +110,52 @@ fn join_moves_partitions_in_small_staged_batches() {
     assert!(map.is_settled() && map.members.iter().all(|it| it.state == MemberState::Up));
     let share = all().filter(|it| topology(&map, 1).holders(*it).contains(&NodeId(4))).count();
     assert!((10..=14).contains(&share), "{share}");
+}
+
+/// Applies one step in a cluster whose nodes have `shard_count` shards, and `data_bytes` on node 1.
+fn step_within(map: &mut ClusterMap, shard_count: u32, data_bytes: u64) {
+    let topology = topology(map, 1);
+    let shard_counts = map.members.iter().map(|member| (member.info.id, shard_count)).collect();
+    let data_bytes = BTreeMap::from([(NodeId(1), data_bytes)]);
+    let window = || Window::new(&topology, shard_counts, &data_bytes, BYTES_PER_SHARD);
+    *map = next_within(map, CLUSTER, &topology, &well(map, &[]), Rules::ALL, window).unwrap();
+}
+
+/// A node with 4,096 partitions, which a second one joins.
+fn large_join() -> ClusterMap {
+    let mut map = ClusterMap::found(CLUSTER, 5, 15, vec![info(1)]);
+    map.join(info(2)).unwrap();
+    map
+}
+
+/// The partitions with the lowest numbers moved first, and all of them belong to the first few shards.
+#[test]
+fn all_shards_receive_partitions_at_once() {
+    const GIB: u64 = 1 << 30;
+    // A sixteenth of the partitions, two for each shard, and as many as fit the budget.
+    for (shard_count, data_bytes, each) in
+        [(16, 10_000 * GIB, 16), (192, 10_000 * GIB, 2), (16, 16 * GIB, 64)]
+    {
+        let mut map = large_join();
+        step_within(&mut map, shard_count, data_bytes);
+        step_within(&mut map, shard_count, data_bytes);
+        let mut by_shard = vec![0; shard_count as usize];
+        for partition in map.partitions().filter(|it| map.place(*it).stage != Stage::Settled) {
+            assert_eq!(map.place(partition).stage, Stage::Both);
+            by_shard[map.partitioning().shard_of(partition, shard_count) as usize] += 1;
+        }
+        assert_eq!(by_shard, vec![each; shard_count as usize]);
+    }
+}
+
+#[test]
+fn small_partitions_all_move_together() {
+    let mut map = large_join();
+    for stage in [Stage::Prepared, Stage::Both, Stage::New, Stage::Settled] {
+        step_within(&mut map, 1, 1 << 20);
+        assert!(map.partitions().all(|partition| map.place(partition).stage == stage));
+    }
+    assert_eq!(map.partitions_left(), 0);
 }
 
 #[test]

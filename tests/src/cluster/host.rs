@@ -77,6 +77,7 @@ pub(super) struct Common {
     pub(super) room_bytes_max: u64,
     /// Options for the moves of partitions.
     pub(super) rules: Rules,
+    pub(super) moving_bytes_per_shard: u64,
     /// After how many nanoseconds of downtime a node is force-removed.
     pub(super) replace_after: Option<u64>,
     /// Whether a node on a new disk fetches its acceptor state for the namespaces from the other
@@ -472,7 +473,7 @@ impl Host {
             secret: SECRET,
             schema: services.shared_schema(),
             message_memory: 4 << 20,
-            services: Rc::new(ServicesOf(Rc::clone(services))),
+            services: Rc::new(ServicesOf(Rc::clone(services), common.moving_bytes_per_shard)),
             replication: ReplicationOptions {
                 topology: Rc::new(topology.expect("a few equal members have a ring")),
                 life: self.boot_epoch,

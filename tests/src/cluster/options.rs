@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use annulus_cluster::rebalance::ClusterMap;
 use annulus_cluster::rebalance::plan::Rules as MoveRules;
+use annulus_cluster::rebalance::window::BYTES_PER_SHARD;
 use annulus_cluster::{NodeInfo, Weight};
 use annulus_engine::model::NamespaceId;
 use annulus_engine::options::Durability;
@@ -41,6 +42,9 @@ pub struct ClusterOptions {
     pub spares: u32,
     /// Options for the moves of partitions.
     pub rules: MoveRules,
+    /// How many bytes of partitions move to a shard at a time. With 0, they move in batches, like
+    /// large partitions.
+    pub moving_bytes_per_shard: u64,
     /// After how many nanoseconds of downtime a node is force-removed; none: never.
     pub replace_after: Option<u64>,
     /// Whether a metadata replica on a new disk fetches its acceptor state from the others before
@@ -110,6 +114,7 @@ impl ClusterOptions {
             nodes,
             spares: 0,
             rules: MoveRules::ALL,
+            moving_bytes_per_shard: BYTES_PER_SHARD,
             replace_after: None,
             recalls: true,
             knows_copies: true,

@@ -166,9 +166,9 @@ impl SimServices {
     }
 }
 
-/// A shard's reference to its node's services.
+/// A shard's reference to its node's services, and how many bytes of partitions move to a shard at a time.
 #[derive(Clone)]
-pub(super) struct ServicesOf(pub(super) Rc<SimServices>);
+pub(super) struct ServicesOf(pub(super) Rc<SimServices>, pub(super) u64);
 
 impl NodeServices for ServicesOf {
     fn begin(&self, _command: &str, _arguments: &str) -> AdminJob {
@@ -177,6 +177,10 @@ impl NodeServices for ServicesOf {
 
     fn client_address(&self) -> String {
         String::new()
+    }
+
+    fn moving_bytes_per_shard(&self) -> u64 {
+        self.1
     }
 
     fn schema(&self) -> Schema {

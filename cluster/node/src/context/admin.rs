@@ -95,6 +95,11 @@ pub trait NodeServices {
     fn known_rings(&self) -> KnownRings {
         KnownRings::default()
     }
+
+    /// How many bytes of partitions move to one shard at a time, when this node is the planner.
+    fn moving_bytes_per_shard(&self) -> u64 {
+        annulus_cluster::rebalance::window::BYTES_PER_SHARD
+    }
 }
 
 /// The namespaces as HELLO reports them.

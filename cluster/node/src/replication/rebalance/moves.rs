@@ -5,7 +5,7 @@
 //! a newer schema -> topology, tracking, links change at once; after a grace period it is confirmed: from
 //!                   then on requests of an older topology are refused here
 //! every 250 ms, while a partition moves:   Moving -> shard 0 of the planner
-//! there:  all reports -> plan::next -> map.step, a change of the register like any other
+//! there:  all reports -> plan::next_within -> map.step, a change of the register like any other
 //! ```
 //!
 //! Invariant: what a shard reports of a confirmed topology stays true until it applies another. While nothing
@@ -17,8 +17,9 @@ use std::rc::Rc;
 use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::message::PeerMessage;
-use annulus_cluster::rebalance::plan::{MoveStatus, Rules, next};
+use annulus_cluster::rebalance::plan::{MoveStatus, Rules, next_within};
 use annulus_cluster::rebalance::progress::Progress;
+use annulus_cluster::rebalance::window::Window;
 use annulus_cluster::rebalance::{ClusterMap, Stage};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::Instant;
@@ -43,7 +44,9 @@ const SPREAD_NANOS_MAX: u64 = 3_000_000_000;
 const REPORT_NANOS: u64 = 250_000_000;
 /// After this time without a report a node counts as gone, in nanoseconds.
 const BELIEVED_NANOS: u64 = 5_000_000_000;
-/// Interval between two attempts at a step, in nanoseconds.
+/// Shortest interval between two looks at reports that have changed, in nanoseconds.
+const NEWS_NANOS: u64 = 10_000_000;
+/// Interval between two attempts at a step from the same topology, in nanoseconds.
 const STEP_NANOS: u64 = 500_000_000;
 /// When the planner first reads the register after its start, and how often from then on, in nanoseconds.
 /// After a crash of all nodes, no node may know what a majority had accepted; without this it would be found
@@ -78,7 +81,11 @@ pub(crate) struct Moves {
     /// On the planning shard: when the nodes are next asked for their location.
     pub(in crate::replication) next_places: Option<Instant>,
     next_report: Instant,
-    next_step: Instant,
+    /// On the planning shard: whether a report has changed since the last look at them, and when that was.
+    has_news: bool,
+    reviewed_at: Instant,
+    /// The topology generation from which the last step was proposed, and when it may be proposed again.
+    proposed: (u32, Instant),
     /// On the planning shard: when the register is read next, if this node is the planner.
     next_read: Instant,
     /// The topology that was checked last, and whether it has steps to plan.
@@ -95,7 +102,9 @@ impl Moves {
             reports: BTreeMap::new(),
             next_places: None,
             next_report: now,
-            next_step: now,
+            has_news: false,
+            reviewed_at: now,
+            proposed: (0, now),
             next_read: now.after_nanos(FIRST_READ_NANOS),
             looked: (0, false),
             progress: Progress::default(),
@@ -146,14 +155,30 @@ impl Moves {
         if !self.looked.1 {
             return;
         }
-        if now < self.next_report || cx.network.topology.generation() == 0 {
+        let is_news_due = self.has_news && now.nanos_since(self.reviewed_at) >= NEWS_NANOS;
+        if (now < self.next_report && !is_news_due) || cx.network.topology.generation() == 0 {
             return;
         }
         let is_planner = cx.map.own() == PLANNER_SHARD;
         let planner = gossip.planner(&cx.network);
-        let report = self.report(cx, replica, map);
-        self.next_report = now.after_nanos(REPORT_NANOS);
-        let own = cx.network.topology.own();
+        if now >= self.next_report {
+            self.next_report = now.after_nanos(REPORT_NANOS);
+            let report = self.report(cx, replica, map);
+            self.send_report(cx, planner, report);
+        }
+        (self.has_news, self.reviewed_at) = (false, now);
+        if is_planner && planner == Some(cx.network.topology.own()) {
+            self.plan_step(cx, gossip, registers);
+        }
+    }
+
+    fn send_report<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        planner: Option<NodeId>,
+        report: MovesReport,
+    ) {
+        let (own, is_planner) = (cx.network.topology.own(), cx.map.own() == PLANNER_SHARD);
         let from = PeerShard { node: own, shard: cx.map.own() };
         match planner {
             Some(node) if node == own && is_planner => self.take_report(cx, from, report),
@@ -171,9 +196,6 @@ impl Moves {
                 cx.network.post(to, Lane::Foreground, &message);
             }
             None => {}
-        }
-        if is_planner && planner == Some(own) {
-            self.plan_step(cx, registers);
         }
     }
 
@@ -272,6 +294,7 @@ impl Moves {
         report: MovesReport,
     ) {
         let now = cx.now;
+        self.has_news |= self.reports.get(&from).is_none_or(|(_, last)| *last != report);
         self.reports.insert(from, (now, report));
     }
 
@@ -358,26 +381,27 @@ impl Moves {
     fn plan_step<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
+        gossip: &Gossip,
         registers: &mut Registers,
     ) {
-        let now = cx.now;
+        let (now, topology) = (cx.now, &cx.network.topology);
         assert_eq!(cx.map.own(), PLANNER_SHARD, "only shard 0 plans");
         let cluster = cx.server_info.welcome.cluster;
-        let move_statuses = self.move_statuses(cx);
-        if now < self.next_step {
+        if self.proposed.0 == topology.generation() && now < self.proposed.1 {
             return;
         }
         // A single node of the first release has no topology.
         let Some(map) = cx.schema.map() else { return };
-        if map.generation != cx.network.topology.generation() {
+        if map.generation != topology.generation() {
             return;
         }
+        let (move_statuses, window) = (self.move_statuses(cx), || window(cx, gossip));
         // No partition is ready for its next stage.
-        let Some(step) = next(map, cluster, &cx.network.topology, &move_statuses, self.rules)
+        let Some(step) = next_within(map, cluster, topology, &move_statuses, self.rules, window)
         else {
             return;
         };
-        self.next_step = now.after_nanos(STEP_NANOS);
+        self.proposed = (map.generation, now.after_nanos(STEP_NANOS));
         registers.submit(cx, SchemaChange::Step(Box::new(step)));
     }
 
@@ -421,4 +445,16 @@ impl Moves {
         }
         text
     }
+}
+
+/// How many partitions may move at a time, from the shard counts in the links and the data sizes in gossip.
+fn window<D: Disk, R: Runtime>(cx: &Context<D, R>, gossip: &Gossip) -> Window {
+    let topology = &cx.network.topology;
+    let peers = cx.network.peers.iter().map(|(node, peer)| (*node, peer.shard_count));
+    let shard_counts = peers.chain([(topology.own(), cx.map.count())]).collect();
+    // A node that has not measured its disk yet reports zero for both.
+    let reported =
+        gossip.views().iter().filter(|it| it.health.data_bytes > 0 || it.health.free_bytes > 0);
+    let data_bytes = reported.map(|view| (view.node, view.health.data_bytes)).collect();
+    Window::new(topology, shard_counts, &data_bytes, cx.services.moving_bytes_per_shard())
 }

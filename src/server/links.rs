@@ -26,6 +26,7 @@ use std::net::SocketAddr;
 
 use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::PeerShard;
+use annulus_cluster::rebalance::MEMBERS_MAX;
 use annulus_engine::model::rng::Rng;
 use annulus_engine::model::{Instant, OriginId};
 use annulus_net::driver::{ClosedBy, ConnId, Connections};
@@ -46,6 +47,10 @@ pub(crate) use crate::server::links::sockets::PeerSockets;
 const NANOS_PER_MS: u64 = 1_000_000;
 /// The refusal that a node receives that was removed while it was away.
 const REMOVED: Ended = Ended::Refused(PeerRefusal::Removed);
+
+/// Most connections of a shard from and to other nodes. A node with as many shards needs four: two lanes in
+/// each direction. The rest is for nodes with more shards, and for connections that are being replaced.
+pub(crate) const CONNECTIONS_MAX: usize = 32 * MEMBERS_MAX;
 
 /// The address of another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

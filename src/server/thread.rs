@@ -123,6 +123,7 @@ pub(crate) async fn run(
             node.config().descriptors(node_identity.shard_count).clients_below,
         )
         .unwrap_or(i32::MAX),
+        reserve: crate::server::links::CONNECTIONS_MAX,
         ..SocketLimits::default()
     };
     let mut sockets = Sockets::new(&ring, listener, limits)?;

@@ -9,7 +9,7 @@ use annulus_net::wire::status::Status;
 use annulus_tests::calls::{CallMix, Target};
 use annulus_tests::cluster::{ClusterOptions, FEW, LWW, REGISTERS, SIBLINGS, SimCluster};
 use annulus_tests::cluster_scenario::{ClusterScenario, ScenarioStats};
-use annulus_tests::network::NetworkConditions;
+use annulus_tests::network::{NetworkConditions, ShardAddress};
 
 /// Runs the scenarios of these seeds, all of which must pass.
 #[track_caller]
@@ -440,6 +440,20 @@ fn empty_cluster_grows_to_three_nodes_within_five_seconds() {
         settle(&mut cluster, 3);
         let millis = cluster.now().nanos_since(begin) / 1_000_000;
         assert!(millis <= 5_000, "seed {seed}: {millis} ms\n{:#?}", cluster.diary());
+    }
+}
+
+/// Every shard of the cluster reported to shard 0 of the planner, which limited the size of a cluster.
+#[test]
+fn planner_has_two_incoming_connections_per_node_after_finalization() {
+    for (finalized, per_node) in [(true, 2), (false, 2 + 3)] {
+        let options =
+            ClusterOptions { clients: 0, shards: 4, finalized, ..healthy_options(0, 3, 1) };
+        let mut cluster = start_healthy(&options);
+        cluster.join_next();
+        settle(&mut cluster, 4);
+        let planner = ShardAddress { node: 0, shard: 0 };
+        assert_eq!(cluster.network().connections_to(planner), 3 * per_node);
     }
 }
 

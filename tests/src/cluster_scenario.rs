@@ -163,6 +163,7 @@ impl ClusterScenario {
             clients: u32::try_from(rng.between(2, 6)).expect("a few"),
             operators: 0,
             users: false,
+            finalized: false,
             mix,
             pause_max: [10, 40, 200][rng.index(3)] * MS,
         };
@@ -471,6 +472,8 @@ impl ClusterScenario {
         options.replicas = 3;
         options.clients = options.clients.min(4);
         options.pause_max = options.pause_max.max(20 * MS);
+        // The format version decides how shards report their progress.
+        options.finalized = Rng::new(options.seed ^ 0xF17A).one_in(2);
         scenario.nanos = rng.between(4_000, 14_000) * MS;
         scenario.changes = rng.between(1, 4);
         scenario

@@ -142,6 +142,8 @@ pub struct Network {
     /// Links that the sender has found to be down, and since when.
     down: BTreeMap<DirectedLink, Instant>,
     traffic: Traffic,
+    /// The receiver, sender and lane of every message so far.
+    connections: BTreeSet<(ShardAddress, ShardAddress, Lane)>,
 }
 
 impl Network {
@@ -162,6 +164,7 @@ impl Network {
             far: (BTreeSet::new(), 0),
             down: BTreeMap::new(),
             traffic: Traffic::default(),
+            connections: BTreeSet::new(),
         }
     }
 
@@ -169,6 +172,12 @@ impl Network {
     #[must_use]
     pub fn traffic(&self) -> Traffic {
         self.traffic
+    }
+
+    /// The number of connections that a shard has accepted: one for each sender and lane.
+    #[must_use]
+    pub fn connections_to(&self, to: ShardAddress) -> usize {
+        self.connections.iter().filter(|connection| connection.0 == to).count()
     }
 
     /// Changes the random behaviour.
@@ -247,6 +256,7 @@ impl Network {
         if *waiting + packet.bytes.len() > UNDER_WAY_MAX {
             return false;
         }
+        self.connections.insert((packet.to, packet.from, packet.lane));
         self.traffic.sent += 1;
         self.traffic.bytes += packet.bytes.len() as u64;
         if !self.is_open(way.0, way.1, now) {

@@ -569,8 +569,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
                 gossip.take_views(cx, operations, forwards, views);
             }
             Message::Moving(shard, report) => {
-                let from = PeerShard { node: cx.network.topology.own(), shard };
-                replication.moves.take_report(cx, from, *report);
+                replication.moves.take_report(cx, shard, *report);
             }
         }
     }

@@ -14,6 +14,7 @@ use annulus_node::metadata::compression::Compression;
 use annulus_node::metadata::namespaces::{
     Level as NamespaceLevel, Mode as NamespaceMode, Schema, Settings,
 };
+use annulus_node::metadata::secret::ClusterSecret;
 
 use super::{host, users};
 use crate::calls::CallMix;
@@ -98,6 +99,8 @@ pub struct ClusterOptions {
     pub operators: u32,
     /// Whether there are users, among them a restricted user whose rights change.
     pub users: bool,
+    /// Whether the cluster has the highest format version. It always has if there are users.
+    pub finalized: bool,
     /// The mix of calls of the clients.
     pub mix: CallMix,
     /// The longest pause between two calls of a client, in nanoseconds.
@@ -137,6 +140,7 @@ impl ClusterOptions {
             clients: 0,
             operators: 0,
             users: false,
+            finalized: false,
             mix,
             pause_max: 1_000_000_000,
         }
@@ -204,5 +208,7 @@ pub(super) fn schema(options: &ClusterOptions, partition_bits: u32) -> Schema {
     };
     let members = (0..options.nodes).map(member).collect();
     let schema = schema.founded(ClusterMap::found(host::CLUSTER, 1, partition_bits, members));
+    let is_finalized = options.finalized || options.users;
+    let schema = if is_finalized { schema.with_secret(ClusterSecret([9; 32])) } else { schema };
     if options.users { users::with_users(schema) } else { schema }
 }

@@ -9,7 +9,6 @@ use annulus_node::commands::change::SchemaChange;
 use annulus_node::commands::{Command, Named, UserAdd};
 use annulus_node::metadata::compression::Compression;
 use annulus_node::metadata::namespaces::Schema;
-use annulus_node::metadata::secret::ClusterSecret;
 use annulus_node::metadata::users::{SecretHash, right};
 
 use super::{LWW, SimCluster};
@@ -38,7 +37,6 @@ fn add(name: &str, cluster: &[&str], on_default: &[&str]) -> Command {
 
 /// The schema with both users.
 pub(super) fn with_users(schema: Schema) -> Schema {
-    let schema = schema.with_secret(ClusterSecret([9; 32]));
     let users = [add(DEFAULT_USER, &["admin"], &["read"]), add(RESTRICTED, &[], &["write"])];
     users.into_iter().fold(schema, |schema, user| {
         let added = SchemaChange::Namespaces(user).apply(&schema, Compression::None);

@@ -4,5 +4,6 @@
 pub(crate) mod absent;
 pub(crate) mod moves;
 pub(crate) mod places;
+mod reports;
 pub(crate) mod space;
 pub(crate) mod split;

@@ -4,7 +4,7 @@
 //! ```text
 //! a newer schema -> topology, tracking, links change at once; after a grace period it is confirmed: from
 //!                   then on requests of an older topology are refused here
-//! every 250 ms, while a partition moves:   Moving -> shard 0 of the planner
+//! every 250 ms, while a partition moves:   a report -> shard 0 of the planner (`reports.rs`)
 //! there:  all reports -> plan::next_within -> map.step, a change of the register like any other
 //! ```
 //!
@@ -30,8 +30,10 @@ use crate::context::Context;
 use crate::context::links::Lane;
 use crate::context::mesh::{Message, MovesReport};
 use crate::context::view::View;
+use crate::metadata::upgrade::NODE_REPORTS_LEVEL;
 use crate::replication::consensus::Registers;
 use crate::replication::membership::Gossip;
+use crate::replication::rebalance::reports::{self, Reports, Scope};
 use crate::replication::replica::Replica;
 use crate::replication::streaming::repair::is_damaged;
 
@@ -42,8 +44,6 @@ const GRACE_NANOS: u64 = 300_000_000;
 const SPREAD_NANOS_MAX: u64 = 3_000_000_000;
 /// Interval of progress reports, in nanoseconds.
 const REPORT_NANOS: u64 = 250_000_000;
-/// After this time without a report a node counts as gone, in nanoseconds.
-const BELIEVED_NANOS: u64 = 5_000_000_000;
 /// Shortest interval between two looks at reports that have changed, in nanoseconds.
 const NEWS_NANOS: u64 = 10_000_000;
 /// Interval between two attempts at a step from the same topology, in nanoseconds.
@@ -53,7 +53,7 @@ const STEP_NANOS: u64 = 500_000_000;
 /// only with the next change.
 const FIRST_READ_NANOS: u64 = 2_000_000_000;
 const READ_NANOS: u64 = 20_000_000_000;
-/// The shard that plans.
+/// The shard that plans, and that collects the reports of its node.
 pub(in crate::replication) const PLANNER_SHARD: u32 = 0;
 
 /// A topology that was applied and is not confirmed yet.
@@ -76,13 +76,12 @@ pub(crate) struct Moves {
     taken_over: Option<Unconfirmed>,
     /// Held by merges that began under earlier topologies, while there are any.
     older: Vec<Rc<()>>,
-    /// On the planning shard: the last report of each shard.
-    reports: BTreeMap<PeerShard, (Instant, MovesReport)>,
+    /// Empty except on shard 0.
+    reports: Reports,
     /// On the planning shard: when the nodes are next asked for their location.
     pub(in crate::replication) next_places: Option<Instant>,
     next_report: Instant,
-    /// On the planning shard: whether a report has changed since the last look at them, and when that was.
-    has_news: bool,
+    /// When the reports were last used for a step, or sent on.
     reviewed_at: Instant,
     /// The topology generation from which the last step was proposed, and when it may be proposed again.
     proposed: (u32, Instant),
@@ -99,10 +98,9 @@ impl Moves {
             rules,
             taken_over: None,
             older: Vec::new(),
-            reports: BTreeMap::new(),
+            reports: Reports::default(),
             next_places: None,
             next_report: now,
-            has_news: false,
             reviewed_at: now,
             proposed: (0, now),
             next_read: now.after_nanos(FIRST_READ_NANOS),
@@ -155,47 +153,36 @@ impl Moves {
         if !self.looked.1 {
             return;
         }
-        let is_news_due = self.has_news && now.nanos_since(self.reviewed_at) >= NEWS_NANOS;
+        let is_news_due =
+            self.reports.has_changed() && now.nanos_since(self.reviewed_at) >= NEWS_NANOS;
         if (now < self.next_report && !is_news_due) || cx.network.topology.generation() == 0 {
             return;
         }
-        let is_planner = cx.map.own() == PLANNER_SHARD;
-        let planner = gossip.planner(&cx.network);
+        let (own, planner) = (cx.network.topology.own(), gossip.planner(&cx.network));
+        // Planners of earlier releases require a report from every shard.
+        let is_combined = cx.schema.level() >= NODE_REPORTS_LEVEL || planner == Some(own);
         if now >= self.next_report {
             self.next_report = now.after_nanos(REPORT_NANOS);
-            let report = self.report(cx, replica, map);
-            self.send_report(cx, planner, report);
+            let (shard, report) = (cx.map.own(), self.report(cx, replica, map));
+            if !is_combined {
+                send_report(cx, planner, report, Scope::Shard(shard));
+            } else if shard == PLANNER_SHARD {
+                self.take_report(cx, shard, report);
+            } else {
+                cx.mesh.outbox.push((PLANNER_SHARD, Message::Moving(shard, Box::new(report))));
+            }
         }
-        (self.has_news, self.reviewed_at) = (false, now);
-        if is_planner && planner == Some(cx.network.topology.own()) {
+        self.reports.mark_reviewed();
+        self.reviewed_at = now;
+        if cx.map.own() != PLANNER_SHARD || !is_combined {
+            return;
+        }
+        let generation = cx.network.topology.generation();
+        if planner == Some(own) {
             self.plan_step(cx, gossip, registers);
-        }
-    }
-
-    fn send_report<D: Disk, R: Runtime>(
-        &mut self,
-        cx: &mut Context<D, R>,
-        planner: Option<NodeId>,
-        report: MovesReport,
-    ) {
-        let (own, is_planner) = (cx.network.topology.own(), cx.map.own() == PLANNER_SHARD);
-        let from = PeerShard { node: own, shard: cx.map.own() };
-        match planner {
-            Some(node) if node == own && is_planner => self.take_report(cx, from, report),
-            Some(node) if node == own => {
-                cx.mesh.outbox.push((PLANNER_SHARD, Message::Moving(from.shard, Box::new(report))));
-            }
-            Some(node) => {
-                let to = PeerShard { node, shard: PLANNER_SHARD };
-                let message = PeerMessage::Moving {
-                    generation: report.generation,
-                    confirmed: report.confirmed,
-                    is_empty: report.is_empty,
-                    ready: report.ready.into_iter().collect(),
-                };
-                cx.network.post(to, Lane::Foreground, &message);
-            }
-            None => {}
+        } else if let Some(report) = self.reports.of_own_node(now, own, cx.map.count(), generation)
+        {
+            send_report(cx, planner, report, Scope::Node);
         }
     }
 
@@ -286,74 +273,37 @@ impl Moves {
         report
     }
 
-    /// A shard has reported its progress.
+    /// A shard of this node has reported its progress.
     pub(crate) fn take_report<D: Disk, R: Runtime>(
         &mut self,
-        cx: &mut Context<D, R>,
-        from: PeerShard,
+        cx: &Context<D, R>,
+        shard: u32,
         report: MovesReport,
     ) {
-        let now = cx.now;
-        self.has_news |= self.reports.get(&from).is_none_or(|(_, last)| *last != report);
-        self.reports.insert(from, (now, report));
+        self.reports.insert(cx.now, cx.network.topology.own(), Scope::Shard(shard), report);
     }
 
-    /// The same from another node.
+    /// Another node has reported its progress, or that of one of its shards.
     pub(in crate::replication) fn handle_moves_report<D: Disk, R: Runtime>(
         &mut self,
-        cx: &mut Context<D, R>,
+        cx: &Context<D, R>,
         from: PeerShard,
         message: &PeerMessage<'_>,
     ) {
-        let PeerMessage::Moving { generation, confirmed, is_empty, ready } = message else {
-            unreachable!("dispatched by its kind");
-        };
-        let report = MovesReport {
-            generation: *generation,
-            confirmed: *confirmed,
-            is_empty: *is_empty,
-            ready: ready.iter().copied().collect(),
-        };
-        self.take_report(cx, from, report);
+        self.reports.receive(cx.now, from, message);
     }
 
-    /// The recent reports by node, of nodes whose shards have all reported.
+    /// The status of each reachable node that has reported recently for all its shards.
     fn move_statuses<D: Disk, R: Runtime>(
         &self,
         cx: &Context<D, R>,
     ) -> BTreeMap<NodeId, MoveStatus> {
-        let (topology, own_count) = (&cx.network.topology, cx.map.count());
-        let generation = topology.generation();
-        let mut move_statuses = BTreeMap::new();
-        'nodes: for node in topology.nodes().iter().map(|node| node.id) {
-            let count = match node == topology.own() {
-                true => own_count,
-                false => match cx.network.peers.get(&node) {
-                    Some(peer) => peer.shard_count,
-                    // An unreachable node has no current report.
-                    None => continue,
-                },
-            };
-            let mut move_status =
-                MoveStatus { confirmed: u32::MAX, is_empty: true, ..MoveStatus::default() };
-            for shard in 0..count {
-                let last_report = self.reports.get(&PeerShard { node, shard });
-                // A node counts only with recent reports of all its shards.
-                let Some((_, report)) =
-                    last_report.filter(|(at, _)| cx.now.nanos_since(*at) < BELIEVED_NANOS)
-                else {
-                    continue 'nodes;
-                };
-                let is_of_this = report.generation == generation;
-                move_status.confirmed = move_status.confirmed.min(report.confirmed);
-                move_status.is_empty &= report.is_empty && is_of_this;
-                if is_of_this {
-                    move_status.ready.extend(report.ready.iter().copied());
-                }
-            }
-            move_statuses.insert(node, move_status);
-        }
-        move_statuses
+        let topology = &cx.network.topology;
+        let members = shard_counts(cx).filter(|(node, _)| topology.node(*node).is_some());
+        let status = |(node, shard_count)| {
+            Some((node, self.reports.status(cx.now, node, shard_count, topology.generation())?))
+        };
+        members.filter_map(status).collect()
     }
 
     /// Reads the register, to find and apply a topology that is newer than the known one.
@@ -447,14 +397,35 @@ impl Moves {
     }
 }
 
+fn send_report<D: Disk, R: Runtime>(
+    cx: &mut Context<D, R>,
+    planner: Option<NodeId>,
+    report: MovesReport,
+    scope: Scope,
+) {
+    if let Some(node) = planner {
+        let to = PeerShard { node, shard: PLANNER_SHARD };
+        cx.network.post(to, Lane::Foreground, &reports::message(report, scope));
+    }
+}
+
+/// This node and all reachable ones, each with its number of shards.
+fn shard_counts<D: Disk, R: Runtime>(cx: &Context<D, R>) -> impl Iterator<Item = (NodeId, u32)> {
+    let peers = cx.network.peers.iter().map(|(node, peer)| (*node, peer.shard_count));
+    peers.chain([(cx.network.topology.own(), cx.map.count())])
+}
+
 /// How many partitions may move at a time, from the shard counts in the links and the data sizes in gossip.
 fn window<D: Disk, R: Runtime>(cx: &Context<D, R>, gossip: &Gossip) -> Window {
     let topology = &cx.network.topology;
-    let peers = cx.network.peers.iter().map(|(node, peer)| (*node, peer.shard_count));
-    let shard_counts = peers.chain([(topology.own(), cx.map.count())]).collect();
     // A node that has not measured its disk yet reports zero for both.
     let reported =
         gossip.views().iter().filter(|it| it.health.data_bytes > 0 || it.health.free_bytes > 0);
     let data_bytes = reported.map(|view| (view.node, view.health.data_bytes)).collect();
-    Window::new(topology, shard_counts, &data_bytes, cx.services.moving_bytes_per_shard())
+    Window::new(
+        topology,
+        shard_counts(cx).collect(),
+        &data_bytes,
+        cx.services.moving_bytes_per_shard(),
+    )
 }

@@ -279,6 +279,13 @@ fn guarantees_hold_while_partitions_are_split() {
     assert!(answered > 5_000 && splits > 30, "{answered} {splits}");
 }
 
+#[test]
+fn guarantees_hold_with_mixed_shard_counts() {
+    let stats = run_seeds(0..16, ClusterScenario::draw_with_mixed_shard_counts);
+    let answered: u64 = stats.iter().map(|it| it.answered).sum();
+    assert!(answered > 2_000, "{answered}");
+}
+
 /// Machines are lost for good, and each time the remaining members still accept changes. This fails
 /// if the metadata replicas stay on the nodes that had them before the replacement.
 #[test]

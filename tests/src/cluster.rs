@@ -150,7 +150,7 @@ impl SimCluster {
         let first = Rc::new(schema(options, engine.partition_bits));
         let all = options.nodes + options.spares;
         let common = Common {
-            shards: options.shards,
+            shard_counts: options.shard_counts(),
             options: engine,
             room_bytes_max: options.room_bytes_max,
             rules: options.rules,
@@ -175,8 +175,9 @@ impl SimCluster {
             host
         };
         let nodes = (0..all)
-            .map(|node| Node {
-                hosts: (0..options.shards).map(|shard| host(node, shard, &mut rng)).collect(),
+            .zip(options.shard_counts())
+            .map(|(node, shard_count)| Node {
+                hosts: (0..shard_count).map(|shard| host(node, shard, &mut rng)).collect(),
                 wall_offset: 0,
                 paused: false,
                 wanted: false,
@@ -293,6 +294,12 @@ impl SimCluster {
     /// The network between the nodes.
     pub fn network(&mut self) -> &mut Network {
         &mut self.network
+    }
+
+    /// The number of shards of a node.
+    #[must_use]
+    pub fn shard_count(&self, node: u32) -> u32 {
+        self.common.shard_counts[node as usize]
     }
 
     /// The current disk of a shard; a crash replaces it.

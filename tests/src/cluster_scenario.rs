@@ -147,6 +147,7 @@ impl ClusterScenario {
             keeps_order: true,
             bursts: Vec::new(),
             shards,
+            shards_by_node: Vec::new(),
             replicas,
             replicas_far: 0,
             replicas_begin: 0,
@@ -464,6 +465,28 @@ impl ClusterScenario {
         scenario
     }
 
+    /// A scenario of nodes with one to four shards each, during any kind of topology change, and with all
+    /// other faults.
+    #[must_use]
+    pub fn draw_with_mixed_shard_counts(seed: u64) -> ClusterScenario {
+        let mut rng = Rng::new(seed ^ 0x5AAD);
+        let kinds: [fn(u64) -> ClusterScenario; 8] = [
+            ClusterScenario::draw_with_members,
+            ClusterScenario::draw_with_members,
+            ClusterScenario::draw_registers,
+            ClusterScenario::draw_with_few_copies,
+            ClusterScenario::draw_with_killed_joiner,
+            ClusterScenario::draw_with_splits,
+            ClusterScenario::draw_with_copies_that_move,
+            ClusterScenario::draw_with_archive,
+        ];
+        let mut scenario = kinds[rng.index(kinds.len())](seed);
+        let options = &mut scenario.options;
+        let nodes = 0..options.nodes + options.spares;
+        options.shards_by_node = nodes.map(|_| [1, 2, 3, 4][rng.index(4)]).collect();
+        scenario
+    }
+
     /// The same scenario with nodes that join and leave.
     fn with_members(self, rng: &mut Rng) -> ClusterScenario {
         let mut scenario = self;
@@ -498,10 +521,10 @@ impl ClusterScenario {
                 }
                 cluster.resume_clients();
             }
-            let ClusterOptions { nodes, spares, shards, .. } = self.options;
-            let nodes = nodes + spares;
+            let (nodes, shards) =
+                (self.options.nodes + self.options.spares, self.options.shard_counts());
             let mut begin = cluster.now();
-            let mut plan = fault_plan::draw(&mut rng, nodes, shards, self.nanos, self.severity);
+            let mut plan = fault_plan::draw(&mut rng, nodes, &shards, self.nanos, self.severity);
             if self.has_registers()
                 || self.options.operators + self.options.spares > 0
                 || self.options.replicas_begin > 0
@@ -772,10 +795,10 @@ impl ClusterScenario {
         for violation in violations.iter().take(8) {
             text.push_str(&format!("{violation}\n"));
         }
-        let ClusterOptions { nodes, shards, replicas, durability, disk_nanos_max, .. } =
-            self.options;
+        let ClusterOptions { nodes, replicas, durability, disk_nanos_max, .. } = self.options;
+        let shards = self.options.shard_counts();
         text.push_str(&format!(
-            "{nodes} nodes of {shards} shards, {replicas} copies, {durability:?}, disks of up to {} us\n",
+            "{nodes} nodes of {shards:?} shards, {replicas} copies, {durability:?}, disks of up to {} us\n",
             disk_nanos_max / 1000
         ));
         text.push_str("what happened:\n");

@@ -110,7 +110,7 @@ pub struct Severity {
 pub fn draw(
     rng: &mut Rng,
     nodes: u32,
-    shards: u32,
+    shard_counts: &[u32],
     nanos: u64,
     severity: Severity,
 ) -> Vec<(u64, ScenarioEvent)> {
@@ -123,7 +123,10 @@ pub fn draw(
     for _ in 0..rng.below(6) {
         let flush = match rng.one_in(3) {
             true => ScenarioEvent::FlushAll,
-            false => ScenarioEvent::Flush(pick(rng, nodes), pick(rng, shards)),
+            false => {
+                let node = pick(rng, nodes);
+                ScenarioEvent::Flush(node, pick(rng, shard_counts[node as usize]))
+            }
         };
         plan.push((rng.below(nanos), flush));
     }
@@ -131,7 +134,7 @@ pub fn draw(
         let at = rng.below(nanos);
         let end = at + rng.between(MS, MS + (nanos - at) * 3 / 2);
         let node = pick(rng, nodes);
-        let shard = pick(rng, shards);
+        let shard = pick(rng, shard_counts[node as usize]);
         let other = (node + 1 + pick(rng, nodes.max(2) - 1)) % nodes;
         let (begin, finish) = match rng.below(if nodes > 1 { 18 } else { 11 }) {
             0 | 1 => (ScenarioEvent::Crash(node), ScenarioEvent::Start(node)),
@@ -280,7 +283,7 @@ mod tests {
         let take = |seed| {
             let severity =
                 Severity { fault_count: 20, skew_us: 200_000, disks_fail: true, disks_lost: true };
-            draw(&mut Rng::new(seed), 3, 2, 5_000 * MS, severity)
+            draw(&mut Rng::new(seed), 3, &[2; 3], 5_000 * MS, severity)
         };
         assert_eq!(format!("{:?}", take(1)), format!("{:?}", take(1)));
         assert_ne!(format!("{:?}", take(1)), format!("{:?}", take(2)));

@@ -109,8 +109,8 @@ pub(crate) struct Replication {
     boot_epoch: (u64, u64),
     settings: Settings,
     early: EarlyRequests,
-    /// The nodes whose number of shards is known to differ from this node's.
-    other_shard_counts: BTreeMap<NodeId, u32>,
+    /// The number of shards of each node that has been linked since the start.
+    shard_counts: BTreeMap<NodeId, u32>,
     fallbacks: Fallbacks,
     pub(crate) catch_up: CatchUp,
     pub(crate) repair: Repair,
@@ -184,7 +184,7 @@ impl Replication {
             boot_epoch: (options.life, 0),
             settings: Settings::new(&topology, now),
             early: EarlyRequests::default(),
-            other_shard_counts: BTreeMap::new(),
+            shard_counts: BTreeMap::new(),
             fallbacks: Fallbacks::default(),
             catch_up: CatchUp::default(),
             repair: Repair::new(options.life, now),
@@ -257,26 +257,24 @@ impl Replication {
     /// The present topology as tracking needs it.
     fn shared<D: Disk, R: Runtime>(&self, cx: &Context<D, R>) -> Shared {
         let mut shared = Shared::new(&cx.network.topology, cx.map.own(), cx.map.count());
-        for (node, count) in &self.other_shard_counts {
+        for (node, count) in &self.shard_counts {
             shared.members.entry(*node).and_modify(|assumed| *assumed = *count);
         }
         shared
     }
 
-    /// A link has reported a node's number of shards. If tracking assumed another one, it has exchanged
-    /// announcements with the wrong shards, and begins again.
+    /// A link has reported a node's number of shards. No announcement is exchanged with a node before that.
     fn note_shard_count<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         node: NodeId,
         count: u32,
     ) {
-        let assumed = match count == cx.map.count() {
-            true => self.other_shard_counts.remove(&node),
-            false => self.other_shard_counts.insert(node, count),
-        };
-        if assumed.unwrap_or(cx.map.count()) != count {
-            self.restart_tracking(cx, None);
+        match self.shard_counts.insert(node, count) {
+            // The node has a new data directory: what its shards have announced is about other partitions.
+            Some(before) if before != count => self.restart_tracking(cx, None),
+            None if count != cx.map.count() => self.replica.tracking.set_shared(self.shared(cx)),
+            _ => {}
         }
     }
 

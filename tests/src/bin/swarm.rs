@@ -43,6 +43,7 @@ const KINDS: &[Kind] = &[
     ("few", |seed| run_cluster(&ClusterScenario::draw_with_few_copies(seed))),
     ("dcs", |seed| run_cluster(&ClusterScenario::draw_with_data_centres(seed))),
     ("splits", |seed| run_cluster(&ClusterScenario::draw_with_splits(seed))),
+    ("shards", |seed| run_cluster(&ClusterScenario::draw_with_mixed_shard_counts(seed))),
     ("clocks", |seed| run_cluster(&ClusterScenario::draw_with_clocks(seed))),
     ("restores", |seed| run_cluster(&ClusterScenario::draw_with_restores(seed))),
     ("copies", |seed| run_cluster(&ClusterScenario::draw_with_copies_that_move(seed))),

@@ -79,8 +79,8 @@ impl SimCluster {
     }
 
     fn address_of_group(&self, group: u32) -> ShardAddress {
-        let shards = self.common.shards;
-        ShardAddress { node: group / shards, shard: group % shards }
+        let mut hosts = self.nodes.iter().flat_map(|node| &node.hosts);
+        hosts.find(|host| host.group == group).expect("each group belongs to a shard").address
     }
 
     fn ready_hosts(&self, now: Instant) -> impl Iterator<Item = ShardAddress> + '_ {
@@ -182,7 +182,7 @@ impl SimCluster {
         let output = node.hosts[address.shard as usize].turn(
             &waiting,
             reachable,
-            self.common.shards,
+            &self.common.shard_counts,
             &mut self.rng,
         );
         let (is_removed, host) = (output.is_removed, &node.hosts[address.shard as usize]);
@@ -278,7 +278,7 @@ impl SimCluster {
     }
 
     fn address_for(&mut self, number: u32, node: u32) -> ShardAddress {
-        let shards = self.common.shards;
+        let shards = self.shard_count(node);
         match number.checked_sub(operator::FIRST) {
             None => self.clients[number as usize].address_on(node, shards),
             Some(index) => {

@@ -25,7 +25,7 @@ impl SimCluster {
     pub fn dump(&self, node: u32, partition: PartitionId) -> Result<Dump, String> {
         let partitioning = self.partitioning();
         let range = partition.range(partitioning.bits);
-        let shard = partitioning.shard_of(partition, self.common.shards);
+        let shard = partitioning.shard_of(partition, self.shard_count(node));
         let host = &self.nodes[node as usize].hosts[shard as usize];
         let shard = host.shard().expect("a node that serves");
         let now = self.executor.runtime().true_wall();
@@ -90,8 +90,9 @@ impl SimCluster {
     /// Finds a replica that lacks a write that another has, even if readers find the same on both:
     /// a delete that is refused while its timestamp is ahead of the clock shows only here.
     fn unequally_seen(&self, partition: PartitionId, holders: &[u32]) -> Option<Violation> {
-        let shard_index = self.partitioning().shard_of(partition, self.common.shards) as usize;
+        let partitioning = self.partitioning();
         let seen = holders.iter().map(|node| {
+            let shard_index = partitioning.shard_of(partition, self.shard_count(*node)) as usize;
             let shard =
                 self.nodes[*node as usize].hosts[shard_index].shard().expect("a node that serves");
             (node, shard.seen(partition))
@@ -131,7 +132,8 @@ impl SimCluster {
     #[must_use]
     pub fn doubts(&self) -> Vec<Violation> {
         let nodes = self.member_numbers().into_iter().filter(|node| self.is_up(*node));
-        let places = nodes.flat_map(|node| (0..self.common.shards).map(move |shard| (node, shard)));
+        let places =
+            nodes.flat_map(|node| (0..self.shard_count(node)).map(move |shard| (node, shard)));
         places
             .flat_map(|(node, shard)| {
                 let members = self.members(node, shard);

@@ -71,7 +71,8 @@ pub(super) enum Change {
 
 /// Configuration that all hosts of a cluster share.
 pub(super) struct Common {
-    pub(super) shards: u32,
+    /// By node.
+    pub(super) shard_counts: Vec<u32>,
     pub(super) options: Options,
     /// The hint quota of a shard.
     pub(super) room_bytes_max: u64,
@@ -361,7 +362,7 @@ impl Host {
         &mut self,
         mesh_waiting: &[usize],
         reachable: NodeSet,
-        shards: u32,
+        shard_counts: &[u32],
         rng: &mut Rng,
     ) -> TurnOutput {
         let (server, drain_until) = match &mut self.stage {
@@ -401,7 +402,7 @@ impl Host {
         }
         for node in self.links.differences(reachable) {
             match reachable.contains(node) {
-                true => server.peer_up(node, shards),
+                true => server.peer_up(node, shard_counts[node.0 as usize - 1]),
                 false => server.peer_down(node),
             }
         }
@@ -509,7 +510,7 @@ pub(super) fn identity(address: ShardAddress, common: &Common) -> Identity {
         cluster: CLUSTER,
         node: origin_of(address.node),
         shard: address.shard,
-        shard_count: common.shards,
+        shard_count: common.shard_counts[address.node as usize],
         hash_seed: HASH_SEED,
         partition_bits: common.options.partition_bits,
         created: WallMicros(1),

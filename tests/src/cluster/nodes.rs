@@ -194,7 +194,7 @@ impl SimCluster {
     /// Makes every shard flush its memory to tables.
     pub fn flush_all(&mut self) {
         for node in 0..self.node_count() {
-            (0..self.common.shards).for_each(|shard| self.flush(node, shard));
+            (0..self.shard_count(node)).for_each(|shard| self.flush(node, shard));
         }
     }
 
@@ -227,7 +227,7 @@ impl SimCluster {
         self.network.heal(self.now());
         for node in 0..self.node_count() {
             self.resume(node);
-            (0..self.common.shards).for_each(|shard| self.heal_disk(node, shard));
+            (0..self.shard_count(node)).for_each(|shard| self.heal_disk(node, shard));
             self.nodes[node as usize].ailing = false;
             self.set_clock(node, 0);
         }

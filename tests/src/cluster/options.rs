@@ -72,6 +72,8 @@ pub struct ClusterOptions {
     pub bursts: Vec<NamespaceId>,
     /// Number of shards per node.
     pub shards: u32,
+    /// Number of shards of the first nodes, where it differs from node to node.
+    pub shards_by_node: Vec<u32>,
     /// Replicas of each record, at most `nodes`.
     pub replicas: u8,
     /// How many of them are in the second data centre, which has every second node; 0: there is
@@ -108,6 +110,13 @@ pub struct ClusterOptions {
 }
 
 impl ClusterOptions {
+    /// The number of shards of each node, including the spare ones.
+    #[must_use]
+    pub fn shard_counts(&self) -> Vec<u32> {
+        let counts = self.shards_by_node.iter().copied().chain(std::iter::repeat(self.shards));
+        counts.take((self.nodes + self.spares) as usize).collect()
+    }
+
     /// A cluster without faults: nodes of one shard, three synced replicas, fast disks, a reliable
     /// network, and no clients.
     #[must_use]
@@ -128,6 +137,7 @@ impl ClusterOptions {
             keeps_order: true,
             bursts: Vec::new(),
             shards: 1,
+            shards_by_node: Vec::new(),
             replicas: u8::try_from(nodes.min(3)).expect("at most three"),
             replicas_far: 0,
             replicas_begin: 0,

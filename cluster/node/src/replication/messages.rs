@@ -103,6 +103,13 @@ impl Replication {
         if may_wait && early::is_replica_request_early(cx, &message) {
             return Some(Early::of(&message));
         }
+        // An announcement also states that nothing is in the sender's other partitions. Which those are depends on
+        // its number of shards, which the first link to it reports.
+        if matches!(message, PeerMessage::Track { .. })
+            && !self.shard_counts.contains_key(&from.node)
+        {
+            return may_wait.then(|| Early::of(&message));
+        }
         if !split::is_fit(cx, &mut self.operations, &mut self.keys, from, splits, &message) {
             return None;
         }

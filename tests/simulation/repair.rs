@@ -24,6 +24,16 @@ fn token_of(index: usize) -> Token {
 
 /// Three nodes of one shard with the same records, written to all of them.
 fn cluster() -> SimCluster {
+    cluster_with_shards([1, 1, 1])
+}
+
+/// The shard of a node that has the key with this index.
+fn shard_of(cluster: &SimCluster, node: u32, index: usize) -> u32 {
+    let partitioning = cluster.partitioning();
+    partitioning.shard_of(token_of(index).partition(partitioning.bits), cluster.shard_count(node))
+}
+
+fn cluster_with_shards(shard_counts: [u32; 3]) -> SimCluster {
     let mix = CallMix {
         targets: Vec::new(),
         levels: Vec::new(),
@@ -33,12 +43,14 @@ fn cluster() -> SimCluster {
         contexts_of_writes: false,
         deadline_ms: (1000, 1000),
     };
-    let mut cluster = SimCluster::new(&ClusterOptions::plain(11, 3, mix));
+    let shards_by_node = shard_counts.to_vec();
+    let mut cluster =
+        SimCluster::new(&ClusterOptions { shards_by_node, ..ClusterOptions::plain(11, 3, mix) });
     (0..3).for_each(|node| cluster.start(node));
     cluster.drive(3 * SECOND);
     for index in 0..KEYS {
         let node = u32::try_from(index % 3).expect("below 3");
-        let shard = cluster.shard(node, 0);
+        let shard = cluster.shard(node, shard_of(&cluster, node, index));
         for (namespace, merge) in [(LWW, Merge::LastWriteWins), (SIBLINGS, Merge::Siblings)] {
             let (key, value) = (key_of(index), vec![7; 100 + index]);
             let mutation = Mutation {
@@ -68,7 +80,7 @@ fn compare(cluster: &mut SimCluster) {
 }
 
 fn record(cluster: &SimCluster, node: u32, namespace: NamespaceId, index: usize) -> Record {
-    let shard = cluster.shard(node, 0);
+    let shard = cluster.shard(node, shard_of(cluster, node, index));
     let found = cluster.run(shard.get(token_of(index), namespace, &key_of(index)));
     found.expect("a read").expect("the key")
 }
@@ -108,6 +120,25 @@ fn silent_corruption_is_found_and_repaired() {
     // key from both of them, requested and unrequested, before the first copy was visible.
     assert_eq!([0, 1].map(|node| counter_of(&cluster, node, "repaired_records")), [0, 0]);
     assert!((2..=8).contains(&counter_of(&cluster, 2, "repaired_records")));
+}
+
+/// Only shards with the same number compared their partitions.
+#[test]
+fn corruption_is_repaired_between_nodes_with_different_shard_counts() {
+    let mut cluster = cluster_with_shards([1, 2, 4]);
+    let on_shard = |shard| (0..KEYS).find(|index| shard_of(&cluster, 2, *index) == shard);
+    let indexes = [0, 1, 2, 3].map(|shard| on_shard(shard).expect("a key of each shard"));
+    let good = indexes.map(|index| record(&cluster, 2, LWW, index));
+    for (shard, good) in (0..).zip(&good) {
+        let altered = Record { value: vec![8; 9], ..good.clone() };
+        let wall = cluster.runtime().wall();
+        cluster.shard(2, shard).merge_again(&altered.as_ref(), wall).expect("taken");
+    }
+    cluster.drive(SECOND);
+    assert!(!cluster.differences().is_empty());
+    compare(&mut cluster);
+    assert_eq!(cluster.differences(), []);
+    assert_eq!(indexes.map(|index| record(&cluster, 2, LWW, index).value), good.map(|it| it.value));
 }
 
 #[test]

@@ -13,6 +13,7 @@ pub(crate) mod merge;
 pub(crate) mod status;
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use annulus_cluster::NodeId;
@@ -48,6 +49,8 @@ const SIZES_NANOS: u64 = 600_000_000_000;
 const PAGE_BYTES_MAX: usize = 4 << 20;
 /// Most tokens accepted from one request.
 const TOKENS_MAX: usize = 1024;
+/// Most requests of other shards whose sender is remembered; more than the trees let wait for a scan.
+const REQUESTERS_MAX: usize = 256;
 /// Estimated bytes read per record in addition to key and value.
 const RECORD_OVERHEAD: u64 = 32;
 
@@ -59,6 +62,10 @@ pub(crate) struct Repair {
     /// Identifies the present trees in request IDs: 10 bits of the boot epoch, then 5 bits that count how often
     /// the trees were created since.
     instance: u16,
+    /// Sender and ID of each unanswered `Tree` request, by the ID that the trees know it by. The trees tell only
+    /// nodes apart, and several shards of a node may send requests.
+    requesters: BTreeMap<u64, (PeerShard, u64)>,
+    next_request: u64,
     next_check: Instant,
     next_sizes: Instant,
 }
@@ -69,6 +76,8 @@ impl Repair {
             repairer: None,
             votes: Rc::default(),
             instance: u16::try_from((boot_epoch & 0x3FF) << 5).expect("15 bits"),
+            requesters: BTreeMap::new(),
+            next_request: 0,
             next_check: now,
             next_sizes: now.after_nanos(SIZES_NANOS),
         }
@@ -347,14 +356,34 @@ impl Repair {
         to: NodeId,
         mut message: PeerMessage<'static>,
     ) {
-        let own = cx.map.own();
-        if let PeerMessage::Tree { id, .. } | PeerMessage::Fetch { id, .. } = &mut message {
-            *id = self.outer_id(*id);
+        let to = match &mut message {
+            PeerMessage::Tree { id, partition, .. } | PeerMessage::Fetch { id, partition, .. } => {
+                *id = self.outer_id(*id);
+                cx.network.peer_shard(to, *partition)
+            }
+            PeerMessage::TreeDone { id, .. } => {
+                self.requesters.remove(id).map(|(shard, its_id)| {
+                    *id = its_id;
+                    shard
+                })
+            }
+            _ => unreachable!("the trees send only these messages"),
+        };
+        // Otherwise the request is repeated.
+        if let Some(to) = to {
+            cx.network.post(to, Lane::Background, &message);
         }
-        // Only shards with the same number compare, as with announcements.
-        if cx.network.peers.get(&to).is_some_and(|peer| own < peer.shard_count) {
-            cx.network.post(PeerShard { node: to, shard: own }, Lane::Background, &message);
+    }
+
+    /// Remembers the sender and ID of a `Tree` request, and returns its ID for the trees.
+    fn note_requester(&mut self, from: PeerShard, id: u64) -> u64 {
+        // The trees forget requests without a reply, for example when a partition moves.
+        if self.requesters.len() >= REQUESTERS_MAX {
+            self.requesters.pop_first();
         }
+        self.next_request += 1;
+        self.requesters.insert(self.next_request, (from, id));
+        self.next_request
     }
 
     fn read_for_trees<D: Disk, R: Runtime>(
@@ -417,7 +446,7 @@ impl Repair {
                     return cx.count_peer_refusal(from);
                 }
                 let request = TreeRequest {
-                    id: *id,
+                    id: self.note_requester(from, *id),
                     partition: *partition,
                     seen_digest: *seen_digest,
                     level: *level,

@@ -264,12 +264,12 @@ pub(super) fn random_numbers() -> Result<[u64; 3], NodeError> {
 pub(super) struct Begun {
     pub(super) schema: Schema,
     pub(super) own: OriginId,
-    /// That of the other members, if it joins them.
+    /// The number of shards that it has joined with, if it has joined.
     pub(super) shard_count: Option<u32>,
 }
 
 /// The initial schema of a new directory, and the id of its node: it founds a cluster, alone or with the
-/// others of its list, or joins an existing one, which determines the number of shards.
+/// others of its list, or joins an existing one.
 fn begin(node: &Node, disk_free: u64) -> Result<Begun, NodeError> {
     let config = node.config();
     let (join, advertise) = (config.join.as_slice(), config.advertise.as_deref());

@@ -1,5 +1,5 @@
-//! A node that joins an existing cluster: it asks any member to add it, and receives its id. It has as many
-//! shards as the others, because shards of the same number have the same partitions.
+//! A node that joins an existing cluster: it asks any member to add it, and receives its id. Unless its
+//! number of shards is configured, it takes that of the member.
 //!
 //! Invariant: nothing is stored before a member has replied; a repeated request for the same address gets the
 //! same id, so an interrupted join is completed by the next start. Runs once at a start, before any shard
@@ -13,6 +13,7 @@ use annulus_net::client::{Access, BlockingClient, ClientOptions, Tls};
 use annulus_node::metadata::member_commands::{JOIN, Join, Joined};
 use annulus_node::metadata::members::weight_of;
 use annulus_node::metadata::namespaces::Schema;
+use annulus_node::metadata::upgrade::MIXED_SHARDS_LEVEL;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
@@ -40,7 +41,8 @@ pub(crate) enum JoinError {
     #[error("the node sent no HELLO reply")]
     NoHello,
     #[error(
-        "its nodes have {0} shards each; start this node with --shards {0}, or without --shards"
+        "its nodes have {0} shards each, and another number requires format version {MIXED_SHARDS_LEVEL}; run \
+         `annulus finalize` once every node runs this version, or start this node with --shards {0}"
     )]
     ShardCount(u32),
     #[error("invalid JSON: {0}")]
@@ -74,9 +76,8 @@ pub(super) fn join(node: &Node, disk_free: u64) -> Result<Begun, NodeError> {
     let (weight, levels) = (weight_of(config.weight).0, config.levels());
     let (level_min, level_max) = (levels.lowest, levels.highest);
     let peer = node.peer_name();
-    let join = Join { peer, dc, rack, weight, disk_free, level_min, level_max };
+    let mut join = Join { peer, dc, rack, weight, disk_free, level_min, level_max };
     let wanted = config.shards;
-    let arguments = serde_json::to_string(&join).map_err(|error| failed(error.into()))?;
     let invitation = config.invitation.clone();
     // The driver blocks, and this is a shard's thread; nothing else runs on it yet.
     let join_thread = std::thread::Builder::new().name("annulus-join".into()).spawn(move || {
@@ -96,11 +97,19 @@ pub(super) fn join(node: &Node, disk_free: u64) -> Result<Begun, NodeError> {
         let client = reach(&options, &access)?;
         let theirs =
             client.welcome().map(|welcome| welcome.shard_count).ok_or(JoinError::NoHello)?;
-        if wanted.is_some_and(|wanted| wanted != theirs) {
-            return Err(JoinError::ShardCount(theirs));
+        let shards = wanted.unwrap_or(theirs);
+        if shards != theirs {
+            // Earlier releases replicate only between shards of the same number. The member refuses the join
+            // while one of them could be in the cluster.
+            join.level_min = join.level_min.max(MIXED_SHARDS_LEVEL);
         }
-        let reply = client.admin(JOIN, &arguments, None)?;
-        Ok((reply, theirs))
+        match client.admin(JOIN, &serde_json::to_string(&join)?, None) {
+            Ok(reply) => Ok((reply, shards)),
+            Err(error) if shards != theirs && error.to_string().contains("`annulus finalize`") => {
+                Err(JoinError::ShardCount(theirs))
+            }
+            Err(error) => Err(JoinError::Request(error)),
+        }
     });
     let join_thread = join_thread.map_err(|error| failed(error.into()))?;
     let (reply, shards) =

@@ -605,14 +605,15 @@ impl LinkSet {
         }
     }
 
-    /// The node has no such shard: the link is not used again.
+    /// The node has no such shard: the link is not used again. The shard with half that number is tried next,
+    /// so that the shards of a larger node do not all connect to the same one.
     fn forget(&mut self, index: usize, shard: u32) {
         let (peer, lane) = (self.links[index].peer, self.links[index].lane);
         self.links[index].state = State::Gone;
         self.index.remove(&(self.peers[peer].node, shard, lane));
-        let first = (self.peers[peer].node, 0, Lane::Foreground);
-        if shard != 0 && !self.index.contains_key(&first) {
-            self.add(peer, 0, Lane::Foreground);
+        let lower = (self.peers[peer].node, shard / 2, Lane::Foreground);
+        if shard != 0 && !self.index.contains_key(&lower) {
+            self.add(peer, shard / 2, Lane::Foreground);
         }
     }
 

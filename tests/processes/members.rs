@@ -221,6 +221,36 @@ fn nodes_join_a_single_node_without_restarting_it() {
 }
 
 #[test]
+fn cluster_moves_to_nodes_with_other_shard_counts_after_finalization() {
+    let dir = scratch();
+    let mut first = found(dir.path(), 1).remove(0);
+    let _ =
+        first.cli(&["ns", "create", "locks", "--mode", "linearizable", "--n", "2"]).expect_code(0);
+    for name in ["default", "locks"] {
+        let store = namespace_of(&[&first], name);
+        (0..KEYS).for_each(|key| drop(store.put(format!("key-{key}").as_bytes(), b"v").unwrap()));
+    }
+    let with_shards = |name, shards| joining(dir.path(), name, &first).with("shards", shards);
+    let refused = with_shards("node-2", "5").refusal();
+    assert!(refused.stderr.contains("another number requires format version 3"), "{refused:?}");
+    let _ = first.cli(&["finalize"]).expect_code(0);
+
+    let shards = [("node-2", "5"), ("node-3", "1"), ("node-4", "3")];
+    let nodes = shards.map(|(name, shards)| with_shards(name, shards).start());
+    eventually("all four have their share", SETTLED, || first.is_settled(4));
+    let _ = nodes[0].cli(&["decommission", "1"]).expect_code(0);
+    assert_eq!(first.wait(SETTLED).expect("it ends by itself").code(), Some(0));
+    for (node, shard_count) in nodes.iter().zip([5, 1, 3]) {
+        eventually("three are left", SETTLED, || node.is_settled(3));
+        assert_eq!(node.client().welcome().unwrap().shard_count, shard_count);
+        let locks = namespace_of(&[node], "locks");
+        assert!((0..KEYS).all(|key| read(&locks, &format!("key-{key}")).is_some()));
+        let exported = node.cli(&["export", "--ns", "default"]).expect_code(0);
+        assert_eq!(exported.text().lines().count() as u64, KEYS);
+    }
+}
+
+#[test]
 fn node_with_data_cannot_join_another_cluster() {
     let dir = scratch();
     let [one, two] =

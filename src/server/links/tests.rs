@@ -431,6 +431,7 @@ fn connection_reaches_its_shard_and_missing_shard_is_skipped() {
     // The last shard of a node with more shards than the other one.
     let one = Side::start(peer_info(1, 3, 4, 1), None, vec![address_of(2, address)]);
     one.expect_change(LinkChange::Up(NodeId(2), 2));
+    first.wait_for(|_, incoming| incoming.open == 1);
     let (to, ids) = (NodeId(2), 0..100);
     for shard in 0..2 {
         for lane in Lane::ALL {

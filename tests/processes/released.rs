@@ -340,6 +340,34 @@ fn upgrade_from(old: &Path) {
     }
 }
 
+/// Each release plans moves from the reports of the other.
+#[test]
+fn partitions_move_between_this_release_and_the_previous_one() {
+    let Some(old) = release(2) else { return };
+    for (planner, other) in [(Some(&*old), None), (None, Some(&*old))] {
+        let dir = scratch();
+        let node = |name: &str, program| {
+            let peer = format!("127.0.0.1:{}", free_ports(1, 1));
+            let setup = Setup::new(dir.path().join(name)).with("shards", "2").running(program);
+            (setup.with("partition-bits", "6").with("peer-listen", &peer), peer)
+        };
+        // A cluster that is bootstrapped from a list starts at the lowest format version.
+        let (first, peer) = node("first", planner);
+        let first = first.with("join", &peer).start();
+        let store = namespace(&[&first], "default");
+        let keys = || (0..100).map(|key| format!("key-{key}"));
+        keys().for_each(|key| drop(store.put(key.as_bytes(), b"v").unwrap()));
+        let join = |name, program| node(name, program).0.with("join", &first.client.to_string());
+        let refused = join("larger", None).with("shards", "3").refusal();
+        assert!(refused.stderr.contains("another number requires format version"), "{refused:?}");
+        let others = [join("second", other).start(), join("third", planner).start()];
+        eventually("all three have their share", SETTLED, || first.is_settled(3));
+        drop(first.kill_nine());
+        let store = namespace(&[&others[0], &others[1]], "default");
+        assert!(keys().all(|key| values(&store, &key).len() == 1));
+    }
+}
+
 /// After losing a part of its log, a single node of that release numbered its writes like those of
 /// a cluster member. So nothing shows that their values have no header.
 #[test]

@@ -139,13 +139,17 @@ fn nodes_join_and_leave_under_load() {
             eventually("there is something to move", SETTLED, || {
                 written.load(Ordering::Relaxed) > KEYS
             });
+            // The partitions of a stopped node cannot move, so the join halts half-way.
+            let (stopped, _) = first.remove(2).terminate();
             let joiner = joining(dir.path(), "node-4", &first[1]).start();
-            eventually("the fourth is a member", SETTLED, || {
-                first[0].status()["nodes"].as_array().unwrap().len() == 4
+            eventually("the fourth has a part of its share", SETTLED, || {
+                joiner.stats()["counters"]["synced_records"].as_u64().unwrap() > 0
             });
             // It is killed while it joins, and resumes after the restart.
-            thread::sleep(Duration::from_secs(2));
-            let joiner = joiner.kill_nine().start();
+            let killed = joiner.kill_nine();
+            assert_ne!(first[0].status()["partitions_left"], 0);
+            let joiner = killed.start();
+            first.push(stopped.start());
             eventually("the fourth has its share", SETTLED, || first[0].is_settled(4));
             let row = first[0].status()["nodes"][3].clone();
             // Of 64 with one replica, 64 with two and 64 with three.

@@ -182,12 +182,13 @@ impl Tracking {
         self.moved.insert(partition);
     }
 
-    /// Whether a round has begun that the next poll continues.
+    /// Whether a round has begun that the next poll continues, or catch-ups are about to end.
     #[must_use]
     pub fn is_under_way(&self) -> bool {
         self.snapshot.as_ref().is_some_and(|s| s.has_begun || !s.untaken.is_empty())
             || (self.floors_at.is_none() && !self.moved.is_empty())
             || self.peers.values().any(|peer| peer.has_more)
+            || self.catch_up.expects_empty_ones()
     }
 
     /// Whether it waits for nothing but changes: neither for the log nor for a catch-up. Then it need not be

@@ -21,6 +21,9 @@ const SEARCHED_AT_ONCE: usize = 256;
 pub(super) const SMALL_SYNC: u64 = 64;
 /// So many small catch-ups count as one.
 const SMALL_SYNCS: usize = 4;
+/// A replica that lacks this many writes lacks the sequences that a new data directory skips and declares void.
+/// The count then says nothing about the number of records.
+pub(super) const UNKNOWN_SYNC: u64 = 1 << 32;
 
 /// Writes that peers have had since then, some of which this replica lacked.
 pub(super) struct Behind {
@@ -38,6 +41,8 @@ pub(super) struct CatchUp {
     searched_at: Option<Instant>,
     /// The partition that was checked last, so that each has its turn.
     last: PartitionId,
+    /// The records that the last catch-up of unknown size has fetched: the estimate for the next one.
+    last_fetched: Option<u64>,
 }
 
 impl CatchUp {
@@ -45,6 +50,11 @@ impl CatchUp {
     fn has_room(&self, syncs_max: usize) -> bool {
         let parts = self.under_way.values().map(|it| if it.is_small { 1 } else { SMALL_SYNCS });
         parts.sum::<usize>() < syncs_max * SMALL_SYNCS
+    }
+
+    /// Whether catch-ups are in progress that will probably fetch nothing, and so end within a round trip.
+    pub(super) fn expects_empty_ones(&self) -> bool {
+        self.last_fetched == Some(0) && self.under_way.values().any(|it| it.is_size_unknown)
     }
 
     /// The next partition that is behind, round-robin.
@@ -64,6 +74,7 @@ impl CatchUp {
 struct ActiveCatchUp {
     helper: NodeId,
     is_small: bool,
+    is_size_unknown: bool,
 }
 
 struct Failed {
@@ -143,8 +154,10 @@ impl Tracking {
             }
             let seen = replica.seen(partition);
             if let Some((helper, lacked)) = self.helper(now, partition, &seen, is_up) {
-                let under_way =
-                    ActiveCatchUp { helper: helper.node, is_small: lacked <= SMALL_SYNC };
+                let is_size_unknown = lacked >= UNKNOWN_SYNC;
+                let estimate = self.catch_up.last_fetched.filter(|_| is_size_unknown);
+                let is_small = estimate.unwrap_or(lacked) <= SMALL_SYNC;
+                let under_way = ActiveCatchUp { helper: helper.node, is_small, is_size_unknown };
                 self.catch_up.under_way.insert(partition, under_way);
                 wanted.push(SyncWanted { partition, helper });
             }
@@ -214,6 +227,17 @@ impl Tracking {
         });
         let (_, lacked, std::cmp::Reverse(node)) = candidates.max()?;
         Some((self.peer_shard(node, partition)?, lacked))
+    }
+
+    /// Records how many records a catch-up has fetched in all; call it before [`Tracking::sync_ended`]. A new
+    /// replica catches up on every partition, also on empty ones. Those do not count for the rate limit.
+    pub fn note_fetched(&mut self, partition: PartitionId, records: u64) {
+        if self.catch_up.under_way.get(&partition).is_some_and(|it| it.is_size_unknown) {
+            self.catch_up.last_fetched = Some(records);
+            if records == 0 {
+                self.catch_up.searched_at = None;
+            }
+        }
     }
 
     /// Ends a catch-up; `is_done`: the helper's set was adopted.

@@ -4,7 +4,7 @@ use std::cell::Cell;
 
 use annulus_engine::model::Dot;
 
-use super::catch_up::SMALL_SYNC;
+use super::catch_up::{SMALL_SYNC, UNKNOWN_SYNC};
 use super::*;
 use crate::message::{PeerMessage, TrackEntry};
 
@@ -377,37 +377,39 @@ fn larger_round_delays_the_next_round() {
     assert!((8.0..12.0).contains(&rounds), "about one in 1,024 ms: {rounds}");
 }
 
+/// A replica of 60 partitions that has seen nothing. Node 2 has announced `seen` for each of them.
+fn lagging(seen: &SeenSet) -> (Tracking, ManyPartitions) {
+    let partitions = || (0..60).map(PartitionId);
+    let holders = partitions().map(|it| (it, vec![NodeId(1), NodeId(2)])).collect();
+    let shared =
+        Shared { cut: Partitioning { bits: 13, splits: 0 }, run: (0, 60), holders, ..shared(2, 2) };
+    let mut tracking = Tracking::new(NodeId(1), 1, Options::default(), shared);
+    let mut bytes = Vec::new();
+    seen.encode(&mut bytes);
+    let line = |partition| TrackEntry { partition, as_of: Timestamp::ZERO, seen: &bytes };
+    let message = PeerMessage::Track {
+        base_version: 0,
+        version: announce::first_version(1),
+        hlc: Timestamp(1),
+        hint_floor: Timestamp(1),
+        epoch: 0,
+        entries: partitions().map(line).collect(),
+        full: true,
+    };
+    let (from, replica) =
+        (PeerShard { node: NodeId(2), shard: 0 }, ManyPartitions::new(Vec::new()));
+    tracking.handle(Instant(0), from, &message, &replica, &mut |_, _| true).unwrap();
+    (tracking, replica)
+}
+
 #[test]
 fn catch_up_concurrency_depends_on_the_backlog_size() {
     for (writes, at_once) in [(SMALL_SYNC, 16), (SMALL_SYNC + 1, 4)] {
-        let partitions = || (0..60).map(PartitionId);
-        let holders = partitions().map(|it| (it, vec![NodeId(1), NodeId(2)])).collect();
-        let shared = Shared {
-            cut: Partitioning { bits: 13, splits: 0 },
-            run: (0, 60),
-            holders,
-            ..shared(2, 2)
-        };
-        let mut tracking = Tracking::new(NodeId(1), 1, Options::default(), shared);
         let mut seen = SeenSet::new();
         for sequence in 1..=writes {
             seen.see(Dot { origin: OriginId(2), sequence }, Timestamp(sequence));
         }
-        let mut bytes = Vec::new();
-        seen.encode(&mut bytes);
-        let line = |partition| TrackEntry { partition, as_of: Timestamp::ZERO, seen: &bytes };
-        let message = PeerMessage::Track {
-            base_version: 0,
-            version: announce::first_version(1),
-            hlc: Timestamp(1),
-            hint_floor: Timestamp(1),
-            epoch: 0,
-            entries: partitions().map(line).collect(),
-            full: true,
-        };
-        let (from, mut replica) =
-            (PeerShard { node: NodeId(2), shard: 0 }, ManyPartitions::new(Vec::new()));
-        tracking.handle(Instant(0), from, &message, &replica, &mut |_, _| true).unwrap();
+        let (mut tracking, mut replica) = lagging(&seen);
         let wanted = tracking.sync_wanted(Instant(400 * MS), &replica, &|_| true);
         assert_eq!(wanted.len(), at_once, "{writes} writes");
         replica.node.seen = Rc::new(seen);
@@ -415,6 +417,26 @@ fn catch_up_concurrency_depends_on_the_backlog_size() {
             tracking.sync_ended(Instant(401 * MS), partition, true);
         }
         assert_eq!(tracking.syncs(), 0);
+    }
+}
+
+/// A new replica fetched 200 partitions per second, even if they were empty.
+#[test]
+fn catch_up_of_unknown_size_is_estimated_from_the_last_one() {
+    let mut seen = SeenSet::new();
+    seen.void_up_to(OriginId(2), UNKNOWN_SYNC, Timestamp(1));
+    for (records, at_once, after_pause) in [(0, 16, 0), (SMALL_SYNC, 0, 16), (SMALL_SYNC + 1, 0, 4)]
+    {
+        let (mut tracking, replica) = lagging(&seen);
+        let first = tracking.sync_wanted(Instant(400 * MS), &replica, &|_| true);
+        assert_eq!(first.len(), 4);
+        for SyncWanted { partition, .. } in first {
+            tracking.note_fetched(partition, records);
+            tracking.sync_ended(Instant(401 * MS), partition, true);
+        }
+        let started =
+            [401, 421].map(|ms| tracking.sync_wanted(Instant(ms * MS), &replica, &|_| true).len());
+        assert_eq!(started, [at_once, after_pause], "{records} records");
     }
 }
 

@@ -224,6 +224,9 @@ impl CatchUp {
             return;
         };
         let Fetch { session, .. } = self.sessions.swap_remove(at);
+        if succeeded {
+            tracking.note_fetched(session.partition, session.records);
+        }
         tracking.sync_ended(now, session.partition, succeeded);
     }
 }

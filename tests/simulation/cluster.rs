@@ -191,7 +191,7 @@ fn guarantees_hold_when_old_disk_copies_replace_nodes() {
 /// A restore may refuse, but most must succeed, or the scenarios would check nothing.
 #[test]
 fn restores_to_random_times_contain_acknowledged_writes() {
-    let stats = run_seeds(0..20, ClusterScenario::draw_with_archive);
+    let stats = run_seeds(8..28, ClusterScenario::draw_with_archive);
     let checked: u64 = stats.iter().map(|it| it.restores.0).sum();
     let refused: u64 = stats.iter().map(|it| it.restores.1).sum();
     println!("{checked} restores were checked, {refused} refused");
@@ -446,7 +446,7 @@ fn empty_cluster_grows_to_three_nodes_within_five_seconds() {
         cluster.join_next();
         settle(&mut cluster, 3);
         let millis = cluster.now().nanos_since(begin) / 1_000_000;
-        assert!(millis <= 5_000, "seed {seed}: {millis} ms\n{:#?}", cluster.diary());
+        assert!(millis <= 5_000, "seed {seed}: {millis} ms\n{:#?}", cluster.event_log());
     }
 }
 

@@ -140,8 +140,8 @@ fn all_shards_receive_partitions_at_once() {
         step_within(&mut map, shard_count, data_bytes);
         step_within(&mut map, shard_count, data_bytes);
         let mut by_shard = vec![0; shard_count as usize];
-        for partition in map.partitions().filter(|it| map.place(*it).stage != Stage::Settled) {
-            assert_eq!(map.place(partition).stage, Stage::Both);
+        for partition in map.partitions().filter(|it| map.placement(*it).stage != Stage::Settled) {
+            assert_eq!(map.placement(partition).stage, Stage::Both);
             by_shard[map.partitioning().shard_of(partition, shard_count) as usize] += 1;
         }
         assert_eq!(by_shard, vec![each; shard_count as usize]);
@@ -153,7 +153,7 @@ fn small_partitions_all_move_together() {
     let mut map = large_join();
     for stage in [Stage::Prepared, Stage::Both, Stage::New, Stage::Settled] {
         step_within(&mut map, 1, 1 << 20);
-        assert!(map.partitions().all(|partition| map.place(partition).stage == stage));
+        assert!(map.partitions().all(|partition| map.placement(partition).stage == stage));
     }
     assert_eq!(map.partitions_left(), 0);
 }

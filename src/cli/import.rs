@@ -4,6 +4,7 @@
 //! input.rs     bytes -> text: gzip, UTF-16, code pages; refuses binary data
 //! form.rs      detects the format; refuses ambiguous text
 //! records.rs   text -> keys: lines, JSON values; table.rs: CSV; redis.rs: `redis-cli --csv`
+//! titles.rs    finds title rows above the data
 //! warnings.rs  detects formatting that would be stored as data
 //! this file    keys -> node
 //! ```
@@ -22,6 +23,7 @@ mod redis;
 mod table;
 #[cfg(test)]
 mod tests;
+mod titles;
 mod warnings;
 
 use std::collections::{BTreeMap, VecDeque};

@@ -37,6 +37,13 @@ pub(super) enum FileError {
     )]
     AmbiguousHeader { first_row: String },
     #[error(
+        "has a header row on line {line}, below rows that may be data; use --header yes to skip \
+         those rows, or --header no to store every row"
+    )]
+    RowsAboveHeader { line: u64 },
+    #[error("has more than one column named `{0}`; rename or remove all but one")]
+    DuplicateColumn(String),
+    #[error(
         "is not a CSV file of keys and values ({0}). It needs two columns, or a header row that \
          names `key` and `value`. For the output of redis-cli --csv, use --format redis"
     )]

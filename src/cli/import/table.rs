@@ -12,11 +12,10 @@ use csv_core::{ReadRecordResult, Reader, ReaderBuilder};
 use crate::cli::import::FormatOptions;
 use crate::cli::import::error::{FileError, TableDefect};
 use crate::cli::import::input::MARK;
+use crate::cli::import::titles;
 use crate::cli::import::warnings::{self, Warning};
 use crate::cli::lines::{Document, Line, LineError};
 
-/// Maximum number of caption rows above a header line.
-const CAPTIONS_MAX: usize = 10;
 /// Maximum number of fields in a row.
 const FIELDS_MAX: usize = 4096;
 /// Field separators that are detected.
@@ -27,6 +26,8 @@ const DELIMITERS: [u8; 4] = [b',', b';', b'\t', b'|'];
 pub(super) struct Row {
     /// Line where it begins, from 1.
     pub(super) line: u64,
+    /// Line where it ends.
+    last_line: u64,
     text: Vec<u8>,
     ends: Vec<usize>,
     /// Why it is invalid.
@@ -55,6 +56,13 @@ impl Row {
             .unwrap_or(0)
     }
 
+    /// Whether a quote follows a separator and spaces, so that it does not open a quoted field.
+    fn has_quote_after_space(&self) -> bool {
+        let is_late =
+            |field: &[u8]| field.starts_with(b" ") && field.trim_ascii().starts_with(b"\"");
+        self.fields().skip(1).any(is_late)
+    }
+
     fn words(&self) -> Vec<String> {
         self.fields().map(|it| String::from_utf8_lossy(it).trim().to_lowercase()).collect()
     }
@@ -77,6 +85,8 @@ pub(super) struct Rows {
     delimiter: u8,
     quoting: Quoting,
     line: u64,
+    /// The last line that was not empty.
+    filled_line: u64,
     after_return: bool,
     size_max: usize,
 }
@@ -88,6 +98,7 @@ impl Rows {
             delimiter,
             quoting: Quoting::Begin,
             line: 1,
+            filled_line: 0,
             after_return: false,
             size_max,
         }
@@ -116,7 +127,8 @@ impl Rows {
         if input.fill_buf()?.starts_with(MARK) {
             input.consume(MARK.len());
         }
-        let mut row = Row { line: self.line, text: vec![0; 256], ends: vec![0; 8], wrong: None };
+        let mut row =
+            Row { line: self.line, text: vec![0; 256], ends: vec![0; 8], ..Row::default() };
         let (mut text_len, mut ends_len) = (0, 0);
         self.quoting = Quoting::Begin;
         loop {
@@ -154,6 +166,7 @@ impl Rows {
         if row.wrong.is_some() {
             (text_len, ends_len) = (0, 0);
         }
+        row.last_line = self.filled_line.max(row.line);
         row.text.truncate(text_len);
         row.ends.truncate(ends_len);
         Ok(Some(row))
@@ -166,7 +179,7 @@ impl Rows {
             match byte {
                 b'\n' if self.after_return => {}
                 b'\r' | b'\n' => self.line += 1,
-                _ => {}
+                _ => self.filled_line = self.line,
             }
             self.after_return = *byte == b'\r';
             let is_end = *byte == self.delimiter || matches!(byte, b'\r' | b'\n');
@@ -219,8 +232,8 @@ impl Column {
 /// A table of keys.
 pub(super) struct Table {
     rows: Rows,
-    /// Number of rows before the first key.
-    skipped: usize,
+    /// Number of lines before the first key.
+    skipped: u64,
     columns: Vec<Option<Column>>,
     /// Each separator of the header line is followed by a blank; so are those of the rows.
     is_spaced: bool,
@@ -259,23 +272,25 @@ impl Table {
             let delimiter = options.delimiter.or_else(|| first_of(&DELIMITERS, sample));
             return Ok(Table::plain(delimiter.unwrap_or(b','), 0));
         }
+        let skipped = u64::from(declared.is_some());
         // Rate each separator by the number of rows that are a key and a value.
-        let mut best: Option<(usize, u8, usize, Vec<Row>)> = None;
+        let mut best: Option<(usize, u8, Vec<Row>)> = None;
         let mut is_unclear = false;
-        let (mut widest, mut wrong) = (0, None);
+        let (mut widest, mut wrong, mut header_line) = (0, None, None);
         for delimiter in candidates {
             let mut rows = rows_of(sample, is_whole, delimiter);
-            let mut skipped = usize::from(declared.is_some());
-            rows.drain(..skipped.min(rows.len()));
-            if let Some(table) =
-                headed(&rows, delimiter, skipped).filter(|_| options.header != Some(false))
-            {
-                return Ok(table);
+            rows.retain(|row| row.line > skipped);
+            if let Some(at) = find_header(&rows).filter(|_| options.header != Some(false)) {
+                let (above, header) = (&rows[..at], &rows[at]);
+                if options.header == Some(true) || above.iter().all(|row| is_title(row, header)) {
+                    return Table::headed(above, header, delimiter);
+                }
+                header_line = Some(header.line);
             }
-            skipped += rows.iter().take_while(|row| !row.is_filled()).count();
             rows.retain(Row::is_filled);
-            if rows.is_empty() {
-                return Ok(Table::plain(delimiter, 0));
+            let Some(first) = rows.first() else { return Ok(Table::plain(delimiter, skipped)) };
+            if first.width() > 2 && first.has_quote_after_space() {
+                wrong = wrong.or(Some((first.line, LineError::QuoteAfterSpace)));
             }
             wrong =
                 wrong.or(rows.iter().find_map(|row| row.wrong.clone().map(|why| (row.line, why))));
@@ -285,15 +300,18 @@ impl Table {
             let most = best.as_ref().map_or(0, |(pairs, ..)| *pairs);
             if 2 * pairs >= rows.len() && pairs >= most {
                 is_unclear = pairs == most;
-                best = Some((pairs, delimiter, skipped, rows));
+                best = Some((pairs, delimiter, rows));
             }
         }
-        let (delimiter, skipped, rows) = match best {
+        let (delimiter, rows) = match best {
             Some(_) if is_unclear => {
                 return Err(FileError::AmbiguousDelimiter);
             }
-            Some((_, delimiter, skipped, rows)) => (delimiter, skipped, rows),
+            Some((_, delimiter, rows)) => (delimiter, rows),
             None => {
+                if let Some(line) = header_line {
+                    return Err(FileError::RowsAboveHeader { line });
+                }
                 return Err(FileError::NotKeysAndValues(match (wrong, widest) {
                     (Some((line, reason)), _) => TableDefect::InvalidRow { line, reason },
                     (None, 0 | 1) => TableDefect::SingleColumn,
@@ -311,13 +329,47 @@ impl Table {
             }
             None => false,
         };
-        let data: Vec<Vec<&[u8]>> =
-            rows.iter().skip(usize::from(is_header)).map(|row| row.fields().collect()).collect();
-        let warnings = warnings::for_csv(&data, options);
-        Ok(Table { warnings, ..Table::plain(delimiter, skipped + usize::from(is_header)) })
+        let cells: Vec<Vec<&[u8]>> = rows.iter().map(|row| row.fields().collect()).collect();
+        let title_rows = if is_header { titles::count(&cells).max(1) } else { 0 };
+        // No warning would report this header row.
+        if let Some(line) = header_line.filter(|_| titles::count(&cells) == 0) {
+            return Err(FileError::RowsAboveHeader { line });
+        }
+        let skipped = rows[..title_rows].last().map_or(skipped, |row| row.last_line);
+        let mut warnings = warnings::for_csv(&cells[title_rows..], options);
+        warnings.extend((title_rows > 1).then_some(Warning::SkippedTitles(skipped)));
+        Ok(Table { warnings, ..Table::plain(delimiter, skipped) })
     }
 
-    fn plain(delimiter: u8, skipped: usize) -> Table {
+    /// A table with named columns. The rows `above` its header are skipped.
+    fn headed(above: &[Row], header: &Row, delimiter: u8) -> Result<Table, FileError> {
+        let (mut columns, mut left_out) = (Vec::new(), Vec::new());
+        for word in header.words() {
+            let column = Column::named(&word);
+            match column {
+                // Import ignores versions.
+                Some(Column::Version) => {}
+                Some(_) if columns.contains(&column) => {
+                    return Err(FileError::DuplicateColumn(word));
+                }
+                None if !word.is_empty() => left_out.push(word),
+                _ => {}
+            }
+            columns.push(column);
+        }
+        let may_be_data = above.iter().any(|row| row.width() > 1 || row.wrong.is_some());
+        Ok(Table {
+            columns,
+            left_out,
+            is_spaced: header.fields().skip(1).all(|name| name.starts_with(b" ")),
+            warnings: Vec::from_iter(
+                may_be_data.then_some(Warning::SkippedTitles(header.last_line)),
+            ),
+            ..Table::plain(delimiter, header.last_line)
+        })
+    }
+
+    fn plain(delimiter: u8, skipped: u64) -> Table {
         Table {
             rows: Rows::new(delimiter, usize::MAX),
             skipped,
@@ -338,10 +390,15 @@ impl Table {
         input: &mut impl BufRead,
     ) -> io::Result<Option<(u64, Result<Line, LineError>)>> {
         while let Some(row) = self.rows.next(input)? {
-            if self.skipped > 0 {
-                self.skipped -= 1;
-            } else if row.is_filled() {
-                return Ok(Some((row.line, self.line_of(&row))));
+            if row.line > self.skipped && row.is_filled() {
+                let line = self.line_of(&row).map_err(|reason| match row.last_line > row.line {
+                    true => LineError::MultilineRow {
+                        reason: Box::new(reason),
+                        last_line: row.last_line,
+                    },
+                    false => reason,
+                });
+                return Ok(Some((row.line, line)));
             }
         }
         Ok(None)
@@ -353,6 +410,9 @@ impl Table {
         }
         let (known, found) = (self.columns.len(), row.width());
         if found > known {
+            if row.has_quote_after_space() {
+                return Err(LineError::QuoteAfterSpace);
+            }
             return Err(LineError::ExtraColumns { found, expected: known });
         }
         let mut document = Document::default();
@@ -429,38 +489,30 @@ fn rows_of(sample: &[u8], is_whole: bool, delimiter: u8) -> Vec<Row> {
     while let Ok(Some(row)) = reader.next(&mut input) {
         found.push(row);
     }
-    if !is_whole && found.len() > 1 {
+    let is_open = found.last().is_some_and(|row| row.wrong == Some(LineError::UnclosedQuote));
+    let is_complete = matches!(sample.last(), Some(b'\r' | b'\n')) && !is_open;
+    if !is_whole && !is_complete && found.len() > 1 {
         found.pop();
     }
     found
 }
 
-/// The table, if it has a header line with nothing but captions above.
-fn headed(rows: &[Row], delimiter: u8, skipped: usize) -> Option<Table> {
-    for (at, row) in rows.iter().enumerate().take(CAPTIONS_MAX) {
-        let words = row.words();
-        let columns: Vec<Option<Column>> = words.iter().map(|word| Column::named(word)).collect();
-        let has = |wanted: &[Column]| wanted.iter().any(|it| columns.contains(&Some(*it)));
-        let has_value = has(&[Column::Value, Column::ValueBase64, Column::Deleted]);
-        if has(&[Column::Key, Column::KeyBase64]) && has_value {
-            let unknown = words.into_iter().zip(&columns).filter(|(_, column)| column.is_none());
-            let left_out = unknown.map(|(word, _)| word).filter(|word| !word.is_empty()).collect();
-            let rows = Rows::new(delimiter, usize::MAX);
-            let is_spaced = row.fields().skip(1).all(|name| name.starts_with(b" "));
-            return Some(Table {
-                rows,
-                skipped: skipped + at + 1,
-                columns,
-                is_spaced,
-                left_out,
-                warnings: Vec::new(),
-            });
-        }
-        if row.width() > 1 {
-            return None;
-        }
-    }
-    None
+/// The index of the row that names a key column and a value column.
+fn find_header(rows: &[Row]) -> Option<usize> {
+    rows.iter().take(titles::ROWS_MAX).position(|row| {
+        let columns: Vec<Column> = row.words().iter().filter_map(|it| Column::named(it)).collect();
+        let has = |wanted: &[Column]| wanted.iter().any(|it| columns.contains(it));
+        has(&[Column::Key, Column::KeyBase64])
+            && has(&[Column::Value, Column::ValueBase64, Column::Deleted])
+    })
+}
+
+/// Whether a row above a header is a title. Two cells above a header of two columns may be data.
+fn is_title(row: &Row, header: &Row) -> bool {
+    let (width, columns) = (row.width(), header.width());
+    let is_padded = width < columns && row.ends.len() >= columns;
+    let is_phrase = row.fields().next().is_some_and(titles::is_phrase);
+    width <= 1 || is_padded || (is_phrase && width.max(columns) > 2)
 }
 
 /// Whether the first row may be a header or a caption: it has words where all others have something else.

@@ -331,3 +331,70 @@ fn worst_failure_determines_the_exit_code() {
     tally.count(4, Ok(Written::default()));
     assert_eq!((tally.exit(), tally.written, tally.failed), (Exit::MayBeApplied, 1, 3));
 }
+
+/// The warnings for a CSV or TSV text from a pipe.
+fn warnings_of(options: &FormatOptions, text: &str) -> String {
+    let warnings = match form::form_of(text.as_bytes(), false, options) {
+        Ok(records::Form::Table(table)) => table.warnings,
+        Ok(_) => warnings::for_tsv(text.as_bytes(), b'\n', options),
+        Err(error) => return error.to_string(),
+    };
+    warnings.iter().map(|warning| format!("{warning}\n")).collect()
+}
+
+#[test]
+fn titles_are_reported_and_the_advice_skips_all_of_them() {
+    let advised = FormatOptions { header: Some(true), ..options("a.csv") };
+    for (name, text) in [
+        ("a.csv", "id,name\n1,Ada\n"),
+        ("a.csv", "My report,\nid,name\n1,Ada\n"),
+        ("a.csv", "My report,\n,\nSecond line,\nnumber,person\n1,Ada\n"),
+        ("a.csv", "Users,\nExported,2026-01-01\nid,name\n1,Ada\n"),
+        ("a.csv", "exported,2026-01-01\nvalue,key\nAda,1\n"),
+        ("a.csv", "exported,2026-01-01,noon\nkey,ttl,value\n1,,Ada\n"),
+        ("a.tsv", "Report\t\n1\tAda\n"),
+        ("a.tsv", "Report\t\nid\tname\n1\tAda\n"),
+    ] {
+        assert!(warnings_of(&options(name), text).contains("--header yes"), "{text}");
+        assert_eq!(read_as(&advised, text), pairs(&[("1", "Ada")]), "{text}");
+    }
+    assert!(warnings_of(&advised, "My report,\nid,name\n1,Ada\n").contains("lines 1 to 2"));
+    assert_eq!(read_as(&advised, "id,\nAda,\nBob,1\n"), pairs(&[("Ada", ""), ("Bob", "1")]));
+    assert_eq!(warnings_of(&options("a.csv"), "user:1,\nuser:2,Ada\n"), "");
+}
+
+#[test]
+fn padded_titles_above_a_named_header_are_skipped_with_a_warning() {
+    let text = "Users,,\nExported,2026-01-01,\nkey,ttl,value\n1,,Ada\n";
+    assert_eq!(read("a.csv", text), pairs(&[("1", "Ada")]));
+    assert!(warnings_of(&options("a.csv"), text).contains("lines 1 to 3"));
+}
+
+#[test]
+fn duplicate_column_is_refused_unless_it_is_ignored() {
+    assert!(read("a.csv", "key,value,Value\na,1,2\n").unwrap_err().contains("named `value`"));
+    assert_eq!(read("a.csv", "key,value,note,note,,\na,1,x,y,,\n"), pairs(&[("a", "1")]));
+}
+
+/// The message for the first invalid row.
+fn first_error(options: &FormatOptions, text: &'static str) -> String {
+    let mut records = read_keys(Box::new(Cursor::new(text)), true, options).unwrap();
+    let mut rows = std::iter::from_fn(|| records.next().unwrap());
+    rows.find_map(|(_, line)| line.err()).unwrap().to_string()
+}
+
+#[test]
+fn invalid_row_reports_the_lines_that_it_includes() {
+    let error = |text| first_error(&options("a.csv"), text);
+    assert!(error("a,1\nb,\"oops\nc,3\nd,\"x\"\ne,5\n").contains("up to line 4 "));
+    assert!(error("a,1\r\nb,\"oops\r\nc,3\r\n").contains("up to line 3 "));
+    assert!(!error("a,1\nb,\"oops\n").contains("up to line"));
+}
+
+#[test]
+fn space_before_a_quote_is_reported_instead_of_extra_columns() {
+    let spaced = FormatOptions { skip_space: true, ..options("a.csv") };
+    let advice = LineError::QuoteAfterSpace.to_string();
+    assert_eq!(first_error(&spaced, "b, 1\na, \"x, y\"\n"), advice);
+    assert!(read_as(&spaced, "a, \"x, y\"\n").unwrap_err().contains(&advice));
+}

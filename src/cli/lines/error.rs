@@ -58,6 +58,11 @@ pub(crate) enum LineError {
          separator"
     )]
     ExtraColumns { found: usize, expected: usize },
+    #[error(
+        "{reason}. Because of an open quote, the following lines up to line {last_line} were part \
+         of this row and were not imported"
+    )]
+    MultilineRow { reason: Box<LineError>, last_line: u64 },
     #[error("{0} fields, but each key must be followed by its value")]
     OddFields(usize),
     #[error("the key is NULL")]

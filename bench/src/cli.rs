@@ -5,6 +5,7 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory as _, Parser, Subcommand};
 
+use crate::terminal::escape;
 use crate::{compare, run};
 #[cfg(feature = "uring")]
 use crate::{embed, turns};
@@ -40,7 +41,16 @@ pub fn definition() -> clap::Command {
 /// Runs the program and returns its exit code.
 #[must_use]
 pub fn main() -> ExitCode {
-    match Cli::parse().command {
+    let cli = match Cli::try_parse() {
+        Ok(cli) => cli,
+        // A usage error repeats the invalid argument.
+        Err(error) if error.use_stderr() => {
+            eprint!("{}", escape(&error.render().to_string()));
+            return ExitCode::from(2);
+        }
+        Err(help) => help.exit(),
+    };
+    match cli.command {
         Command::Run(args) => run::main(&args),
         Command::Compare(args) => compare::main(&args),
         #[cfg(feature = "uring")]

@@ -14,6 +14,7 @@ use serde::Serialize;
 use crate::page::{self, Run};
 use crate::report::Summary;
 use crate::run::{Failed, RunArgs, take};
+use crate::terminal::{escape, print_message};
 
 /// Flags of `compare`.
 #[derive(Args, Clone, Debug)]
@@ -231,7 +232,7 @@ pub fn main(args: &CompareArgs) -> ExitCode {
     match compare(args) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failed) => {
-            eprintln!("annulus-bench: {}", failed.message);
+            print_message(&failed.message);
             ExitCode::from(failed.code)
         }
     }
@@ -281,9 +282,9 @@ fn compare(args: &CompareArgs) -> Result<(), Failed> {
                 servers: runs.iter().map(|(name, run)| (name.as_str(), &run.summary)).collect(),
             })
             .collect();
-        println!("{}", serde_json::to_string(&rows).expect("summaries are plain data"));
+        println!("{}", escape(&serde_json::to_string(&rows).expect("summaries are plain data")));
     } else {
-        print!("{}", table(&measured));
+        print!("{}", escape(&table(&measured)));
     }
     Ok(())
 }

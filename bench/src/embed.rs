@@ -25,6 +25,7 @@ use hdrhistogram::Histogram;
 use serde::Serialize;
 
 use crate::keys::mix;
+use crate::terminal::{escape, print_message};
 use crate::usage;
 
 const NAMESPACE: NamespaceId = NamespaceId(0);
@@ -580,11 +581,11 @@ pub fn main(args: &EmbedArgs) -> ExitCode {
     };
     match line {
         Ok(line) => {
-            println!("{line}");
+            println!("{}", escape(&line));
             ExitCode::SUCCESS
         }
         Err(error) => {
-            eprintln!("annulus-bench: {error}");
+            print_message(&error);
             ExitCode::from(2)
         }
     }

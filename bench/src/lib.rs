@@ -13,6 +13,7 @@ pub mod report;
 pub mod resp;
 pub mod run;
 pub mod target;
+mod terminal;
 #[cfg(feature = "uring")]
 pub mod turns;
 pub mod usage;

@@ -28,6 +28,7 @@ use crate::memcached::Memcached;
 use crate::page::{self, Run};
 use crate::report::{Report, Server, Summary};
 use crate::resp::Resp;
+use crate::terminal::{escape, print_message};
 use crate::usage::{self, Usage};
 use crate::verify::{VALUE_SIZE_MIN, VersionLog};
 
@@ -288,7 +289,7 @@ pub fn main(args: &RunArgs) -> ExitCode {
     match measure(args) {
         Ok(summary) => ExitCode::from(exit_code(&summary)),
         Err(failed) => {
-            eprintln!("annulus-bench: {}", failed.message);
+            print_message(&failed.message);
             ExitCode::from(failed.code)
         }
     }
@@ -577,7 +578,7 @@ fn usage(args: &RunArgs, admin: Option<SocketAddr>) -> Usage {
     if let Some(admin) = admin {
         match usage::fetch_metrics(admin) {
             Ok(text) => found.add_metrics(&text, args.server_pid.is_none()),
-            Err(error) => eprintln!("annulus-bench: {admin}: {error}"),
+            Err(error) => print_message(&format!("{admin}: {error}")),
         }
     }
     found
@@ -600,9 +601,9 @@ fn measure(args: &RunArgs) -> Result<Summary, Failed> {
     let (report, summary, began) = take(args)?;
     write_files(args, &report, &summary, began)?;
     if args.json {
-        println!("{}", serde_json::to_string(&summary).expect("a summary is plain data"));
+        println!("{}", escape(&serde_json::to_string(&summary).expect("a summary is plain data")));
     } else {
-        print!("{}", table(&summary));
+        print!("{}", escape(&table(&summary)));
     }
     Ok(summary)
 }
@@ -678,14 +679,14 @@ fn preload(
     if INTERRUPTED.load(Ordering::Relaxed) {
         return Err(Failed { message: "stopped before all keys were written".to_owned(), code: 4 });
     }
-    eprintln!(
-        "annulus-bench: preloaded {} keys in {:.1} s, {:.0} ops/s, {} errors{}",
+    print_message(&format!(
+        "preloaded {} keys in {:.1} s, {:.0} ops/s, {} errors{}",
         summary.ops,
         summary.seconds,
         summary.throughput_ops,
         summary.errors,
         summary.reasons.keys().next().map(|reason| format!(" ({reason})")).unwrap_or_default()
-    );
+    ));
     if summary.errors > 0 {
         return Err(Failed { message: "preload: not every key was written".to_owned(), code: 4 });
     }

@@ -37,6 +37,7 @@ use annulus_net::wire::slices::{FrameWriter, Head};
 use clap::Args;
 
 use crate::keys::mix;
+use crate::terminal::print_message;
 use crate::usage::thread_cpu_nanos;
 
 /// Flags of `turns`.
@@ -377,11 +378,11 @@ pub fn main(args: &TurnsArgs) -> ExitCode {
         };
         let removed = std::fs::remove_dir_all(&dir);
         if let Err(error) = ended {
-            eprintln!("annulus-bench: {error}");
+            print_message(&error);
             return ExitCode::from(2);
         }
         if let Err(error) = removed {
-            eprintln!("annulus-bench: {}: {error}", dir.display());
+            print_message(&format!("{}: {error}", dir.display()));
         }
     }
     ExitCode::SUCCESS

@@ -137,7 +137,6 @@ impl Line {
     }
 
     fn to_json(&self, time: &str) -> String {
-        let quote = |text: &str| serde_json::Value::from(text).to_string();
         let mut text = format!(
             "{{\"timestamp\":{},\"level\":\"{}\",\"target\":{},\"message\":{}",
             quote(time),
@@ -210,6 +209,23 @@ fn without_numbers(text: &str, digits_min: usize) -> String {
     short
 }
 
+/// A JSON string without control characters. JSON allows DEL and C1 controls, but terminals interpret them.
+fn quote(text: &str) -> String {
+    let json = serde_json::Value::from(text).to_string();
+    if !json.contains(char::is_control) {
+        return json;
+    }
+    let mut escaped = String::with_capacity(json.len());
+    for c in json.chars() {
+        if c.is_control() {
+            write!(escaped, "\\u{:04x}", u32::from(c)).expect("writing to a string cannot fail");
+        } else {
+            escaped.push(c);
+        }
+    }
+    escaped
+}
+
 fn push_escaped(line: &mut String, text: &str) {
     for c in text.chars() {
         if c.is_control() {
@@ -252,6 +268,14 @@ mod tests {
         assert_eq!(object["level_"], "7");
         assert_eq!(object["path"], "/a\n{\"level\":\"ERROR\"}\x1b[2J");
         assert_eq!(object["left_out"], 3);
+    }
+
+    #[test]
+    fn json_log_escapes_del_and_c1_controls() {
+        let name = "\u{9b}2J\x7f\u{e9}";
+        let text = line().with("user", name).render(LogFormat::Json, false, TIME);
+        assert!(text.contains("\"\\u009b2J\\u007f\u{e9}\""), "{text}");
+        assert_eq!(serde_json::from_str::<serde_json::Value>(&text).unwrap()["user"], name);
     }
 
     #[test]

@@ -174,25 +174,22 @@ fn error_of_variable(error: &clap::Error) -> Option<String> {
 }
 
 /// A suggestion for an unknown command.
-fn tip_for(error: &clap::Error) -> Option<String> {
-    match error.get(ContextKind::InvalidSubcommand) {
-        Some(ContextValue::String(typed)) => {
-            tips::for_command(typed).map(|tip| format!("error: {tip}\n"))
-        }
-        _ => None,
-    }
+fn tip_for(error: &clap::Error, line: &[OsString]) -> Option<String> {
+    let words: Vec<_> = line.iter().skip(1).map(|word| word.to_string_lossy()).collect();
+    tips::for_error(error, &words).map(|tip| format!("error: {tip}\n"))
 }
 
 /// Runs a command line and returns the exit code of the process.
 #[must_use]
 pub fn run(line: impl IntoIterator<Item = OsString>) -> ExitCode {
+    let line: Vec<OsString> = line.into_iter().collect();
     let parsed = help::parser()
-        .try_get_matches_from(line)
+        .try_get_matches_from(&line)
         .and_then(|matches| Arguments::from_arg_matches(&matches));
     let arguments = match parsed {
         Ok(arguments) => arguments,
         Err(error) => {
-            let Some(text) = error_of_variable(&error).or_else(|| tip_for(&error)) else {
+            let Some(text) = error_of_variable(&error).or_else(|| tip_for(&error, &line)) else {
                 return help::print(&error).into();
             };
             output::print_to_stderr(&text);

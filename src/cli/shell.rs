@@ -145,12 +145,12 @@ impl Shell {
                 }
                 exit
             }
-            Err(error) => match words.first().and_then(|word| tips::for_command(word)) {
-                Some(tip) if error.kind() == clap::error::ErrorKind::InvalidSubcommand => {
+            Err(error) => match tips::for_error(&error, words) {
+                Some(tip) => {
                     print_error(&tip);
                     Exit::Usage
                 }
-                _ => help::print(&error),
+                None => help::print(&error),
             },
         }
     }

@@ -1,7 +1,36 @@
 //! Suggestions for commands of other databases that Annulus does not have.
 
-/// The message for an unknown command, if its equivalent is known.
-pub(super) fn for_command(typed: &str) -> Option<String> {
+use clap::error::{ContextKind, ContextValue};
+
+/// The message for an unknown command or subcommand, if its equivalent is known. `words` is the command
+/// line without the program name.
+pub(super) fn for_error(error: &clap::Error, words: &[impl AsRef<str>]) -> Option<String> {
+    let Some(ContextValue::String(typed)) = error.get(ContextKind::InvalidSubcommand) else {
+        return None;
+    };
+    match words.iter().map(AsRef::as_ref).find(|word| *word != "help")? {
+        first if first == typed => for_command(typed),
+        parent => for_subcommand(parent, typed),
+    }
+}
+
+fn for_subcommand(parent: &str, typed: &str) -> Option<String> {
+    let here = match (parent, typed.to_lowercase().as_str()) {
+        ("ns", "delete" | "del" | "rm" | "remove" | "destroy") => {
+            "`annulus ns drop NAME` deletes a namespace and its keys"
+        }
+        ("ns", "add" | "new") => "`annulus ns create NAME` creates a namespace",
+        ("ns", "clear" | "flush") => "`annulus ns truncate NAME` deletes all keys of a namespace",
+        ("ns", "ls" | "show") => "`annulus ns list` lists the namespaces",
+        ("user", "create" | "new") => "`annulus user add NAME` creates a user",
+        ("user", "delete" | "del" | "rm" | "remove") => "`annulus user drop NAME` deletes a user",
+        ("user", "ls" | "show") => "`annulus user list` lists the users",
+        _ => return None,
+    };
+    Some(format!("unknown command `{parent} {}`: {here}", typed.escape_debug()))
+}
+
+fn for_command(typed: &str) -> Option<String> {
     let here = match typed.to_lowercase().as_str() {
         "set" | "setex" | "setnx" | "mset" | "insert" | "write" | "store" => {
             "`annulus put KEY VALUE` stores a value (--ttl 30s, --if-absent)"
@@ -40,6 +69,24 @@ mod tests {
 
     use super::*;
     use crate::cli::arguments::Arguments;
+
+    #[test]
+    fn tip_for_a_subcommand_depends_on_its_parent() {
+        let tip = |line: &str| {
+            let words: Vec<&str> = line.split(' ').collect();
+            let parser = Arguments::command().no_binary_name(true);
+            for_error(&parser.try_get_matches_from(&words).unwrap_err(), &words)
+        };
+        for (line, advice) in [
+            ("ns delete x", "`annulus ns drop NAME`"),
+            ("ns rm x", "`annulus ns drop NAME`"),
+            ("user create x", "`annulus user add NAME`"),
+            ("rm x", "`annulus del KEY`"),
+        ] {
+            assert!(tip(line).unwrap().contains(advice), "{line}");
+        }
+        assert_eq!(tip("user unset x"), None);
+    }
 
     #[test]
     fn tips_map_unknown_commands_to_existing_ones() {

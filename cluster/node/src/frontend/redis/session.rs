@@ -661,6 +661,18 @@ mod tests {
         assert_eq!(transfer_reply(Verb::Copy, &[&found, &written]).as_deref(), Some(":1\r\n"));
     }
 
+    #[test]
+    fn rename_fails_if_the_source_changes_before_it_is_deleted() {
+        let values = one_value();
+        let found = Answer::Read(ReadInfo::default(), &values);
+        let written = Answer::Written(WriteInfo::default());
+        let changed = Answer::ConditionFalse(WriteInfo::default());
+        for verb in [Verb::Rename, Verb::Renamenx] {
+            let reply = transfer_reply(verb, &[&found, &written, &changed]).unwrap();
+            assert!(reply.starts_with("-ERR another client changed the source key"), "{reply}");
+        }
+    }
+
     /// The body of the failure used to be decoded as a page.
     #[test]
     fn scan_reports_the_failure_of_another_node() {

@@ -122,6 +122,10 @@ impl Transfer {
                 reply.error("ERR unexpected response from another shard or node");
             }
             Answer::ConditionFalse(_) if !self.is_written => self.finish(false, reply),
+            Answer::ConditionFalse(_) => reply.error(
+                "ERR another client changed the source key during the rename: the new key has the earlier value, and \
+                 the source key was not deleted",
+            ),
             Answer::Written(_) if !self.is_written && self.verb != Verb::Copy => {
                 self.is_written = true;
                 return false;

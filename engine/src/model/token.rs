@@ -5,7 +5,7 @@
 //! | placement group of the namespace | `token >> 61` | top 3  |
 //! | partition (arc of the ring) | `token >> (64 - q)` | top q |
 //! | order in a memtable drain, a table, a scan | `(token, namespace, key)` | all |
-//! | Merkle leaf | the next bits below the partition | next 8 to 16 |
+//! | Merkle leaf | the next bits below the partition | next 0 to 12 |
 //! | memtable slot, cache slot, sketch row | high bits of `remix()` | remixed |
 //! | filter block | high half of `remix()` | remixed |
 //! | bits inside the filter block | low half of `remix()` | remixed |

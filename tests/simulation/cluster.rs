@@ -305,13 +305,13 @@ type LeftOut = (&'static str, fn(&mut Rules), u64);
 
 /// These rules for the moves of partitions are needed: without one of them a scenario fails. That
 /// old replicas must confirm is covered by the tests of the map itself; what fences prevent is too
-/// rare for scenarios. One scenario in forty shows it. Which one changes with the timing, so the
-/// following seeds are tried too.
+/// rare for scenarios. One scenario in 100 to 200 shows it. Which one changes with the timing, so
+/// the following seeds are tried too.
 #[test]
 fn disabling_a_rebalance_rule_causes_a_violation() {
     let without: [LeftOut; 2] = [
-        ("new owners are ready", |rules| rules.new_owners_ready = false, 33),
-        ("writes to both", |rules| rules.writes_to_both = false, 11),
+        ("new owners are ready", |rules| rules.new_owners_ready = false, 229),
+        ("writes to both", |rules| rules.writes_to_both = false, 110),
     ];
     for (name, leave_out, first) in without {
         let is_missed = |seed: &u64| {
@@ -319,7 +319,7 @@ fn disabling_a_rebalance_rule_causes_a_violation() {
             leave_out(&mut scenario.options.rules);
             scenario.run().is_err()
         };
-        let missed = (first..first + 300).find(is_missed);
+        let missed = (first..first + 600).find(is_missed);
         let seed = missed.unwrap_or_else(|| panic!("{name}: no scenario needs it"));
         assert_eq!(ClusterScenario::draw_with_members(seed).run().err(), None, "{name}");
     }

@@ -283,7 +283,9 @@ impl Table {
             if let Some(at) = find_header(&rows).filter(|_| options.header != Some(false)) {
                 let (above, header) = (&rows[..at], &rows[at]);
                 if options.header == Some(true) || above.iter().all(|row| is_title(row, header)) {
-                    return Table::headed(above, header, delimiter);
+                    let mut table = Table::headed(above, header, delimiter)?;
+                    table.check_spaces(&rows[at + 1..], options);
+                    return Ok(table);
                 }
                 header_line = Some(header.line);
             }
@@ -367,6 +369,16 @@ impl Table {
             ),
             ..Table::plain(delimiter, header.last_line)
         })
+    }
+
+    /// Warns if the values of these rows start with a space that will be stored.
+    fn check_spaces(&mut self, rows: &[Row], options: &FormatOptions) {
+        let column = self.columns.iter().position(|column| *column == Some(Column::Value));
+        let Some(column) = column.filter(|_| !self.is_spaced && !options.skip_space) else {
+            return;
+        };
+        let values: Vec<&[u8]> = rows.iter().filter_map(|row| row.fields().nth(column)).collect();
+        self.warnings.extend(warnings::spaces(&values, Warning::CsvSpaces));
     }
 
     fn plain(delimiter: u8, skipped: u64) -> Table {

@@ -371,6 +371,28 @@ fn padded_titles_above_a_named_header_are_skipped_with_a_warning() {
 }
 
 #[test]
+fn header_that_resembles_its_data_is_recognized_by_its_first_name() {
+    let text = "Report,\nQ3,\nname,city\nada,London\n";
+    let advised = FormatOptions { header: Some(true), ..options("a.csv") };
+    assert!(warnings_of(&options("a.csv"), text).contains("the first 3 rows"));
+    assert_eq!(read_as(&advised, text), pairs(&[("ada", "London")]));
+    let settings = "Setting,Choice\nname,ada\nage,36\n";
+    assert_eq!(read_as(&advised, settings), pairs(&[("name", "ada"), ("age", "36")]));
+    let countries = "code,country\nFR,France\nDE,Germany\n";
+    assert!(warnings_of(&options("a.csv"), countries).contains("--header yes"));
+    assert_eq!(warnings_of(&options("a.csv"), "name,Ada\ncity,London\n"), "");
+}
+
+#[test]
+fn spaces_before_values_are_reported_below_a_named_header() {
+    let text = "key,ttl,value\na,, 1\nb,, 2\n";
+    let advised = FormatOptions { skip_space: true, ..options("a.csv") };
+    assert!(warnings_of(&options("a.csv"), text).contains("--skip-space"));
+    assert_eq!(warnings_of(&advised, text), "");
+    assert_eq!(read_as(&advised, text), pairs(&[("a", "1"), ("b", "2")]));
+}
+
+#[test]
 fn duplicate_column_is_refused_unless_it_is_ignored() {
     assert!(read("a.csv", "key,value,Value\na,1,2\n").unwrap_err().contains("named `value`"));
     assert_eq!(read("a.csv", "key,value,note,note,,\na,1,x,y,,\n"), pairs(&[("a", "1")]));

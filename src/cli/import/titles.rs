@@ -19,6 +19,11 @@ pub(super) fn count(rows: &[Vec<&[u8]>]) -> usize {
     {
         return at + 1;
     }
+    if let Some(at) = candidates.iter().position(|row| !field(row, 1).is_empty())
+        && begins_with_column_name(&rows[at])
+    {
+        return at + 1;
+    }
     let has_caption_key = |row: &Vec<&[u8]>| is_phrase(field(row, 0)) || is_words(field(row, 0));
     let is_caption = |row: &&Vec<&[u8]>| field(row, 1).is_empty() && has_caption_key(row);
     let captions = candidates.iter().take(last_value).take_while(is_caption).count();
@@ -47,11 +52,19 @@ fn is_words(field: &[u8]) -> bool {
     !text.trim().is_empty() && text.chars().all(|it| it.is_alphabetic() || " _".contains(it))
 }
 
+fn is_one_of(field: &[u8], names: &[&str]) -> bool {
+    names.iter().any(|name| field.trim_ascii().eq_ignore_ascii_case(name.as_bytes()))
+}
+
 fn names_columns(row: &[&[u8]], names: &[&str]) -> bool {
-    (0..2).all(|column| {
-        let text = field(row, column).trim_ascii();
-        names.iter().any(|name| text.eq_ignore_ascii_case(name.as_bytes()))
-    })
+    (0..2).all(|column| is_one_of(field(row, column), names))
+}
+
+/// Whether the first field is a common column name, and the second a word that is capitalized alike: `name,city`,
+/// but not `name,Ada`.
+fn begins_with_column_name(row: &[&[u8]]) -> bool {
+    let (key, value) = (field(row, 0).trim_ascii(), field(row, 1).trim_ascii());
+    is_one_of(key, &COLUMN_NAMES) && is_words(value) && is_phrase(key) == is_phrase(value)
 }
 
 /// Whether the first row contains words, and one column contains no other words.

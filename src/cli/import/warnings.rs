@@ -35,7 +35,8 @@ pub(super) enum Warning {
 /// Warnings for the rows of a CSV file whose columns are not named.
 pub(super) fn for_csv(rows: &[Vec<&[u8]>], options: &FormatOptions) -> Vec<Warning> {
     let title = if options.header.is_none() { titles::count(rows) } else { 0 };
-    let spaces = (!options.skip_space).then(|| spaces(rows, Warning::CsvSpaces)).flatten();
+    let spaces =
+        (!options.skip_space).then(|| spaces(&values_of(rows), Warning::CsvSpaces)).flatten();
     (title > 0).then_some(Warning::CsvTitle(title)).into_iter().chain(spaces).collect()
 }
 
@@ -52,7 +53,7 @@ pub(super) fn for_tsv(sample: &[u8], line_end: u8, options: &FormatOptions) -> V
     [
         (title > 0).then_some(Warning::TsvTitle(title)),
         quotes.then_some(Warning::TsvQuotes),
-        spaces(&rows, Warning::TsvSpaces),
+        spaces(&values_of(&rows), Warning::TsvSpaces),
     ]
     .into_iter()
     .flatten()
@@ -74,9 +75,13 @@ fn is_quoted(field: &[u8]) -> bool {
     matches!(field, [b'"', .., b'"'])
 }
 
+fn values_of<'a>(rows: &[Vec<&'a [u8]>]) -> Vec<&'a [u8]> {
+    rows.iter().map(|row| field(row, 1)).collect()
+}
+
 /// The warning for a file in which every value starts with a space.
-fn spaces(rows: &[Vec<&[u8]>], unquoted: Warning) -> Option<Warning> {
-    let values = || rows.iter().map(|row| field(row, 1)).filter(|value| !value.is_empty());
+pub(super) fn spaces(values: &[&[u8]], unquoted: Warning) -> Option<Warning> {
+    let values = || values.iter().filter(|value| !value.is_empty());
     if values().next().is_none() || !values().all(|value| value.starts_with(b" ")) {
         return None;
     }

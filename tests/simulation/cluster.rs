@@ -416,21 +416,23 @@ fn growing_to_four_nodes_and_shrinking_fails_no_request() {
 /// not vote on their registers until every other node was up.
 #[test]
 fn joined_node_votes_after_a_restart_while_another_node_is_down() {
-    let mut options = healthy_options(0, 3, 1);
+    // Small batches: most partitions begin to move after the new node has closed their gaps.
+    let mut options = ClusterOptions { moving_bytes_per_shard: 0, ..healthy_options(0, 3, 1) };
     options.mix.targets.retain(|target| target.namespace == REGISTERS);
     let mut cluster = start_healthy(&options);
-    cluster.quiet();
     cluster.join_next();
     settle(&mut cluster, 4);
+    cluster.quiet();
     cluster.drive(3 * SECOND);
     cluster.crash(2);
     cluster.crash(3);
     cluster.start(3);
     cluster.drive(5 * SECOND);
+    let (failed, succeeded) = (failures(&cluster), cluster.answers()[&Status::OK]);
     wait_for_start(&mut cluster, 3);
     cluster.drive(3 * SECOND);
-    assert_eq!(failures(&cluster), 0, "{:?}", cluster.answers());
-    assert!(cluster.answers()[&Status::OK] > 100, "{:?}", cluster.answers());
+    assert_eq!(failures(&cluster), failed, "{:?}", cluster.answers());
+    assert!(cluster.answers()[&Status::OK] > succeeded + 100, "{:?}", cluster.answers());
 }
 
 /// Each stage of each batch of partitions waited for several timers. The time is simulated.

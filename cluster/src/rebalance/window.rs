@@ -2,7 +2,7 @@
 //!
 //! A partition that moves costs more: its writes go to two sets of replicas, and its tombstones are not purged.
 //! So the number that move at a time is limited. Each receiving shard gets as many as fit a budget of bytes.
-//! If that is less than one partition in [`MOVING_PARTS`], more are added, evenly over those shards.
+//! If that is less than one partition in `MOVING_PARTS`, more are added, evenly over those shards.
 //!
 //! Invariant: the selection decides only when a move begins; no safety rule of [`super::plan`] depends on it.
 //! Pure.

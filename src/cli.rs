@@ -12,7 +12,6 @@ mod data;
 #[cfg(feature = "uring")]
 mod dev;
 mod doctor;
-mod escape;
 mod export;
 mod extras;
 mod help;

@@ -10,7 +10,7 @@ use clap_complete::Shell;
 
 use crate::cli::arguments::{Arguments, ExtrasArguments};
 use crate::cli::output::{Output, finish, print_notice};
-use crate::cli::{Exit, Failure, Outcome, help};
+use crate::cli::{Exit, Failure, Outcome};
 use crate::config::Flags;
 
 /// Width of comments in the configuration file.
@@ -54,7 +54,7 @@ fn write(dir: &Path) -> std::io::Result<()> {
 
 /// Breaks a text into comment lines.
 fn comment(text: &str) -> String {
-    help::fill("# ", "# ", text, WIDTH)
+    annulus_tuning::terminal::fill("# ", "# ", text, WIDTH)
 }
 
 /// The default of an option as the file takes it; an empty text if it depends on the host.

@@ -6,9 +6,8 @@
 
 use std::io::{self, BufWriter, IsTerminal, Write};
 
+use annulus_tuning::terminal::{Escaper, escape};
 use serde::Serialize;
-
-use crate::cli::escape::{Escaper, escape};
 
 /// Prints a message to stderr.
 pub(crate) fn print_error(message: &str) {

@@ -13,6 +13,8 @@ pub mod host;
 pub mod kernel;
 pub mod plan;
 mod sys;
+#[doc(hidden)]
+pub mod terminal;
 
 pub use budget::{Budget, BudgetError, BudgetInput};
 pub use descriptors::Descriptors;

@@ -5,7 +5,8 @@
 //! UTF-8 become `\xff`, because a terminal in an 8-bit mode reads some of them as control characters.
 
 /// Escapes a complete text.
-pub(super) fn escape(text: &str) -> String {
+#[must_use]
+pub fn escape(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     push_text(&mut escaped, text);
     escaped
@@ -13,14 +14,14 @@ pub(super) fn escape(text: &str) -> String {
 
 /// Escapes a stream in which a character may be split between two writes.
 #[derive(Debug, Default)]
-pub(super) struct Escaper {
+pub struct Escaper {
     /// The start of an incomplete character, at most 3 bytes.
     pending: Vec<u8>,
 }
 
 impl Escaper {
     /// Escapes the next bytes. An incomplete character at their end is held back.
-    pub(super) fn push(&mut self, bytes: &[u8]) -> String {
+    pub fn push(&mut self, bytes: &[u8]) -> String {
         let mut input = std::mem::take(&mut self.pending);
         input.extend_from_slice(bytes);
         let mut escaped = String::with_capacity(input.len());
@@ -38,7 +39,7 @@ impl Escaper {
     }
 
     /// Escapes the bytes that were held back.
-    pub(super) fn finish(&mut self) -> String {
+    pub fn finish(&mut self) -> String {
         std::mem::take(&mut self.pending).escape_ascii().to_string()
     }
 }

@@ -1,0 +1,7 @@
+//! Text for terminals, shared by the programs `annulus` and `annulus-bench`. Not a stable interface.
+
+mod escape;
+mod wrap;
+
+pub use self::escape::{Escaper, escape};
+pub use self::wrap::{fill, width, wrap};

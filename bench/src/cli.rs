@@ -1,8 +1,11 @@
 //! The command line of `annulus-bench`: a load generator for servers (`run`), a benchmark of the engine
 //! without a server (`embed`), and one of how long values block a shard (`turns`).
 
+use std::io::Write as _;
 use std::process::ExitCode;
 
+use annulus_tuning::terminal::{stderr_width, stdout_width, wrap};
+use clap::error::ErrorKind;
 use clap::{CommandFactory as _, Parser, Subcommand};
 
 use crate::terminal::escape;
@@ -12,7 +15,8 @@ use crate::{embed, turns};
 
 /// Measure the performance of Annulus, and of other databases in the same way.
 #[derive(Debug, Parser)]
-#[command(name = "annulus-bench", version)]
+// `main` wraps the lines, so clap lays them out for an unlimited width.
+#[command(name = "annulus-bench", version, term_width = 0)]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -43,12 +47,7 @@ pub fn definition() -> clap::Command {
 pub fn main() -> ExitCode {
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
-        // A usage error repeats the invalid argument.
-        Err(error) if error.use_stderr() => {
-            eprint!("{}", escape(&error.render().to_string()));
-            return ExitCode::from(2);
-        }
-        Err(help) => help.exit(),
+        Err(error) => return print_usage(&error),
     };
     match cli.command {
         Command::Run(args) => run::main(&args),
@@ -58,4 +57,18 @@ pub fn main() -> ExitCode {
         #[cfg(feature = "uring")]
         Command::Turns(args) => turns::main(&args),
     }
+}
+
+/// Prints help to stdout or a usage error to stderr, and returns the exit code.
+fn print_usage(error: &clap::Error) -> ExitCode {
+    // A usage error repeats the invalid argument.
+    let text = escape(&error.render().to_string());
+    if error.use_stderr() {
+        let is_help = error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand;
+        eprint!("{}", if is_help { wrap(&text, stderr_width()) } else { text });
+        return ExitCode::from(2);
+    }
+    // A closed pipe does not change the exit code.
+    let _ = std::io::stdout().write_all(wrap(&text, stdout_width()).as_bytes());
+    ExitCode::SUCCESS
 }

@@ -4,7 +4,7 @@
 
 use std::io::Write as _;
 
-use annulus_tuning::terminal::{width, wrap};
+use annulus_tuning::terminal::{stderr_width, stdout_width, wrap};
 use clap::CommandFactory as _;
 
 use crate::cli::Exit;
@@ -50,11 +50,11 @@ pub(super) fn print(error: &clap::Error) -> Exit {
     if error.use_stderr() {
         let is_help =
             error.kind() == clap::error::ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand;
-        print_to_stderr(&if is_help { wrap(&text, width(&console::Term::stderr())) } else { text });
+        print_to_stderr(&if is_help { wrap(&text, stderr_width()) } else { text });
         return Exit::Usage;
     }
     let mut output = Output::stdout();
-    let printed = output.write_all(wrap(&text, width(&console::Term::stdout())).as_bytes());
+    let printed = output.write_all(wrap(&text, stdout_width()).as_bytes());
     // A closed terminal does not change the exit code.
     let _ = finish(output, printed);
     Exit::Success

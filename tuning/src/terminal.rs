@@ -4,4 +4,4 @@ mod escape;
 mod wrap;
 
 pub use self::escape::{Escaper, escape};
-pub use self::wrap::{fill, width, wrap};
+pub use self::wrap::{fill, stderr_width, stdout_width, wrap};

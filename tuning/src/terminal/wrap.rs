@@ -9,9 +9,19 @@ const WIDTH_MIN: usize = 40;
 /// Indentation of a description that does not fit beside its option.
 const DESCRIPTION_INDENT: usize = 10;
 
-/// The width of a help text on this terminal, in columns.
+/// The width of a help text on stdout, in columns.
 #[must_use]
-pub fn width(terminal: &console::Term) -> usize {
+pub fn stdout_width() -> usize {
+    width(&console::Term::stdout())
+}
+
+/// The width of a help text on stderr, in columns.
+#[must_use]
+pub fn stderr_width() -> usize {
+    width(&console::Term::stderr())
+}
+
+fn width(terminal: &console::Term) -> usize {
     let columns = terminal.size_checked().map(|(_, columns)| usize::from(columns));
     columns.unwrap_or(WIDTH_MAX).clamp(WIDTH_MIN, WIDTH_MAX)
 }

@@ -18,6 +18,7 @@ use annulus_engine::model::limits::{
 use annulus_engine::model::placement_group::PLACEMENT_GROUP_BITS;
 use annulus_engine::model::token::PARTITION_BITS_MAX;
 use annulus_engine::options::{self, CompactionOptions, LogOptions, Options, SpaceOptions};
+#[cfg(feature = "uring")]
 use annulus_engine::tables::TableLimits;
 use annulus_net::address;
 use annulus_net::login::Login;
@@ -609,6 +610,7 @@ impl Config {
     }
 
     /// The limits on the tables of each shard.
+    #[cfg(feature = "uring")]
     pub(crate) fn table_limits(&self, budget: &Budget) -> TableLimits {
         let mut limits = TableLimits::default();
         let (shards, memory) = (budget.shards, budget.pinned_per_shard());

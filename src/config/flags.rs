@@ -261,8 +261,10 @@ options! {
     /// PEM file with the private key of `tls-cert`: ECDSA, Ed25519 or 2,048-bit RSA [default: none]
     tls_key: PathBuf, "ANNULUS_TLS_KEY", "FILE";
     /// Host name or address that clients and other nodes use to reach this node. Set it if the node
-    /// listens on a wildcard address or is behind NAT [default: the listen address; for a wildcard,
-    /// the address of the host's default route]
+    /// is behind NAT, or listens on a wildcard address and the default is the wrong network. In
+    /// HOST:PORT, the port replaces the `listen` port for clients; other nodes always use the
+    /// `peer-listen` port [default: the hosts of `listen` and `peer-listen`; for a wildcard, the
+    /// address of the host's default route]
     advertise: String, "ANNULUS_ADVERTISE", "HOST";
     /// Data centre of this node; replicas are spread over data centres [default: dc1]
     dc: String, "ANNULUS_DC", "NAME";
@@ -271,8 +273,10 @@ options! {
     /// Share of the data relative to other nodes, 1 to 1000 [default: 100].
     /// Double it on a machine with twice the disk and cores
     weight: u32, "ANNULUS_WEIGHT", "W";
-    /// Number of shards, each with its own thread. Fixed when the data directory is created
-    /// [default: one per usable core]. Lower it to leave cores for other programs
+    /// Number of shards, each with its own thread, 1 to 256. Lower it to leave cores for other
+    /// programs. The number is fixed when the data directory is created, and the node refuses to
+    /// start with a different one [default: that of an existing data directory; otherwise one per
+    /// core in `cores`, at most 256]
     shards: u32, "ANNULUS_SHARDS", "N";
     /// CPU cores to pin the shards to, such as 0,2-5 [default: all that the process may use; shards
     /// are pinned only if they occupy all of these]. Set it if other programs on the host are pinned
@@ -296,9 +300,9 @@ options! {
     /// Size of each memtable of a shard [default: derived from memory, at most 256MiB]. Larger
     /// memtables cause fewer but larger flushes, and slower restarts
     memtable_size: Size, "ANNULUS_MEMTABLE_SIZE", "SIZE";
-    /// Size of the node's block cache. The cache, filters and indexes share what remains of
-    /// `memory` after connections, requests and memtables [default: 3/4 of the memory for cache,
-    /// filters and indexes]
+    /// Size of the node's block cache, divided equally among the shards. The cache is part of
+    /// `memory`, and filters and indexes receive the memory that the cache leaves [default: 3/4 of
+    /// what remains of `memory` after fixed costs, connections, requests and memtables]
     cache_size: Size, "ANNULUS_CACHE_SIZE", "SIZE";
     /// Size of a commit log segment, 64KiB to 1GiB [default: 64MiB, less on a small disk]. Smaller
     /// segments free disk space sooner, but are switched more often
@@ -316,9 +320,10 @@ options! {
     filter_bits: u32, "ANNULUS_FILTER_BITS", "BITS";
     /// Maximum size of a value, up to 16MiB [default: 1MiB]
     value_size_max: Size, "ANNULUS_VALUE_SIZE_MAX", "SIZE";
-    /// Disk space reserved for the commit log and compaction. Writes slow down when free space
-    /// falls below 16 times this size or, if the option is not set, below 2% of the disk. Below 4 times
-    /// this size, new data fails with FULL, but deletes still work. Raise it on a shared disk [default: 1/64 of the disk, at most 256MiB]
+    /// Free disk space to keep for the commit log and compaction. When free space falls below 16
+    /// times this size, writes slow down. If the option is not set, they also slow down below 2% of
+    /// the disk. Below 4 times this size, new data fails with FULL, but deletes still work. Raise
+    /// it on a shared disk [default: 1/64 of the disk, at most 256MiB]
     disk_reserve: Size, "ANNULUS_DISK_RESERVE", "SIZE";
     /// Maximum size of the hints (writes kept for unavailable nodes) on this node, in bytes or as a
     /// percentage of the disk; 0 disables hints. When the limit is reached, only the available
@@ -384,8 +389,9 @@ options! {
     /// How long the need for more nodes must last before they are recommended, at least 1s
     /// [default: 5m]. Make it longer than the time needed to start a machine
     scale_after: Span, "ANNULUS_SCALE_AFTER", "TIME";
-    /// Recommend more nodes if disks will be full within this time, and one node fewer if the load
-    /// has been low for this long; at least 1s [default: 24h]
+    /// Recommend more nodes if, at the recent growth rate, the cluster's disks will be over 85% full
+    /// within this time. Recommend one node fewer if load and disk usage have both been low for this
+    /// long. The range is 1s to 365d [default: 24h]
     scale_horizon: Span, "ANNULUS_SCALE_HORIZON", "TIME";
     /// Consider a node overloaded if its 99th percentile latency exceeds this, 10us to 1h [default:
     /// 10ms]

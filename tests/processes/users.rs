@@ -77,6 +77,18 @@ fn users_are_limited_to_their_permissions() {
         assert_eq!(found, code, "{arguments:?}: {refused}");
         assert!(code == 0 || refused.contains("DENIED"), "{arguments:?}: {refused}");
     }
+    for (line, missing) in [
+        ("put k v", "--write NAMESPACE"),
+        ("get k --ns carts", "--read NAMESPACE"),
+        ("put k v --trace --ns carts", "--read NAMESPACE"),
+        ("ns drop carts", "--govern NAMESPACE"),
+        ("status", "--observe"),
+        ("user list", "--admin"),
+    ] {
+        let (_, _, refused) = run(shop, &line.split(' ').collect::<Vec<_>>());
+        let advice = format!("`annulus user grant USER {missing}`");
+        assert!(refused.contains(&advice), "{line}: {refused}");
+    }
     let (_, monitor, _) = run(&ann, &["user", "add", "monitor", "--observe"]);
     let monitor = monitor.trim_end();
     assert_eq!((run(monitor, &["status"]).0, run(monitor, &["get", "k"]).0), (0, 4));

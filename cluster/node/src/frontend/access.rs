@@ -200,16 +200,57 @@ impl Action<'_> {
 pub(super) enum Denial {
     /// The client has no login, or its user was dropped.
     NoLogin,
-    NoPermission,
+    NoPermission(Permission),
+}
+
+/// A permission that a user lacks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Permission {
+    Read,
+    Write,
+    Govern,
+    Observe,
+    Join,
+    Admin,
+    /// No user has this one: the command is reserved for nodes.
+    Node,
+}
+
+impl Permission {
+    fn message(self) -> &'static str {
+        macro_rules! message {
+            ($name:literal, $scope:literal, $argument:literal) => {
+                concat!(
+                    "permission denied: this request requires the `",
+                    $name,
+                    "` permission",
+                    $scope,
+                    "; an administrator can grant it with `annulus user grant USER --",
+                    $name,
+                    $argument,
+                    "`"
+                )
+            };
+        }
+        match self {
+            Permission::Read => message!("read", " on the namespace", " NAMESPACE"),
+            Permission::Write => message!("write", " on the namespace", " NAMESPACE"),
+            Permission::Govern => message!("govern", " on the namespace", " NAMESPACE"),
+            Permission::Observe => message!("observe", "", ""),
+            Permission::Join => message!("join", "", ""),
+            Permission::Admin => message!("admin", "", ""),
+            Permission::Node => {
+                "permission denied: only nodes of the cluster may send this command"
+            }
+        }
+    }
 }
 
 impl Denial {
     pub(super) fn failure(self) -> Failure<'static> {
         let what = match self {
             Denial::NoLogin => LOG_IN,
-            Denial::NoPermission => {
-                "permission denied: `annulus user list` shows the permissions of each user"
-            }
+            Denial::NoPermission(missing) => missing.message(),
         };
         Failure::new(Status::DENIED, what)
     }
@@ -226,23 +267,37 @@ pub(super) fn check(
         Access::Some(rights) => rights,
         Access::Nothing => return Err(Denial::NoLogin),
     };
-    // Permissions are stored under the current ID of a namespace.
-    let on_namespace = |id, wanted| rights.include(schema.current_id(id), wanted);
+    let on_namespace = |id, wanted: u8| {
+        // Permissions are stored under the current ID of a namespace.
+        let includes = |wanted| rights.include(schema.current_id(id), wanted);
+        match () {
+            () if includes(wanted) => Ok(()),
+            () if !includes(wanted & right::WRITE) => Err(Permission::Write),
+            () if !includes(wanted & right::READ) => Err(Permission::Read),
+            () => Err(Permission::Govern),
+        }
+    };
     let may_execute = |operation: &Operation<'_>| {
         on_namespace(operation.namespace(), operation_permission(operation))
     };
-    let is_permitted = match action {
+    let checked = match action {
         Action::Operation(operation) => may_execute(operation),
-        Action::Batch(batch) => batch.iter().all(|operation| may_execute(&operation)),
+        Action::Batch(batch) => batch.iter().try_for_each(|operation| may_execute(&operation)),
         Action::Scan(namespace) => on_namespace(namespace, right::READ),
-        Action::Command(command) => may_command(schema, rights, command),
-        Action::InvalidCommand => rights.include_on_cluster(cluster_right::ADMIN),
+        Action::Command(command) => check_command(schema, rights, command),
+        Action::InvalidCommand => {
+            require(rights.include_on_cluster(cluster_right::ADMIN), Permission::Admin)
+        }
         Action::Redis(command, namespace) => match redis_rule(command.verb) {
-            RedisRule::Open | RedisRule::Login => true,
+            RedisRule::Open | RedisRule::Login => Ok(()),
             RedisRule::Database(wanted) => on_namespace(namespace, wanted),
         },
     };
-    if is_permitted { Ok(()) } else { Err(Denial::NoPermission) }
+    checked.map_err(Denial::NoPermission)
+}
+
+fn require(is_granted: bool, permission: Permission) -> Result<(), Permission> {
+    if is_granted { Ok(()) } else { Err(permission) }
 }
 
 /// Whether the user has this permission on the cluster.
@@ -265,17 +320,24 @@ fn operation_permission(operation: &Operation<'_>) -> u8 {
     if flags.has(OperationFlags::TRACE) { right::WRITE | right::READ } else { right::WRITE }
 }
 
-fn may_command(schema: &Schema, rights: &Rights, command: &AdminCommand) -> bool {
+fn check_command(
+    schema: &Schema,
+    rights: &Rights,
+    command: &AdminCommand,
+) -> Result<(), Permission> {
     let on_cluster = |wanted| rights.include_on_cluster(wanted);
     // A missing namespace is refused like any other, so that the user cannot find out which ones exist.
     let governs = |names: &str| {
         let is_governed =
             |name| schema.by_name(name).is_some_and(|it| rights.include(it.id, right::ADMIN));
-        names.split(',').all(is_governed) || on_cluster(cluster_right::ADMIN)
+        require(
+            names.split(',').all(is_governed) || on_cluster(cluster_right::ADMIN),
+            Permission::Govern,
+        )
     };
     match command {
         // Every client receives this certificate when it connects.
-        AdminCommand::Base(Command::CertCa) => true,
+        AdminCommand::Base(Command::CertCa) => Ok(()),
         AdminCommand::Stats
         | AdminCommand::Base(
             Command::Status
@@ -284,8 +346,8 @@ fn may_command(schema: &Schema, rights: &Rights, command: &AdminCommand) -> bool
             | Command::SnapshotList
             | Command::ConfigShow
             | Command::NsList,
-        ) => on_cluster(cluster_right::OBSERVE),
-        AdminCommand::MembersJoin(_) => on_cluster(cluster_right::JOIN),
+        ) => require(on_cluster(cluster_right::OBSERVE), Permission::Observe),
+        AdminCommand::MembersJoin(_) => require(on_cluster(cluster_right::JOIN), Permission::Join),
         AdminCommand::Base(Command::NsSet(change)) => governs(&change.name),
         AdminCommand::Base(Command::NsDrop(named))
         | AdminCommand::NsTruncate(named)
@@ -320,8 +382,8 @@ fn may_command(schema: &Schema, rights: &Rights, command: &AdminCommand) -> bool
         | AdminCommand::UserRevoke(_)
         | AdminCommand::UserExport
         | AdminCommand::UserImport(_)
-        | AdminCommand::BackupJournal(_) => on_cluster(cluster_right::ADMIN),
-        AdminCommand::Peer(_) => false,
+        | AdminCommand::BackupJournal(_) => require(on_cluster(cluster_right::ADMIN), Permission::Admin),
+        AdminCommand::Peer(_) => Err(Permission::Node),
     }
 }
 

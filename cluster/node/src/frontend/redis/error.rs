@@ -8,8 +8,8 @@ pub(super) enum CommandError {
     #[error("ERR invalid key size {0}: expected 1 to {KEY_SIZE_MAX} bytes")]
     KeySize(usize),
     #[error(
-        "NOPERM '{command}' needs the permission `{permission}` on the namespace `{namespace}`: `annulus user list` \
-         shows the permissions"
+        "NOPERM '{command}' needs the permission `{permission}` on the namespace `{namespace}`: an administrator can \
+         grant it with `annulus user grant USER --{permission} {namespace}`"
     )]
     NoPermission { command: &'static str, permission: &'static str, namespace: String },
     #[error(

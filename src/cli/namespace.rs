@@ -1,9 +1,10 @@
 //! `annulus ns create|list|set|truncate|drop`.
 //!
-//! Invariant: pure except for the one command that it sends; the node decides.
+//! Invariant: each command sends one change, which the node validates.
 
 use std::collections::BTreeMap;
 
+use annulus_net::client::Error;
 use annulus_node::commands::{AdminCommand, Command, Named, NsChange};
 use annulus_node::metadata::namespaces::Settings;
 use annulus_node::units::Span;
@@ -11,7 +12,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::cli::arguments::{NsArguments, NsChangeArguments, NsCommand, NsRemoveArguments, Server};
-use crate::cli::output::{Output, Table, confirm, finish, print_notice};
+use crate::cli::output::{Output, Table, confirm, finish, is_interactive, print_notice};
 use crate::cli::{Exit, Failure, Outcome, remote};
 
 pub(super) fn run(arguments: NsArguments) -> Outcome {
@@ -25,13 +26,15 @@ pub(super) fn run(arguments: NsArguments) -> Outcome {
             change_by(&change.server, &command, &format!("changed {}", change.name))
         }
         NsCommand::Drop(named) => {
-            confirm_removal(&named, &format!("Drop `{}` and delete all its keys?", named.name))?;
+            let question = format!("Drop `{}` and delete all its keys?", named.name);
+            confirm_removal(&named, [named.name.as_str()], &question)?;
             let done = format!("dropped {} and all its keys", named.name);
             let command = Command::NsDrop(Named { name: named.name });
             change_by(&named.server, &command, &done)
         }
         NsCommand::Truncate(named) => {
-            confirm_removal(&named, &format!("Delete all keys of `{}`?", named.name))?;
+            let question = format!("Delete all keys of `{}`?", named.name);
+            confirm_removal(&named, named.name.split(','), &question)?;
             let done = format!("deleted all keys of {}", named.name);
             let command = AdminCommand::NsTruncate(Named { name: named.name });
             change_by(&named.server, &command, &done)
@@ -43,8 +46,26 @@ pub(super) fn run(arguments: NsArguments) -> Outcome {
     }
 }
 
-fn confirm_removal(arguments: &NsRemoveArguments, question: &str) -> Result<(), Failure> {
-    match arguments.yes || confirm(question) {
+/// On a terminal, checks that the namespaces exist and then prompts for confirmation.
+fn confirm_removal<'a>(
+    arguments: &NsRemoveArguments,
+    names: impl IntoIterator<Item = &'a str>,
+    question: &str,
+) -> Result<(), Failure> {
+    if arguments.yes || !is_interactive() {
+        return Ok(());
+    }
+    let client = remote::connect(&arguments.server, remote::TIMEOUT_LONG)?;
+    for name in names {
+        client.namespace(name).map_err(|error| match error {
+            // A node lists only the namespaces on which the user has a permission.
+            Error::NoNamespace { .. } => Failure::negative(format!(
+                "there is no namespace `{name}`, or you have no permission on it"
+            )),
+            error => remote::failure(error),
+        })?;
+    }
+    match confirm(question) {
         true => Ok(()),
         false => Err(Failure::new(Exit::NotStarted, "cancelled; nothing was deleted")),
     }

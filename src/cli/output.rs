@@ -20,12 +20,13 @@ pub(crate) fn print_to_stderr(text: &str) {
     let _ = io::stderr().write_all(escape(text).as_bytes());
 }
 
-/// Asks a yes-or-no question. Returns `true` without asking unless stdin, stdout and stderr are all
-/// terminals.
+/// Whether stdin, stdout and stderr are all terminals, so that a person can answer a question.
+pub(crate) fn is_interactive() -> bool {
+    is_watched() && io::stdin().is_terminal()
+}
+
+/// Asks a yes-or-no question on the terminal.
 pub(crate) fn confirm(question: &str) -> bool {
-    if !is_watched() || !io::stdin().is_terminal() {
-        return true;
-    }
     print_to_stderr(&format!("{question} [y/N] "));
     let mut answer = String::new();
     io::stdin().read_line(&mut answer).is_ok()

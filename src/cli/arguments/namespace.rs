@@ -31,9 +31,12 @@ pub(crate) enum NsCommand {
     #[command(after_help = "Examples:\n  \
         annulus ns set carts --ttl 60d\n  \
         annulus ns set default,carts --dc dc1=3,dc2=3\n\n\
-        Separate several names with commas. Settings that you omit keep their current values.\n\n\
+        Separate several names with commas. Settings that you omit keep their current values. \
+        The mode of a namespace cannot be changed.\n\n\
         To change where replicas are placed, name all namespaces that have the same --n and --dc \
         settings. Data then moves in the background, and `annulus status` shows the progress.")]
+    // The mode cannot be changed, but scripts may repeat the current one.
+    #[command(mut_arg("mode", |mode| mode.hide(true)))]
     Set(NsChangeArguments),
     /// Delete all keys of one or more namespaces, but keep their settings and permissions.
     #[command(after_help = "Example:\n  \
@@ -71,9 +74,8 @@ pub(crate) struct NsChangeArguments {
     /// Read consistency level: a number of replicas, one, quorum, all, local or each.
     #[arg(long, value_name = "LEVEL")]
     pub(crate) r: Option<namespaces::Level>,
-    /// How concurrent writes are resolved. The mode is fixed when the namespace is created, so `ns
-    /// set` refuses a different mode. In a cluster, writes to a linearizable namespace are synced
-    /// to disk even with `--durability periodic`.
+    /// How concurrent writes are resolved. The mode cannot be changed later. In a cluster, writes
+    /// to a linearizable namespace are synced to disk even with `--durability periodic`.
     #[arg(long, value_enum)]
     pub(crate) mode: Option<Mode>,
     /// Behaviour during a network partition.

@@ -28,15 +28,15 @@ pub(crate) use crate::cli::arguments::cluster::{
     SnapshotCommand, StatsArguments, StatusArguments, WeightArguments,
 };
 pub(crate) use crate::cli::arguments::data::{
-    Choice, DelArguments, ExportArguments, Format, GetArguments, ImportArguments, PutArguments,
+    DelArguments, ExportArguments, Format, GetArguments, Header, ImportArguments, PutArguments,
     ScanArguments, ShellArguments, WriteLevel,
 };
 pub(crate) use crate::cli::arguments::namespace::{
     NsArguments, NsChangeArguments, NsCommand, NsRemoveArguments,
 };
 #[cfg(feature = "uring")]
-pub(crate) use crate::cli::arguments::node::DevArguments;
-pub(crate) use crate::cli::arguments::node::{DoctorArguments, InspectArguments, ServeArguments};
+pub(crate) use crate::cli::arguments::node::{DevArguments, ServeArguments};
+pub(crate) use crate::cli::arguments::node::{DoctorArguments, InspectArguments};
 pub(crate) use crate::cli::arguments::operate::{
     CompletionsArguments, ConfigArguments, ConfigCommand, ConfigSetArguments, ConfigShowArguments,
     ExtrasArguments, HotArguments, PlanArguments, TopArguments,

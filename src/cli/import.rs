@@ -3,8 +3,8 @@
 //! ```text
 //! input.rs     bytes -> text: gzip, UTF-16, code pages; refuses binary data
 //! form.rs      detects the format; refuses ambiguous text
-//! records.rs   text -> keys: lines, JSON values; table.rs: CSV; redis.rs: `redis-cli --csv`
-//! titles.rs    finds title rows above the data
+//! records.rs   text -> keys: lines, JSON values; table.rs: CSV; tsv.rs; redis.rs: `redis-cli --csv`
+//! titles.rs    decides which rows above the data are skipped
 //! warnings.rs  detects formatting that would be stored as data
 //! this file    keys -> node
 //! ```
@@ -24,6 +24,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 mod titles;
+mod tsv;
 mod warnings;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -40,12 +41,12 @@ use encoding_rs::Encoding;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::json;
 
-use crate::cli::arguments::{Choice, Format, ImportArguments};
+use crate::cli::arguments::{Format, Header, ImportArguments};
 use crate::cli::data::ttl;
 use crate::cli::import::error::FileError;
 pub(super) use crate::cli::import::input::Stdin;
 use crate::cli::import::records::Records;
-use crate::cli::lines::{Expiry, Line, LineError, LineFormat};
+use crate::cli::lines::{Expiry, Line, LineError};
 use crate::cli::output::{Output, finish, many, print_error};
 use crate::cli::remote::{TIMEOUT_LONG, connect, exit_of, namespace};
 use crate::cli::{Exit, Failure, Outcome};
@@ -67,7 +68,7 @@ const REPORTED_ERRORS_MAX: u64 = 20;
 #[derive(Clone, Copy, Debug)]
 struct FormatOptions {
     format: Format,
-    header: Option<bool>,
+    header: Option<Header>,
     delimiter: Option<u8>,
     skip_space: bool,
     encoding: Option<&'static Encoding>,
@@ -77,7 +78,7 @@ impl FormatOptions {
     fn of(arguments: &ImportArguments) -> FormatOptions {
         FormatOptions {
             format: arguments.format.unwrap_or_else(|| format_by_name(&arguments.file)),
-            header: arguments.header.map(|header| header == Choice::Yes),
+            header: arguments.header,
             delimiter: arguments.delimiter.map(|delimiter| delimiter.0),
             skip_space: arguments.skip_space,
             encoding: arguments.encoding.map(|encoding| encoding.0),
@@ -110,17 +111,7 @@ fn read_keys(
              specify the encoding, for example --encoding windows-1252",
         );
     }
-    if let records::Form::Table(table) = &form
-        && !table.left_out.is_empty()
-    {
-        print_error(&format!("warning: ignoring unknown columns: {}", table.left_out.join(", ")));
-    }
-    let warnings = match &form {
-        records::Form::Lines(LineFormat::Tsv, end) => warnings::for_tsv(sample, *end, options),
-        records::Form::Table(table) => table.warnings.clone(),
-        _ => Vec::new(),
-    };
-    warnings.iter().for_each(|warning| print_error(&format!("warning: {warning}")));
+    form.warnings().iter().for_each(|warning| print_error(&format!("warning: {warning}")));
     Ok(Records::new(text, form))
 }
 

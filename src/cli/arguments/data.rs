@@ -149,7 +149,7 @@ pub(crate) enum Format {
     /// JSON objects, one per line or in an array.
     #[value(alias = "json")]
     Jsonl,
-    /// A key, a tab and a value on each line. Quotes and header rows are treated as data.
+    /// A key, a tab and a value on each line. Quotes are treated as data.
     Tsv,
     /// CSV as written by spreadsheets, with quoted fields and an optional header row.
     Csv,
@@ -157,11 +157,25 @@ pub(crate) enum Format {
     Redis,
 }
 
-/// Yes or no, without a default.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Choice {
+/// Which rows at the start of a CSV or TSV file are titles or column names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Header {
+    /// At least the first row; import detects how many.
     Yes,
-    No,
+    /// Exactly the rows that begin in this many first lines. `no` is 0.
+    Lines(u64),
+}
+
+impl std::str::FromStr for Header {
+    type Err = Expected;
+
+    fn from_str(text: &str) -> Result<Header, Expected> {
+        match text {
+            "yes" => Ok(Header::Yes),
+            "no" => Ok(Header::Lines(0)),
+            _ => text.parse().map(Header::Lines).or(Err(Expected("yes, no or a number of lines"))),
+        }
+    }
 }
 
 /// A field separator.
@@ -208,13 +222,14 @@ pub(crate) struct ImportArguments {
     /// Format of the file [default: from the file extension, otherwise jsonl].
     #[arg(long, value_enum)]
     pub(crate) format: Option<Format>,
-    /// Whether the first row of a CSV file is a header [default: detected].
-    #[arg(long, value_enum)]
-    pub(crate) header: Option<Choice>,
+    /// Whether a CSV or TSV file starts with a header row, or the exact number of lines above the
+    /// data [default: detected in CSV, no in TSV].
+    #[arg(long, value_name = "yes|no|LINES")]
+    pub(crate) header: Option<Header>,
     /// Field separator of a CSV file, such as `;` or tab [default: detected].
     #[arg(long, value_name = "CHARACTER")]
     pub(crate) delimiter: Option<Delimiter>,
-    /// Ignore a space after each separator of a CSV file.
+    /// Ignore a space after each separator of a CSV or TSV file.
     #[arg(long)]
     pub(crate) skip_space: bool,
     /// Character encoding, such as windows-1252 [default: UTF-8, or UTF-16 if detected].

@@ -50,6 +50,7 @@ pub(crate) struct DevArguments {
     pub(crate) serve: Vec<OsString>,
 }
 
+#[cfg(feature = "uring")]
 #[derive(Debug, Args)]
 pub(crate) struct ServeArguments {
     /// Configuration file in TOML format. Its keys are the names of the node options.

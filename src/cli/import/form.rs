@@ -2,7 +2,7 @@
 //!
 //! Invariant: an ambiguous or unknown format is refused with a remedy, from the beginning of the text and
 //! before anything is stored. JSON lines and TSV are never guessed at: a bad line is reported as such, and in
-//! TSV quotes, header lines and bytes that are no text are data. Pure.
+//! TSV quotes and bytes that are no text are data. Pure.
 
 use encoding_rs::WINDOWS_1252;
 use serde::de::IgnoredAny;
@@ -14,6 +14,7 @@ use crate::cli::import::input::MARK;
 use crate::cli::import::records::{Form, Values};
 use crate::cli::import::redis::{FormatMatch, match_format};
 use crate::cli::import::table::Table;
+use crate::cli::import::tsv::Tsv;
 use crate::cli::lines::{Line, LineFormat};
 
 /// The format of a text that begins with `sample`. `is_whole`: nothing follows.
@@ -32,7 +33,7 @@ pub(super) fn form_of(
     let whole_lines =
         || lines().take(lines().count().saturating_sub(usize::from(!is_whole)).max(1));
     match options.format {
-        Format::Tsv => Ok(Form::Lines(LineFormat::Tsv, end)),
+        Format::Tsv => Ok(Form::Tsv(Tsv::new(text, end, options))),
         Format::Redis => Ok(Form::Redis(end)),
         Format::Jsonl => json_form(text, end, whole_lines),
         Format::Csv => {
@@ -78,7 +79,7 @@ fn json_form<'a, L: Iterator<Item = &'a [u8]>>(
     let filled = || lines().map(<[u8]>::trim_ascii).filter(|line| !line.is_empty());
     let is_open =
         |line: &&[u8]| matches!(line.strip_prefix(MARK).unwrap_or(line), [b'{' | b'[' | 0x1e, ..]);
-    let Some(first) = filled().next() else { return Ok(Form::Lines(LineFormat::Json, end)) };
+    let Some(first) = filled().next() else { return Ok(Form::JsonLines(end)) };
     if !filled().any(|line| is_open(&line)) {
         return Err(no_json(text, first));
     }
@@ -98,7 +99,7 @@ fn json_form<'a, L: Iterator<Item = &'a [u8]>>(
         Ok(IgnoredAny) => true,
     };
     if !matches!(first, [b'[' | 0x1e, ..]) && (first[0] != b'{' || is_over(first)) {
-        return Ok(Form::Lines(LineFormat::Json, end));
+        return Ok(Form::JsonLines(end));
     }
     // Here an object may span lines.
     match lines().position(has_foreign_letters) {

@@ -9,6 +9,8 @@ use std::io::{self, BufRead, BufReader};
 use crate::cli::import::input::{MARK, Peeked};
 use crate::cli::import::redis;
 use crate::cli::import::table::Table;
+use crate::cli::import::tsv::Tsv;
+use crate::cli::import::warnings::Warning;
 use crate::cli::lines::{Line, LineError, LineFormat, parse_json};
 
 /// Maximum length of a line or entry that is skipped: a longer one means that there are no line ends.
@@ -16,14 +18,27 @@ const SKIP_MAX: u64 = 1 << 30;
 
 /// Format of a text.
 pub(super) enum Form {
-    /// One key per line; lines end with this byte.
-    Lines(LineFormat, u8),
+    /// One JSON object per line; lines end with this byte.
+    JsonLines(u8),
+    /// A key, a tab and a value on each line.
+    Tsv(Tsv),
     /// JSON objects over several lines, or in an array.
     Values(Values),
     /// CSV.
     Table(Box<Table>),
     /// Output of `redis-cli --csv`; lines end with this byte.
     Redis(u8),
+}
+
+impl Form {
+    /// What the user should know about the beginning of the text.
+    pub(super) fn warnings(&self) -> &[Warning] {
+        match self {
+            Form::Table(table) => &table.warnings,
+            Form::Tsv(tsv) => &tsv.warnings,
+            Form::JsonLines(_) | Form::Values(_) | Form::Redis(_) => &[],
+        }
+    }
 }
 
 /// A line number, with the parsed line or an error.
@@ -65,7 +80,8 @@ impl Records {
             let end = match &mut self.form {
                 Form::Table(table) => return table.next(&mut self.input),
                 Form::Values(values) => return values.next(&mut self.input, self.size_max),
-                Form::Lines(_, end) | Form::Redis(end) => *end,
+                Form::Tsv(tsv) => tsv.line_end,
+                Form::JsonLines(end) | Form::Redis(end) => *end,
             };
             self.number += 1;
             let number = self.number;
@@ -81,7 +97,8 @@ impl Records {
                 continue;
             }
             let made = match &self.form {
-                Form::Lines(format, _) => Line::parse(line, *format).map(Vec::from_iter),
+                Form::JsonLines(_) => Line::parse(line, LineFormat::Json).map(Vec::from_iter),
+                Form::Tsv(tsv) => tsv.parse(number, line).map(Vec::from_iter),
                 _ => redis::parse(line),
             };
             match made {

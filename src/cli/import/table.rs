@@ -9,10 +9,11 @@ use std::io::{self, BufRead};
 
 use csv_core::{ReadRecordResult, Reader, ReaderBuilder};
 
+use crate::cli::arguments::Header;
 use crate::cli::import::FormatOptions;
 use crate::cli::import::error::{FileError, TableDefect};
 use crate::cli::import::input::MARK;
-use crate::cli::import::titles;
+use crate::cli::import::titles::{self, SampleRow, field};
 use crate::cli::import::warnings::{self, Warning};
 use crate::cli::lines::{Document, Line, LineError};
 
@@ -61,6 +62,10 @@ impl Row {
         let is_late =
             |field: &[u8]| field.starts_with(b" ") && field.trim_ascii().starts_with(b"\"");
         self.fields().skip(1).any(is_late)
+    }
+
+    fn to_sample(&self) -> SampleRow<'_> {
+        SampleRow { line: self.line, last_line: self.last_line, fields: self.fields().collect() }
     }
 
     fn words(&self) -> Vec<String> {
@@ -237,9 +242,7 @@ pub(super) struct Table {
     columns: Vec<Option<Column>>,
     /// Each separator of the header line is followed by a blank; so are those of the rows.
     is_spaced: bool,
-    /// Columns of the header line that `import` does not know.
-    pub(super) left_out: Vec<String>,
-    /// Formatting that will be stored as data.
+    /// Formatting that will be stored as data, and input that is left out.
     pub(super) warnings: Vec<Warning>,
 }
 
@@ -270,7 +273,11 @@ impl Table {
         if !is_whole && first_of(b"\r\n", sample).is_none() {
             // The first value is longer than the sample.
             let delimiter = options.delimiter.or_else(|| first_of(&DELIMITERS, sample));
-            return Ok(Table::plain(delimiter.unwrap_or(b','), 0));
+            let lines = match options.header {
+                Some(Header::Lines(lines)) => lines,
+                Some(Header::Yes) | None => 0,
+            };
+            return Ok(Table::plain(delimiter.unwrap_or(b','), lines));
         }
         let skipped = u64::from(declared.is_some());
         // Rate each separator by the number of rows that are a key and a value.
@@ -280,16 +287,34 @@ impl Table {
         for delimiter in candidates {
             let mut rows = rows_of(sample, is_whole, delimiter);
             rows.retain(|row| row.line > skipped);
-            if let Some(at) = find_header(&rows).filter(|_| options.header != Some(false)) {
+            let lines_given = match options.header {
+                Some(Header::Lines(lines)) => Some(lines),
+                Some(Header::Yes) | None => None,
+            };
+            let candidates = match lines_given {
+                Some(lines) => rows.partition_point(|row| row.line <= lines),
+                None => rows.len().min(titles::ROWS_MAX),
+            };
+            if let Some(at) = find_header(&rows[..candidates]) {
                 let (above, header) = (&rows[..at], &rows[at]);
-                if options.header == Some(true) || above.iter().all(|row| is_title(row, header)) {
-                    let mut table = Table::headed(above, header, delimiter)?;
-                    table.check_spaces(&rows[at + 1..], options);
+                if options.header.is_some() || above.iter().all(|row| is_title(row, header)) {
+                    let mut table = Table::headed(header, delimiter)?;
+                    let filled = rows[..=at].iter().filter(|row| row.is_filled());
+                    let titles: Vec<SampleRow<'_>> = filled.map(Row::to_sample).collect();
+                    match lines_given {
+                        Some(lines) => table.skipped = lines,
+                        None if titles.len() > 1 => {
+                            table.warnings.push(titles::skipped_titles(&titles));
+                        }
+                        None => {}
+                    }
+                    table.check_spaces(&rows, options);
                     return Ok(table);
                 }
                 header_line = Some(header.line);
             }
-            rows.retain(Row::is_filled);
+            let skipped = skipped.max(lines_given.unwrap_or(0));
+            rows.retain(|row| row.is_filled() && row.line > skipped);
             let Some(first) = rows.first() else { return Ok(Table::plain(delimiter, skipped)) };
             if first.width() > 2 && first.has_quote_after_space() {
                 wrong = wrong.or(Some((first.line, LineError::QuoteAfterSpace)));
@@ -321,32 +346,28 @@ impl Table {
                 }));
             }
         };
-        let is_header = match options.header {
-            Some(is_header) => is_header,
-            None if looks_like_header(&rows) => {
-                let words: Vec<String> =
-                    rows[0].fields().map(|it| String::from_utf8_lossy(it).into_owned()).collect();
-                let first_row = words.join(&char::from(delimiter).to_string());
-                return Err(FileError::AmbiguousHeader { first_row });
-            }
-            None => false,
-        };
-        let cells: Vec<Vec<&[u8]>> = rows.iter().map(|row| row.fields().collect()).collect();
-        let title_rows = if is_header { titles::count(&cells).max(1) } else { 0 };
+        let rows: Vec<SampleRow<'_>> = rows.iter().map(Row::to_sample).collect();
+        let decision = titles::decide(&rows, options.header);
+        if decision.is_ambiguous {
+            return Err(FileError::AmbiguousHeader { first_row: rows[0].text() });
+        }
         // No warning would report this header row.
-        if let Some(line) = header_line.filter(|_| titles::count(&cells) == 0) {
+        if let Some(line) = header_line.filter(|_| decision.warning.is_none()) {
             return Err(FileError::RowsAboveHeader { line });
         }
-        let skipped = rows[..title_rows].last().map_or(skipped, |row| row.last_line);
-        let mut warnings = warnings::for_csv(&cells[title_rows..], options);
-        warnings.extend((title_rows > 1).then_some(Warning::SkippedTitles(skipped)));
-        Ok(Table { warnings, ..Table::plain(delimiter, skipped) })
+        let values: Vec<&[u8]> = rows[decision.rows..].iter().map(|row| field(row, 1)).collect();
+        let warnings = decision.warning.into_iter().chain(warnings::spaces(&values, options));
+        let table = Table::plain(delimiter, skipped.max(decision.lines));
+        Ok(Table { warnings: warnings.collect(), ..table })
     }
 
-    /// A table with named columns. The rows `above` its header are skipped.
-    fn headed(above: &[Row], header: &Row, delimiter: u8) -> Result<Table, FileError> {
-        let (mut columns, mut left_out) = (Vec::new(), Vec::new());
-        for word in header.words() {
+    /// A table with named columns. The rows above its header are skipped.
+    fn headed(header: &Row, delimiter: u8) -> Result<Table, FileError> {
+        let (mut columns, mut unknown, mut warnings) = (Vec::new(), Vec::new(), Vec::new());
+        let mut words = header.words();
+        // Empty names at the end are padding, so a row that has data below them has too many columns.
+        while words.pop_if(|word| word.is_empty()).is_some() {}
+        for word in words {
             let column = Column::named(&word);
             match column {
                 // Import ignores versions.
@@ -354,31 +375,26 @@ impl Table {
                 Some(_) if columns.contains(&column) => {
                     return Err(FileError::DuplicateColumn(word));
                 }
-                None if !word.is_empty() => left_out.push(word),
-                _ => {}
+                Some(_) => {}
+                None if word.is_empty() => warnings.push(Warning::UnnamedColumn(columns.len() + 1)),
+                None => unknown.push(word),
             }
             columns.push(column);
         }
-        let may_be_data = above.iter().any(|row| row.width() > 1 || row.wrong.is_some());
-        Ok(Table {
-            columns,
-            left_out,
-            is_spaced: header.fields().skip(1).all(|name| name.starts_with(b" ")),
-            warnings: Vec::from_iter(
-                may_be_data.then_some(Warning::SkippedTitles(header.last_line)),
-            ),
-            ..Table::plain(delimiter, header.last_line)
-        })
+        if !unknown.is_empty() {
+            warnings.push(Warning::UnknownColumns(unknown));
+        }
+        let is_spaced = header.fields().take(columns.len()).skip(1).all(|it| it.starts_with(b" "));
+        Ok(Table { columns, is_spaced, warnings, ..Table::plain(delimiter, header.last_line) })
     }
 
-    /// Warns if the values of these rows start with a space that will be stored.
+    /// Warns if the values in these rows start with a space that will be stored.
     fn check_spaces(&mut self, rows: &[Row], options: &FormatOptions) {
         let column = self.columns.iter().position(|column| *column == Some(Column::Value));
-        let Some(column) = column.filter(|_| !self.is_spaced && !options.skip_space) else {
-            return;
-        };
-        let values: Vec<&[u8]> = rows.iter().filter_map(|row| row.fields().nth(column)).collect();
-        self.warnings.extend(warnings::spaces(&values, Warning::CsvSpaces));
+        let Some(column) = column.filter(|_| !self.is_spaced) else { return };
+        let data = rows.iter().filter(|row| row.line > self.skipped);
+        let values: Vec<&[u8]> = data.filter_map(|row| row.fields().nth(column)).collect();
+        self.warnings.extend(warnings::spaces(&values, options));
     }
 
     fn plain(delimiter: u8, skipped: u64) -> Table {
@@ -387,7 +403,6 @@ impl Table {
             skipped,
             columns: vec![Some(Column::Key), Some(Column::Value)],
             is_spaced: false,
-            left_out: Vec::new(),
             warnings: Vec::new(),
         }
     }
@@ -421,7 +436,9 @@ impl Table {
             return Err(wrong.clone());
         }
         let (known, found) = (self.columns.len(), row.width());
-        if found > known {
+        // With `--skip-space`, padding may consist of spaces.
+        let is_padding = |field: &[u8]| self.is_spaced && field == b" ";
+        if found > known && !row.fields().take(found).skip(known).all(is_padding) {
             if row.has_quote_after_space() {
                 return Err(LineError::QuoteAfterSpace);
             }
@@ -511,7 +528,7 @@ fn rows_of(sample: &[u8], is_whole: bool, delimiter: u8) -> Vec<Row> {
 
 /// The index of the row that names a key column and a value column.
 fn find_header(rows: &[Row]) -> Option<usize> {
-    rows.iter().take(titles::ROWS_MAX).position(|row| {
+    rows.iter().position(|row| {
         let columns: Vec<Column> = row.words().iter().filter_map(|it| Column::named(it)).collect();
         let has = |wanted: &[Column]| wanted.iter().any(|it| columns.contains(it));
         has(&[Column::Key, Column::KeyBase64])
@@ -525,18 +542,4 @@ fn is_title(row: &Row, header: &Row) -> bool {
     let is_padded = width < columns && row.ends.len() >= columns;
     let is_phrase = row.fields().next().is_some_and(titles::is_phrase);
     width <= 1 || is_padded || (is_phrase && width.max(columns) > 2)
-}
-
-/// Whether the first row may be a header or a caption: it has words where all others have something else.
-fn looks_like_header(rows: &[Row]) -> bool {
-    let is_word = |field: &[u8]| {
-        let text = String::from_utf8_lossy(field);
-        text.chars().all(|c| c.is_alphabetic() || c == ' ' || c == '_')
-    };
-    let has_word =
-        |row: &Row| row.fields().next().is_some_and(|key| !key.is_empty() && is_word(key));
-    rows.len() > 1
-        && has_word(&rows[0])
-        && rows[0].fields().take(2).all(is_word)
-        && !rows[1..].iter().any(has_word)
 }

@@ -275,7 +275,7 @@ fn unsupported_file_is_refused_with_its_type_and_a_remedy() {
     }
     let latin_1 = FormatOptions { encoding: Encoding::for_label(b"latin1"), ..options("a.csv") };
     assert_eq!(read_as(&latin_1, latin("a:1,Jos\u{e9}\n")), pairs(&[("a:1", "Jos\u{e9}")]));
-    let titled = FormatOptions { header: Some(true), ..options("a.csv") };
+    let titled = FormatOptions { header: Some(Header::Yes), ..options("a.csv") };
     assert_eq!(read_as(&titled, "id,name\nuser:1,Ada\n"), pairs(&[("user:1", "Ada")]));
     let german = FormatOptions { delimiter: Some(b';'), ..options("a.csv") };
     assert_eq!(read_as(&german, "a:1;1,5\n"), pairs(&[("a:1", "1,5")]));
@@ -334,17 +334,15 @@ fn worst_failure_determines_the_exit_code() {
 
 /// The warnings for a CSV or TSV text from a pipe.
 fn warnings_of(options: &FormatOptions, text: &str) -> String {
-    let warnings = match form::form_of(text.as_bytes(), false, options) {
-        Ok(records::Form::Table(table)) => table.warnings,
-        Ok(_) => warnings::for_tsv(text.as_bytes(), b'\n', options),
-        Err(error) => return error.to_string(),
-    };
-    warnings.iter().map(|warning| format!("{warning}\n")).collect()
+    match form::form_of(text.as_bytes(), false, options) {
+        Ok(form) => form.warnings().iter().map(|warning| format!("{warning}\n")).collect(),
+        Err(error) => error.to_string(),
+    }
 }
 
 #[test]
 fn titles_are_reported_and_the_advice_skips_all_of_them() {
-    let advised = FormatOptions { header: Some(true), ..options("a.csv") };
+    let advised = FormatOptions { header: Some(Header::Yes), ..options("a.csv") };
     for (name, text) in [
         ("a.csv", "id,name\n1,Ada\n"),
         ("a.csv", "My report,\nid,name\n1,Ada\n"),
@@ -363,6 +361,53 @@ fn titles_are_reported_and_the_advice_skips_all_of_them() {
     assert_eq!(warnings_of(&options("a.csv"), "user:1,\nuser:2,Ada\n"), "");
 }
 
+fn with_header(name: &str, header: &str) -> FormatOptions {
+    FormatOptions { header: Some(header.parse().unwrap()), ..options(name) }
+}
+
+#[test]
+fn doubtful_rows_are_reported_and_a_line_count_is_exact() {
+    for (text, header, warning, lines, keys) in [
+        ("Users report\nalice,admin\nu2,dev\n", "yes", "`alice,admin`", "1", "alice u2"),
+        ("Report 1,2026\nnumber,person\n1,Ada\n", "yes", "--header 2", "2", "1"),
+        ("u1,Ada\nu2,Bob\n", "yes", "`u1,Ada`", "no", "u1 u2"),
+        ("u1,Ada\nkey,value\nu3,Cy\n", "yes", "`u1,Ada`", "0", "u1 key u3"),
+        ("u0\nkey,value\nu1,Ada\n", "yes", "`u0`", "2", "u1"),
+        ("Users\nttl,value,key\ntime,text,text\n,Ada,u1\n", "yes", "`Users`", "3", "u1"),
+    ] {
+        let warned = warnings_of(&with_header("a.csv", header), text);
+        assert!(warned.contains(warning), "{text}: {warned}");
+        let exact = with_header("a.csv", lines);
+        assert_eq!(warnings_of(&exact, text), "", "{text}");
+        let (found, invalid) = read_as(&exact, text).unwrap();
+        let found: Vec<String> = found.into_iter().map(|(key, _)| key).collect();
+        assert_eq!((found.join(" "), invalid), (keys.to_owned(), vec![]), "{text}");
+    }
+    assert!(warnings_of(&options("a.csv"), "u0\nkey,value\nu1,Ada\n").contains("`u0`"));
+    assert_eq!(warnings_of(&with_header("a.csv", "yes"), "first,last\nada,lovelace\n"), "");
+}
+
+#[test]
+fn data_in_a_column_without_a_name_is_reported() {
+    let (keys, invalid) = read("a.csv", "key,value,\nu1,Smith, John\nu2,b,\n").unwrap();
+    assert_eq!((keys, invalid), (vec![("u2".to_owned(), "b".to_owned())], vec![2]));
+    let indexed = ",key,value\n0,a,1\n";
+    assert_eq!(read("a.csv", indexed), pairs(&[("a", "1")]));
+    assert!(warnings_of(&options("a.csv"), indexed).contains("column 1, which has no name"));
+    assert_eq!(read("a.csv", "key, value, \na, 1, \n"), pairs(&[("a", "1")]));
+}
+
+#[test]
+fn tsv_options_keep_escapes_and_other_separators() {
+    let text = "id\tname\nu1\t a\\nb,c\nu2\t d,e\n";
+    assert!(warnings_of(&options("a.tsv"), text).contains("use --header yes to"));
+    let headed = with_header("a.tsv", "yes");
+    assert!(warnings_of(&headed, text).contains("use --skip-space to"));
+    let advised = FormatOptions { skip_space: true, ..headed };
+    assert_eq!(warnings_of(&advised, text), "");
+    assert_eq!(read_as(&advised, text), pairs(&[("u1", "a\nb,c"), ("u2", "d,e")]));
+}
+
 #[test]
 fn padded_titles_above_a_named_header_are_skipped_with_a_warning() {
     let text = "Users,,\nExported,2026-01-01,\nkey,ttl,value\n1,,Ada\n";
@@ -373,7 +418,7 @@ fn padded_titles_above_a_named_header_are_skipped_with_a_warning() {
 #[test]
 fn header_that_resembles_its_data_is_recognized_by_its_first_name() {
     let text = "Report,\nQ3,\nname,city\nada,London\n";
-    let advised = FormatOptions { header: Some(true), ..options("a.csv") };
+    let advised = FormatOptions { header: Some(Header::Yes), ..options("a.csv") };
     assert!(warnings_of(&options("a.csv"), text).contains("the first 3 rows"));
     assert_eq!(read_as(&advised, text), pairs(&[("ada", "London")]));
     let settings = "Setting,Choice\nname,ada\nage,36\n";

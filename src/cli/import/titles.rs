@@ -1,19 +1,98 @@
-//! Finds the title rows and the header row above the data of a two-column table.
+//! Decides which rows above the data of a CSV or TSV file are titles or column names.
 //!
-//! Invariant: the rows that a warning calls titles are the rows that `--header yes` skips, because both use
-//! [`count`]. At least one row remains as data.
+//! Invariant: [`count`] is the only detector, so the rows that a warning calls titles are the rows that
+//! `--header yes` skips. A row that may be data is never skipped without a warning, and a row that looks like a
+//! title is never stored without one, unless the user gave the exact number of lines.
 
+use crate::cli::arguments::Header;
+use crate::cli::import::warnings::Warning;
+
+/// Number of characters of a row that a message shows.
+const SHOWN_MAX: usize = 40;
 /// A header row must be among this many first rows.
 pub(super) const ROWS_MAX: usize = 10;
 /// Words that are more likely to be the name of a column than data.
 const COLUMN_NAMES: [&str; 10] =
     ["key", "value", "id", "name", "data", "code", "description", "title", "text", "email"];
 
-/// The number of leading rows that are probably titles or column names.
-pub(super) fn count(rows: &[Vec<&[u8]>]) -> usize {
-    let Some(last_value) = rows.iter().rposition(|row| !field(row, 1).is_empty()) else { return 0 };
+/// A row from the beginning of a file.
+pub(super) struct SampleRow<'a> {
+    /// Line where it begins, from 1.
+    pub(super) line: u64,
+    /// Line where it ends.
+    pub(super) last_line: u64,
+    pub(super) fields: Vec<&'a [u8]>,
+}
+
+impl SampleRow<'_> {
+    /// The beginning of the row, for a message.
+    pub(super) fn text(&self) -> String {
+        let bytes = self.fields.join(&b',');
+        let text = String::from_utf8_lossy(&bytes);
+        let mut characters = text.chars();
+        let shown: String = characters.by_ref().take(SHOWN_MAX).collect();
+        shown + if characters.next().is_some() { "..." } else { "" }
+    }
+}
+
+/// What is skipped at the beginning of a two-column table.
+pub(super) struct Decision {
+    /// Number of rows of the sample to skip.
+    pub(super) rows: usize,
+    /// Number of lines to skip.
+    pub(super) lines: u64,
+    /// Reports a doubtful row that is skipped or stored.
+    pub(super) warning: Option<Warning>,
+    /// Without `--header`, the first row is stored although it is very likely a title.
+    pub(super) is_ambiguous: bool,
+}
+
+/// Decides what to skip in a table that does not name its columns `key` and `value`.
+pub(super) fn decide(rows: &[SampleRow<'_>], header: Option<Header>) -> Decision {
+    let titles = count(rows);
+    let keep_all = Decision { rows: 0, lines: 0, warning: None, is_ambiguous: false };
+    match header {
+        Some(Header::Lines(lines)) => {
+            Decision { rows: rows.partition_point(|row| row.line <= lines), lines, ..keep_all }
+        }
+        Some(Header::Yes) if !rows.is_empty() => {
+            let (skipped, data) = rows.split_at(titles.max(1));
+            let warning = match (skipped, data) {
+                ([_, _, ..], _) => Some(skipped_titles(skipped)),
+                (_, [next, ..]) if count(data) > 0 => {
+                    Some(Warning::TitleBelowHeader { line: next.line, text: next.text() })
+                }
+                ([first], _) if titles == 0 && !first.fields.iter().all(|it| is_name(it)) => {
+                    Some(Warning::SkippedData { line: first.line, text: first.text() })
+                }
+                _ => None,
+            };
+            let lines = skipped[skipped.len() - 1].last_line;
+            Decision { rows: skipped.len(), lines, warning, ..keep_all }
+        }
+        None if titles > 0 => Decision {
+            warning: Some(Warning::Titles(titles)),
+            is_ambiguous: has_only_first_key_in_words(rows),
+            ..keep_all
+        },
+        Some(Header::Yes) | None => keep_all,
+    }
+}
+
+/// The warning that lists these skipped rows, of which the last is the header row.
+pub(super) fn skipped_titles(rows: &[SampleRow<'_>]) -> Warning {
+    let shown: Vec<String> = rows.iter().map(|row| format!("`{}`", row.text())).collect();
+    let last_line = rows.last().map_or(0, |row| row.last_line);
+    Warning::SkippedTitles { last_line, rows: shown.join(", ") }
+}
+
+/// The number of leading rows that are probably titles or column names. At least one row remains as data.
+fn count(rows: &[SampleRow<'_>]) -> usize {
+    let Some(last_value) = rows.iter().rposition(|row| !field(row, 1).is_empty()) else {
+        return usize::from(has_only_first_key_in_words(rows));
+    };
     let candidates = &rows[..ROWS_MAX.min(rows.len() - 1)];
-    let is_title = |row: &Vec<&[u8]>| field(row, 1).is_empty() || is_phrase(field(row, 0));
+    let is_title = |row: &SampleRow<'_>| field(row, 1).is_empty() || is_phrase(field(row, 0));
     if let Some(at) = candidates.iter().position(|row| names_columns(row, &COLUMN_NAMES))
         && (rows[..at].iter().all(is_title) || names_columns(&rows[at], &["key", "value"]))
     {
@@ -24,8 +103,8 @@ pub(super) fn count(rows: &[Vec<&[u8]>]) -> usize {
     {
         return at + 1;
     }
-    let has_caption_key = |row: &Vec<&[u8]>| is_phrase(field(row, 0)) || is_words(field(row, 0));
-    let is_caption = |row: &&Vec<&[u8]>| field(row, 1).is_empty() && has_caption_key(row);
+    let has_caption_key = |row: &SampleRow<'_>| is_phrase(field(row, 0)) || is_words(field(row, 0));
+    let is_caption = |row: &&SampleRow<'_>| field(row, 1).is_empty() && has_caption_key(row);
     let captions = candidates.iter().take(last_value).take_while(is_caption).count();
     if starts_with_header(&rows[captions..]) {
         captions + 1
@@ -38,8 +117,8 @@ pub(super) fn count(rows: &[Vec<&[u8]>]) -> usize {
 }
 
 /// A field of a row; empty if the row is shorter.
-pub(super) fn field<'a>(row: &[&'a [u8]], column: usize) -> &'a [u8] {
-    row.get(column).copied().unwrap_or_default()
+pub(super) fn field<'a>(row: &SampleRow<'a>, column: usize) -> &'a [u8] {
+    row.fields.get(column).copied().unwrap_or_default()
 }
 
 /// Whether a field contains a space or starts with a capital letter, as a title does.
@@ -52,23 +131,37 @@ fn is_words(field: &[u8]) -> bool {
     !text.trim().is_empty() && text.chars().all(|it| it.is_alphabetic() || " _".contains(it))
 }
 
+/// Whether a field can be the name of a column, or is empty.
+fn is_name(field: &[u8]) -> bool {
+    field.is_empty() || is_words(field)
+}
+
+/// Whether the first row contains only words, and no later key is a word.
+fn has_only_first_key_in_words(rows: &[SampleRow<'_>]) -> bool {
+    let [first, rest @ ..] = rows else { return false };
+    !rest.is_empty()
+        && is_words(field(first, 0))
+        && is_name(field(first, 1))
+        && !rest.iter().any(|row| is_words(field(row, 0)))
+}
+
 fn is_one_of(field: &[u8], names: &[&str]) -> bool {
     names.iter().any(|name| field.trim_ascii().eq_ignore_ascii_case(name.as_bytes()))
 }
 
-fn names_columns(row: &[&[u8]], names: &[&str]) -> bool {
+fn names_columns(row: &SampleRow<'_>, names: &[&str]) -> bool {
     (0..2).all(|column| is_one_of(field(row, column), names))
 }
 
 /// Whether the first field is a common column name, and the second a word that is capitalized alike: `name,city`,
 /// but not `name,Ada`.
-fn begins_with_column_name(row: &[&[u8]]) -> bool {
+fn begins_with_column_name(row: &SampleRow<'_>) -> bool {
     let (key, value) = (field(row, 0).trim_ascii(), field(row, 1).trim_ascii());
     is_one_of(key, &COLUMN_NAMES) && is_words(value) && is_phrase(key) == is_phrase(value)
 }
 
 /// Whether the first row contains words, and one column contains no other words.
-fn starts_with_header(rows: &[Vec<&[u8]>]) -> bool {
+fn starts_with_header(rows: &[SampleRow<'_>]) -> bool {
     let [first, rest @ ..] = rows else { return false };
     let is_only_word = |column| !rest.iter().any(|row| is_words(field(row, column)));
     !rest.is_empty()

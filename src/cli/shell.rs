@@ -1,11 +1,13 @@
 //! `annulus shell`: runs commands interactively, with history and completion.
 //!
 //! Invariant: a line does what `annulus` does with the same arguments. A failed line does not end the shell;
-//! without a terminal the exit code is that of the last failed line.
+//! without a terminal the exit code is that of the last failed line. Standard input contains the commands, so
+//! no command may read its data from there.
 
 use std::ffi::OsString;
 use std::io::{self, BufRead as _, IsTerminal as _};
-use std::path::PathBuf;
+use std::os::unix::ffi::OsStringExt as _;
+use std::path::{Path, PathBuf};
 
 use clap::builder::Resettable;
 use clap::{CommandFactory, FromArgMatches};
@@ -32,10 +34,10 @@ pub(super) fn run(arguments: ShellArguments) -> Outcome {
     let mut shell = Shell { addr, ns, timeout, tls_ca, execute: dispatch };
     if !io::stdin().is_terminal() {
         let mut exit = Exit::Success;
-        for line in io::stdin().lock().lines() {
+        for line in io::stdin().lock().split(b'\n') {
             let line = line
                 .map_err(|error| Failure::usage(format!("cannot read standard input: {error}")))?;
-            match shell.line(&line) {
+            match shell.line(line.strip_suffix(b"\r").unwrap_or(&line)) {
                 Some(Exit::Success) => {}
                 Some(failed) => exit = failed,
                 None => break,
@@ -61,7 +63,7 @@ pub(super) fn run(arguments: ShellArguments) -> Outcome {
             Ok(line) => {
                 // The history is optional.
                 let _ = editor.add_history_entry(line.as_str());
-                if shell.line(&line).is_none() {
+                if commands_of(&line).iter().any(|it| shell.line(it.as_bytes()).is_none()) {
                     break;
                 }
             }
@@ -81,6 +83,41 @@ pub(super) fn run(arguments: ShellArguments) -> Outcome {
     Ok(Exit::Success)
 }
 
+/// Splits pasted text at the newlines that are neither quoted nor escaped.
+fn commands_of(text: &str) -> Vec<&str> {
+    let (mut commands, mut begin) = (Vec::new(), 0);
+    for (end, _) in text.match_indices('\n') {
+        if shlex::split(&text[begin..end]).is_some() {
+            commands.push(&text[begin..end]);
+            begin = end + 1;
+        }
+    }
+    commands.push(&text[begin..]);
+    commands
+}
+
+/// If the command would read standard input, what to do instead.
+fn alternative_to_stdin(command: &Command) -> Option<&'static str> {
+    let is_stdin = |path: &Path| {
+        ["/dev/stdin", "/dev/fd/0", "/proc/self/fd/0"].iter().any(|name| path == Path::new(name))
+    };
+    match command {
+        Command::Put(put)
+            if put.value.as_ref().is_some_and(|value| value == "-")
+                || put.file.as_deref().is_some_and(is_stdin) =>
+        {
+            Some("use `put KEY --file FILE`")
+        }
+        Command::Import(import) if import.file.as_os_str() == "-" || is_stdin(&import.file) => {
+            Some("use `import FILE`")
+        }
+        Command::Login(login) if login.data_dir.is_none() => {
+            Some("run `annulus login` outside the shell")
+        }
+        _ => None,
+    }
+}
+
 /// File of the command history.
 fn history() -> Option<PathBuf> {
     user_file("XDG_STATE_HOME", ".local/state", "shell-history")
@@ -98,17 +135,19 @@ struct Shell {
 
 impl Shell {
     /// Runs a line; none ends the shell.
-    fn line(&mut self, line: &str) -> Option<Exit> {
-        let Some(words) = shlex::split(line) else {
+    fn line(&mut self, line: &[u8]) -> Option<Exit> {
+        let Some(mut arguments) = shlex::bytes::split(line) else {
             print_error("a quote is not closed");
             return Some(Exit::Usage);
         };
-        let words: Vec<&str> = words.iter().map(String::as_str).collect();
-        let words = match words.split_first() {
-            Some((&"annulus", rest)) => rest,
-            _ => words.as_slice(),
-        };
-        match words {
+        if arguments.first().is_some_and(|first| first == b"annulus") {
+            arguments.remove(0);
+        }
+        // Keys, values and file names may contain any bytes.
+        let arguments: Vec<OsString> = arguments.into_iter().map(OsString::from_vec).collect();
+        let words: Vec<_> = arguments.iter().map(|it| it.to_string_lossy()).collect();
+        let words: Vec<&str> = words.iter().map(|it| &**it).collect();
+        match words.as_slice() {
             [] => Some(Exit::Success),
             [first, ..] if first.starts_with('#') => Some(Exit::Success),
             ["exit" | "quit"] => None,
@@ -122,17 +161,22 @@ impl Shell {
                 ));
                 Some(Exit::Usage)
             }
-            _ => Some(self.command(words)),
+            _ => Some(self.command(&arguments, &words)),
         }
     }
 
-    fn command(&self, words: &[&str]) -> Exit {
+    /// Runs a command. `words` are its `arguments` as text.
+    fn command(&self, arguments: &[OsString], words: &[&str]) -> Exit {
         let parsed = self
             .grammar()
-            .try_get_matches_from(words)
+            .try_get_matches_from(arguments)
             .and_then(|matches| Arguments::from_arg_matches(&matches));
         match parsed {
             Ok(arguments) => {
+                if let Some(advice) = alternative_to_stdin(&arguments.command) {
+                    print_error(&format!("cannot read standard input in the shell; {advice}"));
+                    return Exit::Usage;
+                }
                 // Values end their line here, or several of them would run into each other.
                 let is_value = matches!(&arguments.command, Command::Get(get) if !get.server.json)
                     && !io::stdout().is_terminal();
@@ -272,13 +316,27 @@ mod tests {
     #[test]
     fn shell_builtins_do_not_collide_with_commands() {
         let mut shell = shell();
-        assert_eq!(shell.line("use carts"), Some(Exit::Success));
+        assert_eq!(shell.line(b"use carts"), Some(Exit::Success));
         assert_eq!(shell.ns, "carts");
-        assert_eq!(shell.line("  # a remark"), Some(Exit::Success));
-        assert_eq!(shell.line("get 'k"), Some(Exit::Usage));
-        assert_eq!(shell.line("serve"), Some(Exit::Usage));
-        assert_eq!(shell.line("set a b"), Some(Exit::Usage));
-        assert_eq!(shell.line("exit"), None);
+        assert_eq!(shell.line(b"  # a remark"), Some(Exit::Success));
+        assert_eq!(shell.line(b"get 'k"), Some(Exit::Usage));
+        assert_eq!(shell.line(b"serve"), Some(Exit::Usage));
+        assert_eq!(shell.line(b"set a b"), Some(Exit::Usage));
+        assert_eq!(shell.line(b"exit"), None);
+    }
+
+    #[test]
+    fn commands_that_read_standard_input_are_refused() {
+        for line in ["put k -", "put k --file /dev/stdin", "import -", "import /dev/fd/0", "login"]
+        {
+            assert_eq!(shell().line(line.as_bytes()), Some(Exit::Usage), "{line}");
+        }
+    }
+
+    #[test]
+    fn pasted_text_is_split_into_commands() {
+        let text = "put a 1\n# it's\nput b 'x\ny'\nput c \\\n3";
+        assert_eq!(commands_of(text), ["put a 1", "# it's", "put b 'x\ny'", "put c \\\n3"]);
     }
 
     #[test]

@@ -4,10 +4,11 @@ use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
 use std::os::fd::FromRawFd as _;
 use std::os::unix::fs::OpenOptionsExt as _;
+use std::process::Command;
 
 use serde_json::Value;
 
-use crate::support::server::{Server, Setup, annulus, binary, plain_command, scratch};
+use crate::support::server::{Server, Setup, annulus, bench, binary, plain_command, scratch};
 
 /// Text with a 7-bit and an 8-bit escape sequence, which both clear the screen.
 const CONTROLS: &str = "a\x1b[2Jb\u{9b}2Jc";
@@ -32,10 +33,18 @@ fn open_terminal(columns: u16) -> (File, File) {
 
 /// Runs `annulus` on a terminal on which `typed` was typed. Returns the exit code and all output.
 fn on_terminal(columns: u16, arguments: &[&str], typed: &str) -> (i32, String) {
+    run_on_terminal(plain_command(binary()), columns, arguments, typed)
+}
+
+fn run_on_terminal(
+    mut command: Command,
+    columns: u16,
+    arguments: &[&str],
+    typed: &str,
+) -> (i32, String) {
     let (mut controller, terminal) = open_terminal(columns);
     controller.write_all(typed.as_bytes()).expect("the terminal accepts input");
     let copy = || terminal.try_clone().expect("a descriptor");
-    let mut command = plain_command(binary());
     let mut child = command
         .args(arguments)
         .stdin(copy())
@@ -72,6 +81,55 @@ fn help_groups_commands_and_fits_the_terminal() {
     }
     let (_, shown) = on_terminal(72, &["--help"], "");
     assert!(shown.contains("\nRead and write data:\n  put "), "{shown}");
+}
+
+#[test]
+fn benchmark_help_fits_the_terminal() {
+    for arguments in [&["--help"][..], &["run", "--help"], &["compare", "-h"]] {
+        let (code, shown) = run_on_terminal(plain_command(bench()), 60, arguments, "");
+        assert_eq!(code, 0);
+        let text = shown.split("\nExample").next().expect("a first part");
+        assert_eq!(text.lines().find(|line| line.chars().count() > 60), None, "{arguments:?}");
+    }
+}
+
+#[test]
+fn ns_set_help_omits_the_mode() {
+    let lists_mode = |command| annulus(["ns", command, "--help"]).text().contains("--mode <");
+    assert!(lists_mode("create") && !lists_mode("set"));
+}
+
+#[test]
+fn shell_runs_every_pasted_line() {
+    let dir = scratch();
+    let server = start(&dir);
+    let mut shell = plain_command(binary());
+    shell.env("XDG_STATE_HOME", dir.path()).env("TERM", "xterm");
+    let arguments = ["shell", "--addr", &server.client.to_string(), "--timeout", "20s"];
+    let typed = "put a 1\nput b 2\n\x1b[200~put c 3\nput d 4\x1b[201~\nexit\n";
+    let (code, shown) = run_on_terminal(shell, 200, &arguments, typed);
+    assert_eq!((code, shown.matches("stored").count()), (0, 4), "{shown}");
+}
+
+#[test]
+fn piped_shell_keeps_its_script_and_accepts_any_bytes() {
+    let dir = scratch();
+    let server = start(&dir);
+    let script = b"put a 1\nput a -\nimport -\nlogin\nput \xff \xfe\r\n\xff\nget a\nget \xff\n";
+    let ran = server.cli_with_input(&["shell"], script).expect_code(2);
+    assert_eq!(ran.stdout, b"1\n\xfe\n", "{ran:?}");
+    assert_eq!(ran.stderr.matches("cannot read standard input in the shell").count(), 3);
+}
+
+#[test]
+fn missing_namespace_is_reported_before_the_prompt() {
+    let dir = scratch();
+    let server = start(&dir);
+    for arguments in [["ns", "drop", "typo"], ["ns", "truncate", "default,typo"]] {
+        let (code, shown) = client_on_terminal(&server, &arguments, "y\n");
+        assert!(code == 1 && shown.contains("no namespace `typo`"), "{code}: {shown}");
+        assert!(!shown.contains("[y/N]"), "{shown}");
+    }
 }
 
 #[test]
@@ -149,9 +207,9 @@ fn import_warnings_name_options_that_fix_the_problem() {
     let dir = scratch();
     let server = start(&dir);
     for (name, text, options) in [
-        ("title.tsv", "id\tname\nk1\tv\n", "--format csv --header yes"),
-        ("quotes.tsv", "k1\t\"v\"\n", "--format csv"),
-        ("spaces.tsv", "k1\t v\nk2\t w\n", "--format csv --skip-space"),
+        ("title.tsv", "id\tname\nk1\tv\n", "--header yes"),
+        ("quotes.tsv", "k1\t\"v\"\nk2\ta,b\n", "--format csv --delimiter tab"),
+        ("spaces.tsv", "k1\t v\nk2\t w\n", "--skip-space"),
         ("title.csv", "id,name\nk1,v\nada,w\n", "--header yes"),
         ("spaces.csv", "k1, v\nk2, w\n", "--skip-space"),
     ] {

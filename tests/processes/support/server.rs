@@ -66,7 +66,7 @@ pub(crate) fn release(number: usize) -> Option<PathBuf> {
 }
 
 /// The load generator: the one beside the program under test, or else the one that cargo built.
-fn bench() -> PathBuf {
+pub(crate) fn bench() -> PathBuf {
     let beside = binary().with_file_name("annulus-bench");
     if beside.is_file() { beside } else { env!("CARGO_BIN_EXE_annulus-bench").into() }
 }

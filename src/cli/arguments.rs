@@ -29,7 +29,7 @@ pub(crate) use crate::cli::arguments::cluster::{
 };
 pub(crate) use crate::cli::arguments::data::{
     DelArguments, ExportArguments, Format, GetArguments, Header, ImportArguments, PutArguments,
-    ScanArguments, ShellArguments, WriteLevel,
+    RedisSourceArguments, ScanArguments, ShellArguments, WriteLevel,
 };
 pub(crate) use crate::cli::arguments::namespace::{
     NsArguments, NsChangeArguments, NsCommand, NsRemoveArguments,
@@ -130,10 +130,12 @@ pub(crate) enum Command {
         At the prompt, type commands without `annulus`. `use NAME` switches to another namespace. \
         `exit` or Ctrl-D quits.")]
     Shell(ShellArguments),
-    /// Import keys from a JSON, CSV or TSV file.
+    /// Import keys from a JSON, CSV or TSV file, or from Redis.
     #[command(after_help = "Examples:\n  \
         annulus import data.jsonl\n  \
         annulus import users.csv\n  \
+        annulus import dump.rdb\n  \
+        annulus import redis://cache.example.com:6379\n  \
         zcat data.tsv.gz | annulus import - --format tsv\n\n\
         JSON: objects such as `{\"key\":\"k\",\"value\":\"v\",\"ttl\":\"12h\"}`, one per line or \
         in an array. Use `key_base64` and `value_base64` for binary data, `expires_at` (such as \
@@ -143,6 +145,10 @@ pub(crate) enum Command {
         fields.\n\n\
         TSV: a key, a tab and a value on each line. Write tab, newline, carriage return and \
         backslash as `\\t`, `\\n`, `\\r` and `\\\\`.\n\n\
+        Redis or Valkey: a snapshot (RDB file), or the URL \
+        `redis://[USER@]HOST[:PORT][/DATABASE]` of a running server (`rediss://` for TLS). Set the \
+        password in `ANNULUS_SOURCE_PASSWORD`. Strings, hashes and TTLs of database N are stored \
+        in the namespace `redis-N`. Other keys are listed, and the exit code is then 1.\n\n\
         A file in an unsupported format is refused before anything is stored.")]
     Import(ImportArguments),
     /// Print all keys and values of a namespace as JSON lines.

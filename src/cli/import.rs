@@ -6,6 +6,7 @@
 //! records.rs   text -> keys: lines, JSON values; table.rs: CSV; tsv.rs; redis.rs: `redis-cli --csv`
 //! titles.rs    decides which rows above the data are skipped
 //! warnings.rs  detects formatting that would be stored as data
+//! migrate.rs   a Redis snapshot or server -> keys
 //! this file    keys -> node
 //! ```
 //!
@@ -18,6 +19,7 @@
 mod error;
 mod form;
 mod input;
+mod migrate;
 mod records;
 mod redis;
 mod table;
@@ -28,14 +30,14 @@ mod tsv;
 mod warnings;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::fs::File;
-use std::io::{self, IsTerminal, Read, Write as _};
+use std::fmt::Display;
+use std::io::{self, IsTerminal, Write as _};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use annulus_engine::model::Token;
 use annulus_engine::model::limits::{KEY_SIZE_MAX, VALUE_SIZE_CEILING};
-use annulus_net::client::{Error, Pipeline, WriteOptions, Written};
+use annulus_net::client::{BlockingNamespace, Error, Pipeline, WriteOptions, Written};
 use annulus_net::wire::{OperationFlags, Status, Ttl};
 use encoding_rs::Encoding;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
@@ -45,6 +47,7 @@ use crate::cli::arguments::{Format, Header, ImportArguments};
 use crate::cli::data::ttl;
 use crate::cli::import::error::FileError;
 pub(super) use crate::cli::import::input::Stdin;
+use crate::cli::import::input::{InputFile, Peeked};
 use crate::cli::import::records::Records;
 use crate::cli::lines::{Expiry, Line, LineError};
 use crate::cli::output::{Output, finish, many, print_error};
@@ -98,11 +101,11 @@ fn format_by_name(file: &Path) -> Format {
 
 /// Detects the format of a file.
 fn read_keys(
-    file: Box<dyn Read>,
+    unpacked: Peeked,
     is_stream: bool,
     options: &FormatOptions,
 ) -> Result<Records, FileError> {
-    let text = input::text_of(file, is_stream, options.encoding)?;
+    let text = input::text_of(unpacked, is_stream, options.encoding)?;
     let (sample, is_whole) = text.sample();
     let form = form::form_of(sample, is_whole, options)?;
     if options.format == Format::Tsv && form::has_foreign_lines(sample) {
@@ -116,43 +119,28 @@ fn read_keys(
 }
 
 pub(super) fn run(arguments: ImportArguments) -> Outcome {
-    let (name, file, size): (String, Box<dyn Read>, Option<u64>) = if arguments.file.as_os_str()
-        == "-"
-    {
-        let stdin = Stdin::open()
-            .map_err(|error| Failure::usage(format!("cannot read standard input: {error}")))?;
-        let size = stdin.size();
-        ("standard input".to_owned(), Box::new(stdin), size)
-    } else {
-        let path = &arguments.file;
-        let file = File::open(path)
-            .map_err(|error| Failure::usage(format!("cannot read {}: {error}", path.display())))?;
-        let size = input::size_of(&file);
-        (path.display().to_string(), Box::new(file), size)
-    };
-    let bar = progress(size);
-    let file = Box::new(Counted { file, bar: bar.clone() });
-    let mut records = read_keys(file, size.is_none(), &FormatOptions::of(&arguments))
-        .map_err(|why| Failure::usage(format!("{name} {why}")))?;
+    if let Some(url) = arguments.file.to_str().filter(|text| migrate::is_url(text)) {
+        return migrate::from_server(url, &arguments);
+    }
+    if arguments.redis.has_tls_option() {
+        return Err(Failure::usage("the --source-tls options require a rediss:// URL"));
+    }
+    let file = InputFile::open(&arguments.file)?;
+    let unpacked = file.unpack()?;
+    if migrate::is_snapshot(unpacked.sample().0) {
+        return migrate::from_snapshot(&file, unpacked, &arguments);
+    }
+    let mut records = read_keys(unpacked, file.is_stream(), &FormatOptions::of(&arguments))
+        .map_err(|why| Failure::usage(format!("{} {why}", file.name)))?;
+    if !arguments.redis.db.is_empty() {
+        let message = format!("{} is not a Redis snapshot; use --ns instead of --db", file.name);
+        return Err(Failure::usage(message));
+    }
     let client = connect(&arguments.server, TIMEOUT_LONG)?;
     let namespace = namespace(&client, &arguments.namespace)?;
     let limit = client.welcome().map_or(0, |welcome| welcome.limits.value_size_max);
     records.set_size_max(line_size_max(limit as usize));
-    let mut import = Import {
-        tally: Tally::default(),
-        pipeline: namespace.pipeline(DEPTH_MAX),
-        under_way: 0,
-        depth: DEPTH_MAX,
-        answered: 0,
-        again: VecDeque::new(),
-        keys: BTreeMap::new(),
-        has_timed_out: false,
-        behind: 0,
-        bytes: 0,
-        pace: arguments.rate.map(Pace::new),
-        bar,
-        strict: arguments.strict,
-    };
+    let mut import = Import::new(&namespace, &arguments, file.bar);
     #[expect(clippy::disallowed_methods, reason = "the summary says how long it took")]
     let begin = Instant::now();
     let ended = import.read(&mut records);
@@ -160,21 +148,29 @@ pub(super) fn run(arguments: ImportArguments) -> Outcome {
     import.bar.finish_and_clear();
     let seconds = begin.elapsed().as_secs_f64();
     let tally = import.tally;
-    if tally.failed > REPORTED_ERRORS_MAX {
-        print_error(&format!("{} more lines failed", tally.failed - REPORTED_ERRORS_MAX));
-    }
-    let mut output = Output::stdout();
+    tally.print_unreported("lines");
     let document = json!({ "written": tally.written, "failed": tally.failed, "seconds": seconds });
+    print_summary(&arguments, &tally, &tally.sentence(seconds), &document)?;
+    ended?;
+    Ok(tally.exit())
+}
+
+/// Prints `text` on a terminal, and otherwise the JSON document.
+fn print_summary(
+    arguments: &ImportArguments,
+    tally: &Tally,
+    text: &str,
+    document: &serde_json::Value,
+) -> Result<(), Failure> {
+    let mut output = Output::stdout();
     let printed = match output.is_terminal() && !arguments.server.json {
-        true => writeln!(output, "{}", tally.sentence(seconds)),
-        false => output.json(&document),
+        true => writeln!(output, "{text}"),
+        false => output.json(document),
     };
     finish(output, printed).map_err(|failure| match tally.written {
         0 => failure,
         _ => failure.after_change(),
-    })?;
-    ended?;
-    Ok(tally.exit())
+    })
 }
 
 /// Length of the longest line that a value may need: each byte escaped as `\u0000`, its key, names and
@@ -183,36 +179,27 @@ fn line_size_max(value_size_max: usize) -> usize {
     6 * (value_size_max.min(VALUE_SIZE_CEILING) + KEY_SIZE_MAX) + 4096
 }
 
-/// Reports how much of a file has been read.
-struct Counted {
-    file: Box<dyn Read>,
-    bar: ProgressBar,
-}
-
-impl Read for Counted {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let read = self.file.read(buffer)?;
-        self.bar.inc(read as u64);
-        Ok(read)
-    }
-}
-
-fn progress(size: Option<u64>) -> ProgressBar {
+/// Shows a progress bar with this template, if stderr is a terminal.
+fn progress_bar(bar: ProgressBar, template: &str) -> ProgressBar {
     if !io::stderr().is_terminal() {
         return ProgressBar::hidden();
     }
-    let (bar, template) = match size {
-        Some(size) => (
-            ProgressBar::new(size),
-            "{wide_bar} {bytes}/{total_bytes} {msg} {binary_bytes_per_sec} {eta}",
-        ),
-        None => (ProgressBar::new_spinner(), "{spinner} {bytes} {msg} {binary_bytes_per_sec}"),
-    };
     bar.set_draw_target(ProgressDrawTarget::stderr_with_hz(5));
     match ProgressStyle::with_template(template) {
         Ok(style) => bar.with_style(style),
         Err(_) => bar,
     }
+}
+
+/// A Redis key for a message, shortened and with its binary bytes escaped.
+fn key_name(database: u64, key: &[u8]) -> String {
+    let shown = &key[..key.len().min(100)];
+    let text = match std::str::from_utf8(shown) {
+        Ok(text) if !text.contains(char::is_control) => text.to_owned(),
+        _ => shown.escape_ascii().to_string(),
+    };
+    let more = if shown.len() < key.len() { "..." } else { "" };
+    format!("database {database}, key `{text}{more}`")
 }
 
 struct Import {
@@ -240,6 +227,24 @@ struct Import {
 }
 
 impl Import {
+    fn new(namespace: &BlockingNamespace, arguments: &ImportArguments, bar: ProgressBar) -> Import {
+        Import {
+            tally: Tally::default(),
+            pipeline: namespace.pipeline(DEPTH_MAX),
+            under_way: 0,
+            depth: DEPTH_MAX,
+            answered: 0,
+            again: VecDeque::new(),
+            keys: BTreeMap::new(),
+            has_timed_out: false,
+            behind: 0,
+            bytes: 0,
+            pace: arguments.rate.map(Pace::new),
+            bar,
+            strict: arguments.strict,
+        }
+    }
+
     fn read(&mut self, records: &mut Records) -> Result<(), Failure> {
         loop {
             let found = records.next();
@@ -248,28 +253,31 @@ impl Import {
             })?;
             let Some((number, made)) = found else { return Ok(()) };
             match made.and_then(check) {
-                Ok(line) => self.write(number, line),
+                Ok(line) => self.write(Origin::Line(number), line),
                 Err(error) => {
-                    self.tally.fail(number, Exit::Usage, &error.to_string());
+                    self.tally.fail(format_args!("line {number}"), Exit::Usage, &error.to_string());
                     if self.strict {
                         return Err(Failure::usage("stopped at the first invalid line (--strict)"));
                     }
                 }
             }
-            if self.is_server_gone() {
-                return Err(Failure::new(
-                    Exit::Unreachable,
-                    "import stopped: lost the connection to the node",
-                ));
-            }
+            self.check_connection()?;
         }
+    }
+
+    fn check_connection(&self) -> Result<(), Failure> {
+        if self.is_server_gone() {
+            let message = "import stopped: lost the connection to the node";
+            return Err(Failure::new(Exit::Unreachable, message));
+        }
+        Ok(())
     }
 
     fn is_server_gone(&self) -> bool {
         self.tally.exits.contains(&Exit::Unreachable)
     }
 
-    fn write(&mut self, number: u64, line: Line) {
+    fn write(&mut self, origin: Origin, line: Line) {
         if let Some(pace) = &mut self.pace {
             pace.wait();
         }
@@ -278,7 +286,7 @@ impl Import {
             self.wait_for_progress();
         }
         self.bytes += size;
-        let sent = Sent { number, line, first_refused: None, due: None };
+        let sent = Sent { origin, line, first_refused: None, due: None };
         match self.keys.get_mut(&sent.line.key) {
             Some(behind) => {
                 behind.push_back(sent);
@@ -309,7 +317,7 @@ impl Import {
                 let waiting = std::mem::take(&mut self.keys).into_values().flatten();
                 for sent in std::mem::take(&mut self.again).into_iter().chain(waiting) {
                     self.tally.fail(
-                        sent.number,
+                        &sent,
                         Exit::Unreachable,
                         "not sent: lost the connection to the node",
                     );
@@ -391,7 +399,7 @@ impl Import {
             self.answered = 0;
             self.depth = (self.depth + 1).min(DEPTH_MAX);
         }
-        self.tally.count(sent.number, result);
+        self.tally.count(&sent, result);
         self.bytes = self.bytes.saturating_sub(sent.line.size());
         // The next line of the key can be sent.
         match self.keys.get_mut(&sent.line.key).map(VecDeque::pop_front) {
@@ -405,14 +413,32 @@ impl Import {
     }
 }
 
+/// Where a write comes from.
+#[derive(Clone, Copy, Debug)]
+enum Origin {
+    /// The line of a text with this number.
+    Line(u64),
+    /// The Redis database with this number.
+    Database(u64),
+}
+
 /// A line in flight.
 struct Sent {
-    number: u64,
+    origin: Origin,
     line: Line,
     /// When the node first refused it as busy.
     first_refused: Option<Instant>,
     /// When it may be sent again.
     due: Option<Instant>,
+}
+
+impl Display for Sent {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self.origin {
+            Origin::Line(number) => write!(f, "line {number}"),
+            Origin::Database(database) => f.write_str(&key_name(database, &self.line.key)),
+        }
+    }
 }
 
 fn check(line: Line) -> Result<Line, LineError> {
@@ -432,21 +458,39 @@ struct Tally {
     failed: u64,
     /// The exit codes of all failures.
     exits: std::collections::BTreeSet<Exit>,
+    /// Whether a write failed for lack of a permission.
+    is_denied: bool,
 }
 
 impl Tally {
-    fn count(&mut self, line: u64, result: Result<Written, Error>) {
+    fn count(&mut self, line: impl Display, result: Result<Written, Error>) {
+        self.is_denied |= matches!(result, Err(Error::Refused { status: Status::DENIED, .. }));
         match result {
             Ok(_) => self.written += 1,
             Err(error) => self.fail(line, exit_of(&error), &error.to_string()),
         }
     }
 
-    fn fail(&mut self, line: u64, exit: Exit, why: &str) {
+    fn fail(&mut self, line: impl Display, exit: Exit, why: &str) {
         self.failed += 1;
         self.exits.insert(exit);
         if self.failed <= REPORTED_ERRORS_MAX {
-            print_error(&format!("line {line}: {why}"));
+            print_error(&format!("{line}: {why}"));
+        }
+    }
+
+    /// Prints the number of failures that were not reported individually.
+    fn print_unreported(&self, what: &str) {
+        if self.failed > REPORTED_ERRORS_MAX {
+            print_error(&format!("{} more {what} failed", self.failed - REPORTED_ERRORS_MAX));
+        }
+    }
+
+    /// The failure that ended an import, with the exit code for an unknown outcome if a write has one.
+    fn with_worst_exit(&self, failure: Failure) -> Failure {
+        match self.exit() {
+            Exit::MayBeApplied => Failure::new(Exit::MayBeApplied, failure.message),
+            _ => failure,
         }
     }
 

@@ -20,6 +20,7 @@ mod kill_nine;
 mod loopback;
 mod manual;
 mod members;
+mod migrate;
 mod operate;
 mod overload;
 mod partitions;

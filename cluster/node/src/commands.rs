@@ -64,6 +64,9 @@ use crate::metadata::namespaces::Settings;
 /// Maximum length of a snapshot's name, in bytes.
 pub const SNAPSHOT_NAME_SIZE_MAX: usize = 64;
 
+/// The name of `ns.create` with the settings that the node chooses for a Redis database. Its argument is [`Named`].
+pub const REDIS_CREATE: &str = "redis.create";
+
 /// The names of all variants of [`Command`].
 pub const COMMANDS: &[&str] = &[
     "ns.list",
@@ -415,7 +418,7 @@ impl Command {
     }
 }
 
-fn read<T: DeserializeOwned>(arguments: &str) -> Result<T, ParseError> {
+pub(crate) fn read<T: DeserializeOwned>(arguments: &str) -> Result<T, ParseError> {
     let arguments = if arguments.trim().is_empty() { "{}" } else { arguments };
     serde_json::from_str(arguments)
         .map_err(|error| ParseError::Arguments(format!("invalid arguments: {error}")))

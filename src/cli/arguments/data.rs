@@ -215,9 +215,56 @@ impl std::str::FromStr for TextEncoding {
     }
 }
 
+/// A Redis database to import, and the namespace for it if that is not the usual one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct DatabaseChoice {
+    pub(crate) number: u64,
+    pub(crate) namespace: Option<String>,
+}
+
+impl std::str::FromStr for DatabaseChoice {
+    type Err = Expected;
+
+    fn from_str(text: &str) -> Result<DatabaseChoice, Expected> {
+        let (number, name) = text.split_once('=').map_or((text, None), |it| (it.0, Some(it.1)));
+        match number.parse() {
+            Ok(number) if name != Some("") => {
+                Ok(DatabaseChoice { number, namespace: name.map(str::to_owned) })
+            }
+            _ => Err(Expected("a database number, or NUMBER=NAMESPACE")),
+        }
+    }
+}
+
+/// Options for a Redis snapshot or server as the source of an import.
+#[derive(Debug, Args)]
+pub(crate) struct RedisSourceArguments {
+    /// Redis databases to import, each optionally with its namespace [default: every database N,
+    /// into redis-N].
+    #[arg(long, value_name = "N[=NS],...", value_delimiter = ',')]
+    pub(crate) db: Vec<DatabaseChoice>,
+    /// PEM file with the certificate authorities of a rediss:// server [default: those of the
+    /// system].
+    #[arg(long, value_name = "FILE")]
+    pub(crate) source_tls_ca: Option<PathBuf>,
+    /// PEM file with a client certificate for a rediss:// server.
+    #[arg(long, value_name = "FILE", requires = "source_tls_key")]
+    pub(crate) source_tls_cert: Option<PathBuf>,
+    /// PEM file with the private key of --source-tls-cert.
+    #[arg(long, value_name = "FILE", requires = "source_tls_cert")]
+    pub(crate) source_tls_key: Option<PathBuf>,
+}
+
+impl RedisSourceArguments {
+    pub(crate) fn has_tls_option(&self) -> bool {
+        self.source_tls_ca.is_some() || self.source_tls_cert.is_some()
+    }
+}
+
 #[derive(Debug, Args)]
 pub(crate) struct ImportArguments {
-    /// File to import, or `-` for stdin. The file may be compressed with gzip.
+    /// File to import, `-` for stdin, or the URL of a Redis server. The file may be compressed with
+    /// gzip.
     pub(crate) file: PathBuf,
     /// Format of the file [default: from the file extension, otherwise jsonl].
     #[arg(long, value_enum)]
@@ -238,9 +285,11 @@ pub(crate) struct ImportArguments {
     /// Maximum number of keys per second.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) rate: Option<u64>,
-    /// Stop at the first invalid line.
+    /// Stop at the first invalid line. Refuse Redis data that cannot be copied completely.
     #[arg(long)]
     pub(crate) strict: bool,
+    #[command(flatten)]
+    pub(crate) redis: RedisSourceArguments,
     #[command(flatten)]
     pub(crate) namespace: InNamespace,
     #[command(flatten)]

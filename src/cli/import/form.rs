@@ -139,7 +139,7 @@ fn no_json(text: &[u8], first: &[u8]) -> FileError {
         },
         [b'*', b'0'..=b'9', ..] if text.contains(&b'$') => FileError::Unsupported {
             kind: "a Redis log (AOF)",
-            remedy: "export the keys from a running Redis server with `redis-cli --csv`",
+            remedy: "import a snapshot (dump.rdb), or run `annulus import redis://HOST:PORT`",
         },
         _ if separators => FileError::DelimitedNotJson,
         _ => FileError::NoJson,

@@ -1,18 +1,22 @@
-//! Converts a file to UTF-8 text: gzip, byte-order marks, UTF-16, code pages.
+//! Opens a file and converts it to UTF-8 text: gzip, byte-order marks, UTF-16, code pages.
 //!
 //! Invariant: a file that is not text is refused with its type and a remedy, from its first [`SAMPLE_SIZE`]
 //! bytes and before anything is stored. Memory is bounded for any input: it is unpacked and decoded in
 //! pieces.
 
 use std::fs::File;
-use std::io::{self, BufReader, Cursor, ErrorKind, Read};
+use std::io::{self, BufReader, Cursor, ErrorKind, Read, Seek as _, SeekFrom};
 use std::os::fd::AsFd as _;
+use std::path::Path;
 use std::time::Duration;
 
 use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_8, UTF_16BE, UTF_16LE};
 use flate2::read::MultiGzDecoder;
+use indicatif::ProgressBar;
 
+use crate::cli::Failure;
 use crate::cli::import::error::FileError;
+use crate::cli::import::progress_bar;
 
 /// Number of bytes from which the type of a file is detected.
 pub(super) const SAMPLE_SIZE: usize = 1 << 20;
@@ -20,6 +24,63 @@ pub(super) const SAMPLE_SIZE: usize = 1 << 20;
 const CHUNK_SIZE: usize = 64 << 10;
 /// UTF-8's byte-order mark.
 pub(super) const MARK: &[u8] = b"\xef\xbb\xbf";
+
+/// The file to import, or standard input.
+pub(super) struct InputFile {
+    /// The name for messages.
+    pub(super) name: String,
+    /// Shows how much has been read.
+    pub(super) bar: ProgressBar,
+    file: File,
+    /// Where the reading starts in a regular file; `None` for a stream.
+    start: Option<u64>,
+}
+
+impl InputFile {
+    /// Opens a file, or standard input for `-`.
+    pub(super) fn open(path: &Path) -> Result<InputFile, Failure> {
+        let (name, file) = match path.as_os_str() == "-" {
+            true => ("standard input".to_owned(), Stdin::open().map(|stdin| stdin.0)),
+            false => (path.display().to_string(), File::open(path)),
+        };
+        let mut file =
+            file.map_err(|error| Failure::usage(format!("cannot read {name}: {error}")))?;
+        let size = file.metadata().ok().filter(|meta| meta.is_file()).map(|meta| meta.len());
+        let bar = match size {
+            Some(size) => progress_bar(
+                ProgressBar::new(size),
+                "{wide_bar} {bytes}/{total_bytes} {msg} {binary_bytes_per_sec} {eta}",
+            ),
+            None => progress_bar(
+                ProgressBar::new_spinner(),
+                "{spinner} {bytes} {msg} {binary_bytes_per_sec}",
+            ),
+        };
+        let start = size.and_then(|_| file.stream_position().ok());
+        Ok(InputFile { name, bar, file, start })
+    }
+
+    /// Whether the input can be read only once.
+    pub(super) fn is_stream(&self) -> bool {
+        self.start.is_none()
+    }
+
+    /// The content, decompressed if it is gzipped. A regular file is read from its start each time.
+    pub(super) fn unpack(&self) -> Result<Peeked, Failure> {
+        let reopen = || {
+            let mut file = self.file.try_clone()?;
+            if let Some(start) = self.start {
+                file.seek(SeekFrom::Start(start))?;
+            }
+            Ok(Stdin(file))
+        };
+        self.bar.reset();
+        reopen()
+            .map_err(FileError::Read)
+            .and_then(|file| unpack(Box::new(self.bar.wrap_read(file)), self.is_stream()))
+            .map_err(|why| Failure::usage(format!("{} {why}", self.name)))
+    }
+}
 
 /// A reader that keeps the beginning of its input for inspection.
 pub(super) struct Peeked {
@@ -66,20 +127,25 @@ impl Read for Peeked {
     }
 }
 
-/// Returns the text of a file. `encoding` is the one given by the user.
+/// Returns the content of a file, decompressed if it is gzipped.
+pub(super) fn unpack(file: Box<dyn Read>, is_stream: bool) -> Result<Peeked, FileError> {
+    let input = Peeked::new(file, is_stream).map_err(FileError::Read)?;
+    if !input.sample().0.starts_with(GZIP) {
+        return Ok(input);
+    }
+    let unpacked = MultiGzDecoder::new(BufReader::with_capacity(CHUNK_SIZE, input));
+    Peeked::new(Box::new(unpacked), is_stream).map_err(FileError::Gzip)
+}
+
+/// Returns the text of an unpacked file. `encoding` is the one given by the user.
 ///
 /// # Errors
 /// It cannot be read, or is not text: names its type and a remedy.
 pub(super) fn text_of(
-    file: Box<dyn Read>,
+    input: Peeked,
     is_stream: bool,
     encoding: Option<&'static Encoding>,
 ) -> Result<Peeked, FileError> {
-    let mut input = Peeked::new(file, is_stream).map_err(FileError::Read)?;
-    if input.sample().0.starts_with(GZIP) {
-        let unpacked = MultiGzDecoder::new(BufReader::with_capacity(CHUNK_SIZE, input));
-        input = Peeked::new(Box::new(unpacked), is_stream).map_err(FileError::Gzip)?;
-    }
     let (head, is_whole) = input.sample();
     if let Some((kind, remedy)) = other_than_text(head) {
         return Err(FileError::Unsupported { kind, remedy });
@@ -161,22 +227,6 @@ fn other_than_text(head: &[u8]) -> Option<(&'static str, &'static str)> {
         [b'B', b'Z', b'h', b'1'..=b'9', 0x31, 0x41, 0x59, ..] => {
             Some(("compressed with bzip2", "unpack it with `bzip2 -dc FILE | annulus import -`"))
         }
-        [
-            b'R',
-            b'E',
-            b'D',
-            b'I',
-            b'S',
-            b'0'..=b'9',
-            b'0'..=b'9',
-            b'0'..=b'9',
-            b'0'..=b'9',
-            0xf5..=0xff,
-            ..,
-        ] => Some((
-            "a Redis snapshot (RDB)",
-            "export the keys from a running Redis server with `redis-cli --csv`",
-        )),
         _ if head.get(257..262) == Some(b"ustar") => {
             Some(("a tar archive", "unpack it with `tar -xOf FILE | annulus import -`"))
         }
@@ -266,11 +316,6 @@ impl Stdin {
     pub(in crate::cli) fn open() -> io::Result<Stdin> {
         io::stdin().as_fd().try_clone_to_owned().map(|fd| Stdin(File::from(fd)))
     }
-
-    /// Its size, if it is a file.
-    pub(super) fn size(&self) -> Option<u64> {
-        size_of(&self.0)
-    }
 }
 
 impl Read for Stdin {
@@ -285,9 +330,4 @@ impl Read for Stdin {
             }
         }
     }
-}
-
-/// The size of a regular file; none for a stream.
-pub(super) fn size_of(file: &File) -> Option<u64> {
-    file.metadata().ok().filter(|meta| meta.is_file()).map(|meta| meta.len())
 }

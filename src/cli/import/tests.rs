@@ -17,6 +17,14 @@ fn options(name: &str) -> FormatOptions {
     }
 }
 
+fn read_keys(
+    file: Box<dyn io::Read>,
+    is_stream: bool,
+    options: &FormatOptions,
+) -> Result<Records, FileError> {
+    super::read_keys(input::unpack(file, is_stream)?, is_stream, options)
+}
+
 /// Keys with their values and the numbers of bad lines, or why the file is refused.
 type Read = Result<(Vec<(String, String)>, Vec<u64>), String>;
 
@@ -243,7 +251,6 @@ fn unsupported_file_is_refused_with_its_type_and_a_remedy() {
         ("a.jsonl", b"PAR1\x15\x04\x15\0".to_vec(), "Parquet", "JSON lines"),
         ("a.xls", b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1".to_vec(), "xls", "CSV"),
         ("a.jsonl", b"\xff\xfe\0\0{\0\0\0".to_vec(), "UTF-32", "UTF-8"),
-        ("a.rdb", b"REDIS0011\xfa\x09redis-ver".to_vec(), "RDB", "redis-cli"),
         ("a.tgz", gzip(&tar), "tar", "tar -xOf"),
         ("a.jsonl", latin("{\"key\":\"a\",\"value\":\"Jos\u{e9}\"}\n"), "line 1", "--encoding"),
         ("a.json", latin("[\n{\"key\":\"a\",\"value\":\"Jos\u{e9}\"}]\n"), "line 2", "--encoding"),

@@ -14,7 +14,7 @@ use annulus_net::wire::response::{BatchResults, Failure};
 use annulus_net::wire::scan::Scan;
 use annulus_net::wire::status::Status;
 
-use crate::commands::{AdminCommand, ParseError};
+use crate::commands::{self, AdminCommand, ParseError, REDIS_CREATE};
 use crate::context::answer::{Answer, ConnectionKey, Origin};
 use crate::context::mesh::with_operation;
 use crate::context::reply::Target;
@@ -24,6 +24,7 @@ use crate::frontend::entry::{RequestHandler, admit};
 use crate::frontend::native::connections::BatchInProgress;
 use crate::frontend::native::in_order::{OperationTiming, ParentRequest};
 use crate::frontend::native::order::KeyOrder;
+use crate::frontend::redis::database;
 use crate::replication::Replication;
 use crate::replication::coordinator::scan::start_scan;
 
@@ -62,7 +63,10 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
                 return self.handle_command(connection, replies, ticket, deadline, command);
             }
             Request::Admin(Admin { command, json }) => {
-                let command = AdminCommand::parse(command, json);
+                let command = match command {
+                    REDIS_CREATE => commands::read(json).map(database::creation),
+                    _ => AdminCommand::parse(command, json),
+                };
                 return self.handle_command(connection, replies, ticket, deadline, command);
             }
             // The connection answers these itself.

@@ -32,6 +32,12 @@ fn name_of(database: u8) -> String {
     format!("redis-{database}")
 }
 
+/// The command that creates the namespace of a database, both on its first use and for `annulus import`.
+pub(crate) fn creation(Named { name }: Named) -> AdminCommand {
+    let change = NsChange { name, settings: Settings::default() };
+    AdminCommand::Base(commands::Command::NsCreate(change))
+}
+
 /// The namespaces of all databases. One that keeps siblings cannot be a database: its writes are not final.
 pub(crate) fn databases(schema: &Schema) -> [Option<NamespaceId>; DATABASES as usize] {
     std::array::from_fn(|database| {
@@ -80,8 +86,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         if self.cx.schema.by_name(&name).is_some() {
             return Err(CommandError::Siblings { database, namespace: name });
         }
-        let create = NsChange { name: name.clone(), settings: Settings::default() };
-        let create = AdminCommand::Base(commands::Command::NsCreate(create));
+        let create = creation(Named { name: name.clone() });
         let user = session.client.user.as_ref();
         if entry::authorize(self.cx, user, Action::Command(&create)).is_err() {
             return Err(CommandError::MayNotCreate { database, namespace: name });

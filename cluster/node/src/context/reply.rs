@@ -2,6 +2,7 @@
 
 use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::PeerShard;
+use annulus_cluster::linearizable::{Head, value};
 use annulus_engine::Error;
 use annulus_engine::model::causality::{BoundContext, Context, ContextSecret, KeyState};
 use annulus_engine::model::context::{VERSION_CONTEXT_SIZE, version_context};
@@ -229,6 +230,26 @@ pub(crate) fn with_values<T>(
         }
         // Deleted or expired: the next write must be newer than that, too.
         Some(record) => key.with_context(record.timestamp, |context| show(Ok((&[], context)))),
+    }
+}
+
+/// Shows a stored record of a register as clients see it: the value as written, under its first version.
+pub fn with_client_record<T>(record: &RecordRef<'_>, show: impl FnOnce(&RecordRef<'_>) -> T) -> T {
+    let Head { version: (timestamp, dot), is_put, expiry_ms, .. } = Head::of(record);
+    if !is_put {
+        let (kind, value) = (Kind::Delete, Value::EMPTY);
+        return show(&RecordRef { kind, timestamp, dot, expiry_ms: 0, value, ..*record });
+    }
+    let head = value::head_size(record);
+    match record.value {
+        Value::Whole(bytes) => {
+            let value = Value::Whole(&bytes[head..]);
+            show(&RecordRef { timestamp, dot, expiry_ms, value, ..*record })
+        }
+        Value::Pieces(pieces) => {
+            let rest = pieces.skip(head);
+            show(&RecordRef { timestamp, dot, expiry_ms, value: rest.value(), ..*record })
+        }
     }
 }
 

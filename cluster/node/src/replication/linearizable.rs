@@ -46,7 +46,6 @@ use crate::context::done::{Done, KeyRead};
 use crate::context::late::{LateRecords, RepairQueue};
 use crate::context::trace::{self, Subject, Trace};
 use crate::replication::ids::WriteId;
-pub use crate::replication::linearizable::answer::with_client_record;
 use crate::replication::linearizable::serve::{Contents, LocalReply};
 
 /// For how long after its start an operation is resumed while its partition moves, in nanoseconds.

@@ -3,9 +3,9 @@
 //! Invariant: clients see the value as they wrote it, under the version that they were given, however often
 //! it was proposed again.
 
-use annulus_cluster::linearizable::{Ended, Head, value};
+use annulus_cluster::linearizable::{Ended, Head};
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{Kind, Record, RecordRef, Timestamp, Value};
+use annulus_engine::model::{Record, RecordRef, Timestamp, Value};
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::fields::{self, OperationFlags};
 use annulus_net::wire::response::{Failure, ReadInfo, ValueRef, WriteInfo};
@@ -13,7 +13,7 @@ use annulus_net::wire::status::Status;
 
 use crate::context::Context;
 use crate::context::answer::{Answer, Responder};
-use crate::context::reply::ReadKey;
+use crate::context::reply::{ReadKey, with_client_record};
 use crate::context::writes::WriteSample;
 use crate::replication::linearizable::{Operation, serve};
 
@@ -102,25 +102,5 @@ pub(super) fn answer<D: Disk, R: Runtime>(
             clients.answer(cx, origin, &Answer::Failure(Failure::new(Status::OLD_ID, what)));
         }
         Ended::Mended => unreachable!("only repairs end like this, and they have no client"),
-    }
-}
-
-/// Shows a stored record of a register as clients see it: the value as written, under its first version.
-pub fn with_client_record<T>(record: &RecordRef<'_>, show: impl FnOnce(&RecordRef<'_>) -> T) -> T {
-    let Head { version: (timestamp, dot), is_put, expiry_ms, .. } = Head::of(record);
-    if !is_put {
-        let (kind, value) = (Kind::Delete, Value::EMPTY);
-        return show(&RecordRef { kind, timestamp, dot, expiry_ms: 0, value, ..*record });
-    }
-    let head = value::head_size(record);
-    match record.value {
-        Value::Whole(bytes) => {
-            let value = Value::Whole(&bytes[head..]);
-            show(&RecordRef { timestamp, dot, expiry_ms, value, ..*record })
-        }
-        Value::Pieces(pieces) => {
-            let rest = pieces.skip(head);
-            show(&RecordRef { timestamp, dot, expiry_ms, value: rest.value(), ..*record })
-        }
     }
 }

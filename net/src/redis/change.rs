@@ -137,6 +137,10 @@ pub fn apply(verb: Verb, entry: &mut Entry, mut call: Call<'_, '_>) {
         call.reply.out.truncate(begin);
         call.reply.error(&refusal);
     }
+    // The next command on this entry must not see a value that was stored with a time in the past.
+    if entry.is_changed && (1..=call.now_ms).contains(&entry.expiry_ms) {
+        entry.delete();
+    }
 }
 
 fn execute(verb: Verb, entry: &mut Entry, call: &mut Call<'_, '_>) -> Done {
@@ -178,7 +182,17 @@ fn execute(verb: Verb, entry: &mut Entry, call: &mut Call<'_, '_>) -> Done {
             Ok(())
         }
         Verb::Exists | Verb::Touch => {
-            call.reply.integer(i64::from(entry.data != Data::Absent));
+            // The key counts as often as it is named.
+            let names = call.arguments.len().saturating_sub(1);
+            call.reply.count(if entry.data == Data::Absent { 0 } else { names });
+            Ok(())
+        }
+        Verb::Rename | Verb::Renamenx if call.arguments.get(1) == call.arguments.get(2) => {
+            match verb {
+                _ if entry.data == Data::Absent => return refuse("ERR no such key"),
+                Verb::Rename => call.reply.simple("OK"),
+                _ => call.reply.integer(0),
+            }
             Ok(())
         }
         Verb::Type => {
@@ -209,7 +223,7 @@ fn describe(verb: Verb, entry: &Entry, call: &mut Call<'_, '_>) -> Done {
             return Ok(());
         }
         Data::Text(bytes) => bytes.len(),
-        Data::Hash(hash) => hash.encode().len(),
+        Data::Hash(hash) => hash.size(),
     };
     match (verb, sub.as_slice()) {
         (Verb::Memory, b"usage") => reply.count(size + call.arguments.get(2).len() + 31),

@@ -5,6 +5,11 @@
 //! ```
 //! Invariant: no string that a client stores begins with the magic by chance: it has 128 random bits.
 
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Most fields of one command that are searched for one by one. For more, the hash is indexed first.
+const UNINDEXED_MAX: usize = 16;
+
 /// First bytes of a stored hash.
 pub const MAGIC: [u8; 16] = [
     0x9d, 0x4e, 0xf1, 0x27, 0xb8, 0x03, 0x6c, 0xda, 0x51, 0xee, 0x90, 0x7a, 0x3b, 0xc5, 0x18, 0xf6,
@@ -36,7 +41,8 @@ impl Hash {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let size = |count: usize| u32::try_from(count).unwrap_or(u32::MAX).to_le_bytes();
-        let mut bytes = MAGIC.to_vec();
+        let mut bytes = Vec::with_capacity(self.size());
+        bytes.extend_from_slice(&MAGIC);
         bytes.extend_from_slice(&size(self.0.len()));
         for (field, value) in &self.0 {
             bytes.extend_from_slice(&size(field.len()));
@@ -45,6 +51,12 @@ impl Hash {
             bytes.extend_from_slice(value);
         }
         bytes
+    }
+
+    /// Size of the value to store, in bytes.
+    pub(super) fn size(&self) -> usize {
+        let pairs = self.iter().map(|(field, value)| 8 + field.len() + value.len());
+        MAGIC.len() + 4 + pairs.sum::<usize>()
     }
 
     /// Number of fields.
@@ -90,6 +102,43 @@ impl Hash {
         let before = self.0.len();
         self.0.retain(|(name, _)| name != field);
         self.0.len() < before
+    }
+
+    /// The values of several fields.
+    pub(super) fn get_all(&self, fields: &[&[u8]]) -> Vec<Option<&[u8]>> {
+        if fields.len() <= UNINDEXED_MAX {
+            return fields.iter().map(|field| self.get(field)).collect();
+        }
+        let index: BTreeMap<&[u8], &[u8]> = self.iter().collect();
+        fields.iter().map(|field| index.get(*field).copied()).collect()
+    }
+
+    /// Sets several fields, in order. Returns how many are new.
+    pub(super) fn set_all(&mut self, pairs: &[(&[u8], &[u8])]) -> usize {
+        if pairs.len() <= UNINDEXED_MAX {
+            return pairs.iter().filter(|(field, value)| self.set(field, value)).count();
+        }
+        let mut values: BTreeMap<&[u8], &[u8]> = BTreeMap::new();
+        values.extend(pairs.iter().copied());
+        for (field, old) in &mut self.0 {
+            if let Some(value) = values.remove(field.as_slice()) {
+                value.clone_into(old);
+            }
+        }
+        let added = values.len();
+        for (field, _) in pairs {
+            if let Some(value) = values.remove(*field) {
+                self.0.push((field.to_vec(), value.to_vec()));
+            }
+        }
+        added
+    }
+
+    /// Removes several fields. Returns how many were there.
+    pub(super) fn remove_all(&mut self, fields: &BTreeSet<&[u8]>) -> usize {
+        let before = self.0.len();
+        self.0.retain(|(name, _)| !fields.contains(name.as_slice()));
+        before - self.0.len()
     }
 }
 

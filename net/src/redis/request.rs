@@ -5,6 +5,9 @@
 
 use std::ops::Range;
 
+/// The error for an argument that does not begin with `$`.
+const NO_DOLLAR: &str = "ERR Protocol error: expected '$'";
+
 /// Most arguments of a request.
 const ARGUMENTS_MAX: i64 = 1 << 20;
 /// Longest line without its end.
@@ -169,7 +172,7 @@ fn argument(bytes: &[u8], at: usize) -> Result<Option<(usize, usize)>, &'static 
     match bytes.get(at) {
         None => return Ok(None),
         Some(b'$') => {}
-        Some(_) => return Err("ERR Protocol error: expected '$'"),
+        Some(_) => return Err(NO_DOLLAR),
     }
     let Some((size, begin)) = number_line(bytes, at + 1) else {
         return match bytes.len() - at > LINE_SIZE_MAX {
@@ -226,6 +229,18 @@ pub fn parse(
         at = end + 2;
     }
     Parsed::Whole(at)
+}
+
+/// The reply for [`Parsed::Broken`], given the bytes and ranges of that call of [`parse`].
+#[cold]
+#[must_use]
+pub fn protocol_error(what: &str, bytes: &[u8], ranges: &[Range<u32>]) -> String {
+    let first_line = || number_line(bytes, 1).map(|(_, end)| end);
+    let found = || bytes.get(ranges.last().map(|it| it.end as usize + 2).or_else(first_line)?);
+    match (what == NO_DOLLAR).then(found).flatten() {
+        Some(byte) => format!("{what}, got '{}'", char::from(*byte)),
+        None => what.to_owned(),
+    }
 }
 
 /// Calls `visit` with the first key of each request in `bytes`, as far as they are there, and whether it may be

@@ -39,6 +39,23 @@ fn check(lines: &[(&str, &str)]) {
     }
 }
 
+/// Commands with many fields use an index, and must keep the order and the handling of repeated fields.
+#[test]
+fn many_fields_in_one_command_act_like_one_field_each() {
+    let pairs: Vec<String> = (0..60).map(|it| format!("f{} v{it}", it * 7 % 40)).collect();
+    let (mut at_once, mut singly) = (Entry::default(), Entry::default());
+    for entry in [&mut at_once, &mut singly] {
+        assert_eq!(run(entry, 1, "hset k f21 old other kept"), ":2");
+    }
+    assert_eq!(run(&mut at_once, 1, &format!("hset k {}", pairs.join(" "))), ":39");
+    pairs.iter().for_each(|pair| drop(run(&mut singly, 1, &format!("hset k {pair}"))));
+    assert_eq!(at_once, singly);
+    let fields = format!("{}other", "absent ".repeat(20));
+    let found = format!("*21 {}$4 kept", "$-1 ".repeat(20));
+    assert_eq!(run(&mut at_once, 1, &format!("hmget k {fields}")), found);
+    assert_eq!(run(&mut at_once, 1, &format!("hdel k {fields} other")), ":1");
+}
+
 #[test]
 fn strings_and_counters_match_redis() {
     check(&[
@@ -86,6 +103,9 @@ fn key_expiry_matches_redis() {
         ("expire k 5 LT", ":1"),
         ("ttl k", ":5"),
         ("expiretime k", ":1704068205"),
+        ("pexpire k 5500", ":1"),
+        ("expiretime k", ":1704068206"),
+        ("expire k 5", ":1"),
         ("append k w", ":2"),
         ("ttl k", ":5"),
         ("set k w KEEPTTL", "+OK"),

@@ -23,6 +23,7 @@ fn bit(value: &[u8], at: usize) -> bool {
 
 /// The range of bits that arguments from this index on name: start, end, and whether those are bits.
 fn range(
+    verb: Verb,
     call: &Call<'_, '_>,
     index: usize,
     size: usize,
@@ -36,6 +37,9 @@ fn range(
     };
     let last = if arguments.len() > index + 1 { number(index + 1) } else { Some(-1) };
     let (Some(first), Some(last)) = (number(index), last) else { return refuse(NO_INTEGER) };
+    let units = i64::try_from(if is_bits { size * 8 } else { size }).unwrap_or(i64::MAX);
+    // BITPOS limits both ends to the string before it compares them.
+    let first = if verb == Verb::Bitpos && first < 0 { (units + first).max(0) } else { first };
     Ok(match is_bits {
         true => part(size * 8, first, last),
         false => {
@@ -78,7 +82,7 @@ pub(super) fn execute(verb: Verb, entry: &mut Entry, call: &mut Call<'_, '_>) ->
             let value = entry.text()?.unwrap_or_default();
             let bits = match arguments.len() {
                 2 => 0..value.len() * 8,
-                4 | 5 => range(call, 2, value.len())?,
+                4 | 5 => range(verb, call, 2, value.len())?,
                 _ => return refuse(SYNTAX),
             };
             let (mut count, mut at) = (0, bits.start);
@@ -108,7 +112,7 @@ pub(super) fn execute(verb: Verb, entry: &mut Entry, call: &mut Call<'_, '_>) ->
             };
             let bits = match arguments.len() {
                 3 => 0..value.len() * 8,
-                4..=6 => range(call, 3, value.len())?,
+                4..=6 => range(verb, call, 3, value.len())?,
                 _ => return refuse(SYNTAX),
             };
             // Without an end the string goes on with zeros.

@@ -2,22 +2,29 @@
 //!
 //! Invariant: a hash without fields is no key.
 
-use super::{Call, Data, Done, Entry, NO_FLOAT, NO_INTEGER, SYNTAX, TOO_LONG, refuse};
+use super::{Call, Data, Done, Entry, NO_FLOAT, NO_INTEGER, Refusal, SYNTAX, TOO_LONG, refuse};
 use crate::redis::glob;
 use crate::redis::hash::Hash;
 use crate::redis::number::{Decimal, parse_integer};
 use crate::redis::table::Verb;
 
-/// Stores a hash, if it is not too long.
-fn put(entry: &mut Entry, hash: Hash, size_max: usize) -> Done {
-    if hash.encode().len() > size_max {
+/// Sets fields, unless the hash would become too long. Returns how many are new.
+fn put(entry: &mut Entry, pairs: &[(&[u8], &[u8])], size_max: usize) -> Result<usize, Refusal> {
+    let growth_max: usize = pairs.iter().map(|(field, value)| 8 + field.len() + value.len()).sum();
+    if let Data::Hash(hash) = &mut entry.data
+        && hash.size() + growth_max <= size_max
+    {
+        entry.is_changed = true;
+        return Ok(hash.set_all(pairs));
+    }
+    // A refused command must leave the hash unchanged.
+    let mut hash = entry.hash()?.cloned().unwrap_or_default();
+    let added = hash.set_all(pairs);
+    if hash.size() > size_max {
         return refuse(TOO_LONG);
     }
-    match hash.is_empty() {
-        true => entry.delete(),
-        false => entry.put(Data::Hash(hash)),
-    }
-    Ok(())
+    entry.put(Data::Hash(hash));
+    Ok(added)
 }
 
 fn set(verb: Verb, entry: &mut Entry, call: &mut Call<'_, '_>) -> Done {
@@ -26,10 +33,9 @@ fn set(verb: Verb, entry: &mut Entry, call: &mut Call<'_, '_>) -> Done {
         let name = if verb == Verb::Hset { "hset" } else { "hmset" };
         return Err(format!("ERR wrong number of arguments for '{name}' command").into());
     }
-    let mut hash = entry.hash()?.cloned().unwrap_or_default();
-    let pairs = (2..arguments.len()).step_by(2);
-    let added = pairs.filter(|at| hash.set(arguments.get(*at), arguments.get(at + 1))).count();
-    put(entry, hash, call.size_max)?;
+    let pair = |at: usize| (arguments.get(at), arguments.get(at + 1));
+    let pairs: Vec<_> = (2..arguments.len()).step_by(2).map(pair).collect();
+    let added = put(entry, &pairs, call.size_max)?;
     match verb {
         Verb::Hset => call.reply.count(added),
         _ => call.reply.simple("OK"),
@@ -39,18 +45,16 @@ fn set(verb: Verb, entry: &mut Entry, call: &mut Call<'_, '_>) -> Done {
 
 fn increase(verb: Verb, entry: &mut Entry, call: &mut Call<'_, '_>) -> Done {
     let (field, by) = (call.arguments.get(2), call.arguments.get(3));
-    let mut hash = entry.hash()?.cloned().unwrap_or_default();
-    let old = hash.get(field);
     if verb == Verb::Hincrby {
         let Some(by) = parse_integer(by) else { return refuse(NO_INTEGER) };
+        let old = entry.hash()?.and_then(|hash| hash.get(field));
         let Some(old) = old.map_or(Some(0), parse_integer) else {
             return refuse("ERR hash value is not an integer");
         };
         let Some(new) = old.checked_add(by) else {
             return refuse("ERR increment or decrement would overflow");
         };
-        hash.set(field, new.to_string().as_bytes());
-        put(entry, hash, call.size_max)?;
+        put(entry, &[(field, new.to_string().as_bytes())], call.size_max)?;
         call.reply.integer(new);
         return Ok(());
     }
@@ -58,6 +62,7 @@ fn increase(verb: Verb, entry: &mut Entry, call: &mut Call<'_, '_>) -> Done {
     if by == Decimal::Infinite {
         return refuse("ERR value is NaN or Infinity");
     }
+    let old = entry.hash()?.and_then(|hash| hash.get(field));
     let Some(old) = old.map_or(Some(Decimal::Finite(0)), Decimal::parse) else {
         return refuse("ERR hash value is not a float");
     };
@@ -65,8 +70,7 @@ fn increase(verb: Verb, entry: &mut Entry, call: &mut Call<'_, '_>) -> Done {
         return refuse("ERR increment would produce NaN or Infinity");
     };
     let text = new.to_string();
-    hash.set(field, text.as_bytes());
-    put(entry, hash, call.size_max)?;
+    put(entry, &[(field, text.as_bytes())], call.size_max)?;
     call.reply.bulk(text.as_bytes());
     Ok(())
 }
@@ -157,20 +161,22 @@ pub(super) fn execute(verb: Verb, entry: &mut Entry, call: &mut Call<'_, '_>) ->
         Verb::Hset | Verb::Hmset => return set(verb, entry, call),
         Verb::Hincrby | Verb::Hincrbyfloat => return increase(verb, entry, call),
         Verb::Hsetnx => {
-            let mut hash = entry.hash()?.cloned().unwrap_or_default();
-            let is_new = hash.get(arguments.get(2)).is_none();
+            let is_new = entry.hash()?.is_none_or(|hash| hash.get(arguments.get(2)).is_none());
             if is_new {
-                hash.set(arguments.get(2), arguments.get(3));
-                put(entry, hash, call.size_max)?;
+                put(entry, &[(arguments.get(2), arguments.get(3))], call.size_max)?;
             }
             call.reply.integer(i64::from(is_new));
             return Ok(());
         }
         Verb::Hdel => {
-            let mut hash = entry.hash()?.cloned().unwrap_or_default();
-            let removed = arguments.from(2).iter().filter(|field| hash.remove(field)).count();
-            if removed > 0 {
-                put(entry, hash, usize::MAX)?;
+            entry.hash()?;
+            let mut removed = 0;
+            if let Data::Hash(hash) = &mut entry.data {
+                removed = hash.remove_all(&arguments.from(2).iter().collect());
+                entry.is_changed |= removed > 0;
+                if hash.is_empty() {
+                    entry.delete();
+                }
             }
             call.reply.count(removed);
             return Ok(());
@@ -186,7 +192,8 @@ pub(super) fn execute(verb: Verb, entry: &mut Entry, call: &mut Call<'_, '_>) ->
         Verb::Hstrlen => call.reply.count(hash.get(arguments.get(2)).map_or(0, <[u8]>::len)),
         Verb::Hmget => {
             call.reply.array(arguments.len() - 2);
-            arguments.from(2).iter().for_each(|field| call.reply.optional(hash.get(field)));
+            let fields: Vec<&[u8]> = arguments.from(2).iter().collect();
+            hash.get_all(&fields).into_iter().for_each(|value| call.reply.optional(value));
         }
         Verb::Hgetall => {
             call.reply.map(hash.len());

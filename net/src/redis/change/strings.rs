@@ -63,13 +63,39 @@ impl SetOptions {
     }
 }
 
+/// The argument at this index as a value to store.
+fn value_at(call: &Call<'_, '_>, index: usize) -> Result<Data, Refusal> {
+    match call.arguments.get(index) {
+        value if value.len() > call.size_max => refuse(TOO_LONG),
+        value => Ok(Data::Text(value.to_vec())),
+    }
+}
+
+/// MSET and MSETNX, whose keys are all the same. The last value is stored.
+fn set_pairs(verb: Verb, entry: &mut Entry, call: &mut Call<'_, '_>) -> Done {
+    let count = call.arguments.len();
+    if count.is_multiple_of(2) {
+        let name = if verb == Verb::Mset { "mset" } else { "msetnx" };
+        return Err(format!("ERR wrong number of arguments for '{name}' command").into());
+    }
+    let is_set = verb == Verb::Mset || entry.data == Data::Absent;
+    if is_set {
+        entry.renew(value_at(call, count - 1)?);
+    }
+    match verb {
+        Verb::Mset => call.reply.simple("OK"),
+        _ => call.reply.integer(i64::from(is_set)),
+    }
+    Ok(())
+}
+
 fn set(entry: &mut Entry, call: &mut Call<'_, '_>) -> Done {
     let options = SetOptions::parse(&call.arguments, call.now_ms)?;
     let is_there = entry.data != Data::Absent;
     let old = if options.gets { entry.text()?.map(<[u8]>::to_vec) } else { None };
     let is_set = !(options.if_absent && is_there || options.if_present && !is_there);
     if is_set {
-        let value = Data::Text(call.arguments.get(2).to_vec());
+        let value = value_at(call, 2)?;
         match (options.keeps_ttl, options.expiry_ms) {
             (true, _) => entry.put(value),
             (false, None) => entry.renew(value),
@@ -88,8 +114,8 @@ fn set(entry: &mut Entry, call: &mut Call<'_, '_>) -> Done {
 }
 
 fn add(entry: &mut Entry, call: &mut Call<'_, '_>, by: Option<i64>) -> Done {
-    let Some(old) = entry.text()?.map_or(Some(0), parse_integer) else { return refuse(NO_INTEGER) };
     let Some(by) = by else { return refuse(NO_INTEGER) };
+    let Some(old) = entry.text()?.map_or(Some(0), parse_integer) else { return refuse(NO_INTEGER) };
     let Some(new) = old.checked_add(by) else {
         return refuse("ERR increment or decrement would overflow");
     };
@@ -169,7 +195,7 @@ pub(super) fn execute(verb: Verb, entry: &mut Entry, call: &mut Call<'_, '_>) ->
         Verb::Strlen => call.reply.count(entry.text()?.map_or(0, <[u8]>::len)),
         Verb::Getset => {
             let old = entry.text()?.map(<[u8]>::to_vec);
-            entry.renew(Data::Text(arguments.get(2).to_vec()));
+            entry.renew(value_at(call, 2)?);
             call.reply.optional(old.as_deref());
         }
         Verb::Getdel => {
@@ -180,19 +206,13 @@ pub(super) fn execute(verb: Verb, entry: &mut Entry, call: &mut Call<'_, '_>) ->
             call.reply.optional(old.as_deref());
         }
         Verb::Getex => getex(entry, call)?,
-        Verb::Setnx | Verb::Msetnx => {
-            let is_absent = entry.data == Data::Absent;
-            if is_absent {
-                entry.renew(Data::Text(arguments.get(2).to_vec()));
-            }
-            call.reply.integer(i64::from(is_absent));
-        }
+        Verb::Setnx | Verb::Mset | Verb::Msetnx => set_pairs(verb, entry, call)?,
         Verb::Setex | Verb::Psetex => {
             let is_seconds = verb == Verb::Setex;
             let name = if is_seconds { "setex" } else { "psetex" };
             let unit = Unit { is_seconds, is_moment: false };
             let moment = expire_time(name, unit, arguments.get(2), call.now_ms)?;
-            entry.put(Data::Text(arguments.get(3).to_vec()));
+            entry.put(value_at(call, 3)?);
             entry.expire(moment);
             call.reply.simple("OK");
         }

@@ -82,7 +82,7 @@ pub(super) fn execute(verb: Verb, entry: &mut Entry, call: &mut Call<'_, '_>) ->
     let moment = |unit: i64| match (&entry.data, entry.expiry_ms) {
         (Data::Absent, _) => -2,
         (_, 0) => -1,
-        (_, at) => to_unix_ms(at) / unit,
+        (_, at) => to_unix_ms(at).saturating_add(unit / 2) / unit,
     };
     match verb {
         Verb::Ttl => call.reply.integer(left(1000)),

@@ -44,6 +44,17 @@ pub const SINGLE_NODE: OriginId = OriginId(1);
 /// Maximum size of the header.
 pub const HEAD_SIZE_MAX: usize = 1 + VERSION_SIZE + 8 + 16 + 9 + CLIENTS_MAX * ENTRY_SIZE;
 
+/// The header of a value that was proposed once and remembers no write.
+pub const PLAIN_HEADER: [u8; 1] = [0];
+
+/// The client's value of a record that has [`PLAIN_HEADER`] and is not in pieces.
+#[inline]
+#[must_use]
+pub fn plain<'a>(record: &RecordRef<'a>) -> Option<&'a [u8]> {
+    let has_header = record.kind == Kind::Put && !is_of_single_node(record.dot);
+    record.value.whole().filter(|_| has_header)?.strip_prefix(&PLAIN_HEADER)
+}
+
 /// How a client's write is stored: kind, expiry and value of the record. `value`: none to delete.
 #[must_use]
 pub fn stored(

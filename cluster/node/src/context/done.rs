@@ -24,12 +24,14 @@ use crate::context::sizes::Counted;
 use crate::context::view::ReplicaStatus;
 use crate::context::writes::WriteSample;
 use crate::metadata::member_commands::MemberLocations;
+use crate::metadata::namespaces::Mode;
 
 /// The result of a task.
 pub(crate) enum Done {
     Read {
         task: u64,
         key: ReadKey,
+        mode: Mode,
         as_of: Timestamp,
         /// Empty unless the client wants a trace.
         trace: Vec<u8>,

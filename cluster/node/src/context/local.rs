@@ -19,7 +19,7 @@ use crate::context::answer::Answer;
 use crate::context::done::Done;
 use crate::context::reply::{
     ReadKey, Target, WriteError, client_message, context_of, deadline_overload, failure_of, sign,
-    with_read_answer,
+    with_read_answer, with_record_of,
 };
 use crate::context::writes::{Waiting, WriteOrigin, WriteSample};
 use crate::context::{Context, TASKS_MAX};
@@ -180,9 +180,10 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         get: &Get<'_>,
         as_of: Timestamp,
     ) {
-        if let Err(failure) = self.namespace(get.namespace) {
-            return target.answer(&Answer::Failure(failure));
-        }
+        let mode = match self.namespace(get.namespace) {
+            Ok(namespace) => namespace.mode,
+            Err(failure) => return target.answer(&Answer::Failure(failure)),
+        };
         let (wall, secret) = (self.wall, self.secret);
         let trace = if get.flags.has(OperationFlags::TRACE) {
             self.store.explain(get.token, get.namespace, get.key).into_bytes()
@@ -196,9 +197,11 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         let probe = shard.probe(token, namespace, get.key, |found| {
             let info = ReadInfo { as_of, answers: 1, primaries: 1, context: &[], trace: &trace };
             let context = |state: &KeyState<'_>| context_of(state, &shard.base(token));
-            with_read_answer(key, found.as_ref(), wall, info, context, |answer| {
-                target.take().expect("a probe visits the key once").answer(answer);
-                answer.is_hit()
+            with_record_of(mode, found.as_ref(), |record| {
+                with_read_answer(key, record, wall, info, context, |answer| {
+                    target.take().expect("a probe visits the key once").answer(answer);
+                    answer.is_hit()
+                })
             })
         });
         let counters = &mut self.metrics.borrow_mut().counters;
@@ -235,7 +238,7 @@ impl<D: Disk, R: Runtime> Context<D, R> {
 
                 self.tasks.push(Box::pin(async move {
                     let found = read.finish(&shard).await;
-                    Done::Read { task, key, as_of, trace, base, found, began }
+                    Done::Read { task, key, mode, as_of, trace, base, found, began }
                 }));
             }
             (Probe::Pending(_), None) => unreachable!("a pending probe has not answered"),

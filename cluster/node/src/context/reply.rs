@@ -17,6 +17,7 @@ use annulus_net::wire::status::Status;
 
 use crate::context::answer::{Answer, ConnectionKey, Origin, QueueNumber, RedisOperationId};
 use crate::context::mesh::Message;
+use crate::metadata::namespaces::Mode;
 
 /// The destination of an answer that may be given at once.
 pub(crate) enum Target<'r, 's> {
@@ -235,6 +236,9 @@ pub(crate) fn with_values<T>(
 
 /// Shows a stored record of a register as clients see it: the value as written, under its first version.
 pub fn with_client_record<T>(record: &RecordRef<'_>, show: impl FnOnce(&RecordRef<'_>) -> T) -> T {
+    if let Some(bytes) = value::plain(record) {
+        return show(&RecordRef { value: Value::Whole(bytes), ..*record });
+    }
     let Head { version: (timestamp, dot), is_put, expiry_ms, .. } = Head::of(record);
     if !is_put {
         let (kind, value) = (Kind::Delete, Value::EMPTY);
@@ -250,6 +254,21 @@ pub fn with_client_record<T>(record: &RecordRef<'_>, show: impl FnOnce(&RecordRe
             let rest = pieces.skip(head);
             show(&RecordRef { timestamp, dot, expiry_ms, value: rest.value(), ..*record })
         }
+    }
+}
+
+/// Shows a record that was read in a namespace of this mode as clients see it.
+#[inline]
+pub(crate) fn with_record_of<T>(
+    mode: Mode,
+    record: Option<&RecordRef<'_>>,
+    show: impl FnOnce(Option<&RecordRef<'_>>) -> T,
+) -> T {
+    match record {
+        Some(record) if mode == Mode::Linearizable => {
+            with_client_record(record, |record| show(Some(record)))
+        }
+        _ => show(record),
     }
 }
 

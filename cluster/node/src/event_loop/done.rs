@@ -14,7 +14,9 @@ use annulus_net::wire::response::ReadInfo;
 use crate::context::admission::WaitStage;
 use crate::context::answer::{Answer, PeerRequest, Responder};
 use crate::context::done::Done;
-use crate::context::reply::{client_message, context_of, failure_of, with_read_answer};
+use crate::context::reply::{
+    client_message, context_of, failure_of, with_read_answer, with_record_of,
+};
 use crate::context::{Context, sizes};
 use crate::frontend::clients::Clients;
 use crate::replication::Replication;
@@ -31,7 +33,7 @@ impl Done {
         clients: &mut Clients<'_>,
     ) {
         match self {
-            Done::Read { task, key, as_of, trace, base, found, began } => {
+            Done::Read { task, key, mode, as_of, trace, base, found, began } => {
                 let nanos = cx.now.nanos_since(began);
                 cx.admission.record_wait(WaitStage::Read, nanos);
                 // It was answered at its deadline.
@@ -51,9 +53,11 @@ impl Done {
                 let info =
                     ReadInfo { as_of, answers: 1, primaries: 1, context: &[], trace: &trace };
                 let context = |state: &KeyState<'_>| context_of(state, &base);
-                with_read_answer(key, found.record().as_ref(), cx.wall, info, context, |answer| {
-                    cx.metrics.borrow_mut().counters.get_hits += u64::from(answer.is_hit());
-                    clients.answer(cx, origin, answer);
+                with_record_of(mode, found.record().as_ref(), |record| {
+                    with_read_answer(key, record, cx.wall, info, context, |answer| {
+                        cx.metrics.borrow_mut().counters.get_hits += u64::from(answer.is_hit());
+                        clients.answer(cx, origin, answer);
+                    });
                 });
             }
             Done::Write { task, namespace, sample, outcome, context } => {

@@ -43,6 +43,7 @@ use crate::context::view::View;
 use crate::metadata::namespaces::{self, Availability, Mode, Namespace};
 use crate::replication::Replication;
 use crate::replication::coordinator::forward::{ForwardRequest, Route};
+use crate::replication::linearizable::single;
 use crate::replication::truncation::coordinate_truncated;
 
 /// Retry delay for clients while this node has had no contact since its start, in milliseconds.
@@ -306,11 +307,19 @@ impl Replication {
             cx.watched.hot.note(cx.now, cx.map.partition_bits(), request);
         }
         // Fast path of a single node.
-        if namespace.mode == Mode::Lww && cx.network.topology.is_alone() && !needs_others(request) {
+        let is_single = cx.network.topology.is_alone() && !needs_others(request);
+        if namespace.mode == Mode::Lww && is_single {
             return cx.execute_single_replica(target, deadline, request);
         }
         if namespace.mode == Mode::Linearizable {
-            return self.coordinate_key(cx, target, deadline, hops, request, namespace);
+            let remaining = match is_single {
+                true => single::execute(&mut self.keys, cx, target, deadline, request),
+                false => Some(target),
+            };
+            if let Some(target) = remaining {
+                self.coordinate_key(cx, target, deadline, hops, request, namespace);
+            }
+            return;
         }
         let partition = request.token().partition(cx.map.partition_bits());
         let topology = Rc::clone(&cx.network.topology);

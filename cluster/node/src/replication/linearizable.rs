@@ -10,6 +10,7 @@
 //! steps.rs      carries out its steps
 //! answer.rs     replies to the client
 //! serve.rs      replies to other proposers
+//! single.rs     bypasses the protocol on a single node
 //! late.rs       records that arrive by catch-up, repair and rebuild
 //! ```
 //!
@@ -21,6 +22,7 @@
 pub(crate) mod answer;
 pub(crate) mod begin;
 pub(crate) mod serve;
+pub(super) mod single;
 pub(crate) mod steps;
 
 use std::cell::RefCell;
@@ -47,6 +49,7 @@ use crate::context::late::{LateRecords, RepairQueue};
 use crate::context::trace::{self, Subject, Trace};
 use crate::replication::ids::WriteId;
 use crate::replication::linearizable::serve::{Contents, LocalReply};
+use crate::replication::linearizable::single::SingleNode;
 
 /// For how long after its start an operation is resumed while its partition moves, in nanoseconds.
 const RESUMING_NANOS_MAX: u64 = 3_000_000_000;
@@ -129,6 +132,7 @@ pub(crate) struct Keys {
     steps: Vec<(u64, Step)>,
     bytes: usize,
     next_id: u64,
+    single: SingleNode,
 }
 
 impl Keys {
@@ -145,6 +149,7 @@ impl Keys {
             steps: Vec::new(),
             bytes: 0,
             next_id: WriteId::first_linearizable(first_id),
+            single: SingleNode::new(floor),
         }
     }
 
@@ -168,6 +173,24 @@ impl Keys {
     /// A replica has restarted and may have forgotten its promises.
     pub(super) fn bar(&self) {
         self.promises.borrow_mut().bar();
+    }
+
+    /// Whether operations are in the queue of this token.
+    #[inline]
+    pub(crate) fn has_proposals(&self, token: Token) -> bool {
+        self.lines.contains_key(&token)
+    }
+
+    /// Adds an operation to the queue of its key.
+    fn join_line(&mut self, moment: Moment, id: u64) {
+        // An earlier step has ended the operation.
+        let Some(operation) = self.operations.get(&id) else { return };
+        let token = operation.token;
+        let line = self.lines.entry(token).or_default();
+        line.push_back(id);
+        if line.len() == 1 {
+            self.take_turn(moment, token);
+        }
     }
 
     /// Starts the first operation in a key's queue, with what its predecessor left in `recent`.
@@ -337,6 +360,14 @@ impl Keys {
         self.repairing.remove(&id);
         self.bytes -= operation.bytes;
         self.keep(&operation);
+        if operation.record.is_some() && !operation.machine.is_accepted() {
+            self.single.note_undecided(cx.store.appended());
+        }
+        if matches!(operation.machine.goal(), Goal::Write(_, Some(_))) {
+            // The timestamps of its record may run ahead of the clock.
+            let stamped = operation.record.as_ref().map_or(cx.wall, |it| it.timestamp.wall());
+            self.single.note_retryable(operation.namespace, stamped.max(cx.wall).as_millis());
+        }
         if let Some(line) = self.lines.get_mut(&operation.token) {
             let was_first = line.front() == Some(&id);
             line.retain(|other| *other != id);
@@ -500,6 +531,7 @@ impl Keys {
         let floor = cx.store.floor();
         let bits = cx.map.partition_bits();
         *self.promises.borrow_mut() = Promises::new(bits, floor);
+        self.single = SingleNode::new(floor);
         self.recent.clear();
     }
 }

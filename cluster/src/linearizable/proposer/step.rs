@@ -22,7 +22,8 @@ pub enum Expect {
 
 impl Expect {
     /// Whether it is true for this record.
-    pub(super) fn holds(self, head: Option<&Head>, wall: WallMicros) -> bool {
+    #[must_use]
+    pub fn holds(self, head: Option<&Head>, wall: WallMicros) -> bool {
         let live = head.filter(|head| head.is_live(wall)).map(|head| head.version);
         match self {
             Expect::Always => true,

@@ -7,7 +7,7 @@ use std::rc::Rc;
 
 use annulus_cluster::NodeId;
 use annulus_cluster::coordinator::Requirement;
-use annulus_cluster::linearizable::{Expect, Goal, KeyOp};
+use annulus_cluster::linearizable::{Expect, Goal, KeyOp, Step};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::limits::VALUE_SIZE_CEILING;
 use annulus_engine::model::{Instant, Timestamp};
@@ -150,6 +150,11 @@ impl Keys {
         let replaced = self.operations.insert(id, operation);
         assert!(replaced.is_none(), "an operation ID is used once");
         self.drive(id, |machine, out| machine.begin(out));
+        // A later write that bypasses the protocol must find this one in the queue.
+        if topology.is_alone() && self.steps.last() == Some(&(id, Step::Line)) {
+            self.steps.pop();
+            self.join_line(cx.moment(), id);
+        }
     }
 }
 

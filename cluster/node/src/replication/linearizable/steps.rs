@@ -37,6 +37,9 @@ impl Keys {
         clients: &mut impl Responder,
     ) -> bool {
         let moment = cx.moment();
+        if !cx.network.topology.is_alone() {
+            self.single.note_cluster(cx.wall.as_millis());
+        }
         while let Some((due, id)) = self.timers.first().copied()
             && due <= moment.now
         {
@@ -100,16 +103,7 @@ impl Keys {
         let moment = cx.moment();
         match step {
             Step::Ask { to, ballot, want } => self.send_to_replica(cx, to, id, ballot, want),
-            Step::Line => {
-                // An earlier step has ended the operation.
-                let Some(operation) = self.operations.get(&id) else { return };
-                let token = operation.token;
-                let line = self.lines.entry(token).or_default();
-                line.push_back(id);
-                if line.len() == 1 {
-                    self.take_turn(moment, token);
-                }
-            }
+            Step::Line => self.join_line(moment, id),
             Step::Ballot => self.draw_version(cx, id),
             Step::Void => self.void_version(cx, id),
             Step::ProposeOwn => self.propose_record(cx, id, None),

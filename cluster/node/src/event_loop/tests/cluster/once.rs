@@ -13,7 +13,11 @@ struct Registers {
 
 impl Registers {
     fn new() -> Registers {
-        let mut cluster = Cluster::new(3);
+        Registers::on(3)
+    }
+
+    fn on(nodes: u32) -> Registers {
+        let mut cluster = Cluster::new(nodes);
         let settings =
             Settings { mode: Some(namespaces::Mode::Linearizable), ..Settings::default() };
         assert_eq!(cluster.create(1, "registers", settings).0, Status::OK);
@@ -75,6 +79,24 @@ fn duplicate_gets_the_original_reply_despite_later_writes() {
     assert_eq!(keys.add(1, "later", Ttl::Never, third).0, Status::OK);
     assert_eq!(keys.delete(2, second), deleted);
     assert_eq!(keys.value(3).as_deref(), Some("later"));
+}
+
+/// Writes without an id bypass the protocol on a single node, and must not make the key forget the others.
+#[test]
+fn single_node_remembers_a_write_across_writes_without_an_id() {
+    let mut keys = Registers::on(1);
+    // Until records from before the start no longer count.
+    keys.cluster.run(100_000 * MS);
+    assert_eq!(keys.add(1, "plain", Ttl::Never, None).0, Status::OK);
+    assert_eq!(keys.add(1, "other", Ttl::Never, None).0, Status::CONDITION_FALSE);
+    assert_eq!(keys.value(1).as_deref(), Some("plain"));
+    assert_eq!(keys.delete(1, None).0, Status::OK);
+    let once = keys.id(1);
+    let added = keys.add(1, "first", Ttl::Never, once);
+    assert_eq!(added.0, Status::OK);
+    assert_eq!(keys.delete(1, None).0, Status::OK);
+    assert_eq!(keys.add(1, "first", Ttl::Never, once), added);
+    assert_eq!(keys.value(1), None);
 }
 
 #[test]

@@ -172,6 +172,7 @@ fn serve_until_stopped(config: Config, source: Source) -> Result<(), ServeError>
     let node = Node::new(Arc::clone(&config), source, client, peer).map_err(ServeError::new)?;
     let node = Arc::new(node);
     let space = Arc::new(SharedSpace::default());
+    let redis_totals = Arc::default();
     let first = ShardStart {
         index: 0,
         node: Arc::clone(&node),
@@ -179,6 +180,7 @@ fn serve_until_stopped(config: Config, source: Source) -> Result<(), ServeError>
         listener: Some(first_listener),
         peer_listener: Some(first_peer_listener),
         redis_listeners,
+        redis_totals: Arc::clone(&redis_totals),
     };
     let pinning = Pinning::new(&config, node.settings.is_cores_set(), &Host::probe());
     let first_core = pinning.core(0, config.shard_count(None));
@@ -220,6 +222,7 @@ fn serve_until_stopped(config: Config, source: Source) -> Result<(), ServeError>
                 true => Some(listen_for_peers(peer).map_err(ServeError::new)?),
                 false => None,
             },
+            redis_totals: Arc::clone(&redis_totals),
             redis_listeners: redis
                 .iter()
                 .map(|(address, listener_kind)| Ok((listen(*address)?, *listener_kind)))

@@ -32,6 +32,20 @@ pub enum Durability {
     Periodic,
 }
 
+/// The mode of the Redis databases that a node creates.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default, clap::ValueEnum, Deserialize, Serialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum RedisMode {
+    /// Linearizable if this node has `durability` sync and all nodes are in one data centre, otherwise lww.
+    #[default]
+    Auto,
+    /// Counters, locks and transactions are exact. A key needs a majority of its replicas.
+    Linearizable,
+    /// Last write wins. Counters, locks and transactions can lose updates when a node pauses or is cut off.
+    Lww,
+}
+
 /// A list of core ids: `0,2-5` in a flag; the same or an array in the file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CoreList(pub Vec<usize>);
@@ -170,6 +184,7 @@ written! {
     HostList: |list| list.0.join(",");
     CoreList: |list| list.0.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
     Durability: value_name;
+    RedisMode: value_name;
     Compression: value_name;
     LogFormat: value_name;
 }
@@ -231,6 +246,9 @@ options! {
     /// difference between this port and the `listen` port must be the same on all nodes [default:
     /// off]
     redis_cluster_listen: String, "ANNULUS_REDIS_CLUSTER_LISTEN", "H:P";
+    /// Mode of a Redis database that this node creates on first use. Existing databases keep their
+    /// mode [default: auto]
+    redis_mode: RedisMode, "ANNULUS_REDIS_MODE", "MODE";
     /// HTTP address for /metrics, /health, /ready and /stats, or `off` [default: 127.0.0.1:7303]
     admin_listen: String, "ANNULUS_ADMIN_LISTEN", "H:P";
     /// Additional host names that HTTP requests to `admin-listen` may use. The listen address, the

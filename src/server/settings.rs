@@ -7,8 +7,9 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use annulus_engine::options::CompactionOptions;
 use annulus_node::Changes;
+use annulus_node::metadata::namespaces::Mode;
 
-use crate::config::{Config, Flags, Setting};
+use crate::config::{Config, Flags, RedisMode, Setting};
 use crate::logging;
 
 /// Where the options of a node come from.
@@ -57,6 +58,15 @@ impl Settings {
     /// Whether backups include users. The released [`Config`] has no field for this option.
     pub(super) fn backup_users(&self) -> bool {
         self.now.read().unwrap_or_else(PoisonError::into_inner).0.backup_users == Some(true)
+    }
+
+    /// The mode of new Redis databases, unless it is chosen automatically. [`Config`] has no field for this option.
+    pub(super) fn redis_mode(&self) -> Option<Mode> {
+        match self.now.read().unwrap_or_else(PoisonError::into_inner).0.redis_mode? {
+            RedisMode::Auto => None,
+            RedisMode::Linearizable => Some(Mode::Linearizable),
+            RedisMode::Lww => Some(Mode::Lww),
+        }
     }
 
     /// Whether the option `cores` was given. [`Config`] contains the cores, but not where they came from.

@@ -24,7 +24,7 @@ use annulus_net::server_connection::{self, ConnectionOptions, ServerInfo};
 use annulus_net::wire::Status;
 use annulus_net::wire::hello::{self, Limits, Welcome};
 use annulus_node::metadata::namespaces::Schema;
-use annulus_node::{ReplicationOptions, ShardMap, ShardServer, ShardServerOptions};
+use annulus_node::{RedisTotals, ReplicationOptions, ShardMap, ShardServer, ShardServerOptions};
 
 use crate::server::MainEvent;
 use crate::server::claim::{self, random_numbers};
@@ -51,6 +51,7 @@ pub(crate) struct ShardStart {
     pub(crate) peer_listener: Option<std::net::TcpListener>,
     /// For clients of Redis.
     pub(crate) redis_listeners: Vec<(std::net::TcpListener, ListenerKind)>,
+    pub(crate) redis_totals: Arc<RedisTotals>,
 }
 
 /// Uses the node's present certificates for new connections.
@@ -80,7 +81,8 @@ pub(crate) async fn run(
     runtime: ShardRuntime,
     sender: &mpsc::Sender<MainEvent>,
 ) -> Result<(), NodeError> {
-    let ShardStart { index, node, space, listener, peer_listener, redis_listeners } = start;
+    let ShardStart { index, node, space, listener, peer_listener, redis_listeners, redis_totals } =
+        start;
     let disk = RingDisk::new(&ring);
 
     // Held until the thread ends: no other process may use the directory.
@@ -139,7 +141,7 @@ pub(crate) async fn run(
     if let Some(listener) = peer_listener.take_if(|_| node_identity.has_peers()) {
         sockets.accept_from(listener, ListenerKind::Peers);
     }
-    let mut cluster_port = None;
+    let (has_redis_port, mut cluster_port) = (!redis_listeners.is_empty(), None);
     for (listener, listener_kind) in redis_listeners {
         if listener_kind == ListenerKind::RedisCluster {
             cluster_port = listener.local_addr().ok().map(|address| address.port());
@@ -181,6 +183,10 @@ pub(crate) async fn run(
     );
     server.set_schema(schema);
     server.count_namespaces();
+    server.set_redis_mode(node.settings.redis_mode());
+    if has_redis_port {
+        server.share_redis_totals(redis_totals);
+    }
     if let Some(port) = cluster_port {
         server.serve_redis_cluster(port, &node.client_address());
     }

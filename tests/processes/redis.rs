@@ -5,13 +5,15 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use annulus_net::redis::table::{COMMANDS, Class};
 
 use crate::support::nodes::free_ports;
 use crate::support::server::{Server, Setup, eventually, scratch};
+
+const PATIENCE: Duration = Duration::from_secs(120);
 
 /// A connection that compares bytes.
 struct Client(TcpStream);
@@ -199,6 +201,74 @@ fn transaction_aborts_after_a_watched_key_changes() {
     );
 }
 
+#[test]
+fn transaction_on_one_key_may_contain_any_command() {
+    let dir = scratch();
+    let (_server, address) = start(&dir);
+    let (mut one, mut other) = (Client::new(address), Client::new(address));
+    let commands = "MULTI|PING|MSET k 1|UNWATCH|INCR k|MGET k k|ECHO end";
+    let queued = format!("+OK|+OK{}", "|+QUEUED".repeat(6));
+    one.expect_replies(&format!("WATCH k|{commands}"), &queued);
+    one.expect_replies("EXEC", "*6|+PONG|+OK|+OK|:2|*2|$1|2|$1|2|$3|end");
+    one.expect_replies(&format!("WATCH k|{commands}"), &queued);
+    other.expect_replies("DEL k", ":1");
+    one.expect_replies("EXEC|EXISTS k", "*-1|:0");
+    one.expect_replies(
+        "MULTI|SELECT 1|INCR k|EXEC|GET k|SELECT 0|GET k",
+        "+OK|+QUEUED|+QUEUED|*2|+OK|:1|$1|1|+OK|$-1",
+    );
+    // A key that was created and deleted has changed, and a watched key belongs to its database.
+    for key in ["k", "never-written"] {
+        one.expect_replies(&format!("WATCH {key}"), "+OK");
+        other.expect_replies(&format!("INCR {key}|DEL {key}"), ":1|:1");
+        one.expect_replies(&format!("MULTI|SET {key} 1|EXEC"), "+OK|+QUEUED|*-1");
+    }
+    one.expect_replies("WATCH k|SELECT 1|MULTI|INCR k|EXEC", "+OK|+OK|+OK|+QUEUED|*1|:2");
+    one.expect_replies("WATCH k|SELECT 0|MULTI|INCR k", "+OK|+OK|+OK|+QUEUED");
+    other.expect_replies("SELECT 1|INCR k", "+OK|:3");
+    one.expect_replies("EXEC|EXISTS k", "*-1|:0");
+}
+
+#[test]
+fn new_database_is_linearizable_unless_configured_otherwise() {
+    for (option, value, mode) in [
+        ("durability", "sync", "linearizable"),
+        ("durability", "periodic", "lww"),
+        ("redis-mode", "lww", "lww"),
+    ] {
+        let (dir, address) = (scratch(), format!("127.0.0.1:{}", free_ports(1, 1)));
+        let setup = Setup::new(dir.path().join("data")).with("redis-listen", &address);
+        let server = setup.with(option, value).start();
+        Client::new(address.parse().unwrap()).expect_replies("SET k v|APPEND k w", "+OK|:2");
+        let listed = server.cli(&["ns", "list", "--json"]).expect_code(0).json();
+        assert_eq!(listed["namespaces"][1]["mode"], mode, "{option} {value}");
+        let found = server.cli(&["get", "k", "--ns", "redis-0"]).expect_code(0);
+        assert_eq!(found.text().trim_end(), "vw");
+    }
+}
+
+/// Blocking clients send a whole pipeline before they read.
+#[test]
+fn pipeline_is_received_before_its_replies_are_read_up_to_a_limit() {
+    let dir = scratch();
+    let (_server, address) = start(&dir);
+    let mut client = Client::new(address);
+    let reply = format!("$100000\r\n{}\r\n", "x".repeat(100_000));
+    let echo = format!("*2\r\n$4\r\nECHO\r\n{reply}");
+    let pair = format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n{reply}GET k\r\n");
+    (0..300).for_each(|_| client.0.write_all(pair.as_bytes()).unwrap());
+    (0..300).for_each(|_| assert!(client.read(5 + reply.len()) == format!("+OK\r\n{reply}")));
+    (0..1500).for_each(|_| client.0.write_all(echo.as_bytes()).unwrap());
+    let error = loop {
+        match client.reply().unwrap().as_str() {
+            "$100000" => drop(client.read(100_002)),
+            other => break other.to_owned(),
+        }
+    };
+    assert!(error.starts_with("-ERR the pipeline is too long"), "{error}");
+    assert_eq!(client.reply(), None, "the connection is closed");
+}
+
 /// With this many keys, some belong to the other shard, which answers after the command has returned.
 #[test]
 fn watch_works_for_keys_of_all_shards() {
@@ -238,6 +308,7 @@ fn scan_finds_all_keys_once_and_counters_lose_nothing() {
         cursor = word(&mut client);
         let count: usize = client.line_of_reply()[1..].parse().unwrap();
         found.extend((0..count).map(|_| word(&mut client)));
+        assert!(cursor.parse::<u64>().unwrap() < 1 << 53, "{cursor}");
         if cursor == "0" {
             break;
         }
@@ -367,7 +438,9 @@ fn command_gets_a_reply_if_its_database_cannot_be_created() {
     let mut shop = log_in(address, &add_user(&server, &admin, "shop --read * --write *"));
     let mut ann = log_in(address, &admin);
     ann.expect_replies("SELECT 1", "+OK");
-    for (client, advice) in [(&mut shop, "`annulus ns create redis-0`"), (&mut ann, "`siblings`")] {
+    for (client, advice) in
+        [(&mut shop, "`annulus ns create redis-0 --mode linearizable`"), (&mut ann, "`siblings`")]
+    {
         for line in ["GET k", "SET k v", "DBSIZE", "FLUSHDB"] {
             assert!(client.line(line).contains(advice), "{line}");
         }
@@ -576,46 +649,94 @@ fn linearizable_counters_and_locks_survive_a_node_failure() {
     assert!(all > 130, "{all}");
 }
 
+/// Each increment gets its own number, whichever node receives it, and the locks that were taken while a node was down
+/// stay taken.
+#[test]
+fn default_database_keeps_counters_and_locks_across_a_restart() {
+    let dir = scratch();
+    let ([first, _second, third], redis, _) = three(&dir);
+    let connect = |node: usize| Client::new(redis[node].parse().unwrap());
+    for node in 0..3 {
+        let mut client = connect(node);
+        eventually("it serves", PATIENCE, || client.line("SET warm up") == "+OK");
+    }
+    for key in 0..32 {
+        let put = ["put", &format!("warm{key}"), "v", "--ns", "redis-0", "--w", "all"];
+        eventually("all replicas vote", PATIENCE, || first.cli(&put).code == 0);
+    }
+    // Several counters, so that each node is likely to be the first replica of one.
+    let count = |nodes: usize| {
+        let work = |worker: usize| {
+            let (mut client, key) = (connect(worker % nodes), worker % 4);
+            let mut numbers = Vec::new();
+            for _ in 0..10 {
+                client.0.write_all(format!("INCR n{key}\r\n").repeat(5).as_bytes()).unwrap();
+                let replies = [(); 5].map(|()| client.reply().unwrap());
+                assert!(replies.iter().all(|it| it.starts_with(':')), "{replies:?}");
+                numbers.extend(replies.map(|it| (key, it[1..].parse::<usize>().unwrap())));
+            }
+            assert!(numbers.is_sorted(), "{numbers:?}");
+            numbers
+        };
+        std::thread::scope(|scope| {
+            let workers: Vec<_> = (0..24).map(|it| scope.spawn(move || work(it))).collect();
+            workers.into_iter().flat_map(|it| it.join().unwrap()).collect::<Vec<_>>()
+        })
+    };
+    let lock = |node: usize, reply: &str| {
+        let lines: Vec<String> =
+            (0..300).map(|it| format!("SET lock{it} {node} NX EX 900")).collect();
+        connect(node).expect_replies(&lines.join("|"), &[reply; 300].join("|"));
+    };
+    let mut numbers = count(3);
+    let stopped = third.terminate().0;
+    numbers.extend(count(2));
+    lock(0, "+OK");
+    let _third = stopped.start();
+    lock(1, "$-1");
+    eventually("all nodes are up", PATIENCE, || first.is_settled(3));
+    lock(2, "$-1");
+    numbers.extend(count(3));
+    numbers.sort_unstable();
+    assert!(numbers.into_iter().eq((0..4).flat_map(|key| (1..=900).map(move |it| (key, it)))));
+}
+
 /// Clients repeat what was not started.
 fn eventually_some<T>(mut run: impl FnMut() -> Option<T>) -> Option<T> {
     (0..200).find_map(|_| run())
 }
 
-/// Of commands that never end, the node holds as many bytes as it has memory for, and serves everybody else.
+/// Of incomplete commands, the node holds as many bytes as it has memory for, and serves everybody else. It refuses none.
 #[test]
 fn large_commands_share_the_message_memory() {
     let dir = scratch();
-    let (server, address) = start(&dir);
+    let address = format!("127.0.0.1:{}", free_ports(1, 1));
+    let setup = Setup::new(dir.path().join("data")).with("redis-listen", &address);
+    let server = setup.with("connection-timeout", "2m").with("request-timeout", "2m").start();
+    let address = address.parse().unwrap();
     let value = "x".repeat(1_000_000);
     let mut begun = String::from("*15\r\n$4\r\nMSET\r\n");
     (0..7).for_each(|key| begun.push_str(&format!("$2\r\nk{key}\r\n$1000000\r\n{value}\r\n")));
     let unfinished = &begun[..begun.len() - 5];
     let before = server.resident();
-    let mut clients: Vec<Client> = (0..40).map(|_| Client::new(address)).collect();
-    for client in &mut clients {
-        client.0.write_all(unfinished.as_bytes()).unwrap();
-    }
-    let mut other = Client::new(address);
-    other.expect_replies("SET a 1|GET a", "+OK|$1|1");
-    let held = server.resident().saturating_sub(before);
-    assert!(held < 150 << 20, "{} MiB of 280 are held", held >> 20);
-    // Who was refused is told so, and may repeat it when there is room.
-    let mut refused = 0;
-    for mut client in clients {
-        client.0.write_all(&begun.as_bytes()[begun.len() - 5..]).unwrap();
-        match client.read(1).as_str() {
-            "+" => assert_eq!(client.read(4), "OK\r\n"),
-            _ => {
-                assert!(client.read(8).starts_with("TRYAGAIN"));
-                refused += 1;
-            }
+    let (sent, may_finish) = (AtomicUsize::new(0), AtomicBool::new(false));
+    std::thread::scope(|scope| {
+        for _ in 0..40 {
+            scope.spawn(|| {
+                let mut client = Client::new(address);
+                client.0.set_read_timeout(Some(Duration::from_secs(120))).unwrap();
+                client.0.write_all(unfinished.as_bytes()).unwrap();
+                sent.fetch_add(1, Ordering::Relaxed);
+                eventually("it may finish", PATIENCE, || may_finish.load(Ordering::Relaxed));
+                client.0.write_all(&begun.as_bytes()[unfinished.len()..]).unwrap();
+                assert_eq!(client.reply().unwrap(), "+OK");
+            });
         }
-    }
-    assert!(refused > 0);
-    eventually("there is room again", Duration::from_secs(10), || {
-        let mut again = Client::new(address);
-        again.0.write_all(begun.as_bytes()).unwrap();
-        again.read(5) == "+OK\r\n"
+        eventually("one has sent its part", PATIENCE, || sent.load(Ordering::Relaxed) > 0);
+        Client::new(address).expect_replies("SET a 1|GET a", "+OK|$1|1");
+        let held = server.resident().saturating_sub(before);
+        may_finish.store(true, Ordering::Relaxed);
+        assert!(held < 150 << 20, "{} MiB of 280 are held", held >> 20);
     });
 }
 

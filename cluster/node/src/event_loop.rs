@@ -383,8 +383,9 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
     #[must_use]
     pub fn next_timeout(&mut self) -> Option<Instant> {
         let sizes = self.cx.watched.sizes.next_timeout();
+        let redis = self.connections.redis.next_timeout(self.cx.now);
         let others = sizes.into_iter().chain(self.cx.network.truncations.next_timeout());
-        let replication = others.chain([self.replication.next_timeout()]).min();
+        let replication = others.chain(redis).chain([self.replication.next_timeout()]).min();
         if !self.connections.unblocked.is_empty() || !self.connections.redis.unblocked.is_empty() {
             return Some(self.cx.now);
         }
@@ -424,6 +425,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             && self.cx.network.truncations.is_idle()
             && self.replication.is_idle()
             && self.connections.sessions.values().all(|session| session.wire.in_flight() == 0)
+            && self.connections.redis.queues.is_empty()
             && self.connections.redis.sessions.values().all(|session| session.is_idle())
     }
 

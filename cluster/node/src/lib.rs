@@ -31,6 +31,7 @@ pub use crate::context::hot::{HotKey, Load};
 pub use crate::context::links::{Lane, LinkDown, Links, NoLinks};
 pub use crate::context::mesh::{Message, MovesReport, Peers, ShardMap};
 pub use crate::event_loop::{Changes, ShardServer, ShardServerOptions};
+pub use crate::frontend::redis::info::RedisTotals;
 pub use crate::frontend::{Verdict, Wires};
 pub use crate::replication::ReplicationOptions;
 // For the program and for backups; not a stable interface.

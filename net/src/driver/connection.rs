@@ -25,7 +25,7 @@ pub struct Limits {
     pub descriptors: RawFd,
     /// Maximum connections from and to other nodes.
     pub reserve: usize,
-    /// Unsent bytes of one connection beyond which nothing more is received from it.
+    /// Unsent bytes of one connection beyond which nothing more is received from it, unless it is a Redis client.
     pub out_pause_bytes: usize,
     /// Unsent bytes of one connection beyond which it is shed.
     pub out_shed_bytes: usize,

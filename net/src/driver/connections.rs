@@ -213,7 +213,12 @@ impl Connections {
                 self.fail(index, ClosedBy::SlowReader);
                 continue;
             }
-            if unsent > self.limits.out_pause_bytes && !connection.choked {
+            // A Redis client may send a whole pipeline before it reads. The shard server pauses such connections.
+            let is_redis = matches!(
+                connection.listener_kind,
+                ListenerKind::Redis | ListenerKind::RedisCluster
+            );
+            if unsent > self.limits.out_pause_bytes && !connection.choked && !is_redis {
                 connection.choked = true;
                 self.settle(index);
             }

@@ -4,7 +4,7 @@
 
 use annulus_cluster::anti_entropy::PeerShard;
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{Dot, Pieces, Timestamp, Token, Value};
+use annulus_engine::model::{Dot, Instant, Pieces, Timestamp, Token, Value};
 use annulus_engine::runtime::Runtime;
 use annulus_net::server_connection::{Replies, Ticket};
 use annulus_net::wire::fields::Version;
@@ -206,6 +206,15 @@ pub(crate) trait Responder {
         cx: &mut Context<D, R>,
         origin: Origin,
         answer: &Answer<'_>,
+    );
+
+    /// Queues an encoded Redis change that another node has forwarded, or answers that it is refused.
+    fn queue_redis_change<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        origin: Origin,
+        deadline: Instant,
+        body: &[u8],
     );
 
     /// Sends a page of a scan to its origin. `next` is where the next page begins.

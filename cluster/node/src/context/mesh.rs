@@ -19,6 +19,10 @@ use annulus_net::wire::status::Status;
 use crate::context::answer::Origin;
 use crate::context::forwarded::{Forwarded, ForwardedRequests};
 
+/// The opcode of a forwarded Redis write, between shards and between nodes. Batches of clients are never forwarded as a
+/// whole.
+pub(crate) const REDIS_CHANGE: Opcode = Opcode::Batch;
+
 /// Which shard of a node serves which partition: equal ranges of the initial partitions, one per shard in
 /// each placement group, however often these were split since.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -197,7 +201,7 @@ pub enum Message {
         id: u64,
         /// Nothing waits for the reply after it.
         deadline: Instant,
-        /// GET, PUT, DELETE, SCAN or ADMIN.
+        /// GET, PUT, DELETE, SCAN or ADMIN, or BATCH for a write of a Redis client.
         opcode: Opcode,
         /// The request's body.
         body: Pieces,

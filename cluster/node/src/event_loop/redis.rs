@@ -1,6 +1,7 @@
 //! Entry points of the event loop for connections of the Redis protocol.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use annulus_engine::disk::Disk;
 use annulus_engine::runtime::Runtime;
@@ -9,11 +10,24 @@ use annulus_net::address;
 use crate::context::answer::ConnectionKey;
 use crate::event_loop::ShardServer;
 use crate::frontend::Verdict;
+use crate::frontend::redis::RedisHandler;
 use crate::frontend::redis::database::databases;
+use crate::frontend::redis::info::{RedisTotals, Statistics};
 use crate::frontend::redis::session::RedisSession;
-use crate::frontend::redis::{INPUT_BYTES_MAX, RedisHandler};
+use crate::metadata::namespaces::Mode;
 
 impl<D: Disk, R: Runtime> ShardServer<D, R> {
+    /// Sets the mode of the Redis databases that this node creates. With `None`, it is chosen from the durability and
+    /// the topology.
+    pub fn set_redis_mode(&mut self, mode: Option<Mode>) {
+        self.connections.redis.mode = mode;
+    }
+
+    /// Adds this shard's figures to those that `INFO` shows from now on. All shards of a node get the same `totals`.
+    pub fn share_redis_totals(&mut self, totals: Arc<RedisTotals>) {
+        self.connections.redis.statistics = Statistics::new(totals, self.cx.now);
+    }
+
     /// Tells clients of Redis clusters this port, given the address for other clients.
     pub fn serve_redis_cluster(&mut self, port: u16, client_address: &str) {
         let client_port = address::split(client_address).and_then(|(_, port)| port);
@@ -69,16 +83,12 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         self.cx.metrics.borrow_mut().counters.received_bytes += bytes.len() as u64;
         session.output.in_flight = unsent.saturating_sub(out.len());
         self.redis().redis_work(connection, &mut session, bytes, out);
-        let is_full = session.is_blocked && session.input.len() >= INPUT_BYTES_MAX;
-        let verdict = match () {
-            () if session.is_closing && session.is_idle() => return Verdict::Close,
-            () if is_full || unsent + out.len() > self.cx.server_info.options.pause_bytes => {
-                session.is_paused = true;
-                self.connections.redis.paused.push(connection);
-                Verdict::Pause
-            }
-            () => Verdict::Keep,
-        };
+        if session.is_over() {
+            return Verdict::Close;
+        }
+        let unsent = session.output.in_flight + out.len();
+        let is_paused = self.connections.redis.must_pause(connection, &mut session, unsent);
+        let verdict = if is_paused { Verdict::Pause } else { Verdict::Keep };
         self.connections.redis.sessions.insert(connection, session);
         verdict
     }

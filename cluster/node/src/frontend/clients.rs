@@ -3,7 +3,7 @@
 //! A request comes from a connection, from a batch, or from another shard; its answer goes back the same way.
 
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{Token, Value};
+use annulus_engine::model::{Instant, Token, Value};
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::frame::Opcode;
 use annulus_net::wire::response::{Failure, Page};
@@ -16,7 +16,8 @@ use crate::context::answer::{Answer, Origin, Responder};
 use crate::context::mesh::Message;
 use crate::frontend::handler::results_too_big;
 use crate::frontend::native::connections::Connections;
-use crate::frontend::redis::session::ReplyContext;
+use crate::frontend::redis::change::ReplyContext;
+use crate::frontend::redis::route::receive_from_node;
 use crate::frontend::{BATCH_RESULT_BYTES_MAX, Wires};
 
 /// The connections and their sockets, which are both needed to answer.
@@ -85,6 +86,19 @@ impl Responder for Clients<'_> {
             }
             // The task may have ended.
             Origin::Task(sender) => drop(sender.send(answer.to_bytes())),
+        }
+    }
+
+    fn queue_redis_change<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        origin: Origin,
+        deadline: Instant,
+        body: &[u8],
+    ) {
+        let queues = &mut self.connections.redis.queues;
+        if let Err((origin, failure)) = receive_from_node(cx, queues, origin, deadline, body) {
+            self.answer(cx, origin, &Answer::Failure(failure));
         }
     }
 

@@ -6,7 +6,7 @@
 //! redis.rs ------------+
 //! ```
 //! A Redis command may consist of several requests. It passes [`authorize`] as a whole before the first one begins, so
-//! that a refused command changes nothing, and then each request passes [`admit`].
+//! that a refused command changes nothing. A command that reads or writes in several steps passes [`admit`] for each.
 //!
 //! Invariant: a request is refused before anything is done, or it gets exactly one answer. Admitting and routing an
 //! operation on a key of this shard does not allocate.

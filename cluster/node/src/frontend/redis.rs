@@ -2,47 +2,58 @@
 //! clients, on the namespaces `redis-0` to `redis-15`.
 //!
 //! ```text
-//! bytes -> command -> GET, SET: one operation, the fast path
-//!                  -> several keys: an operation for each      -> replies in order: session.rs
-//!                  -> else a change: read, compute, write if nobody else did meanwhile: change.rs
+//! bytes (input.rs) -> command -> GET, SET: one operation, the fast path
+//!                             -> several keys: an operation for each         -> replies in order: session.rs
+//!                             -> else a change (change.rs): it reads the key, or goes to the key's queue
+//!                                (route.rs, message.rs, queue.rs)
 //! ```
-//! `connection.rs` has the commands that need no key, `database.rs` those on whole databases, `walk.rs` their pages,
-//! `cluster.rs` what clients of clusters ask, `output.rs` the memory for replies, `permissions.rs` who may run what,
-//! `error.rs` why a command is refused.
+//! `step.rs` has the state of an operation and `operation.rs` its reads and writes. `connection.rs` has the commands
+//! that need no key, `transaction.rs` plans EXEC, `database.rs` has the commands on whole databases, `walk.rs` their
+//! pages, `cluster.rs` what clients of clusters ask, `info.rs` INFO, `output.rs` the memory for replies,
+//! `permissions.rs` who may run what, `error.rs` why a command is refused.
 //!
-//! Invariant: every command gets one reply, in its order. A command that may not begin yet stays in the session's
-//! input.
+//! Invariant: every command gets one reply, in its order. A command that may not begin yet stays in the session.
 
 pub(crate) mod change;
 pub(crate) mod cluster;
 mod connection;
 pub(crate) mod database;
 mod error;
+pub(crate) mod info;
+pub(crate) mod input;
+mod message;
+mod operation;
 pub(crate) mod output;
 mod permissions;
+pub(crate) mod queue;
+pub(crate) mod route;
 pub(crate) mod session;
+mod step;
+pub(crate) mod transaction;
 mod transfer;
 pub(crate) mod walk;
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::rc::Rc;
 
+use annulus_cluster::NodeId;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::limits::KEY_SIZE_MAX;
 use annulus_engine::model::{Instant, NamespaceId, Token, Value};
 use annulus_engine::runtime::Runtime;
 use annulus_net::redis::change::SetOptions;
-use annulus_net::redis::request::{Arguments, OwnedArguments, Parsed, parse};
+use annulus_net::redis::expiry::Unit;
+use annulus_net::redis::request::{Arguments, OwnedArguments, Parsed, parse, protocol_error};
 use annulus_net::redis::table::{self, Class, Command, Verb};
-use annulus_net::server_connection::Holding;
-use annulus_net::wire::fields::{Condition, Level, OperationFlags, Ttl};
-use annulus_net::wire::operation::{Delete, Get, Operation, Put, WriteOptions};
-use annulus_net::wire::response::Failure;
+use annulus_net::wire::fields::OperationFlags;
+use annulus_net::wire::operation::{Get, Operation};
+use annulus_net::wire::response::{Failure, ReadInfo};
 use annulus_net::wire::status::Status;
 
 use crate::context::Context;
-use crate::context::answer::{Answer, ConnectionKey, Origin, RedisOperationId};
+use crate::context::answer::{Answer, ConnectionKey, Origin, RedisOperationId, Responder};
 use crate::context::reply::Target;
 use crate::frontend::Wires;
 use crate::frontend::access::{Action, Denial};
@@ -50,43 +61,120 @@ use crate::frontend::clients::Clients;
 use crate::frontend::entry::{RequestHandler, admit};
 use crate::frontend::native::connections::Connections;
 use crate::frontend::native::sessions::Sessions;
-use crate::frontend::redis::change::{Change, Write};
+use crate::frontend::redis::change::{BlindSet, Change, ReplyContext, returns_data};
 use crate::frontend::redis::cluster::VisiblePartitions;
 use crate::frontend::redis::database::DATABASES;
 use crate::frontend::redis::error::CommandError;
-use crate::frontend::redis::permissions::authorize;
+use crate::frontend::redis::info::Statistics;
+use crate::frontend::redis::input::InputMemory;
+use crate::frontend::redis::operation::{condition_level, get};
+use crate::frontend::redis::permissions::{authorize, authorize_read};
+use crate::frontend::redis::queue::{ChangeQueues, QUEUES};
 use crate::frontend::redis::session::{
-    Access, OPERATIONS_MAX, RedisSession, ReplyContext, Shape, Step, WRITTEN_BYTES_MAX,
+    Access, OPERATIONS_MAX, RedisSession, Shape, WRITTEN_BYTES_MAX,
 };
+use crate::frontend::redis::step::{ChangeStep, Step};
+use crate::frontend::redis::transaction::Replay;
+use crate::metadata::namespaces::Mode;
 use crate::replication::Replication;
-
-/// Received bytes that wait for earlier commands, above which no more are received.
-pub(crate) const INPUT_BYTES_MAX: usize = 64 << 10;
-
-/// Received bytes that every connection may hold; for more it needs a part of the shard's memory for messages.
-const INPUT_SHORT: usize = 16 << 10;
 
 /// Most arguments of a command on several keys, each of which is an operation.
 const KEYS_MAX: usize = 1 << 17;
+/// Operations of all connections of a shard above which each connection has only one in flight. That keeps long
+/// pipelines below the limits at which other shards and nodes refuse requests.
+const SHARD_OPERATIONS_MAX: u32 = 3072;
+/// Interval of the check for connections that make no progress, in nanoseconds.
+const SWEEP_NANOS: u64 = 100_000_000;
 
 /// The Redis connections of a shard.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct RedisConnections {
     pub(crate) sessions: Sessions<RedisSession>,
     /// Connections with something to do.
     pub(crate) unblocked: Vec<ConnectionKey>,
-    /// Connections that receive nothing until they have sent more.
-    pub(crate) paused: Vec<ConnectionKey>,
+    /// Connections whose input is checked in each loop iteration, the longest waiting first.
+    waiting: Vec<ConnectionKey>,
     /// Connections that have memory for long replies or wait for it, the longest waiting first.
     reading: Vec<ConnectionKey>,
+    memory: InputMemory,
+    /// Unanswered operations of the connections, including closed ones.
+    under_way: u32,
+    /// The arguments of the command that is being parsed.
+    ranges: Vec<Range<u32>>,
+    pub(crate) queues: ChangeQueues,
+    /// Nodes that have refused a change as unsupported, and until when none is sent to them.
+    unsupported_until: BTreeMap<NodeId, Instant>,
     /// The namespace of each database, as far as this shard knows it.
     pub(crate) databases: [Option<NamespaceId>; DATABASES as usize],
+    /// The configured mode of new databases.
+    pub(crate) mode: Option<Mode>,
+    pub(crate) statistics: Statistics,
     pub(crate) next_id: u64,
     pub(crate) is_draining: bool,
     /// Port for clients of clusters less that for other clients, the same on all nodes.
     pub(crate) port_distance: i32,
     /// When they were looked up, and which.
     shown: ((u32, u64), Rc<VisiblePartitions>),
+}
+
+impl RedisConnections {
+    /// `message_memory`: for long messages of all connections, in bytes.
+    pub(crate) fn new(message_memory: usize) -> RedisConnections {
+        RedisConnections {
+            sessions: Sessions::default(),
+            unblocked: Vec::new(),
+            waiting: Vec::new(),
+            reading: Vec::new(),
+            memory: InputMemory::new(message_memory),
+            under_way: 0,
+            ranges: Vec::new(),
+            queues: ChangeQueues::default(),
+            unsupported_until: BTreeMap::new(),
+            databases: [None; DATABASES as usize],
+            mode: None,
+            statistics: Statistics::default(),
+            next_id: 0,
+            is_draining: false,
+            port_distance: 0,
+            shown: Default::default(),
+        }
+    }
+
+    /// When [`RedisHandler::resume`] must be called even if nothing arrives.
+    pub(crate) fn next_timeout(&self, now: Instant) -> Option<Instant> {
+        let sweep = (!self.waiting.is_empty()).then(|| now.after_nanos(SWEEP_NANOS));
+        [self.queues.next_timeout(now), self.statistics.next_timeout(), sweep]
+            .into_iter()
+            .flatten()
+            .min()
+    }
+
+    /// Whether a connection that has just received bytes must stop receiving. It is resumed later.
+    #[inline]
+    pub(crate) fn must_pause(
+        &mut self,
+        connection: ConnectionKey,
+        session: &mut RedisSession,
+        unsent: usize,
+    ) -> bool {
+        let obstacle = session.obstacle(unsent);
+        let must_pause = !session.input.may_receive(&self.memory, obstacle);
+        session.input.is_paused |= must_pause;
+        self.list(connection, session);
+        must_pause
+    }
+
+    /// Lists a connection for the checks that it needs.
+    #[inline]
+    fn list(&mut self, connection: ConnectionKey, session: &mut RedisSession) {
+        let RedisSession { input, output, .. } = session;
+        if input.needs_checks() && !std::mem::replace(&mut input.is_listed, true) {
+            self.waiting.push(connection);
+        }
+        if output.needs_checks() && !std::mem::replace(&mut output.is_listed, true) {
+            self.reading.push(connection);
+        }
+    }
 }
 
 /// Whether a command has begun, and so is taken from the input.
@@ -122,9 +210,34 @@ pub(crate) struct RedisHandler<'a, D: Disk, R: Runtime> {
     pub(crate) connections: &'a mut Connections,
 }
 
-fn get(namespace: NamespaceId, token: Token, key: &[u8], flags: OperationFlags) -> Get<'_> {
-    let (level, primary) = (Level::Default, Level::Default);
-    Get { token, namespace, key, level, primary, max_staleness_ms: 0, flags }
+/// Adds a command to the transaction that is being gathered.
+fn queue_command(session: &mut RedisSession, arguments: Arguments<'_>, out: &mut Vec<u8>) -> Begun {
+    if !session.transaction.as_mut().expect("MULTI has begun one").push(arguments) {
+        return refuse(session, out, transaction::TOO_LARGE);
+    }
+    session.reply(out, |reply| reply.simple("QUEUED"));
+    Begun::Yes
+}
+
+/// The options of a valid command that stores a string and does not return or keep anything of the old value, and
+/// the index of the string.
+#[inline]
+fn plain_set(verb: Verb, arguments: Arguments<'_>, now_ms: u64) -> Option<(SetOptions, usize)> {
+    match verb {
+        Verb::Set => {
+            let options = SetOptions::parse(&arguments, now_ms).ok()?;
+            (!options.if_present && !options.gets && !options.keeps_ttl).then_some((options, 2))
+        }
+        Verb::Setnx | Verb::Msetnx => {
+            Some((SetOptions { if_absent: true, ..SetOptions::default() }, 2))
+        }
+        Verb::Setex | Verb::Psetex => {
+            let unit = Unit { is_seconds: verb == Verb::Setex, is_moment: false };
+            let expiry_ms = unit.moment(arguments.get(2), now_ms).ok().filter(|it| *it > now_ms)?;
+            Some((SetOptions { expiry_ms: Some(expiry_ms), ..SetOptions::default() }, 3))
+        }
+        _ => None,
+    }
 }
 
 impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
@@ -147,40 +260,66 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         received: &[u8],
         out: &mut Vec<u8>,
     ) {
-        let mut held = std::mem::take(&mut session.input);
-        let bytes: &[u8] = match held.is_empty() {
-            true => received,
-            false => {
+        let received = if session.input.is_abandoned { &[] } else { received };
+        let (mut held, start) = session.input.take();
+        let is_held = !held.is_empty();
+        let bytes: &[u8] = match is_held {
+            false => received,
+            true => {
                 held.extend_from_slice(received);
                 &held
             }
         };
-        let (mut at, mut ranges) = (0, Vec::new());
+        let (mut at, mut ranges) = (start, std::mem::take(&mut self.connections.redis.ranges));
+        let others = self.connections.redis.under_way - session.under_way;
+        let operations_max = SHARD_OPERATIONS_MAX.saturating_sub(others).clamp(1, OPERATIONS_MAX);
+        let pause_bytes = self.cx.server_info.options.pause_bytes;
         (session.is_blocked, session.output.is_waiting) = (false, false);
+        session.input.awaits_reader = false;
         loop {
-            while let Some(place) = session.next_ready() {
+            while let Some(place) =
+                session.next_ready(&self.connections.redis.memory, operations_max)
+            {
                 self.redis_step(connection, session, place, out);
+                // If it was answered at once, no later answer resumes the command that waits for it.
+                session.is_blocked = false;
             }
-            let is_full = !session.has_room() || !session.ready.is_empty();
-            if session.is_closing || is_full || session.is_blocked {
-                session.is_blocked |= at < bytes.len() || !session.replay.is_empty();
+            let has_more = at < bytes.len() || !session.replay.is_empty();
+            session.input.awaits_reader =
+                has_more && session.output.in_flight + out.len() > pause_bytes;
+            let is_full = !session.has_room()
+                || !session.ready.is_empty()
+                || session.under_way >= operations_max
+                || session.input.awaits_reader;
+            // A transaction whose reply has begun is completed.
+            let is_over = session.is_closing && session.replay.is_empty();
+            if is_over || is_full || session.is_blocked || !has_more {
+                session.is_blocked |= has_more;
                 break;
             }
-            if let Some(command) = session.replay.pop_front() {
-                if self.redis_command(connection, session, command.as_ref(), out) == Begun::Later {
-                    session.replay.push_front(command);
-                    session.is_blocked = true;
+            match session.replay.pop_front() {
+                None => {}
+                Some(Replay::Reply(bytes)) => {
+                    session.reply(out, |reply| reply.out.extend_from_slice(&bytes));
+                    continue;
                 }
-                continue;
+                Some(Replay::Command(command)) => {
+                    let begun = self.redis_command(connection, session, command.as_ref(), out);
+                    if begun == Begun::Later {
+                        session.replay.push_front(Replay::Command(command));
+                        session.is_blocked = true;
+                    }
+                    continue;
+                }
             }
-            if let Some(mut skip) = session.skip.take() {
+            if let Some(mut skip) = session.input.skip.take() {
                 match skip.take(&bytes[at..]) {
                     Ok((used, is_over)) => {
                         at += used;
                         if is_over {
                             continue;
                         }
-                        session.skip = Some(skip);
+                        session.input.skip = Some(skip);
                     }
                     Err(what) => {
                         session.reply(out, |reply| reply.error(what));
@@ -190,29 +329,25 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                 break;
             }
             match self.redis_next(connection, session, &bytes[at..], &mut ranges, out) {
-                Some(used) => at += used,
+                Some(used) => {
+                    at += used;
+                    self.connections.redis.statistics.commands += 1;
+                }
                 // What it waits for may have its first step to do.
                 None if !session.ready.is_empty() => {}
                 None => break,
             }
         }
-        if session.output.needs_checks() && !std::mem::replace(&mut session.output.is_listed, true)
-        {
-            self.connections.redis.reading.push(connection);
+        if at > start || !received.is_empty() {
+            session.input.progress_at = self.cx.now;
         }
-        session.input = match at {
-            0 if !held.is_empty() => held,
-            _ => bytes[at..].to_vec(),
-        };
-        let wanted = if session.input.len() > INPUT_SHORT { session.input.len() } else { 0 };
-        if wanted == 0 {
-            session.holding = None;
-        } else if let Some(holding) = &mut session.holding {
-            // If others have taken the rest, the command is refused when more of it arrives.
-            holding.resize(wanted);
-        } else {
-            session.holding.insert(self.connections.budget.holding()).resize(wanted);
+        match is_held {
+            true => session.input.keep(held, at),
+            false => session.input.keep(received[at..].to_vec(), 0),
         }
+        let redis = &mut self.connections.redis;
+        (redis.ranges, redis.under_way) = (ranges, others + session.under_way);
+        redis.list(connection, session);
     }
 
     /// Begins the next command of the input. Returns its size; `None` if there is none that may begin.
@@ -227,14 +362,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         let limits = &self.cx.server_info.welcome.limits;
         let (value_max, total_max) = (limits.value_size_max, limits.in_flight_bytes_max);
         let size_max = value_max as usize + KEY_SIZE_MAX;
-        let left = session.holding.as_ref().map_or(self.connections.budget.left(), Holding::most);
-        let room = left.max(INPUT_SHORT);
-        let (used, begun) = match parse(
-            bytes,
-            size_max.min(room),
-            room.min(total_max as usize),
-            ranges,
-        ) {
+        let (used, begun) = match parse(bytes, size_max, total_max as usize, ranges) {
             Parsed::Partial => return None,
             Parsed::Whole(used) if ranges.is_empty() => return Some(used),
             Parsed::Whole(used) => {
@@ -247,16 +375,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                 (used, self.redis_command(connection, session, owned.as_ref(), out))
             }
             Parsed::TooLong(used, skip) => {
-                session.skip = Some(skip);
-                let is_allowed = !matches!(
-                    parse(bytes, size_max, total_max as usize, ranges),
-                    Parsed::TooLong(..)
-                );
-                if is_allowed {
-                    let what = "TRYAGAIN too many large commands are arriving at once";
-                    refuse(session, out, what);
-                    return Some(used);
-                }
+                session.input.skip = Some(skip);
                 let what = format!(
                     "ERR request too large: a value may have at most {value_max} bytes (`value-size-max`), and a request \
                      {total_max} (`connection-bytes-max`)"
@@ -265,7 +384,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                 return Some(used);
             }
             Parsed::Broken(what) => {
-                session.reply(out, |reply| reply.error(what));
+                session.reply(out, |reply| reply.error(&protocol_error(what, bytes, ranges)));
                 session.is_closing = true;
                 return None;
             }
@@ -298,15 +417,13 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         if !self.is_admitted(session) {
             return refuse(session, out, connection::LOG_IN);
         }
-        if let Some(transaction) = &mut session.transaction {
-            transaction.commands.push(arguments.to_owned());
-            session.reply(out, |reply| reply.simple("QUEUED"));
-            return Begun::Yes;
+        if session.transaction.is_some() {
+            return queue_command(session, arguments, out);
         }
         if matches!(command.verb, Verb::Flushdb | Verb::Flushall) {
             return self.flush(session, command, arguments, out);
         }
-        let namespace = match self.database(session) {
+        let namespace = match self.database(session, session.client.database) {
             Ok(Some(namespace)) => namespace,
             Ok(None) => return Begun::Later,
             Err(what) => return refuse(session, out, &what.to_string()),
@@ -334,7 +451,9 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
     #[inline]
     fn may_read(&self, session: &mut RedisSession, out: &[u8]) -> bool {
         let unsent = session.unsent(session.output.in_flight + out.len());
-        session.output.try_read(&self.connections.budget, unsent)
+        // The connections that have the memory for replies may be waiting for this one.
+        (session.input.has_overdraft() && unsent.bytes + unsent.commands == 0)
+            || session.output.try_read(&self.connections.budget, unsent)
     }
 
     /// Begins a command on one key.
@@ -350,56 +469,54 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         let key = arguments.get(usize::try_from(command.first).unwrap_or(1));
         let token = self.token(namespace, key);
         let is_alone = self.cx.network.topology.is_alone();
-        if command.verb == Verb::Get {
-            if !session.admits(token, Access::Read, is_alone) || !self.may_read(session, out) {
+        if command.verb == Verb::Get && session.admits(token, Access::Read, is_alone) {
+            if !self.may_read(session, out) {
                 return Begun::Later;
             }
             let place = session.enter(Step::Get { is_loose: false }, token, Access::Read);
             let get = get(namespace, token, key, OperationFlags::NO_CONTEXT);
-            self.redis_begin(connection, session, place, &Operation::Get(get), out);
+            self.redis_get(connection, session, place, get, out);
             return Begun::Yes;
         }
-        let set = match command.verb {
-            Verb::Set => SetOptions::parse(&arguments, self.cx.wall.as_millis()).ok(),
-            Verb::Setnx | Verb::Msetnx => {
-                Some(SetOptions { if_absent: true, ..SetOptions::default() })
-            }
-            _ => None,
-        };
-        // Everything else depends on the old value.
-        let set = set.filter(|it| !it.if_present && !it.gets && !it.keeps_ttl);
-        let size_max = self.cx.server_info.welcome.limits.value_size_max as usize;
-        if let Some(options) = set.filter(|_| arguments.get(2).len() <= size_max) {
-            let (access, step, condition) = match options.if_absent {
-                false => (Access::Write, Step::Set, Condition::Always),
-                true => {
-                    let is_number = command.verb != Verb::Set;
-                    (Access::Change, Step::SetIfAbsent { is_number }, Condition::IfAbsent)
-                }
-            };
-            if !session.admits(token, access, is_alone)
-                || !session.try_write(arguments.get(2).len())
-            {
+        let plain = plain_set(command.verb, arguments, self.cx.wall.as_millis());
+        let set = plain.filter(|(options, _)| !options.if_absent).map(|(options, at)| BlindSet {
+            namespace,
+            key,
+            value: arguments.get(at),
+            expiry_ms: options.expiry_ms,
+        });
+        if let Some(set) = set
+            && !route::needs_consensus(self.cx, &set)
+            && session.admits(token, Access::Write, is_alone)
+        {
+            if !session.try_write(&self.connections.redis.memory, set.value.len()) {
                 return Begun::Later;
             }
-            let place = session.enter(step, token, access);
-            let (value, ttl) =
-                (Value::Whole(arguments.get(2)), options.expiry_ms.map_or(Ttl::Default, Ttl::At));
-            let options = WriteOptions { condition, ..WriteOptions::default() };
-            let put = Put { token, namespace, key, value, ttl, options };
-            self.redis_begin(connection, session, place, &Operation::Put(put), out);
+            let place = session.enter(Step::Set, token, Access::Write);
+            self.redis_set(connection, session, place, token, set, out);
             return Begun::Yes;
         }
+        if command.writes()
+            && plain.is_none()
+            && let Err(what) = authorize_read(self.cx, session, namespace)
+        {
+            return refuse(session, out, &what.to_string());
+        }
         let access = if command.writes() { Access::Change } else { Access::Read };
-        if !session.admits(token, access, is_alone)
-            || (access == Access::Read && !self.may_read(session, out))
+        let size = arguments.iter().map(<[u8]>::len).sum();
+        if (returns_data(command.verb, arguments) && !self.may_read(session, out))
+            || !session.has_room_for_change(&self.connections.redis.memory, token, access, size)
         {
             return Begun::Later;
         }
-        let commands = vec![(command.verb, arguments.to_owned())];
-        let change = Change { key: key.to_vec(), commands, ..Change::default() };
-        let place = session.enter(Step::Change(Box::new(change)), token, access);
-        session.ready.push(place);
+        let change = set.map_or_else(
+            || {
+                let change = Change::new(namespace, key, session.client.is_resp3);
+                change.with(command.verb, arguments.to_owned())
+            },
+            Change::set,
+        );
+        session.enter_change(token, change);
         Begun::Yes
     }
 
@@ -428,6 +545,9 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             }
             return self.on_key(connection, session, namespace, command, arguments, out);
         }
+        if count == 2 && verb != Verb::Mget {
+            return self.on_key(connection, session, namespace, command, arguments, out);
+        }
         if count > KEYS_MAX {
             let what =
                 format!("ERR too many arguments: the limit is {KEYS_MAX}; split the command");
@@ -439,6 +559,11 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             Verb::Mset => (Access::Write, Shape::AllOk),
             _ => (Access::Change, Shape::Sum),
         };
+        if access == Access::Change
+            && let Err(what) = authorize_read(self.cx, session, namespace)
+        {
+            return refuse(session, out, &what.to_string());
+        }
         let is_alone = self.cx.network.topology.is_alone();
         let mut keys: Vec<(usize, Token)> =
             command.keys(count).map(|at| (at, self.token(namespace, arguments.get(at)))).collect();
@@ -449,77 +574,97 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             keys.dedup_by_key(|(at, _)| arguments.get(*at));
             written_bytes = keys.iter().map(|(at, _)| arguments.get(at + 1).len()).sum();
         }
-        if !keys.iter().all(|(_, token)| session.admits(*token, access, is_alone)) {
-            return Begun::Later;
-        }
-        // The others are begun one after the other.
-        let is_short = keys.len() <= OPERATIONS_MAX as usize && written_bytes <= WRITTEN_BYTES_MAX;
-        if (is_short && !session.try_write(written_bytes))
+        let set = |at: usize| {
+            let (key, value) = (arguments.get(at), arguments.get(at + 1));
+            BlindSet { namespace, key, value, expiry_ms: None }
+        };
+        // The operations of any other command are changes, which begin one after the other.
+        let is_direct = keys.len() <= OPERATIONS_MAX as usize
+            && written_bytes <= WRITTEN_BYTES_MAX
+            && (verb == Verb::Mget
+                || (verb == Verb::Mset && !route::needs_consensus(self.cx, &set(1))));
+        let access = if access == Access::Write && !is_direct { Access::Change } else { access };
+        if !keys.iter().all(|(_, token)| session.admits(*token, access, is_alone))
             || (verb == Verb::Mget && !self.may_read(session, out))
+            || !session.try_write(&self.connections.redis.memory, written_bytes)
         {
             return Begun::Later;
         }
+        let is_resp3 = session.client.is_resp3;
         let step = |at: usize| match verb {
-            Verb::Mget if is_short => Step::Get { is_loose: true },
-            Verb::Mset if is_short => Step::Set,
-            Verb::Mset => {
-                Step::Change(Box::new(Change::set(arguments.get(at), arguments.get(at + 1))))
-            }
+            Verb::Mget if is_direct => Step::Get { is_loose: true },
+            Verb::Mset if is_direct => Step::Set,
+            Verb::Mset => Step::Change(ChangeStep::new(Change::set(set(at)))),
             _ => {
                 // Of its own key only: a copy of all keys for each would take a command's square of memory.
                 let mut own = OwnedArguments::default();
                 own.push(arguments.get(0));
                 own.push(arguments.get(at));
-                let commands = vec![(verb, own)];
-                Step::Change(Box::new(Change {
-                    key: arguments.get(at).to_vec(),
-                    commands,
-                    ..Change::default()
-                }))
+                let change = Change::new(namespace, arguments.get(at), is_resp3);
+                Step::Change(ChangeStep::new(change.with(verb, own)))
             }
         };
         let operations = keys.iter().map(|(at, token)| (step(*at), *token, access));
         let slot = session.enter_all(shape, operations);
         for (part, (at, token)) in (0u32..).zip(keys) {
-            let (place, key) = (RedisOperationId { slot, part }, arguments.get(at));
-            let operation = match verb {
-                Verb::Mget if is_short => {
-                    Operation::Get(get(namespace, token, key, OperationFlags::NO_CONTEXT))
+            let place = RedisOperationId { slot, part };
+            match verb {
+                Verb::Mget if is_direct => {
+                    let get = get(namespace, token, arguments.get(at), OperationFlags::NO_CONTEXT);
+                    self.redis_get(connection, session, place, get, out);
                 }
-                Verb::Mset if is_short => {
-                    let options = WriteOptions::default();
-                    let (value, ttl) = (Value::Whole(arguments.get(at + 1)), Ttl::Default);
-                    Operation::Put(Put { token, namespace, key, value, ttl, options })
+                Verb::Mset if is_direct => {
+                    self.redis_set(connection, session, place, token, set(at), out);
                 }
                 _ => {
+                    session.track(place);
                     session.ready.push(place);
-                    continue;
                 }
-            };
-            self.redis_begin(connection, session, place, &operation, out);
+            }
         }
         Begun::Yes
     }
 
-    /// Begins an operation whose answer completes it.
+    /// Begins the read of an authorized GET or MGET.
     #[inline]
-    fn redis_begin(
+    fn redis_get(
         &mut self,
         connection: ConnectionKey,
         session: &mut RedisSession,
         place: RedisOperationId,
-        operation: &Operation<'_>,
+        get: Get<'_>,
         out: &mut Vec<u8>,
     ) {
         let (moment, deadline) = (ReplyContext::of(self.cx), self.deadline());
         session.under_way += 1;
-        let admitted = admit(self.cx, session.client.user.as_ref(), Action::Operation(operation));
-        if let Err(denial) = admitted {
-            return session.answered(place, &Answer::Failure(denial.failure()), out, moment);
-        }
+        self.cx.admission.took();
         let mut answer = |answer: &Answer<'_>| session.answered(place, answer, out, moment);
         let target = Target::Redis(&mut answer, connection, place);
-        self.requests().route_via_first_replica(target, deadline, operation);
+        self.requests().route(target, deadline, &Operation::Get(get));
+        session.track(place);
+    }
+
+    /// Begins the write of an authorized SET or MSET.
+    #[inline]
+    fn redis_set(
+        &mut self,
+        connection: ConnectionKey,
+        session: &mut RedisSession,
+        place: RedisOperationId,
+        token: Token,
+        set: BlindSet<'_>,
+        out: &mut Vec<u8>,
+    ) {
+        let (moment, deadline) = (ReplyContext::of(self.cx), self.deadline());
+        session.under_way += 1;
+        self.cx.admission.took();
+        let mut answer = |answer: &Answer<'_>| session.answered(place, answer, out, moment);
+        if set.value.len() > moment.size_max {
+            let what = "string exceeds maximum allowed size (value-size-max)";
+            return answer(&Answer::Failure(Failure::new(Status::TOO_BIG, what)));
+        }
+        route::set(&mut self.requests(), (connection, place), deadline, token, set, answer);
+        session.track(place);
     }
 
     /// Does the next step of an operation that has several.
@@ -537,81 +682,121 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         let user = session.client.user.as_ref();
         // The answer, if there is one already.
         let mut answer = None;
-        let admitted = match &mut step {
+        let mut take = |found: &Answer<'_>| answer = Some(found.to_bytes());
+        let mut begin = |handler: &mut Self, operation: &Operation<'_>| {
+            admit(handler.cx, user, Action::Operation(operation)).map_err(Denial::failure)?;
+            let target = Target::Redis(&mut take, connection, place);
+            handler.requests().route_via_first_replica(target, deadline, operation);
+            Ok::<(), Failure<'static>>(())
+        };
+        let mut is_absent = false;
+        let begun = match &mut step {
             Step::Walk(walk) => {
                 let scan = walk.scan();
                 admit(self.cx, user, Action::Scan(scan.namespace))
                     .map(|()| self.requests().route_scan(origin, deadline, &scan))
+                    .map_err(Denial::failure)
             }
             Step::Create(command) | Step::Flush(command) => {
-                admit(self.cx, user, Action::Command(command)).map(|()| {
-                    self.requests().route_command(origin, deadline, Ok((**command).clone()))
-                })
+                admit(self.cx, user, Action::Command(command))
+                    .map(|()| {
+                        self.requests().route_command(origin, deadline, Ok((**command).clone()))
+                    })
+                    .map_err(Denial::failure)
             }
-            Step::Change(change) => {
-                self.change_step(connection, session, place, change, &mut answer)
+            Step::Change(step) if step.writes => {
+                self.cx.admission.took();
+                route::submit(&mut self.requests(), origin, deadline, step)
             }
-            step => {
-                if let Step::Transfer(transfer) = step {
-                    transfer.follow(self.known_database(session));
+            Step::Change(step) => {
+                let change = step.change.as_ref().expect("a read keeps its change");
+                let flags = OperationFlags::default()
+                    .with_if(change.watched.is_none(), OperationFlags::NO_CONTEXT)
+                    .with_if(!change.needs_value(), OperationFlags::VERSION_ONLY);
+                let token = self.token(change.namespace, &change.key);
+                let mut get = get(change.namespace, token, &change.key, flags);
+                if change.watched.is_some() {
+                    get.level = condition_level(self.cx, change.namespace);
                 }
-                // A WATCH has at least one key, and the other steps without a next operation are never ready.
-                let operation = step.operation().expect("a ready step has a next operation");
-                self.change_step(connection, session, place, &operation, &mut answer)
+                begin(self, &Operation::Get(get))
             }
+            Step::Watch { keys, at } | Step::Verify { keys, at } => {
+                let (key, database) = (&keys[*at].key, keys[*at].database);
+                match self.connections.redis.databases[usize::from(database)] {
+                    Some(namespace) => {
+                        let (token, flags) =
+                            (self.token(namespace, key), OperationFlags::VERSION_ONLY);
+                        let level = condition_level(self.cx, namespace);
+                        let get = Get { level, ..get(namespace, token, key, flags) };
+                        begin(self, &Operation::Get(get))
+                    }
+                    None => {
+                        is_absent = true;
+                        Ok(())
+                    }
+                }
+            }
+            Step::Transfer(transfer) => match self.known_database(session, session.client.database)
+            {
+                Some(namespace) => {
+                    transfer.follow(namespace);
+                    let operation = transfer.operation(self.cx, namespace);
+                    begin(self, &operation)
+                }
+                None => {
+                    let what = "the database was dropped during the command";
+                    Err(Failure::new(Status::UNAVAILABLE, what))
+                }
+            },
+            Step::Done | Step::Get { .. } | Step::Set => unreachable!("it has no next step"),
         };
         *session.step(place).expect("an unanswered operation keeps its slot") = step;
-        if let Err(denial) = admitted {
-            session.answered(
-                place,
-                &Answer::Failure(denial.failure()),
-                out,
-                ReplyContext::of(self.cx),
-            );
+        let moment = ReplyContext::of(self.cx);
+        if let Err(failure) = begun {
+            session.answered(place, &Answer::Failure(failure), out, moment);
+        } else if is_absent {
+            session.answered(place, &Answer::Read(ReadInfo::default(), &[]), out, moment);
         } else if let Some((status, body)) = answer {
-            let answer = Answer::Raw(status, Value::Whole(&body));
-            session.answered(place, &answer, out, ReplyContext::of(self.cx));
+            session.answered(place, &Answer::Raw(status, Value::Whole(&body)), out, moment);
         }
     }
 
-    /// The read or the write of a change. `at_once` gets the answer if there is one now.
-    fn change_step(
-        &mut self,
-        connection: ConnectionKey,
-        session: &RedisSession,
-        place: RedisOperationId,
-        change: &Change,
-        at_once: &mut Option<(Status, Vec<u8>)>,
-    ) -> Result<(), Denial> {
-        let Some(namespace) = self.known_database(session) else {
-            let what = "the database was dropped during the command";
-            let failure = Failure::new(Status::UNAVAILABLE, what);
-            *at_once = Some(Answer::Failure(failure).to_bytes());
-            return Ok(());
-        };
-        let (key, token) = (change.key.as_slice(), self.token(namespace, &change.key));
-        let operation = match &change.write {
-            None => {
-                let all = OperationFlags::NO_CONTEXT;
-                let flags = all.with_if(!change.needs_value(), OperationFlags::VERSION_ONLY);
-                Operation::Get(get(namespace, token, key, flags))
+    /// Checks the connections whose input waits for the client or for memory. Returns whether one has changed.
+    fn check_inputs(&mut self, wires: &mut dyn Wires) -> bool {
+        let RedisConnections { waiting, sessions, unblocked, memory, .. } =
+            &mut self.connections.redis;
+        for connection in waiting.iter() {
+            if let Some(session) = sessions.get_mut(*connection).filter(|it| it.under_way == 0) {
+                session.input.end_writes();
             }
-            Some(Write { value, ttl, condition }) => {
-                let options = WriteOptions { condition: *condition, ..WriteOptions::default() };
-                match value {
-                    Some(value) => {
-                        let (value, ttl) = (Value::Whole(value), *ttl);
-                        Operation::Put(Put { token, namespace, key, value, ttl, options })
-                    }
-                    None => Operation::Delete(Delete { token, namespace, key, options }),
-                }
+        }
+        let (now, options, mut worked) = (self.cx.now, &self.cx.server_info.options, false);
+        waiting.retain(|&connection| {
+            let Some(session) = sessions.get_mut(connection) else { return false };
+            let unsent = wires.unsent(connection);
+            let obstacle = session.obstacle(unsent);
+            let mut goes_on = session.input.retry_write(memory)
+                || (session.input.awaits_reader && unsent <= options.pause_bytes);
+            if let Some(error) = session.input.expire(now, obstacle, options) {
+                let reply = format!("-{error}\r\n").into_bytes();
+                session.replay.push_back(Replay::Reply(reply));
+                goes_on = true;
+            } else if session.input.is_abandoned && session.replay.is_empty() && unsent == 0 {
+                // The client has finished sending, because it reads.
+                goes_on |= !std::mem::replace(&mut session.is_closing, true);
             }
-        };
-        admit(self.cx, session.client.user.as_ref(), Action::Operation(&operation))?;
-        let mut answer = |answer: &Answer<'_>| *at_once = Some(answer.to_bytes());
-        let (target, deadline) = (Target::Redis(&mut answer, connection, place), self.deadline());
-        self.requests().route_via_first_replica(target, deadline, &operation);
-        Ok(())
+            if session.input.may_receive(memory, obstacle) && session.input.is_paused {
+                (session.input.is_paused, session.input.progress_at) = (false, now);
+                wires.resume(connection);
+                worked = true;
+            }
+            if goes_on {
+                unblocked.push(connection);
+            }
+            session.input.is_listed = session.input.needs_checks();
+            session.input.is_listed
+        });
+        worked
     }
 
     /// Gives back the memory of replies that were sent, and lets the reads go on that have waited longest.
@@ -638,27 +823,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
     /// Goes on with the connections that have something to do.
     pub(crate) fn resume(&mut self, wires: &mut dyn Wires) -> bool {
         self.pass_on_reply_memory(wires);
-        let redis = &mut self.connections.redis;
-        let mut worked = false;
-        let mut index = 0;
-        while index < redis.paused.len() {
-            let connection = redis.paused[index];
-            let session = redis.sessions.get_mut(connection);
-            let is_over = session.is_none_or(|session| {
-                let is_free = !session.is_blocked || session.input.len() < INPUT_BYTES_MAX;
-                let may_go_on =
-                    is_free && wires.unsent(connection) <= self.cx.server_info.options.pause_bytes;
-                session.is_paused &= !may_go_on;
-                may_go_on
-            });
-            if is_over {
-                worked = true;
-                wires.resume(connection);
-                redis.paused.swap_remove(index);
-            } else {
-                index += 1;
-            }
-        }
+        let mut worked = self.check_inputs(wires);
         for connection in std::mem::take(&mut self.connections.redis.unblocked) {
             // The connection may have been closed since it was listed.
             let Some(mut session) = self.connections.redis.sessions.take(connection) else {
@@ -669,12 +834,19 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             let out = wires.out(connection).unwrap_or(&mut nowhere);
             session.output.in_flight = unsent.saturating_sub(out.len());
             self.redis_work(connection, &mut session, &[], out);
-            if session.is_closing && session.is_idle() {
+            if session.is_over() {
                 wires.close(connection);
                 continue;
             }
             self.connections.redis.sessions.insert(connection, session);
         }
+        let mut finished = Vec::new();
+        worked |= queue::run(&mut self.requests(), &mut finished);
+        let mut clients = Clients { connections: &mut *self.connections, wires };
+        for change in finished {
+            change.deliver(|origin, answer| clients.answer(self.cx, origin, answer));
+        }
+        info::turn(self.cx, &mut self.connections.redis);
         worked
     }
 }
@@ -689,12 +861,17 @@ impl Clients<'_> {
         answer: &Answer<'_>,
     ) {
         let redis = &mut self.connections.redis;
+        if connection == QUEUES {
+            return redis.queues.answered(place, answer);
+        }
+        redis.under_way = redis.under_way.saturating_sub(1);
         // The connection may have been closed since the operation began.
         let Some(session) = redis.sessions.get_mut(connection) else { return };
         let mut nowhere = Vec::new();
         let out = self.wires.out(connection).unwrap_or(&mut nowhere);
         session.answered(place, answer, out, moment);
-        if session.has_work() {
+        // The answers to one connection often follow each other.
+        if session.has_work() && redis.unblocked.last() != Some(&connection) {
             redis.unblocked.push(connection);
         }
     }

@@ -36,8 +36,9 @@ use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
 use crate::context::Context;
-use crate::context::answer::{Answer, PeerRequest};
+use crate::context::answer::{Answer, Origin, PeerRequest};
 use crate::context::local::ResolvedOperation;
+use crate::context::mesh::REDIS_CHANGE;
 use crate::context::reply::Target;
 use crate::context::view::View;
 use crate::metadata::namespaces::{self, Availability, Mode, Namespace};
@@ -145,8 +146,17 @@ impl Replication {
         cx: &Context<D, R>,
         request: &Request<'_>,
     ) -> Option<Route> {
+        if is_conditional(request) { self.first_replica(cx, request.token()) } else { None }
+    }
+
+    /// The first replica of the token that answers, unless that is this node.
+    pub(crate) fn first_replica<D: Disk, R: Runtime>(
+        &self,
+        cx: &Context<D, R>,
+        token: Token,
+    ) -> Option<Route> {
         let topology = &cx.network.topology;
-        if topology.is_alone() || !is_conditional(request) {
+        if topology.is_alone() {
             return None;
         }
         let (own, health) = (topology.own(), self.operations.coordinator.health());
@@ -157,9 +167,25 @@ impl Replication {
                     && is_well()
                     && !health.is_silent(cx.now, **node))
         };
-        let partition = request.token().partition(cx.map.partition_bits());
+        let partition = token.partition(cx.map.partition_bits());
         let first = *topology.replicas(partition).iter().find(is_up)?;
         (first != own).then_some(Route { node: first, partition })
+    }
+
+    /// Sends an encoded Redis change to a replica of its key.
+    ///
+    /// # Errors
+    /// The origin, if nothing was sent.
+    pub(crate) fn forward_redis_change<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        to: Route,
+        deadline: Instant,
+        body: Vec<u8>,
+        origin: Origin,
+    ) -> Result<(), Origin> {
+        let request = ForwardRequest { opcode: REDIS_CHANGE, hops: 0, body };
+        self.forwards.forward(cx, to, request, deadline, origin)
     }
 
     /// Lets a replica of the key coordinate the request.

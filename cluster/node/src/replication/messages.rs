@@ -19,6 +19,7 @@ use annulus_net::wire::status::Status;
 
 use crate::context::answer::{Answer, Origin, PeerRequest, Responder};
 use crate::context::links::Lane;
+use crate::context::mesh::REDIS_CHANGE;
 use crate::context::view::View;
 use crate::context::{Context, Peer};
 use crate::replication::Replication;
@@ -340,6 +341,14 @@ impl Replication {
                     }
                     Err(refusal) => refusal.into(),
                 }
+            }
+            Some(REDIS_CHANGE) => {
+                let token = Reader::new(body).u64().map(Token);
+                if may_wait && token.is_ok_and(|token| self.is_forward_early(cx, token)) {
+                    return Some(Early::of(message));
+                }
+                clients.queue_redis_change(cx, origin, deadline, body);
+                return None;
             }
             Some(Opcode::Admin) => {
                 self.commands().serve_member(cx, origin, from, body, clients);

@@ -69,7 +69,7 @@ impl Connections {
             next_batch: 0,
             gate,
             keeps_order: true,
-            redis: RedisConnections::default(),
+            redis: RedisConnections::new(message_memory),
         }
     }
 

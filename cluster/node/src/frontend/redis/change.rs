@@ -1,143 +1,270 @@
-//! A change: read one key, compute, write if it is still of that version, else again. Counters, APPEND, EXPIRE, hashes
-//! and transactions on one key are all changes.
+//! A change: the commands that are applied to one key as a unit. Counters, APPEND, EXPIRE, hash commands and
+//! transactions on one key are all changes.
 //!
-//! Invariant: the value that was read is the one that is replaced, so no other client's write is lost. A transaction on
-//! one key is one write.
+//! A change that writes is executed by the queue of its key (`queue.rs`). One that only reads is applied to the
+//! result of a read by its own connection.
+//!
+//! Invariant: [`Change::apply`] has no effect besides the entry and the reply, so a change can be applied again to a
+//! newer value.
 
-use annulus_net::redis::change::{Call, apply};
+use annulus_engine::disk::Disk;
+use annulus_engine::model::{NamespaceId, Timestamp};
+use annulus_engine::runtime::Runtime;
+use annulus_net::redis::change::{Call, Entry, apply};
+use annulus_net::redis::expiry::to_unix_ms;
 use annulus_net::redis::reply::Reply;
-use annulus_net::redis::request::OwnedArguments;
-use annulus_net::redis::table::Verb;
-use annulus_net::wire::fields::{Condition, Ttl, Version};
+use annulus_net::redis::request::{Arguments, OwnedArguments};
+use annulus_net::redis::table::{COMMANDS, Verb};
+use annulus_net::wire::codec::size_u32;
+use annulus_net::wire::fields::Version;
+use annulus_net::wire::response::{ReadInfo, ValueRef};
 
-use crate::context::answer::Answer;
-use crate::frontend::redis::session::{ReplyContext, entry_of, error_of};
+use crate::context::Context;
 
-/// What to write after the read.
-#[derive(Debug)]
-pub(crate) struct Write {
-    /// `None` deletes the key.
-    pub(crate) value: Option<Vec<u8>>,
-    pub(crate) ttl: Ttl,
-    pub(crate) condition: Condition,
+/// Most bytes of one reply, which is held in memory as a whole.
+pub(super) const REPLY_BYTES_MAX: usize = 32 << 20;
+/// Most pipelined commands that are combined in one change.
+const COMBINED_MAX: usize = 256;
+
+/// What commands need besides their key.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ReplyContext {
+    /// In milliseconds since 2024-01-01.
+    pub(crate) now_ms: u64,
+    pub(crate) random: u64,
+    pub(crate) size_max: usize,
+}
+
+impl ReplyContext {
+    pub(crate) fn of<D: Disk, R: Runtime>(cx: &Context<D, R>) -> ReplyContext {
+        ReplyContext {
+            now_ms: cx.wall.as_millis(),
+            random: cx.now.0 ^ cx.wall.0.rotate_left(32),
+            size_max: cx.server_info.welcome.limits.value_size_max as usize,
+        }
+    }
+}
+
+/// A write that does not depend on the old value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct BlindSet<'a> {
+    pub(super) namespace: NamespaceId,
+    pub(super) key: &'a [u8],
+    pub(super) value: &'a [u8],
+    /// In milliseconds since 2024-01-01; `None` for the default of the namespace.
+    pub(super) expiry_ms: Option<u64>,
+}
+
+/// How the replies of a change's commands are joined.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Framing {
+    /// One after the other.
+    #[default]
+    Plain = 0,
+    /// As the reply to EXEC.
+    Transaction = 1,
+    /// Each after its size in 4 bytes, for a transaction that has other commands between them. There are none if a
+    /// watched key has changed.
+    Sized = 2,
 }
 
 /// See the module.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Change {
-    pub(crate) key: Vec<u8>,
-    pub(crate) commands: Vec<(Verb, OwnedArguments)>,
-    /// Whether the replies are those of a transaction.
-    pub(crate) is_transaction: bool,
-    /// The version that the key must have, if a client watches it; the default: it must be absent.
-    pub(crate) watched: Option<Version>,
-    /// Whether it needs the value in any case.
-    pub(crate) takes_all: bool,
-    /// The write that is next, or under way.
-    pub(crate) write: Option<Write>,
-    /// The reply, once the write is done.
-    pub(crate) result: Vec<u8>,
+    pub(super) namespace: NamespaceId,
+    pub(super) key: Vec<u8>,
+    pub(super) commands: Vec<(Verb, OwnedArguments)>,
+    pub(super) framing: Framing,
+    pub(super) is_resp3: bool,
+    /// Whether it is a [`BlindSet`].
+    pub(super) is_blind: bool,
+    /// The result of [`version_of`] when the client began to watch the key.
+    pub(super) watched: Option<Version>,
 }
 
 impl Change {
-    /// A write that depends on nothing.
-    pub(crate) fn set(key: &[u8], value: &[u8]) -> Change {
-        let (value, ttl) = (Some(value.to_vec()), Ttl::Default);
-        let write = Some(Write { value, ttl, condition: Condition::Always });
-        Change { key: key.to_vec(), write, result: b"+OK\r\n".to_vec(), ..Change::default() }
+    /// A change without commands.
+    pub(super) fn new(namespace: NamespaceId, key: &[u8], is_resp3: bool) -> Change {
+        Change {
+            namespace,
+            key: key.to_vec(),
+            commands: Vec::new(),
+            framing: Framing::Plain,
+            is_resp3,
+            is_blind: false,
+            watched: None,
+        }
     }
 
-    /// Whether the next answer is that of a read.
-    pub(crate) fn is_reading(&self) -> bool {
-        self.write.is_none()
+    pub(super) fn with(mut self, verb: Verb, arguments: OwnedArguments) -> Change {
+        self.commands.push((verb, arguments));
+        self
     }
 
-    /// Size of the value that its next step writes.
-    pub(super) fn written_bytes(&self) -> usize {
-        self.write.as_ref().and_then(|write| write.value.as_ref()).map_or(0, Vec::len)
+    pub(super) fn set(set: BlindSet<'_>) -> Change {
+        let mut arguments = OwnedArguments::default();
+        [&b"SET"[..], set.key, set.value].iter().for_each(|argument| arguments.push(argument));
+        if let Some(expiry_ms) = set.expiry_ms {
+            arguments.push(b"PXAT");
+            arguments.push(to_unix_ms(expiry_ms).to_string().as_bytes());
+        }
+        let change = Change::new(set.namespace, set.key, false).with(Verb::Set, arguments);
+        Change { is_blind: true, ..change }
     }
 
-    /// Whether it needs the value, and not only whether there is one, until when.
-    pub(crate) fn needs_value(&self) -> bool {
-        self.takes_all
-            || self.commands.iter().any(|(verb, _)| {
-                !matches!(
-                    verb,
-                    Verb::Del
-                        | Verb::Unlink
-                        | Verb::Exists
-                        | Verb::Touch
-                        | Verb::Ttl
-                        | Verb::Pttl
-                        | Verb::Expiretime
-                        | Verb::Pexpiretime
-                )
-            })
+    pub(super) fn writes(&self) -> bool {
+        self.commands.iter().any(|(verb, _)| COMMANDS[*verb as usize].writes())
     }
 
-    /// Takes an answer. Returns whether the change is complete, with its reply.
-    pub(super) fn take(
-        &mut self,
-        answer: &Answer<'_>,
-        reply: &mut Reply<'_>,
+    /// Bytes of its key and arguments.
+    pub(super) fn size(&self) -> usize {
+        self.key.len() + self.commands.iter().map(|(_, it)| it.size()).sum::<usize>()
+    }
+
+    /// Whether it needs the value, and not only whether there is one and when it expires.
+    pub(super) fn needs_value(&self) -> bool {
+        self.commands.iter().any(|(verb, _)| {
+            !matches!(
+                verb,
+                Verb::Del
+                    | Verb::Unlink
+                    | Verb::Exists
+                    | Verb::Touch
+                    | Verb::Ttl
+                    | Verb::Pttl
+                    | Verb::Expiretime
+                    | Verb::Pexpiretime
+            )
+        })
+    }
+
+    /// Whether the next change of the same connection can be made a part of this one.
+    pub(super) fn can_combine(&self, next: &Change) -> bool {
+        let is_simple = |it: &Change| {
+            it.framing == Framing::Plain && it.commands.iter().all(|it| has_short_reply(it.0))
+        };
+        (self.namespace, &self.key) == (next.namespace, &next.key)
+            && self.commands.len() < COMBINED_MAX
+            && is_simple(self)
+            && is_simple(next)
+    }
+
+    /// Applies the commands and appends their replies to `out`. `version` is the [`version_of`] the read that
+    /// `entry` comes from. `default_ttl_ms` is that of the namespace, 0 for none.
+    pub(super) fn apply(
+        &self,
+        entry: &mut Entry,
+        version: Version,
         moment: ReplyContext,
-    ) -> bool {
-        match answer {
-            Answer::Read(_, values) => {
-                let (mut entry, version) = entry_of(values);
-                if self.watched.is_some_and(|watched| watched != version.unwrap_or_default()) {
-                    reply.null_array();
-                    return true;
-                }
-                self.result.clear();
-                let inner = &mut Reply { out: &mut self.result, is_resp3: reply.is_resp3 };
-                if self.is_transaction {
-                    inner.array(self.commands.len());
-                }
-                for (verb, arguments) in &self.commands {
-                    let ReplyContext { now_ms, random, size_max } = moment;
-                    let arguments = arguments.as_ref();
-                    apply(
-                        *verb,
-                        &mut entry,
-                        Call { arguments, now_ms, chance: random, size_max, reply: inner },
-                    );
-                }
-                if !entry.is_changed {
-                    reply.out.append(&mut self.result);
-                    return true;
-                }
-                let ttl = match (entry.has_default_expiry, entry.expiry_ms) {
-                    (true, _) => Ttl::Default,
-                    (false, 0) => Ttl::Never,
-                    (false, moment) => Ttl::At(moment),
-                };
-                let condition = version.map_or(Condition::IfAbsent, Condition::IfVersion);
-                let value = entry.into_stored();
-                if value.is_none() && version.is_none() {
-                    reply.out.append(&mut self.result);
-                    return true;
-                }
-                self.write = Some(Write { value, ttl, condition });
-                false
+        default_ttl_ms: u64,
+        out: &mut Vec<u8>,
+    ) {
+        let (begin, reply) = (out.len(), &mut Reply { out, is_resp3: self.is_resp3 });
+        if self.watched.is_some_and(|watched| entry.is_changed || watched != version) {
+            if self.framing != Framing::Sized {
+                reply.null_array();
             }
-            Answer::Written(_) => {
-                reply.out.append(&mut self.result);
-                true
+            return;
+        }
+        if self.framing == Framing::Transaction {
+            reply.array(self.commands.len());
+        }
+        let ReplyContext { now_ms, random, size_max } = moment;
+        for (verb, arguments) in &self.commands {
+            let arguments = arguments.as_ref();
+            if self.framing == Framing::Sized {
+                reply.out.extend_from_slice(&[0; 4]);
             }
-            // Somebody else has written meanwhile: again, with that value.
-            Answer::ConditionFalse(_) => {
-                self.write = None;
-                false
+            let (start, mut repeats) = (reply.out.len(), 1);
+            // Outside of a transaction, each key of MGET is a change of its own.
+            if *verb == Verb::Mget && self.framing != Framing::Plain {
+                repeats = arguments.len() - 1;
+                reply.array(repeats);
             }
-            Answer::Failure(failure) => {
-                reply.error(&error_of(failure));
-                true
+            for _ in 0..repeats {
+                apply(*verb, entry, Call { arguments, now_ms, chance: random, size_max, reply });
+                if reply.out.len() - begin > REPLY_BYTES_MAX {
+                    reply.out.truncate(start);
+                    reply.error("ERR the command was executed, but the reply would exceed 32 MiB");
+                    break;
+                }
             }
-            Answer::Raw(..) => {
-                reply.error("ERR unexpected response from another shard or node");
-                true
+            if std::mem::take(&mut entry.has_default_expiry) && default_ttl_ms > 0 {
+                entry.expiry_ms = now_ms + default_ttl_ms;
+            }
+            if self.framing == Framing::Sized {
+                let size = size_u32(reply.out.len() - start);
+                reply.out[start - 4..start].copy_from_slice(&size.to_le_bytes());
             }
         }
+    }
+}
+
+/// Whether the reply to a command may be as long as a value.
+pub(super) fn returns_data(verb: Verb, arguments: Arguments<'_>) -> bool {
+    match verb {
+        Verb::Getdel | Verb::Getex | Verb::Getset => true,
+        Verb::Set => arguments.from(3).iter().any(|option| option.eq_ignore_ascii_case(b"get")),
+        _ => !COMMANDS[verb as usize].writes(),
+    }
+}
+
+/// Whether a command writes and replies with a number or a status.
+fn has_short_reply(verb: Verb) -> bool {
+    matches!(
+        verb,
+        Verb::Append
+            | Verb::Decr
+            | Verb::Decrby
+            | Verb::Expire
+            | Verb::Expireat
+            | Verb::Hincrby
+            | Verb::Hincrbyfloat
+            | Verb::Hmset
+            | Verb::Hset
+            | Verb::Hsetnx
+            | Verb::Incr
+            | Verb::Incrby
+            | Verb::Incrbyfloat
+            | Verb::Persist
+            | Verb::Pexpire
+            | Verb::Pexpireat
+            | Verb::Setbit
+            | Verb::Setrange
+    )
+}
+
+/// Identifies the state of a key that a read has found. An absent key has the timestamp of its deletion or of its
+/// expired value, so that WATCH notices a key that was created and deleted. The read must request a context.
+pub(super) fn version_of(info: &ReadInfo<'_>, values: &[ValueRef<'_>]) -> Version {
+    if let Some(value) = values.first() {
+        return value.version;
+    }
+    // The timestamp follows the format and the epoch of the context.
+    let bytes = info.context.get(2..).and_then(<[u8]>::first_chunk::<8>);
+    let timestamp = Timestamp(bytes.map_or(0, |bytes| u64::from_le_bytes(*bytes)));
+    Version { timestamp, ..Version::default() }
+}
+
+/// The value that a read has found.
+pub(super) fn entry_of(values: &[ValueRef<'_>]) -> Entry {
+    let stored = |found: &ValueRef<'_>| Entry::stored(found.value.to_vec(), found.expiry_ms);
+    values.first().map(stored).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_engine::model::Token;
+    use annulus_engine::model::causality::ContextSecret;
+    use annulus_engine::model::context::version_context;
+
+    use super::*;
+
+    #[test]
+    fn absent_key_has_the_timestamp_of_its_context() {
+        let deleted = Timestamp(0x0102_0304_0506_0708);
+        let context = &version_context(ContextSecret([1, 2]), NamespaceId(8), Token(9), deleted);
+        let info = ReadInfo { context, ..ReadInfo::default() };
+        assert_eq!(version_of(&info, &[]).timestamp, deleted);
     }
 }

@@ -2,32 +2,33 @@
 //!
 //! Invariant: what is not offered is refused by name, and a setting is accepted only if it changes nothing.
 
-use std::fmt::Write as _;
-
 use annulus_cluster::NodeId;
 use annulus_cluster::coordinator::PeerStatus;
 use annulus_engine::disk::Disk;
+use annulus_engine::model::NamespaceId;
 use annulus_engine::runtime::Runtime;
 use annulus_net::login::{Login, SECRET_SIZE};
 use annulus_net::redis::glob;
 use annulus_net::redis::number::parse_integer;
 use annulus_net::redis::reply::Reply;
-use annulus_net::redis::request::Arguments;
-use annulus_net::redis::table::{self, COMMANDS, Class, Command, Verb};
+use annulus_net::redis::request::{Arguments, OwnedArguments};
+use annulus_net::redis::table::{self, COMMANDS, Command, Verb};
+use annulus_net::wire::fields::Version;
 use annulus_net::wire::hello::Node;
 use annulus_net::{address, hex};
 
 use crate::frontend::access::{RedisRule, redis_rule};
-use crate::frontend::redis::change::Change;
+use crate::frontend::redis::change::{Change, Framing, returns_data};
 use crate::frontend::redis::cluster::{self, Member};
 use crate::frontend::redis::database::DATABASES;
-use crate::frontend::redis::permissions::{authorize, is_permitted_on_cluster};
-use crate::frontend::redis::session::{Access, RedisSession, Step, Transaction};
-use crate::frontend::redis::{Begun, RedisHandler, check_key};
-use crate::metadata::users::cluster_right;
+use crate::frontend::redis::error::CommandError;
+use crate::frontend::redis::info::{self, VERSION};
+use crate::frontend::redis::permissions::{authorize, authorize_read};
+use crate::frontend::redis::session::{Access, RedisSession};
+use crate::frontend::redis::step::{ChangeStep, Step};
+use crate::frontend::redis::transaction::{Plan, Replay, Transaction, Watched};
+use crate::frontend::redis::{Begun, RedisHandler, check_key, queue_command};
 
-/// The version that clients see: below 6 they would leave out RESP3.
-const VERSION: &str = "7.2.4";
 pub(super) const LOG_IN: &str = "NOAUTH Authentication required.";
 const WRONG: &str = "WRONGPASS invalid username-password pair or user is disabled.";
 /// The only subscription: a client of .NET waits for it, and nothing is ever published there.
@@ -53,10 +54,11 @@ fn is(argument: &[u8], word: &str) -> bool {
     argument.eq_ignore_ascii_case(word.as_bytes())
 }
 
-/// Whether a command with this many arguments can be part of a [`Change`] of one key.
-fn has_one_key(command: &Command, count: usize) -> bool {
-    let takes_list = matches!(command.verb, Verb::Del | Verb::Unlink | Verb::Exists | Verb::Touch);
-    matches!(command.class, Class::Key | Class::Read) || (takes_list && count == 2)
+/// Ends the transaction with an error as the reply to EXEC.
+fn discard(session: &mut RedisSession, out: &mut Vec<u8>, what: &str) -> Begun {
+    (session.transaction, session.watched) = (None, Vec::new());
+    session.reply(out, |reply| reply.error(what));
+    Begun::Yes
 }
 
 fn unknown_part(arguments: &Arguments<'_>) -> String {
@@ -174,12 +176,12 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             verb,
             Verb::Exec | Verb::Discard | Verb::Multi | Verb::Watch | Verb::Quit | Verb::Reset
         );
-        if let Some(transaction) = session.transaction.as_mut().filter(|_| !is_of_transaction) {
-            transaction.commands.push(arguments.to_owned());
-            session.reply(out, |reply| reply.simple("QUEUED"));
-            return Begun::Yes;
+        if session.transaction.is_some() && !is_of_transaction {
+            return queue_command(session, arguments, out);
         }
         let result = match verb {
+            // Commands under way belong to the old database, user and protocol version.
+            Verb::Auth | Verb::Hello | Verb::Reset if !session.is_idle() => return Begun::Later,
             Verb::Exec => return self.exec(session, out),
             Verb::Watch => return self.watch(session, arguments, out),
             Verb::Auth => self.auth(session, arguments).map(|()| "OK"),
@@ -212,8 +214,6 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                 session.is_closing = true;
                 return Begun::Yes;
             }
-            // Commands under way belong to the old database and user.
-            Verb::Reset if !session.is_idle() => return Begun::Later,
             Verb::Reset => {
                 let client = &mut session.client;
                 (client.is_resp3, client.database, client.user) = (false, 0, None);
@@ -270,17 +270,11 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         if !session.is_idle() || !session.ready.is_empty() || self.awaits_schema(session) {
             return Begun::Later;
         }
-        if self.known_database(session).is_none() {
-            // An empty database: the keys are absent.
-            let absent = arguments.from(1).iter().map(|key| (key.to_vec(), Default::default()));
-            session.watched.extend(absent);
-            session.reply(out, |reply| reply.simple("OK"));
-            return Begun::Yes;
-        }
-        let keys = arguments.from(1).iter().map(<[u8]>::to_vec).collect();
+        let (database, version) = (session.client.database, Version::default());
+        let keys =
+            arguments.from(1).iter().map(|it| Watched { database, key: it.to_vec(), version });
         // A later UNWATCH, DISCARD or write of this connection must not overtake the reads.
-        let place = session.enter_alone(Step::Watch { keys, found: Vec::new() });
-        session.ready.push(place);
+        session.enter_alone(Step::Watch { keys: keys.collect(), at: 0 });
         Begun::Yes
     }
 
@@ -289,89 +283,104 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             session.reply(out, |reply| reply.error("ERR EXEC without MULTI"));
             return Begun::Yes;
         };
-        if transaction.is_broken {
+        if transaction.is_answered {
             (session.transaction, session.watched) = (None, Vec::new());
-            let what = "EXECABORT Transaction discarded because of previous errors.";
-            session.reply(out, |reply| reply.error(what));
             return Begun::Yes;
         }
-        // All of it follows what was sent before.
-        if !session.is_idle() {
+        if transaction.is_broken {
+            return discard(
+                session,
+                out,
+                "EXECABORT Transaction discarded because of previous errors.",
+            );
+        }
+        let size = transaction.commands.iter().map(OwnedArguments::size).sum();
+        let plan = transaction.plan(session.client.database, !session.client.is_of_cluster);
+        let is_own = |it: &Watched| {
+            plan.key
+                .as_ref()
+                .is_some_and(|(database, key)| (it.database, &it.key) == (*database, key))
+        };
+        let database = plan.key.as_ref().map_or(session.client.database, |(database, _)| *database);
+        if plan.writes && session.watched.iter().any(|it| it.database == database && !is_own(it)) {
+            let what = "EXECABORT a transaction that writes after WATCH must watch and access one key only";
+            return discard(session, out, what);
+        }
+        // Only a transaction that is nothing but a change can run beside other commands.
+        let is_change = plan.key.is_some() && plan.accesses.iter().all(Option::is_some);
+        let has_others = !session.watched.iter().all(is_own);
+        if (has_others || !is_change) && (!session.is_idle() || self.awaits_schema(session)) {
             return Begun::Later;
         }
-        let commands = &transaction.commands;
-        let of_keys = commands.iter().filter_map(|owned| {
-            let arguments = owned.as_ref();
-            let command = table::find(arguments.get(0))?;
-            let key = arguments.get(usize::try_from(command.first).unwrap_or(1));
-            // An invalid key is refused when its command is executed separately.
-            let is_single = has_one_key(command, arguments.len()) && check_key(key).is_ok();
-            Some((is_single, key.to_vec(), command))
+        if has_others {
+            let keys = session.watched.extract_if(.., |it| !is_own(it)).collect();
+            session.enter_alone(Step::Verify { keys, at: 0 });
+            return Begun::Later;
+        }
+        let Some((_, key)) = &plan.key else {
+            let commands = session.transaction.take().map(|it| it.commands).unwrap_or_default();
+            session.reply(out, |reply| reply.array(commands.len()));
+            session.replay.extend(commands.into_iter().map(Replay::Command));
+            return Begun::Yes;
+        };
+        let namespace = match self.authorize_plan(session, database, &plan) {
+            Ok(Some(namespace)) => namespace,
+            Ok(None) => return Begun::Later,
+            Err(what) => return discard(session, out, &what.to_string()),
+        };
+        let (token, memory) = (self.token(namespace, key), &self.connections.redis.memory);
+        let access = if plan.writes { Access::Change } else { Access::Read };
+        let commands = session.transaction.iter().flat_map(|it| &it.commands);
+        let is_read = commands.zip(&plan.accesses).any(|(arguments, command)| {
+            command.is_some_and(|command| returns_data(command.verb, arguments.as_ref()))
         });
-        let of_keys: Vec<(bool, Vec<u8>, &Command)> = of_keys.collect();
-        let is_all = commands.len() == of_keys.len();
-        let first = of_keys.first().map(|(_, key, _)| key.clone()).unwrap_or_default();
-        let is_one_key = !of_keys.is_empty()
-            && is_all
-            && of_keys.iter().all(|(is_single, key, _)| *is_single && *key == first);
-        let writes = of_keys.iter().any(|(_, _, command)| command.writes());
-        if is_one_key || !session.watched.is_empty() {
-            let permitted = self.database(session).and_then(|found| {
-                let Some(namespace) = found else { return Ok(false) };
-                let mut checked = of_keys.iter().filter(|_| is_one_key);
-                checked.try_for_each(|(_, _, it)| authorize(self.cx, session, it, namespace))?;
-                Ok(true)
-            });
-            match permitted {
-                Ok(true) => {}
-                Ok(false) => return Begun::Later,
-                Err(what) => {
-                    (session.transaction, session.watched) = (None, Vec::new());
-                    session.reply(out, |reply| reply.error(&what.to_string()));
-                    return Begun::Yes;
+        if (is_read && !self.may_read(session, out))
+            || !session.has_room_for_change(memory, token, access, size)
+        {
+            return Begun::Later;
+        }
+        let mut change = Change::new(namespace, key, session.client.is_resp3);
+        change.framing = if is_change { Framing::Transaction } else { Framing::Sized };
+        change.watched = std::mem::take(&mut session.watched).first().map(|it| it.version);
+        let commands = session.transaction.take().map(|it| it.commands).unwrap_or_default();
+        let mut others = Vec::new();
+        for (arguments, command) in commands.into_iter().zip(&plan.accesses) {
+            match command {
+                Some(command) => {
+                    change.commands.push((command.verb, arguments));
+                    others.push(None);
                 }
+                None => others.push(Some(arguments)),
             }
         }
-        let watched = std::mem::take(&mut session.watched);
-        let watches_own_key_only = is_one_key && watched.iter().all(|(key, _)| *key == first);
-        let is_exact = watched.is_empty() || watches_own_key_only || !writes;
-        if !is_exact {
-            session.transaction = None;
-            let what = "EXECABORT a transaction that writes after WATCH must watch and access one key only";
-            session.reply(out, |reply| reply.error(what));
-            return Begun::Yes;
+        if is_change {
+            session.enter_change(token, change);
+        } else {
+            let mut step = ChangeStep::new(change);
+            step.transaction = others;
+            session.enter_alone(Step::Change(step));
         }
-        if !watched.is_empty() && !watches_own_key_only {
-            let commands = session.transaction.take().map(|it| it.commands).unwrap_or_default();
-            let step = Step::Verify { keys: watched, at: 0, commands };
-            let place = session.enter_alone(step);
-            session.ready.push(place);
-            return Begun::Yes;
-        }
-        let commands = session.transaction.take().map(|it| it.commands).unwrap_or_default();
-        if is_one_key {
-            let namespace = self.known_database(session).expect("it was found for the permissions");
-            let token = self.token(namespace, &first);
-            let verbs = of_keys.iter().map(|(_, _, command)| command.verb);
-            let change = Change {
-                key: first,
-                commands: verbs.zip(commands).collect(),
-                is_transaction: true,
-                watched: watched.first().map(|(_, version)| *version),
-                ..Change::default()
-            };
-            let place = session.enter(Step::Change(Box::new(change)), token, Access::Change);
-            session.ready.push(place);
-            return Begun::Yes;
-        }
-        session.reply(out, |reply| reply.array(commands.len()));
-        session.replay.extend(commands);
         Begun::Yes
+    }
+
+    /// The namespace of a transaction on one key, if the user may execute all of it. `None`: it has to wait.
+    fn authorize_plan(
+        &self,
+        session: &mut RedisSession,
+        database: u8,
+        plan: &Plan,
+    ) -> Result<Option<NamespaceId>, CommandError> {
+        let Some(namespace) = self.database(session, database)? else { return Ok(None) };
+        for command in plan.accesses.iter().flatten() {
+            authorize(self.cx, session, command, namespace)?;
+        }
+        authorize_read(self.cx, session, namespace)?;
+        Ok(Some(namespace))
     }
 
     /// Answers what tools ask about a server.
     fn server_query(
-        &self,
+        &mut self,
         session: &mut RedisSession,
         verb: Verb,
         arguments: Arguments<'_>,
@@ -387,7 +396,8 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             Verb::Ping | Verb::Echo => session.reply(out, |reply| reply.bulk(first)),
             Verb::Client => client(session, arguments, out),
             Verb::Info => {
-                let text = self.info(first, session);
+                let sections: Vec<&[u8]> = arguments.from(1).iter().collect();
+                let text = info::text(self.cx, &mut self.connections.redis, session, &sections);
                 session.reply(out, |reply| reply.text(&text));
             }
             Verb::Time => {
@@ -477,59 +487,6 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         let mut members: Vec<Member> = welcome.nodes.iter().filter_map(member).collect();
         members.sort_by_key(|member| member.id);
         members
-    }
-
-    fn info(&self, section: &[u8], session: &RedisSession) -> String {
-        let is_of_cluster = session.client.is_of_cluster;
-        let may_observe = is_permitted_on_cluster(self.cx, session, cluster_right::OBSERVE);
-        let observed = |lines: String| if may_observe { lines } else { String::new() };
-        let mode = if is_of_cluster { "cluster" } else { "standalone" };
-        let enabled = u8::from(is_of_cluster);
-        let clients = self.connections.redis.sessions.len() + 1;
-        let stats = self.cx.store.stats();
-        let counters = &self.cx.metrics.borrow().counters;
-        let sections = [
-            (
-                "Server",
-                format!(
-                    "redis_version:{VERSION}\r\nredis_mode:{mode}\r\nserver_name:annulus\r\nannulus_version:{}\r\n\
-                     os:Linux\r\narch_bits:64\r\n{}",
-                    env!("CARGO_PKG_VERSION"),
-                    observed(format!("process_id:{}\r\n", std::process::id()))
-                ),
-            ),
-            ("Clients", observed(format!("connected_clients:{clients}\r\n"))),
-            ("Memory", "maxmemory:0\r\nmaxmemory_policy:noeviction\r\n".to_owned()),
-            (
-                "Persistence",
-                format!(
-                    "loading:0\r\nasync_loading:0\r\naof_enabled:1\r\nrdb_changes_since_last_save:0\r\n{}",
-                    observed(format!("annulus_disk_free_bytes:{}\r\n", stats.disk_free_bytes))
-                ),
-            ),
-            (
-                "Stats",
-                observed(format!(
-                    "total_connections_received:{}\r\nkeyspace_hits:{}\r\nkeyspace_misses:{}\r\n\
-                     evicted_keys:0\r\n",
-                    counters.connections_accepted,
-                    counters.get_hits,
-                    counters.gets.saturating_sub(counters.get_hits)
-                )),
-            ),
-            (
-                "Replication",
-                "role:master\r\nconnected_slaves:0\r\nmaster_repl_offset:0\r\n".to_owned(),
-            ),
-            ("Cluster", format!("cluster_enabled:{enabled}\r\n")),
-        ];
-        let is_all = ["", "all", "default", "everything"].iter().any(|all| is(section, all));
-        let mut text = String::new();
-        for (name, lines) in sections.iter().filter(|(name, _)| is_all || is(section, name)) {
-            let end = if text.is_empty() { "" } else { "\r\n" };
-            write!(text, "{end}# {name}\r\n{lines}").expect("a string takes all");
-        }
-        text
     }
 }
 

@@ -14,12 +14,16 @@ use annulus_net::redis::request::Arguments;
 use annulus_net::redis::table::{Command, Verb};
 
 use crate::commands::{self, AdminCommand, Named, NsChange};
+use crate::context::Context;
 use crate::frontend::access::Action;
 use crate::frontend::entry;
+use crate::frontend::redis::change::ReplyContext;
 use crate::frontend::redis::cluster::VisiblePartitions;
 use crate::frontend::redis::error::CommandError;
+use crate::frontend::redis::operation::is_exact;
 use crate::frontend::redis::permissions::authorize;
-use crate::frontend::redis::session::{RedisSession, ReplyContext, Step};
+use crate::frontend::redis::session::RedisSession;
+use crate::frontend::redis::step::Step;
 use crate::frontend::redis::transfer::Transfer;
 use crate::frontend::redis::walk::{Kind, Walk};
 use crate::frontend::redis::{Begun, RedisHandler, refuse};
@@ -33,8 +37,19 @@ fn name_of(database: u8) -> String {
 }
 
 /// The command that creates the namespace of a database, both on its first use and for `annulus import`.
-pub(crate) fn creation(Named { name }: Named) -> AdminCommand {
-    let change = NsChange { name, settings: Settings::default() };
+///
+/// Unless a mode is configured, the database is linearizable where that does not make writes wait for a disk or for
+/// another data centre that they otherwise do not wait for. The durability of other nodes is unknown here.
+pub(crate) fn creation<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    configured: Option<Mode>,
+    Named { name }: Named,
+) -> AdminCommand {
+    let topology = &cx.network.topology;
+    let is_cheap = cx.store.durability_window_ms() == 0
+        && topology.nodes().iter().all(|node| topology.is_near(node.id));
+    let mode = configured.unwrap_or(if is_cheap { Mode::Linearizable } else { Mode::Lww });
+    let change = NsChange { name, settings: Settings { mode: Some(mode), ..Settings::default() } };
     AdminCommand::Base(commands::Command::NsCreate(change))
 }
 
@@ -47,12 +62,16 @@ pub(crate) fn databases(schema: &Schema) -> [Option<NamespaceId>; DATABASES as u
 }
 
 impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
-    /// The namespace of the connection's database, if this shard knows it.
-    pub(super) fn known_database(&self, session: &RedisSession) -> Option<NamespaceId> {
+    /// The namespace of a database, if this shard knows it.
+    pub(super) fn known_database(
+        &self,
+        session: &RedisSession,
+        database: u8,
+    ) -> Option<NamespaceId> {
         if self.awaits_schema(session) {
             return None;
         }
-        self.connections.redis.databases[usize::from(session.client.database)]
+        self.connections.redis.databases[usize::from(database)]
     }
 
     /// Whether this shard lacks a change of the schema that the connection has made.
@@ -60,7 +79,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         session.awaited.is_some_and(|id| self.cx.schema.is_future(id))
     }
 
-    /// The namespace of the connection's database. `None`: the command waits, for example while it is created.
+    /// The namespace of a database. `None`: the command waits, for example while it is created.
     ///
     /// # Errors
     /// Why the database cannot be used.
@@ -68,31 +87,35 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
     pub(super) fn database(
         &self,
         session: &mut RedisSession,
+        database: u8,
     ) -> Result<Option<NamespaceId>, CommandError> {
         let failure = session.failure.take();
-        if let Some(found) = self.known_database(session) {
+        if let Some(found) = self.known_database(session, database) {
             session.awaited = None;
             return Ok(Some(found));
         }
         match failure {
             Some(reply) => Err(CommandError::CreationFailed(reply)),
             None if self.awaits_schema(session) || !session.is_idle() => Ok(None),
-            None => self.create_database(session).map(|()| None),
+            None => self.create_database(session, database).map(|()| None),
         }
     }
 
-    fn create_database(&self, session: &mut RedisSession) -> Result<(), CommandError> {
-        let (database, name) = (session.client.database, name_of(session.client.database));
+    fn create_database(
+        &self,
+        session: &mut RedisSession,
+        database: u8,
+    ) -> Result<(), CommandError> {
+        let name = name_of(database);
         if self.cx.schema.by_name(&name).is_some() {
             return Err(CommandError::Siblings { database, namespace: name });
         }
-        let create = creation(Named { name: name.clone() });
+        let create = creation(self.cx, self.connections.redis.mode, Named { name: name.clone() });
         let user = session.client.user.as_ref();
         if entry::authorize(self.cx, user, Action::Command(&create)).is_err() {
             return Err(CommandError::MayNotCreate { database, namespace: name });
         }
-        let place = session.enter_alone(Step::Create(Box::new(create)));
-        session.ready.push(place);
+        session.enter_alone(Step::Create(Box::new(create)));
         Ok(())
     }
 
@@ -124,14 +147,13 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         }
         if names.is_empty() {
             // This node may not have learned of a database yet; `database` asks the others by creating it.
-            return match self.database(session) {
+            return match self.database(session, session.client.database) {
                 Ok(_) => Begun::Later,
                 Err(what) => refuse(session, out, &what.to_string()),
             };
         }
         let flush = AdminCommand::RedisFlush(Named { name: names.join(",") });
-        let place = session.enter_alone(Step::Flush(Box::new(flush)));
-        session.ready.push(place);
+        session.enter_alone(Step::Flush(Box::new(flush)));
         Begun::Yes
     }
 
@@ -152,7 +174,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             Verb::Dbsize => Step::Walk(Box::new(Walk::new(command.verb, namespace, 0))),
             Verb::Randomkey => {
                 let random =
-                    ReplyContext::of(self.cx).random.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 3;
+                    ReplyContext::of(self.cx).random.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 12;
                 Step::Walk(Box::new(Walk::new(command.verb, namespace, random)))
             }
             Verb::Keys => {
@@ -166,7 +188,12 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             },
             Verb::Rename | Verb::Renamenx | Verb::Copy => {
                 match Transfer::new(command.verb, arguments) {
-                    Ok(transfer) => Step::Transfer(Box::new(transfer)),
+                    Ok(mut transfer) => {
+                        if !is_exact(self.cx, namespace) {
+                            transfer.check_target();
+                        }
+                        Step::Transfer(Box::new(transfer))
+                    }
                     Err(what) => return refuse(session, out, what),
                 }
             }
@@ -188,8 +215,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             }
             step => step,
         };
-        let place = session.enter_alone(step);
-        session.ready.push(place);
+        session.enter_alone(step);
         Begun::Yes
     }
 

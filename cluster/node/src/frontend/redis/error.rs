@@ -13,13 +13,18 @@ pub(super) enum CommandError {
     )]
     NoPermission { command: &'static str, permission: &'static str, namespace: String },
     #[error(
+        "NOPERM the command depends on the old value, so it also needs the permission `read` on the namespace \
+         `{namespace}`: an administrator can grant it with `annulus user grant USER --read {namespace}`"
+    )]
+    MayNotRead { namespace: String },
+    #[error(
         "ERR database {database} cannot be used: the namespace `{namespace}` has the mode `siblings`; select \
          another database, or drop the namespace"
     )]
     Siblings { database: u8, namespace: String },
     #[error(
         "NOPERM database {database} does not exist, and only an administrator can create it: `annulus ns create \
-         {namespace}`"
+         {namespace} --mode linearizable`"
     )]
     MayNotCreate { database: u8, namespace: String },
     /// The reply to the failed creation of the database.

@@ -8,13 +8,13 @@
 //! | the first command in a database that does not exist | `admin` on the cluster |
 //! | the counters in INFO | `observe` on the cluster |
 //!
-//! Invariant: a refused command has changed nothing. Each read and write of a key is checked again when it begins, like
-//! those of other clients (`entry.rs`).
+//! Invariant: a refused command has changed nothing. A queue executes the changes of many users, so all
+//! permissions of a write are checked before it is sent there.
 
 use annulus_engine::disk::Disk;
 use annulus_engine::model::NamespaceId;
 use annulus_engine::runtime::Runtime;
-use annulus_net::redis::table::Command;
+use annulus_net::redis::table::{COMMANDS, Command, Verb};
 
 use crate::context::Context;
 use crate::frontend::access::{Action, RedisRule, permits_on_cluster, redis_rule};
@@ -42,6 +42,19 @@ pub(super) fn authorize<D: Disk, R: Runtime>(
     };
     let namespace = cx.schema.get(namespace).map(|it| it.name.clone()).unwrap_or_default();
     Err(CommandError::NoPermission { command: command.name, permission, namespace })
+}
+
+/// Checks that the connection's user may read the old value, on which a write depends.
+pub(super) fn authorize_read<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    session: &RedisSession,
+    namespace: NamespaceId,
+) -> Result<(), CommandError> {
+    let get = Action::Redis(&COMMANDS[Verb::Get as usize], namespace);
+    entry::authorize(cx, session.client.user.as_ref(), get).map_err(|_| {
+        let namespace = cx.schema.get(namespace).map(|it| it.name.clone()).unwrap_or_default();
+        CommandError::MayNotRead { namespace }
+    })
 }
 
 /// Whether the connection's user has this permission on the cluster.

@@ -4,43 +4,33 @@
 //! command -> slot: one operation, or one for each key -> replies wait here for those before them -> output
 //! ```
 //! Invariant: a read begins when no earlier write of the connection to its key is unfinished, a write that depends on
-//! the value when nothing is. What may not begin yet stays in `input`, with all that follows. So commands on one key
-//! take effect in order.
+//! the value when nothing is. A short command on one key is held in its slot until then, and later commands on other
+//! keys go ahead. Any other command stays in `input`, with all that follows. So commands on one key take effect in
+//! order.
 
 use std::collections::VecDeque;
+use std::collections::hash_map::Entry;
 use std::net::IpAddr;
 
-use annulus_engine::disk::Disk;
+use ahash::AHashMap;
 use annulus_engine::model::{NamespaceId, Token};
-use annulus_engine::runtime::Runtime;
-use annulus_net::redis::change::{Data, Entry, WRONG_TYPE};
-use annulus_net::redis::hash;
 use annulus_net::redis::reply::Reply;
-use annulus_net::redis::request::{OwnedArguments, Skip};
-use annulus_net::server_connection::{Caller, Holding, User};
-use annulus_net::wire::fields::Version;
-use annulus_net::wire::response::{self, Failure, ReadReply, ValueRef};
-use annulus_net::wire::status::{Class, Status};
+use annulus_net::server_connection::{Caller, User};
 
-use crate::commands::AdminCommand;
-use crate::context::Context;
 use crate::context::answer::{Answer, RedisOperationId};
-use crate::frontend::redis::change::Change;
+use crate::frontend::redis::change::{Change, REPLY_BYTES_MAX, ReplyContext};
+use crate::frontend::redis::input::{self, Input, InputMemory, Obstacle};
 use crate::frontend::redis::output::{Output, Unsent};
-use crate::frontend::redis::transfer::Transfer;
-use crate::frontend::redis::walk::Walk;
+use crate::frontend::redis::step::{ChangeStep, SessionEffects, Step};
+use crate::frontend::redis::transaction::{Replay, Transaction, Watched};
 
 /// Most commands that are under way.
 const COMMANDS_MAX: usize = 1024;
 /// Most operations of a connection that are under way: a shard takes some thousands.
 pub(super) const OPERATIONS_MAX: u32 = 1024;
 /// Most bytes of values that a connection writes at a time, unless it is one value. A shard slows writers down by late
-/// answers; all at once may be more than it can ever take.
+/// answers; all at once may be more than it can ever take. Held commands have the same limit.
 pub(super) const WRITTEN_BYTES_MAX: usize = 512 << 10;
-/// Most bytes of the values in one reply, which is held in memory as a whole.
-const REPLY_BYTES_MAX: usize = 32 << 20;
-/// Groups of keys whose unfinished operations are counted together.
-const GROUPS: usize = 64;
 
 /// Which operations on the same key may be under way at the same time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,45 +39,6 @@ pub(crate) enum Access {
     /// Does not depend on the value.
     Write,
     Change,
-}
-
-/// What an answer means for its operation.
-#[derive(Debug)]
-pub(crate) enum Step {
-    /// The reply is there.
-    Done,
-    /// A read whose value is the reply. `is_loose`: none instead of an error if it is no string.
-    Get { is_loose: bool },
-    /// A write without a condition.
-    Set,
-    /// A write if the key is absent, and whether the reply is a number.
-    SetIfAbsent { is_number: bool },
-    /// A read, and a write that depends on it.
-    Change(Box<Change>),
-    /// Pages of keys.
-    Walk(Box<Walk>),
-    /// Reads of the versions of keys, for a transaction.
-    Watch { keys: Vec<Vec<u8>>, found: Vec<Version> },
-    /// The same again, and the commands that follow if none has changed. They write nothing.
-    Verify { keys: Vec<(Vec<u8>, Version)>, at: usize, commands: Vec<OwnedArguments> },
-    /// A value that gets another key.
-    Transfer(Box<Transfer>),
-    /// Creates the namespace for the next command. It has no reply of its own.
-    Create(Box<AdminCommand>),
-    /// Empties namespaces.
-    Flush(Box<AdminCommand>),
-}
-
-/// What an operation leaves behind for the commands that follow.
-#[derive(Debug, Default)]
-pub(crate) struct SessionEffects {
-    /// The ID of a namespace that was created or emptied.
-    made: Option<NamespaceId>,
-    watched: Vec<(Vec<u8>, Version)>,
-    /// Commands of a transaction.
-    replay: Vec<OwnedArguments>,
-    /// Why there is none.
-    failure: Option<String>,
 }
 
 /// How the replies of a command's operations become one.
@@ -99,12 +50,30 @@ pub(crate) enum Shape {
     AllOk,
 }
 
+/// Whether an operation is in the count of its key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Tracking {
+    /// No: it has just begun, and may be answered at once.
+    Untracked,
+    /// No: it waits for earlier operations on the key.
+    Held,
+    Counted,
+}
+
 #[derive(Debug)]
 struct Part {
     step: Step,
-    group: u8,
+    token: Token,
     access: Access,
+    tracking: Tracking,
     reply: Vec<u8>,
+}
+
+impl Part {
+    #[inline]
+    fn new(step: Step, token: Token, access: Access) -> Part {
+        Part { step, token, access, tracking: Tracking::Untracked, reply: Vec::new() }
+    }
 }
 
 #[derive(Debug)]
@@ -127,12 +96,29 @@ impl Slot {
     }
 }
 
-/// Unfinished operations on a group of keys.
-#[derive(Clone, Copy, Debug, Default)]
+/// Unfinished operations on a key.
+#[derive(Debug, Default)]
 struct Busy {
     all: u32,
     writes: u32,
     changes: u32,
+    /// The slots of the commands that begin one after the other when `all` is zero.
+    held: VecDeque<u64>,
+}
+
+impl Busy {
+    fn count(&mut self, access: Access, by: i32) {
+        let change = |count: &mut u32| {
+            *count =
+                count.checked_add_signed(by).expect("an operation is counted once, and ends once");
+        };
+        change(&mut self.all);
+        match access {
+            Access::Read => {}
+            Access::Write => change(&mut self.writes),
+            Access::Change => change(&mut self.changes),
+        }
+    }
 }
 
 /// What the client has said of itself.
@@ -148,39 +134,28 @@ pub(crate) struct Client {
     pub(crate) caller: Caller,
 }
 
-/// A transaction that is being gathered.
-#[derive(Debug, Default)]
-pub(crate) struct Transaction {
-    pub(crate) commands: Vec<OwnedArguments>,
-    /// A command was refused, so none is carried out.
-    pub(crate) is_broken: bool,
-}
-
 /// See the module.
 #[derive(Debug, Default)]
 pub(crate) struct RedisSession {
     pub(crate) client: Client,
-    /// Received bytes whose commands have not begun.
-    pub(crate) input: Vec<u8>,
-    /// The memory of a long input.
-    pub(crate) holding: Option<Holding>,
+    pub(crate) input: Input,
     pub(crate) output: Output,
-    /// What is left of a request that is too long.
-    pub(crate) skip: Option<Skip>,
     slots: VecDeque<Slot>,
     /// Number of the first slot.
     first: u64,
-    busy: Option<Box<[Busy; GROUPS]>>,
+    busy: AHashMap<Token, Busy>,
     /// Operations that were begun and have no answer.
     pub(crate) under_way: u32,
     /// Bytes of the values that were written since no operation was under way.
     written_bytes: usize,
+    /// Bytes of the held commands.
+    held_bytes: usize,
     /// Operations that have their next step to do.
     pub(crate) ready: Vec<RedisOperationId>,
-    /// Commands of a transaction that are carried out one after the other.
-    pub(crate) replay: VecDeque<OwnedArguments>,
+    /// The rest of a transaction, which is carried out one command after the other.
+    pub(crate) replay: VecDeque<Replay>,
     pub(crate) transaction: Option<Transaction>,
-    pub(crate) watched: Vec<(Vec<u8>, Version)>,
+    pub(crate) watched: Vec<Watched>,
     /// The ID that a command has just given a namespace: what follows waits until this shard knows it.
     pub(crate) awaited: Option<NamespaceId>,
     /// Why the database could not be made: the reply to the command that needs it.
@@ -189,46 +164,8 @@ pub(crate) struct RedisSession {
     is_exclusive: bool,
     /// The next command waits for one that is under way, or for the schema.
     pub(crate) is_blocked: bool,
-    pub(crate) is_paused: bool,
     /// Ends when all replies are sent.
     pub(crate) is_closing: bool,
-}
-
-/// What answers need besides the session.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct ReplyContext {
-    /// In milliseconds since 2024-01-01.
-    pub(crate) now_ms: u64,
-    pub(crate) random: u64,
-    pub(crate) size_max: usize,
-}
-
-impl ReplyContext {
-    pub(crate) fn of<D: Disk, R: Runtime>(cx: &Context<D, R>) -> ReplyContext {
-        ReplyContext {
-            now_ms: cx.wall.as_millis(),
-            random: cx.now.0 ^ cx.wall.0.rotate_left(32),
-            size_max: cx.server_info.welcome.limits.value_size_max as usize,
-        }
-    }
-}
-
-fn group_of(token: Token) -> usize {
-    // The high bits are those of the namespace's group and the partition.
-    usize::try_from(token.0 % GROUPS as u64).unwrap_or(0)
-}
-
-/// The reply for a failure: what may be repeated begins so that clients repeat it.
-pub(crate) fn error_of(failure: &Failure<'_>) -> String {
-    let text = failure.message;
-    match (failure.status, failure.status.class()) {
-        (Status::UNAVAILABLE, _) => format!("CLUSTERDOWN {text}"),
-        (Status::DENIED, _) => format!("NOPERM {text}"),
-        (Status::FULL, _) => format!("OOM {text}"),
-        (_, Class::NotStarted) => format!("TRYAGAIN {text}"),
-        (_, Class::MayBeApplied) => format!("UNCERTAIN the write may have happened: {text}"),
-        _ => format!("ERR {text}"),
-    }
 }
 
 impl RedisSession {
@@ -247,10 +184,28 @@ impl RedisSession {
         self.slots.is_empty()
     }
 
+    /// Whether the connection is to be closed now.
+    #[inline]
+    pub(crate) fn is_over(&self) -> bool {
+        self.is_closing && self.is_idle() && self.replay.is_empty()
+    }
+
     /// Whether the session must be resumed after an answer, without waiting for more input.
     #[inline]
     pub(super) fn has_work(&self) -> bool {
         !self.ready.is_empty() || !self.replay.is_empty() || self.is_blocked || self.is_closing
+    }
+
+    /// Why the next command has not begun, given the bytes that the socket has not accepted.
+    #[inline]
+    pub(super) fn obstacle(&self, unsent: usize) -> Obstacle {
+        match self.is_blocked {
+            false => Obstacle::None,
+            true if self.input.awaits_reader || (self.output.is_waiting && unsent > 0) => {
+                Obstacle::Replies
+            }
+            true => Obstacle::Server,
+        }
     }
 
     /// What is to be sent: these bytes, and the replies to the commands under way.
@@ -261,13 +216,17 @@ impl RedisSession {
 
     /// The next operation with a step to do, unless too much is under way.
     #[inline]
-    pub(super) fn next_ready(&mut self) -> Option<RedisOperationId> {
+    pub(super) fn next_ready(
+        &mut self,
+        memory: &InputMemory,
+        operations_max: u32,
+    ) -> Option<RedisOperationId> {
         let place = *self.ready.last()?;
         let bytes = match self.step(place) {
-            Some(Step::Change(change)) => change.written_bytes(),
+            Some(Step::Change(step)) if step.writes => step.size(),
             _ => 0,
         };
-        if self.under_way < OPERATIONS_MAX && self.try_write(bytes) {
+        if self.under_way < operations_max && self.try_write(memory, bytes) {
             self.ready.pop()
         } else {
             None
@@ -276,9 +235,10 @@ impl RedisSession {
 
     /// Counts values of this size that are about to be written, unless they have to wait for those under way.
     #[inline]
-    pub(super) fn try_write(&mut self, bytes: usize) -> bool {
+    pub(super) fn try_write(&mut self, memory: &InputMemory, bytes: usize) -> bool {
         let all = if self.under_way == 0 { bytes } else { self.written_bytes + bytes };
-        let fits = self.under_way == 0 || all <= WRITTEN_BYTES_MAX;
+        let fits = (self.under_way == 0 || all <= WRITTEN_BYTES_MAX)
+            && (bytes <= input::SHORT || self.input.try_write(memory, all));
         if fits {
             self.written_bytes = all;
         }
@@ -294,53 +254,84 @@ impl RedisSession {
     /// Whether an operation on this key may begin. `is_alone`: writes without a condition keep their order.
     #[inline]
     pub(crate) fn admits(&self, token: Token, access: Access, is_alone: bool) -> bool {
-        let Some(busy) = self.busy.as_ref().filter(|_| !self.slots.is_empty()) else { return true };
-        let busy = busy[group_of(token)];
-        match access {
-            Access::Read => busy.writes + busy.changes == 0,
-            Access::Write if is_alone => busy.changes == 0,
-            Access::Write | Access::Change => busy.all == 0,
+        if self.busy.is_empty() {
+            return true;
         }
+        self.busy.get(&token).is_none_or(|busy| {
+            busy.held.is_empty()
+                && match access {
+                    Access::Read => busy.writes + busy.changes == 0,
+                    Access::Write if is_alone => busy.changes == 0,
+                    Access::Write | Access::Change => false,
+                }
+        })
     }
 
-    fn count(&mut self, group: u8, access: Access, by: i32) {
-        let busy = self.busy.get_or_insert_with(|| Box::new([Busy::default(); GROUPS]));
-        let busy = &mut busy[usize::from(group)];
-        let change = |count: &mut u32| {
-            *count =
-                count.checked_add_signed(by).expect("an operation is counted once, and ends once");
-        };
-        change(&mut busy.all);
-        match access {
-            Access::Read => {}
-            Access::Write => change(&mut busy.writes),
-            Access::Change => change(&mut busy.changes),
-        }
-    }
-
-    fn part(&mut self, step: Step, token: Token, access: Access) -> Part {
-        let group = u8::try_from(group_of(token)).unwrap_or(0);
-        self.count(group, access, 1);
-        Part { step, group, access, reply: Vec::new() }
-    }
-
-    /// Begins a command with one operation.
+    /// Begins a command with one operation. Unless it is answered at once, the caller must [`RedisSession::track`] it.
     #[inline]
-    pub(crate) fn enter(&mut self, step: Step, token: Token, access: Access) -> RedisOperationId {
-        debug_assert!(self.admits(token, access, true), "earlier operations on the key allow it");
-        let first = self.part(step, token, access);
+    pub(super) fn enter(&mut self, step: Step, token: Token, access: Access) -> RedisOperationId {
+        let first = Part::new(step, token, access);
         self.slots.push_back(Slot { first, others: Vec::new(), shape: None, waiting: 1, bytes: 0 });
         RedisOperationId { slot: self.first + self.slots.len() as u64 - 1, part: 0 }
     }
 
+    /// Makes later commands on the key of an operation wait for it, unless it is complete.
+    #[inline]
+    pub(super) fn track(&mut self, place: RedisOperationId) {
+        let Some(part) = self.part(place).filter(|it| !matches!(it.step, Step::Done)) else {
+            return;
+        };
+        assert_ne!(part.tracking, Tracking::Counted, "an operation is counted once");
+        part.tracking = Tracking::Counted;
+        let (token, access) = (part.token, part.access);
+        self.busy.entry(token).or_default().count(access, 1);
+    }
+
+    /// Whether a change of this size may be entered now, to begin at once or after the operations on its key.
+    pub(super) fn has_room_for_change(
+        &mut self,
+        memory: &InputMemory,
+        token: Token,
+        access: Access,
+        size: usize,
+    ) -> bool {
+        match self.admits(token, access, false) {
+            true => size <= input::SHORT || self.try_write(memory, size),
+            false => size <= input::SHORT && self.held_bytes + size <= WRITTEN_BYTES_MAX,
+        }
+    }
+
+    /// Begins a change, or holds it until the earlier operations on its key have ended.
+    pub(super) fn enter_change(&mut self, token: Token, mut change: Change) {
+        let access = if change.writes() { Access::Change } else { Access::Read };
+        if self.admits(token, access, false) {
+            let place = self.enter(Step::Change(ChangeStep::new(change)), token, access);
+            self.track(place);
+            return self.ready.push(place);
+        }
+        if let Some(Part { step: Step::Change(last), tracking: Tracking::Held, .. }) =
+            self.slots.back_mut().map(|slot| &mut slot.first)
+        {
+            let before = last.size();
+            if last.combine(&mut change) {
+                self.held_bytes += last.size() - before;
+                return;
+            }
+        }
+        self.held_bytes += change.size();
+        let place = self.enter(Step::Change(ChangeStep::new(change)), token, access);
+        self.part(place).expect("it was just entered").tracking = Tracking::Held;
+        self.busy.get_mut(&token).expect("the key is busy").held.push_back(place.slot);
+    }
+
     /// Begins a command with an operation for each key, at least one.
-    pub(crate) fn enter_all(
+    pub(super) fn enter_all(
         &mut self,
         shape: Shape,
         operations: impl Iterator<Item = (Step, Token, Access)>,
     ) -> u64 {
         let mut parts: Vec<Part> =
-            operations.map(|(step, token, access)| self.part(step, token, access)).collect();
+            operations.map(|(step, token, access)| Part::new(step, token, access)).collect();
         let waiting = u32::try_from(parts.len()).unwrap_or(u32::MAX);
         let first = parts.remove(0);
         self.slots.push_back(Slot { first, others: parts, shape: Some(shape), waiting, bytes: 0 });
@@ -348,10 +339,11 @@ impl RedisSession {
     }
 
     /// Begins a command beside which no other may begin.
-    pub(crate) fn enter_alone(&mut self, step: Step) -> RedisOperationId {
+    pub(super) fn enter_alone(&mut self, step: Step) {
         assert!(self.is_idle(), "earlier commands are complete");
         self.is_exclusive = true;
-        self.enter(step, Token::MIN, Access::Change)
+        let place = self.enter(step, Token::MIN, Access::Change);
+        self.ready.push(place);
     }
 
     /// Replies to a command that needs no operation.
@@ -360,16 +352,20 @@ impl RedisSession {
         if self.slots.is_empty() {
             return fill(&mut Reply { out, is_resp3 });
         }
-        let mut reply = Vec::new();
-        fill(&mut Reply { out: &mut reply, is_resp3 });
-        let first = Part { step: Step::Done, group: 0, access: Access::Read, reply };
+        let mut first = Part::new(Step::Done, Token::MIN, Access::Read);
+        fill(&mut Reply { out: &mut first.reply, is_resp3 });
         self.slots.push_back(Slot { first, others: Vec::new(), shape: None, waiting: 0, bytes: 0 });
     }
 
-    /// The step of an operation, to be taken out and put back.
-    pub(crate) fn step(&mut self, place: RedisOperationId) -> Option<&mut Step> {
+    #[inline]
+    fn part(&mut self, place: RedisOperationId) -> Option<&mut Part> {
         let index = usize::try_from(place.slot.checked_sub(self.first)?).ok()?;
-        Some(&mut self.slots.get_mut(index)?.part(place.part)?.step)
+        self.slots.get_mut(index)?.part(place.part)
+    }
+
+    /// The step of an operation, to be taken out and put back.
+    pub(super) fn step(&mut self, place: RedisOperationId) -> Option<&mut Step> {
+        Some(&mut self.part(place)?.step)
     }
 
     /// Handles the answer to an operation. Its reply, and those that waited for it, go to `out`.
@@ -400,20 +396,56 @@ impl RedisSession {
             reply.error("ERR the reply would exceed 32 MiB: request fewer keys");
         }
         let bytes = earlier + reply.out.len() - begin;
+        let is_read = part.access == Access::Read
+            || matches!(&part.step, Step::Change(step) if step.returns_data);
         part.step = Step::Done;
-        let (group, access) = (part.group, part.access);
+        let (token, access, tracking) = (part.token, part.access, part.tracking);
         (slot.waiting, slot.bytes) = (slot.waiting - 1, bytes);
-        if slot.waiting == 0 && access == Access::Read {
+        if slot.waiting == 0 && is_read {
             self.output.note_read(bytes);
         }
+        if self.is_exclusive {
+            self.take_effects(after);
+        }
+        if tracking == Tracking::Counted {
+            self.release(token, access);
+        }
+        if index == 0 {
+            self.send(out);
+        }
+    }
+
+    fn take_effects(&mut self, mut after: SessionEffects) {
         self.awaited = after.made.or(self.awaited);
         self.watched.append(&mut after.watched);
         self.replay.extend(after.replay);
         self.failure = after.failure.or(self.failure.take());
-        self.count(group, access, -1);
-        if index == 0 {
-            self.send(out);
+        if let Some(transaction) = &mut self.transaction {
+            transaction.is_answered |= after.has_answered_exec;
         }
+    }
+
+    /// An operation has ended. If it was the last one on its key, the next held command is ready.
+    fn release(&mut self, token: Token, access: Access) {
+        let Entry::Occupied(mut busy) = self.busy.entry(token) else {
+            unreachable!("the operation was counted");
+        };
+        busy.get_mut().count(access, -1);
+        if busy.get().all > 0 {
+            return;
+        }
+        let Some(slot) = busy.get_mut().held.pop_front() else {
+            busy.remove();
+            return;
+        };
+        let place = RedisOperationId { slot, part: 0 };
+        let Some(Step::Change(step)) = self.step(place) else {
+            unreachable!("only changes are held");
+        };
+        let size = step.size();
+        self.held_bytes -= size;
+        self.track(place);
+        self.ready.push(place);
     }
 
     /// Appends the replies that are complete and next.
@@ -423,265 +455,71 @@ impl RedisSession {
             self.slots.pop_front();
             self.first += 1;
         }
-        self.is_exclusive &= !self.slots.is_empty();
-        assert!(self.under_way == 0 || !self.is_idle(), "an unanswered operation keeps its slot");
+        if self.slots.is_empty() {
+            assert!(self.under_way == 0, "an unanswered operation keeps its slot");
+            debug_assert!(self.busy.is_empty() && self.held_bytes == 0, "no key is busy");
+            self.is_exclusive = false;
+            // Only a command with very many keys needs more.
+            if self.busy.capacity() > 4 * COMMANDS_MAX {
+                self.busy = AHashMap::new();
+            }
+        }
     }
 }
 
 /// Joins the replies of a command's operations.
 fn gather(slot: &Slot, out: &mut Vec<u8>) {
-    let mut parts = std::iter::once(&slot.first).chain(&slot.others).map(|part| &part.reply);
-    let error = || parts.clone().find(|reply| reply.first() == Some(&b'-'));
+    let Some(shape) = slot.shape else { return out.extend_from_slice(&slot.first.reply) };
+    let parts = std::iter::once(&slot.first).chain(&slot.others).map(|part| part.reply.as_slice());
     let reply = &mut Reply { out, is_resp3: false };
-    match slot.shape {
-        None => reply.out.extend_from_slice(&slot.first.reply),
-        Some(Shape::List) => {
+    let is_error = |part: &[u8]| part.starts_with(b"-");
+    let may_have_written = |part: &[u8]| match is_error(part) {
+        true => part.starts_with(b"-UNCERTAIN"),
+        false => slot.first.access != Access::Read && part != b":0\r\n",
+    };
+    match (shape, parts.clone().find(|part| is_error(part))) {
+        (Shape::List, _) => {
             reply.array(slot.others.len() + 1);
             parts.for_each(|part| reply.out.extend_from_slice(part));
         }
-        Some(_) if error().is_some() => {
-            reply.out.extend_from_slice(error().map_or(&[][..], Vec::as_slice));
+        // Any other error tells the client that the command has had no effect.
+        (_, Some(error)) if !may_have_written(error) && parts.clone().any(may_have_written) => {
+            let error = String::from_utf8_lossy(&error[1..]);
+            let cause = error.trim_end().split_once(' ').map_or("", |(_, cause)| cause);
+            reply.error(&format!("UNCERTAIN the command was applied to only some keys: {cause}"));
         }
-        Some(Shape::AllOk) => reply.simple("OK"),
-        Some(Shape::Sum) => reply.count(parts.by_ref().filter(|part| *part == b":1\r\n").count()),
-    }
-}
-
-/// Replies with a string that is stored as these values.
-fn get(values: &[ValueRef<'_>], is_loose: bool, reply: &mut Reply<'_>) {
-    let Some(value) = values.first().map(|found| found.value) else { return reply.null() };
-    let begins = |with: &[u8]| value.parts().next().is_some_and(|part| part.starts_with(with));
-    if begins(&hash::MAGIC) {
-        return if is_loose { reply.null() } else { reply.error(WRONG_TYPE) };
-    }
-    reply.out.reserve(value.len() + 16);
-    reply.bulk_head(value.len());
-    value.copy_to(reply.out);
-    reply.out.extend_from_slice(b"\r\n");
-}
-
-impl Step {
-    /// The next read or write, if it is not that of a change.
-    pub(super) fn operation(&self) -> Option<Change> {
-        let read = |key: &[u8]| Some(Change { key: key.to_vec(), ..Change::default() });
-        match self {
-            Step::Watch { keys, found } => read(keys.get(found.len())?),
-            Step::Verify { keys, at, .. } => read(&keys.get(*at)?.0),
-            Step::Transfer(transfer) => Some(transfer.operation()),
-            _ => None,
-        }
-    }
-
-    /// Takes an answer. Returns whether the operation is complete, with its reply; else it has a next step.
-    fn take(
-        &mut self,
-        answer: &Answer<'_>,
-        reply: &mut Reply<'_>,
-        moment: ReplyContext,
-        after: &mut SessionEffects,
-    ) -> bool {
-        // Of another shard or node.
-        if let Answer::Raw(status, body) = answer
-            && (status.class() != Class::Answered
-                || !matches!(self, Step::Walk(_) | Step::Create(_) | Step::Flush(_)))
-        {
-            let body = body.side_by_side();
-            let broken =
-                Failure::new(Status::UNAVAILABLE, "invalid response from another shard or node");
-            let is_read = match self {
-                Step::Get { .. } | Step::Watch { .. } | Step::Verify { .. } => true,
-                Step::Change(change) => change.is_reading() || *status == Status::NOT_FOUND,
-                Step::Transfer(transfer) => transfer.operation().is_reading(),
-                _ => false,
-            };
-            return match *status {
-                Status::CONDITION_FALSE => {
-                    let info = response::decode_write(&body).unwrap_or_default();
-                    self.take(&Answer::ConditionFalse(info), reply, moment, after)
-                }
-                status if status.class() != Class::Answered => {
-                    let failure = response::decode_failure(status, &body).unwrap_or(broken);
-                    self.take(&Answer::Failure(failure), reply, moment, after)
-                }
-                _ if is_read => match ReadReply::decode(&body) {
-                    Ok(read) => {
-                        self.take(&Answer::Read(read.facts, &read.values), reply, moment, after)
-                    }
-                    Err(_) => self.take(&Answer::Failure(broken), reply, moment, after),
-                },
-                // RENAME deletes the old key next, so only the response to a write may confirm the new key.
-                status
-                    if matches!(self, Step::Transfer(_))
-                        && (status != Status::OK || response::decode_write(&body).is_err()) =>
-                {
-                    reply.error("ERR unexpected response from another shard or node");
-                    true
-                }
-                _ => self.take(&Answer::Written(Default::default()), reply, moment, after),
-            };
-        }
-        match (&mut *self, answer) {
-            // Another client was faster.
-            (Step::Create(_), Answer::Failure(failure)) if failure.status == Status::FAILED => {}
-            (Step::Create(_), Answer::Failure(failure)) => after.failure = Some(error_of(failure)),
-            (Step::Create(_), answer) => after.made = new_id(answer),
-            (Step::Flush(_), Answer::Raw(..)) => {
-                after.made = new_id(answer);
-                reply.simple("OK");
-            }
-            (Step::Change(change), answer) => return change.take(answer, reply, moment),
-            (Step::Transfer(transfer), answer) => return transfer.take(answer, reply),
-            (Step::Verify { keys, at, commands }, Answer::Read(_, values)) => {
-                let version = values.first().map(|value| value.version).unwrap_or_default();
-                if keys[*at].1 != version {
-                    reply.null_array();
-                    return true;
-                }
-                *at += 1;
-                if *at < keys.len() {
-                    return false;
-                }
-                reply.array(commands.len());
-                after.replay = std::mem::take(commands);
-            }
-            (Step::Watch { keys, found }, Answer::Read(_, values)) => {
-                found.push(values.first().map(|value| value.version).unwrap_or_default());
-                if found.len() < keys.len() {
-                    return false;
-                }
-                after.watched = std::mem::take(keys).into_iter().zip(found.drain(..)).collect();
-                reply.simple("OK");
-            }
-            (_, Answer::Failure(failure)) => reply.error(&error_of(failure)),
-            (Step::Get { is_loose }, Answer::Read(_, values)) => get(values, *is_loose, reply),
-            (Step::Set, _) => reply.simple("OK"),
-            (Step::SetIfAbsent { is_number: true }, answer) => {
-                reply.integer(i64::from(matches!(answer, Answer::Written(_))));
-            }
-            (Step::SetIfAbsent { .. }, Answer::Written(_)) => reply.simple("OK"),
-            (Step::SetIfAbsent { .. }, _) => reply.null(),
-            (Step::Walk(walk), Answer::Raw(_, body)) => {
-                return walk.take(&body.side_by_side(), reply);
-            }
-            _ => reply.error("ERR unexpected response from another shard or node"),
-        }
-        true
-    }
-}
-
-/// An ID that a change of the schema has given out, from its reply.
-fn new_id(answer: &Answer<'_>) -> Option<NamespaceId> {
-    let Answer::Raw(_, body) = answer else { return None };
-    let reply: serde_json::Value = serde_json::from_slice(&body.side_by_side()).ok()?;
-    let id = reply["id"].as_u64().or(reply["ids"][0].as_u64())?;
-    u32::try_from(id).ok().map(NamespaceId)
-}
-
-/// The value that a read has found.
-pub(crate) fn entry_of(values: &[ValueRef<'_>]) -> (Entry, Option<Version>) {
-    match values.first() {
-        None => (Entry { data: Data::Absent, ..Entry::default() }, None),
-        Some(found) => (Entry::stored(found.value.to_vec(), found.expiry_ms), Some(found.version)),
+        (_, Some(error)) => reply.out.extend_from_slice(error),
+        (Shape::AllOk, None) => reply.simple("OK"),
+        (Shape::Sum, None) => reply.count(parts.filter(|part| *part == b":1\r\n").count()),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use annulus_engine::model::Timestamp;
-    use annulus_net::redis::table::Verb;
-    use annulus_net::wire::response::{ReadInfo, WriteInfo};
-
     use super::*;
 
-    const UNEXPECTED: &str = "-ERR unexpected response from another shard or node\r\n";
-
-    /// Passes answers to a RENAME, RENAMENX or COPY. Returns the reply, if the last answer ends the command.
-    fn transfer_reply(verb: Verb, answers: &[&Answer<'_>]) -> Option<String> {
-        let mut arguments = OwnedArguments::default();
-        ["command", "old", "new"].iter().for_each(|it| arguments.push(it.as_bytes()));
-        let mut step = Step::Transfer(Box::new(Transfer::new(verb, arguments.as_ref()).unwrap()));
-        let (mut out, moment) = (Vec::new(), ReplyContext { now_ms: 0, random: 0, size_max: 0 });
-        let mut is_done = false;
-        for answer in answers {
-            assert!(!is_done, "{verb:?} ended before {answer:?}");
-            let reply = &mut Reply { out: &mut out, is_resp3: false };
-            is_done = step.take(answer, reply, moment, &mut SessionEffects::default());
-        }
-        is_done.then(|| String::from_utf8(out).unwrap())
-    }
-
-    fn one_value() -> [ValueRef<'static>; 1] {
-        let version = Version { timestamp: Timestamp(1 << 60), ..Version::default() };
-        [ValueRef { version, expiry_ms: 0, value: b"value".into() }]
-    }
-
     #[test]
-    fn transfer_fails_on_an_answer_that_does_not_match_its_step() {
-        let values = one_value();
-        let found = Answer::Read(ReadInfo::default(), &values);
-        let absent = Answer::Read(ReadInfo::default(), &[]);
-        let written = Answer::Written(WriteInfo::default());
-        let condition_false = Answer::ConditionFalse(WriteInfo::default());
-        for verb in [Verb::Rename, Verb::Renamenx, Verb::Copy] {
-            let mut cases = vec![
-                vec![&written],
-                vec![&condition_false],
-                vec![&found, &found],
-                vec![&found, &absent],
-            ];
-            if verb != Verb::Copy {
-                cases.push(vec![&found, &written, &found]);
-            }
-            for answers in cases {
-                let reply = transfer_reply(verb, &answers);
-                assert_eq!(reply.as_deref(), Some(UNEXPECTED), "{verb:?} {answers:?}");
-            }
+    fn error_of_a_partly_applied_command_is_uncertain() {
+        const DOWN: &str = "-CLUSTERDOWN down\r\n";
+        const PARTLY: &str = "-UNCERTAIN the command was applied to only some keys: down\r\n";
+        for (access, other, expected) in [
+            (Access::Change, ":1\r\n", PARTLY),
+            (Access::Write, "+OK\r\n", PARTLY),
+            (Access::Write, "-UNCERTAIN late\r\n", PARTLY),
+            (Access::Change, ":0\r\n", DOWN),
+            (Access::Write, DOWN, DOWN),
+            (Access::Read, ":1\r\n", DOWN),
+        ] {
+            let part = |text: &str| Part {
+                reply: text.as_bytes().to_vec(),
+                ..Part::new(Step::Done, Token::MIN, access)
+            };
+            let (first, others, mut out) = (part(DOWN), vec![part(other)], Vec::new());
+            gather(
+                &Slot { first, others, shape: Some(Shape::Sum), waiting: 0, bytes: 0 },
+                &mut out,
+            );
+            assert_eq!(String::from_utf8(out).unwrap(), expected, "{access:?} {other}");
         }
-    }
-
-    /// Any successful status used to confirm the write of the new key, and RENAME then deleted the old key.
-    #[test]
-    fn transfer_accepts_only_a_write_response_from_another_node() {
-        let values = one_value();
-        let encoded = [
-            Answer::Read(ReadInfo::default(), &values).to_bytes(),
-            Answer::Read(ReadInfo::default(), &[]).to_bytes(),
-            Answer::Written(WriteInfo::default()).to_bytes(),
-        ];
-        let [found, absent, written] =
-            encoded.each_ref().map(|(status, body)| Answer::Raw(*status, body.as_slice().into()));
-        for verb in [Verb::Rename, Verb::Renamenx, Verb::Copy] {
-            for answer in [&absent, &found] {
-                let reply = transfer_reply(verb, &[&found, answer]);
-                assert_eq!(reply.as_deref(), Some(UNEXPECTED), "{verb:?} {answer:?}");
-            }
-        }
-        let renamed = transfer_reply(Verb::Rename, &[&found, &written, &written]);
-        assert_eq!(renamed.as_deref(), Some("+OK\r\n"));
-        assert_eq!(transfer_reply(Verb::Copy, &[&found, &written]).as_deref(), Some(":1\r\n"));
-    }
-
-    #[test]
-    fn rename_fails_if_the_source_changes_before_it_is_deleted() {
-        let values = one_value();
-        let found = Answer::Read(ReadInfo::default(), &values);
-        let written = Answer::Written(WriteInfo::default());
-        let changed = Answer::ConditionFalse(WriteInfo::default());
-        for verb in [Verb::Rename, Verb::Renamenx] {
-            let reply = transfer_reply(verb, &[&found, &written, &changed]).unwrap();
-            assert!(reply.starts_with("-ERR another client changed the source key"), "{reply}");
-        }
-    }
-
-    /// The body of the failure used to be decoded as a page.
-    #[test]
-    fn scan_reports_the_failure_of_another_node() {
-        let mut step = Step::Walk(Box::new(Walk::new(Verb::Dbsize, NamespaceId(0), 0)));
-        let (status, body) = Answer::Failure(Failure::new(Status::BUSY, "overloaded")).to_bytes();
-        let (mut out, moment) = (Vec::new(), ReplyContext { now_ms: 0, random: 0, size_max: 0 });
-        let reply = &mut Reply { out: &mut out, is_resp3: false };
-        let answer = Answer::Raw(status, body.as_slice().into());
-        assert!(step.take(&answer, reply, moment, &mut SessionEffects::default()));
-        assert_eq!(out, b"-TRYAGAIN overloaded\r\n");
     }
 }

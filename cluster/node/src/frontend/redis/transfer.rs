@@ -3,17 +3,33 @@
 //! Invariant: the new key is written before the old one is deleted, and that only if nobody has changed it meanwhile: a
 //! crash leaves both, never none.
 
-use annulus_engine::model::NamespaceId;
+use annulus_engine::disk::Disk;
+use annulus_engine::model::{NamespaceId, Token};
+use annulus_engine::runtime::Runtime;
 use annulus_net::redis::number::parse_integer;
 use annulus_net::redis::reply::Reply;
 use annulus_net::redis::request::Arguments;
 use annulus_net::redis::table::Verb;
-use annulus_net::wire::fields::{Condition, Ttl, Version};
+use annulus_net::wire::fields::{Condition, OperationFlags, Version};
+use annulus_net::wire::operation::{Get, Operation};
 use annulus_net::wire::response::ValueRef;
 
+use crate::context::Context;
 use crate::context::answer::Answer;
-use crate::frontend::redis::change::{Change, Write};
-use crate::frontend::redis::session::error_of;
+use crate::frontend::redis::operation::{
+    Expected, UNEXPECTED, Write, condition_level, error_of, get,
+};
+
+/// The operation that is next or in flight.
+#[derive(Debug)]
+enum Stage {
+    ReadSource,
+    /// Whether the new key exists, by a quorum. The fields are those of the next stage.
+    ReadTarget(Write, Version),
+    /// With the version of the old key.
+    WriteTarget(Write, Version),
+    DeleteSource(Write),
+}
 
 /// See the module.
 #[derive(Debug)]
@@ -23,9 +39,9 @@ pub(crate) struct Transfer {
     to: Vec<u8>,
     /// Whether an existing value of the new key stays.
     keeps_other: bool,
-    /// The value, once it was read, with its version and time of expiry.
-    found: Option<(Vec<u8>, Version, u64)>,
-    is_written: bool,
+    /// Whether the condition of a write is not enough to find such a value.
+    reads_target: bool,
+    stage: Stage,
     /// The ID that the database had at the last step.
     namespace: Option<NamespaceId>,
 }
@@ -57,36 +73,53 @@ impl Transfer {
             from,
             to,
             keeps_other,
-            found: None,
-            is_written: false,
+            reads_target: false,
+            stage: Stage::ReadSource,
             namespace: None,
         })
     }
 
+    /// Reads the new key first, if its existence matters. For databases in which conditions are not exact.
+    pub(super) fn check_target(&mut self) {
+        self.reads_target = self.keeps_other;
+    }
+
     /// Begins again if the database was emptied since the value was read, so that the value does not come back.
-    pub(super) fn follow(&mut self, namespace: Option<NamespaceId>) {
-        if std::mem::replace(&mut self.namespace, namespace) != namespace && !self.is_written {
-            self.found = None;
+    pub(super) fn follow(&mut self, namespace: NamespaceId) {
+        let is_written = matches!(self.stage, Stage::DeleteSource(_));
+        if self.namespace.replace(namespace) != Some(namespace) && !is_written {
+            self.stage = Stage::ReadSource;
         }
     }
 
     /// The next read or write.
-    pub(super) fn operation(&self) -> Change {
-        let Some((value, version, expiry_ms)) = &self.found else {
-            assert!(!self.is_written, "the version of the old key is kept until it is deleted");
-            return Change { key: self.from.clone(), takes_all: true, ..Change::default() };
-        };
-        assert_ne!(self.from, self.to, "deleting the old key must not delete the new one");
-        let (key, write) = if self.is_written {
-            assert_ne!(self.verb, Verb::Copy, "COPY keeps the old key");
-            let condition = Condition::IfVersion(*version);
-            (&self.from, Write { value: None, ttl: Ttl::Never, condition })
-        } else {
-            let condition = if self.keeps_other { Condition::IfAbsent } else { Condition::Always };
-            let ttl = if *expiry_ms == 0 { Ttl::Never } else { Ttl::At(*expiry_ms) };
-            (&self.to, Write { value: Some(value.clone()), ttl, condition })
-        };
-        Change { key: key.clone(), write: Some(write), ..Change::default() }
+    pub(super) fn operation<D: Disk, R: Runtime>(
+        &self,
+        cx: &Context<D, R>,
+        namespace: NamespaceId,
+    ) -> Operation<'_> {
+        let is_source = matches!(self.stage, Stage::ReadSource | Stage::DeleteSource(_));
+        let key = if is_source { &self.from } else { &self.to };
+        let token = Token::of(namespace, key, cx.server_info.welcome.hash_seed);
+        match &self.stage {
+            Stage::ReadSource | Stage::ReadTarget(..) => {
+                let flags =
+                    OperationFlags::NO_CONTEXT.with_if(!is_source, OperationFlags::VERSION_ONLY);
+                let level = condition_level(cx, namespace);
+                Operation::Get(Get { level, ..get(namespace, token, key, flags) })
+            }
+            Stage::WriteTarget(write, _) | Stage::DeleteSource(write) => {
+                assert_ne!(self.from, self.to, "deleting the old key must not delete the new one");
+                write.operation(namespace, token, key)
+            }
+        }
+    }
+
+    pub(super) fn expected(&self) -> Expected {
+        match self.stage {
+            Stage::ReadSource | Stage::ReadTarget(..) => Expected::Read,
+            Stage::WriteTarget(..) | Stage::DeleteSource(_) => Expected::Write,
+        }
     }
 
     fn read(&mut self, values: &[ValueRef<'_>], reply: &mut Reply<'_>) -> bool {
@@ -101,7 +134,11 @@ impl Transfer {
             self.finish(self.verb == Verb::Rename, reply);
             return true;
         }
-        self.found = Some((value.value.to_vec(), value.version, value.expiry_ms));
+        let condition = if self.keeps_other { Condition::IfAbsent } else { Condition::Always };
+        let write =
+            Write { value: Some(value.value.to_vec()), expiry_ms: value.expiry_ms, condition };
+        let next = if self.reads_target { Stage::ReadTarget } else { Stage::WriteTarget };
+        self.stage = next(write, value.version);
         false
     }
 
@@ -114,23 +151,33 @@ impl Transfer {
 
     /// Takes an answer. Returns whether all is done, with the reply.
     pub(super) fn take(&mut self, answer: &Answer<'_>, reply: &mut Reply<'_>) -> bool {
-        match answer {
-            Answer::Read(_, values) if self.found.is_none() => return self.read(values, reply),
-            Answer::Failure(failure) => reply.error(&error_of(failure)),
-            // The answer may come from another node, so a mismatch with the step is an error and is not asserted.
-            _ if self.found.is_none() || matches!(answer, Answer::Read(..)) => {
-                reply.error("ERR unexpected response from another shard or node");
+        match (std::mem::replace(&mut self.stage, Stage::ReadSource), answer) {
+            (Stage::ReadSource, Answer::Read(_, values)) => return self.read(values, reply),
+            (Stage::ReadTarget(write, version), Answer::Read(_, [])) => {
+                self.stage = Stage::WriteTarget(write, version);
+                return false;
             }
-            Answer::ConditionFalse(_) if !self.is_written => self.finish(false, reply),
-            Answer::ConditionFalse(_) => reply.error(
+            (Stage::ReadTarget(..), Answer::Read(..))
+            | (Stage::WriteTarget(..), Answer::ConditionFalse(_)) => self.finish(false, reply),
+            (Stage::WriteTarget(_, version), Answer::Written(_)) if self.verb != Verb::Copy => {
+                let condition = Condition::IfVersion(version);
+                self.stage = Stage::DeleteSource(Write { value: None, expiry_ms: 0, condition });
+                return false;
+            }
+            (Stage::WriteTarget(..) | Stage::DeleteSource(_), Answer::Written(_)) => {
+                self.finish(true, reply);
+            }
+            (Stage::DeleteSource(_), Answer::ConditionFalse(_)) => reply.error(
                 "ERR another client changed the source key during the rename: the new key has the earlier value, and \
                  the source key was not deleted",
             ),
-            Answer::Written(_) if !self.is_written && self.verb != Verb::Copy => {
-                self.is_written = true;
-                return false;
-            }
-            _ => self.finish(true, reply),
+            (Stage::DeleteSource(_), Answer::Failure(failure)) => reply.error(&format!(
+                "UNCERTAIN the new key was written, but the source key may still exist: {}",
+                failure.message
+            )),
+            (_, Answer::Failure(failure)) => reply.error(&error_of(failure)),
+            // The answer may come from another node, so a mismatch with the step is an error and is not asserted.
+            _ => reply.error(&format!("ERR {UNEXPECTED}")),
         }
         true
     }

@@ -1,10 +1,11 @@
 //! Commands that look at all keys of a database: SCAN, KEYS, DBSIZE, RANDOMKEY.
 //!
 //! ```text
-//! cursor = token without the namespace's bits, plus 1; 0 begins and ends
+//! cursor = number of a bucket of 512 tokens within the namespace, plus 1; 0 begins and ends
 //! ```
 //! Invariant: a cursor needs no memory on the server, and any node takes it. Keys that are there from the first call to
-//! the last are returned once: a page never ends between two keys of one token.
+//! the last are returned once: a reply of SCAN never ends within a bucket. A cursor is below 2^53, so clients
+//! can keep it in a floating-point number.
 
 use std::rc::Rc;
 
@@ -21,6 +22,10 @@ use crate::frontend::redis::cluster::VisiblePartitions;
 /// Bits of a token within its namespace's placement group.
 const TOKEN_MASK: u64 = (1 << 61) - 1;
 const _: () = assert!(TOKEN_MASK == u64::MAX >> PLACEMENT_GROUP_BITS);
+/// Low bits of a token that a cursor leaves out.
+const BUCKET_BITS: u32 = 9;
+const CURSOR_MAX: u64 = (TOKEN_MASK >> BUCKET_BITS) + 1;
+const _: () = assert!(CURSOR_MAX < 1 << 53);
 /// Longest reply of KEYS, in bytes.
 const NAMES_SIZE_MAX: usize = 4 << 20;
 
@@ -40,12 +45,14 @@ pub(crate) struct Walk {
     pub(crate) namespace: NamespaceId,
     range: TokenRange,
     after: Vec<u8>,
+    /// The cursor of the first token.
+    first_cursor: u64,
     pattern: Vec<u8>,
     /// Most keys of a page of SCAN.
     count: u32,
     /// Only keys that hold this.
     kind: Option<Kind>,
-    names: Vec<Vec<u8>>,
+    names: Vec<(Token, Vec<u8>)>,
     names_size: usize,
     total: usize,
     /// To clients of clusters each key is shown by one node.
@@ -54,13 +61,19 @@ pub(crate) struct Walk {
     is_again: bool,
 }
 
+fn cursor_of(token: Token) -> u64 {
+    ((token.0 & TOKEN_MASK) >> BUCKET_BITS) + 1
+}
+
 impl Walk {
     /// From this cursor on; RANDOMKEY begins at a random one.
     pub(crate) fn new(verb: Verb, namespace: NamespaceId, cursor: u64) -> Walk {
         let all = namespace.placement_group().range();
         let first = match cursor {
             0 => all.first,
-            cursor => Token(all.first.0 | (cursor - 1) & TOKEN_MASK),
+            1..=CURSOR_MAX => Token(all.first.0 | (cursor - 1) << BUCKET_BITS),
+            // The cursor of an earlier release is a whole token.
+            _ => Token(all.first.0 | (cursor - 1) & TOKEN_MASK),
         };
         assert!((all.first..=all.last).contains(&first), "every cursor is within the namespace");
         Walk {
@@ -68,6 +81,7 @@ impl Walk {
             namespace,
             range: TokenRange { first, last: all.last },
             after: Vec::new(),
+            first_cursor: cursor_of(first),
             pattern: b"*".to_vec(),
             count: 10,
             kind: None,
@@ -92,10 +106,8 @@ impl Walk {
 
     /// The next page to read.
     pub(crate) fn scan(&self) -> Scan<'_> {
-        // A cursor holds only a token, so SCAN cannot resume after a key.
-        assert!(self.verb != Verb::Scan || self.after.is_empty(), "SCAN resumes at a token");
         let count_max = match self.verb {
-            // One more, because the last may share its token with the next.
+            // One more, because the last may share its bucket with the next.
             Verb::Scan => {
                 let found = u32::try_from(self.total).unwrap_or(u32::MAX);
                 self.count.saturating_sub(found).saturating_add(1)
@@ -113,13 +125,13 @@ impl Walk {
         }
     }
 
-    fn note(&mut self, key: &[u8], value: &[u8]) {
+    fn note(&mut self, token: Token, key: &[u8], value: &[u8]) {
         self.total += 1;
         let found = if value.starts_with(&hash::MAGIC) { Kind::Hash } else { Kind::Text };
         let is_kind = self.kind.is_none_or(|kind| kind == found);
         if self.verb != Verb::Dbsize && is_kind && glob::matches(&self.pattern, key) {
             self.names_size += key.len() + 16;
-            self.names.push(key.to_vec());
+            self.names.push((token, key.to_vec()));
         }
     }
 
@@ -129,35 +141,30 @@ impl Walk {
             reply.error("ERR a page of keys could not be read");
             return true;
         };
-        let mut records = page.records.as_slice();
-        let mut next = page.next.map(|(token, after)| (token, after.to_vec()));
-        if self.verb == Verb::Scan
-            && let Some((token, after)) = next.as_mut().filter(|(_, after)| !after.is_empty())
-        {
-            let kept = records.iter().take_while(|record| record.token != *token).count();
-            match kept {
-                0 => token.0 = token.0.saturating_add(1),
-                _ => records = &records[..kept],
-            }
-            after.clear();
-        }
         let shown = self.shown.clone();
         let is_shown = |token| shown.as_ref().is_none_or(|shown| shown.has(token));
-        for record in records.iter().filter(|record| is_shown(record.token)) {
-            self.note(record.key, &record.value.side_by_side());
+        for record in page.records.iter().filter(|record| is_shown(record.token)) {
+            self.note(record.token, record.key, &record.value.side_by_side());
         }
         if self.names_size > NAMES_SIZE_MAX {
             reply.error("ERR too many keys match: use SCAN");
             return true;
         }
         let has_found = self.verb == Verb::Randomkey && !self.names.is_empty();
-        match next.filter(|_| !has_found) {
-            Some((first, after)) if self.verb != Verb::Scan || self.total < self.count as usize => {
-                (self.range.first, self.after) = (first, after);
-                false
-            }
-            next => self.finish(next.map(|(token, _)| (token.0 & TOKEN_MASK) + 1), reply),
+        let Some((first, after)) = page.next.filter(|_| !has_found) else {
+            return self.finish(None, reply);
+        };
+        let cursor = cursor_of(first);
+        if self.verb == Verb::Scan
+            && self.total >= self.count as usize
+            && cursor > self.first_cursor
+        {
+            // The next call returns the whole bucket.
+            self.names.retain(|(token, _)| cursor_of(*token) < cursor);
+            return self.finish(Some(cursor), reply);
         }
+        (self.range.first, self.after) = (first, after.to_vec());
+        false
     }
 
     fn finish(&mut self, cursor: Option<u64>, reply: &mut Reply<'_>) -> bool {
@@ -170,7 +177,7 @@ impl Walk {
                     self.after.clear();
                     return false;
                 }
-                reply.optional(self.names.first().map(Vec::as_slice));
+                reply.optional(self.names.first().map(|(_, name)| name.as_slice()));
             }
             _ => {
                 if self.verb == Verb::Scan {
@@ -183,7 +190,7 @@ impl Walk {
                     reply.bulk(cursor.unwrap_or(0).to_string().as_bytes());
                 }
                 reply.array(self.names.len());
-                self.names.iter().for_each(|name| reply.bulk(name));
+                self.names.iter().for_each(|(_, name)| reply.bulk(name));
             }
         }
         true

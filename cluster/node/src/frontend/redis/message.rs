@@ -1,0 +1,141 @@
+//! A Redis write on its way to the shard or node that queues the changes of its key.
+//!
+//! It is the body of a forwarded request with the opcode [`REDIS_CHANGE`](crate::context::mesh::REDIS_CHANGE). The
+//! response is `OK` with the replies in the Redis protocol, or a failure. Nodes of earlier releases respond
+//! `UNSUPPORTED` and do nothing.
+//!
+//! | size | field | meaning |
+//! | --- | --- | --- |
+//! | 8 | token | of the key |
+//! | 4 | namespace | |
+//! | 1 | flags | 1 a single SET, 2 RESP3, 4 blind, 8 watched |
+//! | 2 + n | key | size and bytes |
+//! | 8 + n | a single SET | expiry, 0 for the default; the rest is the value |
+//! | 1 | otherwise: framing | |
+//! | 20 | version | only if the key is watched |
+//! | 4 + n | each command | number of arguments, and for each its size in 4 bytes and its bytes |
+//!
+//! Invariant: a decoded command is in the command table and has a valid number of arguments.
+
+use annulus_engine::model::limits::KEY_SIZE_MAX;
+use annulus_engine::model::{NamespaceId, Token};
+use annulus_net::redis::request::OwnedArguments;
+use annulus_net::redis::table;
+use annulus_net::wire::codec::{Malformed, Reader, Write, size_u32};
+use annulus_net::wire::fields::Version;
+
+use crate::frontend::redis::change::{BlindSet, Change, Framing};
+
+const SET: u8 = 1;
+const RESP3: u8 = 2;
+const BLIND: u8 = 4;
+const WATCHED: u8 = 8;
+/// Enough for the fields of a message with one short command, in bytes.
+const FIELDS_SIZE: usize = 64;
+
+/// A decoded message.
+#[derive(Debug)]
+pub(super) enum RedisWrite<'a> {
+    Set(BlindSet<'a>),
+    Change(Change),
+}
+
+fn begin(token: Token, namespace: NamespaceId, flags: u8, key: &[u8], size: usize) -> Vec<u8> {
+    let mut body = Vec::with_capacity(FIELDS_SIZE + key.len() + size);
+    body.put_u64(token.0);
+    body.put_u32(namespace.0);
+    body.put_u8(flags);
+    body.put_short(key);
+    body
+}
+
+pub(super) fn encode_set(token: Token, set: BlindSet<'_>) -> Vec<u8> {
+    let mut body = begin(token, set.namespace, SET, set.key, set.value.len());
+    body.put_u64(set.expiry_ms.unwrap_or(0));
+    body.put(set.value);
+    body
+}
+
+pub(super) fn encode(token: Token, change: &Change) -> Vec<u8> {
+    let flags = (u8::from(change.is_resp3) * RESP3)
+        | (u8::from(change.is_blind) * BLIND)
+        | (u8::from(change.watched.is_some()) * WATCHED);
+    let mut body = begin(token, change.namespace, flags, &change.key, change.size());
+    body.put_u8(change.framing as u8);
+    if let Some(version) = change.watched {
+        version.encode(&mut body);
+    }
+    for (_, arguments) in &change.commands {
+        body.put_u32(size_u32(arguments.as_ref().len()));
+        for argument in arguments.as_ref().iter() {
+            body.put_u32(size_u32(argument.len()));
+            body.put(argument);
+        }
+    }
+    body
+}
+
+pub(super) fn decode(body: &[u8], hash_seed: u64) -> Result<(Token, RedisWrite<'_>), Malformed> {
+    let mut reader = Reader::new(body);
+    let (token, namespace, flags) =
+        (Token(reader.u64()?), NamespaceId(reader.u32()?), reader.u8()?);
+    let key = reader.short_bytes()?;
+    if !(1..=KEY_SIZE_MAX).contains(&key.len()) || token != Token::of(namespace, key, hash_seed) {
+        return Err(Malformed("invalid key"));
+    }
+    if flags == SET {
+        let expiry_ms = Some(reader.u64()?).filter(|it| *it != 0);
+        let set = BlindSet { namespace, key, value: reader.rest(), expiry_ms };
+        return Ok((token, RedisWrite::Set(set)));
+    }
+    if flags & !(RESP3 | BLIND | WATCHED) != 0 {
+        return Err(Malformed("unknown flag"));
+    }
+    let mut change = Change::new(namespace, key, flags & RESP3 != 0);
+    change.is_blind = flags & BLIND != 0;
+    change.framing = match reader.u8()? {
+        0 => Framing::Plain,
+        1 => Framing::Transaction,
+        2 => Framing::Sized,
+        _ => return Err(Malformed("unknown framing")),
+    };
+    if flags & WATCHED != 0 {
+        change.watched = Some(Version::decode(&mut reader)?);
+    }
+    while reader.remaining() > 0 {
+        let mut arguments = OwnedArguments::default();
+        for _ in 0..reader.u32()? {
+            let size = reader.u32()? as usize;
+            arguments.push(reader.bytes(size)?);
+        }
+        let command = table::find(arguments.as_ref().get(0));
+        let command = command.filter(|it| it.takes(arguments.as_ref().len()));
+        change.commands.push((command.ok_or(Malformed("unknown command"))?.verb, arguments));
+    }
+    Ok((token, RedisWrite::Change(change)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn writes_round_trip_and_damaged_ones_do_not_panic() {
+        let set =
+            BlindSet { namespace: NamespaceId(8), key: b"k", value: b"v", expiry_ms: Some(7) };
+        let token = Token::of(set.namespace, set.key, 3);
+        let body = encode_set(token, set);
+        assert!(matches!(decode(&body, 3), Ok((_, RedisWrite::Set(found))) if found == set));
+        assert!(decode(&body, 4).is_err(), "the token is checked");
+        let watched = Some(Version::default());
+        let change = Change { framing: Framing::Sized, watched, ..Change::set(set) };
+        let body = encode(token, &change);
+        let Ok((_, RedisWrite::Change(found))) = decode(&body, 3) else { panic!("it is valid") };
+        assert_eq!(format!("{found:?}"), format!("{change:?}"));
+        for at in 0..body.len() {
+            let mut damaged = body.clone();
+            damaged[at] ^= 0xff;
+            let _ = (decode(&damaged, 3), decode(&body[..at], 3));
+        }
+    }
+}

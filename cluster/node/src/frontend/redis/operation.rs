@@ -1,0 +1,131 @@
+//! The reads and writes of a single key that Redis commands consist of, and their responses.
+//!
+//! Invariant: a response of another shard or node counts as the result of a read or a write only if it has that form.
+
+use annulus_engine::disk::Disk;
+use annulus_engine::model::{NamespaceId, Token, Value};
+use annulus_engine::runtime::Runtime;
+use annulus_net::wire::fields::{Condition, Level, OperationFlags, Ttl};
+use annulus_net::wire::operation::{Delete, Get, Operation, Put, WriteOptions};
+use annulus_net::wire::response::{self, Failure, ReadReply};
+use annulus_net::wire::status::{Class, Status};
+
+use crate::context::Context;
+use crate::context::answer::Answer;
+use crate::metadata::namespaces::Mode;
+
+/// The message for a response that does not fit its request.
+pub(super) const UNEXPECTED: &str = "unexpected response from another shard or node";
+
+/// A put or delete.
+#[derive(Debug)]
+pub(super) struct Write {
+    /// `None` deletes the key.
+    pub(super) value: Option<Vec<u8>>,
+    /// In milliseconds since 2024-01-01; 0 is never.
+    pub(super) expiry_ms: u64,
+    pub(super) condition: Condition,
+}
+
+impl Write {
+    pub(super) fn operation<'a>(
+        &'a self,
+        namespace: NamespaceId,
+        token: Token,
+        key: &'a [u8],
+    ) -> Operation<'a> {
+        let options = WriteOptions { condition: self.condition, ..WriteOptions::default() };
+        let ttl = if self.expiry_ms == 0 { Ttl::Never } else { Ttl::At(self.expiry_ms) };
+        match &self.value {
+            Some(value) => {
+                let value = Value::Whole(value);
+                Operation::Put(Put { token, namespace, key, value, ttl, options })
+            }
+            None => Operation::Delete(Delete { token, namespace, key, options }),
+        }
+    }
+}
+
+/// A read at the consistency level of the namespace.
+#[inline]
+pub(super) fn get(
+    namespace: NamespaceId,
+    token: Token,
+    key: &[u8],
+    flags: OperationFlags,
+) -> Get<'_> {
+    let (level, primary) = (Level::Default, Level::Default);
+    Get { token, namespace, key, level, primary, max_staleness_ms: 0, flags }
+}
+
+/// The consistency level of a read on which a condition is evaluated: at least a quorum.
+pub(super) fn condition_level<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    namespace: NamespaceId,
+) -> Level {
+    match cx.schema.resolve(namespace) {
+        Some(it) if it.mode == Mode::Lww && it.r.of(it.n) <= it.n / 2 => Level::Quorum,
+        _ => Level::Default,
+    }
+}
+
+/// Whether the conditions of writes are exact in this namespace.
+pub(super) fn is_exact<D: Disk, R: Runtime>(cx: &Context<D, R>, namespace: NamespaceId) -> bool {
+    cx.network.topology.is_alone()
+        || cx.schema.resolve(namespace).is_some_and(|it| it.mode == Mode::Linearizable)
+}
+
+/// What a response is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Expected {
+    Read,
+    Write,
+    /// A body that the caller decodes.
+    Body,
+}
+
+/// Passes an answer to `take`, decoded if it comes from another shard or node.
+#[inline]
+pub(super) fn with_decoded<T>(
+    answer: &Answer<'_>,
+    expected: Expected,
+    take: impl FnOnce(&Answer<'_>) -> T,
+) -> T {
+    let Answer::Raw(status, body) = answer else { return take(answer) };
+    let (status, body) = (*status, body.side_by_side());
+    let unknown =
+        if expected == Expected::Read { Status::UNAVAILABLE } else { Status::MAY_BE_APPLIED };
+    let unexpected = Failure::new(unknown, UNEXPECTED);
+    if status.class() != Class::Answered {
+        let failure = response::decode_failure(status, &body).unwrap_or(unexpected);
+        return take(&Answer::Failure(failure));
+    }
+    match (expected, status) {
+        (Expected::Read, Status::OK | Status::NOT_FOUND) => match ReadReply::decode(&body) {
+            Ok(read) => take(&Answer::Read(read.facts, &read.values)),
+            Err(_) => take(&Answer::Failure(unexpected)),
+        },
+        (Expected::Write, Status::OK | Status::CONDITION_FALSE) => {
+            match response::decode_write(&body) {
+                Ok(info) if status == Status::OK => take(&Answer::Written(info)),
+                Ok(info) => take(&Answer::ConditionFalse(info)),
+                Err(_) => take(&Answer::Failure(unexpected)),
+            }
+        }
+        (Expected::Body, Status::OK) => take(&Answer::Raw(status, Value::Whole(&body))),
+        _ => take(&Answer::Failure(unexpected)),
+    }
+}
+
+/// The reply for a failure: what may be repeated begins so that clients repeat it.
+pub(super) fn error_of(failure: &Failure<'_>) -> String {
+    let text = failure.message;
+    match (failure.status, failure.status.class()) {
+        (Status::UNAVAILABLE, _) => format!("CLUSTERDOWN {text}"),
+        (Status::DENIED, _) => format!("NOPERM {text}"),
+        (Status::FULL, _) => format!("OOM {text}"),
+        (_, Class::NotStarted) => format!("TRYAGAIN {text}"),
+        (_, Class::MayBeApplied) => format!("UNCERTAIN the write may have happened: {text}"),
+        _ => format!("ERR {text}"),
+    }
+}

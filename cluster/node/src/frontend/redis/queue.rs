@@ -1,0 +1,424 @@
+//! The queues of changes: each key that is being changed has one, on the shard that owns the key.
+//!
+//! ```text
+//! changes wait -> one read -> all are applied to the value -> one write, if the version is the same -> all are answered
+//!                    ^                    ^                        | conflict: pause     | written
+//!                    |                    +------------------------|---------------------+ the next batch needs no read
+//!                    +---------------------------------------------+
+//! ```
+//! Normally all changes of a key reach one queue in the cluster (`route.rs`). Correctness does not depend on that: a
+//! write by anyone else makes the condition false. A batch that begins with a plain SET needs no read and no condition.
+//!
+//! Invariants: a queue has at most one operation in flight. Changes are applied in the order of their arrival. A batch
+//! is applied again only if its write is known to have had no effect. A reply that no write confirms is computed from a
+//! read that began after its change had arrived.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use ahash::AHashMap;
+use annulus_engine::disk::Disk;
+use annulus_engine::model::rng::Rng;
+use annulus_engine::model::{Instant, NamespaceId, Token, Value};
+use annulus_engine::runtime::Runtime;
+use annulus_net::redis::change::{Data, Entry};
+use annulus_net::wire::fields::{Condition, OperationFlags, Version};
+use annulus_net::wire::operation::{Get, Operation};
+use annulus_net::wire::response::Failure;
+use annulus_net::wire::status::Status;
+
+use crate::context::Context;
+use crate::context::answer::{Answer, ConnectionKey, Origin, RedisOperationId};
+use crate::context::reply::Target;
+use crate::frontend::entry::RequestHandler;
+use crate::frontend::redis::change::{Change, ReplyContext, entry_of, version_of};
+use crate::frontend::redis::operation::{
+    Expected, UNEXPECTED, Write, condition_level, get, is_exact, with_decoded,
+};
+
+/// Takes the place of a connection in the origin of a queue's own operations.
+pub(super) const QUEUES: ConnectionKey = ConnectionKey(u64::MAX);
+
+/// Limits of all queues of a shard: changes, and bytes of their arguments.
+const CHANGES_MAX: usize = 1 << 16;
+const BYTES_MAX: usize = 64 << 20;
+/// Most changes in a batch.
+const BATCH_MAX: usize = 1024;
+/// A batch ends when its replies have this many bytes.
+const BATCH_REPLY_BYTES: usize = 1 << 20;
+/// A command may copy the whole value, so a batch ends when its commands times the value's size reach this.
+const BATCH_WORK_BYTES: usize = 32 << 20;
+/// Upper bound of the random pause before a retry, in nanoseconds. It doubles up to the maximum.
+const PAUSE_NANOS: u64 = 250_000;
+const PAUSE_DOUBLINGS_MAX: u32 = 5;
+
+type QueueId = (Token, NamespaceId);
+
+/// A change with its origin.
+#[derive(Debug)]
+struct Queued {
+    change: Change,
+    origin: Origin,
+    deadline: Instant,
+    /// The replies if the current batch takes effect.
+    reply: Vec<u8>,
+}
+
+/// A change that has left its queue.
+#[derive(Debug)]
+pub(super) struct Finished {
+    origin: Origin,
+    /// Its replies, or an encoded failure.
+    status: Status,
+    body: Vec<u8>,
+    size: usize,
+}
+
+impl Finished {
+    pub(super) fn deliver(self, send: impl FnOnce(Origin, &Answer<'_>)) {
+        send(self.origin, &Answer::Raw(self.status, Value::Whole(&self.body)));
+    }
+}
+
+/// The state of a key that a batch is applied to.
+#[derive(Debug, Default)]
+struct Base {
+    entry: Entry,
+    version: Version,
+    /// Size of the stored value, in bytes.
+    size: usize,
+}
+
+/// The operation in flight. `count` changes at the front of the queue depend on it.
+#[derive(Debug)]
+enum InFlight {
+    Read { count: usize, has_value: bool },
+    Write { count: usize, write: Write },
+}
+
+/// The result of an operation.
+#[derive(Debug)]
+enum Outcome {
+    Found(Base),
+    Written(Version),
+    Conflict,
+    Failed(Status, String),
+}
+
+impl Outcome {
+    fn of(answer: &Answer<'_>, expected: Expected) -> Outcome {
+        with_decoded(answer, expected, |answer| match answer {
+            Answer::Read(info, values) => Outcome::Found(Base {
+                entry: entry_of(values),
+                version: version_of(info, values),
+                size: values.first().map_or(0, |found| found.value.len()),
+            }),
+            Answer::Written(info) => Outcome::Written(info.version),
+            Answer::ConditionFalse(_) => Outcome::Conflict,
+            Answer::Failure(failure) => Outcome::Failed(failure.status, failure.message.to_owned()),
+            Answer::Raw(..) => Outcome::Failed(Status::MAY_BE_APPLIED, UNEXPECTED.to_owned()),
+        })
+    }
+}
+
+/// The queues of a shard.
+#[derive(Debug, Default)]
+pub(crate) struct ChangeQueues {
+    queues: AHashMap<QueueId, Queue>,
+    /// Queues that can continue.
+    ready: Vec<QueueId>,
+    paused: BTreeSet<(Instant, QueueId)>,
+    count: usize,
+    bytes: usize,
+}
+
+impl ChangeQueues {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.queues.is_empty()
+    }
+
+    /// Whether changes of this key are waiting.
+    #[inline]
+    pub(super) fn contains(&self, token: Token, namespace: NamespaceId) -> bool {
+        !self.queues.is_empty() && self.queues.contains_key(&(token, namespace))
+    }
+
+    pub(super) fn next_timeout(&self, now: Instant) -> Option<Instant> {
+        if self.ready.is_empty() { self.paused.first().map(|(until, _)| *until) } else { Some(now) }
+    }
+
+    /// Adds a change. It is answered in a later call of [`run`].
+    ///
+    /// # Errors
+    /// Returns the origin if the queues are full.
+    pub(super) fn push(
+        &mut self,
+        token: Token,
+        change: Change,
+        origin: Origin,
+        deadline: Instant,
+    ) -> Result<(), Origin> {
+        if self.count >= CHANGES_MAX || self.bytes >= BYTES_MAX {
+            return Err(origin);
+        }
+        (self.count, self.bytes) = (self.count + 1, self.bytes + change.size());
+        let id = (token, change.namespace);
+        let queue = self.queues.entry(id).or_insert_with(|| {
+            self.ready.push(id);
+            Queue::new(id)
+        });
+        queue.changes.push_back(Queued { change, origin, deadline, reply: Vec::new() });
+        Ok(())
+    }
+
+    /// Takes the answer to an operation whose origin is [`QUEUES`].
+    pub(super) fn answered(&mut self, place: RedisOperationId, answer: &Answer<'_>) {
+        let id = (Token(place.slot), NamespaceId(place.part));
+        let queue = self.queues.get_mut(&id).expect("a queue stays until its operation has ended");
+        let expected = match queue.in_flight.as_ref().expect("an operation gets one answer") {
+            InFlight::Read { .. } => Expected::Read,
+            InFlight::Write { .. } => Expected::Write,
+        };
+        queue.outcome = Some(Outcome::of(answer, expected));
+        self.ready.push(id);
+    }
+}
+
+/// Continues the queues that are ready, and adds the changes that have ended to `finished`. Returns whether there were
+/// such queues.
+pub(super) fn run<D: Disk, R: Runtime>(
+    requests: &mut RequestHandler<'_, D, R>,
+    finished: &mut Vec<Finished>,
+) -> bool {
+    if requests.connections.redis.queues.is_empty() {
+        return false;
+    }
+    // Operations that are answered at once do not come back through `answered`.
+    let mut all = std::mem::take(&mut requests.connections.redis.queues);
+    while let Some((until, id)) = all.paused.first().copied()
+        && until <= requests.cx.now
+    {
+        all.paused.pop_first();
+        all.ready.push(id);
+    }
+    let (worked, before) = (!all.ready.is_empty(), finished.len());
+    for id in all.ready.drain(..) {
+        let queue = all.queues.get_mut(&id).expect("a queue is removed only here");
+        if let Some(until) = queue.advance(requests, finished) {
+            all.paused.insert((until, id));
+        } else if queue.in_flight.is_none() {
+            assert!(queue.changes.is_empty(), "a queue with changes waits for something");
+            all.queues.remove(&id);
+        }
+    }
+    all.count -= finished.len() - before;
+    all.bytes -= finished[before..].iter().map(|it| it.size).sum::<usize>();
+    debug_assert_eq!(all.count == 0, all.queues.is_empty());
+    requests.connections.redis.queues = all;
+    worked
+}
+
+/// The changes of one key. Different keys with the same token share a queue, but never a batch.
+#[derive(Debug)]
+struct Queue {
+    id: QueueId,
+    changes: VecDeque<Queued>,
+    in_flight: Option<InFlight>,
+    outcome: Option<Outcome>,
+    /// Attempts for the first change that had no effect.
+    retries: u32,
+    /// The next batch has only one change.
+    is_single: bool,
+}
+
+impl Queue {
+    fn new(id: QueueId) -> Queue {
+        let changes = VecDeque::new();
+        Queue { id, changes, in_flight: None, outcome: None, retries: 0, is_single: false }
+    }
+
+    /// Continues until an operation is in flight or no change is left. Returns the end of a pause instead, if it needs
+    /// one.
+    fn advance<D: Disk, R: Runtime>(
+        &mut self,
+        requests: &mut RequestHandler<'_, D, R>,
+        finished: &mut Vec<Finished>,
+    ) -> Option<Instant> {
+        let (now, namespace) = (requests.cx.now, self.id.1);
+        loop {
+            let mut written = None;
+            match (self.in_flight.take(), self.outcome.take()) {
+                (None, _) => {}
+                (in_flight, None) => {
+                    self.in_flight = in_flight;
+                    return None;
+                }
+                (Some(InFlight::Read { count, has_value }), Some(Outcome::Found(base))) => {
+                    let count_max = if has_value { BATCH_MAX } else { count };
+                    if self.apply(requests, Some(base), count, count_max, finished) {
+                        continue;
+                    }
+                }
+                (Some(InFlight::Write { count, write }), Some(Outcome::Written(version))) => {
+                    let key_of = |index: usize| self.changes.get(index).map(|it| &it.change.key);
+                    // With last-write-wins, only a new read shows what other replicas have accepted meanwhile.
+                    if key_of(count) == key_of(0) && is_exact(requests.cx, namespace) {
+                        written = Some((write, version));
+                    }
+                    self.finish(count, None, finished);
+                }
+                (Some(InFlight::Write { .. }), Some(Outcome::Conflict)) if self.retries == 0 => {
+                    self.retries = 1;
+                }
+                (Some(InFlight::Write { .. }), Some(Outcome::Conflict))
+                | (_, Some(Outcome::Failed(Status::BUSY, _))) => {
+                    return Some(self.pause(requests.cx));
+                }
+                (
+                    Some(InFlight::Read { count, .. } | InFlight::Write { count, .. }),
+                    Some(other),
+                ) => {
+                    let failure = match &other {
+                        Outcome::Failed(status, message) => Failure::new(*status, message),
+                        _ => Failure::new(Status::MAY_BE_APPLIED, UNEXPECTED),
+                    };
+                    self.finish(count, Some(failure), finished);
+                }
+            }
+            let late = self.changes.iter().take_while(|it| it.deadline <= now).count();
+            if late > 0 {
+                let what = "the deadline passed while the command waited for its key";
+                self.finish(late, Some(Failure::new(Status::EXPIRED, what)), finished);
+                written = None;
+            }
+            let is_blind = self.changes.front()?.change.is_blind;
+            // The sender has a schema that is on its way here.
+            if requests.cx.schema.is_future(namespace) {
+                return Some(self.pause(requests.cx));
+            }
+            let base = written.and_then(|(write, version)| {
+                let is_live =
+                    write.expiry_ms == 0 || write.expiry_ms > requests.cx.wall.as_millis();
+                let value = write.value.filter(|_| is_live && !is_blind)?;
+                let size = value.len();
+                Some(Base { entry: Entry::stored(value, write.expiry_ms), version, size })
+            });
+            if is_blind {
+                self.apply(requests, None, 1, BATCH_MAX, finished);
+            } else if base.is_none() || !self.apply(requests, base, 0, BATCH_MAX, finished) {
+                self.read(requests);
+            }
+        }
+    }
+
+    fn pause<D: Disk, R: Runtime>(&mut self, cx: &Context<D, R>) -> Instant {
+        let bound = PAUSE_NANOS << self.retries.min(PAUSE_DOUBLINGS_MAX);
+        self.retries = self.retries.saturating_add(1);
+        let seed = cx.now.0 ^ self.id.0.0 ^ u64::from(cx.network.topology.own().0);
+        cx.now.after_nanos(1 + Rng::new(seed).below(bound))
+    }
+
+    /// The changes at the front that can share a batch.
+    fn batch(&self, count_max: usize) -> impl Iterator<Item = &Queued> {
+        let key = &self.changes[0].change.key;
+        let count_max = if self.is_single { 1 } else { count_max };
+        self.changes.iter().take(count_max).take_while(move |it| it.change.key == *key)
+    }
+
+    fn read<D: Disk, R: Runtime>(&mut self, requests: &mut RequestHandler<'_, D, R>) {
+        let (token, namespace) = self.id;
+        let count = self.batch(BATCH_MAX).count();
+        let has_value = self.batch(BATCH_MAX).any(|it| it.change.needs_value());
+        let flags = OperationFlags::default().with_if(!has_value, OperationFlags::VERSION_ONLY);
+        let level = condition_level(requests.cx, namespace);
+        let read = Get { level, ..get(namespace, token, &self.changes[0].change.key, flags) };
+        self.outcome = self.begin(requests, count, &Operation::Get(read));
+        self.in_flight = Some(InFlight::Read { count, has_value });
+    }
+
+    /// Applies a batch to `base`, or to any value if that is `None`. Returns whether it has begun a write. Otherwise
+    /// it answers the changes among the first `valid`, for which `base` is recent enough.
+    fn apply<D: Disk, R: Runtime>(
+        &mut self,
+        requests: &mut RequestHandler<'_, D, R>,
+        base: Option<Base>,
+        valid: usize,
+        count_max: usize,
+        finished: &mut Vec<Finished>,
+    ) -> bool {
+        let (token, namespace) = self.id;
+        let condition = match &base {
+            None => Condition::Always,
+            Some(base) if base.entry.data == Data::Absent => Condition::IfAbsent,
+            Some(base) => Condition::IfVersion(base.version),
+        };
+        let Base { mut entry, version, size } = base.unwrap_or_default();
+        let moment = ReplyContext::of(requests.cx);
+        let default_ttl_ms = requests.cx.schema.resolve(namespace).map_or(0, |it| it.ttl_ms);
+        let (count_max, mut count) = (self.batch(count_max).count(), 0);
+        let (mut reply_bytes, mut work_bytes) = (0, 0);
+        for Queued { change, reply, .. } in self.changes.iter_mut().take(count_max) {
+            reply.clear();
+            change.apply(&mut entry, version, moment, default_ttl_ms, reply);
+            count += 1;
+            reply_bytes += reply.len();
+            work_bytes += change.commands.len() * size;
+            // If a plain SET is refused, the value is still unknown.
+            let is_unknown = condition == Condition::Always && !entry.is_changed;
+            if is_unknown || reply_bytes >= BATCH_REPLY_BYTES || work_bytes >= BATCH_WORK_BYTES {
+                break;
+            }
+        }
+        let (is_changed, expiry_ms) = (entry.is_changed, entry.expiry_ms);
+        let value = if is_changed { entry.into_stored() } else { None };
+        let stays_absent = value.is_none() && condition == Condition::IfAbsent;
+        if is_changed && stays_absent && count > 1 {
+            // One change creates the key and another deletes it. WATCH notices that only if both are written.
+            self.is_single = true;
+            return false;
+        }
+        if !is_changed || stays_absent {
+            self.finish(count.min(valid), None, finished);
+            return false;
+        }
+        let write = Write { value, expiry_ms, condition };
+        let operation = write.operation(namespace, token, &self.changes[0].change.key);
+        self.outcome = self.begin(requests, count, &operation);
+        self.in_flight = Some(InFlight::Write { count, write });
+        true
+    }
+
+    /// Begins an operation for the first `count` changes. Returns its outcome if there is one already.
+    fn begin<D: Disk, R: Runtime>(
+        &self,
+        requests: &mut RequestHandler<'_, D, R>,
+        count: usize,
+        operation: &Operation<'_>,
+    ) -> Option<Outcome> {
+        assert!(self.in_flight.is_none(), "a queue has one operation in flight");
+        let deadlines = self.changes.iter().take(count).map(|it| it.deadline);
+        let deadline = deadlines.max().expect("a batch is not empty");
+        let is_read = matches!(operation, Operation::Get(_));
+        let expected = if is_read { Expected::Read } else { Expected::Write };
+        let mut outcome = None;
+        let mut take = |answer: &Answer<'_>| outcome = Some(Outcome::of(answer, expected));
+        let place = RedisOperationId { slot: self.id.0.0, part: self.id.1.0 };
+        requests.cx.admission.took();
+        let target = Target::Redis(&mut take, QUEUES, place);
+        requests.route_via_first_replica(target, deadline, operation);
+        outcome
+    }
+
+    /// Ends the first `count` changes, with their replies or with a failure.
+    fn finish(&mut self, count: usize, failure: Option<Failure<'_>>, finished: &mut Vec<Finished>) {
+        if count > 0 {
+            (self.retries, self.is_single) = (0, false);
+        }
+        finished.extend(self.changes.drain(..count).map(
+            |Queued { change, origin, reply, .. }| {
+                let (status, body) =
+                    failure.map_or((Status::OK, reply), |it| Answer::Failure(it).to_bytes());
+                Finished { origin, status, body, size: change.size() }
+            },
+        ));
+    }
+}

@@ -1,0 +1,393 @@
+//! The state of one operation of a Redis command, and what each answer means for it.
+//!
+//! Invariant: an operation that is complete has written exactly the replies of its commands.
+
+use annulus_cluster::NodeId;
+use annulus_engine::model::NamespaceId;
+use annulus_net::redis::change::WRONG_TYPE;
+use annulus_net::redis::hash;
+use annulus_net::redis::reply::Reply;
+use annulus_net::redis::request::OwnedArguments;
+use annulus_net::wire::codec::Reader;
+use annulus_net::wire::response::ValueRef;
+use annulus_net::wire::status::Status;
+
+use crate::commands::AdminCommand;
+use crate::context::answer::Answer;
+use crate::frontend::redis::change::{
+    Change, Framing, ReplyContext, entry_of, returns_data, version_of,
+};
+use crate::frontend::redis::operation::{Expected, UNEXPECTED, error_of, with_decoded};
+use crate::frontend::redis::transaction::{Replay, Watched};
+use crate::frontend::redis::transfer::Transfer;
+use crate::frontend::redis::walk::Walk;
+
+/// See the module.
+#[derive(Debug)]
+pub(crate) enum Step {
+    /// The reply is there.
+    Done,
+    /// A read whose value is the reply. `is_loose`: none instead of an error if it is no string.
+    Get {
+        is_loose: bool,
+    },
+    /// A write without a condition.
+    Set,
+    Change(Box<ChangeStep>),
+    /// Pages of keys.
+    Walk(Box<Walk>),
+    /// Reads the versions of keys for a transaction; `at` is the next one.
+    Watch {
+        keys: Vec<Watched>,
+        at: usize,
+    },
+    /// Reads them again before EXEC. It replies in place of EXEC if one has changed, and not at all otherwise.
+    Verify {
+        keys: Vec<Watched>,
+        at: usize,
+    },
+    /// A value that gets another key.
+    Transfer(Box<Transfer>),
+    /// Creates the namespace for the next command. It has no reply of its own.
+    Create(Box<AdminCommand>),
+    /// Empties namespaces.
+    Flush(Box<AdminCommand>),
+}
+
+/// A change, as its connection knows it.
+#[derive(Debug)]
+pub(crate) struct ChangeStep {
+    /// `None` once a queue of this node has it.
+    pub(super) change: Option<Change>,
+    pub(super) writes: bool,
+    pub(super) returns_data: bool,
+    /// Number of replies that the client waits for.
+    replies: usize,
+    /// The node whose queue it was sent to.
+    pub(super) forwarded_to: Option<NodeId>,
+    /// With [`Framing::Sized`]: the commands of the transaction, and `None` for each one that is in the change.
+    pub(super) transaction: Vec<Option<OwnedArguments>>,
+}
+
+/// What an operation leaves behind for the commands that follow.
+#[derive(Debug, Default)]
+pub(super) struct SessionEffects {
+    /// The ID of a namespace that was created or emptied.
+    pub(super) made: Option<NamespaceId>,
+    pub(super) watched: Vec<Watched>,
+    /// The rest of a transaction.
+    pub(super) replay: Vec<Replay>,
+    /// Why the namespace was not created.
+    pub(super) failure: Option<String>,
+    /// The operation has replied to the EXEC that follows.
+    pub(super) has_answered_exec: bool,
+}
+
+impl ChangeStep {
+    pub(super) fn new(change: Change) -> Box<ChangeStep> {
+        let (writes, transaction) = (change.writes(), Vec::new());
+        let returns_data =
+            change.commands.iter().any(|(verb, it)| returns_data(*verb, it.as_ref()));
+        let change = Some(change);
+        Box::new(ChangeStep {
+            change,
+            writes,
+            returns_data,
+            replies: 1,
+            forwarded_to: None,
+            transaction,
+        })
+    }
+
+    /// Appends the next command of the connection, if it can share this change.
+    pub(super) fn combine(&mut self, next: &mut Change) -> bool {
+        let Some(change) = self.change.as_mut().filter(|it| it.can_combine(next)) else {
+            return false;
+        };
+        self.replies += next.commands.len();
+        change.commands.append(&mut next.commands);
+        true
+    }
+
+    pub(super) fn size(&self) -> usize {
+        self.change.as_ref().map_or(0, Change::size)
+    }
+
+    fn take(
+        &mut self,
+        answer: &Answer<'_>,
+        reply: &mut Reply<'_>,
+        moment: ReplyContext,
+        after: &mut SessionEffects,
+    ) -> bool {
+        match (answer, &self.change) {
+            (Answer::Failure(failure), _) => {
+                if failure.status == Status::UNSUPPORTED && self.forwarded_to.is_some() {
+                    return false;
+                }
+                (0..self.replies).for_each(|_| reply.error(&error_of(failure)));
+            }
+            (Answer::Read(info, values), Some(change)) if !self.writes => {
+                let (entry, version) = (&mut entry_of(values), version_of(info, values));
+                if change.framing == Framing::Sized {
+                    let mut replies = Vec::new();
+                    change.apply(entry, version, moment, 0, &mut replies);
+                    self.interleave(&replies, reply, after);
+                } else {
+                    change.apply(entry, version, moment, 0, reply.out);
+                }
+            }
+            (Answer::Raw(_, body), _) if self.transaction.is_empty() => body.copy_to(reply.out),
+            (Answer::Raw(_, body), _) => self.interleave(&body.side_by_side(), reply, after),
+            _ => (0..self.replies).for_each(|_| unexpected(reply)),
+        }
+        true
+    }
+
+    /// Begins the reply to EXEC, and leaves its elements to the session.
+    fn interleave(&mut self, replies: &[u8], reply: &mut Reply<'_>, after: &mut SessionEffects) {
+        if replies.is_empty() {
+            return reply.null_array();
+        }
+        let mut reader = Reader::new(replies);
+        let mut next = || {
+            let size = reader.u32().ok()? as usize;
+            Some(Replay::Reply(reader.bytes(size).ok()?.to_vec()))
+        };
+        let all = self.transaction.drain(..).map(|it| it.map(Replay::Command).or_else(&mut next));
+        match all.collect::<Option<Vec<Replay>>>() {
+            Some(all) => {
+                reply.array(all.len());
+                after.replay = all;
+            }
+            None => reply.error(&format!("UNCERTAIN {UNEXPECTED}")),
+        }
+    }
+}
+
+impl Step {
+    /// Takes an answer. Returns whether the operation is complete, with its reply; else it has a next step.
+    #[inline]
+    pub(super) fn take(
+        &mut self,
+        answer: &Answer<'_>,
+        reply: &mut Reply<'_>,
+        moment: ReplyContext,
+        after: &mut SessionEffects,
+    ) -> bool {
+        let expected = match self {
+            Step::Get { .. } | Step::Watch { .. } | Step::Verify { .. } => Expected::Read,
+            Step::Change(step) if !step.writes => Expected::Read,
+            Step::Transfer(transfer) => transfer.expected(),
+            // A SET is confirmed by the response to its write or by the reply from a queue, which cannot be an error
+            // because its size and expiry were checked on this node.
+            _ => Expected::Body,
+        };
+        with_decoded(answer, expected, |answer| self.take_decoded(answer, reply, moment, after))
+    }
+
+    fn take_decoded(
+        &mut self,
+        answer: &Answer<'_>,
+        reply: &mut Reply<'_>,
+        moment: ReplyContext,
+        after: &mut SessionEffects,
+    ) -> bool {
+        after.has_answered_exec = matches!(self, Step::Verify { .. });
+        match (self, answer) {
+            (Step::Get { is_loose }, Answer::Read(_, values)) => get(values, *is_loose, reply),
+            (Step::Set, Answer::Written(_) | Answer::Raw(..)) => reply.simple("OK"),
+            // Another client was faster.
+            (Step::Create(_), Answer::Failure(failure)) if failure.status == Status::FAILED => {}
+            (Step::Create(_), Answer::Failure(failure)) => after.failure = Some(error_of(failure)),
+            (Step::Create(_), answer) => after.made = new_id(answer),
+            (Step::Flush(_), Answer::Raw(..)) => {
+                after.made = new_id(answer);
+                reply.simple("OK");
+            }
+            (Step::Change(step), answer) => return step.take(answer, reply, moment, after),
+            (Step::Transfer(transfer), answer) => return transfer.take(answer, reply),
+            (Step::Verify { keys, at }, Answer::Read(info, values)) => {
+                if keys[*at].version != version_of(info, values) {
+                    reply.null_array();
+                    return true;
+                }
+                (*at, after.has_answered_exec) = (*at + 1, false);
+                return *at == keys.len();
+            }
+            (Step::Watch { keys, at }, Answer::Read(info, values)) => {
+                keys[*at].version = version_of(info, values);
+                *at += 1;
+                if *at < keys.len() {
+                    return false;
+                }
+                after.watched = std::mem::take(keys);
+                reply.simple("OK");
+            }
+            (_, Answer::Failure(failure)) => reply.error(&error_of(failure)),
+            (Step::Walk(walk), Answer::Raw(_, body)) => {
+                return walk.take(&body.side_by_side(), reply);
+            }
+            _ => unexpected(reply),
+        }
+        true
+    }
+}
+
+fn unexpected(reply: &mut Reply<'_>) {
+    reply.error(&format!("ERR {UNEXPECTED}"));
+}
+
+/// Replies with a string that is stored as these values.
+#[inline]
+fn get(values: &[ValueRef<'_>], is_loose: bool, reply: &mut Reply<'_>) {
+    let Some(value) = values.first().map(|found| found.value) else { return reply.null() };
+    let begins = |with: &[u8]| value.parts().next().is_some_and(|part| part.starts_with(with));
+    if begins(&hash::MAGIC) {
+        return if is_loose { reply.null() } else { reply.error(WRONG_TYPE) };
+    }
+    reply.out.reserve(value.len() + 16);
+    reply.bulk_head(value.len());
+    value.copy_to(reply.out);
+    reply.out.extend_from_slice(b"\r\n");
+}
+
+/// An ID that a change of the schema has given out, from its reply.
+fn new_id(answer: &Answer<'_>) -> Option<NamespaceId> {
+    let Answer::Raw(_, body) = answer else { return None };
+    let reply: serde_json::Value = serde_json::from_slice(&body.side_by_side()).ok()?;
+    let id = reply["id"].as_u64().or(reply["ids"][0].as_u64())?;
+    u32::try_from(id).ok().map(NamespaceId)
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_engine::model::Timestamp;
+    use annulus_net::redis::table::Verb;
+    use annulus_net::wire::fields::Version;
+    use annulus_net::wire::response::{Failure, ReadInfo, WriteInfo};
+
+    use super::*;
+
+    const MISMATCH: &str = "-ERR unexpected response from another shard or node\r\n";
+    const UNKNOWN: &str = "-UNCERTAIN the write may have happened: unexpected response from another shard or node\r\n";
+
+    /// Passes answers to a RENAME, RENAMENX or COPY. Returns the reply, if the last answer ends the command.
+    fn transfer_reply(verb: Verb, answers: &[&Answer<'_>]) -> Option<String> {
+        let mut arguments = OwnedArguments::default();
+        ["command", "old", "new"].iter().for_each(|it| arguments.push(it.as_bytes()));
+        let mut step = Step::Transfer(Box::new(Transfer::new(verb, arguments.as_ref()).unwrap()));
+        let (mut out, moment) = (Vec::new(), ReplyContext { now_ms: 0, random: 0, size_max: 0 });
+        let mut is_done = false;
+        for answer in answers {
+            assert!(!is_done, "{verb:?} ended before {answer:?}");
+            let reply = &mut Reply { out: &mut out, is_resp3: false };
+            is_done = step.take(answer, reply, moment, &mut SessionEffects::default());
+        }
+        is_done.then(|| String::from_utf8(out).unwrap())
+    }
+
+    fn one_value() -> [ValueRef<'static>; 1] {
+        let version = Version { timestamp: Timestamp(1 << 60), ..Version::default() };
+        [ValueRef { version, expiry_ms: 0, value: b"value".into() }]
+    }
+
+    #[test]
+    fn transfer_fails_on_an_answer_that_does_not_match_its_step() {
+        let values = one_value();
+        let found = Answer::Read(ReadInfo::default(), &values);
+        let absent = Answer::Read(ReadInfo::default(), &[]);
+        let written = Answer::Written(WriteInfo::default());
+        let condition_false = Answer::ConditionFalse(WriteInfo::default());
+        for verb in [Verb::Rename, Verb::Renamenx, Verb::Copy] {
+            let mut cases = vec![
+                vec![&written],
+                vec![&condition_false],
+                vec![&found, &found],
+                vec![&found, &absent],
+            ];
+            if verb != Verb::Copy {
+                cases.push(vec![&found, &written, &found]);
+            }
+            for answers in cases {
+                let reply = transfer_reply(verb, &answers);
+                assert_eq!(reply.as_deref(), Some(MISMATCH), "{verb:?} {answers:?}");
+            }
+        }
+    }
+
+    /// Any successful status used to confirm the write of the new key, and RENAME then deleted the old key.
+    #[test]
+    fn transfer_accepts_only_a_write_response_from_another_node() {
+        let values = one_value();
+        let encoded = [
+            Answer::Read(ReadInfo::default(), &values).to_bytes(),
+            Answer::Read(ReadInfo::default(), &[]).to_bytes(),
+            Answer::Written(WriteInfo::default()).to_bytes(),
+        ];
+        let [found, absent, written] =
+            encoded.each_ref().map(|(status, body)| Answer::Raw(*status, body.as_slice().into()));
+        for verb in [Verb::Rename, Verb::Renamenx, Verb::Copy] {
+            for answer in [&absent, &found] {
+                let reply = transfer_reply(verb, &[&found, answer]);
+                assert_eq!(reply.as_deref(), Some(UNKNOWN), "{verb:?} {answer:?}");
+            }
+        }
+        let renamed = transfer_reply(Verb::Rename, &[&found, &written, &written]);
+        assert_eq!(renamed.as_deref(), Some("+OK\r\n"));
+        assert_eq!(transfer_reply(Verb::Copy, &[&found, &written]).as_deref(), Some(":1\r\n"));
+    }
+
+    #[test]
+    fn rename_fails_if_the_source_changes_before_it_is_deleted() {
+        let values = one_value();
+        let found = Answer::Read(ReadInfo::default(), &values);
+        let written = Answer::Written(WriteInfo::default());
+        let changed = Answer::ConditionFalse(WriteInfo::default());
+        for verb in [Verb::Rename, Verb::Renamenx] {
+            let reply = transfer_reply(verb, &[&found, &written, &changed]).unwrap();
+            assert!(reply.starts_with("-ERR another client changed the source key"), "{reply}");
+        }
+    }
+
+    #[test]
+    fn rename_that_has_written_does_not_invite_a_retry() {
+        let values = one_value();
+        let found = Answer::Read(ReadInfo::default(), &values);
+        let written = Answer::Written(WriteInfo::default());
+        let down = Answer::Failure(Failure::new(Status::UNAVAILABLE, "down"));
+        assert!(
+            transfer_reply(Verb::Rename, &[&found, &down]).unwrap().starts_with("-CLUSTERDOWN")
+        );
+        let reply = transfer_reply(Verb::Rename, &[&found, &written, &down]).unwrap();
+        assert!(reply.starts_with("-UNCERTAIN"), "{reply}");
+    }
+
+    #[test]
+    fn write_is_not_confirmed_by_the_response_to_a_read() {
+        let (status, body) = Answer::Read(ReadInfo::default(), &[]).to_bytes();
+        let mut arguments = OwnedArguments::default();
+        ["INCR", "k"].iter().for_each(|it| arguments.push(it.as_bytes()));
+        let change = Change::new(NamespaceId(0), b"k", false).with(Verb::Incr, arguments);
+        for mut step in [Step::Set, Step::Change(ChangeStep::new(change))] {
+            let (mut out, moment) =
+                (Vec::new(), ReplyContext { now_ms: 0, random: 0, size_max: 0 });
+            let reply = &mut Reply { out: &mut out, is_resp3: false };
+            let answer = Answer::Raw(status, body.as_slice().into());
+            assert!(step.take(&answer, reply, moment, &mut SessionEffects::default()));
+            assert_eq!(out, UNKNOWN.as_bytes(), "{step:?}");
+        }
+    }
+
+    /// The body of the failure used to be decoded as a page.
+    #[test]
+    fn scan_reports_the_failure_of_another_node() {
+        let mut step = Step::Walk(Box::new(Walk::new(Verb::Dbsize, NamespaceId(0), 0)));
+        let (status, body) = Answer::Failure(Failure::new(Status::BUSY, "overloaded")).to_bytes();
+        let (mut out, moment) = (Vec::new(), ReplyContext { now_ms: 0, random: 0, size_max: 0 });
+        let reply = &mut Reply { out: &mut out, is_resp3: false };
+        let answer = Answer::Raw(status, body.as_slice().into());
+        assert!(step.take(&answer, reply, moment, &mut SessionEffects::default()));
+        assert_eq!(out, b"-TRYAGAIN overloaded\r\n");
+    }
+}

@@ -1,0 +1,93 @@
+//! Transactions: the commands between MULTI and EXEC, the watched keys, and how a transaction can be executed.
+//!
+//! Invariant: if the commands of a transaction access one key only, all of these accesses are one change.
+
+use annulus_net::redis::number::parse_integer;
+use annulus_net::redis::request::{Arguments, OwnedArguments};
+use annulus_net::redis::table::{self, Class, Command, Verb};
+use annulus_net::wire::fields::Version;
+
+use crate::frontend::redis::check_key;
+use crate::frontend::redis::database::DATABASES;
+
+/// Most bytes of the queued commands, counting [`COMMAND_BYTES`] for each and 8 for each argument.
+const BYTES_MAX: usize = 64 << 20;
+const COMMAND_BYTES: usize = 64;
+pub(super) const TOO_LARGE: &str =
+    "ERR the transaction exceeds 64 MiB: split it into smaller transactions";
+
+/// A transaction that is being gathered.
+#[derive(Debug, Default)]
+pub(crate) struct Transaction {
+    pub(super) commands: Vec<OwnedArguments>,
+    bytes: usize,
+    /// A command was refused, so none is carried out.
+    pub(super) is_broken: bool,
+    /// The check of the watched keys has failed, and has replied to EXEC.
+    pub(super) is_answered: bool,
+}
+
+/// A key that a connection watches.
+#[derive(Debug)]
+pub(crate) struct Watched {
+    pub(super) database: u8,
+    pub(super) key: Vec<u8>,
+    pub(super) version: Version,
+}
+
+/// The rest of the reply to EXEC.
+#[derive(Debug)]
+pub(crate) enum Replay {
+    /// A command to execute now.
+    Command(OwnedArguments),
+    /// The reply of one that was part of the transaction's change.
+    Reply(Vec<u8>),
+}
+
+/// What the commands of a transaction access.
+#[derive(Debug, Default)]
+pub(super) struct Plan {
+    /// The database and the key, if there is exactly one.
+    pub(super) key: Option<(u8, Vec<u8>)>,
+    /// For each command, its entry in the table if it accesses data.
+    pub(super) accesses: Vec<Option<&'static Command>>,
+    pub(super) writes: bool,
+}
+
+impl Transaction {
+    /// Queues a command, unless the transaction would become too large.
+    pub(super) fn push(&mut self, arguments: Arguments<'_>) -> bool {
+        let size: usize = arguments.iter().map(|argument| argument.len() + 8).sum();
+        self.bytes = self.bytes.saturating_add(COMMAND_BYTES + size);
+        if self.bytes <= BYTES_MAX {
+            self.commands.push(arguments.to_owned());
+        }
+        self.bytes <= BYTES_MAX
+    }
+
+    /// `database` is the one that is selected at EXEC. `may_select` is whether SELECT can change it.
+    pub(super) fn plan(&self, mut database: u8, may_select: bool) -> Plan {
+        let (mut plan, mut only, mut has_several) = (Plan::default(), None, false);
+        for arguments in self.commands.iter().map(OwnedArguments::as_ref) {
+            let command = table::find(arguments.get(0)).expect("only known commands are queued");
+            if command.verb == Verb::Select && may_select {
+                let number = parse_integer(arguments.get(1)).and_then(|it| u8::try_from(it).ok());
+                database = number.filter(|it| *it < DATABASES).unwrap_or(database);
+            }
+            let keys = || command.keys(arguments.len()).map(|at| arguments.get(at));
+            // A command with an invalid key is refused when it is executed separately.
+            if command.class == Class::Connection || keys().any(|key| check_key(key).is_err()) {
+                plan.accesses.push(None);
+                continue;
+            }
+            let is_rename = matches!(command.verb, Verb::Rename | Verb::Renamenx);
+            has_several |= (command.class == Class::Database && !is_rename)
+                || keys().next().is_none()
+                || keys().any(|key| *only.get_or_insert((database, key)) != (database, key));
+            plan.writes |= command.writes();
+            plan.accesses.push(Some(command));
+        }
+        plan.key = only.filter(|_| !has_several).map(|(database, key)| (database, key.to_vec()));
+        plan
+    }
+}

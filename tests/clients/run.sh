@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs the tests of the Python package, and small programs with the usual clients of Redis, against a node.
 # tests/clients/run.sh PROGRAM        installs the clients from their registries into a directory that is removed
-# PROGRAM is one of `cargo build --workspace --bins --examples`.
+# PROGRAM is one of `cargo build --workspace --bins --examples`. `redis-server` must be installed.
 set -euo pipefail
 annulus="$(realpath "$1")"
 here="$(cd "$(dirname "$0")" && pwd)"
@@ -34,6 +34,7 @@ cp "$here/redis_clients.mjs" "$work"
 until grep -q '^annulus ready' "$work/ready"; do sleep 0.1; done
 timeout 120 python "$here/redis_clients.py" "$port"
 timeout 60 node "$work/redis_clients.mjs" "$port"
+timeout 300 python "$here/redis_differential.py" "$port"
 
 # A bucket: its server answers lists in pages.
 "$work/python/bin/pip" install --quiet --disable-pip-version-check 'moto[server,s3]'

@@ -16,9 +16,17 @@ use crate::cli::output::{Output, finish, print_error, print_notice};
 use crate::cli::remote::{TIMEOUT_LONG, connect, failure, namespace};
 use crate::cli::{Exit, Outcome};
 
+/// Smallest page of a scan with `--limit`.
+const PAGE_KEYS_MIN: u32 = 16;
+
 pub(super) fn run(arguments: ScanArguments) -> Outcome {
     let client = connect(&arguments.server, TIMEOUT_LONG)?;
-    let options = arguments.replicas.scan_options().keys_only();
+    let mut options = arguments.replicas.scan_options().keys_only();
+    // A full page would make the node read thousands of values for a few keys. One more key shows that there are more.
+    if let Some(limit) = arguments.limit.filter(|_| arguments.prefix.is_empty()) {
+        let count = u32::try_from(limit.saturating_add(1)).unwrap_or(u32::MAX);
+        options = options.with_page_size(count.max(PAGE_KEYS_MIN));
+    }
     let mut records = namespace(&client, &arguments.namespace)?.scan(options);
     let prefix = arguments.prefix.as_bytes();
     let most = arguments.limit.unwrap_or(u64::MAX);

@@ -1,8 +1,8 @@
-//! `annulus doctor --plan`: how many nodes a load needs, and what limits it first.
+//! `annulus doctor --plan`: how many nodes a load needs, what limits it first, and how long its data takes to copy.
 
 use std::io::Write as _;
 
-use annulus_tuning::plan::{Demand, Machine, Need};
+use annulus_tuning::plan::{Demand, Machine, Need, Transfer};
 use serde_json::json;
 
 use crate::cli::arguments::PlanArguments;
@@ -28,9 +28,10 @@ pub(super) fn run(arguments: &PlanArguments, as_json: bool) -> Outcome {
         network: size(arguments.node_network),
     };
     let needs = demand.needs(&machine);
+    let transfers = demand.transfers(&machine, needs[0].nodes);
     let mut output = Output::stdout();
     let printed = match as_json {
-        true => output.json(&json!({ "demand": demand, "machine": machine, "needs": needs })),
+        true => output.json(&json!({ "demand": demand, "machine": machine, "needs": needs, "transfers": transfers })),
         false => {
             let row = |need: &Need| {
                 vec![need.resource.to_owned(), need.nodes.to_string(), need.total.clone()]
@@ -42,11 +43,31 @@ pub(super) fn run(arguments: &PlanArguments, as_json: bool) -> Outcome {
                 writeln!(
                     output,
                     "\nRequired: {nodes}, limited by {first}. Add one more to tolerate a node \
-                     failure at peak load."
+                     failure at peak load.\n"
+                )?;
+                let rows: Vec<Vec<String>> = transfers.iter().map(transfer_row).collect();
+                output.table(&["OPERATION", "DATA", "TIME", "LIMITED BY"], &rows)?;
+                writeln!(
+                    output,
+                    "\nAll figures are computed from costs measured on a two-core x86-64 machine. \
+                     arm64 is untested."
                 )
             })
         }
     };
     finish(output, printed)?;
     Ok(Exit::Success)
+}
+
+fn transfer_row(transfer: &Transfer) -> Vec<String> {
+    let time = match transfer.seconds / 3600.0 {
+        hours if hours < 1.0 => format!("{:.0} min", (hours * 60.0).ceil()),
+        hours if hours < 48.0 => format!("{hours:.1} h"),
+        hours => format!("{:.1} days", hours / 24.0),
+    };
+    let data = match transfer.bytes {
+        bytes if bytes < 1e12 => format!("{:.1} GB", bytes / 1e9),
+        bytes => format!("{:.1} TB", bytes / 1e12),
+    };
+    vec![transfer.operation.to_owned(), data, time, transfer.limit.to_owned()]
 }

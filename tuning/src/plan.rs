@@ -1,6 +1,7 @@
-//! How many nodes a load needs: from measured costs of a request, resource by resource.
+//! How many nodes a load needs, resource by resource, and how long it takes to copy their data.
 //!
-//! Invariant: pure. The costs are measured; `docs/operating/capacity.md` explains each formula.
+//! Invariant: pure. The costs are measured on a two-core x86-64 machine, and the results are computed from them;
+//! `docs/operating/capacity.md` explains each formula.
 
 use serde::Serialize;
 
@@ -49,6 +50,28 @@ pub struct Need {
     pub total: String,
 }
 
+/// The time of an operation that copies all data of a node or of the cluster.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+#[non_exhaustive]
+pub struct Transfer {
+    /// The operation.
+    pub operation: &'static str,
+    /// Bytes that it copies.
+    pub bytes: f64,
+    /// Its duration in seconds.
+    pub seconds: f64,
+    /// The resource that limits its rate.
+    pub limit: &'static str,
+}
+
+/// Rates of `bench/growth trial`, in bytes of keys and values per second, for one replica of 1 KiB records.
+/// A joining node receives this much for each of its cores.
+const JOIN_BYTES_PER_CORE_SECOND: f64 = 50e6;
+/// One `annulus backup` process copies this much, without a rate limit.
+const BACKUP_BYTES_PER_SECOND: f64 = 200e6;
+/// One `annulus restore` process reads this much.
+const RESTORE_BYTES_PER_SECOND: f64 = 100e6;
+
 /// CPU time of a read and of a write over all three replicas, in seconds, measured with three nodes on a
 /// two-core machine. A second machine measured 21.0 and 5.0 us per read, and 22.8 and 8.7 us per write.
 const READ_CPU: (f64, f64) = (22e-6, 7.1e-6);
@@ -59,12 +82,16 @@ const DISK_READ_CPU: f64 = 8e-6;
 const BUSY: f64 = 0.7;
 /// Part of a disk that may be full: compaction needs room.
 const FULL: f64 = 0.8;
-/// Bytes on disk for each byte of data. Measured: 1.17 after overwrites of 1 KiB values.
-const SPACE: f64 = 1.18;
-/// Memory of filters for each key, and of an index for each block: 12 bytes, and 4 to 8 of its directory.
-const FILTER: f64 = 1.3;
+/// Bytes of a table for each record, besides its key and value. Measured: 32 for records of 100 bytes.
+const RECORD_OVERHEAD: f64 = 32.0;
+/// Records in upper tables for each key. Measured: tables have 1.17 times the data after overwrites of 1 KiB values.
+const UPPER_RECORDS: f64 = 0.14;
+/// Bytes of filter for each record of the last LSM level, and of an upper table.
+const FILTER_LAST: f64 = 1.25;
+const FILTER_UPPER: f64 = 2.25;
+/// Bytes of index for each block. Measured: 16 to 19.
 const INDEX: f64 = 18.0;
-/// Bytes of a block. A longer record has a block of its own.
+/// Most bytes of a block, which contains only whole records. A longer record has a block of its own.
 const BLOCK: f64 = 4096.0;
 /// Parts of a node's memory that filters with indexes can take before any is evicted, and that the cache has then.
 const PINNED: f64 = 0.3;
@@ -102,9 +129,8 @@ impl Demand {
             let nodes = needed.ceil().max(self.copies) as u64;
             Need { resource, nodes, total }
         };
-        let disk = stored * SPACE / (machine.disk * FULL);
-        let pinned =
-            stored / self.record.max(1.0) * FILTER + stored / self.record.max(BLOCK) * INDEX;
+        let (on_disk, pinned) = (self.table_bytes(), self.filter_and_index_bytes());
+        let disk = on_disk / (machine.disk * FULL);
         let memory = pinned / (machine.memory * PINNED);
         let least = disk.max(memory).max(self.copies);
         let (cpu, from_disk) = nodes(least);
@@ -115,7 +141,7 @@ impl Demand {
             + self.writes * (self.copies * (self.record + FRAME) + FRAME);
         let mut needs = vec![
             need("cores", cpu / (machine.cores * BUSY), format!("{:.0} busy cores", cpu)),
-            need("disk space", disk, format!("{:.1} TB", stored * SPACE / 1e12)),
+            need("disk space", disk, format!("{:.1} TB", on_disk / 1e12)),
             need("memory for filters and indexes", memory, format!("{:.0} GB", pinned / 1e9)),
             need(
                 "disk reads",
@@ -131,6 +157,51 @@ impl Demand {
         ];
         needs.sort_by_key(|need| std::cmp::Reverse(need.nodes));
         needs
+    }
+
+    /// The times to replace one of `nodes` nodes, to back up the cluster and to restore it.
+    #[must_use]
+    pub fn transfers(&self, machine: &Machine, nodes: u64) -> Vec<Transfer> {
+        let transfer = |operation, bytes: f64, rates: &[(&'static str, f64)]| {
+            let slowest = rates.iter().min_by(|a, b| a.1.total_cmp(&b.1));
+            let (limit, rate) = *slowest.expect("every operation has a limit");
+            Transfer { operation, bytes, seconds: bytes / rate, limit }
+        };
+        let (nodes, stored) = (nodes.max(1) as f64, self.data * self.copies);
+        let network = ("network", machine.network * BUSY);
+        let ingest = machine.disk_writes * BUSY / write_amplification(self.record);
+        let cores = ("cores", machine.cores * JOIN_BYTES_PER_CORE_SECOND);
+        // A backup contains the tables of all replicas, and a restore reads them all.
+        let tables = self.table_bytes();
+        let expansion = self.table_bytes_per_key() / self.record.max(1.0);
+        let process = |rate: f64| ("one process", rate * expansion);
+        let writes = ("disk writes", nodes * ingest * expansion);
+        vec![
+            transfer("replace a node", stored / nodes, &[cores, network, ("disk writes", ingest)]),
+            transfer("first backup", tables, &[process(BACKUP_BYTES_PER_SECOND), network]),
+            transfer("restore", tables, &[process(RESTORE_BYTES_PER_SECOND), network, writes]),
+        ]
+    }
+
+    /// The number of keys, counted once for each replica.
+    fn stored_keys(&self) -> f64 {
+        self.data * self.copies / self.record.max(1.0)
+    }
+
+    /// Bytes of the tables of all nodes.
+    fn table_bytes(&self) -> f64 {
+        self.stored_keys() * self.table_bytes_per_key()
+    }
+
+    fn table_bytes_per_key(&self) -> f64 {
+        (1.0 + UPPER_RECORDS) * (self.record + RECORD_OVERHEAD)
+    }
+
+    /// Bytes of the filters and indexes of all nodes.
+    fn filter_and_index_bytes(&self) -> f64 {
+        let records_per_block = (BLOCK / (self.record + RECORD_OVERHEAD)).floor().max(1.0);
+        let index = (1.0 + UPPER_RECORDS) * INDEX / records_per_block;
+        self.stored_keys() * (FILTER_LAST + UPPER_RECORDS * FILTER_UPPER + index)
     }
 }
 
@@ -162,18 +233,39 @@ mod tests {
     fn plan_matches_the_manuals_worked_example() {
         let needs = demand().needs(&MACHINE);
         let nodes = |resource| needs.iter().find(|it| it.resource == resource).unwrap().nodes;
-        assert_eq!((needs[0].resource, needs[0].nodes), ("memory for filters and indexes", 23));
+        assert_eq!((needs[0].resource, needs[0].nodes), ("memory for filters and indexes", 33));
         let others = ["disk space", "cores", "disk reads", "disk writes", "network"].map(nodes);
-        assert_eq!(others, [15, 14, 13, 10, 8]);
+        assert_eq!(others, [15, 13, 13, 10, 8]);
     }
 
     #[test]
     fn memory_per_terabyte_matches_the_size_of_filters_and_indexes() {
-        for (record, total) in [(100.0, "17 GB"), (1024.0, "6 GB"), (16_384.0, "1 GB")] {
+        for (record, total) in [(100.0, "22 GB"), (1024.0, "8 GB"), (16_384.0, "1 GB")] {
             let needs = Demand { data: 1e12, copies: 1.0, record, ..demand() }.needs(&MACHINE);
             let memory = needs.iter().find(|it| it.resource.starts_with("memory")).unwrap();
             assert_eq!(memory.total, total);
         }
+    }
+
+    #[test]
+    fn transfer_takes_the_time_of_its_slowest_resource() {
+        let replace = |machine: &Machine, nodes| demand().transfers(machine, nodes).remove(0);
+        let slow_network = replace(&Machine { network: 1e6, ..MACHINE }, 30);
+        assert_eq!((slow_network.limit, slow_network.bytes), ("network", 10e12));
+        assert_eq!(slow_network.seconds, 10e12 / (1e6 * BUSY));
+        assert_eq!(replace(&Machine { disk_writes: 1e6, ..MACHINE }, 30).limit, "disk writes");
+        assert_eq!(replace(&Machine { cores: 0.01, ..MACHINE }, 30).limit, "cores");
+        assert_eq!(replace(&MACHINE, 60).seconds * 2.0, replace(&MACHINE, 30).seconds);
+    }
+
+    #[test]
+    fn backup_and_restore_cover_all_replicas_and_take_no_time_without_data() {
+        let seconds = |demand: Demand| -> Vec<f64> {
+            demand.transfers(&MACHINE, 30)[1..].iter().map(|it| it.seconds.round()).collect()
+        };
+        let rates = [BACKUP_BYTES_PER_SECOND, RESTORE_BYTES_PER_SECOND];
+        assert_eq!(seconds(demand()), rates.map(|rate| (300e12 / rate).round()));
+        assert_eq!(seconds(Demand { data: 0.0, ..demand() }), [0.0, 0.0]);
     }
 
     #[test]

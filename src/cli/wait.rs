@@ -11,8 +11,10 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use crate::cli::arguments::Server;
 use crate::cli::{Failure, remote};
 
-/// Interval of status requests.
+/// Interval of status requests. Each request queries every node, so only the first ones use the short interval.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const SHORT_INTERVAL: Duration = Duration::from_millis(100);
+const SHORT_CHECKS: u32 = 50;
 /// Maximum number of consecutive failed requests.
 const SILENCES_MAX: u32 = 20;
 
@@ -35,7 +37,7 @@ pub(super) fn wait_until(
     is_done: impl Fn(&StatusReply) -> bool,
 ) -> Result<(), Failure> {
     let (mut server, bar) = (server.clone(), bar());
-    let mut silences = 0;
+    let (mut silences, mut checks) = (0, 0u32);
     loop {
         match remote::command::<StatusReply>(&server, &Command::Status) {
             Ok(status) => {
@@ -58,7 +60,12 @@ pub(super) fn wait_until(
             Err(failure) if silences == SILENCES_MAX => return Err(failure),
             Err(_) => silences += 1,
         }
-        pause();
+        checks = checks.saturating_add(1);
+        pause(if checks <= SHORT_CHECKS && silences == 0 {
+            SHORT_INTERVAL
+        } else {
+            CHECK_INTERVAL
+        });
     }
 }
 
@@ -75,8 +82,8 @@ fn bar() -> ProgressBar {
 }
 
 #[expect(clippy::disallowed_methods, reason = "a tool that waits for a cluster, not a shard")]
-fn pause() {
-    std::thread::sleep(CHECK_INTERVAL);
+fn pause(time: Duration) {
+    std::thread::sleep(time);
 }
 
 #[cfg(test)]

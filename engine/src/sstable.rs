@@ -32,6 +32,7 @@ mod pages;
 mod rebuild;
 mod resident;
 pub mod scan;
+mod sectors;
 pub mod table;
 #[cfg(test)]
 pub(crate) mod testing;

@@ -2,6 +2,8 @@
 
 mod long;
 mod pages;
+#[cfg(feature = "sim")]
+mod sectors;
 
 use std::rc::Rc;
 

@@ -18,6 +18,7 @@ use super::format::{
 };
 use super::index::IndexBuilder;
 use super::long::{self, Parts, YieldOnce};
+use super::sectors::{RATIO_ONE, SectorFit};
 use crate::buffer::AlignedBuf;
 use crate::checksum;
 use crate::disk::{File, WriteMode};
@@ -31,6 +32,8 @@ const CHUNK: usize = 1 << 20;
 const TOKEN_CHUNK: usize = 8 << 10;
 /// Greatest target size of a block, and most content of a compressed one: half of `SHARED_BLOCK_MAX`.
 const BLOCK_SIZE_MAX: usize = 32 << 10;
+/// Most content of a compressed block, in target sizes: a point read decompresses all of it.
+const EXPANSION_MAX: usize = 4;
 
 /// Chooses the codec of a namespace.
 pub type CodecOf = Rc<dyn Fn(NamespaceId) -> Codec>;
@@ -98,6 +101,8 @@ pub struct TableWriter<F> {
     bytes_by_codec: [usize; Codec::ALL.len()],
     /// Average compressed size of this table's blocks, in 1/256 of their content; changes slowly.
     packed_ratio: usize,
+    /// Only on a device with large sectors.
+    sector_fit: Option<SectorFit>,
     index: IndexBuilder,
     tokens: Vec<Vec<u64>>,
     partitions: Vec<PartitionRun>,
@@ -121,6 +126,7 @@ impl<F: File> TableWriter<F> {
         footer.partition_bits = options.partition_bits;
         footer.block_size = u32::try_from(options.block_size).expect("at most 32 KiB");
         TableWriter {
+            sector_fit: SectorFit::new(file.alignment(), options.block_size),
             file,
             packer: Packer::new(options.zstd_level),
             identity,
@@ -129,7 +135,7 @@ impl<F: File> TableWriter<F> {
             out: AlignedBuf::with_capacity(CHUNK + (64 << 10)),
             block: BlockBuilder::default(),
             bytes_by_codec: [0; Codec::ALL.len()],
-            packed_ratio: 256,
+            packed_ratio: RATIO_ONE,
             index: IndexBuilder::default(),
             tokens: Vec::new(),
             partitions: Vec::new(),
@@ -276,6 +282,10 @@ impl<F: File> TableWriter<F> {
             self.index
                 .separate((self.last.namespace, &self.last.key), (record.namespace, record.key));
         }
+        if let Some(fit) = self.sector_fit.as_mut().filter(|_| self.block.is_empty()) {
+            let ratio = if codec == Codec::None { RATIO_ONE } else { self.packed_ratio };
+            fit.open(self.written + self.out.len() as u64, self.block.raw_len_with(len), ratio);
+        }
         self.block.push(record);
         self.bytes_by_codec[codec as usize] += len;
         self.note(record, len);
@@ -364,12 +374,18 @@ impl<F: File> TableWriter<F> {
         if !self.block.has_room(len) {
             return true;
         }
-        if codec == Codec::None || self.dominant_codec() == Codec::None {
+        let is_plain = codec == Codec::None || self.dominant_codec() == Codec::None;
+        if let Some(fit) = &self.sector_fit {
+            let ratio = if is_plain { RATIO_ONE } else { self.packed_ratio };
+            let content_max = (EXPANSION_MAX * self.options.block_size).min(BLOCK_SIZE_MAX);
+            return with > content_max || fit.is_full(self.block.raw_len(), with, ratio);
+        }
+        if is_plain {
             return with + block::HEADER > self.options.block_size;
         }
-        // Aim at the target after compression, estimated from the last blocks; at most four times
-        // as much content, because a point read decompresses all of it.
-        let aim = self.options.block_size * 256 / self.packed_ratio.max(64);
+        // Aim at the target after compression, estimated from the last blocks.
+        let ratio = self.packed_ratio.max(RATIO_ONE / EXPANSION_MAX);
+        let aim = self.options.block_size * RATIO_ONE / ratio;
         with > aim.min(BLOCK_SIZE_MAX)
     }
 
@@ -391,8 +407,12 @@ impl<F: File> TableWriter<F> {
         let raw_len = self.block.raw_len();
         let handle =
             self.block.finish(&mut self.out, self.identity.salt, offset, &mut self.packer, codec);
-        if codec != Codec::None {
-            let ratio = (handle.len as usize * 256 / raw_len).clamp(32, 256);
+        let (stored_len, is_plain) = (handle.len as usize, codec == Codec::None);
+        let expected = if is_plain { RATIO_ONE } else { self.packed_ratio };
+        let is_typical =
+            self.sector_fit.as_mut().is_none_or(|fit| fit.close(raw_len, stored_len, expected));
+        if !is_plain && is_typical {
+            let ratio = (stored_len * RATIO_ONE / raw_len).clamp(32, RATIO_ONE);
             self.packed_ratio = (self.packed_ratio * 3 + ratio) / 4;
         }
         self.bytes_by_codec = [0; Codec::ALL.len()];

@@ -8,13 +8,14 @@
 //! | size     | field    | meaning                                                  |
 //! |----------|----------|----------------------------------------------------------|
 //! | 1        | format   | 1                                                        |
-//! | varint   | epoch    | of the partition's replica set when it was issued        |
+//! | varint   | epoch    | 1, or 2 if the context is abridged                       |
 //! | 8        | stamp    | the greatest timestamp read                              |
 //! | varint   | count    | entries, at most `CONTEXT_ENTRIES_MAX`                   |
 //! | each     | entry    | origin (varint, rising), sequence (varint, not 0)        |
 //! | 8        | checksum | SipHash-2-4 of all before it, namespace (4), token (8)   |
 
 use super::limits::{SIBLINGS_MAX, VECTOR_ENTRIES_MAX};
+use super::siblings::KeyState;
 use super::varint::{self, Reader};
 use super::{Context, Dot, NamespaceId, OriginId, Timestamp, Token, VersionVector};
 
@@ -27,6 +28,8 @@ pub const CONTEXT_SIZE_MAX: usize = 1 + 10 + 8 + 2 + CONTEXT_ENTRIES_MAX * 15 + 
 pub const VERSION_CONTEXT_SIZE: usize = VERSION_BODY_SIZE + CHECKSUM_SIZE;
 
 const FORMAT: u8 = 1;
+const EPOCH_COMPLETE: u64 = 1;
+const EPOCH_ABRIDGED: u64 = 2;
 const CHECKSUM_SIZE: usize = 8;
 /// Format, epoch, timestamp, and no entries.
 const VERSION_BODY_SIZE: usize = 1 + 1 + 8 + 1;
@@ -72,16 +75,39 @@ pub fn version_context(
     bytes
 }
 
-/// A context with the epoch in which it was issued. A context of an earlier epoch is still valid.
+/// A context as a client holds it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BoundContext {
     /// What was read.
     pub context: Context,
-    /// The partition's epoch at that time.
+    /// Marks an [abridged](BoundContext::within) context. Any other value means a complete one.
     pub epoch: u64,
 }
 
 impl BoundContext {
+    /// The `context` of a reader of `state`, in at most `size_max` encoded bytes.
+    ///
+    /// A complete context has an entry for each node that ever wrote to the partition. If that is too
+    /// large, it is *abridged* to the dots of the siblings, as many as fit. It then no longer covers
+    /// the values that those siblings have replaced: see [`BoundContext::is_usable`].
+    #[must_use]
+    pub fn within(context: Context, state: &KeyState<'_>, size_max: usize) -> BoundContext {
+        if fitting(&context.vector, size_max).count() == context.vector.len() {
+            return BoundContext { context, epoch: EPOCH_COMPLETE };
+        }
+        let dots: VersionVector = state.siblings().iter().map(|sibling| sibling.dot).collect();
+        let context = Context { vector: fitting(&dots, size_max).collect(), ..context };
+        BoundContext { context, epoch: EPOCH_ABRIDGED }
+    }
+
+    /// Whether a replica may apply a write with this context; `has_seen` tests its seen-set. For an
+    /// abridged context it must have merged the siblings that were read. Otherwise it could keep a
+    /// value that they have replaced, and never learn that.
+    #[must_use]
+    pub fn is_usable(&self, has_seen: impl Fn(Dot) -> bool) -> bool {
+        self.epoch != EPOCH_ABRIDGED || self.context.vector.iter().all(has_seen)
+    }
+
     /// Appends the context, signed for this key.
     pub fn encode(
         &self,
@@ -139,6 +165,16 @@ impl BoundContext {
             None => Ok(()),
         }
     }
+}
+
+/// The first entries of the vector that fit into an encoded context of `size_max` bytes.
+fn fitting(vector: &VersionVector, size_max: usize) -> impl Iterator<Item = Dot> {
+    const _: () = assert!(CONTEXT_ENTRIES_MAX < 0x80, "the count takes one byte");
+    let mut size = VERSION_CONTEXT_SIZE;
+    vector.iter().take(CONTEXT_ENTRIES_MAX).take_while(move |dot| {
+        size += varint::len(dot.origin.0.into()) + varint::len(dot.sequence);
+        size <= size_max
+    })
 }
 
 fn take_body(body: &[u8]) -> Result<BoundContext, BadContext> {
@@ -303,6 +339,33 @@ mod tests {
         let too_long = vec![1; CONTEXT_SIZE_MAX + 1];
         let refused = BoundContext::decode(SECRET, NAMESPACE, TOKEN, &too_long);
         assert_eq!(refused, Err(BadContext::Malformed("too long")));
+    }
+
+    #[test]
+    fn context_of_many_siblings_fits_and_repeated_writes_replace_them_all() {
+        use super::super::siblings::Sibling;
+        let put = |origin: u32, sequence: u64| Sibling {
+            dot: Dot { origin: OriginId(origin), sequence },
+            timestamp: Timestamp(sequence),
+            is_delete: false,
+            is_blind: false,
+            expiry_ms: 0,
+            value: b"v"[..].into(),
+        };
+        let mut state = KeyState::new();
+        for origin in 1000..1064 {
+            state.write(put(origin, 1 << 50), &Context::default()).unwrap();
+        }
+        let complete = BoundContext { context: state.context(), epoch: 1 };
+        let size = encode(&complete).len();
+        assert_eq!(BoundContext::within(state.context(), &state, size), complete);
+        assert_ne!(BoundContext::within(state.context(), &state, size - 1), complete);
+        for (sequence, siblings_left) in [(1, 16), (2, 1)] {
+            let bound = BoundContext::within(state.context(), &state, 512);
+            assert!(encode(&bound).len() <= 512);
+            state.write(put(1, sequence), &bound.context).unwrap();
+            assert_eq!(state.siblings().len(), siblings_left);
+        }
     }
 
     #[test]

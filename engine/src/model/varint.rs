@@ -13,6 +13,11 @@ pub(crate) fn put(out: &mut Vec<u8>, mut value: u64) {
     out.push(u8::try_from(value).expect("below 0x80"));
 }
 
+/// Number of bytes that [`put`] appends.
+pub(crate) fn len(value: u64) -> usize {
+    (value | 1).ilog2() as usize / 7 + 1
+}
+
 /// Reads from the front of a slice. `None` means that the bytes do not contain the requested type.
 pub(crate) struct Reader<'a> {
     rest: &'a [u8],

@@ -325,7 +325,9 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         state.held_back(now.min(versions.durable_ceilings().0))
     }
 
-    fn has_seen(&self, token: Token, dot: Dot) -> bool {
+    /// Whether this write has been merged into the token's partition here.
+    #[must_use]
+    pub fn has_seen(&self, token: Token, dot: Dot) -> bool {
         let memory = self.state.memory.borrow();
         let replicas = memory.replicas();
         replicas.of(replicas.partition(token)).seen.contains(dot)

@@ -377,6 +377,10 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         bound.check_issued(|origin| self.store.issued(token, origin)).map_err(|_| {
             refuse("invalid context: it refers to writes that do not exist; read the key again")
         })?;
+        if !bound.is_usable(|dot| self.store.has_seen(token, dot)) {
+            let what = "this replica has not yet received the values that were read; try again";
+            return Err(Failure::new(Status::BUSY, what).retry_after(5));
+        }
         Ok(Some(bound.context))
     }
 
@@ -400,7 +404,7 @@ impl<D: Disk, R: Runtime> Context<D, R> {
                 && let Ok(Some(record)) = shard.get(token, namespace, &mutation.key).await
                 && let Ok(state) = KeyState::of_record(&record.as_ref())
             {
-                context = sign(state.context(), secret, namespace, token);
+                context = sign(state.context(), &state, secret, namespace, token);
             }
             Done::Write { task, namespace, sample, outcome, context }
         });

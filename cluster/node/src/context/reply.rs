@@ -12,6 +12,7 @@ use annulus_engine::model::{
 use annulus_net::server_connection::{Replies, Ticket};
 use annulus_net::wire::fields::{OperationFlags, Version};
 use annulus_net::wire::frame::Opcode;
+use annulus_net::wire::operation::CONTEXT_SIZE_MAX;
 use annulus_net::wire::response::{BatchResults, Failure, ReadInfo, ValueRef};
 use annulus_net::wire::status::Status;
 
@@ -218,7 +219,7 @@ pub(crate) fn with_values<T>(
             let context = if no_context {
                 Vec::new()
             } else {
-                sign(context(&state), key.secret, key.namespace, key.token)
+                sign(context(&state), &state, key.secret, key.namespace, key.token)
             };
             show(Ok((&values, &context)))
         }
@@ -277,13 +278,16 @@ pub(crate) fn deadline_overload() -> Failure<'static> {
     Failure::new(Status::BUSY, "overloaded: the request would miss its deadline").retry_after(5)
 }
 
+/// Encodes the context of a reader of `state`, so that it fits into a request.
 pub(crate) fn sign(
     context: Context,
+    state: &KeyState<'_>,
     secret: annulus_engine::model::causality::ContextSecret,
     namespace: NamespaceId,
     token: Token,
 ) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(48);
-    BoundContext { context, epoch: 1 }.encode(secret, namespace, token, &mut bytes);
+    BoundContext::within(context, state, CONTEXT_SIZE_MAX)
+        .encode(secret, namespace, token, &mut bytes);
     bytes
 }

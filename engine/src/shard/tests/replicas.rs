@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use super::*;
-use crate::model::causality::KeyState;
+use crate::model::causality::{BoundContext, ContextSecret, KeyState};
 use crate::model::value::PIECE_SIZE;
 use crate::model::{Context, Dot, Kind, PartitionId, SeenSet, Timestamp, VersionVector};
 use crate::options::Durability;
@@ -356,6 +356,48 @@ fn two() -> ((World, TestShard), (World, TestShard)) {
     let second = other.run(opening).expect("the shard opens");
     let first = one.open();
     ((one, first), (other, second))
+}
+
+#[test]
+fn context_fits_a_request_after_many_nodes_wrote_to_the_partition() {
+    let ((one, a), (other, b)) = two();
+    let token = Token::of_key(b"k", 3);
+    let mut seen = SeenSet::new();
+    (100..170).for_each(|origin| seen.void_up_to(OriginId(origin), 1 << 46, Timestamp(1)));
+    for (world, shard) in [(&one, &a), (&other, &b)] {
+        let adopted = shard.adopt_seen(partition_of("k"), &seen).expect("taken");
+        world.run(shard.wait_visible(adopted)).expect("durable");
+    }
+    let size = |bound: &BoundContext| {
+        let mut bytes = Vec::new();
+        bound.encode(ContextSecret([1, 2]), NS, token, &mut bytes);
+        bytes.len()
+    };
+    let read = |record: &Record| {
+        let state = KeyState::of_record(&record.as_ref()).expect("a state");
+        assert!(size(&BoundContext { context: state.context(), epoch: 1 }) > 512);
+        let bound = BoundContext::within(state.context(), &state, 512);
+        assert!(size(&bound) <= 512);
+        bound
+    };
+    put_sibling(&other, &b, b"old", None);
+    let old = filled(&other, &b);
+    merge_state(&one, &a, &old);
+    put_sibling(&one, &a, b"read", Some(&read(&old).context));
+    let bound = read(&filled(&one, &a));
+    put_sibling(&other, &b, b"concurrent", None);
+
+    // The context does not cover "old", which the second replica still has.
+    assert!(!bound.is_usable(|dot| b.has_seen(token, dot)));
+    merge_state(&other, &b, &filled(&one, &a));
+    assert!(bound.is_usable(|dot| b.has_seen(token, dot)));
+    put_sibling(&other, &b, b"new", Some(&bound.context));
+    for record in [filled(&other, &b), old] {
+        merge_state(&one, &a, &record);
+    }
+    for record in [filled(&one, &a), filled(&other, &b)] {
+        assert_eq!(values(&record), [&b"concurrent"[..], b"new"]);
+    }
 }
 
 #[test]

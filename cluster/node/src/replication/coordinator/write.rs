@@ -252,7 +252,7 @@ impl Operations {
                 if record.kind == Kind::Siblings
                     && let Ok(state) = KeyState::of_record(&record.as_ref())
                 {
-                    context = sign(state.context(), cx.secret, own.namespace, own.token);
+                    context = sign(state.context(), &state, cx.secret, own.namespace, own.token);
                 }
                 let record = record.as_ref();
                 let trace = own.traced.then(|| Trace::begun(own.sample.began));

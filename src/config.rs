@@ -615,6 +615,7 @@ impl Config {
         let mut limits = TableLimits::default();
         let (shards, memory) = (budget.shards, budget.pinned_per_shard());
         limits.memory_size = usize::try_from(memory).unwrap_or(usize::MAX);
+        limits.buffer_size = usize::try_from(budget.buffers_per_shard()).unwrap_or(usize::MAX);
         if let Some(count) = self.descriptors(shards).tables_per_shard(shards) {
             limits.open_files_max = usize::try_from(count).unwrap_or(usize::MAX);
         }

@@ -17,6 +17,7 @@
 //! Invariant: a range that has been consumed is never read, because its bytes may have been freed.
 
 pub mod arcs;
+mod buffer_limits;
 pub mod edit;
 pub mod layout;
 pub mod manifest;

@@ -7,8 +7,15 @@ use std::fmt;
 
 /// Fixed cost of the process: code, runtime, admin address, in bytes.
 pub const PROCESS_BYTES: u64 = 24 << 20;
-/// Fixed cost of a shard: rings, receive buffers, log batches, flush and compaction buffers.
+/// Fixed cost of a shard: rings, receive buffers, log batches, and the least buffers for scans,
+/// flushes and compaction.
 pub const SHARD_BYTES: u64 = 12 << 20;
+/// The part of [`SHARD_BYTES`] that is [`Budget::buffers_per_shard`].
+const BUFFER_BYTES_MIN: u64 = 4 << 20;
+/// Where memory allows, a shard's buffers get its memory divided by this, within the next bounds.
+const BUFFER_DIVISOR: u64 = 16;
+const BUFFER_BYTES_PROPOSED_MIN: u64 = 12 << 20;
+const BUFFER_BYTES_PROPOSED_MAX: u64 = 96 << 20;
 /// What an idle connection may cost, in bytes.
 pub const CONNECTION_BYTES: u64 = 8 << 10;
 /// Memtables of a shard that exist at once: one active, two sealed.
@@ -52,7 +59,7 @@ pub struct Budget {
     pub memory: u64,
     /// Number of shards.
     pub shards: u32,
-    /// Process and shards, without data.
+    /// Process and shards, without data; includes [`Budget::buffers_per_shard`].
     pub fixed: u64,
     /// Most client connections of the node.
     pub connections_max: u32,
@@ -129,14 +136,17 @@ impl Budget {
         let memtables = memtable_size.saturating_mul(shards * MEMTABLES_PER_SHARD);
         left.take(memtables, "memtables")?;
 
-        // These two parts take at most a quarter of the spare memory each, so they never prevent a
+        // These three parts take at most a quarter of the spare memory each, so they never prevent a
         // start. A whole inbox is less than the allowed slack of the smallest shard.
         let spare = left.rest().saturating_sub(input.cache_size.unwrap_or(0)) / 4;
         let inboxes = (shards * inbox_bytes(input.shards)).min(spare);
         let more = more_connections(input, connections_max, spare);
         let more_bytes = u64::from(more) * CONNECTION_BYTES;
-        left.take(inboxes + more_bytes, "inboxes and connections")?;
-        let fixed = fixed + inboxes;
+        let proposed = (input.memory / shards / BUFFER_DIVISOR)
+            .clamp(BUFFER_BYTES_PROPOSED_MIN, BUFFER_BYTES_PROPOSED_MAX);
+        let buffers = (shards * (proposed - BUFFER_BYTES_MIN)).min(spare);
+        left.take(inboxes + buffers + more_bytes, "inboxes, buffers and connections")?;
+        let fixed = fixed + inboxes + buffers;
         let (connections_max, connections) = (connections_max + more, connections + more_bytes);
 
         let cache = input.cache_size.unwrap_or(left.rest() - left.rest() / 4);
@@ -174,6 +184,13 @@ impl Budget {
         self.pinned / u64::from(self.shards)
     }
 
+    /// Buffers of one shard's scans, flushes and compaction.
+    #[must_use]
+    pub fn buffers_per_shard(&self) -> u64 {
+        let fixed = self.fixed.saturating_sub(PROCESS_BYTES) / u64::from(self.shards);
+        BUFFER_BYTES_MIN + fixed.saturating_sub(SHARD_BYTES + inbox_bytes(self.shards))
+    }
+
     /// Requests and replies in flight of one shard.
     #[must_use]
     pub fn requests_per_shard(&self) -> u64 {
@@ -184,7 +201,11 @@ impl Budget {
     #[must_use]
     pub fn parts(&self) -> [(&'static str, u64, &'static str); 6] {
         [
-            ("fixed", self.fixed, "process, rings, inboxes, receive, log and flush buffers"),
+            (
+                "fixed",
+                self.fixed,
+                "process, rings, inboxes; log, scan, flush and compaction buffers",
+            ),
             ("connections", self.connections, "8 KiB per allowed connection"),
             ("requests", self.requests, "requests and replies in flight"),
             ("memtables", self.memtables, "three per shard: one active, two sealed"),
@@ -258,7 +279,8 @@ mod tests {
     #[test]
     fn inboxes_and_default_connections_grow_with_the_shards() {
         let large = Budget::divide(&input(256 << 30, 192)).unwrap();
-        assert_eq!(large.fixed, PROCESS_BYTES + 192 * (SHARD_BYTES + inbox_bytes(192)));
+        let buffers = (256 << 30) / 192 / BUFFER_DIVISOR - BUFFER_BYTES_MIN;
+        assert_eq!(large.fixed, PROCESS_BYTES + 192 * (SHARD_BYTES + inbox_bytes(192) + buffers));
         assert_eq!(large.connections_max, 192 * CONNECTIONS_PER_SHARD);
         let small = Budget::divide(&input(4 << 30, 192)).unwrap();
         assert!((CONNECTIONS_PROPOSED..large.connections_max).contains(&small.connections_max));
@@ -269,6 +291,16 @@ mod tests {
         let cache_size = Some(large.cache + large.pinned + large.connections / 2);
         let tight = Budget::divide(&BudgetInput { cache_size, ..input(256 << 30, 192) }).unwrap();
         assert!(tight.connections_max < large.connections_max && tight.sum() <= tight.memory);
+    }
+
+    #[test]
+    fn buffers_of_all_shards_are_part_of_the_budget() {
+        for (memory_gib, buffers_mib) in [(4, 4), (16, 12), (64, 21), (256, 85), (1024, 96)] {
+            let budget = Budget::divide(&input(memory_gib << 30, 192)).unwrap();
+            assert_eq!(budget.buffers_per_shard() >> 20, buffers_mib, "{budget:?}");
+            let shard = SHARD_BYTES - BUFFER_BYTES_MIN + budget.buffers_per_shard();
+            assert!(PROCESS_BYTES + 192 * shard <= budget.fixed && budget.sum() <= budget.memory);
+        }
     }
 
     #[test]

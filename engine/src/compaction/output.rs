@@ -122,6 +122,8 @@ pub(super) struct Output<D: Disk> {
     level: Level,
     written_at: WallMicros,
     cutter: Cutter,
+    /// Limits the memory of the writer, which grows with the records of a table.
+    records_max: u64,
     current: Option<TableWriter<D::File>>,
     /// Every file that was created.
     begun: Vec<TableId>,
@@ -139,6 +141,7 @@ impl<D: Disk> Output<D> {
         cutter: Cutter,
     ) -> Output<D> {
         Output {
+            records_max: tables.buffer_limits().table_records_max,
             tables,
             options,
             level,
@@ -157,7 +160,11 @@ impl<D: Disk> Output<D> {
     pub(super) fn needs_table(&mut self, record: &RecordRef<'_>) -> bool {
         let size = u64::try_from(work_of(record)).expect("a record is small");
         let written = self.current.as_ref().map_or(0, TableWriter::data_bytes);
-        self.cutter.starts_table(record.token, size, written) || self.current.is_none()
+        let is_full = |writer: &TableWriter<D::File>| {
+            writer.record_count() >= self.records_max && writer.last_token() != Some(record.token)
+        };
+        self.cutter.starts_table(record.token, size, written)
+            || self.current.as_ref().is_none_or(is_full)
     }
 
     /// Finishes the current table, if there is one, and starts the next.

@@ -240,15 +240,12 @@ impl Pressure {
     /// The pressure of a layout.
     #[must_use]
     pub fn of(layout: &Layout, options: &PlanOptions) -> Pressure {
-        let sum = |entries: &[std::rc::Rc<Entry>], of: fn(&Entry) -> f64| -> f64 {
-            entries.iter().map(|entry| of(entry)).sum()
-        };
-        let last = sum(layout.last(), |entry| to_f64(entry.live_bytes));
-        let records = sum(layout.last(), |entry| to_f64(entry.summary.record_count));
-        let hidden = sum(layout.upper(), Entry::live_tombstones).min(records);
+        let totals = layout.totals();
+        let (last, records) = (to_f64(totals.last_bytes), to_f64(totals.last_records));
+        let hidden = totals.upper_tombstones.min(records);
         let hidden_bytes = if records > 0.0 { hidden * last / records } else { 0.0 };
         Pressure {
-            upper: sum(layout.upper(), |entry| to_f64(entry.live_bytes)) + hidden_bytes,
+            upper: to_f64(totals.upper_bytes) + hidden_bytes,
             last,
             // A store of a few memtables may keep them all: the ratio applies only beyond that.
             allowed: (options.space_target * last).max(4.0 * to_f64(options.memtable_size)),
@@ -306,7 +303,9 @@ pub fn plan_around(
     {
         return Some(step);
     }
-    if let Some(step) = tier_step(layout, options, avoid) {
+    if let Some(step) = tier_step(layout, options, avoid)
+        && (mode != Mode::Relieve || room::is_worthwhile(step.bytes, options))
+    {
         return Some(step);
     }
     let pressure = Pressure::around(layout, options, avoid);
@@ -348,9 +347,8 @@ fn hand_steps<'a>(layout: &'a Layout, options: &'a PlanOptions) -> impl Iterator
 
 /// A step that merges everything in a range into the last level.
 pub(super) fn step_over(layout: &Layout, range: TokenRange, hand: Option<Token>) -> Step {
-    let upper: Vec<_> = layout.upper().iter().filter(|entry| entry.live.overlaps(&range)).collect();
-    let last: Vec<_> =
-        layout.last().iter().filter(|entry| entry.summary.span.overlaps(&range)).collect();
+    let upper: Vec<_> = layout.upper_in(&range).collect();
+    let last = layout.last_in(&range);
     let bytes = upper.iter().map(|entry| entry.bytes_within(&range)).sum::<f64>()
         + last.iter().map(|entry| to_f64(entry.summary.size)).sum::<f64>();
     Step {

@@ -15,7 +15,7 @@ use futures_util::future::try_join_all;
 use super::merge::{Merge, MergeStats, Retention, Source, Step as Want};
 use super::output::{Ended, Outcome, Output, Written, Yielder, work_of};
 use super::pace::Pace;
-use super::plan::room::output_of;
+use super::plan::room::{is_worthwhile, output_of};
 use super::plan::{Avoid, Cutter, Mode, PlanOptions, Pressure, Step, UnreadableRange, plan_around};
 use super::reclaim::{Reclaim, reclaim};
 use super::shared_space::SharedSpace;
@@ -30,10 +30,7 @@ use crate::tables::edit::{Level, TableSetEdit};
 use crate::tables::set::TableSet;
 use crate::tables::store::Tables;
 
-/// Memory for reading the inputs of a step, in bytes, shared among them.
-const READ_MEMORY: usize = 16 << 20;
-/// Bounds of one read, in bytes.
-const READ_MIN: usize = 64 << 10;
+/// Size of the largest read, in bytes.
 const READ_MAX: usize = 1 << 20;
 
 /// How long a damaged range is avoided before a step tries it again, in nanoseconds.
@@ -166,7 +163,7 @@ impl<D: Disk, R: Runtime> Compactor<D, R> {
         // What is left when the shard closes is removed at the next open.
         if !self.stop.get() {
             self.tables.collect_garbage().await;
-            if mode == Mode::Relieve && matches!(result, Ok(true)) {
+            if mode != Mode::Busy && matches!(result, Ok(true)) {
                 // Some file systems free space only once a removal is durable, and nothing else may
                 // be written before.
                 let _ = self.tables.sync_dir().await;
@@ -223,8 +220,9 @@ impl<D: Disk, R: Runtime> Compactor<D, R> {
             Err(Ended::Failed(error)) => {
                 self.count(|stats| stats.failed += 1);
                 self.avoid_input(&step, &error);
-                if error.is_full() {
-                    // Other processes write to the same disk: try a smaller step next.
+                // Other processes write to the same disk: try a smaller step next, unless it
+                // would be too small to free any space.
+                if error.is_full() && is_worthwhile(step.bytes / 2, &self.options.plan) {
                     let until = self.runtime.now().after_nanos(NO_ROOM_NANOS);
                     self.no_room.set(Some((step.bytes / 2, until)));
                 }
@@ -375,7 +373,7 @@ impl<D: Disk, R: Runtime> Compactor<D, R> {
 
     fn open_inputs(&self, set: &Rc<TableSet<D::File>>, step: &Step) -> Merge<Slice<D::File>> {
         let inputs: Vec<_> = set
-            .tables()
+            .overlapping(step.range)
             .filter(|live| {
                 let id = live.entry().id();
                 step.upper.contains(&id) || step.last.contains(&id)
@@ -385,7 +383,9 @@ impl<D: Disk, R: Runtime> Compactor<D, R> {
                 ranges.into_iter().map(|range| (Rc::clone(live.table()), range))
             })
             .collect();
-        let read_size = (READ_MEMORY / inputs.len().max(1)).clamp(READ_MIN, READ_MAX);
+        // An input keeps its previous buffer until the next one has been read.
+        let memory = self.tables.buffer_limits().compaction_read_bytes;
+        let read_size = (memory / (inputs.len() + 1)).min(READ_MAX);
         let slices = inputs
             .into_iter()
             .map(|(table, range)| Slice::new(table, range, read_size, set))

@@ -3,6 +3,7 @@
 //! Invariant: each task ends soon after `stop` is set, and leaves nothing partially visible. A
 //! flush commits before its memtable is dropped, and the log is released after that.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -344,11 +345,12 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         let state = &*self.state;
         let Ok(list) = state.load_warm_list().await else { return };
         let set = state.tables.current();
+        let by_id: BTreeMap<_, _> = set.tables().map(|live| (live.id(), live)).collect();
         for (table, offset) in list.into_iter().take(WARM_BLOCKS_MAX) {
             if state.stop.get() {
                 return;
             }
-            let Some(live) = set.table(table) else { continue };
+            let Some(&live) = by_id.get(&table) else { continue };
             let handle = match live.find_offset(offset) {
                 Located::Block(handle) => handle,
                 Located::Page(page) => {

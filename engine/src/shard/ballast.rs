@@ -93,6 +93,8 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             return false;
         }
         state.ballast.postpone(state.runtime.now());
+        // The log must know about the shortage before it can take the ballast's space.
+        self.refresh_free_space().await;
         let given_up = give_up(&state.disk, &state.dir).await;
         self.refresh_free_space().await;
         given_up
@@ -106,9 +108,11 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
                 state.space_unknown.set(false);
                 let unflushed = self.unflushed_bytes();
                 state.space.update(space, unflushed);
-                // A flush has priority: it frees segments.
+                // A flush has priority: it frees all segments but the current one. Under a quota,
+                // the free space does not show that a new segment would leave nothing for the flush.
                 let flush = unflushed / 4 * 5 + FLUSH_BYTES_MIN;
-                let may_create = space.free >= state.options.log.segment_size + flush;
+                let may_create = state.log.stats().segments_live < 2
+                    && space.free >= state.options.log.segment_size + flush;
                 state.log.set_short(state.space.is_short(), may_create);
             }
             Err(error) if !state.space_unknown.replace(true) => {

@@ -164,7 +164,9 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             .map(|record| RECORD_HEADER_SIZE + record.key.len() + record.value.len())
             .sum();
         let set = self.state.tables.current();
-        let runs = set.tables().filter_map(|live| {
+        let initial_bits = self.state.identity.partition_bits;
+        let unsplit = range.first.partition(initial_bits).range(initial_bits);
+        let runs = set.overlapping(unsplit).filter_map(|live| {
             let meta = live.table().meta();
             // A table from before a split has statistics of whole partitions, whose tokens are
             // spread evenly.

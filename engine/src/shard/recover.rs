@@ -27,8 +27,8 @@ use crate::options::{Compression, Options};
 use crate::runtime::Runtime;
 use crate::shard::{
     Ballast, Counters, FIRST_INCARNATION, Journals, LongReads, Memory, Notify, Replicas,
-    RetentionRules, Scrub, Shard, ShardState, SpaceWatch, Tails, Thresholds, Unsettled, Versions,
-    give_up_ballast,
+    RetentionRules, ScanBuffers, Scrub, Shard, ShardState, SpaceWatch, Tails, Thresholds,
+    Unsettled, Versions, give_up_ballast,
 };
 use crate::sstable::{Codec, TableOptions};
 use crate::tables::metadata::{EditMetadata, LOG, Lost};
@@ -394,6 +394,7 @@ async fn prepare_with<D: Disk, R: Runtime>(
         shards: u64::from(identity.shard_count),
     };
     let ballast = Ballast::find(&disk, dir, options.ballast_size).await;
+    let scan_buffers = RefCell::new(ScanBuffers::new(tables.buffer_limits().scan_bytes));
     let state = Rc::new(ShardState {
         disk,
         runtime,
@@ -435,7 +436,7 @@ async fn prepare_with<D: Disk, R: Runtime>(
         throttle: RefCell::new(WriteThrottle::default()),
         // The same limit as for pending writes.
         long_reads: LongReads::new(options.log.pending_size_max),
-        scan_buffers: RefCell::new(crate::shard::ScanBuffers::new(options.cache_size)),
+        scan_buffers,
         read_times: crate::shard::ReadTimes::default(),
         watch_nanos: Cell::new(0),
         stop,

@@ -86,8 +86,8 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     }
 
     /// Raises the memory in which scans keep what they have read ahead, for callers that run many
-    /// scans at once or read from slow storage. The default is a sixteenth of the block cache, but
-    /// at least 4 MiB and at most 64 MiB.
+    /// scans at once or read from slow storage. The default is a third of the shard's `buffer_size`;
+    /// without that limit, a sixteenth of the block cache, but at least 4 MiB and at most 64 MiB.
     pub fn raise_scan_memory(&self, bytes: usize) {
         self.state.scan_buffers.borrow_mut().raise_budget(bytes);
     }

@@ -105,7 +105,8 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     }
 
     fn table_bytes(&self) -> u64 {
-        self.state.tables.current().layout().entries().map(|entry| entry.live_bytes).sum()
+        let totals = *self.state.tables.current().layout().totals();
+        totals.upper_bytes + totals.last_bytes
     }
 
     pub(super) async fn scrub_loop(&self) {
@@ -167,8 +168,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         let state = &*self.state;
         let set = state.tables.current();
         let (mut read, mut failure) = (0, Ok(()));
-        for live in set.tables() {
-            let parts: Vec<_> = live.entry().live.within(&range).collect();
+        for (live, parts) in set.slices(range) {
             for part in parts {
                 let mut scan = TableScan::new(std::rc::Rc::clone(live.table()), part, READ_SIZE);
                 loop {

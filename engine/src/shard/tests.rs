@@ -40,8 +40,12 @@ type TestShard = Shard<SimDisk, SimRuntime>;
 
 impl World {
     fn new() -> World {
+        World::seeded(0)
+    }
+
+    fn seeded(disk_seed: u64) -> World {
         let executor = SimExecutor::new(11);
-        let disk = SimDisk::new(&executor.runtime(), SimDiskOptions::default());
+        let disk = SimDisk::new(&executor.runtime(), SimDiskOptions::seeded(disk_seed));
         let mut options = Options {
             memtable_size: 64 << 10,
             cache_size: 256 << 10,

@@ -91,6 +91,13 @@ impl Arcs {
         }
     }
 
+    /// The upper tables of all arcs that overlap the range, each once per arc.
+    pub(super) fn within(&self, range: &TokenRange) -> &[ArcTable] {
+        let arc_of = |token: Token| self.starts.partition_point(|&start| start <= token.0) - 1;
+        let from = arc_of(range.first).checked_sub(1).map_or(0, |before| self.ends[before]);
+        &self.tables[from..self.ends[arc_of(range.last)].max(from)]
+    }
+
     /// The first token of the arc after the one that contains `token`.
     pub(super) fn next_start(&self, token: Token) -> Option<Token> {
         let next = self.starts.partition_point(|&start| start <= token.0);

@@ -8,6 +8,7 @@
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::rc::Rc;
 
 use super::arcs::Arcs;
@@ -48,12 +49,16 @@ impl Entry {
     /// The table's id.
     #[must_use]
     pub fn id(&self) -> TableId {
+        #[cfg(test)]
+        tests::count_visit();
         self.summary.id
     }
 
     /// Estimated bytes of live records with tokens in `range`; tokens are hashes, so evenly distributed.
     #[must_use]
     pub fn bytes_within(&self, range: &TokenRange) -> f64 {
+        #[cfg(test)]
+        tests::count_visit();
         let width = self.live.width();
         if width == 0.0 {
             0.0
@@ -65,6 +70,8 @@ impl Entry {
     /// Live tombstones, estimated like [`Entry::bytes_within`].
     #[must_use]
     pub fn live_tombstones(&self) -> f64 {
+        #[cfg(test)]
+        tests::count_visit();
         let size = to_f64(self.summary.size).max(1.0);
         to_f64(self.summary.tombstone_count) * (to_f64(self.live_bytes) / size)
     }
@@ -87,12 +94,24 @@ pub struct LayoutStats {
     pub depth_max: usize,
 }
 
+/// Sums over all tables of a layout, which are needed many times per second.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Totals {
+    pub(crate) upper_bytes: u64,
+    pub(crate) upper_records: u64,
+    /// Estimated live tombstones of the upper tables.
+    pub(crate) upper_tombstones: f64,
+    pub(crate) last_bytes: u64,
+    pub(crate) last_records: u64,
+}
+
 /// The live tables of a shard.
 #[derive(Clone, Debug, Default)]
 pub struct Layout {
     upper: Vec<Rc<Entry>>,
     last: Vec<Rc<Entry>>,
     arcs: OnceCell<Arcs>,
+    totals: OnceCell<Totals>,
     /// Records up to here are in tables.
     pub released: Lsn,
     /// Where the next compaction step starts.
@@ -128,7 +147,7 @@ impl PartialEq for Layout {
 
 /// The rule that an edit violates.
 #[derive(Debug, thiserror::Error)]
-enum LayoutError {
+pub(super) enum LayoutError {
     #[error("table {} is added twice", .0.0)]
     AddedTwice(TableId),
     #[error("removed table {} is not live", .0.0)]
@@ -184,21 +203,67 @@ impl Layout {
         (token <= self.last[place].summary.span.last).then_some(place)
     }
 
+    /// Indices in [`Layout::upper`] of the tables with live tokens in `range`, ascending. For a
+    /// narrow range, the cost does not depend on the other tables.
+    pub(crate) fn upper_places(&self, range: &TokenRange) -> Vec<usize> {
+        let listed = self.arcs().within(range);
+        if listed.len() >= self.upper.len() {
+            return (0..self.upper.len())
+                .filter(|&at| self.upper[at].live.overlaps(range))
+                .collect();
+        }
+        let mut places: Vec<usize> = listed.iter().map(|table| table.place as usize).collect();
+        places.sort_unstable();
+        places.dedup();
+        places
+    }
+
+    /// Indices in [`Layout::last`] of the tables whose span overlaps `range`.
+    pub(crate) fn last_places(&self, range: &TokenRange) -> Range<usize> {
+        let start = self.last.partition_point(|entry| entry.summary.span.last < range.first);
+        let end = self.last.partition_point(|entry| entry.summary.span.first <= range.last);
+        start..end.max(start)
+    }
+
+    /// The upper tables with live tokens in `range`, newest first.
+    pub(crate) fn upper_in(&self, range: &TokenRange) -> impl Iterator<Item = &Entry> + use<'_> {
+        self.upper_places(range).into_iter().map(|at| &*self.upper[at])
+    }
+
+    /// The last-level tables whose span overlaps `range`.
+    pub(crate) fn last_in(&self, range: &TokenRange) -> &[Rc<Entry>] {
+        &self.last[self.last_places(range)]
+    }
+
+    /// Computed at the first call.
+    pub(crate) fn totals(&self) -> &Totals {
+        let bytes = |level: &[Rc<Entry>]| level.iter().map(|it| it.live_bytes).sum();
+        let records = |level: &[Rc<Entry>]| level.iter().map(|it| it.summary.record_count).sum();
+        self.totals.get_or_init(|| Totals {
+            upper_bytes: bytes(&self.upper),
+            upper_records: records(&self.upper),
+            upper_tombstones: self.upper.iter().map(|entry| entry.live_tombstones()).sum(),
+            last_bytes: bytes(&self.last),
+            last_records: records(&self.last),
+        })
+    }
+
     /// Live bytes of the upper tables with tokens in `range`, estimated.
     #[must_use]
     pub fn upper_within(&self, range: &TokenRange) -> f64 {
-        self.upper.iter().map(|entry| entry.bytes_within(range)).sum()
+        self.upper_in(range).map(|entry| entry.bytes_within(range)).sum()
     }
 
     /// Totals.
     #[must_use]
     pub fn stats(&self) -> LayoutStats {
+        let totals = self.totals();
         LayoutStats {
             upper_tables: self.upper.len(),
-            upper_bytes: self.upper.iter().map(|entry| entry.live_bytes).sum(),
+            upper_bytes: totals.upper_bytes,
             last_tables: self.last.len(),
-            last_bytes: self.last.iter().map(|entry| entry.live_bytes).sum(),
-            records: self.entries().map(|entry| entry.summary.record_count).sum(),
+            last_bytes: totals.last_bytes,
+            records: totals.upper_records + totals.last_records,
             depth_max: self.arcs().depth_max(),
         }
     }
@@ -208,16 +273,29 @@ impl Layout {
     /// # Errors
     /// The first inconsistency between the edit and this layout.
     pub fn apply(&self, edit: &TableSetEdit) -> Result<Layout, String> {
-        self.edited(edit).map_err(|error| error.to_string())
+        // The arcs are large, and would be discarded.
+        let copy = Layout {
+            upper: self.upper.clone(),
+            last: self.last.clone(),
+            arcs: OnceCell::new(),
+            totals: OnceCell::new(),
+            lost: self.lost.clone(),
+            voided: self.voided.clone(),
+            replicas: Rc::clone(&self.replicas),
+            ..*self
+        };
+        copy.edited(edit).map_err(|error| error.to_string())
     }
 
-    fn edited(&self, edit: &TableSetEdit) -> Result<Layout, LayoutError> {
-        let mut next = if edit.whole { Layout::default() } else { self.clone() };
-        next.arcs = OnceCell::new();
+    /// As [`Layout::apply`], without a copy of the tables and the partitions.
+    pub(super) fn edited(self, edit: &TableSetEdit) -> Result<Layout, LayoutError> {
+        let mut next = if edit.whole { Layout::default() } else { self };
+        (next.arcs, next.totals) = (OnceCell::new(), OnceCell::new());
         next.remove(&edit.removed)?;
-        let mut ids: BTreeSet<TableId> = match edit.added.is_empty() {
-            true => BTreeSet::new(),
-            false => next.entries().map(|entry| entry.id()).collect(),
+        // Only live tables with an id as high as a new one can conflict.
+        let mut ids: BTreeSet<TableId> = match edit.added.iter().map(|it| it.summary.id).min() {
+            None => BTreeSet::new(),
+            Some(least) => next.entries().map(|it| it.id()).filter(|id| *id >= least).collect(),
         };
         let mut last_added = false;
         for table in &edit.added {
@@ -368,6 +446,42 @@ pub(crate) fn to_f64(bytes: u64) -> f64 {
 pub(crate) mod tests {
     use super::*;
     use crate::model::Timestamp;
+    use proptest::prelude::*;
+
+    thread_local! {
+        static VISITS: std::cell::Cell<u64> = const { std::cell::Cell::new(0) };
+    }
+
+    pub(super) fn count_visit() {
+        VISITS.set(VISITS.get() + 1);
+    }
+
+    /// How often `work` calls a method of an [`Entry`].
+    pub(crate) fn visits(work: impl FnOnce()) -> u64 {
+        let before = VISITS.get();
+        work();
+        VISITS.get() - before
+    }
+
+    proptest! {
+        #[test]
+        fn range_lookup_finds_exactly_the_overlapping_tables(
+            spans in prop::collection::vec((0u64..200, 2u64..40), 0..30),
+            first in 0u64..250, width in 0u64..60,
+        ) {
+            let mut edit = TableSetEdit::default();
+            for (id, (first, width)) in (0u64..).zip(spans) {
+                edit.added.push(table(2 * id, UPPER(id), (first, first + width), 9));
+                edit.added.push(table(2 * id + 1, Level::Last, (8 * id, 8 * id + width % 8), 9));
+                edit.consumed.push(consumed(2 * id, (first + 1, first + width / 2), 1));
+            }
+            let layout = Layout::default().apply(&edit).unwrap();
+            let range = TokenRange { first: Token(first), last: Token(first + width) };
+            let found = layout.upper_in(&range).chain(layout.last_in(&range).iter().map(|it| &**it));
+            let expected = layout.entries().filter(|entry| entry.live.overlaps(&range));
+            prop_assert!(found.map(Entry::id).eq(expected.map(|entry| entry.id())));
+        }
+    }
 
     pub(crate) fn table(id: u64, level: Level, span: (u64, u64), size: u64) -> AddedTable {
         AddedTable {

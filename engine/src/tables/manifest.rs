@@ -453,7 +453,8 @@ impl Sectors {
                         "the file does not begin with a full snapshot of the state".to_owned()
                     );
                 }
-                Ok((layout.apply(&edit)?, edit))
+                let next = std::mem::take(&mut layout).edited(&edit);
+                Ok((next.map_err(|error| error.to_string())?, edit))
             });
             match applied {
                 Ok((next, edit)) => {

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use super::buffer_limits::BufferLimits;
 use super::residency::TableMemory;
 use crate::disk::{Disk, File};
 use crate::sstable::{FileCache, Table, TableId};
@@ -20,11 +21,14 @@ pub struct TableLimits {
     /// Bytes for filters and indexes. Beyond this they take memory from the block cache, so that
     /// both together stay within the sum of their budgets. What still does not fit is evicted.
     pub memory_size: usize,
+    /// Bytes for the read-ahead of scans and compaction, and for building the filters and indexes
+    /// of new tables. Less memory gives smaller reads and smaller tables. Use at least 4 MiB.
+    pub buffer_size: usize,
 }
 
 impl Default for TableLimits {
     fn default() -> TableLimits {
-        TableLimits { open_files_max: usize::MAX, memory_size: usize::MAX }
+        TableLimits { open_files_max: usize::MAX, memory_size: usize::MAX, buffer_size: usize::MAX }
     }
 }
 
@@ -32,6 +36,7 @@ impl Default for TableLimits {
 pub(super) struct Resources<F> {
     pub(super) files: Rc<FileCache<F>>,
     pub(super) memory: TableMemory,
+    pub(super) buffers: BufferLimits,
 }
 
 /// What a shard's tables are opened with.
@@ -50,7 +55,11 @@ impl<F: File> TablePool<F> {
     ) -> TablePool<F> {
         let files = FileCache::new(disk, limits.open_files_max);
         let memory = TableMemory::new(limits.memory_size, cache_size);
-        TablePool { resources: Rc::new(Resources { files, memory }), inherited: BTreeMap::new() }
+        let buffers = BufferLimits::new(limits.buffer_size, cache_size);
+        TablePool {
+            resources: Rc::new(Resources { files, memory, buffers }),
+            inherited: BTreeMap::new(),
+        }
     }
 
     /// Bytes of memory of all tables.

@@ -21,8 +21,6 @@ use super::set::TableSet;
 use crate::disk::File;
 use crate::sstable::{IndexResidency, MemoryAccount, PartSizes, Residency, Table, TableId};
 
-/// Most tables that one call of [`TableMemory::balance`] loads parts of.
-const LOADS_PER_ROUND: usize = 4;
 /// Calls of [`TableMemory::balance`] before a failed load is retried: about a minute.
 const RETRY_ROUNDS: u64 = 600;
 /// Peak memory while a table is opened, as a multiple of its filter and index in the file.
@@ -64,6 +62,8 @@ pub(crate) struct TableMemory {
     limits: Limits,
     /// Whether a live table may lack a part.
     is_short: Cell<bool>,
+    /// The account after the last plan, if that left nothing to load or retry.
+    settled_bytes: Cell<Option<usize>>,
     has_warned: Cell<bool>,
     round: Cell<u64>,
     /// Tables whose parts could not be loaded, and the round of the next attempt.
@@ -80,6 +80,7 @@ impl TableMemory {
             cache_bytes,
             limits: Limits { soft: with(1), hard: with(3) },
             is_short: Cell::new(true),
+            settled_bytes: Cell::new(None),
             has_warned: Cell::new(false),
             round: Cell::new(0),
             failed: RefCell::default(),
@@ -136,6 +137,8 @@ impl TableMemory {
             }
         }
         self.is_short.set(set.tables().any(|table| table.residency() != Residency::ALL));
+        let is_settled = missing.is_empty() && failed.is_empty();
+        self.settled_bytes.set(is_settled.then(|| self.account.get()));
         if self.is_short.get() && missing.is_empty() && !self.has_warned.replace(true) {
             let all = usage.iter().map(|table| table.sizes.of(Residency::ALL));
             tracing::warn!(
@@ -148,10 +151,13 @@ impl TableMemory {
         missing
     }
 
-    /// Evicts the parts that no longer fit, and loads some that fit again. Returns whether it has
-    /// loaded any.
-    pub(crate) async fn balance<F: File>(&self, set: Rc<TableSet<F>>) -> bool {
-        if !self.is_short.get() && self.account.get() <= self.limits.soft {
+    /// Evicts the parts that no longer fit, and loads those of up to `loads_max` tables that fit
+    /// again. Returns whether it has loaded any.
+    pub(crate) async fn balance<F: File>(&self, set: Rc<TableSet<F>>, loads_max: usize) -> bool {
+        let bytes = self.account.get();
+        if (!self.is_short.get() && bytes <= self.limits.soft)
+            || self.settled_bytes.get() == Some(bytes)
+        {
             return false;
         }
         let round = self.round.replace(self.round.get() + 1);
@@ -159,7 +165,7 @@ impl TableMemory {
         let mut missing = self.shed(&set);
         // The set would keep the files of removed tables.
         drop(set);
-        missing.truncate(LOADS_PER_ROUND);
+        missing.truncate(loads_max);
         let mut has_loaded = false;
         for (table, wanted) in missing {
             match table.load(wanted).await {

@@ -152,15 +152,18 @@ impl<F> TableSet<F> {
         next.map(first).into_iter().chain(self.layout.arcs().next_start(token)).min()
     }
 
-    /// Each table with live tokens in `range`, newest first, with those tokens. Costs O(tables).
+    /// The tables with live tokens in `range`, in the order of [`TableSet::tables`].
+    pub(crate) fn overlapping(&self, range: TokenRange) -> impl Iterator<Item = &Rc<LiveTable<F>>> {
+        let upper = self.layout.upper_places(&range).into_iter().map(|at| &self.upper[at]);
+        upper.chain(&self.last[self.layout.last_places(&range)])
+    }
+
+    /// Each table with live tokens in `range`, newest first, with those tokens.
     pub fn slices(
         &self,
         range: TokenRange,
     ) -> impl Iterator<Item = (&Rc<LiveTable<F>>, Vec<TokenRange>)> {
-        self.tables().filter_map(move |table| {
-            let parts: Vec<_> = table.entry.live.within(&range).collect();
-            (!parts.is_empty()).then_some((table, parts))
-        })
+        self.overlapping(range).map(move |table| (table, table.entry.live.within(&range).collect()))
     }
 }
 

@@ -14,6 +14,7 @@ use std::rc::{Rc, Weak};
 use futures_util::StreamExt;
 use futures_util::lock::Mutex;
 
+use super::buffer_limits::BufferLimits;
 use super::edit::{Consumed, TableSetEdit, TableSummary};
 use super::layout::Layout;
 use super::manifest::{Manifest, Owner};
@@ -33,6 +34,8 @@ use crate::sstable::{Table, TableFile, TableId, TableIdentity, file_salt};
 pub const TABLE_DIR: &str = "table";
 /// Most tables opened at the same time.
 const OPENS_IN_FLIGHT: usize = 16;
+/// Most tables that one call of [`Tables::balance_memory`] loads parts of.
+const LOADS_PER_ROUND: usize = 4;
 /// Suffix of a quarantined table's file name.
 const QUARANTINED: &str = ".damaged";
 
@@ -227,7 +230,9 @@ impl<D: Disk> Tables<D> {
             Tables::start(disk, dir, owner, pool, manifest, TableSet::new(layout, &opened));
         tables.inner.garbage.replace(in_use);
         tables.free_ranges_after_open();
-        while tables.balance_memory().await {}
+        if let Some(resources) = resources {
+            while resources.memory.balance(tables.current(), usize::MAX).await {}
+        }
         Ok(tables)
     }
 
@@ -305,12 +310,18 @@ impl<D: Disk> Tables<D> {
     /// there may be more to load.
     pub(crate) async fn balance_memory(&self) -> bool {
         let Some(resources) = &self.inner.resources else { return false };
-        resources.memory.balance(self.current()).await
+        resources.memory.balance(self.current(), LOADS_PER_ROUND).await
     }
 
     /// Bytes that filters and indexes leave for the block cache.
     pub(crate) fn cache_budget(&self) -> usize {
         self.resources().memory.cache_budget()
+    }
+
+    /// Limits on the buffers with which tables are read and written.
+    pub(crate) fn buffer_limits(&self) -> BufferLimits {
+        let resources = self.inner.resources.as_ref();
+        resources.map_or_else(|| BufferLimits::new(usize::MAX, 0), |it| it.buffers)
     }
 
     /// The disk.
@@ -474,7 +485,7 @@ impl<D: Disk> Tables<D> {
             garbage.push(Garbage::Punch {
                 watch: Rc::downgrade(old),
                 table: Rc::clone(old.table()),
-                gone: with_gone_before(&new.entry().live, new.entry().summary.span, *range),
+                gone: with_gone_around(&new.entry().live, new.entry().summary.span, *range),
                 fresh: range.first,
             });
         }
@@ -630,14 +641,15 @@ async fn open_table<D: Disk>(
     Ok(Rc::new(table))
 }
 
-/// `range`, with the consumed tokens just before it: the block at the boundary is consumed as a whole.
-fn with_gone_before(live: &Ranges, span: TokenRange, range: TokenRange) -> TokenRange {
+/// `range`, with the consumed tokens on both sides: the blocks at its ends may now be consumed too.
+fn with_gone_around(live: &Ranges, span: TokenRange, range: TokenRange) -> TokenRange {
     let first = live
         .iter()
         .filter(|part| part.last < range.first)
         .last()
         .map_or(span.first, |part| Token(part.last.0 + 1));
-    TokenRange { first, last: range.last }
+    let next = live.iter().find(|part| part.first > range.last);
+    TokenRange { first, last: next.map_or(span.last, |part| Token(part.first.0 - 1)) }
 }
 
 /// Frees the bytes of a consumed range, in whole file system blocks; those before `fresh` were

@@ -23,6 +23,11 @@ const SMALLER: [u64; 3] = [1, 4, 16];
 /// the tables that it creates.
 const NARROWEST: u64 = 16;
 
+/// Whether a merge of this many bytes can free more than its new table and its manifest edit take.
+pub(crate) fn is_worthwhile(bytes: u64, options: &PlanOptions) -> bool {
+    bytes >= options.table_size / NARROWEST
+}
+
 /// Expected output of a step in bytes: each tombstone hides a record, and expired records are
 /// dropped. Overwritten records are not known in advance, so they count as kept.
 pub(crate) fn output_of(layout: &Layout, step: &Step, now: WallMicros) -> u64 {
@@ -38,13 +43,12 @@ pub(crate) fn output_of(layout: &Layout, step: &Step, now: WallMicros) -> u64 {
 }
 
 fn last_of<'a>(layout: &'a Layout, step: &'a Step) -> impl Iterator<Item = &'a Entry> + Clone {
-    let entries = layout.last().iter().map(AsRef::as_ref);
+    let entries = layout.last_in(&step.range).iter().map(AsRef::as_ref);
     entries.filter(|entry: &&Entry| step.last.contains(&entry.id()))
 }
 
-fn upper_of<'a>(layout: &'a Layout, step: &'a Step) -> impl Iterator<Item = &'a Entry> + Clone {
-    let entries = layout.upper().iter().map(AsRef::as_ref);
-    entries.filter(|entry: &&Entry| step.upper.contains(&entry.id()))
+fn upper_of<'a>(layout: &'a Layout, step: &'a Step) -> impl Iterator<Item = &'a Entry> {
+    layout.upper_in(&step.range).filter(|entry| step.upper.contains(&entry.id()))
 }
 
 /// Bytes of the last level that the step's tombstones hide.
@@ -129,10 +133,10 @@ fn upper_step(layout: &Layout, options: &PlanOptions, avoid: &Avoid) -> Option<S
         let bytes_of =
             |range: &TokenRange| entries.iter().map(|entry| entry.bytes_within(range)).sum::<f64>();
         let whole = bytes_of(&range);
+        if !is_worthwhile(to_u64(whole).min(avoid.room), options) {
+            return None;
+        }
         if whole > to_f64(avoid.room) {
-            if avoid.room < options.table_size / NARROWEST {
-                return None;
-            }
             range.last = narrowed(&range, to_f64(avoid.room) / whole);
         }
         let order = entries.iter().filter_map(|entry| match entry.level {

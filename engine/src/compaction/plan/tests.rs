@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::*;
 use crate::model::Timestamp;
 use crate::tables::edit::TableSummary;
-use crate::tables::layout::tests::table;
+use crate::tables::layout::tests::{table, visits};
 use proptest::prelude::*;
 
 const KIB: u64 = 1024;
@@ -460,4 +460,36 @@ proptest! {
             }
         }
     }
+}
+
+/// `count` last-level tables below four runs of upper tables, each as wide as ten of them.
+fn wide_layout(count: u64) -> Layout {
+    let width = u64::MAX / count;
+    let span = |first: u64, tables: u64| (first * width, (first + tables) * width - 1);
+    let last = (0..count).map(|at| table(at, Level::Last, span(at, 1), 64 << 20));
+    let upper = (0..count / 10 * 4).map(|at| {
+        table(count + at, Level::Upper { order: at % 4 }, span(at / 4 * 10, 10), 64 << 20)
+    });
+    let added = last.chain(upper).collect();
+    Layout::default().apply(&TableSetEdit { added, ..TableSetEdit::default() }).unwrap()
+}
+
+#[test]
+fn planning_on_a_full_disk_is_linear_in_the_number_of_tables() {
+    let [few, many] = [100, 1000].map(|count| {
+        let layout = wide_layout(count);
+        let relieve = || plan(&layout, &PlanOptions::default(), WallMicros(0), Mode::Relieve);
+        visits(|| assert!(relieve().is_some()))
+    });
+    assert!(many <= 11 * few, "{few} and {many} visits");
+}
+
+#[test]
+fn pressure_and_one_step_cost_the_same_at_any_number_of_tables() {
+    let [few, many] = [100, 1000].map(|count| {
+        let (layout, options) = (wide_layout(count), PlanOptions::default());
+        assert!(Pressure::of(&layout, &options).debt() > 0.0);
+        visits(|| assert!(plan(&layout, &options, WallMicros(0), Mode::Busy).is_some()))
+    });
+    assert_eq!(few, many);
 }

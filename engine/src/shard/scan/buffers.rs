@@ -18,10 +18,6 @@ use crate::sstable::scan::SuspendedScan;
 use crate::sstable::{Block, TableId};
 use crate::tables::Level;
 
-/// The default budget is the size of the block cache divided by this, within the next two bounds.
-const CACHE_DIVISOR: usize = 16;
-const BUDGET_BYTES_MIN: usize = 4 << 20;
-const BUDGET_BYTES_MAX: usize = 64 << 20;
 /// Bytes charged for the bookkeeping of a buffer.
 const ENTRY_OVERHEAD: usize = 384;
 /// Time after which an unused buffer is freed.
@@ -101,10 +97,9 @@ pub(crate) struct ScanBuffers {
 }
 
 impl ScanBuffers {
-    /// For a shard whose block cache has `cache_size` bytes.
-    pub(crate) fn new(cache_size: usize) -> ScanBuffers {
+    pub(crate) fn new(budget_bytes: usize) -> ScanBuffers {
         ScanBuffers {
-            budget_bytes: (cache_size / CACHE_DIVISOR).clamp(BUDGET_BYTES_MIN, BUDGET_BYTES_MAX),
+            budget_bytes,
             bytes: 0,
             buffers: BTreeMap::new(),
             by_age: BTreeMap::new(),

@@ -176,8 +176,8 @@ fn descriptor_exhaustion_loses_no_write_and_recovers() {
 }
 
 /// An environment whose shard has a ballast and is on a disk of 8 MiB.
-fn with_ballast() -> World {
-    let mut world = World::new();
+fn with_ballast(disk_seed: u64) -> World {
+    let mut world = World::seeded(disk_seed);
     world.options.compression = crate::options::Compression::None;
     world.options.space = crate::options::SpaceOptions {
         pace_below: 500 << 10,
@@ -219,8 +219,9 @@ fn delete(world: &World, shard: &TestShard, key: &str) {
 
 #[test]
 fn deletes_and_flushes_work_on_an_externally_filled_disk() {
-    for (index, fill) in FILLS.into_iter().enumerate() {
-        let world = with_ballast();
+    for (seed, index) in (0..4).flat_map(|seed| [(seed, 0), (seed, 1)]) {
+        println!("seed {seed}, fill {index}");
+        let (world, fill) = (with_ballast(seed), FILLS[index]);
         let shard = world.open();
         sleep(&world, 300);
         for i in 0..4_000 {
@@ -250,7 +251,7 @@ fn deletes_and_flushes_work_on_an_externally_filled_disk() {
 
 #[test]
 fn new_data_is_refused_until_the_ballast_is_restored() {
-    let world = with_ballast();
+    let world = with_ballast(0);
     let shard = world.open();
     sleep(&world, 300);
     world.disk.set_quota(world.disk.used() + (64 << 10));
@@ -278,7 +279,7 @@ fn new_data_is_refused_until_the_ballast_is_restored() {
 fn shard_opens_on_a_full_disk_and_serves_reads() {
     for ballast_size in [0, 400 << 10] {
         for fill in FILLS {
-            let mut world = with_ballast();
+            let mut world = with_ballast(0);
             world.options.ballast_size = ballast_size;
             let mut shard = world.open();
             sleep(&world, 300);

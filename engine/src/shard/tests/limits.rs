@@ -34,7 +34,7 @@ fn memory(memory_size: usize) -> TableLimits {
     TableLimits { memory_size, ..TableLimits::default() }
 }
 
-fn open(world: &World, limits: TableLimits) -> TestShard {
+pub(super) fn open(world: &World, limits: TableLimits) -> TestShard {
     let (disk, runtime) = (world.disk.clone(), world.executor.runtime());
     let (dir, identity) = (Path::new(DIR), world.identity());
     let open = OpenOptions { limits, ..OpenOptions::default() };
@@ -264,6 +264,30 @@ fn memory_stays_within_the_budget_while_tables_grow() {
     let first = world.disk.op_count();
     sleep(&world, 10_000);
     assert!(world.disk.op_log().iter().all(|it| it.number <= first || it.op != Op::Read));
+}
+
+#[test]
+fn flush_and_compaction_stay_within_the_buffer_memory() {
+    const SHARE: usize = 16 << 10;
+    let mut world = small_tables();
+    world.options.memtable_size = 1 << 20;
+    world.options.compaction.table_size = 16 << 20;
+    let shard = open(&world, TableLimits { buffer_size: 6 * SHARE, ..TableLimits::default() });
+    let records_max = || {
+        let set = shard.state.tables.current();
+        set.tables().map(|table| table.meta().record_count).max().unwrap()
+    };
+    load(&world, &shard, 4_000);
+    assert_eq!((shard.stats().compactions, records_max()), (0, SHARE as u64 / 16));
+    let (inputs, first) = (shard.stats().tables, world.disk.op_count());
+    sleep(&world, 10_000);
+    assert_eq!((shard.stats().debt_bytes, records_max()), (0, SHARE as u64 / 16));
+    // The largest other reads are those of the new indexes.
+    let log = world.disk.op_log();
+    let reads = log.iter().filter(|it| it.number > first && it.op == Op::Read);
+    let large = reads.filter(|it| it.len > (SHARE / inputs + 512) as u64).count();
+    assert!(large <= shard.stats().tables, "{large} large reads");
+    check(&world, &shard, 4_000);
 }
 
 #[test]

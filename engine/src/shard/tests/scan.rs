@@ -8,7 +8,7 @@ use crate::model::{Dot, Kind, RecordRef};
 use crate::sim::{Op, Rng};
 use crate::sstable::{Residency, TableId, TableWriter};
 use crate::tables::layout::tests::table;
-use crate::tables::{Consumed, Level, TableSetEdit};
+use crate::tables::{Consumed, Level, TableLimits, TableSetEdit};
 
 type Key = (Token, NamespaceId, Vec<u8>);
 
@@ -106,8 +106,12 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Fixture {
+        Fixture::with_buffers(usize::MAX)
+    }
+
+    fn with_buffers(buffer_size: usize) -> Fixture {
         let world = World::new();
-        let shard = world.open();
+        let shard = limits::open(&world, TableLimits { buffer_size, ..TableLimits::default() });
         world.run(shard.stop_tasks());
         Fixture { world, shard, block_size: 4096, kept: Residency::ALL }
     }
@@ -349,6 +353,26 @@ fn scan_reads_each_page_of_an_evicted_index_about_once() {
     let fixture = Fixture { kept: Residency::NONE, ..Fixture::new() };
     let mut pager = Pager::new(fixture.fill(4, 400, 4, 1000));
     fixture.assert_reads_all_about_once(|| while !fixture.page(&mut pager, 10).is_empty() {});
+}
+
+#[test]
+fn scan_with_the_least_buffer_memory_reads_each_byte_about_once() {
+    const BUFFER_SIZE: usize = 4 << 20;
+    let fixture = Fixture::with_buffers(BUFFER_SIZE);
+    let all = fixture.fill(16, 1000, 64, 1000);
+    let held = || fixture.shard.state.scan_buffers.borrow().bytes();
+    for count in [20, 500] {
+        let mut pager = Pager::new(all);
+        fixture.assert_reads_all_about_once(|| {
+            while !fixture.page(&mut pager, count).is_empty() && !pager.has_ended {
+                assert!(held() <= BUFFER_SIZE / 3);
+            }
+        });
+    }
+    for _ in 0..10 {
+        fixture.page(&mut Pager::new(all), 500);
+        assert!(held() <= BUFFER_SIZE / 3);
+    }
 }
 
 #[test]

@@ -2,7 +2,8 @@
 //!
 //! [`Client`] is asynchronous and runs on any executor: its own threads do the I/O and wake its
 //! futures. [`BlockingClient`] is the same without `async`. Both are cheap to clone and share
-//! their connections, one per (node, shard).
+//! their connections. A client uses three threads whatever the size of the cluster, and opens
+//! connections on demand, up to [a limit](Client::set_connections_max).
 //!
 //! Invariants: a request that may have been applied is never resent unless that is harmless; no
 //! operation outlives its deadline; every error reports whether the request may have been applied
@@ -42,8 +43,12 @@
 mod blocking;
 mod budget;
 mod choice;
+mod connect;
+mod dialer;
+mod dns;
 mod exit;
 mod fork;
+mod handshake;
 mod health;
 mod hedge;
 mod identity;
@@ -53,18 +58,23 @@ mod namespace;
 mod nodes;
 mod once;
 mod order;
+mod poller;
 mod pool;
 mod race;
+mod reactor;
 mod retry;
 mod scan;
+mod slots;
 mod stream;
 mod target;
 #[cfg(test)]
 mod tests;
+mod threads;
 mod timer;
 mod tls;
 mod types;
 mod update;
+mod workers;
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -161,18 +171,30 @@ impl Client {
     pub async fn connect_with(options: ClientOptions, access: Access) -> Result<Client> {
         let unreachable = |error: std::io::Error| Error::Unreachable { what: error.to_string() };
         let access = access.secured().map_err(unreachable)?;
-        let pool = Pool::start(options.normalized(), access)?;
+        let pool = Pool::start(options.normalized(), access, slots::LIMIT_DEFAULT)?;
         let client = Client { owner: Owner::new(Arc::clone(&pool)), pool, flush: Flush::Writer };
         client.refresh().await?;
         Ok(client)
     }
 
     /// The same client for executors that block a thread on each future: the thread that polls an
-    /// operation also writes its request to the socket. That saves a thread switch, but a poll can
-    /// block for 20 ms when the server does not read.
+    /// operation also writes its request to the socket. That saves a thread switch, but costs a
+    /// system call per request.
     #[must_use]
     pub fn with_inline_writes(self) -> Client {
         Client { flush: Flush::Caller, ..self }
+    }
+
+    /// Limits the connections of this client and its clones. The default is 256, and a `count` below
+    /// 4 counts as 4. Connections above a new limit close when their requests have ended.
+    ///
+    /// A request for a shard without a connection is forwarded by another shard or node. To avoid
+    /// that, allow one connection per shard of the cluster.
+    pub fn set_connections_max(&self, count: usize) {
+        // A client that is closed, or cannot be used after a fork, opens no connections.
+        if let Ok(client) = self.local() {
+            client.pool.set_connections_max(count);
+        }
     }
 
     /// Closes the connections of this client, its clones and its namespaces. Operations in flight

@@ -326,6 +326,11 @@ impl ClientConnection {
         self.waiting
     }
 
+    /// Whether the server has answered every request, including those that timed out.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.pending.is_empty()
+    }
+
     /// How many more requests the server accepts now; a long one may still be refused.
     #[must_use]
     pub fn room(&self) -> usize {

@@ -506,6 +506,57 @@ fn full_socket_does_not_block_the_caller_past_its_deadline() {
 }
 
 #[test]
+fn threads_are_fixed_and_sockets_are_bounded() {
+    in_own_process("threads_are_fixed_and_sockets_are_bounded", count_threads_and_sockets);
+}
+
+fn count_threads_and_sockets() {
+    let entries = |dir: &str| std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+    let threads = || {
+        let names = entries("/proc/self/task").flat_map(|it| std::fs::read(it.join("comm")));
+        names.filter(|name| name.starts_with(b"annulus-")).count()
+    };
+    let descriptors = |kind: &str| {
+        let targets = entries("/proc/self/fd").flat_map(std::fs::read_link);
+        targets.filter(|target| target.to_string_lossy().starts_with(kind)).count()
+    };
+    for shards in [2, 16] {
+        let dir = scratch();
+        let setup = Setup::new(dir.path().join("data")).with("memory", "1GiB");
+        let server = setup.with("shards", &shards.to_string()).start();
+        let (sockets_before, others_before) = (descriptors("socket:"), descriptors("anon_inode:"));
+        let sockets = || descriptors("socket:") - sockets_before;
+        let client = BlockingClient::connect(options(server.client)).unwrap();
+        let keys = client.namespace("default").unwrap();
+        assert_eq!(sockets(), 1, "connections are opened on demand");
+        let use_all_shards = || {
+            for key in 0..=u8::MAX {
+                assert_eq!(keys.get(&[key]).unwrap(), None);
+            }
+        };
+        eventually("every shard is connected", WAIT_TIMEOUT, || {
+            use_all_shards();
+            sockets() == shards
+        });
+        assert_eq!((threads(), descriptors("anon_inode:") - others_before), (3, 4));
+
+        client.set_connections_max(4);
+        eventually("the limit applies", WAIT_TIMEOUT, || {
+            use_all_shards();
+            sockets() == shards.min(4)
+        });
+        let more = (0..20).map(|_| BlockingClient::connect(options(server.client)).unwrap());
+        let more: Vec<_> = more.collect();
+        more.iter().for_each(|client| _ = client.ping().unwrap());
+        assert_eq!(threads(), 12, "clients share four groups of threads");
+        drop((client, keys, more));
+        eventually("everything is released", WAIT_TIMEOUT, || {
+            (threads(), sockets(), descriptors("anon_inode:")) == (0, 0, others_before)
+        });
+    }
+}
+
+#[test]
 fn close_ends_the_connections_of_all_handles() {
     let dir = scratch();
     let server = start(&dir, "1");

@@ -45,6 +45,11 @@ impl BlockingClient {
         Ok(BlockingClient { client: client.with_inline_writes() })
     }
 
+    /// As [`Client::set_connections_max`].
+    pub fn set_connections_max(&self, count: usize) {
+        self.client.set_connections_max(count);
+    }
+
     /// As [`Client::close`].
     pub fn close(&self) {
         block_on(self.client.close());

@@ -1,4 +1,4 @@
-//! Keeps the threads that connect in the background from crashing a program that ends.
+//! Keeps the thread that connects in the background from crashing a program that ends.
 //!
 //! While a process exits, aws-lc frees the generator from which each thread seeds its own, and aborts if a thread
 //! draws its first random bytes after that. A thread that is seeded already only blocks.

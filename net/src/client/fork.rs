@@ -5,7 +5,7 @@
 //! The first operation in a child creates a successor, with its own connections and idempotency IDs.
 //!
 //! Invariant: a process never waits for a lock of an inherited pool, never reads, writes or shuts
-//! down its sockets, and never frees it.
+//! down its sockets, never uses its pollers, and never frees it.
 
 #![expect(
     clippy::disallowed_types,
@@ -88,7 +88,7 @@ impl Owner {
 impl Drop for Owner {
     fn drop(&mut self) {
         if self.pool.process.is_current() {
-            self.pool.gate.close();
+            self.pool.settings.gate.close();
         } else {
             std::mem::forget(Arc::clone(&self.pool));
         }

@@ -1,9 +1,10 @@
-//! One connection of the client: a socket, a reader thread, a writer thread, and the
-//! [`ClientConnection`] between them.
+//! One open connection of the client: a socket, and the [`ClientConnection`] that callers, the I/O
+//! thread and the timer share.
 //!
 //! Invariant: every request that was sent ends: with its reply, at its deadline, or with the loss
-//! of the connection. One thread at a time writes to the socket (`flushing`), in the order in which
-//! the frames were made. Dropping the link closes the socket, which ends both threads.
+//! of the connection. One thread at a time writes to the socket (`State::writer`), in the order in
+//! which the frames were made. Dropping the link closes the socket. An idle link costs no periodic
+//! work and holds only small buffers.
 //!
 //! Requests that do not fit into the server's window wait here ([`Waiters`]): an overloaded server
 //! closes its windows, so the queue is on the client.
@@ -14,29 +15,37 @@
 )]
 
 use std::collections::{BTreeMap, VecDeque};
-use std::io::ErrorKind;
-use std::net::{TcpStream, ToSocketAddrs};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::io;
+use std::net::TcpStream;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use annulus_engine::model::{Instant, OriginId};
 use futures_channel::oneshot;
 
-use super::Access;
 use super::fork::Process;
-use super::stream::{ReadBuffer, Stream};
+use super::handshake::Opened;
+use super::reactor::{Next, Reactor, Readiness, Registration, Served};
+use super::slots::Pooled;
+use super::stream::{Input, Output, ReadBuffer, Stream};
+use super::threads::lock;
 use super::timer::{Clock, Ticked, Timer};
-use super::types::Error;
-use crate::address;
-use crate::client_connection::{ClientConnection, Event, Lost, Unsent, detect_protocol};
-use crate::wire::hello::{Hello, Welcome};
+use crate::client_connection::{ClientConnection, Event, Unsent};
 use crate::wire::request::Outgoing;
 use crate::wire::status::Status;
 
 /// Frames gathered for one write to the socket, in bytes.
 const WRITE_SIZE: usize = 128 << 10;
-/// Most that a calling thread writes itself, in bytes.
+/// Most output that a calling thread begins to write itself, in bytes.
 const CALLER_SIZE_MAX: usize = 64 << 10;
+/// Most writes of a calling thread, which also writes what other threads add meanwhile.
+const CALLER_WRITES_MAX: usize = 4;
+/// Capacity that each buffer of an idle link keeps, in bytes.
+const IDLE_BUFFER_SIZE: usize = 4 << 10;
+/// A socket that accepts nothing for this long, in nanoseconds, has failed.
+const STALL_NANOS_MAX: u64 = 10_000_000_000;
+/// The value of `Shared::full_since` while the socket accepts bytes.
+const NOT_FULL: u64 = u64::MAX;
 
 /// An answer that owns its bytes.
 #[derive(Debug)]
@@ -60,9 +69,9 @@ pub(crate) enum Ended {
 /// Which thread writes to the socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Flush {
-    /// The calling thread: saves a thread switch, may block briefly.
+    /// The calling thread: saves a thread switch.
     Caller,
-    /// The writer thread: never blocks the caller.
+    /// The I/O thread: combines the requests of many callers in one write.
     Writer,
 }
 
@@ -75,15 +84,21 @@ pub(crate) struct Link {
     process: Process,
     /// Completes when the socket is closed.
     closed: Option<oneshot::Receiver<()>>,
-    /// The server's answer to the HELLO.
-    pub(crate) welcome: Arc<Welcome>,
+    /// Features that both ends support.
+    pub(crate) features: u64,
 }
 
 struct Shared {
     stream: Stream,
     state: Mutex<State>,
-    /// Notified when the writer thread has work.
-    work: Condvar,
+    /// Locked before `state`.
+    output: Mutex<Output>,
+    /// Neither lost nor closing. Written under the lock of `state`.
+    is_usable: AtomicBool,
+    /// Since when the socket has accepted nothing.
+    full_since: AtomicU64,
+    registration: Registration,
+    clock: Clock,
     /// The node at the other end.
     node: OriginId,
     on_old_map: OnOldMap,
@@ -94,66 +109,159 @@ struct Shared {
 struct State {
     connection: ClientConnection,
     out: Vec<u8>,
-    /// Swapped with `out` at each write, so that both keep their memory.
-    spare: Vec<u8>,
     answers: BTreeMap<u32, oneshot::Sender<Outcome>>,
+    /// Replies on their way to their callers. Empty between reads, and kept for its memory.
+    arrived: Vec<(oneshot::Sender<Outcome>, Answer)>,
     waiting: Waiters,
-    /// A thread is writing to the socket, and continues until `out` is empty.
-    flushing: bool,
-    /// The writer thread has been notified to do so.
-    writer_notified: bool,
+    /// The thread that writes to the socket, and continues until `out` is empty.
+    writer: Option<Flush>,
+    /// The timer has this link on its list.
+    is_ticked: bool,
     lost: bool,
+}
+
+/// What is left after one write.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Flushed {
+    All,
+    Part,
+    SocketFull,
 }
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
-    /// Ends the connection: every request in flight ends as lost.
+    /// Writes once. The calling thread is `State::writer`, until this returns [`Flushed::All`].
+    fn flush(&self) -> io::Result<Flushed> {
+        let mut output = lock(&self.output);
+        if !self.refill(&mut output)? {
+            return Ok(Flushed::All);
+        }
+        if !self.stream.write(&mut output)? {
+            self.full_since.fetch_min(self.clock.now().0, Ordering::Relaxed);
+            return Ok(Flushed::SocketFull);
+        }
+        self.full_since.store(NOT_FULL, Ordering::Relaxed);
+        Ok(if self.refill(&mut output)? { Flushed::Part } else { Flushed::All })
+    }
+
+    /// Returns whether there is something to write. If not, gives up the role of the writer.
+    fn refill(&self, output: &mut Output) -> io::Result<bool> {
+        if !output.is_empty() {
+            return Ok(true);
+        }
+        output.shrink_to(2 * WRITE_SIZE);
+        let mut guard = self.lock();
+        let state = &mut *guard;
+        debug_assert!(state.writer.is_some());
+        state.connection.fill_output(&mut state.out, WRITE_SIZE);
+        if state.out.is_empty() || state.lost {
+            state.writer = None;
+            return Ok(false);
+        }
+        output.take_from(&mut state.out);
+        drop(guard);
+        self.stream.encode(output).map(|()| true)
+    }
+
+    /// Writes on a calling thread, and leaves to the I/O thread what would delay the caller.
+    fn flush_inline(&self) {
+        for _ in 0..CALLER_WRITES_MAX {
+            match self.flush() {
+                Ok(Flushed::All) => return,
+                Ok(Flushed::Part) => {}
+                Ok(Flushed::SocketFull) => break,
+                Err(_) => return self.lose(),
+            }
+        }
+        self.lock().writer = Some(Flush::Writer);
+        self.registration.notify();
+    }
+
+    /// Delivers the replies in these bytes. Returns whether the connection continues.
+    fn receive(&self, bytes: &[u8]) -> bool {
+        let mut guard = self.lock();
+        let mut arrived = std::mem::take(&mut guard.arrived);
+        let State { connection, answers, .. } = &mut *guard;
+        let mut old_map = None;
+        let outcome = connection.receive(bytes, &mut |event| match event {
+            Event::Reply(reply) => {
+                if let Some(sender) = answers.remove(&reply.id) {
+                    let answer = Answer { status: reply.status, body: reply.body.to_vec() };
+                    arrived.push((sender, answer));
+                }
+            }
+            Event::OldMap { known } => old_map = Some(known),
+            Event::Goodbye { .. } => self.is_usable.store(false, Ordering::Relaxed),
+            Event::Welcome(_) | Event::TimedOut { .. } => {}
+        });
+        if !guard.waiting.0.is_empty() {
+            guard.wake_waiting(self.clock.now());
+        }
+        let is_drained = guard.connection.is_closing() && guard.answers.is_empty();
+        drop(guard);
+        // Outside the lock, because a woken task may send its next request at once.
+        for (sender, answer) in arrived.drain(..) {
+            let _ = sender.send(Ok(answer));
+        }
+        self.lock().arrived = arrived;
+        if let Some(known) = old_map {
+            (self.on_old_map)(self.node, known);
+        }
+        outcome.is_ok() && !is_drained
+    }
+}
+
+impl Served for Shared {
+    fn socket(&self) -> &TcpStream {
+        self.stream.socket()
+    }
+
+    fn serve(&self, readiness: &mut Readiness, buffer: &mut ReadBuffer) -> Next {
+        if readiness.is_readable {
+            readiness.is_readable = match self.stream.read(buffer) {
+                // After a short read, new bytes cause a new event: that saves a read that would block.
+                Ok(Input::Bytes { plain, is_all }) if self.receive(plain) => {
+                    !is_all || readiness.is_ending
+                }
+                Ok(Input::WouldBlock) => false,
+                Ok(Input::Bytes { .. } | Input::Closed) | Err(_) => return Next::Never,
+            };
+        }
+        let state = self.lock();
+        if state.lost {
+            return Next::Never;
+        }
+        let must_write = state.writer == Some(Flush::Writer);
+        drop(state);
+        if must_write && readiness.is_writable {
+            match self.flush() {
+                Ok(Flushed::All) => {}
+                Ok(Flushed::Part) => return Next::AtOnce,
+                Ok(Flushed::SocketFull) => readiness.is_writable = false,
+                Err(_) => return Next::Never,
+            }
+        }
+        if readiness.is_readable { Next::AtOnce } else { Next::AfterEvent }
+    }
+
+    /// Every request in flight ends as lost.
     fn lose(&self) {
         let mut state = self.lock();
-        state.lost = true;
+        if std::mem::replace(&mut state.lost, true) {
+            return;
+        }
+        self.is_usable.store(false, Ordering::Relaxed);
         let answers = std::mem::take(&mut state.answers);
-        state.waiting.0.clear();
+        let waiting = std::mem::take(&mut state.waiting);
         drop(state);
+        self.stream.close();
+        self.registration.notify();
+        drop(waiting);
         for sender in answers.into_values() {
             let _ = sender.send(Err(Ended::Lost));
-        }
-        self.stream.close();
-        self.work.notify_all();
-    }
-
-    /// Writes until nothing is left. The caller has set `flushing`. A calling thread leaves the rest
-    /// to the writer thread when the socket is full, so that it can still meet its deadline.
-    fn flush(&self, by: Flush) {
-        loop {
-            let mut state = self.lock();
-            let State { connection, out, .. } = &mut *state;
-            connection.fill_output(out, WRITE_SIZE);
-            if state.out.is_empty() || state.lost {
-                state.flushing = false;
-                return;
-            }
-            let mut bytes = std::mem::take(&mut state.spare);
-            std::mem::swap(&mut bytes, &mut state.out);
-            drop(state);
-            let written = match by {
-                Flush::Caller => self.stream.write_briefly(&bytes),
-                Flush::Writer => self.stream.write_all(&bytes).map(|()| true),
-            };
-            bytes.clear();
-            bytes.shrink_to(2 * WRITE_SIZE);
-            self.lock().spare = bytes;
-            match written {
-                Ok(true) => {}
-                Ok(false) => {
-                    self.lock().writer_notified = true;
-                    self.work.notify_one();
-                    return;
-                }
-                Err(_) => self.lose(),
-            }
         }
     }
 }
@@ -173,11 +281,15 @@ struct Waiter {
 }
 
 impl Waiters {
+    /// Removes the oldest ones if they have timed out.
+    fn prune(&mut self) {
+        while self.0.pop_front_if(|oldest| oldest.wake.is_canceled()).is_some() {}
+    }
+
     /// Wakes one that still waits. Returns whether there was one.
     fn wake_one(&mut self, now: Instant) -> bool {
         loop {
-            // Removes those that have timed out.
-            while self.0.pop_front_if(|oldest| oldest.wake.is_canceled()).is_some() {}
+            self.prune();
             let Some(oldest) = self.0.front() else { return false };
             let newest_first = now.nanos_since(oldest.since) > oldest.deadline.nanos_since(now);
             let next = if newest_first { self.0.pop_back() } else { self.0.pop_front() };
@@ -209,109 +321,70 @@ impl Ticked for Shared {
                 late.extend(answers.remove(&id));
             }
         });
+        guard.waiting.prune();
         guard.wake_waiting(now);
-        let waits = guard.connection.waiting() > 0 || !guard.waiting.0.is_empty();
+        let has_work =
+            !guard.answers.is_empty() || !guard.waiting.0.is_empty() || guard.writer.is_some();
+        let is_ticked = has_work && !guard.lost;
+        guard.is_ticked = is_ticked;
+        if !is_ticked {
+            guard.out.shrink_to(IDLE_BUFFER_SIZE);
+            guard.arrived.shrink_to(1);
+        }
         drop(guard);
+        if !is_ticked {
+            lock(&self.output).shrink_to(IDLE_BUFFER_SIZE);
+        }
         for sender in late {
             let _ = sender.send(Err(Ended::TimedOut));
         }
-        if outcome.is_err() {
+        let full_since = self.full_since.load(Ordering::Relaxed);
+        if outcome.is_err() || now.0.saturating_sub(full_since) >= STALL_NANOS_MAX {
             self.lose();
         }
-        waits
+        is_ticked
     }
 }
 
 impl Link {
-    /// Connects, sends HELLO, and waits for the welcome. Blocks: call it on a separate thread.
-    pub(crate) fn connect(
-        address: &str,
-        access: &Access,
-        hello: &Hello<'_>,
-        timeout: Duration,
+    /// Hands a new connection to the I/O thread.
+    pub(super) fn new(
+        opened: Opened,
+        reactor: &Reactor,
         timer: &Timer,
         on_old_map: OnOldMap,
-    ) -> Result<Link, Error> {
-        let deadline = timer.clock.after(timeout);
-        let unreachable = |what: &dyn std::fmt::Display| Error::Unreachable {
-            what: format!("{address}: {what}"),
-        };
-        let left = || Duration::from_nanos(deadline.nanos_since(timer.clock.now()));
-        let stream = open(address, access, timeout, &left).map_err(|error| unreachable(&error))?;
-        let mut out = Vec::new();
-        let mut connection = ClientConnection::new(hello, deadline, &mut out);
-        stream.write_all(&out).map_err(|error| unreachable(&error))?;
-        out.clear();
-        let mut buffer = ReadBuffer::new();
-        let mut welcome = None;
-        // The first bytes identify a server that never answers HELLO.
-        let mut first = Vec::new();
-        while welcome.is_none() {
-            let left = left();
-            let read = match left.is_zero() {
-                true => Err(ErrorKind::TimedOut.into()),
-                false => {
-                    stream.set_read_timeout(Some(left)).and_then(|()| stream.read(&mut buffer))
-                }
-            };
-            let bytes = match read {
-                Ok(bytes) => bytes,
-                // A socket returns WouldBlock when its read times out.
-                Err(error)
-                    if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) =>
-                {
-                    return Err(unreachable(&silence(&first, timeout)));
-                }
-                Err(error) => return Err(unreachable(&error)),
-            };
-            if bytes.is_empty() {
-                return Err(match detect_protocol(&first) {
-                    Some(who) => unreachable(&Lost::Stranger(who.to_owned())),
-                    None => unreachable(&"the server closed the connection during the handshake"),
-                });
-            }
-            first.extend_from_slice(&bytes[..bytes.len().min(64)]);
-            connection
-                .receive(bytes, &mut |event| {
-                    if let Event::Welcome(found) = event {
-                        welcome = Some(Arc::new(found));
-                    }
-                })
-                .map_err(|lost| unreachable(&lost))?;
-        }
-        let welcome = welcome.ok_or_else(|| unreachable(&"no HELLO reply"))?;
-        stream.set_read_timeout(None).map_err(|error| unreachable(&error))?;
+    ) -> Link {
+        let Opened { stream, connection, welcome } = opened;
         let (open, closed) = oneshot::channel();
         let shared = Arc::new(Shared {
             stream,
+            is_usable: AtomicBool::new(!connection.is_closing()),
             state: Mutex::new(State {
                 connection,
-                out,
-                spare: Vec::new(),
+                out: Vec::new(),
                 answers: BTreeMap::new(),
+                arrived: Vec::new(),
                 waiting: Waiters::default(),
-                flushing: false,
-                writer_notified: false,
+                writer: None,
+                is_ticked: false,
                 lost: false,
             }),
-            work: Condvar::new(),
+            output: Mutex::default(),
+            full_since: AtomicU64::new(NOT_FULL),
+            registration: reactor.registration(),
+            clock: timer.clock,
             node: welcome.node,
             on_old_map,
             _open: open,
         });
-        let weak = Arc::downgrade(&shared);
-        timer.register(weak);
-        let reader = Arc::clone(&shared);
-        let clock = timer.clock;
-        let writer = Arc::clone(&shared);
-        spawn("annulus-read", move || read_loop(&reader, clock, buffer))
-            .and_then(|()| spawn("annulus-write", move || write_loop(&writer)))
-            .map_err(|error| {
-                shared.lose();
-                unreachable(&error)
-            })?;
-        let process = Process::current();
-        Ok(Link { shared, timer: timer.clone(), process, closed: Some(closed), welcome })
+        shared.registration.add(Arc::<Shared>::clone(&shared));
+        let (process, features) = (Process::current(), welcome.features);
+        Link { shared, timer: timer.clone(), process, closed: Some(closed), features }
+    }
+
+    /// The node at the other end.
+    pub(crate) fn node(&self) -> OriginId {
+        self.shared.node
     }
 
     /// Sends a request. The outcome comes through the receiver. `known`: see
@@ -332,26 +405,19 @@ impl Link {
         if state.lost {
             return Err(Unsent::Closing);
         }
-        let first = state.answers.is_empty();
         let id = state.connection.send(now, deadline, known, request, &mut state.out)?;
         let (sender, receiver) = oneshot::channel();
         state.answers.insert(id, sender);
-        // Long output could block the caller, beyond its deadline if the server does not read.
+        // Encrypting and copying long output would delay the caller.
         let is_short = state.out.len() + state.connection.queued_bytes() <= CALLER_SIZE_MAX;
-        let flush_here = !state.flushing && flush == Flush::Caller && is_short;
-        if !state.flushing {
-            state.flushing = true;
-            if !flush_here {
-                state.writer_notified = true;
-                self.shared.work.notify_one();
-            }
-        }
-        drop(guard);
-        if first {
-            self.timer.wake();
-        }
-        if flush_here {
-            self.shared.flush(Flush::Caller);
+        let new_writer =
+            state.writer.is_none().then_some(if is_short { flush } else { Flush::Writer });
+        state.writer = state.writer.or(new_writer);
+        self.keep_ticking(guard);
+        match new_writer {
+            Some(Flush::Caller) => self.shared.flush_inline(),
+            Some(Flush::Writer) => self.shared.registration.notify(),
+            None => {}
         }
         Ok(receiver)
     }
@@ -361,13 +427,23 @@ impl Link {
         let since = self.timer.clock.now();
         let (sender, receiver) = oneshot::channel();
         let mut state = self.shared.lock();
-        if state.connection.room() > 0 && state.answers.is_empty() {
+        if state.lost || state.connection.is_idle() {
             // No reply is outstanding that would wake it.
             let _ = sender.send(());
         } else {
             state.waiting.0.push_back(Waiter { since, deadline, wake: sender });
+            self.keep_ticking(state);
         }
         receiver
+    }
+
+    /// Releases the lock, and makes sure that the timer checks the link's deadlines.
+    fn keep_ticking(&self, mut state: MutexGuard<'_, State>) {
+        let was_ticked = std::mem::replace(&mut state.is_ticked, true);
+        drop(state);
+        if !was_ticked {
+            self.timer.tick_until_idle(Arc::<Shared>::downgrade(&self.shared));
+        }
     }
 
     /// Ends the connection: requests in flight on it end as lost.
@@ -375,15 +451,19 @@ impl Link {
         self.shared.lose();
     }
 
-    /// Drops the link. The receiver completes when its threads have released the socket.
+    /// Drops the link. The receiver completes when the I/O thread has released the socket.
     pub(crate) fn close(mut self) -> Option<oneshot::Receiver<()>> {
         self.closed.take()
     }
+}
 
-    /// Whether requests can still be sent.
-    pub(crate) fn is_usable(&self) -> bool {
-        let state = self.shared.lock();
-        !state.lost && !state.connection.is_closing()
+impl Pooled for Arc<Link> {
+    fn is_usable(&self) -> bool {
+        self.shared.is_usable.load(Ordering::Relaxed)
+    }
+
+    fn is_busy(&self) -> bool {
+        !self.shared.lock().answers.is_empty()
     }
 }
 
@@ -393,108 +473,6 @@ impl Drop for Link {
         if self.process.is_current() {
             self.shared.lose();
         }
-    }
-}
-
-fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
-    std::thread::Builder::new().name(name.to_owned()).spawn(run).map(drop)
-}
-
-/// Why a server that accepted the connection has not answered the HELLO.
-fn silence(first: &[u8], timeout: Duration) -> String {
-    match detect_protocol(first) {
-        Some(who) => Lost::Stranger(who.to_owned()).to_string(),
-        None => format!(
-            "timed out: connected, but received no response in {timeout:?}. The node is stopped or overloaded, \
-             or this is not its client port (`--listen`) but, for example, its peer port (`--peer-listen`)"
-        ),
-    }
-}
-
-/// Connects, by TLS if the client uses it. `left` returns the time that is left for its handshake.
-fn open(
-    address: &str,
-    access: &Access,
-    timeout: Duration,
-    left: &dyn Fn() -> Duration,
-) -> std::io::Result<Stream> {
-    let socket = connect_socket(address, timeout)?;
-    let host = address::split(address).map_or(address, |(host, _)| host);
-    let tls = access.tls.as_ref();
-    if access.login.is_some() && tls.is_none() && !socket.peer_addr()?.ip().is_loopback() {
-        let what = "a login requires TLS (`--tls-ca`), except on localhost";
-        return Err(std::io::Error::other(what));
-    }
-    let session = tls.map(|tls| tls.handshake(&socket, host, left)).transpose()?;
-    Stream::new(socket, session)
-}
-
-fn connect_socket(address: &str, timeout: Duration) -> std::io::Result<TcpStream> {
-    let mut last = None;
-    let address = address::of_server(address).map_err(std::io::Error::other)?;
-    for address in address.to_socket_addrs()? {
-        match TcpStream::connect_timeout(&address, timeout) {
-            Ok(socket) => {
-                socket.set_nodelay(true)?;
-                socket.set_write_timeout(Some(Duration::from_secs(10)))?;
-                return Ok(socket);
-            }
-            Err(error) => last = Some(error),
-        }
-    }
-    Err(last.unwrap_or_else(|| std::io::Error::other("the host name does not resolve")))
-}
-
-fn read_loop(shared: &Shared, clock: Clock, mut buffer: ReadBuffer) {
-    let mut done = Vec::new();
-    while let Ok(bytes @ [_, ..]) = shared.stream.read(&mut buffer) {
-        let mut guard = shared.lock();
-        let State { connection, answers, .. } = &mut *guard;
-        let mut old_map = None;
-        let outcome = connection.receive(bytes, &mut |event| match event {
-            Event::Reply(reply) => {
-                if let Some(sender) = answers.remove(&reply.id) {
-                    let answer = Answer { status: reply.status, body: reply.body.to_vec() };
-                    done.push((sender, answer));
-                }
-            }
-            Event::OldMap { known } => old_map = Some(known),
-            Event::Welcome(_) | Event::TimedOut { .. } | Event::Goodbye { .. } => {}
-        });
-        if !guard.waiting.0.is_empty() {
-            guard.wake_waiting(clock.now());
-        }
-        let finished = guard.lost || (guard.connection.is_closing() && guard.answers.is_empty());
-        drop(guard);
-        // Outside the lock, because a woken task may send its next request at once.
-        for (sender, answer) in done.drain(..) {
-            let _ = sender.send(Ok(answer));
-        }
-        if let Some(known) = old_map {
-            (shared.on_old_map)(shared.node, known);
-        }
-        if outcome.is_err() || finished {
-            break;
-        }
-    }
-    shared.lose();
-}
-
-fn write_loop(shared: &Shared) {
-    loop {
-        let mut state = shared.lock();
-        while !state.writer_notified && !state.lost {
-            state = shared.work.wait(state).unwrap_or_else(PoisonError::into_inner);
-        }
-        if state.lost {
-            return;
-        }
-        state.writer_notified = false;
-        drop(state);
-        if shared.stream.write_unsent().is_err() {
-            shared.lose();
-        }
-        shared.flush(Flush::Writer);
     }
 }
 

@@ -13,13 +13,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use annulus_engine::model::{Instant, OriginId};
+use annulus_engine::model::{Instant, OriginId, PartitionId, Token};
 use futures_channel::oneshot;
 
 use super::link::{Flush, Link, Outcome};
 use super::pool::{Pool, State};
 use super::types::ClientOptions;
-use crate::wire::hello::{NodeLocation, Replica, Welcome, map_hint};
+use crate::wire::hello::{NodeLocation, Replica, Run, Welcome, map_hint};
 use crate::wire::request::Outgoing;
 
 /// The map requests of all clients are spread over this time, in nanoseconds.
@@ -78,6 +78,37 @@ fn distance(dc: &str, rack: &str, place: &NodeLocation) -> Distance {
         () if dc != place.dc => Distance::Far,
         () if rack.is_empty() || rack == place.rack => Distance::Beside,
         () => Distance::Near,
+    }
+}
+
+/// The partition map in a form that is looked up in constant time.
+#[derive(Default)]
+pub(super) struct Routes {
+    partition_bits: u8,
+    runs: Arc<[Run]>,
+    /// For each partition, its index in `runs`.
+    run_of_partition: Vec<u32>,
+}
+
+impl Routes {
+    fn of(map: &Welcome) -> Routes {
+        let runs = (0..).zip(map.runs.iter());
+        let indexes = runs.flat_map(|(at, run)| std::iter::repeat_n(at, run.length as usize));
+        Routes {
+            partition_bits: map.partition_bits,
+            runs: Arc::clone(&map.runs),
+            run_of_partition: indexes.collect(),
+        }
+    }
+
+    /// The replicas of a token, in order of preference; empty if the map does not cover it.
+    pub(super) fn replicas(&self, token: Token) -> &[Replica] {
+        if self.runs.is_empty() {
+            return &[];
+        }
+        let PartitionId(partition) = token.partition(u32::from(self.partition_bits));
+        let run = self.run_of_partition.get(partition as usize);
+        run.map_or(&[], |at| &self.runs[*at as usize].replicas)
     }
 }
 
@@ -146,14 +177,10 @@ impl State {
                 addresses.insert(*node, address.clone());
             }
         }
-        let partitions = map.runs.iter().flat_map(|run| {
-            let replicas: Arc<[Replica]> = run.replicas.as_slice().into();
-            std::iter::repeat_n(replicas, run.length as usize)
-        });
-        self.rows = partitions.collect();
+        self.routes = Arc::new(Routes::of(&map));
         self.addresses = addresses;
         self.welcome = Some(Arc::new(map));
-        // New nodes get their connections with the next request.
+        // The next request chooses the standby nodes again.
         self.is_spread = false;
     }
 
@@ -161,13 +188,13 @@ impl State {
     /// Drop them outside the lock, because that wakes the tasks that wait for them.
     pub(super) fn take_unused_links(&mut self) -> Vec<Arc<Link>> {
         let addresses = &self.addresses;
-        let is_member = |node: &OriginId| addresses.contains_key(node);
-        if !self.slots.iter().any(|((node, _), slot)| is_member(node) && slot.link.is_some()) {
+        let is_member = |node: OriginId| addresses.contains_key(&node);
+        if !self.slots.connected_from(OriginId(0)).any(is_member) {
             return Vec::new();
         }
-        self.watched.retain(|node, _| is_member(node));
-        let left = self.slots.extract_if(.., |(node, _), _| !is_member(node));
-        left.filter_map(|(_, slot)| slot.link).collect()
+        self.watched.retain(|node, _| is_member(*node));
+        self.probed.retain(|node| is_member(*node));
+        self.slots.take_nodes(|node| !is_member(node))
     }
 }
 
@@ -210,7 +237,7 @@ impl Pool {
             self.timer.tick_at(due);
             return false;
         }
-        let link = state.link_to(state.question.to);
+        let link = state.slots.link_to(state.question.to).cloned();
         let deadline = self.timer.clock.after(self.options.connect_timeout);
         let hello = Outgoing::Hello(self.hello());
         let sent = link.map(|link| link.send(deadline, 0, &hello, Flush::Writer));

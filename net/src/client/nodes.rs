@@ -2,18 +2,21 @@
 //!
 //! Invariants: a node with overdue answers gets no new requests while another one answers; it is
 //! probed by one PING, or one connection attempt, at a time; with a single node none of this
-//! happens. The decisions are in `health.rs`, `hedge.rs` and `choice.rs`.
+//! happens. While nodes are healthy, the cost of a request or a tick does not depend on their number.
+//! The decisions are in `health.rs`, `hedge.rs` and `choice.rs`.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use annulus_engine::model::{Instant, OriginId, PartitionId, Token};
+use annulus_engine::model::{Instant, OriginId, Token};
 use futures_channel::oneshot;
 
 use super::choice::{Candidate, Need, best};
+use super::connect::{Backoff, Dialing};
 use super::health::{Health, Kind, NodeState};
 use super::link::{Ended, Flush, Link, Outcome};
 use super::pool::{Pool, State};
+use super::slots::Pooled as _;
 use super::timer::Ticked;
 use super::types::ClientOptions;
 use crate::wire::hello::{FEATURE_MAP, Replica};
@@ -27,6 +30,7 @@ const PROBE_DELAY: u64 = 2_000_000;
 /// The health of a node, and the PING in flight to it.
 pub(super) struct Watched {
     pub(super) health: Health,
+    pub(super) backoff: Backoff,
     ping: Option<oneshot::Receiver<Outcome>>,
     /// The connection on which an answer was overdue.
     via: Weak<Link>,
@@ -61,34 +65,10 @@ impl State {
     ) -> &mut Watched {
         self.watched.entry(node).or_insert_with(|| Watched {
             health: Health::new(now, options.suspect_after_min),
+            backoff: Backoff::default(),
             ping: None,
             via: Weak::new(),
         })
-    }
-
-    /// The replicas of a token, in order of preference.
-    fn replicas(&self, token: Token) -> Option<Arc<[Replica]>> {
-        let bits = u32::from(self.welcome.as_ref()?.partition_bits);
-        let PartitionId(partition) = token.partition(bits);
-        self.rows.get(partition as usize).cloned()
-    }
-
-    /// A usable connection to a shard.
-    fn link(&self, replica: Replica) -> Option<Arc<Link>> {
-        let link = self.slots.get(&(replica.node, replica.shard))?.link.as_ref()?;
-        link.is_usable().then(|| Arc::clone(link))
-    }
-
-    /// A usable connection to a node, to any shard: each one forwards.
-    pub(super) fn link_to(&self, node: OriginId) -> Option<Arc<Link>> {
-        let slots = self.slots.range((node, 0)..=(node, u32::MAX));
-        slots.filter_map(|(_, slot)| slot.link.as_ref()).find(|link| link.is_usable()).cloned()
-    }
-
-    fn nodes(&self) -> Vec<OriginId> {
-        let mut nodes: Vec<OriginId> = self.slots.keys().map(|(node, _)| *node).collect();
-        nodes.dedup();
-        nodes
     }
 }
 
@@ -108,30 +88,58 @@ impl Pool {
         let mut guard = self.lock();
         let state = &mut *guard;
         let Some(token) = token else {
-            let introduced = state.welcome.as_ref().and_then(|it| state.link_to(it.node));
-            let link = introduced.or_else(|| self.any(state, &[], tried, need, now))?;
+            let introduced = state.welcome.as_ref().and_then(|it| state.slots.link_to(it.node));
+            let link = introduced.cloned().or_else(|| self.any(state, &[], tried, need, now))?;
             return Some(self.chosen(state, link, kind, now));
         };
         if !state.is_spread {
             state.is_spread = true;
-            self.connect_to_all(state, now);
+            self.connect_standby(state, now);
         }
-        let row = state.replicas(token);
-        let replicas: &[Replica] = row.as_deref().unwrap_or_default();
-        if let Some(&replica) = replicas.first()
-            && tried.is_empty()
-            && !state.far.contains(&replica.node)
-            && let Some(link) = state.link(replica)
-            && state.watch(replica.node, now, &self.options).health.node_state(now)
-                == NodeState::Healthy
-        {
-            return Some(self.chosen(state, link, kind, now));
-        }
-        self.improve(state, replicas, tried, now);
-        let link = self.any(state, replicas, tried, need, now)?;
+        let routes = Arc::clone(&state.routes);
+        let replicas = routes.replicas(token);
+        let usual = if tried.is_empty() { self.usual(state, replicas, now) } else { None };
+        let link = usual.or_else(|| {
+            self.improve(state, replicas, tried, now);
+            self.any(state, replicas, tried, need, now)
+        })?;
         Some(self.chosen(state, link, kind, now))
     }
 
+    /// The route to a first replica that is healthy: directly, or through another shard or node.
+    fn usual(&self, state: &mut State, replicas: &[Replica], now: Instant) -> Option<Arc<Link>> {
+        let first = *replicas.first()?;
+        if !self.is_near_and_healthy(state, first.node, now) {
+            return None;
+        }
+        if let Some(link) = state.slots.use_exact(first, now) {
+            return Some(Arc::clone(link));
+        }
+        self.connect_shard(state, first, now);
+        if let Some(link) = state.slots.use_nearest(first, now) {
+            return Some(Arc::clone(link));
+        }
+        if state.slots.is_pinned(first.node) {
+            return None;
+        }
+        // The cluster has more nodes than the client has connections, so this is the normal case.
+        // The same key keeps the same route, and no search through all nodes is needed.
+        let State { slots, far, watched, .. } = state;
+        let connected = replicas.iter().copied().filter(|it| slots.link_to(it.node).is_some());
+        let others = slots.connected_from(first.node).map(|node| Replica { node, ..first });
+        let through = connected.chain(others).find(|Replica { node, .. }| {
+            let is_healthy = |it: &mut Watched| it.health.node_state(now) == NodeState::Healthy;
+            !far.contains(node) && watched.get_mut(node).is_none_or(is_healthy)
+        })?;
+        slots.use_nearest(through, now).cloned()
+    }
+
+    fn is_near_and_healthy(&self, state: &mut State, node: OriginId, now: Instant) -> bool {
+        !state.far.contains(&node)
+            && state.watch(node, now, &self.options).health.node_state(now) == NodeState::Healthy
+    }
+
+    /// The best of all connected nodes.
     fn any(
         &self,
         state: &mut State,
@@ -142,11 +150,8 @@ impl Pool {
     ) -> Option<Arc<Link>> {
         state.turn = state.turn.wrapping_add(1);
         let mut candidates = Vec::new();
-        let mut links = Vec::new();
-        for node in state.nodes() {
+        for node in state.slots.connected_from(OriginId(0)).collect::<Vec<_>>() {
             let replica = replicas.iter().position(|replica| replica.node == node);
-            let of_shard = replica.and_then(|at| state.link(replicas[at]));
-            let Some(link) = of_shard.or_else(|| state.link_to(node)) else { continue };
             let (is_far, tried) = (state.far.contains(&node), tried.contains(&node));
             let leave_after = self.options.leave_after;
             if is_far && leave_after.is_none() {
@@ -156,16 +161,22 @@ impl Pool {
             let node_state = health.node_state(now);
             let is_gone = leave_after.is_some_and(|after| health.is_silent_for(now, after));
             candidates.push(Candidate { node, node_state, is_far, is_gone, replica, tried });
-            links.push(link);
         }
-        let node = best(&candidates, need, state.turn)?;
-        let at = candidates.iter().position(|candidate| candidate.node == node)?;
-        Some(links.swap_remove(at))
+        loop {
+            let node = best(&candidates, need, state.turn)?;
+            let replica = replicas.iter().find(|replica| replica.node == node).or(replicas.first());
+            let shard = replica.map_or(0, |replica| replica.shard);
+            if let Some(link) = state.slots.use_nearest(Replica { node, shard }, now) {
+                return Some(Arc::clone(link));
+            }
+            // Its last connection was lost a moment ago.
+            candidates.retain(|candidate| candidate.node != node);
+        }
     }
 
     fn chosen(&self, state: &mut State, link: Arc<Link>, kind: Kind, now: Instant) -> Chosen {
-        let node = link.welcome.node;
-        let follows = link.welcome.features & FEATURE_MAP != 0;
+        let node = link.node();
+        let follows = link.features & FEATURE_MAP != 0;
         let known = if follows { state.map_hint() } else { 0 };
         let bound = state.watch(node, now, &self.options).health.bound(kind);
         Chosen { link, node, known, bound, hedge_after: state.hedge.after() }
@@ -178,38 +189,9 @@ impl Pool {
             let health = &mut state.watch(replica.node, now, &self.options).health;
             !tried.contains(&replica.node) && health.node_state(now) != NodeState::Silent
         });
-        if let Some(wanted) = wanted
-            && state.link(wanted).is_none()
-        {
-            if let Some(slot) = state.slots.get_mut(&(wanted.node, wanted.shard)) {
-                slot.link = None;
-            }
-            self.connect_slot(state, wanted, now);
+        if let Some(wanted) = wanted {
+            self.connect_shard(state, wanted, now);
         }
-    }
-
-    /// Starts to connect to each node without a connection, so that requests can fail over to any
-    /// of them at once.
-    fn connect_to_all(&self, state: &mut State, now: Instant) {
-        let nodes: Vec<OriginId> = state.addresses.keys().copied().collect();
-        for node in nodes {
-            if state.link_to(node).is_none() {
-                let shard = self.shard_of(state, node);
-                self.connect_slot(state, Replica { node, shard }, now);
-            }
-        }
-        let given = &self.options.addresses;
-        if state.addresses.len() < given.len() {
-            let known = |address: &&String| state.addresses.values().any(|it| it == *address);
-            self.meet(given.iter().filter(|address| !known(address)).cloned().collect());
-        }
-    }
-
-    /// A shard of a node; the choice differs between clients.
-    fn shard_of(&self, state: &State, node: OriginId) -> u32 {
-        let nodes = state.welcome.as_ref().map_or(&[][..], |welcome| &welcome.nodes);
-        let count = nodes.iter().find(|it| it.id == node).map_or(1, |it| it.shard_count.max(1));
-        u32::try_from(self.client_id % u64::from(count)).unwrap_or(0)
     }
 
     /// Records the answer of a node to a request sent at `sent`. `took`: for a read, nanoseconds
@@ -244,6 +226,7 @@ impl Pool {
             watched.via = Arc::downgrade(link);
             self.timer.wake();
         }
+        state.probed.insert(node);
         Overdue { elsewhere, must_recheck }
     }
 
@@ -251,7 +234,9 @@ impl Pool {
     pub(crate) fn lost(&self, node: OriginId) {
         if self.is_many() {
             let now = self.timer.clock.now();
-            self.lock().watch(node, now, &self.options).health.lost(now);
+            let mut state = self.lock();
+            state.watch(node, now, &self.options).health.lost(now);
+            state.probed.insert(node);
             self.timer.wake();
         }
     }
@@ -300,14 +285,14 @@ impl Pool {
         }
         watched.health.probe_failed(now, random);
         // TCP itself would give up only after a quarter of an hour.
-        let slots = state.slots.range_mut((node, 0)..=(node, u32::MAX));
-        slots.filter_map(|(_, slot)| slot.link.take()).collect()
+        state.slots.take_links(node)
     }
 
     /// Sends a PING on a connection to a node, or starts to open one.
     fn probe(&self, state: &mut State, node: OriginId, now: Instant, random: u64) {
         let doubted = state.watched.get(&node).and_then(|watched| watched.via.upgrade());
-        let link = doubted.filter(|link| link.is_usable()).or_else(|| state.link_to(node));
+        let link =
+            doubted.filter(|link| link.is_usable()).or_else(|| state.slots.link_to(node).cloned());
         let under_way = match link {
             Some(link) => {
                 let deadline = self.timer.clock.after(PING_TIMEOUT);
@@ -316,10 +301,15 @@ impl Pool {
                 state.watch(node, now, &self.options).ping = sent;
                 is_sent
             }
-            None => {
-                let shard = self.shard_of(state, node);
-                self.connect_slot(state, Replica { node, shard }, now)
-            }
+            None => match self.connect_node(state, node, now) {
+                Dialing::InProgress => true,
+                Dialing::Postponed => false,
+                // Its requests go through other nodes, which know whether it is up.
+                Dialing::NoRoom => {
+                    state.watched.remove(&node);
+                    return;
+                }
+            },
         };
         if !under_way {
             state.watch(node, now, &self.options).health.probe_failed(now, random);
@@ -328,8 +318,9 @@ impl Pool {
 }
 
 impl Ticked for Pool {
-    /// Updates the map, sends the probes that are due and checks those in flight.
+    /// Continues the introduction, updates the map, sends the probes that are due and checks those in flight.
     fn tick(&self, now: Instant) -> bool {
+        self.continue_introduction(now);
         let mut waits = self.follow_map(now);
         if !self.is_many() {
             return waits;
@@ -337,9 +328,8 @@ impl Ticked for Pool {
         let random = self.retry().random();
         let mut guard = self.lock();
         let state = &mut *guard;
-        let nodes: Vec<OriginId> = state.watched.keys().copied().collect();
         let (mut next, mut ended) = (None, Vec::new());
-        for node in nodes {
+        for node in std::mem::take(&mut state.probed) {
             ended.extend(Pool::check_ping(state, node, now, random));
             if state.watch(node, now, &self.options).health.begin_probe(now) {
                 self.probe(state, node, now, random);
@@ -347,6 +337,10 @@ impl Ticked for Pool {
             let watched = state.watch(node, now, &self.options);
             waits |= watched.ping.is_some();
             next = next.into_iter().chain(watched.health.next_probe()).min();
+            // An attempt to connect adds its node again if it fails.
+            if watched.ping.is_some() || watched.health.next_probe().is_some() {
+                state.probed.insert(node);
+            }
         }
         drop(guard);
         // Outside the lock, because it wakes the tasks that wait for them.

@@ -16,6 +16,7 @@ use super::choice::Need;
 use super::health::Kind;
 use super::link::{Answer, Ended, Link, Outcome};
 use super::nodes::Chosen;
+use super::slots::Pooled as _;
 use super::types::{Error, Result};
 use super::{Client, Effect};
 use crate::client_connection::Unsent;
@@ -400,14 +401,12 @@ impl Client {
                 true => spec.deadline.min(clock.now().after_nanos(chosen.bound)),
                 false => spec.deadline,
             };
-            if self.within(until, &mut room).await.is_some() {
-                return Ok(());
-            }
+            let is_woken = self.within(until, &mut room).await.is_some();
             if clock.now() >= spec.deadline {
                 let what = "the server did not accept the request before the deadline";
                 return Err(Error::not_started(Status::BUSY, what));
             }
-            if !chosen.link.is_usable() || !self.pool.is_healthy(chosen.node) {
+            if is_woken || !chosen.link.is_usable() || !self.pool.is_healthy(chosen.node) {
                 return Ok(());
             }
         }

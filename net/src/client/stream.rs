@@ -1,38 +1,53 @@
-//! The stream of bytes to and from one server: TCP, or TLS over it.
+//! The stream of bytes to and from one server: TCP, or TLS over it. No call blocks.
 //!
-//! Invariant: one thread at a time writes, so records leave in the order in which they were encrypted; another
-//! thread may read meanwhile.
+//! Invariant: an [`Output`] is refilled only when it is empty, so records leave in the order in which
+//! they were encrypted. One thread may read while another one writes.
 
 #![expect(
     clippy::disallowed_types,
     reason = "client threads share state; shards never run this code"
 )]
 
-use std::borrow::Cow;
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};
-use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::sync::Mutex;
 
+use super::threads::lock;
 use crate::tls::TlsSession;
 
-const READ_SIZE: usize = 64 << 10;
-/// Longest time that one write to the socket blocks.
-const WRITE_WAIT: Duration = Duration::from_millis(20);
-/// A socket that accepts nothing for this long has failed.
-const STALL_TIME_MAX: Duration = Duration::from_secs(10);
+const READ_SIZE: usize = 128 << 10;
 
 pub(super) struct Stream {
     socket: TcpStream,
     tls: Option<Mutex<TlsSession>>,
-    /// What [`Stream::write_briefly`] has left, already encrypted.
-    unsent: Mutex<Vec<u8>>,
 }
 
-/// Memory of the reading thread.
+/// Memory of a reading thread, for all of its streams.
 pub(super) struct ReadBuffer {
     bytes: Vec<u8>,
     plain: Vec<u8>,
+}
+
+/// The result of one read.
+pub(super) enum Input<'a> {
+    /// `plain` is empty if no TLS record is complete. `is_all`: the socket had no more bytes.
+    Bytes {
+        plain: &'a [u8],
+        is_all: bool,
+    },
+    WouldBlock,
+    /// The server has closed the connection.
+    Closed,
+}
+
+/// Bytes on their way to the socket.
+#[derive(Default)]
+pub(super) struct Output {
+    /// Plaintext that was taken to be encrypted.
+    plain: Vec<u8>,
+    /// What the socket receives, of which `sent` bytes are written.
+    wire: Vec<u8>,
+    sent: usize,
 }
 
 impl ReadBuffer {
@@ -41,82 +56,81 @@ impl ReadBuffer {
     }
 }
 
+impl Output {
+    pub(super) fn is_empty(&self) -> bool {
+        self.sent == self.wire.len()
+    }
+
+    /// Takes the bytes of `plain` in exchange for an empty buffer. [`Stream::encode`] must follow.
+    pub(super) fn take_from(&mut self, plain: &mut Vec<u8>) {
+        assert!(self.is_empty() && self.plain.is_empty());
+        std::mem::swap(&mut self.plain, plain);
+    }
+
+    /// Frees the memory above `size` bytes per buffer, unless bytes are unsent.
+    pub(super) fn shrink_to(&mut self, size: usize) {
+        if self.is_empty() {
+            self.wire.clear();
+            self.sent = 0;
+            self.wire.shrink_to(size);
+            self.plain.shrink_to(size);
+        }
+    }
+}
+
 impl Stream {
-    pub(super) fn new(socket: TcpStream, tls: Option<TlsSession>) -> io::Result<Stream> {
-        socket.set_write_timeout(Some(WRITE_WAIT))?;
-        Ok(Stream { socket, tls: tls.map(Mutex::new), unsent: Mutex::default() })
+    /// `socket` must be non-blocking.
+    pub(super) fn new(socket: TcpStream, tls: Option<TlsSession>) -> Stream {
+        Stream { socket, tls: tls.map(Mutex::new) }
     }
 
-    /// Waits for bytes, and returns them; none when the server has closed the connection.
-    pub(super) fn read<'a>(&self, buffer: &'a mut ReadBuffer) -> io::Result<&'a [u8]> {
-        loop {
-            let read = match (&self.socket).read(&mut buffer.bytes) {
-                Ok(read) => read,
-                Err(error) if error.kind() == ErrorKind::Interrupted => continue,
-                Err(error) => return Err(error),
-            };
-            let Some(tls) = &self.tls else { return Ok(&buffer.bytes[..read]) };
-            buffer.plain.clear();
-            lock(tls)
-                .receive(&mut buffer.bytes[..read], &mut buffer.plain)
-                .map_err(io::Error::other)?;
-            if read == 0 || !buffer.plain.is_empty() {
-                break;
+    pub(super) fn socket(&self) -> &TcpStream {
+        &self.socket
+    }
+
+    pub(super) fn is_handshaking(&self) -> bool {
+        self.tls.as_ref().is_some_and(|tls| lock(tls).is_handshaking())
+    }
+
+    /// Reads once. An error of TLS contains the `rustls::Error`.
+    pub(super) fn read<'a>(&self, buffer: &'a mut ReadBuffer) -> io::Result<Input<'a>> {
+        let size = match without_blocking(|| (&self.socket).read(&mut buffer.bytes))? {
+            None => return Ok(Input::WouldBlock),
+            Some(0) => return Ok(Input::Closed),
+            Some(size) => size,
+        };
+        let is_all = size < buffer.bytes.len();
+        let bytes = &mut buffer.bytes[..size];
+        let Some(tls) = &self.tls else { return Ok(Input::Bytes { plain: bytes, is_all }) };
+        buffer.plain.clear();
+        lock(tls).receive(bytes, &mut buffer.plain).map_err(io::Error::other)?;
+        Ok(Input::Bytes { plain: &buffer.plain, is_all })
+    }
+
+    /// Prepares the plaintext that an empty `output` has taken, after any records of TLS itself.
+    pub(super) fn encode(&self, output: &mut Output) -> io::Result<()> {
+        assert!(output.is_empty());
+        output.wire.clear();
+        output.sent = 0;
+        let Some(tls) = &self.tls else {
+            std::mem::swap(&mut output.wire, &mut output.plain);
+            return Ok(());
+        };
+        let encrypted = lock(tls).send(&output.plain, &mut output.wire);
+        output.plain.clear();
+        encrypted.map_err(io::Error::other)
+    }
+
+    /// Writes once. Returns false if the socket is full.
+    pub(super) fn write(&self, output: &mut Output) -> io::Result<bool> {
+        match without_blocking(|| (&self.socket).write(&output.wire[output.sent..]))? {
+            None => Ok(false),
+            Some(0) => Err(ErrorKind::WriteZero.into()),
+            Some(size) => {
+                output.sent += size;
+                Ok(true)
             }
         }
-        Ok(&buffer.plain)
-    }
-
-    pub(super) fn write_all(&self, bytes: &[u8]) -> io::Result<()> {
-        self.send_all(&self.encrypted(bytes)?)
-    }
-
-    /// Writes what the socket accepts within [`WRITE_WAIT`], and returns whether that was all. If
-    /// not, the next write must be [`Stream::write_unsent`].
-    pub(super) fn write_briefly(&self, bytes: &[u8]) -> io::Result<bool> {
-        let bytes = self.encrypted(bytes)?;
-        let rest = &bytes[self.send(&bytes)?..];
-        if !rest.is_empty() {
-            *lock(&self.unsent) = rest.to_vec();
-        }
-        Ok(rest.is_empty())
-    }
-
-    pub(super) fn write_unsent(&self) -> io::Result<()> {
-        let unsent = std::mem::take(&mut *lock(&self.unsent));
-        self.send_all(&unsent)
-    }
-
-    fn encrypted<'a>(&self, bytes: &'a [u8]) -> io::Result<Cow<'a, [u8]>> {
-        let Some(tls) = &self.tls else { return Ok(Cow::Borrowed(bytes)) };
-        let mut records = Vec::new();
-        lock(tls).send(bytes, &mut records).map_err(io::Error::other)?;
-        Ok(Cow::Owned(records))
-    }
-
-    fn send_all(&self, mut bytes: &[u8]) -> io::Result<()> {
-        let mut stalled = Duration::ZERO;
-        while !bytes.is_empty() {
-            let sent = self.send(bytes)?;
-            stalled = if sent == 0 { stalled + WRITE_WAIT } else { Duration::ZERO };
-            if stalled >= STALL_TIME_MAX {
-                return Err(ErrorKind::TimedOut.into());
-            }
-            bytes = &bytes[sent..];
-        }
-        Ok(())
-    }
-
-    /// Returns the number of bytes written; 0 after a timeout or a signal.
-    fn send(&self, bytes: &[u8]) -> io::Result<usize> {
-        (&self.socket).write(bytes).or_else(|error| match error.kind() {
-            ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::Interrupted => Ok(0),
-            _ => Err(error),
-        })
-    }
-
-    pub(super) fn set_read_timeout(&self, timeout: Option<Duration>) -> io::Result<()> {
-        self.socket.set_read_timeout(timeout)
     }
 
     /// Ends the connection. It may have ended already.
@@ -125,6 +139,13 @@ impl Stream {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+/// The bytes that `call` transferred; `None` if it would block.
+fn without_blocking(mut call: impl FnMut() -> io::Result<usize>) -> io::Result<Option<usize>> {
+    loop {
+        return match call() {
+            Err(error) if error.kind() == ErrorKind::Interrupted => continue,
+            Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(None),
+            result => result.map(Some),
+        };
+    }
 }

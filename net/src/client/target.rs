@@ -2,7 +2,9 @@
 //!
 //! Invariant: a request that exceeds a limit of the server is refused before it is sent.
 
-use annulus_engine::model::{Instant, NamespaceId, Token};
+use std::sync::Arc;
+
+use annulus_engine::model::{Instant, NamespaceId, OriginId, Token};
 
 use super::health::Kind;
 use super::link::Answer;
@@ -25,6 +27,8 @@ const LONG_SIZE_MIN: usize = 32 << 10;
 
 /// The operations of a batch that go to one shard in one request.
 struct Part<'a> {
+    /// The node and the shard of their first replica.
+    replica: Option<(OriginId, u32)>,
     /// The index of each operation in the batch.
     indexes: Vec<usize>,
     operations: Vec<Operation<'a>>,
@@ -73,7 +77,10 @@ impl Target<'_> {
         let mut sent: Vec<SentPart<'_>> = Vec::new();
         for (part, request) in parts.iter().zip(&requests) {
             let wire = &part.operations;
-            if sent.iter().any(|earlier| self.share_a_key(&earlier.part.operations, wire)) {
+            // Only the parts of one shard can have a key in common, and they are adjacent.
+            let is_of_shard = |earlier: &&SentPart<'_>| earlier.part.replica == part.replica;
+            let mut of_shard = sent.iter().rev().take_while(is_of_shard);
+            if of_shard.any(|earlier| share_a_key(&earlier.part.operations, wire)) {
                 self.settle_parts(std::mem::take(&mut sent), results).await;
             }
             let only_reads = wire.iter().all(|operation| matches!(operation, Operation::Get(_)));
@@ -106,20 +113,6 @@ impl Target<'_> {
                 Err(error) => Err(error),
             };
             fill_results(part, answer, results);
-        }
-    }
-
-    /// Whether two parts of a batch have a key in common: only possible if one shard's part was too large.
-    fn share_a_key(&self, one: &[Operation<'_>], other: &[Operation<'_>]) -> bool {
-        let Some(welcome) = self.client.pool.welcome() else { return true };
-        let replica = |part: &[Operation<'_>]| {
-            let replica = part.first().and_then(|first| welcome.replicas(first.token()).first());
-            replica.map(|replica| (replica.node, replica.shard))
-        };
-        replica(one) == replica(other) && {
-            let mut tokens: Vec<Token> = one.iter().map(Operation::token).collect();
-            tokens.sort_unstable();
-            other.iter().any(|operation| tokens.binary_search(&operation.token()).is_ok())
         }
     }
 
@@ -267,6 +260,7 @@ impl Target<'_> {
         results: &mut [Option<Result<BatchAnswer>>],
     ) -> Vec<Part<'a>> {
         let Some(welcome) = self.client.pool.welcome() else { return Vec::new() };
+        let routes = Arc::clone(&self.client.pool.lock().routes);
         let mut keyed = Vec::new();
         for (index, operation) in operations.iter().enumerate() {
             if results[index].is_some() {
@@ -289,7 +283,7 @@ impl Target<'_> {
             };
             match made {
                 Ok(operation) => {
-                    let replica = welcome.replicas(operation.token()).first().copied();
+                    let replica = routes.replicas(operation.token()).first().copied();
                     keyed.push((
                         replica.map(|replica| (replica.node, replica.shard)),
                         index,
@@ -301,12 +295,12 @@ impl Target<'_> {
         }
         keyed.sort_by_key(|&(replica, index, _)| (replica, index));
         let mut parts: Vec<Part<'a>> = Vec::new();
-        let (mut last_replica, mut bytes) = (None, 0);
+        let mut bytes = 0;
         for (replica, index, operation) in keyed {
             let size = operation.size();
             match parts.last_mut() {
                 Some(part)
-                    if last_replica == Some(replica)
+                    if part.replica == replica
                         && part.operations.len() < welcome.limits.batch_count_max as usize
                         && bytes + size <= welcome.limits.message_size_max as usize =>
                 {
@@ -315,8 +309,7 @@ impl Target<'_> {
                     bytes += size;
                 }
                 _ => {
-                    parts.push(Part { indexes: vec![index], operations: vec![operation] });
-                    last_replica = Some(replica);
+                    parts.push(Part { replica, indexes: vec![index], operations: vec![operation] });
                     bytes = crate::wire::batch::BATCH_HEADER_SIZE + size;
                 }
             }
@@ -325,9 +318,15 @@ impl Target<'_> {
     }
 }
 
+fn share_a_key(one: &[Operation<'_>], other: &[Operation<'_>]) -> bool {
+    let mut tokens: Vec<Token> = one.iter().map(Operation::token).collect();
+    tokens.sort_unstable();
+    other.iter().any(|operation| tokens.binary_search(&operation.token()).is_ok())
+}
+
 /// Distributes the answer to one part of a batch.
 fn fill_results(
-    Part { indexes, operations }: &Part<'_>,
+    Part { indexes, operations, .. }: &Part<'_>,
     answer: Result<Answer>,
     results: &mut [Option<Result<BatchAnswer>>],
 ) {

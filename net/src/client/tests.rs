@@ -5,6 +5,7 @@
 
 mod failover;
 mod map;
+mod scale;
 
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};

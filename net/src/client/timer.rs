@@ -9,21 +9,20 @@
 )]
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak, mpsc};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use annulus_engine::model::Instant;
 use futures_channel::oneshot;
+
+use super::threads;
 
 /// How late a deadline may be noticed.
 const TICK: Duration = Duration::from_millis(5);
 /// Alarms are rounded up to a multiple of this, in nanoseconds, so that the thread wakes once for many.
 const ALARM_STEP: u64 = 1_000_000;
 
-/// A thread that has not started after this time never will.
-const START_TIME_MAX: Duration = Duration::from_secs(10);
-
-/// Monotonic time since the client began.
+/// Monotonic time since the timer was started.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Clock {
     start: std::time::Instant,
@@ -73,7 +72,10 @@ struct Shared {
 struct State {
     waits: BTreeMap<(Instant, u64), oneshot::Sender<()>>,
     next: u64,
+    /// Ticked until they are dropped.
     ticked: Vec<Weak<dyn Ticked>>,
+    /// Ticked until nothing of theirs waits.
+    busy: Vec<Weak<dyn Ticked>>,
     /// The thread ticks; otherwise it sleeps until notified.
     ticking: bool,
     /// When it starts to tick without being notified.
@@ -101,17 +103,8 @@ impl Timer {
         let shared = Arc::new(Shared { state: Mutex::default(), changed: Condvar::new() });
         let clock = Clock::start();
         let thread = Arc::clone(&shared);
-        let (started, has_started) = mpsc::channel();
-        std::thread::Builder::new().name("annulus-timer".to_owned()).spawn(move || {
-            let _ = started.send(());
-            run(&thread, clock);
-        })?;
         let timer = Timer { _stop: Arc::new(Stop(Arc::clone(&shared))), shared, clock };
-        // After a fork, new threads block if the fork caught a lock of the standard library held.
-        // Without this thread no deadline would pass, and operations would hang.
-        has_started.recv_timeout(START_TIME_MAX).map_err(|_| {
-            std::io::Error::other("the client's timer thread did not start; restart the process")
-        })?;
+        threads::start("annulus-timer", move || run(&thread, clock))?;
         Ok(timer)
     }
 
@@ -148,11 +141,21 @@ impl Timer {
         self.shared.lock().ticked.push(ticked);
     }
 
+    /// Ticks this object until its tick returns false.
+    pub(crate) fn tick_until_idle(&self, ticked: Weak<dyn Ticked>) {
+        let mut state = self.shared.lock();
+        state.busy.push(ticked);
+        self.start_ticking(state);
+    }
+
     /// Makes sure that the thread ticks.
     pub(crate) fn wake(&self) {
-        let mut state = self.shared.lock();
-        if !state.ticking {
-            state.ticking = true;
+        self.start_ticking(self.shared.lock());
+    }
+
+    fn start_ticking(&self, mut state: MutexGuard<'_, State>) {
+        if !std::mem::replace(&mut state.ticking, true) {
+            drop(state);
             self.shared.changed.notify_all();
         }
     }
@@ -176,14 +179,18 @@ fn run(shared: &Shared, clock: Clock) {
             let ticked: Vec<_> = state.ticked.iter().filter_map(Weak::upgrade).collect();
             state.ticked.retain(|weak| weak.strong_count() > 0);
             state.ticking = false;
+            let mut busy = std::mem::take(&mut state.busy);
             drop(state);
+            busy.retain(|weak| weak.upgrade().is_some_and(|ticked| ticked.tick(now)));
             // A wait that starts during this sets `ticking` again.
-            let mut waiting = false;
+            let mut waiting = !busy.is_empty();
             for ticked in &ticked {
                 waiting |= ticked.tick(now);
             }
             drop(ticked);
             state = shared.lock();
+            busy.append(&mut state.busy);
+            state.busy = busy;
             state.ticking |= waiting;
         }
         let next_wait = state.waits.keys().next().map(|&(when, _)| when);

@@ -98,6 +98,15 @@ impl Tls {
         drawn.map_err(|error| io::Error::other(Error::from(error)))
     }
 
+    /// A session with the server `host` whose handshake has yet to be sent.
+    pub(super) fn session(&self, host: &str) -> io::Result<TlsSession> {
+        let name = match &self.name {
+            Some(name) => name.clone(),
+            None => ServerName::try_from(host.to_owned()).map_err(io::Error::other)?,
+        };
+        TlsSession::client(&self.config, name).map_err(io::Error::other)
+    }
+
     /// Completes the handshake with the server `host` on a new connection, within the time that `left` returns.
     /// The session's first [`TlsSession::send`] completes it for the server.
     ///
@@ -110,11 +119,7 @@ impl Tls {
         host: &str,
         left: &dyn Fn() -> Duration,
     ) -> io::Result<TlsSession> {
-        let name = match &self.name {
-            Some(name) => name.clone(),
-            None => ServerName::try_from(host.to_owned()).map_err(io::Error::other)?,
-        };
-        let mut session = TlsSession::client(&self.config, name).map_err(io::Error::other)?;
+        let mut session = self.session(host)?;
         let (mut buffer, mut out, mut plain) = (vec![0; 8 << 10], Vec::new(), Vec::new());
         while session.is_handshaking() {
             session.send(&[], &mut out).map_err(io::Error::other)?;
@@ -126,10 +131,7 @@ impl Tls {
             }
             socket.set_read_timeout(Some(left))?;
             let read = match socket.read(&mut buffer) {
-                Ok(0) => {
-                    let what = "the server closed the connection during the TLS handshake";
-                    return Err(io::Error::new(ErrorKind::UnexpectedEof, what));
-                }
+                Ok(0) => return Err(closed_in_handshake()),
                 Ok(read) => read,
                 Err(error) if error.kind() == ErrorKind::Interrupted => continue,
                 // A socket returns WouldBlock when its read times out.
@@ -141,7 +143,7 @@ impl Tls {
             if let Err(error) = session.receive(&mut buffer[..read], &mut plain) {
                 // The alert is for the server's log.
                 let _ = session.send(&[], &mut out).map(|()| socket.write_all(&out));
-                return Err(io::Error::new(ErrorKind::InvalidData, explain(&error)));
+                return Err(rejected(&error));
             }
         }
         Ok(session)
@@ -202,6 +204,16 @@ impl ServerCertVerifier for Pinned {
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         provider().signature_verification_algorithms.supported_schemes()
     }
+}
+
+pub(super) fn closed_in_handshake() -> io::Error {
+    let what = "the server closed the connection during the TLS handshake";
+    io::Error::new(ErrorKind::UnexpectedEof, what)
+}
+
+/// The error of a handshake that the client has rejected.
+pub(super) fn rejected(error: &Error) -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, explain(error))
 }
 
 fn explain(error: &Error) -> String {

@@ -60,7 +60,7 @@ impl Cluster {
         let space = BlockingClient::connect(options).unwrap().namespace("default").unwrap();
         space.put(b"k", b"v").unwrap();
         let pool = space.asynchronous().client().pool.clone();
-        let connected = || pool.lock().slots.values().filter(|slot| slot.link.is_some()).count();
+        let connected = || pool.lock().slots.connected_from(OriginId(0)).count();
         until("all are connected", || connected() == 3);
         space
     }

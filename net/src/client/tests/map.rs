@@ -79,8 +79,7 @@ fn stale_map_is_refreshed_once_and_requests_follow_it() {
     let pool = space.asynchronous().client().pool.clone();
     let connected = || {
         let state = pool.lock();
-        let connected = state.slots.iter().filter(|(_, slot)| slot.link.is_some());
-        connected.map(|((node, _), _)| node.0).collect::<Vec<_>>()
+        state.slots.connected_from(OriginId(0)).map(|node| node.0).collect::<Vec<_>>()
     };
     until("the others are connected", || connected() == [2, 3]);
 }

@@ -15,6 +15,7 @@ mod addresses;
 mod admission;
 mod allocator;
 mod backup;
+mod backup_readers;
 mod backups;
 mod certificates;
 mod claim;

@@ -23,6 +23,7 @@ use futures_util::future::{Either, join, select as race};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::{Value, json};
 use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::flag;
 
 use crate::cli::arguments::{
     BackupArguments, BackupCommand, StoredBackupArguments, TransferArguments,
@@ -48,31 +49,56 @@ impl From<BackupError> for Failure {
 
 /// Runs a future with the timers and threads that a target needs.
 pub(super) fn run<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+    // The client may connect to every shard of the cluster. A small cluster fits the old limit too.
+    #[cfg(feature = "uring")]
+    let _ = annulus_engine::driver::descriptors::raise_limit();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| Failure::usage(format!("cannot start: {error}")))?;
     runtime.block_on(tokio::task::LocalSet::new().run_until(work))
 }
 
+/// Catches SIGINT and SIGTERM, so that a command can clean up. A second signal ends the process at once.
+pub(super) struct Signals {
+    is_stopped: Arc<AtomicBool>,
+    received: Arc<AtomicUsize>,
+}
+
+impl Signals {
+    pub(super) fn catch() -> Result<Signals, Failure> {
+        let (is_stopped, received) = (Arc::<AtomicBool>::default(), Arc::<AtomicUsize>::default());
+        for signal in [SIGINT, SIGTERM] {
+            let number = signal.unsigned_abs() as usize;
+            flag::register_conditional_default(signal, Arc::clone(&is_stopped))
+                .and_then(|_| flag::register_usize(signal, Arc::clone(&received), number))
+                .and_then(|_| flag::register(signal, Arc::clone(&is_stopped)))
+                .map_err(|error| Failure::usage(format!("cannot handle signals: {error}")))?;
+        }
+        Ok(Signals { is_stopped, received })
+    }
+
+    /// A session that the first signal stops.
+    pub(super) fn session(&self) -> Session {
+        let is_stopped = Arc::clone(&self.is_stopped);
+        Session::stopped_by(move || is_stopped.load(Ordering::SeqCst))
+    }
+
+    /// Ends the process by the signal that was received, if any.
+    pub(super) fn raise_again(&self) {
+        if let Ok(signal @ 1..) = i32::try_from(self.received.load(Ordering::SeqCst)) {
+            // It returns only if the signal is unknown.
+            let _ = signal_hook::low_level::emulate_default_handler(signal);
+        }
+    }
+}
+
 /// Runs `work`, and renews the leases that it takes on the nodes. After SIGINT or SIGTERM the leases are released, and
-/// the process then ends by that signal. A second signal ends it at once.
+/// the process then ends by that signal.
 fn run_with_leases<T>(
     connector: Connector,
     work: impl AsyncFnOnce(&Connector) -> Result<T, Failure>,
 ) -> Result<T, Failure> {
-    let (is_stopped, received) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
-    for signal in [SIGINT, SIGTERM] {
-        signal_hook::flag::register_conditional_default(signal, Arc::clone(&is_stopped))
-            .and_then(|_| {
-                signal_hook::flag::register_usize(
-                    signal,
-                    Arc::clone(&received),
-                    signal.unsigned_abs() as usize,
-                )
-            })
-            .and_then(|_| signal_hook::flag::register(signal, Arc::clone(&is_stopped)))
-            .map_err(|error| Failure::usage(format!("cannot handle signals: {error}")))?;
-    }
-    let session = Rc::new(Session::stopped_by(move || is_stopped.load(Ordering::SeqCst)));
+    let signals = Signals::catch()?;
+    let session = Rc::new(signals.session());
     let connector = &Connector::new(connector.options, connector.access, session);
     run(async {
         let stopped = pin!(async {
@@ -87,12 +113,7 @@ fn run_with_leases<T>(
             }
         };
         join(release(connector, Leases::Backups), release(connector, Leases::Archive)).await;
-        if let (Err(_), Ok(signal @ 1..)) = (&done, i32::try_from(received.load(Ordering::SeqCst)))
-        {
-            // It returns only if the signal is unknown.
-            let _ = signal_hook::low_level::emulate_default_handler(signal);
-        }
-        done
+        done.inspect_err(|_| signals.raise_again())
     })
 }
 
@@ -264,9 +285,8 @@ fn transfer(wanted: &TransferArguments) -> Outcome {
     Ok(Exit::Success)
 }
 
-/// The backups in the target that the options select.
-async fn select(target: &Target, wanted: &StoredBackupArguments) -> Result<Listing, BackupError> {
-    let mut listing = Catalog::default().read(target).await?;
+/// The backups of a listing that the options select.
+fn select(mut listing: Listing, wanted: &StoredBackupArguments) -> Result<Listing, BackupError> {
     if let Some(cluster) = &wanted.cluster {
         listing.retain_cluster(cluster)?;
     }
@@ -277,59 +297,57 @@ async fn select(target: &Target, wanted: &StoredBackupArguments) -> Result<Listi
     Ok(listing)
 }
 
-/// Each backup, and the Unix time in milliseconds up to which the archive continues it.
-async fn with_reach(
-    target: &Target,
-    listing: &Listing,
-) -> Result<Vec<(Backup, Option<u64>)>, BackupError> {
-    let (mut backups, mut reached_us) = (Vec::<(Backup, _)>::new(), None);
+/// What `backup list` prints about a backup.
+struct ListRow {
+    document: Value,
+    cells: Vec<String>,
+}
+
+/// Describes each backup, with the time up to which the archive continues it.
+async fn list_rows(target: &Target, listing: &Listing) -> Result<Vec<ListRow>, BackupError> {
+    let time = |unix_ms| {
+        humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(unix_ms)).to_string()
+    };
+    let (mut rows, mut previous, mut reached_us) = (Vec::new(), None::<Backup>, None);
     for summary in &listing.backups {
         let backup = manifest::load(target, &summary.entry).await?;
         // The archive is read once for all backups that lie on one unbroken stretch of it.
-        let is_on_stretch =
-            backups.last().zip(reached_us).is_some_and(|((previous, _), reached_us)| {
-                previous.cluster == backup.cluster
-                    && (previous.wall().0..reached_us).contains(&backup.wall().0)
-            });
+        let is_on_stretch = previous.zip(reached_us).is_some_and(|(previous, reached_us)| {
+            previous.cluster == backup.cluster
+                && (previous.wall().0..reached_us).contains(&backup.wall().0)
+        });
         if !is_on_stretch {
             reached_us = chain::reach(target, &backup).await?;
         }
-        backups.push((backup, reached_us.map(manifest::unix_ms)));
+        let (mut document, until) = (row(&backup), reached_us.map(manifest::unix_ms));
+        document["archive_until_unix_ms"] = json!(until);
+        let names: Vec<&str> = backup.namespaces.iter().map(|it| it.name.as_str()).collect();
+        let cells = vec![
+            backup.name.clone(),
+            Size(backup.bytes()).rounded(),
+            short_id(&backup.cluster).to_owned(),
+            until.map_or_else(|| "-".to_owned(), time),
+            names.join(", "),
+        ];
+        rows.push(ListRow { document, cells });
+        previous = Some(backup);
     }
-    Ok(backups)
+    Ok(rows)
 }
 
 fn list(wanted: &StoredBackupArguments) -> Outcome {
     let target = Target::open(&wanted.target, key(wanted.key_file.as_ref())?, false)?;
     let (backups, damaged) = run(async {
-        let listing = select(&target, wanted).await?;
-        Ok((with_reach(&target, &listing).await?, listing.damaged))
+        let listing = select(Catalog::read_checked(&target).await?, wanted)?;
+        Ok((list_rows(&target, &listing).await?, listing.damaged))
     })?;
     damaged.iter().for_each(|(_, damage)| print_error(&damage.to_string()));
     let mut output = Output::stdout();
     let printed = if wanted.json {
-        let rows = backups.iter().map(|(backup, until)| {
-            let mut row = row(backup);
-            row["archive_until_unix_ms"] = json!(until);
-            row
-        });
-        output.json(&json!({ "backups": rows.collect::<Vec<_>>() }))
+        let rows: Vec<Value> = backups.into_iter().map(|row| row.document).collect();
+        output.json(&json!({ "backups": rows }))
     } else {
-        let time = |unix_ms| {
-            humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(unix_ms))
-                .to_string()
-        };
-        let cells = |(backup, until): &(Backup, Option<u64>)| {
-            let names: Vec<&str> = backup.namespaces.iter().map(|it| it.name.as_str()).collect();
-            vec![
-                backup.name.clone(),
-                Size(backup.bytes()).rounded(),
-                short_id(&backup.cluster).to_owned(),
-                until.map_or_else(|| "-".to_owned(), time),
-                names.join(", "),
-            ]
-        };
-        let rows = backups.iter().map(cells).collect();
+        let rows = backups.into_iter().map(|row| row.cells).collect();
         let header = &["NAME", "BYTES", "CLUSTER", "ARCHIVE UNTIL", "NAMESPACES"];
         output.table_to_fit(&Table { header, rows, least: &["NAMESPACES"], wide: false })
     };
@@ -344,7 +362,8 @@ fn check(wanted: &StoredBackupArguments) -> Outcome {
         let backup = match &wanted.cluster {
             None => manifest::find(&target, wanted.backup.as_deref()).await?,
             Some(_) => {
-                manifest::load(&target, &select(&target, wanted).await?.newest()?.entry).await?
+                let listing = select(Catalog::default().read(&target).await?, wanted)?;
+                manifest::load(&target, &listing.newest()?.entry).await?
             }
         };
         let (files, wrong) = verify(&target, &backup, &bar).await?;

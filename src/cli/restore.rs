@@ -13,10 +13,11 @@ use annulus_backup::selection::Point;
 use annulus_backup::target::Target;
 use annulus_backup::users::UserRestore;
 use annulus_node::units::{Size, parse_time};
+use futures_util::future::{Either, select};
 use serde_json::json;
 
 use crate::cli::arguments::RestoreArguments;
-use crate::cli::backup::{bar, key, run};
+use crate::cli::backup::{Signals, bar, key, run};
 use crate::cli::output::{Output, finish, print_error};
 use crate::cli::restore_users::{self, UserReport};
 use crate::cli::{Exit, Failure, Outcome, remote};
@@ -33,11 +34,8 @@ pub(super) fn fill(arguments: &RestoreArguments) -> Outcome {
     if arguments.users_only {
         return run(restore_users::run_alone(&connector, &target, &options.namespaces, arguments));
     }
-    let dir = tempfile::Builder::new().prefix("annulus-restore-").tempdir();
-    let dir = dir
-        .map_err(|error| Failure::usage(format!("cannot create a temporary directory: {error}")))?;
-    let bar = bar(false);
-    let outcome = run(async {
+    let (bar, signals) = (bar(false), Signals::catch()?);
+    let restoring = async {
         let plan = plan(&target, &options).await?;
         // The note comes first, so that the user can stop a long restore. A damaged archive does
         // not keep a backup from being restored.
@@ -58,7 +56,7 @@ pub(super) fn fill(arguments: &RestoreArguments) -> Outcome {
             }
             false => None,
         };
-        let done = restore(&connector, &target, &plan, dir.path(), &bar).await?;
+        let done = restore(&connector, &target, &plan, &std::env::temp_dir(), &bar).await?;
         bar.finish_and_clear();
         let users = restore_users::after_data(
             users,
@@ -68,9 +66,23 @@ pub(super) fn fill(arguments: &RestoreArguments) -> Outcome {
             &arguments.server,
         );
         report(&plan, &done, users.await?, has_newer, arguments)
-    });
-    bar.finish_and_clear();
-    outcome
+    };
+    run(async {
+        // Dropping the restore removes its temporary directory.
+        let session = signals.session();
+        let outcome = match select(Box::pin(restoring), Box::pin(session.stopped())).await {
+            Either::Left((outcome, _)) => Some(outcome),
+            Either::Right(((), restoring)) => {
+                drop(restoring);
+                None
+            }
+        };
+        bar.finish_and_clear();
+        outcome.unwrap_or_else(|| {
+            signals.raise_again();
+            Err(Failure::new(Exit::NotStarted, "the restore was interrupted".to_owned()))
+        })
+    })
 }
 
 fn parse_point(text: &str) -> Result<Point, Failure> {

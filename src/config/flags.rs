@@ -366,8 +366,8 @@ options! {
     /// Include users and their permissions in backups; requires backup-key-file [default: false]
     backup_users: bool, "ANNULUS_BACKUP_USERS", "BOOL",
         [num_args = 0..=1, default_missing_value = "true", require_equals = true];
-    /// Maximum bytes per second that a backup reads from all nodes together [default: 32MiB times
-    /// the number of nodes]. Lower it if backups slow down requests
+    /// Maximum bytes per second that a backup reads from all nodes together [default: from each
+    /// node, 16MiB per shard, but 32MiB to 1GiB]. Lower it if backups slow down requests
     backup_rate: Size, "ANNULUS_BACKUP_RATE", "SIZE";
     /// Maximum rate of background work other than flushes, in bytes per second per shard [default:
     /// limited only by request latency]. Set it on a shared disk

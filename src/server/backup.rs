@@ -7,7 +7,6 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use annulus_backup::lower_thread_priority;
 use annulus_engine::disk::Disk as _;
 use annulus_engine::driver::RingDisk;
 use annulus_engine::identity::Identity;
@@ -19,12 +18,12 @@ use annulus_node::commands::{
 use serde_json::json;
 
 use crate::admin::Source as _;
-use crate::server::journal;
 use crate::server::leases::renew;
 use crate::server::node::{FilesStep, Node};
 use crate::server::service_error::ServiceError;
 use crate::server::services::{Reply, SNAPSHOT_DIR, Services, on_a_thread, request_files};
 use crate::server::thread::dir_name;
+use crate::server::{backup_readers, journal};
 
 /// The directories of backups have names that begin with this.
 pub(super) const PREFIX: &str = "backup@";
@@ -134,8 +133,7 @@ impl Services {
             false => dir.join(dir_name(read.shard as usize)).join(&read.file),
         };
         let (offset, size) = (read.offset, read.size as usize);
-        on_a_thread(move || {
-            lower_thread_priority();
+        backup_readers::run(move || {
             renew(&dir)?;
             let mut bytes = vec![0; size];
             let read = std::fs::File::open(&path).and_then(|file| {

@@ -401,3 +401,43 @@ fn bucket_gets_no_foreign_variables_and_keeps_no_failed_upload() {
     let no_certificates = [&encrypted, "SSL_CERT_FILE=/dev/null", "SSL_CERT_DIR=/dev/null"];
     assert!(run(&no_certificates, &backup).expect_code(2).stderr.contains("ca-certificates"));
 }
+
+/// Runs a command against the bucket. Returns the key and size of each read that it made.
+fn reads_of(node: &Server, bucket: &Bucket, line: &[&str]) -> Vec<(String, usize)> {
+    let endpoint = format!("AWS_ENDPOINT_URL={}", bucket.endpoint());
+    let _ = cli_with(node, &[&DUMMY[..], &[&endpoint]].concat(), line).expect_code(0);
+    std::mem::take(&mut bucket.state().reads)
+}
+
+#[test]
+fn backup_reads_the_same_documents_however_many_are_kept() {
+    let (dir, bucket) = (scratch(), Bucket::start());
+    let node = cluster(dir.path(), "node");
+    let documents_read = |round: u8| {
+        node.namespace().put(&[round], b"value").unwrap();
+        let reads = reads_of(&node, &bucket, &["backup", "s3://bucket/b", "--keep", "1d"]);
+        reads.iter().filter(|(key, _)| key.starts_with("b/backups/")).count()
+    };
+    let counts: Vec<usize> = (0..21).map(documents_read).collect();
+    assert_eq!(counts[20], counts[2], "{counts:?}");
+}
+
+#[test]
+fn restore_reads_a_bucket_once_in_large_ranges() {
+    let (dir, bucket) = (scratch(), Bucket::start());
+    let node = setup(dir.path(), "node").with("memory", "512MiB").with("memtable-size", "32MiB");
+    let node = node.with("segment-size", "32MiB").with("table-size", "32MiB").start();
+    let (keys, mut rng) = (node.namespace(), Rng::new(1));
+    let mut value = vec![0; 30_000];
+    for key in 0..800u32 {
+        rng.fill(&mut value);
+        keys.put(&key.to_le_bytes(), &value).unwrap();
+    }
+    reads_of(&node, &bucket, &["backup", "s3://bucket/b"]);
+    let reads = reads_of(&node, &bucket, &["restore", "s3://bucket/b", "--ns", "default=again"]);
+    let sizes = reads.iter().filter(|(key, _)| key.ends_with(".sst")).map(|(_, size)| *size);
+    let sizes: Vec<usize> = sizes.collect();
+    assert!(sizes.len() <= 48 && sizes.iter().sum::<usize>() <= 800 * 33_000, "{sizes:?}");
+    let restored = node.client().namespace("again").unwrap().get(&799u32.to_le_bytes());
+    assert!(restored.unwrap() == Some(value));
+}

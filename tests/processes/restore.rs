@@ -459,3 +459,70 @@ fn restore_keeps_data_centres_or_reports_that_it_cannot() {
         assert_eq!(node.cli(&["get", "key", "--ns", "again"]).expect_code(0).stdout, b"value");
     }
 }
+
+#[test]
+fn restore_of_many_shards_needs_few_descriptors() {
+    let dir = scratch();
+    let other = setup(dir.path(), "other").start();
+    for shards in ["4", "40"] {
+        let source = setup(dir.path(), shards).with("shards", shards).with("memory", "2GiB");
+        let node = source.with("segment-size", "64KiB").start();
+        let target = dir.path().join(format!("target-{shards}"));
+        fill(&node, "default", 2_000, "v");
+        run(&node, &format!("backup {}", text(&target)));
+        let line = "ulimit -n 64; exec \"$0\" restore \"$1\" --ns default=from-$2 --addr $3";
+        let address = other.client.to_string();
+        let arguments = ["-c", line, text(binary()), text(&target), shards, &address];
+        let restored = Command::new("bash").args(arguments).env_clear().output().unwrap();
+        assert!(restored.status.success(), "{restored:?}");
+        assert_eq!(keys(&other, &format!("from-{shards}")).len(), 2_000);
+    }
+}
+
+#[test]
+fn signal_ends_a_restore_and_removes_its_temporary_directory() {
+    let dir = scratch();
+    let (node, target) = (setup(dir.path(), "a").start(), dir.path().join("target"));
+    run(&node, &format!("backup {}", text(&target)));
+    // The restore waits for ever while it opens a pipe in place of a shard's manifest.
+    let logs = target.join("logs").join(&names(&target.join("logs"))[0]).join("n1-s0");
+    let manifest = logs.join(names(&logs).iter().find(|it| it.starts_with("MANIFEST")).unwrap());
+    std::fs::remove_file(&manifest).unwrap();
+    assert!(Command::new("mkfifo").arg(&manifest).status().unwrap().success());
+    let temporary = dir.path().join("tmp");
+    std::fs::create_dir(&temporary).unwrap();
+    for signal in [libc::SIGINT, libc::SIGTERM] {
+        let mut command = Command::new(binary());
+        command.args(["restore", text(&target), "--addr", &node.client.to_string()]);
+        let mut restore =
+            Background(command.env_clear().env("TMPDIR", &temporary).spawn().unwrap());
+        eventually("the restore has a directory", LONG, || !names(&temporary).is_empty());
+        restore.signal(signal);
+        assert_eq!(restore.0.wait().unwrap().signal(), Some(signal));
+        assert_eq!(names(&temporary), [""; 0]);
+    }
+}
+
+#[test]
+fn backup_before_finalize_is_restored_after_a_rollback() {
+    let Some(released) = release(2) else { return };
+    let dir = scratch();
+    let old = setup(dir.path(), "a").running(Some(&released)).start();
+    let (node, target) = (old.terminate().0.running(None).start(), dir.path().join("target"));
+    run(&node, "put key value");
+    run(&node, &format!("backup {}", text(&target)));
+    let old = node.terminate().0.running(Some(&released)).start();
+    for line in
+        [&["restore", text(&target), "--ns", "default=again"][..], &["backup", text(&target)]]
+    {
+        assert!(Background::start(&released, &old, line).0.wait().unwrap().success(), "{line:?}");
+    }
+    assert_eq!(keys(&old, "again"), ["key"]);
+
+    let node = old.terminate().0.running(None).start();
+    run(&node, "finalize");
+    run(&node, &format!("backup {}", text(&target)));
+    let newest = target.join("backups").join(backups(&target).into_iter().max().unwrap());
+    let document: Value = serde_json::from_slice(&std::fs::read(newest).unwrap()).unwrap();
+    assert_eq!(document["version"], 2);
+}

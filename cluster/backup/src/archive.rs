@@ -209,6 +209,11 @@ async fn find_last(target: &Target, cluster: &ClusterInfo) -> Result<Option<Entr
     }
 }
 
+/// Whether this cluster has written an archive in the current format to the target.
+pub(super) async fn exists(target: &Target, cluster: &ClusterInfo) -> Result<bool> {
+    Ok(load_own(target, find_last(target, cluster).await?.as_ref(), cluster).await?.is_some())
+}
+
 /// The document, if this cluster can continue from it.
 async fn load_own(
     target: &Target,

@@ -1,5 +1,8 @@
 //! Lists the backups of a target in the order in which they were created, and chooses among them.
 //!
+//! A backup's document lists all its files, so it is large. The object `ANNULUS-CATALOG` therefore caches the
+//! summaries. It only saves reads: the documents that exist decide which backups there are.
+//!
 //! Invariant: the order does not depend on a clock, except among the backups of earlier releases. No backup is chosen
 //! implicitly if the target contains backups of several clusters.
 
@@ -9,6 +12,7 @@ use std::time::{Instant, UNIX_EPOCH};
 
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
 use annulus_node::units::Size;
+use serde::{Deserialize, Serialize};
 
 use super::cluster::{Directories, micros, monotonic_now, short_id};
 use super::interval::Position;
@@ -16,8 +20,11 @@ use super::manifest::{self, BACKUPS, Backup, Entry};
 use super::target::Target;
 use super::{BackupError, Result};
 
+/// The cache: a JSON array of summaries, a line break, and the array's checksum in eight hexadecimal digits.
+pub(super) const CACHE: &str = "ANNULUS-CATALOG";
+
 /// What is needed of a backup to choose it, schedule the next one, or let it expire.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Summary {
     pub entry: Entry,
     pub(crate) cluster: String,
@@ -29,7 +36,10 @@ pub struct Summary {
     pub(super) directories: Directories,
     /// Where the archives stood when it ended.
     pub(super) positions: Vec<Position>,
+    /// Whether it has the format that earlier releases read.
+    pub(super) is_legacy: bool,
     /// When this process first read it.
+    #[serde(skip, default = "monotonic_now")]
     pub(super) seen: Instant,
 }
 
@@ -58,6 +68,7 @@ impl Summary {
                 .flat_map(|it| &it.anchors)
                 .map(|it| it.position.clone())
                 .collect(),
+            is_legacy: backup.interval.is_none(),
             seen: monotonic_now(),
         }
     }
@@ -82,9 +93,28 @@ pub struct Listing {
 }
 
 impl Catalog {
+    /// Lists the backups. Of those that the target's cache describes, only the last one is checked for damage.
     pub async fn read(&self, target: &Target) -> Result<Listing> {
+        let entries = manifest::list(target, BACKUPS).await?;
+        let earlier = entries.split_last().map_or(&[][..], |(_, earlier)| earlier);
+        if earlier.iter().any(|entry| !self.by_path.borrow().contains_key(&entry.path)) {
+            let cached = load_cache(target).await?.into_iter();
+            let by_path = &mut *self.by_path.borrow_mut();
+            for summary in cached.filter(|it| Some(&it.entry) != entries.last()) {
+                by_path.entry(summary.entry.path.clone()).or_insert(summary);
+            }
+        }
+        self.read_entries(target, entries).await
+    }
+
+    /// Lists the backups, and checks all their documents for damage.
+    pub async fn read_checked(target: &Target) -> Result<Listing> {
+        Catalog::default().read_entries(target, manifest::list(target, BACKUPS).await?).await
+    }
+
+    async fn read_entries(&self, target: &Target, entries: Vec<Entry>) -> Result<Listing> {
         let mut listing = Listing::default();
-        for entry in manifest::list(target, BACKUPS).await? {
+        for entry in entries {
             let cached = self.by_path.borrow().get(&entry.path).cloned();
             if let Some(summary) = cached {
                 listing.backups.push(summary);
@@ -109,7 +139,29 @@ impl Catalog {
     }
 }
 
+/// The cached summaries; none if the cache is missing or unreadable.
+async fn load_cache(target: &Target) -> Result<Vec<Summary>> {
+    let bytes = match target.get(CACHE).await {
+        // If the key is wrong, the documents report that.
+        Err(BackupError::Negative(_) | BackupError::Usage(_)) => None,
+        bytes => bytes?,
+    };
+    let decode = |bytes: Vec<u8>| {
+        let (json, checksum) = std::str::from_utf8(&bytes).ok()?.rsplit_once('\n')?;
+        let is_intact = u32::from_str_radix(checksum, 16) == Ok(crc32c::crc32c(json.as_bytes()));
+        is_intact.then(|| serde_json::from_str(json).ok())?
+    };
+    Ok(bytes.and_then(decode).unwrap_or_default())
+}
+
 impl Listing {
+    /// Replaces the target's cache. The caller holds the target's lock.
+    pub(super) async fn store_cache(&self, target: &Target) -> Result<()> {
+        let json = serde_json::to_string(&self.backups).expect("text and numbers");
+        let checksum = crc32c::crc32c(json.as_bytes());
+        target.put(CACHE, format!("{json}\n{checksum:08x}").into_bytes()).await
+    }
+
     /// Fails if a document cannot be read.
     pub(super) fn check_readable(&self) -> Result<()> {
         self.damaged.first().map_or(Ok(()), |(_, damage)| Err(damage.clone()))
@@ -177,6 +229,36 @@ impl Listing {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::{open_target, run};
+
+    #[test]
+    fn cache_hides_neither_new_nor_deleted_backups_and_is_ignored_if_damaged() {
+        let dir = tempfile::tempdir().unwrap();
+        let target = open_target(dir.path(), false);
+        let store = async |day: u64| {
+            let mut backup = Backup::new(format!("2026-01-0{day}T00-00-00Z"));
+            backup.sequence = Some(day);
+            backup.store(&target, BACKUPS).await.unwrap();
+        };
+        let read = async || Catalog::default().read(&target).await.unwrap();
+        let days = async || Vec::from_iter(read().await.backups.iter().map(|it| it.sequence));
+        run(async {
+            for day in 1..=3 {
+                store(day).await;
+            }
+            let listing = read().await;
+            listing.store_cache(&target).await.unwrap();
+            store(4).await;
+            target.delete(&listing.backups[0].entry.path).await.unwrap();
+            target.put(&listing.backups[1].entry.path, vec![1]).await.unwrap();
+            assert_eq!(days().await, [2, 3, 4]);
+            assert_eq!(Catalog::read_checked(&target).await.unwrap().damaged.len(), 1);
+            let cache = String::from_utf8(target.get(CACHE).await.unwrap().unwrap()).unwrap();
+            let altered = cache.replace("\"sequence\":3", "\"sequence\":9");
+            target.put(CACHE, altered.into_bytes()).await.unwrap();
+            assert_eq!(days().await, [3, 4]);
+        });
+    }
 
     #[test]
     fn newest_backup_is_chosen_by_creation_order_not_clocks() {

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use annulus_net::client::Client;
 use annulus_node::commands::{ClusterStatus, Command};
+use serde::{Deserialize, Serialize};
 
 use super::{BackupError, Connector, Result, send_command};
 
@@ -20,6 +21,8 @@ pub(super) struct ClusterInfo {
     pub(super) first_up: Option<u32>,
     /// Of the nodes that have replied.
     pub(super) directories: Directories,
+    /// The format version that the cluster has finalized.
+    pub(super) level: u16,
     wall_us: u64,
     received: Instant,
 }
@@ -34,7 +37,8 @@ impl ClusterInfo {
         let created_us = status.details.iter().filter_map(|(id, it)| Some((*id, it.created_us?)));
         let is_standalone = status.details.values().any(|it| it.is_standalone);
         let directories = Directories { created_us: created_us.collect(), is_standalone };
-        Ok(ClusterInfo { id: status.reply.cluster, first_up, directories, wall_us, received })
+        let (id, level) = (status.reply.cluster, status.reply.level);
+        Ok(ClusterInfo { id, level, first_up, directories, wall_us, received })
     }
 
     /// The cluster's time when the client connected, in microseconds since 2024.
@@ -50,7 +54,7 @@ impl ClusterInfo {
 }
 
 /// The data directories of a cluster, which tell clusters with the same ID apart.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Directories {
     /// When each node created its data directory, by ID.
     pub(super) created_us: BTreeMap<u32, u64>,

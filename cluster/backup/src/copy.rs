@@ -13,22 +13,24 @@ use annulus_net::wire::Status;
 use annulus_node::commands::{BackupEnded, BackupFile, BackupRead, BackupShard, Command};
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use futures_util::future::{join_all, try_join_all};
+use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use indicatif::ProgressBar;
+use tokio::sync::Semaphore;
 
 use super::cluster::{monotonic_now, short_id};
 use super::manifest::{Backup, StoredFile, StoredShard};
 use super::nodes::{Node, REPLY_TIMEOUT};
+use super::pacing::{Limits, NodeLimits};
 use super::reply::{Collected, CollectedShard};
+use super::session::Rate;
 use super::target::Target;
 use super::{BackupError, Connector, Result, backup_error, retention};
 
 /// Bytes of one read. A node answers nobody else while it sends them.
 const READ_SIZE: u32 = 256 << 10;
-/// Bytes per second that are read from each node by default. Its clients have the rest.
-const RATE: u64 = 32 << 20;
-/// Files that are copied at once.
-const FILES_MAX: usize = 6;
+/// Reads of one file that are in progress at once.
+const READS_MAX: usize = 2;
 /// How often the list of what has been copied is stored.
 const NOTE_INTERVAL: Duration = Duration::from_secs(20);
 /// That list.
@@ -86,8 +88,14 @@ struct Job<'a> {
     place: usize,
     file: BackupFile,
     object: String,
-    /// Bytes per second, for all jobs together.
-    rate: u64,
+    rate: Rate,
+}
+
+/// The files to copy from one node.
+struct Queue<'a> {
+    node: &'a Node,
+    limits: NodeLimits,
+    jobs: Vec<Job<'a>>,
 }
 
 /// What all copies share.
@@ -117,10 +125,11 @@ pub(super) async fn copy<'a>(
     sources: Vec<(&'a Node, NodeFiles)>,
     backup: &mut Backup,
 ) -> Result<BTreeMap<u32, BackupError>> {
-    let rate = copying.rate.filter(|rate| *rate > 0).unwrap_or(RATE * sources.len() as u64);
+    let core_count = std::thread::available_parallelism().map_or(1, usize::from);
+    let limits = Limits::new(copying.rate, sources.len(), core_count);
     let copied: BTreeMap<_, _> =
         copying.tables.borrow().iter().map(|it| (it.object.clone(), it.clone())).collect();
-    let mut jobs = Vec::new();
+    let mut queues = Vec::new();
     for (node, offered) in sources {
         if !backup.cluster.is_empty() && backup.cluster != offered.cluster {
             let what = "the addresses belong to different clusters; specify nodes of one cluster";
@@ -128,6 +137,8 @@ pub(super) async fn copy<'a>(
         }
         (backup.hash_seed, backup.partition_bits) = (offered.hash_seed, offered.partition_bits);
         backup.cluster = offered.cluster;
+        let limits = limits.of_node(node.id, offered.shards.len());
+        let (rate, mut jobs) = (limits.rate, Vec::new());
         for (mut stored, files) in offered.shards {
             let (place, id, shard) = (backup.shards.len(), node.id, stored.shard);
             for file in files {
@@ -148,28 +159,28 @@ pub(super) async fn copy<'a>(
             }
             backup.shards.push(StoredShard { node: id, ..stored });
         }
+        queues.push(Queue { node, limits, jobs });
     }
+    let jobs = || queues.iter().flat_map(|queue| &queue.jobs);
     if dir.starts_with("logs/") {
-        let objects = jobs.iter().map(|job| job.object.clone()).collect();
+        let objects = jobs().map(|job| job.object.clone()).collect();
         retention::announce(copying.target, &backup.cluster, objects).await?;
     }
     copying.bar.reset();
-    copying.bar.set_length(jobs.iter().map(|job| job.file.size).sum());
-    // Taking turns by the position within each node's list reads all nodes at once.
-    let mut counts = BTreeMap::new();
-    let turn = |job: Job<'a>| {
-        (*counts.entry(job.node.id).and_modify(|count| *count += 1).or_insert(0), job)
-    };
-    let mut jobs: Vec<(usize, Job<'a>)> = jobs.into_iter().map(turn).collect();
-    jobs.sort_by_key(|(turn, _)| *turn);
-    let copied = stream::iter(jobs)
-        .map(async |(_, job)| Ok::<_, BackupError>((job.place, copying.copy(job).await?)));
-    let mut copied = std::pin::pin!(copied.buffer_unordered(FILES_MAX));
-    while let Some((place, file)) = copied.try_next().await? {
-        backup.shards[place].files.extend(file);
-        copying.note().await?;
+    copying.bar.set_length(jobs().map(|job| job.file.size).sum());
+    // Permits are granted in the order of the requests, so all nodes make progress.
+    let permits = Semaphore::new(limits.files_max);
+    let copies = queues.into_iter().map(|queue| copying.copy_all(queue, &permits));
+    for (place, file) in try_join_all(copies).await?.into_iter().flatten() {
+        backup.shards[place].files.push(file);
     }
     Ok(copying.lost.take())
+}
+
+impl Job<'_> {
+    fn is_table(&self) -> bool {
+        !self.object.ends_with(".gz")
+    }
 }
 
 impl<'a> Copying<'a> {
@@ -194,13 +205,36 @@ impl<'a> Copying<'a> {
         }
     }
 
+    /// Copies the files of one node. Returns each with the index of its shard in the backup.
+    async fn copy_all(
+        &self,
+        Queue { node, limits, jobs }: Queue<'_>,
+        permits: &Semaphore,
+    ) -> Result<Vec<(usize, StoredFile)>> {
+        let has_tables = jobs.iter().any(Job::is_table);
+        let further = (1..limits.connections).filter(|_| has_tables);
+        // The first connection is enough if others cannot be opened.
+        let further = join_all(further.map(|_| node.connect_again(self.connector))).await;
+        let connections: Vec<&Node> = further.iter().flatten().chain([node]).collect();
+        let copies = stream::iter(jobs.into_iter().zip(connections.iter().copied().cycle()));
+        let copies = copies.map(|(job, node)| async move {
+            let _permit = permits.acquire().await.expect("the semaphore is never closed");
+            let (place, file) = (job.place, self.copy(Job { node, ..job }).await?);
+            self.note().await?;
+            Ok::<_, BackupError>(file.map(|file| (place, file)))
+        });
+        let copied: Vec<_> = copies.buffer_unordered(limits.files_max).try_collect().await?;
+        Ok(copied.into_iter().flatten().collect())
+    }
+
     /// `None` if the node has failed.
     async fn copy(&self, job: Job<'_>) -> Result<Option<StoredFile>> {
-        let is_table = !job.object.ends_with(".gz");
+        let is_table = job.is_table();
+        let mut parts = Box::pin(self.read_all(&job));
         let crc32c = if is_table {
             let mut upload = self.target.upload(&job.object)?;
-            while upload.size < job.file.size {
-                let Some(part) = self.read(&job, upload.size).await else { return Ok(None) };
+            while let Some(part) = parts.next().await {
+                let Some(part) = part else { return Ok(None) };
                 upload.write(part).await?;
             }
             let crc32c = upload.crc32c;
@@ -209,21 +243,31 @@ impl<'a> Copying<'a> {
             crc32c
         } else {
             let mut bytes = Vec::new();
-            while (bytes.len() as u64) < job.file.size {
-                let Some(part) = self.read(&job, bytes.len() as u64).await else { return Ok(None) };
+            while let Some(part) = parts.next().await {
+                let Some(part) = part else { return Ok(None) };
                 bytes.extend_from_slice(&part);
             }
-            let mut packed = GzEncoder::new(Vec::new(), Compression::fast());
-            let packed = packed.write_all(&bytes).and_then(|()| packed.finish());
-            let packed = packed.map_err(|error| BackupError::Failed(error.to_string()))?;
+            let pack = move |_: &str| {
+                let mut packed = GzEncoder::new(Vec::new(), Compression::fast());
+                packed.write_all(&bytes)?;
+                Ok((packed.finish()?, crc32c::crc32c(&bytes)))
+            };
+            let (packed, crc32c) = self.target.blocking(&job.object, pack).await?;
             self.sent.set(self.sent.get() + packed.len() as u64);
             self.target.put(&job.object, packed).await?;
-            crc32c::crc32c(&bytes)
+            crc32c
         };
+        drop(parts);
         let stored =
             StoredFile { name: job.file.name, object: job.object, size: job.file.size, crc32c };
         self.tables.borrow_mut().extend(is_table.then(|| stored.clone()));
         Ok(Some(stored))
+    }
+
+    /// The parts of a file in order; `None` if its node has failed.
+    fn read_all(&self, job: &Job<'_>) -> impl Stream<Item = Option<Vec<u8>>> {
+        let offsets = (0..job.file.size).step_by(READ_SIZE as usize);
+        stream::iter(offsets).map(move |offset| self.read(job, offset)).buffered(READS_MAX)
     }
 
     /// The next part of a file; `None` if its node has failed.

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
+use annulus_node::metadata::upgrade::LEVELS;
 use indicatif::ProgressBar;
 
 use super::catalog::{Catalog, Listing};
@@ -16,9 +17,12 @@ use super::lock::Lock;
 use super::manifest::{self, BACKUPS, Backup, StoredFile};
 use super::nodes::name_nodes;
 use super::session::{Leases, release};
-use super::snapshots::{RESTART_TIMEOUT, make};
+use super::snapshots::{Format, RESTART_TIMEOUT, make};
 use super::target::Target;
-use super::{BackupError, Connector, Result, marker, retention};
+use super::{BackupError, Connector, Result, archive, marker, retention};
+
+/// The format version of the first release that reads backups with journals.
+const JOURNALS_LEVEL: u16 = 3;
 
 /// What is wanted.
 #[derive(Clone, Debug, Default)]
@@ -26,7 +30,8 @@ use super::{BackupError, Connector, Result, marker, retention};
 pub struct BackupOptions {
     /// How long backups are kept; `None`: for ever.
     pub keep: Option<Duration>,
-    /// Most bytes a second that are read from all nodes; `None`: a moderate part of what they can do.
+    /// Most bytes a second that are read from all nodes; `None`: a limit for each node that grows with
+    /// its number of shards.
     pub rate: Option<u64>,
     /// Whether users and their permissions are included.
     pub users: bool,
@@ -72,8 +77,9 @@ pub async fn create(
         copying
             .tables
             .replace(partial.into_iter().filter(|it| known.contains_key(&it.object)).collect());
-        let summary =
-            connector.session.unless_stopped(make(connector, &copying, &name, &known)).await;
+        let format = choose_format(target, &cluster, &listing).await?;
+        let making = make(connector, &copying, &name, &known, format);
+        let summary = connector.session.unless_stopped(making).await;
         release(connector, Leases::Backups).await;
         let (mut backup, copied) = (summary?, copying.sent.get());
         if backup.cluster != cluster.id {
@@ -93,7 +99,12 @@ pub async fn create(
         backup.store(target, BACKUPS).await?;
         let removal = async {
             target.delete(PARTIAL).await?;
-            retention::apply(target, &catalog.read(target).await?, &backup, options.keep).await
+            let listing = catalog.read(target).await?;
+            let removal = retention::apply(target, &listing, &backup, options.keep).await?;
+            if let Err(error) = listing.store_cache(target).await {
+                tracing::warn!(%error, "cannot cache the list of backups");
+            }
+            Ok::<_, BackupError>(removal)
         };
         let incomplete = |why| {
             format!("the backup {name} is complete, but not all old files were deleted: {why}")
@@ -168,18 +179,41 @@ async fn known_tables(
     cluster: &str,
     partial: &[StoredFile],
 ) -> Result<BTreeMap<String, StoredFile>> {
-    // An operator may have deleted a damaged table to have it copied again.
-    let present = target.list(&format!("tables/{}", short_id(cluster))).await?;
-    let present: BTreeSet<String> = present.into_iter().map(|found| found.path).collect();
     let mut known = BTreeMap::new();
-    let mut add = |file: &StoredFile| {
-        if present.contains(&file.object) {
-            known.insert(file.object.clone(), file.clone());
+    // Tables that the newest backup lacks have been compacted away, except on the nodes that it missed.
+    let mut missing_nodes: Option<Vec<u32>> = None;
+    for summary in listing.of_cluster(cluster).rev() {
+        let has_node = |node: &u32| summary.directories.created_us.contains_key(node);
+        if missing_nodes.as_ref().is_some_and(|nodes| !nodes.iter().any(has_node)) {
+            continue;
         }
-    };
-    for backup in listing.of_cluster(cluster) {
-        manifest::load(target, &backup.entry).await?.files().for_each(&mut add);
+        let backup = manifest::load(target, &summary.entry).await?;
+        let shards = backup.shards.into_iter();
+        let shards =
+            shards.filter(|it| missing_nodes.as_ref().is_none_or(|nodes| nodes.contains(&it.node)));
+        known.extend(shards.flat_map(|it| it.files).map(|file| (file.object.clone(), file)));
+        missing_nodes.get_or_insert(backup.missing_nodes).retain(|node| !has_node(node));
     }
-    partial.iter().for_each(add);
+    known.extend(partial.iter().map(|file| (file.object.clone(), file.clone())));
+    // An operator may have deleted a damaged table to have it copied again.
+    let dir = format!("tables/{}", short_id(cluster));
+    let present = target.existing(&dir, known.keys().cloned().collect()).await?;
+    known.retain(|object, _| present.contains(object));
     Ok(known)
+}
+
+/// Until an upgrade is finalized, the cluster may return to a release that reads only the earlier format.
+/// An archive can continue only the current format, so it takes precedence.
+async fn choose_format(
+    target: &Target,
+    cluster: &ClusterInfo,
+    listing: &Listing,
+) -> Result<Format> {
+    // This release starts a cluster at the lowest or the highest format version, so any other one, or
+    // a backup in the earlier format, shows that the cluster was upgraded.
+    let is_upgraded = cluster.level > LEVELS.lowest
+        || listing.of_cluster(&cluster.id).next_back().is_some_and(|newest| newest.is_legacy);
+    let may_roll_back = cluster.level < JOURNALS_LEVEL && is_upgraded;
+    let is_legacy = may_roll_back && !archive::exists(target, cluster).await?;
+    Ok(if is_legacy { Format::Legacy } else { Format::Current })
 }

@@ -29,7 +29,7 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A key of the backup.
-#[derive(Clone)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Item {
     pub(super) key: Vec<u8>,
     pub(super) flags: OperationFlags,
@@ -43,6 +43,9 @@ pub(super) struct Destination {
     pub(super) mode: Mode,
     /// Before this restore.
     pub(super) state: State,
+    /// Whether it was created without its replicas per data centre, because the cluster lacks one of
+    /// those data centres.
+    pub(super) lacks_data_centres: bool,
     /// Whether this restore has sent any key.
     has_written: Cell<bool>,
 }
@@ -113,7 +116,8 @@ pub(super) fn occupied_error(stored: &StoredNamespace, name: &str, problem: &str
     ))
 }
 
-/// Opens the namespaces whose state `is_wanted`, and creates those that are missing.
+/// Opens the namespaces whose state `is_wanted`, and creates those that are missing with the
+/// settings of the backup.
 pub(super) async fn open(
     client: &Client,
     wanted: &[(StoredNamespace, String)],
@@ -123,13 +127,19 @@ pub(super) async fn open(
     let mut destinations = Destinations::new();
     for ((stored, name), state) in wanted.iter().zip(states).filter(|(_, state)| is_wanted(**state))
     {
+        let mut lacks_data_centres = false;
         if *state == State::Missing {
-            create(client, name, &stored.settings).await?;
+            let mut settings = stored.settings.clone();
+            lacks_data_centres = lacks_data_centre(client, &settings);
+            settings.dc.take_if(|_| lacks_data_centres);
+            let create = Command::NsCreate(NsChange { name: name.clone(), settings });
+            send_command::<Value>(client, &create, TIMEOUT).await?;
         }
         let destination = Destination {
             namespace: client.namespace(name).await.map_err(backup_error)?,
             mode: stored.settings.mode.unwrap_or(Mode::Lww),
             state: *state,
+            lacks_data_centres,
             has_written: Cell::new(false),
         };
         destinations.insert(NamespaceId(stored.id), destination);
@@ -137,15 +147,8 @@ pub(super) async fn open(
     Ok(destinations)
 }
 
-/// Creates a namespace with the settings of the backup, as far as the cluster has its data centres.
-async fn create(client: &Client, name: &str, settings: &Settings) -> Result<()> {
-    let dc = settings.dc.clone().filter(|_| !lacks_data_centre(client, settings));
-    let change = NsChange { name: name.to_owned(), settings: Settings { dc, ..settings.clone() } };
-    send_command::<Value>(client, &Command::NsCreate(change), TIMEOUT).await.map(drop)
-}
-
 /// Whether the settings place replicas in a data centre in which the cluster has no node.
-pub(super) fn lacks_data_centre(client: &Client, settings: &Settings) -> bool {
+fn lacks_data_centre(client: &Client, settings: &Settings) -> bool {
     let Some(welcome) = client.welcome() else { return false };
     let mut wanted = settings.dc.iter().flat_map(BTreeMap::keys);
     wanted.any(|dc| welcome.nodes.iter().all(|node| node.place.dc != *dc))
@@ -259,7 +262,9 @@ impl Destination {
             if self.mode == Mode::Linearizable { Condition::IfAbsent } else { Condition::Always };
         let (mut backoff, mut may_exist) = (Backoff::default(), self.state == State::Marked);
         loop {
-            let mut missing = items.clone();
+            // Without a read, the operations contain all values, so a retry can take them from there.
+            let count = items.len();
+            let mut missing = if may_exist { items.clone() } else { std::mem::take(&mut items) };
             if may_exist {
                 for (item, read) in missing.iter_mut().zip(self.read(&items).await?) {
                     if !item.remove_present(&read) {
@@ -275,8 +280,9 @@ impl Destination {
             let operations: Vec<BatchOperation> =
                 missing.into_iter().flat_map(|item| item.into_puts(condition)).collect();
             let results = self.namespace.batch(&operations, Some(TIMEOUT)).await;
-            let (mut failed, mut cause) = (vec![false; items.len()], None);
-            for ((owner, operation), result) in owners.into_iter().zip(&operations).zip(results) {
+            let (mut failed, mut cause) = (vec![false; count], None);
+            for ((owner, operation), result) in owners.iter().copied().zip(&operations).zip(results)
+            {
                 let Err(error) = result else { continue };
                 if !is_transient(&error) && !matches!(error, Error::ConditionFailed { .. }) {
                     return Err(refusal(operation, error));
@@ -285,6 +291,9 @@ impl Destination {
             }
             let Some(error) = cause else { return Ok(()) };
             backoff.wait(error).await?;
+            if !may_exist {
+                items = Item::from_puts(&owners, operations);
+            }
             let mut failed = failed.into_iter();
             items.retain(|_| failed.next() == Some(true));
             // Writing a sibling twice would duplicate it, and a condition would fail.
@@ -314,6 +323,11 @@ impl Destination {
 }
 
 impl Item {
+    /// Bytes of its values, each with the key.
+    pub(super) fn size(&self) -> usize {
+        self.values.iter().map(|(value, _)| self.key.len() + value.len()).sum()
+    }
+
     /// Removes the values that were read. Returns whether the item had all of them.
     fn remove_present(&mut self, read: &Read) -> bool {
         let mut had_all = true;
@@ -328,12 +342,29 @@ impl Item {
     }
 
     fn into_puts(self, condition: Condition) -> impl Iterator<Item = BatchOperation> {
-        self.values.into_iter().map(move |(value, expiry_ms)| {
+        let keys = std::iter::repeat_n(self.key, self.values.len());
+        keys.zip(self.values).map(move |(key, (value, expiry_ms))| {
             let ttl = if expiry_ms == 0 { Ttl::Never } else { Ttl::At(expiry_ms) };
             let options =
                 WriteOptions { ttl, condition, flags: self.flags, ..WriteOptions::default() };
-            BatchOperation::Put { key: self.key.clone(), value, options }
+            BatchOperation::Put { key, value, options }
         })
+    }
+
+    /// The inverse of [`Item::into_puts`]. `owners` has the position of each operation's item.
+    fn from_puts(owners: &[usize], operations: Vec<BatchOperation>) -> Vec<Item> {
+        let mut items: Vec<Item> = Vec::new();
+        for (&owner, operation) in owners.iter().zip(operations) {
+            let BatchOperation::Put { key, value, options } = operation else {
+                unreachable!("a restore only puts")
+            };
+            if owner == items.len() {
+                items.push(Item { key, flags: options.flags, values: Vec::new() });
+            }
+            let expiry_ms = if let Ttl::At(expiry_ms) = options.ttl { expiry_ms } else { 0 };
+            items[owner].values.push((value, expiry_ms));
+        }
+        items
     }
 }
 
@@ -389,5 +420,24 @@ fn refusal(operation: &BatchOperation, error: Error) -> BackupError {
             value.len()
         )),
         _ => backup_error(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn items_are_recovered_from_their_puts_for_a_retry() {
+        let item = |key: u8, flags, values: &[(u8, u64)]| {
+            let values = values.iter().map(|(value, expiry_ms)| (vec![*value], *expiry_ms));
+            Item { key: vec![key], flags, values: values.collect() }
+        };
+        let items = [
+            item(1, OperationFlags::default(), &[(7, 0), (7, 0), (8, 90)]),
+            item(1, OperationFlags::HASHED, &[(9, 5)]),
+        ];
+        let puts = items.iter().flat_map(|item| item.clone().into_puts(Condition::Always));
+        assert_eq!(Item::from_puts(&[0, 0, 0, 1], puts.collect()), items);
     }
 }

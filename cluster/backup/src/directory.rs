@@ -39,8 +39,13 @@ impl Directory {
         }
     }
 
-    /// The paths of the files below `dir`. Linked and inaccessible subdirectories belong to others and are skipped.
-    pub(super) fn list(&self, dir: &str) -> io::Result<Vec<String>> {
+    /// The paths of the files below `dir` that `is_wanted` accepts. Linked and inaccessible subdirectories belong to
+    /// others and are skipped.
+    pub(super) fn list(
+        &self,
+        dir: &str,
+        is_wanted: impl Fn(&str) -> bool,
+    ) -> io::Result<Vec<String>> {
         let (mut found, mut left) = (Vec::new(), vec![dir.to_owned()]);
         while let Some(next) = left.pop() {
             let entries = match fs::read_dir(self.resolve(&next)?) {
@@ -60,7 +65,7 @@ impl Directory {
                 if kind.is_dir() {
                     left.push(format!("{next}/{name}"));
                 } else if !is_staged(&name) && (kind.is_file() || entry.path().is_file()) {
-                    found.push(format!("{next}/{name}"));
+                    found.extend(Some(format!("{next}/{name}")).filter(|path| is_wanted(path)));
                 }
             }
         }

@@ -1,5 +1,5 @@
 //! Backups and archives in the form of earlier releases: snapshots with *tails*, which end at a
-//! timestamp. Such a backup is still made while a node of an earlier release runs.
+//! timestamp. Such a backup is still made while the cluster runs an earlier release, or may return to one.
 //!
 //! Invariant: a restore from such an archive is refused where its documents show that the result
 //! could be wrong. They record neither the time of schema changes nor steps of the clock.

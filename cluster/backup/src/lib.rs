@@ -7,14 +7,16 @@
 //!   logs/2026-12-22T12-00-00Z/n1-s0/...          what belongs to one backup only
 //!   archive/..., tails/...                       the writes between backups, if they are wanted
 //!   ANNULUS-CLUSTER                              the cluster that may write here
+//!   ANNULUS-CATALOG                              a cache of what is needed to choose among the backups
 //!   LOCK                                         the process that is making a backup
 //!   PARTIAL                                      the tables that it has copied, for the next attempt
 //!   ANNULUS-PENDING                              objects that retention deletes unless a document names them
 //! ```
 //!
 //! `create` takes a snapshot and a journal of every shard (`snapshots`), and copies the files that the target lacks.
-//! `archive` copies the journals that follow. A restore chooses among them (`plan`, `selection`), merges their records
-//! of each key (`reader`), and writes the result like a client (`destination`).
+//! `archive` copies the journals that follow. A restore chooses among them (`plan`, `selection`), divides the ring
+//! (`reader`), merges the records of each key on several threads (`walk`, `merger`), and writes the result like a client
+//! (`destination`).
 //!
 //! Invariant: a backup is in the list only when all its files are in the target. Neither secrets nor identities of nodes are
 //! stored, only what the files need to be read.
@@ -31,6 +33,7 @@ pub mod cluster;
 mod copy;
 #[doc(hidden)]
 pub mod create;
+mod cursor;
 mod destination;
 mod directory;
 #[doc(hidden)]
@@ -38,6 +41,7 @@ pub mod history;
 #[doc(hidden)]
 pub mod interval;
 mod legacy;
+mod local;
 mod location;
 mod lock;
 #[doc(hidden)]
@@ -45,8 +49,10 @@ pub mod manifest;
 #[doc(hidden)]
 pub mod marker;
 pub mod merge;
+mod merger;
 #[doc(hidden)]
 pub mod nodes;
+mod pacing;
 #[doc(hidden)]
 pub mod plan;
 mod ranges;
@@ -69,8 +75,12 @@ mod snapshots;
 #[doc(hidden)]
 pub mod sorter;
 mod source;
+mod spool;
+mod table;
 #[doc(hidden)]
 pub mod target;
+#[cfg(test)]
+mod testing;
 mod upload;
 #[doc(hidden)]
 pub mod users;
@@ -78,6 +88,7 @@ pub mod users;
 pub mod verify;
 #[doc(hidden)]
 pub mod volume;
+mod walk;
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -166,7 +177,10 @@ impl Connector {
 fn backup_error(error: Error) -> BackupError {
     match error {
         Error::Unreachable { .. } => BackupError::Unreachable(error.to_string()),
-        Error::Refused { message, .. } => BackupError::Failed(message),
+        // A command that was not answered may have run, but the backup or restore has failed either way.
+        Error::Refused { message, .. } | Error::MayBeApplied { message, .. } => {
+            BackupError::Failed(message)
+        }
         _ => BackupError::Failed(error.to_string()),
     }
 }

@@ -182,7 +182,7 @@ pub fn format_time(time_us: u64) -> String {
 }
 
 /// A backup in the list of a target.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
     pub name: String,
     pub(super) path: String,

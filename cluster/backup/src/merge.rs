@@ -33,7 +33,11 @@ pub fn live_values(records: &[Record], mode: Mode, now: WallMicros) -> Vec<Found
         return found.collect();
     }
     let newest = records.iter().max_by_key(|record| record.as_ref().version());
-    let Some(newest) = newest else { return Vec::new() };
+    newest.and_then(|newest| live_value(&newest.as_ref(), mode, now)).into_iter().collect()
+}
+
+/// The value of a key without siblings, from its newest record.
+pub(super) fn live_value(newest: &RecordRef<'_>, mode: Mode, now: WallMicros) -> Option<Found> {
     let found = |record: &RecordRef<'_>| {
         record.is_live(now).then(|| Found {
             value: record.value.to_vec(),
@@ -41,9 +45,8 @@ pub fn live_values(records: &[Record], mode: Mode, now: WallMicros) -> Vec<Found
             version: record.version(),
         })
     };
-    let found = match mode {
-        Mode::Linearizable => with_client_record(&newest.as_ref(), found),
-        Mode::Lww | Mode::Siblings => found(&newest.as_ref()),
-    };
-    found.into_iter().collect()
+    match mode {
+        Mode::Linearizable => with_client_record(newest, found),
+        Mode::Lww | Mode::Siblings => found(newest),
+    }
 }

@@ -90,9 +90,13 @@ impl Node {
 
     /// Replaces the connection: after a restart of the node, the driver talks to another one.
     pub(super) async fn reconnect(&self, connector: &Connector) -> Result<()> {
-        let fresh = Node::connect(connector, self.id, Some(self.address.clone())).await?;
-        self.client.swap(&fresh.client);
+        self.client.swap(&self.connect_again(connector).await?.client);
         Ok(())
+    }
+
+    /// Another connection to the same node, which is probably served by another shard.
+    pub(super) async fn connect_again(&self, connector: &Connector) -> Result<Node> {
+        Node::connect(connector, self.id, Some(self.address.clone())).await
     }
 
     pub(super) fn client(&self) -> Client {

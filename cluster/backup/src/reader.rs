@@ -1,114 +1,165 @@
-//! Reads what a plan has selected, key by key: the snapshots of all shards, and the sorted records of
-//! the journals.
+//! The sources of a restore: the shards of the backup, and the sorted records of the journals. Divides
+//! the ring into *stripes*, one for each thread, and each stripe into *segments* with few shards.
 //!
-//! Invariant: every record that is returned is self-contained, so the records of a key can be merged
-//! in any order. A damaged file is skipped and its node is reported, because other nodes may have
-//! its records.
+//! Invariant: a segment lists every shard that has records in it. A damaged file is skipped and its
+//! node is reported, because other nodes may have its records.
 
-use std::cell::RefCell;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::sync::Arc;
 
 use annulus_engine::journal::decode_file;
-use annulus_engine::model::{Kind, NamespaceId, Record, RecordRef, Timestamp, Token, TokenRange};
-use annulus_engine::shard::ScanRequest;
-use futures_util::future::join_all;
+use annulus_engine::model::{NamespaceId, Timestamp, Token, TokenRange};
 use futures_util::{StreamExt as _, stream};
 
 use super::interval::Interval;
-use super::manifest::{StoredFile, format_time};
+use super::manifest::{StoredFile, StoredShard, format_time};
 use super::plan::{Plan, Writes};
+use super::ranges::RangeReader;
 use super::selection::select;
-use super::sorter::{Run, RunReader, Sorter};
-use super::source::{BackupWithTails, SourceShard, open};
+use super::sorter::{Run, Sorter};
+use super::source::{Preparation, SourceShard};
+use super::spool::{Spool, write_error};
 use super::target::Target;
 use super::{BackupError, Result, verify};
 
-/// Parts of a placement group that are read at once, so that all nodes are busy.
-const PARTS: usize = 16;
-/// Memory for the records that were read ahead, in bytes.
-const AHEAD_BYTES: usize = 256 << 20;
-/// Memory for the table blocks that the scans of all shards have read ahead, in bytes. More memory allows
-/// larger reads, and so fewer requests to an object store.
-const SCAN_BYTES: usize = 256 << 20;
+/// Stripes of a placement group.
+pub(super) const STRIPES: usize = 8;
+/// Shards of a segment, unless a single partition has more replicas.
+const SEGMENT_SHARDS_MAX: usize = 8;
+/// Shards that are prepared at once.
+const PREPARATIONS_MAX: usize = 4;
+/// Memory for the parts of tables that neighbouring segments share, in bytes.
+const CACHE_SIZE: usize = 32 << 20;
 /// Memory for sorting the records of journals, in bytes.
 const SORT_BYTES: usize = 256 << 20;
-/// Memory of a record besides its key and value.
-const RECORD_SIZE: usize = 96;
 /// Journal files that are fetched at once.
 const FETCHES_MAX: usize = 8;
 
 /// See the module.
 pub(super) struct Sources {
-    shards: Vec<SourceShard>,
-    runs: Vec<Run>,
-    damaged_nodes: RefCell<BTreeSet<u32>>,
+    pub(super) shards: Vec<SourceShard>,
+    pub(super) runs: Vec<Run>,
+    pub(super) reader: Arc<RangeReader>,
+    pub(super) spool: Arc<Spool>,
+    /// The nodes of the shards and journal files that were skipped.
+    skipped_nodes: BTreeSet<u32>,
 }
 
-/// Divides a range into [`PARTS`].
-pub(super) fn split(range: TokenRange) -> impl Iterator<Item = TokenRange> {
-    let width = (range.last.0 - range.first.0) / PARTS as u64 + 1;
-    (0..PARTS as u64).map(move |part| {
-        let first = range.first.0 + part * width;
-        TokenRange { first: Token(first), last: Token((first + (width - 1)).min(range.last.0)) }
-    })
+/// A token range that is merged at once.
+pub(super) struct Segment {
+    pub(super) range: TokenRange,
+    /// By position in [`Sources::shards`]: the part of the range in which the shard has records.
+    pub(super) shards: BTreeMap<usize, TokenRange>,
+}
+
+/// The token ranges of the placement groups of these namespaces, in ascending order.
+pub(super) fn groups_of(namespaces: impl Iterator<Item = NamespaceId>) -> Vec<TokenRange> {
+    let groups = namespaces.map(|id| id.placement_group().range());
+    groups.map(|range| (range.first, range)).collect::<BTreeMap<_, _>>().into_values().collect()
 }
 
 impl Sources {
-    /// Opens the snapshots and sorts the journals. `dir` is for temporary files.
+    /// Prepares the shards and sorts the journals. `dir` is for temporary files, none of which has a name
+    /// when this returns.
     pub(super) async fn open(target: &Target, plan: &Plan, dir: &Path) -> Result<Sources> {
-        let whole = &match &plan.writes {
-            Writes::Tails(later, moment) => {
-                BackupWithTails { backup: &plan.backup, later, moment: *moment }
-            }
-            Writes::Journals(..) => {
-                BackupWithTails { backup: &plan.backup, later: &[], moment: Timestamp::MAX }
-            }
+        let (tails, moment) = match &plan.writes {
+            Writes::Tails(later, moment) => (later.as_slice(), *moment),
+            Writes::Journals(..) => (&[][..], Timestamp::MAX),
         };
-        let opened =
-            whole.shards().map(|shard| async move { open(target, dir, whole, &shard).await });
-        let (mut shards, mut damaged, mut last_damage) = (Vec::new(), BTreeSet::new(), None);
-        for (opened, (node, ..)) in join_all(opened).await.into_iter().zip(whole.shards()) {
-            match opened {
+        let mut parts: BTreeMap<_, Vec<&StoredShard>> = BTreeMap::new();
+        for part in [&plan.backup].into_iter().chain(tails).flat_map(|it| &it.shards) {
+            parts.entry((part.node, part.shard, part.created)).or_default().push(part);
+        }
+        let own_dir = tempfile::Builder::new().prefix("annulus-restore-").tempdir_in(dir);
+        let own_dir = own_dir.map_err(|error| {
+            BackupError::Usage(format!("cannot create a temporary directory: {error}"))
+        })?;
+        let reader = RangeReader::new(target.clone(), CACHE_SIZE);
+        let spool = Arc::new(Spool::create(dir).map_err(write_error)?);
+        let preparation = &Preparation {
+            target,
+            backup: &plan.backup,
+            moment,
+            groups: &groups_of(plan.namespaces.iter().map(|(it, _)| NamespaceId(it.id))),
+            dir: own_dir.path(),
+            reader: &reader,
+            spool: &spool,
+        };
+        let prepared = stream::iter(parts.values())
+            .map(|parts| async move { (parts[0].node, preparation.prepare(parts).await) });
+        let mut prepared = Box::pin(prepared.buffered(PREPARATIONS_MAX));
+        let (mut shards, mut skipped_nodes, mut last_damage) = (Vec::new(), BTreeSet::new(), None);
+        while let Some((node, shard)) = prepared.next().await {
+            match shard {
                 Ok(shard) => shards.push(shard),
                 Err(error @ BackupError::Negative(_)) => {
                     tracing::warn!(trouble = %error, "skipping a shard of the backup");
-                    damaged.insert(node);
+                    skipped_nodes.insert(node);
                     last_damage = Some(error);
                 }
                 Err(error) => return Err(error),
             }
         }
+        drop(prepared);
+        drop(own_dir);
         if let Some(damage) = last_damage.filter(|_| shards.is_empty()) {
             return Err(damage);
         }
-        for shard in &shards {
-            shard.raise_scan_memory(SCAN_BYTES / shards.len());
-        }
-        let runs = sort_journals(target, plan, dir, &mut damaged).await?;
-        Ok(Sources { shards, runs, damaged_nodes: RefCell::new(damaged) })
+        let runs = sort_journals(target, plan, dir, &mut skipped_nodes).await?;
+        Ok(Sources { shards, runs, reader, spool, skipped_nodes })
     }
 
-    /// Starts to read the records of some namespaces in a range.
-    pub(super) fn read<'a>(
-        &'a self,
-        range: TokenRange,
-        is_wanted: &'a dyn Fn(NamespaceId) -> bool,
-    ) -> Reader<'a> {
-        let shards = self.shards.iter().map(|shard| Source::Shard(shard, Some(None)));
-        let runs = self.runs.iter().map(|run| Source::Run(run.read(range)));
-        let cursors = shards.chain(runs).map(|source| (source, VecDeque::new())).collect();
-        Reader { sources: self, range, is_wanted, cursors }
+    /// The segments of one stripe of a placement group, in ascending order. They cover the stripe.
+    pub(super) fn segments(&self, group: TokenRange, stripe: usize) -> Vec<Segment> {
+        let width = (group.last.0 - group.first.0) / STRIPES as u64 + 1;
+        let first = group.first.0 + stripe as u64 * width;
+        let stripe = TokenRange { first: Token(first), last: Token(first + (width - 1)) };
+        let mut held = Vec::new();
+        for (index, shard) in self.shards.iter().enumerate() {
+            let ranges = shard.partitions.iter().filter_map(|it| it.range.intersection(&stripe));
+            held.extend(ranges.map(|range| (range, index)));
+        }
+        held.sort_by_key(|(range, _)| range.first);
+        divide(stripe, &held)
     }
 
-    /// Returns the nodes with damaged files.
-    pub(super) async fn close(self) -> BTreeSet<u32> {
-        for shard in self.shards {
-            // Its files are temporary.
-            let _ = shard.close().await;
-        }
-        self.damaged_nodes.into_inner()
+    /// Total size of the tables.
+    pub(super) fn table_bytes(&self) -> u64 {
+        self.shards.iter().flat_map(|shard| &shard.tables).map(|table| table.object.size).sum()
     }
+
+    /// The nodes in whose files damage has been found.
+    pub(super) fn damaged_nodes(&self) -> BTreeSet<u32> {
+        let damaged = self.shards.iter().filter(|shard| shard.is_damaged()).map(|shard| shard.node);
+        damaged.chain(self.skipped_nodes.iter().copied()).collect()
+    }
+}
+
+/// `held` lists the ranges of the stripe in which each shard has records, sorted by their first token.
+fn divide(stripe: TokenRange, held: &[(TokenRange, usize)]) -> Vec<Segment> {
+    let mut segments = vec![Segment { range: stripe, shards: BTreeMap::new() }];
+    let mut shards = BTreeSet::new();
+    for replicas in held.chunk_by(|a, b| a.0.first == b.0.first) {
+        let added = replicas.iter().filter(|(_, shard)| !shards.contains(shard)).count();
+        if added > 0 && !shards.is_empty() && shards.len() + added > SEGMENT_SHARDS_MAX {
+            let first = replicas[0].0.first;
+            segments.last_mut().expect("there is a segment").range.last = Token(first.0 - 1);
+            let range = TokenRange { first, last: stripe.last };
+            segments.push(Segment { range, shards: BTreeMap::new() });
+            shards.clear();
+        }
+        shards.extend(replicas.iter().map(|(_, shard)| *shard));
+    }
+    // A shard that had not split its partitions yet has ranges that span several segments.
+    for (range, shard) in held {
+        let first = segments.partition_point(|segment| segment.range.last < range.first);
+        for segment in &mut segments[first..] {
+            let Some(part) = range.intersection(&segment.range) else { break };
+            segment.shards.entry(*shard).or_insert(part).last = part.last;
+        }
+    }
+    segments
 }
 
 async fn sort_journals(
@@ -137,12 +188,6 @@ async fn sort_journals(
         (index, shard, file, verify::load(target, file).await)
     });
     let mut fetches = std::pin::pin!(stream::iter(fetches).buffered(FETCHES_MAX));
-    let failed = |error| {
-        BackupError::Failed(format!(
-            "cannot write a temporary file in {}: {error}. Set TMPDIR to a directory with more space",
-            dir.display()
-        ))
-    };
     let (mut sorter, mut intact) = (Sorter::new(dir, SORT_BYTES), None);
     while let Some((index, shard, file, fetched)) = fetches.next().await {
         let invalid = |error| BackupError::Negative(format!("{}: {error}", file.object));
@@ -178,121 +223,12 @@ async fn sort_journals(
         for entry in entries.iter().filter(|entry| wanted.contains(&entry.record.namespace.0)) {
             let time_us = shard.began_us.saturating_add(entry.elapsed_us);
             if index.is_none_or(|index| selection.includes(index, shard.node, time_us)) {
-                sorter.push(&entry.record).map_err(failed)?;
+                sorter.push(&entry.record).map_err(write_error)?;
             }
         }
     }
-    sorter.finish().map_err(failed)
+    sorter.finish().map_err(write_error)
 }
 
-/// The key after which a scan continues; `Some(None)` at its beginning, `None` at its end.
-type ScanPosition = Option<Option<(Token, NamespaceId, Vec<u8>)>>;
-
-enum Source<'a> {
-    Shard(&'a SourceShard, ScanPosition),
-    Run(RunReader<'a>),
-}
-
-/// Reads one range of all sources in the order of the keys.
-pub(super) struct Reader<'a> {
-    sources: &'a Sources,
-    range: TokenRange,
-    is_wanted: &'a dyn Fn(NamespaceId) -> bool,
-    /// Each source that has not ended, with the records that were read ahead.
-    cursors: Vec<(Source<'a>, VecDeque<Record>)>,
-}
-
-impl Reader<'_> {
-    /// All records of the next key, at least one.
-    pub(super) async fn next_key(&mut self) -> Result<Option<Vec<Record>>> {
-        let mut cursors = std::mem::take(&mut self.cursors);
-        for (source, records) in &mut cursors {
-            while records.is_empty()
-                && let Some(page) = self.next_page(source).await?
-            {
-                records
-                    .extend(page.into_iter().filter(|record| (self.is_wanted)(record.namespace)));
-            }
-        }
-        cursors.retain(|(_, records)| !records.is_empty());
-        self.cursors = cursors;
-        let heads = self.cursors.iter().map(|(_, records)| &records[0]);
-        let Some(least) = heads.min_by(|a, b| a.as_ref().cmp_by_key(&b.as_ref())) else {
-            return Ok(None);
-        };
-        let (token, namespace, key) = (least.token, least.namespace, least.key.clone());
-        let mut found = Vec::new();
-        for (source, records) in &mut self.cursors {
-            let is_same =
-                |record: &mut Record| record.as_ref().cmp_key(token, namespace, &key).is_eq();
-            found.extend(match (records.pop_front_if(is_same), source) {
-                // The writes that a state was stripped of are in the shard's seen-set.
-                (Some(record), Source::Shard(shard, _)) if record.kind == Kind::Siblings => Some(
-                    shard
-                        .filled(&record)
-                        .map_err(|error| BackupError::Failed(error.to_string()))?,
-                ),
-                (record, _) => record,
-            });
-        }
-        Ok(Some(found))
-    }
-
-    async fn next_page(&self, source: &mut Source<'_>) -> Result<Option<Vec<Record>>> {
-        let (shard, position) = match source {
-            Source::Run(run) => {
-                return run.next_page().map_err(|error| {
-                    BackupError::Failed(format!("cannot read a temporary file: {error}"))
-                });
-            }
-            Source::Shard(shard, position) => (shard, position),
-        };
-        let Some(after) = position else { return Ok(None) };
-        let first = after.as_ref().map_or(self.range.first, |(token, ..)| *token);
-        let request = ScanRequest {
-            range: TokenRange { first, last: self.range.last },
-            after: after.as_ref().map(|(_, namespace, key)| (*namespace, key.as_slice())),
-            namespace: None,
-            newer_than: Timestamp::ZERO,
-        };
-        let size_max = (AHEAD_BYTES / PARTS / self.sources.shards.len()).clamp(64 << 10, 4 << 20);
-        let empty = || Page {
-            is_wanted: self.is_wanted,
-            size_max,
-            records: Vec::new(),
-            size: 0,
-            last: NamespaceId(0),
-        };
-        let mut page = empty();
-        let mut next = shard.scan(&request, &mut |record| page.take(record)).await;
-        if matches!(next, Err(annulus_engine::Error::Corrupt { .. })) {
-            self.sources.damaged_nodes.borrow_mut().insert(shard.identity().node.0);
-            page = empty();
-            next = shard.scan_readable(&request, &mut |record| page.take(record)).await;
-        }
-        let next = next.map_err(|error| BackupError::Failed(error.to_string()))?;
-        *position = next.map(|(token, key)| Some((token, page.last, key)));
-        Ok(Some(page.records))
-    }
-}
-
-/// Records that are read from a shard at a time.
-struct Page<'a> {
-    is_wanted: &'a dyn Fn(NamespaceId) -> bool,
-    size_max: usize,
-    records: Vec<Record>,
-    size: usize,
-    /// Namespace of the last record.
-    last: NamespaceId,
-}
-
-impl Page<'_> {
-    fn take(&mut self, record: &RecordRef<'_>) -> bool {
-        self.size += record.key.len() + record.value.len() + RECORD_SIZE;
-        self.last = record.namespace;
-        if (self.is_wanted)(record.namespace) {
-            self.records.push(record.to_owned());
-        }
-        self.size < self.size_max
-    }
-}
+#[cfg(test)]
+mod tests;

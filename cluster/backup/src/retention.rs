@@ -4,6 +4,9 @@
 //! before it writes them, and retention adds the objects of a document before it deletes the document. An interrupted
 //! run therefore continues after the next backup.
 //!
+//! Deleting objects requires a *sweep*, which reads all remaining documents. The more backups are kept, the less often
+//! a sweep runs, so that the average cost of a backup does not depend on their number.
+//!
 //! Invariant: an object is deleted only if this cluster has listed it there, its path is one that Annulus generates, and
 //! no remaining document of any cluster names it. The caller holds the target's lock.
 
@@ -15,7 +18,7 @@ use annulus_engine::model::{Timestamp, WallMicros};
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use serde::{Deserialize, Serialize};
 
-use super::catalog::{Listing, Summary};
+use super::catalog::{CACHE, Listing, Summary};
 use super::cluster::{micros, short_id};
 use super::copy::PARTIAL;
 use super::manifest::{self, ARCHIVE, BACKUPS, Backup, Entry};
@@ -25,6 +28,8 @@ use super::{BackupError, Result};
 const PENDING: &str = "ANNULUS-PENDING";
 /// Concurrent requests to the target. An archive may have a hundred thousand documents.
 const REQUESTS_MAX: usize = 16;
+/// A sweep is due when the backups since the last one, times this, reach the number of kept backups.
+const BACKUPS_PER_SWEEP: usize = 16;
 /// A pause between two backups is taken for a wrong clock or an outage if it is longer than this,
 const UNUSUAL_PAUSE_MIN: Duration = Duration::from_secs(3600);
 /// and this many times as long as every other pause.
@@ -34,6 +39,9 @@ const UNUSUAL_PAUSE_FACTOR: u64 = 4;
 struct Pending {
     cluster: String,
     objects: BTreeSet<String>,
+    /// Backups that were made since the last sweep.
+    #[serde(default)]
+    unswept: usize,
 }
 
 /// What retention has done.
@@ -91,7 +99,18 @@ pub(super) async fn apply(
     if removal.backups == old_backups.len() {
         removal.delete_documents(target, ARCHIVE, &old_links).await?;
     }
-    removal.delete_objects(target, pending, newest, oldest_moment).await?;
+    pending.objects.retain(|object| is_own_path(object, cluster));
+    for object in pending.objects.iter().map(String::as_str).chain([PENDING, PARTIAL, CACHE]) {
+        target.delete_staged(object).await?;
+    }
+    newest.files().for_each(|file| _ = pending.objects.remove(&file.object));
+    pending.unswept = pending.unswept.saturating_add(1);
+    let kept = listing.backups.len() - removal.backups;
+    if pending.objects.is_empty() || pending.unswept >= kept.div_ceil(BACKUPS_PER_SWEEP) {
+        removal.sweep(target, pending, newest, oldest_moment).await?;
+    } else {
+        pending.store(target).await?;
+    }
     Ok(removal)
 }
 
@@ -205,18 +224,15 @@ impl Removal {
         Ok(count)
     }
 
-    async fn delete_objects(
+    /// Deletes the pending objects that no document names.
+    async fn sweep(
         &mut self,
         target: &Target,
         pending: Pending,
         newest: &Backup,
         oldest_moment: u64,
     ) -> Result<()> {
-        let Pending { cluster, mut objects } = pending;
-        objects.retain(|object| is_own_path(object, &cluster));
-        for object in objects.iter().map(String::as_str).chain([PENDING, PARTIAL]) {
-            target.delete_staged(object).await?;
-        }
+        let Pending { cluster, mut objects, .. } = pending;
         let mut is_uncertain = false;
         for dir in [BACKUPS, ARCHIVE] {
             if objects.is_empty() {
@@ -247,7 +263,7 @@ impl Removal {
         self.delete(target, &unused).await?;
         match objects.is_empty() {
             true => target.delete(PENDING).await,
-            false => Pending { cluster, objects }.store(target).await,
+            false => Pending { cluster, objects, unswept: 0 }.store(target).await,
         }
     }
 }
@@ -279,8 +295,9 @@ impl Pending {
             bytes => bytes?,
         };
         let stored = bytes.and_then(|bytes| serde_json::from_slice::<Pending>(&bytes).ok());
-        let objects = stored.filter(|it| it.cluster == cluster).map(|it| it.objects);
-        Ok(Pending { cluster: cluster.to_owned(), objects: objects.unwrap_or_default() })
+        let empty =
+            || Pending { cluster: cluster.to_owned(), objects: BTreeSet::new(), unswept: 0 };
+        Ok(stored.filter(|it| it.cluster == cluster).unwrap_or_else(empty))
     }
 
     fn add(&mut self, document: &Backup) {
@@ -297,6 +314,7 @@ mod tests {
     use super::*;
     use crate::catalog::Catalog;
     use crate::manifest::{StoredFile, StoredShard};
+    use crate::testing::{open_target, run};
 
     const HOUR_US: u64 = 3_600_000_000;
     const YEAR: u64 = 365 * 24;
@@ -363,6 +381,30 @@ mod tests {
         (document.sequence, document.begun_us) = (Some(second), Some(second * 1_000_000));
         document.store(target, dir).await.unwrap();
         document
+    }
+
+    #[test]
+    fn sweeps_become_rarer_as_more_backups_are_kept() {
+        for (kept, expected_sweeps) in [(4, 6), (40, 2)] {
+            let dir = tempfile::tempdir().unwrap();
+            let target = open_target(dir.path(), false);
+            let object = |second: u64| format!("tables/a/n1-s0-0/{second}.sst");
+            let mut sweeps = 0;
+            run(async {
+                for second in 0..kept + 6 {
+                    let newest = store(&target, BACKUPS, "a", second, &[&object(second)]).await;
+                    if second < kept {
+                        continue;
+                    }
+                    let listing = Catalog::default().read(&target).await.unwrap();
+                    let keep = Some(Duration::from_secs(kept - 1));
+                    assert_eq!(apply(&target, &listing, &newest, keep).await.unwrap().backups, 1);
+                    sweeps += u32::from(!target.contains(&object(second - kept)).await.unwrap());
+                }
+                assert_eq!(target.list("tables").await.unwrap().len() as u64, kept);
+            });
+            assert_eq!(sweeps, expected_sweeps);
+        }
     }
 
     #[test]

@@ -4,8 +4,8 @@
 //! Invariant: a lease is recorded here before any node creates files for it, and is renewed until
 //! it is released. If the process dies, the nodes release the files when the lease ends.
 
-use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
@@ -30,9 +30,17 @@ pub struct Session {
     leases: RefCell<BTreeSet<String>>,
     /// The client addresses of the nodes, for when those that the user named are down.
     pub(super) addresses: RefCell<Vec<String>>,
-    /// When the rate limit allows the next read.
-    next_read: Cell<Option<Instant>>,
+    /// When the rate limit allows the next read: from a node, or with `None` from any node.
+    next_reads: RefCell<BTreeMap<Option<u32>, Instant>>,
     is_stopped: Option<Box<dyn Fn() -> bool>>,
+}
+
+/// A limit on the reads of backups and the archive together.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Rate {
+    /// The node to which it applies; `None`: all nodes together.
+    pub(super) node: Option<u32>,
+    pub(super) bytes_per_second: u64,
 }
 
 /// Which leases are meant.
@@ -82,11 +90,12 @@ impl Session {
         self.leases.borrow_mut().extract_if(.., is_meant).collect()
     }
 
-    /// Waits until `bytes` more may be read at this many bytes per second.
-    pub(super) async fn pace(&self, bytes: u64, rate: u64) {
+    /// Waits until `bytes` more may be read.
+    pub(super) async fn pace(&self, bytes: u64, Rate { node, bytes_per_second }: Rate) {
         let now = monotonic_now();
-        let due = self.next_read.get().map_or(now, |next| next.max(now));
-        self.next_read.set(Some(due + Duration::from_secs_f64(bytes as f64 / rate.max(1) as f64)));
+        let due = self.next_reads.borrow().get(&node).map_or(now, |next| now.max(*next));
+        let duration = Duration::from_secs_f64(bytes as f64 / bytes_per_second.max(1) as f64);
+        self.next_reads.borrow_mut().insert(node, due + duration);
         if due > now {
             tokio::time::sleep(due - now).await;
         }

@@ -39,6 +39,15 @@ const CUTS_MAX: u32 = 8;
 /// Time for the cluster to catch up between two pauses.
 const CUT_DELAY: Duration = Duration::from_millis(100);
 
+/// The format of a backup.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Format {
+    /// With journals, unless a node runs a release without them.
+    Current,
+    /// That of earlier releases.
+    Legacy,
+}
+
 /// Why an attempt has failed.
 enum Failed {
     /// The cluster or a node that is needed is down. Nothing was flushed.
@@ -55,10 +64,11 @@ pub(super) async fn make(
     copying: &Copying<'_>,
     name: &str,
     known: &BTreeMap<String, StoredFile>,
+    format: Format,
 ) -> Result<Backup> {
     let (mut attempts, mut interrupted) = (1, None);
     loop {
-        match attempt(connector, copying, name, known).await {
+        match attempt(connector, copying, name, known, format).await {
             Ok(backup) => return Ok(backup),
             Err(Failed::Interrupted(error)) if attempts < ATTEMPTS_MAX => {
                 tracing::info!(%error, "retrying the snapshots of the backup");
@@ -80,12 +90,13 @@ async fn attempt(
     copying: &Copying<'_>,
     name: &str,
     known: &BTreeMap<String, StoredFile>,
+    format: Format,
 ) -> std::result::Result<Backup, Failed> {
     let reached = reach(connector).await.map_err(Failed::NotBegun)?;
     let series = format!("{name}-{:x}", random_number().map_err(Failed::Target)?);
     connector.session.lease(&series);
     let mut backup = Backup::new(name.to_owned());
-    let files = if reached.outdated.is_empty() {
+    let files = if format == Format::Current && reached.outdated.is_empty() {
         let sequence = start(&reached, &series).await?;
         let recorded = record(&reached.nodes, &series, sequence, &mut backup).await;
         recorded.map_err(Failed::Interrupted)?

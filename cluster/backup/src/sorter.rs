@@ -4,14 +4,16 @@
 //! temporary files, so nothing is left when the process is killed.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::fs::File;
-use std::io::{self, BufWriter, Write as _};
-use std::os::unix::fs::FileExt as _;
+use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use annulus_engine::journal::JournalEntry;
 use annulus_engine::model::causality::{Merged, merge_records};
 use annulus_engine::model::{NamespaceId, Record, RecordRef, Token, TokenRange};
+
+use super::spool::Spool;
 
 /// A block of a run ends after this many bytes.
 const BLOCK_SIZE: usize = 64 << 10;
@@ -32,9 +34,16 @@ pub struct Sorter {
 
 /// Sorted records in a file.
 pub struct Run {
-    file: File,
-    /// The last token of each block, and the offset of its end.
-    blocks: Vec<(Token, u64)>,
+    spool: Arc<Spool>,
+    /// The last token of each block, and its position in the spool.
+    blocks: Vec<(Token, Range<u64>)>,
+}
+
+/// Appends sorted records to a run.
+pub(super) struct RunWriter {
+    run: Run,
+    block: Vec<u8>,
+    last: Token,
 }
 
 /// Reads the records of a token range from a run.
@@ -126,23 +135,40 @@ fn merge_runs(dir: &Path, inputs: &[(Run, u32)]) -> io::Result<Run> {
     })
 }
 
+impl RunWriter {
+    /// Other runs may share the spool.
+    pub(super) fn new(spool: Arc<Spool>) -> RunWriter {
+        RunWriter { run: Run { spool, blocks: Vec::new() }, block: Vec::new(), last: Token(0) }
+    }
+
+    pub(super) fn push(&mut self, record: &RecordRef<'_>) -> io::Result<()> {
+        assert!(self.last <= record.token, "a run is sorted");
+        self.last = record.token;
+        JournalEntry::new(0, *record).encode(|bytes| self.block.extend_from_slice(bytes));
+        if self.block.len() >= BLOCK_SIZE { self.end_block() } else { Ok(()) }
+    }
+
+    pub(super) fn finish(mut self) -> io::Result<Run> {
+        if !self.block.is_empty() {
+            self.end_block()?;
+        }
+        Ok(self.run)
+    }
+
+    fn end_block(&mut self) -> io::Result<()> {
+        self.run.blocks.push((self.last, self.run.spool.append(&self.block)?));
+        self.block.clear();
+        Ok(())
+    }
+}
+
 impl Run {
     fn write(dir: &Path, mut next: impl FnMut() -> io::Result<Option<Record>>) -> io::Result<Run> {
-        let mut file = BufWriter::new(tempfile::tempfile_in(dir)?);
-        let (mut blocks, mut block, mut offset) = (Vec::new(), Vec::new(), 0);
-        let mut current = next()?;
-        while let Some(record) = current {
-            let entry = JournalEntry::new(0, record.as_ref());
-            entry.encode(|bytes| block.extend_from_slice(bytes));
-            current = next()?;
-            if block.len() >= BLOCK_SIZE || current.is_none() {
-                file.write_all(&block)?;
-                offset += block.len() as u64;
-                blocks.push((record.token, offset));
-                block.clear();
-            }
+        let mut writer = RunWriter::new(Arc::new(Spool::create(dir)?));
+        while let Some(record) = next()? {
+            writer.push(&record.as_ref())?;
         }
-        Ok(Run { file: file.into_inner().map_err(io::IntoInnerError::into_error)?, blocks })
+        writer.finish()
     }
 
     /// Starts to read a token range.
@@ -160,11 +186,9 @@ impl RunReader<'_> {
     /// The temporary file cannot be read.
     pub fn next_page(&mut self) -> io::Result<Option<Vec<Record>>> {
         let blocks = &self.run.blocks;
-        let Some(&(_, end)) = blocks.get(self.next_block) else { return Ok(None) };
-        let begin = self.next_block.checked_sub(1).map_or(0, |before| blocks[before].1);
+        let Some((_, position)) = blocks.get(self.next_block) else { return Ok(None) };
         self.next_block += 1;
-        let mut block = vec![0; usize::try_from(end - begin).map_err(io::Error::other)?];
-        self.run.file.read_exact_at(&mut block, begin)?;
+        let block = self.run.spool.read(position.clone())?;
         let (mut rest, mut records) = (&block[..], Vec::new());
         while !rest.is_empty() {
             let record = JournalEntry::decode(&mut rest).map_err(io::Error::other)?.record;

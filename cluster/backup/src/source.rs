@@ -1,130 +1,297 @@
-//! The shards of a backup, opened to be read: tables stay in the target, all else is copied to a directory of this host.
+//! A shard of a backup, reduced to what a restore needs to read its records.
 //!
-//! Invariant: nothing in the target changes.
+//! The engine replays the shard's manifest and log in a temporary directory, without the tables. That
+//! yields the state of each partition, and the records that are only in the log. The directory is then
+//! removed.
+//!
+//! Invariant: a prepared shard holds no descriptor, filter, index or record in memory. Nothing in the
+//! target changes.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
-use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
-use std::rc::Rc;
-use std::time::Duration;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use annulus_engine::buffer::AlignedBuf;
-use annulus_engine::disk::{Disk, File, OpenMode, Space, WriteMode};
+use annulus_engine::Error;
+use annulus_engine::disk::{Disk as _, OpenMode};
 use annulus_engine::identity::Identity;
 use annulus_engine::log::{
     CommitLog, Control, Lsn, OnDamage, Relief, ReplayEnd, ReplayItem, replay_with,
 };
-use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
-use annulus_engine::model::{HostClocks, Instant, NodeClock, OriginId, Timestamp, WallMicros};
+use annulus_engine::model::{
+    OriginId, PartitionId, RecordRef, SeenSet, Timestamp, Token, TokenRange, VersionVector,
+    WallMicros,
+};
 use annulus_engine::options::{Durability, LogOptions, Options};
 use annulus_engine::recover::{LOG_DIR, log_identity};
-use annulus_engine::runtime::{Class, Runtime};
-use annulus_engine::shard::Shard;
-use annulus_engine::tables::Owner;
+use annulus_engine::shard::{ScanRequest, Shard};
+use annulus_engine::sstable::{TableIdentity, file_salt};
 use annulus_engine::tables::manifest::{manifest_name, parse_manifest_name, replay_file};
-use annulus_engine::{Error, Result};
+use annulus_engine::tables::store::TABLE_DIR;
+use annulus_engine::tables::{EditMetadata, Layout, Manifest, Owner, TableSetEdit};
+use futures_util::{StreamExt as _, stream};
 
+use super::local::{HostRuntime, LocalDisk, call};
 use super::manifest::{Backup, StoredFile, StoredShard};
-use super::ranges::RangeReader;
+use super::ranges::{Object, RangeReader};
+use super::sorter::{Run, RunWriter};
+use super::spool::{Spool, write_error};
+use super::table::StoredTable;
 use super::target::Target;
-use super::{BackupError, verify};
+use super::{BackupError, Result, verify};
 
-/// Memory for decrypted chunks of tables, of all shards.
-const CHUNKS_BYTES: usize = 256 << 20;
 /// Memory for the writes that follow a shard's tables; more is written to the directory.
 const MEMTABLE_SIZE: usize = 16 << 20;
-const ALIGNMENT: usize = 512;
+/// Indexes of one shard that are fetched at once.
+const INDEXES_MAX: usize = 8;
 
-pub(super) type SourceShard = Shard<SourceDisk, HostRuntime>;
+/// See the module.
+pub(super) struct SourceShard {
+    pub(super) node: u32,
+    /// The records that are not in its tables.
+    pub(super) log: Run,
+    /// Newest first.
+    pub(super) tables: Vec<StoredTable>,
+    /// The partitions of which it has records, in ascending order.
+    pub(super) partitions: Vec<Partition>,
+    is_damaged: AtomicBool,
+}
 
-/// A backup with the tails that an earlier release has archived after it, up to a moment.
-pub(super) struct BackupWithTails<'a> {
+/// The state of a partition in one shard.
+pub(super) struct Partition {
+    pub(super) range: TokenRange,
+    /// Records of earlier generations are void.
+    pub(super) incarnation: u32,
+    /// The writes that stored siblings omit, because the shard has seen all of them.
+    pub(super) base: VersionVector,
+}
+
+/// What all shards of a restore are prepared with.
+pub(super) struct Preparation<'a> {
+    pub(super) target: &'a Target,
     pub(super) backup: &'a Backup,
-    pub(super) later: &'a [Backup],
+    /// Records in logs with a greater timestamp are ignored.
     pub(super) moment: Timestamp,
+    /// The placement groups of the namespaces that are restored.
+    pub(super) groups: &'a [TokenRange],
+    /// For temporary files.
+    pub(super) dir: &'a Path,
+    pub(super) reader: &'a Arc<RangeReader>,
+    pub(super) spool: &'a Arc<Spool>,
 }
 
-/// Node, shard, and when its directory was created.
-pub(super) type ShardId = (u32, u32, u64);
-
-fn id_of(stored: &StoredShard) -> ShardId {
-    (stored.node, stored.shard, stored.created)
-}
-
-impl BackupWithTails<'_> {
-    fn parts(&self) -> impl Iterator<Item = &StoredShard> {
-        [self.backup].into_iter().chain(self.later).flat_map(|part| &part.shards)
+impl SourceShard {
+    pub(super) fn partition(&self, token: Token) -> Option<&Partition> {
+        let index = self.partitions.partition_point(|it| it.range.last < token);
+        self.partitions.get(index).filter(|it| it.range.first <= token)
     }
 
-    /// All shards that any part has.
-    pub(super) fn shards(&self) -> impl Iterator<Item = ShardId> {
-        self.parts().map(id_of).collect::<BTreeSet<_>>().into_iter()
+    /// Whether some of its records could not be read.
+    pub(super) fn is_damaged(&self) -> bool {
+        self.is_damaged.load(Ordering::Relaxed)
     }
-}
 
-/// Opens a shard as it was at the moment. `dir` is for temporary files.
-pub(super) async fn open(
-    target: &Target,
-    dir: &Path,
-    whole: &BackupWithTails<'_>,
-    id: &ShardId,
-) -> super::Result<SourceShard> {
-    let (backup, (node, shard, created)) = (whole.backup, *id);
-    let place = format!("node {node} shard {shard}");
-    let damaged =
-        |error: &dyn std::fmt::Display| BackupError::Negative(format!("{place}: {error}"));
-    let io =
-        |error: &io::Error| BackupError::Failed(format!("{place}: {}: {error}", dir.display()));
-    let failed = |error: &Error| match error {
-        Error::Corrupt { .. } | Error::Mismatch { .. } => damaged(error),
-        _ => BackupError::Failed(format!("{place}: {error}")),
-    };
-    let dir = dir.join(format!("n{node}-s{shard}-{created:x}"));
-    let parts: Vec<&StoredShard> = whole.parts().filter(|part| id_of(part) == *id).collect();
-    let tables = parts.iter().flat_map(|part| &part.files).filter(|file| !is_short(file));
-    let tables =
-        tables.map(|file| (dir.join(&file.name), (file.object.clone(), file.size))).collect();
-    let reader = RangeReader::new(target.clone(), CHUNKS_BYTES / whole.shards().count().max(1));
-    let disk = SourceDisk(Rc::new(Files { reader, tables }));
-    let cluster = u128::from_str_radix(&backup.cluster, 16).map_err(|error| damaged(&error))?;
-    let identity = Identity {
-        cluster,
-        node: OriginId(node),
-        shard,
-        shard_count: shard + 1,
-        hash_seed: backup.hash_seed,
-        partition_bits: backup.partition_bits,
-        created: WallMicros(created),
-    };
-    // It is made in an empty directory only.
-    Identity::create(&disk, &dir, &identity).await.map_err(|error| failed(&error))?;
-    std::fs::create_dir_all(dir.join("table")).map_err(|error| io(&error))?;
-    let mut logs = Vec::new();
-    for (number, part) in parts.iter().enumerate() {
-        // The first part becomes the shard, and gets the writes of the others.
-        let own = if number == 0 { dir.clone() } else { dir.join(format!("later-{number}")) };
-        std::fs::create_dir_all(own.join(LOG_DIR)).map_err(|error| io(&error))?;
-        for file in part.files.iter().filter(|file| is_short(file) && !file.is_journal()) {
-            let bytes = verify::load(target, file).await?;
-            std::fs::write(own.join(&file.name), bytes).map_err(|error| io(&error))?;
+    pub(super) fn note_damage(&self) {
+        self.is_damaged.store(true, Ordering::Relaxed);
+    }
+
+    /// Replaces the error of a damaged table by `None`, because other nodes may have its records.
+    pub(super) fn unless_damaged<T>(&self, result: Result<T>) -> Result<Option<T>> {
+        match result {
+            Err(damage @ BackupError::Negative(_)) => {
+                tracing::warn!(trouble = %damage, "skipping a table of the backup");
+                self.note_damage();
+                Ok(None)
+            }
+            result => result.map(Some),
         }
-        logs.push(own);
     }
-    if logs.len() > 1 {
-        join_logs(&disk, &identity, &logs).await.map_err(|error| failed(&error))?;
+}
+
+impl Preparation<'_> {
+    /// Prepares a shard. `parts` are its entry in the backup, and those in the tails that an earlier
+    /// release has archived after it.
+    ///
+    /// # Errors
+    /// [`BackupError::Negative`] if its manifest or its log is damaged.
+    pub(super) async fn prepare(&self, parts: &[&StoredShard]) -> Result<SourceShard> {
+        let StoredShard { node, shard, created, .. } = *parts[0];
+        let name = format!("node {node} shard {shard}");
+        let cluster = u128::from_str_radix(&self.backup.cluster, 16)
+            .map_err(|error| BackupError::Negative(format!("{name}: {error}")))?;
+        let identity = Identity {
+            cluster,
+            node: OriginId(node),
+            shard,
+            shard_count: shard + 1,
+            hash_seed: self.backup.hash_seed,
+            partition_bits: self.backup.partition_bits,
+            created: WallMicros(created),
+        };
+        let failed = |error: Error| match error {
+            Error::Corrupt { .. } | Error::Mismatch { .. } => {
+                BackupError::Negative(format!("{name}: {error}"))
+            }
+            _ => BackupError::Failed(format!("{name}: {error}")),
+        };
+        let dir = tempfile::tempdir_in(self.dir).map_err(write_error)?;
+        // An identity is created only in an empty directory.
+        Identity::create(&LocalDisk, dir.path(), &identity).await.map_err(failed)?;
+        let dirs = self.download(parts, dir.path()).await?;
+        if dirs.len() > 1 {
+            join_logs(&identity, &dirs).await.map_err(failed)?;
+        }
+        let layout = take_tables(dir.path(), &identity).await.map_err(failed)?;
+        let options = Options {
+            log: LogOptions { segment_size: 64 << 10, ..LogOptions::default() },
+            memtable_size: MEMTABLE_SIZE,
+            cache_size: 0,
+            partition_bits: identity.partition_bits,
+            // Nothing is purged.
+            replicated: true,
+            ..Options::default()
+        };
+        let opening =
+            Shard::open_at(LocalDisk, HostRuntime, dir.path(), &identity, options, self.moment);
+        let replayed = opening.await.map_err(failed)?;
+        let prepared = self.reduce(&replayed, &layout, parts).await;
+        // Its files are temporary.
+        let _ = replayed.close().await;
+        prepared
     }
-    let options = Options {
-        log: LogOptions { segment_size: 64 << 10, ..LogOptions::default() },
-        memtable_size: MEMTABLE_SIZE,
-        cache_size: 0,
-        partition_bits: backup.partition_bits,
-        // Nothing is purged.
-        replicated: true,
-        ..Options::default()
+
+    /// Copies the manifests and logs. Returns the directory of each part; the first one is `dir`.
+    async fn download(&self, parts: &[&StoredShard], dir: &Path) -> Result<Vec<PathBuf>> {
+        std::fs::create_dir_all(dir.join(TABLE_DIR)).map_err(write_error)?;
+        let mut dirs = Vec::new();
+        for (number, part) in parts.iter().enumerate() {
+            let own =
+                if number == 0 { dir.to_owned() } else { dir.join(format!("later-{number}")) };
+            std::fs::create_dir_all(own.join(LOG_DIR)).map_err(write_error)?;
+            for file in part.files.iter().filter(|file| is_short(file) && !file.is_journal()) {
+                let bytes = verify::load(self.target, file).await?;
+                std::fs::write(own.join(&file.name), bytes).map_err(write_error)?;
+            }
+            dirs.push(own);
+        }
+        Ok(dirs)
+    }
+
+    async fn reduce(
+        &self,
+        replayed: &Shard<LocalDisk, HostRuntime>,
+        layout: &Layout,
+        parts: &[&StoredShard],
+    ) -> Result<SourceShard> {
+        let (bits, mut held) = (replayed.partition_bits(), BTreeSet::new());
+        let is_lost = |group| layout.lost.iter().any(|lost| lost.range.overlaps(group));
+        let mut shard = SourceShard {
+            node: parts[0].node,
+            log: self.spool_log(replayed, &mut held).await?,
+            tables: Vec::new(),
+            partitions: Vec::new(),
+            is_damaged: AtomicBool::new(self.groups.iter().any(is_lost)),
+        };
+        let tables = self.tables_of(replayed.identity(), layout, parts);
+        let surveys = stream::iter(tables).map(|table| self.survey(table, bits));
+        let mut surveys = std::pin::pin!(surveys.buffered(INDEXES_MAX));
+        while let Some(surveyed) = surveys.next().await {
+            let Some((table, ranges)) = shard.unless_damaged(surveyed)? else { continue };
+            for live in ranges.iter().flat_map(|range| table.live.within(range)) {
+                held.extend(live.first.partition(bits).0..=live.last.partition(bits).0);
+            }
+            shard.tables.push(table);
+        }
+        let partitions = held.into_iter().map(PartitionId).map(|id| Partition {
+            range: id.range(bits),
+            incarnation: replayed.incarnation(id),
+            base: replayed.with_seen(id, SeenSet::base),
+        });
+        shard.partitions = partitions.collect();
+        Ok(shard)
+    }
+
+    /// Writes the records of the log to the spool, and adds their partitions to `held`.
+    async fn spool_log(
+        &self,
+        replayed: &Shard<LocalDisk, HostRuntime>,
+        held: &mut BTreeSet<u32>,
+    ) -> Result<Run> {
+        let (mut writer, mut written) = (RunWriter::new(Arc::clone(self.spool)), Ok(()));
+        let bits = replayed.partition_bits();
+        let request = ScanRequest {
+            range: TokenRange::FULL,
+            after: None,
+            namespace: None,
+            newer_than: Timestamp::ZERO,
+        };
+        let mut visit = |record: &RecordRef<'_>| {
+            held.insert(record.token.partition(bits).0);
+            written = writer.push(record);
+            written.is_ok()
+        };
+        let scanned = replayed.scan(&request, &mut visit).await;
+        scanned.map_err(|error| BackupError::Failed(error.to_string()))?;
+        written.and_then(|()| writer.finish()).map_err(write_error)
+    }
+
+    /// The tables that are live in the wanted groups, newest first.
+    fn tables_of(
+        &self,
+        identity: &Identity,
+        layout: &Layout,
+        parts: &[&StoredShard],
+    ) -> Vec<Result<StoredTable>> {
+        let files = parts.iter().flat_map(|part| &part.files);
+        let files: BTreeMap<&str, &StoredFile> = files.map(|it| (it.name.as_str(), it)).collect();
+        let wanted =
+            layout.entries().filter(|it| self.groups.iter().any(|group| it.live.overlaps(group)));
+        let tables = wanted.map(|entry| {
+            let (id, Identity { node, shard, .. }) = (entry.id(), identity);
+            let name = format!("{TABLE_DIR}/{}", id.file_name());
+            let file = files.get(name.as_str()).ok_or_else(|| {
+                BackupError::Negative(format!("node {} shard {shard}: {name} is missing", node.0))
+            })?;
+            let (salt, path) =
+                (file_salt(Owner::of(identity).cluster, *shard, id), PathBuf::from(&file.object));
+            Ok(StoredTable {
+                object: Object { name: file.object.as_str().into(), size: file.size },
+                identity: TableIdentity { id, salt, path },
+                live: entry.live.clone(),
+                voided: layout.voided.range((id, 0)..=(id, u64::MAX)).map(|it| it.1).collect(),
+                spooled: None,
+            })
+        });
+        tables.collect()
+    }
+
+    /// Returns the table, and token ranges that contain all its records.
+    async fn survey(
+        &self,
+        table: Result<StoredTable>,
+        bits: u32,
+    ) -> Result<(StoredTable, Vec<TokenRange>)> {
+        let mut table = table?;
+        let ends = table.live.iter().flat_map(|range| [range.first, range.last]);
+        let partitions: BTreeSet<PartitionId> = ends.map(|token| token.partition(bits)).collect();
+        let ranges = match partitions.len() {
+            1 => table.live.iter().collect(),
+            _ => table.spool_index(self.reader, self.spool).await?,
+        };
+        Ok((table, ranges))
+    }
+}
+
+/// Removes all tables from the manifest in `dir`. Returns the layout that it had.
+async fn take_tables(dir: &Path, identity: &Identity) -> annulus_engine::Result<Layout> {
+    let (mut manifest, layout) = Manifest::open(LocalDisk, dir, Owner::of(identity)).await?;
+    let edit = TableSetEdit {
+        removed: layout.entries().map(|entry| entry.id()).collect(),
+        facts: EditMetadata { lost: Some(Vec::new()), ..EditMetadata::default() },
+        ..TableSetEdit::default()
     };
-    let opened = Shard::open_at(disk, HostRuntime, &dir, &identity, options, whole.moment).await;
-    opened.map_err(|error| failed(&error))
+    manifest.roll(&layout.apply(&edit).expect("the tables are live")).await?;
+    Ok(layout)
 }
 
 /// Whether the file is a log or a manifest, not a table.
@@ -133,7 +300,8 @@ fn is_short(file: &StoredFile) -> bool {
 }
 
 /// Replaces the log of the first directory by one with the records of all, which may overlap.
-async fn join_logs(disk: &SourceDisk, identity: &Identity, dirs: &[PathBuf]) -> Result<()> {
+async fn join_logs(identity: &Identity, dirs: &[PathBuf]) -> annulus_engine::Result<()> {
+    let disk = &LocalDisk;
     let (own, joined) = (&dirs[0], dirs[0].join("joined"));
     let log_identity = log_identity(identity);
     let mut layouts = Vec::new();
@@ -153,8 +321,7 @@ async fn join_logs(disk: &SourceDisk, identity: &Identity, dirs: &[PathBuf]) -> 
     };
     let end = ReplayEnd::fresh(log_identity, layouts[0].released.next());
     let sink = Box::new(|_: Lsn, _: &ReplayItem<'_>| {});
-    let log =
-        CommitLog::start(disk.clone(), HostRuntime, joined.clone(), options, end, sink).await?;
+    let log = CommitLog::start(LocalDisk, HostRuntime, joined.clone(), options, end, sink).await?;
     let mut splits = layouts[0].splits;
     for (dir, layout) in dirs.iter().zip(&layouts) {
         let (mut failed, mut splits_here) = (None, layout.splits);
@@ -194,218 +361,3 @@ async fn join_logs(disk: &SourceDisk, identity: &Identity, dirs: &[PathBuf]) -> 
     call("remove", &log_dir, std::fs::remove_dir_all(&log_dir))?;
     call("rename", &joined, std::fs::rename(&joined, &log_dir))
 }
-
-pub(super) struct Files {
-    reader: RangeReader,
-    /// Object and size of each table.
-    tables: BTreeMap<PathBuf, (String, u64)>,
-}
-
-/// See the module.
-#[derive(Clone)]
-pub(super) struct SourceDisk(Rc<Files>);
-
-/// A file of this host, or a table in the target.
-#[derive(Clone)]
-pub(super) enum SourceFile {
-    Own(Rc<std::fs::File>, PathBuf),
-    Table(Rc<Files>, String, u64),
-}
-
-/// Runs a system call on a file or name.
-fn call<T>(what: &str, path: &Path, done: io::Result<T>) -> Result<T> {
-    done.map_err(|error| Error::io(what, path, error))
-}
-
-impl Disk for SourceDisk {
-    type File = SourceFile;
-    type Lock = ();
-
-    async fn open(&self, path: &Path, mode: OpenMode) -> Result<SourceFile> {
-        if let Some((object, size)) = self.0.tables.get(path) {
-            return Ok(SourceFile::Table(Rc::clone(&self.0), object.clone(), *size));
-        }
-        let mut options = std::fs::File::options();
-        options.read(true).write(mode != OpenMode::Read).create_new(mode == OpenMode::Create);
-        let file = call("open", path, options.open(path))?;
-        Ok(SourceFile::Own(Rc::new(file), path.to_owned()))
-    }
-
-    async fn rename(&self, from: &Path, to: &Path) -> Result<()> {
-        // A damaged table is put aside; it is not in the new place either.
-        if self.0.tables.contains_key(from) {
-            return Ok(());
-        }
-        call("rename", from, std::fs::rename(from, to))
-    }
-
-    async fn link(&self, from: &Path, to: &Path) -> Result<()> {
-        call("link", from, std::fs::hard_link(from, to))
-    }
-
-    async fn remove(&self, path: &Path) -> Result<()> {
-        if self.0.tables.contains_key(path) {
-            return Ok(());
-        }
-        call("remove", path, std::fs::remove_file(path))
-    }
-
-    async fn create_dir(&self, path: &Path) -> Result<()> {
-        call("create", path, std::fs::create_dir_all(path))
-    }
-
-    async fn list(&self, dir: &Path) -> Result<Vec<String>> {
-        let text = |path: &Path| Some(path.file_name()?.to_str()?.to_owned());
-        let in_target = self.0.tables.keys().filter(|path| path.parent() == Some(dir));
-        let mut names: Vec<String> = in_target.filter_map(|path| text(path)).collect();
-        for entry in call("list", dir, std::fs::read_dir(dir))? {
-            let path = call("list", dir, entry)?.path();
-            names.extend(path.is_file().then(|| text(&path)).flatten());
-        }
-        names.sort_unstable();
-        Ok(names)
-    }
-
-    async fn sync_dir(&self, _: &Path) -> Result<()> {
-        Ok(())
-    }
-
-    /// Enough: what is written here is short, and an error if it does not fit.
-    async fn space(&self, _: &Path) -> Result<Space> {
-        Ok(Space { free: 1 << 50, total: 1 << 50 })
-    }
-
-    async fn lock(&self, _: &Path) -> Result<()> {
-        Ok(())
-    }
-}
-
-impl File for SourceFile {
-    fn alignment(&self) -> usize {
-        ALIGNMENT
-    }
-
-    fn read_at(
-        &self,
-        offset: u64,
-        len: usize,
-    ) -> impl Future<Output = Result<AlignedBuf>> + 'static {
-        let file = self.clone();
-        async move {
-            match file {
-                SourceFile::Own(file, path) => {
-                    let there =
-                        call("length of", &path, file.metadata())?.len().saturating_sub(offset);
-                    let len = usize::try_from(there).unwrap_or(usize::MAX).min(len);
-                    let mut buf = AlignedBuf::zeroed(len);
-                    call("read", &path, file.read_exact_at(&mut buf, offset))?;
-                    Ok(buf)
-                }
-                SourceFile::Table(files, object, size) => {
-                    let range = offset..offset.saturating_add(len as u64);
-                    let read = files.reader.read(&object, size, range).await;
-                    let bytes = read.map_err(|error| match error {
-                        BackupError::Negative(what) => Error::corrupt(&object, offset, what),
-                        error => Error::io("read", &object, io::Error::other(error.to_string())),
-                    })?;
-                    let mut buf = AlignedBuf::with_capacity(len);
-                    buf.extend_from_slice(&bytes);
-                    Ok(buf)
-                }
-            }
-        }
-    }
-
-    fn write_at(
-        &self,
-        offset: u64,
-        buf: AlignedBuf,
-        _: WriteMode,
-    ) -> impl Future<Output = (AlignedBuf, Result<()>)> + 'static {
-        let written = match self {
-            SourceFile::Own(file, path) => call("write", path, file.write_all_at(&buf, offset)),
-            SourceFile::Table(_, object, _) => refused(object),
-        };
-        std::future::ready((buf, written))
-    }
-
-    fn sync(&self) -> impl Future<Output = Result<()>> + 'static {
-        std::future::ready(Ok(()))
-    }
-
-    fn len(&self) -> impl Future<Output = Result<u64>> + 'static {
-        std::future::ready(match self {
-            SourceFile::Own(file, path) => {
-                call("length of", path, file.metadata()).map(|it| it.len())
-            }
-            SourceFile::Table(_, _, size) => Ok(*size),
-        })
-    }
-
-    fn set_len(&self, len: u64) -> impl Future<Output = Result<()>> + 'static {
-        std::future::ready(match self {
-            SourceFile::Own(file, path) => call("resize", path, file.set_len(len)),
-            SourceFile::Table(_, object, _) => refused(object),
-        })
-    }
-
-    fn allocate(&self, len: u64) -> impl Future<Output = Result<()>> + 'static {
-        self.set_len(len)
-    }
-
-    /// Parts that are no longer needed stay.
-    fn punch(&self, _: u64, _: u64) -> impl Future<Output = Result<()>> + 'static {
-        std::future::ready(Ok(()))
-    }
-}
-
-fn refused<T>(object: &str) -> Result<T> {
-    let source = io::Error::new(io::ErrorKind::ReadOnlyFilesystem, "backups are read-only");
-    Err(Error::io("write", object, source))
-}
-
-/// The clocks of this host, and tasks of the thread that restores.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct HostRuntime;
-
-#[expect(clippy::disallowed_methods, reason = "this is the driver of a tool")]
-impl Runtime for HostRuntime {
-    fn now(&self) -> Instant {
-        Instant(self.host_clocks().steady_us * 1000)
-    }
-
-    fn wall(&self) -> WallMicros {
-        self.host_clocks().wall
-    }
-
-    fn host_clocks(&self) -> HostClocks {
-        let micros = |since: Duration| u64::try_from(since.as_micros()).unwrap_or(u64::MAX);
-        let unix = std::time::SystemTime::now().duration_since(std::time::SystemTime::UNIX_EPOCH);
-        let wall = WallMicros(micros(unix.unwrap_or_default()).saturating_sub(EPOCH_UNIX_MICROS));
-        HostClocks { steady_us: micros(STARTED.elapsed()), wall }
-    }
-
-    fn node_clock(&self) -> Option<&NodeClock> {
-        None
-    }
-
-    fn sleep_until(&self, deadline: Instant) -> impl Future<Output = ()> + 'static {
-        tokio::time::sleep(Duration::from_nanos(deadline.0.saturating_sub(self.now().0)))
-    }
-
-    fn yield_now(&self) -> impl Future<Output = ()> + 'static {
-        tokio::task::yield_now()
-    }
-
-    fn spawn(&self, _: Class, task: impl Future<Output = ()> + 'static) {
-        drop(tokio::task::spawn_local(task));
-    }
-
-    fn seed(&self) -> u64 {
-        1
-    }
-}
-
-#[expect(clippy::disallowed_methods, reason = "this is the driver of a tool")]
-static STARTED: std::sync::LazyLock<std::time::Instant> =
-    std::sync::LazyLock::new(std::time::Instant::now);

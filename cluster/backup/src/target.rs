@@ -3,12 +3,14 @@
 //! Invariant: an object appears whole or not at all, and in a directory it is durable when it appears. With a key, all
 //! objects are encrypted. Opening and reading a target never changes it.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
+use futures_util::future::{join, ready};
 use object_store::client::{HttpError, HttpErrorKind};
 use object_store::path::Path;
 use object_store::{Error, GetOptions, ObjectStore, ObjectStoreExt as _, PutMode, PutOptions};
@@ -112,6 +114,17 @@ impl Target {
         self.key.is_some()
     }
 
+    /// How many reads should be in progress at once. Each takes a descriptor, or two if it is encrypted.
+    pub(super) fn requests_max(&self) -> usize {
+        let descriptors = if self.directory().is_some() { 16 } else { 64 };
+        if self.is_encrypted() { descriptors / 2 } else { descriptors }
+    }
+
+    /// Bytes of a sequential read, beyond which a larger one gains nothing.
+    pub(super) fn read_size_max(&self) -> u64 {
+        if self.directory().is_some() { 1 << 20 } else { 8 << 20 }
+    }
+
     pub(super) fn failed(&self, error: &Error) -> BackupError {
         BackupError::Failed(format!("{self}: {}", describe(error)))
     }
@@ -120,7 +133,7 @@ impl Target {
         BackupError::Negative(format!("{self}/{path}: {what}"))
     }
 
-    /// Runs a file operation on another thread, if the caller's thread has a runtime that it would block.
+    /// Runs a file operation or a long computation on another thread, if the caller's thread has a runtime that it would block.
     pub(super) async fn blocking<T: Send + 'static>(
         &self,
         path: &str,
@@ -157,10 +170,32 @@ impl Target {
         self.list_from(dir, Some(format!("{dir}/{name}"))).await
     }
 
+    /// Those of `paths`, which lie below `dir`, whose objects exist. Other objects take no memory.
+    pub(super) async fn existing(
+        &self,
+        dir: &str,
+        paths: BTreeSet<String>,
+    ) -> Result<BTreeSet<String>> {
+        match self.store.clone() {
+            Store::Directory(directory) => {
+                let list = move |dir: &str| directory.list(dir, |path| paths.contains(path));
+                self.blocking(dir, list).await.map(BTreeSet::from_iter)
+            }
+            Store::Bucket(bucket) => {
+                let dir = Path::from(dir);
+                let found = || {
+                    let all = bucket.list(Some(&dir)).map_ok(|it| it.location.to_string());
+                    all.try_filter(|path| ready(paths.contains(path))).try_collect()
+                };
+                retry_cut_short(found).await.map_err(|error| self.failed(&error))
+            }
+        }
+    }
+
     async fn list_from(&self, dir: &str, after: Option<String>) -> Result<Vec<Listed>> {
         let mut paths = match self.store.clone() {
             Store::Directory(directory) => {
-                self.blocking(dir, move |dir| directory.list(dir)).await?
+                self.blocking(dir, move |dir| directory.list(dir, |_| true)).await?
             }
             Store::Bucket(bucket) => {
                 let (dir, after) = (Path::from(dir), after.as_deref().map(Path::from));
@@ -313,26 +348,37 @@ impl Target {
             return Ok(Vec::new());
         }
         let expected = if self.key.is_some() { sealed_size(size) } else { size };
-        let fetch = async |range: Range<u64>| match self.fetch(path, range).await? {
+        let Some(key) = self.key.clone() else {
+            return self.fetch_part(path, expected, range).await;
+        };
+        let (first, last) = (range.start / CHUNK_SIZE as u64, (range.end - 1) / CHUNK_SIZE as u64);
+        let chunks = chunk_offset(first)..chunk_offset(last + 1).min(expected);
+        let head = self.fetch_part(path, expected, 0..HEAD_SIZE as u64);
+        let (head, sealed) = join(head, self.fetch_part(path, expected, chunks)).await;
+        // If the object is truncated, the error of the head reports that.
+        let (head, sealed) = (head?, sealed?);
+        let decrypt = move |path: &str| {
+            Ok(Seal::open(&key, path, &head)
+                .and_then(|seal| seal.open_chunks(first, size, &sealed)))
+        };
+        let mut plain = self.blocking(path, decrypt).await?.ok_or_else(|| self.not_opened(path))?;
+        let skipped = usize::try_from(range.start - first * CHUNK_SIZE as u64).expect("in a chunk");
+        let count = usize::try_from(range.end - range.start).expect("64-bit host");
+        plain.drain(..skipped.min(plain.len()));
+        plain.truncate(count);
+        Ok(plain)
+    }
+
+    /// The stored bytes in a range of an object whose stored size must be `expected`.
+    async fn fetch_part(&self, path: &str, expected: u64, range: Range<u64>) -> Result<Vec<u8>> {
+        match self.fetch(path, range).await? {
             None => Err(self.damaged(path, "it is missing")),
             Some((_, found)) if found != expected => Err(self.damaged(
                 path,
                 &format!("it is damaged: it has {found} bytes instead of {expected}"),
             )),
             Some((bytes, _)) => Ok(bytes),
-        };
-        let Some(key) = &self.key else { return fetch(range).await };
-        let head = fetch(0..HEAD_SIZE as u64).await?;
-        let (first, last) = (range.start / CHUNK_SIZE as u64, (range.end - 1) / CHUNK_SIZE as u64);
-        let sealed = fetch(chunk_offset(first)..chunk_offset(last + 1).min(expected)).await?;
-        let plain =
-            Seal::open(key, path, &head).and_then(|seal| seal.open_chunks(first, size, &sealed));
-        let mut plain = plain.ok_or_else(|| self.not_opened(path))?;
-        let skipped = usize::try_from(range.start - first * CHUNK_SIZE as u64).expect("in a chunk");
-        let count = usize::try_from(range.end - range.start).expect("64-bit host");
-        plain.drain(..skipped.min(plain.len()));
-        plain.truncate(count);
-        Ok(plain)
+        }
     }
 
     /// Deletes an object, if it exists.

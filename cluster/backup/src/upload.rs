@@ -53,13 +53,20 @@ impl<'a> Upload<'a> {
         }
     }
 
+    /// Appends bytes. They are checksummed and encrypted on another thread. After an error, the upload
+    /// must be dropped.
     pub(super) async fn write(&mut self, bytes: Vec<u8>) -> Result<()> {
         self.size += bytes.len() as u64;
-        self.crc32c = crc32c::crc32c_append(self.crc32c, &bytes);
-        match &mut self.encryptor {
-            None => self.buffer.extend(bytes),
-            Some(encryptor) => encryptor.update(&bytes, &mut self.buffer),
-        }
+        let (crc32c, mut encryptor) = (self.crc32c, self.encryptor.take());
+        let mut buffer = std::mem::take(&mut self.buffer);
+        let add = move |_: &str| {
+            match &mut encryptor {
+                None => buffer.extend_from_slice(&bytes),
+                Some(encryptor) => encryptor.update(&bytes, &mut buffer),
+            }
+            Ok((crc32c::crc32c_append(crc32c, &bytes), encryptor, buffer))
+        };
+        (self.crc32c, self.encryptor, self.buffer) = self.target.blocking(&self.path, add).await?;
         // The last part is never empty.
         while self.buffer.len() > PART_SIZE {
             let rest = self.buffer.split_off(PART_SIZE);

@@ -1,8 +1,10 @@
 //! Reads a backup back, and compares every file with its checksum.
 
+use std::collections::BTreeMap;
 use std::io::Read as _;
 
 use flate2::read::GzDecoder;
+use futures_util::{StreamExt as _, stream};
 use indicatif::ProgressBar;
 
 use super::chain::Chain;
@@ -10,21 +12,23 @@ use super::manifest::{Backup, StoredFile};
 use super::target::Target;
 use super::{BackupError, Result};
 
-/// Bytes that are read at a time.
-const PART_SIZE: u64 = 8 << 20;
+/// Files that are checked at once.
+const FILES_MAX: usize = 16;
 
 /// A short file of a backup, as it was on its node.
 pub(super) async fn load(target: &Target, file: &StoredFile) -> Result<Vec<u8>> {
     let damaged = |what: &str| BackupError::Negative(format!("{}: {what}", file.object));
     let packed = target.get(&file.object).await?.ok_or_else(|| damaged("it is missing"))?;
-    let mut bytes = Vec::new();
-    // One byte more tells that it is too long.
-    let read = GzDecoder::new(&packed[..]).take(file.size + 1).read_to_end(&mut bytes);
-    read.map_err(|error| damaged(&error.to_string()))?;
-    match bytes.len() as u64 == file.size && crc32c::crc32c(&bytes) == file.crc32c {
-        true => Ok(bytes),
-        false => Err(damaged("it is damaged")),
-    }
+    let (size, crc32c) = (file.size, file.crc32c);
+    let unpack = move |_: &str| {
+        let mut bytes = Vec::new();
+        // One more byte shows that the file is too long.
+        let read = GzDecoder::new(&packed[..]).take(size + 1).read_to_end(&mut bytes);
+        let is_intact = |_| bytes.len() as u64 == size && crc32c::crc32c(&bytes) == crc32c;
+        Ok(read.map(is_intact).map(|is_intact| is_intact.then_some(bytes)))
+    };
+    let unpacked = target.blocking(&file.object, unpack).await?;
+    unpacked.map_err(|error| damaged(&error.to_string()))?.ok_or_else(|| damaged("it is damaged"))
 }
 
 /// Checks the files of a backup, and of the archive that continues it. Returns their number, and what is wrong.
@@ -40,26 +44,31 @@ pub async fn verify(
     let files = || [backup].into_iter().chain(&chain.documents).flat_map(Backup::files);
     bar.set_length(files().map(|file| file.size).sum());
     let mut wrong: Vec<String> = chain.damage.iter().map(BackupError::to_string).collect();
-    for file in files() {
+    let checks = stream::iter(files().enumerate()).map(|(index, file)| async move {
         let checked = match file.object.ends_with(".gz") {
             true => load(target, file).await.map(drop),
             false => check_table(target, file).await,
         };
         bar.inc(file.size);
-        wrong.extend(checked.err().map(|error| error.to_string()));
-    }
+        checked.err().map(|error| (index, error.to_string()))
+    });
+    let checks = checks.buffer_unordered(FILES_MAX.min(target.requests_max()));
+    let damaged: BTreeMap<usize, String> = checks.filter_map(std::future::ready).collect().await;
+    wrong.extend(damaged.into_values());
     Ok((files().count(), wrong))
 }
 
 async fn check_table(target: &Target, file: &StoredFile) -> Result<()> {
     let (mut offset, mut crc32c) = (0, 0);
     while offset < file.size {
-        let part = target.read(&file.object, file.size, offset..offset + PART_SIZE).await?;
+        let range = offset..offset + target.read_size_max();
+        let part = target.read(&file.object, file.size, range).await?;
         if part.is_empty() {
             break;
         }
-        crc32c = crc32c::crc32c_append(crc32c, &part);
         offset += part.len() as u64;
+        let append = move |_: &str| Ok(crc32c::crc32c_append(crc32c, &part));
+        crc32c = target.blocking(&file.object, append).await?;
     }
     match (offset, crc32c) == (file.size, file.crc32c) {
         true => Ok(()),

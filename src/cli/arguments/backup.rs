@@ -32,7 +32,8 @@ pub(crate) struct BackupArguments {
     /// Requires `--every`.
     #[arg(long, requires = "every")]
     pub(crate) archive: bool,
-    /// Maximum bytes per second to read, in total [default: 32MiB times the number of nodes].
+    /// Maximum bytes per second to read, in total [default: from each node, 16MiB per shard, but
+    /// 32MiB to 1GiB].
     #[arg(long, value_name = "SIZE")]
     pub(crate) rate: Option<Size>,
     #[command(flatten)]

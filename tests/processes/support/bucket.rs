@@ -16,6 +16,8 @@ pub(crate) struct State {
     pub uploads_begun: usize,
     /// The names of all request headers so far, in lower case.
     pub headers: BTreeSet<String>,
+    /// The key and the size of the response of each request that has read an object.
+    pub reads: Vec<(String, usize)>,
     /// Whether parts of multipart uploads are refused.
     pub refuses_parts: bool,
     /// Whether uploads without a checksum are refused, as with Object Lock.
@@ -75,12 +77,19 @@ fn serve(mut stream: &TcpStream, state: &RwLock<State>) -> io::Result<()> {
     let checksum = request.headers.get("x-amz-checksum-sha256");
     let mut extra =
         checksum.map_or_else(String::new, |sum| format!("x-amz-checksum-sha256: {sum}\r\n"));
+    let read_key =
+        (request.method == "GET" && request.query.is_empty()).then(|| request.key.clone());
     let (mut status, mut body) = state.write().expect("no request has panicked").respond(request);
     if let (200, Some((first, last))) = (status, range) {
         let last = last.min(body.len() - 1);
         extra = format!("Content-Range: bytes {first}-{last}/{}\r\n", body.len());
         (status, body) = (206, body[first..=last].to_vec());
     }
+    state
+        .write()
+        .expect("no request has panicked")
+        .reads
+        .extend(read_key.map(|key| (key, body.len())));
     write!(
         stream,
         "HTTP/1.1 {status} -\r\nConnection: close\r\nETag: \"1\"\r\nLast-Modified: Thu, 01 Jan 2026 00:00:00 GMT\r\n\

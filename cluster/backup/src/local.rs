@@ -1,0 +1,188 @@
+//! The disk and the runtime with which a restore lets the engine replay a shard's manifest and log.
+//!
+//! Invariant: all files are temporary, so nothing is synced. Calls block the thread.
+
+use std::io;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::time::Duration;
+
+use annulus_engine::buffer::AlignedBuf;
+use annulus_engine::disk::{Disk, File, OpenMode, Space, WriteMode};
+use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
+use annulus_engine::model::{HostClocks, Instant, NodeClock, WallMicros};
+use annulus_engine::runtime::{Class, Runtime};
+use annulus_engine::{Error, Result};
+
+const ALIGNMENT: usize = 512;
+
+/// The file system of this host.
+#[derive(Clone, Copy)]
+pub(super) struct LocalDisk;
+
+#[derive(Clone)]
+pub(super) struct LocalFile {
+    file: Rc<std::fs::File>,
+    path: PathBuf,
+}
+
+/// Adds the operation and the path to the error of a system call.
+pub(super) fn call<T>(what: &str, path: &Path, done: io::Result<T>) -> Result<T> {
+    done.map_err(|error| Error::io(what, path, error))
+}
+
+impl Disk for LocalDisk {
+    type File = LocalFile;
+    type Lock = ();
+
+    async fn open(&self, path: &Path, mode: OpenMode) -> Result<LocalFile> {
+        let mut options = std::fs::File::options();
+        options.read(true).write(mode != OpenMode::Read).create_new(mode == OpenMode::Create);
+        let file = call("open", path, options.open(path))?;
+        Ok(LocalFile { file: Rc::new(file), path: path.to_owned() })
+    }
+
+    async fn rename(&self, from: &Path, to: &Path) -> Result<()> {
+        call("rename", from, std::fs::rename(from, to))
+    }
+
+    async fn link(&self, from: &Path, to: &Path) -> Result<()> {
+        call("link", from, std::fs::hard_link(from, to))
+    }
+
+    async fn remove(&self, path: &Path) -> Result<()> {
+        call("remove", path, std::fs::remove_file(path))
+    }
+
+    async fn create_dir(&self, path: &Path) -> Result<()> {
+        call("create", path, std::fs::create_dir_all(path))
+    }
+
+    async fn list(&self, dir: &Path) -> Result<Vec<String>> {
+        let text = |path: &Path| Some(path.file_name()?.to_str()?.to_owned());
+        let mut names = Vec::new();
+        for entry in call("list", dir, std::fs::read_dir(dir))? {
+            let path = call("list", dir, entry)?.path();
+            names.extend(path.is_file().then(|| text(&path)).flatten());
+        }
+        names.sort_unstable();
+        Ok(names)
+    }
+
+    async fn sync_dir(&self, _: &Path) -> Result<()> {
+        Ok(())
+    }
+
+    /// Enough: what is written here is short, and an error if it does not fit.
+    async fn space(&self, _: &Path) -> Result<Space> {
+        Ok(Space { free: 1 << 50, total: 1 << 50 })
+    }
+
+    async fn lock(&self, _: &Path) -> Result<()> {
+        Ok(())
+    }
+}
+
+impl LocalFile {
+    fn size(&self) -> Result<u64> {
+        call("length of", &self.path, self.file.metadata()).map(|metadata| metadata.len())
+    }
+}
+
+impl File for LocalFile {
+    fn alignment(&self) -> usize {
+        ALIGNMENT
+    }
+
+    fn read_at(
+        &self,
+        offset: u64,
+        len: usize,
+    ) -> impl Future<Output = Result<AlignedBuf>> + 'static {
+        let file = self.clone();
+        async move {
+            let available = usize::try_from(file.size()?.saturating_sub(offset));
+            let mut buf = AlignedBuf::zeroed(available.unwrap_or(usize::MAX).min(len));
+            call("read", &file.path, file.file.read_exact_at(&mut buf, offset))?;
+            Ok(buf)
+        }
+    }
+
+    fn write_at(
+        &self,
+        offset: u64,
+        buf: AlignedBuf,
+        _: WriteMode,
+    ) -> impl Future<Output = (AlignedBuf, Result<()>)> + 'static {
+        let written = call("write", &self.path, self.file.write_all_at(&buf, offset));
+        std::future::ready((buf, written))
+    }
+
+    fn sync(&self) -> impl Future<Output = Result<()>> + 'static {
+        std::future::ready(Ok(()))
+    }
+
+    fn len(&self) -> impl Future<Output = Result<u64>> + 'static {
+        std::future::ready(self.size())
+    }
+
+    fn set_len(&self, len: u64) -> impl Future<Output = Result<()>> + 'static {
+        std::future::ready(call("resize", &self.path, self.file.set_len(len)))
+    }
+
+    fn allocate(&self, len: u64) -> impl Future<Output = Result<()>> + 'static {
+        self.set_len(len)
+    }
+
+    /// Parts that are no longer needed stay.
+    fn punch(&self, _: u64, _: u64) -> impl Future<Output = Result<()>> + 'static {
+        std::future::ready(Ok(()))
+    }
+}
+
+/// The clocks of this host, and tasks of the thread that restores.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct HostRuntime;
+
+#[expect(clippy::disallowed_methods, reason = "this is the driver of a tool")]
+impl Runtime for HostRuntime {
+    fn now(&self) -> Instant {
+        Instant(self.host_clocks().steady_us * 1000)
+    }
+
+    fn wall(&self) -> WallMicros {
+        self.host_clocks().wall
+    }
+
+    fn host_clocks(&self) -> HostClocks {
+        let micros = |since: Duration| u64::try_from(since.as_micros()).unwrap_or(u64::MAX);
+        let unix = std::time::SystemTime::now().duration_since(std::time::SystemTime::UNIX_EPOCH);
+        let wall = WallMicros(micros(unix.unwrap_or_default()).saturating_sub(EPOCH_UNIX_MICROS));
+        HostClocks { steady_us: micros(STARTED.elapsed()), wall }
+    }
+
+    fn node_clock(&self) -> Option<&NodeClock> {
+        None
+    }
+
+    fn sleep_until(&self, deadline: Instant) -> impl Future<Output = ()> + 'static {
+        tokio::time::sleep(Duration::from_nanos(deadline.0.saturating_sub(self.now().0)))
+    }
+
+    fn yield_now(&self) -> impl Future<Output = ()> + 'static {
+        tokio::task::yield_now()
+    }
+
+    fn spawn(&self, _: Class, task: impl Future<Output = ()> + 'static) {
+        drop(tokio::task::spawn_local(task));
+    }
+
+    fn seed(&self) -> u64 {
+        1
+    }
+}
+
+#[expect(clippy::disallowed_methods, reason = "this is the driver of a tool")]
+static STARTED: std::sync::LazyLock<std::time::Instant> =
+    std::sync::LazyLock::new(std::time::Instant::now);

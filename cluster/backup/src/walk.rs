@@ -1,0 +1,184 @@
+//! A pass over all live keys of a restore's sources. One thread for each stripe merges the records and
+//! collects them into batches, which the caller's thread consumes concurrently.
+//!
+//! Invariant: the number and the size of the batches are bounded, so a slow cluster slows down the
+//! reading. The threads end when the pass is dropped.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use annulus_engine::model::{NamespaceId, RecordRef, Value, WallMicros};
+use annulus_net::wire::OperationFlags;
+use annulus_node::metadata::namespaces::Mode;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use indicatif::ProgressBar;
+use tokio::sync::mpsc;
+
+use super::destination::{Destination, Destinations, Item, MARKER_KEY};
+use super::merger::Merger;
+use super::reader::{STRIPES, Sources, groups_of};
+use super::{BackupError, Result};
+
+/// Keys and bytes of a batch.
+const BATCH_COUNT: usize = 500;
+const BATCH_BYTES: usize = 512 << 10;
+/// Bytes of the unfinished batches of one thread, for all namespaces together.
+const UNFINISHED_BYTES_MAX: usize = 8 * BATCH_BYTES;
+/// Batches that wait for their replies: for each shard of the cluster, and the bounds of the total.
+const BATCHES_PER_SHARD: usize = 4;
+const BATCHES_MIN: usize = 16;
+const BATCHES_MAX: usize = 128;
+
+/// See the module.
+pub(super) struct Walk<'a> {
+    sources: &'a Arc<Sources>,
+    now: WallMicros,
+    batches_max: usize,
+    bar: &'a ProgressBar,
+}
+
+type Batch = (NamespaceId, Vec<Item>);
+
+impl<'a> Walk<'a> {
+    /// Skips values that have expired at `now`. `shard_count` is that of the whole cluster that is filled.
+    pub(super) fn new(
+        sources: &'a Arc<Sources>,
+        now: WallMicros,
+        shard_count: u32,
+        bar: &'a ProgressBar,
+    ) -> Walk<'a> {
+        let batches_max =
+            (shard_count as usize * BATCHES_PER_SHARD).clamp(BATCHES_MIN, BATCHES_MAX);
+        Walk { sources, now, batches_max, bar }
+    }
+
+    /// Passes the keys of the destinations' namespaces to `consume`, in batches. Returns the IDs of the
+    /// namespaces that contain the marker of a restore.
+    pub(super) async fn all(
+        &self,
+        destinations: &Destinations,
+        consume: impl AsyncFn(NamespaceId, &Destination, Vec<Item>) -> Result<()>,
+    ) -> Result<BTreeSet<u32>> {
+        let (sender, mut receiver) = mpsc::channel(STRIPES);
+        let threads = (0..STRIPES).map(|stripe| {
+            let namespaces = destinations.iter().map(|(id, it)| (*id, Unfinished::new(it.mode)));
+            let collector = Collector {
+                namespaces: namespaces.collect(),
+                bytes: 0,
+                marked: BTreeSet::new(),
+                now: self.now,
+                sender: sender.clone(),
+            };
+            let sources = Arc::clone(self.sources);
+            tokio::task::spawn_blocking(move || collector.run(&sources, stripe))
+        });
+        let threads: Vec<_> = threads.collect();
+        drop(sender);
+        let (reader, consume) = (&self.sources.reader, &consume);
+        let fetched_before = reader.fetched_bytes();
+        self.bar.reset();
+        self.bar.set_length(self.sources.table_bytes());
+        let batches = stream::poll_fn(move |context| receiver.poll_recv(context));
+        let consumed = batches.map(|batch| async move {
+            let (id, items) = batch?;
+            self.bar.set_position(reader.fetched_bytes() - fetched_before);
+            consume(id, &destinations[&id], items).await
+        });
+        consumed.buffer_unordered(self.batches_max).try_collect::<()>().await?;
+        let mut marked = BTreeSet::new();
+        for thread in threads {
+            marked.extend(thread.await.map_err(|error| BackupError::Failed(error.to_string()))?);
+        }
+        let (requests, bytes) = (reader.request_count(), reader.fetched_bytes());
+        tracing::debug!(requests, bytes, "read the tables of the backup");
+        Ok(marked)
+    }
+}
+
+/// The batch that a thread is collecting for a namespace.
+struct Unfinished {
+    mode: Mode,
+    items: Vec<Item>,
+    bytes: usize,
+}
+
+impl Unfinished {
+    fn new(mode: Mode) -> Unfinished {
+        Unfinished { mode, items: Vec::new(), bytes: 0 }
+    }
+}
+
+/// The state of one thread.
+struct Collector {
+    namespaces: BTreeMap<NamespaceId, Unfinished>,
+    /// Of all unfinished batches.
+    bytes: usize,
+    marked: BTreeSet<u32>,
+    now: WallMicros,
+    sender: mpsc::Sender<Result<Batch>>,
+}
+
+impl Collector {
+    /// Returns the marked namespaces. An error is sent in place of a batch.
+    fn run(mut self, sources: &Sources, stripe: usize) -> BTreeSet<u32> {
+        if let Err(error) = self.read(sources, stripe) {
+            // The pass may have ended already.
+            let _ = self.sender.blocking_send(Err(error));
+        }
+        self.marked
+    }
+
+    fn read(&mut self, sources: &Sources, stripe: usize) -> Result<()> {
+        let groups = groups_of(self.namespaces.keys().copied());
+        for segment in groups.into_iter().flat_map(|group| sources.segments(group, stripe)) {
+            let mut merger = Merger::new(sources, &segment);
+            while merger.next_key()? {
+                self.add(&merger)?;
+            }
+            tracing::trace!(open_tables = merger.open_tables_max, "merged a token range");
+        }
+        self.send_all()
+    }
+
+    fn add(&mut self, merger: &Merger<'_>) -> Result<()> {
+        let key = merger.key();
+        let Some(batch) = self.namespaces.get_mut(&key.namespace) else { return Ok(()) };
+        let values = merger.live_values(batch.mode, self.now)?;
+        if values.is_empty() {
+            return Ok(());
+        }
+        if key.key == MARKER_KEY {
+            self.marked.insert(key.namespace.0);
+            return Ok(());
+        }
+        let record = RecordRef { value: Value::EMPTY, ..key }.to_owned();
+        let item = Item {
+            flags: OperationFlags::of_record(&record),
+            key: record.key,
+            values: values.into_iter().map(|it| (it.value, it.expiry_ms)).collect(),
+        };
+        let bytes = item.size() + size_of::<Item>();
+        (batch.bytes, self.bytes) = (batch.bytes + bytes, self.bytes + bytes);
+        batch.items.push(item);
+        if batch.items.len() >= BATCH_COUNT || batch.bytes >= BATCH_BYTES {
+            self.bytes -= std::mem::take(&mut batch.bytes);
+            send(&self.sender, (key.namespace, std::mem::take(&mut batch.items)))?;
+        }
+        if self.bytes >= UNFINISHED_BYTES_MAX { self.send_all() } else { Ok(()) }
+    }
+
+    fn send_all(&mut self) -> Result<()> {
+        for (id, batch) in self.namespaces.iter_mut().filter(|(_, it)| !it.items.is_empty()) {
+            self.bytes -= std::mem::take(&mut batch.bytes);
+            send(&self.sender, (*id, std::mem::take(&mut batch.items)))?;
+        }
+        assert_eq!(self.bytes, 0);
+        Ok(())
+    }
+}
+
+/// Waits until the batch is queued.
+fn send(sender: &mpsc::Sender<Result<Batch>>, batch: Batch) -> Result<()> {
+    let sent = sender.blocking_send(Ok(batch));
+    sent.map_err(|_| BackupError::Failed("the restore has ended".to_owned()))
+}

@@ -239,7 +239,7 @@ impl Memtable {
         Sorted { memtable: self, spot, last }
     }
 
-    #[inline]
+    #[inline(always)]
     fn entry(&self, token: Token, address: ArenaOffset) -> RecordRef<'_> {
         entry::decode(self.arena.tail(address), token, self.base, &self.values)
     }

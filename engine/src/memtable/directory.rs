@@ -51,6 +51,7 @@ impl Directory {
         &self.leaves
     }
 
+    #[inline]
     fn bucket(&self, token: u64) -> usize {
         usize::try_from(token >> (64 - self.bits)).expect("at most 16 bits")
     }
@@ -65,6 +66,7 @@ impl Directory {
     }
 
     /// The leaves that hold the token, several only if it fills them.
+    #[inline]
     fn leaves_of(&self, token: Token) -> Range<usize> {
         let last = self.leaf_of(token);
         if last == 0 || self.firsts[last - 1] != token.0 {

@@ -137,7 +137,7 @@ fn word(bytes: &[u8], index: usize) -> u64 {
 
 /// Decodes the record at the front of `bytes`: a header, then the key and the value or, if it is
 /// stored separately, its number in `values`.
-#[inline]
+#[inline(always)]
 pub(super) fn decode<'a>(
     bytes: &'a [u8],
     token: Token,
@@ -193,6 +193,7 @@ fn key_len(shape: u64) -> usize {
 }
 
 /// Decodes the words of the other layouts.
+#[inline(always)]
 fn decode_more(record: &mut RecordRef<'_>, value_len: &mut usize, bytes: &[u8], layout: u64) {
     if layout == WHOLE {
         *value_len = small(cut(word(bytes, 1), 0, 32)) as usize;

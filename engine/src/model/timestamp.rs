@@ -110,6 +110,7 @@ impl HybridClock {
     }
 
     /// The next reading, above every earlier reading and observation.
+    #[inline]
     pub fn tick(&mut self, now: WallMicros) -> Timestamp {
         let physical = Timestamp::new(now, 0);
         // Adding one carries from the counter into the microseconds by itself.

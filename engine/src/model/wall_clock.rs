@@ -91,6 +91,7 @@ impl NodeClock {
     }
 
     /// Whether timestamps may follow this clock.
+    #[inline]
     #[must_use]
     pub fn is_known(&self) -> bool {
         self.is_known.load(Ordering::Acquire)

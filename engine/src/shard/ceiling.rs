@@ -21,7 +21,7 @@ impl<D: Disk, R: Runtime> ShardState<D, R> {
     ///
     /// # Errors
     /// Errors of the log. State: unchanged.
-    #[inline]
+    #[inline(always)]
     pub(super) fn reserve(
         &self,
         versions: &mut Versions,

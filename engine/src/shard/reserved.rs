@@ -38,6 +38,7 @@ pub(crate) struct Reserved {
 
 impl Reserved {
     /// The smallest timestamp of an undecided version.
+    #[inline]
     pub(super) fn oldest(&mut self, visible: Lsn) -> Option<Timestamp> {
         while let Some(first) = self.versions.first_entry()
             && matches!(first.get(), ReservationState::Ends(lsn) if *lsn <= visible)

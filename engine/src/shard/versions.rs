@@ -158,6 +158,7 @@ impl Versions {
 
     /// The control record that must precede a write with this timestamp and sequence, if any; once
     /// the log has accepted it, call [`Versions::reserved`].
+    #[inline]
     pub(crate) fn ceiling_to_reserve(
         &self,
         stamp: Timestamp,
@@ -198,6 +199,7 @@ impl Versions {
     }
 
     /// Updates the durable ceilings: the log is durable up to this record.
+    #[inline]
     pub(crate) fn settle(&mut self, durable: Lsn) {
         while let Some((at, stamp, sequence)) = self.reserved.front()
             && *at <= durable

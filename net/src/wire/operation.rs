@@ -371,8 +371,9 @@ struct Raw<'a> {
     value: Value<'a>,
 }
 
+// Always inlined, so that the fields stay in registers. Copying a `Raw` from call to call stalls on store forwarding.
 impl<'a> Raw<'a> {
-    #[inline]
+    #[inline(always)]
     fn decode(reader: &mut Reader<'a>, limits: &DecodeContext) -> Result<Raw<'a>, Refusal> {
         let (mut raw, value_size) = Raw::decode_head(reader, limits)?;
         raw.value = Value::Whole(reader.bytes(value_size)?);
@@ -380,7 +381,7 @@ impl<'a> Raw<'a> {
     }
 
     /// Everything but the value, and the value's size.
-    #[inline]
+    #[inline(always)]
     fn decode_head(
         reader: &mut Reader<'a>,
         limits: &DecodeContext,
@@ -445,6 +446,7 @@ impl<'a> Raw<'a> {
         Ok((raw, value_size as usize))
     }
 
+    #[inline(always)]
     fn optional_fields(&mut self, reader: &mut Reader<'a>) -> Result<(), Refusal> {
         let flags = self.flags;
         if flags.has(OperationFlags::IF_ABSENT.with(OperationFlags::IF_VERSION)) {
@@ -480,7 +482,7 @@ impl<'a> Raw<'a> {
         Ok(())
     }
 
-    #[inline]
+    #[inline(always)]
     fn operation(self, decode: &DecodeContext) -> Result<Operation<'a>, Refusal> {
         let token = if self.flags.has(OperationFlags::HASHED) {
             let token = Token::of_hashed(self.namespace, self.key);

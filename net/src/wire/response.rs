@@ -174,6 +174,7 @@ impl From<Refusal> for Failure<'static> {
 // ---- bodies, shared by single replies and batches -------------------------------------------
 
 /// Bytes that [`encode_read`] appends.
+#[inline]
 #[must_use]
 pub fn read_size(info: &ReadInfo<'_>, values: &[ValueRef<'_>]) -> usize {
     READ_HEADER_SIZE

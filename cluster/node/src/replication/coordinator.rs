@@ -90,6 +90,7 @@ fn requirement_of(defaults: &Defaults, request: &Request<'_>) -> Result<Requirem
 }
 
 /// Whether the request needs more than the immediate reply of a single replica.
+#[inline]
 fn needs_others(request: &Request<'_>) -> bool {
     let levels = match request {
         Request::Get(get) if get.max_staleness_ms > 0 => return true,

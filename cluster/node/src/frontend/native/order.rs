@@ -115,6 +115,7 @@ impl KeyOrder {
         self.next_free()
     }
 
+    #[inline]
     fn next_free(&self) -> u32 {
         match self.first_free {
             0 => u32::try_from(self.queues.len()).expect("requests in flight are bounded") + 1,

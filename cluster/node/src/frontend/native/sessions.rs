@@ -60,6 +60,7 @@ impl<S> Default for Sessions<S> {
     }
 }
 
+#[inline]
 fn slot_of(key: ConnectionKey) -> usize {
     usize::try_from(key.0 & 0xffff_ffff).expect("a 64-bit host")
 }

@@ -4,7 +4,9 @@ use std::borrow::Cow;
 use std::path::Path;
 use std::time::Duration;
 
-use annulus_net::client::{Access, ClientOptions, Context, Login, ReadOptions, Tls, WriteOptions};
+use annulus_net::client::{
+    Access, Client, ClientOptions, Context, Error, Login, ReadOptions, Tls, WriteOptions,
+};
 use annulus_net::login::LOGIN_SCHEME;
 use annulus_net::wire::fields::{Condition, Level, OperationFlags, Ttl};
 use pyo3::exceptions::{PyOSError, PyRuntimeWarning, PyTypeError, PyValueError};
@@ -78,6 +80,11 @@ fn seconds(name: &str, object: &Bound<'_, PyAny>) -> PyResult<Duration> {
     }
     Duration::try_from_secs_f64(seconds)
         .map_err(|_| PyValueError::new_err(format!("invalid {name} {seconds}: expected a non-negative duration")))
+}
+
+fn count(name: &str, object: &Bound<'_, PyAny>) -> PyResult<usize> {
+    let invalid = format!("invalid {name} {object}: expected a non-negative integer");
+    object.extract().map_err(|_| PyValueError::new_err(invalid))
 }
 
 fn level(name: &str, object: &Bound<'_, PyAny>) -> PyResult<Level> {
@@ -211,6 +218,7 @@ fn ttl(time: Duration) -> PyResult<Ttl> {
 pub(crate) struct Setup {
     pub(crate) options: ClientOptions,
     pub(crate) access: Access,
+    pub(crate) connections_max: Option<usize>,
 }
 
 impl Setup {
@@ -218,7 +226,11 @@ impl Setup {
         address: Option<&Bound<'_, PyAny>>,
         options: Option<&Bound<'_, PyDict>>,
     ) -> PyResult<Setup> {
-        let mut setup = Setup { options: ClientOptions::default(), access: Access::default() };
+        let mut setup = Setup {
+            options: ClientOptions::default(),
+            access: Access::default(),
+            connections_max: None,
+        };
         setup.options.name = "annulus-python".to_owned();
         let (mut tls_ca, mut tls_cert, mut tls_key) = (None, None, None);
         each(options, &mut |name, value| {
@@ -226,14 +238,15 @@ impl Setup {
             match name {
                 "timeout" => setup.options.timeout = seconds(name, value)?,
                 "connect_timeout" => setup.options.connect_timeout = seconds(name, value)?,
+                "connections_max" => setup.connections_max = Some(count(name, value)?),
                 "data_centre" => setup.options.data_centre = text()?,
                 "name" => setup.options.name = text()?,
                 "tls_ca" => tls_ca = Some(text()?),
                 "tls_cert" => tls_cert = Some(text()?),
                 "tls_key" => tls_key = Some(text()?),
                 _ => {
-                    let known =
-                        "timeout, connect_timeout, data_centre, name, tls_ca, tls_cert and tls_key";
+                    let known = "timeout, connect_timeout, connections_max, data_centre, name, \
+                                 tls_ca, tls_cert and tls_key";
                     return Err(unknown(name, known));
                 }
             }
@@ -280,5 +293,13 @@ impl Setup {
             _ => return Err(PyValueError::new_err("tls_cert and tls_key must be given together")),
         }
         Ok(setup)
+    }
+
+    pub(crate) async fn connect(self) -> Result<Client, Error> {
+        let client = Client::connect_with(self.options, self.access).await?;
+        if let Some(count) = self.connections_max {
+            client.set_connections_max(count);
+        }
+        Ok(client)
     }
 }

@@ -46,7 +46,8 @@ impl AsyncClient {
 impl AsyncClient {
     #[new]
     #[pyo3(signature = (address=None, **options), text_signature = "(address=None, *, timeout=1, \
-        connect_timeout=1, tls_ca=None, tls_cert=None, tls_key=None, data_centre='', name='annulus-python')")]
+        connect_timeout=1, tls_ca=None, tls_cert=None, tls_key=None, data_centre='', name='annulus-python', \
+        connections_max=256)")]
     fn new(
         address: Option<&Bound<'_, PyAny>>,
         options: Option<&Bound<'_, PyDict>>,
@@ -60,8 +61,7 @@ impl AsyncClient {
         if let Ok(open) = this.get().open() {
             return open.runner.done(py, Ok(this.into_any().unbind()));
         }
-        let Setup { options, access } = this.get().setup.clone();
-        let connecting = client::Client::connect_with(options, access);
+        let connecting = this.get().setup.clone().connect();
         // Owned by the task, so that a failed attempt leaves nothing registered with the loop.
         let runner = Arc::new(Runner::default());
         let (kept, this) = (Arc::clone(&runner), this.unbind());

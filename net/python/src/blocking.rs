@@ -20,7 +20,7 @@ use crate::wait::wait;
 /// default is the variable ANNULUS_LOGIN, or else a node on this host. `timeout` limits each call
 /// including its retries, and `connect_timeout` each attempt to connect; both are in seconds. `tls_ca`,
 /// `tls_cert` and `tls_key` are paths of PEM files. The client prefers the nodes of `data_centre`, and
-/// appears as `name` in their logs.
+/// appears as `name` in their logs. It keeps at most `connections_max` connections open.
 ///
 /// Ctrl-C interrupts any call. An interrupted write may still be applied.
 #[pyclass(frozen, module = "annulus")]
@@ -32,14 +32,14 @@ pub(crate) struct Client {
 impl Client {
     #[new]
     #[pyo3(signature = (address=None, **options), text_signature = "(address=None, *, timeout=1, \
-        connect_timeout=1, tls_ca=None, tls_cert=None, tls_key=None, data_centre='', name='annulus-python')")]
+        connect_timeout=1, tls_ca=None, tls_cert=None, tls_key=None, data_centre='', name='annulus-python', \
+        connections_max=256)")]
     fn new(
         py: Python<'_>,
         address: Option<&Bound<'_, PyAny>>,
         options: Option<&Bound<'_, PyDict>>,
     ) -> PyResult<Client> {
-        let Setup { options, access } = Setup::new(address, options)?;
-        let client = wait(py, client::Client::connect_with(options, access))?;
+        let client = wait(py, Setup::new(address, options)?.connect())?;
         Ok(Client { client: client.with_inline_writes() })
     }
 

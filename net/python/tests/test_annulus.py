@@ -358,6 +358,12 @@ class Blocking(unittest.TestCase):
         with self.assertRaisesRegex(annulus.Unreachable, "closed"):
             next(items)
 
+    def test_connections_max_is_validated(self) -> None:
+        with annulus.Client(ADDRESS, timeout=PATIENCE, connect_timeout=PATIENCE, connections_max=4) as db:
+            self.assertIsNone(db.namespace().get("absent"))
+        with self.assertRaisesRegex(ValueError, "invalid connections_max -1"):
+            annulus.Client(ADDRESS, connections_max=-1)
+
     def test_daemon_threads_in_calls_do_not_abort_the_exit(self) -> None:
         program = f"""
 import atexit, threading, time

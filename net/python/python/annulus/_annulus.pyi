@@ -313,6 +313,7 @@ class Client:
     the variable ANNULUS_LOGIN, or else a node on this host. `timeout` limits each call including its retries,
     and `connect_timeout` each attempt to connect; both are in seconds. `tls_ca`, `tls_cert` and `tls_key` are
     paths of PEM files. The client prefers the nodes of `data_centre`, and appears as `name` in their logs.
+    It keeps at most `connections_max` connections open.
 
     Ctrl-C interrupts any call. An interrupted write may still be applied.
     """
@@ -328,6 +329,7 @@ class Client:
         tls_key: Optional[_Path] = None,
         data_centre: str = "",
         name: str = "annulus-python",
+        connections_max: int = 256,
     ) -> Client: ...
     def namespace(self, name: str = "default") -> Namespace:
         """Returns the namespace with this name. Raises `Refused` if there is none."""
@@ -504,6 +506,7 @@ class AsyncClient:
         tls_key: Optional[_Path] = None,
         data_centre: str = "",
         name: str = "annulus-python",
+        connections_max: int = 256,
     ) -> AsyncClient: ...
     def connect(self) -> Call[AsyncClient]:
         """Connects unless the client is connected, and returns the client. `async with` calls this."""

@@ -19,6 +19,7 @@ mod backup_readers;
 mod backups;
 mod certificates;
 mod claim;
+mod cpu_time;
 mod directory;
 mod error;
 mod health;
@@ -174,6 +175,7 @@ fn serve_until_stopped(config: Config, source: Source) -> Result<(), ServeError>
     let node = Arc::new(node);
     let space = Arc::new(SharedSpace::default());
     let redis_totals = Arc::default();
+    let redis_scripts = Arc::new(annulus_node::RedisScripts::with_clock(cpu_time::of_thread));
     let first = ShardStart {
         index: 0,
         node: Arc::clone(&node),
@@ -182,6 +184,7 @@ fn serve_until_stopped(config: Config, source: Source) -> Result<(), ServeError>
         peer_listener: Some(first_peer_listener),
         redis_listeners,
         redis_totals: Arc::clone(&redis_totals),
+        redis_scripts: Arc::clone(&redis_scripts),
     };
     let pinning = Pinning::new(&config, node.settings.is_cores_set(), &Host::probe());
     let first_core = pinning.core(0, config.shard_count(None));
@@ -224,6 +227,7 @@ fn serve_until_stopped(config: Config, source: Source) -> Result<(), ServeError>
                 false => None,
             },
             redis_totals: Arc::clone(&redis_totals),
+            redis_scripts: Arc::clone(&redis_scripts),
             redis_listeners: redis
                 .iter()
                 .map(|(address, listener_kind)| Ok((listen(*address)?, *listener_kind)))

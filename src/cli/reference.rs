@@ -9,6 +9,7 @@ use annulus_cluster::NodeId;
 use annulus_cluster::membership::{self, MemberView};
 use annulus_net::redis::table::{self as redis, COMMANDS};
 use annulus_net::wire::{Class, Status};
+use annulus_node::EXTENDED_COMMANDS;
 use annulus_node::metrics::{BackupMetrics, NodeSnapshot, ReplicationLag, ShardSnapshot};
 use clap::{Arg, Args as _, Command, CommandFactory as _};
 
@@ -305,16 +306,26 @@ fn redis_commands() -> String {
          `PUBLISH` delivers nothing. `MSETNX` accepts only one key.\n\nThe number of arguments \
          does not include the command name.\n",
     );
+    // Each command with its class; commands for scripts have none.
+    let mut commands: Vec<_> =
+        COMMANDS.iter().map(|it| (it.name, it.arity, Some(it.class))).collect();
+    commands.extend(
+        EXTENDED_COMMANDS
+            .iter()
+            .map(|it| (it.name, it.arity, (!it.is_for_scripts()).then_some(redis::Class::Key))),
+    );
+    commands.sort_by_key(|(name, ..)| *name);
     for (class, heading) in [
-        (redis::Class::Read, "Read one key"),
-        (redis::Class::Key, "Change one key"),
-        (redis::Class::Keys, "Several keys"),
-        (redis::Class::Database, "Database"),
-        (redis::Class::Connection, "Connection and server"),
+        (Some(redis::Class::Read), "Read one key"),
+        (Some(redis::Class::Key), "Change one key"),
+        (Some(redis::Class::Keys), "Several keys"),
+        (None, "Scripts"),
+        (Some(redis::Class::Database), "Database"),
+        (Some(redis::Class::Connection), "Connection and server"),
     ] {
-        let rows = COMMANDS.iter().filter(|command| command.class == class).map(|command| {
-            let more = if command.arity < 0 { " or more" } else { "" };
-            [code(command.name.to_uppercase()), format!("{}{more}", command.arity.abs() - 1)]
+        let rows = commands.iter().filter(|(.., own)| *own == class).map(|(name, arity, _)| {
+            let more = if *arity < 0 { " or more" } else { "" };
+            [code(name.to_uppercase()), format!("{}{more}", arity.abs() - 1)]
         });
         text.push_str(&format!("\n## {heading}\n{}", table(["Command", "Arguments"], rows)));
     }

@@ -249,6 +249,10 @@ options! {
     /// Mode of a Redis database that this node creates on first use. Existing databases keep their
     /// mode [default: auto]
     redis_mode: RedisMode, "ANNULUS_REDIS_MODE", "MODE";
+    /// Run the Lua scripts of Redis clients. With `false`, this node refuses EVAL, its variants and
+    /// SCRIPT [default: true]
+    redis_scripts: bool, "ANNULUS_REDIS_SCRIPTS", "BOOL",
+        [num_args = 0..=1, default_missing_value = "true", require_equals = true];
     /// HTTP address for /metrics, /health, /ready and /stats, or `off` [default: 127.0.0.1:7303]
     admin_listen: String, "ANNULUS_ADMIN_LISTEN", "H:P";
     /// Additional host names that HTTP requests to `admin-listen` may use. The listen address, the

@@ -69,6 +69,11 @@ impl Settings {
         }
     }
 
+    /// Whether this node runs Redis scripts. The released [`Config`] has no field for this option.
+    pub(super) fn redis_scripts(&self) -> bool {
+        self.now.read().unwrap_or_else(PoisonError::into_inner).0.redis_scripts != Some(false)
+    }
+
     /// Whether the option `cores` was given. [`Config`] contains the cores, but not where they came from.
     pub(super) fn is_cores_set(&self) -> bool {
         self.now.read().unwrap_or_else(PoisonError::into_inner).0.cores.is_some()

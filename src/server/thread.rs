@@ -24,7 +24,9 @@ use annulus_net::server_connection::{self, ConnectionOptions, ServerInfo};
 use annulus_net::wire::Status;
 use annulus_net::wire::hello::{self, Limits, Welcome};
 use annulus_node::metadata::namespaces::Schema;
-use annulus_node::{RedisTotals, ReplicationOptions, ShardMap, ShardServer, ShardServerOptions};
+use annulus_node::{
+    RedisScripts, RedisTotals, ReplicationOptions, ShardMap, ShardServer, ShardServerOptions,
+};
 
 use crate::server::MainEvent;
 use crate::server::claim::{self, random_numbers};
@@ -52,6 +54,7 @@ pub(crate) struct ShardStart {
     /// For clients of Redis.
     pub(crate) redis_listeners: Vec<(std::net::TcpListener, ListenerKind)>,
     pub(crate) redis_totals: Arc<RedisTotals>,
+    pub(crate) redis_scripts: Arc<RedisScripts>,
 }
 
 /// Uses the node's present certificates for new connections.
@@ -81,8 +84,16 @@ pub(crate) async fn run(
     runtime: ShardRuntime,
     sender: &mpsc::Sender<MainEvent>,
 ) -> Result<(), NodeError> {
-    let ShardStart { index, node, space, listener, peer_listener, redis_listeners, redis_totals } =
-        start;
+    let ShardStart {
+        index,
+        node,
+        space,
+        listener,
+        peer_listener,
+        redis_listeners,
+        redis_totals,
+        redis_scripts,
+    } = start;
     let disk = RingDisk::new(&ring);
 
     // Held until the thread ends: no other process may use the directory.
@@ -186,6 +197,10 @@ pub(crate) async fn run(
     server.set_redis_mode(node.settings.redis_mode());
     if has_redis_port {
         server.share_redis_totals(redis_totals);
+    }
+    // Also without a Redis port: other nodes forward scripts to the replicas of their key.
+    if node.settings.redis_scripts() {
+        server.serve_redis_scripts(redis_scripts);
     }
     if let Some(port) = cluster_port {
         server.serve_redis_cluster(port, &node.client_address());

@@ -322,9 +322,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         if !self.draining {
             sizes::turn(cx);
         }
-        worked
-            || !self.connections.unblocked.is_empty()
-            || !self.connections.redis.unblocked.is_empty()
+        worked || !self.connections.unblocked.is_empty() || self.connections.redis.has_work()
     }
 
     /// Polls the tasks that were woken.
@@ -386,7 +384,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         let redis = self.connections.redis.next_timeout(self.cx.now);
         let others = sizes.into_iter().chain(self.cx.network.truncations.next_timeout());
         let replication = others.chain(redis).chain([self.replication.next_timeout()]).min();
-        if !self.connections.unblocked.is_empty() || !self.connections.redis.unblocked.is_empty() {
+        if !self.connections.unblocked.is_empty() || self.connections.redis.has_work() {
             return Some(self.cx.now);
         }
         let waits = !self.cx.writes.is_empty()

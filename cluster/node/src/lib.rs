@@ -32,8 +32,13 @@ pub use crate::context::links::{Lane, LinkDown, Links, NoLinks};
 pub use crate::context::mesh::{Message, MovesReport, Peers, ShardMap};
 pub use crate::event_loop::{Changes, ShardServer, ShardServerOptions};
 pub use crate::frontend::redis::info::RedisTotals;
+pub use crate::frontend::redis::script::CpuClock;
+pub use crate::frontend::redis::script::cache::RedisScripts;
 pub use crate::frontend::{Verdict, Wires};
 pub use crate::replication::ReplicationOptions;
 // For the program and for backups; not a stable interface.
 #[doc(hidden)]
 pub use crate::{frontend::audit::AUDIT, replication::with_client_record};
+// For the reference pages; not a stable interface.
+#[doc(hidden)]
+pub use crate::frontend::redis::extended::{EXTENDED_COMMANDS, ExtendedCommand};

@@ -231,7 +231,7 @@ const ABSENT: &[(&str, &[&str])] = &[
         &["xadd", "xread", "xrange", "xlen", "xgroup", "xreadgroup", "xack", "xdel", "xtrim"],
     ),
     ("subscriptions", &["psubscribe", "ssubscribe", "unsubscribe", "punsubscribe", "pubsub"]),
-    ("scripts", &["eval", "evalsha", "eval_ro", "evalsha_ro", "script", "fcall", "fcall_ro"]),
+    ("functions", &["fcall", "fcall_ro"]),
 ];
 
 /// Commands that the tool `annulus` or the address for operators has in another form.

@@ -13,6 +13,7 @@ use crate::frontend::Verdict;
 use crate::frontend::redis::RedisHandler;
 use crate::frontend::redis::database::databases;
 use crate::frontend::redis::info::{RedisTotals, Statistics};
+use crate::frontend::redis::script::cache::{RedisScripts, ShardScripts};
 use crate::frontend::redis::session::RedisSession;
 use crate::metadata::namespaces::Mode;
 
@@ -26,6 +27,11 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
     /// Adds this shard's figures to those that `INFO` shows from now on. All shards of a node get the same `totals`.
     pub fn share_redis_totals(&mut self, totals: Arc<RedisTotals>) {
         self.connections.redis.statistics = Statistics::new(totals, self.cx.now);
+    }
+
+    /// Lets Redis clients run scripts. All shards of a node get the same `scripts`, each on its own thread.
+    pub fn serve_redis_scripts(&mut self, scripts: Arc<RedisScripts>) {
+        self.connections.redis.scripts = Some(ShardScripts::new(scripts));
     }
 
     /// Tells clients of Redis clusters this port, given the address for other clients.

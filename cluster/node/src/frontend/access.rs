@@ -22,6 +22,7 @@ use annulus_net::wire::status::Status;
 
 use crate::commands::{AdminCommand, Command};
 use crate::frontend::audit::Audit;
+use crate::frontend::redis::extended::{ExtendedCommand, ExtendedVerb};
 use crate::metadata::namespaces::Schema;
 use crate::metadata::users::{self, OPERATOR, Rights, SecretHash, cluster_right, right};
 
@@ -177,6 +178,9 @@ pub(super) enum Action<'a> {
     InvalidCommand,
     /// A whole Redis command in this database.
     Redis(&'a table::Command, NamespaceId),
+    RedisExtended(&'a ExtendedCommand, NamespaceId),
+    /// It removes the scripts of all users.
+    RedisScriptFlush,
 }
 
 impl Action<'_> {
@@ -191,6 +195,8 @@ impl Action<'_> {
             Action::Command(command) => command.name(),
             Action::InvalidCommand => "admin",
             Action::Redis(command, _) => command.name,
+            Action::RedisExtended(command, _) => command.name,
+            Action::RedisScriptFlush => "script|flush",
         }
     }
 }
@@ -280,18 +286,22 @@ pub(super) fn check(
     let may_execute = |operation: &Operation<'_>| {
         on_namespace(operation.namespace(), operation_permission(operation))
     };
+    let satisfies = |rule, namespace| match rule {
+        RedisRule::Open | RedisRule::Login => Ok(()),
+        RedisRule::Database(wanted) => on_namespace(namespace, wanted),
+    };
     let checked = match action {
         Action::Operation(operation) => may_execute(operation),
         Action::Batch(batch) => batch.iter().try_for_each(|operation| may_execute(&operation)),
         Action::Scan(namespace) => on_namespace(namespace, right::READ),
         Action::Command(command) => check_command(schema, rights, command),
-        Action::InvalidCommand => {
+        Action::InvalidCommand | Action::RedisScriptFlush => {
             require(rights.include_on_cluster(cluster_right::ADMIN), Permission::Admin)
         }
-        Action::Redis(command, namespace) => match redis_rule(command.verb) {
-            RedisRule::Open | RedisRule::Login => Ok(()),
-            RedisRule::Database(wanted) => on_namespace(namespace, wanted),
-        },
+        Action::Redis(command, namespace) => satisfies(redis_rule(command.verb), namespace),
+        Action::RedisExtended(command, namespace) => {
+            satisfies(extended_rule(command.verb), namespace)
+        }
     };
     checked.map_err(Denial::NoPermission)
 }
@@ -492,6 +502,18 @@ pub(super) fn redis_rule(verb: Verb) -> RedisRule {
         | Verb::Setrange
         | Verb::Unlink => RedisRule::Database(right::WRITE),
         Verb::Flushall | Verb::Flushdb => RedisRule::Database(right::ADMIN),
+    }
+}
+
+pub(super) fn extended_rule(verb: ExtendedVerb) -> RedisRule {
+    match verb {
+        ExtendedVerb::Script => RedisRule::Login,
+        // The commands of a script are checked when it runs them.
+        ExtendedVerb::Eval
+        | ExtendedVerb::EvalRo
+        | ExtendedVerb::Evalsha
+        | ExtendedVerb::EvalshaRo => RedisRule::Database(right::READ),
+        ExtendedVerb::Delifeq => RedisRule::Database(right::WRITE),
     }
 }
 

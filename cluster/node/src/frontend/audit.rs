@@ -2,7 +2,8 @@
 //! file of its own: `audit-log`.
 //!
 //! Invariant: it has names and addresses, never keys, values or secrets. A shard writes at most [`LINES_MAX`] logins
-//! and refusals a second, and counts the others. Every change is written.
+//! and refusals a second, and counts the others. Refusals inside scripts have the same limit, separately. Every change
+//! is written.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;

@@ -96,8 +96,8 @@ impl Responder for Clients<'_> {
         deadline: Instant,
         body: &[u8],
     ) {
-        let queues = &mut self.connections.redis.queues;
-        if let Err((origin, failure)) = receive_from_node(cx, queues, origin, deadline, body) {
+        let redis = &mut self.connections.redis;
+        if let Err((origin, failure)) = receive_from_node(cx, redis, origin, deadline, body) {
             self.answer(cx, origin, &Answer::Failure(failure));
         }
     }

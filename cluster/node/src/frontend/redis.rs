@@ -10,23 +10,29 @@
 //! `step.rs` has the state of an operation and `operation.rs` its reads and writes. `connection.rs` has the commands
 //! that need no key, `transaction.rs` plans EXEC, `database.rs` has the commands on whole databases, `walk.rs` their
 //! pages, `cluster.rs` what clients of clusters ask, `info.rs` INFO, `output.rs` the memory for replies,
-//! `permissions.rs` who may run what, `error.rs` why a command is refused.
+//! `permissions.rs` who may run what, `error.rs` why a command is refused. `scripting.rs` begins the commands of
+//! `extended.rs`, and `script.rs` runs Lua scripts.
 //!
 //! Invariant: every command gets one reply, in its order. A command that may not begin yet stays in the session.
 
 pub(crate) mod change;
 pub(crate) mod cluster;
+mod compare;
 mod connection;
 pub(crate) mod database;
 mod error;
+pub(crate) mod extended;
 pub(crate) mod info;
 pub(crate) mod input;
+mod key_command;
 mod message;
 mod operation;
 pub(crate) mod output;
 mod permissions;
 pub(crate) mod queue;
 pub(crate) mod route;
+pub(crate) mod script;
+mod scripting;
 pub(crate) mod session;
 mod step;
 pub(crate) mod transaction;
@@ -70,6 +76,7 @@ use crate::frontend::redis::input::InputMemory;
 use crate::frontend::redis::operation::{condition_level, get};
 use crate::frontend::redis::permissions::{authorize, authorize_read};
 use crate::frontend::redis::queue::{ChangeQueues, QUEUES};
+use crate::frontend::redis::script::cache::ShardScripts;
 use crate::frontend::redis::session::{
     Access, OPERATIONS_MAX, RedisSession, Shape, WRITTEN_BYTES_MAX,
 };
@@ -92,6 +99,8 @@ pub(crate) struct RedisConnections {
     pub(crate) sessions: Sessions<RedisSession>,
     /// Connections with something to do.
     pub(crate) unblocked: Vec<ConnectionKey>,
+    /// Connections whose next script waits for the next loop iteration.
+    yielded: Vec<ConnectionKey>,
     /// Connections whose input is checked in each loop iteration, the longest waiting first.
     waiting: Vec<ConnectionKey>,
     /// Connections that have memory for long replies or wait for it, the longest waiting first.
@@ -108,6 +117,8 @@ pub(crate) struct RedisConnections {
     pub(crate) databases: [Option<NamespaceId>; DATABASES as usize],
     /// The configured mode of new databases.
     pub(crate) mode: Option<Mode>,
+    /// `None` if scripts are turned off.
+    pub(crate) scripts: Option<ShardScripts>,
     pub(crate) statistics: Statistics,
     pub(crate) next_id: u64,
     pub(crate) is_draining: bool,
@@ -123,6 +134,8 @@ impl RedisConnections {
         RedisConnections {
             sessions: Sessions::default(),
             unblocked: Vec::new(),
+            yielded: Vec::new(),
+            scripts: None,
             waiting: Vec::new(),
             reading: Vec::new(),
             memory: InputMemory::new(message_memory),
@@ -147,6 +160,22 @@ impl RedisConnections {
             .into_iter()
             .flatten()
             .min()
+    }
+
+    /// Whether a connection can continue in the next loop iteration.
+    #[inline]
+    pub(crate) fn has_work(&self) -> bool {
+        !self.unblocked.is_empty() || !self.yielded.is_empty()
+    }
+
+    /// Lets scripts run again. The connections that wait for that take turns at being the first.
+    #[inline]
+    fn resume_scripts(&mut self) {
+        script::begin_iteration();
+        if !self.yielded.is_empty() {
+            self.yielded.rotate_left(1);
+            self.unblocked.append(&mut self.yielded);
+        }
     }
 
     /// Whether a connection that has just received bytes must stop receiving. It is resumed later.
@@ -401,6 +430,9 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         out: &mut Vec<u8>,
     ) -> Begun {
         let Some(command) = table::find(arguments.get(0)) else {
+            if let Some(command) = extended::find(arguments.get(0)) {
+                return scripting::begin(self, connection, session, command, arguments, out);
+            }
             let is_browser = [&b"POST"[..], b"Host:"].contains(&arguments.get(0));
             // A web page must not write through a browser on this host.
             session.is_closing |= is_browser;
@@ -824,6 +856,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
     pub(crate) fn resume(&mut self, wires: &mut dyn Wires) -> bool {
         self.pass_on_reply_memory(wires);
         let mut worked = self.check_inputs(wires);
+        self.connections.redis.resume_scripts();
         for connection in std::mem::take(&mut self.connections.redis.unblocked) {
             // The connection may have been closed since it was listed.
             let Some(mut session) = self.connections.redis.sessions.take(connection) else {
@@ -841,6 +874,8 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             self.connections.redis.sessions.insert(connection, session);
         }
         let mut finished = Vec::new();
+        // Queues have a budget of their own, so that connections cannot starve them.
+        script::begin_iteration();
         worked |= queue::run(&mut self.requests(), &mut finished);
         let mut clients = Clients { connections: &mut *self.connections, wires };
         for change in finished {

@@ -10,7 +10,7 @@
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{NamespaceId, Timestamp};
 use annulus_engine::runtime::Runtime;
-use annulus_net::redis::change::{Call, Entry, apply};
+use annulus_net::redis::change::{Call, Entry};
 use annulus_net::redis::expiry::to_unix_ms;
 use annulus_net::redis::reply::Reply;
 use annulus_net::redis::request::{Arguments, OwnedArguments};
@@ -20,6 +20,7 @@ use annulus_net::wire::fields::Version;
 use annulus_net::wire::response::{ReadInfo, ValueRef};
 
 use crate::context::Context;
+use crate::frontend::redis::key_command::KeyCommand;
 
 /// Most bytes of one reply, which is held in memory as a whole.
 pub(super) const REPLY_BYTES_MAX: usize = 32 << 20;
@@ -73,7 +74,7 @@ pub(super) enum Framing {
 pub(crate) struct Change {
     pub(super) namespace: NamespaceId,
     pub(super) key: Vec<u8>,
-    pub(super) commands: Vec<(Verb, OwnedArguments)>,
+    pub(super) commands: Vec<(KeyCommand, OwnedArguments)>,
     pub(super) framing: Framing,
     pub(super) is_resp3: bool,
     /// Whether it is a [`BlindSet`].
@@ -96,8 +97,12 @@ impl Change {
         }
     }
 
-    pub(super) fn with(mut self, verb: Verb, arguments: OwnedArguments) -> Change {
-        self.commands.push((verb, arguments));
+    pub(super) fn with(
+        mut self,
+        command: impl Into<KeyCommand>,
+        arguments: OwnedArguments,
+    ) -> Change {
+        self.commands.push((command.into(), arguments));
         self
     }
 
@@ -113,7 +118,11 @@ impl Change {
     }
 
     pub(super) fn writes(&self) -> bool {
-        self.commands.iter().any(|(verb, _)| COMMANDS[*verb as usize].writes())
+        self.commands.iter().any(|(command, _)| command.writes())
+    }
+
+    pub(super) fn has_script(&self) -> bool {
+        self.commands.iter().any(|(command, _)| matches!(command, KeyCommand::Script(_)))
     }
 
     /// Bytes of its key and arguments.
@@ -123,8 +132,9 @@ impl Change {
 
     /// Whether it needs the value, and not only whether there is one and when it expires.
     pub(super) fn needs_value(&self) -> bool {
-        self.commands.iter().any(|(verb, _)| {
-            !matches!(
+        !self.commands.iter().all(|(command, _)| {
+            let Some(verb) = command.verb() else { return false };
+            matches!(
                 verb,
                 Verb::Del
                     | Verb::Unlink
@@ -141,7 +151,8 @@ impl Change {
     /// Whether the next change of the same connection can be made a part of this one.
     pub(super) fn can_combine(&self, next: &Change) -> bool {
         let is_simple = |it: &Change| {
-            it.framing == Framing::Plain && it.commands.iter().all(|it| has_short_reply(it.0))
+            it.framing == Framing::Plain
+                && it.commands.iter().all(|it| it.0.verb().is_some_and(has_short_reply))
         };
         (self.namespace, &self.key) == (next.namespace, &next.key)
             && self.commands.len() < COMBINED_MAX
@@ -170,19 +181,19 @@ impl Change {
             reply.array(self.commands.len());
         }
         let ReplyContext { now_ms, random, size_max } = moment;
-        for (verb, arguments) in &self.commands {
+        for (command, arguments) in &self.commands {
             let arguments = arguments.as_ref();
             if self.framing == Framing::Sized {
                 reply.out.extend_from_slice(&[0; 4]);
             }
             let (start, mut repeats) = (reply.out.len(), 1);
             // Outside of a transaction, each key of MGET is a change of its own.
-            if *verb == Verb::Mget && self.framing != Framing::Plain {
+            if command.verb() == Some(Verb::Mget) && self.framing != Framing::Plain {
                 repeats = arguments.len() - 1;
                 reply.array(repeats);
             }
             for _ in 0..repeats {
-                apply(*verb, entry, Call { arguments, now_ms, chance: random, size_max, reply });
+                command.apply(entry, Call { arguments, now_ms, chance: random, size_max, reply });
                 if reply.out.len() - begin > REPLY_BYTES_MAX {
                     reply.out.truncate(start);
                     reply.error("ERR the command was executed, but the reply would exceed 32 MiB");

@@ -22,12 +22,13 @@ use crate::frontend::redis::change::{Change, Framing, returns_data};
 use crate::frontend::redis::cluster::{self, Member};
 use crate::frontend::redis::database::DATABASES;
 use crate::frontend::redis::error::CommandError;
+use crate::frontend::redis::extended::{self, EXTENDED_COMMANDS};
 use crate::frontend::redis::info::{self, VERSION};
-use crate::frontend::redis::permissions::{authorize, authorize_read};
+use crate::frontend::redis::permissions::{authorize, authorize_extended, authorize_read};
 use crate::frontend::redis::session::{Access, RedisSession};
 use crate::frontend::redis::step::{ChangeStep, Step};
-use crate::frontend::redis::transaction::{Plan, Replay, Transaction, Watched};
-use crate::frontend::redis::{Begun, RedisHandler, check_key, queue_command};
+use crate::frontend::redis::transaction::{Plan, Replay, TableEntry, Transaction, Watched};
+use crate::frontend::redis::{Begun, RedisHandler, check_key, queue_command, scripting};
 
 pub(super) const LOG_IN: &str = "NOAUTH Authentication required.";
 const WRONG: &str = "WRONGPASS invalid username-password pair or user is disabled.";
@@ -332,7 +333,10 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         let access = if plan.writes { Access::Change } else { Access::Read };
         let commands = session.transaction.iter().flat_map(|it| &it.commands);
         let is_read = commands.zip(&plan.accesses).any(|(arguments, command)| {
-            command.is_some_and(|command| returns_data(command.verb, arguments.as_ref()))
+            command.is_some_and(|command| match command {
+                TableEntry::Plain(it) => returns_data(it.verb, arguments.as_ref()),
+                TableEntry::Extended(_) => true,
+            })
         });
         if (is_read && !self.may_read(session, out))
             || !session.has_room_for_change(memory, token, access, size)
@@ -346,8 +350,10 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         let mut others = Vec::new();
         for (arguments, command) in commands.into_iter().zip(&plan.accesses) {
             match command {
-                Some(command) => {
-                    change.commands.push((command.verb, arguments));
+                Some(_) => {
+                    let command =
+                        scripting::key_command(self.cx, session, namespace, arguments.as_ref());
+                    change.commands.push((command, arguments));
                     others.push(None);
                 }
                 None => others.push(Some(arguments)),
@@ -372,7 +378,10 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
     ) -> Result<Option<NamespaceId>, CommandError> {
         let Some(namespace) = self.database(session, database)? else { return Ok(None) };
         for command in plan.accesses.iter().flatten() {
-            authorize(self.cx, session, command, namespace)?;
+            match command {
+                TableEntry::Plain(it) => authorize(self.cx, session, it, namespace)?,
+                TableEntry::Extended(it) => authorize_extended(self.cx, session, it, namespace)?,
+            }
         }
         authorize_read(self.cx, session, namespace)?;
         Ok(Some(namespace))
@@ -569,28 +578,35 @@ fn describe(reply: &mut Reply<'_>, command: &Command) {
 }
 
 fn commands(session: &mut RedisSession, arguments: Arguments<'_>, out: &mut Vec<u8>) {
+    let count = COMMANDS.len() + EXTENDED_COMMANDS.len();
     session.reply(out, |reply| match arguments.get(1) {
         b"" => {
-            reply.array(COMMANDS.len());
+            reply.array(count);
             COMMANDS.iter().for_each(|command| describe(reply, command));
+            EXTENDED_COMMANDS.iter().for_each(|command| command.describe(reply));
         }
-        part if is(part, "count") => reply.count(COMMANDS.len()),
+        part if is(part, "count") => reply.count(count),
         part if is(part, "docs") => reply.map(0),
         part if is(part, "list") => {
-            reply.array(COMMANDS.len());
+            reply.array(count);
             COMMANDS.iter().for_each(|command| reply.bulk(command.name.as_bytes()));
+            EXTENDED_COMMANDS.iter().for_each(|command| reply.bulk(command.name.as_bytes()));
         }
         part if is(part, "info") => {
             reply.array(arguments.len() - 2);
             for name in arguments.from(2).iter() {
-                match table::find(name) {
-                    Some(command) => describe(reply, command),
-                    None => reply.null_array(),
+                match (table::find(name), extended::find(name)) {
+                    (Some(command), _) => describe(reply, command),
+                    (_, Some(command)) => command.describe(reply),
+                    (None, None) => reply.null_array(),
                 }
             }
         }
         part if is(part, "getkeys") && arguments.len() > 2 => {
             let of = arguments.from(2);
+            if let Some(command) = extended::find(of.get(0)) {
+                return command.list_keys(of, reply);
+            }
             match table::find(of.get(0)).filter(|command| command.first > 0) {
                 Some(command) => {
                     reply.array(command.keys(of.len()).count());

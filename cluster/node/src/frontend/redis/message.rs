@@ -15,16 +15,16 @@
 //! | 20 | version | only if the key is watched |
 //! | 4 + n | each command | number of arguments, and for each its size in 4 bytes and its bytes |
 //!
-//! Invariant: a decoded command is in the command table and has a valid number of arguments.
+//! Invariant: a decoded command is in a command table and has a valid number of arguments.
 
 use annulus_engine::model::limits::KEY_SIZE_MAX;
 use annulus_engine::model::{NamespaceId, Token};
 use annulus_net::redis::request::OwnedArguments;
-use annulus_net::redis::table;
 use annulus_net::wire::codec::{Malformed, Reader, Write, size_u32};
 use annulus_net::wire::fields::Version;
 
 use crate::frontend::redis::change::{BlindSet, Change, Framing};
+use crate::frontend::redis::key_command::KeyCommand;
 
 const SET: u8 = 1;
 const RESP3: u8 = 2;
@@ -108,9 +108,8 @@ pub(super) fn decode(body: &[u8], hash_seed: u64) -> Result<(Token, RedisWrite<'
             let size = reader.u32()? as usize;
             arguments.push(reader.bytes(size)?);
         }
-        let command = table::find(arguments.as_ref().get(0));
-        let command = command.filter(|it| it.takes(arguments.as_ref().len()));
-        change.commands.push((command.ok_or(Malformed("unknown command"))?.verb, arguments));
+        let command = KeyCommand::decode(arguments.as_ref());
+        change.commands.push((command.ok_or(Malformed("unknown command"))?, arguments));
     }
     Ok((token, RedisWrite::Change(change)))
 }

@@ -4,6 +4,8 @@
 //! | --- | --- |
 //! | reads of keys, SCAN, KEYS, DBSIZE, RANDOMKEY | `read` on the database |
 //! | writes of keys | `write` on the database; also `read` if the write depends on the old value |
+//! | EVAL and its variants | `read` on the database; also `write` for each command of the script that writes |
+//! | SCRIPT FLUSH | `admin` on the cluster |
 //! | FLUSHDB, FLUSHALL | `govern` on every database that is emptied |
 //! | the first command in a database that does not exist | `admin` on the cluster |
 //! | the counters in INFO | `observe` on the cluster |
@@ -17,9 +19,10 @@ use annulus_engine::runtime::Runtime;
 use annulus_net::redis::table::{COMMANDS, Command, Verb};
 
 use crate::context::Context;
-use crate::frontend::access::{Action, RedisRule, permits_on_cluster, redis_rule};
+use crate::frontend::access::{Action, RedisRule, extended_rule, permits_on_cluster, redis_rule};
 use crate::frontend::entry;
 use crate::frontend::redis::error::CommandError;
+use crate::frontend::redis::extended::ExtendedCommand;
 use crate::frontend::redis::session::RedisSession;
 use crate::metadata::users::right;
 
@@ -35,13 +38,35 @@ pub(super) fn authorize<D: Disk, R: Runtime>(
     if entry::authorize(cx, session.client.user.as_ref(), action).is_ok() {
         return Ok(());
     }
-    let permission = match redis_rule(command.verb) {
+    Err(no_permission(cx, command.name, redis_rule(command.verb), namespace))
+}
+
+/// The same for a command of `extended.rs`, each of which depends on the old value.
+pub(super) fn authorize_extended<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    session: &RedisSession,
+    command: &ExtendedCommand,
+    namespace: NamespaceId,
+) -> Result<(), CommandError> {
+    let action = Action::RedisExtended(command, namespace);
+    entry::authorize(cx, session.client.user.as_ref(), action)
+        .map_err(|_| no_permission(cx, command.name, extended_rule(command.verb), namespace))?;
+    authorize_read(cx, session, namespace)
+}
+
+fn no_permission<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    command: &'static str,
+    rule: RedisRule,
+    namespace: NamespaceId,
+) -> CommandError {
+    let permission = match rule {
         RedisRule::Database(right::ADMIN) => "govern",
         RedisRule::Database(right::WRITE) => "write",
         RedisRule::Database(_) | RedisRule::Open | RedisRule::Login => "read",
     };
     let namespace = cx.schema.get(namespace).map(|it| it.name.clone()).unwrap_or_default();
-    Err(CommandError::NoPermission { command: command.name, permission, namespace })
+    CommandError::NoPermission { command, permission, namespace }
 }
 
 /// Checks that the connection's user may read the old value, on which a write depends.

@@ -34,6 +34,7 @@ use crate::frontend::redis::change::{Change, ReplyContext, entry_of, version_of}
 use crate::frontend::redis::operation::{
     Expected, UNEXPECTED, Write, condition_level, get, is_exact, with_decoded,
 };
+use crate::frontend::redis::script;
 
 /// Takes the place of a connection in the origin of a queue's own operations.
 pub(super) const QUEUES: ConnectionKey = ConnectionKey(u64::MAX);
@@ -245,6 +246,14 @@ impl Queue {
     ) -> Option<Instant> {
         let (now, namespace) = (requests.cx.now, self.id.1);
         loop {
+            let is_waiting = self.in_flight.is_some() && self.outcome.is_none();
+            if script::must_yield()
+                && !is_waiting
+                && self.changes.front().is_some_and(|it| it.change.has_script())
+            {
+                // The random pause lets the queues take turns.
+                return Some(self.pause(requests.cx));
+            }
             let mut written = None;
             match (self.in_flight.take(), self.outcome.take()) {
                 (None, _) => {}
@@ -364,7 +373,8 @@ impl Queue {
             work_bytes += change.commands.len() * size;
             // If a plain SET is refused, the value is still unknown.
             let is_unknown = condition == Condition::Always && !entry.is_changed;
-            if is_unknown || reply_bytes >= BATCH_REPLY_BYTES || work_bytes >= BATCH_WORK_BYTES {
+            let is_full = reply_bytes >= BATCH_REPLY_BYTES || work_bytes >= BATCH_WORK_BYTES;
+            if is_unknown || is_full || (change.has_script() && script::must_yield()) {
                 break;
             }
         }

@@ -20,10 +20,10 @@ use crate::context::answer::{Answer, ConnectionKey, Origin, RedisOperationId};
 use crate::context::mesh::{REDIS_CHANGE, overloaded};
 use crate::context::reply::Target;
 use crate::frontend::entry::RequestHandler;
+use crate::frontend::redis::RedisConnections;
 use crate::frontend::redis::change::{BlindSet, Change};
 use crate::frontend::redis::message::{self, RedisWrite};
 use crate::frontend::redis::operation::is_exact;
-use crate::frontend::redis::queue::ChangeQueues;
 use crate::frontend::redis::step::ChangeStep;
 
 /// How long no change is forwarded to a node that does not support it, in nanoseconds.
@@ -153,14 +153,20 @@ pub(crate) fn receive_from_shard<D: Disk, R: Runtime>(
 /// The origin, and why the change has not started.
 pub(crate) fn receive_from_node<D: Disk, R: Runtime>(
     cx: &Context<D, R>,
-    queues: &mut ChangeQueues,
+    redis: &mut RedisConnections,
     origin: Origin,
     deadline: Instant,
     body: &[u8],
 ) -> Result<(), (Origin, Failure<'static>)> {
     match message::decode(body, cx.server_info.welcome.hash_seed) {
-        Ok((token, RedisWrite::Change(change))) if cx.map.shard_of(token) == cx.map.own() => {
-            queues.push(token, change, origin, deadline).map_err(|origin| (origin, overloaded()))
+        Ok((token, RedisWrite::Change(change)))
+            if cx.map.shard_of(token) == cx.map.own()
+                && (redis.scripts.is_some() || !change.has_script()) =>
+        {
+            redis
+                .queues
+                .push(token, change, origin, deadline)
+                .map_err(|origin| (origin, overloaded()))
         }
         // For example a command of a later release. The sender then executes the change itself.
         _ => Err((origin, Failure::new(Status::UNSUPPORTED, "cannot execute this Redis command"))),

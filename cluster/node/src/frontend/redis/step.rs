@@ -86,8 +86,10 @@ pub(super) struct SessionEffects {
 impl ChangeStep {
     pub(super) fn new(change: Change) -> Box<ChangeStep> {
         let (writes, transaction) = (change.writes(), Vec::new());
-        let returns_data =
-            change.commands.iter().any(|(verb, it)| returns_data(*verb, it.as_ref()));
+        let returns_data = change
+            .commands
+            .iter()
+            .any(|(command, it)| command.verb().is_none_or(|verb| returns_data(verb, it.as_ref())));
         let change = Some(change);
         Box::new(ChangeStep {
             change,

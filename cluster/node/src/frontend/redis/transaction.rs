@@ -9,6 +9,8 @@ use annulus_net::wire::fields::Version;
 
 use crate::frontend::redis::check_key;
 use crate::frontend::redis::database::DATABASES;
+use crate::frontend::redis::extended::{self, ExtendedCommand};
+use crate::frontend::redis::key_command::KeyCommand;
 
 /// Most bytes of the queued commands, counting [`COMMAND_BYTES`] for each and 8 for each argument.
 const BYTES_MAX: usize = 64 << 20;
@@ -44,13 +46,20 @@ pub(crate) enum Replay {
     Reply(Vec<u8>),
 }
 
+/// An entry of either command table.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum TableEntry {
+    Plain(&'static Command),
+    Extended(&'static ExtendedCommand),
+}
+
 /// What the commands of a transaction access.
 #[derive(Debug, Default)]
 pub(super) struct Plan {
     /// The database and the key, if there is exactly one.
     pub(super) key: Option<(u8, Vec<u8>)>,
     /// For each command, its entry in the table if it accesses data.
-    pub(super) accesses: Vec<Option<&'static Command>>,
+    pub(super) accesses: Vec<Option<TableEntry>>,
     pub(super) writes: bool,
 }
 
@@ -69,7 +78,18 @@ impl Transaction {
     pub(super) fn plan(&self, mut database: u8, may_select: bool) -> Plan {
         let (mut plan, mut only, mut has_several) = (Plan::default(), None, false);
         for arguments in self.commands.iter().map(OwnedArguments::as_ref) {
-            let command = table::find(arguments.get(0)).expect("only known commands are queued");
+            let Some(command) = table::find(arguments.get(0)) else {
+                let command =
+                    extended::find(arguments.get(0)).expect("only known commands are queued");
+                let first = command.keys(arguments).unwrap_or_default().next();
+                let key = first.map(|at| arguments.get(at)).filter(|key| check_key(key).is_ok());
+                if let Some(key) = key {
+                    has_several |= *only.get_or_insert((database, key)) != (database, key);
+                    plan.writes |= KeyCommand::decode(arguments).is_some_and(|it| it.writes());
+                }
+                plan.accesses.push(key.map(|_| TableEntry::Extended(command)));
+                continue;
+            };
             if command.verb == Verb::Select && may_select {
                 let number = parse_integer(arguments.get(1)).and_then(|it| u8::try_from(it).ok());
                 database = number.filter(|it| *it < DATABASES).unwrap_or(database);
@@ -85,7 +105,7 @@ impl Transaction {
                 || keys().next().is_none()
                 || keys().any(|key| *only.get_or_insert((database, key)) != (database, key));
             plan.writes |= command.writes();
-            plan.accesses.push(Some(command));
+            plan.accesses.push(Some(TableEntry::Plain(command)));
         }
         plan.key = only.filter(|_| !has_several).map(|(database, key)| (database, key.to_vec()));
         plan

@@ -1,0 +1,119 @@
+//! The table of the commands that `annulus_net::redis::table` lacks, because its released types cannot gain variants.
+//!
+//! Invariant: no name is in both tables. A name is looked up here only after the other table has failed.
+
+use std::ops::Range;
+
+use annulus_net::redis::number::parse_integer;
+use annulus_net::redis::reply::Reply;
+use annulus_net::redis::request::Arguments;
+
+/// A command of this table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ExtendedVerb {
+    Delifeq,
+    Eval,
+    EvalRo,
+    Evalsha,
+    EvalshaRo,
+    Script,
+}
+
+/// An entry of [`EXTENDED_COMMANDS`].
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct ExtendedCommand {
+    pub(crate) verb: ExtendedVerb,
+    /// The name, in lower case.
+    pub name: &'static str,
+    /// The number of arguments, including the name. A negative number is a minimum.
+    pub arity: i64,
+}
+
+/// The Redis commands that are not in `annulus_net::redis::table`.
+pub static EXTENDED_COMMANDS: &[ExtendedCommand] = &[
+    ExtendedCommand { verb: ExtendedVerb::Delifeq, name: "delifeq", arity: 3 },
+    ExtendedCommand { verb: ExtendedVerb::Eval, name: "eval", arity: -3 },
+    ExtendedCommand { verb: ExtendedVerb::EvalRo, name: "eval_ro", arity: -3 },
+    ExtendedCommand { verb: ExtendedVerb::Evalsha, name: "evalsha", arity: -3 },
+    ExtendedCommand { verb: ExtendedVerb::EvalshaRo, name: "evalsha_ro", arity: -3 },
+    ExtendedCommand { verb: ExtendedVerb::Script, name: "script", arity: -2 },
+];
+
+/// The command with this name, in any case.
+pub(crate) fn find(name: &[u8]) -> Option<&'static ExtendedCommand> {
+    EXTENDED_COMMANDS.iter().find(|command| name.eq_ignore_ascii_case(command.name.as_bytes()))
+}
+
+/// Why the number of keys of EVAL is invalid. The text of each error is its reply.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum KeyCountError {
+    #[error("ERR value is not an integer or out of range")]
+    NotAnInteger,
+    #[error("ERR Number of keys can't be negative")]
+    Negative,
+    #[error("ERR Number of keys can't be greater than number of args")]
+    TooHigh,
+}
+
+/// The indices of the keys in `EVAL script count key... argument...`.
+pub(crate) fn script_keys(arguments: Arguments<'_>) -> Result<Range<usize>, KeyCountError> {
+    let count = parse_integer(arguments.get(2)).ok_or(KeyCountError::NotAnInteger)?;
+    match usize::try_from(count) {
+        Ok(count) if count <= arguments.from(3).len() => Ok(3..3 + count),
+        Ok(_) => Err(KeyCountError::TooHigh),
+        Err(_) => Err(KeyCountError::Negative),
+    }
+}
+
+impl ExtendedCommand {
+    /// Whether the command runs or manages scripts.
+    #[must_use]
+    pub fn is_for_scripts(&self) -> bool {
+        self.verb != ExtendedVerb::Delifeq
+    }
+
+    /// Whether the command takes so many arguments.
+    pub(crate) fn takes(&self, count: usize) -> bool {
+        let count = i64::try_from(count).unwrap_or(i64::MAX);
+        if self.arity >= 0 { count == self.arity } else { count >= -self.arity }
+    }
+
+    /// The indices of the keys among the arguments.
+    pub(crate) fn keys(&self, arguments: Arguments<'_>) -> Result<Range<usize>, KeyCountError> {
+        match self.verb {
+            ExtendedVerb::Delifeq => Ok(1..2),
+            ExtendedVerb::Script => Ok(0..0),
+            ExtendedVerb::Eval
+            | ExtendedVerb::EvalRo
+            | ExtendedVerb::Evalsha
+            | ExtendedVerb::EvalshaRo => script_keys(arguments),
+        }
+    }
+
+    /// Appends the entry of COMMAND.
+    pub(crate) fn describe(&self, reply: &mut Reply<'_>) {
+        let (flags, key): (&[&str], i64) = match self.verb {
+            ExtendedVerb::Delifeq => (&["write"], 1),
+            ExtendedVerb::Eval | ExtendedVerb::Evalsha => (&["noscript", "movablekeys"], 0),
+            ExtendedVerb::EvalRo | ExtendedVerb::EvalshaRo => {
+                (&["readonly", "noscript", "movablekeys"], 0)
+            }
+            ExtendedVerb::Script => (&["noscript"], 0),
+        };
+        reply.array(6);
+        reply.bulk(self.name.as_bytes());
+        reply.integer(self.arity);
+        reply.array(flags.len());
+        flags.iter().for_each(|flag| reply.simple(flag));
+        // The first key, the last key, and the step between keys.
+        (0..3).for_each(|_| reply.integer(key));
+    }
+
+    /// Appends the reply of COMMAND GETKEYS for these arguments.
+    pub(crate) fn list_keys(&self, arguments: Arguments<'_>, reply: &mut Reply<'_>) {
+        let keys = self.keys(arguments).unwrap_or_default();
+        reply.array(keys.len());
+        keys.for_each(|at| reply.bulk(arguments.get(at)));
+    }
+}

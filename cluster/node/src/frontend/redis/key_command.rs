@@ -1,0 +1,69 @@
+//! One command of a change, from either command table.
+//!
+//! Invariant: the arguments of a script are those of EVAL, with its text, and their name is `eval` only if the script
+//! may write. So the arguments are all that another shard or node needs to run it.
+
+use annulus_net::redis::change::{Call, Entry, apply};
+use annulus_net::redis::request::Arguments;
+use annulus_net::redis::table::{self, COMMANDS, Verb};
+
+use crate::frontend::redis::compare;
+use crate::frontend::redis::extended::{self, ExtendedVerb};
+use crate::frontend::redis::script::{self, Writes};
+
+/// See the module.
+#[derive(Clone, Debug)]
+pub(crate) enum KeyCommand {
+    Plain(Verb),
+    Delifeq,
+    Script(Writes),
+}
+
+impl From<Verb> for KeyCommand {
+    fn from(verb: Verb) -> KeyCommand {
+        KeyCommand::Plain(verb)
+    }
+}
+
+impl KeyCommand {
+    /// The command of a change that another shard or node has admitted. `None` if it is unknown or incomplete.
+    pub(super) fn decode(arguments: Arguments<'_>) -> Option<KeyCommand> {
+        if let Some(command) = table::find(arguments.get(0)) {
+            return command.takes(arguments.len()).then_some(KeyCommand::Plain(command.verb));
+        }
+        match extended::find(arguments.get(0)).filter(|it| it.takes(arguments.len()))?.verb {
+            ExtendedVerb::Delifeq => Some(KeyCommand::Delifeq),
+            ExtendedVerb::Eval => Some(KeyCommand::Script(Writes::Allowed)),
+            ExtendedVerb::EvalRo => Some(KeyCommand::Script(Writes::ReadOnly)),
+            ExtendedVerb::Evalsha | ExtendedVerb::EvalshaRo | ExtendedVerb::Script => None,
+        }
+    }
+
+    /// The verb, if the command is in `annulus_net::redis::table`.
+    pub(super) fn verb(&self) -> Option<Verb> {
+        match self {
+            KeyCommand::Plain(verb) => Some(*verb),
+            KeyCommand::Delifeq | KeyCommand::Script(_) => None,
+        }
+    }
+
+    /// Whether the command may change its key.
+    pub(super) fn writes(&self) -> bool {
+        match self {
+            KeyCommand::Plain(verb) => COMMANDS[*verb as usize].writes(),
+            KeyCommand::Delifeq => true,
+            KeyCommand::Script(writes) => matches!(writes, Writes::Allowed),
+        }
+    }
+
+    /// Executes the command on the value of its key, and appends one reply.
+    #[inline]
+    pub(super) fn apply(&self, entry: &mut Entry, call: Call<'_, '_>) {
+        match self {
+            KeyCommand::Plain(Verb::Set) => compare::set(entry, call),
+            KeyCommand::Plain(verb) => apply(*verb, entry, call),
+            KeyCommand::Delifeq => compare::delete(entry, call),
+            KeyCommand::Script(writes) => script::run(writes, entry, call),
+        }
+    }
+}

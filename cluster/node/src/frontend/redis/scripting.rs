@@ -1,0 +1,256 @@
+//! Begins the commands of `extended.rs`. EVAL, its variants and DELIFEQ become changes; SCRIPT works on the cache.
+//!
+//! Invariant: a script reaches a change or a transaction only with its text, after that text has compiled. What happens
+//! to the cache afterwards does not affect it.
+
+use std::sync::Arc;
+
+use annulus_engine::disk::Disk;
+use annulus_engine::model::NamespaceId;
+use annulus_engine::runtime::Runtime;
+use annulus_net::redis::change::{Call, Entry};
+use annulus_net::redis::request::{Arguments, OwnedArguments};
+use annulus_net::redis::table::{COMMANDS, Verb};
+
+use crate::context::Context;
+use crate::context::answer::ConnectionKey;
+use crate::frontend::access::{self, Action};
+use crate::frontend::entry;
+use crate::frontend::redis::change::{Change, ReplyContext};
+use crate::frontend::redis::connection::LOG_IN;
+use crate::frontend::redis::error::CommandError;
+use crate::frontend::redis::extended::{ExtendedCommand, ExtendedVerb, KeyCountError};
+use crate::frontend::redis::key_command::KeyCommand;
+use crate::frontend::redis::permissions::authorize_extended;
+use crate::frontend::redis::script::cache::{Origin, ShardScripts};
+use crate::frontend::redis::script::{self, Digest, Reader, SourceError, Writes};
+use crate::frontend::redis::session::{Access, RedisSession};
+use crate::frontend::redis::{Begun, RedisHandler, check_key, queue_command, refuse};
+
+/// Why a command has not begun. The text of each error is its reply.
+#[derive(Debug, thiserror::Error)]
+enum Refusal {
+    #[error("ERR wrong number of arguments for '{0}' command")]
+    Arity(&'static str),
+    #[error("{LOG_IN}")]
+    NoLogin,
+    #[error("ERR scripts are turned off on this node: start it with `--redis-scripts=true`")]
+    Disabled,
+    #[error("NOSCRIPT No matching script. Please use EVAL.")]
+    NoScript,
+    #[error("ERR unknown subcommand '{0}'. Try SCRIPT HELP.")]
+    Subcommand(String),
+    #[error("ERR SCRIPT FLUSH only support SYNC|ASYNC option")]
+    FlushMode,
+    #[error(
+        "NOPERM 'script|flush' needs the permission `admin`: `annulus user list` shows the permissions"
+    )]
+    MayNotFlush,
+    #[error("NOTBUSY No scripts in execution right now.")]
+    NotBusy,
+    #[error(transparent)]
+    Command(#[from] CommandError),
+    #[error(transparent)]
+    KeyCount(#[from] KeyCountError),
+    #[error(transparent)]
+    Source(#[from] SourceError),
+}
+
+/// Begins a command, or adds it to the transaction that is being gathered.
+pub(super) fn begin<D: Disk, R: Runtime>(
+    handler: &mut RedisHandler<'_, D, R>,
+    connection: ConnectionKey,
+    session: &mut RedisSession,
+    command: &'static ExtendedCommand,
+    arguments: Arguments<'_>,
+    out: &mut Vec<u8>,
+) -> Begun {
+    if command.is_for_scripts() && script::must_yield() {
+        let yielded = &mut handler.connections.redis.yielded;
+        if !yielded.contains(&connection) {
+            yielded.push(connection);
+        }
+        return Begun::Later;
+    }
+    let begun = if !command.takes(arguments.len()) {
+        Err(Refusal::Arity(command.name))
+    } else if !handler.is_admitted(session) {
+        Err(Refusal::NoLogin)
+    } else if session.transaction.is_some() {
+        queue(&mut handler.connections.redis.scripts, session, command, arguments, out)
+    } else if command.verb == ExtendedVerb::Script {
+        manage(handler, session, arguments, out).map(|()| Begun::Yes)
+    } else {
+        execute(handler, session, command, arguments, out)
+    };
+    begun.unwrap_or_else(|refusal| refuse(session, out, &refusal.to_string()))
+}
+
+/// The command of a change, with the permissions of the connection's user. `arguments` come from [`resolve`].
+pub(super) fn key_command<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    session: &RedisSession,
+    namespace: NamespaceId,
+    arguments: Arguments<'_>,
+) -> KeyCommand {
+    let command = KeyCommand::decode(arguments).expect("the command was checked and resolved");
+    let set = Action::Redis(&COMMANDS[Verb::Set as usize], namespace);
+    match (&command, &session.client.user) {
+        (KeyCommand::Script(Writes::Allowed), Some(user))
+            if access::check(&cx.schema, Some(user), set).is_err() =>
+        {
+            let namespace = cx.schema.get(namespace).map(|it| it.name.clone()).unwrap_or_default();
+            let reader = Reader { name: user.name.to_string(), from: user.from, namespace };
+            KeyCommand::Script(Writes::Denied(Arc::new(reader)))
+        }
+        _ => command,
+    }
+}
+
+/// The arguments that a change carries for the command: for a script, `eval` or `eval_ro` and its text.
+fn resolve(
+    scripts: &mut Option<ShardScripts>,
+    command: &ExtendedCommand,
+    arguments: Arguments<'_>,
+) -> Result<OwnedArguments, Refusal> {
+    let (is_digest, is_read_only) = match command.verb {
+        ExtendedVerb::Delifeq | ExtendedVerb::Script => return Ok(arguments.to_owned()),
+        ExtendedVerb::Eval => (false, false),
+        ExtendedVerb::EvalRo => (false, true),
+        ExtendedVerb::Evalsha => (true, false),
+        ExtendedVerb::EvalshaRo => (true, true),
+    };
+    let scripts = scripts.as_mut().ok_or(Refusal::Disabled)?;
+    command.keys(arguments)?;
+    let script = if is_digest {
+        Digest::parse(arguments.get(1)).and_then(|it| scripts.find(it)).ok_or(Refusal::NoScript)?
+    } else {
+        scripts.load(arguments.get(1), Origin::Eval)?
+    };
+    let name: &[u8] = if is_read_only || script.is_read_only { b"eval_ro" } else { b"eval" };
+    let mut resolved = OwnedArguments::default();
+    [name, &script.text]
+        .into_iter()
+        .chain(arguments.from(2).iter())
+        .for_each(|it| resolved.push(it));
+    Ok(resolved)
+}
+
+fn queue(
+    scripts: &mut Option<ShardScripts>,
+    session: &mut RedisSession,
+    command: &ExtendedCommand,
+    arguments: Arguments<'_>,
+    out: &mut Vec<u8>,
+) -> Result<Begun, Refusal> {
+    // Later commands of the transaction may name the script. EXEC reports an error of the text.
+    if command.verb == ExtendedVerb::Script
+        && arguments.get(1).eq_ignore_ascii_case(b"load")
+        && let Some(scripts) = scripts
+    {
+        drop(scripts.load(arguments.get(2), Origin::Load));
+    }
+    let resolved = match resolve(scripts, command, arguments) {
+        // EXEC reports this error, as in Redis. If another client loaded the script before then, it would run outside
+        // the change of the transaction, so the digest is dropped.
+        Err(Refusal::NoScript) => {
+            let mut unknown = OwnedArguments::default();
+            ["evalsha", "", "0"].iter().for_each(|it| unknown.push(it.as_bytes()));
+            unknown
+        }
+        resolved => resolved?,
+    };
+    Ok(queue_command(session, resolved.as_ref(), out))
+}
+
+fn execute<D: Disk, R: Runtime>(
+    handler: &mut RedisHandler<'_, D, R>,
+    session: &mut RedisSession,
+    command: &ExtendedCommand,
+    arguments: Arguments<'_>,
+    out: &mut Vec<u8>,
+) -> Result<Begun, Refusal> {
+    let Some(namespace) = handler.database(session, session.client.database)? else {
+        return Ok(Begun::Later);
+    };
+    authorize_extended(handler.cx, session, command, namespace)?;
+    let resolved = resolve(&mut handler.connections.redis.scripts, command, arguments)?;
+    let key_command = key_command(handler.cx, session, namespace, resolved.as_ref());
+    let key = command.keys(arguments)?.next().map(|at| arguments.get(at));
+    key.map(check_key).transpose()?;
+    let access = if key_command.writes() && key.is_some() { Access::Change } else { Access::Read };
+    // A script that only reads runs as soon as its value arrives, so a connection has only one in flight.
+    if (access == Access::Read && !session.is_idle()) || !handler.may_read(session, out) {
+        return Ok(Begun::Later);
+    }
+    let Some(key) = key else {
+        let ReplyContext { now_ms, random, size_max } = ReplyContext::of(handler.cx);
+        session.reply(out, |reply| {
+            let call =
+                Call { arguments: resolved.as_ref(), now_ms, chance: random, size_max, reply };
+            key_command.apply(&mut Entry::default(), call);
+        });
+        return Ok(Begun::Yes);
+    };
+    let (token, memory) = (handler.token(namespace, key), &handler.connections.redis.memory);
+    if !session.has_room_for_change(memory, token, access, resolved.size()) {
+        return Ok(Begun::Later);
+    }
+    let change = Change::new(namespace, key, session.client.is_resp3);
+    session.enter_change(token, change.with(key_command, resolved));
+    Ok(Begun::Yes)
+}
+
+/// Executes SCRIPT.
+fn manage<D: Disk, R: Runtime>(
+    handler: &mut RedisHandler<'_, D, R>,
+    session: &mut RedisSession,
+    arguments: Arguments<'_>,
+    out: &mut Vec<u8>,
+) -> Result<(), Refusal> {
+    let scripts = handler.connections.redis.scripts.as_mut().ok_or(Refusal::Disabled)?;
+    let rest = arguments.from(2);
+    match arguments.get(1).to_ascii_lowercase().as_slice() {
+        b"load" if rest.len() != 1 => return Err(Refusal::Arity("script|load")),
+        b"load" => {
+            let digest = scripts.load(rest.get(0), Origin::Load)?.digest.to_string();
+            session.reply(out, |reply| reply.bulk(digest.as_bytes()));
+        }
+        b"exists" if rest.is_empty() => return Err(Refusal::Arity("script|exists")),
+        b"exists" => session.reply(out, |reply| {
+            reply.array(rest.len());
+            for digest in rest.iter().map(Digest::parse) {
+                reply.integer(i64::from(digest.and_then(|it| scripts.find(it)).is_some()));
+            }
+        }),
+        b"flush" => {
+            let is_mode =
+                |it: &[u8]| it.eq_ignore_ascii_case(b"sync") || it.eq_ignore_ascii_case(b"async");
+            if rest.len() > 1 || !rest.iter().all(is_mode) {
+                return Err(Refusal::FlushMode);
+            }
+            entry::authorize(handler.cx, session.client.user.as_ref(), Action::RedisScriptFlush)
+                .map_err(|_| Refusal::MayNotFlush)?;
+            scripts.flush();
+            session.reply(out, |reply| reply.simple("OK"));
+        }
+        // The limits end every script, and a shard reads no command while one runs.
+        b"kill" => return Err(Refusal::NotBusy),
+        b"help" => session.reply(out, |reply| {
+            let lines = [
+                "SCRIPT EXISTS <sha1> [<sha1> ...]",
+                "SCRIPT FLUSH [ASYNC|SYNC]",
+                "SCRIPT LOAD <script>",
+            ];
+            reply.array(lines.len());
+            lines.iter().for_each(|line| reply.simple(line));
+        }),
+        _ => {
+            let name = arguments.get(1);
+            return Err(Refusal::Subcommand(
+                String::from_utf8_lossy(&name[..name.len().min(128)]).into_owned(),
+            ));
+        }
+    }
+    Ok(())
+}

@@ -12,7 +12,7 @@ use annulus_net::wire::OperationFlags;
 use annulus_node::metadata::namespaces::Mode;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use indicatif::ProgressBar;
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 
 use super::destination::{Destination, Destinations, Item, MARKER_KEY};
 use super::merger::Merger;
@@ -28,6 +28,10 @@ const UNFINISHED_BYTES_MAX: usize = 8 * BATCH_BYTES;
 const BATCHES_PER_SHARD: usize = 4;
 const BATCHES_MIN: usize = 16;
 const BATCHES_MAX: usize = 128;
+/// Linearizable batches of one stripe that wait for their replies, and the bytes of each. Consecutive
+/// batches of a stripe go to the same shard, and each of their keys needs a round of consensus there.
+const LINEARIZABLE_BATCHES_MAX: usize = 3;
+const LINEARIZABLE_BATCH_BYTES: usize = 256 << 10;
 
 /// See the module.
 pub(super) struct Walk<'a> {
@@ -37,7 +41,11 @@ pub(super) struct Walk<'a> {
     bar: &'a ProgressBar,
 }
 
-type Batch = (NamespaceId, Vec<Item>);
+struct Batch {
+    stripe: usize,
+    namespace: NamespaceId,
+    items: Vec<Item>,
+}
 
 impl<'a> Walk<'a> {
     /// Skips values that have expired at `now`. `shard_count` is that of the whole cluster that is filled.
@@ -63,6 +71,7 @@ impl<'a> Walk<'a> {
         let threads = (0..STRIPES).map(|stripe| {
             let namespaces = destinations.iter().map(|(id, it)| (*id, Unfinished::new(it.mode)));
             let collector = Collector {
+                stripe,
                 namespaces: namespaces.collect(),
                 bytes: 0,
                 marked: BTreeSet::new(),
@@ -70,7 +79,7 @@ impl<'a> Walk<'a> {
                 sender: sender.clone(),
             };
             let sources = Arc::clone(self.sources);
-            tokio::task::spawn_blocking(move || collector.run(&sources, stripe))
+            tokio::task::spawn_blocking(move || collector.run(&sources))
         });
         let threads: Vec<_> = threads.collect();
         drop(sender);
@@ -78,11 +87,19 @@ impl<'a> Walk<'a> {
         let fetched_before = reader.fetched_bytes();
         self.bar.reset();
         self.bar.set_length(self.sources.table_bytes());
+        let permits =
+            &Vec::from_iter((0..STRIPES).map(|_| Semaphore::new(LINEARIZABLE_BATCHES_MAX)));
         let batches = stream::poll_fn(move |context| receiver.poll_recv(context));
         let consumed = batches.map(|batch| async move {
-            let (id, items) = batch?;
+            let Batch { stripe, namespace, items } = batch?;
+            let destination = &destinations[&namespace];
+            let _permit = if destination.mode == Mode::Linearizable {
+                Some(permits[stripe].acquire().await.expect("the semaphore is never closed"))
+            } else {
+                None
+            };
             self.bar.set_position(reader.fetched_bytes() - fetched_before);
-            consume(id, &destinations[&id], items).await
+            consume(namespace, destination, items).await
         });
         consumed.buffer_unordered(self.batches_max).try_collect::<()>().await?;
         let mut marked = BTreeSet::new();
@@ -110,6 +127,7 @@ impl Unfinished {
 
 /// The state of one thread.
 struct Collector {
+    stripe: usize,
     namespaces: BTreeMap<NamespaceId, Unfinished>,
     /// Of all unfinished batches.
     bytes: usize,
@@ -120,16 +138,16 @@ struct Collector {
 
 impl Collector {
     /// Returns the marked namespaces. An error is sent in place of a batch.
-    fn run(mut self, sources: &Sources, stripe: usize) -> BTreeSet<u32> {
-        if let Err(error) = self.read(sources, stripe) {
+    fn run(mut self, sources: &Sources) -> BTreeSet<u32> {
+        if let Err(error) = self.read(sources) {
             // The pass may have ended already.
             let _ = self.sender.blocking_send(Err(error));
         }
         self.marked
     }
 
-    fn read(&mut self, sources: &Sources, stripe: usize) -> Result<()> {
-        let groups = groups_of(self.namespaces.keys().copied());
+    fn read(&mut self, sources: &Sources) -> Result<()> {
+        let (groups, stripe) = (groups_of(self.namespaces.keys().copied()), self.stripe);
         for segment in groups.into_iter().flat_map(|group| sources.segments(group, stripe)) {
             let mut merger = Merger::new(sources, &segment);
             while merger.next_key()? {
@@ -160,9 +178,12 @@ impl Collector {
         let bytes = item.size() + size_of::<Item>();
         (batch.bytes, self.bytes) = (batch.bytes + bytes, self.bytes + bytes);
         batch.items.push(item);
-        if batch.items.len() >= BATCH_COUNT || batch.bytes >= BATCH_BYTES {
+        let bytes_max =
+            if batch.mode == Mode::Linearizable { LINEARIZABLE_BATCH_BYTES } else { BATCH_BYTES };
+        if batch.items.len() >= BATCH_COUNT || batch.bytes >= bytes_max {
             self.bytes -= std::mem::take(&mut batch.bytes);
-            send(&self.sender, (key.namespace, std::mem::take(&mut batch.items)))?;
+            let items = std::mem::take(&mut batch.items);
+            send(&self.sender, Batch { stripe: self.stripe, namespace: key.namespace, items })?;
         }
         if self.bytes >= UNFINISHED_BYTES_MAX { self.send_all() } else { Ok(()) }
     }
@@ -170,7 +191,8 @@ impl Collector {
     fn send_all(&mut self) -> Result<()> {
         for (id, batch) in self.namespaces.iter_mut().filter(|(_, it)| !it.items.is_empty()) {
             self.bytes -= std::mem::take(&mut batch.bytes);
-            send(&self.sender, (*id, std::mem::take(&mut batch.items)))?;
+            let items = std::mem::take(&mut batch.items);
+            send(&self.sender, Batch { stripe: self.stripe, namespace: *id, items })?;
         }
         assert_eq!(self.bytes, 0);
         Ok(())

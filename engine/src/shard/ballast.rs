@@ -111,8 +111,11 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
                 // A flush has priority: it frees all segments but the current one. Under a quota,
                 // the free space does not show that a new segment would leave nothing for the flush.
                 let flush = unflushed / 4 * 5 + FLUSH_BYTES_MIN;
-                let may_create = state.log.stats().segments_live < 2
-                    && space.free >= state.options.log.segment_size + flush;
+                // Segments that only ceilings keep live cause no flush, so the log must not wait.
+                let awaits_flush =
+                    state.log.stats().segments_live >= 2 && !state.memory.borrow().is_flushed();
+                let may_create =
+                    !awaits_flush && space.free >= state.options.log.segment_size + flush;
                 state.log.set_short(state.space.is_short(), may_create);
             }
             Err(error) if !state.space_unknown.replace(true) => {

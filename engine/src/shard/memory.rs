@@ -229,6 +229,11 @@ impl Memory {
         self.sealed.len()
     }
 
+    /// Whether everything that was applied has been flushed, so that no flush can follow.
+    pub(crate) fn is_flushed(&self) -> bool {
+        self.sealed.is_empty() && self.last == self.sealed_last
+    }
+
     /// Memory held, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.newest_first().map(Memtable::bytes).sum()

@@ -288,7 +288,7 @@ mod tests {
         let set = BudgetInput { connections_max: Some(20_000), ..input(256 << 30, 192) };
         assert_eq!(Budget::divide(&set).unwrap().connections_max, 20_000);
         // They give way to a configured cache.
-        let cache_size = Some(large.cache + large.pinned + large.connections / 2);
+        let cache_size = Some(large.cache + large.pinned + 192 * buffers + large.connections / 2);
         let tight = Budget::divide(&BudgetInput { cache_size, ..input(256 << 30, 192) }).unwrap();
         assert!(tight.connections_max < large.connections_max && tight.sum() <= tight.memory);
     }

@@ -57,6 +57,18 @@ fn many_fields_in_one_command_act_like_one_field_each() {
 }
 
 #[test]
+fn hash_reply_that_repeats_a_large_value_is_refused() {
+    const REFUSED: &str = "-ERR the reply would exceed 32 MiB: request fewer fields";
+    let mut entry = Entry::default();
+    assert_eq!(run(&mut entry, 1, &format!("hset k f {}", "v".repeat(512 << 10))), ":1");
+    for line in [format!("hmget k{}", " f".repeat(65)), "hrandfield k -65 withvalues".to_owned()] {
+        let reply = run(&mut entry, 1, &line);
+        assert!(reply == REFUSED, "{line}: a reply of {} bytes", reply.len());
+    }
+    assert!(run(&mut entry, 1, "hrandfield k -65").starts_with("*65 "));
+}
+
+#[test]
 fn strings_and_counters_match_redis() {
     check(&[
         ("get k", "$-1"),

@@ -8,6 +8,17 @@ use crate::redis::hash::Hash;
 use crate::redis::number::{Decimal, parse_integer};
 use crate::redis::table::Verb;
 
+/// Most bytes of fields and values in a reply that may repeat them.
+const REPLY_BYTES_MAX: usize = 32 << 20;
+
+/// Refuses a reply with elements of these sizes before it is built, if it is too long.
+fn check_reply_size(sizes: impl Iterator<Item = usize>) -> Done {
+    if sizes.sum::<usize>() > REPLY_BYTES_MAX {
+        return refuse("ERR the reply would exceed 32 MiB: request fewer fields");
+    }
+    Ok(())
+}
+
 /// Sets fields, unless the hash would become too long. Returns how many are new.
 fn put(entry: &mut Entry, pairs: &[(&[u8], &[u8])], size_max: usize) -> Result<usize, Refusal> {
     let growth_max: usize = pairs.iter().map(|(field, value)| 8 + field.len() + value.len()).sum();
@@ -111,6 +122,9 @@ fn random(hash: &Hash, call: &mut Call<'_, '_>) -> Done {
         left.truncate(wanted);
         left
     };
+    check_reply_size(
+        chosen.iter().map(|(field, value)| field.len() + usize::from(with_values) * value.len()),
+    )?;
     let is_resp3 = call.reply.is_resp3;
     call.reply.array(if with_values && !is_resp3 { 2 * chosen.len() } else { chosen.len() });
     for (field, value) in chosen {
@@ -191,9 +205,11 @@ pub(super) fn execute(verb: Verb, entry: &mut Entry, call: &mut Call<'_, '_>) ->
         Verb::Hlen => call.reply.count(hash.len()),
         Verb::Hstrlen => call.reply.count(hash.get(arguments.get(2)).map_or(0, <[u8]>::len)),
         Verb::Hmget => {
-            call.reply.array(arguments.len() - 2);
             let fields: Vec<&[u8]> = arguments.from(2).iter().collect();
-            hash.get_all(&fields).into_iter().for_each(|value| call.reply.optional(value));
+            let values = hash.get_all(&fields);
+            check_reply_size(values.iter().flatten().map(|value| value.len()))?;
+            call.reply.array(values.len());
+            values.into_iter().for_each(|value| call.reply.optional(value));
         }
         Verb::Hgetall => {
             call.reply.map(hash.len());

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use annulus_engine::model::{PartitionId, PlacementGroup};
 
+use crate::hardware::HardwareByNode;
 use crate::partitioning::Partitioning;
 
 /// Most replicas of a record.
@@ -30,18 +31,23 @@ impl From<u8> for Copies {
 
 /// The replication factor of each placement group of the ring; none for a group that is not in use.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct PlacementGroups([Option<Copies>; 8]);
+pub struct PlacementGroups {
+    copies: [Option<Copies>; 8],
+    /// Set only in a layout, see `Layout::hardware`. It is stored here because programs construct a `Layout`
+    /// from its public fields, so that struct cannot gain one.
+    pub(crate) hardware: HardwareByNode,
+}
 
 impl PlacementGroups {
     /// The replication factor of a placement group.
     #[must_use]
     pub fn get(&self, placement_group: PlacementGroup) -> Option<&Copies> {
-        self.0[placement_group.index()].as_ref()
+        self.copies[placement_group.index()].as_ref()
     }
 
     /// Sets the replication factor of a placement group.
     pub fn set(&mut self, placement_group: PlacementGroup, copies: Copies) {
-        self.0[placement_group.index()] = Some(copies);
+        self.copies[placement_group.index()] = Some(copies);
     }
 
     /// All placement groups in use.
@@ -59,7 +65,11 @@ impl PlacementGroups {
     /// The number of placement groups up to the last one in use, at least 1.
     #[must_use]
     pub fn used(&self) -> u8 {
-        (1..).zip(&self.0).filter(|(_, copies)| copies.is_some()).last().map_or(1, |(at, _)| at)
+        (1..)
+            .zip(&self.copies)
+            .filter(|(_, copies)| copies.is_some())
+            .last()
+            .map_or(1, |(at, _)| at)
     }
 
     /// The greatest replication factor.

@@ -10,7 +10,7 @@
 //! key, and [`membership`] detects failed nodes. [`consensus`] is the consensus of all nodes, one value a
 //! register; most of that value is the [`map`], which [`rebalance`] changes: members and partitions. [`linearizable`] makes
 //! registers of the keys of a namespace. [`hints`] limits the hints that a node keeps, and [`scale`]
-//! recommends how many nodes to add or remove.
+//! recommends how many nodes to add or remove. [`hardware`] describes the hosts and shards of nodes for placement.
 
 #![forbid(unsafe_code)]
 
@@ -19,6 +19,7 @@ pub mod clock;
 pub mod consensus;
 pub mod coordinator;
 mod copies;
+pub mod hardware;
 pub mod hints;
 pub mod linearizable;
 pub mod map;

@@ -13,6 +13,7 @@ use annulus_engine::model::{PartitionId, PlacementGroup};
 
 use crate::consensus::holders;
 use crate::copies::{Copies, PlacementGroups};
+use crate::hardware::{self, Hardware, HardwareByNode};
 use crate::member::{NodeId, NodeInfo, Weight};
 use crate::partitioning::Partitioning;
 
@@ -22,6 +23,10 @@ pub const MEMBERS_MAX: usize = 1024;
 pub const LAYOUTS_MAX: usize = 8;
 /// How often partitions may be split: encoded in three bits beside the partition bits.
 pub const SPLITS_MAX: u32 = 7;
+
+/// The newest placement version. Version 1 balances nodes; version 2 also balances their shards and separates
+/// hosts.
+pub const PLACEMENT_VERSION: u8 = 2;
 
 /// Membership state. It does not say whether the node is alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -140,6 +145,24 @@ impl Layout {
     pub fn has(&self, node: NodeId) -> bool {
         self.carriers.iter().any(|carrier| carrier.0 == node)
     }
+
+    /// The version of the algorithm that computes the rings of this layout.
+    #[must_use]
+    pub fn placement_version(&self) -> u8 {
+        if self.hardware().is_empty() { 1 } else { PLACEMENT_VERSION }
+    }
+
+    /// The host and the shards of each node that holds data. Empty with placement version 1.
+    #[must_use]
+    pub fn hardware(&self) -> &HardwareByNode {
+        &self.copies.hardware
+    }
+
+    fn new(carriers: Vec<(NodeId, Weight)>, hardware: HardwareByNode) -> Layout {
+        let mut layout = Layout { carriers, ..Layout::default() };
+        layout.copies.hardware = hardware;
+        layout
+    }
 }
 
 /// Why a topology change is refused. Nothing was changed.
@@ -227,7 +250,7 @@ pub struct ClusterMap {
 }
 
 impl ClusterMap {
-    /// The topology of a new cluster.
+    /// The topology of a new cluster, with placement version 1.
     #[must_use]
     pub fn found(
         cluster: u128,
@@ -257,22 +280,33 @@ impl ClusterMap {
         }
     }
 
+    /// The topology of a new cluster with the newest placement version. Nodes of earlier releases cannot
+    /// decode it.
+    ///
+    /// # Panics
+    /// If the topology has changed since [`ClusterMap::found`].
+    #[must_use]
+    pub fn with_newest_placement(mut self, shard_counts: &BTreeMap<NodeId, u32>) -> ClusterMap {
+        assert_eq!(self.generation, 1, "data changes its placement only by moves");
+        self.layouts = vec![self.layout_with_hardware(shard_counts)];
+        self
+    }
+
     /// The topology of one member as a single node with all partitions, permanently separated from the
     /// others. None if it is no member.
     #[must_use]
     pub fn apart(self, own: NodeId) -> Option<ClusterMap> {
         let info = self.member(own)?.info.clone();
-        let carriers = vec![(own, info.weight)];
+        let recorded = self.layouts.iter().rev().find_map(|layout| layout.hardware().get(&own));
+        let hardware =
+            recorded.map(|it| (own, Hardware { host: own, ..*it })).into_iter().collect();
+        let layout = Layout::new(vec![(own, info.weight)], hardware);
         Some(ClusterMap {
             generation: 1,
             removed_at: 0,
             coarse_first: false,
             members: vec![MapMember { info, state: MemberState::Up }],
-            layouts: vec![Layout {
-                carriers,
-                copies: PlacementGroups::default(),
-                places: BTreeMap::new(),
-            }],
+            layouts: vec![layout],
             places: Vec::new(),
             holders: vec![own],
             former: Vec::new(),
@@ -396,6 +430,47 @@ impl ClusterMap {
         u8::try_from(self.layouts.len().saturating_sub(1)).unwrap_or(u8::MAX)
     }
 
+    /// The placement version of the layout that all partitions move to.
+    #[must_use]
+    pub fn placement_version(&self) -> u8 {
+        self.layouts.last().map_or(1, Layout::placement_version)
+    }
+
+    /// Moves partitions to the newest placement version, for the current hosts of the members and these
+    /// numbers of shards. Changes nothing if they are placed so already.
+    ///
+    /// # Errors
+    /// [`Refused`].
+    pub fn rebalance(&mut self, shard_counts: &BTreeMap<NodeId, u32>) -> Result<(), Refused> {
+        let layout = self.layout_with_hardware(shard_counts);
+        if self.layouts.last() != Some(&layout) {
+            let mut next = self.clone();
+            next.add_layout(layout)?;
+            *self = next;
+        }
+        Ok(())
+    }
+
+    /// The next topology, if the last layout assumes another number of shards than a node has. A join does
+    /// not state that number; the links to the node do.
+    #[must_use]
+    pub fn with_corrected_shard_counts(
+        &self,
+        shard_counts: &BTreeMap<NodeId, u32>,
+    ) -> Option<ClusterMap> {
+        let is_wrong = |(node, recorded): (&NodeId, &Hardware)| {
+            let count = shard_counts.get(node).copied().map(hardware::recorded_shard_count);
+            count.is_some_and(|count| count != recorded.shard_count)
+        };
+        if !self.layouts.last()?.hardware().iter().any(is_wrong) {
+            return None;
+        }
+        let mut next = self.clone();
+        // With too many layouts, partitions have to move first.
+        next.add_layout(self.layout_with_hardware(shard_counts)).ok()?;
+        Some(next)
+    }
+
     /// Adds a node. Repeated for the same address it returns the same id, until that node has its share.
     ///
     /// # Errors
@@ -505,7 +580,7 @@ impl ClusterMap {
         Ok(())
     }
 
-    /// Updates the address of a member.
+    /// Updates the address of a member. No partition moves: a new host counts from the next layout on.
     ///
     /// # Errors
     /// [`Refused`].
@@ -592,8 +667,25 @@ impl ClusterMap {
 
     /// Adds a layout of the members that stay: partitions move to it.
     fn lay_out(&mut self) -> Result<(), Refused> {
-        let carriers = self.carriers().map(|it| (it.id, it.weight)).collect();
-        let layout = Layout { carriers, ..Layout::default() };
+        self.add_layout(match self.placement_version() {
+            1 => Layout::new(self.weights(), HardwareByNode::new()),
+            _ => self.layout_with_hardware(&BTreeMap::new()),
+        })
+    }
+
+    fn weights(&self) -> Vec<(NodeId, Weight)> {
+        self.carriers().map(|it| (it.id, it.weight)).collect()
+    }
+
+    /// The layout of the members that stay, with the newest placement version. A node that is not in
+    /// `shard_counts` keeps its recorded number of shards.
+    fn layout_with_hardware(&self, shard_counts: &BTreeMap<NodeId, u32>) -> Layout {
+        let recorded = |node| Some(self.layouts.last()?.hardware().get(&node)?.shard_count.into());
+        let shard_count_of = |node| shard_counts.get(&node).copied().or_else(|| recorded(node));
+        Layout::new(self.weights(), hardware::describe(self.carriers(), shard_count_of))
+    }
+
+    fn add_layout(&mut self, layout: Layout) -> Result<(), Refused> {
         if self.places.is_empty() {
             self.places = self.partitions().map(|_| PartitionPlacement::settled(0)).collect();
         }

@@ -35,6 +35,10 @@
 //! A member that starts in another rack or data centre changes the rings, so partitions move too: their
 //! layouts keep the old locations ([`Layout::places`]).
 //!
+//! # Placement versions
+//! Each layout has a placement version. `annulus rebalance` adds a layout of the same members with the newest
+//! version, and later layouts keep that version.
+//!
 //! # Splits
 //! `annulus split` divides each partition in two. That alone moves no data: the first layout is still that
 //! of whole partitions, and both halves are where it places the whole. A second one has the same nodes and

@@ -9,6 +9,9 @@
 //! then in distinct racks while there are unused ones, and no node holds more than its cap, 1.02 of its
 //! share. Shares are by weight as far as that allows, see `ring/spread.rs`; why the walk always finds
 //! enough nodes, see `ring/capacity.rs`.
+//!
+//! That is placement version 1. Version 2 builds on it and also considers hosts and shards, see
+//! `ring/balanced.rs`.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +21,10 @@ use annulus_engine::model::{PartitionId, Token};
 
 use crate::member::{Member, NodeId, Weight};
 
+mod balanced;
 mod capacity;
+mod first;
+mod shards;
 mod spread;
 
 use capacity::FreeCapacity;
@@ -72,7 +78,7 @@ pub struct Ring {
     members: Vec<Member>,
     /// All virtual nodes, in ring order.
     points: Vec<VirtualNode>,
-    /// `replica_count` nodes for each partition, in the order of the walk.
+    /// `replica_count` nodes for each partition, in order of preference.
     replicas: Vec<NodeId>,
 }
 
@@ -84,6 +90,17 @@ impl Ring {
     /// # Errors
     /// [`RingError`] when no such placement exists.
     pub fn new(
+        partition_bits: u32,
+        replica_count: usize,
+        members: &[Member],
+    ) -> Result<Ring, RingError> {
+        let mut ring = Ring::unassigned(partition_bits, replica_count, members)?;
+        ring.assign_replicas();
+        Ok(ring)
+    }
+
+    /// The members and their points, without replicas.
+    fn unassigned(
         partition_bits: u32,
         replica_count: usize,
         members: &[Member],
@@ -114,10 +131,7 @@ impl Ring {
             .flat_map(|member| (0..member.weight.0).map(|i| VirtualNode::new(member.id, i)))
             .collect();
         points.sort_unstable();
-        let replicas = Vec::new();
-        let mut ring = Ring { partition_bits, splits: 0, replica_count, members, points, replicas };
-        ring.assign_replicas();
-        Ok(ring)
+        Ok(Ring { partition_bits, splits: 0, replica_count, members, points, replicas: Vec::new() })
     }
 
     /// Places this many replicas of each partition in each of these data centres. Each has its own walk, so
@@ -135,6 +149,19 @@ impl Ring {
             Ring::new(partition_bits, *copies, &there)
         };
         let rings = copies.iter().map(of_dc).collect::<Result<Vec<Ring>, _>>()?;
+        let mut joined = Ring::unassigned_union(partition_bits, &rings)?;
+        for partition in (0..joined.partition_count()).map(PartitionId) {
+            // In the order of the walk, so that the first replicas are in each data centre in turn.
+            let mut shared: Vec<NodeId> =
+                rings.iter().flat_map(|ring| ring.replicas(partition)).copied().collect();
+            joined.sort_by_walk(partition, &mut shared);
+            joined.replicas.extend(shared);
+        }
+        Ok(joined)
+    }
+
+    /// The members and points of all these rings, without replicas.
+    fn unassigned_union(partition_bits: u32, rings: &[Ring]) -> Result<Ring, RingError> {
         let mut joined = Ring {
             partition_bits,
             splits: 0,
@@ -148,23 +175,21 @@ impl Ring {
         }
         joined.members.sort_unstable_by_key(|member| member.id);
         joined.points.sort_unstable();
-        for partition in (0..joined.partition_count()).map(PartitionId) {
-            // In the order of the walk, so that the first replicas are in each data centre in turn.
-            let mut shared: Vec<NodeId> =
-                rings.iter().flat_map(|ring| ring.replicas(partition)).copied().collect();
-            let mut met = 0;
-            for node in joined.walk(partition) {
-                if let Some(at) = shared[met..].iter().position(|other| *other == node) {
-                    shared.swap(met, met + at);
-                    met += 1;
-                }
-                if met == shared.len() {
-                    break;
-                }
-            }
-            joined.replicas.extend(shared);
-        }
         Ok(joined)
+    }
+
+    /// Sorts nodes into the order in which the partition's walk reaches them.
+    fn sort_by_walk(&self, partition: PartitionId, nodes: &mut [NodeId]) {
+        let mut met = 0;
+        for node in self.walk(partition) {
+            if let Some(at) = nodes[met..].iter().position(|other| *other == node) {
+                nodes.swap(met, met + at);
+                met += 1;
+            }
+            if met == nodes.len() {
+                break;
+            }
+        }
     }
 
     /// The same replicas for the partitions that these are split into.
@@ -179,7 +204,7 @@ impl Ring {
         1 << (self.partition_bits + self.splits)
     }
 
-    /// The replicas of a partition, in the order of the walk.
+    /// The replicas of a partition, in order of preference.
     ///
     /// # Panics
     /// If the ring has no such partition.

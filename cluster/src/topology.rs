@@ -15,6 +15,7 @@ use annulus_engine::model::PartitionId;
 use annulus_engine::model::placement_group::bits_within;
 
 use crate::copies::{Copies, PlacementGroups};
+use crate::hardware::HardwareByNode;
 use crate::map::{ClusterMap, MemberState, PartitionPlacement, Stage};
 use crate::member::majority;
 use crate::member::{Member, NodeId, Weight};
@@ -26,10 +27,20 @@ pub use crate::member::NodeInfo;
 /// The input of a ring.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Cause {
-    partition_bits: u32,
-    splits: u32,
-    members: Arc<Vec<Member>>,
+    layout: Arc<LayoutInput>,
     copies: Copies,
+}
+
+/// The input that the rings of a layout have in common.
+#[derive(Debug, PartialEq, Eq)]
+struct LayoutInput {
+    /// The partitions that are placed.
+    partitioning: Partitioning,
+    /// How often they were split since.
+    splits: u32,
+    members: Vec<Member>,
+    /// Empty with placement version 1.
+    hardware: HardwareByNode,
 }
 
 /// A ring with its input.
@@ -66,22 +77,16 @@ impl KnownRings {
         if let Some(same) = self.0.iter().find(|placed| placed.cause == cause) {
             return Ok(Arc::clone(same));
         }
-        let ring = ring(cause.partition_bits, &cause.members, &cause.copies)?.split(cause.splits);
+        let ring = ring(&cause.layout, &cause.copies)?.split(cause.layout.splits);
         self.0.push(Arc::new(RingWithInput { cause, ring }));
         Ok(Arc::clone(&self.0[self.0.len() - 1]))
     }
 
-    fn rings(
-        &mut self,
-        (partition_bits, splits): (u32, u32),
-        members: Vec<Member>,
-        copies: &PlacementGroups,
-    ) -> Result<Rings, RingError> {
-        let (partition_bits, members) = (bits_within(partition_bits), Arc::new(members));
+    fn rings(&mut self, layout: LayoutInput, copies: &PlacementGroups) -> Result<Rings, RingError> {
+        let layout = Arc::new(layout);
         let mut rings = Rings::default();
         for (placement_group, copies) in copies.iter() {
-            let (members, copies) = (Arc::clone(&members), copies.clone());
-            let cause = Cause { partition_bits, splits, members, copies };
+            let cause = Cause { layout: Arc::clone(&layout), copies: copies.clone() };
             rings[placement_group.index()] = Some(self.ring(cause)?);
         }
         Ok(rings)
@@ -90,7 +95,8 @@ impl KnownRings {
 
 /// The ring for this replication, reduced to the number of members that may hold data. If none of its data
 /// centres has any, replicas are spread as if none was named.
-fn ring(partition_bits: u32, members: &[Member], copies: &Copies) -> Result<Ring, RingError> {
+fn ring(layout: &LayoutInput, copies: &Copies) -> Result<Ring, RingError> {
+    let LayoutInput { partitioning, members, hardware, .. } = layout;
     let holding = |dc: Option<&String>| {
         let is_there = |it: &&Member| it.weight > Weight(0) && dc.is_none_or(|dc| it.dc == *dc);
         members.iter().filter(is_there).count()
@@ -101,12 +107,13 @@ fn ring(partition_bits: u32, members: &[Member], copies: &Copies) -> Result<Ring
         .map(|(dc, count)| (dc.as_str(), usize::from(*count).min(holding(Some(dc)))))
         .filter(|(_, count)| *count > 0)
         .collect();
-    match by_dc.is_empty() {
-        true => {
-            let copies = usize::from(copies.n).clamp(1, holding(None).max(1));
-            Ring::new(partition_bits, copies, members)
-        }
-        false => Ring::in_data_centres(partition_bits, &by_dc, members),
+    let replica_count = usize::from(copies.n).clamp(1, holding(None).max(1));
+    let partition_bits = bits_within(partitioning.bits);
+    match (hardware.is_empty(), by_dc.is_empty()) {
+        (true, true) => Ring::new(partition_bits, replica_count, members),
+        (true, false) => Ring::in_data_centres(partition_bits, &by_dc, members),
+        (false, true) => Ring::balanced(*partitioning, replica_count, members, hardware),
+        (false, false) => Ring::balanced_in_data_centres(*partitioning, &by_dc, members, hardware),
     }
 }
 
@@ -141,7 +148,7 @@ fn sorted(replicas: &[NodeId]) -> Vec<NodeId> {
 
 impl Topology {
     /// The topology as `own` sees it, with a ring for the replication of each placement group, reduced to the
-    /// number of members that may hold data.
+    /// number of members that may hold data. It uses placement version 1.
     ///
     /// # Errors
     /// [`RingError`] when there is no such ring.
@@ -154,10 +161,13 @@ impl Topology {
         nodes.sort_by_key(|node| node.id);
         let members: Vec<Member> = nodes.iter().map(|it| member_of(it, it.weight)).collect();
         let placement_groups = copies.into();
-        let rings = KnownRings::default().rings((partition_bits, 0), members, &placement_groups)?;
+        let partitioning = Partitioning { bits: partition_bits, splits: 0 };
+        let input =
+            LayoutInput { partitioning, splits: 0, members, hardware: HardwareByNode::new() };
+        let rings = KnownRings::default().rings(input, &placement_groups)?;
         Ok(Topology {
             own,
-            partitioning: Partitioning { bits: partition_bits, splits: 0 },
+            partitioning,
             generation: 1,
             removed_at: 0,
             nodes,
@@ -219,7 +229,11 @@ impl Topology {
             {
                 copies.set(placement_group, before.clone());
             }
-            layouts.push(known.rings((map.partition_bits - splits, splits), members, &copies)?);
+            let partitioning =
+                Partitioning { bits: map.partition_bits - splits, splits: map.splits - splits };
+            let hardware = layout.hardware().clone();
+            let input = LayoutInput { partitioning, splits, members, hardware };
+            layouts.push(known.rings(input, &copies)?);
         }
         Ok(Topology {
             own,
@@ -334,7 +348,7 @@ impl Topology {
         Some(&rings[partition.placement_group(self.partitioning.bits).index()].as_ref()?.ring)
     }
 
-    /// The replicas of a partition on a layout, in the order of the walk; empty in a placement group that is
+    /// The replicas of a partition on a layout, in order of preference; empty in a placement group that is
     /// not in use.
     #[must_use]
     pub fn replicas_on(&self, partition: PartitionId, layout: u8) -> &[NodeId] {
@@ -348,7 +362,7 @@ impl Topology {
         if placement.stage == Stage::New { placement.to } else { placement.at }
     }
 
-    /// The replicas of a partition that reads use, in the order of the walk.
+    /// The replicas of a partition that reads use, in order of preference.
     #[must_use]
     pub fn replicas(&self, partition: PartitionId) -> &[NodeId] {
         self.replicas_on(partition, self.current(partition))

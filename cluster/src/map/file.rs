@@ -7,7 +7,8 @@
 //! centre and rack as short bytes; count of layouts 1, each: count 2, then id 4 and weight 4, and if the
 //! count's upper bit is set the old replication: placement groups that have any 1, a bit each, and for each
 //! replicas in total 1, count of data centres 1, each: replicas 1 and name; if the bit below that is set the
-//! old locations: count 2, each: id 4, data centre and rack; metadata replicas and previous ones: count 1,
+//! old locations: count 2, each: id 4, data centre and rack; if the third bit is set the placement version 1,
+//! then for each node: host 4, shards 2; metadata replicas and previous ones: count 1,
 //! ids 4; whether there are places 1 (2: and the first layout predates the last split), then one byte a
 //! partition of the placement groups in use: layout 3 bits, layout that it moves to 3 bits, stage 2 bits.
 
@@ -19,10 +20,12 @@ use annulus_engine::model::token::PARTITION_BITS_MAX;
 use annulus_net::wire::codec::{Malformed, Reader, Write};
 
 use super::{
-    ClusterMap, LAYOUTS_MAX, Layout, MEMBERS_MAX, MapMember, MemberState, PartitionPlacement, Stage,
+    ClusterMap, LAYOUTS_MAX, Layout, MEMBERS_MAX, MapMember, MemberState, PLACEMENT_VERSION,
+    PartitionPlacement, Stage,
 };
 use crate::copies::COPIES_MAX;
 use crate::copies::{Copies, PlacementGroups};
+use crate::hardware::{Hardware, HardwareByNode, SHARD_COUNT_MAX};
 use crate::member::NodeInfo;
 use crate::member::{NodeId, Weight};
 use crate::partitioning::Partitioning;
@@ -34,8 +37,12 @@ const WITH_COPIES: u16 = 1 << 15;
 /// Flag in the same count: the nodes' old locations follow. The first release cannot decode it, so it is set
 /// only while partitions move because of new locations, and all members have reported that they can.
 const WITH_LOCATIONS: u16 = 1 << 14;
+/// Flag in the same count: the placement version and the nodes' hardware follow. Only nodes that support
+/// format version 3 can decode it.
+const WITH_HARDWARE: u16 = 1 << 13;
 
-const _: () = assert!(MEMBERS_MAX < WITH_LOCATIONS as usize, "a count and two marks in one number");
+const _: () =
+    assert!(MEMBERS_MAX < WITH_HARDWARE as usize, "a count and three flags in one number");
 
 fn small(count: usize) -> u8 {
     u8::try_from(count).expect("a few")
@@ -48,6 +55,10 @@ fn count(count: usize) -> u16 {
 fn nodes(out: &mut Vec<u8>, nodes: &[NodeId]) {
     out.put_u8(small(nodes.len()));
     nodes.iter().for_each(|node| out.put_u32(node.0));
+}
+
+fn has_old_copies(layout: &Layout) -> bool {
+    layout.copies.iter().next().is_some()
 }
 
 impl ClusterMap {
@@ -74,9 +85,10 @@ impl ClusterMap {
         }
         out.put_u8(small(self.layouts.len()));
         for layout in &self.layouts {
-            let has_copies = layout.copies != PlacementGroups::default();
+            let has_copies = has_old_copies(layout);
             let mark = if has_copies { WITH_COPIES } else { 0 };
             let mark = if layout.places.is_empty() { mark } else { mark | WITH_LOCATIONS };
+            let mark = if layout.hardware().is_empty() { mark } else { mark | WITH_HARDWARE };
             out.put_u16(count(layout.carriers.len()) | mark);
             for (node, weight) in &layout.carriers {
                 out.put_u32(node.0);
@@ -106,6 +118,13 @@ impl ClusterMap {
                 out.put_u32(node.0);
                 out.put_short(dc.as_bytes());
                 out.put_short(rack.as_bytes());
+            }
+            if !layout.hardware().is_empty() {
+                out.put_u8(layout.placement_version());
+            }
+            for hardware in layout.hardware().values() {
+                out.put_u32(hardware.host.0);
+                out.put_u16(hardware.shard_count);
             }
         }
         nodes(out, &self.holders);
@@ -230,7 +249,7 @@ fn layouts(reader: &mut Reader<'_>, members: &[MapMember]) -> Result<Vec<Layout>
     for _ in 0..count {
         let mark = reader.u16()?;
         let mut carriers: Vec<(NodeId, Weight)> = Vec::new();
-        for _ in 0..mark & !(WITH_COPIES | WITH_LOCATIONS) {
+        for _ in 0..mark & !(WITH_COPIES | WITH_LOCATIONS | WITH_HARDWARE) {
             let carrier = (NodeId(reader.u32()?), weight(reader)?);
             let is_next = carriers.last().is_none_or(|last| last.0 < carrier.0);
             if !is_next || !is_member(members, carrier.0) {
@@ -259,14 +278,35 @@ fn layouts(reader: &mut Reader<'_>, members: &[MapMember]) -> Result<Vec<Layout>
             0 => BTreeMap::new(),
             _ => decode_locations(reader, &carriers)?,
         };
+        if mark & WITH_HARDWARE != 0 {
+            before.hardware = decode_hardware(reader, &carriers)?;
+        }
         layouts.push(Layout { carriers, copies: before, places });
     }
-    let is_old =
-        |last: &Layout| last.copies != PlacementGroups::default() || !last.places.is_empty();
+    let is_old = |last: &Layout| has_old_copies(last) || !last.places.is_empty();
     if layouts.last().is_some_and(is_old) {
         return Err(Malformed("invalid use of previous replica counts"));
     }
     Ok(layouts)
+}
+
+fn decode_hardware(
+    reader: &mut Reader<'_>,
+    carriers: &[(NodeId, Weight)],
+) -> Result<HardwareByNode, Malformed> {
+    if reader.u8()? != PLACEMENT_VERSION {
+        return Err(Malformed("unknown placement version"));
+    }
+    let mut all = HardwareByNode::new();
+    for (node, _) in carriers {
+        let (host, shard_count) = (NodeId(reader.u32()?), reader.u16()?);
+        all.insert(*node, Hardware { host, shard_count });
+        let is_host = all.get(&host).is_some_and(|first| first.host == host);
+        if !is_host || !(1..=SHARD_COUNT_MAX).contains(&shard_count) {
+            return Err(Malformed("invalid host or number of shards"));
+        }
+    }
+    Ok(all)
 }
 
 fn decode_locations(

@@ -561,3 +561,76 @@ fn placement_groups_keep_their_replica_count_during_moves() {
     }
     assert!(map.is_settled());
 }
+
+fn shard_counts(count: u32) -> BTreeMap<NodeId, u32> {
+    (1..=9).map(|node| (NodeId(node), count)).collect()
+}
+
+#[test]
+fn placement_version_changes_only_on_request_and_by_stages() {
+    let on_two_per_host =
+        |id: u32| NodeInfo { peer: format!("host-{}:{id}", id.div_ceil(2)), ..info(id) };
+    let mut map = ClusterMap::found(CLUSTER, 5, BITS, (1..=5).map(on_two_per_host).collect());
+    map.join(on_two_per_host(6)).unwrap();
+    assert_eq!(map.with_corrected_shard_counts(&shard_counts(4)), None);
+    settle(&mut map, &[], |_, _| {});
+    let shared = |map: &ClusterMap| {
+        let topology = topology(map, 1);
+        let hosts = |it| BTreeSet::from_iter(topology.replicas(it).iter().map(|n| n.0.div_ceil(2)));
+        all().filter(|partition| hosts(*partition).len() < 3).count()
+    };
+    assert!(map.placement_version() == 1 && shared(&map) > 0);
+
+    let before = topology(&map, 1);
+    map.rebalance(&shard_counts(4)).unwrap();
+    assert!(all().all(|it| topology(&read_back(&map), 1).replicas(it) == before.replicas(it)));
+    let mut stages = BTreeSet::new();
+    settle(&mut map, &[], |_, after| stages.extend(after.places.iter().map(|it| it.stage)));
+    assert_eq!((stages.len(), map.placement_version(), shared(&map)), (4, 2, 0));
+
+    let settled = map.clone();
+    map.rebalance(&BTreeMap::new()).unwrap();
+    assert_eq!(map, settled);
+    assert_eq!(read_back(&settled.apart(NodeId(4)).unwrap()).placement_version(), 2);
+}
+
+#[test]
+fn version_2_keeps_replicas_in_place_at_a_split_and_an_address_change() {
+    let mut map = founded(6).with_newest_placement(&shard_counts(3));
+    for _ in 0..2 {
+        let before = topology(&map, 1);
+        map.readdress(NodeId(2), &format!("node-1:{}", 2 + map.splits)).unwrap();
+        map.split().unwrap();
+        let after = topology(&read_back(&map), 1);
+        assert!(after.partitions().all(|it| after.replicas(it) == before.replicas(it.whole(1))));
+        settle(&mut map, &[], |_, _| {});
+    }
+    map.rebalance(&BTreeMap::new()).unwrap();
+    assert_eq!(map.layouts[1].hardware()[&NodeId(2)].host, NodeId(1));
+}
+
+#[test]
+fn shard_count_of_a_joining_node_is_corrected_in_one_step() {
+    let mut map = founded(4).with_newest_placement(&shard_counts(2));
+    let id = map.join(info(5)).unwrap();
+    assert_eq!(map.with_corrected_shard_counts(&shard_counts(2)), None);
+    let next = map.with_corrected_shard_counts(&[(id, 8)].into()).unwrap();
+    assert_eq!((next.generation, next.layouts.len()), (map.generation + 1, 2));
+    let counts: Vec<u16> = next.layouts[1].hardware().values().map(|it| it.shard_count).collect();
+    assert_eq!(counts, [2, 2, 2, 2, 8]);
+    assert_eq!(next.with_corrected_shard_counts(&[(id, 8)].into()), None);
+}
+
+#[test]
+fn invalid_hardware_is_not_decoded() {
+    let mut bytes = Vec::new();
+    founded(1).with_newest_placement(&shard_counts(2)).encode(&mut bytes);
+    // The version, the host and the shards precede one metadata replica, no previous ones and no places.
+    let at = bytes.len() - 14;
+    assert_eq!(bytes[at..at + 7], [2, 1, 0, 0, 0, 2, 0]);
+    for (offset, byte) in [(0, 3), (1, 2), (5, 0), (6, 17)] {
+        let mut damaged = bytes.clone();
+        damaged[at + offset] = byte;
+        assert!(ClusterMap::decode(&mut Reader::new(&damaged)).is_err(), "{offset}");
+    }
+}

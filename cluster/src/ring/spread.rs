@@ -191,6 +191,31 @@ impl Spread {
         self.domains[self.servers..].iter().map(|server| cap(server.share)).collect()
     }
 
+    /// The share of a node, in units of [`ONE`].
+    pub(super) fn share(&self, server: usize) -> u128 {
+        self.domains[self.servers + server].share
+    }
+
+    /// Whether a partition on these nodes stays within the bounds of all domains if its replica on `from` moves
+    /// to `to`.
+    pub(super) fn allows_move(
+        &self,
+        servers: impl Iterator<Item = usize> + Clone,
+        from: usize,
+        to: usize,
+    ) -> bool {
+        // Node, rack, data centre.
+        (0..3).all(|level| {
+            let parent = |domain: usize, _| self.domains[domain].parent;
+            let domain_of = |server: usize| (0..level).fold(self.servers + server, parent);
+            let count = |domain| servers.clone().filter(|it| domain_of(*it) == domain).count();
+            let (from, to) = (domain_of(from), domain_of(to));
+            from == to
+                || (count(from) as u64 > self.domains[from].least
+                    && (count(to) as u64) < self.domains[to].most)
+        })
+    }
+
     /// Shares of the nodes by weight alone.
     #[cfg(test)]
     pub(super) fn fair(&self) -> impl Iterator<Item = u128> {

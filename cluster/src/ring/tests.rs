@@ -177,6 +177,7 @@ fn impossible_placement_is_refused() {
     assert_eq!(Ring::new(8, 1, &members(&[65_537])), Err(RingError::TooHeavy(NodeId(1))));
 }
 
+mod balanced;
 mod data_centres;
 mod racks;
 

@@ -246,6 +246,7 @@ fn dispatch(command: Command) -> Outcome {
         Command::Replace(arguments) => admin::replace(arguments),
         Command::Drain(arguments) => admin::drain(arguments),
         Command::Weight(arguments) => admin::weight(arguments),
+        Command::Rebalance(arguments) => admin::rebalance(arguments),
         Command::Split(arguments) => admin::split(arguments),
         Command::Snapshot(arguments) => admin::snapshot(arguments),
         Command::Completions(arguments) => extras::completions(arguments.shell),

@@ -8,12 +8,13 @@ use std::io::Write as _;
 use std::os::unix::ffi::OsStrExt;
 use std::time::SystemTime;
 
+use annulus_cluster::map::PLACEMENT_VERSION;
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
 use annulus_node::commands::{
-    ClusterStatus, Command, Named, RepairQuery, RepairReply, Replica, RingQuery, RingReply,
-    RingRow, SnapshotReply, SnapshotRow, StatusReply, check_snapshot_name,
+    AdminCommand, ClusterStatus, Command, Named, RepairQuery, RepairReply, Replica, RingQuery,
+    RingReport, SnapshotReply, SnapshotRow, StatusReply, check_snapshot_name,
 };
-use annulus_node::metadata::member_commands::{Drain, MemberArgs, WeightArgs};
+use annulus_node::metadata::member_commands::{Drain, MemberArgs, Rebalanced, WeightArgs};
 use annulus_node::metadata::members::weight_of;
 use annulus_node::units::Size;
 use base64::Engine as _;
@@ -21,8 +22,8 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
 use crate::cli::arguments::{
-    DrainArguments, MemberArguments, RepairArguments, RingArguments, Server, SnapshotArguments,
-    SnapshotCommand, StatsArguments, StatusArguments, WeightArguments,
+    DrainArguments, MemberArguments, RebalanceArguments, RepairArguments, RingArguments, Server,
+    SnapshotArguments, SnapshotCommand, StatsArguments, StatusArguments, WeightArguments,
 };
 use crate::cli::data::{format_time, key};
 use crate::cli::output::{Output, Table, finish, format_micros, many, print_notice};
@@ -51,9 +52,10 @@ pub(super) fn ring(arguments: RingArguments) -> Outcome {
     };
     let query =
         RingQuery { partition: arguments.partition, key_base64, ns: Some(arguments.namespace.ns) };
-    let reply: RingReply = remote::command(&arguments.server, &Command::Ring(query))?;
+    let report: RingReport = remote::command(&arguments.server, &Command::Ring(query))?;
+    let reply = &report.reply;
     if arguments.server.json {
-        let Some(text) = &arguments.key else { return print_json(&reply) };
+        let Some(text) = &arguments.key else { return print_json(&report) };
         let row = reply
             .rows
             .first()
@@ -83,8 +85,7 @@ pub(super) fn ring(arguments: RingArguments) -> Outcome {
     let shown =
         if is_all && output.is_terminal() && !arguments.wide { ROWS_SHOWN } else { usize::MAX };
     let left = rows.len().saturating_sub(shown);
-    let summary =
-        if is_all && output.is_terminal() { summary_of(&reply.rows) } else { String::new() };
+    let summary = if is_all && output.is_terminal() { summary_of(&report) } else { String::new() };
     let printed = output.write_all(summary.as_bytes()).and_then(|()| {
         rows.truncate(shown);
         let least = &["TOKEN", "FALLBACKS", "LAST", "FIRST"];
@@ -101,8 +102,9 @@ pub(super) fn ring(arguments: RingArguments) -> Outcome {
 /// Maximum number of partitions shown on a terminal if all were requested.
 const ROWS_SHOWN: usize = 10;
 
-/// The number of partitions, and how many of them each node has.
-fn summary_of(rows: &[RingRow]) -> String {
+/// The number of partitions, how many of them each node has, and how even their placement is.
+fn summary_of(report: &RingReport) -> String {
+    let rows = &report.reply.rows;
     let mut held: BTreeMap<u32, usize> = BTreeMap::new();
     for replica in rows.iter().flat_map(|row| &row.replicas) {
         *held.entry(replica.node).or_default() += 1;
@@ -114,6 +116,16 @@ fn summary_of(rows: &[RingRow]) -> String {
     let mut text = format!("{partitions} with {copies} each, on {nodes}\n");
     for (node, count) in held {
         text.push_str(&format!("  node {node}: {count} replicas\n"));
+    }
+    if let Some(version) = report.placement_version {
+        let advice = if version < PLACEMENT_VERSION { " (see `annulus rebalance`)" } else { "" };
+        text.push_str(&format!("placement version {version}{advice}\n"));
+    }
+    if let Some(imbalance) = report.imbalance {
+        text.push_str(&format!(
+            "  fullest shard: {:.2} times the mean\n  busiest first replica: {:.2} times the mean\n",
+            imbalance.fullest_shard, imbalance.busiest_first_replica
+        ));
     }
     text.push('\n');
     text
@@ -269,6 +281,22 @@ pub(super) fn weight(arguments: WeightArguments) -> Outcome {
     let command = Command::MembersWeigh(WeightArgs { node: arguments.node, weight });
     let done = format!("changed the weight of node {}; partitions are moving", arguments.node);
     change_cluster(&arguments.server, &command, &done)?;
+    if arguments.wait {
+        wait_until(&arguments.server, StatusReply::is_settled).map_err(Failure::after_change)?;
+    }
+    Ok(Exit::Success)
+}
+
+pub(super) fn rebalance(arguments: RebalanceArguments) -> Outcome {
+    let reply: Rebalanced = remote::command(&arguments.server, &AdminCommand::Rebalance)?;
+    let version = reply.placement_version;
+    print_notice(&match reply.changed {
+        true => format!("rebalancing with placement version {version}; partitions are moving"),
+        false => format!("the cluster already uses placement version {version}"),
+    });
+    if arguments.server.json {
+        print_json(&reply).map_err(Failure::after_change)?;
+    }
     if arguments.wait {
         wait_until(&arguments.server, StatusReply::is_settled).map_err(Failure::after_change)?;
     }

@@ -24,8 +24,8 @@ pub(crate) use crate::cli::arguments::backup::{
     BackupArguments, BackupCommand, RestoreArguments, StoredBackupArguments, TransferArguments,
 };
 pub(crate) use crate::cli::arguments::cluster::{
-    DrainArguments, MemberArguments, RepairArguments, RingArguments, SnapshotArguments,
-    SnapshotCommand, StatsArguments, StatusArguments, WeightArguments,
+    DrainArguments, MemberArguments, RebalanceArguments, RepairArguments, RingArguments,
+    SnapshotArguments, SnapshotCommand, StatsArguments, StatusArguments, WeightArguments,
 };
 pub(crate) use crate::cli::arguments::data::{
     DelArguments, ExportArguments, Format, GetArguments, Header, ImportArguments, PutArguments,
@@ -263,6 +263,14 @@ pub(crate) enum Command {
         The command is refused while a node runs an older version, and the error names that node. \
         After finalizing, you cannot downgrade.")]
     Finalize(StatusArguments),
+    /// Balance the data across shards and hosts.
+    #[command(after_help = "Example:\n  \
+        annulus rebalance --wait\n\n\
+        Changes the cluster to the newest placement version, which cannot be undone. Partitions \
+        move in the background while the cluster serves requests. Run `annulus finalize` first if \
+        the cluster was upgraded or bootstrapped from a list. `annulus ring` shows the placement \
+        version and the imbalance.")]
+    Rebalance(RebalanceArguments),
     /// Double the number of partitions.
     #[command(after_help = "Example:\n  \
         annulus split\n\n\

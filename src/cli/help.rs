@@ -18,7 +18,17 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ("Monitor", &["status", "top", "hot", "stats", "ring"]),
     (
         "Manage the cluster",
-        &["invite", "drain", "decommission", "replace", "weight", "split", "repair", "finalize"],
+        &[
+            "invite",
+            "drain",
+            "decommission",
+            "replace",
+            "weight",
+            "rebalance",
+            "split",
+            "repair",
+            "finalize",
+        ],
     ),
     ("Control access", &["user", "login", "cert"]),
     ("Back up and restore", &["backup", "restore", "snapshot"]),

@@ -314,7 +314,11 @@ pub(super) fn bootstrap_single_node(
     let (own, advertise) = (node.peer_address(), node.config().advertise.as_deref());
     let members = Members::resolve(&[node.peer_name()], own, advertise)?;
     let nodes = initial_members(node, &members);
-    let map = ClusterMap::found(cluster, schema.origin(), partition_bits, nodes);
+    let mut map = ClusterMap::found(cluster, schema.origin(), partition_bits, nodes);
+    if schema.level() >= upgrade::PLACEMENT_LEVEL {
+        let shard_count = node.config().shard_count(None);
+        map = map.with_newest_placement(&[(members.own(), shard_count)].into());
+    }
     Ok(schema.founded(map))
 }
 

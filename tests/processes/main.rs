@@ -24,6 +24,7 @@ mod migrate;
 mod operate;
 mod overload;
 mod partitions;
+mod placement;
 mod process;
 mod real_input;
 mod redis;

@@ -286,6 +286,15 @@ fn guarantees_hold_with_mixed_shard_counts() {
     assert!(answered > 2_000, "{answered}");
 }
 
+#[test]
+fn guarantees_hold_while_the_placement_version_changes() {
+    let stats = run_seeds(0..12, ClusterScenario::draw_with_placements);
+    let answered: u64 = stats.iter().map(|it| it.answered).sum();
+    assert!(answered > 1_500, "{answered}");
+    let rebalanced = stats.iter().filter(|it| it.is_rebalanced).count();
+    assert!(rebalanced >= 4, "{rebalanced}");
+}
+
 /// Machines are lost for good, and each time the remaining members still accept changes. This fails
 /// if the metadata replicas stay on the nodes that had them before the replacement.
 #[test]

@@ -113,6 +113,7 @@ pub struct SimCluster {
     mix: CallMix,
     /// Number of data centres.
     centres: usize,
+    nodes_per_host: u32,
     /// How clients and operators log in; empty if nobody has to.
     credential: Vec<u8>,
     /// When the last operation of a slow disk will have ended, as far as known.
@@ -143,7 +144,10 @@ impl SimCluster {
     pub fn new(options: &ClusterOptions) -> SimCluster {
         let mut rng = Rng::new(options.seed ^ 0xC105_7E40);
         let executor = SimExecutor::new(rng.next_u64());
-        let mut engine = Options { partition_bits: 3 + PLACEMENT_GROUP_BITS, ..tiny_options() };
+        let mut engine = Options {
+            partition_bits: options.partition_bits + PLACEMENT_GROUP_BITS,
+            ..tiny_options()
+        };
         engine.log.durability = options.durability;
         engine.replicated = true;
         engine.alone = options.nodes + options.spares == 1;
@@ -265,6 +269,7 @@ impl SimCluster {
             mix: options.mix.clone(),
             credential,
             centres: centres(options),
+            nodes_per_host: options.nodes_per_host,
             settles_at: now,
             disk_nanos_max: options.disk_nanos_max,
             disk_copies: BTreeMap::new(),

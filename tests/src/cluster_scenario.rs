@@ -44,6 +44,8 @@ pub struct ClusterScenario {
     pub changes: u64,
     /// Splits of all partitions requested per chapter.
     pub splits: u64,
+    /// Changes to the newest placement version requested per chapter.
+    pub rebalances: u64,
     /// How often the first node that joins is killed while it joins.
     pub kills: u64,
     /// How often per chapter a node's disks are replaced by an old copy.
@@ -75,6 +77,8 @@ pub struct ScenarioStats {
     pub changes: u64,
     /// How often partitions were split.
     pub splits: u32,
+    /// Whether the cluster changed its placement version.
+    pub is_rebalanced: bool,
     /// How often a node was killed while partitions moved.
     pub interrupted: u64,
     /// How often the replicas of all namespaces were moved to other nodes.
@@ -165,6 +169,9 @@ impl ClusterScenario {
             operators: 0,
             users: false,
             finalized: false,
+            starts_balanced: false,
+            nodes_per_host: 1,
+            partition_bits: 3,
             mix,
             pause_max: [10, 40, 200][rng.index(3)] * MS,
         };
@@ -189,6 +196,7 @@ impl ClusterScenario {
             nanos,
             changes,
             splits,
+            rebalances: 0,
             kills,
             restores,
             moves,
@@ -487,6 +495,31 @@ impl ClusterScenario {
         scenario
     }
 
+    /// A scenario of nodes with different numbers of shards, sometimes two on a host, during any kind of
+    /// topology change and with all other faults. Most clusters change their placement version meanwhile;
+    /// the others start with the newest one.
+    #[must_use]
+    pub fn draw_with_placements(seed: u64) -> ClusterScenario {
+        let mut rng = Rng::new(seed ^ 0x91AC);
+        let mut scenario = ClusterScenario::draw_with_mixed_shard_counts(seed);
+        // The versions differ only if there are more nodes than replicas.
+        if scenario.options.replicas_far == 0 {
+            scenario.options.nodes = [4, 5, 5, 6][rng.index(4)];
+            if scenario.options.spares == 0 {
+                scenario = scenario.with_members(&mut rng);
+            }
+        }
+        let options = &mut scenario.options;
+        let nodes = 0..options.nodes + options.spares;
+        options.shards_by_node = nodes.map(|_| [1, 2, 3, 4][rng.index(4)]).collect();
+        options.nodes_per_host = [1, 2][rng.index(2)];
+        options.partition_bits = [3, 4, 5][rng.index(3)];
+        options.finalized = true;
+        options.starts_balanced = rng.one_in(4);
+        scenario.rebalances = rng.between(1, 2);
+        scenario
+    }
+
     /// The same scenario with nodes that join and leave.
     fn with_members(self, rng: &mut Rng) -> ClusterScenario {
         let mut scenario = self;
@@ -571,6 +604,8 @@ impl ClusterScenario {
             turns: cluster.turns(),
             changes: cluster.changes_of_namespaces().0,
             splits: cluster.partitioning().splits,
+            is_rebalanced: !self.options.starts_balanced
+                && cluster.map().is_some_and(|map| map.placement_version() > 1),
             interrupted,
             moves: cluster.moves_of_copies(),
             copies_refused: cluster.copies_refused(),
@@ -671,6 +706,9 @@ impl ClusterScenario {
         for split in 0..self.splits {
             let soonest = split * self.nanos / 4;
             plan.push((soonest + rng.below(self.nanos / 4), ScenarioEvent::Split));
+        }
+        for _ in 0..self.rebalances {
+            plan.push((rng.below(self.nanos / 2), ScenarioEvent::Rebalance));
         }
         plan
     }

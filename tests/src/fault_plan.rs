@@ -78,6 +78,8 @@ pub enum ScenarioEvent {
     Replace(u32, bool),
     /// Each partition is split in two.
     Split,
+    /// Partitions move to the newest placement version.
+    Rebalance,
     /// All namespaces get this many replicas in the first data centre, and in the second.
     Place(u8, u8),
     /// A backup is made and read back. No trouble, if all is well.
@@ -269,6 +271,7 @@ impl ScenarioEvent {
                 cluster.replace(*node);
             }
             ScenarioEvent::Split => cluster.split(),
+            ScenarioEvent::Rebalance => cluster.rebalance(),
             ScenarioEvent::Place(near, far) => cluster.set_replica_counts(*near, *far),
         }
     }

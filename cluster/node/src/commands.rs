@@ -46,7 +46,7 @@ pub use crate::commands::journal::{JOURNAL_DIR, JournalRequest, JournalStep, PAU
 pub use crate::commands::namespaces::{NsOutcome, apply_named_to_namespaces, apply_to_namespaces};
 pub use crate::commands::permissions::PermissionChange;
 pub use crate::commands::repair::RepairReply;
-pub use crate::commands::ring::{Copies, Replica, RingReply, RingRow};
+pub use crate::commands::ring::{Copies, Imbalance, Replica, RingReply, RingReport, RingRow};
 pub use crate::commands::status::{
     MemberInfo, MemberStatus, MovesRow, NodeRow, Placement, StatusReply,
 };

@@ -90,6 +90,15 @@ pub(crate) struct WeightArguments {
 }
 
 #[derive(Debug, Args)]
+pub(crate) struct RebalanceArguments {
+    /// Wait until all partitions have moved, and show the progress.
+    #[arg(long)]
+    pub(crate) wait: bool,
+    #[command(flatten)]
+    pub(crate) server: Server,
+}
+
+#[derive(Debug, Args)]
 pub(crate) struct DrainArguments {
     /// ID of the node, as shown by `annulus status`.
     pub(crate) node: u32,

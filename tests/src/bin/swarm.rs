@@ -44,6 +44,7 @@ const KINDS: &[Kind] = &[
     ("dcs", |seed| run_cluster(&ClusterScenario::draw_with_data_centres(seed))),
     ("splits", |seed| run_cluster(&ClusterScenario::draw_with_splits(seed))),
     ("shards", |seed| run_cluster(&ClusterScenario::draw_with_mixed_shard_counts(seed))),
+    ("placement", |seed| run_cluster(&ClusterScenario::draw_with_placements(seed))),
     ("clocks", |seed| run_cluster(&ClusterScenario::draw_with_clocks(seed))),
     ("restores", |seed| run_cluster(&ClusterScenario::draw_with_restores(seed))),
     ("copies", |seed| run_cluster(&ClusterScenario::draw_with_copies_that_move(seed))),

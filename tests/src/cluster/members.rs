@@ -13,7 +13,7 @@ use annulus_node::metadata::member_commands;
 use annulus_node::metadata::namespaces::Settings;
 use annulus_node::metadata::upgrade::LEVELS;
 
-use super::options::data_centre;
+use super::options::{data_centre, peer_address};
 use super::{SimCluster, host};
 use crate::history::Mark;
 
@@ -62,7 +62,7 @@ impl SimCluster {
         if self.joins_requested >= self.node_count() {
             return;
         }
-        let peer = format!("node-{}:1", self.joins_requested);
+        let peer = peer_address(self.joins_requested, self.nodes_per_host);
         let dc = data_centre(self.joins_requested, self.centres);
         let rack = "rack".to_owned();
         let (level_min, level_max) = (LEVELS.lowest, LEVELS.highest);
@@ -89,6 +89,11 @@ impl SimCluster {
     /// Splits each partition in two, if no other change is in progress.
     pub fn split(&mut self) {
         self.change_members(member_commands::SPLIT, "{}".to_owned());
+    }
+
+    /// Changes the cluster to the newest placement version.
+    pub fn rebalance(&mut self) {
+        self.change_members(member_commands::REBALANCE, "{}".to_owned());
     }
 
     /// Sets the number of replicas of all namespaces in the first and in the second data centre.

@@ -103,6 +103,13 @@ pub struct ClusterOptions {
     pub users: bool,
     /// Whether the cluster has the highest format version. It always has if there are users.
     pub finalized: bool,
+    /// Whether the cluster starts with the newest placement version, which requires the highest
+    /// format version.
+    pub starts_balanced: bool,
+    /// How many nodes with consecutive numbers share a host.
+    pub nodes_per_host: u32,
+    /// Binary logarithm of the initial number of partitions of a placement group.
+    pub partition_bits: u32,
     /// The mix of calls of the clients.
     pub mix: CallMix,
     /// The longest pause between two calls of a client, in nanoseconds.
@@ -151,6 +158,9 @@ impl ClusterOptions {
             operators: 0,
             users: false,
             finalized: false,
+            starts_balanced: false,
+            nodes_per_host: 1,
+            partition_bits: 3,
             mix,
             pause_max: 1_000_000_000,
         }
@@ -160,6 +170,11 @@ impl ClusterOptions {
 /// The data centre of a node, given the number of data centres; 0 counts as 1.
 pub(super) fn data_centre(node: u32, count: usize) -> String {
     if count > 1 && node % 2 == 1 { "far".to_owned() } else { "dc".to_owned() }
+}
+
+/// The peer address of a node.
+pub(super) fn peer_address(node: u32, nodes_per_host: u32) -> String {
+    format!("node-{}:{}", node / nodes_per_host, 1 + node % nodes_per_host)
 }
 
 /// The number of data centres.
@@ -210,15 +225,20 @@ pub(super) fn schema(options: &ClusterOptions, partition_bits: u32) -> Schema {
     }
     let member = |node| NodeInfo {
         id: host::node_id(node),
-        peer: format!("node-{node}:1"),
+        peer: peer_address(node, options.nodes_per_host),
         client: String::new(),
         dc: data_centre(node, centres(options)),
         rack: "rack".to_owned(),
         weight: Weight::ONE,
     };
     let members = (0..options.nodes).map(member).collect();
-    let schema = schema.founded(ClusterMap::found(host::CLUSTER, 1, partition_bits, members));
-    let is_finalized = options.finalized || options.users;
+    let mut map = ClusterMap::found(host::CLUSTER, 1, partition_bits, members);
+    if options.starts_balanced {
+        let shard_counts = (0..).map(host::node_id).zip(options.shard_counts());
+        map = map.with_newest_placement(&shard_counts.collect());
+    }
+    let schema = schema.founded(map);
+    let is_finalized = options.finalized || options.users || options.starts_balanced;
     let schema = if is_finalized { schema.with_secret(ClusterSecret([9; 32])) } else { schema };
     if options.users { users::with_users(schema) } else { schema }
 }

@@ -14,7 +14,7 @@ use crate::commands::{
     Command, JournalRequest, JournalStep, Named, PermissionChange, UserSet, read,
 };
 use crate::metadata::member_commands::{
-    ADOPT, GET_LOCATION, JOIN, Join, PLANNED, Planned, READDRESS, Readdress, STOPPING,
+    ADOPT, GET_LOCATION, JOIN, Join, PLANNED, Planned, READDRESS, REBALANCE, Readdress, STOPPING,
 };
 
 /// An admin command with its arguments.
@@ -34,6 +34,8 @@ pub enum AdminCommand {
     MembersJoin(Join),
     /// `members.address`: changes the peer address of a node.
     MembersAddress(Readdress),
+    /// `map.rebalance`: moves partitions to the newest placement version.
+    Rebalance,
     /// `user.grant`: adds permissions to a user.
     UserGrant(PermissionChange),
     /// `user.revoke`: removes permissions from a user.
@@ -105,6 +107,7 @@ impl AdminCommand {
             "ns.truncate" => AdminCommand::NsTruncate(read(arguments)?),
             JOIN => AdminCommand::MembersJoin(read(arguments)?),
             READDRESS => AdminCommand::MembersAddress(read(arguments)?),
+            REBALANCE => AdminCommand::Rebalance,
             "user.grant" => AdminCommand::UserGrant(read(arguments)?),
             "user.revoke" => AdminCommand::UserRevoke(read(arguments)?),
             "user.export" => AdminCommand::UserExport,
@@ -136,6 +139,7 @@ impl AdminCommand {
             AdminCommand::NsTruncate(_) | AdminCommand::RedisFlush(_) => "ns.truncate",
             AdminCommand::MembersJoin(_) => JOIN,
             AdminCommand::MembersAddress(_) => READDRESS,
+            AdminCommand::Rebalance => REBALANCE,
             AdminCommand::UserGrant(_) => "user.grant",
             AdminCommand::UserRevoke(_) => "user.revoke",
             AdminCommand::UserExport => "user.export",
@@ -155,6 +159,7 @@ impl AdminCommand {
             AdminCommand::Base(command) => return command.arguments(),
             AdminCommand::Peer(PeerCommand::AdoptSchema(schema)) => return STANDARD.encode(schema),
             AdminCommand::Stats
+            | AdminCommand::Rebalance
             | AdminCommand::UserExport
             | AdminCommand::Peer(PeerCommand::Stopping | PeerCommand::Location) => json!({}),
             AdminCommand::NsTruncate(named) | AdminCommand::RedisFlush(named) => json!(named),
@@ -182,6 +187,7 @@ impl AdminCommand {
             | AdminCommand::RedisFlush(_)
             | AdminCommand::MembersJoin(_)
             | AdminCommand::MembersAddress(_)
+            | AdminCommand::Rebalance
             | AdminCommand::UserGrant(_)
             | AdminCommand::UserRevoke(_)
             | AdminCommand::Peer(
@@ -215,6 +221,7 @@ mod tests {
             AdminCommand::NsTruncate(Named { name: "a".into() }),
             AdminCommand::UserGrant(change.clone()),
             AdminCommand::UserRevoke(change),
+            AdminCommand::Rebalance,
             AdminCommand::UserExport,
             AdminCommand::UserImport(UserSet::default()),
             AdminCommand::BackupJournal(JournalRequest {

@@ -3,6 +3,8 @@
 //! Invariant: each change is a pure function of the schema, which includes the topology. The register applies
 //! them one after the other (`consensus.rs`). A command is parsed into one of these where it arrives.
 
+use std::collections::BTreeMap;
+
 use annulus_cluster::member::Weight;
 use annulus_cluster::rebalance::{ClusterMap, MapMember, MemberLocation, Refused};
 use annulus_cluster::{NodeId, NodeInfo};
@@ -21,7 +23,7 @@ use crate::commands::{
 };
 use crate::metadata::compression::Compression;
 use crate::metadata::member_commands::{
-    Join, Joined, MemberArgs, MemberLocations, Raise, Readdress, WeightArgs,
+    Join, Joined, MemberArgs, MemberLocations, Raise, Readdress, Rebalanced, WeightArgs,
 };
 use crate::metadata::namespaces::{Refusal, Schema};
 use crate::metadata::upgrade;
@@ -69,6 +71,8 @@ pub(crate) enum MetadataChange {
     Revoke(PermissionChange),
     /// Add the users that do not exist.
     Import(UserSet),
+    /// Move partitions to the newest placement version, given the shard counts that are known.
+    Rebalance(BTreeMap<NodeId, u32>),
 }
 
 impl MetadataChange {
@@ -100,9 +104,36 @@ impl MetadataChange {
             MetadataChange::Import(set) => {
                 user_set::import(set, &mut changed).map(|reply| with_reply(reply, changed))
             }
+            MetadataChange::Rebalance(shard_counts) => rebalance(shard_counts, schema),
         };
         Ok(outcome?)
     }
+}
+
+/// Changes a copy of the schema to the newest placement version.
+pub(crate) fn rebalance(
+    shard_counts: &BTreeMap<NodeId, u32>,
+    schema: &Schema,
+) -> Result<NsOutcome, Refusal> {
+    let refused = |why: String| Refusal::State(format!("cannot rebalance: {why}"));
+    if schema.level() < upgrade::PLACEMENT_LEVEL {
+        return Err(refused(format!(
+            "the new placement requires format version {}, and the cluster has version {}; run \
+             `annulus finalize` once every node runs this version",
+            upgrade::PLACEMENT_LEVEL,
+            schema.level()
+        )));
+    }
+    let known = schema.map();
+    let mut map =
+        known.cloned().ok_or_else(|| refused("this node does not know the topology".to_owned()))?;
+    map.rebalance(shard_counts).map_err(|why| refused(why.to_string()))?;
+    let is_changed = known != Some(&map);
+    let reply =
+        json!(Rebalanced { placement_version: map.placement_version(), changed: is_changed });
+    let mut changed = schema.clone();
+    changed.set_map(map);
+    Ok(NsOutcome { changed: is_changed.then_some(changed), reply })
 }
 
 fn to_reply(refusal: Refusal) -> (Status, String) {

@@ -2,8 +2,10 @@
 //!
 //! Invariant: rows name nodes in the order of preference.
 
-use annulus_cluster::Partitioning;
-use annulus_engine::model::{NamespaceId, PartitionId, Token};
+use std::collections::BTreeMap;
+
+use annulus_cluster::{NodeId, Partitioning, Topology};
+use annulus_engine::model::{NamespaceId, PartitionId, PlacementGroup, Token};
 use serde::{Deserialize, Serialize};
 
 use crate::commands::RingQuery;
@@ -53,6 +55,59 @@ pub struct RingReply {
     pub token: Option<String>,
     /// The requested partitions.
     pub rows: Vec<RingRow>,
+}
+
+/// The complete reply of `ring`: [`RingReply`], whose fields are fixed, and the state of the placement.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct RingReport {
+    /// The requested partitions.
+    #[serde(flatten)]
+    pub reply: RingReply,
+    /// The placement version that partitions are on or move to. Earlier releases do not report it.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub placement_version: Option<u8>,
+    /// Absent for a key, and until all replicas have reported their number of shards.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub imbalance: Option<Imbalance>,
+}
+
+/// The highest loads of a shard, relative to the mean of all shards of the nodes that hold replicas.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Imbalance {
+    /// In replicas.
+    pub fullest_shard: f64,
+    /// In partitions of which the shard is the first replica.
+    pub busiest_first_replica: f64,
+}
+
+impl Imbalance {
+    /// The imbalance of the replicas that reads use. `None` if a number of shards is unknown.
+    pub(crate) fn of(
+        topology: &Topology,
+        placement_group: PlacementGroup,
+        shard_counts: BTreeMap<NodeId, u32>,
+    ) -> Option<Imbalance> {
+        let partitioning = topology.partitioning();
+        // By node and shard: replicas, and first replicas.
+        let mut loads: BTreeMap<NodeId, Vec<[u32; 2]>> = BTreeMap::new();
+        for partition in partitioning.partitions_of(placement_group) {
+            for (position, node) in topology.replicas(partition).iter().enumerate() {
+                let shard_count = *shard_counts.get(node)?;
+                let shards =
+                    loads.entry(*node).or_insert_with(|| vec![[0; 2]; shard_count as usize]);
+                let load = shards.get_mut(partitioning.shard_of(partition, shard_count) as usize)?;
+                load[0] += 1;
+                load[1] += u32::from(position == 0);
+            }
+        }
+        let over_mean = |kind: usize| {
+            let all = || loads.values().flatten().map(|load| load[kind]);
+            Some(f64::from(all().max()?) * all().count() as f64 / f64::from(all().sum::<u32>()))
+        };
+        Some(Imbalance { fullest_shard: over_mean(0)?, busiest_first_replica: over_mean(1)? })
+    }
 }
 
 impl RingReply {

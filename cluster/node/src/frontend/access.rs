@@ -388,6 +388,7 @@ fn check_command(
             | Command::CertRotate(_),
         )
         | AdminCommand::MembersAddress(_)
+        | AdminCommand::Rebalance
         | AdminCommand::UserGrant(_)
         | AdminCommand::UserRevoke(_)
         | AdminCommand::UserExport

@@ -77,6 +77,7 @@ fn audit_change(user: &User, command: &AdminCommand) {
         | AdminCommand::RedisFlush(_)
         | AdminCommand::MembersJoin(_)
         | AdminCommand::MembersAddress(_)
+        | AdminCommand::Rebalance
         | AdminCommand::UserExport
         | AdminCommand::UserImport(_)
         | AdminCommand::BackupJournal(_)

@@ -38,6 +38,8 @@ pub(crate) const ADOPT: &str = "ns.adopt";
 pub(crate) const STOPPING: &str = "members.stopping";
 /// Splits each partition in two; no arguments.
 pub const SPLIT: &str = "map.split";
+/// Moves partitions to the newest placement version; no arguments. The reply is a [`Rebalanced`].
+pub const REBALANCE: &str = "map.rebalance";
 
 /// Arguments of [`JOIN`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,6 +63,16 @@ pub struct Join {
 pub struct Raise {
     /// The level that every member supports.
     pub level: u16,
+}
+
+/// The reply of [`REBALANCE`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Rebalanced {
+    /// The placement version that partitions are on or move to.
+    pub placement_version: u8,
+    /// Whether the command changed the placement.
+    pub changed: bool,
 }
 
 /// The reply of [`JOIN`].
@@ -177,5 +189,5 @@ pub struct Readdress {
 #[doc(hidden)]
 #[must_use]
 pub fn is_for_clients(command: &str) -> bool {
-    [JOIN, LEAVE, REPLACE, WEIGH, READDRESS, SPLIT].contains(&command)
+    [JOIN, LEAVE, REPLACE, WEIGH, READDRESS, SPLIT, REBALANCE].contains(&command)
 }

@@ -18,7 +18,7 @@ use std::collections::BTreeSet;
 
 use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::coordinator::Health;
-use annulus_cluster::rebalance::MemberState;
+use annulus_cluster::rebalance::{ClusterMap, MemberState};
 use annulus_cluster::{NodeId, NodeInfo};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, PartitionId};
@@ -33,8 +33,8 @@ use serde::Serialize;
 use crate::commands::change::{MetadataChange, SchemaChange};
 use crate::commands::error::AdminError;
 use crate::commands::{
-    AdminCommand, ClusterStatus, Command, Copies, MemberInfo, MemberReport, MovesRow, ParseError,
-    PeerCommand, Replica, RingQuery, RingReply, StatusReply, finalize,
+    AdminCommand, ClusterStatus, Command, Copies, Imbalance, MemberInfo, MemberReport, MovesRow,
+    ParseError, PeerCommand, Replica, RingQuery, RingReply, RingReport, StatusReply, finalize,
 };
 use crate::context::Context;
 use crate::context::admin::AdminJob;
@@ -46,7 +46,7 @@ use crate::replication::consensus::Registers;
 use crate::replication::coordinator::forward::{Forwards, PendingReply};
 use crate::replication::membership::Gossip;
 use crate::replication::rebalance::absent::Absent;
-use crate::replication::rebalance::moves::Moves;
+use crate::replication::rebalance::moves::{Moves, shard_counts};
 use crate::replication::truncation::quorum::check_reachable;
 
 /// Timeout for a node's status row, in nanoseconds.
@@ -131,6 +131,7 @@ impl Commands<'_> {
             }
             AdminCommand::MembersJoin(join) => base(SchemaChange::Join(join)),
             AdminCommand::MembersAddress(address) => base(SchemaChange::Readdress(address)),
+            AdminCommand::Rebalance => MetadataChange::Rebalance(shard_counts(cx).collect()),
             AdminCommand::NsTruncate(named) => MetadataChange::Truncate(named.name),
             AdminCommand::RedisFlush(named) => MetadataChange::Flush(named.name),
             AdminCommand::UserGrant(change) => MetadataChange::Grant(change),
@@ -150,9 +151,7 @@ impl Commands<'_> {
         deadline: Instant,
         change: MetadataChange,
     ) {
-        if let MetadataChange::Base(change) = &change
-            && let Some(what) = self.gossip.lacks_room(cx, change)
-        {
+        if let Some(what) = self.gossip.lacks_room(cx, &change) {
             return reply(cx, origin, Err(AdminError::NoDiskSpace(what)));
         }
         match check_reachable(cx, self.health, &change) {
@@ -220,6 +219,7 @@ impl Commands<'_> {
                 | AdminCommand::RedisFlush(_)
                 | AdminCommand::MembersJoin(_)
                 | AdminCommand::MembersAddress(_)
+                | AdminCommand::Rebalance
                 | AdminCommand::UserGrant(_)
                 | AdminCommand::UserRevoke(_)
                 | AdminCommand::UserExport
@@ -410,7 +410,15 @@ impl Commands<'_> {
             }
         };
         let ring = RingReply::answer(query, namespace.id, partitioning, welcome.hash_seed, copies);
-        to_json(&ring.map_err(AdminError::InvalidRingQuery)?)
+        let reply = ring.map_err(AdminError::InvalidRingQuery)?;
+        let shard_counts = welcome.nodes.iter().map(|it| (NodeId(it.id.0), it.shard_count));
+        // A query for one key does not pay for a pass over all partitions.
+        let imbalance = match query.key_base64 {
+            Some(_) => None,
+            None => Imbalance::of(topology, namespace.id.placement_group(), shard_counts.collect()),
+        };
+        let placement_version = cx.schema.map().map(ClusterMap::placement_version);
+        to_json(&RingReport { reply, placement_version, imbalance })
     }
 }
 

@@ -8,7 +8,7 @@
 //! | offset | size | field      | meaning                                                   |
 //! |--------|------|------------|-----------------------------------------------------------|
 //! | 0      | 8    | magic      | `ANLSNMSP`                                                |
-//! | 8      | 4    | format     | 4 with id ranges, else 3 with users or secrets, else 2    |
+//! | 8      | 4    | format     | the lowest of 2 to 5 that has all features in use         |
 //! | 12     | 4    | body_len   | bytes after the header                                    |
 //! | 16     | 8    | generation | number of changes so far                                  |
 //! | 24     | 4    | next_id    | all ids below it are used; a multiple of 8                |
@@ -55,6 +55,8 @@ const FORMAT: u32 = 2;
 const FORMAT_WITH_USERS: u32 = 3;
 /// Only this one has truncated namespaces.
 const FORMAT_WITH_ID_RANGES: u32 = 4;
+/// Only this one has layouts of placement version 2.
+const FORMAT_WITH_HARDWARE: u32 = 5;
 const HEADER_SIZE: usize = 64;
 const ID_RANGE_SIZE: usize = 12;
 const ENTRY_FIXED_SIZE: usize = 20;
@@ -116,7 +118,9 @@ impl Schema {
             body.extend_from_slice(&secret.0);
         }
         let is_plain = self.users.is_empty() && self.secrets.is_empty();
+        let has_hardware = self.map.as_ref().is_some_and(|map| map.placement_version() > 1);
         let format = match (self.id_ranges.0.is_empty(), is_plain) {
+            _ if has_hardware => FORMAT_WITH_HARDWARE,
             (true, true) => FORMAT,
             (true, false) => FORMAT_WITH_USERS,
             (false, _) => FORMAT_WITH_ID_RANGES,
@@ -164,11 +168,11 @@ impl Schema {
         if checksum::salted_parts(SALT, 0, &header[..60], body) != u32_at(60) {
             return Err(corrupt(60, "the checksum does not match"));
         }
-        if !(FORMAT..=FORMAT_WITH_ID_RANGES).contains(&format) {
+        if !(FORMAT..=FORMAT_WITH_HARDWARE).contains(&format) {
             return Err(Error::Mismatch {
                 path: path.to_path_buf(),
                 what: format!(
-                    "format {format}, this version reads {FORMAT} to {FORMAT_WITH_ID_RANGES}"
+                    "format {format}, this version reads {FORMAT} to {FORMAT_WITH_HARDWARE}"
                 ),
                 remedy: "start the version that wrote it, or a newer one",
             });

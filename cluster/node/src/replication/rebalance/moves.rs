@@ -346,8 +346,11 @@ impl Moves {
             return;
         }
         let (move_statuses, window) = (self.move_statuses(cx), || window(cx, gossip));
+        // No partition begins to move to a layout that assumes a wrong number of shards.
+        let corrected = map.with_corrected_shard_counts(&shard_counts(cx).collect());
         // No partition is ready for its next stage.
-        let Some(step) = next_within(map, cluster, topology, &move_statuses, self.rules, window)
+        let Some(step) = corrected
+            .or_else(|| next_within(map, cluster, topology, &move_statuses, self.rules, window))
         else {
             return;
         };
@@ -410,7 +413,9 @@ fn send_report<D: Disk, R: Runtime>(
 }
 
 /// This node and all reachable ones, each with its number of shards.
-fn shard_counts<D: Disk, R: Runtime>(cx: &Context<D, R>) -> impl Iterator<Item = (NodeId, u32)> {
+pub(in crate::replication) fn shard_counts<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+) -> impl Iterator<Item = (NodeId, u32)> {
     let peers = cx.network.peers.iter().map(|(node, peer)| (*node, peer.shard_count));
     peers.chain([(cx.network.topology.own(), cx.map.count())])
 }

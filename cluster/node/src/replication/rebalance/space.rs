@@ -9,7 +9,7 @@ use annulus_cluster::{KnownRings, NodeId, PlacementGroups};
 use annulus_engine::disk::Disk;
 use annulus_engine::runtime::Runtime;
 
-use crate::commands::change::SchemaChange;
+use crate::commands::change::{MetadataChange, SchemaChange, rebalance};
 use crate::context::Context;
 use crate::metadata::compression::Compression;
 use crate::replication::membership::Gossip;
@@ -20,11 +20,18 @@ impl Gossip {
     pub(in crate::replication) fn lacks_room<D: Disk, R: Runtime>(
         &self,
         cx: &Context<D, R>,
-        change: &SchemaChange,
+        change: &MetadataChange,
     ) -> Option<String> {
         let known = &cx.schema;
-        let outcome = change.apply(known, Compression::None).ok()?;
-        let joining = if let SchemaChange::Join(join) = change { join.disk_free } else { 0 };
+        let outcome = match change {
+            MetadataChange::Base(change) => change.apply(known, Compression::None).ok()?,
+            MetadataChange::Rebalance(shard_counts) => rebalance(shard_counts, known).ok()?,
+            _ => return None,
+        };
+        let joining = match change {
+            MetadataChange::Base(SchemaChange::Join(join)) => join.disk_free,
+            _ => 0,
+        };
         let next = outcome.changed?;
         let map = next.map().filter(|map| known.map() != Some(*map))?;
         self.no_room_for(cx, map, next.placement_groups(), joining)

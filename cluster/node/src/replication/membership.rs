@@ -124,12 +124,19 @@ fn peer_status_of(status: Status) -> PeerStatus {
 impl Gossip {
     /// The planner: the live node with the least id.
     pub(super) fn planner(&self, network: &Network) -> Option<NodeId> {
-        let own = network.topology.own();
-        let is_there = |node: NodeId| {
-            let belief = self.view(node).map(|view| view.status);
-            node == own || (network.peers.contains_key(&node) && belief == Some(Belief::Alive))
-        };
-        network.topology.nodes().iter().map(|node| node.id).find(|node| is_there(*node))
+        let mut members = network.topology.nodes().iter().map(|node| node.id);
+        members.find(|node| self.is_alive(network, *node))
+    }
+
+    /// Whether every member is linked to this shard and alive.
+    pub(super) fn are_all_alive(&self, network: &Network) -> bool {
+        network.topology.nodes().iter().all(|node| self.is_alive(network, node.id))
+    }
+
+    fn is_alive(&self, network: &Network, node: NodeId) -> bool {
+        let belief = self.view(node).map(|view| view.status);
+        node == network.topology.own()
+            || (network.peers.contains_key(&node) && belief == Some(Belief::Alive))
     }
 
     /// Load of the whole node, in thousandths of its capacity.

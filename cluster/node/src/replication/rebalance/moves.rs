@@ -163,7 +163,7 @@ impl Moves {
         let is_combined = cx.schema.level() >= NODE_REPORTS_LEVEL || planner == Some(own);
         if now >= self.next_report {
             self.next_report = now.after_nanos(REPORT_NANOS);
-            let (shard, report) = (cx.map.own(), self.report(cx, replica, map));
+            let (shard, report) = (cx.map.own(), self.report(cx, gossip, replica, map));
             if !is_combined {
                 send_report(cx, planner, report, Scope::Shard(shard));
             } else if shard == PLANNER_SHARD {
@@ -224,6 +224,7 @@ impl Moves {
     fn report<D: Disk, R: Runtime>(
         &self,
         cx: &Context<D, R>,
+        gossip: &Gossip,
         replica: &Replica,
         map: &ClusterMap,
     ) -> MovesReport {
@@ -239,6 +240,9 @@ impl Moves {
             return report;
         }
         let bits = topology.partition_bits();
+        // A replica with a gap may be unable to vote or to write siblings, so requests must not depend on it yet.
+        // Closing a gap requires replies from all members, and a move must not wait for one that is down.
+        let awaits_gaps = gossip.are_all_alive(&cx.network);
         for partition in cx.own_partitions() {
             let stage = topology.stage(partition);
             // Only partitions that move to this node are reported.
@@ -257,6 +261,7 @@ impl Moves {
                     let since = cx.network.fence.written_since(partition);
                     let since = since.unwrap_or(report.generation);
                     tracking.has_all_of(partition, &old, since, &view)
+                        && !(awaits_gaps && cx.store.has_gap(partition))
                         && !is_damaged(&cx.store, partition.range(bits))
                 }
             };
@@ -375,7 +380,7 @@ impl Moves {
             cx.network.fence.confirmed,
             self.older.len(),
             gossip.planner(&cx.network),
-            self.report(cx, replica, map).ready,
+            self.report(cx, gossip, replica, map).ready,
             self.move_statuses(cx).iter().map(|(n, s)| (n.0, s.confirmed)).collect::<Vec<_>>(),
         );
         for partition in cx.own_partitions() {

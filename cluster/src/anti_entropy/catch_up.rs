@@ -21,8 +21,8 @@ const SEARCHED_AT_ONCE: usize = 256;
 pub(super) const SMALL_SYNC: u64 = 64;
 /// So many small catch-ups count as one.
 const SMALL_SYNCS: usize = 4;
-/// A replica that lacks this many writes lacks the sequences that a new data directory skips and declares void.
-/// The count then says nothing about the number of records.
+/// So many sequences include those that a new data directory skips and declares void. If a replica lacks them,
+/// its count of missing writes says nothing about the number of records.
 pub(super) const UNKNOWN_SYNC: u64 = 1 << 32;
 
 /// Writes that peers have had since then, some of which this replica lacked.
@@ -36,6 +36,8 @@ pub(super) struct Behind {
 pub(super) struct CatchUp {
     under_way: BTreeMap<PartitionId, ActiveCatchUp>,
     failed: BTreeMap<(PartitionId, NodeId), Failed>,
+    /// Partitions whose adopted set is not visible yet, with the log position at which it will be.
+    adopting: BTreeMap<PartitionId, u64>,
     /// Partitions that are behind.
     pub(super) waiting: BTreeSet<PartitionId>,
     searched_at: Option<Instant>,
@@ -102,6 +104,14 @@ pub struct GapClosed {
     pub is_void: bool,
 }
 
+/// Whether `seen` lacks the sequences that a data directory has skipped. [`SeenSet::lacked`] may count them, and
+/// the writes that follow them without a gap, as one.
+fn lacks_void(seen: &SeenSet, theirs: &SeenSet) -> bool {
+    theirs
+        .iter()
+        .any(|(origin, it)| it.base().saturating_sub(seen.of(origin).base()) >= UNKNOWN_SYNC)
+}
+
 impl Tracking {
     /// Records what a peer has seen, if that is more than this replica has.
     pub(super) fn note_behind(
@@ -136,6 +146,8 @@ impl Tracking {
             return wanted;
         }
         self.catch_up.searched_at = Some(now);
+        let visible = replica.visible();
+        self.catch_up.adopting.retain(|_, position| *position > visible);
         for _ in 0..SEARCHED_AT_ONCE.min(self.catch_up.waiting.len()) {
             if !self.catch_up.has_room(self.options.syncs_max) {
                 break;
@@ -147,16 +159,19 @@ impl Tracking {
                 self.catch_up.waiting.remove(&partition);
                 continue;
             }
-            if !self.is_due(now, partition, replica)
+            if self.catch_up.adopting.contains_key(&partition)
+                || !self.is_due(now, partition, replica)
                 || self.catch_up.under_way.contains_key(&partition)
             {
                 continue;
             }
             let seen = replica.seen(partition);
             if let Some((helper, lacked)) = self.helper(now, partition, &seen, is_up) {
-                let is_size_unknown = lacked >= UNKNOWN_SYNC;
+                let theirs = self.entry(helper.node, partition);
+                let is_size_unknown = lacked >= UNKNOWN_SYNC
+                    || theirs.is_some_and(|entry| lacks_void(&seen, &entry.seen));
                 let estimate = self.catch_up.last_fetched.filter(|_| is_size_unknown);
-                let is_small = estimate.unwrap_or(lacked) <= SMALL_SYNC;
+                let is_small = estimate.unwrap_or(lacked).min(lacked) <= SMALL_SYNC;
                 let under_way = ActiveCatchUp { helper: helper.node, is_small, is_size_unknown };
                 self.catch_up.under_way.insert(partition, under_way);
                 wanted.push(SyncWanted { partition, helper });
@@ -238,6 +253,12 @@ impl Tracking {
                 self.catch_up.searched_at = None;
             }
         }
+    }
+
+    /// Records that the helper's set becomes visible at this log position. Until then the partition still seems
+    /// to be behind, and another catch-up would make the helper read all of it again.
+    pub fn note_adopted(&mut self, partition: PartitionId, position: u64) {
+        self.catch_up.adopting.insert(partition, position);
     }
 
     /// Ends a catch-up; `is_done`: the helper's set was adopted.

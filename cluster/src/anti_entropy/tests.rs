@@ -440,6 +440,47 @@ fn catch_up_of_unknown_size_is_estimated_from_the_last_one() {
     }
 }
 
+/// With a real clock, a data directory skips so many sequences that they count as one missing write.
+#[test]
+fn empty_partitions_of_a_new_replica_are_fetched_without_a_pause() {
+    let mut seen = SeenSet::new();
+    seen.void_up_to(OriginId(2), 1 << 46, Timestamp(1));
+    for (records, at_once, after_pause) in [(0, 16, 0), (SMALL_SYNC + 1, 0, 16)] {
+        let (mut tracking, replica) = lagging(&seen);
+        let first = tracking.sync_wanted(Instant(400 * MS), &replica, &|_| true);
+        assert_eq!(first.len(), 16);
+        for SyncWanted { partition, .. } in first {
+            tracking.note_fetched(partition, records);
+            tracking.sync_ended(Instant(401 * MS), partition, true);
+        }
+        let started =
+            [401, 421].map(|ms| tracking.sync_wanted(Instant(ms * MS), &replica, &|_| true).len());
+        assert_eq!(started, [at_once, after_pause], "{records} records");
+    }
+}
+
+/// With a slow log, a new replica made its helper read each partition twice.
+#[test]
+fn catch_up_is_not_repeated_before_its_adopted_set_is_visible() {
+    let mut seen = SeenSet::new();
+    seen.see(Dot { origin: OriginId(2), sequence: 1 }, Timestamp(1));
+    let (mut tracking, mut replica) = lagging(&seen);
+    let mut started = Vec::new();
+    for search in 0..10 {
+        let now = Instant((400 + 20 * search) * MS);
+        for SyncWanted { partition, .. } in tracking.sync_wanted(now, &replica, &|_| true) {
+            tracking.note_adopted(partition, 1);
+            tracking.sync_ended(now, partition, true);
+            started.push(partition.0);
+        }
+    }
+    started.sort_unstable();
+    assert_eq!(started, (0..60).collect::<Vec<_>>());
+    // The position is visible, and the set was not enough.
+    replica.node.visible = 1;
+    assert_eq!(tracking.sync_wanted(Instant(700 * MS), &replica, &|_| true).len(), 16);
+}
+
 #[test]
 fn in_flight_writes_do_not_count_as_missing() {
     let mut net = Net::new(2, 2);

@@ -27,10 +27,10 @@ use annulus_engine::model::{Kind, NamespaceId, PartitionId, RecordRef, TokenRang
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{MergedIn, ScanRequest, Shard};
 
-use crate::context::Context;
 use crate::context::done::{Done, MergedPage};
 use crate::context::late::LateRecords;
 use crate::context::links::Lane;
+use crate::context::{Context, TASKS_MAX};
 use crate::metadata::namespaces::Mode;
 use crate::replication::replica::{shown, with_header};
 use crate::replication::streaming::session::{
@@ -41,6 +41,9 @@ use crate::replication::streaming::session::{
 const PAGE_BYTES: u32 = 256 << 10;
 /// Limits of the page size that a receiver may request.
 const PAGE_BYTES_RANGE: std::ops::RangeInclusive<u32> = (4 << 10)..=(4 << 20);
+/// A page ends after records of this many times its size were scanned, even if the receiver has them all.
+/// Otherwise the scan of a large partition would outlast the receiver's timeout, and begin again.
+const SCANNED_PAGES_MAX: usize = 32;
 /// Records merged between two yields, about 50 us: requests do not wait for a whole page.
 const RECORDS_AT_ONCE: usize = 32;
 
@@ -173,8 +176,9 @@ impl CatchUp {
         let seen = fetch.adopted.take().expect("the first page has set it");
         debug_assert!(fetch.last <= cx.store.visible(), "a page ends when it is visible");
         let adopted = cx.store.adopt_seen(partition, &seen);
-        if let Err(error) = &adopted {
-            tracing::warn!(%error, "cannot record a completed catch-up");
+        match &adopted {
+            Ok(lsn) => tracking.note_adopted(partition, lsn.0),
+            Err(error) => tracing::warn!(%error, "cannot record a completed catch-up"),
         }
         self.end(cx, tracking, id, adopted.is_ok());
     }
@@ -258,7 +262,11 @@ pub(in crate::replication) fn serve<D: Disk, R: Runtime>(
         // One of the topologies is outdated. An empty page would claim that there is nothing.
         return cx.correct(from);
     }
-    let bytes_max = bytes_max.clamp(*PAGE_BYTES_RANGE.start(), *PAGE_BYTES_RANGE.end());
+    // The receiver requests the page again.
+    if cx.tasks.len() >= TASKS_MAX {
+        return;
+    }
+    let bytes_max = bytes_max.clamp(*PAGE_BYTES_RANGE.start(), *PAGE_BYTES_RANGE.end()) as usize;
     let after = after.map(|(namespace, key)| (namespace, key.to_vec()));
     let range = TokenRange { first, last: range.last };
     let (shard, incarnation) = (cx.store.clone(), cx.store.incarnation(partition));
@@ -266,7 +274,7 @@ pub(in crate::replication) fn serve<D: Disk, R: Runtime>(
     cx.spawn(async move {
         let mut page = RecordPage::new();
         let mut last_namespace = NamespaceId(0);
-        let mut next = None;
+        let (mut next, mut scanned_bytes) = (None, 0);
         if let Some(floor) = floor {
             let after = after.as_ref().map(|(namespace, key)| (*namespace, key.as_slice()));
             let request = ScanRequest { range, after, namespace: None, newer_than: floor };
@@ -282,7 +290,8 @@ pub(in crate::replication) fn serve<D: Disk, R: Runtime>(
                         let record = with_header(&schema, record);
                         page.push(&shown(&shard, &record.as_ref()).as_ref());
                     }
-                    page.size() < bytes_max as usize
+                    scanned_bytes += record.key.len() + record.value.len();
+                    page.size() < bytes_max && scanned_bytes < SCANNED_PAGES_MAX * bytes_max
                 })
                 .await;
             match scanned {

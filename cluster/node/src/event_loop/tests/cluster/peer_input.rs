@@ -76,6 +76,50 @@ fn sync_of_a_partition_beyond_the_ring_is_refused() {
     });
 }
 
+/// A request for the first page of partition 0, in the smallest size.
+fn sync_of(seen: &[u8]) -> PeerMessage<'_> {
+    let (partition, from) = (PartitionId(0), Token::MIN);
+    PeerMessage::Sync { id: 77, partition, seen, from, after: None, bytes_max: 4 << 10 }
+}
+
+#[test]
+fn sync_starts_no_task_beyond_the_limit() {
+    let mut cluster = Cluster::new(3);
+    let cx = &cluster.nodes[0].server.cx;
+    while cx.tasks.len() < TASKS_MAX {
+        cx.spawn(std::future::pending());
+    }
+    assert!(!is_refused(&mut cluster, &sync_of(&empty_seen_set())));
+    assert_eq!(cluster.nodes[0].server.cx.tasks.len(), TASKS_MAX);
+}
+
+/// One page scanned the whole partition if the receiver lacked only sequences without records.
+#[test]
+fn sync_page_ends_after_scanning_many_records_that_the_receiver_has() {
+    let mut cluster = Cluster::new(3);
+    let is_in_first = |key: &String| {
+        Token::of(NamespaceId(0), key.as_bytes(), 3).partition(BITS) == PartitionId(0)
+    };
+    for key in (0..).map(|i| format!("{i:01000}")).filter(is_in_first).take(150) {
+        assert_eq!(cluster.put(1, 0, &key, OperationFlags::default()).0, Status::OK);
+    }
+    cluster.run(100 * MS);
+    let shard = cluster.nodes[0].server.shard().clone();
+    let mut seen = Vec::new();
+    shard.seen(PartitionId(0)).encode(&mut seen);
+    let mut void = SeenSet::new();
+    void.void_up_to(OriginId(9), 5, annulus_engine::model::Timestamp(1));
+    shard.adopt_seen(PartitionId(0), &void).unwrap();
+    cluster.run(100 * MS);
+    assert!(!is_refused(&mut cluster, &sync_of(&seen)));
+    let is_page = |it: &PeerMessage<'_>| matches!(it, PeerMessage::SyncPage { id: 77, .. });
+    let (_, bytes) = intercept(&mut cluster, PEER.node, is_page);
+    let Ok(PeerMessage::SyncPage { records, next, .. }) = PeerMessage::decode(&bytes) else {
+        unreachable!("selected by its kind");
+    };
+    assert_eq!((records.iter().count(), next.is_some()), (0, true));
+}
+
 #[test]
 fn fetch_of_a_partition_beyond_the_ring_is_refused() {
     check_partition_is_validated(|partition| PeerMessage::Fetch {

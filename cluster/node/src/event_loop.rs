@@ -225,7 +225,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         self.cx.now = now;
         self.replication.gossip.clock.read(&mut self.cx);
         self.cx.admission.begin_turn(now);
-        self.cx.admission.set_replicas(self.replication.window(self.cx.network.topology.own()));
+        self.cx.admission.set_replicas(self.replication.window(&self.cx.network.topology, now));
         // Ids of writes are compared with timestamps, so they follow those even where they run far ahead.
         let wall_us = self.cx.store.clock_horizon(self.cx.wall).0;
         Rc::make_mut(&mut self.cx.server_info).welcome.wall_us = wall_us;
@@ -475,7 +475,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         self.cx.watched.usage.get_mut().follow(|id| schema.resolve(id).map(|it| it.id));
         let before = std::mem::replace(&mut self.cx.schema, schema);
         self.replication.repair.forget_dropped(&mut self.cx, &before);
-        self.replication.spread_settings(&mut self.cx);
+        self.replication.spread_settings(&mut self.cx, &before);
         follow_truncations(&mut self.replication, &mut self.cx, &before);
         self.review_redis(false);
     }

@@ -61,6 +61,7 @@ use crate::context::late::LateRecords;
 use crate::context::links::Links;
 use crate::context::mesh::ShardMap;
 pub use crate::context::reply::with_client_record;
+use crate::metadata::namespaces::Schema;
 use crate::metrics::ShardSnapshot;
 use crate::replication::anti_entropy::AntiEntropy;
 use crate::replication::clock::Clock;
@@ -121,7 +122,14 @@ pub(crate) struct Replication {
     pub(crate) moves: Moves,
     pub(crate) absent: Absent,
     anti_entropy: AntiEntropy,
+    /// The last result of [`Replication::window`], and until when it may be reused.
+    window: (Option<u32>, Instant),
 }
+
+/// Up to this many nodes, the largest request window is computed in every loop iteration.
+const WINDOW_EXACT_NODES_MAX: usize = 16;
+/// How long it is reused with more nodes, in nanoseconds.
+const WINDOW_REUSE_NANOS: u64 = 1_000_000;
 
 /// First request id of a boot epoch. Ids of earlier epochs are never reused.
 pub(crate) fn first_id(boot_epoch: u64) -> u64 {
@@ -193,6 +201,7 @@ impl Replication {
             registers,
             keys,
             anti_entropy: AntiEntropy::new(now),
+            window: (None, now),
         };
         replication.operations.note_distances(&topology);
         replication
@@ -220,10 +229,16 @@ impl Replication {
             .knows_later_boot_epoch(from, tracking_boot_epoch(start, BOOT_EPOCHS_PER_START - 1))
     }
 
-    /// The largest request window among the other replicas.
+    /// The largest request window among the other replicas. Finding it visits every node, so a large cluster reuses
+    /// the result for a short time.
     #[inline]
-    pub(crate) fn window(&self, own: NodeId) -> Option<u32> {
-        self.operations.coordinator.health().window(own)
+    pub(crate) fn window(&mut self, topology: &Topology, now: Instant) -> Option<u32> {
+        let (window, until) = &mut self.window;
+        if topology.nodes().len() <= WINDOW_EXACT_NODES_MAX || now >= *until {
+            *window = self.operations.coordinator.health().window(topology.own());
+            *until = now.after_nanos(WINDOW_REUSE_NANOS);
+        }
+        *window
     }
 
     /// Adds the hint metrics.
@@ -308,8 +323,12 @@ impl Replication {
         }
     }
 
-    /// The schema has changed here: apply the new placement and announce the schema.
-    pub(crate) fn spread_settings<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
+    /// The schema has replaced `previous` here: apply the new placement and announce the schema.
+    pub(crate) fn spread_settings<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        previous: &Schema,
+    ) {
         let mut moved = Some(Vec::new());
         let schema = Rc::clone(&cx.schema);
         let placement_groups = schema.placement_groups();
@@ -359,7 +378,7 @@ impl Replication {
             self.registers.set_voters(moment, voters);
         }
         self.repair.update_placement(cx, moved);
-        cx.broadcast_settings();
+        self.settings.announce(cx, previous);
     }
 
     /// Updates all services that depend on the topology.
@@ -422,7 +441,8 @@ impl Replication {
         worked |= self.registers.turn(cx);
         let Replication { anti_entropy, replica, moves, catch_up, rebuild, .. } = self;
         if anti_entropy.turn(cx, replica, moves, catch_up, rebuild) {
-            self.spread_settings(cx);
+            let schema = Rc::clone(&cx.schema);
+            self.spread_settings(cx, &schema);
         }
         self.settings.turn(cx);
         let (health, settings) = (self.operations.health(), &self.settings);

@@ -17,7 +17,7 @@ use annulus_net::wire::Versions;
 /// | --- | --- |
 /// | 1 | everything of the first release |
 /// | 2 | users and their rights in the schema, and the cluster's secrets |
-/// | 3 | truncated namespaces, whose earlier IDs are in the schema; one progress report per node; joins with any shard count; placement version 2 |
+/// | 3 | truncated namespaces, whose earlier IDs are in the schema; one progress report per node; `Settings` without a schema; joins with any shard count; placement version 2 |
 pub const LEVELS: Versions = Versions { lowest: 1, highest: 3 };
 /// The level from which on there may be users, and the cluster has a secret.
 pub const USERS_LEVEL: u16 = 2;
@@ -25,6 +25,8 @@ pub const USERS_LEVEL: u16 = 2;
 pub const TRUNCATE_LEVEL: u16 = 3;
 /// The level from which on a node sends one report about moving partitions for all its shards.
 pub const NODE_REPORTS_LEVEL: u16 = 3;
+/// The level from which on a `Settings` message may contain the schema's generation without the schema.
+pub const SCHEMA_NOTICE_LEVEL: u16 = 3;
 /// The level from which on a node may join with another number of shards than the members have.
 pub const MIXED_SHARDS_LEVEL: u16 = 3;
 /// The level from which on layouts may have placement version 2.

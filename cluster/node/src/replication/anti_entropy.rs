@@ -4,6 +4,10 @@
 //! Invariant: it runs every [`EXCHANGE_NANOS`], or every [`REST_NANOS`] when idle, and costs nothing in
 //! between. Messages may be lost, duplicated or late, because each round repeats everything that matters.
 
+use std::cell::Cell;
+use std::rc::Rc;
+
+use annulus_cluster::Topology;
 use annulus_cluster::anti_entropy::Census;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, Timestamp};
@@ -32,11 +36,14 @@ pub(super) struct AntiEntropy {
     pub(super) next_exchange: Instant,
     /// For gaps, hints and splits.
     next_check: Instant,
+    /// The topology in which no partition of this replica has a forgotten gap. Gaps are forgotten only in
+    /// partitions of other nodes, so that holds until the topology changes.
+    without_held_gaps: Option<Rc<Topology>>,
 }
 
 impl AntiEntropy {
     pub(super) fn new(now: Instant) -> AntiEntropy {
-        AntiEntropy { next_exchange: now, next_check: now }
+        AntiEntropy { next_exchange: now, next_check: now, without_held_gaps: None }
     }
 
     /// Runs what is due; messages leave with the other envelopes. Returns whether partitions are to be
@@ -53,7 +60,7 @@ impl AntiEntropy {
             return false;
         }
         let mut view = View { shard: &cx.store, wall: cx.wall };
-        let AntiEntropy { next_exchange, next_check } = self;
+        let AntiEntropy { next_exchange, next_check, without_held_gaps } = self;
         let tracking = &mut replica.tracking;
         let Network { outbox, peers, .. } = &mut cx.network;
         tracking.poll(cx.now, &mut view, &mut |to, message| {
@@ -72,7 +79,7 @@ impl AntiEntropy {
             false => EXCHANGE_NANOS,
         };
         *next_exchange = cx.now.after_nanos(pause);
-        // Both scan every partition, and neither is urgent.
+        // These may scan every partition, and none is urgent.
         let (mut closed, mut done) = (Vec::new(), Vec::new());
         let is_check_due = cx.now >= *next_check;
         if is_check_due {
@@ -90,7 +97,16 @@ impl AntiEntropy {
             }
             // A partition that has moved here must not look incomplete after the next start: it could
             // then vote again only when every other node is up.
-            closed.extend(tracking.held_gaps_closed(&view, |it| cx.store.has_forgotten_gap(it)));
+            let topology = &cx.network.topology;
+            if without_held_gaps.as_ref().is_none_or(|known| !Rc::ptr_eq(known, topology)) {
+                let has_any = Cell::new(false);
+                closed.extend(tracking.held_gaps_closed(&view, |partition| {
+                    let has_gap = cx.store.has_forgotten_gap(partition);
+                    has_any.set(has_any.get() || has_gap);
+                    has_gap
+                }));
+                *without_held_gaps = (!has_any.get()).then(|| Rc::clone(topology));
+            }
         }
         for floor in floors {
             if let Some(floor) = rebuild.hold(floor) {

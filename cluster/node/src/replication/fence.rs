@@ -12,6 +12,7 @@ use annulus_engine::runtime::Runtime;
 
 use crate::context::Context;
 use crate::context::links::Lane;
+use crate::metadata::upgrade::SCHEMA_NOTICE_LEVEL;
 
 /// Shortest interval between two schema messages to nodes with an old topology, in nanoseconds.
 const BROADCAST_INTERVAL_NANOS: u64 = 50_000_000;
@@ -37,36 +38,42 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         if self.now >= self.network.fence.next_broadcast {
             self.network.fence.next_broadcast = self.now.after_nanos(BROADCAST_INTERVAL_NANOS);
             let shard = self.map.own().min(node.shard);
-            self.send_settings(PeerShard { shard, ..node });
+            self.send_settings(PeerShard { shard, ..node }, &self.schema.encode());
         }
     }
 
     /// Sends a node the schema and this node's addresses. In the foreground lane, whose link state is
     /// known: a node that has just started serves nothing until it has this message.
-    pub(super) fn send_settings(&mut self, to: PeerShard) {
-        let schema = self.schema.encode();
+    fn send_settings(&mut self, to: PeerShard, schema: &[u8]) {
         let (client, peer) = (self.services.client_address(), self.services.new_peer_address());
         let settings = PeerMessage::Settings {
             client: client.as_bytes(),
             peer: peer.as_bytes(),
             generation: self.schema.generation(),
-            schema: &schema,
+            schema,
         };
         self.network.post(to, Lane::Foreground, &settings);
     }
 
-    /// Sends the schema to every reachable node.
-    pub(super) fn broadcast_settings(&mut self) {
+    /// Sends the schema's generation to every reachable node, and the schema itself to those that `needs_schema`
+    /// selects. Below [`SCHEMA_NOTICE_LEVEL`], all receive the schema.
+    pub(super) fn broadcast_settings(&mut self, needs_schema: impl Fn(NodeId) -> bool) {
+        let may_omit = self.schema.level() >= SCHEMA_NOTICE_LEVEL;
+        let mut encoded = None;
         for (node, peer) in self.network.peers.clone() {
-            self.send_settings_to_node(node, peer.shard_count);
+            let schema: &[u8] = match may_omit && !needs_schema(node) {
+                true => &[],
+                false => encoded.get_or_insert_with(|| self.schema.encode()),
+            };
+            self.send_settings_to_node(node, peer.shard_count, schema);
         }
     }
 
     /// Sends the schema to this shard's share of a node's shards. Each of them receives it from one shard of
     /// this node, also if the other node has more shards.
-    pub(super) fn send_settings_to_node(&mut self, node: NodeId, shard_count: u32) {
+    pub(super) fn send_settings_to_node(&mut self, node: NodeId, shard_count: u32, schema: &[u8]) {
         for shard in (self.map.own()..shard_count).step_by(self.map.count() as usize) {
-            self.send_settings(PeerShard { node, shard });
+            self.send_settings(PeerShard { node, shard }, schema);
         }
     }
 }

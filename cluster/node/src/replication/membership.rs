@@ -37,7 +37,7 @@ const BROADCAST_RETRY_NANOS: u64 = 10_000_000;
 pub(crate) struct Gossip {
     /// Only on the shard that runs gossip.
     machine: Option<Membership>,
-    /// As last received from that shard.
+    /// As last received from that shard, in the order of node IDs.
     views: Arc<[MemberView]>,
     next_broadcast: Instant,
     /// Load of the whole node, as the server measures it.
@@ -76,7 +76,8 @@ impl Gossip {
 
     /// The last known status of a member.
     pub(super) fn view(&self, node: NodeId) -> Option<&MemberView> {
-        self.views.iter().find(|view| view.node == node)
+        let at = self.views.binary_search_by_key(&node, |view| view.node).ok()?;
+        Some(&self.views[at])
     }
 
     /// Adds the protocol's counters to the shard's metrics.
@@ -303,6 +304,7 @@ impl Gossip {
                 forwards.lost.push(view.node);
             }
         }
+        debug_assert!(views.is_sorted_by_key(|view| view.node), "members are ordered by ID");
         self.views = views;
     }
 }

@@ -248,7 +248,7 @@ impl Replication {
         self.repair.peer_up(node);
         self.gossip.greet(cx, node);
         self.settings.peer_up(cx, node, shard_count);
-        cx.send_settings_to_node(node, shard_count);
+        cx.send_settings_to_node(node, shard_count, &cx.schema.encode());
         self.moves.look_at_places_soon(cx);
     }
 

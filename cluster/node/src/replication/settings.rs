@@ -16,6 +16,7 @@ use crate::commands::error::AdminError;
 use crate::context::Context;
 use crate::context::done::Done;
 use crate::metadata::member_commands::Readdress;
+use crate::metadata::namespaces::Schema;
 use crate::replication::consensus::Registers;
 use crate::replication::membership::Gossip;
 use crate::replication::rebalance::moves::PLANNER_SHARD;
@@ -33,7 +34,7 @@ pub(super) struct Settings {
     /// The newest generation among the first messages of the other nodes. Their later messages bring changes that
     /// this node has not missed by being down.
     first_reported: Option<u64>,
-    /// By node, the newest generation that it has sent.
+    /// By node, the generation that it has sent last. It decreases if the node has lost its schema.
     generations: BTreeMap<NodeId, u64>,
     /// When the schema is sent to all nodes again.
     next: Instant,
@@ -74,8 +75,20 @@ impl Settings {
     pub(super) fn turn<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
         if cx.map.own() == PLANNER_SHARD && cx.now >= self.next {
             self.next = cx.now.after_nanos(SETTINGS_NANOS);
-            cx.broadcast_settings();
+            let generation = cx.schema.generation();
+            cx.broadcast_settings(|node| !self.has_reached(node, generation));
         }
+    }
+
+    /// Reports to all nodes that this shard has replaced the schema `before`. One copy of the schema is enough for
+    /// a node, so only shard 0 sends it. New namespace IDs are the exception: on every link, they must arrive before
+    /// the first request that uses them (`truncation.rs`).
+    pub(super) fn announce<D: Disk, R: Runtime>(&self, cx: &mut Context<D, R>, before: &Schema) {
+        let has_new_ids = !cx.schema.iter().map(|it| it.id).eq(before.iter().map(|it| it.id));
+        let (is_first, generation) = (cx.map.own() == PLANNER_SHARD, cx.schema.generation());
+        cx.broadcast_settings(|node| {
+            has_new_ids || (is_first && !self.has_reached(node, generation))
+        });
     }
 
     /// The link to a node with this many shards is up.
@@ -90,7 +103,7 @@ impl Settings {
         }
     }
 
-    /// Another node has sent its schema and its client address.
+    /// Another node has sent its client address and the generation of its schema. `bytes` is that schema, or empty.
     pub(super) fn take<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
@@ -102,15 +115,14 @@ impl Settings {
         if !self.generations.contains_key(&from.node) {
             self.first_reported = self.first_reported.max(Some(generation));
         }
-        let known = self.generations.entry(from.node).or_default();
-        *known = generation.max(*known);
+        self.generations.insert(from.node, generation);
         if let Ok(client) = std::str::from_utf8(client) {
             match cx.network.peers.get(&from.node) {
                 Some(peer) => cx.services.note_client(from.node, client, peer.shard_count),
                 None => drop(self.early.insert(from.node, client.to_owned())),
             }
         }
-        if generation > cx.schema.generation() {
+        if generation > cx.schema.generation() && !bytes.is_empty() {
             let job = cx.services.adopt_schema(bytes);
             cx.spawn(async move { Done::Adopted(job.await.map(drop).map_err(AdminError::from)) });
         }

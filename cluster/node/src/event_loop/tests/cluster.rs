@@ -306,6 +306,30 @@ fn missed_schema_is_delivered_automatically() {
     assert!(cluster.nodes[2].services.schema.borrow().by_name("a").is_some());
 }
 
+/// Every node sent the whole schema to every other node, however large the cluster and the schema were.
+#[test]
+fn schema_is_not_repeated_to_nodes_that_have_it() {
+    use crate::metadata::upgrade::SCHEMA_NOTICE_LEVEL;
+    for level in [SCHEMA_NOTICE_LEVEL - 1, SCHEMA_NOTICE_LEVEL] {
+        let mut cluster = Cluster::new(3);
+        for node in &cluster.nodes {
+            let mut schema = node.services.schema();
+            schema.raise(level);
+            node.services.set(schema);
+        }
+        cluster.run(9_000 * MS);
+        let has_schema = |(_, bytes): &(PeerShard, Vec<u8>)| match PeerMessage::decode(bytes) {
+            Ok(PeerMessage::Settings { schema, .. }) => Some(!schema.is_empty()),
+            _ => None,
+        };
+        let first = (0..100_000).find_map(|_| {
+            cluster.turn();
+            cluster.nodes.iter().flat_map(|node| &node.inbox).find_map(has_schema)
+        });
+        assert_eq!(first, Some(level < SCHEMA_NOTICE_LEVEL), "level {level}");
+    }
+}
+
 #[test]
 fn ring_is_identical_on_all_nodes_and_lists_fallbacks() {
     let mut cluster = Cluster::new(5);

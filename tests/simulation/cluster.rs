@@ -446,7 +446,7 @@ fn joined_node_votes_after_a_restart_while_another_node_is_down() {
 
 /// Each stage of each batch of partitions waited for several timers. The time is simulated.
 #[test]
-fn empty_cluster_grows_to_three_nodes_within_five_seconds() {
+fn empty_cluster_grows_to_three_nodes_within_three_seconds() {
     for seed in [0, 3] {
         let options = ClusterOptions { clients: 0, ..healthy_options(seed, 1, 2) };
         let mut cluster = start_healthy(&options);
@@ -457,7 +457,7 @@ fn empty_cluster_grows_to_three_nodes_within_five_seconds() {
         cluster.join_next();
         settle(&mut cluster, 3);
         let millis = cluster.now().nanos_since(begin) / 1_000_000;
-        assert!(millis <= 5_000, "seed {seed}: {millis} ms\n{:#?}", cluster.event_log());
+        assert!(millis <= 3_000, "seed {seed}: {millis} ms\n{:#?}", cluster.event_log());
     }
 }
 

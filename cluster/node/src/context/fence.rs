@@ -1,5 +1,6 @@
 //! The topology generations that this shard still accepts. `replication/fence.rs` refuses the requests of older ones.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_cluster::rebalance::Stage;
@@ -18,6 +19,8 @@ pub(crate) struct Fence {
     /// Nodes that may not have split their partitions as often as this shard: see `replication/rebalance/split.rs`.
     pub(crate) behind: BTreeSet<NodeId>,
     pub(crate) next_broadcast: Instant,
+    /// When a request was last checked against the fence.
+    pub(crate) last_request: Cell<Option<Instant>>,
 }
 
 impl Fence {
@@ -29,6 +32,7 @@ impl Fence {
             coming: BTreeMap::new(),
             behind: BTreeSet::new(),
             next_broadcast: now,
+            last_request: Cell::new(None),
         }
     }
 

@@ -22,6 +22,7 @@ impl<D: Disk, R: Runtime> Context<D, R> {
     #[inline]
     pub(super) fn is_fenced(&self, epoch: u32, token: Token) -> bool {
         let (fence, topology) = (&self.network.fence, &self.network.topology);
+        fence.last_request.set(Some(self.now));
         if !fence.is_on {
             return false;
         }

@@ -40,6 +40,10 @@ use crate::replication::streaming::repair::is_damaged;
 /// Grace period after all healthy nodes have applied a newer topology, in nanoseconds: requests of the previous
 /// one are still accepted while their operations end.
 const GRACE_NANOS: u64 = 300_000_000;
+/// The grace period of a shard that has received no request for [`IDLE_NANOS`], in nanoseconds. No safety rule
+/// depends on the grace period: it only spares clients a refusal.
+const IDLE_GRACE_NANOS: u64 = 100_000_000;
+const IDLE_NANOS: u64 = 10_000_000_000;
 /// The longest wait for the other nodes to apply it, in nanoseconds.
 const SPREAD_NANOS_MAX: u64 = 3_000_000_000;
 /// Interval of progress reports, in nanoseconds.
@@ -64,8 +68,8 @@ struct Unconfirmed {
     schema_generation: u64,
     /// The first task id after it was applied.
     first_task: u64,
-    /// When the grace period ends, once it has begun.
-    grace_until: Option<Instant>,
+    /// When the grace period began.
+    grace_since: Option<Instant>,
 }
 
 /// The state of partition moves on this shard.
@@ -128,7 +132,7 @@ impl Moves {
             applied_at: cx.now,
             schema_generation: cx.schema.generation(),
             first_task: cx.waiting.next_id(),
-            grace_until: None,
+            grace_since: None,
         });
         self.older.push(std::mem::take(&mut cx.merging));
         self.next_report = cx.now;
@@ -197,7 +201,7 @@ impl Moves {
         let now = cx.now;
         // The present topology is confirmed already.
         let Some(unconfirmed) = &mut self.taken_over else { return false };
-        if unconfirmed.grace_until.is_none() {
+        if unconfirmed.grace_since.is_none() {
             let mut peers =
                 cx.network.peers.keys().filter(|it| cx.network.topology.node(**it).is_some());
             if now < unconfirmed.applied_at.after_nanos(SPREAD_NANOS_MAX)
@@ -206,7 +210,10 @@ impl Moves {
                 return false;
             }
         }
-        let grace_until = *unconfirmed.grace_until.get_or_insert(now.after_nanos(GRACE_NANOS));
+        let last_request = cx.network.fence.last_request.get();
+        let is_idle = last_request.is_none_or(|at| now.nanos_since(at) >= IDLE_NANOS);
+        let grace_nanos = if is_idle { IDLE_GRACE_NANOS } else { GRACE_NANOS };
+        let grace_until = unconfirmed.grace_since.get_or_insert(now).after_nanos(grace_nanos);
         let (first, mark) = (cx.waiting.first_id(), unconfirmed.first_task);
         self.older.retain(|token| Rc::strong_count(token) > 1);
         let is_busy = !self.older.is_empty() || first.is_some_and(|first| first < mark);

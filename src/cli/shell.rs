@@ -4,8 +4,10 @@
 //! without a terminal the exit code is that of the last failed line. Standard input contains the commands, so
 //! no command may read its data from there.
 
+mod commands;
+
 use std::ffi::OsString;
-use std::io::{self, BufRead as _, IsTerminal as _};
+use std::io::{self, BufRead, IsTerminal as _};
 use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Path, PathBuf};
 
@@ -21,29 +23,23 @@ use rustyline::{Config, Editor, Helper};
 
 use crate::cli::arguments::{Arguments, Command, ShellArguments};
 use crate::cli::output::{print_error, print_notice};
+use crate::cli::shell::commands::PendingCommand;
 use crate::cli::{Exit, Failure, Outcome, dispatch, help, tips, user_file};
 
 /// Commands that run until they are stopped, and the shell itself.
 const NOT_HERE: [&str; 3] = ["serve", "dev", "shell"];
 /// Commands that the shell itself implements.
 const OWN: [&str; 3] = ["exit", "help", "use"];
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
+/// A longer command of several lines is taken for one with an unclosed quote.
+const PENDING_BYTES_MAX: usize = 64 << 20;
 
 pub(super) fn run(arguments: ShellArguments) -> Outcome {
     let timeout = arguments.timeout.map(|timeout| timeout.to_string());
     let (addr, ns, tls_ca) = (arguments.addr, arguments.namespace.ns, arguments.tls_ca);
     let mut shell = Shell { addr, ns, timeout, tls_ca, execute: dispatch };
     if !io::stdin().is_terminal() {
-        let mut exit = Exit::Success;
-        for line in io::stdin().lock().split(b'\n') {
-            let line = line
-                .map_err(|error| Failure::usage(format!("cannot read standard input: {error}")))?;
-            match shell.line(line.strip_suffix(b"\r").unwrap_or(&line)) {
-                Some(Exit::Success) => {}
-                Some(failed) => exit = failed,
-                None => break,
-            }
-        }
-        return Ok(exit);
+        return shell.script(io::stdin().lock());
     }
     let io_failure =
         |error: ReadlineError| Failure::usage(format!("cannot read the terminal: {error}"));
@@ -58,16 +54,20 @@ pub(super) fn run(arguments: ShellArguments) -> Outcome {
     print_notice(
         "Type commands such as put, get, del and scan. `help` lists them, and Ctrl-D quits.",
     );
+    let mut pending = PendingCommand::default();
     loop {
-        match editor.readline(&format!("{}> ", shell.ns)) {
-            Ok(line) => {
+        let prompt = if pending.size() == 0 { shell.ns.as_str() } else { "..." };
+        match editor.readline(&format!("{prompt}> ")) {
+            Ok(text) => {
                 // The history is optional.
-                let _ = editor.add_history_entry(line.as_str());
-                if commands_of(&line).iter().any(|it| shell.line(it.as_bytes()).is_none()) {
+                let _ = editor.add_history_entry(text.as_str());
+                // Pasted text may contain several lines.
+                let mut commands = text.split('\n').filter_map(|it| pending.push(it.as_bytes()));
+                if commands.any(|command| shell.line(&command).is_none()) {
                     break;
                 }
             }
-            Err(ReadlineError::Interrupted) => {}
+            Err(ReadlineError::Interrupted) => pending = PendingCommand::default(),
             Err(ReadlineError::Eof) => break,
             Err(error) => return Err(io_failure(error)),
         }
@@ -81,19 +81,6 @@ pub(super) fn run(arguments: ShellArguments) -> Outcome {
         }
     }
     Ok(Exit::Success)
-}
-
-/// Splits pasted text at the newlines that are neither quoted nor escaped.
-fn commands_of(text: &str) -> Vec<&str> {
-    let (mut commands, mut begin) = (Vec::new(), 0);
-    for (end, _) in text.match_indices('\n') {
-        if shlex::split(&text[begin..end]).is_some() {
-            commands.push(&text[begin..end]);
-            begin = end + 1;
-        }
-    }
-    commands.push(&text[begin..]);
-    commands
 }
 
 /// If the command would read standard input, what to do instead.
@@ -134,6 +121,35 @@ struct Shell {
 }
 
 impl Shell {
+    /// Runs the commands of a script. The exit code is that of the last failed command.
+    fn script(&mut self, input: impl BufRead) -> Outcome {
+        let (mut exit, mut pending, mut first_line) = (Exit::Success, PendingCommand::default(), 1);
+        for (number, line) in (1_u64..).zip(input.split(b'\n')) {
+            let line = line
+                .map_err(|error| Failure::usage(format!("cannot read standard input: {error}")))?;
+            let line = line.strip_prefix(BYTE_ORDER_MARK).filter(|_| number == 1).unwrap_or(&line);
+            let Some(command) = pending.push(line.strip_suffix(b"\r").unwrap_or(line)) else {
+                if pending.size() > PENDING_BYTES_MAX {
+                    break;
+                }
+                continue;
+            };
+            first_line = number + 1;
+            match self.line(&command) {
+                Some(Exit::Success) => {}
+                Some(failed) => exit = failed,
+                None => break,
+            }
+        }
+        if pending.size() > 0 {
+            return Err(Failure::usage(format!(
+                "line {first_line}: a quote is not closed, or the last line ends with a backslash; \
+                 nothing was run from this line on"
+            )));
+        }
+        Ok(exit)
+    }
+
     /// Runs a line; none ends the shell.
     fn line(&mut self, line: &[u8]) -> Option<Exit> {
         let Some(mut arguments) = shlex::bytes::split(line) else {
@@ -334,9 +350,15 @@ mod tests {
     }
 
     #[test]
-    fn pasted_text_is_split_into_commands() {
-        let text = "put a 1\n# it's\nput b 'x\ny'\nput c \\\n3";
-        assert_eq!(commands_of(text), ["put a 1", "# it's", "put b 'x\ny'", "put c \\\n3"]);
+    fn script_may_start_with_a_byte_order_mark() {
+        let mut shell = shell();
+        assert_eq!(shell.script("\u{feff}use stage\r\n".as_bytes()).ok(), Some(Exit::Success));
+        assert_eq!(shell.ns, "stage");
+    }
+
+    #[test]
+    fn script_runs_nothing_after_an_unclosed_quote() {
+        assert!(shell().script(&b"put note \"steps:\ndel k\n"[..]).is_err());
     }
 
     #[test]

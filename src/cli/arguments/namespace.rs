@@ -35,8 +35,9 @@ pub(crate) enum NsCommand {
         The mode of a namespace cannot be changed.\n\n\
         To change where replicas are placed, name all namespaces that have the same --n and --dc \
         settings. Data then moves in the background, and `annulus status` shows the progress.")]
-    // The mode cannot be changed, but scripts may repeat the current one.
-    #[command(mut_arg("mode", |mode| mode.hide(true)))]
+    #[command(mut_arg("mode", |mode| {
+        mode.help("Accepted only if it is the current mode, which cannot be changed").long_help(None)
+    }))]
     Set(NsChangeArguments),
     /// Delete all keys of one or more namespaces, but keep their settings and permissions.
     #[command(after_help = "Example:\n  \

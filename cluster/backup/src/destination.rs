@@ -109,9 +109,12 @@ pub(super) async fn inspect(
 }
 
 pub(super) fn occupied_error(stored: &StoredNamespace, name: &str, problem: &str) -> BackupError {
+    // Redis clients can select only numbered databases.
+    let other =
+        if name.starts_with("redis-") { "redis-NUMBER".into() } else { format!("{name}-restored") };
     BackupError::Negative(format!(
-        "the namespace `{name}` {problem}: restore it under another name with `--ns {}={name}-restored`, or delete its keys \
-         first with `annulus ns truncate {name}`",
+        "the namespace `{name}` {problem}: restore it under another name with `--ns {}={other}`, or delete its keys \
+         first with `annulus ns truncate {name}`. With `--ns`, only the named namespaces are restored",
         stored.name
     ))
 }

@@ -327,7 +327,10 @@ impl Target {
             (None, true) => Err(BackupError::Usage(format!(
                 "{self}: it is encrypted; specify its key with --key-file"
             ))),
-            (Some(_), false) => Err(self.damaged(path, "it is not encrypted; omit --key-file")),
+            (Some(_), false) => Err(self.damaged(
+                path,
+                "it is not encrypted; omit --key-file, or write encrypted backups to a new target",
+            )),
             (Some(key), true) => {
                 Seal::decrypt(key, path, &bytes).map(Some).ok_or_else(|| self.not_opened(path))
             }

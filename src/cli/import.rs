@@ -71,6 +71,8 @@ const REPORTED_ERRORS_MAX: u64 = 20;
 #[derive(Clone, Copy, Debug)]
 struct FormatOptions {
     format: Format,
+    /// `format` comes from `--format`, not from the file name.
+    is_format_given: bool,
     header: Option<Header>,
     delimiter: Option<u8>,
     skip_space: bool,
@@ -81,6 +83,7 @@ impl FormatOptions {
     fn of(arguments: &ImportArguments) -> FormatOptions {
         FormatOptions {
             format: arguments.format.unwrap_or_else(|| format_by_name(&arguments.file)),
+            is_format_given: arguments.format.is_some(),
             header: arguments.header,
             delimiter: arguments.delimiter.map(|delimiter| delimiter.0),
             skip_space: arguments.skip_space,

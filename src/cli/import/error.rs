@@ -29,6 +29,11 @@ pub(super) enum FileError {
          redis-cli --csv; use --format csv or --format redis"
     )]
     AmbiguousBackslashes,
+    #[error(
+        "has \\x escapes as in the output of redis-cli --csv; use --format redis to decode them, \
+         or add --delimiter , to store them unchanged"
+    )]
+    AmbiguousHexEscapes,
     #[error("has more than one possible separator; specify it, for example --delimiter ';'")]
     AmbiguousDelimiter,
     #[error(
@@ -45,9 +50,14 @@ pub(super) enum FileError {
     DuplicateColumn(String),
     #[error(
         "is not a CSV file of keys and values ({0}). It needs two columns, or a header row that \
-         names `key` and `value`. For the output of redis-cli --csv, use --format redis"
+         names `key` and `value`"
     )]
     NotKeysAndValues(TableDefect),
+    #[error(
+        "is not a CSV file of keys and values ({0}). If it is the output of redis-cli --csv, use \
+         --format redis"
+    )]
+    MayBeRedisOutput(TableDefect),
 }
 
 /// Why a CSV file is not a table of keys and values.

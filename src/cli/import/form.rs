@@ -12,7 +12,7 @@ use crate::cli::import::FormatOptions;
 use crate::cli::import::error::FileError;
 use crate::cli::import::input::MARK;
 use crate::cli::import::records::{Form, Values};
-use crate::cli::import::redis::{FormatMatch, match_format};
+use crate::cli::import::redis::{self, FormatMatch, match_format};
 use crate::cli::import::table::Table;
 use crate::cli::import::tsv::Tsv;
 use crate::cli::lines::{Line, LineFormat};
@@ -49,15 +49,55 @@ pub(super) fn form_of(
             if let Some(line) = whole_lines().position(is_foreign) {
                 return Err(FileError::NotUtf8 { line: line + 1 });
             }
-            match match_format(whole_lines()) {
-                FormatMatch::No => {
-                    Table::find(text, is_whole, options).map(|table| Form::Table(Box::new(table)))
-                }
-                FormatMatch::Certain => Ok(Form::Redis(end)),
-                FormatMatch::Unclear => Err(FileError::AmbiguousBackslashes),
-            }
+            csv_form(text, is_whole, end, options, whole_lines)
         }
     }
+}
+
+/// Reads a text as CSV, unless it is the output of redis-cli and nothing indicates CSV.
+fn csv_form<'a, L: Iterator<Item = &'a [u8]>>(
+    text: &'a [u8],
+    is_whole: bool,
+    end: u8,
+    options: &FormatOptions,
+    lines: impl Fn() -> L,
+) -> Result<Form, FileError> {
+    let filled = || lines().map(<[u8]>::trim_ascii).filter(|line| !line.is_empty());
+    // redis-cli quotes every string.
+    let has_unquoted_key = || filled().any(|line| line[0].is_ascii_alphabetic());
+    let is_csv = options.header.is_some()
+        || options.delimiter.is_some()
+        || filled().next().is_some_and(is_csv_header)
+        || (options.is_format_given && has_unquoted_key());
+    let found = match_format(lines());
+    match (found, options.is_format_given) {
+        _ if is_csv => {}
+        (FormatMatch::No, _) | (FormatMatch::Unclear, true) => {}
+        (FormatMatch::Certain, _) | (FormatMatch::Likely, false) => return Ok(Form::Redis(end)),
+        // Earlier releases decode these escapes, so storing them would silently change the data.
+        (FormatMatch::Likely, true) => return Err(FileError::AmbiguousHexEscapes),
+        (FormatMatch::Unclear, false) => return Err(FileError::AmbiguousBackslashes),
+    }
+    // redis-cli prints a whole reply, such as all fields of a hash, on one line.
+    let is_one_reply = || {
+        filled().count() == 1 && filled().all(|line| line[0] == b'"' && redis::parse(line).is_ok())
+    };
+    match Table::find(text, is_whole, options) {
+        Ok(table) => Ok(Form::Table(Box::new(table))),
+        Err(FileError::NotKeysAndValues(defect))
+            if found == FormatMatch::Certain || is_one_reply() =>
+        {
+            Err(FileError::MayBeRedisOutput(defect))
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Whether a line consists of unquoted column names, or is `"key","value"`.
+fn is_csv_header(line: &[u8]) -> bool {
+    let is_name = |it: &[u8]| it != b"NULL" && it.first().is_some_and(u8::is_ascii_alphabetic);
+    line.eq_ignore_ascii_case(br#""key","value""#)
+        || (!line.contains(&b'"') && line.split(|byte| *byte == b',').all(is_name))
 }
 
 /// The byte that ends lines: a newline, or a carriage return as on old Macs.

@@ -98,6 +98,8 @@ pub(super) enum FormatMatch {
     No,
     /// Yes: it cannot be CSV.
     Certain,
+    /// It is also valid CSV, but contains `\x` escapes.
+    Likely,
     /// It is also valid CSV, with another meaning.
     Unclear,
 }
@@ -115,8 +117,9 @@ pub(super) fn match_format<'a>(lines: impl Iterator<Item = &'a [u8]>) -> FormatM
             // In CSV this quote would end the field, and only a comma could follow.
             let is_quote = *escaped == b'"' && !matches!(behind.first(), None | Some(b','));
             found = match found {
-                _ if is_quote || *escaped == b'x' => FormatMatch::Certain,
-                FormatMatch::Certain => FormatMatch::Certain,
+                _ if is_quote => FormatMatch::Certain,
+                FormatMatch::Certain | FormatMatch::Likely => found,
+                _ if *escaped == b'x' => FormatMatch::Likely,
                 _ => FormatMatch::Unclear,
             };
             rest = behind;
@@ -157,7 +160,7 @@ mod tests {
         let of = |text: &'static str| match_format(text.lines().map(str::as_bytes));
         assert_eq!(of("\"a\",\"1\"\n\"b\",\"2\""), FormatMatch::No);
         assert_eq!(of("\"a\",\"{\\\"n\\\":1}\""), FormatMatch::Certain);
-        assert_eq!(of("\"a\",\"\\xff\""), FormatMatch::Certain);
+        assert_eq!(of("\"a\",\"\\xff\""), FormatMatch::Likely);
         assert_eq!(of("\"a\",\"C:\\\\new\""), FormatMatch::Unclear);
         assert_eq!(of("\"a\",\"say \"\"hi\"\" \\n\""), FormatMatch::No);
         assert_eq!(of("a,C:\\new"), FormatMatch::No);

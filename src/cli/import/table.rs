@@ -283,6 +283,8 @@ impl Table {
         // Rate each separator by the number of rows that are a key and a value.
         let mut best: Option<(usize, u8, Vec<Row>)> = None;
         let mut is_unclear = false;
+        // Whether some separator splits the rows without an error.
+        let mut is_well_quoted = false;
         let (mut widest, mut wrong, mut header_line) = (0, None, None);
         for delimiter in candidates {
             let mut rows = rows_of(sample, is_whole, delimiter);
@@ -321,6 +323,8 @@ impl Table {
             }
             wrong =
                 wrong.or(rows.iter().find_map(|row| row.wrong.clone().map(|why| (row.line, why))));
+            is_well_quoted |= rows.iter().all(|row| row.wrong.is_none())
+                && rows.iter().any(|row| row.width() > 1);
             let is_pair = |row: &&Row| row.ends.len() >= 2 && row.width() <= 2;
             let pairs = rows.iter().filter(is_pair).count();
             widest = widest.max(rows[0].width());
@@ -339,6 +343,9 @@ impl Table {
                 if let Some(line) = header_line {
                     return Err(FileError::RowsAboveHeader { line });
                 }
+                // With any other separator, the real one appears as text after a closing quote.
+                let wrong = wrong
+                    .filter(|(_, why)| !is_well_quoted || *why != LineError::CsvTextAfterQuote);
                 return Err(FileError::NotKeysAndValues(match (wrong, widest) {
                     (Some((line, reason)), _) => TableDefect::InvalidRow { line, reason },
                     (None, 0 | 1) => TableDefect::SingleColumn,

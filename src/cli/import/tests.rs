@@ -10,6 +10,7 @@ use super::*;
 fn options(name: &str) -> FormatOptions {
     FormatOptions {
         format: format_by_name(Path::new(name)),
+        is_format_given: false,
         header: None,
         delimiter: None,
         skip_space: false,
@@ -471,4 +472,54 @@ fn space_before_a_quote_is_reported_instead_of_extra_columns() {
     let advice = LineError::QuoteAfterSpace.to_string();
     assert_eq!(first_error(&spaced, "b, 1\na, \"x, y\"\n"), advice);
     assert!(read_as(&spaced, "a, \"x, y\"\n").unwrap_err().contains(&advice));
+}
+
+fn explicit_csv() -> FormatOptions {
+    FormatOptions { is_format_given: true, ..options("a.csv") }
+}
+
+#[test]
+fn csv_options_and_header_rows_rule_out_redis_cli_output() {
+    let text = "key,value\na,\"say \\\"hi\\\"\"\nb,NULL\n";
+    for given in [options("a.csv"), explicit_csv(), with_header("a.csv", "yes")] {
+        assert_eq!(read_as(&given, text), Ok((vec![("b".into(), "NULL".into())], vec![2])));
+        let path = "key,value\na,\"C:\\temp\\new\"\n";
+        assert_eq!(read_as(&given, path), pairs(&[("a", "C:\\temp\\new")]));
+    }
+    let comma = FormatOptions { delimiter: Some(b','), ..explicit_csv() };
+    for given in [comma, with_header("a.csv", "no")] {
+        assert_eq!(read_as(&given, r#""a","\xff""#), pairs(&[("a", r"\xff")]));
+    }
+}
+
+#[test]
+fn explicit_csv_decodes_only_a_dump_that_cannot_be_csv() {
+    let read = |text: &str| read_as(&explicit_csv(), text);
+    assert_eq!(read(r#""a","C:\temp\new""#), pairs(&[("a", r"C:\temp\new")]));
+    assert_eq!(read(r#"a,"C:\x86\bin""#), pairs(&[("a", r"C:\x86\bin")]));
+    assert_eq!(read(r#""a","say \"hi\"""#), pairs(&[("a", "say \"hi\"")]));
+    for dump in [r#""a","\xc3\xa9""#, r#""a","1","b","2""#] {
+        assert!(read(dump).unwrap_err().contains("--format redis"), "{dump}");
+    }
+}
+
+#[test]
+fn wide_table_is_refused_alike_with_and_without_quotes() {
+    let quoted = "\"id\",\"name\",\"email\",\"city\"\n\"1\",\"Ada\",\"a@x\",\"Rome\"\n";
+    let why = read("a.csv", quoted.replace('"', "")).unwrap_err();
+    assert!(why.contains("4 columns") && !why.contains("redis"), "{why}");
+    assert_eq!(read("a.csv", quoted).unwrap_err(), why);
+    assert_eq!(read("a.csv", quoted.replace(',', ";")).unwrap_err(), why);
+}
+
+#[test]
+fn tsv_header_can_name_the_value_column_first() {
+    let text = "Value\tkey\r\na\\tb\tu1\r\n\tu2\r\n";
+    for header in ["1", "yes"] {
+        let found = read_as(&with_header("a.tsv", header), text);
+        assert_eq!(found, pairs(&[("u1", "a\tb"), ("u2", "")]), "{header}");
+    }
+    let spaced = FormatOptions { skip_space: true, ..with_header("a.tsv", "1") };
+    assert_eq!(read_as(&spaced, "value\t key\n a\t u1\n"), pairs(&[("u1", " a")]));
+    assert_eq!(read("a.tsv", "value\tkey\na\tu1\n"), pairs(&[("value", "key"), ("a", "u1")]));
 }

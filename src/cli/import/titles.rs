@@ -145,7 +145,7 @@ fn has_only_first_key_in_words(rows: &[SampleRow<'_>]) -> bool {
         && !rest.iter().any(|row| is_words(field(row, 0)))
 }
 
-fn is_one_of(field: &[u8], names: &[&str]) -> bool {
+pub(super) fn is_one_of(field: &[u8], names: &[&str]) -> bool {
     names.iter().any(|name| field.trim_ascii().eq_ignore_ascii_case(name.as_bytes()))
 }
 

@@ -574,7 +574,9 @@ class Asynchronous(unittest.TestCase):
             before = descriptors()
             async with async_client() as db:
                 keys = await db.namespace()
-                in_flight = keys.get("k")
+                # The reply can arrive before `get` returns, if this thread is preempted.
+                calls = (keys.get("k") for _ in range(1000))
+                in_flight = next(call for call in calls if not call.done())
             self.assertTrue(in_flight.cancelled())
             with self.assertRaisesRegex(annulus.Unreachable, "closed"):
                 await keys.get("k")

@@ -28,9 +28,16 @@ pub(crate) fn is_interactive() -> bool {
 /// Asks a yes-or-no question on the terminal.
 pub(crate) fn confirm(question: &str) -> bool {
     print_to_stderr(&format!("{question} [y/N] "));
-    let mut answer = String::new();
-    io::stdin().read_line(&mut answer).is_ok()
-        && matches!(answer.trim().to_lowercase().as_str(), "y" | "yes")
+    reads_yes(io::stdin().lock())
+}
+
+/// Reads once, which on a terminal returns one line. `read_line` would keep waiting after Ctrl-C in the shell,
+/// which catches that signal.
+fn reads_yes(mut input: impl io::BufRead) -> bool {
+    let Ok(line) = input.fill_buf() else { return false };
+    let (size, answer) = (line.len(), line.trim_ascii().to_ascii_lowercase());
+    input.consume(size);
+    matches!(answer.as_slice(), b"y" | b"yes")
 }
 
 /// Formats a duration in the largest unit in which it is at least 1, such as `850us` or `1.2ms`.
@@ -234,5 +241,24 @@ mod tests {
         assert_eq!(table.columns_within(22), [0, 1, 3]);
         assert_eq!(table.columns_within(15), [1, 3]);
         assert_eq!(table.columns_within(1), [1, 3], "what is left is shown all the same");
+    }
+
+    #[test]
+    fn interrupted_confirmation_is_a_refusal() {
+        struct InterruptedOnce(bool);
+        impl io::Read for InterruptedOnce {
+            fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
+                if std::mem::take(&mut self.0) {
+                    Err(io::ErrorKind::Interrupted.into())
+                } else {
+                    Ok(0)
+                }
+            }
+        }
+        let input = |is_interrupted| {
+            io::BufReader::new(io::Read::chain(InterruptedOnce(is_interrupted), &b"Y\n"[..]))
+        };
+        assert!(reads_yes(input(false)));
+        assert!(!reads_yes(input(true)));
     }
 }

@@ -137,7 +137,7 @@ pub(super) fn unpack(file: Box<dyn Read>, is_stream: bool) -> Result<Peeked, Fil
     Peeked::new(Box::new(unpacked), is_stream).map_err(FileError::Gzip)
 }
 
-/// Returns the text of an unpacked file. `encoding` is the one given by the user.
+/// Returns the text of an unpacked file. `encoding` is the one given by the user; a byte-order mark overrides it.
 ///
 /// # Errors
 /// It cannot be read, or is not text: names its type and a remedy.
@@ -150,7 +150,8 @@ pub(super) fn text_of(
     if let Some((kind, remedy)) = other_than_text(head) {
         return Err(FileError::Unsupported { kind, remedy });
     }
-    match encoding.or_else(|| encoding_of(head, is_whole)) {
+    let marked = Encoding::for_bom(head).map(|(encoding, _)| encoding);
+    match marked.or(encoding).or_else(|| encoding_of(head, is_whole)) {
         None => Ok(input),
         // Byte-order marks of UTF-8 are removed line by line, and invalid UTF-8 is reported with its line.
         Some(encoding) if encoding == UTF_8 => Ok(input),
@@ -329,5 +330,18 @@ impl Read for Stdin {
                 read => return read,
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn byte_order_mark_overrides_the_given_encoding() {
+        let file = "\u{feff}a,caf\u{e9}\n".as_bytes();
+        let input = unpack(Box::new(file), false).unwrap();
+        let text = text_of(input, false, Some(encoding_rs::WINDOWS_1252)).unwrap();
+        assert_eq!(text.sample().0, file);
     }
 }

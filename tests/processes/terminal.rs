@@ -94,9 +94,10 @@ fn benchmark_help_fits_the_terminal() {
 }
 
 #[test]
-fn ns_set_help_omits_the_mode() {
-    let lists_mode = |command| annulus(["ns", command, "--help"]).text().contains("--mode <");
-    assert!(lists_mode("create") && !lists_mode("set"));
+fn ns_set_help_says_that_the_mode_is_fixed() {
+    let help = annulus(["ns", "set", "--help"]);
+    let help = help.text().split_whitespace().collect::<Vec<_>>().join(" ");
+    assert!(help.contains("--mode <MODE> Accepted only if it is the current mode"), "{help}");
 }
 
 #[test]

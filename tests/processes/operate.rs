@@ -8,7 +8,7 @@ use std::os::unix::net::UnixDatagram;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use annulus_net::client::{BlockingClient, ClientOptions};
+use annulus_net::client::{BlockingClient, ClientOptions, ReadOptions};
 use serde_json::Value;
 
 use crate::support::nodes::Nodes;
@@ -27,10 +27,11 @@ fn state_of(nodes: &Nodes, id: u32) -> Option<String> {
 fn drained_node_fails_no_request_and_is_not_replaced() {
     let dir = scratch();
     let nodes = Nodes::start_with(&dir.path().join("dev"), 4, &[], &SERVE);
+    let _ = nodes.cli(1, &["ns", "create", "strict", "--availability", "cp"]).expect_code(0);
     let (stop, done) = (AtomicBool::new(false), AtomicU64::new(0));
     std::thread::scope(|scope| {
         let _stop = StopOnDrop(&stop);
-        for worker in 0..4u64 {
+        for (worker, namespace) in ["default", "default", "strict", "strict"].iter().enumerate() {
             let addresses = [1, 2, 3].map(|node| nodes.client_address(node).to_string());
             let (stop, done) = (&stop, &done);
             scope.spawn(move || {
@@ -39,17 +40,22 @@ fn drained_node_fails_no_request_and_is_not_replaced() {
                     ..ClientOptions::new(addresses)
                 };
                 let client = BlockingClient::connect(options).unwrap();
-                let keys = client.namespace("default").unwrap();
+                let keys = client.namespace(namespace).unwrap();
                 for number in 0u64.. {
                     if stop.load(Ordering::Relaxed) {
                         return;
                     }
                     let key = format!("{worker}-{}", number % 500);
-                    keys.put(key.as_bytes(), &number.to_le_bytes()).unwrap();
-                    assert_eq!(
-                        keys.get(key.as_bytes()).unwrap(),
-                        Some(number.to_le_bytes().to_vec())
-                    );
+                    let written = keys.put(key.as_bytes(), &number.to_le_bytes()).unwrap();
+                    let read = keys.read(key.as_bytes(), &ReadOptions::default()).unwrap();
+                    // In `ap`, the fourth node may count as a fallback replica. The write and the
+                    // read then need not have a replica in common.
+                    let overlaps = written.primary + read.primaries_read > 3;
+                    assert!(overlaps || *namespace == "default", "{written:?} {read:?}");
+                    if overlaps {
+                        let values: Vec<_> = read.values.iter().map(|it| &it.value).collect();
+                        assert_eq!(values, [&number.to_le_bytes()], "{written:?} {read:?}");
+                    }
                     done.fetch_add(1, Ordering::Relaxed);
                 }
             });

@@ -1,5 +1,6 @@
 //! Load generation and measurement for `annulus-bench`, and code shared with the micro-benchmarks.
 
+mod accuracy;
 pub mod annulus;
 pub mod cli;
 pub mod compare;

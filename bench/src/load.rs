@@ -10,6 +10,7 @@
 //! Invariant: every request that was due is counted exactly once, as done, late, refused, possibly applied,
 //! or failed.
 
+mod arrival;
 mod connection;
 mod source;
 
@@ -19,12 +20,13 @@ use std::net::SocketAddr;
 use std::os::fd::AsRawFd as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use annulus_net::client::Tls;
 use mio::net::TcpStream;
 use mio::{Events, Interest, Poll, Token};
 
+use crate::accuracy::{Delays, ThreadTime};
 use crate::keys::{Distribution, Stripe};
 use crate::report::{Kind, Report};
 use crate::target::{Reply, Target};
@@ -117,8 +119,18 @@ pub fn run<T: Target>(
     load: &Load,
     connect: impl FnMut(usize) -> T,
     report: &mut Report,
-    mut version_log: Option<&mut VersionLog>,
+    version_log: Option<&mut VersionLog>,
 ) -> io::Result<()> {
+    measure(load, connect, report, version_log).map(drop)
+}
+
+/// Like [`run`], and returns the generator's own delays.
+pub(crate) fn measure<T: Target>(
+    load: &Load,
+    connect: impl FnMut(usize) -> T,
+    report: &mut Report,
+    mut version_log: Option<&mut VersionLog>,
+) -> io::Result<Delays> {
     let mut poll = Poll::new()?;
     let mut connections = open(load, connect, &mut poll)?;
     for connection in &connections {
@@ -127,12 +139,15 @@ pub fn run<T: Target>(
     }
     let mut source = Source::new(load);
     report.begin(source.begin);
+    let thread_time = ThreadTime::read();
     if let Err(error) = drive(&mut source, &mut connections, &mut poll, report, &mut version_log) {
         abandon(&mut connections, report, "connection lost");
         report.lost = Some(error.to_string());
     }
-    report.end(now());
-    Ok(())
+    let end = now();
+    report.end(end);
+    source.delays.set_thread_time(thread_time, end - source.begin);
+    Ok(source.delays)
 }
 
 /// Counts the outstanding requests as unsuccessful.
@@ -158,6 +173,7 @@ fn open<T: Target>(
         let address = load.addresses[index % load.addresses.len()];
         let stream = std::net::TcpStream::connect(address)?;
         stream.set_nodelay(true)?;
+        arrival::enable(stream.as_raw_fd());
         let session = match &load.tls {
             None => None,
             Some((tls, hosts)) => {
@@ -177,6 +193,7 @@ fn open<T: Target>(
             out_sent: 0,
             slots: vec![None; load.depth],
             free: (0..u32::try_from(load.depth).expect("a depth fits 32 bits")).rev().collect(),
+            unsent: Vec::with_capacity(load.depth),
             blocked: false,
         };
         connection.target.start(&mut connection.out);
@@ -196,7 +213,7 @@ fn open<T: Target>(
         poll.poll(&mut events, Some(Duration::from_millis(50)))?;
         for connection in &mut connections {
             connection.blocked = false;
-            connection.receive(&mut input, &mut |_, _| {})?;
+            connection.receive(&mut input, wall(), &mut |_, _| {})?;
             connection.flush()?;
         }
     }
@@ -220,6 +237,7 @@ fn drive<T: Target>(
         load.progress.answered.store(report.all.len(), Ordering::Relaxed);
         source.fill(connections, &mut ready, report, version_log);
         for connection in &mut *connections {
+            connection.record_send_delays(source.slots_free_since);
             connection.flush()?;
         }
         let outstanding = connections.iter().any(|c| c.free.len() < c.slots.len());
@@ -246,9 +264,9 @@ fn drive<T: Target>(
                 connection.blocked = false;
             }
             let had_free = !connection.free.is_empty();
-            let time = now();
+            let (wall_time, time) = (wall(), now());
             source.set_time(connection, time, time);
-            connection.receive(&mut input, &mut |slot, reply| {
+            connection.receive(&mut input, wall_time, &mut |slot, reply| {
                 source.finish(&slot, &reply, time, report, version_log);
                 if slot.write_after {
                     follow.push(slot.id);
@@ -263,6 +281,9 @@ fn drive<T: Target>(
             // A connection that had nothing left to send may have refused writes to retry.
             let again = had_free && !source.refused.is_empty() && !ready.contains(&index);
             if (!had_free || again) && !connection.free.is_empty() {
+                if ready.is_empty() && load.rate.is_some() {
+                    source.slots_free_since = time;
+                }
                 ready.push_back(index);
             }
         }
@@ -282,7 +303,13 @@ fn sleep(poll: &Poll, time: Duration) {
     unsafe { libc::ppoll(&raw mut events, 1, &raw const time, std::ptr::null()) };
 }
 
-/// Reads the clock; nothing else in the generator does.
+/// Reads the wall clock, which the kernel uses for receive timestamps.
+#[expect(clippy::disallowed_methods, reason = "a load generator measures time; it is no shard")]
+fn wall() -> SystemTime {
+    SystemTime::now()
+}
+
+/// Reads the monotonic clock, which all latencies use.
 #[expect(clippy::disallowed_methods, reason = "a load generator measures time; it is no shard")]
 fn now() -> Instant {
     Instant::now()
@@ -334,10 +361,14 @@ mod tests {
                 let _ = client.read(&mut [0; 1024]);
             });
             let (mut report, before) = (Report::default(), thread_cpu_nanos());
-            run(&load, |_| Resp::default(), &mut report, None).unwrap();
+            let delays = measure(&load, |_| Resp::default(), &mut report, None).unwrap();
             let worked = Duration::from_nanos(thread_cpu_nanos() - before);
             assert_eq!(report.summary("", "").ops, 2);
             assert!(worked < Duration::from_millis(200), "worked for {worked:?} of 800 ms");
+            // The second request was due after 1 ms, and the server held the only slot for 400 ms.
+            let accuracy = delays.summary(None);
+            assert_eq!(accuracy.send_delay_us.count, 2);
+            assert!(accuracy.slot_wait_us.max > 390_000.0, "{accuracy:?}");
         });
     }
 }

@@ -102,6 +102,18 @@ pub fn runs_of(page: &str) -> Result<Vec<Run>, String> {
     serde_json::from_str(data).map_err(|error| format!("contains no readable runs: {error}"))
 }
 
+/// Lines of text that accompany a run, such as warnings.
+pub(crate) type Notes = Vec<String>;
+
+/// Start of the notes in a page.
+const NOTES: &str = "<script type=\"application/json\" id=\"notes\">";
+
+/// The notes of each run on a page; empty if the page has none.
+pub(crate) fn notes_of(page: &str) -> Vec<Notes> {
+    let data = page.split_once(NOTES).and_then(|(_, rest)| rest.split_once(DATA.1));
+    data.and_then(|(data, _)| serde_json::from_str(data).ok()).unwrap_or_default()
+}
+
 const STYLE: &str = "body{font:15px/1.5 system-ui,sans-serif;max-width:900px;margin:2em auto;padding:0 1em;\
     color:#222}h2{margin:1.6em 0 .2em}svg{width:100%;font-size:12px}polyline{fill:none;stroke-width:1.6}\
     .axis line{stroke:#ddd}.axis text{fill:#555}.unit{margin:0;color:#555;font-size:12px}\
@@ -109,12 +121,18 @@ const STYLE: &str = "body{font:15px/1.5 system-ui,sans-serif;max-width:900px;mar
     width:1.2em;height:3px;margin:0 .4em .25em 0;background:var(--c)}.wide{overflow-x:auto}\
     table{border-collapse:collapse;white-space:nowrap}th,td{padding:.25em .8em .25em 0;text-align:right}\
     th:first-child,td:first-child{text-align:left}tr{border-bottom:1px solid #ddd}\
+    .note{margin:.4em 0;padding-left:.7em;border-left:3px solid #c77f1a}\
     code{background:#f4f4f4;padding:.1em .3em;overflow-wrap:anywhere}\
     @media(max-width:600px){svg{font-size:22px}.minor{display:none}}";
 
 /// Renders the page of these runs.
 #[must_use]
 pub fn render(runs: &[Run]) -> String {
+    render_with_notes(runs, &[])
+}
+
+/// Renders the page of these runs, each followed by the notes with the same index.
+pub(crate) fn render_with_notes(runs: &[Run], notes: &[Notes]) -> String {
     let title = match runs {
         [run] => format!("{} on {}", run.summary.workload, run.summary.target),
         _ => format!("{} runs", runs.len()),
@@ -140,10 +158,17 @@ pub fn render(runs: &[Run]) -> String {
             escape(&run.host),
             env!("CARGO_PKG_VERSION")
         );
+        for note in notes.get(number - 1).into_iter().flatten() {
+            let _ = write!(page, "<p class=\"note\">{}</p>", escape(note));
+        }
     }
     plots(runs).iter().for_each(|plot| page.push_str(&plot.to_html()));
     // Text of a run must not end the element.
     let data = serde_json::to_string(runs).unwrap_or_default().replace('<', "\\u003c");
+    if !notes.is_empty() {
+        let notes = serde_json::to_string(notes).unwrap_or_default().replace('<', "\\u003c");
+        let _ = write!(page, "{NOTES}{notes}{}", DATA.1);
+    }
     let _ = writeln!(page, "{}{data}{}</html>", DATA.0, DATA.1);
     page
 }
@@ -320,6 +345,15 @@ mod tests {
         assert!(
             page.contains("&lt;b&gt;ours") && !page.contains("<b>") && !page.contains("<script")
         );
+    }
+
+    #[test]
+    fn notes_are_shown_escaped_and_can_be_read_back() {
+        let notes = [vec![], vec!["warning: </script>".to_owned()]];
+        let page = render_with_notes(&[run("a"), run("b")], &notes);
+        assert_eq!(page.matches("<p class=\"note\">warning: &lt;/script&gt;</p>").count(), 1);
+        assert_eq!((notes_of(&page), runs_of(&page).unwrap().len()), (notes.to_vec(), 2));
+        assert!(notes_of(&render(&[run("a")])).is_empty());
     }
 
     #[test]

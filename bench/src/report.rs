@@ -121,7 +121,8 @@ pub struct Summary {
     pub interrupted: bool,
 }
 
-fn histogram() -> Histogram<u64> {
+/// An empty histogram of nanoseconds.
+pub(crate) fn histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(100, 600_000_000_000, 3).expect("bounds are valid")
 }
 

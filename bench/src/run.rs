@@ -19,14 +19,16 @@ use annulus_net::client::{Access, Tls};
 use annulus_net::wire::Level;
 use clap::{Args, ValueEnum};
 use core_affinity::CoreId;
+use serde::Serialize;
 use signal_hook::consts::SIGINT;
 
+use crate::accuracy::{Accuracy, CoreTimes, Delays, Waiting, Warning};
 use crate::annulus::{Levels, Plan, Route, discover, login};
 use crate::keys::{Distribution, Stripe};
 use crate::load::{self, Load, Mix, Until};
 use crate::memcached::Memcached;
 use crate::page::{self, Run};
-use crate::report::{Report, Server, Summary};
+use crate::report::{Latency, Report, Server, Summary};
 use crate::resp::Resp;
 use crate::terminal::{escape, print_message};
 use crate::usage::{self, Usage};
@@ -146,7 +148,8 @@ pub struct RunArgs {
     /// pinned].
     #[arg(long, value_parser = parse_cores)]
     cores: Option<Cores>,
-    /// Never sleep while waiting for replies.
+    /// Never sleep while waiting for replies or for the next request. Gives more accurate latencies if the
+    /// generator has a core of its own.
     #[arg(long)]
     spin: bool,
     /// Seed of all random choices.
@@ -286,7 +289,7 @@ impl Failed {
 /// Measures, prints the result and returns the exit code.
 #[must_use]
 pub fn main(args: &RunArgs) -> ExitCode {
-    match measure(args) {
+    match measure_and_print(args) {
         Ok(summary) => ExitCode::from(exit_code(&summary)),
         Err(failed) => {
             print_message(&failed.message);
@@ -530,8 +533,8 @@ fn run_all(
     driven: &Driven,
     cores: Option<&Cores>,
     version_logs: &mut [Option<VersionLog>],
-) -> io::Result<Report> {
-    let one = |index: usize, version_log: Option<&mut VersionLog>| -> io::Result<Report> {
+) -> io::Result<(Report, Delays)> {
+    let one = |index: usize, version_log: Option<&mut VersionLog>| -> io::Result<_> {
         if let Some(&id) = cores.and_then(|cores| cores.0.get(index))
             && !core_affinity::set_for_current(CoreId { id })
         {
@@ -539,16 +542,16 @@ fn run_all(
         }
         let mut report = Report::default();
         let load = &loads[index];
-        match driven {
+        let delays = match driven {
             Driven::Annulus(plan) => {
-                load::run(load, |i| plan.connect(i), &mut report, version_log)?
+                load::measure(load, |i| plan.connect(i), &mut report, version_log)?
             }
-            Driven::Redis => load::run(load, |_| Resp::default(), &mut report, version_log)?,
+            Driven::Redis => load::measure(load, |_| Resp::default(), &mut report, version_log)?,
             Driven::Memcached => {
-                load::run(load, |_| Memcached::default(), &mut report, version_log)?
+                load::measure(load, |_| Memcached::default(), &mut report, version_log)?
             }
-        }
-        Ok(report)
+        };
+        Ok((report, delays))
     };
     let ended = AtomicBool::new(false);
     let parts = std::thread::scope(|scope| {
@@ -567,8 +570,11 @@ fn run_all(
         let parts = parts.into_iter().map(|part| part.expect("a load thread does not panic"));
         parts.collect::<io::Result<Vec<_>>>()
     })?;
-    let mut sum = Report::default();
-    parts.iter().for_each(|part| sum.merge(part));
+    let mut sum = (Report::default(), Delays::default());
+    for (report, delays) in &parts {
+        sum.0.merge(report);
+        sum.1.merge(delays);
+    }
     Ok(sum)
 }
 
@@ -597,15 +603,36 @@ fn server_figures(before: &Usage, after: &Usage, report: &Report) -> Server {
     }
 }
 
-fn measure(args: &RunArgs) -> Result<Summary, Failed> {
-    let (report, summary, began) = take(args)?;
-    write_files(args, &report, &summary, began)?;
-    if args.json {
-        println!("{}", escape(&serde_json::to_string(&summary).expect("a summary is plain data")));
-    } else {
-        print!("{}", escape(&table(&summary)));
+/// The results of a run. Serialized, it is the document that `--json` prints.
+#[derive(Debug, Serialize)]
+struct Measurement {
+    #[serde(skip)]
+    report: Report,
+    /// Start time in UTC.
+    #[serde(skip)]
+    began: String,
+    #[serde(flatten)]
+    summary: Summary,
+    generator: Accuracy,
+    warnings: Vec<Warning>,
+}
+
+impl Measurement {
+    /// The lines that end the text, and that a page shows with the run.
+    fn notes(&self) -> page::Notes {
+        self.warnings.iter().map(|warning| format!("warning: {}", warning.message)).collect()
     }
-    Ok(summary)
+}
+
+fn measure_and_print(args: &RunArgs) -> Result<Summary, Failed> {
+    let measured = measure(args)?;
+    write_files(args, &measured)?;
+    if args.json {
+        println!("{}", escape(&serde_json::to_string(&measured).expect("results are plain data")));
+    } else {
+        print!("{}", escape(&table(&measured)));
+    }
+    Ok(measured.summary)
 }
 
 /// Measures and prints nothing. Returns the results, and when it began.
@@ -613,6 +640,11 @@ fn measure(args: &RunArgs) -> Result<Summary, Failed> {
 /// # Errors
 /// There is no result.
 pub fn take(args: &RunArgs) -> Result<(Report, Summary, String), Failed> {
+    let Measurement { report, summary, began, .. } = measure(args)?;
+    Ok((report, summary, began))
+}
+
+fn measure(args: &RunArgs) -> Result<Measurement, Failed> {
     check(args)?;
     // The first ^C ends the run, the second the program.
     let register = || -> io::Result<()> {
@@ -637,8 +669,10 @@ pub fn take(args: &RunArgs) -> Result<(Report, Summary, String), Failed> {
     }
     let began = humantime::format_rfc3339_seconds(wall()).to_string();
     let before = usage(args, admin);
-    let report = run_all(&loads, &driven, args.cores.as_ref(), &mut version_logs)
+    let core_times = CoreTimes::read();
+    let (report, delays) = run_all(&loads, &driven, args.cores.as_ref(), &mut version_logs)
         .map_err(|error| Failed::of(&error, &name))?;
+    let generator = delays.summary(CoreTimes::read().steal_since(&core_times));
     let after = usage(args, admin);
 
     let workload = args
@@ -659,7 +693,9 @@ pub fn take(args: &RunArgs) -> Result<(Report, Summary, String), Failed> {
             summary.first_wrong = first.map(str::to_owned);
         }
     }
-    Ok((report, summary, began))
+    let waiting = if args.spin { Waiting::Spin } else { Waiting::Sleep };
+    let warnings = generator.warnings(&summary.latency_us, waiting);
+    Ok(Measurement { report, began, summary, generator, warnings })
 }
 
 fn preload(
@@ -670,7 +706,7 @@ fn preload(
 ) -> Result<(), Failed> {
     let loads: Vec<Load> =
         loads.iter().enumerate().map(|(i, load)| preloading(load, args, i)).collect();
-    let report = run_all(&loads, driven, args.cores.as_ref(), version_logs)
+    let (report, _) = run_all(&loads, driven, args.cores.as_ref(), version_logs)
         .map_err(|error| Failed::of(&error, "preload"))?;
     let summary = report.summary("", "");
     if let Some(lost) = summary.lost {
@@ -693,12 +729,8 @@ fn preload(
     Ok(())
 }
 
-fn write_files(
-    args: &RunArgs,
-    report: &Report,
-    summary: &Summary,
-    began: String,
-) -> Result<(), Failed> {
+fn write_files(args: &RunArgs, measured: &Measurement) -> Result<(), Failed> {
+    let Measurement { report, summary, began, .. } = measured;
     let named = |path: &Path, what: &dyn std::fmt::Display| {
         usage_error(format!("{}: {what}", path.display()))
     };
@@ -706,17 +738,21 @@ fn write_files(
         std::fs::write(path, report.hdr_text()).map_err(|error| named(path, &error))?;
     }
     if let Some(path) = &args.html {
-        let mut runs = if args.add && path.exists() { runs_on(path)? } else { Vec::new() };
-        runs.push(Run::new(report, summary, command_line(), began));
-        std::fs::write(path, page::render(&runs)).map_err(|error| named(path, &error))?;
+        let (mut runs, mut notes) =
+            if args.add && path.exists() { runs_on(path)? } else { Default::default() };
+        notes.resize(runs.len(), Vec::new());
+        runs.push(Run::new(report, summary, command_line(), began.clone()));
+        notes.push(measured.notes());
+        let page = page::render_with_notes(&runs, &notes);
+        std::fs::write(path, page).map_err(|error| named(path, &error))?;
     }
     Ok(())
 }
 
-/// The runs on an existing page.
-fn runs_on(path: &Path) -> Result<Vec<Run>, Failed> {
+/// The runs on an existing page, and their notes.
+fn runs_on(path: &Path) -> Result<(Vec<Run>, Vec<page::Notes>), Failed> {
     let text = std::fs::read_to_string(path).map_err(|error| error.to_string());
-    let runs = text.and_then(|text| page::runs_of(&text));
+    let runs = text.and_then(|text| Ok((page::runs_of(&text)?, page::notes_of(&text))));
     runs.map_err(|what| usage_error(format!("{} {what}", path.display())))
 }
 
@@ -732,8 +768,9 @@ fn command_line() -> String {
 }
 
 /// Formats the result as text.
-fn table(summary: &Summary) -> String {
+fn table(measured: &Measurement) -> String {
     use std::fmt::Write as _;
+    let Measurement { summary, generator, .. } = measured;
     let mut text = String::new();
     let mut line = |args: std::fmt::Arguments<'_>| {
         writeln!(text, "{args}").expect("a string takes all");
@@ -769,14 +806,18 @@ fn table(summary: &Summary) -> String {
     ];
     for (name, row) in rows {
         if row.count > 0 {
-            line(format_args!(
-                "{name:8} {:>12} {:>9.1} {:>9.1} {:>9.1} {:>9.1} {:>9.1} {:>9.1} {:>9.1}",
-                row.count, row.mean, row.p50, row.p90, row.p99, row.p999, row.p9999, row.max
-            ));
+            line(format_args!("{}", latency_row(name, row)));
         }
     }
     if summary.reads_us.count > 0 {
         line(format_args!("reads that found a value: {:.2} %", summary.hits * 100.0));
+    }
+    if summary.ops > 0 {
+        line(format_args!("delays in the generator, included above:"));
+        for (name, row) in generator.rows().into_iter().filter(|(_, row)| row.count > 0) {
+            line(format_args!("{}", latency_row(name, row)));
+        }
+        line(format_args!("{}", generator.cpu_text()));
     }
     if let Some(server) = &summary.server {
         let figures = [
@@ -807,8 +848,18 @@ fn table(summary: &Summary) -> String {
     if summary.interrupted {
         line(format_args!("the run was interrupted"));
     }
+    measured.notes().iter().for_each(|note| line(format_args!("{note}")));
     text
 }
 
+fn latency_row(name: &str, row: &Latency) -> String {
+    format!(
+        "{name:8} {:>12} {:>9.1} {:>9.1} {:>9.1} {:>9.1} {:>9.1} {:>9.1} {:>9.1}",
+        row.count, row.mean, row.p50, row.p90, row.p99, row.p999, row.p9999, row.max
+    )
+}
+
+#[cfg(test)]
+pub(crate) mod fake_redis;
 #[cfg(test)]
 mod tests;

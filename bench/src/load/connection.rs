@@ -1,11 +1,14 @@
 //! One connection of the load, with its outstanding requests.
 
-use std::io::{self, Read as _, Write as _};
-use std::time::Instant;
+use std::io::{self, Write as _};
+use std::os::fd::AsRawFd as _;
+use std::time::{Instant, SystemTime};
 
 use annulus_net::tls::TlsSession;
 use mio::net::TcpStream;
 
+use super::{arrival, now};
+use crate::accuracy::Delay;
 use crate::report::Kind;
 use crate::target::{Reply, Target};
 
@@ -21,6 +24,14 @@ pub(super) struct Outstanding {
     pub(super) bytes: usize,
     /// Whether the write of a read-modify-write follows the reply.
     pub(super) write_after: bool,
+    pub(super) delay: Delay,
+}
+
+impl Outstanding {
+    pub(super) fn new(kind: Kind, id: u64, intended: Instant) -> Outstanding {
+        let delay = Delay::default();
+        Outstanding { kind, id, version: 0, intended, bytes: 0, write_after: false, delay }
+    }
 }
 
 /// TLS of a connection.
@@ -46,6 +57,8 @@ pub(super) struct Connection<T> {
     pub(super) out_sent: usize,
     pub(super) slots: Vec<Option<Outstanding>>,
     pub(super) free: Vec<u32>,
+    /// The slots that were taken since the last [`Connection::record_send_delays`].
+    pub(super) unsent: Vec<u32>,
     /// Waiting until the socket is writable.
     pub(super) blocked: bool,
 }
@@ -76,28 +89,32 @@ impl<T: Target> Connection<T> {
         Ok(())
     }
 
+    /// Passes on the complete replies. Their latencies end at `wall_time`.
     pub(super) fn receive(
         &mut self,
         input: &mut [u8],
+        wall_time: SystemTime,
         done: &mut dyn FnMut(Outstanding, Reply<'_>),
     ) -> io::Result<()> {
         loop {
-            let size = match self.stream.read(input) {
-                Ok(0) => {
+            let (size, arrived) = match arrival::read(self.stream.as_raw_fd(), input) {
+                Ok((0, _)) => {
                     return Err(io::Error::new(
                         io::ErrorKind::UnexpectedEof,
                         "the server closed a connection",
                     ));
                 }
-                Ok(size) => size,
+                Ok(read) => read,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 Err(error) => return Err(error),
             };
+            let delay = arrived.map(|at| wall_time.duration_since(at).unwrap_or_default());
             let (slots, free) = (&mut self.slots, &mut self.free);
             let mut finish = |id: u32, reply: Reply<'_>| {
                 let slot = slots.get_mut(id as usize).and_then(Option::take);
-                if let Some(slot) = slot {
+                if let Some(mut slot) = slot {
+                    slot.delay.receive = delay;
                     free.push(id);
                     done(slot, reply);
                 }
@@ -129,6 +146,23 @@ impl<T> Connection<T> {
             u32::try_from(self.slots.len() - 1).expect("a depth fits 32 bits")
         });
         self.slots[request as usize] = Some(slot);
+        self.unsent.push(request);
         request
+    }
+
+    /// Records how late the new requests are; call it just before they are written to the socket. No request
+    /// could be sent before `slots_free_since`.
+    pub(super) fn record_send_delays(&mut self, slots_free_since: Instant) {
+        if self.unsent.is_empty() {
+            return;
+        }
+        let time = now();
+        for request in self.unsent.drain(..) {
+            if let Some(slot) = &mut self.slots[request as usize] {
+                let earliest = slot.intended.max(slots_free_since);
+                slot.delay.slot_wait = earliest - slot.intended;
+                slot.delay.send = time.saturating_duration_since(earliest);
+            }
+        }
     }
 }

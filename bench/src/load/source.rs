@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::connection::{Connection, Outstanding};
 use super::{Load, Until, now};
+use crate::accuracy::Delays;
 use crate::annulus::UNSENT;
 use annulus_engine::model::rng::Rng;
 
@@ -33,6 +34,9 @@ pub(super) struct Source<'a> {
     sent: u64,
     pub(super) begin: Instant,
     pub(super) ended_at: Option<Instant>,
+    /// When a reply last freed a slot while all slots of an open loop were taken.
+    pub(super) slots_free_since: Instant,
+    pub(super) delays: Delays,
     /// Keys of a preload whose writes were refused as not started, to be sent again.
     pub(super) refused: Vec<u64>,
     /// Remaining number of refused preload writes that may be sent again.
@@ -50,16 +54,20 @@ impl<'a> Source<'a> {
         let filler = (0..(load.value_size.1 + 65_536) / 8)
             .flat_map(|_| rng.next_u64().to_le_bytes())
             .collect();
+        let (chooser, delays) = (KeyChooser::new(load.distribution, load.keys), Delays::default());
+        let begin = now();
         Source {
             load,
-            chooser: KeyChooser::new(load.distribution, load.keys),
+            chooser,
             rng,
             newest: load.keys,
             readable: load.keys,
             answered: BTreeSet::new(),
             sent: 0,
-            begin: now(),
+            begin,
             ended_at: None,
+            slots_free_since: begin,
+            delays,
             refused: Vec::new(),
             retries: 10_000 + 10 * load.keys,
             cursors: Vec::new(),
@@ -138,11 +146,11 @@ impl<'a> Source<'a> {
                 ready.pop_front();
                 continue;
             }
-            if self.load.rate.is_some() {
+            if connection.free.is_empty() {
+                ready.pop_front();
+            } else if self.load.rate.is_some() {
                 // Spread the requests of an open loop over the connections.
                 ready.rotate_left(1);
-            } else if connection.free.is_empty() {
-                ready.pop_front();
             }
         }
     }
@@ -235,9 +243,7 @@ impl<'a> Source<'a> {
         let id = self.chooser.next(self.readable, &mut self.rng);
         let count = 1 + u32::try_from(self.rng.below(100)).expect("below 100");
         write_key(self.load.stripe.id(id), self.load.key_size, &mut self.key);
-        let kind = Kind::Scan;
-        let slot = Outstanding { kind, id, version: 0, intended, bytes: 0, write_after: false };
-        let request = connection.take(slot);
+        let request = connection.take(Outstanding::new(Kind::Scan, id, intended));
         if !connection.target.scan(request, &self.key, count, &mut connection.out) {
             connection.target.get(request, &self.key, &mut connection.out);
         }
@@ -261,7 +267,8 @@ impl<'a> Source<'a> {
             0
         });
         let version = version_log.as_ref().map_or(0, |version_log| version_log.floor(id));
-        let slot = Outstanding { kind: Kind::Read, id, version, intended, bytes: 0, write_after };
+        let slot =
+            Outstanding { version, write_after, ..Outstanding::new(Kind::Read, id, intended) };
         let request = connection.take(slot);
         connection.target.get(request, &self.key, &mut connection.out);
     }
@@ -287,8 +294,7 @@ impl<'a> Source<'a> {
         }
         write_key(name, self.load.key_size, &mut self.key);
         let bytes = self.key.len() + self.value.len();
-        let kind = Kind::Write;
-        let slot = Outstanding { kind, id, version, intended, bytes, write_after: false };
+        let slot = Outstanding { version, bytes, ..Outstanding::new(Kind::Write, id, intended) };
         let request = connection.take(slot);
         let write = Write { key: &self.key, value: &self.value };
         connection.target.put(request, &write, &mut connection.out);
@@ -316,8 +322,11 @@ impl<'a> Source<'a> {
         let latency = time.saturating_duration_since(slot.intended);
         let is_result =
             matches!(reply, Reply::Value(_) | Reply::Absent | Reply::Written | Reply::Scanned(_));
-        if is_result && self.is_late(slot.intended, time) {
-            report.late();
+        if is_result {
+            self.delays.record(latency, slot.delay);
+            if self.is_late(slot.intended, time) {
+                report.late();
+            }
         }
         if slot.kind == Kind::Write {
             self.answered_insert(slot.id);

@@ -2,6 +2,7 @@
 
 use clap::Parser;
 
+use super::fake_redis::with_server;
 use super::*;
 
 #[derive(Parser)]
@@ -76,4 +77,23 @@ fn exit_code_reflects_the_outcome() {
     assert_eq!(summary(|s| s.lost = Some("x".into())), 3);
     assert_eq!(summary(|s| (s.ops, s.errors) = (0, 3)), 4);
     assert_eq!(summary(|s| s.may_be_applied = 1), 5);
+}
+
+#[test]
+fn every_request_has_its_delays_in_text_and_json() {
+    for flags in ["--depth 4", "--rate 20000"] {
+        let (measured, commands) = with_server(|url| {
+            measure(&args(&format!("--target {url} --conns 3 --ops 300 {flags}"))).unwrap()
+        });
+        assert_eq!(commands.len(), 300);
+        let json = serde_json::to_value(&measured).unwrap();
+        for field in ["slot_wait_us", "send_delay_us", "latency_without_delays_us"] {
+            assert_eq!(json["generator"][field]["count"], 300, "{field}");
+        }
+        assert!(json["generator"]["steal"].is_number() && json["warnings"].is_array());
+        // The released fields stay at the top level.
+        assert_eq!(serde_json::from_value::<Summary>(json).unwrap().ops, 300);
+        let text = table(&measured);
+        assert!(text.contains("\nsend ") && text.contains("steal time: "), "{text}");
+    }
 }

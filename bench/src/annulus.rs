@@ -23,7 +23,7 @@ use annulus_net::wire::request::Outgoing;
 use annulus_net::wire::response::{ReadReply, decode_failure};
 use annulus_net::wire::scan::Scan;
 use annulus_net::wire::{
-    Class, Condition, Get, Level, Operation, OperationFlags, Put, Status, Ttl, Version,
+    Class, Condition, Delete, Get, Level, Operation, OperationFlags, Put, Status, Ttl, Version,
     WriteOptions,
 };
 
@@ -225,7 +225,8 @@ impl Plan {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RequestKind {
     Get,
-    Put,
+    Put(Ttl),
+    Delete,
     Scan,
 }
 
@@ -275,12 +276,12 @@ impl Annulus {
                 max_staleness_ms: 0,
                 flags: OperationFlags::NO_CONTEXT,
             })),
-            RequestKind::Put => Outgoing::Operation(Operation::Put(Put {
+            RequestKind::Put(ttl) => Outgoing::Operation(Operation::Put(Put {
                 token,
                 namespace,
                 key: held.key,
                 value: held.value.into(),
-                ttl: Ttl::Default,
+                ttl,
                 options: WriteOptions {
                     level: plan.write_level,
                     condition: self
@@ -289,6 +290,12 @@ impl Annulus {
                         .map_or(Condition::Always, |version| Condition::IfVersion(*version)),
                     ..WriteOptions::default()
                 },
+            })),
+            RequestKind::Delete => Outgoing::Operation(Operation::Delete(Delete {
+                token,
+                namespace,
+                key: held.key,
+                options: WriteOptions { level: plan.write_level, ..WriteOptions::default() },
             })),
             RequestKind::Scan => Outgoing::Scan(Scan {
                 namespace,
@@ -323,6 +330,17 @@ impl Annulus {
                 deadline: request.deadline,
             });
         }
+    }
+
+    fn send_write(
+        &mut self,
+        id: u32,
+        requested: RequestKind,
+        write: &Write<'_>,
+        out: &mut Vec<u8>,
+    ) {
+        let (key, value, deadline) = (write.key, write.value, self.deadline);
+        self.send(&Request { id, requested, key, value, count: 0, deadline }, out);
     }
 
     fn send_backlog(&mut self, out: &mut Vec<u8>, done: &mut dyn FnMut(u32, Reply<'_>)) {
@@ -420,11 +438,23 @@ impl Target for Annulus {
     }
 
     fn put(&mut self, id: u32, write: &Write<'_>, out: &mut Vec<u8>) {
-        let (key, value, deadline) = (write.key, write.value, self.deadline);
-        self.send(
-            &Request { id, requested: RequestKind::Put, key, value, count: 0, deadline },
-            out,
-        );
+        self.send_write(id, RequestKind::Put(Ttl::Default), write, out);
+    }
+
+    fn put_with_ttl(
+        &mut self,
+        id: u32,
+        write: &Write<'_>,
+        ttl: Duration,
+        out: &mut Vec<u8>,
+    ) -> bool {
+        self.send_write(id, RequestKind::Put(ttl.into()), write, out);
+        true
+    }
+
+    fn delete(&mut self, id: u32, key: &[u8], out: &mut Vec<u8>) -> bool {
+        self.send_write(id, RequestKind::Delete, &Write { key, value: &[] }, out);
+        true
     }
 
     fn scan(&mut self, id: u32, key: &[u8], count: u32, out: &mut Vec<u8>) -> bool {
@@ -454,9 +484,12 @@ impl Target for Annulus {
                 let Some((id, requested)) = requested.remove(&reply.id) else { return };
                 if let Some(key) = reading.remove(&id)
                     && let Ok(read) = ReadReply::decode(reply.body)
-                    && let Some(first) = read.values.first()
                 {
-                    versions.insert(key, first.version);
+                    match read.values.first() {
+                        Some(first) => versions.insert(key, first.version),
+                        // The version of an expired key would fail every later write.
+                        None => versions.remove(&key),
+                    };
                 }
                 if let Err(what) = answer(id, requested, reply.status, reply.body, done) {
                     malformed = Some(what);
@@ -482,7 +515,7 @@ impl Target for Annulus {
 /// The result of a request without a reply.
 fn unanswered(requested: RequestKind, why: &str) -> Reply<'static> {
     match requested {
-        RequestKind::Put => Reply::MayBeApplied(why.to_owned()),
+        RequestKind::Put(_) | RequestKind::Delete => Reply::MayBeApplied(why.to_owned()),
         RequestKind::Get | RequestKind::Scan => Reply::Refused(why.to_owned()),
     }
 }
@@ -513,7 +546,7 @@ fn answer(
             }
         }
         (RequestKind::Get, Status::NOT_FOUND) => done(id, Reply::Absent),
-        (RequestKind::Put, Status::OK) => done(id, Reply::Written),
+        (RequestKind::Put(_) | RequestKind::Delete, Status::OK) => done(id, Reply::Written),
         (RequestKind::Scan, Status::OK) => {
             // A page begins with its count.
             let count = body.first_chunk().ok_or(InvalidReply::NoRecordCount)?;

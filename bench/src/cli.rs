@@ -25,7 +25,7 @@ struct Cli {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Generate load against a server and measure throughput and latency.
-    Run(Box<run::RunArgs>),
+    Run(Box<run::RunCommand>),
     /// Compare Annulus with the other databases installed on this host.
     Compare(compare::CompareArgs),
     /// Measure the engine of one shard in this process, without a network.
@@ -50,7 +50,7 @@ pub fn main() -> ExitCode {
         Err(error) => return print_usage(&error),
     };
     match cli.command {
-        Command::Run(args) => run::main(&args),
+        Command::Run(args) => run::execute(&args),
         Command::Compare(args) => compare::main(&args),
         #[cfg(feature = "uring")]
         Command::Embed(args) => embed::main(&args),

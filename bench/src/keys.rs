@@ -1,7 +1,8 @@
 //! Key distributions: uniform, zipfian, latest. All derived from a seed.
 //!
 //! The zipfian generator is Gray et al., "Quickly generating billion-record synthetic databases"
-//! (SIGMOD 1994), as YCSB uses it; ranks are scattered over the key space by a hash.
+//! (SIGMOD 1994), as YCSB uses it. That method requires an exponent below 1, so other exponents use
+//! rejection-inversion (Hörmann and Derflinger, 1996). Ranks are scattered over the key space by a hash.
 
 use annulus_engine::model::rng::Rng;
 
@@ -15,12 +16,15 @@ pub fn mix(x: u64) -> u64 {
     h ^ (h >> 31)
 }
 
+/// Largest Zipf exponent. With it, one key receives 99.9% of the requests.
+const EXPONENT_MAX: f64 = 10.0;
+
 /// Distribution of the drawn keys.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Distribution {
     /// All keys with equal probability.
     Uniform,
-    /// The i-th most popular key with a weight of `1 / i^theta`, theta in 0..1.
+    /// The i-th most popular key with a weight of `1 / i^theta`, theta above 0 and at most 10.
     Zipf(f64),
     /// Zipfian over the newest keys.
     Latest,
@@ -34,10 +38,10 @@ impl std::str::FromStr for Distribution {
             None if text == "latest" => Ok(Distribution::Latest),
             None if text == "zipf" => Ok(Distribution::Zipf(0.99)),
             Some(("zipf", theta)) => match theta.parse::<f64>() {
-                Ok(theta) if theta > 0.0 && theta < 1.0 => Ok(Distribution::Zipf(theta)),
+                Ok(theta) if theta > 0.0 && theta <= EXPONENT_MAX => Ok(Distribution::Zipf(theta)),
                 _ => Err(format!(
-                    "invalid distribution zipf:{theta}: the exponent must be between 0 and 1, as in \
-                         zipf:0.99"
+                    "invalid distribution zipf:{theta}: the exponent must be above 0 and at most \
+                     {EXPONENT_MAX}, as in zipf:0.99"
                 )),
             },
             _ => {
@@ -55,19 +59,82 @@ pub struct KeyChooser {
     zipf: Zipf,
 }
 
+#[derive(Clone, Debug)]
+enum Zipf {
+    Gray(Gray),
+    Rejection(Rejection),
+}
+
+impl Zipf {
+    fn new(count: u64, theta: f64) -> Zipf {
+        match theta < 1.0 {
+            true => Zipf::Gray(Gray::new(count, theta)),
+            false => Zipf::Rejection(Rejection::new(count, theta)),
+        }
+    }
+
+    /// A rank in 0..count; 0 is the most popular.
+    fn rank(&self, count: u64, rng: &mut Rng) -> u64 {
+        match self {
+            Zipf::Gray(gray) => gray.rank(count, rng),
+            Zipf::Rejection(rejection) => rejection.rank(count, rng),
+        }
+    }
+}
+
+/// Draws a point from the area under the curve `x^-theta`. The strip around each integer `k` is at least as
+/// large as the weight `k^-theta`, because the curve is convex; points in the excess are drawn again.
+#[derive(Clone, Debug)]
+struct Rejection {
+    theta: f64,
+    /// The area's bounds, as values of [`Rejection::integral`]. The first strip has no excess.
+    low: f64,
+    high: f64,
+}
+
+impl Rejection {
+    fn new(count: u64, theta: f64) -> Rejection {
+        let curve = Rejection { theta, low: 0.0, high: 0.0 };
+        let (low, high) = (curve.integral(1.5) - 1.0, curve.integral(count as f64 + 0.5));
+        Rejection { theta, low, high }
+    }
+
+    /// The area under the curve from 1 to `x`.
+    fn integral(&self, x: f64) -> f64 {
+        let power = 1.0 - self.theta;
+        if power == 0.0 { x.ln() } else { (power * x.ln()).exp_m1() / power }
+    }
+
+    fn inverse_integral(&self, area: f64) -> f64 {
+        let power = 1.0 - self.theta;
+        if power == 0.0 { area.exp() } else { ((power * area).max(-1.0).ln_1p() / power).exp() }
+    }
+
+    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "capped at count")]
+    fn rank(&self, count: u64, rng: &mut Rng) -> u64 {
+        loop {
+            let area = self.low + rng.unit() * (self.high - self.low);
+            let k = self.inverse_integral(area).round().clamp(1.0, count as f64);
+            if area >= self.integral(k + 0.5) - k.powf(-self.theta) {
+                return (k as u64).min(count) - 1;
+            }
+        }
+    }
+}
+
 #[derive(Clone, Debug, Default)]
-struct Zipf {
+struct Gray {
     theta: f64,
     zeta: f64,
     eta: f64,
 }
 
-impl Zipf {
-    fn new(count: u64, theta: f64) -> Zipf {
+impl Gray {
+    fn new(count: u64, theta: f64) -> Gray {
         let zeta: f64 = (1..=count).map(|i| (i as f64).powf(-theta)).sum();
         let zeta2 = 1.0 + 0.5f64.powf(theta);
         let eta = (1.0 - (2.0 / count as f64).powf(1.0 - theta)) / (1.0 - zeta2 / zeta);
-        Zipf { theta, zeta, eta }
+        Gray { theta, zeta, eta }
     }
 
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "capped at count")]
@@ -86,11 +153,11 @@ impl Zipf {
 }
 
 impl KeyChooser {
-    /// Draws from `count` (at least 1) keys. Costs O(count) once for zipfian distributions.
+    /// Draws from `count` (at least 1) keys. Costs O(count) once for Zipf exponents below 1.
     #[must_use]
     pub fn new(distribution: Distribution, count: u64) -> KeyChooser {
         let zipf = match distribution {
-            Distribution::Uniform => Zipf::default(),
+            Distribution::Uniform => Zipf::Gray(Gray::default()),
             Distribution::Zipf(theta) => Zipf::new(count, theta),
             Distribution::Latest => Zipf::new(count, 0.99),
         };
@@ -176,6 +243,27 @@ mod tests {
     }
 
     #[test]
+    fn zipf_from_exponent_one_matches_the_exact_weights() {
+        const DRAWS: u32 = 100_000;
+        for (count, theta) in
+            [(50, 1.0), (50, 1.000_000_1), (50, 1.21), (50, 2.7), (1, 1.5), (3, 10.0)]
+        {
+            let (zipf, mut rng) = (Zipf::new(count, theta), Rng::new(7));
+            let mut drawn = vec![0.0; usize::try_from(count).unwrap()];
+            for _ in 0..DRAWS {
+                drawn[usize::try_from(zipf.rank(count, &mut rng)).unwrap()] += 1.0;
+            }
+            let weights: Vec<f64> = (1..=count).map(|k| (k as f64).powf(-theta)).collect();
+            let scale = f64::from(DRAWS) / weights.iter().sum::<f64>();
+            for (rank, (drawn, weight)) in drawn.iter().zip(weights).enumerate() {
+                let expected = weight * scale;
+                let is_close = (drawn - expected).abs() <= 4.0 * expected.sqrt() + 1.0;
+                assert!(is_close, "theta {theta}, rank {rank}: {drawn} instead of {expected}");
+            }
+        }
+    }
+
+    #[test]
     fn latest_stays_among_existing_keys() {
         let chooser = KeyChooser::new(Distribution::Latest, 1000);
         let mut rng = Rng::new(mix(2));
@@ -206,7 +294,10 @@ mod tests {
 
     #[test]
     fn invalid_distribution_error_names_it() {
-        let error = "zipf:2".parse::<Distribution>().unwrap_err();
-        assert!(error.contains("between 0 and 1"), "{error}");
+        for text in ["zipf:0", "zipf:-1", "zipf:11", "zipf:NaN", "zipf:x"] {
+            let error = text.parse::<Distribution>().unwrap_err();
+            assert!(error.contains(text) && error.contains("above 0 and at most 10"), "{error}");
+        }
+        assert_eq!("zipf:1.21".parse(), Ok(Distribution::Zipf(1.21)));
     }
 }

@@ -6,15 +6,19 @@ pub mod cli;
 pub mod compare;
 #[cfg(feature = "uring")]
 pub mod embed;
+mod expiry;
 pub mod keys;
 pub mod load;
 pub mod memcached;
 pub mod page;
+mod preset;
 pub mod report;
 pub mod resp;
 pub mod run;
+mod sizes;
 pub mod target;
 mod terminal;
+mod trace;
 #[cfg(feature = "uring")]
 pub mod turns;
 pub mod usage;

@@ -27,9 +27,12 @@ use mio::net::TcpStream;
 use mio::{Events, Interest, Poll, Token};
 
 use crate::accuracy::{Delays, ThreadTime};
+use crate::expiry::Expiries;
 use crate::keys::{Distribution, Stripe};
 use crate::report::{Kind, Report};
+use crate::sizes::ValueSizes;
 use crate::target::{Reply, Target};
+use crate::trace::Feed;
 use crate::verify::VersionLog;
 use connection::Connection;
 use source::Source;
@@ -95,6 +98,19 @@ pub struct Load {
     pub progress: Arc<Progress>,
 }
 
+/// The parts of one thread's workload that a [`Load`] does not describe.
+#[derive(Debug, Default)]
+pub(crate) struct Extras {
+    /// TTL of writes.
+    pub(crate) ttl: Option<Duration>,
+    /// Distribution of the sizes within `Load::value_size`; uniform if there is none.
+    pub(crate) sizes: Option<ValueSizes>,
+    /// Present if values with a TTL are verified.
+    pub(crate) expiries: Option<Expiries>,
+    /// Requests that replace the mix and the keys of the load.
+    pub(crate) trace: Option<Feed>,
+}
+
 /// Progress of a run.
 #[derive(Debug, Default)]
 pub struct Progress {
@@ -121,12 +137,13 @@ pub fn run<T: Target>(
     report: &mut Report,
     version_log: Option<&mut VersionLog>,
 ) -> io::Result<()> {
-    measure(load, connect, report, version_log).map(drop)
+    measure(load, &mut Extras::default(), connect, report, version_log).map(drop)
 }
 
 /// Like [`run`], and returns the generator's own delays.
 pub(crate) fn measure<T: Target>(
     load: &Load,
+    extras: &mut Extras,
     connect: impl FnMut(usize) -> T,
     report: &mut Report,
     mut version_log: Option<&mut VersionLog>,
@@ -137,7 +154,7 @@ pub(crate) fn measure<T: Target>(
         let sizes = connection.target.check_sizes(load.key_size, load.value_size.1);
         sizes.map_err(|what| io::Error::new(io::ErrorKind::InvalidInput, what))?;
     }
-    let mut source = Source::new(load);
+    let mut source = Source::new(load, extras);
     report.begin(source.begin);
     let thread_time = ThreadTime::read();
     if let Err(error) = drive(&mut source, &mut connections, &mut poll, report, &mut version_log) {
@@ -281,7 +298,7 @@ fn drive<T: Target>(
             // A connection that had nothing left to send may have refused writes to retry.
             let again = had_free && !source.refused.is_empty() && !ready.contains(&index);
             if (!had_free || again) && !connection.free.is_empty() {
-                if ready.is_empty() && load.rate.is_some() {
+                if (ready.is_empty() || source.is_stalled) && load.rate.is_some() {
                     source.slots_free_since = time;
                 }
                 ready.push_back(index);
@@ -361,7 +378,9 @@ mod tests {
                 let _ = client.read(&mut [0; 1024]);
             });
             let (mut report, before) = (Report::default(), thread_cpu_nanos());
-            let delays = measure(&load, |_| Resp::default(), &mut report, None).unwrap();
+            let delays =
+                measure(&load, &mut Extras::default(), |_| Resp::default(), &mut report, None)
+                    .unwrap();
             let worked = Duration::from_nanos(thread_cpu_nanos() - before);
             assert_eq!(report.summary("", "").ops, 2);
             assert!(worked < Duration::from_millis(200), "worked for {worked:?} of 800 ms");

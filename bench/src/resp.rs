@@ -1,7 +1,9 @@
-//! The Redis protocol (RESP2), limited to GET and SET, so that the same tool can measure other databases in
-//! the same run.
+//! The Redis protocol (RESP2), limited to GET, SET and DEL, so that the same tool can measure other
+//! databases in the same run.
 
-use crate::target::{InOrder, Parsed, Reply, Target, Write};
+use std::time::Duration;
+
+use crate::target::{InOrder, Parsed, Reply, Target, Write, append};
 
 /// A RESP connection's state.
 #[derive(Debug, Default)]
@@ -10,7 +12,7 @@ pub struct Resp {
 }
 
 fn bulk(out: &mut Vec<u8>, bytes: &[u8]) {
-    out.extend_from_slice(format!("${}\r\n", bytes.len()).as_bytes());
+    append(out, format_args!("${}\r\n", bytes.len()));
     out.extend_from_slice(bytes);
     out.extend_from_slice(b"\r\n");
 }
@@ -20,7 +22,7 @@ fn parse(input: &[u8]) -> Parsed<'_> {
     let Some(end) = input.windows(2).position(|pair| pair == b"\r\n") else { return Ok(None) };
     let (line, body) = (&input[1..end], end + 2);
     match input[0] {
-        b'+' => Ok(Some((body, Reply::Written))),
+        b'+' | b':' => Ok(Some((body, Reply::Written))),
         b'-' => Ok(Some((body, Reply::Refused(String::from_utf8_lossy(line).into_owned())))),
         b'$' if line == b"-1" => Ok(Some((body, Reply::Absent))),
         b'$' => {
@@ -53,6 +55,29 @@ impl Target for Resp {
         out.extend_from_slice(b"*3\r\n$3\r\nSET\r\n");
         bulk(out, write.key);
         bulk(out, write.value);
+    }
+
+    fn put_with_ttl(
+        &mut self,
+        id: u32,
+        write: &Write<'_>,
+        ttl: Duration,
+        out: &mut Vec<u8>,
+    ) -> bool {
+        self.waiting.push(id);
+        out.extend_from_slice(b"*5\r\n$3\r\nSET\r\n");
+        bulk(out, write.key);
+        bulk(out, write.value);
+        let millis = ttl.as_nanos().div_ceil(1_000_000).max(1);
+        append(out, format_args!("$2\r\nPX\r\n${}\r\n{millis}\r\n", millis.ilog10() + 1));
+        true
+    }
+
+    fn delete(&mut self, id: u32, key: &[u8], out: &mut Vec<u8>) -> bool {
+        self.waiting.push(id);
+        out.extend_from_slice(b"*2\r\n$3\r\nDEL\r\n");
+        bulk(out, key);
+        true
     }
 
     fn scan(&mut self, _id: u32, _key: &[u8], _count: u32, _out: &mut Vec<u8>) -> bool {

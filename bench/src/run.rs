@@ -17,20 +17,25 @@ use std::time::{Duration, Instant, SystemTime};
 use annulus_net::address;
 use annulus_net::client::{Access, Tls};
 use annulus_net::wire::Level;
-use clap::{Args, ValueEnum};
+use clap::builder::ArgPredicate;
+use clap::{Arg, Args, ValueEnum};
 use core_affinity::CoreId;
 use serde::Serialize;
 use signal_hook::consts::SIGINT;
 
 use crate::accuracy::{Accuracy, CoreTimes, Delays, Waiting, Warning};
 use crate::annulus::{Levels, Plan, Route, discover, login};
+use crate::expiry::Expiries;
 use crate::keys::{Distribution, Stripe};
-use crate::load::{self, Load, Mix, Until};
+use crate::load::{self, Extras, Load, Mix, Until};
 use crate::memcached::Memcached;
 use crate::page::{self, Run};
+use crate::preset;
 use crate::report::{Latency, Report, Server, Summary};
 use crate::resp::Resp;
+use crate::sizes::ValueSizes;
 use crate::terminal::{escape, print_message};
+use crate::trace::{self, Feed, Pass};
 use crate::usage::{self, Usage};
 use crate::verify::{VALUE_SIZE_MIN, VersionLog};
 
@@ -39,6 +44,10 @@ const PRELOAD_DEPTH: usize = 16;
 /// Interval of checks whether the run is to end, and of progress messages.
 const WATCH: Duration = Duration::from_millis(50);
 const SHOW: Duration = Duration::from_secs(1);
+/// The longest `--ttl`: ten years.
+const TTL_MAX: Duration = Duration::from_hours(24 * 3653);
+/// A replay that waits for its file for more than this fraction of the time causes a warning.
+const STARVED_FRACTION_MAX: f64 = 0.01;
 
 /// Set by ^C.
 static INTERRUPTED: LazyLock<Arc<AtomicBool>> = LazyLock::new(Arc::default);
@@ -98,10 +107,12 @@ pub struct RunArgs {
     /// Size of a key in bytes.
     #[arg(long, default_value_t = 16)]
     key_size: usize,
-    /// Size of a value in bytes, or a range such as 100-10240.
-    #[arg(long, default_value = "100", value_parser = parse_sizes)]
-    value_size: (usize, usize),
-    /// Distribution of the keys: uniform, zipf:0.99 or latest [default: that of the workload].
+    /// Size of a value in bytes, a range such as 100-10240, sizes with weights such as 100:90,4096:10, or
+    /// lognormal:MEDIAN,P99.
+    #[arg(long, default_value = "100")]
+    value_size: ValueSizes,
+    /// Distribution of the keys: uniform, latest, or zipf:0.99 with any exponent up to 10
+    /// [default: that of the workload].
     #[arg(long)]
     dist: Option<Distribution>,
     /// Number of connections.
@@ -175,6 +186,43 @@ pub struct RunArgs {
     json: bool,
 }
 
+/// All flags of `run`. [`RunArgs`] is a released type, so later flags are added here.
+#[derive(Args, Clone, Debug)]
+#[command(mut_args(preset::with_defaults), mut_args(with_trace_defaults))]
+pub(crate) struct RunCommand {
+    #[command(flatten)]
+    base: RunArgs,
+    /// TTL of every write, such as 20s. A read of an expired key is a miss, not an error.
+    #[arg(long, value_parser = humantime::parse_duration)]
+    ttl: Option<Duration>,
+    /// Take the sizes, reads, distribution and TTL from one of Twitter's cache clusters (Yang, Yue and Rashmi,
+    /// OSDI 2020). Other flags override the preset.
+    #[arg(long, value_parser = preset::names(), conflicts_with = "workload")]
+    preset: Option<String>,
+    /// Replay this file, or - for stdin, to its end unless --duration or --ops is given. Each line is
+    /// OPERATION,KEY[,VALUE_SIZE[,TTL]], or in the format of Twitter's cache traces.
+    #[arg(
+        long,
+        value_name = "FILE",
+        conflicts_with_all = ["workload", "preset", "reads", "keys", "key_size", "dist", "verify"]
+    )]
+    trace: Option<PathBuf>,
+}
+
+impl From<&RunArgs> for RunCommand {
+    fn from(args: &RunArgs) -> RunCommand {
+        RunCommand { base: args.clone(), ttl: None, preset: None, trace: None }
+    }
+}
+
+/// Removes the default time limit of a replay.
+fn with_trace_defaults(flag: Arg) -> Arg {
+    match flag.get_id() == "duration" {
+        true => flag.default_value_if("trace", ArgPredicate::IsPresent, "100years"),
+        false => flag,
+    }
+}
+
 /// Core numbers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cores(pub Vec<usize>);
@@ -182,25 +230,10 @@ pub struct Cores(pub Vec<usize>);
 /// An invalid value on the command line.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 enum ArgumentError {
-    #[error("invalid size `{0}`: expected a number or a range, such as 100 or 100-10240")]
-    Size(String),
-    #[error("invalid size range `{0}`: the minimum exceeds the maximum")]
-    SizeOrder(String),
     #[error("invalid consistency level `{0}`: expected 1 to 63, one, quorum or all")]
     Level(String),
     #[error("invalid core list `{0}`: expected a list such as 1,2 or 4-7")]
     Cores(String),
-}
-
-fn parse_sizes(text: &str) -> Result<(usize, usize), ArgumentError> {
-    let number =
-        |part: &str| part.trim().parse::<usize>().map_err(|_| ArgumentError::Size(text.to_owned()));
-    let (least, most) = match text.split_once('-') {
-        Some((least, most)) => (number(least)?, number(most)?),
-        None => (number(text)?, number(text)?),
-    };
-    let order = || ArgumentError::SizeOrder(text.to_owned());
-    (least <= most).then_some((least, most)).ok_or_else(order)
 }
 
 fn parse_level(text: &str) -> Result<Level, ArgumentError> {
@@ -289,7 +322,12 @@ impl Failed {
 /// Measures, prints the result and returns the exit code.
 #[must_use]
 pub fn main(args: &RunArgs) -> ExitCode {
-    match measure_and_print(args) {
+    execute(&args.into())
+}
+
+/// Like [`main`], with all flags.
+pub(crate) fn execute(command: &RunCommand) -> ExitCode {
+    match measure_and_print(command) {
         Ok(summary) => ExitCode::from(exit_code(&summary)),
         Err(failed) => {
             print_message(&failed.message);
@@ -312,7 +350,10 @@ fn exit_code(summary: &Summary) -> u8 {
     }
 }
 
-fn check(args: &RunArgs) -> Result<(), Failed> {
+fn check(command: &RunCommand) -> Result<(), Failed> {
+    let args = &command.base;
+    // A missing file is reported when it is opened.
+    let is_stream = |path: &PathBuf| path == "-" || (path.exists() && !path.is_file());
     let outstanding = (args.conns * args.depth) as u64;
     let rules = [
         (args.conns > 0 && args.depth > 0, "--conns and --depth must be at least 1".to_owned()),
@@ -329,6 +370,14 @@ fn check(args: &RunArgs) -> Result<(), Failed> {
         (
             args.deadline.is_none_or(|time| (1..=3_600_000).contains(&time.as_millis())),
             "--deadline must be 1ms to 1h".to_owned(),
+        ),
+        (
+            command.ttl.is_none_or(|ttl| (Duration::from_millis(1)..=TTL_MAX).contains(&ttl)),
+            "--ttl must be 1ms to 10years".to_owned(),
+        ),
+        (
+            !args.preload || !command.trace.as_ref().is_some_and(is_stream),
+            "--preload reads the trace twice, so --trace must be a regular file".to_owned(),
         ),
         (
             !args.verify || args.keys >= 4 * outstanding,
@@ -458,7 +507,7 @@ fn loads(args: &RunArgs, addresses: &[SocketAddr], tls: Option<&(Tls, Vec<String
             keys: stripe.keys(args.keys),
             stripe,
             key_size: args.key_size,
-            value_size: args.value_size,
+            value_size: args.value_size.bounds(),
             connections: share(args.conns, index),
             depth: args.depth,
             rate: args.rate.map(|rate| rate / count as f64),
@@ -527,41 +576,60 @@ fn wall() -> SystemTime {
     SystemTime::now()
 }
 
-/// Runs one load per thread and merges the results. Each thread has its own version log.
+/// The state of a load thread that lasts from the preload through all measurements.
+#[derive(Debug)]
+struct Worker {
+    version_log: Option<VersionLog>,
+    extras: Extras,
+}
+
+impl Worker {
+    fn new(command: &RunCommand, load: &Load) -> Worker {
+        let (args, ttl) = (&command.base, command.ttl);
+        let expiries = ttl.filter(|_| args.verify).map(|ttl| Expiries::new(now(), ttl, load.keys));
+        Worker {
+            version_log: args.verify.then(|| VersionLog::new(load.stripe, load.keys)),
+            extras: Extras { ttl, sizes: Some(args.value_size.clone()), expiries, trace: None },
+        }
+    }
+}
+
+/// Runs one load per thread and merges the results.
 fn run_all(
     loads: &[Load],
     driven: &Driven,
     cores: Option<&Cores>,
-    version_logs: &mut [Option<VersionLog>],
+    workers: &mut [Worker],
 ) -> io::Result<(Report, Delays)> {
-    let one = |index: usize, version_log: Option<&mut VersionLog>| -> io::Result<_> {
+    let one = |index: usize, worker: &mut Worker| -> io::Result<_> {
         if let Some(&id) = cores.and_then(|cores| cores.0.get(index))
             && !core_affinity::set_for_current(CoreId { id })
         {
             eprintln!("annulus-bench: could not pin a thread to core {id}");
         }
         let mut report = Report::default();
-        let load = &loads[index];
+        let (load, extras, log) = (&loads[index], &mut worker.extras, worker.version_log.as_mut());
         let delays = match driven {
             Driven::Annulus(plan) => {
-                load::measure(load, |i| plan.connect(i), &mut report, version_log)?
+                load::measure(load, extras, |i| plan.connect(i), &mut report, log)
             }
-            Driven::Redis => load::measure(load, |_| Resp::default(), &mut report, version_log)?,
+            Driven::Redis => load::measure(load, extras, |_| Resp::default(), &mut report, log),
             Driven::Memcached => {
-                load::measure(load, |_| Memcached::default(), &mut report, version_log)?
+                load::measure(load, extras, |_| Memcached::default(), &mut report, log)
             }
         };
-        Ok((report, delays))
+        extras.trace.iter_mut().for_each(Feed::close);
+        Ok((report, delays?))
     };
     let ended = AtomicBool::new(false);
     let parts = std::thread::scope(|scope| {
         let one = &one;
         scope.spawn(|| watch(loads, &ended));
         // Collected before the first join, so that all threads run at once.
-        let threads: Vec<_> = version_logs
+        let threads: Vec<_> = workers
             .iter_mut()
             .enumerate()
-            .map(|(index, version_log)| scope.spawn(move || one(index, version_log.as_mut())))
+            .map(|(index, worker)| scope.spawn(move || one(index, worker)))
             .collect();
         let parts =
             threads.into_iter().map(std::thread::ScopedJoinHandle::join).collect::<Vec<_>>();
@@ -615,6 +683,9 @@ struct Measurement {
     summary: Summary,
     generator: Accuracy,
     warnings: Vec<Warning>,
+    /// Why the replay ended before the end of its file.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    trace_error: Option<String>,
 }
 
 impl Measurement {
@@ -624,15 +695,15 @@ impl Measurement {
     }
 }
 
-fn measure_and_print(args: &RunArgs) -> Result<Summary, Failed> {
-    let measured = measure(args)?;
+fn measure_and_print(command: &RunCommand) -> Result<Summary, Failed> {
+    let (args, measured) = (&command.base, measure(command)?);
     write_files(args, &measured)?;
     if args.json {
         println!("{}", escape(&serde_json::to_string(&measured).expect("results are plain data")));
     } else {
         print!("{}", escape(&table(&measured)));
     }
-    Ok(measured.summary)
+    measured.trace_error.map_or(Ok(measured.summary), |error| Err(usage_error(error)))
 }
 
 /// Measures and prints nothing. Returns the results, and when it began.
@@ -640,74 +711,148 @@ fn measure_and_print(args: &RunArgs) -> Result<Summary, Failed> {
 /// # Errors
 /// There is no result.
 pub fn take(args: &RunArgs) -> Result<(Report, Summary, String), Failed> {
-    let Measurement { report, summary, began, .. } = measure(args)?;
+    let Measurement { report, summary, began, .. } = measure(&args.into())?;
     Ok((report, summary, began))
 }
 
-fn measure(args: &RunArgs) -> Result<Measurement, Failed> {
-    check(args)?;
-    // The first ^C ends the run, the second the program.
-    let register = || -> io::Result<()> {
-        signal_hook::flag::register_conditional_default(SIGINT, Arc::clone(&INTERRUPTED))?;
-        signal_hook::flag::register(SIGINT, Arc::clone(&INTERRUPTED))?;
-        Ok(())
-    };
-    register().map_err(|error| Failed::of(&error, "signals"))?;
-    let admin = args.admin.as_deref().map(resolve).transpose()?;
-    let tls = tls(args)?;
-    let (addresses, driven, name) = find(args, tls.as_ref())?;
-    let loads = loads(args, &addresses, tls.as_ref());
-    let mut version_logs: Vec<Option<VersionLog>> = loads
-        .iter()
-        .map(|load| args.verify.then(|| VersionLog::new(load.stripe, load.keys)))
-        .collect();
-    if args.verify && args.value_size.0 < VALUE_SIZE_MIN {
-        eprintln!("annulus-bench: --verify writes values of at least {VALUE_SIZE_MIN} bytes");
-    }
-    if args.preload || args.verify {
-        preload(args, &loads, &driven, &mut version_logs)?;
-    }
-    let began = humantime::format_rfc3339_seconds(wall()).to_string();
-    let before = usage(args, admin);
-    let core_times = CoreTimes::read();
-    let (report, delays) = run_all(&loads, &driven, args.cores.as_ref(), &mut version_logs)
-        .map_err(|error| Failed::of(&error, &name))?;
-    let generator = delays.summary(CoreTimes::read().steal_since(&core_times));
-    let after = usage(args, admin);
-
-    let workload = args
-        .workload
-        .to_possible_value()
-        .map_or_else(String::new, |value| value.get_name().to_owned());
-    let mut summary = report.summary(&name, &workload);
-    summary.connections = args.conns;
-    summary.depth = args.depth;
-    summary.interrupted = INTERRUPTED.load(Ordering::Relaxed);
-    if args.server_pid.is_some() || admin.is_some() {
-        summary.server = Some(server_figures(&before, &after, &report));
-    }
-    for version_log in version_logs.iter().flatten() {
-        let (wrong, first) = version_log.verdict();
-        summary.wrong = Some(summary.wrong.unwrap_or(0) + wrong);
-        if summary.first_wrong.is_none() {
-            summary.first_wrong = first.map(str::to_owned);
-        }
-    }
-    let waiting = if args.spin { Waiting::Spin } else { Waiting::Sleep };
-    let warnings = generator.warnings(&summary.latency_us, waiting);
-    Ok(Measurement { report, began, summary, generator, warnings })
+fn measure(command: &RunCommand) -> Result<Measurement, Failed> {
+    Session::open(command)?.measure()
 }
 
-fn preload(
-    args: &RunArgs,
-    loads: &[Load],
-    driven: &Driven,
-    version_logs: &mut [Option<VersionLog>],
-) -> Result<(), Failed> {
-    let loads: Vec<Load> =
-        loads.iter().enumerate().map(|(i, load)| preloading(load, args, i)).collect();
-    let (report, _) = run_all(&loads, driven, args.cores.as_ref(), version_logs)
+/// A server that was found and preloaded, and can be measured repeatedly.
+struct Session<'a> {
+    command: &'a RunCommand,
+    /// Name of the server in the report.
+    name: String,
+    driven: Driven,
+    admin: Option<SocketAddr>,
+    loads: Vec<Load>,
+    workers: Vec<Worker>,
+}
+
+impl Session<'_> {
+    fn open(command: &RunCommand) -> Result<Session<'_>, Failed> {
+        check(command)?;
+        let args = &command.base;
+        // The first ^C ends the run, the second the program.
+        let register = || -> io::Result<()> {
+            signal_hook::flag::register_conditional_default(SIGINT, Arc::clone(&INTERRUPTED))?;
+            signal_hook::flag::register(SIGINT, Arc::clone(&INTERRUPTED))?;
+            Ok(())
+        };
+        register().map_err(|error| Failed::of(&error, "signals"))?;
+        let admin = args.admin.as_deref().map(resolve).transpose()?;
+        let tls = tls(args)?;
+        let (addresses, driven, name) = find(args, tls.as_ref())?;
+        let loads = loads(args, &addresses, tls.as_ref());
+        let workers = loads.iter().map(|load| Worker::new(command, load)).collect();
+        if args.verify && args.value_size.bounds().0 < VALUE_SIZE_MIN {
+            eprintln!("annulus-bench: --verify writes values of at least {VALUE_SIZE_MIN} bytes");
+        }
+        let mut session = Session { command, name, driven, admin, loads, workers };
+        if args.preload || args.verify {
+            preload(&mut session)?;
+        }
+        Ok(session)
+    }
+
+    /// Starts to read the trace from its beginning, if there is one.
+    fn open_trace(&mut self, pass: Pass) -> Result<(), Failed> {
+        let Some(path) = &self.command.trace else { return Ok(()) };
+        let feeds = trace::open(path, self.workers.len(), pass)
+            .map_err(|error| usage_error(format!("--trace {}: {error}", path.display())))?;
+        for (worker, feed) in self.workers.iter_mut().zip(feeds) {
+            worker.extras.trace = Some(feed);
+        }
+        Ok(())
+    }
+
+    fn feeds(&self) -> impl Iterator<Item = &Feed> {
+        self.workers.iter().filter_map(|worker| worker.extras.trace.as_ref())
+    }
+
+    fn trace_error(&self) -> Option<String> {
+        let (path, error) = (self.command.trace.as_ref()?, self.feeds().find_map(Feed::error)?);
+        Some(format!("--trace {}: {error}", path.display()))
+    }
+
+    fn trace_warning(&self, seconds: f64) -> Option<Warning> {
+        let fraction = self.feeds().map(Feed::starved).max()?.as_secs_f64() / seconds;
+        (fraction > STARVED_FRACTION_MAX).then(|| Warning {
+            code: "slow_trace",
+            message: format!(
+                "the generator waited for the trace for {:.0} % of the time; replay an uncompressed local \
+                 file, and leave a core free for reading it",
+                fraction * 100.0
+            ),
+        })
+    }
+
+    fn workload_name(&self) -> String {
+        match self.command {
+            RunCommand { trace: Some(_), .. } => "trace".to_owned(),
+            RunCommand { preset: Some(name), .. } => name.clone(),
+            RunCommand { base, .. } => {
+                let value = base.workload.to_possible_value();
+                value.map_or_else(String::new, |value| value.get_name().to_owned())
+            }
+        }
+    }
+
+    fn measure(&mut self) -> Result<Measurement, Failed> {
+        let args = &self.command.base;
+        self.open_trace(Pass::Replay)?;
+        let began = humantime::format_rfc3339_seconds(wall()).to_string();
+        let before = usage(args, self.admin);
+        let core_times = CoreTimes::read();
+        let (report, delays) =
+            run_all(&self.loads, &self.driven, args.cores.as_ref(), &mut self.workers)
+                .map_err(|error| Failed::of(&error, &self.name))?;
+        let generator = delays.summary(CoreTimes::read().steal_since(&core_times));
+        let after = usage(args, self.admin);
+
+        let mut summary = report.summary(&self.name, &self.workload_name());
+        summary.connections = args.conns;
+        summary.depth = args.depth;
+        summary.interrupted = INTERRUPTED.load(Ordering::Relaxed);
+        if args.server_pid.is_some() || self.admin.is_some() {
+            summary.server = Some(server_figures(&before, &after, &report));
+        }
+        for version_log in self.workers.iter().filter_map(|worker| worker.version_log.as_ref()) {
+            let (wrong, first) = version_log.verdict();
+            summary.wrong = Some(summary.wrong.unwrap_or(0) + wrong);
+            if summary.first_wrong.is_none() {
+                summary.first_wrong = first.map(str::to_owned);
+            }
+        }
+        let trace_error = match self.trace_error() {
+            Some(error) if summary.ops + summary.errors == 0 => return Err(usage_error(error)),
+            other => other,
+        };
+        let waiting = if args.spin { Waiting::Spin } else { Waiting::Sleep };
+        let mut warnings = generator.warnings(&summary.latency_us, waiting);
+        warnings.extend(self.trace_warning(summary.seconds));
+        Ok(Measurement { report, began, summary, generator, warnings, trace_error })
+    }
+}
+
+fn preload(session: &mut Session<'_>) -> Result<(), Failed> {
+    let command = session.command;
+    let args = &command.base;
+    let of = |(index, load)| {
+        let load = preloading(load, args, index);
+        match command.trace {
+            None => load,
+            Some(_) => Load { until: Until::Sent(u64::MAX), sequential: false, ..load },
+        }
+    };
+    let loads: Vec<Load> = session.loads.iter().enumerate().map(of).collect();
+    session.open_trace(Pass::Preload { requests: args.ops.unwrap_or(u64::MAX) })?;
+    let (report, _) = run_all(&loads, &session.driven, args.cores.as_ref(), &mut session.workers)
         .map_err(|error| Failed::of(&error, "preload"))?;
+    if let Some(error) = session.trace_error() {
+        return Err(usage_error(error));
+    }
     let summary = report.summary("", "");
     if let Some(lost) = summary.lost {
         return Err(Failed { message: format!("preload: {lost}"), code: 3 });

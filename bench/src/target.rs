@@ -44,6 +44,10 @@ pub trait Target {
     fn check_sizes(&self, _key_size: usize, _value_size: usize) -> Result<(), String> {
         Ok(())
     }
+    /// Whether the protocol can transmit the key.
+    fn accepts_key(&self, _key: &[u8]) -> bool {
+        true
+    }
     /// Whether requests for the key should use this connection.
     fn serves(&self, _key: &[u8]) -> bool {
         true
@@ -59,6 +63,20 @@ pub trait Target {
     fn get(&mut self, id: u32, key: &[u8], out: &mut Vec<u8>);
     /// Writes a key.
     fn put(&mut self, id: u32, write: &Write<'_>, out: &mut Vec<u8>);
+    /// Writes a key that expires after `ttl`, which is above zero; false if the protocol has no TTLs.
+    fn put_with_ttl(
+        &mut self,
+        _id: u32,
+        _write: &Write<'_>,
+        _ttl: Duration,
+        _out: &mut Vec<u8>,
+    ) -> bool {
+        false
+    }
+    /// Deletes a key; false if the protocol cannot. The reply is [`Reply::Written`], also for an absent key.
+    fn delete(&mut self, _id: u32, _key: &[u8], _out: &mut Vec<u8>) -> bool {
+        false
+    }
     /// Scans `count` records from the key's position; false if the protocol has no scans.
     fn scan(&mut self, id: u32, key: &[u8], count: u32, out: &mut Vec<u8>) -> bool;
     /// Processes received bytes; calls `done` for each complete reply.
@@ -71,6 +89,11 @@ pub trait Target {
         out: &mut Vec<u8>,
         done: &mut dyn FnMut(u32, Reply<'_>),
     ) -> Result<(), String>;
+}
+
+/// Appends formatted text without a temporary string.
+pub(crate) fn append(out: &mut Vec<u8>, text: std::fmt::Arguments<'_>) {
+    std::io::Write::write_fmt(out, text).expect("a vector accepts all bytes");
 }
 
 /// A reply at the start of the input with its length; `None` if it is not complete.

@@ -145,6 +145,35 @@ fn requests_complete_once_with_any_window_size() {
 }
 
 #[test]
+fn ttls_and_deletes_reach_the_server_through_the_backlog() {
+    let info = server_info(1);
+    let mut target = Plan::new(&info.welcome, &levels(), Route::Any).unwrap().connect(0);
+    let mut server = ServerConnection::new(BEGIN, &info, MemoryBudget::new(1 << 20));
+    let (mut out, mut received, mut written) = (Vec::new(), Vec::new(), 0);
+    target.start(&mut out);
+    target.put_with_ttl(0, &Write { key: b"k", value: b"v" }, Duration::from_secs(20), &mut out);
+    target.delete(1, b"k", &mut out);
+    for _ in 0..3 {
+        let (mut answers, bytes) = (Vec::new(), std::mem::take(&mut out));
+        let mut handler = |replies: &mut Replies<'_>,
+                           arrival: annulus_net::server_connection::Arrival,
+                           request: Incoming<'_>| {
+            received.push(match request {
+                Incoming::Put(put) => RequestKind::Put(put.ttl),
+                Incoming::Delete(_) => RequestKind::Delete,
+                _ => RequestKind::Get,
+            });
+            replies.written(arrival.ticket, &WriteInfo::default());
+        };
+        server.receive(BEGIN, &bytes, &info, &mut answers, &mut handler).unwrap();
+        let mut done = |_, reply: Reply<'_>| written += u32::from(matches!(reply, Reply::Written));
+        target.receive(&answers, &mut out, &mut done).unwrap();
+    }
+    assert_eq!(received, [RequestKind::Put(Ttl::Millis(20_000)), RequestKind::Delete]);
+    assert_eq!(written, 2);
+}
+
+#[test]
 fn full_window_drops_stale_requests_and_sends_newest_first() {
     let info = server_info(1);
     let plan = Plan::new(&info.welcome, &levels(), Route::Any).unwrap();

@@ -24,13 +24,15 @@ pub(super) struct Outstanding {
     pub(super) bytes: usize,
     /// Whether the write of a read-modify-write follows the reply.
     pub(super) write_after: bool,
+    /// A verified read: from when the key may have expired.
+    pub(super) expiry: Option<Instant>,
     pub(super) delay: Delay,
 }
 
 impl Outstanding {
     pub(super) fn new(kind: Kind, id: u64, intended: Instant) -> Outstanding {
-        let delay = Delay::default();
-        Outstanding { kind, id, version: 0, intended, bytes: 0, write_after: false, delay }
+        let (expiry, delay) = (None, Delay::default());
+        Outstanding { kind, id, version: 0, intended, bytes: 0, write_after: false, expiry, delay }
     }
 }
 

@@ -1,28 +1,39 @@
 //! Chooses the next requests and their times, and evaluates the replies.
 
+mod replay;
+
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use super::connection::{Connection, Outstanding};
-use super::{Load, Until, now};
+use super::{Extras, Load, Until, now};
 use crate::accuracy::Delays;
 use crate::annulus::UNSENT;
 use annulus_engine::model::rng::Rng;
 
 use crate::keys::{KeyChooser, mix, write_key};
 use crate::report::{Kind, Report};
+use crate::sizes::Range;
 use crate::target::{Reply, Target, Write};
+use crate::trace::Feed;
 use crate::verify::{VALUE_SIZE_MIN, VersionLog, fill_value};
 
 /// Deadline sent with requests if the load has none.
 const DEADLINE_NONE: Duration = Duration::from_secs(30);
 /// Maximum number of draws to find a suitable key.
 const DRAWS_MAX: usize = 10_000;
+/// Interval of checks for more requests while the reader of a trace is behind.
+const TRACE_POLL: Duration = Duration::from_micros(200);
+/// Values of a trace repeat their random bytes after at least this size.
+const TRACE_FILLER_SIZE: usize = 1 << 20;
 
 /// Chooses what is sent next, and when.
 pub(super) struct Source<'a> {
     pub(super) load: &'a Load,
+    extras: &'a mut Extras,
+    /// Whether the next request of a trace waits for a slot on a connection that serves its key.
+    pub(super) is_stalled: bool,
     rng: Rng,
     chooser: KeyChooser,
     /// The next key to insert.
@@ -49,15 +60,21 @@ pub(super) struct Source<'a> {
 }
 
 impl<'a> Source<'a> {
-    pub(super) fn new(load: &'a Load) -> Source<'a> {
+    pub(super) fn new(load: &'a Load, extras: &'a mut Extras) -> Source<'a> {
         let mut rng = Rng::new(mix(load.seed));
-        let filler = (0..(load.value_size.1 + 65_536) / 8)
-            .flat_map(|_| rng.next_u64().to_le_bytes())
-            .collect();
+        let mut filler_size = load.value_size.1;
+        if let Some(feed) = &mut extras.trace {
+            filler_size = filler_size.max(TRACE_FILLER_SIZE);
+            feed.wait();
+        }
+        let filler =
+            (0..(filler_size + 65_536) / 8).flat_map(|_| rng.next_u64().to_le_bytes()).collect();
         let (chooser, delays) = (KeyChooser::new(load.distribution, load.keys), Delays::default());
         let begin = now();
         Source {
             load,
+            extras,
+            is_stalled: false,
             chooser,
             rng,
             newest: load.keys,
@@ -81,7 +98,8 @@ impl<'a> Source<'a> {
         let over = match self.load.until {
             Until::Elapsed(limit) => time - self.begin >= limit,
             Until::Sent(limit) => self.sent >= limit,
-        } || self.load.progress.is_stopped.load(Ordering::Relaxed);
+        } || self.load.progress.is_stopped.load(Ordering::Relaxed)
+            || self.extras.trace.as_ref().is_some_and(Feed::is_ended);
         if over {
             self.ended_at.get_or_insert(time);
         }
@@ -116,10 +134,13 @@ impl<'a> Source<'a> {
 
     /// Time until the next request is due; `None` if that depends on a reply.
     pub(super) fn wait(&mut self, time: Instant) -> Option<Duration> {
-        let rate = self.load.rate?;
-        if self.finished(time) {
+        if self.finished(time) || self.is_stalled {
             return None;
         }
+        if self.extras.trace.as_ref().is_some_and(Feed::is_starved) {
+            return Some(TRACE_POLL);
+        }
+        let rate = self.load.rate?;
         let due = self.begin + Duration::from_secs_f64(self.sent as f64 / rate);
         Some(due.saturating_duration_since(time))
     }
@@ -133,6 +154,11 @@ impl<'a> Source<'a> {
         version_log: &mut Option<&mut VersionLog>,
     ) {
         let time = now();
+        if let Some(mut feed) = self.extras.trace.take() {
+            self.replay(&mut feed, connections, ready, report, time);
+            self.extras.trace = Some(feed);
+            return;
+        }
         while let Some(&index) = ready.front() {
             let connection = &mut connections[index];
             let Some(intended) = self.due(time) else { break };
@@ -267,8 +293,13 @@ impl<'a> Source<'a> {
             0
         });
         let version = version_log.as_ref().map_or(0, |version_log| version_log.floor(id));
-        let slot =
-            Outstanding { version, write_after, ..Outstanding::new(Kind::Read, id, intended) };
+        let expiry = self.extras.expiries.as_ref().map(|expiries| expiries.earliest(id));
+        let slot = Outstanding {
+            version,
+            write_after,
+            expiry,
+            ..Outstanding::new(Kind::Read, id, intended)
+        };
         let request = connection.take(slot);
         connection.target.get(request, &self.key, &mut connection.out);
     }
@@ -280,24 +311,48 @@ impl<'a> Source<'a> {
         intended: Instant,
         version_log: &mut Option<&mut VersionLog>,
     ) {
-        let (least, most) = self.load.value_size;
-        let spread = u64::try_from(most - least).expect("sizes fit 64 bits") + 1;
-        let size = least + usize::try_from(self.rng.below(spread)).expect("below most");
+        let size = self.draw_size();
         let version = version_log.as_mut().map_or(0, |version_log| version_log.next_version(id));
         let name = self.load.stripe.id(id);
         if version_log.is_some() {
             fill_value(name, version, size.max(VALUE_SIZE_MIN), &mut self.value);
         } else {
-            let from = usize::try_from(self.rng.below(65_536 / 8)).expect("small");
-            self.value.clear();
-            self.value.extend_from_slice(&self.filler[from..from + size]);
+            self.fill_random_value(size);
         }
         write_key(name, self.load.key_size, &mut self.key);
         let bytes = self.key.len() + self.value.len();
         let slot = Outstanding { version, bytes, ..Outstanding::new(Kind::Write, id, intended) };
         let request = connection.take(slot);
+        self.put(connection, request, self.extras.ttl);
+    }
+
+    fn draw_size(&mut self) -> usize {
+        let (least, most) = self.load.value_size;
+        match &self.extras.sizes {
+            Some(sizes) => sizes.draw(&mut self.rng),
+            None => Range { least, most }.draw(&mut self.rng),
+        }
+    }
+
+    fn fill_random_value(&mut self, size: usize) {
+        let random = &self.filler[self.rng.index(65_536 / 8)..];
+        self.value.clear();
+        while self.value.len() < size {
+            self.value.extend_from_slice(&random[..random.len().min(size - self.value.len())]);
+        }
+    }
+
+    /// Writes `self.value` to `self.key`.
+    fn put<T: Target>(&self, connection: &mut Connection<T>, request: u32, ttl: Option<Duration>) {
         let write = Write { key: &self.key, value: &self.value };
-        connection.target.put(request, &write, &mut connection.out);
+        match ttl {
+            None => connection.target.put(request, &write, &mut connection.out),
+            Some(ttl) => {
+                let is_sent =
+                    connection.target.put_with_ttl(request, &write, ttl, &mut connection.out);
+                assert!(is_sent, "every target of the command line supports TTLs");
+            }
+        }
     }
 
     /// Records the reply to the insert of a key, if it was one. A refused insert counts too: otherwise it
@@ -334,7 +389,10 @@ impl<'a> Source<'a> {
         match reply {
             Reply::Value(_) | Reply::Absent => {
                 let value = if let Reply::Value(value) = reply { Some(*value) } else { None };
-                if let (Some(version_log), Kind::Read) = (version_log.as_mut(), slot.kind) {
+                let has_expired = value.is_none() && slot.expiry.is_some_and(|at| time >= at);
+                if let (Some(version_log), Kind::Read) = (version_log.as_mut(), slot.kind)
+                    && !has_expired
+                {
                     version_log.check(slot.id, slot.version, value);
                 }
                 report.done(slot.kind, latency, time, value.is_some());
@@ -342,6 +400,9 @@ impl<'a> Source<'a> {
             Reply::Written => {
                 if let Some(version_log) = version_log.as_mut() {
                     version_log.acknowledge(slot.id, slot.version);
+                }
+                if let Some(expiries) = &mut self.extras.expiries {
+                    expiries.acknowledge(slot.id, slot.intended);
                 }
                 report.wrote(slot.bytes);
                 report.done(slot.kind, latency, time, true);

@@ -1,5 +1,8 @@
 //! Tests of how options become threads and their loads, of invalid options, and of the exit code.
 
+use std::alloc::{GlobalAlloc, Layout, System};
+use std::cell::Cell;
+
 use clap::Parser;
 
 use super::fake_redis::with_server;
@@ -8,10 +11,14 @@ use super::*;
 #[derive(Parser)]
 struct Cli {
     #[command(flatten)]
-    run: RunArgs,
+    run: RunCommand,
 }
 
 fn args(flags: &str) -> RunArgs {
+    command(flags).base
+}
+
+fn command(flags: &str) -> RunCommand {
     Cli::try_parse_from(std::iter::once("x").chain(flags.split_whitespace())).unwrap().run
 }
 
@@ -53,14 +60,18 @@ fn invalid_flags_are_refused_with_the_rule() {
         ("--key-size 4 --keys 100000", "--key-size"),
         ("--reads 2", "--reads"),
         ("--verify --keys 100", "--verify requires at least 200 keys"),
+        ("--ttl 0s", "--ttl"),
+        ("--trace - --preload", "regular file"),
         ("--cores 0-3 --conns 2", "--cores"),
     ] {
-        let failed = check(&args(flags)).unwrap_err();
+        let failed = check(&command(flags)).unwrap_err();
         assert!(failed.code == 2 && failed.message.contains(rule), "{failed:?}");
     }
-    assert!(check(&args("")).is_ok());
+    assert!(check(&command("")).is_ok());
     assert!(Cli::try_parse_from(["x", "--value-size", "9-3"]).is_err());
-    assert!(Cli::try_parse_from(["x", "--dist", "zipf:3"]).is_err());
+    assert!(Cli::try_parse_from(["x", "--dist", "zipf:11"]).is_err());
+    assert!(Cli::try_parse_from(["x", "--trace", "t", "--verify"]).is_err());
+    assert!(Cli::try_parse_from(["x", "--preset", "twitter-12", "--workload", "a"]).is_err());
     assert!(Cli::try_parse_from(["x", "--w", "64"]).is_err());
 }
 
@@ -83,7 +94,7 @@ fn exit_code_reflects_the_outcome() {
 fn every_request_has_its_delays_in_text_and_json() {
     for flags in ["--depth 4", "--rate 20000"] {
         let (measured, commands) = with_server(|url| {
-            measure(&args(&format!("--target {url} --conns 3 --ops 300 {flags}"))).unwrap()
+            measure(&command(&format!("--target {url} --conns 3 --ops 300 {flags}"))).unwrap()
         });
         assert_eq!(commands.len(), 300);
         let json = serde_json::to_value(&measured).unwrap();
@@ -95,5 +106,124 @@ fn every_request_has_its_delays_in_text_and_json() {
         assert_eq!(serde_json::from_value::<Summary>(json).unwrap().ops, 300);
         let text = table(&measured);
         assert!(text.contains("\nsend ") && text.contains("steal time: "), "{text}");
+    }
+}
+
+/// Measures a fake server, and returns the commands that it received.
+fn measure_fake(flags: &str) -> (Result<Measurement, Failed>, Vec<String>) {
+    with_server(|url| measure(&command(&format!("--target {url} {flags}"))))
+}
+
+fn trace_file(text: &str) -> tempfile::NamedTempFile {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, text).unwrap();
+    file
+}
+
+#[test]
+fn preset_sets_the_defaults_and_flags_override_it() {
+    let (measured, commands) = measure_fake("--preset twitter-12 --conns 2 --depth 8 --ops 1000");
+    assert_eq!(measured.unwrap().summary.workload, "twitter-12");
+    let writes = commands.iter().filter(|it| it.ends_with(" 1030 PX 300000")).count();
+    assert!((750..850).contains(&writes), "{writes}");
+    assert!(commands.iter().all(|it| it.split(' ').nth(1).unwrap().len() == 44));
+
+    let RunCommand { base, ttl, .. } = command("--preset twitter-52 --value-size 7 --ttl 2s");
+    assert_eq!((base.key_size, base.value_size.bounds()), (20, (7, 7)));
+    assert_eq!((base.dist, ttl), (Some(Distribution::Zipf(1.21)), Some(Duration::from_secs(2))));
+    for name in ["twitter-29", "twitter-37"] {
+        check(&command(&format!("--preset {name}"))).unwrap();
+    }
+}
+
+#[test]
+fn expired_keys_are_misses_but_early_loss_is_wrong() {
+    // The fake server drops every value with a TTL at once.
+    let verified = |ttl: &str| {
+        let flags = format!("--verify --keys 50 --conns 2 --workload get --ops 200 --ttl {ttl}");
+        let summary = measure_fake(&flags).0.unwrap().summary;
+        assert_eq!((summary.ops, summary.errors, summary.hits), (200, 0, 0.0));
+        summary.wrong
+    };
+    assert_eq!((verified("1ms"), verified("1day")), (Some(0), Some(200)));
+}
+
+#[test]
+fn writes_use_the_distribution_of_sizes() {
+    let (_, commands) = measure_fake("--workload put --value-size 3:1,900:1 --conns 1 --ops 100");
+    let count = |size: &str| commands.iter().filter(|it| it.ends_with(size)).count();
+    assert!(count(" 3") > 30 && count(" 900") > 30 && count(" 3") + count(" 900") == 100);
+}
+
+#[test]
+fn trace_is_preloaded_and_replayed_in_order() {
+    let file = trace_file("get,old,5\nset,a,3000000,0\nget,a\ndel,a\nget,a\nset,b\nset,c,1,1.5");
+    let flags = format!("--trace {} --conns 1 --preload", file.path().display());
+    let (measured, commands) = measure_fake(&format!("{flags} --value-size 9"));
+    let expected =
+        "SET old 5, GET old, SET a 3000000, GET a, DEL a, GET a, SET b 9, SET c 1 PX 1500";
+    assert_eq!(commands.join(", "), expected);
+    let summary = measured.unwrap().summary;
+    assert_eq!((summary.reads_us.count, summary.writes_us.count, summary.errors), (3, 4, 0));
+    assert!(args(&flags).duration > Duration::from_hours(24 * 365));
+}
+
+#[test]
+fn invalid_line_ends_the_replay_and_keeps_the_results() {
+    let file = trace_file(&("get,a\n".repeat(2_000) + "get\nget,b"));
+    let flags = format!("--trace {} --conns 3 --depth 8", file.path().display());
+    let measured = measure_fake(&format!("{flags} --rate 100000")).0.unwrap();
+    assert_eq!(measured.summary.ops, 2_000);
+    assert!(measured.trace_error.unwrap().ends_with("line 2001: the key is missing"));
+    let measured = measure_fake(&format!("{flags} --ops 10")).0.unwrap();
+    assert_eq!((measured.summary.ops, measured.trace_error), (10, None));
+
+    let file = trace_file("hello");
+    let failed =
+        measure_fake(&format!("--trace {} --conns 1", file.path().display())).0.unwrap_err();
+    assert!(failed.code == 2 && failed.message.contains("line 1: invalid operation"), "{failed:?}");
+}
+
+/// Counts the allocations of each thread.
+struct CountingAllocator;
+
+#[global_allocator]
+static ALLOCATOR: CountingAllocator = CountingAllocator;
+
+thread_local! {
+    static ALLOCATIONS: Cell<u64> = const { Cell::new(0) };
+}
+
+// SAFETY: every call is passed on to the system allocator unchanged.
+unsafe impl GlobalAlloc for CountingAllocator {
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        ALLOCATIONS.set(ALLOCATIONS.get() + 1);
+        // SAFETY: the caller's guarantees are those that `System` requires.
+        unsafe { System.alloc(layout) }
+    }
+
+    unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
+        // SAFETY: `System` returned the pointer for this layout.
+        unsafe { System.dealloc(pointer, layout) }
+    }
+}
+
+#[test]
+fn load_thread_does_not_allocate_per_request() {
+    let file = trace_file(&"set,a,10,5\nget,a\ndel,a\nset,b\n".repeat(1_500));
+    let trace = format!("--trace {}", file.path().display());
+    for flags in ["--preset twitter-52 --value-size lognormal:50,500 --rate 500000", &trace] {
+        with_server(|url| {
+            let command =
+                command(&format!("--target {url} --conns 2 --depth 32 --ops 6000 {flags}"));
+            let mut session = Session::open(&command).unwrap();
+            session.open_trace(Pass::Replay).unwrap();
+            let (load, extras) = (&session.loads[0], &mut session.workers[0].extras);
+            let (mut report, before) = (Report::default(), ALLOCATIONS.get());
+            load::measure(load, extras, |_| Resp::default(), &mut report, None).unwrap();
+            // The setup allocates, and so does each quarter second of the time line.
+            let allocations = ALLOCATIONS.get() - before - 2 * report.steps.len() as u64;
+            assert!(report.all.len() == 6_000 && allocations < 150, "{flags}: {allocations}");
+        });
     }
 }

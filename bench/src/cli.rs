@@ -1,5 +1,5 @@
-//! The command line of `annulus-bench`: a load generator for servers (`run`), a benchmark of the engine
-//! without a server (`embed`), and one of how long values block a shard (`turns`).
+//! The command line of `annulus-bench`: a load generator for servers (`run`, `sweep`), a benchmark of the
+//! engine without a server (`embed`), and one of how long values block a shard (`turns`).
 
 use std::io::Write as _;
 use std::process::ExitCode;
@@ -26,6 +26,8 @@ struct Cli {
 enum Command {
     /// Generate load against a server and measure throughput and latency.
     Run(Box<run::RunCommand>),
+    /// Raise the rate until a latency target is missed, and plot latency against throughput.
+    Sweep(Box<run::sweep::SweepArgs>),
     /// Compare Annulus with the other databases installed on this host.
     Compare(compare::CompareArgs),
     /// Measure the engine of one shard in this process, without a network.
@@ -51,6 +53,7 @@ pub fn main() -> ExitCode {
     };
     match cli.command {
         Command::Run(args) => run::execute(&args),
+        Command::Sweep(args) => run::sweep::main(&args),
         Command::Compare(args) => compare::main(&args),
         #[cfg(feature = "uring")]
         Command::Embed(args) => embed::main(&args),

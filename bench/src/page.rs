@@ -5,7 +5,8 @@
 //! Invariant: a page contains the data that it was made from, so that another run can be added to it. All
 //! input is escaped.
 
-mod plot;
+pub(crate) mod plot;
+pub(crate) mod sweep;
 
 use std::fmt::Write as _;
 

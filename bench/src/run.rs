@@ -6,6 +6,8 @@
 //!
 //! Invariant: stdout has only the result; messages go to stderr.
 
+pub(crate) mod sweep;
+
 use std::io::{self, IsTerminal as _};
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};

@@ -29,7 +29,7 @@ pub(super) struct Plot<'a> {
 }
 
 /// About five round numbers from 0 to `most`.
-fn round_ticks(most: f64) -> Vec<f64> {
+pub(super) fn round_ticks(most: f64) -> Vec<f64> {
     let rough = most / 5.0;
     let unit = 10f64.powf(rough.log10().floor());
     let step = [1.0, 2.0, 2.5, 5.0, 10.0].map(|it| it * unit).into_iter().find(|it| *it >= rough);
@@ -39,7 +39,7 @@ fn round_ticks(most: f64) -> Vec<f64> {
 
 /// Round numbers for a logarithmic axis: 1, 2 and 5 times powers of ten, or only the powers if they are
 /// enough.
-fn log_ticks(least: f64, most: f64) -> Vec<f64> {
+pub(super) fn log_ticks(least: f64, most: f64) -> Vec<f64> {
     let all = |steps: &[f64]| -> Vec<f64> {
         let units = (-6..=15).map(|power| 10f64.powi(power));
         let ticks = units.flat_map(|unit| steps.iter().map(move |step| step * unit));
@@ -62,7 +62,7 @@ pub(super) fn short(x: f64) -> String {
 }
 
 /// Formats a time in microseconds with a suitable unit.
-pub(super) fn time(micros: f64) -> String {
+pub(crate) fn time(micros: f64) -> String {
     let (part, unit) = match micros {
         it if it >= 1e6 => (it / 1e6, "s"),
         it if it >= 1e3 => (it / 1e3, "ms"),

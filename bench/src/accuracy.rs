@@ -83,9 +83,9 @@ impl Delays {
     /// Records how the thread spent the `elapsed` time of the run.
     pub(crate) fn set_thread_time(&mut self, before: ThreadTime, elapsed: Duration) {
         let after = ThreadTime::read();
-        let fraction = |nanos: u64| (nanos as f64 / elapsed.as_nanos().max(1) as f64).min(1.0);
-        self.busy = fraction(after.running_nanos - before.running_nanos);
-        self.core_wait = fraction(after.waiting_nanos.saturating_sub(before.waiting_nanos));
+        let fraction = |time: Duration| time.div_duration_f64(elapsed).min(1.0);
+        self.busy = fraction(Duration::from_nanos(after.running_nanos - before.running_nanos));
+        self.core_wait = fraction(after.waited_since(before));
     }
 
     /// Adds the delays of another thread.
@@ -125,6 +125,11 @@ pub(crate) struct ThreadTime {
 }
 
 impl ThreadTime {
+    /// How long the thread was runnable but waited for a core.
+    pub(crate) fn waited_since(self, before: ThreadTime) -> Duration {
+        Duration::from_nanos(self.waiting_nanos.saturating_sub(before.waiting_nanos))
+    }
+
     pub(crate) fn read() -> ThreadTime {
         let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
         let waiting = text.split_whitespace().nth(1).and_then(|nanos| nanos.parse().ok());

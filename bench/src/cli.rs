@@ -1,5 +1,6 @@
-//! The command line of `annulus-bench`: a load generator for servers (`run`, `sweep`), a benchmark of the
-//! engine without a server (`embed`), and one of how long values block a shard (`turns`).
+//! The command line of `annulus-bench`: a load generator for servers (`run`, `sweep`), a measurement of
+//! the host (`limits`), a benchmark of the engine without a server (`embed`), and one of how long values block
+//! a shard (`turns`).
 
 use std::io::Write as _;
 use std::process::ExitCode;
@@ -9,9 +10,9 @@ use clap::error::ErrorKind;
 use clap::{CommandFactory as _, Parser, Subcommand};
 
 use crate::terminal::escape;
-use crate::{compare, run};
 #[cfg(feature = "uring")]
-use crate::{embed, turns};
+use crate::{bare, embed, turns};
+use crate::{compare, run};
 
 /// Measure the performance of Annulus, and of other databases in the same way.
 #[derive(Debug, Parser)]
@@ -28,6 +29,9 @@ enum Command {
     Run(Box<run::RunCommand>),
     /// Raise the rate until a latency target is missed, and plot latency against throughput.
     Sweep(Box<run::sweep::SweepArgs>),
+    /// Measure the limits of this host: a bare echo, a raw read and a raw durable write.
+    #[cfg(feature = "uring")]
+    Limits(bare::LimitsArgs),
     /// Compare Annulus with the other databases installed on this host.
     Compare(compare::CompareArgs),
     /// Measure the engine of one shard in this process, without a network.
@@ -54,6 +58,8 @@ pub fn main() -> ExitCode {
     match cli.command {
         Command::Run(args) => run::execute(&args),
         Command::Sweep(args) => run::sweep::main(&args),
+        #[cfg(feature = "uring")]
+        Command::Limits(args) => bare::main(&args),
         Command::Compare(args) => compare::main(&args),
         #[cfg(feature = "uring")]
         Command::Embed(args) => embed::main(&args),

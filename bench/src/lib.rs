@@ -2,12 +2,15 @@
 
 mod accuracy;
 pub mod annulus;
+#[cfg(feature = "uring")]
+mod bare;
 pub mod cli;
 pub mod compare;
 #[cfg(feature = "uring")]
 pub mod embed;
 mod expiry;
 pub mod keys;
+mod limits;
 pub mod load;
 pub mod memcached;
 pub mod page;

@@ -80,7 +80,7 @@ fn round(value: f64) -> f64 {
 }
 
 /// Describes this host for comparisons.
-fn host() -> String {
+pub(crate) fn host() -> String {
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
     let cpus = read("/proc/cpuinfo");
     let models = cpus.lines().filter_map(|line| line.strip_prefix("model name")?.split_once(": "));

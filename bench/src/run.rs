@@ -29,6 +29,7 @@ use crate::accuracy::{Accuracy, CoreTimes, Delays, Waiting, Warning};
 use crate::annulus::{Levels, Plan, Route, discover, login};
 use crate::expiry::Expiries;
 use crate::keys::{Distribution, Stripe};
+use crate::limits::{Limits, Loop, Multiple};
 use crate::load::{self, Extras, Load, Mix, Until};
 use crate::memcached::Memcached;
 use crate::page::{self, Run};
@@ -209,11 +210,14 @@ pub(crate) struct RunCommand {
         conflicts_with_all = ["workload", "preset", "reads", "keys", "key_size", "dist", "verify"]
     )]
     trace: Option<PathBuf>,
+    /// Also report the results as multiples of the limits in this file, from `annulus-bench limits --save`.
+    #[arg(long, value_name = "FILE")]
+    limits: Option<PathBuf>,
 }
 
 impl From<&RunArgs> for RunCommand {
     fn from(args: &RunArgs) -> RunCommand {
-        RunCommand { base: args.clone(), ttl: None, preset: None, trace: None }
+        RunCommand { base: args.clone(), ttl: None, preset: None, trace: None, limits: None }
     }
 }
 
@@ -231,7 +235,7 @@ pub struct Cores(pub Vec<usize>);
 
 /// An invalid value on the command line.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-enum ArgumentError {
+pub(crate) enum ArgumentError {
     #[error("invalid consistency level `{0}`: expected 1 to 63, one, quorum or all")]
     Level(String),
     #[error("invalid core list `{0}`: expected a list such as 1,2 or 4-7")]
@@ -250,7 +254,7 @@ fn parse_level(text: &str) -> Result<Level, ArgumentError> {
     }
 }
 
-fn parse_cores(text: &str) -> Result<Cores, ArgumentError> {
+pub(crate) fn parse_cores(text: &str) -> Result<Cores, ArgumentError> {
     let number = |part: &str| {
         part.trim().parse::<usize>().map_err(|_| ArgumentError::Cores(text.to_owned()))
     };
@@ -310,7 +314,7 @@ pub struct Failed {
     pub code: u8,
 }
 
-fn usage_error(message: impl Into<String>) -> Failed {
+pub(crate) fn usage_error(message: impl Into<String>) -> Failed {
     Failed { message: message.into(), code: 2 }
 }
 
@@ -569,12 +573,12 @@ fn watch(loads: &[Load], ended: &AtomicBool) {
 }
 
 #[expect(clippy::disallowed_methods, reason = "a load generator measures time; it is no shard")]
-fn now() -> Instant {
+pub(crate) fn now() -> Instant {
     Instant::now()
 }
 
 #[expect(clippy::disallowed_methods, reason = "a page says when it was measured")]
-fn wall() -> SystemTime {
+pub(crate) fn wall() -> SystemTime {
     SystemTime::now()
 }
 
@@ -685,6 +689,8 @@ struct Measurement {
     summary: Summary,
     generator: Accuracy,
     warnings: Vec<Warning>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    limits: Option<Vec<Multiple>>,
     /// Why the replay ended before the end of its file.
     #[serde(skip_serializing_if = "Option::is_none")]
     trace_error: Option<String>,
@@ -693,7 +699,9 @@ struct Measurement {
 impl Measurement {
     /// The lines that end the text, and that a page shows with the run.
     fn notes(&self) -> page::Notes {
-        self.warnings.iter().map(|warning| format!("warning: {}", warning.message)).collect()
+        let multiples = self.limits.iter().flatten().map(Multiple::to_string);
+        let warnings = self.warnings.iter().map(|warning| format!("warning: {}", warning.message));
+        multiples.chain(warnings).collect()
     }
 }
 
@@ -728,6 +736,7 @@ struct Session<'a> {
     name: String,
     driven: Driven,
     admin: Option<SocketAddr>,
+    limits: Option<Limits>,
     loads: Vec<Load>,
     workers: Vec<Worker>,
 }
@@ -744,6 +753,11 @@ impl Session<'_> {
         };
         register().map_err(|error| Failed::of(&error, "signals"))?;
         let admin = args.admin.as_deref().map(resolve).transpose()?;
+        let load_limits = |path: &Path| {
+            let invalid = |error| usage_error(format!("--limits {}: {error}", path.display()));
+            Limits::load(path).map_err(invalid)
+        };
+        let limits = command.limits.as_deref().map(load_limits).transpose()?;
         let tls = tls(args)?;
         let (addresses, driven, name) = find(args, tls.as_ref())?;
         let loads = loads(args, &addresses, tls.as_ref());
@@ -751,7 +765,7 @@ impl Session<'_> {
         if args.verify && args.value_size.bounds().0 < VALUE_SIZE_MIN {
             eprintln!("annulus-bench: --verify writes values of at least {VALUE_SIZE_MIN} bytes");
         }
-        let mut session = Session { command, name, driven, admin, loads, workers };
+        let mut session = Session { command, name, driven, admin, limits, loads, workers };
         if args.preload || args.verify {
             preload(&mut session)?;
         }
@@ -834,7 +848,10 @@ impl Session<'_> {
         let waiting = if args.spin { Waiting::Spin } else { Waiting::Sleep };
         let mut warnings = generator.warnings(&summary.latency_us, waiting);
         warnings.extend(self.trace_warning(summary.seconds));
-        Ok(Measurement { report, began, summary, generator, warnings, trace_error })
+        warnings.extend(self.limits.iter().flat_map(|limits| limits.warnings(&page::host())));
+        let kind = if self.loads[0].rate.is_some() { Loop::Open } else { Loop::Closed };
+        let limits = self.limits.as_ref().map(|limits| limits.multiples(&summary, kind));
+        Ok(Measurement { report, began, summary, generator, warnings, limits, trace_error })
     }
 }
 

@@ -89,9 +89,14 @@ pub fn fetch_metrics(admin: SocketAddr) -> io::Result<String> {
 /// CPU time of this thread, in nanoseconds; other processes on the core do not count.
 #[must_use]
 pub fn thread_cpu_nanos() -> u64 {
+    cpu_nanos(libc::CLOCK_THREAD_CPUTIME_ID)
+}
+
+/// Reads the CPU clock of this thread or process, in nanoseconds.
+pub(crate) fn cpu_nanos(clock: libc::clockid_t) -> u64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: a writable struct of the right type.
-    let answer = unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &raw mut time) };
+    let answer = unsafe { libc::clock_gettime(clock, &raw mut time) };
     assert_eq!(answer, 0, "every thread has this clock");
     let nanos = |part: i64| u64::try_from(part).expect("a clock is not negative");
     nanos(time.tv_sec) * 1_000_000_000 + nanos(time.tv_nsec)

@@ -36,9 +36,10 @@ const LAYERS: &[(&str, &[&str])] = &[
     ),
 ];
 
-/// Places that may name the executor and the kernel interface.
+/// Places that may name the executor and the kernel interface. `bench/src/bare/` measures the kernel
+/// without our drivers, whose overhead would otherwise be part of the limit.
 const URING_PATHS: &[&str] =
-    &["engine/src/driver/", "net/src/driver/", "src/serve.rs", "src/main.rs"];
+    &["engine/src/driver/", "net/src/driver/", "src/serve.rs", "src/main.rs", "bench/src/bare/"];
 
 const NODE: &str = "cluster/node/src/";
 const BACKUP: &str = "cluster/backup/src/";
@@ -254,7 +255,8 @@ fn executor_dependency_is_limited_to_driver_crates() {
             if dependency != "glommio" && dependency != "io-uring" {
                 continue;
             }
-            let allowed = ["annulus", "annulus-engine", "annulus-net"].contains(&name.as_str());
+            let allowed = ["annulus", "annulus-engine", "annulus-net"].contains(&name.as_str())
+                || (name == "annulus-bench" && dependency == "io-uring");
             assert!(allowed, "{path}: {dependency}");
             let optional = how.get("optional").and_then(toml::Value::as_bool);
             assert_eq!(optional, Some(true), "{path}: {dependency} must be optional");
@@ -690,6 +692,7 @@ fn retired_word_scanner_exempts_only_released_forms() {
 /// are released, or they implement or name such a signature.
 const RELEASED_TEXT_ERRORS: &[(&str, &str)] = &[
     ("bench/src/annulus.rs", "new check_sizes receive"),
+    ("bench/src/bare/echo.rs", "receive"),
     ("bench/src/keys.rs", "from_str"),
     ("bench/src/memcached.rs", "receive"),
     ("bench/src/page.rs", "runs_of"),

@@ -184,6 +184,18 @@ fn invalid_line_ends_the_replay_and_keeps_the_results() {
     assert!(failed.code == 2 && failed.message.contains("line 1: invalid operation"), "{failed:?}");
 }
 
+#[test]
+fn saved_limits_add_multiples_to_text_and_json() {
+    let file = trace_file(&serde_json::to_string(&crate::limits::example()).unwrap());
+    let flags = format!("--workload get --conns 1 --ops 20 --limits {}", file.path().display());
+    let measured = measure_fake(&flags).0.unwrap();
+    let text = table(&measured);
+    assert!(text.contains("x the limit of 10.00 us (round trip)") && text.contains("another host"));
+    let json = serde_json::to_value(&measured).unwrap();
+    assert_eq!(json["limits"][0]["name"], "throughput_ops");
+    assert_eq!(json["limits"][1]["multiple"], measured.summary.reads_us.p50 / 10.0);
+}
+
 /// Counts the allocations of each thread.
 struct CountingAllocator;
 

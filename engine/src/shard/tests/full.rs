@@ -275,6 +275,37 @@ fn new_data_is_refused_until_the_ballast_is_restored() {
     assert_eq!(write(&world, &shard, "after", Some(b"v")), WriteOutcome::Done);
 }
 
+/// An idle cluster member logs only ceilings. They keep segments live, but cause no flush.
+#[test]
+fn log_that_only_ceilings_have_filled_recovers_when_space_returns() {
+    for fill in FILLS {
+        let mut world = with_ballast(0);
+        world.options.log.segment_size = 64 << 10;
+        let shard = world.open();
+        put_soon(&world, &shard, "before");
+        world.run(shard.flush()).expect("a flush");
+        sleep(&world, 1_000);
+        fill(&world);
+        // Until the prepared segments are used up, and also the first one in the space of the ballast.
+        let log = shard.stats().log;
+        let prepared = log.segments_live + log.segments_ready + log.segments_free;
+        let is_used_up = (0..10_000).any(|_| {
+            let _ = shard.clock_now(world.executor.runtime().wall());
+            sleep(&world, 1_000);
+            shard.stats().log.segments_live > prepared
+        });
+        sleep(&world, 1_000);
+        assert!(is_used_up && shard.state.memory.borrow().is_flushed(), "{:?}", shard.stats());
+        assert!(shard.space_level() >= SpaceLevel::RefuseData, "{:?}", shard.stats());
+
+        world.disk.set_capacity(64 << 20);
+        world.disk.set_quota(u64::MAX);
+        sleep(&world, 70_000);
+        assert_eq!(shard.space_level(), SpaceLevel::Normal, "{:?}", shard.stats());
+        put_soon(&world, &shard, "after");
+    }
+}
+
 #[test]
 fn shard_opens_on_a_full_disk_and_serves_reads() {
     for ballast_size in [0, 400 << 10] {

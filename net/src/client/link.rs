@@ -28,7 +28,7 @@ use super::handshake::Opened;
 use super::reactor::{Next, Reactor, Readiness, Registration, Served};
 use super::slots::Pooled;
 use super::stream::{Input, Output, ReadBuffer, Stream};
-use super::threads::lock;
+use super::threads::{contain_panic, lock};
 use super::timer::{Clock, Ticked, Timer};
 use crate::client_connection::{ClientConnection, Event, Unsent};
 use crate::wire::request::Outgoing;
@@ -261,7 +261,7 @@ impl Served for Shared {
         self.registration.notify();
         drop(waiting);
         for sender in answers.into_values() {
-            let _ = sender.send(Err(Ended::Lost));
+            contain_panic(|| sender.send(Err(Ended::Lost)));
         }
     }
 }
@@ -336,7 +336,7 @@ impl Ticked for Shared {
             lock(&self.output).shrink_to(IDLE_BUFFER_SIZE);
         }
         for sender in late {
-            let _ = sender.send(Err(Ended::TimedOut));
+            contain_panic(|| sender.send(Err(Ended::TimedOut)));
         }
         let full_since = self.full_since.load(Ordering::Relaxed);
         if outcome.is_err() || now.0.saturating_sub(full_since) >= STALL_NANOS_MAX {

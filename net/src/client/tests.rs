@@ -3,7 +3,7 @@
 
 #![expect(clippy::disallowed_types, reason = "threads of the test share the store")]
 
-mod failover;
+pub(super) mod failover;
 mod map;
 mod scale;
 

@@ -1,4 +1,4 @@
-//! Starts the client's permanent threads, and locks the state that they share.
+//! Starts the client's permanent threads, keeps them alive, and locks the state that they share.
 
 #![expect(
     clippy::disallowed_types,
@@ -6,6 +6,7 @@
 )]
 
 use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Mutex, MutexGuard, PoisonError, mpsc};
 use std::time::Duration;
 
@@ -25,6 +26,12 @@ pub(super) fn start(name: &str, run: impl FnOnce() + Send + 'static) -> io::Resu
     has_started.recv_timeout(START_TIME_MAX).map_err(|_| {
         io::Error::other(format!("the client's thread {name} did not start; restart the process"))
     })
+}
+
+/// Runs code that may call the application's wakers. Returns `None` if one of them panicked, which
+/// must not end a thread that other tasks and clients depend on.
+pub(super) fn contain_panic<T>(run: impl FnOnce() -> T) -> Option<T> {
+    catch_unwind(AssertUnwindSafe(run)).ok()
 }
 
 /// Locks a mutex, even if a thread panicked while it held the lock.

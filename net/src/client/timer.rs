@@ -1,7 +1,8 @@
 //! The client's clock and its one timer thread: waits for back-off, ticks for deadlines.
 //!
 //! Invariant: the thread sleeps without waking while nothing waits for it, and ends when its
-//! `Timer` is dropped. Futures of the client need no runtime because this thread wakes them.
+//! `Timer` is dropped. Futures of the client need no runtime because this thread wakes them. A
+//! waker that panics does not end the thread.
 
 #![expect(
     clippy::disallowed_types,
@@ -15,7 +16,7 @@ use std::time::Duration;
 use annulus_engine::model::Instant;
 use futures_channel::oneshot;
 
-use super::threads;
+use super::threads::{self, contain_panic};
 
 /// How late a deadline may be noticed.
 const TICK: Duration = Duration::from_millis(5);
@@ -162,14 +163,23 @@ impl Timer {
 }
 
 fn run(shared: &Shared, clock: Clock) {
+    let mut due = Vec::new();
     let mut state = shared.lock();
     while !state.stop {
         let now = clock.now();
         while let Some(entry) = state.waits.first_entry()
             && entry.key().0 <= now
         {
-            // The receiver may have been dropped.
-            let _ = entry.remove().send(());
+            due.push(entry.remove());
+        }
+        if !due.is_empty() {
+            // Outside the lock, because a woken task may start its next wait at once.
+            drop(state);
+            for sender in due.drain(..) {
+                // The receiver may have been dropped.
+                contain_panic(|| sender.send(()));
+            }
+            state = shared.lock();
         }
         if state.tick_at.is_some_and(|at| at <= now) {
             state.tick_at = None;
@@ -181,13 +191,14 @@ fn run(shared: &Shared, clock: Clock) {
             state.ticking = false;
             let mut busy = std::mem::take(&mut state.busy);
             drop(state);
-            busy.retain(|weak| weak.upgrade().is_some_and(|ticked| ticked.tick(now)));
+            // A tick that panicked may have left work, so it is repeated.
+            let tick = |it: Arc<dyn Ticked>| contain_panic(move || it.tick(now)).unwrap_or(true);
+            busy.retain(|weak| weak.upgrade().is_some_and(tick));
             // A wait that starts during this sets `ticking` again.
             let mut waiting = !busy.is_empty();
-            for ticked in &ticked {
-                waiting |= ticked.tick(now);
+            for ticked in ticked {
+                waiting |= tick(ticked);
             }
-            drop(ticked);
             state = shared.lock();
             busy.append(&mut state.busy);
             state.busy = busy;
@@ -213,8 +224,12 @@ fn run(shared: &Shared, clock: Clock) {
 
 #[cfg(test)]
 mod tests {
+    use std::pin::Pin;
+    use std::task::{Context, Wake, Waker};
+
     use super::*;
     use crate::client::block_on;
+    use crate::client::tests::failover::until;
 
     #[test]
     fn timers_fire_in_deadline_order() {
@@ -249,6 +264,32 @@ mod tests {
         let when = timer.clock.after(Duration::from_micros(1_300));
         block_on(timer.alarm(when)).unwrap();
         assert!(timer.clock.now() >= when);
+    }
+
+    #[test]
+    fn timer_survives_panics_in_wakers_and_ticks() {
+        struct Panicking;
+        impl Wake for Panicking {
+            fn wake(self: Arc<Self>) {
+                panic!("in a waker");
+            }
+        }
+        impl Ticked for Panicking {
+            fn tick(&self, _now: Instant) -> bool {
+                panic!("in a tick");
+            }
+        }
+        let (timer, panicking) = (Timer::start().unwrap(), Arc::new(Panicking));
+        let waker = Waker::from(Arc::clone(&panicking));
+        let (sender, mut receiver) = oneshot::channel();
+        assert!(Pin::new(&mut receiver).poll(&mut Context::from_waker(&waker)).is_pending());
+        timer.shared.lock().waits.insert((Instant(0), u64::MAX), sender);
+        timer.tick_until_idle(Arc::<Panicking>::downgrade(&panicking));
+        // The second wait begins after the first tick.
+        for _ in 0..2 {
+            let mut wait = timer.wait_until(timer.clock.now());
+            until("the timer fires", || wait.try_recv() == Ok(Some(())));
+        }
     }
 
     #[test]

@@ -43,6 +43,7 @@
 mod blocking;
 mod budget;
 mod choice;
+mod conditional;
 mod connect;
 mod dialer;
 mod dns;

@@ -16,7 +16,8 @@ use futures_channel::oneshot;
 use super::handshake::Opened;
 use super::link::Link;
 use super::pool::{Pool, State};
-use super::slots::Reservation;
+use super::slots::{Detour, Reservation};
+use super::threads::contain_panic;
 use super::types::{Error, Result};
 use crate::wire::hello::{ANY_SHARD, Hello, Replica, want};
 
@@ -82,7 +83,7 @@ impl Introduction {
     /// Call it without the pool's lock, because it wakes tasks.
     fn finish(self, outcome: &Result<()>) {
         for sender in self.waiting {
-            let _ = sender.send(outcome.clone());
+            contain_panic(|| sender.send(outcome.clone()));
         }
     }
 }
@@ -173,8 +174,12 @@ impl Pool {
     }
 
     /// Chooses the standby nodes and starts to connect to them, so that requests can fail over at
-    /// once. These are all nodes if the limit allows it; otherwise each client chooses others.
+    /// once. These are all nodes if the limit allows it; otherwise each client chooses others. Does
+    /// nothing if they were chosen for the current map.
     pub(super) fn connect_standby(&self, state: &mut State, now: Instant) {
+        if std::mem::replace(&mut state.is_spread, true) {
+            return;
+        }
         let limit = self.connections_max();
         let count = if state.addresses.len() <= limit { limit } else { STANDBY_MAX.min(limit / 4) };
         let (far, near): (Vec<OriginId>, Vec<OriginId>) =
@@ -236,7 +241,7 @@ impl Pool {
         let nodes = state.welcome.as_ref().map_or(&[][..], |welcome| &welcome.nodes);
         let count = nodes.iter().find(|it| it.id == node).map_or(1, |it| it.shard_count.max(1));
         let shard = u32::try_from(self.client_id % u64::from(count)).unwrap_or(0);
-        self.connect_shard(state, Replica { node, shard }, now)
+        self.connect_shard(state, Replica { node, shard }, Detour::AnyNode, now)
     }
 
     /// Starts to connect to a shard, unless that is in progress, too soon, or exceeds the limit.
@@ -244,13 +249,14 @@ impl Pool {
         &self,
         state: &mut State,
         wanted: Replica,
+        detour: Detour,
         now: Instant,
     ) -> Dialing {
         let is_too_soon = now < state.watch(wanted.node, now, &self.options).backoff.not_before;
         let Some(address) = state.addresses.get(&wanted.node).filter(|_| !is_too_soon) else {
             return Dialing::Postponed;
         };
-        match state.slots.reserve(wanted, now) {
+        match state.slots.reserve(wanted, detour, now) {
             Reservation::Granted => {}
             Reservation::Redundant => return Dialing::InProgress,
             Reservation::NoRoom => return Dialing::NoRoom,
@@ -273,8 +279,13 @@ impl Pool {
             self.connect_failed(&mut state, wanted.node, now);
         }
         let unused = opened.map(|opened| self.install(&mut state, opened));
+        let waiting = state.awaited.remove(&wanted.node).unwrap_or_default();
+        let link = state.slots.link_to(wanted.node).cloned();
         drop(state);
         drop(unused);
+        for sender in waiting {
+            contain_panic(|| sender.send(link.clone()));
+        }
     }
 
     /// Waits longer each time, with jitter, before the node is dialed again. Attempts that overlap

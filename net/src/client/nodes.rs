@@ -16,7 +16,7 @@ use super::connect::{Backoff, Dialing};
 use super::health::{Health, Kind, NodeState};
 use super::link::{Ended, Flush, Link, Outcome};
 use super::pool::{Pool, State};
-use super::slots::Pooled as _;
+use super::slots::{Detour, Pooled as _};
 use super::timer::Ticked;
 use super::types::ClientOptions;
 use crate::wire::hello::{FEATURE_MAP, Replica};
@@ -31,9 +31,16 @@ const PROBE_DELAY: u64 = 2_000_000;
 pub(super) struct Watched {
     pub(super) health: Health,
     pub(super) backoff: Backoff,
-    ping: Option<oneshot::Receiver<Outcome>>,
+    ping: Option<Ping>,
     /// The connection on which an answer was overdue.
     via: Weak<Link>,
+}
+
+/// A PING in flight.
+struct Ping {
+    outcome: oneshot::Receiver<Outcome>,
+    /// Keeps the connection open if it loses its slot. Otherwise the PING would fail, and with it the node.
+    _link: Arc<Link>,
 }
 
 /// What to do about an overdue answer.
@@ -92,10 +99,7 @@ impl Pool {
             let link = introduced.cloned().or_else(|| self.any(state, &[], tried, need, now))?;
             return Some(self.chosen(state, link, kind, now));
         };
-        if !state.is_spread {
-            state.is_spread = true;
-            self.connect_standby(state, now);
-        }
+        self.connect_standby(state, now);
         let routes = Arc::clone(&state.routes);
         let replicas = routes.replicas(token);
         let usual = if tried.is_empty() { self.usual(state, replicas, now) } else { None };
@@ -112,12 +116,8 @@ impl Pool {
         if !self.is_near_and_healthy(state, first.node, now) {
             return None;
         }
-        if let Some(link) = state.slots.use_exact(first, now) {
-            return Some(Arc::clone(link));
-        }
-        self.connect_shard(state, first, now);
-        if let Some(link) = state.slots.use_nearest(first, now) {
-            return Some(Arc::clone(link));
+        if let Ok(link) = self.link_for(state, first, Detour::AnyNode, now) {
+            return Some(link);
         }
         if state.slots.is_pinned(first.node) {
             return None;
@@ -134,7 +134,28 @@ impl Pool {
         slots.use_nearest(through, now).cloned()
     }
 
-    fn is_near_and_healthy(&self, state: &mut State, node: OriginId, now: Instant) -> bool {
+    /// A connection to the replica's shard, or else to another shard of its node, while the missing
+    /// one is opened in the background. If the node has none, returns the state of that attempt.
+    pub(super) fn link_for(
+        &self,
+        state: &mut State,
+        replica: Replica,
+        detour: Detour,
+        now: Instant,
+    ) -> Result<Arc<Link>, Dialing> {
+        if let Some(link) = state.slots.use_exact(replica, now) {
+            return Ok(Arc::clone(link));
+        }
+        let dialing = self.connect_shard(state, replica, detour, now);
+        state.slots.use_nearest(replica, now).cloned().ok_or(dialing)
+    }
+
+    pub(super) fn is_near_and_healthy(
+        &self,
+        state: &mut State,
+        node: OriginId,
+        now: Instant,
+    ) -> bool {
         !state.far.contains(&node)
             && state.watch(node, now, &self.options).health.node_state(now) == NodeState::Healthy
     }
@@ -174,7 +195,13 @@ impl Pool {
         }
     }
 
-    fn chosen(&self, state: &mut State, link: Arc<Link>, kind: Kind, now: Instant) -> Chosen {
+    pub(super) fn chosen(
+        &self,
+        state: &mut State,
+        link: Arc<Link>,
+        kind: Kind,
+        now: Instant,
+    ) -> Chosen {
         let node = link.node();
         let follows = link.features & FEATURE_MAP != 0;
         let known = if follows { state.map_hint() } else { 0 };
@@ -190,7 +217,7 @@ impl Pool {
             !tried.contains(&replica.node) && health.node_state(now) != NodeState::Silent
         });
         if let Some(wanted) = wanted {
-            self.connect_shard(state, wanted, now);
+            self.connect_shard(state, wanted, Detour::AnyNode, now);
         }
     }
 
@@ -269,7 +296,7 @@ impl Pool {
     /// Checks the PING in flight to a node, if there is one. Returns the connections to close.
     fn check_ping(state: &mut State, node: OriginId, now: Instant, random: u64) -> Vec<Arc<Link>> {
         let Some(watched) = state.watched.get_mut(&node) else { return Vec::new() };
-        let outcome = match watched.ping.as_mut().map(oneshot::Receiver::try_recv) {
+        let outcome = match watched.ping.as_mut().map(|ping| ping.outcome.try_recv()) {
             None => return Vec::new(),
             Some(Ok(None)) => {
                 watched.health.check_probe(now);
@@ -298,7 +325,8 @@ impl Pool {
                 let deadline = self.timer.clock.after(PING_TIMEOUT);
                 let sent = link.send(deadline, 0, &Outgoing::Ping(b"probe"), Flush::Writer).ok();
                 let is_sent = sent.is_some();
-                state.watch(node, now, &self.options).ping = sent;
+                state.watch(node, now, &self.options).ping =
+                    sent.map(|outcome| Ping { outcome, _link: link });
                 is_sent
             }
             None => match self.connect_node(state, node, now) {

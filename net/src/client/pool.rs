@@ -3,7 +3,8 @@
 //! updates the map.
 //!
 //! Invariant: a request never waits for the connection to a particular shard while another one
-//! could carry it, because every shard forwards once.
+//! could carry it, because every shard forwards once. A conditional write waits for the connection
+//! to its node (`conditional.rs`).
 
 #![expect(
     clippy::disallowed_types,
@@ -77,6 +78,8 @@ pub(super) struct State {
     /// Addresses from the caller that worked: preferred to those that nodes advertise.
     pub(super) reached: BTreeMap<OriginId, String>,
     pub(super) slots: Slots<Arc<Link>>,
+    /// Conditional writes that wait until an attempt to connect to the node has ended.
+    pub(super) awaited: BTreeMap<OriginId, Vec<oneshot::Sender<Option<Arc<Link>>>>>,
     pub(super) watched: BTreeMap<OriginId, Watched>,
     /// The nodes that may need a probe, or have one in flight. Ticks visit only these.
     pub(super) probed: BTreeSet<OriginId>,
@@ -115,6 +118,7 @@ impl Pool {
                 data_centre: String::new(),
                 reached: BTreeMap::new(),
                 slots: Slots::new(connections_max),
+                awaited: BTreeMap::new(),
                 watched: BTreeMap::new(),
                 probed: BTreeSet::new(),
                 hedge: Hedge::new(options.hedge_percent, options.hedge_after_min),
@@ -167,7 +171,11 @@ impl Pool {
         if !self.process.is_current() {
             return Vec::new();
         }
-        let links = self.lock().slots.take_nodes(|_| true);
+        let mut state = self.lock();
+        let links = state.slots.take_nodes(|_| true);
+        // A PING in flight would keep its connection open.
+        state.watched.clear();
+        drop(state);
         links.into_iter().filter_map(Arc::into_inner).filter_map(Link::close).collect()
     }
 

@@ -359,7 +359,11 @@ impl Client {
     async fn start(&self, spec: &RequestSpec<'_>, tries: &mut Attempts) -> Result<()> {
         loop {
             let choose = || self.pool.choose(spec.token, spec.kind, &tries.tried, Need::Best);
-            let Some(chosen) = choose() else {
+            let required = match spec.depends_on_replica() && self.pool.is_many() {
+                true => self.first_healthy_replica(spec, &tries.tried).await?,
+                false => None,
+            };
+            let Some(chosen) = required.or_else(choose) else {
                 self.introduce(spec.deadline).await?;
                 if choose().is_none() {
                     return Err(Error::Unreachable { what: "the connection was lost".to_owned() });

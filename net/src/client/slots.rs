@@ -3,7 +3,8 @@
 //! A large cluster has more shards than a process has descriptors. A request for a shard without a
 //! connection goes through another shard of its node, or else through another node. The first detour
 //! is much cheaper, so a node's first connection takes precedence over further ones to other nodes.
-//! Apart from that only idle connections are replaced, so a uniform load causes no reconnections.
+//! Apart from that only idle connections are replaced, so a uniform load causes no reconnections,
+//! unless its requests must not take the second detour ([`Detour::SameNode`]).
 //!
 //! Invariants: connections and attempts together never exceed the limit, except for attempts that
 //! began before it was lowered. The last connection to a pinned node is never closed to make room.
@@ -33,6 +34,14 @@ pub(super) trait Pooled {
     fn is_usable(&self) -> bool;
     /// Whether a request waits for its reply.
     fn is_busy(&self) -> bool;
+}
+
+/// Where a request may go if its shard gets no connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Detour {
+    AnyNode,
+    /// The node's first connection then replaces any other, even one that is in use.
+    SameNode,
 }
 
 /// The result of [`Slots::reserve`].
@@ -145,7 +154,7 @@ impl<L: Pooled> Slots<L> {
 
     /// Reserves a slot for an attempt to connect, and closes another connection if that is
     /// necessary and worthwhile.
-    pub(super) fn reserve(&mut self, wanted: Replica, now: Instant) -> Reservation {
+    pub(super) fn reserve(&mut self, wanted: Replica, detour: Detour, now: Instant) -> Reservation {
         let slots = self.of(wanted.node);
         let is_first = slots.iter().all(Slot::is_dead);
         match position(slots, wanted.shard) {
@@ -153,8 +162,8 @@ impl<L: Pooled> Slots<L> {
             Err(_) if !is_first || slots.is_empty() => {}
             _ => _ = self.extract(wanted.node, Slot::is_dead),
         }
-        let is_pinned = self.is_pinned(wanted.node);
-        let has_precedence = is_first && (is_pinned || self.count > self.nodes.len());
+        let is_required = detour == Detour::SameNode || self.is_pinned(wanted.node);
+        let has_precedence = is_first && (is_required || self.count > self.nodes.len());
         // Most forwarded requests end here, without a search.
         if self.count >= self.limit && !has_precedence && now < self.next_search {
             return Reservation::NoRoom;
@@ -168,7 +177,7 @@ impl<L: Pooled> Slots<L> {
             self.close_one(|victim| {
                 let is_idle = !victim.is_busy && now.nanos_since(victim.used) >= IDLE_NANOS;
                 match victim.is_last_of_node {
-                    true => is_first && (is_idle || is_pinned),
+                    true => is_first && (is_idle || is_required),
                     false => is_first || is_idle,
                 }
             });
@@ -300,7 +309,7 @@ mod tests {
     /// Routes a request as the pool does. Returns whether it opened a connection.
     fn request(slots: &mut Slots<Fake>, wanted: Replica, ms: u64) -> bool {
         let now = Instant(ms * MS);
-        let is_granted = slots.reserve(wanted, now) == Reservation::Granted;
+        let is_granted = slots.reserve(wanted, Detour::AnyNode, now) == Reservation::Granted;
         if is_granted {
             slots.release(wanted);
             slots.insert(wanted, Fake::default(), now);
@@ -362,8 +371,9 @@ mod tests {
     #[test]
     fn lost_connections_and_slow_nodes_do_not_use_up_the_slots() {
         let mut slots = Slots::new(16);
-        let is_granted =
-            |shard: &u32| slots.reserve(replica(1, *shard), Instant(0)) == Reservation::Granted;
+        let is_granted = |shard: &u32| {
+            slots.reserve(replica(1, *shard), Detour::AnyNode, Instant(0)) == Reservation::Granted
+        };
         assert_eq!((0..192).filter(is_granted).count(), ATTEMPTS_PER_NODE_MAX);
         assert_eq!((0..192).filter(|shard| request(&mut slots, replica(2, *shard), 0)).count(), 8);
         slots

@@ -4,6 +4,9 @@ use annulus_engine::model::OriginId;
 
 use super::failover::until;
 use super::*;
+use crate::client::health::Kind;
+use crate::client::slots::Pooled as _;
+use crate::client::timer::Ticked as _;
 use crate::wire::hello::{NodeLocation, Replica};
 
 const SHARDS: u32 = 192;
@@ -107,6 +110,85 @@ fn with_more_nodes_than_connections_a_connected_replica_is_preferred() {
         served_by_second >= 50
     });
     until("the limit holds", || open_sockets(&nodes) == 8);
+}
+
+fn if_absent() -> WriteOptions {
+    WriteOptions { condition: Condition::IfAbsent, ..WriteOptions::default() }
+}
+
+#[test]
+fn conditional_writes_reach_the_first_replica_with_more_nodes_than_connections() {
+    let nodes = start(24);
+    let client = patient_client(&nodes[0]);
+    client.set_connections_max(4);
+    let space = client.namespace("default").unwrap();
+    // More writers than connections, so that they compete for the slots.
+    let write = |writer: u8| {
+        for number in 0..20 {
+            let key = [writer, number];
+            if number % 2 == 0 {
+                space.put_with(&key, b"v", &if_absent()).unwrap();
+            } else {
+                let (key, value) = (key.to_vec(), b"v".to_vec());
+                let put = BatchOperation::Put { key, value, options: if_absent() };
+                space.batch(&[put], None).remove(0).unwrap();
+            }
+            assert!(has_served(&nodes[replicas(&client, &key)[0].node.0 as usize - 1], &key));
+        }
+    };
+    std::thread::scope(|scope| {
+        for writer in 0..8 {
+            scope.spawn(move || write(writer));
+        }
+    });
+    until("the limit holds", || open_sockets(&nodes) <= 4);
+}
+
+#[test]
+fn conditional_write_goes_to_the_second_replica_if_the_first_accepts_no_connection() {
+    let nodes = start(24);
+    let key_of = |client: &BlockingClient, node: u32| {
+        let mut keys = (0_u32..).map(u32::to_le_bytes);
+        keys.find(|key| replicas(client, key)[0].node == OriginId(node)).unwrap()
+    };
+    let client = patient_client(&nodes[0]);
+    client.set_connections_max(8);
+    let space = client.namespace("default").unwrap();
+    nodes[5].store.refuse.store(true, Ordering::SeqCst);
+    space.put_with(&key_of(&client, 6), b"v", &if_absent()).unwrap();
+    assert!(has_served(&nodes[6], &key_of(&client, 6)));
+
+    // The second replica is the node that the client is connected to from the start.
+    let suspect_after_min = Duration::from_millis(50);
+    let connect_timeout = Duration::from_secs(600);
+    let paused = nodes[23].store.pause.lock().unwrap();
+    let options = ClientOptions { suspect_after_min, connect_timeout, ..nodes[0].options() };
+    let client = BlockingClient::connect(options).unwrap();
+    let options = WriteOptions { timeout: Some(Duration::from_secs(6)), ..if_absent() };
+    client.namespace("default").unwrap().put_with(&key_of(&client, 24), b"v", &options).unwrap();
+    assert!(has_served(&nodes[0], &key_of(&client, 24)));
+    drop(paused);
+}
+
+#[test]
+fn node_stays_healthy_when_the_connection_of_its_ping_loses_its_slot() {
+    let nodes = start(3);
+    let client = patient_client(&nodes[0]);
+    let (pool, node) = (client.asynchronous().pool, OriginId(1));
+    let link = pool.lock().slots.link_to(node).cloned().unwrap();
+    let paused = nodes[0].store.pause.lock().unwrap();
+    // Forgets the pause before the next probe, which follows a new connection.
+    pool.lock().watched.clear();
+    let _ = pool.overdue(node, &link, Kind::Long, pool.timer.clock.now());
+    until("the PING is sent", || link.is_busy());
+    drop(link);
+    let evicted = pool.lock().slots.take_links(node);
+    drop(evicted);
+    pool.tick(pool.timer.clock.now());
+    assert!(pool.is_healthy(node));
+    drop(paused);
+    until("the PING is answered and its connection closed", || open_sockets(&nodes) == 0);
+    assert!(pool.is_healthy(node));
 }
 
 #[test]

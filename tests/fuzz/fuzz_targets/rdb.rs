@@ -5,23 +5,16 @@
 #[path = "../../../src/cli/import/migrate"]
 #[expect(dead_code, reason = "only the parser is used")]
 mod migrate {
+    #[path = "../../../../tests/fuzz/src/rdb.rs"]
+    mod check;
     mod entry;
     mod rdb;
 
     use entry::{Entry, Item, Limits, Value};
+    use rdb::Snapshot;
 
     pub(crate) fn read(data: &[u8]) {
-        let limits = Limits { key_size_max: 64, value_size_max: 4096 };
-        let Ok(mut snapshot) = rdb::Snapshot::open(data, limits) else { return };
-        while let Ok(Some(item)) = snapshot.next() {
-            let Item::Key(Entry { key, value, .. }) = item else { continue };
-            let size = match value {
-                Value::String(bytes) => bytes.len(),
-                Value::Hash(fields) => fields.iter().map(|it| it.name.len() + it.value.len()).sum(),
-                _ => 0,
-            };
-            assert!(key.len() <= limits.key_size_max + 1 && size <= limits.value_size_max);
-        }
+        check::assert_bounded(data, Limits { key_size_max: 64, value_size_max: 4096 });
     }
 }
 

@@ -1,11 +1,15 @@
 //! Snapshots from real servers, damaged snapshots, and old encodings.
 
+#[path = "../../../../../tests/fuzz/src/rdb.rs"]
+mod check;
+
 use std::collections::BTreeMap;
 use std::path::Path;
 
 use proptest::prelude::*;
 use proptest::sample::Index;
 
+use self::check::assert_bounded;
 use super::*;
 
 const LIMITS: Limits = Limits { key_size_max: 4096, value_size_max: 50_000 };
@@ -179,20 +183,6 @@ fn every_truncation_and_changed_byte_is_detected() {
         bytes[at] ^= 1 << (at % 8);
         assert!(read(bytes.as_slice(), limits).is_err(), "{at}");
         bytes[at] ^= 1 << (at % 8);
-    }
-}
-
-/// Reads any bytes, and checks that no value exceeds the limit.
-fn assert_bounded(bytes: &[u8], limits: Limits) {
-    let Ok(mut snapshot) = Snapshot::open(bytes, limits) else { return };
-    while let Ok(Some(item)) = snapshot.next() {
-        let Item::Key(Entry { key, value, .. }) = item else { continue };
-        let size = match value {
-            Value::String(bytes) => bytes.len(),
-            Value::Hash(fields) => fields.iter().map(|it| it.name.len() + it.value.len()).sum(),
-            _ => 0,
-        };
-        assert!(key.len() <= limits.key_size_max + 1 && size <= limits.value_size_max);
     }
 }
 

@@ -130,7 +130,7 @@ pub(super) fn run(arguments: ImportArguments) -> Outcome {
     }
     let file = InputFile::open(&arguments.file)?;
     let unpacked = file.unpack()?;
-    if migrate::is_snapshot(unpacked.sample().0) {
+    if migrate::is_snapshot(&file.name, unpacked.sample().0) {
         return migrate::from_snapshot(&file, unpacked, &arguments);
     }
     let mut records = read_keys(unpacked, file.is_stream(), &FormatOptions::of(&arguments))

@@ -129,10 +129,13 @@ fn refused_snapshots_store_nothing() {
     let mut bytes = fs::read(&intact).unwrap();
     let (cut, changed) = (dir.path().join("cut"), dir.path().join("changed"));
     fs::write(&cut, &bytes[..bytes.len() - 9]).unwrap();
+    let empty = dir.path().join("empty.rdb");
+    fs::write(&empty, "").unwrap();
     *bytes.last_mut().unwrap() ^= 1;
     fs::write(&changed, &bytes).unwrap();
     for (source, options, reason) in [
         (cut.to_str().unwrap(), &[][..], "is cut off"),
+        (empty.to_str().unwrap(), &[], "is cut off after 0 bytes"),
         (changed.to_str().unwrap(), &[], "checksum"),
         (&intact, &["--strict"], "found 1 key of type list"),
         (&intact, &["--ns", "default"], "--db 0=default"),
@@ -272,6 +275,22 @@ fn missing_permissions_on_the_source_are_reported() {
     let mut import = plain_command(binary());
     import.args(["import", &redis.url("reader@"), "--addr", &target.server.client.to_string()]);
     assert!(import.env("ANNULUS_SOURCE_PASSWORD", "p/w").output().unwrap().status.success());
+}
+
+#[test]
+fn slow_copy_keeps_the_source_connection_active() {
+    if !Redis::is_available() {
+        return;
+    }
+    let dir = scratch();
+    let target = Target::start(dir.path());
+    let redis = Redis::start(dir.path(), "");
+    redis.send(&format!("MSET{}", String::from_iter((0..20).map(|key| format!(" {key} v")))));
+    let ran = target.import(&redis.url(""), &["--rate", "10"]).expect_code(0);
+    assert_eq!(ran.json()["written"], 20);
+    // The keys fit into one page, so every further SCAN was sent while they were being stored.
+    let counts = redis.send("INFO commandstats");
+    assert!(counts.contains("cmdstat_scan:") && !counts.contains("_scan:calls=1,"), "{counts}");
 }
 
 #[test]

@@ -33,6 +33,8 @@ const PAGE_KEYS: &[u8] = b"1000";
 const GROUP_SIZE: u64 = 8 << 20;
 /// Minimum estimate for a hash, whose size is unknown until it is read. It limits a group to 128 hashes.
 const HASH_SIZE_ESTIMATE: u64 = GROUP_SIZE / 128;
+/// Longest pause between requests while keys are being stored. A server's `timeout` can be as short as one second.
+const IDLE_MS_MAX: u64 = 500;
 
 /// Reads the keys of a running source.
 pub(super) struct LiveSource<'a> {
@@ -78,6 +80,11 @@ impl LiveSource<'_> {
 
     /// The next key or notice, or `None` at the end. Keys and notices may be repeated.
     pub(super) fn next(&mut self) -> Result<Option<Item>, Failure> {
+        if let Some((endpoint, scan)) = &mut self.scan
+            && !self.ready.is_empty()
+        {
+            scan.keep_alive().map_err(|error| error.into_failure(endpoint))?;
+        }
         while self.ready.is_empty() {
             if let Some((endpoint, scan)) = &mut self.scan {
                 if !scan.advance(&mut self.ready).map_err(|error| error.into_failure(endpoint))? {
@@ -117,6 +124,8 @@ struct Scan {
     pending: VecDeque<Pending>,
     /// False once the server has refused HPTTL.
     checks_field_ttls: bool,
+    /// When the server last replied.
+    replied_unix_ms: i64,
 }
 
 impl Scan {
@@ -129,7 +138,15 @@ impl Scan {
         let mut connection = dialer.connect(endpoint)?;
         server::select(&mut connection, database)?;
         let (cursor, pending) = (Some(b"0".to_vec()), VecDeque::new());
-        Ok(Scan { connection, database, limits, cursor, pending, checks_field_ttls: true })
+        Ok(Scan {
+            connection,
+            database,
+            limits,
+            cursor,
+            pending,
+            checks_field_ttls: true,
+            replied_unix_ms: now_unix_ms(),
+        })
     }
 
     /// Reads a group of values or a page of keys. Returns `false` at the end.
@@ -142,7 +159,19 @@ impl Scan {
         } else {
             return Ok(false);
         }
+        self.replied_unix_ms = now_unix_ms();
         Ok(true)
+    }
+
+    /// Keeps the server from closing the connection as idle during a slow copy. Reconnecting would be unsafe: if the
+    /// server has restarted, the cursor skips keys.
+    fn keep_alive(&mut self) -> Result<(), SourceError> {
+        if now_unix_ms().abs_diff(self.replied_unix_ms) >= IDLE_MS_MAX {
+            // Unlike PING, SCAN needs no further permission.
+            self.connection.call(&[b"SCAN", b"0", b"COUNT", b"1"])?;
+            self.replied_unix_ms = now_unix_ms();
+        }
+        Ok(())
     }
 
     fn entry(&self, key: Vec<u8>, value: Value) -> Entry {

@@ -100,9 +100,13 @@ fn parse_header(header: &[u8]) -> Option<(Dialect, u32)> {
     Some((dialect, digits.iter().try_fold(0, add)?))
 }
 
-/// Whether a file that starts with these bytes is a snapshot. The opcode after the header rules out text.
-pub(crate) fn is_snapshot(head: &[u8]) -> bool {
-    head.get(9).is_some_and(|opcode| *opcode >= 0xf5) && parse_header(&head[..9]).is_some()
+/// Whether a file that starts with these bytes is a snapshot. The opcode after the header rules out text. A failed copy
+/// can end before that opcode, or be empty, and is recognized by its name.
+pub(crate) fn is_snapshot(name: &str, head: &[u8]) -> bool {
+    match head.get(9) {
+        Some(opcode) => *opcode >= 0xf5 && parse_header(&head[..9]).is_some(),
+        None => name.ends_with(".rdb") || name.ends_with(".rdb.gz"),
+    }
 }
 
 /// Reads the keys of a snapshot.

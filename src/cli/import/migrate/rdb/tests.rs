@@ -58,7 +58,7 @@ fn snapshots_of_real_servers_are_read_exactly() {
         [("redis-8.8.rdb", &["array", "vectorset"][..]), ("valkey-9.1.rdb", &[])]
     {
         let bytes = fixture(name);
-        assert!(is_snapshot(&bytes));
+        assert!(is_snapshot("backup", &bytes));
         let items = read(bytes.as_slice(), LIMITS).unwrap();
         assert!(items.contains(&Item::Notice(Notice::Functions)));
         let mut found = keys(items);
@@ -172,7 +172,8 @@ fn invalid_snapshots_are_refused_with_the_reason() {
         assert!(error.contains(reason), "{reason}: {error}");
     }
     assert!(read([&real[..], &[b'a'; MARKER_SIZE]].concat().as_slice(), LIMITS).is_ok());
-    assert!(!is_snapshot(b"REDIS0011,value\n"));
+    assert!(!is_snapshot("dump.rdb", b"REDIS0011,value\n") && !is_snapshot("keys.csv", b""));
+    assert!(is_snapshot("dump.rdb", b"") && is_snapshot("dump.rdb.gz", b"REDIS00"));
 }
 
 #[test]

@@ -309,11 +309,7 @@ fn redis_commands() -> String {
     // Each command with its class; commands for scripts have none.
     let mut commands: Vec<_> =
         COMMANDS.iter().map(|it| (it.name, it.arity, Some(it.class))).collect();
-    commands.extend(
-        EXTENDED_COMMANDS
-            .iter()
-            .map(|it| (it.name, it.arity, (!it.is_for_scripts()).then_some(redis::Class::Key))),
-    );
+    commands.extend(EXTENDED_COMMANDS.iter().map(|it| (it.name, it.arity, it.class())));
     commands.sort_by_key(|(name, ..)| *name);
     for (class, heading) in [
         (Some(redis::Class::Read), "Read one key"),

@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Runs the tests of the Python package, and small programs with the usual clients of Redis, against a node.
 # tests/clients/run.sh PROGRAM        installs the clients from their registries into a directory that is removed
-# PROGRAM is one of `cargo build --workspace --bins --examples`. `redis-server` must be installed.
+# PROGRAM is one of `cargo build --workspace --bins --examples`. `redis-server` and `prometheus-redis-exporter`
+# must be installed.
 set -euo pipefail
 annulus="$(realpath "$1")"
 here="$(cd "$(dirname "$0")" && pwd)"
@@ -38,6 +39,7 @@ until grep -q '^annulus ready' "$work/ready"; do sleep 0.1; done
 timeout 120 python "$here/redis_clients.py" "$port"
 timeout 60 node "$work/redis_clients.mjs" "$port"
 timeout 300 python "$here/redis_differential.py" "$port"
+"$here/redis_exporter.sh" "$port" "$((port + 5))"
 "$here/redis_scripts.sh" "$annulus" "$work"
 
 # A bucket: its server answers lists in pages.

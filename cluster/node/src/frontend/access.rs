@@ -508,7 +508,7 @@ pub(super) fn redis_rule(verb: Verb) -> RedisRule {
 
 pub(super) fn extended_rule(verb: ExtendedVerb) -> RedisRule {
     match verb {
-        ExtendedVerb::Script => RedisRule::Login,
+        ExtendedVerb::Latency | ExtendedVerb::Script => RedisRule::Login,
         // The commands of a script are checked when it runs them.
         ExtendedVerb::Eval
         | ExtendedVerb::EvalRo

@@ -7,6 +7,7 @@ use std::ops::Range;
 use annulus_net::redis::number::parse_integer;
 use annulus_net::redis::reply::Reply;
 use annulus_net::redis::request::Arguments;
+use annulus_net::redis::table::Class;
 
 /// A command of this table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,6 +17,7 @@ pub(crate) enum ExtendedVerb {
     EvalRo,
     Evalsha,
     EvalshaRo,
+    Latency,
     Script,
 }
 
@@ -37,6 +39,7 @@ pub static EXTENDED_COMMANDS: &[ExtendedCommand] = &[
     ExtendedCommand { verb: ExtendedVerb::EvalRo, name: "eval_ro", arity: -3 },
     ExtendedCommand { verb: ExtendedVerb::Evalsha, name: "evalsha", arity: -3 },
     ExtendedCommand { verb: ExtendedVerb::EvalshaRo, name: "evalsha_ro", arity: -3 },
+    ExtendedCommand { verb: ExtendedVerb::Latency, name: "latency", arity: -2 },
     ExtendedCommand { verb: ExtendedVerb::Script, name: "script", arity: -2 },
 ];
 
@@ -67,10 +70,23 @@ pub(crate) fn script_keys(arguments: Arguments<'_>) -> Result<Range<usize>, KeyC
 }
 
 impl ExtendedCommand {
-    /// Whether the command runs or manages scripts.
+    /// What the command accesses. `None` if it runs or manages scripts.
     #[must_use]
-    pub fn is_for_scripts(&self) -> bool {
-        self.verb != ExtendedVerb::Delifeq
+    pub fn class(&self) -> Option<Class> {
+        match self.verb {
+            ExtendedVerb::Delifeq => Some(Class::Key),
+            ExtendedVerb::Latency => Some(Class::Connection),
+            ExtendedVerb::Eval
+            | ExtendedVerb::EvalRo
+            | ExtendedVerb::Evalsha
+            | ExtendedVerb::EvalshaRo
+            | ExtendedVerb::Script => None,
+        }
+    }
+
+    /// Whether the command runs or manages scripts.
+    pub(crate) fn is_for_scripts(&self) -> bool {
+        self.class().is_none()
     }
 
     /// Whether the command takes so many arguments.
@@ -83,7 +99,7 @@ impl ExtendedCommand {
     pub(crate) fn keys(&self, arguments: Arguments<'_>) -> Result<Range<usize>, KeyCountError> {
         match self.verb {
             ExtendedVerb::Delifeq => Ok(1..2),
-            ExtendedVerb::Script => Ok(0..0),
+            ExtendedVerb::Latency | ExtendedVerb::Script => Ok(0..0),
             ExtendedVerb::Eval
             | ExtendedVerb::EvalRo
             | ExtendedVerb::Evalsha
@@ -99,7 +115,7 @@ impl ExtendedCommand {
             ExtendedVerb::EvalRo | ExtendedVerb::EvalshaRo => {
                 (&["readonly", "noscript", "movablekeys"], 0)
             }
-            ExtendedVerb::Script => (&["noscript"], 0),
+            ExtendedVerb::Latency | ExtendedVerb::Script => (&["noscript"], 0),
         };
         reply.array(6);
         reply.bulk(self.name.as_bytes());

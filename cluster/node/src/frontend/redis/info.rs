@@ -1,4 +1,4 @@
-//! The reply to INFO, and the totals of the node that it shows.
+//! The replies to INFO and LATENCY, and the totals of the node that INFO shows.
 //!
 //! Invariant: INFO reads no keys and waits for no other shard. Each shard adds its own figures to the totals at most ten
 //! times a second, and the key counts are the estimates of `context/sizes.rs`.
@@ -10,6 +10,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::Instant;
 use annulus_engine::runtime::Runtime;
+use annulus_net::redis::reply::Reply;
+use annulus_net::redis::request::Arguments;
 
 use crate::context::Context;
 use crate::frontend::redis::RedisConnections;
@@ -187,6 +189,18 @@ pub(super) fn text<D: Disk, R: Runtime>(
         write!(text, "{end}# {name}\r\n{lines}").expect("a string takes all");
     }
     text
+}
+
+/// Replies to LATENCY as Redis does when latency monitoring is off. redis_exporter logs an error if it is refused.
+pub(super) fn latency(arguments: Arguments<'_>, reply: &mut Reply<'_>) {
+    match (arguments.get(1).to_ascii_lowercase().as_slice(), arguments.len()) {
+        (b"latest", 2) | (b"history", 3) => reply.array(0),
+        (b"histogram", _) => reply.map(0),
+        _ => reply.error(
+            "ERR unknown subcommand or wrong number of arguments for 'latency': Annulus reports \
+             latencies at /metrics",
+        ),
+    }
 }
 
 /// A line for each database that exists. The keys of the cluster are extrapolated from those of this node.

@@ -1,7 +1,8 @@
 //! One command of a change, from either command table.
 //!
 //! Invariant: the arguments of a script are those of EVAL, with its text, and their name is `eval` only if the script
-//! may write. So the arguments are all that another shard or node needs to run it.
+//! may write. So the arguments are all that another shard or node needs to run it. The exception is the script of a user
+//! without the permission `write`: it counts as a read, so its change is never sent to another shard.
 
 use annulus_net::redis::change::{Call, Entry, apply};
 use annulus_net::redis::request::Arguments;
@@ -35,7 +36,10 @@ impl KeyCommand {
             ExtendedVerb::Delifeq => Some(KeyCommand::Delifeq),
             ExtendedVerb::Eval => Some(KeyCommand::Script(Writes::Allowed)),
             ExtendedVerb::EvalRo => Some(KeyCommand::Script(Writes::ReadOnly)),
-            ExtendedVerb::Evalsha | ExtendedVerb::EvalshaRo | ExtendedVerb::Script => None,
+            ExtendedVerb::Evalsha
+            | ExtendedVerb::EvalshaRo
+            | ExtendedVerb::Latency
+            | ExtendedVerb::Script => None,
         }
     }
 

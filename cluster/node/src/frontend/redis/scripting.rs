@@ -25,7 +25,7 @@ use crate::frontend::redis::permissions::authorize_extended;
 use crate::frontend::redis::script::cache::{Origin, ShardScripts};
 use crate::frontend::redis::script::{self, Digest, Reader, SourceError, Writes};
 use crate::frontend::redis::session::{Access, RedisSession};
-use crate::frontend::redis::{Begun, RedisHandler, check_key, queue_command, refuse};
+use crate::frontend::redis::{Begun, RedisHandler, check_key, info, queue_command, refuse};
 
 /// Why a command has not begun. The text of each error is its reply.
 #[derive(Debug, thiserror::Error)]
@@ -80,6 +80,9 @@ pub(super) fn begin<D: Disk, R: Runtime>(
         queue(&mut handler.connections.redis.scripts, session, command, arguments, out)
     } else if command.verb == ExtendedVerb::Script {
         manage(handler, session, arguments, out).map(|()| Begun::Yes)
+    } else if command.verb == ExtendedVerb::Latency {
+        session.reply(out, |reply| info::latency(arguments, reply));
+        Ok(Begun::Yes)
     } else {
         execute(handler, session, command, arguments, out)
     };
@@ -114,7 +117,9 @@ fn resolve(
     arguments: Arguments<'_>,
 ) -> Result<OwnedArguments, Refusal> {
     let (is_digest, is_read_only) = match command.verb {
-        ExtendedVerb::Delifeq | ExtendedVerb::Script => return Ok(arguments.to_owned()),
+        ExtendedVerb::Delifeq | ExtendedVerb::Latency | ExtendedVerb::Script => {
+            return Ok(arguments.to_owned());
+        }
         ExtendedVerb::Eval => (false, false),
         ExtendedVerb::EvalRo => (false, true),
         ExtendedVerb::Evalsha => (true, false),

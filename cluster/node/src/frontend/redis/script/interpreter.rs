@@ -12,6 +12,7 @@ use annulus_net::redis::change::{Call, Entry};
 use annulus_net::redis::reply::Reply;
 use annulus_net::redis::request::Arguments;
 use mlua::chunk::ChunkMode;
+use mlua::state::{GcIncParams, GcMode};
 use mlua::{Function, HookTriggers, Lua, LuaOptions, RegistryKey, StdLib, Value, VmState};
 
 use crate::frontend::redis::extended::script_keys;
@@ -125,6 +126,9 @@ impl Interpreter {
         let lua = Lua::new_with(StdLib::STRING | StdLib::TABLE | StdLib::MATH, LuaOptions::new())?;
         let state = Rc::new(State::default());
         let sandbox = Sandbox::new(&lua, &state)?;
+        // Garbage counts towards the memory limit, and the small steps of Lua's collector fall behind a script that
+        // creates large strings. With a multiplier of 0, Lua collects all garbage whenever the heap has doubled.
+        lua.gc_set_mode(GcMode::Incremental(GcIncParams::default().step_multiplier(0)));
         let triggers = HookTriggers::new().every_nth_instruction(HOOK_INTERVAL_STEPS.into());
         let hooked = Rc::clone(&state);
         // Coroutines inherit only a global hook.

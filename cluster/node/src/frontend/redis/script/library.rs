@@ -25,6 +25,8 @@ use crate::frontend::redis::script::meter::{Abort, Meter};
 
 /// The name of every script in error messages.
 pub(super) const CHUNK_NAME: &str = "@user_script";
+/// The name of `sandbox.lua` in error messages.
+pub(super) const SANDBOX_NAME: &str = "@annulus_sandbox";
 /// Largest string that a function builds outside the memory of Lua.
 const BUFFER_BYTES_MAX: usize = 32 << 20;
 /// Cost of a call of a Rust function.
@@ -139,6 +141,12 @@ pub(super) fn error_value(lua: &Lua, state: &State, value: Value) -> Result<Valu
         Value::String(text) if *text == OUT_OF_MEMORY => {
             return Err(state.meter.abort(Abort::Memory));
         }
+        Value::String(text) => {
+            return match without_sandbox_line(&text.as_bytes()) {
+                Some(rest) => lua.create_string(rest).map(Value::String),
+                None => Ok(value.clone()),
+            };
+        }
         _ => return Ok(value),
     };
     while let Error::CallbackError { cause, .. } | Error::BadArgument { cause, .. } = error {
@@ -147,11 +155,21 @@ pub(super) fn error_value(lua: &Lua, state: &State, value: Value) -> Result<Valu
     state.meter.charge(1)?;
     match (error, error.downcast_ref()) {
         (Error::MemoryError(_), _) => Err(state.meter.abort(Abort::Memory)),
-        (Error::RuntimeError(text), _) => lua.create_string(text).map(Value::String),
+        (Error::RuntimeError(text), _) => {
+            // mlua appends this to an error that Lua raises during a call from Rust.
+            let text = text.split("\nstack traceback:").next().unwrap_or_default();
+            lua.create_string(text).map(Value::String)
+        }
         (_, Some(Raised::Reply(text))) => field_table(lua, "err", text.as_bytes()),
         (_, Some(Raised::Value)) => lua.named_registry_value(RAISED_VALUE),
         _ => lua.create_string(error.to_string()).map(Value::String),
     }
+}
+
+/// The rest of a message that starts with a line of `sandbox.lua`, which means nothing to the author of a script.
+fn without_sandbox_line(message: &[u8]) -> Option<&[u8]> {
+    let rest = message.strip_prefix(&SANDBOX_NAME.as_bytes()[1..])?;
+    rest.splitn(2, |byte| *byte == b' ').nth(1)
 }
 
 /// Returns a table with one string field.

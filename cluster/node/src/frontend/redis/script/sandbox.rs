@@ -7,7 +7,7 @@ use std::rc::Rc;
 
 use mlua::{Function, Lua, Table, Value};
 
-use crate::frontend::redis::script::library::{self, CHUNK_NAME, State};
+use crate::frontend::redis::script::library::{self, CHUNK_NAME, SANDBOX_NAME, State};
 
 /// Strings that must never be collected. Lua 5.1 does not protect the name of a chunk from the collector while it
 /// compiles, and it creates the other strings where a failed allocation would end the process.
@@ -34,7 +34,7 @@ impl Sandbox {
         lua.set_named_registry_value("pinned", PINNED_STRINGS)?;
         let natives = library::create(lua, state)?;
         let record_line = natives.get::<Table>("internal")?.get("record_line")?;
-        let setup = lua.load(include_str!("sandbox.lua")).set_name("@sandbox");
+        let setup = lua.load(include_str!("sandbox.lua")).set_name(SANDBOX_NAME);
         let (environment, globals) = setup.call(natives)?;
         Ok(Sandbox { environment, globals, xpcall: lua.globals().get("xpcall")?, record_line })
     }

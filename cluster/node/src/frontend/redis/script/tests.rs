@@ -98,6 +98,8 @@ fn other_keys_and_unsupported_commands_abort_the_script() {
     assert_aborted("redis.pcall('get', 'other')", "only one key, KEYS[1], but 'get' names");
     assert_aborted("pcall(redis.call, 'del', KEYS[1], 'other')", "only one key");
     assert_aborted("redis.pcall('zadd', KEYS[1], 1, 'a')", "not support the command 'zadd'");
+    assert_aborted("redis.pcall('pfadd', KEYS[1], 'a')", "not support the command 'pfadd'");
+    assert_aborted("redis.pcall('zrevrangebyscore', KEYS[1], 1, 0)", "not support the command");
     assert_aborted("redis.pcall('keys', '*')", "not support the command 'keys'");
     assert_aborted("redis.pcall('select', 1)", "not support the command 'select'");
     let mut run = Run { keys: &[], ..Run::new() };
@@ -166,6 +168,19 @@ fn library_functions_count_their_work() {
         assert_aborted(code, "steps");
     }
     assert_eq!(Run::new().eval("return (''):rep(2^31 - 1)"), "$0||");
+}
+
+#[test]
+fn garbage_does_not_exhaust_the_memory_limit() {
+    let code = "local s = ('a'):rep(1e6) for i = 1, 100 do local _ = s .. i end return 1";
+    assert_eq!(Run::new().eval(code), ":1|");
+}
+
+#[test]
+fn queue_of_two_thousand_elements_stays_within_the_step_limit() {
+    let code = "local t = {} for i = 1, 2000 do table.insert(t, 1, i) end
+        for i = 2000, 2, -1 do assert(table.remove(t, 1) == i) end return t";
+    assert_eq!(Run::new().eval(code), "*1|:1|");
 }
 
 #[test]

@@ -8,7 +8,7 @@ use crate::frontend::redis::script::library::{Functions, NativeCall, truncate};
 pub(super) const READ_ONLY: &str = "Attempt to modify a readonly table";
 /// Most values on the stack of a C function in Lua 5.1.
 pub(super) const RESULTS_MAX: usize = 8000;
-/// Cost of moving one element of a table.
+/// Cost of reading one element of a table into Rust. Moving an element within Lua costs one step.
 const ELEMENT_STEPS: usize = 8;
 
 pub(super) const GLOBALS: Functions = &[
@@ -48,9 +48,9 @@ fn length(table: &Table) -> i64 {
     i64::try_from(table.raw_len()).unwrap_or(0)
 }
 
-fn copy_element(call: &NativeCall<'_>, table: &Table, from: i64, to: i64) -> Result<()> {
-    call.state.meter.charge(ELEMENT_STEPS)?;
-    table.raw_set(to, table.raw_get::<Value>(from)?)
+/// Charges for moving the elements from `position` up to `end`.
+fn charge_moves(call: &NativeCall<'_>, position: i64, end: i64) -> Result<()> {
+    call.state.meter.charge(usize::try_from(end.saturating_sub(position)).unwrap_or(0))
 }
 
 fn collect_garbage(call: &NativeCall<'_>) -> Result<MultiValue> {
@@ -87,8 +87,17 @@ fn insert(call: &NativeCall<'_>) -> Result<MultiValue> {
         3 => (call.integer(1)?, call.get(2)),
         _ => return Err(call.error("wrong number of arguments to 'insert'")),
     };
-    (position..end).rev().try_for_each(|index| copy_element(call, table, index, index + 1))?;
-    table.raw_set(position, value)?;
+    charge_moves(call, position, end)?;
+    if (1..end).contains(&position) {
+        table.raw_insert(position, value)?;
+    } else {
+        // Lua also accepts a position below 1, and moves the elements from there.
+        for index in (position..end).rev() {
+            call.state.meter.charge(ELEMENT_STEPS)?;
+            table.raw_set(index + 1, table.raw_get::<Value>(index)?)?;
+        }
+        table.raw_set(position, value)?;
+    }
     call.values_of(())
 }
 
@@ -100,8 +109,8 @@ fn remove(call: &NativeCall<'_>) -> Result<MultiValue> {
         return call.values_of(());
     }
     let removed: Value = table.raw_get(position)?;
-    (position..last).try_for_each(|index| copy_element(call, table, index + 1, index))?;
-    table.raw_set(last, Value::Nil)?;
+    charge_moves(call, position, last)?;
+    table.raw_remove(position)?;
     call.values_of(removed)
 }
 

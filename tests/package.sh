@@ -3,8 +3,18 @@
 # tests/package.sh DIRECTORY      with the programs in it; needs root, for debootstrap
 set -euo pipefail
 root="$(cd "$(dirname "$0")/.." && pwd)"
-[ "$(id -u)" = 0 ] || exec sudo -n "$0" "$(realpath "$1")"
 work="$(mktemp -d)"
+
+# The build uses the caller's Cargo, so only the installation runs as root.
+if [ "$1" != --install ]; then
+    trap 'rm -rf "$work"' EXIT
+    CARGO_TARGET_DIR="$work" "$root/tuning/package/build.sh" "$1"
+    as=()
+    [ "$(id -u)" = 0 ] || as=(sudo -n)
+    "${as[@]}" "$0" --install "$work/package"
+    exit
+fi
+package="$2"
 system="$work/debian"
 node=""
 finish() {
@@ -15,20 +25,32 @@ finish() {
 }
 trap finish EXIT
 
-CARGO_TARGET_DIR="$work" "$root/tuning/package/build.sh" "$1"
 debootstrap --variant=minbase --include=ca-certificates stable "$system" >"$work/log" 2>&1 || { tail "$work/log"; exit 1; }
 mount -t proc proc "$system/proc"
 mount --bind /sys "$system/sys"
-cp "$work"/package/annulus_*.deb "$system/annulus.deb"
+cp "$package"/annulus_*.deb "$system/annulus.deb"
 in_system() { chroot "$system" "$@"; }
 in_system dpkg --install /annulus.deb
+
+# Licence notices: of a crate, of each C library, an Apache NOTICE file, and none of crates that are not linked.
+doc="$system/usr/share/doc/annulus"
+for text in '^rustls [0-9.]*: LICENSE-MIT' 'Lua.org, PUC-Rio' 'For Zstandard software' 'The OpenSSL Project' \
+    'Jens Axboe' '^object_store [0-9.]*: NOTICE'; do
+    grep -q "$text" "$doc/copyright" || { echo "the notices lack: $text"; exit 1; }
+done
+if grep -E '^(proptest|luajit-src|serde_derive) ' "$doc/copyright"; then exit 1; fi
+# The image and the tar file contain the same notices.
+for file in copyright rust-library.html LICENSE-APACHE LICENSE-MIT; do
+    cmp "$doc/$file" "$package/doc/$file"
+    tar -xOf "$package"/annulus-*.tar.gz "./usr/share/doc/annulus/$file" | cmp - "$doc/$file"
+done
 
 port=$((20000 + RANDOM % 10000))
 printf 'listen = "127.0.0.1:%d"\npeer-listen = "127.0.0.1:%d"\nadmin-listen = "off"\nmemory = "256MiB"\n' \
     "$port" "$((port + 1))" >>"$system/etc/annulus.toml"
 [ "$(in_system stat -c %a:%G /etc/annulus.toml)" = 640:annulus ]
 # Unpacked into /, the tar file must not replace the link /lib by a directory.
-if tar -tf "$work"/package/annulus-*.tar.gz | grep '^\./lib'; then exit 1; fi
+if tar -tf "$package"/annulus-*.tar.gz | grep '^\./lib'; then exit 1; fi
 mkfifo "$work/ready"
 chroot "$system" setpriv --reuid annulus --regid annulus --clear-groups \
     annulus serve --config /etc/annulus.toml >"$work/ready" 2>"$work/log" &

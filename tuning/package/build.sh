@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Builds the packages of a release in target/package: annulus_VERSION_ARCH.deb, annulus-VERSION-ARCH.tar.gz, and the programs
-# for Containerfile.
+# and notices for Containerfile. Needs Cargo and Python 3.9.
 #
-#   tuning/package/build.sh                 for glibc 2.28 and newer (Debian 10, RHEL 8); needs Python for its linker
+#   tuning/package/build.sh                 for glibc 2.28 and newer (Debian 10, RHEL 8)
 #   tuning/package/build.sh DIRECTORY       from the prebuilt programs in DIRECTORY
 set -euo pipefail
 here="$(cd "$(dirname "$0")" && pwd)"
@@ -30,6 +30,11 @@ done
 "$out/annulus" extras "$work/extras"
 gzip -9n "$work"/extras/man/*.1
 
+# Systems that leave out /usr/share/doc still install a file named `copyright`.
+install -D -m 644 -t "$out/doc" "$root"/LICENSE-*
+"$here/notices.py" "$machine-unknown-linux-gnu" >"$out/doc/copyright"
+install -m 644 "$(cd "$root" && rustc --print sysroot)/share/doc/rust/COPYRIGHT-library.html" "$out/doc/rust-library.html"
+
 # The same files for a host without packages: unpack them into / or elsewhere.
 tree="$work/tree"
 install -D -t "$tree/usr/bin" "$out/annulus" "$out/annulus-bench"
@@ -38,7 +43,7 @@ install -D -m 644 "$work/extras/completions/annulus.bash" "$tree/usr/share/bash-
 install -D -m 644 -t "$tree/usr/share/zsh/vendor-completions" "$work/extras/completions/_annulus"
 install -D -m 644 -t "$tree/usr/share/fish/vendor_completions.d" "$work/extras/completions/annulus.fish"
 install -D -m 644 -t "$tree/usr/lib/systemd/system" "$here/annulus.service"
-install -D -m 644 -t "$tree/usr/share/doc/annulus" "$root"/LICENSE-* "$root/tuning/alerts.yml" "$root/tuning/dashboard.json"
+install -D -m 644 -t "$tree/usr/share/doc/annulus" "$out"/doc/* "$root/tuning/alerts.yml" "$root/tuning/dashboard.json"
 mkdir "$tree/etc"
 sed 's|^#data-dir = .*|data-dir = "/var/lib/annulus"|' "$work/extras/annulus.toml" >"$tree/etc/annulus.toml"
 tar -C "$tree" --owner=0 --group=0 -czf "$out/annulus-$version-$machine.tar.gz" .

@@ -1,8 +1,9 @@
 //! How many keys and bytes each namespace has on this shard: an estimate, from as many records as can be read in a
 //! moment. A small store is counted completely.
 //!
-//! Invariant: counting takes at most one part in [`PAUSE_FACTOR`] of the time, and nothing while nothing is written or
-//! expires.
+//! Invariants: counting takes at most one part in [`PAUSE_FACTOR`] of the time, and nothing while nothing is written or
+//! expires. The sample of a node does not grow beyond that of [`FULL_SAMPLES_MAX`] shards. Records are counted as they
+//! pass, so the only memory is that of an ordinary scan, which is part of the shard's budget.
 
 use std::collections::BTreeMap;
 
@@ -17,10 +18,12 @@ use crate::context::done::Done;
 use crate::metadata::namespaces::Mode;
 use crate::metrics::StoredSize;
 
-/// Records that are read, about.
+/// Records in a full sample.
 const RECORDS: f64 = 32_768.0;
-/// Bytes that are read, about.
+/// Bytes in a full sample.
 const BYTES: f64 = 32.0 * 1024.0 * 1024.0;
+/// The shards of a larger node divide this many full samples among them. All of them count at the node's start.
+const FULL_SAMPLES_MAX: u32 = 8;
 /// Places in each run of partitions from which records are read.
 const SAMPLE_RANGES: u64 = 8;
 /// Shortest pause between two counts, in nanoseconds.
@@ -59,6 +62,13 @@ impl Sizes {
     pub(crate) fn next_timeout(&self) -> Option<Instant> {
         self.next.filter(|_| !self.is_counting)
     }
+}
+
+/// The part of a shard's records that is read, in 0..=1.
+fn sampled_part(records: u64, bytes: u64, shard_count: u32) -> f64 {
+    let share = f64::from(FULL_SAMPLES_MAX) / f64::from(shard_count.max(FULL_SAMPLES_MAX));
+    let full = (RECORDS / records.max(1) as f64).min(BYTES / bytes.max(1) as f64);
+    (full * share).min(1.0)
 }
 
 /// Splits runs of neighbouring partitions into pieces, and takes the first `part` of each.
@@ -101,8 +111,7 @@ pub(crate) fn turn<D: Disk, R: Runtime>(cx: &mut Context<D, R>) {
         return;
     }
     cx.watched.sizes.is_counting = true;
-    let (records, bytes) = (seen.0 as f64, seen.1 as f64);
-    let part = (RECORDS / records.max(1.0)).min(BYTES / bytes.max(1.0)).min(1.0);
+    let part = sampled_part(seen.0, seen.1, cx.map.count());
     let bits = cx.map.partition_bits();
     let mut runs: Vec<TokenRange> = Vec::new();
     for partition in cx.own_partitions() {
@@ -167,6 +176,16 @@ pub(crate) fn counted<D: Disk, R: Runtime>(cx: &mut Context<D, R>, counted: Coun
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn sample_of_a_node_does_not_grow_with_its_shards() {
+        let (records, bytes) = (1 << 20, 1 << 32);
+        let node_mib = |shard_count: u32| {
+            (sampled_part(records, bytes, shard_count) * 4096.0 * f64::from(shard_count)).round()
+        };
+        assert_eq!([1, 8, 9, 192].map(node_mib), [32.0, 256.0, 256.0, 256.0]);
+        assert!(sampled_part(1_000, 1 << 20, 192) >= 1.0, "a small shard is counted completely");
+    }
 
     #[test]
     fn samples_cover_small_store_fully_and_large_store_partly() {

@@ -3,15 +3,15 @@
 //!
 //! ```text
 //! bytes (input.rs) -> command -> GET, SET: one operation, the fast path
-//!                             -> several keys: an operation for each         -> replies in order: session.rs
+//!                             -> several keys: one for each (keys.rs)        -> replies in order: session.rs
 //!                             -> else a change (change.rs): it reads the key, or goes to the key's queue
 //!                                (route.rs, message.rs, queue.rs)
 //! ```
 //! `step.rs` has the state of an operation and `operation.rs` its reads and writes. `connection.rs` has the commands
 //! that need no key, `transaction.rs` plans EXEC, `database.rs` has the commands on whole databases, `walk.rs` their
 //! pages, `cluster.rs` what clients of clusters ask, `info.rs` INFO, `output.rs` the memory for replies,
-//! `permissions.rs` who may run what, `error.rs` why a command is refused. `scripting.rs` begins the commands of
-//! `extended.rs`, and `script.rs` runs Lua scripts.
+//! `memory.rs` the connections that wait for memory, `permissions.rs` who may run what, `error.rs` why a command is
+//! refused. `scripting.rs` begins the commands of `extended.rs`, and `script.rs` runs Lua scripts.
 //!
 //! Invariant: every command gets one reply, in its order. A command that may not begin yet stays in the session.
 
@@ -25,6 +25,8 @@ pub(crate) mod extended;
 pub(crate) mod info;
 pub(crate) mod input;
 mod key_command;
+mod keys;
+mod memory;
 mod message;
 mod operation;
 pub(crate) mod output;
@@ -39,7 +41,6 @@ pub(crate) mod transaction;
 mod transfer;
 pub(crate) mod walk;
 
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::rc::Rc;
@@ -77,16 +78,12 @@ use crate::frontend::redis::operation::{condition_level, get};
 use crate::frontend::redis::permissions::{authorize, authorize_read};
 use crate::frontend::redis::queue::{ChangeQueues, QUEUES};
 use crate::frontend::redis::script::cache::ShardScripts;
-use crate::frontend::redis::session::{
-    Access, OPERATIONS_MAX, RedisSession, Shape, WRITTEN_BYTES_MAX,
-};
-use crate::frontend::redis::step::{ChangeStep, Step};
+use crate::frontend::redis::session::{Access, OPERATIONS_MAX, RedisSession};
+use crate::frontend::redis::step::Step;
 use crate::frontend::redis::transaction::Replay;
 use crate::metadata::namespaces::Mode;
 use crate::replication::Replication;
 
-/// Most arguments of a command on several keys, each of which is an operation.
-const KEYS_MAX: usize = 1 << 17;
 /// Operations of all connections of a shard above which each connection has only one in flight. That keeps long
 /// pipelines below the limits at which other shards and nodes refuse requests.
 const SHARD_OPERATIONS_MAX: u32 = 3072;
@@ -175,33 +172,6 @@ impl RedisConnections {
         if !self.yielded.is_empty() {
             self.yielded.rotate_left(1);
             self.unblocked.append(&mut self.yielded);
-        }
-    }
-
-    /// Whether a connection that has just received bytes must stop receiving. It is resumed later.
-    #[inline]
-    pub(crate) fn must_pause(
-        &mut self,
-        connection: ConnectionKey,
-        session: &mut RedisSession,
-        unsent: usize,
-    ) -> bool {
-        let obstacle = session.obstacle(unsent);
-        let must_pause = !session.input.may_receive(&self.memory, obstacle);
-        session.input.is_paused |= must_pause;
-        self.list(connection, session);
-        must_pause
-    }
-
-    /// Lists a connection for the checks that it needs.
-    #[inline]
-    fn list(&mut self, connection: ConnectionKey, session: &mut RedisSession) {
-        let RedisSession { input, output, .. } = session;
-        if input.needs_checks() && !std::mem::replace(&mut input.is_listed, true) {
-            self.waiting.push(connection);
-        }
-        if output.needs_checks() && !std::mem::replace(&mut output.is_listed, true) {
-            self.reading.push(connection);
         }
     }
 }
@@ -469,7 +439,9 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             return refuse(session, out, &what.to_string());
         }
         match command.class {
-            Class::Keys => self.on_keys(connection, session, namespace, command, arguments, out),
+            Class::Keys => {
+                keys::on_keys(self, connection, session, namespace, command, arguments, out)
+            }
             Class::Database => self.on_database(session, namespace, command, arguments, out),
             _ => self.on_key(connection, session, namespace, command, arguments, out),
         }
@@ -549,111 +521,6 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             Change::set,
         );
         session.enter_change(token, change);
-        Begun::Yes
-    }
-
-    /// Begins a command on several keys: an operation for each.
-    fn on_keys(
-        &mut self,
-        connection: ConnectionKey,
-        session: &mut RedisSession,
-        namespace: NamespaceId,
-        command: &Command,
-        arguments: Arguments<'_>,
-        out: &mut Vec<u8>,
-    ) -> Begun {
-        let (verb, count) = (command.verb, arguments.len());
-        let is_pairs = matches!(verb, Verb::Mset | Verb::Msetnx);
-        if is_pairs && count.is_multiple_of(2) {
-            let name = command.name;
-            let what = format!("ERR wrong number of arguments for '{name}' command");
-            return refuse(session, out, &what);
-        }
-        if verb == Verb::Msetnx {
-            if count > 3 {
-                let what =
-                    "ERR MSETNX supports only one key: writes to several keys are not atomic";
-                return refuse(session, out, what);
-            }
-            return self.on_key(connection, session, namespace, command, arguments, out);
-        }
-        if count == 2 && verb != Verb::Mget {
-            return self.on_key(connection, session, namespace, command, arguments, out);
-        }
-        if count > KEYS_MAX {
-            let what =
-                format!("ERR too many arguments: the limit is {KEYS_MAX}; split the command");
-            return refuse(session, out, &what);
-        }
-        let (access, shape) = match verb {
-            Verb::Mget => (Access::Read, Shape::List),
-            Verb::Exists | Verb::Touch => (Access::Read, Shape::Sum),
-            Verb::Mset => (Access::Write, Shape::AllOk),
-            _ => (Access::Change, Shape::Sum),
-        };
-        if access == Access::Change
-            && let Err(what) = authorize_read(self.cx, session, namespace)
-        {
-            return refuse(session, out, &what.to_string());
-        }
-        let is_alone = self.cx.network.topology.is_alone();
-        let mut keys: Vec<(usize, Token)> =
-            command.keys(count).map(|at| (at, self.token(namespace, arguments.get(at)))).collect();
-        let mut written_bytes = 0;
-        if verb == Verb::Mset {
-            // The writes take effect in any order, so of a repeated key only the last is made.
-            keys.sort_unstable_by_key(|&(at, token)| (token, arguments.get(at), Reverse(at)));
-            keys.dedup_by_key(|(at, _)| arguments.get(*at));
-            written_bytes = keys.iter().map(|(at, _)| arguments.get(at + 1).len()).sum();
-        }
-        let set = |at: usize| {
-            let (key, value) = (arguments.get(at), arguments.get(at + 1));
-            BlindSet { namespace, key, value, expiry_ms: None }
-        };
-        // The operations of any other command are changes, which begin one after the other.
-        let is_direct = keys.len() <= OPERATIONS_MAX as usize
-            && written_bytes <= WRITTEN_BYTES_MAX
-            && (verb == Verb::Mget
-                || (verb == Verb::Mset && !route::needs_consensus(self.cx, &set(1))));
-        let access = if access == Access::Write && !is_direct { Access::Change } else { access };
-        if !keys.iter().all(|(_, token)| session.admits(*token, access, is_alone))
-            || (verb == Verb::Mget && !self.may_read(session, out))
-            || !session.try_write(&self.connections.redis.memory, written_bytes)
-        {
-            return Begun::Later;
-        }
-        let is_resp3 = session.client.is_resp3;
-        let step = |at: usize| match verb {
-            Verb::Mget if is_direct => Step::Get { is_loose: true },
-            Verb::Mset if is_direct => Step::Set,
-            Verb::Mset => Step::Change(ChangeStep::new(Change::set(set(at)))),
-            _ => {
-                // Of its own key only: a copy of all keys for each would take a command's square of memory.
-                let mut own = OwnedArguments::default();
-                own.push(arguments.get(0));
-                own.push(arguments.get(at));
-                let change = Change::new(namespace, arguments.get(at), is_resp3);
-                Step::Change(ChangeStep::new(change.with(verb, own)))
-            }
-        };
-        let operations = keys.iter().map(|(at, token)| (step(*at), *token, access));
-        let slot = session.enter_all(shape, operations);
-        for (part, (at, token)) in (0u32..).zip(keys) {
-            let place = RedisOperationId { slot, part };
-            match verb {
-                Verb::Mget if is_direct => {
-                    let get = get(namespace, token, arguments.get(at), OperationFlags::NO_CONTEXT);
-                    self.redis_get(connection, session, place, get, out);
-                }
-                Verb::Mset if is_direct => {
-                    self.redis_set(connection, session, place, token, set(at), out);
-                }
-                _ => {
-                    session.track(place);
-                    session.ready.push(place);
-                }
-            }
-        }
         Begun::Yes
     }
 
@@ -793,69 +660,10 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         }
     }
 
-    /// Checks the connections whose input waits for the client or for memory. Returns whether one has changed.
-    fn check_inputs(&mut self, wires: &mut dyn Wires) -> bool {
-        let RedisConnections { waiting, sessions, unblocked, memory, .. } =
-            &mut self.connections.redis;
-        for connection in waiting.iter() {
-            if let Some(session) = sessions.get_mut(*connection).filter(|it| it.under_way == 0) {
-                session.input.end_writes();
-            }
-        }
-        let (now, options, mut worked) = (self.cx.now, &self.cx.server_info.options, false);
-        waiting.retain(|&connection| {
-            let Some(session) = sessions.get_mut(connection) else { return false };
-            let unsent = wires.unsent(connection);
-            let obstacle = session.obstacle(unsent);
-            let mut goes_on = session.input.retry_write(memory)
-                || (session.input.awaits_reader && unsent <= options.pause_bytes);
-            if let Some(error) = session.input.expire(now, obstacle, options) {
-                let reply = format!("-{error}\r\n").into_bytes();
-                session.replay.push_back(Replay::Reply(reply));
-                goes_on = true;
-            } else if session.input.is_abandoned && session.replay.is_empty() && unsent == 0 {
-                // The client has finished sending, because it reads.
-                goes_on |= !std::mem::replace(&mut session.is_closing, true);
-            }
-            if session.input.may_receive(memory, obstacle) && session.input.is_paused {
-                (session.input.is_paused, session.input.progress_at) = (false, now);
-                wires.resume(connection);
-                worked = true;
-            }
-            if goes_on {
-                unblocked.push(connection);
-            }
-            session.input.is_listed = session.input.needs_checks();
-            session.input.is_listed
-        });
-        worked
-    }
-
-    /// Gives back the memory of replies that were sent, and lets the reads go on that have waited longest.
-    fn pass_on_reply_memory(&mut self, wires: &dyn Wires) {
-        let Connections { redis, budget, .. } = self.connections;
-        for connection in &redis.reading {
-            if let Some(session) = redis.sessions.get_mut(*connection) {
-                session.output.settle(session.unsent(wires.unsent(*connection)));
-            }
-        }
-        redis.reading.retain(|connection| {
-            let Some(session) = redis.sessions.get_mut(*connection) else { return false };
-            let unsent = session.unsent(wires.unsent(*connection));
-            let goes_on = session.output.is_waiting && session.output.try_read(budget, unsent);
-            if goes_on {
-                redis.unblocked.push(*connection);
-            }
-            // One that goes on is listed again, behind the others.
-            session.output.is_listed = !goes_on && session.output.needs_checks();
-            session.output.is_listed
-        });
-    }
-
     /// Goes on with the connections that have something to do.
     pub(crate) fn resume(&mut self, wires: &mut dyn Wires) -> bool {
-        self.pass_on_reply_memory(wires);
-        let mut worked = self.check_inputs(wires);
+        memory::pass_on_reply_memory(self, wires);
+        let mut worked = memory::check_inputs(self, wires);
         self.connections.redis.resume_scripts();
         for connection in std::mem::take(&mut self.connections.redis.unblocked) {
             // The connection may have been closed since it was listed.

@@ -1,0 +1,108 @@
+//! Shares a shard's memory among its Redis connections: pauses those that lack memory, and resumes them in the order
+//! in which they began to wait. `input.rs` and `output.rs` keep the account of one connection.
+//!
+//! Invariant: a connection that holds memory or waits for it is listed, and is checked in each loop iteration.
+
+use annulus_engine::disk::Disk;
+use annulus_engine::runtime::Runtime;
+
+use crate::context::answer::ConnectionKey;
+use crate::frontend::Wires;
+use crate::frontend::native::connections::Connections;
+use crate::frontend::redis::session::RedisSession;
+use crate::frontend::redis::transaction::Replay;
+use crate::frontend::redis::{RedisConnections, RedisHandler};
+
+impl RedisConnections {
+    /// Whether a connection that has just received bytes must stop receiving. It is resumed later.
+    #[inline]
+    pub(crate) fn must_pause(
+        &mut self,
+        connection: ConnectionKey,
+        session: &mut RedisSession,
+        unsent: usize,
+    ) -> bool {
+        let obstacle = session.obstacle(unsent);
+        let must_pause = !session.input.may_receive(&self.memory, obstacle);
+        session.input.is_paused |= must_pause;
+        self.list(connection, session);
+        must_pause
+    }
+
+    /// Lists a connection for the checks that it needs.
+    #[inline]
+    pub(super) fn list(&mut self, connection: ConnectionKey, session: &mut RedisSession) {
+        let RedisSession { input, output, .. } = session;
+        if input.needs_checks() && !std::mem::replace(&mut input.is_listed, true) {
+            self.waiting.push(connection);
+        }
+        if output.needs_checks() && !std::mem::replace(&mut output.is_listed, true) {
+            self.reading.push(connection);
+        }
+    }
+}
+
+/// Checks the connections whose input waits for the client or for memory. Returns whether one has changed.
+pub(super) fn check_inputs<D: Disk, R: Runtime>(
+    handler: &mut RedisHandler<'_, D, R>,
+    wires: &mut dyn Wires,
+) -> bool {
+    let RedisConnections { waiting, sessions, unblocked, memory, .. } =
+        &mut handler.connections.redis;
+    for connection in waiting.iter() {
+        if let Some(session) = sessions.get_mut(*connection).filter(|it| it.under_way == 0) {
+            session.input.end_writes();
+        }
+    }
+    let (now, options, mut worked) = (handler.cx.now, &handler.cx.server_info.options, false);
+    waiting.retain(|&connection| {
+        let Some(session) = sessions.get_mut(connection) else { return false };
+        let unsent = wires.unsent(connection);
+        let obstacle = session.obstacle(unsent);
+        let mut goes_on = session.input.retry_write(memory)
+            || (session.input.awaits_reader && unsent <= options.pause_bytes);
+        if let Some(error) = session.input.expire(now, obstacle, options) {
+            let reply = format!("-{error}\r\n").into_bytes();
+            session.replay.push_back(Replay::Reply(reply));
+            goes_on = true;
+        } else if session.input.is_abandoned && session.replay.is_empty() && unsent == 0 {
+            // The client has finished sending, because it reads.
+            goes_on |= !std::mem::replace(&mut session.is_closing, true);
+        }
+        if session.input.may_receive(memory, obstacle) && session.input.is_paused {
+            (session.input.is_paused, session.input.progress_at) = (false, now);
+            wires.resume(connection);
+            worked = true;
+        }
+        if goes_on {
+            unblocked.push(connection);
+        }
+        session.input.is_listed = session.input.needs_checks();
+        session.input.is_listed
+    });
+    worked
+}
+
+/// Gives back the memory of replies that were sent, and lets the reads go on that have waited longest.
+pub(super) fn pass_on_reply_memory<D: Disk, R: Runtime>(
+    handler: &mut RedisHandler<'_, D, R>,
+    wires: &dyn Wires,
+) {
+    let Connections { redis, budget, .. } = handler.connections;
+    for connection in &redis.reading {
+        if let Some(session) = redis.sessions.get_mut(*connection) {
+            session.output.settle(session.unsent(wires.unsent(*connection)));
+        }
+    }
+    redis.reading.retain(|connection| {
+        let Some(session) = redis.sessions.get_mut(*connection) else { return false };
+        let unsent = session.unsent(wires.unsent(*connection));
+        let goes_on = session.output.is_waiting && session.output.try_read(budget, unsent);
+        if goes_on {
+            redis.unblocked.push(*connection);
+        }
+        // One that goes on is listed again, behind the others.
+        session.output.is_listed = !goes_on && session.output.needs_checks();
+        session.output.is_listed
+    });
+}

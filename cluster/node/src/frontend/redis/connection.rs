@@ -13,7 +13,6 @@ use annulus_net::redis::number::parse_integer;
 use annulus_net::redis::reply::Reply;
 use annulus_net::redis::request::{Arguments, OwnedArguments};
 use annulus_net::redis::table::{self, COMMANDS, Command, Verb};
-use annulus_net::wire::fields::Version;
 use annulus_net::wire::hello::Node;
 use annulus_net::{address, hex};
 
@@ -27,8 +26,10 @@ use crate::frontend::redis::info::{self, VERSION};
 use crate::frontend::redis::permissions::{authorize, authorize_extended, authorize_read};
 use crate::frontend::redis::session::{Access, RedisSession};
 use crate::frontend::redis::step::{ChangeStep, Step};
-use crate::frontend::redis::transaction::{Plan, Replay, TableEntry, Transaction, Watched};
-use crate::frontend::redis::{Begun, RedisHandler, check_key, queue_command, scripting};
+use crate::frontend::redis::transaction::{
+    Plan, Replay, TableEntry, Transaction, Watched, keys_to_watch,
+};
+use crate::frontend::redis::{Begun, RedisHandler, queue_command, scripting};
 
 pub(super) const LOG_IN: &str = "NOAUTH Authentication required.";
 const WRONG: &str = "WRONGPASS invalid username-password pair or user is disabled.";
@@ -264,18 +265,15 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             session.reply(out, |reply| reply.error("ERR WATCH inside MULTI is not allowed"));
             return Begun::Yes;
         }
-        if let Err(what) = arguments.from(1).iter().try_for_each(check_key) {
-            session.reply(out, |reply| reply.error(&what.to_string()));
-            return Begun::Yes;
-        }
         if !session.is_idle() || !session.ready.is_empty() || self.awaits_schema(session) {
             return Begun::Later;
         }
-        let (database, version) = (session.client.database, Version::default());
-        let keys =
-            arguments.from(1).iter().map(|it| Watched { database, key: it.to_vec(), version });
-        // A later UNWATCH, DISCARD or write of this connection must not overtake the reads.
-        session.enter_alone(Step::Watch { keys: keys.collect(), at: 0 });
+        match keys_to_watch(&session.watched, session.client.database, arguments.from(1)) {
+            Err(what) => session.reply(out, |reply| reply.error(&what.to_string())),
+            Ok(keys) if keys.is_empty() => session.reply(out, |reply| reply.simple("OK")),
+            // A later UNWATCH, DISCARD or write of this connection must not overtake the reads.
+            Ok(keys) => session.enter_alone(Step::Watch { keys, at: 0 }),
+        }
         Begun::Yes
     }
 

@@ -2,11 +2,17 @@
 
 use annulus_engine::model::limits::KEY_SIZE_MAX;
 
+use crate::frontend::redis::transaction::WATCHED_MAX;
+
 /// A refusal of a whole command, which has changed nothing.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CommandError {
     #[error("ERR invalid key size {0}: expected 1 to {KEY_SIZE_MAX} bytes")]
     KeySize(usize),
+    #[error(
+        "ERR too many watched keys: a connection can watch at most {WATCHED_MAX}; watch fewer keys, or send UNWATCH"
+    )]
+    TooManyWatched,
     #[error(
         "NOPERM '{command}' needs the permission `{permission}` on the namespace `{namespace}`: an administrator can \
          grant it with `annulus user grant USER --{permission} {namespace}`"

@@ -22,7 +22,7 @@ use crate::frontend::redis::change::{Change, REPLY_BYTES_MAX, ReplyContext};
 use crate::frontend::redis::input::{self, Input, InputMemory, Obstacle};
 use crate::frontend::redis::output::{Output, Unsent};
 use crate::frontend::redis::step::{ChangeStep, SessionEffects, Step};
-use crate::frontend::redis::transaction::{Replay, Transaction, Watched};
+use crate::frontend::redis::transaction::{Replay, Transaction, Watched, add_watched};
 
 /// Most commands that are under way.
 const COMMANDS_MAX: usize = 1024;
@@ -415,9 +415,9 @@ impl RedisSession {
         }
     }
 
-    fn take_effects(&mut self, mut after: SessionEffects) {
+    fn take_effects(&mut self, after: SessionEffects) {
         self.awaited = after.made.or(self.awaited);
-        self.watched.append(&mut after.watched);
+        add_watched(&mut self.watched, after.watched);
         self.replay.extend(after.replay);
         self.failure = after.failure.or(self.failure.take());
         if let Some(transaction) = &mut self.transaction {

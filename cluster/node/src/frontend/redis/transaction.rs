@@ -1,6 +1,9 @@
 //! Transactions: the commands between MULTI and EXEC, the watched keys, and how a transaction can be executed.
 //!
-//! Invariant: if the commands of a transaction access one key only, all of these accesses are one change.
+//! Invariant: if the commands of a transaction access one key only, all of these accesses are one change. The
+//! watched keys of a connection are sorted and distinct, and there are at most [`WATCHED_MAX`].
+
+use std::collections::BTreeSet;
 
 use annulus_net::redis::number::parse_integer;
 use annulus_net::redis::request::{Arguments, OwnedArguments};
@@ -9,6 +12,7 @@ use annulus_net::wire::fields::Version;
 
 use crate::frontend::redis::check_key;
 use crate::frontend::redis::database::DATABASES;
+use crate::frontend::redis::error::CommandError;
 use crate::frontend::redis::extended::{self, ExtendedCommand};
 use crate::frontend::redis::key_command::KeyCommand;
 
@@ -17,6 +21,8 @@ const BYTES_MAX: usize = 64 << 20;
 const COMMAND_BYTES: usize = 64;
 pub(super) const TOO_LARGE: &str =
     "ERR the transaction exceeds 64 MiB: split it into smaller transactions";
+/// Most keys that a connection watches: 16 MiB if all have the largest size.
+pub(super) const WATCHED_MAX: usize = 4096;
 
 /// A transaction that is being gathered.
 #[derive(Debug, Default)]
@@ -35,6 +41,45 @@ pub(crate) struct Watched {
     pub(super) database: u8,
     pub(super) key: Vec<u8>,
     pub(super) version: Version,
+}
+
+impl Watched {
+    fn id(&self) -> (u8, &[u8]) {
+        (self.database, &self.key)
+    }
+}
+
+/// The arguments of WATCH that are not in `watched`, each once. A key that is watched again keeps its first version.
+///
+/// # Errors
+/// A key is invalid, or the connection would watch too many keys.
+pub(super) fn keys_to_watch(
+    watched: &[Watched],
+    database: u8,
+    keys: Arguments<'_>,
+) -> Result<Vec<Watched>, CommandError> {
+    let mut new = BTreeSet::new();
+    for key in keys.iter() {
+        check_key(key)?;
+        if watched.binary_search_by_key(&(database, key), Watched::id).is_err() {
+            new.insert(key);
+        }
+        if watched.len() + new.len() > WATCHED_MAX {
+            return Err(CommandError::TooManyWatched);
+        }
+    }
+    let version = Version::default();
+    Ok(new.into_iter().map(|key| Watched { database, key: key.to_vec(), version }).collect())
+}
+
+/// Adds the result of [`keys_to_watch`], whose versions have been read.
+pub(super) fn add_watched(watched: &mut Vec<Watched>, new: Vec<Watched>) {
+    if !new.is_empty() {
+        watched.extend(new);
+        watched.sort_by(|one, other| one.id().cmp(&other.id()));
+    }
+    assert!(watched.len() <= WATCHED_MAX, "WATCH has checked the limit");
+    debug_assert!(watched.is_sorted_by(|one, next| one.id() < next.id()), "keys are distinct");
 }
 
 /// The rest of the reply to EXEC.

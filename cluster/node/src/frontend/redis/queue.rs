@@ -51,6 +51,8 @@ const BATCH_WORK_BYTES: usize = 32 << 20;
 /// Upper bound of the random pause before a retry, in nanoseconds. It doubles up to the maximum.
 const PAUSE_NANOS: u64 = 250_000;
 const PAUSE_DOUBLINGS_MAX: u32 = 5;
+/// An expiry time that has passed on every clock, in milliseconds since 2024-01-01.
+const EXPIRED_MS: u64 = 1;
 
 type QueueId = (Token, NamespaceId);
 
@@ -227,14 +229,12 @@ struct Queue {
     outcome: Option<Outcome>,
     /// Attempts for the first change that had no effect.
     retries: u32,
-    /// The next batch has only one change.
-    is_single: bool,
 }
 
 impl Queue {
     fn new(id: QueueId) -> Queue {
         let changes = VecDeque::new();
-        Queue { id, changes, in_flight: None, outcome: None, retries: 0, is_single: false }
+        Queue { id, changes, in_flight: None, outcome: None, retries: 0 }
     }
 
     /// Continues until an operation is in flight or no change is left. Returns the end of a pause instead, if it needs
@@ -329,7 +329,6 @@ impl Queue {
     /// The changes at the front that can share a batch.
     fn batch(&self, count_max: usize) -> impl Iterator<Item = &Queued> {
         let key = &self.changes[0].change.key;
-        let count_max = if self.is_single { 1 } else { count_max };
         self.changes.iter().take(count_max).take_while(move |it| it.change.key == *key)
     }
 
@@ -378,19 +377,19 @@ impl Queue {
                 break;
             }
         }
-        let (is_changed, expiry_ms) = (entry.is_changed, entry.expiry_ms);
-        let value = if is_changed { entry.into_stored() } else { None };
-        let stays_absent = value.is_none() && condition == Condition::IfAbsent;
-        if is_changed && stays_absent && count > 1 {
-            // One change creates the key and another deletes it. WATCH notices that only if both are written.
-            self.is_single = true;
-            return false;
-        }
-        if !is_changed || stays_absent {
+        if !entry.is_changed {
             self.finish(count.min(valid), None, finished);
             return false;
         }
-        let write = Write { value, expiry_ms, condition };
+        let expiry_ms = entry.expiry_ms;
+        let write = match entry.into_stored() {
+            // The batch has created the key and deleted it again. WATCH notices that only by a new version. A delete
+            // cannot have this condition, so an expired value takes the place of the tombstone.
+            None if condition == Condition::IfAbsent => {
+                Write { value: Some(Vec::new()), expiry_ms: EXPIRED_MS, condition }
+            }
+            value => Write { value, expiry_ms, condition },
+        };
         let operation = write.operation(namespace, token, &self.changes[0].change.key);
         self.outcome = self.begin(requests, count, &operation);
         self.in_flight = Some(InFlight::Write { count, write });
@@ -421,7 +420,7 @@ impl Queue {
     /// Ends the first `count` changes, with their replies or with a failure.
     fn finish(&mut self, count: usize, failure: Option<Failure<'_>>, finished: &mut Vec<Finished>) {
         if count > 0 {
-            (self.retries, self.is_single) = (0, false);
+            self.retries = 0;
         }
         finished.extend(self.changes.drain(..count).map(
             |Queued { change, origin, reply, .. }| {

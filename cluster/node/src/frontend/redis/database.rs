@@ -39,7 +39,8 @@ fn name_of(database: u8) -> String {
 /// The command that creates the namespace of a database, both on its first use and for `annulus import`.
 ///
 /// Unless a mode is configured, the database is linearizable where that does not make writes wait for a disk or for
-/// another data centre that they otherwise do not wait for. The durability of other nodes is unknown here.
+/// another data centre that they otherwise do not wait for. Nodes do not exchange their durability, so this node's
+/// stands for all. That is safe: a `periodic` node of a cluster syncs its votes on linearizable keys.
 pub(crate) fn creation<D: Disk, R: Runtime>(
     cx: &Context<D, R>,
     configured: Option<Mode>,

@@ -11,5 +11,6 @@ mod engine_model;
 mod gossip;
 mod hints;
 mod log_crash;
+mod redis;
 mod repair;
 mod table_faults;

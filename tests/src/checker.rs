@@ -17,12 +17,15 @@
 //! | `ttl.rs`        | a value expires at its expiry time and not earlier                  |
 //! | `register.rs`   | linearizability                                                     |
 //! | `converge.rs`   | all replicas are equal after healing                                |
+//!
+//! `redis.rs` checks the calls of Redis clients, which have a history of their own.
 
 pub mod as_of;
 pub mod converge;
 mod ledger;
 pub mod order;
 pub mod origin;
+pub mod redis;
 pub mod register;
 pub mod resurrection;
 pub mod session;

@@ -15,8 +15,8 @@
 //! change namespaces, `nodes.rs` starts, stops and faults of nodes, `members.rs` membership
 //! changes, `history_log.rs` the clients' histories, `drive.rs` the event loop, `findings.rs` the checks
 //! after a run, `restores.rs` disks restored from a copy, `archives.rs` backups and the archive,
-//! `point_in_time.rs` restores of them, `backups.rs` backups as earlier releases make them. Nodes are
-//! numbered from 0; as origins of writes, from 1.
+//! `point_in_time.rs` restores of them, `backups.rs` backups as earlier releases make them,
+//! `redis.rs` the Redis clients. Nodes are numbered from 0; as origins of writes, from 1.
 
 mod archives;
 mod backups;
@@ -31,6 +31,7 @@ mod nodes;
 mod operator;
 mod options;
 mod point_in_time;
+mod redis;
 mod restores;
 mod services;
 mod users;
@@ -54,6 +55,8 @@ use host::{Common, Host};
 use operator::Operator;
 pub use options::{ClusterOptions, FEW, LWW, REGISTERS, SIBLINGS};
 use options::{centres, schema};
+use redis::RedisClients;
+pub use redis::RedisOptions;
 use restores::DiskCopy;
 use wires::Streams;
 
@@ -104,6 +107,7 @@ pub struct SimCluster {
     routes: BTreeMap<ConnectionKey, Route>,
     clients: Vec<Client>,
     operators: Vec<Operator>,
+    redis: RedisClients,
     /// The operator that changes membership; none if membership is fixed.
     membership_operator: Option<usize>,
     /// The number of schemas already processed for new and removed members.
@@ -166,6 +170,7 @@ impl SimCluster {
             keeps_order: options.keeps_order,
             knows_copies: options.knows_copies,
             knows_log_ends: options.knows_log_ends,
+            redis: RedisOptions::default(),
             schemas: (0..all).map(|it| (it < options.nodes).then(|| first.clone())).collect(),
             generations: Rc::new(services::Generations::new(executor.runtime()).into()),
         };
@@ -263,6 +268,7 @@ impl SimCluster {
             nodes,
             clients,
             operators,
+            redis: RedisClients::default(),
             membership_operator,
             tended: 0,
             joins_requested: options.nodes,
@@ -405,6 +411,7 @@ impl SimCluster {
     pub fn quiet(&mut self) {
         self.clients.iter_mut().for_each(|client| client.is_quiet = true);
         self.operators.iter_mut().for_each(|operator| operator.is_quiet = true);
+        self.redis.set_quiet(true);
     }
 
     /// Lets clients make calls again.
@@ -416,6 +423,7 @@ impl SimCluster {
         for operator in &mut self.operators {
             operator.wake(now);
         }
+        self.redis.set_quiet(false);
     }
 
     /// Former name of [`Self::resume_clients`].

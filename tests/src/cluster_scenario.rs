@@ -540,17 +540,22 @@ impl ClusterScenario {
     /// # Errors
     /// A description of the violations.
     pub fn run(&self) -> Result<ScenarioStats, String> {
-        let mut rng = Rng::new(self.options.seed ^ 0x7E11);
         let mut cluster = SimCluster::new(&self.options);
-        let mut interrupted = 0;
         self.start_all(&mut cluster)?;
+        self.run_on(&mut cluster)
+    }
+
+    /// Runs the chapters on a cluster that has started.
+    pub(crate) fn run_on(&self, cluster: &mut SimCluster) -> Result<ScenarioStats, String> {
+        let mut rng = Rng::new(self.options.seed ^ 0x7E11);
+        let mut interrupted = 0;
         if self.restore_points > 0 {
             cluster.archive();
         }
         for chapter in 0..self.chapters {
             if chapter > 0 {
                 if self.loses_machines {
-                    self.lose_a_machine(&mut rng, &mut cluster)?;
+                    self.lose_a_machine(&mut rng, cluster)?;
                 }
                 cluster.resume_clients();
             }
@@ -587,11 +592,11 @@ impl ClusterScenario {
                 let before = cluster.now();
                 let moves = cluster.map().is_some_and(|map| !map.is_settled());
                 interrupted += u64::from(moves && matches!(event, ScenarioEvent::Kill(_)));
-                event.strike(&mut cluster);
+                event.strike(cluster);
                 begin = begin.after_nanos(cluster.now().nanos_since(before));
             }
             cluster.drive_until(begin.after_nanos(self.nanos), |_| false);
-            self.heal(&mut cluster)?;
+            self.heal(cluster)?;
         }
         let stats = ScenarioStats {
             calls: cluster.histories().map(|(_, history)| history.events.len() as u64).sum(),
@@ -750,7 +755,7 @@ impl ClusterScenario {
         Err(self.report(cluster, &what, &cluster.violations()))
     }
 
-    fn start_all(&self, cluster: &mut SimCluster) -> Result<(), String> {
+    pub(crate) fn start_all(&self, cluster: &mut SimCluster) -> Result<(), String> {
         // A node that was stopping, or did not start at once, is started again.
         for _ in 0..10 {
             cluster.member_numbers().into_iter().for_each(|node| cluster.start(node));
@@ -827,7 +832,12 @@ impl ClusterScenario {
         }
     }
 
-    fn report(&self, cluster: &SimCluster, what: &str, violations: &[Violation]) -> String {
+    pub(crate) fn report(
+        &self,
+        cluster: &SimCluster,
+        what: &str,
+        violations: &[Violation],
+    ) -> String {
         let seed = self.options.seed;
         let mut text = format!("seed {seed}: {what}\n");
         for violation in violations.iter().take(8) {

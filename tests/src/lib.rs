@@ -16,5 +16,8 @@ pub mod log_scenario;
 pub mod model;
 pub mod network;
 pub mod reading;
+pub mod redis_history;
+pub mod redis_scenario;
+pub mod resp;
 pub mod store;
 pub mod workload;

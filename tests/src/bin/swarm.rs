@@ -18,6 +18,7 @@ use annulus_tests::concurrent_scenario;
 use annulus_tests::engine_scenario::{self, CrashScenario};
 use annulus_tests::faults;
 use annulus_tests::log_scenario::{self, LogScenario};
+use annulus_tests::redis_scenario::RedisScenario;
 use annulus_tests::workload::Mix;
 use clap::Parser;
 use clap::builder::PossibleValuesParser;
@@ -51,6 +52,7 @@ const KINDS: &[Kind] = &[
     ("users", |seed| run_cluster(&ClusterScenario::draw_with_users(seed))),
     ("backups", |seed| run_cluster(&ClusterScenario::draw_with_backups(seed))),
     ("archives", |seed| run_cluster(&ClusterScenario::draw_with_archive(seed))),
+    ("redis", run_redis),
 ];
 
 thread_local! {
@@ -125,6 +127,12 @@ fn run_damage(seed: u64) {
 
 fn run_cluster(scenario: &ClusterScenario) {
     if let Err(found) = scenario.run() {
+        panic!("{found}");
+    }
+}
+
+fn run_redis(seed: u64) {
+    if let Err(found) = RedisScenario::draw(seed).run() {
         panic!("{found}");
     }
 }

@@ -7,9 +7,11 @@
 use annulus_engine::model::Instant;
 use annulus_engine::sim::Step;
 use annulus_net::wire::boots::LastSeen;
+use annulus_node::ConnectionKey;
 
 use super::client::ClientAction;
 use super::host::{Change, node_id};
+use super::redis::is_redis;
 use super::wires::{Delivery, NodeSet, Output};
 use super::{Route, SimCluster, operator, users};
 use crate::checker::Violation;
@@ -108,7 +110,12 @@ impl SimCluster {
     fn next_arrival(&self) -> Option<Instant> {
         let clients = self.clients.iter().filter_map(|client| client.next_at());
         let operators = self.operators.iter().filter_map(|operator| operator.next_at());
-        clients.chain(operators).chain(self.network.next_due()).chain(self.streams.next_due()).min()
+        clients
+            .chain(operators)
+            .chain(self.redis.next_at())
+            .chain(self.network.next_due())
+            .chain(self.streams.next_due())
+            .min()
     }
 
     /// Handles a poll of a task of the group.
@@ -159,7 +166,7 @@ impl SimCluster {
         self.end_process(address.node);
     }
 
-    fn hang_up(&mut self, keys: &[annulus_node::ConnectionKey]) {
+    fn hang_up(&mut self, keys: &[ConnectionKey]) {
         let now = self.now();
         for key in keys {
             if let Some(route) = self.routes.remove(key) {
@@ -243,6 +250,10 @@ impl SimCluster {
                         host.push_input(input);
                     }
                 }
+                Delivery::ToClient(_, key, output) if is_redis(key) => {
+                    self.redis.deliver(key, output, now, &mut actions);
+                    self.grant(&mut actions, now);
+                }
                 Delivery::ToClient(client, key, output) if client >= operator::FIRST => {
                     let operator = &mut self.operators[(client - operator::FIRST) as usize];
                     match output {
@@ -275,11 +286,17 @@ impl SimCluster {
                 self.grant(&mut actions, now);
             }
         }
+        self.redis.act(now, &mut actions);
+        self.grant(&mut actions, now);
     }
 
-    fn address_for(&mut self, number: u32, node: u32) -> ShardAddress {
+    fn address_for(&mut self, key: ConnectionKey, number: u32, node: u32) -> ShardAddress {
         let shards = self.shard_count(node);
         match number.checked_sub(operator::FIRST) {
+            _ if is_redis(key) => {
+                let shard = u32::try_from(self.rng.below(shards.into())).expect("a few shards");
+                ShardAddress { node, shard }
+            }
             None => self.clients[number as usize].address_on(node, shards),
             Some(index) => {
                 ShardAddress { node, shard: self.operators[index as usize].shard_of(shards) }
@@ -288,12 +305,12 @@ impl SimCluster {
     }
 
     /// Carries out the requests of a client or operator.
-    fn grant(&mut self, actions: &mut Vec<ClientAction>, now: Instant) {
+    pub(super) fn grant(&mut self, actions: &mut Vec<ClientAction>, now: Instant) {
         for action in actions.drain(..) {
             match action {
                 ClientAction::Connect(key, node) => {
                     let number = u32::try_from(key.0 & 0xffff_ffff).expect("half of a key");
-                    let address = self.address_for(number, node);
+                    let address = self.address_for(key, number, node);
                     let is_up = self.nodes[node as usize].hosts[address.shard as usize].is_up();
                     if is_up {
                         self.routes.insert(key, Route { client: number, address });

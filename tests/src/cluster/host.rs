@@ -33,6 +33,7 @@ use annulus_node::{
     Verdict, Wires as _,
 };
 
+use super::redis::{RedisOptions, is_redis};
 use super::services::{Generations, ServicesOf, SharedServices, SimServices};
 use super::wires::{Input, NodeSet, SimLinks, SimMesh, SimWires};
 use crate::history::origin_of;
@@ -93,6 +94,7 @@ pub(super) struct Common {
     /// compared.
     pub(super) knows_copies: bool,
     pub(super) knows_log_ends: bool,
+    pub(super) redis: RedisOptions,
     /// By node, its schema on a new disk; none for one that has not joined.
     pub(super) schemas: Vec<Option<Rc<Schema>>>,
     /// All schemas that any node ever had.
@@ -257,7 +259,10 @@ impl Host {
         let slot = Slot::default();
         let (disk, runtime) = (self.disk.clone(), self.runtime.clone());
         let identity = Identity { created: self.created, ..identity(self.address, common) };
-        let options = common.options;
+        let mut options = common.options;
+        if let Some(durability) = common.redis.others_durability.filter(|_| self.address.node > 0) {
+            options.log.durability = durability;
+        }
         let (result_slot, shared) = (Rc::clone(&slot), Rc::clone(shared));
         let owner = (node_id(self.address.node), services_disk.clone());
         let first = common.schemas[self.address.node as usize].clone();
@@ -314,6 +319,8 @@ impl Host {
                         let mut server = ShardServer::new(shard, self.runtime.clone(), options);
                         server.set_schema(services.shared_schema());
                         server.set_keeps_order(common.keeps_order);
+                        server.set_redis_mode(common.redis.mode);
+                        server.serve_redis_scripts(Arc::default());
                         self.services = Some((Rc::clone(&services), services.changes()));
                         self.stage = Stage::Up(Box::new(server));
                         self.dirty = true;
@@ -385,7 +392,9 @@ impl Host {
         }
         let is_removed = server.is_removed();
         for input in &self.inputs {
-            if let Input::Bytes(_, bytes) = input {
+            if let Input::Bytes(key, bytes) = input
+                && !is_redis(*key)
+            {
                 server.prefetch(bytes);
             }
         }
@@ -468,8 +477,10 @@ impl Host {
         let map = schema.map().expect("each node is a member");
         let own = node_id(self.address.node);
         let topology = Topology::of_map(own, map, schema.placement_groups());
+        let default_deadline_ms = common.redis.request_timeout_ms;
+        let options = ConnectionOptions { default_deadline_ms, ..ConnectionOptions::default() };
         ShardServerOptions {
-            facts: ServerInfo { welcome, options: ConnectionOptions::default(), gate: None },
+            facts: ServerInfo { welcome, options, gate: None },
             map: ShardMap::new(self.address.shard, shard_count, partition_bits),
             secret: SECRET,
             schema: services.shared_schema(),
@@ -521,7 +532,10 @@ fn take_input(server: &mut SimShardServer, wires: &mut SimWires, input: Input) {
     match input {
         Input::Opened(key) => {
             wires.open(key);
-            server.accepted(key);
+            match is_redis(key) {
+                true => server.accepted_redis(key, None, false),
+                false => server.accepted(key),
+            }
         }
         Input::Closed(key) => {
             wires.forget(key);
@@ -534,7 +548,11 @@ fn take_input(server: &mut SimShardServer, wires: &mut SimWires, input: Input) {
             }
             let unsent = wires.unsent(key);
             let Some(out) = wires.out(key) else { return };
-            match server.received(key, &bytes, out, unsent) {
+            let verdict = match is_redis(key) {
+                true => server.received_redis(key, &bytes, out, unsent),
+                false => server.received(key, &bytes, out, unsent),
+            };
+            match verdict {
                 Verdict::Keep => {}
                 Verdict::Pause => wires.pause(key),
                 Verdict::Close => {

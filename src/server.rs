@@ -17,6 +17,7 @@ mod allocator;
 mod backup;
 mod backup_readers;
 mod backups;
+mod bootstrap;
 mod certificates;
 mod claim;
 mod cpu_time;
@@ -76,9 +77,6 @@ const LOG_TIMEOUT_MIN: Duration = Duration::from_millis(300);
 /// Attempts to bind a port that a killed server may still hold, and the pause between them.
 const PORT_TRIES: u32 = 40;
 const PORT_PAUSE: Duration = Duration::from_millis(50);
-/// How long a founding member waits until the others agree on its location, and the interval of the checks.
-const LOCATION_TIMEOUT: Duration = Duration::from_secs(5);
-const LOCATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval of the check for threads that should have sent a message.
 const THREAD_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -236,8 +234,10 @@ fn serve_until_stopped(config: Config, source: Source) -> Result<(), ServeError>
         };
         threads.push((index, start_thread(start, pinning.core(index, shards), &sender)?));
     }
-    // Besides the shards: the admission to the cluster, and the agreement on this node's location.
-    let others = u32::from(has_peers) + u32::from(wait_for_location(&node, &sender)?);
+    // Besides the shards: the admission to the cluster, and the end of its bootstrap.
+    node.end_bootstrap();
+    let awaits_bootstrap = node.is_bootstrapping() || node.is_new_list_member();
+    let others = u32::from(has_peers) + u32::from(awaits_bootstrap);
     let (mut waiting, mut opening) = (shards + others, shards);
     let mut replayed = (0, 0);
     while waiting > 0 {
@@ -249,6 +249,9 @@ fn serve_until_stopped(config: Config, source: Source) -> Result<(), ServeError>
                 replayed = (replayed.0 + records, replayed.1 + bytes);
                 if opening == 0 && has_peers {
                     admission::start(&node, sender.clone()).map_err(ServeError::new)?;
+                }
+                if opening == 0 && awaits_bootstrap {
+                    bootstrap::start(&node, sender.clone()).map_err(ServeError::new)?;
                 }
             }
             MainEvent::Ended(shard, ended) => {
@@ -351,36 +354,6 @@ fn notify_systemd(state: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(state) {
         tracing::warn!(%error, "cannot notify the service manager");
     }
-}
-
-/// A node that founds a cluster with others is ready when all have agreed on its configured location, so that
-/// no data is placed before; or after [`LOCATION_TIMEOUT`], as the others may not run yet. Returns whether the
-/// start waits for that, which ends with [`MainEvent::Prepared`].
-fn wait_for_location(
-    node: &Arc<Node>,
-    sender: &mpsc::Sender<MainEvent>,
-) -> Result<bool, ServeError> {
-    node.end_bootstrap();
-    if !node.is_bootstrapping() {
-        return Ok(false);
-    }
-    let (node, sender) = (Arc::clone(node), sender.clone());
-    let wait = move || {
-        let checks = LOCATION_TIMEOUT.as_millis() / LOCATION_POLL_INTERVAL.as_millis();
-        let is_placed = (0..checks).any(|_| {
-            pause(LOCATION_POLL_INTERVAL);
-            node.is_placed()
-        });
-        if !is_placed {
-            tracing::warn!(
-                "dc, rack and weight are not applied yet: all initial nodes must be up and run this version; \
-                 `annulus status` shows the values in effect"
-            );
-        }
-        let _ = sender.send(MainEvent::Prepared);
-    };
-    let thread = std::thread::Builder::new().name("annulus-place".into()).spawn(wait);
-    thread.map(|_| true).map_err(ServeError::new)
 }
 
 /// Refuses an address that another process listens on. The shards' listeners share their port, so the kernel

@@ -320,8 +320,8 @@ impl Cluster {
     }
 }
 
-/// Enables the newest formats in a new cluster. Founders begin with the oldest, because they may run different
-/// releases; these all run this program.
+/// Makes sure that a new cluster has the newest formats before it is reported as ready. The nodes enable them by
+/// themselves, but wait for that only for a limited time.
 fn finalize(base_port: u16, stop: &AtomicBool) {
     let attempt = || {
         let options = ClientOptions::new([format!("127.0.0.1:{base_port}")]);

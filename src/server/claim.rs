@@ -288,6 +288,9 @@ fn begin(node: &Node, disk_free: u64) -> Result<Begun, NodeError> {
     let key = config.cluster_key(members.digest(), false)?;
     let nodes = initial_members(node, &members);
     let map = ClusterMap::found(key.cluster(), members.digest(), config.partition_bits, nodes);
+    if map.members.len() > 1 {
+        node.note_list_member();
+    }
     let own = OriginId(members.own().0);
     Ok(Begun { schema: schema.founded(map), own, shard_count: None })
 }

@@ -6,6 +6,7 @@
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, RwLock, mpsc as std_mpsc};
+use std::time::Duration;
 
 use annulus_cluster::{KnownRings, NodeId};
 use annulus_engine::driver::{RingWaker, host_clocks};
@@ -40,6 +41,10 @@ mod gauges;
 
 use contacts::Contacts;
 use gauges::{FULL, Gauges};
+
+/// How long a node that was bootstrapped from a list counts as new. After that its cluster may be in use, so only
+/// an operator changes its format version and its placement.
+const NEW_MEMBER_AGE_MAX: Duration = Duration::from_secs(600);
 
 /// The identity of a node, from its data directory.
 #[derive(Clone)]
@@ -138,6 +143,15 @@ struct End {
     outdated: OnceLock<String>,
 }
 
+/// This process's part in the creation of its cluster.
+#[derive(Default)]
+struct BootstrapState {
+    /// Whether the node founds a cluster with others that have not agreed on its configured location yet.
+    awaits_location: AtomicBool,
+    /// Whether this process has created the data directory from a list of several members.
+    is_list_member: AtomicBool,
+}
+
 pub(crate) struct Node {
     config: Arc<Config>,
     pub(super) settings: Settings,
@@ -150,8 +164,7 @@ pub(crate) struct Node {
     /// One per shard, set when their number is known.
     health: OnceLock<Vec<ShardHealth>>,
     state: AtomicU8,
-    /// Whether the node founds a cluster with others that have not agreed on its configured location yet.
-    is_bootstrapping: AtomicBool,
+    bootstrap: BootstrapState,
     end: End,
     /// Counts changes of state, namespaces and inboxes.
     changes: AtomicU64,
@@ -189,7 +202,7 @@ impl Node {
             admission: Admission::default(),
             health: OnceLock::new(),
             state: AtomicU8::new(State::Starting as u8),
-            is_bootstrapping: AtomicBool::new(false),
+            bootstrap: BootstrapState::default(),
             end: End::default(),
             changes: AtomicU64::new(1),
             schema: RwLock::new(Arc::new(schema)),
@@ -248,19 +261,30 @@ impl Node {
 
     /// Records that the node founds a cluster with others in this start.
     pub(super) fn note_bootstrap(&self) {
-        self.is_bootstrapping.store(true, Ordering::Release);
+        self.bootstrap.awaits_location.store(true, Ordering::Release);
+    }
+
+    /// Records that this process has created the data directory from a list of several members.
+    pub(super) fn note_list_member(&self) {
+        self.bootstrap.is_list_member.store(true, Ordering::Release);
+    }
+
+    /// Whether that was so recently that the cluster may count as new.
+    pub(super) fn is_new_list_member(&self) -> bool {
+        self.bootstrap.is_list_member.load(Ordering::Acquire)
+            && self.started.elapsed() < NEW_MEMBER_AGE_MAX
     }
 
     /// Ends the founding if the topology has the configured location: from then on it determines the node's
     /// weight.
     pub(super) fn end_bootstrap(&self) {
         if self.is_bootstrapping() && self.identity().is_some() && self.is_placed() {
-            self.is_bootstrapping.store(false, Ordering::Release);
+            self.bootstrap.awaits_location.store(false, Ordering::Release);
         }
     }
 
     pub(super) fn is_bootstrapping(&self) -> bool {
-        self.is_bootstrapping.load(Ordering::Acquire)
+        self.bootstrap.awaits_location.load(Ordering::Acquire)
     }
 
     /// The location of the node, as configured at this start. Its weight counts until the topology has it

@@ -137,6 +137,10 @@ impl NodeServices for Services {
         self.node.wanted_place()
     }
 
+    fn bootstrap_level(&self) -> Option<u16> {
+        self.node.is_new_list_member().then(|| self.node.config().levels().highest)
+    }
+
     fn known_rings(&self) -> KnownRings {
         self.node.known_rings()
     }

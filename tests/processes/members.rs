@@ -58,7 +58,10 @@ fn found(dir: &std::path::Path, count: u16) -> Vec<Server> {
         let starting: Vec<_> = (0..count).map(|index| scope.spawn(move || start(index))).collect();
         starting.into_iter().map(|it| it.join().unwrap()).collect()
     });
-    eventually("they know one another", SETTLED, || first[0].is_settled(usize::from(count)));
+    eventually("they know one another", SETTLED, || {
+        let is_finalized = count == 1 || first[0].status()["level"] == LEVELS.highest;
+        is_finalized && first[0].is_settled(usize::from(count))
+    });
     first
 }
 
@@ -338,7 +341,7 @@ fn rolling_upgrade_works_and_then_refuses_the_old_version() {
         done
     });
     let level = |reply: Value| reply["level"].as_u64().unwrap();
-    assert_eq!(level(nodes[0].status()), 1);
+    assert_eq!(level(nodes[0].status()), u64::from(LEVELS.highest));
     let next = u64::from(LEVELS.highest) + 1;
     assert_eq!(level(nodes[0].cli(&["finalize", "--json"]).expect_code(0).json()), next);
     assert!(nodes.iter().all(|node| level(node.status()) == next));

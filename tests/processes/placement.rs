@@ -8,6 +8,7 @@ use std::thread;
 use std::time::Duration;
 
 use annulus_net::client::BlockingNamespace;
+use annulus_node::metadata::upgrade::LEVELS;
 use serde_json::Value;
 
 use crate::support::nodes::free_ports;
@@ -17,22 +18,24 @@ use crate::support::server::{Server, Setup, StopOnDrop, eventually, scratch};
 const SETTLED: Duration = Duration::from_secs(240);
 const KEYS: usize = 200;
 
-/// Bootstraps five nodes from a list, which starts with placement version 1.
-fn bootstrap(dir: &Path) -> Vec<Server> {
+/// Five nodes with the same list of members.
+fn listed(dir: &Path) -> [Setup; 5] {
     let base = free_ports(5, 2);
     let address = |index: u16, more: u16| format!("127.0.0.1:{}", base + 2 * index + more);
     let all = (0..5).map(|index| address(index, 0)).collect::<Vec<_>>().join(",");
-    let start = |index: u16| {
+    [0, 1, 2, 3, 4].map(|index: u16| {
         Setup::new(dir.join(format!("node-{}", index + 1)))
             .with("shards", "4")
             .with("partition-bits", "9")
             .with("peer-listen", &address(index, 0))
             .with("listen", &address(index, 1))
             .with("join", &all)
-            .start()
-    };
+    })
+}
+
+fn start_all(setups: &[Setup]) -> Vec<Server> {
     thread::scope(|scope| {
-        let starting: Vec<_> = (0..5).map(|index| scope.spawn(move || start(index))).collect();
+        let starting: Vec<_> = setups.iter().map(|it| scope.spawn(|| it.start())).collect();
         starting.into_iter().map(|it| it.join().unwrap()).collect()
     })
 }
@@ -67,7 +70,10 @@ fn write(store: &BlockingNamespace, is_over: &AtomicBool, written: &AtomicUsize)
 #[test]
 fn placement_changes_on_request_under_writes_and_survives_kills() {
     let dir = scratch();
-    let mut nodes = bootstrap(dir.path());
+    let mut setups = listed(dir.path());
+    // The planner is new, so only the reply of this node prevents the automatic change.
+    setups[3] = setups[3].restarted();
+    let mut nodes = start_all(&setups);
     eventually("the five know one another", SETTLED, || nodes.iter().all(|it| it.is_settled(5)));
     let before = ring(&nodes[0]);
     assert!(before["placement_version"] == 1 && fullest_shard(&before) > 1.15, "{before}");
@@ -128,6 +134,36 @@ fn placement_changes_on_request_under_writes_and_survives_kills() {
         assert!(read(format!("key-{key}")).parse::<usize>().unwrap() >= number, "key-{key}");
     }
     (0..KEYS).for_each(|key| assert_eq!(read(format!("old-{key}")), "v"));
+}
+
+#[test]
+fn new_cluster_from_a_list_is_balanced_without_a_command() {
+    let dir = scratch();
+    let mut setups = listed(dir.path());
+    setups[4] = setups[4].clone().with("dc", "other");
+    // A node that starts before the others serves, and its data moves.
+    let first = setups[0].start();
+    let keys = || (0..20).map(|key| format!("key-{key}"));
+    let is_written = |key: &String| first.cli(&["put", key, "v", "--w", "one"]).code == 0;
+    let mut written = Vec::new();
+    eventually("a key is written", SETTLED, || {
+        written = keys().filter(is_written).collect();
+        !written.is_empty()
+    });
+    let others = start_all(&setups[1..]);
+    eventually("all partitions have moved", SETTLED, || {
+        let mut nodes = others.iter().chain([&first]);
+        nodes.all(|it| ring(it)["placement_version"] == 2 && it.is_settled(5))
+    });
+    let status = first.status();
+    assert_eq!(status["level"], LEVELS.highest);
+    let rows = status["nodes"].as_array().unwrap();
+    assert_eq!(rows.iter().filter(|row| row["dc"] == "other").count(), 1, "{status}");
+    assert_eq!(first.cli(&["rebalance", "--json"]).expect_code(0).json()["changed"], false);
+    for key in &written {
+        eventually("it is read", SETTLED, || others[0].cli(&["get", key]).stdout == b"v");
+    }
+    let _ = others[0].cli(&["cert", "ca"]).expect_code(0);
 }
 
 #[test]

@@ -475,7 +475,7 @@ fn flush_needs_govern_on_all_databases_and_keeps_permissions() {
 #[test]
 fn flushdb_is_safe_before_and_after_finalization() {
     let dir = scratch();
-    let (nodes, redis, _) = three(&dir);
+    let (nodes, redis, _) = three_with(&dir, Setup::restarted);
     let connect = |index: usize| Client::new(redis[index].parse().unwrap());
     let create = ["ns", "create", "redis-0", "--mode", "linearizable"];
     eventually("it is created", Duration::from_secs(60), || nodes[0].cli(&create).code <= 1);
@@ -513,19 +513,27 @@ fn flushdb_is_safe_before_and_after_finalization() {
 
 /// Three nodes, their addresses for clients of Redis, and those for clients that know clusters.
 fn three(dir: &tempfile::TempDir) -> ([Server; 3], [String; 3], [String; 3]) {
+    three_with(dir, Setup::clone)
+}
+
+/// `prepare` is applied to the first node before any node starts.
+fn three_with(
+    dir: &tempfile::TempDir,
+    prepare: fn(&Setup) -> Setup,
+) -> ([Server; 3], [String; 3], [String; 3]) {
     let base = free_ports(3, 4);
     let address = |index: u16, port: u16| format!("127.0.0.1:{}", base + 4 * index + port);
     let [peers, redis, listen, cluster] =
         [0, 1, 2, 3].map(|port| [0, 1, 2].map(|index| address(index, port)));
-    let start = |index: usize| {
+    let mut setups = [0, 1, 2].map(|index: usize| {
         let setup = Setup::new(dir.path().join(format!("node-{index}"))).with("shards", "1");
         let setup = setup.with("peer-listen", &peers[index]).with("join", &peers.join(","));
         let setup = setup.with("listen", &listen[index]).with("redis-listen", &redis[index]);
-        setup.with("redis-cluster-listen", &cluster[index]).start()
-    };
-    let start = &start;
+        setup.with("redis-cluster-listen", &cluster[index])
+    });
+    setups[0] = prepare(&setups[0]);
     let nodes = std::thread::scope(|scope| {
-        [0, 1, 2].map(|index| scope.spawn(move || start(index))).map(|it| it.join().unwrap())
+        setups.map(|setup| scope.spawn(move || setup.start())).map(|it| it.join().unwrap())
     });
     (nodes, redis, cluster)
 }

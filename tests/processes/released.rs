@@ -340,6 +340,27 @@ fn upgrade_from(old: &Path) {
     }
 }
 
+#[test]
+fn list_with_a_node_of_the_previous_release_keeps_its_formats_and_placement() {
+    let Some(old) = release(2) else { return };
+    let (dir, base) = (scratch(), free_ports(3, 1));
+    let peers = [0, 1, 2].map(|node| format!("127.0.0.1:{}", base + node));
+    let start = |node: usize, program| {
+        let setup = Setup::new(dir.path().join(format!("node-{node}"))).with("shards", "1");
+        let setup = setup.with("partition-bits", "6").with("join", &peers.join(","));
+        setup.with("peer-listen", &peers[node]).running(program)
+    };
+    let others = [start(1, None).start(), start(2, Some(&*old)).start()];
+    // The rack appears in the topology when the planner has acted on the replies of all nodes.
+    let planner = start(0, None).with("rack", "other").start();
+    eventually("the rack is applied", SETTLED, || {
+        others[1].status()["nodes"][0]["rack"] == "other" && planner.is_settled(3)
+    });
+    assert_eq!(planner.status()["level"], 1);
+    assert_eq!(planner.cli(&["ring", "--json"]).expect_code(0).json()["placement_version"], 1);
+    let _ = others[1].cli(&["put", "k", "v", "--w", "all"]).expect_code(0);
+}
+
 /// Each release plans moves from the reports of the other.
 #[test]
 fn partitions_move_between_this_release_and_the_previous_one() {
@@ -351,7 +372,7 @@ fn partitions_move_between_this_release_and_the_previous_one() {
             let setup = Setup::new(dir.path().join(name)).with("shards", "2").running(program);
             (setup.with("partition-bits", "6").with("peer-listen", &peer), peer)
         };
-        // A cluster that is bootstrapped from a list starts at the lowest format version.
+        // A cluster that is bootstrapped from a list of one node stays at the lowest format version.
         let (first, peer) = node("first", planner);
         let first = first.with("join", &peer).start();
         let store = namespace(&[&first], "default");

@@ -287,6 +287,14 @@ impl Setup {
         self.try_start().unwrap_or_else(|ran| panic!("the server did not start: {ran:?}"))
     }
 
+    /// Creates the data directory in a process of its own. A cluster that is bootstrapped from a list with this
+    /// node then counts as an existing one, and keeps the lowest format version and placement version 1.
+    #[must_use]
+    #[track_caller]
+    pub(crate) fn restarted(&self) -> Setup {
+        self.start().kill_nine()
+    }
+
     /// Starts a server that must refuse to start, and returns its output.
     ///
     /// # Panics

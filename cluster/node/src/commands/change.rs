@@ -73,6 +73,41 @@ pub(crate) enum MetadataChange {
     Import(UserSet),
     /// Move partitions to the newest placement version, given the shard counts that are known.
     Rebalance(BTreeMap<NodeId, u32>),
+    /// Complete a new cluster that was bootstrapped from a list.
+    Bootstrap(Bootstrap),
+}
+
+/// What all members of a new cluster have reported.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Bootstrap {
+    pub(crate) locations: MemberLocations,
+    /// The highest level that all of them support.
+    pub(crate) level: u16,
+    pub(crate) shard_counts: BTreeMap<NodeId, u32>,
+}
+
+impl Bootstrap {
+    /// Applies the locations, raises the level and selects the newest placement version. It is one change, so that
+    /// partitions move only once.
+    fn apply(&self, schema: &Schema) -> Result<NsOutcome, Refusal> {
+        let has_reported = |it: &MapMember| self.locations.places.contains_key(&it.info.id.0);
+        // A node that has joined since the reports may run an earlier release.
+        let is_due =
+            |map: &ClusterMap| map.placement_version() == 1 && map.members.iter().all(has_reported);
+        if !schema.map().is_some_and(is_due) {
+            return Ok(NsOutcome { changed: None, reply: json!({}) });
+        }
+        let placed = SchemaChange::Place(self.locations.clone()).apply_to_map(schema)?;
+        let mut changed = placed.changed.unwrap_or_else(|| schema.clone());
+        changed.raise(self.level);
+        rebalance(&self.shard_counts, &changed)
+    }
+}
+
+impl From<SchemaChange> for MetadataChange {
+    fn from(change: SchemaChange) -> MetadataChange {
+        MetadataChange::Base(change)
+    }
 }
 
 impl MetadataChange {
@@ -105,6 +140,7 @@ impl MetadataChange {
                 user_set::import(set, &mut changed).map(|reply| with_reply(reply, changed))
             }
             MetadataChange::Rebalance(shard_counts) => rebalance(shard_counts, schema),
+            MetadataChange::Bootstrap(bootstrap) => bootstrap.apply(schema),
         };
         Ok(outcome?)
     }

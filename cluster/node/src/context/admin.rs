@@ -90,6 +90,12 @@ pub trait NodeServices {
         ConfiguredLocation::default()
     }
 
+    /// The highest level that this node supports, if this process has recently created its data directory from a
+    /// list of members. If all members report one, the cluster is new.
+    fn bootstrap_level(&self) -> Option<u16> {
+        None
+    }
+
     /// Rings that another thread has computed for the newest schema. Missing ones are computed in the shard's
     /// loop.
     fn known_rings(&self) -> KnownRings {

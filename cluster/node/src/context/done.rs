@@ -1,5 +1,7 @@
 //! The results of the tasks of a shard. `event_loop/done.rs` handles them.
 
+use std::collections::BTreeMap;
+
 use std::cell::RefCell;
 use std::future::Future;
 use std::pin::Pin;
@@ -23,7 +25,7 @@ use crate::context::reply::{ReadKey, WriteError};
 use crate::context::sizes::Counted;
 use crate::context::view::ReplicaStatus;
 use crate::context::writes::WriteSample;
-use crate::metadata::member_commands::MemberLocations;
+use crate::metadata::member_commands::LocationReport;
 use crate::metadata::namespaces::Mode;
 
 /// The result of a task.
@@ -62,8 +64,8 @@ pub(crate) enum Done {
         deadline: Instant,
         level: Result<u16, AdminError>,
     },
-    /// The locations of all members; `None` if some did not reply.
-    Places(Option<MemberLocations>),
+    /// The locations of all members, by ID; `None` if some did not reply.
+    Places(Option<BTreeMap<u32, LocationReport>>),
     /// The register of namespaces has completed a change.
     Changed(Changed),
     /// A node has replied to a schema that truncates namespaces, or has failed to.

@@ -26,7 +26,8 @@ pub const DRAIN: &str = "members.drain";
 pub const STOP: &str = "members.stop";
 /// Passes a planned stop on to another member: [`Planned`].
 pub const PLANNED: &str = "members.planned";
-/// Asks a member for its configured location; no arguments. The reply is a [`ConfiguredLocation`].
+/// Asks a member for its configured location; no arguments. The reply is a [`ConfiguredLocation`], with one
+/// more field while the member is bootstrapping its cluster.
 pub const GET_LOCATION: &str = "members.where";
 
 #[doc(hidden)]
@@ -163,6 +164,16 @@ impl ConfiguredLocation {
         let MemberLocation { node: _, dc, rack, weight } = self.or_as_in(info);
         (dc, rack, weight) == (info.dc.clone(), info.rack.clone(), info.weight)
     }
+}
+
+/// The reply to [`GET_LOCATION`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LocationReport {
+    #[serde(flatten)]
+    pub(crate) location: ConfiguredLocation,
+    /// See `NodeServices::bootstrap_level`. Earlier releases neither send nor read it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) bootstrap_level: Option<u16>,
 }
 
 /// The locations of all members.

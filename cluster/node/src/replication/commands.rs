@@ -47,6 +47,7 @@ use crate::replication::coordinator::forward::{Forwards, PendingReply};
 use crate::replication::membership::Gossip;
 use crate::replication::rebalance::absent::Absent;
 use crate::replication::rebalance::moves::{Moves, shard_counts};
+use crate::replication::rebalance::places::location_report;
 use crate::replication::truncation::quorum::check_reachable;
 
 /// Timeout for a node's status row, in nanoseconds.
@@ -185,7 +186,7 @@ impl Commands<'_> {
                 clients.answer(cx, origin, &Answer::Raw(Status::OK, b"{}".into()));
             }
             Ok(AdminCommand::Peer(PeerCommand::Location)) => {
-                let location = to_json(&cx.services.wanted_place());
+                let location = to_json(&location_report(cx));
                 reply(cx, origin, location);
             }
             Ok(AdminCommand::Peer(PeerCommand::PlannedStop(planned))) => {

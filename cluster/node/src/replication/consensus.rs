@@ -213,11 +213,11 @@ impl Registers {
     pub(crate) fn submit<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
-        change: SchemaChange,
+        change: impl Into<MetadataChange>,
     ) {
         let (sender, _) = oneshot::channel();
         let deadline = cx.now.after_nanos(STEP_DEADLINE_NANOS);
-        self.change(cx, Origin::Task(sender), deadline, MetadataChange::Base(change));
+        self.change(cx, Origin::Task(sender), deadline, change.into());
     }
 
     /// Begins a change of the metadata.

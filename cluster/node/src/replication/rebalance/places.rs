@@ -6,8 +6,13 @@
 //!                       -> members.place, one change of the register for all -> partitions move
 //! ```
 //!
-//! Invariant: such a change is made only when all nodes can be reached and reply, since nodes of the first
-//! release could not read the topology while partitions move for it.
+//! The same replies complete a cluster that was bootstrapped from a list. Its first topology has the lowest level
+//! and placement version 1, because a node cannot know which release the others run. If every node reports that
+//! it has just been created, the change also raises the level and selects the newest placement version.
+//!
+//! Invariants: such a change is made only when all nodes can be reached and reply, since nodes of the first
+//! release could not read the topology while partitions move for it. A cluster with a node that has restarted,
+//! has joined or runs an earlier release keeps its level and its placement version.
 
 use std::collections::BTreeMap;
 
@@ -17,14 +22,16 @@ use annulus_engine::disk::Disk;
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::status::Status;
 
-use crate::commands::change::SchemaChange;
+use crate::commands::change::{Bootstrap, MetadataChange, SchemaChange};
 use crate::context::Context;
 use crate::context::done::Done;
-use crate::metadata::member_commands::{ConfiguredLocation, GET_LOCATION, MemberLocations};
+use crate::metadata::member_commands::{
+    ConfiguredLocation, GET_LOCATION, LocationReport, MemberLocations,
+};
 use crate::replication::consensus::Registers;
 use crate::replication::coordinator::forward::Forwards;
 use crate::replication::membership::Gossip;
-use crate::replication::rebalance::moves::{Moves, PLANNER_SHARD};
+use crate::replication::rebalance::moves::{Moves, PLANNER_SHARD, shard_counts};
 
 /// Delay before the nodes are asked after one has connected, and before they are asked again while the
 /// topology differs, in nanoseconds.
@@ -32,6 +39,23 @@ const SOON_NANOS: u64 = 100_000_000;
 const AGAIN_NANOS: u64 = 500_000_000;
 /// Timeout for the replies, in nanoseconds.
 const REPLY_TIMEOUT_NANOS: u64 = 1_000_000_000;
+
+/// This node's reply to [`GET_LOCATION`].
+pub(in crate::replication) fn location_report<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+) -> LocationReport {
+    let services = &cx.services;
+    LocationReport {
+        location: services.wanted_place(),
+        bootstrap_level: services.bootstrap_level(),
+    }
+}
+
+/// Whether the cluster is new as far as this node knows, and still has its first placement version.
+fn may_be_new<D: Disk, R: Runtime>(cx: &Context<D, R>) -> bool {
+    cx.schema.map().is_some_and(|map| map.placement_version() == 1)
+        && cx.services.bootstrap_level().is_some()
+}
 
 impl Moves {
     /// A node has connected, and its location may have changed.
@@ -75,20 +99,18 @@ impl Moves {
         let send =
             |node: NodeId| (node, forwards.send_to_member(cx, node, deadline, GET_LOCATION, "{}"));
         let requests: Vec<_> = others.into_iter().map(send).collect();
-        let mut places = BTreeMap::from([(own.0, cx.services.wanted_place())]);
+        let mut places = BTreeMap::from([(own.0, location_report(cx))]);
         cx.spawn(async move {
             for (node, pending) in requests {
                 let Some(pending) = pending else { return Done::Places(None) };
                 let place = match pending.await {
-                    Ok((Status::OK, json)) => {
-                        serde_json::from_slice::<ConfiguredLocation>(&json).ok()
-                    }
+                    Ok((Status::OK, json)) => serde_json::from_slice::<LocationReport>(&json).ok(),
                     _ => None,
                 };
                 let Some(place) = place else { return Done::Places(None) };
                 places.insert(node.0, place);
             }
-            Done::Places(Some(MemberLocations { places }))
+            Done::Places(Some(places))
         });
     }
 
@@ -97,10 +119,27 @@ impl Moves {
         &mut self,
         cx: &mut Context<D, R>,
         registers: &mut Registers,
-        known: Option<MemberLocations>,
+        known: Option<BTreeMap<u32, LocationReport>>,
     ) {
-        // A node has not replied; all are asked again when one connects.
-        let Some((MemberLocations { places }, map)) = known.zip(cx.schema.map()) else { return };
+        let (again, may_be_new) = (cx.now.after_nanos(AGAIN_NANOS), may_be_new(cx));
+        let Some((reports, map)) = known.zip(cx.schema.map()) else {
+            // A node has not replied. Other clusters ask again when a node connects.
+            self.next_places = self.next_places.or(may_be_new.then_some(again));
+            return;
+        };
+        // `None` is the least, so one node that is not new decides.
+        let level = reports.values().map(|report| report.bootstrap_level).min().flatten();
+        let places: BTreeMap<_, _> =
+            reports.into_iter().map(|(node, report)| (node, report.location)).collect();
+        if let Some(level) = level.filter(|_| may_be_new) {
+            tracing::info!(level, "all nodes are new: enabling the newest formats and placement");
+            let (locations, shard_counts) =
+                (MemberLocations { places }, shard_counts(cx).collect());
+            let bootstrap = Bootstrap { locations, level, shard_counts };
+            registers.submit(cx, MetadataChange::Bootstrap(bootstrap));
+            self.next_places = Some(again);
+            return;
+        }
         let is_as_in_map = |(node, place): (&u32, &ConfiguredLocation)| {
             let known = map.member(NodeId(*node)).filter(|it| it.state <= MemberState::Up);
             known.is_none_or(|member| place.is_as_in(&member.info))
@@ -112,7 +151,6 @@ impl Moves {
             "node locations differ from the topology: updating it and moving partitions"
         );
         registers.submit(cx, SchemaChange::Place(MemberLocations { places }));
-        let again = cx.now.after_nanos(AGAIN_NANOS);
         self.next_places = Some(again);
     }
 }

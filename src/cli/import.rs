@@ -16,6 +16,7 @@
 //! ones are retried, with pauses, for at most [`RETRY_TIMEOUT`] per line. Only one line per key is in flight at a
 //! time, so the last one wins.
 
+mod columns;
 mod error;
 mod form;
 mod input;

@@ -11,6 +11,7 @@ use csv_core::{ReadRecordResult, Reader, ReaderBuilder};
 
 use crate::cli::arguments::Header;
 use crate::cli::import::FormatOptions;
+use crate::cli::import::columns::Column;
 use crate::cli::import::error::{FileError, TableDefect};
 use crate::cli::import::input::MARK;
 use crate::cli::import::titles::{self, SampleRow, field};
@@ -200,37 +201,6 @@ impl Rows {
             };
         }
         wrong
-    }
-}
-
-/// Meaning of a column.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Column {
-    Key,
-    KeyBase64,
-    Hashed,
-    Value,
-    ValueBase64,
-    Ttl,
-    ExpiresAt,
-    Version,
-    Deleted,
-}
-
-impl Column {
-    fn named(word: &str) -> Option<Column> {
-        Some(match word {
-            "key" => Column::Key,
-            "key_base64" => Column::KeyBase64,
-            "hashed" => Column::Hashed,
-            "value" => Column::Value,
-            "value_base64" => Column::ValueBase64,
-            "ttl" => Column::Ttl,
-            "expires_at" => Column::ExpiresAt,
-            "version" => Column::Version,
-            "deleted" => Column::Deleted,
-            _ => return None,
-        })
     }
 }
 

@@ -5,12 +5,12 @@
 
 use std::future::Future;
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
+use annulus_backup::read_blocking;
 use annulus_engine::buffer::AlignedBuf;
 use annulus_engine::disk::{Disk, File, OpenMode, Space, WriteMode};
 use annulus_engine::error::{Error, Result};
@@ -112,25 +112,7 @@ impl File for OpenFile {
         len: usize,
     ) -> impl Future<Output = Result<AlignedBuf>> + 'static {
         let OpenFile { file, path } = self.clone();
-        async move {
-            let failed =
-                |error| Error::io(format!("read at offset {offset} of"), path.clone(), error);
-            // Never allocates more than the file's size, whatever length was requested.
-            let there = file.metadata().map_err(failed)?.len().saturating_sub(offset);
-            let len = usize::try_from(there).unwrap_or(usize::MAX).min(len);
-            let mut buf = AlignedBuf::zeroed(len);
-            let mut done = 0;
-            while done < len {
-                match file.read_at(&mut buf[done..], offset + done as u64) {
-                    Ok(0) => break,
-                    Ok(count) => done += count,
-                    Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                    Err(error) => return Err(failed(error)),
-                }
-            }
-            buf.truncate(done);
-            Ok(buf)
-        }
+        async move { read_blocking(&file, &path, offset, len) }
     }
 
     fn write_at(

@@ -97,6 +97,9 @@ use annulus_net::client::{Access, Client, ClientOptions, Error};
 use annulus_node::commands::AdminCommand;
 use serde::de::DeserializeOwned;
 
+#[doc(hidden)]
+pub use crate::local::read_blocking;
+
 /// Why something failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[doc(hidden)]

@@ -32,6 +32,30 @@ pub(super) fn call<T>(what: &str, path: &Path, done: io::Result<T>) -> Result<T>
     done.map_err(|error| Error::io(what, path, error))
 }
 
+/// Reads up to `len` bytes with blocking system calls. The result is shorter only at the end of the file.
+pub fn read_blocking(
+    file: &std::fs::File,
+    path: &Path,
+    offset: u64,
+    len: usize,
+) -> Result<AlignedBuf> {
+    let failed = |error| Error::io(format!("read at offset {offset} of"), path, error);
+    // Never allocates more than the file's size, whatever length was requested.
+    let available = file.metadata().map_err(failed)?.len().saturating_sub(offset);
+    let len = usize::try_from(available).unwrap_or(usize::MAX).min(len);
+    let (mut buf, mut done) = (AlignedBuf::zeroed(len), 0);
+    while done < len {
+        match file.read_at(&mut buf[done..], offset + done as u64) {
+            Ok(0) => break,
+            Ok(count) => done += count,
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(failed(error)),
+        }
+    }
+    buf.truncate(done);
+    Ok(buf)
+}
+
 impl Disk for LocalDisk {
     type File = LocalFile;
     type Lock = ();
@@ -101,12 +125,7 @@ impl File for LocalFile {
         len: usize,
     ) -> impl Future<Output = Result<AlignedBuf>> + 'static {
         let file = self.clone();
-        async move {
-            let available = usize::try_from(file.size()?.saturating_sub(offset));
-            let mut buf = AlignedBuf::zeroed(available.unwrap_or(usize::MAX).min(len));
-            call("read", &file.path, file.file.read_exact_at(&mut buf, offset))?;
-            Ok(buf)
-        }
+        async move { read_blocking(&file.file, &file.path, offset, len) }
     }
 
     fn write_at(

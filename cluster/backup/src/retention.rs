@@ -8,7 +8,8 @@
 //! a sweep runs, so that the average cost of a backup does not depend on their number.
 //!
 //! Invariant: an object is deleted only if this cluster has listed it there, its path is one that Annulus generates, and
-//! no remaining document of any cluster names it. The caller holds the target's lock.
+//! no remaining document of any cluster names it. A damaged document may name any object, so no object is deleted
+//! until the operator has restored or deleted that document. The caller holds the target's lock.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -28,6 +29,8 @@ use super::{BackupError, Result};
 const PENDING: &str = "ANNULUS-PENDING";
 /// Concurrent requests to the target. An archive may have a hundred thousand documents.
 const REQUESTS_MAX: usize = 16;
+/// Number of damaged documents that a warning names.
+const DAMAGED_SHOWN_MAX: usize = 5;
 /// A sweep is due when the backups since the last one, times this, reach the number of kept backups.
 const BACKUPS_PER_SWEEP: usize = 16;
 /// A pause between two backups is taken for a wrong clock or an outage if it is longer than this,
@@ -51,6 +54,8 @@ pub(super) struct Removal {
     pub(super) backups: usize,
     /// Why some files stay that should have been deleted.
     pub(super) warning: Option<String>,
+    /// Paths of the damaged documents that prevent deletions.
+    damaged: BTreeSet<String>,
 }
 
 /// Records objects before a backup writes them.
@@ -75,13 +80,18 @@ pub(super) async fn apply(
     let expired = expired(&begun_us, keep.map_or(u64::MAX, micros));
     let (mut old_backups, mut oldest_moment) = (Vec::new(), newest.moment);
     let mut pending = Pending::load(target, cluster).await?;
+    let mut removal = Removal::default();
     for (backup, is_expired) in own.iter().zip(expired) {
         if is_expired {
-            pending.add(&manifest::load(target, &backup.entry).await?);
-            old_backups.push(backup.entry.path.clone());
-        } else {
-            oldest_moment = oldest_moment.min(backup.moment);
+            if let Some(document) = load_intact(target, &backup.entry).await? {
+                pending.add(&document);
+                old_backups.push(backup.entry.path.clone());
+                continue;
+            }
+            // The objects of this backup are unknown, so it stays, together with its archive.
+            removal.note_damage(target, &backup.entry).await?;
         }
+        oldest_moment = oldest_moment.min(backup.moment);
     }
     let is_sole_cluster = own.len() == listing.backups.len();
     let old_links = old_archive(
@@ -93,7 +103,6 @@ pub(super) async fn apply(
     .await?;
     pending.store(target).await?;
 
-    let mut removal = Removal::default();
     removal.backups = removal.delete_documents(target, BACKUPS, &old_backups).await?;
     // The archive of a backup that could not be deleted stays too.
     if removal.backups == old_backups.len() {
@@ -111,7 +120,23 @@ pub(super) async fn apply(
     } else {
         pending.store(target).await?;
     }
+    if !removal.damaged.is_empty() {
+        removal.warning = Some(damage_warning(target, &removal.damaged));
+    }
     Ok(removal)
+}
+
+fn damage_warning(target: &Target, paths: &BTreeSet<String>) -> String {
+    let shown = paths.iter().take(DAMAGED_SHOWN_MAX).map(|path| format!("{target}/{path}"));
+    let mut list = shown.collect::<Vec<_>>().join(", ");
+    if paths.len() > DAMAGED_SHOWN_MAX {
+        list += &format!(" and {} more", paths.len() - DAMAGED_SHOWN_MAX);
+    }
+    format!(
+        "a damaged manifest may refer to any data file, so all data files are kept. Restore each \
+         damaged manifest from a copy, or delete it to discard what it describes; later backups \
+         then delete old files again. Damaged: {list}"
+    )
 }
 
 /// Which backups have expired, given their times in the order of their creation. The last one never has.
@@ -184,14 +209,27 @@ fn load_each<'a>(
     target: &'a Target,
     entries: &'a [Entry],
 ) -> impl Stream<Item = Result<(&'a Entry, Option<Backup>)>> {
-    let load = async move |entry| match manifest::load(target, entry).await {
-        Err(BackupError::Negative(_)) => Ok((entry, None)),
-        loaded => loaded.map(|document| (entry, Some(document))),
-    };
-    stream::iter(entries).map(move |entry| async move { load(entry).await }).buffered(REQUESTS_MAX)
+    let load = move |entry| async move { Ok((entry, load_intact(target, entry).await?)) };
+    stream::iter(entries).map(load).buffered(REQUESTS_MAX)
+}
+
+/// `None` if the document is damaged or was deleted meanwhile.
+async fn load_intact(target: &Target, entry: &Entry) -> Result<Option<Backup>> {
+    match manifest::load(target, entry).await {
+        Err(BackupError::Negative(_)) => Ok(None),
+        loaded => loaded.map(Some),
+    }
 }
 
 impl Removal {
+    /// Records a document that cannot be read, unless it no longer exists.
+    async fn note_damage(&mut self, target: &Target, entry: &Entry) -> Result<()> {
+        if target.contains(&entry.path).await? {
+            self.damaged.insert(entry.path.clone());
+        }
+        Ok(())
+    }
+
     /// Returns how many were deleted.
     async fn delete<'a>(
         &mut self,
@@ -233,7 +271,6 @@ impl Removal {
         oldest_moment: u64,
     ) -> Result<()> {
         let Pending { cluster, mut objects, .. } = pending;
-        let mut is_uncertain = false;
         for dir in [BACKUPS, ARCHIVE] {
             if objects.is_empty() {
                 break;
@@ -246,13 +283,12 @@ impl Removal {
                 }
                 let is_needed = entry.started_at().is_some()
                     || entry.moment().is_some_and(|end| end >= oldest_moment);
-                if document.is_none() && is_needed && target.contains(&entry.path).await? {
-                    is_uncertain = true;
-                    self.warning =
-                        Some(format!("{} is damaged; restore or delete this file", entry.path));
+                if document.is_none() && is_needed {
+                    self.note_damage(target, entry).await?;
                 }
             }
         }
+        let is_uncertain = !self.damaged.is_empty();
         // A damaged document may name any object. A node that missed this backup may still have its tables, and the
         // archiver, which takes no lock, may be writing a document that names them.
         let tables_of = |node| format!("tables/{}/n{node}-", short_id(&cluster));
@@ -404,6 +440,53 @@ mod tests {
                 assert_eq!(target.list("tables").await.unwrap().len() as u64, kept);
             });
             assert_eq!(sweeps, expected_sweeps);
+        }
+    }
+
+    #[test]
+    fn damaged_expired_manifest_keeps_all_objects_until_the_advice_is_followed() {
+        for (is_encrypted, is_restored) in
+            [(false, false), (false, true), (true, false), (true, true)]
+        {
+            let dir = tempfile::tempdir().unwrap();
+            let target = open_target(dir.path(), is_encrypted);
+            let object = |second: u64| format!("tables/a/n1-s0-0/{second}.sst");
+            run(async {
+                store(&target, BACKUPS, "a", 1, &[&object(1)]).await;
+                store(&target, BACKUPS, "a", 2, &[&object(2)]).await;
+                for second in [3, 4] {
+                    store(&target, ARCHIVE, "a", second, &[]).await;
+                }
+                let newest = store(&target, BACKUPS, "a", 20, &[&object(20)]).await;
+                let listing = Catalog::default().read(&target).await.unwrap();
+                listing.store_cache(&target).await.unwrap();
+                let path = dir.path().join("target").join(&listing.backups[0].entry.path);
+                let intact = std::fs::read(&path).unwrap();
+                std::fs::write(&path, &intact[..intact.len() - 1]).unwrap();
+                let retain = async || {
+                    let listing = Catalog::default().read(&target).await.unwrap();
+                    apply(&target, &listing, &newest, Some(Duration::from_secs(5))).await.unwrap()
+                };
+                let count = async |dir| target.list(dir).await.unwrap().len();
+
+                let warning = retain().await.warning.unwrap();
+                assert!(warning.ends_with(path.to_str().unwrap()), "{warning}");
+                assert_eq!(
+                    (count(BACKUPS).await, count(ARCHIVE).await, count("tables").await),
+                    (2, 2, 3)
+                );
+
+                match is_restored {
+                    true => std::fs::write(&path, &intact).unwrap(),
+                    false => std::fs::remove_file(&path).unwrap(),
+                }
+                assert_eq!(retain().await.warning, None);
+                assert_eq!((count(BACKUPS).await, count(ARCHIVE).await), (1, 1));
+                // Only the restored manifest shows that the first table belongs to this cluster's backups.
+                assert_eq!(target.contains(&object(1)).await.unwrap(), !is_restored);
+                assert!(!target.contains(&object(2)).await.unwrap());
+                assert!(target.contains(&object(20)).await.unwrap());
+            });
         }
     }
 

@@ -5,11 +5,12 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use annulus_net::client::Client;
-use annulus_node::commands::{ClusterStatus, Command};
+use annulus_net::client::{Client, Error};
+use annulus_net::wire::Status;
+use annulus_node::commands::{AdminCommand, ClusterStatus, Command};
 use serde::{Deserialize, Serialize};
 
-use super::{BackupError, Connector, Result, send_command};
+use super::{BackupError, Connector, Result, backup_error, parse_reply};
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -29,10 +30,34 @@ pub(super) struct ClusterInfo {
 
 impl ClusterInfo {
     pub(super) async fn fetch(connector: &Connector) -> Result<ClusterInfo> {
+        ClusterInfo::fetch_with(connector, backup_error).await
+    }
+
+    /// The first request of a backup. The node would advise `observe`, which is enough for this request only.
+    pub(super) async fn fetch_for_backup(connector: &Connector) -> Result<ClusterInfo> {
+        let explain = |error| {
+            match error {
+            Error::Refused { status: Status::DENIED, .. } => BackupError::Failed(
+                "permission denied: a backup requires the `admin` permission; an administrator can \
+                 grant it with `annulus user grant USER --admin`"
+                    .to_owned(),
+            ),
+            error => backup_error(error),
+        }
+        };
+        ClusterInfo::fetch_with(connector, explain).await
+    }
+
+    async fn fetch_with(
+        connector: &Connector,
+        explain: fn(Error) -> BackupError,
+    ) -> Result<ClusterInfo> {
         let client = connector.connect(None).await?;
         let wall_us = ClusterInfo::now_of(&client)?;
         let received = monotonic_now();
-        let status: ClusterStatus = send_command(&client, &Command::Status, STATUS_TIMEOUT).await?;
+        let command = AdminCommand::from(Command::Status);
+        let reply = client.admin(command.name(), &command.arguments(), Some(STATUS_TIMEOUT)).await;
+        let status: ClusterStatus = parse_reply(&reply.map_err(explain)?)?;
         let first_up = status.nodes.iter().filter(|row| row.state == "up").map(|row| row.id).min();
         let created_us = status.details.iter().filter_map(|(id, it)| Some((*id, it.created_us?)));
         let is_standalone = status.details.values().any(|it| it.is_standalone);

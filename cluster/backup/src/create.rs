@@ -58,7 +58,7 @@ pub async fn create(
     options: &BackupOptions,
     bar: &ProgressBar,
 ) -> Result<BackupSummary> {
-    let (cluster, catalog) = (ClusterInfo::fetch(connector).await?, Catalog::default());
+    let (cluster, catalog) = (ClusterInfo::fetch_for_backup(connector).await?, Catalog::default());
     marker::claim(target, &cluster, &catalog).await?;
     let lock = connector.session.unless_stopped(Lock::take(target)).await?;
     let summary = lock.hold(async {

@@ -218,6 +218,10 @@ async fn send_command<T: DeserializeOwned>(
 ) -> Result<T> {
     let command: AdminCommand = command.clone().into();
     let reply = client.admin(command.name(), &command.arguments(), Some(most)).await;
-    serde_json::from_str(&reply.map_err(backup_error)?)
+    parse_reply(&reply.map_err(backup_error)?)
+}
+
+fn parse_reply<T: DeserializeOwned>(reply: &str) -> Result<T> {
+    serde_json::from_str(reply)
         .map_err(|error| BackupError::Failed(format!("invalid response from a node: {error}")))
 }

@@ -75,7 +75,7 @@ impl Plan {
 
     /// Makes a backup if the newest one is older than the plan allows. Returns when the next one is due.
     pub async fn back_up_if_due(&self, report: &mut dyn FnMut(Event)) -> Result<Duration> {
-        let cluster = ClusterInfo::fetch(&self.connector).await?;
+        let cluster = ClusterInfo::fetch_for_backup(&self.connector).await?;
         marker::check(&self.target, &cluster, &self.catalog).await?;
         let listing = self.catalog.read(&self.target).await?;
         let newest = listing.of_cluster(&cluster.id).next_back();
@@ -103,7 +103,7 @@ impl Plan {
     /// Adds the latest writes to the archive, if there shall be one and it is this process's turn.
     pub async fn archive(&self) -> Result<Archiver> {
         let Some(unbroken_from) = &self.unbroken_from else { return Ok(Archiver::Other) };
-        let cluster = ClusterInfo::fetch(&self.connector).await?;
+        let cluster = ClusterInfo::fetch_for_backup(&self.connector).await?;
         if !self.is_responsible(&cluster)? {
             unbroken_from.take();
             self.connector.session.forget(Leases::Archive);

@@ -4,8 +4,8 @@
 //! input.rs     bytes -> text: gzip, UTF-16, code pages; refuses binary data
 //! form.rs      detects the format; refuses ambiguous text
 //! records.rs   text -> keys: lines, JSON values; table.rs: CSV; tsv.rs; redis.rs: `redis-cli --csv`
-//! titles.rs    decides which rows above the data are skipped
-//! warnings.rs  detects formatting that would be stored as data
+//! titles.rs    decides which rows above the data are skipped; columns.rs: the names in a header row
+//! warnings.rs  reports doubtful decisions; artifacts.rs: formatting in a row that would be stored as data
 //! migrate.rs   a Redis snapshot or server -> keys
 //! this file    keys -> node
 //! ```
@@ -16,6 +16,7 @@
 //! ones are retried, with pauses, for at most [`RETRY_TIMEOUT`] per line. Only one line per key is in flight at a
 //! time, so the last one wins.
 
+mod artifacts;
 mod columns;
 mod error;
 mod form;
@@ -47,9 +48,10 @@ use serde_json::json;
 use crate::cli::arguments::{Format, Header, ImportArguments};
 use crate::cli::data::ttl;
 use crate::cli::import::error::FileError;
-pub(super) use crate::cli::import::input::Stdin;
 use crate::cli::import::input::{InputFile, Peeked};
-use crate::cli::import::records::Records;
+pub(super) use crate::cli::import::input::{MARK, Stdin};
+use crate::cli::import::records::{Form, Records};
+use crate::cli::import::warnings::Warning;
 use crate::cli::lines::{Expiry, Line, LineError};
 use crate::cli::output::{Output, finish, many, print_error};
 use crate::cli::remote::{TIMEOUT_LONG, connect, exit_of, namespace};
@@ -91,6 +93,29 @@ impl FormatOptions {
             encoding: arguments.encoding.map(|encoding| encoding.0),
         }
     }
+
+    /// The number of lines that are certainly above the data.
+    fn header_lines(&self) -> u64 {
+        match self.header {
+            Some(Header::Lines(lines)) => lines,
+            Some(Header::Yes) => 1,
+            None => 0,
+        }
+    }
+
+    /// Warnings for the given options that have no effect on this form.
+    fn ignored_by(&self, form: &Form) -> impl Iterator<Item = Warning> {
+        let (is_csv, is_tsv) = (matches!(form, Form::Table(_)), matches!(form, Form::Tsv(_)));
+        let is_delimiter_used = |delimiter| is_csv || (is_tsv && delimiter == b'\t');
+        let options = [
+            ("--delimiter", !self.delimiter.is_none_or(is_delimiter_used)),
+            ("--header", self.header_lines() > 0 && !is_csv && !is_tsv),
+            ("--skip-space", self.skip_space && !is_csv && !is_tsv),
+        ];
+        options
+            .into_iter()
+            .filter_map(|(name, is_ignored)| is_ignored.then_some(Warning::IgnoredOption(name)))
+    }
 }
 
 /// Format by the extension of a file, without `.gz`; else JSON lines.
@@ -109,7 +134,11 @@ fn read_keys(
     is_stream: bool,
     options: &FormatOptions,
 ) -> Result<Records, FileError> {
-    let text = input::text_of(unpacked, is_stream, options.encoding)?;
+    let mut text = input::text_of(unpacked, is_stream, options.encoding)?;
+    // A pipe may deliver the titles first, and the format cannot be detected from them.
+    if options.header_lines() > 0 {
+        text.extend_to_lines(options.header_lines().saturating_add(1)).map_err(FileError::Read)?;
+    }
     let (sample, is_whole) = text.sample();
     let form = form::form_of(sample, is_whole, options)?;
     if options.format == Format::Tsv && form::has_foreign_lines(sample) {
@@ -118,8 +147,29 @@ fn read_keys(
              specify the encoding, for example --encoding windows-1252",
         );
     }
-    form.warnings().iter().for_each(|warning| print_error(&format!("warning: {warning}")));
-    Ok(Records::new(text, form))
+    options.ignored_by(&form).for_each(|warning| print_warning(&warning));
+    let records = Records::new(text, form);
+    records.warnings().iter().for_each(print_warning);
+    Ok(records)
+}
+
+fn print_warning(warning: &Warning) {
+    print_error(&format!("warning: {warning}"));
+}
+
+/// Explains why a file that was read to its end had no rows. A header without rows is a valid, empty table.
+fn explain_no_rows(records: &Records, options: &FormatOptions) -> Result<(), Failure> {
+    match (records.table_lines(), options.header) {
+        (Some(found), Some(Header::Lines(lines))) if found < lines => Err(Failure::usage(format!(
+            "nothing was imported: --header {lines} skips the whole input, which ends at line \
+             {found}; give the number of lines above the data, or --header no"
+        ))),
+        (Some(1..), _) => {
+            print_warning(&Warning::OnlyHeader);
+            Ok(())
+        }
+        _ => Ok(()),
+    }
 }
 
 pub(super) fn run(arguments: ImportArguments) -> Outcome {
@@ -134,7 +184,8 @@ pub(super) fn run(arguments: ImportArguments) -> Outcome {
     if migrate::is_snapshot(&file.name, unpacked.sample().0) {
         return migrate::from_snapshot(&file, unpacked, &arguments);
     }
-    let mut records = read_keys(unpacked, file.is_stream(), &FormatOptions::of(&arguments))
+    let options = FormatOptions::of(&arguments);
+    let mut records = read_keys(unpacked, file.is_stream(), &options)
         .map_err(|why| Failure::usage(format!("{} {why}", file.name)))?;
     if !arguments.redis.db.is_empty() {
         let message = format!("{} is not a Redis snapshot; use --ns instead of --db", file.name);
@@ -156,6 +207,9 @@ pub(super) fn run(arguments: ImportArguments) -> Outcome {
     let document = json!({ "written": tally.written, "failed": tally.failed, "seconds": seconds });
     print_summary(&arguments, &tally, &tally.sentence(seconds), &document)?;
     ended?;
+    if tally.written + tally.failed == 0 {
+        explain_no_rows(&records, &options)?;
+    }
     Ok(tally.exit())
 }
 
@@ -255,6 +309,9 @@ impl Import {
             let found = found.map_err(|error| {
                 Failure::usage(format!("cannot read the rest of the input: {error}"))
             })?;
+            while let Some(warning) = records.next_warning() {
+                print_warning(&warning);
+            }
             let Some((number, made)) = found else { return Ok(()) };
             match made.and_then(check) {
                 Ok(line) => self.write(Origin::Line(number), line),

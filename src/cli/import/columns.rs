@@ -15,6 +15,11 @@ pub(super) enum Column {
 }
 
 impl Column {
+    /// The column that a cell of a header row names, in any letter case.
+    pub(super) fn of_cell(cell: &[u8]) -> Option<Column> {
+        Column::named(&String::from_utf8_lossy(cell).trim().to_lowercase())
+    }
+
     pub(super) fn named(word: &str) -> Option<Column> {
         Some(match word {
             "key" => Column::Key,
@@ -29,4 +34,12 @@ impl Column {
             _ => return None,
         })
     }
+}
+
+/// Whether the cells of a row name a key column and a value column.
+pub(super) fn names_key_and_value<'a>(cells: impl IntoIterator<Item = &'a [u8]>) -> bool {
+    let columns: Vec<Column> = cells.into_iter().filter_map(Column::of_cell).collect();
+    let has = |wanted: &[Column]| wanted.iter().any(|it| columns.contains(it));
+    has(&[Column::Key, Column::KeyBase64])
+        && has(&[Column::Value, Column::ValueBase64, Column::Deleted])
 }

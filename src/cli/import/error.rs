@@ -34,8 +34,13 @@ pub(super) enum FileError {
          or add --delimiter , to store them unchanged"
     )]
     AmbiguousHexEscapes,
-    #[error("has more than one possible separator; specify it, for example --delimiter ';'")]
-    AmbiguousDelimiter,
+    #[error("has more than one possible separator; use {}", delimiter_options(.0))]
+    AmbiguousDelimiter(Vec<u8>),
+    #[error(
+        "has the header row `{0}`, but TSV supports only a key and a value; use --format csv \
+         --delimiter tab to read the columns by name. In CSV, escapes such as \\n are not decoded"
+    )]
+    TsvColumns(String),
     #[error(
         "begins with `{first_row}`, which may be a header row or data; use --header yes or \
          --header no"
@@ -69,4 +74,13 @@ pub(super) enum TableDefect {
     SingleColumn,
     #[error("its first row has {0} columns")]
     Columns(usize),
+}
+
+/// The options that select these separators, quoted for a shell.
+pub(super) fn delimiter_options(delimiters: &[u8]) -> String {
+    let option = |delimiter: &u8| match delimiter {
+        b'\t' => "--delimiter tab".to_owned(),
+        other => format!("--delimiter '{}'", char::from(*other)),
+    };
+    delimiters.iter().map(option).collect::<Vec<_>>().join(" or ")
 }

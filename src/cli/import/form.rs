@@ -33,7 +33,7 @@ pub(super) fn form_of(
     let whole_lines =
         || lines().take(lines().count().saturating_sub(usize::from(!is_whole)).max(1));
     match options.format {
-        Format::Tsv => Ok(Form::Tsv(Tsv::new(text, end, options))),
+        Format::Tsv => Ok(Form::Tsv(Tsv::new(text, end, options)?)),
         Format::Redis => Ok(Form::Redis(end)),
         Format::Jsonl => json_form(text, end, whole_lines),
         Format::Csv => {

@@ -23,7 +23,7 @@ pub(super) const SAMPLE_SIZE: usize = 1 << 20;
 /// Bytes per read.
 const CHUNK_SIZE: usize = 64 << 10;
 /// UTF-8's byte-order mark.
-pub(super) const MARK: &[u8] = b"\xef\xbb\xbf";
+pub(in crate::cli) const MARK: &[u8] = b"\xef\xbb\xbf";
 
 /// The file to import, or standard input.
 pub(super) struct InputFile {
@@ -92,21 +92,42 @@ pub(super) struct Peeked {
 
 impl Peeked {
     /// Reads the beginning. From a stream only until there is a line, to avoid waiting for slow input.
-    fn new(mut rest: Box<dyn Read>, is_stream: bool) -> io::Result<Peeked> {
-        let (mut head, mut chunk, mut is_whole) = (Vec::new(), vec![0; CHUNK_SIZE], false);
-        while head.len() < SAMPLE_SIZE {
-            let read = match rest.read(&mut chunk) {
+    fn new(rest: Box<dyn Read>, is_stream: bool) -> io::Result<Peeked> {
+        let mut input = Peeked { head: Cursor::default(), is_whole: false, rest };
+        input.extend_until(|head, new| {
+            is_stream && (head.starts_with(GZIP) || new.contains(&b'\n'))
+        })?;
+        Ok(input)
+    }
+
+    /// Waits until the beginning contains this many lines, if it has room for them.
+    pub(super) fn extend_to_lines(&mut self, lines: u64) -> io::Result<()> {
+        let count = |bytes: &[u8]| bytes.iter().filter(|byte| **byte == b'\n').count() as u64;
+        let mut found = count(self.head.get_ref());
+        if found >= lines {
+            return Ok(());
+        }
+        self.extend_until(|_, new| {
+            found += count(new);
+            found >= lines
+        })
+    }
+
+    /// Adds to the beginning until it is full or `is_enough`, which receives the beginning and its newest part.
+    fn extend_until(&mut self, mut is_enough: impl FnMut(&[u8], &[u8]) -> bool) -> io::Result<()> {
+        let (head, mut chunk) = (self.head.get_mut(), vec![0; CHUNK_SIZE]);
+        while !self.is_whole && head.len() < SAMPLE_SIZE {
+            let read = match self.rest.read(&mut chunk) {
                 Err(error) if error.kind() == ErrorKind::Interrupted => continue,
                 read => read?,
             };
             head.extend_from_slice(&chunk[..read]);
-            is_whole = read == 0;
-            if is_whole || (is_stream && (head.starts_with(GZIP) || chunk[..read].contains(&b'\n')))
-            {
+            self.is_whole = read == 0;
+            if is_enough(head, &chunk[..read]) {
                 break;
             }
         }
-        Ok(Peeked { head: Cursor::new(head), is_whole, rest })
+        Ok(())
     }
 
     /// The beginning, and whether it is the whole input.

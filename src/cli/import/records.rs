@@ -71,6 +71,29 @@ impl Records {
         }
     }
 
+    /// What the user should know about the beginning of the text.
+    pub(super) fn warnings(&self) -> &[Warning] {
+        self.form.warnings()
+    }
+
+    /// A warning about the rows read so far that has not been returned yet.
+    pub(super) fn next_warning(&mut self) -> Option<Warning> {
+        match &mut self.form {
+            Form::Table(table) => table.artifacts.next_warning(),
+            Form::Tsv(tsv) => tsv.artifacts.next_warning(),
+            Form::JsonLines(_) | Form::Values(_) | Form::Redis(_) => None,
+        }
+    }
+
+    /// The number of lines read so far, if the format can have a header.
+    pub(super) fn table_lines(&self) -> Option<u64> {
+        match &self.form {
+            Form::Table(table) => Some(table.lines_read()),
+            Form::Tsv(_) => Some(self.number),
+            Form::JsonLines(_) | Form::Values(_) | Form::Redis(_) => None,
+        }
+    }
+
     /// The next key; none at the end.
     pub(super) fn next(&mut self) -> io::Result<Option<Found>> {
         loop {
@@ -83,12 +106,14 @@ impl Records {
                 Form::Tsv(tsv) => tsv.line_end,
                 Form::JsonLines(end) | Form::Redis(end) => *end,
             };
+            let read = read_line(&mut self.input, end, self.size_max, &mut self.bytes)?;
+            if matches!(read, Read::End) {
+                return Ok(None);
+            }
             self.number += 1;
             let number = self.number;
-            match read_line(&mut self.input, end, self.size_max, &mut self.bytes)? {
-                Read::End => return Ok(None),
-                Read::TooLong => return Ok(Some((number, Err(LineError::TooLong(self.size_max))))),
-                Read::Line => {}
+            if matches!(read, Read::TooLong) {
+                return Ok(Some((number, Err(LineError::TooLong(self.size_max)))));
             }
             // Concatenated files have byte-order marks in the middle.
             let line = self.bytes.strip_prefix(MARK).unwrap_or(&self.bytes);
@@ -96,7 +121,7 @@ impl Records {
             if line == b"\x1a" {
                 continue;
             }
-            let made = match &self.form {
+            let made = match &mut self.form {
                 Form::JsonLines(_) => Line::parse(line, LineFormat::Json).map(Vec::from_iter),
                 Form::Tsv(tsv) => tsv.parse(number, line).map(Vec::from_iter),
                 _ => redis::parse(line),

@@ -5,13 +5,15 @@
 //! unclosed quote and text after a closing quote are never guessed at. Memory is bounded. `csv-core` splits
 //! the fields; [`Quoting`] finds the errors that it tolerates.
 
+use std::cmp::Reverse;
 use std::io::{self, BufRead};
 
 use csv_core::{ReadRecordResult, Reader, ReaderBuilder};
 
 use crate::cli::arguments::Header;
 use crate::cli::import::FormatOptions;
-use crate::cli::import::columns::Column;
+use crate::cli::import::artifacts::ArtifactDetector;
+use crate::cli::import::columns::{Column, names_key_and_value};
 use crate::cli::import::error::{FileError, TableDefect};
 use crate::cli::import::input::MARK;
 use crate::cli::import::titles::{self, SampleRow, field};
@@ -214,6 +216,7 @@ pub(super) struct Table {
     is_spaced: bool,
     /// Formatting that will be stored as data, and input that is left out.
     pub(super) warnings: Vec<Warning>,
+    pub(super) artifacts: ArtifactDetector,
 }
 
 impl Table {
@@ -251,8 +254,7 @@ impl Table {
         }
         let skipped = u64::from(declared.is_some());
         // Rate each separator by the number of rows that are a key and a value.
-        let mut best: Option<(usize, u8, Vec<Row>)> = None;
-        let mut is_unclear = false;
+        let mut possible: Vec<(usize, u8, Vec<Row>)> = Vec::new();
         // Whether some separator splits the rows without an error.
         let mut is_well_quoted = false;
         let (mut widest, mut wrong, mut header_line) = (0, None, None);
@@ -286,7 +288,10 @@ impl Table {
                 header_line = Some(header.line);
             }
             let skipped = skipped.max(lines_given.unwrap_or(0));
-            rows.retain(|row| row.is_filled() && row.line > skipped);
+            rows.retain(Row::is_filled);
+            let above = rows.partition_point(|row| row.line <= skipped);
+            let all_rows = rows;
+            let rows = &all_rows[above..];
             let Some(first) = rows.first() else { return Ok(Table::plain(delimiter, skipped)) };
             if first.width() > 2 && first.has_quote_after_space() {
                 wrong = wrong.or(Some((first.line, LineError::QuoteAfterSpace)));
@@ -298,18 +303,18 @@ impl Table {
             let is_pair = |row: &&Row| row.ends.len() >= 2 && row.width() <= 2;
             let pairs = rows.iter().filter(is_pair).count();
             widest = widest.max(rows[0].width());
-            let most = best.as_ref().map_or(0, |(pairs, ..)| *pairs);
-            if 2 * pairs >= rows.len() && pairs >= most {
-                is_unclear = pairs == most;
-                best = Some((pairs, delimiter, rows));
+            if 2 * pairs >= rows.len() {
+                possible.push((pairs, delimiter, all_rows));
             }
         }
-        let (delimiter, rows) = match best {
-            Some(_) if is_unclear => {
-                return Err(FileError::AmbiguousDelimiter);
+        possible.sort_by_key(|(pairs, ..)| Reverse(*pairs));
+        let delimiters: Vec<u8> = possible.iter().map(|(_, delimiter, _)| *delimiter).collect();
+        let (delimiter, rows) = match &possible[..] {
+            [(most, ..), (second, ..), ..] if most == second => {
+                return Err(FileError::AmbiguousDelimiter(delimiters));
             }
-            Some((_, delimiter, rows)) => (delimiter, rows),
-            None => {
+            [(_, delimiter, rows), ..] => (*delimiter, rows),
+            [] => {
                 if let Some(line) = header_line {
                     return Err(FileError::RowsAboveHeader { line });
                 }
@@ -333,9 +338,18 @@ impl Table {
             return Err(FileError::RowsAboveHeader { line });
         }
         let values: Vec<&[u8]> = rows[decision.rows..].iter().map(|row| field(row, 1)).collect();
-        let warnings = decision.warning.into_iter().chain(warnings::spaces(&values, options));
-        let table = Table::plain(delimiter, skipped.max(decision.lines));
-        Ok(Table { warnings: warnings.collect(), ..table })
+        let layout = titles::layout(&rows[..decision.rows]);
+        let mut table = Table::plain(delimiter, skipped.max(decision.lines));
+        if layout.is_value_first {
+            table.columns.reverse();
+        }
+        if delimiters.len() > 1 {
+            let others = delimiters[1..].to_vec();
+            table.warnings.push(Warning::Delimiter { chosen: delimiter, others });
+        }
+        table.warnings.extend(decision.warning.into_iter().chain(layout.warnings));
+        table.warnings.extend(warnings::spaces(&values, options));
+        Ok(Table { artifacts: ArtifactDetector::new(layout.names), ..table })
     }
 
     /// A table with named columns. The rows above its header are skipped.
@@ -362,7 +376,14 @@ impl Table {
             warnings.push(Warning::UnknownColumns(unknown));
         }
         let is_spaced = header.fields().take(columns.len()).skip(1).all(|it| it.starts_with(b" "));
-        Ok(Table { columns, is_spaced, warnings, ..Table::plain(delimiter, header.last_line) })
+        let artifacts = ArtifactDetector::new(Some(["key", "value"].map(str::to_owned)));
+        Ok(Table {
+            columns,
+            is_spaced,
+            warnings,
+            artifacts,
+            ..Table::plain(delimiter, header.last_line)
+        })
     }
 
     /// Warns if the values in these rows start with a space that will be stored.
@@ -381,11 +402,17 @@ impl Table {
             columns: vec![Some(Column::Key), Some(Column::Value)],
             is_spaced: false,
             warnings: Vec::new(),
+            artifacts: ArtifactDetector::default(),
         }
     }
 
     pub(super) fn set_size_max(&mut self, size_max: usize) {
         self.rows.set_size_max(size_max);
+    }
+
+    /// The number of the last line with content that was read.
+    pub(super) fn lines_read(&self) -> u64 {
+        self.rows.filled_line
     }
 
     /// The next key, with the line where its row begins.
@@ -402,6 +429,12 @@ impl Table {
                     },
                     false => reason,
                 });
+                // A key in Base64 consists of exactly the bytes that were meant.
+                if let Ok(line) = &line
+                    && !self.columns.contains(&Some(Column::KeyBase64))
+                {
+                    self.artifacts.check(row.line, line);
+                }
                 return Ok(Some((row.line, line)));
             }
         }
@@ -505,12 +538,7 @@ fn rows_of(sample: &[u8], is_whole: bool, delimiter: u8) -> Vec<Row> {
 
 /// The index of the row that names a key column and a value column.
 fn find_header(rows: &[Row]) -> Option<usize> {
-    rows.iter().position(|row| {
-        let columns: Vec<Column> = row.words().iter().filter_map(|it| Column::named(it)).collect();
-        let has = |wanted: &[Column]| wanted.iter().any(|it| columns.contains(it));
-        has(&[Column::Key, Column::KeyBase64])
-            && has(&[Column::Value, Column::ValueBase64, Column::Deleted])
-    })
+    rows.iter().position(|row| names_key_and_value(row.fields()))
 }
 
 /// Whether a row above a header is a title. Two cells above a header of two columns may be data.

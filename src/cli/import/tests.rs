@@ -523,3 +523,113 @@ fn tsv_header_can_name_the_value_column_first() {
     assert_eq!(read_as(&spaced, "value\t key\n a\t u1\n"), pairs(&[("u1", " a")]));
     assert_eq!(read("a.tsv", "value\tkey\na\tu1\n"), pairs(&[("value", "key"), ("a", "u1")]));
 }
+
+/// Reads a file with the options of a command line. Returns the keys as `key=value`, and all messages.
+fn import_with(name: &str, flags: &str, input: impl io::Read + 'static) -> (String, String) {
+    use clap::{Args as _, FromArgMatches as _};
+    let words = [vec!["import".to_owned(), name.to_owned()], shlex::split(flags).unwrap()].concat();
+    let parser = ImportArguments::augment_args(clap::Command::new("import"));
+    let matches = parser.try_get_matches_from(words).unwrap();
+    let options = FormatOptions::of(&ImportArguments::from_arg_matches(&matches).unwrap());
+    let mut records = match read_keys(Box::new(input), name == "-", &options) {
+        Ok(records) => records,
+        Err(error) => return (String::new(), error.to_string()),
+    };
+    let mut messages: Vec<String> = records.warnings().iter().map(Warning::to_string).collect();
+    let mut keys = Vec::new();
+    while let Some((_, line)) = records.next().unwrap() {
+        messages.extend(std::iter::from_fn(|| records.next_warning()).map(|it| it.to_string()));
+        match line {
+            Ok(line) => keys.push([line.key, line.value.unwrap()].join(&b'=')),
+            Err(error) => messages.push(error.to_string()),
+        }
+    }
+    (String::from_utf8_lossy(&keys.join(&b' ')).into_owned(), messages.join("\n"))
+}
+
+#[test]
+fn advised_options_import_the_intended_keys_without_a_message() {
+    const AS_CSV: &str = "--format csv --delimiter tab";
+    let cases: &[(&str, &[u8], &str, &str)] = &[
+        ("a.tsv", b"k1\t\"x\ny\tz\"\nk2\t2\n", AS_CSV, "k1=x\ny\tz k2=2"),
+        ("a.tsv", b"k1\t\"\"\"x\"\" y\r\nz\"\r\n", AS_CSV, "k1=\"x\" y\r\nz"),
+        ("a.tsv", b"k1\t\"x, y\"\n", AS_CSV, "k1=x, y"),
+        ("a.tsv", b"key\tvalue\tttl\nk1\tv\t1h\n", AS_CSV, "k1=v"),
+        ("a.tsv", b"key\tvalue_base64\nk1\tdg==\n", AS_CSV, "k1=v"),
+        ("a.tsv", b"k1\tv\t\nk2\tw\t\n", AS_CSV, "k1=v k2=w"),
+        ("a.tsv", b"k1\tC:\\temp\\new\n", AS_CSV, "k1=C:\\temp\\new"),
+        ("a.tsv", b"k1\tv\r\r\nk2\tw\r\r\n", AS_CSV, "k1=v k2=w"),
+        ("a.tsv", b"key\tvalue\nk1\tv\n", "--header yes", "k1=v"),
+        ("a.tsv", b"key\tvalue\n", "--header yes", ""),
+        ("a.tsv", b"k1\t v\n", "--skip-space", "k1=v"),
+        ("a.csv", b"k1|1,5\nk2|2,5\n", "--delimiter '|'", "k1=1,5 k2=2,5"),
+        ("a.csv", b"k1|1,5\nk2|2,5\n", "--delimiter ','", "k1|1=5 k2|2=5"),
+        ("a.csv", b"k1\t1,5\n", "--delimiter tab", "k1=1,5"),
+        ("a.csv", b"k1;1,5\nk2;2\n", "--delimiter ';'", "k1=1,5 k2=2"),
+        ("a.csv", b"id,name\nk1,v\n", "--header yes", "k1=v"),
+        ("a.csv", b"id,name\nk1,v\n", "--header no", "id=name k1=v"),
+        ("a.csv", b"k1,\xe9\n", "--encoding windows-1252", "k1=\u{e9}"),
+        ("a.csv", br#""k1","a\nb""#, "--format redis", "k1=a\nb"),
+        ("a.csv", br#""k1","a\nb""#, "--format csv", "k1=a\\nb"),
+        ("a.txt", b"k1,v\n", "--format csv", "k1=v"),
+    ];
+    for &(name, text, advice, expected) in cases {
+        let (_, messages) = import_with(name, "", text);
+        assert!(messages.contains(advice), "{advice}: {messages}");
+        let followed = import_with(name, advice, text);
+        assert_eq!(followed, (expected.to_owned(), String::new()), "{messages}");
+    }
+}
+
+#[test]
+fn column_named_key_is_the_key_and_other_field_names_are_reported() {
+    for (name, separator) in [("a.csv", ","), ("a.tsv", "\t")] {
+        for (header, keys, message) in [
+            ("name,key", "b=a", "reading column 2 as the key"),
+            ("person, KEY", "b=a", "reading column 2 as the key"),
+            ("value,label", "a=b", "the column `value` is read as the key"),
+            ("key,ttl", "a=b", "the column `ttl` is read as the value"),
+        ] {
+            let text = || Cursor::new(format!("{header}\na,b\n").replace(',', separator));
+            assert!(import_with(name, "", text()).1.contains("--header yes"), "{name}: {header}");
+            for flags in ["--header yes", "--header 1"] {
+                let (found, messages) = import_with(name, flags, text());
+                assert!(
+                    found == keys && messages.contains(message),
+                    "{header}: {found}: {messages}"
+                );
+            }
+        }
+    }
+    let plain = import_with("a.csv", "--header yes", &b"name,version\na,b\n"[..]);
+    assert_eq!(plain, ("a=b".to_owned(), String::new()));
+}
+
+#[test]
+fn artifacts_are_reported_once_even_beyond_the_sample() {
+    let filler = format!("k,{}\n", "v".repeat(input::SAMPLE_SIZE / 16)).repeat(17);
+    for (row, message) in [
+        ("Key,Value", "repeats the header row"),
+        ("# note,x", "looks like a comment"),
+        ("k1 ,v", "ends with a space"),
+        ("k1\u{a0},v", "ends with a space"),
+        ("'k1','v'", "single quotes"),
+        ("1.23457E+15,v", "has rounded"),
+        ("k1,=\"007\"", "formula"),
+    ] {
+        for (name, separator) in [("a.csv", ","), ("a.tsv", "\t")] {
+            let text = format!("key,value\n{filler}{row}\n{row}\n").replace(',', separator);
+            let (_, messages) = import_with(name, "--header 1", Cursor::new(text));
+            assert!(messages.starts_with("line 19: ") && messages.contains(message), "{messages}");
+            assert_eq!(messages.lines().count(), 1, "{messages}");
+        }
+    }
+    let ordinary = &b"k1\t\"Hello\" she wrote\nk2\t5\" pipe\nk3\tC:\\\\temp\n#4\t1E+10\n"[..];
+    assert_eq!(import_with("a.tsv", "", ordinary).1, "");
+}
+
+#[test]
+fn titles_from_a_slow_pipe_do_not_determine_the_format() {
+    let pipe = io::Read::chain(&b"Report\n"[..], &b"value;key\nv;k1\n"[..]);
+    assert_eq!(import_with("-", "--format csv --header 2", pipe), ("k1=v".into(), String::new()));
+}

@@ -1,10 +1,13 @@
-//! Decides which rows above the data of a CSV or TSV file are titles or column names.
+//! Decides which rows above the data of a CSV or TSV file are titles or column names, and which column is the key.
 //!
 //! Invariant: [`count`] is the only detector, so the rows that a warning calls titles are the rows that
 //! `--header yes` skips. A row that may be data is never skipped without a warning, and a row that looks like a
-//! title is never stored without one, unless the user gave the exact number of lines.
+//! title is never stored without one, unless the user gave the exact number of lines. A column that is named
+//! `key` is the key. Unless the names are `key` and `value`, a change of the order is reported, and so is a field name
+//! that is not followed.
 
 use crate::cli::arguments::Header;
+use crate::cli::import::columns::{Column, names_key_and_value};
 use crate::cli::import::warnings::Warning;
 
 /// Number of characters of a row that a message shows.
@@ -47,6 +50,42 @@ pub(super) struct Decision {
     pub(super) is_ambiguous: bool,
 }
 
+/// How the two columns of a table are read.
+#[derive(Default)]
+pub(super) struct Layout {
+    pub(super) is_value_first: bool,
+    /// The cells of the header row, unless one is empty.
+    pub(super) names: Option<[String; 2]>,
+    pub(super) warnings: Vec<Warning>,
+}
+
+/// Finds the key column of a two-column table from the rows above its data.
+pub(super) fn layout(skipped: &[SampleRow<'_>]) -> Layout {
+    let named = skipped.iter().find(|row| names_key_and_value(row.fields.iter().copied()));
+    let Some(header) = named.or(skipped.last()) else { return Layout::default() };
+    let mut cells = [field(header, 0), field(header, 1)];
+    let is_key = |cell| Column::of_cell(cell) == Some(Column::Key);
+    let is_value_first = is_key(cells[1]) && !is_key(cells[0]);
+    let mut warnings = Vec::new();
+    if is_value_first {
+        cells.reverse();
+        if named.is_none() {
+            warnings.push(Warning::KeyInSecondColumn(header.text()));
+        }
+    }
+    let names = cells.map(|cell| String::from_utf8_lossy(cell).trim().to_owned());
+    for (name, (column, role)) in names.iter().zip([(Column::Key, "key"), (Column::Value, "value")])
+    {
+        // Import ignores versions, so a column of that name is ordinary data here.
+        if Column::of_cell(name.as_bytes()).is_some_and(|it| it != column && it != Column::Version)
+        {
+            warnings.push(Warning::MisleadingName { name: name.clone(), role });
+        }
+    }
+    let names = Some(names).filter(|names| names.iter().all(|name| !name.is_empty()));
+    Layout { is_value_first, names, warnings }
+}
+
 /// Decides what to skip in a table that does not name its columns `key` and `value`.
 pub(super) fn decide(rows: &[SampleRow<'_>], header: Option<Header>) -> Decision {
     let titles = count(rows);
@@ -59,7 +98,9 @@ pub(super) fn decide(rows: &[SampleRow<'_>], header: Option<Header>) -> Decision
             let (skipped, data) = rows.split_at(titles.max(1));
             let warning = match (skipped, data) {
                 ([_, _, ..], _) => Some(skipped_titles(skipped)),
-                (_, [next, ..]) if count(data) > 0 => {
+                ([first], [next, ..])
+                    if !names_columns(first, &COLUMN_NAMES) && count(data) > 0 =>
+                {
                     Some(Warning::TitleBelowHeader { line: next.line, text: next.text() })
                 }
                 ([first], _) if titles == 0 && !first.fields.iter().all(|it| is_name(it)) => {
@@ -86,12 +127,16 @@ pub(super) fn skipped_titles(rows: &[SampleRow<'_>]) -> Warning {
     Warning::SkippedTitles { last_line, rows: shown.join(", ") }
 }
 
-/// The number of leading rows that are probably titles or column names. At least one row remains as data.
+/// The number of leading rows that are probably titles or column names. At least one row remains as data, unless
+/// the only row consists of column names.
 fn count(rows: &[SampleRow<'_>]) -> usize {
     let Some(last_value) = rows.iter().rposition(|row| !field(row, 1).is_empty()) else {
         return usize::from(has_only_first_key_in_words(rows));
     };
     let candidates = &rows[..ROWS_MAX.min(rows.len() - 1)];
+    if matches!(rows, [only] if names_columns(only, &COLUMN_NAMES)) {
+        return 1;
+    }
     let is_title = |row: &SampleRow<'_>| field(row, 1).is_empty() || is_phrase(field(row, 0));
     if let Some(at) = candidates.iter().position(|row| names_columns(row, &COLUMN_NAMES))
         && (rows[..at].iter().all(is_title) || names_columns(&rows[at], &["key", "value"]))
@@ -99,7 +144,7 @@ fn count(rows: &[SampleRow<'_>]) -> usize {
         return at + 1;
     }
     if let Some(at) = candidates.iter().position(|row| !field(row, 1).is_empty())
-        && begins_with_column_name(&rows[at])
+        && (begins_with_column_name(&rows[at]) || names_second_column_key(&rows[at]))
     {
         return at + 1;
     }
@@ -138,14 +183,17 @@ fn is_name(field: &[u8]) -> bool {
 
 /// Whether the first row contains only words, and no later key is a word.
 fn has_only_first_key_in_words(rows: &[SampleRow<'_>]) -> bool {
-    let [first, rest @ ..] = rows else { return false };
-    !rest.is_empty()
-        && is_words(field(first, 0))
-        && is_name(field(first, 1))
-        && !rest.iter().any(|row| is_words(field(row, 0)))
+    has_word_only_in_first_row(rows, 0) && is_name(field(&rows[0], 1))
 }
 
-pub(super) fn is_one_of(field: &[u8], names: &[&str]) -> bool {
+/// Whether a column starts with a word, and continues with something else.
+fn has_word_only_in_first_row(rows: &[SampleRow<'_>], column: usize) -> bool {
+    rows.len() > 1
+        && is_words(field(&rows[0], column))
+        && !rows[1..].iter().any(|row| is_words(field(row, column)))
+}
+
+fn is_one_of(field: &[u8], names: &[&str]) -> bool {
     names.iter().any(|name| field.trim_ascii().eq_ignore_ascii_case(name.as_bytes()))
 }
 
@@ -160,12 +208,12 @@ fn begins_with_column_name(row: &SampleRow<'_>) -> bool {
     is_one_of(key, &COLUMN_NAMES) && is_words(value) && is_phrase(key) == is_phrase(value)
 }
 
+fn names_second_column_key(row: &SampleRow<'_>) -> bool {
+    is_name(field(row, 0)) && is_one_of(field(row, 1), &["key"])
+}
+
 /// Whether the first row contains words, and one column contains no other words.
 fn starts_with_header(rows: &[SampleRow<'_>]) -> bool {
-    let [first, rest @ ..] = rows else { return false };
-    let is_only_word = |column| !rest.iter().any(|row| is_words(field(row, column)));
-    !rest.is_empty()
-        && is_words(field(first, 0))
-        && is_words(field(first, 1))
-        && (is_only_word(0) || is_only_word(1))
+    (0..2).any(|column| has_word_only_in_first_row(rows, column))
+        && (0..2).all(|column| is_words(field(&rows[0], column)))
 }

@@ -1,10 +1,12 @@
-//! Warnings about the beginning of a CSV or TSV file: formatting that `import` would store as data, and rows
-//! and columns that it leaves out.
+//! Warnings about a file: formatting that `import` would store as data, rows and columns that it leaves out, and
+//! its choices between several readings.
 //!
 //! Invariant: a warning never changes what is imported, and its advice changes nothing else about how the file is
 //! read, unless the warning states that.
 
 use crate::cli::import::FormatOptions;
+use crate::cli::import::artifacts::Artifact;
+use crate::cli::import::error::delimiter_options;
 
 /// Formatting that will be stored as data, or input that is left out, with the option that prevents it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -35,10 +37,27 @@ pub(super) enum Warning {
     )]
     SpacesBeforeQuotes,
     #[error(
-        "some fields are in quotes, which are stored; use --format csv --delimiter tab to remove \
-         them. In CSV, a backslash is an ordinary character, so escapes such as \\n are not decoded"
+        "reading column 2 as the key and column 1 as the value, because the header row is `{0}`; \
+         if that is wrong, name the columns `key` and `value`"
     )]
-    TsvQuotes,
+    KeyInSecondColumn(String),
+    #[error(
+        "the column `{name}` is read as the {role}; if that is wrong, name the columns `key` and \
+         `value`"
+    )]
+    MisleadingName { name: String, role: &'static str },
+    #[error(
+        "more than one separator is possible; reading the file as with {}. If that is wrong, use {}",
+        delimiter_options(&[*.chosen]),
+        delimiter_options(.others)
+    )]
+    Delimiter { chosen: u8, others: Vec<u8> },
+    #[error("{0} has no effect on this format; for a CSV file, add --format csv")]
+    IgnoredOption(&'static str),
+    #[error("line {line}: {artifact}")]
+    Artifact { line: u64, artifact: Artifact },
+    #[error("nothing was imported, because there are no rows below the header")]
+    OnlyHeader,
 }
 
 fn title_advice(rows: usize) -> String {

@@ -38,7 +38,10 @@ pub(crate) enum LineError {
     NotUtf8,
     #[error("no tab between key and value")]
     NoTab,
-    #[error("more than one tab; write a tab inside a value as \\t")]
+    #[error(
+        "more than one tab; write a tab inside a value as \\t, or use --format csv --delimiter tab \
+         for a file from a spreadsheet"
+    )]
     ExtraTab,
     #[error("a backslash must be followed by t, n, r or \\")]
     TsvEscape,

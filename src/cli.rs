@@ -37,6 +37,7 @@ mod top;
 mod user;
 mod wait;
 
+use std::cell::RefCell;
 use std::ffi::OsString;
 
 use std::path::PathBuf;
@@ -129,14 +130,19 @@ impl Failure {
 /// Result of a command.
 type Outcome = Result<Exit, Failure>;
 
-/// Whether an option is among the arguments.
+thread_local! {
+    /// The arguments of the line that `annulus shell` is running.
+    static SHELL_LINE: RefCell<Vec<OsString>> = const { RefCell::new(Vec::new()) };
+}
+
+/// Whether an option is among the arguments of the process or of the shell's current line.
 fn is_flag_given(option: &str) -> bool {
     let flag = format!("--{option}");
     let is_flag = |given: OsString| {
         let given = given.to_string_lossy();
         given.strip_prefix(&flag).is_some_and(|rest| rest.is_empty() || rest.starts_with('='))
     };
-    std::env::args_os().any(is_flag)
+    std::env::args_os().chain(SHELL_LINE.with_borrow(Vec::clone)).any(is_flag)
 }
 
 /// The environment variable that an option's value comes from, if any. A flag takes precedence over it.

@@ -4,48 +4,51 @@
 //! without a terminal the exit code is that of the last failed line. Standard input contains the commands, so
 //! no command may read its data from there.
 
+mod child;
 mod commands;
 
 use std::ffi::OsString;
 use std::io::{self, BufRead, IsTerminal as _};
 use std::os::unix::ffi::OsStringExt as _;
+use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
 
 use clap::builder::Resettable;
 use clap::{CommandFactory, FromArgMatches};
 use rustyline::completion::Completer;
+use rustyline::config::Configurer as _;
 use rustyline::error::ReadlineError;
 use rustyline::highlight::Highlighter;
 use rustyline::hint::Hinter;
 use rustyline::history::FileHistory;
 use rustyline::validate::Validator;
-use rustyline::{Config, Editor, Helper};
+use rustyline::{CompletionType, Config, Editor, Helper};
 
 use crate::cli::arguments::{Arguments, Command, ShellArguments};
-use crate::cli::output::{print_error, print_notice};
-use crate::cli::shell::commands::PendingCommand;
-use crate::cli::{Exit, Failure, Outcome, dispatch, help, tips, user_file};
+use crate::cli::import::MARK;
+use crate::cli::output::{print_error, print_notice, print_to_stderr};
+use crate::cli::shell::commands::{CommandText, PendingCommand};
+use crate::cli::{Exit, Failure, Outcome, SHELL_LINE, dispatch, help, tips, user_file};
 
 /// Commands that run until they are stopped, and the shell itself.
 const NOT_HERE: [&str; 3] = ["serve", "dev", "shell"];
 /// Commands that the shell itself implements.
 const OWN: [&str; 3] = ["exit", "help", "use"];
-const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
+const HISTORY_LINES_MAX: usize = 1000;
 /// A longer command of several lines is taken for one with an unclosed quote.
 const PENDING_BYTES_MAX: usize = 64 << 20;
 
 pub(super) fn run(arguments: ShellArguments) -> Outcome {
     let timeout = arguments.timeout.map(|timeout| timeout.to_string());
     let (addr, ns, tls_ca) = (arguments.addr, arguments.namespace.ns, arguments.tls_ca);
-    let mut shell = Shell { addr, ns, timeout, tls_ca, execute: dispatch };
+    let mut shell = Shell { addr, ns, timeout, tls_ca, execute: dispatch, uses_child: false };
     if !io::stdin().is_terminal() {
         return shell.script(io::stdin().lock());
     }
     let io_failure =
         |error: ReadlineError| Failure::usage(format!("cannot read the terminal: {error}"));
-    let config = Config::builder().max_history_size(1000).map_err(io_failure)?.build();
-    let mut editor = Editor::<ShellHelper, FileHistory>::with_config(config).map_err(io_failure)?;
-    editor.set_helper(Some(ShellHelper::all()));
+    shell.uses_child = child::is_available();
+    let mut editor = new_editor(FileHistory::new()).map_err(io_failure)?;
     let history = history();
     if let Some(path) = &history {
         // The first time there is no history.
@@ -57,14 +60,25 @@ pub(super) fn run(arguments: ShellArguments) -> Outcome {
     let mut pending = PendingCommand::default();
     loop {
         let prompt = if pending.size() == 0 { shell.ns.as_str() } else { "..." };
+        if let Some(helper) = editor.helper_mut() {
+            helper.is_continuation = pending.size() > 0;
+        }
         match editor.readline(&format!("{prompt}> ")) {
             Ok(text) => {
                 // The history is optional.
                 let _ = editor.add_history_entry(text.as_str());
                 // Pasted text may contain several lines.
-                let mut commands = text.split('\n').filter_map(|it| pending.push(it.as_bytes()));
-                if commands.any(|command| shell.line(&command).is_none()) {
-                    break;
+                let commands = text.split('\n').filter_map(|it| pending.push(it.as_bytes()));
+                let mut steps = commands.map(|command| shell.run(&command, None));
+                match steps.find(|step| matches!(step, Step::Interrupted | Step::Quit)) {
+                    Some(Step::Quit) => break,
+                    Some(_) => {
+                        // The terminal has discarded its part of a paste, and the editor must discard the rest.
+                        let history = std::mem::replace(editor.history_mut(), FileHistory::new());
+                        drop(editor);
+                        editor = new_editor(history).map_err(io_failure)?;
+                    }
+                    None => {}
                 }
             }
             Err(ReadlineError::Interrupted) => pending = PendingCommand::default(),
@@ -81,6 +95,16 @@ pub(super) fn run(arguments: ShellArguments) -> Outcome {
         }
     }
     Ok(Exit::Success)
+}
+
+/// Only one editor may exist at a time, because it installs signal handlers.
+fn new_editor(history: FileHistory) -> rustyline::Result<Editor<ShellHelper, FileHistory>> {
+    // With circular completion, the second of two tabs would undo the first.
+    let config = Config::builder().completion_type(CompletionType::List).build();
+    let mut editor = Editor::with_history(config, history)?;
+    editor.set_max_history_size(HISTORY_LINES_MAX)?;
+    editor.set_helper(Some(ShellHelper::all()));
+    Ok(editor)
 }
 
 /// If the command would read standard input, what to do instead.
@@ -110,6 +134,15 @@ fn history() -> Option<PathBuf> {
     user_file("XDG_STATE_HOME", ".local/state", "shell-history")
 }
 
+/// How a line has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Step {
+    Done(Exit),
+    /// A signal ended the command. Commands that were pasted with it must not run.
+    Interrupted,
+    Quit,
+}
+
 /// Defaults for lines that do not give these options.
 struct Shell {
     addr: String,
@@ -118,6 +151,8 @@ struct Shell {
     tls_ca: Option<PathBuf>,
     /// Runs a command. Unit tests replace it: a test that can reach `dispatch` compiles the whole server again.
     execute: fn(Command) -> Outcome,
+    /// Whether each command runs in a child process, so that Ctrl-C ends only that command.
+    uses_child: bool,
 }
 
 impl Shell {
@@ -127,19 +162,20 @@ impl Shell {
         for (number, line) in (1_u64..).zip(input.split(b'\n')) {
             let line = line
                 .map_err(|error| Failure::usage(format!("cannot read standard input: {error}")))?;
-            let line = line.strip_prefix(BYTE_ORDER_MARK).filter(|_| number == 1).unwrap_or(&line);
+            // Concatenated scripts have byte-order marks in the middle.
+            let line = line.strip_prefix(MARK).filter(|_| pending.size() == 0).unwrap_or(&line);
             let Some(command) = pending.push(line.strip_suffix(b"\r").unwrap_or(line)) else {
                 if pending.size() > PENDING_BYTES_MAX {
                     break;
                 }
                 continue;
             };
-            first_line = number + 1;
-            match self.line(&command) {
-                Some(Exit::Success) => {}
-                Some(failed) => exit = failed,
-                None => break,
+            match self.run(&command, Some(first_line)) {
+                Step::Done(Exit::Success) => {}
+                Step::Done(failed) => exit = failed,
+                Step::Interrupted | Step::Quit => break,
             }
+            first_line = number + 1;
         }
         if pending.size() > 0 {
             return Err(Failure::usage(format!(
@@ -150,11 +186,23 @@ impl Shell {
         Ok(exit)
     }
 
-    /// Runs a line; none ends the shell.
-    fn line(&mut self, line: &[u8]) -> Option<Exit> {
+    /// Runs a command, with a warning if its quoting looks like a mistake. `number` is its first line in a script.
+    fn run(&mut self, command: &CommandText, number: Option<u64>) -> Step {
+        if command.loses_characters {
+            let place = number.map(|number| format!("line {number}: ")).unwrap_or_default();
+            print_error(&format!(
+                "warning: {place}quotes and backslashes inside an argument are removed, as in a \
+                 Unix shell; to keep one, put a backslash before it"
+            ));
+        }
+        self.line(&command.text)
+    }
+
+    /// Splits a command into arguments, and runs it.
+    fn line(&mut self, line: &[u8]) -> Step {
         let Some(mut arguments) = shlex::bytes::split(line) else {
             print_error("a quote is not closed");
-            return Some(Exit::Usage);
+            return Step::Done(Exit::Usage);
         };
         if arguments.first().is_some_and(|first| first == b"annulus") {
             arguments.remove(0);
@@ -164,25 +212,53 @@ impl Shell {
         let words: Vec<_> = arguments.iter().map(|it| it.to_string_lossy()).collect();
         let words: Vec<&str> = words.iter().map(|it| &**it).collect();
         match words.as_slice() {
-            [] => Some(Exit::Success),
-            [first, ..] if first.starts_with('#') => Some(Exit::Success),
-            ["exit" | "quit"] => None,
+            [] => Step::Done(Exit::Success),
+            [first, ..] if first.starts_with('#') => Step::Done(Exit::Success),
+            ["exit" | "quit"] => Step::Quit,
             ["use", name] => {
                 (*name).clone_into(&mut self.ns);
-                Some(Exit::Success)
+                Step::Done(Exit::Success)
+            }
+            ["use", ..] => {
+                print_error(&format!("`use` takes one name; the namespace is still `{}`", self.ns));
+                Step::Done(Exit::Usage)
             }
             [first, ..] if NOT_HERE.contains(first) => {
                 print_error(&format!(
                     "`{first}` is not available in the shell; run `annulus {first}` outside it"
                 ));
-                Some(Exit::Usage)
+                Step::Done(Exit::Usage)
             }
-            _ => Some(self.command(&arguments, &words)),
+            _ if self.uses_child => self.command_in_child(&arguments, &words),
+            _ => Step::Done(self.command(&arguments, &words)),
         }
+    }
+
+    fn command_in_child(&self, arguments: &[OsString], words: &[&str]) -> Step {
+        let status = match child::run(|| self.command(arguments, words)) {
+            Ok(status) => status,
+            Err(error) => {
+                print_error(&format!("cannot run the command: {error}"));
+                return Step::Done(Exit::NotStarted);
+            }
+        };
+        let mut exits = Exit::MEANINGS.into_iter().map(|(exit, _)| exit);
+        if let Some(exit) = exits.find(|exit| status.code() == Some(*exit as i32)) {
+            return Step::Done(exit);
+        }
+        let cause = match status.signal() {
+            Some(libc::SIGINT) => "interrupted".to_owned(),
+            _ => format!("the command ended with {status}"),
+        };
+        // The cursor is behind `^C` or unfinished output.
+        print_to_stderr("\n");
+        print_error(&format!("{cause}; changes that were already sent may have been applied"));
+        Step::Interrupted
     }
 
     /// Runs a command. `words` are its `arguments` as text.
     fn command(&self, arguments: &[OsString], words: &[&str]) -> Exit {
+        SHELL_LINE.set(arguments.to_vec());
         let parsed = self
             .grammar()
             .try_get_matches_from(arguments)
@@ -247,10 +323,13 @@ impl Shell {
     }
 }
 
-/// Completes the names of commands and options.
+/// Completes the names of commands and options. Wherever there is nothing to complete, the Tab key inserts a tab,
+/// because some terminals send pasted text as key presses.
 struct ShellHelper {
-    /// Each command with its options.
+    /// Each command with its subcommands and options.
     commands: Vec<(String, Vec<String>)>,
+    /// Whether the line continues a command, and may therefore be part of a quoted value.
+    is_continuation: bool,
 }
 
 impl ShellHelper {
@@ -266,22 +345,30 @@ impl ShellHelper {
             here.map(|it| (it.get_name().to_owned(), options(it))).collect();
         commands.extend(OWN.map(|own| (own.to_owned(), Vec::new())));
         commands.sort();
-        ShellHelper { commands }
+        ShellHelper { commands, is_continuation: false }
     }
 
-    /// Start of the last word of the line, and its completions.
+    /// Start of the text that a tab at the end of the line replaces, and the possible replacements.
     fn complete_line(&self, line: &str) -> (usize, Vec<String>) {
-        let begin = line.rfind(char::is_whitespace).map_or(0, |at| at + 1);
+        let begin = line.rfind([' ', '\t', '\n']).map_or(0, |at| at + 1);
         let (before, word) = line.split_at(begin);
-        let names = self.commands.iter().map(|(name, _)| name);
-        let known = match before.split_whitespace().next() {
-            None => names.cloned().collect(),
+        let is_quoted =
+            self.is_continuation || PendingCommand::default().push(line.as_bytes()).is_none();
+        let mut earlier = before.split_whitespace();
+        let mut known: Vec<&String> = match earlier.next() {
+            None => self.commands.iter().map(|(name, _)| name).collect(),
             Some(first) => {
-                let found = self.commands.iter().find(|(name, _)| name == first);
-                found.map_or_else(Vec::new, |(_, options)| options.clone())
+                let found = self.commands.iter().filter(|(name, _)| name == first);
+                found.flat_map(|(_, options)| options).collect()
             }
         };
-        (begin, known.into_iter().filter(|it| it.starts_with(word)).collect())
+        // Only the second word can be a subcommand.
+        let may_be_name = earlier.next().is_none();
+        known.retain(|it| it.starts_with(word) && (may_be_name || it.starts_with("--")));
+        if is_quoted || word.is_empty() || known.is_empty() || known.iter().any(|it| *it == word) {
+            return (line.len(), vec!["\t".to_owned()]);
+        }
+        (begin, known.into_iter().cloned().collect())
     }
 }
 
@@ -312,7 +399,14 @@ mod tests {
 
     fn shell() -> Shell {
         let execute = |_| panic!("no line of these tests runs a command");
-        Shell { addr: "h:1".into(), ns: "users".into(), timeout: None, tls_ca: None, execute }
+        Shell {
+            addr: "h:1".into(),
+            ns: "users".into(),
+            timeout: None,
+            tls_ca: None,
+            execute,
+            uses_child: false,
+        }
     }
 
     #[test]
@@ -332,20 +426,21 @@ mod tests {
     #[test]
     fn shell_builtins_do_not_collide_with_commands() {
         let mut shell = shell();
-        assert_eq!(shell.line(b"use carts"), Some(Exit::Success));
+        assert_eq!(shell.line(b"use carts"), Step::Done(Exit::Success));
         assert_eq!(shell.ns, "carts");
-        assert_eq!(shell.line(b"  # a remark"), Some(Exit::Success));
-        assert_eq!(shell.line(b"get 'k"), Some(Exit::Usage));
-        assert_eq!(shell.line(b"serve"), Some(Exit::Usage));
-        assert_eq!(shell.line(b"set a b"), Some(Exit::Usage));
-        assert_eq!(shell.line(b"exit"), None);
+        assert_eq!(shell.line(b"  # a remark"), Step::Done(Exit::Success));
+        assert_eq!(shell.line(b"get 'k"), Step::Done(Exit::Usage));
+        assert_eq!(shell.line(b"serve"), Step::Done(Exit::Usage));
+        assert_eq!(shell.line(b"set a b"), Step::Done(Exit::Usage));
+        assert_eq!(shell.line(b"use a b"), Step::Done(Exit::Usage));
+        assert_eq!(shell.line(b"exit"), Step::Quit);
     }
 
     #[test]
     fn commands_that_read_standard_input_are_refused() {
         for line in ["put k -", "put k --file /dev/stdin", "import -", "import /dev/fd/0", "login"]
         {
-            assert_eq!(shell().line(line.as_bytes()), Some(Exit::Usage), "{line}");
+            assert_eq!(shell().line(line.as_bytes()), Step::Done(Exit::Usage), "{line}");
         }
     }
 
@@ -367,6 +462,18 @@ mod tests {
         assert_eq!(words.complete_line("ge"), (0, vec!["get".to_owned()]));
         assert_eq!(words.complete_line("put k v --if-a").1, ["--if-absent"]);
         assert_eq!(words.complete_line("ns cr").1, ["create"]);
-        assert!(words.complete_line("se").1.is_empty(), "not `serve`");
+        assert_eq!(words.complete_line("se").1, ["\t"], "not `serve`");
+    }
+
+    #[test]
+    fn tab_is_inserted_where_it_may_be_pasted_data() {
+        let tab = |line: &str| (line.len(), vec!["\t".to_owned()]);
+        let mut words = ShellHelper::all();
+        for line in ["", "put", "put k", "put k ", "put k 'a --if", "user add a", "put k a\u{a0}b"]
+        {
+            assert_eq!(words.complete_line(line), tab(line), "{line}");
+        }
+        words.is_continuation = true;
+        assert_eq!(words.complete_line("ge"), tab("ge"));
     }
 }

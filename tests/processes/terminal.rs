@@ -4,11 +4,15 @@ use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
 use std::os::fd::FromRawFd as _;
 use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::process::CommandExt as _;
 use std::process::Command;
+use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::support::server::{Server, Setup, annulus, bench, binary, plain_command, scratch};
+use crate::support::server::{
+    Server, Setup, annulus, bench, binary, eventually, plain_command, scratch,
+};
 
 /// Text with a 7-bit and an 8-bit escape sequence, which both clear the screen.
 const CONTROLS: &str = "a\x1b[2Jb\u{9b}2Jc";
@@ -110,6 +114,69 @@ fn shell_runs_every_pasted_line() {
     let typed = "put a 1\nput b 2\n\x1b[200~put c 3\nput d 4\x1b[201~\nexit\n";
     let (code, shown) = run_on_terminal(shell, 200, &arguments, typed);
     assert_eq!((code, shown.matches("stored").count()), (0, 4), "{shown}");
+}
+
+#[test]
+fn shell_keeps_the_tabs_of_an_unbracketed_paste() {
+    let dir = scratch();
+    let server = start(&dir);
+    let mut shell = plain_command(binary());
+    shell.env("XDG_STATE_HOME", dir.path()).env("TERM", "xterm");
+    let arguments = ["shell", "--addr", &server.client.to_string(), "--timeout", "20s"];
+    let typed = "\tput\tk\t'a\t\tb\nge\tc'\npu\t completed 1\nexit\n";
+    let (code, shown) = run_on_terminal(shell, 200, &arguments, typed);
+    assert_eq!((code, shown.matches("stored").count()), (0, 2), "{shown}");
+    assert_eq!(server.cli(&["get", "k"]).expect_code(0).text(), "a\t\tb\nge\tc");
+}
+
+#[test]
+fn interrupt_ends_a_command_and_its_paste_but_not_the_shell() {
+    let dir = scratch();
+    let server = start(&dir);
+    let file = dir.path().join("slow.tsv");
+    fs::write(&file, (0..10_000).map(|n| format!("k{n}\tv\n")).collect::<String>())
+        .expect("a file");
+    let (mut controller, terminal) = open_terminal(200);
+    writeln!(controller, "import {} --rate 10\nput pasted 1", file.display()).expect("input");
+    let copy = || terminal.try_clone().expect("a descriptor");
+    let mut shell = plain_command(binary())
+        .args(["shell", "--addr", &server.client.to_string(), "--timeout", "20s"])
+        .env("XDG_STATE_HOME", dir.path())
+        .env("TERM", "xterm")
+        .process_group(0)
+        .stdin(copy())
+        .stdout(copy())
+        .stderr(copy())
+        .spawn()
+        .expect("a child");
+    drop(terminal);
+    let mut screen = controller.try_clone().expect("a descriptor");
+    let reader = std::thread::spawn(move || {
+        let mut shown = Vec::new();
+        // The read fails with EIO when the program has closed the terminal.
+        let _ = screen.read_to_end(&mut shown);
+        String::from_utf8_lossy(&shown).into_owned()
+    });
+    let exists = |key: &str| server.cli(&["get", key]).code == 0;
+    eventually("the import has begun", Duration::from_secs(60), || exists("k0"));
+    let group = i32::try_from(shell.id()).expect("a process ID");
+    // SAFETY: plain numbers. The group contains only the shell and its command, as on a terminal.
+    assert_eq!(unsafe { libc::killpg(group, libc::SIGINT) }, 0);
+    controller.write_all(b"put typed 1\nexit\n").expect("input");
+    eventually("the shell runs the next command", Duration::from_secs(60), || exists("typed"));
+    assert!(shell.wait().expect("an exit status").success());
+    let shown = reader.join().expect("the output");
+    assert!(shown.contains("interrupted") && !exists("pasted"), "{shown}");
+}
+
+#[test]
+fn shell_warns_of_quotes_that_it_removes_from_a_value() {
+    let dir = scratch();
+    let server = start(&dir);
+    let script = b"put a {\\\"x\\\":1}\nput b {\"x\":1}\nget a\n";
+    let ran = server.cli_with_input(&["shell"], script).expect_code(0);
+    assert_eq!((ran.text(), ran.stderr.lines().count()), ("{\"x\":1}\n", 1), "{ran:?}");
+    assert!(ran.stderr.contains("warning: line 2: quotes"), "{ran:?}");
 }
 
 #[test]
@@ -222,6 +289,23 @@ fn import_warnings_name_options_that_fix_the_problem() {
         arguments.extend(options.split(' '));
         assert_eq!(server.cli(&arguments).expect_code(0).stderr, "", "{name}");
         assert_eq!(server.cli(&["get", "k1"]).expect_code(0).text(), "v", "{name}");
+    }
+}
+
+#[test]
+fn import_reports_options_that_skip_everything_or_have_no_effect() {
+    let dir = scratch();
+    let server = start(&dir);
+    for (options, text, code, message) in [
+        ("--format csv --header 9", "a,1\nb,2\n", 2, "which ends at line 2;"),
+        ("--format tsv --header 3", "a\t1\nb\t2\n", 2, "which ends at line 2;"),
+        ("--format tsv --header 2", "a\t1\nb\t2", 0, "warning: nothing was imported"),
+        ("--format csv", "key,value\n", 0, "warning: nothing was imported"),
+        ("--format tsv --delimiter ;", "a;1\t2\n", 0, "--delimiter has no effect"),
+    ] {
+        let arguments: Vec<&str> = ["import", "-"].into_iter().chain(options.split(' ')).collect();
+        let ran = server.cli_with_input(&arguments, text.as_bytes()).expect_code(code);
+        assert!(ran.stderr.contains(message), "{options}: {ran:?}");
     }
 }
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 use annulus_net::client::{Access, BlockingClient, ClientOptions, Error, Login, Tls};
 
 use crate::support::nodes::free_ports;
-use crate::support::server::{Server, Setup, annulus, binary, eventually, scratch};
+use crate::support::server::{Server, Setup, annulus, binary, eventually, plain_command, scratch};
 
 /// Runs a command as somebody whose configuration is in this directory, with this login in the environment.
 fn run(home: &Path, login: &str, server: &Server, arguments: &[&str]) -> (i32, String, String) {
@@ -37,6 +37,37 @@ fn with_first_user(home: &Path, server: &Server) -> String {
 
 fn start(dir: &Path) -> Server {
     Setup::new(dir.join("data")).with("shards", "2").start()
+}
+
+#[test]
+fn backup_advises_a_permission_that_is_enough() {
+    let dir = scratch();
+    let (home, server) = (dir.path().join("home"), start(dir.path()));
+    let run = |login: &str, arguments: &[&str]| run(&home, login, &server, arguments);
+    let ann = with_first_user(&home, &server);
+    let (_, bob, _) = run(&ann, &["user", "add", "bob", "--read", "default"]);
+    let target = dir.path().join("backups");
+    let backup = || run(bob.trim_end(), &["backup", target.to_str().unwrap()]);
+    let (code, _, refused) = backup();
+    assert!(code == 4 && refused.contains("`annulus user grant USER --admin`"), "{refused}");
+    assert_eq!(run(&ann, &["user", "grant", "bob", "--admin"]).0, 0);
+    let (code, _, messages) = backup();
+    assert_eq!(code, 0, "{messages}");
+}
+
+#[test]
+fn address_on_a_shell_line_overrides_the_address_of_the_login() {
+    let dir = scratch();
+    let (home, server) = (dir.path().join("home"), start(dir.path()));
+    let ann = with_first_user(&home, &server);
+    let other_dir = scratch();
+    let other = start(other_dir.path());
+    let script = dir.path().join("script");
+    std::fs::write(&script, format!("put k v --timeout 20s --addr {}\n", other.client)).unwrap();
+    let mut shell = plain_command(binary());
+    shell.arg("shell").env("XDG_CONFIG_HOME", &home).env("ANNULUS_LOGIN", &ann);
+    let ran = shell.stdin(std::fs::File::open(&script).unwrap()).output().unwrap();
+    assert_eq!(run(&home, &ann, &server, &["get", "k", "--timeout", "20s"]).0, 1, "{ran:?}");
 }
 
 #[test]

@@ -11,20 +11,39 @@ enum Quote {
     Double,
 }
 
+/// The text of a complete command.
+pub(super) struct CommandText {
+    pub(super) text: Vec<u8>,
+    /// Whether splitting it removes a quote in the middle of a word, or a backslash before a letter or digit. Such a
+    /// character is usually data, as in `{"a":1}`, `it's` or `C:\temp`.
+    pub(super) loses_characters: bool,
+}
+
 /// The lines of a command that has not ended yet.
 #[derive(Debug, Default)]
 pub(super) struct PendingCommand {
     text: Vec<u8>,
     quote: Quote,
     is_in_word: bool,
+    /// The last byte was unquoted text, other than the `=` of an option.
+    is_after_text: bool,
+    loses_characters: bool,
 }
 
 impl PendingCommand {
     /// Adds a line without its newline. Returns the command if this line ends it.
-    pub(super) fn push(&mut self, line: &[u8]) -> Option<Vec<u8>> {
+    pub(super) fn push(&mut self, line: &[u8]) -> Option<CommandText> {
         self.text.extend_from_slice(line);
         let (mut bytes, mut is_continued) = (line.iter(), false);
         while let Some(byte) = bytes.next() {
+            let is_unquoted = self.quote == Quote::None;
+            self.loses_characters |= is_unquoted
+                && match byte {
+                    b'\'' | b'"' => self.is_after_text,
+                    b'\\' => bytes.as_slice().first().is_some_and(u8::is_ascii_alphanumeric),
+                    _ => false,
+                };
+            self.is_after_text = is_unquoted && !b" \t='\"\\".contains(byte);
             match (self.quote, byte) {
                 (Quote::None, b'#') if !self.is_in_word => break,
                 (Quote::None | Quote::Double, b'\\') => is_continued = bytes.next().is_none(),
@@ -39,7 +58,8 @@ impl PendingCommand {
             self.text.push(b'\n');
             return None;
         }
-        Some(std::mem::take(self).text)
+        let PendingCommand { text, loses_characters, .. } = std::mem::take(self);
+        Some(CommandText { text, loses_characters })
     }
 
     /// Bytes collected so far.
@@ -63,8 +83,27 @@ mod tests {
             "put e \"\\\"\n\"",
         ];
         let (text, mut pending) = (commands.join("\n"), PendingCommand::default());
-        let found: Vec<_> = text.lines().filter_map(|line| pending.push(line.as_bytes())).collect();
+        let found = text.lines().filter_map(|line| pending.push(line.as_bytes()));
+        let found: Vec<_> = found.map(|command| command.text).collect();
         assert_eq!(found, commands.map(str::as_bytes));
         assert_eq!(pending.size(), 0);
+    }
+
+    #[test]
+    fn quoting_that_looks_like_data_is_detected() {
+        let loses =
+            |line: &str| PendingCommand::default().push(line.as_bytes()).unwrap().loses_characters;
+        for line in [r#"put k {"a":1}"#, r#"put k "{"a":1}""#, r"put k C:\temp", "put it's it's"] {
+            assert!(loses(line), "{line}");
+        }
+        for line in [
+            r#"put k '{"a":1}' --ttl="1h" # it's"#,
+            r#"put k {\"a\":1}"#,
+            r#"put k "{\"a\":1}""#,
+            r#"put C:\\temp "C:\temp""#,
+            r#"put 'it'\''s' 'a'"b""#,
+        ] {
+            assert!(!loses(line), "{line}");
+        }
     }
 }

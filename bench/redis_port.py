@@ -1,0 +1,185 @@
+#!/usr/bin/env python3
+"""Compares the Redis port with Redis and Valkey. Each round measures every server once, in alternating order.
+
+counter    increments/s of one durable counter with 50 clients, compared with Redis
+cpu        CPU time per GET and SET on one core, compared with Valkey
+
+Requires redis-benchmark, redis-cli and the rival's server in PATH. All servers listen on loopback.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import socket
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+CLIENTS = "50"
+KEYS = 200_000
+COUNTER_INCREMENTS = 40_000
+START_SECONDS_MAX = 60
+# No address, login or option of the user's own cluster may apply.
+ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("ANNULUS_")}
+
+
+@dataclass
+class Server:
+    port: int
+    pid: int
+
+    def cpu_nanos(self) -> int:
+        tasks = Path(f"/proc/{self.pid}/task").iterdir()
+        return sum(int((task / "schedstat").read_text().split()[0]) for task in tasks)
+
+    def command(self, *words: str) -> str:
+        command = ["redis-cli", "-h", "127.0.0.1", "-p", str(self.port), *words]
+        return subprocess.run(command, capture_output=True, text=True, timeout=START_SECONDS_MAX).stdout.strip()
+
+    def load(self, *options: str, launcher: Sequence[str] = ()) -> float:
+        """Runs redis-benchmark and returns its requests/s. The program fails at the first error reply."""
+        command = [*launcher, "redis-benchmark", "-h", "127.0.0.1", "-p", str(self.port), "-c", CLIENTS, "--csv"]
+        result = subprocess.run([*command, *options], capture_output=True, text=True)
+        if result.returncode != 0:
+            sys.exit(f"redis-benchmark failed on port {self.port}:\n{result.stderr}")
+        return float(result.stdout.splitlines()[-1].split(",")[1].strip('"'))
+
+
+def free_port() -> int:
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        return int(probe.getsockname()[1])
+
+
+@contextmanager
+def serve(command: Sequence[str], port: int, directory: Path) -> Iterator[Server]:
+    """Runs a server until the block ends. The block begins when the server has accepted a write."""
+    log = directory / f"{port}.log"
+    with log.open("wb") as output, subprocess.Popen(command, stdout=output, stderr=output, env=ENVIRONMENT) as process:
+        try:
+            server, deadline = Server(port, process.pid), time.monotonic() + START_SECONDS_MAX
+            while server.command("SET", "ready", "1") != "OK":
+                if process.poll() is not None or time.monotonic() > deadline:
+                    sys.exit(f"{command[0]} did not start:\n{log.read_text()[-2000:]}")
+                time.sleep(0.1)
+            yield server
+        finally:
+            process.kill()
+
+
+class Servers(ExitStack):
+    """Starts servers, and stops them when the block ends."""
+
+    def __init__(self, program: Path, directory: Path) -> None:
+        super().__init__()
+        self._program, self._directory = program, directory
+
+    def rival(self, command: Sequence[str], fsync: str) -> Server:
+        port = free_port()
+        options = ["--bind", "127.0.0.1", "--port", str(port), "--dir", str(self._directory), "--save", ""]
+        options += ["--appendonly", "yes", "--appendfsync", fsync, "--auto-aof-rewrite-percentage", "0"]
+        return self.enter_context(serve([*command, *options], port, self._directory))
+
+    def annulus(self, *options: str, nodes: int = 1, program: Path | None = None) -> Server:
+        """Starts a cluster and returns its first node."""
+        program = program or self._program
+        first = f"127.0.0.1:{free_port()}"
+        started = []
+        for index in range(nodes):
+            port = free_port()
+            command = [str(program), "serve", "--data-dir", str(self._directory / str(port)), *options]
+            command += ["--memory", "1GiB", "--spin", "0s", "--admin-listen", "off"]
+            command += ["--redis-listen", f"127.0.0.1:{port}", "--peer-listen", f"127.0.0.1:{free_port()}"]
+            command += ["--listen", f"127.0.0.1:{free_port()}", "--join", first] if index else ["--listen", first]
+            started.append(self.enter_context(serve(command, port, self._directory)))
+        wait = [str(program), "status", "--wait", "--addr", first]
+        subprocess.run(wait, capture_output=True, check=True, env=ENVIRONMENT, timeout=START_SECONDS_MAX)
+        return started[0]
+
+
+def compare(title: str, servers: dict[str, Server], rounds: int, measure: Callable[[Server], float]) -> None:
+    """Prints the median of each server, and the median and range of its ratios to the first server."""
+    names = list(servers)
+    results: dict[str, list[float]] = {name: [] for name in names}
+    for number in range(rounds):
+        for name in names if number % 2 else reversed(names):
+            results[name].append(measure(servers[name]))
+    print(title)
+    for name, values in results.items():
+        ratios = [value / results[names[0]][number] for number, value in enumerate(values)]
+        median, ratio = statistics.median(values), statistics.median(ratios)
+        print(f"  {name:<24}{median:>12.2f}   ratio {ratio:.2f} ({min(ratios):.2f} to {max(ratios):.2f})", flush=True)
+
+
+def increments_per_second(server: Server) -> float:
+    server.command("SET", "counter", "0")
+    rate = server.load("-n", str(COUNTER_INCREMENTS), "INCR", "counter")
+    counted = server.command("GET", "counter")
+    if counted != str(COUNTER_INCREMENTS):
+        sys.exit(f"the counter is {counted} after {COUNTER_INCREMENTS} increments")
+    return rate
+
+
+def counter(started: Servers, arguments: argparse.Namespace) -> None:
+    servers = {
+        "Redis": started.rival(["redis-server"], "always"),
+        "one node, one shard": started.annulus("--shards", "1"),
+        "one node, two shards": started.annulus("--shards", "2"),
+        "three nodes": started.annulus("--shards", "1", nodes=3),
+    }
+    compare("INCR of one key, increments/s", servers, arguments.rounds, increments_per_second)
+
+
+def cpu_micros(operation: str, depth: int) -> Callable[[Server], float]:
+    requests = 50_000 if depth == 1 else 400_000
+
+    def measure(server: Server) -> float:
+        options = ["-t", operation, "-n", str(requests), "-P", str(depth), "-r", str(KEYS), "-d", "100"]
+        before = server.cpu_nanos()
+        server.load(*options, launcher=["taskset", "-c", "1"])
+        return (server.cpu_nanos() - before) / 1000 / requests
+
+    return measure
+
+
+def cpu(started: Servers, arguments: argparse.Namespace) -> None:
+    options = ["--shards", "1", "--cores", "0", "--durability", "periodic"]
+    servers = {
+        "Valkey": started.rival(["taskset", "-c", "0", "valkey-server"], "everysec"),
+        "Annulus": started.annulus(*options),
+    }
+    if arguments.baseline:
+        servers["baseline"] = started.annulus(*options, program=arguments.baseline)
+    for server in servers.values():
+        server.load("-t", "set", "-n", str(5 * KEYS), "-P", "16", "-r", str(KEYS), "-d", "100")
+    for operation in ("get", "set"):
+        for depth in (1, 16):
+            title = f"{operation.upper()} at depth {depth}, CPU time in microseconds"
+            compare(title, servers, arguments.rounds, cpu_micros(operation, depth))
+
+
+def main() -> None:
+    sections = {"counter": counter, "cpu": cpu}
+    target = Path(__file__).resolve().parent.parent / "target"
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("sections", nargs="+", choices=sections)
+    parser.add_argument("--program", type=Path, default=target / "release" / "annulus", help="the server to measure")
+    parser.add_argument("--baseline", type=Path, help="another build of the server, for the section `cpu`")
+    parser.add_argument("--dir", type=Path, default=target, help="a directory on the disk to measure")
+    parser.add_argument("--rounds", type=int, default=9)
+    arguments = parser.parse_args()
+    for section in arguments.sections:
+        with tempfile.TemporaryDirectory(prefix="annulus-redis-port-", dir=arguments.dir) as directory:
+            with Servers(arguments.program, Path(directory)) as started:
+                sections[section](started, arguments)
+
+
+if __name__ == "__main__":
+    main()

@@ -66,9 +66,9 @@ pub struct Transfer {
 
 /// Rates of `bench/growth trial`, in bytes of keys and values per second, for one replica of 1 KiB records.
 /// A joining node receives this much for each of its cores.
-const JOIN_BYTES_PER_CORE_SECOND: f64 = 50e6;
+const JOIN_BYTES_PER_CORE_SECOND: f64 = 40e6;
 /// One `annulus backup` process copies this much, without a rate limit.
-const BACKUP_BYTES_PER_SECOND: f64 = 200e6;
+const BACKUP_BYTES_PER_SECOND: f64 = 150e6;
 /// One `annulus restore` process reads this much.
 const RESTORE_BYTES_PER_SECOND: f64 = 100e6;
 

@@ -41,11 +41,9 @@ pub(crate) mod transaction;
 mod transfer;
 pub(crate) mod walk;
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::rc::Rc;
 
-use annulus_cluster::NodeId;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::limits::KEY_SIZE_MAX;
 use annulus_engine::model::{Instant, NamespaceId, Token, Value};
@@ -108,8 +106,6 @@ pub(crate) struct RedisConnections {
     /// The arguments of the command that is being parsed.
     ranges: Vec<Range<u32>>,
     pub(crate) queues: ChangeQueues,
-    /// Nodes that have refused a change as unsupported, and until when none is sent to them.
-    unsupported_until: BTreeMap<NodeId, Instant>,
     /// The namespace of each database, as far as this shard knows it.
     pub(crate) databases: [Option<NamespaceId>; DATABASES as usize],
     /// The configured mode of new databases.
@@ -139,7 +135,6 @@ impl RedisConnections {
             under_way: 0,
             ranges: Vec::new(),
             queues: ChangeQueues::default(),
-            unsupported_until: BTreeMap::new(),
             databases: [None; DATABASES as usize],
             mode: None,
             statistics: Statistics::default(),

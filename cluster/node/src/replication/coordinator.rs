@@ -173,6 +173,11 @@ impl Replication {
         (first != own).then_some(Route { node: first, partition })
     }
 
+    /// Whether the node has not recently refused a Redis change as unsupported.
+    pub(crate) fn supports_redis_changes(&self, now: Instant, node: NodeId) -> bool {
+        self.forwards.targets.supports_redis_changes(now, node)
+    }
+
     /// Sends an encoded Redis change to a replica of its key.
     ///
     /// # Errors

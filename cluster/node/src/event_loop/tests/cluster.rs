@@ -3,6 +3,7 @@
 mod harness;
 pub(crate) mod once;
 pub(crate) mod peer_input;
+mod redis;
 pub(crate) mod scans;
 pub(crate) mod single;
 pub(crate) mod sync;

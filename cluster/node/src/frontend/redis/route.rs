@@ -4,8 +4,8 @@
 //! is too busy to accept it. So it cannot make a queue's condition fail again and again, and it is slowed down instead of
 //! refused.
 //!
-//! Invariant: a change is forwarded to another node at most once, and is sent a second time only if that node has
-//! refused it as unsupported.
+//! Invariant: a change is forwarded to another node at most once, and is queued on this node instead only if it was
+//! never sent, or the other node has refused it as unsupported.
 
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{Instant, Token, Value};
@@ -26,8 +26,6 @@ use crate::frontend::redis::message::{self, RedisWrite};
 use crate::frontend::redis::operation::is_exact;
 use crate::frontend::redis::step::ChangeStep;
 
-/// How long no change is forwarded to a node that does not support it, in nanoseconds.
-const UNSUPPORTED_NANOS: u64 = 10_000_000_000;
 /// Limits of a change that is forwarded to another node, so that it and its replies fit into a message.
 const FORWARDED_BYTES_MAX: usize = 4 << 20;
 const FORWARDED_COMMANDS_MAX: usize = 512;
@@ -51,11 +49,10 @@ pub(super) fn submit<D: Disk, R: Runtime>(
     let RequestHandler { cx, replication, connections } = requests;
     let change = step.change.take().expect("a change is kept until a queue has accepted it");
     let token = Token::of(change.namespace, &change.key, cx.server_info.welcome.hash_seed);
-    let unsupported = &mut connections.redis.unsupported_until;
-    if let Some(node) = step.forwarded_to.take() {
-        unsupported.insert(node, cx.now.after_nanos(UNSUPPORTED_NANOS));
-    } else if let Some(route) = replication.first_replica(cx, token)
-        && unsupported.get(&route.node).is_none_or(|until| *until <= cx.now)
+    let has_returned = std::mem::take(&mut step.is_forwarded);
+    if !has_returned
+        && let Some(route) = replication.first_replica(cx, token)
+        && replication.supports_redis_changes(cx.now, route.node)
         // A read in another data centre could miss the client's own writes.
         && (is_exact(cx, change.namespace) || cx.network.topology.is_near(route.node))
         && change.size() <= FORWARDED_BYTES_MAX
@@ -64,7 +61,7 @@ pub(super) fn submit<D: Disk, R: Runtime>(
         let body = message::encode(token, &change);
         match replication.forward_redis_change(cx, route, deadline, body, origin) {
             Ok(()) => {
-                (step.change, step.forwarded_to) = (Some(change), Some(route.node));
+                (step.change, step.is_forwarded) = (Some(change), true);
                 return Ok(());
             }
             Err(back) => origin = back,

@@ -2,7 +2,6 @@
 //!
 //! Invariant: an operation that is complete has written exactly the replies of its commands.
 
-use annulus_cluster::NodeId;
 use annulus_engine::model::NamespaceId;
 use annulus_net::redis::change::WRONG_TYPE;
 use annulus_net::redis::hash;
@@ -63,8 +62,8 @@ pub(crate) struct ChangeStep {
     pub(super) returns_data: bool,
     /// Number of replies that the client waits for.
     replies: usize,
-    /// The node whose queue it was sent to.
-    pub(super) forwarded_to: Option<NodeId>,
+    /// It was sent to the queue of another node.
+    pub(super) is_forwarded: bool,
     /// With [`Framing::Sized`]: the commands of the transaction, and `None` for each one that is in the change.
     pub(super) transaction: Vec<Option<OwnedArguments>>,
 }
@@ -96,7 +95,7 @@ impl ChangeStep {
             writes,
             returns_data,
             replies: 1,
-            forwarded_to: None,
+            is_forwarded: false,
             transaction,
         })
     }
@@ -124,7 +123,7 @@ impl ChangeStep {
     ) -> bool {
         match (answer, &self.change) {
             (Answer::Failure(failure), _) => {
-                if failure.status == Status::UNSUPPORTED && self.forwarded_to.is_some() {
+                if failure.status == Status::UNSUPPORTED && self.is_forwarded {
                     return false;
                 }
                 (0..self.replies).for_each(|_| reply.error(&error_of(failure)));

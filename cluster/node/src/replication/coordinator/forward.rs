@@ -4,7 +4,7 @@
 //! disagreement about the replicas still ends in a reply. The other node replies to a forwarded request, or
 //! its deadline ends it. If that node is lost meanwhile, requests that can have had no effect go to another
 //! replica: reads, and what was never sent. A write that was sent fails at once as one that may have been
-//! applied.
+//! applied. A Redis change that was never sent returns to its sender, which chose the node.
 
 use annulus_cluster::coordinator::Health;
 use annulus_cluster::message::{FORWARD_HOPS_MAX, PeerMessage};
@@ -25,6 +25,7 @@ use crate::context::Context;
 use crate::context::answer::{Answer, Origin, Responder};
 use crate::context::forwarded::{Forwarded, ForwardedRequests};
 use crate::context::links::Lane;
+use crate::context::mesh::REDIS_CHANGE;
 use crate::metadata::member_commands::{ADOPT, STOPPING};
 use crate::replication::coordinator::targets::ForwardTargets;
 
@@ -57,6 +58,7 @@ pub(in crate::replication) struct ForwardRequest {
 #[derive(Debug)]
 struct Destination {
     route: Route,
+    opcode: Opcode,
     /// Set for reads, which are sent to another replica if this one is lost.
     read: Option<ForwardRequest>,
 }
@@ -203,7 +205,7 @@ impl Forwards {
         };
         cx.network.post(target, Lane::Foreground, &message);
         let is_read = matches!(opcode, Opcode::Get | Opcode::Scan);
-        let to = Destination { route, read: is_read.then_some(request) };
+        let to = Destination { route, opcode, read: is_read.then_some(request) };
         self.requests.insert(id, Forwarded { origin, deadline, to });
         if opcode != Opcode::Admin {
             cx.metrics.borrow_mut().counters.forwarded += 1;
@@ -249,9 +251,11 @@ impl Forwards {
         body: &[u8],
         clients: &mut impl Responder,
     ) {
-        if let Some(forwarded) = self.requests.remove(id) {
-            clients.answer(cx, forwarded.origin, &Answer::Raw(Status(status), Value::Whole(body)));
+        let Some(Forwarded { origin, to, .. }) = self.requests.remove(id) else { return };
+        if to.opcode == REDIS_CHANGE && Status(status) == Status::UNSUPPORTED {
+            self.targets.redis_change_refused(cx.now, to.route.node);
         }
+        clients.answer(cx, origin, &Answer::Raw(Status(status), Value::Whole(body)));
     }
 
     /// Ends the requests that were forwarded to lost nodes.
@@ -300,15 +304,18 @@ impl Forwards {
             return;
         }
         // All other messages tolerate loss.
-        let Ok(PeerMessage::Forward { id, opcode, hops, body, .. }) = PeerMessage::decode(envelope)
-        else {
+        let Ok(PeerMessage::Forward { id, hops, body, .. }) = PeerMessage::decode(envelope) else {
             return;
         };
         // It has ended in this loop iteration.
         let Some(forwarded) = self.requests.remove(id) else { return };
         let Forwarded { origin, deadline, to } = forwarded;
-        let opcode = Opcode::from_u8(opcode).expect("this shard has encoded it");
-        let request = ForwardRequest { opcode, hops, body: body.to_vec() };
+        if to.opcode == REDIS_CHANGE {
+            // On this status the sender queues the change itself. Another replica may be in another data centre.
+            let failure = Failure::new(Status::UNSUPPORTED, "cannot forward the Redis command");
+            return clients.answer(cx, origin, &Answer::Failure(failure));
+        }
+        let request = ForwardRequest { opcode: to.opcode, hops, body: body.to_vec() };
         let failed = Forwarded { origin, deadline, to: to.route };
         self.forward_elsewhere(cx, health, failed, request, clients);
     }

@@ -14,6 +14,8 @@ use annulus_engine::model::Instant;
 const SILENT_NANOS: u64 = 3_000_000_000;
 /// How long a node is skipped that has announced its stop but is still linked, in nanoseconds.
 const STOPPING_NANOS: u64 = 60_000_000_000;
+/// How long no Redis change is forwarded to a node that has refused one as unsupported, in nanoseconds.
+const UNSUPPORTED_NANOS: u64 = 10_000_000_000;
 
 /// Why a node is skipped.
 #[derive(Clone, Copy, Debug)]
@@ -30,12 +32,15 @@ enum Skipped {
 #[derive(Debug)]
 pub(in crate::replication) struct ForwardTargets {
     skipped: BTreeMap<NodeId, Skipped>,
+    /// Until when a node gets no Redis changes.
+    unsupported_until: BTreeMap<NodeId, Instant>,
 }
 
 impl ForwardTargets {
     /// For a shard that has no link to these nodes yet.
     pub(super) fn new(others: impl Iterator<Item = NodeId>) -> ForwardTargets {
-        ForwardTargets { skipped: others.map(|node| (node, Skipped::Unlinked)).collect() }
+        let skipped = others.map(|node| (node, Skipped::Unlinked)).collect();
+        ForwardTargets { skipped, unsupported_until: BTreeMap::new() }
     }
 
     /// Whether a request may be forwarded to the node.
@@ -48,6 +53,16 @@ impl ForwardTargets {
                 }
                 Skipped::Stopping { until } => *until <= now,
             })
+    }
+
+    /// Whether a Redis change may be forwarded to a node that [`Self::accepts`] requests.
+    pub(super) fn supports_redis_changes(&self, now: Instant, node: NodeId) -> bool {
+        self.unsupported_until.get(&node).is_none_or(|until| *until <= now)
+    }
+
+    /// The node has refused a Redis change as unsupported.
+    pub(super) fn redis_change_refused(&mut self, now: Instant, node: NodeId) {
+        self.unsupported_until.insert(node, now.after_nanos(UNSUPPORTED_NANOS));
     }
 
     pub(in crate::replication) fn link_up(&mut self, now: Instant, node: NodeId) {

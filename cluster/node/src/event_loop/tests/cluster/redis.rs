@@ -1,0 +1,67 @@
+//! Which node gets the changes of a Redis client.
+
+use super::*;
+use crate::context::mesh::REDIS_CHANGE;
+
+const CONNECTION: ConnectionKey = ConnectionKey(1);
+
+/// Three nodes of which only the first runs scripts, so the others refuse a change with a script as unsupported. Also
+/// returns a key whose first replica is node 2.
+fn cluster_and_key() -> (Cluster, String) {
+    let mut cluster = Cluster::new(3);
+    let (status, reply) = cluster.create(1, "redis-0", Settings::default());
+    assert_eq!(status, Status::OK);
+    cluster.run(100 * MS);
+    let namespace = NamespaceId(u32::try_from(reply["id"].as_u64().unwrap()).unwrap());
+    let server = &mut cluster.nodes[0].server;
+    server.serve_redis_scripts(Arc::default());
+    server.accepted_redis(CONNECTION, None, false);
+    let is_on_second = |key: &String| {
+        let partition = Token::of(namespace, key.as_bytes(), 3).partition(BITS);
+        server.cx.network.topology.replicas(partition)[0] == NodeId(2)
+    };
+    let key = (0..).map(|number| format!("key{number}")).find(is_on_second).unwrap();
+    (cluster, key)
+}
+
+/// Sends a command to the first node. Returns the nodes that receive its change.
+fn receivers(cluster: &mut Cluster, command: &str) -> Vec<u32> {
+    let bytes = format!("{command}\r\n").into_bytes();
+    cluster.nodes[0].server.received_redis(CONNECTION, &bytes, &mut Vec::new(), 0);
+    let is_change = |(_, bytes): &(PeerShard, Vec<u8>)| {
+        let message = PeerMessage::decode(bytes);
+        matches!(message, Ok(PeerMessage::Forward { opcode, .. }) if opcode == REDIS_CHANGE.request())
+    };
+    let mut receivers = Vec::new();
+    for _ in 0..2_000 {
+        cluster.turn();
+        // A link is broken for one loop iteration only.
+        cluster.broken = None;
+        let nodes = (1..).zip(&cluster.nodes);
+        receivers.extend(nodes.filter(|(_, it)| it.inbox.iter().any(is_change)).map(|(id, _)| id));
+    }
+    receivers
+}
+
+#[test]
+fn node_that_refuses_a_redis_change_gets_none_for_a_while() {
+    let (mut cluster, key) = cluster_and_key();
+    assert_eq!(receivers(&mut cluster, &format!("EVAL 'return 1' 1 {key}")), [2]);
+    assert_eq!(receivers(&mut cluster, &format!("INCR {key}")), [0; 0]);
+    cluster.run(10_000 * MS);
+    assert_eq!(receivers(&mut cluster, &format!("INCR {key}")), [2]);
+}
+
+/// The change used to go to node 3, whose refusal then counted against node 2.
+#[test]
+fn unsent_redis_change_does_not_count_against_its_node() {
+    let (mut cluster, key) = cluster_and_key();
+    cluster.broken = Some(NodeId(2));
+    let script = format!("EVAL \"return redis.call('incr', KEYS[1])\" 1 {key}");
+    let first = receivers(&mut cluster, &script);
+    let namespace = cluster.nodes[0].server.cx.schema.by_name("redis-0").unwrap().id.0;
+    let (status, _) = cluster.get(1, namespace, &key, OperationFlags::default());
+    assert_eq!(status, Status::OK, "the script has run");
+    assert_eq!(receivers(&mut cluster, &format!("INCR {key}")), [2]);
+    assert_eq!(first, [0; 0], "the first node has queued the script itself");
+}

@@ -35,15 +35,11 @@ impl ClusterInfo {
 
     /// The first request of a backup. The node would advise `observe`, which is enough for this request only.
     pub(super) async fn fetch_for_backup(connector: &Connector) -> Result<ClusterInfo> {
-        let explain = |error| {
-            match error {
-            Error::Refused { status: Status::DENIED, .. } => BackupError::Failed(
-                "permission denied: a backup requires the `admin` permission; an administrator can \
-                 grant it with `annulus user grant USER --admin`"
-                    .to_owned(),
-            ),
+        const DENIED: &str = "permission denied: a backup requires the `admin` permission; an \
+             administrator can grant it with `annulus user grant USER --admin`";
+        let explain = |error| match error {
+            Error::Refused { status: Status::DENIED, .. } => BackupError::Failed(DENIED.to_owned()),
             error => backup_error(error),
-        }
         };
         ClusterInfo::fetch_with(connector, explain).await
     }

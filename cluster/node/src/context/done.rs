@@ -1,8 +1,7 @@
 //! The results of the tasks of a shard. `event_loop/done.rs` handles them.
 
-use std::collections::BTreeMap;
-
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;

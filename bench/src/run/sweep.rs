@@ -164,7 +164,10 @@ struct Step {
 impl Step {
     fn new(args: &SweepArgs, rate: f64, run: Measurement) -> Step {
         let nanos = run.report.all.value_at_percentile(args.percentile);
-        let scheduled = (rate * args.run.base.duration.as_secs_f64()).floor().max(1.0);
+        let base = &args.run.base;
+        // A read-modify-write is scheduled once, but completes as two requests.
+        let requests = 1.0 + base.workload.mix(base.reads).read_modify_writes;
+        let scheduled = (rate * base.duration.as_secs_f64()).floor().max(1.0) * requests;
         let verdict = if run.summary.errors > 0 || run.summary.lost.is_some() {
             Verdict::Errors
         } else if Duration::from_nanos(nanos) > args.latency {
@@ -403,6 +406,7 @@ mod tests {
         assert_eq!(verdict("--latency 1h --duration 1s", 1), Verdict::Errors);
         assert_eq!(verdict("--latency 1ns --duration 1s", 0), Verdict::Latency);
         assert_eq!(verdict("--latency 1h --duration 2s", 0), Verdict::Throughput);
+        assert_eq!(verdict("--latency 1h --duration 1s --workload cas", 0), Verdict::Throughput);
     }
 
     #[test]

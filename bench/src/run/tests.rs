@@ -234,7 +234,8 @@ fn load_thread_does_not_allocate_per_request() {
             let (mut report, before) = (Report::default(), ALLOCATIONS.get());
             load::measure(load, extras, |_| Resp::default(), &mut report, None).unwrap();
             // The setup allocates, and so does each quarter second of the time line.
-            let allocations = ALLOCATIONS.get() - before - 2 * report.steps.len() as u64;
+            let allocations =
+                (ALLOCATIONS.get() - before).saturating_sub(2 * report.steps.len() as u64);
             assert!(report.all.len() == 6_000 && allocations < 150, "{flags}: {allocations}");
         });
     }

@@ -279,6 +279,30 @@ fn users_replicate_to_all_nodes_and_joining_needs_permission() {
     assert_eq!(run(&home, ann, &joined, &["get", "k"]).1, "v");
 }
 
+/// The reply waits for the paused node. The connection, which has no login, used to be closed meanwhile.
+#[test]
+fn first_user_receives_the_login_while_a_node_is_paused() {
+    let dir = scratch();
+    let base = free_ports(3, 1);
+    let all = [0, 1, 2].map(|index| format!("127.0.0.1:{}", base + index));
+    let start = |index: usize| {
+        let setup = Setup::new(dir.path().join(format!("node-{index}"))).with("shards", "1");
+        let setup = setup.with("partition-bits", "7").with("peer-listen", &all[index]);
+        setup.with("join", &all.join(",")).start()
+    };
+    let nodes = std::thread::scope(|scope| {
+        [0, 1, 2].map(|index| scope.spawn(move || start(index))).map(|it| it.join().unwrap())
+    });
+    eventually("they agree on a level", Duration::from_secs(60), || {
+        nodes[0].cli(&["finalize"]).code == 0
+    });
+    // A change that all three nodes have taken part in.
+    let _ = nodes[2].cli(&["ns", "create", "carts"]).expect_code(0);
+    nodes[2].signal(libc::SIGSTOP);
+    let (login, _) = expect(0, "", &nodes[0], "user add ann --admin");
+    expect(0, &login, &nodes[0], "user list");
+}
+
 fn connect(login: &str, server: &Server) -> Result<BlockingClient, Error> {
     let timeout = Duration::from_secs(20);
     let options = ClientOptions { timeout, ..ClientOptions::new([server.client.to_string()]) };

@@ -210,6 +210,12 @@ impl Connections {
                 && let Some(why) = self.gate.has_ended(session.wire.user(), cx.wall)
                 && let Some(out) = wires.out(connection)
             {
+                // Requests that were admitted still get their replies. One of them may have ended this login, and
+                // its reply is then the only copy of a new secret.
+                if session.wire.in_flight() > 0 {
+                    session.wire.drain(out);
+                    continue;
+                }
                 session.wire.end_login(out, why);
                 ending.push(connection);
                 continue;

@@ -294,6 +294,16 @@ impl Cluster {
         Node { server, disk, services, answers: Answers::default(), inbox: Vec::new() }
     }
 
+    /// Starts a node again with an empty disk and the current namespaces. It has no connections yet.
+    pub(super) fn replace_disk(&mut self, id: u32) {
+        let count = u32::try_from(self.nodes.len()).unwrap();
+        let schema = Rc::clone(&self.nodes[id as usize - 1].server.cx.schema);
+        let mut node = Cluster::node(&self.executor, id, count);
+        node.services.schema.replace(Schema::clone(&schema));
+        node.server.set_schema(schema);
+        self.nodes[id as usize - 1] = node;
+    }
+
     fn pairs(&self) -> Vec<(u32, u32)> {
         let count = u32::try_from(self.nodes.len()).unwrap();
         (1..=count)

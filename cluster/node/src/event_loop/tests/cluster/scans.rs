@@ -112,6 +112,27 @@ fn scan_at_a_stale_replica_returns_every_acknowledged_write() {
     }
 }
 
+/// The empty replica and the stale one used to form a majority.
+#[test]
+fn linearizable_scan_does_not_count_a_replica_that_lost_its_disk() {
+    let (mut cluster, id, expected) = with_stale_replica(Mode::Linearizable);
+    cluster.cut_off(2);
+    cluster.replace_disk(2);
+    cluster.isolated.clear();
+    cluster.meet();
+    cluster.cut_off(1);
+    for at in [2, 3] {
+        assert_eq!(scan(&mut cluster, at, id, 0), Err(Status::UNAVAILABLE), "node {at}");
+    }
+    assert_eq!(scan(&mut cluster, 2, id, SINGLE_REPLICA), Ok(Vec::new()));
+    cluster.isolated.clear();
+    cluster.meet();
+    cluster.run(3_000 * MS);
+    for at in [2, 3] {
+        assert_eq!(scan(&mut cluster, at, id, 0).map(sorted).as_ref(), Ok(&expected), "node {at}");
+    }
+}
+
 #[test]
 fn scan_with_tombstones_lists_deletes_the_replica_missed() {
     let (mut cluster, id, mut expected) = with_stale_replica(Mode::Lww);

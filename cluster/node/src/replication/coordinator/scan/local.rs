@@ -38,7 +38,9 @@ pub(super) async fn read<D: Disk, R: Runtime>(
     let mut local = LocalPage::new(page);
     let mut partitions = FIRST_STEP_PARTITIONS;
     let first = scan.range.first;
-    let last = replicas.last_served(first, partitions).expect("chosen for the first partition");
+    let Some(last) = replicas.last_served(shard, first, partitions) else {
+        return Err(Error::Busy { what: "the partition changed while the page was started" });
+    };
     let mut request = ScanRequest {
         range: TokenRange { first, last },
         after: (!scan.after.is_empty()).then_some((scan.namespace, scan.after)),
@@ -71,7 +73,7 @@ pub(super) async fn read<D: Disk, R: Runtime>(
         }
         let first = Token(last.0 + 1);
         partitions *= 4;
-        let Some(further) = replicas.last_served(first, partitions) else {
+        let Some(further) = replicas.last_served(shard, first, partitions) else {
             local.next = Some((first, Vec::new()));
             return Ok((local, last));
         };

@@ -1,7 +1,8 @@
 //! The replicas that serve a page of a scan, and the partitions for which they can serve it.
 //!
 //! Invariant: a page covers a partition only if this node is one of its replicas, and forms the namespace's read
-//! quorum there together with the chosen peers. All checks use the topology of the start of the page.
+//! quorum there together with the chosen peers. All checks use the topology of the start of the page. In a
+//! linearizable namespace, a replica whose data directory replaced a lost one counts only after it has caught up.
 
 use std::rc::Rc;
 
@@ -10,9 +11,11 @@ use annulus_cluster::{NodeId, Topology};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{PartitionId, Token};
 use annulus_engine::runtime::Runtime;
-use annulus_net::wire::scan::SINGLE_REPLICA;
+use annulus_engine::shard::Shard;
+use annulus_net::wire::scan::{SINGLE_REPLICA, TOMBSTONES};
 
 use crate::context::Context;
+use crate::context::answer::Origin;
 use crate::context::quorum_page::{PageRequest, Quorum};
 use crate::metadata::namespaces::{Level, Mode, Namespace};
 use crate::replication::coordinator::replicas_needed;
@@ -28,6 +31,8 @@ pub(super) struct PageReplicas {
     pub(super) has_spare: bool,
     /// The end of the requested range or of this shard's tokens, whichever comes first.
     pub(super) limit: Token,
+    /// Whether the local replica counts only in partitions in which it is complete.
+    pub(super) requires_complete: bool,
 }
 
 impl PageReplicas {
@@ -45,9 +50,19 @@ impl PageReplicas {
             _ => Some(namespace.r),
         };
         let (own, first) = (topology.own(), request.range.first.partition(partition_bits));
+        // This is how another replica requests its part of a quorum.
+        let is_part_of_quorum = matches!(request.origin, Origin::Forward { .. })
+            && request.flags & SINGLE_REPLICA != 0
+            && request.flags & TOMBSTONES != 0;
+        let requires_complete =
+            namespace.mode == Mode::Linearizable && (level.is_some() || is_part_of_quorum);
+        let counts_own = !requires_complete || cx.store.is_founded(first);
+        if !counts_own && level.is_none() {
+            return None;
+        }
         let (mut peers, mut has_spare) = (Vec::new(), true);
         let add_peers = |replicas: &[NodeId], needed: usize| {
-            let needed = needed.saturating_sub(usize::from(replicas.contains(&own)));
+            let needed = needed.saturating_sub(usize::from(counts_own && replicas.contains(&own)));
             let mut usable = replicas.to_vec();
             usable
                 .retain(|it| *it != own && health.is_healthy(*it) && !request.failed.contains(it));
@@ -64,15 +79,30 @@ impl PageReplicas {
             "no replica counts twice"
         );
         let limit = cx.map.last_token_of_shard(request.range.first).min(request.range.last);
-        Some(PageReplicas { topology, partition_bits, level, peers, has_spare, limit })
+        Some(PageReplicas {
+            topology,
+            partition_bits,
+            level,
+            peers,
+            has_spare,
+            limit,
+            requires_complete,
+        })
     }
 
     /// The last token up to which these replicas can serve the page from `first` on, within at most `partitions`
     /// partitions. `None` if they cannot serve `first`.
-    pub(super) fn last_served(&self, first: Token, partitions: usize) -> Option<Token> {
+    pub(super) fn last_served<D: Disk, R: Runtime>(
+        &self,
+        shard: &Shard<D, R>,
+        first: Token,
+        partitions: usize,
+    ) -> Option<Token> {
         let bits = self.partition_bits;
         let rest = (first.partition(bits).0..=self.limit.partition(bits).0).map(PartitionId);
-        let last = rest.take(partitions).take_while(|it| self.serves(*it)).last()?;
+        let serves =
+            |it: &PartitionId| self.serves(*it, !self.requires_complete || shard.is_founded(*it));
+        let last = rest.take(partitions).take_while(serves).last()?;
         Some(last.range(bits).last.min(self.limit)).filter(|last| first <= *last)
     }
 
@@ -81,13 +111,16 @@ impl PageReplicas {
         Quorum { peers: self.peers, last, has_spare: self.has_spare }
     }
 
-    fn serves(&self, partition: PartitionId) -> bool {
+    fn serves(&self, partition: PartitionId, counts_own: bool) -> bool {
         let (topology, own) = (&*self.topology, self.topology.own());
         let has_quorum = |replicas: &[NodeId], needed: usize| {
-            replicas.iter().filter(|it| **it == own || self.peers.contains(it)).count() >= needed
+            let counts = |it: &&NodeId| (counts_own && **it == own) || self.peers.contains(it);
+            replicas.iter().filter(counts).count() >= needed
         };
         topology.is_replica(partition)
-            && self.level.is_none_or(|it| all_replica_sets(topology, it, partition, has_quorum))
+            && self
+                .level
+                .map_or(counts_own, |it| all_replica_sets(topology, it, partition, has_quorum))
     }
 }
 

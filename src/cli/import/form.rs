@@ -15,6 +15,7 @@ use crate::cli::import::records::{Form, Values};
 use crate::cli::import::redis::{self, FormatMatch, match_format};
 use crate::cli::import::table::Table;
 use crate::cli::import::tsv::Tsv;
+use crate::cli::import::warnings::Warning;
 use crate::cli::lines::{Line, LineFormat};
 
 /// The format of a text that begins with `sample`. `is_whole`: nothing follows.
@@ -34,7 +35,7 @@ pub(super) fn form_of(
         || lines().take(lines().count().saturating_sub(usize::from(!is_whole)).max(1));
     match options.format {
         Format::Tsv => Ok(Form::Tsv(Tsv::new(text, end, options)?)),
-        Format::Redis => Ok(Form::Redis(end)),
+        Format::Redis => Ok(Form::Redis { line_end: end, warning: None }),
         Format::Jsonl => json_form(text, end, whole_lines),
         Format::Csv => {
             if text.contains(&0) {
@@ -73,7 +74,9 @@ fn csv_form<'a, L: Iterator<Item = &'a [u8]>>(
     match (found, options.is_format_given) {
         _ if is_csv => {}
         (FormatMatch::No, _) | (FormatMatch::Unclear, true) => {}
-        (FormatMatch::Certain, _) | (FormatMatch::Likely, false) => return Ok(Form::Redis(end)),
+        (FormatMatch::Certain, _) | (FormatMatch::Likely, false) => {
+            return Ok(Form::Redis { line_end: end, warning: Some(Warning::RedisOutput) });
+        }
         // Earlier releases decode these escapes, so storing them would silently change the data.
         (FormatMatch::Likely, true) => return Err(FileError::AmbiguousHexEscapes),
         (FormatMatch::Unclear, false) => return Err(FileError::AmbiguousBackslashes),

@@ -26,8 +26,8 @@ pub(super) enum Form {
     Values(Values),
     /// CSV.
     Table(Box<Table>),
-    /// Output of `redis-cli --csv`; lines end with this byte.
-    Redis(u8),
+    /// Output of `redis-cli --csv`. `warning` is set unless the user specified this format.
+    Redis { line_end: u8, warning: Option<Warning> },
 }
 
 impl Form {
@@ -36,7 +36,8 @@ impl Form {
         match self {
             Form::Table(table) => &table.warnings,
             Form::Tsv(tsv) => &tsv.warnings,
-            Form::JsonLines(_) | Form::Values(_) | Form::Redis(_) => &[],
+            Form::Redis { warning, .. } => warning.as_slice(),
+            Form::JsonLines(_) | Form::Values(_) => &[],
         }
     }
 }
@@ -81,7 +82,7 @@ impl Records {
         match &mut self.form {
             Form::Table(table) => table.artifacts.next_warning(),
             Form::Tsv(tsv) => tsv.artifacts.next_warning(),
-            Form::JsonLines(_) | Form::Values(_) | Form::Redis(_) => None,
+            Form::JsonLines(_) | Form::Values(_) | Form::Redis { .. } => None,
         }
     }
 
@@ -90,7 +91,7 @@ impl Records {
         match &self.form {
             Form::Table(table) => Some(table.lines_read()),
             Form::Tsv(_) => Some(self.number),
-            Form::JsonLines(_) | Form::Values(_) | Form::Redis(_) => None,
+            Form::JsonLines(_) | Form::Values(_) | Form::Redis { .. } => None,
         }
     }
 
@@ -104,7 +105,7 @@ impl Records {
                 Form::Table(table) => return table.next(&mut self.input),
                 Form::Values(values) => return values.next(&mut self.input, self.size_max),
                 Form::Tsv(tsv) => tsv.line_end,
-                Form::JsonLines(end) | Form::Redis(end) => *end,
+                Form::JsonLines(end) | Form::Redis { line_end: end, .. } => *end,
             };
             let read = read_line(&mut self.input, end, self.size_max, &mut self.bytes)?;
             if matches!(read, Read::End) {

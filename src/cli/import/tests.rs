@@ -504,6 +504,34 @@ fn explicit_csv_decodes_only_a_dump_that_cannot_be_csv() {
 }
 
 #[test]
+fn detected_redis_cli_output_is_reported() {
+    let paths: &[u8] = b"\"Setting\",\"Path\"\r\n\"bin\",\"C:\\tools\\x64\\release\"\r\n";
+    let quotes: &[u8] = br#""7","Ada \"A\"","London","UK""#;
+    for (flags, text) in [("", paths), ("", quotes), ("--format csv", quotes)] {
+        let (keys, messages) = import_with("a.csv", flags, text);
+        assert!(messages.contains("use --delimiter , to"), "{flags}: {messages}");
+        assert_eq!(import_with("a.csv", "--format redis", text), (keys, String::new()));
+    }
+    let (keys, messages) = import_with("a.csv", "--delimiter ,", paths);
+    assert_eq!(keys, r"Setting=Path bin=C:\tools\x64\release");
+    assert!(!messages.contains("redis"), "{messages}");
+}
+
+#[test]
+fn rows_with_values_above_a_header_are_not_called_titles() {
+    for (name, separator) in [("a.csv", ","), ("a.tsv", "\t")] {
+        for text in ["u:1,Ada\nu:2,Bob\nkey,value\nu:3,Cy\n", "Ada,1\nBob,2\nid,name\nCy,3\n"] {
+            let (keys, messages) = import_with(name, "", Cursor::new(text.replace(',', separator)));
+            assert_eq!(keys.split(' ').count(), 4, "{name}: {keys}");
+            assert!(
+                messages.contains("remove line 3") && !messages.contains("title"),
+                "{messages}"
+            );
+        }
+    }
+}
+
+#[test]
 fn wide_table_is_refused_alike_with_and_without_quotes() {
     let quoted = "\"id\",\"name\",\"email\",\"city\"\n\"1\",\"Ada\",\"a@x\",\"Rome\"\n";
     let why = read("a.csv", quoted.replace('"', "")).unwrap_err();

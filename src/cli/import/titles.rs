@@ -112,11 +112,22 @@ pub(super) fn decide(rows: &[SampleRow<'_>], header: Option<Header>) -> Decision
             Decision { rows: skipped.len(), lines, warning, ..keep_all }
         }
         None if titles > 0 => Decision {
-            warning: Some(Warning::Titles(titles)),
+            warning: Some(stored_titles(&rows[..titles])),
             is_ambiguous: has_only_first_key_in_words(rows),
             ..keep_all
         },
         Some(Header::Yes) | None => keep_all,
+    }
+}
+
+/// The warning for these stored rows, which `--header yes` would skip. A row above the header row is not called a
+/// title if it has a value, as the data does.
+fn stored_titles(rows: &[SampleRow<'_>]) -> Warning {
+    match rows {
+        [above @ .., header] if above.iter().any(|row| !field(row, 1).is_empty()) => {
+            Warning::HeaderBelowData { line: header.line, text: header.text() }
+        }
+        _ => Warning::Titles(rows.len()),
     }
 }
 

@@ -19,6 +19,12 @@ pub(super) enum Warning {
     )]
     TitleBelowHeader { line: u64, text: String },
     #[error(
+        "line {line} (`{text}`) looks like a header row, but the rows above it may be data, so \
+         every row is read as data. To keep the rows above it, remove line {line} from the file. \
+         Use --header yes only if those rows must not be imported"
+    )]
+    HeaderBelowData { line: u64, text: String },
+    #[error(
         "skipping lines 1 to {last_line}, which were read as titles and a header row: {rows}; if \
          that is wrong, give the number of lines above the data, as in --header 1"
     )]
@@ -52,6 +58,12 @@ pub(super) enum Warning {
         delimiter_options(.others)
     )]
     Delimiter { chosen: u8, others: Vec<u8> },
+    #[error(
+        "reading the file as the output of redis-cli --csv, so backslash escapes are decoded, and \
+         keys and values alternate within each line; use --delimiter , to read it as ordinary CSV, \
+         or --format redis to confirm this format"
+    )]
+    RedisOutput,
     #[error("{0} has no effect on this format; for a CSV file, add --format csv")]
     IgnoredOption(&'static str),
     #[error("line {line}: {artifact}")]

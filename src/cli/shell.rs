@@ -1,8 +1,8 @@
 //! `annulus shell`: runs commands interactively, with history and completion.
 //!
-//! Invariant: a line does what `annulus` does with the same arguments. A failed line does not end the shell;
-//! without a terminal the exit code is that of the last failed line. Standard input contains the commands, so
-//! no command may read its data from there.
+//! Invariant: a line does what `annulus` does with the same arguments. A failed line does not end the shell,
+//! except that a failed `use` ends a script. Without a terminal the exit code is that of the last failed line.
+//! Standard input contains the commands, so no command may read its data from there.
 
 mod child;
 mod commands;
@@ -129,6 +129,21 @@ fn alternative_to_stdin(command: &Command) -> Option<&'static str> {
     }
 }
 
+/// The arguments of a command, without a leading `annulus`. Returns `None` if a quote is not closed.
+fn split_arguments(command: &[u8]) -> Option<Vec<Vec<u8>>> {
+    let mut arguments = shlex::bytes::split(command)?;
+    if arguments.first().is_some_and(|first| first == b"annulus") {
+        arguments.remove(0);
+    }
+    Some(arguments)
+}
+
+/// Whether a command is `use`, in any letter case.
+fn is_use(command: &[u8]) -> bool {
+    let arguments = split_arguments(command).unwrap_or_default();
+    arguments.first().is_some_and(|first| first.eq_ignore_ascii_case(b"use"))
+}
+
 /// File of the command history.
 fn history() -> Option<PathBuf> {
     user_file("XDG_STATE_HOME", ".local/state", "shell-history")
@@ -172,6 +187,13 @@ impl Shell {
             };
             match self.run(&command, Some(first_line)) {
                 Step::Done(Exit::Success) => {}
+                // The following commands would run in the previous namespace.
+                Step::Done(_) if is_use(&command.text) => {
+                    return Err(Failure::usage(format!(
+                        "line {first_line}: cannot change the namespace, so the rest of the script \
+                         was not run; write `use NAME` in lowercase, with nothing after the name"
+                    )));
+                }
                 Step::Done(failed) => exit = failed,
                 Step::Interrupted | Step::Quit => break,
             }
@@ -186,27 +208,34 @@ impl Shell {
         Ok(exit)
     }
 
-    /// Runs a command, with a warning if its quoting looks like a mistake. `number` is its first line in a script.
+    /// Runs a command, with a warning if its quoting or comment looks like a mistake. `number` is its first line in a
+    /// script.
     fn run(&mut self, command: &CommandText, number: Option<u64>) -> Step {
-        if command.loses_characters {
+        let warn = |message: &str| {
             let place = number.map(|number| format!("line {number}: ")).unwrap_or_default();
-            print_error(&format!(
-                "warning: {place}quotes and backslashes inside an argument are removed, as in a \
-                 Unix shell; to keep one, put a backslash before it"
-            ));
+            print_error(&format!("warning: {place}{message}"));
+        };
+        if command.loses_characters {
+            warn(
+                "quotes and backslashes inside an argument are removed, as in a Unix shell; to \
+                 keep one, put a backslash before it",
+            );
+        }
+        if command.has_doubtful_comment {
+            warn(
+                "`#` starts a comment, so the rest of the line is ignored; if it is data, put the \
+                 whole argument in quotes",
+            );
         }
         self.line(&command.text)
     }
 
     /// Splits a command into arguments, and runs it.
     fn line(&mut self, line: &[u8]) -> Step {
-        let Some(mut arguments) = shlex::bytes::split(line) else {
+        let Some(arguments) = split_arguments(line) else {
             print_error("a quote is not closed");
             return Step::Done(Exit::Usage);
         };
-        if arguments.first().is_some_and(|first| first == b"annulus") {
-            arguments.remove(0);
-        }
         // Keys, values and file names may contain any bytes.
         let arguments: Vec<OsString> = arguments.into_iter().map(OsString::from_vec).collect();
         let words: Vec<_> = arguments.iter().map(|it| it.to_string_lossy()).collect();
@@ -454,6 +483,19 @@ mod tests {
     #[test]
     fn script_runs_nothing_after_an_unclosed_quote() {
         assert!(shell().script(&b"put note \"steps:\ndel k\n"[..]).is_err());
+    }
+
+    #[test]
+    fn script_stops_after_a_failed_use() {
+        for line in ["USE staging", "use staging ;", "annulus Use staging", "use"] {
+            let script = format!("# cleanup\n{line}\ndel a\n");
+            let Err(failure) = shell().script(script.as_bytes()) else { panic!("{line}") };
+            assert_eq!(failure.exit, Exit::Usage, "{line}");
+            assert!(failure.message.starts_with("line 2: "), "{line}: {}", failure.message);
+        }
+        let mut shell = shell();
+        assert_eq!(shell.script(&b"serve\nuse stage # next\n"[..]).ok(), Some(Exit::Usage));
+        assert_eq!(shell.ns, "stage", "other failures do not stop a script");
     }
 
     #[test]

@@ -17,6 +17,9 @@ pub(super) struct CommandText {
     /// Whether splitting it removes a quote in the middle of a word, or a backslash before a letter or digit. Such a
     /// character is usually data, as in `{"a":1}`, `it's` or `C:\temp`.
     pub(super) loses_characters: bool,
+    /// Whether a comment follows the command and has no space after its `#`. Such a comment is usually data, as in
+    /// `Issue #42`.
+    pub(super) has_doubtful_comment: bool,
 }
 
 /// The lines of a command that has not ended yet.
@@ -35,6 +38,7 @@ impl PendingCommand {
     pub(super) fn push(&mut self, line: &[u8]) -> Option<CommandText> {
         self.text.extend_from_slice(line);
         let (mut bytes, mut is_continued) = (line.iter(), false);
+        let mut has_doubtful_comment = false;
         while let Some(byte) = bytes.next() {
             let is_unquoted = self.quote == Quote::None;
             self.loses_characters |= is_unquoted
@@ -45,7 +49,13 @@ impl PendingCommand {
                 };
             self.is_after_text = is_unquoted && !b" \t='\"\\".contains(byte);
             match (self.quote, byte) {
-                (Quote::None, b'#') if !self.is_in_word => break,
+                (Quote::None, b'#') if !self.is_in_word => {
+                    let comment = bytes.as_slice();
+                    let command = &self.text[..self.text.len() - comment.len() - 1];
+                    has_doubtful_comment = !command.trim_ascii().is_empty()
+                        && comment.first().is_some_and(|next| !next.is_ascii_whitespace());
+                    break;
+                }
                 (Quote::None | Quote::Double, b'\\') => is_continued = bytes.next().is_none(),
                 (Quote::None, b'\'') => self.quote = Quote::Single,
                 (Quote::None, b'"') => self.quote = Quote::Double,
@@ -59,7 +69,7 @@ impl PendingCommand {
             return None;
         }
         let PendingCommand { text, loses_characters, .. } = std::mem::take(self);
-        Some(CommandText { text, loses_characters })
+        Some(CommandText { text, loses_characters, has_doubtful_comment })
     }
 
     /// Bytes collected so far.
@@ -87,6 +97,20 @@ mod tests {
         let found: Vec<_> = found.map(|command| command.text).collect();
         assert_eq!(found, commands.map(str::as_bytes));
         assert_eq!(pending.size(), 0);
+    }
+
+    #[test]
+    fn comment_that_looks_like_data_is_detected() {
+        let is_doubtful = |text: &str| {
+            let mut pending = PendingCommand::default();
+            text.lines().find_map(|it| pending.push(it.as_bytes())).unwrap().has_doubtful_comment
+        };
+        for text in ["put bug Issue #42", "put color\t#fff", "put k 'a\nb' #1"] {
+            assert!(is_doubtful(text), "{text}");
+        }
+        for text in ["#note", "  #note", "get k # see #42", "get k #", "put a#1 '#2'", r"get \#1"] {
+            assert!(!is_doubtful(text), "{text}");
+        }
     }
 
     #[test]

@@ -95,7 +95,7 @@ class Servers(ExitStack):
         for index in range(nodes):
             port = free_port()
             command = [str(program), "serve", "--data-dir", str(self._directory / str(port)), *options]
-            command += ["--memory", "1GiB", "--spin", "0s", "--admin-listen", "off"]
+            command += ["--memory", "1GiB", "--admin-listen", "off"]
             command += ["--redis-listen", f"127.0.0.1:{port}", "--peer-listen", f"127.0.0.1:{free_port()}"]
             command += ["--listen", f"127.0.0.1:{free_port()}", "--join", first] if index else ["--listen", first]
             started.append(self.enter_context(serve(command, port, self._directory)))
@@ -128,11 +128,12 @@ def increments_per_second(server: Server) -> float:
 
 
 def counter(started: Servers, arguments: argparse.Namespace) -> None:
+    # Shards that share a core with the load generator or with each other must not spin.
     servers = {
         "Redis": started.rival(["redis-server"], "always"),
         "one node, one shard": started.annulus("--shards", "1"),
-        "one node, two shards": started.annulus("--shards", "2"),
-        "three nodes": started.annulus("--shards", "1", nodes=3),
+        "one node, two shards": started.annulus("--shards", "2", "--spin", "0s"),
+        "three nodes": started.annulus("--shards", "1", "--spin", "0s", nodes=3),
     }
     compare("INCR of one key, increments/s", servers, arguments.rounds, increments_per_second)
 
@@ -150,7 +151,7 @@ def cpu_micros(operation: str, depth: int) -> Callable[[Server], float]:
 
 
 def cpu(started: Servers, arguments: argparse.Namespace) -> None:
-    options = ["--shards", "1", "--cores", "0", "--durability", "periodic"]
+    options = ["--shards", "1", "--cores", "0", "--durability", "periodic", "--spin", "0s"]
     servers = {
         "Valkey": started.rival(["taskset", "-c", "0", "valkey-server"], "everysec"),
         "Annulus": started.annulus(*options),

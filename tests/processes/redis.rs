@@ -482,6 +482,7 @@ fn flushdb_is_safe_before_and_after_finalization() {
     let refused = nodes[0].cli(&["ns", "truncate", "redis-0"]).expect_code(1);
     assert!(refused.stderr.contains("annulus finalize"), "{refused:?}");
     let mut flusher = connect(0);
+    wait_for_all_partitions(&mut flusher);
     for index in 0..3 {
         let mut client = connect(index);
         eventually("it serves", Duration::from_secs(60), || client.line("SET k v") == "+OK");
@@ -509,6 +510,11 @@ fn flushdb_is_safe_before_and_after_finalization() {
     });
     let listed = nodes[2].cli(&["ns", "list", "--json"]).expect_code(0).json();
     assert_eq!(listed["namespaces"][1]["mode"], "linearizable");
+}
+
+/// In a new cluster, the partitions of a linearizable database become available one by one. A scan needs all of them.
+fn wait_for_all_partitions(client: &mut Client) {
+    eventually("all partitions serve", PATIENCE, || client.line("DBSIZE").starts_with(':'));
 }
 
 /// Three nodes, their addresses for clients of Redis, and those for clients that know clusters.
@@ -543,7 +549,8 @@ fn cluster_keeps_serving_without_one_node() {
     let dir = scratch();
     let (nodes, redis, cluster) = three(&dir);
     let mut clients = [0, 1].map(|index| Client::new(redis[index].parse().unwrap()));
-    eventually("the database is made", Duration::from_secs(60), || {
+    wait_for_all_partitions(&mut clients[0]);
+    eventually("the key is written", Duration::from_secs(60), || {
         clients[0].line("SET k 1") == "+OK"
     });
     eventually("any node has it", Duration::from_secs(20), || clients[1].line("INCR k") == ":2");
@@ -552,7 +559,8 @@ fn cluster_keeps_serving_without_one_node() {
             scope.spawn(|| {
                 let mut client = Client::new(address.parse().unwrap());
                 for _ in 0..40 {
-                    assert!(client.line("INCR together").starts_with(':'));
+                    let reply = client.line("INCR together");
+                    assert!(reply.starts_with(':'), "{reply}");
                 }
             });
         }
@@ -666,6 +674,7 @@ fn default_database_keeps_counters_and_locks_across_a_restart() {
     let dir = scratch();
     let ([first, _second, third], redis, _) = three(&dir);
     let connect = |node: usize| Client::new(redis[node].parse().unwrap());
+    wait_for_all_partitions(&mut connect(0));
     for node in 0..3 {
         let mut client = connect(node);
         eventually("it serves", PATIENCE, || client.line("SET warm up") == "+OK");

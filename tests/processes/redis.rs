@@ -10,7 +10,9 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use annulus_net::client::WriteOptions;
 use annulus_net::redis::table::{COMMANDS, Class};
+use annulus_net::wire::fields::Level;
 
 use crate::support::nodes::free_ports;
 use crate::support::server::{Server, Setup, eventually, scratch};
@@ -517,6 +519,18 @@ fn wait_for_all_partitions(client: &mut Client) {
     eventually("all partitions serve", PATIENCE, || client.line("DBSIZE").starts_with(':'));
 }
 
+/// Writes the keys of database 0 to all replicas. A replica of a new cluster votes only after it has exchanged the
+/// partition with both others, so a node that is killed earlier leaves the partition without a majority.
+fn wait_for_all_replicas(server: &Server, keys: impl Iterator<Item = String>, value: &[u8]) {
+    let client = server.client();
+    let database = client.namespace("redis-0").unwrap();
+    let all = WriteOptions { level: Level::All, ..WriteOptions::default() };
+    for key in keys {
+        let is_written = || database.put_with(key.as_bytes(), value, &all).is_ok();
+        eventually("all replicas vote", PATIENCE, is_written);
+    }
+}
+
 /// Three nodes, their addresses for clients of Redis, and those for clients that know clusters.
 fn three(dir: &tempfile::TempDir) -> ([Server; 3], [String; 3], [String; 3]) {
     three_with(dir, Setup::clone)
@@ -580,13 +594,12 @@ fn cluster_keeps_serving_without_one_node() {
     assert_eq!(shown.iter().sum::<usize>(), 52, "{shown:?}");
     assert!(shown.iter().all(|count| *count < 52), "{shown:?}");
     assert!(members[0].line("SELECT 1").starts_with("-ERR SELECT is not allowed"));
+    wait_for_all_replicas(&nodes[0], ["k".to_owned()].into_iter(), b"2");
     let [_first, _second, third] = nodes;
     third.kill_nine();
     for count in 3..200 {
         let client = &mut clients[count % 2];
-        let reply =
-            eventually_some(|| Some(client.line("INCR k")).filter(|it| it.starts_with(':')));
-        assert!(reply.is_some(), "{count}");
+        eventually("two nodes count", PATIENCE, || client.line("INCR k").starts_with(':'));
     }
     let count: usize = clients[0].line("INCR k")[1..].parse().unwrap();
     assert!(count >= 200, "{count}");
@@ -609,6 +622,7 @@ fn linearizable_counters_and_locks_survive_a_node_failure() {
     });
     let mut first = Client::new(redis[0].parse().unwrap());
     eventually("it answers", Duration::from_secs(60), || first.line("SET count 0") == "+OK");
+    wait_for_all_replicas(&nodes[0], (0..200).map(|key| format!("warm{key}")), b"v");
     let redis = &redis;
     let work = |worker: usize| {
         let (mut counted, mut locked) = (ChangeCounts::default(), Vec::new());
@@ -721,10 +735,6 @@ fn default_database_keeps_counters_and_locks_across_a_restart() {
 }
 
 /// Clients repeat what was not started.
-fn eventually_some<T>(mut run: impl FnMut() -> Option<T>) -> Option<T> {
-    (0..200).find_map(|_| run())
-}
-
 /// Of incomplete commands, the node holds as many bytes as it has memory for, and serves everybody else. It refuses none.
 #[test]
 fn large_commands_share_the_message_memory() {

@@ -10,9 +10,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use annulus_net::client::WriteOptions;
 use annulus_net::redis::table::{COMMANDS, Class};
-use annulus_net::wire::fields::Level;
 
 use crate::support::nodes::free_ports;
 use crate::support::server::{Server, Setup, eventually, scratch};
@@ -519,16 +517,20 @@ fn wait_for_all_partitions(client: &mut Client) {
     eventually("all partitions serve", PATIENCE, || client.line("DBSIZE").starts_with(':'));
 }
 
-/// Writes the keys of database 0 to all replicas. A replica of a new cluster votes only after it has exchanged the
-/// partition with both others, so a node that is killed earlier leaves the partition without a majority.
-fn wait_for_all_replicas(server: &Server, keys: impl Iterator<Item = String>, value: &[u8]) {
-    let client = server.client();
-    let database = client.namespace("redis-0").unwrap();
-    let all = WriteOptions { level: Level::All, ..WriteOptions::default() };
-    for key in keys {
-        let is_written = || database.put_with(key.as_bytes(), value, &all).is_ok();
-        eventually("all replicas vote", PATIENCE, is_written);
-    }
+/// Waits until the other two nodes serve all partitions without `third`. A replica of a new cluster votes only after it
+/// has exchanged the partition with both others, so a node that is killed earlier leaves it without a majority.
+#[expect(clippy::disallowed_methods, reason = "processes take real time")]
+fn wait_until_dispensable(third: &Server, client: &mut Client) {
+    eventually("two nodes serve all partitions", PATIENCE, || {
+        third.signal(libc::SIGSTOP);
+        let is_served = client.line("DBSIZE").starts_with(':');
+        third.signal(libc::SIGCONT);
+        if !is_served {
+            // The exchange needs the third node.
+            std::thread::sleep(Duration::from_secs(2));
+        }
+        is_served
+    });
 }
 
 /// Three nodes, their addresses for clients of Redis, and those for clients that know clusters.
@@ -594,7 +596,7 @@ fn cluster_keeps_serving_without_one_node() {
     assert_eq!(shown.iter().sum::<usize>(), 52, "{shown:?}");
     assert!(shown.iter().all(|count| *count < 52), "{shown:?}");
     assert!(members[0].line("SELECT 1").starts_with("-ERR SELECT is not allowed"));
-    wait_for_all_replicas(&nodes[0], ["k".to_owned()].into_iter(), b"2");
+    wait_until_dispensable(&nodes[2], &mut clients[0]);
     let [_first, _second, third] = nodes;
     third.kill_nine();
     for count in 3..200 {
@@ -622,7 +624,8 @@ fn linearizable_counters_and_locks_survive_a_node_failure() {
     });
     let mut first = Client::new(redis[0].parse().unwrap());
     eventually("it answers", Duration::from_secs(60), || first.line("SET count 0") == "+OK");
-    wait_for_all_replicas(&nodes[0], (0..200).map(|key| format!("warm{key}")), b"v");
+    wait_for_all_partitions(&mut first);
+    wait_until_dispensable(&nodes[2], &mut first);
     let redis = &redis;
     let work = |worker: usize| {
         let (mut counted, mut locked) = (ChangeCounts::default(), Vec::new());

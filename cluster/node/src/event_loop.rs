@@ -88,6 +88,9 @@ pub struct ShardServer<D: Disk, R: Runtime> {
     next_sweep: Instant,
     next_session_sweep: Instant,
     draining: bool,
+    /// Whether the stop must be announced once more, when nothing is in flight. A node that has replied to the second
+    /// announcement has received every earlier reply, so the end of this node's connections cannot overtake one.
+    must_confirm_stop: bool,
 }
 
 /// Options that change while a shard runs.
@@ -190,6 +193,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             next_sweep: now,
             next_session_sweep: now,
             draining: false,
+            must_confirm_stop: false,
         }
     }
 
@@ -321,6 +325,10 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         worked |= send_messages(cx, &mut replication.gossip, clients, peers);
         if !self.draining {
             sizes::turn(cx);
+        } else if self.must_confirm_stop && self.has_nothing_in_flight() {
+            self.must_confirm_stop = false;
+            self.replication.forwards.announce_stop(&mut self.cx);
+            worked = true;
         }
         worked || !self.connections.unblocked.is_empty() || self.connections.redis.has_work()
     }
@@ -405,6 +413,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         // The other nodes would not reply to a node that was removed.
         if !self.is_removed() {
             self.replication.forwards.announce_stop(&mut self.cx);
+            self.must_confirm_stop = !self.replication.forwards.is_empty();
         }
         for (connection, session) in self.connections.sessions.iter_mut() {
             if let Some(out) = wires.out(connection) {
@@ -414,9 +423,13 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         self.review_redis(true);
     }
 
-    /// Whether nothing is in flight.
+    /// Whether nothing is in flight. After [`Self::drain`], the other nodes must also have received all replies.
     #[must_use]
     pub fn is_idle(&self) -> bool {
+        !self.must_confirm_stop && self.has_nothing_in_flight()
+    }
+
+    fn has_nothing_in_flight(&self) -> bool {
         self.cx.writes.is_empty()
             && self.cx.tasks.is_empty()
             && self.cx.mesh.is_idle()

@@ -183,6 +183,28 @@ fn request_forwarded_to_a_lost_node_fails_immediately() {
     }
 }
 
+/// The end of a connection overtook the last reply, which travels on another one, so the write ended as uncertain.
+#[test]
+fn stopping_node_is_idle_only_after_its_replies_were_received() {
+    let mut cluster = Cluster::new(5);
+    let keys: Vec<String> = (0..50).map(|number| format!("key{number}")).collect();
+    let mut requests =
+        keys.iter().map(|key| cluster.begin_forwarded(&put_of(0, key, OperationFlags::default())));
+    let (request, to) = requests.find_map(|(id, to)| Some((id, to?))).expect("one is forwarded");
+    let stopping = to as usize - 1;
+    cluster.nodes[stopping].server.drain(&mut NoWires);
+    for _ in 0..1_000 {
+        cluster.turn();
+        if cluster.nodes[stopping].server.is_idle() {
+            break;
+        }
+    }
+    assert!(cluster.nodes[stopping].server.is_idle());
+    cluster.nodes[0].inbox.clear();
+    cluster.cut_off(to);
+    assert_eq!(cluster.wait(1, request).0, Status::OK);
+}
+
 #[test]
 fn unsent_request_for_a_lost_node_goes_to_another_node() {
     let mut cluster = Cluster::new(5);

@@ -87,7 +87,7 @@ impl Forwards {
         }
     }
 
-    pub(in crate::replication) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.requests.is_empty()
     }
 

@@ -22,6 +22,8 @@ use crate::context::forwarded::{Forwarded, ForwardedRequests};
 /// The opcode of a forwarded Redis write, between shards and between nodes. Batches of clients are never forwarded as a
 /// whole.
 pub(crate) const REDIS_CHANGE: Opcode = Opcode::Batch;
+/// The opcode of a Redis write that its key's shard should forward to another node. It is used between shards only.
+pub(crate) const REDIS_RELAY: Opcode = Opcode::Ping;
 
 /// Which shard of a node serves which partition: equal ranges of the initial partitions, one per shard in
 /// each placement group, however often these were split since.

@@ -16,7 +16,7 @@ use annulus_net::wire::status::Status;
 
 use crate::commands::{self, AdminCommand, ParseError, REDIS_CREATE};
 use crate::context::answer::{Answer, ConnectionKey, Origin};
-use crate::context::mesh::{REDIS_CHANGE, with_operation};
+use crate::context::mesh::{REDIS_CHANGE, REDIS_RELAY, with_operation};
 use crate::context::reply::Target;
 use crate::frontend::BATCH_RESULT_BYTES_MAX;
 use crate::frontend::access::Action;
@@ -25,7 +25,7 @@ use crate::frontend::native::connections::BatchInProgress;
 use crate::frontend::native::in_order::{OperationTiming, ParentRequest};
 use crate::frontend::native::order::KeyOrder;
 use crate::frontend::redis::database;
-use crate::frontend::redis::route::receive_from_shard;
+use crate::frontend::redis::route::{receive_from_shard, relay_from_shard};
 use crate::replication::Replication;
 use crate::replication::coordinator::scan::start_scan;
 
@@ -111,6 +111,9 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
     ) {
         if opcode == REDIS_CHANGE {
             return receive_from_shard(self, shard, id, deadline, &body.value().side_by_side());
+        }
+        if opcode == REDIS_RELAY {
+            return relay_from_shard(self, shard, id, deadline, &body.value().side_by_side());
         }
         let context = self.cx.server_info.decode_context();
         let origin = Origin::Shard { shard, id };

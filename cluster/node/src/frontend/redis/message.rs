@@ -75,6 +75,12 @@ pub(super) fn encode(token: Token, change: &Change) -> Vec<u8> {
     body
 }
 
+/// Decodes only the token and the namespace.
+pub(super) fn decode_target(body: &[u8]) -> Result<(Token, NamespaceId), Malformed> {
+    let mut reader = Reader::new(body);
+    Ok((Token(reader.u64()?), NamespaceId(reader.u32()?)))
+}
+
 pub(super) fn decode(body: &[u8], hash_seed: u64) -> Result<(Token, RedisWrite<'_>), Malformed> {
     let mut reader = Reader::new(body);
     let (token, namespace, flags) =

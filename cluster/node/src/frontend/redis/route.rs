@@ -5,10 +5,11 @@
 //! refused.
 //!
 //! Invariant: a change is forwarded to another node at most once, and is queued on this node instead only if it was
-//! never sent, or the other node has refused it as unsupported.
+//! never sent, or the other node has refused it as unsupported. Only the key's shard forwards it, because a shard is
+//! connected only to those shards of other nodes that share partitions with it.
 
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{Instant, Token, Value};
+use annulus_engine::model::{Instant, NamespaceId, Token, Value};
 use annulus_engine::runtime::Runtime;
 use annulus_net::wire::fields::Ttl;
 use annulus_net::wire::operation::{Operation, Put, WriteOptions};
@@ -17,7 +18,7 @@ use annulus_net::wire::status::Status;
 
 use crate::context::Context;
 use crate::context::answer::{Answer, ConnectionKey, Origin, RedisOperationId};
-use crate::context::mesh::{REDIS_CHANGE, overloaded};
+use crate::context::mesh::{REDIS_CHANGE, REDIS_RELAY, overloaded};
 use crate::context::reply::Target;
 use crate::frontend::entry::RequestHandler;
 use crate::frontend::redis::RedisConnections;
@@ -25,6 +26,8 @@ use crate::frontend::redis::change::{BlindSet, Change};
 use crate::frontend::redis::message::{self, RedisWrite};
 use crate::frontend::redis::operation::is_exact;
 use crate::frontend::redis::step::ChangeStep;
+use crate::replication::Replication;
+use crate::replication::coordinator::forward::Route;
 
 /// Limits of a change that is forwarded to another node, so that it and its replies fit into a message.
 const FORWARDED_BYTES_MAX: usize = 4 << 20;
@@ -50,16 +53,19 @@ pub(super) fn submit<D: Disk, R: Runtime>(
     let change = step.change.take().expect("a change is kept until a queue has accepted it");
     let token = Token::of(change.namespace, &change.key, cx.server_info.welcome.hash_seed);
     let has_returned = std::mem::take(&mut step.is_forwarded);
+    let shard = cx.map.shard_of(token);
     if !has_returned
-        && let Some(route) = replication.first_replica(cx, token)
-        && replication.supports_redis_changes(cx.now, route.node)
-        // A read in another data centre could miss the client's own writes.
-        && (is_exact(cx, change.namespace) || cx.network.topology.is_near(route.node))
+        && let Some(route) = remote_queue(cx, replication, token, change.namespace)
         && change.size() <= FORWARDED_BYTES_MAX
         && change.commands.len() <= FORWARDED_COMMANDS_MAX
     {
         let body = message::encode(token, &change);
-        match replication.forward_redis_change(cx, route, deadline, body, origin) {
+        let sent = if shard == cx.map.own() {
+            replication.forward_redis_change(cx, route, deadline, body, origin)
+        } else {
+            cx.forward(shard, REDIS_RELAY, body.into(), deadline, origin)
+        };
+        match sent {
             Ok(()) => {
                 (step.change, step.is_forwarded) = (Some(change), true);
                 return Ok(());
@@ -67,13 +73,48 @@ pub(super) fn submit<D: Disk, R: Runtime>(
             Err(back) => origin = back,
         }
     }
-    let shard = cx.map.shard_of(token);
     let sent = if shard == cx.map.own() {
         connections.redis.queues.push(token, change, origin, deadline)
     } else {
         cx.forward(shard, REDIS_CHANGE, message::encode(token, &change).into(), deadline, origin)
     };
     sent.map_err(|_| overloaded())
+}
+
+/// The other node that should queue the changes of a key, if any.
+#[inline]
+fn remote_queue<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    replication: &Replication,
+    token: Token,
+    namespace: NamespaceId,
+) -> Option<Route> {
+    replication.first_replica(cx, token).filter(|route| {
+        replication.supports_redis_changes(cx.now, route.node)
+            // A read in another data centre could miss the client's own writes.
+            && (is_exact(cx, namespace) || cx.network.topology.is_near(route.node))
+    })
+}
+
+/// Forwards a change of another shard of this node to the key's first replica. This shard may know better which
+/// replicas are healthy, so it chooses again, and queues the change itself if it chooses no other node.
+pub(crate) fn relay_from_shard<D: Disk, R: Runtime>(
+    requests: &mut RequestHandler<'_, D, R>,
+    shard: u32,
+    id: u64,
+    deadline: Instant,
+    body: &[u8],
+) {
+    let RequestHandler { cx, replication, .. } = requests;
+    let (token, namespace) =
+        message::decode_target(body).expect("a shard of this node has encoded it");
+    let origin = Origin::Shard { shard, id };
+    let is_sent = remote_queue(cx, replication, token, namespace).is_some_and(|route| {
+        replication.forward_redis_change(cx, route, deadline, body.to_vec(), origin).is_ok()
+    });
+    if !is_sent {
+        receive_from_shard(requests, shard, id, deadline, body);
+    }
 }
 
 /// Begins an admitted SET of a connection of this shard. `take` gets the answer if there is one at once.

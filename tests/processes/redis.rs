@@ -848,3 +848,32 @@ fn large_pipelined_replies_stay_within_memory() {
     (0..33).for_each(|_| assert!(client.read(reply.len()) == reply));
     (33..35).for_each(|_| assert!(client.reply().unwrap().contains("request fewer keys")));
 }
+
+/// The connection's shard forwarded a change itself, and so connected to every shard of the other nodes.
+#[test]
+fn changes_use_only_links_between_shards_that_share_partitions() {
+    let (dir, base) = (scratch(), free_ports(2, 2));
+    let address = |node: u16, offset| format!("127.0.0.1:{}", base + 2 * node + offset);
+    let both = [0, 1].map(|node| address(node, 0)).join(",");
+    let start = |node: u16| {
+        let setup = Setup::new(dir.path().join(format!("node-{node}"))).with("shards", "4");
+        let setup = setup.with("partition-bits", "6").with("join", &both);
+        setup.with("peer-listen", &address(node, 0)).with("redis-listen", &address(node, 1)).start()
+    };
+    let [first, _second] = std::thread::scope(|scope| {
+        [0, 1].map(|node| scope.spawn(move || start(node))).map(|it| it.join().unwrap())
+    });
+    let mut client = Client::new(address(0, 1).parse().unwrap());
+    for key in 0..100 {
+        let line = format!("INCR {key}");
+        eventually("the key is written", PATIENCE, || client.line(&line).starts_with(':'));
+    }
+    let (_, metrics) = first.http("GET /metrics HTTP/1.0\r\n\r\n");
+    let values = |name: &str| -> Vec<u64> {
+        let lines = metrics.lines().filter(|line| line.starts_with(name));
+        lines.map(|line| line.rsplit(' ').next().unwrap().parse().unwrap()).collect()
+    };
+    assert!(values("annulus_forwarded").iter().sum::<u64>() > 0, "{metrics}");
+    let links = values("annulus_peer_links_up{");
+    assert!(links.len() == 4 && links.iter().all(|lanes| *lanes <= 2), "{links:?}");
+}

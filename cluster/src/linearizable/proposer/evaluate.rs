@@ -171,7 +171,14 @@ impl KeyOp {
                 then => self.end(then, out),
             };
         }
-        if self.miss_majority(|vote| matches!(vote, Vote::Refused | Vote::Failed)) {
+        let is_lost = |vote: &Vote| matches!(vote, Vote::Refused | Vote::Failed);
+        if self.have_majority(|vote| *vote == Vote::Accepted)
+            && !self.have(needed, |vote| !is_lost(vote))
+        {
+            // The level can no longer be met. Waiting for the deadline would block the key and moves.
+            return self.end(Ended::MayBeApplied(u8::try_from(acks).unwrap_or(u8::MAX)), out);
+        }
+        if self.miss_majority(is_lost) {
             self.kept = None;
             if proposal.is_own {
                 (self.sent, self.want_whole) = (Some(proposal.version), true);

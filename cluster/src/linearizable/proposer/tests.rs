@@ -102,3 +102,24 @@ fn late_header_reply_does_not_satisfy_a_value_request() {
     let read = Ended::Read { from: NodeId(3), answers: 2 };
     assert_eq!(out, [Step::End(read)]);
 }
+
+/// Such a write waited for its deadline, and so did all later operations on its key.
+#[test]
+fn write_to_all_replicas_ends_once_a_replica_has_failed() {
+    let replicas = [NodeId(1), NodeId(2), NodeId(3)];
+    let goal = Goal::Write(Expect::Always, None);
+    let mut op = KeyOp::new(NodeId(1), &[&replicas], goal, 3, Instant(u64::MAX), 7);
+    let (mut out, version) = (Vec::new(), shown(9).head.unwrap().version);
+    op.begin(&mut out);
+    op.begin_after_queue(moment(0), None, &mut out);
+    op.balloted(version, &mut out);
+    op.failed(moment(0), NodeId(3), &mut out);
+    for node in [NodeId(1), NodeId(2)] {
+        op.handle_reply(moment(0), node, version.0, (shown(5), Memory::default(), true), &mut out);
+    }
+    op.proposed(&mut out);
+    op.accepted(moment(0), NodeId(1), version.0, &mut out);
+    assert!(!op.is_over());
+    op.accepted(moment(0), NodeId(2), version.0, &mut out);
+    assert_eq!(out.pop(), Some(Step::End(Ended::MayBeApplied(2))));
+}

@@ -244,12 +244,15 @@ impl Shell {
             [] => Step::Done(Exit::Success),
             [first, ..] if first.starts_with('#') => Step::Done(Exit::Success),
             ["exit" | "quit"] => Step::Quit,
-            ["use", name] => {
+            ["use", name] if !name.ends_with(';') => {
                 (*name).clone_into(&mut self.ns);
                 Step::Done(Exit::Success)
             }
             ["use", ..] => {
-                print_error(&format!("`use` takes one name; the namespace is still `{}`", self.ns));
+                print_error(&format!(
+                    "`use` takes one name, without a semicolon; the namespace is still `{}`",
+                    self.ns
+                ));
                 Step::Done(Exit::Usage)
             }
             [first, ..] if NOT_HERE.contains(first) => {
@@ -487,7 +490,7 @@ mod tests {
 
     #[test]
     fn script_stops_after_a_failed_use() {
-        for line in ["USE staging", "use staging ;", "annulus Use staging", "use"] {
+        for line in ["USE staging", "use staging ;", "use staging;", "annulus Use staging", "use"] {
             let script = format!("# cleanup\n{line}\ndel a\n");
             let Err(failure) = shell().script(script.as_bytes()) else { panic!("{line}") };
             assert_eq!(failure.exit, Exit::Usage, "{line}");

@@ -1,10 +1,13 @@
-//! Detects traces of other programs in the rows of a CSV or TSV file, which would be stored as data.
+//! Detects traces of other programs in the rows of a file, which would be stored as data, and doubtful expiry times.
 //!
 //! Invariant: every row is checked, not only the beginning of the file, and no row is changed. Each kind of artifact is
 //! reported once, with the first line that contains it.
 
 use crate::cli::import::warnings::Warning;
-use crate::cli::lines::Line;
+use crate::cli::lines::{Expiry, Line};
+
+/// The length of `1M` in a duration, in milliseconds: 30.44 days.
+const MONTH_MS: u128 = 2_630_016_000;
 
 /// Something in a row that the user probably does not want to store, with a remedy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -16,8 +19,8 @@ pub(super) enum Artifact {
     )]
     TsvQuotes,
     #[error(
-        "a field looks like a Windows path, but its backslashes are read as escapes; use --format \
-         csv --delimiter tab to keep them"
+        "a field looks like a Windows path or account name, but its backslashes are read as escapes; \
+         use --format csv --delimiter tab to keep them"
     )]
     TsvPath,
     #[error(
@@ -43,6 +46,20 @@ pub(super) enum Artifact {
          file again from the spreadsheet program"
     )]
     Formula,
+    #[error("the row looks like a spreadsheet total, but is read as data; remove it from the file")]
+    Total,
+    #[error(
+        "the value spans several lines that look like rows, so they are not imported as keys; if \
+         that is wrong, remove or double the stray quotes around them"
+    )]
+    JoinedRows,
+    #[error("the TTL is read as months; for minutes, write a lower-case `m`")]
+    Months,
+    #[error(
+        "`expires_at` is in the past, so the key is absent after the import, even if it existed \
+         before; to keep such keys, remove that field"
+    )]
+    Expired,
 }
 
 /// Checks the rows of one file.
@@ -67,7 +84,7 @@ impl ArtifactDetector {
         for field in text.trim_ascii_end().split(|byte| *byte == b'\t') {
             self.record(number, Artifact::TsvQuotes, opens_quoted_cell(field));
             let is_path = matches!(field, [b'A'..=b'Z', b':', b'\\', next, ..] if *next != b'\\');
-            self.record(number, Artifact::TsvPath, is_path);
+            self.record(number, Artifact::TsvPath, is_path || is_account_name(field));
         }
     }
 
@@ -86,6 +103,33 @@ impl ArtifactDetector {
         self.record(number, Artifact::RoundedKey, is_scientific_notation(fields[0]));
         let has_formula = fields.iter().any(|field| matches!(field, [b'=', b'"', .., b'"']));
         self.record(number, Artifact::Formula, has_formula);
+        let is_total = ["Total", "TOTAL", "Grand Total", "Subtotal"].contains(&key);
+        self.record(number, Artifact::Total, is_total);
+    }
+
+    /// Checks a CSV value for rows that two stray quotes have enclosed.
+    pub(super) fn check_joined(&mut self, number: u64, value: &[u8], delimiter: u8) {
+        let is_row = |line: &[u8]| {
+            let mut fields = line.split(|byte| *byte == delimiter);
+            let is_key = |key: &[u8]| !key.is_empty() && !key.contains(&b' ');
+            fields.next().is_some_and(is_key) && fields.next().is_some_and(|it| !it.is_empty())
+        };
+        let mut later_lines = value.split(|byte| *byte == b'\n').skip(1);
+        // A single such line is too common in ordinary text.
+        let are_rows = later_lines.clone().count() >= 2 && later_lines.all(is_row);
+        self.record(number, Artifact::JoinedRows, are_rows);
+    }
+
+    /// Checks the expiry of a row. `now_ms` counts from 2024-01-01.
+    pub(super) fn check_expiry(&mut self, number: u64, expiry: Expiry, now_ms: u64) {
+        match expiry {
+            Expiry::Default => {}
+            Expiry::After(span) => {
+                let is_months = !span.0.is_zero() && span.0.as_millis() % MONTH_MS == 0;
+                self.record(number, Artifact::Months, is_months);
+            }
+            Expiry::At(time_ms) => self.record(number, Artifact::Expired, time_ms <= now_ms),
+        }
     }
 
     /// A warning that has not been returned yet.
@@ -107,6 +151,14 @@ fn opens_quoted_cell(field: &[u8]) -> bool {
     let Some(content) = field.strip_prefix(b"\"") else { return false };
     // Quotes inside a cell are doubled, so an even number leaves the cell open.
     content.ends_with(b"\"") || content.iter().filter(|byte| **byte == b'"').count() % 2 == 0
+}
+
+/// Whether a field has the form `DOMAIN\user`, where the user's first letter would be read as an escape.
+fn is_account_name(field: &[u8]) -> bool {
+    let (domain, rest) =
+        field.split_at(field.iter().take_while(|byte| byte.is_ascii_uppercase()).count());
+    let [b'\\', b'n' | b'r' | b't', user @ ..] = rest else { return false };
+    domain.len() >= 2 && !user.is_empty() && user.iter().all(u8::is_ascii_lowercase)
 }
 
 fn is_scientific_notation(field: &[u8]) -> bool {

@@ -93,7 +93,7 @@ pub(super) fn from_server(url: &str, arguments: &ImportArguments) -> Outcome {
 }
 
 #[expect(clippy::disallowed_methods, reason = "expiry times are compared with the real clock")]
-fn now_unix_ms() -> i64 {
+pub(super) fn now_unix_ms() -> i64 {
     let elapsed = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     i64::try_from(elapsed.as_millis()).unwrap_or(i64::MAX)
 }

@@ -6,7 +6,11 @@
 use std::collections::VecDeque;
 use std::io::{self, BufRead, BufReader};
 
+use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
+
+use crate::cli::import::artifacts::ArtifactDetector;
 use crate::cli::import::input::{MARK, Peeked};
+use crate::cli::import::migrate::now_unix_ms;
 use crate::cli::import::redis;
 use crate::cli::import::table::Table;
 use crate::cli::import::tsv::Tsv;
@@ -55,13 +59,19 @@ pub(super) struct Records {
     bytes: Vec<u8>,
     /// Further keys of the same line.
     more: VecDeque<Found>,
+    /// Checks the expiry times of every format.
+    expiries: ArtifactDetector,
+    /// When the import began, in milliseconds since 2024-01-01.
+    began_ms: u64,
 }
 
 impl Records {
     pub(super) fn new(input: Peeked, form: Form) -> Records {
         let input = BufReader::with_capacity(1 << 20, input);
         let (bytes, more) = (Vec::new(), VecDeque::new());
-        Records { input, form, number: 0, size_max: usize::MAX, bytes, more }
+        let expiries = ArtifactDetector::default();
+        let began_ms = now_unix_ms().unsigned_abs().saturating_sub(EPOCH_UNIX_MICROS / 1000);
+        Records { input, form, number: 0, size_max: usize::MAX, bytes, more, expiries, began_ms }
     }
 
     /// Sets the maximum length of a line or entry.
@@ -79,11 +89,11 @@ impl Records {
 
     /// A warning about the rows read so far that has not been returned yet.
     pub(super) fn next_warning(&mut self) -> Option<Warning> {
-        match &mut self.form {
+        self.expiries.next_warning().or_else(|| match &mut self.form {
             Form::Table(table) => table.artifacts.next_warning(),
             Form::Tsv(tsv) => tsv.artifacts.next_warning(),
             Form::JsonLines(_) | Form::Values(_) | Form::Redis { .. } => None,
-        }
+        })
     }
 
     /// The number of lines read so far, if the format can have a header.
@@ -97,6 +107,14 @@ impl Records {
 
     /// The next key; none at the end.
     pub(super) fn next(&mut self) -> io::Result<Option<Found>> {
+        let found = self.read_next()?;
+        if let Some((number, Ok(line))) = &found {
+            self.expiries.check_expiry(*number, line.expiry, self.began_ms);
+        }
+        Ok(found)
+    }
+
+    fn read_next(&mut self) -> io::Result<Option<Found>> {
         loop {
             if let Some(found) = self.more.pop_front() {
                 return Ok(Some(found));

@@ -434,6 +434,9 @@ impl Table {
                     && !self.columns.contains(&Some(Column::KeyBase64))
                 {
                     self.artifacts.check(row.line, line);
+                    if let Some(value) = line.value.as_ref().filter(|_| row.last_line > row.line) {
+                        self.artifacts.check_joined(row.line, value, self.rows.delimiter);
+                    }
                 }
                 return Ok(Some((row.line, line)));
             }

@@ -644,6 +644,7 @@ fn artifacts_are_reported_once_even_beyond_the_sample() {
         ("'k1','v'", "single quotes"),
         ("1.23457E+15,v", "has rounded"),
         ("k1,=\"007\"", "formula"),
+        ("Total,1234", "spreadsheet total"),
     ] {
         for (name, separator) in [("a.csv", ","), ("a.tsv", "\t")] {
             let text = format!("key,value\n{filler}{row}\n{row}\n").replace(',', separator);
@@ -654,6 +655,21 @@ fn artifacts_are_reported_once_even_beyond_the_sample() {
     }
     let ordinary = &b"k1\t\"Hello\" she wrote\nk2\t5\" pipe\nk3\tC:\\\\temp\n#4\t1E+10\n"[..];
     assert_eq!(import_with("a.tsv", "", ordinary).1, "");
+}
+
+#[test]
+fn doubtful_expiry_times_and_joined_rows_are_reported() {
+    for (name, text, message) in [
+        ("a.csv", "key,value,ttl\nk1,v,1m\nk2,v,5M\n", "line 3: the TTL is read as months"),
+        ("a.jsonl", r#"{"key":"k","value":"v","expires_at":"2025-01-01 00:00"}"#, "in the past"),
+        ("a.csv", "key,value\nk1,\"5\nk2,b\nk3,7\"\n", "line 2: the value spans several lines"),
+        ("a.tsv", "k1\tCORP\\nancy\n", "account name"),
+    ] {
+        let (_, messages) = import_with(name, "", text.as_bytes());
+        assert!(messages.contains(message) && messages.lines().count() == 1, "{messages}");
+    }
+    let ordinary = "key,value,ttl\nk1,\"1 High Street\nNew York, NY\",30d\nk2,v,0s\n";
+    assert_eq!(import_with("a.csv", "", ordinary.as_bytes()).1, "");
 }
 
 #[test]

@@ -6,7 +6,9 @@
 //!
 //! Invariant: stdout has only the result; messages go to stderr.
 
+mod args;
 pub(crate) mod sweep;
+mod table;
 
 use std::io::{self, IsTerminal as _};
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -18,9 +20,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use annulus_net::address;
 use annulus_net::client::{Access, Tls};
-use annulus_net::wire::Level;
-use clap::builder::ArgPredicate;
-use clap::{Arg, Args, ValueEnum};
+use clap::ValueEnum as _;
 use core_affinity::CoreId;
 use serde::Serialize;
 use signal_hook::consts::SIGINT;
@@ -28,274 +28,32 @@ use signal_hook::consts::SIGINT;
 use crate::accuracy::{Accuracy, CoreTimes, Delays, Waiting, Warning};
 use crate::annulus::{Levels, Plan, Route, discover, login};
 use crate::expiry::Expiries;
-use crate::keys::{Distribution, Stripe};
+use crate::keys::Stripe;
 use crate::limits::{Limits, Loop, Multiple};
-use crate::load::{self, Extras, Load, Mix, Until};
+use crate::load::{self, Extras, Load, Until};
 use crate::memcached::Memcached;
 use crate::page::{self, Run};
-use crate::preset;
-use crate::report::{Latency, Report, Server, Summary};
+use crate::report::{Report, Server, Summary};
 use crate::resp::Resp;
-use crate::sizes::ValueSizes;
 use crate::terminal::{escape, print_message};
 use crate::trace::{self, Feed, Pass};
 use crate::usage::{self, Usage};
 use crate::verify::{VALUE_SIZE_MIN, VersionLog};
+pub use args::{Cores, RunArgs, Workload};
+pub(crate) use args::{RunCommand, parse_cores};
+use args::{check, threads};
+use table::table;
 
 /// Minimum number of outstanding requests per connection while keys are preloaded.
 const PRELOAD_DEPTH: usize = 16;
 /// Interval of checks whether the run is to end, and of progress messages.
 const WATCH: Duration = Duration::from_millis(50);
 const SHOW: Duration = Duration::from_secs(1);
-/// The longest `--ttl`: ten years.
-const TTL_MAX: Duration = Duration::from_hours(24 * 3653);
 /// A replay that waits for its file for more than this fraction of the time causes a warning.
 const STARVED_FRACTION_MAX: f64 = 0.01;
 
 /// Set by ^C.
 static INTERRUPTED: LazyLock<Arc<AtomicBool>> = LazyLock::new(Arc::default);
-
-/// Mix of requests. The letters are YCSB's core workloads.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Workload {
-    /// 50 % reads, 50 % writes, zipfian.
-    A,
-    /// 95 % reads, 5 % writes, zipfian.
-    B,
-    /// Reads only, zipfian.
-    C,
-    /// 95 % reads of the latest keys, 5 % inserts.
-    D,
-    /// 95 % scans of 1 to 100 records, 5 % inserts, zipfian.
-    E,
-    /// 50 % reads, 50 % read-modify-writes, zipfian.
-    F,
-    /// Reads only, uniform.
-    Get,
-    /// Writes only, uniform.
-    Put,
-    /// Read a key, then write it if it has not changed (compare-and-set), uniform.
-    Cas,
-    /// Reads with the fraction `--reads`, the rest writes, uniform.
-    Mixed,
-}
-
-/// Flags of `run`.
-#[derive(Args, Clone, Debug)]
-#[command(
-    after_help = "Example:\n  annulus-bench run --workload b --keys 1000000 --preload --conns 50 \
-     --duration 10s\n  annulus-bench run --workload b --depth 16 --html page.html --add\n\nCtrl-C stops the run \
-     and prints the results so far.\n\nExit codes: 0 success, 1 a wrong value was read, 2 bad usage, 3 no \
-     server, 4 every request was refused, 5 a write may have been applied without a response."
-)]
-pub struct RunArgs {
-    /// Address of a server, or of several, separated by commas.
-    #[arg(long, default_value = "127.0.0.1:7301", value_delimiter = ',')]
-    addr: Vec<String>,
-    /// Connect with TLS, and trust the certificate authorities in this PEM file.
-    #[arg(long, env = "ANNULUS_TLS_CA", value_name = "FILE")]
-    tls_ca: Option<PathBuf>,
-    /// Another kind of server: redis://HOST:PORT or memcached://HOST:PORT.
-    #[arg(long, conflicts_with = "addr")]
-    target: Option<String>,
-    /// Mix of requests.
-    #[arg(long, value_enum, default_value = "mixed")]
-    workload: Workload,
-    /// Fraction of reads in the workload `mixed`.
-    #[arg(long, default_value_t = 0.95)]
-    reads: f64,
-    /// Number of keys that exist, or that --preload writes.
-    #[arg(long, default_value_t = 100_000)]
-    keys: u64,
-    /// Size of a key in bytes.
-    #[arg(long, default_value_t = 16)]
-    key_size: usize,
-    /// Size of a value in bytes, a range such as 100-10240, sizes with weights such as 100:90,4096:10, or
-    /// lognormal:MEDIAN,P99.
-    #[arg(long, default_value = "100")]
-    value_size: ValueSizes,
-    /// Distribution of the keys: uniform, latest, or zipf:0.99 with any exponent up to 10
-    /// [default: that of the workload].
-    #[arg(long)]
-    dist: Option<Distribution>,
-    /// Number of connections.
-    #[arg(long, default_value_t = 50)]
-    conns: usize,
-    /// Number of outstanding requests per connection.
-    #[arg(long, default_value_t = 1)]
-    depth: usize,
-    /// Requests per second, sent on a fixed schedule regardless of responses (open loop).
-    #[arg(long)]
-    rate: Option<f64>,
-    /// Deadline of each request, counted from when it was due. Replies within it are the goodput; requests
-    /// that cannot be sent in time count as not started.
-    #[arg(long, value_parser = humantime::parse_duration)]
-    deadline: Option<Duration>,
-    /// Duration of the measurement.
-    #[arg(long, default_value = "10s", value_parser = humantime::parse_duration)]
-    duration: Duration,
-    /// Stop after this many requests instead of --duration.
-    #[arg(long, conflicts_with = "duration")]
-    ops: Option<u64>,
-    /// Replicas that must acknowledge a write: a number, one, quorum or all.
-    #[arg(long, value_parser = parse_level)]
-    w: Option<Level>,
-    /// Replicas that must reply to a read.
-    #[arg(long, value_parser = parse_level)]
-    r: Option<Level>,
-    /// Namespace of the keys.
-    #[arg(long, default_value = "default")]
-    ns: String,
-    /// Write each key once before measuring.
-    #[arg(long)]
-    preload: bool,
-    /// Verify every value that is read. Implies --preload and values of at least 16 bytes.
-    #[arg(long)]
-    verify: bool,
-    /// Open each connection to one shard, and send it only the keys of that shard.
-    #[arg(long, default_value_t = true, action = clap::ArgAction::Set)]
-    shard_aware: bool,
-    /// With several servers, send each key to its first replica, as drivers do when all nodes are up.
-    #[arg(long, alias = "home-aware")]
-    replica_aware: bool,
-    /// Cores for the load generator, such as 1,2 or 4-7, with one thread each [default: one thread, not
-    /// pinned].
-    #[arg(long, value_parser = parse_cores)]
-    cores: Option<Cores>,
-    /// Never sleep while waiting for replies or for the next request. Gives more accurate latencies if the
-    /// generator has a core of its own.
-    #[arg(long)]
-    spin: bool,
-    /// Seed of all random choices.
-    #[arg(long, default_value_t = 1)]
-    seed: u64,
-    /// Process id of the server on this host, to report its CPU time and the bytes that it wrote.
-    #[arg(long)]
-    server_pid: Option<u32>,
-    /// Admin address of the server, to report its CPU time, disk reads and disk writes.
-    #[arg(long)]
-    admin: Option<String>,
-    /// Write the latency percentiles to this file, in the format of HdrHistogram's plotters.
-    #[arg(long)]
-    hdr: Option<PathBuf>,
-    /// Write an HTML page with figures and plots to this file.
-    #[arg(long)]
-    html: Option<PathBuf>,
-    /// Add the run to the existing page of --html, for comparison.
-    #[arg(long, requires = "html")]
-    add: bool,
-    /// Print one JSON document.
-    #[arg(long)]
-    json: bool,
-}
-
-/// All flags of `run`. [`RunArgs`] is a released type, so later flags are added here.
-#[derive(Args, Clone, Debug)]
-#[command(mut_args(preset::with_defaults), mut_args(with_trace_defaults))]
-pub(crate) struct RunCommand {
-    #[command(flatten)]
-    base: RunArgs,
-    /// TTL of every write, such as 20s. A read of an expired key is a miss, not an error.
-    #[arg(long, value_parser = humantime::parse_duration)]
-    ttl: Option<Duration>,
-    /// Take the sizes, reads, distribution and TTL from one of Twitter's cache clusters (Yang, Yue and Rashmi,
-    /// OSDI 2020). Other flags override the preset.
-    #[arg(long, value_parser = preset::names(), conflicts_with = "workload")]
-    preset: Option<String>,
-    /// Replay this file, or - for stdin, to its end unless --duration or --ops is given. Each line is
-    /// OPERATION,KEY[,VALUE_SIZE[,TTL]], or in the format of Twitter's cache traces.
-    #[arg(
-        long,
-        value_name = "FILE",
-        conflicts_with_all = ["workload", "preset", "reads", "keys", "key_size", "dist", "verify"]
-    )]
-    trace: Option<PathBuf>,
-    /// Also report the results as multiples of the limits in this file, from `annulus-bench limits --save`.
-    #[arg(long, value_name = "FILE")]
-    limits: Option<PathBuf>,
-}
-
-impl From<&RunArgs> for RunCommand {
-    fn from(args: &RunArgs) -> RunCommand {
-        RunCommand { base: args.clone(), ttl: None, preset: None, trace: None, limits: None }
-    }
-}
-
-/// Removes the default time limit of a replay.
-fn with_trace_defaults(flag: Arg) -> Arg {
-    match flag.get_id() == "duration" {
-        true => flag.default_value_if("trace", ArgPredicate::IsPresent, "100years"),
-        false => flag,
-    }
-}
-
-/// Core numbers.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Cores(pub Vec<usize>);
-
-/// An invalid value on the command line.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum ArgumentError {
-    #[error("invalid consistency level `{0}`: expected 1 to 63, one, quorum or all")]
-    Level(String),
-    #[error("invalid core list `{0}`: expected a list such as 1,2 or 4-7")]
-    Cores(String),
-}
-
-fn parse_level(text: &str) -> Result<Level, ArgumentError> {
-    match text {
-        "one" => Ok(Level::ONE),
-        "quorum" => Ok(Level::Quorum),
-        "all" => Ok(Level::All),
-        _ => match text.parse::<u8>() {
-            Ok(count @ 1..=63) => Ok(Level::Count(count)),
-            _ => Err(ArgumentError::Level(text.to_owned())),
-        },
-    }
-}
-
-pub(crate) fn parse_cores(text: &str) -> Result<Cores, ArgumentError> {
-    let number = |part: &str| {
-        part.trim().parse::<usize>().map_err(|_| ArgumentError::Cores(text.to_owned()))
-    };
-    let mut cores = Vec::new();
-    for part in text.split(',') {
-        match part.split_once('-') {
-            Some((first, last)) => cores.extend(number(first)?..=number(last)?),
-            None => cores.push(number(part)?),
-        }
-    }
-    if cores.is_empty() { Err(ArgumentError::Cores(text.to_owned())) } else { Ok(Cores(cores)) }
-}
-
-impl Workload {
-    fn mix(self, reads: f64) -> Mix {
-        let none = Mix { reads: 0.0, scans: 0.0, inserts: 0.0, read_modify_writes: 0.0 };
-        match self {
-            Workload::A => Mix { reads: 0.5, ..none },
-            Workload::B => Mix { reads: 0.95, ..none },
-            Workload::C | Workload::Get => Mix { reads: 1.0, ..none },
-            Workload::D => Mix { reads: 0.95, inserts: 0.05, ..none },
-            Workload::E => Mix { scans: 0.95, inserts: 0.05, ..none },
-            Workload::F => Mix { reads: 0.5, read_modify_writes: 0.5, ..none },
-            Workload::Put => none,
-            Workload::Cas => Mix { read_modify_writes: 1.0, ..none },
-            Workload::Mixed => Mix { reads, ..none },
-        }
-    }
-
-    fn distribution(self) -> Distribution {
-        match self {
-            Workload::A | Workload::B | Workload::C | Workload::E | Workload::F => {
-                Distribution::Zipf(0.99)
-            }
-            Workload::D => Distribution::Latest,
-            Workload::Get | Workload::Put | Workload::Cas | Workload::Mixed => {
-                Distribution::Uniform
-            }
-        }
-    }
-}
 
 /// Kind of server.
 #[derive(Clone, Debug)]
@@ -354,62 +112,6 @@ fn exit_code(summary: &Summary) -> u8 {
     } else {
         0
     }
-}
-
-fn check(command: &RunCommand) -> Result<(), Failed> {
-    let args = &command.base;
-    // A missing file is reported when it is opened.
-    let is_stream = |path: &PathBuf| path == "-" || (path.exists() && !path.is_file());
-    let outstanding = (args.conns * args.depth) as u64;
-    let rules = [
-        (args.conns > 0 && args.depth > 0, "--conns and --depth must be at least 1".to_owned()),
-        (args.keys > 0, "--keys must be at least 1".to_owned()),
-        (
-            (1..=4096).contains(&args.key_size) && key_size_fits(args),
-            format!(
-                "--key-size {} must be at most 4096 and large enough for the digits of --keys",
-                args.key_size
-            ),
-        ),
-        ((0.0..=1.0).contains(&args.reads), "--reads must be between 0 and 1".to_owned()),
-        (args.rate.is_none_or(|rate| rate > 0.0), "--rate must be above 0".to_owned()),
-        (
-            args.deadline.is_none_or(|time| (1..=3_600_000).contains(&time.as_millis())),
-            "--deadline must be 1ms to 1h".to_owned(),
-        ),
-        (
-            command.ttl.is_none_or(|ttl| (Duration::from_millis(1)..=TTL_MAX).contains(&ttl)),
-            "--ttl must be 1ms to 10years".to_owned(),
-        ),
-        (
-            !args.preload || !command.trace.as_ref().is_some_and(is_stream),
-            "--preload reads the trace twice, so --trace must be a regular file".to_owned(),
-        ),
-        (
-            !args.verify || args.keys >= 4 * outstanding,
-            format!("--verify requires at least {} keys here: four per outstanding request", {
-                4 * outstanding
-            }),
-        ),
-        (
-            threads(args) <= args.conns,
-            "--cores lists more cores than there are connections (--conns)".to_owned(),
-        ),
-    ];
-    match rules.into_iter().find(|(holds, _)| !holds) {
-        Some((_, rule)) => Err(usage_error(rule)),
-        None => Ok(()),
-    }
-}
-
-/// Whether all ids fit into a key: keys are digits, and inserts may double their number.
-fn key_size_fits(args: &RunArgs) -> bool {
-    let digits = (2 * args.keys).to_string().len();
-    args.key_size >= digits + usize::from(args.key_size > 8)
-}
-
-fn threads(args: &RunArgs) -> usize {
-    args.cores.as_ref().map_or(1, |cores| cores.0.len())
 }
 
 fn resolve(text: &str) -> Result<SocketAddr, Failed> {
@@ -929,98 +631,6 @@ fn command_line() -> String {
     };
     let words = std::env::args_os().skip(1).map(|it| word(it.to_string_lossy().into_owned()));
     std::iter::once("annulus-bench".to_owned()).chain(words).collect::<Vec<_>>().join(" ")
-}
-
-/// Formats the result as text.
-fn table(measured: &Measurement) -> String {
-    use std::fmt::Write as _;
-    let Measurement { summary, generator, .. } = measured;
-    let mut text = String::new();
-    let mut line = |args: std::fmt::Arguments<'_>| {
-        writeln!(text, "{args}").expect("a string takes all");
-    };
-    line(format_args!(
-        "{} on {}: {} connections, depth {}",
-        summary.workload, summary.target, summary.connections, summary.depth
-    ));
-    line(format_args!(
-        "{} operations in {:.2} s: {:.0} ops/s; {} errors ({} not started, {} may be applied)",
-        summary.ops,
-        summary.seconds,
-        summary.throughput_ops,
-        summary.errors,
-        summary.not_started,
-        summary.may_be_applied
-    ));
-    if summary.late > 0 || summary.goodput_ops < summary.throughput_ops {
-        line(format_args!(
-            "{} responses missed their deadline; goodput: {:.0} ops/s",
-            summary.late, summary.goodput_ops
-        ));
-    }
-    line(format_args!(
-        "{:8} {:>12} {:>9} {:>9} {:>9} {:>9} {:>9} {:>9} {:>9}",
-        "us", "count", "mean", "p50", "p90", "p99", "p99.9", "p99.99", "max"
-    ));
-    let rows = [
-        ("all", &summary.latency_us),
-        ("reads", &summary.reads_us),
-        ("writes", &summary.writes_us),
-        ("scans", &summary.scans_us),
-    ];
-    for (name, row) in rows {
-        if row.count > 0 {
-            line(format_args!("{}", latency_row(name, row)));
-        }
-    }
-    if summary.reads_us.count > 0 {
-        line(format_args!("reads that found a value: {:.2} %", summary.hits * 100.0));
-    }
-    if summary.ops > 0 {
-        line(format_args!("delays in the generator, included above:"));
-        for (name, row) in generator.rows().into_iter().filter(|(_, row)| row.count > 0) {
-            line(format_args!("{}", latency_row(name, row)));
-        }
-        line(format_args!("{}", generator.cpu_text()));
-    }
-    if let Some(server) = &summary.server {
-        let figures = [
-            ("CPU", server.cpu_us_per_op, "us per operation"),
-            ("disk reads", server.disk_reads_per_get, "per GET"),
-            (
-                "disk writes",
-                server.disk_write_bytes_per_user_byte,
-                "bytes per byte of key and value",
-            ),
-        ];
-        for (name, figure, unit) in figures {
-            if let Some(figure) = figure {
-                line(format_args!("server {name}: {figure:.3} {unit}"));
-            }
-        }
-    }
-    if let Some(wrong) = summary.wrong {
-        let first = summary.first_wrong.as_deref().unwrap_or("all values verified");
-        line(format_args!("wrong values: {wrong} ({first})"));
-    }
-    for (reason, count) in &summary.reasons {
-        line(format_args!("{count} times: {reason}"));
-    }
-    if let Some(lost) = &summary.lost {
-        line(format_args!("the run ended early: {lost}"));
-    }
-    if summary.interrupted {
-        line(format_args!("the run was interrupted"));
-    }
-    measured.notes().iter().for_each(|note| line(format_args!("{note}")));
-    text
-}
-
-fn latency_row(name: &str, row: &Latency) -> String {
-    format!(
-        "{name:8} {:>12} {:>9.1} {:>9.1} {:>9.1} {:>9.1} {:>9.1} {:>9.1} {:>9.1}",
-        row.count, row.mean, row.p50, row.p90, row.p99, row.p999, row.p9999, row.max
-    )
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use clap::Parser;
 
 use super::fake_redis::with_server;
 use super::*;
+use crate::keys::Distribution;
 
 #[derive(Parser)]
 struct Cli {

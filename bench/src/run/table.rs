@@ -1,0 +1,96 @@
+//! Formats the result of `run` as text.
+
+use super::Measurement;
+use crate::report::Latency;
+
+/// Formats the result as text.
+pub(super) fn table(measured: &Measurement) -> String {
+    use std::fmt::Write as _;
+    let Measurement { summary, generator, .. } = measured;
+    let mut text = String::new();
+    let mut line = |args: std::fmt::Arguments<'_>| {
+        writeln!(text, "{args}").expect("a string takes all");
+    };
+    line(format_args!(
+        "{} on {}: {} connections, depth {}",
+        summary.workload, summary.target, summary.connections, summary.depth
+    ));
+    line(format_args!(
+        "{} operations in {:.2} s: {:.0} ops/s; {} errors ({} not started, {} may be applied)",
+        summary.ops,
+        summary.seconds,
+        summary.throughput_ops,
+        summary.errors,
+        summary.not_started,
+        summary.may_be_applied
+    ));
+    if summary.late > 0 || summary.goodput_ops < summary.throughput_ops {
+        line(format_args!(
+            "{} responses missed their deadline; goodput: {:.0} ops/s",
+            summary.late, summary.goodput_ops
+        ));
+    }
+    line(format_args!(
+        "{:8} {:>12} {:>9} {:>9} {:>9} {:>9} {:>9} {:>9} {:>9}",
+        "us", "count", "mean", "p50", "p90", "p99", "p99.9", "p99.99", "max"
+    ));
+    let rows = [
+        ("all", &summary.latency_us),
+        ("reads", &summary.reads_us),
+        ("writes", &summary.writes_us),
+        ("scans", &summary.scans_us),
+    ];
+    for (name, row) in rows {
+        if row.count > 0 {
+            line(format_args!("{}", latency_row(name, row)));
+        }
+    }
+    if summary.reads_us.count > 0 {
+        line(format_args!("reads that found a value: {:.2} %", summary.hits * 100.0));
+    }
+    if summary.ops > 0 {
+        line(format_args!("delays in the generator, included above:"));
+        for (name, row) in generator.rows().into_iter().filter(|(_, row)| row.count > 0) {
+            line(format_args!("{}", latency_row(name, row)));
+        }
+        line(format_args!("{}", generator.cpu_text()));
+    }
+    if let Some(server) = &summary.server {
+        let figures = [
+            ("CPU", server.cpu_us_per_op, "us per operation"),
+            ("disk reads", server.disk_reads_per_get, "per GET"),
+            (
+                "disk writes",
+                server.disk_write_bytes_per_user_byte,
+                "bytes per byte of key and value",
+            ),
+        ];
+        for (name, figure, unit) in figures {
+            if let Some(figure) = figure {
+                line(format_args!("server {name}: {figure:.3} {unit}"));
+            }
+        }
+    }
+    if let Some(wrong) = summary.wrong {
+        let first = summary.first_wrong.as_deref().unwrap_or("all values verified");
+        line(format_args!("wrong values: {wrong} ({first})"));
+    }
+    for (reason, count) in &summary.reasons {
+        line(format_args!("{count} times: {reason}"));
+    }
+    if let Some(lost) = &summary.lost {
+        line(format_args!("the run ended early: {lost}"));
+    }
+    if summary.interrupted {
+        line(format_args!("the run was interrupted"));
+    }
+    measured.notes().iter().for_each(|note| line(format_args!("{note}")));
+    text
+}
+
+fn latency_row(name: &str, row: &Latency) -> String {
+    format!(
+        "{name:8} {:>12} {:>9.1} {:>9.1} {:>9.1} {:>9.1} {:>9.1} {:>9.1} {:>9.1}",
+        row.count, row.mean, row.p50, row.p90, row.p99, row.p999, row.p9999, row.max
+    )
+}

@@ -47,7 +47,7 @@ impl Run {
         let kinds =
             [("reads", &report.reads), ("writes", &report.writes), ("scans", &report.scans)];
         let there = kinds.into_iter().filter(|(_, histogram)| !histogram.is_empty());
-        let seconds = Report::step_seconds();
+        let seconds = report.step_length().as_secs_f64();
         // The last step is incomplete: it would look like a drop.
         let is_whole = |index: usize| index == 0 || (index + 1) as f64 * seconds <= summary.seconds;
         let steps = report.steps.iter().enumerate().take_while(|(index, _)| is_whole(*index));

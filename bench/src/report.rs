@@ -19,8 +19,29 @@ pub enum Kind {
     Scan,
 }
 
-/// Length of one step of the time line.
+/// Initial length of one step of the time line.
 const STEP: Duration = Duration::from_millis(250);
+/// Most steps of a bounded time line. Each takes about 25 KiB.
+const BOUNDED_STEPS_MAX: usize = 240;
+/// Most steps of a time line with fixed steps. Later requests count in the last step.
+const FIXED_STEPS_MAX: usize = 100_000;
+
+/// How the time line of a long run is kept.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Timeline {
+    /// Every step lasts [`Report::step_seconds`], as the public interface promises.
+    Fixed,
+    /// A full time line doubles the length of its steps, so that its memory is bounded.
+    Bounded,
+}
+
+/// Maps instants to the steps of the time line.
+#[derive(Clone, Copy, Debug)]
+struct TimeAxis {
+    begin: Option<Instant>,
+    step: Duration,
+    timeline: Timeline,
+}
 
 /// Latencies of one step of the time line.
 #[derive(Debug)]
@@ -32,7 +53,7 @@ pub struct Step {
 /// Results of one run.
 #[derive(Debug)]
 pub struct Report {
-    begin: Option<Instant>,
+    axis: TimeAxis,
     seconds: f64,
     /// Latencies of all requests, in nanoseconds.
     pub all: Histogram<u64>,
@@ -128,8 +149,14 @@ pub(crate) fn histogram() -> Histogram<u64> {
 
 impl Default for Report {
     fn default() -> Report {
+        Report::new(Timeline::Fixed)
+    }
+}
+
+impl Report {
+    pub(crate) fn new(timeline: Timeline) -> Report {
         Report {
-            begin: None,
+            axis: TimeAxis { begin: None, step: STEP, timeline },
             seconds: 0.0,
             all: histogram(),
             reads: histogram(),
@@ -146,17 +173,16 @@ impl Default for Report {
             steps: Vec::new(),
         }
     }
-}
 
-impl Report {
     /// Starts the measurement, and discards earlier results.
     pub fn begin(&mut self, at: Instant) {
-        *self = Report { begin: Some(at), ..Report::default() };
+        *self = Report::new(self.axis.timeline);
+        self.axis.begin = Some(at);
     }
 
     /// Ends the measurement.
     pub fn end(&mut self, at: Instant) {
-        self.seconds = self.begin.map_or(0.0, |begin| (at - begin).as_secs_f64());
+        self.seconds = self.axis.begin.map_or(0.0, |begin| (at - begin).as_secs_f64());
     }
 
     /// Records the reply to a request.
@@ -170,9 +196,8 @@ impl Report {
         };
         own.saturating_record(nanos);
         self.found += u64::from(found && kind == Kind::Read);
-        let since = self.begin.map_or(Duration::ZERO, |begin| at.saturating_duration_since(begin));
-        let step = usize::try_from(since.as_nanos() / STEP.as_nanos()).unwrap_or(0).min(100_000);
-        self.step(step).latency.saturating_record(nanos);
+        let since = self.axis.begin.map_or(Duration::ZERO, |it| at.saturating_duration_since(it));
+        self.step_at(since).latency.saturating_record(nanos);
     }
 
     /// Counts a request, also counted as done, whose reply came after the deadline.
@@ -215,12 +240,36 @@ impl Report {
         if self.lost.is_none() {
             self.lost.clone_from(&other.lost);
         }
-        for (index, step) in other.steps.iter().enumerate() {
-            self.step(index).latency.add(&step.latency).expect("equal bounds");
+        while self.axis.step < other.axis.step {
+            self.double_steps();
+        }
+        for (index, step) in (0..).zip(&other.steps) {
+            self.step_at(other.axis.step * index).latency.add(&step.latency).expect("equal bounds");
         }
     }
 
-    fn step(&mut self, index: usize) -> &mut Step {
+    /// Joins each pair of steps.
+    fn double_steps(&mut self) {
+        let mut steps = std::mem::take(&mut self.steps).into_iter();
+        while let Some(mut first) = steps.next() {
+            if let Some(second) = steps.next() {
+                first.latency.add(&second.latency).expect("equal bounds");
+            }
+            self.steps.push(first);
+        }
+        self.axis.step *= 2;
+    }
+
+    /// The step that contains this time since the start.
+    fn step_at(&mut self, since: Duration) -> &mut Step {
+        let index = |step: Duration| {
+            usize::try_from(since.as_nanos() / step.as_nanos()).unwrap_or(usize::MAX)
+        };
+        while self.axis.timeline == Timeline::Bounded && index(self.axis.step) >= BOUNDED_STEPS_MAX
+        {
+            self.double_steps();
+        }
+        let index = index(self.axis.step).min(FIXED_STEPS_MAX);
         while self.steps.len() <= index {
             let latency = Histogram::new_with_bounds(1000, 600_000_000_000, 2);
             self.steps.push(Step { latency: latency.expect("bounds are valid") });
@@ -310,6 +359,11 @@ impl Report {
     pub fn step_seconds() -> f64 {
         STEP.as_secs_f64()
     }
+
+    /// Length of one step of this time line, which may be bounded.
+    pub(crate) fn step_length(&self) -> Duration {
+        self.axis.step
+    }
 }
 
 /// Percentiles of a histogram of nanoseconds, in microseconds.
@@ -334,6 +388,29 @@ pub fn latency(histogram: &Histogram<u64>) -> Latency {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    #[expect(clippy::disallowed_methods, reason = "a report is about wall-clock instants")]
+    fn time_line_of_a_long_run_is_bounded_and_keeps_every_request_in_place() {
+        let run = |seconds: u64| {
+            let (mut report, begin) = (Report::new(Timeline::Bounded), Instant::now());
+            report.begin(begin);
+            for second in 0..seconds {
+                let at = begin + Duration::from_secs(second);
+                report.done(Kind::Read, Duration::from_micros(50), at, true);
+                assert!(report.steps.len() <= BOUNDED_STEPS_MAX);
+            }
+            report
+        };
+        let (long, short) = (run(3_200), run(16));
+        for parts in [[&long, &short], [&short, &long]] {
+            let mut sum = Report::new(Timeline::Bounded);
+            parts.into_iter().for_each(|part| sum.merge(part));
+            let counts: Vec<_> = sum.steps.iter().map(|step| step.latency.len()).collect();
+            assert_eq!(sum.step_length(), Duration::from_secs(16));
+            assert_eq!(counts, [vec![32], vec![16; 199]].concat());
+        }
+    }
 
     #[test]
     #[expect(clippy::disallowed_methods, reason = "a report is about wall-clock instants")]

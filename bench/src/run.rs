@@ -33,7 +33,7 @@ use crate::limits::{Limits, Loop, Multiple};
 use crate::load::{self, Extras, Load, Until};
 use crate::memcached::Memcached;
 use crate::page::{self, Run};
-use crate::report::{Report, Server, Summary};
+use crate::report::{Report, Server, Summary, Timeline};
 use crate::resp::Resp;
 use crate::terminal::{escape, print_message};
 use crate::trace::{self, Feed, Pass};
@@ -308,6 +308,7 @@ fn run_all(
     driven: &Driven,
     cores: Option<&Cores>,
     workers: &mut [Worker],
+    timeline: Timeline,
 ) -> io::Result<(Report, Delays)> {
     let one = |index: usize, worker: &mut Worker| -> io::Result<_> {
         if let Some(&id) = cores.and_then(|cores| cores.0.get(index))
@@ -315,7 +316,7 @@ fn run_all(
         {
             eprintln!("annulus-bench: could not pin a thread to core {id}");
         }
-        let mut report = Report::default();
+        let mut report = Report::new(timeline);
         let (load, extras, log) = (&loads[index], &mut worker.extras, worker.version_log.as_mut());
         let delays = match driven {
             Driven::Annulus(plan) => {
@@ -346,7 +347,7 @@ fn run_all(
         let parts = parts.into_iter().map(|part| part.expect("a load thread does not panic"));
         parts.collect::<io::Result<Vec<_>>>()
     })?;
-    let mut sum = (Report::default(), Delays::default());
+    let mut sum = (Report::new(timeline), Delays::default());
     for (report, delays) in &parts {
         sum.0.merge(report);
         sum.1.merge(delays);
@@ -423,7 +424,9 @@ fn measure_and_print(command: &RunCommand) -> Result<Summary, Failed> {
 /// # Errors
 /// There is no result.
 pub fn take(args: &RunArgs) -> Result<(Report, Summary, String), Failed> {
-    let Measurement { report, summary, began, .. } = measure(&args.into())?;
+    let command = RunCommand::from(args);
+    let mut session = Session { timeline: Timeline::Fixed, ..Session::open(&command)? };
+    let Measurement { report, summary, began, .. } = session.measure()?;
     Ok((report, summary, began))
 }
 
@@ -441,6 +444,7 @@ struct Session<'a> {
     limits: Option<Limits>,
     loads: Vec<Load>,
     workers: Vec<Worker>,
+    timeline: Timeline,
 }
 
 impl Session<'_> {
@@ -467,7 +471,9 @@ impl Session<'_> {
         if args.verify && args.value_size.bounds().0 < VALUE_SIZE_MIN {
             eprintln!("annulus-bench: --verify writes values of at least {VALUE_SIZE_MIN} bytes");
         }
-        let mut session = Session { command, name, driven, admin, limits, loads, workers };
+        let timeline = Timeline::Bounded;
+        let mut session =
+            Session { command, name, driven, admin, limits, loads, workers, timeline };
         if args.preload || args.verify {
             preload(&mut session)?;
         }
@@ -523,9 +529,14 @@ impl Session<'_> {
         let began = humantime::format_rfc3339_seconds(wall()).to_string();
         let before = usage(args, self.admin);
         let core_times = CoreTimes::read();
-        let (report, delays) =
-            run_all(&self.loads, &self.driven, args.cores.as_ref(), &mut self.workers)
-                .map_err(|error| Failed::of(&error, &self.name))?;
+        let (report, delays) = run_all(
+            &self.loads,
+            &self.driven,
+            args.cores.as_ref(),
+            &mut self.workers,
+            self.timeline,
+        )
+        .map_err(|error| Failed::of(&error, &self.name))?;
         let generator = delays.summary(CoreTimes::read().steal_since(&core_times));
         let after = usage(args, self.admin);
 
@@ -569,8 +580,14 @@ fn preload(session: &mut Session<'_>) -> Result<(), Failed> {
     };
     let loads: Vec<Load> = session.loads.iter().enumerate().map(of).collect();
     session.open_trace(Pass::Preload { requests: args.ops.unwrap_or(u64::MAX) })?;
-    let (report, _) = run_all(&loads, &session.driven, args.cores.as_ref(), &mut session.workers)
-        .map_err(|error| Failed::of(&error, "preload"))?;
+    let (report, _) = run_all(
+        &loads,
+        &session.driven,
+        args.cores.as_ref(),
+        &mut session.workers,
+        Timeline::Bounded,
+    )
+    .map_err(|error| Failed::of(&error, "preload"))?;
     if let Some(error) = session.trace_error() {
         return Err(usage_error(error));
     }

@@ -466,7 +466,13 @@ impl Session<'_> {
         let limits = command.limits.as_deref().map(load_limits).transpose()?;
         let tls = tls(args)?;
         let (addresses, driven, name) = find(args, tls.as_ref())?;
-        let loads = loads(args, &addresses, tls.as_ref());
+        let mut loads = loads(args, &addresses, tls.as_ref());
+        if command.trace.is_some() {
+            // The threads get unequal shares of a trace, so each follows the schedule of the whole trace.
+            for load in &mut loads {
+                (load.rate, load.until) = (args.rate, args.ops.map_or(load.until, Until::Sent));
+            }
+        }
         let workers = loads.iter().map(|load| Worker::new(command, load)).collect();
         if args.verify && args.value_size.bounds().0 < VALUE_SIZE_MIN {
             eprintln!("annulus-bench: --verify writes values of at least {VALUE_SIZE_MIN} bytes");
@@ -483,12 +489,25 @@ impl Session<'_> {
     /// Starts to read the trace from its beginning, if there is one.
     fn open_trace(&mut self, pass: Pass) -> Result<(), Failed> {
         let Some(path) = &self.command.trace else { return Ok(()) };
-        let feeds = trace::open(path, self.workers.len(), pass)
+        let limit = self.command.base.ops.unwrap_or(u64::MAX);
+        let feeds = trace::open(path, self.workers.len(), pass, limit)
             .map_err(|error| usage_error(format!("--trace {}: {error}", path.display())))?;
         for (worker, feed) in self.workers.iter_mut().zip(feeds) {
             worker.extras.trace = Some(feed);
         }
         Ok(())
+    }
+
+    /// The load of each thread during the preload.
+    fn preloads(&self) -> Vec<Load> {
+        let of = |(index, load)| {
+            let load = preloading(load, &self.command.base, index);
+            match self.command.trace {
+                None => load,
+                Some(_) => Load { until: Until::Sent(u64::MAX), ..load },
+            }
+        };
+        self.loads.iter().enumerate().map(of).collect()
     }
 
     fn feeds(&self) -> impl Iterator<Item = &Feed> {
@@ -501,7 +520,8 @@ impl Session<'_> {
     }
 
     fn trace_warning(&self, seconds: f64) -> Option<Warning> {
-        let fraction = self.feeds().map(Feed::starved).max()?.as_secs_f64() / seconds;
+        // A slow file starves every feed. A single feed also starves while the feed of a hot key is full.
+        let fraction = self.feeds().map(Feed::starved).min()?.as_secs_f64() / seconds;
         (fraction > STARVED_FRACTION_MAX).then(|| Warning {
             code: "slow_trace",
             message: format!(
@@ -569,17 +589,9 @@ impl Session<'_> {
 }
 
 fn preload(session: &mut Session<'_>) -> Result<(), Failed> {
-    let command = session.command;
-    let args = &command.base;
-    let of = |(index, load)| {
-        let load = preloading(load, args, index);
-        match command.trace {
-            None => load,
-            Some(_) => Load { until: Until::Sent(u64::MAX), sequential: false, ..load },
-        }
-    };
-    let loads: Vec<Load> = session.loads.iter().enumerate().map(of).collect();
-    session.open_trace(Pass::Preload { requests: args.ops.unwrap_or(u64::MAX) })?;
+    let args = &session.command.base;
+    let loads = session.preloads();
+    session.open_trace(Pass::Preload)?;
     let (report, _) = run_all(
         &loads,
         &session.driven,

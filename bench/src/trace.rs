@@ -1,7 +1,8 @@
-//! Replay of a trace file: a thread reads the file and deals its requests to the load threads in turn.
+//! Replay of a trace file: a thread reads the file and deals its requests to the load threads by key.
 //!
 //! Invariants: memory is bounded by the number of load threads, whatever the size of the file. A load thread
-//! neither allocates nor waits for the file once it has started. It receives its requests in file order.
+//! neither allocates nor waits for the file once it has started. It receives all requests for its keys, in
+//! file order.
 
 mod lines;
 mod parse;
@@ -16,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use parse::Parser;
 
-/// A batch is passed on when it has this many requests, or this many bytes of keys.
+/// The batches of all feeds are passed on when one has this many requests, or this many bytes of keys.
 const BATCH_REQUESTS: usize = 1024;
 const BATCH_KEY_BYTES: usize = 64 << 10;
 /// Number of batches that wait for each load thread.
@@ -35,6 +36,8 @@ pub(crate) enum Operation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Request {
     pub(crate) line: u64,
+    /// Number of earlier requests in the trace, which determines when this one is due.
+    pub(crate) index: u64,
     pub(crate) operation: Operation,
     /// `None` if the line has no size.
     pub(crate) value_size: Option<usize>,
@@ -86,10 +89,16 @@ pub(crate) enum LineError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pass {
     Replay,
-    /// Write the keys that the first `requests` requests read.
-    Preload {
-        requests: u64,
-    },
+    /// Write the keys that the trace reads before it writes them.
+    Preload,
+}
+
+/// Why the server would not accept a request, which is therefore not sent.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Rejection {
+    KeyBytes,
+    KeySize,
+    ValueSize,
 }
 
 #[derive(Debug, Default)]
@@ -113,19 +122,26 @@ pub(crate) struct Feed {
     starved: Duration,
     /// Set before the reader disconnects.
     error: Arc<OnceLock<TraceError>>,
+    /// The first message of each [`Rejection`], shared by all feeds.
+    rejections: Arc<[OnceLock<String>; 3]>,
 }
 
-/// Starts to read the file, or stdin for `-`, and returns one feed per load thread.
-pub(crate) fn open(path: &Path, threads: usize, pass: Pass) -> io::Result<Vec<Feed>> {
+/// Starts to read up to `limit` requests of the file, or of stdin for `-`. Returns one feed per load thread.
+pub(crate) fn open(path: &Path, threads: usize, pass: Pass, limit: u64) -> io::Result<Vec<Feed>> {
     let input: Box<dyn Read + Send> =
         if path == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(path)?) };
-    start(input, threads, pass)
+    start(input, threads, pass, limit)
 }
 
-fn start(input: Box<dyn Read + Send>, threads: usize, pass: Pass) -> io::Result<Vec<Feed>> {
-    let error = Arc::new(OnceLock::new());
+fn start(
+    input: Box<dyn Read + Send>,
+    threads: usize,
+    pass: Pass,
+    limit: u64,
+) -> io::Result<Vec<Feed>> {
+    let (error, rejections) = (Arc::new(OnceLock::new()), Arc::default());
     let (used, reusable) = sync_channel(threads * (BATCHES_QUEUED + 2));
-    let mut dealer = Dealer { outlets: Vec::new(), reusable, next: 0 };
+    let mut dealer = Dealer { outlets: Vec::new(), reusable };
     let mut feeds = Vec::new();
     for _ in 0..threads {
         let (sender, full) = sync_channel(BATCHES_QUEUED);
@@ -139,14 +155,15 @@ fn start(input: Box<dyn Read + Send>, threads: usize, pass: Pass) -> io::Result<
             starved_since: None,
             starved: Duration::ZERO,
             error: Arc::clone(&error),
+            rejections: Arc::clone(&rejections),
         });
     }
     // Never joined, because a read from a pipe may block forever. It ends when all feeds are closed.
     std::thread::Builder::new().name("trace".to_owned()).spawn(move || {
-        if let Err(failure) = dealer.read(input, pass) {
+        if let Err(failure) = dealer.read(input, pass, limit) {
             error.get_or_init(|| failure);
         }
-        (0..threads).for_each(|index| dealer.pass_on(index));
+        dealer.pass_on();
     })?;
     Ok(feeds)
 }
@@ -156,23 +173,28 @@ struct Dealer {
     /// For each feed: its queue, unless the feed is closed, and the batch that is being filled.
     outlets: Vec<(Option<SyncSender<Batch>>, Batch)>,
     reusable: Receiver<Batch>,
-    next: usize,
 }
 
 impl Dealer {
-    fn read(&mut self, input: Box<dyn Read + Send>, pass: Pass) -> Result<(), TraceError> {
+    fn read(
+        &mut self,
+        input: Box<dyn Read + Send>,
+        pass: Pass,
+        limit: u64,
+    ) -> Result<(), TraceError> {
         let mut parser = Parser::new(input)?;
-        let (limit, mut written) = match pass {
-            Pass::Replay => (u64::MAX, Vec::new()),
-            Pass::Preload { requests } => (requests, vec![0; PRELOAD_KEYS_REMEMBERED]),
+        let mut written = match pass {
+            Pass::Replay => Vec::new(),
+            Pass::Preload => vec![0; PRELOAD_KEYS_REMEMBERED],
         };
         let hasher = ahash::RandomState::with_seeds(1, 2, 3, 4);
         for count in 0..limit {
             let Some((mut request, key)) = parser.next_request()? else {
                 return if count == 0 { Err(TraceError::Empty) } else { Ok(()) };
             };
-            if pass != Pass::Replay {
-                let hash = hasher.hash_one(key);
+            request.index = count;
+            let hash = hasher.hash_one(key);
+            if pass == Pass::Preload {
                 let slot = usize::try_from(hash % written.len() as u64).expect("below a length");
                 // A key that the trace writes first needs no preload. A read of size 0 was a miss.
                 let is_known = std::mem::replace(&mut written[slot], hash) == hash;
@@ -182,7 +204,7 @@ impl Dealer {
                 }
                 request = Request { operation: Operation::Write, ttl: None, ..request };
             }
-            self.deal(request, key);
+            self.deal(request, key, hash);
             if self.outlets.iter().all(|(queue, _)| queue.is_none()) {
                 break;
             }
@@ -190,32 +212,31 @@ impl Dealer {
         Ok(())
     }
 
-    fn deal(&mut self, request: Request, key: &[u8]) {
-        let index = self.next;
-        self.next = (index + 1) % self.outlets.len();
+    fn deal(&mut self, request: Request, key: &[u8], hash: u64) {
+        let index = usize::try_from(hash % self.outlets.len() as u64).expect("below a length");
         let batch = &mut self.outlets[index].1;
         batch.requests.push((request, batch.keys.len()..batch.keys.len() + key.len()));
         batch.keys.extend_from_slice(key);
         if batch.requests.len() >= BATCH_REQUESTS || batch.keys.len() >= BATCH_KEY_BYTES {
-            self.pass_on(index);
+            self.pass_on();
         }
     }
 
-    /// Queues the batch of a feed; waits while that queue is full.
-    fn pass_on(&mut self, index: usize) {
-        let mut empty = self.reusable.try_recv().unwrap_or_default();
-        empty.requests.clear();
-        empty.keys.clear();
-        let (queue, batch) = &mut self.outlets[index];
-        let batch = std::mem::replace(batch, empty);
-        if !batch.requests.is_empty() {
+    /// Queues the batch of every feed, even an empty one, so that a feed with few requests is not held back
+    /// until its batch is full. Waits while a queue is full.
+    fn pass_on(&mut self) {
+        for (queue, batch) in &mut self.outlets {
+            let mut empty = self.reusable.try_recv().unwrap_or_default();
+            empty.requests.clear();
+            empty.keys.clear();
+            let batch = std::mem::replace(batch, empty);
             queue.take_if(|queue| queue.send(batch).is_err());
         }
     }
 }
 
 impl Feed {
-    /// Blocks until a request is available or the trace has ended.
+    /// Blocks until a batch is available or the trace has ended.
     pub(crate) fn wait(&mut self) {
         if self.position == self.batch.requests.len() {
             match self.full.as_ref().and_then(|full| full.recv().ok()) {
@@ -269,6 +290,13 @@ impl Feed {
     /// Lets the reader continue with the other feeds.
     pub(crate) fn close(&mut self) {
         self.full = None;
+    }
+
+    /// The reason to report for a rejected request. All rejections of one kind repeat the first message,
+    /// because a report keeps only a few distinct reasons.
+    pub(crate) fn reason(&self, kind: Rejection, line: u64, message: &str) -> &str {
+        self.rejections[kind as usize]
+            .get_or_init(|| format!("{message} (example from line {line})"))
     }
 
     /// The error that ended the trace, if the replay got that far.

@@ -18,6 +18,7 @@ use crate::sizes::Range;
 use crate::target::{Reply, Target, Write};
 use crate::trace::Feed;
 use crate::verify::{VALUE_SIZE_MIN, VersionLog, fill_value};
+use replay::Unacknowledged;
 
 /// Deadline sent with requests if the load has none.
 const DEADLINE_NONE: Duration = Duration::from_secs(30);
@@ -42,14 +43,17 @@ pub(super) struct Source<'a> {
     readable: u64,
     /// Inserted keys whose replies arrived out of order.
     answered: BTreeSet<u64>,
+    /// Number of requests sent; in a replay, those of all threads up to the next request.
     sent: u64,
     pub(super) begin: Instant,
     pub(super) ended_at: Option<Instant>,
     /// When a reply last freed a slot while all slots of an open loop were taken.
     pub(super) slots_free_since: Instant,
     pub(super) delays: Delays,
-    /// Keys of a preload whose writes were refused as not started, to be sent again.
+    /// Keys of a preload whose writes were refused as not started, to be sent again. For a trace, these are
+    /// ids of `unacknowledged`.
     pub(super) refused: Vec<u64>,
+    unacknowledged: Unacknowledged,
     /// Remaining number of refused preload writes that may be sent again.
     retries: u64,
     /// The next key of a preload in each lane.
@@ -86,6 +90,7 @@ impl<'a> Source<'a> {
             slots_free_since: begin,
             delays,
             refused: Vec::new(),
+            unacknowledged: Unacknowledged::default(),
             retries: 10_000 + 10 * load.keys,
             cursors: Vec::new(),
             key: Vec::new(),
@@ -99,7 +104,7 @@ impl<'a> Source<'a> {
             Until::Elapsed(limit) => time - self.begin >= limit,
             Until::Sent(limit) => self.sent >= limit,
         } || self.load.progress.is_stopped.load(Ordering::Relaxed)
-            || self.extras.trace.as_ref().is_some_and(Feed::is_ended);
+            || (self.refused.is_empty() && self.extras.trace.as_ref().is_some_and(Feed::is_ended));
         if over {
             self.ended_at.get_or_insert(time);
         }
@@ -383,8 +388,12 @@ impl<'a> Source<'a> {
                 report.late();
             }
         }
-        if slot.kind == Kind::Write {
-            self.answered_insert(slot.id);
+        let is_retried =
+            self.load.sequential && self.retries > 0 && matches!(reply, Reply::NotStarted(_));
+        match self.extras.trace {
+            None if slot.kind == Kind::Write => self.answered_insert(slot.id),
+            Some(_) if self.load.sequential && !is_retried => self.unacknowledged.remove(slot.id),
+            _ => {}
         }
         match reply {
             Reply::Value(_) | Reply::Absent => {
@@ -414,8 +423,7 @@ impl<'a> Source<'a> {
                 if let Some(version_log) = version_log.as_mut() {
                     version_log.give_up(slot.id);
                 }
-                if self.load.sequential && self.retries > 0 && matches!(reply, Reply::NotStarted(_))
-                {
+                if is_retried {
                     self.retries -= 1;
                     self.sent -= 1;
                     self.ended_at = None;

@@ -8,6 +8,7 @@ use clap::Parser;
 use super::fake_redis::with_server;
 use super::*;
 use crate::keys::Distribution;
+use crate::target::{Reply, Target, Write};
 
 #[derive(Parser)]
 struct Cli {
@@ -183,6 +184,115 @@ fn invalid_line_ends_the_replay_and_keeps_the_results() {
     let failed =
         measure_fake(&format!("--trace {} --conns 1", file.path().display())).0.unwrap_err();
     assert!(failed.code == 2 && failed.message.contains("line 1: invalid operation"), "{failed:?}");
+}
+
+#[test]
+fn threads_replay_the_requests_of_each_key_in_order_and_stop_at_ops() {
+    // The first key is hot, so the threads get unequal shares.
+    let key = |size: usize| if size.is_multiple_of(3) { size % 7 } else { 0 };
+    let file =
+        trace_file(&(0..700).map(|it| format!("set,{},{it}\n", key(it))).collect::<String>());
+    for rate in ["", "--rate 50000"] {
+        let flags = format!("--trace {} --cores 0,0,0 --conns 3", file.path().display());
+        let (measured, commands) = measure_fake(&format!("{flags} --ops 600 {rate}"));
+        assert_eq!(measured.unwrap().summary.ops, 600);
+        for name in 0..7 {
+            let sent =
+                commands.iter().filter(|it| it.starts_with(&format!("SET {name} "))).cloned();
+            assert!(
+                sent.eq((0..600)
+                    .filter(|it| key(*it) == name)
+                    .map(|it| format!("SET {name} {it}")))
+            );
+        }
+    }
+}
+
+/// Reports every other write as not started, and limits keys to 5 bytes and values to 100.
+#[derive(Default)]
+struct Overloaded {
+    resp: Resp,
+    refuses: bool,
+}
+
+impl Target for Overloaded {
+    fn start(&mut self, _: &mut Vec<u8>) {}
+
+    fn ready(&self) -> bool {
+        true
+    }
+
+    fn check_sizes(&self, key_size: usize, value_size: usize) -> Result<(), String> {
+        match (key_size, value_size) {
+            (6.., _) => Err(format!("key of {key_size}")),
+            (_, 101..) => Err(format!("value of {value_size}")),
+            _ => Ok(()),
+        }
+    }
+
+    fn get(&mut self, id: u32, key: &[u8], out: &mut Vec<u8>) {
+        self.resp.get(id, key, out);
+    }
+
+    fn put(&mut self, id: u32, write: &Write<'_>, out: &mut Vec<u8>) {
+        self.refuses = !self.refuses;
+        match self.refuses {
+            true => self.resp.get(id, b"absent", out),
+            false => self.resp.put(id, write, out),
+        }
+    }
+
+    fn scan(&mut self, _: u32, _: &[u8], _: u32, _: &mut Vec<u8>) -> bool {
+        false
+    }
+
+    fn receive(
+        &mut self,
+        bytes: &[u8],
+        out: &mut Vec<u8>,
+        done: &mut dyn FnMut(u32, Reply<'_>),
+    ) -> Result<(), String> {
+        self.resp.receive(bytes, out, &mut |id, reply| match reply {
+            Reply::Absent => done(id, Reply::NotStarted("busy".to_owned())),
+            other => done(id, other),
+        })
+    }
+}
+
+/// Preloads a trace through [`Overloaded`], and returns the writes that the server received.
+fn preload_overloaded(trace: &str) -> (Summary, Vec<String>) {
+    let file = trace_file(trace);
+    let (summary, mut commands) = with_server(|url| {
+        let flags = format!("--target {url} --conns 2 --trace {}", file.path().display());
+        let command = command(&flags);
+        let mut session = Session::open(&command).unwrap();
+        session.open_trace(Pass::Preload).unwrap();
+        let load = Load { key_size: 1, ..session.preloads().remove(0) };
+        let (extras, mut report) = (&mut session.workers[0].extras, Report::default());
+        load::measure(&load, extras, |_| Overloaded::default(), &mut report, None).unwrap();
+        report.summary("", "")
+    });
+    commands.retain(|it| it.starts_with("SET"));
+    commands.sort();
+    (summary, commands)
+}
+
+#[test]
+fn trace_preload_retries_refused_writes() {
+    let lines = |format: fn(usize) -> String| (100..400).map(format).collect::<Vec<_>>();
+    let trace = lines(|key| format!("get,{key},{}", 1 + key % 90)).join("\n");
+    let (summary, writes) = preload_overloaded(&trace);
+    assert_eq!((summary.ops, summary.errors), (300, 0));
+    assert_eq!(writes, lines(|key| format!("SET {key} {}", 1 + key % 90)));
+}
+
+#[test]
+fn rejected_requests_are_counted_by_reason_not_by_line() {
+    let trace: String = (101..200).map(|size| format!("get,{size},{size}\n")).collect();
+    let reasons = preload_overloaded(&(trace + "get,too-long,1")).0.reasons;
+    let expected =
+        [("key of 8 (example from line 100)", 1), ("value of 101 (example from line 1)", 99)];
+    assert_eq!(reasons, expected.map(|(reason, count)| (reason.to_owned(), count)).into());
 }
 
 #[test]

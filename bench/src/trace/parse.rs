@@ -150,7 +150,7 @@ fn request(line: u64, columns: Columns<'_>) -> Result<(Request, &[u8]), LineErro
         [] => None,
         _ => Some(parse_ttl(ttl).ok_or_else(|| LineError::Ttl(shown(ttl)))?),
     };
-    Ok((Request { line, operation, value_size, ttl }, key))
+    Ok((Request { line, index: 0, operation, value_size, ttl }, key))
 }
 
 fn parse_size(field: &[u8]) -> Option<usize> {

@@ -17,7 +17,9 @@ fn describe(request: Request, key: &[u8]) -> String {
 #[expect(clippy::disallowed_methods, reason = "the feed measures how long it waits")]
 fn take(feed: &mut Feed, count: usize) -> Vec<String> {
     let next = || {
-        feed.wait();
+        while feed.peek(Instant::now()).is_none() && !feed.is_ended() {
+            feed.wait();
+        }
         let text = feed.peek(Instant::now()).map(|(request, key)| describe(request, key))?;
         feed.advance();
         Some(text)
@@ -27,7 +29,7 @@ fn take(feed: &mut Feed, count: usize) -> Vec<String> {
 
 /// All requests, followed by the error if there is one.
 fn read_all(bytes: impl AsRef<[u8]>, pass: Pass) -> Vec<String> {
-    let mut feed = start(input(bytes), 1, pass).unwrap().remove(0);
+    let mut feed = start(input(bytes), 1, pass, u64::MAX).unwrap().remove(0);
     let mut all = take(&mut feed, usize::MAX);
     all.extend(feed.error().map(ToString::to_string));
     all
@@ -106,19 +108,33 @@ fn errors_name_the_line_and_the_rule() {
 #[test]
 fn preload_writes_only_keys_that_existed_before_the_trace() {
     let file = "get,a,5\nget,a,5\nset,b,6\nget,b,6\nget,missing,0\nget,c\nget,beyond,1";
-    let written = read_all(file, Pass::Preload { requests: 6 });
+    let written = take(&mut start(input(file), 1, Pass::Preload, 6).unwrap()[0], usize::MAX);
     assert_eq!(written, ["Write a Some(5) None", "Write c None None"]);
 }
 
 #[test]
-fn requests_are_dealt_in_turn_and_a_closed_feed_blocks_no_other() {
+fn requests_for_one_key_reach_one_feed_in_order() {
+    let file: String = (0..3_000).map(|size| format!("set,{},{size}\n", size % 100)).collect();
+    let mut feeds = start(input(file), 3, Pass::Replay, u64::MAX).unwrap();
+    let dealt: Vec<_> = feeds.iter_mut().map(|feed| take(feed, usize::MAX)).collect();
+    assert!(dealt.iter().all(|requests| !requests.is_empty()));
+    for key in 0..100 {
+        let expected: Vec<_> = (key..3_000)
+            .step_by(100)
+            .map(|size| format!("Write {key} Some({size}) None"))
+            .collect();
+        let owner = dealt.iter().find(|requests| requests.contains(&expected[0])).unwrap();
+        assert!(owner.iter().filter(|it| it.starts_with(&format!("Write {key} "))).eq(&expected));
+    }
+}
+
+#[test]
+fn closed_feed_blocks_no_other() {
     let count = 3 * BATCH_REQUESTS * (BATCHES_QUEUED + 2);
     let file: String = (0..count).map(|index| format!("get,{index}\n")).collect();
-    let mut feeds = start(input(file + "bad"), 2, Pass::Replay).unwrap();
-    assert_eq!(take(&mut feeds[0], 2), ["Read 0 None None", "Read 2 None None"]);
+    let mut feeds = start(input(file + "bad"), 2, Pass::Replay, u64::MAX).unwrap();
     feeds[0].close();
-    let expected: Vec<_> = (1..count).step_by(2).map(|it| format!("Read {it} None None")).collect();
-    assert!(take(&mut feeds[1], usize::MAX) == expected);
+    assert!(take(&mut feeds[1], usize::MAX).len() > count / 3);
     assert!(feeds[0].error().is_none() && feeds[1].error().is_some());
 }
 
@@ -140,7 +156,7 @@ impl Read for Endless {
 fn reader_stays_a_bounded_distance_ahead_and_ends_with_its_feeds() {
     let (bytes, (alive, dropped)) = (Arc::new(AtomicUsize::new(0)), sync_channel(0));
     let endless = Endless { bytes: Arc::clone(&bytes), _alive: alive };
-    let mut feeds = start(Box::new(endless), 1, Pass::Replay).unwrap();
+    let mut feeds = start(Box::new(endless), 1, Pass::Replay, u64::MAX).unwrap();
     assert_eq!(take(&mut feeds[0], 50_000).len(), 50_000);
     drop(feeds);
     dropped.recv().unwrap_err();

@@ -1,7 +1,7 @@
 //! Sends the requests of a trace, each on a connection that serves its key.
 //!
 //! Invariant: requests are sent in the order of the feed. A request whose connections are all full delays
-//! the following ones.
+//! the following ones. Only a preload sends a refused request again.
 
 use std::collections::VecDeque;
 use std::time::Instant;
@@ -11,10 +11,43 @@ use crate::annulus::UNSENT;
 use crate::load::connection::{Connection, Outstanding};
 use crate::report::{Kind, Report};
 use crate::target::{Reply, Target};
-use crate::trace::{Feed, Operation, Request};
+use crate::trace::{Feed, Operation, Rejection, Request};
+
+/// Each write of a preload adds this many retries to the budget, as each generated key does.
+const RETRIES_PER_WRITE: u64 = 10;
+
+/// The writes of a preload that may have to be sent again. Their buffers are reused.
+#[derive(Default)]
+pub(super) struct Unacknowledged {
+    writes: Vec<(Request, Vec<u8>)>,
+    free: Vec<u64>,
+}
+
+impl Unacknowledged {
+    /// Remembers a write and returns its id.
+    fn insert(&mut self, request: Request, key: &[u8]) -> u64 {
+        let id = self.free.pop().unwrap_or_else(|| {
+            self.writes.push((request, Vec::new()));
+            self.writes.len() as u64 - 1
+        });
+        let write = self.get(id);
+        write.0 = request;
+        key.clone_into(&mut write.1);
+        id
+    }
+
+    fn get(&mut self, id: u64) -> &mut (Request, Vec<u8>) {
+        &mut self.writes[usize::try_from(id).expect("an index")]
+    }
+
+    pub(super) fn remove(&mut self, id: u64) {
+        self.free.push(id);
+    }
+}
 
 impl Source<'_> {
-    /// Sends all due requests of the feed for which connections have free slots.
+    /// Sends the refused writes of a preload and then all due requests of the feed, as long as connections
+    /// have free slots.
     pub(super) fn replay<T: Target>(
         &mut self,
         feed: &mut Feed,
@@ -26,22 +59,33 @@ impl Source<'_> {
         self.is_stalled = false;
         while !ready.is_empty()
             && let Some(intended) = self.due(time)
-            && let Some((request, key)) = feed.peek(time)
         {
+            let request = if let Some(&id) = self.refused.last() {
+                let (request, key) = self.unacknowledged.get(id);
+                self.key.clone_from(key);
+                *request
+            } else {
+                let Some((request, key)) = feed.peek(time) else { return };
+                if request.index > self.sent {
+                    // Other threads send the requests in between, so this one is due later.
+                    self.sent = request.index;
+                    continue;
+                }
+                key.clone_into(&mut self.key);
+                request
+            };
             if self.is_late(intended, time) {
                 report.unsuccessful(Kind::Read, &Reply::NotStarted(UNSENT.to_owned()));
             } else {
-                let serves = |index: &usize| connections[*index].target.serves(key);
+                let serves = |index: &usize| connections[*index].target.serves(&self.key);
                 let Some(index) = ready.iter().position(serves).and_then(|at| ready.remove(at))
                 else {
                     self.is_stalled = true;
                     return;
                 };
                 let connection = &mut connections[index];
-                self.key.clear();
-                self.key.extend_from_slice(key);
                 self.set_time(connection, time, intended);
-                self.send_request(connection, request, intended, report);
+                self.send_request(feed, connection, request, intended, report);
                 match self.load.rate {
                     _ if connection.free.is_empty() => {}
                     Some(_) => ready.push_back(index),
@@ -49,13 +93,20 @@ impl Source<'_> {
                 }
             }
             self.sent += 1;
-            feed.advance();
+            match self.refused.pop() {
+                Some(id) => self.unacknowledged.remove(id),
+                None => {
+                    self.retries += RETRIES_PER_WRITE;
+                    feed.advance();
+                }
+            }
         }
     }
 
     /// Sends a request for `self.key`, or counts it as refused if the server would not accept it.
     fn send_request<T: Target>(
         &mut self,
+        feed: &Feed,
         connection: &mut Connection<T>,
         request: Request,
         intended: Instant,
@@ -68,16 +119,15 @@ impl Source<'_> {
                 (Kind::Write, request.value_size.unwrap_or_else(|| self.draw_size()))
             }
         };
-        let accepted = match connection.target.accepts_key(&self.key) {
-            true => connection.target.check_sizes(self.key.len(), size),
-            false => Err("the server's protocol does not allow this key".to_owned()),
-        };
-        if let Err(reason) = accepted {
-            let reason = format!("line {}: {reason}", request.line);
+        if let Some((rejection, message)) = rejection(&connection.target, &self.key, size) {
+            let reason = feed.reason(rejection, request.line, &message).to_owned();
             return report.unsuccessful(kind, &Reply::Refused(reason));
         }
+        let write_id =
+            if self.load.sequential { self.unacknowledged.insert(request, &self.key) } else { 0 };
         let bytes = self.key.len() + size;
-        let id = connection.take(Outstanding { bytes, ..Outstanding::new(kind, 0, intended) });
+        let id =
+            connection.take(Outstanding { bytes, ..Outstanding::new(kind, write_id, intended) });
         match request.operation {
             Operation::Read => connection.target.get(id, &self.key, &mut connection.out),
             Operation::Delete => {
@@ -94,4 +144,15 @@ impl Source<'_> {
             }
         }
     }
+}
+
+/// Why the server would not accept this key and value size, with a message.
+fn rejection(target: &impl Target, key: &[u8], value_size: usize) -> Option<(Rejection, String)> {
+    if !target.accepts_key(key) {
+        let message = "the server's protocol does not allow this key";
+        return Some((Rejection::KeyBytes, message.to_owned()));
+    }
+    let message = target.check_sizes(key.len(), value_size).err()?;
+    let key_fits = target.check_sizes(key.len(), 0).is_ok();
+    Some((if key_fits { Rejection::ValueSize } else { Rejection::KeySize }, message))
 }

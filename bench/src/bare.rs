@@ -17,7 +17,7 @@ use clap::Args;
 use core_affinity::CoreId;
 
 use crate::accuracy::{CoreTimes, Steal, ThreadTime};
-use crate::limits::{ECHO_DEPTHS, FORMAT, Limit, Limits, READ_DEPTHS};
+use crate::limits::{ECHO_DEPTHS, FORMAT, Limit, Limits};
 use crate::page::host;
 use crate::report::Latency;
 use crate::run::{Cores, Failed, parse_cores, usage_error, wall};
@@ -47,6 +47,9 @@ pub(crate) struct LimitsArgs {
     /// Number of connections of the echo.
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u16).range(1..=400))]
     conns: u16,
+    /// Number of reads in flight in the second measurement of the raw read.
+    #[arg(long, default_value_t = 32, value_parser = clap::value_parser!(u16).range(2..=1600))]
+    read_depth: u16,
     /// The core to measure and the core of the echo's client, such as 2,3 [default: the first two].
     #[arg(long, value_parser = parse_cores)]
     cores: Option<Cores>,
@@ -151,7 +154,7 @@ fn choose_cores(args: &LimitsArgs) -> Result<[CoreId; 2], Failed> {
     }
 }
 
-fn measure(args: &LimitsArgs) -> Result<Limits, Failed> {
+pub(crate) fn measure(args: &LimitsArgs) -> Result<Limits, Failed> {
     if !(Duration::from_millis(1)..=Duration::from_hours(1)).contains(&args.duration) {
         return Err(usage_error("--duration must be 1ms to 1h"));
     }
@@ -175,8 +178,8 @@ fn measure(args: &LimitsArgs) -> Result<Limits, Failed> {
             check("the echo", echo(connections, ECHO_DEPTHS[0]))?,
             check("the echo", echo(connections, ECHO_DEPTHS[1]))?,
             check("the echo", echo(connections, ECHO_DEPTHS[2]))?,
-            check("the read", disk(Access::Read, READ_DEPTHS[0]))?,
-            check("the read", disk(Access::Read, READ_DEPTHS[1]))?,
+            check("the read", disk(Access::Read, 1))?,
+            check("the read", disk(Access::Read, args.read_depth.into()))?,
             check("the durable write", disk(Access::DurableWrite, 1))?,
         ]);
     }
@@ -249,7 +252,7 @@ fn table(limits: &Limits) -> String {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use clap::Parser;
 
     use super::*;
@@ -265,7 +268,7 @@ mod tests {
     }
 
     /// A directory in `target/tmp`, because the usual temporary directory may be in memory.
-    pub(super) fn directory_on_disk() -> tempfile::TempDir {
+    pub(crate) fn directory_on_disk() -> tempfile::TempDir {
         let program = std::env::current_exe().unwrap();
         let parent = program.ancestors().nth(3).unwrap().join("tmp");
         std::fs::create_dir_all(&parent).unwrap();

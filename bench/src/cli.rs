@@ -33,7 +33,7 @@ enum Command {
     #[cfg(feature = "uring")]
     Limits(bare::LimitsArgs),
     /// Compare Annulus with the other databases installed on this host.
-    Compare(compare::CompareArgs),
+    Compare(compare::CompareCommand),
     /// Measure the engine of one shard in this process, without a network.
     #[cfg(feature = "uring")]
     Embed(embed::EmbedArgs),
@@ -60,7 +60,7 @@ pub fn main() -> ExitCode {
         Command::Sweep(args) => run::sweep::main(&args),
         #[cfg(feature = "uring")]
         Command::Limits(args) => bare::main(&args),
-        Command::Compare(args) => compare::main(&args),
+        Command::Compare(args) => compare::execute(&args),
         #[cfg(feature = "uring")]
         Command::Embed(args) => embed::main(&args),
         #[cfg(feature = "uring")]

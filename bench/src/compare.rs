@@ -1,27 +1,38 @@
-//! `annulus-bench compare`: Annulus and the databases that are installed on this host, in turn, on one page.
+//! `annulus-bench compare`: measures Annulus and the databases that are installed on this host alternately.
 //!
-//! Invariant: every server gets the same requests, the same core and the same time, in each round one after the other;
-//! of its rounds the one with the median CPU time counts. Each process is stopped and its files are removed.
+//! Invariants: every server gets the same requests, core, time and memory, and is divided by the same limits.
+//! Each process is stopped, and only the directory that the command created is removed.
 
-use std::net::{Ipv4Addr, TcpListener, TcpStream};
+mod output;
+mod page_cache;
+mod server;
+mod workload;
+
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitCode, Stdio};
+use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::{Args, FromArgMatches as _};
-use serde::Serialize;
+use clap::{Args, FromArgMatches};
 
-use crate::page::{self, Run};
-use crate::report::Summary;
-use crate::run::{Failed, RunArgs, take};
+use crate::limits::Limits;
+use crate::page::comparison::{Compared, Comparison, Entry, ServerInfo};
+use crate::page::{self, chart};
+use crate::run::{Failed, catch_interrupt, usage_error};
 use crate::terminal::{escape, print_message};
+use server::{ANNULUS, Cores, Memory, OTHERS, Program, Server, find};
+use workload::{KEY_SIZE, Round, Workload};
+
+const MIB: u64 = 1 << 20;
+/// A server that uses more than this multiple of its memory causes a warning.
+const MEMORY_FACTOR_MAX: f64 = 1.2;
 
 /// Flags of `compare`.
 #[derive(Args, Clone, Debug)]
 #[command(
-    after_help = "Example:\n  annulus-bench compare --html compare.html\n\nStarts and stops each server on \
-         loopback, with one core. Looks for these programs in PATH: redis-server, valkey-server, keydb-server, \
-         dragonfly, memcached. Exit code 2 if `annulus` is not found."
+    after_help = "Example:\n  annulus-bench compare --html compare.html\n  annulus-bench compare --keys 8000000 \
+         --value-size 224 --memory-mb 640 --dir /data\n\nStarts and stops each server on loopback, with one core. \
+         Looks for these programs in PATH: redis-server, valkey-server, keydb-server, dragonfly, memcached, \
+         kvrocks. Exit code 2 if `annulus` is not found."
 )]
 pub struct CompareArgs {
     /// Compare only with these servers, identified by program name.
@@ -45,7 +56,7 @@ pub struct CompareArgs {
     /// Directory for the servers' files [default: a new temporary directory].
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
-    /// Write an HTML page with tables and curves to this file.
+    /// Write an HTML page with a summary, charts and tables to this file.
     #[arg(long)]
     html: Option<PathBuf>,
     /// Print one JSON document.
@@ -53,183 +64,51 @@ pub struct CompareArgs {
     json: bool,
 }
 
-/// A server that can be measured.
-struct Kind {
-    program: &'static str,
-    /// What survives when its machine fails, as it is started here.
-    keeps: &'static str,
-    options: fn(port: u16, dir: &str) -> Vec<String>,
-    /// How `run` addresses it.
-    target: fn(port: u16) -> [String; 2],
+/// All flags of `compare`. [`CompareArgs`] is a released type, so later flags are added here.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct CompareCommand {
+    #[command(flatten)]
+    base: CompareArgs,
+    #[command(flatten)]
+    extra: ExtraArgs,
 }
 
-fn words(text: &str) -> Vec<String> {
-    text.split_whitespace().map(str::to_owned).collect()
-}
-
-fn of_redis(port: u16, dir: &str) -> Vec<String> {
-    let mut options = words(&format!("--port {port} --bind 127.0.0.1 --dir {dir}"));
-    options.extend(words("--appendonly yes --appendfsync everysec --save"));
-    options.push(String::new());
-    options
-}
-
-fn by_resp(port: u16) -> [String; 2] {
-    ["--target".to_owned(), format!("redis://127.0.0.1:{port}")]
-}
-
-const SECOND: &str = "all but the last second";
-
-const KINDS: [Kind; 6] = [
-    Kind {
-        program: "annulus",
-        keeps: SECOND,
-        options: |port, dir| {
-            words(&format!(
-                "serve --data-dir {dir}/data --listen 127.0.0.1:{port} --peer-listen 127.0.0.1:0 --admin-listen off \
-                 --shards 1 --durability periodic"
-            ))
-        },
-        target: |port| ["--addr".to_owned(), format!("127.0.0.1:{port}")],
-    },
-    Kind { program: "redis-server", keeps: SECOND, options: of_redis, target: by_resp },
-    Kind { program: "valkey-server", keeps: SECOND, options: of_redis, target: by_resp },
-    Kind {
-        program: "keydb-server",
-        keeps: SECOND,
-        options: |port, dir| [of_redis(port, dir), words("--server-threads 1")].concat(),
-        target: by_resp,
-    },
-    Kind {
-        program: "dragonfly",
-        keeps: "nothing",
-        options: |port, dir| {
-            words(&format!(
-                "--port {port} --bind 127.0.0.1 --proactor_threads 1 --dir {dir} --dbfilename="
-            ))
-        },
-        target: by_resp,
-    },
-    Kind {
-        program: "memcached",
-        keeps: "nothing",
-        options: |port, _| words(&format!("-l 127.0.0.1 -p {port} -t 1 -m 4096 -u nobody")),
-        target: |port| ["--target".to_owned(), format!("memcached://127.0.0.1:{port}")],
-    },
-];
-
-/// What is measured: the name, the workload and the depth.
-const WORKLOADS: [(&str, &str, usize); 4] = [
-    ("reads, one at a time", "get", 1),
-    ("reads, 16 at a time", "get", 16),
-    ("writes, one at a time", "put", 1),
-    ("writes, 16 at a time", "put", 16),
-];
-
-/// Finds a program beside this one, or in PATH.
-fn find(program: &str) -> Option<PathBuf> {
-    let own = std::env::current_exe().ok()?.parent()?.join(program);
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let in_path = std::env::split_paths(&path).map(|dir| dir.join(program));
-    std::iter::once(own).chain(in_path).find(|file| file.is_file())
-}
-
-struct Server {
-    kind: &'static Kind,
-    process: Child,
-    port: u16,
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        // It may have ended by itself.
-        let _ = self.process.kill().and_then(|()| self.process.wait());
-    }
-}
-
-#[expect(clippy::disallowed_methods, reason = "it waits for other processes")]
-fn pause() {
-    std::thread::sleep(Duration::from_millis(50));
-}
-
-fn failed(message: String) -> Failed {
-    Failed { message, code: 3 }
-}
-
-impl Server {
-    fn start(
-        kind: &'static Kind,
-        program: &Path,
-        dir: &Path,
-        is_pinned: bool,
-    ) -> Result<Server, Failed> {
-        let broken = |error: std::io::Error| failed(format!("{}: {error}", program.display()));
-        let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|it| it.local_addr());
-        let port = free.map_err(broken)?.port();
-        let dir = dir.join(kind.program);
-        std::fs::create_dir_all(&dir).map_err(broken)?;
-        let mut command = match is_pinned {
-            true => {
-                let mut command = Command::new("taskset");
-                command.args(["-c", "0"]).arg(program);
-                command
-            }
-            false => Command::new(program),
-        };
-        command.args((kind.options)(port, &dir.to_string_lossy()));
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        let process = command.spawn().map_err(broken)?;
-        let mut server = Server { kind, process, port };
-        for _ in 0..200 {
-            if TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_ok() {
-                return Ok(server);
-            }
-            if let Ok(Some(status)) = server.process.try_wait() {
-                return Err(failed(format!("{} failed to start: {status}", kind.program)));
-            }
-            pause();
-        }
-        Err(failed(format!("{} is not listening after 10 s", kind.program)))
-    }
-
-    fn measure(&self, args: &CompareArgs, more: &[String], is_pinned: bool) -> Result<Run, Failed> {
-        let mut line = (self.kind.target)(self.port).to_vec();
-        line.extend(["--keys".to_owned(), args.keys.to_string()]);
-        line.extend(["--value-size".to_owned(), args.value_size.to_string()]);
-        line.extend(["--conns".to_owned(), args.conns.to_string()]);
-        line.extend(["--server-pid".to_owned(), self.process.id().to_string()]);
-        line.extend(
-            is_pinned.then_some(["--cores".to_owned(), "1".to_owned()]).into_iter().flatten(),
-        );
-        line.extend_from_slice(more);
-        let command = format!("annulus-bench run {}", line.join(" "));
-        let flags = RunArgs::augment_args(clap::Command::new("run").no_binary_name(true));
-        let parsed = flags.try_get_matches_from(line).and_then(|it| RunArgs::from_arg_matches(&it));
-        let parsed = parsed.map_err(|error| Failed { message: error.to_string(), code: 2 })?;
-        let (report, summary, began) = take(&parsed)?;
-        if summary.ops == 0 || summary.lost.is_some() {
-            let why = summary.lost.unwrap_or_else(|| "the server did not respond".to_owned());
-            return Err(failed(format!("{}: {why}", self.kind.program)));
-        }
-        Ok(Run::new(&report, &summary, command, began))
-    }
-}
-
-fn cpu(run: &Run) -> f64 {
-    run.summary.server.as_ref().and_then(|server| server.cpu_us_per_op).unwrap_or(f64::MAX)
-}
-
-/// The results of one workload.
-#[derive(Serialize)]
-struct Compared<'a> {
-    workload: &'a str,
-    servers: Vec<(&'a str, &'a Summary)>,
+#[derive(Args, Clone, Debug, Default)]
+struct ExtraArgs {
+    /// Memory of each server in MiB, including the page cache, to measure data larger than memory. Servers that
+    /// keep all data in memory are skipped.
+    #[arg(long, value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..))]
+    memory_mb: Option<u32>,
+    /// Block cache of each server in MiB, as part of --memory-mb [default: Annulus's own default, and a
+    /// quarter of the memory for Kvrocks].
+    #[arg(long, value_name = "MIB", requires = "memory_mb")]
+    cache_mb: Option<u32>,
+    /// Workloads to measure [default: the first four, or with --memory-mb the last four].
+    #[arg(long, value_enum, value_delimiter = ',', value_name = "NAME,...")]
+    workloads: Vec<Workload>,
+    /// The `annulus` program [default: the one beside this program, or in PATH].
+    #[arg(long, value_name = "FILE")]
+    annulus: Option<PathBuf>,
+    /// Also measure this other build of `annulus`.
+    #[arg(long, value_name = "FILE")]
+    baseline: Option<PathBuf>,
+    /// Use the limits in this file, from `annulus-bench limits --save` [default: measure them first].
+    #[arg(long, value_name = "FILE")]
+    limits: Option<PathBuf>,
+    /// Write the bar charts to this file as one SVG image, without the baseline.
+    #[arg(long, value_name = "FILE")]
+    svg: Option<PathBuf>,
 }
 
 /// Measures, prints the result and returns the exit code.
 #[must_use]
 pub fn main(args: &CompareArgs) -> ExitCode {
-    match compare(args) {
+    execute(&CompareCommand { base: args.clone(), extra: ExtraArgs::default() })
+}
+
+/// Like [`main`], with all flags.
+pub(crate) fn execute(command: &CompareCommand) -> ExitCode {
+    match compare(command).and_then(|comparison| print_and_write(command, &comparison)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failed) => {
             print_message(&failed.message);
@@ -238,110 +117,221 @@ pub fn main(args: &CompareArgs) -> ExitCode {
     }
 }
 
-fn compare(args: &CompareArgs) -> Result<(), Failed> {
-    let is_wanted = |kind: &&Kind| {
-        args.with.is_empty()
-            || kind.program == "annulus"
-            || args.with.iter().any(|it| it == kind.program)
-    };
-    let found: Vec<(&'static Kind, PathBuf)> = KINDS
-        .iter()
-        .filter(is_wanted)
-        .filter_map(|kind| Some((kind, find(kind.program)?)))
-        .collect();
-    if found.first().is_none_or(|(kind, _)| kind.program != "annulus") {
-        let message = "cannot find `annulus` in this program's directory or in PATH".to_owned();
-        return Err(Failed { message, code: 2 });
+fn print_and_write(command: &CompareCommand, comparison: &Comparison) -> Result<(), Failed> {
+    let text = if command.base.json { output::json(comparison) } else { output::table(comparison) };
+    print!("{}", escape(&text));
+    if let Some(path) = &command.base.html {
+        std::fs::write(path, comparison.to_html()).map_err(|error| file_error(path, &error))?;
     }
-    if found.len() == 1 {
-        eprintln!(
-            "annulus-bench: no other database found; install one, such as redis-server or memcached"
-        );
-    }
-    let own = std::env::temp_dir().join(format!("annulus-compare-{}", std::process::id()));
-    let dir = args.dir.clone().unwrap_or_else(|| own.clone());
-    let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    let is_pinned = cores > 1 && find("taskset").is_some();
-    let measured = measure_all(args, &found, &dir, is_pinned);
-    let _ = found.iter().try_for_each(|(kind, _)| std::fs::remove_dir_all(dir.join(kind.program)));
-    if args.dir.is_none() {
-        // Only if it is empty.
-        let _ = std::fs::remove_dir(&own);
-    }
-    let measured = measured?;
-    if let Some(path) = &args.html {
-        let page = page::comparison(&measured);
-        std::fs::write(path, page)
-            .map_err(|error| Failed { message: format!("{}: {error}", path.display()), code: 2 })?;
-    }
-    if args.json {
-        let rows: Vec<Compared<'_>> = measured
-            .iter()
-            .map(|(workload, runs)| Compared {
-                workload,
-                servers: runs.iter().map(|(name, run)| (name.as_str(), &run.summary)).collect(),
-            })
-            .collect();
-        println!("{}", escape(&serde_json::to_string(&rows).expect("summaries are plain data")));
-    } else {
-        print!("{}", escape(&table(&measured)));
+    if let Some(path) = &command.extra.svg {
+        let image = chart::svg(&comparison.headline_charts(), &comparison.conditions);
+        std::fs::write(path, image).map_err(|error| file_error(path, &error))?;
     }
     Ok(())
 }
 
-/// The runs of each workload, by server.
-type Measured = Vec<(String, Vec<(String, Run)>)>;
-
-fn measure_all(
-    args: &CompareArgs,
-    found: &[(&'static Kind, PathBuf)],
-    dir: &Path,
-    is_pinned: bool,
-) -> Result<Measured, Failed> {
-    let start =
-        |(kind, program): &(&'static Kind, PathBuf)| Server::start(kind, program, dir, is_pinned);
-    let servers: Vec<Server> = found.iter().map(start).collect::<Result<_, _>>()?;
-    for server in &servers {
-        let fill = words("--workload put --preload --ops 1 --depth 16");
-        server.measure(args, &fill, is_pinned)?;
-    }
-    let mut measured = Vec::new();
-    for (name, workload, depth) in WORKLOADS {
-        eprintln!("annulus-bench: {name}");
-        let duration = humantime::format_duration(args.duration).to_string().replace(' ', "");
-        let load = words(&format!("--workload {workload} --depth {depth} --duration {duration}"));
-        let mut rounds: Vec<Vec<Run>> = servers.iter().map(|_| Vec::new()).collect();
-        for _ in 0..args.rounds.max(1) {
-            for (server, runs) in servers.iter().zip(&mut rounds) {
-                runs.push(server.measure(args, &load, is_pinned)?);
-            }
-        }
-        let median = |(server, mut runs): (&Server, Vec<Run>)| {
-            runs.sort_by(|one, two| cpu(one).total_cmp(&cpu(two)));
-            let run = runs.swap_remove(runs.len() / 2);
-            (format!("{}, keeps {}", server.kind.program, server.kind.keeps), run)
-        };
-        measured.push((name.to_owned(), servers.iter().zip(rounds).map(median).collect()));
-    }
-    Ok(measured)
+fn file_error(path: &Path, error: &dyn std::fmt::Display) -> Failed {
+    usage_error(format!("{}: {error}", path.display()))
 }
 
-fn table(measured: &Measured) -> String {
-    let mut text = String::new();
-    for (workload, runs) in measured {
-        text.push_str(&format!(
-            "\n{workload:48} {:>12} {:>9} {:>9} {:>12} {:>9}\n",
-            "ops/s", "p50 us", "p99 us", "CPU us/op", "relative"
-        ));
-        let own = runs.first().map_or(f64::NAN, |(_, run)| cpu(run));
-        for (name, run) in runs {
-            let Summary { throughput_ops, latency_us, .. } = &run.summary;
-            let (cpu, part) = (cpu(run), cpu(run) / own);
-            text.push_str(&format!(
-                "  {name:46} {throughput_ops:>12.0} {:>9.1} {:>9.1} {cpu:>12.2} {part:>9.2}\n",
-                latency_us.p50, latency_us.p99
-            ));
+fn words(text: &str) -> Vec<String> {
+    text.split_whitespace().map(str::to_owned).collect()
+}
+
+/// Parses the flags of another command of this program.
+fn parse<T: Args + FromArgMatches>(line: &[impl AsRef<std::ffi::OsStr>]) -> Result<T, Failed> {
+    let flags = T::augment_args(clap::Command::new("annulus-bench").no_binary_name(true));
+    let matches = flags.try_get_matches_from(line.iter().map(AsRef::as_ref));
+    matches.and_then(|it| T::from_arg_matches(&it)).map_err(|error| usage_error(error.to_string()))
+}
+
+impl CompareCommand {
+    fn memory(&self) -> Option<Memory> {
+        Some(Memory { total_mib: self.extra.memory_mb?, cache_mib: self.extra.cache_mb })
+    }
+
+    fn data_mib(&self) -> u64 {
+        let record_size = (self.base.value_size as u64).saturating_add(KEY_SIZE);
+        self.base.keys.saturating_mul(record_size) / MIB
+    }
+
+    fn workloads(&self) -> &[Workload] {
+        match (&self.extra.workloads[..], self.memory()) {
+            ([], None) => &Workload::IN_MEMORY,
+            ([], Some(_)) => &Workload::ON_DISK,
+            (chosen, _) => chosen,
         }
     }
-    text
+
+    /// Annulus, the baseline, and the other servers that are wanted and installed.
+    fn programs(&self) -> Result<Vec<Program>, Failed> {
+        let (with, extra) = (&self.base.with, &self.extra);
+        let path = extra.annulus.clone().or_else(|| find(ANNULUS.program)).ok_or_else(|| {
+            usage_error("cannot find `annulus` in this program's directory or in PATH")
+        })?;
+        let mut programs = vec![Program::new(ANNULUS.program, &ANNULUS, &path)?];
+        if let Some(path) = &extra.baseline {
+            programs.push(Program::new(page::comparison::BASELINE, &ANNULUS, path)?);
+        }
+        for kind in OTHERS.iter().filter(|it| with.is_empty() || with.contains(&it.program.into()))
+        {
+            match find(kind.program) {
+                None => {}
+                Some(_) if self.memory().is_some() && !kind.reads_from_disk => {
+                    print_message(&format!(
+                        "skipping {}: it keeps all data in memory",
+                        kind.program
+                    ));
+                }
+                Some(path) => programs.push(Program::new(kind.program, kind, &path)?),
+            }
+        }
+        for name in with.iter().filter(|name| programs.iter().all(|it| it.name != name.as_str())) {
+            print_message(&format!(
+                "`{name}` is not measured; `--help` lists the supported programs"
+            ));
+        }
+        if programs.len() == 1 {
+            print_message("no other database found; install one, such as redis-server or kvrocks");
+        }
+        Ok(programs)
+    }
+
+    /// The conditions that are equal for all servers, as short lines.
+    fn conditions(&self) -> Vec<String> {
+        let CompareArgs { keys, value_size, conns, rounds, duration, .. } = &self.base;
+        let (keys, data_mib) =
+            (chart::grouped(*keys as f64), chart::grouped(self.data_mib() as f64));
+        let mut lines =
+            vec![format!("{keys} keys with {value_size}-byte values ({data_mib} MiB).")];
+        lines.push(match self.extra.memory_mb {
+            None => "Each server: one core, with all data in memory.".to_owned(),
+            Some(mib) => format!("Each server: one core and {mib} MiB, including the page cache."),
+        });
+        let (rounds, duration) = (rounds.max(&1), humantime::format_duration(*duration));
+        lines
+            .push(format!("{conns} connections on loopback. Rounds: {rounds} of {duration} each."));
+        lines
+    }
+}
+
+fn compare(command: &CompareCommand) -> Result<Comparison, Failed> {
+    let programs = command.programs()?;
+    let mut warnings = Vec::new();
+    if command.memory().is_some_and(|it| command.data_mib() < 2 * u64::from(it.total_mib)) {
+        warnings.push("the data is less than twice the memory; raise --keys".to_owned());
+    }
+    let parent = command.base.dir.clone().unwrap_or_else(std::env::temp_dir);
+    std::fs::create_dir_all(&parent).map_err(|error| file_error(&parent, &error))?;
+    let limits = match &command.extra.limits {
+        Some(path) => Some(Limits::load(path).map_err(|error| file_error(path, &error))?),
+        None => measure_limits(command, &parent)
+            .inspect_err(|it| warnings.push(format!("no limits were measured: {}", it.message)))
+            .ok(),
+    };
+    let of_limits = limits.iter().flat_map(|limits| limits.warnings(&page::host()));
+    warnings.extend(of_limits.map(|warning| warning.message));
+
+    catch_interrupt()?;
+    let dir = parent.join(format!("annulus-compare-{}", std::process::id()));
+    std::fs::create_dir(&dir).map_err(|error| file_error(&dir, &error))?;
+    let measured = measure_all(command, programs, &dir, limits.as_ref());
+    if let Err(error) = std::fs::remove_dir_all(&dir) {
+        print_message(&format!("cannot remove {}: {error}", dir.display()));
+    }
+    let (servers, workloads) = measured?;
+    Ok(Comparison { conditions: command.conditions(), warnings, servers, workloads })
+}
+
+#[cfg(feature = "uring")]
+fn measure_limits(command: &CompareCommand, dir: &Path) -> Result<Limits, Failed> {
+    print_message("measuring the limits of this host");
+    let args = &command.base;
+    let conns = args.conns.clamp(1, 400);
+    let flags = words(&format!(
+        "--conns {conns} --read-depth {} --file-mb {} --duration {}ms --rounds {} --dir",
+        conns * workload::DISK_DEPTH,
+        command.data_mib().clamp(1, 1024),
+        args.duration.as_millis().clamp(1, 1000),
+        args.rounds.clamp(1, 3)
+    ));
+    let line: Vec<&Path> = flags.iter().map(Path::new).chain([dir]).collect();
+    crate::bare::measure(&parse(&line)?)
+}
+
+#[cfg(not(feature = "uring"))]
+fn measure_limits(_: &CompareCommand, _: &Path) -> Result<Limits, Failed> {
+    Err(usage_error("this build does not support io_uring; use --limits"))
+}
+
+fn measure_all(
+    command: &CompareCommand,
+    programs: Vec<Program>,
+    dir: &Path,
+    limits: Option<&Limits>,
+) -> Result<(Vec<ServerInfo>, Vec<Compared>), Failed> {
+    let (args, cores) = (&command.base, Cores::choose());
+    let mut servers = Vec::new();
+    for program in programs {
+        print_message(&format!("loading {}", program.name));
+        let server = Server::start(program, dir, cores, command.memory())?;
+        workload::preload(&server, args)?;
+        servers.push(server);
+    }
+    servers.iter().try_for_each(Server::finish_loading)?;
+
+    // Every round draws other keys than the earlier ones, whose keys may still be cached.
+    let mut seed = 0;
+    let mut workloads = Vec::new();
+    for workload in command.workloads() {
+        print_message(workload.title());
+        let mut rounds: Vec<Vec<Round>> = servers.iter().map(|_| Vec::new()).collect();
+        let warm_ups = usize::from(workload.needs_warm_up());
+        for number in 0..warm_ups + args.rounds.max(1) {
+            seed += 1;
+            for (server, rounds) in servers.iter().zip(&mut rounds) {
+                let round = workload.measure(server, args, seed)?;
+                rounds.extend((number >= warm_ups).then_some(round));
+            }
+        }
+        let mut entries: Vec<Entry> = servers
+            .iter()
+            .zip(rounds)
+            .map(|(server, rounds)| entry(server.program.name, rounds, command.memory()))
+            .collect();
+        // Only Annulus reports its disk reads. They define the limit for all servers.
+        let disk_reads = entries[0].run.summary.server.and_then(|it| it.disk_reads_per_get);
+        for entry in &mut entries {
+            let of =
+                |it: &Limits| it.shared_multiples(&entry.run.summary, disk_reads, workload.kind());
+            entry.limits = limits.map(of).unwrap_or_default();
+        }
+        let (id, title) = (workload.id(), workload.title().to_owned());
+        workloads.push(Compared { id, title, metric: workload.metric(), entries });
+    }
+    Ok((servers.iter().map(Server::info).collect(), workloads))
+}
+
+/// The result of one server: the round with the median CPU time or, without one, the median read p99.
+fn entry(server: &str, mut rounds: Vec<Round>, memory: Option<Memory>) -> Entry {
+    let summaries: Vec<_> = rounds.iter().map(|round| round.run.summary.clone()).collect();
+    let cost = |round: &Round| page::cpu(&round.run).unwrap_or(round.run.summary.reads_us.p99);
+    rounds.sort_by(|one, two| cost(one).total_cmp(&cost(two)));
+    let memory_bytes = rounds.iter().map(|round| round.memory_bytes).max();
+    let errors: u64 = rounds.iter().map(Round::errors).sum();
+    let Round { run, writer, mut warnings, .. } = rounds.swap_remove(rounds.len() / 2);
+    if errors > 0 {
+        warnings.push(format!("{errors} requests failed"));
+    }
+    if summaries.iter().any(|it| it.reads_us.count > 0 && it.hits < 1.0) {
+        warnings.push("some reads found no value, so the server has dropped keys".to_owned());
+    }
+    if let (Some(memory), Some(used)) = (memory, memory_bytes)
+        && used as f64 > MEMORY_FACTOR_MAX * memory.total_bytes() as f64
+    {
+        let (used, allowed) = (used / MIB, memory.total_mib);
+        warnings.push(format!("the server used {used} MiB of memory instead of {allowed} MiB"));
+    }
+    let server = server.to_owned();
+    Entry { server, run, writer, rounds: summaries, limits: Vec::new(), memory_bytes, warnings }
 }

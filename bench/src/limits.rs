@@ -8,12 +8,10 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use crate::accuracy::Warning;
-use crate::report::Summary;
+use crate::report::{Server, Summary};
 
 /// The numbers of requests in flight on each connection at which the echo is measured.
 pub(crate) const ECHO_DEPTHS: [usize; 3] = [1, 4, 16];
-/// The numbers of reads in flight at which the disk is measured.
-pub(crate) const READ_DEPTHS: [usize; 2] = [1, 32];
 /// Version of the file format.
 pub(crate) const FORMAT: u32 = 1;
 const FILE_SIZE_MAX: u64 = 1 << 20;
@@ -43,7 +41,7 @@ pub(crate) struct Limits {
     pub(crate) round_trip: Limit,
     /// At `ECHO_DEPTHS`.
     pub(crate) echo: [Limit; 3],
-    /// At `READ_DEPTHS`.
+    /// With one read in flight, and with several.
     pub(crate) read: [Limit; 2],
     pub(crate) durable_write: Limit,
     /// Why the measurements may be distorted.
@@ -73,24 +71,34 @@ pub(crate) enum Loop {
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Multiple {
     /// A stable name for scripts, which ends with the unit of `measured` and `limit`.
-    name: &'static str,
+    pub(crate) name: &'static str,
     measured: f64,
     limit: f64,
-    multiple: f64,
+    pub(crate) multiple: f64,
     /// What the limit consists of.
     basis: String,
     #[serde(skip)]
     label: &'static str,
 }
 
+impl Multiple {
+    fn limit_text(&self) -> String {
+        let Multiple { name, limit, basis, .. } = self;
+        match name.ends_with("_us") {
+            true => format!("{limit:.2} us ({basis})"),
+            false => format!("{limit:.0} ops/s ({basis})"),
+        }
+    }
+
+    /// The limit without the result.
+    pub(crate) fn definition(&self) -> String {
+        format!("Limit of {}: {}", self.label, self.limit_text())
+    }
+}
+
 impl std::fmt::Display for Multiple {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Multiple { name, label, multiple, limit, basis, .. } = self;
-        write!(out, "{label}: {multiple:.2} x the limit of ")?;
-        match name.ends_with("_us") {
-            true => write!(out, "{limit:.2} us ({basis})"),
-            false => write!(out, "{limit:.0} ops/s ({basis})"),
-        }
+        write!(out, "{}: {:.2} x the limit of {}", self.label, self.multiple, self.limit_text())
     }
 }
 
@@ -103,7 +111,8 @@ impl Limits {
         let mut all = singles.iter().chain(&limits.echo).chain(&limits.read);
         let is_valid = limits.format == FORMAT
             && limits.echo.map(|limit| limit.depth) == ECHO_DEPTHS
-            && limits.read.map(|limit| limit.depth) == READ_DEPTHS
+            && limits.read[0].depth == 1
+            && limits.read[1].depth > 1
             && all.all(|it| it.throughput_ops > 0.0 && it.cpu_us_per_op > 0.0 && it.p50_us > 0.0);
         if is_valid { Ok(limits) } else { Err(LimitsError::Invalid) }
     }
@@ -132,6 +141,28 @@ impl Limits {
         let share = |depth: usize| 1.0 / depth as f64;
         let part = (share(low.depth) - share(depth)) / (share(low.depth) - share(high.depth));
         cost(low) + part * (cost(high) - cost(low))
+    }
+
+    /// Multiples whose limits are the same for every server under one workload: those of a server that makes
+    /// this many disk reads. Throughput is limited by the echo or by the disk, whichever allows less.
+    pub(crate) fn shared_multiples(
+        &self,
+        summary: &Summary,
+        disk_reads_per_get: Option<f64>,
+        kind: Loop,
+    ) -> Vec<Multiple> {
+        let server = Some(Server { disk_reads_per_get, ..summary.server.unwrap_or_default() });
+        let mut multiples = self.multiples(&Summary { server, ..summary.clone() }, kind);
+        let disk = multiples.iter().position(|it| it.name == "disk_reads_ops");
+        if let Some(disk) = disk.map(|index| multiples.remove(index))
+            && let Some(rate) = multiples.iter_mut().find(|it| it.name == "throughput_ops")
+            && disk.multiple > rate.multiple
+        {
+            rate.basis =
+                format!("{}, {:.2} per request", disk.basis, disk.measured / rate.measured);
+            (rate.multiple, rate.limit) = (disk.multiple, rate.measured / disk.multiple);
+        }
+        multiples
     }
 
     /// The multiples for which the run has figures.
@@ -210,7 +241,7 @@ pub(crate) fn example() -> Limits {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::report::{Report, Server};
+    use crate::report::Report;
 
     fn lines(depth: usize, disk_reads_per_get: Option<f64>, kind: Loop) -> Vec<String> {
         let mut summary = Report::default().summary("", "");
@@ -230,6 +261,21 @@ mod tests {
             "disk reads: 0.25 x the limit of 250000 ops/s (raw reads at depth 32)",
         ];
         assert_eq!(lines(4, Some(1.0), Loop::Closed), expected);
+    }
+
+    #[test]
+    fn shared_throughput_limit_is_the_lower_of_the_echo_and_the_disk() {
+        let mut summary = Report::default().summary("", "");
+        (summary.connections, summary.depth, summary.throughput_ops) = (50, 4, 125_000.0);
+        (summary.ops, summary.reads_us.count) = (100, 100);
+        for (reads, expected) in [
+            (1.0, "0.50 x the limit of 250000 ops/s (raw reads at depth 32, 1.00 per request)"),
+            (0.1, "0.25 x the limit of 500000 ops/s (echo at depth 4 on 50 connections)"),
+        ] {
+            let multiples = example().shared_multiples(&summary, Some(reads), Loop::Closed);
+            let lines: Vec<_> = multiples.iter().map(ToString::to_string).collect();
+            assert_eq!(lines, [format!("throughput: {expected}")]);
+        }
     }
 
     #[test]

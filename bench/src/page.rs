@@ -5,6 +5,8 @@
 //! Invariant: a page contains the data that it was made from, so that another run can be added to it. All
 //! input is escaped.
 
+pub(crate) mod chart;
+pub(crate) mod comparison;
 pub(crate) mod plot;
 pub(crate) mod sweep;
 
@@ -12,6 +14,8 @@ use std::fmt::Write as _;
 
 use serde::{Deserialize, Serialize};
 
+use crate::page::chart::Metric;
+use crate::page::comparison::{Compared, Comparison, Entry};
 use crate::page::plot::{Plot, escape, short, time};
 use crate::report::{Report, Summary};
 
@@ -177,45 +181,15 @@ pub(crate) fn render_with_notes(runs: &[Run], notes: &[Notes]) -> String {
 /// Renders a page of several servers under the same loads: by load, the runs with the names of their servers.
 #[must_use]
 pub fn comparison(loads: &[(String, Vec<(String, Run)>)]) -> String {
-    let mut page = format!(
-        "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\">\
-         <meta name=\"viewport\" content=\"width=device-width\"><title>annulus-bench: comparison</title>\
-         <style>{STYLE}</style><h1>Comparison</h1>"
-    );
-    if let Some((_, run)) = loads.iter().find_map(|(_, runs)| runs.first()) {
-        let (began, host) = (escape(&run.began), escape(&run.host));
-        let _ = write!(
-            page,
-            "<p>{host}; {began}. One core for each server; all servers receive the same requests, one server at \
-             a time.</p>"
-        );
-    }
-    for (load, runs) in loads {
-        let _ = write!(
-            page,
-            "<h2>{}</h2><div class=\"wide\"><table><tr><th>server<th>ops/s<th>p50<th>p99<th>p99.9<th>CPU per \
-             request",
-            escape(load)
-        );
-        for (name, run) in runs {
-            let it = &run.summary.latency_us;
-            let cells =
-                [short(run.summary.throughput_ops), time(it.p50), time(it.p99), time(it.p999)];
-            let cpu = cpu(run).map_or("-".to_owned(), time);
-            let _ = write!(page, "<tr><td>{}", escape(name));
-            cells.iter().chain([&cpu]).for_each(|cell| page.push_str(&format!("<td>{cell}")));
-        }
-        page.push_str("</table></div>");
-        let curves = runs.iter().flat_map(|(name, run)| {
-            run.percentiles.iter().map(move |(_, points)| (name.clone(), points.clone()))
-        });
-        page.push_str(&latency_by_percentile(curves.collect()).to_html());
-    }
-    page.push_str("<h2>Commands</h2>");
-    for (_, run) in loads.iter().flat_map(|(_, runs)| runs) {
-        let _ = write!(page, "<p><code>{}</code>", escape(&run.command));
-    }
-    page + "</html>\n"
+    let workload = |(title, runs): &(String, Vec<(String, Run)>)| Compared {
+        id: String::new(),
+        title: title.clone(),
+        metric: Metric::Throughput,
+        entries: runs.iter().cloned().map(|(server, run)| Entry::of_run(server, run)).collect(),
+    };
+    let (conditions, warnings, servers) = Default::default();
+    let workloads = loads.iter().map(workload).collect();
+    Comparison { conditions, warnings, servers, workloads }.to_html()
 }
 
 fn latency_by_percentile(lines: Vec<plot::Line>) -> Plot<'static> {
@@ -259,7 +233,7 @@ fn table(runs: &[Run]) -> String {
 }
 
 /// CPU time of the server per operation.
-fn cpu(run: &Run) -> Option<f64> {
+pub(crate) fn cpu(run: &Run) -> Option<f64> {
     run.summary.server.as_ref()?.cpu_us_per_op
 }
 

@@ -55,6 +55,20 @@ const STARVED_FRACTION_MAX: f64 = 0.01;
 /// Set by ^C.
 static INTERRUPTED: LazyLock<Arc<AtomicBool>> = LazyLock::new(Arc::default);
 
+/// Lets the first ^C end the run, and the second the program.
+pub(crate) fn catch_interrupt() -> Result<(), Failed> {
+    // A second pair of handlers would see the flag that the first pair sets, and end the program at once.
+    static REGISTERED: LazyLock<io::Result<()>> = LazyLock::new(|| {
+        signal_hook::flag::register_conditional_default(SIGINT, Arc::clone(&INTERRUPTED))?;
+        signal_hook::flag::register(SIGINT, Arc::clone(&INTERRUPTED)).map(drop)
+    });
+    REGISTERED.as_ref().copied().map_err(|error| Failed::of(error, "signals"))
+}
+
+pub(crate) fn is_interrupted() -> bool {
+    INTERRUPTED.load(Ordering::Relaxed)
+}
+
 /// Kind of server.
 #[derive(Clone, Debug)]
 enum Driven {
@@ -254,7 +268,7 @@ fn watch(loads: &[Load], ended: &AtomicBool) {
     let mut before = (0, begin);
     while !ended.load(Ordering::Relaxed) {
         std::thread::sleep(WATCH);
-        if INTERRUPTED.load(Ordering::Relaxed) {
+        if is_interrupted() {
             loads.iter().for_each(|load| load.progress.is_stopped.store(true, Ordering::Relaxed));
         }
         let (time, (count, since)) = (now(), before);
@@ -382,16 +396,16 @@ fn server_figures(before: &Usage, after: &Usage, report: &Report) -> Server {
 
 /// The results of a run. Serialized, it is the document that `--json` prints.
 #[derive(Debug, Serialize)]
-struct Measurement {
+pub(crate) struct Measurement {
     #[serde(skip)]
-    report: Report,
+    pub(crate) report: Report,
     /// Start time in UTC.
     #[serde(skip)]
-    began: String,
+    pub(crate) began: String,
     #[serde(flatten)]
-    summary: Summary,
+    pub(crate) summary: Summary,
     generator: Accuracy,
-    warnings: Vec<Warning>,
+    pub(crate) warnings: Vec<Warning>,
     #[serde(skip_serializing_if = "Option::is_none")]
     limits: Option<Vec<Multiple>>,
     /// Why the replay ended before the end of its file.
@@ -430,7 +444,7 @@ pub fn take(args: &RunArgs) -> Result<(Report, Summary, String), Failed> {
     Ok((report, summary, began))
 }
 
-fn measure(command: &RunCommand) -> Result<Measurement, Failed> {
+pub(crate) fn measure(command: &RunCommand) -> Result<Measurement, Failed> {
     Session::open(command)?.measure()
 }
 
@@ -451,13 +465,7 @@ impl Session<'_> {
     fn open(command: &RunCommand) -> Result<Session<'_>, Failed> {
         check(command)?;
         let args = &command.base;
-        // The first ^C ends the run, the second the program.
-        let register = || -> io::Result<()> {
-            signal_hook::flag::register_conditional_default(SIGINT, Arc::clone(&INTERRUPTED))?;
-            signal_hook::flag::register(SIGINT, Arc::clone(&INTERRUPTED))?;
-            Ok(())
-        };
-        register().map_err(|error| Failed::of(&error, "signals"))?;
+        catch_interrupt()?;
         let admin = args.admin.as_deref().map(resolve).transpose()?;
         let load_limits = |path: &Path| {
             let invalid = |error| usage_error(format!("--limits {}: {error}", path.display()));
@@ -563,7 +571,7 @@ impl Session<'_> {
         let mut summary = report.summary(&self.name, &self.workload_name());
         summary.connections = args.conns;
         summary.depth = args.depth;
-        summary.interrupted = INTERRUPTED.load(Ordering::Relaxed);
+        summary.interrupted = is_interrupted();
         if args.server_pid.is_some() || self.admin.is_some() {
             summary.server = Some(server_figures(&before, &after, &report));
         }
@@ -607,7 +615,7 @@ fn preload(session: &mut Session<'_>) -> Result<(), Failed> {
     if let Some(lost) = summary.lost {
         return Err(Failed { message: format!("preload: {lost}"), code: 3 });
     }
-    if INTERRUPTED.load(Ordering::Relaxed) {
+    if is_interrupted() {
         return Err(Failed { message: "stopped before all keys were written".to_owned(), code: 4 });
     }
     print_message(&format!(
@@ -653,13 +661,18 @@ fn runs_on(path: &Path) -> Result<(Vec<Run>, Vec<page::Notes>), Failed> {
 
 /// The command line, quoted for a shell.
 fn command_line() -> String {
+    let words = std::env::args_os().skip(1).map(|it| it.to_string_lossy().into_owned());
+    shell_line(std::iter::once("annulus-bench".to_owned()).chain(words))
+}
+
+/// Joins words, quoted for a shell.
+pub(crate) fn shell_line(words: impl IntoIterator<Item = String>) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:,=@%+".contains(c);
     let word = |word: String| match !word.is_empty() && word.chars().all(is_plain) {
         true => word,
         false => format!("'{}'", word.replace('\'', "'\\''")),
     };
-    let words = std::env::args_os().skip(1).map(|it| word(it.to_string_lossy().into_owned()));
-    std::iter::once("annulus-bench".to_owned()).chain(words).collect::<Vec<_>>().join(" ")
+    words.into_iter().map(word).collect::<Vec<_>>().join(" ")
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ mod backup;
 mod backup_target;
 mod cli;
 mod client_crate;
+mod compare;
 mod connections;
 mod copies;
 mod data_centres;

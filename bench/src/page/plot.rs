@@ -11,7 +11,8 @@ const RIGHT: f64 = 16.0;
 const TOP: f64 = 10.0;
 const BOTTOM: f64 = 44.0;
 /// Colours of the lines, in order.
-const COLOURS: [&str; 6] = ["#1b6ca8", "#d1495b", "#2e8b57", "#8d6a9f", "#c77f1a", "#4a4a4a"];
+pub(super) const COLOURS: [&str; 8] =
+    ["#1b6ca8", "#d1495b", "#2e8b57", "#8d6a9f", "#c77f1a", "#4a4a4a", "#17a2b8", "#a0522d"];
 
 /// A line: its name and its points.
 pub(super) type Line = (String, Vec<(f64, f64)>);

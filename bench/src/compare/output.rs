@@ -1,0 +1,80 @@
+//! Formats a comparison as text and as JSON.
+//!
+//! Invariant: the JSON fields `workload` and `servers` keep their released form.
+
+use std::fmt::Write as _;
+
+use serde_json::json;
+
+use crate::page::comparison::{Compared, Comparison, Entry};
+use crate::page::cpu;
+
+/// The name of a server with its durability.
+fn label(comparison: &Comparison, index: usize) -> String {
+    let server = &comparison.servers[index];
+    format!("{}, keeps {}", server.name, server.keeps)
+}
+
+pub(super) fn json(comparison: &Comparison) -> String {
+    let server =
+        |(index, entry): (usize, &Entry)| json!([label(comparison, index), entry.run.summary]);
+    let details = |(index, entry): (usize, &Entry)| {
+        let server = &comparison.servers[index];
+        json!({
+            "server": server.name,
+            "version": server.version,
+            "command": server.command,
+            "rounds": entry.rounds,
+            "limits": entry.limits,
+            "memory_bytes": entry.memory_bytes,
+            "writer": entry.writer.as_ref().map(|run| &run.summary),
+            "warnings": comparison.warnings.iter().chain(&entry.warnings).collect::<Vec<_>>(),
+        })
+    };
+    let workload = |it: &Compared| {
+        json!({
+            "workload": it.title,
+            "id": it.id,
+            "servers": it.entries.iter().enumerate().map(server).collect::<Vec<_>>(),
+            "details": it.entries.iter().enumerate().map(details).collect::<Vec<_>>(),
+        })
+    };
+    format!("{}\n", comparison.workloads.iter().map(workload).collect::<serde_json::Value>())
+}
+
+pub(super) fn table(comparison: &Comparison) -> String {
+    let figure = |value: Option<f64>| value.map_or("-".to_owned(), |value| format!("{value:.2}"));
+    let mut text = comparison.conditions.join("\n") + "\n";
+    for Compared { title, entries, .. } in &comparison.workloads {
+        let _ = writeln!(
+            text,
+            "\n{title:48} {:>12} {:>9} {:>9} {:>12} {:>9}",
+            "ops/s", "p50 us", "p99 us", "CPU us/op", "relative"
+        );
+        for (index, Entry { run, .. }) in entries.iter().enumerate() {
+            let relative = cpu(run).zip(cpu(&entries[0].run)).map(|(cpu, own)| cpu / own);
+            let _ = writeln!(
+                text,
+                "  {:46} {:>12.0} {:>9.1} {:>9.1} {:>12} {:>9}",
+                label(comparison, index),
+                run.summary.throughput_ops,
+                run.summary.latency_us.p50,
+                run.summary.latency_us.p99,
+                figure(cpu(run)),
+                figure(relative)
+            );
+        }
+        for entry in entries {
+            let writes =
+                entry.writer.iter().map(|it| format!("{:.0} writes/s", it.summary.throughput_ops));
+            let warnings = entry.warnings.iter().map(|warning| format!("warning: {warning}"));
+            for note in writes.chain(entry.limits.iter().map(ToString::to_string)).chain(warnings) {
+                let _ = writeln!(text, "    {}: {note}", entry.server);
+            }
+        }
+    }
+    for warning in &comparison.warnings {
+        let _ = writeln!(text, "warning: {warning}");
+    }
+    text
+}

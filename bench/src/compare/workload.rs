@@ -1,0 +1,170 @@
+//! The workloads of a comparison, and one round of a workload on one server.
+//!
+//! Invariant: each load is a command line of `run`, which the report lists so that it can be repeated.
+
+use clap::ValueEnum;
+
+use super::server::{Server, failed};
+use super::{CompareArgs, parse, words};
+use crate::limits::Loop;
+use crate::page::Run;
+use crate::page::chart::Metric;
+use crate::run::{self, Failed};
+
+/// The default of `run --key-size`.
+pub(super) const KEY_SIZE: u64 = 16;
+/// Requests in flight per connection in the closed loops for data on disk.
+pub(super) const DISK_DEPTH: usize = 4;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(super) enum Workload {
+    #[value(name = "get-1")]
+    Get1,
+    #[value(name = "get-16")]
+    Get16,
+    #[value(name = "put-1")]
+    Put1,
+    #[value(name = "put-16")]
+    Put16,
+    #[value(name = "get-4")]
+    Get4,
+    #[value(name = "zipf-4")]
+    Zipf4,
+    GetLight,
+    GetDuringPut,
+}
+
+/// The result of one server in one round.
+pub(super) struct Round {
+    pub(super) run: Run,
+    /// The overwrites that ran at the same time.
+    pub(super) writer: Option<Run>,
+    /// Memory of the server at the end of the round, including the page cache.
+    pub(super) memory_bytes: u64,
+    pub(super) warnings: Vec<String>,
+}
+
+impl Round {
+    pub(super) fn errors(&self) -> u64 {
+        self.writer.iter().chain([&self.run]).map(|run| run.summary.errors).sum()
+    }
+}
+
+impl Workload {
+    pub(super) const IN_MEMORY: [Workload; 4] = [Self::Get1, Self::Get16, Self::Put1, Self::Put16];
+    pub(super) const ON_DISK: [Workload; 4] =
+        [Self::Get4, Self::Zipf4, Self::GetLight, Self::GetDuringPut];
+
+    pub(super) fn id(self) -> String {
+        self.to_possible_value().map_or_else(String::new, |value| value.get_name().to_owned())
+    }
+
+    pub(super) fn title(self) -> &'static str {
+        match self {
+            Self::Get1 => "reads, one at a time",
+            Self::Get16 => "reads, 16 at a time",
+            Self::Put1 => "writes, one at a time",
+            Self::Put16 => "writes, 16 at a time",
+            Self::Get4 => "uniform reads, 4 at a time",
+            Self::Zipf4 => "skewed reads (YCSB C), 4 at a time",
+            Self::GetLight => "reads at 2,000/s",
+            Self::GetDuringPut => "reads at 2,000/s during full-speed overwrites",
+        }
+    }
+
+    fn flags(self) -> String {
+        match self {
+            Self::Get1 => "--workload get --depth 1".to_owned(),
+            Self::Get16 => "--workload get --depth 16".to_owned(),
+            Self::Put1 => "--workload put --depth 1".to_owned(),
+            Self::Put16 => "--workload put --depth 16".to_owned(),
+            Self::Get4 => format!("--workload get --depth {DISK_DEPTH}"),
+            Self::Zipf4 => format!("--workload c --depth {DISK_DEPTH}"),
+            Self::GetLight | Self::GetDuringPut => {
+                "--workload get --depth 16 --rate 2000".to_owned()
+            }
+        }
+    }
+
+    /// The figure that the chart shows.
+    pub(super) fn metric(self) -> Metric {
+        match self {
+            Self::GetLight => Metric::Cpu,
+            Self::GetDuringPut => Metric::ReadP99,
+            _ => Metric::Throughput,
+        }
+    }
+
+    pub(super) fn kind(self) -> Loop {
+        if self.metric() == Metric::Throughput { Loop::Closed } else { Loop::Open }
+    }
+
+    fn writes(self) -> bool {
+        matches!(self, Self::Put1 | Self::Put16 | Self::GetDuringPut)
+    }
+
+    /// Whether an unmeasured round fills the caches first.
+    pub(super) fn needs_warm_up(self) -> bool {
+        self.kind() == Loop::Closed && !self.writes()
+    }
+
+    pub(super) fn measure(
+        self,
+        server: &Server,
+        args: &CompareArgs,
+        seed: u64,
+    ) -> Result<Round, Failed> {
+        let duration = humantime::format_duration(args.duration).to_string().replace(' ', "");
+        let load = |flags: &str, seed: u64| {
+            send(server, args, &format!("{flags} --duration {duration} --seed {seed}"))
+        };
+        // With the seed of the reads, the writes would choose the same keys.
+        let overwrite = || load(&format!("--workload put --depth {DISK_DEPTH}"), seed + 1_000_000);
+        let (reader, writer) = server.supervise(|| {
+            std::thread::scope(|scope| {
+                let writer = (self == Self::GetDuringPut).then(|| scope.spawn(overwrite));
+                let reader = load(&self.flags(), seed);
+                (reader, writer.map(|it| it.join().expect("a load does not panic")))
+            })
+        });
+        let ((mut run, warnings), writer) = (reader?, writer.transpose()?.map(|(run, _)| run));
+        if writer.is_some() {
+            // The server's CPU time cannot be divided between the two loads.
+            run.summary.server.iter_mut().for_each(|it| it.cpu_us_per_op = None);
+        }
+        let memory_bytes = server.memory_bytes();
+        if self.writes() && server.program.kind.reads_from_disk {
+            // Its compaction would take the core from the next server.
+            server.wait_until_idle()?;
+        }
+        Ok(Round { run, writer, memory_bytes, warnings })
+    }
+}
+
+/// Writes every key once.
+pub(super) fn preload(server: &Server, args: &CompareArgs) -> Result<(), Failed> {
+    send(server, args, "--workload put --preload --ops 1 --depth 16").map(drop)
+}
+
+/// Runs one load, and returns its result and warnings.
+fn send(server: &Server, args: &CompareArgs, flags: &str) -> Result<(Run, Vec<String>), Failed> {
+    let CompareArgs { keys, value_size, conns, .. } = args;
+    let line = format!(
+        "{} --keys {keys} --value-size {value_size} --conns {conns} {flags}",
+        server.load_flags()
+    );
+    let name = server.program.name;
+    let measured = run::measure(&parse(&words(&line))?)
+        .map_err(|it| Failed { message: format!("{name}: {}", it.message), ..it })?;
+    let summary = &measured.summary;
+    if summary.interrupted {
+        return Err(failed("interrupted".to_owned()));
+    }
+    if summary.ops == 0 || summary.lost.is_some() {
+        let why = summary.lost.as_deref().unwrap_or("the server did not respond");
+        return Err(failed(format!("{name}: {why}")));
+    }
+    let run =
+        Run::new(&measured.report, summary, format!("annulus-bench run {line}"), measured.began);
+    Ok((run, measured.warnings.into_iter().map(|warning| warning.message).collect()))
+}

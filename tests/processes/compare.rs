@@ -1,0 +1,40 @@
+//! `annulus-bench compare` with real servers.
+
+use std::fs;
+
+use serde_json::Value;
+
+use crate::support::server::{bench, binary, plain_command, scratch};
+
+#[test]
+fn compare_reports_every_server_and_removes_only_its_own_files() {
+    let dir = scratch();
+    fs::create_dir(dir.path().join("annulus")).expect("a new directory");
+    fs::write(dir.path().join("annulus/mine"), "kept").expect("a new file");
+    let flags = "compare --with annulus --keys 500 --conns 2 --duration 300ms --rounds 1 --memory-mb 256 \
+                 --workloads get-4 --dir . --html page.html --svg chart.svg --json --baseline";
+    let output = plain_command(bench())
+        .args(flags.split_whitespace())
+        .arg(binary())
+        .current_dir(dir.path())
+        // The servers must ignore the user's configuration.
+        .env("ANNULUS_CONFIG", "missing.toml")
+        .output()
+        .expect("the program starts");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+
+    let workload = &serde_json::from_slice::<Value>(&output.stdout).expect("JSON")[0];
+    assert_eq!(workload["servers"][0][0], "annulus, keeps all but the last second");
+    assert_eq!(workload["servers"][1][1]["hits"], 1.0);
+    let details = &workload["details"];
+    assert_eq!(details[1]["server"], "baseline");
+    assert_eq!(details[1]["rounds"].as_array().map(Vec::len), Some(1), "without the warm-up");
+    assert!(details[0]["limits"][0]["limit"].is_number(), "{details}");
+    assert_eq!(details[0]["limits"][0]["limit"], details[1]["limits"][0]["limit"]);
+
+    let read = |name: &str| fs::read_to_string(dir.path().join(name)).expect("a file");
+    assert!(read("page.html").contains("--memory 256MiB"));
+    assert!(read("chart.svg").contains(">annulus<") && !read("chart.svg").contains("baseline"));
+    assert_eq!(read("annulus/mine"), "kept");
+    assert_eq!(fs::read_dir(dir.path()).expect("a directory").count(), 3);
+}

@@ -1,13 +1,15 @@
-//! The admin HTTP address: `/metrics`, `/health`, `/ready`, `/stats`, and the console, a page for people, with the
-//! documents `/cluster` and `/history` that it shows.
+//! The admin HTTP address: `/metrics`, `/stats`, the probes (`probes.rs`), and the console, a page for people, with the
+//! documents `/cluster`, `/history` and `/hot` that it shows.
 //!
 //! Invariant: read-only; requests cannot change the node, and reach the shards' threads at most once per
 //! [`COLLECT_INTERVAL`]. It runs on a thread of its own. Only GET and HEAD, and OPTIONS for load balancers; a
 //! foreign `Host` (DNS rebinding by a web page) or `Origin` is refused. Health checks often send no `Host`,
-//! browsers always do. Keys and values are never shown. Connections that begin with TLS get it; on an address that
-//! strangers may reach it is needed, and counters are for users who may see them.
+//! browsers always do. Values are never shown, and keys only by `/hot`, to those who may run `annulus hot`.
+//! Connections that begin with TLS get it; on an address that other hosts may reach, everything but the probes requires
+//! TLS and a login.
 
 mod history;
+mod probes;
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -23,13 +25,14 @@ use annulus_engine::driver::descriptors::note_shortage;
 use annulus_net::hex;
 use annulus_net::login::{Credential, SECRET_SIZE};
 use annulus_net::wire::status::Status;
-use annulus_node::commands::{Attention, ClusterStatus};
-use annulus_node::metrics::{BackupMetrics, NodeSnapshot, Process, ShardSnapshot};
+use annulus_node::commands::{Attention, ClusterStatus, HotReply};
+use annulus_node::health::{ClusterHealth, Fault, Faults, Traffic};
+use annulus_node::metrics::{BackupMetrics, HealthMetrics, NodeSnapshot, Process, ShardSnapshot};
 use axum::Router;
 use axum::extract::{Request, State};
-use axum::http::{Method, StatusCode, header};
+use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::middleware::{self, Next};
-use axum::response::{IntoResponse, Response};
+use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -38,6 +41,7 @@ use futures_util::StreamExt;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use rustls::ServerConfig;
+use serde::de::DeserializeOwned;
 use serde_json::json;
 use tokio::net::TcpStream;
 use tokio::sync::Mutex;
@@ -50,6 +54,8 @@ use crate::admin::history::History;
 pub const COLLECT_INTERVAL: Duration = Duration::from_millis(100);
 /// The same between two questions to all nodes.
 const CLUSTER_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval over which a node measures its traffic, and between two points of the console's charts.
+pub(crate) const TRAFFIC_INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout for a shard's reply; a shard that takes longer makes the node unhealthy.
 pub const COLLECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for the complete head of a request.
@@ -70,7 +76,9 @@ const CONSOLE_POLICY: &str = "default-src 'none'; script-src 'unsafe-inline'; st
 
 /// Paths that accept OPTIONS, as HAProxy sends it: for a check without a path, `/` or `*`, the reply is that
 /// of `/ready`.
-const CHECKS: [&str; 4] = ["/", "*", "/health", "/ready"];
+const CHECKS: [&str; 5] = ["/", "*", "/health", "/ready", "/safe-to-stop"];
+/// The challenge of HTTP Basic authentication.
+const CHALLENGE: (header::HeaderName, &str) = (header::WWW_AUTHENTICATE, "Basic realm=\"annulus\"");
 
 /// How much detail to request from a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,6 +87,38 @@ pub enum Detail {
     Counters,
     /// Also how far its replicas agree with others, which scans every partition.
     All,
+}
+
+/// What a node knows about its own health and the cluster's without a request.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct HealthReport {
+    /// The health of the cluster.
+    pub cluster: ClusterHealth,
+    /// The faults of this node.
+    pub faults: Faults,
+    /// The quorum that stopping this node would break, if any.
+    pub stop_blocker: Option<String>,
+    /// The IDs of the drained nodes.
+    pub drained: Vec<u32>,
+    /// The recent traffic of all running nodes.
+    pub traffic: Traffic,
+}
+
+impl HealthReport {
+    fn into_metrics(self, is_ready: bool) -> HealthMetrics {
+        let mut metrics = HealthMetrics::default();
+        metrics.state = self.cluster.state as u8;
+        metrics.has_metadata_quorum = self.cluster.metadata_quorum;
+        metrics.is_ready = is_ready;
+        metrics.is_safe_to_stop = self.stop_blocker.is_none();
+        let namespaces = self.cluster.namespaces.into_iter();
+        metrics.namespaces = namespaces.map(|it| (it.name, it.state as u8)).collect();
+        metrics.faults =
+            Fault::ALL.iter().map(|it| (it.name(), self.faults.contains(*it))).collect();
+        metrics.drained = self.drained;
+        metrics
+    }
 }
 
 /// The source of the metrics; the server implements it over its shards' inboxes.
@@ -100,6 +140,19 @@ pub trait Source: Send + Sync + 'static {
     /// The state of the node's backups. Returns at once.
     fn backup_metrics(&self) -> BackupMetrics {
         BackupMetrics::default()
+    }
+
+    /// The health of the node and the cluster, if it is known. Does not wait for a shard.
+    fn health_report(&self) -> Option<HealthReport> {
+        None
+    }
+
+    /// Requests the hot keys of the whole cluster. Returns at once, and drops `reply` if it cannot answer.
+    fn request_hot_keys(&self, _reply: oneshot::Sender<(Status, Vec<u8>)>) {}
+
+    /// Whether a client with this login, or without one, may see the keys of all namespaces.
+    fn may_see_keys(&self, _login: Option<Credential<'_>>) -> bool {
+        false
     }
 
     /// TLS for connections that begin with it.
@@ -180,7 +233,8 @@ async fn serve(
 ) -> io::Result<()> {
     let listener = tokio::net::TcpListener::from_std(listener)?;
     let (acceptor, is_guarded) = (source.tls().map(TlsAcceptor::from), source.is_guarded());
-    let router = router(hosts, source);
+    let shared = Shared::start(hosts, source);
+    let (router, probes_only) = (router(shared.clone()), probes::without_tls(shared));
     let open = Rc::new(());
     loop {
         let accepted =
@@ -202,22 +256,22 @@ async fn serve(
         }
         let (held, router, acceptor) = (open.clone(), router.clone(), acceptor.clone());
         let needs_tls = is_guarded && !from.ip().to_canonical().is_loopback();
+        let plain = if needs_tls { probes_only.clone() } else { router.clone() };
         tokio::task::spawn_local(async move {
             let _held = held;
             // Any error concerns the client only, which got a reply or is gone.
-            let _ =
-                timeout(CONNECTION_TIMEOUT, serve_connection(stream, router, acceptor, needs_tls))
-                    .await;
+            let _ = timeout(CONNECTION_TIMEOUT, serve_connection(stream, router, acceptor, plain))
+                .await;
         });
     }
 }
 
-/// Serves a connection, by TLS if it begins with that.
+/// Serves a connection: by TLS and with `router` if it begins with TLS, otherwise with `plain`.
 async fn serve_connection(
     stream: TcpStream,
     router: Router,
     acceptor: Option<TlsAcceptor>,
-    needs_tls: bool,
+    plain: Router,
 ) -> Result<(), Box<dyn std::error::Error>> {
     let mut first = [0];
     timeout(HEAD_TIMEOUT, stream.peek(&mut first)).await??;
@@ -230,9 +284,7 @@ async fn serve_connection(
             http.serve_connection(TokioIo::new(stream), service).await?;
         }
         None => {
-            let refusal = || async { (StatusCode::FORBIDDEN, "use https://\n") };
-            let router = if needs_tls { Router::new().fallback(refusal) } else { router };
-            let service = TowerToHyperService::new(router);
+            let service = TowerToHyperService::new(plain);
             http.serve_connection(TokioIo::new(stream), service).await?;
         }
     }
@@ -248,24 +300,28 @@ fn login_in(header: &str) -> Option<(String, [u8; SECRET_SIZE])> {
     scheme.eq_ignore_ascii_case("basic").then(|| (name.to_owned(), secret))
 }
 
+/// Calls `check` with the login of a request, if it has one.
+fn with_login(headers: &HeaderMap, check: impl FnOnce(Option<Credential<'_>>) -> bool) -> bool {
+    let header = headers.get(header::AUTHORIZATION).and_then(|it| it.to_str().ok());
+    let login = header.and_then(login_in);
+    check(login.as_ref().map(|(name, secret)| Credential { name, secret }))
+}
+
+/// Whether the sender of a request may see the counters.
+fn is_permitted(source: &dyn Source, headers: &HeaderMap) -> bool {
+    !source.is_guarded() || with_login(headers, |it| it.is_some_and(|it| source.may_observe(it)))
+}
+
 /// Refuses a request for counters on a guarded address, unless its user may see them.
 fn refuse_unauthorized(source: &dyn Source, request: &Request) -> Option<Response> {
     let path = request.uri().path();
-    let is_open = ["/health", "/ready"].contains(&path) || request.method() == Method::OPTIONS;
-    if is_open || !source.is_guarded() {
+    let is_open = probes::PATHS.contains(&path) || request.method() == Method::OPTIONS;
+    if is_open || is_permitted(source, request.headers()) {
         return None;
     }
-    let header = request.headers().get(header::AUTHORIZATION).and_then(|it| it.to_str().ok());
-    let login = header.and_then(login_in);
-    if login.is_some_and(|(name, secret)| {
-        source.may_observe(Credential { name: &name, secret: &secret })
-    }) {
-        return None;
-    }
-    let challenge = [(header::WWW_AUTHENTICATE, "Basic realm=\"annulus\"")];
     let what = "log in as a user with the observe permission; `annulus user add NAME --observe` prints \
          annulus://NAME:SECRET@..\n";
-    Some((StatusCode::UNAUTHORIZED, challenge, what).into_response())
+    Some((StatusCode::UNAUTHORIZED, [CHALLENGE], what).into_response())
 }
 
 /// A host name or address without the port.
@@ -357,6 +413,8 @@ struct Shared {
     history: Arc<RwLock<History>>,
     /// The last answer to `/cluster`: it asks all nodes.
     cluster: Arc<Mutex<Option<(Instant, String)>>>,
+    /// The same for `/hot`.
+    hot: Arc<Mutex<Option<(Instant, String)>>>,
 }
 
 /// The shards' snapshots, and how many are missing.
@@ -365,21 +423,15 @@ struct Collected {
     missing: usize,
 }
 
-fn router(hosts: Hosts, source: Arc<dyn Source>) -> Router {
-    let (requests, queue) = mpsc::unbounded();
-    tokio::task::spawn_local(collect(source.clone(), queue));
-    let history = Arc::<RwLock<History>>::default();
-    tokio::task::spawn_local(history::keep(source.clone(), history.clone()));
-    let hosts = Arc::new(hosts);
-    let shared = Shared { hosts, source, requests, history, cluster: Arc::default() };
-    Router::new()
-        .route("/", get(console).options(ready))
+fn router(shared: Shared) -> Router {
+    probes::routes()
+        .route("/", get(console).options(probes::ready))
+        .route("/hot", get(hot))
+        .route("/login", get(login))
         .route("/cluster", get(cluster))
         .route("/history", get(past))
         .route("/metrics", get(metrics))
         .route("/stats", get(stats))
-        .route("/health", get(health).options(health))
-        .route("/ready", get(ready).options(ready))
         .fallback(other)
         .layer(middleware::from_fn_with_state(shared.clone(), guard))
         .with_state(shared)
@@ -449,6 +501,17 @@ async fn collect_once(source: &dyn Source, detail: Detail) -> Collected {
 }
 
 impl Shared {
+    /// Starts the tasks that collect snapshots and keep the history.
+    fn start(hosts: Hosts, source: Arc<dyn Source>) -> Shared {
+        let (requests, queue) = mpsc::unbounded();
+        tokio::task::spawn_local(collect(source.clone(), queue));
+        let history = Arc::<RwLock<History>>::default();
+        tokio::task::spawn_local(history::keep(source.clone(), history.clone()));
+        tokio::task::spawn_local(history::keep_traffic(source.clone(), history.clone()));
+        let (hosts, cluster, hot) = (Arc::new(hosts), Arc::default(), Arc::default());
+        Shared { hosts, source, requests, history, cluster, hot }
+    }
+
     fn collected(&self) -> impl Future<Output = Result<Arc<Collected>, StatusCode>> + Send + use<> {
         let (reply, answer) = oneshot::channel();
         let requested = self.requests.unbounded_send(reply);
@@ -462,7 +525,11 @@ impl Shared {
 async fn metrics(State(shared): State<Shared>) -> Result<impl IntoResponse, StatusCode> {
     let collected = shared.collected().await?;
     let kind = [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
-    Ok((kind, collected.node.to_prometheus_with(&shared.source.backup_metrics())))
+    let mut text = collected.node.to_prometheus_with(&shared.source.backup_metrics());
+    if let Some(report) = shared.source.health_report() {
+        text += &report.into_metrics(shared.source.ready().is_ok()).to_prometheus();
+    }
+    Ok((kind, text))
 }
 
 async fn stats(State(shared): State<Shared>) -> Result<impl IntoResponse, StatusCode> {
@@ -477,7 +544,7 @@ async fn console() -> impl IntoResponse {
     ([kind, (header::CONTENT_SECURITY_POLICY, CONSOLE_POLICY)], CONSOLE)
 }
 
-/// The status of all nodes, and what needs an operator.
+/// The health of the cluster, the status of all nodes, and what needs an operator.
 async fn cluster(State(shared): State<Shared>) -> Result<impl IntoResponse, StatusCode> {
     let kind = [(header::CONTENT_TYPE, "application/json")];
     // Whoever asks meanwhile waits for the same answer.
@@ -487,63 +554,75 @@ async fn cluster(State(shared): State<Shared>) -> Result<impl IntoResponse, Stat
     }
     let (reply, answer) = oneshot::channel();
     shared.source.ask_status(reply);
-    let answer = timeout(COLLECT_TIMEOUT, answer).await;
-    let Ok(Ok((Status::OK, json))) = answer else { return Err(StatusCode::SERVICE_UNAVAILABLE) };
-    let status: ClusterStatus =
-        serde_json::from_slice(&json).map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)?;
+    // Without a running shard there is no status, but the health explains why.
+    let status: Option<ClusterStatus> = parsed(answer).await;
     let node = shared.collected().await?.node.clone();
-    let attention: Vec<Attention> =
-        node.attention().into_iter().chain(status.attention()).collect();
+    let attention: Vec<Attention> = node
+        .attention()
+        .into_iter()
+        .chain(status.iter().flat_map(ClusterStatus::attention))
+        .collect();
+    let health = status.as_ref().and_then(|status| status.health.clone());
+    let health = health.or_else(|| Some(shared.source.health_report()?.cluster));
     let ready = shared.source.ready().err().unwrap_or_else(|| "ready".to_owned());
-    let document =
-        json!({ "node": node.node, "ready": ready, "attention": attention, "status": status });
+    let document = json!({ "node": node.node, "ready": ready, "health": health, "attention": attention, "status": status });
     let document = format!("{document}\n");
     *last = Some((Instant::now(), document.clone()));
     Ok((kind, document))
 }
 
-/// Latencies of the last hour.
+/// The reply of a shard, if it arrives in time.
+async fn parsed<T: DeserializeOwned>(answer: oneshot::Receiver<(Status, Vec<u8>)>) -> Option<T> {
+    match timeout(COLLECT_TIMEOUT, answer).await {
+        Ok(Ok((Status::OK, json))) => serde_json::from_slice(&json).ok(),
+        _ => None,
+    }
+}
+
+/// The hot keys of the whole cluster. The refusal has no challenge, so that the console opens without a prompt.
+async fn hot(State(shared): State<Shared>, headers: HeaderMap) -> Response {
+    if !with_login(&headers, |login| shared.source.may_see_keys(login)) {
+        return (StatusCode::FORBIDDEN, "hot keys require the admin permission\n").into_response();
+    }
+    let mut last = shared.hot.lock().await;
+    let (_, document) = match last.take().filter(|(at, _)| at.elapsed() < CLUSTER_INTERVAL) {
+        Some(recent) => last.insert(recent),
+        None => {
+            let (reply, answer) = oneshot::channel();
+            shared.source.request_hot_keys(reply);
+            let Some(hot) = parsed::<HotReply>(answer).await else {
+                return StatusCode::SERVICE_UNAVAILABLE.into_response();
+            };
+            last.insert((Instant::now(), format!("{}\n", json!(hot))))
+        }
+    };
+    ([(header::CONTENT_TYPE, "application/json")], document.clone()).into_response()
+}
+
+/// Makes a browser prompt for a login that may see keys, and then returns to the console.
+async fn login(State(shared): State<Shared>, headers: HeaderMap) -> Response {
+    if with_login(&headers, |login| shared.source.may_see_keys(login)) {
+        return Redirect::to("/").into_response();
+    }
+    let what = "log in as a user with the admin permission\n";
+    (StatusCode::UNAUTHORIZED, [CHALLENGE], what).into_response()
+}
+
+/// The traffic and the latencies of the last hour.
 async fn past(State(shared): State<Shared>) -> impl IntoResponse {
     let document = shared.history.read().unwrap_or_else(PoisonError::into_inner).to_json();
     ([(header::CONTENT_TYPE, "application/json")], format!("{document}\n"))
-}
-
-/// Healthy: every shard replies, and none has a poisoned log.
-async fn health(State(shared): State<Shared>) -> Result<Response, StatusCode> {
-    let collected = shared.collected().await?;
-    let poisoned: Vec<u32> = collected
-        .node
-        .shards
-        .iter()
-        .filter(|shard| shard.gauges.log_poisoned > 0)
-        .map(|shard| shard.shard)
-        .collect();
-    let healthy = collected.missing == 0 && poisoned.is_empty();
-    let document = json!({
-        "healthy": healthy,
-        "shards_silent": collected.missing,
-        "shards_poisoned": poisoned,
-        "disk_level": collected.node.disk_level,
-    });
-    let status = if healthy { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    Ok((status, [(header::CONTENT_TYPE, "application/json")], format!("{document}\n"))
-        .into_response())
-}
-
-/// Ready: the node serves clients.
-async fn ready(State(shared): State<Shared>) -> Response {
-    match shared.source.ready() {
-        Ok(()) => (StatusCode::OK, "ready\n").into_response(),
-        Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")).into_response(),
-    }
 }
 
 /// Any other path: lists the pages.
 async fn other(shared: State<Shared>, method: Method) -> Response {
     match method {
         // `refuse` admits OPTIONS here only for a check without a path.
-        Method::OPTIONS => ready(shared).await,
-        _ => (StatusCode::NOT_FOUND, "/ /metrics /health /ready /stats /cluster /history\n")
+        Method::OPTIONS => probes::ready(shared).await,
+        _ => (
+            StatusCode::NOT_FOUND,
+            "/ /metrics /health /ready /safe-to-stop /stats /cluster /history /hot\n",
+        )
             .into_response(),
     }
 }
@@ -630,6 +709,7 @@ mod tests {
         assert_eq!(document["version"], "1.2.3");
         assert!(get(&admin, "/health").contains("\"healthy\":true"));
         assert!(get(&admin, "/ready").contains("200 OK"));
+        assert!(get(&admin, "/hot").contains("403") && get(&admin, "/login").contains("401"));
         assert!(get(&admin, "/nothing").contains("404"));
         let page = get(&admin, "/");
         assert!(

@@ -12,6 +12,7 @@ mod data;
 #[cfg(feature = "uring")]
 mod dev;
 mod doctor;
+mod drain;
 mod export;
 mod extras;
 mod help;
@@ -250,7 +251,7 @@ fn dispatch(command: Command) -> Outcome {
         Command::Decommission(arguments) => admin::decommission(arguments),
         Command::Finalize(arguments) => admin::finalize(arguments),
         Command::Replace(arguments) => admin::replace(arguments),
-        Command::Drain(arguments) => admin::drain(arguments),
+        Command::Drain(arguments) => drain::run(arguments),
         Command::Weight(arguments) => admin::weight(arguments),
         Command::Rebalance(arguments) => admin::rebalance(arguments),
         Command::Split(arguments) => admin::split(arguments),

@@ -16,7 +16,7 @@ pub mod server;
 
 pub use annulus_backup as backup;
 pub use annulus_node::metadata::compression;
-pub use annulus_node::{commands, metadata, metrics, units};
+pub use annulus_node::{commands, health, metadata, metrics, units};
 
 // The names of the first release.
 pub use metadata::{acceptor as registers, member_commands, members, namespaces};

@@ -5,6 +5,7 @@
 //!               the node; starts the others; prints `ready`; waits for a signal; drains; joins
 //! shard threads open their shard, then run the shard server until they are stopped (`thread.rs`)
 //! admin thread  answers HTTP from snapshots that it requests from the shards
+//! disk thread   writes a test block, so that a stalled disk is noticed while the node is idle
 //! scale thread  of a cluster's member: recommends more nodes or fewer
 //! ```
 //!
@@ -22,6 +23,7 @@ mod certificates;
 mod claim;
 mod cpu_time;
 mod directory;
+mod disk_probe;
 mod error;
 mod health;
 mod hook;
@@ -30,6 +32,7 @@ mod journal;
 mod leases;
 mod links;
 mod map;
+mod monitor;
 mod node;
 mod pinning;
 mod scale;
@@ -39,6 +42,7 @@ mod services;
 mod settings;
 mod single_node;
 mod thread;
+mod traffic;
 mod watch;
 
 use std::fmt;
@@ -135,7 +139,24 @@ pub fn serve(config: Config) -> Result<(), ServeError> {
 /// # Errors
 /// As [`serve`].
 pub fn serve_from(config: Config, source: Source) -> Result<(), ServeError> {
-    let served = serve_until_stopped(config, source);
+    serve_and_log(config, source, &mut None)
+}
+
+/// The same, for a process that exits when this returns. After `members.stop`, the peer port accepts connections until
+/// the exit, so that `annulus drain` can wait for it from another host.
+pub(crate) fn serve_until_exit(config: Config, source: Source) -> Result<(), ServeError> {
+    let mut exit_listener = None;
+    let served = serve_and_log(config, source, &mut exit_listener);
+    std::mem::forget(exit_listener);
+    served
+}
+
+fn serve_and_log(
+    config: Config,
+    source: Source,
+    exit_listener: &mut Option<TcpListener>,
+) -> Result<(), ServeError> {
+    let served = serve_until_stopped(config, source, exit_listener);
     if let Err(error) = &served {
         logging::log_fatal(&error.to_string());
         logging::finish(LOG_TIMEOUT_MIN);
@@ -143,7 +164,11 @@ pub fn serve_from(config: Config, source: Source) -> Result<(), ServeError> {
     served
 }
 
-fn serve_until_stopped(config: Config, source: Source) -> Result<(), ServeError> {
+fn serve_until_stopped(
+    config: Config,
+    source: Source,
+    exit_listener: &mut Option<TcpListener>,
+) -> Result<(), ServeError> {
     allocator::configure();
     if let Some(warning) = config.memory_warning() {
         tracing::warn!("{warning}");
@@ -294,6 +319,9 @@ fn serve_until_stopped(config: Config, source: Source) -> Result<(), ServeError>
     if let Err(error) = allocator::watch(&node) {
         tracing::warn!(%error, "cannot start the thread that returns free memory to the system");
     }
+    if let Err(error) = disk_probe::start(&node) {
+        tracing::warn!(%error, "cannot start the thread that detects a stalled disk");
+    }
     let backup_thread = backups::start(&node);
     if let Err(error) = leases::start(&node) {
         tracing::warn!(%error, "the files of abandoned backups will not be released");
@@ -339,6 +367,9 @@ fn serve_until_stopped(config: Config, source: Source) -> Result<(), ServeError>
         }
     };
     let why = ended.as_ref().map_or_else(String::as_str, |why| *why);
+    if node.is_to_stop() {
+        *exit_listener = listen_for_peers(peer).ok();
+    }
     let finished = finish(&node, threads, &receiver, why);
     node.admission.save_new_boots(&config.data_dir);
     drop(admin);
@@ -380,7 +411,7 @@ fn in_use(address: SocketAddr, option: &str) -> String {
     )
 }
 
-#[expect(clippy::disallowed_methods, reason = "no shard runs yet")]
+#[expect(clippy::disallowed_methods, reason = "never called on a shard's thread")]
 fn pause(time: Duration) {
     std::thread::sleep(time);
 }

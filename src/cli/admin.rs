@@ -12,9 +12,9 @@ use annulus_cluster::map::PLACEMENT_VERSION;
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
 use annulus_node::commands::{
     AdminCommand, ClusterStatus, Command, Named, RepairQuery, RepairReply, Replica, RingQuery,
-    RingReport, SnapshotReply, SnapshotRow, StatusReply, check_snapshot_name,
+    RingReport, SnapshotReply, SnapshotRow, check_snapshot_name,
 };
-use annulus_node::metadata::member_commands::{Drain, MemberArgs, Rebalanced, WeightArgs};
+use annulus_node::metadata::member_commands::{MemberArgs, Rebalanced, WeightArgs};
 use annulus_node::metadata::members::weight_of;
 use annulus_node::units::Size;
 use base64::Engine as _;
@@ -22,8 +22,8 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
 use crate::cli::arguments::{
-    DrainArguments, MemberArguments, RebalanceArguments, RepairArguments, RingArguments, Server,
-    SnapshotArguments, SnapshotCommand, StatsArguments, StatusArguments, WeightArguments,
+    MemberArguments, RebalanceArguments, RepairArguments, RingArguments, Server, SnapshotArguments,
+    SnapshotCommand, StatsArguments, StatusArguments, WeightArguments,
 };
 use crate::cli::data::{format_time, key};
 use crate::cli::output::{Output, Table, finish, format_micros, many, print_notice};
@@ -31,7 +31,7 @@ use crate::cli::remote::{self, TIMEOUT_LONG, connect, failure};
 use crate::cli::wait::{progress_text, wait_until};
 use crate::cli::{Exit, Failure, Outcome};
 
-fn print_json(document: &impl serde::Serialize) -> Outcome {
+pub(super) fn print_json(document: &impl serde::Serialize) -> Outcome {
     let mut output = Output::stdout();
     let printed = output.json(document);
     finish(output, printed)?;
@@ -161,7 +161,7 @@ fn kept_for_others((bytes, bytes_max): (u64, u64)) -> String {
 
 pub(super) fn status(arguments: StatusArguments) -> Outcome {
     if arguments.wait {
-        wait_until(&arguments.server, StatusReply::is_settled)?;
+        wait_until(&arguments.server, ClusterStatus::is_settled)?;
     }
     let reply: ClusterStatus = remote::command(&arguments.server, &Command::Status)?;
     if arguments.server.json {
@@ -176,13 +176,13 @@ pub(super) fn status(arguments: StatusArguments) -> Outcome {
                 dash(node.address.as_ref()),
                 node.dc.clone(),
                 node.rack.clone(),
-                node.state.clone(),
+                reply.state_of(node).to_owned(),
                 dash(node.gossip.as_ref()),
                 node.weight.to_string(),
                 dash(node.shards),
                 node.partitions.to_string(),
                 dash(node.bytes.map(|bytes| Size(bytes).rounded())),
-                dash(node.disk_level.as_ref()),
+                dash(reply.disk_of(node)),
                 dash(node.p99_us.map(format_micros)),
                 dash(node.hints_owed),
                 dash(node.hint_bytes.zip(node.hint_bytes_max).map(kept_for_others)),
@@ -214,7 +214,8 @@ pub(super) fn status(arguments: StatusArguments) -> Outcome {
     let mut output = Output::stdout();
     let attention =
         reply.attention().into_iter().map(|found| format!("{}: {}", found.what, found.remedy));
-    let lines = progress_text(&reply.moves).into_iter().chain(attention);
+    let health = reply.health.iter().map(ToString::to_string);
+    let lines = health.chain(progress_text(&reply.moves)).chain(attention);
     let least = &[
         "LEVEL",
         "VERSION",
@@ -256,33 +257,13 @@ pub(super) fn replace(arguments: MemberArguments) -> Outcome {
     wait_for_end(&arguments)
 }
 
-pub(super) fn drain(arguments: DrainArguments) -> Outcome {
-    let DrainArguments { node, time, keep_running, server } = arguments;
-    let for_ms = u64::try_from(time.0.as_millis()).unwrap_or(u64::MAX);
-    let announce = Command::MembersDrain(Drain { node, for_ms });
-    if keep_running {
-        let done = format!("node {node} will not be replaced for {time}; you can stop it now");
-        return change_cluster(&server, &announce, &done);
-    }
-    let _: Changed = remote::command(&server, &announce)?;
-    let done = format!("stopping node {node}; it will not be replaced for {time}");
-    let stopped = change_cluster(&server, &Command::MembersStop(MemberArgs { node }), &done);
-    stopped.map_err(|failure| Failure {
-        message: format!(
-            "cannot stop node {node}, although it will not be replaced for {time}: {}",
-            failure.message
-        ),
-        ..failure
-    })
-}
-
 pub(super) fn weight(arguments: WeightArguments) -> Outcome {
     let weight = weight_of(arguments.weight).0;
     let command = Command::MembersWeigh(WeightArgs { node: arguments.node, weight });
     let done = format!("changed the weight of node {}; partitions are moving", arguments.node);
     change_cluster(&arguments.server, &command, &done)?;
     if arguments.wait {
-        wait_until(&arguments.server, StatusReply::is_settled).map_err(Failure::after_change)?;
+        wait_until(&arguments.server, ClusterStatus::is_settled).map_err(Failure::after_change)?;
     }
     Ok(Exit::Success)
 }
@@ -298,7 +279,7 @@ pub(super) fn rebalance(arguments: RebalanceArguments) -> Outcome {
         print_json(&reply).map_err(Failure::after_change)?;
     }
     if arguments.wait {
-        wait_until(&arguments.server, StatusReply::is_settled).map_err(Failure::after_change)?;
+        wait_until(&arguments.server, ClusterStatus::is_settled).map_err(Failure::after_change)?;
     }
     Ok(Exit::Success)
 }
@@ -306,7 +287,8 @@ pub(super) fn rebalance(arguments: RebalanceArguments) -> Outcome {
 /// With `--wait`, waits until the node has left the cluster.
 fn wait_for_end(arguments: &MemberArguments) -> Outcome {
     if arguments.wait {
-        let is_gone = |status: &StatusReply| status.nodes.iter().all(|it| it.id != arguments.node);
+        let is_gone =
+            |status: &ClusterStatus| status.nodes.iter().all(|it| it.id != arguments.node);
         wait_until(&arguments.server, is_gone).map_err(Failure::after_change)?;
     }
     Ok(Exit::Success)

@@ -199,7 +199,7 @@ pub(crate) enum Command {
     #[command(after_help = "Example:\n  \
         annulus stats --json")]
     Stats(StatsArguments),
-    /// Show the state of each node and the progress of partition moves.
+    /// Show the health of the cluster, its nodes and partition moves.
     #[command(after_help = "Examples:\n  \
         annulus status\n  \
         annulus status --wait")]
@@ -245,8 +245,11 @@ pub(crate) enum Command {
         `annulus serve --standalone`.")]
     Replace(MemberArguments),
     /// Stop a node for maintenance.
-    #[command(after_help = "Example:\n  \
+    #[command(after_help = "Examples:\n  \
+        annulus drain 2 --check\n  \
         annulus drain 2 --for 2h\n\n\
+        The command is refused if a namespace or the metadata would lose its quorum. It returns when \
+        the node has exited.\n\n\
         The node sends native clients to other nodes, disconnects Redis clients, and stops. Start \
         it again when you are done. A node that is down for 30 minutes (`replace-after`) is \
         removed automatically, but the time given with --for does not count.")]

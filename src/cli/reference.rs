@@ -10,7 +10,9 @@ use annulus_cluster::membership::{self, MemberView};
 use annulus_net::redis::table::{self as redis, COMMANDS};
 use annulus_net::wire::{Class, Status};
 use annulus_node::EXTENDED_COMMANDS;
-use annulus_node::metrics::{BackupMetrics, NodeSnapshot, ReplicationLag, ShardSnapshot};
+use annulus_node::metrics::{
+    BackupMetrics, HealthMetrics, NodeSnapshot, ReplicationLag, ShardSnapshot,
+};
 use clap::{Arg, Args as _, Command, CommandFactory as _};
 
 use crate::cli::Exit;
@@ -226,7 +228,8 @@ fn metrics() -> String {
     }
     let mut backups = BackupMetrics::default();
     backups.archive_lag_seconds = Some(0);
-    let exposition = complete_snapshot().to_prometheus_with(&backups);
+    let exposition = complete_snapshot().to_prometheus_with(&backups)
+        + &HealthMetrics::example().to_prometheus();
     let mut metrics: BTreeMap<&str, Metric<'_>> = BTreeMap::new();
     let mut current = "";
     for line in exposition.lines() {

@@ -54,7 +54,7 @@ pub(super) fn run(arguments: ServeArguments) -> Outcome {
         false => tracing::info!("creating a new, empty store in {place}"),
     }
     // The node did not start, or stopped after a failure that it has logged.
-    Ok(if crate::server::serve_from(config, source).is_ok() {
+    Ok(if crate::server::serve_until_exit(config, source).is_ok() {
         Exit::Success
     } else {
         Exit::NotStarted

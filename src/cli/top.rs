@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use std::io::{self, Write as _};
 use std::time::{Duration, Instant};
 
-use annulus_node::commands::{Attention, ClusterStatus, NodeRow, StatusReply};
+use annulus_node::commands::{Attention, ClusterStatus, NodeRow};
+use annulus_node::health::ClusterHealth;
 use annulus_node::units::Size;
 use console::{Key, Term};
 use serde::Serialize;
@@ -71,6 +72,7 @@ struct NamespaceLoad {
 
 #[derive(Serialize)]
 struct Frame<'a> {
+    health: Option<&'a ClusterHealth>,
     nodes: Vec<NodeLoad<'a>>,
     namespaces: Vec<NamespaceLoad>,
     attention: Vec<Attention>,
@@ -162,18 +164,23 @@ impl<'a> Frame<'a> {
             busy(two).partial_cmp(&busy(one)).unwrap_or(std::cmp::Ordering::Equal)
         });
         Frame {
+            health: now.status.health.as_ref(),
             nodes: now.status.nodes.iter().map(node).collect(),
             namespaces,
             attention: now.status.attention(),
         }
     }
 
-    fn print(&self, output: &mut Output, status: &StatusReply) -> io::Result<()> {
+    fn print(&self, output: &mut Output, status: &ClusterStatus) -> io::Result<()> {
         let rates = || self.nodes.iter().filter_map(|node| node.rates.as_ref());
         let (reads, writes): (f64, f64) =
             (rates().map(|it| it.reads).sum(), rates().map(|it| it.writes).sum());
         let nodes = many(self.nodes.len(), "node");
-        writeln!(output, "{nodes}, {reads:.0} reads/s, {writes:.0} writes/s\n")?;
+        writeln!(output, "{nodes}, {reads:.0} reads/s, {writes:.0} writes/s")?;
+        if let Some(health) = self.health {
+            writeln!(output, "{health}")?;
+        }
+        writeln!(output)?;
         let dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
         let rows = self.nodes.iter().map(|node| {
             let (row, rates) = (node.row, node.rates.as_ref());
@@ -181,7 +188,7 @@ impl<'a> Frame<'a> {
             vec![
                 row.id.to_string(),
                 dash(row.address.clone()),
-                row.state.clone(),
+                status.state_of(row).to_owned(),
                 dash(row.load.map(|load| format!("{:.0}%", load * 100.0))),
                 rate(|it| it.reads),
                 rate(|it| it.writes),

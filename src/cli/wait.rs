@@ -5,7 +5,7 @@
 use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
-use annulus_node::commands::{Command, MovesRow, StatusReply};
+use annulus_node::commands::{ClusterStatus, Command, MovesRow};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use crate::cli::arguments::Server;
@@ -34,12 +34,12 @@ pub(super) fn progress_text(moves: &MovesRow) -> Option<String> {
 /// Returns when `is_done` holds for the status of the cluster.
 pub(super) fn wait_until(
     server: &Server,
-    is_done: impl Fn(&StatusReply) -> bool,
+    is_done: impl Fn(&ClusterStatus) -> bool,
 ) -> Result<(), Failure> {
     let (mut server, bar) = (server.clone(), bar());
     let (mut silences, mut checks) = (0, 0u32);
     loop {
-        match remote::command::<StatusReply>(&server, &Command::Status) {
+        match remote::command::<ClusterStatus>(&server, &Command::Status) {
             Ok(status) => {
                 silences = 0;
                 let moves = &status.moves;
@@ -50,7 +50,7 @@ pub(super) fn wait_until(
                     bar.finish_and_clear();
                     return Ok(());
                 }
-                let others = status.nodes.into_iter().filter_map(|node| node.address);
+                let others = status.reply.nodes.into_iter().filter_map(|node| node.address);
                 for address in others {
                     if !server.addr.contains(&address) {
                         server.addr.push(address);
@@ -82,7 +82,7 @@ fn bar() -> ProgressBar {
 }
 
 #[expect(clippy::disallowed_methods, reason = "a tool that waits for a cluster, not a shard")]
-fn pause(time: Duration) {
+pub(super) fn pause(time: Duration) {
     std::thread::sleep(time);
 }
 

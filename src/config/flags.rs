@@ -253,7 +253,7 @@ options! {
     /// SCRIPT [default: true]
     redis_scripts: bool, "ANNULUS_REDIS_SCRIPTS", "BOOL",
         [num_args = 0..=1, default_missing_value = "true", require_equals = true];
-    /// HTTP address for /metrics, /health, /ready and /stats, or `off` [default: 127.0.0.1:7303]
+    /// HTTP address for the console, metrics and health checks, or `off` [default: 127.0.0.1:7303]
     admin_listen: String, "ANNULUS_ADMIN_LISTEN", "H:P";
     /// Additional host names that HTTP requests to `admin-listen` may use. The listen address, the
     /// `advertise` host and, from this machine, localhost are always accepted. Set this if a proxy

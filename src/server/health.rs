@@ -6,8 +6,10 @@
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
 
+use annulus_engine::log::LogStats;
 use annulus_engine::model::Instant;
 use annulus_engine::shard::{BackgroundTask, Closing, ClosingStage};
+use annulus_node::health::Faults;
 use annulus_node::metrics::DiskLevel;
 
 /// Shortest time between two updates, in nanoseconds.
@@ -75,6 +77,12 @@ pub(crate) struct ShardHealth {
     ring_sockets: AtomicUsize,
     /// The space level of its disk, a `DiskLevel`.
     disk_level: AtomicU8,
+    /// The faults that it finds in its log and its data, as `Faults::bits`.
+    faults: AtomicU64,
+    /// 0 while no write of its log is in flight. Otherwise a number that changes when a write or sync completes.
+    log_progress: AtomicU64,
+    /// Whether its loop has not run for several seconds. The main thread sets this.
+    is_stalled: AtomicBool,
     /// Whether it was logged that its loop does not run.
     is_stall_logged: AtomicBool,
 }
@@ -94,6 +102,9 @@ impl ShardHealth {
             ring_files: AtomicUsize::new(0),
             ring_sockets: AtomicUsize::new(0),
             disk_level: AtomicU8::new(0),
+            faults: AtomicU64::new(0),
+            log_progress: AtomicU64::new(0),
+            is_stalled: AtomicBool::new(false),
             is_stall_logged: AtomicBool::new(false),
         }
     }
@@ -123,6 +134,32 @@ impl ShardHealth {
 
     pub(crate) fn disk_level(&self) -> u8 {
         self.disk_level.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn note_faults(&self, faults: Faults) {
+        self.faults.store(faults.bits(), Ordering::Relaxed);
+    }
+
+    pub(crate) fn faults(&self) -> Faults {
+        Faults::from_bits(self.faults.load(Ordering::Relaxed))
+    }
+
+    pub(crate) fn note_log(&self, log: &LogStats) {
+        let progress = if log.writes_in_flight == 0 { 0 } else { 1 + log.batches + log.syncs };
+        self.log_progress.store(progress, Ordering::Relaxed);
+    }
+
+    /// While a write of the log is in flight, a number that changes when a write or sync completes.
+    pub(crate) fn pending_log_write(&self) -> Option<u64> {
+        Some(self.log_progress.load(Ordering::Relaxed)).filter(|progress| *progress != 0)
+    }
+
+    pub(crate) fn set_stalled(&self, is_stalled: bool) {
+        self.is_stalled.store(is_stalled, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.is_stalled.load(Ordering::Relaxed)
     }
 
     /// Records what the shard must still finish.

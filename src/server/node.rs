@@ -19,15 +19,12 @@ use annulus_node::metadata::acceptor::Registers;
 use annulus_node::metadata::member_commands::ConfiguredLocation;
 use annulus_node::metadata::namespaces::Schema;
 use annulus_node::metadata::users;
-use annulus_node::metrics::{
-    BackupMetrics, DiskLevel, Limits, NodeSnapshot, Process, ShardSnapshot,
-};
-use annulus_node::units::off_by;
+use annulus_node::metrics::{BackupMetrics, Limits, NodeSnapshot, Process, ShardSnapshot};
 use annulus_node::{Load, Message};
 use futures_channel::{mpsc, oneshot};
 use rustls::ServerConfig;
 
-use crate::admin::{Detail, Source};
+use crate::admin::{Detail, HealthReport, Source};
 use crate::config::Config;
 use crate::server::admission::Admission;
 use crate::server::error::NodeError;
@@ -40,7 +37,8 @@ mod contacts;
 mod gauges;
 
 use contacts::Contacts;
-use gauges::{FULL, Gauges};
+pub(super) use gauges::FULL;
+use gauges::Gauges;
 
 /// How long a node that was bootstrapped from a list counts as new. After that its cluster may be in use, so only
 /// an operator changes its format version and its placement.
@@ -102,6 +100,8 @@ pub(crate) enum ShardRequest {
     },
     /// The keys and partitions with the most load.
     Load(mpsc::UnboundedSender<Load>),
+    /// The same for the whole cluster, as the reply to `hot`.
+    HotKeys(oneshot::Sender<(Status, Vec<u8>)>),
     /// The reply to a command without arguments.
     Command(&'static str, oneshot::Sender<(Status, Vec<u8>)>),
     /// A snapshot of its files in this directory. The reply has the greatest timestamp that it has used.
@@ -425,6 +425,21 @@ impl Node {
         (0..count).filter(|index| self.send_to_shard(*index, || request(*index))).count()
     }
 
+    /// The first shard that is not stalled, or else shard 0.
+    fn running_shard(&self) -> usize {
+        self.health().iter().position(|shard| !shard.is_stalled()).unwrap_or(0)
+    }
+
+    /// Whether the login is valid and has this permission on the cluster.
+    fn has_permission(&self, login: Credential<'_>, permission: u8) -> bool {
+        let (schema, Some(identity)) = (self.schema(), self.identity()) else { return false };
+        let now = self.clock.wall_at(host_clocks().steady_us);
+        let operators = users::operator_hashes(schema.secrets(), identity.secret);
+        let known = users::recognize(&schema, &operators, login, now);
+        let is_permitted = |user: &users::User| user.rights.include_on_cluster(permission);
+        known.is_some() && schema.user(login.name).is_none_or(is_permitted)
+    }
+
     /// Sends a request to a shard. Returns whether it received it.
     fn send_to_shard(&self, shard: usize, request: impl FnOnce() -> ShardRequest) -> bool {
         let inboxes = self.read_inboxes();
@@ -446,13 +461,7 @@ impl Source for Node {
     }
 
     fn may_observe(&self, login: Credential<'_>) -> bool {
-        let (schema, Some(identity)) = (self.schema(), self.identity()) else { return false };
-        let now = self.clock.wall_at(host_clocks().steady_us);
-        let operators = users::operator_hashes(schema.secrets(), identity.secret);
-        let known = users::recognize(&schema, &operators, login, now);
-        let is_observer =
-            |user: &users::User| user.rights.include_on_cluster(users::cluster_right::OBSERVE);
-        known.is_some() && schema.user(login.name).is_none_or(is_observer)
+        self.has_permission(login, users::cluster_right::OBSERVE)
     }
 
     fn shard_count(&self) -> usize {
@@ -494,25 +503,34 @@ impl Source for Node {
 
     fn ask_status(&self, reply: oneshot::Sender<(Status, Vec<u8>)>) {
         let mut reply = Some(reply);
-        self.send_to_shard(0, || {
+        self.send_to_shard(self.running_shard(), || {
             ShardRequest::Command("status", reply.take().expect("asked once"))
         });
     }
 
     fn ready(&self) -> Result<(), String> {
-        match self.state() {
-            State::Serving if self.disk_level() >= DiskLevel::Refuse => {
-                Err(format!("the disk is full: {FULL}"))
-            }
-            State::Serving => match self.clock_off_us() {
-                0 => Ok(()),
-                off => Err(format!(
-                    "this host's clock is {}: reads are served, but writes are refused until it is corrected",
-                    off_by(off)
-                )),
-            },
-            State::Starting => Err("starting".to_owned()),
-            State::Draining => Err("draining".to_owned()),
-        }
+        self.monitor().unready_reason(self).map_or(Ok(()), Err)
+    }
+
+    fn health_report(&self) -> Option<HealthReport> {
+        self.monitor().report(self)
+    }
+
+    fn request_hot_keys(&self, reply: oneshot::Sender<(Status, Vec<u8>)>) {
+        self.send_to_shard(self.running_shard(), || ShardRequest::HotKeys(reply));
+    }
+
+    fn may_see_keys(&self, login: Option<Credential<'_>>) -> bool {
+        let config = &self.config;
+        let mut addresses = [
+            Some(config.listen),
+            config.redis_listen,
+            config.redis_cluster_listen,
+            config.admin_listen,
+        ]
+        .into_iter()
+        .flatten();
+        let is_open = !self.schema().requires_login() && !addresses.any(|it| config.is_guarded(it));
+        is_open || login.is_some_and(|it| self.has_permission(it, users::cluster_right::ADMIN))
     }
 }

@@ -4,12 +4,14 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::sync::Arc;
 
 use annulus_cluster::consensus::{Acceptor, RegisterId};
 use annulus_cluster::{KnownRings, NodeId, Partitioning};
-use annulus_engine::driver::RingDisk;
+use annulus_engine::driver::{RingDisk, ShardRuntime};
 use annulus_engine::model::{Timestamp, WallMicros};
+use annulus_engine::runtime::Runtime as _;
 use annulus_net::wire::status::Status;
 use annulus_node::commands::change::SchemaChange;
 use annulus_node::commands::{
@@ -18,7 +20,7 @@ use annulus_node::commands::{
     apply_to_namespaces, export_users,
 };
 use annulus_node::metadata::authority::Authority;
-use annulus_node::metadata::member_commands::ConfiguredLocation;
+use annulus_node::metadata::member_commands::{ConfiguredLocation, Planned};
 use annulus_node::metadata::namespaces::{Refusal, Schema};
 use annulus_node::metadata::secret::ClusterSecret;
 use annulus_node::metadata::upgrade;
@@ -28,6 +30,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures_channel::{mpsc, oneshot};
 use futures_util::StreamExt as _;
+use futures_util::future::{Either, select};
 use serde_json::json;
 
 use crate::admin::{Detail, Source as _};
@@ -38,6 +41,8 @@ use crate::server::service_error::ServiceError;
 
 /// Directory of the snapshots inside the data directory.
 pub(crate) const SNAPSHOT_DIR: &str = "snapshots";
+/// How often a command that waits for other shards checks whether they are stalled, in nanoseconds.
+const STALL_CHECK_NANOS: u64 = 250_000_000;
 
 pub(super) type Reply = Result<Vec<u8>, ServiceError>;
 
@@ -46,6 +51,7 @@ pub(super) type Reply = Result<Vec<u8>, ServiceError>;
 pub(crate) struct Services {
     pub(crate) node: Arc<Node>,
     pub(crate) disk: RingDisk,
+    pub(crate) runtime: ShardRuntime,
 }
 
 impl NodeServices for Services {
@@ -75,6 +81,14 @@ impl NodeServices for Services {
 
     fn stop(&self) {
         self.node.request_stop();
+    }
+
+    fn set_planned_stops(&self, stops: Vec<Planned>) {
+        self.node.monitor().set_planned_stops(stops);
+    }
+
+    fn planned_stops(&self) -> Vec<Planned> {
+        self.node.monitor().planned_stops()
     }
 
     fn note_moved(&self, node: NodeId, address: &str) {
@@ -175,29 +189,37 @@ impl Services {
         Ok(())
     }
 
+    /// Sends a request to all shards and returns their replies. It does not wait for stalled shards.
+    async fn replies_of_shards<T>(
+        &self,
+        request: impl Fn(mpsc::UnboundedSender<T>) -> ShardRequest,
+    ) -> Vec<T> {
+        let (reply, mut receiver) = mpsc::unbounded();
+        let (shards, mut replies) = (self.node.send_to_all(|_| request(reply.clone())), Vec::new());
+        drop(reply);
+        let stalled = || self.node.health().iter().filter(|shard| shard.is_stalled()).count();
+        while replies.len() + stalled() < shards {
+            let check = self.runtime.sleep_until(self.runtime.now().after_nanos(STALL_CHECK_NANOS));
+            match select(receiver.next(), pin!(check)).await {
+                Either::Left((Some(reply), _)) => replies.push(reply),
+                Either::Left((None, _)) => break,
+                Either::Right(_) => {}
+            }
+        }
+        replies
+    }
+
     /// The metrics of all shards.
     async fn numbers(&self) -> NodeSnapshot {
-        let (reply, mut replies) = mpsc::unbounded();
-        let mut left =
-            self.node.send_to_all(|_| ShardRequest::Snapshot(Detail::All, reply.clone()));
-        drop(reply);
-        let mut numbers = self.node.describe();
-        while left > 0
-            && let Some(shard) = replies.next().await
-        {
-            numbers.shards.push(shard);
-            left -= 1;
-        }
-        numbers.shards.sort_by_key(|shard| shard.shard);
-        numbers
+        let mut shards =
+            self.replies_of_shards(|reply| ShardRequest::Snapshot(Detail::All, reply)).await;
+        shards.sort_by_key(|shard| shard.shard);
+        NodeSnapshot { shards, ..self.node.describe() }
     }
 
     /// The keys and partitions with the most load at this node.
     async fn load_by_key(&self) -> HotReply {
-        let (reply, replies) = mpsc::unbounded();
-        let shard_count = self.node.send_to_all(|_| ShardRequest::Load(reply.clone()));
-        drop(reply);
-        let loads: Vec<Load> = replies.take(shard_count).collect().await;
+        let loads = self.replies_of_shards(ShardRequest::Load).await;
         let schema = self.node.schema();
         HotReply::sum(loads.iter().map(|load| rates_of(load, &schema)))
     }
@@ -227,6 +249,8 @@ impl Services {
                 details.backup_error = self.node.backup_metrics().error;
                 details.created_us = Some(identity.created.0);
                 details.is_standalone = identity.is_standalone;
+                details.faults = self.node.monitor().faults(&self.node);
+                details.peer_address = Some(self.node.peer_name());
                 Ok(json!(ClusterStatus::of_one(reply, &details)).to_string().into())
             }
             Command::Repair(query) => {

@@ -173,7 +173,7 @@ pub(crate) async fn run(
     let (requests, inbox) = mpsc::channel();
     node.join(index, Inbox { requests, waker: ring.waker() });
     let map = ShardMap::new(index, node_identity.shard_count, node_identity.partition_bits);
-    let services = Rc::new(Services { node: Arc::clone(&node), disk });
+    let services = Rc::new(Services { node: Arc::clone(&node), disk, runtime: runtime.clone() });
     let known = node.schema();
     let schema = Rc::new((*known).clone());
     shard.set_dropped_namespace_ranges(schema.dropped_ranges([]));

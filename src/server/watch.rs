@@ -1,12 +1,13 @@
-//! Supervision of the shards by the main thread: logs when a shard's loop does not run, and what a stop waits
-//! for.
+//! Supervision by the main thread: detects shards whose loop does not run and disk writes that do not complete, and
+//! logs what a stop waits for.
 //!
-//! Invariant: it only observes, wakes and logs; nothing that a shard does depends on it.
+//! Invariant: it only observes, wakes and reports, and never touches the disk, so it continues when the disk stalls.
 
 use std::time::{Duration, Instant};
 
 use crate::server::health::ShardHealth;
 use crate::server::node::Node;
+use crate::server::traffic::TrafficMeter;
 
 /// Interval of the checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -16,12 +17,34 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const STALLED_CHECKS: u32 = 2;
 /// It is logged again after this many further checks.
 const STALLED_CHECKS_REPEAT: u32 = 30;
+/// Consecutive checks without progress after which a shard or a disk is reported as a fault of the node.
+const FAULT_CHECKS: u32 = 4;
+
+/// Counts the consecutive checks that found the same operation unfinished.
+#[derive(Clone, Copy, Default)]
+struct Stall {
+    operation: Option<u64>,
+    checks: u32,
+}
+
+impl Stall {
+    /// `operation` identifies what is in progress, if anything is. Returns the number of checks since it was first seen.
+    fn check(&mut self, operation: Option<u64>) -> u32 {
+        let is_same = operation.is_some() && operation == self.operation;
+        *self = Stall { operation, checks: if is_same { self.checks + 1 } else { 0 } };
+        self.checks
+    }
+}
 
 /// Checks each shard once a second.
 pub(super) struct Watch {
     next: Instant,
-    /// Each shard's clock at the last check, and the number of checks since it changed.
-    seen: Vec<(u64, u32)>,
+    /// The loop of each shard.
+    loops: Vec<Stall>,
+    /// The commit log of each shard.
+    logs: Vec<Stall>,
+    probe: Stall,
+    traffic: TrafficMeter,
 }
 
 #[expect(clippy::disallowed_methods, reason = "the main thread's own time")]
@@ -31,7 +54,8 @@ fn now() -> Instant {
 
 impl Watch {
     pub(super) fn new() -> Watch {
-        Watch { next: now() + CHECK_INTERVAL, seen: Vec::new() }
+        let (probe, traffic) = (Stall::default(), TrafficMeter::default());
+        Watch { next: now() + CHECK_INTERVAL, loops: Vec::new(), logs: Vec::new(), probe, traffic }
     }
 
     /// To be called often; acts once a second.
@@ -41,26 +65,47 @@ impl Watch {
             return;
         }
         self.next = now + CHECK_INTERVAL;
+        self.check_loops(node);
+        self.check_disk(node);
+        self.traffic.tick(now, node);
+        node.monitor().log_change(node);
+    }
+
+    fn check_disk(&mut self, node: &Node) {
+        self.logs.resize(node.health().len(), Stall::default());
+        let logs = self.logs.iter_mut().zip(node.health()).map(|(log, health)| {
+            // A shard whose loop does not run cannot notice that its write has completed.
+            log.check(health.pending_log_write().filter(|_| !health.is_stalled()))
+        });
+        let probe = self.probe.check(node.monitor().disk.pending_probe());
+        let seconds = logs.fold(probe, u32::max);
+        let is_stalled = seconds >= FAULT_CHECKS;
+        let was_stalled = node.monitor().disk.set_stalled(is_stalled);
+        if is_stalled && (!was_stalled || seconds.is_multiple_of(STALLED_CHECKS_REPEAT)) {
+            tracing::error!(seconds, "the disk is stalled: a write or sync does not complete");
+        } else if was_stalled && !is_stalled {
+            tracing::info!("the disk completes writes again");
+        }
+    }
+
+    fn check_loops(&mut self, node: &Node) {
+        self.loops.resize(node.health().len(), Stall::default());
         let mut stalled = false;
         for (shard, health) in node.health().iter().enumerate() {
-            if self.seen.len() <= shard {
-                self.seen.resize(shard + 1, (0, 0));
-            }
-            let (turned, checks) = &mut self.seen[shard];
-            if health.turned() != *turned || !health.takes_turns() {
-                (*turned, *checks) = (health.turned(), 0);
+            let checks = self.loops[shard].check(health.takes_turns().then(|| health.turned()));
+            health.set_stalled(checks >= FAULT_CHECKS);
+            if checks == 0 {
                 if health.set_stall_logged(false) {
                     tracing::warn!(shard, doing = %health, "the shard is responsive again");
                 }
                 continue;
             }
-            *checks += 1;
             stalled = true;
-            if *checks == STALLED_CHECKS || *checks % STALLED_CHECKS_REPEAT == 0 {
+            if checks == STALLED_CHECKS || checks.is_multiple_of(STALLED_CHECKS_REPEAT) {
                 health.set_stall_logged(true);
                 tracing::warn!(
                     shard,
-                    seconds = *checks,
+                    seconds = checks,
                     doing = %health,
                     "the shard is stalled: its thread is blocked by the system or by a task that does not yield"
                 );
@@ -126,4 +171,16 @@ pub(super) fn describe(health: &[ShardHealth], shards: impl Iterator<Item = u32>
         format!("shard {shard} is {doing}")
     };
     shards.map(line).collect::<Vec<_>>().join("; ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stall_counts_only_checks_of_the_same_unfinished_operation() {
+        let mut stall = Stall::default();
+        let operations = [None, None, Some(1), Some(1), Some(1), Some(2), Some(2), None];
+        assert_eq!(operations.map(|it| stall.check(it)), [0, 0, 0, 1, 2, 0, 1, 0]);
+    }
 }

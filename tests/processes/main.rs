@@ -16,6 +16,7 @@ mod disk_full;
 mod drivers;
 mod failover;
 mod first_hour;
+mod health;
 mod hostile;
 mod kill_nine;
 mod loopback;

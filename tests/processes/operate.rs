@@ -152,6 +152,8 @@ fn largest_namespace_and_hottest_key_are_reported() {
     );
     assert!(row("default")["p99_us"].as_f64().unwrap() > 1.0);
 
+    // `hot` covers only the last seconds, and the wait above may have taken longer.
+    (0..600).for_each(|_| assert!(keys.get(b"user:7").unwrap().is_some()));
     let hot = node.cli(&["hot", "--json"]).expect_code(0).json();
     assert_eq!(hot["keys"][0]["key_base64"], "dXNlcjo3", "{hot}");
     let shown = node.cli(&["hot"]).expect_code(0);

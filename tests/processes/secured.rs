@@ -55,6 +55,16 @@ fn security_page_commands_run() {
     let curl = "curl --silent --cacert ca.pem -o /dev/null -w '%{http_code}' https://db2:7303";
     let answers = ["metrics", "stats", "ready"].map(|it| site.run(3, &format!("{curl}/{it}")).1);
     assert_eq!(answers, ["401", "401", "200"]);
+    // Probes work without TLS and under any name, and show only their result.
+    let probe =
+        |path| site.run(3, &format!("curl --silent -H 'Host: lb' http://db1:7303/{path}")).1;
+    assert_eq!(
+        ["ready", "health", "", "hot"].map(probe),
+        ["ok\n", "ok\n", "use https://\n", "use https://\n"]
+    );
+    assert!(["ok\n", "failed\n"].contains(&probe("safe-to-stop").as_str()));
+    let monitor = format!("{curl}/hot --user monitor:$(cat monitor.secret)");
+    assert_eq!(site.run(3, &monitor).1, "403", "keys require the admin permission");
     let shop = "annulus://shop:";
     for host in 0..3 {
         assert!(!site.log(host).contains(shop), "secrets are in no log");

@@ -48,6 +48,7 @@ const BACKUP: &str = "cluster/backup/src/";
 const NODE_LAYERS: &[&[&str]] = &[
     &["durable", "units"],
     &["metadata", "metrics"],
+    &["health"],
     &["commands"],
     &["context"],
     &["replication"],

@@ -64,12 +64,13 @@ use crate::frontend::clients::Clients;
 use crate::frontend::entry::RequestHandler;
 use crate::frontend::native::connections::Connections;
 use crate::frontend::prefetch::PrefetchBatch;
+use crate::health::{Faults, NodeCondition, Traffic};
 use crate::metadata::namespaces::Schema;
 use crate::metrics::{NamespaceNumbers, ShardSnapshot};
 use crate::replication::anti_entropy::replication_lag;
 use crate::replication::clock::Clock;
 use crate::replication::truncation::follow_truncations;
-use crate::replication::{Replication, ReplicationOptions};
+use crate::replication::{Replication, ReplicationOptions, conditions};
 
 /// Interval of the check for expired requests, in nanoseconds.
 const SWEEP_NANOS: u64 = 5_000_000;
@@ -617,6 +618,34 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
     /// Records the load of the whole node, in thousandths of its capacity; gossip reports it to other nodes.
     pub fn note_load(&mut self, load_milli: u64) {
         self.replication.gossip.note_load(load_milli);
+    }
+
+    /// Records the faults and the traffic of the whole node; gossip reports them to other nodes.
+    pub fn note_condition(&mut self, faults: Faults, traffic: Option<Traffic>) {
+        self.replication.gossip.note_condition(self.cx.now, faults, traffic);
+    }
+
+    /// The faults that this shard finds in its log and its data.
+    #[must_use]
+    pub fn faults(&self) -> Faults {
+        conditions::faults_of_shard(&self.cx, &self.replication.registers)
+    }
+
+    /// What this shard knows about each member without a request, by ID.
+    #[must_use]
+    pub fn conditions(&self) -> Vec<NodeCondition> {
+        conditions::of_members(&self.cx, &self.replication.gossip)
+    }
+
+    /// The traffic that the other running nodes have reported.
+    #[must_use]
+    pub fn traffic_of_peers(&self) -> Traffic {
+        conditions::traffic_of_peers(&self.replication.gossip, self.cx.network.topology.own())
+    }
+
+    /// Replies like the command `hot`, but with the sum over all connected nodes.
+    pub fn gather_hot_keys(&mut self, sender: oneshot::Sender<(Status, Vec<u8>)>) {
+        self.replication.commands().gather_hot_keys(&mut self.cx, Origin::Task(sender));
     }
 
     /// Continues a census of the partitions for some 100 us; returns whether it is complete.

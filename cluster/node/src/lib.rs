@@ -9,6 +9,7 @@
 //! replication         the services: coordinator, replica, membership, consensus, repair, rebalancing
 //! context             state that the services share: the store, tasks, queues and outboxes
 //! commands            admin commands and their replies
+//! health              the health of the cluster, from the conditions of its nodes
 //! metadata, metrics   the schema, users and members; counters and latencies
 //! ```
 //!
@@ -20,6 +21,7 @@ mod context;
 pub mod durable;
 mod event_loop;
 mod frontend;
+pub mod health;
 pub mod metadata;
 pub mod metrics;
 mod replication;

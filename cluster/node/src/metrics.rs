@@ -5,6 +5,7 @@
 //! shard replies to a request with a [`ShardSnapshot`], a `Send` copy; the receiver computes the sums. Names
 //! of counters are stable: scripts and dashboards use them. Keys, values and seeds never appear here.
 
+mod health;
 mod latency;
 mod process;
 mod prometheus;
@@ -16,6 +17,7 @@ use annulus_cluster::membership::MemberView;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
+pub use crate::metrics::health::HealthMetrics;
 pub use crate::metrics::latency::Latency;
 pub use crate::metrics::process::{LOG_LINES_LOST, Process};
 pub use crate::metrics::usage::NamespaceNumbers;

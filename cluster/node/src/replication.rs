@@ -14,8 +14,10 @@
 //!                       settings.rs       exchange of schema and topology
 //!                       streaming.rs      catch-up, rebuild and repair
 //!                       membership.rs     which nodes are alive; clock.rs: clock offsets
+//!                       conditions.rs     what is known of each node, for the cluster's health
 //!                       rebalance.rs      partitions that move, split, or lose a replica for good
 //! operator command   -> commands.rs       replies for the whole cluster; changes go to `consensus.rs`
+//!                       status.rs         collects the status and the hot keys of all nodes
 //! ```
 //!
 //! Invariant: handlers only queue envelopes, which are sent at the end of the loop iteration, so no handler
@@ -24,6 +26,7 @@
 pub(crate) mod anti_entropy;
 pub(crate) mod clock;
 pub(crate) mod commands;
+pub(crate) mod conditions;
 pub(crate) mod consensus;
 pub(crate) mod coordinator;
 mod early;
@@ -36,6 +39,7 @@ pub(crate) mod messages;
 pub(crate) mod rebalance;
 pub(crate) mod replica;
 pub(crate) mod settings;
+mod status;
 pub(crate) mod streaming;
 pub(crate) mod truncation;
 

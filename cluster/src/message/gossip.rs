@@ -29,11 +29,11 @@ const COUNT_MAX: usize = 255;
 pub struct NodeHealth {
     /// Load, in thousandths of its capacity.
     pub load: u64,
-    /// How hot its hottest keys are.
+    /// Its request rates and latencies, as `annulus_node::health::Traffic` encodes them. Earlier releases send 0.
     pub heat: u64,
     /// How full its disk is.
     pub disk_level: u64,
-    /// The oldest hint that it could not deliver.
+    /// Its faults, as the bits of `annulus_node::health::Faults`. Earlier releases send 0.
     pub oldest_hint: u64,
     /// Newest schema that it has.
     pub settings_epoch: u64,

@@ -104,11 +104,20 @@ pub(crate) struct DrainArguments {
     pub(crate) node: u32,
     /// Planned downtime. The `replace-after` timer for automatic removal starts only after this
     /// time.
-    #[arg(long = "for", value_name = "TIME")]
-    pub(crate) time: Span,
+    #[arg(long = "for", value_name = "TIME", required_unless_present_any = ["check", "cancel"])]
+    pub(crate) time: Option<Span>,
     /// Announce the downtime, but do not stop the node.
     #[arg(long)]
     pub(crate) keep_running: bool,
+    /// Drain the node even if a namespace or the metadata would lose its quorum.
+    #[arg(long)]
+    pub(crate) force: bool,
+    /// Change nothing. Exit with code 0 if the node can be stopped safely, and with code 1 otherwise.
+    #[arg(long, conflicts_with_all = ["force", "keep_running"])]
+    pub(crate) check: bool,
+    /// End the announced downtime of a node that was not restarted.
+    #[arg(long, conflicts_with_all = ["time", "force", "keep_running", "check"])]
+    pub(crate) cancel: bool,
     #[command(flatten)]
     pub(crate) server: Server,
 }

@@ -13,10 +13,11 @@ use annulus_node::units::Size;
 
 use crate::server::certificates;
 use crate::server::health::ShardHealth;
+use crate::server::monitor::Monitor;
 use crate::server::node::Node;
 
 /// What a full disk means.
-pub(super) const FULL: &str =
+pub(in crate::server) const FULL: &str =
     "new data is refused, but reads and deletes still work; free space or add a node";
 
 #[derive(Default)]
@@ -26,6 +27,7 @@ pub(super) struct Gauges {
     load_milli: AtomicU64,
     pub(super) scale_wanted: AtomicI32,
     backups: RwLock<BackupHealth>,
+    monitor: Monitor,
 }
 
 /// What the backup thread last reported.
@@ -41,6 +43,11 @@ pub(in crate::server) struct BackupHealth {
 }
 
 impl Node {
+    /// Its faults and its view of the cluster's health.
+    pub(in crate::server) fn monitor(&self) -> &Monitor {
+        &self.gauges.monitor
+    }
+
     /// Records the node's load, in thousandths of its capacity, and how many nodes should be added.
     pub(in crate::server) fn note_scale(&self, load_milli: u64, wanted: i32) {
         self.gauges.load_milli.store(load_milli, Ordering::Relaxed);
@@ -108,7 +115,7 @@ impl Node {
         }
     }
 
-    pub(super) fn disk_level(&self) -> DiskLevel {
+    pub(in crate::server) fn disk_level(&self) -> DiskLevel {
         DiskLevel::of(self.gauges.disk_level.load(Ordering::Acquire))
     }
 }

@@ -238,6 +238,8 @@ impl Served {
             self.next_note = now.after_nanos(NOTE_NANOS);
             let stats = self.server.shard().stats();
             self.node.note_disk(self.index, &stats);
+            self.health().note_log(&stats.log);
+            self.health().note_faults(self.server.faults());
             let sent_bytes = self.sockets.connections().stats().sent_bytes;
             self.server.note_sent(sent_bytes);
             self.server.note_load(self.node.load_milli());
@@ -275,6 +277,12 @@ impl Served {
 
     fn note_health(&mut self, now: Instant) {
         self.health().note_turn(now);
+        if self.index == 0 {
+            let (monitor, server) = (self.node.monitor(), &mut self.server);
+            server.note_condition(monitor.faults(&self.node), monitor.own_traffic());
+            let (nodes, traffic) = (server.conditions(), server.traffic_of_peers());
+            monitor.publish(server.topology(), &self.schema, nodes, traffic);
+        }
         if self.drain_until.is_some() {
             let unsent_bytes = self.sockets.connections().unsent_bytes();
             let (sessions, requests) = self.server.load();
@@ -387,6 +395,7 @@ impl Served {
                 ShardRequest::Load(reply) => {
                     let _ = reply.unbounded_send(self.server.load_by_key());
                 }
+                ShardRequest::HotKeys(reply) => self.server.gather_hot_keys(reply),
                 ShardRequest::Command(command, reply) => self.server.command(command, reply),
                 ShardRequest::Repair { only, scrub } => self.server.start_repair(only, scrub),
                 ShardRequest::Files(step, dir, reply) => self.snapshot_files(step, dir, reply),

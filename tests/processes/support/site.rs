@@ -168,7 +168,7 @@ impl Site {
         check: impl Fn(&str, &str),
     ) -> usize {
         let page = read_page(page);
-        let (mut typed, mut follows_drain) = (0, false);
+        let mut typed = 0;
         for line in page.lines() {
             if let Some(heading) = line.strip_prefix("## ") {
                 prepare(self, heading);
@@ -177,10 +177,6 @@ impl Site {
             let Some(host) = self.names.iter().position(|it| *it == name) else { continue };
             let (host, line) = (u8::try_from(host).unwrap(), edit(line));
             typed += 1;
-            // `drain` returns before the node has exited. The next command is typed on that node's host.
-            if std::mem::replace(&mut follows_drain, line.starts_with("annulus drain ")) {
-                self.wait_for_exit(host);
-            }
             match line.strip_suffix(" &") {
                 Some(line) => self.serve(host, &format!("{line} --shards 1 --partition-bits 7")),
                 None => check(&line, &self.succeed(host, &line)),

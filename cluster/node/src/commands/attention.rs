@@ -2,11 +2,12 @@
 //!
 //! Invariant: pure; each line names the cause and a remedy.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::commands::{ClusterStatus, NodeRow, StatusReply};
+use crate::commands::{ClusterStatus, NodeDetails, NodeRow, StatusReply};
+use crate::health::Fault;
 use crate::metrics::NodeSnapshot;
 use crate::units::off_by;
 
@@ -30,9 +31,46 @@ const NO_MAJORITY_REMEDY: &str = "start it. Nodes cannot be replaced while half 
     are down. If they are lost, restore a backup into a new cluster (`annulus restore`), or open a \
     copy of a remaining node's data directory with `annulus serve --standalone`";
 
-fn of_node(node: &NodeRow, has_majority: bool) -> Vec<Attention> {
-    let (id, mut found) = (node.id, Vec::new());
+/// `None` for faults that need no operator, or that the node's row shows in more detail.
+fn of_fault(id: u32, fault: Fault) -> Option<Attention> {
+    let remedy = match fault {
+        Fault::ShardStalled => "read its log, and restart it if the shard does not recover",
+        Fault::DiskStalled => {
+            "check its disk (dmesg), and stop the node if the disk does not recover"
+        }
+        Fault::DiskFailed => "read its log, and check its disk: dmesg, smartctl -a",
+        Fault::Incomplete => "keep all other nodes running until it has caught up",
+        Fault::Damaged => {
+            "wait for the rebuild from other replicas, or restore a backup if there are none"
+        }
+        Fault::DiskFull
+        | Fault::DiskLow
+        | Fault::ClockWrong
+        | Fault::Stopping
+        | Fault::NoMetadata => {
+            return None;
+        }
+    };
+    Some(Attention::new(format!("node {id} has {}", fault.description()), remedy))
+}
+
+fn of_node(node: &NodeRow, details: Option<&NodeDetails>, has_majority: bool) -> Vec<Attention> {
+    let (id, faults) = (node.id, details.map(|it| it.faults).unwrap_or_default());
+    let is_drained = details.is_some_and(|it| it.is_drained);
+    let mut found: Vec<Attention> = faults.iter().filter_map(|it| of_fault(id, it)).collect();
     match node.state.as_str() {
+        "up" if is_drained => found.push(Attention::new(
+            format!("node {id} is drained, but still running"),
+            format!("restart it, or cancel the downtime: annulus drain {id} --cancel"),
+        )),
+        "down" | "unreachable" if is_drained => found.push(Attention::new(
+            format!("node {id} is drained"),
+            "start it when the maintenance is done",
+        )),
+        "slow" => found.push(Attention::new(
+            format!("node {id} did not report its status within 1 s"),
+            "check its load and its log",
+        )),
         "down" if !has_majority => {
             found.push(Attention::new(format!("node {id} is down"), NO_MAJORITY_REMEDY));
         }
@@ -85,7 +123,7 @@ impl ClusterStatus {
             let error = details.backup_error.as_ref().filter(|error| errors.insert(*error))?;
             Some(Attention::new(format!("backups fail on node {id}"), error))
         });
-        self.reply.attention_with(backups)
+        self.reply.attention_with(&self.details, backups)
     }
 }
 
@@ -93,14 +131,19 @@ impl StatusReply {
     /// What needs an operator, the most urgent first. [`ClusterStatus::attention`] also reports failing backups.
     #[must_use]
     pub fn attention(&self) -> Vec<Attention> {
-        self.attention_with(std::iter::empty())
+        self.attention_with(&BTreeMap::new(), std::iter::empty())
     }
 
-    fn attention_with(&self, backups: impl Iterator<Item = Attention>) -> Vec<Attention> {
+    fn attention_with(
+        &self,
+        details: &BTreeMap<u32, NodeDetails>,
+        backups: impl Iterator<Item = Attention>,
+    ) -> Vec<Attention> {
         let members = || self.nodes.iter().filter(|node| node.state != "replaced");
         let down = members().filter(|node| node.state == "down").count();
         let has_majority = 2 * down < members().count();
-        let of_nodes = self.nodes.iter().flat_map(|node| of_node(node, has_majority));
+        let of_nodes =
+            self.nodes.iter().flat_map(|node| of_node(node, details.get(&node.id), has_majority));
         let mut all: Vec<Attention> = of_nodes.chain(backups).collect();
         if self.scale_wanted != 0 {
             let remedy = match self.scale_wanted > 0 {
@@ -188,6 +231,8 @@ mod tests {
             (json!({ "disk_level": "refuse" }), "disk of node 2 is full", "annulus invite"),
             (json!({ "clock_off_us": 5_000_000 }), "clock of node 2", "chronyc"),
             (json!({ "backup_error": "run transfer" }), "backups fail on node 2", "transfer"),
+            (json!({ "faults": ["disk_stalled"] }), "node 2 has a stalled disk", "dmesg"),
+            (json!({ "state": "down", "drained": true }), "node 2 is drained", "start it"),
             (json!({ "level": 4 }), "newer formats", "annulus finalize"),
             (
                 json!({ "hint_bytes": 60, "hint_bytes_max": 100 }),

@@ -8,6 +8,7 @@ use std::ops::Deref;
 use serde::{Deserialize, Serialize};
 
 use crate::commands::{MemberInfo, MemberStatus, MovesRow, NodeRow, StatusReply};
+use crate::health::{Assessment, ClusterHealth, Fault, Faults, NodeCondition, Reach};
 
 /// The reply of `status`, with the details of each node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -18,6 +19,10 @@ pub struct ClusterStatus {
     pub reply: StatusReply,
     /// The details, by node ID.
     pub details: BTreeMap<u32, NodeDetails>,
+    /// The health of the cluster. Earlier releases do not report it.
+    pub health: Option<ClusterHealth>,
+    /// Whether all nodes that replied have finished every change of the topology. Earlier releases do not report it.
+    pub settled: Option<bool>,
 }
 
 /// The fields of a node's row that are not in [`NodeRow`].
@@ -33,6 +38,18 @@ pub struct NodeDetails {
     /// It is a copy that was opened with `serve --standalone`; absent otherwise.
     #[serde(default, rename = "standalone", skip_serializing_if = "std::ops::Not::not")]
     pub is_standalone: bool,
+    /// The faults that it reports; absent if there are none.
+    #[serde(default, skip_serializing_if = "Faults::is_empty")]
+    pub faults: Faults,
+    /// Its downtime was announced with `annulus drain`; absent otherwise.
+    #[serde(default, rename = "drained", skip_serializing_if = "std::ops::Not::not")]
+    pub is_drained: bool,
+    /// The quorum that stopping it would break; absent if it can be stopped safely.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stop_blocker: Option<String>,
+    /// An address that accepts connections until its process exits after `members.stop`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub peer_address: Option<String>,
 }
 
 /// A node's reply to another node that collects the status: [`MemberStatus`] with the details.
@@ -40,6 +57,9 @@ pub struct NodeDetails {
 pub(crate) struct MemberReport {
     row: DetailedRow,
     reaches: BTreeSet<u32>,
+    /// The generation of its topology. Earlier releases do not report it.
+    #[serde(default)]
+    generation: Option<u32>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -63,6 +83,10 @@ struct Document {
     scale_wanted: i32,
     #[serde(default)]
     level: u16,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    health: Option<ClusterHealth>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    settled: Option<bool>,
 }
 
 impl ClusterStatus {
@@ -70,13 +94,43 @@ impl ClusterStatus {
     #[must_use]
     pub fn of_one(reply: StatusReply, details: &NodeDetails) -> ClusterStatus {
         let details = reply.nodes.iter().map(|row| (row.id, details.clone())).collect();
-        ClusterStatus { reply, details }
+        ClusterStatus { reply, details, health: None, settled: None }
+    }
+
+    /// Whether no partition moves and no node joins or leaves, according to all nodes that replied.
+    #[must_use]
+    pub fn is_settled(&self) -> bool {
+        self.settled.unwrap_or_else(|| self.reply.is_settled())
+    }
+
+    /// The state of a node for people: that of its row, unless it is drained or stalled.
+    #[must_use]
+    pub fn state_of<'a>(&self, row: &'a NodeRow) -> &'a str {
+        match self.details.get(&row.id) {
+            Some(details) if details.is_drained && row.state != "replaced" => "drained",
+            Some(details) if details.faults.contains(Fault::ShardStalled) => "stalled",
+            _ => &row.state,
+        }
+    }
+
+    /// The state of a node's disk for people: its space level, unless it is stalled or has failed.
+    #[must_use]
+    pub fn disk_of<'a>(&self, row: &'a NodeRow) -> Option<&'a str> {
+        match self.details.get(&row.id).map(|details| details.faults) {
+            Some(faults) if faults.contains(Fault::DiskStalled) => Some("stalled"),
+            Some(faults) if faults.contains(Fault::DiskFailed) => Some("failed"),
+            _ => row.disk_level.as_deref(),
+        }
     }
 
     /// The report of a single node that reaches these others. `None` if the status has no row.
-    pub(crate) fn into_report(self, reaches: BTreeSet<u32>) -> Option<MemberReport> {
+    pub(crate) fn into_report(
+        self,
+        reaches: BTreeSet<u32>,
+        generation: u32,
+    ) -> Option<MemberReport> {
         let row = Document::from(self).nodes.into_iter().next()?;
-        Some(MemberReport { row, reaches })
+        Some(MemberReport { row, reaches, generation: Some(generation) })
     }
 
     /// The status of the whole cluster, from a node's own status and the reports of the others.
@@ -86,11 +140,38 @@ impl ClusterStatus {
         reports: Vec<MemberReport>,
     ) -> ClusterStatus {
         let mut others = Vec::new();
-        for MemberReport { row: DetailedRow { row, details }, reaches } in reports {
+        for MemberReport { row: DetailedRow { row, details }, reaches, .. } in reports {
             self.details.insert(row.id, details);
             others.push(MemberStatus { row, reaches });
         }
-        ClusterStatus { reply: self.reply.with_members(members, &others), details: self.details }
+        ClusterStatus { reply: self.reply.with_members(members, &others), ..self }
+    }
+
+    /// Copies the faults of the nodes that replied into `nodes`, where they replace older ones from gossip. Copies
+    /// from `nodes` which nodes are drained or slow.
+    pub(crate) fn exchange_conditions(&mut self, nodes: &mut [NodeCondition]) {
+        for (row, condition) in self.reply.nodes.iter_mut().zip(nodes) {
+            assert_eq!(row.id, condition.node.0, "both list the members of one topology");
+            let details = self.details.entry(row.id).or_default();
+            details.is_drained = condition.is_drained;
+            if let Some(level) = row.disk_level.as_deref() {
+                // Earlier releases report only the fields of the row.
+                details.faults = (details.faults)
+                    .with(Fault::DiskLow, level == "pace")
+                    .with(Fault::DiskFull, matches!(level, "refuse" | "reserve"))
+                    .with(Fault::ClockWrong, row.clock_off_us.is_some_and(|off| off != 0));
+                condition.faults = details.faults;
+            } else if condition.reach == Reach::Slow && row.state != "starting" {
+                (row.state, details.faults) = ("slow".to_owned(), condition.faults);
+            }
+        }
+    }
+
+    pub(crate) fn set_assessment(&mut self, assessment: Assessment) {
+        self.health = Some(assessment.health);
+        for (node, blocker) in assessment.stop_blockers {
+            self.details.entry(node.0).or_default().stop_blocker = Some(blocker);
+        }
     }
 }
 
@@ -98,6 +179,13 @@ impl MemberReport {
     /// The ID of the node that the report describes.
     pub(crate) fn node(&self) -> u32 {
         self.row.row.id
+    }
+
+    /// Whether the node has this generation of the topology, or an older one that its disk keeps it from replacing.
+    pub(crate) fn agrees_with(&self, generation: u32) -> bool {
+        let faults = self.row.details.faults;
+        let is_stuck = faults.breakdown().is_some() || faults.contains(Fault::DiskFull);
+        self.generation.is_none_or(|own| own == generation || (own < generation && is_stuck))
     }
 }
 
@@ -111,26 +199,27 @@ impl Deref for ClusterStatus {
 
 impl From<Document> for ClusterStatus {
     fn from(document: Document) -> ClusterStatus {
-        let Document { cluster, nodes, partitions, moves, scale_wanted, level } = document;
+        let Document { cluster, nodes, partitions, moves, scale_wanted, level, health, settled } =
+            document;
         let split = |DetailedRow { row, details }| {
             let id = row.id;
             (row, (id, details))
         };
         let (nodes, details) = nodes.into_iter().map(split).unzip();
         let reply = StatusReply { cluster, nodes, partitions, moves, scale_wanted, level };
-        ClusterStatus { reply, details }
+        ClusterStatus { reply, details, health, settled }
     }
 }
 
 impl From<ClusterStatus> for Document {
-    fn from(ClusterStatus { reply, mut details }: ClusterStatus) -> Document {
+    fn from(ClusterStatus { reply, mut details, health, settled }: ClusterStatus) -> Document {
         let StatusReply { cluster, nodes, partitions, moves, scale_wanted, level } = reply;
         let join = |row: NodeRow| {
             let details = details.remove(&row.id).unwrap_or_default();
             DetailedRow { row, details }
         };
         let nodes = nodes.into_iter().map(join).collect();
-        Document { cluster, nodes, partitions, moves, scale_wanted, level }
+        Document { cluster, nodes, partitions, moves, scale_wanted, level, health, settled }
     }
 }
 
@@ -158,8 +247,8 @@ mod tests {
         expected["nodes"][1]["created_us"] = json!(null);
         assert_eq!(json!(status), expected);
 
-        let report = json!(status.clone().into_report([2].into()).unwrap());
-        assert_eq!(report, json!({ "row": expected["nodes"][0], "reaches": [2] }));
+        let report = json!(status.clone().into_report([2].into(), 5).unwrap());
+        assert_eq!(report, json!({ "row": expected["nodes"][0], "reaches": [2], "generation": 5 }));
         assert_eq!(serde_json::from_value::<MemberStatus>(report).unwrap().row, status.nodes[0]);
     }
 }

@@ -26,7 +26,8 @@ pub struct NodeRow {
     pub rack: String,
     /// `up`, `draining`; `joining`, `leaving`, `replaced` during a change of the topology; `unreachable`: the
     /// queried node cannot reach it, but another one can; `down`: none of the nodes that replied can reach
-    /// it; `starting`: it has just begun to send gossip, and has not replied so far.
+    /// it; `starting`: it has just begun to send gossip, and has not replied so far; `slow`: it answers probes, but
+    /// did not report its status in time.
     pub state: String,
     /// Its share of the data.
     pub weight: u32,

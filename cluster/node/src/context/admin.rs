@@ -12,7 +12,7 @@ use annulus_net::wire::status::Status;
 
 use crate::commands::change::SchemaChange;
 use crate::commands::{AdminCommand, NsOutcome};
-use crate::metadata::member_commands::ConfiguredLocation;
+use crate::metadata::member_commands::{ConfiguredLocation, Planned};
 use crate::metadata::namespaces::{Mode, Schema};
 use crate::metrics::{Gauges, ReplicationLag, ShardMetrics, ShardSnapshot};
 
@@ -81,6 +81,14 @@ pub trait NodeServices {
 
     /// Stops the node, as an operator has asked.
     fn stop(&self) {}
+
+    /// Shares the planned stops that shard 0 knows with the other shards.
+    fn set_planned_stops(&self, _stops: Vec<Planned>) {}
+
+    /// The planned stops that were last shared. Some may have ended since.
+    fn planned_stops(&self) -> Vec<Planned> {
+        Vec::new()
+    }
 
     /// Records the peer address that a member reports; empty if the topology is right.
     fn note_moved(&self, _node: NodeId, _address: &str) {}

@@ -2,6 +2,8 @@
 
 use std::fmt::{Display, Write as _};
 
+use annulus_cluster::membership::Status;
+
 use crate::metrics::{
     BackupMetrics, Counters, Gauges, Latency, NamespaceNumbers, NodeSnapshot, ReplicationLag,
     ShardMetrics, ShardSnapshot,
@@ -237,11 +239,18 @@ impl NodeSnapshot {
         let members = self.shards.first().map_or(&[][..], |shard| &shard.members);
         let name = "member_status";
         if !members.is_empty() {
-            let help = "Gossip status of a node: 0 alive, 1 suspect, 2 unreachable, 3 down.";
+            let help = "Gossip status of a node: 0 alive, 1 suspect, 2 unreachable, 3 down. A node that reaches no other node reports 3 instead of 2.";
             heading(text, name, help, "gauge");
         }
+        // Gossip needs a second reporter to declare a node down, and the last running node has none.
+        let is_alone =
+            members.iter().all(|it| it.node.0 == self.node || it.status != Status::Alive);
         for member in members {
-            let (node, status) = (member.node, member.status as u8);
+            let status = match member.status {
+                Status::Unreachable if is_alone => Status::Down,
+                status => status,
+            };
+            let (node, status) = (member.node, status as u8);
             writeln!(text, "annulus_{name}{{member=\"{node}\"}} {status}")
                 .expect("a string takes all");
         }
@@ -320,7 +329,7 @@ fn histogram(
     ));
 }
 
-fn heading(text: &mut String, name: &str, help: &str, kind: &str) {
+pub(super) fn heading(text: &mut String, name: &str, help: &str, kind: &str) {
     writeln!(text, "# HELP annulus_{name} {}\n# TYPE annulus_{name} {kind}", help.trim())
         .expect("a string takes all");
 }
@@ -336,6 +345,7 @@ mod tests {
 
     fn text() -> String {
         node().to_prometheus_with(&BackupMetrics { error: None, archive_lag_seconds: Some(5) })
+            + &crate::metrics::HealthMetrics::example().to_prometheus()
     }
 
     #[test]

@@ -6,15 +6,13 @@
 //!                     <- the reply; this node has adopted the schema by then
 //! ns.truncate         the same; `truncation.rs` switches the requests to the new ID
 //! user.add/rotate/drop/grant/revoke/import, cert.rotate  the same
-//! status              own row, and the row of each reachable node (Forward), or 1 s
+//! status              `status.rs`
 //! ring                from the topology, which every node computes alike
 //! finalize            status; if all nodes support the same level, the register of the schema
 //! ```
 //!
 //! Invariant: once a client has the reply to a change, the node that sent it has applied the change. What is
 //! not known of a node is reported as unknown, never guessed.
-
-use std::collections::BTreeSet;
 
 use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::coordinator::Health;
@@ -33,8 +31,8 @@ use serde::Serialize;
 use crate::commands::change::{MetadataChange, SchemaChange};
 use crate::commands::error::AdminError;
 use crate::commands::{
-    AdminCommand, ClusterStatus, Command, Copies, Imbalance, MemberInfo, MemberReport, MovesRow,
-    ParseError, PeerCommand, Replica, RingQuery, RingReply, RingReport, StatusReply, finalize,
+    AdminCommand, Command, Copies, Imbalance, MemberInfo, ParseError, PeerCommand, Replica,
+    RingQuery, RingReply, RingReport, StatusReply, finalize,
 };
 use crate::context::Context;
 use crate::context::admin::AdminJob;
@@ -43,15 +41,12 @@ use crate::context::done::Done;
 use crate::metadata::member_commands::MemberArgs;
 use crate::metadata::namespaces::{DEFAULT_NAME, Refusal};
 use crate::replication::consensus::Registers;
-use crate::replication::coordinator::forward::{Forwards, PendingReply};
+use crate::replication::coordinator::forward::Forwards;
 use crate::replication::membership::Gossip;
 use crate::replication::rebalance::absent::Absent;
 use crate::replication::rebalance::moves::{Moves, shard_counts};
 use crate::replication::rebalance::places::location_report;
 use crate::replication::truncation::quorum::check_reachable;
-
-/// Timeout for a node's status row, in nanoseconds.
-const STATUS_NANOS: u64 = 1_000_000_000;
 
 /// The JSON of a reply, or why there is none.
 type Reply = Result<Vec<u8>, AdminError>;
@@ -190,19 +185,14 @@ impl Commands<'_> {
                 reply(cx, origin, location);
             }
             Ok(AdminCommand::Peer(PeerCommand::PlannedStop(planned))) => {
-                self.absent.note_planned(planned);
+                self.absent.note_planned(cx, planned);
                 reply(cx, origin, Ok(b"{}".to_vec()));
             }
             Ok(AdminCommand::Base(Command::Status)) => {
-                let reaches = cx.network.peers.keys().map(|node| node.0).collect();
-                let job = cx.services.execute(Command::Status.into());
-                cx.spawn(async move {
-                    let reply = job
-                        .await
-                        .map_err(AdminError::from)
-                        .and_then(|json| member_status(&json, reaches));
-                    Done::Admin { origin, reply }
-                });
+                self.report_status(cx, origin);
+            }
+            Ok(AdminCommand::Base(Command::Hot)) => {
+                execute_locally(cx, origin, Command::Hot.into())
             }
             Ok(AdminCommand::Base(Command::MembersStop(_))) => {
                 cx.services.stop();
@@ -267,53 +257,6 @@ impl Commands<'_> {
         });
     }
 
-    fn gather_status<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>, origin: Origin) {
-        let members = self.member_info(cx);
-        let reached: Vec<NodeId> = cx.network.peers.keys().copied().collect();
-        let moves = MovesRow::of(&self.moves.progress, cx.now);
-        let partitions = u32::try_from(cx.network.topology.partitions().count());
-        let partitions = partitions.unwrap_or(u32::MAX);
-        let deadline = cx.now.after_nanos(STATUS_NANOS);
-        let requests: Vec<(u32, PendingReply)> = reached
-            .iter()
-            .filter_map(|node| {
-                Some((
-                    node.0,
-                    self.forwards.send_to_member(
-                        cx,
-                        *node,
-                        deadline,
-                        Command::Status.name(),
-                        "{}",
-                    )?,
-                ))
-            })
-            .collect();
-        let own = cx.services.execute(Command::Status.into());
-        cx.spawn(async move {
-            let own = match own.await {
-                Ok(own) => own,
-                Err(refusal) => return Done::Admin { origin, reply: Err(refusal.into()) },
-            };
-            let mut reports = Vec::new();
-            for (node, pending) in requests {
-                // A node without a valid report is shown as down or unreachable.
-                if let Ok((Status::OK, body)) = pending.await
-                    && let Ok(report) = serde_json::from_slice::<MemberReport>(&body)
-                    && report.node() == node
-                {
-                    reports.push(report);
-                }
-            }
-            let reply = parse_status(&own).and_then(|own| {
-                let mut status = own.with_reports(&members, reports);
-                (status.reply.partitions, status.reply.moves) = (partitions, moves);
-                to_json(&status)
-            });
-            Done::Admin { origin, reply }
-        });
-    }
-
     /// Asks all nodes for the level they support; it becomes the cluster's if all agree.
     fn finalize<D: Disk, R: Runtime>(
         &mut self,
@@ -354,7 +297,7 @@ impl Commands<'_> {
     }
 
     /// What this node knows of every node without a request.
-    fn member_info<D: Disk, R: Runtime>(&self, cx: &Context<D, R>) -> Vec<MemberInfo> {
+    pub(super) fn member_info<D: Disk, R: Runtime>(&self, cx: &Context<D, R>) -> Vec<MemberInfo> {
         let topology = &cx.network.topology;
         let mut held = vec![0u32; topology.nodes().len()];
         for partition in topology.partitions() {
@@ -441,16 +384,6 @@ fn execute_locally<D: Disk, R: Runtime>(
     reply_after(cx, origin, job);
 }
 
-fn to_json(value: &impl Serialize) -> Reply {
+pub(super) fn to_json(value: &impl Serialize) -> Reply {
     serde_json::to_vec(value).map_err(AdminError::from)
-}
-
-fn parse_status(json: &[u8]) -> Result<ClusterStatus, AdminError> {
-    serde_json::from_slice(json).map_err(AdminError::from)
-}
-
-/// A node's own row, with the nodes that it reaches.
-fn member_status(json: &[u8], reaches: BTreeSet<u32>) -> Reply {
-    let report = parse_status(json)?.into_report(reaches);
-    to_json(&report.ok_or(AdminError::EmptyStatus)?)
 }

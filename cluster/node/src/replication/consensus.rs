@@ -150,6 +150,11 @@ pub(crate) struct Registers {
 }
 
 impl Registers {
+    /// Whether the node is known to have no acceptor state. Only shard 0 finds that out.
+    pub(super) fn lacks_vote(&self) -> bool {
+        self.recalling.as_ref().is_some_and(|it| it.groups.is_some())
+    }
+
     pub(crate) fn new(options: &ReplicationOptions, cluster: u128, map: ShardMap) -> Registers {
         let topology = &options.topology;
         let session = options.life * SHARDS_OF_A_START + u64::from(map.own());

@@ -21,6 +21,7 @@ use crate::context::admin::disk_level;
 use crate::context::links::Lane;
 use crate::context::mesh::Message;
 use crate::context::{Context, Network};
+use crate::health::{Faults, Traffic};
 use crate::metrics::ShardSnapshot;
 use crate::replication::clock::Clock;
 use crate::replication::coordinator::forward::Forwards;
@@ -42,6 +43,9 @@ pub(crate) struct Gossip {
     next_broadcast: Instant,
     /// Load of the whole node, as the server measures it.
     load: u64,
+    /// Faults and traffic of the whole node, as the server last reported them.
+    faults: Faults,
+    traffic: Option<Traffic>,
     pub(crate) clock: Clock,
 }
 
@@ -61,7 +65,8 @@ impl Gossip {
             let (options, rng) = (Options::default(), Rng::new(seed));
             Membership::new(now, own, boot_epoch, topology.nodes(), options, rng)
         });
-        Gossip { machine, views: Arc::from([]), next_broadcast: now, load: 0, clock }
+        let (views, faults, traffic) = (Arc::from([]), Faults::default(), None);
+        Gossip { machine, views, next_broadcast: now, load: 0, faults, traffic, clock }
     }
 
     pub(super) fn next_timeout(&self) -> Option<Instant> {
@@ -145,6 +150,23 @@ impl Gossip {
         self.load = load_milli;
     }
 
+    /// Records what the node reports about itself. A change of its faults is gossiped at once.
+    pub(crate) fn note_condition(
+        &mut self,
+        now: Instant,
+        faults: Faults,
+        traffic: Option<Traffic>,
+    ) {
+        if std::mem::replace(&mut self.faults, faults) != faults {
+            self.next_broadcast = now;
+        }
+        self.traffic = traffic;
+    }
+
+    pub(super) fn own_faults(&self) -> Faults {
+        self.faults
+    }
+
     /// Queues outgoing messages. Returns whether the status of a member has changed.
     fn post(network: &mut Network, outputs: Vec<Output>) -> bool {
         let mut is_changed = false;
@@ -180,16 +202,17 @@ impl Gossip {
         if !is_broadcast_recent {
             let stats = cx.store.stats();
             let data_bytes = stats.table_bytes + stats.memory_bytes as u64;
-            // Heat and the oldest hint are not measured for a whole node.
+            // Earlier releases send 0 as heat and oldest hint, and pass both on without reading them.
             machine.set_health(NodeHealth {
                 load: self.load,
+                heat: self.traffic.map_or(0, Traffic::encode),
+                oldest_hint: self.faults.bits(),
                 disk_level: disk_level(stats.space_level) as u64,
                 // Each shard has as many partitions as this one.
                 data_bytes: data_bytes * u64::from(cx.map.count()),
                 free_bytes: stats.disk_free_bytes,
                 settings_epoch: cx.schema.generation(),
                 members_epoch,
-                ..NodeHealth::default()
             });
         }
         let mut out = Vec::new();

@@ -399,6 +399,24 @@ fn status_has_one_row_per_node_and_omits_unknown_values() {
 }
 
 #[test]
+fn silent_nodes_are_slow_at_first_and_then_cost_the_quorum() {
+    let mut cluster = Cluster::new(3);
+    cluster.run(3_000 * MS);
+    let status = |cluster: &mut Cluster| {
+        let (_, body) = cluster.admin(1, &Command::Status);
+        let status: crate::commands::ClusterStatus = serde_json::from_slice(&body).unwrap();
+        let states: Vec<&str> = status.nodes.iter().map(|row| row.state.as_str()).collect();
+        format!("{} {}", states.join(" "), status.health.as_ref().unwrap().state.name())
+    };
+    assert_eq!(status(&mut cluster), "up up up healthy");
+    // Their links stay open, but deliver nothing.
+    cluster.isolated.extend([2, 3]);
+    assert_eq!(status(&mut cluster), "up slow slow healthy");
+    cluster.run(10_000 * MS);
+    assert_eq!(status(&mut cluster), "up down down unavailable");
+}
+
+#[test]
 fn status_and_coordinators_use_the_gossip_state() {
     let mut cluster = Cluster::new(4);
     cluster.run(3_000 * MS);

@@ -64,7 +64,7 @@ impl Absent {
 }
 
 /// A node's boot epoch, from gossip.
-fn starts_of(gossip: &Gossip, node: NodeId) -> Option<u64> {
+pub(in crate::replication) fn starts_of(gossip: &Gossip, node: NodeId) -> Option<u64> {
     gossip.view(node).map(|view| view.incarnation >> 32).filter(|starts| *starts > 0)
 }
 
@@ -161,19 +161,42 @@ impl Absent {
         let until_us = cx.wall.0.saturating_add(for_ms * 1000);
         let starts = starts_of(gossip, NodeId(node));
         let planned = Planned { node, until_us, starts };
-        self.note_planned(planned);
+        self.note_planned(cx, planned);
         Ok(planned)
     }
 
-    pub(in crate::replication) fn note_planned(
+    pub(in crate::replication) fn note_planned<D: Disk, R: Runtime>(
         &mut self,
+        cx: &Context<D, R>,
         Planned { node, until_us, starts }: Planned,
     ) {
         let absences = &mut self.absences;
         let stop = PlannedStop { until: WallMicros(until_us), starts };
         if !absences.planned().any(|known| known == (NodeId(node), stop)) {
-            tracing::info!(node, "planned stop recorded: the node will not be replaced during it");
+            let seconds = until_us.saturating_sub(cx.wall.0) / 1_000_000;
+            tracing::info!(
+                node,
+                seconds,
+                "planned stop recorded: the node will not be replaced during it"
+            );
             absences.plan(NodeId(node), stop);
+            self.share_planned(cx);
+        }
+    }
+
+    fn planned(&self) -> Vec<Planned> {
+        let planned = |(node, PlannedStop { until, starts }): (NodeId, PlannedStop)| Planned {
+            node: node.0,
+            until_us: until.0,
+            starts,
+        };
+        self.absences.planned().map(planned).collect()
+    }
+
+    /// Lets every shard of this node see the planned stops, before the announcement is acknowledged.
+    fn share_planned<D: Disk, R: Runtime>(&self, cx: &Context<D, R>) {
+        if cx.map.own() == PLANNER_SHARD {
+            cx.services.set_planned_stops(self.planned());
         }
     }
 
@@ -187,9 +210,7 @@ impl Absent {
         if cx.map.own() != PLANNER_SHARD {
             return;
         }
-        let planned: Vec<_> = self.absences.planned().collect();
-        for (node, PlannedStop { until, starts }) in planned {
-            let planned = Planned { node: node.0, until_us: until.0, starts };
+        for planned in self.planned() {
             let json = serde_json::json!(planned).to_string();
             // It gets them from other nodes too.
             let _ = forwards.send_to_member(
@@ -211,24 +232,24 @@ impl Absent {
         forwards: &mut Forwards,
     ) {
         let (now, wall, shard) = (cx.now, cx.wall, cx.map.own());
-        // Only shard 0 checks, once in an interval, and only if nodes may be replaced.
-        let Some(after) = self.after.filter(|_| shard == PLANNER_SHARD && now >= self.next_look)
-        else {
+        if shard != PLANNER_SHARD || now < self.next_look {
             return;
-        };
+        }
         self.next_look = now.after_nanos(LOOK_NANOS);
         self.absences.end_planned(wall, |node| starts_of(gossip, node));
+        self.share_planned(cx);
+        if let Some(node) = self.next_recipient(&cx.network.peers) {
+            self.send_planned_stops(cx, forwards, node);
+        }
+        // Nodes are never replaced.
+        let Some(after) = self.after else { return };
         let views = gossip.views();
         self.absences.look(now, views.iter().map(|view| (view.node, view.status)));
         let gone: Vec<NodeId> = self.absences.for_nanos(after).collect();
         self.logged.retain(|node| gone.contains(node));
         let is_planner = gossip.planner(&cx.network) == Some(cx.network.topology.own());
-        let next = self.next_recipient(&cx.network.peers);
         if !gone.is_empty() && is_planner {
             self.give_up_one(cx, gossip, registers, &gone);
-        }
-        if let Some(node) = next {
-            self.send_planned_stops(cx, forwards, node);
         }
     }
 

@@ -1,0 +1,310 @@
+//! The health of a cluster: whether its namespaces and its metadata have their quorums, and which nodes can be stopped
+//! without losing one.
+//!
+//! [`assess`] is the only source of the state that `status`, `top`, the console, the metrics and the probes show.
+//! `quorums.rs` counts the replicas, `faults.rs` defines what a node reports about itself, and `traffic.rs` its load.
+//!
+//! Invariant: pure, and off the request path. The cost is O(nodes + partitions × replicas × distinct settings), so it
+//! does not grow with the number of namespaces that have the same settings.
+
+mod faults;
+mod quorums;
+mod traffic;
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use annulus_cluster::rebalance::MemberState;
+use annulus_cluster::{NodeId, Topology};
+use serde::{Deserialize, Serialize};
+
+pub use crate::health::faults::{Fault, Faults};
+use crate::health::quorums::{Blocker, Outcome, Quorums};
+pub use crate::health::traffic::Traffic;
+use crate::metadata::namespaces::Schema;
+
+/// Most nodes or namespaces that a sentence lists.
+const LISTED_MAX: usize = 8;
+
+/// The state of a cluster or a namespace. The number is the value of the metric.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum HealthState {
+    /// All nodes work.
+    #[default]
+    Healthy = 0,
+    /// A node is missing or impaired, but requests at the namespaces' consistency levels succeed.
+    Degraded = 1,
+    /// Such requests fail for some keys, or the metadata cannot be changed.
+    Unavailable = 2,
+}
+
+/// The health of a cluster, as one node sees it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ClusterHealth {
+    /// The overall state.
+    pub state: HealthState,
+    /// Whether a majority of the metadata nodes can vote.
+    pub metadata_quorum: bool,
+    /// The namespaces that are not healthy, the unavailable ones first.
+    pub namespaces: Vec<NamespaceHealth>,
+    /// Why the cluster is not healthy: first the nodes, then the consequences.
+    pub reasons: Vec<String>,
+}
+
+/// A namespace that is not healthy.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct NamespaceHealth {
+    /// Its name.
+    pub name: String,
+    /// Its state.
+    pub state: HealthState,
+    /// The number of its partitions.
+    pub partitions: u32,
+    /// Partitions that lack the replicas for a read.
+    pub partitions_unreadable: u32,
+    /// Partitions that lack the replicas for a write.
+    pub partitions_unwritable: u32,
+}
+
+/// Whether the observing node can reach another one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Reach {
+    /// It is connected and answers probes.
+    Reachable,
+    /// The same, but it did not report its status in time.
+    Slow,
+    /// It is not connected, or has missed probes for several seconds.
+    Unreachable,
+}
+
+/// What the observing node knows about a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct NodeCondition {
+    /// The node.
+    pub node: NodeId,
+    /// Whether it can be reached.
+    pub reach: Reach,
+    /// Whether an operator has announced its downtime. It may still be running.
+    pub is_drained: bool,
+    /// The faults that it reported last. They are ignored while it is unreachable.
+    pub faults: Faults,
+}
+
+/// The result of [`assess`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Assessment {
+    /// The health of the cluster.
+    pub health: ClusterHealth,
+    /// Whether the observing node can serve most keys of at least one namespace.
+    pub can_serve: bool,
+    /// The nodes that cannot be stopped without losing a quorum, each with the reason.
+    pub stop_blockers: BTreeMap<NodeId, String>,
+}
+
+/// Computes the health of the cluster as [`Topology::own`] sees it. `nodes` is sorted by ID. A member that is not in
+/// it counts as unreachable.
+#[must_use]
+pub fn assess(topology: &Topology, schema: &Schema, nodes: &[NodeCondition]) -> Assessment {
+    debug_assert!(nodes.is_sorted_by_key(|it| it.node), "conditions are ordered by ID");
+    let members: Vec<Member> =
+        topology.nodes().iter().map(|info| Member::of(info.id, schema, nodes)).collect();
+    let mut quorums = Quorums::new(topology, &members);
+    let metadata_shortage = quorums.check_metadata(schema);
+    let outcomes = quorums.check_namespaces(schema);
+
+    let mut namespaces: Vec<NamespaceHealth> =
+        outcomes.iter().filter_map(|(name, outcome)| namespace_health(name, outcome)).collect();
+    namespaces.sort_by_key(|it| std::cmp::Reverse(it.state));
+    let mut reasons = node_reasons(&members);
+    reasons.extend(namespace_reasons(&namespaces));
+    reasons.extend(metadata_shortage.iter().map(ToString::to_string));
+    let lacks_quorum = metadata_shortage.is_some()
+        || namespaces.first().is_some_and(|it| it.state == HealthState::Unavailable);
+    let state = match (lacks_quorum, reasons.is_empty()) {
+        (true, _) => HealthState::Unavailable,
+        (false, false) => HealthState::Degraded,
+        (false, true) => HealthState::Healthy,
+    };
+    let metadata_quorum = metadata_shortage.is_none();
+    let describe = |(node, blocker): (NodeId, Blocker<'_>)| (node, blocker.to_string());
+    Assessment {
+        health: ClusterHealth { state, metadata_quorum, namespaces, reasons },
+        can_serve: outcomes.iter().any(|(_, it)| 2 * it.unserved_here < it.partitions),
+        stop_blockers: quorums.into_blockers().map(describe).collect(),
+    }
+}
+
+impl HealthState {
+    /// The name in JSON and in text.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            HealthState::Healthy => "healthy",
+            HealthState::Degraded => "degraded",
+            HealthState::Unavailable => "unavailable",
+        }
+    }
+}
+
+/// The state on the first line, then one indented line for each reason.
+impl fmt::Display for ClusterHealth {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "cluster health: {}", self.state.name())?;
+        self.reasons.iter().try_for_each(|reason| write!(f, "\n  {reason}"))
+    }
+}
+
+/// A member of the topology with its condition.
+#[derive(Clone, Copy, Debug)]
+struct Member {
+    condition: NodeCondition,
+    is_replaced: bool,
+}
+
+/// Why a member does not work fully, or cannot be relied on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Impairment {
+    Down,
+    Drained,
+    Replaced,
+    Slow,
+    Fault(Fault),
+}
+
+impl Member {
+    fn of(node: NodeId, schema: &Schema, nodes: &[NodeCondition]) -> Member {
+        let (reach, faults) = (Reach::Unreachable, Faults::default());
+        let condition = match nodes.binary_search_by_key(&node, |it| it.node) {
+            Ok(at) => nodes[at],
+            Err(_) => NodeCondition { node, reach, is_drained: false, faults },
+        };
+        let member = schema.map().and_then(|map| map.member(node));
+        Member { condition, is_replaced: member.is_some_and(|it| it.state == MemberState::Dead) }
+    }
+
+    /// Why the member takes no part in requests at all.
+    fn absence(&self) -> Option<Impairment> {
+        match self.condition.reach {
+            _ if self.is_replaced => Some(Impairment::Replaced),
+            Reach::Unreachable if self.condition.is_drained => Some(Impairment::Drained),
+            Reach::Unreachable => Some(Impairment::Down),
+            Reach::Reachable | Reach::Slow => None,
+        }
+    }
+
+    /// What degrades the cluster now.
+    fn impairments(&self) -> impl Iterator<Item = Impairment> {
+        let absence = self.absence();
+        let faults = if absence.is_some() { Faults::default() } else { self.condition.faults };
+        let degrading = faults.iter().filter(|fault| fault.degrades());
+        absence.into_iter().chain(degrading.map(Impairment::Fault))
+    }
+
+    /// Why the member cannot be relied on while another node is stopped.
+    fn unreliability(&self) -> Option<Impairment> {
+        let NodeCondition { reach, is_drained, faults, .. } = self.condition;
+        let fault = faults.iter().find(|fault| fault.weakens_quorums());
+        self.absence()
+            .or(is_drained.then_some(Impairment::Drained))
+            .or(fault.map(Impairment::Fault))
+            .or((reach == Reach::Slow).then_some(Impairment::Slow))
+    }
+}
+
+impl Impairment {
+    /// A sentence about these nodes.
+    fn describe(self, nodes: &[NodeId]) -> String {
+        let (subject, is, has) = match nodes.len() {
+            1 => ("node", "is", "has"),
+            _ => ("nodes", "are", "have"),
+        };
+        let predicate = match self {
+            Impairment::Down => format!("{is} down or unreachable"),
+            Impairment::Drained => format!("{is} drained"),
+            Impairment::Replaced => format!("{is} being replaced"),
+            Impairment::Slow => format!("{is} slow to reply"),
+            Impairment::Fault(fault) => format!("{has} {}", fault.description()),
+        };
+        format!("{subject} {} {predicate}", list(nodes.iter()))
+    }
+}
+
+/// One sentence for each kind of impairment.
+fn describe_all(impaired: impl Iterator<Item = (NodeId, Impairment)>) -> Vec<String> {
+    let mut nodes: BTreeMap<Impairment, Vec<NodeId>> = BTreeMap::new();
+    impaired.for_each(|(node, impairment)| nodes.entry(impairment).or_default().push(node));
+    nodes.iter().map(|(impairment, nodes)| impairment.describe(nodes)).collect()
+}
+
+fn node_reasons(members: &[Member]) -> Vec<String> {
+    describe_all(
+        members.iter().flat_map(|it| it.impairments().map(|found| (it.condition.node, found))),
+    )
+}
+
+fn namespace_health(name: &str, outcome: &Outcome) -> Option<NamespaceHealth> {
+    let state = match outcome {
+        Outcome { unreadable: 0, unwritable: 0, is_impaired: false, .. } => return None,
+        Outcome { unreadable: 0, unwritable: 0, .. } => HealthState::Degraded,
+        _ => HealthState::Unavailable,
+    };
+    Some(NamespaceHealth {
+        name: name.to_owned(),
+        state,
+        partitions: outcome.partitions,
+        partitions_unreadable: outcome.unreadable,
+        partitions_unwritable: outcome.unwritable,
+    })
+}
+
+/// One sentence for each set of namespaces that are affected alike.
+fn namespace_reasons(namespaces: &[NamespaceHealth]) -> Vec<String> {
+    let mut alike: Vec<(String, Vec<String>)> = Vec::new();
+    for namespace in namespaces {
+        let share = |count: u32| match count == namespace.partitions {
+            true => "any key".to_owned(),
+            false => format!("{count} of {} partitions", namespace.partitions),
+        };
+        let effect = match (namespace.partitions_unreadable, namespace.partitions_unwritable) {
+            (0, 0) => "fewer working replicas, but requests succeed".to_owned(),
+            (0, writes) => format!("no quorum to write {}", share(writes)),
+            (reads, 0) => format!("no quorum to read {}", share(reads)),
+            (reads, writes) if reads == writes => {
+                format!("no quorum to read or write {}", share(reads))
+            }
+            (reads, writes) => {
+                format!("no quorum to read {} or to write {}", share(reads), share(writes))
+            }
+        };
+        let name = format!("`{}`", namespace.name);
+        match alike.iter_mut().find(|(known, _)| *known == effect) {
+            Some((_, names)) => names.push(name),
+            None => alike.push((effect, vec![name])),
+        }
+    }
+    let sentence = |(effect, names): (String, Vec<String>)| {
+        let subject = if names.len() == 1 { "namespace" } else { "namespaces" };
+        format!("{subject} {}: {effect}", list(names.iter()))
+    };
+    alike.into_iter().map(sentence).collect()
+}
+
+/// The first items, separated by commas, and the number of the others.
+fn list(items: impl ExactSizeIterator<Item = impl fmt::Display>) -> String {
+    let others = items.len().saturating_sub(LISTED_MAX);
+    let listed = items.take(LISTED_MAX).map(|it| it.to_string()).collect::<Vec<_>>().join(", ");
+    match others {
+        0 => listed,
+        _ => format!("{listed} and {others} more"),
+    }
+}

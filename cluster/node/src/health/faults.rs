@@ -1,0 +1,193 @@
+//! The faults that a running node detects in itself and reports in gossip and in its status.
+//!
+//! Invariant: the bit and the name of a fault never change. Unknown bits and names are ignored, so later releases can
+//! add faults.
+
+use std::ops::BitOr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::metrics::DiskLevel;
+
+/// One fault. The number is its bit in gossip.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum Fault {
+    /// A shard's thread has not run for several seconds.
+    ShardStalled = 0,
+    /// A write or sync has been outstanding for several seconds.
+    DiskStalled = 1,
+    /// A write or sync has failed, and none has succeeded since.
+    DiskFailed = 2,
+    /// New data is refused.
+    DiskFull = 3,
+    /// Writes are slowed.
+    DiskLow = 4,
+    /// The data directory is new and has not caught up, so the node does not vote on linearizable keys.
+    Incomplete = 5,
+    /// Some records cannot be read until they are rebuilt.
+    Damaged = 6,
+    /// The node refuses to coordinate writes, because its clock differs from those of the other nodes.
+    ClockWrong = 7,
+    /// The node is shutting down.
+    Stopping = 8,
+    /// The data directory is new, and the node cannot vote on metadata yet.
+    NoMetadata = 9,
+}
+
+/// A set of faults. In JSON it is a list of names.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "Vec<String>", into = "Vec<String>")]
+pub struct Faults(u64);
+
+impl Fault {
+    /// All faults, in the order of their bits.
+    pub const ALL: &[Fault] = &[
+        Fault::ShardStalled,
+        Fault::DiskStalled,
+        Fault::DiskFailed,
+        Fault::DiskFull,
+        Fault::DiskLow,
+        Fault::Incomplete,
+        Fault::Damaged,
+        Fault::ClockWrong,
+        Fault::Stopping,
+        Fault::NoMetadata,
+    ];
+
+    /// The name in JSON and in the metrics.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Fault::ShardStalled => "shard_stalled",
+            Fault::DiskStalled => "disk_stalled",
+            Fault::DiskFailed => "disk_failed",
+            Fault::DiskFull => "disk_full",
+            Fault::DiskLow => "disk_low",
+            Fault::Incomplete => "incomplete",
+            Fault::Damaged => "damaged",
+            Fault::ClockWrong => "clock_wrong",
+            Fault::Stopping => "stopping",
+            Fault::NoMetadata => "no_metadata",
+        }
+    }
+
+    /// Completes the sentence "node 2 has ...".
+    #[must_use]
+    pub fn description(self) -> &'static str {
+        match self {
+            Fault::ShardStalled => "a stalled shard",
+            Fault::DiskStalled => "a stalled disk",
+            Fault::DiskFailed => "a failed disk",
+            Fault::DiskFull => "a full disk",
+            Fault::DiskLow => "a nearly full disk",
+            Fault::Incomplete => "incomplete replicas",
+            Fault::Damaged => "damaged data",
+            Fault::ClockWrong => "a wrong clock",
+            Fault::Stopping => "begun to stop",
+            Fault::NoMetadata => "no metadata vote yet",
+        }
+    }
+
+    /// Whether the fault makes the cluster degraded. Most nodes never need a metadata vote.
+    pub(super) fn degrades(self) -> bool {
+        self != Fault::NoMetadata
+    }
+
+    /// Whether quorums of the node's partitions must be able to do without it.
+    pub(super) fn weakens_quorums(self) -> bool {
+        !matches!(self, Fault::DiskLow | Fault::ClockWrong | Fault::NoMetadata)
+    }
+}
+
+impl Faults {
+    /// The set with these bits.
+    #[must_use]
+    pub fn from_bits(bits: u64) -> Faults {
+        Faults(bits)
+    }
+
+    /// The bits of the set.
+    #[must_use]
+    pub fn bits(self) -> u64 {
+        self.0
+    }
+
+    /// The fault that this disk level is, if any.
+    #[must_use]
+    pub fn of_disk_level(level: DiskLevel) -> Faults {
+        Faults::default()
+            .with(Fault::DiskLow, level == DiskLevel::Pace)
+            .with(Fault::DiskFull, level >= DiskLevel::Refuse)
+    }
+
+    /// The set with this fault added if it is present.
+    #[must_use]
+    pub fn with(self, fault: Fault, is_present: bool) -> Faults {
+        Faults(self.0 | u64::from(is_present) << fault as u32)
+    }
+
+    /// Whether the set contains the fault.
+    #[must_use]
+    pub fn contains(self, fault: Fault) -> bool {
+        self.0 >> fault as u32 & 1 == 1
+    }
+
+    /// The faults, the most serious first.
+    pub fn iter(self) -> impl Iterator<Item = Fault> {
+        Fault::ALL.iter().copied().filter(move |fault| self.contains(*fault))
+    }
+
+    /// Whether the set contains no known fault.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.iter().next().is_none()
+    }
+
+    /// The fault that keeps the node from completing any write, if there is one.
+    #[must_use]
+    pub fn breakdown(self) -> Option<Fault> {
+        let breakdowns = [Fault::ShardStalled, Fault::DiskStalled, Fault::DiskFailed];
+        breakdowns.into_iter().find(|fault| self.contains(*fault))
+    }
+}
+
+impl BitOr for Faults {
+    type Output = Faults;
+
+    fn bitor(self, other: Faults) -> Faults {
+        Faults(self.0 | other.0)
+    }
+}
+
+impl From<Vec<String>> for Faults {
+    fn from(names: Vec<String>) -> Faults {
+        let add = |all: Faults, fault: &Fault| {
+            all.with(*fault, names.iter().any(|name| name == fault.name()))
+        };
+        Fault::ALL.iter().fold(Faults::default(), add)
+    }
+}
+
+impl From<Faults> for Vec<String> {
+    fn from(faults: Faults) -> Vec<String> {
+        faults.iter().map(|fault| fault.name().to_owned()).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn faults_keep_their_bits_and_ignore_unknown_ones() {
+        let faults = Faults::from_bits(0b10_0010 | 1 << 40);
+        assert_eq!(json!(faults), json!(["disk_stalled", "incomplete"]));
+        let parsed: Faults = serde_json::from_value(json!(["incomplete", "future"])).unwrap();
+        assert_eq!(parsed.bits(), 0b10_0000);
+        assert!(Faults::from_bits(1 << 40).is_empty());
+        assert!(Fault::ALL.iter().enumerate().all(|(bit, fault)| *fault as usize == bit));
+    }
+}

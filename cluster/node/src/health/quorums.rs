@@ -1,0 +1,371 @@
+//! Counts the working replicas of each partition and of the metadata, and compares them with the consistency levels.
+//!
+//! It follows the coordinator's rules: `annulus_cluster::coordinator` for `lww` and `siblings` namespaces, and a
+//! majority of [`Topology::voters`] for linearizable ones. A fault counts for all partitions of its node.
+//!
+//! Invariant: fallback replicas never make a stop safe, because a read that uses them can miss an acknowledged write.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use annulus_cluster::rebalance::ClusterMap;
+use annulus_cluster::{NodeId, Topology};
+use annulus_engine::model::{PartitionId, PlacementGroup};
+
+use crate::health::{Fault, Impairment, Member, describe_all, list};
+use crate::metadata::namespaces::{Availability, Level, Mode, Namespace, Schema};
+
+/// What a node can do, as a set of the bits below.
+type Abilities = u8;
+
+const PRESENT: Abilities = 1 << 0;
+const READS: Abilities = 1 << 1;
+const WRITES: Abilities = 1 << 2;
+const VOTES_ON_KEYS: Abilities = 1 << 3;
+const VOTES_ON_METADATA: Abilities = 1 << 4;
+/// It has no impairment.
+const UNIMPAIRED: Abilities = 1 << 5;
+/// It can be relied on while another node is stopped.
+const RELIABLE: Abilities = 1 << 6;
+/// Stopping it would take something away: it is neither absent nor broken down.
+const CONTRIBUTES: Abilities = 1 << 7;
+
+/// What the partitions of a namespace can do.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Outcome {
+    pub(super) partitions: u32,
+    pub(super) unreadable: u32,
+    pub(super) unwritable: u32,
+    /// Partitions that the observing node cannot read or cannot write.
+    pub(super) unserved_here: u32,
+    /// Whether some replica is impaired.
+    pub(super) is_impaired: bool,
+}
+
+/// A quorum that a node's stop would break.
+#[derive(Debug)]
+pub(super) struct Blocker<'a> {
+    /// `None` for the metadata.
+    namespace: Option<&'a str>,
+    needed: u8,
+    replicas: u8,
+    /// The other replicas that cannot be relied on.
+    unreliable: Vec<(NodeId, Impairment)>,
+}
+
+/// A group of metadata nodes without a majority.
+#[derive(Debug)]
+pub(super) struct MetadataShortage {
+    nodes: Vec<NodeId>,
+    needed: u8,
+    voting: u8,
+}
+
+/// One evaluation of a cluster.
+pub(super) struct Quorums<'a> {
+    topology: &'a Topology,
+    members: &'a [Member],
+    /// In the order of `members`.
+    nodes: Vec<Replica>,
+    /// The data centres with a running node, where clients can send requests.
+    live_dcs: Vec<usize>,
+    own_dc: usize,
+    /// By index into `members`; the first one that was found.
+    blockers: BTreeMap<usize, Blocker<'a>>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Replica {
+    /// Index into the members.
+    at: usize,
+    dc: usize,
+    abilities: Abilities,
+}
+
+/// The settings that decide whether a namespace is available.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Rules {
+    group: PlacementGroup,
+    read: Level,
+    write: Level,
+    is_linearizable: bool,
+    uses_fallbacks: bool,
+}
+
+/// What one kind of request needs of a set of replicas.
+struct Need {
+    level: Level,
+    abilities: Abilities,
+    /// The nodes with these abilities in each data centre; empty if fallback replicas do not count.
+    capable_by_dc: Vec<usize>,
+}
+
+impl<'a> Quorums<'a> {
+    /// `members` are those of the topology, in its order.
+    pub(super) fn new(topology: &'a Topology, members: &'a [Member]) -> Quorums<'a> {
+        assert_eq!(members.len(), topology.nodes().len(), "one member for each node");
+        let mut dcs: BTreeMap<&str, usize> = BTreeMap::new();
+        let mut nodes = Vec::with_capacity(members.len());
+        for (at, (info, member)) in topology.nodes().iter().zip(members).enumerate() {
+            let next = dcs.len();
+            let dc = *dcs.entry(&info.dc).or_insert(next);
+            nodes.push(Replica { at, dc, abilities: abilities_of(member) });
+        }
+        let live: BTreeSet<usize> =
+            nodes.iter().filter(|it| it.can(PRESENT)).map(|it| it.dc).collect();
+        let own_dc = topology.node(topology.own()).map_or(0, |own| dcs[own.dc.as_str()]);
+        let (live_dcs, blockers) = (live.into_iter().collect(), BTreeMap::new());
+        Quorums { topology, members, nodes, live_dcs, own_dc, blockers }
+    }
+
+    pub(super) fn check_metadata(&mut self, schema: &Schema) -> Option<MetadataShortage> {
+        let (mut set, mut shortage) = (Vec::new(), None);
+        for nodes in schema.map().map(ClusterMap::voters).unwrap_or_default() {
+            self.fill(&mut set, &nodes);
+            self.note_blockers(None, &set, Level::Quorum, RELIABLE | VOTES_ON_METADATA);
+            let needed = Level::Quorum.of(count(&set, None, 0));
+            let voting = count(&set, None, VOTES_ON_METADATA);
+            if voting < needed {
+                shortage = Some(MetadataShortage { nodes, needed, voting });
+            }
+        }
+        shortage
+    }
+
+    /// The outcome for each namespace. Namespaces with equal rules are evaluated once.
+    pub(super) fn check_namespaces(&mut self, schema: &'a Schema) -> Vec<(&'a str, Outcome)> {
+        let mut known: Vec<(Rules, Outcome)> = Vec::new();
+        let check = |namespace: &'a Namespace| {
+            let (name, rules) = (namespace.name.as_str(), Rules::of(namespace));
+            let found = known.iter().find(|(other, _)| *other == rules).map(|(_, it)| *it);
+            let outcome = found.unwrap_or_else(|| {
+                let outcome = self.check_partitions(name, rules);
+                known.push((rules, outcome));
+                outcome
+            });
+            (name, outcome)
+        };
+        schema.iter().map(check).collect()
+    }
+
+    pub(super) fn into_blockers(self) -> impl Iterator<Item = (NodeId, Blocker<'a>)> {
+        let members = self.members;
+        self.blockers.into_iter().map(move |(at, blocker)| (members[at].condition.node, blocker))
+    }
+
+    fn check_partitions(&mut self, name: &'a str, rules: Rules) -> Outcome {
+        let votes = if rules.is_linearizable { VOTES_ON_KEYS } else { 0 };
+        let read = self.need(rules.read, READS | votes, rules);
+        let write = self.need(rules.write, WRITES | votes, rules);
+        let (mut outcome, mut sets) = (Outcome::default(), [Vec::new(), Vec::new()]);
+        for partition in self.topology.partitioning().partitions_of(rules.group) {
+            let written = self.fill_sets(&mut sets, partition, rules);
+            let written = &sets[..written];
+            // While a partition moves, only linearizable reads involve both sets.
+            let read_from = if rules.is_linearizable { written } else { &written[..1] };
+            let is_proposer_full = rules.is_linearizable && self.is_first_replica_full(&written[0]);
+            let possible = |dcs: &[usize]| {
+                let is_readable = read_from.iter().all(|set| read.is_met(set, dcs));
+                (is_readable, !is_proposer_full && written.iter().all(|set| write.is_met(set, dcs)))
+            };
+            let (is_readable, is_writable) = possible(&self.live_dcs);
+            let is_served_here =
+                (is_readable && is_writable) || possible(&[self.own_dc]) == (true, true);
+            outcome.partitions += 1;
+            outcome.unreadable += u32::from(!is_readable);
+            outcome.unwritable += u32::from(!is_writable);
+            outcome.unserved_here += u32::from(!is_served_here);
+            outcome.is_impaired |= written.iter().flatten().any(|it| !it.can(UNIMPAIRED));
+            for set in written {
+                self.note_blockers(Some(name), set, rules.write, RELIABLE);
+            }
+            if rules.read != rules.write {
+                self.note_blockers(Some(name), &written[0], rules.read, RELIABLE);
+            }
+        }
+        outcome
+    }
+
+    fn need(&self, level: Level, abilities: Abilities, rules: Rules) -> Need {
+        let mut capable_by_dc = Vec::new();
+        for node in self.nodes.iter().filter(|_| rules.uses_fallbacks) {
+            capable_by_dc.resize(capable_by_dc.len().max(node.dc + 1), 0);
+            capable_by_dc[node.dc] += usize::from(node.can(abilities));
+        }
+        Need { level, abilities, capable_by_dc }
+    }
+
+    /// Stores the sets of replicas that a write of the partition must reach. Returns their number, 1 or 2.
+    fn fill_sets(
+        &self,
+        sets: &mut [Vec<Replica>; 2],
+        partition: PartitionId,
+        rules: Rules,
+    ) -> usize {
+        let others = self.topology.other_replicas(partition);
+        if others.is_some() && rules.is_linearizable {
+            let voters = self.topology.voters(partition);
+            sets.iter_mut().zip(&voters).for_each(|(set, nodes)| self.fill(set, nodes));
+            return voters.len();
+        }
+        self.fill(&mut sets[0], self.topology.replicas(partition));
+        others.inspect(|others| self.fill(&mut sets[1], others)).map_or(1, |_| 2)
+    }
+
+    /// A node that is no longer a member counts as absent.
+    fn fill(&self, set: &mut Vec<Replica>, nodes: &[NodeId]) {
+        let replica = |node: &NodeId| {
+            let at = self.topology.nodes().binary_search_by_key(node, |info| info.id);
+            at.map_or(Replica { at: usize::MAX, dc: 0, abilities: 0 }, |at| self.nodes[at])
+        };
+        set.clear();
+        set.extend(nodes.iter().map(replica));
+    }
+
+    /// Linearizable writes are forwarded to the first running replica, which refuses them if its disk is full.
+    fn is_first_replica_full(&self, set: &[Replica]) -> bool {
+        let first = set.iter().find(|it| it.can(PRESENT));
+        first.is_some_and(|it| self.members[it.at].condition.faults.contains(Fault::DiskFull))
+    }
+
+    /// Records the replicas without which too few of the set have these abilities.
+    fn note_blockers(
+        &mut self,
+        namespace: Option<&'a str>,
+        set: &[Replica],
+        level: Level,
+        abilities: Abilities,
+    ) {
+        for dc in scopes(level, set, &self.live_dcs) {
+            let (replicas, reliable) = (count(set, dc, 0), count(set, dc, abilities));
+            let needed = level.of(replicas).min(replicas);
+            if reliable > needed {
+                continue;
+            }
+            let in_scope = || set.iter().filter(|it| it.is_in(dc));
+            for stopped in in_scope().filter(|it| it.can(CONTRIBUTES)) {
+                if reliable - u8::from(stopped.can(abilities)) >= needed {
+                    continue;
+                }
+                let members = self.members;
+                self.blockers.entry(stopped.at).or_insert_with(|| {
+                    let others = in_scope().filter(|it| it.at != stopped.at && !it.can(abilities));
+                    let unreliable = others.filter_map(|it| members.get(it.at)).map(|it| {
+                        let reason = it.unreliability();
+                        (it.condition.node, reason.unwrap_or(Impairment::Fault(Fault::NoMetadata)))
+                    });
+                    Blocker { namespace, needed, replicas, unreliable: unreliable.collect() }
+                });
+            }
+        }
+    }
+}
+
+impl Rules {
+    fn of(namespace: &Namespace) -> Rules {
+        let is_linearizable = namespace.mode == Mode::Linearizable;
+        let level = |level| if is_linearizable { Level::Quorum } else { level };
+        Rules {
+            group: namespace.id.placement_group(),
+            read: level(namespace.r),
+            write: level(namespace.w),
+            is_linearizable,
+            uses_fallbacks: !is_linearizable && namespace.availability == Availability::Ap,
+        }
+    }
+}
+
+impl Replica {
+    fn can(self, abilities: Abilities) -> bool {
+        self.abilities & abilities == abilities
+    }
+
+    fn is_in(self, dc: Option<usize>) -> bool {
+        dc.is_none_or(|dc| dc == self.dc)
+    }
+}
+
+impl Need {
+    /// Whether requests to nodes in each of these data centres succeed.
+    fn is_met(&self, set: &[Replica], dcs: &[usize]) -> bool {
+        scopes(self.level, set, dcs).all(|dc| {
+            let (replicas, capable) = (count(set, dc, 0), count(set, dc, self.abilities));
+            let needed = self.level.of(replicas).min(replicas);
+            capable >= needed
+                || (capable > 0 && self.fallbacks(set, dc) >= usize::from(needed - capable))
+        })
+    }
+
+    /// The number of absent replicas for which another node can take over.
+    fn fallbacks(&self, set: &[Replica], dc: Option<usize>) -> usize {
+        let capable_nodes = match dc {
+            Some(dc) => self.capable_by_dc.get(dc).copied().unwrap_or(0),
+            None => self.capable_by_dc.iter().sum(),
+        };
+        let spare = capable_nodes.saturating_sub(count(set, dc, self.abilities).into());
+        spare.min((count(set, dc, 0) - count(set, dc, PRESENT)).into())
+    }
+}
+
+fn abilities_of(member: &Member) -> Abilities {
+    if member.absence().is_some() {
+        return 0;
+    }
+    let faults = member.condition.faults;
+    let works = faults.breakdown().is_none();
+    let abilities = [
+        (PRESENT, true),
+        (READS, !faults.contains(Fault::ShardStalled)),
+        (WRITES, works && !faults.contains(Fault::DiskFull)),
+        (VOTES_ON_KEYS, works && !faults.contains(Fault::Incomplete)),
+        (VOTES_ON_METADATA, works && !faults.contains(Fault::NoMetadata)),
+        (UNIMPAIRED, member.impairments().next().is_none()),
+        (RELIABLE, member.unreliability().is_none()),
+        (CONTRIBUTES, works),
+    ];
+    abilities.into_iter().filter(|(_, has)| *has).map(|(ability, _)| ability).sum()
+}
+
+/// The replicas in this data centre, or in all, that have these abilities.
+fn count(set: &[Replica], dc: Option<usize>, abilities: Abilities) -> u8 {
+    set.iter().map(|it| u8::from(it.is_in(dc) && it.can(abilities))).sum()
+}
+
+/// The data centres in each of which a level must be met, for requests to nodes in `dcs`. `None` is the whole set.
+fn scopes(level: Level, set: &[Replica], dcs: &[usize]) -> impl Iterator<Item = Option<usize>> {
+    let scope_count = match level {
+        Level::Local => dcs.len(),
+        Level::Each => set.len(),
+        Level::Count(_) | Level::Quorum | Level::All | Level::Global => 1,
+    };
+    (0..scope_count).map(move |at| match level {
+        Level::Local => Some(dcs[at]).filter(|dc| set.iter().any(|it| it.dc == *dc)),
+        Level::Each => Some(set[at].dc),
+        Level::Count(_) | Level::Quorum | Level::All | Level::Global => None,
+    })
+}
+
+impl fmt::Display for Blocker<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Blocker { needed, replicas, .. } = self;
+        match self.namespace {
+            Some(name) => write!(f, "namespace `{name}` requires {needed} of {replicas} replicas")?,
+            None => write!(f, "the cluster metadata requires {needed} of {replicas} nodes")?,
+        }
+        let others = describe_all(self.unreliable.iter().copied());
+        others.iter().try_for_each(|sentence| write!(f, ", and {sentence}"))
+    }
+}
+
+impl fmt::Display for MetadataShortage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "no metadata quorum ({} of the nodes {} can vote, {} required): nodes, namespaces and users \
+             cannot be changed",
+            self.voting,
+            list(self.nodes.iter()),
+            self.needed
+        )
+    }
+}

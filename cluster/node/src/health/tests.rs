@@ -1,0 +1,213 @@
+//! Tests of [`assess`] for each kind of failure and of namespace.
+
+use annulus_cluster::rebalance::ClusterMap;
+use annulus_cluster::{NodeInfo, Weight};
+
+use super::HealthState::{Degraded, Healthy, Unavailable};
+use super::*;
+use crate::metadata::compression::Compression;
+use crate::metadata::namespaces::{Availability, Level, Mode, Settings};
+
+/// A cluster with 64 partitions per placement group. Node IDs begin at 1.
+struct Cluster {
+    schema: Schema,
+    nodes: Vec<NodeCondition>,
+}
+
+impl Cluster {
+    fn new(count: u32) -> Cluster {
+        Cluster::in_data_centres(count, count)
+    }
+
+    fn in_data_centres(count: u32, nodes_per_dc: u32) -> Cluster {
+        let info = |id: u32| NodeInfo {
+            id: NodeId(id),
+            peer: format!("h{id}:1"),
+            client: String::new(),
+            dc: format!("dc{}", (id - 1) / nodes_per_dc + 1),
+            rack: "rack".into(),
+            weight: Weight::ONE,
+        };
+        let map = ClusterMap::found(7, 7, 9, (1..=count).map(info).collect());
+        let (reach, faults) = (Reach::Reachable, Faults::default());
+        let condition = |id| NodeCondition { node: NodeId(id), reach, is_drained: false, faults };
+        let nodes = (1..=count).map(condition).collect();
+        Cluster { schema: Schema::new(Compression::Lz4).founded(map), nodes }
+    }
+
+    fn with(mut self, name: &str, settings: Settings) -> Cluster {
+        self.schema.create(name, &settings, Compression::Lz4).unwrap();
+        self
+    }
+
+    fn down(mut self, nodes: &[usize]) -> Cluster {
+        nodes.iter().for_each(|node| self.nodes[node - 1].reach = Reach::Unreachable);
+        self
+    }
+
+    fn drained(mut self, node: usize) -> Cluster {
+        self.nodes[node - 1].is_drained = true;
+        self
+    }
+
+    fn faulty(mut self, node: usize, fault: Fault) -> Cluster {
+        self.nodes[node - 1].faults = self.nodes[node - 1].faults.with(fault, true);
+        self
+    }
+
+    /// As node 1 sees it.
+    fn assess(&self) -> Assessment {
+        let (map, groups) = (self.schema.map().unwrap(), self.schema.placement_groups());
+        assess(&Topology::of_map(NodeId(1), map, groups).unwrap(), &self.schema, &self.nodes)
+    }
+
+    fn state_of(&self, name: &str) -> HealthState {
+        let namespaces = self.assess().health.namespaces;
+        namespaces.iter().find(|it| it.name == name).map_or(Healthy, |it| it.state)
+    }
+
+    fn unstoppable(&self) -> Vec<u32> {
+        self.assess().stop_blockers.keys().map(|node| node.0).collect()
+    }
+}
+
+fn levels(w: Level, r: Level) -> Settings {
+    let availability = Some(Availability::Cp);
+    Settings { w: Some(w), r: Some(r), availability, ..Settings::default() }
+}
+
+fn linearizable() -> Settings {
+    Settings { mode: Some(Mode::Linearizable), ..Settings::default() }
+}
+
+#[test]
+fn three_nodes_degrade_with_one_loss_and_are_unavailable_with_two() {
+    let healthy = Cluster::new(3).assess();
+    assert_eq!(healthy.health.to_string(), "cluster health: healthy");
+    assert!(healthy.can_serve && healthy.stop_blockers.is_empty());
+
+    let degraded = Cluster::new(3).down(&[3]).assess();
+    assert_eq!((degraded.health.state, degraded.can_serve), (Degraded, true));
+    assert_eq!(degraded.health.reasons[0], "node 3 is down or unreachable");
+
+    let lost = Cluster::new(3).down(&[2, 3]).assess();
+    assert!(!lost.can_serve && !lost.health.metadata_quorum);
+    assert_eq!(
+        lost.health.to_string(),
+        "cluster health: unavailable\n  nodes 2, 3 are down or unreachable\n  \
+         namespace `default`: no quorum to read or write any key\n  \
+         no metadata quorum (1 of the nodes 1, 2, 3 can vote, 2 required): nodes, namespaces and users \
+         cannot be changed"
+    );
+}
+
+#[test]
+fn namespace_state_follows_its_replication_and_levels() {
+    let cluster = Cluster::new(3)
+        .with("one", Settings { n: Some(1), ..Settings::default() })
+        .with("all", levels(Level::All, Level::Count(1)))
+        .with("cache", levels(Level::Count(1), Level::Count(1)))
+        .down(&[3]);
+    let states = ["default", "one", "all", "cache"].map(|name| cluster.state_of(name));
+    assert_eq!(states, [Degraded, Unavailable, Unavailable, Degraded]);
+    let found = cluster.assess();
+    assert!(found.health.state == Unavailable && found.health.metadata_quorum && found.can_serve);
+    let all = found.health.namespaces.iter().find(|it| it.name == "all").unwrap();
+    assert_eq!((all.partitions_unreadable, all.partitions_unwritable), (0, 64));
+    assert!(cluster.down(&[2]).assess().can_serve, "`cache` needs one replica");
+}
+
+#[test]
+fn fallback_replicas_keep_only_ap_namespaces_available() {
+    let cluster = Cluster::new(5)
+        .with("strict", levels(Level::Quorum, Level::Quorum))
+        .with("seats", linearizable())
+        .down(&[4, 5]);
+    let states = ["default", "strict", "seats"].map(|name| cluster.state_of(name));
+    assert_eq!(states, [Degraded, Unavailable, Unavailable]);
+}
+
+#[test]
+fn disk_faults_cost_writes_and_a_stalled_shard_also_reads() {
+    for (fault, unreadable) in [
+        (Fault::DiskStalled, 0),
+        (Fault::DiskFailed, 0),
+        (Fault::DiskFull, 0),
+        (Fault::ShardStalled, 64),
+    ] {
+        let cluster = Cluster::new(3).faulty(2, fault);
+        assert_eq!(cluster.assess().health.state, Degraded, "{fault:?}");
+        for cluster in [cluster.down(&[3]), Cluster::new(1).faulty(1, fault)] {
+            let found = cluster.assess();
+            assert!(found.health.state == Unavailable && !found.can_serve, "{fault:?}");
+            let namespace = &found.health.namespaces[0];
+            let counts = (namespace.partitions_unreadable, namespace.partitions_unwritable);
+            assert_eq!(counts, (unreadable, 64), "{fault:?}");
+        }
+    }
+    let full = Cluster::new(3).with("seats", linearizable()).faulty(2, Fault::DiskFull);
+    assert_eq!(["default", "seats"].map(|name| full.state_of(name)), [Degraded, Unavailable]);
+}
+
+#[test]
+fn emptied_node_has_no_vote() {
+    let cluster = Cluster::new(3).with("seats", linearizable());
+    let cluster = cluster.faulty(2, Fault::Incomplete).faulty(2, Fault::NoMetadata);
+    assert_eq!(cluster.assess().health.reasons[0], "node 2 has incomplete replicas");
+    assert_eq!(cluster.unstoppable(), [1, 3]);
+    let cluster = cluster.down(&[3]);
+    assert_eq!(["default", "seats"].map(|name| cluster.state_of(name)), [Degraded, Unavailable]);
+    assert!(!cluster.assess().health.metadata_quorum);
+}
+
+#[test]
+fn local_quorums_survive_the_loss_of_another_data_centre() {
+    let cluster = || {
+        let dc = Some([("dc1".to_owned(), 3), ("dc2".to_owned(), 3)].into());
+        Cluster::in_data_centres(6, 3)
+            .with("local", Settings { dc: dc.clone(), ..levels(Level::Local, Level::Local) })
+            .with("each", Settings { dc, ..levels(Level::Each, Level::Local) })
+    };
+    let lost = cluster().down(&[4, 5, 6]);
+    assert_eq!(["local", "each"].map(|name| lost.state_of(name)), [Degraded, Unavailable]);
+    assert!(lost.assess().can_serve);
+    // The clients of node 6 have no local quorum.
+    assert_eq!(cluster().down(&[4, 5]).state_of("local"), Unavailable);
+}
+
+#[test]
+fn stop_is_unsafe_exactly_if_it_would_cost_a_quorum() {
+    assert_eq!(Cluster::new(1).unstoppable(), [1]);
+    assert_eq!(Cluster::new(2).unstoppable(), [1, 2]);
+    assert_eq!(Cluster::new(3).down(&[3]).unstoppable(), [1, 2]);
+    assert_eq!(Cluster::new(3).down(&[2, 3]).unstoppable(), [1]);
+    assert_eq!(Cluster::new(5).down(&[5]).unstoppable(), [1, 2, 3, 4], "fallbacks do not count");
+    assert_eq!(Cluster::new(3).faulty(3, Fault::DiskStalled).unstoppable(), [1, 2]);
+    assert!(Cluster::new(3).faulty(3, Fault::DiskLow).unstoppable().is_empty());
+    let single = Cluster::new(3).with("one", Settings { n: Some(1), ..Settings::default() });
+    assert_eq!(
+        single.assess().stop_blockers[&NodeId(2)],
+        "namespace `one` requires 1 of 1 replicas"
+    );
+
+    let announced = Cluster::new(3).drained(2);
+    assert_eq!((announced.assess().health.state, announced.unstoppable()), (Healthy, vec![1, 3]));
+    assert_eq!(
+        announced.assess().stop_blockers[&NodeId(3)],
+        "the cluster metadata requires 2 of 3 nodes, and node 2 is drained"
+    );
+    assert_eq!(announced.down(&[2]).assess().health.reasons[0], "node 2 is drained");
+    assert_eq!(Cluster::new(3).drained(2).drained(3).unstoppable(), [1, 2, 3]);
+}
+
+#[test]
+fn reasons_stay_short_with_a_thousand_nodes_and_namespaces() {
+    let mut cluster = Cluster::new(1000).down(&(2..=1000).collect::<Vec<_>>());
+    for number in 0..1000 {
+        cluster = cluster.with(&format!("n{number}"), Settings::default());
+    }
+    let health = cluster.assess().health;
+    assert_eq!((health.state, health.namespaces.len()), (Unavailable, 1001));
+    assert!(health.reasons[0].ends_with("9 and 991 more are down or unreachable"), "{health}");
+    assert!(health.to_string().len() < 500, "{health}");
+}

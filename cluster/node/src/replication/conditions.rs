@@ -1,0 +1,87 @@
+//! The input of [`crate::health::assess`]: this shard's own faults, and the condition of each member according to the
+//! links, gossip and the planned stops.
+//!
+//! Invariant: sends no request, and a member counts as unreachable without being declared down. A node that has lost
+//! its majority finds no second reporter, so gossip never declares its peers down.
+
+use std::collections::BTreeSet;
+
+use annulus_cluster::membership::{MemberView, Status};
+use annulus_cluster::{NodeId, NodeInfo};
+use annulus_engine::disk::Disk;
+use annulus_engine::runtime::Runtime;
+
+use crate::context::Context;
+use crate::health::{Fault, Faults, NodeCondition, Reach, Traffic};
+use crate::metadata::member_commands::Planned;
+use crate::metrics::DiskLevel;
+use crate::replication::consensus::Registers;
+use crate::replication::membership::Gossip;
+use crate::replication::rebalance::absent::starts_of;
+
+/// A suspected node counts as unreachable when its last report is this old, in nanoseconds. Until then it may only
+/// have missed one probe.
+const SUSPECT_NANOS: u64 = 3_000_000_000;
+
+/// The condition of each member, by ID. O(members).
+pub(crate) fn of_members<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    gossip: &Gossip,
+) -> Vec<NodeCondition> {
+    let is_current = |stop: &Planned| {
+        let is_back = stop.starts.is_some() && starts_of(gossip, NodeId(stop.node)) > stop.starts;
+        cx.wall.0 < stop.until_us && !is_back
+    };
+    let planned = cx.services.planned_stops().into_iter();
+    let drained: BTreeSet<u32> = planned.filter(is_current).map(|stop| stop.node).collect();
+    let condition = |info: &NodeInfo| {
+        let (node, view) = (info.id, gossip.view(info.id));
+        let (is_reachable, faults) = match node == cx.network.topology.own() {
+            true => (true, gossip.own_faults()),
+            false => (
+                cx.network.peers.contains_key(&node) && view.is_none_or(answers_probes),
+                view.map(faults_in).unwrap_or_default(),
+            ),
+        };
+        let reach = if is_reachable { Reach::Reachable } else { Reach::Unreachable };
+        NodeCondition { node, reach, is_drained: drained.contains(&node.0), faults }
+    };
+    cx.network.topology.nodes().iter().map(condition).collect()
+}
+
+/// The traffic of the other nodes that answer probes.
+pub(crate) fn traffic_of_peers(gossip: &Gossip, own: NodeId) -> Traffic {
+    let peers = gossip.views().iter().filter(|view| view.node != own && answers_probes(view));
+    let reported = peers.filter_map(|view| Traffic::decode(view.health.heat));
+    reported.fold(Traffic::default(), Traffic::merge)
+}
+
+/// The faults that only this shard can detect.
+pub(crate) fn faults_of_shard<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    registers: &Registers,
+) -> Faults {
+    let (store, topology) = (&cx.store, &cx.network.topology);
+    let is_incomplete = store.lost_after().is_some()
+        && store.gaps().into_iter().any(|it| topology.is_replica(it) && !store.is_founded(it));
+    Faults::default()
+        .with(Fault::DiskFailed, store.is_poisoned())
+        .with(Fault::Incomplete, is_incomplete)
+        .with(Fault::Damaged, !store.unknown_ranges().is_empty())
+        // A single node needs no other node to get its vote.
+        .with(Fault::NoMetadata, registers.lacks_vote() && !topology.is_alone())
+}
+
+fn answers_probes(view: &MemberView) -> bool {
+    match view.status {
+        Status::Alive => true,
+        Status::Suspect => view.heartbeat_age_nanos < SUSPECT_NANOS,
+        Status::Unreachable | Status::Down => false,
+    }
+}
+
+/// Earlier releases report only their disk level.
+fn faults_in(view: &MemberView) -> Faults {
+    let level = DiskLevel::of(u8::try_from(view.health.disk_level).unwrap_or(u8::MAX));
+    Faults::from_bits(view.health.oldest_hint) | Faults::of_disk_level(level)
+}

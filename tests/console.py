@@ -4,6 +4,7 @@
     tests/console.py PROGRAM
 """
 
+import base64
 import http.server
 import json
 import os
@@ -55,13 +56,15 @@ def check_node(program, dir):
         refused = subprocess.run([program, "ns", "create", name, "--addr", ready["client"]], capture_output=True)
         assert refused.returncode != 0, "names are checked, and set as text all the same"
         subprocess.run([program, "ns", "create", "orders", "--addr", ready["client"]], check=True)
+        subprocess.run([program, "put", "<img src=x>", "v", "--addr", ready["client"]], check=True)
         url = f"http://{ready['admin']}"
         said = urllib.request.urlopen(f"{url}/ready").read().decode().strip()
         page = browse(url)
         shown = re.search(r'id="ready"[^>]*>([^<]*)<', page)[1]
         assert shown == said == "ready", (shown, said)
         assert ">orders<" in page and ">default<" in page and "uptime" in page
-        assert re.search(r'id="attention"><li class="soft">nothing<', page), "a healthy node needs nobody"
+        assert 'id="health">The cluster is healthy<' in page and 'id="attention"></ul>' in page
+        assert "<img" not in page and "Not available" not in page.split("<script>")[0]
         return urllib.request.urlopen(url).read()
     finally:
         node.terminate()
@@ -77,13 +80,21 @@ def large_cluster():
     spaces = [{"name": f"<i>space{number}</i>", "gets": 10 * number, "writes": number, "errors": 0,
                "keys": 1000 * number, "bytes": number << 20} for number in range(NAMESPACES)]
     latency = [[10 * 1.1 ** step, 1000 - step] for step in range(100)]
-    status = {"cluster": "0123456789abcdef", "nodes": nodes, "partitions_left": 5, "seconds_left": 300}
+    status = {"cluster": "0123456789abcdef", "nodes": nodes, "partitions_left": 5, "partitions_moved": 15,
+              "seconds_left": 300}
+    health = {"state": "degraded", "reasons": ["<i>node 7</i> is down or unreachable"]}
+    keys = [{"ns": "<i>space1</i>", "key_base64": base64.b64encode(key).decode(), "reads": 30.0, "writes": 0.0}
+            for key in (b"<i>key</i>\n", b"\xff\x00")]
+    points = [[1700000000 + 5 * at, "degraded" if at > 700 else "healthy", 1000.0 * at, at, 0, 80, 900]
+              for at in range(720)]
     attention = [{"what": "node 7 is down", "remedy": "annulus replace 7"}]
     stats = {"counters": {"gets": 1, "puts": 1, "deletes": 0}, "gauges": {"connections": 3},
              "limits": {"connections": 100, "memory_bytes": 1 << 30}, "process": {"resident_bytes": 1 << 28},
              "disk_free_bytes": 1 << 40, "disk_total_bytes": 1 << 41, "uptime_seconds": 90000, "namespaces": spaces}
-    return {"/cluster": {"node": 1, "ready": "ready", "attention": attention, "status": status}, "/stats": stats,
-            "/history": {"interval_seconds": 10, "samples": [[1700000000 + 10 * at, latency] for at in range(360)]}}
+    samples = [[1700000000 + 10 * at, latency] for at in range(360)]
+    return {"/cluster": {"node": 1, "ready": "ready", "health": health, "attention": attention, "status": status},
+            "/stats": stats, "/hot": {"keys": keys, "partitions": [], "requests": 100.0},
+            "/history": {"interval_seconds": 10, "samples": samples, "cluster": points}}
 
 
 def check_large(page):
@@ -91,7 +102,9 @@ def check_large(page):
     report = b"""<script>new MutationObserver(async () => {
         await fetch('/drawn?' + new URLSearchParams({
             ms: document.body.dataset.drawnMs, nodes: document.querySelectorAll('#nodes tr').length,
-            markup: document.querySelectorAll('#spaces i').length, text: document.body.innerText,
+            markup: document.querySelectorAll('td > i, li i').length,
+            banner: banner.className, moved: moved.position, times: document.querySelectorAll('#errors .time').length,
+            overflow: document.documentElement.scrollWidth > innerWidth, text: document.body.innerText,
             heat: [5, 175].map(y => heat.getContext('2d').getImageData(1150, y, 1, 1).data[3] > 0) }));
         setTimeout(() => location.reload(), 500);
     }).observe(document.body, { attributeFilter: ['data-drawn-ms'] })</script>"""
@@ -118,7 +131,7 @@ def check_large(page):
     url = f"http://127.0.0.1:{server.server_port}/"
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as home:
         # With this it stays open, in real time.
-        command = chromium(home, "--remote-debugging-port=0", url)
+        command = chromium(home, "--remote-debugging-port=0", "--window-size=390,844", url)
         browser = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
         try:
             loads = [reports.get(timeout=60) for _ in range(LOADS)]
@@ -130,6 +143,9 @@ def check_large(page):
     assert told["nodes"] == str(NODES) and told["markup"] == "0", told
     assert "annulus replace 7" in told["text"] and "<i>space" in told["text"], told["text"]
     assert "4,096" in told["text"] and "p50 970 µs" in told["text"], told["text"]
+    assert (told["banner"], told["moved"], told["overflow"]) == ("degraded", "0.75", "false"), told
+    assert "reads/s 719k" in told["text"] and int(told["times"]) >= 2, told
+    assert "<i>key</i>\\u{a}" in told["text"] and "0xff00" in told["text"], told["text"]
     assert told["heat"] == "false,true", "the heat map has requests of 10 us and none of 10 s"
     assert statistics.median(times) < DRAWN_MS_MAX, f"drawn in {times} ms"
     return times

@@ -1,9 +1,73 @@
-# Prometheus alerting rules for Annulus. Add this file to `rule_files`.
+# Prometheus alerting rules for Annulus. Add this file to `rule_files`, and give each cluster its own job, with a name
+# that contains "annulus". alerts.test.yml tests every rule.
 groups:
   - name: annulus
     rules:
+      - alert: AnnulusClusterUnavailable
+        expr: max by (job) (annulus_cluster_health) == 2
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "A quorum is lost"
+          description: "Requests fail for some keys, or the metadata cannot be changed. Run annulus status to see the nodes and namespaces. See docs/operating/troubleshooting.md."
+      - alert: AnnulusClusterDegraded
+        expr: max by (job) (annulus_cluster_health) == 1
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "The cluster is degraded"
+          description: "Requests succeed, but another failure may stop them. Run annulus status to see the reason."
+      - alert: AnnulusClusterDown
+        expr: >-
+          max by (job) (up{job=~".*annulus.*"}) == 0
+          or (max by (job) (max_over_time(annulus_build_info[6h])) unless max by (job) (annulus_build_info))
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "No node of the cluster responds"
+          description: "Start the nodes. If they are running, check the network and the login of Prometheus."
+      - alert: AnnulusScrapeFailing
+        expr: >-
+          up{job=~".*annulus.*"} == 0
+          or (up == 0 and on (job, instance) max_over_time(annulus_build_info[6h]))
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "Prometheus cannot scrape a node"
+          description: "Start the node. If it is running, check its admin port: none of its other alerts can fire meanwhile."
+      - alert: AnnulusDiskStalled
+        expr: annulus_node_fault{fault="disk_stalled"} == 1
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "A disk does not complete writes"
+          description: "Check the disk and dmesg. Stop the node if the disk does not recover. See docs/operating/troubleshooting.md."
+      - alert: AnnulusDiskFailed
+        expr: annulus_node_fault{fault="disk_failed"} == 1 unless on (job, instance) annulus_log_poisoned == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "A disk refuses writes"
+          description: "Read the log of the node, and check the disk. See docs/operating/troubleshooting.md."
+      - alert: AnnulusShardStalled
+        expr: annulus_node_fault{fault="shard_stalled"} == 1
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "A shard's thread does not run"
+          description: "Read the log of the node, and restart it if the shard does not recover. See docs/operating/troubleshooting.md."
+      - alert: AnnulusDiskFilling
+        expr: >-
+          annulus_disk_free_bytes / annulus_disk_total_bytes < 0.15
+          or (annulus_disk_free_bytes / annulus_disk_total_bytes < 0.5
+          and predict_linear(annulus_disk_free_bytes[1h], 6 * 3600) < 0)
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "A disk is over 85% full, or will be full within 6 hours"
+          description: "Delete data, or add disk space or a node. See docs/operating/troubleshooting.md."
       - alert: AnnulusNodeDown
-        expr: max by (member) (annulus_member_status) == 3
+        expr: max by (job, member) (annulus_member_status) == 3 unless on (job, member) annulus_member_drained
         for: 1m
         labels: { severity: warning }
         annotations:
@@ -44,6 +108,15 @@ groups:
         annotations:
           summary: "The archive is more than 2 minutes behind"
           description: "These writes would be lost with the cluster. Run annulus status to see the error. If there is none, raise backup-rate."
+      - alert: AnnulusArchiveStopped
+        expr: >-
+          max by (job) (max_over_time(annulus_backup_archive_lag_seconds[6h]))
+          unless max by (job) (annulus_backup_archive_lag_seconds)
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "No node writes the archive any more"
+          description: "New writes would be lost with the cluster. Check that the running nodes have the backup options. See docs/operating/backup.md."
       - alert: AnnulusClockWrong
         expr: annulus_clock_off_seconds != 0
         for: 10s

@@ -1,7 +1,9 @@
 //! Runs the page *Troubleshooting* on hosts that have each of its problems. The same cluster also runs
 //! the drain of the page *Maintenance* and the last step of the page *Upgrade*.
 
-use crate::support::server::scratch;
+use std::time::Duration;
+
+use crate::support::server::{eventually, scratch};
 use crate::support::site::Site;
 
 const LISTEN: &str = "--listen 0.0.0.0:7301 --peer-listen 0.0.0.0:7302 --admin-listen 0.0.0.0:7303";
@@ -24,11 +26,26 @@ fn troubleshooting_page_commands_run() {
         let status = site.succeed(0, "annulus status --json");
         status.matches("\"state\":\"up\"").count()
     };
+    let await_healthy = |site: &Site| {
+        eventually("the cluster is healthy", Duration::from_secs(60), || {
+            let status = site.succeed(0, "annulus status --json");
+            status.contains("\"state\":\"healthy\"") && !status.contains("stop_blocker")
+        });
+    };
     let prepare = |site: &mut Site, heading: &str| match heading {
-        "One node is down" => site.kill(2),
+        "The cluster is degraded or unavailable" => await_healthy(site),
+        "One node is down" => {
+            await_healthy(site);
+            site.kill(2);
+        }
         "A disk is full" => {
             assert_eq!(up(site), 3);
-            assert_eq!(site.follow("docs/operating/maintenance.md", str::to_owned, |_, _| {}), 3);
+            let await_healthy = |site: &mut Site, _: &str| await_healthy(site);
+            let page = "docs/operating/maintenance.md";
+            // The probe follows gossip, so it may lag behind `status`.
+            let edit =
+                |line: &str| line.replace("curl --fail", "curl --fail --retry 30 --retry-delay 1");
+            assert_eq!(site.follow_through(page, await_healthy, edit, |_, _| {}), 5);
             assert_eq!(site.follow("docs/operating/upgrade.md", str::to_owned, |_, _| {}), 1);
             assert_eq!(up(site), 3);
             site.succeed(0, "annulus ns create sessions && annulus ns create sessions-old");

@@ -105,6 +105,7 @@ def check_large(page):
             markup: document.querySelectorAll('td > i, li i').length,
             banner: banner.className, moved: moved.position, times: document.querySelectorAll('#errors .time').length,
             overflow: document.documentElement.scrollWidth > innerWidth, text: document.body.innerText,
+            cells: nodes.rows[0].textContent,
             heat: [5, 175].map(y => heat.getContext('2d').getImageData(1150, y, 1, 1).data[3] > 0) }));
         setTimeout(() => location.reload(), 500);
     }).observe(document.body, { attributeFilter: ['data-drawn-ms'] })</script>"""
@@ -142,7 +143,7 @@ def check_large(page):
     told, times = loads[0], [float(load["ms"]) for load in loads]
     assert told["nodes"] == str(NODES) and told["markup"] == "0", told
     assert "annulus replace 7" in told["text"] and "<i>space" in told["text"], told["text"]
-    assert "4,096" in told["text"] and "p50 970 µs" in told["text"], told["text"]
+    assert "4,096" in told["cells"] and "p50 970 µs" in told["text"], told["text"]
     assert (told["banner"], told["moved"], told["overflow"]) == ("degraded", "0.75", "false"), told
     assert "reads/s 719k" in told["text"] and int(told["times"]) >= 2, told
     assert "<i>key</i>\\u{a}" in told["text"] and "0xff00" in told["text"], told["text"]

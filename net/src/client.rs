@@ -59,6 +59,8 @@ mod namespace;
 mod nodes;
 mod once;
 mod order;
+#[doc(hidden)]
+pub mod pem;
 mod poller;
 mod pool;
 mod race;

@@ -13,15 +13,15 @@ use std::time::Duration;
 
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::sign::SingleCertAndKey;
 use rustls::version::TLS13;
 use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, Error, PeerIncompatible, RootCertStore,
     SignatureScheme,
 };
 
+use crate::client::pem::{PemFile, certified_key};
 use crate::tls::{ALPN, NODE_NAME, TlsSession, any_time, fingerprint, provider, verify_signature};
 
 /// Connections by TLS 1.3, to servers whose certificates the client accepts.
@@ -40,15 +40,11 @@ impl Tls {
     /// The file cannot be read, or has no certificate.
     pub fn trusting(file: &Path) -> io::Result<Tls> {
         let invalid = |what: String| io::Error::new(ErrorKind::InvalidData, what);
-        let found = CertificateDer::pem_file_iter(file).and_then(Iterator::collect);
-        let found: Vec<_> = found.map_err(|error| match error {
-            rustls::pki_types::pem::Error::Io(error) => error,
-            error => invalid(error.to_string()),
-        })?;
+        let found = PemFile::read(file)?.certificates()?;
         let mut authorities = RootCertStore::empty();
         let (count, _) = authorities.add_parsable_certificates(found);
         if count == 0 {
-            return Err(invalid("contains no PEM certificate".to_owned()));
+            return Err(invalid("the file contains no valid certificate".to_owned()));
         }
         let config = ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&TLS13])
@@ -82,10 +78,9 @@ impl Tls {
         let invalid = |error: &dyn std::fmt::Display| {
             io::Error::new(ErrorKind::InvalidData, error.to_string())
         };
-        let chain = CertificateDer::pem_file_iter(cert).and_then(Iterator::collect);
-        let chain = chain.map_err(|error| invalid(&error))?;
-        let key = PrivateKeyDer::from_pem_file(key).map_err(|error| invalid(&error))?;
-        let certified = CertifiedKey::from_der(chain, key, &provider());
+        let chain = PemFile::read(cert)?.certificates()?;
+        let key = PemFile::read(key)?.private_key()?;
+        let certified = certified_key(chain, key, &provider());
         let certified = SingleCertAndKey::from(certified.map_err(|error| invalid(&error))?);
         let config = Arc::make_mut(&mut self.config);
         config.client_auth_cert_resolver = Arc::new(certified);

@@ -1,8 +1,8 @@
-//! When a certificate ends, and when to remind the operator of it.
+//! Whether a certificate is valid, when it ends, and when to remind the operator of that.
 //!
-//! Invariant: no parser of ours: the TLS library says it when it is asked to accept the certificate later than that.
+//! Invariant: no parser of ours. The dates come from the error with which the TLS library rejects the certificate.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use annulus_net::tls::{NODE_NAME, provider};
 use annulus_node::metadata::authority::Authority;
@@ -16,20 +16,49 @@ const DAY: u64 = 24 * 3600;
 /// So many days before the end the log reminds of it.
 const REMINDERS: [u64; 3] = [1, 7, 30];
 
-/// When the certificate ends, in seconds of Unix time; `None` if that cannot be told.
-pub(super) fn end_of(certificate: &CertificateDer<'_>) -> Option<u64> {
-    // Whom the verifier trusts does not matter: it looks at the time first.
+/// Why every client would reject a certificate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Invalidity {
+    #[error("expired at {}", date(*.0))]
+    Expired(u64),
+    #[error("is not valid before {}", date(*.0))]
+    NotYetValid(u64),
+    #[error("may not be used by a server: its extended key usage lacks serverAuth")]
+    Purpose,
+}
+
+fn date(unix_seconds: u64) -> impl std::fmt::Display {
+    humantime::format_rfc3339_seconds(SystemTime::UNIX_EPOCH + Duration::from_secs(unix_seconds))
+}
+
+/// Checks a server's certificate at a time in seconds of Unix time, regardless of its issuer and its names.
+pub(super) fn invalidity(certificate: &CertificateDer<'_>, at: u64) -> Option<Invalidity> {
+    // Whom the verifier trusts does not matter: it looks at the time and the purpose first.
     let mut roots = RootCertStore::empty();
     let root = Authority::of(&ClusterSecret([1; 32])).and_then(|it| it.certificate()).ok()?;
     roots.add(root.der().clone()).ok()?;
     let verifier = WebPkiServerVerifier::builder_with_provider(roots.into(), provider());
-    let late = UnixTime::since_unix_epoch(Duration::from_secs(u64::from(u32::MAX) * 50));
+    let at = UnixTime::since_unix_epoch(Duration::from_secs(at));
     let name = ServerName::try_from(NODE_NAME).ok()?;
-    match verifier.build().ok()?.verify_server_cert(certificate, &[], &name, &[], late) {
-        Err(Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. })) => {
-            Some(not_after.as_secs())
+    let verified = verifier.build().ok()?.verify_server_cert(certificate, &[], &name, &[], at);
+    let Err(Error::InvalidCertificate(error)) = verified else { return None };
+    match error {
+        CertificateError::ExpiredContext { not_after, .. } => {
+            Some(Invalidity::Expired(not_after.as_secs()))
         }
+        CertificateError::NotValidYetContext { not_before, .. } => {
+            Some(Invalidity::NotYetValid(not_before.as_secs()))
+        }
+        CertificateError::InvalidPurposeContext { .. } => Some(Invalidity::Purpose),
         _ => None,
+    }
+}
+
+/// When the certificate ends, in seconds of Unix time; `None` if that cannot be told.
+pub(super) fn end_of(certificate: &CertificateDer<'_>) -> Option<u64> {
+    match invalidity(certificate, u64::from(u32::MAX) * 50)? {
+        Invalidity::Expired(end) => Some(end),
+        Invalidity::NotYetValid(_) | Invalidity::Purpose => None,
     }
 }
 

@@ -9,8 +9,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use annulus_net::client::pem::PemFile;
+use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
 use crate::cli::Failure;
@@ -145,8 +145,9 @@ pub(super) fn tls_config(arguments: &RedisSourceArguments) -> Result<Arc<ClientC
         Failure::usage(format!("cannot use {}: {error}", path.display()))
     }
     let certificates = |path: &Path| -> Result<Vec<_>, Failure> {
-        let found = CertificateDer::pem_file_iter(path).and_then(Iterator::collect);
-        found.map_err(|error| invalid(path, error))
+        PemFile::read(path)
+            .and_then(|file| file.certificates())
+            .map_err(|error| invalid(path, error))
     };
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(match &arguments.source_tls_ca {
@@ -165,7 +166,9 @@ pub(super) fn tls_config(arguments: &RedisSourceArguments) -> Result<Arc<ClientC
         .with_root_certificates(roots);
     Ok(Arc::new(match (&arguments.source_tls_cert, &arguments.source_tls_key) {
         (Some(chain), Some(key)) => {
-            let key = PrivateKeyDer::from_pem_file(key).map_err(|error| invalid(key, error))?;
+            let key = PemFile::read(key)
+                .and_then(|file| file.private_key())
+                .map_err(|error| invalid(key, error))?;
             let config = builder.with_client_auth_cert(certificates(chain)?, key);
             config.map_err(|error| invalid(chain, error))?
         }

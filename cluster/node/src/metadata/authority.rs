@@ -99,13 +99,20 @@ impl Authority {
         other: &Authority,
     ) -> Result<CertificateDer<'static>, AuthorityError> {
         let issuer = Issuer::from_params(&other.params, &other.key);
-        let signed = self.params.signed_by(&self.key, &issuer)?;
+        let mut params = self.params.clone();
+        // Strict verification requires it in every certificate that is not self-signed.
+        params.use_authority_key_identifier_extension = true;
+        let signed = params.signed_by(&self.key, &issuer)?;
         Ok(signed.der().clone())
     }
 }
 
 /// A new certificate for a node with these names and addresses, by the newest of the cluster's secrets, with all that
 /// those need who know an older one only.
+///
+/// The chain is a single path, in which each certificate is signed by the key of the next. OpenSSL stops at the first
+/// self-signed certificate, so only the oldest authority has one. Java's `SunX509` trust manager needs either the trusted
+/// certificate itself or a last certificate that it has signed, so the chain ends with one by the newest authority.
 ///
 /// # Errors
 /// There is no secret, or no certificate can be made.
@@ -129,10 +136,15 @@ pub fn certify(
     let key = KeyPair::generate()?;
     let issuer = Issuer::from_params(&authority.params, &authority.key);
     let own = params.signed_by(&key, &issuer)?;
-    let mut chain = vec![own.der().clone(), authority.certificate()?.der().clone()];
+    let (mut chain, mut last) = (vec![own.der().clone()], authority);
     for older in older {
         let older = Authority::of(older)?;
-        chain.extend([authority.cross_signed_by(&older)?, older.certificate()?.der().clone()]);
+        chain.push(last.cross_signed_by(&older)?);
+        last = older;
+    }
+    chain.push(last.certificate()?.der().clone());
+    if !older.is_empty() {
+        chain.push(last.cross_signed_by(&Authority::of(newest)?)?);
     }
     let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.serialize_der()));
     CertifiedKey::from_der(chain, key, &provider()).map_err(AuthorityError::Tls)

@@ -8,6 +8,7 @@
 //! Connections that begin with TLS get it; on an address that other hosts may reach, everything but the probes requires
 //! TLS and a login.
 
+mod access;
 mod history;
 mod probes;
 
@@ -22,8 +23,7 @@ use std::time::Duration;
 
 #[cfg(feature = "uring")]
 use annulus_engine::driver::descriptors::note_shortage;
-use annulus_net::hex;
-use annulus_net::login::{Credential, SECRET_SIZE};
+use annulus_net::login::Credential;
 use annulus_net::wire::status::Status;
 use annulus_node::commands::{Attention, ClusterStatus, HotReply};
 use annulus_node::health::{ClusterHealth, Fault, Faults, Traffic};
@@ -34,8 +34,6 @@ use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use futures_channel::{mpsc, oneshot};
 use futures_util::StreamExt;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -169,6 +167,11 @@ pub trait Source: Send + Sync + 'static {
     fn may_observe(&self, _login: Credential<'_>) -> bool {
         false
     }
+
+    /// Whether this is the login of a user, whatever the user's permissions.
+    fn is_valid_login(&self, login: Credential<'_>) -> bool {
+        self.may_observe(login)
+    }
 }
 
 /// The admin server and its thread.
@@ -255,8 +258,10 @@ async fn serve(
             continue;
         }
         let (held, router, acceptor) = (open.clone(), router.clone(), acceptor.clone());
+        let client = axum::Extension(access::ClientIp(from.ip()));
         let needs_tls = is_guarded && !from.ip().to_canonical().is_loopback();
-        let plain = if needs_tls { probes_only.clone() } else { router.clone() };
+        let router = router.layer(client);
+        let plain = if needs_tls { probes_only.clone().layer(client) } else { router.clone() };
         tokio::task::spawn_local(async move {
             let _held = held;
             // Any error concerns the client only, which got a reply or is gone.
@@ -291,32 +296,26 @@ async fn serve_connection(
     Ok(())
 }
 
-/// The user and secret of an `Authorization: Basic` header.
-fn login_in(header: &str) -> Option<(String, [u8; SECRET_SIZE])> {
-    let (scheme, encoded) = header.split_once(' ')?;
-    let decoded = STANDARD.decode(encoded.trim()).ok()?;
-    let (name, secret) = std::str::from_utf8(&decoded).ok()?.split_once(':')?;
-    let secret = hex::decode(secret.trim())?;
-    scheme.eq_ignore_ascii_case("basic").then(|| (name.to_owned(), secret))
-}
-
-/// Calls `check` with the login of a request, if it has one.
-fn with_login(headers: &HeaderMap, check: impl FnOnce(Option<Credential<'_>>) -> bool) -> bool {
-    let header = headers.get(header::AUTHORIZATION).and_then(|it| it.to_str().ok());
-    let login = header.and_then(login_in);
-    check(login.as_ref().map(|(name, secret)| Credential { name, secret }))
-}
-
-/// Whether the sender of a request may see the counters.
+/// Whether the sender of a probe may see its details. A probe is never refused, so it is not audited.
 fn is_permitted(source: &dyn Source, headers: &HeaderMap) -> bool {
-    !source.is_guarded() || with_login(headers, |it| it.is_some_and(|it| source.may_observe(it)))
+    !source.is_guarded()
+        || access::with_login(headers, |it| it.is_some_and(|it| source.may_observe(it)))
+}
+
+fn may_see_keys(source: &dyn Source, request: &Request) -> bool {
+    access::authorize(source, request, "requires admin", |login| source.may_see_keys(login))
 }
 
 /// Refuses a request for counters on a guarded address, unless its user may see them.
 fn refuse_unauthorized(source: &dyn Source, request: &Request) -> Option<Response> {
     let path = request.uri().path();
     let is_open = probes::PATHS.contains(&path) || request.method() == Method::OPTIONS;
-    if is_open || is_permitted(source, request.headers()) {
+    let may_observe =
+        |login: Option<Credential<'_>>| login.is_some_and(|it| source.may_observe(it));
+    if is_open
+        || !source.is_guarded()
+        || access::authorize(source, request, "requires observe", may_observe)
+    {
         return None;
     }
     let what = "log in as a user with the observe permission; `annulus user add NAME --observe` prints \
@@ -439,7 +438,10 @@ fn router(shared: Shared) -> Router {
 
 async fn guard(State(shared): State<Shared>, request: Request, next: Next) -> Response {
     let mut response = match shared.hosts.refuse(&request) {
-        Some(refusal) => refusal.into_response(),
+        Some(refusal) => {
+            access::audit_refusal(&request, refusal.1.trim_end());
+            refusal.into_response()
+        }
         None => match refuse_unauthorized(shared.source.as_ref(), &request) {
             Some(refusal) => refusal,
             None => next.run(request).await,
@@ -580,8 +582,8 @@ async fn parsed<T: DeserializeOwned>(answer: oneshot::Receiver<(Status, Vec<u8>)
 }
 
 /// The hot keys of the whole cluster. The refusal has no challenge, so that the console opens without a prompt.
-async fn hot(State(shared): State<Shared>, headers: HeaderMap) -> Response {
-    if !with_login(&headers, |login| shared.source.may_see_keys(login)) {
+async fn hot(State(shared): State<Shared>, request: Request) -> Response {
+    if !may_see_keys(shared.source.as_ref(), &request) {
         return (StatusCode::FORBIDDEN, "hot keys require the admin permission\n").into_response();
     }
     let mut last = shared.hot.lock().await;
@@ -600,8 +602,8 @@ async fn hot(State(shared): State<Shared>, headers: HeaderMap) -> Response {
 }
 
 /// Makes a browser prompt for a login that may see keys, and then returns to the console.
-async fn login(State(shared): State<Shared>, headers: HeaderMap) -> Response {
-    if with_login(&headers, |login| shared.source.may_see_keys(login)) {
+async fn login(State(shared): State<Shared>, request: Request) -> Response {
+    if may_see_keys(shared.source.as_ref(), &request) {
         return Redirect::to("/").into_response();
     }
     let what = "log in as a user with the admin permission\n";

@@ -259,10 +259,12 @@ impl<S: Subscriber> Layer<S> for Events {
         let Some(log) = LOG.get() else { return };
         let mut line = Line::of(event.metadata());
         event.record(&mut line);
-        if let Some(file) = AUDIT_FILE.get().filter(|_| event.metadata().target() == AUDIT) {
+        let is_audit = event.metadata().target() == AUDIT;
+        if let Some(file) = AUDIT_FILE.get().filter(|_| is_audit) {
             return file.enqueue(line.render(LogFormat::Json, false, &time()));
         }
-        if log.admit(&mut line) {
+        // The audit log has its own limit, which does not merge entries about different objects.
+        if is_audit || log.admit(&mut line) {
             log.enqueue(&line);
         }
     }

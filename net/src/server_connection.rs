@@ -125,7 +125,7 @@ pub trait Gate: fmt::Debug {
         wall_us: u64,
     ) -> Result<Option<User>, &'static str>;
 
-    /// A request of this user was refused for want of a right.
+    /// Not called: the node writes refused requests to the audit log itself.
     fn note_denied(&self, _user: &User, _request: &str, _wall_us: u64) {}
 
     /// Whether the client may see that this namespace exists.

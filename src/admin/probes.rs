@@ -11,7 +11,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, options};
 use serde_json::json;
 
-use crate::admin::{Shared, is_permitted};
+use crate::admin::{Shared, access, is_permitted};
 
 /// The paths of the probes.
 pub(super) const PATHS: [&str; 3] = ["/health", "/ready", "/safe-to-stop"];
@@ -26,11 +26,14 @@ pub(super) fn routes() -> Router<Shared> {
 /// Serves the connections that lack the required TLS. The `Host` header is not checked, because a load balancer may
 /// send any name, and the result is public.
 pub(super) fn without_tls(shared: Shared) -> Router {
-    let refusal = || async { (StatusCode::FORBIDDEN, "use https://\n") };
+    let refusal = |request: Request| async move {
+        access::audit_refusal(&request, "requires TLS");
+        (StatusCode::FORBIDDEN, "use https://\n")
+    };
     let other = move |shared: State<Shared>, request: Request| async move {
         match (request.method(), request.uri().path()) {
             (&Method::OPTIONS, "*") => without_details(ready(shared).await.status()),
-            _ => refusal().await.into_response(),
+            _ => refusal(request).await.into_response(),
         }
     };
     let strip =

@@ -210,14 +210,16 @@ fn without_numbers(text: &str, digits_min: usize) -> String {
 }
 
 /// A JSON string without control characters. JSON allows DEL and C1 controls, but terminals interpret them.
+/// Some readers also end a line at Unicode's line and paragraph separators.
 fn quote(text: &str) -> String {
+    let is_escaped = |c: char| c.is_control() || matches!(c, '\u{2028}' | '\u{2029}');
     let json = serde_json::Value::from(text).to_string();
-    if !json.contains(char::is_control) {
+    if !json.contains(is_escaped) {
         return json;
     }
     let mut escaped = String::with_capacity(json.len());
     for c in json.chars() {
-        if c.is_control() {
+        if is_escaped(c) {
             write!(escaped, "\\u{:04x}", u32::from(c)).expect("writing to a string cannot fail");
         } else {
             escaped.push(c);
@@ -272,9 +274,9 @@ mod tests {
 
     #[test]
     fn json_log_escapes_del_and_c1_controls() {
-        let name = "\u{9b}2J\x7f\u{e9}";
+        let name = "\u{2028}\u{9b}2J\x7f\u{e9}";
         let text = line().with("user", name).render(LogFormat::Json, false, TIME);
-        assert!(text.contains("\"\\u009b2J\\u007f\u{e9}\""), "{text}");
+        assert!(text.contains("\"\\u2028\\u009b2J\\u007f\u{e9}\""), "{text}");
         assert_eq!(serde_json::from_str::<serde_json::Value>(&text).unwrap()["user"], name);
     }
 

@@ -432,12 +432,10 @@ impl Node {
 
     /// Whether the login is valid and has this permission on the cluster.
     fn has_permission(&self, login: Credential<'_>, permission: u8) -> bool {
-        let (schema, Some(identity)) = (self.schema(), self.identity()) else { return false };
-        let now = self.clock.wall_at(host_clocks().steady_us);
-        let operators = users::operator_hashes(schema.secrets(), identity.secret);
-        let known = users::recognize(&schema, &operators, login, now);
         let is_permitted = |user: &users::User| user.rights.include_on_cluster(permission);
-        known.is_some() && schema.user(login.name).is_none_or(is_permitted)
+        let is_operator = login.name == users::OPERATOR;
+        self.is_valid_login(login)
+            && self.schema().user(login.name).map_or(is_operator, is_permitted)
     }
 
     /// Sends a request to a shard. Returns whether it received it.
@@ -462,6 +460,13 @@ impl Source for Node {
 
     fn may_observe(&self, login: Credential<'_>) -> bool {
         self.has_permission(login, users::cluster_right::OBSERVE)
+    }
+
+    fn is_valid_login(&self, login: Credential<'_>) -> bool {
+        let (schema, Some(identity)) = (self.schema(), self.identity()) else { return false };
+        let now = self.clock.wall_at(host_clocks().steady_us);
+        let operators = users::operator_hashes(schema.secrets(), identity.secret);
+        users::recognize(&schema, &operators, login, now).is_some()
     }
 
     fn shard_count(&self) -> usize {

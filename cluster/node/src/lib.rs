@@ -40,7 +40,10 @@ pub use crate::frontend::{Verdict, Wires};
 pub use crate::replication::ReplicationOptions;
 // For the program and for backups; not a stable interface.
 #[doc(hidden)]
-pub use crate::{frontend::audit::AUDIT, replication::with_client_record};
+pub use crate::{
+    frontend::audit::{AUDIT, AuditedClient, Port as AuditedPort},
+    replication::with_client_record,
+};
 // For the reference pages; not a stable interface.
 #[doc(hidden)]
 pub use crate::frontend::redis::extended::{EXTENDED_COMMANDS, ExtendedCommand};

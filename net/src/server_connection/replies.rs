@@ -163,6 +163,13 @@ impl Replies<'_> {
         self.state.in_flight
     }
 
+    /// The client's address.
+    #[inline]
+    #[must_use]
+    pub fn client_ip(&self) -> Option<std::net::IpAddr> {
+        self.state.caller.from
+    }
+
     /// The user who has logged in on this connection.
     #[inline]
     #[must_use]

@@ -7,11 +7,12 @@
 //! Otherwise each client has a login, and each admitted request has the permission that it needs.
 
 use std::cell::{Cell, RefCell};
+use std::net::IpAddr;
 use std::rc::Rc;
 
 use annulus_engine::model::causality::ContextSecret;
 use annulus_engine::model::{NamespaceId, WallMicros};
-use annulus_net::login::Credential;
+use annulus_net::login::{Credential, SECRET_SIZE, is_user_name};
 use annulus_net::redis::table::{self, Verb};
 use annulus_net::server_connection::{Caller, Gate, User};
 use annulus_net::wire::batch::Batch;
@@ -21,7 +22,7 @@ use annulus_net::wire::response::Failure;
 use annulus_net::wire::status::Status;
 
 use crate::commands::{AdminCommand, Command};
-use crate::frontend::audit::Audit;
+use crate::frontend::audit::{AuditedClient, Port, Subject};
 use crate::frontend::redis::extended::{ExtendedCommand, ExtendedVerb};
 use crate::metadata::namespaces::Schema;
 use crate::metadata::users::{self, OPERATOR, Rights, SecretHash, cluster_right, right};
@@ -29,6 +30,8 @@ use crate::metadata::users::{self, OPERATOR, Rights, SecretHash, cluster_right, 
 const LOG_IN: &str = "this cluster requires a login: set ANNULUS_LOGIN to the login that `annulus user add` printed, or \
                       use `annulus login`";
 const REFUSED: &str = "unknown user, or wrong secret";
+/// The reason in the audit log for a client that has sent no login.
+pub(super) const NO_LOGIN: &str = "no login";
 
 /// Checks the logins of a shard's clients.
 pub(crate) struct Authenticator {
@@ -41,7 +44,6 @@ pub(crate) struct Authenticator {
     is_guarded: Cell<bool>,
     /// Logins refused so far.
     refused: Cell<u64>,
-    audit: Audit,
 }
 
 impl std::fmt::Debug for Authenticator {
@@ -58,7 +60,6 @@ impl Authenticator {
             operators: RefCell::default(),
             is_guarded: Cell::new(false),
             refused: Cell::new(0),
-            audit: Audit::default(),
         };
         authenticator.set_schema(schema);
         authenticator
@@ -80,6 +81,33 @@ impl Authenticator {
     pub(crate) fn set_schema(&self, schema: Rc<Schema>) {
         self.operators.replace(users::operator_hashes(schema.secrets(), self.contexts));
         self.schema.replace(schema);
+    }
+
+    /// Checks a login and writes it to the audit log. `secret` is `None` if it does not have the form of a secret.
+    pub(super) fn log_in(
+        &self,
+        port: Port,
+        from: Option<IpAddr>,
+        name: &str,
+        secret: Option<&[u8; SECRET_SIZE]>,
+        now: WallMicros,
+    ) -> Result<Option<User>, &'static str> {
+        let (schema, client) = (self.schema.borrow(), AuditedClient::new(port, name, from));
+        let login = secret.filter(|_| is_user_name(name)).map(|secret| Credential { name, secret });
+        let operators = self.operators.borrow();
+        if let Some(hash) = login.and_then(|it| users::recognize(&schema, &operators, it, now)) {
+            client.logged_in(now);
+            return Ok(Some(User { name: name.into(), secret: hash.number(), from }));
+        }
+        if login.is_some() && !self.requires_login() {
+            // A login for another cluster does no harm here.
+            return Ok(None);
+        }
+        self.refused.set(self.refused.get() + 1);
+        let is_known = name == OPERATOR || schema.user(name).is_some();
+        client
+            .login_refused(if is_known { "wrong or expired secret" } else { "unknown user" }, now);
+        Err(REFUSED)
     }
 
     /// Why a connected client may no longer be connected.
@@ -104,38 +132,25 @@ impl Gate for Authenticator {
         credential: &[u8],
         wall_us: u64,
     ) -> Result<Option<User>, &'static str> {
-        let (schema, from, now) = (self.schema.borrow(), caller.from, WallMicros(wall_us));
-        if credential.is_empty() {
-            let by_key = |key: &[u8; 32]| users::recognize_key(&schema, SecretHash(*key), now);
-            if let Some(name) = caller.key.as_deref().and_then(by_key) {
-                let secret = caller.key.as_deref().map_or(0, |key| SecretHash(*key).number());
-                let user = User { name: name.into(), secret, from };
-                self.audit.login(&user, now);
-                return Ok(Some(user));
-            }
-            return if self.requires_login() { Err(LOG_IN) } else { Ok(None) };
+        let (from, now) = (caller.from, WallMicros(wall_us));
+        if !credential.is_empty() {
+            let login = Credential::decode(credential);
+            let (name, secret) = login.map_or(("", None), |it| (it.name, Some(it.secret)));
+            return self.log_in(Port::Native, from, name, secret, now);
         }
-        let login = Credential::decode(credential);
-        let found = login.and_then(|login| {
-            let hash = users::recognize(&schema, &self.operators.borrow(), login, now)?;
-            Some(User { name: login.name.into(), secret: hash.number(), from })
-        });
-        if found.is_none() && login.is_some() && !self.requires_login() {
-            // A login for another cluster does no harm here.
+        let (schema, key) = (self.schema.borrow(), caller.key.as_deref().map(|it| SecretHash(*it)));
+        if let Some(key) = key
+            && let Some(name) = users::recognize_key(&schema, key, now)
+        {
+            AuditedClient::new(Port::Native, name, from).logged_in(now);
+            return Ok(Some(User { name: name.into(), secret: key.number(), from }));
+        }
+        if !self.requires_login() {
             return Ok(None);
         }
-        if found.is_none() {
-            self.refused.set(self.refused.get() + 1);
-            self.audit.login_refused(login.map_or("", |login| login.name), from, now);
-        }
-        if let Some(user) = &found {
-            self.audit.login(user, now);
-        }
-        found.map(Some).ok_or(REFUSED)
-    }
-
-    fn note_denied(&self, user: &User, request: &str, wall_us: u64) {
-        self.audit.denied(user, request, WallMicros(wall_us));
+        let reason = if key.is_some() { "unknown or expired certificate" } else { NO_LOGIN };
+        AuditedClient::new(Port::Native, "", from).login_refused(reason, now);
+        Err(LOG_IN)
     }
 
     fn shows(&self, user: Option<&User>, namespace: NamespaceId) -> bool {
@@ -199,6 +214,21 @@ impl Action<'_> {
             Action::RedisScriptFlush => "script|flush",
         }
     }
+
+    /// What was refused to this user, for the audit log.
+    pub(super) fn refused_subject(self, schema: &Schema, user: Option<&User>) -> Subject {
+        let namespace = match self {
+            Action::Command(command) => return Subject::of_command(command),
+            Action::InvalidCommand | Action::RedisScriptFlush => None,
+            Action::Operation(operation) => Some(operation.namespace()),
+            Action::Batch(batch) => batch
+                .iter()
+                .find(|operation| check(schema, user, Action::Operation(operation)).is_err())
+                .map(|operation| operation.namespace()),
+            Action::Scan(id) | Action::Redis(_, id) | Action::RedisExtended(_, id) => Some(id),
+        };
+        namespace.map_or_else(Subject::cluster, |id| Subject::of_namespace(schema, id))
+    }
 }
 
 /// Why an action is refused.
@@ -253,6 +283,20 @@ impl Permission {
 }
 
 impl Denial {
+    /// The reason in the audit log.
+    pub(super) fn reason(self) -> &'static str {
+        match self {
+            Denial::NoLogin => NO_LOGIN,
+            Denial::NoPermission(Permission::Read) => "requires read",
+            Denial::NoPermission(Permission::Write) => "requires write",
+            Denial::NoPermission(Permission::Govern) => "requires govern",
+            Denial::NoPermission(Permission::Observe) => "requires observe",
+            Denial::NoPermission(Permission::Join) => "requires join",
+            Denial::NoPermission(Permission::Admin) => "requires admin",
+            Denial::NoPermission(Permission::Node) => "reserved for nodes",
+        }
+    }
+
     pub(super) fn failure(self) -> Failure<'static> {
         let what = match self {
             Denial::NoLogin => LOG_IN,

@@ -16,40 +16,41 @@ use annulus_engine::model::Instant;
 use annulus_engine::runtime::Runtime;
 use annulus_net::server_connection::User;
 use annulus_net::wire::operation::Operation;
-use annulus_net::wire::response::Failure;
+use annulus_net::wire::response::{Failure, decode_failure};
 use annulus_net::wire::scan::Scan;
 use annulus_net::wire::status::Status;
+use futures_channel::oneshot;
 
+use crate::commands::error::AdminError;
 use crate::commands::{AdminCommand, ParseError};
 use crate::context::Context;
 use crate::context::answer::{Answer, Origin};
+use crate::context::done::Done;
 use crate::context::mesh::overloaded;
 use crate::context::reply::Target;
 use crate::frontend::access::{self, Action, Denial};
-use crate::frontend::audit::Audit;
+use crate::frontend::audit::{AuditedClient, PendingChange, Port, Rejection};
 use crate::frontend::native::connections::Connections;
 use crate::replication::Replication;
 use crate::replication::coordinator::scan::route_scan;
 
-/// Counts a request, checks its permissions, and writes it to the audit log if it is refused or changes the cluster.
+/// Counts a request, checks its permissions, and writes a refusal to the audit log.
 #[inline]
 pub(super) fn admit<D: Disk, R: Runtime>(
     cx: &mut Context<D, R>,
+    port: Port,
     user: Option<&User>,
     action: Action<'_>,
 ) -> Result<(), Denial> {
     cx.admission.took();
-    authorize(cx, user, action)?;
-    if let (Action::Command(command), Some(user)) = (action, user) {
-        audit_change(user, command);
-    }
-    Ok(())
+    authorize(cx, port, user, action)
 }
 
 /// Checks the permissions for an action, and writes a refusal to the audit log.
 #[inline]
 pub(super) fn authorize<D: Disk, R: Runtime>(
     cx: &Context<D, R>,
+    port: Port,
     user: Option<&User>,
     action: Action<'_>,
 ) -> Result<(), Denial> {
@@ -57,33 +58,21 @@ pub(super) fn authorize<D: Disk, R: Runtime>(
     if user.is_none() && !cx.schema.requires_login() {
         return Ok(());
     }
-    access::check(&cx.schema, user, action).inspect_err(|_| {
-        if let (Some(gate), Some(user)) = (&cx.server_info.gate, user) {
-            gate.note_denied(user, action.name(), cx.wall.0);
-        }
-    })
+    access::check(&cx.schema, user, action)
+        .inspect_err(|denial| audit_denial(cx, port, user, action, *denial))
 }
 
-fn audit_change(user: &User, command: &AdminCommand) {
-    if !command.changes() {
-        return;
-    }
-    let arguments = match command {
-        AdminCommand::UserGrant(_) | AdminCommand::UserRevoke(_) => Some(command.arguments()),
-        // Arguments are omitted by default: some contain hashes of secrets.
-        AdminCommand::Base(_)
-        | AdminCommand::Stats
-        | AdminCommand::NsTruncate(_)
-        | AdminCommand::RedisFlush(_)
-        | AdminCommand::MembersJoin(_)
-        | AdminCommand::MembersAddress(_)
-        | AdminCommand::Rebalance
-        | AdminCommand::UserExport
-        | AdminCommand::UserImport(_)
-        | AdminCommand::BackupJournal(_)
-        | AdminCommand::Peer(_) => None,
-    };
-    Audit::change(user, command.name(), arguments.as_deref());
+#[cold]
+fn audit_denial<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    port: Port,
+    user: Option<&User>,
+    action: Action<'_>,
+    denial: Denial,
+) {
+    let client = AuditedClient::of(port, user, user.and_then(|user| user.from));
+    let subject = action.refused_subject(&cx.schema, user);
+    client.not_executed(action.name(), &subject, Rejection::Denied, denial.reason(), cx.wall);
 }
 
 /// Executes requests, with the shard, its replication, and the connections, whose earlier requests may have
@@ -141,6 +130,35 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
     pub(super) fn route_scan(&mut self, origin: Origin, deadline: Instant, scan: &Scan<'_>) {
         let Replication { operations, forwards, .. } = &mut *self.replication;
         route_scan(self.cx, operations.health(), forwards, origin, deadline, scan);
+    }
+
+    /// Like [`RequestHandler::route_command`], and writes the outcome of a change to the audit log before the client
+    /// gets it, or after the client has disconnected.
+    pub(super) fn route_audited_command(
+        &mut self,
+        client: AuditedClient<'_>,
+        origin: Origin,
+        deadline: Instant,
+        command: Result<AdminCommand, ParseError>,
+    ) {
+        let change = match &command {
+            Ok(it) if it.changes() => PendingChange::new(client, it.clone(), self.cx.wall),
+            _ => return self.route_command(origin, deadline, command),
+        };
+        let (sender, receiver) = oneshot::channel();
+        self.route_command(Origin::Task(sender), deadline, command);
+        self.cx.spawn(async move {
+            let reply = match receiver.await.unwrap_or((Status::MAY_BE_APPLIED, Vec::new())) {
+                (Status::OK, json) => Ok(json),
+                (status, body) => {
+                    let failure = decode_failure(status, &body);
+                    let message = failure.map_or("the outcome is unknown", |it| it.message);
+                    Err(AdminError::Reported { status, message: message.to_owned() })
+                }
+            };
+            change.finish(&reply);
+            Done::Admin { origin, reply }
+        });
     }
 
     /// Begins an admitted admin command, or answers that it is invalid.

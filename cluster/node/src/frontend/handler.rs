@@ -20,6 +20,7 @@ use crate::context::mesh::{REDIS_CHANGE, REDIS_RELAY, with_operation};
 use crate::context::reply::Target;
 use crate::frontend::BATCH_RESULT_BYTES_MAX;
 use crate::frontend::access::Action;
+use crate::frontend::audit::{AuditedClient, Port};
 use crate::frontend::entry::{RequestHandler, admit};
 use crate::frontend::native::connections::BatchInProgress;
 use crate::frontend::native::in_order::{OperationTiming, ParentRequest};
@@ -46,13 +47,18 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
             Request::Put(put) => Operation::Put(put),
             Request::Delete(delete) => Operation::Delete(delete),
             Request::Batch(batch) => {
-                return match admit(self.cx, replies.user(), Action::Batch(&batch)) {
+                return match admit(self.cx, Port::Native, replies.user(), Action::Batch(&batch)) {
                     Ok(()) => self.begin_batch(connection, order, replies, ticket, moment, &batch),
                     Err(denial) => replies.failure(ticket, &denial.failure()),
                 };
             }
             Request::Scan(scan) => {
-                return match admit(self.cx, replies.user(), Action::Scan(scan.namespace)) {
+                return match admit(
+                    self.cx,
+                    Port::Native,
+                    replies.user(),
+                    Action::Scan(scan.namespace),
+                ) {
                     Ok(()) => {
                         self.route_scan(Origin::Connection(connection, ticket), deadline, &scan)
                     }
@@ -78,7 +84,9 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
                 return replies.failure(ticket, &failure);
             }
         };
-        if let Err(denial) = admit(self.cx, replies.user(), Action::Operation(&operation)) {
+        if let Err(denial) =
+            admit(self.cx, Port::Native, replies.user(), Action::Operation(&operation))
+        {
             return replies.failure(ticket, &denial.failure());
         }
         let parent = ParentRequest::Single(ticket);
@@ -94,8 +102,12 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
         command: Result<AdminCommand, ParseError>,
     ) {
         let action = command.as_ref().map_or(Action::InvalidCommand, Action::Command);
-        match admit(self.cx, replies.user(), action) {
-            Ok(()) => self.route_command(Origin::Connection(connection, ticket), deadline, command),
+        match admit(self.cx, Port::Native, replies.user(), action) {
+            Ok(()) => {
+                let client = AuditedClient::of(Port::Native, replies.user(), replies.client_ip());
+                let origin = Origin::Connection(connection, ticket);
+                self.route_audited_command(client, origin, deadline, command);
+            }
             Err(denial) => replies.failure(ticket, &denial.failure()),
         }
     }

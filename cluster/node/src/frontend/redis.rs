@@ -62,6 +62,7 @@ use crate::context::answer::{Answer, ConnectionKey, Origin, RedisOperationId, Re
 use crate::context::reply::Target;
 use crate::frontend::Wires;
 use crate::frontend::access::{Action, Denial};
+use crate::frontend::audit::{AuditedClient, Port};
 use crate::frontend::clients::Clients;
 use crate::frontend::entry::{RequestHandler, admit};
 use crate::frontend::native::connections::Connections;
@@ -411,7 +412,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         if command.class == Class::Connection {
             return self.connection_command(session, command, arguments, out);
         }
-        if !self.is_admitted(session) {
+        if !self.is_admitted(session, command.name) {
             return refuse(session, out, connection::LOG_IN);
         }
         if session.transaction.is_some() {
@@ -578,7 +579,8 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         let mut answer = None;
         let mut take = |found: &Answer<'_>| answer = Some(found.to_bytes());
         let mut begin = |handler: &mut Self, operation: &Operation<'_>| {
-            admit(handler.cx, user, Action::Operation(operation)).map_err(Denial::failure)?;
+            admit(handler.cx, Port::Redis, user, Action::Operation(operation))
+                .map_err(Denial::failure)?;
             let target = Target::Redis(&mut take, connection, place);
             handler.requests().route_via_first_replica(target, deadline, operation);
             Ok::<(), Failure<'static>>(())
@@ -587,14 +589,17 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         let begun = match &mut step {
             Step::Walk(walk) => {
                 let scan = walk.scan();
-                admit(self.cx, user, Action::Scan(scan.namespace))
+                admit(self.cx, Port::Redis, user, Action::Scan(scan.namespace))
                     .map(|()| self.requests().route_scan(origin, deadline, &scan))
                     .map_err(Denial::failure)
             }
             Step::Create(command) | Step::Flush(command) => {
-                admit(self.cx, user, Action::Command(command))
+                admit(self.cx, Port::Redis, user, Action::Command(command))
                     .map(|()| {
-                        self.requests().route_command(origin, deadline, Ok((**command).clone()))
+                        let client =
+                            AuditedClient::of(Port::Redis, user, session.client.caller.from);
+                        let command = Ok((**command).clone());
+                        self.requests().route_audited_command(client, origin, deadline, command)
                     })
                     .map_err(Denial::failure)
             }

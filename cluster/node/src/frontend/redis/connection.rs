@@ -7,7 +7,7 @@ use annulus_cluster::coordinator::PeerStatus;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::NamespaceId;
 use annulus_engine::runtime::Runtime;
-use annulus_net::login::{Login, SECRET_SIZE};
+use annulus_net::login::SECRET_SIZE;
 use annulus_net::redis::glob;
 use annulus_net::redis::number::parse_integer;
 use annulus_net::redis::reply::Reply;
@@ -16,7 +16,8 @@ use annulus_net::redis::table::{self, COMMANDS, Command, Verb};
 use annulus_net::wire::hello::Node;
 use annulus_net::{address, hex};
 
-use crate::frontend::access::{RedisRule, redis_rule};
+use crate::frontend::access::{NO_LOGIN, RedisRule, redis_rule};
+use crate::frontend::audit::{AuditedClient, Port};
 use crate::frontend::redis::change::{Change, Framing, returns_data};
 use crate::frontend::redis::cluster::{self, Member};
 use crate::frontend::redis::database::DATABASES;
@@ -70,10 +71,15 @@ fn unknown_part(arguments: &Arguments<'_>) -> String {
 }
 
 impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
-    /// Whether the client may send commands: it has logged in, or nobody has to.
-    pub(super) fn is_admitted(&self, session: &RedisSession) -> bool {
-        let wall = self.cx.wall;
-        self.connections.gate.has_ended(session.client.user.as_ref(), wall).is_none()
+    /// Whether the client may send commands: it has logged in, or nobody has to. Audits a refusal of `command`.
+    pub(super) fn is_admitted(&self, session: &RedisSession, command: &str) -> bool {
+        let (user, wall) = (session.client.user.as_ref(), self.cx.wall);
+        let is_admitted = self.connections.gate.has_ended(user, wall).is_none();
+        if !is_admitted {
+            let client = AuditedClient::of(Port::Redis, user, session.client.caller.from);
+            client.denied(command, "cluster", NO_LOGIN, wall);
+        }
+        is_admitted
     }
 
     fn log_in(
@@ -82,20 +88,11 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         name: &[u8],
         secret: &[u8],
     ) -> Result<(), &'static str> {
-        let text = |bytes: &[u8]| std::str::from_utf8(bytes).unwrap_or_default().to_owned();
-        let secret: Option<[u8; SECRET_SIZE]> = hex::decode(&text(secret));
-        let login = secret.map(|secret| Login {
-            name: text(name),
-            secret,
-            addresses: Vec::new(),
-            authority: None,
-        });
-        // What is no secret at all is refused like a wrong one.
-        let credential = login.map_or_else(|| vec![0], |login| login.credential());
-        let wall = self.cx.wall.0;
-        let gate = self.cx.server_info.gate.as_ref();
-        let found = gate.map(|gate| gate.admit(&session.client.caller, &credential, wall));
-        session.client.user = found.transpose().map_err(|_| WRONG)?.flatten();
+        let [name, secret] = [name, secret].map(|it| std::str::from_utf8(it).unwrap_or_default());
+        let secret: Option<[u8; SECRET_SIZE]> = hex::decode(secret);
+        let (gate, from) = (&self.connections.gate, session.client.caller.from);
+        let found = gate.log_in(Port::Redis, from, name, secret.as_ref(), self.cx.wall);
+        session.client.user = found.map_err(|_| WRONG)?;
         Ok(())
     }
 
@@ -147,7 +144,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                 _ => return Err("ERR Syntax error in HELLO option"),
             }
         }
-        if !self.is_admitted(session) {
+        if !self.is_admitted(session, "hello") {
             return Err(
                 "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> \
                  AUTH <user> <pass> option can be used to authenticate the client and select the RESP protocol \
@@ -170,7 +167,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
     ) -> Begun {
         let verb = command.verb;
         let is_open = redis_rule(verb) == RedisRule::Open;
-        if !is_open && !self.is_admitted(session) {
+        if !is_open && !self.is_admitted(session, command.name) {
             session.reply(out, |reply| reply.error(LOG_IN));
             return Begun::Yes;
         }

@@ -16,6 +16,7 @@ use annulus_net::redis::table::{Command, Verb};
 use crate::commands::{self, AdminCommand, Named, NsChange};
 use crate::context::Context;
 use crate::frontend::access::Action;
+use crate::frontend::audit::Port;
 use crate::frontend::entry;
 use crate::frontend::redis::change::ReplyContext;
 use crate::frontend::redis::cluster::VisiblePartitions;
@@ -113,7 +114,7 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         }
         let create = creation(self.cx, self.connections.redis.mode, Named { name: name.clone() });
         let user = session.client.user.as_ref();
-        if entry::authorize(self.cx, user, Action::Command(&create)).is_err() {
+        if entry::authorize(self.cx, Port::Redis, user, Action::Command(&create)).is_err() {
             return Err(CommandError::MayNotCreate { database, namespace: name });
         }
         session.enter_alone(Step::Create(Box::new(create)));

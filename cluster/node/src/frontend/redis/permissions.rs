@@ -20,6 +20,7 @@ use annulus_net::redis::table::{COMMANDS, Command, Verb};
 
 use crate::context::Context;
 use crate::frontend::access::{Action, RedisRule, extended_rule, permits_on_cluster, redis_rule};
+use crate::frontend::audit::Port;
 use crate::frontend::entry;
 use crate::frontend::redis::error::CommandError;
 use crate::frontend::redis::extended::ExtendedCommand;
@@ -35,7 +36,7 @@ pub(super) fn authorize<D: Disk, R: Runtime>(
     namespace: NamespaceId,
 ) -> Result<(), CommandError> {
     let action = Action::Redis(command, namespace);
-    if entry::authorize(cx, session.client.user.as_ref(), action).is_ok() {
+    if entry::authorize(cx, Port::Redis, session.client.user.as_ref(), action).is_ok() {
         return Ok(());
     }
     Err(no_permission(cx, command.name, redis_rule(command.verb), namespace))
@@ -49,7 +50,7 @@ pub(super) fn authorize_extended<D: Disk, R: Runtime>(
     namespace: NamespaceId,
 ) -> Result<(), CommandError> {
     let action = Action::RedisExtended(command, namespace);
-    entry::authorize(cx, session.client.user.as_ref(), action)
+    entry::authorize(cx, Port::Redis, session.client.user.as_ref(), action)
         .map_err(|_| no_permission(cx, command.name, extended_rule(command.verb), namespace))?;
     authorize_read(cx, session, namespace)
 }
@@ -76,7 +77,7 @@ pub(super) fn authorize_read<D: Disk, R: Runtime>(
     namespace: NamespaceId,
 ) -> Result<(), CommandError> {
     let get = Action::Redis(&COMMANDS[Verb::Get as usize], namespace);
-    entry::authorize(cx, session.client.user.as_ref(), get).map_err(|_| {
+    entry::authorize(cx, Port::Redis, session.client.user.as_ref(), get).map_err(|_| {
         let namespace = cx.schema.get(namespace).map(|it| it.name.clone()).unwrap_or_default();
         CommandError::MayNotRead { namespace }
     })

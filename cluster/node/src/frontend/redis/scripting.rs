@@ -15,6 +15,7 @@ use annulus_net::redis::table::{COMMANDS, Verb};
 use crate::context::Context;
 use crate::context::answer::ConnectionKey;
 use crate::frontend::access::{self, Action};
+use crate::frontend::audit::Port;
 use crate::frontend::entry;
 use crate::frontend::redis::change::{Change, ReplyContext};
 use crate::frontend::redis::connection::LOG_IN;
@@ -74,7 +75,7 @@ pub(super) fn begin<D: Disk, R: Runtime>(
     }
     let begun = if !command.takes(arguments.len()) {
         Err(Refusal::Arity(command.name))
-    } else if !handler.is_admitted(session) {
+    } else if !handler.is_admitted(session, command.name) {
         Err(Refusal::NoLogin)
     } else if session.transaction.is_some() {
         queue(&mut handler.connections.redis.scripts, session, command, arguments, out)
@@ -234,8 +235,13 @@ fn manage<D: Disk, R: Runtime>(
             if rest.len() > 1 || !rest.iter().all(is_mode) {
                 return Err(Refusal::FlushMode);
             }
-            entry::authorize(handler.cx, session.client.user.as_ref(), Action::RedisScriptFlush)
-                .map_err(|_| Refusal::MayNotFlush)?;
+            entry::authorize(
+                handler.cx,
+                Port::Redis,
+                session.client.user.as_ref(),
+                Action::RedisScriptFlush,
+            )
+            .map_err(|_| Refusal::MayNotFlush)?;
             scripts.flush();
             session.reply(out, |reply| reply.simple("OK"));
         }

@@ -3,18 +3,15 @@
 //! Invariant: a command runs only if each key that it names is the script's key. The entry as it was before the first
 //! write is kept until the run ends.
 
-use std::rc::Rc;
-
 use annulus_engine::model::WallMicros;
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
 use annulus_net::redis::change::{self, Call, Data, Entry};
 use annulus_net::redis::reply::Reply;
 use annulus_net::redis::request::{Arguments, OwnedArguments};
 use annulus_net::redis::table::{self, Class, Command, Verb};
-use annulus_net::server_connection::User;
 use mlua::{Error, MultiValue, Result, Table, Value};
 
-use crate::frontend::audit::Audit;
+use crate::frontend::audit::{AuditedClient, Port};
 use crate::frontend::redis::compare;
 use crate::frontend::redis::extended::{self, ExtendedVerb};
 use crate::frontend::redis::script::library::{
@@ -28,11 +25,6 @@ use crate::frontend::redis::script::{Digest, Writes};
 const COMMAND_STEPS: usize = 64;
 /// A command may copy the whole value, which is faster than most work on bytes.
 const VALUE_BYTES_PER_STEP: usize = 128;
-
-thread_local! {
-    /// Limits the rate of the refusals that scripts on this shard write to the audit log.
-    static AUDIT: Audit = Audit::default();
-}
 
 pub(super) const FUNCTIONS: Functions = &[
     ("call", |call| {
@@ -295,9 +287,9 @@ impl Target {
             Some(Writes::Allowed) => {}
             Some(Writes::ReadOnly) | None => return Err(Refusal::ReadOnly),
             Some(Writes::Denied(reader)) => {
-                let user =
-                    User { name: Rc::from(reader.name.as_str()), secret: 0, from: reader.from };
-                AUDIT.with(|audit| audit.denied(&user, command, WallMicros(self.now_ms * 1000)));
+                let client = AuditedClient::new(Port::Redis, &reader.name, reader.from);
+                let object = format!("namespace:{}", reader.namespace);
+                client.denied(command, &object, "requires write", WallMicros(self.now_ms * 1000));
                 return Err(Refusal::NoPermission { command, namespace: reader.namespace.clone() });
             }
         }

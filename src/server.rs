@@ -35,6 +35,7 @@ mod map;
 mod monitor;
 mod node;
 mod pinning;
+mod retire;
 mod scale;
 mod security;
 mod service_error;
@@ -372,6 +373,7 @@ fn serve_until_stopped(
     }
     let finished = finish(&node, threads, &receiver, why);
     node.admission.save_new_boots(&config.data_dir);
+    retire::erase_secret_if_removed(&node);
     drop(admin);
     backup_thread.iter().for_each(backups::finish);
     match ended {

@@ -72,6 +72,7 @@ impl FromStr for Login {
     fn from_str(text: &str) -> Result<Login, &'static str> {
         let form = "invalid login: expected annulus://NAME:SECRET@HOST:PORT, as printed by `annulus user add`";
         let (who, addresses) = text
+            .trim_start_matches('\u{feff}')
             .trim()
             .strip_prefix(LOGIN_SCHEME)
             .and_then(|rest| rest.split_once('@'))
@@ -126,6 +127,7 @@ mod tests {
         assert_eq!(secured.to_text().parse(), Ok(secured.clone()));
         assert!(secured.to_text()[..secured.to_text().len() - 2].parse::<Login>().is_err());
         assert_eq!(format!(" {text}/\n").parse(), Ok(login.clone()));
+        assert_eq!(format!("\u{feff}{text}\r\n").parse(), Ok(login.clone()));
         let credential = login.credential();
         let read = Credential::decode(&credential).unwrap();
         assert_eq!((read.name, read.secret), ("shop", &login.secret));

@@ -17,8 +17,9 @@ use clap::{Args, Parser, Subcommand};
 
 use crate::cli::Exit;
 pub(crate) use crate::cli::arguments::access::{
-    CertArguments, CertCommand, InviteArguments, LoginArguments, PermissionArguments,
-    UserAddArguments, UserArguments, UserCommand,
+    CertArguments, CertCommand, CertRotateArguments, InviteArguments, LoginArguments,
+    PermissionArguments, UserAddArguments, UserArguments, UserCommand, UserDropArguments,
+    UserRotateArguments,
 };
 pub(crate) use crate::cli::arguments::backup::{
     BackupArguments, BackupCommand, RestoreArguments, StoredBackupArguments, TransferArguments,

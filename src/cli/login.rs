@@ -3,25 +3,32 @@
 //! Invariant: a login comes from standard input, the environment or a file that only its owner can read, never from
 //! an argument, which every user of the host can see. A kept login is used for its own addresses only.
 
-use std::io::{IsTerminal as _, Read as _, Write as _};
+use std::io::{IsTerminal as _, Write as _};
 use std::net::IpAddr;
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
+use annulus_engine::identity::{self, Identity};
 use annulus_net::address;
+use annulus_net::client::BlockingClient;
 use annulus_net::login::Login;
+use annulus_node::commands::{Command, StatusReply};
 use annulus_node::metadata::authority::Authority;
 use annulus_node::metadata::namespaces::Schema;
 use annulus_node::metadata::users::operators;
 
 use crate::cli::arguments::{LoginArguments, Server};
 use crate::cli::output::print_notice;
+use crate::cli::user::secret_file::read_text;
 use crate::cli::{Exit, Failure, Outcome, remote, user_file};
 use crate::cluster_key::read_secret;
 use crate::inspect::files::{Files, now};
 
 /// Variable with a login.
 pub(crate) const VARIABLE: &str = "ANNULUS_LOGIN";
+/// How long a login waits for the status, which takes a second while a node does not respond.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) fn run(arguments: LoginArguments) -> Outcome {
     let login = match &arguments.data_dir {
@@ -38,7 +45,10 @@ pub(super) fn run(arguments: LoginArguments) -> Outcome {
     };
     let login = Login { addresses: remote::addresses(&addresses)?, ..login };
     let server = Server { addr: login.addresses.clone(), ..arguments.server };
-    drop(remote::connect_as(&server, remote::TIMEOUT_SHORT, Some(login.clone()))?);
+    let client = remote::connect_as(&server, remote::TIMEOUT_SHORT, Some(login.clone()))?;
+    if let Some(dir) = &arguments.data_dir {
+        check_membership(dir, &client)?;
+    }
     let path = login_path().ok_or_else(|| {
         Failure::usage(format!(
             "cannot save the login: HOME is not set; set {VARIABLE} to the login instead"
@@ -68,6 +78,11 @@ fn operator_of(dir: &Path, addresses: Vec<String>) -> Result<Login, Failure> {
     let schema =
         now(Schema::load(&Files, dir)).map_err(|error| Failure::usage(error.to_string()))?;
     let schema = schema.ok_or_else(missing)?;
+    if let Some(node) = node_of(dir)
+        && schema.map().is_some_and(|map| map.is_removed(annulus_cluster::NodeId(node)))
+    {
+        return Err(removed(dir, node));
+    }
     let login = operators(schema.secrets(), contexts).swap_remove(0);
     let authority = match schema.secrets().first() {
         // Also for a node on this host: other nodes need it.
@@ -78,6 +93,37 @@ fn operator_of(dir: &Path, addresses: Vec<String>) -> Result<Login, Failure> {
         None => None,
     };
     Ok(Login { addresses, authority, ..login })
+}
+
+/// The ID of the node that a data directory belongs to.
+fn node_of(dir: &Path) -> Option<u32> {
+    let bytes = std::fs::read(dir.join("shard-000").join(identity::FILE_NAME)).ok()?;
+    Identity::copies(&bytes).into_iter().find_map(Result::ok).map(|identity| identity.node.0)
+}
+
+/// Refuses the directory of a node that was removed while it was down, and so could not erase the cluster secret. This
+/// prevents a mistake; only a revocation stops somebody who reads the secret by other means.
+fn check_membership(dir: &Path, client: &BlockingClient) -> Result<(), Failure> {
+    // The operator must be able to log in to a cluster that is too broken to report its status.
+    let status = client.admin(Command::Status.name(), "{}", Some(STATUS_TIMEOUT)).ok();
+    let status = status.and_then(|json| remote::parse::<StatusReply>(&json).ok());
+    let (Some(node), Some(status)) = (node_of(dir), status) else { return Ok(()) };
+    match status.nodes.iter().any(|row| row.id == node && row.state != "replaced") {
+        true => Ok(()),
+        false => Err(removed(dir, node)),
+    }
+}
+
+fn removed(dir: &Path, node: u32) -> Failure {
+    Failure::new(
+        Exit::NotStarted,
+        format!(
+            "cannot log in: {} belongs to node {node}, which was removed from the cluster; use the \
+             directory of a current node. Delete this directory, and run `annulus cert rotate \
+             --revoke` if others could have read it",
+            dir.display()
+        ),
+    )
 }
 
 /// Whether all these addresses are on this host, where TLS protects nothing.
@@ -95,9 +141,8 @@ fn from_input() -> Result<Login, Failure> {
             "paste the login that `annulus user add` printed, then press Enter and Ctrl-D:",
         );
     }
-    let mut text = String::new();
-    let read = std::io::stdin().lock().take(4096).read_to_string(&mut text);
-    read.map_err(|error| Failure::usage(format!("cannot read standard input: {error}")))?;
+    let text = read_text(std::io::stdin().lock())
+        .map_err(|error| Failure::usage(format!("cannot read standard input: {error}")))?;
     text.parse().map_err(Failure::usage)
 }
 

@@ -1,26 +1,33 @@
 //! `annulus user add|list|grant|revoke|rotate|drop` and `annulus invite`: who may use the cluster.
 //!
-//! Invariant: a secret is made here, printed once, and sent to no node; the cluster gets its hash.
+//! Invariant: a secret is generated here or read from a file, and is sent to no node; the cluster gets its hash.
+
+pub(super) mod secret_file;
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::path::Path;
+use std::time::{Duration, SystemTime};
 
+use annulus_net::client::pem::PemFile;
 use annulus_net::hex;
 use annulus_net::login::Login;
-use annulus_node::commands::{AdminCommand, Command, Named, PermissionChange, UserAdd, UserRotate};
-use annulus_node::metadata::users::SecretHash;
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject as _;
+use annulus_node::commands::{
+    AdminCommand, Command, GuardedDrop, LAST_ADMINISTRATOR, Named, PermissionChange, Renewal,
+    UserAdd, UserChange, UserRotate,
+};
+use annulus_node::metadata::users::{OPERATOR, SecretHash};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::cli::arguments::{
     InviteArguments, ListArguments, PermissionArguments, Server, UserAddArguments, UserArguments,
-    UserCommand,
+    UserCommand, UserDropArguments, UserRotateArguments,
 };
 use crate::cli::login::are_local;
-use crate::cli::output::{Output, Table, finish, print_error, print_notice};
+use crate::cli::output::{
+    Output, Table, confirm, finish, is_interactive, print_error, print_notice,
+};
 use crate::cli::{Exit, Failure, Outcome, remote};
 use crate::cluster_key::random_bytes;
 
@@ -35,31 +42,79 @@ pub(super) fn run(arguments: UserArguments) -> Outcome {
         UserCommand::Revoke(user) => change_permissions(&user.permissions, |change| {
             AdminCommand::UserRevoke(PermissionChange { force: user.force, ..change })
         }),
-        UserCommand::Rotate(user) => {
-            let old_for_ms = user.old_for.as_millis();
-            let rotate = |secret_sha256| {
-                let name = user.name.clone();
-                Command::UserRotate(UserRotate { name, secret_sha256, old_for_ms, until_us: 0 })
-            };
-            let (login, _) = make(&user.name, &user.server, rotate)?;
-            print_notice(&format!("the old login expires in {}", user.old_for));
-            print(&login, user.server.json)
-        }
-        UserCommand::Drop(named) => {
-            let command = Command::UserDrop(Named { name: named.name.clone() });
-            let reply: Value = remote::command(&named.server, &command)?;
-            print_notice(&format!(
-                "dropped user {}; its connections close within a second",
-                named.name
-            ));
-            if named.server.json {
-                let mut output = Output::stdout();
-                let printed = output.json(&reply);
-                finish(output, printed).map_err(Failure::after_change)?;
-            }
-            Ok(Exit::Success)
-        }
+        UserCommand::Rotate(user) => rotate(&user),
+        UserCommand::Drop(user) => drop_user(&user),
     }
+}
+
+fn rotate(user: &UserRotateArguments) -> Outcome {
+    let (name, old_for_ms) = (user.name.clone(), user.old_for.as_millis());
+    let for_ms = user.valid_for.map(|span| span.as_millis());
+    if for_ms == Some(0) {
+        return Err(Failure::usage("--for must be at least 1ms; use --no-expiry for no limit"));
+    }
+    let rotate = |secret_sha256| match for_ms.or(user.no_expiry.then_some(0)) {
+        None => {
+            Command::UserRotate(UserRotate { name, secret_sha256, old_for_ms, until_us: 0 }).into()
+        }
+        Some(for_ms) => {
+            let mut renewal = Renewal::default();
+            (renewal.name, renewal.secret_sha256) = (name, secret_sha256);
+            (renewal.old_for_ms, renewal.for_ms, renewal.keep_admin) =
+                (old_for_ms, for_ms, !user.force);
+            AdminCommand::UserChange(UserChange::Renew(renewal))
+        }
+    };
+    let (login, reply) = make(&user.name, user.secret_file.as_deref(), &user.server, rotate)?;
+    match reply["changed"] == false {
+        true => print_error(&format!("{} already has this secret; nothing changed", user.name)),
+        false => print_notice(&format!("the old login expires in at most {}", user.old_for)),
+    }
+    if let Some(expiry) = reply["expires_unix_ms"].as_u64() {
+        print_notice(&format!("the new login expires at {}", date(expiry)));
+    }
+    print(&login, &reply, user.server.json)
+}
+
+fn drop_user(arguments: &UserDropArguments) -> Outcome {
+    let name = &arguments.user.name;
+    let (server, login) = remote::logged_in(&arguments.user.server)?;
+    let is_operator = login.as_ref().is_some_and(|login| login.name == OPERATOR);
+    let client = remote::connect_as(&server, remote::TIMEOUT_LONG, login)?;
+    let unguarded =
+        || remote::command_by(&client, &Command::UserDrop(Named { name: name.clone() }));
+    let mut guarded = GuardedDrop::default();
+    (guarded.name, guarded.keep_admin) = (name.clone(), !arguments.force);
+    let guarded = AdminCommand::UserChange(UserChange::Drop(guarded));
+    let reply: Value = match remote::command_by(&client, &guarded) {
+        // A node of an earlier release does not have the check.
+        Err(failure) if failure.message.contains("unknown field `keep_admin`") => unguarded()?,
+        // The operator keeps all permissions, and earlier scripts rely on this drop.
+        Err(failure) if is_operator && failure.message.contains(LAST_ADMINISTRATOR) => {
+            print_error(&format!(
+                "{name} is the last administrator; without that user, only `{OPERATOR}` has permanent \
+                 access to administer the cluster"
+            ));
+            if is_interactive() && !confirm(&format!("Drop {name}?")) {
+                return Err(Failure::new(Exit::NotStarted, "cancelled; nothing was changed"));
+            }
+            unguarded()?
+        }
+        reply => reply?,
+    };
+    print_notice(&format!("dropped user {name}; its connections close within a second"));
+    if reply["was_last_user"] == true {
+        print_error(
+            "this was the last user: nodes on loopback or with insecure-public now accept clients \
+             without a login",
+        );
+    }
+    if server.json {
+        let mut output = Output::stdout();
+        let printed = output.json(&reply);
+        finish(output, printed).map_err(Failure::after_change)?;
+    }
+    Ok(Exit::Success)
 }
 
 /// The protocol's names for the namespaces of `--read`, `--write` and `--govern`.
@@ -121,15 +176,19 @@ fn add(user: &UserAddArguments) -> Outcome {
     let add = |secret_sha256| {
         let name = user.name.clone();
         Command::UserAdd(UserAdd { name, secret_sha256, cluster, namespaces, for_ms, added_us: 0 })
+            .into()
     };
     let (login, reply) = match &user.certificate {
-        None => make(&user.name, &user.server, add).map(|(login, reply)| (Some(login), reply))?,
+        None => make(&user.name, user.secret_file.as_deref(), &user.server, add)
+            .map(|(login, reply)| (Some(login), reply))?,
         Some(file) => {
-            let command = add(hex::encode(&key_of(file)?));
+            let command: AdminCommand = add(hex::encode(&key_of(file)?));
             (None, remote::command(&user.server, &command)?)
         }
     };
-    if reply["users"] == 1 {
+    if reply["changed"] == false {
+        print_error(&format!("user {} already exists; nothing changed", user.name));
+    } else if reply["users"] == 1 {
         print_error(
             "this is the first user: from now on every client needs a login, and clients without \
              one are disconnected. To log in with all permissions, run `annulus login --data-dir \
@@ -137,7 +196,7 @@ fn add(user: &UserAddArguments) -> Outcome {
         );
     }
     match login {
-        Some(login) => print(&login, user.server.json),
+        Some(login) => print(&login, &reply, user.server.json),
         None => Ok(Exit::Success),
     }
 }
@@ -147,8 +206,9 @@ fn key_of(file: &Path) -> Result<[u8; 32], Failure> {
     let failed = |what: &dyn std::fmt::Display| {
         Failure::usage(format!("--certificate: {}: {what}", file.display()))
     };
-    let found = CertificateDer::from_pem_file(file).map_err(|error| failed(&error))?;
-    annulus_net::tls::fingerprint(&found).ok_or_else(|| failed(&"not a valid certificate"))
+    let found = PemFile::read(file).and_then(|file| file.certificates());
+    annulus_net::tls::fingerprint(&found.map_err(|error| failed(&error))?[0])
+        .ok_or_else(|| failed(&"not a valid certificate"))
 }
 
 /// `annulus invite`: a user who can add a node, and nothing else, for a while.
@@ -159,23 +219,30 @@ pub(super) fn invite(arguments: &InviteArguments) -> Outcome {
         let (name, cluster) = (name.clone(), vec!["join".to_owned()]);
         let (for_ms, namespaces) = (arguments.valid_for.as_millis(), BTreeMap::new());
         Command::UserAdd(UserAdd { name, secret_sha256, cluster, namespaces, for_ms, added_us: 0 })
+            .into()
     };
-    let (login, _) = make(&name, &arguments.server, add)?;
+    let (login, reply) = make(&name, None, &arguments.server, add)?;
     print_error(&format!(
         "this invitation is valid for {} and gives access to the whole cluster; treat it as a \
          secret. To revoke it, run `annulus user drop {name}`",
         arguments.valid_for
     ));
-    print(&login, arguments.server.json)
+    print(&login, &reply, arguments.server.json)
 }
 
-/// Makes a secret, sends the command for its hash, and returns the login with the reply.
+/// Generates or reads a secret, sends the command for its hash, and returns the login with the reply.
 fn make(
     name: &str,
+    secret_file: Option<&Path>,
     server: &Server,
-    command: impl FnOnce(String) -> Command,
+    command: impl FnOnce(String) -> AdminCommand,
 ) -> Result<(Login, Value), Failure> {
-    let secret = random_bytes().map_err(|error| Failure::usage(error.to_string()))?;
+    let secret = match secret_file {
+        None => random_bytes().map_err(|error| Failure::usage(error.to_string()))?,
+        Some(file) => secret_file::read(file).map_err(|error| {
+            Failure::usage(format!("--secret-file: {}: {error}", file.display()))
+        })?,
+    };
     let command = command(hex::encode(&SecretHash::of(&secret).0));
     let client = remote::connect(server, remote::TIMEOUT_LONG)?;
     let reply: Value = remote::command_by(&client, &command)?;
@@ -199,11 +266,11 @@ pub(super) fn login_addresses(announced: Vec<String>, given: Vec<String>) -> Vec
     all
 }
 
-/// Prints the login: the only time that anybody sees its secret.
-fn print(login: &Login, as_json: bool) -> Outcome {
+/// Prints the login, which the cluster cannot show again.
+fn print(login: &Login, reply: &Value, as_json: bool) -> Outcome {
     let mut output = Output::stdout();
     let printed = match as_json {
-        true => output.json(&json!({ "name": login.name, "login": login.to_text() })),
+        true => output.json(&json!({ "name": login.name, "login": login.to_text(), "changed": reply["changed"] != false })),
         false => writeln!(output, "{}", login.to_text()),
     };
     finish(output, printed).map_err(Failure::after_change)?;
@@ -216,6 +283,13 @@ struct Row {
     cluster: Vec<String>,
     namespaces: BTreeMap<String, Vec<String>>,
     secrets: usize,
+    expires_unix_ms: Option<u64>,
+}
+
+fn date(unix_ms: u64) -> String {
+    // RFC 3339 ends with the year 9999.
+    let seconds = Duration::from_secs((unix_ms / 1000).min(253_402_300_799));
+    humantime::format_rfc3339_seconds(SystemTime::UNIX_EPOCH + seconds).to_string()
 }
 
 fn list(arguments: &ListArguments) -> Outcome {
@@ -237,15 +311,19 @@ fn list(arguments: &ListArguments) -> Outcome {
 }
 
 fn print_rows(output: &mut Output, users: Vec<Row>, wide: bool) -> std::io::Result<()> {
+    let shows_expiry = users.iter().any(|row| row.expires_unix_ms.is_some());
     let cells = |row: Row| {
         let on = |(name, rights): (&String, &Vec<String>)| format!("{name}: {}", rights.join(", "));
         let namespaces: Vec<String> = row.namespaces.iter().map(on).collect();
         let none = |text: String| if text.is_empty() { "-".to_owned() } else { text };
         let (cluster, secrets) = (none(row.cluster.join(", ")), row.secrets.to_string());
-        vec![row.name, cluster, none(namespaces.join("; ")), secrets]
+        let mut cells = vec![row.name, cluster, none(namespaces.join("; ")), secrets];
+        cells.extend(shows_expiry.then(|| none(row.expires_unix_ms.map(date).unwrap_or_default())));
+        cells
     };
     let rows: Vec<Vec<String>> = users.into_iter().map(cells).collect();
-    let header = ["NAME", "CLUSTER", "NAMESPACES", "SECRETS"];
+    let mut header = vec!["NAME", "CLUSTER", "NAMESPACES", "SECRETS"];
+    header.extend(shows_expiry.then_some("EXPIRES"));
     let least = &["SECRETS", "CLUSTER"];
     output.table_to_fit(&Table { header: &header, rows, least, wide })
 }

@@ -124,7 +124,6 @@ pub(super) async fn claim(
             begun
         }
     };
-    check_guard(config, &schema)?;
     let founding = schema.origin();
     if schema.map().is_some_and(|map| map.members.len() > 1) {
         // Before the first timestamp: the clock must be compared with those of the others.
@@ -134,6 +133,7 @@ pub(super) async fn claim(
     if let Some(found) = &existing {
         check_member(found, &key, &schema, dir)?;
     }
+    check_guard(config, &schema)?;
     let secret = secret(dir, existing.is_some(), &key)?;
     let shards = existing.as_ref().map_or(0, |found| found.shard_count);
     let boot_epoch = boots.count_start(starts, shards);

@@ -302,7 +302,12 @@ impl Services {
 
                 let secret = schema.secrets().first().ok_or(ServiceError::NoCertificates)?;
                 let authority = Authority::of(secret).and_then(|it| it.certificate());
-                Ok(json!({ "pem": authority?.pem() }).to_string().into())
+                let mut reply = json!({ "pem": authority?.pem() });
+                if let Some(previous) = schema.secrets().get(1) {
+                    let fingerprint = Authority::of(previous)?.fingerprint()?;
+                    reply["previous_ca"] = json!(annulus_net::hex::encode(&fingerprint));
+                }
+                Ok(reply.to_string().into())
             }
             Command::BackupBegin(of) => self.begin_backup(of).await,
             Command::BackupEnd(end) => self.end_backup(end).await,

@@ -23,6 +23,7 @@ mod permissions;
 mod repair;
 mod ring;
 mod status;
+mod user_change;
 mod user_set;
 mod users;
 
@@ -44,12 +45,13 @@ pub use crate::commands::cluster_status::{ClusterStatus, NodeDetails};
 pub use crate::commands::hot::{HotKeyRow, HotPartitionRow, HotReply};
 pub use crate::commands::journal::{JOURNAL_DIR, JournalRequest, JournalStep, PAUSE_MS_MAX};
 pub use crate::commands::namespaces::{NsOutcome, apply_named_to_namespaces, apply_to_namespaces};
-pub use crate::commands::permissions::PermissionChange;
+pub use crate::commands::permissions::{LAST_ADMINISTRATOR, PermissionChange};
 pub use crate::commands::repair::RepairReply;
 pub use crate::commands::ring::{Copies, Imbalance, Replica, RingReply, RingReport, RingRow};
 pub use crate::commands::status::{
     MemberInfo, MemberStatus, MovesRow, NodeRow, Placement, StatusReply,
 };
+pub use crate::commands::user_change::{GuardedDrop, Renewal, UserChange};
 pub use crate::commands::user_set::{
     InvalidUserSet, UserSet, UsersImported, export as export_users,
 };

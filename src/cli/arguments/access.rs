@@ -19,15 +19,17 @@ pub(crate) enum UserCommand {
     #[command(after_help = "Examples:\n  \
         annulus user add shop --read prices --write carts,orders\n  \
         annulus user add monitor --observe\n  \
-        annulus user add ann --admin\n\n\
-        Save the login: it cannot be shown again. Once the first user exists, every client needs \
+        annulus user add ann --admin\n  \
+        annulus user add shop --read prices --secret-file shop.secret\n\n\
+        Save the login: it cannot be shown again. With --secret-file or --certificate, repeating \
+        the command succeeds and changes nothing. Once the first user exists, every client needs \
         a login.")]
     Add(UserAddArguments),
     /// List all users and their permissions.
     #[command(after_help = "Example:\n  \
         annulus user list --json")]
     List(ListArguments),
-    /// Replace a user's secret and print the new login.
+    /// Replace a user's secret and print the new login, which keeps the expiry of the old one.
     #[command(after_help = "Example:\n  \
         annulus user rotate shop > login.txt")]
     Rotate(UserRotateArguments),
@@ -44,7 +46,7 @@ pub(crate) enum UserCommand {
     /// Remove a user and close its connections.
     #[command(after_help = "Example:\n  \
         annulus user drop shop")]
-    Drop(NameArguments),
+    Drop(UserDropArguments),
 }
 
 #[derive(Debug, Args)]
@@ -72,6 +74,10 @@ pub(crate) struct UserAddArguments {
     /// Authenticate the user with the client certificate in this PEM file instead of a secret.
     #[arg(long, value_name = "FILE")]
     pub(crate) certificate: Option<PathBuf>,
+    /// Read the secret from this file instead of generating it; `-` for standard input. The file
+    /// contains 40 random hexadecimal digits (`openssl rand -hex 20`) or a login.
+    #[arg(long, value_name = "FILE", conflicts_with = "certificate")]
+    pub(crate) secret_file: Option<PathBuf>,
     /// How long the login is valid [default: until it is rotated].
     #[arg(long = "for", value_name = "TIME")]
     pub(crate) valid_for: Option<Span>,
@@ -121,8 +127,29 @@ pub(crate) struct UserRotateArguments {
     /// How long the old login stays valid.
     #[arg(long, value_name = "TIME", default_value = "24h")]
     pub(crate) old_for: Span,
+    /// Read the new secret from this file, as for `user add`.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) secret_file: Option<PathBuf>,
+    /// How long the new login is valid [default: until the old one would have expired].
+    #[arg(long = "for", value_name = "TIME")]
+    pub(crate) valid_for: Option<Span>,
+    /// The new login never expires.
+    #[arg(long, conflicts_with = "valid_for")]
+    pub(crate) no_expiry: bool,
+    /// Apply --for even to the last administrator.
+    #[arg(long, requires = "valid_for")]
+    pub(crate) force: bool,
     #[command(flatten)]
     pub(crate) server: Server,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct UserDropArguments {
+    /// Drop even the last administrator.
+    #[arg(long)]
+    pub(crate) force: bool,
+    #[command(flatten)]
+    pub(crate) user: NameArguments,
 }
 
 #[derive(Debug, Args)]
@@ -152,21 +179,23 @@ pub(crate) enum CertCommand {
         annulus cert rotate\n  \
         annulus cert rotate --revoke\n\n\
         Without --revoke, nodes and logins that use the old CA are accepted until the next \
-        rotation.\n\n\
+        rotation. That next rotation locks them out, so it requires a confirmation or --yes.\n\n\
         Use --revoke if a node, a copy of its data directory or an invitation is compromised. \
-        First stop or isolate any compromised node, and drop a compromised invitation with \
-        `annulus user drop`. Backups do not contain the cluster secret, so a leaked backup does \
+        First stop or isolate any compromised node. Backups do not contain the cluster secret, so a leaked backup does \
         not require a rotation.")]
     Rotate(CertRotateArguments),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct CertRotateArguments {
-    /// Stop accepting the old secret immediately. A node that is down during the rotation must be
+    /// Stop accepting the old secret immediately, and end all invitations. A node that is down during the rotation must be
     /// removed (`annulus replace`) and added again as a new node. Clients on other hosts need new
     /// logins (`annulus user rotate`).
     #[arg(long)]
     pub(crate) revoke: bool,
+    /// Do not ask for confirmation before clients are locked out.
+    #[arg(long, short, alias = "force")]
+    pub(crate) yes: bool,
     #[command(flatten)]
     pub(crate) server: Server,
 }

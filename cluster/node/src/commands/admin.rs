@@ -1,7 +1,7 @@
 //! [`AdminCommand`], the type into which every admin command is parsed once, where it arrives.
 //!
-//! Permissions (`frontend/access.rs`), the audit log (`frontend/entry.rs`) and execution (`replication/commands.rs`)
-//! match on it without a wildcard, so a new command does not compile until each has a rule for it.
+//! Permissions (`frontend/access.rs`) and execution (`replication/commands.rs`) match on it without a wildcard, so a
+//! new command does not compile until each has a rule for it.
 //!
 //! Invariant: [`AdminCommand::parse`], which parses the commands of clients, never returns a [`PeerCommand`].
 
@@ -11,7 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
 
 use crate::commands::{
-    Command, JournalRequest, JournalStep, Named, PermissionChange, UserSet, read,
+    Command, JournalRequest, JournalStep, Named, PermissionChange, UserChange, UserSet, read,
 };
 use crate::metadata::member_commands::{
     ADOPT, GET_LOCATION, JOIN, Join, PLANNED, Planned, READDRESS, REBALANCE, Readdress, STOPPING,
@@ -40,6 +40,8 @@ pub enum AdminCommand {
     UserGrant(PermissionChange),
     /// `user.revoke`: removes permissions from a user.
     UserRevoke(PermissionChange),
+    /// `user.drop` that keeps the last administrator, or `user.rotate` with a new expiry.
+    UserChange(UserChange),
     /// `user.export`: the users with the hashes of their secrets, for a backup.
     UserExport,
     /// `user.import`: adds the exported users that do not exist.
@@ -102,6 +104,9 @@ impl AdminCommand {
     /// # Errors
     /// [`ParseError`]. The commands between nodes are unknown to clients.
     pub fn parse(name: &str, arguments: &str) -> Result<AdminCommand, ParseError> {
+        if let Some(change) = UserChange::parse(name, arguments) {
+            return Ok(AdminCommand::UserChange(change));
+        }
         Ok(match name {
             "stats" => AdminCommand::Stats,
             "ns.truncate" => AdminCommand::NsTruncate(read(arguments)?),
@@ -142,6 +147,7 @@ impl AdminCommand {
             AdminCommand::Rebalance => REBALANCE,
             AdminCommand::UserGrant(_) => "user.grant",
             AdminCommand::UserRevoke(_) => "user.revoke",
+            AdminCommand::UserChange(change) => change.name(),
             AdminCommand::UserExport => "user.export",
             AdminCommand::UserImport(_) => "user.import",
             AdminCommand::BackupJournal(_) => "backup.journal",
@@ -166,6 +172,7 @@ impl AdminCommand {
             AdminCommand::MembersJoin(join) => json!(join),
             AdminCommand::MembersAddress(address) => json!(address),
             AdminCommand::UserGrant(change) | AdminCommand::UserRevoke(change) => json!(change),
+            AdminCommand::UserChange(change) => change.arguments(),
             AdminCommand::UserImport(set) => json!(set),
             AdminCommand::BackupJournal(request) => json!(request),
             AdminCommand::Peer(PeerCommand::PlannedStop(planned)) => json!(planned),
@@ -190,6 +197,7 @@ impl AdminCommand {
             | AdminCommand::Rebalance
             | AdminCommand::UserGrant(_)
             | AdminCommand::UserRevoke(_)
+            | AdminCommand::UserChange(_)
             | AdminCommand::Peer(
                 PeerCommand::AdoptSchema(_) | PeerCommand::Stopping | PeerCommand::PlannedStop(_),
             ) => true,

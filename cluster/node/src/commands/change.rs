@@ -18,14 +18,15 @@ use serde_json::json;
 use crate::commands::error::AdminError;
 use crate::commands::namespaces::emptied;
 use crate::commands::{
-    AdminCommand, Command, NsOutcome, ParseError, PermissionChange, UserSet, apply_to_namespaces,
-    permissions, user_set,
+    AdminCommand, Command, NsOutcome, ParseError, PermissionChange, UserChange, UserSet,
+    apply_to_namespaces, permissions, user_set,
 };
 use crate::metadata::compression::Compression;
 use crate::metadata::member_commands::{
     Join, Joined, MemberArgs, MemberLocations, Raise, Readdress, Rebalanced, WeightArgs,
 };
 use crate::metadata::namespaces::{Refusal, Schema};
+use crate::metadata::secret::ClusterSecret;
 use crate::metadata::upgrade;
 
 /// Longest name or address, in bytes.
@@ -69,6 +70,8 @@ pub(crate) enum MetadataChange {
     Grant(PermissionChange),
     /// Remove permissions from a user.
     Revoke(PermissionChange),
+    /// Drop or renew a user, as requested at this time.
+    User(UserChange, WallMicros),
     /// Add the users that do not exist.
     Import(UserSet),
     /// Move partitions to the newest placement version, given the shard counts that are known.
@@ -111,6 +114,17 @@ impl From<SchemaChange> for MetadataChange {
 }
 
 impl MetadataChange {
+    /// Whether this is a join that was admitted under a cluster secret which `schema` has revoked. The node may not
+    /// have known of the revocation yet, and its reply would contain the new secret.
+    pub(crate) fn is_revoked_join(
+        &self,
+        admitted_under: Option<ClusterSecret>,
+        schema: &Schema,
+    ) -> bool {
+        matches!(self, MetadataChange::Base(SchemaChange::Join(_)))
+            && admitted_under.is_some_and(|secret| !schema.secrets().contains(&secret))
+    }
+
     /// Applies the change to a copy of the schema. `apply_base` applies a [`MetadataChange::Base`].
     pub(crate) fn apply(
         &self,
@@ -135,6 +149,9 @@ impl MetadataChange {
             }
             MetadataChange::Revoke(change) => {
                 permissions::revoke(change, &mut changed).map(|reply| with_reply(reply, changed))
+            }
+            MetadataChange::User(change, now) => {
+                change.apply(&mut changed, *now).map(|reply| with_reply(reply, changed))
             }
             MetadataChange::Import(set) => {
                 user_set::import(set, &mut changed).map(|reply| with_reply(reply, changed))

@@ -60,6 +60,11 @@ pub(crate) enum AdminError {
     ChangeNotStored(Box<AdminError>),
     #[error("cannot decode the schema that a majority of the metadata nodes accepted")]
     UndecodableSchema,
+    #[error(
+        "cannot add the node: the cluster secret was revoked while it was joining; create a new invitation with \
+         `annulus invite`"
+    )]
+    RevokedDuringJoin,
     /// No cluster secret could be generated.
     #[error(transparent)]
     Secret(io::Error),
@@ -109,6 +114,7 @@ impl AdminError {
             | AdminError::CannotFinalize(_)
             | AdminError::NoDiskSpace(_)
             | AdminError::UndecodableSchema
+            | AdminError::RevokedDuringJoin
             | AdminError::Secret(_) => Status::FAILED,
         }
     }

@@ -13,6 +13,9 @@ use crate::commands::users::{rights, row};
 use crate::metadata::namespaces::{Refusal, Schema};
 use crate::metadata::users::{OPERATOR, Rights, User, cluster_right, names_of};
 
+/// The words by which a client recognizes that a change was refused to keep an administrator.
+pub const LAST_ADMINISTRATOR: &str = "this is the last administrator";
+
 /// Arguments of `user.grant` and `user.revoke`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -53,14 +56,9 @@ pub(super) fn revoke(change: &PermissionChange, schema: &mut Schema) -> Result<V
     if let Some(reason) = why_ineffective(&user.rights, &revoked, &next, schema) {
         return Err(Refusal::State(format!("cannot revoke from `{}`: {reason}", user.name)));
     }
-    let loses_admin = user.rights.cluster & revoked.cluster & cluster_right::ADMIN != 0;
-    let is_successor = |other: &User| other.name != user.name && is_permanent_admin(other);
-    if loses_admin && !change.force && !schema.users().iter().any(is_successor) {
-        return Err(Refusal::State(format!(
-            "cannot revoke from `{}`: this is the last administrator, not counting logins that expire. Grant --admin to \
-             another user first, or add --force and administer the cluster with `annulus login --data-dir DIR`",
-            user.name
-        )));
+    let revokes_admin = revoked.cluster & cluster_right::ADMIN != 0;
+    if revokes_admin && !change.force && is_last_admin(&user.name, schema) {
+        return Err(last_admin(&format!("revoke from `{}`", user.name)));
     }
     store(&change.name, next, schema)
 }
@@ -74,7 +72,22 @@ fn find<'a>(name: &str, schema: &'a Schema) -> Result<&'a User, Refusal> {
     })
 }
 
-fn is_permanent_admin(user: &User) -> bool {
+/// The refusal of an action that would leave the cluster without an administrator.
+pub(super) fn last_admin(action: &str) -> Refusal {
+    Refusal::State(format!(
+        "cannot {action}: {LAST_ADMINISTRATOR}, not counting logins that expire. Grant --admin to another user \
+         first, or add --force and administer the cluster with `annulus login --data-dir DIR`"
+    ))
+}
+
+/// Whether the user is an administrator, and no other administrator has a login that never expires.
+pub(super) fn is_last_admin(name: &str, schema: &Schema) -> bool {
+    let is_successor = |other: &User| other.name != name && is_permanent_admin(other);
+    schema.user(name).is_some_and(|user| user.rights.cluster & cluster_right::ADMIN != 0)
+        && !schema.users().iter().any(is_successor)
+}
+
+pub(super) fn is_permanent_admin(user: &User) -> bool {
     user.rights.cluster & cluster_right::ADMIN != 0
         && user.secrets.iter().any(|secret| secret.until.0 == 0)
 }

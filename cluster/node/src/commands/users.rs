@@ -6,10 +6,11 @@
 use std::collections::BTreeMap;
 
 use annulus_engine::model::WallMicros;
+use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
 use annulus_net::hex;
 use serde_json::{Value, json};
 
-use crate::commands::Command;
+use crate::commands::{CertRotate, Command, UserAdd, UserRotate};
 use crate::metadata::authority::Authority;
 use crate::metadata::namespaces::{Refusal, Schema};
 use crate::metadata::users::{
@@ -21,34 +22,106 @@ use crate::metadata::users::{
 pub(super) fn apply(command: &Command, schema: &mut Schema) -> Option<Result<Value, Refusal>> {
     Some(match command {
         Command::UserList => {
-            let rows: Vec<UserRow> = schema.users().iter().map(|user| row(user, schema)).collect();
-            Ok(json!({ "users": rows }))
+            let listed = |user: &User| with_expiry(json!(row(user, schema)), user.expiry());
+            Ok(json!({ "users": schema.users().iter().map(listed).collect::<Vec<_>>() }))
         }
-        Command::UserAdd(user) => rights(&user.cluster, &user.namespaces, schema)
-            .and_then(|rights| {
-                let until = match user.for_ms {
-                    0 => 0,
-                    for_ms => user.added_us.saturating_add(for_ms.saturating_mul(1000)),
-                };
-                let (hash, until) = (hash(&user.secret_sha256)?, WallMicros(until));
-                let secret = StoredSecret { hash, until };
-                schema.add_user(&user.name, secret, rights, WallMicros(user.added_us))
-            })
-            .map(|()| {
-                let users = schema.users().iter().filter(|user| !user.is_invitation()).count();
-                json!({ "added": user.name, "users": users, "ca": authority(schema) })
-            }),
-        Command::UserRotate(user) => hash(&user.secret_sha256)
-            .and_then(|hash| schema.rotate_user(&user.name, hash, WallMicros(user.until_us)))
-            .map(|()| json!({ "rotated": user.name, "ca": authority(schema) })),
-        Command::CertRotate(rotate) => {
-            schema.retire_secrets(rotate.revoke).map(|()| json!({ "revoked": rotate.revoke }))
-        }
-        Command::UserDrop(named) => {
-            schema.drop_user(&named.name).map(|()| json!({ "dropped": named.name }))
-        }
+        Command::UserAdd(user) => add_user(user, schema),
+        Command::UserRotate(user) => rotate_user(user, schema),
+        Command::CertRotate(rotate) => rotate_cluster_secret(*rotate, schema),
+        Command::UserDrop(named) => drop_user(&named.name, schema),
         _ => return None,
     })
+}
+
+/// Adds a user, or changes nothing if the same user exists.
+fn add_user(wanted: &UserAdd, schema: &mut Schema) -> Result<Value, Refusal> {
+    let rights = rights(&wanted.cluster, &wanted.namespaces, schema)?;
+    let (name, now) = (&wanted.name, WallMicros(wanted.added_us));
+    let secret =
+        StoredSecret { hash: hash(&wanted.secret_sha256)?, until: expiry(now, wanted.for_ms) };
+    let existing = schema.user(name).filter(|user| !user.is_over(now));
+    let is_new = existing.is_none();
+    match existing.map(|user| difference(user, secret, &rights, now)) {
+        None => schema.add_user(name, secret, rights, now)?,
+        Some(None) => {}
+        Some(Some(what)) => return Err(Refusal::State(format!("user `{name}` exists {what}"))),
+    }
+    let users = schema.users().iter().filter(|user| !user.is_invitation()).count();
+    Ok(json!({ "added": name, "users": users, "ca": authority(schema), "changed": is_new }))
+}
+
+/// How a user differs from the one that `user.add` would create, and what to do. The time of the expiry is not
+/// compared, because it depends on when the command runs.
+fn difference(
+    user: &User,
+    secret: StoredSecret,
+    rights: &Rights,
+    now: WallMicros,
+) -> Option<&'static str> {
+    let newest = user.secrets.last().filter(|newest| newest.hash == secret.hash);
+    Some(match newest {
+        None => "with another secret; replace the secret with `annulus user rotate`",
+        Some(_) if user.rights != *rights => {
+            "with other permissions; change them with `annulus user grant` and `annulus user revoke`"
+        }
+        Some(newest) if !newest.is_valid(now) => {
+            "and its login has expired; renew it with `annulus user rotate --for TIME`"
+        }
+        Some(newest) => match (newest.until.0, secret.until.0) {
+            (0, 1..) => "without an expiry; set one with `annulus user rotate --for TIME`",
+            (1.., 0) => {
+                "with a login that expires; remove the expiry with `annulus user rotate --no-expiry`"
+            }
+            _ => return None,
+        },
+    })
+}
+
+fn rotate_user(rotate: &UserRotate, schema: &mut Schema) -> Result<Value, Refusal> {
+    let (name, generation) = (&rotate.name, schema.generation());
+    let now = WallMicros(rotate.until_us.saturating_sub(rotate.old_for_ms.saturating_mul(1000)));
+    if schema.user(name).and_then(|it| it.secrets.last()).is_some_and(|it| !it.is_valid(now)) {
+        return Err(Refusal::State(format!(
+            "cannot rotate the secret of `{name}`: the login has expired, and a rotation keeps the expiry; add \
+             --for TIME or --no-expiry"
+        )));
+    }
+    schema.rotate_user(name, hash(&rotate.secret_sha256)?, WallMicros(rotate.until_us))?;
+    Ok(rotated(name, schema, generation))
+}
+
+/// The reply to `user.rotate`, which began at this generation of the schema.
+pub(super) fn rotated(name: &str, schema: &Schema, generation: u64) -> Value {
+    let is_changed = schema.generation() > generation;
+    let reply = json!({ "rotated": name, "ca": authority(schema), "changed": is_changed });
+    with_expiry(reply, schema.user(name).map_or(WallMicros(0), User::expiry))
+}
+
+pub(super) fn drop_user(name: &str, schema: &mut Schema) -> Result<Value, Refusal> {
+    let required_login = schema.requires_login();
+    schema.drop_user(name)?;
+    Ok(json!({ "dropped": name, "was_last_user": required_login && !schema.requires_login() }))
+}
+
+/// Retires the cluster's secret. A revocation also ends the invitations, with which anyone could get the new secret.
+fn rotate_cluster_secret(rotate: CertRotate, schema: &mut Schema) -> Result<Value, Refusal> {
+    schema.retire_secrets(rotate.revoke)?;
+    let invitations = schema.users().iter().filter(|user| rotate.revoke && user.is_invitation());
+    let ended: Vec<String> = invitations.map(|user| user.name.clone()).collect();
+    ended.iter().try_for_each(|name| schema.drop_user(name))?;
+    Ok(json!({ "revoked": rotate.revoke, "ended_invitations": ended }))
+}
+
+/// When a secret expires that is valid for `for_ms` from `now`; zero: never.
+pub(super) fn expiry(now: WallMicros, for_ms: u64) -> WallMicros {
+    WallMicros(if for_ms == 0 { 0 } else { now.0.saturating_add(for_ms.saturating_mul(1000)) })
+}
+
+fn with_expiry(mut reply: Value, expiry: WallMicros) -> Value {
+    if expiry.0 != 0 {
+        reply["expires_unix_ms"] = json!(expiry.0.saturating_add(EPOCH_UNIX_MICROS) / 1000);
+    }
+    reply
 }
 
 /// Fingerprint of the cluster's authority, for logins.
@@ -57,7 +130,7 @@ pub(super) fn authority(schema: &Schema) -> Option<String> {
     Some(hex::encode(&authority.fingerprint().ok()?))
 }
 
-fn hash(text: &str) -> Result<SecretHash, Refusal> {
+pub(super) fn hash(text: &str) -> Result<SecretHash, Refusal> {
     let wrong = || {
         Refusal::Invalid("invalid secret_sha256: expected a SHA-256 hash in hexadecimal".to_owned())
     };
@@ -119,7 +192,7 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::commands::{Named, UserAdd, UserRotate};
+    use crate::commands::Named;
     use crate::metadata::compression::Compression;
 
     fn add(name: &str, namespaces: &[(&str, &str)]) -> Command {

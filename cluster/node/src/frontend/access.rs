@@ -435,6 +435,7 @@ fn check_command(
         | AdminCommand::Rebalance
         | AdminCommand::UserGrant(_)
         | AdminCommand::UserRevoke(_)
+        | AdminCommand::UserChange(_)
         | AdminCommand::UserExport
         | AdminCommand::UserImport(_)
         | AdminCommand::BackupJournal(_) => require(on_cluster(cluster_right::ADMIN), Permission::Admin),

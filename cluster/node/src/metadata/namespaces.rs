@@ -139,6 +139,12 @@ impl Schema {
         self.secrets.insert(0, secret);
     }
 
+    /// The same schema without the cluster's secrets, for the directory of a node that was removed.
+    #[must_use]
+    pub fn without_secrets(self) -> Schema {
+        Schema { secrets: Vec::new(), ..self }
+    }
+
     /// Whether the cluster is to have a secret, and has none.
     #[must_use]
     pub fn lacks_secret(&self) -> bool {
@@ -561,9 +567,20 @@ impl Schema {
         hash: SecretHash,
         until: WallMicros,
     ) -> Result<(), Refusal> {
+        self.change_user(name, |user| user.rotate(hash, until))
+    }
+
+    /// Changes the secrets of a user. The generation stays the same if they do.
+    pub(crate) fn change_user(
+        &mut self,
+        name: &str,
+        change: impl FnOnce(&mut User),
+    ) -> Result<(), Refusal> {
         let index = self.user_index(name)?;
-        self.users[index].rotate(hash, until);
-        self.generation += 1;
+        let mut user = self.users[index].clone();
+        change(&mut user);
+        self.generation += u64::from(user != self.users[index]);
+        self.users[index] = user;
         Ok(())
     }
 

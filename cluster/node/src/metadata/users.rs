@@ -167,14 +167,23 @@ impl User {
         self.is_invitation() && !self.secrets.iter().any(|secret| secret.is_valid(now))
     }
 
-    /// Adds a secret; those before it end at this time.
+    /// When the newest secret expires; zero: never.
+    #[must_use]
+    pub fn expiry(&self) -> WallMicros {
+        self.secrets.last().map_or(WallMicros(0), |newest| newest.until)
+    }
+
+    /// Makes this secret the newest, with the expiry of the one that it replaces. The others end at `until` at the
+    /// latest.
     pub fn rotate(&mut self, hash: SecretHash, until: WallMicros) {
+        let expiry = self.expiry();
+        self.secrets.retain(|old| old.hash != hash);
         for old in &mut self.secrets {
             if old.until.0 == 0 || until < old.until {
                 old.until = until;
             }
         }
-        self.secrets.push(StoredSecret { hash, until: WallMicros(0) });
+        self.secrets.push(StoredSecret { hash, until: expiry });
         let excess = self.secrets.len().saturating_sub(SECRETS_MAX);
         self.secrets.drain(..excess);
     }

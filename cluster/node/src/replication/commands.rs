@@ -132,6 +132,7 @@ impl Commands<'_> {
             AdminCommand::RedisFlush(named) => MetadataChange::Flush(named.name),
             AdminCommand::UserGrant(change) => MetadataChange::Grant(change),
             AdminCommand::UserRevoke(change) => MetadataChange::Revoke(change),
+            AdminCommand::UserChange(change) => MetadataChange::User(change, cx.wall),
             AdminCommand::UserImport(set) => MetadataChange::Import(set),
             AdminCommand::Peer(_) => unreachable!("a client's command is never parsed into this"),
         };
@@ -213,6 +214,7 @@ impl Commands<'_> {
                 | AdminCommand::Rebalance
                 | AdminCommand::UserGrant(_)
                 | AdminCommand::UserRevoke(_)
+                | AdminCommand::UserChange(_)
                 | AdminCommand::UserExport
                 | AdminCommand::UserImport(_)
                 | AdminCommand::BackupJournal(_),

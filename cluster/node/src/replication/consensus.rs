@@ -43,6 +43,7 @@ use crate::context::mesh::ShardMap;
 use crate::context::{Context, TASKS_MAX};
 use crate::metadata::acceptor::{schema_of, state_of};
 use crate::metadata::namespaces::Schema;
+use crate::metadata::secret::ClusterSecret;
 use crate::replication::ReplicationOptions;
 use crate::replication::coordinator::forward::Forwards;
 use crate::replication::truncation::quorum::{check_confirmed, truncated_names};
@@ -65,6 +66,8 @@ type Reply = Result<Vec<u8>, AdminError>;
 pub(crate) struct NamespaceChange {
     services: Rc<dyn NodeServices>,
     change: MetadataChange,
+    /// The newest cluster secret of the schema by which the client was admitted.
+    admitted_under: Option<ClusterSecret>,
 }
 
 impl NamespaceChange {
@@ -100,6 +103,9 @@ impl Change for NamespaceChange {
         let Some(current) = self.newest(current) else {
             return Applied::Keep(Err(AdminError::UndecodableSchema));
         };
+        if self.change.is_revoked_join(self.admitted_under, &current) {
+            return Applied::Keep(Err(AdminError::RevokedDuringJoin));
+        }
         let mut outcome =
             match self.change.apply(&current, |base| Ok(self.services.apply(base, &current)?)) {
                 Ok(outcome) => outcome,
@@ -250,7 +256,8 @@ impl Registers {
         } else {
             let truncated = truncated_names(&change, &cx.schema).map(str::to_owned);
             log_deletion(&change);
-            let change = NamespaceChange { services, change };
+            let admitted_under = cx.schema.secrets().first().copied();
+            let change = NamespaceChange { services, change, admitted_under };
             match proposer.submit(moment, change, deadline, actions) {
                 Ok(id) => {
                     let until = deadline.after_nanos(SPREAD_NANOS);

@@ -11,6 +11,7 @@ mod client_crate;
 mod compare;
 mod connections;
 mod copies;
+mod credentials;
 mod data_centres;
 mod disk_full;
 mod drivers;

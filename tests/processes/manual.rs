@@ -78,13 +78,16 @@ fn monitoring_and_maintenance_commands_run() {
 
 #[test]
 fn user_commands_run() {
-    let [add, change, add_by_certificate] = blocks("docs/operating/users.md");
+    let [add, change, add_repeatably, add_by_certificate] = blocks("docs/operating/users.md");
     run(&[
         "start 1",
         &add,
         &change,
         "ANNULUS_LOGIN=$(cat shop.login) annulus put 7 pears",
         "if ANNULUS_LOGIN=$(cat shop.login) annulus get 7 --ns carts; then exit 1; fi",
+        &add_repeatably,
+        &add_repeatably,
+        "ANNULUS_LOGIN=$(cat reports.login) annulus get 7",
         "openssl req -x509 -newkey ed25519 -nodes -subj /CN=billing -keyout key -out billing.pem",
         &add_by_certificate,
         "annulus user list | grep billing",
@@ -93,8 +96,13 @@ fn user_commands_run() {
 
 #[test]
 fn own_certificate_example_runs() {
-    let [serve_with_certificate] = blocks("docs/operating/security.md");
-    run(&[&serve_with_certificate, "test $(annulus get greeting --tls-ca db1.pem) = hello"]);
+    let [serve_with_certificate, rotate] = blocks("docs/operating/security.md");
+    run(&[
+        &serve_with_certificate,
+        "test $(annulus get greeting --tls-ca db1.pem) = hello",
+        &rotate,
+        "annulus cert rotate --yes",
+    ]);
 }
 
 #[test]

@@ -65,6 +65,23 @@ fn security_page_commands_run() {
     assert!(["ok\n", "failed\n"].contains(&probe("safe-to-stop").as_str()));
     let monitor = format!("{curl}/hot --user monitor:$(cat monitor.secret)");
     assert_eq!(site.run(3, &monitor).1, "403", "keys require the admin permission");
+    let as_shop = "--user shop:$(cut -d: -f3 shop.login | cut -d@ -f1)";
+    for login in [as_shop, "--user monitor:wrong"] {
+        assert_eq!(site.run(3, &format!("{curl}/history {login}")).1, "401");
+    }
+    for (host, entry) in [
+        (0, ["login user=\"monitor\"", "outcome=\"ok\""]),
+        (0, ["path:/metrics", "requires TLS"]),
+        (1, ["path:/stats", "no login"]),
+        (1, ["user=\"shop\"", "path:/history"]),
+        (1, ["path:/hot", "requires admin"]),
+        (1, ["a login was refused", "user=\"monitor\""]),
+    ] {
+        let is_entry = |line: &str| {
+            entry.iter().chain(&["port=\"admin\"", "address=\"1"]).all(|it| line.contains(it))
+        };
+        eventually(entry[0], Duration::from_secs(60), || site.log(host).lines().any(is_entry));
+    }
     let shop = "annulus://shop:";
     for host in 0..3 {
         assert!(!site.log(host).contains(shop), "secrets are in no log");
@@ -88,8 +105,24 @@ fn node_without_a_valid_invitation_cannot_join() {
     refused("ANNULUS_JOIN=\"$(cat shop.login)\"", "permission denied");
 
     // The second node is removed, and comes back with what it knows.
+    let copy = "mkdir copy && cd annulus-data && cp --parents NAMESPACES SECRET shard-000/IDENTITY ../copy";
+    site.succeed(1, copy);
     site.succeed(0, "annulus decommission 2 --wait");
     site.wait_for_exit(1);
+    // The copy stands for a node that was down when it was removed.
+    for dir in ["annulus-data", "copy"] {
+        let (code, _, refusal) =
+            site.run(1, &format!("annulus login --data-dir {dir} --addr db1:7301"));
+        assert!(code == 4 && refusal.contains("was removed from the cluster"), "{dir}: {refusal}");
+    }
+    // The secret is the end of the file.
+    let secret = std::fs::read(site.home(1).join("copy/NAMESPACES")).expect("it was copied");
+    let secret = &secret[secret.len() - 32..];
+    for entry in std::fs::read_dir(site.home(1).join("annulus-data")).expect("it exists").flatten()
+    {
+        let bytes = std::fs::read(entry.path()).unwrap_or_default();
+        assert!(!bytes.windows(32).any(|it| it == secret), "{entry:?} has the cluster secret");
+    }
     let again = format!("annulus serve {LISTEN} --advertise db2");
     site.expect_log(1, &again, "removed from its cluster");
 
@@ -120,7 +153,13 @@ fn cluster_secret_rotates_while_a_node_is_down() {
     assert_eq!(site.succeed(3, &shop("get k")), "v", "the old login holds");
 
     site.kill(2);
-    site.succeed(0, "annulus cert rotate --revoke");
+    let (code, _, warning) = site.run(0, "annulus cert rotate");
+    assert!(code == 4 && warning.contains("node 3 does not respond"), "{warning}");
+    let (code, _, warning) = site.run(0, "annulus cert rotate --revoke");
+    assert!(
+        code == 0 && warning.contains("node 3 does not respond and will be locked"),
+        "{warning}"
+    );
     site.succeed(0, "annulus login --data-dir annulus-data");
     let (code, _, refusal) = site.run(3, &shop("get k"));
     assert!(code == 3 && refusal.contains("is not signed by a trusted"), "{refusal}");

@@ -53,6 +53,9 @@ fn troubleshooting_page_commands_run() {
         "The cluster is overloaded" => {
             site.succeed(0, "annulus user add batch --read '*' >/dev/null");
         }
+        "A client cannot log in" => {
+            site.succeed(0, "annulus user add shop --read default --for 1ms >/dev/null");
+        }
         "Data was deleted or overwritten by mistake" => {
             site.succeed(0, &format!("annulus backup {place}"));
         }

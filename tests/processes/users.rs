@@ -39,6 +39,27 @@ fn start(dir: &Path) -> Server {
     Setup::new(dir.join("data")).with("shards", "2").start()
 }
 
+/// A finalized cluster from a list of `N` nodes. `configure` changes the options of the node with an index.
+fn start_cluster<const N: usize>(
+    dir: &Path,
+    configure: impl Fn(usize, Setup) -> Setup,
+) -> [Server; N] {
+    let base = usize::from(free_ports(u16::try_from(N).unwrap(), 1));
+    let peers: [String; N] = std::array::from_fn(|index| format!("127.0.0.1:{}", base + index));
+    let setups: [Setup; N] = std::array::from_fn(|index| {
+        let setup = Setup::new(dir.join(format!("node-{index}"))).with("shards", "1");
+        let setup = setup.with("partition-bits", "7").with("peer-listen", &peers[index]);
+        configure(index, setup.with("join", &peers.join(",")))
+    });
+    let nodes = std::thread::scope(|scope| {
+        setups.map(|setup| scope.spawn(move || setup.start())).map(|it| it.join().unwrap())
+    });
+    eventually("the cluster is finalized", Duration::from_secs(60), || {
+        nodes[0].cli(&["finalize"]).code == 0
+    });
+    nodes
+}
+
 #[test]
 fn backup_advises_a_permission_that_is_enough() {
     let dir = scratch();
@@ -249,18 +270,7 @@ fn secret_rotates_while_clients_use_the_old_one() {
 #[test]
 fn users_replicate_to_all_nodes_and_joining_needs_permission() {
     let dir = scratch();
-    let base = free_ports(3, 1);
-    let all = [0, 1, 2].map(|index| format!("127.0.0.1:{}", base + index));
-    let start = |index: usize| {
-        let setup = Setup::new(dir.path().join(format!("node-{index}"))).with("shards", "1");
-        setup.with("peer-listen", &all[index]).with("join", &all.join(",")).start()
-    };
-    let nodes = std::thread::scope(|scope| {
-        [0, 1, 2].map(|index| scope.spawn(move || start(index))).map(|it| it.join().unwrap())
-    });
-    eventually("they agree on a level", Duration::from_secs(60), || {
-        nodes[0].cli(&["finalize"]).code == 0
-    });
+    let nodes = start_cluster::<3>(dir.path(), |_, setup| setup);
     let home = dir.path().join("home");
     let (code, ann, error) = run(&home, "", &nodes[0], &["user", "add", "ann", "--admin"]);
     assert_eq!(code, 0, "{error}");
@@ -283,19 +293,7 @@ fn users_replicate_to_all_nodes_and_joining_needs_permission() {
 #[test]
 fn first_user_receives_the_login_while_a_node_is_paused() {
     let dir = scratch();
-    let base = free_ports(3, 1);
-    let all = [0, 1, 2].map(|index| format!("127.0.0.1:{}", base + index));
-    let start = |index: usize| {
-        let setup = Setup::new(dir.path().join(format!("node-{index}"))).with("shards", "1");
-        let setup = setup.with("partition-bits", "7").with("peer-listen", &all[index]);
-        setup.with("join", &all.join(",")).start()
-    };
-    let nodes = std::thread::scope(|scope| {
-        [0, 1, 2].map(|index| scope.spawn(move || start(index))).map(|it| it.join().unwrap())
-    });
-    eventually("they agree on a level", Duration::from_secs(60), || {
-        nodes[0].cli(&["finalize"]).code == 0
-    });
+    let nodes = start_cluster::<3>(dir.path(), |_, setup| setup);
     // A change that all three nodes have taken part in.
     let _ = nodes[2].cli(&["ns", "create", "carts"]).expect_code(0);
     nodes[2].signal(libc::SIGSTOP);
@@ -311,7 +309,7 @@ fn connect(login: &str, server: &Server) -> Result<BlockingClient, Error> {
 
 /// Runs a command that must end with this exit code. Returns its standard output and standard error.
 #[track_caller]
-fn expect(code: i32, login: &str, server: &Server, line: &str) -> (String, String) {
+pub(super) fn expect(code: i32, login: &str, server: &Server, line: &str) -> (String, String) {
     let home = server.setup().data_dir().with_extension("home");
     let arguments: Vec<&str> = line.split(' ').chain(["--timeout", "20s"]).collect();
     let (found, stdout, stderr) = run(&home, login, server, &arguments);
@@ -322,18 +320,10 @@ fn expect(code: i32, login: &str, server: &Server, line: &str) -> (String, Strin
 #[test]
 fn grant_and_revoke_apply_to_open_connections_on_other_nodes() {
     let dir = scratch();
-    let base = free_ports(3, 1);
-    let [redis_address, peers @ ..] = [0, 1, 2].map(|index| format!("127.0.0.1:{}", base + index));
-    let setup = |index: usize| {
-        let setup = Setup::new(dir.path().join(format!("node-{index}"))).with("shards", "2");
-        setup.with("peer-listen", &peers[index]).with("join", &peers.join(","))
-    };
-    let [first, second] = std::thread::scope(|scope| {
-        let setups = [setup(0), setup(1).with("redis-listen", &redis_address)];
-        setups.map(|setup| scope.spawn(move || setup.start())).map(|it| it.join().unwrap())
-    });
-    eventually("the cluster is finalized", Duration::from_secs(60), || {
-        first.cli(&["finalize"]).code == 0
+    let redis_address = format!("127.0.0.1:{}", free_ports(1, 1));
+    let [first, second] = start_cluster(dir.path(), |index, setup| match index {
+        0 => setup.with("shards", "2"),
+        _ => setup.with("shards", "2").with("redis-listen", &redis_address),
     });
     expect(0, "", &first, "ns create redis-0");
     let (ann, _) = expect(0, "", &first, "user add ann --admin");

@@ -6,7 +6,8 @@
 //! - [`ring`]: the ring, operations as futures. [`buffers`]: receive buffers provided to the kernel.
 //! - [`signal`]: wakes a sleeping shard, from any thread. [`refusal`]: why the kernel refused a ring.
 //! - [`files`]: [`crate::disk::Disk`]. [`executor`]: [`crate::runtime::Runtime`].
-//! - [`host`](mod@host): the loop that iterates, spins, and sleeps. `slice`: sharing a core.
+//! - [`host`](mod@host): the loop that iterates, spins, and sleeps. `spin`: when to spin.
+//!   `slice`: sharing a core.
 
 pub mod buffers;
 mod bulk;
@@ -18,6 +19,7 @@ pub mod refusal;
 pub mod ring;
 pub mod signal;
 mod slice;
+mod spin;
 
 pub use buffers::BufferRing;
 pub use executor::{ShardRuntime, ThreadOptions, host_clocks, start_shard};

@@ -10,12 +10,12 @@
 //! inside another (`io_uring/eventfd.c`); on 6.18 a lone message of another node was noticed 2 to
 //! 10 ms after its arrival.
 //!
-//! A sleep costs a lone request some 20 us, so the shard spins first, but only as long as spinning has
-//! recently paid off. While the disk is busy with durable writes or many reads it does not spin: a lone
-//! durable put then takes as long at half the CPU, and is disturbed less by other threads. Nor does it spin
-//! while many clients are active: with 50 connections a request then takes 7 to 9 % less CPU time, at the
-//! same rate and latency. A log write in flight needs the core for the kernel's worker, so a shard that does
-//! not sleep soon yields it.
+//! A sleep costs a lone request some 20 us, so the shard spins first, but only where spinning has
+//! recently paid off (`spin.rs`). While the disk is busy with durable writes or many reads it does not
+//! spin: a lone durable put then takes as long at half the CPU, and is disturbed less by other threads. Nor
+//! does it spin while many clients are active: with 50 connections a request then takes 7 to 9 % less CPU
+//! time, at the same rate and latency. A log write in flight needs the core for the kernel's worker, so a
+//! shard that does not sleep soon yields it.
 
 use std::future::Future;
 use std::hint;
@@ -23,6 +23,7 @@ use std::task::{Context, Poll};
 
 use super::executor::ShardRuntime;
 use super::ring::{Completion, Ring};
+use super::spin::{SpinPolicy, Waited};
 use crate::model::Instant;
 use crate::runtime::Runtime;
 
@@ -43,7 +44,7 @@ pub enum Turn {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HostOptions {
     /// Longest spin before a sleep, in microseconds. 50 by default; 0 on hosts with shared cores.
-    /// It shrinks to zero while spinning does not pay off.
+    /// The shard does not spin while that does not pay off.
     pub spin_us: u64,
     /// Longest time between two runs of the executor's other tasks, in microseconds.
     pub slice_us: u64,
@@ -74,7 +75,7 @@ pub async fn host(
     mut turn: impl FnMut(Instant, &[Completion]) -> Turn,
 ) {
     let mut completions = Vec::with_capacity(1024);
-    let mut spin = Spin::new(options.spin_us * 1000);
+    let mut spin = SpinPolicy::new(options.spin_us * 1000);
     let slice = options.slice_us * 1000;
     let mut slice_start = runtime.now();
     // Since the last wait.
@@ -123,19 +124,30 @@ pub async fn host(
 /// Waits for the next work: spins where that has paid off, then sleeps.
 ///
 /// `received`: network completions since the last wait.
-fn idle(ring: &Ring, runtime: &ShardRuntime, spin: &mut Spin, received: usize) {
+fn idle(ring: &Ring, runtime: &ShardRuntime, spin: &mut SpinPolicy, received: usize) {
+    let sleep = || {
+        let before = runtime.now();
+        ring.sleep(runtime.next_wake_up().map(|at| at.nanos_since(before)));
+        before
+    };
     // Spinning would take the core from the kernel's own part of a durable write, and with many
-    // operations in flight the sleep is short. For a lone read the shard spins.
-    let for_disk = ring.log_writes_in_flight() || ring.in_flight().0 >= SLEEP_OPERATIONS_MIN;
-    let is_lone = !for_disk && received < CROWD_MIN;
-    if is_lone && spin_until_ready(ring, runtime, spin.budget()) {
-        return spin.hit();
+    // operations in flight the sleep is short.
+    let (file_operations, _) = ring.in_flight();
+    if ring.log_writes_in_flight() || file_operations >= SLEEP_OPERATIONS_MIN {
+        sleep();
+        return;
     }
-    let before = runtime.now();
-    ring.sleep(runtime.next_wake_up().map(|at| at.nanos_since(before)));
-    if !for_disk {
-        spin.slept(runtime.now().nanos_since(before));
-    }
+    let budget = spin.begin(file_operations > 0);
+    let waited = if budget == 0 || received >= CROWD_MIN {
+        let before = sleep();
+        Waited::Slept(runtime.now().nanos_since(before))
+    } else if spin_until_ready(ring, runtime, budget) {
+        Waited::SpinHit
+    } else {
+        sleep();
+        Waited::SpinMissed
+    };
+    spin.end(waited);
 }
 
 /// Runs `future` to completion together with the ring, where no [`host`] loop runs: at start, at
@@ -164,9 +176,6 @@ fn yield_core() {
 
 /// Spins on shared memory for at most `budget` nanoseconds. Returns whether there is work.
 fn spin_until_ready(ring: &Ring, runtime: &ShardRuntime, budget: u64) -> bool {
-    if budget == 0 {
-        return false;
-    }
     let mut end = runtime.now().after_nanos(budget);
     let wake_up = runtime.next_wake_up();
     if let Some(at) = wake_up {
@@ -182,67 +191,5 @@ fn spin_until_ready(ring: &Ring, runtime: &ShardRuntime, budget: u64) -> bool {
         if runtime.now() >= end {
             return wake_up.is_some_and(|at| at <= end);
         }
-    }
-}
-
-/// How long to spin: the full budget while that pays off, halved at each miss, down to zero.
-#[derive(Clone, Copy, Debug)]
-struct Spin {
-    full: u64,
-    budget: u64,
-}
-
-/// A smaller budget is not worth reading the clock.
-const SPIN_NS_MIN: u64 = 2_000;
-
-impl Spin {
-    fn new(full: u64) -> Spin {
-        Spin { full, budget: full }
-    }
-
-    fn budget(&self) -> u64 {
-        self.budget
-    }
-
-    fn hit(&mut self) {
-        self.budget = self.full;
-    }
-
-    /// Adjusts the budget to a sleep of `slept` nanoseconds, wake-up time included.
-    fn slept(&mut self, slept: u64) {
-        self.budget = match () {
-            () if slept <= self.full * 2 => self.full,
-            () if self.budget / 2 < SPIN_NS_MIN => 0,
-            () => self.budget / 2,
-        };
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn unproductive_spinning_decays_to_zero() {
-        let mut spin = Spin::new(50_000);
-        for _ in 0..6 {
-            spin.slept(10_000_000);
-        }
-        assert_eq!(spin.budget(), 0);
-    }
-
-    #[test]
-    fn short_sleep_restores_the_full_spin() {
-        let mut spin = Spin { full: 50_000, budget: 0 };
-        spin.slept(80_000);
-        assert_eq!(spin.budget(), 50_000);
-    }
-
-    #[test]
-    fn zero_spin_stays_zero() {
-        let mut spin = Spin::new(0);
-        spin.slept(1);
-        spin.hit();
-        assert_eq!(spin.budget(), 0);
     }
 }

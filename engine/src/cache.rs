@@ -5,6 +5,9 @@
 //! between the index and the device; one cache per shard. It also holds pages of evicted indexes, which
 //! it treats like blocks.
 //!
+//! The row cache (`cache/rows.rs`) shares the budget. It takes memory from the blocks only while the
+//! cache is full and the misses show that rows would gain more from it (`cache/balance.rs`).
+//!
 //! Follows Yang et al., "FIFO queues are all you need for cache eviction" (SOSP 2023), S3-FIFO: a block
 //! enters *small*, a tenth of the budget. If it is read again before it reaches the end it moves to
 //! *main*; otherwise only its key stays, in *ghost*. A key found in *ghost* enters *main* directly.
@@ -12,23 +15,36 @@
 //! While blocks in *small* are hardly ever read again, most new ones go to *ghost* at once.
 
 mod admission;
+mod balance;
 mod ghost;
+mod row_set;
+mod rows;
 
 use std::rc::Rc;
 
 use ahash::{AHashMap, RandomState};
 
-use crate::model::Token;
+use crate::model::{NamespaceId, RecordRef, Token};
+use crate::pooled::{POOLED_SIZE_MAX, PooledBytes};
 use crate::sstable::{Block, TableId, TokenIndex};
 use crate::{checksum, prefetch};
 use admission::Admission;
+use balance::{Balance, Shift, WantedRow};
 use ghost::Ghost;
+pub(crate) use rows::RowCache;
+pub use rows::RowCacheStats;
+use rows::{SET_CHARGE, row_size};
 
 /// Bytes charged for each block in addition to its size: slot, map entries, ghost.
 const ENTRY_OVERHEAD: usize = 128;
 /// Maximum of a block's hit counter.
 const FREQUENCY_MAX: u8 = 3;
-/// Divisor of the budget: the size of *small*.
+/// Divisor of the budget: rows leave at least this part to blocks, and at least the given bytes.
+const BLOCKS_PART_MIN: usize = 16;
+const BLOCKS_SIZE_MIN: usize = 16 << 10;
+/// Most allocations of dropped blocks that are kept for new ones.
+const SPARE_BLOCKS_MAX: usize = 64;
+/// Divisor of the blocks' part of the budget: the size of *small*.
 const SMALL_PART: usize = 10;
 /// Divisor of the budget: a longer block is not cached.
 const BLOCK_PART: usize = 8;
@@ -102,7 +118,7 @@ impl Fifo {
 /// Counters of a cache since it was created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CacheStats {
-    /// Lookups that found their block.
+    /// Lookups that found their block or row.
     pub hits: u64,
     /// Lookups that did not find their block.
     pub misses: u64,
@@ -131,6 +147,13 @@ pub struct BlockCache {
     doomed: Vec<u32>,
     ghost: Ghost,
     admission: Admission,
+    rows: RowCache,
+    balance: Balance,
+    /// Empty blocks without another owner, for [`BlockCache::share`].
+    spare: Vec<Rc<Block>>,
+    /// The last block that was offered. Unless it was admitted, it usually has no other owner by the
+    /// next read.
+    offered: Option<Rc<Block>>,
     stats: CacheStats,
 }
 
@@ -168,6 +191,10 @@ impl BlockCache {
             doomed: Vec::new(),
             ghost: Ghost::new(blocks),
             admission: Admission::default(),
+            rows: RowCache::default(),
+            balance: Balance::new(budget),
+            spare: Vec::new(),
+            offered: None,
             stats: CacheStats::default(),
         }
     }
@@ -178,9 +205,12 @@ impl BlockCache {
         self.budget
     }
 
-    /// Changes the budget; evicts blocks immediately if it shrank.
+    /// Changes the budget; evicts blocks and rows immediately if it shrank.
     pub fn set_budget(&mut self, budget: usize) {
         self.budget = budget;
+        while self.rows.bytes() > self.row_bytes_max() {
+            self.rows.shrink();
+        }
         self.make_room(0);
     }
 
@@ -193,7 +223,33 @@ impl BlockCache {
     /// Bytes charged, never above the budget.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.small.bytes + self.main.bytes
+        self.small.bytes + self.main.bytes + self.rows.bytes()
+    }
+
+    /// How many blocks of the size of the cached ones would fit into the whole budget.
+    pub(crate) fn block_capacity(&self) -> usize {
+        let average = (self.small.bytes + self.main.bytes).checked_div(self.map.len());
+        self.budget / average.unwrap_or(BLOCK_BYTES_EXPECTED)
+    }
+
+    /// The row cache.
+    #[inline]
+    pub(crate) fn rows(&self) -> &RowCache {
+        &self.rows
+    }
+
+    /// A copy of the encoded record that the table holds for the key, if it is cached as a row.
+    #[inline]
+    pub(crate) fn row(
+        &mut self,
+        table: TableId,
+        token: Token,
+        namespace: NamespaceId,
+        key: &[u8],
+    ) -> Option<PooledBytes> {
+        let row = self.rows.get(table, token, namespace, key)?;
+        self.stats.hits += 1;
+        Some(row)
     }
 
     /// The block at this offset of the table, if it is cached.
@@ -225,6 +281,7 @@ impl BlockCache {
     /// Inserts a page of the table's index. Pages bypass admission: each serves many blocks.
     pub(crate) fn insert_page(&mut self, table: TableId, page: usize, index: Rc<TokenIndex>) {
         let bytes = index.size() + size_of::<TokenIndex>() + ENTRY_OVERHEAD;
+        self.note_miss(Key::of_page(table, page), bytes, None);
         self.insert_content(Key::of_page(table, page), Content::Page(index), bytes);
     }
 
@@ -245,11 +302,72 @@ impl BlockCache {
     /// Inserts a block that a read has needed, unless the cache is full and such blocks are hardly ever read again.
     pub(crate) fn offer(&mut self, table: TableId, block: &Rc<Block>) {
         let key = Key { table, offset: block.handle().offset };
-        let is_full = self.doomed.is_empty() && self.bytes() + charge(block) > self.budget;
-        if is_full && !self.is_ghost(key) && !self.admission.takes() {
+        // A rejected block is not charged to the budget, so only a small one is kept.
+        self.offered = (block.size() <= POOLED_SIZE_MAX).then(|| Rc::clone(block));
+        if self.is_full(charge(block)) && !self.is_ghost(key) && !self.admission.takes() {
             return self.ghost.remember(key.ghost_hash());
         }
         self.insert(table, Rc::clone(block));
+    }
+
+    /// Offers the record for which a block was read, with its position, to the row cache. `None` if
+    /// the block does not contain the key.
+    pub(crate) fn offer_row(
+        &mut self,
+        table: TableId,
+        block: &Block,
+        found: Option<&(usize, RecordRef<'_>)>,
+    ) {
+        let row = found.and_then(|(position, record)| {
+            let ratio = charge(block) / row_size(record)?;
+            let position = u16::try_from(*position).expect("a block counts records in 16 bits");
+            Some(WantedRow { position, ratio, is_cached: self.rows.offer(table, record, position) })
+        });
+        self.note_miss(Key { table, offset: block.handle().offset }, charge(block), row);
+    }
+
+    /// Like `Rc::new`, but reuses the allocation of a block that the cache has dropped.
+    pub(crate) fn share(&mut self, block: Block) -> Rc<Block> {
+        if let Some(offered) = self.offered.take() {
+            self.recycle(offered);
+        }
+        let Some(mut shared) = self.spare.pop() else { return Rc::new(block) };
+        *Rc::get_mut(&mut shared).expect("a spare block has no other owner") = block;
+        shared
+    }
+
+    fn recycle(&mut self, mut block: Rc<Block>) {
+        if self.spare.len() < SPARE_BLOCKS_MAX
+            && let Some(unused) = Rc::get_mut(&mut block)
+        {
+            unused.release();
+            self.spare.push(block);
+        }
+    }
+
+    /// Moves memory between blocks and rows after a miss of a block or page of `bytes` bytes.
+    fn note_miss(&mut self, key: Key, bytes: usize, row: Option<WantedRow>) {
+        if !self.is_full(bytes) {
+            return;
+        }
+        let may_grow = self.rows.bytes() + SET_CHARGE <= self.row_bytes_max();
+        match self.balance.note_miss(key.ghost_hash(), row) {
+            Some(Shift::ToRows) if may_grow && self.rows.is_well_used() => {
+                self.make_room(SET_CHARGE);
+                self.rows.grow();
+            }
+            Some(Shift::ToBlocks) => self.rows.shrink(),
+            Some(Shift::ToRows) | None => {}
+        }
+    }
+
+    fn row_bytes_max(&self) -> usize {
+        self.budget.saturating_sub((self.budget / BLOCKS_PART_MIN).max(BLOCKS_SIZE_MIN))
+    }
+
+    /// Whether `bytes` more would evict something that may still be read.
+    fn is_full(&self, bytes: usize) -> bool {
+        self.doomed.is_empty() && self.bytes() + bytes > self.budget
     }
 
     fn is_ghost(&self, key: Key) -> bool {
@@ -311,14 +429,16 @@ impl BlockCache {
         list.into_iter().map(|(_, table, offset)| (table, offset)).collect()
     }
 
-    /// Evicts blocks until `bytes` more fit the budget.
+    /// Evicts blocks, and rows if no block is left, until `bytes` more fit the budget.
     fn make_room(&mut self, bytes: usize) {
         while self.bytes() > 0 && self.bytes() + bytes > self.budget {
             if self.drop_doomed() {
                 continue;
             }
-            let small_full = self.small.bytes > self.budget / SMALL_PART;
-            if self.small.count > 0 && (small_full || self.main.count == 0) {
+            let small_full = self.small.bytes > (self.budget - self.rows.bytes()) / SMALL_PART;
+            if self.map.is_empty() {
+                self.rows.shrink();
+            } else if self.small.count > 0 && (small_full || self.main.count == 0) {
                 self.evict_small();
             } else {
                 self.evict_main();
@@ -373,8 +493,10 @@ impl BlockCache {
     fn release(&mut self, at: u32) {
         self.unlink(at);
         let slot = &mut self.slots[at as usize];
-        slot.content = Content::Free;
-        let key = slot.key;
+        let (key, content) = (slot.key, std::mem::replace(&mut slot.content, Content::Free));
+        if let Content::Block(block) = content {
+            self.recycle(block);
+        }
         self.map.remove(&key);
         self.free.push(at);
     }

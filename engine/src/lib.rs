@@ -20,6 +20,7 @@ pub mod log;
 pub mod memtable;
 pub mod model;
 pub mod options;
+mod pooled;
 mod prefetch;
 mod replicas;
 pub mod runtime;

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! write: apply -> log (group commit: one write, one fsync) -> memory, once durable
-//! read:  probe -> memory -> filters -> index -> cached block | finish: a single disk read
+//! read:  probe -> memory -> filters -> cached row, or index -> cached block | finish: a single disk read
 //! in the background:
 //!        full memtable -> table -> manifest -> log segment released
 //!        compaction plan (pure) -> compaction run -> manifest
@@ -71,7 +71,7 @@ pub(crate) use tail::Tails;
 pub(crate) use unknown::Damaged;
 pub(crate) use versions::{Unsettled, Versions};
 
-use crate::cache::BlockCache;
+use crate::cache::{BlockCache, RowCacheStats};
 use crate::compaction::pace::{DELAY_FULL_MAX_NANOS, log_delay};
 use crate::compaction::{Compactor, Pace, WriteThrottle};
 use crate::disk::Disk;
@@ -123,6 +123,9 @@ pub(crate) struct ShardState<D: Disk, R: Runtime> {
     pub(crate) tables_max: Cell<Timestamp>,
     pub(crate) compactor: Compactor<D, R>,
     pub(crate) cache: RefCell<BlockCache>,
+    /// Finished reads, kept for their allocations.
+    #[expect(clippy::vec_box, reason = "the boxes are what is reused")]
+    pub(crate) spare_reads: RefCell<Vec<Box<PendingRead<D::File>>>>,
     pub(crate) versions: RefCell<Versions>,
     /// The log record that holds the current ceiling; zero if none of this boot epoch does.
     pub(crate) ceiling_at: Cell<Lsn>,
@@ -232,7 +235,7 @@ pub struct ShardStats {
     pub memory_bytes: usize,
     /// Memtables that wait for a flush.
     pub memtables_sealed: usize,
-    /// Bytes of blocks in the cache.
+    /// Bytes of blocks and rows in the cache.
     pub cache_bytes: usize,
     /// Cache hits and misses of point reads.
     pub cache_hits: u64,
@@ -473,6 +476,12 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
     #[must_use]
     pub fn space_level(&self) -> SpaceLevel {
         self.state.space.level()
+    }
+
+    /// Returns the part of the cache statistics that concerns rows.
+    #[must_use]
+    pub fn row_cache_stats(&self) -> RowCacheStats {
+        self.state.cache.borrow().rows().stats()
     }
 
     /// Returns the statistics of the shard.

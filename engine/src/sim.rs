@@ -32,6 +32,7 @@
 //!
 //! A restart is a new executor, or the same one after [`SimExecutor::kill_tasks`].
 
+mod allocator;
 mod control;
 pub mod disk;
 pub mod executor;
@@ -40,6 +41,7 @@ mod file;
 mod medium;
 
 pub use crate::model::rng::Rng;
+pub use allocator::CountingAllocator;
 pub use disk::{SimDisk, SimDiskOptions, SimLock};
 pub use executor::{SimExecutor, SimRuntime, Step, Stopped};
 pub use fault::{Fault, Op, OpRecord, Rule};

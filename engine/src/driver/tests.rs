@@ -13,6 +13,7 @@ use crate::error::Error;
 use crate::model::Instant;
 use crate::runtime::{Class, Runtime};
 
+mod allocations;
 mod sleeping;
 
 const MS: u64 = 1_000_000;

@@ -20,7 +20,7 @@ use crate::compaction::{SharedSpace, Unflushed, write_delay};
 use crate::disk::{Disk, File, OpenMode, WriteMode};
 use crate::model::Instant;
 use crate::runtime::{Class, Runtime};
-use crate::sstable::{Located, TableOptions};
+use crate::sstable::{Located, TableId, TableOptions};
 use crate::{Error, Result};
 
 const NANOS_PER_MS: u64 = 1_000_000;
@@ -379,9 +379,24 @@ fn should_log_failure(before: Option<&Error>, now: &Error) -> bool {
 }
 
 impl<D: Disk, R: Runtime> ShardState<D, R> {
+    /// The cached blocks, then the blocks of the hottest rows, as far as they fit into the cache.
+    fn warm_list(&self) -> Vec<(TableId, u64)> {
+        let (cache, set) = (self.cache.borrow(), self.tables.current());
+        let by_id: BTreeMap<_, _> = set.tables().map(|live| (live.id(), live)).collect();
+        let mut list = cache.warm_list();
+        let room = cache.block_capacity().min(WARM_BLOCKS_MAX);
+        for (id, row) in cache.rows().hottest(room.saturating_sub(list.len())) {
+            let located = by_id.get(&id).map(|table| table.find(row.token, row.namespace, row.key));
+            if let Some(Located::Block(Some(handle))) = located {
+                list.push((id, handle.offset));
+            }
+        }
+        list
+    }
+
     /// Saves the list of hot blocks. Losing it only means a cold cache.
     pub(crate) async fn save_warm_list(&self) -> Result<()> {
-        let bytes = encode_warm_list(&self.cache.borrow().warm_list());
+        let bytes = encode_warm_list(&self.warm_list());
         let (new, name) = (self.dir.join(WARM_NAME_NEW), self.dir.join(WARM_NAME));
         match self.disk.remove(&new).await {
             Err(error) if !error.is_not_found() => return Err(error),
@@ -405,7 +420,7 @@ impl<D: Disk, R: Runtime> ShardState<D, R> {
         self.disk.sync_dir(&self.dir).await
     }
 
-    async fn load_warm_list(&self) -> Result<Vec<(crate::sstable::TableId, u64)>> {
+    async fn load_warm_list(&self) -> Result<Vec<(TableId, u64)>> {
         let path = self.dir.join(WARM_NAME);
         let file = self.disk.open(&path, OpenMode::Read).await?;
         let len = file.len().await?;

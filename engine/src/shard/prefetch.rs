@@ -21,7 +21,7 @@ const GROUP_LEN: usize = 32;
 type Group<T> = SmallVec<[T; GROUP_LEN]>;
 
 impl<D: Disk, R: Runtime> Shard<D, R> {
-    /// Prefetches the records of keys that will be read, from the active memtable or from cached blocks.
+    /// Prefetches the records of keys that will be read, from the active memtable or from the cache.
     pub fn prefetch(&self, tokens: &[Token]) {
         let memory = self.state.memory.borrow();
         for group in tokens.chunks(GROUP_LEN) {
@@ -60,15 +60,18 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         for &token in tokens {
             let tables = set.candidates(token);
             tables.prefetch(token);
+            cache.rows().prefetch_address(token);
             candidates.push((token, tables));
         }
         let mut tables = Group::new();
         for (token, candidates) in &mut candidates {
             if let Some(found) = candidates.find(|candidate| candidate.table.may_contain(*token)) {
                 found.table.prefetch_directory(*token);
+                cache.rows().prefetch_entries(*token);
                 tables.push((*token, found.table));
             }
         }
+        tables.retain(|(token, _)| !cache.rows().prefetch_row(*token));
         tables.iter().for_each(|(token, table)| table.prefetch_index(*token));
         let mut places = Group::new();
         for &(token, table) in &tables {

@@ -6,7 +6,8 @@
 //! timestamp is below that of the record found so far.
 //!
 //! [`Shard::probe`] uses only memory and cache and allocates nothing; [`PendingRead::finish`]
-//! continues from where it stopped, with disk reads.
+//! continues from where it stopped, with disk reads. It reuses the allocations of earlier reads,
+//! unless a value is large, an index is evicted or a table must be reopened.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -15,10 +16,15 @@ use super::Shard;
 use crate::cache::BlockCache;
 use crate::disk::{Disk, File};
 use crate::model::{Dot, NamespaceId, Pieces, Record, RecordRef, Timestamp, Token, Value};
+use crate::pooled::{POOLED_SIZE_MAX, PooledBytes};
 use crate::runtime::Runtime;
-use crate::sstable::{Block, BlockHandle, Located, SHORT_BLOCK_MAX, TableId, TokenIndex};
+use crate::sstable::{Block, BlockHandle, Located, SHORT_BLOCK_MAX, TableId, TokenIndex, block};
 use crate::tables::{Candidates, LiveTable, TableSet};
 use crate::{Error, Result};
+
+/// Most finished reads that a shard keeps, and the longest key buffer of one, in bytes.
+const SPARE_READS_MAX: usize = 1024;
+const SPARE_KEY_SIZE_MAX: usize = 256;
 
 /// The result of a search in memory and cache.
 #[derive(Debug)]
@@ -40,36 +46,45 @@ struct LookupKey<'a> {
 /// The best record found so far, and what keeps its bytes alive.
 #[derive(Debug)]
 enum BestRecord {
-    /// Copied from a memtable, which may change during a disk read; without its value, which is
-    /// shared if it is in pieces.
-    Copied(Record, Pieces),
-    /// In a block of a table.
-    InBlock(Rc<Block>),
+    /// Copied from the row cache or a memtable, which may change; encoded as in a block.
+    Encoded(Token, PooledBytes),
+    /// A large record of a memtable without its value, which is shared if it is in pieces.
+    Large(Box<(Record, Pieces)>),
+    /// At this position in a block of a table.
+    InBlock(Rc<Block>, usize),
 }
 
 impl BestRecord {
     fn copied(record: &RecordRef<'_>) -> BestRecord {
-        let head = RecordRef { value: Value::EMPTY, ..*record }.to_owned();
+        let len = block::encoded_len(record);
         // Same layout as in the memtable: the state of a key with siblings is one slice, whatever
         // its size.
         let value = match record.value {
+            Value::Whole(_) if len <= POOLED_SIZE_MAX => {
+                let bytes = PooledBytes::written(len, |bytes| block::encode(record, bytes));
+                return BestRecord::Encoded(record.token, bytes);
+            }
             Value::Whole(bytes) => Pieces::from(bytes.to_vec()),
             Value::Pieces(pieces) => pieces.clone(),
         };
-        BestRecord::Copied(head, value)
+        let head = RecordRef { value: Value::EMPTY, ..*record }.to_owned();
+        BestRecord::Large(Box::new((head, value)))
     }
 
-    fn record<'a>(&'a self, wanted: &LookupKey<'_>) -> Option<RecordRef<'a>> {
+    #[inline]
+    fn record(&self) -> RecordRef<'_> {
         match self {
-            BestRecord::Copied(record, value) => {
-                Some(RecordRef { value: value.value(), ..record.as_ref() })
+            BestRecord::Encoded(token, bytes) => {
+                block::decode(*token, bytes).expect("the shard has encoded the record")
             }
-            BestRecord::InBlock(block) => block.get(wanted.token, wanted.namespace, wanted.key),
+            BestRecord::Large(large) => RecordRef { value: large.1.value(), ..large.0.as_ref() },
+            BestRecord::InBlock(block, position) => block.record(*position),
         }
     }
 }
 
 /// The next step of a search.
+#[derive(Debug)]
 enum Step<F> {
     /// None: the best record is the result.
     Done,
@@ -79,26 +94,17 @@ enum Step<F> {
     ReadPage(Rc<LiveTable<F>>, usize),
 }
 
-/// Where a search finds blocks and pages without a disk read.
+/// Where a search finds rows, blocks and pages without a disk read.
 struct Loaded<'a> {
     cache: &'a RefCell<BlockCache>,
-    /// The last block and the last page that the search has read, which the cache may have refused.
-    block: Option<(TableId, u64, Rc<Block>)>,
+    /// The last page that the search has used, which the cache may have refused.
     page: Option<(TableId, usize, Rc<TokenIndex>)>,
 }
 
 impl Loaded<'_> {
     #[inline]
     fn new(cache: &RefCell<BlockCache>) -> Loaded<'_> {
-        Loaded { cache, block: None, page: None }
-    }
-
-    #[inline]
-    fn block(&self, table: TableId, offset: u64) -> Option<Rc<Block>> {
-        match &self.block {
-            Some((id, at, block)) if (*id, *at) == (table, offset) => Some(Rc::clone(block)),
-            _ => self.cache.borrow_mut().get(table, offset),
-        }
+        Loaded { cache, page: None }
     }
 
     /// Keeps the page, because the cache may evict it during the read of the block.
@@ -123,23 +129,18 @@ pub(super) enum Damage {
 /// A search that needs disk reads.
 #[derive(Debug)]
 pub struct PendingRead<F> {
-    set: Rc<TableSet<F>>,
-    /// The partition generation when the search began.
-    incarnation: u32,
+    /// `None` once the read has finished.
+    set: Option<Rc<TableSet<F>>>,
     token: Token,
     namespace: NamespaceId,
-    key: Box<[u8]>,
-    best: Option<BestRecord>,
-    /// Number of candidate tables already searched.
-    position: usize,
+    key: Vec<u8>,
+    search: Search,
+    step: Step<F>,
 }
 
 /// The result of a search that read from disk.
 #[derive(Debug)]
 pub struct Found {
-    token: Token,
-    namespace: NamespaceId,
-    key: Box<[u8]>,
     best: Option<BestRecord>,
 }
 
@@ -147,13 +148,12 @@ impl Found {
     /// The record, if the key has one (possibly a tombstone or expired).
     #[must_use]
     pub fn record(&self) -> Option<RecordRef<'_>> {
-        let wanted = LookupKey { token: self.token, namespace: self.namespace, key: &self.key };
-        self.best.as_ref()?.record(&wanted)
+        self.best.as_ref().map(BestRecord::record)
     }
 }
 
 impl<D: Disk, R: Runtime> Shard<D, R> {
-    /// Looks up a key in memory and in cached blocks, and passes the result to `visit`.
+    /// Looks up a key in memory and in the cache, and passes the result to `visit`.
     ///
     /// The record may be a tombstone or expired: the caller handles that.
     pub fn probe<T>(
@@ -174,32 +174,29 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             return Probe::Done(visit(Some(found)));
         }
         let set = state.tables.current();
-        let mut best = None;
-        let mut position = 0;
         let floor = in_memory.map(|found| found.version());
         let candidates = set.candidates(token);
         candidates.prefetch(token);
         let incarnation = memory.replicas().incarnation(token);
-        let mut search = Search { wanted, incarnation, floor };
-        let step = search.run(candidates, &mut best, &mut position, &mut Loaded::new(&state.cache));
-        match step {
-            // Lost tables are checked in `finish`, which can return an error.
-            Step::Done if set.layout().lost.is_empty() => {
-                let in_tables = best.as_ref().and_then(|best: &BestRecord| best.record(&wanted));
-                Probe::Done(visit(in_tables.or(in_memory)))
-            }
-            Step::Done | Step::Read(..) | Step::ReadPage(..) => {
-                Probe::Pending(Box::new(PendingRead {
-                    set,
-                    incarnation,
-                    token,
-                    namespace,
-                    key: key.into(),
-                    best: best.or_else(|| in_memory.map(|found| BestRecord::copied(&found))),
-                    position,
-                }))
-            }
+        let mut search = Search { incarnation, floor, best: None, position: 0 };
+        let step = search.run(wanted, candidates, &mut Loaded::new(&state.cache));
+        // Lost tables are checked in `finish`, which can return an error.
+        if matches!(step, Step::Done) && set.layout().lost.is_empty() {
+            return Probe::Done(visit(search.best.as_ref().map(BestRecord::record).or(in_memory)));
         }
+        if search.best.is_none() {
+            search.best = in_memory.map(|found| BestRecord::copied(&found));
+        }
+        let read = PendingRead { set: Some(set), token, namespace, key: Vec::new(), search, step };
+        let mut read = match state.spare_reads.borrow_mut().pop() {
+            Some(mut spare) => {
+                *spare = PendingRead { key: std::mem::take(&mut spare.key), ..read };
+                spare
+            }
+            None => Box::new(read),
+        };
+        key.clone_into(&mut read.key);
+        Probe::Pending(read)
     }
 
     /// Looks up a key, reading from disk if necessary.
@@ -262,6 +259,10 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
                 continue;
             }
             steps.push(format!(r#"{{"step":"filter","table":{id},"says":"perhaps"}}"#));
+            if state.cache.borrow().rows().contains(table.id(), token, namespace, key) {
+                steps.push(format!(r#"{{"step":"row","table":{id},"cached":true}}"#));
+                continue;
+            }
             let located = table.find(token, namespace, key);
             if let Located::Page(page) = located {
                 steps.push(format!(r#"{{"step":"index","table":{id},"page":{page}}}"#));
@@ -327,126 +328,158 @@ impl<F: File> PendingRead<F> {
     {
         let state = &*shard.state;
         let mut loaded = Loaded::new(&state.cache);
+        let PendingRead { set, token, namespace, key, search, step } = &mut *self;
+        let set = set.take().expect("a read is finished once");
+        let wanted = LookupKey { token: *token, namespace: *namespace, key };
         loop {
-            let wanted = LookupKey { token: self.token, namespace: self.namespace, key: &self.key };
-            let floor =
-                self.best.as_ref().and_then(|best| best.record(&wanted)).map(|r| r.version());
-            let mut search = Search { wanted, incarnation: self.incarnation, floor };
-            let step = search.run(
-                self.set.candidates(self.token),
-                &mut self.best,
-                &mut self.position,
-                &mut loaded,
-            );
-            if let Step::ReadPage(table, page) = step {
-                // Boxed, so that it does not enlarge the future of every read.
-                match Box::pin(shard.read_page(&table, page)).await {
-                    Ok(index) => loaded.page = Some((table.id(), page, index)),
-                    Err(error) => {
-                        shard.skip_unreadable(table.id(), error, damage)?;
-                        self.position += 1;
-                    }
+            let (table, read) = match std::mem::replace(step, Step::Done) {
+                Step::Done => break,
+                Step::Read(table, handle) => {
+                    (table.id(), search.read_block(shard, &table, handle, &wanted).await)
                 }
-                continue;
-            }
-            let Step::Read(table, handle) = step else {
-                if damage == Damage::Met {
-                    let floor = search.floor.map(|(stamp, _)| stamp);
-                    shard.check_lost(&self.set, self.token, floor)?;
-                }
-                let PendingRead { token, namespace, key, best, .. } = *self;
-                return Ok(Found { token, namespace, key, best });
-            };
-            let is_long = handle.len > SHORT_BLOCK_MAX;
-            let turn = match is_long {
-                true => Some(state.long_reads.turn(handle.len as usize).await),
-                false => None,
-            };
-            if is_long && state.cache.borrow().contains(table.id(), handle.offset) {
-                // Another read has loaded it meanwhile.
-                continue;
-            }
-            let requested_at = state.runtime.now();
-            let block = match table.read_block(handle).await {
-                Ok(block) => Rc::new(block),
-                Err(error) => {
-                    shard.skip_unreadable(table.id(), error, damage)?;
-                    self.position += 1;
-                    continue;
+                Step::ReadPage(table, page) => {
+                    // Boxed, so that it does not enlarge the future of every read.
+                    let index = Box::pin(shard.read_page(&table, page)).await;
+                    (table.id(), index.map(|index| loaded.page = Some((table.id(), page, index))))
                 }
             };
-            let nanos = state.runtime.now().nanos_since(requested_at);
-            {
-                let stats = &mut *state.stats.borrow_mut();
-                stats.blocks_read += 1;
-                stats.block_bytes_read += u64::from(handle.len);
-                stats.block_read_nanos += nanos;
+            if let Err(error) = read {
+                shard.skip_unreadable(table, error, damage)?;
+                search.position += 1;
             }
-            state.read_times.record(nanos);
-            match is_long {
-                // Other reads may have waited for their turn to read the same block.
-                true => state.cache.borrow_mut().insert(table.id(), Rc::clone(&block)),
-                false => state.cache.borrow_mut().offer(table.id(), &block),
-            }
-            loaded.block = Some((table.id(), handle.offset, block));
-            drop(turn);
+            *step = search.run(wanted, set.candidates(wanted.token), &mut loaded);
         }
+        if damage == Damage::Met {
+            shard.check_lost(&set, wanted.token, search.floor.map(|(stamp, _)| stamp))?;
+        }
+        let found = Found { best: search.best.take() };
+        let mut spare = state.spare_reads.borrow_mut();
+        if spare.len() < SPARE_READS_MAX && self.key.capacity() <= SPARE_KEY_SIZE_MAX {
+            spare.push(self);
+        }
+        Ok(found)
     }
 }
 
-/// A key to look for in tables.
-struct Search<'a> {
-    wanted: LookupKey<'a>,
+/// The progress of a search for one key in the candidate tables.
+#[derive(Debug)]
+struct Search {
     /// Records of earlier partition generations are ignored.
     incarnation: u32,
     /// The version that a record in a table must exceed.
     floor: Option<(Timestamp, Dot)>,
+    best: Option<BestRecord>,
+    /// Number of candidate tables already searched.
+    position: usize,
 }
 
-impl Search<'_> {
-    /// Searches the candidate tables from `position` on, newest first, as long as `loaded` has
-    /// the pages and blocks. Replaces `best` if it finds a newer version.
+impl Search {
+    /// Searches the remaining candidate tables, newest first, as long as `loaded` has their rows,
+    /// or their pages and blocks.
     fn run<F: File>(
         &mut self,
+        LookupKey { token, namespace, key }: LookupKey<'_>,
         candidates: Candidates<'_, F>,
-        best: &mut Option<BestRecord>,
-        position: &mut usize,
         loaded: &mut Loaded<'_>,
     ) -> Step<F> {
-        let Search { wanted, incarnation, floor } = self;
-        for candidate in candidates.skip(*position) {
+        for candidate in candidates.skip(self.position) {
             let table = candidate.table;
-            let beaten =
-                floor.is_some_and(|(stamp, _)| table.entry().summary.max_timestamp < stamp);
-            let located = match !beaten && table.may_contain(wanted.token) {
-                true => table.find(wanted.token, wanted.namespace, wanted.key),
-                false => Located::Block(None),
-            };
-            let handle = match located {
-                Located::Block(handle) => handle,
-                Located::Page(page) => match loaded.page(table.id(), page) {
-                    Some(index) => index.locate(wanted.token, wanted.namespace, wanted.key),
-                    None => return Step::ReadPage(Rc::clone(table), page),
-                },
-            };
-            if let Some(handle) = handle {
-                let Some(block) = loaded.block(table.id(), handle.offset) else {
+            'table: {
+                if self.is_above(table.entry().summary.max_timestamp) || !table.may_contain(token) {
+                    break 'table;
+                }
+                if let Some(row) = loaded.cache.borrow_mut().row(table.id(), token, namespace, key)
+                {
+                    let row = BestRecord::Encoded(token, row);
+                    if self.raise_floor(&row.record()) {
+                        self.best = Some(row);
+                    }
+                    break 'table;
+                }
+                let handle = match table.find(token, namespace, key) {
+                    Located::Block(handle) => handle,
+                    Located::Page(page) => match loaded.page(table.id(), page) {
+                        Some(index) => index.locate(token, namespace, key),
+                        None => return Step::ReadPage(Rc::clone(table), page),
+                    },
+                };
+                let Some(handle) = handle else { break 'table };
+                let Some(block) = loaded.cache.borrow_mut().get(table.id(), handle.offset) else {
                     return Step::Read(Rc::clone(table), handle);
                 };
-                let found = block.get(wanted.token, wanted.namespace, wanted.key);
-                let found = found.filter(|record| record.incarnation >= *incarnation);
-                if let Some(version) = found.map(|record| record.version())
-                    && floor.is_none_or(|floor| version > floor)
+                if let Some((position, record)) = block.find(token, namespace, key)
+                    && self.raise_floor(&record)
                 {
-                    *floor = Some(version);
-                    *best = Some(BestRecord::InBlock(block));
+                    self.best = Some(BestRecord::InBlock(block, position));
                 }
             }
-            *position += 1;
-            if floor.is_some_and(|(stamp, _)| candidate.rest_max < stamp) {
+            self.position += 1;
+            if self.is_above(candidate.rest_max) {
                 break;
             }
         }
         Step::Done
+    }
+
+    /// Reads a block of the next candidate table, searches it, and offers it to the cache.
+    async fn read_block<D: Disk, R: Runtime>(
+        &mut self,
+        shard: &Shard<D, R>,
+        table: &LiveTable<D::File>,
+        handle: BlockHandle,
+        wanted: &LookupKey<'_>,
+    ) -> Result<()> {
+        let state = &*shard.state;
+        let is_long = handle.len > SHORT_BLOCK_MAX;
+        let _turn = match is_long {
+            true => Some(state.long_reads.turn(handle.len as usize).await),
+            false => None,
+        };
+        if is_long && state.cache.borrow().contains(table.id(), handle.offset) {
+            // Another read has loaded it meanwhile, so the next `run` finds it.
+            return Ok(());
+        }
+        let requested_at = state.runtime.now();
+        let block = table.read_block(handle).await?;
+        let nanos = state.runtime.now().nanos_since(requested_at);
+        let stats = &mut *state.stats.borrow_mut();
+        stats.blocks_read += 1;
+        stats.block_bytes_read += u64::from(handle.len);
+        stats.block_read_nanos += nanos;
+        state.read_times.record(nanos);
+
+        let mut cache = state.cache.borrow_mut();
+        let block = cache.share(block);
+        let found = block.find(wanted.token, wanted.namespace, wanted.key);
+        cache.offer_row(table.id(), &block, found.as_ref());
+        match is_long {
+            // Other reads may have waited for their turn to read the same block.
+            true => cache.insert(table.id(), Rc::clone(&block)),
+            false => cache.offer(table.id(), &block),
+        }
+        if let Some((position, record)) = found
+            && self.raise_floor(&record)
+        {
+            self.best = Some(BestRecord::InBlock(block, position));
+        }
+        self.position += 1;
+        Ok(())
+    }
+
+    /// Whether the best record is newer than all records up to this timestamp.
+    #[inline]
+    fn is_above(&self, timestamp: Timestamp) -> bool {
+        self.floor.is_some_and(|(stamp, _)| timestamp < stamp)
+    }
+
+    /// Returns whether the record is the best so far, and if so, makes its version the floor.
+    #[inline]
+    fn raise_floor(&mut self, record: &RecordRef<'_>) -> bool {
+        let is_best = record.incarnation >= self.incarnation
+            && self.floor.is_none_or(|floor| record.version() > floor);
+        if is_best {
+            self.floor = Some(record.version());
+        }
+        is_best
     }
 }

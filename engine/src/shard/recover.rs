@@ -411,6 +411,7 @@ async fn prepare_with<D: Disk, R: Runtime>(
         tables_max: Cell::new(tables_max),
         compactor,
         cache: RefCell::new(BlockCache::new(options.cache_size)),
+        spare_reads: RefCell::default(),
         versions: RefCell::new(versions),
         ceiling_at: Cell::new(ceiling_at),
         control_at: Cell::default(),

@@ -20,6 +20,7 @@ mod loss;
 mod poison;
 mod prefetch;
 mod replicas;
+mod rows;
 mod scan;
 mod scrub;
 mod split;

@@ -17,6 +17,7 @@ use crate::buffer::AlignedBuf;
 use crate::model::{
     Dot, Kind, NamespaceId, OriginId, Piece, Pieces, RecordRef, Timestamp, Token, TokenRange, Value,
 };
+use crate::pooled::PooledBytes;
 use crate::{checksum, prefetch};
 
 pub(crate) const HEADER: usize = size_of::<BlockHeader>();
@@ -36,7 +37,7 @@ enum Storage {
     /// Part of a larger read, of a scan.
     Shared(Rc<AlignedBuf>),
     /// Decompressed, or copied because the buffer was much larger than the block.
-    Heap(Box<[u8]>),
+    Heap(PooledBytes),
 }
 
 /// A block in memory.
@@ -55,13 +56,13 @@ pub struct Block {
 impl Block {
     /// A block in parts, from its head and the pieces of its value.
     pub(crate) fn in_parts(
-        payload: Box<[u8]>,
+        payload: &[u8],
         value: Vec<Piece>,
         handle: BlockHandle,
     ) -> Result<Block, Invalid> {
         let raw_len = payload.len();
         let value = Some(Pieces::new(value));
-        let storage = Storage::Heap(payload);
+        let storage = Storage::Heap(PooledBytes::copy_of(payload));
         Block { storage, start: 0, raw_len, count: 1, handle, value }.validated()
     }
 
@@ -74,7 +75,7 @@ impl Block {
             head.piece(index, &stored, handle.offset, salt)
         };
         let value = (0..head.count()).map(piece).collect::<Result<Vec<_>, Invalid>>()?;
-        Block::in_parts(head.payload, value, handle).map(Some)
+        Block::in_parts(&head.payload, value, handle).map(Some)
     }
 
     /// Checks and decompresses the block at `at` in `buf`, of the table with this salt.
@@ -100,7 +101,7 @@ impl Block {
             Some(bytes) => (Storage::Heap(bytes), 0),
             // A cache of half-empty buffers would hold half as much; copying is cheaper.
             None if buf.capacity() - buf.capacity() / 8 > handle.len as usize => {
-                (Storage::Heap(buf[start..start + raw_len].into()), 0)
+                (Storage::Heap(PooledBytes::copy_of(&buf[start..start + raw_len])), 0)
             }
             None => (Storage::Read(buf), start),
         };
@@ -211,10 +212,16 @@ impl Block {
         let bytes = match &self.storage {
             Storage::Read(buf) => buf.capacity(),
             Storage::Shared(_) => self.raw_len,
-            Storage::Heap(bytes) => bytes.len(),
+            Storage::Heap(bytes) => bytes.capacity(),
         };
         let value = self.value.as_ref().map_or(0, |value| value.len() + value.overhead());
         bytes + value + size_of::<Block>()
+    }
+
+    /// Frees the bytes of a block that is about to be overwritten.
+    pub(crate) fn release(&mut self) {
+        (self.storage, self.value) = (Storage::Heap(PooledBytes::default()), None);
+        (self.start, self.raw_len, self.count) = (0, 0, 0);
     }
 
     /// Whether the block is part of a scan's buffer, all of which it keeps in memory.
@@ -242,6 +249,17 @@ impl Block {
     #[inline]
     #[must_use]
     pub fn get(&self, token: Token, namespace: NamespaceId, key: &[u8]) -> Option<RecordRef<'_>> {
+        self.find(token, namespace, key).map(|(_, record)| record)
+    }
+
+    /// As [`Block::get`], with the position of the record.
+    #[inline]
+    pub(crate) fn find(
+        &self,
+        token: Token,
+        namespace: NamespaceId,
+        key: &[u8],
+    ) -> Option<(usize, RecordRef<'_>)> {
         let tokens = self.columns(self.payload()).0;
         let first = lower_bound(tokens, token);
         if tokens.get(first).is_none_or(|found| u64::from_le_bytes(*found) != token.0) {
@@ -259,7 +277,7 @@ impl Block {
             let middle = low + (high - low) / 2;
             let record = self.record(middle);
             match record.namespace.cmp(&namespace).then_with(|| record.key.cmp(key)) {
-                std::cmp::Ordering::Equal => return Some(record),
+                std::cmp::Ordering::Equal => return Some((middle, record)),
                 std::cmp::Ordering::Less => low = middle + 1,
                 std::cmp::Ordering::Greater => high = middle,
             }
@@ -309,7 +327,7 @@ fn lower_bound(tokens: &[[u8; 8]], token: Token) -> usize {
 }
 
 /// A block's header, and its payload if it had to be decompressed.
-type Checked = (BlockHeader, Option<Box<[u8]>>);
+type Checked = (BlockHeader, Option<PooledBytes>);
 
 /// Checks lengths, checksum and header, and decompresses the payload if necessary.
 fn check(buf: &[u8], at: usize, handle: BlockHandle, salt: u64) -> Result<Checked, Invalid> {
@@ -453,7 +471,7 @@ pub(crate) fn encode(record: &RecordRef<'_>, out: &mut Vec<u8>) {
 
 /// Decodes a record; `None` when the bytes are invalid.
 #[inline]
-fn decode(token: Token, bytes: &[u8]) -> Option<RecordRef<'_>> {
+pub(crate) fn decode(token: Token, bytes: &[u8]) -> Option<RecordRef<'_>> {
     let (&first, rest) = bytes.split_first()?;
     let kind = Kind::from_u8(first & (EXPIRY_FLAG - 1))?;
     if first & !(EXPIRY_FLAG | (EXPIRY_FLAG - 1)) != 0 {
@@ -505,7 +523,29 @@ fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
     take_long_varint(bytes)
 }
 
+/// Sequences and TTLs take up to eight bytes, which are decoded at once if as many can be loaded.
+#[inline]
 fn take_long_varint(bytes: &mut &[u8]) -> Option<u64> {
+    let Some(word) = bytes.first_chunk::<8>().map(|word| u64::from_le_bytes(*word)) else {
+        return take_varint_bytewise(bytes);
+    };
+    let ends = !word & 0x8080_8080_8080_8080;
+    if ends == 0 {
+        return take_varint_bytewise(bytes);
+    }
+    let len = ends.trailing_zeros() as usize / 8 + 1;
+    let word = word & (ends ^ (ends - 1));
+    if word >> (8 * (len - 1)) == 0 {
+        return None;
+    }
+    *bytes = &bytes[len..];
+    // Joins groups of 7 bits into groups of 14, 28 and 56.
+    let word = (word & 0x007f_007f_007f_007f) | (word & 0x7f00_7f00_7f00_7f00) >> 1;
+    let word = (word & 0x0000_3fff_0000_3fff) | (word & 0x3fff_0000_3fff_0000) >> 2;
+    Some((word & 0x0000_0000_0fff_ffff) | (word & 0x0fff_ffff_0000_0000) >> 4)
+}
+
+fn take_varint_bytewise(bytes: &mut &[u8]) -> Option<u64> {
     let mut number = 0u64;
     for (index, &byte) in bytes.iter().enumerate().take(10) {
         let bits = u64::from(byte & 0x7f);
@@ -541,6 +581,15 @@ mod tests {
             let mut rest = bytes.as_slice();
             prop_assert_eq!(take_varint(&mut rest), Some(number));
             prop_assert!(rest.is_empty());
+        }
+
+        #[test]
+        fn varints_decode_alike_by_word_and_by_byte(
+            bytes in prop::collection::vec(prop_oneof![Just(0u8), 0u8.., 0x80u8.., 0x80u8..], 0..14),
+        ) {
+            let (mut by_word, mut by_byte) = (bytes.as_slice(), bytes.as_slice());
+            prop_assert_eq!(take_long_varint(&mut by_word), take_varint_bytewise(&mut by_byte));
+            prop_assert_eq!(by_word, by_byte);
         }
 
         #[test]

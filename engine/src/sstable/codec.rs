@@ -9,6 +9,7 @@ use lz4_flex::block::CompressTable;
 use zstd::bulk::{Compressor, Decompressor};
 
 use super::format::{Codec, Invalid, RAW_LEN_MAX};
+use crate::pooled::PooledBytes;
 
 /// Compresses payloads; one per writer, to reuse the compressor's tables.
 pub(crate) struct Packer {
@@ -61,11 +62,11 @@ thread_local! {
 ///
 /// # Errors
 /// The violated rule, when the bytes are not a compressed payload of that length.
-pub(crate) fn unpack(codec: Codec, stored: &[u8], raw_len: usize) -> Result<Box<[u8]>, Invalid> {
+pub(crate) fn unpack(codec: Codec, stored: &[u8], raw_len: usize) -> Result<PooledBytes, Invalid> {
     if raw_len > RAW_LEN_MAX {
         return Err("a block's declared size exceeds the maximum");
     }
-    let mut raw = vec![0; raw_len].into_boxed_slice();
+    let mut raw = PooledBytes::with_len(raw_len);
     let written = match codec {
         Codec::None => return Err("the block is not compressed"),
         Codec::Lz4 => lz4_flex::block::decompress_into(stored, &mut raw).ok(),

@@ -388,7 +388,7 @@ impl<F: File> Table<F> {
             let (parts, read, start) = read?;
             self.take_parts(handle, &head, parts, read, start, &mut value).await?;
         }
-        self.valid(handle, Block::in_parts(head.payload, value, handle))
+        self.valid(handle, Block::in_parts(&head.payload, value, handle))
     }
 
     /// Checks and decompresses parts; position `at` of the buffer is position `start` of the block.

@@ -18,6 +18,7 @@ pub(crate) mod outbox;
 pub(crate) mod quorum_page;
 pub(crate) mod reply;
 pub(crate) mod sizes;
+pub(crate) mod tasks;
 pub(crate) mod trace;
 pub(crate) mod truncation;
 pub(crate) mod view;
@@ -36,7 +37,9 @@ use annulus_cluster::{NodeId, Topology};
 use annulus_engine::Error;
 use annulus_engine::disk::Disk;
 use annulus_engine::model::causality::ContextSecret;
-use annulus_engine::model::{Instant, NamespaceId, PartitionId, Pieces, RecordRef, WallMicros};
+use annulus_engine::model::{
+    Instant, NamespaceId, PartitionId, Pieces, RecordRef, Token, VersionVector, WallMicros,
+};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::{Applied, Shard};
 use annulus_net::server_connection::ServerInfo;
@@ -44,12 +47,11 @@ use annulus_net::wire::fields::Version;
 use annulus_net::wire::frame::Opcode;
 use annulus_net::wire::response::{Failure, WriteInfo};
 use annulus_net::wire::status::Status;
-use futures_util::stream::FuturesUnordered;
 
 use crate::context::admin::NodeServices;
 use crate::context::admission::Admission;
 use crate::context::answer::{Answer, Origin};
-use crate::context::done::{Done, Task};
+use crate::context::done::Done;
 use crate::context::fence::Fence;
 use crate::context::hot::HotKeys;
 use crate::context::late::LateRecords;
@@ -58,6 +60,7 @@ use crate::context::mesh::{Mesh, ShardMap};
 use crate::context::outbox::Outbox;
 use crate::context::reply::failure_of;
 use crate::context::sizes::Sizes;
+use crate::context::tasks::Tasks;
 use crate::context::truncation::Truncations;
 use crate::context::view::{ReplicaStatus, View};
 use crate::context::waiting::WaitingTasks;
@@ -92,7 +95,7 @@ pub(crate) struct Context<D: Disk, R: Runtime> {
     pub(crate) schema: Rc<Schema>,
     pub(crate) services: Rc<dyn NodeServices>,
     pub(crate) network: Network,
-    pub(crate) tasks: FuturesUnordered<Task>,
+    pub(crate) tasks: Tasks<D, R>,
     pub(crate) waiting: WaitingTasks,
     pub(crate) metrics: Rc<RefCell<ShardMetrics>>,
     /// Writes that were appended to the log and are not answered yet.
@@ -128,6 +131,15 @@ impl<D: Disk, R: Runtime> Context<D, R> {
 
     pub(crate) fn namespace(&self, id: NamespaceId) -> Result<&Namespace, Failure<'static>> {
         self.schema.resolve(id).ok_or_else(no_namespace)
+    }
+
+    /// The base that a read from disk must take when it begins. Only siblings use it, so it is
+    /// empty in other namespaces, which saves an allocation.
+    pub(crate) fn read_base(&self, namespace: NamespaceId, token: Token) -> VersionVector {
+        match self.schema.resolve(namespace).map(|it| it.mode) {
+            Some(Mode::Lww | Mode::Linearizable) => VersionVector::new(),
+            Some(Mode::Siblings) | None => self.store.base(token),
+        }
     }
 
     /// Partitions of this shard that contain namespaces.

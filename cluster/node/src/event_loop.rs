@@ -28,7 +28,7 @@ mod tests;
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::{self, Poll, Waker};
+use std::task::Waker;
 
 use annulus_cluster::anti_entropy::{Census, PeerShard};
 use annulus_cluster::{NodeId, Topology};
@@ -41,8 +41,6 @@ use annulus_net::server_connection::{Gate, ServerInfo};
 use annulus_net::wire::hello::{Node as WireNode, Run};
 use annulus_net::wire::status::Status;
 use futures_channel::oneshot;
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
 
 use crate::commands::AdminCommand;
 use crate::context::admin::{self, NodeServices};
@@ -53,6 +51,7 @@ use crate::context::hot::{HotKeys, Load};
 use crate::context::links::Links;
 use crate::context::mesh::{Mesh, Message, Peers, ShardMap};
 use crate::context::sizes::{self, Sizes};
+use crate::context::tasks::Tasks;
 use crate::context::waiting::WaitingTasks;
 use crate::context::writes::WriteQueue;
 use crate::context::{Context, Network, Watched};
@@ -171,7 +170,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
                 schema: options.schema,
                 services: options.services,
                 network,
-                tasks: FuturesUnordered::new(),
+                tasks: Tasks::new(),
                 waiting: WaitingTasks::default(),
                 metrics: Rc::default(),
                 writes: WriteQueue::default(),
@@ -340,8 +339,8 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             return false;
         }
         let mut worked = false;
-        let mut context = task::Context::from_waker(&self.waker);
-        while let Poll::Ready(Some(done)) = self.cx.tasks.poll_next_unpin(&mut context) {
+        self.cx.tasks.collect_woken(&self.waker);
+        while let Some(done) = self.cx.tasks.next_done(&self.waker) {
             worked = true;
             let clients = &mut Clients { connections: &mut self.connections, wires };
             done.finish(&mut self.cx, &mut self.replication, clients);

@@ -29,18 +29,8 @@ use crate::metadata::namespaces::Mode;
 
 /// The result of a task.
 pub(crate) enum Done {
-    Read {
-        task: u64,
-        key: ReadKey,
-        mode: Mode,
-        as_of: Timestamp,
-        /// Empty unless the client wants a trace.
-        trace: Vec<u8>,
-        /// Taken before the read began.
-        base: VersionVector,
-        found: annulus_engine::Result<Found>,
-        began: Instant,
-    },
+    /// A read from disk has ended.
+    Read(Reader, annulus_engine::Result<Found>),
     Write {
         task: u64,
         namespace: NamespaceId,
@@ -81,28 +71,11 @@ pub(crate) enum Done {
         origin: Option<PeerRequest>,
         merged: annulus_engine::Result<()>,
     },
-    /// A read for a coordinator on another node.
-    ReplicaRead {
-        request: PeerRequest,
-        want: Want,
-        status: ReplicaStatus,
-        /// Taken before the read began.
-        base: VersionVector,
-        found: annulus_engine::Result<Found>,
-    },
     /// The local part of a write that had to read the key first.
     OwnWrite {
         own: Box<OwnWrite>,
         outcome: Result<Outcome, WriteError>,
         record: Option<Record>,
-    },
-    /// The local part of a read over the replicas.
-    OwnRead {
-        op: OpId,
-        status: ReplicaStatus,
-        /// Taken before the read began.
-        base: VersionVector,
-        found: annulus_engine::Result<Found>,
     },
     /// With `periodic` durability: the sync of this shard's own proposal for a register has ended.
     ProposalSynced {
@@ -158,6 +131,25 @@ pub(crate) enum Done {
         id: u64,
         merged: annulus_engine::Result<MergedPage>,
     },
+}
+
+/// What waits for a read from disk. Each `base` was taken before the read began.
+pub(crate) enum Reader {
+    /// A client whose GET needs no other replica.
+    Client {
+        task: u64,
+        key: ReadKey,
+        mode: Mode,
+        as_of: Timestamp,
+        /// Empty unless the client wants a trace.
+        trace: Vec<u8>,
+        base: VersionVector,
+        began: Instant,
+    },
+    /// A coordinator on another node.
+    Peer { request: PeerRequest, want: Want, status: ReplicaStatus, base: VersionVector },
+    /// A read over the replicas that this shard coordinates.
+    Coordinator { op: OpId, status: ReplicaStatus, base: VersionVector },
 }
 
 pub(crate) type Task = Pin<Box<dyn Future<Output = Done>>>;

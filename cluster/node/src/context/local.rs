@@ -1,7 +1,7 @@
-//! Operations that need no other replica: read from memory or in a task, appended to the log.
+//! Operations that need no other replica: read from memory or disk, appended to the log.
 //!
 //! Invariant: a request is refused before anything is done, or it gets exactly one answer. The common cases
-//! (a read from memory or cache, a blind write) neither allocate nor start a task.
+//! (a read, a blind write) neither allocate nor start a task.
 
 use annulus_engine::disk::Disk;
 use annulus_engine::model::causality::{BoundContext, Context as Causality, KeyState};
@@ -16,7 +16,7 @@ use annulus_net::wire::status::Status;
 
 use crate::context::admission::WaitStage;
 use crate::context::answer::Answer;
-use crate::context::done::Done;
+use crate::context::done::{Done, Reader};
 use crate::context::reply::{
     ReadKey, Target, WriteError, client_message, context_of, deadline_overload, failure_of, sign,
     with_read_answer, with_record_of,
@@ -233,13 +233,9 @@ impl<D: Disk, R: Runtime> Context<D, R> {
             }
             (Probe::Pending(read), Some(target)) => {
                 let task = self.waiting.add(target.defer(), deadline, Status::EXPIRED);
-                let (shard, began) = (self.store.clone(), self.now);
-                let base = shard.base(get.token);
-
-                self.tasks.push(Box::pin(async move {
-                    let found = read.finish(&shard).await;
-                    Done::Read { task, key, mode, as_of, trace, base, found, began }
-                }));
+                let (base, began) = (self.read_base(namespace, token), self.now);
+                let reader = Reader::Client { task, key, mode, as_of, trace, base, began };
+                self.tasks.read(&self.store, read, reader);
             }
             (Probe::Pending(_), None) => unreachable!("a pending probe has not answered"),
         }

@@ -13,7 +13,7 @@ use annulus_net::wire::response::ReadInfo;
 
 use crate::context::admission::WaitStage;
 use crate::context::answer::{Answer, PeerRequest, Responder};
-use crate::context::done::Done;
+use crate::context::done::{Done, Reader};
 use crate::context::reply::{
     client_message, context_of, failure_of, with_read_answer, with_record_of,
 };
@@ -33,7 +33,7 @@ impl Done {
         clients: &mut Clients<'_>,
     ) {
         match self {
-            Done::Read { task, key, mode, as_of, trace, base, found, began } => {
+            Done::Read(Reader::Client { task, key, mode, as_of, trace, base, began }, found) => {
                 let nanos = cx.now.nanos_since(began);
                 cx.admission.record_wait(WaitStage::Read, nanos);
                 // It was answered at its deadline.
@@ -103,13 +103,13 @@ impl Done {
                 (None, Ok(())) => {}
                 (None, Err(error)) => tracing::debug!(%error, "read repair failed"),
             },
-            Done::ReplicaRead { request, want, status, base, found } => {
+            Done::Read(Reader::Peer { request, want, status, base }, found) => {
                 replication.replica.read_done(cx, request, want, status, &base, found);
             }
             Done::OwnWrite { own, outcome, record } => {
                 replication.operations.own_write_done(cx, &own, outcome, record, clients);
             }
-            Done::OwnRead { op, status, base, found } => {
+            Done::Read(Reader::Coordinator { op, status, base }, found) => {
                 replication.operations.own_read_done(cx, op, status, &base, found);
             }
             Done::KeyBalloted { id, version, is_drawn } => {

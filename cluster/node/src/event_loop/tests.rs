@@ -131,10 +131,14 @@ struct World {
 
 impl World {
     fn new() -> World {
+        World::with_cache(1 << 20)
+    }
+
+    fn with_cache(cache_size: usize) -> World {
         let executor = SimExecutor::new(5);
         let runtime = executor.runtime();
         let disk = SimDisk::new(&runtime, SimDiskOptions::default());
-        let mut options = Options { partition_bits: 6, cache_size: 1 << 20, ..Options::default() };
+        let mut options = Options { partition_bits: 6, cache_size, ..Options::default() };
         options.memtable_size = 256 << 10;
         options.log.segment_size = 256 << 10;
         options.space = SpaceOptions { pace_below: 0, refuse_below: 0, reserve: 0 };

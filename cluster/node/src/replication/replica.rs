@@ -16,7 +16,7 @@ use annulus_engine::shard::{Applied, Found, MergedIn, Probe, Shard};
 use annulus_net::wire::status::Status;
 
 use crate::context::answer::{Origin, PeerRequest};
-use crate::context::done::Done;
+use crate::context::done::{Done, Reader};
 use crate::context::links::Lane;
 use crate::context::reply::failure_of;
 use crate::context::view::{ReplicaStatus, View};
@@ -211,11 +211,8 @@ impl Replica {
                 cx.network.post(from, Lane::Foreground, &PeerMessage::ReadDone { id, result });
             }
             Probe::Pending(read) => {
-                let (shard, base) = (cx.store.clone(), cx.store.base(token));
-                cx.spawn(async move {
-                    let found = read.finish(&shard).await;
-                    Done::ReplicaRead { request, want, status, base, found }
-                });
+                let base = cx.read_base(namespace, token);
+                cx.tasks.read(&cx.store, read, Reader::Peer { request, want, status, base });
             }
         }
     }

@@ -8,6 +8,8 @@ use std::collections::BTreeMap;
 
 use super::*;
 
+mod disk_reads;
+
 const CONNECTION: ConnectionKey = ConnectionKey(7);
 const SECOND: u64 = 1_000_000_000;
 

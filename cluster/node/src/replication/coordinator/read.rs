@@ -20,7 +20,7 @@ use smallvec::SmallVec;
 
 use crate::context::Context;
 use crate::context::admission::WaitStage;
-use crate::context::done::Done;
+use crate::context::done::Reader;
 use crate::context::reply::Target;
 use crate::context::trace::{Step, Subject, Trace};
 use crate::context::view::ReplicaStatus;
@@ -180,11 +180,8 @@ impl Operations {
             });
         }
         if let Probe::Pending(read) = probe {
-            let base = shard.base(token);
-            cx.spawn(async move {
-                let found = read.finish(&shard).await;
-                Done::OwnRead { op, status, base, found }
-            });
+            let base = cx.read_base(namespace, token);
+            cx.tasks.read(&shard, read, Reader::Coordinator { op, status, base });
         }
     }
 

@@ -27,7 +27,9 @@ use annulus_net::login::Credential;
 use annulus_net::wire::status::Status;
 use annulus_node::commands::{Attention, ClusterStatus, HotReply};
 use annulus_node::health::{ClusterHealth, Fault, Faults, Traffic};
-use annulus_node::metrics::{BackupMetrics, HealthMetrics, NodeSnapshot, Process, ShardSnapshot};
+use annulus_node::metrics::{
+    BackupMetrics, HealthMetrics, NodeSnapshot, Process, RowCacheMetrics, ShardSnapshot,
+};
 use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, Method, StatusCode, header};
@@ -151,6 +153,11 @@ pub trait Source: Send + Sync + 'static {
     /// Whether a client with this login, or without one, may see the keys of all namespaces.
     fn may_see_keys(&self, _login: Option<Credential<'_>>) -> bool {
         false
+    }
+
+    /// The row cache of each shard, as of its last reply to [`Source::ask`].
+    fn row_cache_metrics(&self) -> Vec<&RowCacheMetrics> {
+        Vec::new()
     }
 
     /// TLS for connections that begin with it.
@@ -528,6 +535,7 @@ async fn metrics(State(shared): State<Shared>) -> Result<impl IntoResponse, Stat
     let collected = shared.collected().await?;
     let kind = [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
     let mut text = collected.node.to_prometheus_with(&shared.source.backup_metrics());
+    text += &RowCacheMetrics::to_prometheus(&shared.source.row_cache_metrics());
     if let Some(report) = shared.source.health_report() {
         text += &report.into_metrics(shared.source.ready().is_ok()).to_prometheus();
     }

@@ -11,7 +11,7 @@ use annulus_net::redis::table::{self as redis, COMMANDS};
 use annulus_net::wire::{Class, Status};
 use annulus_node::EXTENDED_COMMANDS;
 use annulus_node::metrics::{
-    BackupMetrics, HealthMetrics, NodeSnapshot, ReplicationLag, ShardSnapshot,
+    BackupMetrics, HealthMetrics, NodeSnapshot, ReplicationLag, RowCacheMetrics, ShardSnapshot,
 };
 use clap::{Arg, Args as _, Command, CommandFactory as _};
 
@@ -229,7 +229,8 @@ fn metrics() -> String {
     let mut backups = BackupMetrics::default();
     backups.archive_lag_seconds = Some(0);
     let exposition = complete_snapshot().to_prometheus_with(&backups)
-        + &HealthMetrics::example().to_prometheus();
+        + &HealthMetrics::example().to_prometheus()
+        + &RowCacheMetrics::to_prometheus(&[&RowCacheMetrics::default()]);
     let mut metrics: BTreeMap<&str, Metric<'_>> = BTreeMap::new();
     let mut current = "";
     for line in exposition.lines() {

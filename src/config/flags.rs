@@ -322,9 +322,10 @@ options! {
     /// Size of each memtable of a shard [default: derived from memory, at most 256MiB]. Larger
     /// memtables cause fewer but larger flushes, and slower restarts
     memtable_size: Size, "ANNULUS_MEMTABLE_SIZE", "SIZE";
-    /// Size of the node's block cache, divided equally among the shards. The cache is part of
-    /// `memory`, and filters and indexes receive the memory that the cache leaves [default: 3/4 of
-    /// what remains of `memory` after fixed costs, connections, requests and memtables]
+    /// Size of the node's cache of blocks and rows, divided equally among the shards. The cache
+    /// is part of `memory`, and filters and indexes receive the memory that the cache leaves
+    /// [default: 3/4 of what remains of `memory` after fixed costs, connections, requests and
+    /// memtables]
     cache_size: Size, "ANNULUS_CACHE_SIZE", "SIZE";
     /// Size of a commit log segment, 64KiB to 1GiB [default: 64MiB, less on a small disk]. Smaller
     /// segments free disk space sooner, but are switched more often

@@ -10,7 +10,7 @@ use annulus_engine::log::LogStats;
 use annulus_engine::model::Instant;
 use annulus_engine::shard::{BackgroundTask, Closing, ClosingStage};
 use annulus_node::health::Faults;
-use annulus_node::metrics::DiskLevel;
+use annulus_node::metrics::{DiskLevel, RowCacheMetrics};
 
 /// Shortest time between two updates, in nanoseconds.
 pub(crate) const NOTE_NANOS: u64 = 100_000_000;
@@ -85,6 +85,8 @@ pub(crate) struct ShardHealth {
     is_stalled: AtomicBool,
     /// Whether it was logged that its loop does not run.
     is_stall_logged: AtomicBool,
+    /// Updated with each snapshot of its metrics.
+    pub(crate) row_cache: RowCacheMetrics,
 }
 
 impl ShardHealth {
@@ -106,6 +108,7 @@ impl ShardHealth {
             log_progress: AtomicU64::new(0),
             is_stalled: AtomicBool::new(false),
             is_stall_logged: AtomicBool::new(false),
+            row_cache: RowCacheMetrics::default(),
         }
     }
 

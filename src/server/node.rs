@@ -19,7 +19,9 @@ use annulus_node::metadata::acceptor::Registers;
 use annulus_node::metadata::member_commands::ConfiguredLocation;
 use annulus_node::metadata::namespaces::Schema;
 use annulus_node::metadata::users;
-use annulus_node::metrics::{BackupMetrics, Limits, NodeSnapshot, Process, ShardSnapshot};
+use annulus_node::metrics::{
+    BackupMetrics, Limits, NodeSnapshot, Process, RowCacheMetrics, ShardSnapshot,
+};
 use annulus_node::{Load, Message};
 use futures_channel::{mpsc, oneshot};
 use rustls::ServerConfig;
@@ -504,6 +506,10 @@ impl Source for Node {
         let mut backups = BackupMetrics::default();
         (backups.error, backups.archive_lag_seconds) = (self.backup_error(), self.archive_lag());
         backups
+    }
+
+    fn row_cache_metrics(&self) -> Vec<&RowCacheMetrics> {
+        self.health().iter().map(|shard| &shard.row_cache).collect()
     }
 
     fn ask_status(&self, reply: oneshot::Sender<(Status, Vec<u8>)>) {

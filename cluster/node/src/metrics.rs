@@ -9,6 +9,7 @@ mod health;
 mod latency;
 mod process;
 mod prometheus;
+mod row_cache;
 mod usage;
 
 use std::collections::BTreeMap;
@@ -20,6 +21,7 @@ use serde_json::{Map, Value, json};
 pub use crate::metrics::health::HealthMetrics;
 pub use crate::metrics::latency::Latency;
 pub use crate::metrics::process::{LOG_LINES_LOST, Process};
+pub use crate::metrics::row_cache::RowCacheMetrics;
 pub use crate::metrics::usage::NamespaceNumbers;
 pub(crate) use crate::metrics::usage::{StoredSize, Usage};
 
@@ -54,7 +56,7 @@ numbers! {
     gets;
     /// Get requests that found a value.
     get_hits;
-    /// Gets answered without a disk read: from memtables and cached blocks.
+    /// Gets answered without a disk read: from memtables and the cache.
     get_memory_hits;
     /// Put requests answered with success.
     puts;
@@ -118,9 +120,9 @@ numbers! {
     device_read_micros;
     /// Bytes read from the device for gets.
     device_read_bytes;
-    /// Blocks found in the block cache.
+    /// Table lookups that found their block or row in the cache.
     cache_hits;
-    /// Blocks not found in the block cache.
+    /// Table lookups that found neither their block nor their row in the cache.
     cache_misses;
     /// Blocks or records that failed their checksum.
     corruptions;
@@ -233,7 +235,7 @@ numbers! {
     log_replay_bytes;
     /// Bytes appended to the log and not durable.
     log_pending_bytes;
-    /// Memory used by the block cache, in bytes.
+    /// Memory used by cached blocks and rows, in bytes.
     cache_bytes;
     /// Memory used by filters and indexes, in bytes.
     pinned_bytes;

@@ -450,6 +450,7 @@ impl Served {
     /// The metrics of the shard server and of the connections with other nodes.
     fn snapshot(&self, census: &Census) -> ShardSnapshot {
         let mut snapshot = self.server.snapshot(census);
+        self.health().row_cache.update(self.server.shard().row_cache_stats());
         let (links, incoming) = (self.peers.links.stats(), self.peers.incoming.stats());
         let refused = |index: usize| links.refusals[index] + incoming.refusals[index];
         let counters = &mut snapshot.metrics.counters;

@@ -334,7 +334,7 @@ pub(super) fn heading(text: &mut String, name: &str, help: &str, kind: &str) {
         .expect("a string takes all");
 }
 
-fn line(text: &mut String, name: &str, shard: u32, value: u64) {
+pub(super) fn line(text: &mut String, name: &str, shard: u32, value: u64) {
     writeln!(text, "annulus_{name}{{shard=\"{shard}\"}} {value}").expect("a string takes all");
 }
 

@@ -24,6 +24,7 @@ mod namespace;
 mod nodes;
 mod output;
 mod plan;
+mod recover;
 #[cfg(feature = "uring")]
 mod reference;
 mod remote;
@@ -251,6 +252,7 @@ fn dispatch(command: Command) -> Outcome {
         Command::Decommission(arguments) => admin::decommission(arguments),
         Command::Finalize(arguments) => admin::finalize(arguments),
         Command::Replace(arguments) => admin::replace(arguments),
+        Command::Recover(arguments) => recover::run(arguments),
         Command::Drain(arguments) => drain::run(arguments),
         Command::Weight(arguments) => admin::weight(arguments),
         Command::Rebalance(arguments) => admin::rebalance(arguments),

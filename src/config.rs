@@ -677,16 +677,19 @@ fn address(option: &'static str, text: &str) -> Result<SocketAddr, ConfigError> 
 }
 
 fn advertised(text: String) -> Result<String, ConfigError> {
-    let text = name("advertise", text)?;
-    match address::split(&text) {
-        Some(_) => Ok(text),
-        None => Err(ConfigError::Advertise(text)),
+    match address::split(&text).filter(|_| text.bytes().all(is_plain)) {
+        Some((host, _)) if host.len() <= address::HOST_SIZE_MAX => Ok(text),
+        Some((host, _)) => Err(ConfigError::LongHost(host.len())),
+        None => Err(ConfigError::Advertise(text.escape_debug().to_string())),
     }
 }
 
+fn is_plain(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || b"-_.:[]".contains(&byte)
+}
+
 fn name(option: &'static str, text: String) -> Result<String, ConfigError> {
-    let plain = |b: u8| b.is_ascii_alphanumeric() || b"-_.:[]".contains(&b);
-    if !text.is_empty() && text.len() <= 64 && text.bytes().all(plain) {
+    if !text.is_empty() && text.len() <= 64 && text.bytes().all(is_plain) {
         return Ok(text);
     }
     Err(ConfigError::Name { option, name: text })

@@ -4,6 +4,7 @@
 //! Invariants: node ids are not reused, and an invalid change leaves the map as it was. Pure.
 
 mod file;
+mod lost;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -169,10 +170,7 @@ impl Layout {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
     /// Another member has the address.
-    #[error(
-        "{address} is already the address of node {node}; choose another address, or run `annulus replace \
-         {node}` first"
-    )]
+    #[error("{address} is already the address of node {node}; choose another address")]
     AddressTaken {
         /// The address.
         address: String,
@@ -471,12 +469,13 @@ impl ClusterMap {
         Some(next)
     }
 
-    /// Adds a node. Repeated for the same address it returns the same id, until that node has its share.
+    /// Adds a node. Repeated for the same address it returns the same id, until that node has its share. The
+    /// address of a force-removed member is free.
     ///
     /// # Errors
     /// [`Refused`].
     pub fn join(&mut self, info: NodeInfo) -> Result<NodeId, Refused> {
-        let same = |member: &&MapMember| member.info.peer == info.peer;
+        let same = |it: &&MapMember| it.info.peer == info.peer && it.state != MemberState::Dead;
         if let Some(known) = self.members.iter().find(same) {
             let node = known.info.id;
             return match known.state {
@@ -585,7 +584,9 @@ impl ClusterMap {
     /// # Errors
     /// [`Refused`].
     pub fn readdress(&mut self, node: NodeId, peer: &str) -> Result<(), Refused> {
-        let other = |member: &&MapMember| member.info.peer == peer && member.info.id != node;
+        let other = |it: &&MapMember| {
+            it.info.peer == peer && it.info.id != node && it.state != MemberState::Dead
+        };
         if let Some(other) = self.members.iter().find(other) {
             return Err(Refused::AddressTaken { address: peer.to_owned(), node: other.info.id });
         }

@@ -7,6 +7,10 @@ use std::net::{Ipv6Addr, SocketAddr};
 
 /// Default port on which nodes serve clients.
 pub const CLIENT_PORT: u16 = 7301;
+/// Longest host name, in bytes, as in DNS.
+pub const HOST_SIZE_MAX: usize = 253;
+/// Longest host name with a port, in bytes.
+pub const ADDRESS_SIZE_MAX: usize = HOST_SIZE_MAX + ":65535".len();
 
 /// Splits `text` into the host, without brackets, and the port if it has one. `None` if it is no address.
 #[must_use]

@@ -25,8 +25,9 @@ pub(crate) use crate::cli::arguments::backup::{
     BackupArguments, BackupCommand, RestoreArguments, StoredBackupArguments, TransferArguments,
 };
 pub(crate) use crate::cli::arguments::cluster::{
-    DrainArguments, MemberArguments, RebalanceArguments, RepairArguments, RingArguments,
-    SnapshotArguments, SnapshotCommand, StatsArguments, StatusArguments, WeightArguments,
+    DrainArguments, MemberArguments, RebalanceArguments, RecoverArguments, RepairArguments,
+    RingArguments, SnapshotArguments, SnapshotCommand, StatsArguments, StatusArguments,
+    WeightArguments,
 };
 pub(crate) use crate::cli::arguments::data::{
     DelArguments, ExportArguments, Format, GetArguments, Header, ImportArguments, PutArguments,
@@ -241,10 +242,18 @@ pub(crate) enum Command {
         annulus replace 2\n\n\
         Data that only the lost node stored is lost. The node cannot rejoin; start a new node \
         with an empty data directory instead.\n\n\
-        This command requires a majority of the metadata nodes. If that majority is lost, restore \
-        a backup into a new cluster, or open a copy of a remaining node's data directory with \
-        `annulus serve --standalone`.")]
+        This command requires a majority of the metadata nodes. If that majority is lost, use \
+        `annulus recover`.")]
     Replace(MemberArguments),
+    /// Continue with the surviving nodes after a majority is lost for good.
+    #[command(after_help = "Examples:\n  \
+        annulus recover\n  \
+        annulus recover 2 3 --yes\n\n\
+        Shows what may be lost, asks for confirmation, removes the lost nodes, and waits until \
+        their partitions have moved. Acknowledged writes that only the lost nodes had are lost. The \
+        command is refused while one of them is connected. They can never rejoin with their old \
+        data directories.")]
+    Recover(RecoverArguments),
     /// Stop a node for maintenance.
     #[command(after_help = "Examples:\n  \
         annulus drain 2 --check\n  \

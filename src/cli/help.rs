@@ -23,6 +23,7 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
             "drain",
             "decommission",
             "replace",
+            "recover",
             "weight",
             "rebalance",
             "split",

@@ -29,6 +29,8 @@ pub(super) enum ConfigError {
          than `listen`, such as node-a, node-a:7301 or [::1]:7301"
     )]
     Advertise(String),
+    #[error("advertise: the host name has {0} characters; expected at most {max}", max = annulus_net::address::HOST_SIZE_MAX)]
+    LongHost(usize),
     #[error("{option}: `{}` must be 1 to 64 letters, digits, `-`, `_` or `.`", name.escape_debug())]
     Name { option: &'static str, name: String },
     /// The values are formatted with their units.

@@ -272,6 +272,11 @@ options! {
     /// their peer addresses. An entry can include a location and a weight: H:P@DC/RACK/100
     /// [default: none, a single node that others can join]
     join: AddressList, "ANNULUS_JOIN", "H:P,...";
+    /// Create a new cluster if the data directory is empty and no node in `join` replies. Set it on
+    /// the first node only, so that the same options create the cluster and rejoin it after the
+    /// loss of the disk [default: false]
+    bootstrap: bool, "ANNULUS_BOOTSTRAP", "BOOL",
+        [num_args = 0..=1, default_missing_value = "true", require_equals = true];
     /// File with a secret of at least 16 bytes that all nodes share. The cluster's identity is
     /// derived from it. Required to create a cluster from a `join` list with `insecure-public`
     /// [default: none; the identity is random, or derived from the `join` list]

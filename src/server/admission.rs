@@ -9,10 +9,11 @@
 //! ```
 //!
 //! Members that do not reply at the start are asked by the links later (`links/`). Invariant: a copy is
-//! refused before it can have any effect: no message, no vote. Off every hot path.
+//! refused before it can have any effect: no message, no vote. So is a node that a member reports as removed. A node
+//! is never refused because others run on copies. Off every hot path.
 
 use std::collections::BTreeMap;
-use std::io::{Read as _, Write as _};
+use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs as _};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,22 +25,29 @@ use annulus_cluster::rebalance::ClusterMap;
 use annulus_engine::driver::RingDisk;
 use annulus_engine::model::{Instant, OriginId};
 use annulus_net::peer_connection::{LocalPeerInfo, PeerDialer, PeerTarget};
+use annulus_net::tls::NODE_NAME;
 use annulus_net::wire::boots::{Boot, BootInfo, LastSeen};
 use annulus_net::wire::peer::PeerRefusal;
 use annulus_node::metadata::acceptor;
 use annulus_node::metadata::namespaces::Schema;
+use rustls::pki_types::ServerName;
+use rustls::{ClientConnection, StreamOwned};
 
 use crate::boots::Boots;
 use crate::server::MainEvent;
+use crate::server::conflict::Conflict;
 use crate::server::error::NodeError;
+use crate::server::exclusion::Exclusion;
 use crate::server::node::Node;
+use crate::server::replacement::Replacement;
+use crate::server::security::Security;
 
 /// Timeout for a member's reply.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause between two rounds, in milliseconds.
 const PAUSE_MS: u32 = 250;
-/// Most rounds while another process of the node seems to run. The connections of a dead host time out within
-/// 5 s.
+/// Most rounds while another process of the node seems to run, or other nodes run on copies. The connections of a
+/// dead host time out within 5 s.
 const ROUNDS_MAX: u32 = 32;
 /// Another process has sent something since this one began to ask, if its silence is shorter than that by
 /// this margin, in milliseconds; earlier messages may still have been under way.
@@ -57,6 +65,8 @@ pub(super) struct Admission {
     is_admitted: AtomicBool,
     /// Whether the file is out of date.
     is_dirty: AtomicBool,
+    pub(super) replacement: Replacement,
+    pub(super) conflict: Conflict,
 }
 
 impl Admission {
@@ -92,6 +102,7 @@ impl Admission {
 
     /// Saves the boots of other nodes in the data directory, if any are new.
     pub(super) fn save_new_boots(&self, dir: &Path) {
+        self.replacement.save(dir);
         if self.is_admitted() && self.is_dirty.swap(false, Ordering::AcqRel) {
             let boots = self.boots.read().expect("no holder of this lock panics").clone();
             if let Err(what) = boots.save(dir) {
@@ -113,9 +124,18 @@ pub(super) fn refuse(node: &Node, what: &str) {
     node.note_outdated(&refusal(&node.config().data_dir, own, what).to_string());
 }
 
-/// The reason if a member remembers a later state of the node.
-pub(super) fn outdated(by: NodeId) -> String {
-    format!("node {by} has seen a later state of the node")
+/// Stops the node, which another member has excluded, and keeps it from starting again.
+pub(super) fn exclude(node: &Node, exclusion: Exclusion) {
+    if node.is_removed() || node.outdated().is_some() {
+        return;
+    }
+    let dir = &node.config().data_dir;
+    let own = NodeId(node.identity().map_or(0, |identity| identity.node.0));
+    exclusion.record(dir);
+    match exclusion {
+        Exclusion::Removed => node.note_removed(),
+        Exclusion::Copy(_) => node.note_outdated(&exclusion.error(dir, own).to_string()),
+    }
 }
 
 /// Refuses a snapshot of one of several members. It has no boot epoch, as no node has ever used it.
@@ -165,6 +185,11 @@ pub(super) fn start(node: &Arc<Node>, sender: mpsc::Sender<MainEvent>) -> std::i
             // The main thread waits for it.
             let _ = sender.send(MainEvent::Prepared);
         }
+        // A node that learns of its removal ends normally, as it does while it serves.
+        Err(error @ NodeError::Removed { .. }) => {
+            tracing::warn!("{error}");
+            node.note_removed();
+        }
         Err(error) => node.note_outdated(&error.to_string()),
     };
     std::thread::Builder::new().name("annulus-admission".into()).spawn(work).map(drop)
@@ -193,14 +218,18 @@ fn admit(node: &Node) -> Result<(), NodeError> {
 enum Answer {
     /// No reply in time.
     Silent,
-    /// The member's own directory is a copy, as far as this node knows.
-    Strange,
+    /// It accepts only TLS.
+    NoTls,
     /// It knows of no reason against this node.
     Fine,
+    /// The member's own directory is a copy, as far as this node knows.
+    Strange,
     /// It is connected with another process of this node, which was silent for this many milliseconds.
     Running(u32),
     /// It remembers a later state of this node.
     Copy,
+    /// It has removed this node from the cluster.
+    Removed,
 }
 
 /// Asks the other members.
@@ -214,15 +243,20 @@ fn query_members(node: &Node, shards: &BTreeMap<u32, LocalPeerInfo>) -> Result<(
     // If this node has moved, another process of it may still run at the old address.
     let has_moved = !node.new_peer_address().is_empty();
     let members = map.members.iter().map(|member| &member.info);
+    let members = members.filter(|info| !map.is_excluded(info.id));
     let queried = members.filter(|info| info.id != own || has_moved).take(QUERIED_MEMBERS_MAX);
     let queried: Vec<(NodeId, String)> = queried.map(|it| (it.id, it.peer.clone())).collect();
     let refuse = |what: &str| Err(refusal(&node.config().data_dir, own, what));
-    let mut active_rounds = 0;
+    let excluded = |exclusion: Exclusion| {
+        exclusion.record(&node.config().data_dir);
+        Err(exclusion.error(&node.config().data_dir, own))
+    };
+    let (security, mut active_rounds) = (node.security(), 0);
     for round in 0..ROUNDS_MAX {
         let answers: Vec<(NodeId, Answer)> = std::thread::scope(|scope| {
             let query = |(id, peer): &(NodeId, String)| {
                 let (id, peer) = (*id, peer.clone());
-                (id, scope.spawn(move || query_member(id, &peer, shards)))
+                (id, scope.spawn(move || query_member(security, id, &peer, shards)))
             };
             let queries: Vec<_> = queried.iter().map(query).collect();
             let answered = queries.into_iter();
@@ -233,9 +267,9 @@ fn query_members(node: &Node, shards: &BTreeMap<u32, LocalPeerInfo>) -> Result<(
             ?answers,
             "checked with the other nodes whether this directory is a copy"
         );
-        let count = |wanted| answers.iter().filter(|(_, answer)| *answer == wanted).count();
         match answers.iter().max_by_key(|(_, answer)| *answer) {
-            Some((by, Answer::Copy)) => return refuse(&outdated(*by)),
+            Some((_, Answer::Removed)) => return excluded(Exclusion::Removed),
+            Some((by, Answer::Copy)) => return excluded(Exclusion::Copy(*by)),
             Some((by, Answer::Running(_))) => {
                 let silent = answers.iter().filter_map(|(_, answer)| match answer {
                     Answer::Running(silent_ms) => Some(*silent_ms),
@@ -249,9 +283,12 @@ fn query_members(node: &Node, shards: &BTreeMap<u32, LocalPeerInfo>) -> Result<(
                     ));
                 }
             }
-            _ if count(Answer::Fine) == 0 && count(Answer::Strange) >= 2 => {
-                return refuse("all nodes that responded have continued without it");
-            }
+            // It stops when it next dials this node, within 2 s. Until then it may serve old data.
+            Some((copy, Answer::Strange)) if round == 0 => tracing::warn!(
+                node = copy.0,
+                "another node runs on an outdated copy of its data directory; waiting for it to stop"
+            ),
+            Some((_, Answer::Strange)) => {}
             _ => return Ok(()),
         }
         crate::server::pause(Duration::from_millis(PAUSE_MS.into()));
@@ -259,32 +296,58 @@ fn query_members(node: &Node, shards: &BTreeMap<u32, LocalPeerInfo>) -> Result<(
     Ok(())
 }
 
-fn query_member(id: NodeId, peer: &str, shards: &BTreeMap<u32, LocalPeerInfo>) -> Answer {
+fn query_member(
+    security: &Security,
+    id: NodeId,
+    peer: &str,
+    shards: &BTreeMap<u32, LocalPeerInfo>,
+) -> Answer {
     let Ok(Some(address)) = peer.to_socket_addrs().map(|mut found| found.next()) else {
         return Answer::Silent;
     };
-    let mut worst = Answer::Silent;
+    let (mut worst, mut by_tls) = (Answer::Silent, security.dials_by_tls());
     for (shard, identity) in shards {
         let target = PeerTarget { node: OriginId(id.0), shard: *shard, lane: 0 };
-        let answer = query_shard(address, identity, target).unwrap_or(Answer::Silent);
+        let query = |by_tls: bool| {
+            query_shard(by_tls.then_some(security), address, identity, target)
+                .unwrap_or(Answer::Silent)
+        };
+        let mut answer = query(by_tls);
+        if answer == Answer::NoTls {
+            by_tls = true;
+            answer = query(by_tls);
+        }
         worst = worst.max(answer);
-        if matches!(answer, Answer::Silent | Answer::Copy) {
+        if matches!(answer, Answer::Silent | Answer::Copy | Answer::Removed) {
             break;
         }
     }
     worst
 }
 
-/// Completes the handshake, and disconnects.
+/// Completes the handshake, with TLS if its settings are given, and disconnects.
 fn query_shard(
+    tls: Option<&Security>,
     address: SocketAddr,
     identity: &LocalPeerInfo,
     target: PeerTarget,
-) -> std::io::Result<Answer> {
+) -> io::Result<Answer> {
+    let stream = TcpStream::connect_timeout(&address, ANSWER_TIMEOUT)?;
+    stream.set_read_timeout(Some(ANSWER_TIMEOUT))?;
+    stream.set_nodelay(true)?;
+    let Some(security) = tls else { return handshake(stream, identity, target) };
+    let name = ServerName::try_from(NODE_NAME).map_err(io::Error::other)?;
+    let session = ClientConnection::new(security.for_dialling(), name).map_err(io::Error::other)?;
+    handshake(StreamOwned::new(session, stream), identity, target)
+}
+
+fn handshake(
+    mut stream: impl Read + Write,
+    identity: &LocalPeerInfo,
+    target: PeerTarget,
+) -> io::Result<Answer> {
     let mut out = Vec::new();
     let mut dialer = PeerDialer::new(Instant(0), identity, target, &mut out);
-    let mut stream = TcpStream::connect_timeout(&address, ANSWER_TIMEOUT)?;
-    stream.set_read_timeout(Some(ANSWER_TIMEOUT))?;
     stream.write_all(&out)?;
     out.clear();
     let mut buffer = [0; 4096];
@@ -308,6 +371,8 @@ fn query_shard(
                 Answer::Running(dialer.other_process().map_or(0, |other| other.silent_ms))
             }
             PeerRefusal::Life => Answer::Strange,
+            PeerRefusal::Removed => Answer::Removed,
+            PeerRefusal::NoTls => Answer::NoTls,
             _ => Answer::Silent,
         });
     }

@@ -30,9 +30,10 @@ use crate::config::Config;
 use crate::durable;
 use crate::server::error::NodeError;
 use crate::server::node::{Node, NodeIdentity};
+use crate::server::replacement::{self, Replacement};
 use crate::server::service_error::ServiceError;
 use crate::server::thread::dir_name;
-use crate::server::{admission, directory, single_node};
+use crate::server::{admission, directory, exclusion, join, loopback, single_node};
 
 /// File of the boot epoch, as text.
 const BOOT_EPOCH_NAME: &str = "LIFE";
@@ -99,6 +100,9 @@ pub(super) async fn claim(
     {
         admission::refuse_snapshot(dir, map, NodeId(found.node.0))?;
     }
+    if let Some(found) = existing.as_ref().filter(|_| !boots.is_standalone) {
+        exclusion::check(dir, NodeId(found.node.0))?;
+    }
     let Begun { schema, own, shard_count } = match (kept, &existing) {
         (Some(kept), Some(found)) => {
             let stored = kept.encode();
@@ -134,6 +138,13 @@ pub(super) async fn claim(
         check_member(found, &key, &schema, dir)?;
     }
     check_guard(config, &schema)?;
+    let new_peer = check_peer_address(node, &schema, NodeId::from(own))?;
+    if node.is_new_list_member() {
+        Replacement::mark_new(dir)?;
+    }
+    if !boots.is_standalone {
+        node.admission.replacement.load(dir)?;
+    }
     let secret = secret(dir, existing.is_some(), &key)?;
     let shards = existing.as_ref().map_or(0, |found| found.shard_count);
     let boot_epoch = boots.count_start(starts, shards);
@@ -172,24 +183,34 @@ pub(super) async fn claim(
             is_standalone,
         },
     };
-    if let Some(member) = schema.map().and_then(|map| map.member(NodeId::from(node_identity.node)))
-    {
-        let advertised = config.advertise.as_ref().map(|_| node.peer_name());
-        let known = &member.info.peer;
-        if let Some(now) = new_address(known, node.peer_address(), advertised.as_deref()) {
-            tracing::info!(
-                known,
-                now,
-                "this node has a new address; announcing it to the other nodes"
-            );
-            node.note_new_peer_address(now);
-        }
+    if let Some(address) = new_peer {
+        node.note_new_peer_address(address);
     }
     node.set_schema(schema);
     let own = NodeId::from(node_identity.node);
     let registers = Registers::load(disk, dir, own).await?;
     *node.registers.lock().await = Some(registers.unwrap_or_else(|| Registers::new(own)));
     Ok((lock, node_identity))
+}
+
+/// The peer address of this node, if the topology has another one. Refuses one that other members cannot reach.
+fn check_peer_address(
+    node: &Node,
+    schema: &Schema,
+    own: NodeId,
+) -> Result<Option<String>, NodeError> {
+    let Some((map, member)) = schema.map().and_then(|map| Some((map, map.member(own)?))) else {
+        return Ok(None);
+    };
+    let advertised = node.config().advertise.as_ref().map(|_| node.peer_name());
+    let known = &member.info.peer;
+    let now = new_address(known, node.peer_address(), advertised.as_deref());
+    let others = map.carriers().filter(|it| it.id != own).map(|it| &it.peer);
+    loopback::check_own(now.as_ref().unwrap_or(known), others)?;
+    if let Some(now) = &now {
+        tracing::info!(known, now, "this node has a new address; announcing it to the other nodes");
+    }
+    Ok(now)
 }
 
 /// An address that strangers may reach needs certificates, which follow from the cluster's secret.
@@ -211,6 +232,7 @@ fn refuse_foreign(dir: &Path) -> Result<(), NodeError> {
             BOOT_EPOCH_NAME,
             acceptor::FILE_NAME,
             boots::FILE_NAME,
+            replacement::FILE_NAME,
         ]
         .contains(&name)
             || name.starts_with("shard-")
@@ -274,15 +296,17 @@ fn begin(node: &Node, disk_free: u64) -> Result<Begun, NodeError> {
     let config = node.config();
     let (join, advertise) = (config.join.as_slice(), config.advertise.as_deref());
     let schema = Schema::new(config.compression);
-    if join.is_empty() {
+    let is_listed = !join.is_empty() && Members::names(join, node.peer_address(), advertise);
+    let finds_none = || !is_listed && node.settings.may_bootstrap() && !join::finds_cluster(node);
+    if join.is_empty() || finds_none() {
         let schema = schema.with_origin(random_numbers()?[0] | 1);
         let schema = schema.with_secret(ClusterSecret(random_bytes()?));
         let cluster = config.cluster_key(schema.origin(), true)?.cluster();
         let schema = bootstrap_single_node(node, schema, cluster, config.partition_bits)?;
         return Ok(Begun { schema, own: SINGLE_NODE, shard_count: None });
     }
-    if !Members::names(join, node.peer_address(), advertise) {
-        return crate::server::join::join(node, disk_free);
+    if !is_listed {
+        return join::join(node, disk_free);
     }
     let members = Members::resolve(join, node.peer_address(), advertise)?;
     let key = config.cluster_key(members.digest(), false)?;
@@ -331,7 +355,7 @@ fn refuse_to_join(node: &Node, schema: &Schema) -> Result<(), NodeError> {
     let was_alone = schema.map().is_some_and(|map| map.members.len() == 1 && map.next_id == 2);
     let names_others =
         !Members::names(&config.join, node.peer_address(), config.advertise.as_deref());
-    if config.join.is_empty() || !was_alone || !names_others {
+    if config.join.is_empty() || node.settings.may_bootstrap() || !was_alone || !names_others {
         return Ok(());
     }
     Err(NodeError::AlreadyBootstrapped {

@@ -12,6 +12,7 @@ use annulus_node::metadata::authority::AuthorityError;
 use crate::cluster_key::RandomError;
 use crate::server::certificates::CertificateError;
 use crate::server::join::JoinError;
+use crate::server::loopback::LoopbackError;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum NodeError {
@@ -40,7 +41,7 @@ pub(crate) enum NodeError {
         "{option}: {address} is not a loopback address, and this cluster has no certificates to keep \
          unauthorized clients out. Listen on 127.0.0.1 and run `annulus finalize` once every node runs this \
          version; or bootstrap a cluster with one node and let the others join it; or, on a private network, \
-         pass --insecure-public"
+         pass --insecure-public. If this node has lost its disk, set `join` to an invitation from `annulus invite`"
     )]
     Unprotected { option: &'static str, address: SocketAddr },
     #[error(
@@ -63,8 +64,8 @@ pub(crate) enum NodeError {
     )]
     ClusterKey(PathBuf),
     #[error(
-        "{} belongs to node {node}, which was removed from its cluster and cannot rejoin; start with a new \
-         --data-dir to join as a new node",
+        "{} belongs to node {node}, which was removed from its cluster and cannot rejoin; start with an empty \
+         --data-dir, and set `join` to an invitation or to the client address of a node, to join as a new node",
         dir.display()
     )]
     Removed { dir: PathBuf, node: NodeId },
@@ -72,9 +73,9 @@ pub(crate) enum NodeError {
     NotMember(NodeId),
     #[error(
         "{} is a copy of the data directory of node {node}: {reason}. Starting it would replace the node with \
-         outdated data. If a majority of the nodes is up, run `annulus replace {node}` on one of them, then \
-         start a node with a new --data-dir and --join; it receives the data from the others. Otherwise, or to \
-         read the data in the copy, start it with --standalone, which permanently separates it from its cluster",
+         outdated data. If the original is lost, start this node with an empty --data-dir and --join; it receives \
+         the data from the others, without `annulus replace`. If they have no majority, first run `annulus \
+         recover` on one of them. To read the data in the copy, start it with --standalone, which permanently separates it from its cluster",
         dir.display()
     )]
     Copy { dir: PathBuf, node: NodeId, reason: String },
@@ -85,6 +86,10 @@ pub(crate) enum NodeError {
          bootstrap one, list the peer addresses of all its nodes, including this one"
     )]
     Join { addresses: String, source: JoinError },
+    #[error("cannot join {addresses}: {source}")]
+    JoinRefused { addresses: String, source: JoinError },
+    #[error(transparent)]
+    Loopback(#[from] LoopbackError),
     #[error("the data directory lists no nodes")]
     NoMembers,
     #[error("cannot place partitions on the nodes of the cluster: {0}")]

@@ -2,7 +2,8 @@
 //! number of shards is configured, it takes that of the member.
 //!
 //! Invariant: nothing is stored before a member has replied; a repeated request for the same address gets the
-//! same id, so an interrupted join is completed by the next start. Runs once at a start, before any shard
+//! same id, so an interrupted join is completed by the next start. A node that joins at the address of a member that
+//! is down replaces it. Runs once at a start, before any shard
 //! serves; off every hot path.
 
 use std::path::Path;
@@ -10,7 +11,8 @@ use std::time::Duration;
 
 use annulus_engine::model::OriginId;
 use annulus_net::client::{Access, BlockingClient, ClientOptions, Tls};
-use annulus_node::metadata::member_commands::{JOIN, Join, Joined};
+use annulus_node::commands::recovery::NOT_YET_LOST;
+use annulus_node::metadata::member_commands::{JOIN, Join, Joined, PEERS, REJOIN};
 use annulus_node::metadata::members::weight_of;
 use annulus_node::metadata::namespaces::Schema;
 use annulus_node::metadata::upgrade::MIXED_SHARDS_LEVEL;
@@ -19,6 +21,7 @@ use base64::engine::general_purpose::STANDARD;
 
 use crate::server::claim::Begun;
 use crate::server::error::NodeError;
+use crate::server::loopback::{self, LoopbackError};
 use crate::server::node::Node;
 
 /// Timeout for the members' replies.
@@ -29,6 +32,11 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 const TRIES: u32 = 40;
 const PAUSE: Duration = Duration::from_millis(250);
 
+/// Attempts while the member at this address may still be running. The connections of a dead host time out within 5 s.
+const REPLACE_TRIES: u32 = 60;
+/// Attempts to find a cluster before `bootstrap` creates one.
+const SEARCH_TRIES: u32 = 3;
+
 /// Why a new node cannot join a cluster.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum JoinError {
@@ -38,6 +46,15 @@ pub(crate) enum JoinError {
     Authority(String),
     #[error(transparent)]
     Request(#[from] annulus_net::client::Error),
+    #[error(transparent)]
+    Loopback(#[from] LoopbackError),
+    #[error(transparent)]
+    AddressInUse(annulus_net::client::Error),
+    #[error(
+        "{0}. Start the nodes that are down; if they are lost, run `annulus recover` on a remaining node. Then \
+         start this node again"
+    )]
+    NoMajority(annulus_net::client::Error),
     #[error("the node sent no HELLO reply")]
     NoHello,
     #[error(
@@ -64,14 +81,14 @@ pub(crate) enum JoinError {
 /// No member replied, or the reason for the refusal.
 pub(super) fn join(node: &Node, disk_free: u64) -> Result<Begun, NodeError> {
     let config = node.config();
-    let addresses: Vec<String> = config
-        .join
-        .iter()
-        .map(|entry| entry.split_once('@').map_or(entry.as_str(), |(address, _)| address))
-        .map(str::to_owned)
-        .collect();
+    let addresses = contacts(node);
     let named = addresses.join(",");
-    let failed = |source: JoinError| NodeError::Join { addresses: named.clone(), source };
+    let failed = |source: JoinError| match source {
+        JoinError::Loopback(_) | JoinError::AddressInUse(_) | JoinError::NoMajority(_) => {
+            NodeError::JoinRefused { addresses: named.clone(), source }
+        }
+        source => NodeError::Join { addresses: named.clone(), source },
+    };
     let (dc, rack) = (config.dc.clone(), config.rack.clone());
     let (weight, levels) = (weight_of(config.weight).0, config.levels());
     let (level_min, level_max) = (levels.lowest, levels.highest);
@@ -97,16 +114,28 @@ pub(super) fn join(node: &Node, disk_free: u64) -> Result<Begun, NodeError> {
         let client = reach(&options, &access)?;
         let theirs =
             client.welcome().map(|welcome| welcome.shard_count).ok_or(JoinError::NoHello)?;
+        // Earlier releases do not list their members. Any other error recurs in the join itself.
+        let members = client.admin(PEERS, "{}", None).ok();
+        let members: Vec<String> =
+            members.map_or(Ok(Vec::new()), |it| serde_json::from_str(&it))?;
+        loopback::check_join(&join.peer, &addresses, &members)?;
         let shards = wanted.unwrap_or(theirs);
         if shards != theirs {
             // Earlier releases replicate only between shards of the same number. The member refuses the join
             // while one of them could be in the cluster.
             join.level_min = join.level_min.max(MIXED_SHARDS_LEVEL);
         }
-        match client.admin(JOIN, &serde_json::to_string(&join)?, None) {
+        let command = if members.contains(&join.peer) { REJOIN } else { JOIN };
+        match request(&client, command, &serde_json::to_string(&join)?) {
             Ok(reply) => Ok((reply, shards)),
             Err(error) if shards != theirs && error.to_string().contains("`annulus finalize`") => {
                 Err(JoinError::ShardCount(theirs))
+            }
+            Err(error) if error.to_string().contains(NOT_YET_LOST) => {
+                Err(JoinError::AddressInUse(error))
+            }
+            Err(error) if error.to_string().contains("cannot change cluster metadata") => {
+                Err(JoinError::NoMajority(error))
             }
             Err(error) => Err(JoinError::Request(error)),
         }
@@ -121,6 +150,56 @@ pub(super) fn join(node: &Node, disk_free: u64) -> Result<Begun, NodeError> {
         .map_err(|error| failed(JoinError::Schema(error.to_string())))?;
     tracing::info!(node = joined.id, "joined the cluster");
     Ok(Begun { schema, own: OriginId(joined.id), shard_count: Some(shards) })
+}
+
+/// Whether a node of a cluster replies at an address in `join`. A node that is waiting to join does not reply.
+pub(super) fn finds_cluster(node: &Node) -> bool {
+    let replies = |address: &str| match BlockingClient::connect(ClientOptions::new([address])) {
+        Ok(_) => true,
+        // The node refuses a client without a login, or has too many.
+        Err(error) => ["DENIED", "BUSY"].iter().any(|status| error.to_string().contains(status)),
+    };
+    let (own, addresses) = (node.client_address(), contacts(node));
+    let search = || {
+        std::thread::scope(|scope| {
+            let others = addresses.iter().filter(|address| **address != own);
+            let probes: Vec<_> = others.map(|it| scope.spawn(move || replies(it))).collect();
+            // After a panic nothing is known, and a join is safer than a second cluster.
+            probes.into_iter().fold(false, |found, probe| probe.join().unwrap_or(true) | found)
+        })
+    };
+    (0..SEARCH_TRIES).any(|attempt| {
+        crate::server::pause(PAUSE * attempt);
+        search()
+    })
+}
+
+/// The addresses in `join`.
+fn contacts(node: &Node) -> Vec<String> {
+    let entries = node.config().join.iter();
+    entries
+        .map(|it| it.split_once('@').map_or(it.as_str(), |(address, _)| address).to_owned())
+        .collect()
+}
+
+/// Sends the request to join, and repeats it until the cluster can tell that the member at this address is lost.
+fn request(
+    client: &BlockingClient,
+    command: &str,
+    join: &str,
+) -> annulus_net::client::Result<String> {
+    for attempt in 1..REPLACE_TRIES {
+        match client.admin(command, join, None) {
+            Err(error) if error.to_string().contains(NOT_YET_LOST) => {
+                if attempt == 1 {
+                    tracing::info!(%error, "waiting to replace the node that has this address");
+                }
+            }
+            reply => return reply,
+        }
+        crate::server::pause(PAUSE);
+    }
+    client.admin(command, join, None)
 }
 
 /// Connects to the first member that replies; the members may be starting as well.

@@ -31,7 +31,7 @@ use annulus_engine::model::rng::Rng;
 use annulus_engine::model::{Instant, OriginId};
 use annulus_net::driver::{ClosedBy, ConnId, Connections};
 use annulus_net::peer_connection::{LocalPeerInfo, PeerMember, PeerTarget};
-use annulus_net::wire::boots::BootInfo;
+use annulus_net::wire::boots::{BOOTS_MAX, Boot, BootInfo, BootList};
 use annulus_net::wire::peer::PeerRefusal;
 
 use crate::server::links::delay::Delay;
@@ -111,11 +111,34 @@ pub(crate) enum LinkChange {
     /// A foreground connection to or from the node broke while another link to it stays up: requests or
     /// replies may be lost.
     Interrupted(NodeId),
-    /// Other nodes report that this node was removed from the cluster.
+    /// Another node reports that this node was removed from the cluster.
     Removed,
-    /// This member remembers a later state of this node than its directory has, and no other member is
-    /// linked.
+    /// This member remembers a later state of this node than its directory has.
     Copy(NodeId),
+}
+
+/// What another node remembers of this one from before the present boot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Remembered {
+    Nothing,
+    /// An earlier boot of this data directory.
+    ThisDirectory,
+    /// A boot from before this data directory was created.
+    LostDirectory,
+}
+
+impl Remembered {
+    fn of(seen: Option<Boot>, own: &BootList) -> Remembered {
+        // A full list has dropped its first boots.
+        let first = own.iter().next().filter(|_| own.iter().count() < BOOTS_MAX);
+        match seen.filter(|seen| Some(*seen) != own.present()) {
+            None => Remembered::Nothing,
+            Some(seen) if first.is_some_and(|it| seen.epoch < it.boot.epoch) => {
+                Remembered::LostDirectory
+            }
+            Some(_) => Remembered::ThisDirectory,
+        }
+    }
 }
 
 /// A node with links to it.
@@ -154,6 +177,8 @@ pub(crate) struct LinkSet {
     changes: Vec<LinkChange>,
     /// Whether a link could not be established, or broke, since the last [`LinkSet::take_has_failed`].
     has_failed: bool,
+    /// The most that a node has remembered in a handshake since the last [`LinkSet::take_remembered`].
+    remembered: Option<Remembered>,
     /// Whether dialling waits until it is known that this node's directory is no copy.
     is_held: bool,
     /// The last durable record of the shard's log.
@@ -200,6 +225,7 @@ impl LinkSet {
             due: None,
             changes: Vec::new(),
             has_failed: false,
+            remembered: None,
             is_held: false,
             log_end: 0,
             now: Instant(0),
@@ -316,6 +342,11 @@ impl LinkSet {
         std::mem::take(&mut self.has_failed)
     }
 
+    /// What other nodes have remembered of this one in the handshakes since the last call.
+    pub(crate) fn take_remembered(&mut self) -> Option<Remembered> {
+        self.remembered.take()
+    }
+
     /// When [`LinkSet::turn`] must be called even if nothing arrives.
     pub(crate) fn next_timeout(&self) -> Option<Instant> {
         if self.is_held {
@@ -363,6 +394,9 @@ impl LinkSet {
             Ok(false) => {}
             Ok(true) => {
                 let welcome = *dialer.welcome().expect("just welcomed");
+                let remembered =
+                    Remembered::of(dialer.remembered_boot(), &self.peer_info.boots.own);
+                self.remembered = self.remembered.max(Some(remembered));
                 link.state = State::Up(id, self.now);
                 self.stats.opened += 1;
                 self.peer_info.note_boot_epoch(welcome.node, welcome.life);
@@ -382,7 +416,8 @@ impl LinkSet {
                     self.peers[peer].by_tls = true;
                     self.dial_soon(peer);
                 }
-                if is_copy && self.peers.iter().all(|peer| peer.up == 0) {
+                // Links to other nodes prove nothing: those may run on copies too.
+                if is_copy {
                     let node = self.peers[self.links[index].peer].node;
                     self.changes.push(LinkChange::Copy(node));
                 }
@@ -589,13 +624,10 @@ impl LinkSet {
             self.interrupted(self.peers[peer].node);
         }
         self.log_end(peer, ended);
-        if ended == REMOVED {
-            // One node alone may be wrong, or another process may have its address.
-            let reporters =
-                self.peers.iter().filter(|peer| peer.last_logged == Some(REMOVED)).count();
-            if reporters >= self.peers.len().min(2) {
-                self.changes.push(LinkChange::Removed);
-            }
+        // One report is enough: after a recovery, a single survivor faces a majority of removed nodes. The reporter has
+        // checked the cluster ID and its own node ID.
+        if ended == REMOVED && !self.peers[peer].is_removed {
+            self.changes.push(LinkChange::Removed);
         }
         if self.peers[peer].is_removed {
             self.links[index].state = State::Gone;

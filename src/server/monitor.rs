@@ -17,6 +17,7 @@ use annulus_node::metadata::namespaces::Schema;
 use annulus_node::units::off_by;
 
 use crate::admin::HealthReport;
+use crate::server::conflict;
 use crate::server::node::{FULL, Node, State};
 
 /// See the module.
@@ -57,6 +58,7 @@ impl Monitor {
         let when = |applies: bool, reason: &str| applies.then(|| reason.to_owned());
         when(state == State::Starting, "starting")
             .or_else(|| when(state == State::Draining, "draining"))
+            .or_else(|| conflict::exists(node).then(conflict::message))
             .or_else(|| faults.breakdown().map(|it| format!("this node has {}", it.description())))
             .or_else(|| {
                 faults.contains(Fault::DiskFull).then(|| format!("the disk is full: {FULL}"))

@@ -342,6 +342,11 @@ impl Node {
         self.changed();
     }
 
+    /// Whether the cluster has never had another member.
+    pub(super) fn was_always_alone(&self) -> bool {
+        self.schema().map().is_some_and(|map| map.members.len() == 1 && map.next_id == 2)
+    }
+
     /// Records that the node was removed from its cluster, and has nothing left to do.
     pub(super) fn note_removed(&self) {
         self.end.is_removed.store(true, Ordering::Release);

@@ -12,6 +12,7 @@
 
 mod tickets;
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use annulus_net::driver::ListenerTls;
@@ -74,6 +75,8 @@ struct State {
     names: Vec<String>,
     files: Option<Arc<Certificates>>,
     own: RwLock<SecretMaterial>,
+    /// Whether a node has begun a handshake on the peer port since the last check.
+    was_dialled: AtomicBool,
 }
 
 /// What follows from the cluster's secrets.
@@ -135,7 +138,10 @@ impl ResolvesServerCert for ForClients {
 struct ForPeers(Arc<State>);
 
 impl ResolvesServerCert for ForPeers {
-    fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        if hello.alpn().is_some_and(|mut offered| offered.any(|it| it == tls::PEER_ALPN)) {
+            self.0.was_dialled.store(true, Ordering::Relaxed);
+        }
         self.0.certificate()
     }
 }
@@ -284,7 +290,12 @@ impl Security {
     pub(super) fn new(config: &Config, names: Vec<String>) -> Result<Security, NodeError> {
         let files = config.tls.as_ref().map(|(cert, key)| Certificates::serve(cert, key));
         let files = files.transpose()?;
-        let state = Arc::new(State { names, files, own: RwLock::default() });
+        let state = Arc::new(State {
+            names,
+            files,
+            own: RwLock::default(),
+            was_dialled: AtomicBool::new(false),
+        });
         let server =
             || ServerConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13]);
         let for_clients = |protocol: &'static str, verifier: Arc<dyn ClientCertVerifier>| {
@@ -388,6 +399,16 @@ impl Security {
     /// For HTTP.
     pub(super) fn for_http(&self) -> Arc<ServerConfig> {
         Arc::clone(&self.http)
+    }
+
+    /// For connections to other nodes.
+    pub(super) fn for_dialling(&self) -> Arc<ClientConfig> {
+        Arc::clone(&self.dialling)
+    }
+
+    /// Whether a node of any cluster has begun a handshake on the peer port since the last call.
+    pub(super) fn take_was_dialled(&self) -> bool {
+        self.state.was_dialled.swap(false, Ordering::Relaxed)
     }
 
     /// Whether links to other nodes begin with TLS, unasked.

@@ -36,6 +36,8 @@ pub(crate) enum ServiceError {
          `annulus export` and `annulus import`"
     )]
     Standalone,
+    #[error("{}", super::conflict::message())]
+    Conflict,
     /// This version does not support the cluster's level. The text includes the remedy.
     #[error("{0}")]
     UnsupportedLevel(String),

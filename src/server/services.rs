@@ -14,6 +14,7 @@ use annulus_engine::model::{Timestamp, WallMicros};
 use annulus_engine::runtime::Runtime as _;
 use annulus_net::wire::status::Status;
 use annulus_node::commands::change::SchemaChange;
+use annulus_node::commands::recovery::Membership;
 use annulus_node::commands::{
     AdminCommand, ClusterStatus, Command, ConfigSet, HotKeyRow, HotPartitionRow, HotReply,
     NodeDetails, NsOutcome, Placement, RepairReply, SnapshotReply, SnapshotRow, StatusReply,
@@ -35,6 +36,7 @@ use serde_json::json;
 
 use crate::admin::{Detail, Source as _};
 use crate::cluster_key::random_bytes;
+use crate::server::conflict;
 use crate::server::map::ClientEndpoint;
 use crate::server::node::{FilesStep, Node, NodeIdentity, ShardRequest, State};
 use crate::server::service_error::ServiceError;
@@ -105,6 +107,9 @@ impl NodeServices for Services {
         {
             return Err(ServiceError::Standalone.into());
         }
+        if matches!(change, SchemaChange::Join(_)) && conflict::exists(&self.node) {
+            return Err(ServiceError::Conflict.into());
+        }
         let mut outcome = change.apply(schema, self.node.config().compression)?;
         if let Some(changed) = outcome.changed.as_mut().filter(|it| change.needs_secret(it)) {
             self.add_secret(changed).map_err(ServiceError::Io)?;
@@ -153,6 +158,10 @@ impl NodeServices for Services {
 
     fn bootstrap_level(&self) -> Option<u16> {
         self.node.is_new_list_member().then(|| self.node.config().levels().highest)
+    }
+
+    fn may_lack_data(&self) -> bool {
+        self.node.admission.replacement.may_lack_data()
     }
 
     fn known_rings(&self) -> KnownRings {
@@ -251,6 +260,7 @@ impl Services {
                 details.is_standalone = identity.is_standalone;
                 details.faults = self.node.monitor().faults(&self.node);
                 details.peer_address = Some(self.node.peer_name());
+                details.membership = Some(self.membership());
                 Ok(json!(ClusterStatus::of_one(reply, &details)).to_string().into())
             }
             Command::Repair(query) => {
@@ -341,6 +351,17 @@ impl Services {
             | Command::NsDrop(_)
             | Command::Finalize => Err(ServiceError::NotLocal(command.name())),
         }
+    }
+
+    fn membership(&self) -> Membership {
+        let mut membership = Membership::of(&self.node.schema());
+        // The lock is held while a vote is written, and the status must not wait for the disk.
+        membership.has_vote = self.node.registers.try_lock().is_none_or(|registers| {
+            registers.as_ref().is_some_and(|it| it.acceptor(RegisterId::NAMESPACES).is_some())
+        });
+        membership.is_rebuilding = self.may_lack_data();
+        membership.has_conflict = conflict::exists(&self.node);
+        membership
     }
 
     fn partitions(&self, identity: &NodeIdentity) -> u32 {

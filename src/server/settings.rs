@@ -74,6 +74,11 @@ impl Settings {
         self.now.read().unwrap_or_else(PoisonError::into_inner).0.redis_scripts != Some(false)
     }
 
+    /// Whether this node creates a cluster if it finds none to join. [`Config`] has no field for this option.
+    pub(super) fn may_bootstrap(&self) -> bool {
+        self.now.read().unwrap_or_else(PoisonError::into_inner).0.bootstrap == Some(true)
+    }
+
     /// Whether the option `cores` was given. [`Config`] contains the cores, but not where they came from.
     pub(super) fn is_cores_set(&self) -> bool {
         self.now.read().unwrap_or_else(PoisonError::into_inner).0.cores.is_some()

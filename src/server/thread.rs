@@ -382,7 +382,8 @@ fn server_info(node: &Node, identity: &NodeIdentity, index: u32) -> ServerInfo {
 fn peers_of(node: &Node, identity: &NodeIdentity) -> Vec<PeerAddress> {
     let schema = node.schema();
     let members = schema.map().map_or(&[][..], |map| &map.members);
-    let others = members.iter().map(|it| &it.info).filter(|it| it.id.0 != identity.node.0);
+    let is_peer = |it: &&NodeInfo| it.id.0 != identity.node.0 && !is_excluded(&schema, it.id);
+    let others = members.iter().map(|it| &it.info).filter(is_peer);
     node.read_addresses(|addresses| {
         let peer =
             |it: &NodeInfo| PeerAddress { node: it.id, address: addresses.of(it.id, &it.peer) };
@@ -404,8 +405,14 @@ fn hold_back(links: &mut LinkSet, node: &Node, identity: &NodeIdentity) {
 fn peer_members(node: &Node, own: OriginId) -> Vec<PeerMember> {
     let schema = node.schema();
     let members = schema.map().map_or(&[][..], |map| &map.members);
-    let ids = members.iter().map(|member| OriginId(member.info.id.0)).filter(|id| *id != own);
+    let ids = members.iter().map(|member| member.info.id).filter(|id| !is_excluded(&schema, *id));
+    let ids = ids.map(|id| OriginId(id.0)).filter(|id| *id != own);
     ids.map(|node| PeerMember { node, life: 0 }).collect()
+}
+
+/// Whether connections treat a member as removed already, so that it cannot return while its partitions move.
+fn is_excluded(schema: &Schema, member: NodeId) -> bool {
+    schema.map().is_some_and(|map| map.is_excluded(member))
 }
 
 /// What a shard reports to shards of other nodes, and checks of them.

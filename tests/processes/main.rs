@@ -30,6 +30,7 @@ mod partitions;
 mod placement;
 mod process;
 mod real_input;
+mod recovery;
 mod redis;
 mod refusals;
 mod registers;

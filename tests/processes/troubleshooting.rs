@@ -38,7 +38,7 @@ fn troubleshooting_page_commands_run() {
             await_healthy(site);
             site.kill(2);
         }
-        "A disk is full" => {
+        "A node has lost its disk" => {
             assert_eq!(up(site), 3);
             let await_healthy = |site: &mut Site, _: &str| await_healthy(site);
             let page = "docs/operating/maintenance.md";
@@ -47,6 +47,11 @@ fn troubleshooting_page_commands_run() {
                 |line: &str| line.replace("curl --fail", "curl --fail --retry 30 --retry-delay 1");
             assert_eq!(site.follow_through(page, await_healthy, edit, |_, _| {}), 5);
             assert_eq!(site.follow("docs/operating/upgrade.md", str::to_owned, |_, _| {}), 1);
+            site.kill(1);
+            site.succeed(1, "rm -r annulus-data");
+        }
+        "The first node has created a second cluster" => site.kill(0),
+        "A disk is full" => {
             assert_eq!(up(site), 3);
             site.succeed(0, "annulus ns create sessions && annulus ns create sessions-old");
         }
@@ -59,12 +64,17 @@ fn troubleshooting_page_commands_run() {
         "Data was deleted or overwritten by mistake" => {
             site.succeed(0, &format!("annulus backup {place}"));
         }
-        "Most nodes are lost" => (0..4).filter(|host| *host != 2).for_each(|host| site.kill(host)),
+        "Most nodes are lost" => {
+            [1, 3].into_iter().for_each(|host| site.kill(host));
+            eventually("both are down", Duration::from_secs(60), || {
+                site.succeed(0, "annulus status").contains("annulus recover")
+            });
+        }
         _ => {}
     };
-    let rescue_dir = scratch();
-    let rescue = rescue_dir.path().display().to_string();
-    let edit = |line: &str| line.replace("/mnt/backups", &place).replace("/mnt/rescue", &rescue);
+    let edit = |line: &str| {
+        line.replace("/mnt/backups", &place).replace("> db1.invitation", "> ../db1/db1.invitation")
+    };
     let page = "docs/operating/troubleshooting.md";
     let typed = site.follow_through(page, prepare, edit, |line, printed| {
         assert!(!line.contains("get 7") || printed == "apples", "{line}: {printed}");

@@ -2,7 +2,7 @@
 //!
 //! Invariant: names, ages and the schedule of backups never depend on the wall clock of the host that runs the command.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use annulus_net::client::{Client, Error};
@@ -22,6 +22,8 @@ pub(super) struct ClusterInfo {
     pub(super) first_up: Option<u32>,
     /// Of the nodes that have replied.
     pub(super) directories: Directories,
+    /// The nodes that have lost their disk and not caught up yet.
+    pub(super) rebuilding: BTreeSet<u32>,
     /// The format version that the cluster has finalized.
     pub(super) level: u16,
     wall_us: u64,
@@ -58,8 +60,13 @@ impl ClusterInfo {
         let created_us = status.details.iter().filter_map(|(id, it)| Some((*id, it.created_us?)));
         let is_standalone = status.details.values().any(|it| it.is_standalone);
         let directories = Directories { created_us: created_us.collect(), is_standalone };
+        let rebuilding = status
+            .details
+            .iter()
+            .filter_map(|(id, details)| details.membership.as_ref()?.is_rebuilding.then_some(*id));
+        let rebuilding = rebuilding.collect();
         let (id, level) = (status.reply.cluster, status.reply.level);
-        Ok(ClusterInfo { id, level, first_up, directories, wall_us, received })
+        Ok(ClusterInfo { id, level, first_up, directories, rebuilding, wall_us, received })
     }
 
     /// The cluster's time when the client connected, in microseconds since 2024.

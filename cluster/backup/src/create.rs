@@ -87,9 +87,8 @@ pub async fn create(
             return Err(BackupError::Usage(what.to_owned()));
         }
         let since_us = marker::owned_since(target).await?;
-        if let Some(last) = listing.of_cluster(&cluster.id).rfind(|it| it.begun_us >= since_us) {
-            check_lost_disks(&backup, &last.directories.created_us)?;
-        }
+        let last = listing.of_cluster(&cluster.id).rfind(|it| it.begun_us >= since_us);
+        check_lost_disks(&backup, last.map(|it| &it.directories.created_us), &cluster.rebuilding)?;
         backup.sequence =
             Some(listing.backups.last().map_or(0, |last| last.sequence).saturating_add(1));
         backup.begun_us = Some(begun_us);
@@ -124,21 +123,26 @@ pub async fn create(
     summary
 }
 
-/// A node that has lost its disk since the last backup cannot stand in for a missing node: only that one may have the
-/// writes. `created_us` has the creation times of the data directories at the last backup.
-fn check_lost_disks(backup: &Backup, created_us: &BTreeMap<u32, u64>) -> Result<()> {
+/// A node that has lost its disk since the last backup, or is still `rebuilding`, cannot stand in for a missing node:
+/// only that one may have the writes. `created_us` has the creation times of the data directories at the last backup.
+fn check_lost_disks(
+    backup: &Backup,
+    created_us: Option<&BTreeMap<u32, u64>>,
+    rebuilding: &BTreeSet<u32>,
+) -> Result<()> {
     let Some(interval) = backup.interval.as_ref().filter(|_| !backup.missing_nodes.is_empty())
     else {
         return Ok(());
     };
     let shards = backup.shards.iter();
-    let lost = shards.filter(|it| created_us.get(&it.node).is_some_and(|us| *us != it.created));
-    let lost: BTreeSet<u32> = lost.map(|it| it.node).collect();
+    let earlier = |node| created_us.and_then(|all| all.get(&node));
+    let lost = shards.filter(|it| earlier(it.node).is_some_and(|us| *us != it.created));
+    let lost: BTreeSet<u32> = lost.map(|it| it.node).chain(rebuilding.iter().copied()).collect();
     interval.check_with(&(&interval.nodes - &lost), &interval.namespaces()).map_err(|gap| {
         BackupError::Failed(format!(
-            "cannot back up: {} cannot be reached, and {} lost a disk since the last backup, so writes to the \
-             namespace `{}` may be missing. Start the missing node, or, if a majority of the nodes is up, \
-             remove it with `annulus replace`",
+            "cannot back up: {} cannot be reached, and {} lost a disk, so writes to the \
+             namespace `{}` may be missing. Start the missing node, or remove it as `annulus status` \
+             advises",
             name_nodes(&backup.missing_nodes),
             name_nodes(&Vec::from_iter(lost)),
             gap.namespace

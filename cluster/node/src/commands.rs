@@ -20,6 +20,7 @@ mod hot;
 mod journal;
 mod namespaces;
 mod permissions;
+pub mod recovery;
 mod repair;
 mod ring;
 mod status;

@@ -247,6 +247,21 @@ impl<D: Disk, R: Runtime> Context<D, R> {
         }
     }
 
+    /// Whether this replica must not count for reads of the partition: its data directory replaces a lost one, and
+    /// has not caught up.
+    #[inline]
+    pub(crate) fn lacks_data_of(&self, partition: PartitionId) -> bool {
+        self.may_lack_data() && !self.store.is_founded(partition)
+    }
+
+    /// Whether this node's data directory may replace a lost one. A node that has never reached another cannot tell,
+    /// and serves as the first node of a new cluster does.
+    #[inline]
+    pub(crate) fn may_lack_data(&self) -> bool {
+        self.services.may_lack_data()
+            && !(self.schema.is_initial() && self.network.peers.is_empty())
+    }
+
     /// The deadline of another node's request that has this much time left.
     pub(crate) fn deadline_in(&self, micros: u32) -> Instant {
         self.now.after_nanos(u64::from(micros) * 1000)

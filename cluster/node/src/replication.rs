@@ -18,6 +18,7 @@
 //!                       rebalance.rs      partitions that move, split, or lose a replica for good
 //! operator command   -> commands.rs       replies for the whole cluster; changes go to `consensus.rs`
 //!                       status.rs         collects the status and the hot keys of all nodes
+//!                       recovery.rs       replaces nodes that have lost their data
 //! ```
 //!
 //! Invariant: handlers only queue envelopes, which are sent at the end of the loop iteration, so no handler
@@ -37,6 +38,7 @@ pub(crate) mod linearizable;
 pub(crate) mod membership;
 pub(crate) mod messages;
 pub(crate) mod rebalance;
+mod recovery;
 pub(crate) mod replica;
 pub(crate) mod settings;
 mod status;
@@ -422,8 +424,18 @@ impl Replication {
 
     /// The services that handle operator commands.
     pub(crate) fn commands(&mut self) -> Commands<'_> {
-        let Replication { gossip, registers, forwards, absent, moves, operations, .. } = self;
-        Commands { gossip, registers, forwards, absent, moves, health: operations.health() }
+        let Replication {
+            gossip, registers, forwards, absent, moves, operations, settings, ..
+        } = self;
+        Commands {
+            gossip,
+            registers,
+            forwards,
+            absent,
+            moves,
+            settings,
+            health: operations.health(),
+        }
     }
 
     /// The end of a loop iteration: carries out the decisions and sends all envelopes.

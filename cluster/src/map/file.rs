@@ -30,8 +30,9 @@ use crate::member::NodeInfo;
 use crate::member::{NodeId, Weight};
 use crate::partitioning::Partitioning;
 
-/// Longest address, data centre or rack, in bytes.
-const TEXT_SIZE_MAX: usize = 255;
+/// Longest address, data centre or rack, in bytes: a host name of 253 and a port. Releases without
+/// format version 3 decode at most 255.
+const TEXT_SIZE_MAX: usize = 259;
 /// Flag in the count of a layout's nodes: their old replication follows.
 const WITH_COPIES: u16 = 1 << 15;
 /// Flag in the same count: the nodes' old locations follow. The first release cannot decode it, so it is set
@@ -65,7 +66,7 @@ impl ClusterMap {
     /// Appends the encoded topology.
     ///
     /// # Panics
-    /// When an address or a name is longer than 255 bytes.
+    /// When an address or a name is longer than 259 bytes.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.put_u32(self.generation);
         out.put_u32(self.next_id);

@@ -10,7 +10,7 @@ use std::mem;
 use annulus_engine::model::{Instant, OriginId};
 
 use super::{LocalPeerInfo, NANOS_PER_MS, refusal_of};
-use crate::wire::boots::{BootReport, Connected};
+use crate::wire::boots::{Boot, BootReport, Connected};
 use crate::wire::decoder::FrameDecoder;
 use crate::wire::frame::FRAME_BODY_MAX;
 use crate::wire::peer::{
@@ -46,6 +46,8 @@ pub struct PeerDialer {
     is_copy: bool,
     /// Another process of this node that the other end is connected with.
     other_process: Option<Connected>,
+    /// The last boot of this node that the other end had seen before this connection.
+    remembered: Option<Boot>,
     /// The record up to which the log here is durable.
     log_end: u64,
     opened: Instant,
@@ -76,6 +78,7 @@ impl PeerDialer {
             close_reason: String::new(),
             is_copy: false,
             other_process: None,
+            remembered: None,
             log_end: 0,
             opened: now,
             closed: false,
@@ -117,6 +120,12 @@ impl PeerDialer {
     #[must_use]
     pub fn other_process(&self) -> Option<Connected> {
         self.other_process
+    }
+
+    /// The last boot of this node that the other end had seen before this connection, once it has replied.
+    #[must_use]
+    pub fn remembered_boot(&self) -> Option<Boot> {
+        self.remembered
     }
 
     /// Sets the record up to which the log here is durable; later messages carry it.
@@ -260,6 +269,7 @@ impl PeerDialer {
                 self.welcome = Some(welcome);
                 return Ok(());
             };
+            self.remembered = report.last_seen.map(|seen| seen.boot);
             self.is_copy = report.last_seen.is_some_and(|seen| !boots.own.follows(&seen));
             self.other_process = report.connected.filter(|other| other.boot != present);
             if self.is_copy {

@@ -55,7 +55,7 @@ pub const NAME_SIZE_MAX: usize = 256;
 /// Longest credential, in bytes.
 pub const CREDENTIAL_SIZE_MAX: usize = 1024;
 /// Longest address, in bytes.
-const ADDRESS_SIZE_MAX: usize = 256;
+const ADDRESS_SIZE_MAX: usize = crate::address::ADDRESS_SIZE_MAX;
 /// Most replicas of one run of the map.
 const REPLICAS_MAX: usize = 64;
 

@@ -76,6 +76,18 @@ pub(crate) struct MemberArguments {
 }
 
 #[derive(Debug, Args)]
+pub(crate) struct RecoverArguments {
+    /// IDs of the lost nodes, as shown by `annulus status` [default: all nodes that are down].
+    #[arg(value_name = "NODE")]
+    pub(crate) nodes: Vec<u32>,
+    /// Do not ask for confirmation. Required if stdin is not a terminal.
+    #[arg(long, short)]
+    pub(crate) yes: bool,
+    #[command(flatten)]
+    pub(crate) server: Server,
+}
+
+#[derive(Debug, Args)]
 pub(crate) struct WeightArguments {
     /// ID of the node, as shown by `annulus status`.
     pub(crate) node: u32,

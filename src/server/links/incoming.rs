@@ -75,6 +75,8 @@ pub(crate) struct IncomingSet {
     next_boots: Instant,
     /// Since when later members that this node does not know have been dialling it.
     outgrown_since: Option<Instant>,
+    /// Whether a node of another cluster has dialled since the last check.
+    was_foreign: bool,
 }
 
 impl IncomingSet {
@@ -97,6 +99,7 @@ impl IncomingSet {
             interrupted: Vec::new(),
             next_boots: Instant(0),
             outgrown_since: None,
+            was_foreign: false,
         }
     }
 
@@ -133,6 +136,11 @@ impl IncomingSet {
     /// that could have let them join: its directory is outdated.
     pub(crate) fn is_outgrown(&self) -> bool {
         self.outgrown_since.is_some_and(|since| self.now.nanos_since(since) >= OUTGROWN_NANOS)
+    }
+
+    /// Whether a node of another cluster has dialled since the last call.
+    pub(crate) fn take_was_foreign(&mut self) -> bool {
+        std::mem::take(&mut self.was_foreign)
     }
 
     /// The nodes that have completed the handshake since the last call, each with its boot epoch.
@@ -215,6 +223,7 @@ impl IncomingSet {
                 if refusal == PeerRefusal::Newcomer && self.peer_info.members.is_empty() {
                     self.outgrown_since.get_or_insert(self.now);
                 }
+                self.was_foreign |= matches!(refusal, PeerRefusal::Cluster | PeerRefusal::Digest);
                 self.note_refusal(refusal, claimed, id, connections);
                 self.drop_slot(id);
                 connections.close(id);

@@ -21,12 +21,13 @@ use annulus_node::{ConnectionKey, Message, NoLinks, Peers, ShardServer, Verdict,
 
 use crate::admin::Detail;
 use crate::config::Config;
+use crate::server::exclusion::Exclusion;
 use crate::server::health::{self, Load, Phase, ShardHealth};
 use crate::server::links::{LinkChange, LinkSet, PeerSockets};
 use crate::server::node::{FilesStep, Node, ShardMessage, ShardRequest, State};
 use crate::server::service_error::ServiceError;
 use crate::server::thread::{hold_back, peer_members, peers_of, use_tls};
-use crate::server::{admission, map, settings};
+use crate::server::{admission, conflict, map, settings};
 
 /// Interval at which the node's metrics are refreshed, in nanoseconds.
 const NOTE_NANOS: u64 = 250_000_000;
@@ -220,9 +221,12 @@ impl Served {
                     LinkChange::Up(node, shard_count) => server.peer_up(node, shard_count),
                     LinkChange::Down(node) => server.peer_down(node),
                     LinkChange::Interrupted(node) => server.peer_interrupted(node),
-                    LinkChange::Removed => self.node.note_removed(),
-                    LinkChange::Copy(by) => admission::refuse(&self.node, &admission::outdated(by)),
+                    LinkChange::Removed => admission::exclude(&self.node, Exclusion::Removed),
+                    LinkChange::Copy(by) => admission::exclude(&self.node, Exclusion::Copy(by)),
                 }
+            }
+            if let Some(remembered) = peers.links.take_remembered() {
+                self.node.admission.replacement.note(remembered);
             }
             let wires = &mut SocketWires(connections);
             worked |= server.turn(wires, &mut MeshPeers(port), &mut peers.links);
@@ -243,6 +247,11 @@ impl Served {
             let sent_bytes = self.sockets.connections().stats().sent_bytes;
             self.server.note_sent(sent_bytes);
             self.server.note_load(self.node.load_milli());
+            let shard_count = self.node.health().len();
+            self.node.admission.replacement.check(self.index, shard_count, self.server.shard());
+            if self.peers.incoming.take_was_foreign() | self.node.security().take_was_dialled() {
+                conflict::note_contact(&self.node);
+            }
             if self.peers.incoming.is_outgrown() {
                 admission::refuse(
                     &self.node,

@@ -10,11 +10,13 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
 
+use crate::commands::recovery::Recover;
 use crate::commands::{
     Command, JournalRequest, JournalStep, Named, PermissionChange, UserChange, UserSet, read,
 };
 use crate::metadata::member_commands::{
-    ADOPT, GET_LOCATION, JOIN, Join, PLANNED, Planned, READDRESS, REBALANCE, Readdress, STOPPING,
+    ADOPT, GET_LOCATION, JOIN, Join, PEERS, PLANNED, Planned, READDRESS, REBALANCE, RECOVER,
+    REJOIN, Readdress, STOPPING,
 };
 
 /// An admin command with its arguments.
@@ -34,6 +36,12 @@ pub enum AdminCommand {
     MembersJoin(Join),
     /// `members.address`: changes the peer address of a node.
     MembersAddress(Readdress),
+    /// `members.rejoin`: adds a node in place of the lost node that has its address.
+    MembersRejoin(Join),
+    /// `members.peers`: lists the peer addresses of the nodes.
+    MembersPeers,
+    /// `members.recover`: removes a lost majority of the nodes.
+    MembersRecover(Recover),
     /// `map.rebalance`: moves partitions to the newest placement version.
     Rebalance,
     /// `user.grant`: adds permissions to a user.
@@ -112,6 +120,9 @@ impl AdminCommand {
             "ns.truncate" => AdminCommand::NsTruncate(read(arguments)?),
             JOIN => AdminCommand::MembersJoin(read(arguments)?),
             READDRESS => AdminCommand::MembersAddress(read(arguments)?),
+            REJOIN => AdminCommand::MembersRejoin(read(arguments)?),
+            PEERS => AdminCommand::MembersPeers,
+            RECOVER => AdminCommand::MembersRecover(read(arguments)?),
             REBALANCE => AdminCommand::Rebalance,
             "user.grant" => AdminCommand::UserGrant(read(arguments)?),
             "user.revoke" => AdminCommand::UserRevoke(read(arguments)?),
@@ -144,6 +155,9 @@ impl AdminCommand {
             AdminCommand::NsTruncate(_) | AdminCommand::RedisFlush(_) => "ns.truncate",
             AdminCommand::MembersJoin(_) => JOIN,
             AdminCommand::MembersAddress(_) => READDRESS,
+            AdminCommand::MembersRejoin(_) => REJOIN,
+            AdminCommand::MembersPeers => PEERS,
+            AdminCommand::MembersRecover(_) => RECOVER,
             AdminCommand::Rebalance => REBALANCE,
             AdminCommand::UserGrant(_) => "user.grant",
             AdminCommand::UserRevoke(_) => "user.revoke",
@@ -165,11 +179,13 @@ impl AdminCommand {
             AdminCommand::Base(command) => return command.arguments(),
             AdminCommand::Peer(PeerCommand::AdoptSchema(schema)) => return STANDARD.encode(schema),
             AdminCommand::Stats
+            | AdminCommand::MembersPeers
             | AdminCommand::Rebalance
             | AdminCommand::UserExport
             | AdminCommand::Peer(PeerCommand::Stopping | PeerCommand::Location) => json!({}),
             AdminCommand::NsTruncate(named) | AdminCommand::RedisFlush(named) => json!(named),
-            AdminCommand::MembersJoin(join) => json!(join),
+            AdminCommand::MembersRecover(request) => json!(request),
+            AdminCommand::MembersJoin(join) | AdminCommand::MembersRejoin(join) => json!(join),
             AdminCommand::MembersAddress(address) => json!(address),
             AdminCommand::UserGrant(change) | AdminCommand::UserRevoke(change) => json!(change),
             AdminCommand::UserChange(change) => change.arguments(),
@@ -185,6 +201,8 @@ impl AdminCommand {
     pub fn changes(&self) -> bool {
         match self {
             AdminCommand::Base(command) => command.changes(),
+            AdminCommand::MembersRecover(request) => request.confirmed,
+            AdminCommand::MembersPeers => false,
             AdminCommand::UserImport(set) => !set.users_base64.is_empty(),
             AdminCommand::BackupJournal(request) => request.step == JournalStep::Snapshot,
             AdminCommand::Stats
@@ -193,6 +211,7 @@ impl AdminCommand {
             AdminCommand::NsTruncate(_)
             | AdminCommand::RedisFlush(_)
             | AdminCommand::MembersJoin(_)
+            | AdminCommand::MembersRejoin(_)
             | AdminCommand::MembersAddress(_)
             | AdminCommand::Rebalance
             | AdminCommand::UserGrant(_)
@@ -229,6 +248,8 @@ mod tests {
             AdminCommand::NsTruncate(Named { name: "a".into() }),
             AdminCommand::UserGrant(change.clone()),
             AdminCommand::UserRevoke(change),
+            AdminCommand::MembersPeers,
+            AdminCommand::MembersRecover(Recover::plan(vec![2, 3])),
             AdminCommand::Rebalance,
             AdminCommand::UserExport,
             AdminCommand::UserImport(UserSet::default()),

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use crate::commands::recovery::Membership;
 use crate::commands::{ClusterStatus, NodeDetails, NodeRow, StatusReply};
 use crate::health::Fault;
 use crate::metrics::NodeSnapshot;
@@ -26,10 +27,13 @@ impl Attention {
     }
 }
 
-/// The remedy for a node that is down while `annulus replace` would be refused.
-const NO_MAJORITY_REMEDY: &str = "start it. Nodes cannot be replaced while half or more of them \
-    are down. If they are lost, restore a backup into a new cluster (`annulus restore`), or open a \
-    copy of a remaining node's data directory with `annulus serve --standalone`";
+/// The remedy for a node that is down, if the nodes run a release that does not report what is possible.
+fn earlier_remedy(node: &NodeRow) -> String {
+    format!(
+        "start it; if it will not come back and a majority of the nodes is up: annulus replace {}",
+        node.id
+    )
+}
 
 /// `None` for faults that need no operator, or that the node's row shows in more detail.
 fn of_fault(id: u32, fault: Fault) -> Option<Attention> {
@@ -54,7 +58,11 @@ fn of_fault(id: u32, fault: Fault) -> Option<Attention> {
     Some(Attention::new(format!("node {id} has {}", fault.description()), remedy))
 }
 
-fn of_node(node: &NodeRow, details: Option<&NodeDetails>, has_majority: bool) -> Vec<Attention> {
+fn of_node(
+    node: &NodeRow,
+    details: Option<&NodeDetails>,
+    remedy_for_down: impl Fn(&NodeRow) -> Option<String>,
+) -> Vec<Attention> {
     let (id, faults) = (node.id, details.map(|it| it.faults).unwrap_or_default());
     let is_drained = details.is_some_and(|it| it.is_drained);
     let mut found: Vec<Attention> = faults.iter().filter_map(|it| of_fault(id, it)).collect();
@@ -71,12 +79,9 @@ fn of_node(node: &NodeRow, details: Option<&NodeDetails>, has_majority: bool) ->
             format!("node {id} did not report its status within 1 s"),
             "check its load and its log",
         )),
-        "down" if !has_majority => {
-            found.push(Attention::new(format!("node {id} is down"), NO_MAJORITY_REMEDY));
-        }
         "down" => found.push(Attention::new(
             format!("node {id} is down"),
-            format!("start it; if it will not come back: annulus replace {id}"),
+            remedy_for_down(node).unwrap_or_else(|| earlier_remedy(node)),
         )),
         "unreachable" => found.push(Attention::new(
             format!("node {id} cannot be reached from this node, but another node reaches it"),
@@ -123,7 +128,17 @@ impl ClusterStatus {
             let error = details.backup_error.as_ref().filter(|error| errors.insert(*error))?;
             Some(Attention::new(format!("backups fail on node {id}"), error))
         });
-        self.reply.attention_with(&self.details, backups)
+        let conflicts = self.details.iter().filter_map(|(id, details)| {
+            details.membership.as_ref().filter(|membership| membership.has_conflict)?;
+            let what = format!("cluster conflict: node {id} {}", Membership::CONFLICT);
+            Some(Attention::new(what, Membership::CONFLICT_REMEDY))
+        });
+        conflicts
+            .chain(
+                self.reply
+                    .attention_with(&self.details, backups, |node| self.remedy_for_down(node)),
+            )
+            .collect()
     }
 }
 
@@ -131,19 +146,19 @@ impl StatusReply {
     /// What needs an operator, the most urgent first. [`ClusterStatus::attention`] also reports failing backups.
     #[must_use]
     pub fn attention(&self) -> Vec<Attention> {
-        self.attention_with(&BTreeMap::new(), std::iter::empty())
+        self.attention_with(&BTreeMap::new(), std::iter::empty(), |_| None)
     }
 
     fn attention_with(
         &self,
         details: &BTreeMap<u32, NodeDetails>,
         backups: impl Iterator<Item = Attention>,
+        remedy_for_down: impl Fn(&NodeRow) -> Option<String>,
     ) -> Vec<Attention> {
-        let members = || self.nodes.iter().filter(|node| node.state != "replaced");
-        let down = members().filter(|node| node.state == "down").count();
-        let has_majority = 2 * down < members().count();
-        let of_nodes =
-            self.nodes.iter().flat_map(|node| of_node(node, details.get(&node.id), has_majority));
+        let of_nodes = self
+            .nodes
+            .iter()
+            .flat_map(|node| of_node(node, details.get(&node.id), &remedy_for_down));
         let mut all: Vec<Attention> = of_nodes.chain(backups).collect();
         if self.scale_wanted != 0 {
             let remedy = match self.scale_wanted > 0 {
@@ -212,19 +227,6 @@ mod tests {
     }
 
     #[test]
-    fn replacement_is_recommended_only_while_a_majority_is_up() {
-        let remedy = |nodes_up: usize| {
-            let mut cluster = status(json!({ "state": "down" }));
-            cluster.reply.nodes.extend(vec![status(json!({})).reply.nodes.remove(0); nodes_up]);
-            let found = cluster.attention().remove(0);
-            assert_eq!(found.what, "node 2 is down");
-            found.remedy
-        };
-        assert!(remedy(2).contains("annulus replace 2"));
-        assert_eq!(remedy(1), NO_MAJORITY_REMEDY);
-    }
-
-    #[test]
     fn attention_list_names_a_remedy_for_each_problem() {
         assert_eq!(status(json!({})).attention(), []);
         for (change, what, remedy) in [
@@ -233,6 +235,8 @@ mod tests {
             (json!({ "backup_error": "run transfer" }), "backups fail on node 2", "transfer"),
             (json!({ "faults": ["disk_stalled"] }), "node 2 has a stalled disk", "dmesg"),
             (json!({ "state": "down", "drained": true }), "node 2 is drained", "start it"),
+            (json!({ "state": "down" }), "node 2 is down", "annulus replace 2"),
+            (json!({ "membership": { "has_conflict": true } }), "cluster conflict", "`join`"),
             (json!({ "level": 4 }), "newer formats", "annulus finalize"),
             (
                 json!({ "hint_bytes": 60, "hint_bytes_max": 100 }),

@@ -9,6 +9,7 @@ use annulus_cluster::member::Weight;
 use annulus_cluster::rebalance::{ClusterMap, MapMember, MemberLocation, Refused};
 use annulus_cluster::{NodeId, NodeInfo};
 use annulus_engine::model::WallMicros;
+use annulus_net::address::ADDRESS_SIZE_MAX;
 use annulus_net::wire::Versions;
 use annulus_net::wire::status::Status;
 use base64::Engine as _;
@@ -17,6 +18,7 @@ use serde_json::json;
 
 use crate::commands::error::AdminError;
 use crate::commands::namespaces::emptied;
+use crate::commands::recovery::{self, RecoveryPlan};
 use crate::commands::{
     AdminCommand, Command, NsOutcome, ParseError, PermissionChange, UserChange, UserSet,
     apply_to_namespaces, permissions, user_set,
@@ -29,7 +31,7 @@ use crate::metadata::namespaces::{Refusal, Schema};
 use crate::metadata::secret::ClusterSecret;
 use crate::metadata::upgrade;
 
-/// Longest name or address, in bytes.
+/// Longest name of a data centre or rack, in bytes.
 const TEXT_SIZE_MAX: usize = 64;
 
 /// A change of the schema. This set is closed, because programs match on it exhaustively.
@@ -78,6 +80,10 @@ pub(crate) enum MetadataChange {
     Rebalance(BTreeMap<NodeId, u32>),
     /// Complete a new cluster that was bootstrapped from a list.
     Bootstrap(Bootstrap),
+    /// Replace a lost member with the node that joins at its address.
+    Rejoin(NodeId, Join),
+    /// Remove lost members, however few remain.
+    Recover(RecoveryPlan),
 }
 
 /// What all members of a new cluster have reported.
@@ -121,7 +127,7 @@ impl MetadataChange {
         admitted_under: Option<ClusterSecret>,
         schema: &Schema,
     ) -> bool {
-        matches!(self, MetadataChange::Base(SchemaChange::Join(_)))
+        matches!(self, MetadataChange::Base(SchemaChange::Join(_)) | MetadataChange::Rejoin(..))
             && admitted_under.is_some_and(|secret| !schema.secrets().contains(&secret))
     }
 
@@ -129,7 +135,7 @@ impl MetadataChange {
     pub(crate) fn apply(
         &self,
         schema: &Schema,
-        apply_base: impl FnOnce(&SchemaChange) -> Result<NsOutcome, AdminError>,
+        apply_base: impl FnOnce(&SchemaChange, &Schema) -> Result<NsOutcome, AdminError>,
     ) -> Result<NsOutcome, AdminError> {
         let mut changed = schema.clone();
         let with_reply = |reply, changed: Schema| {
@@ -137,7 +143,11 @@ impl MetadataChange {
             NsOutcome { changed, reply }
         };
         let outcome = match self {
-            MetadataChange::Base(change) => return apply_base(change),
+            MetadataChange::Base(change) => return apply_base(change, schema),
+            MetadataChange::Rejoin(lost, join) => {
+                return recovery::rejoin(*lost, join, schema, apply_base);
+            }
+            MetadataChange::Recover(plan) => plan.apply(schema),
             MetadataChange::Flush(names) if schema.level() < upgrade::TRUNCATE_LEVEL => {
                 changed.recreate(names).map(|()| emptied(names, changed))
             }
@@ -202,6 +212,24 @@ fn text(what: &str, text: &str) -> Result<(), Refusal> {
         "invalid {what} `{text}`: expected 1 to {TEXT_SIZE_MAX} characters without whitespace"
     );
     Err(Refusal::Invalid(why))
+}
+
+/// Checks a peer address for a cluster at this level.
+fn address(text: &str, level: u16) -> Result<(), Refusal> {
+    if !(1..=ADDRESS_SIZE_MAX).contains(&text.len()) || text.contains(char::is_whitespace) {
+        let text = text.escape_debug();
+        return Err(Refusal::Invalid(format!(
+            "invalid address `{text}`: expected 1 to {ADDRESS_SIZE_MAX} characters without whitespace"
+        )));
+    }
+    if text.len() > usize::from(u8::MAX) && level < upgrade::LONG_ADDRESS_LEVEL {
+        return Err(Refusal::State(format!(
+            "an address of more than 255 characters requires format version {}; use a shorter name, or run \
+             `annulus finalize` once every node runs this version",
+            upgrade::LONG_ADDRESS_LEVEL
+        )));
+    }
+    Ok(())
 }
 
 fn weight(of_ring: u32) -> Result<Weight, Refusal> {
@@ -281,7 +309,7 @@ impl SchemaChange {
         let mut joined = None;
         match self {
             SchemaChange::Join(join) => {
-                text("address", &join.peer)?;
+                address(&join.peer, schema.level())?;
                 text("data centre", &join.dc)?;
                 text("rack", &join.rack)?;
                 let done = Versions { lowest: join.level_min, highest: join.level_max };
@@ -319,7 +347,7 @@ impl SchemaChange {
                 map.relocate(&places).map_err(refused)?;
             }
             SchemaChange::Readdress(Readdress { node, peer }) => {
-                text("address", peer)?;
+                address(peer, schema.level())?;
                 map.readdress(NodeId(*node), peer).map_err(refused)?;
             }
             SchemaChange::Step(next) => {

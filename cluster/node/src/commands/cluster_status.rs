@@ -7,6 +7,7 @@ use std::ops::Deref;
 
 use serde::{Deserialize, Serialize};
 
+use crate::commands::recovery::Membership;
 use crate::commands::{MemberInfo, MemberStatus, MovesRow, NodeRow, StatusReply};
 use crate::health::{Assessment, ClusterHealth, Fault, Faults, NodeCondition, Reach};
 
@@ -50,6 +51,9 @@ pub struct NodeDetails {
     /// An address that accepts connections until its process exits after `members.stop`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub peer_address: Option<String>,
+    /// Its view of its membership; absent in the replies of earlier releases.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub membership: Option<Membership>,
 }
 
 /// A node's reply to another node that collects the status: [`MemberStatus`] with the details.

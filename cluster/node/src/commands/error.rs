@@ -8,6 +8,7 @@ use annulus_cluster::NodeId;
 use annulus_net::wire::status::Status;
 
 use crate::commands::ParseError;
+use crate::commands::recovery::RecoveryError;
 use crate::metadata::namespaces::Refusal;
 
 /// See the module. Fields named `nodes` list node IDs, separated by commas.
@@ -32,6 +33,10 @@ pub(crate) enum AdminError {
     EmptyStatus,
     #[error("cannot finalize: the status of the nodes could not be collected; try again")]
     StatusNotCollected,
+    #[error("the status of the nodes could not be collected; try again")]
+    NoStatus,
+    #[error(transparent)]
+    Recovery(#[from] RecoveryError),
     /// The message names the node that prevents the upgrade.
     #[error("{0}")]
     CannotFinalize(String),
@@ -111,6 +116,8 @@ impl AdminError {
             | AdminError::Unreachable(_)
             | AdminError::EmptyStatus
             | AdminError::StatusNotCollected
+            | AdminError::NoStatus
+            | AdminError::Recovery(_)
             | AdminError::CannotFinalize(_)
             | AdminError::NoDiskSpace(_)
             | AdminError::UndecodableSchema

@@ -104,6 +104,12 @@ pub trait NodeServices {
         None
     }
 
+    /// Whether this node may be a replica of data that it has not received, because its data directory may replace
+    /// a lost one.
+    fn may_lack_data(&self) -> bool {
+        false
+    }
+
     /// Rings that another thread has computed for the newest schema. Missing ones are computed in the shard's
     /// loop.
     fn known_rings(&self) -> KnownRings {

@@ -16,6 +16,7 @@ use annulus_engine::log::Lsn;
 use annulus_engine::model::{Instant, NamespaceId, Record, Timestamp, Token, VersionVector};
 use annulus_engine::shard::{Found, Outcome};
 
+use crate::commands::change::MetadataChange;
 use crate::commands::error::AdminError;
 use crate::context::admin::AcceptorError;
 use crate::context::answer::{Origin, PeerRequest};
@@ -52,6 +53,12 @@ pub(crate) enum Done {
         origin: Origin,
         deadline: Instant,
         level: Result<u16, AdminError>,
+    },
+    /// A change that was checked against the status of all members, or why it is refused.
+    Checked {
+        origin: Origin,
+        deadline: Instant,
+        change: Result<Box<MetadataChange>, AdminError>,
     },
     /// The locations of all members, by ID; `None` if some did not reply.
     Places(Option<BTreeMap<u32, LocationReport>>),

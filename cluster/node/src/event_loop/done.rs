@@ -88,6 +88,10 @@ impl Done {
             Done::Agreed { origin, deadline, level } => {
                 replication.commands().raise_level(cx, origin, deadline, level)
             }
+            Done::Checked { origin, deadline, change } => match change {
+                Ok(change) => replication.commands().propose(cx, origin, deadline, *change),
+                Err(refusal) => clients.answer_admin(cx, origin, Err(refusal)),
+            },
             Done::Places(known) => {
                 replication.moves.places_known(cx, &mut replication.registers, known)
             }

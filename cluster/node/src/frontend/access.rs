@@ -401,7 +401,7 @@ fn check_command(
             | Command::ConfigShow
             | Command::NsList,
         ) => require(on_cluster(cluster_right::OBSERVE), Permission::Observe),
-        AdminCommand::MembersJoin(_) => require(on_cluster(cluster_right::JOIN), Permission::Join),
+        AdminCommand::MembersJoin(_) | AdminCommand::MembersRejoin(_) | AdminCommand::MembersPeers => require(on_cluster(cluster_right::JOIN), Permission::Join),
         AdminCommand::Base(Command::NsSet(change)) => governs(&change.name),
         AdminCommand::Base(Command::NsDrop(named))
         | AdminCommand::NsTruncate(named)
@@ -432,6 +432,7 @@ fn check_command(
             | Command::CertRotate(_),
         )
         | AdminCommand::MembersAddress(_)
+        | AdminCommand::MembersRecover(_)
         | AdminCommand::Rebalance
         | AdminCommand::UserGrant(_)
         | AdminCommand::UserRevoke(_)

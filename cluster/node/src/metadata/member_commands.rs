@@ -15,6 +15,13 @@ pub const JOIN: &str = "members.join";
 pub const LEAVE: &str = "members.leave";
 /// Replaces a member that will not come back: [`MemberArgs`].
 pub const REPLACE: &str = "members.replace";
+/// Like [`JOIN`], but a member that has the same address and is down is replaced. Only a node with an empty data
+/// directory may send it, whereas a [`JOIN`] can be repeated at any time.
+pub const REJOIN: &str = "members.rejoin";
+/// Removes the lost majority of the members: `commands/recovery.rs`.
+pub const RECOVER: &str = "members.recover";
+/// Lists the peer addresses of the members, for a node that is about to join; no arguments.
+pub const PEERS: &str = "members.peers";
 /// Changes a member's share of the data: [`WeightArgs`].
 pub const WEIGH: &str = "members.weight";
 /// Changes a member's address: [`Readdress`].

@@ -28,6 +28,8 @@ enum EntryError {
     NoPort,
     #[error("invalid host or port")]
     Address,
+    #[error("a host name has at most {} characters", address::HOST_SIZE_MAX)]
+    LongHost,
     #[error("a data centre or rack name has at most 64 characters and no whitespace")]
     Name,
     #[error("the weight must be 1 to 1000 (default 100)")]
@@ -165,6 +167,9 @@ fn parse_entry(entry: &str) -> Result<NodeInfo, EntryError> {
     if host.is_empty() || port.parse::<u16>().is_err() {
         return Err(EntryError::Address);
     }
+    if host.len() > address::HOST_SIZE_MAX || peer.len() > address::ADDRESS_SIZE_MAX {
+        return Err(EntryError::LongHost);
+    }
     let mut parts = place.split('/');
     let mut name = |default: &str| match parts.next() {
         None | Some("") => Ok(default.to_owned()),
@@ -241,6 +246,7 @@ mod tests {
         let refused = |entries: &[&str]| Members::resolve(&list(entries), own(), None).unwrap_err();
         assert!(refused(&["127.0.0.1:1", "127.0.0.1:2"]).contains("not in the list of members"));
         assert!(refused(&["127.0.0.1:7402", "127.0.0.1:7402"]).contains("twice"));
+        assert!(refused(&[&format!("{}:1", "h".repeat(254))]).contains("at most 253"));
         for entry in ["localhost", ":7402", "h:99999", "h:1@dc/r/0", "h:1@dc/r/100/x"] {
             assert!(refused(&[entry]).contains("HOST:PORT"), "{entry}");
         }

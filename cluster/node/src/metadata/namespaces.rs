@@ -238,6 +238,17 @@ impl Schema {
         self.generation += 1;
     }
 
+    /// The same schema with a recovered topology. It is newer than any that the lost metadata nodes can have proposed.
+    pub(crate) fn superseding(self, map: ClusterMap) -> Schema {
+        const GENERATIONS_SKIPPED: u64 = 1_000_000;
+        Schema { map: Some(map), generation: self.generation + GENERATIONS_SKIPPED, ..self }
+    }
+
+    /// Whether this is the schema with which the nodes of a bootstrap list start.
+    pub(crate) fn is_initial(&self) -> bool {
+        self.generation <= 2
+    }
+
     /// The greatest number of replicas of a namespace.
     #[must_use]
     pub fn copies_max(&self) -> u8 {

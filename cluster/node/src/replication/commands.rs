@@ -30,6 +30,7 @@ use serde::Serialize;
 
 use crate::commands::change::{MetadataChange, SchemaChange};
 use crate::commands::error::AdminError;
+use crate::commands::recovery::RecoveryError;
 use crate::commands::{
     AdminCommand, Command, Copies, Imbalance, MemberInfo, ParseError, PeerCommand, Replica,
     RingQuery, RingReply, RingReport, StatusReply, finalize,
@@ -46,6 +47,8 @@ use crate::replication::membership::Gossip;
 use crate::replication::rebalance::absent::Absent;
 use crate::replication::rebalance::moves::{Moves, shard_counts};
 use crate::replication::rebalance::places::location_report;
+use crate::replication::recovery::{self, PendingStatus};
+use crate::replication::settings::Settings;
 use crate::replication::truncation::quorum::check_reachable;
 
 /// The JSON of a reply, or why there is none.
@@ -58,6 +61,7 @@ pub(crate) struct Commands<'a> {
     pub(super) forwards: &'a mut Forwards,
     pub(super) absent: &'a mut Absent,
     pub(super) moves: &'a Moves,
+    pub(super) settings: &'a Settings,
     pub(super) health: &'a Health,
 }
 
@@ -126,6 +130,27 @@ impl Commands<'_> {
                 return execute_locally(cx, origin, command);
             }
             AdminCommand::MembersJoin(join) => base(SchemaChange::Join(join)),
+            AdminCommand::MembersRejoin(join) => match recovery::predecessor(cx, &join) {
+                None => base(SchemaChange::Join(join)),
+                Some(lost) => {
+                    return match self.find_lost(cx) {
+                        Ok(status) => recovery::rejoin(cx, origin, deadline, status, lost, join),
+                        Err(refusal) => reply(cx, origin, Err(refusal)),
+                    };
+                }
+            },
+            AdminCommand::MembersRecover(request) => {
+                return match self.find_lost(cx) {
+                    Ok(status) => recovery::recover(cx, origin, deadline, status, request),
+                    Err(refusal) => reply(cx, origin, Err(refusal)),
+                };
+            }
+            AdminCommand::MembersPeers => {
+                let members = cx.schema.map().into_iter().flat_map(|map| &map.members);
+                let members = members.filter(|member| member.state != MemberState::Dead);
+                let peers = to_json(&members.map(|it| &it.info.peer).collect::<Vec<_>>());
+                return reply(cx, origin, peers);
+            }
             AdminCommand::MembersAddress(address) => base(SchemaChange::Readdress(address)),
             AdminCommand::Rebalance => MetadataChange::Rebalance(shard_counts(cx).collect()),
             AdminCommand::NsTruncate(named) => MetadataChange::Truncate(named.name),
@@ -139,9 +164,22 @@ impl Commands<'_> {
         self.propose(cx, origin, deadline, change);
     }
 
+    /// Begins to collect the status that shows which nodes are lost, unless this node's links may still be coming up.
+    fn find_lost<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+    ) -> Result<PendingStatus, AdminError> {
+        if self.settings.has_just_started(cx.now) {
+            return Err(RecoveryError::JustStarted.into());
+        }
+        let (sender, receiver) = oneshot::channel();
+        self.gather_status(cx, Origin::Task(sender));
+        Ok(receiver)
+    }
+
     /// Proposes a client's change of the schema, unless the disks lack space for it, or it is a truncation that too
     /// many nodes would miss.
-    fn propose<D: Disk, R: Runtime>(
+    pub(crate) fn propose<D: Disk, R: Runtime>(
         &mut self,
         cx: &mut Context<D, R>,
         origin: Origin,
@@ -210,7 +248,10 @@ impl Commands<'_> {
                 | AdminCommand::NsTruncate(_)
                 | AdminCommand::RedisFlush(_)
                 | AdminCommand::MembersJoin(_)
+                | AdminCommand::MembersRejoin(_)
                 | AdminCommand::MembersAddress(_)
+                | AdminCommand::MembersPeers
+                | AdminCommand::MembersRecover(_)
                 | AdminCommand::Rebalance
                 | AdminCommand::UserGrant(_)
                 | AdminCommand::UserRevoke(_)

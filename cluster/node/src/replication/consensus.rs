@@ -99,18 +99,20 @@ impl Change for NamespaceChange {
 
     fn apply(&mut self, current: &State) -> Applied<Reply> {
         // A majority once accepted what this node knows. It can be newer than the register only where the
-        // metadata replicas lost their state, or never had it.
+        // metadata replicas lost their state, never had it, or were superseded by a recovery.
         let Some(current) = self.newest(current) else {
             return Applied::Keep(Err(AdminError::UndecodableSchema));
         };
         if self.change.is_revoked_join(self.admitted_under, &current) {
             return Applied::Keep(Err(AdminError::RevokedDuringJoin));
         }
-        let mut outcome =
-            match self.change.apply(&current, |base| Ok(self.services.apply(base, &current)?)) {
-                Ok(outcome) => outcome,
-                Err(refusal) => return Applied::Keep(Err(refusal)),
-            };
+        let mut outcome = match self
+            .change
+            .apply(&current, |base, schema| Ok(self.services.apply(base, schema)?))
+        {
+            Ok(outcome) => outcome,
+            Err(refusal) => return Applied::Keep(Err(refusal)),
+        };
         if let Some(changed) = outcome.changed.as_mut().filter(|it| it.lacks_secret())
             && let Err(error) = self.services.add_secret(changed)
         {

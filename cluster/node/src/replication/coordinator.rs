@@ -442,7 +442,7 @@ impl Replication {
         let write = match cx.resolve_operation(request) {
             Ok(ResolvedOperation::Read(get)) => {
                 let alone = requirement.needed() <= 1 && is_replica && other.is_empty();
-                if alone && get.max_staleness_ms == 0 {
+                if alone && get.max_staleness_ms == 0 && !cx.lacks_data_of(partition) {
                     return cx.get(target, deadline, get, self.as_of(cx, get.token));
                 }
                 let Replication { operations, replica, forwards, .. } = self;

@@ -196,6 +196,10 @@ impl Replica {
             let result = ReadResult::Refused(Status::BAD_REQUEST.0);
             return cx.network.post(from, Lane::Foreground, &PeerMessage::ReadDone { id, result });
         }
+        if cx.lacks_data_of(partition) {
+            let result = ReadResult::Refused(Status::UNAVAILABLE.0);
+            return cx.network.post(from, Lane::Foreground, &PeerMessage::ReadDone { id, result });
+        }
         let status = cx.replica_freshness(&self.tracking, partition);
         let (shard, outbox) = (&cx.store, &mut cx.network.outbox);
         let probe = shard.probe(token, namespace, key, |found| {

@@ -46,7 +46,9 @@ impl Subject {
         let mut arguments = public_arguments(command);
         // Only the reply names the objects of these commands.
         let found = match command {
-            AdminCommand::MembersJoin(_) => Some(("node", &reply["id"])),
+            AdminCommand::MembersJoin(_) | AdminCommand::MembersRejoin(_) => {
+                Some(("node", &reply["id"]))
+            }
             AdminCommand::UserImport(_) => Some(("name", &reply["added"])),
             AdminCommand::Base(Command::CertRotate(_)) => {
                 Some(("ended_invitations", &reply["ended_invitations"]))

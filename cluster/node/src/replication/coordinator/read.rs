@@ -161,6 +161,10 @@ impl Operations {
         key: &[u8],
     ) {
         let partition = token.partition(cx.map.partition_bits());
+        if cx.lacks_data_of(partition) {
+            let own = cx.network.topology.own();
+            return self.coordinator.failed(cx.moment(), op, own, Lack::Refused, &mut self.actions);
+        }
         let status = cx.replica_freshness(&replica.tracking, partition);
         let ReplicaStatus { as_of, is_primary } = status;
         let (moment, shard) = (cx.moment(), cx.store.clone());

@@ -25,11 +25,18 @@ impl Gossip {
         let known = &cx.schema;
         let outcome = match change {
             MetadataChange::Base(change) => change.apply(known, Compression::None).ok()?,
+            MetadataChange::Rejoin(..) => {
+                let join =
+                    |join: &SchemaChange, schema: &_| Ok(join.apply(schema, Compression::None)?);
+                change.apply(known, join).ok()?
+            }
             MetadataChange::Rebalance(shard_counts) => rebalance(shard_counts, known).ok()?,
             _ => return None,
         };
         let joining = match change {
-            MetadataChange::Base(SchemaChange::Join(join)) => join.disk_free,
+            MetadataChange::Base(SchemaChange::Join(join)) | MetadataChange::Rejoin(_, join) => {
+                join.disk_free
+            }
             _ => 0,
         };
         let next = outcome.changed?;

@@ -1,8 +1,8 @@
 //! The replicas that serve a page of a scan, and the partitions for which they can serve it.
 //!
 //! Invariant: a page covers a partition only if this node is one of its replicas, and forms the namespace's read
-//! quorum there together with the chosen peers. All checks use the topology of the start of the page. In a
-//! linearizable namespace, a replica whose data directory replaced a lost one counts only after it has caught up.
+//! quorum there together with the chosen peers. All checks use the topology of the start of the page. A
+//! replica whose data directory replaced a lost one counts only after it has caught up.
 
 use std::rc::Rc;
 
@@ -54,8 +54,8 @@ impl PageReplicas {
         let is_part_of_quorum = matches!(request.origin, Origin::Forward { .. })
             && request.flags & SINGLE_REPLICA != 0
             && request.flags & TOMBSTONES != 0;
-        let requires_complete =
-            namespace.mode == Mode::Linearizable && (level.is_some() || is_part_of_quorum);
+        let requires_complete = (namespace.mode == Mode::Linearizable || cx.may_lack_data())
+            && (level.is_some() || is_part_of_quorum);
         let counts_own = !requires_complete || cx.store.is_founded(first);
         if !counts_own && level.is_none() {
             return None;

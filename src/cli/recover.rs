@@ -1,0 +1,95 @@
+//! `annulus recover`: shows what the loss of a majority costs, and removes the lost nodes once that is confirmed.
+//!
+//! Invariant: the nodes that are removed are those of the plan that was shown. Running the command again after an
+//! interruption continues it.
+
+use std::io::{self, IsTerminal as _};
+use std::time::Duration;
+
+use annulus_backup::nodes::name_nodes;
+use annulus_node::commands::recovery::{NOT_YET_LOST, NamespaceLoss, Recover, RecoveryPlan};
+use annulus_node::commands::{AdminCommand, ClusterStatus};
+
+use crate::cli::arguments::{RecoverArguments, Server};
+use crate::cli::output::{Output, confirm, finish, print_error, print_to_stderr};
+use crate::cli::wait::{pause, wait_until};
+use crate::cli::{Exit, Failure, Outcome, remote};
+
+/// Attempts while the node cannot tell yet whether the others are lost, and the pause between them.
+const TRIES: u32 = 40;
+const PAUSE: Duration = Duration::from_millis(250);
+
+pub(super) fn run(arguments: RecoverArguments) -> Outcome {
+    let RecoverArguments { nodes, yes, server } = arguments;
+    let plan = send(&server, Recover::plan(nodes))?;
+    if !plan.is_applied {
+        print_to_stderr(&describe(&plan));
+        if !yes && !io::stdin().is_terminal() {
+            let message = "nothing was changed; to confirm, repeat the command with --yes";
+            return Err(Failure::new(Exit::NotStarted, message));
+        }
+        if !yes && !confirm(&format!("Remove {} for good?", name_nodes(&plan.lost))) {
+            return Err(Failure::new(Exit::NotStarted, "cancelled; nothing was changed"));
+        }
+        send(&server, plan.confirmation())?;
+    }
+    let is_done =
+        |status: &ClusterStatus| status.nodes.iter().all(|it| !plan.lost.contains(&it.id));
+    wait_until(&server, is_done).map_err(Failure::after_change)?;
+    print_error(&format!(
+        "recovered: the cluster now consists of {}. Add nodes with `annulus invite` to restore its replicas",
+        name_nodes(&plan.survivors)
+    ));
+    for dc in &plan.lost_data_centres {
+        print_error(&format!(
+            "namespaces still name the data centre `{dc}`, which has no nodes; add a node there, or change \
+             them together with `annulus ns set NAMES --dc`"
+        ));
+    }
+    if server.json {
+        let mut output = Output::stdout();
+        let printed = output.json(&plan);
+        finish(output, printed).map_err(Failure::after_change)?;
+    }
+    Ok(Exit::Success)
+}
+
+fn send(server: &Server, request: Recover) -> Result<RecoveryPlan, Failure> {
+    let command = AdminCommand::MembersRecover(request);
+    for _ in 1..TRIES {
+        match remote::command(server, &command) {
+            Err(failure) if failure.message.contains(NOT_YET_LOST) => pause(PAUSE),
+            reply => return reply,
+        }
+    }
+    remote::command(server, &command)
+}
+
+fn describe(plan: &RecoveryPlan) -> String {
+    let (lost, survivors) = (name_nodes(&plan.lost), name_nodes(&plan.survivors));
+    let namespaces: String = plan.namespaces.iter().map(describe_loss).collect();
+    format!(
+        "This removes {lost} for good, and continues with the data of {survivors}.\n\
+         What may be lost:\n\
+         {namespaces}  \
+         writes at a lower consistency level than that of their namespace\n  \
+         the latest changes to namespaces, users and membership\n\
+         If a lost node still has its disk, start it instead. Make sure that none of them is running.\n"
+    )
+}
+
+fn describe_loss(loss: &NamespaceLoss) -> String {
+    let NamespaceLoss { name, partitions, partitions_lost, partitions_at_risk, .. } = loss;
+    let all_keys = format!("ALL KEYS in {partitions_lost} of {partitions} partitions");
+    let writes = format!(
+        "acknowledged writes that only the lost nodes had received, in {partitions_at_risk} of {partitions} \
+         partitions"
+    );
+    let what = match (partitions_lost, partitions_at_risk) {
+        (0, 0) => "no write that was acknowledged at its consistency level".to_owned(),
+        (0, _) => writes,
+        (_, 0) => all_keys,
+        _ => format!("{all_keys}, and {writes}"),
+    };
+    format!("  in namespace `{name}`: {what}\n")
+}

@@ -1,0 +1,188 @@
+//! Whether a data directory that was created from a bootstrap list replaces a lost one.
+//!
+//! The list gives such a node its old ID, so it is a replica of partitions whose data it lacks. Only the other nodes
+//! know the difference from a first start: they remember a boot of the lost directory.
+//!
+//! ```text
+//! Unknown --a node remembers no earlier boot--> Complete <--all shards have caught up-- Rebuilding
+//!    '------------------------a node remembers one-----------------------------------------^
+//! ```
+//!
+//! Invariant: the file `INCOMPLETE` exists from before the first handshake, which replaces what the other node
+//! remembers, until the state is `Complete`. A crash therefore never makes an incomplete replica count for reads.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{PoisonError, RwLock, RwLockWriteGuard};
+
+use annulus_engine::disk::Disk;
+use annulus_engine::log::Lsn;
+use annulus_engine::runtime::Runtime;
+use annulus_engine::shard::Shard;
+
+use crate::durable;
+use crate::server::error::NodeError;
+use crate::server::links::Remembered;
+
+/// Name of the file in the data directory.
+pub(super) const FILE_NAME: &str = "INCOMPLETE";
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Stage {
+    #[default]
+    Complete,
+    Unknown,
+    Rebuilding,
+}
+
+impl Stage {
+    /// The content of the file, if there is one.
+    fn text(self) -> Option<&'static str> {
+        match self {
+            Stage::Complete => None,
+            Stage::Unknown => Some("unknown\n"),
+            Stage::Rebuilding => Some("rebuilding\n"),
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+struct State {
+    stage: Stage,
+    /// The stage that the file has.
+    saved: Stage,
+    /// For each shard that has caught up: the end of its log at that time, until that is durable.
+    caught_up: BTreeMap<usize, Option<Lsn>>,
+}
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(super) struct Replacement {
+    state: RwLock<State>,
+    /// Whether the stage is not `Complete`, for reads.
+    may_lack_data: AtomicBool,
+}
+
+impl Replacement {
+    /// Marks a directory that is being created from a list.
+    pub(super) fn mark_new(dir: &Path) -> Result<(), NodeError> {
+        write(dir, Stage::Unknown).map_err(NodeError::file(&dir.join(FILE_NAME)))
+    }
+
+    /// Reads the file of the directory.
+    pub(super) fn load(&self, dir: &Path) -> Result<(), NodeError> {
+        let path = dir.join(FILE_NAME);
+        let stage = match std::fs::read_to_string(&path) {
+            Ok(text) if Some(text.as_str()) == Stage::Unknown.text() => Stage::Unknown,
+            Ok(_) => Stage::Rebuilding,
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Stage::Complete,
+            Err(source) => return Err(NodeError::File { path, source }),
+        };
+        let mut state = self.lock();
+        state.saved = stage;
+        self.set(&mut state, stage);
+        Ok(())
+    }
+
+    /// Whether the node may be a replica of data that it has not received yet.
+    pub(super) fn may_lack_data(&self) -> bool {
+        self.may_lack_data.load(Ordering::Acquire)
+    }
+
+    /// Records what another node remembered of this one in a handshake.
+    pub(super) fn note(&self, remembered: Remembered) {
+        let mut state = self.lock();
+        match (state.stage, remembered) {
+            (Stage::Unknown, Remembered::Nothing) => self.set(&mut state, Stage::Complete),
+            // The process ended before it could store what the other node remembered at first.
+            (Stage::Unknown, Remembered::ThisDirectory)
+            | (Stage::Unknown | Stage::Complete, Remembered::LostDirectory) => {
+                tracing::warn!(
+                    "this data directory replaces a lost one; the node does not count for reads until it has \
+                     received its data"
+                );
+                state.caught_up.clear();
+                self.set(&mut state, Stage::Rebuilding);
+            }
+            _ => {}
+        }
+    }
+
+    /// Checks whether shard number `index` of `count` has caught up. Each shard calls this periodically.
+    pub(super) fn check<D: Disk, R: Runtime>(
+        &self,
+        index: usize,
+        count: usize,
+        shard: &Shard<D, R>,
+    ) {
+        if !self.may_lack_data() || !shard.gaps().into_iter().all(|it| shard.is_founded(it)) {
+            return;
+        }
+        let mut state = self.lock();
+        let end = state.caught_up.entry(index).or_insert(Some(shard.appended()));
+        end.take_if(|end| shard.durable() >= *end);
+        if state.caught_up.values().filter(|end| end.is_none()).count() == count {
+            tracing::info!("this node has received all its data");
+            self.set(&mut state, Stage::Complete);
+        }
+    }
+
+    /// Updates the file if the stage has changed.
+    pub(super) fn save(&self, dir: &Path) {
+        let (stage, saved) = {
+            let state = self.lock();
+            (state.stage, state.saved)
+        };
+        if stage != saved {
+            match write(dir, stage) {
+                Ok(()) => self.lock().saved = stage,
+                Err(error) => tracing::warn!(%error, file = FILE_NAME, "cannot update the file"),
+            }
+        }
+    }
+
+    fn set(&self, state: &mut State, stage: Stage) {
+        state.stage = stage;
+        self.may_lack_data.store(stage != Stage::Complete, Ordering::Release);
+    }
+
+    fn lock(&self) -> RwLockWriteGuard<'_, State> {
+        self.state.write().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn write(dir: &Path, stage: Stage) -> std::io::Result<()> {
+    match stage.text() {
+        Some(text) => durable::replace(dir, FILE_NAME, text.as_bytes(), durable::READABLE),
+        None => match std::fs::remove_file(dir.join(FILE_NAME)) {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
+            _ => std::fs::File::open(dir)?.sync_all(),
+        },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replaced_directory_stays_incomplete_across_crashes() {
+        let dir = tempfile::tempdir().unwrap();
+        let start = |remembered| {
+            let replacement = Replacement::default();
+            replacement.load(dir.path()).unwrap();
+            replacement.note(remembered);
+            replacement
+        };
+        Replacement::mark_new(dir.path()).unwrap();
+        assert!(start(Remembered::LostDirectory).may_lack_data());
+        // That process has saved nothing, and the other node now remembers its boot.
+        start(Remembered::ThisDirectory).save(dir.path());
+        assert!(start(Remembered::Nothing).may_lack_data());
+
+        Replacement::mark_new(dir.path()).unwrap();
+        start(Remembered::Nothing).save(dir.path());
+        assert!(!start(Remembered::ThisDirectory).may_lack_data(), "it was a first start");
+    }
+}

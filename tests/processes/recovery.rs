@@ -1,0 +1,305 @@
+//! Real nodes that lose their disks, or a majority of their cluster. The tests follow the advice that is printed.
+
+#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use crate::support::nodes::free_ports;
+use crate::support::schedule::release_slot;
+use crate::support::server::{Server, Setup, eventually, scratch};
+use crate::support::site::Site;
+
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Nodes on fixed ports, with their client addresses and their peer addresses.
+fn setups(dir: &Path, count: u16) -> (Vec<Setup>, Vec<String>, Vec<String>) {
+    let base = free_ports(count, 2);
+    let addresses =
+        |offset| (0..count).map(move |at| format!("127.0.0.1:{}", base + 2 * at + offset));
+    let (clients, peers): (Vec<_>, Vec<_>) = (addresses(0).collect(), addresses(1).collect());
+    let setup = |at: usize| {
+        Setup::new(dir.join(format!("node-{}", at + 1)))
+            .with("shards", "1")
+            .with("spin", "0s")
+            .with("partition-bits", "7")
+            .with("listen", &clients[at])
+            .with("peer-listen", &peers[at])
+    };
+    // Most of each test is a wait for timers.
+    release_slot();
+    ((0..count.into()).map(setup).collect(), clients, peers)
+}
+
+/// A cluster that is bootstrapped from a list, with the linearizable namespace `locks`.
+fn from_list(dir: &Path, count: u16) -> Vec<Server> {
+    let (setups, _, peers) = setups(dir, count);
+    let start = |setup: Setup| setup.with("join", &peers.join(",")).start();
+    let nodes: Vec<Server> = setups.into_iter().map(start).collect();
+    succeed(&nodes[0], &["ns", "create", "locks", "--mode", "linearizable"]);
+    let has_data = |node: &Server| !node.setup().data_dir().join("INCOMPLETE").exists();
+    eventually("the cluster is complete", TIMEOUT, || {
+        nodes[0].is_settled(nodes.len()) && nodes.iter().all(has_data)
+    });
+    nodes
+}
+
+/// Repeats a command until it succeeds, and returns what it printed.
+#[track_caller]
+fn succeed(node: &Server, arguments: &[&str]) -> String {
+    let mut text = String::new();
+    eventually(&arguments.join(" "), TIMEOUT, || {
+        let output = node.cli(arguments);
+        text = output.text().to_owned();
+        output.code == 0 || output.stderr.contains("exists")
+    });
+    text
+}
+
+fn lose_disk(node: Server) -> Setup {
+    let setup = node.kill_nine();
+    fs::remove_dir_all(setup.data_dir()).unwrap();
+    setup
+}
+
+fn ids(node: &Server) -> Vec<u64> {
+    node.status()["nodes"].as_array().unwrap().iter().map(|it| it["id"].as_u64().unwrap()).collect()
+}
+
+/// Waits until `status` advises this recovery, and runs it. Returns what the command printed on stderr.
+#[track_caller]
+fn recover_as_advised(node: &Server, lost: &str) -> String {
+    let advice = format!("annulus recover {lost}\n");
+    eventually(&advice, TIMEOUT, || node.cli(&["status"]).text().contains(&advice));
+    let command: Vec<&str> = advice.split_whitespace().skip(1).collect();
+    let unconfirmed = node.cli(&command).expect_code(4).stderr;
+    assert!(
+        unconfirmed.contains("What may be lost") && unconfirmed.contains("--yes"),
+        "{unconfirmed}"
+    );
+    node.cli(&[&command[..], &["--yes"]].concat()).expect_code(0).stderr
+}
+
+#[test]
+fn first_node_with_an_empty_disk_reports_the_conflict_and_rejoins() {
+    let dir = scratch();
+    let (setups, clients, _) = setups(dir.path(), 3);
+    let joining = |at: usize| setups[at].clone().with("join", &clients.join(","));
+    let first = joining(0).with("bootstrap", "true").start();
+    let (second, third) = (joining(1).start(), joining(2).start());
+    succeed(&first, &["ns", "create", "locks", "--mode", "linearizable"]);
+    succeed(&first, &["status", "--wait"]);
+    for namespace in ["default", "locks"] {
+        succeed(&first, &["put", "k", "v", "--ns", namespace]);
+    }
+    let unattended = lose_disk(first);
+
+    let wrong = setups[0].start();
+    let ready =
+        || wrong.http("GET /ready HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").0;
+    let is_reported = || wrong.stderr().contains("cluster conflict");
+    eventually("the conflict is logged", TIMEOUT, is_reported);
+    assert_eq!(ready(), 503);
+    let status = wrong.cli(&["status"]);
+    assert!(
+        status.text().contains("cluster conflict") && status.text().contains("`join`"),
+        "{status:?}"
+    );
+    lose_disk(wrong);
+
+    // A crash after the cluster has accepted the join, and before the node has stored anything.
+    lose_disk(unattended.start());
+    let rejoined = unattended.start();
+    eventually("the lost node is replaced", TIMEOUT, || second.is_settled(3));
+    assert_eq!(ids(&third)[..2], [2, 3]);
+    assert_eq!(
+        rejoined.cli(&["export", "--single-replica"]).expect_code(0).text().lines().count(),
+        1
+    );
+    assert_eq!(succeed(&rejoined, &["get", "k", "--ns", "locks"]), "v");
+}
+
+#[test]
+fn listed_node_with_an_empty_disk_does_not_count_until_it_has_its_data() {
+    let dir = scratch();
+    let mut nodes = from_list(dir.path(), 3);
+    let (third, second, first) = (nodes.remove(2), nodes.remove(1), nodes.remove(0));
+    // The write reaches only the nodes 1 and 3. Node 2 remembers node 3 from its file.
+    let (second, _) = second.terminate();
+    succeed(&first, &["put", "k", "v"]);
+    let (first, emptied) = (first.kill_nine(), lose_disk(third));
+
+    let (second, third) = (second.start(), emptied.start());
+    eventually("it learns of its past", TIMEOUT, || third.stderr().contains("replaces a lost one"));
+    let third = third.kill_nine().start();
+    eventually("both are linked", TIMEOUT, || third.status()["nodes"][1]["state"] == "up");
+    for node in [&second, &third] {
+        for command in [&["get", "k"][..], &["scan"]] {
+            let output = node.cli(command);
+            assert!(output.code > 1, "an empty replica has counted: {output:?}");
+        }
+    }
+    let target = dir.path().join("backups");
+    fs::create_dir(&target).unwrap();
+    let backup = second.cli(&["backup", target.to_str().unwrap()]);
+    assert!(backup.code != 0 && backup.stderr.contains("lost a disk"), "{backup:?}");
+
+    let first = first.start();
+    eventually("it catches up", TIMEOUT, || third.stderr().contains("received all its data"));
+    drop(first);
+    assert_eq!(succeed(&second, &["get", "k"]), "v");
+}
+
+#[test]
+fn two_of_five_nodes_recover_and_the_lost_ones_cannot_return() {
+    let dir = scratch();
+    let mut nodes = from_list(dir.path(), 5);
+    let keys: Vec<String> = (0..8).map(|key| key.to_string()).collect();
+    let mut kept = Vec::new();
+    for key in &keys {
+        succeed(&nodes[0], &["put", key, "v", "--ns", "locks"]);
+        let ring = nodes[0].cli(&["ring", "--key", key, "--ns", "locks", "--json"]).json();
+        let survivors =
+            ring["replicas"].as_array().unwrap().iter().filter(|it| it["node"].as_u64() > Some(3));
+        // One of two survivors has each acknowledged write.
+        kept.extend((survivors.count() == 2).then_some(key));
+    }
+    let mut lost: Vec<Setup> = nodes.drain(..2).map(Server::kill_nine).collect();
+    let refusal = nodes[1].cli(&["recover", "1", "2", "3", "--yes"]).expect_code(1).stderr;
+    assert!(refusal.contains("still connected"), "{refusal}");
+    lost.push(nodes.remove(0).kill_nine());
+    eventually("the links are down", TIMEOUT, || nodes[0].cli(&["recover"]).code == 4);
+
+    // The node crashes when it has stored the recovery, and the command is repeated on the other one.
+    let confirmation = r#"{"nodes": [1, 2, 3], "confirmed": true}"#;
+    eventually("the recovery is stored", TIMEOUT, || {
+        nodes[0].client().admin("members.recover", confirmation, None).is_ok()
+    });
+    let restarted = nodes.remove(0).kill_nine().start();
+    nodes.insert(0, restarted);
+    let refusals = || lost.iter().map(Setup::refusal);
+    assert!(refusals().all(|it| it.stderr.contains("cannot rejoin")));
+    succeed(&nodes[1], &["recover", "1", "2", "3", "--yes"]);
+    assert_eq!(ids(&nodes[1]), [4, 5]);
+    for key in kept {
+        assert_eq!(succeed(&nodes[1], &["get", key, "--ns", "locks"]), "v");
+    }
+    for key in &keys {
+        succeed(&nodes[1], &["put", key, "new", "--ns", "locks"]);
+    }
+    succeed(&nodes[0], &["ns", "create", "later"]);
+    drop(nodes);
+    assert!(refusals().all(|it| it.stderr.contains("cannot rejoin")), "also without a survivor");
+}
+
+#[test]
+fn two_old_copies_stop_and_the_true_node_recovers() {
+    let dir = scratch();
+    let mut nodes = from_list(dir.path(), 3);
+    succeed(&nodes[0], &["put", "k", "old", "--ns", "locks"]);
+    let copy_of = |setup: &Setup| setup.data_dir().with_extension("copy");
+    let copied: Vec<Setup> = nodes.drain(1..).map(|node| node.terminate().0).collect();
+    for setup in &copied {
+        let mut copy = std::process::Command::new("cp");
+        assert!(
+            copy.arg("-a").arg(setup.data_dir()).arg(copy_of(setup)).status().unwrap().success()
+        );
+        nodes.push(setup.start());
+    }
+    succeed(&nodes[0], &["put", "k", "new", "--ns", "locks"]);
+    succeed(&nodes[0], &["put", "seen", "by all", "--w", "all"]);
+    let original = nodes.remove(0).terminate().0;
+    drop(nodes);
+    for setup in &copied {
+        fs::remove_dir_all(setup.data_dir()).unwrap();
+        fs::rename(copy_of(setup), setup.data_dir()).unwrap();
+    }
+    let mut copies: Vec<Server> = copied.iter().map(Setup::start).collect();
+    succeed(&copies[0], &["put", "linked", "v"]);
+
+    let original = original.start();
+    for copy in &mut copies {
+        assert_eq!(copy.wait(TIMEOUT).unwrap().code(), Some(4));
+        assert!(copy.stderr().contains("is a copy") && copy.stderr().contains("annulus recover"));
+    }
+    let printed = recover_as_advised(&original, "2 3");
+    assert!(printed.contains("`locks`: acknowledged writes"), "{printed}");
+    assert_eq!(succeed(&original, &["get", "k", "--ns", "locks"]), "new");
+    fs::remove_dir_all(copied[0].data_dir()).unwrap();
+    let joined = copied[0].clone().with("join", &original.client.to_string()).start();
+    assert_eq!(succeed(&joined, &["get", "k", "--ns", "locks"]), "new");
+}
+
+#[test]
+fn cluster_recovers_from_a_listed_node_that_never_starts() {
+    let dir = scratch();
+    let (setups, _, peers) = setups(dir.path(), 3);
+    let start = |setup: &Setup| setup.clone().with("join", &peers.join(",")).start();
+    let nodes: Vec<Server> = setups[..2].iter().map(start).collect();
+    succeed(&nodes[0], &["put", "k", "v"]);
+    assert_eq!(succeed(&nodes[1], &["get", "k"]), "v");
+    recover_as_advised(&nodes[1], "3");
+    succeed(&nodes[0], &["ns", "create", "locks", "--mode", "linearizable"]);
+    succeed(&nodes[0], &["put", "k", "v", "--ns", "locks"]);
+}
+
+#[test]
+fn host_names_may_have_253_characters() {
+    let dir = scratch();
+    let (setups, clients, _) = setups(dir.path(), 2);
+    let name = format!("{}{}.localhost", format!("{}.", "a".repeat(63)).repeat(3), "b".repeat(51));
+    assert_eq!(name.len(), 253);
+    let first = setups[0].start();
+    let joining = setups[1].clone().with("join", &clients[0]);
+    let refusal = joining.clone().with("advertise", &format!("c{name}")).refusal();
+    assert!(refusal.stderr.contains("at most 253"), "{refusal:?}");
+    // The second start reads the name from the topology.
+    let second = joining.with("advertise", &name).start().kill_nine().start();
+    assert_eq!(second.status()["nodes"][1]["address"], format!("{name}:{}", second.client.port()));
+    assert_eq!(ids(&first), [1, 2]);
+}
+
+#[test]
+fn secured_hosts_refuse_loopback_addresses_and_report_a_conflict() {
+    const PUBLIC: &str = "--peer-listen 0.0.0.0:7302";
+    let Some(mut site) = Site::new(&["db1", "db2"]) else { return };
+    release_slot();
+    let first = "annulus serve --listen 0.0.0.0:7301 --shards 1 --partition-bits 7";
+    let second = format!("ANNULUS_JOIN=\"$(cat invitation)\" {first}");
+    let expect_refusal = |site: &Site, line: &str, what: &str| {
+        let (code, _, stderr) =
+            site.run(1, &line.replace("annulus serve", "timeout 60 annulus serve"));
+        assert!(code == 4 && stderr.contains(what), "{code}: {stderr}");
+    };
+    site.serve(0, &format!("{first} --advertise db1"));
+    site.succeed(0, "annulus login --data-dir annulus-data && annulus invite > invitation");
+    site.copy(0);
+    let own = "this node would advertise the loopback address";
+    expect_refusal(&site, &second, own);
+    let second_public = format!("{second} {PUBLIC} --advertise db2");
+    site.kill(0);
+    site.serve(0, first);
+    expect_refusal(&site, &second_public, "restart that node with `peer-listen` and `advertise`");
+    site.kill(0);
+    let first = format!("{first} {PUBLIC} --advertise db1");
+    site.serve(0, &first);
+    site.serve(1, &second_public);
+    site.succeed(0, "annulus status --wait && annulus put k v");
+    site.kill(1);
+    expect_refusal(&site, &second, own);
+    site.serve(1, &second_public);
+
+    site.kill(0);
+    site.succeed(0, "rm -r annulus-data");
+    site.serve(0, &first);
+    eventually("the conflict is logged", TIMEOUT, || site.log(0).contains("cluster conflict"));
+    site.kill(0);
+    site.succeed(0, "rm -r annulus-data");
+    // One of two nodes is no majority.
+    site.succeed(1, "annulus login --data-dir annulus-data && annulus recover --yes");
+    site.succeed(1, "annulus invite > invitation && annulus put k new");
+    site.copy(1);
+    site.serve(0, &format!("ANNULUS_JOIN=\"$(cat invitation)\" {first} --bootstrap"));
+    assert_eq!(site.succeed(0, "annulus status --wait >/dev/null && annulus get k"), "new");
+}

@@ -202,7 +202,7 @@ fn serve_until_stopped(
     let node = Node::new(Arc::clone(&config), source, client, peer).map_err(ServeError::new)?;
     let node = Arc::new(node);
     let space = Arc::new(SharedSpace::default());
-    let redis_totals = Arc::default();
+    let (quotas, redis_totals) = (Arc::default(), Arc::default());
     let redis_scripts = Arc::new(annulus_node::RedisScripts::with_clock(cpu_time::of_thread));
     let first = ShardStart {
         index: 0,
@@ -211,6 +211,7 @@ fn serve_until_stopped(
         listener: Some(first_listener),
         peer_listener: Some(first_peer_listener),
         redis_listeners,
+        quotas: Arc::clone(&quotas),
         redis_totals: Arc::clone(&redis_totals),
         redis_scripts: Arc::clone(&redis_scripts),
     };
@@ -254,6 +255,7 @@ fn serve_until_stopped(
                 true => Some(listen_for_peers(peer).map_err(ServeError::new)?),
                 false => None,
             },
+            quotas: Arc::clone(&quotas),
             redis_totals: Arc::clone(&redis_totals),
             redis_scripts: Arc::clone(&redis_scripts),
             redis_listeners: redis

@@ -16,7 +16,7 @@ use crate::cli::arguments::ExportArguments;
 use crate::cli::lines::{Expiry, Line};
 use crate::cli::output::{Output, finish, many, print_error};
 use crate::cli::remote::{TIMEOUT_LONG, connect, failure, namespace};
-use crate::cli::scan::warn_of_older_nodes;
+use crate::cli::scan::{next_record, warn_of_older_nodes};
 use crate::cli::{Exit, Failure, Outcome};
 
 pub(super) fn run(arguments: ExportArguments) -> Outcome {
@@ -52,7 +52,7 @@ pub(super) fn run(arguments: ExportArguments) -> Outcome {
     let mut siblings = SiblingCounter::default();
     let mut failed = None;
     let printed = (|| {
-        for record in &mut records {
+        while let Some(record) = next_record(&mut records) {
             let record = match record.map_err(failure) {
                 Ok(record) => record,
                 Err(error) => {

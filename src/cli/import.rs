@@ -440,11 +440,14 @@ impl Import {
         self.under_way -= 1;
         let now = Instant::now();
         if let Err(Error::NotStarted { status, retry_after, .. }) = &result
-            // A full disk stays full.
+            // A full disk or storage quota stays full.
             && *status != Status::FULL
         {
-            let first = *sent.first_refused.get_or_insert(now);
-            if now.duration_since(first) < RETRY_TIMEOUT && !self.has_timed_out {
+            // A rate limit only slows the import down, however long that takes.
+            let is_limited = *status == Status::RATE_LIMITED;
+            let first = sent.first_refused.take().unwrap_or(now);
+            sent.first_refused = (!is_limited).then_some(first);
+            if is_limited || (now.duration_since(first) < RETRY_TIMEOUT && !self.has_timed_out) {
                 // Writes that were sent together are refused together, and halve it once.
                 if self.again.is_empty() {
                     self.depth = (self.depth / 2).max(DEPTH_MIN);

@@ -5,9 +5,9 @@
 use std::collections::BTreeMap;
 
 use annulus_net::client::Error;
-use annulus_node::commands::{AdminCommand, Command, Named, NsChange};
-use annulus_node::metadata::namespaces::Settings;
-use annulus_node::units::Span;
+use annulus_node::commands::{AdminCommand, Command, Named, NsChange, QuotaChange};
+use annulus_node::metadata::namespaces::{Quota, QuotaSettings, Settings};
+use annulus_node::units::{Size, Span};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -18,11 +18,11 @@ use crate::cli::{Exit, Failure, Outcome, remote};
 pub(super) fn run(arguments: NsArguments) -> Outcome {
     match arguments.command {
         NsCommand::Create(change) => {
-            let command = Command::NsCreate(to_change(&change)?);
+            let command = to_command(&change, true)?;
             change_by(&change.server, &command, &format!("created {}", change.name))
         }
         NsCommand::Set(change) => {
-            let command = Command::NsSet(to_change(&change)?);
+            let command = to_command(&change, false)?;
             change_by(&change.server, &command, &format!("changed {}", change.name))
         }
         NsCommand::Drop(named) => {
@@ -75,6 +75,20 @@ fn change_by(server: &Server, command: &(impl Clone + Into<AdminCommand>), done:
     let reply = remote::command(server, command)?;
     print_notice(done);
     print_reply(reply, server.json).map_err(Failure::after_change)
+}
+
+/// `ns.create` or `ns.set`. Without a quota, it is the command that earlier releases know too.
+fn to_command(arguments: &NsChangeArguments, creates: bool) -> Result<AdminCommand, Failure> {
+    let (change, mut quota) = (to_change(arguments)?, QuotaSettings::default());
+    quota.requests_per_second = arguments.max_requests_per_second;
+    quota.bytes_per_second = arguments.max_bytes_per_second.map(|size| size.0);
+    quota.stored_bytes = arguments.max_stored_bytes.map(|size| size.0);
+    if quota == QuotaSettings::default() {
+        return Ok(if creates { Command::NsCreate(change) } else { Command::NsSet(change) }.into());
+    }
+    let mut change = QuotaChange::new(change, quota);
+    change.creates = creates;
+    Ok(AdminCommand::NsQuota(change))
 }
 
 fn to_change(arguments: &NsChangeArguments) -> Result<NsChange, Failure> {
@@ -135,16 +149,46 @@ fn list(reply: Value, wide: bool) -> Outcome {
     #[derive(Deserialize)]
     struct Reply {
         namespaces: Vec<Row>,
+        #[serde(default)]
+        quotas: BTreeMap<String, Quota>,
     }
-    let reply: Reply = remote::parse(&reply.to_string())?;
-    let rows: Vec<Vec<String>> = reply.namespaces.into_iter().map(cells).collect();
+    let Reply { namespaces, quotas } = remote::parse(&reply.to_string())?;
+    let with_quota = |row: Row| {
+        let quota = quotas.get(&row.name).copied().unwrap_or_default();
+        let mut cells = cells(row);
+        if !quotas.is_empty() {
+            cells.extend(quota_cells(quota));
+        }
+        cells
+    };
+    let rows: Vec<Vec<String>> = namespaces.into_iter().map(with_quota).collect();
     let mut output = Output::stdout();
-    let header =
-        ["ID", "NAME", "N", "W", "R", "MODE", "AVAILABILITY", "COMPRESSION", "TTL", "DC REPLICAS"];
+    let mut header = vec![
+        "ID",
+        "NAME",
+        "N",
+        "W",
+        "R",
+        "MODE",
+        "AVAILABILITY",
+        "COMPRESSION",
+        "TTL",
+        "DC REPLICAS",
+    ];
+    if !quotas.is_empty() {
+        header.extend(["MAX REQUESTS/S", "MAX BYTES/S", "MAX STORED"]);
+    }
     let least = &["DC REPLICAS", "COMPRESSION", "AVAILABILITY", "ID"];
     let printed = output.table_to_fit(&Table { header: &header, rows, least, wide });
     finish(output, printed)?;
     Ok(Exit::Success)
+}
+
+fn quota_cells(quota: Quota) -> [String; 3] {
+    let cell = |limit: u64, text: String| if limit == 0 { "-".to_owned() } else { text };
+    let size = |limit| cell(limit, Size(limit).to_string());
+    let requests = cell(quota.requests_per_second, quota.requests_per_second.to_string());
+    [requests, size(quota.bytes_per_second), size(quota.stored_bytes)]
 }
 
 fn cells(row: Row) -> Vec<String> {

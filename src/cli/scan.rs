@@ -4,9 +4,11 @@
 
 use std::io::Write as _;
 use std::os::unix::ffi::OsStrExt as _;
+use std::time::Duration;
 
-use annulus_net::client::{BlockingClient, Records};
-use annulus_net::wire::OperationFlags;
+use annulus_engine::model::Record;
+use annulus_net::client::{BlockingClient, Error, Records};
+use annulus_net::wire::{OperationFlags, Status};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
@@ -34,7 +36,7 @@ pub(super) fn run(arguments: ScanArguments) -> Outcome {
     let (mut shown, mut is_more, mut failed) = (0, false, None);
     let mut last = (Vec::new(), false);
     let printed = (|| {
-        for record in &mut records {
+        while let Some(record) = next_record(&mut records) {
             let (is_hashed, key) = match record {
                 Ok(record) => {
                     (OperationFlags::of_record(&record).has(OperationFlags::HASHED), record.key)
@@ -85,6 +87,21 @@ pub(super) fn run(arguments: ScanArguments) -> Outcome {
         _ => {}
     }
     Ok(if shown == 0 { Exit::Negative } else { Exit::Success })
+}
+
+/// The next record of a scan. Waits for as long as a rate limit of the namespace refuses the next page.
+#[expect(clippy::disallowed_methods, reason = "a tool may sleep; no shard runs here")]
+pub(super) fn next_record(records: &mut Records) -> Option<Result<Record, Error>> {
+    loop {
+        match records.next() {
+            Some(Err(Error::NotStarted { status: Status::RATE_LIMITED, retry_after, .. })) => {
+                // The limit may be raised in the meantime.
+                std::thread::sleep(retry_after.min(Duration::from_secs(1)));
+                records.resume();
+            }
+            next => return next,
+        }
+    }
 }
 
 /// Warns if a scan of a cluster was not checked against a read quorum.

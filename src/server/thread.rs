@@ -25,7 +25,8 @@ use annulus_net::wire::Status;
 use annulus_net::wire::hello::{self, Limits, Welcome};
 use annulus_node::metadata::namespaces::Schema;
 use annulus_node::{
-    RedisScripts, RedisTotals, ReplicationOptions, ShardMap, ShardServer, ShardServerOptions,
+    NodeQuotas, RedisScripts, RedisTotals, ReplicationOptions, ShardMap, ShardServer,
+    ShardServerOptions,
 };
 
 use crate::server::MainEvent;
@@ -53,6 +54,7 @@ pub(crate) struct ShardStart {
     pub(crate) peer_listener: Option<std::net::TcpListener>,
     /// For clients of Redis.
     pub(crate) redis_listeners: Vec<(std::net::TcpListener, ListenerKind)>,
+    pub(crate) quotas: Arc<NodeQuotas>,
     pub(crate) redis_totals: Arc<RedisTotals>,
     pub(crate) redis_scripts: Arc<RedisScripts>,
 }
@@ -91,6 +93,7 @@ pub(crate) async fn run(
         listener,
         peer_listener,
         redis_listeners,
+        quotas,
         redis_totals,
         redis_scripts,
     } = start;
@@ -192,6 +195,7 @@ pub(crate) async fn run(
             replication: replication(&node, &node_identity, &schema)?,
         },
     );
+    server.share_quotas(quotas);
     server.set_schema(schema);
     server.count_namespaces();
     server.set_redis_mode(node.settings.redis_mode());

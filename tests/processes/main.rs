@@ -29,6 +29,7 @@ mod overload;
 mod partitions;
 mod placement;
 mod process;
+mod quotas;
 mod real_input;
 mod recovery;
 mod redis;

@@ -95,6 +95,21 @@ fn user_commands_run() {
 }
 
 #[test]
+fn quota_commands_run() {
+    let [set, monitor] = blocks("docs/operating/quotas.md");
+    run(&[
+        "start 1",
+        &set,
+        &monitor,
+        "annulus user add owner --govern reports >owner.login",
+        "export ANNULUS_LOGIN=$(cat owner.login)",
+        "annulus ns set reports --ttl 1d",
+        "if annulus ns set reports --max-stored-bytes 0 2>refused; then exit 1; fi",
+        "grep 'requires the .admin. permission' refused",
+    ]);
+}
+
+#[test]
 fn own_certificate_example_runs() {
     let [serve_with_certificate, rotate] = blocks("docs/operating/security.md");
     run(&[

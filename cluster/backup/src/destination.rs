@@ -15,7 +15,7 @@ use annulus_net::client::{
 };
 use annulus_net::wire::status::{Class, Status};
 use annulus_net::wire::{Condition, OperationFlags, Ttl, scan};
-use annulus_node::commands::{Command, NsChange};
+use annulus_node::commands::{AdminCommand, Command, NsChange, QuotaChange};
 use annulus_node::metadata::namespaces::{Mode, Settings};
 use serde_json::Value;
 
@@ -148,6 +148,26 @@ pub(super) async fn open(
         destinations.insert(NamespaceId(stored.id), destination);
     }
     Ok(destinations)
+}
+
+/// Gives the namespaces that a restore has created the quotas of the backup. That happens after they are filled, so
+/// that the restore itself is not limited. A quota that an operator has set in the meantime remains.
+pub(super) async fn restore_quotas(
+    client: &Client,
+    wanted: &[(StoredNamespace, String)],
+    states: &[State],
+) -> Result<()> {
+    let listed: Value = send_command(client, &Command::NsList, TIMEOUT).await?;
+    for ((stored, name), state) in wanted.iter().zip(states) {
+        // A namespace with keys was left by an interrupted restore.
+        let is_new = *state != State::Empty;
+        if is_new && !stored.quota.is_unlimited() && listed["quotas"][name].is_null() {
+            let change = NsChange { name: name.clone(), settings: Settings::default() };
+            let set = AdminCommand::NsQuota(QuotaChange::new(change, stored.quota.into()));
+            send_command::<Value>(client, &set, TIMEOUT).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Whether the settings place replicas in a data centre in which the cluster has no node.

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_cluster::Copies;
 use annulus_cluster::rebalance::{ClusterMap, Layout};
-use annulus_node::metadata::namespaces::{Level, Mode, Namespace, Schema, Settings};
+use annulus_node::metadata::namespaces::{Level, Mode, Namespace, Quota, Schema, Settings};
 use serde::{Deserialize, Serialize};
 
 /// A namespace in a backup.
@@ -20,6 +20,9 @@ pub struct StoredNamespace {
     pub name: String,
     /// Its settings.
     pub settings: Settings,
+    /// Its limits.
+    #[serde(default, skip_serializing_if = "Quota::is_unlimited")]
+    pub quota: Quota,
 }
 
 /// Namespaces by ID.
@@ -30,6 +33,7 @@ pub(super) fn namespaces_of(schema: &Schema) -> Namespaces {
         id: it.id.0,
         name: it.name.clone(),
         settings: it.settings(),
+        quota: schema.quota(&it.name),
     };
     schema.iter().map(|it| (it.id.0, stored(it))).collect()
 }
@@ -178,7 +182,12 @@ mod tests {
     use super::*;
 
     fn namespaces(ids: &[u32]) -> Namespaces {
-        let stored = |id| StoredNamespace { id, name: "a".into(), settings: Settings::default() };
+        let stored = |id| StoredNamespace {
+            id,
+            name: "a".into(),
+            settings: Settings::default(),
+            quota: Quota::default(),
+        };
         ids.iter().map(|id| (*id, stored(*id))).collect()
     }
 

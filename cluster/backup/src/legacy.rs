@@ -78,7 +78,8 @@ fn namespaces_of(reply: &Value) -> Result<Vec<StoredNamespace>> {
         let mut row = row.as_object()?.clone();
         let (id, name) = (row.remove("id")?.as_u64()?, row.remove("name")?.as_str()?.to_owned());
         let settings: Settings = serde_json::from_value(Value::Object(row)).ok()?;
-        Some(StoredNamespace { id: u32::try_from(id).ok()?, name, settings })
+        let quota = serde_json::from_value(reply["quotas"][&name].clone()).unwrap_or_default();
+        Some(StoredNamespace { id: u32::try_from(id).ok()?, name, settings, quota })
     };
     rows.iter().map(|row| stored(row).ok_or_else(unreadable)).collect()
 }
@@ -286,7 +287,12 @@ mod tests {
         let check = |missing: &[u32], n, w| {
             let settings = Settings { n: Some(n), w: Some(w), ..Settings::default() };
             check_missing(
-                &[StoredNamespace { id: 0, name: "users".to_owned(), settings }],
+                &[StoredNamespace {
+                    id: 0,
+                    name: "users".to_owned(),
+                    settings,
+                    quota: Default::default(),
+                }],
                 missing,
                 3,
             )

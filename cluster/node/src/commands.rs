@@ -20,6 +20,7 @@ mod hot;
 mod journal;
 mod namespaces;
 mod permissions;
+mod quota;
 pub mod recovery;
 mod repair;
 mod ring;
@@ -47,6 +48,7 @@ pub use crate::commands::hot::{HotKeyRow, HotPartitionRow, HotReply};
 pub use crate::commands::journal::{JOURNAL_DIR, JournalRequest, JournalStep, PAUSE_MS_MAX};
 pub use crate::commands::namespaces::{NsOutcome, apply_named_to_namespaces, apply_to_namespaces};
 pub use crate::commands::permissions::{LAST_ADMINISTRATOR, PermissionChange};
+pub use crate::commands::quota::QuotaChange;
 pub use crate::commands::repair::RepairReply;
 pub use crate::commands::ring::{Copies, Imbalance, Replica, RingReply, RingReport, RingRow};
 pub use crate::commands::status::{

@@ -16,6 +16,7 @@ pub(crate) mod local;
 pub(crate) mod mesh;
 pub(crate) mod outbox;
 pub(crate) mod quorum_page;
+pub(crate) mod quotas;
 pub(crate) mod reply;
 pub(crate) mod sizes;
 pub(crate) mod tasks;
@@ -58,6 +59,7 @@ use crate::context::late::LateRecords;
 use crate::context::links::Lane;
 use crate::context::mesh::{Mesh, ShardMap};
 use crate::context::outbox::Outbox;
+use crate::context::quotas::Quotas;
 use crate::context::reply::failure_of;
 use crate::context::sizes::Sizes;
 use crate::context::tasks::Tasks;
@@ -71,12 +73,13 @@ use crate::metrics::{ShardMetrics, Usage};
 /// Most tasks (disk reads, conditional writes, scans) of one shard at a time.
 pub(crate) const TASKS_MAX: usize = 4096;
 
-/// What clients do and have stored, for operators.
+/// What clients do and have stored, and the limits on both.
 pub(crate) struct Watched {
     /// Requests by namespace.
     pub(crate) usage: RefCell<Usage>,
     pub(crate) hot: HotKeys,
     pub(crate) sizes: Sizes,
+    pub(crate) quotas: Quotas,
 }
 
 /// See the module.

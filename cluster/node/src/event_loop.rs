@@ -50,6 +50,7 @@ use crate::context::fence::Fence;
 use crate::context::hot::{HotKeys, Load};
 use crate::context::links::Links;
 use crate::context::mesh::{Mesh, Message, Peers, ShardMap};
+use crate::context::quotas::{NodeQuotas, Quotas};
 use crate::context::sizes::{self, Sizes};
 use crate::context::tasks::Tasks;
 use crate::context::waiting::WaitingTasks;
@@ -68,6 +69,7 @@ use crate::metadata::namespaces::Schema;
 use crate::metrics::{NamespaceNumbers, ShardSnapshot};
 use crate::replication::anti_entropy::replication_lag;
 use crate::replication::clock::Clock;
+use crate::replication::stored_bytes::StoredBytesPoll;
 use crate::replication::truncation::follow_truncations;
 use crate::replication::{Replication, ReplicationOptions, conditions};
 
@@ -84,6 +86,7 @@ pub struct ShardServer<D: Disk, R: Runtime> {
     replication: Box<Replication>,
     revival: Reopener<D, R>,
     prefetch_batch: PrefetchBatch,
+    stored_bytes: StoredBytesPoll,
     waker: Waker,
     next_sweep: Instant,
     next_session_sweep: Instant,
@@ -154,6 +157,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             crate::replication::first_id(options.replication.life),
         );
         let gate = Rc::new(Authenticator::new(Rc::clone(&options.schema), options.secret));
+        let quotas = Quotas::new(Arc::default(), &options.schema);
         let replication = Replication::new(options.replication, cluster, map, clock, floor, now);
         ShardServer {
             cx: Context {
@@ -180,6 +184,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
                     usage: RefCell::default(),
                     hot: HotKeys::new(now),
                     sizes: Sizes::default(),
+                    quotas,
                 },
                 late: replication.late_records(),
                 merging: Rc::default(),
@@ -189,6 +194,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             replication: Box::new(replication),
             revival: Reopener::default(),
             prefetch_batch: PrefetchBatch::default(),
+            stored_bytes: StoredBytesPoll::default(),
             waker: Waker::noop().clone(),
             next_sweep: now,
             next_session_sweep: now,
@@ -205,6 +211,11 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
     /// Sets the waker that runs the loop when a task can continue; without it the loop must poll.
     pub fn set_waker(&mut self, waker: Waker) {
         self.waker = waker;
+    }
+
+    /// Makes the shard share the rates of quotas with the others. All shards of a node get the same `quotas`.
+    pub fn share_quotas(&mut self, quotas: Arc<NodeQuotas>) {
+        self.cx.watched.quotas = Quotas::new(quotas, &self.cx.schema);
     }
 
     /// Asks each client for a login, also before there are users.
@@ -307,12 +318,17 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             worked |= revival.turn(cx, replication, clients, waker);
         }
         connections.budget.set_requests_max(cx.store.room());
+        if let Some(connection) = connections.throttle.next_resumed(cx.now) {
+            connections.end_throttling(connection, wires);
+            worked = true;
+        }
         if !connections.attention.is_empty() {
             worked |= connections.serve_output(cx, wires);
         }
         if cx.now >= self.next_sweep {
             self.next_sweep = cx.now.after_nanos(SWEEP_NANOS);
             worked |= self.expire(wires);
+            self.stored_bytes.turn(&mut self.cx, &mut self.replication);
         }
         if self.cx.now >= self.next_session_sweep {
             self.next_session_sweep = self.cx.now.after_nanos(SESSION_SWEEP_NANOS);
@@ -391,6 +407,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         let sizes = self.cx.watched.sizes.next_timeout();
         let redis = self.connections.redis.next_timeout(self.cx.now);
         let others = sizes.into_iter().chain(self.cx.network.truncations.next_timeout());
+        let others = others.chain(self.connections.throttle.next_timeout());
         let replication = others.chain(redis).chain([self.replication.next_timeout()]).min();
         if !self.connections.unblocked.is_empty() || self.connections.redis.has_work() {
             return Some(self.cx.now);
@@ -487,6 +504,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         self.connections.gate.set_schema(Rc::clone(&schema));
         self.cx.watched.usage.get_mut().follow(|id| schema.resolve(id).map(|it| it.id));
         let before = std::mem::replace(&mut self.cx.schema, schema);
+        sizes::follow_quotas(&mut self.cx);
         self.replication.repair.forget_dropped(&mut self.cx, &before);
         self.replication.spread_settings(&mut self.cx, &before);
         follow_truncations(&mut self.replication, &mut self.cx, &before);
@@ -560,7 +578,10 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
     /// Requests and data of each namespace.
     #[must_use]
     pub fn namespaces(&self) -> Vec<NamespaceNumbers> {
-        self.cx.watched.usage.borrow().numbers(&self.cx.watched.sizes.stored)
+        let Watched { usage, sizes, quotas, .. } = &self.cx.watched;
+        let mut rows = usage.borrow().numbers(&sizes.stored);
+        NamespaceNumbers::add_quotas(&mut rows, quotas.numbers(self.cx.map.own() == 0));
+        rows
     }
 
     /// Handles a message from another shard.

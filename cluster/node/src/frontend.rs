@@ -2,7 +2,7 @@
 //! the answers to the connections.
 //!
 //! `native/` and `redis/` implement the two protocols. Both pass each request to `entry.rs`, which counts,
-//! authorizes, audits and routes it. `clients.rs` routes its answer.
+//! authorizes, audits, limits and routes it. `clients.rs` routes its answer.
 
 pub(crate) mod access;
 pub(crate) mod audit;
@@ -12,6 +12,7 @@ pub(crate) mod handler;
 pub(crate) mod native;
 pub(crate) mod prefetch;
 pub(crate) mod redis;
+pub(crate) mod throttle;
 
 use annulus_engine::model::Instant;
 

@@ -32,6 +32,7 @@ pub use crate::context::answer::{Answer, ConnectionKey, Origin};
 pub use crate::context::hot::{HotKey, Load};
 pub use crate::context::links::{Lane, LinkDown, Links, NoLinks};
 pub use crate::context::mesh::{Message, MovesReport, Peers, ShardMap};
+pub use crate::context::quotas::NodeQuotas;
 pub use crate::event_loop::{Changes, ShardServer, ShardServerOptions};
 pub use crate::frontend::redis::info::RedisTotals;
 pub use crate::frontend::redis::script::CpuClock;

@@ -9,6 +9,7 @@ mod health;
 mod latency;
 mod process;
 mod prometheus;
+mod quota;
 mod row_cache;
 mod usage;
 
@@ -21,6 +22,7 @@ use serde_json::{Map, Value, json};
 pub use crate::metrics::health::HealthMetrics;
 pub use crate::metrics::latency::Latency;
 pub use crate::metrics::process::{LOG_LINES_LOST, Process};
+pub(crate) use crate::metrics::quota::QuotaNumbers;
 pub use crate::metrics::row_cache::RowCacheMetrics;
 pub use crate::metrics::usage::NamespaceNumbers;
 pub(crate) use crate::metrics::usage::{StoredSize, Usage};

@@ -42,6 +42,7 @@ mod recovery;
 pub(crate) mod replica;
 pub(crate) mod settings;
 mod status;
+pub(crate) mod stored_bytes;
 pub(crate) mod streaming;
 pub(crate) mod truncation;
 

@@ -266,6 +266,11 @@ impl Records {
     pub fn has_met_older_node(&self) -> bool {
         self.scanner.has_met_older_node()
     }
+
+    /// Lets the scan continue after an error, with the page that failed.
+    pub fn resume(&mut self) {
+        self.done = false;
+    }
 }
 
 impl Iterator for Records {

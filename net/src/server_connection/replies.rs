@@ -29,12 +29,13 @@ pub struct Ticket {
     is_long: bool,
     opcode: u8,
     place: u32,
+    account: u16,
 }
 
 impl Ticket {
     /// The ticket of a request that counts for no bytes.
     pub(super) fn new(request_id: u32, opcode: u8) -> Ticket {
-        Ticket { request_id, cost: 0, is_long: false, opcode, place: 0 }
+        Ticket { request_id, cost: 0, is_long: false, opcode, place: 0, account: 0 }
     }
 
     /// A number that the holder keeps with the request; 0 at first.
@@ -61,6 +62,19 @@ impl Ticket {
     #[deprecated(note = "renamed to `set_tag`")]
     pub fn set_place(&mut self, place: u32) {
         self.set_tag(place)
+    }
+
+    /// The number of the account to which the holder charges the response; 0 is none.
+    #[inline]
+    #[must_use]
+    pub fn account(&self) -> u16 {
+        self.account
+    }
+
+    /// Changes that number.
+    #[inline]
+    pub fn set_account(&mut self, account: u16) {
+        self.account = account;
     }
 
     /// The client's id of the request.
@@ -168,6 +182,13 @@ impl Replies<'_> {
     #[must_use]
     pub fn client_ip(&self) -> Option<std::net::IpAddr> {
         self.state.caller.from
+    }
+
+    /// Bytes of the answers in the output, and of the long ones that wait for it.
+    #[inline]
+    #[must_use]
+    pub fn output_size(&self) -> usize {
+        self.out.len() + self.state.writer.queued_bytes()
     }
 
     /// The user who has logged in on this connection.

@@ -96,9 +96,10 @@ statuses! {
     BUSY = 96;
     /// Too few replicas can be reached for the requested levels.
     UNAVAILABLE = 97;
-    /// Reserved for rate limits. No node sends this status.
+    /// The namespace has exceeded its requests or bytes per second; try again after `retry_after_ms`.
     RATE_LIMITED = 98;
-    /// Too little disk space is free for new data; reads and deletes still work.
+    /// Too little disk space is free for new data, or the namespace has reached its storage quota;
+    /// reads and deletes still work.
     FULL = 99;
     /// Reserved for an outdated partition map. No node sends this status.
     STALE_EPOCH = 100;

@@ -1,7 +1,7 @@
 //! Arguments of `annulus ns`.
 
 use annulus_node::metadata::namespaces::{self, Availability, Mode};
-use annulus_node::units::Span;
+use annulus_node::units::{Size, Span};
 use clap::{Args, Subcommand};
 
 use crate::cli::arguments::{ListArguments, Server};
@@ -30,9 +30,11 @@ pub(crate) enum NsCommand {
     /// Change the settings of one or more namespaces.
     #[command(after_help = "Examples:\n  \
         annulus ns set carts --ttl 60d\n  \
+        annulus ns set carts --max-requests-per-second 5000 --max-stored-bytes 10GiB\n  \
         annulus ns set default,carts --dc dc1=3,dc2=3\n\n\
         Separate several names with commas. Settings that you omit keep their current values. \
-        The mode of a namespace cannot be changed.\n\n\
+        The mode of a namespace cannot be changed. Changing a quota requires the `admin` \
+        permission.\n\n\
         To change where replicas are placed, name all namespaces that have the same --n and --dc \
         settings. Data then moves in the background, and `annulus status` shows the progress.")]
     #[command(mut_arg("mode", |mode| {
@@ -91,6 +93,15 @@ pub(crate) struct NsChangeArguments {
     /// Number of replicas in each data centre. If you also give --n, it must be their sum.
     #[arg(long, value_name = "NAME=N,...", value_delimiter = ',')]
     pub(crate) dc: Vec<String>,
+    /// Quota: requests per second that each node accepts from its clients; 0 means no limit.
+    #[arg(long, value_name = "N")]
+    pub(crate) max_requests_per_second: Option<u64>,
+    /// Quota: bytes per second that the clients of each node read and write; 0 means no limit.
+    #[arg(long, value_name = "SIZE")]
+    pub(crate) max_bytes_per_second: Option<Size>,
+    /// Quota: size of all keys and values, before replication and compression; 0 means no limit.
+    #[arg(long, value_name = "SIZE")]
+    pub(crate) max_stored_bytes: Option<Size>,
     #[command(flatten)]
     pub(crate) server: Server,
 }

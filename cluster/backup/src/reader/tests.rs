@@ -104,7 +104,12 @@ impl Builder {
     }
 
     async fn restore(&self) -> Outcome {
-        let stored = StoredNamespace { id: 0, name: "a".to_owned(), settings: Settings::default() };
+        let stored = StoredNamespace {
+            id: 0,
+            name: "a".to_owned(),
+            settings: Settings::default(),
+            quota: Default::default(),
+        };
         let plan = Plan {
             backup: self.backup.clone(),
             writes: Writes::Tails(Vec::new(), Timestamp::MAX),

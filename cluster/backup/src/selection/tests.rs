@@ -20,6 +20,7 @@ fn time(seconds: u64) -> u64 {
 /// `orders` is acknowledged by two nodes, `cache` by one.
 fn namespaces() -> Vec<StoredNamespace> {
     let stored = |(id, name): (u32, &str)| StoredNamespace {
+        quota: Default::default(),
         id,
         name: name.to_owned(),
         settings: Settings::default(),

@@ -12,11 +12,12 @@ use serde_json::json;
 
 use crate::commands::recovery::Recover;
 use crate::commands::{
-    Command, JournalRequest, JournalStep, Named, PermissionChange, UserChange, UserSet, read,
+    Command, JournalRequest, JournalStep, Named, PermissionChange, QuotaChange, UserChange,
+    UserSet, read,
 };
 use crate::metadata::member_commands::{
     ADOPT, GET_LOCATION, JOIN, Join, PEERS, PLANNED, Planned, READDRESS, REBALANCE, RECOVER,
-    REJOIN, Readdress, STOPPING,
+    REJOIN, Readdress, STOPPING, STORED_BYTES,
 };
 
 /// An admin command with its arguments.
@@ -27,6 +28,8 @@ pub enum AdminCommand {
     Base(Command),
     /// `stats`: the metrics of this node. The STATS request is this command.
     Stats,
+    /// `ns.create` or `ns.set` with a quota.
+    NsQuota(QuotaChange),
     /// `ns.truncate`: deletes all records of a namespace, or of several whose names are separated by commas.
     NsTruncate(Named),
     /// FLUSHDB and FLUSHALL: like `ns.truncate`, but also works before the cluster is finalized. It has no name of its
@@ -72,6 +75,8 @@ pub enum PeerCommand {
     PlannedStop(Planned),
     /// `members.where`: returns the configured location of this node.
     Location,
+    /// `ns.stored`: returns this node's estimate of the stored bytes of each namespace that limits them.
+    StoredBytes,
 }
 
 /// Why a command could not be parsed.
@@ -117,6 +122,12 @@ impl AdminCommand {
         }
         Ok(match name {
             "stats" => AdminCommand::Stats,
+            "ns.create" | "ns.set" if QuotaChange::is_in(arguments) => {
+                AdminCommand::NsQuota(QuotaChange {
+                    creates: name == "ns.create",
+                    ..read(arguments)?
+                })
+            }
             "ns.truncate" => AdminCommand::NsTruncate(read(arguments)?),
             JOIN => AdminCommand::MembersJoin(read(arguments)?),
             READDRESS => AdminCommand::MembersAddress(read(arguments)?),
@@ -142,6 +153,7 @@ impl AdminCommand {
             STOPPING => PeerCommand::Stopping,
             PLANNED => PeerCommand::PlannedStop(read(arguments)?),
             GET_LOCATION => PeerCommand::Location,
+            STORED_BYTES => PeerCommand::StoredBytes,
             _ => return AdminCommand::parse(name, arguments),
         }))
     }
@@ -152,6 +164,8 @@ impl AdminCommand {
         match self {
             AdminCommand::Base(command) => command.name(),
             AdminCommand::Stats => "stats",
+            AdminCommand::NsQuota(change) if change.creates => "ns.create",
+            AdminCommand::NsQuota(_) => "ns.set",
             AdminCommand::NsTruncate(_) | AdminCommand::RedisFlush(_) => "ns.truncate",
             AdminCommand::MembersJoin(_) => JOIN,
             AdminCommand::MembersAddress(_) => READDRESS,
@@ -169,6 +183,7 @@ impl AdminCommand {
             AdminCommand::Peer(PeerCommand::Stopping) => STOPPING,
             AdminCommand::Peer(PeerCommand::PlannedStop(_)) => PLANNED,
             AdminCommand::Peer(PeerCommand::Location) => GET_LOCATION,
+            AdminCommand::Peer(PeerCommand::StoredBytes) => STORED_BYTES,
         }
     }
 
@@ -182,7 +197,10 @@ impl AdminCommand {
             | AdminCommand::MembersPeers
             | AdminCommand::Rebalance
             | AdminCommand::UserExport
-            | AdminCommand::Peer(PeerCommand::Stopping | PeerCommand::Location) => json!({}),
+            | AdminCommand::Peer(
+                PeerCommand::Stopping | PeerCommand::Location | PeerCommand::StoredBytes,
+            ) => json!({}),
+            AdminCommand::NsQuota(change) => json!(change),
             AdminCommand::NsTruncate(named) | AdminCommand::RedisFlush(named) => json!(named),
             AdminCommand::MembersRecover(request) => json!(request),
             AdminCommand::MembersJoin(join) | AdminCommand::MembersRejoin(join) => json!(join),
@@ -207,8 +225,9 @@ impl AdminCommand {
             AdminCommand::BackupJournal(request) => request.step == JournalStep::Snapshot,
             AdminCommand::Stats
             | AdminCommand::UserExport
-            | AdminCommand::Peer(PeerCommand::Location) => false,
+            | AdminCommand::Peer(PeerCommand::Location | PeerCommand::StoredBytes) => false,
             AdminCommand::NsTruncate(_)
+            | AdminCommand::NsQuota(_)
             | AdminCommand::RedisFlush(_)
             | AdminCommand::MembersJoin(_)
             | AdminCommand::MembersRejoin(_)
@@ -272,6 +291,7 @@ mod tests {
             PeerCommand::Stopping,
             PeerCommand::PlannedStop(Planned { node: 2, until_us: 7, starts: None }),
             PeerCommand::Location,
+            PeerCommand::StoredBytes,
         ] {
             let command = AdminCommand::Peer(command);
             let (name, arguments) = (command.name(), command.arguments());

@@ -20,8 +20,8 @@ use crate::commands::error::AdminError;
 use crate::commands::namespaces::emptied;
 use crate::commands::recovery::{self, RecoveryPlan};
 use crate::commands::{
-    AdminCommand, Command, NsOutcome, ParseError, PermissionChange, UserChange, UserSet,
-    apply_to_namespaces, permissions, user_set,
+    AdminCommand, Command, NsOutcome, ParseError, PermissionChange, QuotaChange, UserChange,
+    UserSet, apply_to_namespaces, permissions, user_set,
 };
 use crate::metadata::compression::Compression;
 use crate::metadata::member_commands::{
@@ -64,6 +64,8 @@ pub enum SchemaChange {
 pub(crate) enum MetadataChange {
     /// Applied by the node's services, which know the node's configuration.
     Base(SchemaChange),
+    /// Create or change namespaces together with their quota.
+    Quota(QuotaChange),
     /// Truncate the namespaces with these names, separated by commas.
     Truncate(String),
     /// The same for FLUSHDB and FLUSHALL. A cluster that is not finalized drops and creates them again.
@@ -148,6 +150,9 @@ impl MetadataChange {
                 return recovery::rejoin(*lost, join, schema, apply_base);
             }
             MetadataChange::Recover(plan) => plan.apply(schema),
+            MetadataChange::Quota(change) => {
+                change.complete(apply_base(&change.without_quota(), schema)?)
+            }
             MetadataChange::Flush(names) if schema.level() < upgrade::TRUNCATE_LEVEL => {
                 changed.recreate(names).map(|()| emptied(names, changed))
             }

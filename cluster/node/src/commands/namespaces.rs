@@ -6,7 +6,7 @@ use annulus_net::wire::Status;
 use serde_json::{Value, json};
 
 use crate::commands::change::SchemaChange;
-use crate::commands::{Command, users};
+use crate::commands::{Command, quota, users};
 use crate::metadata::compression::Compression;
 use crate::metadata::namespaces::{Refusal, Schema};
 
@@ -46,7 +46,8 @@ pub fn apply_to_namespaces(
             let mut namespaces: Vec<_> = schema.iter().collect();
             // In the order of their creation, which truncation does not change.
             namespaces.sort_by_cached_key(|namespace| schema.first_id(namespace.id));
-            let reply = json!({ "namespaces": namespaces });
+            let mut reply = json!({ "namespaces": namespaces });
+            quota::add_to_list(schema, &mut reply);
             return Some(Ok(NsOutcome { changed: None, reply }));
         }
         Command::NsCreate(change) => {

@@ -184,6 +184,12 @@ impl Admission {
         self.taken += 1;
     }
 
+    /// Requests received from clients in this loop iteration.
+    #[inline]
+    pub(crate) fn taken(&self) -> u32 {
+        self.taken
+    }
+
     /// Returns the window of a connection that has sent bytes: how many of its requests may be unanswered.
     /// `seen` is the interval in which it last sent some, and is updated.
     #[inline]

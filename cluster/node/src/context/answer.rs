@@ -116,6 +116,15 @@ impl Answer<'_> {
         matches!(self, Answer::Read(_, [_, ..]))
     }
 
+    /// The size of the body, if it may contain data that was read.
+    pub(crate) fn read_size(&self) -> usize {
+        match self {
+            Answer::Read(info, values) => response::read_size(info, values),
+            Answer::Raw(_, body) => body.len(),
+            Answer::Written(_) | Answer::ConditionFalse(_) | Answer::Failure(_) => 0,
+        }
+    }
+
     /// Answers a request of a connection.
     #[inline]
     pub(crate) fn to_connection(&self, replies: &mut Replies<'_>, ticket: Ticket) {

@@ -1,15 +1,22 @@
 //! How many keys and bytes each namespace has on this shard: an estimate, from as many records as can be read in a
 //! moment. A small store is counted completely.
 //!
-//! Invariants: counting takes at most one part in [`PAUSE_FACTOR`] of the time, and nothing while nothing is written or
-//! expires. The sample of a node does not grow beyond that of [`FULL_SAMPLES_MAX`] shards. Records are counted as they
+//! For storage quotas, the shard also scales what it finds in its replicas up to all partitions. The sum over the shards
+//! of one node then estimates the size of the namespace in the whole cluster.
+//!
+//! Invariants: counting takes at most one part in [`PAUSE_FACTOR`] of the time, except while a
+//! namespace has a storage quota, and nothing while nothing is written or expires. The sample of a node does not grow beyond that of [`FULL_SAMPLES_MAX`] shards. Records are counted as they
 //! pass, so the only memory is that of an ordinary scan, which is part of the shard's budget.
 
 use std::collections::BTreeMap;
+use std::rc::Rc;
 
+use annulus_cluster::Topology;
 use annulus_cluster::linearizable::Head;
 use annulus_engine::disk::Disk;
-use annulus_engine::model::{Instant, Kind, NamespaceId, RecordRef, Timestamp, Token, TokenRange};
+use annulus_engine::model::{
+    Instant, Kind, NamespaceId, PlacementGroup, RecordRef, Timestamp, Token, TokenRange,
+};
 use annulus_engine::runtime::Runtime;
 use annulus_engine::shard::ScanRequest;
 
@@ -30,12 +37,22 @@ const SAMPLE_RANGES: u64 = 8;
 const PAUSE_NANOS: u64 = 5_000_000_000;
 /// A pause is this many times as long as the count before it.
 const PAUSE_FACTOR: u64 = 500;
+/// The same two while a namespace has a storage quota, which is exceeded by what is written between two counts.
+const QUOTA_PAUSE_NANOS: u64 = 500_000_000;
+const QUOTA_PAUSE_FACTOR: u64 = 100;
+/// The longest pause then, so that one stalled count does not suspend the quota.
+const QUOTA_PAUSE_NANOS_MAX: u64 = 10_000_000_000;
+
+/// Records and bytes of the shard. With a storage quota also the position of its log, because a delete may change
+/// neither of them, and the generation of the topology.
+type ShardState = (u64, u64, Option<(u64, u32)>);
 
 /// The result of a count.
 pub(crate) struct Counted {
     stored: BTreeMap<NamespaceId, StoredSize>,
-    /// Records and bytes of the shard when it began.
-    seen: (u64, u64),
+    cluster_bytes: BTreeMap<NamespaceId, u64>,
+    /// When it began.
+    seen: ShardState,
     /// When the first of the counted records expires, in milliseconds.
     expires: Option<u64>,
     began: Instant,
@@ -47,9 +64,11 @@ pub(crate) struct Sizes {
     /// When the next count may begin; `None` counts nothing.
     next: Option<Instant>,
     is_counting: bool,
-    seen: Option<(u64, u64)>,
+    seen: Option<ShardState>,
     expires: Option<u64>,
     pub(crate) stored: BTreeMap<NamespaceId, StoredSize>,
+    /// This shard's part of the node's estimate for the whole cluster.
+    cluster_bytes: BTreeMap<NamespaceId, u64>,
 }
 
 impl Sizes {
@@ -95,6 +114,37 @@ fn sample_ranges(runs: &[TokenRange], part: f64) -> Vec<TokenRange> {
     places
 }
 
+fn has_storage_quota<D: Disk, R: Runtime>(cx: &Context<D, R>) -> bool {
+    cx.watched.quotas.with_storage_limit().next().is_some()
+}
+
+/// The pause after a count that took this long.
+fn pause_nanos<D: Disk, R: Runtime>(cx: &Context<D, R>, count_nanos: u64) -> u64 {
+    match has_storage_quota(cx) {
+        true => count_nanos
+            .saturating_mul(QUOTA_PAUSE_FACTOR)
+            .clamp(QUOTA_PAUSE_NANOS, QUOTA_PAUSE_NANOS_MAX),
+        false => count_nanos.saturating_mul(PAUSE_FACTOR).max(PAUSE_NANOS),
+    }
+}
+
+/// The ratio of all partitions of a placement group to those of which this node is a replica.
+fn cluster_factor(topology: &Topology, group: PlacementGroup) -> f64 {
+    let partitions = || topology.partitioning().partitions_of(group);
+    let held = partitions().filter(|partition| topology.is_replica(*partition)).count();
+    partitions().count() as f64 / held.max(1) as f64
+}
+
+/// Applies the quotas of a new schema. The first storage quota ends the long pause before the next count.
+pub(crate) fn follow_quotas<D: Disk, R: Runtime>(cx: &mut Context<D, R>) {
+    let had_storage_quota = has_storage_quota(cx);
+    cx.watched.quotas.follow(&cx.schema);
+    cx.watched.quotas.set_counted_bytes(&cx.watched.sizes.cluster_bytes);
+    if has_storage_quota(cx) && !had_storage_quota {
+        cx.watched.sizes.next = cx.watched.sizes.next.map(|_| cx.now);
+    }
+}
+
 /// Begins a count if one is due.
 pub(crate) fn turn<D: Disk, R: Runtime>(cx: &mut Context<D, R>) {
     if cx.watched.sizes.next_timeout().is_none_or(|due| cx.now < due) {
@@ -104,10 +154,11 @@ pub(crate) fn turn<D: Disk, R: Runtime>(cx: &mut Context<D, R>) {
     let seen = (
         stats.table_records + stats.memory_keys as u64,
         stats.table_bytes + stats.memory_bytes as u64,
+        has_storage_quota(cx).then(|| (cx.store.visible().0, cx.network.topology.generation())),
     );
     let expired = cx.watched.sizes.expires.is_some_and(|expires| expires <= cx.wall.as_millis());
     if cx.watched.sizes.seen == Some(seen) && !expired {
-        cx.watched.sizes.next = Some(cx.now.after_nanos(PAUSE_NANOS));
+        cx.watched.sizes.next = Some(cx.now.after_nanos(pause_nanos(cx, 0)));
         return;
     }
     cx.watched.sizes.is_counting = true;
@@ -124,7 +175,9 @@ pub(crate) fn turn<D: Disk, R: Runtime>(cx: &mut Context<D, R>) {
     let registers: Vec<NamespaceId> =
         cx.schema.iter().filter(|it| it.mode == Mode::Linearizable).map(|it| it.id).collect();
     let (shard, began, wall) = (cx.store.clone(), cx.now, cx.wall);
+    let topology = Rc::clone(&cx.network.topology);
     cx.spawn(async move {
+        let mut cluster_bytes: BTreeMap<NamespaceId, u64> = BTreeMap::new();
         let mut found: BTreeMap<NamespaceId, StoredSize> = BTreeMap::new();
         let mut expires = None;
         for range in sample_ranges(&runs, part) {
@@ -144,7 +197,11 @@ pub(crate) fn turn<D: Disk, R: Runtime>(cx: &mut Context<D, R>) {
                             expires.map_or(record.expiry_ms, |it: u64| it.min(record.expiry_ms)),
                         );
                     }
-                    size.bytes += (record.key.len() + record.value.len()) as u64;
+                    let bytes = (record.key.len() + record.value.len()) as u64;
+                    size.bytes += bytes;
+                    if topology.is_replica(record.token.partition(bits)) {
+                        *cluster_bytes.entry(record.namespace).or_default() += bytes;
+                    }
                 }
                 true
             };
@@ -156,21 +213,29 @@ pub(crate) fn turn<D: Disk, R: Runtime>(cx: &mut Context<D, R>) {
             clippy::cast_sign_loss,
             reason = "a positive estimate"
         )]
-        let whole = |count: u64| (count as f64 / part).round() as u64;
+        let scaled = |count: u64, factor: f64| (count as f64 * factor / part).round() as u64;
         for size in found.values_mut() {
-            *size = StoredSize { keys: whole(size.keys), bytes: whole(size.bytes) };
+            *size = StoredSize { keys: scaled(size.keys, 1.0), bytes: scaled(size.bytes, 1.0) };
         }
-        Done::Sized(Counted { stored: found, seen, expires, began })
+        let mut factors = BTreeMap::new();
+        for (id, bytes) in &mut cluster_bytes {
+            let factor = factors.entry(id.placement_group());
+            *bytes =
+                scaled(*bytes, *factor.or_insert_with_key(|it| cluster_factor(&topology, *it)));
+        }
+        Done::Sized(Counted { stored: found, cluster_bytes, seen, expires, began })
     });
 }
 
 /// A count has ended.
 pub(crate) fn counted<D: Disk, R: Runtime>(cx: &mut Context<D, R>, counted: Counted) {
     assert!(cx.watched.sizes.is_counting, "one count runs at a time");
-    let pause = cx.now.nanos_since(counted.began).saturating_mul(PAUSE_FACTOR).max(PAUSE_NANOS);
+    let Counted { stored, cluster_bytes, seen, expires, began } = counted;
+    let pause = pause_nanos(cx, cx.now.nanos_since(began));
     let next = cx.watched.sizes.next.map(|_| cx.now.after_nanos(pause));
-    let (seen, stored) = (Some(counted.seen), counted.stored);
-    cx.watched.sizes = Sizes { next, is_counting: false, seen, expires: counted.expires, stored };
+    cx.watched.quotas.set_counted_bytes(&cluster_bytes);
+    cx.watched.sizes =
+        Sizes { next, is_counting: false, seen: Some(seen), expires, stored, cluster_bytes };
 }
 
 #[cfg(test)]

@@ -59,6 +59,12 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         self.connections.close(connection);
     }
 
+    /// A number that changes with each native request that no quota applies to.
+    #[inline]
+    fn unlimited_requests(&self) -> u32 {
+        self.cx.admission.taken().wrapping_sub(self.cx.watched.quotas.checked)
+    }
+
     /// Processes received bytes: each complete request is executed, or begun.
     pub fn received(
         &mut self,
@@ -76,6 +82,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         let now = self.cx.now;
         let info = Rc::clone(&self.cx.server_info);
         session.wire.set_window(self.cx.admission.window(&mut session.interval));
+        let others_before = self.unlimited_requests();
         let Session { wire, order, .. } = &mut *session;
         let mut requests = self.requests();
         let mut handler = |replies: &mut Replies<'_>, arrival: Arrival, request: Request<'_>| {
@@ -90,6 +97,12 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
             }
             self.connections.note_held(connection, &mut session);
         }
+        let is_throttled = (self.cx.watched.quotas.refusals | session.refusal_streak) != 0 && {
+            let count = std::mem::take(&mut self.cx.watched.quotas.refusals);
+            let (streak, has_others) =
+                (&mut session.refusal_streak, self.unlimited_requests() != others_before);
+            self.connections.throttle.refused_native(now, connection, streak, count, has_others)
+        };
         let verdict = match received {
             Ok(Received::Continue)
                 if session.wants_pause(&self.cx.server_info, unsent + out.len()) =>
@@ -97,6 +110,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
                 session.paused = true;
                 Verdict::Pause
             }
+            Ok(Received::Continue) if is_throttled => Verdict::Pause,
             Ok(Received::Continue) => Verdict::Keep,
             Ok(Received::HandOver { shard, bytes }) => return Verdict::HandOver { shard, bytes },
             Err(close) => {

@@ -58,6 +58,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         }
         session.client.is_of_cluster = is_of_cluster;
         session.is_closing = redis.is_draining;
+        session.quota.connection = Some(connection);
         redis.sessions.insert(connection, Box::new(session));
         self.cx.metrics.borrow_mut().counters.connections_accepted += 1;
     }

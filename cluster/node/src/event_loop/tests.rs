@@ -75,6 +75,7 @@ impl Peers for Silent {
 
 pub(crate) mod cluster;
 pub(crate) mod order;
+mod quotas;
 
 struct NoServices;
 

@@ -431,6 +431,8 @@ fn check_command(
             | Command::UserDrop(_)
             | Command::CertRotate(_),
         )
+        // A quota protects other namespaces, so those who govern this one cannot change it.
+        | AdminCommand::NsQuota(_)
         | AdminCommand::MembersAddress(_)
         | AdminCommand::MembersRecover(_)
         | AdminCommand::Rebalance

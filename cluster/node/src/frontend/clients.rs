@@ -39,6 +39,9 @@ impl Responder for Clients<'_> {
         match origin {
             Origin::Connection(connection, ticket) => {
                 cx.admission.answered();
+                if ticket.account() != 0 {
+                    cx.watched.quotas.charge_response(ticket.account(), answer.read_size());
+                }
                 // The connection may have been closed since the request began.
                 let Some(session) = self.connections.sessions.get_mut(connection) else { return };
                 if session.order.finish(ticket.tag()) {
@@ -56,6 +59,11 @@ impl Responder for Clients<'_> {
                     && session.order.finish(place)
                 {
                     self.connections.unblocked.push(waiting.connection);
+                }
+                if let Ok(at) = waiting.charged_reads.binary_search_by_key(&index, |it| it.0) {
+                    cx.watched
+                        .quotas
+                        .charge_response(waiting.charged_reads[at].1, answer.read_size());
                 }
                 let size = waiting.results.size();
                 match verb == Opcode::Get && size > BATCH_RESULT_BYTES_MAX {
@@ -109,17 +117,20 @@ impl Responder for Clients<'_> {
         page: Page,
         next: Option<(Token, &[u8])>,
     ) {
-        if let Origin::Connection(connection, ticket) = origin {
-            cx.admission.answered();
-            if let Some(session) = self.connections.sessions.get_mut(connection)
-                && let Some(out) = self.wires.out(connection)
-            {
-                session.wire.replies(out).page(ticket, page, next);
-                Connections::watch_output(&mut self.connections.attention, connection, session);
+        match origin {
+            Origin::Connection(connection, ticket) if ticket.account() == 0 => {
+                cx.admission.answered();
+                if let Some(session) = self.connections.sessions.get_mut(connection)
+                    && let Some(out) = self.wires.out(connection)
+                {
+                    session.wire.replies(out).page(ticket, page, next);
+                    Connections::watch_output(&mut self.connections.attention, connection, session);
+                }
             }
-        } else {
-            let body = page.into_body(next);
-            self.answer(cx, origin, &Answer::Raw(Status::OK, Value::Whole(&body)));
+            origin => {
+                let body = page.into_body(next);
+                self.answer(cx, origin, &Answer::Raw(Status::OK, Value::Whole(&body)));
+            }
         }
     }
 }

@@ -1,18 +1,21 @@
-//! The entrance of a shard: every request of the native and the Redis protocol is counted, authorized, audited and
-//! routed here.
+//! The entrance of a shard: every request of the native and the Redis protocol is counted, authorized, audited,
+//! charged to its quota and routed here.
 //!
 //! ```text
-//! handler.rs (native) -+-> admit: count, authorize, audit -> route, route_scan, route_command -> replication
+//! handler.rs (native) -+-> admit: count, authorize, audit -> account, charge -> route, route_scan, ... -> replication
 //! redis.rs ------------+
 //! ```
 //! A Redis command may consist of several requests. It passes [`authorize`] as a whole before the first one begins, so
 //! that a refused command changes nothing. A command that reads or writes in several steps passes [`admit`] for each.
+//! Its quota is checked once too (`redis/quota.rs`). Requests from other shards and nodes are not charged again.
 //!
 //! Invariant: a request is refused before anything is done, or it gets exactly one answer. Admitting and routing an
 //! operation on a key of this shard does not allocate.
 
+use std::rc::Rc;
+
 use annulus_engine::disk::Disk;
-use annulus_engine::model::Instant;
+use annulus_engine::model::{Instant, NamespaceId};
 use annulus_engine::runtime::Runtime;
 use annulus_net::server_connection::User;
 use annulus_net::wire::operation::Operation;
@@ -27,6 +30,7 @@ use crate::context::Context;
 use crate::context::answer::{Answer, Origin};
 use crate::context::done::Done;
 use crate::context::mesh::overloaded;
+use crate::context::quotas::{Account, Demand};
 use crate::context::reply::Target;
 use crate::frontend::access::{self, Action, Denial};
 use crate::frontend::audit::{AuditedClient, PendingChange, Port, Rejection};
@@ -73,6 +77,39 @@ fn audit_denial<D: Disk, R: Runtime>(
     let client = AuditedClient::of(port, user, user.and_then(|user| user.from));
     let subject = action.refused_subject(&cx.schema, user);
     client.not_executed(action.name(), &subject, Rejection::Denied, denial.reason(), cx.wall);
+}
+
+/// The account to which a request is charged; `None` if its namespace has no limit.
+#[inline]
+pub(super) fn account<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    namespace: NamespaceId,
+) -> Option<Rc<Account>> {
+    cx.watched.quotas.find(&cx.schema, namespace).cloned()
+}
+
+/// Charges an admitted native request, unless its quota refuses it.
+#[inline(never)]
+pub(super) fn charge<'a, D: Disk, R: Runtime>(
+    cx: &mut Context<D, R>,
+    account: &'a Account,
+    demand: Demand,
+) -> Result<(), Failure<'a>> {
+    let quotas = &mut cx.watched.quotas;
+    quotas.checked = quotas.checked.wrapping_add(1);
+    account.check(cx.now, demand.grows).inspect_err(|_| quotas.refusals += 1)?;
+    account.charge(demand);
+    Ok(())
+}
+
+/// What an operation is charged before its response is known.
+pub(super) fn demand_of(operation: &Operation<'_>) -> Demand {
+    let value_size = match operation {
+        Operation::Put(put) => Some(put.value.len()),
+        Operation::Get(_) | Operation::Delete(_) => None,
+    };
+    let bytes = operation.key().1.len() + value_size.unwrap_or(0);
+    Demand { requests: 1, bytes: bytes as u64, grows: value_size.is_some() }
 }
 
 /// Executes requests, with the shard, its replication, and the connections, whose earlier requests may have

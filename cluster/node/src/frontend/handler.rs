@@ -17,11 +17,13 @@ use annulus_net::wire::status::Status;
 use crate::commands::{self, AdminCommand, ParseError, REDIS_CREATE};
 use crate::context::answer::{Answer, ConnectionKey, Origin};
 use crate::context::mesh::{REDIS_CHANGE, REDIS_RELAY, with_operation};
+use crate::context::quotas::Demand;
 use crate::context::reply::Target;
 use crate::frontend::BATCH_RESULT_BYTES_MAX;
 use crate::frontend::access::Action;
 use crate::frontend::audit::{AuditedClient, Port};
-use crate::frontend::entry::{RequestHandler, admit};
+use crate::frontend::entry::{RequestHandler, account, admit, charge, demand_of};
+use crate::frontend::native::batch_quota::BatchQuota;
 use crate::frontend::native::connections::BatchInProgress;
 use crate::frontend::native::in_order::{OperationTiming, ParentRequest};
 use crate::frontend::native::order::KeyOrder;
@@ -40,7 +42,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
         arrival: Arrival,
         request: Request<'_>,
     ) {
-        let Arrival { ticket, deadline, longs_before } = arrival;
+        let Arrival { mut ticket, deadline, longs_before } = arrival;
         let moment = OperationTiming { deadline, longs_before };
         let operation = match request {
             Request::Get(get) => Operation::Get(get),
@@ -59,9 +61,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
                     replies.user(),
                     Action::Scan(scan.namespace),
                 ) {
-                    Ok(()) => {
-                        self.route_scan(Origin::Connection(connection, ticket), deadline, &scan)
-                    }
+                    Ok(()) => self.begin_scan(connection, replies, ticket, deadline, scan),
                     Err(denial) => replies.failure(ticket, &denial.failure()),
                 };
             }
@@ -89,8 +89,38 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
         {
             return replies.failure(ticket, &denial.failure());
         }
+        if let Some(account) = account(self.cx, operation.namespace()) {
+            if let Err(failure) = charge(self.cx, &account, demand_of(&operation)) {
+                return replies.failure(ticket, &failure);
+            }
+            if operation.opcode() == Opcode::Get {
+                ticket.set_account(account.number);
+            }
+        }
         let parent = ParentRequest::Single(ticket);
         self.execute_in_order(connection, order, replies, parent, moment, &operation);
+    }
+
+    fn begin_scan(
+        &mut self,
+        connection: ConnectionKey,
+        replies: &mut Replies<'_>,
+        mut ticket: Ticket,
+        deadline: Instant,
+        mut scan: Scan<'_>,
+    ) {
+        if let Some(account) = account(self.cx, scan.namespace) {
+            let demand = Demand { requests: 1, ..Demand::default() };
+            if let Err(failure) = charge(self.cx, &account, demand) {
+                return replies.failure(ticket, &failure);
+            }
+            ticket.set_account(account.number);
+            // A page of more than one second's bytes would block the namespace for longer.
+            let rate = u32::try_from(account.quota.bytes_per_second).unwrap_or(0);
+            scan.bytes_max =
+                [scan.bytes_max, rate].into_iter().filter(|it| *it > 0).min().unwrap_or(0);
+        }
+        self.route_scan(Origin::Connection(connection, ticket), deadline, &scan);
     }
 
     fn handle_command(
@@ -175,10 +205,21 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
         let id = self.connections.next_batch;
         self.connections.next_batch += 1;
         let mut results = BatchResults::new(batch.count());
+        let mut quota = BatchQuota::default();
         for (index, operation) in (0u32..).zip(batch.iter()) {
             let verb = operation.opcode();
             if verb == Opcode::Get && results.size() > BATCH_RESULT_BYTES_MAX {
                 results.failure(index, verb, &results_too_big());
+                continue;
+            }
+            if let Some(account) = account(self.cx, operation.namespace())
+                && let Err(failure) = quota.charge(self.cx, &account, index, &operation)
+            {
+                // Drivers retry a batch that is refused as a whole.
+                if index == 0 && failure.status == Status::RATE_LIMITED {
+                    return replies.failure(ticket, &failure);
+                }
+                results.failure(index, verb, &failure);
                 continue;
             }
             let parent = ParentRequest::Batch(&mut results, id, index);
@@ -188,7 +229,9 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
             self.cx.admission.answered();
             replies.batch(ticket, results);
         } else {
-            let waiting = BatchInProgress { connection, ticket: Some(ticket), results };
+            let charged_reads = quota.reads;
+            let waiting =
+                BatchInProgress { connection, ticket: Some(ticket), results, charged_reads };
             self.connections.batches.insert(id, waiting);
         }
     }

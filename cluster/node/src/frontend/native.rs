@@ -1,5 +1,6 @@
 //! Connections of the native protocol, and the order of their operations on a key.
 
+pub(crate) mod batch_quota;
 pub(crate) mod connections;
 pub(crate) mod in_order;
 pub(crate) mod order;

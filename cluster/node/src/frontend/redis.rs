@@ -10,7 +10,8 @@
 //! `step.rs` has the state of an operation and `operation.rs` its reads and writes. `connection.rs` has the commands
 //! that need no key, `transaction.rs` plans EXEC, `database.rs` has the commands on whole databases, `walk.rs` their
 //! pages, `cluster.rs` what clients of clusters ask, `info.rs` INFO, `output.rs` the memory for replies,
-//! `memory.rs` the connections that wait for memory, `permissions.rs` who may run what, `error.rs` why a command is
+//! `memory.rs` the connections that wait for memory, `permissions.rs` who may run what, `quota.rs` how much,
+//! `error.rs` why a command is
 //! refused. `scripting.rs` begins the commands of `extended.rs`, and `script.rs` runs Lua scripts.
 //!
 //! Invariant: every command gets one reply, in its order. A command that may not begin yet stays in the session.
@@ -32,6 +33,7 @@ mod operation;
 pub(crate) mod output;
 mod permissions;
 pub(crate) mod queue;
+mod quota;
 pub(crate) mod route;
 pub(crate) mod script;
 mod scripting;
@@ -59,6 +61,7 @@ use annulus_net::wire::status::Status;
 
 use crate::context::Context;
 use crate::context::answer::{Answer, ConnectionKey, Origin, RedisOperationId, Responder};
+use crate::context::quotas::Demand;
 use crate::context::reply::Target;
 use crate::frontend::Wires;
 use crate::frontend::access::{Action, Denial};
@@ -299,7 +302,9 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                     continue;
                 }
                 Some(Replay::Command(command)) => {
+                    session.quota.is_checked = true;
                     let begun = self.redis_command(connection, session, command.as_ref(), out);
+                    session.quota.is_checked = false;
                     if begun == Begun::Later {
                         session.replay.push_front(Replay::Command(command));
                         session.is_blocked = true;
@@ -434,13 +439,22 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         {
             return refuse(session, out, &what.to_string());
         }
-        match command.class {
+        if let Some(outcome) = quota::check(self, session, namespace, Some(command), out) {
+            return outcome;
+        }
+        let begun = match command.class {
             Class::Keys => {
                 keys::on_keys(self, connection, session, namespace, command, arguments, out)
             }
             Class::Database => self.on_database(session, namespace, command, arguments, out),
             _ => self.on_key(connection, session, namespace, command, arguments, out),
+        };
+        if begun == Begun::Yes {
+            session
+                .quota
+                .charge(|| quota::demand(command.keys(arguments.len()).count(), arguments));
         }
+        begun
     }
 
     fn token(&self, namespace: NamespaceId, key: &[u8]) -> Token {
@@ -649,6 +663,9 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
             },
             Step::Done | Step::Get { .. } | Step::Set => unreachable!("it has no next step"),
         };
+        if begun.is_ok() && !is_absent && matches!(step, Step::Walk(_) | Step::Watch { .. }) {
+            session.quota.charge(|| Demand { requests: 1, ..Demand::default() });
+        }
         *session.step(place).expect("an unanswered operation keeps its slot") = step;
         let moment = ReplyContext::of(self.cx);
         if let Err(failure) = begun {

@@ -36,6 +36,8 @@ pub const PLANNED: &str = "members.planned";
 /// Asks a member for its configured location; no arguments. The reply is a [`ConfiguredLocation`], with one
 /// more field while the member is bootstrapping its cluster.
 pub const GET_LOCATION: &str = "members.where";
+/// Requests a member's estimates for storage quotas; no arguments. The reply has the bytes by first namespace ID.
+pub(crate) const STORED_BYTES: &str = "ns.stored";
 
 #[doc(hidden)]
 pub use self::GET_LOCATION as ASK_PLACE;

@@ -10,9 +10,10 @@ mod copies;
 mod file;
 mod ids;
 mod level;
+mod quota;
 mod settings;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::Range;
 
@@ -24,10 +25,11 @@ use annulus_engine::model::{NamespaceId, WallMicros};
 use crate::metadata::compression::Compression;
 use crate::metadata::namespaces::ids::IdRanges;
 pub use crate::metadata::namespaces::level::Level;
+pub use crate::metadata::namespaces::quota::{Quota, QuotaSettings};
 pub use crate::metadata::namespaces::settings::{Availability, Mode, Namespace, Settings};
 use crate::metadata::namespaces::settings::{changed, check_name, fresh};
 use crate::metadata::secret::ClusterSecret;
-use crate::metadata::upgrade::{LEVELS, TRUNCATE_LEVEL, USERS_LEVEL};
+use crate::metadata::upgrade::{LEVELS, QUOTA_LEVEL, TRUNCATE_LEVEL, USERS_LEVEL};
 use crate::metadata::users::{Rights, SecretHash, StoredSecret, USERS_MAX, User};
 
 /// The file, in the data directory.
@@ -84,6 +86,8 @@ pub struct Schema {
     namespaces: Vec<Namespace>,
     /// The ids of the namespaces that were truncated.
     id_ranges: IdRanges,
+    /// By the name of their namespace.
+    quotas: BTreeMap<String, Quota>,
     /// Members and placement; `None` in a file that a single node of the first release has left. Stored with
     /// the namespaces as one value of one register, so that the metadata replicas change together with the
     /// value.
@@ -106,8 +110,19 @@ impl Schema {
         let level = LEVELS.lowest;
         let (namespaces, users, secrets) = (vec![default], Vec::new(), Vec::new());
         let (generation, next_id, map, origin) = (1, ID_STEP, None, 0);
-        let id_ranges = IdRanges::default();
-        Schema { generation, level, next_id, namespaces, id_ranges, map, origin, users, secrets }
+        let (id_ranges, quotas) = (IdRanges::default(), BTreeMap::new());
+        Schema {
+            generation,
+            level,
+            next_id,
+            namespaces,
+            id_ranges,
+            quotas,
+            map,
+            origin,
+            users,
+            secrets,
+        }
     }
 
     /// The same schema for a cluster that a node of this version founds alone, with a new secret.
@@ -413,6 +428,41 @@ impl Schema {
         Ok(())
     }
 
+    /// The quota of the namespace with this name.
+    #[must_use]
+    pub fn quota(&self, name: &str) -> Quota {
+        self.quotas.get(name).copied().unwrap_or_default()
+    }
+
+    /// The namespaces that have a limit, by ID.
+    pub fn quotas(&self) -> impl Iterator<Item = (&Namespace, Quota)> {
+        self.namespaces.iter().filter_map(|it| Some((it, *self.quotas.get(&it.name)?)))
+    }
+
+    /// Changes the quota of a namespace, or of several whose names are separated by commas.
+    ///
+    /// # Errors
+    /// [`Refusal`]; nothing changed.
+    pub fn set_quota(&mut self, names: &str, settings: QuotaSettings) -> Result<(), Refusal> {
+        let mut quotas = self.quotas.clone();
+        for name in names.split(',') {
+            self.index(name)?;
+            let old = quotas.remove(name).unwrap_or_default();
+            let new = old.with(settings);
+            quotas.extend((!new.is_unlimited()).then(|| (name.to_owned(), new)));
+        }
+        if self.level < QUOTA_LEVEL && !quotas.is_empty() {
+            return Err(Refusal::State(format!(
+                "cannot set a quota: quotas require format version {QUOTA_LEVEL}, and the cluster has version {}; \
+                 run `annulus finalize` once every node runs this version",
+                self.level
+            )));
+        }
+        self.quotas = quotas;
+        self.generation += 1;
+        Ok(())
+    }
+
     /// Drops a namespace; its id is never reused.
     ///
     /// # Errors
@@ -433,6 +483,7 @@ impl Schema {
         self.users = users;
         self.namespaces.remove(index);
         self.id_ranges.remove(id);
+        self.quotas.remove(name);
         debug_assert!(self.resolve(NamespaceId(0)).is_some(), "`default` always exists");
         Ok(id)
     }

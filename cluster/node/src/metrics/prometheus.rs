@@ -4,6 +4,7 @@ use std::fmt::{Display, Write as _};
 
 use annulus_cluster::membership::Status;
 
+use crate::metrics::quota::QUOTA_METRICS;
 use crate::metrics::{
     BackupMetrics, Counters, Gauges, Latency, NamespaceNumbers, NodeSnapshot, ReplicationLag,
     ShardMetrics, ShardSnapshot,
@@ -220,6 +221,15 @@ impl NodeSnapshot {
             heading(text, name, help, kind);
             for (namespace, numbers, _) in &all {
                 let value = pick(numbers);
+                writeln!(text, "annulus_{name}{{namespace=\"{namespace}\"}} {value}")
+                    .expect("a string takes all");
+            }
+        }
+        for (name, kind, help, pick) in QUOTA_METRICS {
+            heading(text, name, help, kind);
+            for (namespace, numbers, _) in &all {
+                // A namespace without limits has no sample.
+                let Some(value) = numbers.quota.as_ref().map(pick) else { continue };
                 writeln!(text, "annulus_{name}{{namespace=\"{namespace}\"}} {value}")
                     .expect("a string takes all");
             }

@@ -10,7 +10,7 @@ use annulus_engine::model::NamespaceId;
 use serde_json::{Value, json};
 
 use crate::metrics::latency::{Coarse, Latency};
-use crate::metrics::{NodeSnapshot, ShardSnapshot};
+use crate::metrics::{NodeSnapshot, QuotaNumbers, ShardSnapshot};
 
 /// Namespaces of which latencies are shown: those with the most requests.
 pub(super) const BUSIEST: usize = 20;
@@ -39,6 +39,8 @@ pub struct NamespaceNumbers {
     pub stored: StoredSize,
     /// Latencies of its requests, if it is one of the busiest.
     latency: Option<Coarse>,
+    /// Present if it has a limit.
+    pub(super) quota: Option<QuotaNumbers>,
 }
 
 #[derive(Debug, Default)]
@@ -183,12 +185,30 @@ impl Usage {
 }
 
 impl NamespaceNumbers {
+    /// Adds the numbers of quotas to the rows of a shard.
+    pub(crate) fn add_quotas(
+        rows: &mut Vec<NamespaceNumbers>,
+        mut quotas: BTreeMap<NamespaceId, QuotaNumbers>,
+    ) {
+        for row in rows.iter_mut() {
+            row.quota = quotas.remove(&NamespaceId(row.id));
+        }
+        rows.extend(quotas.into_iter().map(|(id, quota)| NamespaceNumbers {
+            id: id.0,
+            quota: Some(quota),
+            ..NamespaceNumbers::default()
+        }));
+    }
+
     fn merge(&mut self, other: &NamespaceNumbers) {
         self.gets += other.gets;
         self.writes += other.writes;
         self.errors += other.errors;
         self.stored.keys += other.stored.keys;
         self.stored.bytes += other.stored.bytes;
+        if let Some(quota) = &other.quota {
+            self.quota.get_or_insert_default().merge(quota);
+        }
     }
 
     #[cfg(test)]
@@ -196,7 +216,8 @@ impl NamespaceNumbers {
         let mut latency = Coarse::default();
         latency.record_many(1_000_000, gets);
         let stored = StoredSize { keys: 2, bytes: 100 };
-        NamespaceNumbers { id, gets, stored, latency: Some(latency), ..NamespaceNumbers::default() }
+        let (latency, quota) = (Some(latency), Some(QuotaNumbers::default()));
+        NamespaceNumbers { id, gets, stored, latency, quota, ..NamespaceNumbers::default() }
     }
 }
 

@@ -49,6 +49,7 @@ use crate::replication::rebalance::moves::{Moves, shard_counts};
 use crate::replication::rebalance::places::location_report;
 use crate::replication::recovery::{self, PendingStatus};
 use crate::replication::settings::Settings;
+use crate::replication::stored_bytes;
 use crate::replication::truncation::quorum::check_reachable;
 
 /// The JSON of a reply, or why there is none.
@@ -153,6 +154,7 @@ impl Commands<'_> {
             }
             AdminCommand::MembersAddress(address) => base(SchemaChange::Readdress(address)),
             AdminCommand::Rebalance => MetadataChange::Rebalance(shard_counts(cx).collect()),
+            AdminCommand::NsQuota(change) => MetadataChange::Quota(change),
             AdminCommand::NsTruncate(named) => MetadataChange::Truncate(named.name),
             AdminCommand::RedisFlush(named) => MetadataChange::Flush(named.name),
             AdminCommand::UserGrant(change) => MetadataChange::Grant(change),
@@ -223,6 +225,10 @@ impl Commands<'_> {
                 let location = to_json(&location_report(cx));
                 reply(cx, origin, location);
             }
+            Ok(AdminCommand::Peer(PeerCommand::StoredBytes)) => {
+                let report = to_json(&stored_bytes::report(cx));
+                reply(cx, origin, report);
+            }
             Ok(AdminCommand::Peer(PeerCommand::PlannedStop(planned))) => {
                 self.absent.note_planned(cx, planned);
                 reply(cx, origin, Ok(b"{}".to_vec()));
@@ -245,6 +251,7 @@ impl Commands<'_> {
             Ok(
                 AdminCommand::Base(_)
                 | AdminCommand::Stats
+                | AdminCommand::NsQuota(_)
                 | AdminCommand::NsTruncate(_)
                 | AdminCommand::RedisFlush(_)
                 | AdminCommand::MembersJoin(_)

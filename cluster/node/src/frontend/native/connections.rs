@@ -19,6 +19,7 @@ use crate::frontend::Wires;
 use crate::frontend::access::Authenticator;
 use crate::frontend::native::sessions::{Session, Sessions};
 use crate::frontend::redis::RedisConnections;
+use crate::frontend::throttle::Throttle;
 
 /// Most bytes of long answers in the output buffers of all connections together.
 const OUTPUT_BYTES: usize = 16 << 20;
@@ -31,6 +32,8 @@ pub(crate) struct BatchInProgress {
     pub(crate) connection: ConnectionKey,
     pub(crate) ticket: Option<Ticket>,
     pub(crate) results: BatchResults,
+    /// The index and the account number of each read of a limited namespace, by index.
+    pub(crate) charged_reads: Vec<(u32, u16)>,
 }
 
 /// The connections of a shard, and their state between two loop iterations.
@@ -53,6 +56,8 @@ pub(crate) struct Connections {
     pub(crate) keeps_order: bool,
     /// Connections that speak the Redis protocol.
     pub(crate) redis: RedisConnections,
+    /// Connections of both protocols that are paused because quotas refuse their requests.
+    pub(crate) throttle: Throttle,
 }
 
 impl Connections {
@@ -70,6 +75,17 @@ impl Connections {
             gate,
             keeps_order: true,
             redis: RedisConnections::new(message_memory),
+            throttle: Throttle::default(),
+        }
+    }
+
+    /// Lets a connection continue after its pause in [`Throttle`].
+    pub(crate) fn end_throttling(&mut self, connection: ConnectionKey, wires: &mut dyn Wires) {
+        match self.sessions.get_mut(connection) {
+            // It is resumed when its answers have been sent.
+            Some(session) if session.paused => {}
+            Some(_) => wires.resume(connection),
+            None => self.redis.unblocked.push(connection),
         }
     }
 

@@ -8,7 +8,7 @@ use annulus_engine::model::{Instant, Token};
 use annulus_engine::runtime::Runtime;
 use annulus_net::server_connection::{Replies, Ticket};
 use annulus_net::wire::fields::Condition;
-use annulus_net::wire::frame::Opcode;
+use annulus_net::wire::frame::{HEADER_SIZE, Opcode};
 use annulus_net::wire::operation::{Delete, Operation, Put};
 use annulus_net::wire::response::{BatchResults, Failure};
 use annulus_net::wire::status::Status;
@@ -17,7 +17,7 @@ use crate::context::answer::{Answer, ConnectionKey, Origin, QueueNumber};
 use crate::context::mesh::with_operation;
 use crate::context::reply::Target;
 use crate::frontend::Wires;
-use crate::frontend::entry::RequestHandler;
+use crate::frontend::entry::{RequestHandler, account};
 use crate::frontend::native::connections::Connections;
 use crate::frontend::native::order::{Access, Held, KeyOrder, Kind};
 use crate::frontend::native::sessions::Session;
@@ -112,7 +112,13 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
             ParentRequest::Single(mut ticket) => {
                 ticket.set_tag(number);
                 let before = replies.in_flight();
+                let charged =
+                    (ticket.account() != 0).then(|| (ticket.account(), replies.output_size()));
                 self.route(Target::Connection(replies, connection, ticket), deadline, operation);
+                if let Some((account, size)) = charged {
+                    let response_size = (replies.output_size() - size).saturating_sub(HEADER_SIZE);
+                    self.cx.watched.quotas.charge_response(account, response_size);
+                }
                 replies.in_flight() == before
             }
             ParentRequest::Batch(results, batch, index) => {
@@ -122,6 +128,9 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
                 self.route(target, deadline, operation);
                 if verb == Opcode::Get && results.remaining() != before {
                     replies.note_read(results.size() - size);
+                    if let Some(account) = account(self.cx, operation.namespace()) {
+                        account.charge_response(results.size() - size);
+                    }
                 }
                 results.remaining() == before
             }

@@ -24,6 +24,8 @@ pub(crate) struct Session {
     pub(crate) order: KeyOrder,
     /// In the shard server's list of connections with held operations.
     pub(crate) is_holding: bool,
+    /// Requests that a quota has refused since it last used a namespace without limits.
+    pub(crate) refusal_streak: u32,
 }
 
 impl Session {
@@ -36,6 +38,7 @@ impl Session {
             interval: 0,
             order: KeyOrder::default(),
             is_holding: false,
+            refusal_streak: 0,
         })
     }
 

@@ -30,7 +30,7 @@ use crate::frontend::redis::step::{ChangeStep, Step};
 use crate::frontend::redis::transaction::{
     Plan, Replay, TableEntry, Transaction, Watched, keys_to_watch,
 };
-use crate::frontend::redis::{Begun, RedisHandler, queue_command, scripting};
+use crate::frontend::redis::{Begun, RedisHandler, queue_command, quota, scripting};
 
 pub(super) const LOG_IN: &str = "NOAUTH Authentication required.";
 const WRONG: &str = "WRONGPASS invalid username-password pair or user is disabled.";
@@ -265,6 +265,9 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         if !session.is_idle() || !session.ready.is_empty() || self.awaits_schema(session) {
             return Begun::Later;
         }
+        if let Some(outcome) = quota::check_watch(self, session, out) {
+            return outcome;
+        }
         match keys_to_watch(&session.watched, session.client.database, arguments.from(1)) {
             Err(what) => session.reply(out, |reply| reply.error(&what.to_string())),
             Ok(keys) if keys.is_empty() => session.reply(out, |reply| reply.simple("OK")),
@@ -290,6 +293,10 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
                 "EXECABORT Transaction discarded because of previous errors.",
             );
         }
+        if let Some(outcome) = quota::check_transaction(self, session, out) {
+            return outcome;
+        }
+        let transaction = session.transaction.as_ref().expect("it was not discarded");
         let size = transaction.commands.iter().map(OwnedArguments::size).sum();
         let plan = transaction.plan(session.client.database, !session.client.is_of_cluster);
         let is_own = |it: &Watched| {
@@ -343,9 +350,12 @@ impl<D: Disk, R: Runtime> RedisHandler<'_, D, R> {
         change.watched = std::mem::take(&mut session.watched).first().map(|it| it.version);
         let commands = session.transaction.take().map(|it| it.commands).unwrap_or_default();
         let mut others = Vec::new();
+        quota::select(self.cx, session, namespace);
         for (arguments, command) in commands.into_iter().zip(&plan.accesses) {
             match command {
                 Some(_) => {
+                    session.quota.charge(|| quota::demand(1, arguments.as_ref()));
+                    let arguments = session.quota.restrict(arguments);
                     let command =
                         scripting::key_command(self.cx, session, namespace, arguments.as_ref());
                     change.commands.push((command, arguments));

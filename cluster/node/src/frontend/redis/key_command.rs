@@ -12,6 +12,9 @@ use crate::frontend::redis::compare;
 use crate::frontend::redis::extended::{self, ExtendedVerb};
 use crate::frontend::redis::script::{self, Writes};
 
+/// Replaces the name `eval` while the database is over its storage quota. Clients cannot send it.
+pub(super) const EVAL_WITHOUT_GROWTH: &[u8] = b"eval_without_growth";
+
 /// See the module.
 #[derive(Clone, Debug)]
 pub(crate) enum KeyCommand {
@@ -31,6 +34,10 @@ impl KeyCommand {
     pub(super) fn decode(arguments: Arguments<'_>) -> Option<KeyCommand> {
         if let Some(command) = table::find(arguments.get(0)) {
             return command.takes(arguments.len()).then_some(KeyCommand::Plain(command.verb));
+        }
+        if arguments.get(0) == EVAL_WITHOUT_GROWTH {
+            let is_complete = extended::find(b"eval")?.takes(arguments.len());
+            return is_complete.then_some(KeyCommand::Script(Writes::WithoutGrowth));
         }
         match extended::find(arguments.get(0)).filter(|it| it.takes(arguments.len()))?.verb {
             ExtendedVerb::Delifeq => Some(KeyCommand::Delifeq),
@@ -56,7 +63,7 @@ impl KeyCommand {
         match self {
             KeyCommand::Plain(verb) => COMMANDS[*verb as usize].writes(),
             KeyCommand::Delifeq => true,
-            KeyCommand::Script(writes) => matches!(writes, Writes::Allowed),
+            KeyCommand::Script(writes) => matches!(writes, Writes::Allowed | Writes::WithoutGrowth),
         }
     }
 

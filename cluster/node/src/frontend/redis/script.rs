@@ -129,6 +129,8 @@ fn forbids_writes(shebang: &str) -> Result<bool, SourceError> {
 #[derive(Clone, Debug)]
 pub(crate) enum Writes {
     Allowed,
+    /// The database is over its storage quota, so only commands that add no data are allowed.
+    WithoutGrowth,
     /// The script, or the command that runs it, is read-only.
     ReadOnly,
     /// The user lacks the permission.

@@ -26,7 +26,7 @@ use crate::frontend::redis::permissions::authorize_extended;
 use crate::frontend::redis::script::cache::{Origin, ShardScripts};
 use crate::frontend::redis::script::{self, Digest, Reader, SourceError, Writes};
 use crate::frontend::redis::session::{Access, RedisSession};
-use crate::frontend::redis::{Begun, RedisHandler, check_key, info, queue_command, refuse};
+use crate::frontend::redis::{Begun, RedisHandler, check_key, info, queue_command, quota, refuse};
 
 /// Why a command has not begun. The text of each error is its reply.
 #[derive(Debug, thiserror::Error)]
@@ -100,7 +100,7 @@ pub(super) fn key_command<D: Disk, R: Runtime>(
     let command = KeyCommand::decode(arguments).expect("the command was checked and resolved");
     let set = Action::Redis(&COMMANDS[Verb::Set as usize], namespace);
     match (&command, &session.client.user) {
-        (KeyCommand::Script(Writes::Allowed), Some(user))
+        (KeyCommand::Script(Writes::Allowed | Writes::WithoutGrowth), Some(user))
             if access::check(&cx.schema, Some(user), set).is_err() =>
         {
             let namespace = cx.schema.get(namespace).map(|it| it.name.clone()).unwrap_or_default();
@@ -180,7 +180,11 @@ fn execute<D: Disk, R: Runtime>(
         return Ok(Begun::Later);
     };
     authorize_extended(handler.cx, session, command, namespace)?;
+    if let Some(outcome) = quota::check(handler, session, namespace, None, out) {
+        return Ok(outcome);
+    }
     let resolved = resolve(&mut handler.connections.redis.scripts, command, arguments)?;
+    let resolved = session.quota.restrict(resolved);
     let key_command = key_command(handler.cx, session, namespace, resolved.as_ref());
     let key = command.keys(arguments)?.next().map(|at| arguments.get(at));
     key.map(check_key).transpose()?;
@@ -190,6 +194,7 @@ fn execute<D: Disk, R: Runtime>(
         return Ok(Begun::Later);
     }
     let Some(key) = key else {
+        session.quota.charge(|| quota::demand(1, arguments));
         let ReplyContext { now_ms, random, size_max } = ReplyContext::of(handler.cx);
         session.reply(out, |reply| {
             let call =
@@ -202,6 +207,7 @@ fn execute<D: Disk, R: Runtime>(
     if !session.has_room_for_change(memory, token, access, resolved.size()) {
         return Ok(Begun::Later);
     }
+    session.quota.charge(|| quota::demand(1, arguments));
     let change = Change::new(namespace, key, session.client.is_resp3);
     session.enter_change(token, change.with(key_command, resolved));
     Ok(Begun::Yes)

@@ -21,6 +21,7 @@ use crate::context::answer::{Answer, RedisOperationId};
 use crate::frontend::redis::change::{Change, REPLY_BYTES_MAX, ReplyContext};
 use crate::frontend::redis::input::{self, Input, InputMemory, Obstacle};
 use crate::frontend::redis::output::{Output, Unsent};
+use crate::frontend::redis::quota::SessionQuota;
 use crate::frontend::redis::step::{ChangeStep, SessionEffects, Step};
 use crate::frontend::redis::transaction::{Replay, Transaction, Watched, add_watched};
 
@@ -140,6 +141,7 @@ pub(crate) struct RedisSession {
     pub(crate) client: Client,
     pub(crate) input: Input,
     pub(crate) output: Output,
+    pub(crate) quota: SessionQuota,
     slots: VecDeque<Slot>,
     /// Number of the first slot.
     first: u64,
@@ -386,6 +388,11 @@ impl RedisSession {
         let (is_list, earlier) = (slot.shape == Some(Shape::List), slot.bytes);
         let part = slot.part(place.part).expect("the place is one of this command");
         assert!(!matches!(part.step, Step::Done), "a complete operation gets no answer");
+        if let Some(account) = &self.quota.account
+            && !matches!(part.step, Step::Set)
+        {
+            account.charge_response(answer.read_size());
+        }
         let reply = &mut Reply { out: if is_next { out } else { &mut part.reply }, is_resp3 };
         let (begin, mut after) = (reply.out.len(), SessionEffects::default());
         if !part.step.take(answer, reply, moment, &mut after) {

@@ -8,7 +8,7 @@
 //! | offset | size | field      | meaning                                                   |
 //! |--------|------|------------|-----------------------------------------------------------|
 //! | 0      | 8    | magic      | `ANLSNMSP`                                                |
-//! | 8      | 4    | format     | the lowest of 2 to 5 that has all features in use         |
+//! | 8      | 4    | format     | the lowest of 2 to 6 that has all features in use         |
 //! | 12     | 4    | body_len   | bytes after the header                                    |
 //! | 16     | 8    | generation | number of changes so far                                  |
 //! | 24     | 4    | next_id    | all ids below it are used; a multiple of 8                |
@@ -19,13 +19,15 @@
 //! | 46     | 4    | users_len  | size of the users at the body's end                       |
 //! | 50     | 1    | secrets    | number of secrets at the body's end, 32 bytes each        |
 //! | 51     | 4    | id_ranges  | number of id ranges after the namespaces, 12 bytes each   |
-//! | 55     | 5    | reserved   | 0                                                         |
+//! | 55     | 2    | quotas     | number of quotas after the id ranges, 28 bytes each       |
+//! | 57     | 3    | reserved   | 0                                                         |
 //! | 60     | 4    | checksum   | CRC32C of bytes 0..60 and the body, salted                |
 //!
 //! Each namespace, by ascending id: id 4, `ttl_ms` 8, n 1, w 1, r 1, mode 1, availability 1, compression 1,
 //! name length 1, data centres 1, name; for each data centre: length 1, replicas 1, name. Levels: 1..=16 a
 //! count, 251 local, 252 each, 253 global, 254 quorum, 255 all. Each id range, in ascending order: start 4,
-//! end 4, current id of its namespace 4 (`ids.rs`). The topology: `cluster/src/map/file.rs`.
+//! end 4, current id of its namespace 4 (`ids.rs`). Each quota, by ascending id: current id 4, requests per
+//! second 8, bytes per second 8, stored bytes 8. The topology: `cluster/src/map/file.rs`.
 //! The users: `users.rs`. The secrets, the newest first. Then zeros up to the device's alignment.
 
 use std::collections::BTreeMap;
@@ -44,7 +46,7 @@ use crate::metadata::namespaces::ids::{ID_RANGES_MAX, IdRange, IdRanges};
 use crate::metadata::namespaces::settings::check;
 use crate::metadata::namespaces::{
     Availability, DATA_CENTRES_MAX, DEFAULT_NAME, FILE_NAME, ID_STEP, Level, Mode, NAME_SIZE_MAX,
-    NAMESPACES_MAX, Namespace, Schema,
+    NAMESPACES_MAX, Namespace, Quota, Schema,
 };
 use crate::metadata::secret::{CLUSTER_SECRET_SIZE, ClusterSecret};
 use crate::metadata::users::{RIGHTS_MAX, USERS_MAX, User};
@@ -57,6 +59,9 @@ const FORMAT_WITH_USERS: u32 = 3;
 const FORMAT_WITH_ID_RANGES: u32 = 4;
 /// Only this one has layouts of placement version 2.
 const FORMAT_WITH_HARDWARE: u32 = 5;
+/// Only this one has quotas.
+const FORMAT_WITH_QUOTAS: u32 = 6;
+const QUOTA_SIZE: usize = 28;
 const HEADER_SIZE: usize = 64;
 const ID_RANGE_SIZE: usize = 12;
 const ENTRY_FIXED_SIZE: usize = 20;
@@ -66,7 +71,8 @@ const MAP_SIZE_MAX: usize = 1 << 20;
 /// A user with all rights that it may have: name, two secrets, 64 namespaces.
 const USER_SIZE_MAX: usize = 5 + 64 + 2 * 40 + RIGHTS_MAX * 5;
 const SECRETS_SIZE_MAX: usize = 256 * CLUSTER_SECRET_SIZE;
-const BODY_SIZE_MAX: usize = NAMESPACES_MAX * (ENTRY_SIZE_MAX + ID_RANGES_MAX * ID_RANGE_SIZE)
+const BODY_SIZE_MAX: usize = NAMESPACES_MAX
+    * (ENTRY_SIZE_MAX + QUOTA_SIZE + ID_RANGES_MAX * ID_RANGE_SIZE)
     + MAP_SIZE_MAX
     + USERS_MAX * USER_SIZE_MAX
     + SECRETS_SIZE_MAX;
@@ -105,6 +111,14 @@ impl Schema {
                 body.extend_from_slice(&number.to_le_bytes());
             }
         }
+        for (namespace, quota) in self.quotas() {
+            body.extend_from_slice(&namespace.id.0.to_le_bytes());
+            for limit in [quota.requests_per_second, quota.bytes_per_second, quota.stored_bytes] {
+                body.extend_from_slice(&limit.to_le_bytes());
+            }
+        }
+        debug_assert_eq!(self.quotas().count(), self.quotas.len(), "a quota has a namespace");
+        let quota_count = u16::try_from(self.quotas.len()).expect("at most one per namespace");
         let namespaces_len = body.len();
         if let Some(map) = &self.map {
             map.encode(&mut body);
@@ -120,6 +134,7 @@ impl Schema {
         let is_plain = self.users.is_empty() && self.secrets.is_empty();
         let has_hardware = self.map.as_ref().is_some_and(|map| map.placement_version() > 1);
         let format = match (self.id_ranges.0.is_empty(), is_plain) {
+            _ if quota_count > 0 => FORMAT_WITH_QUOTAS,
             _ if has_hardware => FORMAT_WITH_HARDWARE,
             (true, true) => FORMAT,
             (true, false) => FORMAT_WITH_USERS,
@@ -138,6 +153,7 @@ impl Schema {
         bytes.extend_from_slice(&count_u32(users_len).to_le_bytes());
         bytes.push(small(self.secrets.len()));
         bytes.extend_from_slice(&count_u32(self.id_ranges.0.len()).to_le_bytes());
+        bytes.extend_from_slice(&quota_count.to_le_bytes());
         bytes.resize(HEADER_SIZE - 4, 0);
         let sum = checksum::salted_parts(SALT, 0, &bytes, &body);
         bytes.extend_from_slice(&sum.to_le_bytes());
@@ -168,11 +184,11 @@ impl Schema {
         if checksum::salted_parts(SALT, 0, &header[..60], body) != u32_at(60) {
             return Err(corrupt(60, "the checksum does not match"));
         }
-        if !(FORMAT..=FORMAT_WITH_HARDWARE).contains(&format) {
+        if !(FORMAT..=FORMAT_WITH_QUOTAS).contains(&format) {
             return Err(Error::Mismatch {
                 path: path.to_path_buf(),
                 what: format!(
-                    "format {format}, this version reads {FORMAT} to {FORMAT_WITH_HARDWARE}"
+                    "format {format}, this version reads {FORMAT} to {FORMAT_WITH_QUOTAS}"
                 ),
                 remedy: "start the version that wrote it, or a newer one",
             });
@@ -236,12 +252,17 @@ impl Schema {
             .collect::<Option<Vec<_>>>()
             .map(IdRanges)
             .ok_or_else(|| corrupt(51, "an ID range is truncated"))?;
+        let quotas = (0..u16::from_le_bytes([header[55], header[56]]))
+            .map(|_| decode_quota(&mut reader, &namespaces))
+            .collect::<Option<BTreeMap<_, _>>>()
+            .ok_or_else(|| corrupt(55, "a quota is truncated or empty, or has no namespace"))?;
         let schema = Schema {
             generation,
             level,
             next_id,
             namespaces,
             id_ranges,
+            quotas,
             map,
             origin,
             users,
@@ -329,6 +350,17 @@ fn decode_entry(reader: &mut Reader<'_>) -> Option<Namespace> {
 fn decode_id_range(reader: &mut Reader<'_>) -> Option<IdRange> {
     let mut number = || reader.array().ok().map(u32::from_le_bytes);
     Some(IdRange { start: number()?, end: number()?, current: NamespaceId(number()?) })
+}
+
+fn decode_quota(reader: &mut Reader<'_>, namespaces: &[Namespace]) -> Option<(String, Quota)> {
+    let id = NamespaceId(reader.u32().ok()?);
+    let namespace = &namespaces[namespaces.binary_search_by_key(&id, |it| it.id).ok()?];
+    let quota = Quota {
+        requests_per_second: reader.u64().ok()?,
+        bytes_per_second: reader.u64().ok()?,
+        stored_bytes: reader.u64().ok()?,
+    };
+    (!quota.is_unlimited()).then(|| (namespace.name.clone(), quota))
 }
 
 fn compression_to_u8(compression: Compression) -> u8 {

@@ -30,6 +30,9 @@ impl Gossip {
                     |join: &SchemaChange, schema: &_| Ok(join.apply(schema, Compression::None)?);
                 change.apply(known, join).ok()?
             }
+            MetadataChange::Quota(change) => {
+                change.without_quota().apply(known, Compression::None).ok()?
+            }
             MetadataChange::Rebalance(shard_counts) => rebalance(shard_counts, known).ok()?,
             _ => return None,
         };

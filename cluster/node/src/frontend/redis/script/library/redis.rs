@@ -14,6 +14,7 @@ use mlua::{Error, MultiValue, Result, Table, Value};
 use crate::frontend::audit::{AuditedClient, Port};
 use crate::frontend::redis::compare;
 use crate::frontend::redis::extended::{self, ExtendedVerb};
+use crate::frontend::redis::quota::may_grow;
 use crate::frontend::redis::script::library::{
     BUFFER_BYTES_MAX, Functions, NativeCall, Raised, field_table, number_of,
 };
@@ -91,6 +92,11 @@ enum Refusal {
     NotAllowed,
     #[error("ERR Write commands are not allowed from read-only scripts.")]
     ReadOnly,
+    #[error(
+        "OOM storage quota exceeded: the script may only read and delete; delete keys, or raise the limit with \
+         `annulus ns set --max-stored-bytes`"
+    )]
+    StorageQuota,
     #[error("NOPERM '{command}' needs the permission `write` on the namespace `{namespace}`")]
     NoPermission { command: &'static str, namespace: String },
 }
@@ -284,7 +290,8 @@ impl Target {
         arguments: Arguments<'_>,
     ) -> std::result::Result<(), Refusal> {
         match &self.writes {
-            Some(Writes::Allowed) => {}
+            Some(Writes::WithoutGrowth) if may_grow(command) => return Err(Refusal::StorageQuota),
+            Some(Writes::Allowed | Writes::WithoutGrowth) => {}
             Some(Writes::ReadOnly) | None => return Err(Refusal::ReadOnly),
             Some(Writes::Denied(reader)) => {
                 let client = AuditedClient::new(Port::Redis, &reader.name, reader.from);

@@ -1,0 +1,270 @@
+//! Quotas, as native and Redis clients of one shard see them. Time passes only when a test lets it.
+
+use annulus_net::client_connection::{ClientConnection, Event};
+use annulus_net::wire::operation::Delete;
+use annulus_net::wire::response::{decode_batch, decode_failure};
+
+use super::*;
+use crate::metadata::namespaces::{Quota, Settings};
+use crate::metrics::QuotaNumbers;
+
+const NATIVE: ConnectionKey = ConnectionKey(1);
+const REDIS: ConnectionKey = ConnectionKey(2);
+const MS: u64 = 1_000_000;
+/// `redis-0`, which has the quota. `default` has none.
+const LIMITED: NamespaceId = NamespaceId(8);
+
+#[derive(Default)]
+struct Sockets {
+    out: BTreeMap<ConnectionKey, Vec<u8>>,
+    resumed: Vec<ConnectionKey>,
+}
+
+impl Wires for Sockets {
+    fn out(&mut self, connection: ConnectionKey) -> Option<&mut Vec<u8>> {
+        Some(self.out.entry(connection).or_default())
+    }
+    fn unsent(&self, _connection: ConnectionKey) -> usize {
+        0
+    }
+    fn resume(&mut self, connection: ConnectionKey) {
+        self.resumed.push(connection);
+    }
+    fn close(&mut self, _connection: ConnectionKey) {}
+}
+
+struct Tenant {
+    world: World,
+    sockets: Sockets,
+    client: ClientConnection,
+    /// For the last bytes of the native connection.
+    verdict: Verdict,
+}
+
+fn put<'a>(key: &'a [u8], value: &'a [u8]) -> Operation<'a> {
+    let (token, options) = (Token::of(LIMITED, key, 3), WriteOptions::default());
+    let (namespace, value, ttl) = (LIMITED, value.into(), Ttl::Never);
+    Operation::Put(Put { token, namespace, key, value, ttl, options })
+}
+
+fn get(key: &[u8]) -> Operation<'_> {
+    Operation::Get(Get {
+        token: Token::of(LIMITED, key, 3),
+        namespace: LIMITED,
+        key,
+        level: Level::default(),
+        primary: Level::default(),
+        max_staleness_ms: 0,
+        flags: OperationFlags::default(),
+    })
+}
+
+fn delete(key: &[u8]) -> Operation<'_> {
+    let (token, options) = (Token::of(LIMITED, key, 3), WriteOptions::default());
+    Operation::Delete(Delete { token, namespace: LIMITED, key, options })
+}
+
+impl Tenant {
+    fn new(quota: Quota) -> Tenant {
+        let (mut world, mut schema) = (World::new(), Schema::new(Compression::Lz4));
+        schema.raise(3);
+        schema.create("redis-0", &Settings::default(), Compression::Lz4).unwrap();
+        schema.set_quota("redis-0", quota.into()).unwrap();
+        world.server.set_schema(Rc::new(schema));
+        world.server.count_namespaces();
+        world.server.serve_redis_scripts(Arc::default());
+        world.server.accepted(NATIVE);
+        world.server.accepted_redis(REDIS, None, false);
+        let mut hello = Vec::new();
+        let client = ClientConnection::new(&Hello::default(), Instant(u64::MAX), &mut hello);
+        let mut tenant =
+            Tenant { world, sockets: Sockets::default(), client, verdict: Verdict::Keep };
+        tenant.exchange(hello);
+        tenant.wait(2_000 * MS);
+        tenant
+    }
+
+    /// Runs some loop iterations, over this much time.
+    fn wait(&mut self, nanos: u64) {
+        let runtime = self.world.executor.runtime();
+        for _ in 0..20 {
+            self.world.executor.run(runtime.sleep_until(runtime.now().after_nanos(nanos / 20)));
+            self.world.server.tick(runtime.now());
+            self.world.server.turn(&mut self.sockets, &mut self.world.collector, &mut NoLinks);
+        }
+    }
+
+    fn exchange(&mut self, mut bytes: Vec<u8>) -> Vec<(Status, Vec<u8>)> {
+        self.client.fill_output(&mut bytes, usize::MAX);
+        let out = self.sockets.out(NATIVE).unwrap();
+        self.verdict = self.world.server.received(NATIVE, &bytes, out, 0);
+        let mut replies = Vec::new();
+        for _ in 0..1_000 {
+            let out = self.sockets.out.remove(&NATIVE).unwrap_or_default();
+            let received = self.client.receive(&out, &mut |event| {
+                if let Event::Reply(reply) = event {
+                    replies.push((reply.status, reply.body.to_vec()));
+                }
+            });
+            received.unwrap();
+            if self.client.waiting() == 0 {
+                return replies;
+            }
+            self.wait(MS);
+        }
+        panic!("a request was not answered");
+    }
+
+    /// Sends the requests at one moment. Returns the replies in the order of their arrival.
+    fn send(&mut self, requests: &[Outgoing<'_>]) -> Vec<(Status, Vec<u8>)> {
+        let (now, mut bytes) = (self.world.executor.runtime().now(), Vec::new());
+        for request in requests {
+            self.client.send(now, now.after_nanos(10_000 * MS), 0, request, &mut bytes).unwrap();
+        }
+        self.exchange(bytes)
+    }
+
+    fn status(&mut self, operation: Operation<'_>) -> Status {
+        self.send(&[Outgoing::Operation(operation)])[0].0
+    }
+
+    /// Sends commands, separated by `|`. Returns the first word of each line of the replies.
+    fn redis(&mut self, commands: &str) -> String {
+        let bytes = format!("{}\r\n", commands.replace('|', "\r\n")).into_bytes();
+        self.world.server.received_redis(REDIS, &bytes, self.sockets.out(REDIS).unwrap(), 0);
+        let mut out = Vec::new();
+        loop {
+            self.wait(MS);
+            // A read may wait until the client has taken earlier replies.
+            match self.sockets.out.remove(&REDIS).filter(|it| !it.is_empty()) {
+                Some(more) => out.extend(more),
+                None if self.world.server.is_idle() => break,
+                None => {}
+            }
+        }
+        let out = String::from_utf8(out).unwrap();
+        out.lines().map(|line| line.split(' ').next().unwrap()).collect::<Vec<_>>().join(" ")
+    }
+
+    fn numbers(&self) -> QuotaNumbers {
+        *self.world.server.cx.watched.quotas.numbers(true).values().next().unwrap()
+    }
+}
+
+#[test]
+fn request_rate_refuses_with_a_delay_also_after_a_truncation() {
+    let mut tenant = Tenant::new(Quota { requests_per_second: 10, ..Quota::default() });
+    let mut schema = Schema::clone(&tenant.world.server.cx.schema);
+    schema.truncate("redis-0").unwrap();
+    tenant.world.server.set_schema(Rc::new(schema));
+    tenant.wait(1_000 * MS);
+    let replies = tenant.send(&[Outgoing::Operation(get(b"k")); 25]);
+    assert_eq!(replies.iter().filter(|it| it.0 == Status::NOT_FOUND).count(), 10);
+    let (status, body) = replies.iter().rfind(|it| it.0 != Status::NOT_FOUND).unwrap();
+    let failure = decode_failure(*status, body).unwrap();
+    assert_eq!((failure.status, failure.detail), (Status::RATE_LIMITED, 10));
+    assert_eq!(tenant.status(get(b"k").with_namespace(NamespaceId(0))), Status::NOT_FOUND);
+    tenant.wait(u64::from(failure.retry_after_ms) * MS);
+    assert_eq!(tenant.status(get(b"k")), Status::NOT_FOUND);
+    assert_eq!((tenant.numbers().requests, tenant.numbers().rate_refusals), (11, 15));
+}
+
+#[test]
+fn batch_above_the_rate_succeeds_and_the_next_one_waits() {
+    let mut tenant = Tenant::new(Quota { requests_per_second: 10, ..Quota::default() });
+    let operations = [get(b"k"); 50];
+    let replies = tenant.send(&[Outgoing::Batch(&operations), Outgoing::Batch(&operations)]);
+    assert_eq!([replies[0].0, replies[1].0], [Status::OK, Status::RATE_LIMITED]);
+    assert_eq!(decode_failure(replies[1].0, &replies[1].1).unwrap().retry_after_ms, 4_001);
+    assert_eq!((tenant.numbers().requests, tenant.numbers().rate_refusals), (50, 1));
+}
+
+#[test]
+fn byte_rate_charges_writes_and_every_kind_of_read() {
+    let mut tenant = Tenant::new(Quota { bytes_per_second: 5_000, ..Quota::default() });
+    let mut expect_charge = |send: &dyn Fn(&mut Tenant)| {
+        let before = tenant.numbers().bytes;
+        send(&mut tenant);
+        let charged = tenant.numbers().bytes - before;
+        assert!((10_000..10_300).contains(&charged), "{charged}");
+        assert_eq!(tenant.status(get(b"k")), Status::RATE_LIMITED);
+        tenant.wait(3_000 * MS);
+    };
+    expect_charge(&|it| assert_eq!(it.status(put(b"k", &[b'v'; 10_000])), Status::OK));
+    expect_charge(&|it| assert_eq!(it.status(get(b"k")), Status::OK));
+    expect_charge(&|it| drop(it.send(&[Outgoing::Batch(&[get(b"k")])])));
+    let scan = annulus_net::wire::scan::Scan {
+        namespace: LIMITED,
+        count_max: 0,
+        bytes_max: 0,
+        flags: 0,
+        range: annulus_engine::model::TokenRange::FULL,
+        after: &[],
+    };
+    expect_charge(&|it| drop(it.send(&[Outgoing::Scan(scan)])));
+    for commands in ["GET k", "MGET k other", "GETEX k", "MULTI|GET k|EXEC"] {
+        expect_charge(&|it| assert!(it.redis(commands).contains("$10000")));
+    }
+}
+
+#[test]
+fn redis_command_or_transaction_is_refused_or_charged_as_a_whole() {
+    let mut tenant = Tenant::new(Quota { requests_per_second: 1, ..Quota::default() });
+    assert_eq!(tenant.redis("MSET a 1 b 1 c 1|MSET a 2 d 2|DEL a b"), "+OK -TRYAGAIN -TRYAGAIN");
+    assert_eq!(
+        tenant.redis("EVAL 'return 1' 0|WATCH a|DBSIZE|PING"),
+        "-TRYAGAIN -TRYAGAIN -TRYAGAIN +PONG"
+    );
+    let transaction = "MULTI|INCR a|INCR b|INCR d|EXEC";
+    assert_eq!(tenant.redis(transaction), "+OK +QUEUED +QUEUED +QUEUED -TRYAGAIN");
+    tenant.wait(3_000 * MS);
+    assert_eq!(tenant.redis(transaction), "+OK +QUEUED +QUEUED +QUEUED *3 :2 :2 :1");
+    tenant.wait(3_000 * MS);
+    assert_eq!(tenant.redis("MULTI|INCR a|INCR a|EXEC"), "+OK +QUEUED +QUEUED *2 :3 :4");
+    assert_eq!((tenant.numbers().requests, tenant.numbers().rate_refusals), (8, 6));
+}
+
+#[test]
+fn storage_quota_refuses_only_what_adds_data() {
+    let mut tenant = Tenant::new(Quota { stored_bytes: 1_000, ..Quota::default() });
+    assert_eq!(tenant.status(put(b"large", &[7; 1_000])), Status::OK);
+    assert_eq!(tenant.redis("MSET a 1 b 1 c 1 d 1"), "+OK");
+    tenant.wait(60_000 * MS);
+    assert_eq!(tenant.numbers().stored_bytes, 1_013);
+    assert_eq!(tenant.status(put(b"k", b"v")), Status::FULL);
+    let replies = tenant.send(&[Outgoing::Batch(&[put(b"k", b"v"), get(b"a"), delete(b"a")])]);
+    let mut statuses = [Status::BUSY; 3];
+    let results = decode_batch(&replies[0].1, &mut |result| {
+        statuses[result.index as usize] = result.status;
+        Ok(())
+    });
+    results.unwrap();
+    assert_eq!(statuses, [Status::FULL, Status::OK, Status::OK]);
+    assert_eq!(tenant.redis("MSET k 1 l 1|INCR b|GET b|DEL b"), "-OOM -OOM $1 1 :1");
+    assert_eq!(tenant.redis("MULTI|DEL c|SET k 1|EXEC"), "+OK +QUEUED +QUEUED -OOM");
+    let script = |call: &str| format!("EVAL \"return redis.call({call})\" 1 c");
+    assert_eq!(tenant.redis(&script("'incr', KEYS[1]")), "-OOM");
+    assert_eq!(
+        tenant.redis(&format!("MULTI|{}|EXEC", script("'incr', KEYS[1]"))),
+        "+OK +QUEUED *1 -OOM"
+    );
+    assert_eq!(tenant.redis(&script("'del', KEYS[1]")), ":1");
+    assert_eq!(tenant.status(delete(b"large")), Status::OK);
+    tenant.wait(60_000 * MS);
+    assert_eq!((tenant.numbers().stored_bytes, tenant.status(put(b"k", b"v"))), (2, Status::OK));
+}
+
+#[test]
+fn flooding_connections_are_paused_and_resumed() {
+    let mut tenant = Tenant::new(Quota { requests_per_second: 1, ..Quota::default() });
+    let flood = [Outgoing::Operation(get(b"k")); 700];
+    tenant.send(&flood);
+    assert_eq!(tenant.verdict, Verdict::Keep);
+    tenant.send(&flood);
+    assert_eq!(tenant.verdict, Verdict::Pause);
+    assert_eq!(tenant.redis("GET a|GET b"), "-TRYAGAIN");
+    assert_eq!(tenant.sockets.resumed, []);
+    tenant.wait(100 * MS);
+    assert_eq!(tenant.sockets.resumed, [NATIVE]);
+    assert!(!tenant.sockets.out[&REDIS].is_empty(), "the second command is answered");
+}

@@ -1,0 +1,205 @@
+//! Applies the quota of a database to Redis commands. `entry.rs` decides, and this file describes what a command needs.
+//!
+//! Invariant: a command or a transaction is checked as a whole before it begins, and none of its later steps is refused.
+//! A refused one has therefore changed nothing. A command is charged once, when it begins.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use annulus_engine::disk::Disk;
+use annulus_engine::model::{Instant, NamespaceId};
+use annulus_engine::runtime::Runtime;
+use annulus_net::redis::number::parse_integer;
+use annulus_net::redis::request::{Arguments, OwnedArguments};
+use annulus_net::redis::table::{self, COMMANDS, Class, Command, Verb};
+use annulus_net::wire::response::Failure;
+use annulus_net::wire::status::Status;
+
+use crate::context::Context;
+use crate::context::answer::ConnectionKey;
+use crate::context::quotas::{Account, Demand};
+use crate::frontend::access::{self, Action};
+use crate::frontend::entry;
+use crate::frontend::redis::database::DATABASES;
+use crate::frontend::redis::key_command::EVAL_WITHOUT_GROWTH;
+use crate::frontend::redis::operation::error_of;
+use crate::frontend::redis::session::RedisSession;
+use crate::frontend::redis::{Begun, RedisHandler, refuse};
+
+/// The quota state of a connection.
+#[derive(Debug, Default)]
+pub(crate) struct SessionQuota {
+    pub(crate) connection: Option<ConnectionKey>,
+    /// The account of the database that the commands under way use, if it has a limit.
+    pub(super) account: Option<Rc<Account>>,
+    /// The command is part of a transaction that was checked as a whole.
+    pub(super) is_checked: bool,
+    /// No command on a limited database begins before this time: `throttle.rs`.
+    paused_until: Instant,
+}
+
+impl SessionQuota {
+    /// Charges a command that has begun.
+    #[inline]
+    pub(super) fn charge(&self, demand: impl FnOnce() -> Demand) {
+        if let Some(account) = &self.account {
+            account.charge(demand());
+        }
+    }
+
+    /// Over the storage quota, turns a script that may write into one that may only delete.
+    pub(super) fn restrict(&self, arguments: OwnedArguments) -> OwnedArguments {
+        let is_full = self.account.as_ref().is_some_and(|account| account.is_full());
+        if !is_full || !arguments.as_ref().get(0).eq_ignore_ascii_case(b"eval") {
+            return arguments;
+        }
+        let mut restricted = OwnedArguments::default();
+        restricted.push(EVAL_WITHOUT_GROWTH);
+        arguments.as_ref().from(1).iter().for_each(|argument| restricted.push(argument));
+        restricted
+    }
+}
+
+/// Whether the command with this name, which writes, may add stored bytes.
+pub(super) fn may_grow(name: &str) -> bool {
+    !matches!(
+        name,
+        "del"
+            | "delifeq"
+            | "expire"
+            | "expireat"
+            | "flushall"
+            | "flushdb"
+            | "getdel"
+            | "getex"
+            | "hdel"
+            | "persist"
+            | "pexpire"
+            | "pexpireat"
+            | "rename"
+            | "renamenx"
+            | "unlink"
+    )
+}
+
+/// What a command with this number of keys is charged.
+pub(super) fn demand(key_count: usize, arguments: Arguments<'_>) -> Demand {
+    let bytes: usize = arguments.from(1).iter().map(<[u8]>::len).sum();
+    Demand { requests: key_count as u64, bytes: bytes as u64, grows: false }
+}
+
+fn grows(command: &Command) -> bool {
+    command.writes() && may_grow(command.name)
+}
+
+/// Makes the namespace the one that the connection's commands and their responses are charged to.
+#[inline]
+pub(super) fn select<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    session: &mut RedisSession,
+    namespace: NamespaceId,
+) {
+    session.quota.account = entry::account(cx, namespace);
+}
+
+/// Checks an authorized command; `command` is `None` for one that cannot add stored bytes. Returns the outcome if the
+/// command does not begin now.
+#[inline]
+pub(super) fn check<D: Disk, R: Runtime>(
+    handler: &mut RedisHandler<'_, D, R>,
+    session: &mut RedisSession,
+    namespace: NamespaceId,
+    command: Option<&Command>,
+    out: &mut Vec<u8>,
+) -> Option<Begun> {
+    select(handler.cx, session, namespace);
+    let account = session.quota.account.clone()?;
+    if session.quota.is_checked {
+        return None;
+    }
+    check_account(handler, session, &account, command.is_some_and(grows), out)
+}
+
+/// Checks WATCH. Its keys are charged when they are read.
+pub(super) fn check_watch<D: Disk, R: Runtime>(
+    handler: &mut RedisHandler<'_, D, R>,
+    session: &mut RedisSession,
+    out: &mut Vec<u8>,
+) -> Option<Begun> {
+    let namespace = handler.known_database(session, session.client.database);
+    let namespace = namespace.filter(|it| is_permitted(handler.cx, session, None, *it))?;
+    check(handler, session, namespace, None, out)
+}
+
+/// Checks all databases that the transaction uses, and discards the transaction if one refuses it.
+pub(super) fn check_transaction<D: Disk, R: Runtime>(
+    handler: &mut RedisHandler<'_, D, R>,
+    session: &mut RedisSession,
+    out: &mut Vec<u8>,
+) -> Option<Begun> {
+    if handler.cx.watched.quotas.is_empty() {
+        return None;
+    }
+    let (mut database, mut accounts) = (session.client.database, BTreeMap::new());
+    for arguments in session.transaction.as_ref()?.commands.iter().map(OwnedArguments::as_ref) {
+        let command = table::find(arguments.get(0));
+        if let Some(command) = command.filter(|it| it.class == Class::Connection) {
+            if command.verb == Verb::Select && !session.client.is_of_cluster {
+                let number = parse_integer(arguments.get(1)).and_then(|it| u8::try_from(it).ok());
+                database = number.filter(|it| *it < DATABASES).unwrap_or(database);
+            }
+        } else if let Some(namespace) = handler.connections.redis.databases[usize::from(database)]
+            && let Some(account) = entry::account(handler.cx, namespace)
+            && is_permitted(handler.cx, session, command, namespace)
+        {
+            accounts.entry(database).or_insert((account, false)).1 |= command.is_some_and(grows);
+        }
+    }
+    let mut accounts = accounts.into_values();
+    let begun =
+        accounts.find_map(|(it, grows)| check_account(handler, session, &it, grows, out))?;
+    if begun == Begun::Yes {
+        (session.transaction, session.watched) = (None, Vec::new());
+    }
+    Some(begun)
+}
+
+/// Whether the user may run the command, or read if it is `None`. Other users learn nothing about the quota.
+fn is_permitted<D: Disk, R: Runtime>(
+    cx: &Context<D, R>,
+    session: &RedisSession,
+    command: Option<&Command>,
+    namespace: NamespaceId,
+) -> bool {
+    let action = Action::Redis(command.unwrap_or(&COMMANDS[Verb::Get as usize]), namespace);
+    access::check(&cx.schema, session.client.user.as_ref(), action).is_ok()
+}
+
+#[inline(never)]
+fn check_account<D: Disk, R: Runtime>(
+    handler: &mut RedisHandler<'_, D, R>,
+    session: &mut RedisSession,
+    account: &Account,
+    grows: bool,
+    out: &mut Vec<u8>,
+) -> Option<Begun> {
+    let now = handler.cx.now;
+    if now < session.quota.paused_until {
+        return Some(Begun::Later);
+    }
+    let failure = account.check(now, grows).err()?;
+    let connection = session.quota.connection.expect("it was set when the connection was accepted");
+    if let Some(until) = handler.connections.throttle.refused(now, connection, 1) {
+        session.quota.paused_until = until;
+    }
+    Some(refuse(session, out, &error_with_delay(&failure)))
+}
+
+fn error_with_delay(failure: &Failure<'_>) -> String {
+    match failure.status {
+        Status::RATE_LIMITED => {
+            format!("{} (retry after {} ms)", error_of(failure), failure.retry_after_ms)
+        }
+        _ => error_of(failure),
+    }
+}

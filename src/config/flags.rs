@@ -402,7 +402,7 @@ options! {
     /// machine. Each message is delayed by half of this time [default: 0s]
     wan_delay: Span, "ANNULUS_WAN_DELAY", "TIME";
     /// A new cluster has 2^N partitions, where N is 3 to 19. The partitions form eight equal sets,
-    /// and all namespaces with the same replication settings use the same set. `annulus split`
+    /// and each namespace uses one of them. `annulus split`
     /// raises N by one. With three replicas, use a higher value for more than 768 shards in the
     /// whole cluster [default: 15]
     partition_bits: u32, "ANNULUS_PARTITION_BITS", "N";

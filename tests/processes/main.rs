@@ -37,6 +37,7 @@ mod refusals;
 mod registers;
 mod released;
 mod released_paths;
+mod replication_change;
 mod restore;
 mod scale;
 mod secured;

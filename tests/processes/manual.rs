@@ -122,7 +122,7 @@ fn own_certificate_example_runs() {
 
 #[test]
 fn scaling_commands_run() {
-    let [overview, add_node, replication, hook] = blocks("docs/operating/scaling.md");
+    let [overview, add_node, replication, separate, hook] = blocks("docs/operating/scaling.md");
     let (while_node_3_is_up, after_node_3_is_lost) =
         overview.split_at(overview.find("annulus replace").unwrap());
     run(&[
@@ -139,8 +139,11 @@ fn scaling_commands_run() {
         "until annulus status --json | grep -q '\"state\":\"down\"'; do sleep 0.1; done",
         after_node_3_is_lost,
         "annulus ns create carts",
+        "annulus put 7 apples --ns carts",
         &replication,
         "annulus status --wait",
+        &separate,
+        "test $(annulus get 7 --ns carts-2) = apples",
         "ANNULUS_SCALE_WANTED=-1 ANNULUS_SCALE_NODE=5",
         &format!("({hook})"),
     ]);

@@ -50,8 +50,7 @@ pub(crate) struct StatusArguments {
 
 #[derive(Debug, Args)]
 pub(crate) struct RepairArguments {
-    /// Repair only the partitions of this namespace. Namespaces with the same --n and --dc settings
-    /// share partitions.
+    /// Repair only the partitions of this namespace. Other namespaces may share them.
     #[arg(long, value_name = "NS", conflicts_with = "status")]
     pub(crate) ns: Option<String>,
     /// Show the repair status without starting a repair.

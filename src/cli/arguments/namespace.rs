@@ -35,8 +35,9 @@ pub(crate) enum NsCommand {
         Separate several names with commas. Settings that you omit keep their current values. \
         The mode of a namespace cannot be changed. Changing a quota requires the `admin` \
         permission.\n\n\
-        To change where replicas are placed, name all namespaces that have the same --n and --dc \
-        settings. Data then moves in the background, and `annulus status` shows the progress.")]
+        After a change of --n or --dc, data moves in the background, and `annulus status` shows \
+        the progress. Namespaces that share their partitions must change together; the error \
+        lists them.")]
     #[command(mut_arg("mode", |mode| {
         mode.help("Accepted only if it is the current mode, which cannot be changed").long_help(None)
     }))]

@@ -23,6 +23,7 @@ use annulus_engine::model::placement_group::PLACEMENT_GROUP_BITS;
 use annulus_engine::model::{NamespaceId, WallMicros};
 
 use crate::metadata::compression::Compression;
+pub(crate) use crate::metadata::namespaces::copies::Grouping;
 use crate::metadata::namespaces::ids::IdRanges;
 pub use crate::metadata::namespaces::level::Level;
 pub use crate::metadata::namespaces::quota::{Quota, QuotaSettings};
@@ -362,7 +363,7 @@ impl Schema {
         id.0 < self.next_id && self.get(id).is_none()
     }
 
-    /// Creates a namespace.
+    /// Creates a namespace. It shares a placement group with the namespaces that have the same placement.
     ///
     /// # Errors
     /// [`Refusal`]; nothing changed.
@@ -371,6 +372,17 @@ impl Schema {
         name: &str,
         settings: &Settings,
         compression: Compression,
+    ) -> Result<NamespaceId, Refusal> {
+        self.create_grouped(name, settings, compression, Grouping::Shared)
+    }
+
+    /// Like [`Schema::create`], with a choice of the placement group.
+    pub(crate) fn create_grouped(
+        &mut self,
+        name: &str,
+        settings: &Settings,
+        compression: Compression,
+        grouping: Grouping,
     ) -> Result<NamespaceId, Refusal> {
         check_name("namespace", name)?;
         if self.by_name(name).is_some() {
@@ -388,7 +400,7 @@ impl Schema {
         }
         let mut next = self.clone();
         let mut namespace = changed(namespace, &self.with_usual_copies(settings))?;
-        let placement_group = next.begin_in_placement_group(&namespace.copies())?;
+        let placement_group = next.begin_in_placement_group(&namespace.copies(), grouping)?;
         namespace.id.0 |= u32::try_from(placement_group.index()).expect("one of eight");
         let id = namespace.id;
         debug_assert!(self.namespaces.iter().all(|it| it.id < id), "an ID is never reused");

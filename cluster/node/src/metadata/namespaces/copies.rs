@@ -5,6 +5,9 @@
 //! of the ring has one placement rule (`engine/src/model/placement_group.rs`). When the rule changes, its
 //! partitions move, as they do when members change.
 //!
+//! The group is part of a namespace's ID and of its tokens, so a namespace never leaves it. A new namespace therefore
+//! gets a group of its own while enough are free, and its replicas can then change independently.
+//!
 //! Invariant: the namespaces of a placement group have the same placement, and a node becomes a replica of
 //! existing records only by a move.
 
@@ -15,6 +18,18 @@ use annulus_cluster::{Copies, NodeId, PlacementGroups, Topology};
 use annulus_engine::model::PlacementGroup;
 
 use crate::metadata::namespaces::{DEFAULT_NAME, Namespace, Refusal, Schema, Settings};
+
+/// Free placement groups that only a namespace with a new placement may take.
+const RESERVED_GROUPS: usize = 2;
+
+/// Which placement group a new namespace gets if a group with its placement exists.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Grouping {
+    /// That group.
+    Shared,
+    /// A free group, unless only the reserved ones are left.
+    Separate,
+}
 
 impl Schema {
     /// The placement rule of each placement group.
@@ -27,8 +42,7 @@ impl Schema {
         placement_groups
     }
 
-    /// The settings of a new namespace: without a placement of its own it gets that of `default`, so that
-    /// both are in one placement group and can change together.
+    /// The settings of a new namespace: without a placement of its own it gets that of `default`.
     pub(super) fn with_usual_copies(&self, settings: &Settings) -> Settings {
         let mut settings = settings.clone();
         if let (None, None, Some(default)) = (settings.n, &settings.dc, self.by_name(DEFAULT_NAME))
@@ -46,18 +60,20 @@ impl Schema {
     pub(super) fn begin_in_placement_group(
         &mut self,
         copies: &Copies,
+        grouping: Grouping,
     ) -> Result<PlacementGroup, Refusal> {
         let placement_groups = self.placement_groups();
-        if let Some(placement_group) =
-            PlacementGroup::all().find(|it| placement_groups.get(*it) == Some(copies))
+        let free = || PlacementGroup::all().filter(|it| placement_groups.get(*it).is_none());
+        if (grouping == Grouping::Shared || free().count() <= RESERVED_GROUPS)
+            && let Some(placement_group) =
+                PlacementGroup::all().find(|it| placement_groups.get(*it) == Some(copies))
         {
             return Ok(placement_group);
         }
-        let Some(free) = PlacementGroup::all().find(|it| placement_groups.get(*it).is_none())
-        else {
+        let Some(free) = free().next() else {
             return Err(Refusal::Invalid(format!(
-                "the cluster already has the maximum of {} replica placements; use one that \
-                 `annulus ns list` shows",
+                "the cluster already has the maximum of {} replica placements; use the --n and --dc of a \
+                 namespace that `annulus ns list` shows",
                 placement_groups.used()
             )));
         };
@@ -74,8 +90,9 @@ impl Schema {
     pub(super) fn move_copies(&mut self, before: &Schema) -> Result<(), Refusal> {
         if let Some(names) = self.conflicting_placements() {
             return Err(Refusal::Invalid(format!(
-                "these namespaces share a replica placement: change them together with `annulus ns set \
-                 {names}`, or create another namespace and copy the data with export and import"
+                "cannot change the replicas of only some namespaces that share their partitions: change them \
+                 together with `annulus ns set {names}`. To separate one, stop its writers, create a namespace \
+                 with the new settings, and copy the keys with `annulus export --ns OLD | annulus import - --ns NEW`"
             )));
         }
         let (old, new) = (before.placement_groups(), self.placement_groups());

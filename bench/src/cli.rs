@@ -62,10 +62,34 @@ pub fn main() -> ExitCode {
         Command::Limits(args) => bare::main(&args),
         Command::Compare(args) => compare::execute(&args),
         #[cfg(feature = "uring")]
-        Command::Embed(args) => embed::main(&args),
+        Command::Embed(args) => with_backend(|| embed::main(&args)),
         #[cfg(feature = "uring")]
-        Command::Turns(args) => turns::main(&args),
+        Command::Turns(args) => with_backend(|| turns::main(&args)),
     }
+}
+
+/// Runs a command that contains a shard, with the I/O back end that `ANNULUS_IO` selects. Reports a fallback.
+#[cfg(feature = "uring")]
+fn with_backend(command: impl FnOnce() -> ExitCode) -> ExitCode {
+    use annulus_engine::io_backend::{IoMode, fallback_reason};
+
+    use crate::terminal::print_message;
+
+    let wanted = std::env::var("ANNULUS_IO").ok().filter(|text| !text.is_empty());
+    match wanted.map_or(Ok(IoMode::Auto), |text| text.parse()) {
+        Ok(mode) => {
+            mode.select();
+        }
+        Err(error) => {
+            print_message(&format!("invalid ANNULUS_IO: {error}"));
+            return ExitCode::from(2);
+        }
+    }
+    let code = command();
+    if let Some(reason) = fallback_reason() {
+        print_message(&format!("measured with the slower I/O back end `threads`: {reason}"));
+    }
+    code
 }
 
 /// Prints help to stdout or a usage error to stderr, and returns the exit code.

@@ -14,6 +14,7 @@ use std::rc::Rc;
 use annulus_engine::disk::Disk;
 use annulus_engine::driver::{RingDisk, ShardRuntime, ThreadOptions, drive, start_shard};
 use annulus_engine::identity::Identity;
+use annulus_engine::io_backend::IoBackend;
 use annulus_engine::model::rng::Rng;
 use annulus_engine::model::{Instant, NamespaceId, OriginId, Token};
 use annulus_engine::options::{Compression, Durability, Options};
@@ -562,7 +563,14 @@ async fn measure(disk: RingDisk, runtime: ShardRuntime, args: EmbedArgs) -> Resu
 }
 
 fn to_json(line: &impl Serialize) -> String {
-    serde_json::to_string(line).expect("a line is plain data")
+    #[derive(Serialize)]
+    struct WithBackend<T> {
+        #[serde(flatten)]
+        line: T,
+        io: &'static str,
+    }
+    let line = WithBackend { line, io: IoBackend::current().name() };
+    serde_json::to_string(&line).expect("a line is plain data")
 }
 
 /// Measures one phase and prints its result.

@@ -7,6 +7,7 @@
 //! Invariant: stdout has only the result; messages go to stderr.
 
 mod args;
+mod backend;
 pub(crate) mod sweep;
 mod table;
 
@@ -42,6 +43,7 @@ use crate::verify::{VALUE_SIZE_MIN, VersionLog};
 pub use args::{Cores, RunArgs, Workload};
 pub(crate) use args::{RunCommand, parse_cores};
 use args::{check, threads};
+use backend::Backend;
 use table::table;
 
 /// Minimum number of outstanding requests per connection while keys are preloaded.
@@ -404,6 +406,8 @@ pub(crate) struct Measurement {
     pub(crate) began: String,
     #[serde(flatten)]
     pub(crate) summary: Summary,
+    #[serde(flatten)]
+    backend: Option<Backend>,
     generator: Accuracy,
     pub(crate) warnings: Vec<Warning>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -418,7 +422,7 @@ impl Measurement {
     fn notes(&self) -> page::Notes {
         let multiples = self.limits.iter().flatten().map(Multiple::to_string);
         let warnings = self.warnings.iter().map(|warning| format!("warning: {}", warning.message));
-        multiples.chain(warnings).collect()
+        self.backend.iter().map(Backend::to_string).chain(multiples).chain(warnings).collect()
     }
 }
 
@@ -454,6 +458,7 @@ struct Session<'a> {
     /// Name of the server in the report.
     name: String,
     driven: Driven,
+    backend: Option<Backend>,
     admin: Option<SocketAddr>,
     limits: Option<Limits>,
     loads: Vec<Load>,
@@ -486,8 +491,9 @@ impl Session<'_> {
             eprintln!("annulus-bench: --verify writes values of at least {VALUE_SIZE_MIN} bytes");
         }
         let timeline = Timeline::Bounded;
+        let backend = args.target.is_none().then(|| Backend::ask(&args.addr, tls.map(|it| it.0)));
         let mut session =
-            Session { command, name, driven, admin, limits, loads, workers, timeline };
+            Session { command, name, driven, backend, admin, limits, loads, workers, timeline };
         if args.preload || args.verify {
             preload(&mut session)?;
         }
@@ -592,7 +598,17 @@ impl Session<'_> {
         warnings.extend(self.limits.iter().flat_map(|limits| limits.warnings(&page::host())));
         let kind = if self.loads[0].rate.is_some() { Loop::Open } else { Loop::Closed };
         let limits = self.limits.as_ref().map(|limits| limits.multiples(&summary, kind));
-        Ok(Measurement { report, began, summary, generator, warnings, limits, trace_error })
+        let backend = self.backend.clone();
+        Ok(Measurement {
+            report,
+            began,
+            summary,
+            backend,
+            generator,
+            warnings,
+            limits,
+            trace_error,
+        })
     }
 }
 

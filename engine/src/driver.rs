@@ -8,11 +8,15 @@
 //! - [`files`]: [`crate::disk::Disk`]. [`executor`]: [`crate::runtime::Runtime`].
 //! - [`host`](mod@host): the loop that iterates, spins, and sleeps. `spin`: when to spin.
 //!   `slice`: sharing a core.
+//! - Without io_uring (see [`crate::io_backend`]), `fallback` executes the ring's entries, `task_queue` runs the
+//!   background tasks, and `affinity` pins the thread.
 
+mod affinity;
 pub mod buffers;
 mod bulk;
 pub mod descriptors;
 pub mod executor;
+mod fallback;
 pub mod files;
 pub mod host;
 pub mod refusal;
@@ -20,9 +24,10 @@ pub mod ring;
 pub mod signal;
 mod slice;
 mod spin;
+mod task_queue;
 
 pub use buffers::BufferRing;
-pub use executor::{ShardRuntime, ThreadOptions, host_clocks, start_shard};
+pub use executor::{ShardRuntime, ThreadOptions, host_clocks, probe_backend, start_shard};
 pub use files::RingDisk;
 pub use host::{HostOptions, Turn, drive, host};
 pub use ring::{Completion, NETWORK, Ring, RingConfig};

@@ -14,6 +14,7 @@ pub mod disk;
 pub mod driver;
 pub mod error;
 pub mod identity;
+pub mod io_backend;
 pub mod journal;
 pub mod kernel;
 pub mod log;

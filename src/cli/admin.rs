@@ -159,6 +159,19 @@ fn kept_for_others((bytes, bytes_max): (u64, u64)) -> String {
     }
 }
 
+/// A line for each reason for which nodes do not use io_uring.
+fn io_fallback_text(status: &ClusterStatus) -> impl Iterator<Item = String> {
+    let mut nodes = std::collections::BTreeMap::<&str, Vec<String>>::new();
+    for (id, details) in &status.details {
+        if let Some(reason) = &details.io_fallback {
+            nodes.entry(reason).or_default().push(id.to_string());
+        }
+    }
+    nodes.into_iter().map(|(reason, ids)| {
+        format!("the slower I/O back end `threads` is in use on node {}: {reason}", ids.join(", "))
+    })
+}
+
 pub(super) fn status(arguments: StatusArguments) -> Outcome {
     if arguments.wait {
         wait_until(&arguments.server, ClusterStatus::is_settled)?;
@@ -216,6 +229,7 @@ pub(super) fn status(arguments: StatusArguments) -> Outcome {
         reply.attention().into_iter().map(|found| format!("{}: {}", found.what, found.remedy));
     let health = reply.health.iter().map(ToString::to_string);
     let lines = health.chain(progress_text(&reply.moves)).chain(attention);
+    let lines = lines.chain(io_fallback_text(&reply));
     let least = &[
         "LEVEL",
         "VERSION",

@@ -15,7 +15,7 @@ use serde_json::json;
 use crate::cli::arguments::DoctorArguments;
 use crate::cli::output::{Output, finish};
 use crate::cli::{Exit, Failure, Outcome, plan};
-use crate::config::Config;
+use crate::config::{Config, Io};
 
 pub(super) fn run(arguments: DoctorArguments) -> Outcome {
     if arguments.plan.plan {
@@ -31,6 +31,7 @@ pub(super) fn run(arguments: DoctorArguments) -> Outcome {
         .and_then(|config| Some(config.budget(config.shard_count(None)).ok()?.connections_max));
     // As `serve` does.
     let resolved = resolved.map(|config| Config { open_files: kernel.open_files_hard, ..config });
+    let io = flags.io.unwrap_or_default();
     let data_dir = flags.data_dir.unwrap_or_else(|| "./annulus-data".into());
     let system = SystemInfo { host, kernel, disk: disk_profile::probe(&data_dir) };
     let usable = u32::try_from(system.host.cores_usable().len()).unwrap_or(u32::MAX);
@@ -40,6 +41,7 @@ pub(super) fn run(arguments: DoctorArguments) -> Outcome {
         .as_ref()
         .map_or(0, |config| config.disk_reserve(system.disk.total_bytes.unwrap_or(0)));
     let mut findings = evaluate(&system, shards, requested.unwrap_or(0), reserve);
+    apply_io(&mut findings, io);
     if let Err(refusal) = &resolved {
         findings.push(Finding {
             area: "configuration",
@@ -75,6 +77,32 @@ pub(super) fn run(arguments: DoctorArguments) -> Outcome {
     };
     finish(output, written)?;
     Ok(if report.can_serve { Exit::Success } else { Exit::Negative })
+}
+
+/// Adds the back end that a node would use. Without io_uring a node is only slower, unless `io` requires it.
+fn apply_io(findings: &mut Vec<Finding>, io: Io) {
+    let mut is_refused = false;
+    for finding in findings.iter_mut() {
+        if finding.grade == Grade::Fatal
+            && ["kernel", "io_uring", "memlock"].contains(&finding.area)
+        {
+            is_refused = true;
+            if io != Io::Uring {
+                finding.grade = Grade::Costly;
+            }
+        }
+    }
+    let slower = "threads: epoll and I/O threads, which are slower than io_uring";
+    let (grade, fact, remedy) = match (io, is_refused) {
+        (Io::Threads, _) => (Grade::Costly, slower, "set --io auto"),
+        (Io::Auto, true) => (Grade::Costly, slower, "enable io_uring, as described above"),
+        (Io::Uring, true) => {
+            (Grade::Fatal, "uring is required, but not available", "set --io auto")
+        }
+        (Io::Auto | Io::Uring, false) => (Grade::Good, "uring", ""),
+    };
+    let after = findings.iter().position(|it| it.area == "memlock").map_or(0, |at| at + 1);
+    findings.insert(after, Finding { area: "io", grade, fact: fact.into(), remedy: remedy.into() });
 }
 
 struct Report {

@@ -5,6 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
+use annulus_engine::io_backend::IoMode;
 use annulus_net::login::{LOGIN_SCHEME, Login};
 use annulus_node::metadata::compression::Compression;
 use annulus_node::units::{Part, Size, Span};
@@ -44,6 +45,30 @@ pub enum RedisMode {
     Linearizable,
     /// Last write wins. Counters, locks and transactions can lose updates when a node pauses or is cut off.
     Lww,
+}
+
+/// How a node performs I/O.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default, clap::ValueEnum, Deserialize, Serialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum Io {
+    /// io_uring if the system allows it, and otherwise threads.
+    #[default]
+    Auto,
+    /// io_uring. The node refuses to start without it.
+    Uring,
+    /// epoll for sockets and threads for files. Slower, but needs no io_uring.
+    Threads,
+}
+
+impl From<Io> for IoMode {
+    fn from(io: Io) -> IoMode {
+        match io {
+            Io::Auto => IoMode::Auto,
+            Io::Uring => IoMode::Uring,
+            Io::Threads => IoMode::Threads,
+        }
+    }
 }
 
 /// A list of core ids: `0,2-5` in a flag; the same or an array in the file.
@@ -185,6 +210,7 @@ written! {
     CoreList: |list| list.0.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
     Durability: value_name;
     RedisMode: value_name;
+    Io: value_name;
     Compression: value_name;
     LogFormat: value_name;
 }
@@ -319,6 +345,9 @@ options! {
     /// lose about this period of writes, or twice the period plus 100ms if the disk stalls
     /// [default: 1s]
     periodic_window: Span, "ANNULUS_PERIODIC_WINDOW", "TIME";
+    /// I/O back end [default: auto]. Both back ends have the same guarantees and use the same data
+    /// directory
+    io: Io, "ANNULUS_IO", "BACKEND";
     /// How long an idle shard polls for work before it sleeps, 0 to 1ms [default: 50us].
     /// Use 0 on shared hosts; longer polling costs CPU and reduces the latency of isolated requests
     spin: Span, "ANNULUS_SPIN", "TIME";

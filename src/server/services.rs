@@ -10,6 +10,7 @@ use std::sync::Arc;
 use annulus_cluster::consensus::{Acceptor, RegisterId};
 use annulus_cluster::{KnownRings, NodeId, Partitioning};
 use annulus_engine::driver::{RingDisk, ShardRuntime};
+use annulus_engine::io_backend::{IoBackend, fallback_reason};
 use annulus_engine::model::{Timestamp, WallMicros};
 use annulus_engine::runtime::Runtime as _;
 use annulus_net::wire::status::Status;
@@ -259,6 +260,8 @@ impl Services {
             Command::Status => {
                 let reply = StatusReply::of_one(&self.placement(identity), &self.numbers().await);
                 let mut details = NodeDetails::default();
+                details.io = Some(IoBackend::current().name().to_owned());
+                details.io_fallback = fallback_reason().map(str::to_owned);
                 details.backup_error = self.node.backup_metrics().error;
                 details.created_us = Some(identity.created.0);
                 details.is_standalone = identity.is_standalone;

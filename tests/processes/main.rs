@@ -19,6 +19,7 @@ mod failover;
 mod first_hour;
 mod health;
 mod hostile;
+mod io_backend;
 mod kill_nine;
 mod loopback;
 mod manual;

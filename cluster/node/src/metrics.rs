@@ -16,6 +16,7 @@ mod usage;
 use std::collections::BTreeMap;
 
 use annulus_cluster::membership::MemberView;
+use annulus_engine::io_backend::IoBackend;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
@@ -491,6 +492,7 @@ impl NodeSnapshot {
             .collect();
         let mut document = numbers_json(&sums, &self.gauges());
         document.insert("version".into(), self.version.clone().into());
+        document.insert("io".into(), IoBackend::current().name().into());
         document.insert("node".into(), self.node.into());
         document.insert("cluster".into(), self.cluster.clone().into());
         document.insert("uptime_seconds".into(), self.uptime_seconds.into());

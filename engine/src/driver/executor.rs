@@ -11,7 +11,7 @@
 //! in its own ring (`host.rs`).
 //!
 //! glommio's preemption timer is disabled (`PREEMPTION`): the shard's loop and every background
-//! task yield by their own clocks.
+//! task yield by their own clocks. Without io_uring, `task_queue.rs` takes glommio's part.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -26,12 +26,15 @@ use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use futures_util::task::AtomicWaker;
-use glommio::{Latency, LocalExecutorBuilder, Placement, Shares, TaskQueueHandle};
+use glommio::{Latency, LocalExecutor, LocalExecutorBuilder, Placement, Shares, TaskQueueHandle};
 
+use super::affinity::Affinity;
 use super::ring::{Ring, RingConfig};
 use super::signal::Signal;
+use super::task_queue::TaskQueue;
 use super::{files, refusal, slice};
 use crate::error::{Error, Result};
+use crate::io_backend::{self, IoBackend};
 use crate::model::timestamp::EPOCH_UNIX_MICROS;
 use crate::model::{HostClocks, Instant, NodeClock, WallMicros};
 use crate::runtime::{Class, Runtime};
@@ -66,7 +69,7 @@ struct Inner {
     polling_foreground: Cell<bool>,
     timers: RefCell<Timers>,
     next_turn: Cell<Option<Instant>>,
-    background: TaskQueueHandle,
+    background: Background,
     /// Number of runnable background tasks.
     runnable: Arc<AtomicUsize>,
     /// Wakes the shard's loop, while background tasks have its core.
@@ -75,6 +78,21 @@ struct Inner {
     seed: u64,
     /// Shared by the node's shards.
     clock: Option<Arc<NodeClock>>,
+}
+
+/// Where background tasks run.
+enum Background {
+    Glommio(TaskQueueHandle),
+    Plain(Rc<TaskQueue>),
+}
+
+impl Background {
+    /// A new queue in the glommio executor of the calling thread.
+    fn in_glommio() -> Background {
+        let shares = Shares::Static(BACKGROUND_SHARES);
+        let executor = glommio::executor();
+        Background::Glommio(executor.create_task_queue(shares, Latency::NotImportant, "background"))
+    }
 }
 
 /// Wakes one background task, and counts it as runnable.
@@ -146,18 +164,18 @@ impl ShardRuntime {
     /// The runtime of the calling thread, which must be inside a glommio executor.
     #[must_use]
     pub fn new(ring: &Ring, seed: u64) -> ShardRuntime {
-        ShardRuntime::with_clock(ring, seed, None)
+        ShardRuntime::with_parts(ring, seed, None, Background::in_glommio())
     }
 
-    fn with_clock(ring: &Ring, seed: u64, clock: Option<Arc<NodeClock>>) -> ShardRuntime {
+    fn with_parts(
+        ring: &Ring,
+        seed: u64,
+        clock: Option<Arc<NodeClock>>,
+        background: Background,
+    ) -> ShardRuntime {
         let signal = Arc::clone(ring.signal());
         let woken =
             Arc::new(ForegroundWaker { signal: Arc::clone(&signal), woken: AtomicBool::new(true) });
-        let background = glommio::executor().create_task_queue(
-            Shares::Static(BACKGROUND_SHARES),
-            Latency::NotImportant,
-            "background",
-        );
         ShardRuntime(Rc::new(Inner {
             signal,
             waker: Waker::from(Arc::clone(&woken)),
@@ -253,6 +271,14 @@ impl ShardRuntime {
         .await;
     }
 
+    /// Lets the other side run: the background tasks if the shard's loop calls it, and otherwise the loop.
+    pub(crate) async fn yield_queue(&self) {
+        match self.0.background {
+            Background::Glommio(_) => glommio::executor().yield_task_queue_now().await,
+            Background::Plain(_) => YieldOnce(false).await,
+        }
+    }
+
     /// Called after a step of a background task: if the shard waits for the core and should have
     /// it, wakes it and lets its queue run first.
     fn give_back(&self) {
@@ -263,6 +289,9 @@ impl ShardRuntime {
             return inner.waiting.set(Some(waker));
         }
         waker.wake();
+        if matches!(inner.background, Background::Plain(_)) {
+            return;
+        }
         let executor = glommio::executor();
         // Polled once for its effect, which marks the running queue; its wake-up is not needed,
         // because the task may be waiting for something else.
@@ -281,7 +310,7 @@ impl ShardRuntime {
 
 impl Runtime for ShardRuntime {
     fn now(&self) -> Instant {
-        Instant(clock(libc::CLOCK_MONOTONIC))
+        monotonic()
     }
 
     fn wall(&self) -> WallMicros {
@@ -309,8 +338,7 @@ impl Runtime for ShardRuntime {
             if runtime.0.polling_foreground.get() {
                 YieldOnce(false).await;
             } else {
-                // The whole queue yields, so that the shard's loop can run.
-                glommio::executor().yield_task_queue_now().await;
+                runtime.yield_queue().await;
             }
         }
     }
@@ -342,9 +370,14 @@ impl Runtime for ShardRuntime {
                     runtime.give_back();
                     polled
                 });
-                glommio::spawn_local_into(stepped, self.0.background)
-                    .expect("the queue lives as long as the runtime")
-                    .detach();
+                match &self.0.background {
+                    Background::Glommio(queue) => {
+                        glommio::spawn_local_into(stepped, *queue)
+                            .expect("the queue lives as long as the runtime")
+                            .detach();
+                    }
+                    Background::Plain(queue) => queue.spawn(stepped),
+                }
             }
         }
     }
@@ -352,6 +385,12 @@ impl Runtime for ShardRuntime {
     fn seed(&self) -> u64 {
         self.0.seed
     }
+}
+
+/// The clock of [`Runtime::now`].
+#[inline]
+pub(super) fn monotonic() -> Instant {
+    Instant(clock(libc::CLOCK_MONOTONIC))
 }
 
 fn host_wall() -> WallMicros {
@@ -457,8 +496,8 @@ pub struct ThreadOptions {
 /// `main` opens its shard under [`super::drive`] and then serves under [`super::host()`].
 ///
 /// # Errors
-/// `Io` when the thread cannot start; the join handle returns `Io` when the system refuses a ring,
-/// with the rule that refused it and how to allow it.
+/// `Io` when the thread cannot start; the join handle returns `Io` when the system refuses a ring and
+/// [the mode](io_backend) requires one, with the rule that refused it and how to allow it.
 pub fn start_shard<F, G, T>(
     options: ThreadOptions,
     main: G,
@@ -474,6 +513,15 @@ where
         .map_err(|source| Error::io("start a thread", "shard", source))
 }
 
+/// Determines the back end of the process before any shard starts.
+///
+/// # Errors
+/// `Io` that explains the refusal, if the selected mode requires io_uring and the system refuses it.
+pub fn probe_backend() -> Result<IoBackend> {
+    let smallest = RingConfig { submission_entries: 1, completion_entries: 2 };
+    io_backend::try_uring(|| probe_uring(smallest)).map(|_| IoBackend::current())
+}
+
 fn run<F, G, T>(options: &ThreadOptions, main: G) -> Result<T>
 where
     G: FnOnce(Ring, ShardRuntime) -> F + 'static,
@@ -481,10 +529,42 @@ where
     T: 'static,
 {
     slice::shorten();
-    // Created first: its error explains a refusal, and glommio's ring would be refused as well.
-    let ring = retry_on_memlock_limit(MEMORY_PAUSE, || Ring::new(options.ring))?;
+    let serve = |ring: Ring, background| {
+        let runtime =
+            ShardRuntime::with_parts(&ring, options.seed, options.clock.clone(), background);
+        async move {
+            let output = main(ring.clone(), runtime.clone()).await;
+            runtime.shut_down();
+            ring.drain();
+            output
+        }
+    };
+    let Some((ring, executor)) = io_backend::try_uring(|| set_up_uring(options))? else {
+        // Created before the thread is pinned, so that its I/O threads may use other cores.
+        let ring = Ring::with_threads()?;
+        if let Some(core) = options.core {
+            let pinned = Affinity::of(core).and_then(|cores| cores.apply());
+            pinned.map_err(|source| Error::io("pin a shard to core", core.to_string(), source))?;
+        }
+        let queue = Rc::new(TaskQueue::new());
+        let served = serve(ring, Background::Plain(Rc::clone(&queue)));
+        return Ok(queue.run((HOST_SHARES / BACKGROUND_SHARES) as u64, served));
+    };
+    executor.run(async move {
+        let queue = glommio::executor().create_task_queue(
+            Shares::Static(HOST_SHARES),
+            Latency::NotImportant,
+            "shard",
+        );
+        let served = glommio::spawn_local_into(serve(ring, Background::in_glommio()), queue);
+        Ok(served.expect("the queue was just made").await)
+    })
+}
+
+fn set_up_uring(options: &ThreadOptions) -> Result<(Ring, LocalExecutor)> {
+    let ring = probe_uring(options.ring)?;
     let placement = options.core.map_or(Placement::Unbound, Placement::Fixed);
-    let executor = retry_on_memlock_limit(MEMORY_PAUSE, || {
+    let executor = retry_on_memlock_limit(memory_tries(), MEMORY_PAUSE, || {
         LocalExecutorBuilder::new(placement.clone())
             .name(&options.name)
             .io_memory(GLOMMIO_IO_MEMORY)
@@ -492,32 +572,36 @@ where
             .make()
             .map_err(|error| refused(&error))
     })?;
-    executor.run(async move {
-        let queue = glommio::executor().create_task_queue(
-            Shares::Static(HOST_SHARES),
-            Latency::NotImportant,
-            "shard",
-        );
-        let runtime = ShardRuntime::with_clock(&ring, options.seed, options.clock.clone());
-        let kept = (ring.clone(), runtime.clone());
-        let output = glommio::spawn_local_into(async move { main(ring, runtime).await }, queue)
-            .expect("the queue was just made")
-            .await;
-        let (ring, runtime) = kept;
-        runtime.shut_down();
-        ring.drain();
-        Ok(output)
-    })
+    Ok((ring, executor))
+}
+
+/// Creates a ring of the kernel, if glommio can then create its own. This error explains a refusal better than
+/// glommio's.
+fn probe_uring(config: RingConfig) -> Result<Ring> {
+    let ring = retry_on_memlock_limit(memory_tries(), MEMORY_PAUSE, || Ring::with_uring(config))?;
+    match refusal::is_memlock_too_small() {
+        true => Err(refusal::error(&std::io::Error::from_raw_os_error(libc::ENOMEM))),
+        false => Ok(ring),
+    }
+}
+
+/// Waiting does not help if the limit is too small for any ring.
+fn memory_tries() -> u32 {
+    if refusal::is_memlock_too_small() { 0 } else { MEMORY_TRIES }
 }
 
 /// Retries for a while when too little memory may be locked: the kernel tears down the rings of a
 /// killed process after it has exited, and only then releases their locked memory, so a node that
 /// is restarted immediately may find it still in use.
-fn retry_on_memlock_limit<T>(pause: Duration, mut make: impl FnMut() -> Result<T>) -> Result<T> {
+fn retry_on_memlock_limit<T>(
+    tries: u32,
+    pause: Duration,
+    mut make: impl FnMut() -> Result<T>,
+) -> Result<T> {
     let is_short = |error: &Error| matches!(error, Error::Io { source, .. } if source.kind() == std::io::ErrorKind::OutOfMemory);
-    for _ in 0..MEMORY_TRIES {
+    for _ in 0..tries {
         match make() {
-            Err(error) if is_short(&error) && !refusal::is_memlock_too_small() => {}
+            Err(error) if is_short(&error) => {}
             other => return other,
         }
         wait(pause);
@@ -552,8 +636,14 @@ mod tests {
             let refused = std::io::Error::from_raw_os_error(errno);
             if tries < last { Err(refusal::error(&refused)) } else { Ok(tries) }
         };
-        assert_eq!(retry_on_memlock_limit(Duration::ZERO, || make(20, libc::ENOMEM)).unwrap(), 20);
-        assert!(retry_on_memlock_limit(Duration::ZERO, || make(30, libc::EPERM)).is_err());
+        assert_eq!(
+            retry_on_memlock_limit(MEMORY_TRIES, Duration::ZERO, || make(20, libc::ENOMEM))
+                .unwrap(),
+            20
+        );
+        assert!(
+            retry_on_memlock_limit(MEMORY_TRIES, Duration::ZERO, || make(30, libc::EPERM)).is_err()
+        );
         assert_eq!(tries, 21, "what time does not mend is not tried again");
     }
 }

@@ -24,6 +24,7 @@ use std::task::{Context, Poll};
 use super::executor::ShardRuntime;
 use super::ring::{Completion, Ring};
 use super::spin::{SpinPolicy, Waited};
+use crate::io_backend::IoBackend;
 use crate::model::Instant;
 use crate::runtime::Runtime;
 
@@ -75,7 +76,9 @@ pub async fn host(
     mut turn: impl FnMut(Instant, &[Completion]) -> Turn,
 ) {
     let mut completions = Vec::with_capacity(1024);
-    let mut spin = SpinPolicy::new(options.spin_us * 1000);
+    // Without io_uring, a spin consists of system calls, and takes the core from the I/O threads.
+    let spin_us = if ring.backend() == IoBackend::Uring { options.spin_us } else { 0 };
+    let mut spin = SpinPolicy::new(spin_us * 1000);
     let slice = options.slice_us * 1000;
     let mut slice_start = runtime.now();
     // Since the last wait.
@@ -105,7 +108,7 @@ pub async fn host(
             }
             if runtime.has_background_work() && now.nanos_since(slice_start) > slice {
                 ring.submit();
-                glommio::executor().yield_task_queue_now().await;
+                runtime.yield_queue().await;
                 slice_start = runtime.now();
             }
         } else if runtime.has_background_work() {

@@ -1,5 +1,6 @@
 //! The shard's raw io_uring ring: submits all requests to the kernel and collects all completions,
-//! once per loop iteration with one `io_uring_enter`.
+//! once per loop iteration with one `io_uring_enter`. Where io_uring is not available, `fallback.rs` takes the
+//! kernel's part.
 //!
 //! Invariant: memory that an operation in flight points to outlives the operation, even when its
 //! future is dropped: the future's `keep` value then moves into the operation's slot, and a slot is
@@ -24,9 +25,12 @@ use std::task::{Context, Poll, Waker};
 use io_uring::{EnterFlags, IoUring, cqueue, opcode, squeue, types};
 
 use super::bulk::BulkWork;
+use super::executor::monotonic;
+use super::fallback::Fallback;
 use super::refusal;
 use super::signal::{RingWaker, Signal};
-use crate::error::Result;
+use crate::error::{Error, Result};
+use crate::io_backend::{self, IoBackend};
 use crate::kernel;
 
 /// Bit of `user_data` that marks an entry whose completions are returned by [`Ring::turn`].
@@ -38,8 +42,8 @@ const IGNORED_COMPLETION: u64 = NETWORK - 1;
 /// `user_data` of the poll that ends a sleep.
 const WAKE: u64 = NETWORK - 2;
 
-/// Rounds of 100 ms that shutdown waits for file operations, and again for the rest.
-const DRAIN_ROUNDS: usize = 100;
+/// How long shutdown waits for file operations, and again for the rest, in nanoseconds.
+const DRAIN_NANOS: u64 = 10_000_000_000;
 
 /// Sizes of the ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -113,8 +117,14 @@ impl WeakRing {
     }
 }
 
+/// What executes the entries.
+enum Io {
+    Uring(IoUring),
+    Threads(Fallback),
+}
+
 struct Inner {
-    io: RefCell<IoUring>,
+    io: RefCell<Io>,
     /// Entries that did not fit into the submission queue, in order.
     backlog: RefCell<VecDeque<squeue::Entry>>,
     slots: RefCell<Slots>,
@@ -177,8 +187,23 @@ impl Ring {
     /// Sets up the ring of the calling thread.
     ///
     /// # Errors
-    /// `Io` that names the system's rule that refused it and how to allow it; see [`refusal`].
+    /// `Io` that names the system's rule that refused it and how to allow it; see [`refusal`]. By default, a refusal of
+    /// io_uring is not an error: see [`io_backend`].
     pub fn new(config: RingConfig) -> Result<Ring> {
+        io_backend::try_uring(|| Ring::with_uring(config))?.map_or_else(Ring::with_threads, Ok)
+    }
+
+    /// A ring that uses epoll and threads.
+    pub(super) fn with_threads() -> Result<Ring> {
+        let build = || {
+            let signal = Signal::new()?;
+            Ok(Ring::with_io(Io::Threads(Fallback::new(&signal)?), signal))
+        };
+        build().map_err(|source| Error::io("set up epoll and I/O threads for", "a shard", source))
+    }
+
+    /// A ring of the kernel.
+    pub(super) fn with_uring(config: RingConfig) -> Result<Ring> {
         let mut builder = IoUring::builder();
         builder
             .setup_cqsize(config.completion_entries)
@@ -194,7 +219,11 @@ impl Ring {
         if let Some(missing) = kernel::missing(|operation| probe.is_supported(operation)) {
             return Err(refusal::lacking(&missing));
         }
-        Ok(Ring(Rc::new(Inner {
+        Ok(Ring::with_io(Io::Uring(io), signal))
+    }
+
+    fn with_io(io: Io, signal: Arc<Signal>) -> Ring {
+        Ring(Rc::new(Inner {
             io: RefCell::new(io),
             backlog: RefCell::default(),
             slots: RefCell::new(Slots { slots: Vec::new(), free: NO_SLOT }),
@@ -207,7 +236,16 @@ impl Ring {
             wake_polled: Cell::new(false),
             retained: RefCell::default(),
             groups: Cell::new(0),
-        })))
+        }))
+    }
+
+    /// How this ring performs I/O.
+    #[must_use]
+    pub fn backend(&self) -> IoBackend {
+        match *self.0.io.borrow() {
+            Io::Uring(_) => IoBackend::Uring,
+            Io::Threads(_) => IoBackend::Threads,
+        }
     }
 
     /// Queues an entry; the next iteration submits it. Its `user_data` includes [`NETWORK`], and
@@ -256,28 +294,37 @@ impl Ring {
     }
 
     /// One loop iteration: submits queued entries, runs the kernel's deferred work, wakes the
-    /// futures of completed operations, and appends network completions. Never blocks; no system
-    /// call when there is nothing to do. Returns the number of completions.
+    /// futures of completed operations, and appends network completions. Never blocks; io_uring
+    /// needs no system call when there is nothing to do. Returns the number of completions.
     pub fn turn(&self, network: &mut Vec<Completion>) -> usize {
         let inner = &*self.0;
         inner.enter();
         inner.reap(network)
     }
 
-    /// Whether entries are queued, the kernel has completions, or an iteration was requested. Reads
-    /// shared memory only.
+    /// Whether entries are queued, the kernel has completions, or an iteration was requested. With
+    /// io_uring, it reads shared memory only.
     #[must_use]
     pub fn is_ready(&self) -> bool {
-        let mut io = self.0.io.borrow_mut();
-        let (_, submission, completion) = io.split();
-        let ready = submission.taskrun() || !completion.is_empty() || !submission.is_empty();
+        let ready = match &mut *self.0.io.borrow_mut() {
+            Io::Uring(io) => {
+                let (_, submission, completion) = io.split();
+                submission.taskrun() || !completion.is_empty() || !submission.is_empty()
+            }
+            Io::Threads(fallback) => fallback.is_ready(),
+        };
         ready || self.0.signal.is_pending()
     }
 
     /// Submits queued entries, before the shard yields its core.
     pub fn submit(&self) {
-        if !self.0.io.borrow_mut().submission().is_empty() {
-            self.0.enter();
+        match &mut *self.0.io.borrow_mut() {
+            Io::Uring(io) => {
+                if !io.submission().is_empty() {
+                    self.0.enter_uring(io);
+                }
+            }
+            Io::Threads(fallback) => fallback.submit(),
         }
     }
 
@@ -323,28 +370,13 @@ impl Ring {
     /// one system call and without the executor: no background task may be runnable.
     pub(crate) fn sleep(&self, nanos: Option<u64>) {
         let inner = &*self.0;
-        if !inner.wake_polled.get() {
+        if !inner.wake_polled.get() && self.backend() == IoBackend::Uring {
             let readable = u32::try_from(libc::POLLIN).expect("a small positive flag");
             let entry = opcode::PollAdd::new(types::Fd(inner.signal.eventfd()), readable).build();
             inner.enqueue(entry.user_data(WAKE));
             inner.wake_polled.set(true);
         }
-        inner.signal.set_asleep(true);
-        fence(Ordering::SeqCst);
-        if !inner.signal.is_pending() {
-            let mut timeout = types::Timespec::new();
-            let mut arguments = types::SubmitArgs::new();
-            if let Some(nanos) = nanos {
-                let rest = u32::try_from(nanos % 1_000_000_000).expect("less than a second");
-                timeout = timeout.sec(nanos / 1_000_000_000).nsec(rest);
-                arguments = arguments.timespec(&timeout);
-            }
-            // Wake on the first completion. Waiting 20 to 100 us for 16 or 32 completions gained
-            // nothing beyond the 10% measurement noise.
-            let slept = inner.io.borrow().submitter().submit_with_args(1, &arguments);
-            check_entered(slept.err());
-        }
-        inner.signal.set_asleep(false);
+        check_entered(inner.wait(nanos).err());
     }
 
     pub(crate) fn downgrade(&self) -> WeakRing {
@@ -358,15 +390,24 @@ impl Ring {
     /// as do the buffers that they will point to.
     pub(crate) unsafe fn register_buffers(&self, entries: u64, count: u16) -> io::Result<u16> {
         let group = self.0.groups.get();
-        let io = self.0.io.borrow();
-        // SAFETY: promised by the caller.
-        unsafe { io.submitter().register_buf_ring_with_flags(entries, count, group, 0)? };
+        match &mut *self.0.io.borrow_mut() {
+            // SAFETY: promised by the caller.
+            Io::Uring(io) => unsafe {
+                io.submitter().register_buf_ring_with_flags(entries, count, group, 0)?;
+            },
+            // SAFETY: promised by the caller.
+            Io::Threads(fallback) => unsafe { fallback.register_buffers(entries, count, group) },
+        }
         self.0.groups.set(group + 1);
         Ok(group)
     }
 
     pub(crate) fn unregister_buffers(&self, group: u16) -> io::Result<()> {
-        self.0.io.borrow().submitter().unregister_buf_ring(group)
+        match &mut *self.0.io.borrow_mut() {
+            Io::Uring(io) => return io.submitter().unregister_buf_ring(group),
+            Io::Threads(fallback) => fallback.unregister_buffers(group),
+        }
+        Ok(())
     }
 
     /// Waits, blocking the thread, until every file operation has ended (10 s at most); then
@@ -378,24 +419,63 @@ impl Ring {
 
 impl Inner {
     fn enqueue(&self, entry: squeue::Entry) {
+        let mut io = self.io.borrow_mut();
+        let io = match &mut *io {
+            Io::Uring(io) => io,
+            // SAFETY: callers of `Ring::push` promise that what the entry points to stays valid until its completion.
+            Io::Threads(fallback) => return unsafe { fallback.push(entry) },
+        };
         if !self.backlog.borrow().is_empty() {
             self.backlog.borrow_mut().push_back(entry);
             return;
         }
-        // SAFETY: callers of `Ring::push` promise that what the entry points to stays valid
-        // until its completion.
-        let push = || unsafe { self.io.borrow_mut().submission().push(&entry) };
-        if push().is_err() {
-            self.enter();
-            if push().is_err() {
+        // SAFETY: as above.
+        let push = |io: &mut IoUring| unsafe { io.submission().push(&entry) };
+        if push(io).is_err() {
+            self.enter_uring(io);
+            if push(io).is_err() {
                 self.backlog.borrow_mut().push_back(entry);
             }
         }
     }
 
-    /// Submits and runs deferred work; a system call only when there is some.
+    /// Submits, and continues the operations in flight.
     fn enter(&self) {
-        let mut io = self.io.borrow_mut();
+        match &mut *self.io.borrow_mut() {
+            Io::Uring(io) => self.enter_uring(io),
+            Io::Threads(fallback) => fallback.enter(),
+        }
+    }
+
+    /// Waits for a completion or a wake-up, unless an iteration was requested.
+    fn wait(&self, nanos: Option<u64>) -> io::Result<()> {
+        let mut waited = Ok(());
+        self.signal.set_asleep(true);
+        fence(Ordering::SeqCst);
+        if !self.signal.is_pending() {
+            match &mut *self.io.borrow_mut() {
+                Io::Uring(io) => {
+                    let mut timeout = types::Timespec::new();
+                    let mut arguments = types::SubmitArgs::new();
+                    if let Some(nanos) = nanos {
+                        let rest =
+                            u32::try_from(nanos % 1_000_000_000).expect("less than a second");
+                        timeout = timeout.sec(nanos / 1_000_000_000).nsec(rest);
+                        arguments = arguments.timespec(&timeout);
+                    }
+                    // Wake on the first completion. Waiting 20 to 100 us for 16 or 32 completions gained
+                    // nothing beyond the 10% measurement noise.
+                    waited = io.submitter().submit_with_args(1, &arguments).map(drop);
+                }
+                Io::Threads(fallback) => fallback.sleep(nanos),
+            }
+        }
+        self.signal.set_asleep(false);
+        waited
+    }
+
+    /// Submits and runs deferred work; a system call only when there is some.
+    fn enter_uring(&self, io: &mut IoUring) {
         let (submitter, mut submission, _) = io.split();
         let mut backlog = self.backlog.borrow_mut();
         while let Some(entry) = backlog.front() {
@@ -420,31 +500,38 @@ impl Inner {
         let mut settled = self.settled.take();
         let mut count = 0;
         {
-            let mut io = self.io.borrow_mut();
             let mut slots = self.slots.borrow_mut();
-            for cqe in io.completion() {
+            let mut handle = |Completion { user_data, result, flags }| {
                 count += 1;
-                let (user_data, result, flags) = (cqe.user_data(), cqe.result(), cqe.flags());
                 if user_data & NETWORK != 0 {
                     if !cqueue::more(flags) {
                         self.network_in_flight.set(self.network_in_flight.get() - 1);
                     }
                     network.push(Completion { user_data, result, flags });
-                    continue;
+                    return;
                 }
                 if user_data == WAKE {
                     self.wake_polled.set(false);
                     self.signal.reset();
-                    continue;
+                    return;
                 }
                 self.files_in_flight.set(self.files_in_flight.get() - 1);
                 if user_data != IGNORED_COMPLETION {
                     let index = u32::try_from(user_data).expect("slots are numbered in 32 bits");
                     settled.extend(self.settle(&mut slots, index, result));
                 }
+            };
+            match &mut *self.io.borrow_mut() {
+                Io::Uring(io) => {
+                    for cqe in io.completion() {
+                        let (result, flags) = (cqe.result(), cqe.flags());
+                        handle(Completion { user_data: cqe.user_data(), result, flags });
+                    }
+                    // A shard that never sleeps does not receive EBADR.
+                    check_lost(io.completion().overflow());
+                }
+                Io::Threads(fallback) => fallback.completions().for_each(handle),
             }
-            // A shard that never sleeps does not receive EBADR.
-            check_lost(io.completion().overflow());
         }
         // No borrow is held here: wakers and `keep` values may run any code.
         for done in settled.drain(..) {
@@ -484,10 +571,16 @@ impl Inner {
     fn drain(&self) {
         let mut network = Vec::new();
         let mut cancelled = false;
-        for round in 0..2 * DRAIN_ROUNDS {
+        let began = monotonic();
+        loop {
+            let waited_nanos = monotonic().nanos_since(began);
+            if waited_nanos >= 2 * DRAIN_NANOS {
+                return;
+            }
+            self.signal.clear();
             self.enter();
             self.reap(&mut network);
-            if !cancelled && (self.files_in_flight.get() == 0 || round >= DRAIN_ROUNDS) {
+            if !cancelled && (self.files_in_flight.get() == 0 || waited_nanos >= DRAIN_NANOS) {
                 cancelled = true;
                 let all = opcode::AsyncCancel2::new(types::CancelBuilder::any()).build();
                 self.network_in_flight.set(self.network_in_flight.get() + 1);
@@ -497,10 +590,8 @@ impl Inner {
             if self.files_in_flight.get() + self.network_in_flight.get() == 0 {
                 return;
             }
-            let timeout = types::Timespec::new().nsec(100_000_000);
-            let arguments = types::SubmitArgs::new().timespec(&timeout);
             // An error is a timeout or a signal; the loop is bounded either way.
-            let waited = self.io.borrow().submitter().submit_with_args(1, &arguments);
+            let waited = self.wait(Some(100_000_000));
             if waited.is_err_and(|error| error.raw_os_error() == Some(libc::EBADR)) {
                 // All acknowledged writes are durable here: only the ring's shutdown is incomplete.
                 tracing::error!("the kernel lost a completion; abandoning the ring");

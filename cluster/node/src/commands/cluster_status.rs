@@ -36,6 +36,12 @@ pub struct NodeDetails {
     /// When its data directory was created, in microseconds since 2024.
     #[serde(default)]
     pub created_us: Option<u64>,
+    /// Its I/O back end: `uring` or `threads`. Earlier releases do not report it, and use io_uring.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub io: Option<String>,
+    /// Why it does not use io_uring, and how to enable it; absent if it does.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub io_fallback: Option<String>,
     /// It is a copy that was opened with `serve --standalone`; absent otherwise.
     #[serde(default, rename = "standalone", skip_serializing_if = "std::ops::Not::not")]
     pub is_standalone: bool,

@@ -3,6 +3,7 @@
 use std::fmt::{Display, Write as _};
 
 use annulus_cluster::membership::Status;
+use annulus_engine::io_backend::IoBackend;
 
 use crate::metrics::quota::QUOTA_METRICS;
 use crate::metrics::{
@@ -159,6 +160,10 @@ impl NodeSnapshot {
             heading(&mut text, name, help, "gauge");
             writeln!(text, "annulus_{name} {value}").expect("a string takes all");
         }
+        let help = "1, with the I/O back end as a label: `uring`, or `threads`, which is slower.";
+        heading(&mut text, "io_backend", help, "gauge");
+        writeln!(text, "annulus_io_backend{{backend=\"{}\"}} 1", IoBackend::current().name())
+            .expect("a string takes all");
         heading(&mut text, "build_info", "1, with the version as a label.", "gauge");
         writeln!(text, "annulus_build_info{{version=\"{}\"}} 1", self.version)
             .expect("a string takes all");

@@ -1,0 +1,53 @@
+//! Finds out whether the measured nodes use io_uring, so that no report hides the slower back end.
+
+use std::fmt;
+use std::time::Duration;
+
+use annulus_net::client::{Access, BlockingClient, ClientOptions, Tls};
+use serde::Serialize;
+use serde_json::Value;
+
+use crate::annulus::login;
+
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The I/O back end of a cluster.
+#[derive(Clone, Debug, Serialize)]
+pub(super) struct Backend {
+    /// `threads` if any node uses them; otherwise `uring`, or `unknown` if the status cannot be read.
+    server_io: &'static str,
+    /// Why the back end is not `uring`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    server_io_reason: Option<String>,
+}
+
+impl Backend {
+    /// Reads it from the status of the cluster.
+    pub(super) fn ask(addresses: &[String], tls: Option<Tls>) -> Backend {
+        let access = Access { tls, login: login().ok().flatten() };
+        let client = BlockingClient::connect_with(ClientOptions::new(addresses), access);
+        match client.and_then(|client| client.admin("status", "{}", Some(TIMEOUT))) {
+            Ok(status) => Backend::of_status(&serde_json::from_str(&status).unwrap_or_default()),
+            Err(error) => {
+                let reason = format!("cannot read the status: {error}");
+                Backend { server_io: "unknown", server_io_reason: Some(reason) }
+            }
+        }
+    }
+
+    fn of_status(status: &Value) -> Backend {
+        let mut nodes = status["nodes"].as_array().into_iter().flatten();
+        let reason = nodes.find_map(|node| {
+            Some(format!("on node {}, {}", node["id"], node["io_fallback"].as_str()?))
+        });
+        let server_io = if reason.is_some() { "threads" } else { "uring" };
+        Backend { server_io, server_io_reason: reason }
+    }
+}
+
+impl fmt::Display for Backend {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "server I/O back end: {}", self.server_io)?;
+        self.server_io_reason.iter().try_for_each(|reason| write!(f, " ({reason})"))
+    }
+}

@@ -1,0 +1,59 @@
+//! A node on a host that refuses io_uring. `.ci/run` also runs other tests of this program under the same filter.
+
+#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
+
+use crate::support::server::{Setup, binary, load, plain_command, scratch};
+
+const WITHOUT_IO_URING: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/without_io_uring.py");
+
+#[test]
+fn fallback_is_reported_everywhere() {
+    let dir = scratch();
+    let server = Setup::new(dir.path().join("data")).under(&[WITHOUT_IO_URING]).start();
+    assert!(server.stderr().contains("io_uring is not available"), "{}", server.stderr());
+    let status = server.cli(&["status"]).expect_code(0);
+    assert!(status.text().contains("`threads`") && status.text().contains("seccomp"));
+    assert_eq!(server.status()["nodes"][0]["io"], "threads");
+    assert_eq!(server.stats()["io"], "threads");
+    let (_, metrics) = server.http("GET /metrics HTTP/1.0\r\n\r\n");
+    assert!(metrics.contains("annulus_io_backend{backend=\"threads\"} 1"));
+    let report = load(&server, &["--keys", "200", "--ops", "500", "--verify"]);
+    assert_eq!((&report["server_io"], &report["wrong"]), (&"threads".into(), &0.into()));
+
+    let doctor = |io| {
+        let mut command = plain_command(WITHOUT_IO_URING);
+        command.arg(binary()).args(["doctor", "--json", "--io", io, "--data-dir"]).arg(dir.path());
+        let output = command.output().unwrap();
+        let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+        let mut findings = report["findings"].as_array().unwrap().iter();
+        let finding = findings.find(|it| it["area"] == "io").unwrap();
+        (report["can_serve"].clone(), finding["grade"].clone())
+    };
+    assert_eq!(doctor("auto"), (true.into(), "costly".into()));
+    assert_eq!(doctor("uring"), (false.into(), "fatal".into()));
+}
+
+#[test]
+fn required_io_uring_is_refused_with_advice() {
+    let dir = scratch();
+    let setup = Setup::new(dir.path().join("data")).with("io", "uring");
+    let refusal = setup.under(&[WITHOUT_IO_URING]).refusal().expect_code(4);
+    assert!(refusal.stderr.contains("io_uring_setup"), "{}", refusal.stderr);
+}
+
+#[test]
+fn back_ends_share_a_data_directory_across_crashes() {
+    let dir = scratch();
+    let setup = Setup::new(dir.path().join("data"));
+    for (round, io) in ["threads", "auto", "threads"].into_iter().enumerate() {
+        let server = setup.clone().with("io", io).start();
+        for earlier in 0..round {
+            assert_eq!(
+                server.cli(&["get", &earlier.to_string()]).expect_code(0).text().trim(),
+                "v"
+            );
+        }
+        assert_eq!(server.cli(&["put", &round.to_string(), "v"]).code, 0);
+        server.kill_nine();
+    }
+}

@@ -9,7 +9,6 @@
 //! Both read and write in pieces of at most 1 MiB, yield between them and after 200 us of work, and
 //! have no visible effect until one edit of the manifest ([`crate::tables`]). [`pace`] controls
 //! their rate and the delay of foreground writes; writes are never stopped abruptly.
-//! at once.
 
 pub mod flush;
 pub mod merge;
@@ -22,6 +21,7 @@ mod shared_space;
 
 pub use flush::{Flushed, flush};
 pub use merge::{Merge, MergeStats, PurgeAll, Retention};
+pub(crate) use output::work_of;
 pub use pace::{Pace, Unflushed, WriteThrottle, write_delay};
 pub use plan::{Mode, PlanOptions, Pressure, Step, plan};
 pub use run::{Compactor, CompactorOptions, CompactorStats};

@@ -16,7 +16,10 @@ mod background;
 mod ballast;
 mod ceiling;
 mod closing;
+mod compact;
+mod garbage;
 mod journal;
+mod log_space;
 mod long_reads;
 mod memory;
 mod notify;
@@ -24,6 +27,7 @@ mod prefetch;
 mod progress;
 mod read;
 mod read_times;
+mod reclaim;
 pub mod recover;
 mod reopen;
 mod replicate;
@@ -46,6 +50,7 @@ use std::rc::Rc;
 
 pub use ballast::FILE_NAME as BALLAST_NAME;
 pub use closing::{BackgroundTask, Closing, ClosingStage};
+pub use compact::CompactionProgress;
 pub use journal::{EndedJournal, Journal, JournalFile};
 pub use read::{Found, PendingRead, Probe};
 pub use replicate::MergedIn;
@@ -113,6 +118,8 @@ pub(crate) struct ShardState<D: Disk, R: Runtime> {
     pub(crate) log: CommitLog<D, R>,
     /// The last record in the log when it was opened.
     pub(crate) recovered: Lsn,
+    /// Earlier boot epochs that had log segments in use when it was opened.
+    pub(crate) old_boot_epochs: usize,
     pub(crate) memory: Rc<RefCell<Memory>>,
     pub(crate) tables: Tables<D>,
     /// Snapshots to which new writes are added.
@@ -178,6 +185,8 @@ pub(crate) struct ShardState<D: Disk, R: Runtime> {
     pub(crate) scrub_requested: Notify,
     /// Notified when a flush has created work for compaction.
     pub(crate) work: Notify,
+    /// The latest compaction that an operator has requested.
+    pub(crate) requested: RefCell<Option<compact::RequestedCompaction>>,
     /// The [`BackgroundTask::bit`]s of the running tasks.
     pub(crate) tasks_running: Cell<u8>,
     pub(crate) closing: Cell<ClosingStage>,

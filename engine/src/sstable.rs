@@ -31,6 +31,7 @@ mod long;
 mod pages;
 mod rebuild;
 mod resident;
+mod sample;
 pub mod scan;
 mod sectors;
 pub mod table;

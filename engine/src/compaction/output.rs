@@ -108,7 +108,7 @@ impl<R: Runtime> Yielder<R> {
 
 /// Estimated bytes of work for a record.
 #[inline]
-pub(super) fn work_of(record: &RecordRef<'_>) -> usize {
+pub(crate) fn work_of(record: &RecordRef<'_>) -> usize {
     record.key.len() + record.value.len() + 40
 }
 

@@ -345,6 +345,11 @@ fn hand_steps<'a>(layout: &'a Layout, options: &'a PlanOptions) -> impl Iterator
     round.filter(|step| !step.upper.is_empty())
 }
 
+/// The step that the hand would take at `start`, but without moving the hand.
+pub(super) fn step_from(layout: &Layout, options: &PlanOptions, start: Token) -> Step {
+    step_over(layout, step_range(layout, options, start), None)
+}
+
 /// A step that merges everything in a range into the last level.
 pub(super) fn step_over(layout: &Layout, range: TokenRange, hand: Option<Token>) -> Step {
     let upper: Vec<_> = layout.upper_in(&range).collect();
@@ -438,7 +443,7 @@ fn cut(range: &TokenRange, share: f64, options: &PlanOptions) -> Token {
     clippy::cast_sign_loss,
     reason = "an estimate, not negative"
 )]
-fn to_u64(bytes: f64) -> u64 {
+pub(crate) fn to_u64(bytes: f64) -> u64 {
     bytes as u64
 }
 
@@ -593,6 +598,6 @@ impl Cutter {
     }
 }
 
-pub(super) mod room;
+pub(crate) mod room;
 #[cfg(test)]
 mod tests;

@@ -5,6 +5,8 @@
 //! every input slice is either replaced or still live, never both. A failure or stop in between
 //! leaves files that `abandon`, or the next open, removes.
 
+mod chosen;
+
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -156,14 +158,24 @@ impl<D: Disk, R: Runtime> Compactor<D, R> {
     /// # Panics
     /// When a step is running: there is one background task.
     pub async fn step(&self, mode: Mode) -> Result<bool> {
+        self.begin_step();
+        let result = self.plan_and_run(mode).await;
+        self.end_step(mode != Mode::Busy && matches!(result, Ok(true))).await;
+        result
+    }
+
+    fn begin_step(&self) {
         assert!(!self.running.replace(true), "one compaction step at a time");
         self.awaits_space.set(false);
-        let result = self.plan_and_run(mode).await;
+    }
+
+    /// Removes the files that are no longer needed, durably if `syncs`.
+    async fn end_step(&self, syncs: bool) {
         self.running.set(false);
         // What is left when the shard closes is removed at the next open.
         if !self.stop.get() {
             self.tables.collect_garbage().await;
-            if mode != Mode::Busy && matches!(result, Ok(true)) {
+            if syncs {
                 // Some file systems free space only once a removal is durable, and nothing else may
                 // be written before.
                 let _ = self.tables.sync_dir().await;
@@ -172,7 +184,6 @@ impl<D: Disk, R: Runtime> Compactor<D, R> {
         if !self.awaits_space.get() {
             self.release_space();
         }
-        result
     }
 
     async fn plan_and_run(&self, mode: Mode) -> Result<bool> {
@@ -210,16 +221,27 @@ impl<D: Disk, R: Runtime> Compactor<D, R> {
                 }
             }
         };
-        if !self.claim_space(output_of(set.layout(), &step, self.runtime.wall())) {
+        let output = output_of(set.layout(), &step, self.runtime.wall());
+        self.claim_and_run(set, &step, output).await
+    }
+
+    /// Runs a step that is expected to write `output` bytes, unless other shards need that space.
+    async fn claim_and_run(
+        &self,
+        set: Rc<TableSet<D::File>>,
+        step: &Step,
+        output: u64,
+    ) -> Result<bool> {
+        if !self.claim_space(output) {
             self.awaits_space.set(true);
             return Ok(false);
         }
-        match self.run(set, &step).await {
+        match self.run(set, step).await {
             Ok(()) => Ok(true),
             Err(Ended::Stopped) => Ok(false),
             Err(Ended::Failed(error)) => {
                 self.count(|stats| stats.failed += 1);
-                self.avoid_input(&step, &error);
+                self.avoid_input(step, &error);
                 // Other processes write to the same disk: try a smaller step next, unless it
                 // would be too small to free any space.
                 if error.is_full() && is_worthwhile(step.bytes / 2, &self.options.plan) {
@@ -390,10 +412,14 @@ impl<D: Disk, R: Runtime> Compactor<D, R> {
             .into_iter()
             .map(|(table, range)| Slice::new(table, range, read_size, set))
             .collect();
-        // Replicas must drop an expired record at the same time, within the accuracy of their clocks.
-        let now = self.runtime.wall().0.saturating_sub(CLOCK_OFFSET_MAX_US);
         let bottom = step.is_bottom().then_some(set.layout().released);
-        Merge::new(slices, WallMicros(now), bottom)
+        Merge::new(slices, self.expiry_horizon(), bottom)
+    }
+
+    /// Records that had expired by this time may be purged. Replicas must drop an expired record at
+    /// the same time, within the accuracy of their clocks.
+    pub(crate) fn expiry_horizon(&self) -> WallMicros {
+        WallMicros(self.runtime.wall().0.saturating_sub(CLOCK_OFFSET_MAX_US))
     }
 
     fn open_output(&self, step: &Step) -> Output<D> {

@@ -91,7 +91,9 @@ impl<D: Disk, R: Runtime> Shared<D, R> {
             state.next_segment += 1;
             return PreparerAction::Make { id, recycled: state.free.pop_front() };
         }
-        let free_max = if state.keeps_free { self.options.segments_free_max } else { 0 };
+        state.removes_free &= !state.free.is_empty();
+        let keeps_free = state.keeps_free && !state.removes_free;
+        let free_max = if keeps_free { self.options.segments_free_max } else { 0 };
         if state.free.len() > free_max {
             return state.free.pop_front().map_or(PreparerAction::Wait, PreparerAction::Remove);
         }

@@ -78,6 +78,7 @@ pub(super) struct OldSegment {
     pub(super) path: PathBuf,
     /// Last valid record in it; zero when it is free.
     pub(super) last: Lsn,
+    boot_epoch: u64,
 }
 
 /// Valid bytes without evidence that they are durable.
@@ -109,6 +110,14 @@ impl ReplayEnd {
             segments: Vec::new(),
             unproven: Vec::new(),
         }
+    }
+
+    /// The number of boot epochs with segments that are still needed.
+    pub(crate) fn needed_boot_epochs(&self) -> usize {
+        let needed = self.segments.iter().filter(|old| old.last > Lsn::ZERO);
+        let mut epochs: Vec<u64> = needed.map(|old| old.boot_epoch).collect();
+        epochs.dedup();
+        epochs.len()
     }
 
     /// Counts the records up to `logged` as lost: files at the end of the log in `dir` are missing.
@@ -336,7 +345,8 @@ impl<F: File> Walk<'_, F> {
         let start = self.first_needed();
         for found in &self.segments[..start] {
             // All its records are before `from`.
-            self.end.segments.push(OldSegment { path: found.path.clone(), last: Lsn::ZERO });
+            let (path, boot_epoch) = (found.path.clone(), found.header.life);
+            self.end.segments.push(OldSegment { path, last: Lsn::ZERO, boot_epoch });
         }
         let mut index = start;
         while index < self.segments.len() {
@@ -414,10 +424,10 @@ impl<F: File> Walk<'_, F> {
     /// Records the last record that a segment is needed for. Called twice for a segment if reading
     /// continues in it after corruption.
     fn leave(&mut self, at: usize, last: Lsn) {
-        let path = &self.segments[at].path;
+        let (path, boot_epoch) = (&self.segments[at].path, self.segments[at].header.life);
         match self.end.segments.last_mut() {
             Some(left) if left.path == *path => left.last = left.last.max(last),
-            _ => self.end.segments.push(OldSegment { path: path.clone(), last }),
+            _ => self.end.segments.push(OldSegment { path: path.clone(), last, boot_epoch }),
         }
     }
 

@@ -75,6 +75,8 @@ pub(super) struct State<F> {
     pub(super) room: u64,
     /// Whether free segments are kept for reuse; otherwise they are removed to return their space.
     pub(super) keeps_free: bool,
+    /// The segments that are free now are removed, even if later ones are kept.
+    pub(super) removes_free: bool,
     /// Whether new segments may be created. On a full disk a flush, which frees old segments, needs
     /// the space first.
     pub(super) may_create: bool,
@@ -366,6 +368,7 @@ impl<F> State<F> {
             late: false,
             room: 0,
             keeps_free: true,
+            removes_free: false,
             may_create: true,
             stop: false,
             open: Batch::new(buffer(options.batch_size), next.0),

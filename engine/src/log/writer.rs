@@ -361,6 +361,14 @@ impl<D: Disk, R: Runtime> CommitLog<D, R> {
         }
     }
 
+    /// Removes the segments that are kept for reuse, in the background.
+    pub(crate) fn remove_free_segments(&self) {
+        if !self.shared.state.borrow().free.is_empty() {
+            self.shared.state.borrow_mut().removes_free = true;
+            self.shared.wake_preparer();
+        }
+    }
+
     /// Returns the counters of the log.
     #[must_use]
     pub fn stats(&self) -> LogStats {

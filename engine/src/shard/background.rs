@@ -36,8 +36,6 @@ const RELIEF_NANOS: u64 = 1_000 * NANOS_PER_MS;
 const LOG_KEPT_BYTES: u64 = 256 << 20;
 /// Time without writes after which an idle shard works off its compaction debt.
 const SETTLE_NANOS: u64 = 2_000 * NANOS_PER_MS;
-/// Interval at which an idle shard without compaction debt checks for expired records.
-const IDLE_CHECK_NANOS: u64 = 30_000 * NANOS_PER_MS;
 /// Maximum number of blocks read when the cache is warmed.
 const WARM_BLOCKS_MAX: usize = 16_384;
 /// File name of the list of hot blocks.
@@ -212,6 +210,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         let mut written = state.unsettled.borrow().count();
         let mut quiet_since = state.runtime.now();
         let mut failed: Option<Error> = None;
+        let mut reclaimer = self.new_reclaimer();
         while !state.stop.get() {
             let ticket = state.work.ticket();
             let now = state.runtime.now();
@@ -220,29 +219,42 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
                 (written, quiet_since) = (count, now);
             }
             let idle = now.nanos_since(quiet_since) >= SETTLE_NANOS;
-            self.refresh_free_space().await;
-            state.compactor.set_room(state.space.room(state.options.memtable_size as u64));
+            let is_requested = self.is_compaction_requested();
+            self.observe_activity(&mut reclaimer);
+            self.refresh_room().await;
             // While new data is refused, only what deletes and overwrites left behind can free
             // space.
-            let mode = match (state.space.level() >= SpaceLevel::RefuseData, idle) {
+            let mode = match (state.space.level() >= SpaceLevel::RefuseData, idle && !is_requested)
+            {
                 (true, _) => Mode::Relieve,
                 (false, true) => Mode::Idle,
                 (false, false) => Mode::Busy,
             };
-            match state.compactor.step(mode).await {
+            let mut result = state.compactor.step(mode).await;
+            let has_turn = !state.compactor.awaits_space() && !state.stop.get();
+            if has_turn && is_requested {
+                self.refresh_room().await;
+                let has_worked = self.continue_compaction(&mut reclaimer.survey).await;
+                result = result.map(|has_stepped| has_stepped || has_worked);
+            } else if has_turn && matches!(result, Ok(false)) {
+                result = self.reclaim(&mut reclaimer).await;
+            }
+            match result {
                 Ok(true) => {
                     failed = None;
                     self.update_pressure();
                 }
-                Ok(false) if state.compactor.awaits_space() => self.pause(CLAIM_NANOS).await,
+                Ok(false) if is_requested || state.compactor.awaits_space() => {
+                    self.pause(CLAIM_NANOS).await
+                }
                 Ok(false) if idle => {
                     // No compaction debt: the next flush creates new work.
                     let stopped = state.lifecycle.ticket();
                     if state.stop.get() {
                         break;
                     }
-                    // Expiring records create work too.
-                    let later = state.runtime.now().after_nanos(IDLE_CHECK_NANOS);
+                    // Drops, expiry and purge floors create work too.
+                    let later = reclaimer.due;
                     let work = std::pin::pin!(state.work.changed(ticket));
                     let stop = std::pin::pin!(state.lifecycle.changed(stopped));
                     let later = std::pin::pin!(state.runtime.sleep_until(later));
@@ -250,19 +262,31 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
                 }
                 Ok(false) => self.pause(SETTLE_NANOS / 4).await,
                 Err(error) => {
-                    self.note_damage(&error);
                     if should_log_failure(failed.as_ref(), &error) {
                         tracing::error!(dir = %state.dir.display(), %error, "compaction failed");
                     }
-                    if error.is_full() {
-                        self.note_no_space(&error.to_string()).await;
-                    }
+                    self.note_failed_step(&error).await;
                     failed = Some(error);
                     self.pause(RETRY_NANOS).await;
                 }
             }
         }
         state.compactor.release_space();
+    }
+
+    /// Measures how much the next compaction step may write.
+    async fn refresh_room(&self) {
+        let state = &*self.state;
+        self.refresh_free_space().await;
+        state.compactor.set_room(state.space.room(state.options.memtable_size as u64));
+    }
+
+    /// Records what a failed compaction step has revealed: damage, or a full disk.
+    pub(super) async fn note_failed_step(&self, error: &Error) {
+        self.note_damage(error);
+        if error.is_full() {
+            self.note_no_space(&error.to_string()).await;
+        }
     }
 
     /// Recomputes the write delay.

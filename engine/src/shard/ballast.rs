@@ -111,7 +111,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
                 // A flush has priority: it frees all segments but the current one. Under a quota,
                 // the free space does not show that a new segment would leave nothing for the flush.
                 let flush = unflushed / 4 * 5 + FLUSH_BYTES_MIN;
-                // Segments that only ceilings keep live cause no flush, so the log must not wait.
+                // Segments that only ceilings keep live may cause no flush, so the log must not wait.
                 let awaits_flush =
                     state.log.stats().segments_live >= 2 && !state.memory.borrow().is_flushed();
                 let may_create =

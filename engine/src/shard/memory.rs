@@ -136,6 +136,13 @@ impl Memory {
         self.changed.notify();
     }
 
+    /// Seals the active memtable, even an empty one, so that its flush releases the log up to
+    /// `visible`. The log's records after the last applied one must be ceilings or close records.
+    pub(crate) fn seal_through(&mut self, visible: Lsn) {
+        self.last = self.last.max(visible);
+        self.seal();
+    }
+
     /// The state of the partitions as of the last applied record.
     #[inline]
     pub(crate) fn replicas(&self) -> &Replicas {

@@ -170,6 +170,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         let shard = prepare(disk, runtime, dir, wanted, options, startup).await?;
         shard.reserve_at_start().await;
         shard.start_tasks();
+        shard.release_old_segments().await;
         Ok(shard)
     }
 }
@@ -302,6 +303,7 @@ async fn prepare_with<D: Disk, R: Runtime>(
     }
     // After a loss the log no longer shows how far it had reached.
     let recovered = if end.losses.is_empty() { end.last } else { Lsn(u64::MAX) };
+    let old_boot_epochs = if end.losses.is_empty() { end.needed_boot_epochs() } else { 0 };
     let losses = std::mem::take(&mut end.losses);
     let damaged = std::mem::take(&mut end.damaged);
     let gave_up = (!losses.is_empty()).then_some(end.last);
@@ -404,6 +406,7 @@ async fn prepare_with<D: Disk, R: Runtime>(
         options,
         log,
         recovered,
+        old_boot_epochs,
         memory,
         tables,
         tails,
@@ -443,6 +446,7 @@ async fn prepare_with<D: Disk, R: Runtime>(
         stop,
         lifecycle: Notify::default(),
         work: Notify::default(),
+        requested: RefCell::new(None),
         tasks_running: Cell::new(0),
         closing: Cell::default(),
         background_error: RefCell::new(None),

@@ -14,24 +14,42 @@ use super::Memory;
 use crate::compaction::Retention;
 use crate::log::Lsn;
 use crate::model::causality::KeyState;
-use crate::model::{Kind, NamespaceId, PartitionId, RecordRef, Timestamp, VersionVector};
+use crate::model::{Kind, NamespaceId, PartitionId, RecordRef, Timestamp, Token, VersionVector};
 use crate::replicas::twice;
 use crate::sstable::PartitionRun;
 
+/// A floor: every write at or below the timestamp was visible as of the log record.
+type Bound = (Timestamp, Lsn);
+
 /// The purge floor of one partition.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 struct Floor {
-    /// Every write at or below it is in tables.
-    settled: Timestamp,
-    /// Every write at or below the timestamp was visible as of this record.
-    next: (Timestamp, Lsn),
+    /// Oldest first. The first two are in effect; the older one serves a compaction that began before
+    /// the last flush. The third waits for its flush and is not replaced meanwhile, so that the floor
+    /// advances under constant writes. The last is the latest, which may never be set again.
+    bounds: [Bound; 4],
     /// The writes that every replica has seen.
     stable: Rc<VersionVector>,
 }
 
 impl Floor {
+    /// The floor of a compaction whose inputs contain the records up to `released`.
     fn of(&self, released: Lsn) -> Timestamp {
-        if self.next.1 <= released { self.next.0 } else { self.settled }
+        let in_effect = self.bounds.iter().rev().find(|(_, visible)| *visible <= released);
+        in_effect.map_or(Timestamp::ZERO, |(floor, _)| *floor)
+    }
+
+    fn set(&mut self, floor: Timestamp, visible: Lsn, released: Lsn) {
+        let [_, settled, waiting, latest] = self.bounds;
+        if floor <= latest.0 {
+            return;
+        }
+        let new = (floor, visible);
+        if waiting.1 <= released {
+            self.bounds = [settled, if latest.1 <= released { latest } else { waiting }, new, new];
+        } else {
+            self.bounds[3] = new;
+        }
     }
 }
 
@@ -47,13 +65,8 @@ pub(crate) struct RetentionRules {
 
 impl RetentionRules {
     pub(crate) fn new(memory: Rc<RefCell<Memory>>, replicated: bool) -> RetentionRules {
-        let nothing = Floor {
-            settled: Timestamp::ZERO,
-            next: (Timestamp::ZERO, Lsn::ZERO),
-            stable: Rc::default(),
-        };
         let count = memory.borrow().replicas().partitions().count();
-        let floors = if replicated { vec![nothing; count] } else { Vec::new() };
+        let floors = if replicated { vec![Floor::default(); count] } else { Vec::new() };
         RetentionRules { memory, namespaces: RefCell::default(), floors: RefCell::new(floors) }
     }
 
@@ -75,17 +88,27 @@ impl RetentionRules {
         visible: Lsn,
         released: Lsn,
     ) {
-        if let Some(entry) = self.floors.borrow_mut().get_mut(partition.0 as usize)
-            && entry.next.1 <= released
-        {
-            // Otherwise the previous floor still waits for its flush; the next call sets a later
-            // one.
-            *entry = Floor {
-                settled: entry.next.0,
-                next: (floor.max(entry.next.0), visible),
-                stable: Rc::clone(&entry.stable),
-            };
+        if let Some(entry) = self.floors.borrow_mut().get_mut(partition.0 as usize) {
+            entry.set(floor, visible, released);
         }
+    }
+
+    pub(crate) fn has_dropped_namespaces(&self) -> bool {
+        !self.namespaces.borrow().is_empty()
+    }
+
+    /// Whether every replica has seen these writes of the token's partition.
+    pub(crate) fn is_stable(&self, token: Token, writes: &VersionVector) -> bool {
+        let floors = self.floors.borrow();
+        let Some(bits) = floors.len().checked_ilog2() else { return true };
+        floors[token.partition(bits).0 as usize].stable.descends(writes)
+    }
+
+    /// Whether a memtable has a newer record of the same key.
+    pub(crate) fn has_newer_in_memory(&self, record: &RecordRef<'_>) -> bool {
+        let memory = self.memory.borrow();
+        let found = memory.get(record.token, record.namespace, record.key);
+        found.is_some_and(|found| found.timestamp >= record.timestamp)
     }
 
     pub(crate) fn set_stable(&self, partition: PartitionId, stable: VersionVector) {
@@ -103,9 +126,7 @@ impl RetentionRules {
     /// Resets the floors of a dropped partition.
     pub(crate) fn forget(&self, partition: PartitionId) {
         if let Some(entry) = self.floors.borrow_mut().get_mut(partition.0 as usize) {
-            entry.settled = Timestamp::ZERO;
-            entry.next = (Timestamp::ZERO, Lsn::ZERO);
-            entry.stable = Rc::default();
+            *entry = Floor::default();
         }
     }
 }
@@ -146,5 +167,29 @@ impl Retention for RetentionRules {
                 && floor.stable.descends(&state.vector())
                 && state.siblings().iter().all(|sibling| floor.stable.covers(sibling.dot))
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn latest_floor_takes_effect_without_being_set_again() {
+        let mut floor = Floor::default();
+        floor.set(Timestamp(10), Lsn(5), Lsn(0));
+        floor.set(Timestamp(20), Lsn(8), Lsn(0));
+        let floors = [4, 5, 8].map(|released| floor.of(Lsn(released)));
+        assert_eq!(floors, [0, 10, 20].map(Timestamp));
+    }
+
+    #[test]
+    fn floor_does_not_apply_to_a_compaction_that_began_before_its_flush() {
+        let mut floor = Floor::default();
+        floor.set(Timestamp(10), Lsn(5), Lsn(0));
+        floor.set(Timestamp(20), Lsn(8), Lsn(5));
+        floor.set(Timestamp(30), Lsn(12), Lsn(9));
+        let floors = [4, 5, 9].map(|released| floor.of(Lsn(released)));
+        assert_eq!(floors, [0, 10, 20].map(Timestamp));
     }
 }

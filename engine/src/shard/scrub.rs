@@ -104,7 +104,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         u64::try_from((bytes * parts).div_ceil(1000)).unwrap_or(u64::MAX).max(u64::from(left > 0))
     }
 
-    fn table_bytes(&self) -> u64 {
+    pub(super) fn table_bytes(&self) -> u64 {
         let totals = *self.state.tables.current().layout().totals();
         totals.upper_bytes + totals.last_bytes
     }

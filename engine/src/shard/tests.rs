@@ -19,6 +19,7 @@ mod limits;
 mod loss;
 mod poison;
 mod prefetch;
+mod reclaim;
 mod replicas;
 mod rows;
 mod scan;

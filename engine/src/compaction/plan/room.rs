@@ -17,7 +17,7 @@ use crate::tables::edit::Level;
 use crate::tables::layout::{Entry, Layout, to_f64};
 
 /// Divisors of the range that are tried when no step of the usual size fits.
-const SMALLER: [u64; 3] = [1, 4, 16];
+pub(crate) const SMALLER: [u64; 3] = [1, 4, 16];
 
 /// A merge of upper tables covers at least this fraction of a table: the freed space must be worth
 /// the tables that it creates.

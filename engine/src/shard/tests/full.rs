@@ -275,7 +275,7 @@ fn new_data_is_refused_until_the_ballast_is_restored() {
     assert_eq!(write(&world, &shard, "after", Some(b"v")), WriteOutcome::Done);
 }
 
-/// An idle cluster member logs only ceilings. They keep segments live, but cause no flush.
+/// An idle cluster member logs only ceilings. Their segments are released without a table.
 #[test]
 fn log_that_only_ceilings_have_filled_recovers_when_space_returns() {
     for fill in FILLS {
@@ -292,10 +292,10 @@ fn log_that_only_ceilings_have_filled_recovers_when_space_returns() {
         let is_used_up = (0..10_000).any(|_| {
             let _ = shard.clock_now(world.executor.runtime().wall());
             sleep(&world, 1_000);
-            shard.stats().log.segments_live > prepared
+            shard.stats().log.segments_created > log.segments_created + prepared as u64
         });
         sleep(&world, 1_000);
-        assert!(is_used_up && shard.state.memory.borrow().is_flushed(), "{:?}", shard.stats());
+        assert!(is_used_up && shard.stats().log.segments_live <= 2, "{:?}", shard.stats());
         assert!(shard.space_level() >= SpaceLevel::RefuseData, "{:?}", shard.stats());
 
         world.disk.set_capacity(64 << 20);

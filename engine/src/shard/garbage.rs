@@ -1,0 +1,293 @@
+//! Estimates how much space a compaction step would free, from a sample of each table's records.
+//!
+//! A table's metadata shows neither the namespaces of its records nor which of them are deleted by
+//! newer tables. So up to [`SAMPLES_MAX`] records of each table are read once, at random byte
+//! positions: a large value is chosen as often as its size deserves. The samples stay in memory, so
+//! a dropped namespace, an expiry or a new purge floor is evaluated without any read. Each newer
+//! table is searched for the sampled keys once.
+//!
+//! Invariant: a sample counts as garbage only if a step over its token would remove it, so a rewrite
+//! leaves no reason for another one. An estimate only selects steps: the merge decides what is kept.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::RetentionRules;
+use crate::compaction::plan::to_u64;
+use crate::compaction::{Retention, Step, work_of};
+use crate::disk::File;
+use crate::error::{Error, Result};
+use crate::log::Lsn;
+use crate::model::siblings::KeyState;
+use crate::model::{
+    Dot, Kind, NamespaceId, RecordRef, Timestamp, Token, TokenRange, Value, VersionVector,
+    WallMicros,
+};
+use crate::sstable::{Block, TableId};
+use crate::tables::edit::Level;
+use crate::tables::layout::to_f64;
+use crate::tables::set::{LiveTable, TableSet};
+
+/// Most samples of a table. A power of two.
+const SAMPLES_MAX: u64 = 64;
+/// A small table gets one sample for this many bytes.
+const SAMPLE_DISTANCE_MIN: u64 = 512;
+/// Sampling reads at most an eighth of a table, or this many bytes. Only large states of keys with
+/// siblings reach the limit, because they cannot be read without their values.
+const READ_BYTES_MIN: u64 = 4 << 20;
+
+/// A record of a table, without its value.
+#[derive(Debug)]
+struct Sample {
+    token: Token,
+    namespace: NamespaceId,
+    incarnation: u32,
+    key: Box<[u8]>,
+    timestamp: Timestamp,
+    /// From when it has no readable value, in milliseconds; `u64::MAX` is never.
+    dead_from_ms: u64,
+    /// For a key with siblings that is or will be dead: the writes that every replica must have seen.
+    writes: Option<Box<VersionVector>>,
+    /// A newer table has a newer record of the key.
+    is_superseded: bool,
+}
+
+impl Sample {
+    fn of(record: &RecordRef<'_>) -> Sample {
+        let expiry_ms = if record.expiry_ms == 0 { u64::MAX } else { record.expiry_ms };
+        let (dead_from_ms, writes) = match record.kind {
+            Kind::Put => (expiry_ms, None),
+            Kind::Delete => (0, None),
+            Kind::Siblings => match KeyState::of_record(record) {
+                Ok(state) => {
+                    let is_deleted = state.live(WallMicros(0)).next().is_none();
+                    let mut writes = state.vector();
+                    state.siblings().iter().for_each(|sibling| writes.observe(sibling.dot));
+                    let dead_from_ms = if is_deleted { 0 } else { expiry_ms };
+                    (dead_from_ms, (dead_from_ms < u64::MAX).then(|| Box::new(writes)))
+                }
+                Err(_) => (u64::MAX, None),
+            },
+        };
+        Sample {
+            token: record.token,
+            namespace: record.namespace,
+            incarnation: record.incarnation,
+            key: record.key.into(),
+            timestamp: record.timestamp,
+            dead_from_ms,
+            writes,
+            is_superseded: false,
+        }
+    }
+
+    /// A tombstone that the retention rules treat like the sampled record.
+    fn as_tombstone(&self) -> RecordRef<'_> {
+        RecordRef {
+            token: self.token,
+            namespace: self.namespace,
+            incarnation: self.incarnation,
+            kind: Kind::Delete,
+            dot: Dot::default(),
+            timestamp: self.timestamp,
+            expiry_ms: 0,
+            key: &self.key,
+            value: Value::EMPTY,
+        }
+    }
+
+    /// Whether a step removes it, if the records up to `released` are in tables.
+    fn is_removed(&self, rules: &RetentionRules, now: WallMicros, released: Lsn) -> bool {
+        let is_purgeable = || match &self.writes {
+            Some(writes) => rules.is_stable(self.token, writes),
+            None => rules.is_purgeable(&self.as_tombstone(), released),
+        };
+        self.is_superseded || (self.dead_from_ms <= now.as_millis() && is_purgeable())
+    }
+}
+
+/// The samples of one table.
+#[derive(Debug)]
+struct TableSample {
+    /// Sorted by token.
+    samples: Vec<Sample>,
+    /// Bytes of the table that each sample stands for.
+    weight: f64,
+    /// Upper tables of a smaller order have been searched for the sampled keys, or are older.
+    next_order: u64,
+}
+
+impl TableSample {
+    /// Reads the samples. A damaged block yields none: scrubbing reports it.
+    async fn read<F: File>(table: &LiveTable<F>) -> Result<TableSample> {
+        let size = table.meta().data_bytes;
+        let count = (size / SAMPLE_DISTANCE_MIN).next_power_of_two().clamp(2, SAMPLES_MAX);
+        let (mut samples, mut visited, mut bytes_read) = (Vec::new(), 0, 0);
+        let mut last: Option<Block> = None;
+        while visited < count && bytes_read < (size / 8).max(READ_BYTES_MIN) {
+            let offset = position(table.id(), size, count, visited);
+            visited += 1;
+            let Some((handle, first)) = table.block_around(offset).await? else { continue };
+            // The blocks of a consumed range may have been freed.
+            if !table.entry().live.contains(first) {
+                continue;
+            }
+            if last.as_ref().is_none_or(|block| block.handle() != handle) {
+                let (block, bytes) = match table.read_heads(handle).await {
+                    Err(Error::Corrupt { .. }) => continue,
+                    read => read?,
+                };
+                (last, bytes_read) = (Some(block), bytes_read + bytes);
+            }
+            let share = to_f64(offset - handle.offset) / f64::from(handle.len);
+            let record = last.as_ref().and_then(|block| record_at(block, share));
+            samples.extend(record.as_ref().map(Sample::of));
+        }
+        samples.sort_unstable_by_key(|sample| sample.token);
+        samples.shrink_to_fit();
+        let next_order = order_of(table).map_or(0, |order| order + 1);
+        Ok(TableSample { samples, weight: to_f64(size) / to_f64(visited), next_order })
+    }
+
+    /// Searches the tables that were flushed since the last call for the sampled keys.
+    async fn compare<F: File>(&mut self, set: &TableSet<F>) -> Result<()> {
+        let is_new = |table: &LiveTable<F>| order_of(table) >= Some(self.next_order);
+        let Some(newest) = set.upper().first().filter(|table| is_new(table)) else { return Ok(()) };
+        for sample in self.samples.iter_mut().filter(|sample| !sample.is_superseded) {
+            for (table, _) in set.tables_at(sample.token).take_while(|(table, _)| is_new(table)) {
+                let found = table.timestamp_of(sample.token, sample.namespace, &sample.key).await;
+                if !matches!(found, Err(Error::Corrupt { .. })) && found? >= Some(sample.timestamp)
+                {
+                    sample.is_superseded = true;
+                    break;
+                }
+            }
+        }
+        self.next_order = order_of(newest).map_or(0, |order| order + 1);
+        Ok(())
+    }
+
+    fn within(&self, range: TokenRange) -> impl Iterator<Item = &Sample> {
+        let start = self.samples.partition_point(|sample| sample.token < range.first);
+        self.samples[start..].iter().take_while(move |sample| sample.token <= range.last)
+    }
+}
+
+/// The order of an upper table.
+fn order_of<F>(table: &LiveTable<F>) -> Option<u64> {
+    match table.entry().level {
+        Level::Upper { order } => Some(order),
+        Level::Last => None,
+    }
+}
+
+/// A random offset in one of `count` equal parts of `size` bytes. The parts are visited in
+/// bit-reversed order, so that the first few already cover the table evenly. Fixed offsets could
+/// always hit the same one of two namespaces that have the same keys.
+fn position(table: TableId, size: u64, count: u64, visit: u64) -> u64 {
+    debug_assert!(count.is_power_of_two() && count > 1 && visit < count);
+    let part = visit.reverse_bits() >> (u64::BITS - count.ilog2());
+    let width = (size / count).max(1);
+    part * width + Token::of_key(&visit.to_le_bytes(), table.0).0 % width
+}
+
+/// The record at this share of a block's bytes.
+fn record_at(block: &Block, share: f64) -> Option<RecordRef<'_>> {
+    let size = |record: &RecordRef<'_>| work_of(record) as u64;
+    let wanted = to_u64(share * to_f64(block.iter().map(|record| size(&record)).sum()));
+    let mut end = 0;
+    block.iter().find(|record| {
+        end += size(record);
+        end > wanted
+    })
+}
+
+/// Which records an estimate counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Counted {
+    /// Those of dropped namespaces and partition generations. No newer table is searched.
+    Dropped,
+    /// Also superseded records, and tombstones and expired records that may be purged.
+    All,
+}
+
+/// What a step would free and write, in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Estimate {
+    /// Freed if it ran now.
+    pub(crate) freed: u64,
+    /// Freed after a flush, which brings recent deletes into tables and purge floors into effect.
+    pub(crate) freed_after_flush: u64,
+    /// Written if it ran now, with a margin for the error of the sample.
+    pub(crate) written: u64,
+}
+
+/// The samples of a shard's tables.
+#[derive(Debug, Default)]
+pub(crate) struct Survey {
+    tables: BTreeMap<TableId, TableSample>,
+}
+
+impl Survey {
+    /// Forgets the samples of removed tables.
+    pub(crate) fn retain<F>(&mut self, set: &TableSet<F>) {
+        let live: BTreeSet<TableId> = set.layout().entries().map(|entry| entry.id()).collect();
+        self.tables.retain(|id, _| live.contains(id));
+    }
+
+    /// Estimates a step into the last level. Records that expired by `now` may be purged. A table
+    /// that cannot be read counts as live, and is tried again by the next call.
+    pub(crate) async fn estimate<F: File>(
+        &mut self,
+        set: &TableSet<F>,
+        step: &Step,
+        rules: &RetentionRules,
+        now: WallMicros,
+        counted: Counted,
+    ) -> Estimate {
+        debug_assert!(step.is_bottom());
+        let (mut freed, mut freed_after_flush, mut kept) = (0.0, 0.0, 0.0);
+        for table in set.overlapping(step.range) {
+            let Ok(sampled) = self.samples_of(set, table, counted).await else {
+                kept += table.entry().bytes_within(&step.range);
+                continue;
+            };
+            let live = &table.entry().live;
+            for sample in sampled.within(step.range).filter(|it| live.contains(it.token)) {
+                let (record, counts_all) = (sample.as_tombstone(), counted == Counted::All);
+                let is_removed = |released| counts_all && sample.is_removed(rules, now, released);
+                if rules.is_dropped(&record) || is_removed(set.layout().released) {
+                    freed += sampled.weight;
+                    continue;
+                }
+                kept += sampled.weight;
+                if is_removed(Lsn(u64::MAX)) || (counts_all && rules.has_newer_in_memory(&record)) {
+                    freed_after_flush += sampled.weight;
+                }
+            }
+        }
+        let kept_share = if freed > 0.0 { kept / (kept + freed) } else { 1.0 };
+        let margin = if kept > 0.0 { step.bytes / 16 } else { 0 };
+        Estimate {
+            freed: to_u64(freed),
+            freed_after_flush: to_u64(freed + freed_after_flush),
+            written: (to_u64(kept_share * to_f64(step.bytes)) + margin).min(step.bytes),
+        }
+    }
+
+    async fn samples_of<F: File>(
+        &mut self,
+        set: &TableSet<F>,
+        table: &LiveTable<F>,
+        counted: Counted,
+    ) -> Result<&TableSample> {
+        use std::collections::btree_map::Entry;
+        let sampled = match self.tables.entry(table.id()) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(new) => new.insert(TableSample::read(table).await?),
+        };
+        if counted == Counted::All {
+            sampled.compare(set).await?;
+        }
+        Ok(sampled)
+    }
+}

@@ -1,0 +1,59 @@
+//! Reads of single records without their large values, for estimates of what a table contains.
+//!
+//! Invariant: these reads bypass the block cache, and fetch only the head of a block in parts. Used
+//! by `shard/garbage.rs` only.
+
+use super::block::Block;
+use super::format::BlockHandle;
+use super::long::{HEAD_SIZE_MAX, Head, SHORT_BLOCK_MAX};
+use super::table::{Located, Table};
+use crate::disk::File;
+use crate::error::Result;
+use crate::model::{NamespaceId, Timestamp, Token};
+
+impl<F: File> Table<F> {
+    /// The block that contains the byte at this offset, with its first token.
+    pub(crate) async fn block_around(&self, offset: u64) -> Result<Option<(BlockHandle, Token)>> {
+        let index = match self.whole_index() {
+            Some(index) => index,
+            None => match self.pages().top().block_around(offset) {
+                Some(page) => self.read_page(page).await?,
+                None => return Ok(None),
+            },
+        };
+        Ok(index.block_around(offset).map(|block| (index.handle(block), index.first_token(block))))
+    }
+
+    /// Reads a block, and returns it with the number of bytes read. The record of a block in parts
+    /// has an empty value.
+    pub(crate) async fn read_heads(&self, handle: BlockHandle) -> Result<(Block, u64)> {
+        if handle.len > SHORT_BLOCK_MAX {
+            let (buf, at) = self.read_span(handle.offset, HEAD_SIZE_MAX).await?;
+            if let Ok(Some(head)) = Head::parse(&buf[at..], handle, self.identity().salt) {
+                let block =
+                    self.check(handle, Block::in_parts(&head.payload, Vec::new(), handle))?;
+                return Ok((block, HEAD_SIZE_MAX as u64));
+            }
+        }
+        Ok((self.read_block(handle).await?, u64::from(handle.len)))
+    }
+
+    /// The timestamp of the key's record, if the table has one.
+    pub(crate) async fn timestamp_of(
+        &self,
+        token: Token,
+        namespace: NamespaceId,
+        key: &[u8],
+    ) -> Result<Option<Timestamp>> {
+        if !self.may_contain(token) {
+            return Ok(None);
+        }
+        let handle = match self.find(token, namespace, key) {
+            Located::Block(handle) => handle,
+            Located::Page(page) => self.read_page(page).await?.locate(token, namespace, key),
+        };
+        let Some(handle) = handle else { return Ok(None) };
+        let (block, _) = self.read_heads(handle).await?;
+        Ok(block.get(token, namespace, key).map(|record| record.timestamp))
+    }
+}

@@ -142,7 +142,10 @@ fn cgroup_limits(root: &Path, membership: &str) -> Limits {
             for dir in up_to_root(root, path) {
                 let read = |name: &str| fs::read_to_string(dir.join(name)).unwrap_or_default();
                 lower(&mut limits.cpu_cores, parse_cpu_max(&read("cpu.max")));
-                lower(&mut limits.memory, read("memory.max").trim().parse().ok());
+                // Above `memory.high` the kernel throttles a process almost to a halt.
+                for name in ["memory.max", "memory.high"] {
+                    lower(&mut limits.memory, read(name).trim().parse().ok());
+                }
             }
         } else if has("cpu") || has("memory") {
             limits.hierarchy.get_or_insert(1);
@@ -237,6 +240,14 @@ mod tests {
         assert_eq!(host.memory_limit(), Some(2_000_000));
         assert_eq!(host.memory_proposed(), 1_500_000);
         assert_eq!(host.cores_usable(), vec![0, 1]);
+        for (file, text, limit) in [
+            ("a/b/memory.high", "max\n", 2_000_000),
+            ("a/b/memory.high", "1800000\n", 1_800_000),
+            ("a/memory.high", "1000000\n", 1_000_000),
+        ] {
+            write(&cgroup, file, text);
+            assert_eq!(Host::probe_at(&proc_root, &cgroup).memory_limit(), Some(limit));
+        }
     }
 
     #[test]

@@ -49,8 +49,8 @@ port=$((20000 + RANDOM % 10000))
 printf 'listen = "127.0.0.1:%d"\npeer-listen = "127.0.0.1:%d"\nadmin-listen = "off"\nmemory = "256MiB"\n' \
     "$port" "$((port + 1))" >>"$system/etc/annulus.toml"
 [ "$(in_system stat -c %a:%G /etc/annulus.toml)" = 640:annulus ]
-# Unpacked into /, the tar file must not replace the link /lib by a directory.
-if tar -tf "$package"/annulus-*.tar.gz | grep '^\./lib'; then exit 1; fi
+# Unpacked into /, the tar file must replace neither the link /lib nor the configuration.
+if tar -tf "$package"/annulus-*.tar.gz | grep -E '^\./(lib|etc)'; then exit 1; fi
 mkfifo "$work/ready"
 chroot "$system" setpriv --reuid annulus --regid annulus --clear-groups \
     annulus serve --config /etc/annulus.toml >"$work/ready" 2>"$work/log" &
@@ -71,6 +71,32 @@ fi
 kill "$node"
 wait "$node"
 node=""
+
+# An upgrade to a package with other defaults, on a host whose systemctl records its calls.
+dpkg-deb --raw-extract "$system/annulus.deb" "$work/next"
+find "$work/next" -name annulus.toml -exec sed -i '$a # A new option.' {} +
+dpkg-deb -Znone --build "$work/next" "$system/next.deb" >/dev/null
+mkdir -p "$system/run/systemd/system"
+printf '#!/bin/sh\necho "$*" >>/calls\n' >"$system/usr/bin/systemctl"
+printf '#!/bin/sh\nexit 101\n' >"$system/usr/sbin/policy-rc.d"
+chmod +x "$system/usr/bin/systemctl" "$system/usr/sbin/policy-rc.d"
+chmod 440 "$system/etc/annulus.toml"
+cp "$system/etc/annulus.toml" "$work/edited.toml"
+in_system dpkg --force-confnew --install /next.deb
+cmp "$system/etc/annulus.toml" "$work/edited.toml"
+[ "$(in_system stat -c %a /etc/annulus.toml)" = 440 ]
+in_system dpkg --remove annulus
+if grep -E 'start|stop' "$system/calls"; then echo "policy-rc.d was ignored"; exit 1; fi
+rm "$system/usr/sbin/policy-rc.d"
+in_system dpkg --install /next.deb
+grep -q 'try-restart annulus.service' "$system/calls"
 in_system dpkg --purge annulus
+grep -q 'stop annulus.service' "$system/calls"
 [ -d "$system/var/lib/annulus/shard-000" ]
+[ ! -e "$system/etc/annulus.toml" ]
+
+# A configuration that was there before the first installation.
+cp "$work/edited.toml" "$system/etc/annulus.toml"
+in_system dpkg --force-confnew --install /next.deb
+cmp "$system/etc/annulus.toml" "$work/edited.toml"
 echo "ok the package"

@@ -44,21 +44,21 @@ install -D -m 644 -t "$tree/usr/share/zsh/vendor-completions" "$work/extras/comp
 install -D -m 644 -t "$tree/usr/share/fish/vendor_completions.d" "$work/extras/completions/annulus.fish"
 install -D -m 644 -t "$tree/usr/lib/systemd/system" "$here/annulus.service"
 install -D -m 644 -t "$tree/usr/share/doc/annulus" "$out"/doc/* "$root/tuning/alerts.yml" "$root/tuning/dashboard.json"
-mkdir "$tree/etc"
-sed 's|^#data-dir = .*|data-dir = "/var/lib/annulus"|' "$work/extras/annulus.toml" >"$tree/etc/annulus.toml"
+# Only an example: neither unpacking nor dpkg may replace /etc/annulus.toml.
+mkdir "$tree/usr/share/annulus"
+sed 's|^#data-dir = .*|data-dir = "/var/lib/annulus"|' "$work/extras/annulus.toml" >"$tree/usr/share/annulus/annulus.toml"
 tar -C "$tree" --owner=0 --group=0 -czf "$out/annulus-$version-$machine.tar.gz" .
 
 if command -v dpkg-deb >/dev/null; then
     architecture="$(dpkg --print-architecture)"
     install -D -m 755 -t "$tree/DEBIAN" "$here"/debian/*
-    echo /etc/annulus.toml >"$tree/DEBIAN/conffiles"
     cat >"$tree/DEBIAN/control" <<CONTROL
 Package: annulus
 Version: $version
 Architecture: $architecture
 Maintainer: The authors of Annulus <annulus@localhost>
 Installed-Size: $(du -sk "$tree" | cut -f 1)
-Depends: libc6 (>= 2.28), passwd, ca-certificates
+Depends: libc6 (>= 2.28), passwd, init-system-helpers, ca-certificates
 Section: database
 Priority: optional
 Description: distributed key-value store for NVMe disks

@@ -7,6 +7,7 @@
 use std::path::Path;
 
 use annulus_engine::model::causality::ContextSecret;
+use annulus_net::bounded::{self, SMALL_FILE_SIZE_MAX};
 use sha2::{Digest, Sha256};
 
 /// Shortest key, in bytes.
@@ -40,13 +41,17 @@ pub(crate) fn random_bytes<const N: usize>() -> Result<[u8; N], RandomError> {
 /// File in the data directory with the secret of the cluster's contexts.
 pub const SECRET_NAME: &str = "SECRET";
 
+fn read_file(path: &Path) -> std::io::Result<Vec<u8>> {
+    std::fs::File::open(path).and_then(|file| bounded::read(file, SMALL_FILE_SIZE_MAX))
+}
+
 /// Reads the secret of a data directory; `None` if there is none.
 ///
 /// # Errors
 /// The file cannot be read, or is no secret.
 pub fn read_secret(dir: &Path) -> Result<Option<ContextSecret>, String> {
     let path = dir.join(SECRET_NAME);
-    let bytes = match std::fs::read(&path) {
+    let bytes = match read_file(&path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         read => read.map_err(|error| format!("{}: {error}", path.display()))?,
     };
@@ -68,7 +73,7 @@ impl ClusterKey {
     /// # Errors
     /// The file cannot be read, or the key is too short.
     pub fn read(path: &Path) -> Result<ClusterKey, String> {
-        let bytes = std::fs::read(path)
+        let bytes = read_file(path)
             .map_err(|error| format!("cluster-key-file: {}: {error}", path.display()))?;
         let key = bytes.trim_ascii_end();
         if key.len() < KEY_SIZE_MIN {

@@ -21,6 +21,7 @@ use annulus_engine::error::Error;
 use annulus_engine::identity::{self, Identity};
 use annulus_engine::sstable::TableId;
 use annulus_engine::tables::manifest::{Owner, parse_manifest_name};
+use annulus_net::bounded::{self, SMALL_FILE_SIZE_MAX};
 use annulus_node::metadata::acceptor::{self, Registers};
 use annulus_node::metadata::namespaces::{self, Schema};
 use serde_json::json;
@@ -139,7 +140,7 @@ fn file<W: Write>(path: &Path, report: &mut Report<'_, W>) -> Result<(), Failure
 fn owner_of(path: &Path) -> Result<Owner, Failure> {
     let absolute = std::path::absolute(path).unwrap_or_else(|_| path.to_path_buf());
     for dir in absolute.ancestors().skip(1).take(2) {
-        let bytes = std::fs::read(dir.join(identity::FILE_NAME)).unwrap_or_default();
+        let bytes = read_identity(dir);
         if let Some(identity) = Identity::copies(&bytes).into_iter().find_map(Result::ok) {
             return Ok(Owner::of(&identity));
         }
@@ -155,7 +156,7 @@ fn node_of(path: &Path) -> Result<NodeId, Failure> {
     let absolute = std::path::absolute(path).unwrap_or_else(|_| path.to_path_buf());
     let dir = absolute.parent().unwrap_or(&absolute);
     for shard in subdirectories(dir, "shard-") {
-        let bytes = std::fs::read(shard.join(identity::FILE_NAME)).unwrap_or_default();
+        let bytes = read_identity(&shard);
         if let Some(identity) = Identity::copies(&bytes).into_iter().find_map(Result::ok) {
             return Ok(NodeId(identity.node.0));
         }
@@ -164,6 +165,13 @@ fn node_of(path: &Path) -> Result<NodeId, Failure> {
         "cannot inspect {} outside its data directory: its checksum depends on the node's identity",
         path.display()
     )))
+}
+
+/// The bytes of a directory's identity file; none if it cannot be read.
+fn read_identity(dir: &Path) -> Vec<u8> {
+    std::fs::File::open(dir.join(identity::FILE_NAME))
+        .and_then(|file| bounded::read(file, SMALL_FILE_SIZE_MAX))
+        .unwrap_or_default()
 }
 
 /// Inspects a data directory, a shard's directory, or one below.

@@ -670,7 +670,10 @@ fn write_files(args: &RunArgs, measured: &Measurement) -> Result<(), Failed> {
 
 /// The runs on an existing page, and their notes.
 fn runs_on(path: &Path) -> Result<(Vec<Run>, Vec<page::Notes>), Failed> {
-    let text = std::fs::read_to_string(path).map_err(|error| error.to_string());
+    const PAGE_SIZE_MAX: usize = 64 << 20;
+    let text = std::fs::File::open(path)
+        .and_then(|file| annulus_net::bounded::read_text(file, PAGE_SIZE_MAX))
+        .map_err(|error| error.to_string());
     let runs = text.and_then(|text| Ok((page::runs_of(&text)?, page::notes_of(&text))));
     runs.map_err(|what| usage_error(format!("{} {what}", path.display())))
 }

@@ -12,6 +12,8 @@
 // Hidden only while rustdoc runs, so that the compiler still reports missing documentation.
 #[cfg_attr(doc, doc(hidden))]
 pub mod address;
+#[cfg_attr(doc, doc(hidden))]
+pub mod bounded;
 pub mod client;
 #[cfg_attr(doc, doc(hidden))]
 pub mod client_connection;

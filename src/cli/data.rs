@@ -4,12 +4,14 @@
 //! `del` print nothing. On a terminal, stderr has a message about what was done.
 
 use std::ffi::OsStr;
-use std::io::{Read as _, Write as _};
+use std::fs::File;
+use std::io::{self, Write as _};
 use std::os::unix::ffi::OsStrExt;
 use std::time::{Duration, UNIX_EPOCH};
 
-use annulus_engine::model::limits::KEY_SIZE_MAX;
+use annulus_engine::model::limits::{KEY_SIZE_MAX, VALUE_SIZE_CEILING};
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
+use annulus_net::bounded;
 use annulus_net::client::{Context, Error, Read, ReadOptions, WriteOptions, Written};
 use annulus_net::wire::{Condition, OperationFlags, Ttl, Version};
 use annulus_node::units::{InvalidTime, Span, parse_time};
@@ -26,15 +28,8 @@ use crate::cli::{Exit, Failure, Outcome};
 pub(super) fn put(arguments: PutArguments) -> Outcome {
     let key = key(&arguments.key)?;
     let value = match (&arguments.file, &arguments.value) {
-        (Some(path), _) => std::fs::read(path)
-            .map_err(|error| Failure::usage(format!("cannot read {}: {error}", path.display())))?,
-        (None, Some(value)) if value == "-" => {
-            let mut value = Vec::new();
-            Stdin::open()
-                .and_then(|mut stdin| stdin.read_to_end(&mut value))
-                .map_err(|error| Failure::usage(format!("cannot read stdin: {error}")))?;
-            value
-        }
+        (Some(path), _) => read_value(File::open(path), &path.display().to_string())?,
+        (None, Some(value)) if value == "-" => read_value(Stdin::open(), "stdin")?,
         (None, Some(value)) => value.as_bytes().to_vec(),
         (None, None) => return Err(Failure::usage("no value given; pass VALUE or --file")),
     };
@@ -52,6 +47,21 @@ pub(super) fn put(arguments: PutArguments) -> Outcome {
     let exit = written(namespace.put_with(key, &value, &options), arguments.server.json)?;
     print_notice("stored");
     Ok(exit)
+}
+
+/// Reads a value that some node could accept. The driver then checks the limit of the connected node.
+fn read_value(input: io::Result<impl io::Read>, name: &str) -> Result<Vec<u8>, Failure> {
+    let value = input.and_then(|input| bounded::read(input, VALUE_SIZE_CEILING));
+    value.map_err(|error| match error.kind() {
+        io::ErrorKind::FileTooLarge => Failure::new(
+            Exit::NotStarted,
+            format!(
+                "TOO_BIG: the value in {name} exceeds `value-size-max`, which is at most {} MiB",
+                VALUE_SIZE_CEILING >> 20
+            ),
+        ),
+        _ => Failure::usage(format!("cannot read {name}: {error}")),
+    })
 }
 
 pub(super) fn del(arguments: DelArguments) -> Outcome {

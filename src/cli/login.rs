@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use annulus_engine::identity::{self, Identity};
 use annulus_net::address;
+use annulus_net::bounded::{self, SMALL_FILE_SIZE_MAX};
 use annulus_net::client::BlockingClient;
 use annulus_net::login::Login;
 use annulus_node::commands::{Command, StatusReply};
@@ -159,7 +160,9 @@ pub(crate) fn of(addresses: &[String]) -> Result<Option<Login>, Failure> {
         return login.map(Some);
     }
     let Some(path) = login_path() else { return Ok(None) };
-    let Ok(text) = std::fs::read_to_string(&path) else { return Ok(None) };
+    let text =
+        std::fs::File::open(&path).and_then(|file| bounded::read_text(file, SMALL_FILE_SIZE_MAX));
+    let Ok(text) = text else { return Ok(None) };
     let login: Login = text.parse().map_err(|what| {
         Failure::usage(format!(
             "{}: {what}; run `annulus login` to replace the saved login",

@@ -13,6 +13,7 @@ use std::os::unix::ffi::OsStringExt as _;
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
 
+use annulus_net::bounded;
 use clap::builder::Resettable;
 use clap::{CommandFactory, FromArgMatches};
 use rustyline::completion::Completer;
@@ -35,7 +36,7 @@ const NOT_HERE: [&str; 3] = ["serve", "dev", "shell"];
 /// Commands that the shell itself implements.
 const OWN: [&str; 3] = ["exit", "help", "use"];
 const HISTORY_LINES_MAX: usize = 1000;
-/// A longer command of several lines is taken for one with an unclosed quote.
+/// Limit of a script's line. A longer command of several lines is taken for one with an unclosed quote.
 const PENDING_BYTES_MAX: usize = 64 << 20;
 
 pub(super) fn run(arguments: ShellArguments) -> Outcome {
@@ -172,11 +173,13 @@ struct Shell {
 
 impl Shell {
     /// Runs the commands of a script. The exit code is that of the last failed command.
-    fn script(&mut self, input: impl BufRead) -> Outcome {
+    fn script(&mut self, mut input: impl BufRead) -> Outcome {
         let (mut exit, mut pending, mut first_line) = (Exit::Success, PendingCommand::default(), 1);
-        for (number, line) in (1_u64..).zip(input.split(b'\n')) {
-            let line = line
-                .map_err(|error| Failure::usage(format!("cannot read standard input: {error}")))?;
+        for number in 1_u64.. {
+            let line = bounded::read_line(&mut input, PENDING_BYTES_MAX).map_err(|error| {
+                Failure::usage(format!("cannot read line {number} of standard input: {error}"))
+            })?;
+            let Some(line) = line else { break };
             // Concatenated scripts have byte-order marks in the middle.
             let line = line.strip_prefix(MARK).filter(|_| pending.size() == 0).unwrap_or(&line);
             let Some(command) = pending.push(line.strip_suffix(b"\r").unwrap_or(line)) else {

@@ -6,6 +6,7 @@
 use std::path::{Path, PathBuf};
 
 use annulus_engine::io_backend::IoMode;
+use annulus_net::bounded::{self, SMALL_FILE_SIZE_MAX};
 use annulus_net::login::{LOGIN_SCHEME, Login};
 use annulus_node::metadata::compression::Compression;
 use annulus_node::units::{Part, Size, Span};
@@ -481,7 +482,9 @@ impl Flags {
     /// The file cannot be read, or is not a valid configuration.
     pub fn over_file(self, file: Option<&Path>) -> Result<Flags, String> {
         let Some(path) = file else { return Ok(self) };
-        let text = std::fs::read_to_string(path).map_err(|error| {
+        let text = std::fs::File::open(path)
+            .and_then(|file| bounded::read_text(file, SMALL_FILE_SIZE_MAX));
+        let text = text.map_err(|error| {
             format!("cannot read the configuration {}: {error}", path.display())
         })?;
         let file =

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use annulus_net::bounded::{self, SMALL_FILE_SIZE_MAX};
 use object_store::aws::AmazonS3ConfigKey;
 use object_store::azure::AzureConfigKey;
 use object_store::gcp::GoogleConfigKey;
@@ -204,7 +205,11 @@ fn plain_endpoint(options: &Variables) -> Option<&'static str> {
 
 fn check_variable(name: &str, value: &str) -> Result<(), ValueError> {
     let ends_with = |endings: &[&str]| endings.iter().any(|ending| name.ends_with(ending));
-    let read = || std::fs::read_to_string(value).map_err(ValueError::File);
+    let read = || {
+        std::fs::File::open(value)
+            .and_then(|file| bounded::read_text(file, SMALL_FILE_SIZE_MAX))
+            .map_err(ValueError::File)
+    };
     match name {
         "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE" => {
             check_header(&read()?).map_err(|why| ValueError::InFile(Box::new(why)))

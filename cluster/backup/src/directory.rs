@@ -15,6 +15,9 @@ use annulus_engine::identity;
 
 use crate::volume::is_of_volume;
 
+/// Most bytes of a target that are read into memory at once. A larger document is not one of a backup.
+pub(super) const READ_SIZE_CEILING: usize = 1 << 30;
+
 /// How often a file's directory is created again if a concurrent deletion removes it.
 const CREATE_ATTEMPTS_MAX: u32 = 8;
 
@@ -109,6 +112,7 @@ impl Directory {
         };
         let size = file.metadata()?.len();
         let count = range.end.min(size).saturating_sub(range.start);
+        annulus_net::bounded::check(count, READ_SIZE_CEILING)?;
         let mut bytes = vec![0; usize::try_from(count).expect("64-bit host")];
         file.read_exact_at(&mut bytes, range.start)?;
         Ok(Some((bytes, size)))

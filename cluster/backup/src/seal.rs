@@ -13,6 +13,7 @@
 
 use std::path::Path;
 
+use annulus_net::bounded::{self, SMALL_FILE_SIZE_MAX};
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use aws_lc_rs::{hkdf, rand};
 use sha2::{Digest as _, Sha256};
@@ -45,7 +46,8 @@ impl Key {
     /// Reads a key file. White space around the key, as editors add it, does not count.
     #[doc(hidden)]
     pub fn read(path: &Path) -> Result<Key, BackupError> {
-        let bytes = std::fs::read(path)
+        let bytes = std::fs::File::open(path)
+            .and_then(|file| bounded::read(file, SMALL_FILE_SIZE_MAX))
             .map_err(|error| BackupError::Usage(format!("{}: {error}", path.display())))?;
         let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&bytes).trim_ascii();
         if bytes.len() < KEY_SIZE_MIN {

@@ -17,7 +17,7 @@ use object_store::{Error, GetOptions, ObjectStore, ObjectStoreExt as _, PutMode,
 use tokio::sync::watch;
 
 use super::bucket::{self, describe};
-use super::directory::{Deletion, Directory};
+use super::directory::{Deletion, Directory, READ_SIZE_CEILING};
 use super::location::{Location, without_password};
 pub use super::seal::Key;
 use super::seal::{CHUNK_SIZE, Encryptor, HEAD_SIZE, Seal, chunk_offset, is_sealed, sealed_size};
@@ -308,6 +308,8 @@ impl Target {
                     found => found.map_err(|error| self.failed(&error))?,
                 };
                 let size = found.meta.size;
+                annulus_net::bounded::check(found.range.end - found.range.start, READ_SIZE_CEILING)
+                    .map_err(|error| self.damaged(path.as_ref(), &error.to_string()))?;
                 let bytes = found.bytes().await.map_err(|error| self.failed(&error))?;
                 Ok(Some((bytes.into(), size)))
             }

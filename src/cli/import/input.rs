@@ -82,6 +82,14 @@ impl InputFile {
     }
 }
 
+/// Maximum length of a line or entry that is skipped: a longer one means that there are no line ends.
+pub(super) const SKIP_MAX: u64 = 1 << 30;
+
+/// The error for input beyond [`SKIP_MAX`].
+pub(super) fn endless() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "a line does not end within 1 GiB")
+}
+
 /// A reader that keeps the beginning of its input for inspection.
 pub(super) struct Peeked {
     head: Cursor<Vec<u8>>,

@@ -9,16 +9,13 @@ use std::io::{self, BufRead, BufReader};
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
 
 use crate::cli::import::artifacts::ArtifactDetector;
-use crate::cli::import::input::{MARK, Peeked};
+use crate::cli::import::input::{MARK, Peeked, SKIP_MAX, endless};
 use crate::cli::import::migrate::now_unix_ms;
 use crate::cli::import::redis;
 use crate::cli::import::table::Table;
 use crate::cli::import::tsv::Tsv;
 use crate::cli::import::warnings::Warning;
 use crate::cli::lines::{Line, LineError, LineFormat, parse_json};
-
-/// Maximum length of a line or entry that is skipped: a longer one means that there are no line ends.
-const SKIP_MAX: u64 = 1 << 30;
 
 /// Format of a text.
 pub(super) enum Form {
@@ -151,10 +148,6 @@ impl Records {
             }
         }
     }
-}
-
-fn endless() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "a line does not end within 1 GiB")
 }
 
 enum Read {

@@ -15,7 +15,7 @@ use crate::cli::import::FormatOptions;
 use crate::cli::import::artifacts::ArtifactDetector;
 use crate::cli::import::columns::{Column, names_key_and_value};
 use crate::cli::import::error::{FileError, TableDefect};
-use crate::cli::import::input::MARK;
+use crate::cli::import::input::{MARK, SKIP_MAX, endless};
 use crate::cli::import::titles::{self, SampleRow, field};
 use crate::cli::import::warnings::{self, Warning};
 use crate::cli::lines::{Document, Line, LineError};
@@ -137,7 +137,7 @@ impl Rows {
         }
         let mut row =
             Row { line: self.line, text: vec![0; 256], ends: vec![0; 8], ..Row::default() };
-        let (mut text_len, mut ends_len) = (0, 0);
+        let (mut text_len, mut ends_len, mut size) = (0, 0, 0u64);
         self.quoting = Quoting::Begin;
         loop {
             let bytes = input.fill_buf()?;
@@ -150,6 +150,10 @@ impl Rows {
                 row.wrong = Some(wrong);
             }
             input.consume(if has_ended { 0 } else { read });
+            size += read as u64;
+            if size > (self.size_max as u64).saturating_add(SKIP_MAX) {
+                return Err(endless());
+            }
             (text_len, ends_len) = (text_len + wrote, ends_len + ended);
             match result {
                 ReadRecordResult::Record | ReadRecordResult::End => break,

@@ -7,6 +7,7 @@ mod admin;
 mod arguments;
 mod backup;
 mod cert;
+mod compact;
 mod config;
 mod data;
 #[cfg(feature = "uring")]
@@ -245,6 +246,7 @@ fn dispatch(command: Command) -> Outcome {
         Command::Ring(arguments) => admin::ring(arguments),
         Command::Stats(arguments) => admin::stats(arguments),
         Command::Repair(arguments) => admin::repair(arguments),
+        Command::Compact(arguments) => compact::run(arguments),
         Command::Status(arguments) => admin::status(arguments),
         Command::Top(arguments) => top::run(arguments),
         Command::Hot(arguments) => hot::run(arguments),

@@ -21,6 +21,7 @@ mod backups;
 mod bootstrap;
 mod certificates;
 mod claim;
+mod compact;
 mod conflict;
 mod cpu_time;
 mod directory;

@@ -40,8 +40,8 @@ pub(crate) use crate::cli::arguments::namespace::{
 pub(crate) use crate::cli::arguments::node::{DevArguments, ServeArguments};
 pub(crate) use crate::cli::arguments::node::{DoctorArguments, InspectArguments};
 pub(crate) use crate::cli::arguments::operate::{
-    CompletionsArguments, ConfigArguments, ConfigCommand, ConfigSetArguments, ConfigShowArguments,
-    ExtrasArguments, HotArguments, PlanArguments, TopArguments,
+    CompactArguments, CompletionsArguments, ConfigArguments, ConfigCommand, ConfigSetArguments,
+    ConfigShowArguments, ExtrasArguments, HotArguments, PlanArguments, TopArguments,
 };
 use crate::config::LISTEN_DEFAULT;
 
@@ -231,6 +231,14 @@ pub(crate) enum Command {
         replicas, so only --scrub applies to it.\n\n\
         With --status, the exit code is 0 if the node knows of no differences, and 1 otherwise.")]
     Repair(RepairArguments),
+    /// Free the disk space of deleted, overwritten and expired data now.
+    #[command(after_help = "Examples:\n  \
+        annulus compact\n  \
+        annulus compact --node 2 --ns orders\n\n\
+        Reads all tables, rewrites those that contain such data, and waits until that is done. If the \
+        command is interrupted, the nodes continue.\n\n\
+        The exit code is 0 only if every selected node has completed the compaction.")]
+    Compact(CompactArguments),
     /// Remove a running node from the cluster.
     #[command(after_help = "Example:\n  \
         annulus decommission 4 --wait\n\n\

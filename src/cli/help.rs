@@ -28,6 +28,7 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
             "rebalance",
             "split",
             "repair",
+            "compact",
             "finalize",
         ],
     ),

@@ -36,7 +36,7 @@ pub(super) fn wait_until(
     server: &Server,
     is_done: impl Fn(&ClusterStatus) -> bool,
 ) -> Result<(), Failure> {
-    let (mut server, bar) = (server.clone(), bar());
+    let (mut server, bar) = (server.clone(), bar("{wide_bar} {pos}/{len} {msg}"));
     let (mut silences, mut checks) = (0, 0u32);
     loop {
         match remote::command::<ClusterStatus>(&server, &Command::Status) {
@@ -69,13 +69,14 @@ pub(super) fn wait_until(
     }
 }
 
-fn bar() -> ProgressBar {
+/// A progress bar, hidden unless stderr is a terminal.
+pub(super) fn bar(template: &str) -> ProgressBar {
     if !io::stderr().is_terminal() {
         return ProgressBar::hidden();
     }
     let bar = ProgressBar::new(0);
     bar.set_draw_target(ProgressDrawTarget::stderr_with_hz(5));
-    match ProgressStyle::with_template("{wide_bar} {pos}/{len} {msg}") {
+    match ProgressStyle::with_template(template) {
         Ok(style) => bar.with_style(style),
         Err(_) => bar,
     }

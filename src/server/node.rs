@@ -100,6 +100,10 @@ pub(crate) enum ShardRequest {
         /// Whether to read all records as well.
         scrub: bool,
     },
+    /// A compaction of all namespaces, or of this one.
+    Compact(Option<NamespaceId>),
+    /// The progress of that compaction.
+    CompactionProgress(mpsc::UnboundedSender<Option<annulus_engine::shard::CompactionProgress>>),
     /// The keys and partitions with the most load.
     Load(mpsc::UnboundedSender<Load>),
     /// The same for the whole cluster, as the reply to `hot`.

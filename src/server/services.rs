@@ -250,6 +250,10 @@ impl Services {
                 Ok(json!(export_users(&self.node.schema())).to_string().into())
             }
             AdminCommand::BackupJournal(request) => super::journal::execute(self, request).await,
+            AdminCommand::Compact(request) => {
+                super::compact::start(&self.node, identity, request).await
+            }
+            AdminCommand::CompactStatus => super::compact::status(&self.node, identity).await,
             // The shard server executes all others.
             other => Err(ServiceError::NotLocal(other.name())),
         }

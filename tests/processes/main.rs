@@ -43,6 +43,7 @@ mod restore;
 mod scale;
 mod secured;
 mod self_healing;
+mod space;
 mod split;
 mod support;
 mod terminal;

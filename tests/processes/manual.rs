@@ -62,7 +62,7 @@ fn host_checks_and_capacity_plans_run() {
 #[test]
 fn monitoring_and_maintenance_commands_run() {
     let [watch] = blocks("docs/operating/monitoring.md");
-    let [configure, truncate] = blocks("docs/operating/maintenance.md");
+    let [configure, truncate, compact] = blocks("docs/operating/maintenance.md");
     let [log_levels] = blocks("docs/operating/troubleshooting.md");
     run(&[
         "start 1",
@@ -73,6 +73,7 @@ fn monitoring_and_maintenance_commands_run() {
         "annulus config show | grep 'log-level.*compaction=debug'",
         &truncate,
         "test -z \"$(annulus scan)\"",
+        &compact,
     ]);
 }
 

@@ -542,6 +542,12 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         snapshot
     }
 
+    /// Starts a compaction that an operator has requested: see [`Shard::request_compaction`].
+    pub fn start_compaction(&self, only: Option<NamespaceId>) {
+        let begin = crate::replication::truncation::retired_at(&self.cx);
+        self.cx.store.request_compaction(only, begin);
+    }
+
     /// The keys and partitions with the most load.
     pub fn load_by_key(&mut self) -> Load {
         self.cx.watched.hot.load(self.cx.now)

@@ -46,6 +46,20 @@ pub(crate) struct HotArguments {
 }
 
 #[derive(Debug, Args)]
+pub(crate) struct CompactArguments {
+    /// Compact only this node, as shown by `annulus status`. By default, all nodes compact at the
+    /// same time.
+    #[arg(long, value_name = "ID")]
+    pub(crate) node: Option<u32>,
+    /// Rewrite only the tables that contain such data of this namespace, or data of a dropped or
+    /// truncated one.
+    #[arg(long, value_name = "NS")]
+    pub(crate) ns: Option<String>,
+    #[command(flatten)]
+    pub(crate) server: Server,
+}
+
+#[derive(Debug, Args)]
 pub(crate) struct ConfigArguments {
     #[command(subcommand)]
     pub(crate) command: ConfigCommand,

@@ -405,6 +405,10 @@ impl Served {
                     let _ = reply.unbounded_send(self.server.load_by_key());
                 }
                 ShardRequest::HotKeys(reply) => self.server.gather_hot_keys(reply),
+                ShardRequest::Compact(only) => self.server.start_compaction(only),
+                ShardRequest::CompactionProgress(reply) => {
+                    let _ = reply.unbounded_send(self.server.shard().compaction_progress());
+                }
                 ShardRequest::Command(command, reply) => self.server.command(command, reply),
                 ShardRequest::Repair { only, scrub } => self.server.start_repair(only, scrub),
                 ShardRequest::Files(step, dir, reply) => self.snapshot_files(step, dir, reply),

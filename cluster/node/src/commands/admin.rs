@@ -12,8 +12,8 @@ use serde_json::json;
 
 use crate::commands::recovery::Recover;
 use crate::commands::{
-    Command, JournalRequest, JournalStep, Named, PermissionChange, QuotaChange, UserChange,
-    UserSet, read,
+    Command, CompactRequest, JournalRequest, JournalStep, Named, PermissionChange, QuotaChange,
+    UserChange, UserSet, read,
 };
 use crate::metadata::member_commands::{
     ADOPT, GET_LOCATION, JOIN, Join, PEERS, PLANNED, Planned, READDRESS, REBALANCE, RECOVER,
@@ -35,6 +35,10 @@ pub enum AdminCommand {
     /// FLUSHDB and FLUSHALL: like `ns.truncate`, but also works before the cluster is finalized. It has no name of its
     /// own in the native protocol.
     RedisFlush(Named),
+    /// `compact`: starts to rewrite this node's tables without their deleted, overwritten and expired records.
+    Compact(CompactRequest),
+    /// `compact.status`: the progress of that.
+    CompactStatus,
     /// `members.join`: adds a node.
     MembersJoin(Join),
     /// `members.address`: changes the peer address of a node.
@@ -129,6 +133,8 @@ impl AdminCommand {
                 })
             }
             "ns.truncate" => AdminCommand::NsTruncate(read(arguments)?),
+            "compact" => AdminCommand::Compact(read(arguments)?),
+            "compact.status" => AdminCommand::CompactStatus,
             JOIN => AdminCommand::MembersJoin(read(arguments)?),
             READDRESS => AdminCommand::MembersAddress(read(arguments)?),
             REJOIN => AdminCommand::MembersRejoin(read(arguments)?),
@@ -167,6 +173,8 @@ impl AdminCommand {
             AdminCommand::NsQuota(change) if change.creates => "ns.create",
             AdminCommand::NsQuota(_) => "ns.set",
             AdminCommand::NsTruncate(_) | AdminCommand::RedisFlush(_) => "ns.truncate",
+            AdminCommand::Compact(_) => "compact",
+            AdminCommand::CompactStatus => "compact.status",
             AdminCommand::MembersJoin(_) => JOIN,
             AdminCommand::MembersAddress(_) => READDRESS,
             AdminCommand::MembersRejoin(_) => REJOIN,
@@ -202,6 +210,8 @@ impl AdminCommand {
             ) => json!({}),
             AdminCommand::NsQuota(change) => json!(change),
             AdminCommand::NsTruncate(named) | AdminCommand::RedisFlush(named) => json!(named),
+            AdminCommand::Compact(request) => json!(request),
+            AdminCommand::CompactStatus => json!({}),
             AdminCommand::MembersRecover(request) => json!(request),
             AdminCommand::MembersJoin(join) | AdminCommand::MembersRejoin(join) => json!(join),
             AdminCommand::MembersAddress(address) => json!(address),
@@ -219,6 +229,8 @@ impl AdminCommand {
     pub fn changes(&self) -> bool {
         match self {
             AdminCommand::Base(command) => command.changes(),
+            AdminCommand::Compact(_) => true,
+            AdminCommand::CompactStatus => false,
             AdminCommand::MembersRecover(request) => request.confirmed,
             AdminCommand::MembersPeers => false,
             AdminCommand::UserImport(set) => !set.users_base64.is_empty(),
@@ -265,6 +277,8 @@ mod tests {
         for command in [
             AdminCommand::Base(Command::Status),
             AdminCommand::NsTruncate(Named { name: "a".into() }),
+            AdminCommand::Compact(CompactRequest { namespace: Some("a".into()) }),
+            AdminCommand::CompactStatus,
             AdminCommand::UserGrant(change.clone()),
             AdminCommand::UserRevoke(change),
             AdminCommand::MembersPeers,

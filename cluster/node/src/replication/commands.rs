@@ -130,6 +130,9 @@ impl Commands<'_> {
             AdminCommand::Stats | AdminCommand::UserExport | AdminCommand::BackupJournal(_) => {
                 return execute_locally(cx, origin, command);
             }
+            AdminCommand::Compact(_) | AdminCommand::CompactStatus => {
+                return execute_locally(cx, origin, command);
+            }
             AdminCommand::MembersJoin(join) => base(SchemaChange::Join(join)),
             AdminCommand::MembersRejoin(join) => match recovery::predecessor(cx, &join) {
                 None => base(SchemaChange::Join(join)),
@@ -254,6 +257,8 @@ impl Commands<'_> {
                 | AdminCommand::NsQuota(_)
                 | AdminCommand::NsTruncate(_)
                 | AdminCommand::RedisFlush(_)
+                | AdminCommand::Compact(_)
+                | AdminCommand::CompactStatus
                 | AdminCommand::MembersJoin(_)
                 | AdminCommand::MembersRejoin(_)
                 | AdminCommand::MembersAddress(_)

@@ -53,6 +53,8 @@ const SWITCH_NANOS: u64 = 500_000_000;
 const SWITCH_FAR_NANOS: u64 = 700_000_000;
 /// How long an old ID is served after the switch, in nanoseconds.
 const RETIRE_NANOS: u64 = 5_000_000_000;
+/// Allowance for the end of a switch, and for the loop iteration that retires its IDs, in nanoseconds.
+const RETIRE_MARGIN_NANOS: u64 = 1_000_000_000;
 /// Most finished switches that are remembered.
 const SWITCHES_MAX: usize = 4096;
 /// Most held requests of a shard.
@@ -292,6 +294,13 @@ pub(crate) fn review_truncations<D: Disk, R: Runtime>(
     if is_shorter {
         cx.store.set_dropped_namespace_ranges(cx.network.truncations.dropped_ranges(&cx.schema));
     }
+}
+
+/// When the records of all recent truncations can be removed.
+pub(crate) fn retired_at<D: Disk, R: Runtime>(cx: &Context<D, R>) -> Instant {
+    let unfinished = cx.now.after_nanos(SWITCH_FAR_NANOS + RETIRE_NANOS);
+    let ends = cx.network.truncations.switches.iter().map(|it| it.until.unwrap_or(unfinished));
+    ends.max().map_or(cx.now, |end| end.after_nanos(RETIRE_MARGIN_NANOS))
 }
 
 fn begin_held<D: Disk, R: Runtime>(

@@ -63,6 +63,10 @@ fn drained_node_fails_no_request_and_is_not_replaced() {
         eventually("requests are served", Duration::from_secs(30), || {
             done.load(Ordering::Relaxed) > 200
         });
+        // The replicas of a new cluster are incomplete at first, so the drain would be refused.
+        eventually("the cluster is healthy", Duration::from_secs(60), || {
+            nodes.cli(1, &["status", "--json"]).json()["health"]["state"] == "healthy"
+        });
         let _ = nodes.cli(1, &["drain", "3", "--for", "1h"]).expect_code(0);
         eventually("the node has stopped", Duration::from_secs(20), || {
             state_of(&nodes, 3).as_deref() == Some("down")

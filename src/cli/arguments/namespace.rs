@@ -30,7 +30,7 @@ pub(crate) enum NsCommand {
     /// Change the settings of one or more namespaces.
     #[command(after_help = "Examples:\n  \
         annulus ns set carts --ttl 60d\n  \
-        annulus ns set carts --max-requests-per-second 5000 --max-stored-bytes 10GiB\n  \
+        annulus ns set carts --max-requests-per-second 5000\n  \
         annulus ns set default,carts --dc dc1=3,dc2=3\n\n\
         Separate several names with commas. Settings that you omit keep their current values. \
         The mode of a namespace cannot be changed. Changing a quota requires the `admin` \

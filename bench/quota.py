@@ -15,7 +15,7 @@ import tempfile
 import time
 
 
-def parse_arguments():
+def parse_arguments() -> argparse.Namespace:
     cores = sorted(os.sched_getaffinity(0))
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
     parser.add_argument("--bin", default="target/release", help="directory of annulus and annulus-bench")
@@ -32,18 +32,18 @@ def parse_arguments():
     return parser.parse_args()
 
 
-def measure(options, address):
-    def annulus(*arguments):
+def measure(options: argparse.Namespace, address: str) -> float:
+    def annulus(*arguments: str) -> "subprocess.CompletedProcess[bytes]":
         return subprocess.run([f"{options.bin}/annulus", *arguments, "--addr", address], capture_output=True)
 
-    def load(namespace, core, *arguments):
+    def load(namespace: str, core: int, *arguments: object) -> list[str]:
         common = ["--addr", address, "--ns", namespace, "--keys", 10000, "--cores", core, "--json"]
         return [f"{options.bin}/annulus-bench", "run", *map(str, [*common, *arguments])]
 
-    def quiet_p99():
+    def quiet_p99() -> float:
         shape = ["--workload", options.workload, "--rate", options.rate, "--conns", 4, "--depth", 16]
         command = load("quiet", options.quiet_core, *shape, "--duration", f"{options.seconds}s")
-        return json.loads(subprocess.check_output(command))["latency_us"]["p99"]
+        return float(json.loads(subprocess.check_output(command))["latency_us"]["p99"])
 
     deadline = time.monotonic() + 60
     while annulus("status").returncode != 0:
@@ -67,13 +67,13 @@ def measure(options, address):
             # Its burst is used up by then.
             time.sleep(1.5)
             together.append(quiet_p99())
-            report = json.load(neighbour.stdout)
+            report = json.loads(neighbour.communicate()[0])
         refused = report["not_started"] / report["seconds"]
         print(f"{alone[-1]:14.0f}  {together[-1]:23.0f}  {report['throughput_ops']:21.0f}  {refused:9.0f}")
     return statistics.median(together) / statistics.median(alone)
 
 
-def main():
+def main() -> int:
     options = parse_arguments()
     client, peer, admin = (f"127.0.0.1:{options.port + offset}" for offset in range(3))
     with tempfile.TemporaryDirectory(dir=".", prefix="quota-bench-") as directory:

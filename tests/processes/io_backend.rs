@@ -1,7 +1,5 @@
 //! A node on a host that refuses io_uring. `.ci/run` also runs other tests of this program under the same filter.
 
-#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
-
 use crate::support::server::{Setup, binary, load, plain_command, scratch};
 
 const WITHOUT_IO_URING: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/without_io_uring.py");

@@ -349,6 +349,11 @@ impl<D: Disk, R: Runtime> Compactor<D, R> {
         self.stats.get()
     }
 
+    /// Counts bytes that were read in order to select a step.
+    pub(crate) fn count_sampled(&self, bytes: u64) {
+        self.count(|stats| stats.bytes_read += bytes);
+    }
+
     fn count(&self, change: impl FnOnce(&mut CompactorStats)) {
         let mut stats = self.stats.get();
         change(&mut stats);

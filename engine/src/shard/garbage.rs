@@ -117,8 +117,8 @@ struct TableSample {
 }
 
 impl TableSample {
-    /// Reads the samples. A damaged block yields none: scrubbing reports it.
-    async fn read<F: File>(table: &LiveTable<F>) -> Result<TableSample> {
+    /// Reads the samples, and adds the bytes read to `total`. A damaged block yields none: scrubbing reports it.
+    async fn read<F: File>(table: &LiveTable<F>, total: &mut u64) -> Result<TableSample> {
         let size = table.meta().data_bytes;
         let count = (size / SAMPLE_DISTANCE_MIN).next_power_of_two().clamp(2, SAMPLES_MAX);
         let (mut samples, mut visited, mut bytes_read) = (Vec::new(), 0, 0);
@@ -137,6 +137,7 @@ impl TableSample {
                     read => read?,
                 };
                 (last, bytes_read) = (Some(block), bytes_read + bytes);
+                *total += bytes;
             }
             let share = to_f64(offset - handle.offset) / f64::from(handle.len);
             let record = last.as_ref().and_then(|block| record_at(block, share));
@@ -148,13 +149,15 @@ impl TableSample {
         Ok(TableSample { samples, weight: to_f64(size) / to_f64(visited), next_order })
     }
 
-    /// Searches the tables that were flushed since the last call for the sampled keys.
-    async fn compare<F: File>(&mut self, set: &TableSet<F>) -> Result<()> {
+    /// Searches the tables that were flushed since the last call for the sampled keys, and adds the bytes
+    /// read to `total`.
+    async fn compare<F: File>(&mut self, set: &TableSet<F>, total: &mut u64) -> Result<()> {
         let is_new = |table: &LiveTable<F>| order_of(table) >= Some(self.next_order);
         let Some(newest) = set.upper().first().filter(|table| is_new(table)) else { return Ok(()) };
         for sample in self.samples.iter_mut().filter(|sample| !sample.is_superseded) {
             for (table, _) in set.tables_at(sample.token).take_while(|(table, _)| is_new(table)) {
-                let found = table.timestamp_of(sample.token, sample.namespace, &sample.key).await;
+                let found =
+                    table.timestamp_of(sample.token, sample.namespace, &sample.key, total).await;
                 if !matches!(found, Err(Error::Corrupt { .. })) && found? >= Some(sample.timestamp)
                 {
                     sample.is_superseded = true;
@@ -225,6 +228,8 @@ pub(crate) struct Estimate {
 #[derive(Debug, Default)]
 pub(crate) struct Survey {
     tables: BTreeMap<TableId, TableSample>,
+    /// Bytes read from the device that the statistics of compaction do not include yet.
+    pub(super) uncounted_bytes: u64,
 }
 
 impl Survey {
@@ -283,10 +288,12 @@ impl Survey {
         use std::collections::btree_map::Entry;
         let sampled = match self.tables.entry(table.id()) {
             Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(new) => new.insert(TableSample::read(table).await?),
+            Entry::Vacant(new) => {
+                new.insert(TableSample::read(table, &mut self.uncounted_bytes).await?)
+            }
         };
         if counted == Counted::All {
-            sampled.compare(set).await?;
+            sampled.compare(set, &mut self.uncounted_bytes).await?;
         }
         Ok(sampled)
     }

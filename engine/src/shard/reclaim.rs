@@ -204,6 +204,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             assert!(step.range.contains(start), "each step advances a pass");
             let now = compactor.expiry_horizon();
             let estimate = survey.estimate(set, &step, &self.state.keep, now, counted).await;
+            compactor.count_sampled(std::mem::take(&mut survey.uncounted_bytes));
             if estimate.written <= compactor.room() || parts.peek().is_none() {
                 return (step, estimate);
             }

@@ -38,12 +38,13 @@ impl<F: File> Table<F> {
         Ok((self.read_block(handle).await?, u64::from(handle.len)))
     }
 
-    /// The timestamp of the key's record, if the table has one.
+    /// The timestamp of the key's record, if the table has one. Adds the bytes read to `bytes_read`.
     pub(crate) async fn timestamp_of(
         &self,
         token: Token,
         namespace: NamespaceId,
         key: &[u8],
+        bytes_read: &mut u64,
     ) -> Result<Option<Timestamp>> {
         if !self.may_contain(token) {
             return Ok(None);
@@ -53,7 +54,8 @@ impl<F: File> Table<F> {
             Located::Page(page) => self.read_page(page).await?.locate(token, namespace, key),
         };
         let Some(handle) = handle else { return Ok(None) };
-        let (block, _) = self.read_heads(handle).await?;
+        let (block, bytes) = self.read_heads(handle).await?;
+        *bytes_read += bytes;
         Ok(block.get(token, namespace, key).map(|record| record.timestamp))
     }
 }

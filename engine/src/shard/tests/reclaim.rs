@@ -321,3 +321,17 @@ fn crash_while_a_start_releases_old_segments_loses_nothing() {
     idle(&world, 30);
     assert!(images.get() > 20, "{}", images.get());
 }
+
+#[test]
+fn sampling_of_tables_counts_as_reads_of_compaction() {
+    let world = world(false);
+    let shard = world.open();
+    write(&world, &shard, NS, 0..40, (Some(VALUE_SIZE), 0));
+    world.run(shard.flush()).expect("a flush");
+    idle(&world, 4);
+    let before = shard.stats();
+    idle(&world, 20);
+    let after = shard.stats();
+    assert_eq!(after.compacted_bytes, before.compacted_bytes, "nothing is worth a step");
+    assert!(after.compaction_read_bytes > before.compaction_read_bytes);
+}

@@ -6,13 +6,15 @@
 //! Invariant: at most [`FILE_SIZE_MAX`] bytes of a file are kept in memory. A block that is cut short is an error and is
 //! never skipped. No error quotes the file, which may contain a key.
 
-use std::io::{self, ErrorKind, Read as _};
+use std::io::{self, ErrorKind};
 use std::path::Path;
 
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
+
+use crate::bounded;
 
 /// Largest PEM file, in bytes. A system's bundle of certificate authorities has about 220 KiB.
 pub const FILE_SIZE_MAX: usize = 4 << 20;
@@ -80,12 +82,10 @@ impl PemFile {
     /// # Errors
     /// The file cannot be read, or is too large.
     pub fn read(path: &Path) -> Result<PemFile, PemError> {
-        let (mut file, mut bytes) = (std::fs::File::open(path)?, Vec::new());
-        file.by_ref().take(FILE_SIZE_MAX as u64).read_to_end(&mut bytes)?;
-        if bytes.len() == FILE_SIZE_MAX && file.read(&mut [0])? > 0 {
-            return Err(PemError::TooLarge);
+        match bounded::read(std::fs::File::open(path)?, FILE_SIZE_MAX) {
+            Err(error) if error.kind() == ErrorKind::FileTooLarge => Err(PemError::TooLarge),
+            read => Ok(PemFile(read?)),
         }
-        Ok(PemFile(bytes))
     }
 
     /// All certificates, in the order of the file; at least one.

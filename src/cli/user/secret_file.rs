@@ -9,8 +9,8 @@ use std::collections::BTreeSet;
 use std::io::{self, Read};
 use std::path::Path;
 
-use annulus_net::hex;
 use annulus_net::login::{Login, SECRET_SIZE};
+use annulus_net::{bounded, hex};
 use encoding_rs::{UTF_8, UTF_16BE, UTF_16LE};
 
 /// Largest input, in bytes. A login with five long host names has under 3 KiB in UTF-16.
@@ -45,10 +45,10 @@ pub(super) fn read(path: &Path) -> Result<[u8; SECRET_SIZE], SecretFileError> {
 
 /// Reads UTF-8 or UTF-16, without a byte-order mark and surrounding whitespace.
 pub(crate) fn read_text(input: impl Read) -> Result<String, SecretFileError> {
-    let mut bytes = Vec::new();
-    if input.take(SIZE_MAX as u64 + 1).read_to_end(&mut bytes)? > SIZE_MAX {
-        return Err(SecretFileError::TooLarge);
-    }
+    let bytes = bounded::read(input, SIZE_MAX).map_err(|error| match error.kind() {
+        io::ErrorKind::FileTooLarge => SecretFileError::TooLarge,
+        _ => error.into(),
+    })?;
     // A byte-order mark overrides this guess.
     let encoding = match bytes[..] {
         [0, _, ..] => UTF_16BE,

@@ -45,7 +45,7 @@ for file in copyright rust-library.html LICENSE-APACHE LICENSE-MIT; do
     tar -xOf "$package"/annulus-*.tar.gz "./usr/share/doc/annulus/$file" | cmp - "$doc/$file"
 done
 
-port=$((20000 + RANDOM % 10000))
+port=$((15000 + RANDOM % 4000))
 printf 'listen = "127.0.0.1:%d"\npeer-listen = "127.0.0.1:%d"\nadmin-listen = "off"\nmemory = "256MiB"\n' \
     "$port" "$((port + 1))" >>"$system/etc/annulus.toml"
 [ "$(in_system stat -c %a:%G /etc/annulus.toml)" = 640:annulus ]

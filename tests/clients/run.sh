@@ -10,7 +10,8 @@ root="$here/../.."
 work="$(mktemp -d)"
 trap 'kill $node $bucket $spoiler 2>/dev/null || true; wait 2>/dev/null || true; rm -rf "$work"' EXIT
 node="" bucket="" spoiler=""
-port=$((20000 + RANDOM % 10000))
+# Below the ports of the tests that run at the same time.
+port=$((10000 + RANDOM % 4000))
 
 "$annulus" serve --data-dir "$work/data" --shards 2 --memory 512MiB --listen "127.0.0.1:$((port + 1))" --peer-listen 127.0.0.1:0 \
     --admin-listen off --redis-listen "127.0.0.1:$port" \

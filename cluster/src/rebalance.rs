@@ -31,6 +31,9 @@
 //! When the namespaces of a placement group get more replicas, or replicas in another data centre, the
 //! members stay the same and the partitions move in the same way: their layouts keep the old replication.
 //!
+//! With fewer replicas, in total or in a data centre, all replicas that have a write may be released. `Both`
+//! therefore also waits until each *remaining* replica has all that each old one had.
+//!
 //! # Members that move to another rack
 //! A member that starts in another rack or data centre changes the rings, so partitions move too: their
 //! layouts keep the old locations ([`Layout::places`]).

@@ -516,6 +516,38 @@ impl Topology {
         old.retain(|node| !self.replaced.contains(node));
         is_new.then_some(old)
     }
+
+    /// The replicas on both layouts of a move that reduces the number of replicas, in total or in a data centre.
+    /// They must catch up like new replicas: a quorum of the remaining replicas need not intersect the quorum that
+    /// has acknowledged an earlier write. Empty for any other move.
+    #[must_use]
+    pub fn remaining_replicas(
+        &self,
+        partition: PartitionId,
+        placement: PartitionPlacement,
+    ) -> Vec<NodeId> {
+        let old = self.replicas_on(partition, placement.at);
+        let new = self.replicas_on(partition, placement.to);
+        let dc = |node: NodeId| self.node(node).map(|node| &node.dc);
+        let reduces_its_dc = |released: &NodeId| {
+            let its_dc = dc(*released);
+            let count = |nodes: &[NodeId]| nodes.iter().filter(|it| dc(**it) == its_dc).count();
+            count(new) < count(old)
+        };
+        if !old.iter().filter(|node| !new.contains(node)).any(reduces_its_dc) {
+            return Vec::new();
+        }
+        new.iter().filter(|node| old.contains(node)).copied().collect()
+    }
+
+    /// The old replicas that are not force-removed, if `own` is one of the [`Topology::remaining_replicas`].
+    #[must_use]
+    pub fn remains_here_from(&self, partition: PartitionId) -> Option<Vec<NodeId>> {
+        let placement = self.placement(partition);
+        let old = self.replicas_on(partition, placement.at).iter().copied();
+        let remains = self.remaining_replicas(partition, placement).contains(&self.own);
+        remains.then(|| old.filter(|node| !self.replaced.contains(node)).collect())
+    }
 }
 
 #[cfg(test)]

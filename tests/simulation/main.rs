@@ -13,4 +13,5 @@ mod hints;
 mod log_crash;
 mod redis;
 mod repair;
+mod replica_counts;
 mod table_faults;

@@ -244,7 +244,8 @@ impl SimCluster {
             }
         };
         let rules = |mode| Rules {
-            replicas: options.replicas,
+            // Any two quorums of one replica intersect.
+            replicas: if options.quorums_intersect { 1 } else { options.replicas },
             wall_at_zero_us: executor.runtime().true_wall().0 - now.0 / 1000,
             window_nanos,
             ..Rules::of(mode)

@@ -155,6 +155,7 @@ impl ClusterScenario {
             replicas,
             replicas_far: 0,
             replicas_begin: 0,
+            quorums_intersect: false,
             replicas_few: 0,
             far_nanos: 0,
             durability,
@@ -402,6 +403,40 @@ impl ClusterScenario {
         if rng.one_in(4) {
             call_registers(&mut scenario.options, &mut rng);
         }
+        scenario
+    }
+
+    /// A scenario in which an operator lowers and raises the number of replicas, in one data centre or two, while a
+    /// node is down and misses writes. With all other faults that lose no data.
+    #[must_use]
+    pub fn draw_with_replica_counts(seed: u64) -> ClusterScenario {
+        let mut rng = Rng::new(seed ^ 0x2EC0);
+        let mut scenario = ClusterScenario::draw(seed);
+        let options = &mut scenario.options;
+        let counts: &[(u8, u8)];
+        (options.nodes, options.replicas, options.replicas_far, counts) = match rng.below(4) {
+            0 | 1 => (3, 3, 0, &[(1, 0), (1, 0), (2, 0), (3, 0)][..]),
+            2 => (5, 5, 0, &[(1, 0), (2, 0), (3, 0), (4, 0), (5, 0)][..]),
+            _ => (6, 3, 1, &[(1, 0), (0, 1), (1, 1), (1, 2), (3, 2), (3, 0)][..]),
+        };
+        (options.replicas_begin, options.quorums_intersect) = (options.replicas, true);
+        (options.durability, options.finalized) = (Durability::Sync, rng.one_in(2));
+        options.moving_bytes_per_shard = if rng.one_in(3) { 0 } else { BYTES_PER_SHARD };
+        options.partition_bits = [3, 5][rng.index(2)];
+        (options.clients, options.pause_max) = (3, 40 * MS);
+        if rng.one_in(3) {
+            call_registers(options, &mut rng);
+        }
+        // Most keys are read again before they are overwritten.
+        for target in &mut options.mix.targets {
+            (target.keys, target.weights[0]) = (40, 30);
+        }
+        options.mix.levels = vec![Level::Quorum, Level::Quorum, Level::Quorum, Level::All];
+        options.mix.flags = vec![OperationFlags::STRICT];
+        options.mix.deadline_ms = (50, 500);
+        scenario.severity.disks_lost = false;
+        scenario.nanos = rng.between(6_000, 12_000) * MS;
+        scenario.moves = (rng.between(1, 3), counts);
         scenario
     }
 
@@ -704,7 +739,13 @@ impl ClusterScenario {
         let (moves, places) = self.moves;
         for _ in 0..moves {
             let (near, far) = places[rng.index(places.len())];
-            plan.push((rng.below(self.nanos / 2), ScenarioEvent::Place(near, far)));
+            let at = rng.below(self.nanos / 2);
+            plan.push((at, ScenarioEvent::Place(near, far)));
+            if self.options.quorums_intersect {
+                let node = u32::try_from(rng.below(nodes)).expect("a few");
+                plan.push((rng.below(at + 1), ScenarioEvent::Crash(node)));
+                plan.push((at + rng.below(self.nanos / 4), ScenarioEvent::Start(node)));
+            }
         }
         // A split is refused while partitions move, so the first one comes early, before most
         // changes.

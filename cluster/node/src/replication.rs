@@ -310,6 +310,7 @@ impl Replication {
         let shared = self.shared(cx);
         // Pages in flight merge into the previous shard instance, which accepts nothing.
         self.catch_up.sessions.clear();
+        self.moves.caught_up.clear();
         self.boot_epoch.1 += 1;
         let (start, revivals) = self.boot_epoch;
         if revivals >= BOOT_EPOCHS_PER_START {

@@ -19,7 +19,7 @@ use crate::topology::Topology;
 pub struct MoveStatus {
     /// The topology generation that all its shards have confirmed: they refuse requests with an older one.
     pub confirmed: u32,
-    /// Partitions for whose next stage it is ready, as a new replica.
+    /// Partitions for whose next stage it is ready, as a new or a remaining replica.
     pub ready: BTreeSet<PartitionId>,
     /// It holds no data that belongs to others.
     pub is_empty: bool,
@@ -33,7 +33,7 @@ pub use self::MoveStatus as Standing;
 pub struct Rules {
     /// Each stage waits until the old replicas have confirmed the topology.
     pub old_replicas_confirm: bool,
-    /// Stages wait until the new replicas are ready.
+    /// Stages wait until the new and the remaining replicas are ready.
     pub new_owners_ready: bool,
     /// There is a stage that writes to both and reads from the new replicas.
     pub read_new_first: bool,
@@ -137,6 +137,13 @@ impl Planner<'_> {
         new.iter().filter(|node| !old.contains(node)).copied().collect()
     }
 
+    /// The replicas that must have all writes of the old ones before reads use the new layout.
+    fn catching_up(&self, partition: PartitionId, place: PartitionPlacement) -> Vec<NodeId> {
+        let mut nodes = self.new_owners(partition, place);
+        nodes.extend(self.topology.remaining_replicas(partition, place));
+        nodes
+    }
+
     fn are_ready(&self, partition: PartitionId, owners: &[NodeId]) -> bool {
         let is_ready = |node: &NodeId| {
             self.has_confirmed(*node)
@@ -148,7 +155,7 @@ impl Planner<'_> {
         !self.rules.new_owners_ready || owners.iter().all(is_ready)
     }
 
-    /// Whether the move must be cancelled: a new replica is leaving, removed or silent.
+    /// Whether the move must be cancelled: a replica that has to catch up is leaving, removed or silent.
     fn must_cancel(&self, owners: &[NodeId]) -> bool {
         owners.iter().any(|node| {
             self.state(*node).is_none_or(|state| state >= MemberState::Leaving)
@@ -163,29 +170,30 @@ impl Planner<'_> {
         for ((partition, place), next) in
             partitions.zip(self.map.places.iter().copied()).zip(&mut next.places)
         {
-            let owners = self.new_owners(partition, place);
+            let catching_up = self.catching_up(partition, place);
             match place.stage {
                 Stage::Settled if place.at == last => {}
                 Stage::Settled => {
                     let to = PartitionPlacement { to: last, ..place };
                     if self.topology.is_same_on(partition, place.at, last) {
                         *next = PartitionPlacement::settled(last);
-                    } else if !self.must_cancel(&self.new_owners(partition, to)) {
+                    } else if !self.must_cancel(&self.catching_up(partition, to)) {
                         let urgency = self.urgency(partition, place.at);
                         let receivers = self.receivers(partition, to);
                         candidates.push(Candidate { partition, urgency, receivers });
                     }
                 }
-                Stage::Prepared | Stage::Both if self.must_cancel(&owners) => {
+                Stage::Prepared | Stage::Both if self.must_cancel(&catching_up) => {
                     *next = PartitionPlacement::settled(place.at);
                 }
                 Stage::Prepared => {
+                    let owners = self.new_owners(partition, place);
                     if self.old_confirmed(partition, place.at) && self.are_ready(partition, &owners)
                     {
                         next.stage = Stage::Both;
                     }
                 }
-                Stage::Both if self.are_ready(partition, &owners) => {
+                Stage::Both if self.are_ready(partition, &catching_up) => {
                     match self.rules.read_new_first {
                         true => next.stage = Stage::New,
                         false => *next = PartitionPlacement::settled(place.to),

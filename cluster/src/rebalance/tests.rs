@@ -634,3 +634,45 @@ fn invalid_hardware_is_not_decoded() {
         assert!(ClusterMap::decode(&mut Reader::new(&damaged)).is_err(), "{offset}");
     }
 }
+
+/// Changes the replication of the first placement group, and applies steps until partitions are in `Both`.
+fn in_both(mut map: ClusterMap, before: &Copies, after: &Copies) -> (ClusterMap, Topology) {
+    map.change_copies(PlacementGroup::default(), before).unwrap();
+    loop {
+        let topology = Topology::of_map(NodeId(1), &map, [after.clone()]).unwrap();
+        if map.places.iter().any(|place| place.stage == Stage::Both) {
+            return (map, topology);
+        }
+        map = next(&map, CLUSTER, &topology, &well(&map, &[]), Rules::ALL).unwrap();
+    }
+}
+
+#[test]
+fn fewer_replicas_are_read_only_after_each_remaining_one_has_caught_up() {
+    let by_dc = |a: u8, b: u8| Copies { n: a + b, by_dc: [("a".into(), a), ("b".into(), b)].into() };
+    let node = |id| NodeInfo { dc: if id < 4 { "a" } else { "b" }.into(), ..info(id) };
+    let two_centres = ClusterMap::found(CLUSTER, 5, BITS, (1..=6).map(node).collect());
+    for (map, before, after, waits) in [
+        (founded(3), 3.into(), 1.into(), true),
+        (founded(5), 5.into(), 3.into(), true),
+        // The total stays the same, but a local quorum in `a` shrinks.
+        (two_centres.clone(), by_dc(3, 1), by_dc(1, 3), true),
+        (two_centres, by_dc(1, 1), by_dc(3, 1), false),
+    ] {
+        let (map, topology) = in_both(map, &before, &after);
+        let partition = all().find(|it| topology.stage(*it) == Stage::Both).unwrap();
+        let stage_after = |statuses: &BTreeMap<NodeId, MoveStatus>| {
+            let next = next(&map, CLUSTER, &topology, statuses, Rules::ALL);
+            next.as_ref().unwrap_or(&map).placement(partition).stage
+        };
+        assert_eq!(stage_after(&well(&map, &[])), Stage::New);
+        let stays = |node: &&NodeId| topology.replicas(partition).contains(node);
+        for node in topology.other_replicas(partition).unwrap().iter().filter(stays) {
+            let mut behind = well(&map, &[]);
+            behind.get_mut(node).unwrap().ready.clear();
+            let found = [stage_after(&behind), stage_after(&well(&map, &[node.0]))];
+            let expected = if waits { [Stage::Both, Stage::Settled] } else { [Stage::New; 2] };
+            assert_eq!(found, expected, "{before:?} to {after:?}, node {node}");
+        }
+    }
+}

@@ -49,6 +49,7 @@ const KINDS: &[Kind] = &[
     ("clocks", |seed| run_cluster(&ClusterScenario::draw_with_clocks(seed))),
     ("restores", |seed| run_cluster(&ClusterScenario::draw_with_restores(seed))),
     ("copies", |seed| run_cluster(&ClusterScenario::draw_with_copies_that_move(seed))),
+    ("counts", |seed| run_cluster(&ClusterScenario::draw_with_replica_counts(seed))),
     ("users", |seed| run_cluster(&ClusterScenario::draw_with_users(seed))),
     ("backups", |seed| run_cluster(&ClusterScenario::draw_with_backups(seed))),
     ("archives", |seed| run_cluster(&ClusterScenario::draw_with_archive(seed))),

@@ -96,7 +96,8 @@ impl SimCluster {
         self.change_members(member_commands::REBALANCE, "{}".to_owned());
     }
 
-    /// Sets the number of replicas of all namespaces in the first and in the second data centre.
+    /// Sets the number of replicas of all namespaces in the first and in the second data centre. With one data
+    /// centre, it sets `n`.
     pub fn set_replica_counts(&mut self, near: u8, far: u8) {
         let names: Vec<String> = self
             .schemas()
@@ -104,7 +105,10 @@ impl SimCluster {
             .map_or_else(Vec::new, |it| it.iter().map(|it| it.name.clone()).collect());
         let dc = [("dc", near), ("far", far)].into_iter().filter(|(_, copies)| *copies > 0);
         let dc = dc.map(|(dc, copies)| (dc.to_owned(), copies)).collect();
-        let settings = Settings { dc: Some(dc), ..Settings::default() };
+        let settings = match self.centres {
+            1 => Settings { n: Some(near + far), ..Settings::default() },
+            _ => Settings { dc: Some(dc), ..Settings::default() },
+        };
         let set = Command::NsSet(NsChange { name: names.join(","), settings });
         self.change_members(set.name(), set.arguments());
     }

@@ -82,6 +82,9 @@ pub struct ClusterOptions {
     /// Initial number of replicas, all in the first data centre; they may be moved later. 0:
     /// placement is fixed. `replicas` is the largest number at any time.
     pub replicas_begin: u8,
+    /// Whether every call uses a strict majority or more, so that each read must see all earlier writes, however
+    /// the number of replicas changes.
+    pub quorums_intersect: bool,
     /// Replicas of each record of [`FEW`]; 0: the namespace does not exist.
     pub replicas_few: u8,
     /// Additional latency of a message between the data centres, in nanoseconds.
@@ -148,6 +151,7 @@ impl ClusterOptions {
             replicas: u8::try_from(nodes.min(3)).expect("at most three"),
             replicas_far: 0,
             replicas_begin: 0,
+            quorums_intersect: false,
             replicas_few: 0,
             far_nanos: 0,
             durability: Durability::Sync,

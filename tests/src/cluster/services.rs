@@ -72,7 +72,7 @@ impl Generations {
         let decode = |bytes: &Vec<u8>| Schema::decode(bytes, Path::new(namespaces::FILE_NAME));
         let known = self.known.values().map(|bytes| decode(bytes).expect("it was encoded"));
         let mut copies: Vec<_> =
-            known.filter_map(|it| it.iter().next().map(|first| first.dc.clone())).collect();
+            known.filter_map(|it| it.iter().next().map(namespaces::Namespace::copies)).collect();
         copies.dedup();
         copies.len() as u64 - 1
     }

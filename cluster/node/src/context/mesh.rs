@@ -252,6 +252,7 @@ pub struct MovesReport {
     pub(crate) generation: u32,
     pub(crate) confirmed: u32,
     pub(crate) is_empty: bool,
+    /// For a remaining replica, the partitions that are not ready: see `reports::invert_remaining`.
     pub(crate) ready: BTreeSet<PartitionId>,
 }
 

@@ -26,6 +26,7 @@ use crate::metadata::compression::Compression;
 pub(crate) use crate::metadata::namespaces::copies::Grouping;
 use crate::metadata::namespaces::ids::IdRanges;
 pub use crate::metadata::namespaces::level::Level;
+pub(crate) use crate::metadata::namespaces::level::QuorumRule;
 pub use crate::metadata::namespaces::quota::{Quota, QuotaSettings};
 pub use crate::metadata::namespaces::settings::{Availability, Mode, Namespace, Settings};
 use crate::metadata::namespaces::settings::{changed, check_name, fresh};

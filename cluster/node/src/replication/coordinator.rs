@@ -41,7 +41,7 @@ use crate::context::local::ResolvedOperation;
 use crate::context::mesh::REDIS_CHANGE;
 use crate::context::reply::Target;
 use crate::context::view::View;
-use crate::metadata::namespaces::{self, Availability, Mode, Namespace};
+use crate::metadata::namespaces::{Availability, Mode, Namespace, QuorumRule};
 use crate::replication::Replication;
 use crate::replication::coordinator::forward::{ForwardRequest, Route};
 use crate::replication::linearizable::single;
@@ -108,19 +108,15 @@ pub(super) fn defaults<D: Disk, R: Runtime>(
     namespace: &Namespace,
     copies: u8,
 ) -> Defaults {
+    let rule = QuorumRule::of(namespace);
     Defaults {
         n: namespace.n,
         copies,
-        w: replicas_needed(namespace.w, copies),
-        r: replicas_needed(namespace.r, copies),
+        w: rule.replicas_needed(namespace.w, copies),
+        r: rule.replicas_needed(namespace.r, copies),
         sloppy: namespace.availability == Availability::Ap,
         synced: cx.store.durability_window_ms() == 0,
     }
-}
-
-/// How many of `copies` replicas a namespace's consistency level requires.
-fn replicas_needed(level: namespaces::Level, copies: u8) -> u8 {
-    level.of(copies).min(copies)
 }
 
 /// Whether the request depends on what the key holds.

@@ -3,10 +3,11 @@
 use std::fmt;
 use std::str::FromStr;
 
+use annulus_cluster::coordinator::quorum::{majority, overlaps};
 use annulus_net::wire::fields::Level as WireLevel;
 use serde::{Deserialize, Serialize};
 
-use crate::metadata::namespaces::REPLICAS_MAX;
+use crate::metadata::namespaces::{Namespace, REPLICAS_MAX};
 
 /// How many replicas must acknowledge a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,6 +74,35 @@ impl Level {
     }
 }
 
+/// The settings that determine the quorum sizes of a namespace.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct QuorumRule {
+    pub(crate) n: u8,
+    pub(crate) w: Level,
+    pub(crate) r: Level,
+}
+
+impl QuorumRule {
+    #[inline]
+    pub(crate) fn of(namespace: &Namespace) -> QuorumRule {
+        QuorumRule { n: namespace.n, w: namespace.w, r: namespace.r }
+    }
+
+    /// How many of `copies` replicas one of the namespace's consistency levels requires.
+    ///
+    /// After `n` was lowered, a partition has more than `n` replicas until it has moved. Counts that make reads and
+    /// writes intersect among `n` replicas are too small there, and are raised to a majority.
+    #[inline]
+    pub(crate) fn replicas_needed(self, level: Level, copies: u8) -> u8 {
+        let intersect = |count: u8| overlaps(count, self.w.of(count), self.r.of(count));
+        let needed = level.of(copies).min(copies);
+        if copies > self.n && intersect(self.n) && !intersect(copies) {
+            return needed.max(majority(copies));
+        }
+        needed
+    }
+}
+
 impl FromStr for Level {
     type Err = String;
 
@@ -119,5 +149,28 @@ impl Serialize for Level {
 impl<'de> Deserialize<'de> for Level {
     fn deserialize<D: serde::Deserializer<'de>>(d: D) -> Result<Level, D::Error> {
         String::deserialize(d)?.parse().map_err(serde::de::Error::custom)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn intersecting_levels_also_intersect_among_the_replicas_before_a_reduction() {
+        for n in 1..=7 {
+            let levels = || (1..=n).map(Level::Count).chain([Level::Quorum, Level::All]);
+            for (w, r) in levels().flat_map(|w| levels().map(move |r| (w, r))) {
+                let sizes = |copies| [w, r].map(|it| QuorumRule { n, w, r }.replicas_needed(it, copies));
+                assert_eq!(sizes(n), [w.of(n), r.of(n)]);
+                for copies in n + 1..=9 {
+                    let [writes, reads] = sizes(copies);
+                    match overlaps(n, w.of(n), r.of(n)) {
+                        true => assert!(overlaps(copies, writes, reads), "{n} {w} {r} {copies}"),
+                        false => assert_eq!([writes, reads], [w.of(copies), r.of(copies)]),
+                    }
+                }
+            }
+        }
     }
 }

@@ -7,6 +7,7 @@ use std::rc::Rc;
 
 use annulus_cluster::NodeId;
 use annulus_cluster::coordinator::Requirement;
+use annulus_cluster::coordinator::quorum::majority;
 use annulus_cluster::linearizable::{Expect, Goal, KeyOp, Step};
 use annulus_engine::disk::Disk;
 use annulus_engine::model::limits::VALUE_SIZE_CEILING;
@@ -69,6 +70,8 @@ impl Keys {
             Some(it) => Requirement::write(&defaults, level, primary, it.durable, flags),
         };
         let needed = match requirement {
+            // Each replica set of a moving partition has a majority of its own, which the protocol requires anyway.
+            Ok(requirement) if requirement.needed() <= majority(defaults.copies) => 0,
             Ok(requirement) => usize::from(requirement.needed()),
             Err(refusal) => return cx.refuse(target, refusal.into()),
         };

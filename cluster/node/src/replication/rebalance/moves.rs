@@ -14,15 +14,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::message::PeerMessage;
 use annulus_cluster::rebalance::plan::{MoveStatus, Rules, next_within};
 use annulus_cluster::rebalance::progress::Progress;
 use annulus_cluster::rebalance::window::Window;
 use annulus_cluster::rebalance::{ClusterMap, Stage};
+use annulus_cluster::{NodeId, Topology};
 use annulus_engine::disk::Disk;
-use annulus_engine::model::Instant;
+use annulus_engine::log::Lsn;
+use annulus_engine::model::{Instant, PartitionId};
 use annulus_engine::runtime::Runtime;
 
 use crate::commands::change::SchemaChange;
@@ -80,6 +81,8 @@ pub(crate) struct Moves {
     taken_over: Option<Unconfirmed>,
     /// Held by merges that began under earlier topologies, while there are any.
     older: Vec<Rc<()>>,
+    /// Partitions that have caught up in the present topology, each with the log position that makes this durable.
+    pub(in crate::replication) caught_up: BTreeMap<PartitionId, Lsn>,
     /// Empty except on shard 0.
     reports: Reports,
     /// On the planning shard: when the nodes are next asked for their location.
@@ -102,6 +105,7 @@ impl Moves {
             rules,
             taken_over: None,
             older: Vec::new(),
+            caught_up: BTreeMap::new(),
             reports: Reports::default(),
             next_places: None,
             next_report: now,
@@ -135,6 +139,7 @@ impl Moves {
             grace_since: None,
         });
         self.older.push(std::mem::take(&mut cx.merging));
+        self.caught_up.clear();
         self.next_report = cx.now;
         cx.network.fence.follow(&cx.network.topology, before);
     }
@@ -167,6 +172,7 @@ impl Moves {
         let is_combined = cx.schema.level() >= NODE_REPORTS_LEVEL || planner == Some(own);
         if now >= self.next_report {
             self.next_report = now.after_nanos(REPORT_NANOS);
+            self.note_caught_up(cx, replica);
             let (shard, report) = (cx.map.own(), self.report(cx, gossip, replica, map));
             if !is_combined {
                 send_report(cx, planner, report, Scope::Shard(shard));
@@ -228,6 +234,22 @@ impl Moves {
         true
     }
 
+    /// Records the partitions in which this new or remaining replica has all writes of the old replicas.
+    fn note_caught_up<D: Disk, R: Runtime>(&mut self, cx: &Context<D, R>, replica: &Replica) {
+        let (topology, view) = (&cx.network.topology, View { shard: &cx.store, wall: cx.wall });
+        for partition in cx.own_partitions() {
+            if topology.stage(partition) != Stage::Both || self.caught_up.contains_key(&partition) {
+                continue;
+            }
+            let since = cx.network.fence.written_since(partition).unwrap_or(topology.generation());
+            if sources(topology, partition)
+                .is_some_and(|old| replica.tracking.has_all_of(partition, &old, since, &view))
+            {
+                self.caught_up.insert(partition, cx.store.visible());
+            }
+        }
+    }
+
     fn report<D: Disk, R: Runtime>(
         &self,
         cx: &Context<D, R>,
@@ -236,7 +258,6 @@ impl Moves {
         map: &ClusterMap,
     ) -> MovesReport {
         let (tracking, topology) = (&replica.tracking, &cx.network.topology);
-        let view = View { shard: &cx.store, wall: cx.wall };
         let mut report = MovesReport {
             generation: topology.generation(),
             confirmed: cx.network.fence.confirmed,
@@ -250,29 +271,27 @@ impl Moves {
         // A replica with a gap may be unable to vote or to write siblings, so requests must not depend on it yet.
         // Closing a gap requires replies from all members, and a move must not wait for one that is down.
         let awaits_gaps = gossip.are_all_alive(&cx.network);
+        // With `periodic` durability, a crash would take back what is only visible.
+        let is_complete = |partition: PartitionId| {
+            self.caught_up.get(&partition).is_some_and(|lsn| *lsn <= cx.store.durable())
+                && !(awaits_gaps && cx.store.has_gap(partition))
+                && !is_damaged(&cx.store, partition.range(bits))
+        };
         for partition in cx.own_partitions() {
-            let stage = topology.stage(partition);
-            // Only partitions that move to this node are reported.
-            if stage == Stage::Settled {
-                continue;
-            }
-            // It moves between other nodes.
-            let Some(old) = topology.moves_here_from(partition) else { continue };
-            let is_ready = match stage {
+            let is_listed = match (topology.stage(partition), topology.moves_here_from(partition)) {
                 // With no old replica left, the hints here are the only copies, and no node could take them.
-                Stage::Prepared => {
+                (Stage::Prepared, Some(old)) => {
                     old.is_empty()
                         || (cx.store.seen(partition).is_empty() && !cx.store.is_busy(partition))
                 }
-                _ => {
-                    let since = cx.network.fence.written_since(partition);
-                    let since = since.unwrap_or(report.generation);
-                    tracking.has_all_of(partition, &old, since, &view)
-                        && !(awaits_gaps && cx.store.has_gap(partition))
-                        && !is_damaged(&cx.store, partition.range(bits))
+                (Stage::Both, Some(_)) => is_complete(partition),
+                // A remaining replica lists what is not ready: see `reports::invert_remaining`.
+                (Stage::Both, None) => {
+                    topology.remains_here_from(partition).is_some() && !is_complete(partition)
                 }
+                _ => false,
             };
-            if is_ready {
+            if is_listed {
                 report.ready.insert(partition);
             }
         }
@@ -357,7 +376,8 @@ impl Moves {
         if map.generation != topology.generation() {
             return;
         }
-        let (move_statuses, window) = (self.move_statuses(cx), || window(cx, gossip));
+        let (mut move_statuses, window) = (self.move_statuses(cx), || window(cx, gossip));
+        reports::invert_remaining(&mut move_statuses, map, topology);
         // No partition begins to move to a layout that assumes a wrong number of shards.
         let corrected = map.with_corrected_shard_counts(&shard_counts(cx).collect());
         // No partition is ready for its next stage.
@@ -392,7 +412,7 @@ impl Moves {
         );
         for partition in cx.own_partitions() {
             if topology.stage(partition) != Stage::Settled
-                && let Some(old) = topology.moves_here_from(partition)
+                && let Some(old) = sources(topology, partition)
             {
                 text.push_str(&format!(
                     "; p{} {:?} from {old:?} holder {} empty {} busy {} all {} gap {} lag {:?} damaged {}",
@@ -410,6 +430,11 @@ impl Moves {
         }
         text
     }
+}
+
+/// The old replicas of a moving partition, if this node must catch up with them.
+fn sources(topology: &Topology, partition: PartitionId) -> Option<Vec<NodeId>> {
+    topology.moves_here_from(partition).or_else(|| topology.remains_here_from(partition))
 }
 
 fn send_report<D: Disk, R: Runtime>(

@@ -11,10 +11,11 @@
 
 use std::collections::BTreeMap;
 
-use annulus_cluster::NodeId;
 use annulus_cluster::anti_entropy::PeerShard;
 use annulus_cluster::message::PeerMessage;
 use annulus_cluster::rebalance::plan::MoveStatus;
+use annulus_cluster::rebalance::{ClusterMap, Stage};
+use annulus_cluster::{NodeId, Topology};
 use annulus_engine::model::Instant;
 
 use crate::context::mesh::MovesReport;
@@ -116,6 +117,27 @@ pub(super) fn message(report: MovesReport, scope: Scope) -> PeerMessage<'static>
     let MovesReport { generation, confirmed, is_empty, ready } = report;
     let generation = if scope == Scope::Node { generation | WHOLE_NODE } else { generation };
     PeerMessage::Moving { generation, confirmed, is_empty, ready: ready.into_iter().collect() }
+}
+
+/// Converts the reports of remaining replicas, which list the partitions that are *not* ready, to what the planner
+/// expects. Nodes of earlier releases list nothing as remaining replicas, and must not block a move for ever.
+///
+/// An absent entry proves readiness only in a report about this topology. A node with an older topology has not
+/// confirmed this one, and if a node has a newer one, the register refuses the step.
+pub(super) fn invert_remaining(
+    statuses: &mut BTreeMap<NodeId, MoveStatus>,
+    map: &ClusterMap,
+    topology: &Topology,
+) {
+    for partition in map.partitions().filter(|it| topology.stage(*it) == Stage::Both) {
+        for node in topology.remaining_replicas(partition, map.placement(partition)) {
+            if let Some(status) = statuses.get_mut(&node)
+                && !status.ready.remove(&partition)
+            {
+                status.ready.insert(partition);
+            }
+        }
+    }
 }
 
 /// One report about the topology `generation` for all of these. `None` if one is missing.

@@ -17,8 +17,7 @@ use annulus_net::wire::scan::{SINGLE_REPLICA, TOMBSTONES};
 use crate::context::Context;
 use crate::context::answer::Origin;
 use crate::context::quorum_page::{PageRequest, Quorum};
-use crate::metadata::namespaces::{Level, Mode, Namespace};
-use crate::replication::coordinator::replicas_needed;
+use crate::metadata::namespaces::{Level, Mode, Namespace, QuorumRule};
 
 /// See the module.
 pub(super) struct PageReplicas {
@@ -26,6 +25,7 @@ pub(super) struct PageReplicas {
     pub(super) partition_bits: u32,
     /// `None` if the local replica is enough.
     pub(super) level: Option<Level>,
+    pub(super) rule: QuorumRule,
     pub(super) peers: Vec<NodeId>,
     /// Whether each peer could be replaced by another healthy replica.
     pub(super) has_spare: bool,
@@ -71,7 +71,8 @@ impl PageReplicas {
             has_spare &= needed == 0 || usable.len() > needed;
             usable.len() >= needed
         };
-        if level.is_some_and(|level| !all_replica_sets(&topology, level, first, add_peers)) {
+        let rule = QuorumRule::of(namespace);
+        if level.is_some_and(|level| !all_replica_sets(&topology, rule, level, first, add_peers)) {
             return None;
         }
         debug_assert!(
@@ -83,6 +84,7 @@ impl PageReplicas {
             topology,
             partition_bits,
             level,
+            rule,
             peers,
             has_spare,
             limit,
@@ -120,7 +122,7 @@ impl PageReplicas {
         topology.is_replica(partition)
             && self
                 .level
-                .map_or(counts_own, |it| all_replica_sets(topology, it, partition, has_quorum))
+                .map_or(counts_own, |it| all_replica_sets(topology, self.rule, it, partition, has_quorum))
     }
 }
 
@@ -128,13 +130,14 @@ impl PageReplicas {
 /// Allocates only for levels that distinguish data centres.
 fn all_replica_sets(
     topology: &Topology,
+    rule: QuorumRule,
     level: Level,
     partition: PartitionId,
     mut check: impl FnMut(&[NodeId], usize) -> bool,
 ) -> bool {
     let mut check = |replicas: &[NodeId]| {
         let copies = u8::try_from(replicas.len()).unwrap_or(u8::MAX);
-        check(replicas, replicas_needed(level, copies).into())
+        check(replicas, rule.replicas_needed(level, copies).into())
     };
     let replicas = topology.replicas(partition);
     let sets = Scope::of(level.into()).divide(topology, replicas);

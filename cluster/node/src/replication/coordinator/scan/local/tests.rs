@@ -17,7 +17,7 @@ use annulus_net::wire::status::Status;
 
 use super::*;
 use crate::context::reply::failure_of;
-use crate::metadata::namespaces::Level;
+use crate::metadata::namespaces::{Level, QuorumRule};
 
 const BITS: u32 = 8;
 /// Partitions of the namespace's placement group.
@@ -123,6 +123,7 @@ fn replicas(nodes: u32) -> PageReplicas {
         topology: Rc::new(topology.expect("a valid ring")),
         partition_bits: BITS,
         level: Some(Level::Quorum),
+        rule: QuorumRule { n: 3, w: Level::Quorum, r: Level::Quorum },
         peers: vec![NodeId(2)],
         has_spare: true,
         limit: NAMESPACE.placement_group().range().last,

@@ -34,7 +34,7 @@ pub(crate) use crate::cli::arguments::data::{
     RedisSourceArguments, ScanArguments, ShellArguments, WriteLevel,
 };
 pub(crate) use crate::cli::arguments::namespace::{
-    NsArguments, NsChangeArguments, NsCommand, NsRemoveArguments,
+    NsArguments, NsChangeArguments, NsCommand, NsCreateArguments, NsRemoveArguments,
 };
 #[cfg(feature = "uring")]
 pub(crate) use crate::cli::arguments::node::{DevArguments, ServeArguments};

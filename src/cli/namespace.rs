@@ -11,18 +11,20 @@ use annulus_node::units::{Size, Span};
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::cli::arguments::{NsArguments, NsChangeArguments, NsCommand, NsRemoveArguments, Server};
+use crate::cli::arguments::{NsArguments, NsChangeArguments, NsCommand, NsCreateArguments, NsRemoveArguments, Server};
 use crate::cli::output::{Output, Table, confirm, finish, is_interactive, print_notice};
 use crate::cli::{Exit, Failure, Outcome, remote};
 
 pub(super) fn run(arguments: NsArguments) -> Outcome {
     match arguments.command {
-        NsCommand::Create(change) => {
-            let command = to_command(&change, true)?;
+        NsCommand::Create(NsCreateArguments { separate, change }) => {
+            let mut create = to_change(&change)?;
+            (create.creates, create.separate) = (true, separate);
+            let command = to_command(create);
             change_by(&change.server, &command, &format!("created {}", change.name))
         }
         NsCommand::Set(change) => {
-            let command = to_command(&change, false)?;
+            let command = to_command(to_change(&change)?);
             change_by(&change.server, &command, &format!("changed {}", change.name))
         }
         NsCommand::Drop(named) => {
@@ -77,21 +79,20 @@ fn change_by(server: &Server, command: &(impl Clone + Into<AdminCommand>), done:
     print_reply(reply, server.json).map_err(Failure::after_change)
 }
 
-/// `ns.create` or `ns.set`. Without a quota, it is the command that earlier releases know too.
-fn to_command(arguments: &NsChangeArguments, creates: bool) -> Result<AdminCommand, Failure> {
-    let (change, mut quota) = (to_change(arguments)?, QuotaSettings::default());
+/// `ns.create` or `ns.set`. Without a quota or `separate`, it is the command that earlier releases know too.
+fn to_command(change: QuotaChange) -> AdminCommand {
+    if change.separate || change.quota != QuotaSettings::default() {
+        return AdminCommand::NsQuota(change);
+    }
+    let command = if change.creates { Command::NsCreate } else { Command::NsSet };
+    command(NsChange { name: change.name, settings: change.settings }).into()
+}
+
+fn to_change(arguments: &NsChangeArguments) -> Result<QuotaChange, Failure> {
+    let mut quota = QuotaSettings::default();
     quota.requests_per_second = arguments.max_requests_per_second;
     quota.bytes_per_second = arguments.max_bytes_per_second.map(|size| size.0);
     quota.stored_bytes = arguments.max_stored_bytes.map(|size| size.0);
-    if quota == QuotaSettings::default() {
-        return Ok(if creates { Command::NsCreate(change) } else { Command::NsSet(change) }.into());
-    }
-    let mut change = QuotaChange::new(change, quota);
-    change.creates = creates;
-    Ok(AdminCommand::NsQuota(change))
-}
-
-fn to_change(arguments: &NsChangeArguments) -> Result<NsChange, Failure> {
     let dc = if arguments.dc.is_empty() { None } else { Some(copies(&arguments.dc)?) };
     let settings = Settings {
         n: arguments.n,
@@ -103,7 +104,7 @@ fn to_change(arguments: &NsChangeArguments) -> Result<NsChange, Failure> {
         ttl_ms: arguments.ttl.map(Span::as_millis),
         dc,
     };
-    Ok(NsChange { name: arguments.name.clone(), settings })
+    Ok(QuotaChange::new(NsChange { name: arguments.name.clone(), settings }, quota))
 }
 
 /// Parses `NAME=N` parts.

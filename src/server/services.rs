@@ -111,11 +111,7 @@ impl NodeServices for Services {
         if matches!(change, SchemaChange::Join(_)) && conflict::exists(&self.node) {
             return Err(ServiceError::Conflict.into());
         }
-        let compression = self.node.config().compression;
-        let mut outcome = match change.create_separately(schema, compression) {
-            Some(created) => created,
-            None => change.apply(schema, compression)?,
-        };
+        let mut outcome = change.apply(schema, self.node.config().compression)?;
         if let Some(changed) = outcome.changed.as_mut().filter(|it| change.needs_secret(it)) {
             self.add_secret(changed).map_err(ServiceError::Io)?;
         }

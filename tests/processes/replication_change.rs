@@ -20,9 +20,8 @@ fn one_namespace_changes_its_replicas_while_it_is_written() {
     let first = setup("first").start();
     let _second = setup("second").with("join", &first.client.to_string()).start();
     eventually("the node has joined", PATIENCE, || first.is_settled(2));
-    for name in ["a", "b"] {
-        run(&first, &format!("ns create {name}"), 0);
-    }
+    run(&first, "ns create a --separate", 0);
+    run(&first, "ns create b", 0);
     let replica_count = |name| {
         let ring = first.cli(&["ring", "--key", "k", "--ns", name, "--json"]).expect_code(0).json();
         ring["replicas"].as_array().unwrap().len()
@@ -49,22 +48,32 @@ fn one_namespace_changes_its_replicas_while_it_is_written() {
 }
 
 #[test]
-fn later_namespaces_share_partitions_and_a_restore_finds_room_for_all_placements() {
+fn ordinary_namespaces_leave_room_for_seven_placements_and_separate_ones_stay_alone() {
     let dir = scratch();
     let start = |name| {
         Setup::new(dir.path().join(name)).with("shards", "1").with("partition-bits", "6").start()
     };
     let server = start("data");
-    for name in ["redis-0", "a", "b", "c", "d", "e", "f"] {
+    for name in ["a", "b", "c", "d", "e", "f"] {
         run(&server, &format!("ns create {name}"), 0);
     }
-    assert!(run(&server, "ns set f --n 1", 2).contains("`annulus ns set default,redis-0,f`"));
-    for line in ["ns create four --n 4", "ns create five --n 5", "ns set e --n 6", "ns set d --n 7"]
-    {
+    for n in [1, 2, 4, 5, 6, 7, 8] {
+        run(&server, &format!("ns create n{n} --n {n}"), 0);
+    }
+    assert!(run(&server, "ns create n9 --n 9", 2).contains("all 8 sets"));
+    assert!(run(&server, "ns create alone --separate", 2).contains("Omit --separate"));
+    assert!(run(&server, "ns set f --n 1", 2).contains("`annulus ns set default,a,b,c,d,e,f`"));
+
+    for line in ["ns drop n1", "ns drop n2", "ns create alone --separate --max-stored-bytes 1GiB"] {
         run(&server, line, 0);
     }
-    run(&server, "ns create eight --n 8", 2);
-    run(&server, "ns set default,redis-0,f --n 1", 0);
+    run(&server, "ns set alone --n 2", 0);
+    let server = server.kill_nine().start();
+    // `n2` has the placement of `alone` but does not join it. `x` and `y` share the set that `alone` leaves.
+    for line in ["ns create n2 --n 2", "ns set alone --n 1", "ns drop alone", "ns create x --n 9"] {
+        run(&server, line, 0);
+    }
+    run(&server, "ns create y --n 9", 0);
 
     let target = dir.path().join("backups");
     std::fs::create_dir(&target).unwrap();

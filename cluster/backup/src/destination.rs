@@ -5,7 +5,7 @@
 //! if an interrupted restore has left it and all its keys are in the backup with the same values.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use annulus_engine::model::NamespaceId;
@@ -17,7 +17,7 @@ use annulus_net::wire::status::{Class, Status};
 use annulus_net::wire::{Condition, OperationFlags, Ttl, scan};
 use annulus_node::commands::{AdminCommand, Command, NsChange, QuotaChange};
 use annulus_node::metadata::namespaces::{Mode, Settings};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::history::StoredNamespace;
 use super::{BackupError, Result, backup_error, send_command};
@@ -128,17 +128,8 @@ pub(super) async fn open(
     is_wanted: impl Fn(State) -> bool,
 ) -> Result<Destinations> {
     let mut destinations = Destinations::new();
-    let mut chosen: Vec<_> =
-        wanted.iter().zip(states).filter(|(_, state)| is_wanted(**state)).collect();
-    // A namespace with a new placement needs a free placement group, and the others take one only if it can be spared.
-    let listed: Value = send_command(client, &Command::NsList, TIMEOUT).await?;
-    let rows = listed["namespaces"].as_array().map(Vec::as_slice).unwrap_or_default();
-    let placement = |row: &Value| format!("{} {}", row["n"], row["dc"]);
-    let mut placements: BTreeSet<String> = rows.iter().map(placement).collect();
-    chosen.sort_by_cached_key(|((stored, _), _)| {
-        !placements.insert(placement(&json!(stored.settings)))
-    });
-    for ((stored, name), state) in chosen {
+    for ((stored, name), state) in wanted.iter().zip(states).filter(|(_, state)| is_wanted(**state))
+    {
         let mut lacks_data_centres = false;
         if *state == State::Missing {
             let mut settings = stored.settings.clone();

@@ -22,7 +22,7 @@ pub(crate) enum NsCommand {
         a linearizable namespace). If --dc names several data centres, --w and --r default to \
         `local`, unless the namespace is linearizable. If you give neither --n nor --dc, both are \
         copied from the namespace `default`. --compression defaults to the node's option.")]
-    Create(NsChangeArguments),
+    Create(NsCreateArguments),
     /// List all namespaces.
     #[command(after_help = "Example:\n  \
         annulus ns list --json")]
@@ -37,7 +37,7 @@ pub(crate) enum NsCommand {
         permission.\n\n\
         After a change of --n or --dc, data moves in the background, and `annulus status` shows \
         the progress. Namespaces that share their partitions must change together; the error \
-        lists them.")]
+        lists them. A namespace that was created with --separate always changes alone.")]
     #[command(mut_arg("mode", |mode| {
         mode.help("Accepted only if it is the current mode, which cannot be changed").long_help(None)
     }))]
@@ -63,6 +63,16 @@ pub(crate) struct NsRemoveArguments {
     pub(crate) yes: bool,
     #[command(flatten)]
     pub(crate) server: Server,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct NsCreateArguments {
+    /// Give the namespace its own set of partitions, so that its --n and --dc can change without
+    /// changing other namespaces. This uses one of the cluster's eight sets.
+    #[arg(long)]
+    pub(crate) separate: bool,
+    #[command(flatten)]
+    pub(crate) change: NsChangeArguments,
 }
 
 #[derive(Debug, Args)]

@@ -28,7 +28,7 @@ pub enum AdminCommand {
     Base(Command),
     /// `stats`: the metrics of this node. The STATS request is this command.
     Stats,
-    /// `ns.create` or `ns.set` with a quota.
+    /// `ns.create` or `ns.set` with a quota, or `ns.create` with `separate`.
     NsQuota(QuotaChange),
     /// `ns.truncate`: deletes all records of a namespace, or of several whose names are separated by commas.
     NsTruncate(Named),

@@ -20,14 +20,14 @@ use crate::commands::error::AdminError;
 use crate::commands::namespaces::emptied;
 use crate::commands::recovery::{self, RecoveryPlan};
 use crate::commands::{
-    AdminCommand, Command, NsChange, NsOutcome, ParseError, PermissionChange, QuotaChange,
+    AdminCommand, Command, NsOutcome, ParseError, PermissionChange, QuotaChange,
     UserChange, UserSet, apply_to_namespaces, permissions, user_set,
 };
 use crate::metadata::compression::Compression;
 use crate::metadata::member_commands::{
     Join, Joined, MemberArgs, MemberLocations, Raise, Readdress, Rebalanced, WeightArgs,
 };
-use crate::metadata::namespaces::{Grouping, Refusal, Schema};
+use crate::metadata::namespaces::{Refusal, Schema};
 use crate::metadata::secret::ClusterSecret;
 use crate::metadata::upgrade;
 
@@ -299,29 +299,6 @@ impl SchemaChange {
                 .map_err(to_reply),
             SchemaChange::Raise(level) => Ok(raise(*level, schema)),
             _ => self.apply_to_map(schema).map_err(to_reply),
-        }
-    }
-
-    /// Creates a namespace in a placement group of its own if one can be spared, so that its replication can change
-    /// independently. Returns `None` if [`SchemaChange::apply`] must apply the change instead: it is no creation, or is
-    /// refused, or creates a Redis database. Clients create those just by selecting them, and would use up the groups.
-    #[must_use]
-    pub fn create_separately(
-        &self,
-        schema: &Schema,
-        compression: Compression,
-    ) -> Option<NsOutcome> {
-        match self {
-            SchemaChange::Namespaces(Command::NsCreate(NsChange { name, settings }))
-                if schema.level() >= upgrade::SEPARATE_GROUPS_LEVEL
-                    && !name.starts_with("redis-") =>
-            {
-                let mut changed = schema.clone();
-                changed.create_grouped(name, settings, compression, Grouping::Separate).ok()?;
-                let reply = json!(changed.by_name(name));
-                Some(NsOutcome { changed: Some(changed), reply })
-            }
-            _ => None,
         }
     }
 

@@ -23,7 +23,6 @@ use annulus_engine::model::placement_group::PLACEMENT_GROUP_BITS;
 use annulus_engine::model::{NamespaceId, WallMicros};
 
 use crate::metadata::compression::Compression;
-pub(crate) use crate::metadata::namespaces::copies::Grouping;
 use crate::metadata::namespaces::ids::IdRanges;
 pub use crate::metadata::namespaces::level::Level;
 pub(crate) use crate::metadata::namespaces::level::QuorumRule;
@@ -90,6 +89,8 @@ pub struct Schema {
     id_ranges: IdRanges,
     /// By the name of their namespace.
     quotas: BTreeMap<String, Quota>,
+    /// One bit for each placement group that no further namespace may join. It means nothing while the group is free.
+    exclusive_groups: u8,
     /// Members and placement; `None` in a file that a single node of the first release has left. Stored with
     /// the namespaces as one value of one register, so that the metadata replicas change together with the
     /// value.
@@ -120,6 +121,7 @@ impl Schema {
             namespaces,
             id_ranges,
             quotas,
+            exclusive_groups: 0,
             map,
             origin,
             users,
@@ -374,17 +376,6 @@ impl Schema {
         settings: &Settings,
         compression: Compression,
     ) -> Result<NamespaceId, Refusal> {
-        self.create_grouped(name, settings, compression, Grouping::Shared)
-    }
-
-    /// Like [`Schema::create`], with a choice of the placement group.
-    pub(crate) fn create_grouped(
-        &mut self,
-        name: &str,
-        settings: &Settings,
-        compression: Compression,
-        grouping: Grouping,
-    ) -> Result<NamespaceId, Refusal> {
         check_name("namespace", name)?;
         if self.by_name(name).is_some() {
             return Err(Refusal::Exists(name.to_owned()));
@@ -401,7 +392,7 @@ impl Schema {
         }
         let mut next = self.clone();
         let mut namespace = changed(namespace, &self.with_usual_copies(settings))?;
-        let placement_group = next.begin_in_placement_group(&namespace.copies(), grouping)?;
+        let placement_group = next.begin_in_placement_group(&namespace.copies())?;
         namespace.id.0 |= u32::try_from(placement_group.index()).expect("one of eight");
         let id = namespace.id;
         debug_assert!(self.namespaces.iter().all(|it| it.id < id), "an ID is never reused");

@@ -5,8 +5,9 @@
 //! of the ring has one placement rule (`engine/src/model/placement_group.rs`). When the rule changes, its
 //! partitions move, as they do when members change.
 //!
-//! The group is part of a namespace's ID and of its tokens, so a namespace never leaves it. A new namespace therefore
-//! gets a group of its own while enough are free, and its replicas can then change independently.
+//! The group is part of a namespace's ID and of its tokens, so a namespace never leaves it. Namespaces with the same
+//! placement share a group, which leaves the others for other placements. A namespace that is created *separately* has
+//! an exclusive group, so its replicas can always change independently.
 //!
 //! Invariant: the namespaces of a placement group have the same placement, and a node becomes a replica of
 //! existing records only by a move.
@@ -15,21 +16,13 @@ use std::collections::BTreeSet;
 
 use annulus_cluster::coordinator::write::TARGETS_MAX;
 use annulus_cluster::{Copies, NodeId, PlacementGroups, Topology};
-use annulus_engine::model::PlacementGroup;
+use annulus_engine::model::{NamespaceId, PlacementGroup};
 
-use crate::metadata::namespaces::{DEFAULT_NAME, Namespace, Refusal, Schema, Settings};
+use crate::metadata::namespaces::{DEFAULT_NAME, ID_STEP, Namespace, Refusal, Schema, Settings};
+use crate::metadata::upgrade::SEPARATE_GROUPS_LEVEL;
 
-/// Free placement groups that only a namespace with a new placement may take.
-const RESERVED_GROUPS: usize = 2;
-
-/// Which placement group a new namespace gets if a group with its placement exists.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Grouping {
-    /// That group.
-    Shared,
-    /// A free group, unless only the reserved ones are left.
-    Separate,
-}
+/// The advice when no placement group is free.
+const FREE_A_GROUP: &str = "all 8 sets of partitions are in use; a set becomes free when its last namespace is dropped";
 
 impl Schema {
     /// The placement rule of each placement group.
@@ -53,34 +46,64 @@ impl Schema {
         settings
     }
 
-    /// The placement group for a new namespace: the one with the same placement, or a free one.
+    /// The placement group for a new namespace: one with the same placement that is not exclusive, or a free one.
     ///
     /// # Errors
     /// [`Refusal`]: there is none; nothing changed.
     pub(super) fn begin_in_placement_group(
         &mut self,
         copies: &Copies,
-        grouping: Grouping,
     ) -> Result<PlacementGroup, Refusal> {
         let placement_groups = self.placement_groups();
-        let free = || PlacementGroup::all().filter(|it| placement_groups.get(*it).is_none());
-        if (grouping == Grouping::Shared || free().count() <= RESERVED_GROUPS)
-            && let Some(placement_group) =
-                PlacementGroup::all().find(|it| placement_groups.get(*it) == Some(copies))
-        {
-            return Ok(placement_group);
-        }
-        let Some(free) = free().next() else {
-            return Err(Refusal::Invalid(format!(
-                "the cluster already has the maximum of {} replica placements; use the --n and --dc of a \
-                 namespace that `annulus ns list` shows",
-                placement_groups.used()
-            )));
+        let can_share = |group: &PlacementGroup| {
+            placement_groups.get(*group) == Some(copies) && self.exclusive_groups & bit(*group) == 0
         };
+        let shared = PlacementGroup::all().find(can_share);
+        shared.or_else(|| self.begin_free_group()).ok_or_else(|| {
+            Refusal::Invalid(format!(
+                "cannot create the namespace with these --n and --dc: {FREE_A_GROUP}. Use the --n and --dc of a \
+                 namespace that was created without --separate, such as `default`"
+            ))
+        })
+    }
+
+    fn begin_free_group(&mut self) -> Option<PlacementGroup> {
+        let placement_groups = self.placement_groups();
+        let free = PlacementGroup::all().find(|it| placement_groups.get(*it).is_none())?;
+        self.exclusive_groups &= !bit(free);
         if let Some(map) = &mut self.map {
             map.begin_placement_group(free);
         }
-        Ok(free)
+        Some(free)
+    }
+
+    /// Gives the newest namespace an exclusive placement group. It must have been created in the same change, so that
+    /// no record and no client has its ID.
+    ///
+    /// # Errors
+    /// [`Refusal`]; nothing changed.
+    pub(crate) fn separate_newest(&mut self) -> Result<&Namespace, Refusal> {
+        if self.level < SEPARATE_GROUPS_LEVEL {
+            return Err(Refusal::State(format!(
+                "cannot create a separate namespace: that requires format version {SEPARATE_GROUPS_LEVEL}, and the \
+                 cluster has version {}; run `annulus finalize` once every node runs this version",
+                self.level
+            )));
+        }
+        let (newest, others) = self.namespaces.split_last().expect("`default` always exists");
+        let (id, at) = (newest.id, others.len());
+        let mut group = id.placement_group();
+        if others.iter().any(|other| other.id.placement_group() == group) {
+            group = self.begin_free_group().ok_or_else(|| {
+                Refusal::Invalid(format!(
+                    "cannot create a separate namespace: {FREE_A_GROUP}. Omit --separate to share a set"
+                ))
+            })?;
+        }
+        self.exclusive_groups |= bit(group);
+        let index = u32::try_from(group.index()).expect("one of eight");
+        self.namespaces[at].id = NamespaceId(id.0 - id.0 % ID_STEP + index);
+        Ok(&self.namespaces[at])
     }
 
     /// Begins to move partitions where the placement has changed.
@@ -91,8 +114,9 @@ impl Schema {
         if let Some(names) = self.conflicting_placements() {
             return Err(Refusal::Invalid(format!(
                 "cannot change the replicas of only some namespaces that share their partitions: change them \
-                 together with `annulus ns set {names}`. To separate one, stop its writers, create a namespace \
-                 with the new settings, and copy the keys with `annulus export --ns OLD | annulus import - --ns NEW`"
+                 together with `annulus ns set {names}`. To separate one, stop its writers, run \
+                 `annulus ns create NEW --separate` with the new settings, and copy the keys with \
+                 `annulus export --ns OLD | annulus import - --ns NEW`"
             )));
         }
         let (old, new) = (before.placement_groups(), self.placement_groups());
@@ -137,4 +161,9 @@ impl Schema {
         let of_layout = |layout| map.partitions().map(|it| replicas(layout, it)).max().unwrap_or(0);
         (0..=map.last()).map(of_layout).max().unwrap_or(0)
     }
+}
+
+/// The bit of a placement group in a set of them.
+fn bit(placement_group: PlacementGroup) -> u8 {
+    1 << placement_group.index()
 }

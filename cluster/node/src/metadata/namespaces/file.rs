@@ -20,7 +20,8 @@
 //! | 50     | 1    | secrets    | number of secrets at the body's end, 32 bytes each        |
 //! | 51     | 4    | id_ranges  | number of id ranges after the namespaces, 12 bytes each   |
 //! | 55     | 2    | quotas     | number of quotas after the id ranges, 28 bytes each       |
-//! | 57     | 3    | reserved   | 0                                                         |
+//! | 57     | 2    | reserved   | 0                                                         |
+//! | 59     | 1    | exclusive  | one bit for each exclusive placement group: `copies.rs`   |
 //! | 60     | 4    | checksum   | CRC32C of bytes 0..60 and the body, salted                |
 //!
 //! Each namespace, by ascending id: id 4, `ttl_ms` 8, n 1, w 1, r 1, mode 1, availability 1, compression 1,
@@ -59,7 +60,7 @@ const FORMAT_WITH_USERS: u32 = 3;
 const FORMAT_WITH_ID_RANGES: u32 = 4;
 /// Only this one has layouts of placement version 2.
 const FORMAT_WITH_HARDWARE: u32 = 5;
-/// Only this one has quotas.
+/// Only this one has quotas and exclusive placement groups.
 const FORMAT_WITH_QUOTAS: u32 = 6;
 const QUOTA_SIZE: usize = 28;
 const HEADER_SIZE: usize = 64;
@@ -134,7 +135,7 @@ impl Schema {
         let is_plain = self.users.is_empty() && self.secrets.is_empty();
         let has_hardware = self.map.as_ref().is_some_and(|map| map.placement_version() > 1);
         let format = match (self.id_ranges.0.is_empty(), is_plain) {
-            _ if quota_count > 0 => FORMAT_WITH_QUOTAS,
+            _ if quota_count > 0 || self.exclusive_groups != 0 => FORMAT_WITH_QUOTAS,
             _ if has_hardware => FORMAT_WITH_HARDWARE,
             (true, true) => FORMAT,
             (true, false) => FORMAT_WITH_USERS,
@@ -154,7 +155,8 @@ impl Schema {
         bytes.push(small(self.secrets.len()));
         bytes.extend_from_slice(&count_u32(self.id_ranges.0.len()).to_le_bytes());
         bytes.extend_from_slice(&quota_count.to_le_bytes());
-        bytes.resize(HEADER_SIZE - 4, 0);
+        bytes.resize(HEADER_SIZE - 5, 0);
+        bytes.push(self.exclusive_groups);
         let sum = checksum::salted_parts(SALT, 0, &bytes, &body);
         bytes.extend_from_slice(&sum.to_le_bytes());
         bytes.extend_from_slice(&body);
@@ -263,6 +265,7 @@ impl Schema {
             namespaces,
             id_ranges,
             quotas,
+            exclusive_groups: header[59],
             map,
             origin,
             users,

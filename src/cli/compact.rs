@@ -6,6 +6,7 @@ use std::io::Write as _;
 use std::time::Duration;
 
 use annulus_net::client::{BlockingClient, Login};
+use annulus_net::wire::Status;
 use annulus_node::commands::{
     AdminCommand, Command, CompactReply, CompactRequest, NodeRow, StatusReply,
 };
@@ -76,7 +77,16 @@ impl Job {
 pub(super) fn run(arguments: CompactArguments) -> Outcome {
     let (server, login) = logged_in(&arguments.server)?;
     let client = connect_as(&server, TIMEOUT_LONG, login.clone())?;
-    let status: StatusReply = command_by(&client, &Command::Status)?;
+    let mut request = CompactRequest::default();
+    request.namespace = arguments.ns;
+    let command = AdminCommand::Compact(request);
+    let status: StatusReply = match command_by(&client, &Command::Status) {
+        // This user may not compact either. That refusal names the right permission, and is audited.
+        Err(denial) if denial.message.contains(Status::DENIED.name()) => {
+            return Err(command_by::<CompactReply>(&client, &command).err().unwrap_or(denial));
+        }
+        status => status?,
+    };
     let selected = status.nodes.iter().filter(|node| arguments.node.is_none_or(|id| id == node.id));
     let mut jobs: Vec<Job> = selected.map(|node| Job::new(node, &server)).collect();
     match (&mut jobs[..], arguments.node) {
@@ -89,9 +99,7 @@ pub(super) fn run(arguments: CompactArguments) -> Outcome {
         }
         _ => {}
     }
-    let mut request = CompactRequest::default();
-    request.namespace = arguments.ns;
-    start(&mut jobs, &AdminCommand::Compact(request), login.as_ref())?;
+    start(&mut jobs, &command, login.as_ref())?;
     wait(&mut jobs, login.as_ref());
 
     let replies: Vec<CompactReply> = jobs.into_iter().map(|job| job.reply).collect();

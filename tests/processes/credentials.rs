@@ -71,6 +71,7 @@ fn audit_log_names_user_object_and_outcome() {
     let secret = shop.split([':', '@']).nth(2).unwrap();
     expect(4, &shop, &server, "put private-key private-value --ns redis-0");
     expect(4, &shop, &server, "user drop ann");
+    assert!(expect(4, &shop, &server, "compact").1.contains("USER --admin`"));
     expect(1, &ann, &server, "ns create redis-0");
     expect(1, &ann, &server, "user drop a\n{\"forged\":1}");
     expect(0, &ann, &server, "user grant shop --read redis-0");
@@ -104,6 +105,8 @@ fn audit_log_names_user_object_and_outcome() {
         ["native", "ann", "user.add", null, "user:shop", "ok"],
         ["native", "shop", null, "put", "namespace:redis-0", "denied"],
         ["native", "shop", null, "user.drop", "user:ann", "denied"],
+        ["native", "shop", null, "status", "cluster", "denied"],
+        ["native", "shop", null, "compact", "cluster", "denied"],
         ["native", "ann", null, "ns.create", "namespace:redis-0", "failed"],
         ["native", "ann", null, "user.drop", "user:a\n{\"forged\":1}", "failed"],
         ["native", "ann", null, "user.grant", "user:shop", "unchanged"],

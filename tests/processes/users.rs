@@ -77,6 +77,34 @@ fn backup_advises_a_permission_that_is_enough() {
 }
 
 #[test]
+fn repeated_user_add_advises_the_changes_and_govern_stays_within_a_quota() {
+    let dir = scratch();
+    let server = start(dir.path());
+    let (ann, _) = expect(0, "", &server, "user add ann --admin");
+    let admin = |code, line: &str| expect(code, &ann, &server, line);
+    let file = dir.path().join("secret");
+    std::fs::write(&file, "5a".repeat(20)).unwrap();
+    let add = |flags: &str| format!("user add bob {flags} --secret-file {}", file.display());
+    admin(0, &add("--read * --write default"));
+    let wanted = "--observe --read default --write default --govern default";
+    let (_, refusal) = admin(1, &add(wanted));
+    let advised: Vec<&str> = refusal.split('`').filter_map(|it| it.strip_prefix("annulus ")).collect();
+    let expected =
+        ["user grant bob --observe --read default --govern default", "user revoke bob --read '*'"];
+    assert_eq!(advised, expected, "{refusal}");
+    advised.iter().for_each(|line| drop(admin(0, &line.replace('\'', ""))));
+    let (bob, _) = admin(0, &add(wanted));
+
+    expect(0, &bob, &server, "ns set default --n 4");
+    admin(0, "ns set default --max-stored-bytes 1GiB");
+    for line in ["ns set default --n 5", "ns set default --dc dc1=5"] {
+        assert!(expect(4, &bob, &server, line).1.contains("USER --admin`"), "{line}");
+    }
+    expect(0, &bob, &server, "ns set default --n 3 --ttl 1h");
+    admin(0, "ns set default --n 5");
+}
+
+#[test]
 fn address_on_a_shell_line_overrides_the_address_of_the_login() {
     let dir = scratch();
     let (home, server) = (dir.path().join("home"), start(dir.path()));

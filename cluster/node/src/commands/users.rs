@@ -41,7 +41,7 @@ fn add_user(wanted: &UserAdd, schema: &mut Schema) -> Result<Value, Refusal> {
         StoredSecret { hash: hash(&wanted.secret_sha256)?, until: expiry(now, wanted.for_ms) };
     let existing = schema.user(name).filter(|user| !user.is_over(now));
     let is_new = existing.is_none();
-    match existing.map(|user| difference(user, secret, &rights, now)) {
+    match existing.map(|user| difference(user, secret, &rights, schema, now)) {
         None => schema.add_user(name, secret, rights, now)?,
         Some(None) => {}
         Some(Some(what)) => return Err(Refusal::State(format!("user `{name}` exists {what}"))),
@@ -56,25 +56,52 @@ fn difference(
     user: &User,
     secret: StoredSecret,
     rights: &Rights,
+    schema: &Schema,
     now: WallMicros,
-) -> Option<&'static str> {
+) -> Option<String> {
     let newest = user.secrets.last().filter(|newest| newest.hash == secret.hash);
-    Some(match newest {
-        None => "with another secret; replace the secret with `annulus user rotate`",
-        Some(_) if user.rights != *rights => {
-            "with other permissions; change them with `annulus user grant` and `annulus user revoke`"
-        }
+    let login = match newest {
+        None => Some("with another secret; replace the secret with `annulus user rotate`"),
         Some(newest) if !newest.is_valid(now) => {
-            "and its login has expired; renew it with `annulus user rotate --for TIME`"
+            Some("and its login has expired; renew it with `annulus user rotate --for TIME`")
         }
         Some(newest) => match (newest.until.0, secret.until.0) {
-            (0, 1..) => "without an expiry; set one with `annulus user rotate --for TIME`",
-            (1.., 0) => {
-                "with a login that expires; remove the expiry with `annulus user rotate --no-expiry`"
-            }
-            _ => return None,
+            (0, 1..) => Some("without an expiry; set one with `annulus user rotate --for TIME`"),
+            (1.., 0) => Some(
+                "with a login that expires; remove the expiry with `annulus user rotate --no-expiry`",
+            ),
+            _ => None,
         },
+    };
+    let changes = [("grant", rights, &user.rights), ("revoke", &user.rights, rights)];
+    let command = |(verb, these, except): (&str, &Rights, &Rights)| {
+        let flags = flags_of(these, except, schema);
+        (!flags.is_empty()).then(|| format!("`annulus user {verb} {} {flags}`", user.name))
+    };
+    let commands: Vec<String> = changes.into_iter().filter_map(command).collect();
+    if commands.is_empty() {
+        return login.map(str::to_owned);
+    }
+    let permissions = format!("with other permissions; change them with {}", commands.join(" and "));
+    Some(match login {
+        Some(login) => format!("{permissions}. The user also exists {login}"),
+        None => permissions,
     })
+}
+
+/// The command-line flags of the permissions that are in `rights` and not in `except`.
+fn flags_of(rights: &Rights, except: &Rights, schema: &Schema) -> String {
+    let on_cluster = names_on_cluster(rights.cluster & !except.cluster);
+    let mut flags: Vec<String> = on_cluster.iter().map(|name| format!("--{name}")).collect();
+    let named = rights.namespaces.iter().filter_map(|(id, bits)| {
+        Some((schema.get(*id)?.name.as_str(), bits & !except.namespaces.get(id).unwrap_or(&0)))
+    });
+    for (namespace, bits) in [("'*'", rights.everywhere & !except.everywhere)].into_iter().chain(named) {
+        for name in names_of(bits) {
+            flags.push(format!("--{} {namespace}", if name == "admin" { "govern" } else { name }));
+        }
+    }
+    flags.join(" ")
 }
 
 fn rotate_user(rotate: &UserRotate, schema: &mut Schema) -> Result<Value, Refusal> {

@@ -24,7 +24,7 @@ use annulus_net::wire::status::Status;
 use crate::commands::{AdminCommand, Command};
 use crate::frontend::audit::{AuditedClient, Port, Subject};
 use crate::frontend::redis::extended::{ExtendedCommand, ExtendedVerb};
-use crate::metadata::namespaces::Schema;
+use crate::metadata::namespaces::{Namespace, Schema, Settings};
 use crate::metadata::users::{self, OPERATOR, Rights, SecretHash, cluster_right, right};
 
 const LOG_IN: &str = "this cluster requires a login: set ANNULUS_LOGIN to the login that `annulus user add` printed, or \
@@ -402,7 +402,16 @@ fn check_command(
             | Command::NsList,
         ) => require(on_cluster(cluster_right::OBSERVE), Permission::Observe),
         AdminCommand::MembersJoin(_) | AdminCommand::MembersRejoin(_) | AdminCommand::MembersPeers => require(on_cluster(cluster_right::JOIN), Permission::Join),
-        AdminCommand::Base(Command::NsSet(change)) => governs(&change.name),
+        AdminCommand::Base(Command::NsSet(change)) => {
+            governs(&change.name)?;
+            // A quota counts data and requests before replication, so more replicas would multiply what it allows.
+            let multiplies_quota = |name| {
+                !schema.quota(name).is_unlimited()
+                    && schema.by_name(name).is_some_and(|it| adds_replicas(it, &change.settings))
+            };
+            let is_within_quotas = !change.name.split(',').any(multiplies_quota);
+            require(is_within_quotas || on_cluster(cluster_right::ADMIN), Permission::Admin)
+        }
         AdminCommand::Base(Command::NsDrop(named))
         | AdminCommand::NsTruncate(named)
         | AdminCommand::RedisFlush(named) => governs(&named.name),
@@ -446,6 +455,13 @@ fn check_command(
         | AdminCommand::BackupJournal(_) => require(on_cluster(cluster_right::ADMIN), Permission::Admin),
         AdminCommand::Peer(_) => Err(Permission::Node),
     }
+}
+
+/// Whether the settings raise the namespace's number of replicas, in total or in a data centre.
+fn adds_replicas(namespace: &Namespace, settings: &Settings) -> bool {
+    let mut by_dc = settings.dc.iter().flatten();
+    settings.n.is_some_and(|n| n > namespace.n)
+        || by_dc.any(|(dc, count)| namespace.dc.get(dc).is_none_or(|before| count > before))
 }
 
 /// What a Redis command requires.

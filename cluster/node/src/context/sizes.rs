@@ -14,6 +14,7 @@ use std::rc::Rc;
 use annulus_cluster::Topology;
 use annulus_cluster::linearizable::Head;
 use annulus_engine::disk::Disk;
+use annulus_engine::model::causality::KeyState;
 use annulus_engine::model::{
     Instant, Kind, NamespaceId, PlacementGroup, RecordRef, Timestamp, Token, TokenRange,
 };
@@ -185,7 +186,8 @@ pub(crate) fn turn<D: Disk, R: Runtime>(cx: &mut Context<D, R>) {
                 ScanRequest { range, after: None, namespace: None, newer_than: Timestamp::ZERO };
             let mut count = |record: &RecordRef<'_>| {
                 let is_there = match record.kind {
-                    Kind::Siblings => true,
+                    Kind::Siblings => KeyState::of_record(record)
+                        .map_or(true, |state| state.live(wall).next().is_some()),
                     _ if registers.contains(&record.namespace) => Head::of(record).is_live(wall),
                     _ => record.is_live(wall),
                 };

@@ -5,7 +5,7 @@ use annulus_net::wire::operation::Delete;
 use annulus_net::wire::response::{decode_batch, decode_failure};
 
 use super::*;
-use crate::metadata::namespaces::{Quota, Settings};
+use crate::metadata::namespaces::{Mode, Quota, Settings};
 use crate::metrics::QuotaNumbers;
 
 const NATIVE: ConnectionKey = ConnectionKey(1);
@@ -66,9 +66,13 @@ fn delete(key: &[u8]) -> Operation<'_> {
 
 impl Tenant {
     fn new(quota: Quota) -> Tenant {
+        Tenant::with_settings(quota, &Settings::default())
+    }
+
+    fn with_settings(quota: Quota, settings: &Settings) -> Tenant {
         let (mut world, mut schema) = (World::new(), Schema::new(Compression::Lz4));
         schema.raise(3);
-        schema.create("redis-0", &Settings::default(), Compression::Lz4).unwrap();
+        schema.create("redis-0", settings, Compression::Lz4).unwrap();
         schema.set_quota("redis-0", quota.into()).unwrap();
         world.server.set_schema(Rc::new(schema));
         world.server.count_namespaces();
@@ -248,10 +252,26 @@ fn storage_quota_refuses_only_what_adds_data() {
         tenant.redis(&format!("MULTI|{}|EXEC", script("'incr', KEYS[1]"))),
         "+OK +QUEUED *1 -OOM"
     );
+    let replace = "EVAL \"redis.call('del', KEYS[1]) redis.call('set', KEYS[1], 2)\" 1 c";
+    assert_eq!(tenant.redis(&format!("{replace}|GET c")), "-OOM $1 1");
     assert_eq!(tenant.redis(&script("'del', KEYS[1]")), ":1");
     assert_eq!(tenant.status(delete(b"large")), Status::OK);
     tenant.wait(60_000 * MS);
     assert_eq!((tenant.numbers().stored_bytes, tenant.status(put(b"k", b"v"))), (2, Status::OK));
+}
+
+#[test]
+fn storage_quota_does_not_count_siblings_that_are_gone() {
+    let settings = Settings { mode: Some(Mode::Siblings), ..Settings::default() };
+    let quota = Quota { stored_bytes: 1_000, ..Quota::default() };
+    let mut tenant = Tenant::with_settings(quota, &settings);
+    let Operation::Put(large) = put(b"large", &[7; 1_000]) else { unreachable!("it is a put") };
+    let expiring = Put { ttl: Ttl::Millis(90_000), ..large };
+    assert_eq!(tenant.status(Operation::Put(expiring)), Status::OK);
+    tenant.wait(60_000 * MS);
+    assert_eq!(tenant.status(put(b"k", b"v")), Status::FULL);
+    tenant.wait(60_000 * MS);
+    assert_eq!((tenant.numbers().stored_bytes, tenant.status(put(b"k", b"v"))), (0, Status::OK));
 }
 
 #[test]

@@ -169,7 +169,11 @@ impl Interpreter {
         }
         STEPS.set(STEPS.get().saturating_add(START_STEPS + state.meter.effort()));
         let target = state.target.take();
+        let is_over_quota = matches!(invocation.writes, Writes::WithoutGrowth)
+            && call.reply.out[begin..].starts_with(b"-OOM");
         match state.meter.aborted() {
+            // Clients take this error to mean that nothing has changed.
+            None if is_over_quota => *entry = target.roll_back(),
             None => *entry = target.commit(),
             Some(abort) => {
                 *entry = target.roll_back();

@@ -11,7 +11,9 @@ use annulus_node::units::{Size, Span};
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::cli::arguments::{NsArguments, NsChangeArguments, NsCommand, NsCreateArguments, NsRemoveArguments, Server};
+use crate::cli::arguments::{
+    NsArguments, NsChangeArguments, NsCommand, NsCreateArguments, NsRemoveArguments, Server,
+};
 use crate::cli::output::{Output, Table, confirm, finish, is_interactive, print_notice};
 use crate::cli::{Exit, Failure, Outcome, remote};
 

@@ -88,7 +88,8 @@ fn repeated_user_add_advises_the_changes_and_govern_stays_within_a_quota() {
     admin(0, &add("--read * --write default"));
     let wanted = "--observe --read default --write default --govern default";
     let (_, refusal) = admin(1, &add(wanted));
-    let advised: Vec<&str> = refusal.split('`').filter_map(|it| it.strip_prefix("annulus ")).collect();
+    let advised: Vec<&str> =
+        refusal.split('`').filter_map(|it| it.strip_prefix("annulus ")).collect();
     let expected =
         ["user grant bob --observe --read default --govern default", "user revoke bob --read '*'"];
     assert_eq!(advised, expected, "{refusal}");

@@ -286,6 +286,13 @@ fn guarantees_hold_with_mixed_shard_counts() {
     assert!(answered > 2_000, "{answered}");
 }
 
+/// A force-removed node kept running, and alone had writes that a new replica had once coordinated. The new replica
+/// waited for those writes, and the node was to be removed only after the move.
+#[test]
+fn running_force_removed_node_does_not_block_a_move() {
+    run_seeds(12_000_595..12_000_596, ClusterScenario::draw_with_mixed_shard_counts);
+}
+
 #[test]
 fn guarantees_hold_while_the_placement_version_changes() {
     let stats = run_seeds(0..12, ClusterScenario::draw_with_placements);

@@ -116,7 +116,8 @@ fn guarantees_fail_if_remaining_replicas_are_read_too_early() {
     let is_missed = |seed: &u64| {
         let mut scenario = ClusterScenario::draw_with_replica_counts(*seed);
         // One change that adds no replica, so that only the remaining ones are not awaited.
-        (scenario.chapters, scenario.moves) = (1, (1, &[(1, 0)]));
+        scenario.chapters = 1;
+        scenario.moves = (1, &[(1, 0)]);
         scenario.options.rules.new_owners_ready = false;
         scenario.run().is_err()
     };

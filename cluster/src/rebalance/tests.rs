@@ -649,7 +649,8 @@ fn in_both(mut map: ClusterMap, before: &Copies, after: &Copies) -> (ClusterMap,
 
 #[test]
 fn fewer_replicas_are_read_only_after_each_remaining_one_has_caught_up() {
-    let by_dc = |a: u8, b: u8| Copies { n: a + b, by_dc: [("a".into(), a), ("b".into(), b)].into() };
+    let by_dc =
+        |a: u8, b: u8| Copies { n: a + b, by_dc: [("a".into(), a), ("b".into(), b)].into() };
     let node = |id| NodeInfo { dc: if id < 4 { "a" } else { "b" }.into(), ..info(id) };
     let two_centres = ClusterMap::found(CLUSTER, 5, BITS, (1..=6).map(node).collect());
     for (map, before, after, waits) in [

@@ -82,7 +82,8 @@ fn difference(
     if commands.is_empty() {
         return login.map(str::to_owned);
     }
-    let permissions = format!("with other permissions; change them with {}", commands.join(" and "));
+    let permissions =
+        format!("with other permissions; change them with {}", commands.join(" and "));
     Some(match login {
         Some(login) => format!("{permissions}. The user also exists {login}"),
         None => permissions,
@@ -96,7 +97,9 @@ fn flags_of(rights: &Rights, except: &Rights, schema: &Schema) -> String {
     let named = rights.namespaces.iter().filter_map(|(id, bits)| {
         Some((schema.get(*id)?.name.as_str(), bits & !except.namespaces.get(id).unwrap_or(&0)))
     });
-    for (namespace, bits) in [("'*'", rights.everywhere & !except.everywhere)].into_iter().chain(named) {
+    for (namespace, bits) in
+        [("'*'", rights.everywhere & !except.everywhere)].into_iter().chain(named)
+    {
         for name in names_of(bits) {
             flags.push(format!("--{} {namespace}", if name == "admin" { "govern" } else { name }));
         }

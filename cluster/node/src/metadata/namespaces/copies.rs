@@ -22,7 +22,8 @@ use crate::metadata::namespaces::{DEFAULT_NAME, ID_STEP, Namespace, Refusal, Sch
 use crate::metadata::upgrade::SEPARATE_GROUPS_LEVEL;
 
 /// The advice when no placement group is free.
-const FREE_A_GROUP: &str = "all 8 sets of partitions are in use; a set becomes free when its last namespace is dropped";
+const FREE_A_GROUP: &str =
+    "all 8 sets of partitions are in use; a set becomes free when its last namespace is dropped";
 
 impl Schema {
     /// The placement rule of each placement group.

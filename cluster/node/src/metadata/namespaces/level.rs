@@ -161,7 +161,8 @@ mod tests {
         for n in 1..=7 {
             let levels = || (1..=n).map(Level::Count).chain([Level::Quorum, Level::All]);
             for (w, r) in levels().flat_map(|w| levels().map(move |r| (w, r))) {
-                let sizes = |copies| [w, r].map(|it| QuorumRule { n, w, r }.replicas_needed(it, copies));
+                let sizes =
+                    |copies| [w, r].map(|it| QuorumRule { n, w, r }.replicas_needed(it, copies));
                 assert_eq!(sizes(n), [w.of(n), r.of(n)]);
                 for copies in n + 1..=9 {
                     let [writes, reads] = sizes(copies);

@@ -120,9 +120,9 @@ impl PageReplicas {
             replicas.iter().filter(counts).count() >= needed
         };
         topology.is_replica(partition)
-            && self
-                .level
-                .map_or(counts_own, |it| all_replica_sets(topology, self.rule, it, partition, has_quorum))
+            && self.level.map_or(counts_own, |it| {
+                all_replica_sets(topology, self.rule, it, partition, has_quorum)
+            })
     }
 }
 

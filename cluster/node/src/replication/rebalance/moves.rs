@@ -19,7 +19,7 @@ use annulus_cluster::message::PeerMessage;
 use annulus_cluster::rebalance::plan::{MoveStatus, Rules, next_within};
 use annulus_cluster::rebalance::progress::Progress;
 use annulus_cluster::rebalance::window::Window;
-use annulus_cluster::rebalance::{ClusterMap, Stage};
+use annulus_cluster::rebalance::{ClusterMap, MemberState, Stage};
 use annulus_cluster::{NodeId, Topology};
 use annulus_engine::disk::Disk;
 use annulus_engine::log::Lsn;
@@ -270,7 +270,9 @@ impl Moves {
         let bits = topology.partition_bits();
         // A replica with a gap may be unable to vote or to write siblings, so requests must not depend on it yet.
         // Closing a gap requires replies from all members, and a move must not wait for one that is down.
-        let awaits_gaps = gossip.are_all_alive(&cx.network);
+        // It also requires the writes that a force-removed member reports, which are never fetched from there.
+        let awaits_gaps = gossip.are_all_alive(&cx.network)
+            && map.members.iter().all(|member| member.state != MemberState::Dead);
         // With `periodic` durability, a crash would take back what is only visible.
         let is_complete = |partition: PartitionId| {
             self.caught_up.get(&partition).is_some_and(|lsn| *lsn <= cx.store.durable())

@@ -83,7 +83,7 @@ fn repeated_user_add_advises_the_changes_and_govern_stays_within_a_quota() {
     let (ann, _) = expect(0, "", &server, "user add ann --admin");
     let admin = |code, line: &str| expect(code, &ann, &server, line);
     let file = dir.path().join("secret");
-    std::fs::write(&file, "5a".repeat(20)).unwrap();
+    std::fs::write(&file, "7c1e94b03fa8d2650e47b9c3d18f6a2e50b7c49d").unwrap();
     let add = |flags: &str| format!("user add bob {flags} --secret-file {}", file.display());
     admin(0, &add("--read * --write default"));
     let wanted = "--observe --read default --write default --govern default";

@@ -17,6 +17,7 @@
 mod arena;
 mod directory;
 mod entry;
+mod items;
 mod shared;
 mod slots;
 
@@ -24,6 +25,7 @@ use std::cmp::Ordering;
 
 use arena::{Arena, ArenaOffset};
 use directory::{Directory, SlotPosition};
+pub(crate) use items::Items;
 use shared::SharedValues;
 
 use crate::model::causality::supersedes;

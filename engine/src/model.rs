@@ -5,6 +5,7 @@
 pub mod causality;
 pub mod context;
 pub mod crc;
+pub mod items;
 pub mod limits;
 pub mod merge;
 pub mod placement_group;

@@ -26,6 +26,7 @@ mod codec;
 mod file_cache;
 pub mod filter;
 pub mod format;
+mod groups;
 pub mod index;
 mod long;
 mod pages;

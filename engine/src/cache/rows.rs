@@ -5,8 +5,8 @@
 //! immutable and their IDs are never reused, so a row is never invalidated. The read path consults
 //! it in place of the table's index and block, and then treats the record like any other.
 //!
-//! The token selects one [`RowSet`] by linear hashing (Litwin, 1980), so the cache has no separate
-//! index, and grows or shrinks by one set at a time. A row consists of the table ID, the token, and
+//! The key's [`Token::for_key`] selects one [`RowSet`] by linear hashing (Litwin, 1980), so the cache has no separate
+//! index, and grows or shrinks by one set at a time. A row consists of the table ID, that token, and
 //! the record as a block encodes it.
 
 use super::row_set::{ROW_SIZE_MAX, Row, RowSet, SPACE};
@@ -76,6 +76,7 @@ impl RowCache {
         namespace: NamespaceId,
         key: &[u8],
     ) -> Option<PooledBytes> {
+        let token = token.for_key(namespace, key);
         let at = set_index(token, self.sets.len())?;
         let set = &mut self.sets[at];
         let index = find(set, table, token, namespace, key)?;
@@ -92,6 +93,7 @@ impl RowCache {
         namespace: NamespaceId,
         key: &[u8],
     ) -> bool {
+        let token = token.for_key(namespace, key);
         set_index(token, self.sets.len())
             .is_some_and(|at| find(&self.sets[at], table, token, namespace, key).is_some())
     }
@@ -99,7 +101,8 @@ impl RowCache {
     /// Offers a record that was read from the device; `position` is its index in its block. Returns
     /// whether the record is cached afterwards.
     pub(super) fn offer(&mut self, table: TableId, record: &RecordRef<'_>, position: u16) -> bool {
-        let RecordRef { token, namespace, key, .. } = *record;
+        let RecordRef { namespace, key, .. } = *record;
+        let token = record.token.for_key(namespace, key);
         let (Some(at), Some(size)) = (set_index(token, self.sets.len()), row_size(record)) else {
             return false;
         };
@@ -151,7 +154,7 @@ impl RowCache {
     }
 
     /// Up to `count` records with their tables, those with the most hits first.
-    pub(crate) fn hottest(&self, count: usize) -> Vec<(TableId, RecordRef<'_>)> {
+    pub(crate) fn hottest<'a>(&'a self, count: usize) -> Vec<(TableId, RecordRef<'a>)> {
         // Sets have similar contents, so the best rows of each are about the best of all.
         let per_set = count.div_ceil(self.sets.len().max(1));
         let mut hottest: Vec<Row<'_>> = Vec::new();
@@ -162,7 +165,12 @@ impl RowCache {
             hottest.truncate(first + per_set);
         }
         hottest.sort_by_key(|row| std::cmp::Reverse(row.hits));
-        hottest.iter().take(count).map(|row| (table_of(row.bytes), record_of(row.bytes))).collect()
+        let restored = |row: &Row<'a>| {
+            let record = record_of(row.bytes);
+            let token = record.token.for_key(record.namespace, record.key);
+            (table_of(row.bytes), RecordRef { token, ..record })
+        };
+        hottest.iter().take(count).map(restored).collect()
     }
 
     /// Prefetches the address of the token's set.

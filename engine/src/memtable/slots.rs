@@ -238,6 +238,14 @@ impl Leaf {
         let slot = &self.slots[from + skipped];
         Some((from + skipped, slot.token(), slot.address))
     }
+
+    /// The last used slot before `end`, which may lie beyond all slots: its index and content.
+    #[inline]
+    pub(super) fn previous(&self, end: usize) -> Option<(usize, Token, ArenaOffset)> {
+        let at =
+            self.slots[..end.min(self.slots.len())].iter().rposition(|slot| !slot.is_free())?;
+        Some((at, self.slots[at].token(), self.slots[at].address))
+    }
 }
 
 #[cfg(test)]

@@ -15,6 +15,7 @@
 //! Invariant: a namespace never leaves its placement group. The rest of the engine does not use
 //! placement groups.
 
+use super::items::split_item_key;
 use super::{NamespaceId, PartitionId, Token, TokenRange};
 
 /// Number of bits in a token, a partition number and a namespace id that select the placement
@@ -79,18 +80,28 @@ pub fn bits_within(bits: u32) -> u32 {
 }
 
 impl Token {
-    /// The token of a key of a namespace under the cluster's seed.
+    /// The token of a key of a namespace under the cluster's seed. An item has the token of its group.
     #[inline]
     #[must_use]
     pub fn of(namespace: NamespaceId, key: &[u8], seed: u64) -> Token {
-        Token::of_key(key, seed).within(namespace.placement_group())
+        let hashed = if namespace.has_items() { group_or_key(key) } else { key };
+        Token::of_group(namespace, hashed, seed)
     }
 
-    /// The token of a key that is itself a uniform hash. `None` when it is shorter than 8 bytes.
+    /// The token of all items of a group.
+    #[inline]
+    #[must_use]
+    pub fn of_group(namespace: NamespaceId, group: &[u8], seed: u64) -> Token {
+        Token::of_key(group, seed).within(namespace.placement_group())
+    }
+
+    /// The token of a key that is itself a uniform hash. `None` when it is shorter than 8 bytes, or
+    /// when the namespace has items.
     #[inline]
     #[must_use]
     pub fn of_hashed(namespace: NamespaceId, key: &[u8]) -> Option<Token> {
-        Some(Token::of_hashed_key(key)?.within(namespace.placement_group()))
+        let token = Token::of_hashed_key(key).filter(|_| !namespace.has_items())?;
+        Some(token.within(namespace.placement_group()))
     }
 
     /// Whether this token is valid for the key, that is, readers look for the key there. Accepts
@@ -98,6 +109,9 @@ impl Token {
     /// used.
     #[must_use]
     pub fn is_of(self, namespace: NamespaceId, key: &[u8], seed: u64) -> bool {
+        if namespace.has_items() && split_item_key(key).is_none() {
+            return false;
+        }
         self == Token::of(namespace, key, seed) || Some(self) == Token::of_hashed(namespace, key)
     }
 
@@ -110,6 +124,12 @@ impl Token {
     }
 }
 
+/// The group of an item's key. A malformed key is refused elsewhere, and is returned whole.
+#[cold]
+fn group_or_key(key: &[u8]) -> &[u8] {
+    split_item_key(key).map_or(key, |(group, _)| group)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -117,7 +137,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn key_is_in_the_placement_group_of_its_namespace(id: u32, key: [u8; 9], bits in 3u32..=19) {
+        fn key_is_in_the_placement_group_of_its_namespace(id in 0..NamespaceId::ITEMS_BIT, key: [u8; 9], bits in 3u32..=19) {
             let namespace = NamespaceId(id);
             let placement_group = namespace.placement_group();
             for token in [Token::of(namespace, &key, 7), Token::of_hashed(namespace, &key).unwrap()] {

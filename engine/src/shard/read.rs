@@ -254,7 +254,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
             }
             let table = candidate.table;
             let id = table.id().0;
-            if !table.may_contain(token) {
+            if !table.may_contain_key(token, token.for_key(namespace, key)) {
                 steps.push(format!(r#"{{"step":"filter","table":{id},"says":"absent"}}"#));
                 continue;
             }
@@ -382,10 +382,13 @@ impl Search {
         candidates: Candidates<'_, F>,
         loaded: &mut Loaded<'_>,
     ) -> Step<F> {
+        let entry = token.for_key(namespace, key);
         for candidate in candidates.skip(self.position) {
             let table = candidate.table;
             'table: {
-                if self.is_above(table.entry().summary.max_timestamp) || !table.may_contain(token) {
+                if self.is_above(table.entry().summary.max_timestamp)
+                    || !table.may_contain_key(token, entry)
+                {
                     break 'table;
                 }
                 if let Some(row) = loaded.cache.borrow_mut().row(table.id(), token, namespace, key)

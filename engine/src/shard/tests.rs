@@ -19,6 +19,7 @@ mod limits;
 mod loss;
 mod poison;
 mod prefetch;
+mod range;
 mod reclaim;
 mod replicas;
 mod rows;

@@ -234,7 +234,8 @@ impl Versions {
     }
 }
 
-/// Writes that are logged but not visible, and how often each token was written recently.
+/// Writes that are logged but not visible, and how often each token was written recently. Tokens are those of
+/// [`Token::for_key`], so that the items of a group do not wait for each other.
 #[derive(Debug)]
 pub(crate) struct Unsettled {
     waiting: VecDeque<(Lsn, Token)>,
@@ -261,7 +262,7 @@ impl Unsettled {
     /// Records an append, of an own or a received write; removes those that are visible.
     #[inline]
     pub(crate) fn push(&mut self, lsn: Lsn, record: &RecordRef<'_>, is_own: bool, visible: Lsn) {
-        let token = record.token;
+        let token = record.token.for_key(record.namespace, record.key);
         self.count += 1;
         let counter = &mut self.counters[token.slot(COUNTER_BITS)];
         *counter = counter.wrapping_add(1);

@@ -122,7 +122,7 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         }
         self.admit_mutation(mutation)?;
         let Mutation { token, namespace, key, .. } = *mutation;
-        if self.unsettled(token).is_some() {
+        if self.unsettled(token.for_key(namespace, key)).is_some() {
             return Ok(None);
         }
         let live = |record: RecordRef<'_>| live_version(&record, wall);
@@ -465,15 +465,16 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         key: &[u8],
     ) -> Result<Option<Option<Record>>> {
         let state = &*self.state;
-        while let Some(lsn) = self.unsettled(token) {
+        let key_token = token.for_key(namespace, key);
+        while let Some(lsn) = self.unsettled(key_token) {
             state.log.wait_visible(lsn).await?;
         }
-        let before = (state.writes_of(token), state.dropped_at.get());
+        let before = (state.writes_of(key_token), state.dropped_at.get());
         let current = match damage {
             Damage::Met => self.get(token, namespace, key).await?,
             Damage::PassedOver => self.get_readable(token, namespace, key).await?,
         };
-        let after = (state.writes_of(token), state.dropped_at.get());
+        let after = (state.writes_of(key_token), state.dropped_at.get());
         Ok((before == after).then_some(current))
     }
 }

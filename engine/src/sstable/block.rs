@@ -230,6 +230,32 @@ impl Block {
         matches!(self.storage, Storage::Shared(_))
     }
 
+    /// The same block with bytes of its own, so that it can be cached.
+    pub(crate) fn unshared(self) -> Block {
+        match self.is_shared() {
+            true => Block {
+                storage: Storage::Heap(PooledBytes::copy_of(self.payload())),
+                start: 0,
+                ..self
+            },
+            false => self,
+        }
+    }
+
+    /// The position of the first record that is not below the key, or `len()`.
+    pub(crate) fn seek(&self, token: Token, namespace: NamespaceId, key: &[u8]) -> usize {
+        let Range { start: mut low, end: mut high } =
+            self.positions(TokenRange { first: token, last: token });
+        while low < high {
+            let middle = low.midpoint(high);
+            match self.record(middle).cmp_key(token, namespace, key).is_lt() {
+                true => low = middle + 1,
+                false => high = middle,
+            }
+        }
+        low
+    }
+
     /// The record at a position, in 0..`len()`.
     #[inline]
     #[must_use]

@@ -1,4 +1,5 @@
-//! Blocked bloom filter over tokens: may a table hold this key?
+//! Blocked bloom filter over tokens: may a table hold this key? Each record has an entry, which is
+//! [`Token::for_key`], and each group of items has one more, which is its token.
 //!
 //! Invariant: no false negative. A probe touches one 64-byte block, one cache line: the block is
 //! chosen by the high half of `remix`, and in it one bit in each of eight 64-bit lanes by the low
@@ -67,11 +68,17 @@ impl BlockedBloom {
     /// Adds a token.
     #[inline]
     pub fn insert(&mut self, token: Token) {
+        self.insert_group(token);
+        self.key_count += 1;
+    }
+
+    /// Adds the token of a group of items, which does not count as a record.
+    #[inline]
+    pub(super) fn insert_group(&mut self, token: Token) {
         let block = &mut self.blocks[token.filter_block(self.block_count) as usize];
         for (lane, mask) in block.0.iter_mut().zip(masks(token)) {
             *lane |= mask;
         }
-        self.key_count += 1;
     }
 
     /// Whether a key with this token may be in the table. One cache line.

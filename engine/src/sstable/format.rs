@@ -5,7 +5,8 @@
 //! header in the file, and cover everything after the checksum field up to the section's end,
 //! padding included, so that scrub finds every flipped bit.
 //!
-//! Version 2 adds blocks in parts. A table without such a block is written as version 1.
+//! Version 2 adds blocks in parts, and version 3 the filter entries of ordered items. A table is written
+//! in the lowest version that has all its features.
 
 use std::mem::{offset_of, size_of};
 use std::path::{Path, PathBuf};
@@ -29,8 +30,10 @@ pub const DATA_LEN_MAX: u64 = (1 << 32) * BLOCK_UNIT as u64 - SECTOR as u64;
 /// First bytes of a footer.
 pub const MAGIC: u64 = u64::from_le_bytes(*b"ANULSST1");
 /// Greatest version of the format that this code reads and writes.
-pub const FORMAT_VERSION: u32 = 2;
-/// Version of a table without blocks in parts.
+pub const FORMAT_VERSION: u32 = 3;
+/// Version of a table with blocks in parts, and without items.
+pub(super) const FORMAT_VERSION_PARTS: u32 = 2;
+/// Version of a table without blocks in parts and without items.
 pub const FORMAT_VERSION_PLAIN: u32 = 1;
 /// Most bytes of a block that holds more than one record, before compression: offsets are u16.
 pub const SHARED_BLOCK_MAX: usize = 64 << 10;
@@ -394,7 +397,7 @@ impl PartitionRun {
 /// | offset | size | field             | meaning                                            |
 /// |--------|------|-------------------|----------------------------------------------------|
 /// | 0      | 8    | magic             | "ANULSST1"                                         |
-/// | 8      | 4    | version           | 1, or 2 if there are blocks in parts               |
+/// | 8      | 4    | version           | 1; 2 with blocks in parts; 3 with items            |
 /// | 12     | 4    | checksum          | of the sector with this field zero                 |
 /// | 16     | 8    | table_id          | number of the table                                |
 /// | 24     | 8    | file_len          | bytes of the file, this sector included            |

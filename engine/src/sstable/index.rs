@@ -136,7 +136,7 @@ impl TokenIndex {
 
     /// Position of the block that [`TokenIndex::locate`] returns.
     #[inline]
-    pub(super) fn position(
+    pub(crate) fn position(
         &self,
         token: Token,
         namespace: NamespaceId,
@@ -343,6 +343,11 @@ impl TokenIndex {
             last_token: self.last_token,
             directory: Directory::new(&tokens),
         }
+    }
+
+    /// The block, the namespace and the key of each separator, in order.
+    pub(super) fn separators(&self) -> impl Iterator<Item = (usize, NamespaceId, &[u8])> {
+        self.separators.iter().map(|it| (it.block as usize, it.namespace, &*it.key))
     }
 
     /// The block and the key's length of each separator, in order.

@@ -111,12 +111,12 @@ impl Pages {
     }
 
     /// Position of a page's first block in the whole index; the number of blocks after the last.
-    pub(super) fn first_block(&self, page: usize) -> usize {
+    pub(crate) fn first_block(&self, page: usize) -> usize {
         (page * self.page_blocks).min(self.block_count)
     }
 
     /// The page of a block.
-    pub(super) fn page_of(&self, block: usize) -> usize {
+    pub(crate) fn page_of(&self, block: usize) -> usize {
         block / self.page_blocks
     }
 

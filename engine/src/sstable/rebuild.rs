@@ -173,7 +173,10 @@ pub(super) async fn filter<F: File>(
     loop {
         match walk.next().await {
             Ok(Some(block)) => {
-                (0..block.len()).for_each(|index| filter.insert(block.token(index)));
+                for record in block.iter() {
+                    filter.insert(record.token.for_key(record.namespace, record.key));
+                    filter.insert_group(record.token);
+                }
             }
             Ok(None) => return Ok(filter),
             Err(Error::Corrupt { .. }) => return Ok(BlockedBloom::full()),

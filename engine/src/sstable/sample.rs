@@ -45,7 +45,7 @@ impl<F: File> Table<F> {
         namespace: NamespaceId,
         key: &[u8],
     ) -> Result<Option<Timestamp>> {
-        if !self.may_contain(token) {
+        if !self.may_contain_key(token, token.for_key(namespace, key)) {
             return Ok(None);
         }
         let handle = match self.find(token, namespace, key) {

@@ -21,6 +21,7 @@ use super::format::{
     BlockHandle, Footer, Invalid, SECTOR, TableId, TableIdentity, TableMeta, corrupt,
     decode_partitions,
 };
+use super::groups;
 use super::index::TokenIndex;
 use super::long::{HEAD_SIZE_MAX, Head, PART_SIZE, SHORT_BLOCK_MAX, YieldOnce};
 use super::pages::Pages;
@@ -29,6 +30,7 @@ use super::resident::{IndexResidency, MemoryAccount, PartSizes, Residency, Resid
 use crate::buffer::AlignedBuf;
 use crate::disk::File;
 use crate::error::Result;
+use crate::model::items::GroupSize;
 use crate::model::{NamespaceId, Piece, Record, Token, TokenRange};
 
 /// Bytes per read of a section.
@@ -52,6 +54,7 @@ pub struct Table<F> {
     identity: TableIdentity,
     meta: TableMeta,
     resident: Resident,
+    groups: Box<[GroupSize]>,
 }
 
 /// The result of a lookup in the part of an index that is in memory.
@@ -102,17 +105,24 @@ impl<F: File> Table<F> {
         };
         drop(bytes);
         let filter = read_filter(file, &identity, &footer).await?;
-        let other_bytes = size_of_val(&*partitions) + size_of::<Table<F>>();
+        let groups = groups::largest(&index, &footer);
+        let other_bytes =
+            size_of_val(&*partitions) + groups::memory(&groups) + size_of::<Table<F>>();
         let resident = Resident::new(filter, index, pages, account, other_bytes);
         let (meta, alignment) = (TableMeta::new(&footer, partitions), file.alignment());
         drop(open);
-        Ok(Table { file: table_file, alignment, identity, meta, resident })
+        Ok(Table { file: table_file, alignment, identity, meta, resident, groups })
     }
 
     /// Properties of the table that are known without reading blocks.
     #[must_use]
     pub fn meta(&self) -> &TableMeta {
         &self.meta
+    }
+
+    /// The largest groups of items in the table.
+    pub(crate) fn groups(&self) -> &[GroupSize] {
+        &self.groups
     }
 
     /// Number of the table.
@@ -204,9 +214,15 @@ impl<F: File> Table<F> {
     #[inline]
     #[must_use]
     pub fn may_contain(&self, token: Token) -> bool {
+        self.may_contain_key(token, token)
+    }
+
+    /// Whether the table may hold the key of this token whose [`Token::for_key`] is `entry`. False is certain.
+    #[inline]
+    pub(crate) fn may_contain_key(&self, token: Token, entry: Token) -> bool {
         self.meta.first_token <= token
             && token <= self.meta.last_token
-            && self.resident.filter.with(|filter| filter.may_contain(token)).unwrap_or(true)
+            && self.resident.filter.with(|filter| filter.may_contain(entry)).unwrap_or(true)
     }
 
     /// Prefetches the memory that [`Table::may_contain`] will read.
@@ -260,12 +276,12 @@ impl<F: File> Table<F> {
     }
 
     /// The index, unless it is evicted.
-    pub(super) fn whole_index(&self) -> Option<Rc<TokenIndex>> {
+    pub(crate) fn whole_index(&self) -> Option<Rc<TokenIndex>> {
         self.resident.index.with(Rc::clone)
     }
 
     /// The pages of an index that is or was evicted.
-    pub(super) fn pages(&self) -> &Pages {
+    pub(crate) fn pages(&self) -> &Pages {
         self.resident.pages().expect("only an index with pages is evicted")
     }
 
@@ -445,7 +461,7 @@ impl<F: File> Table<F> {
         namespace: NamespaceId,
         key: &[u8],
     ) -> Result<Option<Record>> {
-        if !self.may_contain(token) {
+        if !self.may_contain_key(token, token.for_key(namespace, key)) {
             return Ok(None);
         }
         let Some(handle) = self.locate(token, namespace, key) else { return Ok(None) };

@@ -12,9 +12,9 @@ use super::block::{self, BlockBuilder};
 use super::codec::Packer;
 use super::filter::BlockedBloom;
 use super::format::{
-    BLOCK_UNIT, BLOCKS_MAX, BlockHeader, Codec, DATA_LEN_MAX, FORMAT_VERSION, FORMAT_VERSION_PLAIN,
-    Footer, LongHead, LongPart, MAGIC, PartitionRun, RAW_LEN_MAX, SECTOR, TableIdentity, TableMeta,
-    encode_partitions,
+    BLOCK_UNIT, BLOCKS_MAX, BlockHeader, Codec, DATA_LEN_MAX, FORMAT_VERSION, FORMAT_VERSION_PARTS,
+    FORMAT_VERSION_PLAIN, Footer, LongHead, LongPart, MAGIC, PartitionRun, RAW_LEN_MAX, SECTOR,
+    TableIdentity, TableMeta, encode_partitions,
 };
 use super::index::IndexBuilder;
 use super::long::{self, Parts, YieldOnce};
@@ -104,7 +104,10 @@ pub struct TableWriter<F> {
     /// Only on a device with large sectors.
     sector_fit: Option<SectorFit>,
     index: IndexBuilder,
+    /// The filter's entry of each record.
     tokens: Vec<Vec<u64>>,
+    /// The filter's entry of each group of items.
+    group_tokens: Vec<Token>,
     partitions: Vec<PartitionRun>,
     last: LastKey,
     /// Counts and bounds, updated as records are added.
@@ -138,6 +141,7 @@ impl<F: File> TableWriter<F> {
             packed_ratio: RATIO_ONE,
             index: IndexBuilder::default(),
             tokens: Vec::new(),
+            group_tokens: Vec::new(),
             partitions: Vec::new(),
             last: LastKey::default(),
             footer,
@@ -222,7 +226,7 @@ impl<F: File> TableWriter<F> {
             pause().await;
         }
         self.out.pad_to(BLOCK_UNIT);
-        self.footer.version = FORMAT_VERSION;
+        self.footer.version = self.footer.version.max(FORMAT_VERSION_PARTS);
         self.index.push(record.token, unit(offset));
         self.note(record, len);
         Ok(())
@@ -358,11 +362,18 @@ impl<F: File> TableWriter<F> {
                 raw_bytes: len as u64,
             }),
         }
+        if record.namespace.has_items() {
+            footer.version = FORMAT_VERSION;
+            if self.group_tokens.last() != Some(&record.token) {
+                self.group_tokens.push(record.token);
+            }
+        }
+        let entry = record.token.for_key(record.namespace, record.key);
         match self.tokens.last_mut() {
-            Some(chunk) if chunk.len() < TOKEN_CHUNK => chunk.push(record.token.0),
+            Some(chunk) if chunk.len() < TOKEN_CHUNK => chunk.push(entry.0),
             _ => {
                 let mut chunk = Vec::with_capacity(TOKEN_CHUNK);
-                chunk.push(record.token.0);
+                chunk.push(entry.0);
                 self.tokens.push(chunk);
             }
         }
@@ -516,7 +527,12 @@ impl<F: File> TableWriter<F> {
 
     async fn build_filter(&mut self) -> BlockedBloom {
         let key_count = usize::try_from(self.footer.record_count).expect("64-bit host");
-        let mut filter = BlockedBloom::with_capacity(key_count, self.options.filter_bits_per_key);
+        let entry_count = key_count + self.group_tokens.len();
+        let mut filter = BlockedBloom::with_capacity(entry_count, self.options.filter_bits_per_key);
+        for chunk in mem::take(&mut self.group_tokens).chunks(TOKEN_CHUNK) {
+            chunk.iter().for_each(|token| filter.insert_group(*token));
+            YieldOnce::default().await;
+        }
         for chunk in mem::take(&mut self.tokens) {
             for token in chunk {
                 filter.insert(Token(token));

@@ -96,16 +96,16 @@ impl Pager {
 }
 
 /// A shard without background tasks, whose tables a test arranges.
-struct Fixture {
-    world: World,
-    shard: TestShard,
-    block_size: usize,
+pub(super) struct Fixture {
+    pub(super) world: World,
+    pub(super) shard: TestShard,
+    pub(super) block_size: usize,
     /// What stays in memory of each table.
-    kept: Residency,
+    pub(super) kept: Residency,
 }
 
 impl Fixture {
-    fn new() -> Fixture {
+    pub(super) fn new() -> Fixture {
         Fixture::with_buffers(usize::MAX)
     }
 
@@ -117,7 +117,7 @@ impl Fixture {
     }
 
     /// Adds a table of sorted records.
-    fn add(&self, level: Level, records: &[Record]) -> TableId {
+    pub(super) fn add(&self, level: Level, records: &[Record]) -> TableId {
         let tables = &self.shard.state.tables;
         let id = tables.next_table_id();
         let options = TableOptions { block_size: self.block_size, ..TableOptions::default() };
@@ -138,7 +138,7 @@ impl Fixture {
         id
     }
 
-    fn add_upper(&self, records: &[Record]) -> TableId {
+    pub(super) fn add_upper(&self, records: &[Record]) -> TableId {
         self.add(Level::Upper { order: self.shard.state.tables.next_order() }, records)
     }
 
@@ -169,7 +169,7 @@ impl Fixture {
     }
 
     /// Bytes that `work` reads from the disk.
-    fn bytes_read(&self, work: impl FnOnce()) -> u64 {
+    pub(super) fn bytes_read(&self, work: impl FnOnce()) -> u64 {
         let before = self.world.disk.op_count();
         work();
         let log = self.world.disk.op_log();

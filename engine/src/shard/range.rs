@@ -1,0 +1,205 @@
+//! Range reads: the items of one group in either direction, merged from memory and tables.
+//!
+//! Invariant: a page contains every item between its start and its end that was in the shard during
+//! the whole read, once, in its newest version. The work of a page is bounded, and does not depend
+//! on its position in the group.
+//!
+//! The merge runs without an await until a table needs its next block (`cursor.rs`). It then seeks
+//! in the memtables again, because they may have changed. If one was sealed or flushed meanwhile,
+//! the read continues with the current tables.
+
+mod cursor;
+
+use std::cmp::Ordering;
+
+use cursor::Cursor;
+use smallvec::SmallVec;
+
+use super::Shard;
+use crate::disk::{Disk, File};
+use crate::memtable::Items;
+use crate::model::items::{Direction, ItemRange};
+use crate::model::{NamespaceId, RecordRef, Token, TokenRange};
+use crate::runtime::Runtime;
+use crate::{Error, Result};
+
+/// Most items that a page examines, including deleted and expired ones.
+const EXAMINED_ITEMS_MAX: usize = 4096;
+/// A page ends when the keys and values that it has examined reach this many bytes.
+const EXAMINED_BYTES_MAX: usize = 8 << 20;
+/// Items between two yields to other tasks.
+const ITEMS_PER_YIELD: usize = 256;
+
+/// The items to read.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct RangeRequest {
+    /// The token of the group.
+    pub token: Token,
+    /// The namespace, which must have items.
+    pub namespace: NamespaceId,
+    /// The items.
+    pub range: ItemRange,
+    /// Their order.
+    pub direction: Direction,
+    /// How many items the caller expects to take. It only determines the size of disk reads.
+    pub expected_count: usize,
+}
+
+impl RangeRequest {
+    /// A request that reads one block at a time.
+    #[must_use]
+    pub fn new(
+        token: Token,
+        namespace: NamespaceId,
+        range: ItemRange,
+        direction: Direction,
+    ) -> RangeRequest {
+        RangeRequest { token, namespace, range, direction, expected_count: 0 }
+    }
+}
+
+/// A page in progress.
+struct Page<'v> {
+    /// Its range is what the page has not passed yet.
+    request: RangeRequest,
+    visit: &'v mut dyn FnMut(&RecordRef<'_>) -> bool,
+    examined_items: usize,
+    examined_bytes: usize,
+}
+
+/// Why a merge has returned.
+enum Pause {
+    /// A table needs its next block.
+    Block,
+    /// Other tasks must run.
+    Yield,
+    /// The page ends after this key, or with the range.
+    End(Option<Vec<u8>>),
+}
+
+/// Where the records of a merge come from.
+enum Source<'a, F> {
+    Memtable(Items<'a>),
+    Table(&'a Cursor<F>),
+}
+
+impl<D: Disk, R: Runtime> Shard<D, R> {
+    /// Passes the items of a range to `visit`, including tombstones and expired ones, until it
+    /// returns false or the page has reached its limit of work. Returns the last key that was
+    /// examined, or `None` at the end of the range. `visit` must not write to the shard.
+    ///
+    /// # Errors
+    /// Read errors, and `Busy` if the partition was dropped during the read. The items visited
+    /// before are correct.
+    pub async fn range(
+        &self,
+        request: RangeRequest,
+        visit: &mut dyn FnMut(&RecordRef<'_>) -> bool,
+    ) -> Result<Option<Vec<u8>>> {
+        let (state, token) = (&*self.state, request.token);
+        let incarnation = state.memory.borrow().replicas().incarnation(token);
+        let mut page = Page { request, visit, examined_items: 0, examined_bytes: 0 };
+        while !page.request.range.is_empty() {
+            let epoch = state.memory.borrow().epoch();
+            let set = state.tables.current();
+            if let Some((_, lost)) =
+                self.first_lost(&set, &TokenRange { first: token, last: token })
+            {
+                return Err(lost);
+            }
+            let tables = set.candidates(token).map(|candidate| candidate.table);
+            let mut cursors: Vec<_> =
+                tables.filter(|table| table.may_contain(token)).map(Cursor::new).collect();
+            while !page.request.range.is_empty() {
+                // Beyond the expected count, as among many tombstones, the reads grow with the page.
+                let wanted = page.request.expected_count.abs_diff(page.examined_items);
+                for cursor in cursors.iter_mut().filter(|cursor| cursor.needs_block()) {
+                    cursor.load(self, &page.request, wanted).await?;
+                }
+                if state.memory.borrow().replicas().incarnation(token) != incarnation {
+                    return Err(Error::Busy { what: "the partition has moved to other nodes" });
+                }
+                if state.memory.borrow().epoch() != epoch {
+                    break;
+                }
+                match self.merge_items(&cursors, &mut page) {
+                    Pause::Block => {}
+                    Pause::Yield => state.runtime.yield_now().await,
+                    Pause::End(last) => return Ok(last),
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// Visits items for as long as the cursors have blocks.
+    fn merge_items(&self, cursors: &[Cursor<D::File>], page: &mut Page<'_>) -> Pause {
+        let memory = self.state.memory.borrow();
+        let RangeRequest { token, namespace, direction, .. } = page.request;
+        let range = &page.request.range;
+        let memtables =
+            memory.newest_first().map(|it| it.items(token, namespace, range, direction));
+        let sources = memtables.map(Source::Memtable).chain(cursors.iter().map(Source::Table));
+        // The newest source first, so that it wins among equal versions.
+        let mut heads: SmallVec<[_; 8]> =
+            sources.filter_map(|mut source| Some((source.first()?, source))).collect();
+        let (pause, last) = loop {
+            let records = heads.iter().map(|(record, _)| record);
+            let Some(&record) = records.min_by(|a, b| merge_order(a, b, direction)) else {
+                return Pause::End(None);
+            };
+            debug_assert!(range.contains(record.key) && record.namespace == namespace);
+            page.examined_items += 1;
+            page.examined_bytes += record.key.len() + record.value.len();
+            if (memory.replicas().is_current(&record) && !(page.visit)(&record))
+                || page.examined_items >= EXAMINED_ITEMS_MAX
+                || page.examined_bytes >= EXAMINED_BYTES_MAX
+            {
+                return Pause::End(Some(record.key.to_vec()));
+            }
+            let mut needs_block = false;
+            heads.retain(|(head, source)| {
+                if head.key != record.key {
+                    return true;
+                }
+                let next = source.next();
+                needs_block |= matches!(source, Source::Table(cursor) if cursor.needs_block());
+                next.inspect(|next| *head = *next).is_some()
+            });
+            if page.examined_items.is_multiple_of(ITEMS_PER_YIELD) {
+                break (Pause::Yield, SmallVec::<[u8; 128]>::from_slice(record.key));
+            }
+            if needs_block {
+                break (Pause::Block, SmallVec::from_slice(record.key));
+            }
+        };
+        drop(heads);
+        page.request.range.pass(&last, direction);
+        pause
+    }
+}
+
+impl<'a, F: File> Source<'a, F> {
+    fn first(&mut self) -> Option<RecordRef<'a>> {
+        match self {
+            Source::Memtable(items) => items.next(),
+            Source::Table(cursor) => cursor.record(),
+        }
+    }
+
+    fn next(&mut self) -> Option<RecordRef<'a>> {
+        if let Source::Table(cursor) = self {
+            cursor.advance();
+        }
+        self.first()
+    }
+}
+
+/// Orders the items of a group in the direction of the read, and the versions of an item from newest to oldest.
+#[inline]
+fn merge_order(a: &RecordRef<'_>, b: &RecordRef<'_>, direction: Direction) -> Ordering {
+    let rank = |record: &RecordRef<'_>| (record.incarnation, record.version());
+    let by_key = if direction == Direction::Forward { a.key.cmp(b.key) } else { b.key.cmp(a.key) };
+    by_key.then_with(|| rank(b).cmp(&rank(a)))
+}

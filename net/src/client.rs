@@ -53,6 +53,7 @@ mod handshake;
 mod health;
 mod hedge;
 mod identity;
+mod items;
 mod link;
 mod map;
 mod namespace;
@@ -64,6 +65,7 @@ pub mod pem;
 mod poller;
 mod pool;
 mod race;
+mod range;
 mod reactor;
 mod retry;
 mod scan;
@@ -88,7 +90,9 @@ use annulus_engine::model::{Instant, Token};
 use futures_channel::oneshot;
 
 pub use blocking::{BlockingClient, BlockingNamespace, Pipeline, Records};
+pub use items::{DeleteRangeError, Items, item_key, split_item_key};
 pub use namespace::{Namespace, Resolver};
+pub use range::{Item, RangeOptions, RangeReader};
 pub use scan::{ScanOptions, Scanner};
 pub use tls::Tls;
 pub use types::{

@@ -256,6 +256,7 @@ impl ServerConnection {
                 long_request_bytes: 0,
                 waiting: None,
                 follows_map: false,
+                supports_items: false,
                 takes_events: false,
                 has_old_map: false,
                 hot: false,

@@ -23,6 +23,8 @@ pub mod peek;
 #[cfg_attr(doc, doc(hidden))]
 pub mod peer;
 #[cfg_attr(doc, doc(hidden))]
+pub mod range;
+#[cfg_attr(doc, doc(hidden))]
 pub mod request;
 #[cfg_attr(doc, doc(hidden))]
 pub mod response;

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
+use annulus_engine::model::items::item_key;
 use annulus_engine::model::{
     Dot, Instant, Kind, NamespaceId, OriginId, RecordRef, Timestamp, Token, TokenRange,
 };
@@ -23,9 +24,10 @@ use annulus_net::wire::hello::{
     Welcome,
 };
 use annulus_net::wire::peer::{PeerHello, PeerRefusal};
+use annulus_net::wire::range::Selection;
 use annulus_net::wire::request::{Admin, Outgoing};
 use annulus_net::wire::response::{BatchResults, Failure, Page, ReadInfo, ValueRef, WriteInfo};
-use annulus_net::wire::scan::Scan;
+use annulus_net::wire::scan::{RANGE, REVERSE, Scan};
 use annulus_net::wire::slices::{FrameWriter, Head};
 use annulus_net::wire::{
     Condition, Delete, Get, Level, OnceId, Opcode, Operation, OperationFlags, Put, Request, Status,
@@ -36,6 +38,7 @@ const CLIENT_PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/referenc
 const PEER_PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/internals/peer-protocol.md");
 
 const NAMESPACE: NamespaceId = NamespaceId(1);
+const ITEMS: NamespaceId = NamespaceId(NamespaceId::ITEMS_BIT | 9);
 
 fn server_info() -> ServerInfo {
     let replica = |shard| Replica { node: OriginId(1), shard };
@@ -147,19 +150,21 @@ fn serve(
         }
         Request::Scan(scan) => {
             let mut page = Page::new(&scan, 100, 1 << 20);
-            let token = Token::of(NAMESPACE, b"user:1", 0x5eed);
+            let item = item_key(b"room:7", b"10:00").expect("a short key");
+            let key = if scan.namespace == ITEMS { &item[..] } else { b"user:1" };
+            let token = Token::of(scan.namespace, key, 0x5eed);
             page.push(&RecordRef {
                 token,
-                namespace: NAMESPACE,
+                namespace: scan.namespace,
                 incarnation: 0,
                 kind: Kind::Put,
                 dot: version(8).dot,
                 timestamp: version(8).timestamp,
                 expiry_ms: 0,
-                key: b"user:1",
+                key,
                 value: b"Ada".into(),
             });
-            replies.page(ticket, page, Some((token, b"user:1")));
+            replies.page(ticket, page, Some((token, key)));
         }
         Request::Stats => replies.json(ticket, br#"{"gets":3}"#.to_vec()),
         Request::Admin(_) => {
@@ -197,7 +202,18 @@ fn conversation() -> BTreeMap<String, (u64, Vec<u8>)> {
     };
     let long = vec![b'x'; 40_000];
     let plain = WriteOptions::default();
-    let requests: [(&str, Outgoing<'_>); 15] = [
+    let item = item_key(b"room:7", b"10:00").expect("a short key");
+    let mut selection = Selection::new(b"room:7", b"09:00", b"11:00");
+    selection.level = Level::Quorum;
+    let range = Scan {
+        namespace: ITEMS,
+        count_max: 1,
+        bytes_max: 0,
+        flags: RANGE | REVERSE,
+        range: TokenRange { first: Token::MIN, last: Token::MIN },
+        after: &selection.to_vec(),
+    };
+    let requests: [(&str, Outgoing<'_>); 17] = [
         ("hello", Outgoing::Hello(Hello { name: "demo", ..Hello::default() })),
         ("ping", Outgoing::Ping(b"echo")),
         ("put", Outgoing::Operation(put(b"user:1", b"Ada", Ttl::Default, plain))),
@@ -219,6 +235,11 @@ fn conversation() -> BTreeMap<String, (u64, Vec<u8>)> {
             "hello-again",
             Outgoing::Hello(Hello { features: FEATURE_GROWTH, wants: 0, ..Hello::default() }),
         ),
+        (
+            "put-item",
+            Outgoing::Operation(put(&item, b"Ada", Ttl::Default, plain).with_namespace(ITEMS)),
+        ),
+        ("range", Outgoing::Scan(range)),
     ];
     let mut names = Vec::new();
     let (mut writer, mut bytes) = (FrameWriter::default(), Vec::new());

@@ -71,8 +71,9 @@ pub use annulus_engine::model::{
 };
 pub use annulus_net::client::{
     Access, BatchAnswer, BatchOperation, BlockingClient, BlockingNamespace, Client, ClientOptions,
-    Context, Error, Login, Namespace, Pipeline, Preset, Read, ReadOptions, Records, Resolver,
-    Result, ScanOptions, Scanner, Sibling, Tls, WriteOptions, Written, block_on,
+    Context, DeleteRangeError, Error, Item, Items, Login, Namespace, Pipeline, Preset,
+    RangeOptions, RangeReader, Read, ReadOptions, Records, Resolver, Result, ScanOptions, Scanner,
+    Sibling, Tls, WriteOptions, Written, block_on, item_key, split_item_key,
 };
 pub use annulus_net::wire::hello::{
     Limits, Mode, NamespaceInfo, Node, NodeLocation, Replica, Run, Welcome,

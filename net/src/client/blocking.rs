@@ -111,7 +111,7 @@ impl BlockingClient {
 /// A namespace of a [`BlockingClient`].
 #[derive(Clone)]
 pub struct BlockingNamespace {
-    namespace: Namespace,
+    pub(super) namespace: Namespace,
 }
 
 impl BlockingNamespace {

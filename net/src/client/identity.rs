@@ -5,7 +5,8 @@
 //! safe because a refused request was not applied.
 //!
 //! Invariant: a handle never returns to an earlier namespace, even if a node with an old schema still
-//! lists it. The IDs of a cluster only increase.
+//! lists it. The IDs of a cluster only increase. A handle also keeps its kind: it does not follow its name from a
+//! namespace of ordered items to an ordinary one, or back, because its keys would change their meaning.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -66,7 +67,11 @@ impl Identity {
     /// Adopts the namespace that the client's list has under this name, if that one is newer. Returns
     /// whether the list has the name.
     fn learn(&self, client: &Client) -> bool {
-        let Some((id, mode)) = client.pool.namespace(&self.name) else { return false };
+        let listed = client.pool.namespace(&self.name);
+        let Some((id, mode)) = listed.filter(|(id, _)| id.has_items() == self.first_id.has_items())
+        else {
+            return false;
+        };
         self.latest.fetch_max(pack(id, mode), Ordering::Relaxed);
         true
     }

@@ -31,7 +31,8 @@ pub type Resolver = Arc<dyn Fn(&[Sibling]) -> Vec<u8> + Send + Sync>;
 /// A namespace of a cluster: reads and writes its keys. Cheap to clone.
 ///
 /// The handle follows its name. If the namespace is dropped, operations are refused with
-/// `NO_NAMESPACE`; once it is created again, they use the new namespace, whatever its mode.
+/// `NO_NAMESPACE`; once it is created again, they use the new namespace, whatever its mode. A new
+/// handle is needed only if one of the two has ordered items and the other does not.
 #[derive(Clone)]
 pub struct Namespace {
     pub(super) client: Client,

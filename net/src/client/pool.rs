@@ -36,8 +36,8 @@ use super::types::{ClientOptions, Error, Result};
 use super::workers::Workers;
 use crate::login::Login;
 use crate::wire::hello::{
-    FEATURE_GROWTH, FEATURE_MAP, FEATURE_MOMENT, FEATURE_NO_CONTEXT, FEATURE_ONCE, FEATURE_READS,
-    Hello, Mode, Welcome,
+    FEATURE_GROWTH, FEATURE_ITEMS, FEATURE_MAP, FEATURE_MOMENT, FEATURE_NO_CONTEXT, FEATURE_ONCE,
+    FEATURE_READS, Hello, Mode, Welcome,
 };
 
 pub(crate) struct Pool {
@@ -231,6 +231,7 @@ impl Pool {
     /// A HELLO that requests the full welcome.
     pub(super) fn hello(&self) -> Hello<'_> {
         let features = FEATURE_ONCE
+            | FEATURE_ITEMS
             | FEATURE_MAP
             | FEATURE_MOMENT
             | FEATURE_NO_CONTEXT

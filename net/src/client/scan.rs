@@ -167,7 +167,11 @@ impl Scanner {
                 range: TokenRange { first: *first, last: self.options.range.last },
                 after,
             };
-            let (id, answer) = match self.request_page(scan).await {
+            let (id, answer) = match self
+                .namespace
+                .request_page(scan, self.begun_in, self.options.timeout)
+                .await
+            {
                 Err(Error::Refused { status: Status::UNSUPPORTED, .. })
                     if !self.has_met_older_node =>
                 {
@@ -191,16 +195,27 @@ impl Scanner {
         }
         Ok(None)
     }
+}
 
+impl Namespace {
     /// Returns the page, and the ID of the namespace that it is from.
-    async fn request_page(&self, mut scan: Scan<'_>) -> Result<(NamespaceId, Answer)> {
-        let client = self.namespace.client.local()?;
-        let deadline = client.deadline(self.options.timeout);
+    /// `begun_in` is the ID of the earlier pages.
+    pub(super) async fn request_page(
+        &self,
+        mut scan: Scan<'_>,
+        begun_in: Option<NamespaceId>,
+        timeout: Option<Duration>,
+    ) -> Result<(NamespaceId, Answer)> {
+        let client = self.client.local()?;
+        let deadline = client.deadline(timeout);
         let requesting = pin!(async {
-            self.namespace.connect_after_fork(&client, deadline).await?;
-            let mut follower = Follower::new(&self.namespace.identity, &client, deadline);
+            self.connect_after_fork(&client, deadline).await?;
+            let mut follower = Follower::new(&self.identity, &client, deadline);
             loop {
-                let (token, request) = (Some(scan.range.first), &Outgoing::Scan(scan));
+                let group =
+                    scan.selection().map(|it| it.tokens(scan.namespace, self.identity.hash_seed));
+                let (token, request) =
+                    (Some(group.unwrap_or(scan.range).first), &Outgoing::Scan(scan));
                 let spec = RequestSpec {
                     token,
                     request,
@@ -212,9 +227,9 @@ impl Scanner {
                     Err(error) if follower.should_resend(scan.namespace, &error).await => {}
                     answer => return Ok((scan.namespace, answer?)),
                 }
-                scan.namespace = self.namespace.id();
-                if self.begun_in.is_some_and(|id| id != scan.namespace) {
-                    let name = self.namespace.name();
+                scan.namespace = self.id();
+                if begun_in.is_some_and(|id| id != scan.namespace) {
+                    let name = self.name();
                     let message = format!(
                         "namespace `{name}` was dropped and created again during the scan; start a \
                          new scan"

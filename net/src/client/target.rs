@@ -18,7 +18,7 @@ use crate::wire::codec::Malformed;
 use crate::wire::fields::{Condition, OnceId, OperationFlags, Ttl};
 use crate::wire::hello::{FEATURE_MOMENT, FEATURE_ONCE, Mode};
 use crate::wire::operation::{self, Delete, Get, Operation, Put};
-use crate::wire::request::Outgoing;
+use crate::wire::request::{Outgoing, Refusal};
 use crate::wire::response::{ReadReply, decode_batch, decode_failure, decode_write};
 use crate::wire::status::{Class, Status};
 
@@ -234,6 +234,9 @@ impl Target<'_> {
     }
 
     pub(super) fn token(&self, key: &[u8], flags: OperationFlags) -> Result<Token> {
+        if self.id.has_items() {
+            operation::check_item_key(key, flags).map_err(refused)?;
+        }
         if flags.has(OperationFlags::HASHED) {
             return Token::of_hashed(self.id, key).ok_or_else(|| Error::Refused {
                 status: Status::BAD_REQUEST,
@@ -319,9 +322,9 @@ impl Target<'_> {
 }
 
 fn share_a_key(one: &[Operation<'_>], other: &[Operation<'_>]) -> bool {
-    let mut tokens: Vec<Token> = one.iter().map(Operation::token).collect();
+    let mut tokens: Vec<Token> = one.iter().map(Operation::key_token).collect();
     tokens.sort_unstable();
-    other.iter().any(|operation| tokens.binary_search(&operation.token()).is_ok())
+    other.iter().any(|operation| tokens.binary_search(&operation.key_token()).is_ok())
 }
 
 /// Distributes the answer to one part of a batch.
@@ -376,6 +379,15 @@ fn check_key(key: &[u8]) -> Result<()> {
         }),
         size if size > limit => Err(too_big("key", limit)),
         _ => Ok(()),
+    }
+}
+
+/// A request that the server would refuse.
+pub(super) fn refused(refusal: Refusal) -> Error {
+    Error::Refused {
+        status: refusal.status,
+        detail: refusal.detail,
+        message: refusal.reason.to_owned(),
     }
 }
 

@@ -4,7 +4,7 @@
 //! waits for the client, in frames or in long messages, is limited per connection and, for long
 //! messages, per shard.
 
-use annulus_engine::model::{Instant, Pieces, Token, Value};
+use annulus_engine::model::{Instant, NamespaceId, Pieces, Token, Value};
 
 use super::budget::MemoryBudget;
 use super::long_requests::LongRequests;
@@ -12,7 +12,8 @@ use super::{Arrival, Caller, NANOS_PER_MS, ServerInfo, User};
 use crate::wire::codec::size_u32;
 use crate::wire::frame::{EVENT, FRAME_BODY_MAX, FrameHeader, Opcode, REPLY, flag};
 use crate::wire::hello::{
-    FEATURE_GROWTH, FEATURE_MAP, GrowthLimits, Hello, NamespaceInfo, Welcome, map_hint,
+    FEATURE_GROWTH, FEATURE_ITEMS, FEATURE_MAP, GrowthLimits, Hello, NamespaceInfo, Welcome,
+    map_hint,
 };
 use crate::wire::request::{DecodeContext, Refusal, Request};
 use crate::wire::response::{self, BatchResults, Failure, Page, ReadInfo, ValueRef, WriteInfo};
@@ -112,6 +113,8 @@ pub(super) struct ReplyState {
     pub(super) waiting: Option<Waiting>,
     /// The client's requests carry a hint of its partition map.
     pub(super) follows_map: bool,
+    /// The client has negotiated [`FEATURE_ITEMS`].
+    pub(super) supports_items: bool,
     /// The client ignores events that it does not know.
     pub(super) takes_events: bool,
     /// Its latest request had the hint of an old map: each reply reports this.
@@ -196,6 +199,13 @@ impl Replies<'_> {
     #[must_use]
     pub fn user(&self) -> Option<&User> {
         self.state.user.as_ref()
+    }
+
+    /// Whether the client supports this kind of namespace.
+    #[inline]
+    #[must_use]
+    pub fn supports(&self, namespace: NamespaceId) -> bool {
+        !namespace.has_items() || self.state.supports_items
     }
 
     /// Whether a request is still arriving in slices that began earlier and may be on the same key.
@@ -413,6 +423,7 @@ impl Replies<'_> {
         let welcome = Welcome { namespaces, ..common.clone() };
         welcome.encode_with(hello.wants, &more, &mut body);
         self.state.follows_map = common.features & FEATURE_MAP != 0;
+        self.state.supports_items = common.features & FEATURE_ITEMS != 0;
         self.state.takes_events = common.features & FEATURE_GROWTH != 0;
         body
     }

@@ -16,11 +16,13 @@
 //! | 12     | 4    | argument  | put: value's bytes; get: `max_staleness_ms`, 0 any; delete: 0 |
 //! | 16     |      |           | optional fields in the order of their flags, key, value       |
 
+use annulus_engine::model::items::split_item_key;
 use annulus_engine::model::{NamespaceId, Piece, Pieces, Token, Value, limits};
 
 use super::codec::{Malformed, Reader, Write, size_u16, size_u32};
 use super::fields::{Condition, Level, OnceId, OperationFlags, Ttl, Version};
 use super::frame::Opcode;
+use super::range::{HASHED_ITEM, NO_ITEM_KEY};
 use super::request::{DecodeContext, Refusal};
 use super::status::Status;
 
@@ -191,6 +193,16 @@ impl<'a> Operation<'a> {
         }
     }
 
+    /// Identifies the key in queues. It differs from the token only for an item: see [`Token::for_key`].
+    #[inline]
+    #[must_use]
+    pub fn key_token(&self) -> Token {
+        let (Operation::Get(Get { token, namespace, key, .. })
+        | Operation::Put(Put { token, namespace, key, .. })
+        | Operation::Delete(Delete { token, namespace, key, .. })) = self;
+        token.for_key(*namespace, key)
+    }
+
     /// The key and its namespace.
     #[must_use]
     pub fn key(&self) -> (NamespaceId, &'a [u8]) {
@@ -348,10 +360,19 @@ pub(crate) fn put_head_size(bytes: &[u8], context: &DecodeContext) -> Option<usi
     (raw.verb == Opcode::Put).then(|| bytes.len() - reader.remaining())
 }
 
-/// The token of the operation that `bytes` begins with. `None` if it is malformed, or its key is incomplete.
+/// The [`Operation::key_token`] of the operation that `bytes` begins with. `None` if it is malformed, or its key is incomplete.
 pub(crate) fn token_of_head(bytes: &[u8], context: &DecodeContext) -> Option<Token> {
     let (raw, _) = Raw::decode_head(&mut Reader::new(bytes), context).ok()?;
-    raw.operation(context).ok().map(|operation| operation.token())
+    raw.operation(context).ok().map(|operation| operation.key_token())
+}
+
+/// Checks a key of a namespace with items.
+#[cold]
+pub(crate) fn check_item_key(key: &[u8], flags: OperationFlags) -> Result<(), Refusal> {
+    if flags.has(OperationFlags::HASHED) {
+        return Err(HASHED_ITEM);
+    }
+    split_item_key(key).map(drop).ok_or(NO_ITEM_KEY)
 }
 
 /// An operation whose key is not hashed yet.
@@ -443,6 +464,9 @@ impl<'a> Raw<'a> {
             raw.optional_fields(reader)?;
         }
         raw.key = reader.bytes(key_size)?;
+        if namespace.has_items() {
+            check_item_key(raw.key, flags)?;
+        }
         Ok((raw, value_size as usize))
     }
 

@@ -11,15 +11,18 @@
 //! | 8      | 4    | bytes_max  | target size of the page; 0: the server's limit         |
 //! | 12     | 2    | flags      | 1 keys only, 2 tombstones and expired records as well, |
 //! |        |      |            | 4 each key as GET answers it, 8 a single replica,      |
-//! |        |      |            | 16 a quorum is required                                |
+//! |        |      |            | 16 a quorum is required, 32 a range read, 64 reverse   |
 //! | 14     | 2    | after_size | bytes of `after`                                       |
 //! | 16     | 8    | first      | first token of the range                               |
 //! | 24     | 8    | last       | last token of the range, included                      |
 //! | 32     |      | after      | if not empty: continue after this key of token `first` |
+//!
+//! A range read uses the last three fields differently: see `range.rs`.
 
 use annulus_engine::model::{NamespaceId, Token, TokenRange, limits};
 
 use super::codec::{Malformed, Reader, Write, size_u16};
+use super::range::{NO_ITEMS, Selection};
 use super::request::Refusal;
 use super::status::Status;
 
@@ -36,6 +39,10 @@ pub const SINGLE_REPLICA: u16 = 1 << 3;
 /// Flag: the page must be checked against the read quorum. That is the default; the flag only makes nodes of formats 1
 /// and 2 refuse the request instead of reading one replica.
 pub const QUORUM_REQUIRED: u16 = 1 << 4;
+/// Flag: a range read, whose `after` is a [`Selection`]. Only with [`FEATURE_ITEMS`](super::hello::FEATURE_ITEMS).
+pub const RANGE: u16 = 1 << 5;
+/// Flag: the greatest item first. Only with [`RANGE`].
+pub const REVERSE: u16 = 1 << 6;
 
 /// A request for one page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,11 +53,12 @@ pub struct Scan<'a> {
     pub count_max: u32,
     /// Target size of the page in bytes; 0 for the server's limit. At least one record is returned.
     pub bytes_max: u32,
-    /// [`KEYS_ONLY`], [`TOMBSTONES`], [`READS`], [`SINGLE_REPLICA`], [`QUORUM_REQUIRED`].
+    /// [`KEYS_ONLY`], [`TOMBSTONES`], [`READS`], [`SINGLE_REPLICA`], [`QUORUM_REQUIRED`], [`RANGE`],
+    /// [`REVERSE`].
     pub flags: u16,
     /// Range of tokens to scan.
     pub range: TokenRange,
-    /// If not empty: begin after this key, whose token is `range.first`.
+    /// If not empty: begin after this key, whose token is `range.first`. With [`RANGE`]: the selection.
     pub after: &'a [u8],
 }
 
@@ -69,13 +77,20 @@ impl<'a> Scan<'a> {
         let range = TokenRange { first: Token(reader.u64()?), last: Token(reader.u64()?) };
         let after = reader.bytes(after_size)?;
         reader.finish()?;
-        let known = KEYS_ONLY | TOMBSTONES | READS | SINGLE_REPLICA | QUORUM_REQUIRED;
+        let known =
+            KEYS_ONLY | TOMBSTONES | READS | SINGLE_REPLICA | QUORUM_REQUIRED | RANGE | REVERSE;
         let has_both = |pair: u16| flags & pair == pair;
         if flags & !known != 0
+            || flags & (RANGE | REVERSE) == REVERSE
             || has_both(TOMBSTONES | READS)
             || has_both(SINGLE_REPLICA | QUORUM_REQUIRED)
         {
             return Err(Refusal::new(Status::UNSUPPORTED, "unknown flag of a scan"));
+        }
+        if flags & RANGE != 0 {
+            Selection::decode(after)?;
+            let scan = Scan { namespace, count_max, bytes_max, flags, range, after };
+            return if namespace.has_items() { Ok(scan) } else { Err(NO_ITEMS) };
         }
         if range.first > range.last {
             return Err(Malformed("scan ends before it begins").into());

@@ -91,6 +91,9 @@ statuses! {
     /// It is unknown whether an earlier copy of the write was applied: its idempotency key is too far from
     /// the current time, or is older than those that the server still remembers. This copy was not applied.
     OLD_ID = 74;
+    /// The request does not fit the kind of its namespace: a key in a namespace of ordered items is not a
+    /// group and an item, the client does not support items, or a range was requested from another namespace.
+    ITEMS_MISMATCH = 75;
 
     /// A queue is full; try again after `retry_after_ms`.
     BUSY = 96;

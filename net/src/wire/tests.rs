@@ -145,7 +145,7 @@ proptest! {
         through(put_of(&key, &value, ttl, options)).unwrap();
         // If-absent makes no sense for a delete.
         if options.condition != Condition::IfAbsent {
-            let namespace = NamespaceId(u32::MAX);
+            let namespace = NamespaceId(NamespaceId::ITEMS_BIT - 1);
             let token = Token::of(namespace, &key, CONTEXT.hash_seed);
             let delete = Delete { token, namespace, key: &key, options };
             through(Operation::Delete(delete)).unwrap();

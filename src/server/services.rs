@@ -17,9 +17,9 @@ use annulus_net::wire::status::Status;
 use annulus_node::commands::change::SchemaChange;
 use annulus_node::commands::recovery::Membership;
 use annulus_node::commands::{
-    AdminCommand, ClusterStatus, Command, ConfigSet, HotKeyRow, HotPartitionRow, HotReply,
-    NodeDetails, NsOutcome, Placement, RepairReply, SnapshotReply, SnapshotRow, StatusReply,
-    apply_to_namespaces, export_users,
+    AdminCommand, ClusterStatus, Command, ConfigSet, GroupRow, HotKeyRow, HotPartitionRow,
+    HotReply, HotReport, NodeDetails, NsOutcome, Placement, RepairReply, SnapshotReply,
+    SnapshotRow, StatusReply, apply_to_namespaces, export_users,
 };
 use annulus_node::metadata::authority::Authority;
 use annulus_node::metadata::member_commands::{ConfiguredLocation, Planned};
@@ -232,10 +232,13 @@ impl Services {
     }
 
     /// The keys and partitions with the most load at this node.
-    async fn load_by_key(&self) -> HotReply {
+    async fn load_by_key(&self) -> HotReport {
         let loads = self.replies_of_shards(ShardRequest::Load).await;
         let schema = self.node.schema();
-        HotReply::sum(loads.iter().map(|load| rates_of(load, &schema)))
+        let groups = loads.iter().flat_map(|load| &load.groups);
+        let groups =
+            groups.filter_map(|it| Some(GroupRow::new(&schema.get(it.namespace)?.name, it)));
+        HotReport::new(loads.iter().map(|load| rates_of(load, &schema)), groups.collect())
     }
 
     async fn run_command(&self, command: AdminCommand) -> Reply {

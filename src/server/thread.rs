@@ -345,6 +345,7 @@ fn server_info(node: &Node, identity: &NodeIdentity, index: u32) -> ServerInfo {
             shard: index,
             node: identity.node,
             features: hello::FEATURE_GROWTH
+                | hello::FEATURE_ITEMS
                 | hello::FEATURE_MAP
                 | hello::FEATURE_MOMENT
                 | hello::FEATURE_NO_CONTEXT

@@ -15,7 +15,7 @@ use annulus_net::client::{
 };
 use annulus_net::wire::status::{Class, Status};
 use annulus_net::wire::{Condition, OperationFlags, Ttl, scan};
-use annulus_node::commands::{AdminCommand, Command, NsChange, QuotaChange};
+use annulus_node::commands::{AdminCommand, Command, ItemsCreation, NsChange, QuotaChange};
 use annulus_node::metadata::namespaces::{Mode, Settings};
 use serde_json::{Value, json};
 
@@ -23,7 +23,10 @@ use super::history::StoredNamespace;
 use super::{BackupError, Result, backup_error, send_command};
 
 /// This key exists in a namespace from the beginning of a restore until its end.
-pub(super) const MARKER_KEY: &[u8] = b"annulus:restore-in-progress";
+const MARKER_KEY: &[u8] = b"annulus:restore-in-progress";
+/// The same in a namespace of ordered items: the item `marker` of the group with that name.
+const MARKER_ITEM_KEY: &[u8] = b"\x1b\0annulus:restore-in-progressmarker";
+const _: () = assert!(MARKER_ITEM_KEY[0] as usize == MARKER_KEY.len());
 /// How long the cluster may refuse requests or not reply.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -67,6 +70,11 @@ pub(super) enum State {
     Occupied,
 }
 
+/// The key that marks a namespace as incomplete.
+pub(super) fn marker_key(namespace: NamespaceId) -> &'static [u8] {
+    if namespace.has_items() { MARKER_ITEM_KEY } else { MARKER_KEY }
+}
+
 /// Checks that all namespaces can be filled, and changes nothing.
 pub(super) async fn inspect(
     client: &Client,
@@ -91,6 +99,15 @@ pub(super) async fn inspect(
             )));
         }
         let namespace = client.namespace(name).await.map_err(backup_error)?;
+        if namespace.has_items() != NamespaceId(stored.id).has_items() {
+            let (with, without) =
+                if namespace.has_items() { ("with", "none") } else { ("without", "them") };
+            return Err(BackupError::Negative(format!(
+                "the namespace `{name}` exists {with} ordered items, and the backup has {without}; restore it under \
+                 another name with `--ns {}={name}-restored`",
+                stored.name
+            )));
+        }
         let options = ScanOptions { count_max: 1, ..ScanOptions::default() };
         let is_empty = retry(async || namespace.scan(options).next_page().await).await?.is_none();
         let is_marked = !read_marker(&namespace).await?.values.is_empty();
@@ -144,7 +161,11 @@ pub(super) async fn open(
             let mut settings = stored.settings.clone();
             lacks_data_centres = lacks_data_centre(client, &settings);
             settings.dc.take_if(|_| lacks_data_centres);
-            let create = Command::NsCreate(NsChange { name: name.clone(), settings });
+            let change = NsChange { name: name.clone(), settings };
+            let create = match NamespaceId(stored.id).has_items() {
+                true => AdminCommand::NsCreateItems(ItemsCreation::new(change)),
+                false => Command::NsCreate(change).into(),
+            };
             send_command::<Value>(client, &create, TIMEOUT).await?;
         }
         let destination = Destination {
@@ -187,7 +208,7 @@ fn lacks_data_centre(client: &Client, settings: &Settings) -> bool {
 }
 
 async fn read_marker(namespace: &Namespace) -> Result<Read> {
-    retry(async || namespace.read(MARKER_KEY, &ReadOptions::default()).await).await
+    retry(async || namespace.read(marker_key(namespace.id()), &ReadOptions::default()).await).await
 }
 
 impl Destination {
@@ -213,9 +234,13 @@ impl Destination {
     async fn put_marker(&self, value: &str) -> Result<()> {
         let context = read_marker(&self.namespace).await?.context;
         let options = WriteOptions { ttl: Ttl::Never, context, ..WriteOptions::default() };
-        retry(async || self.namespace.put_with(MARKER_KEY, value.as_bytes(), &options).await)
-            .await
-            .map(drop)
+        retry(async || {
+            self.namespace
+                .put_with(marker_key(self.namespace.id()), value.as_bytes(), &options)
+                .await
+        })
+        .await
+        .map(drop)
     }
 
     /// Fails unless the marker is still that of this restore.
@@ -242,7 +267,9 @@ impl Destination {
     pub(super) async fn unmark(&self) -> Result<()> {
         let context = read_marker(&self.namespace).await?.context;
         let options = WriteOptions { context, ..WriteOptions::default() };
-        retry(async || self.namespace.delete_with(MARKER_KEY, &options).await).await.map(drop)
+        retry(async || self.namespace.delete_with(marker_key(self.namespace.id()), &options).await)
+            .await
+            .map(drop)
     }
 
     /// Counts the keys, without the marker, by the time until which they live.
@@ -252,7 +279,7 @@ impl Destination {
         while let Some(page) = retry(async || scanner.next_reads().await).await? {
             for second in page
                 .iter()
-                .filter(|(key, _)| key != MARKER_KEY)
+                .filter(|(key, _)| key != marker_key(self.namespace.id()))
                 .filter_map(|(_, read)| last_second(read))
             {
                 *counts.entry(second).or_default() += 1;

@@ -77,6 +77,8 @@ fn namespaces_of(reply: &Value) -> Result<Vec<StoredNamespace>> {
     let stored = |row: &Value| {
         let mut row = row.as_object()?.clone();
         let (id, name) = (row.remove("id")?.as_u64()?, row.remove("name")?.as_str()?.to_owned());
+        // The ID contains it.
+        row.remove("items");
         let settings: Settings = serde_json::from_value(Value::Object(row)).ok()?;
         let quota = serde_json::from_value(reply["quotas"][&name].clone()).unwrap_or_default();
         Some(StoredNamespace { id: u32::try_from(id).ok()?, name, settings, quota })

@@ -14,7 +14,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use indicatif::ProgressBar;
 use tokio::sync::{Semaphore, mpsc};
 
-use super::destination::{Destination, Destinations, Item, MARKER_KEY};
+use super::destination::{Destination, Destinations, Item, marker_key};
 use super::merger::Merger;
 use super::reader::{STRIPES, Sources, groups_of};
 use super::{BackupError, Result};
@@ -165,7 +165,7 @@ impl Collector {
         if values.is_empty() {
             return Ok(());
         }
-        if key.key == MARKER_KEY {
+        if key.key == marker_key(key.namespace) {
             self.marked.insert(key.namespace.0);
             return Ok(());
         }

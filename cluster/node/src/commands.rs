@@ -18,6 +18,7 @@ pub(crate) mod error;
 #[doc(hidden)]
 pub mod finalize;
 mod hot;
+mod items;
 mod journal;
 mod namespaces;
 mod permissions;
@@ -46,7 +47,8 @@ pub use crate::commands::backup::{
 pub(crate) use crate::commands::cluster_status::MemberReport;
 pub use crate::commands::cluster_status::{ClusterStatus, NodeDetails};
 pub use crate::commands::compact::{CompactReply, CompactRequest};
-pub use crate::commands::hot::{HotKeyRow, HotPartitionRow, HotReply};
+pub use crate::commands::hot::{GroupRow, HotKeyRow, HotPartitionRow, HotReply, HotReport};
+pub use crate::commands::items::ItemsCreation;
 pub use crate::commands::journal::{JOURNAL_DIR, JournalRequest, JournalStep, PAUSE_MS_MAX};
 pub use crate::commands::namespaces::{NsOutcome, apply_named_to_namespaces, apply_to_namespaces};
 pub use crate::commands::permissions::{LAST_ADMINISTRATOR, PermissionChange};

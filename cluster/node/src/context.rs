@@ -9,6 +9,7 @@ pub(crate) mod answer;
 pub(crate) mod done;
 pub(crate) mod fence;
 pub(crate) mod forwarded;
+pub(crate) mod groups;
 pub(crate) mod hot;
 pub(crate) mod late;
 pub(crate) mod links;

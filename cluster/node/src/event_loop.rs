@@ -550,7 +550,10 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
 
     /// The keys and partitions with the most load.
     pub fn load_by_key(&mut self) -> Load {
-        self.cx.watched.hot.load(self.cx.now)
+        Load {
+            groups: self.cx.watched.sizes.groups.clone(),
+            ..self.cx.watched.hot.load(self.cx.now)
+        }
     }
 
     /// Carries out a command without arguments as for a client that may do everything.
@@ -586,6 +589,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
     pub fn namespaces(&self) -> Vec<NamespaceNumbers> {
         let Watched { usage, sizes, quotas, .. } = &self.cx.watched;
         let mut rows = usage.borrow().numbers(&sizes.stored);
+        NamespaceNumbers::add_groups(&mut rows, &sizes.groups);
         NamespaceNumbers::add_quotas(&mut rows, quotas.numbers(self.cx.map.own() == 0));
         rows
     }

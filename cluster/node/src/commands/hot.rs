@@ -2,8 +2,11 @@
 //!
 //! Invariant: rates are those of one node's clients; those of a cluster are the sum over its nodes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use annulus_engine::model::items::GroupSize;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 
 /// Most keys and partitions in a reply.
@@ -67,6 +70,53 @@ impl HotReply {
         partitions.sort_by(|one, two| two.requests.total_cmp(&one.requests));
         partitions.truncate(ROWS_MAX);
         HotReply { keys, partitions, requests }
+    }
+}
+
+/// A group of ordered items with its estimated size.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct GroupRow {
+    /// Its namespace.
+    pub ns: String,
+    /// The group.
+    pub key_base64: String,
+    /// Number of items.
+    pub items: u64,
+    /// Bytes of their keys and values, before compression.
+    pub bytes: u64,
+}
+
+impl GroupRow {
+    /// The row of a group of the namespace with this name.
+    #[must_use]
+    pub fn new(ns: &str, size: &GroupSize) -> GroupRow {
+        let key_base64 = STANDARD.encode(&size.group);
+        GroupRow { ns: ns.to_owned(), key_base64, items: size.items, bytes: size.bytes }
+    }
+}
+
+/// The whole reply of `hot`: the load, and the largest groups of ordered items.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct HotReport {
+    /// The load.
+    #[serde(flatten)]
+    pub load: HotReply,
+    /// The largest first. Omitted if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub groups: Vec<GroupRow>,
+}
+
+impl HotReport {
+    /// Combines the reports of shards or nodes. A group has the size of its largest replica.
+    #[must_use]
+    pub fn new(loads: impl IntoIterator<Item = HotReply>, mut groups: Vec<GroupRow>) -> HotReport {
+        groups.sort_by_key(|row| std::cmp::Reverse(row.bytes));
+        let mut seen = BTreeSet::new();
+        groups.retain(|row| seen.insert((row.ns.clone(), row.key_base64.clone())));
+        groups.truncate(ROWS_MAX);
+        HotReport { load: HotReply::sum(loads), groups }
     }
 }
 

@@ -6,7 +6,7 @@ use annulus_net::wire::Status;
 use serde_json::{Value, json};
 
 use crate::commands::change::SchemaChange;
-use crate::commands::{Command, quota, users};
+use crate::commands::{Command, items, quota, users};
 use crate::metadata::compression::Compression;
 use crate::metadata::namespaces::{Refusal, Schema};
 
@@ -45,9 +45,10 @@ pub fn apply_to_namespaces(
         Command::NsList => {
             let mut namespaces: Vec<_> = schema.iter().collect();
             // In the order of their creation, which truncation does not change.
-            namespaces.sort_by_cached_key(|namespace| schema.first_id(namespace.id));
+            namespaces.sort_by_cached_key(|namespace| schema.first_id(namespace.id).serial());
             let mut reply = json!({ "namespaces": namespaces });
             quota::add_to_list(schema, &mut reply);
+            items::add_to_list(schema, &mut reply);
             return Some(Ok(NsOutcome { changed: None, reply }));
         }
         Command::NsCreate(change) => {

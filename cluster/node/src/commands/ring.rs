@@ -141,7 +141,8 @@ impl RingReply {
             let key = base64::engine::general_purpose::STANDARD
                 .decode(key)
                 .map_err(|error| format!("the key is not base64: {error}"))?;
-            let token = Token::of(namespace, &key, hash_seed);
+            // In a namespace with items, the key names a group.
+            let token = Token::of_group(namespace, &key, hash_seed);
             let rows = vec![row(token.partition(partition_bits))];
             return Ok(RingReply { partition_bits, token: Some(token.to_string()), rows });
         }

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use annulus_engine::model::items::{GroupSize, split_item_key};
 use annulus_engine::model::rng::Rng;
 use annulus_engine::model::{Instant, NamespaceId, Token};
 use annulus_net::wire::operation::Operation;
@@ -19,7 +20,7 @@ const SAMPLES_PER_STEP: u64 = 1024;
 /// Keys that are counted at a time.
 const KEYS_MAX: usize = 128;
 
-/// A key with its load.
+/// A key with its load. The items of a group count as one key, which is the group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HotKey {
     token: Token,
@@ -52,6 +53,17 @@ pub struct Load {
     /// Requests by partition.
     #[doc(hidden)]
     pub partitions: BTreeMap<u32, u64>,
+    /// The largest groups of items on the shard.
+    #[doc(hidden)]
+    pub groups: Vec<GroupSize>,
+}
+
+/// A request that is looked at.
+struct Sample<'a> {
+    token: Token,
+    namespace: NamespaceId,
+    key: &'a [u8],
+    is_read: bool,
 }
 
 /// Counts the load of a shard's clients.
@@ -93,13 +105,40 @@ impl HotKeys {
         }
     }
 
+    /// Counts a page of a range read as a read of its group.
+    pub(crate) fn note_range(
+        &mut self,
+        now: Instant,
+        partition_bits: u32,
+        token: Token,
+        namespace: NamespaceId,
+        group: &[u8],
+    ) {
+        if self.left > 0 {
+            self.left -= 1;
+        } else {
+            self.sample(
+                now,
+                partition_bits,
+                Sample { token, namespace, key: group, is_read: true },
+            );
+        }
+    }
+
     #[cold]
     fn sample_request(&mut self, now: Instant, partition_bits: u32, request: &Operation<'_>) {
+        let ((namespace, key), token) = (request.key(), request.token());
+        let key =
+            split_item_key(key).filter(|_| namespace.has_items()).map_or(key, |(group, _)| group);
+        let is_read = matches!(request, Operation::Get(_));
+        self.sample(now, partition_bits, Sample { token, namespace, key, is_read });
+    }
+
+    fn sample(&mut self, now: Instant, partition_bits: u32, sample: Sample<'_>) {
         self.turn(now);
         self.looked_at += 1;
-        let (weight, token) = (self.weight, request.token());
+        let (weight, Sample { token, namespace, key, is_read }) = (self.weight, sample);
         *self.load.partitions.entry(token.partition(partition_bits).0).or_default() += weight;
-        let (namespace, key) = request.key();
         let keys = &mut self.load.keys;
         let is_it = |it: &HotKey| it.token == token && it.namespace == namespace && it.key == key;
         let found = match keys.iter().position(is_it) {
@@ -119,9 +158,9 @@ impl HotKeys {
                 least
             }
         };
-        match request {
-            Operation::Get(_) => found.reads += weight,
-            Operation::Put(_) | Operation::Delete(_) => found.writes += weight,
+        match is_read {
+            true => found.reads += weight,
+            false => found.writes += weight,
         }
         assert!(self.load.keys.len() <= KEYS_MAX, "the number of counted keys is bounded");
         if self.looked_at.is_multiple_of(SAMPLES_PER_STEP) {

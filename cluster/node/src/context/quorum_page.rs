@@ -6,13 +6,15 @@
 //! Invariant: the reply ends at or before the end of every replica's page, and lists keys in scan order. A key
 //! is taken from the local page only if all replicas have the same version; any other key is read again.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
 use annulus_cluster::NodeId;
 use annulus_cluster::coordinator::digest;
+use annulus_engine::model::items::Direction;
 use annulus_engine::model::{Instant, Kind, NamespaceId, RecordRef, Token, TokenRange, Value};
-use annulus_net::wire::fields::Version;
+use annulus_net::wire::fields::{Level, Version};
 use annulus_net::wire::response::{Page, PageMark, PageRef, ReadReply};
 use annulus_net::wire::scan::{READS, Scan, TOMBSTONES};
 use annulus_net::wire::status::Status;
@@ -64,6 +66,11 @@ impl PageRequest {
     pub(crate) fn scan(&self) -> Scan<'_> {
         let PageRequest { namespace, count_max, bytes_max, flags, range, .. } = *self;
         Scan { namespace, count_max, bytes_max, flags, range, after: &self.after }
+    }
+
+    /// The requested consistency level. Only a range read can name one.
+    pub(crate) fn level(&self) -> Level {
+        self.scan().selection().map_or(Level::Default, |selection| selection.level)
     }
 }
 
@@ -191,6 +198,12 @@ pub(crate) struct QuorumPage {
     end: Option<Position>,
     flags: u16,
     namespace: NamespaceId,
+    direction: Direction,
+}
+
+/// Orders two positions as a scan in this direction passes them.
+fn scan_order(a: &Position, b: &Position, direction: Direction) -> Ordering {
+    if direction == Direction::Reverse { b.cmp(a) } else { a.cmp(b) }
 }
 
 impl QuorumPage {
@@ -202,7 +215,9 @@ impl QuorumPage {
         reply: Page,
     ) -> QuorumPage {
         let ends = others.iter().filter_map(|page| page.next);
-        let end = ends.map(|(token, key)| (token, key.to_vec())).chain(local.next).min();
+        let ends = ends.map(|(token, key)| (token, key.to_vec())).chain(local.next);
+        let direction = request.scan().direction();
+        let end = ends.min_by(|a, b| scan_order(a, b, direction));
         let mut keys: BTreeMap<Position, Copies> = (local.keys.into_iter())
             .map(|(position, summary, part)| (position, Copies::new(summary, Some(part))))
             .collect();
@@ -213,9 +228,12 @@ impl QuorumPage {
                 .or_insert_with(|| Copies::new(summary, None));
         }
         let shows_deleted = request.flags & TOMBSTONES != 0;
-        let items = keys
-            .into_iter()
-            .take_while(|(position, _)| end.as_ref().is_none_or(|end| position <= end))
+        let next_key =
+            || if direction == Direction::Reverse { keys.pop_last() } else { keys.pop_first() };
+        let items = std::iter::from_fn(next_key)
+            .take_while(|(position, _)| {
+                end.as_ref().is_none_or(|end| scan_order(position, end, direction).is_le())
+            })
             .filter(|(_, copies)| shows_deleted || !copies.is_deleted_everywhere)
             .map(|(position, copies)| match copies.local {
                 Some(part) if copies.equal == others.len() + 1 => {
@@ -225,7 +243,7 @@ impl QuorumPage {
             })
             .collect();
         let (flags, namespace) = (request.flags, request.namespace);
-        QuorumPage { local: local.page, reply, items, last: None, end, flags, namespace }
+        QuorumPage { local: local.page, reply, items, last: None, end, flags, namespace, direction }
     }
 
     /// Adds keys to the reply up to the next one that must be read. Returns the keys that must be read, in order;
@@ -272,9 +290,14 @@ impl QuorumPage {
         } else {
             values.for_each(|value| self.reply.push(&value));
         }
-        debug_assert!(self.last.as_ref() < Some(&position), "keys are added in scan order");
         debug_assert!(
-            self.end.as_ref().is_none_or(|end| position <= *end),
+            self.last
+                .as_ref()
+                .is_none_or(|last| scan_order(last, &position, self.direction).is_lt()),
+            "keys are added in scan order"
+        );
+        debug_assert!(
+            self.end.as_ref().is_none_or(|end| scan_order(&position, end, self.direction).is_le()),
             "the reply ends within every replica's page"
         );
         self.last = Some(position);

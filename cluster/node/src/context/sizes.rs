@@ -14,6 +14,7 @@ use std::rc::Rc;
 use annulus_cluster::Topology;
 use annulus_cluster::linearizable::Head;
 use annulus_engine::disk::Disk;
+use annulus_engine::model::items::GroupSize;
 use annulus_engine::model::{
     Instant, Kind, NamespaceId, PlacementGroup, RecordRef, Timestamp, Token, TokenRange,
 };
@@ -22,6 +23,7 @@ use annulus_engine::shard::ScanRequest;
 
 use crate::context::Context;
 use crate::context::done::Done;
+use crate::context::groups::{GroupCensus, warn_of_growth};
 use crate::metadata::namespaces::Mode;
 use crate::metrics::StoredSize;
 
@@ -51,6 +53,7 @@ type ShardState = (u64, u64, Option<(u64, u32)>);
 pub(crate) struct Counted {
     stored: BTreeMap<NamespaceId, StoredSize>,
     cluster_bytes: BTreeMap<NamespaceId, u64>,
+    groups: Vec<GroupSize>,
     /// When it began.
     seen: ShardState,
     /// When the first of the counted records expires, in milliseconds.
@@ -67,6 +70,8 @@ pub(crate) struct Sizes {
     seen: Option<ShardState>,
     expires: Option<u64>,
     pub(crate) stored: BTreeMap<NamespaceId, StoredSize>,
+    /// The largest groups of items of each namespace.
+    pub(crate) groups: Vec<GroupSize>,
     /// This shard's part of the node's estimate for the whole cluster.
     cluster_bytes: BTreeMap<NamespaceId, u64>,
 }
@@ -176,11 +181,15 @@ pub(crate) fn turn<D: Disk, R: Runtime>(cx: &mut Context<D, R>) {
         cx.schema.iter().filter(|it| it.mode == Mode::Linearizable).map(|it| it.id).collect();
     let (shard, began, wall) = (cx.store.clone(), cx.now, cx.wall);
     let topology = Rc::clone(&cx.network.topology);
+    let estimates_groups = part < 1.0 && cx.schema.iter().any(|it| it.id.has_items());
     cx.spawn(async move {
+        let mut estimates = if estimates_groups { shard.large_groups().await } else { Vec::new() };
+        estimates.retain(|it| runs.iter().any(|run| run.contains(it.token)));
+        let mut census = GroupCensus::new(estimates);
         let mut cluster_bytes: BTreeMap<NamespaceId, u64> = BTreeMap::new();
         let mut found: BTreeMap<NamespaceId, StoredSize> = BTreeMap::new();
         let mut expires = None;
-        for range in sample_ranges(&runs, part) {
+        for range in census.sampled(sample_ranges(&runs, part)) {
             let request =
                 ScanRequest { range, after: None, namespace: None, newer_than: Timestamp::ZERO };
             let mut count = |record: &RecordRef<'_>| {
@@ -190,6 +199,7 @@ pub(crate) fn turn<D: Disk, R: Runtime>(cx: &mut Context<D, R>) {
                     _ => record.is_live(wall),
                 };
                 if is_there {
+                    census.count(record);
                     let size = found.entry(record.namespace).or_default();
                     size.keys += 1;
                     if record.expiry_ms != 0 {
@@ -223,19 +233,39 @@ pub(crate) fn turn<D: Disk, R: Runtime>(cx: &mut Context<D, R>) {
             *bytes =
                 scaled(*bytes, *factor.or_insert_with_key(|it| cluster_factor(&topology, *it)));
         }
-        Done::Sized(Counted { stored: found, cluster_bytes, seen, expires, began })
+        for group in census.unsampled() {
+            let size = found.entry(group.namespace).or_default();
+            *size = StoredSize { keys: size.keys + group.items, bytes: size.bytes + group.bytes };
+            if topology.is_replica(group.token.partition(bits)) {
+                let factor = factors.entry(group.namespace.placement_group());
+                let factor = *factor.or_insert_with_key(|it| cluster_factor(&topology, *it));
+                // The estimate is that of the whole group, not of a part.
+                *cluster_bytes.entry(group.namespace).or_default() +=
+                    scaled(group.bytes, factor * part);
+            }
+        }
+        let groups = census.finish();
+        Done::Sized(Counted { stored: found, cluster_bytes, groups, seen, expires, began })
     });
 }
 
 /// A count has ended.
 pub(crate) fn counted<D: Disk, R: Runtime>(cx: &mut Context<D, R>, counted: Counted) {
     assert!(cx.watched.sizes.is_counting, "one count runs at a time");
-    let Counted { stored, cluster_bytes, seen, expires, began } = counted;
+    let Counted { stored, cluster_bytes, groups, seen, expires, began } = counted;
+    warn_of_growth(&cx.schema, &cx.watched.sizes.groups, &groups);
     let pause = pause_nanos(cx, cx.now.nanos_since(began));
     let next = cx.watched.sizes.next.map(|_| cx.now.after_nanos(pause));
     cx.watched.quotas.set_counted_bytes(&cluster_bytes);
-    cx.watched.sizes =
-        Sizes { next, is_counting: false, seen: Some(seen), expires, stored, cluster_bytes };
+    cx.watched.sizes = Sizes {
+        next,
+        is_counting: false,
+        seen: Some(seen),
+        expires,
+        stored,
+        groups,
+        cluster_bytes,
+    };
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use annulus_net::server_connection::{Arrival, Replies, Ticket};
 use annulus_net::wire::batch::Batch;
 use annulus_net::wire::frame::Opcode;
 use annulus_net::wire::operation::Operation;
+use annulus_net::wire::range::OLD_CLIENT;
 use annulus_net::wire::request::{Admin, Refusal, Request};
 use annulus_net::wire::response::{BatchResults, Failure};
 use annulus_net::wire::scan::Scan;
@@ -89,6 +90,9 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
         {
             return replies.failure(ticket, &denial.failure());
         }
+        if !replies.supports(operation.namespace()) {
+            return replies.failure(ticket, &OLD_CLIENT.into());
+        }
         if let Some(account) = account(self.cx, operation.namespace()) {
             if let Err(failure) = charge(self.cx, &account, demand_of(&operation)) {
                 return replies.failure(ticket, &failure);
@@ -109,6 +113,9 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
         deadline: Instant,
         mut scan: Scan<'_>,
     ) {
+        if !replies.supports(scan.namespace) {
+            return replies.failure(ticket, &OLD_CLIENT.into());
+        }
         if let Some(account) = account(self.cx, scan.namespace) {
             let demand = Demand { requests: 1, ..Demand::default() };
             if let Err(failure) = charge(self.cx, &account, demand) {
@@ -208,6 +215,10 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
         let mut quota = BatchQuota::default();
         for (index, operation) in (0u32..).zip(batch.iter()) {
             let verb = operation.opcode();
+            if !replies.supports(operation.namespace()) {
+                results.failure(index, verb, &OLD_CLIENT.into());
+                continue;
+            }
             if verb == Opcode::Get && results.size() > BATCH_RESULT_BYTES_MAX {
                 results.failure(index, verb, &results_too_big());
                 continue;

@@ -2,13 +2,15 @@
 //!
 //! Invariant: an id is never reused, so records of a dropped namespace can never appear in another; id 0 leads to
 //! `default`, which always exists. The last three bits of an id are the placement group (`copies.rs`). A truncated
-//! namespace has had several ids (`ids.rs`). `settings.rs` defines one namespace, and `level.rs` its consistency levels.
+//! namespace has had several ids (`ids.rs`), and the highest bit marks ordered items (`items.rs`).
+//! `settings.rs` defines one namespace, and `level.rs` its consistency levels.
 //! Changes are pure and validated; the file is replaced as a whole (written aside, synced, renamed, directory
 //! synced), so a crash leaves the old schema or the new one. Off the hot path: requests carry the id.
 
 mod copies;
 mod file;
 mod ids;
+mod items;
 mod level;
 mod quota;
 mod settings;
@@ -25,6 +27,7 @@ use annulus_engine::model::{NamespaceId, WallMicros};
 use crate::metadata::compression::Compression;
 pub(crate) use crate::metadata::namespaces::copies::Grouping;
 use crate::metadata::namespaces::ids::IdRanges;
+pub(crate) use crate::metadata::namespaces::items::enable_items;
 pub use crate::metadata::namespaces::level::Level;
 pub use crate::metadata::namespaces::quota::{Quota, QuotaSettings};
 pub use crate::metadata::namespaces::settings::{Availability, Mode, Namespace, Settings};
@@ -81,7 +84,7 @@ pub struct Schema {
     generation: u64,
     /// Level of formats and messages that the members have agreed on: `upgrade.rs`.
     level: u16,
-    /// All ids below it are used; a multiple of [`ID_STEP`].
+    /// All IDs whose [`NamespaceId::serial`] is below it are used; a multiple of [`ID_STEP`].
     next_id: u32,
     /// Sorted by id.
     namespaces: Vec<Namespace>,
@@ -328,7 +331,7 @@ impl Schema {
     #[inline]
     #[must_use]
     pub fn is_future(&self, id: NamespaceId) -> bool {
-        id.0 >= self.next_id || self.id_ranges.owner(id).is_some_and(|current| id > current)
+        id.serial() >= self.next_id || self.id_ranges.owner(id).is_some_and(|current| id > current)
     }
 
     /// The IDs whose records may be deleted, as sorted ranges: all used ones except the current ones and `kept`.
@@ -337,8 +340,11 @@ impl Schema {
         kept: impl IntoIterator<Item = Range<NamespaceId>>,
     ) -> Vec<Range<NamespaceId>> {
         let current = self.namespaces.iter().map(|it| it.id..NamespaceId(it.id.0 + 1));
-        let unused = NamespaceId(self.next_id)..NamespaceId(u32::MAX);
-        ids::gaps(current.chain(kept).chain([unused]).collect())
+        let unused = [
+            NamespaceId(self.next_id)..NamespaceId(NamespaceId::ITEMS_BIT),
+            NamespaceId(self.next_id | NamespaceId::ITEMS_BIT)..NamespaceId(u32::MAX),
+        ];
+        ids::gaps(current.chain(kept).chain(unused).collect())
     }
 
     /// The namespace with this name. O(n).
@@ -347,7 +353,8 @@ impl Schema {
         self.namespaces.iter().find(|namespace| namespace.name == name)
     }
 
-    /// Ids of namespaces that were dropped or truncated, one by one. [`Schema::dropped_ranges`] is faster.
+    /// IDs of ordinary namespaces that were dropped or truncated, one by one. [`Schema::dropped_ranges`] is faster,
+    /// and includes namespaces with items.
     pub fn dropped(&self) -> impl Iterator<Item = NamespaceId> + '_ {
         (0..self.next_id).map(NamespaceId).filter(|id| self.get(*id).is_none())
     }
@@ -360,7 +367,7 @@ impl Schema {
     /// Whether the id belongs to a dropped namespace, so that its records may be deleted.
     #[must_use]
     pub fn is_dropped(&self, id: NamespaceId) -> bool {
-        id.0 < self.next_id && self.get(id).is_none()
+        id.serial() < self.next_id && self.get(id).is_none()
     }
 
     /// Creates a namespace. It shares a placement group with the namespaces that have the same placement.
@@ -391,9 +398,8 @@ impl Schema {
         if self.namespaces.len() >= NAMESPACES_MAX {
             return Err(Refusal::Invalid(format!("there are {NAMESPACES_MAX} namespaces already")));
         }
-        let Some(next_id) = self.next_id.checked_add(ID_STEP) else {
-            return Err(Refusal::Invalid("all namespace IDs are used".to_owned()));
-        };
+        let mut next_id = self.next_id;
+        ids::take_ids(&mut next_id, 1)?;
         let mut namespace = Namespace { compression, ..fresh(NamespaceId(self.next_id), name) };
         if settings.mode == Some(Mode::Linearizable) {
             namespace.availability = Availability::Cp;
@@ -403,8 +409,11 @@ impl Schema {
         let placement_group = next.begin_in_placement_group(&namespace.copies(), grouping)?;
         namespace.id.0 |= u32::try_from(placement_group.index()).expect("one of eight");
         let id = namespace.id;
-        debug_assert!(self.namespaces.iter().all(|it| it.id < id), "an ID is never reused");
-        next.namespaces.push(namespace);
+        debug_assert!(
+            self.namespaces.iter().all(|it| it.id.serial() < id.0),
+            "an ID is never reused"
+        );
+        next.namespaces.insert(self.namespaces.partition_point(|it| it.id < id), namespace);
         next.check()?;
         debug_assert!(
             next.conflicting_placements().is_none(),

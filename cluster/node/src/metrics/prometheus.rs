@@ -210,7 +210,7 @@ impl NodeSnapshot {
     fn namespaces_to_prometheus(&self, text: &mut String) {
         type Pick = fn(&NamespaceNumbers) -> u64;
         let all = self.namespaces();
-        let metrics: [(&str, &str, &str, Pick); 5] = [
+        let metrics: [(&str, &str, &str, Pick); 7] = [
             ("namespace_gets_total", "Gets answered, by namespace.", "counter", |it| it.gets),
             ("namespace_writes_total", "Puts and deletes answered.", "counter", |it| it.writes),
             ("namespace_errors_total", "Requests that failed.", "counter", |it| it.errors),
@@ -220,6 +220,18 @@ impl NodeSnapshot {
                 "Bytes of keys and values on this node, estimated.",
                 "gauge",
                 |it| it.stored.bytes,
+            ),
+            (
+                "namespace_largest_group_bytes",
+                "Bytes of the largest group of ordered items on this node, estimated; 0 without items.",
+                "gauge",
+                |it| it.largest_group.bytes,
+            ),
+            (
+                "namespace_largest_group_items",
+                "Most items in one of the largest groups on this node, estimated; 0 without items.",
+                "gauge",
+                |it| it.largest_group.keys,
             ),
         ];
         for (name, help, kind, pick) in metrics {

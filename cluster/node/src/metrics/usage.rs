@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use ahash::AHashMap;
 use annulus_engine::model::NamespaceId;
+use annulus_engine::model::items::GroupSize;
 use serde_json::{Value, json};
 
 use crate::metrics::latency::{Coarse, Latency};
@@ -41,6 +42,8 @@ pub struct NamespaceNumbers {
     latency: Option<Coarse>,
     /// Present if it has a limit.
     pub(super) quota: Option<QuotaNumbers>,
+    /// The most items and the most bytes of one of its largest groups.
+    pub(super) largest_group: StoredSize,
 }
 
 #[derive(Debug, Default)]
@@ -200,7 +203,24 @@ impl NamespaceNumbers {
         }));
     }
 
+    /// Adds the largest groups of items to the rows of a shard.
+    pub(crate) fn add_groups(rows: &mut [NamespaceNumbers], groups: &[GroupSize]) {
+        for row in rows.iter_mut().filter(|row| NamespaceId(row.id).has_items()) {
+            let id = NamespaceId(row.id);
+            for group in groups.iter().filter(|group| group.namespace == id) {
+                row.note_group(StoredSize { keys: group.items, bytes: group.bytes });
+            }
+        }
+    }
+
+    fn note_group(&mut self, size: StoredSize) {
+        let largest = &mut self.largest_group;
+        *largest =
+            StoredSize { keys: largest.keys.max(size.keys), bytes: largest.bytes.max(size.bytes) };
+    }
+
     fn merge(&mut self, other: &NamespaceNumbers) {
+        self.note_group(other.largest_group);
         self.gets += other.gets;
         self.writes += other.writes;
         self.errors += other.errors;

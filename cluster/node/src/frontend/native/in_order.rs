@@ -54,7 +54,7 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
             self.begin(connection, replies, parent, 0, moment.deadline, operation);
             return;
         }
-        let token = operation.token();
+        let token = operation.key_token();
         let number = order.find(token);
         let is_behind_long = replies.is_behind_long(moment.longs_before, token);
         let is_crowded = is_crowded(order, replies, operation.opcode());

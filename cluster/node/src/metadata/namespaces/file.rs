@@ -241,7 +241,7 @@ impl Schema {
             check(&namespace).map_err(|refusal| corrupt(at, &refusal.to_string()))?;
             if namespaces.last().is_some_and(|last| last.id >= namespace.id)
                 || namespaces.iter().any(|other| other.name == namespace.name)
-                || namespace.id.0 >= next_id
+                || namespace.id.serial() >= next_id
             {
                 return Err(corrupt(at, "the ids or names of namespaces are out of order"));
             }
@@ -278,7 +278,10 @@ impl Schema {
                 "the default namespace is missing, or bytes are left",
             ));
         }
-        if !next_id.is_multiple_of(ID_STEP) || schema.conflicting_placements().is_some() {
+        if !next_id.is_multiple_of(ID_STEP)
+            || NamespaceId(next_id).has_items()
+            || schema.conflicting_placements().is_some()
+        {
             return Err(corrupt(24, "invalid placement groups of namespaces"));
         }
         let used = schema.placement_groups().used();

@@ -8,7 +8,8 @@
 //! A namespace takes its IDs from ranges that belong to it alone. A new range is as large as all earlier ones
 //! together, so the schema stores at most [`ID_RANGES_MAX`] ranges for it, however often it is truncated.
 //!
-//! Invariant: the IDs of a namespace increase, stay in its placement group, and never lead to another namespace.
+//! Invariant: the IDs of a namespace increase, keep their placement group and their items bit, and never
+//! lead to another namespace.
 //! A namespace that was never truncated has no range, and is found by one binary search.
 
 use std::ops::Range;
@@ -17,7 +18,7 @@ use annulus_engine::model::NamespaceId;
 
 use crate::metadata::namespaces::{ID_STEP, Namespace, Refusal};
 
-/// Most ranges of one namespace. There are 2^29 IDs: 29 ranges can double its share, and 29 can halve the rest.
+/// Most ranges of one namespace. There are 2^28 IDs: 28 ranges can double its share, and 28 can halve the rest.
 pub(super) const ID_RANGES_MAX: usize = 64;
 
 /// IDs that belong to a truncated namespace: earlier ones, the current one, or reserved ones.
@@ -71,21 +72,23 @@ impl IdRanges {
         next_id: &mut u32,
     ) -> Result<NamespaceId, Refusal> {
         let (group, start) = (current.0 % ID_STEP, current.0 - current.0 % ID_STEP);
+        let kind = current.0 & NamespaceId::ITEMS_BIT;
         let last = self.0.partition_point(|range| range.end <= current.0);
         if self.owner(current).is_none() {
             self.0.insert(last, IdRange { start, end: start + ID_STEP, current });
         }
         let mut next = start + ID_STEP;
         if self.0[last].end == next {
-            if next == *next_id {
+            if next == *next_id | kind {
                 // No other namespace has taken an ID since, so the range grows without a reserve.
-                self.0[last].end = take_ids(next_id, 1)?.end;
+                self.0[last].end = take_ids(next_id, 1)?.end | kind;
             } else {
                 let own = self.0.iter().filter(|range| range.current == current);
                 let count = own.map(|range| (range.end - range.start) / ID_STEP).sum();
                 let Range { start, end } = take_ids(next_id, count)?;
-                self.0.push(IdRange { start, end, current });
-                next = start;
+                next = start | kind;
+                let at = self.0.partition_point(|range| range.end <= next);
+                self.0.insert(at, IdRange { start: next, end: end | kind, current });
             }
         }
         let next = NamespaceId(next + group);
@@ -108,7 +111,8 @@ impl IdRanges {
             range.start.is_multiple_of(ID_STEP)
                 && range.end.is_multiple_of(ID_STEP)
                 && range.start < range.end
-                && range.end <= next_id
+                && range.end <= next_id | (range.current.0 & NamespaceId::ITEMS_BIT)
+                && NamespaceId(range.start).has_items() == range.current.has_items()
                 && range.start <= range.current.0
                 && namespaces.binary_search_by_key(&range.current, |it| it.id).is_ok()
                 && self.owner(range.current).is_some()
@@ -119,9 +123,10 @@ impl IdRanges {
     }
 }
 
-/// Takes up to `count` unused IDs: at most half of those that are left, and at least one.
+/// Takes up to `count` unused IDs: at most half of those that are left, and at least one. None of them has the
+/// items bit.
 pub(super) fn take_ids(next_id: &mut u32, count: u32) -> Result<Range<u32>, Refusal> {
-    let (start, left) = (*next_id, (u32::MAX - *next_id) / ID_STEP);
+    let (start, left) = (*next_id, (NamespaceId::ITEMS_BIT - 1).saturating_sub(*next_id) / ID_STEP);
     if left == 0 {
         return Err(Refusal::Invalid("all namespace IDs are used".to_owned()));
     }
@@ -237,12 +242,14 @@ mod tests {
     #[test]
     fn truncation_is_refused_when_ids_are_exhausted() {
         let mut schema = schema(3);
-        schema.next_id = u32::MAX - 7 - 40 * ID_STEP;
+        schema.next_id = NamespaceId::ITEMS_BIT - 41 * ID_STEP;
         let mut count = 0;
         while schema.truncate(["default", "locks"][count % 2]).is_ok() {
             count += 1;
         }
         assert!((30..=40).contains(&count), "{count}");
+        assert!(schema.create("last", &Settings::default(), Compression::Lz4).is_err());
+        assert!(schema.iter().all(|it| !it.id.has_items()));
         assert_eq!(reread(&schema).unwrap(), schema);
     }
 

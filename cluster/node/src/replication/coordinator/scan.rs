@@ -3,10 +3,11 @@
 //! Invariant: a page ends at the shard's border, and where this node is no replica of the next partition;
 //! `next` then leads on, so clients need no knowledge of borders. Only the part of the range that can hold
 //! records of the namespace is scanned. Each token is read from a replica, never from a fallback replica, and
-//! [`quorum`] checks the page against other replicas.
+//! [`quorum`] checks the page against other replicas. A range read is a scan of the one token of its group.
 
 mod local;
 pub(crate) mod quorum;
+mod range;
 mod replicas;
 
 use annulus_cluster::coordinator::Health;
@@ -39,6 +40,9 @@ pub(crate) fn route_scan<D: Disk, R: Runtime>(
     deadline: Instant,
     scan: &Scan<'_>,
 ) {
+    let hash_seed = cx.server_info.welcome.hash_seed;
+    let range = scan.selection().map_or(scan.range, |it| it.tokens(scan.namespace, hash_seed));
+    let scan = &Scan { range, ..*scan };
     let placement_group = scan.namespace.placement_group().range();
     let Some(range) = scan.range.intersection(&placement_group) else {
         let local = Ok(LocalPage::new(page_of(cx, scan)));
@@ -95,6 +99,10 @@ pub(in crate::replication) fn read_page<D: Disk, R: Runtime>(
     hops: u8,
     scan: &Scan<'_>,
 ) {
+    if let Some(selection) = scan.selection().filter(|_| hops == 0) {
+        let (token, bits) = (scan.range.first, cx.map.partition_bits());
+        cx.watched.hot.note_range(cx.now, bits, token, scan.namespace, selection.group);
+    }
     if !is_held(cx, scan) {
         return forwards.scan_elsewhere(cx, health, origin, deadline, hops, scan);
     }
@@ -130,9 +138,13 @@ fn read_local_page<D: Disk, R: Runtime>(
             Err((Status::BUSY, "overloaded: the request would miss its deadline"))
         }
         Err(_) => Err((Status::NO_NAMESPACE, "no namespace has this ID")),
-        Ok(settings) => PageReplicas::choose(cx, health, &request, settings)
-            .map(|replicas| (replicas, settings.mode == Mode::Linearizable))
-            .ok_or((Status::UNAVAILABLE, quorum::NO_QUORUM)),
+        Ok(settings) => range::level_of(cx, &request, settings)
+            .map_err(|refusal| (refusal.status, refusal.reason))
+            .and_then(|level| {
+                PageReplicas::choose(cx, health, &request, settings, level)
+                    .map(|replicas| (replicas, settings.mode == Mode::Linearizable))
+                    .ok_or((Status::UNAVAILABLE, quorum::no_quorum(&request)))
+            }),
     };
     let (replicas, is_register) = match chosen {
         Ok(chosen) => chosen,

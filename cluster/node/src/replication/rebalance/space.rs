@@ -33,6 +33,9 @@ impl Gossip {
             MetadataChange::Quota(change) => {
                 change.without_quota().apply(known, Compression::None).ok()?
             }
+            MetadataChange::CreateItems(creation) => {
+                creation.ordinary().apply(known, Compression::None).ok()?
+            }
             MetadataChange::Rebalance(shard_counts) => rebalance(shard_counts, known).ok()?,
             _ => return None,
         };

@@ -8,14 +8,14 @@ use annulus_engine::disk::Disk;
 use annulus_engine::model::causality::{ContextSecret, KeyState};
 use annulus_engine::model::{Kind, RecordRef, Timestamp, Token, TokenRange, WallMicros};
 use annulus_engine::runtime::Runtime;
-use annulus_engine::shard::{ScanRequest, Shard};
+use annulus_engine::shard::{RangeRequest, ScanRequest, Shard};
 use annulus_engine::{Error, Result};
 use annulus_net::wire::fields::OperationFlags;
 use annulus_net::wire::response::Page;
 use annulus_net::wire::scan::{KEYS_ONLY, READS, Scan, TOMBSTONES};
 
 use super::replicas::PageReplicas;
-use crate::context::quorum_page::LocalPage;
+use crate::context::quorum_page::{LocalPage, Position};
 use crate::context::reply::{ReadKey, context_of, with_values};
 use crate::replication::with_client_record;
 
@@ -35,49 +35,96 @@ pub(super) async fn read<D: Disk, R: Runtime>(
     format: &PageFormat,
     page: Page,
 ) -> Result<(LocalPage, Token)> {
-    let mut local = LocalPage::new(page);
+    let mut filler = Filler {
+        shard,
+        format,
+        lists_keys: !replicas.peers.is_empty(),
+        local: LocalPage::new(page),
+        previous: None,
+        deferred: None,
+        pushed: Ok(()),
+    };
     let mut partitions = FIRST_STEP_PARTITIONS;
     let first = scan.range.first;
     let Some(last) = replicas.last_served(shard, first, partitions) else {
         return Err(Error::Busy { what: "the partition changed while the page was started" });
     };
+    if let Some(selection) = scan.selection() {
+        let mut request =
+            RangeRequest::new(first, scan.namespace, selection.keys(), scan.direction());
+        request.expected_count =
+            if scan.count_max == 0 { usize::MAX } else { scan.count_max as usize };
+        let stopped = shard.range(request, &mut |record| filler.add(record)).await?;
+        return filler.finish(stopped.map(|key| (first, key)), first);
+    }
     let mut request = ScanRequest {
         range: TokenRange { first, last },
         after: (!scan.after.is_empty()).then_some((scan.namespace, scan.after)),
         namespace: Some(scan.namespace),
         newer_than: Timestamp::ZERO,
     };
-    let (mut previous, mut deferred, mut pushed) = (None, None, Ok(()));
     loop {
-        let mut visit = |record: &RecordRef<'_>| {
-            let is_large = record.kind == Kind::Siblings && record.value.len() > SIBLINGS_LARGE;
-            if previous.replace(record.token).is_some_and(|it| is_large && it < record.token) {
-                deferred = Some((record.token, Vec::new()));
-                return false;
-            }
-            let start = local.page.mark();
-            pushed = format.push(&mut local.page, shard, record);
-            match format.is_register {
-                _ if replicas.peers.is_empty() => {}
-                true => with_client_record(record, |record| local.list(record, start)),
-                false => local.list(record, start),
-            }
-            pushed.is_ok() && !local.is_full()
-        };
-        let stopped = shard.scan(&request, &mut visit).await?;
+        let stopped = shard.scan(&request, &mut |record| filler.add(record)).await?;
         let last = request.range.last;
         debug_assert!(last <= scan.range.last, "a page ends within the requested range");
         if stopped.is_some() || last == scan.range.last {
-            local.next = deferred.or(stopped);
-            return pushed.map(|()| (local, last));
+            return filler.finish(stopped, last);
         }
         let first = Token(last.0 + 1);
         partitions *= 4;
         let Some(further) = replicas.last_served(shard, first, partitions) else {
-            local.next = Some((first, Vec::new()));
-            return Ok((local, last));
+            return filler.finish(Some((first, Vec::new())), last);
         };
         (request.range, request.after) = (TokenRange { first, last: further }, None);
+    }
+}
+
+/// Adds the records that the engine visits to a page.
+struct Filler<'a, D: Disk, R: Runtime> {
+    shard: &'a Shard<D, R>,
+    format: &'a PageFormat,
+    /// Whether the page will be compared with those of other replicas.
+    lists_keys: bool,
+    local: LocalPage,
+    /// The last record that was added. Its key is kept only if it is an item.
+    previous: Option<Position>,
+    /// Where the next page begins, if the last record that was visited is left to it.
+    deferred: Option<Position>,
+    pushed: Result<()>,
+}
+
+impl<D: Disk, R: Runtime> Filler<'_, D, R> {
+    /// Returns whether the page takes further records.
+    fn add(&mut self, record: &RecordRef<'_>) -> bool {
+        if record.kind == Kind::Siblings && record.value.len() > SIBLINGS_LARGE {
+            self.deferred = match self.previous.take() {
+                Some((token, _)) if token < record.token => Some((record.token, Vec::new())),
+                previous => previous.filter(|(_, key)| !key.is_empty()),
+            };
+            if self.deferred.is_some() {
+                return false;
+            }
+        }
+        let (token, key) = self.previous.get_or_insert_default();
+        *token = record.token;
+        key.clear();
+        if record.namespace.has_items() {
+            key.extend_from_slice(record.key);
+        }
+        let (start, local) = (self.local.page.mark(), &mut self.local);
+        self.pushed = self.format.push(&mut local.page, self.shard, record);
+        match self.format.is_register {
+            _ if !self.lists_keys => {}
+            true => with_client_record(record, |record| local.list(record, start)),
+            false => local.list(record, start),
+        }
+        self.pushed.is_ok() && !local.is_full()
+    }
+
+    /// `next` is where the engine would continue.
+    fn finish(mut self, next: Option<Position>, last: Token) -> Result<(LocalPage, Token)> {
+        self.local.next = self.deferred.or(next);
+        self.pushed.map(|()| (self.local, last))
     }
 }
 

@@ -1,6 +1,6 @@
 //! Checks a page of a scan against a read quorum of replicas.
 //!
-//! Invariant: the replicas that are compared form the namespace's read quorum in every partition of the page, so
+//! Invariant: the replicas that are compared form the request's read quorum in every partition of the page, so
 //! the page contains every write that a read would return. Fallback replicas never count. A replica that cannot
 //! serve the range refuses the request instead of forwarding it, so no replica counts twice.
 
@@ -13,7 +13,7 @@ use annulus_net::wire::fields::{Level, OperationFlags};
 use annulus_net::wire::frame::Opcode;
 use annulus_net::wire::operation::{Get, Operation};
 use annulus_net::wire::response::{Failure, PageRef, ReadReply};
-use annulus_net::wire::scan::{KEYS_ONLY, SINGLE_REPLICA, Scan, TOMBSTONES};
+use annulus_net::wire::scan::{KEYS_ONLY, RANGE, REVERSE, SINGLE_REPLICA, Scan, TOMBSTONES};
 use annulus_net::wire::status::{Class, Status};
 use futures_channel::oneshot;
 
@@ -26,7 +26,7 @@ use crate::context::reply::{Target, client_message, failure_of};
 use crate::metadata::namespaces::Mode;
 use crate::replication::Replication;
 use crate::replication::coordinator::forward::{ForwardRequest, Forwards, Route};
-use crate::replication::coordinator::scan::{page_of, retry_page};
+use crate::replication::coordinator::scan::{page_of, range, retry_page};
 
 /// Keys that are read at the same time; bounds the memory for their values.
 const READS_AT_ONCE: usize = 8;
@@ -36,8 +36,18 @@ const EXTRA_KEYS: usize = 256;
 const REPLICA_WAIT_NANOS: u64 = 2_000_000_000;
 
 /// Error message when too few replicas are left.
-pub(super) const NO_QUORUM: &str = "cannot scan: too few replicas are reachable for the namespace's \
-    read level; retry, or use `annulus export --single-replica`, which can miss writes";
+pub(super) fn no_quorum(request: &PageRequest) -> &'static str {
+    match request.flags & RANGE {
+        0 => {
+            "cannot scan: too few replicas are reachable for the namespace's read level; retry, or use \
+             `annulus export --single-replica`, which can miss writes"
+        }
+        _ => {
+            "cannot read the range: too few replicas are reachable for the consistency level; retry, or use \
+             `--r one`, which can miss writes"
+        }
+    }
+}
 
 /// Continues a page after a step has ended.
 pub(crate) fn continue_page<D: Disk, R: Runtime>(
@@ -78,7 +88,7 @@ pub(crate) fn continue_page<D: Disk, R: Runtime>(
         }
         PageStep::KeysRead { mut page, replies, until } => {
             for reply in &replies {
-                match decode_read(reply.as_ref()) {
+                match decode_read(&request, reply.as_ref()) {
                     Ok(read) => page.add_read(&read),
                     Err(failure) => return clients.answer(cx, request.origin, &failure),
                 }
@@ -104,10 +114,14 @@ fn request_versions<D: Disk, R: Runtime>(
     // The version of a record does not identify a set of siblings, so their values are needed too.
     let has_siblings = cx.namespace(request.namespace).is_ok_and(|it| it.mode == Mode::Siblings);
     let last = local.next.as_ref().map_or(quorum.last, |(token, _)| quorum.last.min(*token));
+    let selection = range::up_to_end_of(&request.scan(), &local);
     let scan = Scan {
         count_max: u32::try_from(local.key_count() + EXTRA_KEYS).expect("a page is short"),
         bytes_max: 0,
-        flags: TOMBSTONES | if has_siblings { 0 } else { KEYS_ONLY },
+        flags: request.flags & (RANGE | REVERSE)
+            | TOMBSTONES
+            | if has_siblings { 0 } else { KEYS_ONLY },
+        after: selection.as_deref().unwrap_or(&request.after),
         range: TokenRange { first: request.range.first, last },
         ..request.scan()
     };
@@ -143,7 +157,12 @@ fn decode_pages<'a>(
     replies: &'a [(NodeId, Option<RawReply>)],
 ) -> Option<Vec<PageRef<'a>>> {
     let (mut pages, range) = (Vec::new(), request.range.first..=last);
-    let is_in_range = |page: &PageRef<'_>| page.records.iter().all(|it| range.contains(&it.token));
+    let items = request.scan().selection().map(|selection| selection.keys());
+    let is_selected = |key: &[u8]| items.as_ref().is_none_or(|items| items.contains(key));
+    let is_in_range = |page: &PageRef<'_>| {
+        page.records.iter().all(|it| range.contains(&it.token) && is_selected(it.key))
+            && page.next.is_none_or(|(_, key)| is_selected(key))
+    };
     for (peer, reply) in replies {
         match reply {
             Some((Status::OK, body)) => match PageRef::decode(body, request.namespace) {
@@ -174,7 +193,7 @@ fn read_keys<D: Disk, R: Runtime>(
         let flags = OperationFlags::STRICT
             .with_if(Token::of_hashed(namespace, key) == Some(*token), OperationFlags::HASHED)
             .with_if(request.flags & KEYS_ONLY != 0, OperationFlags::VERSION_ONLY);
-        let (level, primary) = (Level::Default, Level::Default);
+        let (level, primary) = (request.level(), Level::Default);
         let get = Get { token: *token, namespace, key, level, primary, max_staleness_ms: 0, flags };
         let (sender, receiver) = oneshot::channel();
         let mut answer = None;
@@ -198,8 +217,11 @@ fn read_keys<D: Disk, R: Runtime>(
 }
 
 /// The result of a read, or the failure with which the page ends.
-fn decode_read(reply: Option<&RawReply>) -> Result<ReadReply<'_>, Answer<'_>> {
-    let lost = || Answer::Failure(Failure::new(Status::UNAVAILABLE, NO_QUORUM));
+fn decode_read<'a>(
+    request: &PageRequest,
+    reply: Option<&'a RawReply>,
+) -> Result<ReadReply<'a>, Answer<'a>> {
+    let lost = || Answer::Failure(Failure::new(Status::UNAVAILABLE, no_quorum(request)));
     match reply.ok_or_else(lost)? {
         (status, body) if status.class() == Class::Answered => {
             ReadReply::decode(body).map_err(|_| lost())

@@ -1,7 +1,7 @@
 //! The replicas that serve a page of a scan, and the partitions for which they can serve it.
 //!
-//! Invariant: a page covers a partition only if this node is one of its replicas, and forms the namespace's read
-//! quorum there together with the chosen peers. All checks use the topology of the start of the page. A
+//! Invariant: a page covers a partition only if this node is one of its replicas, and forms the read quorum
+//! of the request there together with the chosen peers. All checks use the topology of the start of the page. A
 //! replica whose data directory replaced a lost one counts only after it has caught up.
 
 use std::rc::Rc;
@@ -42,12 +42,13 @@ impl PageReplicas {
         health: &Health,
         request: &PageRequest,
         namespace: &Namespace,
+        read_level: Level,
     ) -> Option<PageReplicas> {
         let (topology, partition_bits) = (Rc::clone(&cx.network.topology), cx.map.partition_bits());
         let level = match namespace.mode {
             _ if request.flags & SINGLE_REPLICA != 0 || topology.is_alone() => None,
             Mode::Linearizable => Some(Level::Quorum),
-            _ => Some(namespace.r),
+            _ => Some(read_level),
         };
         let (own, first) = (topology.own(), request.range.first.partition(partition_bits));
         // This is how another replica requests its part of a quorum.

@@ -25,6 +25,7 @@ mod namespace;
 mod nodes;
 mod output;
 mod plan;
+mod range;
 mod recover;
 #[cfg(feature = "uring")]
 mod reference;
@@ -234,6 +235,7 @@ fn dispatch(command: Command) -> Outcome {
         Command::Put(arguments) => data::put(arguments),
         Command::Get(arguments) => data::get(arguments),
         Command::Del(arguments) => data::del(arguments),
+        Command::Range(arguments) => range::run(arguments),
         Command::Scan(arguments) => scan::run(arguments),
         Command::Shell(arguments) => shell::run(arguments),
         Command::Import(arguments) => import::run(arguments),

@@ -31,7 +31,7 @@ pub(crate) use crate::cli::arguments::cluster::{
 };
 pub(crate) use crate::cli::arguments::data::{
     DelArguments, ExportArguments, Format, GetArguments, Header, ImportArguments, PutArguments,
-    RedisSourceArguments, ScanArguments, ShellArguments, WriteLevel,
+    RangeArguments, RedisSourceArguments, ScanArguments, ShellArguments, WriteLevel,
 };
 pub(crate) use crate::cli::arguments::namespace::{
     NsArguments, NsChangeArguments, NsCommand, NsRemoveArguments,
@@ -104,6 +104,7 @@ pub(crate) enum Command {
         annulus put user:7 '{\"name\":\"Ada\"}' --ttl 12h\n  \
         annulus put photo --file ada.jpg\n  \
         date | annulus put now -\n  \
+        annulus put room:7 hello --item 2026-12-26T10:00:00Z --ns chat\n  \
         annulus ns create seats --mode linearizable\n  \
         annulus put 12A taken --ns seats --if-absent")]
     Put(PutArguments),
@@ -114,10 +115,27 @@ pub(crate) enum Command {
         annulus get user:7 --json\n\n\
         On a terminal, control characters are escaped. A pipe or a file receives the exact bytes.")]
     Get(GetArguments),
-    /// Delete a key.
-    #[command(after_help = "Example:\n  \
-        annulus del user:7")]
+    /// Delete a key, or some of its ordered items.
+    #[command(after_help = "Examples:\n  \
+        annulus del user:7\n  \
+        annulus del room:7 --item 2026-12-26T10:00:00Z --ns chat\n  \
+        annulus del room:7 --to 2026-01-01 --ns chat\n  \
+        annulus del room:7 --ns chat\n\n\
+        In a namespace of ordered items, the command deletes all items of the key unless you \
+        select some. It reads the items and deletes them page by page, so it is not atomic, and an \
+        item that is added meanwhile may remain. After an error it reports how many items it has \
+        deleted; run it again to delete the others.")]
     Del(DelArguments),
+    /// Print the ordered items of a key.
+    #[command(after_help = "Examples:\n  \
+        annulus ns create chat --items\n  \
+        annulus range room:7 --reverse --limit 50 --ns chat\n  \
+        annulus range room:7 --from 2026-12-01 --to 2027-01-01 --ns chat\n  \
+        annulus range room:7 --prefix 2026-12-26 --json --ns chat\n\n\
+        Items are sorted bytewise. Each line contains an item, a tab and a value, with tab, \
+        newline, carriage return and backslash written as `\\t`, `\\n`, `\\r` and `\\\\`. The exit \
+        code is 1 if the range is empty.")]
+    Range(RangeArguments),
     /// List the keys that start with a prefix, in no particular order.
     #[command(after_help = "Examples:\n  \
         annulus scan user:\n  \
@@ -142,7 +160,8 @@ pub(crate) enum Command {
         JSON: objects such as `{\"key\":\"k\",\"value\":\"v\",\"ttl\":\"12h\"}`, one per line or \
         in an array. Use `key_base64` and `value_base64` for binary data, `expires_at` (such as \
         2026-01-31T12:00:00Z) instead of `ttl` for a fixed expiry time, and `\"hashed\":true` for \
-        a key with the HASHED flag.\n\n\
+        a key with the HASHED flag. In a namespace of ordered items, each object also needs `item` \
+        or `item_base64`.\n\n\
         CSV: two columns, or a header row that names `key`, `value` and any of the other JSON \
         fields.\n\n\
         TSV: a key, a tab and a value on each line. Write tab, newline, carriage return and \
@@ -157,8 +176,8 @@ pub(crate) enum Command {
     #[command(after_help = "Example:\n  \
         annulus export --ns users > users.jsonl\n\n\
         Keys are printed in token order. A key with concurrent values has one line per value. \
-        `annulus import` restores values, expiry times and the HASHED flag, and assigns new \
-        versions.")]
+        `annulus import` restores items, values, expiry times and the HASHED flag, and assigns \
+        new versions.")]
     Export(ExportArguments),
     /// Create, list, change, truncate and drop namespaces.
     #[command(after_help = "Examples:\n  \

@@ -1,4 +1,4 @@
-//! `annulus put`, `get` and `del`: one key each.
+//! `annulus put`, `get` and `del`: one key or item each. `range.rs` deletes several items.
 //!
 //! Invariant: without `--json`, `get` prints only the value's bytes, with a newline on a terminal; `put` and
 //! `del` print nothing. On a terminal, stderr has a message about what was done.
@@ -9,10 +9,13 @@ use std::io::{self, Write as _};
 use std::os::unix::ffi::OsStrExt;
 use std::time::{Duration, UNIX_EPOCH};
 
+use annulus_engine::model::items::item_key;
 use annulus_engine::model::limits::{KEY_SIZE_MAX, VALUE_SIZE_CEILING};
 use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
 use annulus_net::bounded;
-use annulus_net::client::{Context, Error, Read, ReadOptions, WriteOptions, Written};
+use annulus_net::client::{
+    BlockingNamespace, Context, Error, Read, ReadOptions, Sibling, WriteOptions, Written,
+};
 use annulus_net::wire::{Condition, OperationFlags, Ttl, Version};
 use annulus_node::units::{InvalidTime, Span, parse_time};
 use base64::Engine as _;
@@ -21,9 +24,10 @@ use serde_json::{Value, json};
 
 use crate::cli::arguments::{DelArguments, GetArguments, PutArguments, WriteLevel};
 use crate::cli::import::Stdin;
+use crate::cli::lines::LineError;
 use crate::cli::output::{Output, finish, is_watched, print_error, print_notice};
 use crate::cli::remote::{TIMEOUT_SHORT, connect_to_namespace, failure};
-use crate::cli::{Exit, Failure, Outcome};
+use crate::cli::{Exit, Failure, Outcome, range};
 
 pub(super) fn put(arguments: PutArguments) -> Outcome {
     let key = key(&arguments.key)?;
@@ -44,6 +48,7 @@ pub(super) fn put(arguments: PutArguments) -> Outcome {
         ..write_options(&arguments.write, condition)?
     };
     let namespace = connect_to_namespace(&arguments.server, &arguments.namespace, TIMEOUT_SHORT)?;
+    let key = &stored_key(&namespace, key, arguments.item.as_deref())?;
     let exit = written(namespace.put_with(key, &value, &options), arguments.server.json)?;
     print_notice("stored");
     Ok(exit)
@@ -68,6 +73,12 @@ pub(super) fn del(arguments: DelArguments) -> Outcome {
     let key = key(&arguments.key)?;
     let options = write_options(&arguments.write, condition(arguments.if_version.as_deref())?)?;
     let namespace = connect_to_namespace(&arguments.server, &arguments.namespace, TIMEOUT_SHORT)?;
+    if arguments.item.is_none()
+        && (namespace.has_items() || arguments.bounds.given().next().is_some())
+    {
+        return range::delete(&namespace, key, &arguments, &options);
+    }
+    let key = &stored_key(&namespace, key, arguments.item.as_deref())?;
     // Only for the message on a terminal, as it costs a read.
     let had_value = is_watched().then(|| namespace.get(key).map_or(true, |value| value.is_some()));
     let exit = written(namespace.delete_with(key, &options), arguments.server.json)?;
@@ -84,6 +95,7 @@ pub(super) fn get(arguments: GetArguments) -> Outcome {
         ..ReadOptions::default()
     };
     let namespace = connect_to_namespace(&arguments.server, &arguments.namespace, TIMEOUT_SHORT)?;
+    let key = &stored_key(&namespace, key, arguments.item.as_deref())?;
     let read = namespace.read(key, &options).map_err(failure)?;
     if let Some(trace) = &read.trace {
         print_trace(trace);
@@ -122,6 +134,26 @@ pub(super) fn key(text: &OsStr) -> Result<&[u8], Failure> {
         "invalid key of {} bytes: expected 1 to {KEY_SIZE_MAX} bytes",
         key.len()
     )))
+}
+
+/// The key that is sent for a key and its `--item`.
+fn stored_key(
+    namespace: &BlockingNamespace,
+    key: &[u8],
+    item: Option<&OsStr>,
+) -> Result<Vec<u8>, Failure> {
+    match item {
+        None if namespace.has_items() => Err(Failure::usage(
+            "the namespace stores ordered items; name one with --item, or read several with `annulus range`",
+        )),
+        None => Ok(key.to_vec()),
+        Some(item) => {
+            range::require_items(namespace)?;
+            item_key(key, item.as_bytes()).ok_or_else(|| {
+                Failure::usage(LineError::ItemSize { key: key.len(), item: item.len() }.to_string())
+            })
+        }
+    }
 }
 
 /// Time to live from its flag: zero never expires, none is the namespace's default.
@@ -202,19 +234,18 @@ fn print_trace(trace: &str) {
     }
 }
 
+/// One value of a key, with its version and expiry time.
+pub(super) fn value_json(sibling: &Sibling) -> Value {
+    json!({
+        "value": std::str::from_utf8(&sibling.value).ok(),
+        "value_base64": STANDARD.encode(&sibling.value),
+        "version": sibling.version.to_string(),
+        "expires_at": (sibling.expiry_ms != 0).then(|| format_time(sibling.expiry_ms * 1000)),
+    })
+}
+
 fn read_json(read: &Read) -> Value {
-    let values: Vec<Value> = read
-        .values
-        .iter()
-        .map(|sibling| {
-            json!({
-                "value": std::str::from_utf8(&sibling.value).ok(),
-                "value_base64": STANDARD.encode(&sibling.value),
-                "version": sibling.version.to_string(),
-                "expires_at": (sibling.expiry_ms != 0).then(|| format_time(sibling.expiry_ms * 1000)),
-            })
-        })
-        .collect();
+    let values: Vec<Value> = read.values.iter().map(value_json).collect();
     let as_of = (read.as_of.0 != 0).then_some(read.as_of);
     json!({
         "values": values,

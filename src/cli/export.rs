@@ -13,7 +13,7 @@ use annulus_node::units::Span;
 use indicatif::{ProgressBar, ProgressDrawTarget};
 
 use crate::cli::arguments::ExportArguments;
-use crate::cli::lines::{Expiry, Line};
+use crate::cli::lines::{Expiry, Line, key_and_item};
 use crate::cli::output::{Output, finish, many, print_error};
 use crate::cli::remote::{TIMEOUT_LONG, connect, failure, namespace};
 use crate::cli::scan::{next_record, warn_of_older_nodes};
@@ -97,14 +97,14 @@ pub(super) fn run(arguments: ExportArguments) -> Outcome {
 #[derive(Default)]
 struct SiblingCounter {
     keys: usize,
-    last_key: (Vec<u8>, bool),
+    last_key: (Vec<u8>, Option<Vec<u8>>, bool),
     /// Number of values of `last_key` so far.
     values: usize,
 }
 
 impl SiblingCounter {
     fn add(&mut self, line: Line) {
-        let key = (line.key, line.is_hashed);
+        let key = (line.key, line.item, line.is_hashed);
         if key != self.last_key {
             (self.last_key, self.values) = (key, 0);
         }
@@ -158,8 +158,10 @@ fn lines_of(
     let mut lines: Vec<Line> = lines
         .map(|sibling| {
             let is_live = sibling.is_live(now);
+            let (key, item) = key_and_item(record.namespace, record.key);
             Line {
-                key: record.key.to_vec(),
+                key,
+                item,
                 is_hashed,
                 value: is_live.then(|| sibling.value.to_vec()),
                 expiry: if is_live { expiry(sibling.expiry_ms) } else { Expiry::Default },

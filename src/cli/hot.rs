@@ -1,9 +1,10 @@
-//! `annulus hot`: the keys and partitions that get the most load, over all nodes.
+//! `annulus hot`: the keys and partitions that get the most load, and the largest groups of items, over all nodes.
 
 use std::io::Write as _;
 use std::time::Duration;
 
-use annulus_node::commands::{Command, HotReply};
+use annulus_node::commands::{Command, GroupRow, HotReply, HotReport};
+use annulus_node::units::Size;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
@@ -35,17 +36,21 @@ pub(super) fn run(arguments: HotArguments) -> Outcome {
     loop {
         let status = nodes.status()?;
         let answers = nodes.each(&status, |client| Ok(command_by(client, &Command::Hot)));
-        let replies: Vec<HotReply> =
+        let replies: Vec<HotReport> =
             answers.into_iter().map(|(_, answer)| answer).collect::<Result<_, Failure>>()?;
-        let mut hot = HotReply::sum(replies);
+        let groups = replies.iter().flat_map(|reply| reply.groups.clone()).collect();
+        let mut report = HotReport::new(replies.into_iter().map(|reply| reply.load), groups);
+        report.groups.truncate(arguments.limit as usize);
+        let hot = &mut report.load;
         let least = hot.requests * SHARE_SHOWN_MIN;
         hot.keys.retain(|it| it.reads + it.writes >= least);
         hot.keys.truncate(arguments.limit as usize);
         hot.partitions.truncate(arguments.limit as usize);
         let mut output = Output::stdout();
         let printed = match arguments.server.json {
-            true => output.json(&hot),
-            false => print(&mut output, &hot),
+            true => output.json(&report),
+            false => print(&mut output, &report.load)
+                .and_then(|()| print_groups(&mut output, &report.groups)),
         };
         finish(output, printed)?;
         if !arguments.watch {
@@ -58,6 +63,20 @@ pub(super) fn run(arguments: HotArguments) -> Outcome {
 #[expect(clippy::disallowed_methods, reason = "a tool that watches a cluster, not a shard")]
 fn pause() {
     std::thread::sleep(WINDOW);
+}
+
+fn print_groups(output: &mut Output, groups: &[GroupRow]) -> std::io::Result<()> {
+    if groups.is_empty() {
+        return Ok(());
+    }
+    let row = |it: &GroupRow| {
+        vec![shown(&it.key_base64), it.ns.clone(), it.items.to_string(), Size(it.bytes).rounded()]
+    };
+    writeln!(output)?;
+    output.table(
+        &["LARGEST GROUP", "NAMESPACE", "ITEMS", "SIZE"],
+        &groups.iter().map(row).collect::<Vec<_>>(),
+    )
 }
 
 fn print(output: &mut Output, hot: &HotReply) -> std::io::Result<()> {

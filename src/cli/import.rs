@@ -195,6 +195,9 @@ pub(super) fn run(arguments: ImportArguments) -> Outcome {
     let namespace = namespace(&client, &arguments.namespace)?;
     let limit = client.welcome().map_or(0, |welcome| welcome.limits.value_size_max);
     records.set_size_max(line_size_max(limit as usize));
+    if !namespace.has_items() {
+        records.ignore_item_columns().iter().for_each(print_warning);
+    }
     let mut import = Import::new(&namespace, &arguments, file.bar);
     #[expect(clippy::disallowed_methods, reason = "the summary says how long it took")]
     let begin = Instant::now();
@@ -282,6 +285,7 @@ struct Import {
     pace: Option<Pace>,
     bar: ProgressBar,
     strict: bool,
+    has_items: bool,
 }
 
 impl Import {
@@ -300,6 +304,7 @@ impl Import {
             pace: arguments.rate.map(Pace::new),
             bar,
             strict: arguments.strict,
+            has_items: namespace.has_items(),
         }
     }
 
@@ -313,7 +318,7 @@ impl Import {
                 print_warning(&warning);
             }
             let Some((number, made)) = found else { return Ok(()) };
-            match made.and_then(check) {
+            match made.and_then(check).and_then(|line| line.into_stored(self.has_items)) {
                 Ok(line) => self.write(Origin::Line(number), line),
                 Err(error) => {
                     self.tally.fail(format_args!("line {number}"), Exit::Usage, &error.to_string());

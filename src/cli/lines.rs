@@ -1,13 +1,14 @@
 //! The line format of `import` and `export`: JSON objects or tab-separated values, one key per line.
 //!
 //! Invariant: `import` restores exactly the bytes that `export` wrote, with base64 for those that are not
-//! UTF-8, the same expiry time and the same `HASHED` flag. Pure.
+//! UTF-8, the same item, the same expiry time and the same `HASHED` flag. Pure.
 
 mod error;
 
 use std::time::Duration;
 
-use annulus_engine::model::WallMicros;
+use annulus_engine::model::items::{item_key, split_item_key};
+use annulus_engine::model::{NamespaceId, WallMicros};
 use annulus_node::units::Span;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -28,8 +29,10 @@ pub(crate) enum LineFormat {
 /// One line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Line {
-    /// The key.
+    /// The key; with an item, its group.
     pub(crate) key: Vec<u8>,
+    /// The item, in a namespace of ordered items.
+    pub(crate) item: Option<Vec<u8>>,
     /// Whether the key is written with the `HASHED` flag. The same bytes without the flag are a different key.
     pub(crate) is_hashed: bool,
     /// The value; none deletes the key.
@@ -60,6 +63,10 @@ pub(super) struct Document {
     pub(super) key: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) key_base64: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) item: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) item_base64: Option<String>,
     /// Omitted when false, so that earlier releases import all other lines and refuse these.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) hashed: bool,
@@ -80,7 +87,14 @@ pub(super) struct Document {
 impl Line {
     /// A key and its value, from a format that has no other fields.
     pub(crate) fn pair(key: Vec<u8>, value: Vec<u8>) -> Line {
-        Line { key, is_hashed: false, value: Some(value), expiry: Expiry::Default, version: None }
+        Line {
+            key,
+            item: None,
+            is_hashed: false,
+            value: Some(value),
+            expiry: Expiry::Default,
+            version: None,
+        }
     }
 
     /// Parses a line without its end. None for a blank line.
@@ -99,6 +113,24 @@ impl Line {
                 .map(Some),
             LineFormat::Tsv => parse_tsv(line).map(Some),
         }
+    }
+
+    /// The line with the key that is sent to a namespace with or without items. Inverse of [`key_and_item`].
+    ///
+    /// # Errors
+    /// The line does not fit the kind of namespace.
+    pub(crate) fn into_stored(mut self, has_items: bool) -> Result<Line, LineError> {
+        match (self.item.take(), has_items) {
+            (None, false) => {}
+            (None, true) => return Err(LineError::NoItem),
+            (Some(_), false) => return Err(LineError::UnexpectedItem),
+            (Some(_), true) if self.is_hashed => return Err(LineError::HashedItem),
+            (Some(item), true) => {
+                let invalid = LineError::ItemSize { key: self.key.len(), item: item.len() };
+                self.key = item_key(&self.key, &item).ok_or(invalid)?;
+            }
+        }
+        Ok(self)
     }
 
     /// Bytes of key and value.
@@ -124,6 +156,9 @@ impl Line {
             }
         }
         (document.key, document.key_base64) = text_or_base64(&self.key);
+        if let Some(item) = &self.item {
+            (document.item, document.item_base64) = text_or_base64(item);
+        }
         match &self.value {
             Some(value) => (document.value, document.value_base64) = text_or_base64(value),
             None => document.deleted = true,
@@ -132,6 +167,29 @@ impl Line {
         line.push('\n');
         line
     }
+}
+
+/// Splits a stored key into the fields `key` and `item`.
+pub(crate) fn key_and_item(namespace: NamespaceId, stored: &[u8]) -> (Vec<u8>, Option<Vec<u8>>) {
+    match split_item_key(stored).filter(|_| namespace.has_items()) {
+        Some((group, item)) => (group.to_vec(), Some(item.to_vec())),
+        None => (stored.to_vec(), None),
+    }
+}
+
+/// A field of a TSV line.
+pub(crate) fn escape_tsv(bytes: &[u8]) -> Vec<u8> {
+    let mut field = Vec::with_capacity(bytes.len());
+    for byte in bytes {
+        match byte {
+            b'\t' => field.extend(b"\\t"),
+            b'\n' => field.extend(b"\\n"),
+            b'\r' => field.extend(b"\\r"),
+            b'\\' => field.extend(b"\\\\"),
+            byte => field.push(*byte),
+        }
+    }
+    field
 }
 
 fn text_or_base64(bytes: &[u8]) -> (Option<String>, Option<String>) {
@@ -171,6 +229,7 @@ impl Document {
     /// What is missing, duplicated or invalid.
     pub(super) fn into_line(self) -> Result<Line, LineError> {
         let key = one_of("key", self.key, self.key_base64)?.ok_or(LineError::Missing("key"))?;
+        let item = one_of("item", self.item, self.item_base64)?;
         let value = one_of("value", self.value, self.value_base64)?;
         match (&value, self.deleted) {
             (None, false) => return Err(LineError::Missing("value")),
@@ -183,7 +242,7 @@ impl Document {
             (None, Some(ttl)) => Expiry::After(ttl),
             (None, None) => Expiry::Default,
         };
-        Ok(Line { key, is_hashed: self.hashed, value, expiry, version: self.version })
+        Ok(Line { key, item, is_hashed: self.hashed, value, expiry, version: self.version })
     }
 }
 
@@ -227,6 +286,7 @@ mod tests {
         #[test]
         fn export_and_import_round_trip(
             key in prop::collection::vec(any::<u8>(), 1..40),
+            item in prop::option::of(prop::collection::vec(any::<u8>(), 1..40)),
             is_hashed: bool,
             value in prop::option::of(prop::collection::vec(any::<u8>(), 0..40)),
             expiry in prop_oneof![
@@ -235,7 +295,7 @@ mod tests {
                 (1u64..1 << 45).prop_map(Expiry::At),
             ],
         ) {
-            let line = Line { key, is_hashed, value, expiry, version: None };
+            let line = Line { key, item, is_hashed, value, expiry, version: None };
             let text = line.to_json(WallMicros(5_000_000));
             let text = text.strip_suffix('\n').unwrap();
             prop_assert!(!text.contains('\n'));

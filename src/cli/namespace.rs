@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use annulus_net::client::Error;
-use annulus_node::commands::{AdminCommand, Command, Named, NsChange, QuotaChange};
+use annulus_node::commands::{AdminCommand, Command, ItemsCreation, Named, NsChange, QuotaChange};
 use annulus_node::metadata::namespaces::{Quota, QuotaSettings, Settings};
 use annulus_node::units::{Size, Span};
 use serde::Deserialize;
@@ -77,12 +77,22 @@ fn change_by(server: &Server, command: &(impl Clone + Into<AdminCommand>), done:
     print_reply(reply, server.json).map_err(Failure::after_change)
 }
 
-/// `ns.create` or `ns.set`. Without a quota, it is the command that earlier releases know too.
+/// `ns.create` or `ns.set`. Without a quota or items, it is the command that earlier releases know too.
 fn to_command(arguments: &NsChangeArguments, creates: bool) -> Result<AdminCommand, Failure> {
     let (change, mut quota) = (to_change(arguments)?, QuotaSettings::default());
     quota.requests_per_second = arguments.max_requests_per_second;
     quota.bytes_per_second = arguments.max_bytes_per_second.map(|size| size.0);
     quota.stored_bytes = arguments.max_stored_bytes.map(|size| size.0);
+    if arguments.items {
+        if !creates {
+            return Err(Failure::usage(
+                "--items cannot be changed later; create another namespace with `annulus ns create NAME --items`",
+            ));
+        }
+        let mut creation = ItemsCreation::new(change);
+        creation.quota = Some(quota).filter(|quota| *quota != QuotaSettings::default());
+        return Ok(AdminCommand::NsCreateItems(creation));
+    }
     if quota == QuotaSettings::default() {
         return Ok(if creates { Command::NsCreate(change) } else { Command::NsSet(change) }.into());
     }
@@ -143,6 +153,8 @@ struct Row {
     compression: String,
     ttl_ms: u64,
     dc: BTreeMap<String, u8>,
+    #[serde(default)]
+    items: bool,
 }
 
 fn list(reply: Value, wide: bool) -> Outcome {
@@ -153,9 +165,12 @@ fn list(reply: Value, wide: bool) -> Outcome {
         quotas: BTreeMap<String, Quota>,
     }
     let Reply { namespaces, quotas } = remote::parse(&reply.to_string())?;
+    let shows_items = namespaces.iter().any(|row| row.items);
     let with_quota = |row: Row| {
         let quota = quotas.get(&row.name).copied().unwrap_or_default();
+        let items = shows_items.then(|| if row.items { "yes" } else { "-" }.to_owned());
         let mut cells = cells(row);
+        cells.extend(items);
         if !quotas.is_empty() {
             cells.extend(quota_cells(quota));
         }
@@ -175,6 +190,7 @@ fn list(reply: Value, wide: bool) -> Outcome {
         "TTL",
         "DC REPLICAS",
     ];
+    header.extend(shows_items.then_some("ITEMS"));
     if !quotas.is_empty() {
         header.extend(["MAX REQUESTS/S", "MAX BYTES/S", "MAX STORED"]);
     }

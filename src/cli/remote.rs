@@ -192,6 +192,17 @@ pub(crate) fn failure(error: Error) -> Failure {
     Failure::new(exit, format!("{error}{tip}"))
 }
 
+/// Whether a rate limit of the namespace has refused the request. If so, waits until it is worth another attempt.
+#[expect(clippy::disallowed_methods, reason = "a tool may sleep; no shard runs here")]
+pub(crate) fn waits_for_quota(error: &Error) -> bool {
+    let Error::NotStarted { status: Status::RATE_LIMITED, retry_after, .. } = error else {
+        return false;
+    };
+    // The limit may be raised in the meantime.
+    std::thread::sleep((*retry_after).min(Duration::from_secs(1)));
+    true
+}
+
 /// The exit code for an error of the client driver.
 pub(crate) fn exit_of(error: &Error) -> Exit {
     match error {

@@ -1,21 +1,21 @@
-//! `annulus scan`: the keys of a namespace that begin with a prefix.
+//! `annulus scan`: the keys of a namespace that begin with a prefix. A group of items is listed once.
 //!
 //! Invariant: on a terminal, control characters in keys are escaped; otherwise keys are printed unchanged.
 
 use std::io::Write as _;
 use std::os::unix::ffi::OsStrExt as _;
-use std::time::Duration;
 
 use annulus_engine::model::Record;
 use annulus_net::client::{BlockingClient, Error, Records};
-use annulus_net::wire::{OperationFlags, Status};
+use annulus_net::wire::OperationFlags;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
 
 use crate::cli::arguments::ScanArguments;
+use crate::cli::lines::key_and_item;
 use crate::cli::output::{Output, finish, print_error, print_notice};
-use crate::cli::remote::{TIMEOUT_LONG, connect, failure, namespace};
+use crate::cli::remote::{TIMEOUT_LONG, connect, failure, namespace, waits_for_quota};
 use crate::cli::{Exit, Outcome};
 
 /// Smallest page of a scan with `--limit`.
@@ -23,13 +23,16 @@ const PAGE_KEYS_MIN: u32 = 16;
 
 pub(super) fn run(arguments: ScanArguments) -> Outcome {
     let client = connect(&arguments.server, TIMEOUT_LONG)?;
+    let namespace = namespace(&client, &arguments.namespace)?;
     let mut options = arguments.replicas.scan_options().keys_only();
     // A full page would make the node read thousands of values for a few keys. One more key shows that there are more.
-    if let Some(limit) = arguments.limit.filter(|_| arguments.prefix.is_empty()) {
+    if let Some(limit) =
+        arguments.limit.filter(|_| arguments.prefix.is_empty() && !namespace.has_items())
+    {
         let count = u32::try_from(limit.saturating_add(1)).unwrap_or(u32::MAX);
         options = options.with_page_size(count.max(PAGE_KEYS_MIN));
     }
-    let mut records = namespace(&client, &arguments.namespace)?.scan(options);
+    let mut records = namespace.scan(options);
     let prefix = arguments.prefix.as_bytes();
     let most = arguments.limit.unwrap_or(u64::MAX);
     let mut output = Output::stdout();
@@ -39,14 +42,15 @@ pub(super) fn run(arguments: ScanArguments) -> Outcome {
         while let Some(record) = next_record(&mut records) {
             let (is_hashed, key) = match record {
                 Ok(record) => {
-                    (OperationFlags::of_record(&record).has(OperationFlags::HASHED), record.key)
+                    let is_hashed = OperationFlags::of_record(&record).has(OperationFlags::HASHED);
+                    (is_hashed, key_and_item(record.namespace, &record.key).0)
                 }
                 Err(error) => {
                     failed = Some(failure(error));
                     break;
                 }
             };
-            // Each concurrent value of a key is a separate record.
+            // Each item and each concurrent value of a key is a separate record.
             if !key.starts_with(prefix) || (key == last.0 && is_hashed == last.1) {
                 continue;
             }
@@ -90,15 +94,10 @@ pub(super) fn run(arguments: ScanArguments) -> Outcome {
 }
 
 /// The next record of a scan. Waits for as long as a rate limit of the namespace refuses the next page.
-#[expect(clippy::disallowed_methods, reason = "a tool may sleep; no shard runs here")]
 pub(super) fn next_record(records: &mut Records) -> Option<Result<Record, Error>> {
     loop {
         match records.next() {
-            Some(Err(Error::NotStarted { status: Status::RATE_LIMITED, retry_after, .. })) => {
-                // The limit may be raised in the meantime.
-                std::thread::sleep(retry_after.min(Duration::from_secs(1)));
-                records.resume();
-            }
+            Some(Err(error)) if waits_for_quota(&error) => records.resume(),
             next => return next,
         }
     }

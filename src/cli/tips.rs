@@ -36,6 +36,9 @@ fn for_command(typed: &str) -> Option<String> {
             "`annulus put KEY VALUE` stores a value (--ttl 30s, --if-absent)"
         }
         "keys" | "ls" | "list" | "dbsize" => "`annulus scan PREFIX` lists keys",
+        "zrange" | "zrangebylex" | "zrevrange" | "lrange" | "query" => {
+            "`annulus range KEY` prints the items of a key in order (`ns create NAME --items`)"
+        }
         "mget" | "read" | "fetch" | "exists" | "strlen" => "`annulus get KEY` prints a value",
         "unlink" | "rm" | "remove" | "delete" | "unset" => "`annulus del KEY` deletes a key",
         "expire" | "pexpire" | "ttl" => {

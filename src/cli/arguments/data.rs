@@ -1,9 +1,10 @@
 //! Arguments of the commands that read and write keys.
 
 use std::ffi::OsString;
+use std::os::unix::ffi::OsStrExt as _;
 use std::path::PathBuf;
 
-use annulus_net::client::ScanOptions;
+use annulus_net::client::{RangeOptions, ScanOptions};
 use annulus_net::wire::Level;
 use annulus_node::units::Span;
 use clap::Args;
@@ -32,6 +33,9 @@ pub(crate) struct PutArguments {
     /// The value, or `-` to read it from stdin.
     #[arg(required_unless_present = "file", conflicts_with = "file")]
     pub(crate) value: Option<OsString>,
+    /// The item of the key, in a namespace of ordered items.
+    #[arg(long)]
+    pub(crate) item: Option<OsString>,
     /// Read the value from a file.
     #[arg(long, value_name = "FILE")]
     pub(crate) file: Option<PathBuf>,
@@ -61,6 +65,9 @@ pub(crate) struct PutArguments {
 pub(crate) struct GetArguments {
     /// The key, 1 to 4096 bytes.
     pub(crate) key: OsString,
+    /// The item of the key, in a namespace of ordered items.
+    #[arg(long)]
+    pub(crate) item: Option<OsString>,
     /// Read consistency level: a number of replicas, one, quorum, all, local (a quorum in the
     /// coordinator's data centre) or each (a quorum in every data centre) [default: the namespace's
     /// setting].
@@ -83,12 +90,75 @@ pub(crate) struct GetArguments {
 pub(crate) struct DelArguments {
     /// The key, 1 to 4096 bytes.
     pub(crate) key: OsString,
+    /// Delete only this item of the key, in a namespace of ordered items.
+    #[arg(long, conflicts_with_all = ["from", "to", "prefix"])]
+    pub(crate) item: Option<OsString>,
+    #[command(flatten)]
+    pub(crate) bounds: ItemBounds,
+    /// Do not ask before deleting all items of a key. The command asks only when it runs on a
+    /// terminal.
+    #[arg(long, short)]
+    pub(crate) yes: bool,
     /// Delete only if the key has this version. Use a linearizable namespace: in a last-write-wins
     /// namespace, such as `default`, a condition can lose updates when a node pauses.
     #[arg(long, value_name = "VERSION")]
     pub(crate) if_version: Option<String>,
     #[command(flatten)]
     pub(crate) write: WriteLevel,
+    #[command(flatten)]
+    pub(crate) namespace: InNamespace,
+    #[command(flatten)]
+    pub(crate) server: Server,
+}
+
+/// Which items of a key a command selects.
+#[derive(Debug, Args)]
+pub(crate) struct ItemBounds {
+    /// Only this item and greater ones.
+    #[arg(long, value_name = "ITEM")]
+    from: Option<OsString>,
+    /// Only items less than this one.
+    #[arg(long, value_name = "ITEM")]
+    to: Option<OsString>,
+    /// Only items that start with this prefix.
+    #[arg(long)]
+    prefix: Option<OsString>,
+}
+
+impl ItemBounds {
+    /// The bounds that were given.
+    pub(crate) fn given(&self) -> impl Iterator<Item = &OsString> {
+        [&self.from, &self.to, &self.prefix].into_iter().flatten()
+    }
+
+    /// The options of a range read of these items.
+    pub(crate) fn range_options(&self) -> RangeOptions {
+        let [from, prefix] = [&self.from, &self.prefix].map(|it| it.as_deref().unwrap_or_default());
+        let options = RangeOptions::default().from(from.as_bytes()).with_prefix(prefix.as_bytes());
+        match &self.to {
+            Some(to) => options.to(to.as_bytes()),
+            None => options,
+        }
+    }
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct RangeArguments {
+    /// The key, which names a group of items.
+    pub(crate) key: OsString,
+    #[command(flatten)]
+    pub(crate) bounds: ItemBounds,
+    /// Print the greatest item first. --from is still the lower bound.
+    #[arg(long)]
+    pub(crate) reverse: bool,
+    /// Maximum number of items to print.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    pub(crate) limit: Option<u64>,
+    /// Read consistency level: a number of replicas, one, quorum, all, local (a quorum in the
+    /// coordinator's data centre) or each (a quorum in every data centre) [default: the namespace's
+    /// setting].
+    #[arg(long, env = "ANNULUS_R", value_name = "LEVEL")]
+    pub(crate) r: Option<Level>,
     #[command(flatten)]
     pub(crate) namespace: InNamespace,
     #[command(flatten)]

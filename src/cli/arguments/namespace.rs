@@ -16,8 +16,9 @@ pub(crate) struct NsArguments {
 #[derive(Debug, Subcommand)]
 pub(crate) enum NsCommand {
     /// Create a namespace.
-    #[command(after_help = "Example:\n  \
-        annulus ns create carts --n 3 --mode siblings --ttl 30d\n\n\
+    #[command(after_help = "Examples:\n  \
+        annulus ns create carts --n 3 --mode siblings --ttl 30d\n  \
+        annulus ns create chat --items\n\n\
         Defaults: `--w quorum --r quorum --mode lww --ttl 0s`, and `--availability ap` (`cp` for \
         a linearizable namespace). If --dc names several data centres, --w and --r default to \
         `local`, unless the namespace is linearizable. If you give neither --n nor --dc, both are \
@@ -41,6 +42,7 @@ pub(crate) enum NsCommand {
     #[command(mut_arg("mode", |mode| {
         mode.help("Accepted only if it is the current mode, which cannot be changed").long_help(None)
     }))]
+    #[command(mut_arg("items", |items| items.hide(true)))]
     Set(NsChangeArguments),
     /// Delete all keys of one or more namespaces, but keep their settings and permissions.
     #[command(after_help = "Example:\n  \
@@ -82,6 +84,10 @@ pub(crate) struct NsChangeArguments {
     /// to a linearizable namespace are synced to disk even with `--durability periodic`.
     #[arg(long, value_enum)]
     pub(crate) mode: Option<Mode>,
+    /// Store ordered items under each key, for `annulus range`. This cannot be changed later, and
+    /// requires the mode lww or siblings.
+    #[arg(long)]
+    pub(crate) items: bool,
     /// Behaviour during a network partition.
     #[arg(long, value_enum)]
     pub(crate) availability: Option<Availability>,

@@ -5,6 +5,8 @@
 pub(super) enum Column {
     Key,
     KeyBase64,
+    Item,
+    ItemBase64,
     Hashed,
     Value,
     ValueBase64,
@@ -15,6 +17,10 @@ pub(super) enum Column {
 }
 
 impl Column {
+    /// The columns of ordered items. Their names count only in a header that also names a key and a value.
+    pub(super) const OF_ITEMS: [(&str, Column); 2] =
+        [("item", Column::Item), ("item_base64", Column::ItemBase64)];
+
     /// The column that a cell of a header row names, in any letter case.
     pub(super) fn of_cell(cell: &[u8]) -> Option<Column> {
         Column::named(&String::from_utf8_lossy(cell).trim().to_lowercase())

@@ -316,6 +316,12 @@ fn open_namespace(client: &BlockingClient, name: &str) -> Result<BlockingNamespa
         }
         opened => opened.map_err(remote::failure),
     }?;
+    if namespace.has_items() {
+        let message = format!(
+            "cannot import into `{name}`: it stores ordered items; choose another namespace with --db"
+        );
+        return Err(Failure::new(Exit::NotStarted, message));
+    }
     let welcome = client.welcome();
     let mut known = welcome.iter().flat_map(|welcome| &welcome.namespaces);
     if known.any(|it| it.name == name && it.mode == Mode::Siblings) {

@@ -79,6 +79,14 @@ impl Records {
         }
     }
 
+    /// Treats the item columns of a table as unknown ones, and returns the warning about them.
+    pub(super) fn ignore_item_columns(&mut self) -> Option<Warning> {
+        match &mut self.form {
+            Form::Table(table) => table.ignore_item_columns(),
+            _ => None,
+        }
+    }
+
     /// What the user should know about the beginning of the text.
     pub(super) fn warnings(&self) -> &[Warning] {
         self.form.warnings()

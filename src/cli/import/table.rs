@@ -363,7 +363,8 @@ impl Table {
         // Empty names at the end are padding, so a row that has data below them has too many columns.
         while words.pop_if(|word| word.is_empty()).is_some() {}
         for word in words {
-            let column = Column::named(&word);
+            let of_items = Column::OF_ITEMS.iter().find(|(name, _)| *name == word);
+            let column = Column::named(&word).or(of_items.map(|(_, column)| *column));
             match column {
                 // Import ignores versions.
                 Some(Column::Version) => {}
@@ -408,6 +409,17 @@ impl Table {
             warnings: Vec::new(),
             artifacts: ArtifactDetector::default(),
         }
+    }
+
+    /// Treats the item columns as unknown ones, and returns the warning about them.
+    pub(super) fn ignore_item_columns(&mut self) -> Option<Warning> {
+        let mut names = Vec::new();
+        for (name, item) in Column::OF_ITEMS {
+            let ignored =
+                self.columns.iter_mut().filter_map(|column| column.take_if(|it| *it == item));
+            names.extend(ignored.map(|_| name.to_owned()));
+        }
+        (!names.is_empty()).then_some(Warning::UnknownColumns(names))
     }
 
     pub(super) fn set_size_max(&mut self, size_max: usize) {
@@ -488,6 +500,8 @@ impl Table {
                     document.key = if has(Column::KeyBase64) { some()? } else { Some(text()?) }
                 }
                 Some(Column::KeyBase64) => document.key_base64 = some()?,
+                Some(Column::Item) => document.item = some()?,
+                Some(Column::ItemBase64) => document.item_base64 = some()?,
                 Some(Column::Value) if has(Column::ValueBase64) || has(Column::Deleted) => {
                     document.value = some()?;
                 }

@@ -1,5 +1,6 @@
 //! Why a line of an imported file is invalid. The message follows the line number.
 
+use annulus_engine::model::items::GROUP_AND_ITEM_SIZE_MAX;
 use annulus_engine::model::limits::KEY_SIZE_MAX;
 use annulus_node::units::InvalidTime;
 
@@ -32,6 +33,19 @@ pub(crate) enum LineError {
     KeySize(usize),
     #[error("invalid hashed key of {0} bytes: expected at least 8 bytes")]
     HashedKeySize(usize),
+    #[error(
+        "invalid item of {item} bytes for a key of {key} bytes: expected at least 1 byte, and at \
+         most {GROUP_AND_ITEM_SIZE_MAX} for both together"
+    )]
+    ItemSize { key: usize, item: usize },
+    #[error("no `item` field, which a namespace of ordered items requires")]
+    NoItem,
+    #[error(
+        "the namespace has no ordered items; import into one from `annulus ns create NAME --items`"
+    )]
+    UnexpectedItem,
+    #[error("an item cannot be `hashed`; remove that field")]
+    HashedItem,
     #[error("longer than {0} bytes, so the value exceeds the node's size limit")]
     TooLong(usize),
     #[error("not UTF-8; specify the encoding, for example --encoding windows-1252")]

@@ -5,7 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use annulus_net::client::{
-    Access, Client, ClientOptions, Context, Error, Login, ReadOptions, Tls, WriteOptions,
+    Access, Client, ClientOptions, Context, Error, Login, Namespace, RangeOptions, ReadOptions,
+    Tls, WriteOptions,
 };
 use annulus_net::login::LOGIN_SCHEME;
 use annulus_net::wire::fields::{Condition, Level, OperationFlags, Ttl};
@@ -13,6 +14,7 @@ use pyo3::exceptions::{PyOSError, PyRuntimeWarning, PyTypeError, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::{PyByteArray, PyBytes, PyDelta, PyDict, PyMapping, PyMemoryView, PyString};
 
+use crate::keys::stored;
 use crate::values::{Pair, Read, Version};
 
 /// Variable with a login.
@@ -37,20 +39,23 @@ pub(crate) fn bytes<'a>(object: &'a Bound<'_, PyAny>) -> PyResult<Cow<'a, [u8]>>
 }
 
 /// Several keys.
-pub(crate) fn all_bytes(objects: &Bound<'_, PyAny>) -> PyResult<Vec<Vec<u8>>> {
+pub(crate) fn all_keys(
+    namespace: &Namespace,
+    objects: &Bound<'_, PyAny>,
+) -> PyResult<Vec<Vec<u8>>> {
     if objects.is_instance_of::<PyString>() || objects.is_instance_of::<PyBytes>() {
         return Err(PyTypeError::new_err(
             "expected a collection of keys; for a single key, use the method without `_many`",
         ));
     }
-    objects.try_iter()?.map(|object| Ok(bytes(&object?)?.into_owned())).collect()
+    objects.try_iter()?.map(|object| Ok(stored(namespace, &object?)?.into_owned())).collect()
 }
 
 /// Several keys with their values, of a mapping or one by one.
-pub(crate) fn all_pairs(pairs: &Bound<'_, PyAny>) -> PyResult<Vec<Pair>> {
+pub(crate) fn all_pairs(namespace: &Namespace, pairs: &Bound<'_, PyAny>) -> PyResult<Vec<Pair>> {
     let pair = |pair: Bound<'_, PyAny>| {
         let (key, value): (Bound<'_, PyAny>, Bound<'_, PyAny>) = pair.extract()?;
-        Ok(Pair { key: bytes(&key)?.into_owned(), value: bytes(&value)?.into_owned() })
+        Ok(Pair { key: stored(namespace, &key)?.into_owned(), value: bytes(&value)?.into_owned() })
     };
     match pairs.cast::<PyMapping>() {
         Ok(mapping) => mapping.items()?.iter().map(pair).collect(),
@@ -78,8 +83,9 @@ fn seconds(name: &str, object: &Bound<'_, PyAny>) -> PyResult<Duration> {
     if seconds == f64::INFINITY {
         return Ok(Duration::MAX);
     }
-    Duration::try_from_secs_f64(seconds)
-        .map_err(|_| PyValueError::new_err(format!("invalid {name} {seconds}: expected a non-negative duration")))
+    Duration::try_from_secs_f64(seconds).map_err(|_| {
+        PyValueError::new_err(format!("invalid {name} {seconds}: expected a non-negative duration"))
+    })
 }
 
 fn count(name: &str, object: &Bound<'_, PyAny>) -> PyResult<usize> {
@@ -128,6 +134,66 @@ pub(crate) fn read(options: Option<&Bound<'_, PyDict>>) -> PyResult<ReadOptions>
 /// The same for a read whose answer decides about no write.
 pub(crate) fn plain_read(options: Option<&Bound<'_, PyDict>>) -> PyResult<ReadOptions> {
     Ok(ReadOptions { flags: OperationFlags::NO_CONTEXT, ..read(options)? })
+}
+
+/// Applies an option that selects items. `None` for any other option.
+fn bound(
+    range: &RangeOptions,
+    name: &str,
+    value: &Bound<'_, PyAny>,
+) -> PyResult<Option<RangeOptions>> {
+    let narrow = match name {
+        "start" => RangeOptions::from,
+        "after" => RangeOptions::after,
+        "stop" => RangeOptions::to,
+        "prefix" => RangeOptions::with_prefix,
+        _ => return Ok(None),
+    };
+    Ok(Some(narrow(range.clone(), &bytes(value)?)))
+}
+
+/// Options of a range read.
+pub(crate) fn range(options: Option<&Bound<'_, PyDict>>) -> PyResult<RangeOptions> {
+    let mut range = RangeOptions::default();
+    each(options, &mut |name, value| {
+        range = match name {
+            "reverse" if value.is_truthy()? => range.clone().reverse(),
+            "reverse" => return Ok(()),
+            "limit" => range.clone().with_limit(count(name, value)? as u64),
+            "r" => range.clone().with_level(level(name, value)?),
+            "timeout" => range.clone().with_timeout(seconds(name, value)?),
+            _ => bound(&range, name, value)?.ok_or_else(|| {
+                unknown(name, "start, after, stop, prefix, reverse, limit, r and timeout")
+            })?,
+        };
+        Ok(())
+    })?;
+    Ok(range)
+}
+
+/// Options of the deletion of a range.
+pub(crate) fn delete_range(
+    options: Option<&Bound<'_, PyDict>>,
+) -> PyResult<(RangeOptions, WriteOptions)> {
+    let (mut range, mut write) = (RangeOptions::default(), WriteOptions::default());
+    each(options, &mut |name, value| {
+        match name {
+            "r" => range = range.clone().with_level(level(name, value)?),
+            "w" => write.level = level(name, value)?,
+            "dw" => write.durable = level(name, value)?,
+            "timeout" => {
+                let timeout = seconds(name, value)?;
+                (range, write.timeout) = (range.clone().with_timeout(timeout), Some(timeout));
+            }
+            _ => {
+                range = bound(&range, name, value)?.ok_or_else(|| {
+                    unknown(name, "start, after, stop, prefix, r, w, dw and timeout")
+                })?;
+            }
+        }
+        Ok(())
+    })?;
+    Ok((range, write))
 }
 
 /// Options of a put or delete.
@@ -207,7 +273,9 @@ fn parse_write(options: Option<&Bound<'_, PyDict>>) -> PyResult<WriteOptions> {
 fn ttl(time: Duration) -> PyResult<Ttl> {
     match u64::try_from(time.as_millis()) {
         _ if time == Duration::MAX => Ok(Ttl::Never),
-        Ok(0) => Err(PyValueError::new_err("ttl must be at least a millisecond; use math.inf for no expiry")),
+        Ok(0) => Err(PyValueError::new_err(
+            "ttl must be at least a millisecond; use math.inf for no expiry",
+        )),
         Ok(millis) => Ok(Duration::from_millis(millis).into()),
         Err(_) => Err(PyValueError::new_err("ttl is too long; use math.inf for no expiry")),
     }

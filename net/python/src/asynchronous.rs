@@ -13,6 +13,7 @@ use pyo3::types::PyDict;
 use crate::arguments::{self, Setup, bytes, to_json};
 use crate::batches::{Batch, Outcomes, all_written, deletes, gets, puts, values_of};
 use crate::exit::detach;
+use crate::keys::stored;
 use crate::pages::{Pages, Step, Yield};
 use crate::tasks::{Runner, lock};
 use crate::update::Change;
@@ -157,7 +158,8 @@ impl AsyncNamespace {
         key: &Bound<'py, PyAny>,
         options: Option<&Bound<'py, PyDict>>,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (key, options) = (bytes(key)?.into_owned(), arguments::plain_read(options)?);
+        let (key, options) =
+            (stored(&self.namespace, key)?.into_owned(), arguments::plain_read(options)?);
         let namespace = Arc::clone(&self.namespace);
         let value = async move { namespace.read(&key, &options).await.and_then(only) };
         self.runner.start(py, value, |py, value| Ok(optional(py, value.as_deref())))
@@ -173,7 +175,8 @@ impl AsyncNamespace {
         key: &Bound<'py, PyAny>,
         options: Option<&Bound<'py, PyDict>>,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (key, options) = (bytes(key)?.into_owned(), arguments::read(options)?);
+        let (key, options) =
+            (stored(&self.namespace, key)?.into_owned(), arguments::read(options)?);
         let namespace = Arc::clone(&self.namespace);
         let read = async move { namespace.read(&key, &options).await };
         self.runner.start(py, read, |py, read| Ok(Py::new(py, Read::new(py, &read)?)?.into_any()))
@@ -201,7 +204,7 @@ impl AsyncNamespace {
         value: &Bound<'py, PyAny>,
         options: Option<&Bound<'py, PyDict>>,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (key, value) = (bytes(key)?.into_owned(), bytes(value)?.into_owned());
+        let (key, value) = (stored(&self.namespace, key)?.into_owned(), bytes(value)?.into_owned());
         let (namespace, options) = (Arc::clone(&self.namespace), arguments::write(options)?);
         self.written(py, async move { namespace.put_with(&key, &value, &options).await })
     }
@@ -218,7 +221,8 @@ impl AsyncNamespace {
         key: &Bound<'py, PyAny>,
         options: Option<&Bound<'py, PyDict>>,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (key, options) = (bytes(key)?.into_owned(), arguments::write(options)?);
+        let (key, options) =
+            (stored(&self.namespace, key)?.into_owned(), arguments::write(options)?);
         let namespace = Arc::clone(&self.namespace);
         self.written(py, async move { namespace.delete_with(&key, &options).await })
     }
@@ -246,7 +250,8 @@ impl AsyncNamespace {
         function: &Bound<'py, PyAny>,
         options: Option<&Bound<'py, PyDict>>,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (key, options) = (bytes(key)?.into_owned(), arguments::update(options)?);
+        let (key, options) =
+            (stored(&self.namespace, key)?.into_owned(), arguments::update(options)?);
         let change = Change::new(function)?.in_current_context(py)?;
         let namespace = Arc::clone(&self.namespace);
         let updated =
@@ -263,7 +268,11 @@ impl AsyncNamespace {
         keys: &Bound<'py, PyAny>,
         options: Option<&Bound<'py, PyDict>>,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let batch = gets(arguments::all_bytes(keys)?, &arguments::plain_read(options)?);
+        let batch = gets(
+            &self.namespace,
+            arguments::all_keys(&self.namespace, keys)?,
+            &arguments::plain_read(options)?,
+        );
         self.batch(py, batch, |py, batch, outcomes| {
             Ok(values_of(py, batch, outcomes)?.into_any().unbind())
         })
@@ -284,7 +293,11 @@ impl AsyncNamespace {
     ) -> PyResult<Bound<'py, PyAny>> {
         self.batch(
             py,
-            puts(arguments::all_pairs(pairs)?, &arguments::write_many(options)?),
+            puts(
+                &self.namespace,
+                arguments::all_pairs(&self.namespace, pairs)?,
+                &arguments::write_many(options)?,
+            ),
             nothing,
         )
     }
@@ -299,7 +312,11 @@ impl AsyncNamespace {
     ) -> PyResult<Bound<'py, PyAny>> {
         self.batch(
             py,
-            deletes(arguments::all_bytes(keys)?, &arguments::write_many(options)?),
+            deletes(
+                &self.namespace,
+                arguments::all_keys(&self.namespace, keys)?,
+                &arguments::write_many(options)?,
+            ),
             nothing,
         )
     }
@@ -313,6 +330,46 @@ impl AsyncNamespace {
     /// Iterates over all keys, in no particular order.
     fn keys(&self) -> AsyncItems {
         self.scan(Yield::Keys)
+    }
+
+    /// Iterates over the items of a group in ascending order, as pairs of item and value. An item with several
+    /// values appears once for each. In a namespace of ordered items, the other methods take a tuple
+    /// `(group, item)` as the key.
+    ///
+    /// Items are compared bytewise. The range includes `start`, and excludes `after` and `stop`, also with
+    /// `reverse=True`. `limit` is the most items to return, `r` the consistency level, and `timeout` the time
+    /// for each page in seconds.
+    #[pyo3(signature = (group, **options), text_signature = "($self, group, *, start=None, after=None, stop=None, \
+        prefix=None, reverse=False, limit=None, r=None, timeout=None)")]
+    fn range<'py>(
+        &self,
+        group: &Bound<'py, PyAny>,
+        options: Option<&Bound<'py, PyDict>>,
+    ) -> PyResult<AsyncItems> {
+        let reader = self.namespace.range(&bytes(group)?, arguments::range(options)?);
+        Ok(AsyncItems {
+            runner: Arc::clone(&self.runner),
+            pages: Arc::new(Pages::of_range(reader)),
+        })
+    }
+
+    /// Deletes the items of a group that `range` would return, and returns their number.
+    ///
+    /// It is not atomic: an item that is added meanwhile may remain. After an `Error`, the attribute `deleted`
+    /// is the number of items that are known to be deleted, and it is safe to call the method again.
+    #[pyo3(signature = (group, **options), text_signature = "($self, group, *, start=None, after=None, stop=None, \
+        prefix=None, r=None, w=None, dw=None, timeout=None)")]
+    fn delete_range<'py>(
+        &self,
+        py: Python<'py>,
+        group: &Bound<'py, PyAny>,
+        options: Option<&Bound<'py, PyDict>>,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let (group, (range, options)) =
+            (bytes(group)?.into_owned(), arguments::delete_range(options)?);
+        let namespace = Arc::clone(&self.namespace);
+        let deleted = async move { namespace.delete_range(&group, range, &options).await };
+        self.runner.start(py, deleted, |py, count| Ok(count.into_pyobject(py)?.into_any().unbind()))
     }
 
     fn __repr__(&self) -> String {

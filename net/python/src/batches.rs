@@ -1,6 +1,8 @@
 //! Calls with several keys: builds their batches, and converts the results for Python.
 
-use annulus_net::client::{BatchAnswer, BatchOperation, Error, ReadOptions, WriteOptions};
+use annulus_net::client::{
+    BatchAnswer, BatchOperation, Error, Namespace, ReadOptions, WriteOptions,
+};
 use pyo3::prelude::*;
 use pyo3::types::PyList;
 
@@ -11,23 +13,37 @@ use crate::values::{Pair, only, optional};
 pub(crate) struct Batch {
     pub(crate) operations: Vec<BatchOperation>,
     pub(crate) timeout: Option<std::time::Duration>,
+    /// Whether the keys are those of items.
+    has_items: bool,
 }
 
 pub(crate) type Outcomes = Vec<Result<BatchAnswer, Error>>;
 
-pub(crate) fn gets(keys: Vec<Vec<u8>>, options: &ReadOptions) -> Batch {
+pub(crate) fn gets(namespace: &Namespace, keys: Vec<Vec<u8>>, options: &ReadOptions) -> Batch {
     let get = |key| BatchOperation::Get { key, options: options.clone() };
-    Batch { operations: keys.into_iter().map(get).collect(), timeout: options.timeout }
+    Batch {
+        operations: keys.into_iter().map(get).collect(),
+        timeout: options.timeout,
+        has_items: namespace.has_items(),
+    }
 }
 
-pub(crate) fn puts(pairs: Vec<Pair>, options: &WriteOptions) -> Batch {
+pub(crate) fn puts(namespace: &Namespace, pairs: Vec<Pair>, options: &WriteOptions) -> Batch {
     let put = |Pair { key, value }| BatchOperation::Put { key, value, options: options.clone() };
-    Batch { operations: pairs.into_iter().map(put).collect(), timeout: options.timeout }
+    Batch {
+        operations: pairs.into_iter().map(put).collect(),
+        timeout: options.timeout,
+        has_items: namespace.has_items(),
+    }
 }
 
-pub(crate) fn deletes(keys: Vec<Vec<u8>>, options: &WriteOptions) -> Batch {
+pub(crate) fn deletes(namespace: &Namespace, keys: Vec<Vec<u8>>, options: &WriteOptions) -> Batch {
     let delete = |key| BatchOperation::Delete { key, options: options.clone() };
-    Batch { operations: keys.into_iter().map(delete).collect(), timeout: options.timeout }
+    Batch {
+        operations: keys.into_iter().map(delete).collect(),
+        timeout: options.timeout,
+        has_items: namespace.has_items(),
+    }
 }
 
 fn key_of(operation: &BatchOperation) -> &[u8] {
@@ -60,7 +76,9 @@ pub(crate) fn values_of<'py>(
         })
         .collect();
     if values.iter().any(Result::is_err) {
-        return Err(first_of(py, failures(batch, values)).expect("there is an error"));
+        return Err(
+            first_of(py, batch.has_items, failures(batch, values)).expect("there is an error")
+        );
     }
     let list = PyList::empty(py);
     for value in values.into_iter().flatten() {
@@ -70,5 +88,5 @@ pub(crate) fn values_of<'py>(
 }
 
 pub(crate) fn all_written(py: Python<'_>, batch: &Batch, outcomes: Outcomes) -> PyResult<()> {
-    first_of(py, failures(batch, outcomes)).map_or(Ok(()), Err)
+    first_of(py, batch.has_items, failures(batch, outcomes)).map_or(Ok(()), Err)
 }

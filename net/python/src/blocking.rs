@@ -9,6 +9,7 @@ use pyo3::types::{PyDict, PyList};
 use crate::arguments::{self, Setup, bytes, to_json};
 use crate::batches::{Batch, Outcomes, all_written, deletes, gets, puts, values_of};
 use crate::exit::detach;
+use crate::keys::stored;
 use crate::pages::{Pages, Step, Yield};
 use crate::update::Change;
 use crate::values::{Read, Written, from_json, only, optional};
@@ -107,7 +108,7 @@ impl Namespace {
         key: &Bound<'py, PyAny>,
         options: Option<&Bound<'py, PyDict>>,
     ) -> PyResult<Py<PyAny>> {
-        let (key, options) = (bytes(key)?, arguments::plain_read(options)?);
+        let (key, options) = (stored(&self.namespace, key)?, arguments::plain_read(options)?);
         let value = wait(py, async { self.namespace.read(&key, &options).await.and_then(only) })?;
         Ok(optional(py, value.as_deref()))
     }
@@ -122,7 +123,7 @@ impl Namespace {
         key: &Bound<'py, PyAny>,
         options: Option<&Bound<'py, PyDict>>,
     ) -> PyResult<Read> {
-        let (key, options) = (bytes(key)?, arguments::read(options)?);
+        let (key, options) = (stored(&self.namespace, key)?, arguments::read(options)?);
         Read::new(py, &wait(py, self.namespace.read(&key, &options))?)
     }
 
@@ -148,7 +149,8 @@ impl Namespace {
         value: &Bound<'py, PyAny>,
         options: Option<&Bound<'py, PyDict>>,
     ) -> PyResult<Written> {
-        let (key, value, options) = (bytes(key)?, bytes(value)?, arguments::write(options)?);
+        let (key, value, options) =
+            (stored(&self.namespace, key)?, bytes(value)?, arguments::write(options)?);
         Ok(Written::new(py, &wait(py, self.namespace.put_with(&key, &value, &options))?))
     }
 
@@ -164,7 +166,7 @@ impl Namespace {
         key: &Bound<'py, PyAny>,
         options: Option<&Bound<'py, PyDict>>,
     ) -> PyResult<Written> {
-        let (key, options) = (bytes(key)?, arguments::write(options)?);
+        let (key, options) = (stored(&self.namespace, key)?, arguments::write(options)?);
         Ok(Written::new(py, &wait(py, self.namespace.delete_with(&key, &options))?))
     }
 
@@ -191,7 +193,7 @@ impl Namespace {
         function: &Bound<'py, PyAny>,
         options: Option<&Bound<'py, PyDict>>,
     ) -> PyResult<Py<PyAny>> {
-        let (key, options) = (bytes(key)?, arguments::update(options)?);
+        let (key, options) = (stored(&self.namespace, key)?, arguments::update(options)?);
         let change = Change::new(function)?;
         let updated = self.namespace.update_with(&key, &options, |value| change.apply(value));
         Ok(optional(py, wait(py, updated)?.as_deref()))
@@ -206,7 +208,11 @@ impl Namespace {
         keys: &Bound<'py, PyAny>,
         options: Option<&Bound<'py, PyDict>>,
     ) -> PyResult<Bound<'py, PyList>> {
-        let batch = gets(arguments::all_bytes(keys)?, &arguments::plain_read(options)?);
+        let batch = gets(
+            &self.namespace,
+            arguments::all_keys(&self.namespace, keys)?,
+            &arguments::plain_read(options)?,
+        );
         values_of(py, &batch, self.batch(py, &batch)?)
     }
 
@@ -223,7 +229,11 @@ impl Namespace {
         pairs: &Bound<'py, PyAny>,
         options: Option<&Bound<'py, PyDict>>,
     ) -> PyResult<()> {
-        let batch = puts(arguments::all_pairs(pairs)?, &arguments::write_many(options)?);
+        let batch = puts(
+            &self.namespace,
+            arguments::all_pairs(&self.namespace, pairs)?,
+            &arguments::write_many(options)?,
+        );
         all_written(py, &batch, self.batch(py, &batch)?)
     }
 
@@ -235,7 +245,11 @@ impl Namespace {
         keys: &Bound<'py, PyAny>,
         options: Option<&Bound<'py, PyDict>>,
     ) -> PyResult<()> {
-        let batch = deletes(arguments::all_bytes(keys)?, &arguments::write_many(options)?);
+        let batch = deletes(
+            &self.namespace,
+            arguments::all_keys(&self.namespace, keys)?,
+            &arguments::write_many(options)?,
+        );
         all_written(py, &batch, self.batch(py, &batch)?)
     }
 
@@ -248,6 +262,40 @@ impl Namespace {
     /// Iterates over all keys, in no particular order.
     fn keys(&self) -> Items {
         Items(Pages::new(&self.namespace, Yield::Keys))
+    }
+
+    /// Iterates over the items of a group in ascending order, as pairs of item and value. An item with several
+    /// values appears once for each. In a namespace of ordered items, the other methods take a tuple
+    /// `(group, item)` as the key.
+    ///
+    /// Items are compared bytewise. The range includes `start`, and excludes `after` and `stop`, also with
+    /// `reverse=True`. `limit` is the most items to return, `r` the consistency level, and `timeout` the time
+    /// for each page in seconds.
+    #[pyo3(signature = (group, **options), text_signature = "($self, group, *, start=None, after=None, stop=None, \
+        prefix=None, reverse=False, limit=None, r=None, timeout=None)")]
+    fn range<'py>(
+        &self,
+        group: &Bound<'py, PyAny>,
+        options: Option<&Bound<'py, PyDict>>,
+    ) -> PyResult<Items> {
+        let reader = self.namespace.range(&bytes(group)?, arguments::range(options)?);
+        Ok(Items(Pages::of_range(reader)))
+    }
+
+    /// Deletes the items of a group that `range` would return, and returns their number.
+    ///
+    /// It is not atomic: an item that is added meanwhile may remain. After an `Error`, the attribute `deleted`
+    /// is the number of items that are known to be deleted, and it is safe to call the method again.
+    #[pyo3(signature = (group, **options), text_signature = "($self, group, *, start=None, after=None, stop=None, \
+        prefix=None, r=None, w=None, dw=None, timeout=None)")]
+    fn delete_range<'py>(
+        &self,
+        py: Python<'py>,
+        group: &Bound<'py, PyAny>,
+        options: Option<&Bound<'py, PyDict>>,
+    ) -> PyResult<u64> {
+        let (group, (range, options)) = (bytes(group)?, arguments::delete_range(options)?);
+        wait(py, self.namespace.delete_range(&group, range, &options))
     }
 
     fn __repr__(&self) -> String {

@@ -5,8 +5,9 @@ use pyo3::IntoPyObjectExt as _;
 use pyo3::create_exception;
 use pyo3::exceptions::PyException;
 use pyo3::prelude::*;
-use pyo3::types::{PyBytes, PyDict, PyMappingProxy};
+use pyo3::types::{PyDict, PyMappingProxy};
 
+use crate::keys::shown;
 use crate::values::{Version, context};
 
 create_exception!(
@@ -61,6 +62,14 @@ pub(crate) enum Failure {
     Driver(client::Error),
     /// The function of an update raised this.
     Python(PyErr),
+    /// The deletion of a range has stopped.
+    Partial(client::DeleteRangeError),
+}
+
+impl From<client::DeleteRangeError> for Failure {
+    fn from(error: client::DeleteRangeError) -> Failure {
+        Failure::Partial(error)
+    }
 }
 
 impl From<client::Error> for Failure {
@@ -74,6 +83,10 @@ impl Failure {
         match self {
             Failure::Driver(error) => raised(py, &error),
             Failure::Python(error) => error,
+            Failure::Partial(stopped) => {
+                let error = raised(py, &stopped.error);
+                error.value(py).setattr("deleted", stopped.deleted).err().unwrap_or(error)
+            }
         }
     }
 }
@@ -82,6 +95,7 @@ impl Failure {
 pub(crate) fn set_defaults(py: Python<'_>) -> PyResult<()> {
     let nothing = PyMappingProxy::new(py, PyDict::new(py).as_mapping());
     py.get_type::<Error>().setattr("failed", nothing)?;
+    py.get_type::<Error>().setattr("deleted", 0)?;
     py.get_type::<NotStarted>().setattr("status", "UNAVAILABLE")?;
     py.get_type::<NotStarted>().setattr("retry_after", 0.0)?;
     py.get_type::<Refused>().setattr("status", py.None())?;
@@ -142,12 +156,15 @@ pub(crate) struct KeyFailure<'a> {
 /// The first error of a call with several keys, with all of them by their keys; `None` if there is none.
 pub(crate) fn first_of<'a>(
     py: Python<'_>,
+    has_items: bool,
     failures: impl Iterator<Item = KeyFailure<'a>>,
 ) -> Option<PyErr> {
     let (mut first, failed) = (None, PyDict::new(py));
     for KeyFailure { key, error } in failures {
         let error = raised(py, &error);
-        if let Err(error) = failed.set_item(PyBytes::new(py, key), error.value(py)) {
+        if let Err(error) =
+            shown(py, has_items, key).and_then(|key| failed.set_item(key, error.value(py)))
+        {
             return Some(error);
         }
         first.get_or_insert(error);

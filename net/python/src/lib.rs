@@ -2,10 +2,11 @@
 //!
 //! ```text
 //! arguments.rs     Python's arguments, as options of the driver
+//! keys.rs          keys, and tuples of a group and an item
 //! values.rs        results, as Python objects
 //! errors.rs        errors, as exceptions
 //! batches.rs       calls with several keys
-//! pages.rs         the position of a scan
+//! pages.rs         the position of a scan or a range read
 //! update.rs        calls the function of an update
 //! wait.rs          runs a future of the driver on the calling thread
 //! exit.rs          stops daemon threads when the interpreter exits
@@ -26,6 +27,7 @@ mod batches;
 mod blocking;
 mod errors;
 mod exit;
+mod keys;
 mod pages;
 mod tasks;
 mod update;

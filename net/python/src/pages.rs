@@ -1,14 +1,15 @@
-//! The position of a scan, which hands out the keys of its pages one at a time.
+//! The position of a scan or a range read, which hands out the keys of its pages one at a time.
 //!
 //! Invariant: the position moves only when a page has arrived. A request that fails, is cancelled
 //! or is interrupted loses no key, and concurrent callers each get different keys.
 
 use std::sync::Mutex;
 
-use annulus_net::client::{Error, Namespace, ScanOptions, Scanner};
+use annulus_net::client::{Error, Item, Namespace, RangeReader, ScanOptions, Scanner};
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
+use crate::keys::shown;
 use crate::tasks::lock;
 use crate::values::{Pair, pairs};
 
@@ -23,11 +24,35 @@ pub(crate) enum Yield {
 pub(crate) struct Pages {
     position: Mutex<Position>,
     yields: Yield,
+    /// Whether each key consists of a group and an item.
+    splits_keys: bool,
+}
+
+/// Where the pages come from.
+#[derive(Clone)]
+enum Source {
+    Scan(Scanner),
+    /// Its pairs are items and their values.
+    Range(RangeReader),
+}
+
+impl Source {
+    async fn next_page(&mut self) -> Result<Option<Vec<Pair>>, Error> {
+        let pairs_of = |Item { item, values, .. }| {
+            values.into_iter().map(move |it| Pair { key: item.clone(), value: it.value })
+        };
+        Ok(match self {
+            Source::Scan(scanner) => scanner.next_page().await?.map(pairs),
+            Source::Range(reader) => {
+                reader.next_page().await?.map(|page| page.into_iter().flat_map(pairs_of).collect())
+            }
+        })
+    }
 }
 
 struct Position {
     /// `None` after the last page.
-    scanner: Option<Scanner>,
+    source: Option<Source>,
     page: std::vec::IntoIter<Pair>,
     page_number: u64,
 }
@@ -40,7 +65,7 @@ pub(crate) enum Step {
 }
 
 pub(crate) struct PageRequest {
-    scanner: Scanner,
+    source: Source,
     page_number: u64,
 }
 
@@ -49,10 +74,10 @@ pub(crate) struct Fetched(Position);
 
 impl PageRequest {
     pub(crate) async fn fetch(mut self) -> Result<Fetched, Error> {
-        let page = self.scanner.next_page().await?;
+        let page = self.source.next_page().await?;
         Ok(Fetched(Position {
-            scanner: page.is_some().then_some(self.scanner),
-            page: pairs(page.unwrap_or_default()).into_iter(),
+            source: page.is_some().then_some(self.source),
+            page: page.unwrap_or_default().into_iter(),
             page_number: self.page_number,
         }))
     }
@@ -64,9 +89,17 @@ impl Pages {
             Yield::Keys => ScanOptions::default().keys_only(),
             Yield::Items => ScanOptions::default(),
         };
-        let scanner = Some(namespace.scan(options));
-        let position = Position { scanner, page: Vec::new().into_iter(), page_number: 0 };
-        Pages { position: Mutex::new(position), yields }
+        Pages::of(Source::Scan(namespace.scan(options)), yields, namespace.has_items())
+    }
+
+    pub(crate) fn of_range(reader: RangeReader) -> Pages {
+        Pages::of(Source::Range(reader), Yield::Items, false)
+    }
+
+    fn of(source: Source, yields: Yield, splits_keys: bool) -> Pages {
+        let position =
+            Position { source: Some(source), page: Vec::new().into_iter(), page_number: 0 };
+        Pages { position: Mutex::new(position), yields, splits_keys }
     }
 
     pub(crate) fn step(&self) -> Step {
@@ -75,8 +108,8 @@ impl Pages {
             return Step::Pair(pair);
         }
         let page_number = position.page_number + 1;
-        let request = |scanner| Step::Fetch(PageRequest { scanner, page_number });
-        position.scanner.clone().map_or(Step::End, request)
+        let request = |source| Step::Fetch(PageRequest { source, page_number });
+        position.source.clone().map_or(Step::End, request)
     }
 
     /// Moves to a page, unless another caller has already fetched it.
@@ -88,9 +121,9 @@ impl Pages {
     }
 
     pub(crate) fn item(&self, py: Python<'_>, Pair { key, value }: &Pair) -> PyResult<Py<PyAny>> {
-        let key = PyBytes::new(py, key);
+        let key = shown(py, self.splits_keys, key)?;
         Ok(match self.yields {
-            Yield::Keys => key.into_any().unbind(),
+            Yield::Keys => key.unbind(),
             Yield::Items => (key, PyBytes::new(py, value)).into_pyobject(py)?.into_any().unbind(),
         })
     }

@@ -606,6 +606,28 @@ class Asynchronous(unittest.TestCase):
             with contextlib.closing(loop.run_until_complete(opened())) as db:
                 self.assertIsNone(loop.run_until_complete(loop.run_until_complete(db.namespace()).get("absent")))
 
+    def test_ordered_items(self) -> None:
+        async def work(chat: annulus.AsyncNamespace) -> None:
+            await chat.put_many({("room", item): item.upper() for item in "abcd"})
+            newest = [pair async for pair in chat.range("room", reverse=True, limit=2)]
+            self.assertEqual(newest, [(b"d", b"D"), (b"c", b"C")])
+            with self.assertRaises(annulus.ConditionFailed) as raised:
+                await chat.put_many({("room", "a"): "again"}, if_absent=True)
+            self.assertEqual(list(raised.exception.failed), [(b"room", b"a")])
+            self.assertEqual(await chat.delete_range("room", after="a"), 3)
+            self.assertEqual([key async for key in chat.keys()], [(b"room", b"a")])
+            with self.assertRaisesRegex(TypeError, "tuple"):
+                chat.get("room")
+
+        with connect() as db:
+            db.admin("ns.create", {"name": "chat", "items": True})
+            with self.assertRaisesRegex(annulus.Refused, "no ordered items"):
+                db.namespace().put(("room", "a"), "A")
+            with self.assertRaises(annulus.Refused) as refused:
+                db.namespace().delete_range("room")
+            self.assertEqual(refused.exception.deleted, 0)
+        self.run_on(work, "chat")
+
     def test_it_has_to_be_connected(self) -> None:
         with self.assertRaisesRegex(RuntimeError, "async with"):
             annulus.AsyncClient(ADDRESS).namespace()

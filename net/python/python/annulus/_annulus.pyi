@@ -42,10 +42,12 @@ __version__: str
 
 _Bytes = Union[bytes, bytearray, memoryview, str]
 """Keys and values. Text is sent as UTF-8; what is read is `bytes`."""
+_Key = Union[_Bytes, Tuple[_Bytes, _Bytes]]
+"""A key. In a namespace of ordered items, it is a tuple of a group and an item."""
 _Seconds = Union[int, float, timedelta]
 _Level = Union[int, str]
 """A consistency level: a number of replicas, or one of quorum, all, local, each, global."""
-_Pairs = Union[Mapping[Any, _Bytes], Iterable[Tuple[_Bytes, _Bytes]]]
+_Pairs = Union[Mapping[Any, _Bytes], Iterable[Tuple[_Key, _Bytes]]]
 _Change = Callable[[Optional[bytes]], Union[_Bytes, Delete, None]]
 """The function of an update. It may return `None` only for an absent key, which then stays absent."""
 _Path = Union[str, PathLike[str]]
@@ -56,7 +58,8 @@ class Error(Exception):
     After a call with several keys, `failed` maps each key that failed to its error; otherwise it is empty.
     """
 
-    failed: Mapping[bytes, Error]
+    failed: Mapping[Any, Error]
+    deleted: int
 
 class NotStarted(Error):
     """Nothing was written, and the same call may succeed later. The client has already retried.
@@ -173,7 +176,7 @@ class Namespace:
         """The name of the namespace."""
     def get(
         self,
-        key: _Bytes,
+        key: _Key,
         *,
         r: Optional[_Level] = None,
         max_staleness: Optional[_Seconds] = None,
@@ -186,7 +189,7 @@ class Namespace:
         """
     def read(
         self,
-        key: _Bytes,
+        key: _Key,
         *,
         r: Optional[_Level] = None,
         max_staleness: Optional[_Seconds] = None,
@@ -198,7 +201,7 @@ class Namespace:
         """
     def put(
         self,
-        key: _Bytes,
+        key: _Key,
         value: _Bytes,
         *,
         ttl: Optional[_Seconds] = None,
@@ -226,7 +229,7 @@ class Namespace:
         """
     def delete(
         self,
-        key: _Bytes,
+        key: _Key,
         *,
         if_unchanged: Read = ...,
         if_version: Optional[Version] = None,
@@ -242,7 +245,7 @@ class Namespace:
         """
     def update(
         self,
-        key: _Bytes,
+        key: _Key,
         function: _Change,
         *,
         ttl: Optional[_Seconds] = None,
@@ -266,7 +269,7 @@ class Namespace:
         """
     def get_many(
         self,
-        keys: Iterable[_Bytes],
+        keys: Iterable[_Key],
         *,
         r: Optional[_Level] = None,
         max_staleness: Optional[_Seconds] = None,
@@ -291,19 +294,58 @@ class Namespace:
         """
     def delete_many(
         self,
-        keys: Iterable[_Bytes],
+        keys: Iterable[_Key],
         *,
         w: Optional[_Level] = None,
         dw: Optional[_Level] = None,
         timeout: Optional[_Seconds] = None,
     ) -> None:
         """Deletes several keys. Errors are reported as for `put_many`."""
-    def items(self) -> Iterator[Tuple[bytes, bytes]]:
+    def items(self) -> Iterator[Tuple[Any, bytes]]:
         """Iterates over all keys with their values, in no particular order. A key with several values appears
         once for each.
         """
-    def keys(self) -> Iterator[bytes]:
+    def keys(self) -> Iterator[Any]:
         """Iterates over all keys, in no particular order."""
+    def range(
+        self,
+        group: _Bytes,
+        *,
+        start: Optional[_Bytes] = None,
+        after: Optional[_Bytes] = None,
+        stop: Optional[_Bytes] = None,
+        prefix: Optional[_Bytes] = None,
+        reverse: bool = False,
+        limit: Optional[int] = None,
+        r: Optional[_Level] = None,
+        timeout: Optional[_Seconds] = None,
+    ) -> Iterator[Tuple[bytes, bytes]]:
+        """Iterates over the items of a group in ascending order, as pairs of item and value. An item with several
+        values appears once for each. In a namespace of ordered items, the other methods take a tuple
+        `(group, item)` as the key.
+
+        Items are compared bytewise. The range includes `start`, and excludes `after` and `stop`, also with
+        `reverse=True`. `limit` is the most items to return, `r` the consistency level, and `timeout` the time
+        for each page in seconds.
+        """
+    def delete_range(
+        self,
+        group: _Bytes,
+        *,
+        start: Optional[_Bytes] = None,
+        after: Optional[_Bytes] = None,
+        stop: Optional[_Bytes] = None,
+        prefix: Optional[_Bytes] = None,
+        r: Optional[_Level] = None,
+        w: Optional[_Level] = None,
+        dw: Optional[_Level] = None,
+        timeout: Optional[_Seconds] = None,
+    ) -> int:
+        """Deletes the items of a group that `range` would return, and returns their number.
+
+        It is not atomic: an item that is added meanwhile may remain. After an `Error`, the attribute `deleted`
+        is the number of items that are known to be deleted, and it is safe to call the method again.
+        """
 
 @final
 class Client:
@@ -353,7 +395,7 @@ class AsyncNamespace:
         """The name of the namespace."""
     def get(
         self,
-        key: _Bytes,
+        key: _Key,
         *,
         r: Optional[_Level] = None,
         max_staleness: Optional[_Seconds] = None,
@@ -366,7 +408,7 @@ class AsyncNamespace:
         """
     def read(
         self,
-        key: _Bytes,
+        key: _Key,
         *,
         r: Optional[_Level] = None,
         max_staleness: Optional[_Seconds] = None,
@@ -378,7 +420,7 @@ class AsyncNamespace:
         """
     def put(
         self,
-        key: _Bytes,
+        key: _Key,
         value: _Bytes,
         *,
         ttl: Optional[_Seconds] = None,
@@ -406,7 +448,7 @@ class AsyncNamespace:
         """
     def delete(
         self,
-        key: _Bytes,
+        key: _Key,
         *,
         if_unchanged: Read = ...,
         if_version: Optional[Version] = None,
@@ -422,7 +464,7 @@ class AsyncNamespace:
         """
     def update(
         self,
-        key: _Bytes,
+        key: _Key,
         function: _Change,
         *,
         ttl: Optional[_Seconds] = None,
@@ -447,7 +489,7 @@ class AsyncNamespace:
         """
     def get_many(
         self,
-        keys: Iterable[_Bytes],
+        keys: Iterable[_Key],
         *,
         r: Optional[_Level] = None,
         max_staleness: Optional[_Seconds] = None,
@@ -472,19 +514,58 @@ class AsyncNamespace:
         """
     def delete_many(
         self,
-        keys: Iterable[_Bytes],
+        keys: Iterable[_Key],
         *,
         w: Optional[_Level] = None,
         dw: Optional[_Level] = None,
         timeout: Optional[_Seconds] = None,
     ) -> Call[None]:
         """Deletes several keys. Errors are reported as for `put_many`."""
-    def items(self) -> AsyncIterator[Tuple[bytes, bytes]]:
+    def items(self) -> AsyncIterator[Tuple[Any, bytes]]:
         """Iterates over all keys with their values, in no particular order. A key with several values appears
         once for each.
         """
-    def keys(self) -> AsyncIterator[bytes]:
+    def keys(self) -> AsyncIterator[Any]:
         """Iterates over all keys, in no particular order."""
+    def range(
+        self,
+        group: _Bytes,
+        *,
+        start: Optional[_Bytes] = None,
+        after: Optional[_Bytes] = None,
+        stop: Optional[_Bytes] = None,
+        prefix: Optional[_Bytes] = None,
+        reverse: bool = False,
+        limit: Optional[int] = None,
+        r: Optional[_Level] = None,
+        timeout: Optional[_Seconds] = None,
+    ) -> AsyncIterator[Tuple[bytes, bytes]]:
+        """Iterates over the items of a group in ascending order, as pairs of item and value. An item with several
+        values appears once for each. In a namespace of ordered items, the other methods take a tuple
+        `(group, item)` as the key.
+
+        Items are compared bytewise. The range includes `start`, and excludes `after` and `stop`, also with
+        `reverse=True`. `limit` is the most items to return, `r` the consistency level, and `timeout` the time
+        for each page in seconds.
+        """
+    def delete_range(
+        self,
+        group: _Bytes,
+        *,
+        start: Optional[_Bytes] = None,
+        after: Optional[_Bytes] = None,
+        stop: Optional[_Bytes] = None,
+        prefix: Optional[_Bytes] = None,
+        r: Optional[_Level] = None,
+        w: Optional[_Level] = None,
+        dw: Optional[_Level] = None,
+        timeout: Optional[_Seconds] = None,
+    ) -> Call[int]:
+        """Deletes the items of a group that `range` would return, and returns their number.
+
+        It is not atomic: an item that is added meanwhile may remain. After an `Error`, the attribute `deleted`
+        is the number of items that are known to be deleted, and it is safe to call the method again.
+        """
 
 @final
 class AsyncClient:

@@ -15,18 +15,23 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use ahash::AHashMap;
+use annulus_engine::model::items::item_key;
 use annulus_engine::model::{Instant, NamespaceId, OriginId, Token, TokenRange};
 use annulus_net::client::{Login, Tls};
 use annulus_net::client_connection::{ClientConnection, Event};
-use annulus_net::wire::hello::{ANY_SHARD, FEATURE_NO_CONTEXT, Hello, Replica, Welcome};
+use annulus_net::wire::hello::{
+    ANY_SHARD, FEATURE_ITEMS, FEATURE_NO_CONTEXT, Hello, Replica, Welcome,
+};
+use annulus_net::wire::range::Selection;
 use annulus_net::wire::request::Outgoing;
 use annulus_net::wire::response::{ReadReply, decode_failure};
-use annulus_net::wire::scan::Scan;
+use annulus_net::wire::scan::{RANGE, REVERSE, Scan};
 use annulus_net::wire::{
     Class, Condition, Delete, Get, Level, Operation, OperationFlags, Put, Status, Ttl, Version,
     WriteOptions,
 };
 
+use crate::items::ItemLayout;
 use crate::target::{Reply, Target, Write};
 
 /// Remaining time of requests if the load has no deadline.
@@ -52,6 +57,8 @@ pub struct Plan {
     lane_count: u32,
     /// Whether a lane is a shard, which HELLO requests; else it is a server.
     by_shard: bool,
+    /// Set for a namespace of ordered items.
+    items: Option<ItemLayout>,
 }
 
 /// The lane of partitions that any connection may serve, with a hop between nodes.
@@ -145,7 +152,13 @@ static CREDENTIAL: LazyLock<Vec<u8>> =
 
 fn hello(shard: u32) -> Hello<'static> {
     let (name, credential) = ("annulus-bench", CREDENTIAL.as_slice());
-    Hello { shard, name, credential, features: FEATURE_NO_CONTEXT, ..Hello::default() }
+    Hello {
+        shard,
+        name,
+        credential,
+        features: FEATURE_NO_CONTEXT | FEATURE_ITEMS,
+        ..Hello::default()
+    }
 }
 
 impl Plan {
@@ -190,7 +203,13 @@ impl Plan {
             lanes: lanes.into(),
             lane_count: lane_count.max(1),
             by_shard: route == Route::Shards,
+            items: None,
         })
+    }
+
+    /// The same plan for ordered items. `None` if the layout does not fit the kind of namespace.
+    pub(crate) fn with_items(self, items: Option<ItemLayout>) -> Option<Plan> {
+        (self.namespace.has_items() == items.is_some()).then_some(Plan { items, ..self })
     }
 
     /// The `index`-th connection.
@@ -215,8 +234,11 @@ impl Plan {
     }
 
     fn lane_of(&self, key: &[u8]) -> u32 {
-        let partition =
-            Token::of(self.namespace, key, self.hash_seed).partition(self.partition_bits);
+        let token = match self.items {
+            Some(items) => Token::of_group(self.namespace, &items.group_of(key), self.hash_seed),
+            None => Token::of(self.namespace, key, self.hash_seed),
+        };
+        let partition = token.partition(self.partition_bits);
         self.lanes.get(partition.0 as usize).copied().unwrap_or(ANY_LANE)
     }
 }
@@ -266,11 +288,13 @@ impl Annulus {
         let plan = &self.plan;
         let token = Token::MIN; // Not sent: the server makes its own.
         let namespace = plan.namespace;
+        let item_request = plan.items.map(|items| item_request(items, plan.read_level, held));
+        let key = item_request.as_deref().unwrap_or(held.key);
         let outgoing = match held.requested {
             RequestKind::Get => Outgoing::Operation(Operation::Get(Get {
                 token,
                 namespace,
-                key: held.key,
+                key,
                 level: plan.read_level,
                 primary: Level::Default,
                 max_staleness_ms: 0,
@@ -279,7 +303,7 @@ impl Annulus {
             RequestKind::Put(ttl) => Outgoing::Operation(Operation::Put(Put {
                 token,
                 namespace,
-                key: held.key,
+                key,
                 value: held.value.into(),
                 ttl,
                 options: WriteOptions {
@@ -294,9 +318,17 @@ impl Annulus {
             RequestKind::Delete => Outgoing::Operation(Operation::Delete(Delete {
                 token,
                 namespace,
-                key: held.key,
+                key,
                 options: WriteOptions { level: plan.write_level, ..WriteOptions::default() },
             })),
+            RequestKind::Scan if let Some(items) = plan.items => Outgoing::Scan(Scan {
+                namespace,
+                count_max: held.count,
+                bytes_max: 0,
+                flags: RANGE | if items.is_reverse { REVERSE } else { 0 },
+                range: TokenRange { first: token, last: token },
+                after: key,
+            }),
             RequestKind::Scan => Outgoing::Scan(Scan {
                 namespace,
                 count_max: held.count,
@@ -372,6 +404,19 @@ impl Annulus {
     }
 }
 
+/// The key of a request on an item, or the selection of a range read that begins with that item.
+fn item_request(items: ItemLayout, level: Level, request: &Request<'_>) -> Vec<u8> {
+    let (group, item) = (items.group_of(request.key), request.key);
+    if request.requested != RequestKind::Scan {
+        return item_key(&group, item).expect("the key size was checked");
+    }
+    let above = [item, &[0]].concat();
+    let (from, to) = if items.is_reverse { (&[][..], &above[..]) } else { (item, &[][..]) };
+    let mut selection = Selection::new(&group, from, to);
+    selection.level = level;
+    selection.to_vec()
+}
+
 /// A request to send.
 struct Request<'a> {
     id: u32,
@@ -427,6 +472,10 @@ impl Target for Annulus {
     }
 
     fn get(&mut self, id: u32, key: &[u8], out: &mut Vec<u8>) {
+        if let Some(count) = self.plan.items.and_then(|items| items.page) {
+            self.scan(id, key, count, out);
+            return;
+        }
         let deadline = self.deadline;
         if self.plan.conditional {
             self.reading.insert(id, key.to_vec());

@@ -83,9 +83,15 @@ struct ExtraArgs {
     /// quarter of the memory for Kvrocks].
     #[arg(long, value_name = "MIB", requires = "memory_mb")]
     cache_mb: Option<u32>,
-    /// Workloads to measure [default: the first four, or with --memory-mb the last four].
+    /// Workloads to measure [default: the first four, with --memory-mb the next four, or with --group-items the
+    /// last two].
     #[arg(long, value_enum, value_delimiter = ',', value_name = "NAME,...")]
+    #[arg(requires_ifs = [("range-4", "group_items"), ("reverse-4", "group_items")])]
     workloads: Vec<Workload>,
+    /// Store the keys as ordered items, this many in each group. Servers of the Redis protocol get sorted sets, and
+    /// memcached is skipped.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    group_items: Option<u64>,
     /// The `annulus` program [default: the one beside this program, or in PATH].
     #[arg(long, value_name = "FILE")]
     annulus: Option<PathBuf>,
@@ -157,6 +163,7 @@ impl CompareCommand {
 
     fn workloads(&self) -> &[Workload] {
         match (&self.extra.workloads[..], self.memory()) {
+            ([], _) if self.extra.group_items.is_some() => &Workload::OF_ITEMS,
             ([], None) => &Workload::IN_MEMORY,
             ([], Some(_)) => &Workload::ON_DISK,
             (chosen, _) => chosen,
@@ -183,6 +190,9 @@ impl CompareCommand {
                         kind.program
                     ));
                 }
+                Some(_) if extra.group_items.is_some() && !kind.has_order() => {
+                    print_message(&format!("skipping {}: it has no ordered items", kind.program));
+                }
                 Some(path) => programs.push(Program::new(kind.program, kind, &path)?),
             }
         }
@@ -204,6 +214,8 @@ impl CompareCommand {
             (chart::grouped(*keys as f64), chart::grouped(self.data_mib() as f64));
         let mut lines =
             vec![format!("{keys} keys with {value_size}-byte values ({data_mib} MiB).")];
+        let groups = self.extra.group_items.map(|it| chart::grouped(it as f64));
+        lines.extend(groups.map(|it| format!("The keys are ordered items, in groups of {it}.")));
         lines.push(match self.extra.memory_mb {
             None => "Each server: one core, with all data in memory.".to_owned(),
             Some(mib) => format!("Each server: one core and {mib} MiB, including the page cache."),
@@ -274,7 +286,10 @@ fn measure_all(
     let mut servers = Vec::new();
     for program in programs {
         print_message(&format!("loading {}", program.name));
-        let server = Server::start(program, dir, cores, command.memory())?;
+        let mut server = Server::start(program, dir, cores, command.memory())?;
+        if let Some(group_items) = command.extra.group_items {
+            server.use_items(group_items)?;
+        }
         workload::preload(&server, args)?;
         servers.push(server);
     }

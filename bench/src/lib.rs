@@ -9,6 +9,7 @@ pub mod compare;
 #[cfg(feature = "uring")]
 pub mod embed;
 mod expiry;
+mod items;
 pub mod keys;
 mod limits;
 pub mod load;

@@ -11,27 +11,39 @@ pub struct Resp {
     waiting: InOrder,
 }
 
-fn bulk(out: &mut Vec<u8>, bytes: &[u8]) {
+pub(crate) fn bulk(out: &mut Vec<u8>, bytes: &[u8]) {
     append(out, format_args!("${}\r\n", bytes.len()));
     out.extend_from_slice(bytes);
     out.extend_from_slice(b"\r\n");
 }
 
 /// Parses one reply at the start of `input`; returns its length and content.
-fn parse(input: &[u8]) -> Parsed<'_> {
+pub(crate) fn parse(input: &[u8]) -> Parsed<'_> {
     let Some(end) = input.windows(2).position(|pair| pair == b"\r\n") else { return Ok(None) };
     let (line, body) = (&input[1..end], end + 2);
+    let length = || {
+        let number = std::str::from_utf8(line).ok().and_then(|digits| digits.parse::<u32>().ok());
+        number.ok_or_else(|| "a RESP length is not a number".to_owned())
+    };
     match input[0] {
         b'+' | b':' => Ok(Some((body, Reply::Written))),
         b'-' => Ok(Some((body, Reply::Refused(String::from_utf8_lossy(line).into_owned())))),
         b'$' if line == b"-1" => Ok(Some((body, Reply::Absent))),
         b'$' => {
-            let size: usize = std::str::from_utf8(line)
-                .ok()
-                .and_then(|digits| digits.parse().ok())
-                .ok_or_else(|| "a RESP bulk length is not a number".to_owned())?;
+            let size = length()? as usize;
             let whole = body + size + 2;
             Ok((input.len() >= whole).then(|| (whole, Reply::Value(&input[body..body + size]))))
+        }
+        b'*' => {
+            let (count, mut end) = (length()?, body);
+            for _ in 0..count {
+                if input.get(end).is_some_and(|kind| *kind != b'$') {
+                    return Err("a RESP array contains something other than strings".to_owned());
+                }
+                let Some((size, _)) = parse(&input[end..])? else { return Ok(None) };
+                end += size;
+            }
+            Ok(Some((end, Reply::Scanned(count))))
         }
         other => Err(format!("unexpected RESP type byte {other:#x}")),
     }

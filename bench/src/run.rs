@@ -29,6 +29,7 @@ use signal_hook::consts::SIGINT;
 use crate::accuracy::{Accuracy, CoreTimes, Delays, Waiting, Warning};
 use crate::annulus::{Levels, Plan, Route, discover, login};
 use crate::expiry::Expiries;
+use crate::items::{ItemLayout, SortedSets};
 use crate::keys::Stripe;
 use crate::limits::{Limits, Loop, Multiple};
 use crate::load::{self, Extras, Load, Until};
@@ -76,6 +77,7 @@ pub(crate) fn is_interrupted() -> bool {
 enum Driven {
     Annulus(Plan),
     Redis,
+    SortedSets(ItemLayout),
     Memcached,
 }
 
@@ -157,11 +159,12 @@ fn tls(args: &RunArgs) -> Result<Option<(Tls, Vec<String>)>, Failed> {
 /// The addresses of the servers, their kind and their name in the report.
 fn find(
     args: &RunArgs,
+    items: Option<ItemLayout>,
     tls: Option<&(Tls, Vec<String>)>,
 ) -> Result<(Vec<SocketAddr>, Driven, String), Failed> {
     if let Some(target) = &args.target {
         let (address, driven) = match target.split_once("://") {
-            Some(("redis", address)) => (address, Driven::Redis),
+            Some(("redis", address)) => (address, items.map_or(Driven::Redis, Driven::SortedSets)),
             Some(("memcached", address)) => (address, Driven::Memcached),
             _ => {
                 return Err(usage_error(format!(
@@ -170,7 +173,7 @@ fn find(
                 )));
             }
         };
-        if [Workload::E, Workload::Cas].contains(&args.workload) {
+        if args.workload == Workload::Cas || (args.workload == Workload::E && items.is_none()) {
             let what = "workloads e and cas require scans and conditional writes, which this target does not support";
             return Err(usage_error(what));
         }
@@ -203,6 +206,9 @@ fn find(
         false => Route::Any,
     };
     let plan = Plan::new(&welcome, &levels, route).map_err(usage_error)?;
+    let plan = plan.with_items(items).ok_or_else(|| {
+        usage_error("--group-items and a namespace from `annulus ns create NAME --items` require each other")
+    })?;
     Ok((addresses, Driven::Annulus(plan), format!("annulus://{}", args.addr.join(","))))
 }
 
@@ -339,6 +345,9 @@ fn run_all(
                 load::measure(load, extras, |i| plan.connect(i), &mut report, log)
             }
             Driven::Redis => load::measure(load, extras, |_| Resp::default(), &mut report, log),
+            Driven::SortedSets(layout) => {
+                load::measure(load, extras, |_| SortedSets::new(*layout), &mut report, log)
+            }
             Driven::Memcached => {
                 load::measure(load, extras, |_| Memcached::default(), &mut report, log)
             }
@@ -478,7 +487,7 @@ impl Session<'_> {
         };
         let limits = command.limits.as_deref().map(load_limits).transpose()?;
         let tls = tls(args)?;
-        let (addresses, driven, name) = find(args, tls.as_ref())?;
+        let (addresses, driven, name) = find(args, command.items(), tls.as_ref())?;
         let mut loads = loads(args, &addresses, tls.as_ref());
         if command.trace.is_some() {
             // The threads get unequal shares of a trace, so each follows the schedule of the whole trace.

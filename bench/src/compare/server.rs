@@ -81,6 +81,14 @@ pub(super) struct Kind {
 
 const SECOND: &str = "all but the last second";
 const KVROCKS: &str = "kvrocks";
+const MEMCACHED: &str = "memcached";
+
+impl Kind {
+    /// Whether it has ordered items or sorted sets.
+    pub(super) fn has_order(&self) -> bool {
+        self.program != MEMCACHED
+    }
+}
 
 pub(super) static ANNULUS: Kind = Kind {
     program: "annulus",
@@ -115,7 +123,7 @@ pub(super) static OTHERS: [Kind; 6] = [
         ..REDIS
     },
     Kind {
-        program: "memcached",
+        program: MEMCACHED,
         reads_from_disk: false,
         keeps: "nothing",
         options: |it| words(&format!("-l 127.0.0.1 -p {} -t 1 -m 4096 -u nobody", it.port)),
@@ -200,6 +208,8 @@ pub(super) struct Server {
     settings: Settings,
     cores: Option<Cores>,
     command_line: String,
+    /// The flags of `run` that make the keys ordered items, if they are.
+    item_flags: String,
 }
 
 impl Drop for Server {
@@ -225,6 +235,17 @@ fn free_ports() -> io::Result<[u16; 2]> {
     Ok([first.local_addr()?.port(), second.local_addr()?.port()])
 }
 
+/// A command without the variables that could direct it to the user's own cluster.
+fn isolated_command(program: &Path) -> Command {
+    let mut command = Command::new(program);
+    for (variable, _) in std::env::vars_os() {
+        if variable.as_encoded_bytes().starts_with(b"ANNULUS_") {
+            command.env_remove(variable);
+        }
+    }
+    command
+}
+
 impl Server {
     pub(super) fn start(
         program: Program,
@@ -241,19 +262,15 @@ impl Server {
         line.push(program.path.to_string_lossy().into_owned());
         line.extend((program.kind.options)(settings));
 
-        let mut command = Command::new(&line[0]);
-        // Such a variable could make the node join the user's own cluster.
-        for (variable, _) in std::env::vars_os() {
-            if variable.as_encoded_bytes().starts_with(b"ANNULUS_") {
-                command.env_remove(variable);
-            }
-        }
+        let mut command = isolated_command(Path::new(&line[0]));
         let log_path = dir.join("output.txt");
         let log = fs::create_dir(&dir).and_then(|()| File::create(&log_path)).map_err(broken)?;
         command.args(&line[1..]).current_dir(&dir).stdin(Stdio::null());
         let process = command.stdout(log.try_clone().map_err(broken)?).stderr(log).spawn();
         let (process, command_line) = (process.map_err(broken)?, shell_line(line));
-        let mut server = Server { program, process, dir, settings, cores, command_line };
+        let item_flags = String::new();
+        let mut server =
+            Server { program, process, dir, settings, cores, command_line, item_flags };
 
         let begin = now();
         while TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_err() {
@@ -270,6 +287,24 @@ impl Server {
         Ok(server)
     }
 
+    /// Makes all later loads store their keys as ordered items.
+    pub(super) fn use_items(&mut self, group_items: u64) -> Result<(), Failed> {
+        self.item_flags = format!(" --group-items {group_items}");
+        if self.program.kind.program != ANNULUS.program {
+            return Ok(());
+        }
+        self.item_flags += " --ns items";
+        let line = format!("ns create items --items --addr 127.0.0.1:{}", self.settings.port);
+        let output = isolated_command(&self.program.path).args(words(&line)).output();
+        let output = output.map_err(|error| file_error(&self.program.path, &error))?;
+        if output.status.success() {
+            return Ok(());
+        }
+        let (name, error) = (self.program.name, String::from_utf8_lossy(&output.stderr));
+        let reason = error.lines().next().unwrap_or_default();
+        Err(failed(format!("{name} cannot create a namespace of ordered items: {reason}")))
+    }
+
     pub(super) fn info(&self) -> ServerInfo {
         let Program { name, kind, version, .. } = &self.program;
         let (version, command) = (version.clone(), self.command_line.clone());
@@ -280,7 +315,7 @@ impl Server {
     pub(super) fn load_flags(&self) -> String {
         let target = (self.program.kind.target)(self.settings);
         let cores = self.cores.map_or_else(String::new, |it| format!(" --cores {}", it.load));
-        format!("{target} --server-pid {}{cores}", self.process.id())
+        format!("{target} --server-pid {}{cores}{}", self.process.id(), self.item_flags)
     }
 
     fn is_kvrocks(&self) -> bool {

@@ -32,6 +32,10 @@ pub(super) enum Workload {
     Zipf4,
     GetLight,
     GetDuringPut,
+    #[value(name = "range-4")]
+    Range4,
+    #[value(name = "reverse-4")]
+    Reverse4,
 }
 
 /// The result of one server in one round.
@@ -54,6 +58,7 @@ impl Workload {
     pub(super) const IN_MEMORY: [Workload; 4] = [Self::Get1, Self::Get16, Self::Put1, Self::Put16];
     pub(super) const ON_DISK: [Workload; 4] =
         [Self::Get4, Self::Zipf4, Self::GetLight, Self::GetDuringPut];
+    pub(super) const OF_ITEMS: [Workload; 2] = [Self::Range4, Self::Reverse4];
 
     pub(super) fn id(self) -> String {
         self.to_possible_value().map_or_else(String::new, |value| value.get_name().to_owned())
@@ -69,6 +74,8 @@ impl Workload {
             Self::Zipf4 => "skewed reads (YCSB C), 4 at a time",
             Self::GetLight => "reads at 2,000/s",
             Self::GetDuringPut => "reads at 2,000/s during full-speed overwrites",
+            Self::Range4 => "pages of 50 items, 4 at a time",
+            Self::Reverse4 => "pages of 50 items in reverse, 4 at a time",
         }
     }
 
@@ -80,6 +87,8 @@ impl Workload {
             Self::Put16 => "--workload put --depth 16".to_owned(),
             Self::Get4 => format!("--workload get --depth {DISK_DEPTH}"),
             Self::Zipf4 => format!("--workload c --depth {DISK_DEPTH}"),
+            Self::Range4 => format!("--workload get --page 50 --depth {DISK_DEPTH}"),
+            Self::Reverse4 => format!("{} --reverse", Self::Range4.flags()),
             Self::GetLight | Self::GetDuringPut => {
                 "--workload get --depth 16 --rate 2000".to_owned()
             }

@@ -10,6 +10,7 @@ use clap::builder::ArgPredicate;
 use clap::{Arg, Args, ValueEnum};
 
 use super::{Failed, usage_error};
+use crate::items::ItemLayout;
 use crate::keys::Distribution;
 use crate::load::Mix;
 use crate::preset;
@@ -176,11 +177,41 @@ pub(crate) struct RunCommand {
     /// Also report the results as multiples of the limits in this file, from `annulus-bench limits --save`.
     #[arg(long, value_name = "FILE")]
     pub(super) limits: Option<PathBuf>,
+    /// Store the keys as ordered items, this many in each group. Requires a namespace from `ns create --items`, or
+    /// a Redis target, which gets sorted sets. The scans of workload e become range reads.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..), conflicts_with = "trace")]
+    pub(super) group_items: Option<u64>,
+    /// Replace each read with a range read of this many items that begins at the key.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..), requires = "group_items", conflicts_with = "verify")]
+    pub(super) page: Option<u32>,
+    /// Read ranges in descending order.
+    #[arg(long, requires = "group_items")]
+    pub(super) reverse: bool,
+}
+
+impl RunCommand {
+    /// How keys become ordered items, if they do.
+    pub(super) fn items(&self) -> Option<ItemLayout> {
+        Some(ItemLayout {
+            group_items: self.group_items?,
+            page: self.page,
+            is_reverse: self.reverse,
+        })
+    }
 }
 
 impl From<&RunArgs> for RunCommand {
     fn from(args: &RunArgs) -> RunCommand {
-        RunCommand { base: args.clone(), ttl: None, preset: None, trace: None, limits: None }
+        RunCommand {
+            base: args.clone(),
+            ttl: None,
+            preset: None,
+            trace: None,
+            limits: None,
+            group_items: None,
+            page: None,
+            reverse: false,
+        }
     }
 }
 
@@ -274,6 +305,21 @@ pub(super) fn check(command: &RunCommand) -> Result<(), Failed> {
                 "--key-size {} must be at most 4096 and large enough for the digits of --keys",
                 args.key_size
             ),
+        ),
+        (
+            command.group_items.is_none() || args.key_size <= 4000,
+            "--key-size must be at most 4000 with --group-items".to_owned(),
+        ),
+        (
+            command.page.is_none() || ![Workload::F, Workload::Cas].contains(&args.workload),
+            "--page cannot replace the reads of the workloads f and cas".to_owned(),
+        ),
+        (
+            command.group_items.is_none()
+                || args.target.as_ref().is_none_or(|it| {
+                    it.starts_with("redis:") && !args.verify && command.ttl.is_none()
+                }),
+            "--group-items supports only a redis:// target, without --verify and --ttl".to_owned(),
         ),
         ((0.0..=1.0).contains(&args.reads), "--reads must be between 0 and 1".to_owned()),
         (args.rate.is_none_or(|rate| rate > 0.0), "--rate must be above 0".to_owned()),

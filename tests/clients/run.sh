@@ -27,6 +27,7 @@ CARGO_PROFILE_RELEASE_OPT_LEVEL=0 CARGO_PROFILE_RELEASE_CODEGEN_UNITS=16 \
     "$work/python/bin/pip" install --quiet --disable-pip-version-check "$root/net/python" mypy
 timeout 120 python "$root/net/python/tests/test_annulus.py" "$annulus"
 (cd "$work" && python -m mypy.stubtest annulus)
+timeout 120 python "$here/items_sqlite.py" "$annulus"
 
 "$(dirname "$annulus")/examples/conformance" python "$root/net/python/tests/driver.py"
 

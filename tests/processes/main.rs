@@ -20,6 +20,7 @@ mod first_hour;
 mod health;
 mod hostile;
 mod io_backend;
+mod items;
 mod kill_nine;
 mod loopback;
 mod manual;

@@ -10,6 +10,7 @@ mod engine_faults;
 mod engine_model;
 mod gossip;
 mod hints;
+mod items;
 mod log_crash;
 mod redis;
 mod repair;

@@ -16,7 +16,8 @@
 //! changes, `history_log.rs` the clients' histories, `drive.rs` the event loop, `findings.rs` the checks
 //! after a run, `restores.rs` disks restored from a copy, `archives.rs` backups and the archive,
 //! `point_in_time.rs` restores of them, `backups.rs` backups as earlier releases make them,
-//! `redis.rs` the Redis clients. Nodes are numbered from 0; as origins of writes, from 1.
+//! `redis.rs` the Redis clients, `items.rs` the clients of ordered items.
+//! Nodes are numbered from 0; as origins of writes, from 1.
 
 mod archives;
 mod backups;
@@ -26,6 +27,7 @@ mod drive;
 mod findings;
 mod history_log;
 mod host;
+mod items;
 mod members;
 mod nodes;
 mod operator;
@@ -52,6 +54,8 @@ use annulus_node::metrics::ShardSnapshot;
 use client::Client;
 use history_log::HistoryLog;
 use host::{Common, Host};
+use items::ItemClients;
+pub(crate) use items::ItemOptions;
 use operator::Operator;
 pub use options::{ClusterOptions, FEW, LWW, REGISTERS, SIBLINGS};
 use options::{centres, schema};
@@ -108,6 +112,7 @@ pub struct SimCluster {
     clients: Vec<Client>,
     operators: Vec<Operator>,
     redis: RedisClients,
+    items: ItemClients,
     /// The operator that changes membership; none if membership is fixed.
     membership_operator: Option<usize>,
     /// The number of schemas already processed for new and removed members.
@@ -269,6 +274,7 @@ impl SimCluster {
             clients,
             operators,
             redis: RedisClients::default(),
+            items: ItemClients::default(),
             membership_operator,
             tended: 0,
             joins_requested: options.nodes,
@@ -412,6 +418,7 @@ impl SimCluster {
         self.clients.iter_mut().for_each(|client| client.is_quiet = true);
         self.operators.iter_mut().for_each(|operator| operator.is_quiet = true);
         self.redis.set_quiet(true);
+        self.items.set_quiet(true);
     }
 
     /// Lets clients make calls again.
@@ -424,6 +431,7 @@ impl SimCluster {
             operator.wake(now);
         }
         self.redis.set_quiet(false);
+        self.items.set_quiet(false);
     }
 
     /// Former name of [`Self::resume_clients`].

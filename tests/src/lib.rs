@@ -12,6 +12,8 @@ pub mod engine_scenario;
 pub mod fault_plan;
 pub mod faults;
 pub mod history;
+pub mod item_history;
+pub mod item_scenario;
 pub mod log_scenario;
 pub mod model;
 pub mod network;

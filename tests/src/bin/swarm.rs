@@ -17,6 +17,7 @@ use annulus_tests::cluster_scenario::ClusterScenario;
 use annulus_tests::concurrent_scenario;
 use annulus_tests::engine_scenario::{self, CrashScenario};
 use annulus_tests::faults;
+use annulus_tests::item_scenario::ItemScenario;
 use annulus_tests::log_scenario::{self, LogScenario};
 use annulus_tests::redis_scenario::RedisScenario;
 use annulus_tests::workload::Mix;
@@ -53,6 +54,7 @@ const KINDS: &[Kind] = &[
     ("backups", |seed| run_cluster(&ClusterScenario::draw_with_backups(seed))),
     ("archives", |seed| run_cluster(&ClusterScenario::draw_with_archive(seed))),
     ("redis", run_redis),
+    ("items", run_items),
 ];
 
 thread_local! {
@@ -127,6 +129,12 @@ fn run_damage(seed: u64) {
 
 fn run_cluster(scenario: &ClusterScenario) {
     if let Err(found) = scenario.run() {
+        panic!("{found}");
+    }
+}
+
+fn run_items(seed: u64) {
+    if let Err(found) = ItemScenario::draw(seed).run() {
         panic!("{found}");
     }
 }

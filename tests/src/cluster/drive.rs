@@ -11,6 +11,7 @@ use annulus_node::ConnectionKey;
 
 use super::client::ClientAction;
 use super::host::{Change, node_id};
+use super::items::is_item_client;
 use super::redis::is_redis;
 use super::wires::{Delivery, NodeSet, Output};
 use super::{Route, SimCluster, operator, users};
@@ -113,6 +114,7 @@ impl SimCluster {
         clients
             .chain(operators)
             .chain(self.redis.next_at())
+            .chain(self.items.next_at())
             .chain(self.network.next_due())
             .chain(self.streams.next_due())
             .min()
@@ -254,6 +256,10 @@ impl SimCluster {
                     self.redis.deliver(key, output, now, &mut actions);
                     self.grant(&mut actions, now);
                 }
+                Delivery::ToClient(_, key, output) if is_item_client(key) => {
+                    self.items.deliver(key, output, now, &mut actions);
+                    self.grant(&mut actions, now);
+                }
                 Delivery::ToClient(client, key, output) if client >= operator::FIRST => {
                     let operator = &mut self.operators[(client - operator::FIRST) as usize];
                     match output {
@@ -287,13 +293,14 @@ impl SimCluster {
             }
         }
         self.redis.act(now, &mut actions);
+        self.items.act(now, &mut actions);
         self.grant(&mut actions, now);
     }
 
     fn address_for(&mut self, key: ConnectionKey, number: u32, node: u32) -> ShardAddress {
         let shards = self.shard_count(node);
         match number.checked_sub(operator::FIRST) {
-            _ if is_redis(key) => {
+            _ if is_redis(key) || is_item_client(key) => {
                 let shard = u32::try_from(self.rng.below(shards.into())).expect("a few shards");
                 ShardAddress { node, shard }
             }

@@ -25,7 +25,7 @@ use annulus_engine::shard::Shard;
 use annulus_engine::sim::{Rng, SimDisk, SimDiskOptions, SimExecutor, SimRuntime};
 use annulus_net::server_connection::{ConnectionOptions, ServerInfo};
 use annulus_net::wire::boots::BootInfo;
-use annulus_net::wire::hello::{FEATURE_ONCE, Limits, VERSION, Welcome};
+use annulus_net::wire::hello::{FEATURE_ITEMS, FEATURE_ONCE, Limits, VERSION, Welcome};
 use annulus_node::metadata::namespaces::Schema;
 use annulus_node::metrics::ShardSnapshot;
 use annulus_node::{
@@ -463,7 +463,7 @@ impl Host {
             shard_count,
             shard: self.address.shard,
             node,
-            features: services.shared_schema().map().map_or(0, |_| FEATURE_ONCE),
+            features: services.shared_schema().map().map_or(0, |_| FEATURE_ONCE | FEATURE_ITEMS),
             cluster,
             hash_seed,
             map_version: 1,

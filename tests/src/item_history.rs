@@ -1,0 +1,169 @@
+//! What the clients of ordered items have done in a simulated cluster, and the checker of their range reads.
+//!
+//! Each item has one writer, which sends a write only after the one before has ended, with that one's context. The
+//! writes of an item are therefore totally ordered. Within the items that a page covers, the checker requires:
+//!
+//! - The items are in order, within the bounds and the limit.
+//! - No item shows a write that was refused, or not sent yet.
+//! - No item shows less than a write that was acknowledged before the read, if their replicas must overlap. So no
+//!   item is lost, and no deleted item returns.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use annulus_engine::model::{Instant, NamespaceId};
+
+use crate::checker::Violation;
+use crate::history::Mark;
+
+/// A namespace and the number of a group in it.
+pub type Group = (NamespaceId, u8);
+
+/// How a write has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum WriteOutcome {
+    /// It may be applied at any time, or never.
+    Unknown,
+    /// It was not applied.
+    Refused,
+    /// It was acknowledged.
+    Acknowledged {
+        /// When the reply arrived.
+        at: Instant,
+        /// Replicas that had it, without fallback replicas.
+        replicas: u8,
+    },
+}
+
+/// A write of an item. The value of a put is its position among the writes of the item.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ItemWrite {
+    pub(crate) is_delete: bool,
+    pub(crate) sent: Instant,
+    pub(crate) outcome: WriteOutcome,
+}
+
+/// A page of a range read.
+#[derive(Clone, Debug)]
+pub(crate) struct Page {
+    pub(crate) group: Group,
+    pub(crate) bounds: Range<u32>,
+    pub(crate) is_reverse: bool,
+    /// 0 for no limit.
+    pub(crate) count_max: u32,
+    /// Fewest replicas that its consistency level reads.
+    pub(crate) replicas: u8,
+    pub(crate) sent: Instant,
+    pub(crate) replied: Instant,
+    /// Each item with its greatest value.
+    pub(crate) items: Vec<(u32, usize)>,
+    /// The last item that was examined; none at the end of the range.
+    pub(crate) last: Option<u32>,
+}
+
+impl Page {
+    /// The items about which the page makes a statement.
+    pub(crate) fn covered(&self) -> Range<u32> {
+        match self.last {
+            None => self.bounds.clone(),
+            Some(last) if self.is_reverse => last..self.bounds.end,
+            Some(last) => self.bounds.start..last + 1,
+        }
+    }
+
+    fn is_well_formed(&self) -> bool {
+        self.last.is_none_or(|last| self.bounds.contains(&last))
+            && self.items.iter().all(|(item, _)| self.covered().contains(item))
+            && self.items.is_sorted_by(|a, b| if self.is_reverse { a.0 > b.0 } else { a.0 < b.0 })
+            && (self.count_max == 0 || self.items.len() <= self.count_max as usize)
+    }
+}
+
+/// What a history has exercised.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ItemStats {
+    /// Pages that were checked.
+    pub pages: u64,
+    /// Pages that ended before their limit and before the end of their range.
+    pub short_pages: u64,
+    /// Items that a page had to contain.
+    pub required_items: u64,
+    /// Deleted items that a page had to omit.
+    pub required_deletes: u64,
+}
+
+/// See the module.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct ItemHistory {
+    pub(crate) writes: BTreeMap<(Group, u32), Vec<ItemWrite>>,
+    pub(crate) pages: Vec<Page>,
+}
+
+impl ItemHistory {
+    /// Checks all pages. A key has at most `replicas` replicas, and `marks` are the faults of the run.
+    #[must_use]
+    pub fn check(&self, replicas: u8, marks: &[Mark]) -> (ItemStats, Vec<Violation>) {
+        let (mut stats, mut found) = (ItemStats::default(), Vec::new());
+        for page in &self.pages {
+            let mut report = |key: u32, what: String| {
+                let what = format!("{what}, in {:?}", Page { items: Vec::new(), ..page.clone() });
+                found.push(Violation { checker: "items", key, event: None, what });
+            };
+            if !page.is_well_formed() {
+                report(0, format!("invalid page {:?}", page.items));
+                continue;
+            }
+            stats.pages += 1;
+            stats.short_pages +=
+                u64::from(page.last.is_some() && page.items.len() < page.count_max as usize);
+            let (mut shown, covered): (BTreeMap<_, _>, _) =
+                (page.items.iter().copied().collect(), page.covered());
+            let keys = (page.group, covered.start)..(page.group, covered.end.max(covered.start));
+            for ((_, item), writes) in self.writes.range(keys) {
+                let floor = writes.iter().rposition(|write| must_see(page, write, replicas, marks));
+                let is_possible = |at: usize, is_delete: bool| {
+                    let is_sent = |it: &ItemWrite| {
+                        it.sent <= page.replied && it.outcome != WriteOutcome::Refused
+                    };
+                    Some(at) >= floor
+                        && writes.get(at).is_some_and(|it| it.is_delete == is_delete && is_sent(it))
+                };
+                let value = shown.remove(item);
+                let is_correct = match value {
+                    Some(at) => is_possible(at, false),
+                    None => floor.is_none() || (0..writes.len()).any(|at| is_possible(at, true)),
+                };
+                if !is_correct {
+                    report(
+                        *item,
+                        format!(
+                            "item {item} shows {value:?}, must include {floor:?} of {writes:?}"
+                        ),
+                    );
+                }
+                stats.required_items += u64::from(floor.is_some() && value.is_some());
+                stats.required_deletes += u64::from(floor.is_some() && value.is_none());
+            }
+            if let Some((item, _)) = shown.pop_first() {
+                report(item, format!("item {item} was never written"));
+            }
+        }
+        (stats, found)
+    }
+}
+
+/// Whether the replicas that still have the write overlap those of the page.
+fn must_see(page: &Page, write: &ItemWrite, replica_count: u8, marks: &[Mark]) -> bool {
+    let WriteOutcome::Acknowledged { at, replicas } = write.outcome else { return false };
+    let lost = marks.iter().filter_map(|mark| match *mark {
+        // A node that was force-removed may acknowledge writes until it learns of that.
+        Mark::GivenUp { node, at } if at <= page.replied.0 => Some(node),
+        Mark::DiskLost { node, at } if (write.sent.0..=page.replied.0).contains(&at) => Some(node),
+        _ => None,
+    });
+    let left = || usize::from(replicas).saturating_sub(lost.collect::<BTreeSet<_>>().len());
+    at <= page.sent && left() + usize::from(page.replicas) > usize::from(replica_count)
+}

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use annulus_net::client::Error;
-use annulus_node::commands::{AdminCommand, Command, Named, NsChange, QuotaChange};
+use annulus_node::commands::{AdminCommand, Command, ItemsCreation, Named, NsChange, QuotaChange};
 use annulus_node::metadata::namespaces::{Quota, QuotaSettings, Settings};
 use annulus_node::units::{Size, Span};
 use serde::Deserialize;
@@ -146,6 +146,8 @@ struct Row {
     compression: String,
     ttl_ms: u64,
     dc: BTreeMap<String, u8>,
+    #[serde(default)]
+    items: bool,
 }
 
 fn list(reply: Value, wide: bool) -> Outcome {
@@ -156,9 +158,12 @@ fn list(reply: Value, wide: bool) -> Outcome {
         quotas: BTreeMap<String, Quota>,
     }
     let Reply { namespaces, quotas } = remote::parse(&reply.to_string())?;
+    let shows_items = namespaces.iter().any(|row| row.items);
     let with_quota = |row: Row| {
         let quota = quotas.get(&row.name).copied().unwrap_or_default();
+        let items = shows_items.then(|| if row.items { "yes" } else { "-" }.to_owned());
         let mut cells = cells(row);
+        cells.extend(items);
         if !quotas.is_empty() {
             cells.extend(quota_cells(quota));
         }
@@ -178,6 +183,7 @@ fn list(reply: Value, wide: bool) -> Outcome {
         "TTL",
         "DC REPLICAS",
     ];
+    header.extend(shows_items.then_some("ITEMS"));
     if !quotas.is_empty() {
         header.extend(["MAX REQUESTS/S", "MAX BYTES/S", "MAX STORED"]);
     }

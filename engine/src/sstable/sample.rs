@@ -46,7 +46,7 @@ impl<F: File> Table<F> {
         key: &[u8],
         bytes_read: &mut u64,
     ) -> Result<Option<Timestamp>> {
-        if !self.may_contain(token) {
+        if !self.may_contain_key(token, token.for_key(namespace, key)) {
             return Ok(None);
         }
         let handle = match self.find(token, namespace, key) {

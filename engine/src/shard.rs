@@ -19,6 +19,7 @@ mod closing;
 mod compact;
 mod garbage;
 mod journal;
+mod key_ring;
 mod log_space;
 mod long_reads;
 mod memory;
@@ -52,6 +53,7 @@ pub use ballast::FILE_NAME as BALLAST_NAME;
 pub use closing::{BackgroundTask, Closing, ClosingStage};
 pub use compact::CompactionProgress;
 pub use journal::{EndedJournal, Journal, JournalFile};
+pub use key_ring::{ChangedKeys, KeyRingPosition};
 pub use read::{Found, PendingRead, Probe};
 pub use replicate::MergedIn;
 pub use scan::ScanRequest;
@@ -479,6 +481,12 @@ impl<D: Disk, R: Runtime> Shard<D, R> {
         self.state
             .keep
             .set_dropped(ranges.map(|it| it.start..=NamespaceId(it.end.0 - 1)).collect());
+    }
+
+    /// Keeps the tombstones and expired records of each of these namespaces that are above its timestamp, whatever the
+    /// purge floors allow. Replaces the list of the previous call.
+    pub fn set_purge_horizons(&self, horizons: impl IntoIterator<Item = (NamespaceId, Timestamp)>) {
+        self.state.keep.set_horizons(horizons);
     }
 
     /// How full the disk is.

@@ -1,5 +1,6 @@
 //! Decides which records may be purged: those of dropped namespaces and partition generations at
-//! once, tombstones and expired records when no replica can miss them any more.
+//! once, tombstones and expired records when no replica can miss them any more, and no reader of a
+//! change feed needs them.
 //!
 //! Invariant: a plain record is purged only at or below a floor. Every write at or below the floor
 //! that will ever exist was visible here, and was in tables when the compaction began: an older
@@ -61,13 +62,29 @@ pub(crate) struct RetentionRules {
     /// Indexed by partition; empty without replicas: then no other node can return an older record,
     /// and own timestamps only increase.
     floors: RefCell<Vec<Floor>>,
+    /// Sorted by namespace: its dead records above the timestamp are kept.
+    horizons: RefCell<Vec<(NamespaceId, Timestamp)>>,
 }
 
 impl RetentionRules {
     pub(crate) fn new(memory: Rc<RefCell<Memory>>, replicated: bool) -> RetentionRules {
         let count = memory.borrow().replicas().partitions().count();
         let floors = if replicated { vec![Floor::default(); count] } else { Vec::new() };
-        RetentionRules { memory, namespaces: RefCell::default(), floors: RefCell::new(floors) }
+        let (namespaces, horizons) = (RefCell::default(), RefCell::default());
+        RetentionRules { memory, namespaces, floors: RefCell::new(floors), horizons }
+    }
+
+    pub(crate) fn set_horizons(&self, new: impl IntoIterator<Item = (NamespaceId, Timestamp)>) {
+        let horizons = &mut *self.horizons.borrow_mut();
+        horizons.clear();
+        horizons.extend(new);
+        horizons.sort_unstable();
+    }
+
+    fn is_above_horizon(&self, record: &RecordRef<'_>) -> bool {
+        let horizons = self.horizons.borrow();
+        let found = horizons.binary_search_by_key(&record.namespace, |(namespace, _)| *namespace);
+        found.is_ok_and(|at| record.timestamp > horizons[at].1)
     }
 
     pub(crate) fn set_dropped(&self, mut ranges: Vec<RangeInclusive<NamespaceId>>) {
@@ -77,6 +94,7 @@ impl RetentionRules {
 
     pub(crate) fn copy_dropped(&self, other: &RetentionRules) {
         self.namespaces.borrow_mut().clone_from(&other.namespaces.borrow());
+        self.horizons.borrow_mut().clone_from(&other.horizons.borrow());
     }
 
     /// Sets a floor: every write at or below `floor` that will ever exist was visible as of
@@ -154,6 +172,9 @@ impl Retention for RetentionRules {
     }
 
     fn is_purgeable(&self, record: &RecordRef<'_>, released: Lsn) -> bool {
+        if self.is_above_horizon(record) {
+            return false;
+        }
         let floors = self.floors.borrow();
         let Some(bits) = floors.len().checked_ilog2() else { return true };
         let floor = &floors[record.token.partition(bits).0 as usize];

@@ -13,12 +13,13 @@
 //! although a newer one has replaced it in the shard.
 //!
 //! Invariant: a write that was visible when the moment was chosen is in the tables or the tail. Off every hot path: without
-//! a tail a write costs one comparison.
+//! a tail and without a reader of a change feed (`key_ring.rs`), a write costs one comparison.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, Ref, RefCell};
 use std::path::{Path, PathBuf};
 
 use super::Shard;
+use super::key_ring::KeyRings;
 use crate::disk::Disk;
 use crate::identity::Identity;
 use crate::log::{CommitLog, Lsn, ReplayItem};
@@ -35,9 +36,11 @@ const SEGMENT_SIZE: u64 = 4 << 20;
 /// Longest tail, in bytes: whoever has begun a snapshot may never end it.
 const SIZE_MAX: u64 = 4 << 30;
 
-/// The open tails of a shard.
+/// The open tails of a shard, and its rings of changed keys.
 pub(crate) struct Tails<D: Disk, R: Runtime> {
     open: RefCell<Vec<Tail<D, R>>>,
+    rings: RefCell<KeyRings>,
+    /// Whether there is a tail or a ring.
     is_any_open: Cell<bool>,
 }
 
@@ -51,7 +54,7 @@ struct Tail<D: Disk, R: Runtime> {
 
 impl<D: Disk, R: Runtime> Default for Tails<D, R> {
     fn default() -> Tails<D, R> {
-        Tails { open: RefCell::default(), is_any_open: Cell::default() }
+        Tails { open: RefCell::default(), rings: RefCell::default(), is_any_open: Cell::default() }
     }
 }
 
@@ -64,8 +67,21 @@ impl<D: Disk, R: Runtime> Tails<D, R> {
         }
     }
 
+    pub(super) fn rings(&self) -> Ref<'_, KeyRings> {
+        self.rings.borrow()
+    }
+
+    pub(super) fn change_rings(&self, change: impl FnOnce(&mut KeyRings)) {
+        let rings = &mut *self.rings.borrow_mut();
+        change(rings);
+        self.is_any_open.set(!rings.is_empty() || !self.open.borrow().is_empty());
+    }
+
     #[cold]
     fn copy(&self, item: &ReplayItem<'_>) {
+        if let ReplayItem::Record(record) = item {
+            self.rings.borrow_mut().note(record);
+        }
         for tail in self.open.borrow_mut().iter_mut().filter(|tail| tail.failure.is_none()) {
             let logged = match item {
                 ReplayItem::Record(record) => {
@@ -92,7 +108,7 @@ impl<D: Disk, R: Runtime> Tails<D, R> {
         let open = &mut *self.open.borrow_mut();
         let at = open.iter().position(|tail| tail.dir == dir)?;
         let tail = open.swap_remove(at);
-        self.is_any_open.set(!open.is_empty());
+        self.is_any_open.set(!open.is_empty() || !self.rings().is_empty());
         Some(tail)
     }
 }

@@ -7,6 +7,7 @@ mod admin;
 mod arguments;
 mod backup;
 mod cert;
+mod changes;
 mod compact;
 mod config;
 mod data;
@@ -238,6 +239,7 @@ fn dispatch(command: Command) -> Outcome {
         Command::Shell(arguments) => shell::run(arguments),
         Command::Import(arguments) => import::run(arguments),
         Command::Export(arguments) => export::run(arguments),
+        Command::Changes(arguments) => changes::run(arguments),
         Command::Ns(arguments) => namespace::run(arguments),
         Command::User(arguments) => user::run(arguments),
         Command::Login(arguments) => login::run(arguments),

@@ -10,6 +10,7 @@
 //! | `announce.rs` | announcements: cumulative, acknowledged, sent in full after a restart of either side |
 //! | `floors.rs` | up to which timestamp a replica, and all replicas, are complete |
 //! | `catch_up.rs` | which partitions to catch up and from where; hints to drop; gaps that are void |
+//! | `promises.rs` | the watermark of a change feed, and the first timestamp of a new data directory |
 //! | `figures.rs` | how far replicas agree, and which nodes hold back the purge |
 //!
 //! # What is announced, and what it promises
@@ -50,6 +51,7 @@ mod announce;
 mod catch_up;
 mod figures;
 mod floors;
+mod promises;
 
 pub use catch_up::{GapClosed, SyncWanted};
 pub use figures::{Census, Convergence};

@@ -42,9 +42,11 @@
 
 mod blocking;
 mod budget;
+mod changes;
 mod choice;
 mod conditional;
 mod connect;
+mod cursor;
 mod dialer;
 mod dns;
 mod exit;
@@ -88,6 +90,8 @@ use annulus_engine::model::{Instant, Token};
 use futures_channel::oneshot;
 
 pub use blocking::{BlockingClient, BlockingNamespace, Pipeline, Records};
+pub use changes::{ChangeBatch, ChangeBatches, ChangeFeed, ChangesOptions};
+pub use cursor::{Cursor, InvalidCursor};
 pub use namespace::{Namespace, Resolver};
 pub use scan::{ScanOptions, Scanner};
 pub use tls::Tls;

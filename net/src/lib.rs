@@ -14,6 +14,8 @@
 pub mod address;
 #[cfg_attr(doc, doc(hidden))]
 pub mod bounded;
+#[cfg_attr(doc, doc(hidden))]
+pub mod changes_reader;
 pub mod client;
 #[cfg_attr(doc, doc(hidden))]
 pub mod client_connection;

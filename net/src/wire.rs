@@ -9,6 +9,8 @@ pub mod batch;
 #[cfg_attr(doc, doc(hidden))]
 pub mod boots;
 #[cfg_attr(doc, doc(hidden))]
+pub mod changes;
+#[cfg_attr(doc, doc(hidden))]
 pub mod codec;
 #[cfg_attr(doc, doc(hidden))]
 pub mod decoder;

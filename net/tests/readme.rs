@@ -16,6 +16,7 @@ use annulus_net::server_connection::{
     ConnectionOptions, MemoryBudget, ServerConnection, ServerInfo,
 };
 use annulus_net::wire::boots::{Boot, BootInfo};
+use annulus_net::wire::changes::{ChangesHead, ChangesRequest, RingPosition, Watermark};
 use annulus_net::wire::decoder::FrameDecoder;
 use annulus_net::wire::frame::HEADER_SIZE;
 use annulus_net::wire::hello::{
@@ -161,12 +162,57 @@ fn serve(
             });
             replies.page(ticket, page, Some((token, b"user:1")));
         }
+        Request::Changes(body) => replies.raw(ticket, Status::OK, (&changes_reply(body)).into()),
         Request::Stats => replies.json(ticket, br#"{"gets":3}"#.to_vec()),
         Request::Admin(_) => {
             replies.json(ticket, br#"{"namespaces":[{"name":"default"}]}"#.to_vec());
         }
         Request::Hello(_) | Request::Ping(_) => unreachable!("answered by the connection"),
     }
+}
+
+/// A reader that has a cursor and no position in a ring.
+fn changes_request() -> ChangesRequest {
+    let (cluster, timestamp) = (server_info().welcome.cluster, version(7).timestamp);
+    ChangesRequest {
+        namespace: NAMESPACE,
+        wait_ms: 500,
+        since: Watermark { cluster, feed: 0xfeed, generation: 5, timestamp, namespace: NAMESPACE },
+        ranges: vec![NAMESPACE.placement_group().range()],
+        prefix: b"user:".to_vec(),
+        ..ChangesRequest::default()
+    }
+}
+
+/// A delete, from a shard that serves all but the last of the requested partitions.
+fn changes_reply(body: &[u8]) -> Vec<u8> {
+    let request = ChangesRequest::decode(body).expect("a valid request");
+    assert_eq!(request, changes_request());
+    let range = request.ranges[0];
+    let head = ChangesHead {
+        watermark: Watermark { timestamp: version(8).timestamp, ..request.since },
+        position: RingPosition { node: 1, shard: 0, ring: 0x1_0000_0001, offset: 16 },
+        slowest_node: 1,
+        unserved: vec![TokenRange { first: Token(0x3f << 56), ..range }],
+        ..ChangesHead::default()
+    };
+    let scan =
+        Scan { namespace: NAMESPACE, count_max: 0, bytes_max: 0, flags: 0, range, after: b"" };
+    let mut page = Page::new(&scan, 100, 1 << 20);
+    let token = Token::of(NAMESPACE, b"user:1", 0x5eed);
+    assert!(!head.unserved[0].contains(token) && token >= range.first);
+    page.push(&RecordRef {
+        token,
+        namespace: NAMESPACE,
+        incarnation: 0,
+        kind: Kind::Delete,
+        dot: version(8).dot,
+        timestamp: version(8).timestamp,
+        expiry_ms: 0,
+        key: b"user:1",
+        value: b"".into(),
+    });
+    head.to_body(&page.into_body(None))
 }
 
 /// The example conversation: name and bytes of each frame, with its position in its stream.
@@ -197,7 +243,8 @@ fn conversation() -> BTreeMap<String, (u64, Vec<u8>)> {
     };
     let long = vec![b'x'; 40_000];
     let plain = WriteOptions::default();
-    let requests: [(&str, Outgoing<'_>); 15] = [
+    let changes = changes_request().to_vec();
+    let requests: [(&str, Outgoing<'_>); 16] = [
         ("hello", Outgoing::Hello(Hello { name: "demo", ..Hello::default() })),
         ("ping", Outgoing::Ping(b"echo")),
         ("put", Outgoing::Operation(put(b"user:1", b"Ada", Ttl::Default, plain))),
@@ -219,6 +266,7 @@ fn conversation() -> BTreeMap<String, (u64, Vec<u8>)> {
             "hello-again",
             Outgoing::Hello(Hello { features: FEATURE_GROWTH, wants: 0, ..Hello::default() }),
         ),
+        ("changes", Outgoing::Changes(&changes)),
     ];
     let mut names = Vec::new();
     let (mut writer, mut bytes) = (FrameWriter::default(), Vec::new());

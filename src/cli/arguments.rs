@@ -4,6 +4,7 @@
 
 mod access;
 mod backup;
+mod changes;
 mod cluster;
 mod data;
 mod namespace;
@@ -24,6 +25,7 @@ pub(crate) use crate::cli::arguments::access::{
 pub(crate) use crate::cli::arguments::backup::{
     BackupArguments, BackupCommand, RestoreArguments, StoredBackupArguments, TransferArguments,
 };
+pub(crate) use crate::cli::arguments::changes::ChangesArguments;
 pub(crate) use crate::cli::arguments::cluster::{
     DrainArguments, MemberArguments, RebalanceArguments, RecoverArguments, RepairArguments,
     RingArguments, SnapshotArguments, SnapshotCommand, StatsArguments, StatusArguments,
@@ -160,6 +162,16 @@ pub(crate) enum Command {
         `annulus import` restores values, expiry times and the HASHED flag, and assigns new \
         versions.")]
     Export(ExportArguments),
+    /// Print the changes of a namespace as JSON lines, with cursors to continue from.
+    #[command(after_help = "Examples:\n  \
+        annulus ns set orders --changes 24h\n  \
+        annulus changes --ns orders\n  \
+        annulus changes --ns orders --since CURSOR --follow\n\n\
+        Records are printed as by `annulus export --versions`. They may repeat and arrive out of \
+        order, so keep the greatest version of each key. A line with a `cursor` follows all \
+        records that it covers. Without --follow, the command prints every write that was \
+        acknowledged before it started, and ends with a cursor.")]
+    Changes(ChangesArguments),
     /// Create, list, change, truncate and drop namespaces.
     #[command(after_help = "Examples:\n  \
         annulus ns create users --n 3 --mode siblings\n  \

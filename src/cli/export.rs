@@ -61,7 +61,8 @@ pub(super) fn run(arguments: ExportArguments) -> Outcome {
                 }
             };
             let now = clock.now();
-            match lines_of(&record, now, &arguments) {
+            let ExportArguments { versions, time_left, .. } = arguments;
+            match lines_of(&record, now, LineOptions { versions, time_left }) {
                 Ok(lines) => {
                     for line in lines {
                         output.write_all(line.to_json(now).as_bytes())?;
@@ -116,29 +117,36 @@ impl SiblingCounter {
 }
 
 /// The node's clock, which decides what has expired, whatever the clock of this host shows.
-struct ServerClock {
+pub(super) struct ServerClock {
     server_ms: u64,
     then: Instant,
 }
 
 #[expect(clippy::disallowed_methods, reason = "a tool's time goes on by the real clock")]
 impl ServerClock {
-    fn new(server_ms: u64) -> ServerClock {
+    pub(super) fn new(server_ms: u64) -> ServerClock {
         ServerClock { server_ms, then: Instant::now() }
     }
 
-    fn now(&self) -> WallMicros {
+    pub(super) fn now(&self) -> WallMicros {
         let since = u64::try_from(self.then.elapsed().as_micros()).unwrap_or(u64::MAX);
         WallMicros(self.server_ms.saturating_add(since))
     }
 }
 
+/// The options of `export` that decide how a record is printed.
+#[derive(Clone, Copy)]
+pub(super) struct LineOptions {
+    pub(super) versions: bool,
+    pub(super) time_left: bool,
+}
+
 /// One line for each value that a reader would get. With `--versions` also one for each delete; these come
 /// first, because a key with a later line that has a value is not deleted.
-fn lines_of(
+pub(super) fn lines_of(
     record: &Record,
     now: WallMicros,
-    &ExportArguments { versions, time_left, .. }: &ExportArguments,
+    LineOptions { versions, time_left }: LineOptions,
 ) -> Result<Vec<Line>, Failure> {
     let is_hashed = OperationFlags::of_record(record).has(OperationFlags::HASHED);
     let record = record.as_ref();
@@ -174,7 +182,6 @@ fn lines_of(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use clap::{Args as _, FromArgMatches as _};
 
     use annulus_engine::model::{Dot, Kind, NamespaceId, OriginId, Timestamp, Token};
 
@@ -192,21 +199,16 @@ mod tests {
         }
     }
 
-    fn how(versions: bool, time_left: bool) -> ExportArguments {
-        let mut line = vec!["export"];
-        line.extend(versions.then_some("--versions"));
-        line.extend(time_left.then_some("--time-left"));
-        let matches =
-            ExportArguments::augment_args(clap::Command::new("export")).get_matches_from(line);
-        ExportArguments::from_arg_matches(&matches).unwrap()
+    fn how(versions: bool, time_left: bool) -> LineOptions {
+        LineOptions { versions, time_left }
     }
 
     #[test]
     fn deletes_and_expired_values_appear_only_with_versions() {
         let now = WallMicros(5_000_000);
         for record in [record(Kind::Delete, 0), record(Kind::Put, 5_000)] {
-            assert!(lines_of(&record, now, &how(false, false)).unwrap().is_empty());
-            let lines = lines_of(&record, now, &how(true, false)).unwrap();
+            assert!(lines_of(&record, now, how(false, false)).unwrap().is_empty());
+            let lines = lines_of(&record, now, how(true, false)).unwrap();
             assert_eq!(lines[0].value, None);
             assert_eq!(lines[0].version.as_deref(), Some("abc-2-1"));
         }
@@ -216,7 +218,7 @@ mod tests {
     fn live_value_exports_expiry_time_ttl_or_no_expiry() {
         let expiry = |expiry_ms, time_left| {
             let record = record(Kind::Put, expiry_ms);
-            lines_of(&record, WallMicros(5_000_000), &how(false, time_left)).unwrap()[0].expiry
+            lines_of(&record, WallMicros(5_000_000), how(false, time_left)).unwrap()[0].expiry
         };
         assert_eq!(expiry(8_000, false), Expiry::At(8_000));
         assert_eq!(expiry(8_000, true), Expiry::After("3s".parse().unwrap()));
@@ -227,6 +229,6 @@ mod tests {
     #[test]
     fn invalid_record_is_an_error() {
         let bad = Record { value: vec![9; 3], ..record(Kind::Siblings, 0) };
-        assert!(lines_of(&bad, WallMicros(1), &how(false, false)).is_err());
+        assert!(lines_of(&bad, WallMicros(1), how(false, false)).is_err());
     }
 }

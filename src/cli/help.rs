@@ -14,7 +14,10 @@ use crate::cli::output::{Output, finish, print_to_stderr};
 /// The headings of `annulus --help`, each with its commands.
 pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ("Run a node", &["serve", "dev", "doctor", "config"]),
-    ("Read and write data", &["put", "get", "del", "scan", "shell", "import", "export", "ns"]),
+    (
+        "Read and write data",
+        &["put", "get", "del", "scan", "shell", "import", "export", "changes", "ns"],
+    ),
     ("Monitor", &["status", "top", "hot", "stats", "ring"]),
     (
         "Manage the cluster",

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use annulus_net::client::Error;
-use annulus_node::commands::{AdminCommand, Command, Named, NsChange, QuotaChange};
+use annulus_node::commands::{AdminCommand, Command, FeedChange, Named, NsChange, QuotaChange};
 use annulus_node::metadata::namespaces::{Quota, QuotaSettings, Settings};
 use annulus_node::units::{Size, Span};
 use serde::Deserialize;
@@ -18,11 +18,11 @@ use crate::cli::{Exit, Failure, Outcome, remote};
 pub(super) fn run(arguments: NsArguments) -> Outcome {
     match arguments.command {
         NsCommand::Create(change) => {
-            let command = to_command(&change, true)?;
+            let command = with_feed(to_command(&change, true)?, change.changes);
             change_by(&change.server, &command, &format!("created {}", change.name))
         }
         NsCommand::Set(change) => {
-            let command = to_command(&change, false)?;
+            let command = with_feed(to_command(&change, false)?, change.changes);
             change_by(&change.server, &command, &format!("changed {}", change.name))
         }
         NsCommand::Drop(named) => {
@@ -91,6 +91,16 @@ fn to_command(arguments: &NsChangeArguments, creates: bool) -> Result<AdminComma
     Ok(AdminCommand::NsQuota(change))
 }
 
+/// Adds the retention of the change feed to `ns.create` or `ns.set`.
+fn with_feed(command: AdminCommand, retention: Option<Span>) -> AdminCommand {
+    let Some(retention) = retention else { return command };
+    // Less than a millisecond must not turn the feed off.
+    let retention_ms = retention.as_millis().max(u64::from(!retention.0.is_zero()));
+    AdminCommand::NsFeed(
+        FeedChange::new(command, retention_ms).expect("it creates or changes a namespace"),
+    )
+}
+
 fn to_change(arguments: &NsChangeArguments) -> Result<NsChange, Failure> {
     let dc = if arguments.dc.is_empty() { None } else { Some(copies(&arguments.dc)?) };
     let settings = Settings {
@@ -151,11 +161,18 @@ fn list(reply: Value, wide: bool) -> Outcome {
         namespaces: Vec<Row>,
         #[serde(default)]
         quotas: BTreeMap<String, Quota>,
+        #[serde(default)]
+        changes_ms: BTreeMap<String, u64>,
     }
-    let Reply { namespaces, quotas } = remote::parse(&reply.to_string())?;
+    let Reply { namespaces, quotas, changes_ms } = remote::parse(&reply.to_string())?;
     let with_quota = |row: Row| {
         let quota = quotas.get(&row.name).copied().unwrap_or_default();
+        let retention =
+            changes_ms.get(&row.name).map(|ms| Span(std::time::Duration::from_millis(*ms)));
         let mut cells = cells(row);
+        if !changes_ms.is_empty() {
+            cells.push(retention.map_or_else(|| "-".to_owned(), |span| span.to_string()));
+        }
         if !quotas.is_empty() {
             cells.extend(quota_cells(quota));
         }
@@ -175,6 +192,9 @@ fn list(reply: Value, wide: bool) -> Outcome {
         "TTL",
         "DC REPLICAS",
     ];
+    if !changes_ms.is_empty() {
+        header.push("CHANGES");
+    }
     if !quotas.is_empty() {
         header.extend(["MAX REQUESTS/S", "MAX BYTES/S", "MAX STORED"]);
     }

@@ -262,8 +262,10 @@ impl Services {
     async fn execute_base(&self, command: &Command, identity: &NodeIdentity) -> Reply {
         match command {
             Command::Status => {
-                let reply = StatusReply::of_one(&self.placement(identity), &self.numbers().await);
+                let numbers = self.numbers().await;
+                let reply = StatusReply::of_one(&self.placement(identity), &numbers);
                 let mut details = NodeDetails::default();
+                details.changes = numbers.cursor_lag();
                 details.io = Some(IoBackend::current().name().to_owned());
                 details.io_fallback = fallback_reason().map(str::to_owned);
                 details.backup_error = self.node.backup_metrics().error;

@@ -344,7 +344,8 @@ fn server_info(node: &Node, identity: &NodeIdentity, index: u32) -> ServerInfo {
             shard_count: identity.shard_count,
             shard: index,
             node: identity.node,
-            features: hello::FEATURE_GROWTH
+            features: hello::FEATURE_CHANGES
+                | hello::FEATURE_GROWTH
                 | hello::FEATURE_MAP
                 | hello::FEATURE_MOMENT
                 | hello::FEATURE_NO_CONTEXT

@@ -15,7 +15,7 @@ use annulus_net::client::{
 };
 use annulus_net::wire::status::{Class, Status};
 use annulus_net::wire::{Condition, OperationFlags, Ttl, scan};
-use annulus_node::commands::{AdminCommand, Command, NsChange, QuotaChange};
+use annulus_node::commands::{AdminCommand, Command, FeedChange, NsChange, QuotaChange};
 use annulus_node::metadata::namespaces::{Mode, Settings};
 use serde_json::{Value, json};
 
@@ -159,7 +159,7 @@ pub(super) async fn open(
     Ok(destinations)
 }
 
-/// Gives the namespaces that a restore has created the quotas of the backup. That happens after they are filled, so
+/// Gives the namespaces that a restore has created the quotas and change feeds of the backup. That happens after they are filled, so
 /// that the restore itself is not limited. A quota that an operator has set in the meantime remains.
 pub(super) async fn restore_quotas(
     client: &Client,
@@ -174,6 +174,12 @@ pub(super) async fn restore_quotas(
             let change = NsChange { name: name.clone(), settings: Settings::default() };
             let set = AdminCommand::NsQuota(QuotaChange::new(change, stored.quota.into()));
             send_command::<Value>(client, &set, TIMEOUT).await?;
+        }
+        let lacks_feed = is_new && listed["changes_ms"][name].is_null();
+        let set = Command::NsSet(NsChange { name: name.clone(), settings: Settings::default() });
+        let retention_ms = stored.changes_ms.filter(|_| lacks_feed);
+        if let Some(change) = retention_ms.and_then(|ms| FeedChange::new(set.into(), ms)) {
+            send_command::<Value>(client, &AdminCommand::NsFeed(change), TIMEOUT).await?;
         }
     }
     Ok(())

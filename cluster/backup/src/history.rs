@@ -23,6 +23,9 @@ pub struct StoredNamespace {
     /// Its limits.
     #[serde(default, skip_serializing_if = "Quota::is_unlimited")]
     pub quota: Quota,
+    /// The retention of its change feed, in milliseconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub changes_ms: Option<u64>,
 }
 
 /// Namespaces by ID.
@@ -34,6 +37,7 @@ pub(super) fn namespaces_of(schema: &Schema) -> Namespaces {
         name: it.name.clone(),
         settings: it.settings(),
         quota: schema.quota(&it.name),
+        changes_ms: schema.feed(&it.name).map(|feed| feed.retention_ms()),
     };
     schema.iter().map(|it| (it.id.0, stored(it))).collect()
 }
@@ -187,6 +191,7 @@ mod tests {
             name: "a".into(),
             settings: Settings::default(),
             quota: Quota::default(),
+            changes_ms: None,
         };
         ids.iter().map(|id| (*id, stored(*id))).collect()
     }

@@ -79,7 +79,8 @@ fn namespaces_of(reply: &Value) -> Result<Vec<StoredNamespace>> {
         let (id, name) = (row.remove("id")?.as_u64()?, row.remove("name")?.as_str()?.to_owned());
         let settings: Settings = serde_json::from_value(Value::Object(row)).ok()?;
         let quota = serde_json::from_value(reply["quotas"][&name].clone()).unwrap_or_default();
-        Some(StoredNamespace { id: u32::try_from(id).ok()?, name, settings, quota })
+        let changes_ms = reply["changes_ms"][&name].as_u64();
+        Some(StoredNamespace { id: u32::try_from(id).ok()?, name, settings, quota, changes_ms })
     };
     rows.iter().map(|row| stored(row).ok_or_else(unreadable)).collect()
 }
@@ -292,6 +293,7 @@ mod tests {
                     name: "users".to_owned(),
                     settings,
                     quota: Default::default(),
+                    changes_ms: None,
                 }],
                 missing,
                 3,

@@ -88,7 +88,9 @@ pub async fn restore(
     try_join_all(complete.filter(|it| it.state != State::Occupied).map(Destination::unmark))
         .await?;
     destination::restore_quotas(&client, &plan.namespaces, &states).await.map_err(|error| {
-        error.with_advice("the keys are restored; set the missing quotas with `annulus ns set`")
+        error.with_advice(
+            "the keys are restored; set the missing quotas and feeds with `annulus ns set`",
+        )
     })?;
     let half_restored = plan.namespaces.iter().filter(|(stored, _)| marked.contains(&stored.id));
     let namespaces = plan.namespaces.iter().map(|(_, name)| name.clone()).collect();

@@ -15,6 +15,7 @@ pub mod change;
 mod cluster_status;
 mod compact;
 pub(crate) mod error;
+mod feed;
 #[doc(hidden)]
 pub mod finalize;
 mod hot;
@@ -46,6 +47,7 @@ pub use crate::commands::backup::{
 pub(crate) use crate::commands::cluster_status::MemberReport;
 pub use crate::commands::cluster_status::{ClusterStatus, NodeDetails};
 pub use crate::commands::compact::{CompactReply, CompactRequest};
+pub use crate::commands::feed::FeedChange;
 pub use crate::commands::hot::{HotKeyRow, HotPartitionRow, HotReply};
 pub use crate::commands::journal::{JOURNAL_DIR, JournalRequest, JournalStep, PAUSE_MS_MAX};
 pub use crate::commands::namespaces::{NsOutcome, apply_named_to_namespaces, apply_to_namespaces};

@@ -7,6 +7,7 @@ pub(crate) mod admin;
 pub(crate) mod admission;
 pub(crate) mod answer;
 pub(crate) mod done;
+pub(crate) mod feed;
 pub(crate) mod fence;
 pub(crate) mod forwarded;
 pub(crate) mod hot;

@@ -235,6 +235,11 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         self.connections.keeps_order = keeps_order;
     }
 
+    /// Turns off a rule of the change feed, in tests that show what it is for.
+    pub fn disable_feed_rule(&mut self, rule: Option<crate::FeedRule>) {
+        self.replication.feeds.disabled_rule = rule;
+    }
+
     /// Sets the time for all calls until the next tick.
     pub fn tick(&mut self, now: Instant) {
         self.cx.now = now;
@@ -427,6 +432,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
     /// Refuses new requests, and asks the other nodes to forward no more; those in flight are finished.
     pub fn drain(&mut self, wires: &mut dyn Wires) {
         self.draining = true;
+        self.replication.feeds.drain();
         // The other nodes would not reply to a node that was removed.
         if !self.is_removed() {
             self.replication.forwards.announce_stop(&mut self.cx);
@@ -587,6 +593,7 @@ impl<D: Disk, R: Runtime> ShardServer<D, R> {
         let Watched { usage, sizes, quotas, .. } = &self.cx.watched;
         let mut rows = usage.borrow().numbers(&sizes.stored);
         NamespaceNumbers::add_quotas(&mut rows, quotas.numbers(self.cx.map.own() == 0));
+        crate::metrics::CursorLag::add_to(&mut rows, self.replication.feeds.lags(&self.cx));
         rows
     }
 

@@ -39,6 +39,7 @@ pub use crate::frontend::redis::script::CpuClock;
 pub use crate::frontend::redis::script::cache::RedisScripts;
 pub use crate::frontend::{Verdict, Wires};
 pub use crate::replication::ReplicationOptions;
+pub use crate::replication::feed::FeedRule;
 // For the program and for backups; not a stable interface.
 #[doc(hidden)]
 pub use crate::{

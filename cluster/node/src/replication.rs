@@ -5,6 +5,7 @@
 //! client request     -> coordinator.rs    plan, apply here, send -> acks -> reply
 //!                       linearizable.rs   keys of linearizable namespaces: one register each
 //!                       truncation.rs     holds requests while the nodes switch to a namespace's new ID
+//!                       feed.rs           change feeds: the records above a reader's cursor
 //! node message       -> messages.rs       dispatch to a service
 //!                       replica.rs        check, merge or read   -> reply to the node
 //!                       hints.rs          records kept for absent replicas, within a quota
@@ -31,6 +32,7 @@ pub(crate) mod conditions;
 pub(crate) mod consensus;
 pub(crate) mod coordinator;
 mod early;
+pub(crate) mod feed;
 pub(crate) mod fence;
 pub(crate) mod hints;
 mod ids;
@@ -77,6 +79,7 @@ use crate::replication::consensus::Registers;
 use crate::replication::coordinator::forward::Forwards;
 use crate::replication::coordinator::operations::Operations;
 use crate::replication::early::EarlyRequests;
+use crate::replication::feed::Feeds;
 use crate::replication::hints::Hints;
 use crate::replication::linearizable::Keys;
 use crate::replication::membership::Gossip;
@@ -128,6 +131,7 @@ pub(crate) struct Replication {
     pub(crate) keys: Keys,
     pub(crate) moves: Moves,
     pub(crate) absent: Absent,
+    pub(crate) feeds: Feeds,
     anti_entropy: AntiEntropy,
     /// The last result of [`Replication::window`], and until when it may be reused.
     window: (Option<u32>, Instant),
@@ -207,6 +211,7 @@ impl Replication {
             gossip,
             registers,
             keys,
+            feeds: Feeds::new(now),
             anti_entropy: AntiEntropy::new(now),
             window: (None, now),
         };
@@ -223,7 +228,7 @@ impl Replication {
         let relays = self.operations.relays.next_timeout();
         let requests =
             operations.into_iter().chain(forwards).chain(relays).chain(self.early.next_timeout());
-        let soonest = requests.chain(registers).chain(keys).min();
+        let soonest = requests.chain(registers).chain(keys).chain(self.feeds.next_timeout()).min();
         let background = self.anti_entropy.next_exchange.min(self.repair.next_timeout());
         let background = self.gossip.next_timeout().map_or(background, |at| at.min(background));
         soonest.map_or(background, |at| at.min(background))
@@ -264,6 +269,7 @@ impl Replication {
             && self.operations.is_empty()
             && self.registers.is_idle()
             && self.keys.is_idle()
+            && self.feeds.is_idle()
     }
 
     /// The shard was reopened, which is a restart to the other replicas: unsynced writes are gone, purge
@@ -456,8 +462,9 @@ impl Replication {
         worked |= self.operations.act(cx, &mut self.replica, &mut self.forwards, clients);
         worked |= self.keys.turn(cx, &self.replica, clients);
         worked |= self.registers.turn(cx);
-        let Replication { anti_entropy, replica, moves, catch_up, rebuild, .. } = self;
-        if anti_entropy.turn(cx, replica, moves, catch_up, rebuild) {
+        worked |= feed::turn(self, cx);
+        let Replication { anti_entropy, replica, moves, catch_up, rebuild, feeds, .. } = self;
+        if anti_entropy.turn(cx, replica, moves, catch_up, rebuild, feeds) {
             let schema = Rc::clone(&cx.schema);
             self.spread_settings(cx, &schema);
         }

@@ -74,6 +74,9 @@ pub use annulus_net::client::{
     Context, Error, Login, Namespace, Pipeline, Preset, Read, ReadOptions, Records, Resolver,
     Result, ScanOptions, Scanner, Sibling, Tls, WriteOptions, Written, block_on,
 };
+pub use annulus_net::client::{
+    ChangeBatch, ChangeBatches, ChangeFeed, ChangesOptions, Cursor, InvalidCursor,
+};
 pub use annulus_net::wire::hello::{
     Limits, Mode, NamespaceInfo, Node, NodeLocation, Replica, Run, Welcome,
 };

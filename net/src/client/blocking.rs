@@ -212,6 +212,12 @@ impl BlockingNamespace {
         Records { scanner: self.namespace.scan(options), page: Vec::new().into_iter(), done: false }
     }
 
+    /// As [`Namespace::changes`], batch by batch.
+    #[must_use]
+    pub fn changes(&self, options: super::ChangesOptions) -> super::ChangeBatches {
+        super::ChangeBatches::new(self.namespace.changes(options))
+    }
+
     /// Each key of the namespace, with what a read of it returns: all its concurrent values and its context.
     ///
     /// # Errors

@@ -231,6 +231,7 @@ impl Pool {
     /// A HELLO that requests the full welcome.
     pub(super) fn hello(&self) -> Hello<'_> {
         let features = FEATURE_ONCE
+            | crate::wire::hello::FEATURE_CHANGES
             | FEATURE_MAP
             | FEATURE_MOMENT
             | FEATURE_NO_CONTEXT

@@ -350,7 +350,7 @@ impl Client {
             link: std::sync::Arc::clone(&chosen.link),
             node: chosen.node,
             sent,
-            alarm: sent.after_nanos(chosen.bound),
+            alarm: sent.after_nanos(chosen.bound).after_nanos(spec.request.wait_nanos()),
             is_overdue: false,
         })
     }

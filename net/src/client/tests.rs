@@ -329,6 +329,7 @@ fn handle(
             }
             replies.page(ticket, page, None);
         }
+        Request::Changes(_) => replies.failure(ticket, &Failure::new(Status::NO_FEED, "no feed")),
         Request::Stats => replies.json(ticket, br#"{"gets":1}"#.to_vec()),
         Request::Admin(admin) if admin.command == "fail" => {
             replies.failure(ticket, &Failure::new(Status::FAILED, "no such thing"));

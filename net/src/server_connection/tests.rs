@@ -231,7 +231,7 @@ impl Fixture {
                     let page = Page::new(&scan, 10, 1000);
                     replies.page(ticket, page, None);
                 }
-                Request::Stats => replies.json(ticket, b"{}".to_vec()),
+                Request::Stats | Request::Changes(_) => replies.json(ticket, b"{}".to_vec()),
                 Request::Admin(admin) => replies.json(ticket, admin.json.as_bytes().to_vec()),
                 Request::Hello(_) | Request::Ping(_) => unreachable!("answered by the connection"),
             }

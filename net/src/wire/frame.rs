@@ -61,6 +61,8 @@ pub enum Opcode {
     Stats = 8,
     /// A named command with JSON both ways.
     Admin = 9,
+    /// The records above a cursor of a change feed.
+    Changes = 12,
     /// Server to client only, request id 0: the connection is closed, with the reason.
     Close = 0x7f,
 }
@@ -80,6 +82,7 @@ impl Opcode {
             7 => Opcode::Scan,
             8 => Opcode::Stats,
             9 => Opcode::Admin,
+            12 => Opcode::Changes,
             0x7f => Opcode::Close,
             _ => return None,
         })

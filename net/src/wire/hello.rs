@@ -50,6 +50,8 @@ pub const FEATURE_NO_CONTEXT: u64 = 1 << 3;
 pub const FEATURE_GROWTH: u64 = 1 << 4;
 /// Feature: a scan can return each key as a GET answers it, [`READS`](super::scan::READS).
 pub const FEATURE_READS: u64 = 1 << 5;
+/// Feature: the server accepts [`Opcode::Changes`](super::frame::Opcode::Changes).
+pub const FEATURE_CHANGES: u64 = 1 << 7;
 /// Longest client or namespace name, in bytes.
 pub const NAME_SIZE_MAX: usize = 256;
 /// Longest credential, in bytes.

@@ -110,6 +110,8 @@ pub enum Request<'a> {
     Stats,
     /// A named command with JSON both ways.
     Admin(Admin<'a>),
+    /// A page of a change feed. [`ChangesRequest`](super::changes::ChangesRequest) decodes the body.
+    Changes(&'a [u8]),
 }
 
 /// A named command.
@@ -186,6 +188,7 @@ impl<'a> Request<'a> {
             Some(Opcode::Stats) if body.is_empty() => Ok(Request::Stats),
             Some(Opcode::Stats) => Err(Refusal::bad("stats with a body")),
             Some(Opcode::Admin) => Ok(Request::Admin(Admin::decode(body)?)),
+            Some(Opcode::Changes) => Ok(Request::Changes(body)),
             _ => Err(Refusal::new(Status::UNSUPPORTED, "unknown opcode")),
         }
     }
@@ -234,6 +237,8 @@ pub enum Outgoing<'a> {
     Stats,
     /// A named command; at most [`COMMAND_SIZE_MAX`] bytes of name.
     Admin(Admin<'a>),
+    /// An encoded [`ChangesRequest`](super::changes::ChangesRequest).
+    Changes(&'a [u8]),
 }
 
 impl Outgoing<'_> {
@@ -248,6 +253,15 @@ impl Outgoing<'_> {
             Outgoing::Scan(_) => Opcode::Scan,
             Outgoing::Stats => Opcode::Stats,
             Outgoing::Admin(_) => Opcode::Admin,
+            Outgoing::Changes(_) => Opcode::Changes,
+        }
+    }
+
+    /// How long the server may hold the request on purpose, in nanoseconds.
+    pub(crate) fn wait_nanos(&self) -> u64 {
+        match self {
+            Outgoing::Changes(body) => u64::from(super::changes::peek(body).1) * 1_000_000,
+            _ => 0,
         }
     }
 
@@ -256,7 +270,7 @@ impl Outgoing<'_> {
     pub fn size(&self) -> usize {
         match self {
             Outgoing::Hello(hello) => hello.size(),
-            Outgoing::Ping(bytes) => bytes.len(),
+            Outgoing::Ping(bytes) | Outgoing::Changes(bytes) => bytes.len(),
             Outgoing::Operation(operation) => operation.size(),
             Outgoing::Batch(operations) => batch::size(operations),
             Outgoing::Scan(scan) => scan.size(),
@@ -269,7 +283,7 @@ impl Outgoing<'_> {
     pub fn encode(&self, out: &mut Vec<u8>) {
         match self {
             Outgoing::Hello(hello) => hello.encode(out),
-            Outgoing::Ping(bytes) => out.put(bytes),
+            Outgoing::Ping(bytes) | Outgoing::Changes(bytes) => out.put(bytes),
             Outgoing::Operation(operation) => operation.encode(out),
             Outgoing::Batch(operations) => batch::encode(operations, out),
             Outgoing::Scan(scan) => scan.encode(out),

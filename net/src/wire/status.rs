@@ -91,6 +91,15 @@ statuses! {
     /// It is unknown whether an earlier copy of the write was applied: its idempotency key is too far from
     /// the current time, or is older than those that the server still remembers. This copy was not applied.
     OLD_ID = 74;
+    /// The cursor is older than the retention of the change feed, or the feed was turned off in between.
+    /// Deletes may be missing: discard the copy and begin a new one.
+    CURSOR_TOO_OLD = 76;
+    /// The cursor belongs to another cluster.
+    CURSOR_OTHER_CLUSTER = 77;
+    /// The cursor belongs to another namespace, or the namespace was truncated, or dropped and created again.
+    CURSOR_OTHER_NAMESPACE = 78;
+    /// The namespace has no change feed.
+    NO_FEED = 79;
 
     /// A queue is full; try again after `retry_after_ms`.
     BUSY = 96;

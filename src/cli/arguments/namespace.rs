@@ -30,6 +30,7 @@ pub(crate) enum NsCommand {
     /// Change the settings of one or more namespaces.
     #[command(after_help = "Examples:\n  \
         annulus ns set carts --ttl 60d\n  \
+        annulus ns set orders --changes 24h\n  \
         annulus ns set carts --max-requests-per-second 5000\n  \
         annulus ns set default,carts --dc dc1=3,dc2=3\n\n\
         Separate several names with commas. Settings that you omit keep their current values. \
@@ -91,6 +92,10 @@ pub(crate) struct NsChangeArguments {
     /// Time to live (TTL) of keys that are written without one; 0s means no expiry.
     #[arg(long, value_name = "TIME")]
     pub(crate) ttl: Option<Span>,
+    /// Turn on the change feed, and keep deletes for this long, at least 10s. 0s turns it off.
+    /// Requires mode lww.
+    #[arg(long, value_name = "TIME")]
+    pub(crate) changes: Option<Span>,
     /// Number of replicas in each data centre. If you also give --n, it must be their sum.
     #[arg(long, value_name = "NAME=N,...", value_delimiter = ',')]
     pub(crate) dc: Vec<String>,

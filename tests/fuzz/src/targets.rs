@@ -120,6 +120,14 @@ pub(crate) fn server(data: &[u8]) {
                         replies.batch(ticket, results);
                     }
                     Request::Scan(scan) => replies.page(ticket, Page::new(&scan, 1, 1), None),
+                    Request::Changes(body) => {
+                        if let Ok(request) =
+                            annulus_net::wire::changes::ChangesRequest::decode(body)
+                        {
+                            assert_eq!(request.to_vec(), body, "a request has one encoding");
+                        }
+                        replies.json(ticket, Vec::new());
+                    }
                     Request::Stats | Request::Admin(_) => replies.json(ticket, Vec::new()),
                     Request::Hello(_) | Request::Ping(_) => unreachable!("answered already"),
                 }

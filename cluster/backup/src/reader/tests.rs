@@ -109,6 +109,7 @@ impl Builder {
             name: "a".to_owned(),
             settings: Settings::default(),
             quota: Default::default(),
+            changes_ms: None,
         };
         let plan = Plan {
             backup: self.backup.clone(),

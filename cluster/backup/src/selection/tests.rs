@@ -21,6 +21,7 @@ fn time(seconds: u64) -> u64 {
 fn namespaces() -> Vec<StoredNamespace> {
     let stored = |(id, name): (u32, &str)| StoredNamespace {
         quota: Default::default(),
+        changes_ms: None,
         id,
         name: name.to_owned(),
         settings: Settings::default(),

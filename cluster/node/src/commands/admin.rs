@@ -12,8 +12,8 @@ use serde_json::json;
 
 use crate::commands::recovery::Recover;
 use crate::commands::{
-    Command, CompactRequest, JournalRequest, JournalStep, Named, PermissionChange, QuotaChange,
-    UserChange, UserSet, read,
+    Command, CompactRequest, FeedChange, JournalRequest, JournalStep, Named, PermissionChange,
+    QuotaChange, UserChange, UserSet, read,
 };
 use crate::metadata::member_commands::{
     ADOPT, GET_LOCATION, JOIN, Join, PEERS, PLANNED, Planned, READDRESS, REBALANCE, RECOVER,
@@ -30,6 +30,8 @@ pub enum AdminCommand {
     Stats,
     /// `ns.create` or `ns.set` with a quota.
     NsQuota(QuotaChange),
+    /// `ns.create` or `ns.set` with the retention of a change feed.
+    NsFeed(FeedChange),
     /// `ns.truncate`: deletes all records of a namespace, or of several whose names are separated by commas.
     NsTruncate(Named),
     /// FLUSHDB and FLUSHALL: like `ns.truncate`, but also works before the cluster is finalized. It has no name of its
@@ -124,6 +126,9 @@ impl AdminCommand {
         if let Some(change) = UserChange::parse(name, arguments) {
             return Ok(AdminCommand::UserChange(change));
         }
+        if let Some(change) = FeedChange::parse(name, arguments)? {
+            return Ok(AdminCommand::NsFeed(change));
+        }
         Ok(match name {
             "stats" => AdminCommand::Stats,
             "ns.create" | "ns.set" if QuotaChange::is_in(arguments) => {
@@ -172,6 +177,7 @@ impl AdminCommand {
             AdminCommand::Stats => "stats",
             AdminCommand::NsQuota(change) if change.creates => "ns.create",
             AdminCommand::NsQuota(_) => "ns.set",
+            AdminCommand::NsFeed(change) => change.rest().name(),
             AdminCommand::NsTruncate(_) | AdminCommand::RedisFlush(_) => "ns.truncate",
             AdminCommand::Compact(_) => "compact",
             AdminCommand::CompactStatus => "compact.status",
@@ -209,6 +215,7 @@ impl AdminCommand {
                 PeerCommand::Stopping | PeerCommand::Location | PeerCommand::StoredBytes,
             ) => json!({}),
             AdminCommand::NsQuota(change) => json!(change),
+            AdminCommand::NsFeed(change) => change.arguments(),
             AdminCommand::NsTruncate(named) | AdminCommand::RedisFlush(named) => json!(named),
             AdminCommand::Compact(request) => json!(request),
             AdminCommand::CompactStatus => json!({}),
@@ -240,6 +247,7 @@ impl AdminCommand {
             | AdminCommand::Peer(PeerCommand::Location | PeerCommand::StoredBytes) => false,
             AdminCommand::NsTruncate(_)
             | AdminCommand::NsQuota(_)
+            | AdminCommand::NsFeed(_)
             | AdminCommand::RedisFlush(_)
             | AdminCommand::MembersJoin(_)
             | AdminCommand::MembersRejoin(_)

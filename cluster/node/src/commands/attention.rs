@@ -138,6 +138,7 @@ impl ClusterStatus {
                 self.reply
                     .attention_with(&self.details, backups, |node| self.remedy_for_down(node)),
             )
+            .chain(self.stalled_feeds().map(|(what, remedy)| Attention::new(what, remedy)))
             .collect()
     }
 }

@@ -20,8 +20,8 @@ use crate::commands::error::AdminError;
 use crate::commands::namespaces::emptied;
 use crate::commands::recovery::{self, RecoveryPlan};
 use crate::commands::{
-    AdminCommand, Command, NsChange, NsOutcome, ParseError, PermissionChange, QuotaChange,
-    UserChange, UserSet, apply_to_namespaces, permissions, user_set,
+    AdminCommand, Command, FeedChange, NsChange, NsOutcome, ParseError, PermissionChange,
+    QuotaChange, UserChange, UserSet, apply_to_namespaces, permissions, user_set,
 };
 use crate::metadata::compression::Compression;
 use crate::metadata::member_commands::{
@@ -66,6 +66,8 @@ pub(crate) enum MetadataChange {
     Base(SchemaChange),
     /// Create or change namespaces together with their quota.
     Quota(QuotaChange),
+    /// Create or change namespaces together with their change feed, as requested at this time.
+    Feed(FeedChange, WallMicros),
     /// Truncate the namespaces with these names, separated by commas.
     Truncate(String),
     /// The same for FLUSHDB and FLUSHALL. A cluster that is not finalized drops and creates them again.
@@ -152,6 +154,9 @@ impl MetadataChange {
             MetadataChange::Recover(plan) => plan.apply(schema),
             MetadataChange::Quota(change) => {
                 change.complete(apply_base(&change.without_quota(), schema)?)
+            }
+            MetadataChange::Feed(change, now) => {
+                change.complete(change.rest_as_change().apply(schema, apply_base)?, *now)
             }
             MetadataChange::Flush(names) if schema.level() < upgrade::TRUNCATE_LEVEL => {
                 changed.recreate(names).map(|()| emptied(names, changed))

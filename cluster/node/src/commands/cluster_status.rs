@@ -60,6 +60,9 @@ pub struct NodeDetails {
     /// Its view of its membership; absent in the replies of earlier releases.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub membership: Option<Membership>,
+    /// The greatest lag of its change feeds; absent if it serves none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub changes: Option<crate::metrics::CursorLag>,
 }
 
 /// A node's reply to another node that collects the status: [`MemberStatus`] with the details.

@@ -6,7 +6,7 @@ use annulus_net::wire::Status;
 use serde_json::{Value, json};
 
 use crate::commands::change::SchemaChange;
-use crate::commands::{Command, quota, users};
+use crate::commands::{Command, feed, quota, users};
 use crate::metadata::compression::Compression;
 use crate::metadata::namespaces::{Refusal, Schema};
 
@@ -48,6 +48,7 @@ pub fn apply_to_namespaces(
             namespaces.sort_by_cached_key(|namespace| schema.first_id(namespace.id));
             let mut reply = json!({ "namespaces": namespaces });
             quota::add_to_list(schema, &mut reply);
+            feed::add_to_list(schema, &mut reply);
             return Some(Ok(NsOutcome { changed: None, reply }));
         }
         Command::NsCreate(change) => {

@@ -20,6 +20,7 @@ use crate::commands::change::MetadataChange;
 use crate::commands::error::AdminError;
 use crate::context::admin::AcceptorError;
 use crate::context::answer::{Origin, PeerRequest};
+use crate::context::feed::{Poll, PollStep};
 use crate::context::quorum_page::{PageRequest, PageStep};
 use crate::context::reply::{ReadKey, WriteError};
 use crate::context::sizes::Counted;
@@ -42,6 +43,8 @@ pub(crate) enum Done {
     },
     /// A step of a page of a scan has ended.
     Scan(Box<(PageRequest, PageStep)>),
+    /// A step of a request of a change feed has ended.
+    Changes(Box<(Poll, PollStep)>),
     /// The sizes of the namespaces were counted.
     Sized(Counted),
     Admin {

@@ -170,7 +170,7 @@ impl Mesh {
         let id = self.next_id;
         self.next_id += 1;
         let late = match opcode {
-            Opcode::Get | Opcode::Scan => Status::EXPIRED,
+            Opcode::Get | Opcode::Scan | Opcode::Changes => Status::EXPIRED,
             _ => Status::MAY_BE_APPLIED,
         };
         self.forwarded.insert(id, Forwarded { origin, deadline, to: late });

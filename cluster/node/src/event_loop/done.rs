@@ -83,6 +83,10 @@ impl Done {
                 let (request, step) = *page;
                 continue_page(replication, cx, clients, request, step);
             }
+            Done::Changes(step) => {
+                let (poll, step) = *step;
+                crate::replication::feed::continue_poll(replication, cx, clients, poll, step);
+            }
             Done::Sized(counted) => sizes::counted(cx, counted),
             Done::Admin { origin, reply } => clients.answer_admin(cx, origin, reply),
             Done::Agreed { origin, deadline, level } => {

@@ -188,6 +188,8 @@ pub(super) enum Action<'a> {
     Operation(&'a Operation<'a>),
     Batch(&'a Batch<'a>),
     Scan(NamespaceId),
+    /// A page of the change feed.
+    Changes(NamespaceId),
     Command(&'a AdminCommand),
     /// An admin command that could not be parsed.
     InvalidCommand,
@@ -207,6 +209,7 @@ impl Action<'_> {
             Action::Operation(Operation::Delete(_)) => "delete",
             Action::Batch(_) => "batch",
             Action::Scan(_) => "scan",
+            Action::Changes(_) => "changes",
             Action::Command(command) => command.name(),
             Action::InvalidCommand => "admin",
             Action::Redis(command, _) => command.name,
@@ -225,7 +228,10 @@ impl Action<'_> {
                 .iter()
                 .find(|operation| check(schema, user, Action::Operation(operation)).is_err())
                 .map(|operation| operation.namespace()),
-            Action::Scan(id) | Action::Redis(_, id) | Action::RedisExtended(_, id) => Some(id),
+            Action::Scan(id)
+            | Action::Changes(id)
+            | Action::Redis(_, id)
+            | Action::RedisExtended(_, id) => Some(id),
         };
         namespace.map_or_else(Subject::cluster, |id| Subject::of_namespace(schema, id))
     }
@@ -337,7 +343,9 @@ pub(super) fn check(
     let checked = match action {
         Action::Operation(operation) => may_execute(operation),
         Action::Batch(batch) => batch.iter().try_for_each(|operation| may_execute(&operation)),
-        Action::Scan(namespace) => on_namespace(namespace, right::READ),
+        Action::Scan(namespace) | Action::Changes(namespace) => {
+            on_namespace(namespace, right::READ)
+        }
         Action::Command(command) => check_command(schema, rights, command),
         Action::InvalidCommand | Action::RedisScriptFlush => {
             require(rights.include_on_cluster(cluster_right::ADMIN), Permission::Admin)
@@ -403,6 +411,7 @@ fn check_command(
         ) => require(on_cluster(cluster_right::OBSERVE), Permission::Observe),
         AdminCommand::MembersJoin(_) | AdminCommand::MembersRejoin(_) | AdminCommand::MembersPeers => require(on_cluster(cluster_right::JOIN), Permission::Join),
         AdminCommand::Base(Command::NsSet(change)) => governs(&change.name),
+        AdminCommand::NsFeed(change) => check_command(schema, rights, change.rest()),
         AdminCommand::Base(Command::NsDrop(named))
         | AdminCommand::NsTruncate(named)
         | AdminCommand::RedisFlush(named) => governs(&named.name),

@@ -7,6 +7,7 @@ use annulus_engine::model::{Instant, Pieces};
 use annulus_engine::runtime::Runtime;
 use annulus_net::server_connection::{Arrival, Replies, Ticket};
 use annulus_net::wire::batch::Batch;
+use annulus_net::wire::changes::ChangesRequest;
 use annulus_net::wire::frame::Opcode;
 use annulus_net::wire::operation::Operation;
 use annulus_net::wire::request::{Admin, Refusal, Request};
@@ -64,6 +65,11 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
                     Ok(()) => self.begin_scan(connection, replies, ticket, deadline, scan),
                     Err(denial) => replies.failure(ticket, &denial.failure()),
                 };
+            }
+            Request::Changes(body) => {
+                return super::native::changes::begin(
+                    self, connection, replies, ticket, deadline, body,
+                );
             }
             Request::Stats => {
                 let command = Ok(AdminCommand::Stats);
@@ -175,6 +181,18 @@ impl<D: Disk, R: Runtime> RequestHandler<'_, D, R> {
                 let health = operations.health();
                 start_scan(self.cx, health, forwards, origin, deadline, 0, &scan)
             }),
+            Opcode::Changes => {
+                ChangesRequest::decode(&body.value().side_by_side()).map(|request| {
+                    crate::replication::feed::begin(
+                        self.replication,
+                        self.cx,
+                        origin,
+                        deadline,
+                        0,
+                        request,
+                    );
+                })
+            }
             _ => with_operation(opcode, body, &context, |operation| {
                 let mut outbox = std::mem::take(&mut self.cx.mesh.outbox);
                 let target = Target::Shard(&mut outbox, shard, id);

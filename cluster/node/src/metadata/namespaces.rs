@@ -7,6 +7,7 @@
 //! synced), so a crash leaves the old schema or the new one. Off the hot path: requests carry the id.
 
 mod copies;
+mod feed;
 mod file;
 mod ids;
 mod level;
@@ -24,6 +25,7 @@ use annulus_engine::model::{NamespaceId, WallMicros};
 
 use crate::metadata::compression::Compression;
 pub(crate) use crate::metadata::namespaces::copies::Grouping;
+pub use crate::metadata::namespaces::feed::Feed;
 use crate::metadata::namespaces::ids::IdRanges;
 pub use crate::metadata::namespaces::level::Level;
 pub use crate::metadata::namespaces::quota::{Quota, QuotaSettings};
@@ -89,6 +91,8 @@ pub struct Schema {
     id_ranges: IdRanges,
     /// By the name of their namespace.
     quotas: BTreeMap<String, Quota>,
+    /// The change feeds, by the name of their namespace.
+    feeds: BTreeMap<String, Feed>,
     /// Members and placement; `None` in a file that a single node of the first release has left. Stored with
     /// the namespaces as one value of one register, so that the metadata replicas change together with the
     /// value.
@@ -119,6 +123,7 @@ impl Schema {
             namespaces,
             id_ranges,
             quotas,
+            feeds: BTreeMap::new(),
             map,
             origin,
             users,
@@ -496,6 +501,7 @@ impl Schema {
         self.namespaces.remove(index);
         self.id_ranges.remove(id);
         self.quotas.remove(name);
+        self.feeds.remove(name);
         debug_assert!(self.resolve(NamespaceId(0)).is_some(), "`default` always exists");
         Ok(id)
     }

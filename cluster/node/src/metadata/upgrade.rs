@@ -18,7 +18,7 @@ use annulus_net::wire::Versions;
 /// | --- | --- |
 /// | 1 | everything of the first release |
 /// | 2 | users and their rights in the schema, and the cluster's secrets |
-/// | 3 | truncated namespaces, whose earlier IDs are in the schema; one progress report per node; `Settings` without a schema; joins with any shard count; placement version 2; peer addresses longer than 255 bytes; quotas |
+/// | 3 | truncated namespaces, whose earlier IDs are in the schema; one progress report per node; `Settings` without a schema; joins with any shard count; placement version 2; peer addresses longer than 255 bytes; quotas; change feeds |
 pub const LEVELS: Versions = Versions { lowest: 1, highest: 3 };
 /// The level from which on there may be users, and the cluster has a secret.
 pub const USERS_LEVEL: u16 = 2;
@@ -36,6 +36,8 @@ pub const PLACEMENT_LEVEL: u16 = 3;
 pub const LONG_ADDRESS_LEVEL: u16 = 3;
 /// The level from which on namespaces may have quotas.
 pub const QUOTA_LEVEL: u16 = 3;
+/// The level from which on namespaces may have change feeds.
+pub const FEED_LEVEL: u16 = 3;
 /// The level from which on a new namespace gets a placement group of its own.
 pub const SEPARATE_GROUPS_LEVEL: u16 = 3;
 

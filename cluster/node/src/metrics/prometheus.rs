@@ -239,6 +239,18 @@ impl NodeSnapshot {
                     .expect("a string takes all");
             }
         }
+        let name = "namespace_changes_cursor_age_ms";
+        heading(
+            text,
+            name,
+            "Age of the newest change feed cursor that this node can issue.",
+            "gauge",
+        );
+        for (namespace, numbers, _) in &all {
+            let Some(lag) = numbers.cursor_lag else { continue };
+            writeln!(text, "annulus_{name}{{namespace=\"{namespace}\"}} {}", lag.age_ms)
+                .expect("a string takes all");
+        }
         let name = "namespace_request_seconds";
         heading(text, name, "Latencies of the busiest namespaces.", "histogram");
         for (namespace, _, latency) in &all {

@@ -41,6 +41,8 @@ pub struct NamespaceNumbers {
     latency: Option<Coarse>,
     /// Present if it has a limit.
     pub(super) quota: Option<QuotaNumbers>,
+    /// Present if it has a change feed.
+    pub(super) cursor_lag: Option<super::CursorLag>,
 }
 
 #[derive(Debug, Default)]
@@ -206,6 +208,7 @@ impl NamespaceNumbers {
         self.errors += other.errors;
         self.stored.keys += other.stored.keys;
         self.stored.bytes += other.stored.bytes;
+        self.cursor_lag = self.cursor_lag.max(other.cursor_lag);
         if let Some(quota) = &other.quota {
             self.quota.get_or_insert_default().merge(quota);
         }
@@ -217,7 +220,16 @@ impl NamespaceNumbers {
         latency.record_many(1_000_000, gets);
         let stored = StoredSize { keys: 2, bytes: 100 };
         let (latency, quota) = (Some(latency), Some(QuotaNumbers::default()));
-        NamespaceNumbers { id, gets, stored, latency, quota, ..NamespaceNumbers::default() }
+        let cursor_lag = Some(super::CursorLag::default());
+        NamespaceNumbers {
+            id,
+            gets,
+            stored,
+            latency,
+            quota,
+            cursor_lag,
+            ..NamespaceNumbers::default()
+        }
     }
 }
 

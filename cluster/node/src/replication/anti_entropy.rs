@@ -17,6 +17,7 @@ use crate::context::links::Lane;
 use crate::context::view::View;
 use crate::context::{Context, Network};
 use crate::metrics::ReplicationLag;
+use crate::replication::feed::{FeedRule, Feeds, has_passed_earlier_promises};
 use crate::replication::rebalance::moves::Moves;
 use crate::replication::replica::Replica;
 use crate::replication::streaming::catch_up::CatchUp;
@@ -55,10 +56,12 @@ impl AntiEntropy {
         moves: &Moves,
         catch_up: &mut CatchUp,
         rebuild: &mut Rebuild,
+        feeds: &Feeds,
     ) -> bool {
         if cx.now < self.next_exchange {
             return false;
         }
+        feeds.retain_deletes(cx, &replica.tracking);
         let mut view = View { shard: &cx.store, wall: cx.wall };
         let AntiEntropy { next_exchange, next_check, without_held_gaps } = self;
         let tracking = &mut replica.tracking;
@@ -94,6 +97,10 @@ impl AntiEntropy {
                         || cx.store.is_founded(gap.partition)
                         || tracking.has_all(gap.partition, &view)
                 });
+                if feeds.obeys(FeedRule::EarlierPromises) {
+                    closed
+                        .retain(|gap| has_passed_earlier_promises(&view, tracking, gap.partition));
+                }
             }
             // A partition that has moved here must not look incomplete after the next start: it could
             // then vote again only when every other node is up.

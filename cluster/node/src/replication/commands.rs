@@ -158,6 +158,7 @@ impl Commands<'_> {
             AdminCommand::MembersAddress(address) => base(SchemaChange::Readdress(address)),
             AdminCommand::Rebalance => MetadataChange::Rebalance(shard_counts(cx).collect()),
             AdminCommand::NsQuota(change) => MetadataChange::Quota(change),
+            AdminCommand::NsFeed(change) => MetadataChange::Feed(change, cx.wall),
             AdminCommand::NsTruncate(named) => MetadataChange::Truncate(named.name),
             AdminCommand::RedisFlush(named) => MetadataChange::Flush(named.name),
             AdminCommand::UserGrant(change) => MetadataChange::Grant(change),
@@ -255,6 +256,7 @@ impl Commands<'_> {
                 AdminCommand::Base(_)
                 | AdminCommand::Stats
                 | AdminCommand::NsQuota(_)
+                | AdminCommand::NsFeed(_)
                 | AdminCommand::NsTruncate(_)
                 | AdminCommand::RedisFlush(_)
                 | AdminCommand::Compact(_)

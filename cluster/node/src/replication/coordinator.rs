@@ -135,7 +135,7 @@ fn is_conditional(request: &Request<'_>) -> bool {
 
 impl Replication {
     /// Whether a request may be forwarded to the node.
-    fn accepts_forwards(&self, now: Instant, node: NodeId) -> bool {
+    pub(in crate::replication) fn accepts_forwards(&self, now: Instant, node: NodeId) -> bool {
         self.forwards.targets.accepts(self.operations.health(), now, node)
     }
 
@@ -386,7 +386,9 @@ impl Replication {
         let is_siblings = namespace.mode == Mode::Siblings && !matches!(request, Request::Get(_));
         let view = View { shard: &cx.store, wall: cx.wall };
         let must_not = clock.is_some()
-            || (is_siblings && !self.replica.tracking.may_write_siblings(partition, &view));
+            || (is_siblings && !self.replica.tracking.may_write_siblings(partition, &view))
+            || (!matches!(request, Request::Get(_))
+                && !super::feed::may_stamp(self, cx, &namespace.name, partition));
         // Nodes with different topologies may have used up the hops: then this node coordinates it.
         if (!is_replica && hops < FORWARD_HOPS_MAX) || must_not {
             let mut order: Vec<NodeId> =

@@ -10,6 +10,7 @@ use annulus_cluster::message::{PeerMessage, ReadResult, Reason, WriteResult, env
 use annulus_engine::disk::Disk;
 use annulus_engine::model::{ClockState, Token};
 use annulus_engine::runtime::Runtime;
+use annulus_net::wire::changes::ChangesRequest;
 use annulus_net::wire::codec::Reader;
 use annulus_net::wire::frame::Opcode;
 use annulus_net::wire::operation::Operation;
@@ -342,6 +343,13 @@ impl Replication {
                     Err(refusal) => refusal.into(),
                 }
             }
+            Some(Opcode::Changes) => match ChangesRequest::decode(body) {
+                Ok(request) => {
+                    super::feed::begin(self, cx, origin, deadline, hops, request);
+                    return None;
+                }
+                Err(refusal) => refusal.into(),
+            },
             Some(REDIS_CHANGE) => {
                 let token = Reader::new(body).u64().map(Token);
                 if may_wait && token.is_ok_and(|token| self.is_forward_early(cx, token)) {

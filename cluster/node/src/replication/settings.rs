@@ -73,10 +73,13 @@ impl Settings {
 
     /// Sends the schema to all nodes if it is due.
     pub(super) fn turn<D: Disk, R: Runtime>(&mut self, cx: &mut Context<D, R>) {
-        if cx.map.own() == PLANNER_SHARD && cx.now >= self.next {
+        if cx.now >= self.next {
             self.next = cx.now.after_nanos(SETTINGS_NANOS);
-            let generation = cx.schema.generation();
-            cx.broadcast_settings(|node| !self.has_reached(node, generation));
+            let (is_first, generation) = (cx.map.own() == PLANNER_SHARD, cx.schema.generation());
+            // To issue cursors, every shard must know that all nodes have a change feed.
+            if is_first || cx.schema.feeds().next().is_some() {
+                cx.broadcast_settings(|node| is_first && !self.has_reached(node, generation));
+            }
         }
     }
 

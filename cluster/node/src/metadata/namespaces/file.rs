@@ -8,7 +8,7 @@
 //! | offset | size | field      | meaning                                                   |
 //! |--------|------|------------|-----------------------------------------------------------|
 //! | 0      | 8    | magic      | `ANLSNMSP`                                                |
-//! | 8      | 4    | format     | the lowest of 2 to 6 that has all features in use         |
+//! | 8      | 4    | format     | the lowest of 2 to 8 that has all features in use         |
 //! | 12     | 4    | body_len   | bytes after the header                                    |
 //! | 16     | 8    | generation | number of changes so far                                  |
 //! | 24     | 4    | next_id    | all ids below it are used; a multiple of 8                |
@@ -27,7 +27,8 @@
 //! name length 1, data centres 1, name; for each data centre: length 1, replicas 1, name. Levels: 1..=16 a
 //! count, 251 local, 252 each, 253 global, 254 quorum, 255 all. Each id range, in ascending order: start 4,
 //! end 4, current id of its namespace 4 (`ids.rs`). Each quota, by ascending id: current id 4, requests per
-//! second 8, bytes per second 8, stored bytes 8. The topology: `cluster/src/map/file.rs`.
+//! second 8, bytes per second 8, stored bytes 8. In format 8, the number of change feeds 2, and for each by
+//! ascending id: current id 4, the feed (`feed.rs`). The topology: `cluster/src/map/file.rs`.
 //! The users: `users.rs`. The secrets, the newest first. Then zeros up to the device's alignment.
 
 use std::collections::BTreeMap;
@@ -42,6 +43,7 @@ use annulus_net::wire::codec::Reader;
 
 use crate::durable::{read_from, replace_on};
 use crate::metadata::compression::Compression;
+use crate::metadata::namespaces::feed::{FEED_SIZE_MAX, Feed};
 use crate::metadata::namespaces::ids::{ID_RANGES_MAX, IdRange, IdRanges};
 use crate::metadata::namespaces::settings::check;
 use crate::metadata::namespaces::{
@@ -61,6 +63,8 @@ const FORMAT_WITH_ID_RANGES: u32 = 4;
 const FORMAT_WITH_HARDWARE: u32 = 5;
 /// Only this one has quotas.
 const FORMAT_WITH_QUOTAS: u32 = 6;
+/// Only this one has change feeds.
+const FORMAT_WITH_FEEDS: u32 = 8;
 const QUOTA_SIZE: usize = 28;
 const HEADER_SIZE: usize = 64;
 const ID_RANGE_SIZE: usize = 12;
@@ -72,7 +76,7 @@ const MAP_SIZE_MAX: usize = 1 << 20;
 const USER_SIZE_MAX: usize = 5 + 64 + 2 * 40 + RIGHTS_MAX * 5;
 const SECRETS_SIZE_MAX: usize = 256 * CLUSTER_SECRET_SIZE;
 const BODY_SIZE_MAX: usize = NAMESPACES_MAX
-    * (ENTRY_SIZE_MAX + QUOTA_SIZE + ID_RANGES_MAX * ID_RANGE_SIZE)
+    * (ENTRY_SIZE_MAX + QUOTA_SIZE + 4 + FEED_SIZE_MAX + ID_RANGES_MAX * ID_RANGE_SIZE)
     + MAP_SIZE_MAX
     + USERS_MAX * USER_SIZE_MAX
     + SECRETS_SIZE_MAX;
@@ -119,6 +123,14 @@ impl Schema {
         }
         debug_assert_eq!(self.quotas().count(), self.quotas.len(), "a quota has a namespace");
         let quota_count = u16::try_from(self.quotas.len()).expect("at most one per namespace");
+        if !self.feeds.is_empty() {
+            let count = u16::try_from(self.feeds.len()).expect("at most one per namespace");
+            body.extend_from_slice(&count.to_le_bytes());
+            for (namespace, feed) in self.feeds() {
+                body.extend_from_slice(&namespace.id.0.to_le_bytes());
+                feed.encode(&mut body);
+            }
+        }
         let namespaces_len = body.len();
         if let Some(map) = &self.map {
             map.encode(&mut body);
@@ -134,6 +146,7 @@ impl Schema {
         let is_plain = self.users.is_empty() && self.secrets.is_empty();
         let has_hardware = self.map.as_ref().is_some_and(|map| map.placement_version() > 1);
         let format = match (self.id_ranges.0.is_empty(), is_plain) {
+            _ if !self.feeds.is_empty() => FORMAT_WITH_FEEDS,
             _ if quota_count > 0 => FORMAT_WITH_QUOTAS,
             _ if has_hardware => FORMAT_WITH_HARDWARE,
             (true, true) => FORMAT,
@@ -184,11 +197,11 @@ impl Schema {
         if checksum::salted_parts(SALT, 0, &header[..60], body) != u32_at(60) {
             return Err(corrupt(60, "the checksum does not match"));
         }
-        if !(FORMAT..=FORMAT_WITH_QUOTAS).contains(&format) {
+        if !(FORMAT..=FORMAT_WITH_FEEDS).contains(&format) {
             return Err(Error::Mismatch {
                 path: path.to_path_buf(),
                 what: format!(
-                    "format {format}, this version reads {FORMAT} to {FORMAT_WITH_QUOTAS}"
+                    "format {format}, this version reads {FORMAT} to {FORMAT_WITH_FEEDS}"
                 ),
                 remedy: "start the version that wrote it, or a newer one",
             });
@@ -256,6 +269,11 @@ impl Schema {
             .map(|_| decode_quota(&mut reader, &namespaces))
             .collect::<Option<BTreeMap<_, _>>>()
             .ok_or_else(|| corrupt(55, "a quota is truncated or empty, or has no namespace"))?;
+        let feeds = match format >= FORMAT_WITH_FEEDS {
+            true => decode_feeds(&mut reader, &namespaces)
+                .ok_or_else(|| corrupt(8, "a change feed is invalid, or has no lww namespace"))?,
+            false => BTreeMap::new(),
+        };
         let schema = Schema {
             generation,
             level,
@@ -263,6 +281,7 @@ impl Schema {
             namespaces,
             id_ranges,
             quotas,
+            feeds,
             map,
             origin,
             users,
@@ -361,6 +380,19 @@ fn decode_quota(reader: &mut Reader<'_>, namespaces: &[Namespace]) -> Option<(St
         stored_bytes: reader.u64().ok()?,
     };
     (!quota.is_unlimited()).then(|| (namespace.name.clone(), quota))
+}
+
+fn decode_feeds(
+    reader: &mut Reader<'_>,
+    namespaces: &[Namespace],
+) -> Option<BTreeMap<String, Feed>> {
+    let count = reader.u16().ok()?;
+    let decode = |_| {
+        let id = NamespaceId(reader.u32().ok()?);
+        let namespace = namespaces.iter().find(|it| it.id == id && it.mode == Mode::Lww)?;
+        Some((namespace.name.clone(), Feed::decode(reader)?))
+    };
+    (0..count).map(decode).collect()
 }
 
 fn compression_to_u8(compression: Compression) -> u8 {

@@ -204,7 +204,7 @@ impl Forwards {
             body: &request.body,
         };
         cx.network.post(target, Lane::Foreground, &message);
-        let is_read = matches!(opcode, Opcode::Get | Opcode::Scan);
+        let is_read = matches!(opcode, Opcode::Get | Opcode::Scan | Opcode::Changes);
         let to = Destination { route, opcode, read: is_read.then_some(request) };
         self.requests.insert(id, Forwarded { origin, deadline, to });
         if opcode != Opcode::Admin {
@@ -275,7 +275,7 @@ impl Forwards {
             match to.read {
                 Some(read) => {
                     assert!(
-                        matches!(read.opcode, Opcode::Get | Opcode::Scan),
+                        matches!(read.opcode, Opcode::Get | Opcode::Scan | Opcode::Changes),
                         "a write that was sent is never sent again"
                     );
                     let request = ForwardRequest { hops: read.hops + 1, ..read };

@@ -1,0 +1,166 @@
+//! The change feed of a namespace in the schema: how long deletes are kept, and for which cursors.
+//!
+//! A cursor names the generation of the schema that all nodes obeyed when it was issued. It is valid for the shortest
+//! retention that was set since then: a longer retention cannot bring back the tombstones that a shorter one has purged.
+//!
+//! Invariant: only a last-write-wins namespace has a feed. The steps of a feed ascend in generation and in retention.
+
+use annulus_engine::model::WallMicros;
+use annulus_net::wire::codec::{Reader, Write};
+
+use crate::metadata::namespaces::{Mode, Namespace, Refusal, Schema};
+use crate::metadata::upgrade::FEED_LEVEL;
+
+/// Shortest retention, in milliseconds. The cursor of a healthy cluster is up to a few seconds old.
+const RETENTION_MS_MIN: u64 = 10_000;
+/// Longest retention: ten years, in milliseconds.
+const RETENTION_MS_MAX: u64 = 3_650 * 86_400_000;
+/// Most steps of a feed. Beyond it, the cursors of the second step count as those of the first.
+const STEPS_MAX: usize = 8;
+/// Most bytes of an encoded feed.
+pub(super) const FEED_SIZE_MAX: usize = 9 + 16 * STEPS_MAX;
+
+/// The change feed of a namespace.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Feed {
+    /// When it was turned on. It distinguishes the feed from earlier ones, and from those of a cluster that was created
+    /// again with the same identity.
+    id: u64,
+    /// Never empty.
+    steps: Vec<Step>,
+}
+
+/// Cursors of this generation and later ones are valid for this time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Step {
+    generation: u64,
+    retention_ms: u64,
+}
+
+impl Feed {
+    /// How long tombstones and expired records are kept, in milliseconds.
+    #[must_use]
+    pub fn retention_ms(&self) -> u64 {
+        self.steps.last().map_or(0, |step| step.retention_ms)
+    }
+
+    pub(crate) fn id(&self) -> u64 {
+        self.id
+    }
+
+    /// How long a cursor of this generation is valid, in milliseconds; `None` if it is older than the feed.
+    pub(crate) fn retention_ms_of(&self, generation: u64) -> Option<u64> {
+        self.steps.iter().rfind(|step| step.generation <= generation).map(|step| step.retention_ms)
+    }
+
+    /// The generations in which the feed was turned on or its retention was raised, the newest first.
+    pub(crate) fn generations(&self) -> impl Iterator<Item = u64> + '_ {
+        self.steps.iter().rev().map(|step| step.generation)
+    }
+
+    fn set_retention(&mut self, generation: u64, retention_ms: u64) {
+        self.steps.push(Step { generation, retention_ms });
+        for step in &mut self.steps {
+            step.retention_ms = step.retention_ms.min(retention_ms);
+        }
+        self.steps.dedup_by_key(|step| step.retention_ms);
+        if self.steps.len() > STEPS_MAX {
+            self.steps.remove(1);
+        }
+    }
+
+    /// ID 8, number of steps 1; for each step: generation 8, retention in milliseconds 8.
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        out.put_u64(self.id);
+        out.put_u8(u8::try_from(self.steps.len()).expect("at most STEPS_MAX"));
+        for step in &self.steps {
+            out.put_u64(step.generation);
+            out.put_u64(step.retention_ms);
+        }
+    }
+
+    pub(super) fn decode(reader: &mut Reader<'_>) -> Option<Feed> {
+        let (id, count) = (reader.u64().ok()?, usize::from(reader.u8().ok()?));
+        let step =
+            |_| Some(Step { generation: reader.u64().ok()?, retention_ms: reader.u64().ok()? });
+        let steps: Vec<Step> = (0..count).map(step).collect::<Option<_>>()?;
+        let is_valid = (1..=STEPS_MAX).contains(&count)
+            && steps
+                .iter()
+                .all(|it| (RETENTION_MS_MIN..=RETENTION_MS_MAX).contains(&it.retention_ms))
+            && steps.is_sorted_by(|a, b| {
+                a.generation < b.generation && a.retention_ms < b.retention_ms
+            });
+        is_valid.then_some(Feed { id, steps })
+    }
+}
+
+impl Schema {
+    /// The change feed of the namespace with this name.
+    #[must_use]
+    pub fn feed(&self, name: &str) -> Option<&Feed> {
+        self.feeds.get(name)
+    }
+
+    /// The namespaces that have a change feed, by ID.
+    pub fn feeds(&self) -> impl Iterator<Item = (&Namespace, &Feed)> {
+        let namespaces = if self.feeds.is_empty() { &[] } else { &self.namespaces[..] };
+        namespaces.iter().filter_map(|it| Some((it, self.feeds.get(&it.name)?)))
+    }
+
+    /// Sets the retention of the change feed of a namespace, or of several whose names are separated by commas. 0 turns
+    /// the feed off.
+    ///
+    /// # Errors
+    /// [`Refusal`]; nothing changed.
+    pub fn set_feed(
+        &mut self,
+        names: &str,
+        retention_ms: u64,
+        now: WallMicros,
+    ) -> Result<(), Refusal> {
+        let (mut feeds, generation) = (self.feeds.clone(), self.generation + 1);
+        for name in names.split(',') {
+            let mode = self.namespaces[self.index(name)?].mode;
+            if retention_ms == 0 {
+                feeds.remove(name);
+                continue;
+            }
+            self.check_feed(name, mode, retention_ms)?;
+            let new = || Feed { id: now.0.max(1), steps: Vec::new() };
+            feeds
+                .entry(name.to_owned())
+                .or_insert_with(new)
+                .set_retention(generation, retention_ms);
+        }
+        (self.feeds, self.generation) = (feeds, generation);
+        Ok(())
+    }
+
+    fn check_feed(&self, name: &str, mode: Mode, retention_ms: u64) -> Result<(), Refusal> {
+        let refused = |mode: &str| {
+            Err(Refusal::Invalid(format!(
+                "cannot turn on the change feed of `{name}`: its mode is `{mode}`, and a feed requires `lww`; use a \
+                 namespace with `--mode lww`"
+            )))
+        };
+        match mode {
+            Mode::Lww => {}
+            Mode::Siblings => return refused("siblings"),
+            Mode::Linearizable => return refused("linearizable"),
+        }
+        if !(RETENTION_MS_MIN..=RETENTION_MS_MAX).contains(&retention_ms) {
+            return Err(Refusal::Invalid(format!(
+                "invalid retention of changes, {retention_ms} ms: expected 10s to 3650d, or 0s to turn the feed off"
+            )));
+        }
+        if self.level < FEED_LEVEL {
+            return Err(Refusal::State(format!(
+                "cannot turn on a change feed: feeds require format version {FEED_LEVEL}, and the cluster has version \
+                 {}; run `annulus finalize` once every node runs this version",
+                self.level
+            )));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,482 @@
+//! The change feed: serves the records above a reader's cursor, and keeps the deletes that readers may still need.
+//!
+//! ```text
+//! request -> another shard, or another replica of its first token
+//!         -> cursor.rs    is the cursor of this feed, and are its deletes still here?
+//!         -> present.rs   on request: the clocks of all members
+//!         -> coverage.rs  the tokens that this shard can serve, and their watermark
+//!         -> waits for a change, if the reader is current
+//!         -> page.rs      the ring of changed keys, or a scan; waits until the records are durable
+//!         -> cursor.rs    the same check again -> reply
+//! ```
+//!
+//! Invariant: when a reply has watermark T, the reader has, for every key that the reply covers, the last write at or below
+//! T or a later one. [`FeedRule`] lists what that depends on. Nothing durable is kept for a reader, and a request that waits
+//! holds no records.
+
+mod coverage;
+mod cursor;
+mod page;
+mod present;
+
+use std::collections::BTreeMap;
+
+use annulus_cluster::NodeId;
+use annulus_cluster::anti_entropy::Tracking;
+use annulus_engine::disk::Disk;
+use annulus_engine::log::Lsn;
+use annulus_engine::model::{Instant, NamespaceId, PartitionId, Timestamp, Value, WallMicros};
+use annulus_engine::runtime::Runtime;
+use annulus_engine::shard::KeyRingPosition;
+use annulus_net::wire::changes::{
+    ChangesHead, ChangesRequest, OWN_CLOCK, PRESENT, RingPosition, Watermark, divide_ranges,
+};
+use annulus_net::wire::frame::Opcode;
+use annulus_net::wire::status::Status;
+
+use self::coverage::Coverages;
+use crate::commands::error::AdminError;
+use crate::context::answer::{Answer, Origin, Responder};
+use crate::context::done::Done;
+use crate::context::feed::{ChangesPage, Poll, PollStep};
+use crate::context::reply::{client_message, failure_of};
+use crate::context::view::View;
+use crate::context::{Context, TASKS_MAX};
+use crate::metrics::CursorLag;
+use crate::replication::Replication;
+use crate::replication::coordinator::forward::{ForwardRequest, Route};
+
+/// Most requests of a shard that wait for a change.
+const WAITING_MAX: usize = 1024;
+/// Longest wait for a change, in milliseconds.
+const WAIT_MS_MAX: u32 = 10_000;
+/// How often watermarks are computed while there are readers, in nanoseconds.
+const WATERMARK_NANOS: u64 = 200_000_000;
+/// The same without readers, for the metric.
+const METRIC_NANOS: u64 = 1_000_000_000;
+/// The keys of a namespace are recorded for this long after its last request, in nanoseconds.
+const FOLLOW_NANOS: u64 = 30_000_000_000;
+
+/// A rule on which the guarantee of a change feed depends. Simulations turn one off to show what it prevents.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum FeedRule {
+    /// The watermark is taken before the records are read.
+    WatermarkFirst,
+    /// Records above the watermark are sent too, because they may have replaced one below it.
+    NewerRecords,
+    /// The watermark waits for the writes of all members, not only for those of the replicas.
+    AllMembers,
+    /// Tombstones and expired records are kept for the retention.
+    Retention,
+    /// A cursor that is older than the retention is refused.
+    CursorAge,
+    /// Only durable records are sent.
+    Durability,
+    /// A new data directory assigns no timestamp until its clock has passed all earlier promises.
+    EarlierPromises,
+    /// A cursor of another cluster, namespace or feed is refused.
+    CursorIdentity,
+}
+
+/// The change feeds of one shard.
+pub(crate) struct Feeds {
+    /// Requests of current readers, until there is something to send.
+    waiting: Vec<Poll>,
+    /// The position of the log when they were last checked, and the time of the next check.
+    checked: (Lsn, Instant),
+    /// The namespaces that have a ring of changed keys, with the time of their last request.
+    followed: BTreeMap<NamespaceId, Instant>,
+    coverages: Coverages,
+    next_sweep: Instant,
+    is_draining: bool,
+    pub(crate) disabled_rule: Option<FeedRule>,
+}
+
+impl Feeds {
+    pub(super) fn new(now: Instant) -> Feeds {
+        Feeds {
+            waiting: Vec::new(),
+            checked: (Lsn::ZERO, now),
+            followed: BTreeMap::new(),
+            coverages: Coverages::new(now),
+            next_sweep: now,
+            is_draining: false,
+            disabled_rule: None,
+        }
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
+    pub(super) fn next_timeout(&self) -> Option<Instant> {
+        (!self.waiting.is_empty()).then_some(self.checked.1)
+    }
+
+    /// Ends all waits, because the node stops.
+    pub(crate) fn drain(&mut self) {
+        (self.is_draining, self.checked.1) = (true, Instant(0));
+    }
+
+    /// How far the watermark of each namespace with a feed is behind.
+    pub(crate) fn lags<D: Disk, R: Runtime>(
+        &self,
+        cx: &Context<D, R>,
+    ) -> BTreeMap<NamespaceId, CursorLag> {
+        let ids = cx.schema.feeds().map(|(namespace, _)| namespace.id);
+        ids.filter_map(|id| Some((id, self.coverages.lag(cx, id.placement_group())?))).collect()
+    }
+
+    pub(super) fn obeys(&self, rule: FeedRule) -> bool {
+        self.disabled_rule != Some(rule)
+    }
+
+    /// Reports to the engine which dead records it must keep. Call it before purge floors are set: they may cover deletes
+    /// that a reader of the newest schema has not received.
+    ///
+    /// The horizon follows the clock of the slowest member, so no replica has purged above its own clock less the retention.
+    pub(super) fn retain_deletes<D: Disk, R: Runtime>(
+        &self,
+        cx: &Context<D, R>,
+        tracking: &Tracking,
+    ) {
+        let mut promise = None;
+        let feeds = cx.schema.feeds().filter(|_| self.obeys(FeedRule::Retention));
+        cx.store.set_purge_horizons(feeds.map(|(namespace, feed)| {
+            let view = View { shard: &cx.store, wall: cx.wall };
+            let promise = *promise.get_or_insert_with(|| tracking.least_promise(&view));
+            (namespace.id, horizon(promise, feed.retention_ms()))
+        }));
+    }
+
+    /// Makes the engine record the changed keys of a namespace. Returns the end of its ring.
+    fn follow<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &mut Context<D, R>,
+        namespace: NamespaceId,
+    ) -> RingPosition {
+        self.followed.insert(namespace, cx.now);
+        let end = cx.store.key_ring_end(namespace).unwrap_or_else(|| {
+            let ring = cx.network.next_id();
+            cx.store.follow_keys(namespace, ring);
+            KeyRingPosition::new(ring, 0)
+        });
+        RingPosition {
+            node: cx.network.topology.own().0,
+            shard: cx.map.own(),
+            ring: end.ring,
+            offset: end.offset,
+        }
+    }
+}
+
+/// The timestamp that lies the retention before `clock`.
+fn horizon(clock: Timestamp, retention_ms: u64) -> Timestamp {
+    Timestamp::new(WallMicros(clock.wall().0.saturating_sub(retention_ms * 1000)), 0)
+}
+
+/// Whether this node's clock has passed every `as_of` and every watermark of the partition that was given without its
+/// present data directory: see `anti_entropy/promises.rs`. Advances the clock if that is allowed.
+pub(super) fn has_passed_earlier_promises<D: Disk, R: Runtime>(
+    view: &View<'_, D, R>,
+    tracking: &Tracking,
+    partition: PartitionId,
+) -> bool {
+    let is_passed = |promise| {
+        view.shard.clock_observe(promise, view.wall).is_ok()
+            && view.shard.clock_now(view.wall) >= promise
+    };
+    // The first gap of a directory is closed only after this has held.
+    view.shard.is_founded(partition)
+        || tracking.earlier_promises_max(partition).is_some_and(is_passed)
+}
+
+/// Whether this node may assign the timestamp of a write to the partition. The nodes of a new cluster have promised
+/// nothing, and need not wait for a member that has never started.
+#[inline]
+pub(super) fn may_stamp<D: Disk, R: Runtime>(
+    replication: &Replication,
+    cx: &Context<D, R>,
+    namespace: &str,
+    partition: PartitionId,
+) -> bool {
+    let view = View { shard: &cx.store, wall: cx.wall };
+    cx.store.lost_after().is_none()
+        || !(cx.may_lack_data() || cx.schema.feed(namespace).is_some())
+        || !replication.feeds.obeys(FeedRule::EarlierPromises)
+        || has_passed_earlier_promises(&view, &replication.replica.tracking, partition)
+}
+
+fn refusal(status: Status, message: impl Into<String>) -> AdminError {
+    AdminError::Reported { status, message: message.into() }
+}
+
+fn refuse<D: Disk, R: Runtime>(cx: &Context<D, R>, origin: Origin, error: AdminError) {
+    cx.spawn(std::future::ready(Done::Admin { origin, reply: Err(error) }));
+}
+
+/// Begins an admitted request of a client, another shard or another node. `hops`: forwards between nodes so far.
+pub(crate) fn begin<D: Disk, R: Runtime>(
+    replication: &mut Replication,
+    cx: &mut Context<D, R>,
+    origin: Origin,
+    deadline: Instant,
+    hops: u8,
+    request: ChangesRequest,
+) {
+    let shard = cx.map.shard_of(request.first_token());
+    if shard != cx.map.own() {
+        let forwarded = match origin {
+            Origin::Connection(..) => {
+                cx.forward(shard, Opcode::Changes, request.to_vec().into(), deadline, origin)
+            }
+            origin => Err(origin),
+        };
+        return forwarded.unwrap_or_else(|origin| refuse(cx, origin, AdminError::ShardOverloaded));
+    }
+    // Half of the time is left for the page.
+    let wait = (u64::from(request.wait_ms.min(WAIT_MS_MAX)) * 1_000_000)
+        .min(deadline.nanos_since(cx.now) / 2);
+    let poll = Poll {
+        origin,
+        request,
+        deadline,
+        wait_until: cx.now.after_nanos(wait),
+        hops,
+        present: None,
+    };
+    match poll.request.flags & OWN_CLOCK {
+        0 => serve(replication, cx, poll),
+        _ => present::reply_with_own_clock(cx, poll),
+    }
+}
+
+/// Takes the next step of a request whose first token belongs to this shard.
+fn serve<D: Disk, R: Runtime>(
+    replication: &mut Replication,
+    cx: &mut Context<D, R>,
+    mut poll: Poll,
+) {
+    if poll.deadline <= cx.now {
+        return refuse(cx, poll.origin, refusal(Status::EXPIRED, "the deadline had passed"));
+    }
+    let feed = match cursor::check(replication, cx, &poll.request) {
+        Ok(feed) => feed,
+        Err(error) => return refuse(cx, poll.origin, error),
+    };
+    let Replication { feeds, replica, .. } = replication;
+    let group = feed.namespace.placement_group();
+    let coverage =
+        feeds.coverages.of(cx, &replica.tracking, group, WATERMARK_NANOS, feeds.disabled_rule);
+    let (served, unserved) = divide_ranges(&poll.request.ranges, &coverage.served);
+    let (complete, slowest_node, incarnations) =
+        (coverage.watermark, coverage.slowest_node.0, coverage.incarnations);
+    let is_served = served.first().is_some_and(|range| range.first == poll.request.first_token());
+    match other_server(replication, cx, &poll, is_served) {
+        Some(node) => return forward(replication, cx, poll, node),
+        None if is_served => {}
+        None => return refuse(cx, poll.origin, refusal(Status::UNAVAILABLE, NO_REPLICA)),
+    }
+    if poll.request.flags & PRESENT != 0 && poll.present.is_none() {
+        return present::request_clocks(replication, cx, poll);
+    }
+    let watermark = match cursor::next(replication, cx, feed, complete, NodeId(slowest_node)) {
+        Ok(watermark) => watermark,
+        Err(error) => return refuse(cx, poll.origin, error),
+    };
+    let feeds = &mut replication.feeds;
+    let position = feeds.follow(cx, watermark.namespace);
+    let present = poll.present.unwrap_or_default();
+    let head = ChangesHead { watermark, position, present, slowest_node, unserved };
+    let is_current = poll.request.position == position && !poll.request.continues_pass();
+    if is_current && may_wait(feeds, cx, &poll, &head) {
+        return wait(feeds, cx, poll);
+    }
+    if cx.tasks.len() >= TASKS_MAX {
+        return refuse(cx, poll.origin, AdminError::ShardOverloaded);
+    }
+    poll.request.bytes_max = page::size(poll.request.bytes_max);
+    let reader =
+        page::PageReader { shard: cx.store.clone(), served, disabled_rule: feeds.disabled_rule };
+    cx.spawn(async move {
+        let page = reader.read(&poll.request, head).await;
+        Done::Changes(Box::new((poll, PollStep::PageRead { page, incarnations })))
+    });
+}
+
+const NO_REPLICA: &str = "cannot read changes: no complete replica of the token range is reachable";
+
+/// The replica to which a request is forwarded: the one that has the reader's ring, or any if this one cannot serve it.
+fn other_server<D: Disk, R: Runtime>(
+    replication: &Replication,
+    cx: &Context<D, R>,
+    poll: &Poll,
+    is_served: bool,
+) -> Option<NodeId> {
+    let topology = &cx.network.topology;
+    let replicas = topology.replicas(poll.request.first_token().partition(cx.map.partition_bits()));
+    let is_usable = |node: &NodeId| {
+        *node != topology.own()
+            && replicas.contains(node)
+            && replication.accepts_forwards(cx.now, *node)
+    };
+    let has_ring =
+        Some(NodeId(poll.request.position.node)).filter(|it| poll.hops == 0 && is_usable(it));
+    if is_served || has_ring.is_some() {
+        return has_ring;
+    }
+    let sender =
+        if let Origin::Forward { from, .. } = poll.origin { Some(from.node) } else { None };
+    replicas.iter().copied().find(|node| is_usable(node) && Some(*node) != sender)
+}
+
+fn forward<D: Disk, R: Runtime>(
+    replication: &mut Replication,
+    cx: &mut Context<D, R>,
+    poll: Poll,
+    node: NodeId,
+) {
+    let route =
+        Route { node, partition: poll.request.first_token().partition(cx.map.partition_bits()) };
+    let request =
+        ForwardRequest { opcode: Opcode::Changes, hops: poll.hops, body: poll.request.to_vec() };
+    if let Err(origin) =
+        replication.forwards.forward(cx, route, request, poll.deadline, poll.origin)
+    {
+        refuse(cx, origin, refusal(Status::UNAVAILABLE, NO_REPLICA));
+    }
+}
+
+/// Whether a reply without records would have no news for the reader, and the request has time left.
+fn may_wait<D: Disk, R: Runtime>(
+    feeds: &Feeds,
+    cx: &Context<D, R>,
+    poll: &Poll,
+    head: &ChangesHead,
+) -> bool {
+    head.watermark == poll.request.since
+        && head.unserved.is_empty()
+        && poll.present.is_none()
+        && cx.now < poll.wait_until
+        && !feeds.is_draining
+}
+
+fn wait<D: Disk, R: Runtime>(feeds: &mut Feeds, cx: &Context<D, R>, poll: Poll) {
+    if feeds.waiting.len() >= WAITING_MAX {
+        return refuse(
+            cx,
+            poll.origin,
+            refusal(Status::BUSY, "too many readers wait for changes on this shard"),
+        );
+    }
+    let due = if feeds.waiting.is_empty() {
+        cx.now.after_nanos(WATERMARK_NANOS)
+    } else {
+        feeds.checked.1
+    };
+    // Keys may have been written while its last page was read.
+    feeds.checked = (Lsn::ZERO, due.min(poll.wait_until));
+    feeds.waiting.push(poll);
+}
+
+/// Continues a request after its task has ended.
+pub(crate) fn continue_poll<D: Disk, R: Runtime>(
+    replication: &mut Replication,
+    cx: &mut Context<D, R>,
+    clients: &mut impl Responder,
+    mut poll: Poll,
+    step: PollStep,
+) {
+    let (page, incarnations) = match step {
+        PollStep::ClocksRead(Err(error)) => return refuse(cx, poll.origin, error),
+        PollStep::ClocksRead(Ok(present)) => {
+            poll.present = Some(present);
+            // A single node has a new watermark at any time.
+            replication.feeds.coverages.expire();
+            return serve(replication, cx, poll);
+        }
+        PollStep::PageRead { page: Ok(page), incarnations } => (page, incarnations),
+        PollStep::PageRead { page: Err(error), .. } => {
+            if let Some(node) = other_server(replication, cx, &poll, false) {
+                return forward(replication, cx, poll, node);
+            }
+            let message = client_message(&error);
+            return clients.answer(cx, poll.origin, &Answer::Failure(failure_of(&error, &message)));
+        }
+    };
+    let ChangesPage { mut head, records, next, is_from_ring } = page;
+    // Tombstones may have been purged, or the namespace truncated, while the page was read.
+    let feed = match cursor::check(replication, cx, &poll.request) {
+        Ok(feed) => feed,
+        Err(error) => return refuse(cx, poll.origin, error),
+    };
+    let Replication { feeds, replica, .. } = replication;
+    let age_max = if feeds.obeys(FeedRule::WatermarkFirst) { u64::MAX } else { 0 };
+    let group = feed.namespace.placement_group();
+    let coverage = feeds.coverages.of(cx, &replica.tracking, group, age_max, feeds.disabled_rule);
+    if age_max == 0 {
+        head.watermark.timestamp = head.watermark.timestamp.max(coverage.watermark);
+    }
+    let is_same_feed = |it: &Watermark| (it.namespace, it.feed) == (feed.namespace, feed.feed);
+    if coverage.incarnations != incarnations || !is_same_feed(&head.watermark) {
+        // Records may have been dropped under the page.
+        return serve(replication, cx, poll);
+    }
+    if is_from_ring && records.count() == 0 && may_wait(feeds, cx, &poll, &head) {
+        poll.request.position = head.position;
+        return wait(feeds, cx, poll);
+    }
+    let body =
+        head.to_body(&records.into_body(next.as_ref().map(|(token, key)| (*token, &key[..]))));
+    clients.answer(cx, poll.origin, &Answer::Raw(Status::OK, Value::Whole(&body)));
+}
+
+/// Continues the requests for which there may be news, and does what is due. Returns whether there were any.
+#[inline]
+pub(super) fn turn<D: Disk, R: Runtime>(
+    replication: &mut Replication,
+    cx: &mut Context<D, R>,
+) -> bool {
+    if cx.now >= replication.feeds.next_sweep {
+        sweep(replication, cx);
+    }
+    !replication.feeds.waiting.is_empty() && wake(replication, cx)
+}
+
+#[inline(never)]
+fn wake<D: Disk, R: Runtime>(replication: &mut Replication, cx: &mut Context<D, R>) -> bool {
+    let feeds = &mut replication.feeds;
+    let (visible, is_due) = (cx.store.visible(), cx.now >= feeds.checked.1);
+    if !is_due && visible == feeds.checked.0 {
+        return false;
+    }
+    feeds.checked.0 = visible;
+    let has_news = |poll: &mut Poll| {
+        let ChangesRequest { since, position, .. } = poll.request;
+        is_due
+            || cx.store.key_ring_end(since.namespace)
+                != Some(KeyRingPosition::new(position.ring, position.offset))
+    };
+    let woken: Vec<Poll> = feeds.waiting.extract_if(.., has_news).collect();
+    let worked = !woken.is_empty();
+    woken.into_iter().for_each(|poll| serve(replication, cx, poll));
+    worked
+}
+
+/// Frees the rings that have no reader, and updates the watermarks for the metric.
+#[cold]
+fn sweep<D: Disk, R: Runtime>(replication: &mut Replication, cx: &Context<D, R>) {
+    let Replication { feeds, replica, .. } = replication;
+    feeds.next_sweep = cx.now.after_nanos(METRIC_NANOS);
+    let is_unread =
+        |_: &NamespaceId, requested: &mut Instant| cx.now.nanos_since(*requested) > FOLLOW_NANOS;
+    feeds
+        .followed
+        .extract_if(.., is_unread)
+        .for_each(|(namespace, _)| cx.store.unfollow_keys(namespace));
+    for (namespace, _) in cx.schema.feeds() {
+        let group = namespace.id.placement_group();
+        feeds.coverages.of(cx, &replica.tracking, group, WATERMARK_NANOS, feeds.disabled_rule);
+    }
+}

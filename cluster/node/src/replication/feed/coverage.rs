@@ -1,0 +1,144 @@
+//! The tokens of a placement group for which this shard can serve a change feed, and their common watermark.
+//!
+//! Invariant: every write of any member to these tokens that is stamped at or below the watermark, or one that wins over it,
+//! was visible here when the coverage was computed. That stays true, so a coverage is reused for a short time, unless the
+//! topology has changed or the shard was reopened.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use annulus_cluster::anti_entropy::Tracking;
+use annulus_cluster::{NodeId, Topology};
+use annulus_engine::disk::Disk;
+use annulus_engine::model::placement_group::PlacementGroup;
+use annulus_engine::model::{Instant, PartitionId, Timestamp, TokenRange};
+use annulus_engine::runtime::Runtime;
+use annulus_net::wire::changes::push_range;
+
+use super::FeedRule;
+use crate::context::Context;
+use crate::context::view::View;
+use crate::metrics::CursorLag;
+
+/// See the module.
+pub(super) struct Coverage {
+    pub(super) served: Vec<TokenRange>,
+    pub(super) watermark: Timestamp,
+    /// The greatest watermark so far. The current one is zero for a moment after each change of the topology.
+    greatest_watermark: Timestamp,
+    /// The member for which the watermark waits.
+    pub(super) slowest_node: NodeId,
+    /// The sum of the partition generations, which changes when a partition is dropped.
+    pub(super) incarnations: u64,
+    topology: Rc<Topology>,
+    reopenings: u64,
+    /// `None` if it is to be computed again.
+    computed_at: Option<Instant>,
+}
+
+impl Coverage {
+    fn compute<D: Disk, R: Runtime>(
+        cx: &Context<D, R>,
+        tracking: &Tracking,
+        group: PlacementGroup,
+        disabled_rule: Option<FeedRule>,
+    ) -> Coverage {
+        let (topology, bits) = (Rc::clone(&cx.network.topology), cx.map.partition_bits());
+        let view = View { shard: &cx.store, wall: cx.wall };
+        let (first, end) = cx.map.partitioning().run_of(cx.map.own(), cx.map.count());
+        let base = group.range().first.partition(bits).0;
+        let is_reachable =
+            |node: &&NodeId| **node == topology.own() || cx.network.peers.contains_key(node);
+        let (mut served, mut watermark, mut incarnations) = (Vec::new(), Timestamp::MAX, 0);
+        for partition in (base + first..base + end).map(PartitionId) {
+            incarnations += u64::from(cx.store.incarnation(partition));
+            if !tracking.is_holder(partition) || !cx.store.is_founded(partition) {
+                continue;
+            }
+            // A replica that is cut off receives no writes, so its readers must move to another one.
+            let replicas = topology.replicas(partition);
+            if !topology.is_replica(partition)
+                || 2 * replicas.iter().filter(is_reachable).count() < replicas.len()
+            {
+                continue;
+            }
+            push_range(&mut served, partition.range(bits));
+            watermark = watermark.min(match disabled_rule {
+                _ if topology.is_alone() => Timestamp::MAX,
+                Some(FeedRule::AllMembers) => tracking.as_of(partition, &view),
+                _ => tracking.complete(partition, &view),
+            });
+        }
+        if topology.is_alone() {
+            watermark = cx.store.complete_up_to(cx.wall);
+        } else if served.is_empty() || tracking.lacks_topology() {
+            watermark = Timestamp::ZERO;
+        }
+        Coverage {
+            served,
+            watermark,
+            greatest_watermark: watermark,
+            slowest_node: tracking.slowest_member(watermark, &view),
+            incarnations,
+            topology,
+            reopenings: cx.metrics.borrow().counters.log_reopened,
+            computed_at: Some(cx.now),
+        }
+    }
+}
+
+/// The coverages of the placement groups that have feeds.
+pub(super) struct Coverages {
+    by_group: BTreeMap<PlacementGroup, Coverage>,
+    /// When the shard started.
+    started: Instant,
+}
+
+impl Coverages {
+    pub(super) fn new(now: Instant) -> Coverages {
+        Coverages { by_group: BTreeMap::new(), started: now }
+    }
+
+    /// The coverage of a placement group, computed less than `age_nanos_max` ago.
+    pub(super) fn of<D: Disk, R: Runtime>(
+        &mut self,
+        cx: &Context<D, R>,
+        tracking: &Tracking,
+        group: PlacementGroup,
+        age_nanos_max: u64,
+        disabled_rule: Option<FeedRule>,
+    ) -> &Coverage {
+        let is_valid = |known: &Coverage| {
+            known.computed_at.is_some_and(|at| cx.now.nanos_since(at) < age_nanos_max)
+                && Rc::ptr_eq(&known.topology, &cx.network.topology)
+                && known.reopenings == cx.metrics.borrow().counters.log_reopened
+        };
+        if !self.by_group.get(&group).is_some_and(is_valid) {
+            let mut coverage = Coverage::compute(cx, tracking, group, disabled_rule);
+            if let Some(earlier) = self.by_group.get(&group) {
+                coverage.greatest_watermark = coverage.watermark.max(earlier.greatest_watermark);
+            }
+            self.by_group.insert(group, coverage);
+        }
+        &self.by_group[&group]
+    }
+
+    pub(super) fn expire(&mut self) {
+        self.by_group.values_mut().for_each(|coverage| coverage.computed_at = None);
+    }
+
+    /// How far the watermark was behind when it was last computed; `None` if this shard serves no token of the group.
+    pub(super) fn lag<D: Disk, R: Runtime>(
+        &self,
+        cx: &Context<D, R>,
+        group: PlacementGroup,
+    ) -> Option<CursorLag> {
+        let coverage = self.by_group.get(&group).filter(|it| !it.served.is_empty())?;
+        let age_ms = match coverage.greatest_watermark {
+            // Some member has promised nothing, possibly since before this shard started.
+            Timestamp::ZERO => cx.now.nanos_since(self.started) / 1_000_000,
+            watermark => cx.wall.0.saturating_sub(watermark.wall().0) / 1000,
+        };
+        Some(CursorLag { age_ms, slowest_node: coverage.slowest_node.0 })
+    }
+}

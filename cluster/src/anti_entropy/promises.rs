@@ -1,0 +1,57 @@
+//! What the promises of all members allow: the watermark of a change feed, and the first timestamp of a new data directory.
+//!
+//! A reader of a change feed never looks below its cursor again, so no write may ever be stamped at or below a watermark.
+//! A node keeps that promise across restarts through its clock ceiling. A new data directory has no ceiling: it may replace
+//! a lost one, or belong to a node that some members do not know yet.
+//!
+//! Invariant: a watermark is at most the own promise of the replica that gives it. After a member has replied to this boot
+//! epoch, its watermarks wait for this boot epoch's promises. So the clocks in the replies of all members are an upper bound
+//! of every watermark that does not depend on those promises.
+
+use annulus_engine::model::{PartitionId, Timestamp};
+
+use super::{Replica, Tracking};
+use crate::member::NodeId;
+
+/// A peer whose last announcement is older than this is silent, in microseconds.
+const SILENT_US: u64 = 5_000_000;
+
+impl Tracking {
+    /// A timestamp at or above every `as_of` and every watermark of the partition that does not rest on a promise of this
+    /// boot epoch. `None` until all members have replied.
+    #[must_use]
+    pub fn earlier_promises_max(&self, partition: PartitionId) -> Option<Timestamp> {
+        let mut replies = self.others(partition).map(|(_, peer)| peer.knows_us_since);
+        replies.try_fold(Timestamp::ZERO, |greatest, clock| Some(greatest.max(clock?)))
+    }
+
+    /// A timestamp that the clock of every member has passed for good.
+    #[must_use]
+    pub fn least_promise(&self, replica: &impl Replica) -> Timestamp {
+        self.promises().map(|(_, promise)| promise).fold(self.own_promise(replica), Timestamp::min)
+    }
+
+    /// Whether a peer has confirmed a topology that this node does not have. Its promises may then leave out writes that it
+    /// has sent to other replicas.
+    #[must_use]
+    pub fn lacks_topology(&self) -> bool {
+        self.peers.values().any(|peer| peer.epoch > self.shared.moves.generation)
+    }
+
+    /// The member that keeps this shard's completeness at `watermark`. A silent member comes first, because a node that
+    /// has restarted promises nothing until all members have replied.
+    #[must_use]
+    pub fn slowest_member(&self, watermark: Timestamp, replica: &impl Replica) -> NodeId {
+        let now_us = self.visible.wall().0;
+        let oldest = self.peers.iter().min_by_key(|(_, peer)| peer.clock);
+        let silent =
+            oldest.filter(|(_, peer)| now_us.saturating_sub(peer.clock.wall().0) > SILENT_US);
+        if let Some((shard, _)) = silent {
+            return shard.node;
+        }
+        let own = (self.own, self.own_promise(replica));
+        let least = self.promises().chain([own]).min_by_key(|(_, promise)| *promise);
+        // Otherwise this replica lacks writes that were announced.
+        least.filter(|(_, promise)| *promise <= watermark).map_or(self.own, |(node, _)| node)
+    }
+}

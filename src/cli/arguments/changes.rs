@@ -1,0 +1,25 @@
+//! Arguments of `annulus changes`.
+
+use std::ffi::OsString;
+
+use annulus_net::client::Cursor;
+use clap::Args;
+
+use crate::cli::arguments::{InNamespace, Server};
+
+#[derive(Debug, Args)]
+pub(crate) struct ChangesArguments {
+    /// Print only the changes after this cursor [default: a full copy].
+    #[arg(long, value_name = "CURSOR")]
+    pub(crate) since: Option<Cursor>,
+    /// Keep running, and print further changes as they happen.
+    #[arg(long)]
+    pub(crate) follow: bool,
+    /// Print only the keys that begin with this prefix.
+    #[arg(long, default_value = "", hide_default_value = true)]
+    pub(crate) prefix: OsString,
+    #[command(flatten)]
+    pub(crate) namespace: InNamespace,
+    #[command(flatten)]
+    pub(crate) server: Server,
+}

@@ -1,0 +1,76 @@
+//! `annulus changes`: the change feed of a namespace as JSON lines.
+//!
+//! Invariant: a cursor is printed after all records that it covers. Without `--follow`, exit code 0 means that the last line
+//! is a cursor which covers every write acknowledged before the command started.
+
+use std::io::{self, Write};
+use std::os::unix::ffi::OsStringExt;
+
+use annulus_engine::model::WallMicros;
+use annulus_net::client::{ChangeBatch, ChangesOptions, Error};
+use annulus_net::wire::Status;
+
+use crate::cli::arguments::ChangesArguments;
+use crate::cli::export::{LineOptions, ServerClock, lines_of};
+use crate::cli::output::{Output, finish, print_error};
+use crate::cli::remote::{TIMEOUT_LONG, connect, failure, namespace};
+use crate::cli::{Exit, Failure, Outcome};
+
+pub(super) fn run(arguments: ChangesArguments) -> Outcome {
+    let client = connect(&arguments.server, TIMEOUT_LONG)?;
+    let namespace = namespace(&client, &arguments.namespace)?;
+    let clock = ServerClock::new(client.welcome().map_or(0, |welcome| welcome.wall_us));
+    let timeout = arguments.server.timeout.map_or(TIMEOUT_LONG, |span| span.0);
+    let mut options =
+        ChangesOptions::default().with_prefix(arguments.prefix.into_vec()).with_timeout(timeout);
+    (options.since, options.follows) = (arguments.since, arguments.follow);
+    let mut output = Output::stdout();
+    let (mut printed, mut outcome) = (Ok(()), Ok(Exit::Success));
+    for batch in namespace.changes(options) {
+        let text = match batch {
+            Err(error @ (Error::NotStarted { .. } | Error::Unreachable { .. }))
+                if arguments.follow =>
+            {
+                print_error(&format!("{error}; retrying"));
+                continue;
+            }
+            Err(error) => Err(failure_of(error)),
+            Ok(batch) => text_of(&batch, clock.now()),
+        };
+        match text {
+            Ok(text) => printed = write(&mut output, &text),
+            Err(failure) => outcome = Err(failure),
+        }
+        if printed.is_err() || outcome.is_err() {
+            break;
+        }
+    }
+    finish(output, printed)?;
+    outcome
+}
+
+fn write(output: &mut Output, text: &str) -> io::Result<()> {
+    output.write_all(text.as_bytes())?;
+    output.flush()
+}
+
+fn text_of(batch: &ChangeBatch, now: WallMicros) -> Result<String, Failure> {
+    let mut text = String::new();
+    for record in &batch.records {
+        for line in lines_of(record, now, LineOptions { versions: true, time_left: false })? {
+            text.push_str(&line.to_json(now));
+        }
+    }
+    text.extend(batch.cursor.map(|cursor| format!("{{\"cursor\":\"{cursor}\"}}\n")));
+    Ok(text)
+}
+
+fn failure_of(error: Error) -> Failure {
+    match error {
+        Error::Refused { status: Status::UNSUPPORTED, .. } => Failure::new(
+            Exit::NotStarted,
+            "cannot read changes: the node runs an older version; upgrade it",
+        ),
+        error => failure(error),
+    }
+}

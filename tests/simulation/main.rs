@@ -8,6 +8,7 @@ mod engine_concurrent;
 mod engine_crash;
 mod engine_faults;
 mod engine_model;
+mod feed;
 mod gossip;
 mod hints;
 mod log_crash;

@@ -18,10 +18,12 @@
 //! | `register.rs`   | linearizability                                                     |
 //! | `converge.rs`   | all replicas are equal after healing                                |
 //!
-//! `redis.rs` checks the calls of Redis clients, which have a history of their own.
+//! `redis.rs` checks the calls of Redis clients, which have a history of their own. `feed.rs` checks the
+//! mirrors of change feeds.
 
 pub mod as_of;
 pub mod converge;
+pub mod feed;
 mod ledger;
 pub mod order;
 pub mod origin;

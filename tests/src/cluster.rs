@@ -23,6 +23,7 @@ mod backups;
 mod burst;
 mod client;
 mod drive;
+mod feed;
 mod findings;
 mod history_log;
 mod host;
@@ -50,6 +51,7 @@ use annulus_net::wire::status::Status as ReplyStatus;
 use annulus_node::ConnectionKey;
 use annulus_node::metrics::ShardSnapshot;
 use client::Client;
+pub use feed::FeedOptions;
 use history_log::HistoryLog;
 use host::{Common, Host};
 use operator::Operator;
@@ -108,6 +110,7 @@ pub struct SimCluster {
     clients: Vec<Client>,
     operators: Vec<Operator>,
     redis: RedisClients,
+    feeds: feed::FeedReaders,
     /// The operator that changes membership; none if membership is fixed.
     membership_operator: Option<usize>,
     /// The number of schemas already processed for new and removed members.
@@ -171,6 +174,7 @@ impl SimCluster {
             knows_copies: options.knows_copies,
             knows_log_ends: options.knows_log_ends,
             redis: RedisOptions::default(),
+            disabled_feed_rule: None,
             schemas: (0..all).map(|it| (it < options.nodes).then(|| first.clone())).collect(),
             generations: Rc::new(services::Generations::new(executor.runtime()).into()),
         };
@@ -269,6 +273,7 @@ impl SimCluster {
             clients,
             operators,
             redis: RedisClients::default(),
+            feeds: feed::FeedReaders::default(),
             membership_operator,
             tended: 0,
             joins_requested: options.nodes,
@@ -412,6 +417,7 @@ impl SimCluster {
         self.clients.iter_mut().for_each(|client| client.is_quiet = true);
         self.operators.iter_mut().for_each(|operator| operator.is_quiet = true);
         self.redis.set_quiet(true);
+        self.feeds.is_quiet = true;
     }
 
     /// Lets clients make calls again.
@@ -424,6 +430,8 @@ impl SimCluster {
             operator.wake(now);
         }
         self.redis.set_quiet(false);
+        self.feeds.is_quiet = false;
+        self.resume_feed_readers();
     }
 
     /// Former name of [`Self::resume_clients`].
@@ -458,6 +466,7 @@ impl SimCluster {
         for (key, route) in over {
             self.streams.closed_by_client(now, key, route.address);
         }
+        self.audit_feeds();
         if ended { Ok(()) } else { Err("final reads were not answered".to_owned()) }
     }
 

@@ -11,6 +11,7 @@ pub mod concurrent_scenario;
 pub mod engine_scenario;
 pub mod fault_plan;
 pub mod faults;
+pub mod feed_scenario;
 pub mod history;
 pub mod log_scenario;
 pub mod model;

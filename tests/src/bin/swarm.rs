@@ -17,6 +17,7 @@ use annulus_tests::cluster_scenario::ClusterScenario;
 use annulus_tests::concurrent_scenario;
 use annulus_tests::engine_scenario::{self, CrashScenario};
 use annulus_tests::faults;
+use annulus_tests::feed_scenario::FeedScenario;
 use annulus_tests::log_scenario::{self, LogScenario};
 use annulus_tests::redis_scenario::RedisScenario;
 use annulus_tests::workload::Mix;
@@ -53,6 +54,7 @@ const KINDS: &[Kind] = &[
     ("backups", |seed| run_cluster(&ClusterScenario::draw_with_backups(seed))),
     ("archives", |seed| run_cluster(&ClusterScenario::draw_with_archive(seed))),
     ("redis", run_redis),
+    ("feed", run_feed),
 ];
 
 thread_local! {
@@ -127,6 +129,12 @@ fn run_damage(seed: u64) {
 
 fn run_cluster(scenario: &ClusterScenario) {
     if let Err(found) = scenario.run() {
+        panic!("{found}");
+    }
+}
+
+fn run_feed(seed: u64) {
+    if let Err(found) = FeedScenario::draw(seed).run() {
         panic!("{found}");
     }
 }

@@ -10,7 +10,7 @@ use super::ledger::{Ledger, Write};
 use super::siblings::Replacements;
 use super::versions::{is_at_or_below, misses};
 use super::visibility::survives;
-use crate::history::{Event, EventId, History, Mark, Mode, Reading, origin_of};
+use crate::history::{Event, EventId, History, Mode, Reading};
 
 /// Returns all violations.
 #[must_use]
@@ -37,7 +37,7 @@ pub fn check(history: &History) -> Vec<Violation> {
                 Some(_) => survives(history, write, event.returned),
                 None => !disks_lost && rules.window_nanos == 0,
             };
-            if !lasts || is_from_origin_with_lost_disks(history, reading, write) {
+            if !lasts {
                 continue;
             }
             let what = match rules.mode {
@@ -57,19 +57,6 @@ pub fn check(history: &History) -> Vec<Violation> {
         }
     }
     found
-}
-
-/// Whether the origin lost its disks, and with them its promised timestamps, before it stamped the
-/// write, and the reply may rest on a promise made before the loss.
-fn is_from_origin_with_lost_disks(history: &History, reading: &Reading, write: &Write) -> bool {
-    let rules = &history.rules;
-    let slack = rules.skew_us + rules.max_offset_us + rules.ahead_us;
-    let forgot = |node: u32, at: u64| {
-        write.version.is_some_and(|version| version.dot.origin == origin_of(node))
-            && at <= write.invoked
-            && reading.as_of.wall().0 <= rules.wall_us(at) + slack
-    };
-    history.marks.iter().filter_map(Mark::disks_gone).any(|(node, at)| forgot(node, at))
 }
 
 fn missing(

@@ -13,7 +13,7 @@ use super::client::ClientAction;
 use super::host::{Change, node_id};
 use super::redis::is_redis;
 use super::wires::{Delivery, NodeSet, Output};
-use super::{Route, SimCluster, operator, users};
+use super::{Route, SimCluster, feed, operator, users};
 use crate::checker::Violation;
 use crate::history::Mark;
 use crate::network::{Packet, ShardAddress};
@@ -113,6 +113,7 @@ impl SimCluster {
         clients
             .chain(operators)
             .chain(self.redis.next_at())
+            .chain(self.feeds.next_at())
             .chain(self.network.next_due())
             .chain(self.streams.next_due())
             .min()
@@ -254,6 +255,10 @@ impl SimCluster {
                     self.redis.deliver(key, output, now, &mut actions);
                     self.grant(&mut actions, now);
                 }
+                Delivery::ToClient(client, key, output) if feed::NUMBERS.contains(&client) => {
+                    self.feeds.deliver(client, key, output, now, &mut actions);
+                    self.grant(&mut actions, now);
+                }
                 Delivery::ToClient(client, key, output) if client >= operator::FIRST => {
                     let operator = &mut self.operators[(client - operator::FIRST) as usize];
                     match output {
@@ -287,13 +292,14 @@ impl SimCluster {
             }
         }
         self.redis.act(now, &mut actions);
+        self.feeds.act(now, &mut actions);
         self.grant(&mut actions, now);
     }
 
     fn address_for(&mut self, key: ConnectionKey, number: u32, node: u32) -> ShardAddress {
         let shards = self.shard_count(node);
         match number.checked_sub(operator::FIRST) {
-            _ if is_redis(key) => {
+            _ if is_redis(key) || feed::NUMBERS.contains(&number) => {
                 let shard = u32::try_from(self.rng.below(shards.into())).expect("a few shards");
                 ShardAddress { node, shard }
             }

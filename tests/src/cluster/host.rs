@@ -95,6 +95,7 @@ pub(super) struct Common {
     pub(super) knows_copies: bool,
     pub(super) knows_log_ends: bool,
     pub(super) redis: RedisOptions,
+    pub(super) disabled_feed_rule: Option<annulus_node::FeedRule>,
     /// By node, its schema on a new disk; none for one that has not joined.
     pub(super) schemas: Vec<Option<Rc<Schema>>>,
     /// All schemas that any node ever had.
@@ -137,6 +138,7 @@ pub(super) struct Host {
     pub(super) boots: BootInfo,
     /// When its disk was created.
     created: WallMicros,
+    pub(super) replaces_lost_disk: bool,
     /// A loop iteration may have something to do.
     pub(super) dirty: bool,
     /// When the shard server's next time-out is due.
@@ -172,6 +174,7 @@ impl Host {
             boot_epoch,
             boots: BootInfo::default(),
             created,
+            replaces_lost_disk: false,
             dirty: false,
             timeout: None,
         }
@@ -319,6 +322,7 @@ impl Host {
                         let mut server = ShardServer::new(shard, self.runtime.clone(), options);
                         server.set_schema(services.shared_schema());
                         server.set_keeps_order(common.keeps_order);
+                        server.disable_feed_rule(common.disabled_feed_rule);
                         server.set_redis_mode(common.redis.mode);
                         server.serve_redis_scripts(Arc::default());
                         self.services = Some((Rc::clone(&services), services.changes()));
@@ -485,7 +489,11 @@ impl Host {
             secret: SECRET,
             schema: services.shared_schema(),
             message_memory: 4 << 20,
-            services: Rc::new(ServicesOf(Rc::clone(services), common.moving_bytes_per_shard)),
+            services: Rc::new(ServicesOf(
+                Rc::clone(services),
+                common.moving_bytes_per_shard,
+                self.replaces_lost_disk,
+            )),
             replication: ReplicationOptions {
                 topology: Rc::new(topology.expect("a few equal members have a ring")),
                 life: self.boot_epoch,

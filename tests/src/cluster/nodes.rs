@@ -100,6 +100,7 @@ impl SimCluster {
             let Host { address, group, boot_epoch, .. } = *host;
             let disk = disk_options(seed ^ u64::from(group), self.disk_nanos_max);
             *host = Host::new(address, group, &self.executor, disk, boot_epoch);
+            host.replaces_lost_disk = true;
         }
     }
 

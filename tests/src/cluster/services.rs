@@ -166,11 +166,16 @@ impl SimServices {
     }
 }
 
-/// A shard's reference to its node's services, and how many bytes of partitions move to a shard at a time.
+/// A shard's reference to its node's services, how many bytes of partitions move to a shard at a time, and whether its
+/// disk replaces a lost one.
 #[derive(Clone)]
-pub(super) struct ServicesOf(pub(super) Rc<SimServices>, pub(super) u64);
+pub(super) struct ServicesOf(pub(super) Rc<SimServices>, pub(super) u64, pub(super) bool);
 
 impl NodeServices for ServicesOf {
+    fn may_lack_data(&self) -> bool {
+        self.2
+    }
+
     fn begin(&self, _command: &str, _arguments: &str) -> AdminJob {
         Box::pin(std::future::ready(Ok(Vec::new())))
     }

@@ -1,0 +1,247 @@
+//! Change feeds with real nodes: the command line, the driver, permissions, backups, and the example that mirrors a cluster
+//! in SQLite.
+
+#![expect(clippy::unwrap_used, reason = "what is not there fails the test")]
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::time::Duration;
+
+use annulus_net::client::{ChangesOptions, Error};
+use annulus_net::wire::Status;
+use serde_json::{Value, json};
+
+use crate::support::nodes::Nodes;
+use crate::support::server::{
+    Server, Setup, StopOnDrop, binary, eventually, plain_command, scratch,
+};
+
+const PATIENCE: Duration = Duration::from_secs(120);
+
+#[track_caller]
+fn run(server: &Server, line: &str) -> String {
+    server.cli(&line.split(' ').collect::<Vec<_>>()).expect_code(0).text().to_owned()
+}
+
+#[track_caller]
+fn assert_refused(server: &Server, line: &str, code: i32, reason: &str) {
+    let output = server.cli(&line.split(' ').collect::<Vec<_>>()).expect_code(code);
+    assert!(output.stderr.contains(reason), "{line}: {}", output.stderr);
+}
+
+/// The sorted records that `annulus changes` prints, and the cursor on its last line.
+#[track_caller]
+fn changes(server: &Server, arguments: &str) -> (Vec<String>, String) {
+    let text = run(server, &format!("changes {arguments}"));
+    let last: Value = serde_json::from_str(text.lines().last().unwrap()).unwrap();
+    let mut records: Vec<String> =
+        text.lines().filter(|it| !it.starts_with("{\"cursor\"")).map(Into::into).collect();
+    records.sort();
+    records.dedup();
+    (records, last["cursor"].as_str().unwrap().to_owned())
+}
+
+#[test]
+fn single_node_keeps_deletes_and_refuses_foreign_cursors() {
+    let dir = scratch();
+    let server = Setup::new(dir.path().join("data")).with("shards", "2").start();
+    assert_refused(&server, "changes", 4, "NO_FEED");
+    for mode in ["siblings", "linearizable"] {
+        assert_refused(&server, &format!("ns create other --mode {mode} --changes 1h"), 2, mode);
+    }
+    assert_refused(&server, "ns set default --changes 1s", 2, "expected 10s");
+    run(&server, "ns create orders --changes 24h --max-requests-per-second 100000");
+    assert_refused(&server, "ns set orders --mode siblings", 2, "the mode of a namespace is fixed");
+    let orders = server.client().namespace("orders").unwrap();
+    for key in 0..40 {
+        // Together they need several pages on each shard.
+        orders.put(format!("k{key}").as_bytes(), &[b'v'; 100_000]).unwrap();
+    }
+    let (copy, cursor) = changes(&server, "--ns orders");
+    let mut exported: Vec<String> =
+        run(&server, "export --ns orders --versions").lines().map(Into::into).collect();
+    exported.sort();
+    assert!(copy.len() == 40 && copy == exported);
+    let (some, of_prefix) = changes(&server, "--ns orders --prefix k1");
+    assert_eq!(some.len(), 11);
+    assert_refused(
+        &server,
+        &format!("changes --ns orders --since {of_prefix}"),
+        4,
+        "another key prefix",
+    );
+    assert_refused(
+        &server,
+        &format!("changes --ns orders --since 1{}", &cursor[2..]),
+        2,
+        "invalid cursor",
+    );
+
+    // A delete and an expired record survive a restart and a compaction.
+    run(&server, "del k1 --ns orders");
+    run(&server, "put k2 v --ns orders --ttl 1ms");
+    let server = server.kill_nine().start();
+    changes(&server, "--ns orders --prefix none");
+    run(&server, "compact");
+    let (deleted, cursor) = changes(&server, &format!("--ns orders --since {cursor}"));
+    assert!(
+        deleted.len() == 2 && deleted.iter().all(|it| it.contains("\"deleted\":true")),
+        "{deleted:?}"
+    );
+    let since = format!("changes --ns orders --since {cursor}");
+    assert_eq!(changes(&server, &since["changes ".len()..]).0, Vec::<String>::new());
+    let (_, metrics) = server.http("GET /metrics HTTP/1.0\r\nHost: localhost\r\n\r\n");
+    assert!(metrics.contains("annulus_namespace_changes_cursor_age_ms{namespace=\"orders\"} "));
+
+    let target = dir.path().join("backups");
+    std::fs::create_dir(&target).unwrap();
+    run(&server, &format!("backup {}", target.display()));
+    run(&server, &format!("restore {} --ns orders=copy", target.display()));
+    let retentions = &server.cli(&["ns", "list", "--json"]).json()["changes_ms"];
+    assert_eq!(*retentions, json!({"orders": 86_400_000, "copy": 86_400_000}));
+    assert_refused(
+        &server,
+        &format!("changes --ns copy --since {cursor}"),
+        4,
+        "CURSOR_OTHER_NAMESPACE",
+    );
+    let other = Setup::new(dir.path().join("other")).start();
+    run(&other, "ns create orders --changes 24h");
+    assert_refused(&other, &since, 4, "CURSOR_OTHER_CLUSTER");
+    run(&server, "ns set orders --changes 0s");
+    assert_refused(&server, &since, 4, "NO_FEED");
+    run(&server, "ns set orders --changes 24h");
+    assert_refused(&server, &since, 4, "CURSOR_TOO_OLD");
+
+    // A running reader notices both ways of emptying the namespace.
+    let orders = server.client().namespace("orders").unwrap();
+    for commands in
+        [&["ns truncate orders"][..], &["ns drop orders", "ns create orders --changes 1h"]]
+    {
+        let mut feed = orders.changes(ChangesOptions::default().follow());
+        feed.by_ref().map(Result::unwrap).find_map(|batch| batch.cursor).unwrap();
+        commands.iter().for_each(|command| drop(run(&server, command)));
+        let error = feed.find_map(Result::err).unwrap();
+        assert!(
+            matches!(error, Error::Refused { status: Status::CURSOR_OTHER_NAMESPACE, .. }),
+            "{error}"
+        );
+    }
+
+    // Reading requires the read permission, and changing the retention the govern permission.
+    let run_as = |login: &str, line: &str| {
+        let mut command = plain_command(binary());
+        command.args(line.split(' ')).args(["--addr", &server.client.to_string()]);
+        let output = command
+            .env("XDG_CONFIG_HOME", dir.path())
+            .env("ANNULUS_LOGIN", login.trim())
+            .output()
+            .unwrap();
+        (output.status.code().unwrap(), String::from_utf8(output.stdout).unwrap())
+    };
+    let (_, admin) = run_as("", "user add admin --admin");
+    let [reader, writer, owner] = ["read", "write", "govern"]
+        .map(|it| run_as(&admin, &format!("user add {it} --{it} orders")).1);
+    let codes = |line| [&reader, &writer, &owner].map(|login| run_as(login, line).0);
+    assert_eq!(codes("changes --ns orders")[..2], [0, 4]);
+    assert_eq!(codes("ns set orders --changes 2h"), [4, 4, 0]);
+    assert_eq!(codes("ns set orders --changes 2h --max-stored-bytes 1GiB"), [4, 4, 4]);
+}
+
+/// The example, which is killed when this is dropped.
+struct Mirror(Child);
+
+impl Mirror {
+    fn command(database: &Path, nodes: &Nodes) -> Command {
+        let addresses: Vec<String> =
+            (1..=3).map(|node| nodes.client_address(node).to_string()).collect();
+        let mut command = plain_command("python3");
+        command
+            .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/net/examples/sqlite_mirror.py"))
+            .arg(database);
+        command.arg("--annulus").arg(binary()).args([
+            "--ns",
+            "orders",
+            "--addr",
+            &addresses.join(","),
+        ]);
+        command
+    }
+
+    fn follow(database: &Path, nodes: &Nodes) -> Mirror {
+        Mirror(
+            Mirror::command(database, nodes).arg("--follow").stderr(Stdio::null()).spawn().unwrap(),
+        )
+    }
+}
+
+impl Drop for Mirror {
+    fn drop(&mut self) {
+        // It may have ended already.
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// The rows of a query of two columns; none while the database is not ready.
+fn query(database: &Path, sql: &str) -> BTreeMap<String, String> {
+    let program = "import json, sqlite3, sys; print(json.dumps(dict(sqlite3.connect(sys.argv[1]).execute(sys.argv[2]))))";
+    let output =
+        plain_command("python3").args(["-c", program]).arg(database).arg(sql).output().unwrap();
+    serde_json::from_slice(&output.stdout).unwrap_or_default()
+}
+
+#[test]
+fn sqlite_mirror_stays_correct_while_nodes_and_the_reader_are_killed() {
+    let dir = scratch();
+    let nodes = Nodes::start(dir.path(), 3);
+    let create = ["ns", "create", "orders", "--changes", "1h"];
+    eventually("the cluster is finalized", PATIENCE, || nodes.cli(1, &create).code == 0);
+    let (database, orders) = (dir.path().join("orders.db"), nodes.namespace(1, "orders"));
+    let cursor = || query(&database, "SELECT 'cursor', text FROM cursor");
+    let (stop, written) = (AtomicBool::new(false), AtomicU64::new(0));
+    let await_writes = || {
+        let before = written.load(SeqCst);
+        eventually("writes succeed", PATIENCE, || written.load(SeqCst) > before + 50);
+    };
+    std::thread::scope(|threads| {
+        let _stop = StopOnDrop(&stop);
+        threads.spawn(|| {
+            // Most keys are written only twice, so that a lost change is not hidden by a later one.
+            for number in (0u64..).take_while(|_| !stop.load(SeqCst)) {
+                let result = match number % 3 {
+                    0 => orders.delete(format!("k{}", number / 2).as_bytes()),
+                    _ => orders.put(format!("k{number}").as_bytes(), number.to_string().as_bytes()),
+                };
+                written.fetch_add(u64::from(result.is_ok()), SeqCst);
+            }
+        });
+        for node in [1, 2] {
+            let (before, _mirror) = (cursor(), Mirror::follow(&database, &nodes));
+            eventually("the mirror has a new cursor", PATIENCE, || cursor() > before);
+            nodes.kill_nine(node);
+            await_writes();
+            if node == 2 {
+                let output = nodes
+                    .cli(3, &["changes", "--ns", "orders", "--timeout", "500ms"])
+                    .expect_code(4);
+                assert!(output.stderr.contains("node 2 is unreachable"), "{}", output.stderr);
+            }
+            let stalled = cursor();
+            nodes.restart(node);
+            eventually("the cursor advances again", PATIENCE, || cursor() > stalled);
+            await_writes();
+        }
+    });
+    assert!(Mirror::command(&database, &nodes).status().unwrap().success());
+    let pair = |line: &String| {
+        let line: Value = serde_json::from_str(line).unwrap();
+        Some((line["key"].as_str()?.to_owned(), line["value"].as_str()?.to_owned()))
+    };
+    let stored: BTreeMap<String, String> =
+        nodes.converged("orders", PATIENCE).iter().filter_map(pair).collect();
+    assert!(stored.len() > 50);
+    assert_eq!(query(&database, "SELECT CAST(key AS TEXT), CAST(value AS TEXT) FROM live"), stored);
+}

@@ -1,0 +1,211 @@
+//! Change feeds in simulated clusters: mirrors are exact under all faults, and each rule of the feed is needed for that.
+//! The rules are in `cluster/node/src/replication/feed.rs`.
+
+use annulus_engine::model::Instant;
+use annulus_engine::options::Durability;
+use annulus_net::wire::fields::{Level, OperationFlags};
+use annulus_net::wire::status::Status;
+use annulus_node::FeedRule;
+use annulus_tests::calls::{CallMix, Target};
+use annulus_tests::cluster::{ClusterOptions, FeedOptions, LWW, SimCluster};
+use annulus_tests::feed_scenario::FeedScenario;
+
+const MS: u64 = 1_000_000;
+
+#[test]
+fn mirrors_are_exact_under_all_faults() {
+    let run = |seed| FeedScenario::draw(seed).run().unwrap_or_else(|found| panic!("{found}"));
+    let cursors: usize = (0..16).map(run).sum();
+    assert!(cursors > 200, "{cursors}");
+}
+
+/// A started cluster with one reader, whose clients put and delete 40 keys at W=1.
+fn cluster(
+    nodes: u32,
+    rule: Option<FeedRule>,
+    change: impl FnOnce(&mut ClusterOptions),
+) -> SimCluster {
+    let mix = CallMix {
+        targets: vec![Target { namespace: LWW, keys: 40, weights: [1, 8, 4, 0, 0], ttl_one_in: 0 }],
+        levels: vec![Level::ONE],
+        primary: Level::Default,
+        flags: vec![OperationFlags::SLOPPY],
+        context_one_in: 0,
+        contexts_of_writes: false,
+        deadline_ms: (500, 1_000),
+    };
+    let mut options = ClusterOptions::plain(7, nodes, mix);
+    (options.clients, options.pause_max, options.finalized) = (4, 60 * MS, true);
+    change(&mut options);
+    let mut cluster = SimCluster::new(&options);
+    let mut feeds = FeedOptions::default();
+    feeds.disabled_rule = rule;
+    cluster.add_feeds(feeds);
+    (0..nodes).for_each(|node| cluster.start(node));
+    cluster.drive(3_000 * MS);
+    cluster
+}
+
+/// Lets the reader catch up, and returns the violations that this checker finds.
+fn violations(mut cluster: SimCluster, checker: &str) -> Vec<String> {
+    cluster.quiet();
+    cluster.heal();
+    cluster.drive(4_000 * MS);
+    cluster.audit_feeds();
+    let found = cluster.violations().into_iter().filter(|it| it.checker == checker);
+    found.map(|it| it.to_string()).collect()
+}
+
+/// Checks that the mirror is exact with the rule, and is wrong without it.
+fn assert_needed(rule: FeedRule, run: impl Fn(Option<FeedRule>) -> SimCluster) {
+    assert_eq!(violations(run(None), "feed"), Vec::<String>::new());
+    let found = violations(run(Some(rule)), "feed");
+    assert!(found.iter().any(|it| it.contains("the mirror has")), "{found:?}");
+}
+
+/// Stops the clients, and purges all tombstones that the nodes allow.
+fn purge_after(cluster: &mut SimCluster, millis: u64) {
+    cluster.quiet();
+    cluster.drive(millis * MS);
+    cluster.flush_all();
+    for node in cluster.member_numbers() {
+        cluster.shard(node, 0).request_compaction(None, Instant(0));
+    }
+    cluster.drive(1_000 * MS);
+}
+
+#[test]
+fn watermark_is_taken_before_the_records() {
+    assert_needed(FeedRule::WatermarkFirst, |rule| {
+        let mut cluster = cluster(1, rule, |options| {
+            (options.durability, options.disk_nanos_max) =
+                (Durability::Periodic { window_ms: 100 }, 20 * MS);
+        });
+        cluster.drive(3_000 * MS);
+        cluster
+    });
+}
+
+#[test]
+fn records_above_the_watermark_are_sent() {
+    assert_needed(FeedRule::NewerRecords, |rule| cluster(3, rule, |_| {}));
+}
+
+#[test]
+fn watermark_waits_for_writes_that_only_a_fallback_replica_has() {
+    assert_needed(FeedRule::AllMembers, |rule| {
+        let mut cluster = cluster(3, rule, |options| options.replicas = 1);
+        cluster.network().partition(&[2].into(), 3);
+        cluster.drive(7_000 * MS);
+        cluster
+    });
+}
+
+#[test]
+fn tombstones_are_kept_for_the_retention() {
+    for nodes in [1, 3] {
+        assert_needed(FeedRule::Retention, |rule| {
+            let mut cluster = cluster(nodes, rule, |_| {});
+            cluster.stop_feed_readers();
+            cluster.drive(500 * MS);
+            purge_after(&mut cluster, 4_000);
+            cluster.audit_feeds();
+            assert_eq!(cluster.feed_refusals(Status::CURSOR_TOO_OLD), 0);
+            cluster
+        });
+    }
+}
+
+/// A cluster that has purged deletes which its stopped reader has not received.
+fn after_the_retention(rule: Option<FeedRule>) -> SimCluster {
+    let mut cluster = cluster(3, rule, |options| options.spares = 1);
+    cluster.stop_feed_readers();
+    cluster.drive(1_000 * MS);
+    purge_after(&mut cluster, 13_000);
+    cluster
+}
+
+/// Sends a command through the operator that a cluster with a spare node has.
+fn send(cluster: &mut SimCluster, command: &'static str, arguments: &str) {
+    cluster.change_members(command, arguments.to_owned());
+    cluster.resume_clients();
+    cluster.stop_feed_readers();
+    let generation = cluster.schemas()[0].generation();
+    let until = cluster.now().after_nanos(5_000 * MS);
+    assert!(
+        cluster.drive_until(until, |it| it.schemas().iter().all(|it| it.generation() > generation))
+    );
+    cluster.drive(200 * MS);
+}
+
+#[test]
+fn cursor_older_than_the_retention_is_refused() {
+    assert_needed(FeedRule::CursorAge, after_the_retention);
+}
+
+#[test]
+fn raising_the_retention_does_not_revive_a_cursor() {
+    let mut cluster = after_the_retention(None);
+    send(&mut cluster, "ns.set", r#"{"name":"default","changes_ms":3600000}"#);
+    cluster.quiet();
+    cluster.audit_feeds();
+    assert_eq!(cluster.feed_refusals(Status::CURSOR_TOO_OLD), 1);
+    // The new cursor is valid for the new retention.
+    cluster.resume_clients();
+    cluster.stop_feed_readers();
+    cluster.drive(1_000 * MS);
+    purge_after(&mut cluster, 13_000);
+    cluster.audit_feeds();
+    assert_eq!(cluster.feed_refusals(Status::CURSOR_TOO_OLD), 1);
+    assert_eq!(violations(cluster, "feed"), Vec::<String>::new());
+}
+
+#[test]
+fn cursor_from_before_the_feed_was_turned_on_again_is_refused() {
+    assert_needed(FeedRule::CursorIdentity, |rule| {
+        let mut cluster = cluster(3, rule, |options| options.spares = 1);
+        cluster.stop_feed_readers();
+        send(&mut cluster, "ns.set", r#"{"name":"default","changes_ms":0}"#);
+        cluster.drive(1_000 * MS);
+        purge_after(&mut cluster, 5_000);
+        send(&mut cluster, "ns.set", r#"{"name":"default","changes_ms":3600000}"#);
+        cluster
+    });
+}
+
+#[test]
+fn records_are_sent_only_when_they_are_durable() {
+    assert_needed(FeedRule::Durability, |rule| {
+        let mut cluster = cluster(1, rule, |options| {
+            options.durability = Durability::Periodic { window_ms: 1_000 }
+        });
+        cluster.drive(700 * MS);
+        cluster.quiet();
+        cluster.crash(0);
+        cluster.start(0);
+        cluster
+    });
+}
+
+/// A node loses its disk, and returns at once with a clock that is behind its earlier promises.
+fn after_a_lost_disk(rule: Option<FeedRule>) -> SimCluster {
+    let mut cluster = cluster(3, rule, |options| {
+        options.checks_clocks = false;
+        options.mix.targets[0].weights = [8, 8, 0, 0, 0];
+    });
+    cluster.lose_disks(2);
+    cluster.set_clock(2, -2_500_000);
+    cluster.start(2);
+    cluster.drive(1_500 * MS);
+    cluster.set_clock(2, 0);
+    cluster
+}
+
+#[test]
+fn node_that_lost_its_disk_stamps_above_its_earlier_promises() {
+    let without = || after_a_lost_disk(Some(FeedRule::EarlierPromises));
+    for checker in ["feed", "as_of"] {
+        assert_eq!(violations(after_a_lost_disk(None), checker), Vec::<String>::new());
+        assert_ne!(violations(without(), checker), Vec::<String>::new(), "{checker}");
+    }
+}

@@ -1,0 +1,70 @@
+//! A mirror that is built from a change feed is exact at every cursor.
+//!
+//! Invariant checked: for each write whose version is known and at or below a cursor, the mirror has received it or a write
+//! that wins over it, unless the write was lost with the only disks that had it. The cursor of a reader that has caught up
+//! is at or above every such write that was acknowledged before the reader started.
+
+use std::collections::BTreeMap;
+
+use annulus_engine::model::Timestamp;
+use annulus_net::wire::fields::Version;
+
+use super::Violation;
+use super::ledger::{Ledger, Write};
+use super::visibility::survives;
+use crate::history::History;
+
+/// The state of a mirror when it received a cursor.
+#[derive(Clone, Debug)]
+pub struct Checkpoint {
+    /// When it received the cursor.
+    pub at: u64,
+    /// The timestamp of the cursor.
+    pub cursor: Timestamp,
+    /// If the reader has caught up: when it started.
+    pub caught_up_since: Option<u64>,
+    /// The greatest version received since the mirror was empty, by key.
+    pub versions: BTreeMap<u32, Version>,
+}
+
+/// Returns the first violation of each checkpoint.
+#[must_use]
+pub fn check(history: &History, checkpoints: &[Checkpoint]) -> Vec<Violation> {
+    let ledger = Ledger::of(history);
+    let disks_lost = history.marks.iter().any(|mark| mark.disks_gone().is_some());
+    let keys = history.events.iter().map(|event| event.key).max().map_or(0, |key| key + 1);
+    let violation = |checkpoint: &Checkpoint, key: u32| {
+        let (writes, received) = (ledger.of_key(key), checkpoint.versions.get(&key));
+        let lasts = |write: &Write| match write.acked {
+            Some(_) => {
+                survives(history, write, checkpoint.at) && survives(history, write, u64::MAX)
+            }
+            None => !disks_lost && history.rules.window_nanos == 0,
+        };
+        let is_missing = |write: &Write, version: Version| match received {
+            _ if version.timestamp > checkpoint.cursor => write
+                .acked
+                .zip(checkpoint.caught_up_since)
+                .is_some_and(|(acked, since)| acked < since),
+            Some(received) => *received < version,
+            // A full copy does not contain the tombstones that were purged before it.
+            None => !writes.iter().any(|other| {
+                other.version.is_none_or(|other| other >= version)
+                    && other.invoked < checkpoint.at
+                    && other.may_read_as_absent(history, checkpoint.at)
+            }),
+        };
+        let write = writes
+            .iter()
+            .find(|it| it.version.is_some_and(|version| is_missing(it, version)) && lasts(it))?;
+        let what = format!(
+            "cursor {:?} at {} us: the mirror has {:?} instead of {:?}",
+            checkpoint.cursor,
+            checkpoint.at / 1000,
+            received.map(|it| it.timestamp),
+            write.version.map(|it| it.timestamp),
+        );
+        Some(Violation { checker: "feed", key, event: Some(write.id), what })
+    };
+    checkpoints.iter().filter_map(|it| (0..keys).find_map(|key| violation(it, key))).collect()
+}

@@ -1,0 +1,70 @@
+//! Scenarios of change feeds: any other cluster scenario, with mirrors that are checked at every cursor.
+//!
+//! Invariant: a scenario follows from its seed.
+
+use annulus_engine::sim::Rng;
+
+use crate::calls::Target;
+use crate::cluster::{FeedOptions, LWW, SimCluster};
+use crate::cluster_scenario::ClusterScenario;
+
+const MS: u64 = 1_000_000;
+
+/// A scenario.
+#[derive(Clone, Debug)]
+pub struct FeedScenario {
+    /// The cluster, its clients and its faults.
+    pub cluster: ClusterScenario,
+    /// The feeds and their readers.
+    pub feeds: FeedOptions,
+}
+
+impl FeedScenario {
+    /// A scenario with any kind of topology change or clock fault, and with all other faults.
+    #[must_use]
+    pub fn draw(seed: u64) -> FeedScenario {
+        let mut rng = Rng::new(seed ^ 0xFEED);
+        let kinds: [fn(u64) -> ClusterScenario; 14] = [
+            ClusterScenario::draw,
+            ClusterScenario::draw,
+            ClusterScenario::draw,
+            ClusterScenario::draw_with_members,
+            ClusterScenario::draw_with_few_copies,
+            ClusterScenario::draw_with_killed_joiner,
+            ClusterScenario::draw_with_lost_machines,
+            ClusterScenario::draw_with_splits,
+            ClusterScenario::draw_with_data_centres,
+            ClusterScenario::draw_with_copies_that_move,
+            ClusterScenario::draw_with_mixed_shard_counts,
+            ClusterScenario::draw_with_placements,
+            ClusterScenario::draw_with_restores,
+            ClusterScenario::draw_with_clocks,
+        ];
+        let mut cluster = kinds[rng.index(kinds.len())](seed);
+        cluster.nanos = cluster.nanos.max(3_000 * MS);
+        let options = &mut cluster.options;
+        options.finalized = true;
+        options.pause_max = options.pause_max.max(40 * MS);
+        let target = Target { namespace: LWW, keys: 12, weights: [2, 8, 4, 0, 0], ttl_one_in: 6 };
+        options.mix.targets.retain(|target| target.namespace != LWW);
+        options.mix.targets.insert(0, target);
+        let mut feeds = FeedOptions::default();
+        (feeds.readers, feeds.is_erratic) = (2, true);
+        feeds.pause_max = [5, 50, 400][rng.index(3)] * MS;
+        // Only these scenarios keep the majority that a change of the schema needs.
+        feeds.changes_retention = options.spares > 0 && rng.one_in(3);
+        FeedScenario { cluster, feeds }
+    }
+
+    /// Runs the scenario, and returns the number of cursors that were checked.
+    ///
+    /// # Errors
+    /// A description of the violations.
+    pub fn run(&self) -> Result<usize, String> {
+        let mut cluster = SimCluster::new(&self.cluster.options);
+        cluster.add_feeds(self.feeds);
+        self.cluster.start_all(&mut cluster)?;
+        self.cluster.run_on(&mut cluster)?;
+        Ok(cluster.feed_cursors())
+    }
+}

@@ -8,6 +8,7 @@ use pyo3::types::{PyDict, PyList};
 
 use crate::arguments::{self, Setup, bytes, to_json};
 use crate::batches::{Batch, Outcomes, all_written, deletes, gets, puts, values_of};
+use crate::changes::Changes;
 use crate::exit::detach;
 use crate::pages::{Pages, Step, Yield};
 use crate::update::Change;
@@ -243,6 +244,19 @@ impl Namespace {
     /// appears once for each.
     fn items(&self) -> Items {
         Items(Pages::new(&self.namespace, Yield::Items))
+    }
+
+    /// Iterates over the batches of the change feed, from the cursor `since` or with a full copy. Without
+    /// `follow` it ends with a cursor that covers every write acknowledged before it began. Raises `Refused`
+    /// with a status that begins with `CURSOR_` if a new full copy is required.
+    #[pyo3(signature = (*, since=None, follow=false, prefix=None))]
+    fn changes(
+        &self,
+        since: Option<&str>,
+        follow: bool,
+        prefix: Option<&Bound<'_, PyAny>>,
+    ) -> PyResult<Changes> {
+        Changes::open(&self.namespace, since, follow, prefix)
     }
 
     /// Iterates over all keys, in no particular order.

@@ -6,6 +6,7 @@
 //! errors.rs        errors, as exceptions
 //! batches.rs       calls with several keys
 //! pages.rs         the position of a scan
+//! changes.rs       change feeds
 //! update.rs        calls the function of an update
 //! wait.rs          runs a future of the driver on the calling thread
 //! exit.rs          stops daemon threads when the interpreter exits
@@ -24,6 +25,7 @@ mod arguments;
 mod asynchronous;
 mod batches;
 mod blocking;
+mod changes;
 mod errors;
 mod exit;
 mod pages;

@@ -15,8 +15,8 @@ use crate::errors;
 type Reduced<'py> = (Bound<'py, PyType>, Bound<'py, PyTuple>);
 
 /// The version of a value. `str(version)` can be stored, and `Version(text)` parses it.
-#[pyclass(frozen, eq, module = "annulus", from_py_object)]
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[pyclass(frozen, eq, ord, module = "annulus", from_py_object)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd)]
 pub(crate) struct Version(pub(crate) fields::Version);
 
 #[pymethods]

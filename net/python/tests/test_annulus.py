@@ -474,6 +474,51 @@ class Documentation(unittest.TestCase):
                 getattr(keys, name)(**given)
 
 
+class ChangeFeed(unittest.TestCase):
+    def test_a_cursor_is_followed_by_later_changes_until_a_truncation(self) -> None:
+        name = create("lww")
+        with connect() as db:
+            keys = db.namespace(name)
+            with self.assertRaises(annulus.Refused) as refused:
+                next(keys.changes())
+            self.assertEqual(refused.exception.status, "NO_FEED")
+            db.admin("ns.set", {"name": name, "changes_ms": 60_000})
+            keys.put_many({"a:1": "1", "b:1": "2"}, ttl=3600)
+            copy = list(keys.changes(prefix="a:"))
+            (put,) = {change for batch in copy for change in batch.records}
+            self.assertEqual((put.key, put.value), (b"a:1", b"1"))
+            self.assertAlmostEqual(put.expires, time.time() + 3600, delta=PATIENCE)
+            keys.delete("a:1")
+            later = keys.changes(since=copy[-1].cursor, prefix="a:")
+            (delete,) = {change for batch in later for change in batch.records}
+            self.assertEqual((delete.key, delete.value), (b"a:1", None))
+            self.assertGreater(delete.version, put.version)
+            self.assertRaises(ValueError, keys.changes, since="123")
+            db.admin("ns.truncate", {"name": name})
+            with self.assertRaises(annulus.Refused) as refused:
+                list(keys.changes(since=copy[-1].cursor, prefix="a:"))
+            self.assertEqual(refused.exception.status, "CURSOR_OTHER_NAMESPACE")
+
+    def test_cancellations_lose_no_change(self) -> None:
+        async def run(name: str) -> None:
+            async with async_client() as db:
+                await db.admin("ns.set", {"name": name, "changes_ms": 60_000})
+                keys = await db.namespace(name)
+                feed, seen = keys.changes(follow=True), set()
+                for number in range(50):
+                    await keys.put(str(number), "v")
+                    step = asyncio.ensure_future(feed.__anext__())
+                    await asyncio.sleep(number / 50_000)
+                    step.cancel()
+                    with contextlib.suppress(asyncio.CancelledError):
+                        seen.update(change.key for change in (await step).records)
+                while len(seen) < 50:
+                    seen.update(change.key for change in (await feed.__anext__()).records)
+                self.assertIsNotNone([batch async for batch in keys.changes()][-1].cursor)
+
+        asyncio.run(asyncio.wait_for(run(create("lww")), PATIENCE))
+
+
 class Asynchronous(unittest.TestCase):
     def run_on(self, work: Callable[[annulus.AsyncNamespace], Awaitable[None]], name: str = "default") -> None:
         async def run() -> None:

@@ -12,12 +12,15 @@
 
 from ._annulus import *
 from ._call import Call
+from ._changes import Change, ChangeBatch
 from ._delete import DELETE, Delete
 
 __all__ = [
     "AsyncClient",
     "AsyncNamespace",
     "Call",
+    "Change",
+    "ChangeBatch",
     "Client",
     "ConditionFailed",
     "DELETE",

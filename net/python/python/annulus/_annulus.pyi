@@ -18,6 +18,7 @@ from typing import (
 )
 
 from ._call import Call
+from ._changes import ChangeBatch
 from ._delete import Delete
 
 __all__ = [
@@ -102,6 +103,10 @@ class Version:
     def __new__(cls, text: str) -> Version: ...
     def __eq__(self, value: object, /) -> bool: ...
     def __hash__(self) -> int: ...
+    def __lt__(self, other: Version, /) -> bool: ...
+    def __le__(self, other: Version, /) -> bool: ...
+    def __gt__(self, other: Version, /) -> bool: ...
+    def __ge__(self, other: Version, /) -> bool: ...
 
 @final
 class Value:
@@ -302,6 +307,13 @@ class Namespace:
         """Iterates over all keys with their values, in no particular order. A key with several values appears
         once for each.
         """
+    def changes(
+        self, *, since: Optional[str] = None, follow: bool = False, prefix: Optional[_Bytes] = None
+    ) -> Iterator[ChangeBatch]:
+        """Iterates over the batches of the change feed, from the cursor `since` or with a full copy. Without
+        `follow` it ends with a cursor that covers every write acknowledged before it began. Raises `Refused`
+        with a status that begins with `CURSOR_` if a new full copy is required.
+        """
     def keys(self) -> Iterator[bytes]:
         """Iterates over all keys, in no particular order."""
 
@@ -482,6 +494,13 @@ class AsyncNamespace:
     def items(self) -> AsyncIterator[Tuple[bytes, bytes]]:
         """Iterates over all keys with their values, in no particular order. A key with several values appears
         once for each.
+        """
+    def changes(
+        self, *, since: Optional[str] = None, follow: bool = False, prefix: Optional[_Bytes] = None
+    ) -> AsyncIterator[ChangeBatch]:
+        """Iterates over the batches of the change feed, from the cursor `since` or with a full copy. Without
+        `follow` it ends with a cursor that covers every write acknowledged before it began. Raises `Refused`
+        with a status that begins with `CURSOR_` if a new full copy is required.
         """
     def keys(self) -> AsyncIterator[bytes]:
         """Iterates over all keys, in no particular order."""

@@ -1,0 +1,126 @@
+//! The change feed of a namespace, as an iterator of batches. `python/annulus/_changes.py` defines what it yields.
+//!
+//! Invariant: one call at a time reads from a feed. A call that is interrupted or cancelled loses no batch.
+
+use std::sync::{Arc, Mutex};
+
+use annulus_engine::model::timestamp::EPOCH_UNIX_MICROS;
+use annulus_engine::model::{Kind, Record};
+use annulus_net::client::{ChangeBatch, ChangeFeed, ChangesOptions, Error, InvalidCursor, Namespace};
+use annulus_net::wire::fields::{self, OperationFlags};
+use pyo3::exceptions::{PyRuntimeError, PyValueError};
+use pyo3::prelude::*;
+use pyo3::types::PyBytes;
+
+use crate::arguments::bytes;
+use crate::tasks::Runner;
+use crate::values::Version;
+use crate::wait::wait;
+
+const MODULE: &str = "annulus._changes";
+
+/// Empty while a call reads from it. The mutex is held only to move the feed, and is never waited for.
+type Slot = Arc<Mutex<Option<ChangeFeed>>>;
+
+/// Returns the feed to its slot, also when the call is dropped.
+struct Lease {
+    slot: Slot,
+    feed: Option<ChangeFeed>,
+}
+
+impl Lease {
+    fn take(slot: &Slot) -> PyResult<Lease> {
+        match slot.try_lock().ok().and_then(|mut slot| slot.take()) {
+            Some(feed) => Ok(Lease { slot: Arc::clone(slot), feed: Some(feed) }),
+            None => Err(PyRuntimeError::new_err("another call is reading from this change feed")),
+        }
+    }
+
+    async fn next_batch(mut self) -> Result<Option<ChangeBatch>, Error> {
+        self.feed.as_mut().expect("it is returned only on drop").next_batch().await
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        *crate::tasks::lock(&self.slot) = self.feed.take();
+    }
+}
+
+fn open(
+    namespace: &Namespace,
+    since: Option<&str>,
+    follow: bool,
+    prefix: Option<&Bound<'_, PyAny>>,
+) -> PyResult<Slot> {
+    let mut options = ChangesOptions::default();
+    let invalid = |error: InvalidCursor| PyValueError::new_err(error.to_string());
+    options.since = since.map(str::parse).transpose().map_err(invalid)?;
+    options.prefix = prefix.map(bytes).transpose()?.unwrap_or_default().into_owned();
+    options.follows = follow;
+    Ok(Arc::new(Mutex::new(Some(namespace.changes(options)))))
+}
+
+fn to_python(py: Python<'_>, batch: &ChangeBatch) -> PyResult<Py<PyAny>> {
+    let module = py.import(MODULE)?;
+    let class = module.getattr("Change")?;
+    let change = |record: &Record| {
+        let value = (record.kind != Kind::Delete).then(|| PyBytes::new(py, &record.value));
+        let version = Version(fields::Version::from(record.as_ref().version()));
+        let expires = (record.expiry_ms != 0).then(|| (record.expiry_ms + EPOCH_UNIX_MICROS / 1000) as f64 / 1e3);
+        let is_hashed = OperationFlags::of_record(record).has(OperationFlags::HASHED);
+        class.call1((PyBytes::new(py, &record.key), value, version, expires, is_hashed))
+    };
+    let records = batch.records.iter().map(change).collect::<PyResult<Vec<_>>>()?;
+    let cursor = batch.cursor.map(|cursor| cursor.to_string());
+    Ok(module.getattr("ChangeBatch")?.call1((records, cursor))?.unbind())
+}
+
+/// An iterator over the batches of a change feed. After `NotStarted` or an interruption it continues where it was.
+#[pyclass(frozen, module = "annulus")]
+pub(crate) struct Changes(Slot);
+
+impl Changes {
+    pub(crate) fn open(
+        namespace: &Namespace,
+        since: Option<&str>,
+        follow: bool,
+        prefix: Option<&Bound<'_, PyAny>>,
+    ) -> PyResult<Changes> {
+        open(namespace, since, follow, prefix).map(Changes)
+    }
+
+    /// The same feed as an asynchronous iterator.
+    pub(crate) fn on<'py>(self, py: Python<'py>, runner: &Arc<Runner>) -> PyResult<Bound<'py, PyAny>> {
+        let next = NextBatch { runner: Arc::clone(runner), slot: self.0 };
+        py.import(MODULE)?.getattr("AsyncChanges")?.call1((next,))
+    }
+}
+
+#[pymethods]
+impl Changes {
+    fn __iter__(this: PyRef<'_, Self>) -> PyRef<'_, Self> {
+        this
+    }
+
+    fn __next__(&self, py: Python<'_>) -> PyResult<Option<Py<PyAny>>> {
+        wait(py, Lease::take(&self.0)?.next_batch())?.map(|batch| to_python(py, &batch)).transpose()
+    }
+}
+
+/// Starts a call that returns the next batch, or `None` at the end.
+#[pyclass(frozen, module = "annulus")]
+struct NextBatch {
+    runner: Arc<Runner>,
+    slot: Slot,
+}
+
+#[pymethods]
+impl NextBatch {
+    fn __call__<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
+        self.runner.start(py, Lease::take(&self.slot)?.next_batch(), |py, batch| match batch {
+            Some(batch) => to_python(py, &batch),
+            None => Ok(py.None()),
+        })
+    }
+}
